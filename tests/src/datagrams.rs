@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use crate::fixture::Fixture;
 use crate::load::Shared;
 use crate::pattern::Pattern;
+use crate::signals::uninterrupted;
 
 /// Longest a datagram may be on its way. No move comes near it.
 const LOST: Duration = Duration::from_secs(30);
@@ -49,7 +50,7 @@ pub fn echo(server: SocketAddr, seed: u64, shared: &Shared) -> io::Result<()> {
         if waiting.is_empty() {
             return Ok(());
         }
-        let count = match socket.recv(&mut buffer) {
+        let count = match uninterrupted(|| socket.recv(&mut buffer)) {
             Ok(count) => count,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 return Err(io::Error::other(format!("of {next} datagrams these are lost: {waiting:?}")));
@@ -81,8 +82,8 @@ pub fn dns(server: SocketAddr, seed: u64, answer: Ipv4Addr, shared: &Shared) -> 
         number += 1;
         let query = query(number, &format!("n{seed}-{number}"));
         socket.send(&query)?;
-        let count =
-            socket.recv(&mut buffer).map_err(|error| io::Error::other(format!("question {number}: {error}")))?;
+        let count = uninterrupted(|| socket.recv(&mut buffer))
+            .map_err(|error| io::Error::other(format!("question {number}: {error}")))?;
         let reply = &buffer[..count];
         let same = reply.get(..2) == query.get(..2) && reply.get(12..query.len()) == query.get(12..);
         if !same || !reply.ends_with(&answer.octets()) {
@@ -122,7 +123,7 @@ pub fn serve(fixture: &Fixture, name: &str, argv: &[&str], port: u16, probe: &[u
             let socket = socket(server)?;
             socket.set_read_timeout(Some(Duration::from_millis(100)))?;
             socket.send(probe)?;
-            socket.recv(&mut [0; 512])
+            uninterrupted(|| socket.recv(&mut [0; 512]))
         })
     };
     for &server in &servers {

@@ -13,6 +13,7 @@ pub mod pattern;
 pub mod processes;
 pub mod programs;
 pub mod remote;
+pub mod signals;
 pub mod wire;
 
 pub use fixture::Fixture;

@@ -11,6 +11,7 @@ use migd::demo::redis::{Connection, Reply};
 use sys::netns::NetNamespace;
 
 use crate::pattern::Pattern;
+use crate::signals::uninterrupted;
 
 /// Longest a worker may be without progress. No move comes near it.
 const PROGRESS: Duration = Duration::from_secs(20);
@@ -150,7 +151,7 @@ pub fn echo(server: SocketAddr, seed: u64, shared: &Shared) -> io::Result<()> {
         let mut piece = vec![0; PIECE];
         let mut received = 0;
         let outcome = loop {
-            match stream.read(&mut piece) {
+            match uninterrupted(|| stream.read(&mut piece)) {
                 Ok(0) => break Ok(received),
                 Ok(count) => {
                     if let Err(error) = pattern.check(&piece[..count]) {
@@ -269,7 +270,7 @@ pub fn http(server: SocketAddr, path: &str, seed: u64, size: usize, shared: &Sha
             shared.step();
         }
         // The server closes first; reading on to its FIN keeps this end from closing with data unread, which is a reset.
-        if connection.read(&mut [0])? != 0 {
+        if uninterrupted(|| connection.read(&mut [0]))? != 0 {
             return Err(io::Error::other("more bytes than the file has"));
         }
     }

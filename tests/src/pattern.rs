@@ -2,6 +2,8 @@
 
 use std::io::{self, Read};
 
+use crate::signals::uninterrupted;
+
 /// An endless stream of bytes, the same for the same seed (xorshift64*).
 #[derive(Debug, Clone)]
 pub struct Pattern {
@@ -58,7 +60,7 @@ impl Pattern {
         let mut left = count;
         while left > 0 {
             let wanted = left.min(buffer.len());
-            let received = reader.read(&mut buffer[..wanted])?;
+            let received = uninterrupted(|| reader.read(&mut buffer[..wanted]))?;
             if received == 0 {
                 let message = format!("the stream ended at byte {}", self.position);
                 return Err(io::Error::new(io::ErrorKind::UnexpectedEof, message));

@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use tests::programs::{python_udp, static_go_udp};
+use tests::signals::uninterrupted;
 use tests::{Fixture, Load, datagrams};
 
 const ROUND_TRIPS: usize = 3;
@@ -109,9 +110,9 @@ s.recv(10)
     client.send_to(b"go on", (job.address, PORT)).expect("it is sent");
     client.set_read_timeout(Some(Duration::from_secs(10))).expect("it is a socket");
     let mut buffer = [0; 100];
-    let (length, from) = client.recv_from(&mut buffer).expect("a datagram");
+    let (length, from) = uninterrupted(|| client.recv_from(&mut buffer)).expect("a datagram");
     assert_eq!((&buffer[..length], from), (&b"half-whole"[..], SocketAddr::from((job.address, PORT))));
     client.set_read_timeout(Some(Duration::from_millis(300))).expect("it is a socket");
-    let more = client.recv_from(&mut buffer).map(|(length, _)| buffer[..length].to_vec());
+    let more = uninterrupted(|| client.recv_from(&mut buffer)).map(|(length, _)| buffer[..length].to_vec());
     assert_eq!(more.expect_err("nothing comes twice").kind(), ErrorKind::WouldBlock);
 }

@@ -11,6 +11,7 @@ use tests::iperf::must_have_flowed;
 use tests::load::{echo, redis};
 use tests::processes::kill;
 use tests::programs::{python_echo, python_udp};
+use tests::signals::uninterrupted;
 use tests::{Fixture, Load, datagrams};
 
 const PORT: u16 = 7000;
@@ -163,11 +164,11 @@ fn a_lost_process_is_told_to_its_peers_and_leaves_no_home() {
     fixture.move_process("redis", "A", "B");
     let mut stream = fixture.connect(server).expect("it serves");
     std::io::Write::write_all(&mut stream, b"PING\r\n").expect("it is connected");
-    assert_eq!(stream.read(&mut [0; 16]).expect("an answer"), 7);
+    assert_eq!(uninterrupted(|| stream.read(&mut [0; 16])).expect("an answer"), 7);
     for pid in fixture.shims("B") {
         kill(pid);
     }
-    assert_eq!(stream.read(&mut [0]).expect_err("a reset").kind(), ErrorKind::ConnectionReset);
+    assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect_err("a reset").kind(), ErrorKind::ConnectionReset);
     wait_until_home_has_ended(&fixture);
 }
 
@@ -178,9 +179,9 @@ fn a_job_that_ends_away_from_home_ends_its_connections_in_order() {
     fixture.move_process("redis", "A", "B");
     let mut stream = fixture.connect(server).expect("it serves");
     std::io::Write::write_all(&mut stream, b"PING\r\n").expect("it is connected");
-    assert_eq!(stream.read(&mut [0; 16]).expect("an answer"), 7);
+    assert_eq!(uninterrupted(|| stream.read(&mut [0; 16])).expect("an answer"), 7);
     std::io::Write::write_all(&mut stream, b"SHUTDOWN NOSAVE\r\n").expect("it is connected");
-    assert_eq!(stream.read(&mut [0]).expect("an orderly end"), 0);
+    assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect("an orderly end"), 0);
     wait_until_home_has_ended(&fixture);
 }
 

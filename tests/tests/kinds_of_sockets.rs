@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use tests::Fixture;
+use tests::signals::uninterrupted;
 
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 7, 0, 1);
 const PORT: u16 = 7001;
@@ -28,7 +29,7 @@ fn ask_group(fixture: &Fixture) {
         socket.set_read_timeout(Some(Duration::from_secs(5)))?;
         socket.send_to(b"question", (GROUP, PORT))?;
         let mut buffer = [0; 100];
-        let (length, sender) = socket.recv_from(&mut buffer)?;
+        let (length, sender) = uninterrupted(|| socket.recv_from(&mut buffer))?;
         Ok::<(Vec<u8>, SocketAddr), std::io::Error>((buffer[..length].to_vec(), sender))
     });
     let (answer, sender) = asked.expect("an answer from the group's member");

@@ -14,6 +14,7 @@ use rustls::{ClientConnection, StreamOwned};
 use serde_json::{Value, json};
 use socket2::{Domain, Protocol, Socket, Type};
 use tests::Fixture;
+use tests::signals::uninterrupted;
 
 /// What a job has in its memory, many times, and nowhere else.
 const SECRET: &[u8] = b"wjtjcmf!up!opcpez!cvu!uif!kpc";
@@ -42,7 +43,7 @@ impl Wire {
         let reader = std::thread::spawn(move || {
             let (mut bytes, mut found, mut packet) = (0, false, vec![0; 1 << 17]);
             loop {
-                match socket.read(&mut packet) {
+                match uninterrupted(|| socket.read(&mut packet)) {
                     Ok(length) => {
                         bytes += length as u64;
                         found = found || packet[..length].windows(SECRET.len()).any(|window| window == SECRET);
@@ -228,7 +229,7 @@ fn strangers_cost_little_memory_and_keep_nobody_out() {
     let _ = fixture.run("B", "web", &["sleep", "100"]);
     // All are refused, quickly.
     for stranger in &mut strangers {
-        let ended = stranger.read(&mut [0; 1]);
+        let ended = uninterrupted(|| stranger.read(&mut [0; 1]));
         assert!(!ended.is_err_and(|error| error.kind() == ErrorKind::WouldBlock), "a stranger is still connected");
     }
 }

@@ -10,6 +10,7 @@ use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{Process, binary, text};
 use tests::processes::{go_on, stop};
+use tests::signals::uninterrupted;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 /// Enough memory that its move is still under way when the target is stopped.
@@ -92,7 +93,7 @@ fn a_home_leaves_a_process_on_an_expelled_node() {
     connection.read_exact(&mut answer).expect("the process answers");
     assert!(fixture.migd_output("A", &["cluster", "expel", "B"]).contains("node B is expelled"));
     connection.set_read_timeout(Some(Duration::from_secs(5))).expect("a time-out");
-    let ended = connection.read(&mut answer);
+    let ended = uninterrupted(|| connection.read(&mut answer));
     assert!(matches!(&ended, Err(error) if error.kind() == ErrorKind::ConnectionReset), "{ended:?}");
 }
 

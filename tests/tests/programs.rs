@@ -12,6 +12,7 @@ use tests::load::{echo, http, memcached, redis};
 use tests::programs::{
     nginx_configuration, python_echo, python_https, shells, static_go_echo, static_rust_echo, write_pattern,
 };
+use tests::signals::uninterrupted;
 use tests::{Fixture, Load};
 
 const ROUND_TRIPS: usize = 5;
@@ -197,7 +198,8 @@ fn read_until(stream: &mut TcpStream, end: &str) -> String {
     let mut seen = String::new();
     let mut buffer = [0; 4096];
     while !seen.ends_with(end) {
-        let length = stream.read(&mut buffer).unwrap_or_else(|error| panic!("{error} after {seen:?}"));
+        let length =
+            uninterrupted(|| stream.read(&mut buffer)).unwrap_or_else(|error| panic!("{error} after {seen:?}"));
         assert!(length > 0, "the end after {seen:?}");
         seen.push_str(&text(&buffer[..length]));
     }

@@ -12,6 +12,7 @@ use sys::capture::Sieve;
 use tests::Fixture;
 use tests::pattern::Pattern;
 use tests::remote::Remote;
+use tests::signals::uninterrupted;
 use tests::wire::{self, Wire};
 
 /// A fixture with the server listening.
@@ -59,7 +60,7 @@ fn talk_and_end(remote: &mut Remote, stream: &mut TcpStream, number: &str) {
     stream.shutdown(Shutdown::Write).expect("it is connected");
     remote.must_be_at_the_end(number);
     remote.ask(&format!("close {number}"));
-    assert_eq!(stream.read(&mut [0]).expect("an orderly end"), 0);
+    assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect("an orderly end"), 0);
 }
 
 #[test]
@@ -172,7 +173,7 @@ fn fill(stream: &mut TcpStream, seed: u64) -> usize {
         if pending.is_empty() {
             pending = pattern.take(4096);
         }
-        match stream.write(&pending) {
+        match uninterrupted(|| stream.write(&pending)) {
             Ok(count) => {
                 taken += count;
                 pending.drain(..count);
@@ -198,7 +199,7 @@ fn half_closed_by_the_client() {
     Pattern::new(42).check_from(&mut stream, 200_000).expect("the other direction is open");
     remote.answer("send");
     remote.ask(&format!("close {number}"));
-    assert_eq!(stream.read(&mut [0]).expect("an orderly end"), 0);
+    assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect("an orderly end"), 0);
 }
 
 #[test]
@@ -207,7 +208,7 @@ fn half_closed_by_the_server() {
     remote.ask(&format!("send {number} 1000 43"));
     remote.ask(&format!("shutdown {number}"));
     Pattern::new(43).check_from(&mut stream, 1000).expect("sent before the end");
-    assert_eq!(stream.read(&mut [0]).expect("an orderly end"), 0);
+    assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect("an orderly end"), 0);
     move_without_reset(&fixture);
     stream.write_all(&Pattern::new(44).take(200_000)).expect("this direction is open");
     stream.shutdown(Shutdown::Write).expect("it is connected");
@@ -220,7 +221,7 @@ fn fin_wait_2_without_a_program() {
     let (fixture, mut remote, mut stream, number) = established();
     let watch = watch(&fixture);
     remote.ask(&format!("close {number}"));
-    assert_eq!(stream.read(&mut [0]).expect("an orderly end"), 0);
+    assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect("an orderly end"), 0);
     fixture.move_job(Remote::JOB, "A", "B");
     // The peer ends its direction: the FIN has to be acknowledged by the node where the connection is now.
     stream.shutdown(Shutdown::Write).expect("it is connected");
@@ -232,7 +233,7 @@ fn fin_wait_2_without_a_program() {
 fn in_time_wait(fixture: &Fixture, remote: &mut Remote, mut stream: TcpStream, number: &str) -> SocketAddr {
     let own = stream.local_addr().expect("bound");
     remote.ask(&format!("close {number}"));
-    assert_eq!(stream.read(&mut [0]).expect("an orderly end"), 0);
+    assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect("an orderly end"), 0);
     stream.shutdown(Shutdown::Write).expect("it is connected");
     wait_until_the_peer_has_all(&stream);
     drop(stream);
