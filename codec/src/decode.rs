@@ -5,6 +5,7 @@ use std::cell::Cell;
 use serde::de::value::BorrowedStrDeserializer;
 use serde::de::{self, DeserializeSeed, Visitor};
 
+use crate::failure::Failure;
 use crate::{Error, HEADER_LEN, MAGIC, marker};
 
 /// Structs of the standard library, whose readers in `serde` know their fields by name only. Derived ones know the positions as well.
@@ -46,7 +47,7 @@ impl<'de> Tables<'de> {
         Tables { body, shapes: Vec::new(), variants: Vec::new() }
     }
 
-    pub(crate) fn read(bytes: &'de [u8]) -> Result<Self, Error> {
+    pub(crate) fn read(bytes: &'de [u8]) -> Result<Self, Failure> {
         let rest = bytes.strip_prefix(&MAGIC).ok_or(Error::Magic)?;
         let (len, rest) = rest.split_first_chunk::<8>().ok_or(Error::Truncated)?;
         let len = usize::try_from(u64::from_be_bytes(*len)).map_err(|_| Error::Truncated)?;
@@ -54,7 +55,7 @@ impl<'de> Tables<'de> {
         let (body, tables) = rest.split_at_checked(len).ok_or(Error::Truncated)?;
         let mut input = Input { bytes: tables };
         if input.array()? != 2 {
-            return Err(Error::Table("tables"));
+            return Err(Error::Table("tables").into());
         }
         let texts = |input: &mut Input<'de>| (0..input.array()?).map(|_| input.text()).collect::<Result<Vec<_>, _>>();
         let mut shapes = Vec::new();
@@ -64,7 +65,7 @@ impl<'de> Tables<'de> {
         let variants = texts(&mut input)?;
         match input.bytes.len() {
             0 => Ok(Tables { body, shapes, variants }),
-            more => Err(Error::Trailing(more)),
+            more => Err(Error::Trailing(more).into()),
         }
     }
 }
@@ -76,82 +77,82 @@ struct Input<'de> {
 }
 
 impl<'de> Input<'de> {
-    fn peek(&self) -> Result<u8, Error> {
-        self.bytes.first().copied().ok_or(Error::Truncated)
+    fn peek(&self) -> Result<u8, Failure> {
+        Ok(self.bytes.first().copied().ok_or(Error::Truncated)?)
     }
 
-    fn take(&mut self, len: usize) -> Result<&'de [u8], Error> {
+    fn take(&mut self, len: usize) -> Result<&'de [u8], Failure> {
         let (head, rest) = self.bytes.split_at_checked(len).ok_or(Error::Truncated)?;
         self.bytes = rest;
         Ok(head)
     }
 
-    fn fixed<const LEN: usize>(&mut self) -> Result<[u8; LEN], Error> {
+    fn fixed<const LEN: usize>(&mut self) -> Result<[u8; LEN], Failure> {
         let (head, rest) = self.bytes.split_first_chunk::<LEN>().ok_or(Error::Truncated)?;
         self.bytes = rest;
         Ok(*head)
     }
 
-    fn byte(&mut self) -> Result<u8, Error> {
+    fn byte(&mut self) -> Result<u8, Failure> {
         let [byte] = self.fixed()?;
         Ok(byte)
     }
 
-    fn len8(&mut self) -> Result<usize, Error> {
+    fn len8(&mut self) -> Result<usize, Failure> {
         self.byte().map(usize::from)
     }
 
-    fn len16(&mut self) -> Result<usize, Error> {
+    fn len16(&mut self) -> Result<usize, Failure> {
         self.fixed().map(|bytes| usize::from(u16::from_be_bytes(bytes)))
     }
 
-    fn len32(&mut self) -> Result<usize, Error> {
-        usize::try_from(u32::from_be_bytes(self.fixed()?)).map_err(|_| Error::Truncated)
+    fn len32(&mut self) -> Result<usize, Failure> {
+        Ok(usize::try_from(u32::from_be_bytes(self.fixed()?)).map_err(|_| Error::Truncated)?)
     }
 
-    fn array(&mut self) -> Result<usize, Error> {
+    fn array(&mut self) -> Result<usize, Failure> {
         let len = match self.byte()? {
             fixed @ 0x90..=0x9f => usize::from(fixed - marker::FIXARRAY),
             marker::ARRAY16 => self.len16()?,
             marker::ARRAY32 => self.len32()?,
-            found => return Err(Error::Kind { expected: "a sequence", found }),
+            found => return Err(Error::Kind { expected: "a sequence", found }.into()),
         };
         // Each entry takes a byte at least.
-        if len > self.bytes.len() { Err(Error::Truncated) } else { Ok(len) }
+        if len > self.bytes.len() { Err(Error::Truncated.into()) } else { Ok(len) }
     }
 
-    fn map(&mut self) -> Result<usize, Error> {
+    fn map(&mut self) -> Result<usize, Failure> {
         let len = match self.byte()? {
             fixed @ 0x80..=0x8f => usize::from(fixed - marker::FIXMAP),
             marker::MAP16 => self.len16()?,
             marker::MAP32 => self.len32()?,
-            found => return Err(Error::Kind { expected: "a map", found }),
+            found => return Err(Error::Kind { expected: "a map", found }.into()),
         };
-        if len > self.bytes.len() { Err(Error::Truncated) } else { Ok(len) }
+        if len > self.bytes.len() { Err(Error::Truncated.into()) } else { Ok(len) }
     }
 
-    fn text(&mut self) -> Result<&'de str, Error> {
+    fn text(&mut self) -> Result<&'de str, Failure> {
         let len = match self.byte()? {
             fixed @ 0xa0..=0xbf => usize::from(fixed - marker::FIXSTR),
             marker::STR8 => self.len8()?,
             marker::STR16 => self.len16()?,
             marker::STR32 => self.len32()?,
-            found => return Err(Error::Kind { expected: "a text", found }),
+            found => return Err(Error::Kind { expected: "a text", found }.into()),
         };
-        std::str::from_utf8(self.take(len)?).map_err(|_| Error::Utf8)
+        Ok(std::str::from_utf8(self.take(len)?).map_err(|_| Error::Utf8)?)
     }
 
-    fn binary(&mut self) -> Result<&'de [u8], Error> {
+    fn binary(&mut self) -> Result<&'de [u8], Failure> {
         let len = match self.byte()? {
             marker::BIN8 => self.len8()?,
             marker::BIN16 => self.len16()?,
             marker::BIN32 => self.len32()?,
-            found => return Err(Error::Kind { expected: "bytes", found }),
+            found => return Err(Error::Kind { expected: "bytes", found }.into()),
         };
         self.take(len)
     }
 
-    fn number(&mut self) -> Result<Number, Error> {
+    fn number(&mut self) -> Result<Number, Failure> {
         let unsigned = Number::Unsigned;
         Ok(match self.byte()? {
             small @ 0..=marker::FIXINT_MAX => unsigned(small.into()),
@@ -166,20 +167,20 @@ impl<'de> Input<'de> {
             marker::I64 => Number::Signed(i64::from_be_bytes(self.fixed()?)),
             marker::F32 => Number::Float(f32::from_be_bytes(self.fixed()?).into()),
             marker::F64 => Number::Float(f64::from_be_bytes(self.fixed()?)),
-            found => return Err(Error::Kind { expected: "a number", found }),
+            found => return Err(Error::Kind { expected: "a number", found }.into()),
         })
     }
 
     /// A number that refers to a table.
-    fn reference(&mut self) -> Result<usize, Error> {
+    fn reference(&mut self) -> Result<usize, Failure> {
         match self.number()? {
-            Number::Unsigned(number) => usize::try_from(number).map_err(|_| Error::Table("a number")),
-            _ => Err(Error::Table("a number")),
+            Number::Unsigned(number) => usize::try_from(number).map_err(|_| Error::Table("a number").into()),
+            _ => Err(Error::Table("a number").into()),
         }
     }
 
     /// Passes over one value, however deep, in constant stack.
-    fn skip(&mut self) -> Result<(), Error> {
+    fn skip(&mut self) -> Result<(), Failure> {
         let mut left: usize = 1;
         while left > 0 {
             left -= 1;
@@ -210,7 +211,7 @@ impl<'de> Input<'de> {
 }
 
 /// The fields of a struct in plain MessagePack, each with the bytes of its value.
-pub(crate) fn entries(bytes: &[u8]) -> Result<Vec<(&str, &[u8])>, Error> {
+pub(crate) fn entries(bytes: &[u8]) -> Result<Vec<(&str, &[u8])>, Failure> {
     let mut input = Input { bytes };
     let mut entries = Vec::new();
     for _ in 0..input.map()? {
@@ -249,24 +250,24 @@ impl<'t, 'de> Decoder<'t, 'de> {
         Decoder { tables, input: Input { bytes: tables.body }, field: None, depth: 0, human_readable }
     }
 
-    pub(crate) fn finish(self) -> Result<(), Error> {
+    pub(crate) fn finish(self) -> Result<(), Failure> {
         match self.input.bytes.len() {
             0 => Ok(()),
-            more => Err(Error::Trailing(more)),
+            more => Err(Error::Trailing(more).into()),
         }
     }
 
     /// Begins a value within a value. An error ends all reading, so nothing counts back then.
-    fn enter(&mut self) -> Result<(), Error> {
+    fn enter(&mut self) -> Result<(), Failure> {
         self.depth += 1;
-        if self.depth > DEPTH_MAX { Err(Error::Depth) } else { Ok(()) }
+        if self.depth > DEPTH_MAX { Err(Error::Depth.into()) } else { Ok(()) }
     }
 
     fn leave(&mut self) {
         self.depth -= 1;
     }
 
-    fn number<V: Visitor<'de>>(&mut self, visitor: V) -> Result<V::Value, Error> {
+    fn number<V: Visitor<'de>>(&mut self, visitor: V) -> Result<V::Value, Failure> {
         match self.input.number()? {
             Number::Unsigned(value) => visitor.visit_u64(value),
             Number::Signed(value) => visitor.visit_i64(value),
@@ -274,7 +275,7 @@ impl<'t, 'de> Decoder<'t, 'de> {
         }
     }
 
-    fn sequence<V: Visitor<'de>>(&mut self, left: usize, visitor: V) -> Result<V::Value, Error> {
+    fn sequence<V: Visitor<'de>>(&mut self, left: usize, visitor: V) -> Result<V::Value, Failure> {
         self.enter()?;
         let mut sequence = Sequence { decoder: self, left };
         let value = visitor.visit_seq(&mut sequence)?;
@@ -282,12 +283,12 @@ impl<'t, 'de> Decoder<'t, 'de> {
         Ok(value)
     }
 
-    fn map<V: Visitor<'de>>(&mut self, visitor: V) -> Result<V::Value, Error> {
+    fn map<V: Visitor<'de>>(&mut self, visitor: V) -> Result<V::Value, Failure> {
         let left = self.input.map()?;
         self.keyed(Keys::Read { left }, visitor)
     }
 
-    fn keyed<V: Visitor<'de>>(&mut self, keys: Keys<'t, 'de>, visitor: V) -> Result<V::Value, Error> {
+    fn keyed<V: Visitor<'de>>(&mut self, keys: Keys<'t, 'de>, visitor: V) -> Result<V::Value, Failure> {
         self.enter()?;
         let mut map = Map { decoder: self, keys };
         let value = visitor.visit_map(&mut map)?;
@@ -296,7 +297,7 @@ impl<'t, 'de> Decoder<'t, 'de> {
     }
 
     /// Where the names of a struct's fields are.
-    fn fields(&mut self, name: &str, fields: &'static [&'static str]) -> Result<Keys<'t, 'de>, Error> {
+    fn fields(&mut self, name: &str, fields: &'static [&'static str]) -> Result<Keys<'t, 'de>, Failure> {
         if matches!(self.input.peek()?, 0x80..=0x8f | marker::MAP16 | marker::MAP32) {
             return Ok(Keys::Read { left: self.input.map()? });
         }
@@ -304,7 +305,7 @@ impl<'t, 'de> Decoder<'t, 'de> {
         let tables = self.tables;
         let shape = tables.shapes.get(self.input.reference()?).ok_or(Error::Table("a shape"))?;
         if len != shape.fields.len() + 1 {
-            return Err(Error::Table("a shape of another length"));
+            return Err(Error::Table("a shape of another length").into());
         }
         Ok(if shape.is_exactly(fields) && !HAND_WRITTEN.contains(&name) {
             Keys::Position { next: 0, end: fields.len() as u64 }
@@ -313,13 +314,13 @@ impl<'t, 'de> Decoder<'t, 'de> {
         })
     }
 
-    fn variant(&mut self) -> Result<&'de str, Error> {
+    fn variant(&mut self) -> Result<&'de str, Failure> {
         let number = self.input.reference()?;
-        self.tables.variants.get(number).copied().ok_or(Error::Table("a variant"))
+        Ok(self.tables.variants.get(number).copied().ok_or(Error::Table("a variant"))?)
     }
 
     /// The name of a variant, and in what form its content follows.
-    fn enumeration(&mut self) -> Result<(&'de str, Content), Error> {
+    fn enumeration(&mut self) -> Result<(&'de str, Content), Failure> {
         match self.input.peek()? {
             0x90..=0x9f | marker::ARRAY16 | marker::ARRAY32 => {
                 let values = self.input.array()?.checked_sub(1).ok_or(Error::Table("a variant"))?;
@@ -328,7 +329,7 @@ impl<'t, 'de> Decoder<'t, 'de> {
             0xa0..=0xbf | marker::STR8 | marker::STR16 | marker::STR32 => Ok((self.input.text()?, Content::Nothing)),
             0x80..=0x8f | marker::MAP16 | marker::MAP32 => match self.input.map()? {
                 1 => Ok((self.input.text()?, Content::Whole)),
-                _ => Err(Error::Table("a variant")),
+                _ => Err(Error::Table("a variant").into()),
             },
             _ => Ok((self.variant()?, Content::Nothing)),
         }
@@ -341,19 +342,19 @@ struct Sequence<'a, 't, 'de> {
 }
 
 impl Sequence<'_, '_, '_> {
-    fn finish(self) -> Result<(), Error> {
+    fn finish(self) -> Result<(), Failure> {
         self.decoder.leave();
         match self.left {
             0 => Ok(()),
-            _ => Err(Error::Table("a sequence longer than what reads it")),
+            _ => Err(Error::Table("a sequence longer than what reads it").into()),
         }
     }
 }
 
 impl<'de> de::SeqAccess<'de> for &mut Sequence<'_, '_, 'de> {
-    type Error = Error;
+    type Error = Failure;
 
-    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Error> {
+    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Failure> {
         if self.left == 0 {
             return Ok(None);
         }
@@ -417,30 +418,30 @@ impl<'de> Map<'_, '_, 'de> {
         self.decoder.field.is_some()
     }
 
-    fn finish(self) -> Result<(), Error> {
+    fn finish(self) -> Result<(), Failure> {
         self.decoder.leave();
         match self.left() {
             0 => Ok(()),
-            _ => Err(Error::Table("a map longer than what reads it")),
+            _ => Err(Error::Table("a map longer than what reads it").into()),
         }
     }
 }
 
 impl<'de> de::MapAccess<'de> for &mut Map<'_, '_, 'de> {
-    type Error = Error;
+    type Error = Failure;
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Error> {
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Failure> {
         if !self.advance() {
             return Ok(None);
         }
         let key = seed.deserialize(&mut *self.decoder)?;
         match self.decoder.field {
             None => Ok(Some(key)),
-            Some(_) => Err(Error::Table("a field whose name is read as something else")),
+            Some(_) => Err(Error::Table("a field whose name is read as something else").into()),
         }
     }
 
-    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Failure> {
         seed.deserialize(&mut *self.decoder)
     }
 
@@ -467,35 +468,35 @@ enum Content {
 }
 
 impl<'de> de::EnumAccess<'de> for Enum<'_, '_, 'de> {
-    type Error = Error;
+    type Error = Failure;
     type Variant = Self;
 
-    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Self), Error> {
-        let deserializer: BorrowedStrDeserializer<'de, Error> = BorrowedStrDeserializer::new(self.variant);
+    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Self), Failure> {
+        let deserializer: BorrowedStrDeserializer<'de, Failure> = BorrowedStrDeserializer::new(self.variant);
         Ok((seed.deserialize(deserializer)?, self))
     }
 }
 
 impl Content {
-    fn one(self) -> Result<(), Error> {
+    fn one(self) -> Result<(), Failure> {
         match self {
             Content::Values(1) | Content::Whole => Ok(()),
-            Content::Nothing | Content::Values(_) => Err(Error::Table("a variant with other content")),
+            Content::Nothing | Content::Values(_) => Err(Error::Table("a variant with other content").into()),
         }
     }
 }
 
 impl<'de> de::VariantAccess<'de> for Enum<'_, '_, 'de> {
-    type Error = Error;
+    type Error = Failure;
 
-    fn unit_variant(self) -> Result<(), Error> {
+    fn unit_variant(self) -> Result<(), Failure> {
         match self.content {
             Content::Nothing => Ok(()),
-            _ => Err(Error::Table("a variant with content where none belongs")),
+            _ => Err(Error::Table("a variant with content where none belongs").into()),
         }
     }
 
-    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, Error> {
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, Failure> {
         self.content.one()?;
         self.decoder.enter()?;
         let value = seed.deserialize(&mut *self.decoder)?;
@@ -503,15 +504,15 @@ impl<'de> de::VariantAccess<'de> for Enum<'_, '_, 'de> {
         Ok(value)
     }
 
-    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Error> {
+    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Failure> {
         match self.content {
             Content::Values(values) if values == len => self.decoder.sequence(len, visitor),
             Content::Whole => de::Deserializer::deserialize_seq(self.decoder, visitor),
-            _ => Err(Error::Table("a variant with other content")),
+            _ => Err(Error::Table("a variant with other content").into()),
         }
     }
 
-    fn struct_variant<V: Visitor<'de>>(self, fields: &'static [&'static str], visitor: V) -> Result<V::Value, Error> {
+    fn struct_variant<V: Visitor<'de>>(self, fields: &'static [&'static str], visitor: V) -> Result<V::Value, Failure> {
         self.content.one()?;
         let keys = self.decoder.fields("", fields)?;
         self.decoder.keyed(keys, visitor)
@@ -519,7 +520,7 @@ impl<'de> de::VariantAccess<'de> for Enum<'_, '_, 'de> {
 }
 
 impl<'de> de::Deserializer<'de> for &mut Decoder<'_, 'de> {
-    type Error = Error;
+    type Error = Failure;
 
     fn is_human_readable(&self) -> bool {
         self.human_readable
@@ -527,7 +528,7 @@ impl<'de> de::Deserializer<'de> for &mut Decoder<'_, 'de> {
 
     /// For types that take what there is, such as `serde_bytes`. Structs and enums need `deserialize_struct` and
     /// `deserialize_enum`, since nothing marks them.
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         match self.input.peek()? {
             marker::NIL => self.deserialize_unit(visitor),
             marker::TRUE | marker::FALSE => self.deserialize_bool(visitor),
@@ -539,67 +540,67 @@ impl<'de> de::Deserializer<'de> for &mut Decoder<'_, 'de> {
         }
     }
 
-    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         match self.input.byte()? {
             marker::TRUE => visitor.visit_bool(true),
             marker::FALSE => visitor.visit_bool(false),
-            found => Err(Error::Kind { expected: "true or false", found }),
+            found => Err(Error::Kind { expected: "true or false", found }.into()),
         }
     }
 
-    fn deserialize_i8<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_i8<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         self.number(visitor)
     }
 
-    fn deserialize_i16<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_i16<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         self.number(visitor)
     }
 
-    fn deserialize_i32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_i32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         self.number(visitor)
     }
 
-    fn deserialize_i64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_i64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         self.number(visitor)
     }
 
-    fn deserialize_u8<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_u8<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         self.number(visitor)
     }
 
-    fn deserialize_u16<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_u16<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         self.number(visitor)
     }
 
-    fn deserialize_u32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_u32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         self.number(visitor)
     }
 
-    fn deserialize_u64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_u64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         self.number(visitor)
     }
 
-    fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         self.number(visitor)
     }
 
-    fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         self.number(visitor)
     }
 
-    fn deserialize_char<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_char<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         self.deserialize_str(visitor)
     }
 
-    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         visitor.visit_borrowed_str(self.input.text()?)
     }
 
-    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         self.deserialize_str(visitor)
     }
 
-    fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         // What comes from JSON has them as numbers.
         if self.human_readable && matches!(self.input.peek()?, 0x90..=0x9f | marker::ARRAY16 | marker::ARRAY32) {
             return self.deserialize_seq(visitor);
@@ -607,11 +608,11 @@ impl<'de> de::Deserializer<'de> for &mut Decoder<'_, 'de> {
         visitor.visit_borrowed_bytes(self.input.binary()?)
     }
 
-    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         self.deserialize_bytes(visitor)
     }
 
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         if self.input.peek()? == marker::NIL {
             self.input.byte()?;
             return visitor.visit_none();
@@ -622,30 +623,30 @@ impl<'de> de::Deserializer<'de> for &mut Decoder<'_, 'de> {
         Ok(value)
     }
 
-    fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         match self.input.byte()? {
             marker::NIL => visitor.visit_unit(),
-            found => Err(Error::Kind { expected: "nothing", found }),
+            found => Err(Error::Kind { expected: "nothing", found }.into()),
         }
     }
 
-    fn deserialize_unit_struct<V: Visitor<'de>>(self, _name: &'static str, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_unit_struct<V: Visitor<'de>>(self, _name: &'static str, visitor: V) -> Result<V::Value, Failure> {
         self.deserialize_unit(visitor)
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _name: &'static str, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _name: &'static str, visitor: V) -> Result<V::Value, Failure> {
         self.enter()?;
         let value = visitor.visit_newtype_struct(&mut *self)?;
         self.leave();
         Ok(value)
     }
 
-    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         let len = self.input.array()?;
         self.sequence(len, visitor)
     }
 
-    fn deserialize_tuple<V: Visitor<'de>>(self, _len: usize, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_tuple<V: Visitor<'de>>(self, _len: usize, visitor: V) -> Result<V::Value, Failure> {
         self.deserialize_seq(visitor)
     }
 
@@ -654,11 +655,11 @@ impl<'de> de::Deserializer<'de> for &mut Decoder<'_, 'de> {
         _name: &'static str,
         _len: usize,
         visitor: V,
-    ) -> Result<V::Value, Error> {
+    ) -> Result<V::Value, Failure> {
         self.deserialize_seq(visitor)
     }
 
-    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         self.map(visitor)
     }
 
@@ -667,7 +668,7 @@ impl<'de> de::Deserializer<'de> for &mut Decoder<'_, 'de> {
         name: &'static str,
         fields: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Error> {
+    ) -> Result<V::Value, Failure> {
         let keys = self.fields(name, fields)?;
         self.keyed(keys, visitor)
     }
@@ -677,12 +678,12 @@ impl<'de> de::Deserializer<'de> for &mut Decoder<'_, 'de> {
         _name: &'static str,
         _variants: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Error> {
+    ) -> Result<V::Value, Failure> {
         let (variant, content) = self.enumeration()?;
         visitor.visit_enum(Enum { decoder: self, variant, content })
     }
 
-    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         match self.field.take() {
             Some(Field::Position(position)) => visitor.visit_u64(position),
             Some(Field::Name(name)) => visitor.visit_borrowed_str(name),
@@ -690,7 +691,7 @@ impl<'de> de::Deserializer<'de> for &mut Decoder<'_, 'de> {
         }
     }
 
-    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         self.input.skip()?;
         visitor.visit_unit()
     }

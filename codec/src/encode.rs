@@ -2,6 +2,7 @@
 
 use serde::ser::{self, Serialize};
 
+use crate::failure::Failure;
 use crate::{Error, HEADER_LEN, MAGIC, marker};
 
 /// Places where a shape is looked for first, by its first field's name and number of fields.
@@ -100,9 +101,9 @@ impl Encoder {
         self.unsigned(number as u64);
     }
 
-    fn counted(&mut self, len: Option<usize>, kind: Kind) -> Result<Counted<'_>, Error> {
+    fn counted(&mut self, len: Option<usize>, kind: Kind) -> Result<Counted<'_>, Failure> {
         if len.is_some_and(|len| u32::try_from(len).is_err()) {
-            return Err(Error::Unsupported("a collection of more than 2^32 entries"));
+            return Err(Error::Unsupported("a collection of more than 2^32 entries").into());
         }
         let at = self.out.len();
         match (len, kind) {
@@ -140,10 +141,10 @@ pub(crate) struct Counted<'a> {
 }
 
 impl Counted<'_> {
-    fn finish(self) -> Result<(), Error> {
+    fn finish(self) -> Result<(), Failure> {
         match self.told {
             Some(told) if told == self.count => Ok(()),
-            Some(_) => Err(Error::Custom("a collection that has another length than it told".into())),
+            Some(_) => Err(Error::Custom("a collection that has another length than it told".into()).into()),
             None => {
                 let count = u32::try_from(self.count)
                     .map_err(|_| Error::Unsupported("a collection of more than 2^32 entries"))?;
@@ -153,7 +154,7 @@ impl Counted<'_> {
         }
     }
 
-    fn element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+    fn element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Failure> {
         self.count += 1;
         value.serialize(&mut *self.encoder)
     }
@@ -173,7 +174,13 @@ pub(crate) struct Structure<'a> {
 }
 
 impl Structure<'_> {
-    fn field<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result<(), Error> {
+    fn field<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result<(), Failure> {
+        self.name(name);
+        value.serialize(&mut *self.encoder)
+    }
+
+    /// Notes the name of the next field.
+    fn name(&mut self, name: &'static str) {
         if self.fields.is_empty() {
             let shape = self.encoder.shapes.get(self.candidate).map_or(&[][..], Vec::as_slice);
             let same = shape.get(self.index).is_some_and(|&known| std::ptr::eq(known, name) || known == name);
@@ -185,13 +192,12 @@ impl Structure<'_> {
             self.fields.push(name);
         }
         self.index += 1;
-        value.serialize(&mut *self.encoder)
     }
 
-    fn finish(self) -> Result<(), Error> {
+    fn finish(self) -> Result<(), Failure> {
         let Structure { encoder, at, slot, candidate, index, mut fields, told } = self;
         if index != told {
-            return Err(Error::Custom("a struct that has another number of fields than it told".into()));
+            return Err(Error::Custom("a struct that has another number of fields than it told".into()).into());
         }
         let known = encoder.shapes.get(candidate);
         let number = if fields.is_empty() && known.is_some_and(|shape| shape.len() == index) {
@@ -221,7 +227,7 @@ impl Structure<'_> {
 
 impl<'a> ser::Serializer for &'a mut Encoder {
     type Ok = ();
-    type Error = Error;
+    type Error = Failure;
     type SerializeSeq = Counted<'a>;
     type SerializeTuple = Counted<'a>;
     type SerializeTupleStruct = Counted<'a>;
@@ -234,100 +240,100 @@ impl<'a> ser::Serializer for &'a mut Encoder {
         false
     }
 
-    fn serialize_bool(self, value: bool) -> Result<(), Error> {
+    fn serialize_bool(self, value: bool) -> Result<(), Failure> {
         self.out.push(if value { marker::TRUE } else { marker::FALSE });
         Ok(())
     }
 
-    fn serialize_i8(self, value: i8) -> Result<(), Error> {
+    fn serialize_i8(self, value: i8) -> Result<(), Failure> {
         self.serialize_i64(value.into())
     }
 
-    fn serialize_i16(self, value: i16) -> Result<(), Error> {
+    fn serialize_i16(self, value: i16) -> Result<(), Failure> {
         self.serialize_i64(value.into())
     }
 
-    fn serialize_i32(self, value: i32) -> Result<(), Error> {
+    fn serialize_i32(self, value: i32) -> Result<(), Failure> {
         self.serialize_i64(value.into())
     }
 
-    fn serialize_i64(self, value: i64) -> Result<(), Error> {
+    fn serialize_i64(self, value: i64) -> Result<(), Failure> {
         self.signed(value);
         Ok(())
     }
 
-    fn serialize_u8(self, value: u8) -> Result<(), Error> {
+    fn serialize_u8(self, value: u8) -> Result<(), Failure> {
         self.serialize_u64(value.into())
     }
 
-    fn serialize_u16(self, value: u16) -> Result<(), Error> {
+    fn serialize_u16(self, value: u16) -> Result<(), Failure> {
         self.serialize_u64(value.into())
     }
 
-    fn serialize_u32(self, value: u32) -> Result<(), Error> {
+    fn serialize_u32(self, value: u32) -> Result<(), Failure> {
         self.serialize_u64(value.into())
     }
 
-    fn serialize_u64(self, value: u64) -> Result<(), Error> {
+    fn serialize_u64(self, value: u64) -> Result<(), Failure> {
         self.unsigned(value);
         Ok(())
     }
 
-    fn serialize_f32(self, value: f32) -> Result<(), Error> {
+    fn serialize_f32(self, value: f32) -> Result<(), Failure> {
         self.put(marker::F32, &value.to_be_bytes());
         Ok(())
     }
 
-    fn serialize_f64(self, value: f64) -> Result<(), Error> {
+    fn serialize_f64(self, value: f64) -> Result<(), Failure> {
         self.put(marker::F64, &value.to_be_bytes());
         Ok(())
     }
 
-    fn serialize_char(self, value: char) -> Result<(), Error> {
+    fn serialize_char(self, value: char) -> Result<(), Failure> {
         self.text(value.encode_utf8(&mut [0; 4]));
         Ok(())
     }
 
-    fn serialize_str(self, value: &str) -> Result<(), Error> {
+    fn serialize_str(self, value: &str) -> Result<(), Failure> {
         if u32::try_from(value.len()).is_err() {
-            return Err(Error::Unsupported("a text of more than 2^32 bytes"));
+            return Err(Error::Unsupported("a text of more than 2^32 bytes").into());
         }
         self.text(value);
         Ok(())
     }
 
-    fn serialize_bytes(self, value: &[u8]) -> Result<(), Error> {
+    fn serialize_bytes(self, value: &[u8]) -> Result<(), Failure> {
         if u32::try_from(value.len()).is_err() {
-            return Err(Error::Unsupported("a string of more than 2^32 bytes"));
+            return Err(Error::Unsupported("a string of more than 2^32 bytes").into());
         }
         self.sized(None, [Some(marker::BIN8), Some(marker::BIN16), Some(marker::BIN32)], value.len());
         self.out.extend_from_slice(value);
         Ok(())
     }
 
-    fn serialize_none(self) -> Result<(), Error> {
+    fn serialize_none(self) -> Result<(), Failure> {
         self.serialize_unit()
     }
 
-    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), Error> {
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), Failure> {
         value.serialize(self)
     }
 
-    fn serialize_unit(self) -> Result<(), Error> {
+    fn serialize_unit(self) -> Result<(), Failure> {
         self.out.push(marker::NIL);
         Ok(())
     }
 
-    fn serialize_unit_struct(self, _name: &'static str) -> Result<(), Error> {
+    fn serialize_unit_struct(self, _name: &'static str) -> Result<(), Failure> {
         self.serialize_unit()
     }
 
-    fn serialize_unit_variant(self, _name: &'static str, _index: u32, variant: &'static str) -> Result<(), Error> {
+    fn serialize_unit_variant(self, _name: &'static str, _index: u32, variant: &'static str) -> Result<(), Failure> {
         self.variant(variant);
         Ok(())
     }
 
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _name: &'static str, value: &T) -> Result<(), Error> {
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _name: &'static str, value: &T) -> Result<(), Failure> {
         value.serialize(self)
     }
 
@@ -337,21 +343,21 @@ impl<'a> ser::Serializer for &'a mut Encoder {
         _index: u32,
         variant: &'static str,
         value: &T,
-    ) -> Result<(), Error> {
+    ) -> Result<(), Failure> {
         self.array(2);
         self.variant(variant);
         value.serialize(self)
     }
 
-    fn serialize_seq(self, len: Option<usize>) -> Result<Counted<'a>, Error> {
+    fn serialize_seq(self, len: Option<usize>) -> Result<Counted<'a>, Failure> {
         self.counted(len, Kind::Array)
     }
 
-    fn serialize_tuple(self, len: usize) -> Result<Counted<'a>, Error> {
+    fn serialize_tuple(self, len: usize) -> Result<Counted<'a>, Failure> {
         self.counted(Some(len), Kind::Array)
     }
 
-    fn serialize_tuple_struct(self, _name: &'static str, len: usize) -> Result<Counted<'a>, Error> {
+    fn serialize_tuple_struct(self, _name: &'static str, len: usize) -> Result<Counted<'a>, Failure> {
         self.counted(Some(len), Kind::Array)
     }
 
@@ -361,18 +367,18 @@ impl<'a> ser::Serializer for &'a mut Encoder {
         _index: u32,
         variant: &'static str,
         len: usize,
-    ) -> Result<Counted<'a>, Error> {
+    ) -> Result<Counted<'a>, Failure> {
         let at = self.out.len();
         self.array(len + 1);
         self.variant(variant);
         Ok(Counted { encoder: self, told: Some(len), count: 0, at })
     }
 
-    fn serialize_map(self, len: Option<usize>) -> Result<Counted<'a>, Error> {
+    fn serialize_map(self, len: Option<usize>) -> Result<Counted<'a>, Failure> {
         self.counted(len, Kind::Map)
     }
 
-    fn serialize_struct(self, name: &'static str, len: usize) -> Result<Structure<'a>, Error> {
+    fn serialize_struct(self, name: &'static str, len: usize) -> Result<Structure<'a>, Failure> {
         Ok(self.structure(name, len))
     }
 
@@ -382,7 +388,7 @@ impl<'a> ser::Serializer for &'a mut Encoder {
         _index: u32,
         variant: &'static str,
         len: usize,
-    ) -> Result<Structure<'a>, Error> {
+    ) -> Result<Structure<'a>, Failure> {
         self.array(2);
         self.variant(variant);
         Ok(self.structure(variant, len))
@@ -391,95 +397,95 @@ impl<'a> ser::Serializer for &'a mut Encoder {
 
 impl ser::SerializeSeq for Counted<'_> {
     type Ok = ();
-    type Error = Error;
+    type Error = Failure;
 
-    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Failure> {
         self.element(value)
     }
 
-    fn end(self) -> Result<(), Error> {
+    fn end(self) -> Result<(), Failure> {
         self.finish()
     }
 }
 
 impl ser::SerializeTuple for Counted<'_> {
     type Ok = ();
-    type Error = Error;
+    type Error = Failure;
 
-    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Failure> {
         self.element(value)
     }
 
-    fn end(self) -> Result<(), Error> {
+    fn end(self) -> Result<(), Failure> {
         self.finish()
     }
 }
 
 impl ser::SerializeTupleStruct for Counted<'_> {
     type Ok = ();
-    type Error = Error;
+    type Error = Failure;
 
-    fn serialize_field<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+    fn serialize_field<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Failure> {
         self.element(value)
     }
 
-    fn end(self) -> Result<(), Error> {
+    fn end(self) -> Result<(), Failure> {
         self.finish()
     }
 }
 
 impl ser::SerializeTupleVariant for Counted<'_> {
     type Ok = ();
-    type Error = Error;
+    type Error = Failure;
 
-    fn serialize_field<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+    fn serialize_field<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Failure> {
         self.element(value)
     }
 
-    fn end(self) -> Result<(), Error> {
+    fn end(self) -> Result<(), Failure> {
         self.finish()
     }
 }
 
 impl ser::SerializeMap for Counted<'_> {
     type Ok = ();
-    type Error = Error;
+    type Error = Failure;
 
-    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Error> {
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Failure> {
         self.element(key)
     }
 
-    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Failure> {
         value.serialize(&mut *self.encoder)
     }
 
-    fn end(self) -> Result<(), Error> {
+    fn end(self) -> Result<(), Failure> {
         self.finish()
     }
 }
 
 impl ser::SerializeStruct for Structure<'_> {
     type Ok = ();
-    type Error = Error;
+    type Error = Failure;
 
-    fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result<(), Error> {
+    fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result<(), Failure> {
         self.field(name, value)
     }
 
-    fn end(self) -> Result<(), Error> {
+    fn end(self) -> Result<(), Failure> {
         self.finish()
     }
 }
 
 impl ser::SerializeStructVariant for Structure<'_> {
     type Ok = ();
-    type Error = Error;
+    type Error = Failure;
 
-    fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result<(), Error> {
+    fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result<(), Failure> {
         self.field(name, value)
     }
 
-    fn end(self) -> Result<(), Error> {
+    fn end(self) -> Result<(), Failure> {
         self.finish()
     }
 }

@@ -31,6 +31,7 @@ pub mod plain;
 
 mod decode;
 mod encode;
+mod failure;
 mod keep;
 mod marker;
 
