@@ -43,6 +43,7 @@ mod mounts;
 pub mod move_obstacle;
 mod namespace_settings;
 pub mod nested;
+mod network_obstacles;
 pub mod offer;
 mod own_namespaces;
 mod partial;

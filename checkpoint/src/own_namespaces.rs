@@ -20,6 +20,7 @@ use crate::error::{Error, Result};
 use crate::image::{NamespaceContent, OwnNamespace, ProcessState, TreeImage};
 use crate::namespace_settings;
 use crate::nested::make::Made;
+use crate::network_obstacles;
 use crate::sandbox::Inside;
 use crate::stubs::Stubs;
 use crate::sysv;
@@ -55,9 +56,8 @@ pub(crate) fn obstacle(inside: &Inside, process: u32, name: &str) -> Option<Stri
     }
     match name {
         "net" => {
-            let links = enter_kinds(pid, libc::CLONE_NEWNET, || Netlink::open()?.links()).ok()?;
-            let other = links.into_iter().find(|link| link.name != "lo")?;
-            Some(format!("it is in a network of its own with the device {}; remove that", other.name))
+            let found = network_obstacles::find(pid, &["lo"]).ok()?;
+            found.first().map(|what| format!("it is in a network of its own with {what}"))
         }
         "ipc" => {
             let is_segment = |mapping: &vm::Mapping| mapping.shared && mapping.name.starts_with(b"/SYSV");

@@ -2,7 +2,7 @@
 
 use std::cell::OnceCell;
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 
@@ -22,6 +22,7 @@ use crate::memory::{self, TrackedProcess};
 use crate::move_obstacle::MoveObstacle;
 use crate::nested;
 use crate::nested::look::{JobPaths, Look};
+use crate::network_obstacles::{self, DEVICES_OF_A_JOB};
 use crate::offer::{Offer, ProcessSummary, RequiredFile, WrittenFile};
 use crate::own_namespaces;
 use crate::restore;
@@ -46,7 +47,7 @@ impl Inside {
             living.push(TrackedProcess { process, parent: stat.parent, session: stat.session, terminal, pid });
         }
         // A child of vfork borrows its parent's memory until it executes a program.
-        let pids: BTreeMap<u32, Pid> = living.iter().map(|p| (p.process, p.pid)).collect();
+        let pids: HashMap<u32, Pid> = living.iter().map(|p| (p.process, p.pid)).collect();
         living.retain(|process| pids.get(&process.parent).is_none_or(|parent| !share_memory(*parent, process.pid)));
         sort_by_descent(&mut living, |process| (process.process, process.parent));
         Ok(living)
@@ -74,8 +75,8 @@ fn share_memory(one: Pid, other: Pid) -> bool {
 /// Sorts so that every parent comes before its children. `numbers` gives an item's own number and its parent's.
 pub(crate) fn sort_by_descent<T>(items: &mut Vec<T>, numbers: impl Fn(&T) -> (u32, u32)) {
     let mut rest: Vec<T> = std::mem::take(items);
-    let all: BTreeSet<u32> = rest.iter().map(|item| numbers(item).0).collect();
-    let mut placed: BTreeSet<u32> = BTreeSet::new();
+    let all: HashSet<u32> = rest.iter().map(|item| numbers(item).0).collect();
+    let mut placed: HashSet<u32> = HashSet::new();
     while !rest.is_empty() {
         let before = rest.len();
         let mut later = Vec::new();
@@ -137,6 +138,9 @@ pub(crate) fn obstacles(
         }
     }
     reasons.extend(inside.first_mounts.obstacles(inside.init));
+    let added = network_obstacles::find(inside.init, &DEVICES_OF_A_JOB)
+        .map_err(|error| Error::system("looking at its network", error))?;
+    reasons.extend(added.iter().map(|what| MoveObstacle::new(INIT, "network", format!("the job has added {what}"))));
     reasons.extend(judge_nested(inside, processes)?);
     reasons.extend(sysv::obstacles(inside.init)?);
     reasons.extend(shm::obstacles(inside.init, processes)?);
@@ -162,7 +166,7 @@ fn judge_nested(inside: &Inside, processes: &[TrackedProcess]) -> Result<Vec<Mov
     let pid_of = |process: u32| processes.iter().find(|known| known.process == process).map(|known| known.pid);
     let mapped = OnceCell::new();
     let is_mapped = |(device, inode): ((u32, u32), u64)| {
-        let mappings = || -> BTreeSet<((u32, u32), u64)> {
+        let mappings = || -> HashSet<((u32, u32), u64)> {
             let all = processes.iter().flat_map(|process| vm::maps(process.pid).unwrap_or_default());
             all.map(|mapping| (mapping.device, mapping.inode)).collect()
         };

@@ -67,3 +67,29 @@ fn ping_loses_nothing() {
     let logs = fixture.logs("B", "ping");
     assert!(logs.contains(" 20 received, 0% packet loss"), "{exit:?}: {logs}");
 }
+
+/// A job that came out of a move without its firewall would be open to all, and nobody would know.
+#[test]
+fn devices_and_firewall_rules_keep_a_job_until_they_are_removed() {
+    let fixture = Fixture::new();
+    let cue = fixture.path("cue");
+    let remedies = ["ip link delete extra", "nft delete table inet ruled", "nft delete table ip6 closed"];
+    let script = format!(
+        "ip link add extra type bridge
+         nft 'table inet ruled {{ chain c {{ type filter hook input priority 0; udp dport 9 drop; }}; }}'
+         nft 'table ip6 closed {{ chain c {{ type filter hook input priority 0; policy drop; }}; }}'
+         nft 'table ip idle {{ chain c {{ type filter hook input priority 0; }}; }}'
+         echo added; until [ -e {cue} ]; do sleep 0.05; done; {}; echo removed; exec sleep 1000",
+        remedies.join("; ")
+    );
+    drop(fixture.run("A", "guarded", &["sh", "-ec", &script]));
+    fixture.wait_for_log("A", "guarded", "added");
+    let refusal = fixture.migd("A", &["move", "guarded", "B"]).output().expect("migd starts");
+    assert_eq!(refusal.status.code(), Some(3));
+    for said in [tests::fixture::text(&refusal.stderr), fixture.migd_output("A", &["inspect", "guarded"])] {
+        assert!(remedies.iter().all(|remedy| said.contains(remedy)), "{said}");
+    }
+    std::fs::write(cue, "").expect("the test's directory");
+    fixture.wait_for_log("A", "guarded", "removed");
+    fixture.move_job("guarded", "A", "B");
+}

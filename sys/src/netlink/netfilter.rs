@@ -1,6 +1,5 @@
-//! Two things that connection tracking needs to be told (nfnetlink: linux/netfilter/nf_tables.h and
-//! linux/netfilter/nfnetlink_conntrack.h): under which address clients behind this machine appear elsewhere, and which
-//! connections it must forget.
+//! Firewall and connection tracking (nfnetlink: linux/netfilter/nf_tables.h and linux/netfilter/nfnetlink_conntrack.h): which
+//! tables there are, under which address clients behind this machine appear elsewhere, and which connections must be forgotten.
 
 use std::io;
 use std::net::IpAddr;
@@ -24,11 +23,14 @@ const NEW_TABLE: u16 = TABLES;
 const GET_TABLE: u16 = TABLES | 1;
 const DELETE_TABLE: u16 = TABLES | 2;
 const NEW_CHAIN: u16 = TABLES | 3;
+const GET_CHAIN: u16 = TABLES | 4;
 const NEW_RULE: u16 = TABLES | 6;
+const GET_RULE: u16 = TABLES | 7;
 const TABLE_NAME: u16 = 1;
 const CHAIN_TABLE: u16 = 1;
 const CHAIN_NAME: u16 = 3;
 const CHAIN_HOOK: u16 = 4;
+const CHAIN_POLICY: u16 = 5;
 const CHAIN_TYPE: u16 = 7;
 const HOOK_NUMBER: u16 = 1;
 const HOOK_PRIORITY: u16 = 2;
@@ -116,6 +118,29 @@ impl Netfilter {
         }
     }
 
+    /// The tables that have a rule, or a chain whose policy is to drop, as nft(8) names them: "inet filter".
+    ///
+    /// # Errors
+    /// The error with which the kernel refuses the request.
+    pub fn tables_in_effect(&mut self) -> io::Result<Vec<String>> {
+        let mut tables = Vec::new();
+        for (kind, table) in [(GET_RULE, RULE_TABLE), (GET_CHAIN, CHAIN_TABLE)] {
+            self.0.exchange(Request::new(kind, NLM_F_DUMP, &[0; 4]), |_, body| {
+                let [family, _, _, _, attributes @ ..] = body else { return };
+                let find = |wanted| Attributes(attributes).find(|(kind, _)| *kind == wanted).map(|(_, value)| value);
+                if kind == GET_CHAIN && find(CHAIN_POLICY) != Some(&libc::NF_DROP.to_be_bytes()) {
+                    return;
+                }
+                let name = String::from_utf8_lossy(find(table).unwrap_or_default());
+                let name = format!("{} {}", family_name(*family), name.trim_end_matches('\0'));
+                if !tables.contains(&name) {
+                    tables.push(name);
+                }
+            })?;
+        }
+        Ok(tables)
+    }
+
     /// Carries out all requests or none.
     fn transact(&mut self, requests: Vec<Request>) -> io::Result<()> {
         let mark = |kind| Request::new(kind, 0, &[0, 0, 0, (TABLES >> 8) as u8]);
@@ -159,6 +184,17 @@ impl Netfilter {
             absent_is_fine(self.0.exchange(request, |_, _| {}))?;
         }
         Ok(found.len())
+    }
+}
+
+fn family_name(family: u8) -> &'static str {
+    match family.into() {
+        libc::NFPROTO_IPV4 => "ip",
+        libc::NFPROTO_IPV6 => "ip6",
+        libc::NFPROTO_ARP => "arp",
+        libc::NFPROTO_BRIDGE => "bridge",
+        libc::NFPROTO_NETDEV => "netdev",
+        _ => "inet",
     }
 }
 
