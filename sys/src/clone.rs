@@ -114,12 +114,19 @@ impl Launch {
             return Err(io::Error::from_raw_os_error(libc::EINVAL));
         }
         let [input, output, error] = self.stdio;
+        let path = self.env.iter().rfind(|(name, _)| name == "PATH").map(|(_, path)| path.clone());
         let mut command = Command::new(program);
         command.args(argv).env_clear().envs(self.env).current_dir(&self.cwd);
         command.stdin(input).stdout(output).stderr(error);
         // SAFETY: the function makes system calls only; it allocates nothing and takes no lock.
         unsafe { command.pre_exec(move || become_leader(&identity)) };
-        let child = command.spawn()?;
+        let child = command.spawn().map_err(|error| {
+            // execvp(3) says EACCES also of a program that is nowhere, if the user may not enter a directory of PATH.
+            let is_searched = error.raw_os_error() == Some(libc::EACCES) && !program.as_bytes().contains(&b'/');
+            let has_it = |directory| self.cwd.join(directory).join(program).exists();
+            let is_nowhere = is_searched && path.is_some_and(|path| !std::env::split_paths(&path).any(has_it));
+            if is_nowhere { io::Error::from_raw_os_error(libc::ENOENT) } else { error }
+        })?;
         let pid = i32::try_from(child.id()).map_err(|_| io::Error::from_raw_os_error(libc::ERANGE))?;
         Ok(Pid::from_raw(pid))
     }

@@ -266,3 +266,17 @@ fn a_job_neither_sees_the_daemon_nor_commands_it() {
         fixture.migd("A", &["run", "--", "sh", "-c", script, &lab, &program, &socket]).output().expect("migd starts");
     assert!(text(&output.stderr).contains("a job may not ask the daemon"), "{output:?}");
 }
+
+#[test]
+fn a_missing_program_is_called_missing_behind_a_closed_directory() {
+    let fixture = Fixture::new();
+    let closed = fixture.path("closed");
+    fs::create_dir(&closed).expect("the test's directory");
+    fs::copy("/bin/true", format!("{closed}/secret")).expect("the test's directory");
+    fs::set_permissions(&closed, std::os::unix::fs::PermissionsExt::from_mode(0o700)).expect("it is ours");
+    for (program, status) in [("nowhere", 127), ("secret", 126)] {
+        let mut command = fixture.migd("A", &["run", "--user", "nobody", "--", program]);
+        let output = command.env("PATH", format!("{closed}:/usr/bin")).output().expect("migd starts");
+        assert_eq!(output.status.code(), Some(status), "{}", text(&output.stderr));
+    }
+}
