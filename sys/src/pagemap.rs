@@ -168,13 +168,16 @@ impl Pagemap {
                 }
                 return Err(error);
             };
+            // After more than 512 runs the kernel may say where it last emptied its own buffer, and not where it ended.
+            let mut reached = argument.walk_end;
             for region in self.buffer.iter().take(count) {
+                reached = reached.max(region.end);
                 visit(*region);
             }
-            if argument.walk_end >= end || argument.walk_end <= at {
+            if reached >= end || reached <= at {
                 return Ok(());
             }
-            at = argument.walk_end;
+            at = reached;
         }
     }
 }
@@ -356,6 +359,22 @@ mod tests {
         if has_scan() {
             pagemap.scan(start, end, &own, |run| scanned.push((run.start - start, run.end - start))).expect("a scan");
             assert_eq!(read, scanned);
+        }
+    }
+
+    #[test]
+    fn each_of_many_runs_is_reported_once() {
+        for runs in [511, 700, BATCH_REGIONS, BATCH_REGIONS + 700] {
+            let mut scratch = Pages::new(2 * runs).expect("memory");
+            scratch.bytes_mut(0..2 * runs).fill(1);
+            (0..runs).for_each(|run| scratch.renew(2 * run + 1..2 * run + 2).expect("a dropped page"));
+            let start = scratch.bytes(0..1).as_ptr().addr() as u64;
+            let end = start + (2 * runs * PAGE) as u64;
+            let present = Query { any_of: Category::PRESENT, ..Query::default() };
+            let mut starts = Vec::new();
+            let mut pagemap = Pagemap::open(Pid::this()).expect("our own pages");
+            pagemap.scan(start, end, &present, |run| starts.push(run.start)).expect("a scan");
+            assert!(starts.iter().copied().eq((start..end).step_by(2 * PAGE)), "{} of {runs}", starts.len());
         }
     }
 
