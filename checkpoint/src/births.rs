@@ -6,7 +6,7 @@
 //!
 //! Left out: a process that came to its parent when its real one ended. Its session may be any; [`crate::stubs`] looks after that.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 /// A process with its place among others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub(crate) enum Step {
 /// What to do for these processes, of which parents come before their children. `session_of` is the session of a process that is there
 /// already.
 pub(crate) fn plan(wanted: &[Born], session_of: impl Fn(u32) -> Option<u32>) -> Vec<Step> {
-    let mut known: BTreeMap<u32, Born> = BTreeMap::new();
+    let mut known: HashMap<u32, Born> = HashMap::new();
     for born in wanted {
         // Somebody who was looked at before making a session; a child of theirs shows that they have.
         if born.session == born.parent
@@ -39,7 +39,7 @@ pub(crate) fn plan(wanted: &[Born], session_of: impl Fn(u32) -> Option<u32>) -> 
         known.insert(born.process, *born);
     }
     let births = births(wanted, &known);
-    let mut children: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
+    let mut children: HashMap<u32, Vec<u32>> = HashMap::new();
     let mut next: Vec<Task> = Vec::new();
     for born in wanted.iter().rev() {
         if known.contains_key(&born.parent) {
@@ -85,8 +85,8 @@ enum Task {
 }
 
 /// The sessions that processes are born into, of those for which it matters.
-fn births(wanted: &[Born], known: &BTreeMap<u32, Born>) -> BTreeMap<u32, u32> {
-    let mut births: BTreeMap<u32, u32> = BTreeMap::new();
+fn births(wanted: &[Born], known: &HashMap<u32, Born>) -> HashMap<u32, u32> {
+    let mut births: HashMap<u32, u32> = HashMap::new();
     // Children first.
     for Born { process, parent, .. } in wanted.iter().rev() {
         let Some(born) = known.get(process) else { continue };
@@ -112,7 +112,7 @@ mod tests {
     /// Carries a plan out as a kernel would; returns who couldn't get into their session at their birth.
     fn carry_out(wanted: &[(u32, u32, u32)], there: &[(u32, u32)]) -> Vec<u32> {
         let wanted: Vec<Born> = wanted.iter().copied().map(born).collect();
-        let mut sessions: BTreeMap<u32, u32> = there.iter().copied().collect();
+        let mut sessions: HashMap<u32, u32> = there.iter().copied().collect();
         let steps = plan(&wanted, |process| sessions.get(&process).copied());
         let mut astray = Vec::new();
         for step in steps {

@@ -11,7 +11,7 @@
 //! A program with a system call filter of its own may have forbidden restart_syscall, which it never makes itself, and be killed for
 //! it. So there the call is made again as it was, and its time begins anew.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -26,7 +26,7 @@ const SECOND_NS: u64 = 1_000_000_000;
 
 /// What is known of the calls that a job's threads are in.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Calls(Arc<Mutex<BTreeMap<u32, Known>>>);
+pub(crate) struct Calls(Arc<Mutex<HashMap<u32, Known>>>);
 
 #[derive(Clone, Copy, Debug)]
 struct Known {
@@ -54,7 +54,7 @@ fn place(registers: &Registers) -> (u64, u64) {
 }
 
 impl Calls {
-    fn known(&self) -> MutexGuard<'_, BTreeMap<u32, Known>> {
+    fn known(&self) -> MutexGuard<'_, HashMap<u32, Known>> {
         // Nothing that holds it can fail half-way.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -2,6 +2,7 @@
 //!
 //! What /proc and ptrace tell is read from outside; the rest each thread is asked for with one tape.
 
+mod reader;
 mod thread;
 
 use std::fs::File;
@@ -32,7 +33,8 @@ use crate::posix_timers;
 pub(crate) use crate::posix_timers::SIGNAL_SET_BYTES;
 use crate::sandbox::{INIT, Inside};
 use crate::terminals;
-pub(crate) use thread::Shown;
+pub(crate) use reader::Reader;
+use thread::Shown;
 
 /// Signals are numbered from 1 to this.
 pub(crate) const SIGNALS: usize = 64;

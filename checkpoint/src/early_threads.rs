@@ -4,7 +4,7 @@
 //! says while the job runs which threads there are, and the target makes them at once. In the freeze those that are no longer there, or
 //! are others by then, end, and missing ones are made. A preview is a guess: nothing may depend on it but time.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::os::fd::RawFd;
 
 use serde::{Deserialize, Serialize};
@@ -116,7 +116,7 @@ pub(crate) fn keep_fitting(stubs: &mut Stubs, image: &TreeImage) -> Result<()> {
         }
         let early = std::mem::take(&mut stub.early_threads);
         let is_nested = image.layout.namespaces.member(process.process).is_some();
-        let fitting = if is_nested || has_inherited(live) { BTreeSet::new() } else { fitting(live, &early) };
+        let fitting = if is_nested || has_inherited(live) { HashSet::new() } else { fitting(live, &early) };
         stub.end_threads(|thread| fitting.contains(&thread))?;
         stub.early_threads = EarlyThreads { numbers: fitting, ..early };
     }
@@ -129,7 +129,7 @@ fn has_inherited(live: &LiveProcess) -> bool {
     !live.namespaces.is_empty() || !live.settings.is_empty() || live.personality != 0 || live.memory_barriers != 0
 }
 
-fn fitting(live: &LiveProcess, early: &EarlyThreads) -> BTreeSet<u32> {
+fn fitting(live: &LiveProcess, early: &EarlyThreads) -> HashSet<u32> {
     let fits = live.threads.iter().filter(|thread| {
         early.contains(thread.thread)
             && thread.credentials == early.credentials

@@ -6,7 +6,7 @@
 //! for can happen, and stopped again once it has. When that takes too long the error says who waits for what; the thread itself is
 //! let go by [`sys::ptrace::release_late`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::time::{Duration, Instant};
 
@@ -66,28 +66,39 @@ fn try_stop(inside: &Inside, only: Option<u32>) -> Result<Vec<Frozen>> {
     // Declared in this order so that on an early return those that stand still go first: the others may wait for them.
     let mut running: Vec<Seized> = Vec::new();
     let mut stopped: Vec<Stopped> = Vec::new();
-    let mut known: BTreeSet<Pid> = BTreeSet::new();
+    let mut known: HashSet<Pid> = HashSet::new();
     loop {
-        let found = seize_new(inside, only, &mut known, &mut running)?;
-        wait_all(inside, &mut running, &mut stopped, &mut known)?;
-        if !found {
-            break;
+        let listed = list(inside, only)?;
+        if !seize_new(inside, &listed, &mut known, &mut running)? {
+            // What a single process has made meanwhile stands still too.
+            let listed = if only.is_some() { list(inside, None)? } else { listed };
+            return collect(inside, &listed, stopped);
         }
+        wait_all(inside, &mut running, &mut stopped, &mut known)?;
     }
-    collect(inside, stopped)
 }
 
-/// Traces what isn't traced yet. Says whether there was anything.
-fn seize_new(inside: &Inside, only: Option<u32>, known: &mut BTreeSet<Pid>, running: &mut Vec<Seized>) -> Result<bool> {
-    let mut found = false;
+/// A process with its threads, each by the job's number and by ours.
+type Listed = (u32, Vec<(u32, Pid)>);
+
+/// The threads of one process, or of all. Those that end meanwhile are left out.
+fn list(inside: &Inside, only: Option<u32>) -> Result<Vec<Listed>> {
     let processes = match only {
         Some(process) => vec![process],
         None => inside.processes()?,
     };
-    for process in processes {
-        let Ok(threads) = inside.proc.threads(process) else { continue };
-        for thread in threads {
-            let Ok(tid) = inside.pids.outside(thread) else { continue };
+    let threads = |process| {
+        let numbers = inside.proc.threads(process).unwrap_or_default().into_iter();
+        (process, numbers.filter_map(|number| Some((number, inside.pids.outside(number).ok()?))).collect())
+    };
+    Ok(processes.into_iter().map(threads).collect())
+}
+
+/// Traces what isn't traced yet. Says whether there was anything.
+fn seize_new(inside: &Inside, listed: &[Listed], known: &mut HashSet<Pid>, running: &mut Vec<Seized>) -> Result<bool> {
+    let mut found = false;
+    for &(process, ref threads) in listed {
+        for &(thread, tid) in threads {
             if known.contains(&tid) {
                 continue;
             }
@@ -116,7 +127,7 @@ fn wait_all(
     inside: &Inside,
     running: &mut Vec<Seized>,
     stopped: &mut Vec<Stopped>,
-    known: &mut BTreeSet<Pid>,
+    known: &mut HashSet<Pid>,
 ) -> Result<()> {
     let mut progress = Instant::now();
     while !running.is_empty() {
@@ -163,8 +174,8 @@ fn stuck(inside: &Inside, seized: &Seized) -> Error {
 }
 
 /// Sorts threads into their processes.
-fn collect(inside: &Inside, stopped: Vec<Stopped>) -> Result<Vec<Frozen>> {
-    let mut by_thread: BTreeMap<Pid, Stopped> = stopped.into_iter().map(|thread| (thread.thread(), thread)).collect();
+fn collect(inside: &Inside, listed: &[Listed], stopped: Vec<Stopped>) -> Result<Vec<Frozen>> {
+    let mut by_thread: HashMap<Pid, Stopped> = stopped.into_iter().map(|thread| (thread.thread(), thread)).collect();
     let now_ns = inside.clocks().monotonic_ns;
     // Every thread has those of init; asked for once, if at all.
     let mut known = None;
@@ -177,12 +188,10 @@ fn collect(inside: &Inside, stopped: Vec<Stopped>) -> Result<Vec<Frozen>> {
         }
     };
     let mut all = Vec::new();
-    for process in inside.processes()? {
-        let Ok(numbers) = inside.proc.threads(process) else { continue };
+    for &(process, ref numbers) in listed {
         let mut threads = BTreeMap::new();
-        for number in numbers {
-            let tid = inside.pids.outside(number).ok();
-            if let Some(mut thread) = tid.and_then(|tid| by_thread.remove(&tid)) {
+        for &(number, tid) in numbers {
+            if let Some(mut thread) = by_thread.remove(&tid) {
                 inside
                     .calls
                     .note(number, &mut thread, now_ns, &mut filters)

@@ -1,6 +1,6 @@
 //! What the job has mounted itself. A move can't take that along.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use sys::Pid;
@@ -14,10 +14,10 @@ const HIDING: &str = "size=4k";
 
 /// The mounts with which a sandbox began: the machine's at that time, and its own.
 #[derive(Debug, Clone)]
-pub(crate) struct FirstMounts(Arc<BTreeSet<Mount>>);
+pub(crate) struct FirstMounts(Arc<HashSet<Mount>>);
 
 /// A mount by what it shows and where.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, PartialEq, Eq, Hash)]
 struct Mount {
     what: String,
     place: String,
@@ -27,7 +27,7 @@ struct Mount {
 impl FirstMounts {
     /// Those of a sandbox in which nothing runs yet.
     pub fn of(init: Pid) -> FirstMounts {
-        FirstMounts(Arc::new(mounts(&init.to_string())))
+        FirstMounts(Arc::new(mounts(&init.to_string()).into_iter().collect()))
     }
 
     /// What was mounted since, by the job: the machine's later mounts show there as well.
@@ -43,7 +43,7 @@ impl FirstMounts {
     }
 }
 
-fn mounts(process: &str) -> BTreeSet<Mount> {
+fn mounts(process: &str) -> Vec<Mount> {
     let text = std::fs::read_to_string(format!("/proc/{process}/mountinfo")).unwrap_or_default();
     // "36 35 98:0 /root /place rw,noatime master:1 - ext4 /dev/root rw"
     let mount = |line: &str| {

@@ -39,8 +39,40 @@ const PR_TIMER_CREATE_RESTORE_IDS: i32 = 77;
 /// freeze.
 const TIMER_IDS_MAX: u32 = 1 << 16;
 
-/// Everything but what must wait until the process is about to run.
-pub(crate) fn process(
+/// Everything but what must wait until the processes are about to run.
+pub(crate) fn processes(stubs: &mut Stubs, tree: &TreeImage, xstate: &[XstateComponent], nested: &Made) -> Result<()> {
+    let settings: Vec<_> = alive(tree).map(|(image, live)| (image.process, settings(live))).collect();
+    stubs.run_each(&settings, "setting its signal handlers")?;
+    let (mut last, mut timers) = (Vec::new(), Vec::new());
+    for (image, live) in alive(tree) {
+        let limits = make_room(stubs.get(image.process)?, live)
+            .map_err(|error| Error::process(image.process, "reading the limits of this node", error))?;
+        process(stubs, image, live, tree, xstate, nested)?;
+        let mut tape = Tape::new();
+        set_after_identity(&mut tape, live);
+        timers.push(create_timers(&mut tape, live, &stubs.inside)?);
+        set_limits(&mut tape, &limits);
+        last.push((image.process, tape));
+    }
+    let results = stubs.run_each(&last, "making its timers and setting its limits")?;
+    for (((process, _), timers), results) in last.iter().zip(timers).zip(results) {
+        if let Some((id, _)) = timers.iter().find(|(id, place)| results.data(*place, 4) != id.to_ne_bytes()) {
+            return Err(Error::Refused(format!("its kernel gives timer {id} of process {process} another number")));
+        }
+    }
+    Ok(())
+}
+
+/// The processes of an image that haven't ended.
+pub(crate) fn alive(image: &TreeImage) -> impl Iterator<Item = (&ProcessImage, &LiveProcess)> {
+    image.processes.iter().filter_map(|process| match &process.state {
+        ProcessState::Alive(live) => Some((process, &**live)),
+        ProcessState::Zombie { .. } => None,
+    })
+}
+
+/// Filters, namespaces and threads of a process, and what is set from outside.
+fn process(
     stubs: &mut Stubs,
     image: &ProcessImage,
     live: &LiveProcess,
@@ -51,9 +83,6 @@ pub(crate) fn process(
     let (frozen_at, filters) = (tree.clocks, tree.filters.as_slice());
     let inside = stubs.inside.clone();
     let stub = stubs.get(image.process)?;
-    let limits = make_room(stub, live)
-        .map_err(|error| Error::process(image.process, "reading the limits of this node".to_owned(), error))?;
-    set_process(stub, live)?;
     // What is installed now, all threads to come have from the first.
     let common = filters::common(&live.threads);
     if let Some(first) = live.threads.first() {
@@ -92,7 +121,6 @@ pub(crate) fn process(
     let passed_ns = u64::try_from(now_ns - frozen_at.monotonic_ns).unwrap_or_default();
     let identity = thread::Identity { users, namespaces: &tree.layout.namespaces };
     thread::restore(stub, &live.threads, &inside.calls, (now_ns, passed_ns), xstate, &identity)?;
-    set_after_identity(stub, live, &inside)?;
     let here = Place::Process(image.process);
     let write = |file: &str, content: String| {
         inside
@@ -101,8 +129,7 @@ pub(crate) fn process(
             .map_err(|error| Error::process(image.process, format!("setting its {file}"), error))
     };
     write("oom_score_adj", live.oom_score_adjust.to_string())?;
-    write("coredump_filter", format!("{:#x}", live.coredump_filter))?;
-    set_limits(stub, &limits)
+    write("coredump_filter", format!("{:#x}", live.coredump_filter))
 }
 
 /// Raises the hard limits to those that the process had: some depend on how much memory a node has, and a process that has given up its
@@ -123,14 +150,11 @@ fn make_room(stub: &Stub, live: &LiveProcess) -> io::Result<Vec<(u64, u64)>> {
 
 /// Last, for they might stand in the way of all the rest. The process lowers them itself: it may have another user or group by now, and
 /// then only it can without a capability.
-fn set_limits(stub: &mut Stub, limits: &[(u64, u64)]) -> Result<()> {
-    let mut tape = Tape::new();
+fn set_limits(tape: &mut Tape, limits: &[(u64, u64)]) {
     for (resource, &(soft, hard)) in (0u32..).zip(limits) {
         let limit = tape.data(&[soft.to_ne_bytes(), hard.to_ne_bytes()].concat());
         tape.require(libc::SYS_prlimit64, &[0.into(), resource.into(), limit.into(), 0.into()]);
     }
-    stub.run(&tape, "setting its resource limits")?;
-    Ok(())
 }
 
 /// The processes' programs and where they are, as long as everything can be opened. `removed` are the nodes that were removed from the file
@@ -141,8 +165,8 @@ pub(crate) fn programs_and_directories(stubs: &mut Stubs, image: &TreeImage, rem
     } else {
         descriptors::make_programs(&image.programs, stubs.inside.init)?
     };
-    for process in &image.processes {
-        let ProcessState::Alive(live) = &process.state else { continue };
+    let (mut openings, mut places) = (Vec::new(), Vec::new());
+    for (process, live) in alive(image) {
         let mut import = |from: &[OwnedFd], index: u32| {
             let missing =
                 || Error::Image(format!("process {} has a program or directory that isn't in it", process.process));
@@ -164,28 +188,28 @@ pub(crate) fn programs_and_directories(stubs: &mut Stubs, image: &TreeImage, rem
             }
             other => other,
         };
-        let stub = stubs.get(process.process)?;
-        let program = match program {
-            Some(program) => program,
-            None => open_program(stub, live)?,
-        };
-        set_program(stub, live, program, directory)?;
+        openings.push((process.process, if program.is_none() { open_program(live) } else { Tape::new() }));
+        places.push((program, directory));
     }
-    Ok(())
+    let opened = stubs.run_each(&openings, "opening its program")?;
+    let mut tapes = Vec::new();
+    for (((process, live), (imported, directory)), opened) in alive(image).zip(places).zip(opened) {
+        let program = imported.or_else(|| RawFd::try_from(*opened.values().first()?).ok()).ok_or(Error::Gone)?;
+        tapes.push((process.process, set_program(live, program, directory)));
+    }
+    stubs.run_each(&tapes, "setting its program and directories").map(drop)
 }
 
-fn open_program(stub: &mut Stub, live: &LiveProcess) -> Result<RawFd> {
+fn open_program(live: &LiveProcess) -> Tape {
     let mut tape = Tape::new();
     let path = tape.string(live.program.as_bytes());
     let flags = libc::O_RDONLY | libc::O_CLOEXEC;
-    let opened = tape.require(libc::SYS_openat, &[libc::AT_FDCWD.into(), path.into(), flags.into()]);
-    let results = stub.run(&tape, "opening its program")?;
-    RawFd::try_from(results.raw(opened))
-        .map_err(|error| Error::process(stub.process, "opening its program", io::Error::other(error)))
+    tape.require(libc::SYS_openat, &[libc::AT_FDCWD.into(), path.into(), flags.into()]);
+    tape
 }
 
 /// Sets a process's program and directories; closes the descriptors.
-fn set_program(stub: &mut Stub, live: &LiveProcess, program: RawFd, directory: Option<RawFd>) -> Result<()> {
+fn set_program(live: &LiveProcess, program: RawFd, directory: Option<RawFd>) -> Tape {
     let mut tape = Tape::new();
     let auxv = tape.data(&live.memory.auxv);
     let map = mm_map(&live.memory, u32::try_from(program).unwrap_or(u32::MAX));
@@ -213,8 +237,7 @@ fn set_program(stub: &mut Stub, live: &LiveProcess, program: RawFd, directory: O
             tape.require(libc::SYS_chdir, &[path.into()]);
         }
     }
-    stub.run(&tape, "setting its program and directories")?;
-    Ok(())
+    tape
 }
 
 /// A path as somebody sees it who has this root directory.
@@ -262,7 +285,8 @@ fn mm_map(memory: &MemoryFields, program: u32) -> Vec<u8> {
     bytes
 }
 
-fn set_process(stub: &mut Stub, live: &LiveProcess) -> Result<()> {
+/// Signal handlers, and the other settings of a process as a whole.
+fn settings(live: &LiveProcess) -> Tape {
     let mut tape = Tape::new();
     tape.require(libc::SYS_umask, &[live.umask.into()]);
     tape.require(libc::SYS_personality, &[live.personality.into()]);
@@ -297,8 +321,7 @@ fn set_process(stub: &mut Stub, live: &LiveProcess) -> Result<()> {
     for command in (0..64).map(|bit| 1u64 << bit).filter(|command| live.memory_barriers & command != 0) {
         tape.require(libc::SYS_membarrier, &[command.into(), 0.into(), 0.into()]);
     }
-    stub.run(&tape, "setting its signal handlers")?;
-    Ok(())
+    tape
 }
 
 /// The numbers of each thread but the first, in the job and in the PID namespaces below it.
@@ -375,8 +398,7 @@ fn make_threads_one_by_one(stubs: &mut Stubs, process: u32, live: &LiveProcess) 
 }
 
 /// What changes of identity reset.
-fn set_after_identity(stub: &mut Stub, live: &LiveProcess, inside: &Inside) -> Result<()> {
-    let mut tape = Tape::new();
+fn set_after_identity(tape: &mut Tape, live: &LiveProcess) {
     // 2 is set by the kernel only; 0 is what is meant for a program.
     let dumpable = u32::from(live.dumpable == 1);
     tape.require(libc::SYS_prctl, &[libc::PR_SET_DUMPABLE.into(), dumpable.into(), 0.into(), 0.into(), 0.into()]);
@@ -384,15 +406,6 @@ fn set_after_identity(stub: &mut Stub, live: &LiveProcess, inside: &Inside) -> R
         let value = live.memory_deny_write_execute;
         tape.require(libc::SYS_prctl, &[PR_SET_MDWE.into(), value.into(), 0.into(), 0.into(), 0.into()]);
     }
-    let timers = create_timers(&mut tape, live, inside)?;
-    let results = stub.run(&tape, "making its timers")?;
-    for (id, place) in timers {
-        if results.data(place, 4) != id.to_ne_bytes() {
-            let process = stub.process;
-            return Err(Error::Refused(format!("its kernel gives timer {id} of process {process} another number")));
-        }
-    }
-    Ok(())
 }
 
 /// Whether the kernel can make timers whose numbers are below `timer_ids`.

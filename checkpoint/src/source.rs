@@ -5,7 +5,7 @@ use std::io;
 use std::marker::PhantomData;
 use std::os::fd::{BorrowedFd, OwnedFd, RawFd};
 use std::path::PathBuf;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use sys::libc;
@@ -15,7 +15,7 @@ use sys::tape::{Region, Results, Tape};
 
 use crate::descriptors::calm::Calm;
 use crate::descriptors::{self, Preview, Tapes, TreeDescriptors};
-use crate::dump::{self, Facts, Shown};
+use crate::dump::{self, Reader};
 use crate::early_threads;
 use crate::error::{Error, Result};
 use crate::external::External;
@@ -95,6 +95,7 @@ fn calm_failed(error: io::Error) -> Error {
 pub struct DumpedMemory {
     layout: Layout,
     living: Vec<TrackedProcess>,
+    reader: Reader,
 }
 
 /// A frozen process, with the region that has to go before it runs on.
@@ -293,6 +294,7 @@ impl Source {
         if self.frozen.is_empty() {
             self.freeze()?;
         }
+        let reader = Reader::start(&self.inside, self.frozen.iter().map(|held| &held.frozen));
         self.leave_vdso()?;
         let living = self.inside.living()?;
         let namespaces =
@@ -304,7 +306,7 @@ impl Source {
         drop(sink);
         let (mut layout, _) = finished.map_err(|error| Error::system("copying the rest of the memory", error))?;
         layout.namespaces = namespaces;
-        Ok(DumpedMemory { layout, living })
+        Ok(DumpedMemory { layout, living, reader })
     }
 
     /// Lets threads come out of functions of the kernel, which the target may have elsewhere.
@@ -326,8 +328,8 @@ impl Source {
 
     /// The second half: all else.
     pub fn dump_rest(&mut self, external: &dyn External, memory: DumpedMemory) -> Result<TreeImage> {
-        let DumpedMemory { layout, living } = memory;
-        let mut image = self.dump_processes(external, &living, &layout)?;
+        let DumpedMemory { layout, living, reader } = memory;
+        let mut image = self.dump_processes(external, &living, &layout, reader)?;
         image.layout = layout;
         Ok(image)
     }
@@ -337,6 +339,7 @@ impl Source {
         external: &dyn External,
         living: &[TrackedProcess],
         layout: &Layout,
+        reader: Reader,
     ) -> Result<TreeImage> {
         let mut by_number = BTreeMap::new();
         for held in &mut self.frozen {
@@ -351,8 +354,7 @@ impl Source {
             held.region = Some(region);
             by_number.insert(number, held);
         }
-        // After the regions are there: that is when it shows whether memory to come is locked.
-        let facts = read_facts(&self.inside, by_number.values());
+        let facts = reader.facts();
         let processes: Vec<descriptors::Process> =
             living.iter().map(|p| descriptors::Process { process: p.process, pid: p.pid }).collect();
         let job = descriptors::Job { init: self.inside.init, processes: &processes };
@@ -554,36 +556,6 @@ impl MemorySink for WithNamespaces<'_> {
     fn batch(&mut self, chunks: &[MemoryChunk<'_>]) -> io::Result<()> {
         self.sink.batch(chunks)
     }
-}
-
-/// Has another thread read what these processes show to others than their tracer, in their order.
-fn read_facts<'a, 'b: 'a>(
-    inside: &Inside,
-    held: impl Iterator<Item = &'a &'b mut Held>,
-) -> mpsc::Receiver<(u32, Result<Facts>)> {
-    let threads = |held: &&mut Held| {
-        let threads = held.frozen.threads.iter().map(|(number, thread)| (*number, thread.thread()));
-        (held.frozen.process, threads.collect())
-    };
-    let processes: Vec<(u32, Vec<_>)> = held.map(threads).collect();
-    let inside = inside.clone();
-    let (sender, receiver) = mpsc::channel();
-    std::thread::spawn(move || {
-        for (process, threads) in processes {
-            let living = threads.first().map_or(process, |(number, _)| *number);
-            let (shown, receiver) = mpsc::channel();
-            // Nobody wants the rest when the dump has failed.
-            if sender.send((process, Facts::read(&inside, process, living, receiver))).is_err() {
-                return;
-            }
-            for (number, tid) in threads {
-                if shown.send(Shown::read(&inside, Place::Thread(process, number), tid)).is_err() {
-                    break;
-                }
-            }
-        }
-    });
-    receiver
 }
 
 /// Runs tapes for the dump of descriptors.

@@ -1,6 +1,6 @@
 //! The target's side of [`crate::vdso`]: where programs expect another kernel's functions, they get stand-ins.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 use crate::error::{Error, Result};
 use crate::image::{LiveProcess, ProcessImage};
@@ -15,13 +15,13 @@ pub(crate) struct StandIns {
     /// One for the vdso of the source, if its processes can't have ours instead.
     other: Option<Vec<u8>>,
     /// Where each process has the source's vdso.
-    places: BTreeMap<u32, u64>,
+    places: HashMap<u32, u64>,
 }
 
 impl StandIns {
     pub fn new(offer: &Offer) -> StandIns {
         let other = (offer.vdso_image != vdso::own()).then(|| vdso::stand_in_for(&offer.vdso_image)).flatten();
-        StandIns { other, places: BTreeMap::new() }
+        StandIns { other, places: HashMap::new() }
     }
 
     /// Makes ordinary memory of the source's vdso. The data behind it is of no use here.

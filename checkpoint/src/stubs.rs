@@ -5,7 +5,7 @@
 //! All stubs are traced and stand still. Their session is decided at birth: a process is in the session of whoever made it
 //! unless it makes its own, so each is made by somebody who is in the right one.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
@@ -65,7 +65,7 @@ pub(crate) struct Stub {
 #[derive(Debug, Default)]
 pub(crate) struct EarlyThreads {
     /// Those that have their credentials already.
-    pub numbers: BTreeSet<u32>,
+    pub numbers: HashSet<u32>,
     pub credentials: Credentials,
 }
 
@@ -737,6 +737,18 @@ impl Tapes for Stubs {
     fn run(&mut self, process: u32, tape: &Tape) -> io::Result<Results> {
         let stub = self.stubs.get_mut(&process).ok_or_else(|| io::Error::from_raw_os_error(libc::ESRCH))?;
         Ok(tape.run(&mut stub.leader, stub.region)?)
+    }
+
+    fn run_each(&mut self, tapes: &[(u32, Tape)], what: &'static str) -> Result<Vec<Results>> {
+        let mut stubs: HashMap<u32, &mut Stub> = self.stubs.values_mut().map(|stub| (stub.process, stub)).collect();
+        let mut runs = Vec::with_capacity(tapes.len());
+        for (process, tape) in tapes {
+            let missing = || Error::Image(format!("process {process} was never announced, or is there twice"));
+            let stub = stubs.remove(process).ok_or_else(missing)?;
+            runs.push((&mut stub.leader, stub.region, tape));
+        }
+        let results = sys::tape::run_each(&mut runs).into_iter().zip(tapes);
+        results.map(|(result, (process, _))| result.map_err(|error| Error::process(*process, what, error))).collect()
     }
 
     fn import(&mut self, process: u32, descriptor: BorrowedFd<'_>) -> io::Result<RawFd> {

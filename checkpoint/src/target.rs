@@ -1,6 +1,6 @@
 //! A tree built anew from what a source sent.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::marker::PhantomData;
 use std::os::fd::{AsFd, OwnedFd};
@@ -25,7 +25,7 @@ use crate::nested::make::Made;
 use crate::nested::{self, Namespaces};
 use crate::offer::Offer;
 use crate::own_namespaces;
-use crate::restore;
+use crate::restore::{self, alive};
 use crate::sandbox::{Control, Sandbox};
 use crate::shm;
 use crate::stand_ins::{self, StandIns};
@@ -47,7 +47,7 @@ pub struct Target {
     /// Namespaces of programs of the job's.
     nested: Made,
     /// Session of each process that the offer knew.
-    sessions: BTreeMap<u32, u32>,
+    sessions: HashMap<u32, u32>,
     /// Descriptors that were put into stubs before the freeze.
     early: Early,
     /// Files that were made before the freeze.
@@ -344,9 +344,7 @@ impl Target {
         };
         restorer.place(&mut self.stubs, externals, &mut objects)?;
 
-        for (process, live) in alive(&image) {
-            restore::process(&mut self.stubs, process, live, &image, &self.xstate_components, &self.nested)?;
-        }
+        restore::processes(&mut self.stubs, &image, &self.xstate_components, &self.nested)?;
         let number_for = |observer: u32, thread: u32| {
             let depth = image.layout.namespaces.member(observer).map_or(0, |member| member.levels.len());
             let mut threads = alive(&image).flat_map(|(_, live)| &live.threads);
@@ -469,7 +467,7 @@ impl Target {
 
     /// The same for nested PID namespaces, as far as living processes tell.
     fn set_last_numbers(&self, image: &TreeImage) {
-        let mut last: BTreeMap<u64, u32> = BTreeMap::new();
+        let mut last: HashMap<u64, u32> = HashMap::new();
         for member in &image.layout.namespaces.members {
             let process = image.processes.iter().find(|process| process.process == member.process);
             let threads = process.map_or([].as_slice(), |process| match &process.state {
@@ -597,11 +595,4 @@ impl Target {
         }
         Ok(())
     }
-}
-
-fn alive(image: &TreeImage) -> impl Iterator<Item = (&ProcessImage, &crate::image::LiveProcess)> {
-    image.processes.iter().filter_map(|process| match &process.state {
-        ProcessState::Alive(live) => Some((process, &**live)),
-        ProcessState::Zombie { .. } => None,
-    })
 }

@@ -31,7 +31,6 @@ mod ip_header;
 mod kernel_filter;
 mod lending;
 mod multicast;
-mod numbers;
 mod observers;
 mod packet_steering;
 mod pcapng;

@@ -4,10 +4,9 @@
 //! connections nearly all are idle. So the source of a move sends their images while the job still runs. In the freeze
 //! it only names the sockets that haven't changed since, and sends the images of the others.
 
-use std::collections::HashMap;
-
 use netstack::{PrecopiedSockets, SocketCopy};
 use serde::{Deserialize, Serialize};
+use sys::numbers::NumberMap;
 
 use super::bridge::{SocketImage, SocketKey};
 use super::error::NetError;
@@ -50,7 +49,7 @@ impl NetPreview {
 #[derive(Debug, Default)]
 pub struct Precopied {
     stack: PrecopiedSockets,
-    sockets: HashMap<SocketKey, SocketImage>,
+    sockets: NumberMap<SocketKey, SocketImage>,
 }
 
 impl Precopied {

@@ -4,7 +4,7 @@
 //! every socket that changed, and finally sends packets until the stack has none. So one acknowledgement and one
 //! segment answer a whole batch.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use netstack::{Checksum, Handled, Instant, RxPacket, Secrets};
 use sys::epoll::{Epoll, Events, Interest};
+use sys::numbers::NumberMap;
 use sys::seccomp::Listener;
 use sys::tun::{self, Tun};
 
@@ -118,7 +119,7 @@ impl Pump {
         let clock = Clock(std::time::Instant::now());
         let parked = matches!(start, Start::Thaw(..));
         let (epoll, pairs, start) = match start {
-            Start::Fresh => (Epoll::new().map_err(NetError::io("make an epoll instance"))?, HashMap::new(), None),
+            Start::Fresh => (Epoll::new().map_err(NetError::io("make an epoll instance"))?, NumberMap::default(), None),
             Start::Thaw(image, stock, home) => {
                 let (epoll, pairs) = stock.into_parts();
                 (epoll, pairs, Some((image, home)))
@@ -619,6 +620,10 @@ impl Pump {
                         Err(error) => tracing::error!(%error, "can't hand the TUN device over"),
                     }
                     self.recorder.end();
+                    // Each of the job's sockets is about to hang up, which is no reason to wake.
+                    let mut next = crossbeam::channel::Select::new();
+                    next.recv(&self.mailbox.commands);
+                    next.ready();
                 }
                 Command::Record { number, snap_length, answer } => {
                     drop(answer.send(self.recorder.claim(number, snap_length)));

@@ -4,11 +4,11 @@
 //! target of a move makes pairs for the source's sockets while the job still runs there, and the thaw uses those that
 //! exist.
 
-use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
 use sys::epoll::Epoll;
+use sys::numbers::NumberMap;
 
 use super::bridge::{Pair, SocketKey, watch};
 
@@ -19,7 +19,7 @@ const DESCRIPTORS_FOR_OTHERS: usize = 1024;
 #[derive(Debug)]
 pub struct Stock {
     pub(super) epoll: Epoll,
-    pub(super) pairs: HashMap<SocketKey, Reserved>,
+    pub(super) pairs: NumberMap<SocketKey, Reserved>,
     namespace: Option<OwnedFd>,
     room: usize,
 }
@@ -46,10 +46,10 @@ impl Stock {
             }
         };
         let room = most.saturating_sub(DESCRIPTORS_FOR_OTHERS);
-        Ok(Stock { epoll: Epoll::new()?, pairs: HashMap::new(), namespace, room })
+        Ok(Stock { epoll: Epoll::new()?, pairs: NumberMap::default(), namespace, room })
     }
 
-    pub(super) fn into_parts(self) -> (Epoll, HashMap<SocketKey, Reserved>) {
+    pub(super) fn into_parts(self) -> (Epoll, NumberMap<SocketKey, Reserved>) {
         (self.epoll, self.pairs)
     }
 

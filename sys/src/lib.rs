@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | processes | [`process`], [`clone`], [`identity`], [`proc`]; [`ptrace`] and, on it, [`tape`]; [`seccomp`] |
 //! | memory | [`vm`], [`pagemap`], [`uffd`], [`memfd`], [`sysv`] |
-//! | descriptors | [`fds`], [`tty`]; what the net plane's fast path takes: [`epoll`], [`unix`], [`lend`] |
+//! | descriptors | [`fds`], [`tty`], maps of their [`numbers`]; what the net plane's fast path takes: [`epoll`], [`unix`], [`lend`] |
 //! | networks | [`netlink`], [`tun`], [`packet`], [`neighbours`], [`capture`], [`ebpf`], [`intercept`], [`steering`], [`receive_offload`] |
 //! | namespaces | [`namespaces`], [`netns`], [`mounts`]; [`aside`], for those that only a process of its own can enter |
 
@@ -25,6 +25,7 @@ pub mod namespaces;
 pub mod neighbours;
 pub mod netlink;
 pub mod netns;
+pub mod numbers;
 mod outcome;
 pub mod own_thread;
 pub mod packet;

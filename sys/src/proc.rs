@@ -5,7 +5,7 @@
 
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,8 +16,8 @@ use crate::Pid;
 #[derive(Debug)]
 pub struct Proc {
     root: PathBuf,
-    // Kept open, because the path above goes through this descriptor.
-    _directory: Option<OwnedFd>,
+    /// The path above goes through it.
+    directory: Option<OwnedFd>,
 }
 
 /// A process or one of its threads, as a place in a [`Proc`].
@@ -29,11 +29,24 @@ pub enum Place {
     Thread(u32, u32),
 }
 
+impl Place {
+    /// Path of one of its files within the mount.
+    fn path(self, file: &str) -> String {
+        match self {
+            Place::Process(process) => format!("{process}/{file}"),
+            Place::Thread(process, thread) => format!("{process}/task/{thread}/{file}"),
+        }
+    }
+}
+
 /// Reads a file of /proc. Such files don't report their length, so `std::fs::read` would make many small reads.
 pub(crate) fn read_file(path: &Path) -> io::Result<Vec<u8>> {
+    read_all(File::open(path)?)
+}
+
+fn read_all(mut file: File) -> io::Result<Vec<u8>> {
     /// More than most files have. Of longer ones the kernel returns at most a page at a time.
     const ROOM: usize = 8 << 10;
-    let mut file = File::open(path)?;
     let (mut content, mut length) = (vec![0; ROOM], 0);
     loop {
         if content.len() - length < ROOM / 2 {
@@ -57,30 +70,29 @@ fn malformed(what: &str) -> io::Error {
 impl Proc {
     /// Wraps the root directory of a proc mount.
     pub fn new(directory: OwnedFd) -> Proc {
-        Proc { root: format!("/proc/self/fd/{}", directory.as_raw_fd()).into(), _directory: Some(directory) }
+        Proc { root: format!("/proc/self/fd/{}", directory.as_raw_fd()).into(), directory: Some(directory) }
     }
 
     /// The caller's own proc mount.
     pub fn own() -> Proc {
-        Proc { root: "/proc".into(), _directory: None }
+        Proc { root: "/proc".into(), directory: None }
     }
 
     /// Path of a file of a process or thread, valid only in this process.
     pub fn path(&self, place: Place, file: &str) -> PathBuf {
-        match place {
-            Place::Process(process) => self.root.join(format!("{process}/{file}")),
-            Place::Thread(process, thread) => self.root.join(format!("{process}/task/{thread}/{file}")),
-        }
+        self.root.join(place.path(file))
     }
 
     /// Content of a file.
     pub fn read(&self, place: Place, file: &str) -> io::Result<Vec<u8>> {
-        read_file(&self.path(place, file))
+        let Some(directory) = &self.directory else { return read_file(&self.path(place, file)) };
+        read_all(crate::fds::open_at(Some(directory.as_fd()), place.path(file).as_ref(), libc::O_RDONLY, 0)?.into())
     }
 
     /// Content of a file that is text.
     pub fn read_text(&self, place: Place, file: &str) -> io::Result<String> {
-        Ok(String::from_utf8_lossy(&self.read(place, file)?).into_owned())
+        let text = String::from_utf8(self.read(place, file)?);
+        Ok(text.unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
     }
 
     /// Where a link points.
@@ -192,7 +204,7 @@ impl Stat {
         let close = text.iter().rposition(|byte| *byte == b')')?;
         let comm = text.get(open + 1..close)?.to_vec();
         let rest = std::str::from_utf8(text.get(close + 1..)?).ok()?;
-        let fields: Vec<&str> = rest.split_whitespace().collect();
+        let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
         // Numbered as in the manual page, where the state is field 3.
         let field = |number: usize| fields.get(number - 3).copied();
         fn number<T: std::str::FromStr>(field: Option<&str>) -> Option<T> {
@@ -272,13 +284,16 @@ impl Status {
         let mut status = Status { untag_mask: u64::MAX, ..Status::default() };
         let hexadecimal = |value: &str| u64::from_str_radix(value.trim_start_matches("0x"), 16).ok();
         let four = |value: &str| -> Option<[u32; 4]> {
-            let numbers: Vec<u32> = value.split_whitespace().map(|n| n.parse().ok()).collect::<Option<_>>()?;
+            let numbers: Vec<u32> = value.split_ascii_whitespace().map(|n| n.parse().ok()).collect::<Option<_>>()?;
             numbers.try_into().ok()
         };
-        let list = |value: &str| value.split_whitespace().map(|n| n.parse().ok()).collect::<Option<Vec<u32>>>();
-        for line in text.lines() {
-            let Some((key, value)) = line.split_once(':') else { continue };
-            let value = value.trim();
+        let list = |value: &str| value.split_ascii_whitespace().map(|n| n.parse().ok()).collect::<Option<Vec<u32>>>();
+        // Byte by byte: lines are too short for the searches of `str`, and a freeze reads sixty for each thread.
+        let mut rest = text;
+        while let Some((key, after)) = cut(rest, b':') {
+            let value;
+            (value, rest) = cut(after, b'\n').unwrap_or((after, ""));
+            let value = value.trim_ascii();
             match key {
                 "NSpid" => status.numbers = list(value)?,
                 "NSpgid" => status.group_numbers = list(value)?,
@@ -288,7 +303,7 @@ impl Status {
                 "Uid" => status.uids = four(value)?,
                 "Gid" => status.gids = four(value)?,
                 "Groups" => {
-                    status.groups = value.split_whitespace().map(|n| n.parse().ok()).collect::<Option<_>>()?;
+                    status.groups = value.split_ascii_whitespace().map(|n| n.parse().ok()).collect::<Option<_>>()?;
                 }
                 "CapInh" => status.inheritable = hexadecimal(value)?,
                 "CapPrm" => status.permitted = hexadecimal(value)?,
@@ -308,6 +323,12 @@ impl Status {
         }
         Some(status)
     }
+}
+
+/// What is before and after the first such ASCII character.
+fn cut(text: &str, mark: u8) -> Option<(&str, &str)> {
+    let at = text.bytes().position(|byte| byte == mark)?;
+    Some((&text[..at], &text[at + 1..]))
 }
 
 /// A timer of `/proc/PID/timers` (proc_pid_timers(5)).
@@ -368,7 +389,7 @@ fn parse_timers(text: &str) -> Option<Vec<Timer>> {
 pub fn free_memory() -> u64 {
     let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"));
-    let kilobytes = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
+    let kilobytes = line.and_then(|line| line.split_ascii_whitespace().next()?.parse::<u64>().ok());
     kilobytes.unwrap_or(0) * 1024
 }
 

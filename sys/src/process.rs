@@ -455,13 +455,15 @@ pub struct XstateComponent {
 
 /// The components that the processor saves for programs, but for x87 and SSE, whose places are fixed.
 pub fn xstate_components() -> Vec<XstateComponent> {
+    // In a virtual machine each CPUID is a call to the hypervisor.
+    static KNOWN: OnceLock<Vec<XstateComponent>> = OnceLock::new();
     let features = xstate_features();
     let present = (2..63).filter(|number| features >> number & 1 == 1);
     let describe = |number| {
         let found = std::arch::x86_64::__cpuid_count(0xd, number);
         XstateComponent { number, offset: found.ebx, size: found.eax }
     };
-    present.map(describe).collect()
+    KNOWN.get_or_init(|| present.map(describe).collect()).clone()
 }
 
 /// The kernel's release.

@@ -25,7 +25,7 @@ use crate::proc;
 use crate::ptrace::{Register, Registers, Stopped};
 use crate::vm::{self, Memory, Remote};
 
-pub use together::run_together;
+pub use together::{run_each, run_together};
 
 /// Bytes in a page.
 const PAGE: u64 = 4096;
@@ -475,6 +475,11 @@ impl Tape {
 
     /// Runs the tape on a thread of the process that has the region.
     pub fn run(&self, thread: &mut Stopped, region: Region) -> Result<Results, Error> {
+        together::Run::start(self, thread, region)?.finish(self, thread, region)
+    }
+
+    /// The data stays in the region, and the calls pass through what is left of it.
+    fn run_in_parts(&self, thread: &mut Stopped, region: Region) -> Result<Results, Error> {
         let room = region.capacity();
         let data_at = room.checked_sub(self.data.len()).map(|at| at & !15).unwrap_or_default();
         let batch = data_at / ENTRY;

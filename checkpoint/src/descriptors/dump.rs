@@ -1,6 +1,6 @@
 //! Asks the handlers, before the freeze for what keeps the job here and what it needs, and in the freeze for its image.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
 use std::os::fd::{AsFd, RawFd};
 
@@ -320,7 +320,7 @@ fn open_count(pid: Pid) -> Option<usize> {
 
 /// How many numbers a table has room for.
 pub(crate) fn table_size(pid: Pid) -> io::Result<RawFd> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let status = Proc::own().read_text(Place::Process(pid.as_raw().unsigned_abs()), "status")?;
     let size = status.lines().find_map(|line| line.strip_prefix("FDSize:")?.trim().parse().ok());
     size.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the kernel doesn't tell the size of the table"))
 }
@@ -379,7 +379,7 @@ fn name_owners(image: &mut TreeDescriptors, job: &Job<'_>) {
 fn process_locks(scan: &Scan) -> Result<Vec<ProcessLock>> {
     let mut found = Vec::new();
     for (index, table) in scan.tables.iter().enumerate() {
-        let mut seen_files: BTreeSet<usize> = BTreeSet::new();
+        let mut seen_files: HashSet<usize> = HashSet::new();
         for entry in &table.entries {
             let file = &scan.files[entry.file];
             let Some(status) = file.status.filter(|status| status.file_type() == libc::S_IFREG) else { continue };

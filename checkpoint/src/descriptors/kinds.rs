@@ -110,6 +110,7 @@ pub(super) struct View<'a> {
     /// The job stands still.
     pub is_frozen: bool,
     unix: OnceCell<HashMap<u64, UnixSocket>>,
+    sockets: OnceCell<HashSet<u64>>,
     terminals: OnceCell<Option<u64>>,
     /// Not all that is on its way through sockets could be seen.
     pub has_more_in_flight: bool,
@@ -127,6 +128,7 @@ impl<'a> View<'a> {
             scan,
             is_frozen,
             unix: OnceCell::new(),
+            sockets: OnceCell::new(),
             terminals: OnceCell::new(),
             has_more_in_flight: false,
             shutdowns: OnceCell::new(),
@@ -156,6 +158,16 @@ impl<'a> View<'a> {
         self.external.key(kind, status.inode)
     }
 
+    /// Whether the job has the socket with this inode, and it isn't one of the caller's.
+    pub fn has_socket(&self, inode: u64) -> bool {
+        self.own_sockets().contains(&inode)
+    }
+
+    fn own_sockets(&self) -> &HashSet<u64> {
+        let own = self.scan.files.iter().filter(|seen| self.key(seen).is_none());
+        self.sockets.get_or_init(|| own.filter_map(Seen::socket).collect())
+    }
+
     /// The Unix sockets of the job's network namespace, by inode: those that listen, those of the job that aren't the caller's, and
     /// their peers; perhaps others.
     pub fn unix_sockets(&self) -> io::Result<&HashMap<u64, UnixSocket>> {
@@ -163,14 +175,13 @@ impl<'a> View<'a> {
             return Ok(known);
         }
         let diag = namespace::enter(self.job.init, diag::open)?;
-        let own: Vec<u64> =
-            self.scan.files.iter().filter(|seen| self.key(seen).is_none()).filter_map(Seen::socket).collect();
+        let own = self.own_sockets();
         let known = if own.len() > ASKED_FOR_SINGLY {
             diag::unix_sockets(&diag)?
         } else {
             // The caller has thousands of them in the namespace.
             let mut known = diag::unix_listeners(&diag)?;
-            for inode in own {
+            for &inode in own {
                 if known.contains_key(&inode) {
                     continue;
                 }

@@ -36,6 +36,8 @@ use std::os::fd::{BorrowedFd, RawFd};
 use sys::Pid;
 use sys::tape::{Results, Tape};
 
+use crate::error::{Error, Result};
+
 pub use ahead::EpollInfo;
 pub(crate) use dump::FOREIGN_TERMINAL;
 /// Former name of [`obstacles`].
@@ -97,6 +99,18 @@ pub trait Tapes {
     /// # Errors
     /// A required call failed, or the process can't run it.
     fn run(&mut self, process: u32, tape: &Tape) -> io::Result<Results>;
+
+    /// Runs a tape in each of these processes, in any order or all at once; returns the results in the order of the tapes. No
+    /// process is named twice.
+    ///
+    /// # Errors
+    /// The first of any, which failed at `what`.
+    fn run_each(&mut self, tapes: &[(u32, Tape)], what: &'static str) -> Result<Vec<Results>> {
+        let run = |(process, tape): &(u32, Tape)| {
+            self.run(*process, tape).map_err(|error| Error::process(*process, what, error))
+        };
+        tapes.iter().map(run).collect()
+    }
 
     /// Duplicates a descriptor of ours into a stub, close-on-exec, and returns its number there.
     ///

@@ -4,12 +4,12 @@
 //! says before the freeze what it sees, the target makes that, and in the freeze only what has changed since is made anew.
 //! A preview is a guess: nothing may depend on it but time.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
 use std::os::fd::RawFd;
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use sys::libc;
+use sys::numbers::{NumberMap, NumberSet};
 
 use super::Job;
 use super::ahead::{self, EpollInfo};
@@ -55,14 +55,14 @@ pub struct EpollPreview {
 #[derive(Debug, Default)]
 pub(crate) struct Early {
     /// Sockets of the caller's.
-    pub slots: HashMap<(u32, RawFd), ExternalKey>,
+    pub slots: NumberMap<(u32, RawFd), ExternalKey>,
     /// Epoll instances: what they watch, by number.
-    pub epolls: HashMap<(u32, RawFd), HashMap<RawFd, (u32, u64)>>,
+    pub epolls: NumberMap<(u32, RawFd), NumberMap<RawFd, (u32, u64)>>,
 }
 
 impl Early {
     /// Numbers of a process that are taken.
-    pub fn taken(&self, process: u32) -> BTreeSet<RawFd> {
+    pub fn taken(&self, process: u32) -> NumberSet<RawFd> {
         let places = self.slots.keys().chain(self.epolls.keys());
         places.filter(|place| place.0 == process).map(|place| place.1).collect()
     }
@@ -94,7 +94,7 @@ pub fn preview(job: &Job<'_>, external: &dyn External, most: usize) -> Result<(V
         uses[entry.file] += 1;
     }
     let mut parts = Vec::new();
-    let mut looked_at = HashSet::new();
+    let mut looked_at = NumberSet::default();
     for table in &scan.tables {
         let [process] = table.processes[..] else { continue };
         let slot = |entry: &scan::Entry| {
@@ -105,7 +105,7 @@ pub fn preview(job: &Job<'_>, external: &dyn External, most: usize) -> Result<(V
         let process = process.process;
         let told = |slots: &[_]| Preview { process, slots: slots.to_vec(), epolls: Vec::new(), threads: None };
         parts.extend(slots.chunks(most).map(told));
-        let numbers: HashSet<RawFd> = slots.iter().map(|(number, _)| *number).collect();
+        let numbers: NumberSet<RawFd> = slots.iter().map(|(number, _)| *number).collect();
         for entry in &table.entries {
             // Its other numbers are made of the first.
             if !looked_at.insert(entry.file) {
@@ -125,7 +125,7 @@ fn watches(
     scan: &scan::Scan,
     table: &scan::TableSeen,
     entry: &scan::Entry,
-    numbers: &HashSet<RawFd>,
+    numbers: &NumberSet<RawFd>,
 ) -> Vec<(RawFd, u32, u64)> {
     let seen = &scan.files[entry.file];
     if !ahead::is_epoll(seen) {

@@ -16,6 +16,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::time::{Duration, Instant};
 
+use sys::numbers::NumberMap;
 use sys::tape::Tape;
 use sys::{fds, libc};
 
@@ -49,7 +50,7 @@ pub struct Restorer {
     /// What is in the stubs' tables already.
     early: Early,
     /// The epoll instances among that which the image has there: by index of the file, process and number.
-    kept_epolls: HashMap<u32, (u32, RawFd)>,
+    kept_epolls: NumberMap<u32, (u32, RawFd)>,
     scratches: Scratches,
     /// Unix sockets whose queues are to be filled yet.
     unfinished_sockets: Option<Unfinished>,
@@ -86,7 +87,7 @@ impl Restorer {
             processes: job.processes.to_vec(),
             files,
             early: Early::default(),
-            kept_epolls: HashMap::new(),
+            kept_epolls: NumberMap::default(),
             scratches: Scratches::default(),
             unfinished_sockets: None,
             terminals: HashMap::new(),
@@ -153,9 +154,7 @@ impl Restorer {
         epolls::fill(self, &channels, &watched, tapes, externals)?;
         self.streams.clear();
         let watched = watched_files(&self.image);
-        for channel in &channels {
-            channel.close(tapes)?;
-        }
+        Channel::close_all(&channels, tapes)?;
         for (index, file) in self.files.iter_mut().enumerate() {
             if is_unfinished(&self.image.files[index].kind) {
                 continue;

@@ -14,6 +14,7 @@ use std::os::fd::{AsFd, OwnedFd, RawFd};
 
 use sys::Pid;
 use sys::fds::{self, Compare, Status};
+use sys::numbers::NumberMap;
 
 use super::{Job, Process};
 
@@ -293,7 +294,7 @@ fn observe_one(table: &Listed, number: RawFd, buffer: &mut [u8]) -> io::Result<O
 /// Finds out which of them are the same open file.
 pub(super) fn group(listed: Vec<Listed>, observed: Vec<Vec<Observed>>) -> io::Result<Scan> {
     let mut scan = Scan::default();
-    let mut sockets: HashMap<u64, usize> = HashMap::new();
+    let mut sockets: NumberMap<u64, usize> = NumberMap::default();
     // Files that may be the same: in the order of kcmp, for a search in logarithmic time.
     let mut alike: HashMap<Link, Vec<usize>> = HashMap::new();
     for (table, observed) in listed.into_iter().zip(observed) {

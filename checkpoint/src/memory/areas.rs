@@ -1,6 +1,6 @@
 //! From `/proc/PID/smaps` to areas: what is behind each mapping, and which mappings can't move.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::fmt;
 use std::fs::{self, Metadata};
@@ -90,7 +90,7 @@ pub(super) struct Files {
     pid: Pid,
     /// The device of the job's own `/dev/shm`.
     shm: Option<u64>,
-    memory_devices: Arc<BTreeSet<u64>>,
+    memory_devices: Arc<HashSet<u64>>,
     /// Paths of files that the target hasn't as they are here.
     travelling: Arc<HashSet<Vec<u8>>>,
     known: KnownFiles,
@@ -123,7 +123,7 @@ impl Files {
     }
 
     /// Knows other file systems in memory that only the job has.
-    pub fn with_memory_devices(self, memory_devices: Arc<BTreeSet<u64>>) -> Files {
+    pub fn with_memory_devices(self, memory_devices: Arc<HashSet<u64>>) -> Files {
         Files { memory_devices, ..self }
     }
 

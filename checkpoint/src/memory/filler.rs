@@ -4,7 +4,7 @@
 //! from the source is checked as far as it decides where we write: a chunk outside the layout is an error, never a write
 //! elsewhere.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::CString;
 use std::fs::File;
 use std::io;
@@ -25,7 +25,7 @@ use super::{MemoryChunk, PAGE};
 #[derive(Debug, Default)]
 pub struct Filler {
     layout: Layout,
-    stubs: BTreeMap<u32, Stub>,
+    stubs: HashMap<u32, Stub>,
     objects: BTreeMap<u32, Object>,
     /// A process whose IPC and mount namespaces are the job's.
     init: Option<Pid>,

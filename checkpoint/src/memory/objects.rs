@@ -4,7 +4,7 @@
 //! rounds, and by write(2): no page table tells. So what was sent is remembered as one hash a page, and a round reads the
 //! object and sends what differs. That costs a reading of the whole object in the freeze, on all processors.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -33,7 +33,7 @@ pub(super) struct Objects {
     /// The device of the job's own `/dev/shm`.
     pub shm: Option<u64>,
     /// Those of other file systems in memory that only the job has.
-    pub memory_devices: Arc<BTreeSet<u64>>,
+    pub memory_devices: Arc<HashSet<u64>>,
     /// Paths of files that the target hasn't as they are here.
     pub travelling: Arc<HashSet<Vec<u8>>>,
 }

@@ -1,6 +1,6 @@
 //! The source's side: rounds while the job runs, and the rest in the freeze.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -92,7 +92,7 @@ impl Tracker {
     }
 
     /// Says which other file systems in memory are the job's own.
-    pub(crate) fn know_memory_devices(&mut self, devices: BTreeSet<u64>) {
+    pub(crate) fn know_memory_devices(&mut self, devices: HashSet<u64>) {
         self.objects.memory_devices = Arc::new(devices);
     }
 
@@ -252,7 +252,7 @@ impl Tracker {
     /// or the last, tells whose they are.
     fn forget_orphans(&mut self) {
         loop {
-            let there: BTreeSet<u32> = self.spaces.keys().copied().collect();
+            let there: HashSet<u32> = self.spaces.keys().copied().collect();
             let has_parent = |parent| parent == INIT || there.contains(&parent);
             self.spaces.retain(|_, space| has_parent(space.layout().parent));
             if self.spaces.len() == there.len() {
@@ -274,7 +274,7 @@ impl Tracker {
                 .filter(|(_, (generation, _))| *generation == now)
                 .map(|(number, (_, begins_as_parent))| (*number, *begins_as_parent))
                 .collect();
-            let mut parents = BTreeMap::new();
+            let mut parents = HashMap::new();
             for number in due.iter().filter(|(_, begins_as_parent)| *begins_as_parent).map(|(number, _)| *number) {
                 let Some(mut space) = self.spaces.remove(&number) else { continue };
                 let begun = match self.spaces.get(&space.layout().parent) {

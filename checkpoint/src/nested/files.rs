@@ -2,7 +2,7 @@
 //!
 //! The content of files that are mapped travels with the memory of the processes, as in `/dev/shm`.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::fs;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -55,7 +55,7 @@ fn parts(found: &Namespaces, system: &FileSystem, pid_of: &dyn Fn(u32) -> Option
         }
     }
     let mut parts: Vec<Part> = Vec::new();
-    let mut seen = BTreeSet::new();
+    let mut seen = HashSet::new();
     shown.sort_by_key(|(path, ..)| path.len());
     for (path, pid, mount) in shown {
         if seen.iter().any(|around: &Vec<u8>| below(path, around).is_some()) {

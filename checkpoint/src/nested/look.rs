@@ -1,6 +1,6 @@
 //! What there is at the source of nested namespaces.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::{CString, OsStr};
 use std::fs::File;
 use std::io;
@@ -372,7 +372,7 @@ pub(super) fn is_in_memory(system: &FileSystem) -> bool {
 }
 
 /// The devices of file systems in memory that only such namespaces have.
-pub(crate) fn memory_devices(found: &Namespaces) -> BTreeSet<u64> {
+pub(crate) fn memory_devices(found: &Namespaces) -> HashSet<u64> {
     in_memory(found).map(|system| libc::makedev(system.device.0, system.device.1)).collect()
 }
 

@@ -3,7 +3,7 @@
 //! At the target the job has what that node has mounted, which may be something else than at the source. So a mount that shows what the job
 //! has elsewhere is made of that, with all that is mounted below it there; only the differences are told.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{HashMap, HashSet};
 
 use serde_bytes::ByteBuf;
 use sys::mounts::Attributes;
@@ -118,7 +118,7 @@ pub(crate) fn join(directory: &[u8], rest: &[u8]) -> Vec<u8> {
 }
 
 fn root(lines: &[Line]) -> Option<&Line> {
-    let ids: BTreeSet<u32> = lines.iter().map(|line| line.id).collect();
+    let ids: HashSet<u32> = lines.iter().map(|line| line.id).collect();
     lines.iter().find(|line| line.place == b"/" && !ids.contains(&line.parent))
 }
 
@@ -172,8 +172,8 @@ pub(crate) fn path_elsewhere(own: &[Line], other: &[Line], path: &[u8]) -> Optio
 pub(crate) fn plan(job: &[Line], own: &[Line]) -> Vec<Mount> {
     let mut mounts: Vec<Mount> = Vec::new();
     // By the number of a mount: the path of the job's that it shows, and the mount of `mounts` that brings it.
-    let mut shown: BTreeMap<u32, (Vec<u8>, usize)> = BTreeMap::new();
-    let mut brought: BTreeSet<(usize, u32)> = BTreeSet::new();
+    let mut shown: HashMap<u32, (Vec<u8>, usize)> = HashMap::new();
+    let mut brought: HashSet<(usize, u32)> = HashSet::new();
     for line in in_order(own) {
         let mount = |shows| Mount {
             place: ByteBuf::from(line.place.clone()),

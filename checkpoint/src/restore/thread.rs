@@ -1,6 +1,6 @@
 //! A stub's thread becomes the thread of an image.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 use sys::libc;
 use sys::process::{SchedulingAttributes, XstateComponent};
@@ -27,7 +27,7 @@ pub(super) fn restore(
     let (process, region) = (stub.process, stub.region);
     let failed = |what: &'static str| move |error: std::io::Error| Error::process(process, what, error);
     let early = &stub.early_threads;
-    let mut by_number: BTreeMap<u32, &mut Stopped> =
+    let mut by_number: HashMap<u32, &mut Stopped> =
         stub.threads.iter_mut().map(|(number, thread)| (*number, thread)).collect();
     let mut leader = Some(&mut stub.leader);
     let mut threads = Vec::with_capacity(images.len());

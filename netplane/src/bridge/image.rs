@@ -10,7 +10,7 @@
 //! A thaw makes each pair again, with the same content and in the same state, so that a program sees no difference.
 
 use std::cell::OnceCell;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::io::{ErrorKind, IoSlice, IoSliceMut};
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -20,6 +20,7 @@ use netstack::{SocketId, TcpOptions};
 use serde::{Deserialize, Serialize};
 use sys::epoll::Epoll;
 use sys::fds::{self, sockets};
+use sys::numbers::{NumberMap, NumberSet};
 use sys::seccomp::Listener;
 use sys::unix::{self, Half, Receive};
 
@@ -98,8 +99,11 @@ impl Bridge {
     /// `changed_only` leaves out the sockets that haven't changed since they were precopied. Every event must have been
     /// noted.
     pub(crate) fn freeze(&mut self, changed_only: bool) -> Result<BridgeImage, NetError> {
+        // In the order of their making, which is about that of their places in memory, here and at the target.
+        let mut keys: Vec<SocketKey> = self.sockets.keys().copied().collect();
+        keys.sort_unstable();
         let (precopied, keys): (Vec<_>, Vec<_>) =
-            self.sockets.keys().copied().partition(|&key| changed_only && self.is_unchanged(key));
+            keys.into_iter().partition(|&key| changed_only && self.is_unchanged(key));
         for &key in &keys {
             self.enqueue(key);
         }
@@ -116,7 +120,7 @@ impl Bridge {
         self.drop_closed(&places);
         // Serving one socket may have changed another.
         let precopied: Vec<SocketKey> = precopied.into_iter().filter(|&key| self.is_untouched(key)).collect();
-        let left_out: HashSet<SocketKey> = precopied.iter().copied().collect();
+        let left_out: NumberSet<SocketKey> = precopied.iter().copied().collect();
         let mut keys: Vec<SocketKey> = self.sockets.keys().copied().filter(|key| !left_out.contains(key)).collect();
         keys.sort_unstable();
         let sockets = keys.into_iter().map(|key| self.image(key, &places)).collect::<Result<Vec<_>, _>>()?;
@@ -141,7 +145,7 @@ impl Bridge {
 
     /// Discards what was precopied before.
     pub(crate) fn reset_precopied(&mut self) {
-        self.precopied = HashMap::new();
+        self.precopied = NumberMap::default();
         self.stack.reset_precopied();
     }
 
@@ -245,7 +249,7 @@ impl Bridge {
         listener: Listener,
         epoll: Rc<Epoll>,
         init_pid: Option<i32>,
-        mut pairs: HashMap<SocketKey, Reserved>,
+        mut pairs: NumberMap<SocketKey, Reserved>,
     ) -> Result<(Bridge, BTreeMap<SocketKey, OwnedFd>), NetError> {
         let mut bridge = Bridge::new(stack, listener, epoll, init_pid);
         let mut programs_ends = BTreeMap::new();
@@ -254,7 +258,7 @@ impl Bridge {
         if !image.precopied.is_empty() {
             return Err(NetError::Corrupt(format!("{} precopied sockets are missing", image.precopied.len())));
         }
-        let known: HashSet<SocketId> = bridge.stack.sockets().into_iter().collect();
+        let known: NumberSet<SocketId> = bridge.stack.sockets().into_iter().collect();
         for socket in image.sockets {
             let key = socket.key;
             let native = socket.native;

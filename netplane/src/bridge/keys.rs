@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use crate::numbers::NumberMap;
 use api::sockets::SocketKey;
+use sys::numbers::NumberMap;
 
 /// Closed sockets that are still recognised.
 const CLOSED_MAX: usize = 4096;

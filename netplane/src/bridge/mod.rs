@@ -29,7 +29,7 @@ mod sockaddr;
 mod socket;
 mod stream;
 
-use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -37,10 +37,10 @@ use std::rc::Rc;
 
 use netstack::{Instant, SocketError, SocketId, State};
 use sys::epoll::{Epoll, Interest};
+use sys::numbers::{NumberMap, NumberSet};
 use sys::seccomp::Listener;
 use sys::unix;
 
-use super::numbers::{NumberMap, NumberSet};
 use super::observers::Observers;
 use super::stack::Stack;
 use api::sockets::{SocketDescription, TcpDetail};
@@ -131,7 +131,7 @@ pub(super) struct Bridge {
     /// Whether the job's packet sockets are to see the stack's packets.
     pub(super) observers: Observers,
     /// The images of sockets that the target of a move got before the freeze.
-    precopied: HashMap<SocketKey, SocketImage>,
+    precopied: NumberMap<SocketKey, SocketImage>,
     refused_queue: Option<RefusedQueue>,
 }
 
@@ -161,7 +161,7 @@ impl Bridge {
             processes: Processes::new(init_pid),
             natives: natives.ok(),
             observers: Observers::default(),
-            precopied: HashMap::new(),
+            precopied: NumberMap::default(),
             refused_queue: None,
         }
     }

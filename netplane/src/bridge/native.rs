@@ -29,6 +29,7 @@ use netstack::Instant;
 use serde::{Deserialize, Serialize};
 use sys::epoll::{Epoll, Events, Interest};
 use sys::fds::{self, sockets};
+use sys::numbers::NumberMap;
 use sys::seccomp::Notification;
 use sys::unix::{self, Receive};
 
@@ -38,7 +39,6 @@ use super::pending::leave_error;
 use super::processes::watch_of;
 use super::sockaddr::Family;
 use super::socket::{Ended, Native, Phase, Socket};
-use crate::numbers::NumberMap;
 
 /// The token of the kernel's reports of closed sockets in the pump's epoll instance; keys of sockets begin at 1.
 pub(super) const CLOSES: SocketKey = SocketKey(0);

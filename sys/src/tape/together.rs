@@ -1,13 +1,70 @@
-//! Tapes on many threads at once: each waits for its thread otherwise, and a process can have thousands.
+//! Tapes on many threads at once: each waits for its thread otherwise, and a job can have thousands.
+
+use std::io;
 
 use super::{ENTRY, Error, RESULT_AT, Region, Results, Slot, Tape, encode, read, start_registers, succeed, write};
 use crate::ptrace::Stopped;
 
 /// Where a tape is in a region's data.
-struct Place {
+pub(super) struct Place {
     entries: usize,
     data: usize,
     end: usize,
+}
+
+impl Place {
+    /// The place of a tape that begins at this offset, if the region has room for it.
+    fn of(tape: &Tape, entries: usize, region: Region) -> Option<Place> {
+        let data = (entries + tape.calls.len() * ENTRY).next_multiple_of(16);
+        let end = (data + tape.data.len()).next_multiple_of(16);
+        (end <= region.capacity()).then_some(Place { entries, data, end })
+    }
+
+    /// Puts a tape into a copy of the region's data.
+    fn fill(&self, tape: &Tape, region: Region, bytes: &mut [u8]) -> Result<(), Error> {
+        let base = region.data() + self.data as u64;
+        let entries = encode(&tape.calls, &[], base, region.data() + self.entries as u64)?;
+        bytes[self.entries..][..entries.len()].copy_from_slice(&entries);
+        bytes[self.data..][..tape.data.len()].copy_from_slice(&tape.linked(base)?);
+        Ok(())
+    }
+
+    fn start(&self, tape: &Tape, thread: &mut Stopped, region: Region) -> io::Result<()> {
+        let registers = start_registers(thread, region, region.data() + self.entries as u64, tape.calls.len())?;
+        thread.start(&registers)
+    }
+}
+
+/// A tape that has a region to itself.
+pub(super) enum Run {
+    /// Its thread runs; with a copy of the region's data.
+    Started(Place, Vec<u8>),
+    /// It is empty or needs several runs, and [`Run::finish`] does all.
+    InParts,
+}
+
+impl Run {
+    pub(super) fn start(tape: &Tape, thread: &mut Stopped, region: Region) -> Result<Run, Error> {
+        let Some(place) = Place::of(tape, 0, region).filter(|_| !tape.is_empty()) else { return Ok(Run::InParts) };
+        let mut bytes = vec![0; place.end];
+        place.fill(tape, region, &mut bytes)?;
+        write(thread.thread(), region.data(), &bytes).map_err(Error::Thread)?;
+        place.start(tape, thread, region).map_err(Error::Thread)?;
+        Ok(Run::Started(place, bytes))
+    }
+
+    pub(super) fn finish(self, tape: &Tape, thread: &mut Stopped, region: Region) -> Result<Results, Error> {
+        let Run::Started(place, mut bytes) = self else { return tape.run_in_parts(thread, region) };
+        thread.wait_until_done().map_err(Error::Thread)?;
+        read(thread.thread(), region.data(), &mut bytes).map_err(Error::Thread)?;
+        results(tape, &place, &bytes)
+    }
+}
+
+/// Runs a tape on each of these threads, no two of which share their memory, and returns what each came to.
+pub fn run_each(threads: &mut [(&mut Stopped, Region, &Tape)]) -> Vec<Result<Results, Error>> {
+    let runs: Vec<_> = threads.iter_mut().map(|(thread, region, tape)| Run::start(tape, thread, *region)).collect();
+    threads.iter_mut().zip(runs).map(|((thread, region, tape), run)| run?.finish(tape, thread, *region)).collect()
 }
 
 /// Runs a tape on each of these threads of one process, and returns what each came to.
@@ -20,13 +77,8 @@ pub fn run_together(threads: &mut [(&mut Stopped, Tape)], region: Region) -> Res
     while !rest.is_empty() {
         let mut places: Vec<Place> = Vec::new();
         for (_, tape) in &*rest {
-            let entries = places.last().map_or(0, |place| place.end);
-            let data = (entries + tape.calls.len() * ENTRY).next_multiple_of(16);
-            let end = (data + tape.data.len()).next_multiple_of(16);
-            if end > region.capacity() {
-                break;
-            }
-            places.push(Place { entries, data, end });
+            let Some(place) = Place::of(tape, places.last().map_or(0, |place| place.end), region) else { break };
+            places.push(place);
         }
         let (now, later) = rest.split_at_mut(places.len());
         if now.is_empty() {
@@ -47,18 +99,14 @@ fn run_batch(threads: &mut [(&mut Stopped, Tape)], places: &[Place], region: Reg
     let pid = first.thread();
     let mut bytes = vec![0; last.end];
     for ((_, tape), place) in threads.iter().zip(places) {
-        let base = region.data() + place.data as u64;
-        let entries = encode(&tape.calls, &[], base, region.data() + place.entries as u64)?;
-        bytes[place.entries..][..entries.len()].copy_from_slice(&entries);
-        bytes[place.data..][..tape.data.len()].copy_from_slice(&tape.linked(base)?);
+        place.fill(tape, region, &mut bytes)?;
     }
     write(pid, region.data(), &bytes).map_err(Error::Thread)?;
     // Those that run are waited for in any case.
     let mut failed = None;
     let mut started = 0;
     for ((thread, tape), place) in threads.iter_mut().zip(places) {
-        let registers = start_registers(thread, region, region.data() + place.entries as u64, tape.calls.len());
-        if let Err(error) = registers.and_then(|registers| thread.start(&registers)) {
+        if let Err(error) = place.start(tape, thread, region) {
             failed = Some(error);
             break;
         }

@@ -4,10 +4,10 @@
 //! file's inode. The number may be closed or mean another file by now while the watch lives on, because a duplicate of the
 //! file is still open somewhere: such watches are looked for among all files of the job.
 
-use std::collections::HashMap;
 use std::io;
 
 use sys::fds;
+use sys::numbers::NumberMap;
 
 use super::super::image::{EpollWatch, Kind};
 use super::super::scan::{Scan, Seen, is_gone};
@@ -55,9 +55,9 @@ struct Finder<'a> {
     /// Tables that have the epoll instance.
     tables: Vec<usize>,
     /// Files by inode, made when the numbers alone don't do.
-    by_inode: Option<HashMap<u64, Vec<usize>>>,
+    by_inode: Option<NumberMap<u64, Vec<usize>>>,
     /// How many lines there were for each number.
-    lines_of: HashMap<i32, u32>,
+    lines_of: NumberMap<i32, u32>,
 }
 
 impl Finder<'_> {
@@ -74,7 +74,7 @@ impl Finder<'_> {
         }
         let scan = self.scan;
         let by_inode = self.by_inode.get_or_insert_with(|| {
-            let mut by_inode: HashMap<u64, Vec<usize>> = HashMap::new();
+            let mut by_inode: NumberMap<u64, Vec<usize>> = NumberMap::default();
             for (index, file) in scan.files.iter().enumerate() {
                 if let Some(inode) = inode(file) {
                     by_inode.entry(inode).or_default().push(index);
@@ -129,7 +129,7 @@ impl Handler for Epoll {
             epoll: seen,
             tables: (0..scan.tables.len()).filter(|table| has_it(*table)).collect(),
             by_inode: None,
-            lines_of: HashMap::new(),
+            lines_of: NumberMap::default(),
         };
         let mut watches = Vec::new();
         for text in seen.info()?.values("tfd:") {

@@ -5,7 +5,6 @@
 
 pub(in super::super) mod make;
 
-use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -19,7 +18,7 @@ use sys::libc;
 
 use super::super::flight::Message;
 use super::super::image::{Kind, SocketFile, UnixImage, UnixMessage, UnixName, UnixState};
-use super::super::scan::{Scan, Seen};
+use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View, sockets as native};
 
 /// States as sock_diag shows them.
@@ -42,10 +41,9 @@ impl Handler for Unix {
         let Some(socket) = known.get(&inode) else {
             return stranger(seen, view);
         };
-        let own = own_sockets(view.scan);
         if socket.state == LISTENING {
             let name = shown(socket.name.as_ref());
-            if socket.waiting.iter().any(|client| *client != 0 && !own.contains_key(client))
+            if socket.waiting.iter().any(|client| *client != 0 && !view.has_socket(*client))
                 && !view.may_be_on_its_way()
             {
                 return Ok(Some(format!("unix socket {name} to which somebody outside the job is connecting")));
@@ -58,7 +56,7 @@ impl Handler for Unix {
         }
         match socket.peer {
             None | Some(0) => Ok(None),
-            Some(peer) if own.contains_key(&peer) => Ok(None),
+            Some(peer) if view.has_socket(peer) => Ok(None),
             Some(_) if view.may_be_on_its_way() => Ok(None),
             Some(peer) => {
                 let named = known.get(&peer).and_then(|peer| peer.name.clone());
@@ -120,11 +118,6 @@ fn is_unix(seen: &Seen) -> io::Result<bool> {
     }
     let domain = sockets::int_option(seen.file()?.as_fd(), libc::SOL_SOCKET, libc::SO_DOMAIN)?;
     Ok(domain == libc::AF_UNIX)
-}
-
-/// The job's sockets (of any family) by inode.
-fn own_sockets(scan: &Scan) -> HashMap<u64, usize> {
-    scan.files.iter().enumerate().filter_map(|(index, file)| Some((file.socket()?, index))).collect()
 }
 
 /// Whether a client has sent something to a server that hasn't accepted it yet: nobody can look at that (see [`image`]).

@@ -1,10 +1,10 @@
 //! What is put into the stubs while the job still runs: sockets of the caller's, and epoll instances that watch them.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 
 use sys::fds::events::epoll_event_bytes;
+use sys::numbers::{NumberMap, NumberSet};
 use sys::tape::Tape;
 use sys::{Pid, libc};
 
@@ -106,8 +106,8 @@ fn watch(early: &mut Early, process: u32, epoll: &EpollPreview, tapes: &mut dyn 
 }
 
 /// Which slots of a table are as the image has them already: their numbers. What else there is of them is put on the tape.
-pub(super) fn kept(restorer: &Restorer, process: u32, slots: &[Slot], tape: &mut Tape) -> BTreeSet<RawFd> {
-    let mut kept = BTreeSet::new();
+pub(super) fn kept(restorer: &Restorer, process: u32, slots: &[Slot], tape: &mut Tape) -> NumberSet<RawFd> {
+    let mut kept = NumberSet::default();
     for slot in slots {
         let is_epoll = restorer.kept_epolls.get(&slot.file) == Some(&(process, slot.number));
         if !is_epoll && !is_in_place(restorer, process, slot) {
@@ -140,8 +140,8 @@ fn is_simple(file: &OpenFile) -> bool {
 }
 
 /// The epoll instances that are in place: by index of the file, the process and the number.
-pub(super) fn kept_epolls(restorer: &Restorer) -> HashMap<u32, (u32, RawFd)> {
-    let mut kept = HashMap::new();
+pub(super) fn kept_epolls(restorer: &Restorer) -> NumberMap<u32, (u32, RawFd)> {
+    let mut kept = NumberMap::default();
     if restorer.early.epolls.is_empty() {
         return kept;
     }
@@ -161,8 +161,8 @@ pub(super) fn kept_epolls(restorer: &Restorer) -> HashMap<u32, (u32, RawFd)> {
 
 /// Takes the watches out of the epoll instances in place that the image doesn't have. Returns those it has, by the index of the
 /// instance's file and the number.
-pub(super) fn settle_watches(restorer: &Restorer, tapes: &mut dyn Tapes) -> Result<HashSet<(u32, RawFd)>> {
-    let mut there = HashSet::new();
+pub(super) fn settle_watches(restorer: &Restorer, tapes: &mut dyn Tapes) -> Result<NumberSet<(u32, RawFd)>> {
+    let mut there = NumberSet::default();
     for (&index, &(process, epoll)) in &restorer.kept_epolls {
         let place = (process, epoll);
         let (Some(early), Kind::Epoll { watches }) =
@@ -202,14 +202,14 @@ pub(super) fn fetch_misplaced(restorer: &mut Restorer, uses: &[u32]) -> Result<(
     if restorer.early.slots.is_empty() {
         return Ok(());
     }
-    let mut in_place = HashSet::new();
+    let mut in_place = NumberSet::default();
     for table in &restorer.image.tables {
         let process = table.processes.first().copied().unwrap_or_default();
         in_place.extend(table.slots.iter().filter(|slot| is_in_place(restorer, process, slot)).map(|slot| slot.file));
     }
     let is_settled =
         |index: usize| uses[index] == 1 && u32::try_from(index).is_ok_and(|index| in_place.contains(&index));
-    let unsettled: HashMap<ExternalKey, usize> = restorer
+    let unsettled: NumberMap<ExternalKey, usize> = restorer
         .image
         .files
         .iter()

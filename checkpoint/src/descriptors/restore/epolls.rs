@@ -3,12 +3,13 @@
 //! The kernel remembers the number with which something is added, so it has to be added by a process where that number is it.
 //! Where the number means something else by now, or nothing, it gets its old meaning for that moment.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::RawFd;
 
 use sys::fds::events::epoll_event_bytes;
 use sys::libc;
+use sys::numbers::NumberSet;
 use sys::tape::{Argument, Tape};
 
 use super::super::Tapes;
@@ -49,7 +50,7 @@ struct Assignment {
 }
 
 /// All watches but those that are there already: by index of the epoll's file, and number.
-fn assign(image: &TreeDescriptors, watched: &HashSet<(u32, RawFd)>) -> Assignment {
+fn assign(image: &TreeDescriptors, watched: &NumberSet<(u32, RawFd)>) -> Assignment {
     let Assignment { mut straight, mut displaced } = Assignment::default();
     for (index, file) in image.files.iter().enumerate() {
         let Kind::Epoll { watches } = &file.kind else { continue };
@@ -71,14 +72,18 @@ fn assign(image: &TreeDescriptors, watched: &HashSet<(u32, RawFd)>) -> Assignmen
 
 /// Watches with numbers that mean something else, with the index of the table whose process adds them.
 pub(super) fn displaced(image: &TreeDescriptors) -> Vec<(usize, EpollWatch)> {
-    assign(image, &HashSet::new()).displaced.into_iter().map(|(table, addition)| (table, addition.watch)).collect()
+    assign(image, &NumberSet::default())
+        .displaced
+        .into_iter()
+        .map(|(table, addition)| (table, addition.watch))
+        .collect()
 }
 
 /// Fills all epolls, with all but what they watch already. Every table is complete by now.
 pub(super) fn fill(
     restorer: &mut Restorer,
     channels: &[Channel],
-    watched: &HashSet<(u32, RawFd)>,
+    watched: &NumberSet<(u32, RawFd)>,
     tapes: &mut dyn Tapes,
     externals: &mut Externals<'_>,
 ) -> Result<()> {
@@ -144,7 +149,7 @@ fn add_spent(process: u32, spent: &[Addition], tapes: &mut dyn Tapes) -> io::Res
                 addition.watch.events | ready,
             );
         }
-        let epolls: HashSet<RawFd> = additions.iter().map(|addition| addition.epoll).collect();
+        let epolls: NumberSet<RawFd> = additions.iter().map(|addition| addition.epoll).collect();
         let mut waits = Vec::new();
         for epoll in epolls {
             let events = tape.room(ROOM);
@@ -152,7 +157,7 @@ fn add_spent(process: u32, spent: &[Addition], tapes: &mut dyn Tapes) -> io::Res
             waits.push((epoll, events, tape.require(libc::SYS_epoll_wait, &arguments)));
         }
         let results = tapes.run(process, &tape)?;
-        let mut fired: HashSet<(RawFd, u64)> = HashSet::new();
+        let mut fired: NumberSet<(RawFd, u64)> = NumberSet::default();
         for (epoll, events, call) in waits {
             let count = usize::try_from(results.get(call)?).unwrap_or(0).min(MOST);
             for event in results.data(events, count * 12).chunks_exact(12) {

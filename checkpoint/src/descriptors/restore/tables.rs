@@ -1,10 +1,10 @@
 //! Fills the descriptor table of a stub.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
 use sys::fds::sockets::{self, DESCRIPTORS_IN_MESSAGE};
+use sys::numbers::NumberSet;
 use sys::tape::{Address, Results, Tape};
 use sys::{fds, libc};
 
@@ -69,18 +69,20 @@ struct Message {
 
 impl Channel {
     /// Opens one. The other end has a number that none of the stub's descriptors will need.
-    /// Everything else in the stub's table is closed, but for the numbers that are `kept`.
+    /// Everything else in the stub's table is closed, but for the numbers that are `kept`. That is left on `tape`, which must run before the
+    /// channel is used.
     fn open(
         process: u32,
         pid: sys::Pid,
         occupied: &[RawFd],
-        kept: &BTreeSet<RawFd>,
+        kept: &NumberSet<RawFd>,
+        tape: &mut Tape,
         tapes: &mut dyn Tapes,
     ) -> io::Result<Channel> {
-        let mut tape = Tape::new();
-        let limits = tape.room(16);
-        tape.require(libc::SYS_prlimit64, &[0.into(), u64::from(libc::RLIMIT_NOFILE).into(), 0.into(), limits.into()]);
-        let ((here, there), results) = make_pair(process, &mut tape, tapes)?;
+        let mut first = Tape::new();
+        let limits = first.room(16);
+        first.require(libc::SYS_prlimit64, &[0.into(), u64::from(libc::RLIMIT_NOFILE).into(), 0.into(), limits.into()]);
+        let ((here, there), results) = make_pair(process, &mut first, tapes)?;
         let hard = results.word(limits.plus(8));
 
         let own = fetch_end(pid, here)?;
@@ -97,14 +99,14 @@ impl Channel {
                 .find(|number| occupied.binary_search(number).is_err())
                 .ok_or_else(|| io::Error::other("the process uses every descriptor that its limit allows"))?
         };
-        let mut tape = Tape::new();
         // The soft limit is set to what it was with the others, later.
         let raised = tape.data(&[hard.to_ne_bytes(), hard.to_ne_bytes()].concat());
         tape.require(libc::SYS_prlimit64, &[0.into(), u64::from(libc::RLIMIT_NOFILE).into(), raised.into(), 0.into()]);
         if number != there {
             tape.require(libc::SYS_dup3, &[there.into(), number.into(), libc::O_CLOEXEC.into()]);
         }
-        let mut left: Vec<RawFd> = kept.iter().copied().chain([number]).collect();
+        let mut left: Vec<RawFd> =
+            occupied.iter().copied().filter(|number| kept.contains(number)).chain([number]).collect();
         left.sort_unstable();
         let mut from = 0;
         for number in left {
@@ -114,7 +116,6 @@ impl Channel {
             from = number + 1;
         }
         tape.require(libc::SYS_close_range, &[from.into(), u32::MAX.into(), 0.into()]);
-        tapes.run(process, &tape)?;
         Ok(Channel { process, own, number })
     }
 
@@ -145,12 +146,14 @@ impl Channel {
         message.numbers(&results)?.first().copied().ok_or_else(|| io::Error::other("no descriptor came"))
     }
 
-    /// Closes the stub's end.
-    pub(super) fn close(&self, tapes: &mut dyn Tapes) -> Result<()> {
-        let mut tape = Tape::new();
-        tape.require(libc::SYS_close, &[self.number.into()]);
-        tapes.run(self.process, &tape).map_err(|error| failed(self.process, error))?;
-        Ok(())
+    /// Closes the stubs' ends.
+    pub(super) fn close_all(channels: &[Channel], tapes: &mut dyn Tapes) -> Result<()> {
+        let close = |channel: &Channel| {
+            let mut tape = Tape::new();
+            tape.require(libc::SYS_close, &[channel.number.into()]);
+            (channel.process, tape)
+        };
+        tapes.run_each(&channels.iter().map(close).collect::<Vec<_>>(), "placing its descriptors").map(drop)
     }
 }
 
@@ -215,15 +218,12 @@ pub(super) fn place(
     let pid = pid.ok_or_else(|| Error::Image(format!("process {process} has no stub")))?;
     let failed = |error| failed(process, error);
     let occupied: Vec<RawFd> = slots.iter().map(|slot| slot.number).collect();
-    let mut settings = Tape::new();
-    let kept = early::kept(restorer, process, &slots, &mut settings);
-    let channel = Channel::open(process, pid, &occupied, &kept, tapes).map_err(failed)?;
-    if !settings.is_empty() {
-        tapes.run(process, &settings).map_err(failed)?;
-    }
+    let mut tape = Tape::new();
+    let kept = early::kept(restorer, process, &slots, &mut tape);
+    let channel = Channel::open(process, pid, &occupied, &kept, &mut tape, tapes).map_err(failed)?;
     let filler = fds::events::eventfd(0, false).map_err(failed)?;
 
-    let mut filling = Filling { channel: &channel, tape: Tape::new(), messages: Vec::new(), gathered: Vec::new() };
+    let mut filling = Filling { channel: &channel, tape, messages: Vec::new(), gathered: Vec::new() };
     let mut to_close: Vec<(RawFd, RawFd)> = Vec::new();
     // Files whose descriptor here can go once the message has been sent.
     let mut sent: Vec<u32> = Vec::new();
