@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use crate::fixture::Fixture;
+use crate::pattern::Pattern;
 
 /// A job may stand still for as long as its directory is away in the middle of a move.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -49,6 +50,25 @@ impl Counter {
     pub fn steps(&mut self, count: usize) {
         for _ in 0..count {
             self.step().expect("the connection lives");
+        }
+    }
+
+    /// Sends so many bytes there and back, other ones after each step, and compares them all.
+    ///
+    /// # Errors
+    /// When the connection ends, or a byte is wrong.
+    pub fn echo(&mut self, bytes: usize) -> io::Result<()> {
+        let mut pattern = Pattern::new(self.count);
+        let head = format!("*2\r\n$4\r\nECHO\r\n${bytes}\r\n");
+        self.stream.get_mut().write_all(&[head.as_bytes(), &pattern.clone().take(bytes), b"\r\n"].concat())?;
+        let mut frame = String::new();
+        self.stream.read_line(&mut frame)?;
+        pattern.check_from(&mut self.stream, bytes)?;
+        self.stream.read_line(&mut frame)?;
+        if frame == format!("${bytes}\r\n\r\n") {
+            Ok(())
+        } else {
+            Err(io::Error::other(format!("an echo in {frame:?}")))
         }
     }
 

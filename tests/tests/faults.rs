@@ -236,6 +236,7 @@ impl Scene {
         let client = std::thread::spawn(move || {
             while !halt.load(Ordering::Relaxed) {
                 counter.steps(1);
+                counter.echo(8000).expect("the stream is whole");
             }
             counter.steps(1);
         });
