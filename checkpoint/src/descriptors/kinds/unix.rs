@@ -4,6 +4,7 @@
 //! stays, and the reason names whom it talks to. How they are made anew is in [`make`].
 
 pub(in super::super) mod make;
+pub(in super::super) mod scratch;
 
 use std::ffi::OsStr;
 use std::io;
