@@ -67,10 +67,11 @@ async fn a_directory_outlives_each_of_its_nodes() {
     until(async || c.client.ask::<serde_json::Value>(&gone).await.ok()).await;
     a.sees_directory_on(&["A", "C", "D"]).await;
     let _ = a.kill();
+    // The others elect a leader. A round of that takes 2 to 4 s and may end in a tie; a request waits for 4 s.
+    until(async || d.run("last", "prog", "D").await.ok()).await;
     // The machine that made the cluster is gone, and others can still join.
     let e = scene.join("E", &c, d.token(None).await).await;
     e.sees_directory_on(&["A", "C", "D"]).await;
-    until(async || d.run("last", "prog", "D").await.ok()).await;
 
     // One that keeps the directory can be sent away, though it has had the authority's key.
     let request = DaemonRequest::Membership(MembershipRequest::Expel { node: "C".into() });
