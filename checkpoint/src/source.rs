@@ -14,6 +14,7 @@ use sys::ptrace::Stopped;
 use sys::tape::{Region, Results, Tape};
 
 use crate::descriptors::calm::Calm;
+use crate::descriptors::unaccepted::Taken;
 use crate::descriptors::{self, Preview, Tapes, TreeDescriptors};
 use crate::dump::{self, Reader};
 use crate::early_threads;
@@ -67,6 +68,8 @@ pub struct Source {
     tracker: Tracker,
     /// File locks that the frozen tree has let go of.
     locks: Vec<descriptors::HeldLock>,
+    /// Connections that were taken out of the queues of its listeners.
+    unaccepted: Taken,
     /// The epoll instances that the job had when it was last looked at.
     epolls: Vec<descriptors::EpollInfo>,
     /// Files of `/dev/shm` that the target has.
@@ -131,7 +134,7 @@ impl Drop for Held {
 
 impl Drop for Source {
     fn drop(&mut self) {
-        self.take_locks();
+        self.undo_dump();
     }
 }
 
@@ -152,6 +155,7 @@ impl Source {
             frozen: Vec::new(),
             tracker,
             locks: Vec::new(),
+            unaccepted: Taken::default(),
             epolls: Vec::new(),
             early_files: shm::early::Sent::default(),
             calm: None,
@@ -230,7 +234,7 @@ impl Source {
         let namespaces = self.look.look(inside).map_err(|error| Error::system("looking at its namespaces", error))?;
         self.tracker.know_memory_devices(nested::look::memory_devices(&namespaces));
         let look = &mut self.look;
-        let sink = &mut WithNamespaces { sink, look: Box::new(|| look.look(inside)) };
+        let sink = &mut WithBirths { sink, inside, look: Box::new(|| look.look(inside)) };
         let mut inject = |process: TrackedProcess| inject(inside, process).map_err(io::Error::other);
         self.tracker
             .round(&processes, &mut inject, sink)
@@ -301,7 +305,7 @@ impl Source {
             self.look.look(&self.inside).map_err(|error| Error::system("looking at its namespaces", error))?;
         self.tracker.know_memory_devices(nested::look::memory_devices(&namespaces));
         // Memory first: the pages that tapes run in aren't the job's.
-        let mut sink = WithNamespaces { sink, look: Box::new(|| Ok(namespaces.clone())) };
+        let mut sink = WithBirths { sink, inside: &self.inside, look: Box::new(|| Ok(namespaces.clone())) };
         let finished = self.tracker.finish(&living, &mut sink);
         drop(sink);
         let (mut layout, _) = finished.map_err(|error| Error::system("copying the rest of the memory", error))?;
@@ -361,7 +365,7 @@ impl Source {
         let (pristine, init) = (self.pristine.take().unwrap_or_default(), self.inside.init);
         let settings = std::thread::spawn(move || pristine.changes(init));
         let mut descriptors =
-            descriptors::dump(&job, external, layout, &mut self.epolls, &mut SourceTapes(&mut by_number))?;
+            descriptors::dump_for(&job, external, layout, &mut self.epolls, &mut SourceTapes(&mut by_number), true)?;
         descriptors::tell_timers(&mut descriptors, self.inside.clock_offsets.monotonic_ns);
 
         self.names = descriptors::names_for_the_move(&descriptors);
@@ -434,6 +438,7 @@ impl Source {
             Root::Runs(root) => (u32::try_from(root).map_err(|_| Error::Gone)?, None),
             Root::Ended(status) => (0, Some(status)),
         };
+        self.unaccepted.take(&mut descriptors, &job)?;
         // Source and target can't both have them, and the target takes them before the source hears of that.
         self.locks = descriptors::held_locks(&descriptors);
         for lock in &self.locks {
@@ -467,12 +472,13 @@ impl Source {
     }
 
     /// Has the tree take again what it let go of for its copy, and takes back what was made for that.
-    fn take_locks(&mut self) {
+    fn undo_dump(&mut self) {
         if let Err(error) = descriptors::remove_names(self.inside.init, &std::mem::take(&mut self.names)) {
             tracing::warn!(%error, "a name that was made for a move stays behind");
         }
         let locks = std::mem::take(&mut self.locks);
         let mut by_number = self.frozen.iter_mut().map(|held| (held.frozen.process, held)).collect();
+        std::mem::take(&mut self.unaccepted).put_back(&mut SourceTapes(&mut by_number));
         for (process, timers) in std::mem::take(&mut self.timers) {
             let mut tape = Tape::new();
             posix_timers::arm(&mut tape, &timers, self.clocks, self.inside.clocks());
@@ -489,7 +495,7 @@ impl Source {
 
     /// Lets the tree run on as if nothing had been.
     pub fn resume(mut self) -> Result<()> {
-        self.take_locks();
+        self.undo_dump();
         for mut held in std::mem::take(&mut self.frozen) {
             let process = held.frozen.process;
             if let Some(region) = held.region.take() {
@@ -507,6 +513,7 @@ impl Source {
     /// Kills the tree without a trace, after it runs elsewhere.
     pub fn discard(mut self) {
         self.locks.clear();
+        self.unaccepted = Taken::default();
         self.timers.clear();
         self.names.clear();
         let mut frozen = std::mem::take(&mut self.frozen);
@@ -537,16 +544,20 @@ impl Source {
     }
 }
 
-/// Adds to each layout the namespaces that its processes are in.
-struct WithNamespaces<'a> {
+/// Adds to each layout what its processes can only be born with: their namespaces, and the signal of their end.
+struct WithBirths<'a> {
     sink: &'a mut dyn MemorySink,
+    inside: &'a Inside,
     look: Box<dyn FnMut() -> io::Result<Namespaces> + 'a>,
 }
 
-impl MemorySink for WithNamespaces<'_> {
+impl MemorySink for WithBirths<'_> {
     fn layout(&mut self, layout: Layout) -> io::Result<()> {
         let namespaces = (self.look)()?;
-        self.sink.layout(Layout { namespaces, ..layout })
+        let exit_signal = |process| Some((process, self.inside.proc.stat(Place::Process(process)).ok()?.exit_signal));
+        let all = layout.processes.iter().filter_map(|next| exit_signal(next.process));
+        let exit_signals = all.filter(|(_, signal)| *signal >= 0 && *signal != libc::SIGCHLD).collect();
+        self.sink.layout(Layout { namespaces, exit_signals, ..layout })
     }
 
     fn pages(&mut self, chunk: MemoryChunk<'_>) -> io::Result<()> {
@@ -569,7 +580,7 @@ impl Tapes for SourceTapes<'_, '_> {
         Ok(tape.run(held.frozen.leader().map_err(io::Error::other)?, region)?)
     }
 
-    /// Nothing is put into a process at the source.
+    /// A process at the source can't fetch descriptors of ours.
     fn import(&mut self, _: u32, _: BorrowedFd<'_>) -> io::Result<RawFd> {
         Err(io::ErrorKind::Unsupported.into())
     }

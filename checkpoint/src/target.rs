@@ -48,6 +48,8 @@ pub struct Target {
     nested: Made,
     /// Session of each process that the offer knew.
     sessions: HashMap<u32, u32>,
+    /// The signal with which each process of a layout was made to end.
+    exit_signals: HashMap<u32, i32>,
     /// Descriptors that were put into stubs before the freeze.
     early: Early,
     /// Files that were made before the freeze.
@@ -92,6 +94,7 @@ impl Target {
             stubs: Stubs::new(inside)?,
             nested: Made::default(),
             sessions: offer.processes.iter().map(|summary| (summary.process, summary.session)).collect(),
+            exit_signals: HashMap::new(),
             early: Early::default(),
             early_files: shm::early::Arrived::default(),
             expects_early_files: offer.has_early_files,
@@ -181,10 +184,13 @@ impl Target {
         for step in steps {
             let process = match step {
                 Step::Make(Born { process, parent, session }) => {
+                    let other = layout.exit_signals.iter().find(|(of, _)| *of == process);
+                    let exit_signal = other.map_or(libc::SIGCHLD, |(_, signal)| *signal);
+                    self.exit_signals.insert(process, exit_signal);
                     if layout.process(process).is_some_and(|next| next.begins_as_parent) {
-                        self.stubs.create_copy(process, parent, session, libc::SIGCHLD)?;
+                        self.stubs.create_copy(process, parent, session, exit_signal)?;
                     } else {
-                        self.stubs.create(process, parent, session, libc::SIGCHLD)?;
+                        self.stubs.create(process, parent, session, exit_signal)?;
                     }
                     process
                 }
@@ -299,6 +305,11 @@ impl Target {
         let first = image.first()?;
         early_threads::keep_fitting(&mut self.stubs, &image)?;
         for (process, live) in alive(&image) {
+            // A new program or a new parent makes it SIGCHLD.
+            let made = self.exit_signals.get(&process.process);
+            if made.is_some_and(|made| ![libc::SIGCHLD, process.exit_signal].contains(made)) {
+                return Err(Error::Image(format!("process {} changed its end signal; try again", process.process)));
+            }
             self.stand_ins.lead(process, live, &mut self.stubs, &mut self.filler)?;
         }
         self.filler.finish(&mut self.stubs).map_err(memory_error("finishing the job's memory"))?;

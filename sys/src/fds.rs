@@ -522,5 +522,11 @@ pub fn set_thread_identity(uid: u32, gid: u32) -> io::Result<()> {
     check(unsafe { libc::syscall(libc::SYS_setresuid, keep, uid, keep) }).map(drop)
 }
 
+/// Gives a thread root's rights to files back after [`set_thread_identity`] (setfsuid(2)).
+pub fn use_files_as_root() {
+    // SAFETY: setfsuid takes an integer, and changes this thread only.
+    unsafe { libc::setfsuid(0) };
+}
+
 #[cfg(test)]
 mod tests;

@@ -171,6 +171,65 @@ def waiting_to_be_accepted_with_data():
 
 
 @state
+def client_that_has_gone_before_it_is_accepted():
+    servers = [listener(f"socket{kind}", kind) for kind in (STREAM, PACKET)]
+    for server in servers:
+        with client(server.getsockname(), server.type) as peer:
+            peer.send(b"last words")
+    yield
+    for server in servers:
+        server.settimeout(2)
+        accepted, _ = server.accept()
+        print(accepted.recv(100), accepted.recv(100))
+
+
+@state
+def users_waiting_to_be_accepted():
+    # The client gets in by a further group.
+    os.chmod(".", 0o777)
+    os.seteuid(5)
+    server = listener()
+    os.seteuid(0)
+    os.chown("socket", 5, 9)
+    os.chmod("socket", 0o660)
+    os.setgroups([9])
+    os.setegid(7)
+    os.seteuid(8)
+    peer = client()
+    os.seteuid(0)
+    yield
+    for end in (server.accept()[0], peer, client()):
+        print(struct.unpack("iII", end.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[1:])
+
+
+@state
+def proxy_waiting_to_be_accepted():
+    # Clients with names, several numbers, and watches; more of them than the backlog allows by now.
+    server = listener("\0upstream")
+    poll = select.epoll()
+    clients = [socket.socket(socket.AF_UNIX) for _ in range(3)]
+    for peer, name in zip(clients, ("\0one", "two", "\0three")):
+        peer.bind(name)
+        peer.connect("\0upstream")
+        peer.sendall(name.encode() * 20000)
+        peer.setblocking(False)
+        poll.register(peer, select.EPOLLIN | select.EPOLLET)
+    server.listen(1)
+    copy = os.dup2(clients[0].fileno(), 50)
+    cue, into = os.pipe()
+    child = fork(lambda: os.write(copy, os.read(cue, 10)))
+    yield
+    print(poll.poll(0), os.get_inheritable(copy), os.get_blocking(copy), clients[0].get_inheritable())
+    os.write(into, b"child")
+    os.waitpid(child, 0)
+    accepted = [server.accept() for _ in clients]
+    for peer, (end, name) in zip(clients, accepted):
+        request = end.recv(1 << 20)
+        end.send(b"answer")
+        print(name, len(request), request[-9:], poll.poll(1) == [(peer.fileno(), select.EPOLLIN)], peer.recv(10))
+
+
+@state
 def packets_waiting_to_be_accepted():
     server = listener(kind=PACKET)
     peer = client(kind=PACKET)

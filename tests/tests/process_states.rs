@@ -43,7 +43,6 @@ const DIFFERENT: &[(&str, &str)] = &[
     ("network.closed_port", "a pending error is left behind"),
     ("network.netlink_answer_that_waits", "only the kernel can answer"),
     ("processes.child_that_was_continued", "nobody is told again that a child goes on"),
-    ("processes.child_with_another_end_signal", "every child ends with SIGCHLD after a move"),
     ("processes.debugger", "a traced process can't be moved"),
     ("processes.keyring", "keys are left behind"),
     ("processes.processor_time", "it counts from zero"),
@@ -51,20 +50,22 @@ const DIFFERENT: &[(&str, &str)] = &[
     ("processes.traced_child_that_runs", "the same"),
     ("terminals.terminal_that_nobody_opened", "it can't be looked at without opening it"),
     ("unix.credentials_of_a_client", "only the process itself could connect again"),
-    ("unix.descriptors_waiting_to_be_accepted", "what a server hasn't accepted can't be read"),
-    ("unix.packets_waiting_to_be_accepted", "the same"),
+    ("unix.descriptors_waiting_to_be_accepted", "whether they can move shows only when they are taken"),
     ("unix.urgent_byte", "it becomes one like any other"),
-    ("unix.waiting_to_be_accepted_with_data", "what a server hasn't accepted can't be read"),
 ];
+
+/// In the names of states from which a dump takes something: they first run on after one, as after a move that is given up.
+const PUT_BACK: &str = "accepted";
 
 /// How many states are tried at once: most of the time they wait.
 const AT_ONCE: usize = 8;
 /// How long a program may take to get into its state, or to look again.
 const LOOK: Duration = Duration::from_secs(30);
 
-/// Namespaces like those of a job, whose end is the end of everything in them.
+/// Namespaces like those of a job, whose end is the end of everything in them. As there, no signal is ignored, however the
+/// tests were started.
 const LIKE_A_JOB: &str = "mount -t tmpfs tmpfs /dev/shm; mount -t devpts -o newinstance,ptmxmode=666,mode=620 devpts /dev/pts; \
-                          mount --bind /dev/pts/ptmx /dev/ptmx; ip link set lo up; setsid --wait \"$@\"; exit $?";
+                          mount --bind /dev/pts/ptmx /dev/ptmx; ip link set lo up; env --default-signal setsid --wait \"$@\"; exit $?";
 const UNSHARE: [&str; 9] =
     ["unshare", "--fork", "--kill-child", "--pid", "--mount-proc", "--uts", "--ipc", "--net", "--cgroup"];
 
@@ -162,6 +163,14 @@ fn moved(fixture: &Fixture, name: &str, command: &[String]) -> Result<String, St
     let lab = &fixture.lab;
     lab.run("A", &job, &run.arguments(command)).map_err(|error| format!("{error:#}"))?;
     let outcome = run.wait_for("ready").and_then(|()| {
+        if name.contains(PUT_BACK) {
+            let file = fixture.path(&format!("{name}.checkpoint"));
+            let output = fixture.migd("A", &["checkpoint", &job, "-o", &file, "--leave-running"]).output();
+            let output = output.expect("migd starts");
+            if !output.status.success() {
+                return Err(text(&output.stderr));
+            }
+        }
         for (from, to) in [("A", "B"), ("B", "A")] {
             lab.move_job(&job, from, to).map_err(|error| format!("{error:#}"))?;
         }

@@ -1,7 +1,7 @@
-//! Whether a frozen job holds what is there for a moment only and can't be looked at.
+//! Whether a frozen job holds what is there for a moment only and is hard to take along.
 //!
-//! What a client has sent to a Unix socket whose server hasn't accepted it yet is such a thing. A server with many
-//! clients has that so often that a freeze which hits upon it is better repeated than given up.
+//! What a client has sent to a Unix socket whose server hasn't accepted it yet is such a thing: see [`super::unaccepted`]. A freeze
+//! which hits upon it is better repeated.
 
 use std::io;
 use std::os::fd::OwnedFd;

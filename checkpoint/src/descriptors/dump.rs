@@ -156,6 +156,18 @@ pub fn dump(
     epolls: &mut [EpollInfo],
     tapes: &mut dyn Tapes,
 ) -> Result<TreeDescriptors> {
+    dump_for(job, external, layout, epolls, tapes, false)
+}
+
+/// The same for a caller who may add what waits to be accepted: see [`super::unaccepted`].
+pub(crate) fn dump_for(
+    job: &Job<'_>,
+    external: &dyn External,
+    layout: &Layout,
+    epolls: &mut [EpollInfo],
+    tapes: &mut dyn Tapes,
+    takes_unaccepted: bool,
+) -> Result<TreeDescriptors> {
     let (looked, ahead) = std::thread::scope(|scope| {
         let ahead = scope.spawn(|| Ahead::read(epolls));
         (look_into(job, tapes), ahead.join())
@@ -171,6 +183,7 @@ pub fn dump(
     let named_queues =
         kinds::queues::named(job).map_err(|error| Error::system("reading the job's message queues", error))?;
     let mut dump = Dumping {
+        takes_unaccepted,
         view: &view,
         layout,
         image: TreeDescriptors { queues: named_queues, ..TreeDescriptors::default() },

@@ -50,6 +50,7 @@ impl TreeDescriptors {
         !self.removed.is_empty()
             || !self.queues.is_empty()
             || self.files.iter().any(|file| is_new(&file.kind))
+            || self.sockets.iter().flat_map(|socket| &socket.unaccepted).any(|waiting| !waiting.queue.is_empty())
             || self.pipes.iter().any(|pipe| pipe.removed)
             || self.sockets.iter().flat_map(|socket| &socket.queue).any(|message| !message.files.is_empty())
     }
@@ -605,6 +606,27 @@ pub struct UnixImage {
     pub peer_credentials: Option<(u32, u32, Option<u32>)>,
     /// Options.
     pub options: Vec<SocketOption>,
+    /// All connections that a listener hasn't accepted, oldest first. If they weren't read, [`UnixState::Listening`] has the clients.
+    #[serde(default)]
+    pub unaccepted: Vec<Unaccepted>,
+}
+
+/// A connection to a Unix socket that waits to be accepted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unaccepted {
+    /// The client's socket (index), unless it is closed.
+    pub client: Option<u32>,
+    /// The client's user and group, as the server will see them.
+    pub user: Option<(u32, u32)>,
+    /// What the client has sent.
+    pub queue: Vec<UnixMessage>,
+}
+
+impl Unaccepted {
+    /// One that hasn't been read.
+    pub(super) fn of(client: Option<u32>) -> Unaccepted {
+        Unaccepted { client, user: None, queue: Vec::new() }
+    }
 }
 
 /// The name of a Unix socket.

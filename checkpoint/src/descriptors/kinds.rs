@@ -303,6 +303,8 @@ impl<'a> View<'a> {
 
 /// A dump under way.
 pub(super) struct Dumping<'a> {
+    /// The caller reads connections that wait to be accepted.
+    pub takes_unaccepted: bool,
     /// What there is.
     pub view: &'a View<'a>,
     /// What the memory part carries.

@@ -7,6 +7,7 @@
 //! | `kinds` | one handler for each kind: recognises, says what keeps it here, dumps; and makes it anew |
 //! | `ahead` | what a second thread reads in the freeze |
 //! | `flight` | what is on its way through Unix sockets |
+//! | `unaccepted` | connections that a Unix server hasn't accepted |
 //! | `dump` | asks the handlers, gathers flags |
 //! | `preview` | which sockets of the caller's are likely to be there in the freeze |
 //! | `namespace` | work done inside the job's mount and network namespaces |
@@ -14,7 +15,7 @@
 //!
 //! Invariants:
 //! - A dump changes nothing the job could notice: queues are peeked, pipes are copied with tee(2). After an abort it
-//!   carries on as if nothing had been.
+//!   carries on as if nothing had been. What `unaccepted` has to take, it puts back.
 //! - Open files shared at the source (by dup, fork or CLONE_FILES) are shared at the target.
 //! - What two machines can't both have (locks, the names of Unix sockets in a shared file system) is taken in
 //!   [`Restorer::finish`], after the job's owner has changed.
@@ -29,6 +30,7 @@ pub(crate) mod namespace;
 mod preview;
 mod restore;
 mod scan;
+pub(crate) mod unaccepted;
 
 use std::io;
 use std::os::fd::{BorrowedFd, RawFd};
@@ -44,7 +46,7 @@ pub(crate) use dump::FOREIGN_TERMINAL;
 #[deprecated(note = "renamed to `obstacles`")]
 pub use dump::obstacles as stay_reasons;
 pub use dump::{dump, obstacles, required_files};
-pub(crate) use dump::{table_size, tell_timers};
+pub(crate) use dump::{dump_for, table_size, tell_timers};
 pub use image::TreeDescriptors;
 pub(crate) use kinds::linked::{names as names_for_the_move, remove_names};
 pub(crate) use kinds::locks::{HeldLock, held as held_locks};

@@ -18,6 +18,9 @@ pub struct Layout {
     /// The namespaces that processes have to be made in.
     #[serde(default)]
     pub namespaces: Namespaces,
+    /// Processes whose parents learn of their end by another signal than SIGCHLD, with that; 0 is none.
+    #[serde(default)]
+    pub exit_signals: Vec<(u32, i32)>,
 }
 
 impl Layout {

@@ -358,6 +358,7 @@ impl Tracker {
             objects: self.objects.describe(is_last)?,
             // Whoever knows of them adds them on the way.
             namespaces: Namespaces::default(),
+            exit_signals: Vec::new(),
         };
         if self.told.as_ref() != Some(&layout) {
             sink.layout(layout.clone())?;

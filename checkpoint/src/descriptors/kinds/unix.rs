@@ -17,8 +17,9 @@ use sys::fds::diag::{self, Name, UnixSocket};
 use sys::fds::{self, sockets};
 use sys::libc;
 
+use super::super::Job;
 use super::super::flight::Message;
-use super::super::image::{Kind, SocketFile, UnixImage, UnixMessage, UnixName, UnixState};
+use super::super::image::{Kind, SocketFile, Unaccepted, UnixImage, UnixMessage, UnixName, UnixState};
 use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View, sockets as native};
 
@@ -49,10 +50,13 @@ impl Handler for Unix {
             {
                 return Ok(Some(format!("unix socket {name} to which somebody outside the job is connecting")));
             }
-            let has_sent = |client: &&u64| known.get(*client).is_some_and(|client| client.backlog > 0);
+            if socket.waiting.is_empty() || seen.info()?.value("scm_fds:") == Some("0") {
+                return Ok(None);
+            }
+            let has_sent = |client: &&u64| known.get(*client).is_none_or(|client| client.backlog > 0);
             // With the client named, two looks agree only if it is the same that waits: a busy server is no obstacle.
             return Ok(socket.waiting.iter().find(has_sent).map(|client| {
-                format!("unix socket {name} whose server hasn't accepted a client with data (socket {client}); once it has, it can move")
+                format!("unix socket {name} whose server hasn't accepted a client that has sent descriptors (socket {client}); once it has, it can move")
             }));
         }
         match socket.peer {
@@ -121,7 +125,7 @@ fn is_unix(seen: &Seen) -> io::Result<bool> {
     Ok(domain == libc::AF_UNIX)
 }
 
-/// Whether a client has sent something to a server that hasn't accepted it yet: nobody can look at that (see [`image`]).
+/// Whether a client has sent something to a server that hasn't accepted it yet.
 ///
 /// # Errors
 /// Those of asking `diag`.
@@ -155,6 +159,7 @@ fn number_sockets(dump: &mut Dumping<'_>) -> Result<(), Problem> {
             queue: Vec::new(),
             peer_credentials: None,
             options: Vec::new(),
+            unaccepted: Vec::new(),
         });
     }
     Ok(())
@@ -175,14 +180,16 @@ fn image(seen: &Seen, inode: u64, waiting: Vec<Message>, dump: &Dumping<'_>) -> 
         None => return Err(Problem::Stays("a new unix socket".into())),
     };
     let state = state(socket, inode, dump)?;
-    if state == UnixState::Waiting && sockets::memory_unread(fd)? > 0 {
+    // A client that has gone may have left some.
+    let has_unread = socket.waiting.contains(&0) || state == UnixState::Waiting && sockets::memory_unread(fd)? > 0;
+    if has_unread && !dump.takes_unaccepted {
         return Err(Problem::Stays("unix socket with data for a server that hasn't accepted it yet; try again".into()));
     }
     let reset = state == UnixState::Orphaned && fds::readiness(fd, 0)? & libc::POLLERR != 0;
     let queue = match state {
         UnixState::Listening { .. } => Vec::new(),
         UnixState::Idle if socket.kind == libc::SOCK_STREAM => Vec::new(),
-        _ => queue(waiting, dump),
+        _ => queue(waiting, dump.view.job),
     };
     let peer_credentials = match state {
         UnixState::Idle => None,
@@ -201,13 +208,13 @@ fn image(seen: &Seen, inode: u64, waiting: Vec<Message>, dump: &Dumping<'_>) -> 
         queue,
         peer_credentials,
         options: native::options(fd, libc::AF_UNIX),
+        unaccepted: socket.waiting.iter().map(|client| Unaccepted::of(dump.sockets.get(client).copied())).collect(),
     })
 }
 
 fn state(socket: &UnixSocket, inode: u64, dump: &Dumping<'_>) -> Result<UnixState, Problem> {
     if socket.state == LISTENING {
         let index = |client: &u64| dump.sockets.get(client).copied();
-        // A client that is gone left nothing but its place in the queue.
         let waiting = socket.waiting.iter().filter(|client| **client != 0).map(index).collect::<Option<Vec<u32>>>();
         let waiting =
             waiting.ok_or_else(|| Problem::Stays("unix socket with a connecting client outside the job".into()))?;
@@ -227,8 +234,9 @@ fn state(socket: &UnixSocket, inode: u64, dump: &Dumping<'_>) -> Result<UnixStat
     }
 }
 
-fn queue(waiting: Vec<Message>, dump: &Dumping<'_>) -> Vec<UnixMessage> {
-    let number = |pid: i32| (pid > 0).then(|| dump.view.job.number_of(Pid::from_raw(pid))).flatten();
+/// The images of messages.
+pub(in super::super) fn queue(waiting: Vec<Message>, job: &Job<'_>) -> Vec<UnixMessage> {
+    let number = |pid: i32| (pid > 0).then(|| job.number_of(Pid::from_raw(pid))).flatten();
     let message = |Message { peeked, files }| UnixMessage {
         data: ByteBuf::from(peeked.data),
         sender: ByteBuf::from(peeked.sender),

@@ -36,7 +36,7 @@ pub(crate) fn hand_over(
     tapes: &mut dyn Tapes,
 ) -> io::Result<RawFd> {
     let (here, number) = make_pair(process, &mut Tape::new(), tapes)?.0;
-    let channel = Channel { process, own: fetch_end(pid, here)?, number };
+    let channel = Channel { process, own: sys::process::fetch_descriptor(pid, here)?, number };
     let handed = channel.import(&descriptor.try_clone_to_owned()?, tapes);
     let mut tape = Tape::new();
     tape.require(libc::SYS_close, &[here.into()]);
@@ -54,10 +54,6 @@ fn make_pair(process: u32, tape: &mut Tape, tapes: &mut dyn Tapes) -> io::Result
     let numbers = results.word(ends).to_ne_bytes();
     let half = |at: usize| i32::from_ne_bytes([numbers[at], numbers[at + 1], numbers[at + 2], numbers[at + 3]]);
     Ok(((half(0), half(4)), results))
-}
-
-fn fetch_end(pid: sys::Pid, number: RawFd) -> io::Result<OwnedFd> {
-    sys::process::pidfd_getfd(sys::process::pidfd_open(pid)?.as_fd(), number)
 }
 
 /// A message on its way, to be received on a tape.
@@ -85,7 +81,7 @@ impl Channel {
         let ((here, there), results) = make_pair(process, &mut first, tapes)?;
         let hard = results.word(limits.plus(8));
 
-        let own = fetch_end(pid, here)?;
+        let own = sys::process::fetch_descriptor(pid, here)?;
         sockets::set_int_option(own.as_fd(), libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, 64i32 << 20)?;
 
         let most = RawFd::try_from(hard).unwrap_or(RawFd::MAX);

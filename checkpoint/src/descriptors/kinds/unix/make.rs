@@ -10,7 +10,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
 use sys::fds::{self, sockets};
 use sys::libc;
 
-use super::super::super::image::{UnixImage, UnixMessage, UnixState};
+use super::super::super::image::{Unaccepted, UnixImage, UnixMessage, UnixState};
 use super::super::sockets::{set_options, shut};
 use super::scratch::{Roots, Scratch, Scratches, bind_in_scratch, with_root};
 
@@ -139,7 +139,10 @@ impl Maker<'_> {
         let inside = |other: u32| (other as usize) < self.images.len();
         let fine = match &self.images[index].state {
             UnixState::Connected(peer) => inside(*peer),
-            UnixState::Listening { waiting, .. } => waiting.iter().all(|client| inside(*client)),
+            UnixState::Listening { waiting, .. } => {
+                let clients = self.images[index].unaccepted.iter().filter_map(|connection| connection.client);
+                clients.chain(waiting.iter().copied()).all(inside)
+            }
             _ => true,
         };
         if fine { Ok(()) } else { Err(broken("a peer that isn't there")) }
@@ -265,18 +268,25 @@ impl Maker<'_> {
         self.bind(index, fd.as_fd())?;
         let user = image.peer_credentials.map(|(uid, gid, _)| (uid, gid));
         let backlog = i32::try_from(*backlog).unwrap_or(i32::MAX);
-        as_user(user, || sockets::listen(fd.as_fd(), backlog.max(i32::try_from(waiting.len()).unwrap_or(0))))?;
-        for &client in waiting {
-            let client = client as usize;
-            let socket = sockets::socket(libc::AF_UNIX, self.images[client].kind | libc::SOCK_NONBLOCK, 0)?;
-            if self.address(client).is_some() {
+        let unread: Vec<_> = waiting.iter().map(|client| Unaccepted::of(Some(*client))).collect();
+        let waiting = if image.unaccepted.is_empty() { &unread } else { &image.unaccepted };
+        // Clients learn from the listener who their server is.
+        as_user(user, || sockets::listen(fd.as_fd(), i32::MAX))?;
+        for connection in waiting {
+            let client = connection.client.map(|client| client as usize);
+            let socket = sockets::socket(libc::AF_UNIX, image.kind | libc::SOCK_NONBLOCK, 0)?;
+            if let Some(client) = client.filter(|client| self.address(*client).is_some()) {
                 self.bind(client, socket.as_fd())?;
             }
             let address = self.address(index).ok_or_else(|| broken("a listener without a name"))?;
-            self.at_name_of(index, || sockets::connect(socket.as_fd(), address))?;
-            self.made.insert(client, socket);
+            self.at_name_of(index, || as_user(connection.user, || sockets::connect(socket.as_fd(), address)))?;
+            large_send_buffer(socket.as_fd())?;
+            self.fill(socket.as_fd(), &connection.queue)?;
+            if let Some(client) = client {
+                self.made.insert(client, socket);
+            }
         }
-        sockets::listen(fd.as_fd(), backlog)?;
+        as_user(user, || sockets::listen(fd.as_fd(), backlog))?;
         self.made.insert(index, fd);
         Ok(())
     }
@@ -308,7 +318,7 @@ impl Maker<'_> {
         for message in &image.queue {
             let sender = (0..self.images.len())
                 .find(|other| !message.sender.is_empty() && self.address(*other) == Some(message.sender.as_slice()));
-            let credentials = self.credentials(message);
+            let credentials = credentials(message, self.pid_of);
             let temporary;
             let mut borrowed = None;
             let from = match sender {
@@ -351,13 +361,6 @@ impl Maker<'_> {
         set_options(fd, &image.options)
     }
 
-    fn credentials(&self, message: &UnixMessage) -> Option<(i32, u32, u32)> {
-        let (process, uid, gid) = message.credentials?;
-        // A process that isn't in the job shows as 0 there, and so do we.
-        let own = i32::try_from(std::process::id()).unwrap_or(0);
-        Some((process.and_then(self.pid_of).unwrap_or(own), uid, gid))
-    }
-
     /// The open files that come with a message.
     fn files(&self, message: &UnixMessage) -> io::Result<Vec<RawFd>> {
         let file = |index: &u32| self.in_flight.get(index).copied().ok_or_else(|| broken("a descriptor of no file"));
@@ -365,19 +368,7 @@ impl Maker<'_> {
     }
 
     fn fill(&self, from: BorrowedFd<'_>, queue: &[UnixMessage]) -> io::Result<()> {
-        for message in queue {
-            let mut rest: &[u8] = &message.data;
-            let mut files = self.files(message)?;
-            loop {
-                let sent = sockets::send_all_as(from, rest, &[], self.credentials(message), &files)?;
-                files.clear();
-                rest = &rest[sent.min(rest.len())..];
-                if rest.is_empty() {
-                    break;
-                }
-            }
-        }
-        Ok(())
+        queue.iter().try_for_each(|message| send(from, message, self.pid_of, &self.files(message)?))
     }
 
     /// Binds a socket to its name.
@@ -403,6 +394,30 @@ impl Maker<'_> {
         match self.bound.get(&index) {
             Some(&scratch) => with_root(&self.scratches[scratch], work),
             None => work(),
+        }
+    }
+}
+
+fn credentials(message: &UnixMessage, pid_of: &dyn Fn(u32) -> Option<i32>) -> Option<(i32, u32, u32)> {
+    let (process, uid, gid) = message.credentials?;
+    // A process that isn't in the job shows as 0 there, and so do we.
+    let own = i32::try_from(std::process::id()).unwrap_or(0);
+    Some((process.and_then(pid_of).unwrap_or(own), uid, gid))
+}
+
+/// Sends a whole message over a connection, with these open files.
+pub(in super::super::super) fn send(
+    from: BorrowedFd<'_>,
+    message: &UnixMessage,
+    pid_of: &dyn Fn(u32) -> Option<i32>,
+    mut files: &[RawFd],
+) -> io::Result<()> {
+    let mut rest: &[u8] = &message.data;
+    loop {
+        let sent = sockets::send_all_as(from, rest, &[], credentials(message, pid_of), std::mem::take(&mut files))?;
+        rest = &rest[sent.min(rest.len())..];
+        if rest.is_empty() {
+            return Ok(());
         }
     }
 }
@@ -435,16 +450,21 @@ fn connect_to(
 }
 
 /// Runs something as another user, for the sake of SO_PEERCRED.
-fn as_user<T>(user: Option<(u32, u32)>, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+pub(in super::super::super) fn as_user<T>(
+    user: Option<(u32, u32)>,
+    work: impl FnOnce() -> io::Result<T>,
+) -> io::Result<T> {
     let Some((uid, gid)) = user.filter(|user| *user != (0, 0) && user.0 != u32::MAX) else { return work() };
     fds::set_thread_identity(uid, gid)?;
+    // The user may have reached a socket's file by a group, or before its mode was changed.
+    fds::use_files_as_root();
     let result = work();
     fds::set_thread_identity(0, 0)?;
     result
 }
 
 /// Makes room for whatever was in the queue; the size that belongs there is set last.
-fn large_send_buffer(fd: BorrowedFd<'_>) -> io::Result<()> {
+pub(in super::super::super) fn large_send_buffer(fd: BorrowedFd<'_>) -> io::Result<()> {
     sockets::set_int_option(fd, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, 256i32 << 20)
 }
 
@@ -470,6 +490,7 @@ mod tests {
             queue: Vec::new(),
             peer_credentials: None,
             options: Vec::new(),
+            unaccepted: Vec::new(),
         }
     }
 

@@ -227,3 +227,8 @@ fn temporary_directory() -> io::Result<OwnedFd> {
     })?;
     fds::open_at(None, path.as_ref(), libc::O_PATH | libc::O_DIRECTORY, 0)
 }
+
+/// Gives a socket a name under which nobody can find it in the file system.
+pub(in super::super::super) fn name(fd: BorrowedFd<'_>, address: &[u8]) -> io::Result<()> {
+    bind_in_scratch(&Roots::default(), fd, address, None).map(drop)
+}

@@ -1,0 +1,239 @@
+//! Connections that a Unix server hasn't accepted.
+//!
+//! Who the client is and what it has sent shows only to whoever accepts, and nothing returns a connection to its queue. So the source
+//! accepts them all as the last step of a dump. If the job stays after all, they are made anew as a target would make them, and each
+//! client gets the new socket in place of its old one, under the same numbers and in the same epoll instances.
+
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+
+use sys::fds::events::epoll_event_bytes;
+use sys::fds::{self, sockets};
+use sys::numbers::{NumberMap, NumberSet};
+use sys::proc::Proc;
+use sys::tape::Tape;
+use sys::{Pid, libc};
+
+use super::flight::Message;
+use super::image::{EpollWatch, Kind, Slot, TreeDescriptors, Unaccepted, UnixImage, UnixState};
+use super::kinds::sockets::{set_options, shut};
+use super::kinds::unix::make::{as_user, large_send_buffer, send};
+use super::kinds::unix::{self, scratch};
+use super::restore::hand_over;
+use super::{Job, Process, Tapes, namespace};
+use crate::error::{Error, Result};
+use crate::move_obstacle::MoveObstacle;
+
+/// What was taken out of the queues of a frozen job.
+#[derive(Debug, Default)]
+pub(crate) struct Taken {
+    listeners: Vec<Listener>,
+    /// The job's descriptors before that.
+    image: TreeDescriptors,
+    holders: Holders,
+    processes: Vec<Process>,
+}
+
+#[derive(Debug)]
+struct Listener {
+    /// Its index among the image's sockets.
+    index: usize,
+    socket: OwnedFd,
+    /// A process that has it.
+    pid: Pid,
+    connections: Vec<Unaccepted>,
+}
+
+/// Who has each Unix socket, by its index.
+type Holders = NumberMap<u32, Vec<Holder>>;
+
+/// A number that means a socket.
+#[derive(Debug)]
+struct Holder {
+    process: Process,
+    slot: Slot,
+    /// The process's epoll instances that watch this number.
+    watches: Vec<(RawFd, EpollWatch)>,
+}
+
+impl Taken {
+    /// Accepts what waits at the listeners of an image, and adds it there. After an error too, [`Taken::put_back`] undoes that.
+    pub fn take(&mut self, image: &mut TreeDescriptors, job: &Job<'_>) -> Result<()> {
+        if image.sockets.iter().all(|socket| socket.unaccepted.is_empty()) {
+            return Ok(());
+        }
+        (self.image, self.holders, self.processes) = (image.clone(), holders(image, job), job.processes.to_vec());
+        let irreplaceable = irreplaceable(image, &self.holders, job);
+        for (index, socket) in (0u32..).zip(&mut image.sockets).filter(|(_, socket)| !socket.unaccepted.is_empty()) {
+            let holder = self.holders.get(&index).and_then(|holders| holders.first());
+            let mut clients = socket.unaccepted.iter().filter_map(|connection| connection.client);
+            let (Some(Holder { process, slot, .. }), false) =
+                (holder, clients.any(|client| irreplaceable.contains(&client)))
+            else {
+                let why = "its server hasn't accepted a connection yet; try again";
+                let process = holder.map_or(1, |holder| holder.process.process);
+                return Err(Error::Stays(vec![MoveObstacle::new(process, "unix socket", why)]));
+            };
+            let failed = |error| Error::process(process.process, "reading connections that it hasn't accepted", error);
+            let fetched = sys::process::fetch_descriptor(process.pid, slot.number).map_err(failed)?;
+            let mut listener =
+                Listener { index: index as usize, socket: fetched, pid: process.pid, connections: Vec::new() };
+            let accepted = listener.accept(socket, job);
+            socket.unaccepted.clone_from(&listener.connections);
+            self.listeners.push(listener);
+            accepted.map_err(failed)?;
+        }
+        Ok(())
+    }
+
+    /// Makes the connections wait again. The job stands still.
+    pub fn put_back(self, tapes: &mut dyn Tapes) {
+        for listener in &self.listeners {
+            for connection in &listener.connections {
+                if let Err(error) = self.connect(listener, connection, tapes) {
+                    tracing::error!(%error, "a connection to a unix socket of the job has ended in a move that was given up");
+                }
+            }
+        }
+    }
+
+    fn connect(&self, listener: &Listener, connection: &Unaccepted, tapes: &mut dyn Tapes) -> io::Result<()> {
+        let image = &self.image.sockets[listener.index];
+        let socket =
+            namespace::enter_kinds(listener.pid, libc::CLONE_NEWNET, || listener.connect(image, connection.user))?;
+        large_send_buffer(socket.as_fd())?;
+        let pid_of =
+            |number| self.processes.iter().find(|known| known.process == number).map(|known| known.pid.as_raw());
+        connection.queue.iter().try_for_each(|message| send(socket.as_fd(), message, &pid_of, &[]))?;
+        let Some(index) = connection.client else { return Ok(()) };
+        let client = &self.image.sockets[index as usize];
+        shut(socket.as_fd(), client.shutdown)?;
+        set_options(socket.as_fd(), &client.options)?;
+        for holder in self.holders.get(&index).into_iter().flatten() {
+            fds::set_status_flags(socket.as_fd(), self.image.files[holder.slot.file as usize].flags)?;
+            holder.replace(&socket, tapes)?;
+        }
+        // The old socket had the name until now.
+        client.name.as_ref().map_or(Ok(()), |name| scratch::name(socket.as_fd(), &name.address))
+    }
+}
+
+impl Listener {
+    /// Accepts and reads the connections that its image names.
+    fn accept(&mut self, image: &UnixImage, job: &Job<'_>) -> io::Result<()> {
+        for &Unaccepted { client, .. } in &image.unaccepted {
+            if fds::readiness(self.socket.as_fd(), libc::POLLIN)? & libc::POLLIN == 0 {
+                return Err(io::Error::other("somebody outside the job accepts them too"));
+            }
+            let accepted = sockets::accept(self.socket.as_fd())?;
+            let (_, uid, gid) = sockets::peer_credentials(accepted.as_fd())?;
+            let sent = sockets::peek_queue(accepted.as_fd(), image.kind == libc::SOCK_STREAM)?;
+            let sent = sent.into_iter().map(|peeked| Message { peeked, files: Vec::new() });
+            self.connections.push(Unaccepted {
+                client,
+                user: Some((uid, gid)),
+                queue: unix::queue(sent.collect(), job),
+            });
+        }
+        Ok(())
+    }
+
+    /// A new client; to be called inside the listener's network namespace.
+    fn connect(&self, image: &UnixImage, user: Option<(u32, u32)>) -> io::Result<OwnedFd> {
+        let mut address = sockets::local_address(self.socket.as_fd())?;
+        // Its file may have another path by now, or none.
+        let file = (address.get(2) != Some(&0)).then(|| sockets::bound_file(self.socket.as_fd())).transpose()?;
+        if let Some(file) = &file {
+            address.truncate(2);
+            address.extend(format!("/proc/self/fd/{}", file.as_raw_fd()).bytes());
+        }
+        let client = sockets::socket(libc::AF_UNIX, image.kind | libc::SOCK_NONBLOCK, 0)?;
+        let connect = || as_user(user, || sockets::connect(client.as_fd(), &address));
+        match (connect(), &image.state) {
+            // Clients outside the job have taken the room, or the backlog was lowered while these waited.
+            (Err(error), UnixState::Listening { backlog, .. }) if error.kind() == io::ErrorKind::WouldBlock => {
+                let server = image.peer_credentials.map(|(uid, gid, _)| (uid, gid));
+                let listen = |backlog| as_user(server, || sockets::listen(self.socket.as_fd(), backlog));
+                listen(i32::MAX)?;
+                connect().and(listen(backlog.cast_signed()))?;
+            }
+            (connected, _) => connected?,
+        }
+        Ok(client)
+    }
+}
+
+impl Holder {
+    /// Makes the number mean another socket. Watches of the old one end with its last number.
+    fn replace(&self, socket: &OwnedFd, tapes: &mut dyn Tapes) -> io::Result<()> {
+        let Holder { process: Process { process, pid }, slot, watches } = self;
+        let handed = hand_over(*process, *pid, socket.as_fd(), tapes)?;
+        let mut tape = Tape::new();
+        let flags = if slot.close_on_exec { libc::O_CLOEXEC } else { 0 };
+        tape.require(libc::SYS_dup3, &[handed.into(), slot.number.into(), flags.into()]);
+        tape.require(libc::SYS_close, &[handed.into()]);
+        for &(epoll, watch) in watches {
+            let event = tape.data(&epoll_event_bytes(watch.events, watch.data));
+            tape.require(
+                libc::SYS_epoll_ctl,
+                &[epoll.into(), libc::EPOLL_CTL_ADD.into(), slot.number.into(), event.into()],
+            );
+        }
+        tapes.run(*process, &tape).map(drop)
+    }
+}
+
+fn holders(image: &TreeDescriptors, job: &Job<'_>) -> Holders {
+    let kind = |file: u32| &image.files[file as usize].kind;
+    let mut holders = Holders::default();
+    // An instance may have many numbers; each of its watches is added once.
+    let mut added = NumberSet::default();
+    for table in &image.tables {
+        let Some(&process) = job.processes.iter().find(|known| table.processes.contains(&known.process)) else {
+            continue;
+        };
+        for &slot in &table.slots {
+            if let Kind::Unix(socket) = kind(slot.file) {
+                holders.entry(*socket).or_default().push(Holder { process, slot, watches: Vec::new() });
+            }
+        }
+        for epoll in &table.slots {
+            let Kind::Epoll { watches } = kind(epoll.file) else { continue };
+            for watch in watches {
+                let is_it = |holder: &&mut Holder| holder.process == process && holder.slot.number == watch.number;
+                if let Kind::Unix(socket) = kind(watch.file)
+                    && let Some(holder) = holders.get_mut(socket).and_then(|holders| holders.iter_mut().find(is_it))
+                    && added.insert((epoll.file, watch.file, watch.number))
+                {
+                    holder.watches.push((epoll.number, *watch));
+                }
+            }
+        }
+    }
+    holders
+}
+
+/// The Unix sockets that have more than their holders could give to another: a place in a message, signals, a watch by a former number.
+/// And those of processes that have no room for another.
+fn irreplaceable(image: &TreeDescriptors, holders: &Holders, job: &Job<'_>) -> Vec<u32> {
+    /// Free numbers that [`hand_over`] takes.
+    const ROOM: u64 = 3;
+    let mut uses = vec![0; image.files.len()];
+    for table in &image.tables {
+        let pid = table.processes.first().and_then(|process| job.pid_of(*process));
+        let limits = pid.and_then(|pid| Proc::own().limits(pid.as_raw().unsigned_abs()).ok()).unwrap_or_default();
+        if limits.get(libc::RLIMIT_NOFILE as usize).is_none_or(|(most, _)| table.slots.len() as u64 + ROOM > *most) {
+            table.slots.iter().for_each(|slot| uses[slot.file as usize] += 1);
+        }
+    }
+    let messages = image.sockets.iter().flat_map(|socket| &socket.queue);
+    messages.flat_map(|message| &message.files).for_each(|file| uses[*file as usize] += 1);
+    for file in &image.files {
+        if let Kind::Epoll { watches } = &file.kind {
+            watches.iter().for_each(|watch| uses[watch.file as usize] += 1);
+        }
+    }
+    holders.values().flatten().for_each(|holder| uses[holder.slot.file as usize] -= holder.watches.len());
+    let left = image.files.iter().zip(uses).filter(|(file, uses)| *uses > 0 || file.owner.is_some());
+    left.filter_map(|(file, _)| if let Kind::Unix(socket) = file.kind { Some(socket) } else { None }).collect()
+}
