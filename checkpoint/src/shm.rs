@@ -1,6 +1,6 @@
 //! The job's own `/dev/shm`, where shm_open(3) and sem_open(3) keep their files: a tmpfs that is mounted in its sandbox, and moves.
 //!
-//! The content of files that are mapped travels with the memory of the processes ([`crate::memory::ObjectKind::Shm`]) into files that
+//! The content of files that are mapped or large travels with the memory of the processes ([`crate::memory::ObjectKind::Shm`]) into files that
 //! are made, under names of ours, when the first layout tells of them. Everything else is in the [`Entry`]s: names, rights,
 //! and what nobody has mapped, unless it was sent before ([`early`]).
 
@@ -30,7 +30,7 @@ use crate::sparse::{self, Pieces};
 pub(crate) const PLACE: &str = "/dev/shm";
 /// Mode of the directory itself.
 const MODE: u32 = 0o1777;
-/// The most that nobody has mapped, in bytes: it is read while the job stands still, and may be held in memory.
+/// The most in small files that nobody has mapped, in bytes: it is read while the job stands still, and may be held in memory.
 const UNMAPPED_BYTES: u64 = 64 << 20;
 
 /// Something in `/dev/shm`.
@@ -75,7 +75,7 @@ pub enum What {
 }
 
 /// The directory of the job whose init this is, as we can reach it.
-fn directory(init: Pid) -> PathBuf {
+pub(crate) fn directory(init: Pid) -> PathBuf {
     PathBuf::from(format!("/proc/{init}/root{PLACE}"))
 }
 
@@ -142,7 +142,7 @@ pub(crate) fn obstacles(init: Pid, processes: &[TrackedProcess]) -> Result<Vec<M
         if kind.is_char_device() || kind.is_block_device() {
             let what = format!("{PLACE}/{}", path.display());
             reasons.push(MoveObstacle::new(1, what, "a device node in memory can't be moved"));
-        } else if kind.is_file() {
+        } else if kind.is_file() && !sparse::is_large(metadata) {
             files.insert(identity(metadata), metadata.blocks() * 512);
         }
         Ok(())
@@ -155,8 +155,10 @@ pub(crate) fn obstacles(init: Pid, processes: &[TrackedProcess]) -> Result<Vec<M
         }
     }
     if is_large(&files) {
-        let most = UNMAPPED_BYTES >> 20;
-        let why = format!("more than {most} MB are in files there that no process has mapped; fewer can be moved");
+        let (most, small) = (UNMAPPED_BYTES >> 20, sparse::LARGE_BYTES >> 20);
+        let why = format!(
+            "more than {most} MB are in files of up to {small} MB there that no process has mapped; remove some"
+        );
         reasons.push(MoveObstacle::new(1, PLACE, why));
     }
     Ok(reasons)

@@ -24,6 +24,7 @@ use crate::filters::Filters;
 use crate::freeze::{self, Frozen};
 use crate::image::{PosixTimer, ProcessImage, ProcessState, TreeImage, VERSION};
 use crate::init::protocol::Root;
+use crate::large_files::{self, LargeFile};
 use crate::memory::{Layout, MemoryChunk, MemorySink, REGION_AT, RoundStats, StopProcess, TrackedProcess, Tracker};
 use crate::move_obstacle::MoveObstacle;
 use crate::namespace_settings::Pristine;
@@ -209,7 +210,12 @@ impl Source {
             return Err(Error::Gone);
         }
         self.pristine = Some(Pristine::look()?);
-        survey::offer(&self.inside, &processes)
+        let mut offer = survey::offer(&self.inside, &processes)?;
+        for LargeFile { kind, file, memory_bytes } in large_files::find(self.inside.init, &processes) {
+            offer.memory_bytes += memory_bytes;
+            self.tracker.keep(kind, file).map_err(|error| Error::system("looking at a large file", error))?;
+        }
+        Ok(offer)
     }
 
     /// Lets files travel with the tree that a target asks for: see [`crate::Target::wanted_files`].
@@ -262,7 +268,7 @@ impl Source {
     /// called once at most, and only if the target asks for it.
     pub fn early_files(&mut self, send: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> Result<()> {
         self.early_files
-            .send(self.inside.init, &self.inside.living()?, send)
+            .send(self.inside.init, &self.inside.living()?, self.tracker.kept(), send)
             .map_err(|error| Error::system("sending /dev/shm while the job runs", error))
     }
 

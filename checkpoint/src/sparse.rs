@@ -1,8 +1,8 @@
 //! The content of files, without their holes.
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 
 use serde_bytes::ByteBuf;
 use sys::memfd;
@@ -12,6 +12,14 @@ const PIECE_BYTES: u64 = 1 << 20;
 
 /// Content by offset; what isn't there is zeros.
 pub type Pieces = Vec<(u64, ByteBuf)>;
+
+/// A file with more data than this travels in rounds: see [`crate::large_files`].
+pub(crate) const LARGE_BYTES: u64 = 4 << 20;
+
+/// Whether it is such a file.
+pub(crate) fn is_large(file: &Metadata) -> bool {
+    file.is_file() && file.blocks() * 512 > LARGE_BYTES
+}
 
 /// Reads the first `length` bytes of a file. Moves the offset of the open file, so it must be one that nobody else uses.
 pub(crate) fn read(file: &File, length: u64) -> io::Result<Pieces> {

@@ -2,11 +2,14 @@
 
 import ctypes
 import fcntl
+import itertools
 import mmap
 import os
+import signal
 import socket
 import struct
 import time
+import zlib
 
 from files import write
 from frame import attempt, c, call, fork, libc, pause_for_ever, sleeps, state, until
@@ -103,6 +106,68 @@ def large_deleted_file():
     os.unlink("file")
     yield
     print(os.pread(file, 5, 0), os.pread(file, 5, (1 << 30) - 3), os.fstat(file).st_size, os.fstat(file).st_blocks < 100)
+
+
+def fill(file, megabytes):
+    for number in range(megabytes):
+        os.write(file, struct.pack("I", number + 1) * (1 << 18))
+
+
+def checksum(file):
+    total = 0
+    for offset in range(0, os.fstat(file).st_size, 1 << 20):
+        total = zlib.crc32(os.pread(file, 1 << 20, offset), total)
+    return total
+
+
+@state
+def large_deleted_file_that_is_full():
+    file = os.open("file", os.O_CREAT | os.O_RDWR, 0o640)
+    os.unlink("file")
+    fill(file, 260)
+    os.fchown(file, 5, 6)
+    os.utime(file, (1000, 2000))
+    yield
+    now = os.fstat(file)
+    print(checksum(file), os.lseek(file, 0, os.SEEK_CUR), now.st_mode, now.st_uid, now.st_gid, now.st_mtime)
+    print("on its disk:", now.st_dev == os.stat(".").st_dev)
+
+
+@state
+def large_deleted_log_that_grows():
+    file = os.open("log", os.O_CREAT | os.O_RDWR | os.O_APPEND)
+    os.unlink("log")
+    fill(file, 8)
+    line = lambda number: b"%999d\n" % number
+
+    def log():
+        for number in itertools.count():
+            os.write(file, line(number))
+            time.sleep(0.001)
+
+    writer = fork(log)
+    yield
+    os.kill(writer, signal.SIGTERM)
+    os.waitpid(writer, 0)
+    lines = (os.fstat(file).st_size - (8 << 20)) // 1000
+    print([number for number in range(lines) if os.pread(file, 1000, (8 << 20) + number * 1000) != line(number)])
+
+
+@state
+def large_files_in_memory():
+    with open("/dev/shm/closed", "wb") as closed:
+        fill(closed.fileno(), 70)
+    os.link("/dev/shm/closed", "/dev/shm/same")
+    deleted = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)
+    fill(deleted, 5)
+    program = os.memfd_create("program", os.MFD_ALLOW_SEALING)
+    os.write(program, open("/bin/true", "rb").read())
+    fill(program, 5)
+    fcntl.fcntl(program, fcntl.F_ADD_SEALS, fcntl.F_SEAL_WRITE | fcntl.F_SEAL_SEAL)
+    yield
+    for file in (os.open("/dev/shm/same", os.O_RDONLY), deleted, program):
+        print(checksum(file), os.fstat(file).st_nlink, os.fstat(file).st_mode, fcntl.fcntl(file, fcntl.F_GET_SEALS))
+    print(sorted(os.listdir("/dev/shm")), os.waitpid(fork(lambda: os.execve(program, ["true"], {})), 0)[1])
 
 
 @state

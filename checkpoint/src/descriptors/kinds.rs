@@ -115,7 +115,6 @@ pub(super) struct View<'a> {
     /// Not all that is on its way through sockets could be seen.
     pub has_more_in_flight: bool,
     shutdowns: OnceCell<HashMap<u64, u8>>,
-    mapped: OnceCell<HashSet<((u32, u32), u64)>>,
     roots: OnceCell<Vec<(sys::Pid, Vec<u8>)>>,
     networks: OnceCell<Vec<(u64, sys::Pid)>>,
 }
@@ -132,7 +131,6 @@ impl<'a> View<'a> {
             terminals: OnceCell::new(),
             has_more_in_flight: false,
             shutdowns: OnceCell::new(),
-            mapped: OnceCell::new(),
             roots: OnceCell::new(),
             networks: OnceCell::new(),
         }
@@ -219,17 +217,6 @@ impl<'a> View<'a> {
             }
             found
         })
-    }
-
-    /// Whether a process of the job maps this file: then its content is memory, most of which travels while the job runs.
-    pub fn is_mapped(&self, seen: &Seen) -> bool {
-        let Some(status) = seen.status else { return false };
-        let mapped = self.mapped.get_or_init(|| {
-            // Of a process that has just ended, nothing is mapped.
-            let maps = self.job.processes.iter().filter_map(|process| sys::vm::maps(process.pid).ok()).flatten();
-            maps.filter(|mapping| mapping.inode != 0).map(|mapping| (mapping.device, mapping.inode)).collect()
-        });
-        mapped.contains(&(sys::fds::device_numbers(status.device), status.inode))
     }
 
     /// Which directions of a UDP socket are shut: RCV_SHUTDOWN (1) and SEND_SHUTDOWN (2).

@@ -52,7 +52,7 @@ pub(crate) use kinds::linked::{names as names_for_the_move, remove_names};
 pub(crate) use kinds::locks::{HeldLock, held as held_locks};
 pub(crate) use kinds::queues::{make as make_queues, named as named_queues};
 pub(crate) use kinds::{
-    content::program as program_content,
+    content::{make_deleted_beside, program as program_content},
     events::advance,
     removed::{DELETED, add as add_removed},
 };

@@ -167,7 +167,10 @@ impl Filler {
                 memfd::punch_hole(&object.file, hole.start, hole.end)?;
             }
             // These say that they can't be sealed, by a seal.
-            let is_unsealable = matches!(object.description.kind, ObjectKind::SystemV { .. } | ObjectKind::Shm);
+            let is_unsealable = matches!(
+                object.description.kind,
+                ObjectKind::SystemV { .. } | ObjectKind::Shm | ObjectKind::Deleted(_)
+            );
             if object.description.seals != 0 && !is_unsealable {
                 // To seal the mode of an executable file seals its content too: one that isn't sealed so was made without (MFD_NOEXEC_SEAL).
                 const MODE: u32 = 0x20;
@@ -197,7 +200,7 @@ impl Filler {
                 object.description = description.clone();
                 continue;
             }
-            let file = self.make(description)?;
+            let file = self.make(description, layout.unmapped.contains(&description.id))?;
             let read_only = File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
             let object = Object { description: description.clone(), file, read_only };
             self.objects.insert(description.id, object);
@@ -209,7 +212,7 @@ impl Filler {
         self.init.ok_or_else(|| invalid("shared memory of a namespace that nobody told of".to_owned()))
     }
 
-    fn make(&self, description: &SharedObject) -> io::Result<File> {
+    fn make(&self, description: &SharedObject, is_unmapped: bool) -> io::Result<File> {
         let name = match &description.kind {
             ObjectKind::SystemV { id, key } => {
                 return crate::sysv::make_segment(self.init()?, *id, *key, description.size);
@@ -220,6 +223,11 @@ impl Filler {
                     Some((_, root)) => crate::shm::make_in(root.as_fd(), description.id)?,
                     None => crate::shm::make(self.init()?, description.id)?,
                 };
+                file.set_len(description.size)?;
+                return Ok(file);
+            }
+            ObjectKind::Deleted(path) if is_unmapped => {
+                let file = crate::descriptors::make_deleted_beside(self.init()?, path)?;
                 file.set_len(description.size)?;
                 return Ok(file);
             }

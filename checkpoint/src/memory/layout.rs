@@ -21,6 +21,9 @@ pub struct Layout {
     /// Processes whose parents learn of their end by another signal than SIGCHLD, with that; 0 is none.
     #[serde(default)]
     pub exit_signals: Vec<(u32, i32)>,
+    /// The numbers of objects that no process mapped when the move began. A deleted file among them is made on its disk, not in memory.
+    #[serde(default)]
+    pub unmapped: Vec<u32>,
 }
 
 impl Layout {

@@ -10,7 +10,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Arc;
 
-use sys::memfd;
+use sys::{fds, memfd};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::areas::FoundObject;
@@ -25,6 +25,9 @@ const READ_BYTES: u64 = 256 << 10;
 const PIECES_AT_ONCE: usize = 64;
 /// Pages in a block of hashes.
 const BLOCK_PAGES: u64 = 512;
+
+/// Device and inode.
+type Identity = ((u32, u32), u64);
 
 /// All shared objects of the job, numbered in the order in which they were found.
 #[derive(Debug, Default)]
@@ -44,6 +47,8 @@ struct Object {
     file: File,
     /// Some process maps it now. One that nobody maps stays in the books, because the target keeps what it got.
     is_mapped: bool,
+    /// It travels also while nobody maps it: see [`crate::large_files`].
+    is_kept: bool,
     /// Some mapping can change the content without a trace in the file's times.
     is_writable: bool,
     /// Size and times of the file when it was last read.
@@ -65,10 +70,7 @@ struct Piece {
 impl Objects {
     /// The number of an object, which is opened when it's new.
     pub fn number(&mut self, found: &FoundObject) -> io::Result<u32> {
-        let known = self
-            .objects
-            .iter_mut()
-            .find(|object| (object.description.device, object.description.inode) == (found.device, found.inode));
+        let known = self.objects.iter_mut().find(|object| object.identity() == (found.device, found.inode));
         if let Some(object) = known {
             object.is_writable |= found.writable;
             return Ok(object.description.id);
@@ -79,12 +81,37 @@ impl Objects {
             // The mapping's name tells the first key, which may belong to another by now.
             *key = crate::sysv::key(found.pid, *id)?.unwrap_or_default();
         }
+        self.add(kind, (found.device, found.inode), file, found.writable).map(|object| object.description.id)
+    }
+
+    /// Lets a file travel that no process maps.
+    pub fn keep(&mut self, kind: ObjectKind, file: File) -> io::Result<()> {
+        let metadata = file.metadata()?;
+        let identity = (fds::device_numbers(metadata.dev()), metadata.ino());
+        if !self.objects.iter().any(|object| object.identity() == identity) {
+            self.add(kind, identity, file, true)?.is_kept = true;
+        }
+        Ok(())
+    }
+
+    /// The files that were given to [`Objects::keep`].
+    pub fn kept(&self) -> impl Iterator<Item = &SharedObject> {
+        self.objects.iter().filter(|object| object.is_kept).map(|object| &object.description)
+    }
+
+    fn add(
+        &mut self,
+        kind: ObjectKind,
+        (device, inode): Identity,
+        file: File,
+        is_writable: bool,
+    ) -> io::Result<&mut Object> {
         let id = u32::try_from(self.objects.len()).map_err(|_| io::Error::other("too many shared objects"))?;
         let description = SharedObject {
             id,
             kind,
-            device: found.device,
-            inode: found.inode,
+            device,
+            inode,
             size: file.metadata()?.len(),
             seals: memfd::seals(&file)?,
             discards: SpanSet::new(),
@@ -93,12 +120,13 @@ impl Objects {
             description,
             file,
             is_mapped: true,
-            is_writable: found.writable,
+            is_kept: false,
+            is_writable,
             read: None,
             hashes: HashMap::new(),
             sent: SpanSet::new(),
         });
-        Ok(id)
+        Ok(&mut self.objects[id as usize])
     }
 
     /// Takes note of which objects are mapped.
@@ -108,11 +136,11 @@ impl Objects {
         }
     }
 
-    /// What the layout says about the mapped objects, as of now. The discards are those of the last round.
+    /// What the layout says about the objects that travel, as of now. The discards are those of the last round.
     pub fn describe(&mut self, with_discards: bool) -> io::Result<Vec<SharedObject>> {
         let mut descriptions = Vec::with_capacity(self.objects.len());
-        for object in self.objects.iter_mut().filter(|object| object.is_mapped) {
-            object.description.size = object.file.metadata()?.len();
+        for object in self.objects.iter_mut().filter(|object| object.is_mapped || object.is_kept) {
+            object.resize(object.file.metadata()?.len());
             object.description.seals = memfd::seals(&object.file)?;
             let mut description = object.description.clone();
             if !with_discards {
@@ -126,7 +154,7 @@ impl Objects {
     /// Sends what differs from what was sent; returns the bytes.
     pub fn round(&mut self, sink: &mut dyn MemorySink) -> io::Result<u64> {
         let mut bytes = 0;
-        for object in self.objects.iter_mut().filter(|object| object.is_mapped) {
+        for object in self.objects.iter_mut().filter(|object| object.is_mapped || object.is_kept) {
             bytes += object.round(sink)?;
         }
         Ok(bytes)
@@ -134,19 +162,37 @@ impl Objects {
 }
 
 impl Object {
+    fn identity(&self) -> Identity {
+        (self.description.device, self.description.inode)
+    }
+
+    /// Takes note of the size that the target's copy gets: what is cut off there has to be sent again.
+    fn resize(&mut self, size: u64) {
+        if size < self.description.size {
+            for (block, hashes) in &mut self.hashes {
+                let staying = (size / PAGE).saturating_sub(block * BLOCK_PAGES).min(BLOCK_PAGES);
+                hashes[staying as usize..].fill(0);
+            }
+        }
+        self.description.size = size;
+    }
+
+    /// Sends what has changed within the size that the target knows: the file may have grown since.
     fn round(&mut self, sink: &mut dyn MemorySink) -> io::Result<u64> {
         // Programs and libraries that were replaced are read once.
         if matches!(self.description.kind, ObjectKind::Deleted(_)) && !self.is_writable {
             let now = self.file.metadata()?;
-            let state = (now.size(), now.mtime(), now.mtime_nsec(), now.ctime(), now.ctime_nsec());
+            let state = (self.description.size, now.mtime(), now.mtime_nsec(), now.ctime(), now.ctime_nsec());
             if self.read.replace(state) == Some(state) {
                 return Ok(0);
             }
         }
         let mut pieces = Vec::new();
         let mut at = 0;
-        while let Some((start, end)) = memfd::next_data(&self.file, at)? {
-            let (start, end) = (start - start % PAGE, end.next_multiple_of(PAGE));
+        while let Some((start, end)) = memfd::next_data(&self.file, at)?
+            && start < self.description.size
+        {
+            let (start, end) = (start - start % PAGE, end.min(self.description.size).next_multiple_of(PAGE));
             let starts = (start..end).step_by(READ_BYTES as usize);
             pieces.extend(starts.map(|start| Span { start, end: end.min(start + READ_BYTES) }));
             at = end;
@@ -185,7 +231,9 @@ impl Object {
 
     fn read(&self, span: Span, buffer: &mut Vec<u8>) -> io::Result<Piece> {
         buffer.resize((span.end - span.start) as usize, 0);
-        read_padded(&self.file, buffer, span.start)?;
+        let (within, beyond) = buffer.split_at_mut((span.end.min(self.description.size) - span.start) as usize);
+        read_padded(&self.file, within, span.start)?;
+        beyond.fill(0);
         let hash = |page: &[u8]| if is_zero(page) { 0 } else { xxh3_64(page).max(1) };
         let hashes: Vec<u64> = buffer.chunks(PAGE as usize).map(hash).collect();
         let is_same = (span.start / PAGE..).zip(&hashes).all(|(page, hash)| *hash == self.hash(page));
@@ -244,4 +292,47 @@ fn read_padded(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
     }
     buffer[done..].fill(0);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Layout;
+    use super::*;
+
+    /// The target's copy of the only object.
+    struct Copy(Vec<u8>);
+
+    impl MemorySink for Copy {
+        fn layout(&mut self, _: Layout) -> io::Result<()> {
+            Ok(())
+        }
+
+        fn pages(&mut self, chunk: MemoryChunk<'_>) -> io::Result<()> {
+            assert!(chunk.address < self.0.len() as u64, "pages beyond the end");
+            self.0[chunk.address as usize..].iter_mut().zip(chunk.data).for_each(|(byte, sent)| *byte = *sent);
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn a_file_may_change_its_size_between_a_layout_and_its_pages() {
+        let content = vec![7; 3 << 20];
+        // Its size when the layout is told, and when the pages are read.
+        for (told, read) in [(100, 4096), (100, 3 << 20), (0, 100), (3 << 20, 5000), (5000, 5000)] {
+            for before in [0, 3 << 20] {
+                let file = memfd::create(c"object").unwrap();
+                let (mut objects, mut copy) = (Objects::default(), Copy(Vec::new()));
+                objects.keep(ObjectKind::Anonymous, file.try_clone().unwrap()).unwrap();
+                let resize =
+                    |size: usize| file.set_len(0).and_then(|()| file.write_all_at(&content[..size], 0)).unwrap();
+                for (told, read) in [(before, before), (told, read), (content.len(), content.len())] {
+                    resize(told);
+                    copy.0.resize(objects.describe(false).unwrap()[0].size as usize, 0);
+                    resize(read);
+                    objects.round(&mut copy).unwrap();
+                }
+                assert!(copy.0 == content, "{before} bytes, then {told} and {read}");
+            }
+        }
+    }
 }

@@ -1,6 +1,7 @@
 //! The source's side: rounds while the job runs, and the rest in the freeze.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use sys::Pid;
 use sys::vm::{self, DetailedMapping};
 
 use super::forked::Parent;
-use super::layout::{Layout, ProcessLayout};
+use super::layout::{Layout, ObjectKind, ProcessLayout};
 use super::objects::Objects;
 use super::ranges::SpanSet;
 use super::reader::Reader;
@@ -89,6 +90,16 @@ impl Tracker {
     /// Sends the content of these files, which the target hasn't as they are here, wherever they are mapped.
     pub fn send_files(&mut self, paths: impl IntoIterator<Item = String>) {
         self.objects.travelling = Arc::new(paths.into_iter().map(String::into_bytes).collect());
+    }
+
+    /// Sends a file that no process maps as if one did.
+    pub(crate) fn keep(&mut self, kind: ObjectKind, file: File) -> io::Result<()> {
+        self.objects.keep(kind, file)
+    }
+
+    /// Device and inode of those files.
+    pub(crate) fn kept(&self) -> HashSet<((u32, u32), u64)> {
+        self.objects.kept().map(|object| (object.device, object.inode)).collect()
     }
 
     /// Says which other file systems in memory are the job's own.
@@ -356,6 +367,7 @@ impl Tracker {
                 })
                 .collect(),
             objects: self.objects.describe(is_last)?,
+            unmapped: self.objects.kept().map(|object| object.id).collect(),
             // Whoever knows of them adds them on the way.
             namespaces: Namespaces::default(),
             exit_signals: Vec::new(),

@@ -42,18 +42,18 @@ impl Sent {
         self.0.get(&file).is_some_and(|sent| *sent == hash(size, content))
     }
 
-    /// Sends the files of a running job in messages for [`Arrived::take`].
+    /// Sends the files of a running job in messages for [`Arrived::take`], but for those that are `skipped`.
     pub fn send(
         &mut self,
         init: Pid,
         processes: &[TrackedProcess],
+        mut skipped: HashSet<Identity>,
         send: &mut dyn FnMut(&[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
         if super::device(init).is_none() {
             return Ok(());
         }
         // What is mapped travels with the memory.
-        let mut skipped: HashSet<Identity> = HashSet::new();
         for process in processes {
             let maps = vm::maps(process.pid).unwrap_or_default();
             skipped.extend(maps.iter().map(|mapping| (mapping.device, mapping.inode)));

@@ -184,18 +184,18 @@ fn shm() -> Outcome {
     Ok(())
 }
 
-/// What is in /dev/shm and mapped by nobody moves in the freeze, so there must not be much of it.
+/// Small files in /dev/shm that nobody maps are a part of the image, so there must not be many.
 const HOARD: &str = r#"
 import mmap, sys
-file = open("/dev/shm/hoard", "w+b")
-file.write(b"x" * (70 << 20))
-file.flush()
+files = [open(f"/dev/shm/hoard{number}", "w+b", buffering=0) for number in range(35)]
+for file in files:
+    file.write(b"x" * (2 << 20))
 print("ready", flush=True)
 sys.stdin.readline()
-memory = mmap.mmap(file.fileno(), 70 << 20)
+memory = [mmap.mmap(file.fileno(), 2 << 20) for file in files]
 print("mapped", flush=True)
 sys.stdin.readline()
-print(memory[-5:], flush=True)
+print(memory[-1][-5:], flush=True)
 "#;
 
 fn hoard() -> Outcome {

@@ -1,7 +1,7 @@
 //! Files without a name: memfds and files that were deleted while open. Their content travels.
 //!
-//! Several open files of one inode refer to one [`ContentImage`]; what the job also maps is carried by the memory part, and
-//! the target opens the very object that is mapped.
+//! Several open files of one inode refer to one [`ContentImage`]; what the job also maps, or is
+//! [large](crate::large_files), is carried by the memory part, and the target opens that very object.
 
 use std::ffi::CString;
 use std::fs::File;
@@ -12,9 +12,10 @@ use std::path::Path;
 
 use serde_bytes::ByteBuf;
 use sys::fds::nodes;
-use sys::{fds, libc, memfd};
+use sys::{Pid, fds, libc, memfd};
 
 use super::super::image::{ContentFile, ContentImage, Kind, Origin};
+use super::super::namespace;
 use super::super::scan::Seen;
 use super::removed::{DELETED, for_a_moment, nearest_directory};
 use super::{Dumping, Handler, Problem, View, index32, locks};
@@ -31,17 +32,7 @@ fn memfd_name(link: &[u8]) -> Option<&[u8]> {
 }
 
 fn obstacle(seen: &Seen) -> Option<String> {
-    let status = seen.status?;
-    if seen.link.starts_with(b"/secretmem") {
-        return Some("secret memory (memfd_secret), which nobody else can read".into());
-    }
-    let (megabytes, most) = (status.allocated >> 20, MOST_BYTES >> 20);
-    (status.allocated > MOST_BYTES).then(|| {
-        format!(
-            "{}: {megabytes} MB in a file without a name, which can have {most}; have the program close it",
-            seen.shown()
-        )
-    })
+    seen.link.starts_with(b"/secretmem").then(|| "secret memory (memfd_secret), which nobody else can read".into())
 }
 
 impl Handler for Nameless {
@@ -53,8 +44,8 @@ impl Handler for Nameless {
             && (seen.status.is_some_and(|status| status.links == 0) || !has_this_path(seen))
     }
 
-    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<String>> {
-        Ok(obstacle(seen).filter(|_| !view.is_mapped(seen)))
+    fn obstacle(&self, seen: &Seen, _: &View<'_>) -> io::Result<Option<String>> {
+        Ok(obstacle(seen))
     }
 
     fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
@@ -88,8 +79,14 @@ fn content(seen: &Seen, dump: &Dumping<'_>) -> Result<ContentImage, Problem> {
     let device = fds::device_numbers(status.device);
     let carried = |object: &&crate::memory::SharedObject| (object.device, object.inode) == (device, status.inode);
     let in_memory_image = dump.layout.objects.iter().any(|object| carried(&object));
-    if !in_memory_image && let Some(reason) = obstacle(seen) {
+    if let Some(reason) = obstacle(seen) {
         return Err(Problem::Stays(reason));
+    }
+    if !in_memory_image && status.allocated > MOST_BYTES {
+        return Err(Problem::Stays(format!(
+            "{} was deleted or has grown since the move began; try again",
+            seen.shown()
+        )));
     }
     let mut image = describe(file, &seen.link)?;
     image.in_memory_image = in_memory_image;
@@ -107,11 +104,7 @@ fn describe(file: BorrowedFd<'_>, link: &[u8]) -> io::Result<ContentImage> {
     let times = nodes::times(file)?;
     let origin = match memfd_name(link) {
         Some(name) => Origin::Memfd(ByteBuf::from(name)),
-        None => {
-            let path = link.strip_suffix(DELETED).unwrap_or(link);
-            let end = path.iter().rposition(|byte| *byte == b'/').unwrap_or(0).max(1);
-            Origin::Deleted(ByteBuf::from(&path[..end]))
-        }
+        None => Origin::Deleted(ByteBuf::from(directory_of(link))),
     };
     let seals = match origin {
         Origin::Memfd(_) => memfd::seals(&readable)?,
@@ -152,10 +145,17 @@ pub(in super::super) fn make(image: &ContentImage) -> io::Result<OwnedFd> {
     let file = File::from(fd);
     fds::set_size(file.as_fd(), image.size)?;
     sparse::write(&file, &image.data)?;
-    fds::set_owner(file.as_fd(), image.owner.0, image.owner.1)?;
-    fds::set_mode(file.as_fd(), image.mode)?;
     finish(file.as_fd(), image)?;
     Ok(file.into())
+}
+
+/// An empty file without a name where one with this path was, among the mounts of a job's init.
+pub(crate) fn make_deleted_beside(init: Pid, path: &[u8]) -> io::Result<File> {
+    namespace::enter(init, || make_deleted(directory_of(path), 0o600)).map(File::from)
+}
+
+fn directory_of(path: &[u8]) -> &[u8] {
+    path.iter().rposition(|byte| *byte == b'/').map_or(b"/", |end| &path[..end.max(1)])
 }
 
 /// A file without a name in a directory, or above it if that is gone.
@@ -173,8 +173,14 @@ fn make_deleted(directory: &[u8], mode: u32) -> io::Result<OwnedFd> {
     }
 }
 
-/// Gives a file, once it has its content, what changes with the content.
+/// Gives a file, once it has its content, its owner, mode, attributes and times.
 pub(in super::super) fn finish(file: BorrowedFd<'_>, image: &ContentImage) -> io::Result<()> {
+    fds::set_owner(file, image.owner.0, image.owner.1)?;
+    match fds::set_mode(file, image.mode) {
+        // The memory part has sealed its mode.
+        Err(error) if image.in_memory_image && error.raw_os_error() == Some(libc::EPERM) => {}
+        result => result?,
+    }
     for (name, value) in &image.attributes {
         if let Err(error) = nodes::set_attribute(file, name, value) {
             // Those of security modules belong to a machine, and not every file system has those of users.

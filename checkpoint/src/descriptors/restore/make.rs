@@ -62,7 +62,7 @@ pub(super) fn make(restorer: &mut Restorer, tapes: &mut dyn Tapes, objects: &mut
         if image.in_memory_image {
             // Its content came before.
             content::finish(made.file.as_fd(), image)
-                .map_err(|error| Error::system("setting times of a file", error))?;
+                .map_err(|error| Error::system("setting owner and times of a file", error))?;
         } else {
             content::seal(&made.file, image).map_err(|error| Error::system("sealing a memfd", error))?;
         }

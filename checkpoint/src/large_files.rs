@@ -1,0 +1,74 @@
+//! Large files that only the job has and no process maps: deleted ones, memfds, those in `/dev/shm`.
+//!
+//! Small ones are a part of the image. These travel as shared memory does, in rounds while the job runs.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use sys::{Pid, fds, libc, vm};
+
+use crate::descriptors::DELETED;
+use crate::memory::{ObjectKind, TrackedProcess};
+use crate::shm;
+use crate::sparse::is_large;
+
+/// One of them.
+pub(crate) struct LargeFile {
+    pub kind: ObjectKind,
+    pub file: File,
+    /// How much of the target's memory it takes.
+    pub memory_bytes: u64,
+}
+
+/// Those of a running job. What goes away meanwhile is left out.
+pub(crate) fn find(init: Pid, processes: &[TrackedProcess]) -> Vec<LargeFile> {
+    let own_shm = shm::device(init);
+    let is_one = |file: &Metadata| is_large(file) && (file.nlink() == 0 || Some(file.dev()) == own_shm);
+    let mut found = BTreeMap::new();
+    let mut add = |path: &Path, flags: i32| -> io::Result<()> {
+        // The path may lead elsewhere by now, and to open a device or a FIFO has effects.
+        let named = File::from(fds::open_at(None, path.as_os_str(), libc::O_PATH | flags, 0)?);
+        let metadata = named.metadata()?;
+        if is_one(&metadata) {
+            let kind = if Some(metadata.dev()) == own_shm { ObjectKind::Shm } else { nameless(&named)? };
+            let memory_bytes = if matches!(kind, ObjectKind::Deleted(_)) { 0 } else { metadata.blocks() * 512 };
+            let file = fds::reopen(named.as_fd(), libc::O_RDONLY)?.into();
+            found.insert(shm::identity(&metadata), LargeFile { kind, file, memory_bytes });
+        }
+        Ok(())
+    };
+    let tables = processes.iter().filter_map(|process| fs::read_dir(format!("/proc/{}/fd", process.pid)).ok());
+    for path in tables.flatten().flatten().map(|entry| entry.path()) {
+        if fs::read_link(&path).is_ok_and(|link| link.as_os_str().as_bytes().ends_with(DELETED)) {
+            let _ = add(&path, 0);
+        }
+    }
+    if own_shm.is_some() {
+        let _ = shm::walk(&shm::directory(init), Path::new(""), &mut |_, path, metadata| {
+            if is_large(metadata) {
+                let _ = add(path, libc::O_NOFOLLOW);
+            }
+            Ok(())
+        });
+    }
+    if !found.is_empty() {
+        for mapping in processes.iter().flat_map(|process| vm::maps(process.pid).unwrap_or_default()) {
+            found.remove(&(mapping.device, mapping.inode));
+        }
+    }
+    found.into_values().collect()
+}
+
+fn nameless(file: &File) -> io::Result<ObjectKind> {
+    let link = fds::link_of(file.as_fd())?;
+    let path = link.as_bytes().strip_suffix(DELETED).unwrap_or(link.as_bytes());
+    Ok(match path.strip_prefix(b"/memfd:") {
+        Some(name) => ObjectKind::Memfd(name.to_vec()),
+        None => ObjectKind::Deleted(path.to_vec()),
+    })
+}
