@@ -16,13 +16,13 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use lab_servers::peer::ECHO;
 use serde::Serialize;
 use sys::netlink::{Hop, Netlink, Route};
 use sys::netns::NetNamespace;
 use sys::packet::PacketSocket;
 
 use super::figures::{Spread, rounded};
-use super::peer::ECHO;
 use super::site::Killed;
 use super::stack::Stack;
 use super::stream::{Bulk, Direction};

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use lab_servers::peer::ECHO;
 use sys::netns::NetNamespace;
 
 use super::figures::quantile;
-use super::peer::ECHO;
 use super::stream::connect;
 use crate::demo::clients::Operation;
 

@@ -13,14 +13,12 @@ mod loss;
 mod machine;
 mod output;
 mod pauses;
-mod peer;
 mod programs;
 mod report;
 mod resident;
 mod results;
 mod rr;
 mod site;
-mod smoltcp;
 mod stack;
 mod stream;
 mod throughput;
@@ -29,6 +27,8 @@ mod tools;
 
 use std::process::ExitCode;
 use std::time::Duration;
+
+use lab_servers::{peer, smoltcp};
 
 /// Arguments of `migd bench`.
 #[derive(Debug, clap::Args)]

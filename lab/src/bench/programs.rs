@@ -24,9 +24,9 @@ impl Program {
     /// The port on which it listens.
     pub(super) fn port(self) -> u16 {
         match self {
-            Program::Peer | Program::Resident(_) => 5301,
+            Program::Peer | Program::Resident(_) => lab_servers::PEER_PORT,
             Program::Redis => 6379,
-            Program::Nginx => 8080,
+            Program::Nginx => lab_servers::HTTP_PORT,
         }
     }
 

@@ -6,9 +6,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use lab_servers::peer::{CHUNK, RECEIVE, RECEIVE_CLOSELY, SEND};
 use sys::netns::NetNamespace;
-
-use super::peer::{CHUNK, RECEIVE, RECEIVE_CLOSELY, SEND};
 
 /// The direction of the bytes, as seen from the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

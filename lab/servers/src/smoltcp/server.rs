@@ -13,8 +13,8 @@ use smoltcp::time::Instant as Time;
 use smoltcp::wire::{HardwareAddress, IpCidr};
 
 use super::device::Device;
-use crate::bench::peer::{CHUNK, ECHO, SEND, TELL};
-use crate::bench::programs::Program;
+use crate::peer::{CHUNK, ECHO, SEND, TELL};
+use crate::{HTTP_PORT, PEER_PORT};
 
 /// Sockets for streams and exchanges, and the size of their buffers each way.
 const STREAMS: usize = 16;
@@ -119,15 +119,15 @@ impl Service {
     }
 
     fn listen_again(&mut self, socket: &mut Socket<'_>) {
-        let program = match self {
+        let port = match self {
             Service::Peer(wish) => {
                 *wish = Wish::None;
-                Program::Peer
+                PEER_PORT
             }
-            Service::Http => Program::Nginx,
+            Service::Http => HTTP_PORT,
         };
         // Fails only for a socket that is open or a port of zero.
-        let _ = socket.listen(program.port());
+        let _ = socket.listen(port);
     }
 
     /// An error here means that the connection is ending, which its state shows the next time.

@@ -13,24 +13,27 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 
 /// Asks the peer to send.
-pub(super) const SEND: u8 = b's';
+pub const SEND: u8 = b's';
 /// Asks the peer to receive.
-pub(super) const RECEIVE: u8 = b'r';
+pub const RECEIVE: u8 = b'r';
 /// Asks the peer to receive, for a rate that is measured in steps of a few milliseconds.
-pub(super) const RECEIVE_CLOSELY: u8 = b'c';
+pub const RECEIVE_CLOSELY: u8 = b'c';
 /// Asks the peer to send back what it receives.
-pub(super) const ECHO: u8 = b'e';
+pub const ECHO: u8 = b'e';
 /// Size of each read and write.
-pub(super) const CHUNK: usize = 256 << 10;
+pub const CHUNK: usize = 256 << 10;
 /// How often the peer reports the bytes received: too rarely to disturb the stream.
-pub(super) const TELL: Duration = Duration::from_millis(10);
+pub const TELL: Duration = Duration::from_millis(10);
 /// How often the peer reports after [`RECEIVE_CLOSELY`].
 const TELL_CLOSELY: Duration = Duration::from_millis(1);
 
 /// Serves until it is killed.
 ///
 /// `congestion` is the congestion control of its connections; by default the machine's.
-pub(super) fn main(port: u16, congestion: Option<&str>) -> anyhow::Result<ExitCode> {
+///
+/// # Errors
+/// When it can't listen or accept.
+pub fn main(port: u16, congestion: Option<&str>) -> anyhow::Result<ExitCode> {
     let listener =
         TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).with_context(|| format!("can't listen on {port}"))?;
     if let Some(name) = congestion {

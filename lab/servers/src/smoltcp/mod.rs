@@ -25,7 +25,10 @@ const UPLINK: &str = "eth0";
 const QUEUE_PACKETS: u32 = 5000;
 
 /// Serves on `address` until it is killed: the peer's protocol on its port, and HTTP on the web server's.
-pub(super) fn main(address: Ipv4Addr) -> anyhow::Result<ExitCode> {
+///
+/// # Errors
+/// When its device can't be made or fails.
+pub fn main(address: Ipv4Addr) -> anyhow::Result<ExitCode> {
     let device = make_device(address).with_context(|| format!("can't make a TUN device for {address}"))?;
     server::serve(device, address)?;
     Ok(ExitCode::SUCCESS)
