@@ -1,6 +1,7 @@
 //! `migd bench results`: runs the comparison, the downtimes and the timelines in one lab. Writes the page `results.md`
 //! with its pictures, the same as one HTML page, and the figures as JSON. `make results` calls it.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -58,7 +59,14 @@ pub(super) fn main(args: &Args) -> anyhow::Result<ExitCode> {
     let compare = compare::run(&site, rounds, time.mul_f64(COMPARE_SHARE), args.quick)?;
     let points = downtime::points(args.quick);
     let least = if args.quick { 1 } else { LEAST_MOVES };
-    let downtime = downtime::run(&site, &Engine::ALL, points, least..=rounds, time.saturating_sub(began.elapsed()))?;
+    let downtime = downtime::run(
+        &site,
+        &BTreeMap::new(),
+        &Engine::ALL,
+        points,
+        least..=rounds,
+        time.saturating_sub(began.elapsed()),
+    )?;
     drop(site);
     api::stdout::print(&format!("{}\n{}\n{}\n", compare.text(), downtime.text(), timeline.text()))?;
     write(&args.out, &compare, &downtime, &timeline)?;

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -41,18 +42,24 @@ pub(super) struct Site {
 impl Site {
     /// Makes the lab.
     pub(super) fn make() -> anyhow::Result<Site> {
-        Site::make_with(false)
+        Site::make_with(&Spec::new(own_name(NAME))?)
     }
 
     /// Makes a lab whose nodes speak in clear.
     pub(super) fn make_plain() -> anyhow::Result<Site> {
-        Site::make_with(true)
+        Site::make_with(&Spec { plain: true, ..Spec::new(own_name(NAME))? })
     }
 
-    fn make_with(plain: bool) -> anyhow::Result<Site> {
+    /// Makes a lab whose nodes run another migd. They speak in clear, which every release can.
+    pub(super) fn make_of_release(program: &Path) -> anyhow::Result<Site> {
+        let binary = program.canonicalize().with_context(|| format!("can't find {}", program.display()))?;
+        Site::make_with(&Spec { plain: true, binary, ..Spec::new(own_name(NAME))? })
+    }
+
+    fn make_with(spec: &Spec) -> anyhow::Result<Site> {
         let interrupt = Interrupt::watch()?;
         remove_abandoned(NAME);
-        let lab = Lab::up(&Spec { plain, ..Spec::new(own_name(NAME))? })?;
+        let lab = Lab::up(spec)?;
         let files = tempfile::Builder::new().prefix("migd-bench").tempdir();
         let files = files.context("can't make a directory for the servers' files")?;
         Ok(Site { lab, interrupt, criu: Criu::find(), files })

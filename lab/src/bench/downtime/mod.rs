@@ -11,6 +11,7 @@ use std::fmt;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::ops::RangeInclusive;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -58,6 +59,9 @@ pub(super) struct Args {
     /// Measure migd also between nodes that speak in clear
     #[arg(long)]
     with_plain: bool,
+    /// Measure also this other migd program, between nodes that speak in clear
+    #[arg(long, value_name = "PATH")]
+    with_release: Option<PathBuf>,
     #[command(flatten)]
     output: Output,
 }
@@ -71,6 +75,9 @@ pub(super) enum Engine {
     /// migd between nodes that speak in clear.
     #[serde(rename = "migd-plain")]
     MigdPlain,
+    /// Another release of migd.
+    #[serde(rename = "migd-other")]
+    MigdOther,
 }
 
 impl Engine {
@@ -81,20 +88,21 @@ impl Engine {
             Engine::Migd => "migd",
             Engine::Criu => "criu",
             Engine::MigdPlain => "migd-plain",
+            Engine::MigdOther => "migd-other",
         }
     }
 
     /// The colour of the engine's stack; of migd's two the darker one, as only one is needed here.
     pub(super) fn colour(self) -> &'static str {
         colour(match self {
-            Engine::Migd | Engine::MigdPlain => Stack::Migd,
+            Engine::Migd | Engine::MigdPlain | Engine::MigdOther => Stack::Migd,
             Engine::Criu => Stack::Criu,
         })
     }
 
     pub(super) fn stack(self) -> Stack {
         match self {
-            Engine::Migd | Engine::MigdPlain => Stack::MigdMoved,
+            Engine::Migd | Engine::MigdPlain | Engine::MigdOther => Stack::MigdMoved,
             Engine::Criu => Stack::Criu,
         }
     }
@@ -220,13 +228,20 @@ struct Timed {
 pub(super) fn main(args: &Args) -> anyhow::Result<ExitCode> {
     let points = if args.points.is_empty() { points(args.quick) } else { &args.points };
     let rounds = if args.quick { 1 } else { args.rounds };
+    let mut own_sites = BTreeMap::new();
+    if args.with_plain {
+        own_sites.insert(Engine::MigdPlain, Site::make_plain()?);
+    }
+    if let Some(program) = &args.with_release {
+        own_sites.insert(Engine::MigdOther, Site::make_of_release(program)?);
+    }
     let mut engines = vec![Engine::Migd];
-    engines.extend(args.with_plain.then_some(Engine::MigdPlain));
+    engines.extend(own_sites.keys());
     engines.extend((!args.without_criu).then_some(Engine::Criu));
     let site = Site::make()?;
     let time = Duration::from_secs_f64(args.minutes.max(0.0) * 60.0);
-    let downtime = run(&site, &engines, points, 1..=rounds, time)?;
-    drop(site);
+    let downtime = run(&site, &own_sites, &engines, points, 1..=rounds, time)?;
+    drop((site, own_sites));
     args.output.give(&downtime)?;
     Ok(if downtime.failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -236,9 +251,10 @@ pub(super) fn points(quick: bool) -> &'static [Point] {
     if quick { &QUICK } else { &FULL }
 }
 
-/// Runs rounds until there are enough or the time is over, but not fewer than the minimum.
+/// Runs rounds until there are enough or the time is over, but not fewer than the minimum. Some engines have sites of their own.
 pub(super) fn run(
     site: &Site,
+    own_sites: &BTreeMap<Engine, Site>,
     engines: &[Engine],
     points: &[Point],
     rounds: RangeInclusive<u32>,
@@ -246,7 +262,6 @@ pub(super) fn run(
 ) -> anyhow::Result<Downtime> {
     let (least, rounds) = rounds.into_inner();
     anyhow::ensure!(rounds > 0, "at least one round is needed");
-    let plain = engines.contains(&Engine::MigdPlain).then(Site::make_plain).transpose()?;
     let mut unavailable = Vec::new();
     let mut usable = Vec::new();
     for &engine in engines {
@@ -265,7 +280,7 @@ pub(super) fn run(
         for &point in points {
             for &engine in &usable {
                 let what = format!("{}: {point}", engine.name());
-                let site = plain.as_ref().filter(|_| engine == Engine::MigdPlain).unwrap_or(site);
+                let site = own_sites.get(&engine).unwrap_or(site);
                 match once(site, engine, point, round) {
                     Ok(one) => {
                         eprintln!("round {round} of {rounds}, {what}: {:.1} ms", one.stall_ms);
