@@ -5,8 +5,9 @@
 //! Of addresses, routes and rules all travel, and the target changes those that differ from what each job has at first.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use serde_bytes::ByteBuf;
@@ -28,35 +29,56 @@ const KINDS: i32 = libc::CLONE_NEWNET | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS;
 /// The key is a secret of each machine; forwarding is set with others, which it resets, by whoever makes a job's network.
 const LEFT_OUT: [&str; 2] = ["tcp_fastopen_key", "ip_forward"];
 
-/// Settings by their path below `/proc/sys`.
-type Settings = BTreeMap<String, Vec<u8>>;
-
 /// The names of a job's namespaces, their changed settings, and what was added to their network.
 pub(crate) type Changes = (HostNames, Vec<(String, ByteBuf)>, Vec<Entry>);
 
-/// The settings of a new namespace on this machine.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Pristine(Settings);
+/// A job's settings, opened before the freeze: that takes several times as long as reading them.
+#[derive(Debug, Default)]
+pub(crate) struct Settings(Vec<Setting>);
 
-impl Pristine {
-    /// Looks at one, which takes some milliseconds.
-    pub fn look() -> Result<Pristine> {
-        let looked = own_thread::run("new namespace", || {
+#[derive(Debug)]
+struct Setting {
+    /// From `/proc/sys`.
+    path: String,
+    file: File,
+    /// Its value in a new namespace on this machine.
+    pristine: Vec<u8>,
+}
+
+impl Settings {
+    /// Opens those of a job, which takes some milliseconds.
+    pub fn open(init: Pid) -> Result<Settings> {
+        let pristine = own_thread::run("new namespace", || {
             namespaces::unshare(Namespaces::NETWORK | Namespaces::IPC)?;
-            read()
+            read_all()
         });
-        looked.map(Pristine).map_err(|error| Error::system("reading the settings of a new namespace", error))
+        let pristine = pristine.map_err(|error| Error::system("reading the settings of a new namespace", error))?;
+        let open = |(path, pristine)| Ok(Setting { file: File::open(Path::new(ROOT).join(&path))?, path, pristine });
+        let opened = enter_kinds(init, KINDS, || pristine.into_iter().map(open).collect());
+        opened.map(Settings).map_err(|error| Error::system("opening the settings of its namespaces", error))
     }
 
     /// The names and changed settings of a job's namespaces, and what its network has.
     pub fn changes(&self, init: Pid) -> Result<Changes> {
-        let read = enter_kinds(init, KINDS, || Ok((names()?, read()?, Netlink::open()?.entries()?)));
-        let (names, settings, network) =
-            read.map_err(|error| Error::system("reading the settings of its namespaces", error))?;
-        // Without one to compare with, all of them would count as changed.
-        let is_changed = |(path, value): &(String, Vec<u8>)| self.0.get(path).is_some_and(|pristine| pristine != value);
-        let changed = settings.into_iter().filter(is_changed).map(|(path, value)| (path, ByteBuf::from(value)));
-        Ok((names, changed.collect(), network))
+        let changed = |setting: &Setting| {
+            let value = value(&setting.file).ok().filter(|value| *value != setting.pristine)?;
+            Some((setting.path.clone(), ByteBuf::from(value)))
+        };
+        let read = || Ok((names()?, self.0.iter().filter_map(changed).collect(), Netlink::open()?.entries()?));
+        enter_kinds(init, KINDS, read).map_err(|error| Error::system("reading the settings of its namespaces", error))
+    }
+}
+
+/// Reads a setting in one call: of numbers the kernel gives a second call nothing.
+fn value(file: &File) -> io::Result<Vec<u8>> {
+    let mut value = vec![0; 128];
+    loop {
+        let length = file.read_at(&mut value, 0)?;
+        if length < value.len() {
+            value.truncate(length);
+            return Ok(value);
+        }
+        value.resize(length * 4, 0);
     }
 }
 
@@ -70,7 +92,8 @@ pub(crate) fn names() -> io::Result<HostNames> {
     Ok(HostNames { host: name("hostname")?, domain: name("domainname")? })
 }
 
-fn read() -> io::Result<Settings> {
+/// The settings of the calling thread's namespaces, by path.
+fn read_all() -> io::Result<BTreeMap<String, Vec<u8>>> {
     let root = Path::new(ROOT);
     let mut paths: Vec<PathBuf> = FILES.iter().map(|file| root.join("kernel").join(file)).collect();
     for directory in DIRECTORIES {
@@ -85,7 +108,7 @@ fn read() -> io::Result<Settings> {
     }
     let read = |path: PathBuf| {
         // Some can only be written.
-        let value = fs::read(&path).ok()?;
+        let value = value(&File::open(&path).ok()?).ok()?;
         Some((path.strip_prefix(root).ok()?.to_str()?.to_owned(), value))
     };
     Ok(paths.into_iter().filter_map(read).collect())
@@ -111,7 +134,7 @@ pub(crate) fn restore(init: Pid, host: Option<&HostNames>, settings: &[(String, 
             let is_inside = !path.split('/').any(|part| part.is_empty() || part == "..");
             let file = Path::new(ROOT).join(path);
             if is_inside
-                && fs::read(&file).is_ok_and(|now| now != value.as_slice())
+                && File::open(&file).and_then(|file| self::value(&file)).is_ok_and(|now| now != value.as_slice())
                 && let Err(error) = fs::write(&file, value)
             {
                 // Another kernel may allow less.

@@ -27,7 +27,7 @@ use crate::init::protocol::Root;
 use crate::large_files::{self, LargeFile};
 use crate::memory::{Layout, MemoryChunk, MemorySink, REGION_AT, RoundStats, StopProcess, TrackedProcess, Tracker};
 use crate::move_obstacle::MoveObstacle;
-use crate::namespace_settings::Pristine;
+use crate::namespace_settings::Settings;
 use crate::nested::look::Look;
 use crate::nested::{self, Namespaces};
 use crate::offer::{Clocks, Offer};
@@ -77,8 +77,8 @@ pub struct Source {
     early_files: shm::early::Sent,
     /// How to find a calm moment, as of the last round.
     calm: Option<Calm>,
-    /// What the settings of the job's namespaces were at first.
-    pristine: Option<Pristine>,
+    /// The settings of the job's namespaces.
+    settings: Arc<Settings>,
     /// Nested namespaces.
     look: Look,
     /// Timers of the frozen tree whose signals were taken, by process, with the clocks of that moment.
@@ -160,7 +160,7 @@ impl Source {
             epolls: Vec::new(),
             early_files: shm::early::Sent::default(),
             calm: None,
-            pristine: None,
+            settings: Arc::default(),
             look: Look::default(),
             timers: Vec::new(),
             clocks: Clocks::default(),
@@ -209,7 +209,7 @@ impl Source {
         if processes.is_empty() {
             return Err(Error::Gone);
         }
-        self.pristine = Some(Pristine::look()?);
+        self.settings = Arc::new(Settings::open(self.inside.init)?);
         let mut offer = survey::offer(&self.inside, &processes)?;
         for LargeFile { kind, file, memory_bytes } in large_files::find(self.inside.init, &processes) {
             offer.memory_bytes += memory_bytes;
@@ -368,8 +368,8 @@ impl Source {
         let processes: Vec<descriptors::Process> =
             living.iter().map(|p| descriptors::Process { process: p.process, pid: p.pid }).collect();
         let job = descriptors::Job { init: self.inside.init, processes: &processes };
-        let (pristine, init) = (self.pristine.take().unwrap_or_default(), self.inside.init);
-        let settings = std::thread::spawn(move || pristine.changes(init));
+        let (settings, init) = (Arc::clone(&self.settings), self.inside.init);
+        let settings = std::thread::spawn(move || settings.changes(init));
         let mut descriptors =
             descriptors::dump_for(&job, external, layout, &mut self.epolls, &mut SourceTapes(&mut by_number), true)?;
         descriptors::tell_timers(&mut descriptors, self.inside.clock_offsets.monotonic_ns);

@@ -245,3 +245,12 @@ def setting_of_the_network():
     look()
     yield
     look()
+
+
+@state
+def long_setting_of_the_network():
+    path = "/proc/sys/net/ipv4/ip_local_reserved_ports"
+    with open(path, "w") as file:
+        file.write(",".join(str(port) for port in range(20000, 20400, 2)))
+    yield
+    print(os.read(os.open(path, os.O_RDONLY), 4096))
