@@ -15,7 +15,7 @@ PREFIX ?= /usr/local
 #   nftables                          the firewalls of the tests' nodes
 #   bird2                             tells routers where jobs are
 #   libfaketime                       a clock that jumps
-#   iputils-ping                      a program with a socket of another kind, moved by the tests
+#   iputils-ping tcpdump              programs with sockets of other kinds, moved by the tests
 #   bubblewrap gdb openssl            a sandbox, a debugger and certificates for the tests
 #   golang-go                         a statically linked Go server, built and moved by the tests
 #   etcd-server                       the directory's other engine, for its tests and `migd demo --directory etcd`
@@ -32,7 +32,7 @@ export MIGD_CRIU := $(or $(MIGD_CRIU),$(wildcard $(CRIU)))
 ifeq ($(MIGD_CRIU),)
 unexport MIGD_CRIU
 endif
-TEST_PACKAGES := redis-server redis-tools memcached nginx-light iperf3 curl python3 golang-go dnsmasq-base etcd-server nftables postgresql bird2 libfaketime iputils-ping bubblewrap gdb openssl wrk
+TEST_PACKAGES := redis-server redis-tools memcached nginx-light iperf3 curl python3 golang-go dnsmasq-base etcd-server nftables postgresql bird2 libfaketime iputils-ping tcpdump bubblewrap gdb openssl wrk
 
 .PHONY: all build install dist deb demo test compliance unit system soak-addresses measure-allocation bench bench-flood bench-idle bench-loss soak differential faults outages releases fuzz machines compare criu results fmt lint help demo-packages test-packages bench-packages
 

@@ -4,7 +4,8 @@
 //! See packet(7). A [`PacketSocket`] receives nothing (protocol 0), so it costs nothing while it is open.
 
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt::ReceiveTimeout};
@@ -87,6 +88,39 @@ impl FrameSocket {
         // SAFETY: the buffer is writable for the length given and outlives the call.
         let count = counted(unsafe { libc::recv(self.0.as_raw_fd(), buffer.as_mut_ptr().cast(), buffer.len(), 0) })?;
         Ok(&buffer[..count])
+    }
+}
+
+/// The ring of a packet socket, mapped.
+#[derive(Debug)]
+pub struct RingMemory {
+    start: *mut libc::c_void,
+    bytes: usize,
+}
+
+impl RingMemory {
+    /// Maps it.
+    ///
+    /// # Errors
+    /// As mmap(2); EINVAL when the ring has another size.
+    pub fn map(socket: BorrowedFd<'_>, bytes: usize) -> io::Result<RingMemory> {
+        let rights = libc::PROT_READ | libc::PROT_WRITE;
+        // SAFETY: a new mapping at an address of the kernel's choice.
+        let start = unsafe { libc::mmap(std::ptr::null_mut(), bytes, rights, libc::MAP_SHARED, socket.as_raw_fd(), 0) };
+        if start == libc::MAP_FAILED { Err(io::Error::last_os_error()) } else { Ok(RingMemory { start, bytes }) }
+    }
+
+    /// Its words, which the kernel writes as well.
+    pub fn words(&self) -> &[AtomicU32] {
+        // SAFETY: the mapping is so long, aligned to a page, and lives as long as `self`; all access is atomic.
+        unsafe { std::slice::from_raw_parts(self.start.cast(), self.bytes / 4) }
+    }
+}
+
+impl Drop for RingMemory {
+    fn drop(&mut self) {
+        // SAFETY: the mapping was made by `map` with this length, and nothing borrows it any more.
+        unsafe { libc::munmap(self.start, self.bytes) };
     }
 }
 

@@ -1,6 +1,7 @@
 """Sockets that are the kernel's own in the job's namespace, and connections of a job with itself."""
 
 import ctypes
+import mmap
 import os
 import select
 import socket
@@ -254,3 +255,95 @@ def long_setting_of_the_network():
         file.write(",".join(str(port) for port in range(20000, 20400, 2)))
     yield
     print(os.read(os.open(path, os.O_RDONLY), 4096))
+
+
+class Ring:
+    """Captures numbered frames on the loopback device through a ring of eight slots."""
+
+    KIND = 0x88B6
+
+    def __init__(self, version, timeout_ms=1):
+        self.version, self.slot, self.sent = version, 0, 0
+        self.socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
+        # PACKET_VERSION, PACKET_RX_RING
+        self.socket.setsockopt(263, 10, version - 1)
+        self.socket.setsockopt(263, 5, struct.pack("7I", 4096, 8, 4096, 8, timeout_ms, 0, 0))
+        self.memory = (ctypes.c_char * 32768).from_address(libc.mmap(None, 32768, 3, mmap.MAP_SHARED, self.socket.fileno(), 0))
+        self.socket.bind(("lo", self.KIND))
+
+    def send(self, count, size=3000):
+        """Two of the usual size don't fit into a slot."""
+        for self.sent in range(self.sent + 1, self.sent + 1 + count):
+            self.socket.send(struct.pack("!12xHI", self.KIND, self.sent).ljust(size))
+
+    def read(self, count):
+        field = lambda kind, at: struct.unpack_from(kind, self.memory, at)[0]
+        numbers = []
+        while len(numbers) < count:
+            at = self.slot * 4096
+            status = at + (8 if self.version == 3 else 0)
+            if not until(lambda: field("I", status) & 1):
+                break
+            packets, at = (field("I", at + 12), at + field("I", at + 16)) if self.version == 3 else (1, at)
+            for _ in range(packets):
+                numbers.append(field("!I", at + field("H", at + {1: 16, 2: 12, 3: 24}[self.version]) + 14))
+                at += field("I", at)
+            struct.pack_into("I", self.memory, status, 0)
+            self.slot = (self.slot + 1) % 8
+        print(numbers)
+
+
+def ring_at(version, read, unread):
+    ring = Ring(version)
+    ring.send(read)
+    ring.read(read)
+    ring.send(unread)
+    yield
+    ring.read(min(unread, 8))
+    for _ in range(3):
+        ring.send(5)
+        ring.read(5)
+
+
+@state
+def ring_of_frames_that_were_read():
+    yield from ring_at(1, read=3, unread=0)
+
+
+@state
+def ring_of_frames():
+    yield from ring_at(2, read=6, unread=4)
+
+
+@state
+def full_ring_of_frames():
+    yield from ring_at(2, read=3, unread=10)
+
+
+@state
+def new_ring_of_blocks():
+    yield from ring_at(3, read=0, unread=0)
+
+
+@state
+def ring_of_blocks():
+    yield from ring_at(3, read=6, unread=4)
+
+
+@state
+def full_ring_of_blocks():
+    yield from ring_at(3, read=3, unread=10)
+
+
+@state
+def ring_of_blocks_that_was_never_read():
+    yield from ring_at(3, read=0, unread=10)
+
+
+@state
+def ring_with_half_a_block():
+    ring = Ring(3, timeout_ms=60000)
+    ring.send(3, size=500)
+    yield
+    ring.send(2)
+    ring.read(4)

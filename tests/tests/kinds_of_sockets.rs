@@ -1,7 +1,7 @@
 //! Ping, raw and packet sockets, and members of multicast groups, work in a job as on Linux, and move.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tests::Fixture;
 use tests::signals::uninterrupted;
@@ -92,4 +92,33 @@ fn devices_and_firewall_rules_keep_a_job_until_they_are_removed() {
     std::fs::write(cue, "").expect("the test's directory");
     fixture.wait_for_log("A", "guarded", "removed");
     fixture.move_job("guarded", "A", "B");
+}
+
+/// Two at once, since what brings one ring to its place must not show in the other. Each packet must be shown exactly once.
+#[test]
+fn tcpdump_captures_on() {
+    let fixture = Fixture::new();
+    let script = "tcpdump -Z root -lni any 'udp or not (ip or ip6 or arp)' &
+                  tcpdump -Z root -lni any --immediate-mode 'udp or not (ip or ip6 or arp)' & wait";
+    let job = fixture.run("A", "capture", &["sh", "-c", script]);
+    let wait_for_both = |words: &str| {
+        let begin = Instant::now();
+        while fixture.logs("A", "capture").matches(words).count() < 2 {
+            assert!(begin.elapsed() < Duration::from_secs(20), "{words}: {}", fixture.logs("A", "capture"));
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    };
+    wait_for_both("listening on");
+    let socket = fixture.client().run(|| UdpSocket::bind("0.0.0.0:0")).expect("a socket");
+    let mut sent = 0;
+    let mut send = || {
+        sent += 1;
+        socket.send_to(&vec![0; sent], (job.address, PORT)).expect("it is sent");
+    };
+    send();
+    fixture.back_and_forth("capture", 12, |_| send());
+    wait_for_both(&format!("length {sent}\n"));
+    let logs = fixture.logs("A", "capture");
+    assert!((1..=sent).all(|length| logs.matches(&format!("UDP, length {length}\n")).count() == 2), "{logs}");
+    assert!(!logs.contains("0x88b5"), "{logs}");
 }

@@ -44,6 +44,7 @@ impl TreeDescriptors {
         let is_new = |kind: &Kind| match kind {
             Kind::Removed(_) | Kind::EndedProcess | Kind::Queue(_) | Kind::Namespace(_) | Kind::Thread { .. } => true,
             Kind::Inotify { watches } => watches.iter().any(|watch| watch.file.is_some()),
+            Kind::Socket(socket) => socket.ring.is_some(),
             Kind::Path(path) => path.is_made_for_the_move || path.locks.iter().any(|lock| lock.lease),
             _ => false,
         };
@@ -536,6 +537,33 @@ pub struct SocketImage {
     /// Its network: the inode at the source of one of [`crate::TreeImage::namespaces`]; 0 for the job's.
     #[serde(default)]
     pub network: u64,
+    /// The ring of a packet socket.
+    #[serde(default)]
+    pub ring: Option<Box<PacketRing>>,
+}
+
+/// The ring through which a packet socket receives. Its slots are frames, or blocks with TPACKET_V3.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PacketRing {
+    /// `struct tpacket_req3`
+    pub request: [u32; 7],
+    /// The slot that the kernel fills next.
+    pub next: u32,
+    /// The slots that the program hasn't given back, by index.
+    pub unread: Vec<(u32, ByteBuf)>,
+    /// Where processes have it.
+    pub mappings: Vec<RingMapping>,
+}
+
+/// A mapping of a whole [`PacketRing`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RingMapping {
+    /// As the job numbers it.
+    pub process: u32,
+    /// First byte.
+    pub start: u64,
+    /// PROT_WRITE
+    pub writable: bool,
 }
 
 /// A socket's membership in a multicast group.

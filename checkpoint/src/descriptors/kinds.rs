@@ -16,6 +16,7 @@ mod memberships;
 pub(super) mod namespaces;
 mod others;
 mod packet;
+pub(super) mod packet_ring;
 pub(super) mod paths;
 pub(super) mod pidfd;
 pub(super) mod pipes;

@@ -57,7 +57,7 @@ pub(super) fn describe(mapping: &Mapping) -> String {
 /// Why a mapping isn't an area.
 #[derive(Debug)]
 pub(super) enum Unmovable {
-    /// Nothing that belongs to the process (`[vsyscall]`).
+    /// No memory of the process's: `[vsyscall]`, or the ring of a packet socket, which moves with its descriptor.
     Nothing,
     /// It can't move.
     Obstacle(&'static str),
@@ -199,6 +199,9 @@ pub(super) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<
     };
     let kernel = match name {
         b"[vsyscall]" => return Err(Unmovable::Nothing),
+        _ if name.starts_with(b"socket:") && is_open_packet_socket(files.pid, mapping) => {
+            return Err(Unmovable::Nothing);
+        }
         b"[vdso]" => Some(KernelArea::Vdso),
         b"[vvar]" => Some(KernelArea::Vvar),
         b"[vvar_vclock]" => Some(KernelArea::VvarClock),
@@ -253,6 +256,14 @@ pub(super) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<
     let opener = files.opener(mapping);
     let object = FoundObject { kind, device, inode: mapping.inode, pid: files.pid, opener, writable };
     Ok(Classified { area, object: Some(object) })
+}
+
+fn is_open_packet_socket(pid: Pid, mapping: &Mapping) -> bool {
+    let listed = fs::read_to_string(format!("/proc/{pid}/net/packet")).unwrap_or_default();
+    let mut inodes = listed.lines().filter_map(|line| line.split_whitespace().last()?.parse::<u64>().ok());
+    let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    let mut links = descriptors.filter_map(|entry| fs::read_link(entry.path()).ok());
+    inodes.any(|inode| inode == mapping.inode) && links.any(|link| link.as_os_str().as_bytes() == mapping.name)
 }
 
 /// What can be told from the line alone.

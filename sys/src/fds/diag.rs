@@ -1,5 +1,5 @@
-//! The Unix sockets of a network namespace and who is connected to whom, and which UDP sockets are shut, as the kernel lists them
-//! (`sock_diag(7)`).
+//! The Unix sockets of a network namespace and who is connected to whom, which UDP sockets are shut, and the rings of packet sockets, as
+//! the kernel lists them (`sock_diag(7)`).
 
 use std::collections::HashMap;
 use std::io;
@@ -104,6 +104,38 @@ pub fn udp_shutdowns(diag: &OwnedFd) -> io::Result<HashMap<u64, u8>> {
         }
     }
     Ok(shutdowns)
+}
+
+/// `struct tpacket_req3`
+pub type RingRequest = [u32; 7];
+
+/// The rings through which the packet socket with this inode receives and sends. None on a kernel that can't tell.
+pub fn packet_rings(diag: &OwnedFd, inode: u64) -> io::Result<(Option<RingRequest>, Option<RingRequest>)> {
+    /// Bytes of `struct packet_diag_req` with its header, and of `struct packet_diag_msg`.
+    const REQUEST: u32 = 36;
+    const MESSAGE: usize = 16;
+    const PACKET_SHOW_RING_CFG: u32 = 4;
+    const PACKET_DIAG_RX_RING: u16 = 2;
+    const PACKET_DIAG_TX_RING: u16 = 3;
+    let mut request = header(REQUEST, NLM_F_DUMP);
+    request.extend([libc::AF_PACKET as u8, 0, 0, 0, 0, 0, 0, 0]);
+    request.extend(PACKET_SHOW_RING_CFG.to_ne_bytes());
+    request.resize(REQUEST as usize, 0);
+    super::write(diag.as_fd(), &request)?;
+    let mut rings = (None, None);
+    let answered = each_answer(diag, |message| {
+        let ring = |wanted| {
+            let (_, body) = attributes(message.get(MESSAGE..)?).find(|(kind, _)| *kind == wanted)?;
+            Some(std::array::from_fn(|index| word(body, index * 4)))
+        };
+        if u64::from(word(message, 4)) == inode {
+            rings = (ring(PACKET_DIAG_RX_RING), ring(PACKET_DIAG_TX_RING));
+        }
+    });
+    match answered {
+        Err(error) if error.raw_os_error() != Some(libc::ENOENT) => Err(error),
+        _ => Ok(rings),
+    }
 }
 
 const NLM_F_DUMP: u16 = 0x300;

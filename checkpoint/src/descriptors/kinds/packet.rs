@@ -36,7 +36,7 @@ pub(super) fn address_here(fd: BorrowedFd<'_>, address: &[u8], interface: Option
     Ok(address)
 }
 
-/// Whether the program reads packets out of memory that it shares with the kernel (PACKET_RX_RING), as its mappings tell.
+/// Whether packets pass through memory that the program shares with the kernel.
 pub(super) fn has_ring(fd: BorrowedFd<'_>) -> bool {
     // The reserve can't be changed any more once there is a ring (packet(7)).
     let reserve = sys::fds::sockets::int_option(fd, SOL_PACKET, PACKET_RESERVE);

@@ -1,7 +1,7 @@
 //! Sockets that aren't Unix sockets and aren't the caller's: netlink, and UDP, ping, raw and packet sockets in the job's own network namespace.
 //! They are made anew with their addresses, options and memberships of groups, and UDP and ping sockets with what waits in their queues
 //! ([`super::datagrams`]) and to be sent ([`super::corked`]); a netlink answer that waits to be read keeps the job here for the moment. Packets that
-//! wait in a raw or packet socket are lost, as if there had been no room for them.
+//! wait in a raw or packet socket are lost, as if there had been no room for them, unless they are in its ring ([`super::packet_ring`]).
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -12,9 +12,9 @@ use sys::fds::{self, interfaces, sockets};
 use sys::unix::Half;
 use sys::{Pid, libc};
 
-use super::super::image::{Kind, SocketImage, SocketOption};
+use super::super::image::{Kind, OpenFile, SocketImage, SocketOption};
 use super::super::scan::Seen;
-use super::{Dumping, Handler, Problem, View, corked, datagrams, memberships, packet, portless};
+use super::{Dumping, Handler, Problem, View, corked, datagrams, memberships, packet, packet_ring, portless};
 
 /// A netlink or datagram socket.
 pub(in super::super) struct Native;
@@ -249,7 +249,7 @@ impl Handler for Native {
 
     fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<String>> {
         let domain = domain(seen)?;
-        match network(seen, view) {
+        match network(seen, view).and_then(|(_, member)| packet_ring::find(seen, member, view)) {
             Ok(_) => {}
             Err(Problem::Stays(why)) => return Ok(Some(why)),
             Err(Problem::System(error)) => return Err(error),
@@ -258,11 +258,7 @@ impl Handler for Native {
             Ok(()) if sockets::filter(seen.file()?.as_fd()).is_err() => Ok(Some(
                 "socket with an eBPF program as its filter, which belongs to this machine's kernel; detach it".into(),
             )),
-            Ok(()) if domain == libc::AF_PACKET => {
-                let why = "packet socket with a ring in memory that the program shares with the kernel, as tcpdump has it; \
-                           end the capture, or record the job with `migd pcap`, whose recording moves along";
-                Ok(packet::has_ring(seen.file()?.as_fd()).then(|| why.into()))
-            }
+            Ok(()) if domain == libc::AF_PACKET => Ok(None),
             Ok(()) => corked::obstacle(seen.file()?.as_fd()),
             Err(why) => Ok(Some(why)),
         }
@@ -292,6 +288,7 @@ impl Handler for Native {
             Some(inode) if !has_ports => portless::peer(member, domain, kind, inode),
             _ => sockets::peer_address(fd).ok().filter(|peer| is_bound(domain, peer)),
         };
+        let ring = packet_ring::find(seen, member, dump.view)?.map(|ring| packet_ring::dump(fd, ring)).transpose()?;
         Ok(Kind::Socket(SocketImage {
             domain,
             kind,
@@ -305,6 +302,7 @@ impl Handler for Native {
             corked,
             shutdown: if domain == libc::AF_NETLINK { 0 } else { dump.view.shutdown(seen)? },
             network,
+            ring: ring.map(Box::new),
         }))
     }
 }
@@ -320,13 +318,32 @@ fn is_bound(domain: i32, address: &[u8]) -> bool {
     said.iter().take(length).any(|byte| *byte != 0)
 }
 
-/// Makes it; to be called inside the job's network namespace.
-pub(in super::super) fn make(image: &SocketImage) -> io::Result<OwnedFd> {
+/// Makes the sockets of one network, inside its namespace; by index of the file.
+pub(in super::super) fn make(files: &[OpenFile], network: u64) -> io::Result<Vec<(usize, OwnedFd)>> {
+    let mut unbound = Vec::new();
+    for (index, file) in files.iter().enumerate() {
+        if let Kind::Socket(image) = &file.kind
+            && image.network == network
+        {
+            unbound.push((index, image, make_unbound(image)?));
+        }
+    }
+    unbound.into_iter().map(|(index, image, fd)| Ok((index, finish(image, fd)?))).collect()
+}
+
+fn make_unbound(image: &SocketImage) -> io::Result<OwnedFd> {
     // A packet socket receives from all interfaces before it is bound, unless it has no protocol yet.
     let protocol = if image.domain == libc::AF_PACKET { 0 } else { image.protocol };
     let fd = sockets::socket(image.domain, image.kind, protocol)?;
-    let (last, options): (Vec<_>, Vec<_>) = image.options.iter().cloned().partition(is_last);
+    let options: Vec<_> = image.options.iter().filter(|option| !is_last(option)).cloned().collect();
     set_options(fd.as_fd(), &options)?;
+    if let Some(ring) = &image.ring {
+        packet_ring::make(fd.as_fd(), ring)?;
+    }
+    Ok(fd)
+}
+
+fn finish(image: &SocketImage, fd: OwnedFd) -> io::Result<OwnedFd> {
     match &image.local {
         Some(local) if image.domain == libc::AF_PACKET => {
             let address = packet::address_here(fd.as_fd(), local, image.interface.as_deref())?;
@@ -344,7 +361,11 @@ pub(in super::super) fn make(image: &SocketImage) -> io::Result<OwnedFd> {
     if let Some(corked) = &image.corked {
         corked::put(fd.as_fd(), image.domain, corked)?;
     }
+    let last: Vec<_> = image.options.iter().filter(|option| is_last(option)).cloned().collect();
     set_options(fd.as_fd(), &last)?;
+    if image.ring.is_some() && !last.iter().any(is_filter) {
+        packet_ring::open(fd.as_fd())?;
+    }
     match shut(fd.as_fd(), image.shutdown) {
         // It has been done all the same (inet_shutdown).
         Err(error) if error.raw_os_error() == Some(libc::ENOTCONN) => Ok(fd),

@@ -9,7 +9,9 @@ use sys::tape::Tape;
 use sys::{Pid, libc};
 
 use super::super::image::{ContentImage, Kind, OpenFile, SignalTarget, TargetKind};
-use super::super::kinds::{content, events, inotify, namespaces, paths, pipes, queues, removed, sockets, unix};
+use super::super::kinds::{
+    content, events, inotify, namespaces, packet_ring, paths, pipes, queues, removed, sockets, unix,
+};
 use super::super::{Tapes, namespace};
 use super::{Objects, Restorer};
 use crate::error::{Error, Result};
@@ -55,6 +57,11 @@ pub(super) fn make(restorer: &mut Restorer, tapes: &mut dyn Tapes, objects: &mut
         };
         let made = made.ok_or_else(|| Error::Image(format!("two open files of one {:?}", name_of(&file.kind))))?;
         finish(restorer, file, &made).map_err(|error| describe(file, error))?;
+        if let Kind::Socket(socket) = &file.kind
+            && let Some(ring) = &socket.ring
+        {
+            packet_ring::map(made.as_fd(), ring, tapes).map_err(|error| describe(file, error))?;
+        }
         restorer.files[index] = Some(made);
     }
     for (image, made) in restorer.image.contents.iter().zip(&contents) {
@@ -106,9 +113,9 @@ fn make_inside(restorer: &Restorer, pairs: unix::make::Pairs) -> io::Result<Insi
     };
     namespace::enter(restorer.init, || {
         let mut files = in_networks;
+        files.extend(sockets::make(&image.files, 0)?);
         for (index, file) in image.files.iter().enumerate() {
             let made = match &file.kind {
-                Kind::Socket(_) if files.contains_key(&index) => continue,
                 Kind::Path(path) => paths::open(path, file.flags).map_err(|error| {
                     io::Error::new(error.kind(), format!("{}: {error}", String::from_utf8_lossy(&path.path)))
                 })?,
@@ -116,7 +123,6 @@ fn make_inside(restorer: &Restorer, pairs: unix::make::Pairs) -> io::Result<Insi
                     inotify::check(watches)?;
                     fds::events::inotify()?
                 }
-                Kind::Socket(socket) => sockets::make(socket)?,
                 _ => continue,
             };
             files.insert(index, made);
@@ -136,13 +142,14 @@ fn make_in_networks(restorer: &Restorer) -> io::Result<HashMap<usize, OwnedFd>> 
     let mut files = HashMap::new();
     for (index, file) in restorer.image.files.iter().enumerate() {
         let Kind::Socket(socket) = &file.kind else { continue };
-        if socket.network == 0 {
+        if socket.network == 0 || files.contains_key(&index) {
             continue;
         }
         let network = restorer.namespaces.get(&socket.network);
         let network = network.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "a socket of no network"))?;
-        let made = namespace::enter_namespace(network.as_fd(), libc::CLONE_NEWNET, || sockets::make(socket))?;
-        files.insert(index, made);
+        let all = &restorer.image.files;
+        let make = || sockets::make(all, socket.network);
+        files.extend(namespace::enter_namespace(network.as_fd(), libc::CLONE_NEWNET, make)?);
     }
     Ok(files)
 }

@@ -1,0 +1,241 @@
+//! The ring through which a packet socket hands packets to a program such as tcpdump (PACKET_RX_RING in packet(7)).
+//!
+//! Kernel and program go round its slots, each with a count of its own. No call sets the kernel's: a new ring is brought to the
+//! right slot by filling those before it with packets of ours. Then it gets the slots that the program hasn't read.
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::{Duration, Instant};
+
+use serde_bytes::ByteBuf;
+use sys::fds::{self, diag, interfaces, sockets};
+use sys::packet::{PacketSocket, RingMemory};
+use sys::tape::Tape;
+use sys::{Pid, libc, vm};
+
+use super::super::image::{PacketRing, RingMapping};
+use super::super::scan::Seen;
+use super::super::{Tapes, namespace};
+use super::packet::{self, SOL_PACKET};
+use super::{Problem, View, index32};
+
+/// The status of a slot that is the kernel's, and of one that is the program's.
+const FREE: u32 = libc::TP_STATUS_KERNEL;
+const UNREAD: u32 = libc::TP_STATUS_USER;
+
+/// Words of `struct tpacket_block_desc`. A packet in a block begins with the distance to the next.
+const STATUS: usize = 2;
+const PACKETS: usize = 3;
+const FIRST_PACKET: usize = 4;
+const LENGTH: usize = 5;
+const SEQUENCE: std::ops::Range<usize> = 6..8;
+
+/// The EtherType of our packets: one for local experiments (IEEE 802).
+const FILLER: u16 = 0x88b5;
+const FILLING_MAX: Duration = Duration::from_secs(5);
+/// A socket filter of one instruction, `ret #0`.
+const TAKE_NOTHING: [u8; 8] = [6, 0, 0, 0, 0, 0, 0, 0];
+
+impl PacketRing {
+    fn bytes(&self) -> usize {
+        let [block_bytes, blocks, ..] = self.request;
+        block_bytes as usize * blocks as usize
+    }
+}
+
+/// The ring of a packet socket in the network of `member`, if it has one, without what is in it.
+pub(super) fn find(seen: &Seen, member: Pid, view: &View<'_>) -> Result<Option<PacketRing>, Problem> {
+    let stays = |why: &str| Err(Problem::Stays(format!("packet socket with a ring {why}")));
+    if !packet::has_ring(seen.file()?.as_fd()) {
+        return Ok(None);
+    }
+    let inode = seen.socket().unwrap_or_default();
+    let diag = namespace::enter_kinds(member, libc::CLONE_NEWNET, diag::open)?;
+    let request = match diag::packet_rings(&diag, inode)? {
+        (Some(receiving), None) => receiving,
+        (None, None) => return stays("that this kernel doesn't describe; run: modprobe af_packet_diag"),
+        (_, Some(_)) => return stays("for sending, whose position the kernel tells nobody; close it"),
+    };
+    let mut ring = PacketRing { request, next: 0, unread: Vec::new(), mappings: Vec::new() };
+    for process in view.job.processes {
+        let all = vm::maps(process.pid).unwrap_or_default();
+        for mapping in all.iter().filter(|mapping| mapping.inode == inode && mapping.name.starts_with(b"socket:")) {
+            if mapping.end - mapping.start != ring.bytes() as u64 {
+                return stays("of which only a part is mapped; close it");
+            }
+            ring.mappings.push(RingMapping { process: process.process, start: mapping.start, writable: mapping.write });
+        }
+    }
+    Ok(Some(ring))
+}
+
+/// Adds its position and its packets.
+pub(super) fn dump(fd: BorrowedFd<'_>, ring: PacketRing) -> Result<PacketRing, Problem> {
+    let ours = Mapped::new(fd, &ring)?;
+    let look = || if ours.has_blocks { Ok(ours.read_blocks()) } else { ours.read_frames(fd) };
+    // The kernel's timer closes a block also while the job stands still.
+    let mut before = look()?;
+    for _ in 0..3 {
+        match look()? {
+            Some(now) if before.as_ref() == Some(&now) => return Ok(PacketRing { next: now.0, unread: now.1, ..ring }),
+            now => before = now,
+        }
+    }
+    Err(Problem::Stays("packet socket whose ring is being written to; try again".into()))
+}
+
+/// Gives a new socket its ring. It takes no packets until [`open`]. Other packet sockets must not be bound yet, or they see ours.
+pub(super) fn make(fd: BorrowedFd<'_>, ring: &PacketRing) -> io::Result<()> {
+    sockets::set_option(fd, SOL_PACKET, libc::PACKET_RX_RING, ring.request.map(u32::to_ne_bytes).as_flattened())?;
+    let ours = Mapped::new(fd, ring)?;
+    let slots = ours.slots();
+    let slot = |index: u32| slots.get(index as usize).copied().ok_or(io::ErrorKind::InvalidData);
+    let next = slot(ring.next)?;
+    let is_full = ring.unread.iter().any(|(index, _)| *index == ring.next);
+    if ring.next > 0 {
+        // The kernel stops in front of it.
+        ours.status(next).store(UNREAD, SeqCst);
+        ours.fill_up_to(fd, slot(ring.next - 1)?)?;
+    } else if is_full && let Some(last) = slots.last() {
+        ours.fill_up_to(fd, last)?;
+    }
+    sockets::set_filter(fd, &TAKE_NOTHING)?;
+    let mut is_unread = vec![false; slots.len()];
+    for (index, content) in &ring.unread {
+        let words = slot(*index)?.iter().zip(content.as_chunks().0).enumerate();
+        // Blocks are numbered as this kernel counts them.
+        for (_, (word, bytes)) in words.filter(|(at, _)| !(ours.has_blocks && SEQUENCE.contains(at))) {
+            word.store(u32::from_ne_bytes(*bytes), SeqCst);
+        }
+        is_unread[*index as usize] = true;
+    }
+    for (slot, _) in slots.iter().zip(is_unread).filter(|(_, is_unread)| !is_unread) {
+        ours.status(slot).store(FREE, SeqCst);
+    }
+    // To read the counters clears them.
+    sockets::option(fd, SOL_PACKET, libc::PACKET_STATISTICS).map(drop)
+}
+
+/// Lets packets into the ring of a socket that has no filter of its own.
+pub(super) fn open(fd: BorrowedFd<'_>) -> io::Result<()> {
+    sockets::set_int_option(fd, libc::SOL_SOCKET, libc::SO_DETACH_FILTER, 0)
+}
+
+/// Has the processes map it. Their layouts leave these places free.
+pub(in super::super) fn map(fd: BorrowedFd<'_>, ring: &PacketRing, tapes: &mut dyn Tapes) -> io::Result<()> {
+    for &RingMapping { process, start, writable } in &ring.mappings {
+        let there = tapes.import(process, fd)?;
+        let rights = libc::PROT_READ | if writable { libc::PROT_WRITE } else { 0 };
+        let flags = libc::MAP_SHARED | libc::MAP_FIXED_NOREPLACE;
+        let mut tape = Tape::new();
+        tape.require(libc::SYS_mmap, &[start.into(), ring.bytes().into(), rights.into(), flags.into(), there.into()]);
+        tape.require(libc::SYS_close, &[there.into()]);
+        tapes.run(process, &tape)?;
+    }
+    Ok(())
+}
+
+type Slot = [AtomicU32];
+/// [`PacketRing::next`] and [`PacketRing::unread`].
+type Content = (u32, Vec<(u32, ByteBuf)>);
+
+/// A ring in our own memory.
+struct Mapped {
+    memory: RingMemory,
+    block_bytes: usize,
+    slot_bytes: usize,
+    /// A slot is a block of packets (TPACKET_V3), not a frame with one.
+    has_blocks: bool,
+}
+
+impl Mapped {
+    fn new(fd: BorrowedFd<'_>, ring: &PacketRing) -> io::Result<Mapped> {
+        let version = sockets::int_option(fd, SOL_PACKET, libc::PACKET_VERSION)?;
+        let has_blocks = version == libc::tpacket_versions::TPACKET_V3 as i32;
+        let [block_bytes, _, frame_bytes, ..] = ring.request.map(|word| word as usize);
+        let slot_bytes = if has_blocks { block_bytes } else { frame_bytes };
+        Ok(Mapped { memory: RingMemory::map(fd, ring.bytes())?, block_bytes, slot_bytes, has_blocks })
+    }
+
+    fn slots(&self) -> Vec<&Slot> {
+        let blocks = self.memory.words().chunks_exact(self.block_bytes / 4);
+        blocks.flat_map(|block| block.chunks_exact(self.slot_bytes / 4)).collect()
+    }
+
+    fn status<'a>(&self, slot: &'a Slot) -> &'a AtomicU32 {
+        &slot[if self.has_blocks { STATUS } else { 0 }]
+    }
+
+    fn copy(&self, slot: &Slot) -> ByteBuf {
+        let words = if self.has_blocks { slot[LENGTH].load(SeqCst).div_ceil(4) as usize } else { slot.len() };
+        ByteBuf::from(slot.iter().take(words).flat_map(|word| word.load(SeqCst).to_ne_bytes()).collect::<Vec<u8>>())
+    }
+
+    fn unread(&self) -> Vec<(u32, ByteBuf)> {
+        let unread = (0..).zip(self.slots()).filter(|(_, slot)| self.status(slot).load(SeqCst) != FREE);
+        unread.map(|(index, slot)| (index, self.copy(slot))).collect()
+    }
+
+    /// The socket is readable when the frame that was filled last isn't free: so that is the one whose status makes a difference.
+    fn read_frames(&self, fd: BorrowedFd<'_>) -> io::Result<Option<Content>> {
+        let is_readable = || fds::readiness(fd, libc::POLLIN).map(|events| events & libc::POLLIN != 0);
+        let (slots, before) = (self.slots(), is_readable()?);
+        for (index, slot) in slots.iter().enumerate() {
+            let status = self.status(slot);
+            let own = status.load(SeqCst);
+            let other = if own == FREE { u32::MAX } else { FREE };
+            if (own != FREE) != before || status.compare_exchange(own, other, SeqCst, SeqCst).is_err() {
+                continue;
+            }
+            let meanwhile = is_readable();
+            // What the kernel has put there since then stays.
+            let _ = status.compare_exchange(other, own, SeqCst, SeqCst);
+            if meanwhile? != before {
+                return Ok(Some((index32((index + 1) % slots.len()), self.unread())));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The block that the kernel is filling is closed in the copy, as its timer would do.
+    fn read_blocks(&self) -> Option<Content> {
+        let slots = self.slots();
+        let sequence = |block: &Slot| [1, 0].map(|half| block[SEQUENCE][half].load(SeqCst));
+        let (index, newest) = slots.iter().enumerate().max_by_key(|(_, block)| sequence(block))?;
+        let word = |at: usize| Some(newest.get(at)?.load(SeqCst) as usize);
+        let mut unread = self.unread();
+        let packets = word(PACKETS)?.min(newest.len());
+        if packets == 0 {
+            return Some((index32(index), unread));
+        }
+        let last = (1..packets).try_fold(word(FIRST_PACKET)?, |at, _| Some(at + word(at / 4)?))?;
+        let is_open = word(last / 4)? != 0;
+        if is_open {
+            let mut block = self.copy(newest);
+            let (words, _) = block.as_chunks_mut();
+            *words.get_mut(last / 4)? = [0; 4];
+            *words.get_mut(STATUS)? = (UNREAD | libc::TP_STATUS_BLK_TMO).to_ne_bytes();
+            unread.push((index32(index), block));
+        }
+        Some((index32((index + 1) % slots.len()), unread))
+    }
+
+    /// Sends packets over the loopback device until the kernel is done with this slot.
+    fn fill_up_to(&self, fd: BorrowedFd<'_>, last: &Slot) -> io::Result<()> {
+        let address = [(libc::AF_PACKET as u16).to_ne_bytes(), FILLER.to_be_bytes()];
+        sockets::bind(fd, &packet::address_here(fd, address.as_flattened(), Some("lo"))?)?;
+        let (sender, loopback) = (PacketSocket::open()?, interfaces::interface_index(fd, b"lo")?.unsigned_abs());
+        let mut frame = vec![0; if self.has_blocks { (self.block_bytes / 4).min(60_000) } else { 16 }];
+        frame[12..14].copy_from_slice(&FILLER.to_be_bytes());
+        let start = Instant::now();
+        while self.status(last).load(SeqCst) == FREE {
+            if start.elapsed() > FILLING_MAX {
+                return Err(io::Error::other("no packets reach the ring of a packet socket"));
+            }
+            sender.send(loopback, &frame)?;
+        }
+        Ok(())
+    }
+}
