@@ -28,4 +28,9 @@ pub enum ExternalKey {
 pub trait External {
     /// The key of the object with this inode, or `None` when it is the job's own affair.
     fn key(&self, kind: FdKind, inode: u64) -> Option<ExternalKey>;
+
+    /// How often the job has called landlock_restrict_self(2), if the caller sees that. Only then are its threads tried for rules.
+    fn landlock_calls(&self) -> u64 {
+        0
+    }
 }

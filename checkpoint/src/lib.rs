@@ -37,6 +37,7 @@ pub mod filters;
 mod freeze;
 pub mod image;
 pub mod init;
+mod landlock;
 mod large_files;
 pub mod machine;
 pub mod memory;

@@ -24,6 +24,7 @@ use crate::filters::Filters;
 use crate::freeze::{self, Frozen};
 use crate::image::{PosixTimer, ProcessImage, ProcessState, TreeImage, VERSION};
 use crate::init::protocol::Root;
+use crate::landlock;
 use crate::large_files::{self, LargeFile};
 use crate::memory::{Layout, MemoryChunk, MemorySink, REGION_AT, RoundStats, StopProcess, TrackedProcess, Tracker};
 use crate::move_obstacle::MoveObstacle;
@@ -79,6 +80,8 @@ pub struct Source {
     calm: Option<Calm>,
     /// The settings of the job's namespaces.
     settings: Arc<Settings>,
+    /// [`External::landlock_calls`] when no thread was confined.
+    landlock_calls: u64,
     /// Nested namespaces.
     look: Look,
     /// Timers of the frozen tree whose signals were taken, by process, with the clocks of that moment.
@@ -161,6 +164,7 @@ impl Source {
             early_files: shm::early::Sent::default(),
             calm: None,
             settings: Arc::default(),
+            landlock_calls: 0,
             look: Look::default(),
             timers: Vec::new(),
             clocks: Clocks::default(),
@@ -178,7 +182,7 @@ impl Source {
         self.obstacles(external)
     }
 
-    /// What keeps the tree here. Freezes nothing.
+    /// What keeps the tree here. Only one that has used Landlock is stopped for a moment.
     ///
     /// What the tree opens and closes while it is looked at may seem to lead out of it: only what is seen each time counts. The dump
     /// looks once more, when all stands still.
@@ -200,7 +204,24 @@ impl Source {
                 (Err(_), again) => again,
             };
         }
-        seen
+        let reasons = seen?;
+        if reasons.is_empty() { self.confined(external) } else { Ok(reasons) }
+    }
+
+    /// See [`landlock`].
+    fn confined(&mut self, external: &dyn External) -> Result<Vec<MoveObstacle>> {
+        let calls = external.landlock_calls();
+        let confined = if calls == self.landlock_calls {
+            Vec::new()
+        } else if self.frozen.is_empty() {
+            landlock::obstacles(freeze::stop(&self.inside, None)?.iter_mut())?
+        } else {
+            landlock::obstacles(self.frozen.iter_mut().map(|held| &mut held.frozen))?
+        };
+        if confined.is_empty() {
+            self.landlock_calls = calls;
+        }
+        Ok(confined)
     }
 
     /// What the tree needs of a target.
@@ -339,6 +360,10 @@ impl Source {
     /// The second half: all else.
     pub fn dump_rest(&mut self, external: &dyn External, memory: DumpedMemory) -> Result<TreeImage> {
         let DumpedMemory { layout, living, reader } = memory;
+        let confined = self.confined(external)?;
+        if !confined.is_empty() {
+            return Err(Error::Stays(confined));
+        }
         let mut image = self.dump_processes(external, &living, &layout, reader)?;
         image.layout = layout;
         Ok(image)

@@ -32,7 +32,7 @@ use crate::sandbox::{INIT, Inside};
 /// The number of the first process of a PID namespace, whose end is the end of all others there.
 pub(crate) const FIRST: u32 = 1;
 /// How long a new process may take to come to its first stop.
-const BIRTH: Duration = Duration::from_secs(5);
+pub(crate) const BIRTH: Duration = Duration::from_secs(5);
 /// One past the last address of a program.
 const ADDRESSES_END: u64 = 0x7fff_ffff_f000;
 const ARCH_MAP_VDSO_64: i32 = 0x2003;

@@ -53,7 +53,7 @@ pub(super) enum Command {
         answer: Sender<Option<PacketStream>>,
     },
     Describe(Sender<Vec<SocketDescription>>),
-    Keys(Sender<DescriptorKeys>),
+    Keys(Sender<(DescriptorKeys, u64)>),
     IsQuiet(Sender<bool>),
     RefusedQueue(Sender<Option<RefusedQueue>>),
     Stop,

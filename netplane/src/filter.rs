@@ -50,6 +50,8 @@ pub fn filter() -> Program {
     );
     // A process with an epoll instance gets its sockets in another form: see `bridge::native`.
     program.if_number(&[libc::SYS_epoll_create, libc::SYS_epoll_create1], |program| program.finish(Action::Notify));
+    // Counted, since nothing else shows that a job may have rules which a move would lose.
+    program.if_number(&[libc::SYS_landlock_restrict_self], |program| program.finish(Action::Notify));
     // splice, and sendfile without an offset, can take whole pages out of a socket: see `Bridge::note_splice`.
     program.if_number(&[libc::SYS_splice], |program| program.finish(Action::Notify));
     program.if_number(&[libc::SYS_sendfile], |program| {

@@ -198,6 +198,11 @@ impl NetPlane {
 
     /// Inode of each program's end, to recognise it in `/proc/PID/fd`: a view that stays up to date.
     pub fn descriptor_keys(&self) -> DescriptorKeys {
+        self.keys_and_landlock_calls().0
+    }
+
+    /// The same, and how often the job has called landlock_restrict_self(2): all that a dump asks of the net thread.
+    pub fn keys_and_landlock_calls(&self) -> (DescriptorKeys, u64) {
         self.ask(Command::Keys).unwrap_or_default()
     }
 

@@ -629,7 +629,7 @@ impl Pump {
                     drop(answer.send(self.recorder.claim(number, snap_length)));
                 }
                 Command::Describe(answer) => drop(answer.send(self.bridge.describe())),
-                Command::Keys(answer) => drop(answer.send(self.bridge.descriptor_keys())),
+                Command::Keys(answer) => drop(answer.send((self.bridge.descriptor_keys(), self.bridge.landlock_calls))),
                 Command::RefusedQueue(answer) => drop(answer.send(self.bridge.refused_queue())),
                 Command::IsQuiet(answer) => {
                     let home_works = self.bridge.stack.as_home().is_some_and(|(home, _)| home.has_work());

@@ -267,7 +267,8 @@ impl Job {
 
     /// The job's descriptors whose other end is in this shim.
     pub(super) fn externals(&self) -> Externals {
-        Externals { sockets: self.plane.descriptor_keys(), stdio: Arc::clone(&self.stdio) }
+        let (sockets, landlock_calls) = self.plane.keys_and_landlock_calls();
+        Externals { sockets, stdio: Arc::clone(&self.stdio), landlock_calls }
     }
 }
 
@@ -276,6 +277,7 @@ impl Job {
 pub struct Externals {
     sockets: netplane::DescriptorKeys,
     stdio: Arc<Stdio>,
+    landlock_calls: u64,
 }
 
 impl External for Externals {
@@ -285,6 +287,10 @@ impl External for Externals {
             FdKind::Pipe => self.stdio.stream_of(inode).map(ExternalKey::Stdio),
             FdKind::Terminal | FdKind::Other => None,
         }
+    }
+
+    fn landlock_calls(&self) -> u64 {
+        self.landlock_calls
     }
 }
 

@@ -280,3 +280,22 @@ fn a_missing_program_is_called_missing_behind_a_closed_directory() {
         assert_eq!(output.status.code(), Some(status), "{}", text(&output.stderr));
     }
 }
+
+/// A move would lift the rules, and nobody would know.
+#[test]
+fn landlock_keeps_a_job_for_as_long_as_it_confines_a_thread() {
+    let fixture = Fixture::new();
+    let (script, cue) = (concat!(env!("CARGO_MANIFEST_DIR"), "/programs/landlock.py"), fixture.path("cue"));
+    drop(fixture.migd_output("A", &["run", "-d", "--name", "confined", "--", "python3", "-u", script, &cue]));
+    fixture.wait_for_log("A", "confined", "ready");
+    if !fixture.logs("A", "confined").contains("without Landlock") {
+        let refusal = fixture.migd("A", &["move", "confined", "B"]).output().expect("migd starts");
+        assert_eq!(refusal.status.code(), Some(3), "{}", text(&refusal.stderr));
+        for said in [text(&refusal.stderr), fixture.migd_output("A", &["inspect", "confined"])] {
+            assert_eq!(said.matches("Landlock confines it").count(), 1, "{said}");
+        }
+    }
+    std::fs::write(cue, "").expect("the test's directory");
+    fixture.wait_for_log("A", "confined", "free");
+    fixture.move_job("confined", "A", "B");
+}

@@ -133,6 +133,8 @@ pub(super) struct Bridge {
     /// The images of sockets that the target of a move got before the freeze.
     precopied: NumberMap<SocketKey, SocketImage>,
     refused_queue: Option<RefusedQueue>,
+    /// Calls of landlock_restrict_self(2).
+    pub(super) landlock_calls: u64,
 }
 
 impl Bridge {
@@ -163,6 +165,7 @@ impl Bridge {
             observers: Observers::default(),
             precopied: NumberMap::default(),
             refused_queue: None,
+            landlock_calls: 0,
         }
     }
 

@@ -70,6 +70,11 @@ impl Bridge {
             self.reply(call, None, Reply::Done(Err(libc::ENOSYS)));
             return;
         }
+        if call.number == libc::SYS_landlock_restrict_self {
+            self.landlock_calls += 1;
+            self.reply(call, None, Reply::Proceed);
+            return;
+        }
         if let libc::SYS_epoll_create | libc::SYS_epoll_create1 = call.number {
             self.processes.note_epoll(call.thread);
             self.reply(call, None, Reply::Proceed);
