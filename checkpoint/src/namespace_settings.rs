@@ -15,7 +15,7 @@ use sys::namespaces::{self, Namespaces};
 use sys::netlink::{Entry, Netlink};
 use sys::{Pid, libc, own_thread};
 
-use crate::descriptors::namespace::enter_kinds;
+use crate::descriptors::namespace::visit;
 use crate::error::{Error, Result};
 use crate::image::HostNames;
 
@@ -54,7 +54,7 @@ impl Settings {
         });
         let pristine = pristine.map_err(|error| Error::system("reading the settings of a new namespace", error))?;
         let open = |(path, pristine)| Ok(Setting { file: File::open(Path::new(ROOT).join(&path))?, path, pristine });
-        let opened = enter_kinds(init, KINDS, || pristine.into_iter().map(open).collect());
+        let opened = visit(init, KINDS, || pristine.into_iter().map(open).collect());
         opened.map(Settings).map_err(|error| Error::system("opening the settings of its namespaces", error))
     }
 
@@ -65,7 +65,7 @@ impl Settings {
             Some((setting.path.clone(), ByteBuf::from(value)))
         };
         let read = || Ok((names()?, self.0.iter().filter_map(changed).collect(), Netlink::open()?.entries()?));
-        enter_kinds(init, KINDS, read).map_err(|error| Error::system("reading the settings of its namespaces", error))
+        visit(init, KINDS, read).map_err(|error| Error::system("reading the settings of its namespaces", error))
     }
 }
 
@@ -119,7 +119,7 @@ pub(crate) fn restore(init: Pid, host: Option<&HostNames>, settings: &[(String, 
     if host.is_none() && settings.is_empty() {
         return Ok(());
     }
-    let restored = enter_kinds(init, KINDS, || {
+    let restored = visit(init, KINDS, || {
         if let Some(wanted) = host
             && let Ok(there) = names()
         {
@@ -151,7 +151,7 @@ pub(crate) fn restore_network(process: Pid, wanted: &[Entry]) -> Result<()> {
     if wanted.is_empty() {
         return Ok(());
     }
-    let restored = enter_kinds(process, libc::CLONE_NEWNET, || {
+    let restored = visit(process, libc::CLONE_NEWNET, || {
         let mut netlink = Netlink::open()?;
         let there = netlink.entries()?;
         let note = |result: io::Result<()>, entry: &Entry| {

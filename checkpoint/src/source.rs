@@ -15,7 +15,7 @@ use sys::tape::{Region, Results, Tape};
 
 use crate::descriptors::calm::Calm;
 use crate::descriptors::unaccepted::Taken;
-use crate::descriptors::{self, Preview, Tapes, TreeDescriptors};
+use crate::descriptors::{self, Preview, QueueDirectory, Tapes, TreeDescriptors};
 use crate::dump::{self, Reader};
 use crate::early_threads;
 use crate::error::{Error, Result};
@@ -80,6 +80,7 @@ pub struct Source {
     calm: Option<Calm>,
     /// The settings of the job's namespaces.
     settings: Arc<Settings>,
+    queue_directory: Option<QueueDirectory>,
     /// [`External::landlock_calls`] when no thread was confined.
     landlock_calls: u64,
     /// Nested namespaces.
@@ -164,6 +165,7 @@ impl Source {
             early_files: shm::early::Sent::default(),
             calm: None,
             settings: Arc::default(),
+            queue_directory: None,
             landlock_calls: 0,
             look: Look::default(),
             timers: Vec::new(),
@@ -231,6 +233,8 @@ impl Source {
             return Err(Error::Gone);
         }
         self.settings = Arc::new(Settings::open(self.inside.init)?);
+        // If that fails, the dump tries again and says why.
+        self.queue_directory = QueueDirectory::open(self.inside.init).ok();
         let mut offer = survey::offer(&self.inside, &processes)?;
         for LargeFile { kind, file, memory_bytes } in large_files::find(self.inside.init, &processes) {
             offer.memory_bytes += memory_bytes;
@@ -395,8 +399,8 @@ impl Source {
         let job = descriptors::Job { init: self.inside.init, processes: &processes };
         let (settings, init) = (Arc::clone(&self.settings), self.inside.init);
         let settings = std::thread::spawn(move || settings.changes(init));
-        let mut descriptors =
-            descriptors::dump_for(&job, external, layout, &mut self.epolls, &mut SourceTapes(&mut by_number), true)?;
+        let (tapes, queues) = (&mut SourceTapes(&mut by_number), self.queue_directory.as_ref());
+        let mut descriptors = descriptors::dump_for(&job, external, layout, &mut self.epolls, tapes, queues, true)?;
         descriptors::tell_timers(&mut descriptors, self.inside.clock_offsets.monotonic_ns);
 
         self.names = descriptors::names_for_the_move(&descriptors);

@@ -15,7 +15,7 @@ use serde_bytes::ByteBuf;
 use sys::sysv::{self, Permissions};
 use sys::{Pid, libc};
 
-use crate::descriptors::namespace::enter_kinds;
+use crate::descriptors::namespace::visit;
 use crate::error::{Error, Result};
 use crate::move_obstacle::MoveObstacle;
 use crate::sparse::{self, Pieces};
@@ -92,8 +92,8 @@ impl Rights {
     }
 }
 
-fn enter<T: Send>(process: Pid, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
-    enter_kinds(process, libc::CLONE_NEWIPC, work)
+fn enter<T>(process: Pid, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    visit(process, libc::CLONE_NEWIPC, work)
 }
 
 /// The key that a segment has in the IPC namespace of a process; `None` when there is no such segment.

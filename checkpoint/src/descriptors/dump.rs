@@ -156,7 +156,7 @@ pub fn dump(
     epolls: &mut [EpollInfo],
     tapes: &mut dyn Tapes,
 ) -> Result<TreeDescriptors> {
-    dump_for(job, external, layout, epolls, tapes, false)
+    dump_for(job, external, layout, epolls, tapes, None, false)
 }
 
 /// The same for a caller who may add what waits to be accepted: see [`super::unaccepted`].
@@ -166,6 +166,7 @@ pub(crate) fn dump_for(
     layout: &Layout,
     epolls: &mut [EpollInfo],
     tapes: &mut dyn Tapes,
+    queue_directory: Option<&kinds::queues::QueueDirectory>,
     takes_unaccepted: bool,
 ) -> Result<TreeDescriptors> {
     let (looked, ahead) = std::thread::scope(|scope| {
@@ -180,8 +181,9 @@ pub(crate) fn dump_for(
     if let Ok(ahead) = ahead {
         ahead.tell(&view);
     }
-    let named_queues =
-        kinds::queues::named(job).map_err(|error| Error::system("reading the job's message queues", error))?;
+    let named_queues = queue_directory
+        .map_or_else(|| kinds::queues::named(job), |directory| kinds::queues::named_in(directory, job))
+        .map_err(|error| Error::system("reading the job's message queues", error))?;
     let mut dump = Dumping {
         takes_unaccepted,
         view: &view,

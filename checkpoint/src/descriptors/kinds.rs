@@ -173,7 +173,7 @@ impl<'a> View<'a> {
         if let Some(known) = self.unix.get() {
             return Ok(known);
         }
-        let diag = namespace::enter(self.job.init, diag::open)?;
+        let diag = namespace::visit(self.job.init, libc::CLONE_NEWNET, diag::open)?;
         let own = self.own_sockets();
         let known = if own.len() > ASKED_FOR_SINGLY {
             diag::unix_sockets(&diag)?
@@ -197,7 +197,7 @@ impl<'a> View<'a> {
         };
         let mut known = known;
         for (_, process) in self.own_networks() {
-            let diag = namespace::enter_kinds(*process, libc::CLONE_NEWNET, diag::open)?;
+            let diag = namespace::visit(*process, libc::CLONE_NEWNET, diag::open)?;
             known.extend(diag::unix_sockets(&diag)?);
         }
         Ok(self.unix.get_or_init(|| known))
@@ -225,10 +225,11 @@ impl<'a> View<'a> {
         let known = match self.shutdowns.get() {
             Some(known) => known,
             None => {
-                let mut known = namespace::enter(self.job.init, || diag::udp_shutdowns(&diag::open()?))?;
+                let mut known =
+                    namespace::visit(self.job.init, libc::CLONE_NEWNET, || diag::udp_shutdowns(&diag::open()?))?;
                 for (_, process) in self.own_networks() {
                     let look = || diag::udp_shutdowns(&diag::open()?);
-                    known.extend(namespace::enter_kinds(*process, libc::CLONE_NEWNET, look)?);
+                    known.extend(namespace::visit(*process, libc::CLONE_NEWNET, look)?);
                 }
                 self.shutdowns.get_or_init(|| known)
             }

@@ -50,7 +50,7 @@ pub(crate) use dump::{dump_for, table_size, tell_timers};
 pub use image::TreeDescriptors;
 pub(crate) use kinds::linked::{names as names_for_the_move, remove_names};
 pub(crate) use kinds::locks::{HeldLock, held as held_locks};
-pub(crate) use kinds::queues::{make as make_queues, named as named_queues};
+pub(crate) use kinds::queues::{QueueDirectory, make as make_queues, named as named_queues};
 pub(crate) use kinds::{
     content::{make_deleted_beside, program as program_content},
     events::advance,

@@ -3,6 +3,7 @@
 //! A thread of ours enters them and makes files and sockets there; descriptors belong to the whole process, so they are ours
 //! at once. The thread ends afterwards: it is never handed out to anything else.
 
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 
@@ -42,4 +43,32 @@ pub(crate) fn enter_namespace<T: Send>(
         namespaces::enter_namespaces(of, kinds)?;
         work()
     })
+}
+
+/// Like [`enter_kinds`] for some of [`KINDS`], but in the calling thread, which then returns: a new one costs a freeze 0.2 ms. `work`
+/// must change nothing else of its thread.
+pub(crate) fn visit<T>(process: Pid, kinds: i32, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    let _visit = Visit::begin(process, kinds)?;
+    work()
+}
+
+/// The namespaces that a thread came from.
+struct Visit(Vec<File>);
+
+impl Visit {
+    fn begin(process: Pid, kinds: i32) -> io::Result<Visit> {
+        let left = KINDS.iter().filter(|(_, kind)| kinds & kind != 0);
+        let own =
+            left.map(|(name, _)| File::open(format!("/proc/thread-self/ns/{name}"))).collect::<io::Result<_>>()?;
+        namespaces::enter_namespaces(sys::process::pidfd_open(process)?.as_fd(), kinds)?;
+        Ok(Visit(own))
+    }
+}
+
+impl Drop for Visit {
+    fn drop(&mut self) {
+        for own in &self.0 {
+            namespaces::enter_namespaces(own.as_fd(), 0).expect("root can return to its own namespace");
+        }
+    }
 }

@@ -52,7 +52,7 @@ pub(super) fn find(seen: &Seen, member: Pid, view: &View<'_>) -> Result<Option<P
         return Ok(None);
     }
     let inode = seen.socket().unwrap_or_default();
-    let diag = namespace::enter_kinds(member, libc::CLONE_NEWNET, diag::open)?;
+    let diag = namespace::visit(member, libc::CLONE_NEWNET, diag::open)?;
     let request = match diag::packet_rings(&diag, inode)? {
         (Some(receiving), None) => receiving,
         (None, None) => return stays("that this kernel doesn't describe; run: modprobe af_packet_diag"),

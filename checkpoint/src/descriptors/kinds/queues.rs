@@ -74,13 +74,28 @@ impl Handler for Queue {
     }
 }
 
+/// Where the queues of an IPC namespace are listed; nowhere on a kernel without them.
+#[derive(Debug)]
+pub(crate) struct QueueDirectory(Option<OwnedFd>);
+
+impl QueueDirectory {
+    /// That of a process. It may be a mount of its own, which is too slow to make and remove in a freeze.
+    pub fn open(process: Pid) -> io::Result<QueueDirectory> {
+        match directory(process) {
+            Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(QueueDirectory(None)),
+            other => other.map(Some).map(QueueDirectory),
+        }
+    }
+}
+
 /// The queues that have names.
 pub(crate) fn named(job: &Job<'_>) -> io::Result<Vec<MessageQueue>> {
-    let directory = match directory(job.init) {
-        // A kernel without queues.
-        Err(error) if error.raw_os_error() == Some(libc::ENODEV) => return Ok(Vec::new()),
-        other => other?,
-    };
+    named_in(&QueueDirectory::open(job.init)?, job)
+}
+
+/// The same with their directory at hand.
+pub(crate) fn named_in(directory: &QueueDirectory, job: &Job<'_>) -> io::Result<Vec<MessageQueue>> {
+    let Some(directory) = &directory.0 else { return Ok(Vec::new()) };
     let mut queues = Vec::new();
     for entry in std::fs::read_dir(format!("/proc/self/fd/{}", directory.as_raw_fd()))? {
         let name = entry?.file_name();
