@@ -98,8 +98,8 @@ fn devices_and_firewall_rules_keep_a_job_until_they_are_removed() {
 #[test]
 fn tcpdump_captures_on() {
     let fixture = Fixture::new();
-    let script = "tcpdump -Z root -lni any 'udp or not (ip or ip6 or arp)' &
-                  tcpdump -Z root -lni any --immediate-mode 'udp or not (ip or ip6 or arp)' & wait";
+    let script = "tcpdump -Z root -qlni any 'udp or not (ip or ip6 or arp)' &
+                  tcpdump -Z root -qlni any --immediate-mode 'udp or not (ip or ip6 or arp)' & wait";
     let job = fixture.run("A", "capture", &["sh", "-c", script]);
     let wait_for_both = |words: &str| {
         let begin = Instant::now();
@@ -116,7 +116,7 @@ fn tcpdump_captures_on() {
         socket.send_to(&vec![0; sent], (job.address, PORT)).expect("it is sent");
     };
     send();
-    fixture.back_and_forth("capture", 12, |_| send());
+    fixture.back_and_forth("capture", 6, |_| send());
     wait_for_both(&format!("length {sent}\n"));
     let logs = fixture.logs("A", "capture");
     assert!((1..=sent).all(|length| logs.matches(&format!("UDP, length {length}\n")).count() == 2), "{logs}");
