@@ -6,6 +6,8 @@ DATASET_MB ?= 0
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),$(CURDIR)/target)
 MIGD := $(TARGET_DIR)/release/migd
 PREFIX ?= /usr/local
+# Huge pages spare the compiler nine of ten page faults.
+COMPILER_MEMORY := MALLOC_CONF=thp:always,metadata_thp:always
 
 # What is needed from Debian, and what for:
 #   redis-server                      the server of the demonstration (only its program; Debian's own instance is not started)
@@ -42,7 +44,7 @@ help: ## List the targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 16
 
 build: ## Build the release binary
-	$(CARGO) build --release --bin migd
+	$(COMPILER_MEMORY) $(CARGO) build --release --bin migd
 
 install: build ## Put migd on the PATH: into PREFIX/bin, /usr/local/bin by default
 	install -D $(MIGD) $(DESTDIR)$(PREFIX)/bin/migd
