@@ -44,6 +44,7 @@ impl Observers {
     }
 
     /// Whether packets are to be shown.
+    #[inline]
     pub(super) fn any(&mut self) -> bool {
         if self.due.is_some_and(|due| due <= Instant::now()) {
             self.look();

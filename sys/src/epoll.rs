@@ -103,6 +103,7 @@ impl Epoll {
     }
 
     /// Waits for events, at most for `timeout` (`None`: for ever). A signal ends the wait without events.
+    #[inline]
     pub fn wait(&self, events: &mut Events, timeout: Option<Duration>) -> io::Result<()> {
         let timespec = timeout.map(|timeout| libc::timespec {
             tv_sec: libc::time_t::try_from(timeout.as_secs()).unwrap_or(libc::time_t::MAX),

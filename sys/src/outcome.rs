@@ -11,6 +11,7 @@ pub(crate) fn check(result: impl Into<i64>) -> io::Result<i64> {
 }
 
 /// A count of bytes, or -1 and an error number.
+#[inline]
 pub(crate) fn counted(result: isize) -> io::Result<usize> {
     usize::try_from(result).map_err(|_| io::Error::last_os_error())
 }

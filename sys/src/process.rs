@@ -52,6 +52,7 @@ pub fn pidfd_open_thread(thread: Pid) -> io::Result<OwnedFd> {
 
 /// Duplicates another process's descriptor (pidfd_getfd(2)). The duplicate shares the open file description and is
 /// close-on-exec.
+#[inline]
 pub fn pidfd_getfd(process: BorrowedFd<'_>, number: RawFd) -> io::Result<OwnedFd> {
     // SAFETY: pidfd_getfd takes three integers and touches no memory of ours.
     owned(unsafe { libc::syscall(libc::SYS_pidfd_getfd, process.as_raw_fd(), number, 0) })

@@ -288,6 +288,7 @@ const SYNC_WAKE_UP: u64 = 1;
 impl Listener {
     /// Receives the next notification; `None` when the call was cancelled meanwhile. Blocks unless the listener is
     /// readable.
+    #[inline]
     pub fn receive(&self) -> io::Result<Option<Notification>> {
         // SAFETY: an all-zero value is valid for this plain C structure, and is what the kernel demands here.
         let mut raw: libc::seccomp_notif = unsafe { std::mem::zeroed() };
@@ -309,6 +310,7 @@ impl Listener {
     }
 
     /// Whether the call still waits for its answer.
+    #[inline]
     pub fn is_valid(&self, id: u64) -> bool {
         // SAFETY: the kernel reads eight bytes.
         let result = unsafe { libc::ioctl(self.0.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_ID_VALID, &raw const id) };
@@ -316,6 +318,7 @@ impl Listener {
     }
 
     /// Ends the call with a result. `NotFound`: the call was cancelled before.
+    #[inline]
     pub fn answer(&self, id: u64, result: Result<i64, i32>) -> io::Result<()> {
         let (val, error) = match result {
             Ok(value) => (value, 0),
@@ -330,6 +333,7 @@ impl Listener {
         self.send(libc::seccomp_notif_resp { id, val: 0, error: 0, flags })
     }
 
+    #[inline]
     fn send(&self, mut response: libc::seccomp_notif_resp) -> io::Result<()> {
         // SAFETY: the kernel reads a structure of the size that the request number encodes.
         let result = unsafe { libc::ioctl(self.0.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_SEND, &raw mut response) };
@@ -337,6 +341,7 @@ impl Listener {
     }
 
     /// Puts a descriptor into the caller's table and ends the call with its number, in one step; returns the number.
+    #[inline]
     pub fn answer_with_descriptor(&self, id: u64, fd: BorrowedFd<'_>, close_on_exec: bool) -> io::Result<RawFd> {
         self.add(id, fd, libc::SECCOMP_ADDFD_FLAG_SEND as u32, 0, close_on_exec)
     }
@@ -352,6 +357,7 @@ impl Listener {
         self.add(id, fd, libc::SECCOMP_ADDFD_FLAG_SETFD as u32, number.cast_unsigned(), close_on_exec).map(|_| ())
     }
 
+    #[inline]
     fn add(&self, id: u64, fd: BorrowedFd<'_>, flags: u32, number: u32, close_on_exec: bool) -> io::Result<RawFd> {
         let request = libc::seccomp_notif_addfd {
             id,
@@ -376,6 +382,7 @@ impl Listener {
 }
 
 /// Reads memory of another thread's process; all of `buffer` or an error.
+#[inline]
 pub fn read_memory(thread: i32, address: u64, buffer: &mut [u8]) -> io::Result<()> {
     if buffer.is_empty() {
         return Ok(());
@@ -409,6 +416,7 @@ pub fn write_memory_at<const N: usize>(thread: i32, places: [(u64, &[u8]); N]) -
     complete(count, length)
 }
 
+#[inline]
 fn complete(count: isize, wanted: usize) -> io::Result<()> {
     if counted(count)? == wanted { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::EFAULT)) }
 }

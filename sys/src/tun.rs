@@ -14,7 +14,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use crate::ebpf::Filter;
 use crate::netns::NetNamespace;
-use crate::outcome::{check, counted, owned};
+use crate::outcome::{check, owned};
 
 /// Length in bytes of the header before each packet, `struct virtio_net_hdr`.
 pub const HEADER_LEN: usize = 10;
@@ -51,7 +51,7 @@ pub enum Checksum {
     Partial {
         /// First byte that the checksum covers.
         start: u16,
-        /// Where the checksum is stored, counted from `start`.
+        /// Where the checksum is stored from `start`.
         offset: u16,
     },
     /// The checksum was verified.
@@ -160,10 +160,9 @@ impl Tun {
     }
 
     /// Reads one header and packet, and returns their length in bytes. `WouldBlock` when no packet waits.
+    #[inline]
     pub fn receive(&self, buffer: &mut [u8]) -> io::Result<usize> {
-        // SAFETY: the kernel writes at most `buffer.len()` bytes into `buffer`.
-        let count = unsafe { libc::read(self.0.as_raw_fd(), buffer.as_mut_ptr().cast(), buffer.len()) };
-        counted(count)
+        Ok(rustix::io::read(&self.0, buffer)?)
     }
 
     /// Makes `filter` decide which packets can be received; `None` lets all through. The filter stays with the device.
@@ -195,11 +194,9 @@ impl Tun {
     }
 
     /// Sends the kernel one packet, the first slice of which is its [`Header`].
+    #[inline]
     pub fn send(&self, slices: &[IoSlice<'_>]) -> io::Result<()> {
-        let count = i32::try_from(slices.len()).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))?;
-        // SAFETY: an `IoSlice` is guaranteed to have the layout of an iovec, and the slices outlive the call.
-        let written = unsafe { libc::writev(self.0.as_raw_fd(), slices.as_ptr().cast(), count) };
-        counted(written).map(drop)
+        Ok(rustix::io::writev(&self.0, slices).map(drop)?)
     }
 }
 
@@ -271,18 +268,15 @@ impl Tap {
     }
 
     /// Reads one header and frame, and returns their length in bytes. `WouldBlock` when no frame waits.
+    #[inline]
     pub fn receive(&self, buffer: &mut [u8]) -> io::Result<usize> {
-        // SAFETY: the kernel writes at most `buffer.len()` bytes into `buffer`.
-        let count = unsafe { libc::read(self.0.as_raw_fd(), buffer.as_mut_ptr().cast(), buffer.len()) };
-        counted(count)
+        Ok(rustix::io::read(&self.0, buffer)?)
     }
 
     /// Sends the kernel one frame, the first slice of which is its [`Header`].
+    #[inline]
     pub fn send(&self, slices: &[IoSlice<'_>]) -> io::Result<()> {
-        let count = i32::try_from(slices.len()).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))?;
-        // SAFETY: an `IoSlice` is guaranteed to have the layout of an iovec, and the slices outlive the call.
-        let written = unsafe { libc::writev(self.0.as_raw_fd(), slices.as_ptr().cast(), count) };
-        counted(written).map(drop)
+        Ok(rustix::io::writev(&self.0, slices).map(drop)?)
     }
 }
 

@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use bitflags::bitflags;
 
+use rustix::net::{self, RecvFlags, SendFlags};
+
 use crate::fds;
 use crate::fds::sockets::{self, int_option, set_int_option};
-use crate::outcome::{check, counted};
+use crate::outcome::check;
 
 bitflags! {
     /// Modes of a receive.
@@ -45,28 +47,24 @@ pub fn set_nonblocking(fd: BorrowedFd<'_>) -> io::Result<()> {
 }
 
 /// Sends without waiting and without SIGPIPE; returns the number of bytes accepted.
+#[inline]
 pub fn send(fd: BorrowedFd<'_>, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-    let mut message = empty_message();
-    message.msg_iov = slices.as_ptr().cast_mut().cast();
-    message.msg_iovlen = slices.len();
-    // SAFETY: the message points to `slices`, which have the layout of iovecs and outlive the call, and is only read.
-    let count = unsafe { libc::sendmsg(fd.as_raw_fd(), &raw const message, libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL) };
-    counted(count)
+    let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+    Ok(match slices {
+        // As a rule there is one, and then the kernel has no list to copy.
+        [only, rest @ ..] if rest.iter().all(|slice| slice.is_empty()) => net::send(fd, only, flags)?,
+        _ => net::sendmsg(fd, slices, &mut Default::default(), flags)?,
+    })
 }
 
 /// Receives without waiting; 0 is the end of file. Descriptors that came with the bytes are dropped.
+#[inline]
 pub fn receive(fd: BorrowedFd<'_>, slices: &mut [IoSliceMut<'_>], mode: Receive) -> io::Result<usize> {
-    let mut message = empty_message();
-    message.msg_iov = slices.as_mut_ptr().cast();
-    message.msg_iovlen = slices.len();
-    // SAFETY: the message points to `slices`, which have the layout of iovecs, are held exclusively and outlive the call.
-    let count = unsafe { libc::recvmsg(fd.as_raw_fd(), &raw mut message, libc::MSG_DONTWAIT | mode.bits()) };
-    counted(count)
-}
-
-fn empty_message() -> libc::msghdr {
-    // SAFETY: an all-zero `msghdr` is a valid one.
-    unsafe { std::mem::zeroed() }
+    let flags = RecvFlags::DONTWAIT | RecvFlags::from_bits_retain(mode.bits().cast_unsigned());
+    Ok(match slices {
+        [only, rest @ ..] if rest.iter().all(|slice| slice.is_empty()) => net::recv(fd, &mut **only, flags)?.1,
+        _ => net::recvmsg(fd, slices, &mut Default::default(), flags)?.bytes,
+    })
 }
 
 /// Shuts a half of the connection.
@@ -211,10 +209,11 @@ pub fn set_timeout(fd: BorrowedFd<'_>, which: Timeout, timeout: Option<Duration>
 }
 
 /// The inode number, by which every duplicate of a socket is recognised.
+#[inline]
 pub fn inode(fd: BorrowedFd<'_>) -> io::Result<u64> {
-    let status = fds::status(fd)?;
-    if status.file_type() == libc::S_IFSOCK {
-        Ok(status.inode)
+    let status = rustix::fs::fstat(fd)?;
+    if status.st_mode & libc::S_IFMT == libc::S_IFSOCK {
+        Ok(status.st_ino)
     } else {
         Err(io::Error::from_raw_os_error(libc::ENOTSOCK))
     }

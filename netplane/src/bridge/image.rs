@@ -10,7 +10,7 @@
 //! A thaw makes each pair again, with the same content and in the same state, so that a program sees no difference.
 
 use std::cell::OnceCell;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::io::{ErrorKind, IoSlice, IoSliceMut};
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -91,7 +91,7 @@ enum PhaseImage {
 
 /// Where sockets are open in the job's processes, looked up when first needed.
 #[derive(Default)]
-struct Places(OnceCell<HashMap<u64, (i32, i32)>>);
+struct Places(OnceCell<NumberMap<u64, (i32, i32)>>);
 
 impl Bridge {
     /// Handles what has happened so far and returns the bridge's image. The job stands still.

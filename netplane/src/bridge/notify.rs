@@ -108,8 +108,8 @@ impl Bridge {
     /// Whether a call needs the pair: it connects, gets a connection or waits for one, or another process has connected
     /// the socket.
     fn needs_pair(&self, call: &Notification, key: SocketKey, end: &OwnedFd) -> bool {
-        let phase = self.sockets.get(&key).map(|socket| &socket.phase);
-        match (call.number, phase) {
+        let socket = self.sockets.get(&key).filter(|socket| socket.native.is_some());
+        match (call.number, socket.map(|socket| &socket.phase)) {
             (libc::SYS_connect, Some(Phase::Idle { .. })) => true,
             (_, Some(Phase::Connecting { .. } | Phase::Connected { .. })) => true,
             (libc::SYS_accept | libc::SYS_accept4, Some(Phase::Listening { .. })) => {
@@ -222,15 +222,19 @@ impl Bridge {
     /// Reads a structure from the calling thread's memory.
     pub(super) fn read_bytes(&self, call: &Notification, address: u64, length: usize) -> Result<Vec<u8>, i32> {
         let mut bytes = vec![0; length];
-        seccomp::read_memory(call.thread, address, &mut bytes).map_err(|_| libc::EFAULT)?;
-        // Between the notification and the read, the thread may have died and its number may have been reused.
-        if self.listener.is_valid(call.id) { Ok(bytes) } else { Err(libc::EINTR) }
+        self.read_into(call, address, &mut bytes).map(|()| bytes)
     }
 
     /// Reads an int from the calling thread's memory.
     pub(super) fn read_int(&self, call: &Notification, address: u64) -> Result<i32, i32> {
-        let bytes = self.read_bytes(call, address, 4)?;
-        Ok(i32::from_ne_bytes(bytes.try_into().expect("four bytes were asked for")))
+        let mut bytes = [0; 4];
+        self.read_into(call, address, &mut bytes).map(|()| i32::from_ne_bytes(bytes))
+    }
+
+    fn read_into(&self, call: &Notification, address: u64, bytes: &mut [u8]) -> Result<(), i32> {
+        seccomp::read_memory(call.thread, address, bytes).map_err(|_| libc::EFAULT)?;
+        // Between the notification and the read, the thread may have died and its number may have been reused.
+        if self.listener.is_valid(call.id) { Ok(()) } else { Err(libc::EINTR) }
     }
 
     /// Writes into the calling thread's memory.
