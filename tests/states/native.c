@@ -230,8 +230,7 @@ static void strict_system_call_filter(void) {
     pid_t child = fork();
     if (child == 0) {
         char text[2];
-        prctl(PR_SET_SECCOMP, 1);
-        syscall(SYS_write, back[1], "in", 2);
+        syscall(SYS_write, back[1], prctl(PR_SET_SECCOMP, 1) ? "no" : "in", 2);
         syscall(SYS_read, there[0], text, 2);
         syscall(SYS_write, back[1], text, 2);
         syscall(SYS_exit, 3);

@@ -40,6 +40,7 @@ const DIFFERENT: &[(&str, &str)] = &[
     ("namespaces.descriptor_of_another_namespace", "nobody is in it who could make it anew"),
     ("namespaces.mount_made_by_the_job", "mounts can't be moved"),
     ("native.process_with_the_same_memory", "each would have its own"),
+    ("native.strict_system_call_filter", "the kernel has no strict mode for a process with a filter"),
     ("network.closed_port", "a pending error is left behind"),
     ("network.netlink_answer_that_waits", "only the kernel can answer"),
     ("processes.child_that_was_continued", "nobody is told again that a child goes on"),
