@@ -1,6 +1,7 @@
 //! The servers whose speed the benchmarks measure. They are a crate of their own to be fully optimised, which the lab isn't:
 //! much of smoltcp is generic, and is compiled with the code that calls it.
 
+pub mod echo;
 pub mod peer;
 pub mod smoltcp;
 

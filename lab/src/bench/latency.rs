@@ -1,12 +1,13 @@
 //! Request and response over one connection: a byte to the peer and a byte back, as netperf's TCP_RR does it.
 
-use std::io::{Read, Write};
+use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use lab_servers::echo;
 use lab_servers::peer::ECHO;
 use sys::netns::NetNamespace;
 
@@ -66,29 +67,14 @@ impl Exchange {
 
     /// Exchanges bytes for some time, and returns how long the exchanges took.
     pub(super) fn measure(&mut self, interval: Duration) -> std::io::Result<Latency> {
-        let begin = Instant::now() + WARM_UP;
-        let mut times_ns: Vec<u32> = Vec::new();
-        loop {
-            let before = Instant::now();
-            self.once()?;
-            let after = Instant::now();
-            if before >= begin {
-                times_ns.push(u32::try_from((after - before).as_nanos()).unwrap_or(u32::MAX));
-                if after >= begin + interval {
-                    break;
-                }
-            }
-        }
-        times_ns.sort_unstable();
+        let times_ns = echo::measure(&self.socket, WARM_UP, interval)?;
         let us = |share| f64::from(quantile(&times_ns, share)) / 1000.0;
         Ok(Latency { median_us: us(0.5), p99_us: us(0.99) })
     }
 
     /// Sends one byte and waits for it to come back.
     pub(super) fn once(&mut self) -> std::io::Result<()> {
-        let mut byte = [0x5a];
-        self.socket.write_all(&byte)?;
-        self.socket.read_exact(&mut byte)
+        echo::once(&self.socket)
     }
 }
 
