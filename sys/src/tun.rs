@@ -51,7 +51,7 @@ pub enum Checksum {
     Partial {
         /// First byte that the checksum covers.
         start: u16,
-        /// Where the checksum is stored from `start`.
+        /// Where the checksum is stored, counted from `start`.
         offset: u16,
     },
     /// The checksum was verified.
