@@ -8,6 +8,15 @@ impl Daemon {
         self.client.ask(&DaemonRequest::Backup).await.unwrap()
     }
 
+    /// Waits until this node asks that daemon for the directory. Listings don't tell: the nodes answer them without one.
+    async fn finds_directory_at(&self, place: SocketAddr) {
+        until(async || {
+            let status: DaemonStatus = self.client.ask(&DaemonRequest::Status).await.ok()?;
+            matches!(status.directory, DirectoryHealth::Remote { peer } if peer == place).then_some(())
+        })
+        .await;
+    }
+
     async fn running(&self) -> Vec<(String, String)> {
         let jobs = self.jobs().await.jobs.into_iter().filter(|job| job.state == JobState::Running);
         jobs.map(|job| (job.name, job.node)).collect()
@@ -41,6 +50,7 @@ async fn a_directory_comes_back_on_another_node() {
     let place = b.kill();
     restore(&scene.directory.path().join("B"), &copy).await.unwrap();
     let b = scene.daemon_with("B", Some(place), Way::Create { prefixes: Vec::new() }, Enrolment::Authority).await;
+    c.finds_directory_at(place).await;
     let all = places(&[("stays", "B"), ("moves", "C"), ("later", "C")]);
     until(async || (b.running().await == all && c.running().await == all).then_some(())).await;
     // No address is given out twice, and the names of ended jobs are free.
@@ -51,10 +61,8 @@ async fn a_directory_comes_back_on_another_node() {
 
     // The former node comes back and gives way.
     let a = scene.daemon("A", Some(former), Way::Create { prefixes: Vec::new() }).await;
+    a.finds_directory_at(place).await;
     until(async || (a.running().await == b.running().await).then_some(())).await;
-    assert!(
-        matches!(a.client.ask(&DaemonRequest::Status).await, Ok(DaemonStatus { directory: DirectoryHealth::Remote { peer }, .. }) if peer == place)
-    );
 }
 
 #[tokio::test]
