@@ -173,7 +173,10 @@ pub(crate) fn restore_network(process: Pid, wanted: &[Entry]) -> Result<()> {
         for entry in netlink.entries()?.iter().filter(|entry| !wanted.contains(entry)) {
             note(netlink.remove_entry(entry), entry);
         }
-        netlink.wait_for_addresses()
+        if let Err(error) = netlink.wait_for_addresses() {
+            tracing::warn!(%error, "an IPv6 address of the job doesn't receive yet");
+        }
+        Ok(())
     });
     restored.map_err(|error| Error::system("setting up its network", error))
 }

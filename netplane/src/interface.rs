@@ -1,10 +1,9 @@
 //! The devices that a job sees in its own namespace.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use sys::netlink::{Hop, Netlink, Route};
 use sys::tun::Tap;
@@ -13,8 +12,6 @@ use super::error::NetError;
 
 /// Packets of the job that can wait for the net thread: a program may send so many datagrams in one go.
 const QUEUE_PACKETS: u32 = 5000;
-/// How long the kernel may take until an IPv6 address is usable.
-const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Sets up a job's network namespace: `lo`, and an `eth0` with the job's addresses and the default routes. The net
 /// plane holds the other end of `eth0` ([`super::NetConfig::eth0`]), through which everything but the job's TCP passes.
@@ -67,26 +64,11 @@ fn furnish(addresses: &[(IpAddr, u8)], mtu: u32) -> Result<OwnedFd, NetError> {
         };
         let default = Route { destination: any, prefix_length: 0, metric: 0 };
         netlink.replace_route(default, Hop::Device(eth0.index)).map_err(failed("set the job's default route"))?;
-        if address.is_ipv6() {
-            wait_until_usable(address).map_err(failed("wait for the job's IPv6 address"))?;
-        }
+    }
+    if has_v6 {
+        netlink.wait_for_addresses().map_err(failed("wait for the job's IPv6 address"))?;
     }
     Ok(tap.into())
-}
-
-/// The kernel enables an IPv6 address asynchronously, even without duplicate address detection. The job's program must
-/// be able to bind it from the start.
-fn wait_until_usable(address: IpAddr) -> io::Result<()> {
-    let until = Instant::now() + PATIENCE;
-    loop {
-        match UdpSocket::bind((address, 0)) {
-            Ok(_) => return Ok(()),
-            Err(error) if error.kind() != io::ErrorKind::AddrNotAvailable || Instant::now() > until => {
-                return Err(error);
-            }
-            Err(_) => std::thread::sleep(Duration::from_micros(100)),
-        }
-    }
 }
 
 fn set_ipv6(name: &str, value: &str) -> io::Result<()> {

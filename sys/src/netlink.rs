@@ -246,8 +246,9 @@ impl Netlink {
         self.exchange(Request::new(libc::RTM_NEWLINK, NLM_F_ACK, &body), |_, _| {})
     }
 
-    /// Adds an address to the device; an address that is there already is no error. An IPv6 address can be used at
-    /// once, without duplicate address detection (RFC 4862 section 5.4), so the caller must know that it is unique.
+    /// Adds an address to the device; an address that is there already is no error. An IPv6 address gets no duplicate
+    /// address detection (RFC 4862 section 5.4), so the caller must know that it is unique; see also
+    /// [`Netlink::wait_for_addresses`].
     ///
     /// # Errors
     /// The error with which the kernel refuses the request.
@@ -501,6 +502,7 @@ mod tests {
             ] {
                 ip(change);
             }
+            Netlink::open().unwrap().wait_for_addresses().unwrap();
             listed = lists();
             entries = Netlink::open().unwrap().entries().unwrap();
         });
@@ -516,6 +518,28 @@ mod tests {
             netlink.wait_for_addresses().unwrap();
             assert_eq!(netlink.entries().unwrap(), entries);
             assert_eq!(lists(), listed);
+        });
+    }
+
+    #[test]
+    fn an_address_that_was_waited_for_receives() {
+        in_new_namespace(|| {
+            let mut netlink = Netlink::open().unwrap();
+            let lo = netlink.link("lo").unwrap().index;
+            netlink.set_up(lo, None, None).unwrap();
+            ip("link add idle type veth peer name end");
+            ip("addr add fd02::1/64 dev idle nodad");
+            ip("addr add fd03::1 peer fd03::2 dev lo nodad");
+            ip("addr add ff05::7/128 dev lo autojoin");
+            let socket = std::net::UdpSocket::bind("[::]:7").unwrap();
+            socket.set_read_timeout(Some(std::time::Duration::from_secs(5))).unwrap();
+            for last in 1..200 {
+                let address = IpAddr::from([0xfd01, 0, 0, 0, 0, 0, 0, last]);
+                netlink.add_address(lo, address, 128).unwrap();
+                netlink.wait_for_addresses().unwrap();
+                socket.send_to(b"x", (address, 7)).unwrap();
+                assert_eq!(socket.recv(&mut [0; 1]).unwrap(), 1);
+            }
         });
     }
 

@@ -317,6 +317,7 @@ mod tests {
                 for address in [server, address] {
                     netlink.add_address(lo, address, whole).unwrap();
                 }
+                netlink.wait_for_addresses().unwrap();
                 let source = if address.is_ipv4() { ("127.0.0.0".parse().unwrap(), 9) } else { (server, 127) };
                 let rule = SourceNat { from: source, to: (server, whole), address };
                 netfilter.set_source_nat("test", &[rule]).unwrap();

@@ -10,7 +10,6 @@ use super::messages::{Attributes, Request, word};
 use super::{IFA_F_NODAD, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, Netlink, absent_is_fine};
 
 // linux/if_addr.h
-const IFA_F_TENTATIVE: u32 = 0x40;
 /// Flags that whoever adds an address chooses: `home`, `mngtmpaddr`, `noprefixroute` and `autojoin` of ip-address(8).
 const IFA_F_CHOSEN: u32 = 0x10 | 0x100 | 0x200 | 0x400;
 const IFA_FLAGS: u16 = 8;
@@ -21,7 +20,7 @@ const RTA_NH_ID: u16 = 30;
 const RTNH_F_ONLINK: u32 = 4;
 const RTM_F_CLONED: u32 = 0x200;
 /// How long the kernel may take until an IPv6 address is usable.
-const PATIENCE: Duration = Duration::from_secs(2);
+const PATIENCE: Duration = Duration::from_secs(10);
 
 /// What an entry is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -148,25 +147,54 @@ impl Netlink {
         }
     }
 
-    /// Waits until programs can bind all IPv6 addresses: the kernel enables them a little later, even without duplicate address detection.
+    /// Waits until all IPv6 addresses receive packets. The kernel adds an address's local route a little after the address, even without
+    /// duplicate address detection, and no flag of the address shows that.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The error with which the kernel refuses the request; `TimedOut`.
     pub fn wait_for_addresses(&mut self) -> io::Result<()> {
         let until = Instant::now() + PATIENCE;
+        let mut waiting = self.ipv6_attributes(libc::RTM_GETADDR, 8, |_, attributes| {
+            // With a peer, IFA_ADDRESS is the peer's.
+            attribute(attributes, libc::IFA_LOCAL).or_else(|| attribute(attributes, libc::IFA_ADDRESS))
+        })?;
         loop {
-            let mut is_tentative = false;
-            let mut body = [0; 8];
-            body[0] = libc::AF_INET6 as u8;
-            self.exchange(Request::new(libc::RTM_GETADDR, NLM_F_DUMP, &body), |_, body| {
-                is_tentative |= body.get(2).is_some_and(|flags| u32::from(*flags) & IFA_F_TENTATIVE != 0);
+            let routed = self.ipv6_attributes(libc::RTM_GETROUTE, 12, |head, attributes| {
+                attribute(attributes, libc::RTA_DST).filter(|_| head[7] == libc::RTN_LOCAL)
             })?;
-            if !is_tentative || Instant::now() > until {
+            // A group that is joined this way (`autojoin`) has no route of its own.
+            waiting.retain(|address| address.first() != Some(&0xff) && !routed.contains(address));
+            if waiting.is_empty() {
                 return Ok(());
+            }
+            if Instant::now() > until {
+                return Err(io::ErrorKind::TimedOut.into());
             }
             std::thread::sleep(Duration::from_micros(100));
         }
     }
+
+    /// What `pick` finds in the messages of a dump, whose heads have this length.
+    fn ipv6_attributes(
+        &mut self,
+        kind: u16,
+        length: usize,
+        pick: fn(&[u8], &[u8]) -> Option<Vec<u8>>,
+    ) -> io::Result<Vec<Vec<u8>>> {
+        let mut body = vec![0; length];
+        body[0] = libc::AF_INET6 as u8;
+        let mut found = Vec::new();
+        self.exchange(Request::new(kind, NLM_F_DUMP, &body), |_, message| {
+            // A kernel without IPv6 answers with all its families.
+            let parts = message.split_at_checked(length).filter(|(head, _)| head[0] == body[0]);
+            found.extend(parts.and_then(|(head, attributes)| pick(head, attributes)));
+        })?;
+        Ok(found)
+    }
+}
+
+fn attribute(attributes: &[u8], wanted: u16) -> Option<Vec<u8>> {
+    Attributes(attributes).find(|(kind, _)| *kind == wanted).map(|(_, value)| value.to_vec())
 }
 
 /// A message with these attributes of another alone.
