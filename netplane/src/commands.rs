@@ -4,10 +4,11 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use api::sockets::{SocketDescription, SocketKey};
-use crossbeam::channel::{Receiver, Sender};
+use crossbeam::channel::Receiver;
 use identity::LinkEnd;
 use sys::epoll::EventFd;
 
+use super::answer::Answer;
 use super::bridge::{DescriptorKeys, RefusedQueue};
 use super::capture::PacketStream;
 use super::error::NetError;
@@ -17,45 +18,45 @@ use super::preview::NetPreview;
 
 /// A command to the net thread.
 pub(super) enum Command {
-    Park(Sender<()>),
+    Park(Answer<()>),
     /// Copy the idle ones of these sockets before the freeze. `reset` first discards what was precopied earlier.
     Precopy {
         keys: Vec<SocketKey>,
         reset: bool,
-        answer: Sender<NetPreview>,
+        answer: Answer<NetPreview>,
     },
     /// `stays`: a stack that runs here remains, as the job's home. `changed_only`: leave out the sockets that haven't
     /// changed since they were precopied.
     Freeze {
         stays: bool,
         changed_only: bool,
-        answer: Sender<Result<NetImage, NetError>>,
+        answer: Answer<Result<NetImage, NetError>>,
     },
     /// The processes run on another node from now on, under this epoch.
     BecomeHome {
         epoch: u64,
         board: Board,
-        answer: Sender<()>,
+        answer: Answer<()>,
     },
     /// A node has connected to this home.
     AddLine {
         line: LinkEnd,
         peer: PeerNode,
-        answer: Sender<()>,
+        answer: Answer<()>,
     },
     /// This home can't reach the job's processes any more, for this reason.
     Abandon(String),
-    Resume(Sender<()>),
-    Retire(Sender<OwnedFd>),
+    Resume(Answer<()>),
+    Retire(Answer<OwnedFd>),
     Record {
         number: u64,
         snap_length: u32,
-        answer: Sender<Option<PacketStream>>,
+        answer: Answer<Option<PacketStream>>,
     },
-    Describe(Sender<Vec<SocketDescription>>),
-    Keys(Sender<(DescriptorKeys, u64)>),
-    IsQuiet(Sender<bool>),
-    RefusedQueue(Sender<Option<RefusedQueue>>),
+    Describe(Answer<Vec<SocketDescription>>),
+    Keys(Answer<(DescriptorKeys, u64)>),
+    IsQuiet(Answer<bool>),
+    RefusedQueue(Answer<Option<RefusedQueue>>),
     Stop,
 }
 

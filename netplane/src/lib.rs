@@ -15,6 +15,7 @@
 //! for no longer than one call; otherwise the program's own close would go unnoticed. While the plane is parked, no
 //! byte or packet moves.
 
+mod answer;
 mod bridge;
 mod busy_poll;
 mod capture;

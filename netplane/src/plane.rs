@@ -6,10 +6,11 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use crossbeam::channel::{Receiver, Sender, bounded, unbounded};
+use crossbeam::channel::{Sender, unbounded};
 use identity::LinkEnd;
 use sys::epoll::EventFd;
 
+use super::answer::{self, Answer, Awaited};
 use super::bridge::{DescriptorKeys, RefusedQueue, SocketKey};
 use super::capture::PacketStream;
 use super::commands::{Command, Mailbox};
@@ -33,7 +34,7 @@ pub struct NetPlane {
 /// A freeze under way.
 #[derive(Debug)]
 pub struct Freezing {
-    image: Receiver<Result<NetImage, NetError>>,
+    image: Awaited<Result<NetImage, NetError>>,
 }
 
 impl Freezing {
@@ -42,7 +43,7 @@ impl Freezing {
     /// # Errors
     /// As [`NetPlane::freeze`].
     pub fn finish(self) -> Result<NetImage, NetError> {
-        self.image.recv().map_err(|_| NetError::Stopped)?
+        self.image.wait()?
     }
 }
 
@@ -81,29 +82,29 @@ impl NetPlane {
         let (sender, commands) = unbounded();
         let wake = Arc::new(EventFd::new().map_err(NetError::io("make an eventfd"))?);
         let mailbox = Mailbox { commands, wake: Arc::clone(&wake) };
-        let (ready, started) = bounded(1);
+        let (ready, started) = answer::channel();
         // The pump is built in its own thread, because only that thread may enter the job's network namespace.
         let thread = std::thread::Builder::new()
             .name("net".to_owned())
             .spawn(move || match Pump::new(config, start, tun, listener, mailbox) {
                 Ok((pump, programs_ends)) => {
-                    if ready.send(Ok(programs_ends)).is_ok() {
+                    if ready.send(Ok(programs_ends)) {
                         pump.run();
                     }
                 }
-                Err(error) => drop(ready.send(Err(error))),
+                Err(error) => _ = ready.send(Err(error)),
             })
             .map_err(NetError::io("start the net thread"))?;
         let plane = NetPlane { commands: sender, wake, thread: Some(thread) };
-        let programs_ends = started.recv().map_err(|_| NetError::Stopped)??;
+        let programs_ends = started.wait()??;
         Ok((plane, programs_ends))
     }
 
-    fn ask<T>(&self, command: impl FnOnce(Sender<T>) -> Command) -> Result<T, NetError> {
-        let (sender, answer) = bounded(1);
+    fn ask<T: 'static>(&self, command: impl FnOnce(Answer<T>) -> Command) -> Result<T, NetError> {
+        let (sender, answer) = answer::channel();
         self.commands.send(command(sender)).map_err(|_| NetError::Stopped)?;
         self.wake.signal();
-        answer.recv().map_err(|_| NetError::Stopped)
+        answer.wait()
     }
 
     /// Parks the plane and takes its image. Every thread of the job must be stopped already. On an error the plane stays parked;
@@ -126,7 +127,7 @@ impl NetPlane {
     /// the sockets that haven't changed since [`NetPlane::preview`].
     pub fn begin_freeze(&self, stays: bool, changed_only: bool) -> Result<Freezing, NetError> {
         self.ask(Command::Park)?;
-        let (answer, image) = bounded(1);
+        let (answer, image) = answer::channel();
         self.commands.send(Command::Freeze { stays, changed_only, answer }).map_err(|_| NetError::Stopped)?;
         self.wake.signal();
         Ok(Freezing { image })

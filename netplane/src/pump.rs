@@ -33,7 +33,7 @@ use super::pcapng::Direction;
 use super::random::random;
 use super::stack::Stack;
 use super::stock::Stock;
-use super::syn_limiter::SynLimiter;
+use super::syn_limiter::{SynLimiter, is_syn};
 use super::wire::{self, Amount, Viewers, WHOLE, Wire};
 
 const TOKEN_TUN: u64 = u64::MAX;
@@ -477,6 +477,9 @@ impl Pump {
             *is_flooded = true;
             return;
         }
+        if is_syn(data) {
+            bridge.sweep_for_syn();
+        }
         let handled = bridge.handle_packet(RxPacket { data, checksum, gso_size }, lender);
         if is_bulk && bridge.lends_to_several() {
             packet_steering.note_bulk();
@@ -572,17 +575,17 @@ impl Pump {
             match command {
                 Command::Park(answer) => {
                     self.park();
-                    let _ = answer.send(());
+                    answer.send(());
                 }
                 Command::Precopy { keys, reset, answer } => {
                     if reset {
                         self.bridge.reset_precopied();
                     }
-                    let _ = answer.send(self.bridge.precopy(&keys));
+                    answer.send(self.bridge.precopy(&keys));
                 }
                 Command::Freeze { stays, changed_only, answer } => {
                     self.park();
-                    drop(answer.send(self.freeze(stays, changed_only)));
+                    answer.send(self.freeze(stays, changed_only));
                 }
                 Command::BecomeHome { epoch, board, answer } => {
                     let ids = self.bridge.ids();
@@ -593,13 +596,13 @@ impl Pump {
                     let home = HomeServer::new(epoch, ids.into_iter(), Rc::clone(&self.epoll), board);
                     self.bridge.stack.become_home(home);
                     self.unpark();
-                    let _ = answer.send(());
+                    answer.send(());
                 }
                 Command::AddLine { line, peer, answer } => {
                     if let Some((home, _)) = self.bridge.stack.as_home() {
                         home.add_line(line, peer, |line| TOKEN_LINES + line);
                     }
-                    let _ = answer.send(());
+                    answer.send(());
                 }
                 Command::Abandon(reason) => {
                     let now = self.clock.now();
@@ -610,13 +613,13 @@ impl Pump {
                 }
                 Command::Resume(answer) => {
                     self.unpark();
-                    let _ = answer.send(());
+                    answer.send(());
                 }
                 Command::Retire(answer) => {
                     self.park();
                     // The caller's duplicate outlives this thread, which only has to end now.
                     match self.tun.as_fd().try_clone_to_owned() {
-                        Ok(tun) => drop(answer.send(tun)),
+                        Ok(tun) => _ = answer.send(tun),
                         Err(error) => tracing::error!(%error, "can't hand the TUN device over"),
                     }
                     self.recorder.end();
@@ -626,15 +629,20 @@ impl Pump {
                     next.ready();
                 }
                 Command::Record { number, snap_length, answer } => {
-                    drop(answer.send(self.recorder.claim(number, snap_length)));
+                    answer.send(self.recorder.claim(number, snap_length));
                 }
-                Command::Describe(answer) => drop(answer.send(self.bridge.describe())),
-                Command::Keys(answer) => drop(answer.send((self.bridge.descriptor_keys(), self.bridge.landlock_calls))),
-                Command::RefusedQueue(answer) => drop(answer.send(self.bridge.refused_queue())),
+                Command::Describe(answer) => {
+                    if !self.parked {
+                        self.bridge.sweep();
+                    }
+                    answer.send(self.bridge.describe());
+                }
+                Command::Keys(answer) => _ = answer.send((self.bridge.descriptor_keys(), self.bridge.landlock_calls)),
+                Command::RefusedQueue(answer) => _ = answer.send(self.bridge.refused_queue()),
                 Command::IsQuiet(answer) => {
                     let home_works = self.bridge.stack.as_home().is_some_and(|(home, _)| home.has_work());
                     let quiet = !home_works && self.bridge.is_quiet();
-                    let _ = answer.send(quiet);
+                    answer.send(quiet);
                 }
                 Command::Stop => return std::ops::ControlFlow::Break(()),
             }

@@ -133,6 +133,11 @@ impl Memory {
     }
 }
 
+/// Whether a packet asks for a connection.
+pub(super) fn is_syn(packet: &[u8]) -> bool {
+    name_of_syn(packet).is_some()
+}
+
 /// A hash of a SYN's addresses, ports and sequence number, which are the same when the SYN is retransmitted. `None` for
 /// a packet that is no SYN, or might be something else.
 fn name_of_syn(packet: &[u8]) -> Option<u64> {

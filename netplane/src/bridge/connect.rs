@@ -97,7 +97,7 @@ impl Bridge {
             return Err(libc::ENETUNREACH);
         }
         drain(end.fd.as_fd(), usize::MAX);
-        self.close_closed(remote.port());
+        self.sweep_for_port(remote.port());
         self.stack.tcp_connect(self.now, id, remote).map_err(errno)?;
         let socket = self.sockets.get_mut(&key).ok_or(libc::EBADF)?;
         let fill = if nonblocking { fill_up(program_end) } else { 0 };

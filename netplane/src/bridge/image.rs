@@ -99,6 +99,7 @@ impl Bridge {
     /// `changed_only` leaves out the sockets that haven't changed since they were precopied. Every event must have been
     /// noted.
     pub(crate) fn freeze(&mut self, changed_only: bool) -> Result<BridgeImage, NetError> {
+        self.sweep();
         // In the order of their making, which is about that of their places in memory, here and at the target.
         let mut keys: Vec<SocketKey> = self.sockets.keys().copied().collect();
         keys.sort_unstable();

@@ -53,7 +53,7 @@ impl Bridge {
                 if matches!(listens, Err(SocketError::AddressInUse))
                     && let Some(local) = self.stack.tcp_endpoints(id).0
                 {
-                    self.close_closed(local.port());
+                    self.sweep_for_port(local.port());
                     listens = self.stack.tcp_listen(self.now, id, backlog);
                 }
                 listens.map_err(errno)?;
@@ -189,14 +189,16 @@ impl Bridge {
         }
     }
 
-    /// When the next held call times out.
+    /// When the next held call times out, or the next sweep is.
     pub(crate) fn next_deadline(&self) -> Option<netstack::Instant> {
-        self.deadlines.first().map(|&(deadline, ..)| deadline)
+        let sweep = self.natives.as_ref().and_then(|natives| natives.closes.due());
+        self.deadlines.first().map(|&(deadline, ..)| deadline).into_iter().chain(sweep).min()
     }
 
     /// Ends the held calls whose time is over.
     pub(crate) fn handle_deadlines(&mut self) {
         self.serve_peekers();
+        self.sweep_if_due();
         while let Some(&(deadline, key, call)) = self.deadlines.first() {
             if deadline > self.now {
                 return;

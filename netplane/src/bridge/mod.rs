@@ -7,13 +7,14 @@
 //!
 //! * `notify`: receives calls, finds their sockets, and answers.
 //! * `listen`, `connect`, `options`: the calls by subject; `sockaddr`, `info` and `abi`: their data in a program's memory.
-//! * `native`: what a program has before it connects or accepts; `pending`: errors that wait there.
+//! * `native`: what a program has before it connects or accepts; `pending`: errors that wait there; `closes`: which are closed.
 //! * `peek`: calls that look at more than has come.
 //! * `stream`: bytes, ends of file and resets between pair and stack.
 //! * `socket`: one socket and its phases; `processes`: descriptors in the job's processes.
 //! * `image`: freeze and thaw.
 
 pub(super) mod abi;
+mod closes;
 mod connect;
 mod image;
 mod info;
@@ -126,7 +127,7 @@ pub(super) struct Bridge {
     /// Held calls that are to show more than has come.
     peekers: Vec<peek::Peeker>,
     processes: Processes,
-    /// `None`: the kernel doesn't report closed sockets, and programs get the pair's end at once.
+    /// `None`: closed ones can't be found, and programs get the pair's end at once.
     natives: Option<Natives>,
     /// Whether the job's packet sockets are to see the stack's packets.
     pub(super) observers: Observers,
@@ -139,8 +140,8 @@ pub(super) struct Bridge {
 
 impl Bridge {
     pub(super) fn new(stack: Stack, listener: Listener, epoll: Rc<Epoll>, init_pid: Option<i32>) -> Bridge {
-        let natives = Natives::new(&epoll).inspect_err(
-            |error| tracing::warn!(%error, "a read of an unconnected socket blocks instead of failing; needs the kernel's inet_diag"),
+        let natives = Natives::new().inspect_err(
+            |error| tracing::warn!(%error, "a read of an unconnected socket blocks instead of failing; needs /proc"),
         );
         Bridge {
             stack,
@@ -184,8 +185,8 @@ impl Bridge {
 
     /// Notes an event of our end of a pair.
     pub(super) fn handle_event(&mut self, key: SocketKey, ready: Interest) {
-        if key == native::CLOSES {
-            self.handle_closes();
+        if key == closes::CLOSES {
+            self.sweep_soon();
             return;
         }
         let Some(end) = self.sockets.get_mut(&key).and_then(Socket::end_mut) else {
@@ -481,6 +482,7 @@ impl Bridge {
 
     /// Whether no bytes remain to be sent. The job has ended.
     pub(super) fn is_quiet(&mut self) -> bool {
+        self.sweep();
         // A socket that its program closed is still here while its bytes wait for room in the stack.
         let leaving = |socket: &Socket| socket.end().is_some_and(|end| end.hung_up);
         if !self.queue.is_empty() || !self.resets.is_empty() || self.sockets.values().any(leaving) {

@@ -8,8 +8,7 @@
 //!
 //! * Another process that has the native socket gets the pair's end at its own next call that needs the pair.
 //! * As long as the native socket is open anywhere, the bridge keeps the program's end, so that the last close of
-//!   either shows as the pair's hang-up. sock_diag(7) reports a closed TCP socket, some 0.2 ms late. Where that would
-//!   show, in conflicts of ports and connections within the job, the bridge checks itself.
+//!   either shows as the pair's hang-up. [`super::closes`] finds the native sockets that are closed.
 //! * A native listener is readable while a connection over `lo` waits in it. Such a connection costs ten times what a
 //!   byte in a pair does. So once a process has the pair, processes with the native listener are woken only for
 //!   connections that nobody accepts.
@@ -18,30 +17,27 @@
 //!   gets that end at once while the job makes hundreds of sockets a second. If a program then asks an unconnected
 //!   socket for its peer, it is probably testing for a connection, and gets the native socket.
 
-use std::collections::HashSet;
-use std::io::{self, IoSliceMut};
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
 use std::time::Duration;
 
 use api::sockets::SocketKey;
 use netstack::Instant;
 use serde::{Deserialize, Serialize};
-use sys::epoll::{Epoll, Events, Interest};
+use sys::epoll::{Epoll, Interest};
 use sys::fds::{self, sockets};
 use sys::numbers::NumberMap;
 use sys::seccomp::Notification;
-use sys::unix::{self, Receive};
+use sys::unix;
 
 use super::Bridge;
+use super::closes::{CLOSES, Closes, PAUSE_MAX, PAUSE_MIN};
 use super::notify::{int, shortage};
 use super::pending::leave_error;
-use super::processes::watch_of;
 use super::sockaddr::Family;
 use super::socket::{Ended, Native, Phase, Socket};
 
-/// The token of the kernel's reports of closed sockets in the pump's epoll instance; keys of sockets begin at 1.
-pub(super) const CLOSES: SocketKey = SocketKey(0);
 /// Stands in a deadline in place of a held call: the processes with the native listener have to be woken.
 pub(super) const CALL_OTHERS: u64 = 0;
 /// How long a connection waits for the processes that accept already, before the others are woken. The time doubles, up
@@ -54,14 +50,6 @@ const MANY: u32 = 64;
 const WINDOW: Duration = Duration::from_millis(100);
 /// Connections that a native listener holds; there is never more than one.
 const BACKLOG: i32 = 8;
-/// `NETLINK_SOCK_DIAG`
-const NETLINK_SOCK_DIAG: i32 = 4;
-/// `SKNLGRP_INET_TCP_DESTROY` and `SKNLGRP_INET6_TCP_DESTROY` as bits.
-const GROUPS: u32 = 1 | 1 << 2;
-/// `SOCK_DIAG_BY_FAMILY`
-const SOCK_DIAG_BY_FAMILY: u16 = 20;
-/// Where `struct inet_diag_msg` has the cookie, behind a `struct nlmsghdr`.
-const COOKIE_AT: usize = 60;
 
 /// See [`Native`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,29 +60,16 @@ pub(super) struct NativeImage {
 
 /// The native sockets of the job.
 pub(super) struct Natives {
-    /// The sock_diag(7) socket that reports closed TCP sockets of the namespace.
-    closes: OwnedFd,
-    /// Watches all native sockets: its fdinfo lists those that are open.
-    open: Epoll,
+    pub(super) closes: Closes,
     /// The sockets that the native sockets stand for.
     by_key: NumberMap<SocketKey, SocketKey>,
-    by_cookie: NumberMap<u64, SocketKey>,
     /// When the present window began, and how many sockets were made in it and in the one before.
     counted: (Instant, u32, u32),
 }
 
 impl Natives {
-    /// For the network namespace of the calling thread.
-    pub(super) fn new(epoll: &Epoll) -> io::Result<Natives> {
-        let closes = sockets::socket(libc::AF_NETLINK, libc::SOCK_RAW | libc::SOCK_NONBLOCK, NETLINK_SOCK_DIAG)?;
-        // struct sockaddr_nl: family, padding, port, groups.
-        let mut address = [0; 12];
-        address[..2].copy_from_slice(&(libc::AF_NETLINK as u16).to_ne_bytes());
-        address[8..].copy_from_slice(&GROUPS.to_ne_bytes());
-        sockets::bind(closes.as_fd(), &address)?;
-        epoll.add(closes.as_fd(), CLOSES.0, Interest::IN)?;
-        let (by_key, by_cookie) = (NumberMap::default(), NumberMap::default());
-        Ok(Natives { closes, open: Epoll::new()?, by_key, by_cookie, counted: (Instant::ZERO, 0, 0) })
+    pub(super) fn new() -> io::Result<Natives> {
+        Ok(Natives { closes: Closes::new()?, by_key: NumberMap::default(), counted: (Instant::ZERO, 0, 0) })
     }
 
     /// Counts a new socket, and says whether there are many.
@@ -116,46 +91,6 @@ impl Natives {
 
     pub(super) fn clear(&mut self) {
         self.by_key.clear();
-        self.by_cookie.clear();
-    }
-
-    /// The native sockets that are open at this moment, in any process.
-    fn open_keys(&self) -> io::Result<HashSet<SocketKey>> {
-        let number = self.open.as_fd().as_raw_fd();
-        let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{number}"))?;
-        Ok(info.lines().filter_map(|line| watch_of(line, number)).map(|(_, watch)| SocketKey(watch.data)).collect())
-    }
-
-    /// Watches for the last close of a program's end that has shut both halves: no hang-up shows that close.
-    fn watch_pair(&self, key: SocketKey, end: BorrowedFd<'_>) -> io::Result<()> {
-        match self.open.add(end, key.0, Interest::ONCE) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
-            _ => Ok(()),
-        }
-    }
-
-    /// Whether a socket that isn't listening is still open after our duplicate `end` of it has gone.
-    fn outlives(&self, native: SocketKey, end: OwnedFd) -> bool {
-        // Such a socket is always ready, so it causes an event if it is still open.
-        let interest = Interest::OUT | Interest::ONCE;
-        // The duplicate may have the number with which the socket was first added.
-        let added = self.open.add(end.as_fd(), native.0, interest);
-        if added.or_else(|_| self.open.modify(end.as_fd(), native.0, interest)).is_err() {
-            return true;
-        }
-        drop(end);
-        let mut events = Events::with_capacity(64);
-        loop {
-            if self.open.wait(&mut events, Some(Duration::ZERO)).is_err() {
-                return true;
-            }
-            if events.is_empty() {
-                return false;
-            }
-            if events.iter().any(|event| event.token == native.0) {
-                return true;
-            }
-        }
     }
 }
 
@@ -186,13 +121,11 @@ impl Bridge {
                 left.inspect_err(|error| tracing::debug!(%error, number, "no error can be left at a native socket"))
                     .is_ok_and(|left| left)
             });
-            let cookie = sockets::option(end.as_fd(), libc::SOL_SOCKET, libc::SO_COOKIE)?;
-            let cookie = u64::from_ne_bytes(cookie.try_into().map_err(|_| io::ErrorKind::InvalidData)?);
-            natives.open.add(end.as_fd(), image.key.0, Interest::ONCE)?;
+            natives.closes.watch(image.key, end.as_fd())?;
             copy_state(pair_end.as_fd(), end.as_fd())?;
-            Ok::<_, io::Error>((unix::inode(end.as_fd())?, cookie, end, is_left))
+            Ok::<_, io::Error>((unix::inode(end.as_fd())?, end, is_left))
         };
-        let (inode, cookie, end, is_left) = match made() {
+        let (inode, end, is_left) = match made() {
             Ok(made) => made,
             Err(error) => {
                 tracing::debug!(%error, "can't make a native socket");
@@ -200,13 +133,12 @@ impl Bridge {
             }
         };
         natives.by_key.insert(image.key, key);
-        natives.by_cookie.insert(cookie, key);
+        natives.closes.sweep_within(self.now, PAUSE_MAX);
         self.by_inode.insert(inode, image.key);
         let NativeImage { key: own, replaced } = image;
         let native = Native {
             key: own,
             inode,
-            cookie,
             pair_end,
             replaced,
             seen_at: None,
@@ -229,7 +161,7 @@ impl Bridge {
 
     /// The program shuts both halves of a connected socket: from then on [`Bridge::has_closed`] knows of its close.
     pub(super) fn watch_for_close(&self, key: SocketKey, end: BorrowedFd<'_>) {
-        let watched = self.natives.as_ref().map(|natives| natives.watch_pair(key, end));
+        let watched = self.natives.as_ref().map(|natives| natives.closes.watch(key, end));
         if let Some(Err(error)) = watched {
             tracing::debug!(%error, %key, "can't watch for the close of a socket that was shut; it counts as closed");
         }
@@ -242,7 +174,7 @@ impl Bridge {
         if seen_at.is_some_and(|place| self.duplicate_checked(place, inode).is_some()) {
             return false;
         }
-        let open = self.natives.as_ref().and_then(|natives| natives.open_keys().ok());
+        let open = self.natives.as_ref().and_then(|natives| natives.closes.open_keys().ok());
         open.is_none_or(|open| !open.contains(&key))
     }
 
@@ -255,6 +187,9 @@ impl Bridge {
     /// A call is about to use the pair: if its process has the native socket, the pair's end takes its place.
     pub(super) fn enter_pair(&mut self, call: &Notification, key: SocketKey, end: OwnedFd) -> Result<OwnedFd, i32> {
         if !self.is_native(key, &end) {
+            if call.number == libc::SYS_connect {
+                self.sweep_soon();
+            }
             return Ok(end);
         }
         let socket = self.sockets.get(&key).ok_or(libc::EBADF)?;
@@ -277,9 +212,10 @@ impl Bridge {
                 native.patience = PATIENCE;
             }
         }
-        let outlives = |natives: &Natives| listens || natives.outlives(own, end);
+        let outlives = |natives: &Natives| listens || natives.closes.outlives(own, end);
         if self.natives.as_ref().is_some_and(outlives) {
             // The native socket may be open under another number of this process, or in another process.
+            self.sweep_soon();
             let numbers = self.processes.numbers_of(call.thread, inode);
             if let Some(end) = numbers.first().and_then(|&first| self.processes.duplicate(call.thread, first).ok()) {
                 self.replace(call, &numbers, end.as_fd(), pair_end.as_fd())?;
@@ -386,7 +322,7 @@ impl Bridge {
             }
         } else if !native.replaced {
             if !is_called {
-                native.call(*family);
+                native.call(*family, &self.epoll);
             }
         } else if native.due.is_none_or(|due| due <= now) {
             let due = now + native.patience;
@@ -404,7 +340,7 @@ impl Bridge {
         self.hang_up(key);
         if let Some(Socket { native: Some(native), family, .. }) = self.sockets.get_mut(&key) {
             native.patience = (native.patience * 2).min(PATIENCE_MAX);
-            native.call(*family);
+            native.call(*family, &self.epoll);
         }
         self.signal_native(key);
     }
@@ -414,7 +350,7 @@ impl Bridge {
         if let Some(Socket { native: Some(native), family, .. }) = self.sockets.get_mut(&key)
             && native.caller.is_none()
         {
-            native.call(*family);
+            native.call(*family, &self.epoll);
         }
     }
 
@@ -453,53 +389,65 @@ impl Bridge {
         }
     }
 
-    /// Handles the kernel's reports of closed native sockets.
-    pub(super) fn handle_closes(&mut self) {
-        let mut message = [0u8; 1024];
-        while let Some(natives) = &self.natives {
-            match unix::receive(natives.closes.as_fd(), &mut [IoSliceMut::new(&mut message)], Receive::empty()) {
-                Ok(length) => {
-                    let cookie = closed_cookie(&message[..length]);
-                    if let Some(&key) = cookie.and_then(|cookie| natives.by_cookie.get(&cookie)) {
-                        self.lose_native(key);
-                    }
-                }
-                Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => self.forget_closed(|_| true),
-                Err(_) => return,
-            }
+    pub(super) fn sweep_soon(&mut self) {
+        self.natives.iter_mut().for_each(|natives| natives.closes.sweep_within(self.now, PAUSE_MIN));
+    }
+
+    /// Sweeps if that is due, and sets the next time if a peer may be waiting for a close.
+    pub(super) fn sweep_if_due(&mut self) {
+        let Some(pause) = self.natives.as_mut().and_then(|natives| natives.closes.take_due(self.now)) else { return };
+        self.sweep();
+        let Some(natives) = &mut self.natives else { return };
+        // SYNs arrive where the stack is.
+        let sees_syns = self.stack.as_remote().is_none();
+        let is_awaited =
+            |socket: &Socket| !sees_syns || matches!(socket.phase, Phase::Connecting { .. } | Phase::Connected { .. });
+        if natives.by_key.values().filter_map(|key| self.sockets.get(key)).any(is_awaited) {
+            natives.closes.sweep_within(self.now, (pause * 2).min(PAUSE_MAX));
         }
     }
 
-    /// Closes the sockets with this port that their programs have closed already, without waiting for the kernel's
-    /// report.
-    pub(super) fn close_closed(&mut self, port: u16) {
-        if self.natives.as_ref().is_some_and(|natives| !natives.by_key.is_empty()) {
-            self.forget_closed(|local| local.is_some_and(|local| local.port() == port));
+    /// A SYN has come, which a closed listener must not answer.
+    pub(crate) fn sweep_for_syn(&mut self) {
+        if let Some(Natives { closes, by_key, .. }) = &mut self.natives
+            && !by_key.is_empty()
+            && closes.can_afford_sweep(self.now, by_key.len())
+        {
+            self.sweep();
         }
     }
 
-    fn forget_closed(&mut self, is_meant: impl Fn(Option<SocketAddr>) -> bool) {
-        let Some(natives) = &self.natives else { return };
-        let local = |key: &SocketKey| self.sockets.get(key).and_then(|socket| self.endpoints(socket).0);
-        let meant: Vec<(SocketKey, SocketKey)> =
-            natives.by_key.iter().filter(|(_, key)| is_meant(local(key))).map(|(own, key)| (*own, *key)).collect();
-        if meant.is_empty() {
-            return;
+    /// Sweeps if a socket with this port has a native one.
+    pub(super) fn sweep_for_port(&mut self, port: u16) {
+        let keys = self.natives.iter().flat_map(|natives| natives.by_key.values());
+        if keys.filter_map(|key| self.endpoints(self.sockets.get(key)?).0).any(|local| local.port() == port) {
+            self.sweep();
         }
-        let Ok(open) = natives.open_keys() else { return };
-        for (_, key) in meant.into_iter().filter(|(own, _)| !open.contains(own)) {
+    }
+
+    /// Lets go of the native sockets that no process has any more.
+    pub(crate) fn sweep(&mut self) {
+        let Some(natives) = self.natives.as_ref().filter(|natives| !natives.by_key.is_empty()) else { return };
+        let Ok(open) = natives.closes.open_keys() else { return };
+        let closed = natives.by_key.iter().filter(|(own, _)| !open.contains(own));
+        for key in closed.map(|(_, key)| *key).collect::<Vec<_>>() {
             self.lose_native(key);
         }
     }
 
-    /// A native socket was closed everywhere. That closes the socket, unless a process has the pair, whose hang-up then
-    /// shows the close.
+    /// A native socket was closed everywhere. That closes the socket, unless a process has the pair.
     fn lose_native(&mut self, key: SocketKey) {
         let native = self.sockets.get(&key).and_then(|socket| socket.native.as_ref());
         let is_closed = native.is_some_and(|native| !native.replaced);
         self.forget_native(key);
         if is_closed {
-            self.close(key);
+            return self.close(key);
+        }
+        // The event of the pair's hang-up would come too late for whoever has asked for the sweep.
+        let end = self.sockets.get(&key).and_then(Socket::end);
+        if end.is_some_and(|end| fds::readiness(end.fd.as_fd(), 0).is_ok_and(|ready| ready & libc::POLLHUP != 0)) {
+            self.handle_event(key, Interest::HANG_UP);
+            self.serve_socket(key);
         }
     }
 
@@ -514,7 +462,6 @@ impl Bridge {
         self.by_inode.remove(native.inode, native.key);
         if let Some(natives) = &mut self.natives {
             natives.by_key.remove(&native.key);
-            natives.by_cookie.remove(&native.cookie);
         }
     }
 }
@@ -529,8 +476,8 @@ impl Native {
         (!self.replaced).then_some(self.inode)
     }
 
-    /// Connects to the native listener, which makes it readable.
-    fn call(&mut self, family: Family) {
+    /// Connects to the native listener, which makes it readable. Its close resets the connection, which `epoll` then reports.
+    fn call(&mut self, family: Family, epoll: &Epoll) {
         let loopback = match family {
             Family::V4 => IpAddr::V4(Ipv4Addr::LOCALHOST),
             Family::V6 => IpAddr::V6(Ipv6Addr::LOCALHOST),
@@ -541,8 +488,10 @@ impl Native {
             // With these values (l_onoff, l_linger) its close is a reset, which leaves no TIME-WAIT.
             sockets::set_option(caller.as_fd(), libc::SOL_SOCKET, libc::SO_LINGER, &[1, 0, 0, 0, 0, 0, 0, 0])?;
             match sockets::connect(caller.as_fd(), &address) {
-                Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => Err(error),
-                _ => Ok(caller),
+                Err(error) if !matches!(error.raw_os_error(), Some(libc::EINPROGRESS | libc::ECONNREFUSED)) => {
+                    Err(error)
+                }
+                _ => epoll.add(caller.as_fd(), CLOSES.0, Interest::ONCE).map(|()| caller),
             }
         };
         match call() {
@@ -559,43 +508,4 @@ fn copy_state(from: BorrowedFd<'_>, to: BorrowedFd<'_>) -> io::Result<()> {
         fds::set_io_signal(to, fds::io_signal(from)?)?;
     }
     fds::set_status_flags(to, fds::status_flags(from)?)
-}
-
-/// The cookie of the socket whose close a message of sock_diag(7) reports.
-fn closed_cookie(message: &[u8]) -> Option<u64> {
-    let kind = message.get(4..6)?;
-    let cookie = message.get(COOKIE_AT..COOKIE_AT + 8)?;
-    (kind == SOCK_DIAG_BY_FAMILY.to_ne_bytes()).then(|| cookie.try_into().map(u64::from_ne_bytes).ok())?
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_kernel_tells_of_a_closed_socket() {
-        let epoll = Epoll::new().expect("epoll");
-        let natives = Natives::new(&epoll).expect("sock_diag");
-        let socket = sockets::socket(libc::AF_INET, libc::SOCK_STREAM, 0).expect("socket");
-        let cookie = sockets::option(socket.as_fd(), libc::SOL_SOCKET, libc::SO_COOKIE).expect("cookie");
-        let copy = socket.try_clone().expect("duplicate");
-        natives.open.add(socket.as_fd(), 7, Interest::ONCE).expect("watch");
-        drop(socket);
-        assert_eq!(natives.open_keys().expect("fdinfo"), HashSet::from([SocketKey(7)]));
-        assert!(!natives.outlives(SocketKey(7), copy));
-        assert_eq!(natives.open_keys().expect("fdinfo"), HashSet::new());
-        let mut events = Events::with_capacity(1);
-        let mut message = [0; 1024];
-        loop {
-            epoll.wait(&mut events, Some(Duration::from_secs(10))).expect("wait");
-            assert!(!events.is_empty(), "the kernel says nothing");
-            let length = unix::receive(natives.closes.as_fd(), &mut [IoSliceMut::new(&mut message)], Receive::empty());
-            // Other tests close sockets as well.
-            if closed_cookie(&message[..length.expect("a message")]).map(u64::to_ne_bytes).as_ref().map(|it| &it[..])
-                == Some(&cookie[..])
-            {
-                return;
-            }
-        }
-    }
 }

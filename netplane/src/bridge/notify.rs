@@ -352,7 +352,7 @@ impl Bridge {
         let id = *id;
         let mut bound = self.stack.tcp_bind(id, address, reuse);
         if matches!(bound, Err(SocketError::AddressInUse)) {
-            self.close_closed(address.port());
+            self.sweep_for_port(address.port());
             bound = self.stack.tcp_bind(id, address, reuse);
         }
         bound.map_err(errno)?;

@@ -23,7 +23,6 @@ pub(super) struct Native {
     /// The native socket's own key: after a move some processes may have to get this socket, and others the pair.
     pub(super) key: SocketKey,
     pub(super) inode: u64,
-    pub(super) cookie: u64,
     /// The program's end of the pair.
     pub(super) pair_end: OwnedFd,
     /// A process has the pair's end.

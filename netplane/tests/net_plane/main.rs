@@ -270,6 +270,40 @@ connection.sendall(connection.recv(100))
     echo(&mut client.run(connect).expect("connect"));
 }
 
+/// The kernel doesn't report these closes. Nothing in the job touches the ports afterwards, which would make the bridge look.
+#[test]
+fn clients_notice_that_a_listener_is_closed() {
+    use std::io::{ErrorKind, Read};
+    const CLOSE_IN_TURN: &str = "
+import os, socket, time
+control, *listeners = (socket.create_server(('', port)) for port in range(7400, 7404))
+if os.fork() == 0:
+    listeners[1].accept()
+    os._exit(0)
+print('serving', flush=True)
+os.wait()
+orders = control.accept()[0]
+for listener in listeners:
+    order = orders.recv(5)
+    time.sleep(0.2)
+    listener.close()
+    orders.sendall(order)
+orders.recv(1)
+";
+    let lab = Lab::new("closes");
+    let _server = serving(lab.job(&["python3", "-c", CLOSE_IN_TURN]));
+    let client = sys::netns::NetNamespace::open_named(&lab.client).expect("the client's namespace");
+    let connect = |port: u16| client.run(move || connect_patiently(([10, 77, 0, 5], port).into()));
+    let [mut orders, _accepted, mut waiting] = [7400, 7402, 7403].map(|port| connect(port).expect("connect"));
+    // One that never had a client, and one from which only a child has accepted.
+    for port in [7401, 7402] {
+        echo(&mut orders);
+        assert_eq!(connect(port).expect_err("it is closed").kind(), ErrorKind::ConnectionRefused);
+    }
+    echo(&mut orders);
+    assert_eq!(waiting.read(&mut [0]).expect_err("nobody accepts it").kind(), ErrorKind::ConnectionReset);
+}
+
 /// Who is connected is served on in a flood of segments from nowhere, and who comes anew gets in.
 #[test]
 fn a_flood_keeps_nobody_out() {
