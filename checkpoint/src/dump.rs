@@ -176,7 +176,7 @@ pub(crate) fn process(
             .map_err(failed("reading where its threads are"))?;
     }
     // The first is the one that has the process's number.
-    threads.sort_by_key(|thread| (thread.thread != number, thread.thread));
+    sys::sort::by_key(&mut threads, |thread| (thread.thread != number, thread.thread));
 
     let working_directory =
         working_directory(context, here, &facts.directory).map_err(failed("opening its directory"))?;

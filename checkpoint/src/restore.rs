@@ -423,7 +423,7 @@ pub(crate) fn check_timer_ids(inside: &Inside, timer_ids: u32) -> Result<()> {
 fn create_timers(tape: &mut Tape, live: &LiveProcess, inside: &Inside) -> Result<Vec<(i32, Address)>> {
     // The kernel counts on from the last, so that must be the highest.
     let mut timers: Vec<&PosixTimer> = live.posix_timers.iter().collect();
-    timers.sort_unstable_by_key(|timer| timer.id);
+    sys::sort::by_key(&mut timers, |timer| timer.id);
     let Some(last) = timers.last() else { return Ok(Vec::new()) };
     check_timer_ids(inside, last.id.unsigned_abs().saturating_add(1))?;
     let restoring = |tape: &mut Tape, on: u64| {

@@ -109,7 +109,7 @@ pub(crate) fn walk(
 ) -> io::Result<()> {
     let mut names: Vec<_> =
         fs::read_dir(top.join(below))?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<_>>()?;
-    names.sort_unstable();
+    sys::sort::by(&mut names, Ord::cmp);
     for name in names {
         let path = below.join(name);
         let full = top.join(&path);

@@ -178,7 +178,7 @@ impl Stubs {
     /// All processes, in an order in which they can be killed: the first process of a PID namespace ends after all others there.
     pub fn numbers(&self) -> Vec<u32> {
         let mut numbers: Vec<u32> = self.stubs.keys().copied().collect();
-        numbers.sort_by_key(|number| self.stubs.get(number).map_or(0, Stub::depth_as_first));
+        sys::sort::by_key(&mut numbers, |number| self.stubs.get(number).map_or(0, Stub::depth_as_first));
         numbers
     }
 

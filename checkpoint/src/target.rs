@@ -497,7 +497,7 @@ impl Target {
             levels.filter_map(|levels| levels.iter().position(|level| level.namespace == namespace)).next()
         };
         let mut last: Vec<(u64, u32)> = last.into_iter().collect();
-        last.sort_by_key(|(namespace, _)| std::cmp::Reverse(depth(*namespace)));
+        sys::sort::by_key(&mut last, |(namespace, _)| std::cmp::Reverse(depth(*namespace)));
         for (namespace, number) in last {
             let said = self.stubs.pid_namespace(namespace);
             // In one whose first process has ended there will be nobody.

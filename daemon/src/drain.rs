@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use cluster_addr::{DrainMark, JobRecord};
 use tokio::sync::{Semaphore, mpsc};
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::locate::Located;
@@ -184,7 +183,7 @@ fn is_at(record: &JobRecord, name: &str) -> bool {
 /// with what keeps it.
 async fn list(node: &Arc<Node>, name: &str) -> Result<Vec<Listed>, ApiError> {
     let gate = Arc::new(Semaphore::new(ASKED_AT_ONCE));
-    let mut asked = JoinSet::new();
+    let mut asked = tasks::Group::new();
     for record in records(node, name).await? {
         let (node, gate) = (Arc::clone(node), Arc::clone(&gate));
         asked.spawn(async move {
@@ -193,7 +192,7 @@ async fn list(node: &Arc<Node>, name: &str) -> Result<Vec<Listed>, ApiError> {
         });
     }
     let mut listed = asked.join_all().await;
-    listed.sort_by(|a, b| (a.bytes, &a.job.name).cmp(&(b.bytes, &b.job.name)));
+    sys::sort::by(&mut listed, |a, b| (a.bytes, &a.job.name).cmp(&(b.bytes, &b.job.name)));
     let mut candidates = members::candidates(node).await;
     candidates.retain(|candidate| candidate.name != name);
     for Listed { job, bytes } in &mut listed {
@@ -291,7 +290,7 @@ impl Drain {
             listed.into_iter().partition(|listed| listed.job.state == DrainState::Stays);
         let mut staying = staying.len();
         let mut waiting = VecDeque::from(waiting);
-        let mut moving = JoinSet::new();
+        let mut moving = tasks::Group::new();
         let mut clearing = None;
         loop {
             while moving.len() < parallel && !waiting.is_empty() {

@@ -7,12 +7,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::JoinSet;
-
 use super::directory::Place;
 use super::node::{Member, Node};
 use super::peer::PeerError;
 use super::peer::protocol::{DOCTOR, PeerRequest, Pong, Traits};
+use super::tasks;
 use super::way_finder;
 use crate::doctor;
 use api::{ApiError, DoctorReport, Finding, NodeAddress, Prevented, unix_ms};
@@ -53,9 +52,9 @@ pub async fn report(node: &Arc<Node>, name: Option<String>) -> Result<DoctorRepo
 /// What is wrong with this node; what prevents most comes first.
 pub async fn examine(node: &Arc<Node>) -> Vec<Finding> {
     let state = node.paths.root().to_owned();
-    let machine = tokio::task::spawn_blocking(move || doctor::examine(&doctor::Machine::own(Some(&state)).with_unit()));
+    let machine = tasks::spawn_blocking(move || doctor::examine(&doctor::Machine::own(Some(&state)).with_unit()));
     let here = Arc::clone(node);
-    let own = tokio::task::spawn_blocking(move || CHECKS.iter().flat_map(|check| check(&here)).collect::<Vec<_>>());
+    let own = tasks::spawn_blocking(move || CHECKS.iter().flat_map(|check| check(&here)).collect::<Vec<_>>());
     let (machine, own, directory, others) = tokio::join!(machine, own, directory(node), others(node));
     let mut findings = machine.unwrap_or_default();
     findings.extend(own.unwrap_or_default());
@@ -146,7 +145,7 @@ async fn directory(node: &Node) -> Vec<Finding> {
 /// Looks at this node beside each other one.
 async fn others(node: &Arc<Node>) -> Vec<Finding> {
     let own = Arc::new(traits(node, node.address(), String::new()).await);
-    let mut asked = JoinSet::new();
+    let mut asked = tasks::Group::new();
     for Member { record, .. } in node.members().into_iter().filter(|member| member.record.name != node.name) {
         let (node, own) = (Arc::clone(node), Arc::clone(&own));
         asked.spawn(async move {
@@ -175,7 +174,7 @@ async fn others(node: &Arc<Node>) -> Vec<Finding> {
         });
     }
     let mut findings: Vec<_> = asked.join_all().await.into_iter().flatten().collect();
-    findings.sort_by(|a, b| a.what.cmp(&b.what));
+    sys::sort::by(&mut findings, |a, b| a.what.cmp(&b.what));
     findings
 }
 

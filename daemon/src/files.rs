@@ -19,6 +19,7 @@ use super::node::Node;
 use super::peer::PeerStream;
 use super::peer::protocol::{self, CHECKPOINT, PeerRequest};
 use super::shipments::Files;
+use super::tasks;
 use api::{ApiError, ErrorKind, MoveEvent, NodeAddress, OpenFile, Reply, ShimRequest};
 
 /// Most rounds while the job runs.
@@ -51,7 +52,7 @@ impl Shipment {
     pub async fn leave(self) {
         let files = Arc::clone(&self.files);
         // A panic there is in the log.
-        let _ = tokio::task::spawn_blocking(move || take_out(&files).map(Sender::leave)).await;
+        let _ = tasks::spawn_blocking(move || take_out(&files).map(Sender::leave)).await;
     }
 }
 
@@ -87,7 +88,7 @@ pub async fn ship(
     socket.set_nonblocking(false).map_err(broken)?;
     let link: identity::Link<TcpStream> = LinkEnd::new(socket.into(), key).client();
     let (id, sent, events) = (job.id().to_owned(), (paths.clone(), logs.clone()), events.clone());
-    let sender = tokio::task::spawn_blocking(move || {
+    let sender = tasks::spawn_blocking(move || {
         let mut sender = Sender::new(link, &id, &sent.0, &sent.1)?;
         for round in 1..=ROUNDS_MAX {
             let shipped = sender.round(false)?;
@@ -123,7 +124,7 @@ async fn find(job: &LocalJob, directories: &[String]) -> Result<Result<Found, St
             Err(error) => return Ok(Err(format!("{directory} on node {}: {error}", job.file.node.name))),
         }
     }
-    paths.sort();
+    sys::sort::by(&mut paths, Ord::cmp);
     paths.dedup_by(|inner, outer| inner.starts_with(outer));
     let mut logs = Vec::new();
     for OpenFile { path, is_log } in job.ask::<Vec<OpenFile>>(&ShimRequest::OpenFiles).await? {
@@ -145,7 +146,7 @@ async fn find(job: &LocalJob, directories: &[String]) -> Result<Result<Found, St
 pub async fn finish(node: &Node, id: &str) -> Result<(), ApiError> {
     let missing = || ApiError::new(ErrorKind::NotFound, format!("job {id} is not moving with its files"));
     let files = node.shipments.lock().get(id).cloned().ok_or_else(missing)?;
-    let sent = tokio::task::spawn_blocking(move || {
+    let sent = tasks::spawn_blocking(move || {
         let mut files = files.lock().unwrap_or_else(PoisonError::into_inner);
         files.as_mut().map(|sender| sender.round(true))
     });
@@ -168,6 +169,6 @@ pub async fn take(mut stream: PeerStream) -> io::Result<()> {
     drop(stream);
     socket.set_nonblocking(false)?;
     let link = LinkEnd::new(socket.into(), key).server::<TcpStream>();
-    let taken = tokio::task::spawn_blocking(move || volumes::receive(link, Path::new("/"))).await;
+    let taken = tasks::spawn_blocking(move || volumes::receive(link, Path::new("/"))).await;
     taken.map_err(io::Error::other)?.map_err(io::Error::other)
 }

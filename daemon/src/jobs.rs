@@ -325,7 +325,7 @@ impl Registry {
     /// All jobs, the oldest first.
     pub fn all(&self) -> Vec<Arc<LocalJob>> {
         let mut jobs: Vec<_> = self.lock().values().cloned().collect();
-        jobs.sort_by_key(|job| (job.file.spec.created_ms, job.id().to_owned()));
+        sys::sort::by_key(&mut jobs, |job| (job.file.spec.created_ms, job.id().to_owned()));
         jobs
     }
 }

@@ -315,7 +315,7 @@ async fn ask_around(
     node: &Arc<Node>,
     remembered: &Remembered,
 ) -> Option<(Option<SocketAddr>, Option<cluster_addr::etcd::Place>)> {
-    let mut asked = tokio::task::JoinSet::new();
+    let mut asked = tasks::Group::new();
     for peer in remembered.nodes.iter().copied().filter(|peer| *peer != node.peer) {
         let node = Arc::clone(node);
         asked.spawn(async move { node.peers.connect(peer).await.ok().map(|connection| connection.welcome) });

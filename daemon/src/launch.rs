@@ -20,6 +20,7 @@ use super::network;
 use super::node::Node;
 use super::peer::client::LAUNCH_TIMEOUT;
 use super::peer::protocol::{ISOLATION, PeerRequest, RESTART};
+use super::tasks;
 use super::{supervise, users};
 use api::{ApiError, EnvironmentFile, ErrorKind, JobFile, JobSpec, JobView, Prevented, RunRequest, unix_ms};
 
@@ -72,7 +73,7 @@ async fn run_here(node: &Arc<Node>, request: RunRequest) -> Result<JobView, ApiE
         // Users may be known to a server that is slow.
         Some(text) => {
             let name = node.name.clone();
-            let found = tokio::task::spawn_blocking(move || users::find(&text, &name)).await;
+            let found = tasks::spawn_blocking(move || users::find(&text, &name)).await;
             let (user, account) = found.map_err(ApiError::internal)??;
             env.extend(
                 account.into_iter().filter(|(name, _)| !env.iter().any(|(set, _)| set == name)).collect::<Vec<_>>(),

@@ -308,7 +308,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
     }
     let state = paths.root().to_owned();
     // systemd may be slow to answer while the machine boots.
-    tokio::task::spawn_blocking(move || {
+    let _unawaited = tasks::spawn_blocking(move || {
         for fault in doctor::examine(&doctor::Machine::own(Some(&state)).with_unit()) {
             tracing::warn!(remedy = fault.remedy, "{}", fault.sentence());
         }

@@ -10,6 +10,7 @@ use super::brief;
 use super::jobs::{LocalJob, Phase};
 use super::node::Node;
 use super::peer::protocol::PeerRequest;
+use super::tasks;
 use api::{ApiError, ErrorKind, Exit, HomeView, JobList, JobState, JobView};
 
 /// How long another node may take to list its jobs.
@@ -95,7 +96,7 @@ pub async fn find(node: &Arc<Node>, selector: &str) -> Result<Located, ApiError>
     let ((mut views, warnings), lost) = tokio::join!(everywhere(node), lost_views(node));
     views.extend(lost);
     views.retain(|view| view.state == JobState::Exited);
-    views.sort_by_key(|view| std::cmp::Reverse(view.finished_ms));
+    sys::sort::by_key(&mut views, |view| std::cmp::Reverse(view.finished_ms));
     let ended: Vec<_> = views
         .iter()
         .map(|view| Located { id: view.id.clone(), name: view.name.clone(), node: view.node.clone(), ended: true })
@@ -170,7 +171,7 @@ pub async fn current_node(node: &Arc<Node>, id: &str) -> Option<String> {
 
 /// Asks all nodes for their jobs, running or ended. Also returns a warning for each node that did not answer.
 pub async fn everywhere(node: &Arc<Node>) -> (Vec<JobView>, Vec<String>) {
-    let mut asked = tokio::task::JoinSet::new();
+    let mut asked = tasks::Group::new();
     let mut warnings = Vec::new();
     for member in node.members() {
         let NodeRecord { name, peer, .. } = &member.record;
@@ -200,13 +201,13 @@ pub async fn everywhere(node: &Arc<Node>) -> (Vec<JobView>, Vec<String>) {
             Err(error) => warnings.push(format!("node {name} does not answer: {error}")),
         }
     }
-    warnings.sort();
+    sys::sort::by(&mut warnings, Ord::cmp);
     (views, warnings)
 }
 
 /// The jobs of this node.
 pub async fn local_views(node: &Arc<Node>) -> Vec<JobView> {
-    let mut asked = tokio::task::JoinSet::new();
+    let mut asked = tasks::Group::new();
     for job in node.jobs.all() {
         asked.spawn(async move { job.view().await });
     }
@@ -230,7 +231,7 @@ pub async fn list(node: &Arc<Node>, all: bool) -> JobList {
         }
     }
     jobs.retain(|job| all || job.state != JobState::Exited);
-    jobs.sort_by(|a, b| (a.created_ms, &a.id).cmp(&(b.created_ms, &b.id)));
+    sys::sort::by(&mut jobs, |a, b| (a.created_ms, &a.id).cmp(&(b.created_ms, &b.id)));
     JobList { jobs: brief::listing(jobs), warnings }
 }
 

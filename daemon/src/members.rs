@@ -15,6 +15,7 @@ use super::peer::protocol::{Load, PeerRequest, Pong};
 use super::peer::{Acceptance, PeerError};
 use super::placement::Candidate;
 use super::restored;
+use super::tasks;
 use super::way_finder;
 use api::{ApiError, ErrorKind, NodeList, NodeView, NodeWay};
 
@@ -124,7 +125,7 @@ pub async fn ask_all(node: &Arc<Node>) -> Vec<(Member, Result<Pong, PeerError>)>
 }
 
 async fn ask(node: &Arc<Node>, members: Vec<Member>) -> Vec<(Member, Result<Pong, PeerError>)> {
-    let mut asked = tokio::task::JoinSet::new();
+    let mut asked = tasks::Group::new();
     for member in members {
         let node = Arc::clone(node);
         asked.spawn(async move {
@@ -192,7 +193,7 @@ pub async fn list(node: &Arc<Node>) -> NodeList {
         }
     };
     let mut nodes: Vec<_> = ask_all(node).await.into_iter().map(view).collect();
-    nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    sys::sort::by(&mut nodes, |a, b| a.name.cmp(&b.name));
     let clear = (node.peers.trust.acceptance() != Acceptance::Secured).then(|| CLEAR.to_owned());
     NodeList { nodes, warnings: stale.into_iter().chain(clear).collect() }
 }

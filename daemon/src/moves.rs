@@ -404,7 +404,7 @@ async fn prepare(node: &Arc<Node>, offer: &MoveOffer) -> Result<Arc<LocalJob>, S
         let machine = Arc::clone(&node.machine);
         let addresses: Vec<_> = offer.record.addresses().collect();
         let obstacles = move || addresses.into_iter().flat_map(|job| machine.obstacles(job)).collect::<Vec<_>>();
-        let obstacles = tokio::task::spawn_blocking(obstacles).await.unwrap_or_default();
+        let obstacles = tasks::spawn_blocking(obstacles).await.unwrap_or_default();
         if let Some(obstacle) = obstacles.iter().find(|obstacle| obstacle.breaks_connections) {
             return Err(faulty(crate::doctor::refusal(&obstacle.finding)));
         }

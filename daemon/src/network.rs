@@ -27,7 +27,7 @@ pub fn settle(node: &Node) {
         let own = |address: IpAddr| (address, if address.is_ipv4() { 32 } else { 128 });
         let is_known = |address: &IpAddr| prefixes.iter().any(|prefix| prefix.net.contains(address));
         networks.extend(addresses.into_iter().filter(|address| !is_known(address)).map(own));
-        networks.sort_unstable();
+        sys::sort::by(&mut networks, Ord::cmp);
         networks.dedup();
         node.machine.keep_network(&Needs { networks, ..between_nodes(node) })
     };

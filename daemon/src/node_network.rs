@@ -165,7 +165,7 @@ impl NodeNetwork {
         let networks = netlink.networks()?.into_iter().filter(of_uplink);
         let mut networks: Vec<_> =
             networks.filter_map(|(_, (address, length))| Some(IpNet::new(address, length).ok()?.trunc())).collect();
-        networks.sort_unstable();
+        sys::sort::by(&mut networks, Ord::cmp);
         networks.dedup();
         Ok(networks)
     }
@@ -219,7 +219,7 @@ impl NodeNetwork {
             except.extend(netlink.networks()?.into_iter().map(|(_, network)| network));
         }
         let mut except: Vec<_> = except.into_iter().filter_map(in_short).collect();
-        except.sort_unstable();
+        sys::sort::by(&mut except, Ord::cmp);
         except.dedup();
         let mut hop_for = |any: IpAddr| {
             let is_needed = needs.networks.iter().any(|(address, _)| address.is_ipv4() == any.is_ipv4());

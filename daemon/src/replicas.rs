@@ -20,7 +20,6 @@ use identity::Subject;
 use identity::authority::{self, Authority};
 use identity::credentials::write_private;
 use serde::{Deserialize, Serialize};
-use tokio::task::JoinSet;
 
 use super::cluster_file::remember;
 use super::directory::Place;
@@ -31,6 +30,7 @@ use super::migrate_directory;
 use super::node::{Member, Node};
 use super::peer::protocol::{PeerRequest, Pong};
 use super::peer::{Acceptance, PeerError};
+use super::tasks;
 use super::tokens;
 use api::{ApiError, ErrorKind};
 
@@ -119,7 +119,7 @@ struct TooSlow;
 /// Finds out whether an etcd can do what a cluster asks of it.
 async fn try_out(etcd: Etcd) -> anyhow::Result<()> {
     let etcd = Arc::new(etcd);
-    let mut askers = JoinSet::new();
+    let mut askers = tasks::Group::new();
     for _ in 0..ASKERS {
         let etcd = Arc::clone(&etcd);
         askers.spawn(async move {
@@ -152,7 +152,7 @@ fn choose(mut answers: Vec<(Member, Result<Pong, PeerError>)>, but: &Replicas) -
         .into_iter()
         .map(|(member, _)| (member.record.name, Replica { daemon: member.record.peer, votes: false }))
         .collect();
-    found.sort_by(|(one, _), (other, _)| one.cmp(other));
+    sys::sort::by(&mut found, |(one, _), (other, _)| one.cmp(other));
     found
 }
 

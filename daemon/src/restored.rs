@@ -90,7 +90,7 @@ fn step_back(node: &Node, at: SocketAddr) -> anyhow::Result<()> {
 /// # Errors
 /// When the former directory can't be put aside.
 pub async fn look_around(node: &Arc<Node>, remembered: &Remembered) -> anyhow::Result<Option<SocketAddr>> {
-    let mut asked = tokio::task::JoinSet::new();
+    let mut asked = tasks::Group::new();
     for peer in remembered.nodes.iter().copied().filter(|peer| *peer != node.peer) {
         let node = Arc::clone(node);
         asked.spawn(async move { tokio::time::timeout(LOOK, node.peers.ask::<Pong>(peer, &PeerRequest::Ping)).await });

@@ -401,7 +401,7 @@ fn prune(node: &Arc<Node>) {
         _ => None,
     };
     let mut jobs: Vec<_> = node.jobs.all().iter().filter_map(ended).collect();
-    jobs.sort_by_key(|(finished_ms, _)| std::cmp::Reverse(*finished_ms));
+    sys::sort::by_key(&mut jobs, |(finished_ms, _)| std::cmp::Reverse(*finished_ms));
     let mut bytes = 0;
     for (newer, (_, job)) in jobs.iter().enumerate() {
         bytes += output::stored_bytes(&job.paths.output());

@@ -7,12 +7,12 @@ use std::time::Duration;
 use api::{Finding, NodeAddress};
 use cluster_addr::records::EntryRecord;
 use ipnet::IpNet;
-use tokio::task::JoinSet;
 
 use super::network;
 use super::node::{INTERVAL, LIMIT, Member, Node};
 use super::path_mtu;
 use super::routes;
+use super::tasks;
 use super::tunnel_check;
 use super::ways::{NodeLinks, OtherNode, Reach, Ways};
 
@@ -63,7 +63,7 @@ pub async fn measure(node: Arc<Node>) {
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let mut measured = JoinSet::new();
+        let mut measured = tasks::Group::new();
         for member in node.members().into_iter().filter(|member| member.record.name != node.name && member.is_alive()) {
             let own = node.peer.ip();
             measured.spawn(async move { (member.record.name, path_mtu::measure(own, member.record.peer).await) });

@@ -143,7 +143,7 @@ fn hidden(control: &Path) -> Vec<PathBuf> {
     // The service has its socket in the last one.
     let mut hidden: Vec<_> = state.into_iter().chain(elsewhere.filter(is_private)).collect();
     hidden.push(api::DEFAULT_STATE.into());
-    hidden.sort();
+    sys::sort::by(&mut hidden, Ord::cmp);
     hidden.dedup();
     hidden
 }

@@ -7,6 +7,7 @@
 //! | descriptors | [`fds`], [`tty`], maps of their [`numbers`]; what the net plane's fast path takes: [`epoll`], [`unix`], [`lend`] |
 //! | networks | [`netlink`], [`tun`], [`packet`], [`neighbours`], [`capture`], [`ebpf`], [`intercept`], [`steering`], [`receive_offload`] |
 //! | namespaces | [`namespaces`], [`netns`], [`mounts`]; [`aside`], for those that only a process of its own can enter |
+//! | lists | [`sort`] |
 
 pub mod aside;
 pub mod capture;
@@ -35,6 +36,7 @@ pub mod process;
 pub mod ptrace;
 pub mod receive_offload;
 pub mod seccomp;
+pub mod sort;
 pub mod steering;
 pub mod sysv;
 pub mod tape;

@@ -56,7 +56,7 @@ fn parts(found: &Namespaces, system: &FileSystem, pid_of: &dyn Fn(u32) -> Option
     }
     let mut parts: Vec<Part> = Vec::new();
     let mut seen = HashSet::new();
-    shown.sort_by_key(|(path, ..)| path.len());
+    sys::sort::by_key(&mut shown, |(path, ..)| path.len());
     for (path, pid, mount) in shown {
         if seen.iter().any(|around: &Vec<u8>| below(path, around).is_some()) {
             continue;

@@ -145,7 +145,7 @@ fn in_order(lines: &[Line]) -> Vec<&Line> {
         let mut children: Vec<&Line> =
             lines.iter().rev().filter(|child| child.parent == line.id && child.id != line.id).collect();
         // What is within the place of another of the same parent was there before that covered it.
-        children.sort_by_key(|child| child.place.len());
+        sys::sort::by_key(&mut children, |child| child.place.len());
         next.extend(children);
     }
     ordered

@@ -253,7 +253,7 @@ fn address_of(device: &str) -> Option<IpAddr> {
 /// The address of a machine that has a single device with one.
 fn only_address() -> Option<IpAddr> {
     let mut devices: Vec<_> = addresses().filter(|(_, ip)| is_reachable(ip)).map(|(device, _)| device).collect();
-    devices.sort_unstable();
+    sys::sort::by(&mut devices, Ord::cmp);
     devices.dedup();
     if let [device] = &devices[..] { address_of(device) } else { None }
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use sha2::{Digest, Sha256};
+use ring::digest::{self, SHA256};
 use sys::netns::NetNamespace;
 
 use super::redis::{Connection, Reply};
@@ -166,7 +166,7 @@ pub fn download(namespace: NetNamespace, server: SocketAddr, size: usize, hash: 
 }
 
 fn download_once(connection: &mut Connection, size: usize, seen: &mut Downloaded) -> io::Result<[u8; 32]> {
-    let mut hasher = Sha256::new();
+    let mut hasher = digest::Context::new(&SHA256);
     let mut asked = 0;
     let mut received = 0;
     while received < size {
@@ -183,7 +183,7 @@ fn download_once(connection: &mut Connection, size: usize, seen: &mut Downloaded
         received += length;
         seen.parts.push((Instant::now(), length));
     }
-    Ok(hasher.finalize().into())
+    Ok(hasher.finish().as_ref().try_into().expect("SHA-256 has 32 bytes"))
 }
 
 /// Starts the client that subscribes and then only waits for `messages` messages; returns when it is subscribed.

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use sha2::{Digest, Sha256};
+use ring::digest::{SHA256, digest};
 use sys::capture::Sieve;
 use sys::netns::NetNamespace;
 
@@ -64,7 +64,7 @@ pub(super) fn run(settings: &Settings, interrupt: &Interrupt) -> anyhow::Result<
     settings.say(&format!("redis-server runs on node A at {server}"));
 
     let value = random_bytes(VALUE_SIZE, 1);
-    let hash: [u8; 32] = Sha256::digest(&value).into();
+    let hash: [u8; 32] = digest(&SHA256, &value).as_ref().try_into()?;
     expect_ok(&control.command(&[b"SET", VALUE.as_bytes(), &value])?)?;
     drop(value);
     fill(&mut control, settings, interrupt)?;

@@ -160,7 +160,7 @@ pub(in super::super) fn watch_file(fd: &OwnedFd, file: &OwnedFd, watch: &Inotify
 pub(in super::super) fn watch(fd: &OwnedFd, watches: &[InotifyWatch]) -> io::Result<()> {
     let mut watches: Vec<&InotifyWatch> = watches.iter().filter(|watch| watch.file.is_none()).collect();
     // The kernel gives the next free number from the one asked for.
-    watches.sort_by_key(|watch| watch.number);
+    sys::sort::by_key(&mut watches, |watch| watch.number);
     for watch in watches {
         let path = std::ffi::OsStr::from_bytes(&watch.path);
         events::inotify_watch(fd.as_fd(), path, watch.mask & SETTABLE, watch.number)?;
