@@ -100,11 +100,12 @@ impl Bridge {
     /// noted.
     pub(crate) fn freeze(&mut self, changed_only: bool) -> Result<BridgeImage, NetError> {
         self.sweep();
-        // In the order of their making, which is about that of their places in memory, here and at the target.
-        let mut keys: Vec<SocketKey> = self.sockets.keys().copied().collect();
+        // In the table's order: to look up each of thousands would take several times as long.
+        let (mut precopied, mut keys) = (Vec::new(), Vec::new());
+        for (&key, socket) in &self.sockets {
+            if changed_only && self.is_unchanged(key, socket) { &mut precopied } else { &mut keys }.push(key);
+        }
         keys.sort_unstable();
-        let (precopied, keys): (Vec<_>, Vec<_>) =
-            keys.into_iter().partition(|&key| changed_only && self.is_unchanged(key));
         for &key in &keys {
             self.enqueue(key);
         }
@@ -120,10 +121,15 @@ impl Bridge {
         let places = Places::default();
         self.drop_closed(&places);
         // Serving one socket may have changed another.
-        let precopied: Vec<SocketKey> = precopied.into_iter().filter(|&key| self.is_untouched(key)).collect();
-        let left_out: NumberSet<SocketKey> = precopied.iter().copied().collect();
-        let mut keys: Vec<SocketKey> = self.sockets.keys().copied().filter(|key| !left_out.contains(key)).collect();
+        let unchanged: NumberSet<SocketKey> = precopied.drain(..).collect();
+        keys.clear();
+        for (&key, socket) in &self.sockets {
+            if unchanged.contains(&key) && self.is_untouched(key, socket) { &mut precopied } else { &mut keys }
+                .push(key);
+        }
+        // In the order of their making, which is about that of their places in memory at the target.
         keys.sort_unstable();
+        precopied.sort_unstable();
         let sockets = keys.into_iter().map(|key| self.image(key, &places)).collect::<Result<Vec<_>, _>>()?;
         Ok(BridgeImage { next_key: self.next_key, sockets: sockets.into_iter().flatten().collect(), precopied })
     }
@@ -152,13 +158,13 @@ impl Bridge {
 
     /// Whether a socket hasn't changed since it was precopied. No byte has come to the pair, because the stack's socket
     /// wasn't touched. The program has written none, because that would have caused an event.
-    fn is_unchanged(&self, key: SocketKey) -> bool {
-        let (Some(socket), Some(precopied)) = (self.sockets.get(&key), self.precopied.get(&key)) else { return false };
-        self.is_untouched(key) && socket_image(key, socket, false, Waiting::default(), Waiting::default()) == *precopied
+    fn is_unchanged(&self, key: SocketKey, socket: &Socket) -> bool {
+        let is_same =
+            |image: &SocketImage| socket_image(key, socket, false, Waiting::default(), Waiting::default()) == *image;
+        self.is_untouched(key, socket) && self.precopied.get(&key).is_some_and(is_same)
     }
 
-    fn is_untouched(&self, key: SocketKey) -> bool {
-        let Some(socket) = self.sockets.get(&key) else { return false };
+    fn is_untouched(&self, key: SocketKey, socket: &Socket) -> bool {
         is_calm(socket)
             && socket.id().is_some_and(|id| self.stack.is_unchanged(id))
             && (self.queued.is_empty() || !self.queued.contains(&key))

@@ -5,11 +5,9 @@
 //! same whenever it is made: it can be made and sent while the stack runs. The stack remembers which of its sockets have not been touched
 //! since, and leaves them out of its image.
 
-use std::collections::HashMap;
-
 use serde::{Deserialize, Serialize};
 
-use super::slab::Slab;
+use super::slab::{Copies, Slab};
 use super::socket::{Kind, Socket};
 use super::{ImageError, Stack, StackImage};
 use crate::SocketId;
@@ -88,10 +86,8 @@ impl Stack {
 }
 
 /// Sockets that were precopied, gathered for the image that will lack them.
-///
-/// By place, not in a slab: a copy's place is a number that somebody sent, and nothing yet says how many there are.
 #[derive(Clone, Debug, Default)]
-pub struct PrecopiedSockets(HashMap<u32, SocketCopy>);
+pub struct PrecopiedSockets(Copies<Socket>);
 
 /// Former name of [`PrecopiedSockets`].
 #[deprecated(note = "renamed to `PrecopiedSockets`")]
@@ -100,7 +96,7 @@ pub type ToldSockets = PrecopiedSockets;
 impl PrecopiedSockets {
     /// Takes one in. Of those that had a place one after the other the last counts.
     pub fn add(&mut self, copy: SocketCopy) {
-        self.0.insert(copy.id().index(), copy);
+        self.0.add(copy.id().index(), copy.id().generation(), *copy.0);
     }
 }
 
@@ -110,11 +106,10 @@ impl StackImage {
     ///
     /// # Errors
     /// One is missing.
-    pub fn complete(&mut self, mut precopied: PrecopiedSockets) -> Result<(), ImageError> {
+    pub fn complete(&mut self, precopied: PrecopiedSockets) -> Result<(), ImageError> {
         let Some(rest) = self.rest.take() else { return Ok(()) };
         let incomplete = |slot| ImageError::Corrupt(format!("the socket at place {slot} was never copied"));
-        let take = |slot| precopied.0.remove(&slot).map(|SocketCopy(socket)| (socket.id.generation(), *socket));
-        self.sockets = Slab::complete(rest, take).map_err(incomplete)?;
+        self.sockets = Slab::complete(rest, precopied.0).map_err(incomplete)?;
         Ok(())
     }
 }

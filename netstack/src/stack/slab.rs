@@ -1,5 +1,7 @@
 //! Numbered places that remember how often they were used.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 /// A vector with holes. A place that is used again has a new generation, so that old names don't fit.
@@ -31,6 +33,44 @@ pub(crate) struct Rest<T> {
     free: Vec<u32>,
 }
 
+/// Values that were precopied, most of them where they will be in the slab: thousands would take milliseconds to move.
+#[derive(Clone, Debug)]
+pub(crate) struct Copies<T> {
+    places: Vec<Place<T>>,
+    /// Those far beyond the others. An index is a number that somebody sent, and must not decide how much memory is taken.
+    far: BTreeMap<u32, Place<T>>,
+    added: usize,
+}
+
+impl<T> Place<T> {
+    fn empty() -> Place<T> {
+        Place { generation: 0, value: None, precopied: false }
+    }
+}
+
+impl<T> Default for Copies<T> {
+    fn default() -> Self {
+        Copies { places: Vec::new(), far: BTreeMap::new(), added: 0 }
+    }
+}
+
+impl<T> Copies<T> {
+    /// Of those that have one index the last counts.
+    pub(crate) fn add(&mut self, index: u32, generation: u32, value: T) {
+        /// So many places may be empty, beside one for each value.
+        const SLACK: usize = 1024;
+        self.added += 1;
+        let place = Place { generation, value: Some(value), precopied: false };
+        if index as usize > 2 * self.added + SLACK {
+            self.far.insert(index, place);
+            return;
+        }
+        self.far.remove(&index);
+        self.places.resize_with(self.places.len().max(index as usize + 1), Place::empty);
+        self.places[index as usize] = place;
+    }
+}
+
 impl<T> Default for Slab<T> {
     fn default() -> Self {
         Slab { places: Vec::new(), free: Vec::new() }
@@ -41,7 +81,7 @@ impl<T> Slab<T> {
     /// Puts a value into a free place. Returns its index and generation.
     pub(crate) fn insert(&mut self, make: impl FnOnce(u32, u32) -> T) -> u32 {
         let index = self.free.pop().unwrap_or_else(|| {
-            self.places.push(Place { generation: 0, value: None, precopied: false });
+            self.places.push(Place::empty());
             u32::try_from(self.places.len() - 1).expect("fewer sockets than 2^32")
         });
         let place = &mut self.places[index as usize];
@@ -98,9 +138,8 @@ impl<T> Slab<T> {
         }
     }
 
-    /// The whole slab: the rest, and the values with their generations that `take` has of what was precopied. Fails with the index of
-    /// a place that is missing or there twice.
-    pub(crate) fn complete(rest: Rest<T>, mut take: impl FnMut(u32) -> Option<(u32, T)>) -> Result<Slab<T>, u32> {
+    /// The whole slab: the rest, and those of the copies that it names. Fails with the index of a place that is missing or there twice.
+    pub(crate) fn complete(rest: Rest<T>, copies: Copies<T>) -> Result<Slab<T>, u32> {
         let Rest { places: count, precopied, others, free } = rest;
         if precopied.len() + others.len() != count as usize {
             return Err(count);
@@ -109,11 +148,14 @@ impl<T> Slab<T> {
         let mut is_set = vec![false; count as usize];
         let mut set =
             |index: u32| is_set.get_mut(index as usize).is_some_and(|is_set| !std::mem::replace(is_set, true));
-        let mut places = Vec::new();
-        places.resize_with(count as usize, || Place { generation: 0, value: None, precopied: false });
-        for index in precopied {
-            let (generation, value) = take(index).filter(|_| set(index)).ok_or(index)?;
-            places[index as usize] = Place { generation, value: Some(value), precopied: false };
+        let Copies { mut places, far, added: _ } = copies;
+        places.resize_with(count as usize, Place::empty);
+        for (index, place) in far.into_iter().filter(|(index, _)| *index < count) {
+            places[index as usize] = place;
+        }
+        if let Some(index) = precopied.into_iter().find(|&index| !set(index) || places[index as usize].value.is_none())
+        {
+            return Err(index);
         }
         for (index, place) in others {
             if !set(index) {
@@ -144,5 +186,27 @@ impl<T> Slab<T> {
         free.len() == self.free.len()
             && free.len() == holes
             && free.iter().all(|&index| self.places.get(index as usize).is_some_and(|place| place.value.is_none()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_copy_of_each_place_completes_a_slab_in_whatever_order_they_came() {
+        let mut slab = Slab::default();
+        for value in 0..5000u32 {
+            slab.insert(|_, _| value);
+            slab.mark_precopied(value);
+        }
+        let mut copies = Copies::default();
+        copies.add(4000, 0, 1);
+        copies.add(u32::MAX, 0, 1);
+        assert!(copies.places.is_empty());
+        assert_eq!(Slab::complete(slab.rest(), copies.clone()).err(), Some(0));
+        (0..5000).rev().filter(|index| *index != 4000).chain([4000]).for_each(|index| copies.add(index, 0, index));
+        let whole = Slab::complete(slab.rest(), copies).expect("all are there");
+        assert!(whole.iter().eq(slab.iter()));
     }
 }
