@@ -6,11 +6,12 @@
 //! for can happen, and stopped again once it has. When that takes too long the error says who waits for what; the thread itself is
 //! let go by [`sys::ptrace::release_late`].
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::time::{Duration, Instant};
 
 use sys::Pid;
+use sys::numbers::{NumberMap, NumberSet};
 use sys::proc::Place;
 use sys::ptrace::{Progress, Seized, Stopped, pause, release_late};
 
@@ -66,16 +67,30 @@ fn try_stop(inside: &Inside, only: Option<u32>) -> Result<Vec<Frozen>> {
     // Declared in this order so that on an early return those that stand still go first: the others may wait for them.
     let mut running: Vec<Seized> = Vec::new();
     let mut stopped: Vec<Stopped> = Vec::new();
-    let mut known: HashSet<Pid> = HashSet::new();
-    loop {
-        let listed = list(inside, only)?;
-        if !seize_new(inside, &listed, &mut known, &mut running)? {
-            // What a single process has made meanwhile stands still too.
-            let listed = if only.is_some() { list(inside, None)? } else { listed };
-            return collect(inside, &listed, stopped);
-        }
+    let mut known: NumberSet<Pid> = NumberSet::default();
+    let mut listed = list(inside, only)?;
+    while seize_new(inside, &listed, &mut known, &mut running)? {
         wait_all(inside, &mut running, &mut stopped, &mut known)?;
+        if !is_complete(inside, only, &listed, &stopped) {
+            listed = list(inside, only)?;
+        }
     }
+    // What a single process has made meanwhile stands still too.
+    if only.is_some() {
+        listed = list(inside, None)?;
+    }
+    collect(inside, &listed, stopped)
+}
+
+/// Whether just the listed threads stand still, and there are no others. To count thousands is quicker than to list them again.
+fn is_complete(inside: &Inside, only: Option<u32>, listed: &[Listed], stopped: &[Stopped]) -> bool {
+    let stopped: NumberSet<Pid> = stopped.iter().map(Stopped::thread).collect();
+    let is_whole = |(process, threads): &Listed| {
+        threads.iter().all(|(_, tid)| stopped.contains(tid))
+            && inside.proc.thread_count(*process).is_ok_and(|count| count == threads.len())
+    };
+    let numbers = listed.iter().map(|(process, _)| *process);
+    listed.iter().all(is_whole) && (only.is_some() || inside.processes().is_ok_and(|now| now.into_iter().eq(numbers)))
 }
 
 /// A process with its threads, each by the job's number and by ours.
@@ -94,9 +109,14 @@ fn list(inside: &Inside, only: Option<u32>) -> Result<Vec<Listed>> {
     Ok(processes.into_iter().map(threads).collect())
 }
 
-/// Traces what isn't traced yet. Says whether there was anything.
-fn seize_new(inside: &Inside, listed: &[Listed], known: &mut HashSet<Pid>, running: &mut Vec<Seized>) -> Result<bool> {
-    let mut found = false;
+/// Traces what isn't traced yet, and asks it to stop. Says whether there was anything.
+fn seize_new(
+    inside: &Inside,
+    listed: &[Listed],
+    known: &mut NumberSet<Pid>,
+    running: &mut Vec<Seized>,
+) -> Result<bool> {
+    let before = running.len();
     for &(process, ref threads) in listed {
         for &(thread, tid) in threads {
             if known.contains(&tid) {
@@ -104,17 +124,20 @@ fn seize_new(inside: &Inside, listed: &[Listed], known: &mut HashSet<Pid>, runni
             }
             match Seized::new(tid) {
                 Ok(seized) => {
-                    seized.interrupt().map_err(|error| Error::process(process, "stopping a thread", error))?;
                     known.insert(tid);
                     running.push(seized);
-                    found = true;
                 }
                 Err(error) if has_ended(inside, process, thread, &error) => {}
                 Err(error) => return Err(Error::process(process, "tracing a thread", error)),
             }
         }
     }
-    Ok(found)
+    // Until here the job runs.
+    running[before..]
+        .iter()
+        .try_for_each(Seized::interrupt)
+        .map_err(|error| Error::system("stopping a thread", error))?;
+    Ok(running.len() > before)
 }
 
 fn has_ended(inside: &Inside, process: u32, thread: u32, error: &io::Error) -> bool {
@@ -127,7 +150,7 @@ fn wait_all(
     inside: &Inside,
     running: &mut Vec<Seized>,
     stopped: &mut Vec<Stopped>,
-    known: &mut HashSet<Pid>,
+    known: &mut NumberSet<Pid>,
 ) -> Result<()> {
     let mut progress = Instant::now();
     while !running.is_empty() {
@@ -175,7 +198,7 @@ fn stuck(inside: &Inside, seized: &Seized) -> Error {
 
 /// Sorts threads into their processes.
 fn collect(inside: &Inside, listed: &[Listed], stopped: Vec<Stopped>) -> Result<Vec<Frozen>> {
-    let mut by_thread: HashMap<Pid, Stopped> = stopped.into_iter().map(|thread| (thread.thread(), thread)).collect();
+    let mut by_thread: NumberMap<Pid, Stopped> = stopped.into_iter().map(|thread| (thread.thread(), thread)).collect();
     let now_ns = inside.clocks().monotonic_ns;
     // Every thread has those of init; asked for once, if at all.
     let mut known = None;

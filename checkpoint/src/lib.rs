@@ -48,6 +48,7 @@ pub mod nested;
 mod network_obstacles;
 pub mod offer;
 mod own_namespaces;
+mod parallel;
 mod partial;
 mod posix_timers;
 mod restore;

@@ -8,9 +8,9 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::MetadataExt;
 
 use sys::netlink::Netlink;
+use sys::proc::namespace;
 use sys::tape::Tape;
 use sys::{Pid, libc, vm};
 
@@ -37,21 +37,16 @@ impl Found {
     pub fn new(init: Pid) -> io::Result<Found> {
         let mut jobs = [0; KINDS.len()];
         for (inode, (name, _)) in jobs.iter_mut().zip(KINDS) {
-            *inode = namespace_of(init, name)?;
+            *inode = namespace(init, name)?;
         }
         Ok(Found { jobs, all: Vec::new() })
     }
 }
 
-/// The inode of a namespace that a process is in.
-fn namespace_of(pid: Pid, name: &str) -> io::Result<u64> {
-    std::fs::metadata(format!("/proc/{pid}/ns/{name}")).map(|file| file.ino())
-}
-
 /// Why a namespace of a process can't be made anew. `name` is one of [`KINDS`].
 pub(crate) fn obstacle(inside: &Inside, process: u32, name: &str) -> Option<String> {
     let pid = inside.pids.outside(process).ok()?;
-    if namespace_of(pid, name).ok()? == namespace_of(inside.init, name).ok()? {
+    if namespace(pid, name).ok()? == namespace(inside.init, name).ok()? {
         return None;
     }
     match name {
@@ -75,7 +70,7 @@ pub(crate) fn dump(pid: Pid, living: u32, found: &mut Found) -> Result<Vec<u32>>
     let mut indexes = Vec::new();
     let Found { jobs, all: known } = found;
     for ((name, kind), jobs) in KINDS.into_iter().zip(jobs) {
-        let inode = namespace_of(pid, name).map_err(failed)?;
+        let inode = namespace(pid, name).map_err(failed)?;
         if inode == *jobs {
             continue;
         }

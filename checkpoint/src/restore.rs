@@ -6,6 +6,7 @@
 
 mod thread;
 
+use std::cell::OnceCell;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
 
@@ -21,13 +22,14 @@ use crate::dump::SIGNAL_SET_BYTES;
 use crate::error::{Error, Result};
 use crate::filters;
 use crate::image::{
-    LiveProcess, MemoryFields, PosixTimer, ProcessImage, ProcessState, SignalAction, TreeImage, WorkingDirectory,
+    LiveProcess, MemoryFields, PosixTimer, ProcessImage, ProcessState, SignalAction, ThreadImage, TreeImage,
+    WorkingDirectory,
 };
 use crate::memory::KEYS;
 use crate::nested::make::Made;
 use crate::offer::Clocks;
 use crate::posix_timers;
-use crate::sandbox::Inside;
+use crate::sandbox::{INIT, Inside};
 use crate::stubs::{Stub, Stubs};
 
 pub(crate) use thread::{set_identity, set_same_users};
@@ -43,22 +45,30 @@ const TIMER_IDS_MAX: u32 = 1 << 16;
 pub(crate) fn processes(stubs: &mut Stubs, tree: &TreeImage, xstate: &[XstateComponent], nested: &Made) -> Result<()> {
     let settings: Vec<_> = alive(tree).map(|(image, live)| (image.process, settings(live))).collect();
     stubs.run_each(&settings, "setting its signal handlers")?;
-    let (mut last, mut timers) = (Vec::new(), Vec::new());
+    let inherited = Inherited::read(&stubs.inside);
+    let inside = stubs.inside.clone();
+    let loader = thread::Loader { inside: &inside, frozen_at: tree.clocks, components: xstate, here: OnceCell::new() };
+    let (mut last, mut timers, mut leaders) = (Vec::new(), Vec::new(), Vec::new());
     for (image, live) in alive(tree) {
         let limits = make_room(stubs.get(image.process)?, live)
             .map_err(|error| Error::process(image.process, "reading the limits of this node", error))?;
-        process(stubs, image, live, tree, xstate, nested)?;
-        let mut tape = Tape::new();
+        let (leader, mut tape) = process(stubs, image, live, tree, nested, &loader)?;
+        leaders.extend(leader.map(|leader| (image.process, leader)));
+        inherited.replace(&stubs.inside, image.process, live)?;
         set_after_identity(&mut tape, live);
         timers.push(create_timers(&mut tape, live, &stubs.inside)?);
         set_limits(&mut tape, &limits);
         last.push((image.process, tape));
     }
-    let results = stubs.run_each(&last, "making its timers and setting its limits")?;
+    let results = stubs.run_each(&last, "setting its identity, timers and limits")?;
     for (((process, _), timers), results) in last.iter().zip(timers).zip(results) {
         if let Some((id, _)) = timers.iter().find(|(id, place)| results.data(*place, 4) != id.to_ne_bytes()) {
             return Err(Error::Refused(format!("its kernel gives timer {id} of process {process} another number")));
         }
+    }
+    for (process, image) in leaders {
+        let stub = stubs.get(process)?;
+        loader.load(process, &mut stub.leader, stub.region, image)?;
     }
     Ok(())
 }
@@ -71,16 +81,16 @@ pub(crate) fn alive(image: &TreeImage) -> impl Iterator<Item = (&ProcessImage, &
     })
 }
 
-/// Filters, namespaces and threads of a process, and what is set from outside.
-fn process(
+/// Filters, namespaces and threads of a process. Returns what [`thread::set_up`] leaves to do.
+fn process<'a>(
     stubs: &mut Stubs,
     image: &ProcessImage,
-    live: &LiveProcess,
+    live: &'a LiveProcess,
     tree: &TreeImage,
-    xstate: &[XstateComponent],
     nested: &Made,
-) -> Result<()> {
-    let (frozen_at, filters) = (tree.clocks, tree.filters.as_slice());
+    loader: &thread::Loader<'_>,
+) -> Result<(Option<&'a ThreadImage>, Tape)> {
+    let filters = tree.filters.as_slice();
     let inside = stubs.inside.clone();
     let stub = stubs.get(image.process)?;
     // What is installed now, all threads to come have from the first.
@@ -117,19 +127,38 @@ fn process(
             thread::set_places(stub, thread.thread, places, live.root_directory.as_bytes())?;
         }
     }
-    let now_ns = inside.clocks().monotonic_ns;
-    let passed_ns = u64::try_from(now_ns - frozen_at.monotonic_ns).unwrap_or_default();
-    let identity = thread::Identity { users, namespaces: &tree.layout.namespaces };
-    thread::restore(stub, &live.threads, &inside.calls, (now_ns, passed_ns), xstate, &identity)?;
-    let here = Place::Process(image.process);
-    let write = |file: &str, content: String| {
-        inside
-            .proc
-            .write(here, file, content.as_bytes())
-            .map_err(|error| Error::process(image.process, format!("setting its {file}"), error))
-    };
-    write("oom_score_adj", live.oom_score_adjust.to_string())?;
-    write("coredump_filter", format!("{:#x}", live.coredump_filter))
+    thread::set_up(stub, &live.threads, &thread::Identity { users, namespaces: &tree.layout.namespaces }, loader)
+}
+
+/// What all stubs have from init, of the settings that are made through /proc.
+struct Inherited {
+    oom_score_adjust: Option<i32>,
+    coredump_filter: Option<u32>,
+}
+
+impl Inherited {
+    fn read(inside: &Inside) -> Inherited {
+        let read = |file| inside.proc.read_text(Place::Process(INIT), file).unwrap_or_default();
+        Inherited {
+            oom_score_adjust: read("oom_score_adj").trim().parse().ok(),
+            coredump_filter: u32::from_str_radix(read("coredump_filter").trim(), 16).ok(),
+        }
+    }
+
+    /// Sets those that a process has otherwise.
+    fn replace(&self, inside: &Inside, process: u32, live: &LiveProcess) -> Result<()> {
+        let write = |file: &str, content: String| {
+            let written = inside.proc.write(Place::Process(process), file, content.as_bytes());
+            written.map_err(|error| Error::process(process, format!("setting its {file}"), error))
+        };
+        if self.oom_score_adjust != Some(live.oom_score_adjust) {
+            write("oom_score_adj", live.oom_score_adjust.to_string())?;
+        }
+        if self.coredump_filter != Some(live.coredump_filter) {
+            write("coredump_filter", format!("{:#x}", live.coredump_filter))?;
+        }
+        Ok(())
+    }
 }
 
 /// Raises the hard limits to those that the process had: some depend on how much memory a node has, and a process that has given up its
@@ -461,8 +490,28 @@ fn create_timers(tape: &mut Tape, live: &LiveProcess, inside: &Inside) -> Result
     Ok(created)
 }
 
-/// What must wait until the process is about to run: pending signals, running timers.
-pub(crate) fn start_clocks(stub: &mut Stub, live: &LiveProcess, frozen_at: Clocks, now: Clocks) -> Result<()> {
+/// What must wait until these processes are about to run: pending signals, running timers.
+pub(crate) fn start_clocks(stubs: &mut Stubs, processes: &[(u32, &LiveProcess)], frozen_at: Clocks) -> Result<()> {
+    let now = stubs.inside.clocks();
+    let mut tapes = Vec::with_capacity(processes.len());
+    for &(process, live) in processes {
+        tapes.push((process, signals_and_timers(stubs.get(process)?.own_number(), live, frozen_at, now)));
+    }
+    stubs.run_each(&tapes, "starting its timers")?;
+    for &(process, live) in processes {
+        let stub = stubs.get(process)?;
+        for thread in live.threads.iter().filter(|thread| !thread.pending.is_empty()) {
+            let mut tape = Tape::new();
+            let number = thread.numbers.last().copied().unwrap_or(thread.thread);
+            queue(&mut tape, stub.own_number(), Some(number), &thread.pending);
+            stub.run_on(thread.thread, &tape, "queueing a thread's signals")?;
+        }
+    }
+    Ok(())
+}
+
+/// For the process that has this number for itself.
+fn signals_and_timers(number: u32, live: &LiveProcess, frozen_at: Clocks, now: Clocks) -> Tape {
     let mut tape = Tape::new();
     // Children that were made and ended during the restore have left a SIGCHLD, which isn't the program's; what was done to
     // terminals, and leaders of sessions that have gone meanwhile, have left others.
@@ -473,7 +522,6 @@ pub(crate) fn start_clocks(stub: &mut Stub, live: &LiveProcess, frozen_at: Clock
     for _ in left {
         tape.syscall(libc::SYS_rt_sigtimedwait, &[set.into(), 0.into(), at_once.into(), SIGNAL_SET_BYTES.into()]);
     }
-    let number = stub.own_number();
     queue(&mut tape, number, None, &live.pending);
 
     let passed_us = u64::try_from(now.monotonic_ns - frozen_at.monotonic_ns).unwrap_or_default() / 1000;
@@ -500,13 +548,7 @@ pub(crate) fn start_clocks(stub: &mut Stub, live: &LiveProcess, frozen_at: Clock
     if live.locks_memory_to_come != 0 {
         tape.syscall(libc::SYS_mlockall, &[live.locks_memory_to_come.into()]);
     }
-    stub.run(&tape, "starting its timers")?;
-    for thread in live.threads.iter().filter(|thread| !thread.pending.is_empty()) {
-        let mut tape = Tape::new();
-        queue(&mut tape, number, Some(thread.numbers.last().copied().unwrap_or(thread.thread)), &thread.pending);
-        stub.run_on(thread.thread, &tape, "queueing a thread's signals")?;
-    }
-    Ok(())
+    tape
 }
 
 /// The signal of an interval timer, as the kernel sends it.

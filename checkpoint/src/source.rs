@@ -6,6 +6,7 @@ use std::marker::PhantomData;
 use std::os::fd::{BorrowedFd, OwnedFd, RawFd};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
 use sys::libc;
@@ -16,7 +17,7 @@ use sys::tape::{Region, Results, Tape};
 use crate::descriptors::calm::Calm;
 use crate::descriptors::unaccepted::Taken;
 use crate::descriptors::{self, Preview, QueueDirectory, Tapes, TreeDescriptors};
-use crate::dump::{self, Reader};
+use crate::dump::{self, Answered, Asked, Facts, Reader};
 use crate::early_threads;
 use crate::error::{Error, Result};
 use crate::external::External;
@@ -373,6 +374,24 @@ impl Source {
         Ok(image)
     }
 
+    /// Gives each frozen process a region to run tapes in.
+    fn install_regions(&mut self) -> Result<()> {
+        let mut lacking: Vec<&mut Held> = self.frozen.iter_mut().filter(|held| held.region.is_none()).collect();
+        let mut leaders = lacking.iter_mut().map(|held| held.frozen.leader()).collect::<Result<Vec<_>>>()?;
+        let regions = Region::install_each(&mut leaders, REGION_AT);
+        // Each one that is there must be known, to be removed again.
+        let mut outcome = Ok(());
+        for (held, region) in lacking.into_iter().zip(regions) {
+            match region {
+                Ok(region) => held.region = Some(region),
+                Err(error) => {
+                    outcome = Err(Error::process(held.frozen.process, "mapping pages to run calls in", error))
+                }
+            }
+        }
+        outcome
+    }
+
     fn dump_processes(
         &mut self,
         external: &dyn External,
@@ -380,19 +399,8 @@ impl Source {
         layout: &Layout,
         reader: Reader,
     ) -> Result<TreeImage> {
-        let mut by_number = BTreeMap::new();
-        for held in &mut self.frozen {
-            let number = held.frozen.process;
-            let leader = held.frozen.leader()?;
-            let region = match held.region {
-                Some(region) => region,
-                // All its threads stand still: none of them forks.
-                None => Region::install(leader, REGION_AT, false)
-                    .map_err(|error| Error::process(number, "mapping pages to run calls in", error))?,
-            };
-            held.region = Some(region);
-            by_number.insert(number, held);
-        }
+        self.install_regions()?;
+        let mut by_number: BTreeMap<_, _> = self.frozen.iter_mut().map(|held| (held.frozen.process, held)).collect();
         let facts = reader.facts();
         let processes: Vec<descriptors::Process> =
             living.iter().map(|p| descriptors::Process { process: p.process, pid: p.pid }).collect();
@@ -425,6 +433,10 @@ impl Source {
             namespaces: own_namespaces::Found::new(self.inside.init)
                 .map_err(|error| Error::system("reading the job's namespaces", error))?,
         };
+        let mut answered = ask(&mut by_number, &facts)?;
+        self.clocks = self.inside.clocks();
+        let expired = answered.iter().map(|(process, answered)| (*process, answered.expired_timers()));
+        self.timers.extend(expired.filter(|(_, timers)| !timers.is_empty()));
         let mut images = Vec::new();
         let mut last_pid = 1;
         for process in self.inside.processes()? {
@@ -432,8 +444,8 @@ impl Source {
                 Some(held) => {
                     let region = held.region.ok_or(Error::Gone)?;
                     // A process that was killed meanwhile is in no list any more.
-                    let facts = facts.iter().find(|(number, _)| *number == process).ok_or(Error::Gone)?.1?;
-                    dump::process(&mut context, &mut held.frozen, region, facts)?
+                    let answered = answered.remove(&process).ok_or(Error::Gone)?;
+                    dump::process(&mut context, &mut held.frozen, region, answered)?
                 }
                 None => {
                     let stat = match self.inside.proc.stat(Place::Process(process)) {
@@ -449,11 +461,6 @@ impl Source {
                 }
             };
             if let ProcessState::Alive(live) = &image.state {
-                let rests = |timer: &&PosixTimer| timer.expired > 0;
-                let timers: Vec<PosixTimer> = live.posix_timers.iter().filter(rests).copied().collect();
-                if !timers.is_empty() {
-                    self.timers.push((process, timers));
-                }
                 last_pid = live.threads.iter().map(|thread| thread.thread).fold(last_pid, u32::max);
             }
             last_pid = last_pid.max(process);
@@ -615,10 +622,39 @@ impl Tapes for SourceTapes<'_, '_> {
         Ok(tape.run(held.frozen.leader().map_err(io::Error::other)?, region)?)
     }
 
+    fn run_each(&mut self, tapes: &[(u32, Tape)], what: &'static str) -> Result<Vec<Results>> {
+        let mut all: BTreeMap<u32, &mut Held> =
+            self.0.iter_mut().map(|(process, held)| (*process, &mut **held)).collect();
+        let mut runs = Vec::with_capacity(tapes.len());
+        for (process, tape) in tapes {
+            let held = all.remove(process).ok_or(Error::Gone)?;
+            let region = held.region.ok_or(Error::Gone)?;
+            runs.push((held.frozen.leader()?, region, tape));
+        }
+        let results = sys::tape::run_each(&mut runs).into_iter().zip(tapes);
+        results.map(|(result, (process, _))| result.map_err(|error| Error::process(*process, what, error))).collect()
+    }
+
     /// A process at the source can't fetch descriptors of ours.
     fn import(&mut self, _: u32, _: BorrowedFd<'_>) -> io::Result<RawFd> {
         Err(io::ErrorKind::Unsupported.into())
     }
+}
+
+/// Asks all processes for what only they know.
+fn ask(all: &mut BTreeMap<u32, &mut Held>, facts: &Receiver<(u32, Result<Facts>)>) -> Result<BTreeMap<u32, Answered>> {
+    let (mut asked, mut tapes) = (Vec::with_capacity(all.len()), Vec::with_capacity(all.len()));
+    for (process, facts) in facts {
+        let held = all.get_mut(&process).ok_or(Error::Gone)?;
+        let (questions, tape) = Asked::new(&mut held.frozen, held.region.ok_or(Error::Gone)?, facts?)?;
+        asked.push((process, questions));
+        tapes.push((process, tape));
+    }
+    let results = SourceTapes(all).run_each(&tapes, "asking it")?;
+    let answer = |((process, asked), results): ((u32, Asked), Results)| {
+        Ok((process, asked.answer(&mut all.get_mut(&process).ok_or(Error::Gone)?.frozen, results)?))
+    };
+    asked.into_iter().zip(results).map(answer).collect()
 }
 
 /// Notes of which processes that are stopped their parents have been told.

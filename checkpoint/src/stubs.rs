@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use sys::Pid;
 use sys::clone::CloneArguments;
 use sys::libc;
+use sys::numbers::NumberSet;
 use sys::proc::{Place, Proc};
 use sys::process::PidNamespace;
 use sys::ptrace::{Seized, Stopped};
@@ -460,6 +461,16 @@ impl Stubs {
         }
         stub.kernel = placed;
         Ok(())
+    }
+
+    /// Takes the regions out of these processes, and leaves their first threads ready to run.
+    pub fn remove_regions(&mut self, processes: &[u32]) -> Result<()> {
+        let meant: NumberSet<u32> = processes.iter().copied().collect();
+        let mut stubs: Vec<&mut Stub> = self.stubs.values_mut().filter(|stub| meant.contains(&stub.process)).collect();
+        let regions: Vec<Region> = stubs.iter().map(|stub| stub.region).collect();
+        let mut leaders: Vec<&mut Stopped> = stubs.iter_mut().map(|stub| &mut stub.leader).collect();
+        let mut removed = Region::remove_each(&mut leaders, &regions).into_iter().zip(&stubs);
+        removed.try_for_each(|(removed, stub)| removed.map_err(step(stub.process, "taking our pages away")))
     }
 
     /// Runs a tape in init.

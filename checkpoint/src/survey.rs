@@ -25,6 +25,7 @@ use crate::nested::look::{JobPaths, Look};
 use crate::network_obstacles::{self, DEVICES_OF_A_JOB};
 use crate::offer::{Offer, ProcessSummary, RequiredFile, WrittenFile};
 use crate::own_namespaces;
+use crate::parallel;
 use crate::restore;
 use crate::sandbox::{INIT, Inside};
 use crate::shm;
@@ -38,14 +39,13 @@ const CLOCKS_APART_NS: i64 = 2_000_000_000;
 impl Inside {
     /// The processes that have an address space of their own, parents first.
     pub fn living(&self) -> Result<Vec<TrackedProcess>> {
-        let mut living = Vec::new();
-        for process in self.processes()? {
-            let Ok(stat) = self.proc.stat(Place::Process(process)) else { continue };
-            let Some(thread) = self.living_thread(process, &stat) else { continue };
-            let Ok(pid) = self.pids.outside(thread) else { continue };
+        let look = |&process: &u32| {
+            let stat = self.proc.stat(Place::Process(process)).ok()?;
+            let pid = self.pids.outside(self.living_thread(process, &stat)?).ok()?;
             let terminal = terminals::number(&stat);
-            living.push(TrackedProcess { process, parent: stat.parent, session: stat.session, terminal, pid });
-        }
+            Some(TrackedProcess { process, parent: stat.parent, session: stat.session, terminal, pid })
+        };
+        let mut living: Vec<_> = parallel::map(&self.processes()?, look).into_iter().flatten().collect();
         // A child of vfork borrows its parent's memory until it executes a program.
         let pids: HashMap<u32, Pid> = living.iter().map(|p| (p.process, p.pid)).collect();
         living.retain(|process| pids.get(&process.parent).is_none_or(|parent| !share_memory(*parent, process.pid)));

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use sys::libc;
 use sys::proc::Place;
 use sys::process::XstateComponent;
+use sys::ptrace::Stopped;
 use sys::tape::Tape;
 
 use crate::births::{self, Born, Step};
@@ -17,7 +18,7 @@ use crate::descriptors::{self, Early, Preview, Restorer};
 use crate::early_threads;
 use crate::error::{Error, Result};
 use crate::external::ExternalKey;
-use crate::image::{ProcessImage, ProcessState, TreeImage, VERSION, VERSION_FIRST};
+use crate::image::{LiveProcess, ProcessImage, ProcessState, TreeImage, VERSION, VERSION_FIRST};
 use crate::init::protocol::Root;
 use crate::memory::{Filler, Layout, ProcessLayout};
 use crate::namespace_settings;
@@ -29,7 +30,7 @@ use crate::restore::{self, alive};
 use crate::sandbox::{Control, Sandbox};
 use crate::shm;
 use crate::stand_ins::{self, StandIns};
-use crate::stubs::Stubs;
+use crate::stubs::{Stub, Stubs};
 use crate::survey;
 use crate::sysv;
 use crate::terminals::Terminals;
@@ -440,13 +441,7 @@ impl Target {
 
     fn join(&mut self, process: u32, group: u32) -> Result<()> {
         let number = self.stubs.number_for(process, group);
-        let stat = self
-            .stubs
-            .inside
-            .proc
-            .stat(Place::Process(process))
-            .map_err(|error| Error::process(process, "reading its stat", error))?;
-        if stat.group == group {
+        if self.group_of(process)? == group {
             return Ok(());
         }
         let mut tape = Tape::new();
@@ -456,6 +451,15 @@ impl Target {
         tape.require(libc::SYS_setpgid, &[0.into(), number.into()]);
         self.stubs.get(process)?.run(&tape, "joining its process group")?;
         Ok(())
+    }
+
+    fn group_of(&mut self, process: u32) -> Result<u32> {
+        let outside = sys::process::group(self.stubs.get(process)?.pid);
+        let inside = &self.stubs.inside;
+        // Only /proc knows the number of a group whose leader has gone.
+        let group = outside.and_then(|group| inside.pids.inside(group));
+        let group = group.or_else(|_| inside.proc.stat(Place::Process(process)).map(|stat| stat.group));
+        group.map_err(|error| Error::process(process, "reading its stat", error))
     }
 
     /// Ends what had ended, and what was made for sessions and groups only.
@@ -531,28 +535,11 @@ impl Target {
             return Err(Error::Image("it wasn't restored".into()));
         };
         restorer.finish(&mut self.stubs)?;
-        let inside = self.stubs.inside.clone();
-        let now = self.stubs.inside.clocks();
-        // Children first: that they stop may be what their parents have been told before.
-        for process in image.processes.iter().rev() {
-            let ProcessState::Alive(live) = &process.state else { continue };
-            let stub = self.stubs.get(process.process)?;
-            restore::start_clocks(stub, live, image.clocks, now)?;
-            if image.layout.process(process.process).is_some_and(|layout| !stand_ins::knows_vdso(layout, live)) {
-                stub.remove_kernel_areas()?;
-            }
-            if live.first_thread_ended {
-                stub.end_first_thread(&inside.proc)?;
-            }
-            let failed = |error| Error::process(process.process, "taking our pages away", error);
-            stub.region.remove(&mut stub.leader).map_err(failed)?;
-            stub.leader.settle().map_err(failed)?;
-            let failed = |error| Error::process(process.process, "stopping it again", error);
-            match live.stopped_by {
-                Some(_) if live.stop_seen => self.stop_unnoticed(process)?,
-                Some(signal) => sys::process::kill(stub.pid, signal).map_err(failed)?,
-                None => {}
-            }
+        // Children first: that they stop may be what their parents have been told before. Those in between go together.
+        let mut living: Vec<_> = alive(&image).collect();
+        living.reverse();
+        for some in living.split_inclusive(|(_, live)| live.stopped_by.is_some()) {
+            self.complete_processes(&image, some)?;
         }
         self.control.adopt(first)?;
         Ok(CompleteTree { target: self, image })
@@ -570,17 +557,28 @@ impl CompleteTree {
     /// Lets the tree run. From here on its instructions execute.
     pub fn run(self) -> Result<()> {
         let CompleteTree { mut target, image } = self;
+        // A thread that waits for a futex has nothing to do until another wakes it, and there may be thousands.
+        let (mut first, mut waiting) = (Vec::new(), Vec::new());
+        let waits = |thread: &mut Stopped| thread.registers().is_ok_and(|all| all.call() == Some(libc::SYS_futex));
         for (process, _) in alive(&image) {
-            let Some(stub) = target.stubs.remove(process.process) else { continue };
-            // Others of the job run already: what they did may have been to end this one, or a thread did so that was let go before.
-            let released = |result: io::Result<()>| match result {
-                Err(error) if error.raw_os_error() == Some(libc::ESRCH) => Ok(()),
-                result => result.map_err(|error| Error::process(process.process, "letting it run", error)),
+            let Some(Stub { process, mut leader, threads, .. }) = target.stubs.remove(process.process) else {
+                continue;
             };
-            for (_, thread) in stub.threads {
-                released(thread.release())?;
+            // The leader goes before or after all others: if they end their process, it can only be collected last.
+            let at = if waits(&mut leader) { threads.len() } else { 0 };
+            let mut threads = Vec::from_iter(threads.into_values());
+            threads.insert(at, leader);
+            for mut thread in threads {
+                if waits(&mut thread) { &mut waiting } else { &mut first }.push((process, thread));
             }
-            released(stub.leader.release())?;
+        }
+        for (process, thread) in first.into_iter().chain(waiting) {
+            // Others of the job run already: what they did may have been to end this one.
+            if let Err(error) = thread.release()
+                && error.raw_os_error() != Some(libc::ESRCH)
+            {
+                return Err(Error::process(process, "letting it run", error));
+            }
         }
         target.stubs.release_init()?;
         target.control.adopted()
@@ -588,6 +586,32 @@ impl CompleteTree {
 }
 
 impl Target {
+    /// Makes processes ready to run, or stops them again.
+    fn complete_processes(&mut self, image: &TreeImage, processes: &[(&ProcessImage, &LiveProcess)]) -> Result<()> {
+        let numbered: Vec<_> = processes.iter().map(|(process, live)| (process.process, *live)).collect();
+        restore::start_clocks(&mut self.stubs, &numbered, image.clocks)?;
+        let inside = self.stubs.inside.clone();
+        for &(process, live) in &numbered {
+            let stub = self.stubs.get(process)?;
+            if image.layout.process(process).is_some_and(|layout| !stand_ins::knows_vdso(layout, live)) {
+                stub.remove_kernel_areas()?;
+            }
+            if live.first_thread_ended {
+                stub.end_first_thread(&inside.proc)?;
+            }
+        }
+        self.stubs.remove_regions(&Vec::from_iter(numbered.iter().map(|(process, _)| *process)))?;
+        for &(process, live) in processes {
+            match live.stopped_by {
+                Some(_) if live.stop_seen => self.stop_unnoticed(process)?,
+                Some(signal) => sys::process::kill(self.stubs.get(process.process)?.pid, signal)
+                    .map_err(|error| Error::process(process.process, "stopping it again", error))?,
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
     /// Stops a process, of which its parent, which stands still, isn't told.
     fn stop_unnoticed(&mut self, image: &ProcessImage) -> Result<()> {
         let number = self.stubs.number_for(image.parent, image.process);

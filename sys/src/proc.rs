@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -97,7 +98,17 @@ impl Proc {
 
     /// Where a link points.
     pub fn link(&self, place: Place, file: &str) -> io::Result<PathBuf> {
-        std::fs::read_link(self.path(place, file))
+        let Some(directory) = &self.directory else { return std::fs::read_link(self.path(place, file)) };
+        let target = nix::fcntl::readlinkat(directory, place.path(file).as_str())?;
+        Ok(target.into())
+    }
+
+    /// The inode of a namespace that a process is in, by its name in `ns/`. The link tells that in half the time of stat(2), which has
+    /// to make the inode.
+    pub fn namespace(&self, place: Place, name: &str) -> io::Result<u64> {
+        let link = self.link(place, &format!("ns/{name}"))?;
+        let inode = link.to_str().and_then(|link| link.split_once('[')?.1.strip_suffix(']')?.parse().ok());
+        inode.ok_or_else(|| malformed("ns"))
     }
 
     /// Writes a file.
@@ -113,6 +124,13 @@ impl Proc {
     /// All threads of a process, ascending.
     pub fn threads(&self, process: u32) -> io::Result<Vec<u32>> {
         numbers(&self.path(Place::Process(process), "task"))
+    }
+
+    /// How many threads [`Proc::threads`] would list.
+    pub fn thread_count(&self, process: u32) -> io::Result<usize> {
+        // The directory has a link for each, and two as every directory.
+        let links = std::fs::metadata(self.path(Place::Process(process), "task"))?.nlink();
+        usize::try_from(links.saturating_sub(2)).map_err(io::Error::other)
     }
 
     /// `stat`.
@@ -401,9 +419,25 @@ pub fn vdso_address(pid: Pid) -> Option<u64> {
     words.chunks_exact(2).find(|pair| pair[0] == libc::AT_SYSINFO_EHDR).map(|pair| pair[1])
 }
 
+/// [`Proc::namespace`] of a process as the caller numbers it.
+pub fn namespace(pid: Pid, name: &str) -> io::Result<u64> {
+    Proc::own().namespace(Place::Process(pid.as_raw().unsigned_abs()), name)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn links_and_counts_say_what_the_files_do() {
+        let mut child = std::process::Command::new("sleep").arg("1000").spawn().unwrap();
+        let proc = Proc::new(File::open("/proc").unwrap().into());
+        let (count, inode) = (proc.thread_count(child.id()), proc.namespace(Place::Process(child.id()), "net"));
+        let file = std::fs::metadata(format!("/proc/{}/ns/net", child.id()));
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert_eq!((count.unwrap(), inode.unwrap()), (1, file.unwrap().ino()));
+    }
 
     #[test]
     fn stat_with_a_name_of_parentheses() {

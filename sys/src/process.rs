@@ -43,6 +43,11 @@ pub fn fetch_descriptor(thread: Pid, number: RawFd) -> io::Result<OwnedFd> {
     }
 }
 
+/// The group of a process (getpgid(2)).
+pub fn group(process: Pid) -> io::Result<Pid> {
+    Ok(nix::unistd::getpgid(Some(process))?)
+}
+
 /// Opens a pidfd for one thread (`PIDFD_THREAD`, Linux 6.9; `EINVAL` before); close-on-exec.
 pub fn pidfd_open_thread(thread: Pid) -> io::Result<OwnedFd> {
     // PIDFD_THREAD has the value of O_EXCL.

@@ -25,6 +25,7 @@ use crate::outcome::check;
 
 pub use registers::{Register, Registers, restart};
 pub use seized::{Progress, Seized, pause, release_late};
+pub(crate) use stopped::Call;
 pub use stopped::{RseqConfiguration, Stopped};
 
 const PTRACE_EVENT_STOP: i32 = 128;

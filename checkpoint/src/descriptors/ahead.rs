@@ -3,13 +3,13 @@
 //! What an epoll instance watches is told by its fdinfo only, a line for each; with thousands of them that takes as long as all the rest. Nothing
 //! changes it while the job stands still, so it is read while the processes tell of their descriptors.
 
+use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::os::fd::RawFd;
 
 use sys::Pid;
 
-use super::kinds::View;
 use super::scan::{FdInfo, Scan, Seen};
 
 /// The fdinfo of an epoll instance, open to be read again: for its first reader the kernel gathers the text several times until
@@ -53,10 +53,11 @@ impl Ahead {
     }
 
     /// Gives it to those who would read it otherwise.
-    pub(super) fn tell(self, view: &View<'_>) {
+    pub(super) fn tell(self, scan: &Scan) {
+        let epolls = scan.files.iter().filter(|seen| is_epoll(seen));
+        let epolls: HashMap<(Pid, RawFd), &Seen> = epolls.map(|seen| ((seen.pid, seen.number), seen)).collect();
         for (pid, number, info) in self.0 {
-            let place = |seen: &&Seen| (seen.pid, seen.number) == (pid, number) && is_epoll(seen);
-            if let Some(seen) = view.scan.files.iter().find(place) {
+            if let Some(seen) = epolls.get(&(pid, number)) {
                 seen.know(info);
             }
         }

@@ -6,10 +6,10 @@ use std::os::fd::{AsFd, RawFd};
 
 use sys::fds::{self, Owner};
 use sys::proc::{Place, Proc};
-use sys::tape::Tape;
 use sys::{Pid, libc, tty};
 
 use super::ahead::{Ahead, EpollInfo};
+use super::ask::{self, Told};
 use super::flight;
 use super::image::{Kind, OpenFile, ProcessLock, SignalTarget, Slot, Table, TargetKind, TreeDescriptors};
 use super::kinds::{self, Dumping, Problem, View, index32, locks};
@@ -21,6 +21,7 @@ use crate::memory::Layout;
 use crate::move_obstacle::MoveObstacle;
 use crate::nested::look::JobPaths;
 use crate::offer::{RequiredFile, WrittenFile};
+use crate::parallel;
 use crate::shm;
 use crate::terminals;
 
@@ -174,13 +175,14 @@ pub(crate) fn dump_for(
         (look_into(job, tapes), ahead.join())
     });
     let (mut scan, mut flags) = looked?;
+    // One that panicked leaves everything to be read by who needs it.
+    if let Ok(ahead) = ahead {
+        ahead.tell(&scan);
+    }
+    scan.read_ahead(external);
     let queues = flight::follow(&mut scan, &mut flags, external)
         .map_err(|error| Error::system("reading what waits in the job's sockets", error))?;
     let view = View::new(job, external, &scan, true);
-    // One that panicked leaves everything to be read by who needs it.
-    if let Ok(ahead) = ahead {
-        ahead.tell(&view);
-    }
     let named_queues = queue_directory
         .map_or_else(|| kinds::queues::named(job), |directory| kinds::queues::named_in(directory, job))
         .map_err(|error| Error::system("reading the job's message queues", error))?;
@@ -239,26 +241,24 @@ fn to_open_again(flags: i32) -> i32 {
 }
 
 /// Looks at a frozen job: what there is, and the flags of each open file.
-///
-/// The processes themselves tell which numbers they have, the flags of each, and which are sockets: asked from outside, a
-/// descriptor costs five times as much for its link, and ten times for its flags.
 fn look_into(job: &Job<'_>, tapes: &mut dyn Tapes) -> Result<(Scan, Vec<i32>)> {
     let unreadable = |error| Error::system("reading the job's descriptors", error);
-    let (mut listed, mut observed, mut told) = (Vec::new(), Vec::new(), Vec::new());
-    for processes in scan::tables(job.processes).map_err(unreadable)? {
-        let Some(&first) = processes.first() else { continue };
+    let tables = scan::tables(job.processes).map_err(unreadable)?;
+    let first: Vec<Process> = tables.iter().filter_map(|processes| processes.first().copied()).collect();
+    let told = ask::ask(&first, tapes)?;
+    let asked: Vec<_> = tables.iter().zip(&first).zip(&told).collect();
+    let looked = parallel::map(&asked, |&((processes, first), told)| {
         let failed = |error| Error::process(first.process, "reading its descriptors", error);
-        let numbers = ask(first, tapes).map_err(failed)?;
-        let table = Listed::told(processes, first.pid, numbers.iter().map(|told| told.number).collect());
+        let table = Listed::told(processes.clone(), first.pid, told.iter().map(|told| told.number).collect());
         let table = table.map_err(failed)?;
         let observe = |told: &Told| match told.socket {
             Some(inode) => Ok(Observed::socket(told.number, inode)),
             None => Observed::read(&table, told.number),
         };
-        observed.push(numbers.iter().map(observe).collect::<io::Result<Vec<_>>>().map_err(failed)?);
-        listed.push(table);
-        told.push(numbers);
-    }
+        let observed = told.iter().map(observe).collect::<io::Result<Vec<_>>>().map_err(failed)?;
+        Ok((table, observed))
+    });
+    let (listed, observed) = looked.into_iter().collect::<Result<(Vec<_>, Vec<_>)>>()?;
     let mut scan = scan::group(listed, observed).map_err(unreadable)?;
     let mut of_files = vec![0; scan.files.len()];
     for (table, told) in scan.tables.iter_mut().zip(told) {
@@ -268,76 +268,6 @@ fn look_into(job: &Job<'_>, tapes: &mut dyn Tapes) -> Result<(Scan, Vec<i32>)> {
         }
     }
     Ok((scan, of_files))
-}
-
-/// What a process tells of one of its descriptors.
-struct Told {
-    number: RawFd,
-    close_on_exec: bool,
-    /// F_GETFL.
-    flags: i32,
-    /// Inode of a socket.
-    socket: Option<u64>,
-}
-
-/// Asks a process for its descriptors.
-fn ask(process: Process, tapes: &mut dyn Tapes) -> io::Result<Vec<Told>> {
-    let (size, count) = (table_size(process.pid)?, open_count(process.pid));
-    let mut open: Vec<(RawFd, bool)> = Vec::with_capacity(count.unwrap_or_default());
-    let mut next = 0;
-    // The numbers are dense as a rule, and a table can have many more than are open.
-    while next < size && count.is_none_or(|count| open.len() < count) {
-        let missing = count.map_or(size, |count| RawFd::try_from(count - open.len()).unwrap_or(size));
-        let end = size.min(next.saturating_add(missing.max(ASKED_AT_ONCE)));
-        let mut tape = Tape::new();
-        for number in next..end {
-            tape.syscall(libc::SYS_fcntl, &[number.into(), libc::F_GETFD.into()]);
-        }
-        let results = tapes.run(process.process, &tape)?;
-        let answers = (next..).zip(results.values()).filter(|(_, value)| **value >= 0);
-        open.extend(answers.map(|(number, value)| (number, value & i64::from(libc::FD_CLOEXEC) != 0)));
-        next = end;
-    }
-
-    let mut told = Vec::with_capacity(open.len());
-    // As many as one region holds with a struct stat each.
-    for open in open.chunks(700) {
-        let mut tape = Tape::new();
-        let asked: Vec<_> = open
-            .iter()
-            .map(|&(number, close_on_exec)| {
-                let status = tape.room(fds::STATUS_BYTES);
-                let flags = tape.require(libc::SYS_fcntl, &[number.into(), libc::F_GETFL.into()]);
-                tape.require(libc::SYS_fstat, &[number.into(), status.into()]);
-                (number, close_on_exec, status, flags)
-            })
-            .collect();
-        let results = tapes.run(process.process, &tape)?;
-        for (number, close_on_exec, status, flags) in asked {
-            let flags = i32::try_from(results.get(flags)?).map_err(io::Error::other)?;
-            let (mode, inode) = fds::mode_and_inode(results.data(status, fds::STATUS_BYTES));
-            // A socket in the file system that was opened with O_PATH is a file.
-            let is_socket = mode & libc::S_IFMT == libc::S_IFSOCK && flags & libc::O_PATH == 0;
-            told.push(Told { number, close_on_exec, flags, socket: is_socket.then_some(inode) });
-        }
-    }
-    Ok(told)
-}
-
-/// The least numbers that a process is asked for at once.
-const ASKED_AT_ONCE: RawFd = 64;
-
-/// How many descriptors a process has open; `None` on a kernel before Linux 6.2, which doesn't tell.
-fn open_count(pid: Pid) -> Option<usize> {
-    let size = std::fs::metadata(format!("/proc/{pid}/fd")).ok()?.len();
-    usize::try_from(size).ok().filter(|count| *count > 0)
-}
-
-/// How many numbers a table has room for.
-pub(crate) fn table_size(pid: Pid) -> io::Result<RawFd> {
-    let status = Proc::own().read_text(Place::Process(pid.as_raw().unsigned_abs()), "status")?;
-    let size = status.lines().find_map(|line| line.strip_prefix("FDSize:")?.trim().parse().ok());
-    size.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the kernel doesn't tell the size of the table"))
 }
 
 /// Who is signalled for I/O on a file.

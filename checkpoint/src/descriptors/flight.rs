@@ -14,7 +14,7 @@ use sys::fds::{self, Compare};
 use sys::{Pid, libc};
 
 use super::scan::{Scan, Seen};
-use crate::external::{External, FdKind};
+use crate::external::External;
 
 /// What waits in the queue of a Unix socket.
 #[derive(Debug)]
@@ -62,7 +62,7 @@ fn queue(seen: &Seen, external: &dyn External) -> io::Result<Vec<(Peeked, Vec<Ow
 
 /// A Unix socket that isn't the caller's and can have something in its queue.
 fn own_unix_socket<'a>(seen: &'a Seen, external: &dyn External) -> io::Result<Option<&'a OwnedFd>> {
-    let Some(inode) = seen.socket().filter(|inode| external.key(FdKind::Socket, *inode).is_none()) else {
+    let Some(inode) = seen.socket().filter(|_| seen.socket_key(external).is_none()) else {
         return Ok(None);
     };
     let socket = seen.file()?;

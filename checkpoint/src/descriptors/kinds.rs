@@ -31,7 +31,6 @@ use std::cell::OnceCell;
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::os::fd::AsFd;
-use std::os::unix::fs::MetadataExt;
 
 use sys::fds::diag::{self, UnixSocket};
 use sys::libc;
@@ -144,8 +143,8 @@ impl<'a> View<'a> {
 
     /// The caller's key for an open file, when it is one of the caller's.
     pub fn key(&self, seen: &Seen) -> Option<ExternalKey> {
-        if let Some(inode) = seen.socket() {
-            return self.external.key(FdKind::Socket, inode);
+        if seen.socket().is_some() {
+            return seen.socket_key(self.external);
         }
         let status = seen.status?;
         let kind = match status.file_type() {
@@ -167,8 +166,8 @@ impl<'a> View<'a> {
         self.sockets.get_or_init(|| own.filter_map(Seen::socket).collect())
     }
 
-    /// The Unix sockets of the job's network namespace, by inode: those that listen, those of the job that aren't the caller's, and
-    /// their peers; perhaps others.
+    /// The Unix sockets of the job's network namespace, by inode: those of the job that aren't the caller's, their peers, and
+    /// the listeners at which they wait; perhaps others.
     pub fn unix_sockets(&self) -> io::Result<&HashMap<u64, UnixSocket>> {
         if let Some(known) = self.unix.get() {
             return Ok(known);
@@ -179,7 +178,7 @@ impl<'a> View<'a> {
             diag::unix_sockets(&diag)?
         } else {
             // The caller has thousands of them in the namespace.
-            let mut known = diag::unix_listeners(&diag)?;
+            let mut known = HashMap::new();
             for &inode in own {
                 if known.contains_key(&inode) {
                     continue;
@@ -192,6 +191,10 @@ impl<'a> View<'a> {
                     known.insert(peer.inode, peer);
                 }
                 known.insert(inode, socket);
+            }
+            // One whose peer has no inode may be waiting at a listener.
+            if known.values().any(|socket| socket.peer == Some(0)) {
+                known.extend(diag::unix_listeners(&diag)?);
             }
             known
         };
@@ -206,7 +209,7 @@ impl<'a> View<'a> {
     /// Each network namespace that isn't the job's, with a process in it.
     pub fn own_networks(&self) -> &[(u64, sys::Pid)] {
         self.networks.get_or_init(|| {
-            let inode = |pid: sys::Pid| std::fs::metadata(format!("/proc/{pid}/ns/net")).map(|file| file.ino()).ok();
+            let inode = |pid: sys::Pid| sys::proc::namespace(pid, "net").ok();
             let jobs = inode(self.job.init);
             let mut found: Vec<(u64, sys::Pid)> = Vec::new();
             for process in self.job.processes {
@@ -245,7 +248,7 @@ impl<'a> View<'a> {
     /// The mount namespaces of the job: a process in each, and how its root directory is reached from the job's.
     pub fn roots(&self) -> &[(sys::Pid, Vec<u8>)] {
         self.roots.get_or_init(|| {
-            let inode = |pid: sys::Pid| std::fs::metadata(format!("/proc/{pid}/ns/mnt")).map(|file| file.ino()).ok();
+            let inode = |pid: sys::Pid| sys::proc::namespace(pid, "mnt").ok();
             let mut seen = vec![inode(self.job.init)];
             let mut roots = vec![(self.job.init, Vec::new())];
             for process in self.job.processes {
@@ -268,7 +271,7 @@ impl<'a> View<'a> {
 
     /// The path by which the job reaches what the kernel generates for a process.
     pub fn path_for(&self, seen: &Seen) -> Vec<u8> {
-        let inode = |pid: sys::Pid| std::fs::metadata(format!("/proc/{pid}/ns/mnt")).map(|file| file.ino()).ok();
+        let inode = |pid: sys::Pid| sys::proc::namespace(pid, "mnt").ok();
         let mut others = self.roots().iter().skip(1);
         let root = others.find(|(process, _)| inode(*process) == inode(seen.pid));
         root.map_or_else(|| seen.link.clone(), |(_, root)| [root.as_slice(), &seen.link].concat())

@@ -21,7 +21,6 @@ use sys::tape::Tape;
 use sys::{fds, libc};
 
 pub(crate) use self::early::place as place_early;
-use self::tables::Channel;
 pub(crate) use self::tables::hand_over;
 use super::image::{ContentImage, Kind, Origin, Slot, TreeDescriptors};
 use super::kinds::unix::make::Unfinished;
@@ -147,15 +146,11 @@ impl Restorer {
         make::make(self, tapes, objects)?;
         early::fetch_misplaced(self, &uses)?;
         in_flight::finish_sockets(self, externals)?;
-        let watched = early::settle_watches(self, tapes)?;
-        let mut channels: Vec<Channel> = Vec::with_capacity(self.image.tables.len());
-        for index in 0..self.image.tables.len() {
-            channels.push(tables::place(self, index, &mut uses, tapes, externals)?);
-        }
+        let (watched, removals) = early::settle_watches(self);
+        let channels = tables::place(self, removals, &mut uses, tapes, externals)?;
         epolls::fill(self, &channels, &watched, tapes, externals)?;
         self.streams.clear();
         let watched = watched_files(&self.image);
-        Channel::close_all(&channels, tapes)?;
         for (index, file) in self.files.iter_mut().enumerate() {
             if is_unfinished(&self.image.files[index].kind) {
                 continue;

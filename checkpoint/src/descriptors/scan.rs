@@ -17,6 +17,8 @@ use sys::fds::{self, Compare, Status};
 use sys::numbers::NumberMap;
 
 use super::{Job, Process};
+use crate::external::{External, ExternalKey, FdKind};
+use crate::parallel;
 
 /// What the kernel adds to the path of something that was removed.
 pub(crate) const DELETED: &[u8] = b" (deleted)";
@@ -37,6 +39,7 @@ pub(super) struct Seen {
     socket: Option<u64>,
     info: OnceCell<FdInfo>,
     file: OnceCell<OwnedFd>,
+    key: OnceCell<Option<ExternalKey>>,
 }
 
 impl Seen {
@@ -51,6 +54,7 @@ impl Seen {
             socket: is_socket.then_some(status.inode),
             info: OnceCell::new(),
             file: OnceCell::from(file),
+            key: OnceCell::new(),
         }
     }
 
@@ -63,6 +67,11 @@ impl Seen {
     /// The inode of a socket.
     pub fn socket(&self) -> Option<u64> {
         self.socket
+    }
+
+    /// The caller's key for it, if it is a socket of the caller's; asked for once.
+    pub fn socket_key(&self, external: &dyn External) -> Option<ExternalKey> {
+        *self.key.get_or_init(|| external.key(FdKind::Socket, self.socket?))
     }
 
     /// Whether it is an anonymous inode of this sort.
@@ -178,6 +187,26 @@ pub(super) struct Scan {
     pub tables: Vec<TableSeen>,
     /// Open files.
     pub files: Vec<Seen>,
+}
+
+impl Scan {
+    /// Fetches at once what would be fetched one by one: the job's own sockets, and the fdinfo of anonymous inodes. What fails here is tried
+    /// again when it is needed.
+    pub fn read_ahead(&self, external: &dyn External) {
+        let is_wanted = |seen: &&Seen| match seen.socket {
+            Some(_) => seen.socket_key(external).is_none(),
+            None => seen.link.starts_with(b"anon_inode:") && seen.info.get().is_none(),
+        };
+        let wanted: Vec<&Seen> = self.files.iter().filter(is_wanted).collect();
+        let places: Vec<_> = wanted.iter().map(|seen| (seen.pid, seen.number, seen.socket.is_some())).collect();
+        let read = parallel::map(&places, |&(pid, number, is_socket)| match is_socket {
+            true => (sys::process::fetch_descriptor(pid, number).ok(), None),
+            false => (None, FdInfo::read(pid, number).ok()),
+        });
+        for (seen, (file, info)) in wanted.into_iter().zip(read) {
+            let _ = (file.map(|file| seen.file.set(file)), info.map(|info| seen.know(info)));
+        }
+    }
 }
 
 /// A table with its numbers.
@@ -311,6 +340,7 @@ pub(super) fn group(listed: Vec<Listed>, observed: Vec<Vec<Observed>>) -> io::Re
                 socket,
                 info: OnceCell::new(),
                 file: OnceCell::new(),
+                key: OnceCell::new(),
             };
             let file = match link {
                 Link::Socket(inode) => *sockets.entry(inode).or_insert_with(|| {

@@ -24,17 +24,19 @@ impl Reader {
         let (mut processes, mut threads) = (Vec::new(), Vec::new());
         for frozen in frozen {
             let (sender, receiver) = mpsc::channel();
-            let living = frozen.threads.keys().next().copied().unwrap_or(frozen.process);
+            let first = frozen.threads.first_key_value();
+            let (living, first) =
+                first.map_or((frozen.process, frozen.pid), |(number, thread)| (*number, thread.thread()));
             processes.push((frozen.process, living, receiver));
             for (number, thread) in &frozen.threads {
-                threads.push((Place::Thread(frozen.process, *number), thread.thread(), sender.clone()));
+                threads.push((Place::Thread(frozen.process, *number), thread.thread(), first, sender.clone()));
             }
         }
         let theirs = inside.clone();
         std::thread::spawn(move || {
-            for (place, tid, sender) in threads {
+            for (place, tid, first, sender) in threads {
                 // Nobody wants the rest when the dump has failed.
-                if sender.send(Shown::read(&theirs, place, tid)).is_err() {
+                if sender.send(Shown::read(&theirs, place, tid, first)).is_err() {
                     return;
                 }
             }

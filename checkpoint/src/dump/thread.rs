@@ -1,7 +1,6 @@
 //! A frozen thread as an image.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::sync::mpsc;
@@ -10,12 +9,13 @@ use serde_bytes::ByteBuf;
 use sys::fds::{self, Compare};
 use sys::proc::{Place, Status};
 use sys::process::SchedulingAttributes;
-use sys::ptrace::{Registers, RseqConfiguration, Stopped};
+use sys::ptrace::Stopped;
 use sys::tape::{self, Address, Region, Results, Slot, Tape};
 use sys::{Pid, libc};
 
 use crate::error::{Error, Result};
 use crate::filters::Filters;
+use crate::freeze::Frozen;
 use crate::image::{Credentials, Rseq, Scheduling, ThreadImage, ThreadPlaces};
 use crate::sandbox::Inside;
 
@@ -23,62 +23,43 @@ const PR_GET_TID_ADDRESS: i32 = 40;
 /// Bytes that the kernel writes for a thread's name.
 const NAME_BYTES: usize = 16;
 
-/// The threads of a process that stands still.
+/// The threads of a process that stands still. `leader` is what its first thread has answered already.
 pub(super) fn threads(
     inside: &Inside,
-    process: u32,
-    threads: &mut BTreeMap<u32, Stopped>,
+    frozen: &mut Frozen,
     region: Region,
+    leader: (Question, Results),
     filters: &mut Filters,
     shown: &mpsc::Receiver<io::Result<Shown>>,
 ) -> Result<Vec<ThreadImage>> {
-    let failed = |what: &'static str| move |error: io::Error| Error::process(process, what, error);
+    let process = frozen.process;
     let now_ns = inside.clocks().monotonic_ns;
-    let mut questions = Vec::with_capacity(threads.len());
-    let mut asked = Vec::with_capacity(threads.len());
-    for stopped in threads.values_mut() {
-        let (question, tape) = Question::ask();
-        let state = State::read(stopped).map_err(failed("reading registers"))?;
-        questions.push((question, state));
-        asked.push((stopped, tape));
-    }
-    let results =
-        tape::run_together(&mut asked, region).map_err(|error| Error::process(process, "asking its threads", error))?;
+    let mut tape = Tape::new();
+    let question = Question::ask(&mut tape);
     let processors = sys::process::affinity(sys::process::MYSELF).unwrap_or_default();
-    let mut images = Vec::with_capacity(threads.len());
-    for ((&number, stopped), ((question, state), results)) in threads.iter_mut().zip(questions.iter().zip(&results)) {
-        let shown = shown.recv().map_err(|_| Error::Gone)?.map_err(failed("reading a thread"))?;
-        images.push(
-            thread(inside, number, stopped, (question, state, results), (shown, filters), (now_ns, &processors))
-                .map_err(failed("reading a thread"))?,
-        );
+    let mut images = Vec::with_capacity(frozen.threads.len());
+    let mut add = |number: u32, stopped: &mut Stopped, answer: (&Question, &Results)| {
+        let shown = shown.recv().map_err(|_| Error::Gone)?;
+        let image =
+            shown.and_then(|shown| thread(inside, number, stopped, answer, (shown, filters), (now_ns, &processors)));
+        image.map(|image| images.push(image)).map_err(|error| Error::process(process, "reading a thread", error))
+    };
+    let mut threads = Vec::from_iter(&mut frozen.threads);
+    let ((number, first), others) = threads.split_first_mut().ok_or(Error::Gone)?;
+    add(**number, first, (&leader.0, &leader.1))?;
+    for some in others.chunks_mut(tape::THREADS_AT_ONCE) {
+        let mut asked: Vec<_> = some.iter_mut().map(|(_, stopped)| (&mut **stopped, tape.clone())).collect();
+        let results = tape::run_together(&mut asked, region);
+        let results = results.map_err(|error| Error::process(process, "asking its threads", error))?;
+        for ((number, stopped), results) in some.iter_mut().zip(&results) {
+            add(**number, stopped, (&question, results))?;
+        }
     }
     Ok(images)
 }
 
-/// What ptrace tells of a thread.
-struct State {
-    registers: Registers,
-    blocked: u64,
-    pending: Vec<[u8; 128]>,
-    rseq: Option<RseqConfiguration>,
-    xstate: Vec<u8>,
-}
-
-impl State {
-    fn read(stopped: &mut Stopped) -> io::Result<State> {
-        Ok(State {
-            registers: stopped.registers()?,
-            blocked: stopped.signal_mask()?,
-            pending: stopped.pending_signals(false)?,
-            rseq: stopped.saved_rseq()?,
-            xstate: stopped.xstate()?,
-        })
-    }
-}
-
 /// What only the thread itself knows, on a tape.
-struct Question {
+pub(super) struct Question {
     stack: Address,
     tid_address: Address,
     death_signal: Address,
@@ -88,8 +69,7 @@ struct Question {
 }
 
 impl Question {
-    fn ask() -> (Question, Tape) {
-        let mut tape = Tape::new();
+    pub fn ask(tape: &mut Tape) -> Question {
         let stack = tape.room(24);
         tape.require(libc::SYS_sigaltstack, &[0.into(), stack.into()]);
         let tid_address = tape.room(8);
@@ -100,7 +80,7 @@ impl Question {
         tape.require(libc::SYS_prctl, &[libc::PR_GET_NAME.into(), name.into()]);
         let slack = tape.require(libc::SYS_prctl, &[libc::PR_GET_TIMERSLACK.into()]);
         let secure_bits = tape.require(libc::SYS_prctl, &[libc::PR_GET_SECUREBITS.into()]);
-        (Question { stack, tid_address, death_signal, slack, secure_bits, name }, tape)
+        Question { stack, tid_address, death_signal, slack, secure_bits, name }
     }
 }
 
@@ -111,13 +91,17 @@ pub(crate) struct Shown {
     affinity: Vec<u32>,
     io_priority: i32,
     robust_list: (u64, u64),
+    places: Option<ThreadPlaces>,
 }
 
 impl Shown {
-    /// Reads it. `tid` is the thread's number for us.
-    pub fn read(inside: &Inside, here: Place, tid: Pid) -> io::Result<Shown> {
+    /// Reads it. `tid` is the thread's number for us, `first` that of the thread whose place in the file system is the process's.
+    pub fn read(inside: &Inside, here: Place, tid: Pid, first: Pid) -> io::Result<Shown> {
+        let status = inside.proc.status(here)?;
+        let is_apart = tid != first && fds::kcmp(Compare::Directories, (first, 0), (tid, 0))? != Ordering::Equal;
         Ok(Shown {
-            status: inside.proc.status(here)?,
+            places: is_apart.then(|| places(inside, here, status.umask)).transpose()?,
+            status,
             attributes: sys::process::scheduling(tid)?,
             affinity: sys::process::affinity(tid)?,
             io_priority: sys::process::io_priority(tid)?,
@@ -130,24 +114,29 @@ fn thread(
     inside: &Inside,
     number: u32,
     stopped: &mut Stopped,
-    (question, state, results): (&Question, &State, &Results),
+    (question, results): (&Question, &Results),
     (shown, filters): (Shown, &mut Filters),
     (now_ns, own_processors): (i64, &[u32]),
 ) -> io::Result<ThreadImage> {
     let low = |word: u64| u32::try_from(word & 0xffff_ffff).unwrap_or_default();
     let name = results.data(question.name, NAME_BYTES).split(|byte| *byte == 0).next().unwrap_or_default();
     let Question { stack, .. } = *question;
-    let Shown { status, attributes, affinity, io_priority, robust_list } = shown;
+    let Shown { status, attributes, affinity, io_priority, robust_list, places } = shown;
+    let registers = stopped.registers()?;
     Ok(ThreadImage {
         thread: number,
         name: ByteBuf::from(name),
-        registers: state.registers.0.to_vec(),
-        xstate: ByteBuf::from(state.xstate.as_slice()),
-        interrupted: inside.calls.interrupted(number, &state.registers, now_ns),
-        blocked: state.blocked,
-        pending: state.pending.iter().map(|info| ByteBuf::from(info.to_vec())).collect(),
+        registers: registers.0.to_vec(),
+        xstate: ByteBuf::from(stopped.xstate()?),
+        interrupted: inside.calls.interrupted(number, &registers, now_ns),
+        blocked: stopped.signal_mask()?,
+        pending: stopped.pending_signals(false)?.iter().map(|info| ByteBuf::from(info.to_vec())).collect(),
         alternate_stack: (results.word(stack), low(results.word(stack.plus(8))), results.word(stack.plus(16))),
-        rseq: state.rseq.map(|rseq| Rseq { address: rseq.address, size: rseq.size, signature: rseq.signature }),
+        rseq: stopped.saved_rseq()?.map(|rseq| Rseq {
+            address: rseq.address,
+            size: rseq.size,
+            signature: rseq.signature,
+        }),
         robust_list,
         clear_child_tid: results.word(question.tid_address),
         credentials: Credentials::new(&status, low(results.get(question.secure_bits).unwrap_or_default())),
@@ -162,31 +151,13 @@ fn thread(
         parent_death_signal: low(results.word(question.death_signal)).cast_signed(),
         timer_slack_ns: results.get(question.slack).unwrap_or_default(),
         filters: filters.of(stopped, status.seccomp_filters)?,
-        places: None,
+        places,
         numbers: status.numbers.get(1..).unwrap_or_default().to_vec(),
     })
 }
 
-/// Notes where threads are in the file system that have left the others in that (`unshare(CLONE_FS)`). `living` is one of them whose place
-/// is the process's.
-pub(super) fn places(
-    inside: &Inside,
-    process: u32,
-    living: u32,
-    stopped: &BTreeMap<u32, Stopped>,
-    threads: &mut [ThreadImage],
-) -> io::Result<()> {
-    let first = inside.pids.outside(living)?;
-    for image in threads.iter_mut().filter(|image| image.thread != living) {
-        let Some(thread) = stopped.get(&image.thread).map(Stopped::thread) else { continue };
-        if fds::kcmp(Compare::Directories, (first, 0), (thread, 0))? == Ordering::Equal {
-            continue;
-        }
-        let here = Place::Thread(process, image.thread);
-        let link =
-            |file: &str| Ok::<_, io::Error>(ByteBuf::from(inside.proc.link(here, file)?.into_os_string().into_vec()));
-        let umask = inside.proc.status(here)?.umask;
-        image.places = Some(ThreadPlaces { root: link("root")?, directory: link("cwd")?, umask });
-    }
-    Ok(())
+/// Where a thread is in the file system that has left the others in that (`unshare(CLONE_FS)`).
+fn places(inside: &Inside, here: Place, umask: u32) -> io::Result<ThreadPlaces> {
+    let link = |file| inside.proc.link(here, file).map(|path| ByteBuf::from(path.into_os_string().into_vec()));
+    Ok(ThreadPlaces { root: link("root")?, directory: link("cwd")?, umask })
 }

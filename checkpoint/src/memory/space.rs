@@ -7,6 +7,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use sys::Pid;
 use sys::pagemap::{self, Category, Pagemap, Query, Region};
 use sys::uffd::WriteTracker;
 use sys::vm::{self, DetailedMapping, Mapping, Memory};
@@ -78,6 +79,23 @@ pub(super) struct Space {
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct Pass {
     pub bytes: u64,
+}
+
+/// The mappings of a process as the kernel lists them.
+pub(super) struct Listing {
+    text: Vec<u8>,
+    resident_bytes: u64,
+}
+
+impl Listing {
+    pub fn read(pid: Pid) -> io::Result<Listing> {
+        Ok(Listing { text: vm::maps_text(pid)?, resident_bytes: resident_bytes(pid) })
+    }
+}
+
+fn resident_bytes(pid: Pid) -> u64 {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/statm")).unwrap_or_default();
+    text.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok()).unwrap_or(0) * PAGE
 }
 
 impl Space {
@@ -174,7 +192,7 @@ impl Space {
         let reads = match (is_recent, is_new) {
             (true, false) => false,
             (false, true) => true,
-            _ => self.resident_bytes() <= EXACT_DETAILS_BYTES,
+            _ => resident_bytes(self.process.pid) <= EXACT_DETAILS_BYTES,
         };
         let mut is_listed = true;
         if reads {
@@ -193,17 +211,17 @@ impl Space {
         Ok(())
     }
 
-    /// Reads the mappings of a process that stands still, without the properties that are slow to read: those are as last
+    /// Takes the mappings of a process that stands still, without the properties that are slow to read: those are as last
     /// read, or assumed for new mappings, until [`Space::correct`]. Returns what reading them would cost, in bytes that the
     /// kernel looks at: 0 when it has to be done.
-    pub fn survey_frozen(&mut self, objects: &mut Objects) -> io::Result<u64> {
-        let text = vm::maps_text(self.process.pid)?;
+    pub fn survey_frozen(&mut self, listing: Listing, objects: &mut Objects) -> io::Result<u64> {
+        let Listing { text, resident_bytes } = listing;
         if self.surveyed.as_ref() != Some(&text) {
             let mappings = vm::parse_maps(&text)?;
             self.assume_details(&mappings);
             self.take_mappings(mappings, objects, true)?;
         }
-        let cost = self.resident_bytes() + self.mappings.len() as u64 * MAPPING_COST_BYTES;
+        let cost = resident_bytes + self.mappings.len() as u64 * MAPPING_COST_BYTES;
         Ok(if self.details_read.is_none() { 0 } else { cost.max(1) })
     }
 
@@ -211,11 +229,6 @@ impl Space {
         let unknown = mappings.iter().filter(|mapping| !self.details.contains_key(mapping));
         let assumptions: Vec<DetailedMapping> = unknown.map(|mapping| assume(mapping, &self.details)).collect();
         self.details.extend(assumptions.into_iter().map(|detailed| (detailed.mapping.clone(), detailed)));
-    }
-
-    fn resident_bytes(&self) -> u64 {
-        let text = std::fs::read_to_string(format!("/proc/{}/statm", self.process.pid)).unwrap_or_default();
-        text.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok()).unwrap_or(0) * PAGE
     }
 
     /// Corrects what was assumed. Returns whether the target loses content by it, so that

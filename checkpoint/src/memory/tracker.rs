@@ -17,10 +17,11 @@ use super::layout::{Layout, ObjectKind, ProcessLayout};
 use super::objects::Objects;
 use super::ranges::SpanSet;
 use super::reader::Reader;
-use super::space::{EXACT_DETAILS_BYTES, Space};
+use super::space::{EXACT_DETAILS_BYTES, Listing, Space};
 use super::stop::StopProcess;
 use super::{MemorySink, PAGE, RoundStats};
 use crate::nested::Namespaces;
+use crate::parallel;
 use crate::sandbox::INIT;
 use crate::shm;
 use crate::vdso::Code;
@@ -191,9 +192,10 @@ impl Tracker {
         self.follow(processes, None)?;
         // Those whose mappings' properties are read in any case, and those of which they are if there is time.
         let (mut surely, mut perhaps) = (Vec::new(), Vec::new());
-        for (number, space) in &mut self.spaces {
+        let pids: Vec<Pid> = self.spaces.values().map(|space| space.process().pid).collect();
+        for ((number, space), listing) in self.spaces.iter_mut().zip(parallel::map(&pids, |pid| Listing::read(*pid))) {
             let process = space.process();
-            let surveyed = space.survey_frozen(&mut self.objects);
+            let surveyed = listing.and_then(|listing| space.survey_frozen(listing, &mut self.objects));
             match surveyed.map_err(|error| explain(process, "list its mappings", &error))? {
                 0 => surely.push((*number, process.pid)),
                 1..=EXACT_DETAILS_BYTES if surely.is_empty() => surely.push((*number, process.pid)),

@@ -6,7 +6,6 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
 
 use serde_bytes::ByteBuf;
 use sys::aside::{self, UserMaps};
@@ -16,6 +15,7 @@ use sys::{Pid, fds, libc, mounts};
 use super::table::{self, Line};
 use super::{FileSystem, Level, Member, Mount, MountNamespace, Namespaces, OtherNamespace, Shown, UserNamespace};
 use crate::move_obstacle::MoveObstacle;
+use crate::parallel;
 use crate::sandbox::{INIT, Inside};
 
 /// File systems that can be made anew: their content is the kernel's, or travels.
@@ -48,7 +48,7 @@ pub(crate) struct Look {
 }
 
 fn inode(inside: &Inside, process: u32, name: &str) -> Option<u64> {
-    std::fs::metadata(inside.proc.path(Place::Process(process), &format!("ns/{name}"))).ok().map(|file| file.ino())
+    inside.proc.namespace(Place::Process(process), name).ok()
 }
 
 fn open(inside: &Inside, process: u32, name: &str) -> io::Result<OwnedFd> {
@@ -86,11 +86,11 @@ impl Look {
         // The chain of PID namespaces below the job's that leads to each.
         let mut chains: HashMap<u64, Vec<u64>> = HashMap::new();
         let all = inside.processes().map_err(io::Error::other)?;
-        for &process in &all {
-            let mounts = inode(inside, process, "mnt");
-            let of_children = inode(inside, process, "pid_for_children");
-            let processes = inode(inside, process, "pid");
-            let users = own(inode(inside, process, "user"), jobs.users);
+        let inodes = parallel::map(&all, |&process| {
+            ["mnt", "pid_for_children", "pid", "user"].map(|name| inode(inside, process, name))
+        });
+        for (&process, [mounts, of_children, processes, users]) in all.iter().zip(inodes) {
+            let users = own(users, jobs.users);
             // One that has ended has only numbers.
             let children = mounts.filter(|_| of_children != processes).map(|_| own(of_children, jobs.processes));
             let (mounts, processes) = (own(mounts, jobs.mounts), own(processes, jobs.processes));
@@ -341,7 +341,7 @@ impl JobPaths {
         let own = match self.last {
             Some((last, own)) if last == process => own,
             _ => {
-                let inode = |pid: Pid| std::fs::metadata(format!("/proc/{pid}/ns/mnt")).ok().map(|file| file.ino());
+                let inode = |pid: Pid| sys::proc::namespace(pid, "mnt").ok();
                 let found = own(Some(inode(process)?), inode(init));
                 self.last = Some((process, found));
                 found

@@ -1,54 +1,96 @@
 //! A stub's thread becomes the thread of an image.
 
-use std::collections::HashMap;
+use std::cell::OnceCell;
 
 use sys::libc;
+use sys::numbers::NumberMap;
 use sys::process::{SchedulingAttributes, XstateComponent};
 use sys::ptrace::{Registers, Stopped, restart};
 use sys::tape::{self, Region, Tape};
 
 use super::inside_root;
-use crate::calls::{self, Calls};
+use crate::calls;
 use crate::error::{Error, Result};
 use crate::image::{Credentials, Scheduling, ThreadImage, ThreadPlaces};
 use crate::nested::Namespaces;
+use crate::offer::Clocks;
+use crate::sandbox::Inside;
 use crate::stubs::Stub;
 use crate::xstate;
 
-/// Everything of the threads, which are all there.
-pub(super) fn restore(
+/// Sets up all threads but the first, which are all there. Returns the image of the first, unless that has ended, and the tape with which it takes on its settings
+/// and identity; after that it needs its registers.
+pub(super) fn set_up<'a>(
     stub: &mut Stub,
-    images: &[ThreadImage],
-    known: &Calls,
-    times: (i64, u64),
-    xstate: &[XstateComponent],
+    images: &'a [ThreadImage],
     identity: &Identity<'_>,
-) -> Result<()> {
-    let (process, region) = (stub.process, stub.region);
-    let failed = |what: &'static str| move |error: std::io::Error| Error::process(process, what, error);
-    let early = &stub.early_threads;
-    let mut by_number: HashMap<u32, &mut Stopped> =
-        stub.threads.iter_mut().map(|(number, thread)| (*number, thread)).collect();
-    let mut leader = Some(&mut stub.leader);
-    let mut threads = Vec::with_capacity(images.len());
+    loader: &Loader<'_>,
+) -> Result<(Option<&'a ThreadImage>, Tape)> {
+    let Stub { process, region, leader, threads, early_threads, .. } = stub;
+    let (process, region) = (*process, *region);
+    let settings = |stopped: &Stopped, image: &ThreadImage| {
+        set_scheduling(stopped.thread(), &image.scheduling)
+            .map_err(|error| Error::process(process, "setting how a thread is scheduled", error))?;
+        Ok(own_settings(image, identity, images.first(), early_threads.contains(image.thread)))
+    };
+    let mut by_number: NumberMap<u32, &mut Stopped> =
+        threads.iter_mut().map(|(number, thread)| (*number, thread)).collect();
+    let (mut first, mut others) = (None, Vec::with_capacity(images.len()));
     for image in images {
-        let stopped = by_number.remove(&image.thread).or_else(|| leader.take());
-        let stopped = stopped.ok_or_else(|| Error::Image(format!("thread {} was never made", image.thread)))?;
-        set_scheduling(stopped.thread(), &image.scheduling).map_err(failed("setting how a thread is scheduled"))?;
-        let is_early = early.contains(image.thread);
-        threads.push((stopped, own_settings(image, identity, images.first(), is_early)));
+        match by_number.remove(&image.thread) {
+            Some(stopped) => others.push((stopped, image)),
+            None if first.is_none() => first = Some(image),
+            None => return Err(Error::Image(format!("thread {} was never made", image.thread))),
+        }
     }
-    tape::run_together(&mut threads, region)
-        .map_err(|error| Error::process(process, "setting its threads up", error))?;
-    // All have the same form.
-    let Some((first, _)) = threads.first() else { return Ok(()) };
-    let here = first.xstate().map_err(failed("reading vector registers"))?;
-    for ((stopped, _), image) in threads.iter_mut().zip(images) {
-        let state = xstate::translate(&image.xstate, xstate, &here)?;
+    for some in others.chunks_mut(tape::THREADS_AT_ONCE) {
+        let tapes = some.iter_mut().map(|(stopped, image)| settings(stopped, image).map(|tape| (&mut **stopped, tape)));
+        tape::run_together(&mut tapes.collect::<Result<Vec<_>>>()?, region)
+            .map_err(|error| Error::process(process, "setting its threads up", error))?;
+        some.iter_mut().try_for_each(|(stopped, image)| loader.load(process, stopped, region, image))?;
+    }
+    Ok((first, first.map(|first| settings(leader, first)).transpose()?.unwrap_or_default()))
+}
+
+/// Gives threads their registers.
+pub(super) struct Loader<'a> {
+    pub inside: &'a Inside,
+    pub frozen_at: Clocks,
+    /// Where the source's processor has the parts of the register state.
+    pub components: &'a [XstateComponent],
+    /// A state of this machine: all have the same form.
+    pub here: OnceCell<Vec<u8>>,
+}
+
+impl Loader<'_> {
+    pub fn load(&self, process: u32, stopped: &mut Stopped, region: Region, image: &ThreadImage) -> Result<()> {
+        let failed = |what: &'static str| move |error: std::io::Error| Error::process(process, what, error);
+        let here = match self.here.get() {
+            Some(here) => here,
+            None => {
+                let here = stopped.xstate().map_err(failed("reading vector registers"))?;
+                self.here.get_or_init(|| here)
+            }
+        };
+        let state = xstate::translate(&image.xstate, self.components, here)?;
         stopped.set_xstate(&state).map_err(failed("setting vector registers"))?;
-        set_registers(process, stopped, region, image, known, times)?;
+        let registers = <[u64; 27]>::try_from(image.registers.as_slice())
+            .map_err(|_| Error::Image(format!("thread {} has {} registers", image.thread, image.registers.len())))?;
+        let mut registers = Registers(registers);
+        match &image.interrupted {
+            Some(call) => {
+                let now_ns = self.inside.clocks().monotonic_ns;
+                let times = (now_ns, u64::try_from(now_ns - self.frozen_at.monotonic_ns).unwrap_or_default());
+                let continued =
+                    self.inside.calls.continue_call(stopped, region, image.thread, call, &mut registers, times);
+                continued.map_err(failed("continuing a call"))?;
+            }
+            // A call whose deadline is lost: all that can be said of it is that it was interrupted.
+            None if registers.result() == restart::BLOCK => calls::finish_with(&mut registers, -i64::from(libc::EINTR)),
+            None => {}
+        }
+        stopped.set_state(registers, image.blocked).map_err(failed("setting registers"))
     }
-    Ok(())
 }
 
 /// The user namespace that a process is in, and what it calls users.
@@ -91,32 +133,6 @@ fn own_settings(image: &ThreadImage, identity: &Identity<'_>, first: Option<&Thr
         tape.require(libc::SYS_prctl, &[libc::PR_SET_PDEATHSIG.into(), signal.into(), 0.into(), 0.into(), 0.into()]);
     }
     tape
-}
-
-fn set_registers(
-    process: u32,
-    stopped: &mut Stopped,
-    region: Region,
-    image: &ThreadImage,
-    known: &Calls,
-    times: (i64, u64),
-) -> Result<()> {
-    let failed = |what: &'static str| move |error: std::io::Error| Error::process(process, what, error);
-    let registers: [u64; 27] = image
-        .registers
-        .as_slice()
-        .try_into()
-        .map_err(|_| Error::Image(format!("thread {} has {} registers", image.thread, image.registers.len())))?;
-    let mut registers = Registers(registers);
-    match &image.interrupted {
-        Some(call) => known
-            .continue_call(stopped, region, image.thread, call, &mut registers, times)
-            .map_err(failed("continuing a call"))?,
-        // A call whose deadline is lost: all that can be said of it is that it was interrupted.
-        None if registers.result() == restart::BLOCK => calls::finish_with(&mut registers, -i64::from(libc::EINTR)),
-        None => {}
-    }
-    stopped.set_state(registers, image.blocked).map_err(failed("setting registers"))
 }
 
 /// Has a thread leave the others in where they are in the file system. `root` is the root directory that they have.

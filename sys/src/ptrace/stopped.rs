@@ -37,6 +37,17 @@ pub struct RseqConfiguration {
     pub signature: u32,
 }
 
+/// A system call that a stopped thread is to execute.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Call {
+    /// Address of a `syscall` instruction in the thread's process.
+    pub instruction: u64,
+    pub number: i64,
+    pub arguments: [u64; 6],
+    /// The thread is [settled](Stopped::settle) afterwards. Only for a call that no signal interrupts.
+    pub settles: bool,
+}
+
 /// A traced thread that is stopped.
 ///
 /// Dropping this value lets the thread continue with the registers and signal mask it had.
@@ -282,27 +293,61 @@ impl Stopped {
 
     /// Makes the thread execute one system call, with the `syscall` instruction at an address of its own.
     pub(crate) fn call_at(&mut self, instruction: u64, number: i64, arguments: [u64; 6]) -> io::Result<i64> {
+        let call = Call { instruction, number, arguments, settles: false };
+        self.begin_call(&call)?;
+        self.enter_call(&call)?;
+        self.end_call(&call)
+    }
+
+    /// Makes each thread execute the call that is named for it and its index. While one works, the next is started.
+    pub(crate) fn call_each(
+        threads: &mut [&mut Stopped],
+        call: &dyn Fn(usize, &Stopped) -> io::Result<Call>,
+    ) -> Vec<io::Result<i64>> {
+        let mut calls = Vec::with_capacity(threads.len());
+        for (index, thread) in threads.iter_mut().enumerate() {
+            calls.push(call(index, thread).and_then(|call| thread.begin_call(&call).map(|()| call)));
+        }
+        for (thread, call) in threads.iter_mut().zip(&mut calls) {
+            if let Ok(begun) = call
+                && let Err(error) = thread.enter_call(begun)
+            {
+                *call = Err(error);
+            }
+        }
+        threads.iter_mut().zip(calls).map(|(thread, call)| thread.end_call(&call?)).collect()
+    }
+
+    fn begin_call(&mut self, call: &Call) -> io::Result<()> {
         use Register::{OrigRax, R8, R9, R10, Rax, Rdi, Rdx, Rip, Rsi};
         let mut registers = self.save()?.registers;
-        registers.set(Rip, instruction);
-        registers.set(Rax, number.cast_unsigned());
+        registers.set(Rip, call.instruction);
+        registers.set(Rax, call.number.cast_unsigned());
         registers.set(OrigRax, u64::MAX);
-        for (register, value) in [Rdi, Rsi, Rdx, R10, R8, R9].into_iter().zip(arguments) {
+        for (register, value) in [Rdi, Rsi, Rdx, R10, R8, R9].into_iter().zip(call.arguments) {
             registers.set(register, value);
         }
         set_raw_registers(self.thread, &registers)?;
         // The stops at entry and exit of a system call involve no signal, so no handler is ever affected.
         self.unsettled = true;
-        for _ in 0..2 {
-            resume(libc::PTRACE_SYSCALL, self.thread, 0)?;
-            loop {
-                match self.wait_report()? {
-                    (libc::SIGTRAP, 0) => break,
-                    _ => resume(libc::PTRACE_SYSCALL, self.thread, 0)?,
-                }
-            }
-        }
+        resume(libc::PTRACE_SYSCALL, self.thread, 0)
+    }
+
+    fn enter_call(&mut self, call: &Call) -> io::Result<()> {
+        self.wait_for_call_stop()?;
+        if call.settles { self.continue_interrupted() } else { resume(libc::PTRACE_SYSCALL, self.thread, 0) }
+    }
+
+    fn end_call(&mut self, call: &Call) -> io::Result<i64> {
+        if call.settles { self.wait_until_settled() } else { self.wait_for_call_stop() }?;
         Ok(raw_registers(self.thread)?.result())
+    }
+
+    fn wait_for_call_stop(&mut self) -> io::Result<()> {
+        while self.wait_report()? != (libc::SIGTRAP, 0) {
+            resume(libc::PTRACE_SYSCALL, self.thread, 0)?;
+        }
+        Ok(())
     }
 
     /// Waits for the next stop, and remembers new children and signals to deliver later.
@@ -330,11 +375,8 @@ impl Stopped {
         set_raw_registers(self.thread, registers)?;
         resume(libc::PTRACE_SYSCALL, self.thread, 0)?;
         // First the stop at the call's entry: an interrupt after that finds the thread in the call.
-        while self.wait_report()? != (libc::SIGTRAP, 0) {
-            resume(libc::PTRACE_SYSCALL, self.thread, 0)?;
-        }
-        request(libc::PTRACE_INTERRUPT, self.thread, 0, 0)?;
-        resume(libc::PTRACE_CONT, self.thread, 0)?;
+        self.wait_for_call_stop()?;
+        self.continue_interrupted()?;
         let start = Instant::now();
         loop {
             match wait(self.thread, libc::WNOHANG)? {
@@ -345,8 +387,7 @@ impl Stopped {
                     if event == 0 {
                         self.deferred.push(signal);
                     }
-                    request(libc::PTRACE_INTERRUPT, self.thread, 0, 0)?;
-                    resume(libc::PTRACE_CONT, self.thread, 0)?;
+                    self.continue_interrupted()?;
                 }
                 Some(Report::Ended) => {
                     self.over = true;
@@ -360,11 +401,19 @@ impl Stopped {
     /// restarted according to the registers.
     pub fn settle(&mut self) -> io::Result<()> {
         self.save()?;
+        self.continue_interrupted()?;
+        self.wait_until_settled()
+    }
+
+    /// Lets the thread continue until it is about to leave the kernel.
+    fn continue_interrupted(&self) -> io::Result<()> {
         request(libc::PTRACE_INTERRUPT, self.thread, 0, 0)?;
-        resume(libc::PTRACE_CONT, self.thread, 0)?;
+        resume(libc::PTRACE_CONT, self.thread, 0)
+    }
+
+    fn wait_until_settled(&mut self) -> io::Result<()> {
         while self.wait_report()?.1 != PTRACE_EVENT_STOP {
-            request(libc::PTRACE_INTERRUPT, self.thread, 0, 0)?;
-            resume(libc::PTRACE_CONT, self.thread, 0)?;
+            self.continue_interrupted()?;
         }
         self.unsettled = false;
         Ok(())

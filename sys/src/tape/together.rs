@@ -5,6 +5,10 @@ use std::io;
 use super::{ENTRY, Error, RESULT_AT, Region, Results, Slot, Tape, encode, read, start_registers, succeed, write};
 use crate::ptrace::Stopped;
 
+/// A caller that has more to do with each thread than run a tape takes so many at a time: what the kernel keeps of them is still in the
+/// processor's cache then.
+pub const THREADS_AT_ONCE: usize = 48;
+
 /// Where a tape is in a region's data.
 pub(super) struct Place {
     entries: usize,

@@ -31,21 +31,23 @@ pub(in super::super) struct Line {
 
 pub(in super::super) fn parse(line: &str) -> Option<Line> {
     // "       5 events:       19 data:                5  pos:0 ino:29f sdev:9"
-    let mut words = line.split_ascii_whitespace();
-    let number = words.next()?.parse().ok()?;
-    let (mut events, mut data, mut inode) = (None, None, None);
-    while let Some(word) = words.next() {
-        let (key, value) = word.split_once(':')?;
-        let value = if value.is_empty() { words.next()? } else { value };
-        let hex = || u64::from_str_radix(value, 16).ok();
-        match key {
-            "events" => events = Some(u32::try_from(hex()?).ok()?),
-            "data" => data = hex(),
-            "ino" => inode = hex(),
-            _ => {}
-        }
+    let (number, rest) = value(line.as_bytes(), b"", 10)?;
+    let (events, rest) = value(rest, b"events:", 16)?;
+    let (data, rest) = value(rest, b"data:", 16)?;
+    let position = rest.trim_ascii_start().strip_prefix(b"pos:")?;
+    let (inode, _) = value(&position[position.iter().position(|byte| *byte == b' ')?..], b"ino:", 16)?;
+    Some(Line { number: number.try_into().ok()?, events: events.try_into().ok()?, data, inode })
+}
+
+/// The number after a key, and what follows. Byte by byte: a freeze reads a line for each connection.
+fn value<'a>(text: &'a [u8], key: &[u8], radix: u32) -> Option<(u64, &'a [u8])> {
+    let text = text.trim_ascii_start().strip_prefix(key)?.trim_ascii_start();
+    let (mut value, mut length) = (0u64, 0);
+    while let Some(digit) = text.get(length).and_then(|byte| char::from(*byte).to_digit(radix)) {
+        value = value.checked_mul(radix.into())?.checked_add(digit.into())?;
+        length += 1;
     }
-    Some(Line { number, events: events?, data: data?, inode: inode? })
+    (length > 0).then(|| (value, &text[length..]))
 }
 
 /// Finds the files behind the lines.
@@ -156,5 +158,7 @@ mod tests {
         let line = "       5 events: 8000201d data: deadbeef00000005  pos:0 ino:29f sdev:9";
         let expected = Line { number: 5, events: 0x8000_201d, data: 0xdead_beef_0000_0005, inode: 0x29f };
         assert_eq!(parse(line), Some(expected));
+        assert_eq!(parse(&line.replace("pos:0", "pos:-9223372036854775808")), Some(expected));
+        assert_eq!(parse(&line[..44]), None);
     }
 }

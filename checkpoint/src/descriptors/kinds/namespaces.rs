@@ -3,7 +3,6 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::MetadataExt;
 
 use super::super::image::{Kind, NamespaceFile};
 use super::super::namespace::KINDS;
@@ -20,18 +19,16 @@ fn name(seen: &Seen) -> Option<&'static str> {
     NAMES.into_iter().find(|name| seen.link.strip_prefix(name.as_bytes()).is_some_and(|rest| rest.starts_with(b":[")))
 }
 
-fn inode_of(pid: sys::Pid, name: &str) -> io::Result<u64> {
-    std::fs::metadata(format!("/proc/{pid}/ns/{name}")).map(|file| file.ino())
-}
-
 /// Whose it is: 0 for the job's, its inode for one that a process is in.
 fn whose(seen: &Seen, name: &str, view: &View<'_>) -> io::Result<Option<u64>> {
     let Some(status) = seen.status else { return Ok(None) };
-    if inode_of(view.job.init, name)? == status.inode {
+    if sys::proc::namespace(view.job.init, name)? == status.inode {
         return Ok(Some(0));
     }
     let can_be_made = KINDS.iter().any(|(kind, _)| *kind == name);
-    let is_in = |process: &super::super::Process| inode_of(process.pid, name).is_ok_and(|inode| inode == status.inode);
+    let is_in = |process: &super::super::Process| {
+        sys::proc::namespace(process.pid, name).is_ok_and(|inode| inode == status.inode)
+    };
     Ok((can_be_made && view.job.processes.iter().any(is_in)).then_some(status.inode))
 }
 

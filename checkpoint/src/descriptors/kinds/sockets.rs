@@ -5,7 +5,6 @@
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::MetadataExt;
 
 use serde_bytes::ByteBuf;
 use sys::fds::{self, interfaces, sockets};
@@ -234,7 +233,7 @@ fn network(seen: &Seen, view: &View<'_>) -> Result<(u64, Pid), Problem> {
         return Ok((0, view.job.init));
     }
     let inode = fds::status(interfaces::network_of(seen.file()?.as_fd())?.as_fd())?.inode;
-    let jobs = std::fs::metadata(format!("/proc/{}/ns/net", view.job.init))?.ino();
+    let jobs = sys::proc::namespace(view.job.init, "net")?;
     let known = networks.iter().copied().find(|(known, _)| *known == inode);
     let known = known.or_else(|| (inode == jobs).then_some((0, view.job.init)));
     known.ok_or_else(|| {

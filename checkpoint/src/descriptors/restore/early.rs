@@ -159,10 +159,11 @@ pub(super) fn kept_epolls(restorer: &Restorer) -> NumberMap<u32, (u32, RawFd)> {
     kept
 }
 
-/// Takes the watches out of the epoll instances in place that the image doesn't have. Returns those it has, by the index of the
-/// instance's file and the number.
-pub(super) fn settle_watches(restorer: &Restorer, tapes: &mut dyn Tapes) -> Result<NumberSet<(u32, RawFd)>> {
+/// The watches of the epoll instances in place that the image has too, by the index of the instance's file and the number; and for each
+/// process a tape that takes the others out.
+pub(super) fn settle_watches(restorer: &Restorer) -> (NumberSet<(u32, RawFd)>, NumberMap<u32, Tape>) {
     let mut there = NumberSet::default();
+    let mut tapes: NumberMap<u32, Tape> = NumberMap::default();
     for (&index, &(process, epoll)) in &restorer.kept_epolls {
         let place = (process, epoll);
         let (Some(early), Kind::Epoll { watches }) =
@@ -178,19 +179,18 @@ pub(super) fn settle_watches(restorer: &Restorer, tapes: &mut dyn Tapes) -> Resu
             let slot = slot.map(|at| &table.slots[at]).filter(|slot| slot.file == watch.file);
             same && slot.is_some_and(|slot| is_in_place(restorer, process, slot))
         };
+        let before = there.len();
+        there.reserve(watches.len());
         there.extend(watches.iter().filter(is_there).map(|watch| (index, watch.number)));
-        let gone: Vec<RawFd> = early.keys().copied().filter(|&number| !there.contains(&(index, number))).collect();
-        for chunk in gone.chunks(WATCHES_ON_TAPE) {
-            let mut tape = Tape::new();
-            for &number in chunk {
-                let arguments = [epoll.into(), libc::EPOLL_CTL_DEL.into(), number.into(), 0.into()];
-                tape.require(libc::SYS_epoll_ctl, &arguments);
-            }
-            let failed = |error| Error::process(process, "emptying its epoll", error);
-            tapes.run(process, &tape).map_err(failed)?;
+        if there.len() - before == early.len() {
+            continue;
+        }
+        for &number in early.keys().filter(|&&number| !there.contains(&(index, number))) {
+            let arguments = [epoll.into(), libc::EPOLL_CTL_DEL.into(), number.into(), 0.into()];
+            tapes.entry(process).or_default().require(libc::SYS_epoll_ctl, &arguments);
         }
     }
-    Ok(there)
+    (there, tapes)
 }
 
 /// Fetches those that the image has elsewhere, or more than once, before their numbers are given to others.

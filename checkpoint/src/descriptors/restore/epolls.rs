@@ -19,6 +19,7 @@ use super::tables::{Channel, fetch};
 use super::{Externals, Restorer};
 use crate::error::{Error, Result};
 
+const FILLING: &str = "filling its epoll";
 /// Bits that say how to report, not what.
 const MODES: u32 = (libc::EPOLLONESHOT | libc::EPOLLET | libc::EPOLLWAKEUP | libc::EPOLLEXCLUSIVE).cast_unsigned();
 
@@ -79,7 +80,7 @@ pub(super) fn displaced(image: &TreeDescriptors) -> Vec<(usize, EpollWatch)> {
         .collect()
 }
 
-/// Fills all epolls, with all but what they watch already. Every table is complete by now.
+/// Fills all epolls, with all but what they watch already. Every table is complete by now; its channel is closed afterwards.
 pub(super) fn fill(
     restorer: &mut Restorer,
     channels: &[Channel],
@@ -88,20 +89,33 @@ pub(super) fn fill(
     externals: &mut Externals<'_>,
 ) -> Result<()> {
     let Assignment { straight, displaced } = assign(&restorer.image, watched);
+    let mut live: Vec<Vec<Addition>> = vec![Vec::new(); channels.len()];
     for (table, additions) in straight {
         let process = channels[table].process;
-        add_all(process, &additions, tapes).map_err(|error| failed(process, error))?;
+        let spent: Vec<Addition>;
+        (spent, live[table]) = additions.into_iter().partition(is_spent);
+        add_spent(process, &spent, tapes).map_err(|error| failed(process, error))?;
     }
     for (table, addition) in displaced {
         fetch(restorer, addition.watch.file as usize, externals)?;
         let process = channels[table].process;
         add_displaced(restorer, table, &channels[table], addition, tapes).map_err(|error| failed(process, error))?;
     }
-    Ok(())
+    let mut last = Vec::with_capacity(channels.len());
+    for (channel, live) in channels.iter().zip(live) {
+        let mut parts = live.chunks(ADDITIONS_ON_TAPE).map(add);
+        let mut tape = parts.next_back().unwrap_or_default();
+        for tape in parts {
+            tapes.run(channel.process, &tape).map_err(|error| failed(channel.process, error))?;
+        }
+        channel.close(&mut tape);
+        last.push((channel.process, tape));
+    }
+    tapes.run_each(&last, FILLING).map(drop)
 }
 
 fn failed(process: u32, error: io::Error) -> Error {
-    Error::process(process, "filling its epoll", error)
+    Error::process(process, FILLING, error)
 }
 
 fn control(tape: &mut Tape, operation: i32, addition: &Addition, number: Argument, events: u32) {
@@ -112,22 +126,17 @@ fn control(tape: &mut Tape, operation: i32, addition: &Addition, number: Argumen
 /// Watches on one tape: their records of 16 bytes and the calls fit a region many times.
 const ADDITIONS_ON_TAPE: usize = 4096;
 
-fn add_all(process: u32, additions: &[Addition], tapes: &mut dyn Tapes) -> io::Result<()> {
-    let is_spent = |addition: &&Addition| {
-        let events = addition.watch.events;
-        events & libc::EPOLLONESHOT.cast_unsigned() != 0 && events & !MODES == 0
-    };
-    let spent: Vec<Addition> = additions.iter().filter(is_spent).copied().collect();
-    add_spent(process, &spent, tapes)?;
-    let live: Vec<&Addition> = additions.iter().filter(|addition| !is_spent(addition)).collect();
-    for additions in live.chunks(ADDITIONS_ON_TAPE) {
-        let mut tape = Tape::new();
-        for addition in additions {
-            control(&mut tape, libc::EPOLL_CTL_ADD, addition, addition.watch.number.into(), addition.watch.events);
-        }
-        tapes.run(process, &tape)?;
+fn add(additions: &[Addition]) -> Tape {
+    let mut tape = Tape::new();
+    for addition in additions {
+        control(&mut tape, libc::EPOLL_CTL_ADD, addition, addition.watch.number.into(), addition.watch.events);
     }
-    Ok(())
+    tape
+}
+
+fn is_spent(addition: &Addition) -> bool {
+    let events = addition.watch.events;
+    events & libc::EPOLLONESHOT.cast_unsigned() != 0 && events & !MODES == 0
 }
 
 /// One-shot watches that have fired: they report nothing until the program arms them again. The kernel arms whatever is

@@ -1,11 +1,11 @@
 //! Makes the open files.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
 use sys::fds::{self, Owner};
-use sys::tape::Tape;
+use sys::tape::{Address, Tape};
 use sys::{Pid, libc};
 
 use super::super::image::{ContentImage, Kind, OpenFile, SignalTarget, TargetKind};
@@ -13,7 +13,7 @@ use super::super::kinds::{
     content, events, inotify, namespaces, packet_ring, paths, pipes, queues, removed, sockets, unix,
 };
 use super::super::{Tapes, namespace};
-use super::{Objects, Restorer};
+use super::{Objects, Restorer, tables};
 use crate::error::{Error, Result};
 
 /// What is made inside the job's namespaces.
@@ -156,39 +156,57 @@ fn make_in_networks(restorer: &Restorer) -> io::Result<HashMap<usize, OwnedFd>> 
 
 /// Has processes make the pairs of Unix sockets that they made for themselves.
 fn make_pairs(restorer: &Restorer, tapes: &mut dyn Tapes) -> Result<unix::make::Pairs> {
-    let mut pairs = unix::make::Pairs::new();
+    const MAKING: &str = "making a pair of its sockets";
+    /// So many pairs fit into a stub's table, whatever else is there.
+    const AT_ONCE: usize = 16;
+    let mut wanted: BTreeMap<u32, (Pid, Vec<_>)> = BTreeMap::new();
     for (index, kind, (process, uid, gid)) in unix::make::own_pairs(&restorer.image.sockets) {
         let Some(pid) = pid_of(restorer, process) else { continue };
-        let failed = |error| Error::process(process, "making a pair of its sockets", error);
-        let mut tape = Tape::new();
-        let keep = u32::MAX;
-        let identity = |tape: &mut Tape, uid: u32, gid: u32, is_back: bool| {
-            let user = |tape: &mut Tape| tape.require(libc::SYS_setresuid, &[keep.into(), uid.into(), keep.into()]);
-            let _ = is_back.then(|| user(tape));
-            tape.require(libc::SYS_setresgid, &[keep.into(), gid.into(), keep.into()]);
-            let _ = (!is_back).then(|| user(tape));
-        };
-        let is_other = (uid, gid) != (0, 0);
-        if is_other {
-            identity(&mut tape, uid, gid, false);
+        wanted.entry(process).or_insert((pid, Vec::new())).1.push((index, kind, uid, gid));
+    }
+    let mut pairs = unix::make::Pairs::new();
+    while !wanted.is_empty() {
+        let (mut making, mut places) = (Vec::new(), Vec::new());
+        for (&process, (pid, rest)) in &mut wanted {
+            let mut tape = Tape::new();
+            let now = rest.drain(rest.len().saturating_sub(AT_ONCE)..);
+            let ends: Vec<_> = now.map(|(index, kind, uid, gid)| (index, pair_as(&mut tape, kind, uid, gid))).collect();
+            making.push((process, tape));
+            places.push((process, *pid, ends));
         }
-        let ends = tape.room(8);
-        let kind = kind | libc::SOCK_CLOEXEC;
-        tape.require(libc::SYS_socketpair, &[libc::AF_UNIX.into(), kind.into(), 0.into(), ends.into()]);
-        if is_other {
-            identity(&mut tape, 0, 0, true);
+        wanted.retain(|_, (_, rest)| !rest.is_empty());
+        let mut closing = Vec::new();
+        for ((process, pid, ends), results) in places.into_iter().zip(tapes.run_each(&making, MAKING)?) {
+            let failed = |error| Error::process(process, MAKING, error);
+            let stub = sys::process::pidfd_open(pid).map_err(failed)?;
+            let mut tape = Tape::new();
+            for (index, ends) in ends {
+                let [own, other] = tables::pair_numbers(&results, ends).map(|number| {
+                    tape.require(libc::SYS_close, &[number.into()]);
+                    sys::process::pidfd_getfd(stub.as_fd(), number).map_err(failed)
+                });
+                pairs.insert(index, (own?, other?));
+            }
+            closing.push((process, tape));
         }
-        let numbers = tapes.run(process, &tape).map_err(failed)?.word(ends);
-        let numbers = [numbers & 0xffff_ffff, numbers >> 32].map(|number| i32::try_from(number).unwrap_or(-1));
-        let [own, other] = numbers.map(|number| sys::process::fetch_descriptor(pid, number));
-        let mut tape = Tape::new();
-        for number in numbers {
-            tape.require(libc::SYS_close, &[number.into()]);
-        }
-        tapes.run(process, &tape).map_err(failed)?;
-        pairs.insert(index, (own.map_err(failed)?, other.map_err(failed)?));
+        tapes.run_each(&closing, MAKING)?;
     }
     Ok(pairs)
+}
+
+/// Adds a socketpair(2) that this user and group make. Returns where its numbers will be.
+fn pair_as(tape: &mut Tape, kind: i32, uid: u32, gid: u32) -> Address {
+    let set = |tape: &mut Tape, call: i64, effective: u32| {
+        if (uid, gid) != (0, 0) {
+            tape.require(call, &[u32::MAX.into(), effective.into(), u32::MAX.into()]);
+        }
+    };
+    set(tape, libc::SYS_setresgid, gid);
+    set(tape, libc::SYS_setresuid, uid);
+    let ends = tables::pair(tape, kind);
+    set(tape, libc::SYS_setresuid, 0);
+    set(tape, libc::SYS_setresgid, 0);
+    ends
 }
 
 /// What needs no namespace.

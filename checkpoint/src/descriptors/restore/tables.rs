@@ -1,10 +1,10 @@
-//! Fills the descriptor table of a stub.
+//! Fills the descriptor tables of the stubs.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
 use sys::fds::sockets::{self, DESCRIPTORS_IN_MESSAGE};
-use sys::numbers::NumberSet;
+use sys::numbers::{NumberMap, NumberSet};
 use sys::tape::{Address, Results, Tape};
 use sys::{fds, libc};
 
@@ -14,6 +14,7 @@ use super::{Externals, Restorer, early, make};
 use crate::error::{Error, Result};
 use crate::external::ExternalKey;
 
+const PLACING: &str = "placing its descriptors";
 /// Gaps in the numbers up to this many are filled with descriptors that are closed again.
 const SMALL_GAP: RawFd = 64;
 
@@ -35,7 +36,9 @@ pub(crate) fn hand_over(
     descriptor: BorrowedFd<'_>,
     tapes: &mut dyn Tapes,
 ) -> io::Result<RawFd> {
-    let (here, number) = make_pair(process, &mut Tape::new(), tapes)?.0;
+    let mut tape = Tape::new();
+    let ends = pair(&mut tape, libc::SOCK_SEQPACKET);
+    let [here, number] = pair_numbers(&tapes.run(process, &tape)?, ends);
     let channel = Channel { process, own: sys::process::fetch_descriptor(pid, here)?, number };
     let handed = channel.import(&descriptor.try_clone_to_owned()?, tapes);
     let mut tape = Tape::new();
@@ -45,15 +48,17 @@ pub(crate) fn hand_over(
     handed
 }
 
-/// Has a stub make a pair of sockets, after what is on the tape. Returns their numbers.
-fn make_pair(process: u32, tape: &mut Tape, tapes: &mut dyn Tapes) -> io::Result<((RawFd, RawFd), Results)> {
+/// Adds a socketpair(2). Returns where its numbers will be.
+pub(super) fn pair(tape: &mut Tape, kind: i32) -> Address {
     let ends = tape.room(8);
-    let kind = libc::SOCK_SEQPACKET | libc::SOCK_CLOEXEC;
+    let kind = kind | libc::SOCK_CLOEXEC;
     tape.require(libc::SYS_socketpair, &[libc::AF_UNIX.into(), kind.into(), 0.into(), ends.into()]);
-    let results = tapes.run(process, tape)?;
-    let numbers = results.word(ends).to_ne_bytes();
-    let half = |at: usize| i32::from_ne_bytes([numbers[at], numbers[at + 1], numbers[at + 2], numbers[at + 3]]);
-    Ok(((half(0), half(4)), results))
+    ends
+}
+
+pub(super) fn pair_numbers(results: &Results, ends: Address) -> [RawFd; 2] {
+    let both = results.word(ends);
+    [both & 0xffff_ffff, both >> 32].map(|number| RawFd::try_from(number).unwrap_or(-1))
 }
 
 /// A message on its way, to be received on a tape.
@@ -64,7 +69,7 @@ struct Message {
 }
 
 impl Channel {
-    /// Opens one. The other end has a number that none of the stub's descriptors will need.
+    /// Opens one, of a pair that the stub has made; `hard` is its limit of descriptors. The other end has a number that none of the stub's descriptors will need.
     /// Everything else in the stub's table is closed, but for the numbers that are `kept`. That is left on `tape`, which must run before the
     /// channel is used.
     fn open(
@@ -73,14 +78,8 @@ impl Channel {
         occupied: &[RawFd],
         kept: &NumberSet<RawFd>,
         tape: &mut Tape,
-        tapes: &mut dyn Tapes,
+        ([here, there], hard): ([RawFd; 2], u64),
     ) -> io::Result<Channel> {
-        let mut first = Tape::new();
-        let limits = first.room(16);
-        first.require(libc::SYS_prlimit64, &[0.into(), u64::from(libc::RLIMIT_NOFILE).into(), 0.into(), limits.into()]);
-        let ((here, there), results) = make_pair(process, &mut first, tapes)?;
-        let hard = results.word(limits.plus(8));
-
         let own = sys::process::fetch_descriptor(pid, here)?;
         sockets::set_int_option(own.as_fd(), libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, 64i32 << 20)?;
 
@@ -142,14 +141,9 @@ impl Channel {
         message.numbers(&results)?.first().copied().ok_or_else(|| io::Error::other("no descriptor came"))
     }
 
-    /// Closes the stubs' ends.
-    pub(super) fn close_all(channels: &[Channel], tapes: &mut dyn Tapes) -> Result<()> {
-        let close = |channel: &Channel| {
-            let mut tape = Tape::new();
-            tape.require(libc::SYS_close, &[channel.number.into()]);
-            (channel.process, tape)
-        };
-        tapes.run_each(&channels.iter().map(close).collect::<Vec<_>>(), "placing its descriptors").map(drop)
+    /// Adds what closes the stub's end.
+    pub(super) fn close(&self, tape: &mut Tape) {
+        tape.require(libc::SYS_close, &[self.number.into()]);
     }
 }
 
@@ -167,14 +161,17 @@ impl Message {
 }
 
 fn failed(process: u32, error: io::Error) -> Error {
-    Error::process(process, "placing its descriptors", error)
+    Error::process(process, PLACING, error)
 }
+
+/// Messages with the numbers that their descriptors must get.
+type Messages = Vec<(Message, Vec<RawFd>)>;
 
 /// What is on its way to one table.
 struct Filling<'a> {
     channel: &'a Channel,
     tape: Tape,
-    messages: Vec<(Message, Vec<RawFd>)>,
+    messages: Messages,
     /// Descriptors of the message being gathered, with their numbers there and whether they are to be close-on-exec.
     gathered: Vec<(RawFd, RawFd, bool)>,
 }
@@ -200,14 +197,53 @@ impl Filling<'_> {
     }
 }
 
-/// Fills one table. `uses` counts down how often each file is still needed; what isn't is closed here.
+/// Fills all tables at the same time, after what `first` has for their processes. `uses` counts down how often each file is still needed; what
+/// isn't is closed here.
 pub(super) fn place(
     restorer: &mut Restorer,
-    index: usize,
+    mut first: NumberMap<u32, Tape>,
     uses: &mut [u32],
     tapes: &mut dyn Tapes,
     externals: &mut Externals<'_>,
-) -> Result<Channel> {
+) -> Result<Vec<Channel>> {
+    let (mut openings, mut places) = (Vec::new(), Vec::new());
+    for table in &restorer.image.tables {
+        let process = table.processes.first().copied().unwrap_or_default();
+        let mut tape = first.remove(&process).unwrap_or_default();
+        let limits = tape.room(16);
+        tape.require(libc::SYS_prlimit64, &[0.into(), u64::from(libc::RLIMIT_NOFILE).into(), 0.into(), limits.into()]);
+        places.push((pair(&mut tape, libc::SOCK_SEQPACKET), limits));
+        openings.push((process, tape));
+    }
+    let opened = tapes.run_each(&openings, PLACING)?;
+    let filler = fds::events::eventfd(0, false).map_err(|error| Error::system("making an eventfd", error))?;
+    let (mut channels, mut receipts, mut messages) = (Vec::new(), Vec::new(), Vec::new());
+    for (index, ((ends, limits), results)) in places.into_iter().zip(opened).enumerate() {
+        let opening = (pair_numbers(&results, ends), results.word(limits.plus(8)));
+        let (channel, tape, sent) = send(restorer, index, opening, &filler, uses, externals)?;
+        receipts.push((channel.process, tape));
+        channels.push(channel);
+        messages.push(sent);
+    }
+    for ((channel, messages), results) in channels.iter().zip(messages).zip(tapes.run_each(&receipts, PLACING)?) {
+        for (message, expected) in messages {
+            if message.numbers(&results).map_err(|error| failed(channel.process, error))? != expected {
+                return Err(failed(channel.process, io::Error::other("descriptors got other numbers than expected")));
+            }
+        }
+    }
+    Ok(channels)
+}
+
+/// Sends the descriptors of one table. Returns the tape that receives them. `filler` stands in gaps for a moment.
+fn send(
+    restorer: &mut Restorer,
+    index: usize,
+    opening: ([RawFd; 2], u64),
+    filler: &OwnedFd,
+    uses: &mut [u32],
+    externals: &mut Externals<'_>,
+) -> Result<(Channel, Tape, Messages)> {
     let slots = restorer.image.tables[index].slots.clone();
     let process = restorer.image.tables[index].processes.first().copied().unwrap_or_default();
     let pid = restorer.processes.iter().find(|candidate| candidate.process == process).map(|candidate| candidate.pid);
@@ -216,8 +252,7 @@ pub(super) fn place(
     let occupied: Vec<RawFd> = slots.iter().map(|slot| slot.number).collect();
     let mut tape = Tape::new();
     let kept = early::kept(restorer, process, &slots, &mut tape);
-    let channel = Channel::open(process, pid, &occupied, &kept, &mut tape, tapes).map_err(failed)?;
-    let filler = fds::events::eventfd(0, false).map_err(failed)?;
+    let channel = Channel::open(process, pid, &occupied, &kept, &mut tape, opening).map_err(failed)?;
 
     let mut filling = Filling { channel: &channel, tape, messages: Vec::new(), gathered: Vec::new() };
     let mut to_close: Vec<(RawFd, RawFd)> = Vec::new();
@@ -279,13 +314,7 @@ pub(super) fn place(
     for (first, last) in join(to_close) {
         tape.require(libc::SYS_close_range, &[first.into(), last.into(), 0.into()]);
     }
-    let results = tapes.run(process, &tape).map_err(failed)?;
-    for (message, expected) in messages {
-        if message.numbers(&results).map_err(failed)? != expected {
-            return Err(failed(io::Error::other("descriptors got other numbers than expected")));
-        }
-    }
-    Ok(channel)
+    Ok((channel, tape, messages))
 }
 
 /// Adjacent ranges as one.

@@ -1,0 +1,148 @@
+//! What the processes of a frozen job tell of their own descriptors: which numbers are open, the flags of each, and which are sockets.
+//!
+//! Asked from outside, a descriptor costs five times as much for its link, and ten times for its flags. All processes answer at the same time.
+
+use std::io;
+use std::os::fd::RawFd;
+
+use sys::proc::{Place, Proc};
+use sys::tape::{Address, Results, Slot, Tape};
+use sys::{Pid, fds, libc};
+
+use super::{Process, Tapes};
+use crate::error::{Error, Result};
+
+const READING: &str = "reading its descriptors";
+/// As many as one region holds with their calls and a `struct stat` each.
+const DESCRIBED_AT_ONCE: usize = 700;
+/// So many numbers may be unused before a table needs a search.
+const GAPS: usize = 6;
+/// The least numbers that a search tries at once.
+const TRIED_AT_ONCE: RawFd = 64;
+
+/// What a process tells of one of its descriptors.
+pub(super) struct Told {
+    pub number: RawFd,
+    pub close_on_exec: bool,
+    /// F_GETFL.
+    pub flags: i32,
+    /// Inode of a socket.
+    pub socket: Option<u64>,
+}
+
+/// The descriptors of each process, ascending. No two of them share their table.
+pub(super) fn ask(processes: &[Process], tapes: &mut dyn Tapes) -> Result<Vec<Vec<Told>>> {
+    let mut tables: Vec<Table> = processes.iter().map(|process| Table::new(*process)).collect();
+    loop {
+        let (mut asked, mut questions) = (Vec::new(), Vec::new());
+        for table in &mut tables {
+            let process = table.process.process;
+            let mut tape = Tape::new();
+            if let Some(question) = table.ask(&mut tape).map_err(|error| Error::process(process, READING, error))? {
+                asked.push((process, tape));
+                questions.push((table, question));
+            }
+        }
+        if asked.is_empty() {
+            return Ok(tables.into_iter().map(|table| table.told).collect());
+        }
+        for ((table, question), results) in questions.into_iter().zip(tapes.run_each(&asked, READING)?) {
+            table.take(question, &results).map_err(|error| Error::process(table.process.process, READING, error))?;
+        }
+    }
+}
+
+/// What is known of one table so far.
+struct Table {
+    process: Process,
+    /// How many descriptors are open, if the kernel tells.
+    count: Option<usize>,
+    /// How many numbers it has room for; read when a search begins.
+    size: Option<RawFd>,
+    /// Numbers that may be open, and are yet to be described.
+    likely: std::vec::IntoIter<RawFd>,
+    /// Where a search goes on.
+    next: RawFd,
+    told: Vec<Told>,
+}
+
+enum Question {
+    /// All about these numbers: the calls for the flags of the descriptor, for those of its file and for its status, and where that is.
+    Describe(Vec<(RawFd, Slot, Slot, Slot, Address)>),
+    /// Which numbers are open, from this one on.
+    Search(RawFd),
+}
+
+impl Table {
+    fn new(process: Process) -> Table {
+        let count = open_count(process.pid);
+        // The numbers are dense as a rule.
+        let next = count.and_then(|count| RawFd::try_from(count + GAPS).ok()).unwrap_or(0);
+        let told = Vec::with_capacity(count.unwrap_or_default());
+        Table { process, count, size: None, likely: Vec::from_iter(0..next).into_iter(), next, told }
+    }
+
+    /// Puts the next question on a tape, unless all is known.
+    fn ask(&mut self, tape: &mut Tape) -> io::Result<Option<Question>> {
+        let missing = self.count.map(|count| count.saturating_sub(self.told.len()));
+        if missing == Some(0) {
+            return Ok(None);
+        }
+        if self.likely.len() > 0 {
+            let describe = |number: RawFd| {
+                let status = tape.room(fds::STATUS_BYTES);
+                let own = tape.syscall(libc::SYS_fcntl, &[number.into(), libc::F_GETFD.into()]);
+                let files = tape.syscall(libc::SYS_fcntl, &[number.into(), libc::F_GETFL.into()]);
+                (number, own, files, tape.syscall(libc::SYS_fstat, &[number.into(), status.into()]), status)
+            };
+            return Ok(Some(Question::Describe(self.likely.by_ref().take(DESCRIBED_AT_ONCE).map(describe).collect())));
+        }
+        let size = match self.size {
+            Some(size) => size,
+            None => *self.size.insert(table_size(self.process.pid)?),
+        };
+        // A table can have room for many more than are open.
+        let missing = missing.and_then(|missing| RawFd::try_from(missing).ok()).unwrap_or(size);
+        let (first, end) = (self.next, size.min(self.next.saturating_add(missing.max(TRIED_AT_ONCE))));
+        for number in first..end {
+            tape.syscall(libc::SYS_fcntl, &[number.into(), libc::F_GETFD.into()]);
+        }
+        self.next = end;
+        Ok((first < end).then_some(Question::Search(first)))
+    }
+
+    fn take(&mut self, question: Question, results: &Results) -> io::Result<()> {
+        match question {
+            Question::Search(first) => {
+                let open = (first..).zip(results.values()).filter(|(_, value)| **value >= 0);
+                self.likely = Vec::from_iter(open.map(|(number, _)| number)).into_iter();
+            }
+            Question::Describe(asked) => {
+                for (number, own, files, stat, status) in asked {
+                    let Ok(own) = results.get(own) else { continue };
+                    let flags = i32::try_from(results.get(files)?).map_err(io::Error::other)?;
+                    results.get(stat)?;
+                    let (mode, inode) = fds::mode_and_inode(results.data(status, fds::STATUS_BYTES));
+                    // A socket in the file system that was opened with O_PATH is a file.
+                    let is_socket = mode & libc::S_IFMT == libc::S_IFSOCK && flags & libc::O_PATH == 0;
+                    let close_on_exec = own & libc::FD_CLOEXEC as u64 != 0;
+                    self.told.push(Told { number, close_on_exec, flags, socket: is_socket.then_some(inode) });
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// How many descriptors a process has open; `None` on a kernel before Linux 6.2, which doesn't tell.
+fn open_count(pid: Pid) -> Option<usize> {
+    let size = std::fs::metadata(format!("/proc/{pid}/fd")).ok()?.len();
+    usize::try_from(size).ok().filter(|count| *count > 0)
+}
+
+/// How many numbers a table has room for.
+pub(crate) fn table_size(pid: Pid) -> io::Result<RawFd> {
+    let status = Proc::own().read_text(Place::Process(pid.as_raw().unsigned_abs()), "status")?;
+    let size = status.lines().find_map(|line| line.strip_prefix("FDSize:")?.trim().parse().ok());
+    size.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the kernel doesn't tell the size of the table"))
+}
