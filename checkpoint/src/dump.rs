@@ -28,6 +28,7 @@ use crate::image::{LiveProcess, MemoryFields, ProcessImage, ProcessState, Workin
 use crate::own_namespaces::{self, Found};
 pub(crate) use crate::posix_timers::SIGNAL_SET_BYTES;
 use crate::sandbox::{INIT, Inside};
+use crate::segments;
 use crate::terminals;
 pub(crate) use question::{Answered, Asked};
 pub(crate) use reader::Reader;
@@ -146,6 +147,8 @@ pub(crate) fn process(
     // The first is the one that has the process's number.
     sys::sort::by_key(&mut threads, |thread| (thread.thread != number, thread.thread));
 
+    let segments = if answer.has_segments { segments::read(frozen.leader()?, region) } else { Ok(Vec::new()) };
+    let segments = segments.map_err(|error| Error::process(number, "reading its segments", error))?;
     let working_directory =
         working_directory(context, here, &facts.directory).map_err(failed("opening its directory"))?;
     let program_is_the_jobs = is_the_jobs(inside, here, &facts.program);
@@ -192,6 +195,7 @@ pub(crate) fn process(
         personality: u32::try_from(facts.personality).unwrap_or_default(),
         threads,
         first_thread_ended,
+        segments,
         working_directory,
         program_content,
         program_is_the_jobs,

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use sys::netlink::Entry;
 use sys::proc::Status;
-use sys::ptrace::{Register, Registers};
+use sys::ptrace::{Dispatch, Register, Registers};
 
 use crate::descriptors::TreeDescriptors;
 use crate::descriptors::image::{ContentImage, MessageQueue};
@@ -19,6 +19,7 @@ use crate::offer::Clocks;
 use crate::shm;
 use crate::sysv::SystemV;
 use crate::terminals::Controlling;
+use crate::thread_settings::ThreadSettings;
 
 /// Version of [`TreeImage`]'s meaning; a higher one is refused.
 pub const VERSION: u32 = 6;
@@ -161,7 +162,8 @@ impl TreeImage {
                 || live.first_thread_ended
                 || live.protection_keys != 0
                 || live.posix_timers.iter().any(|timer| timer.expired > 0)
-                || live.threads.iter().any(|thread| thread.places.is_some())
+                || live.threads.iter().any(|thread| thread.places.is_some() || thread.dispatch.is_some())
+                || !live.segments.is_empty()
         };
         let needs_all = !self.namespaces.is_empty()
             || !self.layout.namespaces.is_empty()
@@ -262,6 +264,9 @@ pub struct LiveProcess {
     /// The thread with the process's number has ended, and isn't among [`LiveProcess::threads`].
     #[serde(default)]
     pub first_thread_ended: bool,
+    /// Its own segment descriptors (modify_ldt(2)), with their indexes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub segments: Vec<(u32, u64)>,
     /// Its working directory, when [`LiveProcess::directory`] can't say it.
     #[serde(default)]
     pub working_directory: Option<WorkingDirectory>,
@@ -430,6 +435,12 @@ pub struct ThreadImage {
     /// Its numbers in the PID namespaces below the job's, outermost first.
     #[serde(default)]
     pub numbers: Vec<u32>,
+    /// Which of its system calls are turned into signals.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dispatch: Option<Dispatch>,
+    /// Its settings, when they aren't those of its process.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<ThreadSettings>,
 }
 
 impl ThreadImage {

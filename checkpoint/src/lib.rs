@@ -54,6 +54,7 @@ mod posix_timers;
 mod restore;
 mod robust;
 pub mod sandbox;
+mod segments;
 pub mod shm;
 pub mod source;
 pub mod sparse;
@@ -63,6 +64,7 @@ mod survey;
 pub mod sysv;
 pub mod target;
 pub mod terminals;
+pub mod thread_settings;
 mod vdso;
 mod xstate;
 

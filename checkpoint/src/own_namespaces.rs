@@ -43,6 +43,29 @@ impl Found {
     }
 }
 
+/// The namespaces that a thread can leave on its own. At the target all threads have those of their process.
+const OF_A_THREAD: [&str; 5] = ["net", "mnt", "uts", "ipc", "cgroup"];
+
+/// Those of the first thread of a process.
+pub(crate) struct ThreadNamespaces([Option<u64>; OF_A_THREAD.len()]);
+
+impl ThreadNamespaces {
+    pub fn of(first: Pid) -> ThreadNamespaces {
+        ThreadNamespaces(OF_A_THREAD.map(|name| namespace(first, name).ok()))
+    }
+
+    /// Why another thread keeps the process here. One that has ended doesn't.
+    pub fn obstacle(&self, thread: Pid) -> Option<String> {
+        let differs = |(name, first): &(&str, Option<u64>)| {
+            first.is_some_and(|first| namespace(thread, name).is_ok_and(|own| own != first))
+        };
+        let (name, _) = OF_A_THREAD.into_iter().zip(self.0).find(differs)?;
+        Some(format!(
+            "one of its threads is in another {name} namespace than the first; it can move once that thread has returned or ended"
+        ))
+    }
+}
+
 /// Why a namespace of a process can't be made anew. `name` is one of [`KINDS`].
 pub(crate) fn obstacle(inside: &Inside, process: u32, name: &str) -> Option<String> {
     let pid = inside.pids.outside(process).ok()?;

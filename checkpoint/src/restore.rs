@@ -30,7 +30,9 @@ use crate::nested::make::Made;
 use crate::offer::Clocks;
 use crate::posix_timers;
 use crate::sandbox::{INIT, Inside};
+use crate::segments;
 use crate::stubs::{Stub, Stubs};
+use crate::thread_settings;
 
 pub(crate) use thread::{set_identity, set_same_users};
 
@@ -127,7 +129,7 @@ fn process<'a>(
             thread::set_places(stub, thread.thread, places, live.root_directory.as_bytes())?;
         }
     }
-    thread::set_up(stub, &live.threads, &thread::Identity { users, namespaces: &tree.layout.namespaces }, loader)
+    thread::set_up(stub, live, &thread::Identity { users, namespaces: &tree.layout.namespaces }, loader)
 }
 
 /// What all stubs have from init, of the settings that are made through /proc.
@@ -318,7 +320,6 @@ fn mm_map(memory: &MemoryFields, program: u32) -> Vec<u8> {
 fn settings(live: &LiveProcess) -> Tape {
     let mut tape = Tape::new();
     tape.require(libc::SYS_umask, &[live.umask.into()]);
-    tape.require(libc::SYS_personality, &[live.personality.into()]);
     for (signal, action) in (1i32..).zip(&live.actions) {
         if signal == libc::SIGKILL || signal == libc::SIGSTOP {
             continue;
@@ -334,10 +335,8 @@ fn settings(live: &LiveProcess) -> Tape {
     };
     prctl(&mut tape, libc::PR_SET_CHILD_SUBREAPER, live.subreaper.into());
     prctl(&mut tape, libc::PR_SET_THP_DISABLE, live.huge_pages_disabled.into());
-    for &(what, first, second) in &live.settings {
-        // Another processor or kernel may not have what was switched off.
-        tape.syscall(libc::SYS_prctl, &[what.into(), first.into(), second.into(), 0.into(), 0.into()]);
-    }
+    thread_settings::change(&mut tape, live.personality, &live.settings);
+    segments::write(&mut tape, &live.segments);
     if live.protection_keys != 0 {
         for _ in 0..KEYS {
             tape.syscall(libc::SYS_pkey_alloc, &[0.into(), 0.into()]);
@@ -495,7 +494,13 @@ pub(crate) fn start_clocks(stubs: &mut Stubs, processes: &[(u32, &LiveProcess)],
     let now = stubs.inside.clocks();
     let mut tapes = Vec::with_capacity(processes.len());
     for &(process, live) in processes {
-        tapes.push((process, signals_and_timers(stubs.get(process)?.own_number(), live, frozen_at, now)));
+        let stub = stubs.get(process)?;
+        let waiting = live.pending.iter().chain(live.threads.iter().flat_map(|thread| &thread.pending));
+        let waiting: Vec<&[u8]> = waiting.map(|info| info.as_slice()).collect();
+        for thread in std::iter::once(&mut stub.leader).chain(stub.threads.values_mut()) {
+            thread.keep_waiting(&waiting).map_err(|error| Error::process(process, "queueing its signals", error))?;
+        }
+        tapes.push((process, signals_and_timers(stub.own_number(), live, frozen_at, now)));
     }
     stubs.run_each(&tapes, "starting its timers")?;
     for &(process, live) in processes {

@@ -24,7 +24,7 @@ use crate::nested;
 use crate::nested::look::{JobPaths, Look};
 use crate::network_obstacles::{self, DEVICES_OF_A_JOB};
 use crate::offer::{Offer, ProcessSummary, RequiredFile, WrittenFile};
-use crate::own_namespaces;
+use crate::own_namespaces::{self, ThreadNamespaces};
 use crate::parallel;
 use crate::restore;
 use crate::sandbox::{INIT, Inside};
@@ -222,6 +222,20 @@ fn judge_process(inside: &Inside, process: u32, status: &Status, obstacle: &mut 
             .any(|other| matches!(fds::kcmp(Compare::Table, (*first, 0), (*other, 0)), Ok(order) if order.is_ne()))
     {
         obstacle("process", "one of its threads has descriptors of its own (unshare with CLONE_FILES)".into());
+    }
+    if let [first, others @ ..] = pids.as_slice()
+        && !others.is_empty()
+    {
+        let namespaces = ThreadNamespaces::of(*first);
+        if let Some(why) = others.iter().find_map(|other| namespaces.obstacle(*other)) {
+            obstacle("process", why);
+        }
+    }
+    if inside.proc.link(here, "cwd").is_err_and(|error| error.raw_os_error() == Some(sys::libc::ENAMETOOLONG)) {
+        obstacle(
+            "working directory",
+            "its path is longer than the kernel tells (4,096 bytes); have it change to another".into(),
+        );
     }
     for (name, _) in descriptors::namespace::KINDS {
         if let Some(why) = own_namespaces::obstacle(inside, process, name) {

@@ -12,6 +12,7 @@
 //! the tracing thread ends without detaching its tracees, the kernel kills those that have run code for us, and lets
 //! the others continue.
 
+mod dispatch;
 mod filters;
 mod registers;
 mod seized;
@@ -23,6 +24,7 @@ use std::os::raw::c_void;
 use crate::Pid;
 use crate::outcome::check;
 
+pub use dispatch::Dispatch;
 pub use registers::{Register, Registers, restart};
 pub use seized::{Progress, Seized, pause, release_late};
 pub(crate) use stopped::Call;

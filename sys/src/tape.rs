@@ -10,8 +10,8 @@
 //!
 //! Arguments may be plain numbers, addresses of the tape's data, or results of earlier calls. When a call made with
 //! [`Tape::require`] fails, the run ends and reports the call and its error; for a call made with [`Tape::syscall`] it
-//! only stores the result. At the end the thread sends itself a SIGTRAP, which the tracer suppresses: unlike a
-//! breakpoint, this leaves the program's own handler alone.
+//! only stores the result. At the end the thread sends itself a signal, which the tracer suppresses: unlike a
+//! breakpoint, this leaves the program's own handlers alone.
 
 mod region;
 mod together;
@@ -43,7 +43,7 @@ global_asm!(
     ".pushsection .rodata.migd_tape,\"a\",@progbits",
     ".globl migd_tape_begin",
     "migd_tape_begin:",
-    // rbx: the next entry, r12: one past the last. No stack is used.
+    // rbx: the next entry, r12: one past the last, r15: the signal that ends the run. No stack is used.
     "2:",
     "cmp rbx, r12",
     "jae 9f",
@@ -90,7 +90,7 @@ global_asm!(
     "4:",
     "add rbx, 72",
     "jmp 2b",
-    // tgkill(getpid(), gettid(), SIGTRAP)
+    // tgkill(getpid(), gettid(), r15)
     "9:",
     "mov eax, 39",
     "syscall",
@@ -99,7 +99,7 @@ global_asm!(
     "syscall",
     "mov rsi, rax",
     "mov rdi, r14",
-    "mov edx, 5",
+    "mov rdx, r15",
     "mov eax, 234",
     "syscall",
     "8:",
@@ -217,8 +217,8 @@ pub enum Error {
         /// The error of the call.
         source: io::Error,
     },
-    /// The tape has more data than fits a region.
-    #[error("a tape has {0} bytes of data, more than its region holds")]
+    /// A link of the tape lies beyond its data.
+    #[error("a tape has a link beyond its {0} bytes of data")]
     TooLong(usize),
     /// A call refers to the result of a later call.
     #[error("call {} of a tape uses a result that isn't there yet", .0.0)]
@@ -330,21 +330,36 @@ impl Tape {
         together::Run::start(self, thread, region)?.finish(self, thread, region)
     }
 
-    /// The data stays in the region, and the calls pass through what is left of it.
+    /// The data stays in the region, and the calls pass through what is left of it. Data that would leave little get a mapping of their own
+    /// for this run.
     fn run_in_parts(&self, thread: &mut Stopped, region: Region) -> Result<Results, Error> {
-        let room = region.capacity();
-        let data_at = room.checked_sub(self.data.len()).map(|at| at & !15).unwrap_or_default();
-        let batch = data_at / ENTRY;
-        if batch == 0 && !self.calls.is_empty() {
-            return Err(Error::TooLong(self.data.len()));
+        let data_at = region.capacity().saturating_sub(self.data.len()) & !15;
+        if data_at >= PAGE as usize {
+            return self.run_with_data_at(thread, region, region.data() + data_at as u64, data_at / ENTRY);
         }
-        let base = region.data() + data_at as u64;
+        let length = self.data.len() as u64;
+        let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
+        let map = [0, length, protection as u64, flags as u64, u64::MAX, 0];
+        let base = thread.call_at(region.call(), libc::SYS_mmap, map).and_then(succeed).map_err(Error::Thread)?;
+        let results = self.run_with_data_at(thread, region, base, region.capacity() / ENTRY);
+        thread.call_at(region.call(), libc::SYS_munmap, [base, length, 0, 0, 0, 0]).map_err(Error::Thread)?;
+        results
+    }
+
+    /// Runs `batch` calls at a time.
+    fn run_with_data_at(
+        &self,
+        thread: &mut Stopped,
+        region: Region,
+        base: u64,
+        batch: usize,
+    ) -> Result<Results, Error> {
         let mut data = self.linked(base)?;
         let pid = thread.thread();
         write(pid, base, &data).map_err(Error::Thread)?;
 
         let mut values: Vec<i64> = Vec::with_capacity(self.calls.len());
-        for calls in self.calls.chunks(batch.max(1)) {
+        for calls in self.calls.chunks(batch) {
             let first = values.len();
             let bytes = encode(calls, &values, base, region.data())?;
             write(pid, region.data(), &bytes).map_err(Error::Thread)?;
@@ -398,6 +413,7 @@ fn start_registers(thread: &mut Stopped, region: Region, entries: u64, calls: us
     registers.set(Register::Rip, region.start);
     registers.set(Register::Rbx, entries);
     registers.set(Register::R12, entries + (calls * ENTRY) as u64);
+    registers.set(Register::R15, thread.end_signal()?.unsigned_abs().into());
     // Keeps the kernel from restarting a system call when the thread continues.
     registers.set(Register::OrigRax, u64::MAX);
     // A program that single-steps itself must not single-step the tape.

@@ -225,3 +225,44 @@ def descriptor_closed_while_it_is_read():
     yield
     os.write(into, b"there")
     print(waits.end())
+
+
+@state
+def wait_for_several_futexes():
+    word = ctypes.c_uint32(0)
+    PRIVATE_32_BITS = 128 | 2
+    waiter = struct.pack("QQII", 0, ctypes.addressof(word), PRIVATE_32_BITS, 0)
+    waits = Waits(call, 449, waiter, 1, 0, struct.pack("2q", int(time.monotonic()) + 500, 0), time.CLOCK_MONOTONIC)
+    yield
+    sleeps(os.getpid(), waits.native_id)
+    call(202, ctypes.byref(word), 129, 1)
+    print(waits.end())
+
+
+@state
+def splice_between_pipes():
+    (read, write), (further_read, further_write) = os.pipe(), os.pipe()
+    waits = Waits(os.splice, read, further_write, 100)
+    yield
+    os.write(write, b"spliced")
+    print(waits.end(), os.read(further_read, 100))
+
+
+@state
+def connect_to_a_full_backlog():
+    listener, first, second = (socket.socket(socket.AF_UNIX) for _ in range(3))
+    listener.bind("full")
+    listener.listen(0)
+    first.connect("full")
+    waits = Waits(second.connect, "full")
+    yield
+    listener.accept()
+    print(waits.end())
+
+
+@state
+def sleep_by_other_clocks():
+    sleep = lambda clock: Waits(call, 230, clock, 0, struct.pack("2q", 500, 0), ctypes.create_string_buffer(16))
+    waits = [sleep(clock) for clock in (time.CLOCK_REALTIME, time.CLOCK_BOOTTIME, time.CLOCK_TAI, time.CLOCK_PROCESS_CPUTIME_ID)]
+    yield
+    print([one.end(0.05) for one in waits])

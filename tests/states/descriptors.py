@@ -3,6 +3,7 @@
 import ctypes
 import fcntl
 import os
+import resource
 import select
 import signal
 import socket
@@ -445,3 +446,23 @@ def processes_that_share_their_directory():
     os.write(into, b"x")
     os.waitpid(child, 0)
     print(os.path.basename(os.getcwd()))
+
+
+@state
+def exclusive_watch():
+    event, epoll = os.eventfd(0), select.epoll()
+    epoll.register(event, select.EPOLLIN | select.EPOLLEXCLUSIVE)
+    yield
+    os.eventfd_write(event, 1)
+    print(epoll.poll(1) == [(event, select.EPOLLIN)], attempt(epoll.modify, event, select.EPOLLIN))
+
+
+@state
+def thousands_of_watches_that_have_fired():
+    resource.setrlimit(resource.RLIMIT_NOFILE, (8192, 8192))
+    events, epoll = [os.eventfd(1) for _ in range(2000)], select.epoll()
+    for number, event in enumerate(events):
+        epoll.register(event, select.EPOLLIN | (select.EPOLLONESHOT if number % 10 == 0 else 0))
+    print(len(epoll.poll(0, 9000)))
+    yield
+    print(len(epoll.poll(0, 9000)))

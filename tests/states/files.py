@@ -4,6 +4,8 @@ import ctypes
 import fcntl
 import mmap
 import os
+import random
+import resource
 import signal
 import socket
 import struct
@@ -77,7 +79,6 @@ def close_on_exec():
 
 @state
 def high_numbers():
-    import resource
     resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096))
     file = os.open(write("file"), os.O_RDONLY)
     os.dup2(file, 4095)
@@ -504,3 +505,44 @@ def hint_for_writes():
     yield
     hint = ctypes.c_uint64(0)
     print(call(72, file, 1035, ctypes.byref(hint)), hint.value)
+
+
+@state
+def numbers_with_gaps():
+    def child(seed):
+        chance, number, numbers = random.Random(seed), 30, set()
+        while (number := number + chance.choice([1] * 20 * seed + [2, 3, 60, 70, 300])) < 4096:
+            numbers.add(os.dup2(null, number, inheritable=number % 2 == 0))
+        os.read(read, 1)
+        found = {number: attempt(os.get_inheritable, number) for number in range(30, 4096)}
+        print(all(found[number] == (number % 2 == 0 if number in numbers else "EBADF") for number in found))
+
+    resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096))
+    os.closerange(30, 4096)
+    null, (read, write_end) = os.open("/dev/null", os.O_RDONLY), os.pipe()
+    children = [fork(child, seed) for seed in range(6)]
+    print(all(map(sleeps, children)))
+    yield
+    for _ in children:
+        os.write(write_end, b"x")
+        os.wait()
+
+
+@state
+def working_directory_beyond_the_longest_path():
+    for _ in range(30):
+        os.mkdir("d" * 200)
+        os.chdir("d" * 200)
+    write("here", b"deep")
+    yield
+    print(os.listdir("."))
+
+
+@state
+def files_of_proc_of_others():
+    child = fork(pause_for_ever)
+    thread = Waits(time.sleep, 1000)
+    paths = (f"/proc/{child}/stat", f"/proc/self/task/{thread.native_id}/stat", "/proc/thread-self/stat")
+    files = [os.open(path, os.O_RDONLY) for path in paths]
+    yield
+    print([int(os.pread(file, 99, 0).split()[0]) for file in files] == [child, thread.native_id, os.getpid()])

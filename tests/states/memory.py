@@ -4,11 +4,12 @@ import ctypes
 import hashlib
 import mmap
 import os
+import resource
 import signal
 import sys
 
 from files import write
-from frame import attempt, c, call, fork, libc, pause_for_ever, sleeps, state, until
+from frame import attempt, c, call, fork, libc, pause_for_ever, sleeps, state, status, until
 
 PAGE = 4096
 READ, WRITE, EXECUTE = 1, 2, 4
@@ -342,3 +343,57 @@ def large_heap_in_a_file_without_a_name():
     yield
     again[5] = 77
     print(heap[5], os.pread(file, 8, 0), hashlib.sha256(heap).hexdigest())
+
+
+@state
+def area_at_a_low_address():
+    low = area(256 * PAGE, flags=PRIVATE | ANONYMOUS | FIXED, address=0x100000)
+    put(low + PAGE, b"low!")
+    yield
+    print(hex(low), get(low), get(low + PAGE))
+
+
+def at_its_limit(limit, field):
+    """A child may map no more than it has."""
+    read, write = os.pipe()
+
+    def child():
+        used = int(status(field)[0]) << 10
+        resource.setrlimit(limit, (used, resource.RLIM_INFINITY))
+        os.read(read, 1)
+        print(resource.getrlimit(limit) == (used, resource.RLIM_INFINITY))
+
+    process = fork(child)
+    sleeps(process)
+    yield
+    os.write(write, b"x")
+    print(os.waitpid(process, 0)[1])
+
+
+@state
+def address_space_at_its_limit():
+    yield from at_its_limit(resource.RLIMIT_AS, "VmSize")
+
+
+@state
+def data_at_its_limit():
+    yield from at_its_limit(resource.RLIMIT_DATA, "VmData")
+
+
+@state
+def area_that_may_be_dropped():
+    DROPPABLE = 8
+    memory = area(PAGE, flags=DROPPABLE | ANONYMOUS)
+    is_there = memory != 2**64 - 1
+    before = is_there and flags_of(memory)
+    yield
+    print(not is_there or flags_of(memory) == before)
+
+
+@state
+def area_at_address_zero():
+    made = call(9, 0, PAGE, READ | WRITE, PRIVATE | ANONYMOUS | FIXED, -1, 0)
+    if made == 0:
+        put(8, b"zero")
+    yield
+    print(made != 0 or get(8))

@@ -5,6 +5,7 @@ import os
 import signal
 import socket
 import subprocess
+import threading
 
 from files import write
 from frame import attempt, c, call, fork, libc, pause_for_ever, sleeps, state, until
@@ -595,3 +596,31 @@ def children_that_come_and_go_in_a_sandbox():
     print(shell.stdout.readline())
     yield
     print(shell.communicate("go\n")[0])
+
+
+def in_a_thread(change, look):
+    """Only one thread is in another namespace."""
+    changed, go = threading.Event(), threading.Event()
+    thread = threading.Thread(target=lambda: (change(), changed.set(), go.wait(), print(look())))
+    thread.start()
+    changed.wait()
+    yield
+    go.set()
+    thread.join()
+
+
+@state
+def thread_with_a_host_name_of_its_own():
+    yield from in_a_thread(lambda: (libc.unshare(0x04000000), socket.sethostname("thread")), socket.gethostname)
+
+
+@state
+def thread_with_a_network_of_its_own():
+    is_apart = lambda: os.readlink("/proc/thread-self/ns/net") != os.readlink("/proc/self/ns/net")
+    yield from in_a_thread(lambda: libc.unshare(0x40000000), is_apart)
+
+
+@state
+def thread_with_mounts_of_its_own():
+    is_apart = lambda: os.readlink("/proc/thread-self/ns/mnt") != os.readlink("/proc/self/ns/mnt")
+    yield from in_a_thread(lambda: libc.unshare(0x20000), is_apart)

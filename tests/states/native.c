@@ -1,6 +1,8 @@
 // States that an interpreter can't be brought into. `native --list` names them; `native NAME DIRECTORY` runs one as run.py does.
 
 #define _GNU_SOURCE
+#include <asm/ldt.h>
+#include <asm/prctl.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <pthread.h>
@@ -304,6 +306,109 @@ static void speculation_control(void) {
     done();
 }
 
+static volatile char selector;
+static volatile int dispatched;
+
+static void on_dispatch(int number) {
+    (void)number;
+    selector = SYSCALL_DISPATCH_FILTER_ALLOW;
+    dispatched++;
+}
+
+// As Wine has it for the calls of Windows programs.
+static void calls_that_are_dispatched(void) {
+    signal(SIGSYS, on_dispatch);
+    printf("%d\n", prctl(PR_SET_SYSCALL_USER_DISPATCH, PR_SYS_DISPATCH_ON, 0, 0, &selector));
+    ready();
+    selector = SYSCALL_DISPATCH_FILTER_BLOCK;
+    syscall(SYS_getpid);
+    selector = SYSCALL_DISPATCH_FILTER_ALLOW;
+    printf("%d\n", dispatched);
+    done();
+}
+
+// It computes while its calls are dispatched.
+static void busy_while_calls_are_dispatched(void) {
+    volatile char *shared = mmap(NULL, 1, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    if (fork() == 0) {
+        signal(SIGSYS, on_dispatch);
+        prctl(PR_SET_SYSCALL_USER_DISPATCH, PR_SYS_DISPATCH_ON, 0, 0, &selector);
+        selector = SYSCALL_DISPATCH_FILTER_BLOCK;
+        for (*shared = 1; *shared == 1;) __builtin_ia32_pause();
+        syscall(SYS_getpid);
+        _exit(dispatched);
+    }
+    while (*shared == 0) pause_ms(1);
+    ready();
+    *shared = 2;
+    int status = 0;
+    wait(&status);
+    printf("%x\n", status);
+    done();
+}
+
+static void segment_of_its_own(void) {
+    static int word = 4711;
+    struct user_desc wanted = {.entry_number = 1, .base_addr = 0x1000, .limit = 0xfff, .seg_32bit = 1, .useable = 1};
+    printf("%ld\n", syscall(SYS_modify_ldt, 1, &wanted, sizeof wanted));
+    syscall(SYS_arch_prctl, ARCH_SET_GS, &word);
+    ready();
+    uint64_t table[2] = {0};
+    syscall(SYS_modify_ldt, 0, table, sizeof table);
+    int read;
+    __asm__ volatile("movl %%gs:0, %0" : "=r"(read));
+    printf("%lx %d\n", table[1], read);
+    done();
+}
+
+static char *guarded;
+static volatile long faults, traps;
+
+static void on_fault(int number, siginfo_t *info, void *context) {
+    (void)context;
+    if (number == SIGTRAP && info->si_code == SI_KERNEL) {
+        traps++;
+    } else if (number == SIGSEGV && info->si_addr == guarded) {
+        mprotect(guarded, 1, PROT_READ | PROT_WRITE);
+        faults++;
+    } else {
+        _exit(3);
+    }
+}
+
+// As virtual machines of languages do, for safe points and write barriers.
+static void faults_all_the_time(void) {
+    volatile char *shared = mmap(NULL, 1, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    for (int child = 0; child < 2; child++) {
+        if (fork() != 0) continue;
+        struct sigaction action = {.sa_sigaction = on_fault, .sa_flags = SA_SIGINFO};
+        sigaction(SIGSEGV, &action, NULL);
+        sigaction(SIGTRAP, &action, NULL);
+        guarded = mmap(NULL, 1, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+        long rounds = 0;
+        for (; !*shared; rounds++) {
+            *(volatile char *)guarded = 1;
+            mprotect(guarded, 1, PROT_NONE);
+            __asm__ volatile("int3");
+        }
+        _exit(faults != rounds || traps != rounds);
+    }
+    ready();
+    *shared = 1;
+    for (int status; wait(&status) > 0;) printf("%x\n", status);
+    done();
+}
+
+static void stack_that_disarms_itself(void) {
+    static char memory[1 << 16];
+    stack_t stack = {.ss_sp = memory, .ss_size = sizeof memory, .ss_flags = (int)(1u << 31)};
+    printf("%d\n", sigaltstack(&stack, NULL));
+    ready();
+    sigaltstack(NULL, &stack);
+    printf("%d %x\n", stack.ss_sp == memory, stack.ss_flags);
+    done();
+}
+
 static const struct {
     const char *name;
     void (*run)(void);
@@ -323,6 +428,11 @@ static const struct {
     STATE(thread_that_is_cancelled),
     STATE(personal_clock_off),
     STATE(speculation_control),
+    STATE(calls_that_are_dispatched),
+    STATE(busy_while_calls_are_dispatched),
+    STATE(segment_of_its_own),
+    STATE(faults_all_the_time),
+    STATE(stack_that_disarms_itself),
 };
 
 int main(int count, char **arguments) {

@@ -347,3 +347,14 @@ def ring_with_half_a_block():
     yield
     ring.send(2)
     ring.read(4)
+
+
+@state
+def empty_datagram_that_was_peeked_at():
+    udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    udp.bind(("127.0.0.1", 4711))
+    for message in (b"", b"a", b""):
+        udp.sendto(message, ("127.0.0.1", 4711))
+    print(udp.recv(9, socket.MSG_PEEK))
+    yield
+    print([attempt(udp.recv, 9, socket.MSG_DONTWAIT) for _ in range(4)])

@@ -509,3 +509,128 @@ def keyring():
     yield
     buffer = ctypes.create_string_buffer(10)
     print(call(250, 11, key, buffer, 10), buffer.value)
+
+
+@state
+def family_of_which_some_are_stopped():
+    def generation(left):
+        if left:
+            fork(generation, left - 1)
+        pause_for_ever()
+
+    children = lambda process: open(f"/proc/{process}/task/{process}/children").read().split()
+    family = [fork(generation, 4)]
+    while len(family) < 5:
+        until(lambda: children(family[-1]))
+        family.append(int(children(family[-1])[0]))
+    for process in (family[0], family[1], family[3]):
+        os.kill(process, signal.SIGSTOP)
+        until(lambda: stat(process)[0] == "T")
+    yield
+    sleeps(family[2]), sleeps(family[4])
+    print([stat(process)[0] for process in family], os.WSTOPSIG(os.waitpid(family[0], os.WUNTRACED)[1]))
+
+
+@state
+def threads_that_differ():
+    SET_NAME, GET_NAME, SET_SLACK, GET_SLACK = 15, 16, 29, 30
+    barrier = threading.Barrier(121)
+    found = []
+
+    def work(number):
+        libc.prctl(SET_NAME, b"worker %d" % number)
+        libc.prctl(SET_SLACK, 1000 + number)
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGRTMIN + number % 20})
+        barrier.wait()
+        barrier.wait(1000 if number % 2 else None)
+        name = ctypes.create_string_buffer(16)
+        libc.prctl(GET_NAME, name)
+        own = (name.value, libc.prctl(GET_SLACK), signal.pthread_sigmask(signal.SIG_BLOCK, ()))
+        found.append(own == (b"worker %d" % number, 1000 + number, {signal.SIGRTMIN + number % 20}))
+
+    for number in range(120):
+        threading.Thread(target=work, args=(number,)).start()
+    barrier.wait()
+    yield
+    barrier.wait()
+    print(until(lambda: len(found) == 120), all(found))
+
+
+@state
+def limits_that_leave_nothing():
+    limits = (resource.RLIMIT_NPROC, resource.RLIMIT_SIGPENDING, resource.RLIMIT_MEMLOCK, resource.RLIMIT_MSGQUEUE)
+    thread = threading.Thread(target=pause_for_ever)
+    thread.start()
+    os.setuid(4711)
+    for limit in limits:
+        resource.setrlimit(limit, (0, 0))
+    yield
+    print([resource.getrlimit(limit) for limit in limits], thread.is_alive())
+
+
+@state
+def as_many_groups_as_there_can_be():
+    os.setgroups(range(65536))
+    yield
+    print(os.getgroups() == list(range(65536)))
+
+
+@state
+def thread_of_another_user():
+    go = threading.Event()
+    found = []
+
+    def work():
+        call(117, 12, 13, 0)
+        call(122, 12)
+        go.wait()
+        found.append(status("Uid", f"self/task/{threading.get_native_id()}"))
+
+    thread = threading.Thread(target=work)
+    thread.start()
+    sleeps(os.getpid(), thread.native_id)
+    yield
+    go.set()
+    thread.join()
+    print(found, status("Uid"))
+
+
+@state
+def settings_of_one_thread():
+    NO_RANDOM_ADDRESSES, KILL_AT_MEMORY_ERRORS, ASK_FOR_THAT = 0x40000, 33, 34
+    look = lambda: (hex(libc.personality(0xffffffff)), libc.prctl(ASK_FOR_THAT, 0, 0, 0, 0), os.sched_getscheduler(0))
+    go = threading.Event()
+    found = []
+
+    def work():
+        libc.personality(NO_RANDOM_ADDRESSES)
+        libc.prctl(KILL_AT_MEMORY_ERRORS, 1, 1, 0, 0)
+        os.sched_setscheduler(0, os.SCHED_IDLE | os.SCHED_RESET_ON_FORK, os.sched_param(0))
+        go.wait()
+        found.append(look())
+
+    thread = threading.Thread(target=work)
+    thread.start()
+    sleeps(os.getpid(), thread.native_id)
+    yield
+    go.set()
+    thread.join()
+    print(found, look())
+
+
+@state
+def child_that_ends_with_the_thread_that_made_it():
+    go = threading.Event()
+    children = []
+
+    def child():
+        libc.prctl(1, signal.SIGKILL)
+        pause_for_ever()
+
+    thread = threading.Thread(target=lambda: (children.append(fork(child)), go.wait()))
+    thread.start()
+    until(lambda: children)
+    sleeps(children[0])
+    yield
+    go.set()
+    print(until(lambda: stat(children[0])[0] == "Z", 2))

@@ -220,3 +220,70 @@ def kill_of_a_blocked_group():
     os.kill(child, signal.SIGTERM)
     yield
     print(status("SigBlk", child), status("ShdPnd", child))
+
+
+@state
+def waiting_trap():
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTRAP})
+    os.kill(os.getpid(), signal.SIGTRAP)
+    yield
+    print(signal.sigpending(), signal.sigtimedwait({signal.SIGTRAP}, 0).si_code, signal.sigpending())
+
+
+@state
+def waiting_trap_of_a_thread():
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTRAP})
+    go = threading.Event()
+    thread = Waits(lambda: go.wait() and signal.sigpending())
+    signal.pthread_kill(thread.ident, signal.SIGTRAP)
+    signal.pthread_kill(threading.get_ident(), signal.SIGTRAP)
+    yield
+    go.set()
+    print(thread.end(), signal.sigtimedwait({signal.SIGTRAP}, 0).si_pid == os.getpid(), signal.sigpending())
+
+
+@state
+def every_signal_waits():
+    # SIGCONT and those that stop a process discard each other.
+    every = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP, signal.SIGCONT}
+    signal.pthread_sigmask(signal.SIG_BLOCK, every)
+    for number in every:
+        os.kill(os.getpid(), number)
+    yield
+    print(every - signal.sigpending())
+
+
+@state
+def ignored_trap():
+    signal.signal(signal.SIGTRAP, signal.SIG_IGN)
+    yield
+    os.kill(os.getpid(), signal.SIGTRAP)
+    print("alive")
+
+
+@state
+def thousands_of_queued_signals():
+    signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
+    print(all(queue(os.getpid(), signal.SIGRTMIN, value) == 0 for value in range(5000)))
+    yield
+    print(len(take()))
+
+
+@state
+def waiting_continuation():
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCONT})
+    os.kill(os.getpid(), signal.SIGCONT)
+    yield
+    print(signal.sigpending())
+
+
+@state
+def signals_that_wait_for_a_stopped_child():
+    child = fork(pause_for_ever)
+    os.kill(child, signal.SIGSTOP)
+    os.waitpid(child, os.WUNTRACED)
+    os.kill(child, signal.SIGSTKFLT)
+    yield
+    print(stat(child)[0])
+    os.kill(child, signal.SIGCONT)
+    print(os.waitpid(child, 0)[1])

@@ -238,3 +238,23 @@ def thread_timer():
     threading.Timer(0.5, lambda: got.append(time.monotonic())).start()
     yield
     print(until(lambda: got), got[0] - begin >= 0.5)
+
+
+@state
+def thousands_of_timers():
+    SIGEV_NONE = 1
+    event = struct.pack("qii", 0, 0, SIGEV_NONE).ljust(64, b"\0")
+    for number in range(9000):
+        call(222, time.CLOCK_MONOTONIC, event, ctypes.create_string_buffer(4))
+        call(223, number, 0, struct.pack("4q", number, 0, 100_000, 0), 0)
+    yield
+    value = ctypes.create_string_buffer(32)
+    print(all(call(224, number, value) == 0 and struct.unpack("4q", value)[0] == number for number in range(9000)))
+
+
+@state
+def interval_timers_of_processor_time():
+    for which in (signal.ITIMER_VIRTUAL, signal.ITIMER_PROF):
+        signal.setitimer(which, 5000, 77)
+    yield
+    print([(round(left, -2), interval) for left, interval in map(signal.getitimer, (signal.ITIMER_VIRTUAL, signal.ITIMER_PROF))])

@@ -552,3 +552,62 @@ def socket_in_a_deleted_directory():
     accepted, _ = server.accept()
     peer.send(b"x")
     print(accepted.recv(1), server.getsockname())
+
+
+@state
+def many_pairs():
+    def make(count):
+        pairs = [socket.socketpair() for _ in range(count)]
+        for number, (one, _) in enumerate(pairs):
+            one.send(b"%d" % number)
+        return pairs
+
+    def look(pairs):
+        maker = lambda end: struct.unpack("3i", end.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
+        print(all(other.recv(9) == b"%d" % number and maker(other) == os.getpid() for number, (_, other) in enumerate(pairs)))
+
+    def in_child():
+        pairs = make(21)
+        told.send(b"x")
+        told.recv(1)
+        look(pairs)
+
+    tells, told = socket.socketpair()
+    child = fork(in_child)
+    tells.recv(1)
+    pairs = make(300)
+    yield
+    tells.send(b"x")
+    os.waitpid(child, 0)
+    look(pairs)
+
+
+@state
+def empty_messages():
+    pairs = [socket.socketpair(socket.AF_UNIX, kind) for kind in (socket.SOCK_DGRAM, socket.SOCK_SEQPACKET)]
+    for one, _ in pairs:
+        for message in (b"", b"a", b"", b""):
+            one.send(message)
+    yield
+    print([[attempt(other.recv, 9, socket.MSG_DONTWAIT) for _ in range(5)] for _, other in pairs])
+
+
+@state
+def listener_that_was_renamed():
+    listener, client = socket.socket(socket.AF_UNIX), socket.socket(socket.AF_UNIX)
+    listener.bind("first")
+    listener.listen()
+    os.mkdir("below")
+    os.rename("first", "below/second")
+    yield
+    print(attempt(client.connect, "below/second"), listener.getsockname(), os.listdir("."))
+
+
+@state
+def empty_message_before_the_end():
+    one, other = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    for message in (b"first", b"", b"last"):
+        one.send(message)
+    one.close()
+    yield
+    print([other.recv(9) for _ in range(4)])

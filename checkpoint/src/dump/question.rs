@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::freeze::Frozen;
 use crate::image::{IntervalTimer, PosixTimer, SignalAction};
 use crate::memory::KEYS;
-use crate::posix_timers;
+use crate::{posix_timers, segments};
 
 /// A process whose tape is yet to run.
 pub(crate) struct Asked {
@@ -68,6 +68,7 @@ impl Asked {
             Cause::Interrupted => None,
         };
         let mut process = process.answer(&results, &facts.timers);
+        process.settings.extend(leader.settings(&results).changed);
         for (id, times) in expired {
             process.posix_timers.iter_mut().filter(|timer| timer.id == id).for_each(|timer| timer.expired = times);
         }
@@ -117,11 +118,8 @@ struct Question {
     huge_pages: Slot,
     deny: Slot,
     barriers: Slot,
-    time_stamps: Address,
-    memory_errors: Slot,
-    speculation: [Slot; 3],
-    flushes: Slot,
     merges: Slot,
+    segments: Slot,
     /// Memory protection keys that it hasn't: the kernel tells nobody which a process has, but gives it those that are left.
     left_keys: Vec<Slot>,
 }
@@ -138,10 +136,9 @@ pub(super) struct Answer {
     pub memory_barriers: u64,
     pub settings: Vec<(i32, u64, u64)>,
     pub protection_keys: u16,
+    pub has_segments: bool,
 }
 
-const PR_SET_IO_FLUSHER: i32 = 57;
-const PR_GET_IO_FLUSHER: i32 = 58;
 const PR_SET_MEMORY_MERGE: i32 = 67;
 const PR_GET_MEMORY_MERGE: i32 = 68;
 const PR_GET_MDWE: i32 = 66;
@@ -170,15 +167,7 @@ impl Question {
                 room
             })
             .collect();
-        let time_stamps = tape.room(8);
-        tape.syscall(libc::SYS_prctl, &[libc::PR_GET_TSC.into(), time_stamps.into()]);
-        let mut get = |what: i32, which: u64| {
-            tape.syscall(libc::SYS_prctl, &[what.into(), which.into(), 0.into(), 0.into(), 0.into()])
-        };
-        let speculation = [0, 1, 2].map(|which| get(libc::PR_GET_SPECULATION_CTRL, which));
-        let memory_errors = get(libc::PR_MCE_KILL_GET, 0);
-        let flushes = get(PR_GET_IO_FLUSHER, 0);
-        let merges = get(PR_GET_MEMORY_MERGE, 0);
+        let merges = tape.syscall(libc::SYS_prctl, &[PR_GET_MEMORY_MERGE.into()]);
         const PKRU: u32 = 9;
         let keys = if sys::process::xstate_features() >> PKRU & 1 == 0 { 0 } else { KEYS };
         let left_keys: Vec<Slot> =
@@ -190,11 +179,8 @@ impl Question {
         tape.require(libc::SYS_prctl, &[libc::PR_GET_CHILD_SUBREAPER.into(), subreaper.into()]);
         Question {
             actions,
-            time_stamps,
-            memory_errors,
-            speculation,
-            flushes,
             merges,
+            segments: segments::probe(tape),
             left_keys,
             interval_timers,
             posix_timers,
@@ -243,8 +229,10 @@ impl Question {
             huge_pages_disabled: value(self.huge_pages) != 0,
             memory_deny_write_execute: value(self.deny),
             memory_barriers: value(self.barriers),
-            settings: self.settings(results),
+            settings: Vec::from_iter((results.raw(self.merges) == 1).then_some((PR_SET_MEMORY_MERGE, 1, 0))),
             protection_keys: self.protection_keys(results),
+            // Its errors are numbers of 32 bits.
+            has_segments: i32::try_from(results.raw(self.segments)).is_ok_and(|bytes| bytes > 0),
         }
     }
 
@@ -255,33 +243,5 @@ impl Question {
         let all = (1..=KEYS).fold(0u16, |keys, key| keys | 1 << key);
         let left = self.left_keys.iter().filter_map(|key| u32::try_from(results.get(*key).ok()?).ok());
         left.fold(all, |keys, key| keys & !1u16.checked_shl(key).unwrap_or(0))
-    }
-
-    /// Settings that aren't what they are at first, as the prctl(2) that sets each.
-    fn settings(&self, results: &Results) -> Vec<(i32, u64, u64)> {
-        let mut settings = Vec::new();
-        if results.word(self.time_stamps) & 0xffff_ffff == libc::PR_TSC_SIGSEGV as u64 {
-            settings.push((libc::PR_SET_TSC, libc::PR_TSC_SIGSEGV as u64, 0));
-        }
-        // Early, late; at first it is as the machine has it.
-        if let Ok(kill @ (0 | 1)) = results.get(self.memory_errors) {
-            settings.push((libc::PR_MCE_KILL, libc::PR_MCE_KILL_SET as u64, kill));
-        }
-        const CAN_BE_SET: u64 = 1;
-        for (which, slot) in (0u64..).zip(self.speculation) {
-            let state = results.get(slot).unwrap_or_default();
-            // Disabled for good, until the next program, for now.
-            let disabled = [1 << 3, 1 << 4, 1 << 2].into_iter().find(|bit| state & bit != 0);
-            if let Some(disabled) = disabled.filter(|_| state & CAN_BE_SET != 0) {
-                settings.push((libc::PR_SET_SPECULATION_CTRL, which, disabled));
-            }
-        }
-        if let Ok(1) = results.get(self.flushes) {
-            settings.push((PR_SET_IO_FLUSHER, 1, 0));
-        }
-        if let Ok(1) = results.get(self.merges) {
-            settings.push((PR_SET_MEMORY_MERGE, 1, 0));
-        }
-        settings
     }
 }

@@ -9,7 +9,11 @@ use super::Facts;
 use super::thread::Shown;
 use crate::error::Result;
 use crate::freeze::Frozen;
+use crate::own_namespaces::ThreadNamespaces;
 use crate::sandbox::Inside;
+
+/// The namespaces of more threads than this are compared only before the freeze: it takes as long as all else that is read of them.
+const THREADS_COMPARED: usize = 256;
 
 /// Each process with one of its threads, and what all of them show.
 #[derive(Debug)]
@@ -21,23 +25,27 @@ pub(crate) struct Reader {
 impl Reader {
     /// Begins with the threads, of which there may be thousands.
     pub fn start<'a>(inside: &Inside, frozen: impl Iterator<Item = &'a Frozen>) -> Reader {
-        let (mut processes, mut threads) = (Vec::new(), Vec::new());
+        let (mut processes, mut all) = (Vec::new(), Vec::new());
         for frozen in frozen {
             let (sender, receiver) = mpsc::channel();
-            let first = frozen.threads.first_key_value();
-            let (living, first) =
-                first.map_or((frozen.process, frozen.pid), |(number, thread)| (*number, thread.thread()));
-            processes.push((frozen.process, living, receiver));
-            for (number, thread) in &frozen.threads {
-                threads.push((Place::Thread(frozen.process, *number), thread.thread(), first, sender.clone()));
-            }
+            let threads: Vec<_> = frozen.threads.iter().map(|(number, thread)| (*number, thread.thread())).collect();
+            processes.push((frozen.process, threads.first().map_or(frozen.process, |(number, _)| *number), receiver));
+            all.push((frozen.process, threads, sender));
         }
         let theirs = inside.clone();
         std::thread::spawn(move || {
-            for (place, tid, first, sender) in threads {
-                // Nobody wants the rest when the dump has failed.
-                if sender.send(Shown::read(&theirs, place, tid, first)).is_err() {
-                    return;
+            for (process, threads, sender) in all {
+                let Some(&(_, first)) = threads.first() else { continue };
+                let namespaces = (2..=THREADS_COMPARED).contains(&threads.len()).then(|| ThreadNamespaces::of(first));
+                for (number, tid) in threads {
+                    let namespaces = namespaces.as_ref().filter(|_| tid != first);
+                    // Nobody wants the rest when the dump has failed.
+                    if sender
+                        .send(Shown::read(&theirs, Place::Thread(process, number), tid, first, namespaces))
+                        .is_err()
+                    {
+                        return;
+                    }
                 }
             }
         });

@@ -17,7 +17,10 @@ use crate::error::{Error, Result};
 use crate::filters::Filters;
 use crate::freeze::Frozen;
 use crate::image::{Credentials, Rseq, Scheduling, ThreadImage, ThreadPlaces};
+use crate::move_obstacle::MoveObstacle;
+use crate::own_namespaces::ThreadNamespaces;
 use crate::sandbox::Inside;
+use crate::thread_settings::{self, ThreadSettings};
 
 const PR_GET_TID_ADDRESS: i32 = 40;
 /// Bytes that the kernel writes for a thread's name.
@@ -38,11 +41,17 @@ pub(super) fn threads(
     let question = Question::ask(&mut tape);
     let processors = sys::process::affinity(sys::process::MYSELF).unwrap_or_default();
     let mut images = Vec::with_capacity(frozen.threads.len());
+    let common = leader.0.settings(&leader.1);
     let mut add = |number: u32, stopped: &mut Stopped, answer: (&Question, &Results)| {
-        let shown = shown.recv().map_err(|_| Error::Gone)?;
-        let image =
-            shown.and_then(|shown| thread(inside, number, stopped, answer, (shown, filters), (now_ns, &processors)));
-        image.map(|image| images.push(image)).map_err(|error| Error::process(process, "reading a thread", error))
+        let failed = |error| Error::process(process, "reading a thread", error);
+        let shown = shown.recv().map_err(|_| Error::Gone)?.map_err(failed)?;
+        if let Some(why) = shown.obstacle.clone() {
+            return Err(Error::Stays(vec![MoveObstacle::new(process, "process", why)]));
+        }
+        let image = thread(inside, number, stopped, answer, (shown, filters), (now_ns, &processors)).map_err(failed)?;
+        let settings = Some(answer.0.settings(answer.1)).filter(|own| *own != common);
+        images.push(ThreadImage { settings, ..image });
+        Ok(())
     };
     let mut threads = Vec::from_iter(&mut frozen.threads);
     let ((number, first), others) = threads.split_first_mut().ok_or(Error::Gone)?;
@@ -66,6 +75,7 @@ pub(super) struct Question {
     slack: Slot,
     secure_bits: Slot,
     name: Address,
+    settings: thread_settings::Question,
 }
 
 impl Question {
@@ -80,7 +90,19 @@ impl Question {
         tape.require(libc::SYS_prctl, &[libc::PR_GET_NAME.into(), name.into()]);
         let slack = tape.require(libc::SYS_prctl, &[libc::PR_GET_TIMERSLACK.into()]);
         let secure_bits = tape.require(libc::SYS_prctl, &[libc::PR_GET_SECUREBITS.into()]);
-        Question { stack, tid_address, death_signal, slack, secure_bits, name }
+        Question {
+            stack,
+            tid_address,
+            death_signal,
+            slack,
+            secure_bits,
+            name,
+            settings: thread_settings::Question::ask(tape),
+        }
+    }
+
+    pub fn settings(&self, results: &Results) -> ThreadSettings {
+        self.settings.answer(results)
     }
 }
 
@@ -92,15 +114,24 @@ pub(crate) struct Shown {
     io_priority: i32,
     robust_list: (u64, u64),
     places: Option<ThreadPlaces>,
+    obstacle: Option<String>,
 }
 
 impl Shown {
     /// Reads it. `tid` is the thread's number for us, `first` that of the thread whose place in the file system is the process's.
-    pub fn read(inside: &Inside, here: Place, tid: Pid, first: Pid) -> io::Result<Shown> {
+    /// `namespaces` are that one's, if the thread's are to be compared with them.
+    pub fn read(
+        inside: &Inside,
+        here: Place,
+        tid: Pid,
+        first: Pid,
+        namespaces: Option<&ThreadNamespaces>,
+    ) -> io::Result<Shown> {
         let status = inside.proc.status(here)?;
         let is_apart = tid != first && fds::kcmp(Compare::Directories, (first, 0), (tid, 0))? != Ordering::Equal;
         Ok(Shown {
             places: is_apart.then(|| places(inside, here, status.umask)).transpose()?,
+            obstacle: namespaces.and_then(|namespaces| namespaces.obstacle(tid)),
             status,
             attributes: sys::process::scheduling(tid)?,
             affinity: sys::process::affinity(tid)?,
@@ -121,7 +152,7 @@ fn thread(
     let low = |word: u64| u32::try_from(word & 0xffff_ffff).unwrap_or_default();
     let name = results.data(question.name, NAME_BYTES).split(|byte| *byte == 0).next().unwrap_or_default();
     let Question { stack, .. } = *question;
-    let Shown { status, attributes, affinity, io_priority, robust_list, places } = shown;
+    let Shown { status, attributes, affinity, io_priority, robust_list, places, obstacle: _ } = shown;
     let registers = stopped.registers()?;
     Ok(ThreadImage {
         thread: number,
@@ -152,6 +183,8 @@ fn thread(
         timer_slack_ns: results.get(question.slack).unwrap_or_default(),
         filters: filters.of(stopped, status.seccomp_filters)?,
         places,
+        settings: None,
+        dispatch: stopped.dispatch()?,
         numbers: status.numbers.get(1..).unwrap_or_default().to_vec(),
     })
 }

@@ -11,27 +11,27 @@ use sys::tape::{self, Region, Tape};
 use super::inside_root;
 use crate::calls;
 use crate::error::{Error, Result};
-use crate::image::{Credentials, Scheduling, ThreadImage, ThreadPlaces};
+use crate::image::{Credentials, LiveProcess, Scheduling, ThreadImage, ThreadPlaces};
 use crate::nested::Namespaces;
 use crate::offer::Clocks;
 use crate::sandbox::Inside;
 use crate::stubs::Stub;
-use crate::xstate;
+use crate::{thread_settings, xstate};
 
 /// Sets up all threads but the first, which are all there. Returns the image of the first, unless that has ended, and the tape with which it takes on its settings
 /// and identity; after that it needs its registers.
 pub(super) fn set_up<'a>(
     stub: &mut Stub,
-    images: &'a [ThreadImage],
+    live: &'a LiveProcess,
     identity: &Identity<'_>,
     loader: &Loader<'_>,
 ) -> Result<(Option<&'a ThreadImage>, Tape)> {
     let Stub { process, region, leader, threads, early_threads, .. } = stub;
-    let (process, region) = (*process, *region);
+    let (process, region, images) = (*process, *region, &live.threads);
     let settings = |stopped: &Stopped, image: &ThreadImage| {
         set_scheduling(stopped.thread(), &image.scheduling)
             .map_err(|error| Error::process(process, "setting how a thread is scheduled", error))?;
-        Ok(own_settings(image, identity, images.first(), early_threads.contains(image.thread)))
+        Ok(own_settings(image, identity, live, early_threads.contains(image.thread)))
     };
     let mut by_number: NumberMap<u32, &mut Stopped> =
         threads.iter_mut().map(|(number, thread)| (*number, thread)).collect();
@@ -89,6 +89,11 @@ impl Loader<'_> {
             None if registers.result() == restart::BLOCK => calls::finish_with(&mut registers, -i64::from(libc::EINTR)),
             None => {}
         }
+        if let Some(dispatch) = image.dispatch {
+            stopped
+                .set_dispatch(dispatch)
+                .map_err(failed("having its system calls dispatched, which needs Linux 6.4"))?;
+        }
         stopped.set_state(registers, image.blocked).map_err(failed("setting registers"))
     }
 }
@@ -100,16 +105,19 @@ pub(super) struct Identity<'a> {
     pub namespaces: &'a Namespaces,
 }
 
-/// What a thread has to set by itself. `first` is the process's first thread. One that was made early has its identity.
-fn own_settings(image: &ThreadImage, identity: &Identity<'_>, first: Option<&ThreadImage>, is_early: bool) -> Tape {
+/// What a thread has to set by itself. One that was made early has its identity.
+fn own_settings(image: &ThreadImage, identity: &Identity<'_>, live: &LiveProcess, is_early: bool) -> Tape {
     let mut tape = Tape::new();
     set_own(&mut tape, image);
+    if let Some(own) = &image.settings {
+        thread_settings::replace(&mut tape, &live.settings, own);
+    }
     let Identity { users, namespaces } = identity;
     let users_of = |thread: &ThreadImage| {
         let Credentials { uids, gids, groups, .. } = &thread.credentials;
         (*uids, *gids, groups.clone())
     };
-    let has_them = *users != 0 && first.map(users_of) == Some(users_of(image));
+    let has_them = *users != 0 && live.threads.first().map(users_of) == Some(users_of(image));
     let set_users = |tape: &mut Tape, credentials: &Credentials| {
         if has_them {
             // Since before it was in its user namespace.

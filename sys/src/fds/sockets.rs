@@ -347,6 +347,10 @@ pub struct Peeked {
     pub carries_descriptors: bool,
 }
 
+/// SO_PEEK_OFF when every peek shows the first message. From an offset the kernel passes over empty messages at which anybody has peeked
+/// before, so the first is read in this way.
+const NO_OFFSET: i32 = -1;
+
 /// Reads a socket's whole queue without removing anything.
 ///
 /// The offset for peeking (SO_PEEK_OFF) belongs to the socket and is restored afterwards, so nobody else may use the
@@ -358,7 +362,7 @@ pub fn peek_queue(fd: BorrowedFd<'_>, stream: bool) -> io::Result<Vec<Peeked>> {
 /// [`peek_queue`], with a duplicate of each descriptor that comes with a message.
 pub fn peek_messages(fd: BorrowedFd<'_>, stream: bool) -> io::Result<Vec<(Peeked, Vec<OwnedFd>)>> {
     let before = int_option(fd, libc::SOL_SOCKET, libc::SO_PEEK_OFF)?;
-    let result = set_option(fd, libc::SOL_SOCKET, libc::SO_PEEK_OFF, &0i32.to_ne_bytes())
+    let result = set_int_option(fd, libc::SOL_SOCKET, libc::SO_PEEK_OFF, if stream { 0 } else { NO_OFFSET })
         .and_then(|()| peek_from_position(fd, stream));
     set_option(fd, libc::SOL_SOCKET, libc::SO_PEEK_OFF, &before.to_ne_bytes())?;
     result
@@ -415,7 +419,7 @@ pub struct PeekedDatagram {
 /// Reads the queue of an IP datagram socket without removing anything. As with [`peek_queue`], nobody else may use the
 /// socket in the meantime.
 ///
-/// A pending error of the socket is cleared, as by any receive. An empty datagram is skipped if it was peeked at
+/// A pending error of the socket is cleared, as by any receive. An empty datagram behind the first is skipped if it was peeked at
 /// before, because the kernel marks it as seen.
 pub fn peek_datagrams(fd: BorrowedFd<'_>) -> io::Result<Vec<PeekedDatagram>> {
     // Ping sockets have no such offset, and show their first datagram only.
@@ -424,7 +428,7 @@ pub fn peek_datagrams(fd: BorrowedFd<'_>) -> io::Result<Vec<PeekedDatagram>> {
         before => Some(before?),
     };
     if before.is_some() {
-        set_int_option(fd, libc::SOL_SOCKET, libc::SO_PEEK_OFF, 0)?;
+        set_int_option(fd, libc::SOL_SOCKET, libc::SO_PEEK_OFF, NO_OFFSET)?;
     }
     let mut queue = Vec::new();
     // No datagram is longer than this buffer.
@@ -446,6 +450,11 @@ pub fn peek_datagrams(fd: BorrowedFd<'_>) -> io::Result<Vec<PeekedDatagram>> {
                 queue.push(PeekedDatagram { data: buffer[..length].to_vec(), sender, control: told });
                 if before.is_none() {
                     break Ok(queue);
+                }
+                if queue.len() == 1
+                    && let Err(error) = set_int_option(fd, libc::SOL_SOCKET, libc::SO_PEEK_OFF, length as i32)
+                {
+                    break Err(error);
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => break Ok(queue),
@@ -509,8 +518,11 @@ fn peek_from_position(fd: BorrowedFd<'_>, stream: bool) -> io::Result<Vec<(Peeke
             set_option(fd, libc::SOL_SOCKET, libc::SO_PEEK_OFF, &position.to_ne_bytes())?;
             continue;
         }
-        if length == 0 && (stream || received & libc::MSG_EOR == 0 && name_length == 0 && is_shut(fd)?) {
+        if length == 0 && (stream || is_at_end(fd, seen_bytes)?) {
             return Ok(queue);
+        }
+        if position == NO_OFFSET {
+            set_int_option(fd, libc::SOL_SOCKET, libc::SO_PEEK_OFF, length.try_into().map_err(io::Error::other)?)?;
         }
         if received & libc::MSG_CTRUNC != 0 {
             return Err(io::Error::other("a message in a socket has more descriptors than can be taken"));
@@ -527,6 +539,9 @@ fn peek_from_position(fd: BorrowedFd<'_>, stream: bool) -> io::Result<Vec<(Peeke
     }
 }
 
-fn is_shut(fd: BorrowedFd<'_>) -> io::Result<bool> {
-    Ok(super::readiness(fd, libc::POLLRDHUP)? & (libc::POLLRDHUP | libc::POLLHUP) != 0)
+/// Whether nothing but the end of file follows so many bytes of messages. Only SOCK_SEQPACKET has one.
+fn is_at_end(fd: BorrowedFd<'_>, seen_bytes: usize) -> io::Result<bool> {
+    Ok(int_option(fd, libc::SOL_SOCKET, libc::SO_TYPE)? == libc::SOCK_SEQPACKET
+        && super::readiness(fd, libc::POLLRDHUP)? & (libc::POLLRDHUP | libc::POLLHUP) != 0
+        && seen_bytes >= super::bytes_waiting(fd)?)
 }

@@ -3,6 +3,7 @@
 use std::io;
 use std::time::{Duration, Instant};
 
+use super::dispatch::{self, Dispatch};
 use super::registers::{raw_registers, restart, set_raw_registers};
 use super::{
     Cause, FOLLOW, PTRACE_EVENT_STOP, Register, Registers, Report, Seized, event_message, pause, release_late, request,
@@ -23,6 +24,11 @@ const FXSAVE_BYTES: usize = 512;
 /// With the header of the XSAVE format.
 const XSAVE_BYTES: usize = 576;
 const SUSPEND_SECCOMP: i32 = 1 << 21;
+/// A thread ends a run by sending itself the first of these that doesn't wait for it already; all others stay blocked. Nothing uses SIGSTKFLT,
+/// and the last two are the C library's own.
+const END_SIGNALS: [i32; 5] = [libc::SIGSTKFLT, libc::SIGVTALRM, libc::SIGXFSZ, 32, 33];
+/// Those that the kernel forces on a thread whose instruction has failed, blocked or not.
+const FAULTS: [i32; 5] = [libc::SIGSEGV, libc::SIGBUS, libc::SIGILL, libc::SIGFPE, libc::SIGSYS];
 /// How long to wait for the end of a killed thread.
 const COLLECTING: Duration = Duration::from_millis(200);
 
@@ -70,6 +76,9 @@ struct Saved {
     registers: Registers,
     mask: u64,
     rseq: Option<RseqConfiguration>,
+    dispatch: Option<Dispatch>,
+    /// See [`END_SIGNALS`].
+    end_signal: i32,
 }
 
 impl Stopped {
@@ -115,8 +124,48 @@ impl Stopped {
         Ok(())
     }
 
+    /// Which system calls of the thread are turned into signals once it continues.
+    pub fn dispatch(&mut self) -> io::Result<Option<Dispatch>> {
+        Ok(self.save()?.dispatch)
+    }
+
+    /// Replaces that. Fails now if the kernel won't take it.
+    pub fn set_dispatch(&mut self, wanted: Dispatch) -> io::Result<()> {
+        let saved = self.save()?;
+        dispatch::set(self.thread, Some(wanted))?;
+        self.saved = Some(Saved { dispatch: Some(wanted), ..saved });
+        dispatch::set(self.thread, None)
+    }
+
+    /// Keeps these signals, each a `siginfo_t`, from being taken while the thread runs for us. They wait for it or its process, or are about to.
+    pub fn keep_waiting(&mut self, signals: &[&[u8]]) -> io::Result<()> {
+        let saved = self.save()?;
+        let is_free = |signal: &i32| !signals.iter().any(|info| info.starts_with(&signal.to_ne_bytes()));
+        if is_free(&saved.end_signal) {
+            return Ok(());
+        }
+        let end_signal = END_SIGNALS.into_iter().find(is_free);
+        let end_signal = end_signal.ok_or_else(|| io::Error::other("every signal is waiting for it; try again"))?;
+        self.saved = Some(Saved { end_signal, ..saved });
+        self.set_mask(!bit(end_signal))
+    }
+
+    /// The signal that the thread must send itself at the end of a run.
+    pub(crate) fn end_signal(&mut self) -> io::Result<i32> {
+        Ok(self.save()?.end_signal)
+    }
+
+    /// All signals that wait for the thread or its process.
+    fn all_pending_signals(&self) -> io::Result<Vec<[u8; 128]>> {
+        Ok([self.pending_signals(false)?, self.pending_signals(true)?].concat())
+    }
+
+    fn set_mask(&self, mask: u64) -> io::Result<()> {
+        request(PTRACE_SETSIGMASK, self.thread, 8, (&raw const mask).addr()).map(drop)
+    }
+
     /// Saves the state with which the thread must continue, and prepares it to run for us: signals blocked, system call
-    /// filters off.
+    /// filters and dispatch off.
     fn save(&mut self) -> io::Result<Saved> {
         if let Some(saved) = self.saved {
             return Ok(saved);
@@ -131,13 +180,17 @@ impl Stopped {
         // outlive us.
         let options = FOLLOW | libc::PTRACE_O_EXITKILL | SUSPEND_SECCOMP;
         request(libc::PTRACE_SETOPTIONS, self.thread, 0, options as usize)?;
-        // SIGTRAP stays unblocked: it ends every run, and if it were blocked, the kernel would reset the program's own
-        // handler.
-        let blocked = !(1u64 << (libc::SIGTRAP - 1));
-        request(PTRACE_SETSIGMASK, self.thread, 8, (&raw const blocked).addr())?;
-        let saved = Saved { registers, mask, rseq };
+        let saved = Saved { registers, mask, rseq, dispatch: dispatch::get(self.thread), end_signal: END_SIGNALS[0] };
         self.saved = Some(saved);
-        Ok(saved)
+        self.set_mask(!bit(saved.end_signal))?;
+        if saved.dispatch.is_some() {
+            dispatch::set(self.thread, None)?;
+        }
+        // Otherwise it would have been delivered.
+        if mask & bit(saved.end_signal) != 0 || self.cause != Cause::Interrupted {
+            self.keep_waiting(&Vec::from_iter(self.all_pending_signals()?.iter().map(|info| info.as_slice())))?;
+        }
+        self.save()
     }
 
     /// Moves the thread to the abort handler of its restartable sequence, as the kernel does when it interrupts one.
@@ -243,7 +296,7 @@ impl Stopped {
         Ok((address != 0).then_some(RseqConfiguration { address, size, signature }))
     }
 
-    /// Runs the thread from the given registers until it stops for the delivery of SIGTRAP, and returns its registers
+    /// Runs the thread from the given registers until it stops for the delivery of its [end signal](Stopped::end_signal), and returns its registers
     /// then. `ESRCH` when the thread has ended.
     pub(crate) fn run(&mut self, registers: &Registers) -> io::Result<Registers> {
         self.start(registers)?;
@@ -260,9 +313,12 @@ impl Stopped {
 
     /// The second half of [`Stopped::run`].
     pub(crate) fn wait_until_done(&mut self) -> io::Result<()> {
-        while self.wait_report()? != (libc::SIGTRAP, 0) {
+        let end_signal = self.end_signal()?;
+        while self.wait_report()? != (end_signal, 0) {
             resume(libc::PTRACE_CONT, self.thread, 0)?;
         }
+        // It is ours, and not to be delivered later.
+        self.deferred.pop();
         self.unsettled = false;
         Ok(())
     }
@@ -275,6 +331,12 @@ impl Stopped {
         if !is_among(saved.registers.get(Register::Rip)) || is_interrupted {
             return Ok(());
         }
+        // Each step ends with a SIGTRAP: one that waits would be taken for that, and if it were blocked, the kernel would reset the
+        // program's handler.
+        if self.all_pending_signals()?.iter().any(|info| info.starts_with(&libc::SIGTRAP.to_ne_bytes())) {
+            return Ok(());
+        }
+        self.set_mask(!bit(libc::SIGTRAP))?;
         set_raw_registers(self.thread, &saved.registers)?;
         for _ in 0..most {
             resume(libc::PTRACE_SINGLESTEP, self.thread, 0)?;
@@ -288,7 +350,7 @@ impl Stopped {
             }
         }
         self.unsettled = false;
-        Ok(())
+        self.set_mask(!bit(saved.end_signal))
     }
 
     /// Makes the thread execute one system call, with the `syscall` instruction at an address of its own.
@@ -360,6 +422,11 @@ impl Stopped {
             Some(Report::Stopped { signal, event }) => {
                 if matches!(event, libc::PTRACE_EVENT_FORK | libc::PTRACE_EVENT_VFORK | libc::PTRACE_EVENT_CLONE) {
                     self.children.push(event_message(self.thread)?);
+                } else if event == 0 && FAULTS.contains(&signal) {
+                    // To go on would fail in the same way, for ever.
+                    return Err(io::Error::other(format!(
+                        "the thread gets signal {signal} when it runs a call of migd's"
+                    )));
                 } else if event == 0 && signal != libc::SIGTRAP {
                     self.deferred.push(signal);
                 }
@@ -490,9 +557,12 @@ impl Stopped {
         if self.unsettled {
             self.settle()?;
         }
-        if let Some(Saved { registers, mask, rseq: _ }) = self.saved {
+        if let Some(Saved { registers, mask, dispatch, rseq: _, end_signal: _ }) = self.saved {
             set_raw_registers(self.thread, &registers)?;
-            request(PTRACE_SETSIGMASK, self.thread, 8, (&raw const mask).addr())?;
+            self.set_mask(mask)?;
+            if dispatch.is_some() {
+                dispatch::set(self.thread, dispatch)?;
+            }
         } else if let Ok(mut registers) = raw_registers(self.thread)
             && registers.hide_interruption()
         {
@@ -507,8 +577,7 @@ impl Stopped {
     /// Lets the thread die of a signal that has its default action. The last thing it ran for us must be a tape.
     pub fn die_of(mut self, signal: i32) -> io::Result<()> {
         self.over = true;
-        let open = 0u64;
-        request(PTRACE_SETSIGMASK, self.thread, 8, (&raw const open).addr())?;
+        self.set_mask(0)?;
         // At a stop for the delivery of a signal, the tracer decides which signal it is.
         request(libc::PTRACE_CONT, self.thread, 0, signal.unsigned_abs() as usize)?;
         loop {
@@ -570,6 +639,11 @@ impl Drop for Stopped {
         // The thread may have been killed in the meantime; then there is nothing to detach.
         let _ = self.let_go();
     }
+}
+
+/// The bit of a signal in a mask.
+fn bit(signal: i32) -> u64 {
+    1 << (signal - 1)
 }
 
 fn thread_group(thread: Pid) -> io::Result<Pid> {

@@ -5,9 +5,9 @@ use std::sync::OnceLock;
 
 use super::{PAGE, call_offset, code, read, succeed, write};
 use crate::Pid;
-use crate::proc;
 use crate::ptrace::{Call, Stopped};
 use crate::vm::{self, Memory};
+use crate::{proc, process};
 
 /// Pages mapped into a process for running tapes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,8 +25,34 @@ impl Region {
     /// Maps a region into the process of a stopped thread, with the `syscall` instruction of the process's vdso.
     ///
     /// The region begins at `at` if nothing is mapped there; otherwise the kernel chooses the address. If `hidden`,
-    /// fork doesn't copy the pages.
+    /// fork doesn't copy the pages. Limits of the process that leave no room for them are lifted for that moment.
     pub fn install(thread: &mut Stopped, at: u64, hidden: bool) -> io::Result<Region> {
+        let mut refusal = match Region::map(thread, at, hidden) {
+            Err(error) if matches!(error.raw_os_error(), Some(libc::ENOMEM | libc::EAGAIN)) => error,
+            other => return other,
+        };
+        let pid = thread.thread();
+        let mut lifted = Vec::new();
+        for resource in [libc::RLIMIT_AS, libc::RLIMIT_DATA, libc::RLIMIT_MEMLOCK] {
+            let Ok((soft, hard)) = process::limit(pid, resource) else { continue };
+            let Some(wanted) = soft.checked_add(2 * Region::LENGTH) else { continue };
+            match process::set_limit(pid, resource, wanted, hard.max(wanted)) {
+                Ok(()) => lifted.push((resource, soft, hard)),
+                // Most processes have a hard limit of locked memory, which few reach.
+                Err(_) if resource == libc::RLIMIT_MEMLOCK => {}
+                Err(_) => {
+                    refusal = io::Error::other("it is at its hard limit of memory; give the daemon CAP_SYS_RESOURCE")
+                }
+            }
+        }
+        let mapped = Region::map(thread, at, hidden).map_err(|_| refusal);
+        for (resource, soft, hard) in lifted {
+            process::set_limit(pid, resource, soft, hard)?;
+        }
+        mapped
+    }
+
+    fn map(thread: &mut Stopped, at: u64, hidden: bool) -> io::Result<Region> {
         let instruction = vdso_call(thread.thread())?;
         let protection = (libc::PROT_READ | libc::PROT_WRITE) as u64;
         let flags = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS) as u64;

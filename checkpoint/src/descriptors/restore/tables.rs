@@ -261,6 +261,8 @@ fn send(
     let mut next: RawFd = 0;
     // Numbers after a large gap: received in the gap and moved.
     let mut moves: Vec<(RawFd, RawFd, bool)> = Vec::new();
+    // Where the first of those gaps ends: from there on numbers are taken.
+    let mut gap_end = None;
     let skip_taken = |next: &mut RawFd| {
         while *next == channel.number || kept.contains(next) {
             *next += 1;
@@ -290,13 +292,13 @@ fn send(
             }
             filling.gathered.push((descriptor, lowest, true));
             moves.push((lowest, slot.number, slot.close_on_exec));
+            gap_end.get_or_insert(slot.number);
         }
         sent.push(slot.file);
-        // A group of moves must end before it reaches its own targets.
-        let group_is_full = moves.first().is_some_and(|(_, target, _)| {
-            let mut reached = moves.last().map_or(0, |(number, ..)| number + 1);
+        let group_is_full = moves.last().zip(gap_end).is_some_and(|((number, ..), gap_end)| {
+            let mut reached = number + 1;
             skip_taken(&mut reached);
-            reached + 1 >= *target
+            reached + 1 >= gap_end
         });
         if filling.gathered.len() == DESCRIPTORS_IN_MESSAGE || group_is_full || slots.peek().is_none() {
             filling.flush().map_err(failed)?;

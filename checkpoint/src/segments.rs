@@ -1,0 +1,46 @@
+//! The segments that a process has described for itself (modify_ldt(2)), as Wine and emulators do.
+
+use sys::libc;
+use sys::ptrace::Stopped;
+use sys::tape::{self, Region, Slot, Tape};
+
+const READ: i32 = 0;
+const WRITE: i32 = 0x11;
+/// Bytes of a descriptor, and of the largest table.
+const DESCRIPTOR: usize = 8;
+const TABLE: usize = 8192 * DESCRIPTOR;
+
+/// Adds a call that returns more than 0 if the process has a table.
+pub(crate) fn probe(tape: &mut Tape) -> Slot {
+    let room = tape.room(DESCRIPTOR);
+    tape.syscall(libc::SYS_modify_ldt, &[READ.into(), room.into(), DESCRIPTOR.into()])
+}
+
+/// The descriptors that are in use, with their indexes.
+pub(crate) fn read(thread: &mut Stopped, region: Region) -> Result<Vec<(u32, u64)>, tape::Error> {
+    let mut tape = Tape::new();
+    let room = tape.room(TABLE);
+    tape.require(libc::SYS_modify_ldt, &[READ.into(), room.into(), TABLE.into()]);
+    let results = tape.run(thread, region)?;
+    let descriptors = (0..TABLE).step_by(DESCRIPTOR).map(|at| results.word(room.plus(at)));
+    Ok((0..).zip(descriptors).filter(|(_, descriptor)| *descriptor != 0).collect())
+}
+
+/// Adds the calls that make them.
+pub(crate) fn write(tape: &mut Tape, descriptors: &[(u32, u64)]) {
+    for &(index, descriptor) in descriptors {
+        // Intel's Software Developer's Manual, volume 3, 3.4.5.
+        let bits = |first: u32, count: u32| (descriptor >> first & ((1 << count) - 1)) as u32;
+        let (base, limit) = (bits(16, 24) | bits(56, 8) << 24, bits(0, 16) | bits(48, 4) << 16);
+        // struct user_desc: seg_32bit, contents, read_exec_only, limit_in_pages, seg_not_present, useable.
+        let flags = bits(54, 1)
+            | bits(42, 2) << 1
+            | (bits(41, 1) ^ 1) << 3
+            | bits(55, 1) << 4
+            | (bits(47, 1) ^ 1) << 5
+            | bits(52, 1) << 6;
+        let wanted = [index, base, limit, flags].map(u32::to_ne_bytes).concat();
+        let place = tape.data(&wanted);
+        tape.require(libc::SYS_modify_ldt, &[WRITE.into(), place.into(), wanted.len().into()]);
+    }
+}

@@ -1,0 +1,98 @@
+//! What prctl(2) and personality(2) set for one thread and those that it makes later. As a rule all threads of a process have the same.
+
+use serde::{Deserialize, Serialize};
+use sys::libc;
+use sys::tape::{Address, Results, Slot, Tape};
+
+const PR_SET_IO_FLUSHER: i32 = 57;
+const PR_GET_IO_FLUSHER: i32 = 58;
+/// Speculative store bypass, indirect branches, flushes of the first cache.
+const SPECULATIONS: [u64; 3] = [0, 1, 2];
+const SPECULATION_ENABLED: u64 = 1 << 1;
+/// The argument with which personality(2) only tells.
+const ASKS: u32 = u32::MAX;
+
+/// A call of prctl(2).
+pub(crate) type Setting = (i32, u64, u64);
+
+/// The settings of a thread.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ThreadSettings {
+    /// personality(2).
+    pub personality: u32,
+    /// Those that aren't what they are at first, as the prctl(2) that sets each.
+    pub changed: Vec<(i32, u64, u64)>,
+}
+
+/// The calls that tell them.
+pub(crate) struct Question {
+    personality: Slot,
+    time_stamps: Address,
+    memory_errors: Slot,
+    speculation: [Slot; 3],
+    flushes: Slot,
+}
+
+fn prctl(tape: &mut Tape, (what, first, second): Setting) -> Slot {
+    tape.syscall(libc::SYS_prctl, &[what.into(), first.into(), second.into(), 0.into(), 0.into()])
+}
+
+impl Question {
+    pub fn ask(tape: &mut Tape) -> Question {
+        let time_stamps = tape.room(8);
+        tape.syscall(libc::SYS_prctl, &[libc::PR_GET_TSC.into(), time_stamps.into()]);
+        Question {
+            time_stamps,
+            personality: tape.require(libc::SYS_personality, &[ASKS.into()]),
+            speculation: SPECULATIONS.map(|which| prctl(tape, (libc::PR_GET_SPECULATION_CTRL, which, 0))),
+            memory_errors: prctl(tape, (libc::PR_MCE_KILL_GET, 0, 0)),
+            flushes: prctl(tape, (PR_GET_IO_FLUSHER, 0, 0)),
+        }
+    }
+
+    pub fn answer(&self, results: &Results) -> ThreadSettings {
+        let mut changed = Vec::new();
+        if results.word(self.time_stamps) & 0xffff_ffff == libc::PR_TSC_SIGSEGV as u64 {
+            changed.push((libc::PR_SET_TSC, libc::PR_TSC_SIGSEGV as u64, 0));
+        }
+        // Early, late; at first it is as the machine has it.
+        if let Ok(kill @ (0 | 1)) = results.get(self.memory_errors) {
+            changed.push((libc::PR_MCE_KILL, libc::PR_MCE_KILL_SET as u64, kill));
+        }
+        const CAN_BE_SET: u64 = 1;
+        for (which, slot) in SPECULATIONS.into_iter().zip(self.speculation) {
+            let state = results.get(slot).unwrap_or_default();
+            // Disabled for good, until the next program, for now.
+            let disabled = [1 << 3, 1 << 4, 1 << 2].into_iter().find(|bit| state & bit != 0);
+            if let Some(disabled) = disabled.filter(|_| state & CAN_BE_SET != 0) {
+                changed.push((libc::PR_SET_SPECULATION_CTRL, which, disabled));
+            }
+        }
+        if let Ok(1) = results.get(self.flushes) {
+            changed.push((PR_SET_IO_FLUSHER, 1, 0));
+        }
+        let personality = results.get(self.personality).ok().and_then(|value| value.try_into().ok());
+        ThreadSettings { personality: personality.unwrap_or_default(), changed }
+    }
+}
+
+/// Adds the calls that make settings. They may fail: another processor or kernel may not have what was switched off.
+pub(crate) fn change(tape: &mut Tape, personality: u32, changed: &[Setting]) {
+    tape.require(libc::SYS_personality, &[personality.into()]);
+    for &setting in changed {
+        prctl(tape, setting);
+    }
+}
+
+/// The same for a thread that was made with the settings of another.
+pub(crate) fn replace(tape: &mut Tape, inherited: &[Setting], own: &ThreadSettings) {
+    let undo = |&(what, first, _): &Setting| match what {
+        libc::PR_SET_TSC => Some((what, libc::PR_TSC_ENABLE as u64, 0)),
+        libc::PR_MCE_KILL => Some((what, libc::PR_MCE_KILL_CLEAR as u64, 0)),
+        libc::PR_SET_SPECULATION_CTRL => Some((what, first, SPECULATION_ENABLED)),
+        PR_SET_IO_FLUSHER => Some((what, 0, 0)),
+        _ => None,
+    };
+    let calls: Vec<Setting> = inherited.iter().filter_map(undo).chain(own.changed.iter().copied()).collect();
+    change(tape, own.personality, &calls);
+}
