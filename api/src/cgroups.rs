@@ -14,6 +14,8 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use sys::proc::group_directory;
+
 use crate::{ApiError, ErrorKind, Limits};
 
 /// The daemon's group. systemd 254 and later starts the daemon in it (`DelegateSubgroup=`).
@@ -40,7 +42,7 @@ impl Service {
     pub fn find() -> Option<Service> {
         let own = fs::read_to_string("/proc/self/cgroup").ok()?;
         let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
-        Self::around(&own_group(&own, &mounts)?, is_delegated)
+        Self::around(&group_directory(&own, &mounts)?, is_delegated)
     }
 
     fn around(own: &Path, is_delegated: impl Fn(&Path) -> bool) -> Option<Service> {
@@ -279,19 +281,6 @@ fn is_delegated(group: &Path) -> bool {
     })
 }
 
-/// The directory of a process's group, from its /proc/PID/cgroup and /proc/PID/mountinfo.
-fn own_group(own: &str, mounts: &str) -> Option<PathBuf> {
-    let path = own.lines().find_map(|line| line.strip_prefix("0::"))?;
-    let mount = mounts.lines().find_map(|line| {
-        let (place, kind) = line.split_once(" - ")?;
-        let mut place = place.split(' ').skip(3);
-        kind.starts_with("cgroup2 ").then(|| Some((place.next()?, place.next()?)))?
-    });
-    let (root, point) = mount?;
-    let below = Path::new(path).strip_prefix(root).ok()?;
-    Some(Path::new(point).join(below))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -302,7 +291,7 @@ mod tests {
 
     #[test]
     fn the_own_group_is_found_where_it_is_mounted() {
-        let group = |own, mounts| own_group(own, mounts).map(|group| group.to_string_lossy().into_owned());
+        let group = |own, mounts| group_directory(own, mounts).map(|group| group.to_string_lossy().into_owned());
         assert_eq!(
             group("0::/system.slice/migd.service\n", MOUNTS).as_deref(),
             Some("/sys/fs/cgroup/system.slice/migd.service")

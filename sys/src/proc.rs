@@ -133,6 +133,12 @@ impl Proc {
         usize::try_from(links.saturating_sub(2)).map_err(io::Error::other)
     }
 
+    /// The directory of a process's control group (version 2) among its mounts.
+    pub fn control_group(&self, process: u32) -> Option<PathBuf> {
+        let read = |file| self.read_text(Place::Process(process), file).ok();
+        group_directory(&read("cgroup")?, &read("mountinfo")?)
+    }
+
     /// `stat`.
     pub fn stat(&self, place: Place) -> io::Result<Stat> {
         Stat::parse(&self.read(place, "stat")?).ok_or_else(|| malformed("stat"))
@@ -417,6 +423,19 @@ pub fn vdso_address(pid: Pid) -> Option<u64> {
     let words = text.chunks_exact(8).filter_map(|word| Some(u64::from_ne_bytes(word.try_into().ok()?)));
     let words: Vec<u64> = words.collect();
     words.chunks_exact(2).find(|pair| pair[0] == libc::AT_SYSINFO_EHDR).map(|pair| pair[1])
+}
+
+/// The directory of a control group (version 2), from what a process has in its files `cgroup` and `mountinfo`.
+pub fn group_directory(own: &str, mounts: &str) -> Option<PathBuf> {
+    let path = own.lines().find_map(|line| line.strip_prefix("0::"))?;
+    let mount = mounts.lines().find_map(|line| {
+        let (place, kind) = line.split_once(" - ")?;
+        let mut place = place.split(' ').skip(3);
+        kind.starts_with("cgroup2 ").then(|| Some((place.next()?, place.next()?)))?
+    });
+    let (root, point) = mount?;
+    let below = Path::new(path).strip_prefix(root).ok()?;
+    Some(Path::new(point).join(below))
 }
 
 /// [`Proc::namespace`] of a process as the caller numbers it.

@@ -466,3 +466,54 @@ def thousands_of_watches_that_have_fired():
     print(len(epoll.poll(0, 9000)))
     yield
     print(len(epoll.poll(0, 9000)))
+
+
+def readiness(descriptor):
+    poller = select.poll()
+    poller.register(descriptor)
+    return [found for _, found in poller.poll(0)]
+
+
+@state
+def fifos_whose_writers_have_gone_or_never_came():
+    os.mkfifo("gone"), os.mkfifo("never")
+    gone, never = (os.open(name, os.O_RDONLY | os.O_NONBLOCK) for name in ("gone", "never"))
+    os.close(os.open("gone", os.O_WRONLY))
+    print(readiness(gone), readiness(never))
+    yield
+    print(readiness(gone), readiness(never))
+
+
+@state
+def pipe_of_another_user():
+    os.setgid(4711), os.setuid(4711)
+    libc.prctl(4, 1)
+    read, written = os.pipe()
+    yield
+    print(os.fstat(read).st_uid, attempt(lambda: os.write(os.open(f"/proc/self/fd/{written}", os.O_WRONLY), b"x")))
+
+
+@state
+def signalfd_in_an_epoll():
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR1})
+    signals = call(289, -1, struct.pack("Q", 1 << signal.SIGUSR1 - 1), 8, os.O_NONBLOCK)
+    epoll = select.epoll()
+    epoll.register(signals, select.EPOLLIN)
+    waits = Waits(epoll.poll)
+    yield
+    sleeps(os.getpid(), waits.native_id)
+    os.kill(os.getpid(), signal.SIGUSR1)
+    print(waits.end(3) == [(signals, select.EPOLLIN)])
+
+
+@state
+def inotify_of_what_was_renamed_and_of_a_link():
+    ATTRIBUTES, CREATE, DONT_FOLLOW = 4, 0x100, 0x2000000
+    os.mkdir("first"), os.symlink("first", "link")
+    inotify = libc.inotify_init1(os.O_NONBLOCK)
+    print(libc.inotify_add_watch(inotify, b"first", CREATE), libc.inotify_add_watch(inotify, b"link", ATTRIBUTES | DONT_FOLLOW))
+    os.rename("first", "second")
+    yield
+    write("second/new", b"")
+    os.utime("link", follow_symlinks=False)
+    print(attempt(os.read, inotify, 999))

@@ -546,3 +546,52 @@ def files_of_proc_of_others():
     files = [os.open(path, os.O_RDONLY) for path in paths]
     yield
     print([int(os.pread(file, 99, 0).split()[0]) for file in files] == [child, thread.native_id, os.getpid()])
+
+
+@state
+def files_of_the_kernel():
+    with open("/proc/self/cgroup") as file:
+        group = file.read().splitlines()[-1].split(":")[2]
+    paths = ["/proc/net/dev", "/proc/self/mountinfo", "/proc/sys/kernel/hostname", "/proc/meminfo", "/sys/devices/system/cpu/online",
+             "/proc/self/pagemap", "/proc/pressure/cpu", f"/sys/fs/cgroup{group}/cgroup.procs", f"/sys/fs/cgroup/unified{group}/cgroup.procs"]
+    files = [os.open(path, os.O_RDONLY) for path in paths if os.path.exists(path)]
+    yield
+    print(all(isinstance(attempt(os.pread, file, 8, 0), bytes) for file in files))
+
+
+@state
+def own_memory_as_a_file():
+    word = ctypes.create_string_buffer(b"old")
+    memory = os.open("/proc/self/mem", os.O_RDWR)
+    yield
+    print(attempt(os.pwrite, memory, b"new", ctypes.addressof(word)), word.value)
+
+
+def locked(path):
+    opened = lambda: os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+    fcntl.flock(opened(), fcntl.LOCK_EX)
+    yield
+    print(attempt(fcntl.flock, opened(), fcntl.LOCK_EX | fcntl.LOCK_NB))
+
+
+@state
+def lock_of_a_directory():
+    yield from locked(".")
+
+
+@state
+def lock_of_a_fifo():
+    os.mkfifo("fifo")
+    yield from locked("fifo")
+
+
+@state
+def files_that_may_no_longer_be_opened():
+    os.mkdir("private", 0o700)
+    os.chdir("private")
+    write("secret", b"secret".ljust(4096))
+    file = os.open("secret", os.O_RDWR)
+    mapped = mmap.mmap(file, 4096)
+    os.setuid(4711)
+    yield
+    print(os.pread(file, 6, 0), mapped[:6], attempt(os.listdir, "."))

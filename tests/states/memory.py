@@ -397,3 +397,46 @@ def area_at_address_zero():
         put(8, b"zero")
     yield
     print(made != 0 or get(8))
+
+
+@state
+def terabytes_that_are_hardly_used():
+    reserved = area(1 << 44, protection=0, flags=PRIVATE | ANONYMOUS | NO_RESERVE)
+    shadow = area(1 << 42, flags=PRIVATE | ANONYMOUS | NO_RESERVE)
+    shared = area(1 << 38, flags=SHARED | ANONYMOUS | NO_RESERVE)
+    protect(reserved + (1 << 43), PAGE, READ | WRITE)
+    places = (reserved + (1 << 43), shadow + (1 << 41), shared + (1 << 37))
+    for place in places:
+        put(place, b"here")
+    yield
+    print([get(place) for place in places])
+
+
+@state
+def mapping_that_can_never_be_written():
+    write("file", b"text".ljust(PAGE))
+    memory = area(PAGE, READ, SHARED, os.open("file", os.O_RDONLY))
+    yield
+    print(get(memory), protect(memory, PAGE, READ | WRITE))
+
+
+@state
+def memory_file_that_only_its_mapping_may_write():
+    ADD_SEALS, GET_SEALS, FUTURE_WRITE = 1033, 1034, 0x10
+    file = os.memfd_create("ring", os.MFD_ALLOW_SEALING)
+    os.ftruncate(file, PAGE)
+    memory = area(PAGE, flags=SHARED, file=file)
+    libc.fcntl(file, ADD_SEALS, FUTURE_WRITE)
+    reader = area(PAGE, READ, SHARED, file)
+    yield
+    put(memory, b"ring")
+    print(get(reader), libc.fcntl(file, GET_SEALS), attempt(os.write, file, b"x"))
+
+
+@state
+def area_that_can_only_be_executed():
+    code = area(PAGE)
+    put(code, b"\xb8\x07\x00\x00\x00\xc3")
+    protect(code, PAGE, EXECUTE)
+    yield
+    print(ctypes.CFUNCTYPE(ctypes.c_int)(code)(), flags_of(code)[0])

@@ -358,3 +358,41 @@ def empty_datagram_that_was_peeked_at():
     print(udp.recv(9, socket.MSG_PEEK))
     yield
     print([attempt(udp.recv, 9, socket.MSG_DONTWAIT) for _ in range(4)])
+
+
+@state
+def datagram_sockets_bound_in_rare_ways():
+    FREEBIND = 15
+    free, device, undone = (socket.socket(socket.AF_INET, socket.SOCK_DGRAM) for _ in range(3))
+    free.setsockopt(socket.IPPROTO_IP, FREEBIND, 1)
+    free.bind(("192.0.2.7", 4711))
+    free.setsockopt(socket.IPPROTO_IP, FREEBIND, 0)
+    device.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
+    device.bind(("", 4712))
+    undone.connect(("127.0.0.1", 4712))
+    libc.connect(undone.fileno(), bytes(16), 16)
+    yield
+    print(free.getsockname(), device.getsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, 16), undone.getsockname(), attempt(undone.getpeername))
+
+
+@state
+def port_that_was_shared_and_is_no_longer():
+    ends = [socket.socket(socket.AF_INET, socket.SOCK_DGRAM) for _ in range(3)]
+    for end in ends:
+        end.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        end.bind(("127.0.0.1", 4711))
+    for end in ends:
+        end.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
+    yield
+    print([(end.getsockname(), end.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR)) for end in ends])
+
+
+@state
+def netlink_sockets_with_numbers():
+    GENERIC = 16
+    ends = [socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, family) for family in (socket.NETLINK_ROUTE, socket.NETLINK_ROUTE, GENERIC)]
+    for end, number in zip(ends, (0, 0, 4711)):
+        end.bind((number, 0))
+    before = [end.getsockname() for end in ends]
+    yield
+    print([end.getsockname() for end in ends] == before)

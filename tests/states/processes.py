@@ -634,3 +634,29 @@ def child_that_ends_with_the_thread_that_made_it():
     yield
     go.set()
     print(until(lambda: stat(children[0])[0] == "Z", 2))
+
+
+@state
+def numbers_that_have_wrapped_around():
+    def next_is(number):
+        with open("/proc/sys/kernel/ns_last_pid", "w") as file:
+            file.write(str(number - 1))
+
+    def parent():
+        next_is(400)
+        threading.Thread(target=pause_for_ever).start()
+        fork(pause_for_ever)
+        pause_for_ever()
+
+    next_is(32000)
+    child = fork(parent)
+    until(lambda: os.path.exists("/proc/401"))
+    yield
+    print(child, sorted(os.listdir(f"/proc/{child}/task")), stat(401)[1], stat(child)[0] != "Z")
+
+
+@state
+def name_that_is_no_text():
+    libc.prctl(15, b"a) \xff\n(b")
+    yield
+    print(open("/proc/self/comm", "rb").read())

@@ -258,3 +258,15 @@ def interval_timers_of_processor_time():
         signal.setitimer(which, 5000, 77)
     yield
     print([(round(left, -2), interval) for left, interval in map(signal.getitimer, (signal.ITIMER_VIRTUAL, signal.ITIMER_PROF))])
+
+
+@state
+def timerfds_of_other_clocks():
+    ABSOLUTE, CANCEL_ON_SET = 1, 2
+    timers = [libc.timerfd_create(clock, 0) for clock in (time.CLOCK_REALTIME, time.CLOCK_BOOTTIME)]
+    libc.timerfd_settime(timers[0], ABSOLUTE | CANCEL_ON_SET, struct.pack("4q", 0, 0, 2**63 - 1, 0), None)
+    libc.timerfd_settime(timers[1], 0, struct.pack("4q", 7, 0, 5000, 0), None)
+    yield
+    for timer in timers:
+        print([line for line in open(f"/proc/self/fdinfo/{timer}") if line.startswith(("clockid", "ticks", "it_interval"))])
+    print([line for line in open(f"/proc/self/fdinfo/{timers[0]}") if "settime" in line])

@@ -611,3 +611,50 @@ def empty_message_before_the_end():
     one.close()
     yield
     print([other.recv(9) for _ in range(4)])
+
+
+@state
+def names_at_their_limits():
+    names = ["n" * 107, b"\0with\0zeros\0", b"\0" + b"a" * 107]
+    listeners = [socket.socket(socket.AF_UNIX) for _ in names]
+    for listener, name in zip(listeners, names):
+        listener.bind(name)
+        listener.listen()
+    yield
+    print([(listener.getsockname() == name, socket.socket(socket.AF_UNIX).connect_ex(name)) for listener, name in zip(listeners, names)])
+
+
+@state
+def listener_that_was_shut():
+    listener = socket.socket(socket.AF_UNIX)
+    listener.bind("shut")
+    listener.listen()
+    listener.shutdown(socket.SHUT_RDWR)
+    yield
+    print(socket.socket(socket.AF_UNIX).connect_ex("shut"), attempt(listener.accept))
+
+
+@state
+def datagram_sockets_connected_in_a_row():
+    first, second, third = ends = [socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) for _ in range(3)]
+    for number, end in enumerate(ends):
+        end.bind(f"end{number}")
+    first.connect("end1")
+    first.send(b"early")
+    second.connect("end2")
+    second.send(b"on")
+    yield
+    print(attempt(first.send, b"late"), attempt(second.recv, 9, socket.MSG_DONTWAIT), third.recvfrom(9), attempt(second.send, b"x"))
+
+
+@state
+def log_socket_that_was_made_anew():
+    old, client = (socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) for _ in range(2))
+    old.bind("log")
+    client.connect("log")
+    old.close()
+    os.unlink("log")
+    new = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    new.bind("log")
+    yield
+    print(attempt(client.send, b"x"), attempt(client.send, b"x"), attempt(client.connect, "log"), client.send(b"y"), new.recv(9))

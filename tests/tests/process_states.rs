@@ -32,6 +32,7 @@ const DIFFERENT: &[(&str, &str)] = &[
     ("descriptors.shared_table", "each would have its own"),
     ("descriptors.thread_with_a_table_of_its_own", "descriptors move with processes"),
     ("descriptors.user_fault_descriptor", "the program handles page faults of its own"),
+    ("files.lock_of_a_fifo", "locks move with files and directories"),
     ("files.notification_about_a_directory", "the kernel tells nobody what F_NOTIFY watches"),
     ("files.working_directory_beyond_the_longest_path", "the kernel doesn't tell its path"),
     ("files.write_lease", "both nodes are one machine here, and the source has the file open still"),

@@ -305,6 +305,9 @@ pub struct PathImage {
     /// Its old path is gone, and this is one that it got for the move: whoever has opened the file removes it.
     #[serde(default)]
     pub is_made_for_the_move: bool,
+    /// It is a file of the job's control group, with this path from there: each node has the group elsewhere.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub in_own_group: Option<ByteBuf>,
 }
 
 /// What there is at a path.
@@ -432,6 +435,12 @@ pub struct PipeImage {
     /// The path is one that it had, and has no more.
     #[serde(default)]
     pub removed: bool,
+    /// User, group and mode of one without a path. They decide who may open `/dev/fd/N`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<(u32, u32, u32)>,
+    /// A FIFO that nobody has opened for writing since its readers came: poll(2) shows them no hang-up.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_writer: bool,
 }
 
 /// timerfd.

@@ -163,7 +163,8 @@ pub(in super::super) fn watch(fd: &OwnedFd, watches: &[InotifyWatch]) -> io::Res
     sys::sort::by_key(&mut watches, |watch| watch.number);
     for watch in watches {
         let path = std::ffi::OsStr::from_bytes(&watch.path);
-        events::inotify_watch(fd.as_fd(), path, watch.mask & SETTABLE, watch.number)?;
+        // The path is that of the watched file itself, which may be a symbolic link.
+        events::inotify_watch(fd.as_fd(), path, watch.mask & SETTABLE | libc::IN_DONT_FOLLOW, watch.number)?;
     }
     Ok(())
 }

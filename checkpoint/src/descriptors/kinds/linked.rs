@@ -58,6 +58,7 @@ impl Handler for Linked {
             offset: info.position,
             locks: locks::locks(info).own,
             is_made_for_the_move: true,
+            in_own_group: None,
         }))
     }
 }

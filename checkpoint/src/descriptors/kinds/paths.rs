@@ -11,10 +11,12 @@ use std::os::unix::ffi::OsStrExt;
 use serde_bytes::ByteBuf;
 use sys::fds::{self, Status};
 use sys::libc;
+use sys::proc::Proc;
 
 use super::super::image::{Kind, PathImage, PathKind};
 use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View, locks};
+use crate::sandbox::INIT;
 
 /// An O_PATH descriptor.
 pub(in super::super) struct Named;
@@ -42,6 +44,7 @@ impl Handler for Named {
             offset: 0,
             locks: Vec::new(),
             is_made_for_the_move: false,
+            in_own_group: in_own_group(seen, dump.view),
         }))
     }
 }
@@ -69,6 +72,16 @@ fn is_generated(seen: &Seen) -> io::Result<bool> {
         return Ok(false);
     }
     Ok(matches!(fds::file_system(seen.file()?.as_fd())?, PROC | SYSFS | CGROUP | CGROUP2))
+}
+
+/// Its path from the job's control group, if it is in there. Runtimes keep `cpu.max` open, for instance.
+fn in_own_group(seen: &Seen, view: &View<'_>) -> Option<ByteBuf> {
+    if !seen.link.starts_with(b"/sys/fs/cgroup") {
+        return None;
+    }
+    let group = Proc::own().control_group(view.job.init.as_raw().unsigned_abs())?;
+    let rest = std::path::Path::new(OsStr::from_bytes(&seen.link)).strip_prefix(group).ok()?;
+    Some(ByteBuf::from(rest.as_os_str().as_bytes()))
 }
 
 /// The path by which the job reaches an open file.
@@ -145,6 +158,7 @@ impl Handler for Path {
             offset: info.position,
             locks: locks::locks(info).own,
             is_made_for_the_move: false,
+            in_own_group: in_own_group(seen, dump.view),
         }))
     }
 }
@@ -174,7 +188,9 @@ pub(in super::super) fn is_log(flags: i32) -> bool {
 
 /// Opens it; to be called inside the job's mount namespace.
 pub(in super::super) fn open(image: &PathImage, flags: i32) -> io::Result<OwnedFd> {
-    let path = OsStr::from_bytes(&image.path);
+    let in_group = |rest: &ByteBuf| Some(Proc::own().control_group(INIT)?.join(OsStr::from_bytes(rest)));
+    let in_group = image.in_own_group.as_ref().and_then(in_group).filter(|path| path.exists());
+    let path = in_group.as_ref().map_or(OsStr::from_bytes(&image.path), |path| path.as_os_str());
     // An O_PATH descriptor of a symbolic link has O_NOFOLLOW among its flags, or it would be one of the link's target.
     let flags = open_flags(flags) | libc::O_NOCTTY;
     let fd = fds::open_at(None, path, flags, 0)?;

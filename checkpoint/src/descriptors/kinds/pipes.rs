@@ -34,6 +34,9 @@ fn can_write(flags: i32) -> bool {
 }
 
 fn obstacle(seen: &Seen, view: &View<'_>) -> io::Result<Option<String>> {
+    if seen.link.starts_with(b"/") && seen.info()?.value("lock:").is_some() {
+        return Ok(Some(format!("FIFO {} with a lock; have the program lock a file instead", seen.shown())));
+    }
     let (mut readers, mut writers) = (false, false);
     for other in view.scan.files.iter().filter(|other| identity(other) == identity(seen)) {
         let flags = other.info()?.flags;
@@ -50,13 +53,23 @@ fn obstacle(seen: &Seen, view: &View<'_>) -> io::Result<Option<String>> {
             seen.shown()
         )));
     }
-    if !writers && fds::readiness(file, libc::POLLIN)? & libc::POLLHUP == 0 {
+    if !writers && fds::readiness(file, libc::POLLIN)? & libc::POLLHUP == 0 && !awaits_writer(seen)? {
         return Ok(Some(format!(
             "{} whose writing end is outside the job; run both programs in one job",
             seen.shown()
         )));
     }
     Ok(None)
+}
+
+/// Whether it is the empty reading end of a FIFO that has no writer, and has seen none leave.
+fn awaits_writer(seen: &Seen) -> io::Result<bool> {
+    if !seen.link.starts_with(b"/") || seen.info()?.flags & libc::O_ACCMODE != libc::O_RDONLY {
+        return Ok(false);
+    }
+    let (file, (_reader, scratch)) = (seen.file()?.as_fd(), fds::pipe(0)?);
+    // With a writer this would have to wait.
+    Ok(fds::readiness(file, libc::POLLIN)? == 0 && matches!(fds::tee(file, scratch.as_fd(), 1), Ok(0)))
 }
 
 impl Handler for Pipe {
@@ -108,7 +121,18 @@ fn pipe(seen: &Seen, of: (u64, u64), dump: &Dumping<'_>) -> Result<PipeImage, Pr
         None => (Vec::new(), false),
     };
     let (_, inode) = of;
-    Ok(PipeImage { inode, path, capacity: capacity as u64, data, packets, removed })
+    let owner =
+        seen.status.filter(|_| path.is_none() || removed).map(|status| (status.uid, status.gid, status.mode & 0o777));
+    Ok(PipeImage {
+        inode,
+        path,
+        capacity: capacity as u64,
+        data,
+        packets,
+        removed,
+        owner,
+        awaits_writer: awaits_writer(seen)?,
+    })
 }
 
 /// What waits in a pipe, and whether it is packets.
@@ -153,13 +177,17 @@ pub(in super::super) fn make(image: &PipeImage) -> io::Result<Made> {
     let (read, write) = match &image.path {
         Some(path) if image.removed => removed::for_a_moment(path, false, |path| {
             fds::make_fifo(path)?;
-            open_fifo(path.as_os_str())
+            open_fifo(path.as_os_str(), image)
         })?,
-        Some(path) => open_fifo(OsStr::from_bytes(path))?,
+        Some(path) => open_fifo(OsStr::from_bytes(path), image)?,
         None => fds::pipe(libc::O_NONBLOCK)?,
     };
     let capacity = usize::try_from(image.capacity).map_err(io::Error::other)?;
     fds::set_pipe_capacity(write.as_fd(), capacity)?;
+    if let Some((uid, gid, mode)) = image.owner {
+        fds::set_owner(read.as_fd(), uid, gid)?;
+        fds::set_mode(read.as_fd(), mode)?;
+    }
     // Source and target may be the same kernel, and then a FIFO is still full.
     if fds::bytes_waiting(read.as_fd())? == 0 {
         let direct = if image.packets { libc::O_DIRECT } else { 0 };
@@ -173,11 +201,12 @@ pub(in super::super) fn make(image: &PipeImage) -> io::Result<Made> {
     Ok(Made { read, write, given: HashMap::new() })
 }
 
-fn open_fifo(path: &OsStr) -> io::Result<(OwnedFd, OwnedFd)> {
+/// Both ends; for one that awaits its writer, the reading end twice.
+fn open_fifo(path: &OsStr, image: &PipeImage) -> io::Result<(OwnedFd, OwnedFd)> {
     // Reading first: a FIFO can't be opened for writing alone without a reader.
     let read = fds::open_at(None, path, libc::O_RDONLY | libc::O_NONBLOCK, 0)?;
-    let write = fds::open_at(None, path, libc::O_WRONLY | libc::O_NONBLOCK, 0)?;
-    Ok((read, write))
+    let mode = if image.awaits_writer { libc::O_RDONLY } else { libc::O_WRONLY };
+    Ok((read, fds::open_at(None, path, mode | libc::O_NONBLOCK, 0)?))
 }
 
 impl Made {

@@ -327,7 +327,30 @@ pub(in super::super) fn make(files: &[OpenFile], network: u64) -> io::Result<Vec
             unbound.push((index, image, make_unbound(image)?));
         }
     }
-    unbound.into_iter().map(|(index, image, fd)| Ok((index, finish(image, fd)?))).collect()
+    let finished = unbound.into_iter().map(|(index, image, fd)| Ok((index, image, finish(image, fd)?)));
+    let finished = finished.collect::<io::Result<Vec<_>>>()?;
+    for (_, image, fd) in finished.iter().filter(|(_, image, _)| is_bound_udp(image)) {
+        let allowed = allowances(image);
+        let own = image.options.iter().filter(|option| allowed.contains(&(option.level, option.name)));
+        set_options(fd.as_fd(), &Vec::from_iter(own.cloned()))?;
+    }
+    Ok(finished.into_iter().map(|(index, _, fd)| (index, fd)).collect())
+}
+
+fn is_bound_udp(image: &SocketImage) -> bool {
+    matches!(image.domain, libc::AF_INET | libc::AF_INET6)
+        && image.protocol == libc::IPPROTO_UDP
+        && image.kind == libc::SOCK_DGRAM
+        && image.local.is_some()
+}
+
+/// Options that are on until all UDP sockets are bound. A program may have switched them off since it bound its own, and an address may
+/// have gone.
+fn allowances(image: &SocketImage) -> [(i32, i32); 2] {
+    let is_v6 = image.domain == libc::AF_INET6;
+    let any_address =
+        if is_v6 { (libc::IPPROTO_IPV6, libc::IPV6_FREEBIND) } else { (libc::IPPROTO_IP, libc::IP_FREEBIND) };
+    [(libc::SOL_SOCKET, libc::SO_REUSEADDR), any_address]
 }
 
 fn make_unbound(image: &SocketImage) -> io::Result<OwnedFd> {
@@ -336,6 +359,9 @@ fn make_unbound(image: &SocketImage) -> io::Result<OwnedFd> {
     let fd = sockets::socket(image.domain, image.kind, protocol)?;
     let options: Vec<_> = image.options.iter().filter(|option| !is_last(option)).cloned().collect();
     set_options(fd.as_fd(), &options)?;
+    for (level, name) in allowances(image).into_iter().filter(|_| is_bound_udp(image)) {
+        sockets::set_int_option(fd.as_fd(), level, name, 1)?;
+    }
     if let Some(ring) = &image.ring {
         packet_ring::make(fd.as_fd(), ring)?;
     }
