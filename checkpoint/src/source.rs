@@ -1,23 +1,23 @@
 //! A running tree that is to move: pre-copy, freeze, dump.
 
+mod held;
+mod userfaultfd;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::marker::PhantomData;
-use std::os::fd::{BorrowedFd, OwnedFd, RawFd};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
 use sys::libc;
 use sys::proc::Place;
-use sys::ptrace::Stopped;
-use sys::tape::{Region, Results, Tape};
+use sys::tape::{Region, Tape};
 
 use crate::descriptors::calm::Calm;
 use crate::descriptors::unaccepted::Taken;
 use crate::descriptors::{self, Preview, QueueDirectory, Tapes, TreeDescriptors};
-use crate::dump::{self, Answered, Asked, Facts, Reader};
+use crate::dump::{self, Reader};
 use crate::early_threads;
 use crate::error::{Error, Result};
 use crate::external::External;
@@ -35,13 +35,14 @@ use crate::nested::{self, Namespaces};
 use crate::offer::{Clocks, Offer};
 use crate::own_namespaces;
 use crate::posix_timers;
-use crate::robust;
 use crate::sandbox::{Control, Inside, Sandbox};
 use crate::shm;
 use crate::stubs::FIRST;
 use crate::survey;
 use crate::sysv;
 use crate::vdso::Code;
+use held::{Held, SourceTapes, ask};
+use userfaultfd::inject;
 
 /// Scans that must agree before an obstacle is reported.
 const LOOKS: u32 = 4;
@@ -105,37 +106,6 @@ pub struct DumpedMemory {
     layout: Layout,
     living: Vec<TrackedProcess>,
     reader: Reader,
-}
-
-/// A frozen process, with the region that has to go before it runs on.
-#[derive(Debug)]
-struct Held {
-    frozen: Frozen,
-    region: Option<Region>,
-}
-
-impl Held {
-    /// See [`robust`]. It can only fail for threads that have been killed already.
-    fn forget_robust(&mut self) {
-        let Some(region) = self.region else { return };
-        for (number, thread) in &mut self.frozen.threads {
-            if let Err(error) = robust::forget(thread, region) {
-                tracing::debug!(thread = number, %error, "its robust mutexes lose their owner");
-            }
-        }
-    }
-}
-
-impl Drop for Held {
-    fn drop(&mut self) {
-        if let Some(region) = self.region.take()
-            && let Ok(leader) = self.frozen.leader()
-            && let Err(error) = region.remove(leader)
-        {
-            // Only a process that has been killed can't do it.
-            tracing::debug!(process = self.frozen.process, %error, "a region stays behind");
-        }
-    }
 }
 
 impl Drop for Source {
@@ -611,52 +581,6 @@ impl MemorySink for WithBirths<'_> {
     }
 }
 
-/// Runs tapes for the dump of descriptors.
-struct SourceTapes<'a, 'b>(&'a mut BTreeMap<u32, &'b mut Held>);
-
-impl Tapes for SourceTapes<'_, '_> {
-    fn run(&mut self, process: u32, tape: &Tape) -> io::Result<Results> {
-        let gone = || io::Error::from_raw_os_error(libc::ESRCH);
-        let held = self.0.get_mut(&process).ok_or_else(gone)?;
-        let region = held.region.ok_or_else(gone)?;
-        Ok(tape.run(held.frozen.leader().map_err(io::Error::other)?, region)?)
-    }
-
-    fn run_each(&mut self, tapes: &[(u32, Tape)], what: &'static str) -> Result<Vec<Results>> {
-        let mut all: BTreeMap<u32, &mut Held> =
-            self.0.iter_mut().map(|(process, held)| (*process, &mut **held)).collect();
-        let mut runs = Vec::with_capacity(tapes.len());
-        for (process, tape) in tapes {
-            let held = all.remove(process).ok_or(Error::Gone)?;
-            let region = held.region.ok_or(Error::Gone)?;
-            runs.push((held.frozen.leader()?, region, tape));
-        }
-        let results = sys::tape::run_each(&mut runs).into_iter().zip(tapes);
-        results.map(|(result, (process, _))| result.map_err(|error| Error::process(*process, what, error))).collect()
-    }
-
-    /// A process at the source can't fetch descriptors of ours.
-    fn import(&mut self, _: u32, _: BorrowedFd<'_>) -> io::Result<RawFd> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-}
-
-/// Asks all processes for what only they know.
-fn ask(all: &mut BTreeMap<u32, &mut Held>, facts: &Receiver<(u32, Result<Facts>)>) -> Result<BTreeMap<u32, Answered>> {
-    let (mut asked, mut tapes) = (Vec::with_capacity(all.len()), Vec::with_capacity(all.len()));
-    for (process, facts) in facts {
-        let held = all.get_mut(&process).ok_or(Error::Gone)?;
-        let (questions, tape) = Asked::new(&mut held.frozen, held.region.ok_or(Error::Gone)?, facts?)?;
-        asked.push((process, questions));
-        tapes.push((process, tape));
-    }
-    let results = SourceTapes(all).run_each(&tapes, "asking it")?;
-    let answer = |((process, asked), results): ((u32, Asked), Results)| {
-        Ok((process, asked.answer(&mut all.get_mut(&process).ok_or(Error::Gone)?.frozen, results)?))
-    };
-    asked.into_iter().zip(results).map(answer).collect()
-}
-
 /// Notes of which processes that are stopped their parents have been told.
 fn ask_parents(images: &mut [ProcessImage], nested: &Namespaces, tapes: &mut SourceTapes<'_, '_>) -> Result<()> {
     for image in images {
@@ -697,58 +621,4 @@ fn check_terminals(processes: &[ProcessImage], descriptors: &TreeDescriptors) ->
 /// Whether the process whose file was read isn't there any more.
 fn has_gone(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESRCH))
-}
-
-/// Makes a userfaultfd in a process and fetches it, with the process standing still meanwhile. `None` when the process has no room
-/// for another descriptor.
-fn inject(inside: &Inside, process: TrackedProcess) -> Result<Option<OwnedFd>> {
-    let number = process.process;
-    let failed = |what: &'static str| move |error: io::Error| Error::process(number, what, error);
-    // Everything that was stopped on the way is let go at the end.
-    let mut all = freeze::stop(inside, Some(number))?;
-    let frozen = all.iter_mut().find(|frozen| frozen.process == number).ok_or(Error::Gone)?;
-    let leader = frozen.leader()?;
-    let region = Region::install(leader, REGION_AT, true).map_err(failed("mapping pages to run calls in"))?;
-    let made = (|| {
-        let there = match userfaultfd(leader, region) {
-            Ok(there) => there,
-            Err(error) if matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENOSYS)) => return Ok(None),
-            Err(error) => return Err(error),
-        };
-        let here = sys::process::fetch_descriptor(process.pid, there);
-        let mut tape = Tape::new();
-        tape.require(libc::SYS_close, &[there.into()]);
-        tape.run(leader, region)?;
-        here.map(Some)
-    })();
-    region.remove(leader).map_err(failed("taking our pages away"))?;
-    made.map_err(failed("making a userfaultfd in it"))
-}
-
-/// Has a process make a userfaultfd; its number there. A process may have all the descriptors that its soft limit allows, which it
-/// can raise for a moment.
-fn userfaultfd(leader: &mut Stopped, region: Region) -> io::Result<i32> {
-    let mut tape = Tape::new();
-    let limits = tape.room(16);
-    let resource = u64::from(libc::RLIMIT_NOFILE);
-    tape.require(libc::SYS_prlimit64, &[0.into(), resource.into(), 0.into(), limits.into()]);
-    let make = |tape: &mut Tape| tape.syscall(libc::SYS_userfaultfd, &[sys::uffd::CREATE_FLAGS.into()]);
-    let made = make(&mut tape);
-    let results = tape.run(leader, region)?;
-    let (soft, hard) = (results.word(limits), results.word(limits.plus(8)));
-    let made = match results.get(made) {
-        Err(error) if error.raw_os_error() == Some(libc::EMFILE) && soft < hard => {
-            let mut tape = Tape::new();
-            let set = |tape: &mut Tape, soft: u64| {
-                let limits = tape.data(&[soft, hard].map(u64::to_ne_bytes).concat());
-                tape.require(libc::SYS_prlimit64, &[0.into(), resource.into(), limits.into(), 0.into()]);
-            };
-            set(&mut tape, hard);
-            let made = make(&mut tape);
-            set(&mut tape, soft);
-            tape.run(leader, region)?.get(made)?
-        }
-        other => other?,
-    };
-    i32::try_from(made).map_err(io::Error::other)
 }

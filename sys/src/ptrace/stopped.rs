@@ -1,17 +1,21 @@
 //! A traced thread that is stopped: its state, and what it does for us before it continues.
 
+mod run;
+
 use std::io;
 use std::time::{Duration, Instant};
 
 use super::dispatch::{self, Dispatch};
-use super::registers::{raw_registers, restart, set_raw_registers};
+use super::registers::{raw_registers, set_raw_registers};
 use super::{
-    Cause, FOLLOW, PTRACE_EVENT_STOP, Register, Registers, Report, Seized, event_message, pause, release_late, request,
+    Cause, FOLLOW, PTRACE_EVENT_STOP, Register, Registers, Report, Seized, event_message, release_late, request,
     resume, wait,
 };
 use crate::Pid;
 use crate::process::tgkill;
 use crate::vm::{self, Remote};
+
+pub(crate) use run::Call;
 
 const PTRACE_GETSIGMASK: u32 = 0x420a;
 const PTRACE_SETSIGMASK: u32 = 0x420b;
@@ -41,17 +45,6 @@ pub struct RseqConfiguration {
     pub size: u32,
     /// The signature.
     pub signature: u32,
-}
-
-/// A system call that a stopped thread is to execute.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Call {
-    /// Address of a `syscall` instruction in the thread's process.
-    pub instruction: u64,
-    pub number: i64,
-    pub arguments: [u64; 6],
-    /// The thread is [settled](Stopped::settle) afterwards. Only for a call that no signal interrupts.
-    pub settles: bool,
 }
 
 /// A traced thread that is stopped.
@@ -296,122 +289,6 @@ impl Stopped {
         Ok((address != 0).then_some(RseqConfiguration { address, size, signature }))
     }
 
-    /// Runs the thread from the given registers until it stops for the delivery of its [end signal](Stopped::end_signal), and returns its registers
-    /// then. `ESRCH` when the thread has ended.
-    pub(crate) fn run(&mut self, registers: &Registers) -> io::Result<Registers> {
-        self.start(registers)?;
-        self.wait_until_done()?;
-        raw_registers(self.thread)
-    }
-
-    /// The first half of [`Stopped::run`].
-    pub(crate) fn start(&mut self, registers: &Registers) -> io::Result<()> {
-        self.save()?;
-        set_raw_registers(self.thread, registers)?;
-        resume(libc::PTRACE_CONT, self.thread, 0)
-    }
-
-    /// The second half of [`Stopped::run`].
-    pub(crate) fn wait_until_done(&mut self) -> io::Result<()> {
-        let end_signal = self.end_signal()?;
-        while self.wait_report()? != (end_signal, 0) {
-            resume(libc::PTRACE_CONT, self.thread, 0)?;
-        }
-        // It is ours, and not to be delivered later.
-        self.deferred.pop();
-        self.unsettled = false;
-        Ok(())
-    }
-
-    /// Lets the thread continue, instruction by instruction, until the next one isn't among those named, but `most` steps at most. A thread
-    /// that is to continue an interrupted system call stays there.
-    pub fn step_out_of(&mut self, is_among: impl Fn(u64) -> bool, most: u32) -> io::Result<()> {
-        let mut saved = self.save()?;
-        let is_interrupted = saved.registers.call().is_some() && restart::ALL.contains(&saved.registers.result());
-        if !is_among(saved.registers.get(Register::Rip)) || is_interrupted {
-            return Ok(());
-        }
-        // Each step ends with a SIGTRAP: one that waits would be taken for that, and if it were blocked, the kernel would reset the
-        // program's handler.
-        if self.all_pending_signals()?.iter().any(|info| info.starts_with(&libc::SIGTRAP.to_ne_bytes())) {
-            return Ok(());
-        }
-        self.set_mask(!bit(libc::SIGTRAP))?;
-        set_raw_registers(self.thread, &saved.registers)?;
-        for _ in 0..most {
-            resume(libc::PTRACE_SINGLESTEP, self.thread, 0)?;
-            while self.wait_report()? != (libc::SIGTRAP, 0) {
-                resume(libc::PTRACE_SINGLESTEP, self.thread, 0)?;
-            }
-            saved.registers = raw_registers(self.thread)?;
-            self.saved = Some(saved);
-            if !is_among(saved.registers.get(Register::Rip)) {
-                break;
-            }
-        }
-        self.unsettled = false;
-        self.set_mask(!bit(saved.end_signal))
-    }
-
-    /// Makes the thread execute one system call, with the `syscall` instruction at an address of its own.
-    pub(crate) fn call_at(&mut self, instruction: u64, number: i64, arguments: [u64; 6]) -> io::Result<i64> {
-        let call = Call { instruction, number, arguments, settles: false };
-        self.begin_call(&call)?;
-        self.enter_call(&call)?;
-        self.end_call(&call)
-    }
-
-    /// Makes each thread execute the call that is named for it and its index. While one works, the next is started.
-    pub(crate) fn call_each(
-        threads: &mut [&mut Stopped],
-        call: &dyn Fn(usize, &Stopped) -> io::Result<Call>,
-    ) -> Vec<io::Result<i64>> {
-        let mut calls = Vec::with_capacity(threads.len());
-        for (index, thread) in threads.iter_mut().enumerate() {
-            calls.push(call(index, thread).and_then(|call| thread.begin_call(&call).map(|()| call)));
-        }
-        for (thread, call) in threads.iter_mut().zip(&mut calls) {
-            if let Ok(begun) = call
-                && let Err(error) = thread.enter_call(begun)
-            {
-                *call = Err(error);
-            }
-        }
-        threads.iter_mut().zip(calls).map(|(thread, call)| thread.end_call(&call?)).collect()
-    }
-
-    fn begin_call(&mut self, call: &Call) -> io::Result<()> {
-        use Register::{OrigRax, R8, R9, R10, Rax, Rdi, Rdx, Rip, Rsi};
-        let mut registers = self.save()?.registers;
-        registers.set(Rip, call.instruction);
-        registers.set(Rax, call.number.cast_unsigned());
-        registers.set(OrigRax, u64::MAX);
-        for (register, value) in [Rdi, Rsi, Rdx, R10, R8, R9].into_iter().zip(call.arguments) {
-            registers.set(register, value);
-        }
-        set_raw_registers(self.thread, &registers)?;
-        // The stops at entry and exit of a system call involve no signal, so no handler is ever affected.
-        self.unsettled = true;
-        resume(libc::PTRACE_SYSCALL, self.thread, 0)
-    }
-
-    fn enter_call(&mut self, call: &Call) -> io::Result<()> {
-        self.wait_for_call_stop()?;
-        if call.settles { self.continue_interrupted() } else { resume(libc::PTRACE_SYSCALL, self.thread, 0) }
-    }
-
-    fn end_call(&mut self, call: &Call) -> io::Result<i64> {
-        if call.settles { self.wait_until_settled() } else { self.wait_for_call_stop() }?;
-        Ok(raw_registers(self.thread)?.result())
-    }
-
-    fn wait_for_call_stop(&mut self) -> io::Result<()> {
-        while self.wait_report()? != (libc::SIGTRAP, 0) {
-            resume(libc::PTRACE_SYSCALL, self.thread, 0)?;
-        }
-        Ok(())
-    }
-
     /// Waits for the next stop, and remembers new children and signals to deliver later.
     fn wait_report(&mut self) -> io::Result<(i32, i32)> {
         match wait(self.thread, 0)? {
@@ -431,35 +308,6 @@ impl Stopped {
                     self.deferred.push(signal);
                 }
                 Ok((signal, event))
-            }
-        }
-    }
-
-    /// Lets the thread enter a system call that blocks, and interrupts it there: the kernel then remembers how to
-    /// continue the call. Returns the registers, in which the call's result is -516 if it was interrupted so.
-    pub(crate) fn start_and_interrupt(&mut self, registers: &Registers, patience: Duration) -> io::Result<Registers> {
-        self.save()?;
-        set_raw_registers(self.thread, registers)?;
-        resume(libc::PTRACE_SYSCALL, self.thread, 0)?;
-        // First the stop at the call's entry: an interrupt after that finds the thread in the call.
-        self.wait_for_call_stop()?;
-        self.continue_interrupted()?;
-        let start = Instant::now();
-        loop {
-            match wait(self.thread, libc::WNOHANG)? {
-                None if start.elapsed() > patience => return Err(io::ErrorKind::TimedOut.into()),
-                None => pause(start.elapsed()),
-                Some(Report::Stopped { event: PTRACE_EVENT_STOP, .. }) => return raw_registers(self.thread),
-                Some(Report::Stopped { signal, event }) => {
-                    if event == 0 {
-                        self.deferred.push(signal);
-                    }
-                    self.continue_interrupted()?;
-                }
-                Some(Report::Ended) => {
-                    self.over = true;
-                    return Err(io::Error::from_raw_os_error(libc::ESRCH));
-                }
             }
         }
     }
