@@ -396,3 +396,15 @@ def netlink_sockets_with_numbers():
     before = [end.getsockname() for end in ends]
     yield
     print([end.getsockname() for end in ends] == before)
+
+
+@state
+def datagrams_to_several_addresses_of_a_shared_port():
+    ends = [socket.socket(socket.AF_INET, socket.SOCK_DGRAM) for _ in range(2)]
+    for end in ends:
+        end.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        end.bind(("", 4711))
+    for address in ("127.0.0.1", "127.0.0.2"):
+        socket.socket(socket.AF_INET, socket.SOCK_DGRAM).sendto(address.encode(), (address, 4711))
+    yield
+    print([[attempt(end.recv, 99, socket.MSG_DONTWAIT) for _ in range(2)] for end in ends])

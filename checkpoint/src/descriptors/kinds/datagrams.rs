@@ -153,8 +153,9 @@ pub(super) fn write_address(address: SocketAddr, domain: i32) -> Vec<u8> {
     bytes
 }
 
-/// Fills the queue of a socket that is bound but not connected yet. To be called inside the job's network namespace.
-pub(super) fn fill(fd: BorrowedFd<'_>, domain: i32, queue: &[DatagramImage]) -> io::Result<()> {
+/// Fills the queue of a socket that is bound but not connected yet. To be called inside the job's network namespace. `shared`: another
+/// socket has its port already.
+pub(super) fn fill(fd: BorrowedFd<'_>, domain: i32, queue: &[DatagramImage], shared: bool) -> io::Result<()> {
     if queue.is_empty() {
         return Ok(());
     }
@@ -164,19 +165,25 @@ pub(super) fn fill(fd: BorrowedFd<'_>, domain: i32, queue: &[DatagramImage]) -> 
     };
     let before = sockets::int_option(fd, libc::SOL_SOCKET, libc::SO_RCVBUF)?;
     sockets::set_int_option(fd, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, ROOM)?;
-    let shared = [libc::SO_REUSEADDR, libc::SO_REUSEPORT]
-        .iter()
-        .any(|name| sockets::int_option(fd, libc::SOL_SOCKET, *name).is_ok_and(|value| value != 0));
     let mut senders = Senders::default();
+    let disconnect = || sockets::connect(fd, &[0; 16]);
     for datagram in queue {
-        // Others may be bound alike. The kernel gives a packet to the one of them that is connected to its sender.
+        let destination = destination(local, datagram);
+        if let IpAddr::V6(address) = destination {
+            senders.await_use(address)?;
+        }
+        // Of sockets that are bound alike, the kernel gives a packet to the one that is connected to its sender.
         let connected = shared
             && datagram.source.port() != 0
             && sockets::connect(fd, &write_address(datagram.source, domain)).is_ok();
-        let sent = deliver(fd, local, datagram, &mut senders);
+        // To connect chooses a local address as well, and shuts out what comes to another.
+        let chosen = read_address(&sockets::local_address(fd)?).map(|chosen| chosen.ip());
+        if connected && chosen != Some(destination) {
+            disconnect()?;
+        }
+        let sent = deliver(fd, SocketAddr::new(destination, local.port()), datagram, &mut senders);
         if connected {
-            let nobody = [0u8; 16];
-            sockets::connect(fd, &nobody)?;
+            disconnect()?;
         }
         sent?;
     }
@@ -184,20 +191,21 @@ pub(super) fn fill(fd: BorrowedFd<'_>, domain: i32, queue: &[DatagramImage]) -> 
     sockets::set_int_option(fd, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, before / 2)
 }
 
-fn deliver(fd: BorrowedFd<'_>, local: SocketAddr, datagram: &DatagramImage, senders: &mut Senders) -> io::Result<()> {
+/// The address to which a datagram is sent again, for a socket that is bound to `local`.
+fn destination(local: SocketAddr, datagram: &DatagramImage) -> IpAddr {
     let to_one = |ip: IpAddr| !ip.is_multicast() && !ip.is_unspecified() && ip != IpAddr::V4(Ipv4Addr::BROADCAST);
-    let source = datagram.source.ip();
-    let destination = match datagram.destination {
+    match datagram.destination {
         ip if to_one(ip) => ip,
         // What came to a group can only be given back to its one member here.
         _ if to_one(local.ip()) => local.ip(),
-        _ if source.is_ipv4() => IpAddr::V4(Ipv4Addr::LOCALHOST),
+        _ if datagram.source.is_ipv4() => IpAddr::V4(Ipv4Addr::LOCALHOST),
         _ => IpAddr::V6(Ipv6Addr::LOCALHOST),
-    };
-    let looped = datagram.looped || destination.is_loopback();
-    if let IpAddr::V6(address) = destination {
-        senders.await_use(address)?;
     }
+}
+
+fn deliver(fd: BorrowedFd<'_>, local: SocketAddr, datagram: &DatagramImage, senders: &mut Senders) -> io::Result<()> {
+    let destination = local.ip();
+    let looped = datagram.looped || destination.is_loopback();
     let sender = senders.get(destination.is_ipv6(), looped)?;
     let before = sockets::receive_memory(fd)?;
     let address = write_address(

@@ -3,6 +3,7 @@
 //! ([`super::datagrams`]) and to be sent ([`super::corked`]); a netlink answer that waits to be read keeps the job here for the moment. Packets that
 //! wait in a raw or packet socket are lost, as if there had been no room for them, unless they are in its ring ([`super::packet_ring`]).
 
+use std::collections::HashSet;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
@@ -327,7 +328,11 @@ pub(in super::super) fn make(files: &[OpenFile], network: u64) -> io::Result<Vec
             unbound.push((index, image, make_unbound(image)?));
         }
     }
-    let finished = unbound.into_iter().map(|(index, image, fd)| Ok((index, image, finish(image, fd)?)));
+    let mut ports = HashSet::new();
+    let finished = unbound.into_iter().map(|(index, image, fd)| {
+        let port = image.local.as_ref().and_then(|local| local.get(2..4));
+        Ok((index, image, finish(image, fd, !ports.insert((image.protocol, port)))?))
+    });
     let finished = finished.collect::<io::Result<Vec<_>>>()?;
     for (_, image, fd) in finished.iter().filter(|(_, image, _)| is_bound_udp(image)) {
         let allowed = allowances(image);
@@ -368,7 +373,7 @@ fn make_unbound(image: &SocketImage) -> io::Result<OwnedFd> {
     Ok(fd)
 }
 
-fn finish(image: &SocketImage, fd: OwnedFd) -> io::Result<OwnedFd> {
+fn finish(image: &SocketImage, fd: OwnedFd, shares_port: bool) -> io::Result<OwnedFd> {
     match &image.local {
         Some(local) if image.domain == libc::AF_PACKET => {
             let address = packet::address_here(fd.as_fd(), local, image.interface.as_deref())?;
@@ -379,7 +384,7 @@ fn finish(image: &SocketImage, fd: OwnedFd) -> io::Result<OwnedFd> {
     }
     memberships::join(fd.as_fd(), &image.memberships)?;
     // Before it is connected: what waits may come from others than its peer of now.
-    datagrams::fill(fd.as_fd(), image.domain, &image.queue)?;
+    datagrams::fill(fd.as_fd(), image.domain, &image.queue, shares_port)?;
     if let Some(remote) = &image.remote {
         sockets::connect(fd.as_fd(), remote)?;
     }
