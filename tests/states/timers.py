@@ -49,36 +49,40 @@ def overrun(timer):
     return call(225, timer)
 
 
-def near(counted, expected):
-    # One more or less by when it was looked at; a fiftieth for a machine that is busy.
-    return abs(counted - expected) <= 2 + expected / 20
+def timed(work, clock=time.monotonic):
+    """What it returns, and the times before and after: a busy machine may put anything in between."""
+    before = clock()
+    result = work()
+    return result, (before, clock())
+
+
+def fits(counted, period, started, looked):
+    """Whether a timer has expired so often between two spans of time."""
+    least, most = (looked[0] - started[1]) / period, (looked[1] - started[0]) / period
+    return 0.95 * least - 2 <= counted <= 1.05 * most + 2 or (counted, least, most)
+
+
+def counts(period, start, clock=time.monotonic):
+    file, started = timed(start, clock)
+    yield
+    select.select([file], [], [])
+    counted, looked = timed(lambda: expiries(file), clock)
+    print(fits(counted, period, started, looked))
 
 
 @state
 def periodic_timerfd():
-    begin = time.monotonic()
-    file = timerfd(0.01, 0.01)
-    yield
-    counted, passed = expiries(file), time.monotonic() - begin
-    print(near(counted, passed * 100) or (counted, passed))
+    yield from counts(0.01, lambda: timerfd(0.01, 0.01))
 
 
 @state
 def fast_timerfd():
-    begin = time.monotonic()
-    file = timerfd(0.001, 0.001)
-    yield
-    counted, passed = expiries(file), time.monotonic() - begin
-    print(near(counted, passed * 1000) or (counted, passed))
+    yield from counts(0.001, lambda: timerfd(0.001, 0.001))
 
 
 @state
 def timerfd_by_the_calendar():
-    begin = time.time()
-    file = timerfd(begin + 0.01, 0.01, REALTIME, 1)
-    yield
-    counted, passed = expiries(file), time.time() - begin
-    print(near(counted, passed * 100) or (counted, passed))
+    yield from counts(0.01, lambda: timerfd(time.time() + 0.01, 0.01, REALTIME, 1), time.time)
 
 
 @state
@@ -156,16 +160,14 @@ def alarm_that_waits():
 @state
 def timer_with_overruns():
     signal.pthread_sigmask(signal.SIG_BLOCK, {SIGNAL})
-    begin = time.monotonic()
     timer = create(value=77)
-    arm(timer, 0.01, 0.01)
+    _, started = timed(lambda: arm(timer, 0.01, 0.01))
     yield
     info = ctypes.create_string_buffer(128)
-    number = call(128, ctypes.byref(ctypes.c_uint64(1 << SIGNAL - 1)), info, 0, 8)
-    passed = time.monotonic() - begin
+    _, looked = timed(lambda: call(128, ctypes.byref(ctypes.c_uint64(1 << SIGNAL - 1)), info, 0, 8))
     number, _, code = struct.unpack_from("iii", info)
     timer_id, overruns, value = struct.unpack_from("iiq", info, 16)
-    print(number, code, value, near(overruns + 1, passed * 100) or (overruns, passed), overrun(timer) == overruns)
+    print(number, code, value, fits(overruns + 1, 0.01, started, looked), overrun(timer) == overruns)
 
 
 @state
