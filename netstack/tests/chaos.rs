@@ -243,6 +243,25 @@ impl Chaos {
     }
 }
 
+/// A decoder fed with a damaged image fails or yields a stack that works; it never panics.
+fn go_on_from_damaged_image(seed: u64, damage: impl FnOnce(&mut [u8])) {
+    let mut chaos = Chaos::new(seed);
+    for _ in 0..100 {
+        chaos.step();
+    }
+    let mut bytes = codec::to_vec(&chaos.stack.freeze(chaos.now)).expect("encodes");
+    damage(&mut bytes);
+    let config = chaos.stack.config().clone();
+    if let Ok(image) = codec::from_slice::<StackImage>(&bytes)
+        && let Ok(stack) = Stack::thaw(image, chaos.now, config)
+    {
+        chaos.stack = stack;
+        for _ in 0..120 {
+            chaos.step();
+        }
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
@@ -254,24 +273,25 @@ proptest! {
         }
     }
 
-    /// A decoder fed with a damaged image fails or yields a stack that works; it never panics.
     #[test]
     fn damaged_images_are_refused_or_harmless(seed in any::<u64>(), at in any::<prop::sample::Index>(), value in any::<u8>()) {
-        let mut chaos = Chaos::new(seed);
-        for _ in 0..100 {
-            chaos.step();
-        }
-        let mut bytes = codec::to_vec(&chaos.stack.freeze(chaos.now)).expect("encodes");
-        let at = at.index(bytes.len());
-        bytes[at] = value;
-        let config = chaos.stack.config().clone();
-        if let Ok(image) = codec::from_slice::<StackImage>(&bytes)
-            && let Ok(stack) = Stack::thaw(image, chaos.now, config)
-        {
-            chaos.stack = stack;
-            for _ in 0..50 {
-                chaos.step();
-            }
-        }
+        go_on_from_damaged_image(seed, |bytes| *at.get_mut(bytes) = value);
+    }
+}
+
+#[test]
+fn damage_that_would_show_only_later_is_refused_or_harmless() {
+    let damages = [
+        // An empty send buffer that begins before what is acknowledged.
+        (17_101_985_816_285_600_465, 2015, 0),
+        // A CUBIC whose window grows beyond all numbers.
+        (706, 5174, 88),
+        // The same of the window that an undo goes back to.
+        (4572, 15_959, 216),
+        // An accept queue with a connection that doesn't wait there.
+        (101_381, 225, 1),
+    ];
+    for (seed, at, value) in damages {
+        go_on_from_damaged_image(seed, |bytes| bytes[at] = value);
     }
 }

@@ -5,7 +5,7 @@
 //! ready lists are derived from it again. Both directions name every field of [`Stack`], so that a new one can't be
 //! forgotten.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -287,7 +287,7 @@ impl StackImage {
         {
             return corrupt("free places don't match".into());
         }
-        let mut flows = std::collections::HashSet::with_capacity_and_hasher(self.sockets.len(), self.keys.table);
+        let mut flows = HashSet::with_capacity_and_hasher(self.sockets.len(), self.keys.table);
         let mut claim = |tuple: &Tuple| -> Result<(), ImageError> {
             if !tuple.local.is_loopback() && !config.addresses.contains(&tuple.local) {
                 let text =
@@ -309,10 +309,12 @@ impl StackImage {
             match &socket.kind {
                 Kind::Idle => {}
                 Kind::Listener(listener) => {
-                    let waiting = |slot: &u32| {
-                        self.sockets.get(*slot).is_some_and(|socket| matches!(socket.kind, Kind::Connection(_)))
+                    let mut queued = HashSet::with_capacity_and_hasher(listener.queue.len(), self.keys.table);
+                    let waits_once = |&waiting: &u32| {
+                        let waits_here = |other: &Socket| other.connection().is_some() && other.waits_at == Some(slot);
+                        self.sockets.get(waiting).is_some_and(waits_here) && queued.insert(waiting)
                     };
-                    if socket.bound.is_none() || !listener.queue.iter().all(waiting) {
+                    if socket.bound.is_none() || !listener.queue.iter().all(waits_once) {
                         return corrupt(format!("listener {:?} is not bound or has strangers in its queue", socket.id));
                     }
                 }

@@ -518,7 +518,7 @@ impl Sender {
             && self.una <= self.nxt
             && self.nxt <= self.end().max(self.iss + 1)
             && self.base <= self.una.max(self.iss + 1)
-            && (self.una <= self.base || self.ring.is_empty())
+            && self.una <= self.base + usize::from(self.fin && self.ring.is_empty())
             && self.ring.extent() == self.ring.len()
             && self.urgent.is_none_or(|end| self.una < end && end <= self.base + self.ring.len())
     }

@@ -69,7 +69,7 @@ impl Cubic {
         }
         let growth_bytes = growth.max(0.0) * mss + self.fraction;
         self.fraction = growth_bytes.fract();
-        cwnd + growth_bytes as usize
+        cwnd.saturating_add(growth_bytes as usize)
     }
 
     /// Returns the new threshold in bytes.

@@ -58,6 +58,13 @@ pub(crate) struct Saved {
     algorithm: Algorithm,
 }
 
+impl Saved {
+    /// Whether it can be calculated with; for images.
+    pub(crate) fn is_consistent(&self) -> bool {
+        (1..=WINDOW_MAX).contains(&self.cwnd) && self.ssthresh <= WINDOW_MAX
+    }
+}
+
 /// The congestion state of a connection.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Controller {
@@ -93,7 +100,7 @@ impl Controller {
 
     /// Whether it can be calculated with; for images.
     pub(crate) fn is_consistent(&self) -> bool {
-        self.cwnd > 0 && self.hystart.is_consistent()
+        self.save().is_consistent() && self.hystart.is_consistent()
     }
 
     /// The congestion window.

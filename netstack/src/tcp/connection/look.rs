@@ -160,6 +160,7 @@ impl Connection {
             && self.statistics.is_consistent()
             && self.rtt.is_consistent()
             && self.recovery.rack.is_consistent()
+            && self.recovery.undo.as_ref().is_none_or(|undo| undo.saved.is_consistent())
             && !matches!(self.state, State::Listen | State::TimeWait)
             && (self.state != State::Closed || self.next_timeout().is_none())
             && self.tuple.local.is_ipv4() == self.tuple.remote.is_ipv4()
