@@ -116,8 +116,9 @@ test: lint build test-packages ## Format, lints, the demonstration, unit, proper
 compliance: ## Show which requirement of which RFC is met where, and by which test it is shown
 	$(CARGO) test --quiet --package netstack --test compliance -- --nocapture --test-threads=1
 
+# The same cases each time, so that the outcome depends on the commit alone; `make soak` draws new ones.
 unit: test-packages ## Unit and property tests
-	$(CARGO) test --workspace --exclude tests
+	PROPTEST_RNG_SEED=1 $(CARGO) test --workspace --exclude tests
 
 # How many simulated worlds (of three or four connections each) a soak runs.
 SOAK_WORLDS ?= 30000
@@ -125,11 +126,14 @@ SOAK_WORLDS ?= 30000
 SOAK_MOVES ?= 1000000
 # And how many pairs of trace and cut.
 SOAK_CUTS ?= 100000
+# How many new cases of each property.
+SOAK_CASES ?= 20000
 
-soak: ## Simulate a hundred thousand connections over bad links, a million moves with faults, and every cut of many traces
+soak: test-packages ## Simulate a hundred thousand connections over bad links, a million moves with faults, every cut of many traces, and new cases of all properties (needs root)
 	SIMULATOR_WORLDS=$(SOAK_WORLDS) $(CARGO) test --release --package netstack --test simulator -- --nocapture
 	SIMULATED_MOVES=$(SOAK_MOVES) $(CARGO) test --release --package handoff --test simulation
 	CUTS=$(SOAK_CUTS) $(CARGO) test --release --package netstack --test cuts -- --nocapture
+	PROPTEST_CASES=$(SOAK_CASES) $(CARGO) test --workspace --exclude tests
 
 differential: ## Send the same raw packets to Linux's TCP and to the stack, and compare the answers (needs root, two minutes)
 	$(CARGO) build --package netplane --example netplane
