@@ -5,6 +5,7 @@
 //! over a socket pair, 253 at once, and the kernel gives each the lowest free number; sent in ascending order, with gaps
 //! filled, nearly all of them land where they belong. That costs a tenth of fetching them one by one.
 
+mod channel;
 mod early;
 mod epolls;
 mod in_flight;
@@ -20,8 +21,8 @@ use sys::numbers::NumberMap;
 use sys::tape::Tape;
 use sys::{fds, libc};
 
+pub(crate) use self::channel::hand_over;
 pub(crate) use self::early::place as place_early;
-pub(crate) use self::tables::hand_over;
 use super::image::{ContentImage, Kind, Origin, Slot, TreeDescriptors};
 use super::kinds::unix::make::Unfinished;
 use super::kinds::unix::scratch::Scratches;

@@ -15,7 +15,8 @@ use sys::tape::{Argument, Tape};
 use super::super::Tapes;
 use super::super::image::{EpollWatch, Kind, Slot, TreeDescriptors};
 use super::super::kinds::index32;
-use super::tables::{Channel, fetch};
+use super::channel::Channel;
+use super::tables::fetch;
 use super::{Externals, Restorer};
 use crate::error::{Error, Result};
 

@@ -13,7 +13,7 @@ use super::super::kinds::{
     content, events, inotify, namespaces, packet_ring, paths, pipes, queues, removed, sockets, unix,
 };
 use super::super::{Tapes, namespace};
-use super::{Objects, Restorer, tables};
+use super::{Objects, Restorer, channel};
 use crate::error::{Error, Result};
 
 /// What is made inside the job's namespaces.
@@ -181,7 +181,7 @@ fn make_pairs(restorer: &Restorer, tapes: &mut dyn Tapes) -> Result<unix::make::
             let stub = sys::process::pidfd_open(pid).map_err(failed)?;
             let mut tape = Tape::new();
             for (index, ends) in ends {
-                let [own, other] = tables::pair_numbers(&results, ends).map(|number| {
+                let [own, other] = channel::pair_numbers(&results, ends).map(|number| {
                     tape.require(libc::SYS_close, &[number.into()]);
                     sys::process::pidfd_getfd(stub.as_fd(), number).map_err(failed)
                 });
@@ -203,7 +203,7 @@ fn pair_as(tape: &mut Tape, kind: i32, uid: u32, gid: u32) -> Address {
     };
     set(tape, libc::SYS_setresgid, gid);
     set(tape, libc::SYS_setresuid, uid);
-    let ends = tables::pair(tape, kind);
+    let ends = channel::pair(tape, kind);
     set(tape, libc::SYS_setresuid, 0);
     set(tape, libc::SYS_setresgid, 0);
     ends
