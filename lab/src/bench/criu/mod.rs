@@ -20,8 +20,10 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use anyhow::{Context, bail, ensure};
+use rustix::process::{
+    Pid, PidfdFlags, Signal, WaitOptions, getpid, pidfd_open, pidfd_send_signal, set_child_subreaper, waitpgid,
+};
 use sys::netlink::{Hop, Netlink, Route};
 use sys::netns::NetNamespace;
 use sys::packet::PacketSocket;
@@ -142,7 +144,7 @@ impl Ward {
     /// # Errors
     /// CRIU's own error.
     pub(super) fn move_away(&mut self) -> anyhow::Result<CriuMove> {
-        let mut child = self.child.take().context("the server was moved already")?;
+        ensure!(self.child.is_some(), "the server was moved already");
         // Removes what an earlier server left.
         let _ = std::fs::remove_dir_all(&self.images);
         std::fs::create_dir(&self.images).with_context(|| format!("can't make {}", self.images.display()))?;
@@ -159,15 +161,7 @@ impl Ward {
             Ok(nowhere)
         })?;
         let locked = Instant::now();
-        let pid = self.pid.to_string();
-        let dumped = self.run(&self.ends.source, "dump", &["-t", &pid]);
-        if dumped.is_err() {
-            // CRIU lets the server continue; it ends with this value.
-            self.child = Some(child);
-            return Err(dumped.expect_err("just seen"));
-        }
-        // The process's number must be free for the restore.
-        child.wait().context("can't reap the dumped server")?;
+        self.dump()?;
         let dump_done = Instant::now();
         self.ends.target.run(|| {
             // The neighbours must not learn of the address before its connections are there.
@@ -194,6 +188,21 @@ impl Ward {
         ];
         phases.extend(stats::read(&self.images));
         Ok(CriuMove { began, ended, phases })
+    }
+
+    /// Dumps the server, which ends it, and reaps all its processes: their numbers must be free for the restore.
+    fn dump(&mut self) -> anyhow::Result<()> {
+        // Init would take its time with the children.
+        set_child_subreaper(Some(getpid())).context("can't adopt the server's children")?;
+        let dumped = self.run(&self.ends.source, "dump", &["-t", &self.pid.to_string()]);
+        // After a failure the server continues, and ends with this value.
+        if dumped.is_ok()
+            && let Some(child) = self.child.take()
+        {
+            while waitpgid(Pid::from_child(&child), WaitOptions::empty()).is_ok() {}
+        }
+        set_child_subreaper(None).context("can't stop adopting orphans")?;
+        dumped
     }
 
     fn run(&self, namespace: &NetNamespace, verb: &str, arguments: &[&str]) -> anyhow::Result<()> {
