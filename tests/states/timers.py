@@ -130,14 +130,20 @@ def timerfd_in_an_epoll():
 def interval_timer():
     got = []
     signal.signal(signal.SIGALRM, lambda *_: got.append(time.monotonic()))
-    begin = time.monotonic()
     signal.setitimer(signal.ITIMER_REAL, 0.05, 0.05)
     yield
     before = len(got)
-    print(until(lambda: len(got) > before + 2))
-    # It keeps its rhythm, whatever came between.
-    phase = [(at - begin) % 0.05 for at in got[-2:]]
-    print([min(at, 0.05 - at) < 0.03 for at in phase], signal.getitimer(signal.ITIMER_REAL)[1])
+    print(until(lambda: len(got) > before + 2), signal.getitimer(signal.ITIMER_REAL)[1])
+
+
+@state
+def interval_timer_keeps_its_phase():
+    _, started = timed(lambda: signal.setitimer(signal.ITIMER_REAL, 500, 1000))
+    time.sleep(1)
+    yield
+    (left, period), looked = timed(lambda: signal.getitimer(signal.ITIMER_REAL))
+    least, most = looked[0] - started[1], looked[1] - started[0]
+    print(least - 0.5 <= 500 - left <= most + 0.5 or (500 - left, least, most), period)
 
 
 @state
