@@ -116,7 +116,7 @@ test: lint build test-packages ## Format, lints, the demonstration, unit, proper
 compliance: ## Show which requirement of which RFC is met where, and by which test it is shown
 	$(CARGO) test --quiet --package netstack --test compliance -- --nocapture --test-threads=1
 
-# The same cases each time, so that the outcome depends on the commit alone; `make soak` draws new ones.
+# Properties are tried on the same cases each time; `make soak` draws new ones.
 unit: test-packages ## Unit and property tests
 	PROPTEST_RNG_SEED=1 $(CARGO) test --workspace --exclude tests
 

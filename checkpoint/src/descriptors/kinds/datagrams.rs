@@ -203,8 +203,8 @@ fn destination(local: SocketAddr, datagram: &DatagramImage) -> IpAddr {
     }
 }
 
-fn deliver(fd: BorrowedFd<'_>, local: SocketAddr, datagram: &DatagramImage, senders: &mut Senders) -> io::Result<()> {
-    let destination = local.ip();
+fn deliver(fd: BorrowedFd<'_>, to: SocketAddr, datagram: &DatagramImage, senders: &mut Senders) -> io::Result<()> {
+    let destination = to.ip();
     let looped = datagram.looped || destination.is_loopback();
     let sender = senders.get(destination.is_ipv6(), looped)?;
     let before = sockets::receive_memory(fd)?;
@@ -213,8 +213,7 @@ fn deliver(fd: BorrowedFd<'_>, local: SocketAddr, datagram: &DatagramImage, send
         if destination.is_ipv6() { libc::AF_INET6 } else { libc::AF_INET },
     );
     let is_ping = sockets::int_option(fd, libc::SOL_SOCKET, libc::SO_PROTOCOL)? != libc::IPPROTO_UDP;
-    let packets =
-        if is_ping { vec![echo(datagram, destination)] } else { packets(datagram, destination, local.port()) };
+    let packets = if is_ping { vec![echo(datagram, destination)] } else { packets(datagram, destination, to.port()) };
     for packet in packets {
         sockets::send_as(sender, &packet, &address, None)?;
     }
@@ -222,7 +221,7 @@ fn deliver(fd: BorrowedFd<'_>, local: SocketAddr, datagram: &DatagramImage, send
     while sockets::receive_memory(fd)? <= before {
         if Instant::now() > until {
             let (from, bytes) = (datagram.source, datagram.data.len());
-            tracing::error!(%from, to = %local, bytes, "a datagram that waited in a socket of the job can't be given back to it");
+            tracing::error!(%from, %to, bytes, "a datagram that waited in a socket of the job can't be given back to it");
             return Ok(());
         }
         std::thread::sleep(Duration::from_micros(20));

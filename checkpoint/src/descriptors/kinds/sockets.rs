@@ -330,8 +330,10 @@ pub(in super::super) fn make(files: &[OpenFile], network: u64) -> io::Result<Vec
     }
     let mut ports = HashSet::new();
     let finished = unbound.into_iter().map(|(index, image, fd)| {
+        // `sin_port` and `sin6_port` are at the same place.
         let port = image.local.as_ref().and_then(|local| local.get(2..4));
-        Ok((index, image, finish(image, fd, !ports.insert((image.protocol, port)))?))
+        let shares_port = !ports.insert((image.protocol, port));
+        Ok((index, image, finish(image, fd, shares_port)?))
     });
     let finished = finished.collect::<io::Result<Vec<_>>>()?;
     for (_, image, fd) in finished.iter().filter(|(_, image, _)| is_bound_udp(image)) {
