@@ -8,6 +8,7 @@
 //! Standard input is the socket for requests, standard output the one for events. Init is never part of an image.
 
 mod hosts;
+mod mounts;
 pub(crate) mod protocol;
 
 use std::ffi::OsString;
@@ -40,7 +41,9 @@ pub fn main() -> ExitCode {
         Ok(channels) => {
             let result = if std::process::id() == 1 { run(&channels) } else { prepare(&channels) };
             if let Err(Failure { what, source }) = &result {
-                let reply = Reply::Failed { what: what.clone(), errno: source.raw_os_error() };
+                let errno = source.raw_os_error();
+                let what = if errno.is_some() { what.clone() } else { format!("{what}: {source}") };
+                let reply = Reply::Failed { what, errno };
                 // The owner may be gone already; then there is nobody to tell.
                 let _ = send(&channels.requests, &reply);
             }
@@ -115,6 +118,7 @@ fn run(channels: &Channels) -> Result<(), Failure> {
     let owner = process::take_inherited(owner).map_err(during("taking over the owner"))?;
 
     namespaces::detach_mounts().map_err(during("detaching mounts"))?;
+    let job_mounts = mounts::Detached::open(&begin.mounts, &begin.hidden)?;
     namespaces::mount_virtual("proc", Path::new("/proc"), "").map_err(during("mounting /proc"))?;
     for place in &begin.hidden {
         namespaces::hide(place).map_err(during(&format!("hiding {}", place.display())))?;
@@ -137,6 +141,7 @@ fn run(channels: &Channels) -> Result<(), Failure> {
         // Without, the job has the machine's, with which it can't move.
         say(&format!("the job has no terminals of its own: {error}"));
     }
+    let mount_points = job_mounts.attach()?;
     if !begin.hostname.is_empty() {
         namespaces::set_hostname(&begin.hostname).map_err(during("setting the host name"))?;
     }
@@ -153,7 +158,7 @@ fn run(channels: &Channels) -> Result<(), Failure> {
         None => None,
     };
     let number = listener.as_ref().map(|listener| listener.as_fd().as_raw_fd());
-    send(&channels.requests, &Reply::Ready { listener: number, owner: owner.as_raw_fd() })
+    send(&channels.requests, &Reply::Ready { listener: number, owner: owner.as_raw_fd(), mount_points })
         .map_err(during("reporting ready"))?;
     Init { channels, owner, ended: ended.into(), listener, root: None }.serve(&epoll)
 }

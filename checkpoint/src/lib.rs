@@ -3,6 +3,7 @@
 //! | module | what |
 //! | --- | --- |
 //! | [`sandbox`], [`init`] | the namespaces a job lives in, and the PID 1 inside them |
+//! | `job_mount` | the tmpfs, binds and volumes that a job is given: [`Mount`] |
 //! | [`source`] | a running tree: pre-copy, freeze, dump, and either resume or discard |
 //! | [`target`] | the tree built anew: stubs, memory, everything else, run |
 //! | [`image`], [`offer`] | the plain data that travels, with [`memory::Layout`] |
@@ -37,6 +38,7 @@ pub mod filters;
 mod freeze;
 pub mod image;
 pub mod init;
+mod job_mount;
 mod landlock;
 mod large_files;
 pub mod machine;
@@ -72,6 +74,7 @@ pub use descriptors::Preview;
 pub use error::{Error, Obstacle, Result};
 pub use external::{External, ExternalKey, FdKind};
 pub use image::TreeImage;
+pub use job_mount::Mount;
 pub use machine::Machine;
 pub use memory::{Layout, MemoryChunk, MemorySink, RoundStats};
 pub use move_obstacle::MoveObstacle;

@@ -1,6 +1,7 @@
 //! What the job has mounted itself. A move can't take that along.
 
 use std::collections::HashSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use sys::Pid;
@@ -14,7 +15,11 @@ const HIDING: &str = "size=4k";
 
 /// The mounts with which a sandbox began: the machine's at that time, and its own.
 #[derive(Debug, Clone)]
-pub(crate) struct FirstMounts(Arc<HashSet<Mount>>);
+pub(crate) struct FirstMounts {
+    all: Arc<HashSet<Mount>>,
+    /// Where the job's [`crate::Mount`]s are.
+    given: Arc<[PathBuf]>,
+}
 
 /// A mount by what it shows and where.
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -26,8 +31,13 @@ struct Mount {
 
 impl FirstMounts {
     /// Those of a sandbox in which nothing runs yet.
-    pub fn of(init: Pid) -> FirstMounts {
-        FirstMounts(Arc::new(mounts(&init.to_string()).into_iter().collect()))
+    pub fn of(init: Pid, given: Vec<PathBuf>) -> FirstMounts {
+        FirstMounts { all: Arc::new(mounts(&init.to_string()).into_iter().collect()), given: given.into() }
+    }
+
+    /// Where the mounts are that the job was given.
+    pub fn given(&self) -> &[PathBuf] {
+        &self.given
     }
 
     /// What was mounted since, by the job: the machine's later mounts show there as well.
@@ -35,7 +45,7 @@ impl FirstMounts {
         let now = mounts(&init.to_string());
         // Read after the job's, so that none is missing that has just come from there.
         let machines = mounts("self");
-        let is_known = |mount: &Mount| self.0.contains(mount) || machines.contains(mount);
+        let is_known = |mount: &Mount| self.all.contains(mount) || machines.contains(mount);
         let is_ours = |mount: &Mount| mount.is_hiding || OURS.contains(&mount.place.as_str());
         let own = now.into_iter().filter(|mount| !is_known(mount) && !is_ours(mount));
         let why = "the job has mounted this, which can't be moved; unmount it";

@@ -19,9 +19,11 @@ use sys::proc::{Place, Proc};
 use sys::process::PidNamespace;
 
 use crate::calls::Calls;
+use crate::descriptors::namespace::enter_namespace;
 use crate::error::{Error, Obstacle, Result};
 pub use crate::exit::ExitStatus;
 use crate::init::protocol::{Begin, Notice, Reply, Request, Root, Setup, Spawn, receive, send};
+use crate::job_mount::Mount;
 use crate::mounts::FirstMounts;
 pub use crate::offer::ClockOffsets;
 use crate::offer::Clocks;
@@ -137,17 +139,29 @@ impl Sandbox {
     ///
     /// The calling program must call [`crate::init::main`] first thing when its first argument is `init`.
     pub fn create(spec: SandboxSpec) -> Result<Sandbox> {
-        Sandbox::create_with(spec, PidNamespace::of, sys::process::can_choose_timer_ids())
+        Sandbox::create_with_mounts(spec, &[])
+    }
+
+    /// [`Sandbox::create`] with mounts that only the job has. Their order doesn't matter: outer targets are mounted before inner ones.
+    ///
+    /// Hidden directories stay hidden within a bind. Where a tmpfs covers what `/etc/resolv.conf` or `/dev/log` lead to, or journald's
+    /// sockets, the node's are bound into it read-only.
+    ///
+    /// # Errors
+    /// [`Error::Init`] names a mount that can't be made, such as one that would cover `/proc` or `/dev`, or the second on one target.
+    pub fn create_with_mounts(spec: SandboxSpec, mounts: &[Mount]) -> Result<Sandbox> {
+        Sandbox::create_with(spec, mounts, PidNamespace::of, sys::process::can_choose_timer_ids())
     }
 
     /// [`Sandbox::create`] as on Linux 6.7, without what later kernels can do. It is there for tests of that.
     #[doc(hidden)]
     pub fn create_as_on_linux_6_7(spec: SandboxSpec) -> Result<Sandbox> {
-        Sandbox::create_with(spec, PidNamespace::by_proc, false)
+        Sandbox::create_with(spec, &[], PidNamespace::by_proc, false)
     }
 
     fn create_with(
         spec: SandboxSpec,
+        mounts: &[Mount],
         pids_of: fn(Pid) -> io::Result<PidNamespace>,
         chooses_timer_ids: bool,
     ) -> Result<Sandbox> {
@@ -163,9 +177,9 @@ impl Sandbox {
             .spawn()
             .map_err(|error| Error::system("starting init", error))?;
 
-        let begun = begin(&requests, spec.clone());
+        let begun = begin(&requests, spec.clone(), mounts.to_vec());
         let ended = preparer.wait().map_err(|error| Error::system("waiting for init's first half", error))?;
-        let Begun { init, listener, owner } = begun?;
+        let Begun { init, listener, owner, mount_points } = begun?;
         if !ended.success() {
             return Err(Error::Init(format!("its first half ended with {ended}")));
         }
@@ -192,7 +206,7 @@ impl Sandbox {
                     calls: Calls::default(),
                     clock_offsets: spec.clock_offsets.unwrap_or_default(),
                     chooses_timer_ids,
-                    first_mounts: FirstMounts::of(init),
+                    first_mounts: FirstMounts::of(init, mount_points),
                 },
             }),
             over: false,
@@ -213,6 +227,11 @@ impl Sandbox {
     /// Init's number, as the caller sees it.
     pub fn init_pid(&self) -> Pid {
         self.init
+    }
+
+    /// Where the mounts of [`Sandbox::create_with_mounts`] are in the job, with symbolic links resolved; outer ones first.
+    pub fn mount_points(&self) -> &[PathBuf] {
+        self.inside().first_mounts.given()
     }
 
     /// The job's network namespace.
@@ -294,7 +313,11 @@ impl Sandbox {
         match self.control.ask(&request)? {
             Reply::Spawned { pid } => self.control.know_root(pid),
             Reply::Failed { errno: Some(errno), .. } => {
-                let obstacle = Obstacle::of(io::Error::from_raw_os_error(errno), &program, &directory);
+                let error = || io::Error::from_raw_os_error(errno);
+                // The paths mean what they do among the job's mounts.
+                let explain = || Ok(Obstacle::of(error(), &program, &directory));
+                let explained = enter_namespace(self.init_handle.as_fd(), sys::libc::CLONE_NEWNS, explain);
+                let obstacle = explained.unwrap_or_else(|_| Obstacle::Other(error()));
                 Err(Error::Program { program: program.display().to_string(), obstacle })
             }
             other => Err(unexpected(&other)),
@@ -442,27 +465,36 @@ struct Begun {
     init: Pid,
     listener: Option<i32>,
     owner: i32,
+    mount_points: Vec<PathBuf>,
 }
 
 /// Hands the settings to both halves of init.
-fn begin(requests: &File, spec: SandboxSpec) -> Result<Begun> {
+fn begin(requests: &File, spec: SandboxSpec, mounts: Vec<Mount>) -> Result<Begun> {
     let lost = |error: io::Error| Error::Init(format!("it ended before it was set up ({error})"));
     send(requests, &Setup { clock_offsets: spec.clock_offsets }).map_err(lost)?;
     let SandboxSpec { hostname, addresses, hidden, filter, clock_offsets: _ } = spec;
-    send(requests, &Begin { hostname, addresses, hidden, filter }).map_err(lost)?;
+    send(requests, &Begin { hostname, addresses, hidden, mounts, filter }).map_err(lost)?;
     let mut init = None;
     let mut ready = None;
     let failure = loop {
-        if let (Some(init), Some((listener, owner))) = (init, ready) {
-            return Ok(Begun { init, listener, owner });
+        if let Some(init) = init
+            && let Some((listener, owner, mount_points)) = ready.take()
+        {
+            return Ok(Begun { init, listener, owner, mount_points });
         }
         match receive(requests) {
             Ok(Reply::Started { pid }) => init = Some(Pid::from_raw(pid)),
-            Ok(Reply::Ready { listener, owner }) => ready = Some((listener, owner)),
+            Ok(Reply::Ready { listener, owner, mount_points }) => ready = Some((listener, owner, mount_points)),
             Ok(other) => break unexpected(&other),
             Err(error) => break lost(error),
         }
     };
+    // Init may fail before its first half has reported it, and is our child all the same.
+    if init.is_none()
+        && let Ok(Reply::Started { pid }) = receive(requests)
+    {
+        init = Some(Pid::from_raw(pid));
+    }
     if let Some(init) = init {
         let _ = sys::process::kill(init, sys::libc::SIGKILL);
         let _ = sys::process::reap(init);

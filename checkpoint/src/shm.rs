@@ -22,8 +22,10 @@ use sys::{Pid, fds, libc, vm};
 
 use crate::descriptors::namespace::enter_kinds;
 use crate::error::{Error, Result};
+use crate::job_mount::TMPFS_SOURCE;
 use crate::memory::{Layout, TrackedProcess};
 use crate::move_obstacle::MoveObstacle;
+use crate::nested::table;
 use crate::sparse::{self, Pieces};
 
 /// Where it is.
@@ -84,6 +86,13 @@ pub(crate) fn device(init: Pid) -> Option<u64> {
     let own = fs::metadata(directory(init)).ok()?.dev();
     let nodes = fs::metadata(PLACE).ok().map(|metadata| metadata.dev());
     (nodes != Some(own)).then_some(own)
+}
+
+/// The devices (`st_dev`) of the file systems whose content migrates with the job: its `/dev/shm`, and each [`crate::Mount::tmpfs`].
+pub fn devices(init: Pid) -> Vec<u64> {
+    let mounts = table::parse(&fs::read(format!("/proc/{init}/mountinfo")).unwrap_or_default());
+    let own = mounts.iter().filter(|mount| mount.kind == "tmpfs" && mount.source == TMPFS_SOURCE.as_bytes());
+    device(init).into_iter().chain(own.map(|mount| libc::makedev(mount.device.0, mount.device.1))).collect()
 }
 
 /// Makes a file for mapped content, to be named by [`restore`]. `id` is the shared object's.

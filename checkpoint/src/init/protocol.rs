@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use sys::identity::Identity;
 
 use crate::exit::ExitStatus;
+use crate::job_mount::Mount;
 use crate::offer::ClockOffsets;
 
 /// A message can't be longer: arguments and environment of a program are limited by the kernel to less.
@@ -29,6 +30,7 @@ pub(crate) struct Begin {
     pub hostname: String,
     pub addresses: Vec<IpAddr>,
     pub hidden: Vec<PathBuf>,
+    pub mounts: Vec<Mount>,
     pub filter: Option<sys::seccomp::Program>,
 }
 
@@ -75,6 +77,9 @@ pub(crate) enum Reply {
     Ready {
         listener: Option<i32>,
         owner: i32,
+        /// Where the job's mounts are.
+        #[serde(default)]
+        mount_points: Vec<PathBuf>,
     },
     /// A program runs, with this number inside.
     Spawned {

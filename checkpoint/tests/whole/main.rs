@@ -6,6 +6,7 @@ mod filters;
 mod forks;
 mod identity;
 mod limits;
+mod mounts;
 mod moves;
 mod partial;
 mod sandbox;
@@ -29,6 +30,7 @@ fn main() -> ExitCode {
     arguments.test_threads.get_or_insert(2);
     let all = [
         sandbox::trials(),
+        mounts::trials(),
         moves::trials(),
         servers::trials(),
         shared::trials(),

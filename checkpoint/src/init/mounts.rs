@@ -1,0 +1,268 @@
+//! Makes the mounts that a job is given.
+//!
+//! There are two steps. [`Detached::open`] turns every source into a detached mount while init still sees what the node sees.
+//! [`Detached::attach`] then looks at nothing but those descriptors and the job's own view. So sources may be hidden or covered in
+//! between, and that is also the place to change to a root file system of the job's own.
+
+use std::collections::HashMap;
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
+use std::path::{Component, Path, PathBuf};
+
+use sys::mounts::{self, Attributes, Propagation};
+use sys::{fds, libc, namespaces};
+
+use super::{Failure, during};
+use crate::job_mount::{Mount, MountSource, TMPFS_SOURCE};
+use crate::shm;
+
+/// As the daemon mounts a volume. They matter only for the first mount of a device.
+const EXT4_OPTIONS: &[u8] = b"discard,noinit_itable";
+/// Mounts of the sandbox itself, which a job's mount may not cover.
+const RESERVED: [&str; 3] = ["/proc", shm::PLACE, "/dev/pts"];
+/// Files through which programs reach services of the node. They often are symbolic links into /run.
+const NODE_SERVICES: [&str; 3] = ["/etc/resolv.conf", "/dev/log", "/run/systemd/journal/socket"];
+/// As the kernel's MAXSYMLINKS.
+const LINKS_MAX: usize = 40;
+
+/// Owner, group and mode of a directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Access {
+    owner: (u32, u32),
+    mode: u32,
+}
+
+impl Access {
+    const PLAIN: Access = Access { owner: (0, 0), mode: 0o755 };
+    const TEMPORARY: Access = Access { owner: (0, 0), mode: 0o1777 };
+    /// Of a directory that was created only to mount a tmpfs on. It stays on the node, and must count as missing for the next job.
+    const MOUNT_POINT: Access = Access { owner: (0, 0), mode: 0o1755 };
+
+    fn of(path: &Path) -> Option<Access> {
+        let found = fs::metadata(path).ok().filter(fs::Metadata::is_dir)?;
+        let access = Access { owner: (found.uid(), found.gid()), mode: found.mode() & 0o7777 };
+        (access != Access::MOUNT_POINT).then_some(access)
+    }
+
+    fn apply(self, path: &Path) -> io::Result<()> {
+        chown(path, Some(self.owner.0), Some(self.owner.1))?;
+        fs::set_permissions(path, Permissions::from_mode(self.mode))
+    }
+}
+
+/// A mount that isn't attached yet.
+struct Pending {
+    mount: Mount,
+    tree: OwnedFd,
+    is_directory: bool,
+    /// Hidden directories that a bind would show, relative to its root.
+    hidden: Vec<PathBuf>,
+}
+
+/// A name on the way from one of [`NODE_SERVICES`] to its file, with both ways to keep it visible in a tmpfs.
+struct ServiceName {
+    /// Preferred: it also shows a file or socket that the service creates again.
+    directory: Pending,
+    file: Option<Pending>,
+}
+
+/// A job's mounts, and all else that is needed of the node's view.
+pub(super) struct Detached {
+    pending: Vec<Pending>,
+    services: Vec<ServiceName>,
+    /// The node's directories at and above the targets.
+    covered: HashMap<PathBuf, Access>,
+    /// Devices of the tmpfs that are attached.
+    tmpfs: Vec<u64>,
+}
+
+impl Detached {
+    /// Opens the sources. `hidden` are the directories that the job may not see, also not within a bind.
+    pub fn open(mounts: &[Mount], hidden: &[PathBuf]) -> Result<Detached, Failure> {
+        let open = |mount: &Mount| Pending::open(mount.clone(), hidden).map_err(during(&describe(mount)));
+        let pending = mounts.iter().map(open).collect::<Result<_, _>>()?;
+        let has_tmpfs = mounts.iter().any(|mount| mount.source == MountSource::Tmpfs);
+        let names = NODE_SERVICES.iter().filter(|_| has_tmpfs).flat_map(|path| link_chain(Path::new(path)));
+        let services = names.filter_map(|name| ServiceName::open(&name, hidden)).collect();
+        let directories = mounts.iter().flat_map(|mount| mount.target.ancestors()).map(resolve);
+        let covered = directories.filter_map(|path| Access::of(&path).map(|access| (path, access))).collect();
+        Ok(Detached { pending, services, covered, tmpfs: Vec::new() })
+    }
+
+    /// Attaches them, outer targets before inner ones. Returns where they are, without symbolic links.
+    pub fn attach(mut self) -> Result<Vec<PathBuf>, Failure> {
+        let mut attached: Vec<(PathBuf, MountSource)> = Vec::new();
+        // Every mount may change where the links in the other targets lead.
+        while let Some((index, place)) = self.outermost() {
+            let next = self.pending.remove(index);
+            let source = &next.mount.source;
+            let other = attached.iter().find(|(taken, _)| *taken == place).map(|(_, source)| source);
+            // The job has a tmpfs there already: /var/tmp may be a link to /tmp.
+            if *source == MountSource::Tmpfs && (other == Some(source) || place == Path::new(shm::PLACE)) {
+                continue;
+            }
+            let refused = if other.is_some() {
+                Some(format!("the job has another mount on {}", place.display()))
+            } else {
+                let reserved = RESERVED.iter().find(|reserved| Path::new(reserved).starts_with(&place));
+                reserved.map(|reserved| format!("it would cover the job's own {reserved}"))
+            };
+            refused
+                .map_or_else(|| self.attach_one(&next, &place), |why| Err(io::Error::other(why)))
+                .map_err(during(&describe(&next.mount)))?;
+            attached.push((place, next.mount.source));
+        }
+        for service in std::mem::take(&mut self.services) {
+            self.keep_visible(&service).map_err(during(&describe(&service.directory.mount)))?;
+        }
+        Ok(attached.into_iter().map(|(place, _)| place).collect())
+    }
+
+    fn outermost(&self) -> Option<(usize, PathBuf)> {
+        let places = self.pending.iter().map(|pending| resolve(&pending.mount.target));
+        places.enumerate().min_by_key(|(_, place)| place.components().count())
+    }
+
+    fn attach_one(&mut self, pending: &Pending, place: &Path) -> io::Result<()> {
+        let covered = Access::of(place).or_else(|| self.covered.get(place).copied());
+        self.create_mount_point(pending, place)?;
+        let point = fds::open_at(None, place.as_os_str(), libc::O_PATH, 0)?;
+        mounts::attach(pending.tree.as_fd(), point.as_fd(), b"")?;
+        // Otherwise the node's later mounts would appear in it, which the target of a migration doesn't have.
+        mounts::set_propagation(pending.tree.as_fd(), Propagation::Private, true)?;
+        for hidden in &pending.hidden {
+            namespaces::hide(&place.join(hidden))?;
+        }
+        if pending.mount.source == MountSource::Tmpfs {
+            covered.unwrap_or(Access::TEMPORARY).apply(place)?;
+            self.tmpfs.push(fs::metadata(place)?.dev());
+        }
+        if pending.mount.is_read_only {
+            self.create_mount_points_in(place)?;
+            mounts::add_attributes(pending.tree.as_fd(), Attributes::READ_ONLY)?;
+        }
+        Ok(())
+    }
+
+    /// Creates the mount points that lie directly in a mount, while it is still writable.
+    fn create_mount_points_in(&self, outer: &Path) -> io::Result<()> {
+        let places = self.pending.iter().map(|pending| (pending, resolve(&pending.mount.target)));
+        let inner: Vec<_> = places.filter(|(_, place)| place.starts_with(outer)).collect();
+        let is_nested = |place: &Path| inner.iter().any(|(_, other)| place != other && place.starts_with(other));
+        let mut direct = inner.iter().filter(|(_, place)| !is_nested(place));
+        direct.try_for_each(|(pending, place)| self.create_mount_point(pending, place))
+    }
+
+    fn create_mount_point(&self, pending: &Pending, place: &Path) -> io::Result<()> {
+        let missing: Vec<&Path> = place.ancestors().take_while(|path| !path.exists()).collect();
+        for path in missing.into_iter().rev() {
+            let created = if path == place && !pending.is_directory {
+                File::create_new(path).map(drop)
+            } else {
+                let access = match pending.mount.source {
+                    MountSource::Tmpfs if path == place => Access::MOUNT_POINT,
+                    _ => self.covered.get(path).copied().unwrap_or(Access::PLAIN),
+                };
+                DirBuilder::new().mode(access.mode).create(path).and_then(|()| access.apply(path))
+            };
+            match created {
+                // Another job has just created it.
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.exists() => {}
+                other => other?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Binds a service's file into the tmpfs that covers it, if one does.
+    fn keep_visible(&mut self, service: &ServiceName) -> io::Result<()> {
+        for pending in std::iter::once(&service.directory).chain(&service.file) {
+            let place = resolve(&pending.mount.target);
+            if place.symlink_metadata().is_ok() {
+                continue;
+            }
+            let around = place.ancestors().find_map(|path| fs::metadata(path).ok());
+            if around.is_some_and(|around| self.tmpfs.contains(&around.dev())) {
+                return self.attach_one(pending, &place);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Pending {
+    fn open(mount: Mount, hidden: &[PathBuf]) -> io::Result<Pending> {
+        if !mount.target.is_absolute() {
+            return Err(io::Error::other("the target isn't an absolute path"));
+        }
+        let mut hidden_inside = Vec::new();
+        let tree = match &mount.source {
+            MountSource::Tmpfs => {
+                let tree = mounts::make("tmpfs", TMPFS_SOURCE.as_bytes(), b"")?;
+                mounts::add_attributes(tree.as_fd(), Attributes::NO_SUID | Attributes::NO_DEVICES)?;
+                tree
+            }
+            MountSource::Ext4(device) => mounts::make("ext4", device.as_os_str().as_bytes(), EXT4_OPTIONS)?,
+            MountSource::Bind(source) => {
+                let source = source.canonicalize()?;
+                let inside = |hidden: PathBuf| hidden.strip_prefix(&source).map(Path::to_owned).ok();
+                hidden_inside.extend(hidden.iter().filter_map(|hidden| inside(hidden.canonicalize().ok()?)));
+                // A source that is a hidden directory itself was chosen on purpose.
+                hidden_inside.retain(|hidden| !hidden.as_os_str().is_empty());
+                mounts::copy(fds::open_at(None, source.as_os_str(), libc::O_PATH, 0)?.as_fd(), b"", true)?
+            }
+        };
+        let is_directory = fds::status(tree.as_fd())?.file_type() == libc::S_IFDIR;
+        Ok(Pending { mount, tree, is_directory, hidden: hidden_inside })
+    }
+}
+
+impl ServiceName {
+    /// `None` if the node hasn't even its directory.
+    fn open(name: &Path, hidden: &[PathBuf]) -> Option<ServiceName> {
+        let same_place = |path: &Path| Pending::open(Mount::bind(path, path).read_only(), hidden).ok();
+        Some(ServiceName { directory: same_place(name.parent()?)?, file: same_place(name) })
+    }
+}
+
+/// A path, and every name that it leads to as a symbolic link.
+fn link_chain(path: &Path) -> Vec<PathBuf> {
+    let next = |link: &PathBuf| Some(link.parent()?.join(fs::read_link(link).ok()?));
+    std::iter::successors(Some(path.to_owned()), next).take(LINKS_MAX).collect()
+}
+
+/// Where a path leads, or will lead once its missing directories are created.
+fn resolve(path: &Path) -> PathBuf {
+    let mut resolved = PathBuf::from("/");
+    let mut rest = path.to_owned();
+    let mut links = 0;
+    loop {
+        let mut components = rest.components();
+        let Some(first) = components.next() else { return resolved };
+        let mut after = components.as_path().to_owned();
+        match first {
+            Component::RootDir => resolved = PathBuf::from("/"),
+            Component::ParentDir => drop(resolved.pop()),
+            Component::Normal(name) => match fs::read_link(resolved.join(name)) {
+                Ok(link) if links < LINKS_MAX => {
+                    links += 1;
+                    after = link.join(after);
+                }
+                _ => resolved.push(name),
+            },
+            Component::CurDir | Component::Prefix(_) => {}
+        }
+        rest = after;
+    }
+}
+
+fn describe(mount: &Mount) -> String {
+    let target = mount.target.display();
+    match &mount.source {
+        MountSource::Tmpfs => format!("mounting a tmpfs on {target}"),
+        MountSource::Bind(source) | MountSource::Ext4(source) => format!("mounting {} on {target}", source.display()),
+    }
+}

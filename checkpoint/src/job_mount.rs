@@ -1,0 +1,57 @@
+//! The mounts that a job is given, as data. Init makes them; they are no part of an image.
+
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+/// The source that `mountinfo` shows for a job's tmpfs. It tells these from the tmpfs that the job inherits from its node.
+pub(crate) const TMPFS_SOURCE: &str = "migd-tmpfs";
+
+/// A file system that only one job has at a path: see [`crate::Sandbox::create_with_mounts`].
+///
+/// The target is an absolute path as the job sees it, and is created if it is missing. A source is a path as the node sees it, before
+/// anything is hidden or covered. Both sides of a migration need the same targets; their sources may differ.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Mount {
+    pub(crate) source: MountSource,
+    pub(crate) target: PathBuf,
+    pub(crate) is_read_only: bool,
+}
+
+/// What a [`Mount`] shows.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum MountSource {
+    Tmpfs,
+    Bind(PathBuf),
+    Ext4(PathBuf),
+}
+
+impl Mount {
+    /// An empty tmpfs, whose content migrates with the job. Its root gets the owner and mode of the directory that it covers, or root and
+    /// 1777 if there was none.
+    pub fn tmpfs(target: impl Into<PathBuf>) -> Mount {
+        Mount { source: MountSource::Tmpfs, target: target.into(), is_read_only: false }
+    }
+
+    /// A directory or file of the node, with everything that is mounted below it when the sandbox is made.
+    pub fn bind(source: impl Into<PathBuf>, target: impl Into<PathBuf>) -> Mount {
+        Mount { source: MountSource::Bind(source.into()), target: target.into(), is_read_only: false }
+    }
+
+    /// The ext4 file system on a block device. If the device is mounted read-write elsewhere, both mounts share its superblock.
+    pub fn ext4(device: impl Into<PathBuf>, target: impl Into<PathBuf>) -> Mount {
+        Mount { source: MountSource::Ext4(device.into()), target: target.into(), is_read_only: false }
+    }
+
+    /// Makes the mount read-only, with the mounts that a bind brings along. The file system itself stays writable for others.
+    #[must_use]
+    pub fn read_only(self) -> Mount {
+        Mount { is_read_only: true, ..self }
+    }
+
+    /// Where the job sees it.
+    pub fn target(&self) -> &Path {
+        &self.target
+    }
+}

@@ -1,0 +1,147 @@
+//! The mounts that a job is given.
+
+use std::fs::{self, Permissions};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{PermissionsExt, chown, symlink};
+use std::os::unix::net::UnixDatagram;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use checkpoint::{Mount, Sandbox, SandboxSpec};
+use libtest_mimic::Trial;
+use sys::namespaces::{self, Namespaces};
+
+use crate::ensure;
+use crate::support::{Outcome, command, read_all, trial};
+
+pub fn trials() -> Vec<Trial> {
+    vec![
+        trial("mounts::sources_are_the_nodes_and_inner_targets_come_last", || on_own_node(order)),
+        trial("mounts::a_tmpfs_has_owner_and_mode_of_what_it_covers", || on_own_node(owner_and_mode)),
+        trial("mounts::a_bind_is_recursive_and_shows_nothing_hidden", || on_own_node(binds)),
+        trial("mounts::ext4_shares_its_superblock", || on_own_node(ext4)),
+        trial("mounts::dns_and_syslog_work_with_a_tmpfs_on_run", || on_own_node(services)),
+        trial("mounts::a_mount_that_cannot_be_made_is_named", || on_own_node(refusals)),
+    ]
+}
+
+/// Runs a trial in a thread with a mount namespace of its own, in which /run, /srv and /var/tmp are empty and /dev and /etc can be changed.
+pub fn on_own_node(run: impl FnOnce() -> Outcome + Send) -> Outcome {
+    let inside = || -> Outcome {
+        namespaces::unshare(Namespaces::MOUNT)?;
+        shell("mount --make-rprivate /")?;
+        shell(
+            "for place in /run /srv /var/tmp; do mount -t tmpfs -o mode=755 node $place; done; chmod 1777 /var/tmp
+             mkdir /srv/.dev /srv/.upper /srv/.work; mount -t tmpfs -o mode=755 node /srv/.dev; cd /srv/.dev
+             cp -a /dev/null /dev/zero /dev/full /dev/random /dev/urandom /dev/ptmx /dev/loop* .; mkdir shm pts
+             ln -s /proc/self/fd fd; cd /; mount --move /srv/.dev /dev
+             mount -t overlay -o lowerdir=/etc,upperdir=/srv/.upper,workdir=/srv/.work etc /etc",
+        )?;
+        run()
+    };
+    let ended = std::thread::scope(|scope| scope.spawn(|| inside().map_err(|error| error.to_string())).join());
+    Ok(ended.map_err(|_| "the trial panicked")??)
+}
+
+/// Runs a script on the node and returns its output.
+pub fn shell(script: &str) -> Result<String, Box<dyn std::error::Error>> {
+    let output = Command::new("sh").args(["-ec", script]).output()?;
+    ensure!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+/// The output of a script in a new sandbox.
+fn in_job(hidden: &[&str], mounts: &[Mount], script: &str) -> Result<String, Box<dyn std::error::Error>> {
+    let spec = SandboxSpec { hidden: hidden.iter().map(PathBuf::from).collect(), ..SandboxSpec::default() };
+    let mut sandbox = Sandbox::create_with_mounts(spec, mounts)?;
+    let (launch, output) = command(&["sh", "-c", script])?;
+    sandbox.spawn(launch)?;
+    Ok(read_all(output)?)
+}
+
+fn order() -> Outcome {
+    shell("mount --make-rshared /; mkdir -p /srv/t/x /srv/state/v; echo x > /srv/t/x/f; echo v > /srv/state/v/f")?;
+    fs::write("/srv/t/covered", "")?;
+    symlink("/srv/t", "/srv/link")?;
+    let before = shell("cat /proc/self/mountinfo")?;
+    let mounts = [
+        Mount::bind("/srv/state/v", "/srv/t/x/new/deep"),
+        Mount::bind("/srv/t/x", "/srv/link/x").read_only(),
+        Mount::bind("/srv/t/x/f", "/srv/t/file"),
+        Mount::tmpfs("/srv/t"),
+        Mount::tmpfs("/srv/link"),
+    ];
+    let script = "cd /srv/t; ls -A . /srv/state; cat x/f file x/new/deep/f; touch x/no 2>&-; touch x/new/deep/yes own";
+    let seen = in_job(&["/srv/state"], &mounts, script)?;
+    ensure!(seen == ".:\nfile\nx\n\n/srv/state:\nx\nx\nv\n", "{seen}");
+    let exists = ["/srv/t/x/no", "/srv/state/v/yes", "/srv/t/own"].map(|path| Path::new(path).exists());
+    ensure!(exists == [false, true, false], "{exists:?}");
+    let _sandbox = Sandbox::create_with_mounts(SandboxSpec::default(), &mounts)?;
+    ensure!(shell("cat /proc/self/mountinfo")? == before, "a mount has reached the node");
+    Ok(())
+}
+
+fn owner_and_mode() -> Outcome {
+    fs::create_dir("/run/db")?;
+    chown("/run/db", Some(105), Some(107))?;
+    fs::set_permissions("/run/db", Permissions::from_mode(0o2775))?;
+    let mounts = ["/var/run/db", "/run", "/srv/none"].map(Mount::tmpfs);
+    // The second job finds the mount point that the first has created.
+    for _ in 0..2 {
+        let seen = in_job(&[], &mounts, "stat -c '%u:%g %a' /run /run/db /srv/none")?;
+        ensure!(seen == "0:0 755\n105:107 2775\n0:0 1777\n", "{seen}");
+    }
+    Ok(())
+}
+
+fn binds() -> Outcome {
+    shell("mkdir -p /srv/a/sub /srv/a/state; mount -t tmpfs sub /srv/a/sub; touch /srv/a/sub/f /srv/a/state/key")?;
+    let mounts = [Mount::bind("/srv/a", "/srv/a"), Mount::bind("/srv/a", "/srv/b").read_only()];
+    let seen = in_job(&["/srv/a/state"], &mounts, "touch /srv/b/sub/no 2>&-; find /srv/a /srv/b -type f")?;
+    ensure!(seen == "/srv/a/sub/f\n/srv/b/sub/f\n", "{seen}");
+    Ok(())
+}
+
+fn ext4() -> Outcome {
+    // The loop device is released with the trial's mount namespace.
+    let device = shell(
+        "cd /srv; truncate -s 8M image; mkfs.ext4 -q image; mkdir daemon
+         mount -o loop,discard,noinit_itable image daemon; echo first > daemon/f; findmnt -no SOURCE daemon",
+    )?;
+    let mounts = [Mount::ext4(device.trim(), "/srv/rw"), Mount::ext4(device.trim(), "/srv/ro").read_only()];
+    let seen = in_job(&[], &mounts, "echo second >> /srv/rw/f; (echo no >> /srv/ro/f) 2>&-; cat /srv/ro/f")?;
+    ensure!(seen == "first\nsecond\n" && fs::read_to_string("/srv/daemon/f")? == seen, "{seen}");
+    Ok(())
+}
+
+fn services() -> Outcome {
+    shell(
+        "mkdir -p /run/systemd/journal /run/systemd/resolve; echo old > /run/systemd/resolve/stub.conf; touch /run/pid
+         ln -s systemd/resolve/stub.conf /run/resolv.conf; rm /etc/resolv.conf; ln -s ../run/resolv.conf /etc/resolv.conf
+         ln -s /run/systemd/journal/dev-log /dev/log",
+    )?;
+    let mut sandbox = Sandbox::create_with_mounts(SandboxSpec::default(), &[Mount::tmpfs("/run")])?;
+    // The logger starts after the job.
+    let logger = UnixDatagram::bind("/run/systemd/journal/dev-log")?;
+    let script = "cat /etc/resolv.conf; test -e /run/pid || python3 -Sc 'import syslog; syslog.syslog(\"hello\")'";
+    let (launch, output) = command(&["sh", "-c", script])?;
+    sandbox.spawn(launch)?;
+    let seen = read_all(output)?;
+    ensure!(seen == "old\n", "{seen}");
+    ensure!(sys::fds::bytes_waiting(logger.as_fd())? > 0, "nothing was logged");
+    Ok(())
+}
+
+fn refusals() -> Outcome {
+    for (mounts, words) in [
+        (vec![Mount::bind("/srv/none", "/srv/x")], "mounting /srv/none on /srv/x: No such file"),
+        (vec![Mount::tmpfs("relative")], "isn't an absolute path"),
+        (vec![Mount::tmpfs("/")], "would cover the job's own /proc"),
+        (vec![Mount::bind("/srv", "/dev")], "would cover the job's own /dev/shm"),
+        (vec![Mount::tmpfs("/run"), Mount::bind("/srv", "/var/run")], "another mount on /run"),
+    ] {
+        let error = Sandbox::create_with_mounts(SandboxSpec::default(), &mounts).err().ok_or("it was made")?;
+        ensure!(error.to_string().contains(words), "{error}");
+    }
+    Ok(())
+}
