@@ -5,6 +5,8 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use crate::blocker::{self, Blocker};
+use crate::cause::Cause;
 use crate::move_obstacle::MoveObstacle;
 
 /// The result of an operation on a tree.
@@ -13,12 +15,18 @@ pub type Result<T> = std::result::Result<T, Error>;
 /// Why an operation on a tree failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The tree holds something that can't move; nothing was frozen.
+    /// [`Error::Blocked`] as text.
     #[error("the job stays here: {}", list(.0))]
     Stays(Vec<MoveObstacle>),
-    /// This machine can't take the tree.
+    /// [`Error::Rejected`] as text.
     #[error("this machine can't take the job: {0}")]
     Refused(String),
+    /// The source found state that can't be migrated. The job can resume.
+    #[error("the job stays here: {}", list(&blocker::untyped(.0)))]
+    Blocked(Vec<Blocker>),
+    /// The target can't restore the job.
+    #[error("this machine can't take the job: {}", list(&blocker::untyped(.0)))]
+    Rejected(Vec<Blocker>),
     /// A thread didn't stop in time.
     #[error("thread {thread} (process {process}) doesn't stop: it waits in the kernel in {place}; try again later")]
     Stuck {
@@ -125,11 +133,67 @@ impl Obstacle {
 impl Error {
     /// A failure of one process.
     pub fn process(process: u32, what: impl Into<String>, source: impl Into<io::Error>) -> Error {
-        Error::Process { process, what: what.into(), source: source.into() }
+        Error::unwrap_typed(source.into()).unwrap_or_else(|source| Error::Process {
+            process,
+            what: what.into(),
+            source,
+        })
     }
 
     /// A failure that belongs to no process.
     pub fn system(what: impl Into<String>, source: impl Into<io::Error>) -> Error {
-        Error::System { what: what.into(), source: source.into() }
+        Error::unwrap_typed(source.into()).unwrap_or_else(|source| Error::System { what: what.into(), source })
+    }
+
+    /// The target can't restore a process.
+    pub(crate) fn rejected(process: u32, cause: Cause) -> Error {
+        Error::Rejected(vec![Blocker::process(process, cause)])
+    }
+
+    /// The typed causes of the error. Empty for a failure that has none, such as an I/O error.
+    pub fn blockers(&self) -> Vec<Blocker> {
+        match self {
+            Error::Blocked(blockers) | Error::Rejected(blockers) => blockers.clone(),
+            Error::Stuck { process, thread, place } => {
+                vec![Blocker::process(*process, Cause::ThreadBlocked { thread: *thread, function: place.clone() })]
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// Whether the same migration can succeed a moment later, with no action by the user.
+    pub fn is_transient(&self) -> bool {
+        let blockers = self.blockers();
+        !blockers.is_empty() && blockers.iter().all(|blocker| blocker.cause.is_transient())
+    }
+
+    /// Recovers an error with typed causes that has passed through an interface that returns [`io::Error`].
+    fn unwrap_typed(error: io::Error) -> std::result::Result<Error, io::Error> {
+        match error.downcast::<Error>()? {
+            inner if inner.blockers().is_empty() => Err(io::Error::other(inner)),
+            inner => Ok(inner),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn causes_survive_an_io_error() {
+        let stuck = Error::Stuck { process: 2, thread: 3, place: "kernel_clone".into() };
+        let error = Error::system("copying memory", io::Error::other(stuck));
+        assert!(error.is_transient());
+        assert_eq!(error.blockers()[0].cause.code(), "thread_blocked");
+    }
+
+    #[test]
+    fn an_error_is_transient_only_if_all_its_causes_are() {
+        let blocked =
+            |causes: &[Cause]| Error::Blocked(causes.iter().map(|cause| Blocker::process(2, cause.clone())).collect());
+        assert!(blocked(&[Cause::NetlinkResponseUnread]).is_transient());
+        assert!(!blocked(&[Cause::NetlinkResponseUnread, Cause::Landlock]).is_transient());
+        assert!(!Error::system("reading", io::Error::other("try again")).is_transient());
     }
 }

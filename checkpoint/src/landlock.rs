@@ -8,10 +8,11 @@ use sys::libc;
 use sys::ptrace::{Seized, Stopped};
 use sys::tape::{Region, Tape};
 
+use crate::blocker::Blocker;
+use crate::cause::Cause;
 use crate::error::{Error, Result};
 use crate::freeze::Frozen;
 use crate::memory::REGION_AT;
-use crate::move_obstacle::MoveObstacle;
 use crate::stubs::BIRTH;
 
 /// See landlock_restrict_self(2).
@@ -19,7 +20,7 @@ const RULE_SETS_MAX: usize = 16;
 const LANDLOCK_ACCESS_FS_EXECUTE: u64 = 1;
 
 /// The processes among these that have such a thread.
-pub(crate) fn obstacles<'a>(processes: impl Iterator<Item = &'a mut Frozen>) -> Result<Vec<MoveObstacle>> {
+pub(crate) fn obstacles<'a>(processes: impl Iterator<Item = &'a mut Frozen>) -> Result<Vec<Blocker>> {
     let mut obstacles = Vec::new();
     for frozen in processes {
         let process = frozen.process;
@@ -28,8 +29,7 @@ pub(crate) fn obstacles<'a>(processes: impl Iterator<Item = &'a mut Frozen>) -> 
         let any = frozen.threads.values_mut().try_fold(false, |any, thread| Ok(any || is_confined(thread, region)?));
         region.remove(frozen.leader()?).map_err(failed)?;
         if any.map_err(failed)? {
-            let why = "Landlock confines it, and the kernel tells nobody the rules; let it end, or start it without that sandbox";
-            obstacles.push(MoveObstacle::new(process, "process", why));
+            obstacles.push(Blocker::process(process, Cause::Landlock));
         }
     }
     Ok(obstacles)

@@ -17,7 +17,8 @@
 //! | `own_namespaces` | those of other kinds |
 //! | [`terminals`] | pseudo-terminals, and whom they control |
 //! | [`sparse`] | content of files, without their holes |
-//! | [`move_obstacle`], [`external`] | what can't move, and what belongs to the caller |
+//! | [`blocker`], [`cause`] | what prevents a migration; [`move_obstacle`] is the same as text |
+//! | [`external`] | descriptors that belong to the caller |
 //!
 //! The crate knows no TCP, no network and no protocol: descriptors of which the caller holds the other end are named by
 //! [`External`] keys, and everything that travels is handed to a [`MemorySink`] or returned as a [`TreeImage`].
@@ -26,7 +27,9 @@
 //! thread that made it, and nothing else in the calling process may reap children with `waitpid(-1)`.
 
 mod births;
+pub mod blocker;
 mod calls;
+pub mod cause;
 pub mod descriptors;
 mod dump;
 mod early_threads;
@@ -70,6 +73,8 @@ pub mod thread_settings;
 mod vdso;
 mod xstate;
 
+pub use blocker::Blocker;
+pub use cause::Cause;
 pub use descriptors::Preview;
 pub use error::{Error, Obstacle, Result};
 pub use external::{External, ExternalKey, FdKind};

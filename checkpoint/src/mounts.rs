@@ -1,12 +1,15 @@
 //! What the job has mounted itself. A move can't take that along.
 
 use std::collections::HashSet;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use sys::Pid;
 
-use crate::move_obstacle::MoveObstacle;
+use crate::blocker::Blocker;
+use crate::cause::Cause;
 
 /// What a sandbox gets of its own after it was made.
 const OURS: [&str; 6] = ["/proc", "/dev/shm", "/dev/pts", "/dev/ptmx", "/dev/mqueue", "/etc/hosts"];
@@ -41,15 +44,18 @@ impl FirstMounts {
     }
 
     /// What was mounted since, by the job: the machine's later mounts show there as well.
-    pub fn obstacles(&self, init: Pid) -> Vec<MoveObstacle> {
+    pub fn obstacles(&self, init: Pid) -> Vec<Blocker> {
         let now = mounts(&init.to_string());
         // Read after the job's, so that none is missing that has just come from there.
         let machines = mounts("self");
         let is_known = |mount: &Mount| self.all.contains(mount) || machines.contains(mount);
         let is_ours = |mount: &Mount| mount.is_hiding || OURS.contains(&mount.place.as_str());
         let own = now.into_iter().filter(|mount| !is_known(mount) && !is_ours(mount));
-        let why = "the job has mounted this, which can't be moved; unmount it";
-        own.map(|mount| MoveObstacle::new(1, format!("mount {}", mount.place), why)).collect()
+        let blocker = |mount: Mount| {
+            let path = PathBuf::from(OsString::from_vec(unescape(mount.place.as_bytes())));
+            Blocker::new(1, format!("mount {}", path.display()), Cause::MountedByJob { path, host_pid: init.as_raw() })
+        };
+        own.map(blocker).collect()
     }
 }
 
@@ -62,4 +68,24 @@ fn mounts(process: &str) -> Vec<Mount> {
         Some(Mount { what, place: (*words.get(4)?).to_owned(), is_hiding: line.contains(HIDING) })
     };
     text.lines().filter_map(mount).collect()
+}
+
+/// Spaces and the like are octal numbers behind a backslash.
+pub(crate) fn unescape(word: &[u8]) -> Vec<u8> {
+    let mut text = Vec::with_capacity(word.len());
+    let mut at = 0;
+    while let Some(&byte) = word.get(at) {
+        let digits = word.get(at + 1..at + 4).filter(|_| byte == b'\\').and_then(|d| std::str::from_utf8(d).ok());
+        match digits.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
+            Some(meant) => {
+                text.push(meant);
+                at += 4;
+            }
+            None => {
+                text.push(byte);
+                at += 1;
+            }
+        }
+    }
+    text
 }

@@ -6,13 +6,14 @@ use sys::namespaces::{self, Namespaces};
 use sys::netlink::{Netfilter, Netlink};
 use sys::{Pid, libc, own_thread};
 
+use crate::cause::Cause;
 use crate::descriptors::namespace::enter_kinds;
 
 /// The devices that a job is given on each node.
 pub(crate) const DEVICES_OF_A_JOB: [&str; 2] = ["lo", "eth0"];
 
-/// Each such thing in the network of a process, with the command that removes it. The target will have the devices `given`.
-pub(crate) fn find(pid: Pid, given: &[&str]) -> io::Result<Vec<String>> {
+/// Each such thing in the network of a process. The target will have the devices `given`.
+pub(crate) fn find(pid: Pid, given: &[&str]) -> io::Result<Vec<Cause>> {
     let (mut devices, tables) = enter_kinds(pid, libc::CLONE_NEWNET, || {
         // A kernel may have no nftables.
         let tables = Netfilter::open().and_then(|mut netfilter| netfilter.tables_in_effect()).unwrap_or_default();
@@ -27,7 +28,7 @@ pub(crate) fn find(pid: Pid, given: &[&str]) -> io::Result<Vec<String>> {
         })?;
         devices.retain(|device| device.up || everywhere.iter().all(|other| other.name != device.name));
     }
-    let device = |name| format!("the device {name}, which can't be moved; remove it there: ip link delete {name}");
-    let table = |name| format!("firewall rules, which can't be moved; remove them there: nft delete table {name}");
+    let device = |name| Cause::NetworkInterface { name, host_pid: pid.as_raw() };
+    let table = |table| Cause::FirewallRules { table, host_pid: pid.as_raw() };
     Ok(devices.into_iter().map(|link| device(link.name)).chain(tables.into_iter().map(table)).collect())
 }

@@ -14,6 +14,7 @@ use sys::proc::namespace;
 use sys::tape::Tape;
 use sys::{Pid, libc, vm};
 
+use crate::cause::Cause;
 use crate::descriptors;
 use crate::descriptors::namespace::{KINDS, enter_kinds};
 use crate::error::{Error, Result};
@@ -55,33 +56,27 @@ impl ThreadNamespaces {
     }
 
     /// Why another thread keeps the process here. One that has ended doesn't.
-    pub fn obstacle(&self, thread: Pid) -> Option<String> {
+    pub fn obstacle(&self, thread: Pid) -> Option<Cause> {
         let differs = |(name, first): &(&str, Option<u64>)| {
             first.is_some_and(|first| namespace(thread, name).is_ok_and(|own| own != first))
         };
         let (name, _) = OF_A_THREAD.into_iter().zip(self.0).find(differs)?;
-        Some(format!(
-            "one of its threads is in another {name} namespace than the first; it can move once that thread has returned or ended"
-        ))
+        Some(Cause::ThreadNamespace { kind: name })
     }
 }
 
 /// Why a namespace of a process can't be made anew. `name` is one of [`KINDS`].
-pub(crate) fn obstacle(inside: &Inside, process: u32, name: &str) -> Option<String> {
+pub(crate) fn obstacle(inside: &Inside, process: u32, name: &str) -> Option<Cause> {
     let pid = inside.pids.outside(process).ok()?;
     if namespace(pid, name).ok()? == namespace(inside.init, name).ok()? {
         return None;
     }
     match name {
-        "net" => {
-            let found = network_obstacles::find(pid, &["lo"]).ok()?;
-            found.first().map(|what| format!("it is in a network of its own with {what}"))
-        }
+        "net" => network_obstacles::find(pid, &["lo"]).ok()?.into_iter().next(),
         "ipc" => {
             let is_segment = |mapping: &vm::Mapping| mapping.shared && mapping.name.starts_with(b"/SYSV");
             let attached = vm::maps(pid).ok()?.iter().any(is_segment);
-            attached
-                .then(|| "it has attached System V shared memory of an IPC namespace of its own; detach that".into())
+            attached.then_some(Cause::SegmentInOwnNamespace)
         }
         _ => None,
     }

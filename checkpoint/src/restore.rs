@@ -16,6 +16,7 @@ use sys::process::XstateComponent;
 use sys::tape::{Address, Tape};
 use sys::{fds, libc};
 
+use crate::cause::{Cause, ProcessAttribute};
 use crate::descriptors::namespace::enter_kinds;
 use crate::descriptors::{self, Tapes};
 use crate::dump::SIGNAL_SET_BYTES;
@@ -65,7 +66,8 @@ pub(crate) fn processes(stubs: &mut Stubs, tree: &TreeImage, xstate: &[XstateCom
     let results = stubs.run_each(&last, "setting its identity, timers and limits")?;
     for (((process, _), timers), results) in last.iter().zip(timers).zip(results) {
         if let Some((id, _)) = timers.iter().find(|(id, place)| results.data(*place, 4) != id.to_ne_bytes()) {
-            return Err(Error::Refused(format!("its kernel gives timer {id} of process {process} another number")));
+            let cause = Cause::TimerId { id: id.unsigned_abs(), kernel: sys::process::kernel_release() };
+            return Err(Error::rejected(*process, cause));
         }
     }
     for (process, image) in leaders {
@@ -420,7 +422,7 @@ fn make_threads_one_by_one(stubs: &mut Stubs, process: u32, live: &LiveProcess) 
     }
     let stub = stubs.get(process)?;
     match numbers.iter().filter_map(|numbers| numbers.first()).find(|number| !stub.threads.contains_key(number)) {
-        Some(missing) => Err(Error::Image(format!("thread {missing} got another number; try again"))),
+        Some(_) => Err(Error::rejected(process, Cause::ChangedDuringCopy { attribute: ProcessAttribute::ThreadIds })),
         None => Ok(()),
     }
 }
@@ -441,10 +443,10 @@ pub(crate) fn check_timer_ids(inside: &Inside, timer_ids: u32) -> Result<()> {
     if inside.chooses_timer_ids || timer_ids <= TIMER_IDS_MAX {
         return Ok(());
     }
-    let (last, kernel) = (timer_ids - 1, sys::process::kernel_release());
-    Err(Error::Refused(format!(
-        "its kernel ({kernel}) can't make a timer with the number {last}, which the job has; Linux 6.15 and later can"
-    )))
+    Err(Error::rejected(
+        crate::sandbox::INIT,
+        Cause::TimerId { id: timer_ids - 1, kernel: sys::process::kernel_release() },
+    ))
 }
 
 /// Returns the numbers of the timers with the places where the kernel writes which it gave.

@@ -20,11 +20,12 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use sys::{Pid, fds, libc, vm};
 
+use crate::blocker::Blocker;
+use crate::cause::Cause;
 use crate::descriptors::namespace::enter_kinds;
 use crate::error::{Error, Result};
 use crate::job_mount::TMPFS_SOURCE;
 use crate::memory::{Layout, TrackedProcess};
-use crate::move_obstacle::MoveObstacle;
 use crate::nested::table;
 use crate::sparse::{self, Pieces};
 
@@ -140,7 +141,7 @@ pub(crate) fn identity(metadata: &Metadata) -> ((u32, u32), u64) {
 }
 
 /// What keeps the job here.
-pub(crate) fn obstacles(init: Pid, processes: &[TrackedProcess]) -> Result<Vec<MoveObstacle>> {
+pub(crate) fn obstacles(init: Pid, processes: &[TrackedProcess]) -> Result<Vec<Blocker>> {
     let mut reasons = Vec::new();
     if device(init).is_none() {
         return Ok(reasons);
@@ -150,7 +151,7 @@ pub(crate) fn obstacles(init: Pid, processes: &[TrackedProcess]) -> Result<Vec<M
         let kind = metadata.file_type();
         if kind.is_char_device() || kind.is_block_device() {
             let what = format!("{PLACE}/{}", path.display());
-            reasons.push(MoveObstacle::new(1, what, "a device node in memory can't be moved"));
+            reasons.push(Blocker::new(1, what, Cause::ShmDeviceNode));
         } else if kind.is_file() && !sparse::is_large(metadata) {
             files.insert(identity(metadata), metadata.blocks() * 512);
         }
@@ -164,11 +165,8 @@ pub(crate) fn obstacles(init: Pid, processes: &[TrackedProcess]) -> Result<Vec<M
         }
     }
     if is_large(&files) {
-        let (most, small) = (UNMAPPED_BYTES >> 20, sparse::LARGE_BYTES >> 20);
-        let why = format!(
-            "more than {most} MB are in files of up to {small} MB there that no process has mapped; remove some"
-        );
-        reasons.push(MoveObstacle::new(1, PLACE, why));
+        let cause = Cause::ShmTooLarge { limit_bytes: UNMAPPED_BYTES, file_bytes: sparse::LARGE_BYTES };
+        reasons.push(Blocker::new(1, PLACE, cause));
     }
     Ok(reasons)
 }

@@ -14,6 +14,8 @@ use sys::libc;
 use sys::proc::Place;
 use sys::tape::{Region, Tape};
 
+use crate::blocker::{self, Blocker};
+use crate::cause::Cause;
 use crate::descriptors::calm::Calm;
 use crate::descriptors::unaccepted::Taken;
 use crate::descriptors::{self, Preview, QueueDirectory, Tapes, TreeDescriptors};
@@ -58,7 +60,7 @@ const STEPS_OUT: u32 = 2000;
 
 /// A running tree that is to move.
 ///
-/// The order of calls is: `obstacles`, `offer`, then with pre-copy `copy_round` as often as it pays,
+/// The order of calls is: `blockers`, `offer`, then with pre-copy `copy_round` as often as it pays,
 /// then `freeze`, `dump`, and at last `resume` or `discard`. Dropping it at any moment is `resume`.
 ///
 /// After an [`Error::Stuck`] a thread may still be held by the kernel. It runs on when [`sys::ptrace::release_late`] is called after it
@@ -155,12 +157,17 @@ impl Source {
         self.obstacles(external)
     }
 
+    /// [`Source::blockers`] as text.
+    pub fn obstacles(&mut self, external: &dyn External) -> Result<Vec<MoveObstacle>> {
+        Ok(blocker::untyped(&self.blockers(external)?))
+    }
+
     /// What keeps the tree here. Only one that has used Landlock is stopped for a moment.
     ///
     /// What the tree opens and closes while it is looked at may seem to lead out of it: only what is seen each time counts. The dump
     /// looks once more, when all stands still.
-    pub fn obstacles(&mut self, external: &dyn External) -> Result<Vec<MoveObstacle>> {
-        let look = || survey::obstacles(&self.inside, &self.inside.living()?, external);
+    pub fn blockers(&mut self, external: &dyn External) -> Result<Vec<Blocker>> {
+        let look = || survey::blockers(&self.inside, &self.inside.living()?, external);
         let mut seen = look();
         for _ in 1..LOOKS {
             if seen.as_ref().is_ok_and(Vec::is_empty) {
@@ -182,7 +189,7 @@ impl Source {
     }
 
     /// See [`landlock`].
-    fn confined(&mut self, external: &dyn External) -> Result<Vec<MoveObstacle>> {
+    fn confined(&mut self, external: &dyn External) -> Result<Vec<Blocker>> {
         let calls = external.landlock_calls();
         let confined = if calls == self.landlock_calls {
             Vec::new()
@@ -337,7 +344,7 @@ impl Source {
         let DumpedMemory { layout, living, reader } = memory;
         let confined = self.confined(external)?;
         if !confined.is_empty() {
-            return Err(Error::Stays(confined));
+            return Err(Error::Blocked(confined));
         }
         let mut image = self.dump_processes(external, &living, &layout, reader)?;
         image.layout = layout;
@@ -613,9 +620,9 @@ fn check_terminals(processes: &[ProcessImage], descriptors: &TreeDescriptors) ->
     };
     let alive = processes.iter().filter(|process| matches!(process.state, ProcessState::Alive(_)));
     let astray = alive.filter(|process| process.terminal.is_some_and(|terminal| !is_own(process, terminal.number)));
-    let reasons: Vec<MoveObstacle> =
-        astray.map(|process| MoveObstacle::new(process.process, "process", descriptors::FOREIGN_TERMINAL)).collect();
-    if reasons.is_empty() { Ok(()) } else { Err(Error::Stays(reasons)) }
+    let reasons: Vec<Blocker> =
+        astray.map(|process| Blocker::process(process.process, Cause::ForeignControllingTerminal)).collect();
+    if reasons.is_empty() { Ok(()) } else { Err(Error::Blocked(reasons)) }
 }
 
 /// Whether the process whose file was read isn't there any more.

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use crate::cause::Cause;
 use crate::error::{Error, Result};
 use crate::image::{LiveProcess, ProcessImage};
 use crate::memory::{AreaFlags, Backing, Filler, KernelArea, Layout, ProcessLayout, Protection};
@@ -64,9 +65,7 @@ impl StandIns {
         let inside = address..address + stand_in.len() as u64;
         if live.threads.iter().any(|thread| thread.instruction().is_some_and(|at| inside.contains(&at))) {
             // The source lets them come out, unless that takes long.
-            return Err(Error::Refused(format!(
-                "process {process} is in the middle of a function of its kernel; try again"
-            )));
+            return Err(Error::rejected(process, Cause::InsideVdso));
         }
         vdso::lead(&mut stand_in, kernels);
         let failed = |error| Error::process(process, "leading its vdso to this kernel's", error);

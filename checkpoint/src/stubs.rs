@@ -21,6 +21,7 @@ use sys::proc::Place;
 use sys::ptrace::{Seized, Stopped};
 use sys::tape::{Region, Results, Slot, Tape};
 
+use crate::cause::{Cause, ProcessAttribute};
 use crate::descriptors::Tapes;
 use crate::error::{Error, Result};
 use crate::image::Credentials;
@@ -195,9 +196,10 @@ impl Stubs {
         let member = match self.member_below(parent, session) {
             Some(member) => member,
             None if self.contains(session) => {
-                let what =
-                    format!("process {process} is in session {session}, which isn't below its parent; try again");
-                return Err(Error::Image(what));
+                return Err(Error::rejected(
+                    process,
+                    Cause::ChangedDuringCopy { attribute: ProcessAttribute::Session },
+                ));
             }
             None => {
                 self.create(session, parent, session, 0)?;
@@ -455,7 +457,7 @@ impl Stubs {
             .map(|map| (map.start, map.end))
             .collect();
         if placed.is_empty() || !wanted.is_empty() && placed != wanted {
-            return Err(Error::Refused("its kernel lays out the vdso differently".into()));
+            return Err(Error::rejected(next.process, Cause::VdsoLayout));
         }
         stub.kernel = placed;
         Ok(())

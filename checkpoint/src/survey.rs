@@ -11,6 +11,8 @@ use sys::proc::{Place, Stat, Status};
 use sys::vm;
 use sys::{Pid, libc};
 
+use crate::blocker::Blocker;
+use crate::cause::{Cause, SharedResource};
 use crate::descriptors;
 use crate::dump;
 use crate::error::{Error, Result};
@@ -19,7 +21,6 @@ use crate::file_content;
 use crate::image::VERSION;
 use crate::machine::{self, Machine};
 use crate::memory::{self, TrackedProcess};
-use crate::move_obstacle::MoveObstacle;
 use crate::nested;
 use crate::nested::look::{JobPaths, Look};
 use crate::network_obstacles::{self, DEVICES_OF_A_JOB};
@@ -98,16 +99,12 @@ pub(crate) fn sort_by_descent<T>(items: &mut Vec<T>, numbers: impl Fn(&T) -> (u3
 }
 
 /// Everything that keeps the processes here.
-pub(crate) fn obstacles(
-    inside: &Inside,
-    processes: &[TrackedProcess],
-    external: &dyn External,
-) -> Result<Vec<MoveObstacle>> {
+pub(crate) fn blockers(inside: &Inside, processes: &[TrackedProcess], external: &dyn External) -> Result<Vec<Blocker>> {
     let mut reasons = Vec::new();
     for process in inside.processes()? {
         let here = Place::Process(process);
         let (Ok(stat), Ok(status)) = (inside.proc.stat(here), inside.proc.status(here)) else { continue };
-        let mut obstacle = |what: &str, why: String| reasons.push(MoveObstacle::new(process, what, why));
+        let mut obstacle = |what: &str, cause: Cause| reasons.push(Blocker::new(process, what, cause));
         judge_place(&stat, &mut obstacle);
         match inside.living_thread(process, &stat) {
             Some(thread) if thread != process => {
@@ -115,10 +112,7 @@ pub(crate) fn obstacles(
                 let is_reached = inside.pids.outside(thread).and_then(sys::process::pidfd_open_thread).is_ok();
                 match inside.proc.status(Place::Process(thread)) {
                     Ok(status) if is_reached => judge_process(inside, thread, &status, &mut obstacle),
-                    _ => obstacle(
-                        "process",
-                        "its first thread has ended while others run; Linux 6.9 can move that".into(),
-                    ),
+                    _ => obstacle("process", Cause::MainThreadExited),
                 }
             }
             Some(_) => judge_process(inside, process, &status, &mut obstacle),
@@ -129,38 +123,35 @@ pub(crate) fn obstacles(
     for process in processes {
         // A process that ends meanwhile keeps nobody.
         if let Some(why) = judge_mappings(process.pid) {
-            reasons.push(MoveObstacle::new(process.process, "process", why));
+            reasons.push(Blocker::new(process.process, "process", why));
             // So many take seconds to look at.
             continue;
         }
-        for obstacle in memory::obstacles(process.pid).unwrap_or_default() {
-            reasons.push(MoveObstacle::new(process.process, obstacle.what, obstacle.why));
-        }
+        reasons.extend(memory::blockers(process.process, process.pid).unwrap_or_default());
     }
     reasons.extend(inside.first_mounts.obstacles(inside.init));
     let added = network_obstacles::find(inside.init, &DEVICES_OF_A_JOB)
         .map_err(|error| Error::system("looking at its network", error))?;
-    reasons.extend(added.iter().map(|what| MoveObstacle::new(INIT, "network", format!("the job has added {what}"))));
+    reasons.extend(added.into_iter().map(|cause| Blocker::new(INIT, "network", cause)));
     reasons.extend(judge_nested(inside, processes)?);
     reasons.extend(sysv::obstacles(inside.init)?);
     reasons.extend(shm::obstacles(inside.init, processes)?);
     let listed: Vec<descriptors::Process> =
         processes.iter().map(|p| descriptors::Process { process: p.process, pid: p.pid }).collect();
     let job = descriptors::Job { init: inside.init, processes: &listed };
-    reasons.extend(descriptors::obstacles(&job, external)?);
+    reasons.extend(descriptors::blockers(&job, external)?);
     Ok(reasons)
 }
 
 /// What of nested namespaces can't be made anew.
-fn judge_nested(inside: &Inside, processes: &[TrackedProcess]) -> Result<Vec<MoveObstacle>> {
+fn judge_nested(inside: &Inside, processes: &[TrackedProcess]) -> Result<Vec<Blocker>> {
     let failed = |error| Error::system("looking at the namespaces of its programs", error);
     let found = Look::default().look(inside).map_err(failed)?;
     let mut reasons = nested::look::obstacles(&found);
     for member in found.members.iter().filter(|member| member.users != 0 && member.children.is_some_and(|own| own != 0))
     {
         if inside.proc.threads(member.process).is_ok_and(|threads| threads.len() > 1) {
-            let why = "it has several threads, and its children begin in another PID namespace; have it start those before its threads";
-            reasons.push(MoveObstacle::new(member.process, "process", why));
+            reasons.push(Blocker::process(member.process, Cause::ThreadsWithPidNamespace));
         }
     }
     let pid_of = |process: u32| processes.iter().find(|known| known.process == process).map(|known| known.pid);
@@ -178,39 +169,35 @@ fn judge_nested(inside: &Inside, processes: &[TrackedProcess]) -> Result<Vec<Mov
 }
 
 /// A process needs room for the pages in which we run calls.
-fn judge_mappings(pid: Pid) -> Option<String> {
+fn judge_mappings(pid: Pid) -> Option<Cause> {
     /// Those pages, and what they part.
     const OURS: usize = 4;
     let most: usize = std::fs::read_to_string("/proc/sys/vm/max_map_count").ok()?.trim().parse().ok()?;
     let count = vm::maps(pid).ok()?.len();
-    (count + OURS > most).then(|| {
-        format!(
-            "it has {count} mappings, and the machine allows {most}; raise that (sysctl vm.max_map_count) on both nodes"
-        )
-    })
+    (count + OURS > most).then_some(Cause::TooManyMappings { count, limit: most })
 }
 
-fn judge_place(stat: &Stat, obstacle: &mut impl FnMut(&str, String)) {
+fn judge_place(stat: &Stat, obstacle: &mut impl FnMut(&str, Cause)) {
     if stat.parent == 0 {
-        obstacle("process", "it was brought into the job from outside (its parent isn't in the job)".into());
+        obstacle("process", Cause::ParentOutside);
     }
     if stat.session == 0 || stat.group == 0 {
-        obstacle("process", "its session or process group isn't in the job".into());
+        obstacle("process", Cause::SessionOutside);
     }
 }
 
-fn judge_process(inside: &Inside, process: u32, status: &Status, obstacle: &mut impl FnMut(&str, String)) {
+fn judge_process(inside: &Inside, process: u32, status: &Status, obstacle: &mut impl FnMut(&str, Cause)) {
     if status.tracer != 0 {
-        obstacle("process", format!("process {} traces it (a debugger or strace)", status.tracer));
+        obstacle("process", Cause::Traced { tracer: status.tracer });
     }
     if status.seccomp == 1 {
-        obstacle("process", "it is in strict seccomp mode".into());
+        obstacle("process", Cause::StrictSeccomp);
     }
     if status.untag_mask != u64::MAX {
-        obstacle("process", "it uses linear address masking".into());
+        obstacle("process", Cause::AddressMasking);
     }
     if !status.thread_features.is_empty() {
-        obstacle("process", format!("it uses the processor feature {}", status.thread_features));
+        obstacle("process", Cause::ThreadFeatures { features: status.thread_features.clone() });
     }
     let here = Place::Process(process);
     let mut threads = inside.proc.threads(process).unwrap_or_default();
@@ -221,7 +208,7 @@ fn judge_process(inside: &Inside, process: u32, status: &Status, obstacle: &mut 
             .iter()
             .any(|other| matches!(fds::kcmp(Compare::Table, (*first, 0), (*other, 0)), Ok(order) if order.is_ne()))
     {
-        obstacle("process", "one of its threads has descriptors of its own (unshare with CLONE_FILES)".into());
+        obstacle("process", Cause::ThreadDescriptorTable);
     }
     if let [first, others @ ..] = pids.as_slice()
         && !others.is_empty()
@@ -232,10 +219,7 @@ fn judge_process(inside: &Inside, process: u32, status: &Status, obstacle: &mut 
         }
     }
     if inside.proc.link(here, "cwd").is_err_and(|error| error.raw_os_error() == Some(sys::libc::ENAMETOOLONG)) {
-        obstacle(
-            "working directory",
-            "its path is longer than the kernel tells (4,096 bytes); have it change to another".into(),
-        );
+        obstacle("working directory", Cause::WorkingDirectoryTooLong);
     }
     for (name, _) in descriptors::namespace::KINDS {
         if let Some(why) = own_namespaces::obstacle(inside, process, name) {
@@ -246,32 +230,31 @@ fn judge_process(inside: &Inside, process: u32, status: &Status, obstacle: &mut 
     if let (Ok(own), Ok(init)) = (clocks(process), clocks(INIT))
         && own != init
     {
-        obstacle("process", "it is in a time namespace of its own; start it without that".into());
+        obstacle("process", Cause::TimeNamespace);
     }
     if let Ok(root) = inside.proc.link(here, "root")
         && root.as_os_str().as_bytes().ends_with(b" (deleted)")
     {
-        obstacle("root directory", format!("{} was removed; restart the program", root.display()));
+        obstacle("root directory", Cause::RootRemoved { path: root });
     }
     let mut header = [0; 5];
     let class = std::fs::File::open(inside.proc.path(here, "exe"))
         .and_then(|file| std::os::unix::fs::FileExt::read_exact_at(&file, &mut header, 0).map(|()| header[4]));
     if class.is_ok_and(|class| class == 1) {
-        obstacle("process", "it is a 32-bit program".into());
+        obstacle("process", Cause::Program32Bit);
     }
     if let Ok(pid) = inside.pids.outside(process)
         && let Ok(attributes) = sys::process::scheduling(pid)
         && attributes.policy == 6
     {
-        obstacle("process", "it is scheduled by deadline".into());
+        obstacle("process", Cause::DeadlineScheduling);
     }
 }
 
 /// What processes share without being threads of one: at the target each would have its own of it.
-fn judge_sharing(inside: &Inside, processes: &[TrackedProcess], reasons: &mut Vec<MoveObstacle>) {
-    let mut shares = |process: u32, what: &str, with: u32| {
-        let why = format!("it shares its {what} with process {with}; have the program fork without that");
-        reasons.push(MoveObstacle::new(process, "process", why));
+fn judge_sharing(inside: &Inside, processes: &[TrackedProcess], reasons: &mut Vec<Blocker>) {
+    let mut shares = |process: u32, resource: SharedResource, with: u32| {
+        reasons.push(Blocker::process(process, Cause::SharedWithProcess { resource, with }));
     };
     for process in inside.processes().unwrap_or_default() {
         // Those that aren't among the living borrow their parent's memory. It waits for their end only if it is in vfork.
@@ -282,11 +265,11 @@ fn judge_sharing(inside: &Inside, processes: &[TrackedProcess], reasons: &mut Ve
         let threads = inside.proc.threads(stat.parent).unwrap_or_default();
         let state = |thread: u32| inside.proc.stat(Place::Thread(stat.parent, thread)).map(|stat| stat.state);
         if !threads.into_iter().any(|thread| state(thread).is_ok_and(|state| state == b'D')) {
-            shares(process, "memory (CLONE_VM)", stat.parent);
+            shares(process, SharedResource::Memory, stat.parent);
         }
     }
     for (kind, what) in
-        [(Compare::Table, "descriptors (CLONE_FILES)"), (Compare::Directories, "working directory (CLONE_FS)")]
+        [(Compare::Table, SharedResource::Descriptors), (Compare::Directories, SharedResource::WorkingDirectory)]
     {
         let listed: Vec<descriptors::Process> =
             processes.iter().map(|p| descriptors::Process { process: p.process, pid: p.pid }).collect();

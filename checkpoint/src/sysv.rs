@@ -15,9 +15,10 @@ use serde_bytes::ByteBuf;
 use sys::sysv::{self, Permissions};
 use sys::{Pid, libc};
 
+use crate::blocker::Blocker;
+use crate::cause::Cause;
 use crate::descriptors::namespace::visit;
 use crate::error::{Error, Result};
-use crate::move_obstacle::MoveObstacle;
 use crate::sparse::{self, Pieces};
 
 /// The most of a segment that nobody has attached, in bytes: it is read while the job stands still, and is held in memory.
@@ -119,13 +120,13 @@ pub(crate) fn make_segment(process: Pid, id: i32, key: i32, bytes: u64) -> io::R
 }
 
 /// What keeps the job here.
-pub(crate) fn obstacles(init: Pid) -> Result<Vec<MoveObstacle>> {
+pub(crate) fn obstacles(init: Pid) -> Result<Vec<Blocker>> {
     let segments =
         enter(init, sysv::segments).map_err(|error| Error::system("listing System V shared memory", error))?;
     let is_large = |segment: &&sysv::Segment| segment.attached == 0 && segment.bytes > UNATTACHED_BYTES;
     let reason = |segment: &sysv::Segment| {
         let what = format!("System V shared memory {} ({} bytes)", segment.id, segment.bytes);
-        MoveObstacle::new(1, what, "no process has it attached, and it is too large to be moved so; ipcrm removes it")
+        Blocker::new(1, what, Cause::UnattachedSegment { id: segment.id, host_pid: init.as_raw() })
     };
     Ok(segments.iter().filter(is_large).map(reason).collect())
 }

@@ -13,6 +13,7 @@ use sys::ptrace::Stopped;
 use sys::tape::Tape;
 
 use crate::births::{self, Born, Step};
+use crate::cause::{Cause, ProcessAttribute};
 use crate::descriptors::image::Kind;
 use crate::descriptors::{self, Early, Preview, Restorer};
 use crate::early_threads;
@@ -309,7 +310,10 @@ impl Target {
             // A new program or a new parent makes it SIGCHLD.
             let made = self.exit_signals.get(&process.process);
             if made.is_some_and(|made| ![libc::SIGCHLD, process.exit_signal].contains(made)) {
-                return Err(Error::Image(format!("process {} changed its end signal; try again", process.process)));
+                return Err(Error::rejected(
+                    process.process,
+                    Cause::ChangedDuringCopy { attribute: ProcessAttribute::ExitSignal },
+                ));
             }
             self.stand_ins.lead(process, live, &mut self.stubs, &mut self.filler)?;
         }
@@ -418,7 +422,10 @@ impl Target {
                 continue;
             }
             if process.session != process.process {
-                return Err(Error::Image(format!("process {} changed its session; try again", process.process)));
+                return Err(Error::rejected(
+                    process.process,
+                    Cause::ChangedDuringCopy { attribute: ProcessAttribute::Session },
+                ));
             }
             self.lead_session(process.process)?;
         }
@@ -446,7 +453,7 @@ impl Target {
         }
         let mut tape = Tape::new();
         if number == 0 {
-            return Err(Error::Image(format!("process {process} changed its group; try again")));
+            return Err(Error::rejected(process, Cause::ChangedDuringCopy { attribute: ProcessAttribute::Group }));
         }
         tape.require(libc::SYS_setpgid, &[0.into(), number.into()]);
         self.stubs.get(process)?.run(&tape, "joining its process group")?;

@@ -7,7 +7,9 @@ use std::borrow::Cow;
 
 use sys::process::XstateComponent;
 
+use crate::cause::Cause;
 use crate::error::{Error, Result};
+use crate::sandbox::INIT;
 
 /// The header's bitmap of components that aren't in their initial state.
 const IN_USE_AT: usize = 512;
@@ -44,9 +46,7 @@ pub(crate) fn translate<'a>(state: &'a [u8], source: &[XstateComponent], here: &
             (Some(from), Some(to)) if from.len() == to.len() => to.copy_from_slice(from),
             (Some(from), None) if is_initial(number, from) => kept &= !(1 << number),
             _ => {
-                return Err(Error::Refused(format!(
-                    "its processor doesn't have the registers that the job uses (component {number})"
-                )));
+                return Err(Error::rejected(INIT, Cause::RegistersMissing { component: number }));
             }
         }
     }

@@ -15,6 +15,8 @@ use super::image::{Kind, OpenFile, ProcessLock, SignalTarget, Slot, Table, Targe
 use super::kinds::{self, Dumping, Problem, View, index32, locks};
 use super::scan::{self, Listed, Observed, Scan, Seen, is_gone};
 use super::{Job, Process, Tapes};
+use crate::blocker::{self, Blocker};
+use crate::cause::Cause;
 use crate::error::{Error, Result};
 use crate::external::{External, ExternalKey};
 use crate::memory::Layout;
@@ -25,8 +27,8 @@ use crate::parallel;
 use crate::shm;
 use crate::terminals;
 
-fn stay_reason(seen: &Seen, why: impl Into<String>) -> MoveObstacle {
-    MoveObstacle::new(seen.process, format!("fd {}", seen.number), why)
+fn blocker(seen: &Seen, cause: Cause) -> Blocker {
+    Blocker::new(seen.process, format!("fd {}", seen.number), cause)
 }
 
 fn look(job: &Job<'_>) -> Result<Scan> {
@@ -38,6 +40,11 @@ fn look(job: &Job<'_>) -> Result<Scan> {
 /// # Errors
 /// /proc can't be read.
 pub fn obstacles(job: &Job<'_>, external: &dyn External) -> Result<Vec<MoveObstacle>> {
+    Ok(blocker::untyped(&blockers(job, external)?))
+}
+
+/// [`obstacles`] with their causes.
+pub(crate) fn blockers(job: &Job<'_>, external: &dyn External) -> Result<Vec<Blocker>> {
     let mut scan = look(job)?;
     // What a socket loses meanwhile has gone to somebody who has it.
     let has_more_in_flight = flight::follow_running(&mut scan, external).unwrap_or(true);
@@ -49,7 +56,7 @@ pub fn obstacles(job: &Job<'_>, external: &dyn External) -> Result<Vec<MoveObsta
             continue;
         }
         match kinds::handler(seen).obstacle(seen, &view) {
-            Ok(Some(why)) => reasons.push(stay_reason(seen, why)),
+            Ok(Some(cause)) => reasons.push(blocker(seen, cause)),
             Ok(None) => {}
             Err(error) if is_gone(&error) => {}
             Err(error) => return Err(failure(seen, error)),
@@ -59,11 +66,8 @@ pub fn obstacles(job: &Job<'_>, external: &dyn External) -> Result<Vec<MoveObsta
     Ok(reasons)
 }
 
-/// Why a process with a controlling terminal stays here.
-pub(crate) const FOREIGN_TERMINAL: &str = "it has a controlling terminal that isn't the job's own";
-
 /// Processes with a controlling terminal whose master isn't in the job.
-fn foreign_terminals(view: &View<'_>) -> Result<Vec<MoveObstacle>> {
+fn foreign_terminals(view: &View<'_>) -> Result<Vec<Blocker>> {
     let mut reasons = Vec::new();
     let proc = Proc::own();
     for process in view.job.processes {
@@ -82,7 +86,7 @@ fn foreign_terminals(view: &View<'_>) -> Result<Vec<MoveObstacle>> {
             Err(error) => return Err(Error::process(process.process, "looking at its terminal", error)),
         };
         if session.and_then(|session| u32::try_from(session).ok()) != Some(stat.session) {
-            reasons.push(MoveObstacle::new(process.process, "process", FOREIGN_TERMINAL));
+            reasons.push(Blocker::process(process.process, Cause::ForeignControllingTerminal));
         }
     }
     Ok(reasons)
@@ -157,7 +161,10 @@ pub fn dump(
     epolls: &mut [EpollInfo],
     tapes: &mut dyn Tapes,
 ) -> Result<TreeDescriptors> {
-    dump_for(job, external, layout, epolls, tapes, None, false)
+    dump_for(job, external, layout, epolls, tapes, None, false).map_err(|error| match error {
+        Error::Blocked(blockers) => Error::Stays(blocker::untyped(&blockers)),
+        other => other,
+    })
 }
 
 /// The same for a caller who may add what waits to be accepted: see [`super::unaccepted`].
@@ -204,8 +211,8 @@ pub(crate) fn dump_for(
             Some(key) => Kind::External(key),
             None => match kinds::handler(seen).dump(seen, index, &mut dump) {
                 Ok(kind) => kind,
-                Err(Problem::Stays(why)) => {
-                    reasons.push(stay_reason(seen, why));
+                Err(Problem::Blocked(cause)) => {
+                    reasons.push(blocker(seen, cause));
                     continue;
                 }
                 Err(Problem::System(error)) => return Err(failure(seen, error)),
@@ -216,7 +223,7 @@ pub(crate) fn dump_for(
         files.push(OpenFile { flags, kind, owner });
     }
     if !reasons.is_empty() {
-        return Err(Error::Stays(reasons));
+        return Err(Error::Blocked(reasons));
     }
     let mut image = dump.image;
     image.files = files;

@@ -39,6 +39,7 @@ use super::flight::Queues;
 use super::image::{Kind, TreeDescriptors};
 use super::scan::{Scan, Seen};
 use super::{Job, namespace};
+use crate::cause::Cause;
 use crate::external::{External, ExternalKey, FdKind};
 use crate::memory::Layout;
 
@@ -46,7 +47,7 @@ use crate::memory::Layout;
 #[derive(Debug)]
 pub(super) enum Problem {
     /// It can't move.
-    Stays(String),
+    Blocked(Cause),
     /// The kernel refused something.
     System(io::Error),
 }
@@ -62,8 +63,8 @@ pub(super) trait Handler: Sync {
     /// Whether this is of its kind.
     fn recognises(&self, seen: &Seen) -> bool;
 
-    /// Why this can't move, in words that also say what would help.
-    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<String>>;
+    /// Why this can't move.
+    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>>;
 
     /// Its image. `index` is its place in the scan's files, and in the image's.
     fn dump(&self, seen: &Seen, index: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem>;

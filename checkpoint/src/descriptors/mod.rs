@@ -43,12 +43,12 @@ use crate::error::{Error, Result};
 
 pub use ahead::EpollInfo;
 pub(crate) use ask::table_size;
-pub(crate) use dump::FOREIGN_TERMINAL;
+
 /// Former name of [`obstacles`].
 #[deprecated(note = "renamed to `obstacles`")]
 pub use dump::obstacles as stay_reasons;
+pub(crate) use dump::{blockers, dump_for, tell_timers};
 pub use dump::{dump, obstacles, required_files};
-pub(crate) use dump::{dump_for, tell_timers};
 pub use image::TreeDescriptors;
 pub(crate) use kinds::linked::{names as names_for_the_move, remove_names};
 pub(crate) use kinds::locks::{HeldLock, held as held_locks};

@@ -94,6 +94,11 @@ impl Seen {
         }
     }
 
+    /// Its path, as the kernel reports it.
+    pub fn path(&self) -> std::path::PathBuf {
+        <std::ffi::OsStr as std::os::unix::ffi::OsStrExt>::from_bytes(&self.link).into()
+    }
+
     /// What fdinfo says, read once.
     pub fn info(&self) -> io::Result<&FdInfo> {
         if let Some(info) = self.info.get() {

@@ -21,8 +21,9 @@ use super::kinds::unix::make::{as_user, large_send_buffer, send};
 use super::kinds::unix::{self, scratch};
 use super::restore::hand_over;
 use super::{Job, Process, Tapes, namespace};
+use crate::blocker::Blocker;
+use crate::cause::Cause;
 use crate::error::{Error, Result};
-use crate::move_obstacle::MoveObstacle;
 
 /// What was taken out of the queues of a frozen job.
 #[derive(Debug, Default)]
@@ -70,9 +71,12 @@ impl Taken {
             let (Some(Holder { process, slot, .. }), false) =
                 (holder, clients.any(|client| irreplaceable.contains(&client)))
             else {
-                let why = "its server hasn't accepted a connection yet; try again";
                 let process = holder.map_or(1, |holder| holder.process.process);
-                return Err(Error::Stays(vec![MoveObstacle::new(process, "unix socket", why)]));
+                return Err(Error::Blocked(vec![Blocker::new(
+                    process,
+                    "unix socket",
+                    Cause::UnixConnectionUnaccepted,
+                )]));
             };
             let failed = |error| Error::process(process.process, "reading connections that it hasn't accepted", error);
             let fetched = sys::process::fetch_descriptor(process.pid, slot.number).map_err(failed)?;

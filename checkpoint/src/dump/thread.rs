@@ -13,11 +13,12 @@ use sys::ptrace::Stopped;
 use sys::tape::{self, Address, Region, Results, Slot, Tape};
 use sys::{Pid, libc};
 
+use crate::blocker::Blocker;
+use crate::cause::Cause;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
 use crate::freeze::Frozen;
 use crate::image::{Credentials, Rseq, Scheduling, ThreadImage, ThreadPlaces};
-use crate::move_obstacle::MoveObstacle;
 use crate::own_namespaces::ThreadNamespaces;
 use crate::sandbox::Inside;
 use crate::thread_settings::{self, ThreadSettings};
@@ -45,8 +46,8 @@ pub(super) fn threads(
     let mut add = |number: u32, stopped: &mut Stopped, answer: (&Question, &Results)| {
         let failed = |error| Error::process(process, "reading a thread", error);
         let shown = shown.recv().map_err(|_| Error::Gone)?.map_err(failed)?;
-        if let Some(why) = shown.obstacle.clone() {
-            return Err(Error::Stays(vec![MoveObstacle::new(process, "process", why)]));
+        if let Some(cause) = shown.obstacle.clone() {
+            return Err(Error::Blocked(vec![Blocker::process(process, cause)]));
         }
         let image = thread(inside, number, stopped, answer, (shown, filters), (now_ns, &processors)).map_err(failed)?;
         let settings = Some(answer.0.settings(answer.1)).filter(|own| *own != common);
@@ -114,7 +115,7 @@ pub(crate) struct Shown {
     io_priority: i32,
     robust_list: (u64, u64),
     places: Option<ThreadPlaces>,
-    obstacle: Option<String>,
+    obstacle: Option<Cause>,
 }
 
 impl Shown {

@@ -14,6 +14,8 @@ use sys::Pid;
 use sys::vm::{self, DetailedMapping, Mapping};
 
 use super::layout::{Area, AreaFlags, Backing, KernelArea, ObjectKind, Protection};
+use crate::blocker::Blocker;
+use crate::cause::{Cause, UnsupportedMemory};
 
 /// A mapping that can't move.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,11 +37,20 @@ impl fmt::Display for Obstacle {
 /// # Errors
 /// `/proc/PID/smaps` can't be read.
 pub fn obstacles(pid: Pid) -> io::Result<Vec<Obstacle>> {
+    Ok(unsupported(pid)?.into_iter().map(|(what, kind)| Obstacle { what, why: kind.message() }).collect())
+}
+
+/// [`obstacles`] with their causes. `process` is the PID in the job.
+pub(crate) fn blockers(process: u32, pid: Pid) -> io::Result<Vec<Blocker>> {
+    Ok(unsupported(pid)?.into_iter().map(|(what, kind)| Blocker::new(process, what, Cause::Memory(kind))).collect())
+}
+
+fn unsupported(pid: Pid) -> io::Result<Vec<(String, UnsupportedMemory)>> {
     let mut files = Files::new(pid, None, KnownFiles::new());
     let mut obstacles = Vec::new();
     for detailed in vm::detailed_maps(pid)? {
         if let Err(Unmovable::Obstacle(why)) = classify(&detailed, &mut files) {
-            obstacles.push(Obstacle { what: describe(&detailed.mapping), why });
+            obstacles.push((describe(&detailed.mapping), why));
         }
     }
     Ok(obstacles)
@@ -60,7 +71,7 @@ pub(super) enum Unmovable {
     /// No memory of the process's: `[vsyscall]`, or the ring of a packet socket, which moves with its descriptor.
     Nothing,
     /// It can't move.
-    Obstacle(&'static str),
+    Obstacle(UnsupportedMemory),
     /// It went away while we looked.
     Vanished,
 }
@@ -236,7 +247,7 @@ pub(super) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<
         ObjectKind::Memfd(rest.strip_suffix(b" (deleted)").unwrap_or(rest).to_vec())
     } else {
         match files.state(mapping).map_err(|_| Unmovable::Vanished)? {
-            FileState::Device => return Err(Unmovable::Obstacle("a device's memory exists on this machine only")),
+            FileState::Device => return Err(Unmovable::Obstacle(UnsupportedMemory::Device)),
             FileState::Shm => ObjectKind::Shm,
             FileState::Deleted => ObjectKind::Deleted(name.strip_suffix(b" (deleted)").unwrap_or(name).to_vec()),
             FileState::Present => {
@@ -267,35 +278,35 @@ fn is_open_packet_socket(pid: Pid, mapping: &Mapping) -> bool {
 }
 
 /// What can be told from the line alone.
-fn obstacle(detailed: &DetailedMapping) -> Option<&'static str> {
+fn obstacle(detailed: &DetailedMapping) -> Option<UnsupportedMemory> {
     let mapping = &detailed.mapping;
     let name = mapping.name.as_slice();
     if detailed.has(b"io") || detailed.has(b"pf") {
-        return Some("a device's memory exists on this machine only");
+        return Some(UnsupportedMemory::Device);
     }
     if detailed.has(b"um") || detailed.has(b"ui") {
-        return Some("the program handles page faults of it itself (userfaultfd)");
+        return Some(UnsupportedMemory::Userfaultfd);
     }
     if detailed.has(b"ss") {
-        return Some("shadow stacks can't be rebuilt");
+        return Some(UnsupportedMemory::ShadowStack);
     }
     if name.starts_with(b"/secretmem") {
-        return Some("secret memory (memfd_secret) can't be read from outside the process");
+        return Some(UnsupportedMemory::Secret);
     }
     if name.starts_with(b"/[aio]") {
-        return Some("asynchronous I/O (io_setup) keeps requests in the kernel that can't be moved");
+        return Some(UnsupportedMemory::Aio);
     }
     if name.starts_with(b"anon_inode:[io_uring]") {
-        return Some("io_uring keeps requests in the kernel that can't be moved");
+        return Some(UnsupportedMemory::IoUring);
     }
     if name == b"[uprobes]" {
-        return Some("a uprobe is set in the program");
+        return Some(UnsupportedMemory::Uprobe);
     }
     if mapping.inode != 0 && !name.starts_with(b"/") && !name.starts_with(b"[anon_shmem:") {
-        return Some("memory of a kernel object that can't be rebuilt");
+        return Some(UnsupportedMemory::KernelObject);
     }
     if detailed.has(b"ht") && (mapping.shared || !name.starts_with(b"/anon_hugepage")) {
-        return Some("shared huge pages (hugetlbfs) aren't supported");
+        return Some(UnsupportedMemory::HugetlbFile);
     }
     None
 }
@@ -385,7 +396,7 @@ mod tests {
     fn backing(detailed: &DetailedMapping) -> Result<Backing, &'static str> {
         match classify(detailed, &mut Files::new(own(), None, KnownFiles::new())) {
             Ok(classified) => Ok(classified.area.backing),
-            Err(Unmovable::Obstacle(why)) => Err(why),
+            Err(Unmovable::Obstacle(why)) => Err(why.message()),
             Err(other) => panic!("{other:?}"),
         }
     }

@@ -33,6 +33,7 @@ mod tracker;
 
 use std::io;
 
+pub(crate) use areas::blockers;
 pub use areas::{Obstacle, obstacles};
 pub use filler::Filler;
 pub use layout::{

@@ -24,6 +24,9 @@ use super::reader::{Reader, Reading, RunTraits};
 use super::settled::{self, NOT_TRACKED};
 use super::stop::StopProcess;
 use super::{MemorySink, PAGE, TrackedProcess};
+use crate::blocker::Blocker;
+use crate::cause::Cause;
+use crate::error::Error;
 
 /// The properties of mappings (`VmFlags`: what madvise and mlock have set) are found in smaps only, for which the kernel looks
 /// at every page: 20 ms a gigabyte, and 10 us a mapping. While a process runs they are read once in [`DETAILS_AGE`]; if it is larger
@@ -271,8 +274,9 @@ impl Space {
                     self.took_all = false;
                     continue;
                 }
-                Err(Unmovable::Obstacle(why)) => {
-                    return Err(io::Error::other(format!("{} can't move: {why}", describe(&mapping))));
+                Err(Unmovable::Obstacle(kind)) => {
+                    let blocker = Blocker::new(self.process.process, describe(&mapping), Cause::Memory(kind));
+                    return Err(io::Error::other(Error::Blocked(vec![blocker])));
                 }
             };
             if let (Some(found), Backing::Object { id, .. }) = (&classified.object, &mut classified.area.backing) {

@@ -16,10 +16,11 @@ use super::make::Made;
 use super::table::below;
 use super::tree::root;
 use super::{FileSystem, Namespaces, Shown};
+use crate::blocker::Blocker;
+use crate::cause::Cause;
 use crate::descriptors::namespace::enter_kinds;
 use crate::image::MemoryFiles;
 use crate::memory::Layout;
-use crate::move_obstacle::MoveObstacle;
 use crate::shm::{self, Entry, What};
 
 /// The most that nobody has mapped, in bytes: it is read while the job stands still.
@@ -86,7 +87,7 @@ pub(crate) fn obstacles(
     found: &Namespaces,
     pid_of: &dyn Fn(u32) -> Option<Pid>,
     is_mapped: &dyn Fn(shm::early::Identity) -> bool,
-) -> io::Result<Vec<MoveObstacle>> {
+) -> io::Result<Vec<Blocker>> {
     let mut bytes = 0;
     for system in in_memory(found) {
         for part in parts(found, system, pid_of)?.iter().filter(|part| !part.is_file) {
@@ -98,13 +99,9 @@ pub(crate) fn obstacles(
             })?;
         }
     }
-    let most = UNMAPPED_BYTES >> 20;
-    let why = format!(
-        "its mounts have {} MB in file systems in memory, and {most} MB can be moved; have it use a directory of the machine",
-        bytes >> 20
-    );
+    let cause = Cause::PrivateTmpfsTooLarge { bytes, limit_bytes: UNMAPPED_BYTES };
     let process = found.members.iter().find(|member| member.mounts != 0).map_or(1, |member| member.process);
-    Ok(if bytes > UNMAPPED_BYTES { vec![MoveObstacle::new(process, "process", why)] } else { Vec::new() })
+    Ok(if bytes > UNMAPPED_BYTES { vec![Blocker::process(process, cause)] } else { Vec::new() })
 }
 
 /// What there is. The job stands still.

@@ -14,7 +14,8 @@ use sys::{Pid, fds, libc, mounts};
 
 use super::table::{self, Line};
 use super::{FileSystem, Level, Member, Mount, MountNamespace, Namespaces, OtherNamespace, Shown, UserNamespace};
-use crate::move_obstacle::MoveObstacle;
+use crate::blocker::Blocker;
+use crate::cause::Cause;
 use crate::parallel;
 use crate::sandbox::{INIT, Inside};
 
@@ -296,7 +297,7 @@ fn add_file_system(
 }
 
 /// What keeps processes in such namespaces here.
-pub(crate) fn obstacles(found: &Namespaces) -> Vec<MoveObstacle> {
+pub(crate) fn obstacles(found: &Namespaces) -> Vec<Blocker> {
     let mut reasons = Vec::new();
     for namespace in &found.mounts {
         let process = found.members.iter().find(|member| member.mounts == namespace.inode);
@@ -307,12 +308,9 @@ pub(crate) fn obstacles(found: &Namespaces) -> Vec<MoveObstacle> {
                 continue;
             }
             let place = String::from_utf8_lossy(&mount.place);
-            let why = format!(
-                "only it has the {} file system there ({}); mount that on both nodes before the job starts",
-                system.kind,
-                String::from_utf8_lossy(&system.source)
-            );
-            reasons.push(MoveObstacle::new(process, format!("mount {place}"), why));
+            let device = String::from_utf8_lossy(&system.source).into_owned();
+            let cause = Cause::PrivateMount { kind: system.kind.clone(), device };
+            reasons.push(Blocker::new(process, format!("mount {place}"), cause));
         }
     }
     reasons

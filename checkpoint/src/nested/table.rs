@@ -9,6 +9,7 @@ use serde_bytes::ByteBuf;
 use sys::mounts::Attributes;
 
 use super::{Mount, Sharing, Shown};
+use crate::mounts::unescape;
 
 /// A line.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,26 +61,6 @@ fn line(text: &[u8]) -> Option<Line> {
         source: unescape(words.get(end + 2)?),
         options: unescape(words.get(end + 3)?),
     })
-}
-
-/// Spaces and the like are octal numbers behind a backslash.
-fn unescape(word: &[u8]) -> Vec<u8> {
-    let mut text = Vec::with_capacity(word.len());
-    let mut at = 0;
-    while let Some(&byte) = word.get(at) {
-        let digits = word.get(at + 1..at + 4).filter(|_| byte == b'\\').and_then(|d| std::str::from_utf8(d).ok());
-        match digits.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
-            Some(meant) => {
-                text.push(meant);
-                at += 4;
-            }
-            None => {
-                text.push(byte);
-                at += 1;
-            }
-        }
-    }
-    text
 }
 
 fn attributes(options: &[u8]) -> Attributes {

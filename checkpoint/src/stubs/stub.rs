@@ -12,6 +12,7 @@ use sys::ptrace::Seized;
 use sys::tape::{Results, Tape};
 
 use super::{BIRTH, FIRST, Stub, clone, overlaps, step};
+use crate::cause::Cause;
 use crate::error::{Error, Result};
 use crate::memory::{Area, REGION_AT};
 use crate::robust;
@@ -130,9 +131,7 @@ impl Stub {
         let taken: Vec<(u64, u64)> = taken.collect();
         let mut places = (1..1 << 16).map(|index| REGION_AT + index * STEP + STEP / 2);
         let is_free = |place: &u64| !taken.iter().any(|span| overlaps((*place, place + ROOM), *span));
-        places
-            .find(is_free)
-            .ok_or_else(|| Error::Refused(format!("process {} leaves no room for a vdso", self.process)))
+        places.find(is_free).ok_or_else(|| Error::rejected(self.process, Cause::AddressSpaceFull))
     }
 
     /// Takes leave of everything inherited, but perhaps memory.
@@ -181,7 +180,7 @@ impl Stub {
                 Err(error) => return Err(Error::process(self.process, "moving our pages out of the way", error)),
             }
         }
-        Err(Error::Refused(format!("process {} leaves no room for a page of ours", self.process)))
+        Err(Error::rejected(self.process, Cause::AddressSpaceFull))
     }
 
     pub(super) fn kill(mut self) {

@@ -14,11 +14,13 @@ use sys::{Pid, fds, libc, tty};
 
 use super::content::Pair;
 use super::{LiveTerminal, MAKER, TerminalEnd, TerminalImage, quiet};
+use crate::cause::{Cause, ProcessAttribute};
 use crate::descriptors::Tapes;
 use crate::descriptors::image::{Kind, OpenFile, TerminalFile, TreeDescriptors};
 use crate::descriptors::namespace::enter_kinds;
 use crate::error::{Error, Result};
 use crate::image::{ProcessImage, ProcessState};
+use crate::sandbox::INIT;
 use crate::stubs::Stubs;
 
 /// The terminals of a tree under construction.
@@ -71,9 +73,7 @@ impl Terminals {
         match number {
             None => Ok(last),
             Some(number) if self.masters.contains_key(&number) => Ok(number),
-            Some(number) => {
-                Err(Error::Refused(format!("terminal {number} can't be made: its /dev/pts has it already")))
-            }
+            Some(number) => Err(Error::rejected(INIT, Cause::TerminalNumberTaken { number })),
         }
     }
 
@@ -236,7 +236,7 @@ fn check(image: &ProcessImage, stubs: &mut Stubs) -> Result<()> {
         let opened = open_controlling(process, libc::O_RDWR, stubs)?;
         return ask(process, stubs, &opened, &[libc::TIOCNOTTY.into(), 0.into()], "giving up its terminal");
     }
-    Err(Error::Image(format!("process {process} changed its controlling terminal while it was copied; try again")))
+    Err(Error::rejected(process, Cause::ChangedDuringCopy { attribute: ProcessAttribute::ControllingTerminal }))
 }
 
 /// Has a process open its controlling terminal.

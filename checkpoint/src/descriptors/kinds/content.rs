@@ -19,6 +19,7 @@ use super::super::namespace;
 use super::super::scan::Seen;
 use super::removed::{DELETED, for_a_moment, nearest_directory};
 use super::{Dumping, Handler, Problem, View, index32, locks};
+use crate::cause::{Cause, UnsupportedMemory};
 use crate::sparse;
 
 /// A file without a name.
@@ -31,8 +32,8 @@ fn memfd_name(link: &[u8]) -> Option<&[u8]> {
     link.strip_prefix(b"/memfd:")?.strip_suffix(DELETED)
 }
 
-fn obstacle(seen: &Seen) -> Option<String> {
-    seen.link.starts_with(b"/secretmem").then(|| "secret memory (memfd_secret), which nobody else can read".into())
+fn obstacle(seen: &Seen) -> Option<Cause> {
+    seen.link.starts_with(b"/secretmem").then_some(Cause::Memory(UnsupportedMemory::Secret))
 }
 
 impl Handler for Nameless {
@@ -44,12 +45,12 @@ impl Handler for Nameless {
             && (seen.status.is_some_and(|status| status.links == 0) || !has_this_path(seen))
     }
 
-    fn obstacle(&self, seen: &Seen, _: &View<'_>) -> io::Result<Option<String>> {
+    fn obstacle(&self, seen: &Seen, _: &View<'_>) -> io::Result<Option<Cause>> {
         Ok(obstacle(seen))
     }
 
     fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
-        let status = seen.status.ok_or_else(|| Problem::Stays("a file without status".into()))?;
+        let status = seen.status.ok_or(Problem::Blocked(Cause::DescriptorChanged))?;
         let identity = (status.device, status.inode);
         let content = match dump.contents.get(&identity) {
             Some(&content) => content,
@@ -79,14 +80,11 @@ fn content(seen: &Seen, dump: &Dumping<'_>) -> Result<ContentImage, Problem> {
     let device = fds::device_numbers(status.device);
     let carried = |object: &&crate::memory::SharedObject| (object.device, object.inode) == (device, status.inode);
     let in_memory_image = dump.layout.objects.iter().any(|object| carried(&object));
-    if let Some(reason) = obstacle(seen) {
-        return Err(Problem::Stays(reason));
+    if let Some(cause) = obstacle(seen) {
+        return Err(Problem::Blocked(cause));
     }
     if !in_memory_image && status.allocated > MOST_BYTES {
-        return Err(Problem::Stays(format!(
-            "{} was deleted or has grown since the move began; try again",
-            seen.shown()
-        )));
+        return Err(Problem::Blocked(Cause::DeletedDuringCopy { path: seen.path() }));
     }
     let mut image = describe(file, &seen.link)?;
     image.in_memory_image = in_memory_image;

@@ -17,6 +17,7 @@ use sys::libc;
 use super::super::image::CorkedImage;
 use super::Problem;
 use super::datagrams::{SOL_UDP, Senders, write_address};
+use crate::cause::Cause;
 
 /// `UDP_CORK`, `UDP_SEGMENT` (linux/udp.h)
 const UDP_CORK: i32 = 1;
@@ -26,21 +27,18 @@ const UDP_HEADER_LEN: usize = 8;
 const ROOM: i32 = 1 << 20;
 
 /// What keeps a socket with such a datagram here: a kernel that doesn't let us catch it.
-pub(super) fn obstacle(fd: BorrowedFd<'_>) -> io::Result<Option<String>> {
+pub(super) fn obstacle(fd: BorrowedFd<'_>) -> io::Result<Option<Cause>> {
     let is_udp = sockets::int_option(fd, libc::SOL_SOCKET, libc::SO_PROTOCOL)? == libc::IPPROTO_UDP;
     if !is_udp || sockets::memory_unread(fd)? == 0 {
         return Ok(None);
     }
     // With another socket: this one may be sending.
     let other = sockets::socket(libc::AF_INET, libc::SOCK_DGRAM, 0)?;
-    Ok(intercept(other.as_fd(), || Ok(())).err().map(|error| reason(&error)))
+    Ok(intercept(other.as_fd(), || Ok(())).err().map(|error| cause(&error)))
 }
 
-fn reason(error: &io::Error) -> String {
-    format!(
-        "UDP socket with the first part of a datagram (MSG_MORE, UDP_CORK), which the kernel doesn't let us read (bpf: {error}); \
-         have the program send the rest first"
-    )
+fn cause(error: &io::Error) -> Cause {
+    Cause::CorkedDatagram { error: error.to_string() }
 }
 
 /// Reads the datagram that a socket has begun, and leaves it there.
@@ -53,7 +51,7 @@ pub(super) fn take(fd: BorrowedFd<'_>, domain: i32) -> Result<Option<CorkedImage
         sockets::set_int_option(fd, SOL_UDP, UDP_CORK, 0)?;
         sockets::set_int_option(fd, SOL_UDP, UDP_CORK, cork)
     };
-    let Some(caught) = intercept(fd, push).map_err(|error| Problem::Stays(reason(&error)))? else {
+    let Some(caught) = intercept(fd, push).map_err(|error| Problem::Blocked(cause(&error)))? else {
         return Ok(None);
     };
     let image = read(&caught).ok_or_else(|| io::Error::other("what the socket had begun to send is no datagram"))?;

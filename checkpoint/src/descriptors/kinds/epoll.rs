@@ -12,6 +12,7 @@ use sys::numbers::NumberMap;
 use super::super::image::{EpollWatch, Kind};
 use super::super::scan::{Scan, Seen, is_gone};
 use super::{Dumping, Handler, Problem, View, index32};
+use crate::cause::Cause;
 
 /// An epoll instance.
 pub(in super::super) struct Epoll;
@@ -119,7 +120,7 @@ impl Handler for Epoll {
         seen.is_anonymous("eventpoll")
     }
 
-    fn obstacle(&self, _: &Seen, _: &View<'_>) -> io::Result<Option<String>> {
+    fn obstacle(&self, _: &Seen, _: &View<'_>) -> io::Result<Option<Cause>> {
         Ok(None)
     }
 

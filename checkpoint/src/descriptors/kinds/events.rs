@@ -10,6 +10,7 @@ use sys::libc;
 use super::super::image::{Kind, TimerImage};
 use super::super::scan::{FdInfo, Seen};
 use super::{Dumping, Handler, Problem, View};
+use crate::cause::Cause;
 
 fn incomplete(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the kernel doesn't tell the state of {what}"))
@@ -23,7 +24,7 @@ impl Handler for Event {
         seen.is_anonymous("eventfd")
     }
 
-    fn obstacle(&self, _: &Seen, _: &View<'_>) -> io::Result<Option<String>> {
+    fn obstacle(&self, _: &Seen, _: &View<'_>) -> io::Result<Option<Cause>> {
         Ok(None)
     }
 
@@ -46,7 +47,7 @@ impl Handler for Timer {
         seen.is_anonymous("timerfd")
     }
 
-    fn obstacle(&self, _: &Seen, _: &View<'_>) -> io::Result<Option<String>> {
+    fn obstacle(&self, _: &Seen, _: &View<'_>) -> io::Result<Option<Cause>> {
         Ok(None)
     }
 
@@ -152,7 +153,7 @@ impl Handler for Signal {
         seen.is_anonymous("signalfd")
     }
 
-    fn obstacle(&self, _: &Seen, _: &View<'_>) -> io::Result<Option<String>> {
+    fn obstacle(&self, _: &Seen, _: &View<'_>) -> io::Result<Option<Cause>> {
         Ok(None)
     }
 

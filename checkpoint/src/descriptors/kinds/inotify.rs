@@ -12,6 +12,7 @@ use super::super::image::{InotifyWatch, Kind};
 use super::super::namespace;
 use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View};
+use crate::cause::Cause;
 
 /// inotify.
 pub(in super::super) struct Inotify;
@@ -87,7 +88,7 @@ fn watches(seen: &Seen, view: &View<'_>) -> Result<Vec<InotifyWatch>, Problem> {
     let info = seen.info()?;
     let mut watches = Vec::new();
     for text in info.values("inotify ") {
-        let stays = || Problem::Stays("inotify watch of a file that has no path any more".into());
+        let stays = || Problem::Blocked(Cause::InotifyWatchWithoutPath);
         let line = parse(text).ok_or_else(stays)?;
         let (path, file) = match path_of(&line, view)? {
             Some(path) => (path, None),
@@ -113,24 +114,23 @@ impl Handler for Inotify {
         seen.is_anonymous("inotify")
     }
 
-    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<String>> {
+    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
         // What the kernel has told can't be told again: nobody but the kernel writes there.
         let waiting = fds::bytes_waiting(seen.file()?.as_fd())?;
         if waiting > 0 {
-            return Ok(Some(format!(
-                "inotify with {waiting} bytes of events that the program hasn't read; once it has, it can move"
-            )));
+            return Ok(Some(Cause::InotifyEventsUnread { bytes: waiting }));
         }
         match watches(seen, view) {
             Ok(_) => Ok(None),
-            Err(Problem::Stays(reason)) => Ok(Some(reason)),
+            Err(Problem::Blocked(cause)) => Ok(Some(cause)),
             Err(Problem::System(error)) => Err(error),
         }
     }
 
     fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
-        if fds::bytes_waiting(seen.file()?.as_fd())? > 0 {
-            return Err(Problem::Stays("inotify events that the program hasn't read yet; try again".into()));
+        let bytes = fds::bytes_waiting(seen.file()?.as_fd())?;
+        if bytes > 0 {
+            return Err(Problem::Blocked(Cause::InotifyEventsUnread { bytes }));
         }
         Ok(Kind::Inotify { watches: watches(seen, dump.view)? })
     }

@@ -19,6 +19,7 @@ use super::super::namespace;
 use super::super::scan::Seen;
 use super::removed::{DELETED, nearest_directory};
 use super::{Dumping, Handler, Problem, View, locks};
+use crate::cause::Cause;
 
 /// A file with another name than the one it was opened by.
 pub(in super::super) struct Linked;
@@ -38,19 +39,15 @@ impl Handler for Linked {
         has_only_another_name(seen)
     }
 
-    fn obstacle(&self, _: &Seen, _: &View<'_>) -> io::Result<Option<String>> {
+    fn obstacle(&self, _: &Seen, _: &View<'_>) -> io::Result<Option<Cause>> {
         Ok(None)
     }
 
     fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
         let status = fds::status(seen.file()?.as_fd())?;
         let old = seen.link.strip_suffix(DELETED).unwrap_or(&seen.link);
-        let name = give_name(seen, Path::new(OsStr::from_bytes(old)), dump.view.job.init).map_err(|error| {
-            Problem::Stays(format!(
-                "{}, which has another name, can't get one more for the move: {error}",
-                seen.shown()
-            ))
-        })?;
+        let name = give_name(seen, Path::new(OsStr::from_bytes(old)), dump.view.job.init)
+            .map_err(|error| Problem::Blocked(Cause::LinkFailed { path: seen.path(), error: error.to_string() }))?;
         let info = seen.info()?;
         Ok(Kind::Path(PathImage {
             path: ByteBuf::from(name.as_os_str().as_bytes()),

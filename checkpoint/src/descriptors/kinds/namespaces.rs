@@ -8,6 +8,7 @@ use super::super::image::{Kind, NamespaceFile};
 use super::super::namespace::KINDS;
 use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View};
+use crate::cause::Cause;
 
 /// A file of `/proc/PID/ns`.
 pub(in super::super) struct Namespace;
@@ -37,20 +38,17 @@ impl Handler for Namespace {
         name(seen).is_some()
     }
 
-    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<String>> {
+    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
         let name = name(seen).unwrap_or_default();
         Ok(match whose(seen, name, view)? {
             Some(_) => None,
-            None => Some(format!(
-                "namespace {}, in which no process of the job is; have the program close it",
-                seen.shown()
-            )),
+            None => Some(Cause::UnusedNamespace { name: seen.shown() }),
         })
     }
 
     fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
-        if let Some(reason) = self.obstacle(seen, dump.view)? {
-            return Err(Problem::Stays(reason));
+        if let Some(cause) = self.obstacle(seen, dump.view)? {
+            return Err(Problem::Blocked(cause));
         }
         let name = name(seen).unwrap_or_default();
         let inode = whose(seen, name, dump.view)?.unwrap_or_default();

@@ -1,42 +1,39 @@
-//! Everything that stays, with its name and what would help.
+//! Descriptors that can't be migrated, by name.
 
 use std::io;
 
 use super::super::image::Kind;
 use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View};
+use crate::cause::Cause;
 
 /// Anything that no other handler knows.
 pub(super) struct Other;
 
-/// (name of the anonymous inode, what it is and what would help)
+/// (name of the anonymous inode, what it is)
 const KNOWN: &[(&str, &str)] = &[
-    ("io_uring", "io_uring; start the program with io_uring off (most fall back to epoll)"),
-    ("userfaultfd", "userfaultfd; its owner handles page faults of its own"),
-    ("perf_event", "performance counter; stop profiling inside the job"),
-    ("fanotify", "fanotify; stop the watching program"),
-    ("bpf-map", "BPF map; it belongs to this machine's kernel"),
-    ("bpf-prog", "BPF program; it belongs to this machine's kernel"),
-    ("bpf_link", "BPF link; it belongs to this machine's kernel"),
-    ("bpf-link", "BPF link; it belongs to this machine's kernel"),
-    ("btf", "BPF type information; it belongs to this machine's kernel"),
-    ("seccomp notify", "seccomp listener; the program supervises another one"),
-    ("landlock-ruleset", "Landlock rule set under construction"),
-    ("fscontext", "mount under construction"),
+    ("userfaultfd", "userfaultfd"),
+    ("perf_event", "performance counter"),
+    ("fanotify", "fanotify group"),
+    ("bpf-map", "BPF map"),
+    ("bpf-prog", "BPF program"),
+    ("bpf_link", "BPF link"),
+    ("bpf-link", "BPF link"),
+    ("btf", "BPF type information"),
+    ("seccomp notify", "seccomp listener"),
+    ("landlock-ruleset", "Landlock ruleset"),
+    ("fscontext", "file system context (fsopen)"),
     ("kvm-vm", "KVM virtual machine"),
-    ("kvm-vcpu", "KVM virtual processor"),
+    ("kvm-vcpu", "KVM virtual CPU"),
 ];
 
-fn reason(seen: &Seen) -> String {
-    for (name, reason) in KNOWN {
-        if seen.is_anonymous(name) {
-            return (*reason).to_owned();
-        }
+fn cause(seen: &Seen) -> Cause {
+    if seen.is_anonymous("io_uring") {
+        return Cause::IoUring;
     }
-    if let Some(kind) = seen.link.strip_prefix(b"anon_inode:") {
-        return format!("{}; this kind can't be moved", String::from_utf8_lossy(kind));
-    }
-    format!("{}; this kind can't be moved", seen.shown())
+    let known = KNOWN.iter().find(|(name, _)| seen.is_anonymous(name)).map(|(_, kind)| (*kind).to_owned());
+    let anonymous = || seen.link.strip_prefix(b"anon_inode:").map(|kind| String::from_utf8_lossy(kind).into_owned());
+    Cause::UnsupportedDescriptor { kind: known.or_else(anonymous).unwrap_or_else(|| seen.shown()) }
 }
 
 impl Handler for Other {
@@ -44,11 +41,11 @@ impl Handler for Other {
         true
     }
 
-    fn obstacle(&self, seen: &Seen, _: &View<'_>) -> io::Result<Option<String>> {
-        Ok(Some(reason(seen)))
+    fn obstacle(&self, seen: &Seen, _: &View<'_>) -> io::Result<Option<Cause>> {
+        Ok(Some(cause(seen)))
     }
 
     fn dump(&self, seen: &Seen, _: usize, _: &mut Dumping<'_>) -> Result<Kind, Problem> {
-        Err(Problem::Stays(reason(seen)))
+        Err(Problem::Blocked(cause(seen)))
     }
 }

@@ -20,6 +20,7 @@ use super::super::scan::Seen;
 use super::super::{Tapes, namespace};
 use super::packet::{self, SOL_PACKET};
 use super::{Problem, View, index32};
+use crate::cause::Cause;
 
 /// The status of a slot that is the kernel's, and of one that is the program's.
 const FREE: u32 = libc::TP_STATUS_KERNEL;
@@ -47,7 +48,6 @@ impl PacketRing {
 
 /// The ring of a packet socket in the network of `member`, if it has one, without what is in it.
 pub(super) fn find(seen: &Seen, member: Pid, view: &View<'_>) -> Result<Option<PacketRing>, Problem> {
-    let stays = |why: &str| Err(Problem::Stays(format!("packet socket with a ring {why}")));
     if !packet::has_ring(seen.file()?.as_fd()) {
         return Ok(None);
     }
@@ -55,15 +55,15 @@ pub(super) fn find(seen: &Seen, member: Pid, view: &View<'_>) -> Result<Option<P
     let diag = namespace::visit(member, libc::CLONE_NEWNET, diag::open)?;
     let request = match diag::packet_rings(&diag, inode)? {
         (Some(receiving), None) => receiving,
-        (None, None) => return stays("that this kernel doesn't describe; run: modprobe af_packet_diag"),
-        (_, Some(_)) => return stays("for sending, whose position the kernel tells nobody; close it"),
+        (None, None) => return Err(Problem::Blocked(Cause::PacketDiagMissing)),
+        (_, Some(_)) => return Err(Problem::Blocked(Cause::PacketTransmitRing)),
     };
     let mut ring = PacketRing { request, next: 0, unread: Vec::new(), mappings: Vec::new() };
     for process in view.job.processes {
         let all = vm::maps(process.pid).unwrap_or_default();
         for mapping in all.iter().filter(|mapping| mapping.inode == inode && mapping.name.starts_with(b"socket:")) {
             if mapping.end - mapping.start != ring.bytes() as u64 {
-                return stays("of which only a part is mapped; close it");
+                return Err(Problem::Blocked(Cause::PacketRingPartlyMapped));
             }
             ring.mappings.push(RingMapping { process: process.process, start: mapping.start, writable: mapping.write });
         }
@@ -83,7 +83,7 @@ pub(super) fn dump(fd: BorrowedFd<'_>, ring: PacketRing) -> Result<PacketRing, P
             now => before = now,
         }
     }
-    Err(Problem::Stays("packet socket whose ring is being written to; try again".into()))
+    Err(Problem::Blocked(Cause::PacketRingBusy))
 }
 
 /// Gives a new socket its ring. It takes no packets until [`open`]. Other packet sockets must not be bound yet, or they see ours.

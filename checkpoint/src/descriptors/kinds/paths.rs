@@ -16,6 +16,7 @@ use sys::proc::Proc;
 use super::super::image::{Kind, PathImage, PathKind};
 use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View, locks};
+use crate::cause::Cause;
 use crate::sandbox::INIT;
 
 /// An O_PATH descriptor.
@@ -30,13 +31,13 @@ impl Handler for Named {
             && seen.info().is_ok_and(|info| info.flags & libc::O_PATH != 0)
     }
 
-    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<String>> {
+    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
         moved_away(seen, view)
     }
 
     fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
-        if let Some(reason) = moved_away(seen, dump.view)? {
-            return Err(Problem::Stays(reason));
+        if let Some(cause) = moved_away(seen, dump.view)? {
+            return Err(Problem::Blocked(cause));
         }
         Ok(Kind::Path(PathImage {
             path: ByteBuf::from(path_of(seen, dump.view).unwrap_or_else(|| seen.link.clone())),
@@ -90,32 +91,32 @@ fn path_of(seen: &Seen, view: &View<'_>) -> Option<Vec<u8>> {
     view.path_to(&seen.link, |there| (there.device, there.inode) == (status.device, status.inode))
 }
 
-fn moved_away(seen: &Seen, view: &View<'_>) -> io::Result<Option<String>> {
+fn moved_away(seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
     if seen.status.is_none() || path_of(seen, view).is_some() {
         return Ok(None);
     }
     match view.status_of(&seen.link) {
         Ok(_) => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Ok(Some(format!("{} is not there any more under this path", seen.shown())));
+            return Ok(Some(Cause::PathGone { path: seen.path() }));
         }
         Err(error) => return Err(error),
     }
-    Ok(Some(format!("its path {} leads to another file by now; let the program open it again", seen.shown())))
+    Ok(Some(Cause::PathReplaced { path: seen.path() }))
 }
 
-fn obstacle(seen: &Seen, view: &View<'_>) -> io::Result<Option<String>> {
+fn obstacle(seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
     let Some(status) = seen.status else { return Ok(None) };
     match status.file_type() {
         libc::S_IFCHR if is_terminal(&status) => {
-            return Ok(Some(format!("terminal {}; run the program without one", seen.shown())));
+            return Ok(Some(Cause::ForeignTerminal { path: seen.path() }));
         }
         libc::S_IFCHR if !STATELESS.contains(&fds::device_numbers(status.special)) => {
-            return Ok(Some(format!("device {}; it belongs to this machine", seen.shown())));
+            return Ok(Some(Cause::Device { path: seen.path() }));
         }
-        libc::S_IFBLK => return Ok(Some(format!("disk {}; it belongs to this machine", seen.shown()))),
+        libc::S_IFBLK => return Ok(Some(Cause::Disk { path: seen.path() })),
         libc::S_IFREG | libc::S_IFDIR | libc::S_IFCHR => {}
-        _ => return Ok(Some(format!("{}; this kind can't be moved", seen.shown()))),
+        _ => return Ok(Some(Cause::UnsupportedDescriptor { kind: seen.shown() })),
     }
     if is_generated(seen)? {
         return Ok(None);
@@ -128,15 +129,15 @@ impl Handler for Path {
         seen.link.starts_with(b"/") && seen.status.is_some()
     }
 
-    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<String>> {
+    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
         obstacle(seen, view)
     }
 
     fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
-        if let Some(reason) = obstacle(seen, dump.view)? {
-            return Err(Problem::Stays(reason));
+        if let Some(cause) = obstacle(seen, dump.view)? {
+            return Err(Problem::Blocked(cause));
         }
-        let status = seen.status.ok_or_else(|| Problem::Stays("a file without status".into()))?;
+        let status = seen.status.ok_or(Problem::Blocked(Cause::DescriptorChanged))?;
         let what = match status.file_type() {
             _ if is_generated(seen)? => PathKind::Generated,
             libc::S_IFREG => PathKind::Regular { size: status.size },

@@ -7,6 +7,7 @@ use sys::Pid;
 use super::super::image::Kind;
 use super::super::scan::{Seen, is_gone};
 use super::{Dumping, Handler, Problem, View};
+use crate::cause::Cause;
 
 /// A pidfd.
 pub(in super::super) struct Process;
@@ -23,18 +24,18 @@ impl Handler for Process {
         seen.is_anonymous("pidfd") || seen.link.starts_with(b"pidfd:[")
     }
 
-    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<String>> {
+    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
         let Some(pid) = Process::target(seen)? else { return Ok(None) };
         Ok(if number_in_job(pid, view)?.is_none() {
-            Some(format!("pidfd of process {pid}, which is outside the job; have the program close it"))
+            Some(Cause::PidfdOutside { host_pid: pid.as_raw() })
         } else {
             None
         })
     }
 
     fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
-        if let Some(reason) = self.obstacle(seen, dump.view)? {
-            return Err(Problem::Stays(reason));
+        if let Some(cause) = self.obstacle(seen, dump.view)? {
+            return Err(Problem::Blocked(cause));
         }
         const PIDFD_THREAD: i32 = sys::libc::O_EXCL;
         let is_of_thread = seen.info()?.flags & PIDFD_THREAD != 0;

@@ -17,6 +17,7 @@ use sys::libc;
 use super::super::image::{Kind, PipeEnd, PipeImage};
 use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View, index32, removed};
+use crate::cause::Cause;
 
 /// A pipe or FIFO.
 pub(in super::super) struct Pipe;
@@ -33,9 +34,9 @@ fn can_write(flags: i32) -> bool {
     flags & libc::O_ACCMODE != libc::O_RDONLY
 }
 
-fn obstacle(seen: &Seen, view: &View<'_>) -> io::Result<Option<String>> {
+fn obstacle(seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
     if seen.link.starts_with(b"/") && seen.info()?.value("lock:").is_some() {
-        return Ok(Some(format!("FIFO {} with a lock; have the program lock a file instead", seen.shown())));
+        return Ok(Some(Cause::LockedFifo { path: seen.path() }));
     }
     let (mut readers, mut writers) = (false, false);
     for other in view.scan.files.iter().filter(|other| identity(other) == identity(seen)) {
@@ -48,16 +49,10 @@ fn obstacle(seen: &Seen, view: &View<'_>) -> io::Result<Option<String>> {
     }
     let file = seen.file()?.as_fd();
     if !readers && fds::readiness(file, libc::POLLOUT)? & libc::POLLERR == 0 {
-        return Ok(Some(format!(
-            "{} whose reading end is outside the job; run both programs in one job",
-            seen.shown()
-        )));
+        return Ok(Some(Cause::PipeReaderOutside { name: seen.shown() }));
     }
     if !writers && fds::readiness(file, libc::POLLIN)? & libc::POLLHUP == 0 && !awaits_writer(seen)? {
-        return Ok(Some(format!(
-            "{} whose writing end is outside the job; run both programs in one job",
-            seen.shown()
-        )));
+        return Ok(Some(Cause::PipeWriterOutside { name: seen.shown() }));
     }
     Ok(None)
 }
@@ -77,17 +72,17 @@ impl Handler for Pipe {
         seen.file_type() == libc::S_IFIFO
     }
 
-    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<String>> {
+    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
         obstacle(seen, view)
     }
 
     fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
-        let identity = identity(seen).ok_or_else(|| Problem::Stays("a pipe without status".into()))?;
+        let identity = identity(seen).ok_or(Problem::Blocked(Cause::DescriptorChanged))?;
         if let Some(&pipe) = dump.pipes.get(&identity) {
             return Ok(Kind::Pipe(PipeEnd { pipe }));
         }
-        if let Some(reason) = obstacle(seen, dump.view)? {
-            return Err(Problem::Stays(reason));
+        if let Some(cause) = obstacle(seen, dump.view)? {
+            return Err(Problem::Blocked(cause));
         }
         let image = pipe(seen, identity, dump)?;
         let pipe = index32(dump.image.pipes.len());

@@ -20,6 +20,7 @@ use super::super::scan::Seen;
 use super::super::{Job, Tapes};
 use super::removed::DELETED;
 use super::{Dumping, Handler, Problem, View, index32, paths};
+use crate::cause::Cause;
 
 /// An open queue.
 pub(in super::super) struct Queue;
@@ -36,24 +37,20 @@ impl Handler for Queue {
         is_queue(seen).unwrap_or(false)
     }
 
-    fn obstacle(&self, seen: &Seen, _: &View<'_>) -> io::Result<Option<String>> {
+    fn obstacle(&self, seen: &Seen, _: &View<'_>) -> io::Result<Option<Cause>> {
         let queue = seen.file()?.as_fd();
         Ok(match mqueue::notification(queue)? {
-            Some((libc::SIGEV_THREAD, ..)) => Some(format!(
-                "message queue {}, which is to start a thread (mq_notify with SIGEV_THREAD); have the program take that back",
-                seen.shown()
-            )),
-            Some(_) if mqueue::attributes(queue)?.waiting > 0 => Some(format!(
-                "message queue {} with messages and somebody to be told of the next (mq_notify); try again",
-                seen.shown()
-            )),
+            Some((libc::SIGEV_THREAD, ..)) => Some(Cause::QueueThreadNotification { name: seen.shown() }),
+            Some(_) if mqueue::attributes(queue)?.waiting > 0 => {
+                Some(Cause::QueueNotificationPending { name: seen.shown() })
+            }
             _ => None,
         })
     }
 
     fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
-        if let Some(reason) = self.obstacle(seen, dump.view)? {
-            return Err(Problem::Stays(reason));
+        if let Some(cause) = self.obstacle(seen, dump.view)? {
+            return Err(Problem::Blocked(cause));
         }
         let queue = seen.file()?.as_fd();
         let status = fds::status(queue)?;

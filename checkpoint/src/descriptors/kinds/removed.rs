@@ -19,14 +19,15 @@ use super::super::image::{Kind, RemovedFile, RemovedImage, RemovedKind};
 pub(crate) use super::super::scan::DELETED;
 use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View, index32, paths};
+use crate::cause::Cause;
 
 /// A removed node.
 pub(in super::super) struct Removed;
 
-fn obstacle(seen: &Seen) -> Option<String> {
+fn obstacle(seen: &Seen) -> Option<Cause> {
     let device = fds::device_numbers(seen.status?.special);
     let is_own = seen.file_type() == libc::S_IFCHR && !paths::STATELESS.contains(&device);
-    is_own.then(|| format!("device {}; it belongs to this machine", seen.shown()))
+    is_own.then(|| Cause::Device { path: seen.path() })
 }
 
 impl Handler for Removed {
@@ -41,13 +42,13 @@ impl Handler for Removed {
             }
     }
 
-    fn obstacle(&self, seen: &Seen, _: &View<'_>) -> io::Result<Option<String>> {
+    fn obstacle(&self, seen: &Seen, _: &View<'_>) -> io::Result<Option<Cause>> {
         Ok(obstacle(seen))
     }
 
     fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
-        if let Some(reason) = obstacle(seen) {
-            return Err(Problem::Stays(reason));
+        if let Some(cause) = obstacle(seen) {
+            return Err(Problem::Blocked(cause));
         }
         let removed = add(&mut dump.image.removed, seen.file()?, &seen.link)?;
         Ok(Kind::Removed(RemovedFile { removed, offset: seen.info()?.position }))

@@ -15,6 +15,7 @@ use sys::{Pid, libc};
 use super::super::image::{Kind, OpenFile, SocketImage, SocketOption};
 use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View, corked, datagrams, memberships, packet, packet_ring, portless};
+use crate::cause::Cause;
 
 /// A netlink or datagram socket.
 pub(in super::super) struct Native;
@@ -214,16 +215,14 @@ fn kind(seen: &Seen) -> io::Result<i32> {
 }
 
 /// What a family and type are called, and whether a socket of it can be made anew.
-fn judge(domain: i32, kind: i32) -> Result<(), String> {
+fn judge(domain: i32, kind: i32) -> Result<(), Cause> {
     match (domain, kind) {
         (libc::AF_NETLINK | libc::AF_PACKET, _)
         | (libc::AF_INET | libc::AF_INET6, libc::SOCK_DGRAM | libc::SOCK_RAW) => Ok(()),
-        (libc::AF_INET | libc::AF_INET6, libc::SOCK_STREAM) => {
-            Err("TCP socket that isn't the shim's; it was made before the job started".into())
-        }
-        (libc::AF_ALG, _) => Err("AF_ALG socket; let the program do its cryptography itself".into()),
-        (libc::AF_VSOCK, _) => Err("AF_VSOCK socket; it belongs to this machine's hypervisor".into()),
-        _ => Err(format!("socket of family {domain}; this kind can't be moved")),
+        (libc::AF_INET | libc::AF_INET6, libc::SOCK_STREAM) => Err(Cause::KernelTcpSocket),
+        (libc::AF_ALG, _) => Err(Cause::UnsupportedDescriptor { kind: "AF_ALG socket".into() }),
+        (libc::AF_VSOCK, _) => Err(Cause::UnsupportedDescriptor { kind: "AF_VSOCK socket".into() }),
+        _ => Err(Cause::UnsupportedDescriptor { kind: format!("socket of family {domain}") }),
     }
 }
 
@@ -237,9 +236,7 @@ fn network(seen: &Seen, view: &View<'_>) -> Result<(u64, Pid), Problem> {
     let jobs = sys::proc::namespace(view.job.init, "net")?;
     let known = networks.iter().copied().find(|(known, _)| *known == inode);
     let known = known.or_else(|| (inode == jobs).then_some((0, view.job.init)));
-    known.ok_or_else(|| {
-        Problem::Stays("socket of a network in which no process of the job is; have the program close it".into())
-    })
+    known.ok_or(Problem::Blocked(Cause::SocketInUnusedNetwork))
 }
 
 impl Handler for Native {
@@ -247,29 +244,27 @@ impl Handler for Native {
         seen.socket().is_some()
     }
 
-    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<String>> {
+    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
         let domain = domain(seen)?;
         match network(seen, view).and_then(|(_, member)| packet_ring::find(seen, member, view)) {
             Ok(_) => {}
-            Err(Problem::Stays(why)) => return Ok(Some(why)),
+            Err(Problem::Blocked(cause)) => return Ok(Some(cause)),
             Err(Problem::System(error)) => return Err(error),
         }
         match judge(domain, kind(seen)?) {
-            Ok(()) if sockets::filter(seen.file()?.as_fd()).is_err() => Ok(Some(
-                "socket with an eBPF program as its filter, which belongs to this machine's kernel; detach it".into(),
-            )),
+            Ok(()) if sockets::filter(seen.file()?.as_fd()).is_err() => Ok(Some(Cause::EbpfSocketFilter)),
             Ok(()) if domain == libc::AF_PACKET => Ok(None),
             Ok(()) => corked::obstacle(seen.file()?.as_fd()),
-            Err(why) => Ok(Some(why)),
+            Err(cause) => Ok(Some(cause)),
         }
     }
 
     fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
         let (domain, kind) = (domain(seen)?, kind(seen)?);
-        judge(domain, kind).map_err(Problem::Stays)?;
+        judge(domain, kind).map_err(Problem::Blocked)?;
         let fd = seen.file()?.as_fd();
         if domain == libc::AF_NETLINK && fds::readiness(fd, libc::POLLIN)? & libc::POLLIN != 0 {
-            return Err(Problem::Stays("netlink answer that the program hasn't read yet; try again".into()));
+            return Err(Problem::Blocked(Cause::NetlinkResponseUnread));
         }
         let local = sockets::local_address(fd)?;
         let (network, member) = network(seen, dump.view)?;

@@ -8,6 +8,7 @@ use sys::{fds, libc, tty};
 use super::super::image::{Kind, TerminalFile};
 use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View, index32};
+use crate::cause::Cause;
 use crate::terminals::content::Pair;
 use crate::terminals::{self, LiveTerminal, TerminalEnd, TerminalImage, Waiting};
 
@@ -52,30 +53,29 @@ impl Handler for Terminal {
         end(seen).is_some()
     }
 
-    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<String>> {
-        let stays = |why: &str| Ok(Some(format!("terminal {}; {why}", seen.shown())));
-        let foreign = "run the program without one, or with one of its own";
+    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
+        let foreign = || Ok(Some(Cause::ForeignTerminal { path: seen.path() }));
         let is_own = seen.status.map(|status| status.device) == view.terminals();
         match end(seen) {
             Some(TerminalEnd::Master) if is_own && seen.info()?.flags & libc::O_ACCMODE == libc::O_RDWR => Ok(None),
-            Some(TerminalEnd::Master) if is_own => stays("its master is open for reading or for writing only"),
-            Some(TerminalEnd::Slave) if !is_own => stays(foreign),
+            Some(TerminalEnd::Master) if is_own => Ok(Some(Cause::TerminalMasterOneWay { path: seen.path() })),
+            Some(TerminalEnd::Slave) if !is_own => foreign(),
             Some(TerminalEnd::Slave | TerminalEnd::Controlling) => {
                 // A descriptor is hung up as a whole or not; only a living terminal has a master.
                 if is_hung_up(seen)? || number(seen)?.map_or(Ok(None), |number| master(number, view))?.is_some() {
                     return Ok(None);
                 }
-                stays(foreign)
+                foreign()
             }
-            _ => stays(foreign),
+            _ => foreign(),
         }
     }
 
     fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
-        if let Some(reason) = self.obstacle(seen, dump.view)? {
-            return Err(Problem::Stays(reason));
+        if let Some(cause) = self.obstacle(seen, dump.view)? {
+            return Err(Problem::Blocked(cause));
         }
-        let end = end(seen).ok_or_else(|| Problem::Stays("a terminal without a number".into()))?;
+        let end = end(seen).ok_or(Problem::Blocked(Cause::DescriptorChanged))?;
         let is_live = end == TerminalEnd::Master || !is_hung_up(seen)?;
         let number = match end {
             // What it was opened as leads nowhere any more.
@@ -115,16 +115,15 @@ fn has_slave(wanted: u32, view: &View<'_>) -> io::Result<bool> {
 
 /// What there is to a terminal. It is as before afterwards.
 fn live(master: &Seen, number: u32, view: &View<'_>) -> Result<LiveTerminal, Problem> {
-    let stays = |why: &str| Err(Problem::Stays(format!("terminal {number}, {why}")));
     let master = master.file()?.as_fd();
     let events = fds::readiness(master, libc::POLLPRI)?;
     // To open it only to look, and to close it again, would tell the master that whoever used it has gone.
     if events & libc::POLLHUP == 0 && !has_slave(number, view)? {
-        return stays("which nobody has opened yet; try again");
+        return Err(Problem::Blocked(Cause::TerminalUnopened { number }));
     }
     let packet = tty::is_packet(master)?;
     if packet && events & libc::POLLPRI != 0 {
-        return stays("of which a change of state (TIOCPKT) waits to be read; try again");
+        return Err(Problem::Blocked(Cause::TerminalStatusUnread { number }));
     }
     let locked = tty::is_locked(master)?;
     if locked {
@@ -137,7 +136,7 @@ fn live(master: &Seen, number: u32, view: &View<'_>) -> Result<LiveTerminal, Pro
     let slave = slave?;
     let slave = slave.as_fd();
     if [master, slave].map(tty::line_discipline).into_iter().any(|found| found.ok() != Some(tty::N_TTY)) {
-        return stays("which has another line discipline than terminals have");
+        return Err(Problem::Blocked(Cause::TerminalLineDiscipline { number }));
     }
     let session = tty::session(master).ok().and_then(|leader| view.job.number_of(sys::Pid::from_raw(leader)));
     let node = fds::status(slave)?;

@@ -22,6 +22,7 @@ use super::super::flight::Message;
 use super::super::image::{Kind, SocketFile, Unaccepted, UnixImage, UnixMessage, UnixName, UnixState};
 use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View, sockets as native};
+use crate::cause::{Cause, UnixAddress};
 
 /// States as sock_diag shows them.
 const LISTENING: u8 = 10;
@@ -37,27 +38,29 @@ impl Handler for Unix {
         is_unix(seen).unwrap_or(false)
     }
 
-    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<String>> {
+    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
         let Some(inode) = seen.socket() else { return Ok(None) };
         let known = view.unix_sockets()?;
         let Some(socket) = known.get(&inode) else {
             return stranger(seen, view);
         };
         if socket.state == LISTENING {
-            let name = shown(socket.name.as_ref());
+            let listener = address(socket.name.as_ref());
             if socket.waiting.iter().any(|client| *client != 0 && !view.has_socket(*client))
                 && !view.may_be_on_its_way()
             {
-                return Ok(Some(format!("unix socket {name} to which somebody outside the job is connecting")));
+                return Ok(Some(Cause::UnixClientConnecting { listener }));
             }
             if socket.waiting.is_empty() || seen.info()?.value("scm_fds:") == Some("0") {
                 return Ok(None);
             }
             let has_sent = |client: &&u64| known.get(*client).is_none_or(|client| client.backlog > 0);
-            // With the client named, two looks agree only if it is the same that waits: a busy server is no obstacle.
-            return Ok(socket.waiting.iter().find(has_sent).map(|client| {
-                format!("unix socket {name} whose server hasn't accepted a client that has sent descriptors (socket {client}); once it has, it can move")
-            }));
+
+            return Ok(socket
+                .waiting
+                .iter()
+                .find(has_sent)
+                .map(|client| Cause::UnixDescriptorsUnaccepted { listener, client: *client }));
         }
         match socket.peer {
             None | Some(0) => Ok(None),
@@ -65,18 +68,15 @@ impl Handler for Unix {
             Some(_) if view.may_be_on_its_way() => Ok(None),
             Some(peer) => {
                 let named = known.get(&peer).and_then(|peer| peer.name.clone());
-                let name = match named {
-                    Some(name) => shown(Some(&name)),
-                    None => address_shown(&sockets::peer_address(seen.file()?.as_fd()).unwrap_or_default()),
+                let server = match named {
+                    Some(name) => address(Some(&name)),
+                    None => parse_address(&sockets::peer_address(seen.file()?.as_fd()).unwrap_or_default()),
                 };
                 // A server's socket has the name of its listener, its client usually none.
-                let end = match (&socket.name, name.as_str()) {
-                    (Some(_), "(unnamed)") => {
-                        format!("unix socket {} connected to a client outside the job", shown(socket.name.as_ref()))
-                    }
-                    _ => format!("unix socket connected to {name} outside the job"),
-                };
-                Ok(Some(end))
+                Ok(Some(match (&socket.name, server) {
+                    (Some(own), UnixAddress::Unnamed) => Cause::UnixClientOutside { listener: address(Some(own)) },
+                    (_, server) => Cause::UnixServerOutside { server },
+                }))
             }
         }
     }
@@ -85,11 +85,11 @@ impl Handler for Unix {
         if dump.sockets.is_empty() {
             number_sockets(dump)?;
         }
-        if let Some(reason) = self.obstacle(seen, dump.view)? {
-            return Err(Problem::Stays(reason));
+        if let Some(cause) = self.obstacle(seen, dump.view)? {
+            return Err(Problem::Blocked(cause));
         }
         let inode = seen.socket().unwrap_or_default();
-        let socket = dump.sockets.get(&inode).copied().ok_or_else(|| Problem::Stays("a new unix socket".into()))?;
+        let socket = dump.sockets.get(&inode).copied().ok_or(Problem::Blocked(Cause::DescriptorChanged))?;
         let queue = dump.queues.remove(&index).unwrap_or_default();
         let image = image(seen, inode, queue, dump)?;
         if let Some(place) = dump.image.sockets.get_mut(socket as usize) {
@@ -100,7 +100,7 @@ impl Handler for Unix {
 }
 
 /// Judges a socket of another network namespace that the caller doesn't claim.
-fn stranger(seen: &Seen, view: &View<'_>) -> io::Result<Option<String>> {
+fn stranger(seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
     // One whose peer is gone says all about itself: what is left of a connection that the caller has closed.
     if has_lost_its_peer(seen)? {
         return Ok(None);
@@ -110,7 +110,7 @@ fn stranger(seen: &Seen, view: &View<'_>) -> io::Result<Option<String>> {
     if !view.is_frozen && seen.number > libc::STDERR_FILENO {
         return Ok(None);
     }
-    Ok(Some("unix socket that was made outside the job".into()))
+    Ok(Some(Cause::UnixSocketInherited))
 }
 
 fn has_lost_its_peer(seen: &Seen) -> io::Result<bool> {
@@ -177,13 +177,13 @@ fn image(seen: &Seen, inode: u64, waiting: Vec<Message>, dump: &Dumping<'_>) -> 
                 UnixSocket { inode, kind, state: ESTABLISHED, peer: Some(0), shutdown: 3, ..UnixSocket::default() };
             &orphan
         }
-        None => return Err(Problem::Stays("a new unix socket".into())),
+        None => return Err(Problem::Blocked(Cause::DescriptorChanged)),
     };
     let state = state(socket, inode, dump)?;
     // A client that has gone may have left some.
     let has_unread = socket.waiting.contains(&0) || state == UnixState::Waiting && sockets::memory_unread(fd)? > 0;
     if has_unread && !dump.takes_unaccepted {
-        return Err(Problem::Stays("unix socket with data for a server that hasn't accepted it yet; try again".into()));
+        return Err(Problem::Blocked(Cause::UnixConnectionUnaccepted));
     }
     let reset = state == UnixState::Orphaned && fds::readiness(fd, 0)? & libc::POLLERR != 0;
     let queue = match state {
@@ -216,8 +216,8 @@ fn state(socket: &UnixSocket, inode: u64, dump: &Dumping<'_>) -> Result<UnixStat
     if socket.state == LISTENING {
         let index = |client: &u64| dump.sockets.get(client).copied();
         let waiting = socket.waiting.iter().filter(|client| **client != 0).map(index).collect::<Option<Vec<u32>>>();
-        let waiting =
-            waiting.ok_or_else(|| Problem::Stays("unix socket with a connecting client outside the job".into()))?;
+        let waiting = waiting
+            .ok_or_else(|| Problem::Blocked(Cause::UnixClientConnecting { listener: address(socket.name.as_ref()) }))?;
         return Ok(UnixState::Listening { backlog: socket.backlog, waiting });
     }
     match socket.peer {
@@ -229,7 +229,8 @@ fn state(socket: &UnixSocket, inode: u64, dump: &Dumping<'_>) -> Result<UnixStat
         }
         Some(peer) => {
             let peer = dump.sockets.get(&peer).copied();
-            peer.map(UnixState::Connected).ok_or_else(|| Problem::Stays("unix socket connected outside the job".into()))
+            peer.map(UnixState::Connected)
+                .ok_or(Problem::Blocked(Cause::UnixServerOutside { server: UnixAddress::Unnamed }))
         }
     }
 }
@@ -292,18 +293,19 @@ fn other_name(path: &[u8], status: &fds::Status, view: &View<'_>) -> Option<Vec<
     })
 }
 
-fn shown(name: Option<&Name>) -> String {
+fn address(name: Option<&Name>) -> UnixAddress {
     match name {
-        Some(Name::Path(path)) => String::from_utf8_lossy(path).into_owned(),
-        Some(Name::Abstract(name)) => format!("@{}", String::from_utf8_lossy(name)),
-        None => "(unnamed)".into(),
+        Some(Name::Path(path)) => UnixAddress::Path(OsStr::from_bytes(path).into()),
+        Some(Name::Abstract(name)) => UnixAddress::Abstract(name.clone()),
+        None => UnixAddress::Unnamed,
     }
 }
 
-fn address_shown(address: &[u8]) -> String {
+/// Parses a `struct sockaddr_un`.
+fn parse_address(address: &[u8]) -> UnixAddress {
     match address.get(2..) {
-        Some([0, name @ ..]) => shown(Some(&Name::Abstract(name.to_vec()))),
-        Some(path @ [_, ..]) => shown(Some(&Name::Path(path.strip_suffix(&[0]).unwrap_or(path).to_vec()))),
-        _ => shown(None),
+        Some([0, name @ ..]) => UnixAddress::Abstract(name.to_vec()),
+        Some(path @ [_, ..]) => UnixAddress::Path(OsStr::from_bytes(path.strip_suffix(&[0]).unwrap_or(path)).into()),
+        _ => UnixAddress::Unnamed,
     }
 }
