@@ -4,13 +4,15 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::Context;
 use nix::mount::{MntFlags, umount2};
 use sys::netns::{NetNamespace, named_with_prefix, remove_named};
 
+use super::disks::{self, DiskSet};
+use super::mount_table::mounts_below;
 use super::processes::Belonging;
 use api::lab_paths::Names;
 
@@ -47,13 +49,14 @@ impl fmt::Display for Leftovers {
     }
 }
 
-/// Ends the lab's processes and removes its namespaces (with their devices and routes), mounts and files. A missing or
+/// Ends the lab's processes and removes its namespaces (with their devices and routes), mounts, disks and files. A missing or
 /// incomplete lab is no error.
 ///
 /// # Errors
 /// When the parts of the lab can't even be listed.
 pub fn down(lab: &str) -> anyhow::Result<Leftovers> {
     let names = Names::new(lab)?;
+    super::boot::require_outside(&names, "down")?;
     let lock = super::lock(&names)?;
     let namespaces = namespaces(&names)?;
     let mut ids = BTreeSet::new();
@@ -64,7 +67,15 @@ pub fn down(lab: &str) -> anyhow::Result<Leftovers> {
         }
     }
     let mut leftovers = Leftovers::default();
-    leftovers.processes.extend(Belonging { lab: lab.to_owned(), namespaces: ids }.end());
+    let disk_set = DiskSet::load(&names).unwrap_or_else(|error| {
+        leftovers.others.push(format!("disk images: {error:#}"));
+        None
+    });
+    // A disk that is about to be deleted need not be synced. If this fails, the unmount only takes longer.
+    let nodes = ('A'..='Z').map(String::from);
+    let devices: Vec<u64> = nodes.filter_map(|node| disks::cut_power(&names, &node).ok()?).collect();
+    leftovers.processes.extend(Belonging::to_lab(lab, ids).end());
+    disks::detach_loop_devices(&names.root(), &devices);
     for name in &namespaces {
         note(&mut leftovers, remove_named(name), || format!("namespace {name}"));
     }
@@ -72,12 +83,18 @@ pub fn down(lab: &str) -> anyhow::Result<Leftovers> {
         let unmounted = umount2(&path, MntFlags::MNT_DETACH).map_err(io::Error::from);
         note(&mut leftovers, unmounted, || format!("mount {}", path.display()));
     }
+    if let Some(disk_set) = &disk_set {
+        note(&mut leftovers, disk_set.delete(), || "disk images".to_owned());
+    }
     note(&mut leftovers, super::groups::remove(&names), || "control groups".to_owned());
     let removed = match fs::remove_dir_all(names.root()) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     };
     note(&mut leftovers, removed, || format!("directory {}", names.root().display()));
+    for device in disk_set.iter().flat_map(DiskSet::wait_for_release) {
+        leftovers.others.push(format!("{}: a process outside the lab has a node's file open", device.display()));
+    }
     // Removed while the lock is held: a process that has opened the file meanwhile then gets a lock that nobody else
     // sees, but finds the lab gone as well.
     let _ = fs::remove_file(names.lock());
@@ -126,31 +143,9 @@ fn note(leftovers: &mut Leftovers, result: io::Result<()>, what: impl FnOnce() -
     }
 }
 
-/// What is mounted at or below `root`, the innermost first.
-fn mounts_below(root: &Path) -> io::Result<Vec<PathBuf>> {
-    let table = fs::read_to_string("/proc/self/mountinfo")?;
-    let mut found: Vec<PathBuf> = table.lines().filter_map(mount_point).filter(|path| path.starts_with(root)).collect();
-    found.reverse();
-    Ok(found)
-}
-
-/// The mount point of a line of mountinfo (its fifth field, with blanks written as octal escapes).
-fn mount_point(line: &str) -> Option<PathBuf> {
-    let field = line.split(' ').nth(4)?;
-    let text = field.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\");
-    Some(PathBuf::from(text))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn mount_points_are_unescaped() {
-        let line = r"36 35 98:0 / /mnt/with\040blank rw,noatime master:1 - ext3 /dev/root rw";
-        assert_eq!(mount_point(line), Some(PathBuf::from("/mnt/with blank")));
-        assert_eq!(mount_point("36 35"), None);
-    }
 
     #[test]
     fn only_labs_of_a_purpose_and_a_process_are_taken_for_abandoned() {

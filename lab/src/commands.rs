@@ -2,15 +2,16 @@
 
 use std::io::Write;
 use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, bail};
 use clap::Subcommand;
 use serde::Serialize;
-use sys::netns::NetNamespace;
 
-use super::layout::{Kind, Layout, Member};
-use super::{Lab, Spec, ask, down};
+use super::disks::{Disks, Storage, namespace};
+use super::layout::{Kind, Member};
+use super::{Lab, Spec, ask, down, syslog};
 use api::lab_paths::Names;
 use api::{DaemonRequest, DaemonStatus};
 
@@ -26,6 +27,11 @@ namespace of its own. Try:
   migd lab exec client1 -- curl http://10.77.0.1/      (the address that ps shows)
   migd --node A move web B
   migd lab down
+
+With --disks separate or cloned, each node has its own /tmp, /run, /var, /srv and /dev/log, like a freshly installed machine \
+with this machine's packages. `migd lab exec NODE` sees them, and the node's log messages are in its /var/log/syslog. The migd \
+binary and a Git checkout around it or around the working directory stay visible on all nodes. The sparse disk images are in \
+$TMPDIR.
 
 The namespaces are called migd-LAB-MEMBER (ip netns exec works, too), the state of a node is in /run/migd-LAB/NODE with \
 its daemon's log. Nodes of a lab other than the default one are addressed as --node LAB/NODE.")]
@@ -59,8 +65,14 @@ enum LabCommand {
         /// How many subnets, with a router between; nodes and clients take turns among them
         #[arg(long, default_value_t = 1)]
         subnets: usize,
+        /// Which files the nodes have
+        #[arg(long, value_name = "KIND", default_value = "shared")]
+        disks: Disks,
+        /// Keep this file or directory of the machine visible on all nodes, as shared storage (repeatable)
+        #[arg(long, value_name = "PATH")]
+        share: Vec<PathBuf>,
     },
-    /// Run a command in a node or a client
+    /// Run a command in a node or a client, with its network and files
     Exec {
         /// The node or client
         #[arg(value_name = "NODE|CLIENT")]
@@ -69,13 +81,21 @@ enum LabCommand {
         #[arg(required = true, last = true, value_name = "CMD")]
         command: Vec<String>,
     },
+    /// Cut a node's power and boot it again: its processes are killed, /run is emptied, and unsynced data is lost
+    Reboot {
+        /// The node
+        node: String,
+    },
+    /// Serve a node's /dev/log and journald's sockets
+    #[command(hide = true)]
+    Syslog,
     /// Show what the lab is made of and whether its daemons answer
     Status {
         /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Take the lab down: its processes, namespaces and files, even after a crash
+    /// Take the lab down: its processes, namespaces, disks and files, even after a crash
     Down,
 }
 
@@ -105,33 +125,52 @@ impl Engine {
 /// Any failure, to be shown to the user.
 pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     match args.command {
-        LabCommand::Up { nodes, clients, prefix, directory, plain, subnets } => {
+        LabCommand::Up { nodes, clients, prefix, directory, plain, subnets, disks, share } => {
             let etcd = directory.members();
-            up(&Spec { nodes, clients, prefix, etcd, plain, subnets, ..Spec::new(args.lab)? })
+            up(
+                &Spec { nodes, clients, prefix, etcd, plain, subnets, ..Spec::new(args.lab)? },
+                Storage { shared: share, ..Storage::new(disks) },
+            )
         }
         LabCommand::Exec { place, command } => exec(&args.lab, &place, &command),
+        LabCommand::Reboot { node } => reboot(&args.lab, &node),
+        LabCommand::Syslog => syslog::serve().map(|()| ExitCode::SUCCESS),
         LabCommand::Status { json } => status(&args.lab, json),
         LabCommand::Down => take_down(&args.lab),
     }
 }
 
-fn up(spec: &Spec) -> anyhow::Result<ExitCode> {
-    let lab = Lab::up(spec)?;
-    print(&describe(lab.layout(), lab.names()), false)?;
+fn up(spec: &Spec, mut storage: Storage) -> anyhow::Result<ExitCode> {
+    // `migd run` starts a job in the caller's working directory, and a developer's programs are in a checkout.
+    let directory = std::env::current_dir().ok();
+    storage.shared.extend(directory.iter().chain([&spec.binary]).filter_map(|path| checkout_around(path)));
+    storage.directories.extend(directory.filter(|path| namespace::is_private(path)));
+    let lab = Lab::up_with(spec, &storage)?;
+    print(&describe(&lab), false)?;
     lab.keep();
     Ok(ExitCode::SUCCESS)
 }
 
+/// The Git working tree that a path is in, if nodes with their own disks would not see it.
+fn checkout_around(path: &Path) -> Option<PathBuf> {
+    path.ancestors().find(|top| namespace::is_private(top) && top.join(".git").exists()).map(Path::to_owned)
+}
+
+fn reboot(lab: &str, node: &str) -> anyhow::Result<ExitCode> {
+    let mut lab = Lab::open(lab)?;
+    lab.reboot(node)?;
+    if lab.disks() == Disks::Shared {
+        eprintln!(
+            "migd: node {node} was restarted, but kept /run and its unsynced data, because it uses this machine's files; \
+             for a full power cut, create the lab with --disks separate"
+        );
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
 fn exec(lab: &str, place: &str, command: &[String]) -> anyhow::Result<ExitCode> {
-    let layout = Layout::load(&Names::new(lab)?)?;
-    let Some(member) = layout.member(place) else {
-        let all: Vec<_> = layout.members().map(|member| member.name.as_str()).collect();
-        bail!("lab {lab} has no {place}; it has {}", all.join(", "));
-    };
     let (program, arguments) = command.split_first().context("no command was given")?;
-    let namespace = NetNamespace::open_named(&member.namespace);
-    let namespace = namespace.with_context(|| format!("the namespace {} is gone", member.namespace))?;
-    namespace.enter().with_context(|| format!("can't enter {} (this needs root)", member.namespace))?;
+    Lab::open(lab)?.enter(place)?;
     // exec returns only if it failed.
     let error = Command::new(program).args(arguments).exec();
     eprintln!("migd: can't run {program}: {error}");
@@ -140,9 +179,7 @@ fn exec(lab: &str, place: &str, command: &[String]) -> anyhow::Result<ExitCode> 
 }
 
 fn status(lab: &str, json: bool) -> anyhow::Result<ExitCode> {
-    let names = Names::new(lab)?;
-    let layout = Layout::load(&names)?;
-    let status = describe(&layout, &names);
+    let status = describe(&Lab::open(lab)?);
     print(&status, json)?;
     let well = status.nodes.iter().all(|node| node.daemon.is_some());
     Ok(if well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -163,6 +200,9 @@ struct Status {
     prefix: String,
     prefix6: ipnet::Ipv6Net,
     switch: String,
+    disks: Disks,
+    /// The paths below /tmp, /run, /var and /srv that nodes with their own disks share.
+    shared: Vec<PathBuf>,
     nodes: Vec<NodeStatus>,
     clients: Vec<Member>,
     etcd: Vec<Member>,
@@ -174,12 +214,13 @@ struct Status {
 struct NodeStatus {
     #[serde(flatten)]
     member: Member,
-    state: std::path::PathBuf,
+    state: PathBuf,
     /// The daemon's status; null if the daemon does not answer.
     daemon: Option<DaemonStatus>,
 }
 
-fn describe(layout: &Layout, names: &Names) -> Status {
+fn describe(lab: &Lab) -> Status {
+    let (layout, names) = (lab.layout(), lab.names());
     let node = |member: &Member| {
         let state = names.state(&member.name);
         let daemon = ask(&state.join("control.sock"), &DaemonRequest::Status).ok();
@@ -190,6 +231,8 @@ fn describe(layout: &Layout, names: &Names) -> Status {
         prefix: layout.prefix.clone(),
         prefix6: layout.prefix6,
         switch: layout.switch.clone(),
+        disks: lab.disks(),
+        shared: lab.disks.iter().flat_map(|disks| disks.storage.shared.clone()).collect(),
         nodes: layout.nodes.iter().map(node).collect(),
         clients: layout.clients.clone(),
         etcd: layout.etcd.clone(),
@@ -223,6 +266,13 @@ fn print(status: &Status, json: bool) -> anyhow::Result<()> {
     }
     for member in status.etcd.iter().chain(&status.router) {
         line(&mut out, member, "-")?;
+    }
+    if status.disks != Disks::Shared {
+        let kind = if status.disks == Disks::Cloned { "cloned" } else { "separate" };
+        writeln!(out, "{kind} disks: each node has its own /tmp, /run, /var and /srv")?;
+    }
+    for path in &status.shared {
+        writeln!(out, "shared by all nodes: {}", path.display())?;
     }
     Ok(())
 }

@@ -42,10 +42,18 @@ pub(super) fn make(names: &Names, node: &str) -> Option<PathBuf> {
 
 /// Removes the groups of a lab whose processes have been killed.
 pub(super) fn remove(names: &Names) -> io::Result<()> {
-    let Some(root) = root(names) else { return Ok(()) };
+    root(names).map_or(Ok(()), |root| remove_when_empty(&root))
+}
+
+/// Removes the groups of a node whose processes have been killed.
+pub(super) fn remove_node(names: &Names, node: &str) -> io::Result<()> {
+    root(names).map_or(Ok(()), |root| remove_when_empty(&root.join(node)))
+}
+
+fn remove_when_empty(group: &Path) -> io::Result<()> {
     let deadline = Instant::now() + EMPTY;
     loop {
-        match remove_below(&root) {
+        match remove_below(group) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy && Instant::now() < deadline => {
                 std::thread::sleep(POLL);

@@ -3,25 +3,33 @@
 //! A lab is a switch, nodes and clients. Each is a named network namespace (`ip netns exec` works on them too), each
 //! node runs a daemon of its own in its namespace with a state directory of its own. Nothing of a lab is in the
 //! namespace of the machine itself, so several labs live side by side and none disturbs the machine's network.
+//! The nodes use the machine's files, or have disks of their own ([`Disks`], [`Lab::up_with`]).
 //!
 //! [`Lab`] is the lab as a value: the demo, the benchmarks and the whole-system tests bring one up with [`Lab::up`] and
 //! take it down when it is dropped. `migd lab up` leaves it standing ([`Lab::keep`]) until `migd lab down`.
 
 pub mod bench;
+mod boot;
 mod cleanup;
 mod commands;
 pub mod demo;
+mod disks;
 mod etcd;
 mod groups;
 mod jobs;
 mod layout;
 mod link;
+mod mount_table;
 mod network;
 mod nodes;
 mod processes;
+mod reboot;
+mod syslog;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::process::Child;
 use std::sync::Mutex;
 
 use anyhow::{Context, bail};
@@ -29,12 +37,19 @@ use api::{Client, DaemonRequest};
 use identity::authority::Authority;
 use nix::fcntl::{Flock, FlockArg};
 
+use boot::Booted;
+use disks::DiskSet;
+
 pub use api::lab_paths::{Names, state_directory};
 pub use cleanup::{Leftovers, down, own_name, remove_abandoned};
 pub use commands::{Args, Engine, main};
+pub use disks::{Disks, Storage};
 pub use jobs::{Moved, require};
 pub use layout::{Kind, Layout, Member};
 pub use link::{BadLink, BothWays, Bursts, Faults, Rate};
+
+/// A link in the lab's directory to the `migd` that its nodes run.
+const BINARY_LINK: &str = "migd";
 
 /// How to make a lab.
 #[derive(Debug, Clone)]
@@ -83,6 +98,10 @@ pub struct Lab {
     layout: Layout,
     names: Names,
     daemons: Vec<nodes::Daemon>,
+    /// `None` for shared disks.
+    disks: Option<DiskSet>,
+    /// The log services that this process started, by node.
+    log_services: BTreeMap<String, Child>,
     etcd: Mutex<Vec<etcd::Process>>,
     authority: Option<Authority>,
     binary: PathBuf,
@@ -95,11 +114,27 @@ impl Lab {
     /// # Errors
     /// The failure, with the end of the daemon's log if a daemon failed; nothing of the lab is left then.
     pub fn up(spec: &Spec) -> anyhow::Result<Lab> {
+        Lab::up_with(spec, &Storage::default())
+    }
+
+    /// As [`Lab::up`], with the choice of the nodes' disks. Their images are in the directory for temporary files (`TMPDIR`).
+    ///
+    /// # Errors
+    /// As [`Lab::up`].
+    pub fn up_with(spec: &Spec, storage: &Storage) -> anyhow::Result<Lab> {
         let names = Names::new(&spec.name)?;
         let layout = Layout::plan(&names, spec.nodes, spec.clients, &spec.prefix)?
             .with_etcd(&names, spec.etcd)?
             .with_subnets(&names, spec.subnets)?;
         let authority = (!spec.plain).then(|| Authority::create(&layout.lab)).transpose()?;
+        // A node with its own disk may lack the links that lead to the binary. A bare name is looked up in PATH.
+        let has_directory = spec.binary.components().nth(1).is_some();
+        let binary = if storage.disks != Disks::Shared && has_directory {
+            spec.binary.canonicalize().with_context(|| format!("can't find {}", spec.binary.display()))?
+        } else {
+            spec.binary.clone()
+        };
+        let disks = DiskSet::plan(&names, storage, &binary)?;
         let lock = lock(&names)?;
         if let Err(error) = std::fs::create_dir(names.root()) {
             if error.kind() != io::ErrorKind::AlreadyExists {
@@ -115,9 +150,11 @@ impl Lab {
             layout,
             names,
             daemons: Vec::new(),
+            disks,
+            log_services: BTreeMap::new(),
             etcd: Mutex::default(),
             authority,
-            binary: spec.binary.clone(),
+            binary,
             kept: false,
         };
         let built = lab.build();
@@ -125,14 +162,45 @@ impl Lab {
         built.map(|()| lab)
     }
 
+    /// A lab that another process brought up, and that stays up.
+    fn open(name: &str) -> anyhow::Result<Lab> {
+        let names = Names::new(name)?;
+        let layout = Layout::load(&names)?;
+        // A lab of an earlier release has no such link.
+        let binary = std::fs::read_link(names.root().join(BINARY_LINK)).or_else(|_| std::env::current_exe())?;
+        Ok(Lab {
+            layout,
+            disks: DiskSet::load(&names)?,
+            names,
+            daemons: Vec::new(),
+            log_services: BTreeMap::new(),
+            etcd: Mutex::default(),
+            authority: None,
+            binary,
+            kept: true,
+        })
+    }
+
     fn build(&mut self) -> anyhow::Result<()> {
         self.layout.save(&self.names)?;
-        network::build(&self.names, &self.layout).context("can't build the lab's network")?;
+        std::os::unix::fs::symlink(&self.binary, self.names.root().join(BINARY_LINK))?;
+        network::build(&self.layout).context("can't build the lab's network")?;
+        if let Some(disks) = &self.disks {
+            let nodes: Vec<_> = self.layout.nodes.iter().map(|node| node.name.as_str()).collect();
+            disks.create(&self.names, &nodes)?;
+        }
         self.start_etcd()?;
         for index in 0..self.layout.nodes.len() {
             self.start_daemon_of(index)?;
         }
-        nodes::wait_until_all_known(self)
+        nodes::wait_until_all_known(self)?;
+        if self.disks.is_some() {
+            // What a node was installed with survives its first power cut.
+            for node in &self.layout.nodes {
+                disks::sync(&self.names, &node.name).with_context(|| format!("can't sync node {}", node.name))?;
+            }
+        }
+        Ok(())
     }
 
     /// Leaves the lab up when this value is dropped.
@@ -166,6 +234,60 @@ impl Lab {
         sys::netns::NetNamespace::open_named(&self.names.namespace(member))
     }
 
+    /// The kind of the nodes' disks.
+    #[must_use]
+    pub fn disks(&self) -> Disks {
+        self.disks.as_ref().map_or(Disks::Shared, |disks| disks.storage.disks)
+    }
+
+    /// The path under which this process sees a node's root directory, until the node reboots. An absolute symbolic link below it
+    /// leads out of the node.
+    ///
+    /// # Errors
+    /// When the lab has no such node, or all its processes were killed.
+    pub fn root_of(&self, node: &str) -> anyhow::Result<PathBuf> {
+        self.index_of(node)?;
+        Ok(self.booted(node)?.map_or_else(|| "/".into(), |booted| booted.root()))
+    }
+
+    /// Runs `work` on a thread that has a member's network and files. Processes that it starts have them too.
+    ///
+    /// # Errors
+    /// When the member can't be entered, or the error of `work`.
+    pub fn inside<T: Send>(&self, member: &str, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+        sys::own_thread::run("lab", || {
+            self.enter(member).map_err(|error| io::Error::other(format!("{error:#}")))?;
+            work()
+        })
+    }
+
+    /// Gives the calling thread a member's network and files.
+    fn enter(&self, name: &str) -> anyhow::Result<()> {
+        let Some(member) = self.layout.member(name) else {
+            let all: Vec<_> = self.layout.members().map(|member| member.name.as_str()).collect();
+            bail!("lab {} has no {name}; it has {}", self.layout.lab, all.join(", "));
+        };
+        if member.kind == Kind::Node
+            && let Some(booted) = self.booted(name)?
+        {
+            return booted.enter().with_context(|| format!("can't enter node {name}"));
+        }
+        let network = self.namespace(name).with_context(|| format!("the namespace {} is gone", member.namespace))?;
+        network.enter().with_context(|| format!("can't enter {} (this needs root)", member.namespace))
+    }
+
+    /// A node's mount namespace. `None` for shared disks.
+    fn booted(&self, node: &str) -> anyhow::Result<Option<Booted>> {
+        let lab = self.names.lab();
+        let down = || format!("node {node} is down; start it with: migd lab reboot {node} --lab {lab}");
+        self.disks.as_ref().map(|_| Booted::find(&self.names, node).with_context(down)).transpose()
+    }
+
+    fn index_of(&self, node: &str) -> anyhow::Result<usize> {
+        let index = self.layout.nodes.iter().position(|member| member.name == node);
+        index.with_context(|| format!("lab {} has no node {node}", self.layout.lab))
+    }
+
     /// Replaces the link between a client and the switch by a bad one, for as long as the returned value lives; after
     /// that the client is cut off. With the same seed, the same packets have the same fate.
     ///
@@ -195,9 +317,7 @@ impl Lab {
     /// # Errors
     /// When the daemon does not start, with the end of its log.
     pub fn restart_daemon(&mut self, node: &str) -> anyhow::Result<()> {
-        let index = self.layout.nodes.iter().position(|member| member.name == node);
-        let index = index.with_context(|| format!("the lab has no node {node}"))?;
-        self.start_daemon_of(index)
+        self.start_daemon_of(self.index_of(node)?)
     }
 
     /// The authority of the lab's nodes, unless they speak in clear.
@@ -215,7 +335,14 @@ impl Lab {
                 authority.save(&identity)?;
             }
         }
-        let daemon = nodes::Daemon::start(&self.binary, &self.names, &self.layout, index)?;
+        if let Some(disks) = self.disks.as_ref().filter(|_| Booted::find(&self.names, node).is_none()) {
+            let service =
+                boot::boot(&self.binary, &self.names, &self.layout, &disks.storage, &self.layout.nodes[index]);
+            let service = service.with_context(|| format!("can't boot node {node}"))?;
+            self.log_services.insert(node.clone(), service).into_iter().for_each(kill);
+        }
+        let booted = self.booted(node)?;
+        let daemon = nodes::Daemon::start(&self.binary, &self.names, &self.layout, index, booted.as_ref())?;
         self.daemons.push(daemon);
         let daemon = self.daemons.last_mut().expect("it was just put there");
         nodes::wait_until_it_answers(daemon, &self.names)
@@ -233,6 +360,7 @@ impl Drop for Lab {
         for member in self.etcd_processes().drain(..) {
             member.kill();
         }
+        std::mem::take(&mut self.log_services).into_values().for_each(kill);
         match down(self.names.lab()) {
             Ok(leftovers) if leftovers.is_empty() => {}
             Ok(leftovers) => eprintln!("migd: lab {}: {leftovers}", self.names.lab()),
@@ -250,7 +378,14 @@ pub fn ask<R: serde::de::DeserializeOwned>(control: &Path, request: &DaemonReque
     Ok(runtime.block_on(Client::new(control).ask(request))?)
 }
 
-/// Keeps `up` and `down` of one lab from running at the same time.
+/// Kills a process (SIGKILL) and reaps it.
+fn kill(mut child: Child) {
+    // Both fail only when the process has exited.
+    let _ = child.kill();
+    let _ = child.wait();
+}
+
+/// Keeps `up`, `reboot` and `down` of one lab from running at the same time.
 fn lock(names: &Names) -> anyhow::Result<Flock<std::fs::File>> {
     let path = names.lock();
     let file = std::fs::File::create(&path).with_context(|| format!("can't make {}", path.display()))?;

@@ -4,8 +4,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::{fs, io};
 
 use anyhow::Context;
-use sys::netlink::{Hop, Netlink, Route};
-use sys::netns::NetNamespace;
+use sys::netlink::{Hop, Link, Netlink, Route};
+use sys::netns::{NetNamespace, remove_named};
 use sys::tun::create_plain_tap;
 
 use super::layout::{Kind, Layout, Member};
@@ -37,7 +37,7 @@ const UPLINK_SETTINGS: [(&str, &str); 5] = [
 ];
 
 /// Makes all of the lab's namespaces and connects them.
-pub(super) fn build(names: &Names, layout: &Layout) -> anyhow::Result<()> {
+pub(super) fn build(layout: &Layout) -> anyhow::Result<()> {
     let switch = NetNamespace::create_named(&layout.switch)
         .with_context(|| format!("can't make the namespace {} (this needs root)", layout.switch))?;
     for subnet in 0..layout.subnets() {
@@ -47,16 +47,65 @@ pub(super) fn build(names: &Names, layout: &Layout) -> anyhow::Result<()> {
         make_router(router, layout, &switch).context("can't make the router")?;
     }
     for member in layout.members().filter(|member| member.kind != Kind::Router) {
-        let namespace = NetNamespace::create_named(&names.namespace(&member.name))
-            .with_context(|| format!("can't make the namespace {}", member.namespace))?;
-        switch
-            .run(|| plug_in(&member.name, member.subnet(), UPLINK, &namespace))
-            .with_context(|| format!("can't join {} to the switch", member.name))?;
-        namespace
-            .run(|| configure(member, layout))
-            .with_context(|| format!("can't set up the network of {}", member.name))?;
+        add_member(&switch, layout, member, None)?;
     }
     Ok(())
+}
+
+/// Takes a member's port out of its bridge, so that nothing it sends arrives. Returns the hardware address of its uplink.
+pub(super) fn disconnect(layout: &Layout, member: &Member) -> io::Result<Option<[u8; 6]>> {
+    let uplink = uplink_of(member);
+    with_port(layout, member, |netlink, port| netlink.set_master(port, 0))?;
+    Ok(uplink.ok().and_then(|uplink| uplink.ethernet))
+}
+
+/// Whether a member's uplink is up.
+pub(super) fn is_connected(member: &Member) -> bool {
+    uplink_of(member).is_ok_and(|uplink| uplink.up)
+}
+
+fn uplink_of(member: &Member) -> io::Result<Link> {
+    NetNamespace::open_named(&member.namespace)?.run(|| Netlink::open()?.link(UPLINK))
+}
+
+/// Replaces a member's namespace by a new one, whose uplink has the hardware address `ethernet`.
+pub(super) fn recreate(layout: &Layout, member: &Member, ethernet: Option<[u8; 6]>) -> anyhow::Result<()> {
+    with_port(layout, member, Netlink::delete_link).context("can't remove the old link")?;
+    remove_named(&member.namespace).with_context(|| format!("can't remove the namespace {}", member.namespace))?;
+    add_member(&NetNamespace::open_named(&layout.switch)?, layout, member, ethernet)
+}
+
+/// Changes a member's port on the switch, if it has one.
+fn with_port(layout: &Layout, member: &Member, change: fn(&mut Netlink, u32) -> io::Result<()>) -> io::Result<()> {
+    NetNamespace::open_named(&layout.switch)?.run(|| {
+        let mut netlink = Netlink::open()?;
+        match netlink.link(&member.name) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            port => change(&mut netlink, port?.index),
+        }
+    })
+}
+
+fn add_member(
+    switch: &NetNamespace,
+    layout: &Layout,
+    member: &Member,
+    ethernet: Option<[u8; 6]>,
+) -> anyhow::Result<()> {
+    let namespace = NetNamespace::create_named(&member.namespace)
+        .with_context(|| format!("can't make the namespace {}", member.namespace))?;
+    switch
+        .run(|| plug_in(&member.name, member.subnet(), UPLINK, &namespace))
+        .with_context(|| format!("can't join {} to the switch", member.name))?;
+    let set_up = || {
+        if let Some(address) = ethernet {
+            let mut netlink = Netlink::open()?;
+            let uplink = netlink.link(UPLINK)?.index;
+            netlink.set_ethernet(uplink, address)?;
+        }
+        configure(member, layout)
+    };
+    namespace.run(set_up).with_context(|| format!("can't set up the network of {}", member.name))
 }
 
 /// The bridge that connects a subnet.

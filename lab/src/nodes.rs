@@ -10,10 +10,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use sys::netns::NetNamespace;
 
-use super::groups;
-use super::layout::Layout;
-use super::processes::MARK;
-use super::{Lab, ask};
+use super::boot::Booted;
+use super::layout::{Layout, Member};
+use super::{Lab, ask, groups, network, processes};
 use api::lab_paths::Names;
 use api::{DaemonRequest, DaemonStatus, NodeList};
 
@@ -33,7 +32,13 @@ pub(super) struct Daemon {
 
 impl Daemon {
     /// Starts the daemon of the node with this index. The first node makes the cluster, and the others join it there.
-    pub(super) fn start(binary: &Path, names: &Names, layout: &Layout, index: usize) -> anyhow::Result<Daemon> {
+    pub(super) fn start(
+        binary: &Path,
+        names: &Names,
+        layout: &Layout,
+        index: usize,
+        booted: Option<&Booted>,
+    ) -> anyhow::Result<Daemon> {
         let member = &layout.nodes[index];
         let state = names.state(&member.name);
         let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&state);
@@ -64,10 +69,12 @@ impl Daemon {
         if let Some(place) = layout.directory() {
             command.arg("--directory").arg(place);
         }
-        command.env(MARK, names.lab()).env_remove("MIGD_SOCKET").current_dir("/").process_group(0);
+        processes::mark(&mut command, names, &member.name);
+        command.env_remove("MIGD_SOCKET").current_dir("/").process_group(0);
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
+        let spawn = || booted.map_or(Ok(()), Booted::enter).and_then(|()| command.spawn());
         let child = NetNamespace::open_named(&member.namespace)
-            .and_then(|namespace| namespace.run(|| command.spawn()))
+            .and_then(|namespace| namespace.run(spawn))
             .with_context(|| format!("can't start {} in {}", binary.display(), member.namespace))?;
         Ok(Daemon { node: member.name.clone(), child, log })
     }
@@ -114,22 +121,33 @@ pub(super) fn wait_until_it_answers(daemon: &mut Daemon, names: &Names) -> anyho
 
 /// Waits until every daemon lists every node as alive.
 pub(super) fn wait_until_all_known(lab: &Lab) -> anyhow::Result<()> {
+    let all: Vec<_> = lab.layout.nodes.iter().map(|node| node.name.as_str()).collect();
+    all.iter().try_for_each(|node| wait_until_it_sees(lab, node, &all))
+}
+
+/// Waits until a node and the others list each other as alive. If another node is down or cut off, the cluster may be unable to
+/// work, and there is nothing to wait for.
+pub(super) fn wait_until_known(lab: &Lab, node: &str) -> anyhow::Result<()> {
+    let mut others = lab.layout.nodes.iter().filter(|other| other.name != node);
+    let is_up = |other: &Member| {
+        network::is_connected(other) && ask::<DaemonStatus>(&lab.control(&other.name), &DaemonRequest::Status).is_ok()
+    };
+    if others.all(is_up) { wait_until_all_known(lab) } else { Ok(()) }
+}
+
+fn wait_until_it_sees(lab: &Lab, node: &str, others: &[&str]) -> anyhow::Result<()> {
     let deadline = Instant::now() + READY;
-    for member in &lab.layout.nodes {
-        let control = lab.control(&member.name);
-        loop {
-            let list = ask::<NodeList>(&control, &DaemonRequest::Nodes);
-            let known = |list: &NodeList| {
-                lab.layout.nodes.iter().all(|node| list.nodes.iter().any(|seen| seen.name == node.name && seen.alive))
-            };
-            if list.as_ref().is_ok_and(known) {
-                break;
-            }
-            if Instant::now() > deadline {
-                bail!("node {} does not see all the others alive within {} s: {list:?}", member.name, READY.as_secs());
-            }
-            std::thread::sleep(POLL);
+    loop {
+        let list = ask::<NodeList>(&lab.control(node), &DaemonRequest::Nodes);
+        let known = |list: &NodeList| {
+            others.iter().all(|other| list.nodes.iter().any(|seen| seen.name == *other && seen.alive))
+        };
+        if list.as_ref().is_ok_and(known) {
+            return Ok(());
         }
+        if Instant::now() > deadline {
+            bail!("node {node} does not see all the others alive within {} s: {list:?}", READY.as_secs());
+        }
+        std::thread::sleep(POLL);
     }
-    Ok(())
 }

@@ -7,25 +7,43 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
+use api::lab_paths::Names;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use sys::netns::{NamespaceId, of_process};
 
 /// Environment variable by which `lab down` finds what a daemon started, wherever it is: its value is the lab's name.
 pub(super) const MARK: &str = "MIGD_LAB";
+/// The same for `lab reboot`: its value is `LAB/NODE`.
+const NODE_MARK: &str = "MIGD_LAB_NODE";
 
 /// How long killed processes may take to be gone. The kernel ends a large job in well under a second.
 const GONE: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(5);
 
-/// What identifies the lab's processes.
+/// Marks a process, and those that it starts, as belonging to a node.
+pub(super) fn mark(command: &mut Command, names: &Names, node: &str) {
+    command.env(MARK, names.lab()).env(NODE_MARK, format!("{}/{node}", names.lab()));
+}
+
+/// What identifies the processes of a lab, or of one of its nodes.
 pub(super) struct Belonging {
-    pub(super) lab: String,
-    pub(super) namespaces: BTreeSet<NamespaceId>,
+    /// An entry of the environment.
+    mark: String,
+    namespaces: BTreeSet<NamespaceId>,
 }
 
 impl Belonging {
+    pub(super) fn to_lab(lab: &str, namespaces: BTreeSet<NamespaceId>) -> Belonging {
+        Belonging { mark: format!("{MARK}={lab}"), namespaces }
+    }
+
+    pub(super) fn to_node(names: &Names, node: &str, namespace: Option<NamespaceId>) -> Belonging {
+        Belonging { mark: format!("{NODE_MARK}={}/{node}", names.lab()), namespaces: namespace.into_iter().collect() }
+    }
+
     /// The lab's processes, without the calling one and its ancestors, so that a caller inside the lab survives taking
     /// it down.
     pub(super) fn find(&self) -> BTreeSet<u32> {
@@ -56,9 +74,8 @@ impl Belonging {
     }
 
     fn is_marked(&self, pid: u32) -> bool {
-        let mark = format!("{MARK}={}", self.lab);
         fs::read(format!("/proc/{pid}/environ"))
-            .is_ok_and(|environment| environment.split(|&byte| byte == 0).any(|entry| entry == mark.as_bytes()))
+            .is_ok_and(|environment| environment.split(|&byte| byte == 0).any(|entry| entry == self.mark.as_bytes()))
     }
 
     /// Kills the lab's processes until none is left; returns those that did not end.
@@ -121,7 +138,7 @@ mod tests {
     #[test]
     fn marked_processes_and_their_children_are_found_and_ended() {
         let lab = format!("unit{}", std::process::id());
-        let belonging = Belonging { lab: lab.clone(), namespaces: BTreeSet::new() };
+        let belonging = Belonging::to_lab(&lab, BTreeSet::new());
         // The shell's child loses the mark, so only its parent identifies it.
         let mut shell = std::process::Command::new("sh")
             .args(["-c", "env -u MIGD_LAB sleep 100 & wait"])

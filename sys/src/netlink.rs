@@ -232,6 +232,18 @@ impl Netlink {
         self.exchange(request, |_, _| {})
     }
 
+    /// Sets the hardware address of an Ethernet device.
+    ///
+    /// # Errors
+    /// The error with which the kernel refuses the request.
+    pub fn set_ethernet(&mut self, index: u32, address: [u8; 6]) -> io::Result<()> {
+        let mut body = [0; 16];
+        body[4..8].copy_from_slice(&index.to_ne_bytes());
+        let mut request = Request::new(libc::RTM_NEWLINK, NLM_F_ACK, &body);
+        request.attribute(libc::IFLA_ADDRESS, &address);
+        self.exchange(request, |_, _| {})
+    }
+
     /// Turns off neighbour resolution on the device (IFF_NOARP): what the kernel sends through it goes to whoever has
     /// the other end.
     ///

@@ -1,0 +1,44 @@
+//! A power cut of one node, and its next boot.
+
+use anyhow::{Context, bail};
+use sys::netns::NetNamespace;
+
+use super::processes::Belonging;
+use super::{Lab, boot, disks, groups, lock, network, nodes};
+
+impl Lab {
+    /// Cuts a node's power and boots it again. Returns when its daemon responds and is in contact with the other daemons that run.
+    ///
+    /// The node's processes are killed without a packet leaving the node, and its network configuration is reset. If the node has its
+    /// own disk, /run is emptied and data that was not synced is lost. With shared disks no file changes.
+    ///
+    /// # Errors
+    /// When the lab has no such node, or the node doesn't boot. The call can then be repeated.
+    pub fn reboot(&mut self, node: &str) -> anyhow::Result<()> {
+        boot::require_outside(&self.names, "reboot")?;
+        let index = self.index_of(node)?;
+        let member = self.layout.nodes[index].clone();
+        let _lock = lock(&self.names)?;
+        let ethernet = network::disconnect(&self.layout, &member).context("can't disconnect the node")?;
+        // Before the kill, because a process that exits may unmount a file system and so sync it.
+        let device = disks::cut_power(&self.names, node).context("can't stop the node's disk")?;
+        let network = NetNamespace::open_named(&member.namespace).and_then(|network| network.id());
+        let left = Belonging::to_node(&self.names, node, network.ok()).end();
+        if !left.is_empty() {
+            bail!("processes of node {node} don't exit: {left:?}");
+        }
+        self.daemons.extract_if(.., |daemon| daemon.node == node).for_each(nodes::Daemon::kill);
+        if let Some(mut service) = self.log_services.remove(node) {
+            service.wait()?;
+        }
+        groups::remove_node(&self.names, node).context("can't remove the node's cgroups")?;
+        disks::detach_loop_devices(&self.names.state(node), device.as_slice());
+        if let Some(disks) = &self.disks {
+            disks.unmount(&self.names, node)?;
+            disks.mount(&self.names, node)?;
+        }
+        network::recreate(&self.layout, &member, ethernet)?;
+        self.start_daemon_of(index)?;
+        nodes::wait_until_known(self, node)
+    }
+}
