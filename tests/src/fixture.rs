@@ -1,12 +1,15 @@
 //! A lab for one test.
+//!
+//! Its nodes have separate disks, unless the test asks for others. The fixture's directory, the checkout and the `migd` under test are
+//! shared storage: all nodes and the test see them under the same path.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use migd::api::{Exit, JobView, SocketPlace};
-use migd::lab::{Lab, Moved, Spec, own_name, remove_abandoned};
+use migd::lab::{Disks, Lab, Moved, Spec, Storage, own_name, remove_abandoned};
 use sys::netns::NetNamespace;
 
 use crate::processes;
@@ -28,7 +31,7 @@ const PURPOSE: &str = "test";
 pub struct Fixture {
     /// The lab. First, so that it is taken down before the directory goes.
     pub lab: Lab,
-    /// A directory that jobs and tests may use.
+    /// A directory that the test and the jobs of all nodes share.
     pub directory: tempfile::TempDir,
 }
 
@@ -58,7 +61,25 @@ impl Fixture {
     /// When that fails, with the reason.
     #[must_use]
     pub fn of(spec: Spec) -> Fixture {
-        Fixture::with_binary(Spec { binary: binary(), ..spec }, directory())
+        Fixture::of_on(spec, Disks::Separate)
+    }
+
+    /// As [`Fixture::new`] with disks of this kind.
+    ///
+    /// # Panics
+    /// As [`Fixture::new`].
+    #[must_use]
+    pub fn with_disks(disks: Disks) -> Fixture {
+        Fixture::of_on(Spec::new(own_name(PURPOSE)).expect("this program has a path"), disks)
+    }
+
+    /// As [`Fixture::of`] with disks of this kind.
+    ///
+    /// # Panics
+    /// As [`Fixture::new`].
+    #[must_use]
+    pub fn of_on(spec: Spec, disks: Disks) -> Fixture {
+        Fixture::with_binary(Spec { binary: binary(), ..spec }, disks, directory())
     }
 
     /// As [`Fixture::new`] with further arguments for the daemons.
@@ -92,19 +113,70 @@ impl Fixture {
     /// As [`Fixture::new`].
     #[must_use]
     pub fn of_script(spec: Spec, script: &str) -> Fixture {
+        Fixture::of_script_on(spec, script, Disks::Separate)
+    }
+
+    /// As [`Fixture::of_script`] with disks of this kind.
+    ///
+    /// # Panics
+    /// As [`Fixture::new`].
+    #[must_use]
+    pub fn of_script_on(spec: Spec, script: &str, disks: Disks) -> Fixture {
         let directory = directory();
         let program = directory.path().join("migd");
         std::fs::write(&program, format!("#!/bin/sh\n{script}\n")).expect("the directory is ours");
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
         std::fs::set_permissions(&program, mode).expect("it is ours");
-        Fixture::with_binary(Spec { binary: program, ..spec }, directory)
+        Fixture::with_binary(Spec { binary: program, ..spec }, disks, directory)
     }
 
-    fn with_binary(spec: Spec, directory: tempfile::TempDir) -> Fixture {
+    fn with_binary(spec: Spec, disks: Disks, directory: tempfile::TempDir) -> Fixture {
         remove_abandoned(PURPOSE);
-        let lab =
-            Lab::up(&Spec { name: own_name(PURPOSE), ..spec }).unwrap_or_else(|error| panic!("no lab: {error:#}"));
-        Fixture { lab, directory }
+        let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace");
+        let test = std::env::current_exe().expect("the path of the test");
+        let storage = Storage::new(disks).share(directory.path()).share(checkout).share(binary()).share(test);
+        let lab = Lab::up_with(&Spec { name: own_name(PURPOSE), ..spec }, &storage);
+        Fixture { lab: lab.unwrap_or_else(|error| panic!("no lab: {error:#}")), directory }
+    }
+
+    /// Runs a shell script (`sh -e`) with a node's files and network, and returns its standard output.
+    ///
+    /// # Panics
+    /// When the script fails.
+    pub fn sh(&self, node: &str, script: &str) -> String {
+        let output = self.try_sh(node, script);
+        let (out, errors) = (text(&output.stdout), text(&output.stderr));
+        assert!(output.status.success(), "{script:?} on node {node}: {}\n{out}{errors}", output.status);
+        out
+    }
+
+    /// As [`Fixture::sh`] for a script that may fail.
+    ///
+    /// # Panics
+    /// When the node is down.
+    #[must_use]
+    pub fn try_sh(&self, node: &str, script: &str) -> Output {
+        let mut command = Command::new("sh");
+        command.args(["-ec", script]).current_dir("/");
+        self.lab.inside(node, || command.output()).unwrap_or_else(|error| panic!("sh on node {node}: {error}"))
+    }
+
+    /// The path under which the test sees a node's file, until the node reboots.
+    ///
+    /// # Panics
+    /// When the node is down.
+    #[must_use]
+    pub fn file_on(&self, node: &str, path: impl AsRef<Path>) -> PathBuf {
+        let root = self.lab.root_of(node).unwrap_or_else(|error| panic!("{error:#}"));
+        root.join(path.as_ref().strip_prefix("/").expect("an absolute path"))
+    }
+
+    /// Cuts a node's power and boots it again, as [`Lab::reboot`].
+    ///
+    /// # Panics
+    /// When the node doesn't come back.
+    pub fn reboot(&mut self, node: &str) {
+        self.lab.reboot(node).unwrap_or_else(|error| panic!("{error:#}\n{}", self.state_logs()));
     }
 
     /// A path in the test's directory, as text.
