@@ -92,6 +92,8 @@ pub enum Cause {
     PathReplaced { path: PathBuf },
     #[error("{path} has only another hard link left, and a temporary link can't be created: {error}")]
     LinkFailed { path: PathBuf, error: String },
+    #[error("it was unlinked from {directory}, which isn't shared storage, and its remaining name wasn't found")]
+    NameNotFound { directory: PathBuf },
     #[error("{path} was deleted or has grown since the migration began")]
     DeletedDuringCopy { path: PathBuf },
     #[error("device {path} belongs to the node")]
@@ -120,6 +122,8 @@ pub enum Cause {
     InotifyEventsUnread { bytes: usize },
     #[error("inotify watch on a file that no longer has a path")]
     InotifyWatchWithoutPath,
+    #[error("inotify watch on a file system ({file_system}) that can't find a file by its handle")]
+    InotifyWatchUnresolvable { file_system: String },
     #[error("message queue {name} has a notification that starts a thread (mq_notify with SIGEV_THREAD)")]
     QueueThreadNotification { name: String },
     #[error("message queue {name} has both unread messages and a notification request (mq_notify)")]
@@ -255,6 +259,8 @@ pub enum UnsupportedMemory {
     KernelObject,
     /// A file on hugetlbfs.
     HugetlbFile,
+    /// A writable shared mapping of a file whose remaining name is unknown.
+    NameNotFound,
 }
 
 impl UnsupportedMemory {
@@ -268,6 +274,9 @@ impl UnsupportedMemory {
             UnsupportedMemory::IoUring => "io_uring keeps requests in the kernel that can't be migrated",
             UnsupportedMemory::Uprobe => "a uprobe is set in the program",
             UnsupportedMemory::KernelObject => "memory of a kernel object that can't be restored",
+            UnsupportedMemory::NameNotFound => {
+                "the mapped file has another name than the mapping's, which wasn't found"
+            }
             UnsupportedMemory::HugetlbFile => "files on hugetlbfs can't be migrated",
         }
     }

@@ -230,7 +230,7 @@ fn working_directory(context: &mut Context<'_>, here: Place, path: &Path) -> io:
 }
 
 /// Whether a process has other mounts than the job, and its program isn't among them but the job's: it was started before it made them.
-fn is_the_jobs(inside: &Inside, here: Place, exe: &Path) -> bool {
+pub(crate) fn is_the_jobs(inside: &Inside, here: Place, exe: &Path) -> bool {
     let mounts = |place: Place| inside.proc.link(place, "ns/mnt").ok();
     if mounts(here) == mounts(Place::Process(INIT)) {
         return false;
@@ -244,10 +244,10 @@ fn is_the_jobs(inside: &Inside, here: Place, exe: &Path) -> bool {
 }
 
 /// Whether nothing is at the path of a program, in words of the kernel's. If something is, that stands for it: see [`program`]. A process with
-/// other mounts than the job may see another file there, or none.
+/// other mounts than the job may see another file there, or none. An image can't name a program whose path isn't UTF-8.
 pub(crate) fn is_without_file(inside: &Inside, here: Place, exe: &Path) -> bool {
-    let path = exe.to_string_lossy();
-    let there = std::fs::metadata(inside.proc.path(here, &format!("root{}", program(&path))));
+    let Some(path) = exe.to_str() else { return true };
+    let there = std::fs::metadata(inside.proc.path(here, &format!("root{}", program(path))));
     path.ends_with(" (deleted)") && there.is_err()
         || there.is_err()
             && inside.proc.link(here, "ns/mnt").ok() != inside.proc.link(Place::Process(INIT), "ns/mnt").ok()

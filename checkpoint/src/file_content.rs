@@ -4,21 +4,55 @@
 
 use std::fs::File;
 use std::io::Read;
+use std::os::fd::AsFd;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use elf::ElfStream;
 use elf::endian::AnyEndian;
 use elf::note::Note;
+use sys::{fds, libc};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-/// Larger files are known by their size alone: reading them would delay each move.
+/// Larger files are only sampled: reading them would delay each move.
 const LARGEST: u64 = 64 << 20;
 
 /// The same number for the same content; 0 where that isn't known.
 pub(crate) fn identify(path: &Path) -> u64 {
-    let Ok(file) = File::open(path) else { return 0 };
+    let Some(file) = open(path) else { return 0 };
     let identity = build_id(&file).unwrap_or_else(|| hash(file));
     identity.unwrap_or(0)
+}
+
+/// Whether [`identify`] knows this file. Cheaper than that.
+pub(crate) fn can_identify(path: &Path) -> bool {
+    let is_small = path.metadata().is_ok_and(|file| file.is_file() && file.len() <= LARGEST);
+    is_small || open(path).is_some_and(|file| build_id(&file).is_some())
+}
+
+/// A hash of evenly spaced parts of a file, among them its start and its end; 0 if it can't be read.
+pub(crate) fn sample(path: &Path) -> u64 {
+    const PARTS: u64 = 64;
+    const PART_BYTES: u64 = 64 << 10;
+    let sampled = || {
+        let file = open(path)?;
+        let last = file.metadata().ok()?.len().checked_sub(PART_BYTES)?;
+        let (mut hasher, mut buffer) = (Xxh3::new(), vec![0; PART_BYTES as usize]);
+        for offset in (0..PARTS).map(|part| last / PARTS * part).chain([last]) {
+            file.read_exact_at(&mut buffer, offset).ok()?;
+            hasher.update(&buffer);
+        }
+        Some(hasher.digest().max(1))
+    };
+    sampled().unwrap_or(0)
+}
+
+/// Opens a regular file. The path may lead to something else by now, and opening a FIFO or a device has effects.
+fn open(path: &Path) -> Option<File> {
+    let named = File::from(fds::open_at(None, path.as_os_str(), libc::O_PATH, 0).ok()?);
+    // O_NONBLOCK: the holder of a lease may be frozen.
+    let reopen = || fds::reopen(named.as_fd(), libc::O_RDONLY | libc::O_NONBLOCK).ok();
+    named.metadata().ok()?.is_file().then(reopen)?.map(File::from)
 }
 
 /// `None` for a file without build id.

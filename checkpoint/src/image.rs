@@ -22,8 +22,12 @@ use crate::terminals::Controlling;
 use crate::thread_settings::ThreadSettings;
 
 /// Version of [`TreeImage`]'s meaning; a higher one is refused.
-pub const VERSION: u32 = 6;
-/// The version of an image that holds nothing which came with [`VERSION`]: nodes of the release before read it.
+pub const VERSION: u32 = 7;
+/// The version of an offer whose files are copied until the restore. Earlier releases would map them too soon.
+pub(crate) const VERSION_COPIED_FILES: u32 = 7;
+/// The highest version that the second release reads.
+pub(crate) const VERSION_SIXTH: u32 = 6;
+/// The version of an image that holds nothing which came with a later version: nodes of the first release read it.
 pub const VERSION_PLAIN: u32 = 5;
 /// The lowest version that is read. The first release gave an image a lower version than [`VERSION`] when it held less; all of them mean
 /// the same.
@@ -169,7 +173,7 @@ impl TreeImage {
             || !self.layout.namespaces.is_empty()
             || self.descriptors.needs_version_6()
             || alive.into_iter().any(|live| is_new(live));
-        if needs_all { VERSION } else { VERSION_PLAIN }
+        if needs_all { VERSION_SIXTH } else { VERSION_PLAIN }
     }
 
     /// The job's first process, or how it ended.

@@ -2,7 +2,7 @@
 //!
 //! Small ones are a part of the image. These travel as shared memory does, in rounds while the job runs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::fd::AsFd;
@@ -14,6 +14,7 @@ use sys::{Pid, fds, libc, vm};
 
 use crate::descriptors::DELETED;
 use crate::memory::{ObjectKind, TrackedProcess};
+use crate::other_names::Inode;
 use crate::shm;
 use crate::sparse::is_large;
 
@@ -25,10 +26,11 @@ pub(crate) struct LargeFile {
     pub memory_bytes: u64,
 }
 
-/// Those of a running job. What goes away meanwhile is left out.
-pub(crate) fn find(init: Pid, processes: &[TrackedProcess]) -> Vec<LargeFile> {
+/// Those of a running job. What goes away meanwhile is left out. The files `by_content` count as deleted.
+pub(crate) fn find(init: Pid, processes: &[TrackedProcess], by_content: &HashSet<Inode>) -> Vec<LargeFile> {
     let own_shm = shm::device(init);
-    let is_one = |file: &Metadata| is_large(file) && (file.nlink() == 0 || Some(file.dev()) == own_shm);
+    let is_nameless = |file: &Metadata| file.nlink() == 0 || by_content.contains(&(file.dev(), file.ino()));
+    let is_one = |file: &Metadata| is_large(file) && (is_nameless(file) || Some(file.dev()) == own_shm);
     let mut found = BTreeMap::new();
     let mut add = |path: &Path, flags: i32| -> io::Result<()> {
         // The path may lead elsewhere by now, and to open a device or a FIFO has effects.

@@ -7,6 +7,8 @@
 //! | [`source`] | a running tree: pre-copy, freeze, dump, and either resume or discard |
 //! | [`target`] | the tree built anew: stubs, memory, everything else, run |
 //! | [`image`], [`offer`] | the plain data that travels, with [`memory::Layout`] |
+//! | `inventory`, `other_names` | the paths that a job needs at a target: [`HeldFile`] |
+//! | `requirements`, `admission` | what an offer says about files, and the target's checks of an offer: [`Mismatch`] |
 //! | [`machine`] | what of a machine has to be alike on both sides |
 //! | `early_threads` | threads that the target makes before the freeze |
 //! | [`memory`] | address spaces: dirty tracking and filling |
@@ -26,6 +28,7 @@
 //! ptrace belongs to a thread: every call on one [`Source`] or one [`Target`], including its drop, must come from the
 //! thread that made it, and nothing else in the calling process may reap children with `waitpid(-1)`.
 
+mod admission;
 mod births;
 pub mod blocker;
 mod calls;
@@ -39,23 +42,30 @@ pub mod external;
 mod file_content;
 pub mod filters;
 mod freeze;
+mod held_file;
 pub mod image;
 pub mod init;
+mod inventory;
 mod job_mount;
 mod landlock;
 mod large_files;
 pub mod machine;
 pub mod memory;
+mod mismatch;
 mod mounts;
 pub mod move_obstacle;
 mod namespace_settings;
 pub mod nested;
 mod network_obstacles;
+mod node_paths;
 pub mod offer;
+mod offered_files;
+mod other_names;
 mod own_namespaces;
 mod parallel;
 mod partial;
 mod posix_timers;
+mod requirements;
 mod restore;
 mod robust;
 pub mod sandbox;
@@ -78,10 +88,12 @@ pub use cause::Cause;
 pub use descriptors::Preview;
 pub use error::{Error, Obstacle, Result};
 pub use external::{External, ExternalKey, FdKind};
+pub use held_file::{HeldFile, Usage};
 pub use image::TreeImage;
 pub use job_mount::Mount;
 pub use machine::Machine;
 pub use memory::{Layout, MemoryChunk, MemorySink, RoundStats};
+pub use mismatch::Mismatch;
 pub use move_obstacle::MoveObstacle;
 pub use offer::Offer;
 pub use sandbox::{ClockOffsets, Event, ExitStatus, Sandbox, SandboxSpec};

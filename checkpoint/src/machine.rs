@@ -45,14 +45,24 @@ impl Machine {
 
     /// Why this machine's processor can't continue programs of another machine's.
     pub fn lacks(&self, source: &Machine) -> Option<String> {
-        let hidden = source.hidden_cpu_features.iter().filter(|feature| !self.hidden_cpu_features.contains(feature));
-        let missing = source.cpu_features.iter().filter(|feature| !self.cpu_features.contains(feature)).chain(hidden);
-        let missing: Vec<&str> = missing.map(String::as_str).collect();
+        let missing = self.missing_features(source);
         if !missing.is_empty() {
             return Some(format!("its processor lacks {}", missing.join(", ")));
         }
-        let lacking = source.xstate_features & !(self.xstate_features | SAVED_EVERYWHERE);
+        let lacking = self.missing_state(source);
         (lacking != 0).then(|| format!("its processor doesn't save the register state {lacking:#x}"))
+    }
+
+    /// Extensions of the source's CPU that this one lacks.
+    pub(crate) fn missing_features(&self, source: &Machine) -> Vec<String> {
+        let hidden = source.hidden_cpu_features.iter().filter(|feature| !self.hidden_cpu_features.contains(feature));
+        let missing = source.cpu_features.iter().filter(|feature| !self.cpu_features.contains(feature));
+        missing.chain(hidden).cloned().collect()
+    }
+
+    /// Register state of the source's CPU that this one doesn't save, as in XCR0.
+    pub(crate) fn missing_state(&self, source: &Machine) -> u64 {
+        source.xstate_features & !(self.xstate_features | SAVED_EVERYWHERE)
     }
 }
 

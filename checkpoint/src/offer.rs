@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use sys::process::XstateComponent;
 
 use crate::machine::Machine;
+pub use crate::offered_files::FileDetails;
 
 /// Readings of the job's clocks, nanoseconds, as the job sees them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,6 +89,9 @@ pub struct Offer {
     /// The version of the image that will come ([`crate::image::VERSION`]); 0 from the first release, whose images every release reads.
     #[serde(default)]
     pub image_version: u32,
+    /// More about the job's files.
+    #[serde(default)]
+    pub file_details: FileDetails,
 }
 
 impl Offer {
@@ -100,6 +104,12 @@ impl Offer {
             hidden_cpu_features: self.hidden_cpu_features.clone(),
             xstate_features: self.xstate_features,
         }
+    }
+
+    /// Marks the offer as that of a checkpoint whose job stopped at this time, in nanoseconds since 1970.
+    pub fn set_stopped(&mut self, stopped_ns: i64) {
+        self.file_details.stopped_ns = Some(stopped_ns);
+        self.written.iter_mut().for_each(|file| file.stopped_ns = Some(stopped_ns));
     }
 
     /// Takes back what the programs were told not to use: extensions of the processor, by name, and register state (as in XCR0).

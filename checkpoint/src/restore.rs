@@ -42,7 +42,7 @@ const PR_SET_MDWE: i32 = 65;
 const PR_TIMER_CREATE_RESTORE_IDS: i32 = 77;
 /// How many timer numbers can be passed over on a kernel that lets nobody choose them. Each takes some 2 us of the
 /// freeze.
-const TIMER_IDS_MAX: u32 = 1 << 16;
+pub(crate) const TIMER_IDS_MAX: u32 = 1 << 16;
 
 /// Everything but what must wait until the processes are about to run.
 pub(crate) fn processes(stubs: &mut Stubs, tree: &TreeImage, xstate: &[XstateComponent], nested: &Made) -> Result<()> {
@@ -439,7 +439,7 @@ fn set_after_identity(tape: &mut Tape, live: &LiveProcess) {
 }
 
 /// Whether the kernel can make timers whose numbers are below `timer_ids`.
-pub(crate) fn check_timer_ids(inside: &Inside, timer_ids: u32) -> Result<()> {
+fn check_timer_ids(inside: &Inside, timer_ids: u32) -> Result<()> {
     if inside.chooses_timer_ids || timer_ids <= TIMER_IDS_MAX {
         return Ok(());
     }

@@ -1,5 +1,6 @@
 //! A running tree that is to move: pre-copy, freeze, dump.
 
+mod files;
 mod held;
 mod userfaultfd;
 
@@ -43,6 +44,7 @@ use crate::stubs::FIRST;
 use crate::survey;
 use crate::sysv;
 use crate::vdso::Code;
+use files::Files;
 use held::{Held, SourceTapes, ask};
 use userfaultfd::inject;
 
@@ -94,6 +96,7 @@ pub struct Source {
     clocks: Clocks,
     /// Names that files of the frozen tree were given for its copy.
     names: Vec<PathBuf>,
+    files: Files,
     // ptrace belongs to a thread, so a source does too.
     thread_bound: PhantomData<*const ()>,
 }
@@ -125,7 +128,8 @@ impl Source {
             let stopped = freeze::stop(&stopped, Some(process)).map_err(io::Error::other)?;
             Ok(Box::new(stopped))
         });
-        let tracker = Tracker::in_namespace_of(inside.init).stopping_with(stop);
+        let files = Files::of(inside.init);
+        let tracker = Tracker::in_namespace_of(inside.init).stopping_with(stop).with_names(files.names.clone());
         let control = sandbox.control();
         Ok(Source {
             inside,
@@ -144,6 +148,7 @@ impl Source {
             timers: Vec::new(),
             clocks: Clocks::default(),
             names: Vec::new(),
+            files,
             thread_bound: PhantomData,
         })
     }
@@ -167,7 +172,12 @@ impl Source {
     /// What the tree opens and closes while it is looked at may seem to lead out of it: only what is seen each time counts. The dump
     /// looks once more, when all stands still.
     pub fn blockers(&mut self, external: &dyn External) -> Result<Vec<Blocker>> {
-        let look = || survey::blockers(&self.inside, &self.inside.living()?, external);
+        let look = || {
+            let processes = self.inside.living()?;
+            let blockers = survey::blockers(&self.inside, &processes, external)?;
+            // Mappings of kernel objects have no reachable name either.
+            if blockers.is_empty() { self.unreachable_mappings(&processes) } else { Ok(blockers) }
+        };
         let mut seen = look();
         for _ in 1..LOOKS {
             if seen.as_ref().is_ok_and(Vec::is_empty) {
@@ -214,16 +224,12 @@ impl Source {
         // If that fails, the dump tries again and says why.
         self.queue_directory = QueueDirectory::open(self.inside.init).ok();
         let mut offer = survey::offer(&self.inside, &processes)?;
-        for LargeFile { kind, file, memory_bytes } in large_files::find(self.inside.init, &processes) {
+        let by_content = self.offer_files(&mut offer, &processes)?.by_content;
+        for LargeFile { kind, file, memory_bytes } in large_files::find(self.inside.init, &processes, &by_content) {
             offer.memory_bytes += memory_bytes;
             self.tracker.keep(kind, file).map_err(|error| Error::system("looking at a large file", error))?;
         }
         Ok(offer)
-    }
-
-    /// Lets files travel with the tree that a target asks for: see [`crate::Target::wanted_files`].
-    pub fn send_files(&mut self, paths: impl IntoIterator<Item = String>) {
-        self.tracker.send_files(paths);
     }
 
     /// Sends memory that processes share since a fork once. To be called before the first round, and only if the target asks for it.
@@ -298,6 +304,7 @@ impl Source {
             drop(frozen);
             std::thread::sleep(pauses.next().unwrap_or(LONGEST_PAUSE));
         };
+        self.files.names.pause();
         self.frozen = frozen.into_iter().map(|frozen| Held { frozen, region: None }).collect();
         Ok(())
     }
@@ -384,8 +391,9 @@ impl Source {
         let job = descriptors::Job { init: self.inside.init, processes: &processes };
         let (settings, init) = (Arc::clone(&self.settings), self.inside.init);
         let settings = std::thread::spawn(move || settings.changes(init));
-        let (tapes, queues) = (&mut SourceTapes(&mut by_number), self.queue_directory.as_ref());
-        let mut descriptors = descriptors::dump_for(&job, external, layout, &mut self.epolls, tapes, queues, true)?;
+        let tapes = &mut SourceTapes(&mut by_number);
+        let known = descriptors::Known { queues: self.queue_directory.as_ref(), names: self.files.names.clone() };
+        let mut descriptors = descriptors::dump_for(&job, external, layout, &mut self.epolls, tapes, known, true)?;
         descriptors::tell_timers(&mut descriptors, self.inside.clock_offsets.monotonic_ns);
 
         self.names = descriptors::names_for_the_move(&descriptors);

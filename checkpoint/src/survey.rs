@@ -2,9 +2,8 @@
 
 use std::cell::OnceCell;
 use std::cmp::Ordering;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
 
 use sys::fds::{self, Compare};
 use sys::proc::{Place, Stat, Status};
@@ -14,28 +13,22 @@ use sys::{Pid, libc};
 use crate::blocker::Blocker;
 use crate::cause::{Cause, SharedResource};
 use crate::descriptors;
-use crate::dump;
 use crate::error::{Error, Result};
 use crate::external::External;
-use crate::file_content;
-use crate::image::VERSION;
+use crate::image::VERSION_SIXTH;
 use crate::machine::{self, Machine};
 use crate::memory::{self, TrackedProcess};
 use crate::nested;
-use crate::nested::look::{JobPaths, Look};
+use crate::nested::look::Look;
 use crate::network_obstacles::{self, DEVICES_OF_A_JOB};
-use crate::offer::{Offer, ProcessSummary, RequiredFile, WrittenFile};
+use crate::offer::{FileDetails, Offer, ProcessSummary};
 use crate::own_namespaces::{self, ThreadNamespaces};
 use crate::parallel;
-use crate::restore;
 use crate::sandbox::{INIT, Inside};
 use crate::shm;
 use crate::sysv;
 use crate::terminals;
 use crate::vdso::{self, Code};
-
-/// How far the clocks of two machines may be apart.
-const CLOCKS_APART_NS: i64 = 2_000_000_000;
 
 impl Inside {
     /// The processes that have an address space of their own, parents first.
@@ -281,16 +274,12 @@ fn judge_sharing(inside: &Inside, processes: &[TrackedProcess], reasons: &mut Ve
     }
 }
 
-/// What a target must have.
+/// What a target must have, apart from files.
 pub(crate) fn offer(inside: &Inside, processes: &[TrackedProcess]) -> Result<Offer> {
     let mut summaries = Vec::new();
-    let mut files: BTreeSet<RequiredFile> = BTreeSet::new();
     let mut timer_ids = 0;
     let mut avx512_users = Vec::new();
     let mut has_stand_in = false;
-    let mut programs = BTreeSet::new();
-    let mut paths = JobPaths::default();
-    let shm = shm::device(inside.init);
     for process in processes {
         let here = Place::Process(inside.pids.inside(process.pid).unwrap_or(process.process));
         // One that ends meanwhile isn't part of the offer.
@@ -309,46 +298,9 @@ pub(crate) fn offer(inside: &Inside, processes: &[TrackedProcess]) -> Result<Off
         for timer in inside.proc.timers(process.process).unwrap_or_default() {
             timer_ids = timer_ids.max(timer.id.unsigned_abs().saturating_add(1));
         }
-        // One without a file travels.
-        if let Ok(program) = inside.proc.link(here, "exe")
-            && !dump::is_without_file(inside, here, &program)
-            && let Some(path) = paths.of(inside.init, process.pid, dump::program(&program.to_string_lossy()).as_bytes())
-        {
-            programs.insert(String::from_utf8_lossy(&path).into_owned());
-        }
         let mappings = vm::maps(process.pid).unwrap_or_default();
         has_stand_in |= Code::find(process.pid, &mappings, Code::default()).stand_in.is_some();
-        for mapping in mappings {
-            if mapping.shared || !mapping.name.starts_with(b"/") || mapping.name.ends_with(b" (deleted)") {
-                continue;
-            }
-            let Ok(own) = String::from_utf8(mapping.name) else { continue };
-            let full = inside.proc.path(here, &format!("root{own}"));
-            // What only its mounts have moves with them.
-            let path = paths.of(inside.init, process.pid, own.as_bytes());
-            let Some(path) = path.and_then(|path| String::from_utf8(path).ok()) else { continue };
-            if !files.iter().any(|file| file.path == path)
-                && let Ok(metadata) = std::fs::metadata(&full)
-                // A device's content has no end.
-                && metadata.is_file()
-                && Some(metadata.dev()) != shm
-            {
-                files.insert(RequiredFile {
-                    content: file_content::identify(&full),
-                    // The copy is known by the name that the process has for the file.
-                    can_travel: path == own,
-                    path,
-                    size: metadata.size(),
-                    modified_ns: metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec()),
-                });
-            }
-        }
     }
-    let listed: Vec<descriptors::Process> =
-        processes.iter().map(|p| descriptors::Process { process: p.process, pid: p.pid }).collect();
-    let job = descriptors::Job { init: inside.init, processes: &listed };
-    let (read, written) = descriptors::required_files(&job)?;
-    files.extend(read);
     let page = 4096;
     debug_assert_eq!(libc::_SC_PAGESIZE, 30);
     let Machine { kernel, vdso, cpu_features, hidden_cpu_features, xstate_features } = Machine::own();
@@ -358,7 +310,7 @@ pub(crate) fn offer(inside: &Inside, processes: &[TrackedProcess]) -> Result<Off
         avx512_users,
         has_early_files: true,
         shares_memory: true,
-        image_version: VERSION,
+        image_version: VERSION_SIXTH,
         kernel,
         cpu_features,
         hidden_cpu_features,
@@ -367,97 +319,13 @@ pub(crate) fn offer(inside: &Inside, processes: &[TrackedProcess]) -> Result<Off
         vdso: if has_stand_in { 0 } else { vdso },
         memory_bytes: summaries.iter().map(|summary| summary.memory_bytes).sum(),
         processes: summaries,
-        files: files.into_iter().collect(),
-        written,
+        files: Vec::new(),
+        written: Vec::new(),
+        file_details: FileDetails::default(),
         clocks: inside.clocks(),
         timer_ids,
         vdso_image: vdso::own().to_vec(),
-        programs: programs.into_iter().collect(),
+        programs: Vec::new(),
         xstate_components: sys::process::xstate_components(),
     })
-}
-
-/// Why this machine can't take what is offered. Otherwise returns the files that it hasn't as the source has them, and that must travel with the
-/// job.
-pub(crate) fn check(inside: &Inside, offer: &Offer) -> Result<Vec<String>> {
-    let refuse = |why: String| Err(Error::Refused(why));
-    if offer.image_version > VERSION {
-        return refuse(format!(
-            "it comes as an image of version {}, and the migd of this node reads versions up to {VERSION}: upgrade migd here",
-            offer.image_version
-        ));
-    }
-    let (own, source) = (Machine::own(), offer.machine());
-    if let Some(why) = own.lacks(&source) {
-        return refuse(why);
-    }
-    // XSAVE, other than XSAVEC, writes all components that the processor has.
-    if offer.has_fixed_xsave_room && own.xstate_features & !source.xstate_features & machine::SAVED_BY_GLIBC != 0 {
-        return refuse(
-            "its processor has more registers than the C library in the job's programs has made room for; jobs that start on a \
-             node with a cpu-baseline can move here"
-                .into(),
-        );
-    }
-    if offer.page_bytes != 4096 {
-        return refuse(format!("the job has pages of {} bytes", offer.page_bytes));
-    }
-    // A source of the first release doesn't send its vdso.
-    if offer.vdso != own.vdso && vdso::stand_in_for(&offer.vdso_image).is_none() {
-        return refuse(format!(
-            "its kernel ({}) has another vdso than the job's ({}); a newer migd on the job's node can move it",
-            own.kernel, source.kernel
-        ));
-    }
-    restore::check_timer_ids(inside, offer.timer_ids)?;
-    let here = |path: &str| inside.proc.path(Place::Process(1), &format!("root{path}"));
-    for program in &offer.programs {
-        if let Err(error) = std::fs::metadata(here(program)) {
-            return refuse(format!("the job's program {program}: {error}; install it on this node"));
-        }
-    }
-    let mut travelling = Vec::new();
-    for file in &offer.files {
-        let path = here(&file.path);
-        let difference = match std::fs::metadata(&path) {
-            Err(error) => format!("{}: {error}", file.path),
-            Ok(metadata) if metadata.size() != file.size => {
-                format!("{} is {} bytes here and {} there", file.path, metadata.size(), file.size)
-            }
-            Ok(_) if file.content != 0 && file_content::identify(&path) != file.content => {
-                format!("{} has other content here than there", file.path)
-            }
-            Ok(_) => continue,
-        };
-        if !file.can_travel {
-            return refuse(difference);
-        }
-        tracing::info!(difference, "the job brings its own copy of a file");
-        travelling.push(file.path.clone());
-    }
-    for file in &offer.written {
-        let difference = match std::fs::metadata(here(&file.path)) {
-            Err(error) => error.to_string(),
-            Ok(_) if file.is_log => continue,
-            Ok(there) if file.stopped_ns.is_some_and(|stopped| modified_ns(&there) > stopped + CLOCKS_APART_NS) => {
-                return refuse(format!("{} was written to since the job stopped; put it back as it was", file.path));
-            }
-            Ok(there) if there.ino() == file.inode || is_alike(&there, file) => continue,
-            Ok(_) => "another file is there".to_owned(),
-        };
-        return refuse(format!(
-            "the job writes to {}, which this node hasn't ({difference}); to have it travel, add --ship to migd move",
-            file.path
-        ));
-    }
-    Ok(travelling)
-}
-
-/// Whether a file has not been written to lately and may well be shared, though the file system numbers it otherwise here.
-fn is_alike(there: &std::fs::Metadata, file: &WrittenFile) -> bool {
-    (there.size(), modified_ns(there)) == (file.size, file.modified_ns)
-}
-
-fn modified_ns(file: &std::fs::Metadata) -> i64 {
-    file.mtime().saturating_mul(1_000_000_000).saturating_add(file.mtime_nsec())
 }

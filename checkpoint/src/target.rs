@@ -1,9 +1,12 @@
 //! A tree built anew from what a source sent.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ffi::OsStr;
 use std::io;
 use std::marker::PhantomData;
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use sys::libc;
@@ -12,6 +15,7 @@ use sys::process::XstateComponent;
 use sys::ptrace::Stopped;
 use sys::tape::Tape;
 
+use crate::admission;
 use crate::births::{self, Born, Step};
 use crate::cause::{Cause, ProcessAttribute};
 use crate::descriptors::image::Kind;
@@ -32,7 +36,6 @@ use crate::sandbox::{Control, Sandbox};
 use crate::shm;
 use crate::stand_ins::{self, StandIns};
 use crate::stubs::{Stub, Stubs};
-use crate::survey;
 use crate::sysv;
 use crate::terminals::Terminals;
 
@@ -61,6 +64,8 @@ pub struct Target {
     /// Terminals; taken by the restore.
     terminals: Option<Terminals>,
     wanted_files: Vec<String>,
+    /// Files and trees that the caller changes until the restore.
+    copied: Vec<PathBuf>,
     stand_ins: StandIns,
     /// Where the source's processor has the parts of the register state.
     xstate_components: Vec<XstateComponent>,
@@ -85,13 +90,20 @@ impl Target {
     /// Checks whether this machine can take the tree, and prepares to build it in an empty sandbox.
     pub fn create(sandbox: &mut Sandbox, offer: &Offer) -> Result<Target> {
         let inside = sandbox.inside().clone();
-        let wanted_files = survey::check(&inside, offer)?;
+        let wanted_files = admission::check(&inside, offer)?;
         if !inside.processes()?.is_empty() {
             return Err(Error::Refused("its sandbox isn't empty".into()));
         }
+        let mut filler = Filler::in_namespace_of(inside.init);
+        let mut copied = Vec::new();
+        if let Some(settled) = &offer.file_details.settled {
+            filler.defer_all_but(settled.stable.iter().cloned().collect());
+            copied.extend(settled.copied.iter().map(|path| PathBuf::from(OsStr::from_bytes(path))));
+        }
         Ok(Target {
             control: sandbox.control(),
-            filler: Filler::in_namespace_of(inside.init),
+            filler,
+            copied,
             terminals: Some(Terminals::of(inside.init)),
             stubs: Stubs::new(inside)?,
             nested: Made::default(),
@@ -130,7 +142,9 @@ impl Target {
         }
         self.stubs.expect(&layout.namespaces);
         self.make_processes(&layout)?;
-        self.make_namespaces(&layout.namespaces)?;
+        let (early, waiting) = nested::paths::without_copied(&layout.namespaces, &self.copied);
+        self.make_namespaces(&early)?;
+        self.filler.defer_processes(waiting);
         for next in &layout.processes {
             self.stubs.make_room(next)?;
         }
@@ -292,7 +306,7 @@ impl Target {
         self.early.slots.retain(|_, key| is_kept(*key));
     }
 
-    /// Everything else; after it the tree is complete and stands still.
+    /// Everything else; after it the tree is complete and stands still. The job's files must be final by now.
     pub fn restore(
         &mut self,
         mut image: TreeImage,
@@ -306,6 +320,9 @@ impl Target {
         }
         let first = image.first()?;
         early_threads::keep_fitting(&mut self.stubs, &image)?;
+        self.stubs.expect(&image.layout.namespaces);
+        self.make_namespaces(&image.layout.namespaces)?;
+        self.filler.map_deferred(&mut self.stubs).map_err(memory_error("mapping the job's files"))?;
         for (process, live) in alive(&image) {
             // A new program or a new parent makes it SIGCHLD.
             let made = self.exit_signals.get(&process.process);
@@ -320,8 +337,6 @@ impl Target {
         self.filler.finish(&mut self.stubs).map_err(memory_error("finishing the job's memory"))?;
         namespace_settings::restore(self.stubs.inside.init, image.host.as_ref(), &image.settings)?;
         namespace_settings::restore_network(self.stubs.inside.init, &image.network)?;
-        self.stubs.expect(&image.layout.namespaces);
-        self.make_namespaces(&image.layout.namespaces)?;
         sysv::restore(self.stubs.inside.init, &image.system_v)?;
         let (nested, own): (Vec<_>, Vec<_>) =
             self.filler.shm().into_iter().partition(|(_, device, _)| self.nested.system(*device).is_some());

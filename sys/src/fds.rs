@@ -476,6 +476,14 @@ pub fn readiness(fd: BorrowedFd<'_>, events: i16) -> io::Result<i16> {
     Ok(entry.revents)
 }
 
+/// `getdents64(2)`: reads the next entries of a directory, and returns their length in bytes; 0 at the end.
+pub fn read_directory(directory: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<usize> {
+    // SAFETY: the kernel writes at most the buffer's length into it.
+    let result =
+        unsafe { libc::syscall(libc::SYS_getdents64, directory.as_raw_fd(), buffer.as_mut_ptr(), buffer.len()) };
+    Ok(usize::try_from(check(result)?).unwrap_or(0))
+}
+
 /// The entries of a directory that are numbers, unsorted: descriptors in /proc/PID/fd, threads in /proc/PID/task.
 pub fn numbers_in(directory: BorrowedFd<'_>) -> io::Result<Vec<RawFd>> {
     let mut numbers = Vec::new();
@@ -483,10 +491,7 @@ pub fn numbers_in(directory: BorrowedFd<'_>) -> io::Result<Vec<RawFd>> {
     // An earlier listing may have left the descriptor's position at the end.
     seek(directory, 0)?;
     loop {
-        // SAFETY: the kernel writes at most the buffer's length into it.
-        let result =
-            unsafe { libc::syscall(libc::SYS_getdents64, directory.as_raw_fd(), buffer.as_mut_ptr(), buffer.len()) };
-        let length = usize::try_from(check(result)?).unwrap_or(0);
+        let length = read_directory(directory, &mut buffer)?;
         if length == 0 {
             return Ok(numbers);
         }

@@ -98,6 +98,7 @@ impl Cause {
                 UnsupportedMemory::IoUring => ("io_uring_memory", no_io_uring()),
                 UnsupportedMemory::Uprobe => ("uprobe", Restart),
                 UnsupportedMemory::KernelObject => ("kernel_object_memory", Restart),
+                UnsupportedMemory::NameNotFound => ("mapped_name_not_found", reopen()),
                 UnsupportedMemory::HugetlbFile => ("hugetlb_file", Restart),
             },
             Cause::TooManyMappings { limit, .. } => (
@@ -113,6 +114,7 @@ impl Cause {
             Cause::PathGone { .. } => ("path_gone", reopen()),
             Cause::PathReplaced { .. } => ("path_replaced", reopen()),
             Cause::LinkFailed { .. } => ("link_failed", reopen()),
+            Cause::NameNotFound { .. } => ("name_not_found", reopen()),
             Cause::DeletedDuringCopy { .. } => ("deleted_during_copy", Retry),
             Cause::Device { .. } => ("device", close()),
             Cause::Disk { .. } => ("disk", close()),
@@ -126,6 +128,10 @@ impl Cause {
             Cause::PidfdOutside { .. } => ("pidfd_outside", close()),
             Cause::UnusedNamespace { .. } => ("unused_namespace", close()),
             Cause::InotifyEventsUnread { .. } => ("inotify_events_unread", Retry),
+            Cause::InotifyWatchUnresolvable { .. } => (
+                "inotify_watch_unresolvable",
+                remedy("keep the watched files on another file system, or disable the program's file watching"),
+            ),
             Cause::InotifyWatchWithoutPath => {
                 ("inotify_watch_without_path", remedy("have the program remove the watch"))
             }

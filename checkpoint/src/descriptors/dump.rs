@@ -1,8 +1,10 @@
 //! Asks the handlers, before the freeze for what keeps the job here and what it needs, and in the freeze for its image.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
+use std::ffi::OsString;
 use std::io;
 use std::os::fd::{AsFd, RawFd};
+use std::os::unix::ffi::OsStringExt;
 
 use sys::fds::{self, Owner};
 use sys::proc::{Place, Proc};
@@ -11,6 +13,7 @@ use sys::{Pid, libc, tty};
 use super::ahead::{Ahead, EpollInfo};
 use super::ask::{self, Told};
 use super::flight;
+use super::held::{self, Scope};
 use super::image::{Kind, OpenFile, ProcessLock, SignalTarget, Slot, Table, TargetKind, TreeDescriptors};
 use super::kinds::{self, Dumping, Problem, View, index32, locks};
 use super::scan::{self, Listed, Observed, Scan, Seen, is_gone};
@@ -19,12 +22,15 @@ use crate::blocker::{self, Blocker};
 use crate::cause::Cause;
 use crate::error::{Error, Result};
 use crate::external::{External, ExternalKey};
+use crate::held_file::{self, HeldFile, Usage};
 use crate::memory::Layout;
 use crate::move_obstacle::MoveObstacle;
 use crate::nested::look::JobPaths;
+use crate::node_paths::NodePaths;
 use crate::offer::{RequiredFile, WrittenFile};
+use crate::other_names::OtherNames;
 use crate::parallel;
-use crate::shm;
+use crate::requirements::Requirements;
 use crate::terminals;
 
 fn blocker(seen: &Seen, cause: Cause) -> Blocker {
@@ -102,51 +108,19 @@ fn failure(seen: &Seen, error: io::Error) -> Error {
 /// # Errors
 /// /proc can't be read.
 pub fn required_files(job: &Job<'_>) -> Result<(Vec<RequiredFile>, Vec<WrittenFile>)> {
-    let scan = look(job)?;
-    let shm = shm::device(job.init);
-    let (mut files, mut written) = (BTreeSet::new(), BTreeSet::new());
+    let open = held::of_running(job, &OtherNames::of(job.init), Scope::RegularFiles)?;
+    let node = NodePaths::read(job.init).map_err(|error| Error::system("reading the job's mounts", error))?;
     let mut paths = JobPaths::default();
-    for seen in &scan.files {
-        let Some(status) = seen.status.filter(|status| status.file_type() == libc::S_IFREG) else { continue };
-        let is_generated = seen.link.starts_with(b"/proc/") || seen.link.starts_with(b"/sys/");
-        // What isn't text can't be asked for; then it shows in the freeze.
-        let is_text = std::str::from_utf8(&seen.link).is_ok();
-        if status.links == 0 || is_generated || !is_text || !seen.link.starts_with(b"/") || Some(status.device) == shm {
-            continue;
-        }
-        let flags = match seen.info() {
-            Ok(info) => info.flags,
-            Err(error) if is_gone(&error) => continue,
-            Err(error) => return Err(failure(seen, error)),
+    let in_job = |(path, usage): (Vec<u8>, Usage)| {
+        let path = match held::in_process(&path) {
+            Some((process, path)) => paths.of(job.init, job.pid_of(process)?, path)?,
+            None => path,
         };
-        // A message queue has its messages as a size, and a file whose path is gone gets a name for the move.
-        if kinds::queues::is_queue(seen).unwrap_or(false) || kinds::linked::has_only_another_name(seen) {
-            continue;
-        }
-        // What only the mounts of a process have moves with them.
-        let Some(path) = paths.of(job.init, seen.pid, &seen.link).and_then(|path| String::from_utf8(path).ok()) else {
-            continue;
-        };
-        if flags & libc::O_ACCMODE != libc::O_RDONLY {
-            written.insert(WrittenFile {
-                path,
-                inode: status.inode,
-                size: status.size,
-                modified_ns: status.modified_ns,
-                is_log: super::kinds::paths::is_log(flags),
-                stopped_ns: None,
-            });
-            continue;
-        }
-        files.insert(RequiredFile {
-            path,
-            size: status.size,
-            modified_ns: status.modified_ns,
-            content: 0,
-            can_travel: false,
-        });
-    }
-    Ok((files.into_iter().collect(), written.into_iter().collect()))
+        Some(HeldFile::new(OsString::from_vec(path), usage))
+    };
+    let files = held_file::merged(open.paths.into_iter().filter_map(in_job).collect());
+    let Requirements { files, written, .. } = Requirements::of(job.init, &files, |file| node.contains(&file.path));
+    Ok((files, written))
 }
 
 /// The image of all descriptors of a frozen job. Changes nothing that the job could notice. `epolls` are the epoll instances that it
@@ -161,10 +135,17 @@ pub fn dump(
     epolls: &mut [EpollInfo],
     tapes: &mut dyn Tapes,
 ) -> Result<TreeDescriptors> {
-    dump_for(job, external, layout, epolls, tapes, None, false).map_err(|error| match error {
+    let known = Known { queues: None, names: OtherNames::of(job.init) };
+    dump_for(job, external, layout, epolls, tapes, known, false).map_err(|error| match error {
         Error::Blocked(blockers) => Error::Stays(blocker::untyped(&blockers)),
         other => other,
     })
+}
+
+/// What was prepared for a dump while the job ran.
+pub(crate) struct Known<'a> {
+    pub queues: Option<&'a kinds::queues::QueueDirectory>,
+    pub names: OtherNames,
 }
 
 /// The same for a caller who may add what waits to be accepted: see [`super::unaccepted`].
@@ -174,7 +155,7 @@ pub(crate) fn dump_for(
     layout: &Layout,
     epolls: &mut [EpollInfo],
     tapes: &mut dyn Tapes,
-    queue_directory: Option<&kinds::queues::QueueDirectory>,
+    known: Known<'_>,
     takes_unaccepted: bool,
 ) -> Result<TreeDescriptors> {
     let (looked, ahead) = std::thread::scope(|scope| {
@@ -189,8 +170,10 @@ pub(crate) fn dump_for(
     scan.read_ahead(external);
     let queues = flight::follow(&mut scan, &mut flags, external)
         .map_err(|error| Error::system("reading what waits in the job's sockets", error))?;
-    let view = View::new(job, external, &scan, true);
-    let named_queues = queue_directory
+    let mut view = View::new(job, external, &scan, true);
+    view.names = known.names;
+    let named_queues = known
+        .queues
         .map_or_else(|| kinds::queues::named(job), |directory| kinds::queues::named_in(directory, job))
         .map_err(|error| Error::system("reading the job's message queues", error))?;
     let mut dump = Dumping {

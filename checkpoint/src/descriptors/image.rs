@@ -308,6 +308,9 @@ pub struct PathImage {
     /// It is a file of the job's control group, with this path from there: each node has the group elsewhere.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_own_group: Option<ByteBuf>,
+    /// It is a directory that has been read to its end, whatever offset the target's file system has for that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_at_end: bool,
 }
 
 /// What there is at a path.

@@ -7,6 +7,7 @@
 pub(super) mod content;
 mod corked;
 mod datagrams;
+pub(super) mod directories;
 pub(super) mod epoll;
 pub(super) mod events;
 pub(super) mod inotify;
@@ -42,6 +43,7 @@ use super::{Job, namespace};
 use crate::cause::Cause;
 use crate::external::{External, ExternalKey, FdKind};
 use crate::memory::Layout;
+use crate::other_names::OtherNames;
 
 /// Why something wasn't dumped.
 #[derive(Debug)]
@@ -110,6 +112,8 @@ pub(super) struct View<'a> {
     pub scan: &'a Scan,
     /// The job stands still.
     pub is_frozen: bool,
+    /// The remaining names of unlinked files.
+    pub names: OtherNames,
     unix: OnceCell<HashMap<u64, UnixSocket>>,
     sockets: OnceCell<HashSet<u64>>,
     terminals: OnceCell<Option<u64>>,
@@ -127,6 +131,7 @@ impl<'a> View<'a> {
             external,
             scan,
             is_frozen,
+            names: OtherNames::of(job.init),
             unix: OnceCell::new(),
             sockets: OnceCell::new(),
             terminals: OnceCell::new(),

@@ -7,6 +7,7 @@
 //! | `kinds` | one handler for each kind: recognises, says what keeps it here, dumps; and makes it anew |
 //! | `ahead` | what a second thread reads in the freeze |
 //! | `flight` | what is on its way through Unix sockets |
+//! | `held` | the paths that their restore needs |
 //! | `unaccepted` | connections that a Unix server hasn't accepted |
 //! | `dump` | asks the handlers, gathers flags |
 //! | `preview` | which sockets of the caller's are likely to be there in the freeze |
@@ -25,6 +26,7 @@ mod ask;
 pub(crate) mod calm;
 mod dump;
 mod flight;
+pub(crate) mod held;
 pub mod image;
 mod kinds;
 pub(crate) mod namespace;
@@ -47,7 +49,7 @@ pub(crate) use ask::table_size;
 /// Former name of [`obstacles`].
 #[deprecated(note = "renamed to `obstacles`")]
 pub use dump::obstacles as stay_reasons;
-pub(crate) use dump::{blockers, dump_for, tell_timers};
+pub(crate) use dump::{Known, blockers, dump_for, tell_timers};
 pub use dump::{dump, obstacles, required_files};
 pub use image::TreeDescriptors;
 pub(crate) use kinds::linked::{names as names_for_the_move, remove_names};

@@ -1,18 +1,15 @@
 //! From `/proc/PID/smaps` to areas: what is behind each mapping, and which mappings can't move.
 
-use std::collections::{HashMap, HashSet};
-use std::ffi::OsStr;
 use std::fmt;
-use std::fs::{self, Metadata};
+use std::fs;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use sys::Pid;
 use sys::vm::{self, DetailedMapping, Mapping};
 
+use super::files::{FileState, Files, KnownFiles};
 use super::layout::{Area, AreaFlags, Backing, KernelArea, ObjectKind, Protection};
 use crate::blocker::Blocker;
 use crate::cause::{Cause, UnsupportedMemory};
@@ -96,99 +93,7 @@ pub(super) struct FoundObject {
     pub writable: bool,
 }
 
-/// Looks files up, each once.
-pub(super) struct Files {
-    pid: Pid,
-    /// The device of the job's own `/dev/shm`.
-    shm: Option<u64>,
-    memory_devices: Arc<HashSet<u64>>,
-    /// Paths of files that the target hasn't as they are here.
-    travelling: Arc<HashSet<Vec<u8>>>,
-    known: KnownFiles,
-}
-
-/// What is known of files that processes map. When one of them is deleted, or its path leads elsewhere, its name among the mappings
-/// is another.
-pub(super) type KnownFiles = HashMap<FileIdentity, FileState>;
-
 const NO_DEVICE: (u32, u32) = (0, 0);
-
-/// Device, inode, name.
-pub(super) type FileIdentity = ((u32, u32), u64, Vec<u8>);
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum FileState {
-    /// The path leads to the mapped file.
-    Present,
-    /// The path leads elsewhere or nowhere.
-    Deleted,
-    /// Not a regular file.
-    Device,
-    /// It is in the job's own `/dev/shm`, or was.
-    Shm,
-}
-
-impl Files {
-    pub fn new(pid: Pid, shm: Option<u64>, known: KnownFiles) -> Files {
-        Files { pid, shm, memory_devices: Arc::default(), travelling: Arc::default(), known }
-    }
-
-    /// Knows other file systems in memory that only the job has.
-    pub fn with_memory_devices(self, memory_devices: Arc<HashSet<u64>>) -> Files {
-        Files { memory_devices, ..self }
-    }
-
-    /// Takes these files for deleted.
-    pub fn without(self, travelling: Arc<HashSet<Vec<u8>>>) -> Files {
-        Files { travelling, ..self }
-    }
-
-    /// What was known, and was found.
-    pub fn into_known(self) -> KnownFiles {
-        self.known
-    }
-
-    fn state(&mut self, mapping: &Mapping) -> io::Result<FileState> {
-        let key = (mapping.device, mapping.inode, mapping.name.clone());
-        if let Some(state) = self.known.get(&key) {
-            return Ok(*state);
-        }
-        // The link leads to the mapped file itself, whatever has become of its path. Device numbers in maps aren't
-        // comparable with stat's on every file system, so both sides come from stat.
-        let mapped = fs::metadata(self.opener(mapping))?;
-        let state = if mapped.file_type().is_char_device() || mapped.file_type().is_block_device() {
-            FileState::Device
-        } else if self.shm == Some(mapped.dev())
-            // One without a name is as good as any other there.
-            || mapped.nlink() > 0 && self.memory_devices.contains(&mapped.dev())
-        {
-            FileState::Shm
-        } else if mapped.nlink() > 0
-            && !self.travelling.contains(&mapping.name)
-            && self.at_path(&mapping.name).is_ok_and(|found| is_same(&found, &mapped))
-        {
-            FileState::Present
-        } else {
-            FileState::Deleted
-        };
-        self.known.insert(key, state);
-        Ok(state)
-    }
-
-    fn at_path(&self, path: &[u8]) -> io::Result<Metadata> {
-        let mut full = format!("/proc/{}/root", self.pid).into_bytes();
-        full.extend_from_slice(path);
-        fs::metadata(OsStr::from_bytes(&full))
-    }
-
-    fn opener(&self, mapping: &Mapping) -> PathBuf {
-        PathBuf::from(format!("/proc/{}/map_files/{:x}-{:x}", self.pid, mapping.start, mapping.end))
-    }
-}
-
-fn is_same(a: &Metadata, b: &Metadata) -> bool {
-    (a.dev(), a.ino()) == (b.dev(), b.ino())
-}
 
 pub(super) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<Classified, Unmovable> {
     let mapping = &detailed.mapping;
@@ -246,19 +151,24 @@ pub(super) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<
     } else if let Some(rest) = name.strip_prefix(b"/memfd:") {
         ObjectKind::Memfd(rest.strip_suffix(b" (deleted)").unwrap_or(rest).to_vec())
     } else {
+        let deleted = || ObjectKind::Deleted(name.strip_suffix(b" (deleted)").unwrap_or(name).to_vec());
         match files.state(mapping).map_err(|_| Unmovable::Vanished)? {
             FileState::Device => return Err(Unmovable::Obstacle(UnsupportedMemory::Device)),
             FileState::Shm => ObjectKind::Shm,
-            FileState::Deleted => ObjectKind::Deleted(name.strip_suffix(b" (deleted)").unwrap_or(name).to_vec()),
-            FileState::Present => {
-                area.backing = Backing::File {
-                    path: name.to_vec(),
-                    offset: mapping.offset,
-                    device: mapping.device,
-                    inode: mapping.inode,
-                    writable,
-                };
-                return Ok(Classified { area, object: None });
+            // Transferring its content would detach the mapping from the file. While the job runs it may be in the middle of a rename.
+            FileState::Unreachable if writable && files.is_paused() => {
+                return Err(Unmovable::Obstacle(UnsupportedMemory::NameNotFound));
+            }
+            FileState::Unreachable if writable => return Err(Unmovable::Vanished),
+            FileState::Deleted | FileState::Unreachable => deleted(),
+            state @ (FileState::Present | FileState::Linked(_)) => {
+                let path = if let FileState::Linked(path) = state { path } else { name.to_vec() };
+                if writable || !files.is_travelling(&path) {
+                    let Mapping { offset, device, inode, .. } = *mapping;
+                    area.backing = Backing::File { path, offset, device, inode, writable };
+                    return Ok(Classified { area, object: None });
+                }
+                deleted()
             }
         }
     };

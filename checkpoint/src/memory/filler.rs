@@ -15,7 +15,10 @@ use sys::memfd;
 use sys::vm::{self, MAX_SEGMENTS, Memory};
 use sys::{Pid, fds};
 
-use super::layout::{Area, Layout, OBJECT_BASE, ObjectKind, ProcessLayout, Protection, SharedObject};
+use super::deferred::Deferred;
+use super::layout::{
+    Area, Backing, Layout, MappedFile, OBJECT_BASE, ObjectKind, ProcessLayout, Protection, SharedObject,
+};
 use super::mapping::{self, ObjectFiles};
 use super::ranges::{Span, SpanSet};
 use super::stubs::{Script, Stubs};
@@ -31,6 +34,10 @@ pub struct Filler {
     init: Option<Pid>,
     /// File systems in memory that only nested mount namespaces have, by their device at the source.
     memory_systems: Vec<((u32, u32), OwnedFd)>,
+    /// If set, mappings of all other files are [deferred](super::deferred).
+    stable: Option<HashSet<MappedFile>>,
+    /// Processes that aren't in their mount namespace yet, so that all their file mappings are deferred.
+    waiting: Vec<u32>,
 }
 
 #[derive(Debug)]
@@ -41,6 +48,7 @@ struct Stub {
     /// taken another's place, and the target still has the old one, where nothing can be written (a file's end). The layout
     /// that follows settles it; what is left at the end is an error.
     failed: SpanSet,
+    deferred: Deferred,
 }
 
 #[derive(Debug)]
@@ -56,6 +64,30 @@ impl Filler {
     #[must_use]
     pub fn in_namespace_of(init: Pid) -> Filler {
         Filler { init: Some(init), ..Filler::default() }
+    }
+
+    /// Leaves the mappings of all files but these to [`Filler::map_deferred`].
+    pub(crate) fn defer_all_but(&mut self, stable: HashSet<MappedFile>) {
+        self.stable = Some(stable);
+    }
+
+    /// Leaves all new file mappings of these processes to [`Filler::map_deferred`].
+    pub(crate) fn defer_processes(&mut self, waiting: Vec<u32>) {
+        self.waiting = waiting;
+    }
+
+    /// Maps the files that were left out, and writes their private pages. No layout may follow.
+    pub(crate) fn map_deferred(&mut self, stubs: &mut dyn Stubs) -> io::Result<()> {
+        let due = self.stubs.iter_mut().filter(|(_, stub)| !stub.deferred.is_empty());
+        let due: Vec<_> = due.map(|(process, stub)| (*process, std::mem::take(&mut stub.deferred))).collect();
+        for (process, deferred) in due {
+            let Some(layout) = self.layout.process(process) else { continue };
+            let mut script = Script::new(stubs, process);
+            mapping::change(&ProcessLayout::default(), &deferred.unmapped(layout), &self.objects, &mut script)?;
+            script.run()?;
+            self.batch(&deferred.chunks(process))?;
+        }
+        Ok(())
     }
 
     /// Takes note of a file system in memory, by its device at the source.
@@ -82,25 +114,35 @@ impl Filler {
             let is_same = self.stubs.get(&next.process).is_some_and(|stub| stub.pid == pid);
             let mut parents = None;
             if !is_same {
-                let mut failed = SpanSet::new();
+                let (mut failed, mut deferred) = (SpanSet::new(), Deferred::default());
                 if next.begins_as_parent {
                     let parent = self.layout.process(next.parent).zip(self.stubs.get(&next.parent));
                     let (layout, stub) = parent.ok_or_else(|| {
                         invalid(format!("process {} begins as its parent, which isn't there", next.process))
                     })?;
-                    failed = stub.failed.clone();
+                    (failed, deferred) = (stub.failed.clone(), stub.deferred.clone());
                     parents = Some(layout.forked());
                 }
-                self.stubs.insert(next.process, Stub { pid, memory: Memory::open(pid)?, failed });
+                self.stubs.insert(next.process, Stub { pid, memory: Memory::open(pid)?, failed, deferred });
             }
             let own = self.layout.process(next.process).filter(|_| is_same);
             let before = own.or(parents.as_ref()).unwrap_or(&nothing);
-            let mut script = Script::new(stubs, next.process);
-            mapping::change(before, next, &self.objects, &mut script)?;
-            script.run()?;
-            if let Some(stub) = self.stubs.get_mut(&next.process) {
-                stub.failed = stub.failed.intersection(&before.kept(next));
+            let Some(stub) = self.stubs.get_mut(&next.process) else { continue };
+            let mapped = stub.deferred.mapped(before);
+            if let Some(stable) = &self.stable {
+                let is_waiting = self.waiting.contains(&next.process);
+                stub.deferred.advance(before, next, |area| match &area.backing {
+                    Backing::File { path, device, inode, .. } => {
+                        is_waiting
+                            || !stable.contains(&MappedFile { path: path.clone(), device: *device, inode: *inode })
+                    }
+                    _ => false,
+                });
             }
+            let mut script = Script::new(stubs, next.process);
+            mapping::change(&mapped, &stub.deferred.mapped(next), &self.objects, &mut script)?;
+            script.run()?;
+            stub.failed = stub.failed.intersection(&before.kept(next));
         }
         self.stubs.retain(|process, _| layout.process(*process).is_some());
         self.layout = layout;
@@ -258,6 +300,8 @@ impl Filler {
         for chunk in chunks {
             area_of(layout, chunk)?;
         }
+        let undeferred = (!stub.deferred.is_empty()).then(|| stub.deferred.store(chunks));
+        let chunks = undeferred.as_deref().unwrap_or(chunks);
         if !stub.failed.is_empty() {
             stub.failed = stub.failed.difference(&chunks.iter().map(span_of).collect());
         }

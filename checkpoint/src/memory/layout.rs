@@ -119,6 +119,15 @@ pub enum Backing {
     Kernel(KernelArea),
 }
 
+/// The file of a [`Backing::File`].
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct MappedFile {
+    #[serde(with = "serde_bytes")]
+    pub path: Vec<u8>,
+    pub device: (u32, u32),
+    pub inode: u64,
+}
+
 /// Mappings that the kernel makes at execve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KernelArea {

@@ -10,13 +10,16 @@
 //! - Tracking changes nothing that the job can see, and ends without a trace.
 //!
 //! What it leaves out on purpose, and where its limits are:
-//! - Shared mappings of files that have a path: their content is the file's, and the file is at the target already.
+//! - Shared mappings of files that have a path: their content is the file's, and the file is at the target by the
+//!   time of the restore.
 //! - NUMA policies, and accounting against the overcommit limit of mappings that aren't writable any more.
 //! - Programs that read with `O_DIRECT` are copied in the freeze as a whole: a device's writes into memory cause no faults.
 //! - While tracked, mappings that the kernel would join stay apart; mremap of a range that spans two of them fails.
 
 mod areas;
+mod deferred;
 mod direct;
+mod files;
 mod filler;
 mod forked;
 mod layout;
@@ -35,7 +38,9 @@ use std::io;
 
 pub(crate) use areas::blockers;
 pub use areas::{Obstacle, obstacles};
+pub(crate) use files::{FileMapping, file_mappings};
 pub use filler::Filler;
+pub(crate) use layout::MappedFile;
 pub use layout::{
     Area, AreaFlags, Backing, KernelArea, Layout, OBJECT_BASE, ObjectKind, ProcessLayout, Protection, SharedObject,
 };

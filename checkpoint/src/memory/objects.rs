@@ -18,6 +18,7 @@ use super::layout::{ObjectKind, SharedObject};
 use super::ranges::{Span, SpanSet};
 use super::reader::is_zero;
 use super::{MemoryChunk, MemorySink, PAGE};
+use crate::other_names::OtherNames;
 
 /// What is read at once.
 const READ_BYTES: u64 = 256 << 10;
@@ -39,6 +40,7 @@ pub(super) struct Objects {
     pub memory_devices: Arc<HashSet<u64>>,
     /// Paths of files that the target hasn't as they are here.
     pub travelling: Arc<HashSet<Vec<u8>>>,
+    pub names: Option<OtherNames>,
 }
 
 #[derive(Debug)]

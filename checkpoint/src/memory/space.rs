@@ -14,8 +14,9 @@ use sys::vm::{self, DetailedMapping, Mapping, Memory};
 
 use crate::vdso::Code;
 
-use super::areas::{Files, KnownFiles, Unmovable, classify, describe, push_merged};
+use super::areas::{Unmovable, classify, describe, push_merged};
 use super::direct;
+use super::files::{Files, KnownFiles};
 use super::forked::{self, Parent};
 use super::layout::{Area, Backing, ProcessLayout, Protection};
 use super::objects::Objects;
@@ -54,7 +55,7 @@ pub(super) struct Space {
     /// The kernel's list of mappings of which `mappings` and `layout` were made, if they hold all of it and nothing but memory of the
     /// process's own and files.
     surveyed: Option<Vec<u8>>,
-    /// Whether `mappings` hold all that was listed.
+    /// Whether `mappings` hold all that was listed, and follow from the list alone.
     took_all: bool,
     /// The files that the process maps, as last looked up.
     files: KnownFiles,
@@ -253,6 +254,7 @@ impl Space {
         // In the freeze what the last look at the running process found still holds.
         let known = if frozen { std::mem::take(&mut self.files) } else { KnownFiles::new() };
         let mut files = Files::new(self.process.pid, objects.shm, known)
+            .with_names(objects.names.clone())
             .without(Arc::clone(&objects.travelling))
             .with_memory_devices(Arc::clone(&objects.memory_devices));
         self.code = Code::find(self.process.pid, &mappings, self.code);
@@ -301,6 +303,7 @@ impl Space {
             push_merged(&mut merged, classified.area.clone());
             areas.push(classified.area);
         }
+        self.took_all &= !files.is_volatile();
         self.files = files.into_known();
         if self.is_looked_at_standing() {
             self.listed = listed;

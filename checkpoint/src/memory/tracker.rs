@@ -21,6 +21,7 @@ use super::space::{EXACT_DETAILS_BYTES, Listing, Space};
 use super::stop::StopProcess;
 use super::{MemorySink, PAGE, RoundStats};
 use crate::nested::Namespaces;
+use crate::other_names::OtherNames;
 use crate::parallel;
 use crate::sandbox::INIT;
 use crate::shm;
@@ -90,7 +91,18 @@ impl Tracker {
 
     /// Sends the content of these files, which the target hasn't as they are here, wherever they are mapped.
     pub fn send_files(&mut self, paths: impl IntoIterator<Item = String>) {
-        self.objects.travelling = Arc::new(paths.into_iter().map(String::into_bytes).collect());
+        self.send_names(paths.into_iter().map(String::into_bytes).collect());
+    }
+
+    /// The same for any paths, as the processes see them.
+    pub(crate) fn send_names(&mut self, paths: HashSet<Vec<u8>>) {
+        self.objects.travelling = Arc::new(paths);
+    }
+
+    /// Lets it find files that processes can't reach by the names of their mappings.
+    pub(crate) fn with_names(mut self, names: OtherNames) -> Tracker {
+        self.objects.names = Some(names);
+        self
     }
 
     /// Sends a file that no process maps as if one did.

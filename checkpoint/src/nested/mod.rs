@@ -9,6 +9,7 @@
 //! | `look` | what there is at the source, and what can't move |
 //! | `make` | the namespaces made anew |
 //! | `tree` | the mounts of one |
+//! | `paths` | the paths of the job that they depend on |
 //! | `files` | file systems in memory that only they have |
 //!
 //! Process numbers are the job's everywhere else; [`Member`] has those that programs see.
@@ -19,6 +20,7 @@
 pub(crate) mod files;
 pub(crate) mod look;
 pub(crate) mod make;
+pub(crate) mod paths;
 pub(crate) mod table;
 mod tree;
 

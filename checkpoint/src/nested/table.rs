@@ -136,7 +136,10 @@ fn in_order(lines: &[Line]) -> Vec<&Line> {
 fn path_in_job(job: &[Line], line: &Line) -> Option<Vec<u8>> {
     let shows = |mount: &&Line| mount.device == line.device && below(&line.root, &mount.root).is_some();
     let path = |mount: &Line| Some(join(&mount.place, below(&line.root, &mount.root)?));
-    job.iter().filter(shows).find_map(|mount| {
+    // A bind mount comes before the mount that it is a part of: a file in a volume has the volume's path on every node.
+    let mut showing: Vec<&Line> = job.iter().filter(shows).collect();
+    sys::sort::by_key(&mut showing, |mount| std::cmp::Reverse(mount.root.len()));
+    showing.into_iter().find_map(|mount| {
         let path = path(mount)?;
         mount_at(job, &path).is_some_and(|found| found.id == mount.id).then_some(path)
     })
@@ -146,6 +149,12 @@ fn path_in_job(job: &[Line], line: &Line) -> Option<Vec<u8>> {
 pub(crate) fn path_elsewhere(own: &[Line], other: &[Line], path: &[u8]) -> Option<Vec<u8>> {
     let mount = mount_at(own, path)?;
     let root = join(&mount.root, below(path, &mount.place)?);
+    let shows_the_same = |same: &Line| {
+        same.device == mount.device && below(path, &same.place).is_some_and(|rest| join(&same.root, rest) == root)
+    };
+    if mount_at(other, path).is_some_and(shows_the_same) {
+        return Some(path.to_vec());
+    }
     path_in_job(other, &Line { root, ..mount.clone() })
 }
 

@@ -1,10 +1,13 @@
 //! Whole processes: started, dumped, restored. Needs root.
 
+mod copied;
+mod disks;
 mod ends;
 mod files;
 mod filters;
 mod forks;
 mod identity;
+mod inventory;
 mod limits;
 mod mounts;
 mod moves;
@@ -36,6 +39,8 @@ fn main() -> ExitCode {
         shared::trials(),
         ends::trials(),
         files::trials(),
+        inventory::trials(),
+        copied::trials(),
         filters::trials(),
         forks::trials(),
         identity::trials(),

@@ -112,14 +112,14 @@ pub struct Job {
     pub to_other_kernel: bool,
     /// Whether they have other versions of the programs and libraries.
     pub to_other_files: bool,
-    streams: Streams,
+    pub streams: Streams,
 }
 
 /// [`Sandbox::create`], or as on an older kernel.
 pub type Create = fn(SandboxSpec) -> checkpoint::Result<Sandbox>;
 
 /// Our ends of the job's standard streams, with which they are known and made again.
-struct Streams {
+pub struct Streams {
     input: File,
     output: File,
 }
@@ -138,7 +138,7 @@ impl External for Streams {
 }
 
 impl Streams {
-    fn open(&self, key: ExternalKey) -> io::Result<OwnedFd> {
+    pub fn open(&self, key: ExternalKey) -> io::Result<OwnedFd> {
         match key {
             ExternalKey::Stdio(0) => self.input.try_clone().map(OwnedFd::from),
             ExternalKey::Stdio(_) => self.output.try_clone().map(OwnedFd::from),
@@ -148,7 +148,7 @@ impl Streams {
 }
 
 /// Hands what a source sends straight to a target.
-struct Wire<'a>(&'a mut Target);
+pub struct Wire<'a>(pub &'a mut Target);
 
 impl MemorySink for Wire<'_> {
     fn layout(&mut self, layout: Layout) -> io::Result<()> {
@@ -185,7 +185,13 @@ impl Job {
     }
 
     pub fn start_in(create: Create, argv: &[&str]) -> Result<Job, Box<dyn std::error::Error>> {
-        let mut sandbox = create(SandboxSpec { clock_offsets: Some(ClockOffsets::default()), ..Default::default() })?;
+        let sandbox = create(SandboxSpec { clock_offsets: Some(ClockOffsets::default()), ..Default::default() })?;
+        Ok(Job { create, ..Job::spawn(sandbox, argv)? })
+    }
+
+    /// Starts it in a sandbox of the caller's.
+    pub fn spawn(mut sandbox: Sandbox, argv: &[&str]) -> Result<Job, Box<dyn std::error::Error>> {
+        let create = Sandbox::create;
         let (mut command, output) = command(argv)?;
         let (reader, input) = io::pipe()?;
         let reader = OwnedFd::from(reader);

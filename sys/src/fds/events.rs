@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::time::Duration;
 
 use super::c_string;
@@ -96,6 +96,15 @@ pub fn inotify_watch(fd: BorrowedFd<'_>, path: &OsStr, mask: u32, number: i32) -
 
 /// `open_by_handle_at(2)`: a file by its handle; `mount` is any descriptor on its file system. `O_CLOEXEC` is added.
 pub fn open_by_handle(mount: BorrowedFd<'_>, kind: i32, handle: &[u8], flags: i32) -> io::Result<OwnedFd> {
+    open_by_handle_at(mount.as_raw_fd(), kind, handle, flags)
+}
+
+/// [`open_by_handle`] in the mount of the working directory. This needs no open file, which inotify would report.
+pub fn open_by_handle_in_cwd(kind: i32, handle: &[u8], flags: i32) -> io::Result<OwnedFd> {
+    open_by_handle_at(libc::AT_FDCWD, kind, handle, flags)
+}
+
+fn open_by_handle_at(mount: RawFd, kind: i32, handle: &[u8], flags: i32) -> io::Result<OwnedFd> {
     // struct file_handle: bytes u32, type i32, then the handle (at most 128 bytes).
     if handle.len() > 128 {
         return Err(io::Error::from_raw_os_error(libc::EINVAL));
@@ -110,8 +119,7 @@ pub fn open_by_handle(mount: BorrowedFd<'_>, kind: i32, handle: &[u8], flags: i3
     }
     // SAFETY: the kernel reads a struct file_handle of 8 bytes and as many as its first field says, at most 136 in all,
     // the size of the array.
-    let result = unsafe {
-        libc::syscall(libc::SYS_open_by_handle_at, mount.as_raw_fd(), record.as_mut_ptr(), flags | libc::O_CLOEXEC)
-    };
+    let result =
+        unsafe { libc::syscall(libc::SYS_open_by_handle_at, mount, record.as_mut_ptr(), flags | libc::O_CLOEXEC) };
     owned(result)
 }

@@ -161,6 +161,8 @@ fn make_deleted(directory: &[u8], mode: u32) -> io::Result<OwnedFd> {
     let path = [directory, b"/removed"].concat();
     let near = nearest_directory(Path::new(std::ffi::OsStr::from_bytes(&path)));
     match fds::open_at(None, near.as_os_str(), libc::O_TMPFILE | libc::O_RDWR, mode) {
+        // The last round of the file copy may just have removed the directory.
+        Err(_) if !near.is_dir() && near.parent().is_some() => make_deleted(directory, mode),
         // Not every file system makes files without a name.
         Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EISDIR)) => {
             let path = near.join(format!(".migd-file-{}", std::process::id()));

@@ -13,6 +13,7 @@ use super::super::namespace;
 use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View};
 use crate::cause::Cause;
+use crate::nested::table;
 
 /// inotify.
 pub(in super::super) struct Inotify;
@@ -23,77 +24,106 @@ struct Line {
     inode: u64,
     device: (u32, u32),
     mask: u32,
-    handle_kind: i32,
-    handle: Vec<u8>,
+    /// Its type and bytes. Not every file system has handles.
+    handle: Option<(i32, Vec<u8>)>,
+}
+
+impl Line {
+    /// Whether this is the watched file.
+    fn is(&self, status: &fds::Status) -> bool {
+        (status.inode, fds::device_numbers(status.device).1) == (self.inode, self.device.1)
+    }
 }
 
 fn parse(text: &str) -> Option<Line> {
     let field = |name: &str| text.split_whitespace().find_map(|word| word.strip_prefix(name)?.strip_prefix(':'));
     let hex = |name: &str| u64::from_str_radix(field(name)?, 16).ok();
     let device = u32::try_from(hex("sdev")?).ok()?;
-    let handle = field("f_handle")?;
-    let handle = (0..handle.len() / 2)
-        .map(|at| u8::from_str_radix(handle.get(at * 2..at * 2 + 2)?, 16).ok())
-        .collect::<Option<Vec<u8>>>()?;
+    let handle = || {
+        let digits = field("f_handle")?;
+        let bytes = (0..digits.len() / 2).map(|at| u8::from_str_radix(digits.get(at * 2..at * 2 + 2)?, 16).ok());
+        Some((i32::try_from(hex("fhandle-type")?).ok()?, bytes.collect::<Option<Vec<u8>>>()?))
+    };
     Some(Line {
         number: i32::try_from(hex("wd")?).ok()?,
         inode: hex("ino")?,
         // The kernel's own encoding: 20 bits of minor.
         device: (device >> 20, device & 0xf_ffff),
         mask: u32::try_from(hex("mask")?).ok()?,
-        handle_kind: i32::try_from(hex("fhandle-type")?).ok()?,
-        handle,
+        handle: handle(),
     })
 }
 
-/// Where the watched file is now.
-fn path_of(line: &Line, view: &View<'_>) -> io::Result<Option<Vec<u8>>> {
+/// How many watched files are open at once while their paths are read.
+const RESOLVED_AT_ONCE: usize = 128;
+
+/// The mounts of a process that may show a watched file. A bind mount comes before the mount that it is a part of, so a file in a volume gets
+/// its path in the volume.
+fn mounts_of(process: Pid, lines: &[Line]) -> io::Result<Vec<table::Line>> {
+    let mut mounts = table::parse(&std::fs::read(format!("/proc/{process}/mountinfo"))?);
+    mounts.retain(|mount| lines.iter().any(|line| line.device == mount.device));
+    sys::sort::by_key(&mut mounts, |mount| std::cmp::Reverse(mount.root.len()));
+    Ok(mounts)
+}
+
+/// Where the watched files are now.
+fn paths_of(lines: &[Line], view: &View<'_>) -> io::Result<Vec<Option<Vec<u8>>>> {
+    let mut paths = vec![None; lines.len()];
     for (process, root) in view.roots() {
-        if let Some(path) = path_among(line, *process, view)? {
-            return Ok(Some([root.as_slice(), &path].concat()));
+        if paths.iter().all(Option::is_some) {
+            break;
+        }
+        for mount in mounts_of(*process, lines)? {
+            let unresolved =
+                lines.iter().zip(&mut paths).filter(|(line, path)| path.is_none() && line.device == mount.device);
+            for some in Vec::from_iter(unresolved).chunks_mut(RESOLVED_AT_ONCE) {
+                let found = paths_in(&mount, *process, &Vec::from_iter(some.iter().map(|(line, _)| *line)));
+                for ((line, path), found) in some.iter_mut().zip(found) {
+                    let is_it = |found: &Vec<u8>| view.status_for(*process, found).is_ok_and(|status| line.is(&status));
+                    **path = found.filter(is_it).map(|found| [root.as_slice(), &found].concat());
+                }
+            }
         }
     }
-    Ok(None)
+    Ok(paths)
 }
 
-/// Where it is among the mounts of a process.
-fn path_among(line: &Line, process: Pid, view: &View<'_>) -> io::Result<Option<Vec<u8>>> {
-    let mounts = std::fs::read_to_string(format!("/proc/{process}/mountinfo"))?;
-    let device = format!("{}:{}", line.device.0, line.device.1);
-    for mount in mounts.lines() {
-        let mut words = mount.split(' ').skip(2);
-        let (Some(found), Some(_), Some(point)) = (words.next(), words.next(), words.next()) else { continue };
-        // Mount points with spaces are escaped; none of them is worth more code here.
-        if found != device || point.contains('\\') {
-            continue;
-        }
-        let resolved = namespace::enter(process, || {
-            let mount = fds::open_at(None, point.as_ref(), libc::O_RDONLY | libc::O_NONBLOCK, 0)?;
-            events::open_by_handle(mount.as_fd(), line.handle_kind, &line.handle, libc::O_PATH)
-        });
-        // The job's own /proc doesn't know us, so the path is asked for outside.
-        let Ok(path) = resolved.and_then(|file| fds::link_of(file.as_fd())) else { continue };
-        let path = path.as_bytes().to_vec();
-        let is_same = view
-            .status_for(process, &path)
-            .is_ok_and(|status| status.inode == line.inode && fds::device_numbers(status.device).1 == line.device.1);
-        if is_same {
-            return Ok(Some(path));
-        }
+/// The paths that files would have in a mount of a process. They may lead elsewhere.
+fn paths_in(mount: &table::Line, process: Pid, lines: &[&Line]) -> Vec<Option<Vec<u8>>> {
+    let opened = namespace::enter(process, || {
+        std::env::set_current_dir(std::ffi::OsStr::from_bytes(&mount.place))?;
+        let open = |line: &&Line| {
+            let (kind, handle) = line.handle.as_ref()?;
+            events::open_by_handle_in_cwd(*kind, handle, libc::O_PATH).ok()
+        };
+        Ok(Vec::from_iter(lines.iter().map(open)))
+    });
+    // The job's own /proc doesn't know us, so the path is asked for outside.
+    let path = |file: Option<OwnedFd>| Some(fds::link_of(file?.as_fd()).ok()?.as_bytes().to_vec());
+    // A mount of a single file has no other path than its own, and the top of a mount needs no handle.
+    let opened = opened.unwrap_or_default().into_iter().map(path).chain(std::iter::repeat(None));
+    opened.take(lines.len()).map(|path| path.or_else(|| Some(mount.place.clone()))).collect()
+}
+
+/// Why no path was found for a watch.
+fn cause(line: &Line, view: &View<'_>) -> Cause {
+    let mounts = mounts_of(view.job.init, std::slice::from_ref(line)).unwrap_or_default();
+    // An overlay's handles only identify files, unless it is mounted with nfs_export=on.
+    match mounts.into_iter().find(|mount| line.handle.is_none() || mount.kind == "overlay") {
+        Some(mount) => Cause::InotifyWatchUnresolvable { file_system: mount.kind },
+        None => Cause::InotifyWatchWithoutPath,
     }
-    Ok(None)
 }
 
-fn watches(seen: &Seen, view: &View<'_>) -> Result<Vec<InotifyWatch>, Problem> {
-    let info = seen.info()?;
+pub(in super::super) fn watches(seen: &Seen, view: &View<'_>) -> Result<Vec<InotifyWatch>, Problem> {
+    let lines: Option<Vec<Line>> = seen.info()?.values("inotify ").map(parse).collect();
+    let lines = lines.ok_or(Problem::Blocked(Cause::InotifyWatchWithoutPath))?;
     let mut watches = Vec::new();
-    for text in info.values("inotify ") {
-        let stays = || Problem::Blocked(Cause::InotifyWatchWithoutPath);
-        let line = parse(text).ok_or_else(stays)?;
-        let (path, file) = match path_of(&line, view)? {
+    for (line, path) in lines.iter().zip(paths_of(&lines, view)?) {
+        let (path, file) = match path {
             Some(path) => (path, None),
             // Without a name it is there only for as long as somebody has it open.
-            None => (Vec::new(), Some(open_file(&line, view).ok_or_else(stays)?)),
+            None => (Vec::new(), Some(open_file(line, view).ok_or_else(|| Problem::Blocked(cause(line, view)))?)),
         };
         watches.push(InotifyWatch { number: line.number, path: ByteBuf::from(path), mask: line.mask, file });
     }
@@ -102,11 +132,7 @@ fn watches(seen: &Seen, view: &View<'_>) -> Result<Vec<InotifyWatch>, Problem> {
 
 /// The index of an open file of the job that is the watched one.
 fn open_file(line: &Line, view: &View<'_>) -> Option<u32> {
-    let is_it = |seen: &Seen| {
-        seen.status
-            .is_some_and(|status| (status.inode, fds::device_numbers(status.device).1) == (line.inode, line.device.1))
-    };
-    view.scan.files.iter().position(is_it).map(super::index32)
+    view.scan.files.iter().position(|seen| seen.status.is_some_and(|status| line.is(&status))).map(super::index32)
 }
 
 impl Handler for Inotify {

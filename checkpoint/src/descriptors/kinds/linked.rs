@@ -1,7 +1,8 @@
 //! Regular files whose path is gone while they have another name.
 //!
-//! The other name may be anywhere. So the file gets one more, beside its old path, which the target removes once it has opened the file, and the
-//! source if the move is given up.
+//! The file is restored by its remaining name if that is [found](crate::other_names). Otherwise one that the job only reads is transferred
+//! by content. One that it writes to gets a temporary hard link beside its old path, which works on shared storage only; the target removes
+//! the link once it has opened the file, and the source if the migration is aborted.
 
 use std::ffi::OsStr;
 use std::io;
@@ -17,9 +18,12 @@ use sys::{Pid, libc};
 use super::super::image::{Kind, PathImage, PathKind, TreeDescriptors};
 use super::super::namespace;
 use super::super::scan::Seen;
-use super::removed::{DELETED, nearest_directory};
+use super::content::Nameless;
+use super::removed::DELETED;
 use super::{Dumping, Handler, Problem, View, locks};
 use crate::cause::Cause;
+use crate::nested::look::JobPaths;
+use crate::other_names::{Need, TEMPORARY_LINK, existing_directory};
 
 /// A file with another name than the one it was opened by.
 pub(in super::super) struct Linked;
@@ -34,6 +38,35 @@ pub(in super::super) fn has_only_another_name(seen: &Seen) -> bool {
         && !super::content::has_this_path(seen)
 }
 
+/// How such a file reaches the target.
+pub(in super::super) enum Route {
+    /// By this name.
+    Name(PathBuf),
+    /// Like a deleted file.
+    Content,
+    /// By a temporary hard link in this directory.
+    Link(PathBuf),
+}
+
+/// Decides for a file that [has only another name](has_only_another_name).
+pub(in super::super) fn route(seen: &Seen, view: &View<'_>) -> Route {
+    let inode = |seen: &Seen| seen.status.map(|status| (status.device, status.inode));
+    let writes = |other: &Seen| other.info().is_ok_and(|info| info.flags & libc::O_ACCMODE != libc::O_RDONLY);
+    let is_written = view.scan.files.iter().any(|other| inode(other) == inode(seen) && writes(other));
+    let init = view.job.init;
+    let old = seen.link.strip_suffix(DELETED).unwrap_or(&seen.link);
+    let in_job = view.job.pid_of(seen.process).and_then(|pid| JobPaths::default().of(init, pid, old));
+    let old = Path::new(OsStr::from_bytes(in_job.as_deref().unwrap_or(old)));
+    // In the pause a link is quicker than a long search.
+    let can_link = view.is_frozen && !view.names.is_copied(old);
+    let need = if is_written && !can_link { Need::Required } else { Need::Optional };
+    match inode(seen).and_then(|inode| view.names.find(inode, old, need)) {
+        Some(name) => Route::Name(name),
+        None if is_written => Route::Link(existing_directory(init, old.parent().unwrap_or(old))),
+        None => Route::Content,
+    }
+}
+
 impl Handler for Linked {
     fn recognises(&self, seen: &Seen) -> bool {
         has_only_another_name(seen)
@@ -43,29 +76,38 @@ impl Handler for Linked {
         Ok(None)
     }
 
-    fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
+    fn dump(&self, seen: &Seen, index: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
         let status = fds::status(seen.file()?.as_fd())?;
-        let old = seen.link.strip_suffix(DELETED).unwrap_or(&seen.link);
-        let name = give_name(seen, Path::new(OsStr::from_bytes(old)), dump.view.job.init)
-            .map_err(|error| Problem::Blocked(Cause::LinkFailed { path: seen.path(), error: error.to_string() }))?;
+        let (name, is_made_for_the_move) = match route(seen, dump.view) {
+            Route::Name(name) => (name, false),
+            Route::Content => return Nameless.dump(seen, index, dump),
+            Route::Link(directory) if dump.view.names.is_copied(&directory) => {
+                return Err(Problem::Blocked(Cause::NameNotFound { directory }));
+            }
+            Route::Link(directory) => {
+                let failed = |error: io::Error| Cause::LinkFailed { path: seen.path(), error: error.to_string() };
+                (give_name(seen, &directory, dump.view.job.init).map_err(failed).map_err(Problem::Blocked)?, true)
+            }
+        };
         let info = seen.info()?;
         Ok(Kind::Path(PathImage {
             path: ByteBuf::from(name.as_os_str().as_bytes()),
             what: PathKind::Regular { size: status.size },
             offset: info.position,
             locks: locks::locks(info).own,
-            is_made_for_the_move: true,
+            is_made_for_the_move,
+            is_at_end: false,
             in_own_group: None,
         }))
     }
 }
 
-fn give_name(seen: &Seen, old: &Path, init: Pid) -> io::Result<PathBuf> {
+fn give_name(seen: &Seen, directory: &Path, init: Pid) -> io::Result<PathBuf> {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let file = seen.file()?;
     namespace::enter(init, || {
-        let name = format!(".migd-link-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-        let path = nearest_directory(old).join(name);
+        let name = format!("{TEMPORARY_LINK}{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        let path = directory.join(name);
         nodes::link(file.as_fd(), path.as_os_str())?;
         Ok(path)
     })

@@ -1,7 +1,7 @@
 //! Files, directories and devices that have a path.
 //!
 //! The target opens the same path in the job's mount namespace. So the path must lead to the very file that is open, here
-//! and there: here it is compared by inode, there by size (and before the freeze by time, see `required_files`).
+//! and there: here it is compared by inode, there by size (and before the freeze by the caller, or by `crate::admission`).
 
 use std::ffi::OsStr;
 use std::io;
@@ -15,7 +15,7 @@ use sys::proc::Proc;
 
 use super::super::image::{Kind, PathImage, PathKind};
 use super::super::scan::Seen;
-use super::{Dumping, Handler, Problem, View, locks};
+use super::{Dumping, Handler, Problem, View, directories, locks};
 use crate::cause::Cause;
 use crate::sandbox::INIT;
 
@@ -43,6 +43,7 @@ impl Handler for Named {
             path: ByteBuf::from(path_of(seen, dump.view).unwrap_or_else(|| seen.link.clone())),
             what: PathKind::Name,
             offset: 0,
+            is_at_end: false,
             locks: Vec::new(),
             is_made_for_the_move: false,
             in_own_group: in_own_group(seen, dump.view),
@@ -86,7 +87,7 @@ fn in_own_group(seen: &Seen, view: &View<'_>) -> Option<ByteBuf> {
 }
 
 /// The path by which the job reaches an open file.
-fn path_of(seen: &Seen, view: &View<'_>) -> Option<Vec<u8>> {
+pub(in super::super) fn path_of(seen: &Seen, view: &View<'_>) -> Option<Vec<u8>> {
     let status = seen.status?;
     view.path_to(&seen.link, |there| (there.device, there.inode) == (status.device, status.inode))
 }
@@ -155,6 +156,7 @@ impl Handler for Path {
         };
         Ok(Kind::Path(PathImage {
             path: ByteBuf::from(path),
+            is_at_end: what == PathKind::Directory && directories::is_at_end(seen)?,
             what,
             offset: info.position,
             locks: locks::locks(info).own,
@@ -216,7 +218,9 @@ pub(in super::super) fn open(image: &PathImage, flags: i32) -> io::Result<OwnedF
     if let Some(differs) = differs {
         return Err(io::Error::other(format!("{} {differs}", path.to_string_lossy())));
     }
-    if image.offset != 0 && !matches!(image.what, PathKind::Name | PathKind::Device { .. }) {
+    if image.is_at_end {
+        directories::seek_to_end(fd.as_fd(), image.offset)?;
+    } else if image.offset != 0 && !matches!(image.what, PathKind::Name | PathKind::Device { .. }) {
         fds::seek(fd.as_fd(), image.offset)?;
     }
     Ok(fd)

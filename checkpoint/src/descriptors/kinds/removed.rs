@@ -114,8 +114,12 @@ pub(in super::super) fn open(node: &OwnedFd, image: &RemovedFile, flags: i32) ->
         return node.try_clone();
     }
     let fd = fds::reopen(node.as_fd(), paths::open_flags(flags) & !libc::O_NOFOLLOW)?;
-    if image.offset != 0 {
-        fds::seek(fd.as_fd(), image.offset)?;
+    // The target's file system may not know the source's offset. A removed directory is empty at every offset.
+    if image.offset != 0
+        && let Err(error) = fds::seek(fd.as_fd(), image.offset)
+        && error.kind() != io::ErrorKind::InvalidInput
+    {
+        return Err(error);
     }
     Ok(fd)
 }

@@ -259,7 +259,7 @@ fn name(seen: &Seen, view: &View<'_>) -> Result<Option<UnixName>, Problem> {
 }
 
 /// The file a socket is bound to, when its path still leads to it.
-fn file(seen: &Seen, view: &View<'_>) -> io::Result<Option<SocketFile>> {
+pub(in super::super) fn file(seen: &Seen, view: &View<'_>) -> io::Result<Option<SocketFile>> {
     let file = match sockets::bound_file(seen.file()?.as_fd()) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

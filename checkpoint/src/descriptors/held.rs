@@ -1,0 +1,244 @@
+//! The paths that the restore of a job's descriptors needs, from a scan of the running job or from an image.
+//!
+//! Paths are as in an image: what only a nested mount namespace has begins with `/proc/PROCESS/root`. Those in the kernel's file systems and
+//! in the job's own are included; the caller knows the mounts.
+
+use std::collections::{HashMap, HashSet};
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use sys::fds::diag::{self, Name, UnixSocket};
+use sys::{Pid, libc};
+
+use super::image::{Kind, Origin, PathImage, PathKind, TreeDescriptors};
+use super::kinds::linked::{self, Route};
+use super::kinds::{View, directories, inotify, paths, queues, unix};
+use super::scan::{self, DELETED, Scan, Seen, is_gone};
+use super::{Job, flight, namespace};
+use crate::error::{Error, Result};
+use crate::external::{External, ExternalKey, FdKind};
+use crate::held_file::Usage;
+use crate::other_names::{Inode, OtherNames, below_root};
+
+/// How much is looked for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// Everything that has a path.
+    All,
+    /// Regular files. Watches are slow to resolve.
+    RegularFiles,
+}
+
+/// What a scan found.
+#[derive(Debug, Default)]
+pub(crate) struct Open {
+    pub paths: Vec<(Vec<u8>, Usage)>,
+    /// Files that still have a name, but are transferred by content because it wasn't found.
+    pub by_content: HashSet<Inode>,
+}
+
+/// Scans a running job. Descriptors that it closes meanwhile are left out.
+pub(crate) fn of_running(job: &Job<'_>, names: &OtherNames, scope: Scope) -> Result<Open> {
+    let unreadable = |error| Error::system("reading the job's descriptors", error);
+    let mut scan = scan::scan(job).map_err(unreadable)?;
+    let sockets = unix_sockets(job, &scan).map_err(unreadable)?;
+    let carriers = Carriers::among(&scan, &sockets);
+    // Descriptors that leave a queue meanwhile are in the image, and so in the final list.
+    let _ = flight::follow_running(&mut scan, &carriers);
+    let mut view = View::new(job, &carriers, &scan, false);
+    view.names = names.clone();
+    let stdio = scan.tables.iter().flat_map(|table| &table.entries).filter(|entry| is_stdio(entry.number));
+    let stdio: HashSet<usize> = stdio.map(|entry| entry.file).collect();
+    let mut open = Open::default();
+    let mut accepted = HashSet::new();
+    for (index, seen) in scan.files.iter().enumerate() {
+        let added = match seen.socket() {
+            _ if scope == Scope::RegularFiles && seen.file_type() != libc::S_IFREG => Ok(()),
+            Some(inode) => match sockets.get(&inode) {
+                // The connections of a listener all have its name.
+                Some(UnixSocket { name: Some(Name::Path(name)), peer, .. })
+                    if peer.is_none() || accepted.insert(name) =>
+                {
+                    unix::file(seen, &view).map(|file| open.add(file.map(|file| file.path.into_vec()), Usage::Socket))
+                }
+                _ => Ok(()),
+            },
+            None => open.add_file(seen, stdio.contains(&index), &view),
+        };
+        match added {
+            Err(error) if !is_gone(&error) => {
+                return Err(Error::process(seen.process, format!("fd {} ({})", seen.number, seen.shown()), error));
+            }
+            _ => {}
+        }
+    }
+    Ok(open)
+}
+
+impl Open {
+    fn add(&mut self, path: Option<Vec<u8>>, usage: Usage) {
+        self.paths.extend(path.map(|path| (path, usage)));
+    }
+
+    fn add_file(&mut self, seen: &Seen, is_stdio: bool, view: &View<'_>) -> io::Result<()> {
+        if seen.is_anonymous("inotify") {
+            // A watch that can't be resolved is an obstacle, and reported as one.
+            let watches = inotify::watches(seen, view).unwrap_or_default().into_iter();
+            let named = watches.filter(|watch| watch.file.is_none());
+            self.paths.extend(named.map(|watch| (watch.path.into_vec(), Usage::Watched)));
+            return Ok(());
+        }
+        let Some(status) = seen.status.filter(|_| seen.link.starts_with(b"/")) else { return Ok(()) };
+        if seen.link.starts_with(b"/memfd:") || queues::is_queue(seen)? {
+            return Ok(());
+        }
+        let info = seen.info()?;
+        let old_directory = || Some(directory_of(seen.link.strip_suffix(DELETED).unwrap_or(&seen.link)));
+        let path = || paths::path_of(seen, view);
+        match status.file_type() {
+            _ if seen.is_removed() => self.add(old_directory(), Usage::Parent),
+            libc::S_IFCHR | libc::S_IFBLK => {}
+            libc::S_IFDIR => {
+                let is_half_read = info.position != 0 && !directories::is_at_end(seen)?;
+                self.add(path(), Usage::Directory { is_half_read });
+            }
+            _ if info.flags & libc::O_PATH != 0 => self.add(path(), Usage::Read),
+            libc::S_IFIFO => match path() {
+                None => self.add(old_directory(), Usage::Parent),
+                path => self.add(path, Usage::Fifo),
+            },
+            _ if linked::has_only_another_name(seen) => match linked::route(seen, view) {
+                Route::Name(name) => self.add(Some(name.into_os_string().into_vec()), usage(info.flags, is_stdio)),
+                Route::Link(directory) => self.add(Some(directory.into_os_string().into_vec()), Usage::HardLink),
+                Route::Content => {
+                    self.by_content.insert((status.device, status.inode));
+                    self.add(old_directory(), Usage::Parent);
+                }
+            },
+            _ => self.add(path(), usage(info.flags, is_stdio)),
+        }
+        Ok(())
+    }
+}
+
+/// Reads an image, of a job with this init.
+pub(crate) fn of_image(image: &TreeDescriptors, init: Pid) -> Vec<(Vec<u8>, Usage)> {
+    let stdio = image.tables.iter().flat_map(|table| table.slots.iter().take(3)).filter(|slot| is_stdio(slot.number));
+    let stdio: HashSet<usize> = stdio.map(|slot| slot.file as usize).collect();
+    let mut paths = Vec::new();
+    for (index, file) in image.files.iter().enumerate() {
+        match &file.kind {
+            Kind::Path(path) if path.is_made_for_the_move => paths.push((directory_of(&path.path), Usage::HardLink)),
+            Kind::Path(path) => {
+                let usage = dumped_usage(path, usage(file.flags, stdio.contains(&index)), init);
+                paths.extend(usage.map(|usage| (path.path.to_vec(), usage)));
+            }
+            Kind::Inotify { watches } => {
+                let named = watches.iter().filter(|watch| watch.file.is_none());
+                paths.extend(named.map(|watch| (watch.path.to_vec(), Usage::Watched)));
+            }
+            _ => {}
+        }
+    }
+    for pipe in &image.pipes {
+        paths.extend(pipe.path.as_ref().map(|path| match pipe.removed {
+            true => (directory_of(path), Usage::Parent),
+            false => (path.to_vec(), Usage::Fifo),
+        }));
+    }
+    for content in &image.contents {
+        if let Origin::Deleted(directory) = &content.origin {
+            paths.push((directory.to_vec(), Usage::Parent));
+        }
+    }
+    let bound = image.sockets.iter().filter_map(|socket| socket.name.as_ref()?.file.as_ref());
+    paths.extend(bound.map(|file| (file.path.to_vec(), Usage::Socket)));
+    paths.extend(image.removed.iter().map(|removed| (directory_of(&removed.path), Usage::Parent)));
+    paths
+}
+
+/// `regular` is the usage if it is a regular file.
+fn dumped_usage(image: &PathImage, regular: Usage, init: Pid) -> Option<Usage> {
+    match image.what {
+        PathKind::Regular { .. } => Some(regular),
+        PathKind::Directory => Some(Usage::Directory { is_half_read: image.offset != 0 && !image.is_at_end }),
+        PathKind::Device { .. } | PathKind::Generated => None,
+        PathKind::Name => {
+            let found = std::fs::symlink_metadata(below_root(init, Path::new(OsStr::from_bytes(&image.path))));
+            match found.map_or(libc::S_IFREG, |found| found.mode() & libc::S_IFMT) {
+                libc::S_IFCHR | libc::S_IFBLK => None,
+                libc::S_IFDIR => Some(Usage::Directory { is_half_read: false }),
+                _ => Some(Usage::Read),
+            }
+        }
+    }
+}
+
+/// For a path in a nested mount namespace: a process in that namespace, and the path as it sees it.
+pub(crate) fn in_process(path: &[u8]) -> Option<(u32, &[u8])> {
+    let rest = path.strip_prefix(b"/proc/")?;
+    let (number, rest) = rest.split_at(rest.iter().position(|byte| *byte == b'/')?);
+    let rest = rest.strip_prefix(b"/root").filter(|rest| rest.starts_with(b"/"))?;
+    Some((std::str::from_utf8(number).ok()?.parse().ok()?, rest))
+}
+
+fn usage(flags: i32, is_stdio: bool) -> Usage {
+    match flags & libc::O_ACCMODE {
+        libc::O_RDONLY => Usage::Read,
+        _ if paths::is_log(flags) => Usage::Append { is_stdio },
+        _ => Usage::Write,
+    }
+}
+
+fn is_stdio(number: i32) -> bool {
+    [libc::STDOUT_FILENO, libc::STDERR_FILENO].contains(&number)
+}
+
+fn directory_of(path: &[u8]) -> Vec<u8> {
+    let path = Path::new(OsStr::from_bytes(path));
+    path.parent().unwrap_or(path).as_os_str().as_bytes().to_vec()
+}
+
+/// The Unix sockets of all network namespaces of the job, by inode.
+fn unix_sockets(job: &Job<'_>, scan: &Scan) -> io::Result<HashMap<u64, UnixSocket>> {
+    let mut sockets = HashMap::new();
+    if scan.files.iter().all(|seen| seen.socket().is_none()) {
+        return Ok(sockets);
+    }
+    let none = Carriers::default();
+    let view = View::new(job, &none, scan, false);
+    for process in std::iter::once(job.init).chain(view.own_networks().iter().map(|(_, process)| *process)) {
+        match namespace::visit(process, libc::CLONE_NEWNET, diag::open) {
+            Ok(diag) => sockets.extend(diag::unix_sockets(&diag)?),
+            Err(error) if is_gone(&error) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(sockets)
+}
+
+/// The sockets that have descriptors in their queues. All others count as external, so that they aren't duplicated: the caller may have
+/// tens of thousands.
+#[derive(Default)]
+struct Carriers(HashSet<u64>);
+
+impl Carriers {
+    fn among(scan: &Scan, sockets: &HashMap<u64, UnixSocket>) -> Carriers {
+        let carrier = |seen: &Seen| {
+            let socket = sockets.get(&seen.socket()?)?;
+            // A datagram may be empty.
+            let may_carry = socket.queued > 0 || socket.kind != libc::SOCK_STREAM;
+            (may_carry && seen.info().ok()?.value("scm_fds:") != Some("0")).then_some(socket.inode)
+        };
+        Carriers(scan.files.iter().filter_map(carrier).collect())
+    }
+}
+
+impl External for Carriers {
+    fn key(&self, kind: FdKind, inode: u64) -> Option<ExternalKey> {
+        (kind == FdKind::Socket && !self.0.contains(&inode)).then_some(ExternalKey::Socket(inode))
+    }
+}

@@ -1,0 +1,45 @@
+//! Offsets of open directories.
+//!
+//! An offset is a cookie that only its own file system understands: ext4 uses hashes and ends at `i64::MAX`, XFS uses positions in the
+//! directory's blocks, tmpfs counts. Only the start and the end have a meaning everywhere.
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+
+use sys::{fds, libc};
+
+use super::super::scan::Seen;
+
+/// The end on ext4, and beyond the end on most others.
+const LAST_OFFSET: i64 = i64::MAX;
+/// Room for an entry with the longest name.
+const ONE_ENTRY_BYTES: usize = 512;
+
+/// Whether the job has read an open directory to its end. Its offset stays as it is.
+pub(in super::super) fn is_at_end(seen: &Seen) -> io::Result<bool> {
+    match seen.info()?.position {
+        0 => Ok(false),
+        LAST_OFFSET => Ok(true),
+        offset => {
+            let own = fds::reopen(seen.file()?.as_fd(), libc::O_RDONLY | libc::O_DIRECTORY)?;
+            Ok(ends_at(own.as_fd(), offset))
+        }
+    }
+}
+
+/// Moves to the end of a directory, which was at `offset` in the source's file system.
+pub(in super::super) fn seek_to_end(directory: BorrowedFd<'_>, offset: i64) -> io::Result<()> {
+    if ends_at(directory, offset) || ends_at(directory, LAST_OFFSET) {
+        return Ok(());
+    }
+    fds::seek(directory, 0)?;
+    let mut buffer = vec![0; 64 << 10];
+    while fds::read_directory(directory, &mut buffer)? > 0 {}
+    Ok(())
+}
+
+/// Seeks, and tells whether the file system accepts the offset and has no entry after it.
+fn ends_at(directory: BorrowedFd<'_>, offset: i64) -> bool {
+    let read = fds::seek(directory, offset).and_then(|()| fds::read_directory(directory, &mut [0; ONE_ENTRY_BYTES]));
+    matches!(read, Ok(0))
+}

@@ -1,0 +1,185 @@
+//! Why a target can't take an offered job.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// One way in which a target doesn't meet an [`crate::Offer`].
+///
+/// The message is about the target, and names no node. Paths are for display: invalid UTF-8 is replaced.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Mismatch {
+    /// The target's migd is too old for the image.
+    ImageVersion {
+        /// The version of the image.
+        offered: u32,
+        /// The highest version that the target reads.
+        readable: u32,
+    },
+    /// The target's CPU lacks instruction set extensions.
+    CpuFeatures {
+        /// Their names, as in /proc/cpuinfo.
+        missing: Vec<String>,
+    },
+    /// The target's CPU lacks register state.
+    RegisterState {
+        /// Bits as in XCR0.
+        missing: u64,
+    },
+    /// The target's CPU saves more register state than the job's C library has reserved space for.
+    XsaveSize,
+    /// The page size differs.
+    PageSize {
+        /// The job's page size in bytes.
+        page_bytes: u64,
+    },
+    /// The vdso differs, and the source didn't send its own.
+    Vdso {
+        /// The release of the source's kernel.
+        source_kernel: String,
+        /// The release of the target's kernel.
+        target_kernel: String,
+    },
+    /// The target's kernel can't create a POSIX timer with so high an ID.
+    TimerId {
+        /// The highest ID in the job.
+        id: u32,
+        /// The release of the target's kernel.
+        kernel: String,
+    },
+    /// A program of the job is missing.
+    MissingProgram {
+        /// Its path.
+        path: String,
+        /// Why it can't be reached.
+        error: String,
+    },
+    /// A file that the job has open or mapped is missing.
+    MissingFile {
+        /// Its path.
+        path: String,
+        /// Why it can't be reached.
+        error: String,
+        /// The job writes to it.
+        is_written: bool,
+    },
+    /// A file that the job reads has another size.
+    FileSize {
+        /// Its path.
+        path: String,
+        /// Its size at the source.
+        source_bytes: u64,
+        /// Its size at the target.
+        target_bytes: u64,
+    },
+    /// A file that the job reads has other content.
+    FileContent {
+        /// Its path.
+        path: String,
+    },
+    /// Another file is at the path of one that the job writes to.
+    OtherFile {
+        /// The path.
+        path: String,
+    },
+    /// A file that the job writes to was modified after the checkpoint.
+    ModifiedSinceCheckpoint {
+        /// Its path.
+        path: String,
+    },
+    /// A directory isn't on shared storage, but has to be: see [`crate::Usage::HardLink`].
+    HardLink {
+        /// Its path.
+        directory: String,
+    },
+}
+
+impl Mismatch {
+    /// A snake_case name for JSON output. It never changes between releases.
+    pub fn code(&self) -> &'static str {
+        match self {
+            Mismatch::ImageVersion { .. } => "image_version",
+            Mismatch::CpuFeatures { .. } => "cpu_features",
+            Mismatch::RegisterState { .. } => "register_state",
+            Mismatch::XsaveSize => "xsave_size",
+            Mismatch::PageSize { .. } => "page_size",
+            Mismatch::Vdso { .. } => "vdso",
+            Mismatch::TimerId { .. } => "timer_id",
+            Mismatch::MissingProgram { .. } => "missing_program",
+            Mismatch::MissingFile { .. } => "missing_file",
+            Mismatch::FileSize { .. } => "file_size",
+            Mismatch::FileContent { .. } => "file_content",
+            Mismatch::OtherFile { .. } => "other_file",
+            Mismatch::ModifiedSinceCheckpoint { .. } => "modified_since_checkpoint",
+            Mismatch::HardLink { .. } => "hard_link",
+        }
+    }
+
+    /// What the user can do about it.
+    pub fn remedy(&self) -> Option<String> {
+        Some(match self {
+            Mismatch::ImageVersion { .. } => "upgrade migd on the target".into(),
+            Mismatch::CpuFeatures { .. } | Mismatch::RegisterState { .. } | Mismatch::XsaveSize => {
+                "set the same cpu-baseline in /etc/migd/migd.toml on all nodes, restart migd on them, then restart the job"
+                    .into()
+            }
+            Mismatch::PageSize { .. } => return None,
+            Mismatch::Vdso { .. } => "upgrade migd on the source and restart the job, or boot the same kernel on both nodes".into(),
+            Mismatch::TimerId { .. } => "boot Linux 6.15 or later on the target".into(),
+            Mismatch::MissingProgram { path, .. } => format!("install {path} on the target"),
+            Mismatch::MissingFile { .. } => {
+                "add --ship to migd move to copy the job's open files, or --volume DIR to copy a whole directory".into()
+            }
+            Mismatch::FileSize { path, .. } | Mismatch::FileContent { path } => {
+                format!("replace {path} on the target with the source's file")
+            }
+            Mismatch::OtherFile { path } => format!(
+                "move {path} away on the target, then add --ship to migd move, or --volume DIR to copy a whole directory"
+            ),
+            Mismatch::ModifiedSinceCheckpoint { .. } => "put it back as it was, with its modification time".into(),
+            Mismatch::HardLink { .. } => "have the program reopen the file by its current name, or restart it".into(),
+        })
+    }
+}
+
+impl fmt::Display for Mismatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Mismatch::ImageVersion { offered, readable } => {
+                write!(
+                    f,
+                    "the job needs image version {offered}, but the installed migd reads versions up to {readable}"
+                )
+            }
+            Mismatch::CpuFeatures { missing } => write!(f, "the CPU lacks {}", missing.join(", ")),
+            Mismatch::RegisterState { missing } => write!(f, "the CPU lacks the register state {missing:#x}"),
+            Mismatch::XsaveSize => {
+                f.write_str("the CPU has more registers than the job's C library has reserved space for")
+            }
+            Mismatch::PageSize { page_bytes } => write!(f, "the job's page size of {page_bytes} bytes isn't supported"),
+            Mismatch::Vdso { source_kernel, target_kernel } => {
+                write!(f, "kernel {target_kernel} has another vdso than the job's kernel {source_kernel}")
+            }
+            Mismatch::TimerId { id, kernel } => {
+                write!(f, "kernel {kernel} can't make a timer with the number {id}, which the job has")
+            }
+            Mismatch::MissingProgram { path, error } => write!(f, "the job's program {path} is missing: {error}"),
+            Mismatch::MissingFile { path, error, is_written } => {
+                let verb = if *is_written { "writes to" } else { "reads" };
+                write!(f, "{path}, which the job {verb}, is missing: {error}")
+            }
+            Mismatch::FileSize { path, source_bytes, target_bytes } => {
+                write!(f, "{path} has {target_bytes} bytes, but the file that the job reads has {source_bytes}")
+            }
+            Mismatch::FileContent { path } => write!(f, "{path} has other content than the file that the job reads"),
+            Mismatch::OtherFile { path } => write!(f, "{path} is another file than the one that the job writes to"),
+            Mismatch::ModifiedSinceCheckpoint { path } => write!(f, "{path} was written to since the job stopped"),
+            Mismatch::HardLink { directory } => write!(
+                f,
+                "{directory} isn't on shared storage, and the job writes to a file that was unlinked from it and has \
+                 another name, which wasn't found"
+            ),
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! The job's files at the source: the inventory, and what the caller has arranged for them.
+
+use std::collections::HashSet;
+use std::fmt;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use serde_bytes::ByteBuf;
+use sys::Pid;
+
+use super::Source;
+use crate::blocker::Blocker;
+use crate::cause::{Cause, UnsupportedMemory};
+use crate::descriptors::{self, held::Scope};
+use crate::error::{Error, Result};
+use crate::held_file::{HeldFile, Usage};
+use crate::image::{TreeImage, VERSION_COPIED_FILES};
+use crate::inventory::{self, Inventory};
+use crate::memory::{FileMapping, MappedFile, TrackedProcess};
+use crate::node_paths::NodePaths;
+use crate::offer::Offer;
+use crate::offered_files::Settled;
+use crate::other_names::OtherNames;
+use crate::requirements::Requirements;
+use crate::sandbox::INIT;
+
+type IsSettled = Box<dyn Fn(&Path) -> bool + Send>;
+
+/// What a source knows about the job's files.
+pub(super) struct Files {
+    pub names: OtherNames,
+    is_settled: Option<IsSettled>,
+    copied: Vec<PathBuf>,
+    /// Mapped files whose content is transferred.
+    sent: HashSet<PathBuf>,
+    /// The rest is as of the offer, so that the pause need not look again.
+    mapped: HashSet<(MappedFile, PathBuf)>,
+    identified: HashSet<PathBuf>,
+    node: Option<NodePaths>,
+}
+
+impl fmt::Debug for Files {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Files").field("copied", &self.copied).field("sent", &self.sent).finish_non_exhaustive()
+    }
+}
+
+impl Files {
+    pub fn of(init: Pid) -> Files {
+        Files {
+            names: OtherNames::of(init),
+            is_settled: None,
+            copied: Vec::new(),
+            sent: HashSet::new(),
+            mapped: HashSet::new(),
+            identified: HashSet::new(),
+            node: None,
+        }
+    }
+
+    fn is_copied(&self, path: &Path) -> bool {
+        self.copied.iter().any(|copied| path.starts_with(copied))
+    }
+
+    fn is_settled(&self, path: &Path) -> bool {
+        self.is_copied(path) || self.is_settled.as_ref().is_some_and(|is_settled| is_settled(path))
+    }
+
+    fn is_checked(&self, file: &HeldFile) -> bool {
+        match file.usage {
+            // Only the target can tell whether it needs the content.
+            Usage::Mapped { is_identified: true } => !self.is_copied(&file.path),
+            _ => !self.is_settled(&file.path),
+        }
+    }
+}
+
+impl Source {
+    /// Everything that a restore of the running job would reach by a path in the node's file systems, sorted by path. `/proc`, `/sys`,
+    /// devices and the job's own tmpfs mounts are left out.
+    ///
+    /// # Errors
+    /// /proc can't be read.
+    pub fn held_files(&self) -> Result<Vec<HeldFile>> {
+        Ok(inventory::of_running(&self.inside, &self.inside.living()?, &self.files.names, Scope::All)?.files)
+    }
+
+    /// The same for the frozen job, from the image that [`Source::dump_rest`] has returned. It makes no system call for an ordinary file.
+    ///
+    /// # Errors
+    /// The job's mounts can't be read.
+    pub fn dumped_files(&self, image: &TreeImage) -> Result<Vec<HeldFile>> {
+        let read;
+        let node = match &self.files.node {
+            Some(node) => node,
+            None => {
+                read = self.node_paths()?;
+                &read
+            }
+        };
+        let frozen = self.frozen.iter().map(|held| &held.frozen);
+        let pids: Vec<_> = frozen.map(|own| descriptors::Process { process: own.process, pid: own.pid }).collect();
+        Ok(inventory::of_image(self.inside.init, &pids, image, node, &self.files.identified))
+    }
+
+    /// Names the paths that the caller has taken care of, so that the target doesn't check them. To be called before [`Source::offer`].
+    ///
+    /// A settled file that is mapped at the time of the offer must be final at the target from then on, unless it is
+    /// [copied](Source::mark_copied). Files that the job maps later are opened by [`crate::Target::restore`], and not before.
+    pub fn settle_files(&mut self, is_settled: impl Fn(&Path) -> bool + Send + 'static) {
+        self.files.is_settled = Some(Box::new(is_settled));
+    }
+
+    /// Names files and trees, as the job's init sees them and without symbolic links, that the caller copies to the target. They count as
+    /// settled, and the caller may change them at the target until it calls [`crate::Target::restore`]: by then it must have closed them.
+    /// Only the top directory of a tree must stay. To be called before [`Source::offer`].
+    pub fn mark_copied(&mut self, paths: impl IntoIterator<Item = PathBuf>) {
+        self.files.copied.extend(paths);
+        self.files.names.set_copied(&self.files.copied);
+    }
+
+    /// Transfers the content of mapped files that a target asks for: see [`crate::Target::wanted_files`] and [`Source::send_paths`].
+    pub fn send_files(&mut self, paths: impl IntoIterator<Item = String>) {
+        self.send_paths(paths.into_iter().map(PathBuf::from));
+    }
+
+    /// Transfers the content of these files wherever they are [`Usage::Mapped`] or [`Usage::MappedShared`], in addition to those named
+    /// earlier. The job then maps a private copy. To be called before the first round; if that is before [`Source::offer`], the target
+    /// also checks that settled programs among them exist in some version.
+    pub fn send_paths(&mut self, paths: impl IntoIterator<Item = PathBuf>) {
+        let Files { sent, mapped, .. } = &mut self.files;
+        sent.extend(paths);
+        // Processes in nested mount namespaces know them by other names.
+        let names = mapped.iter().filter(|(_, path)| sent.contains(path)).map(|(file, _)| file.path.clone());
+        let paths = sent.iter().map(|path| path.as_os_str().as_bytes().to_vec());
+        self.tracker.send_names(paths.chain(names).collect());
+    }
+
+    fn node_paths(&self) -> Result<NodePaths> {
+        NodePaths::read(self.inside.init).map_err(|error| Error::system("reading the job's mounts", error))
+    }
+
+    /// Mappings that can't move because no name of their file was found.
+    pub(super) fn unreachable_mappings(&self, processes: &[TrackedProcess]) -> Result<Vec<Blocker>> {
+        let found = inventory::unreachable_mappings(&self.inside, processes, &self.files.names)?;
+        let obstacle = |(process, mapping): (u32, FileMapping)| {
+            let what = format!("mapping {}", String::from_utf8_lossy(&mapping.file.path));
+            Blocker::new(process, what, Cause::Memory(UnsupportedMemory::NameNotFound))
+        };
+        Ok(found.into_iter().map(obstacle).collect())
+    }
+
+    /// Adds the job's files to an offer, and returns the inventory that it is based on.
+    pub(super) fn offer_files(&mut self, offer: &mut Offer, processes: &[TrackedProcess]) -> Result<Inventory> {
+        let mut inventory = inventory::of_running(&self.inside, processes, &self.files.names, Scope::RegularFiles)?;
+        self.files.node = Some(self.node_paths()?);
+        let files = &mut self.files;
+        let is_unlinkable = |file: &&HeldFile| file.usage == Usage::HardLink && files.is_copied(&file.path);
+        if let Some(HeldFile { path, .. }) = inventory.files.iter().find(is_unlinkable) {
+            let cause = Cause::NameNotFound { directory: path.clone() };
+            return Err(Error::Blocked(vec![Blocker::new(INIT, "open file", cause)]));
+        }
+        // A program that isn't mapped by its path only has to exist.
+        let mapped: HashSet<&Path> = inventory.mapped.iter().map(|(_, path)| path.as_path()).collect();
+        let is_only_program =
+            |file: &HeldFile| matches!(file.usage, Usage::Mapped { .. }) && !mapped.contains(file.path.as_path());
+        let required = Requirements::of(self.inside.init, &inventory.files, |file| {
+            files.is_checked(file) && !is_only_program(file)
+        });
+        (offer.files, offer.written, offer.file_details) = (required.files, required.written, required.details);
+
+        let programs = inventory.programs.iter().filter(|path| !files.is_settled(path) || files.sent.contains(*path));
+        offer.programs = programs.map(|path| path.to_string_lossy().into_owned()).collect();
+        offer.programs.sort();
+
+        if files.is_settled.is_some() || !files.copied.is_empty() {
+            let copied = files.copied.iter().map(|path| ByteBuf::from(path.as_os_str().as_bytes())).collect();
+            let stable = inventory.mapped.iter().filter(|(_, path)| !files.is_copied(path));
+            let stable = stable.map(|(file, _)| file.clone()).collect();
+            offer.file_details.settled = Some(Settled { copied, stable });
+        }
+        if !files.copied.is_empty() {
+            offer.image_version = offer.image_version.max(VERSION_COPIED_FILES);
+        }
+        let identified = inventory.files.iter().filter(|file| file.usage == Usage::Mapped { is_identified: true });
+        files.identified = identified.map(|file| file.path.clone()).collect();
+        files.mapped = std::mem::take(&mut inventory.mapped);
+        self.send_paths([]);
+        Ok(inventory)
+    }
+}
