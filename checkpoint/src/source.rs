@@ -229,6 +229,8 @@ impl Source {
             offer.memory_bytes += memory_bytes;
             self.tracker.keep(kind, file).map_err(|error| Error::system("looking at a large file", error))?;
         }
+        // Last, because reading files takes time, by which the target's clocks would lag.
+        offer.clocks = self.inside.clocks();
         Ok(offer)
     }
 

@@ -21,7 +21,7 @@ use crate::memory::{self, TrackedProcess};
 use crate::nested;
 use crate::nested::look::Look;
 use crate::network_obstacles::{self, DEVICES_OF_A_JOB};
-use crate::offer::{FileDetails, Offer, ProcessSummary};
+use crate::offer::{Clocks, FileDetails, Offer, ProcessSummary};
 use crate::own_namespaces::{self, ThreadNamespaces};
 use crate::parallel;
 use crate::sandbox::{INIT, Inside};
@@ -274,7 +274,7 @@ fn judge_sharing(inside: &Inside, processes: &[TrackedProcess], reasons: &mut Ve
     }
 }
 
-/// What a target must have, apart from files.
+/// What a target must have, apart from files and clocks.
 pub(crate) fn offer(inside: &Inside, processes: &[TrackedProcess]) -> Result<Offer> {
     let mut summaries = Vec::new();
     let mut timer_ids = 0;
@@ -322,7 +322,7 @@ pub(crate) fn offer(inside: &Inside, processes: &[TrackedProcess]) -> Result<Off
         files: Vec::new(),
         written: Vec::new(),
         file_details: FileDetails::default(),
-        clocks: inside.clocks(),
+        clocks: Clocks::default(),
         timer_ids,
         vdso_image: vdso::own().to_vec(),
         programs: Vec::new(),

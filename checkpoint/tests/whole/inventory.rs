@@ -5,6 +5,8 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use checkpoint::{HeldFile, Mismatch, Offer, Usage};
 use libtest_mimic::Trial;
@@ -18,6 +20,7 @@ pub fn trials() -> Vec<Trial> {
         trial("inventory::the_running_job_and_its_image_list_the_same_files", everything),
         trial("inventory::paths_are_translated_from_a_chroot_and_a_mount_namespace", translated),
         trial("inventory::files_that_differ_at_the_target_are_refused_unless_settled", mismatches),
+        trial("inventory::an_offer_has_the_clocks_of_its_end", clocks),
         trial("inventory::a_checkpoint_notices_a_file_that_was_changed_since", checkpointed),
         trial("inventory::a_written_file_whose_name_is_not_found_needs_shared_storage", name_not_found),
     ]
@@ -180,6 +183,21 @@ fn mismatches() -> Outcome {
     source.settle_files(move |path| path.starts_with(&data));
     let offer = source.offer()?;
     ensure!(offer.written.is_empty() && codes(&disks, &offer)?.is_empty(), "{offer:?}");
+    Ok(())
+}
+
+/// The target continues the job's clocks from the offer, so an early reading would set them back.
+fn clocks() -> Outcome {
+    let disks = Disks::start(CHECKED)?;
+    let now_ns = || sys::process::clock_ns(sys::libc::CLOCK_REALTIME);
+    let (mut source, settled_ns) = (disks.attach()?, Arc::new(AtomicI64::new(0)));
+    let last_ns = Arc::clone(&settled_ns);
+    source.settle_files(move |_| {
+        last_ns.store(now_ns(), Ordering::Relaxed);
+        true
+    });
+    let offered_ns = source.offer()?.clocks.realtime_ns;
+    ensure!(offered_ns >= settled_ns.load(Ordering::Relaxed), "the clocks were read before the files");
     Ok(())
 }
 
