@@ -3,6 +3,7 @@
 //! Files that the caller has settled aren't in the offer. For the others there is no proof of shared storage, so a written file is accepted
 //! unless its identity or its times show that it is another one.
 
+use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::fs::Metadata;
 use std::os::unix::ffi::OsStrExt;
@@ -16,6 +17,7 @@ use crate::error::{Error, Result};
 use crate::file_content;
 use crate::image::VERSION;
 use crate::machine::{self, Machine};
+use crate::memory::{Backing, Layout, ObjectKind};
 use crate::mismatch::Mismatch;
 use crate::offer::Offer;
 use crate::offered_files::{self, Identity, OfferedFile, Role, Storage, modified_ns};
@@ -39,10 +41,10 @@ impl Offer {
     }
 }
 
-/// Refuses an offer, or returns the mapped files whose content the source has to send.
-pub(crate) fn check(inside: &Inside, offer: &Offer) -> Result<Vec<String>> {
-    let Verdict { mismatches, wanted } = judge(offer, inside.init, inside.chooses_timer_ids);
-    let Some(first) = mismatches.first() else { return Ok(wanted) };
+/// Refuses an offer, or says what the target needs for its mapped files.
+pub(crate) fn check(inside: &Inside, offer: &Offer) -> Result<MappedFiles> {
+    let Verdict { mismatches, mapped } = judge(offer, inside.init, inside.chooses_timer_ids);
+    let Some(first) = mismatches.first() else { return Ok(mapped) };
     Err(Error::Refused(match (first, first.remedy()) {
         // This error is about the local machine, and callers of earlier releases know it by these words.
         (Mismatch::ImageVersion { .. }, _) => format!("{first}: upgrade migd here"),
@@ -51,10 +53,41 @@ pub(crate) fn check(inside: &Inside, offer: &Offer) -> Result<Vec<String>> {
     }))
 }
 
-#[derive(Default)]
+/// Where the content of mapped files comes from, if not simply from their paths.
+#[derive(Debug, Default)]
+pub(crate) struct MappedFiles {
+    /// The source has to send these.
+    pub wanted: Vec<String>,
+    /// Paths and inodes at the source of files that a checkpoint has recorded, but that are still in place.
+    in_place: HashSet<(Vec<u8>, u64)>,
+}
+
+impl MappedFiles {
+    /// Leads shared mappings to the files that are in place rather than to their recorded copies, so that they see later writes.
+    pub fn prefer_files(&self, layout: &mut Layout) {
+        if self.in_place.is_empty() {
+            return;
+        }
+        for object in &layout.objects {
+            let ObjectKind::Deleted(path) = &object.kind else { continue };
+            if !self.in_place.contains(&(path.clone(), object.inode)) {
+                continue;
+            }
+            for area in layout.processes.iter_mut().flat_map(|process| &mut process.areas).filter(|area| area.shared) {
+                if let Backing::Object { id, offset, writable: false } = area.backing
+                    && id == object.id
+                {
+                    let (path, device, inode) = (path.clone(), object.device, object.inode);
+                    area.backing = Backing::File { path, offset, device, inode, writable: false };
+                }
+            }
+        }
+    }
+}
+
 struct Verdict {
     mismatches: Vec<Mismatch>,
-    wanted: Vec<String>,
+    mapped: MappedFiles,
 }
 
 /// Paths are resolved from the root directory of `root`.
@@ -62,9 +95,9 @@ fn judge(offer: &Offer, root: Pid, chooses_timer_ids: bool) -> Verdict {
     // The rest of a newer offer may mean something else.
     if offer.image_version > VERSION {
         let mismatch = Mismatch::ImageVersion { offered: offer.image_version, readable: VERSION };
-        return Verdict { mismatches: vec![mismatch], wanted: Vec::new() };
+        return Verdict { mismatches: vec![mismatch], mapped: MappedFiles::default() };
     }
-    let mut verdict = Verdict { mismatches: judge_machine(offer, chooses_timer_ids), wanted: Vec::new() };
+    let mut verdict = Verdict { mismatches: judge_machine(offer, chooses_timer_ids), mapped: MappedFiles::default() };
     for program in &offer.programs {
         if let Err(error) = std::fs::metadata(below_root(root, Path::new(program))) {
             verdict.mismatches.push(Mismatch::MissingProgram { path: program.clone(), error: error.to_string() });
@@ -72,14 +105,21 @@ fn judge(offer: &Offer, root: Pid, chooses_timer_ids: bool) -> Verdict {
     }
     let source_boot = &offer.file_details.boot_id;
     let is_same_kernel = source_boot.is_some() && *source_boot == offered_files::boot_id();
+    let recorded: HashSet<_> = offer.file_details.recorded_shared().into_iter().map(|file| &file.path).collect();
     for (file, stopped_ns) in offered(offer) {
-        let Some(mismatch) = (Comparison { file: &file, is_same_kernel, stopped_ns }).mismatch(root) else { continue };
-        // A checkpoint has the content of private mappings only.
-        if file.role == Role::Mapped || file.role == Role::MappedShared && stopped_ns.is_none() {
-            tracing::debug!(%mismatch, "the content of a mapped file is transferred");
-            verdict.wanted.push(String::from_utf8_lossy(&file.path).into_owned());
-        } else if !verdict.mismatches.contains(&mismatch) {
-            verdict.mismatches.push(mismatch);
+        let is_shared_mapping = file.role == Role::MappedShared;
+        let is_recorded = is_shared_mapping && stopped_ns.is_some() && recorded.contains(&file.path);
+        let can_be_sent = file.role == Role::Mapped || is_recorded || is_shared_mapping && stopped_ns.is_none();
+        match (Comparison { file: &file, is_same_kernel, stopped_ns }).mismatch(root) {
+            None if is_recorded => {
+                verdict.mapped.in_place.extend(file.identity.map(|identity| (file.path.into_vec(), identity.inode)));
+            }
+            Some(mismatch) if can_be_sent => {
+                tracing::debug!(%mismatch, "the content of a mapped file is transferred");
+                verdict.mapped.wanted.push(String::from_utf8_lossy(&file.path).into_owned());
+            }
+            Some(mismatch) if !verdict.mismatches.contains(&mismatch) => verdict.mismatches.push(mismatch),
+            _ => {}
         }
     }
     verdict

@@ -106,6 +106,14 @@ impl Offer {
         }
     }
 
+    /// The mapped files whose content a checkpoint should hold, to be given to [`crate::Source::send_files`]: they may have been replaced
+    /// by the time of the restore.
+    pub fn files_to_record(&self) -> Vec<String> {
+        let private = self.files.iter().filter(|file| file.can_travel).map(|file| file.path.clone());
+        let shared = self.file_details.recorded_shared().into_iter();
+        private.chain(shared.map(|file| String::from_utf8_lossy(&file.path).into_owned())).collect()
+    }
+
     /// Marks the offer as that of a checkpoint whose job stopped at this time, in nanoseconds since 1970.
     pub fn set_stopped(&mut self, stopped_ns: i64) {
         self.file_details.stopped_ns = Some(stopped_ns);

@@ -30,6 +30,23 @@ pub struct FileDetails {
     pub(crate) settled: Option<Settled>,
 }
 
+/// How much of the files in read-only shared mappings a checkpoint holds. This is meant for the system's caches, not for a job's data.
+const RECORDED_SHARED_BYTES: u64 = 64 << 20;
+
+impl FileDetails {
+    /// The files in read-only shared mappings whose content is in a checkpoint: the smallest.
+    pub(crate) fn recorded_shared(&self) -> Vec<&OfferedFile> {
+        let mut shared: Vec<_> = self.others.iter().filter(|file| file.role == Role::MappedShared).collect();
+        sys::sort::by_key(&mut shared, |file| file.size);
+        let mut bytes = 0u64;
+        shared.retain(|file| {
+            bytes = bytes.saturating_add(file.size);
+            bytes <= RECORDED_SHARED_BYTES
+        });
+        shared
+    }
+}
+
 /// What the target may rely on during pre-copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Settled {

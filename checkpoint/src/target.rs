@@ -15,7 +15,7 @@ use sys::process::XstateComponent;
 use sys::ptrace::Stopped;
 use sys::tape::Tape;
 
-use crate::admission;
+use crate::admission::{self, MappedFiles};
 use crate::births::{self, Born, Step};
 use crate::cause::{Cause, ProcessAttribute};
 use crate::descriptors::image::Kind;
@@ -63,7 +63,7 @@ pub struct Target {
     expects_shared_memory: bool,
     /// Terminals; taken by the restore.
     terminals: Option<Terminals>,
-    wanted_files: Vec<String>,
+    mapped_files: MappedFiles,
     /// Files and trees that the caller changes until the restore.
     copied: Vec<PathBuf>,
     stand_ins: StandIns,
@@ -90,7 +90,7 @@ impl Target {
     /// Checks whether this machine can take the tree, and prepares to build it in an empty sandbox.
     pub fn create(sandbox: &mut Sandbox, offer: &Offer) -> Result<Target> {
         let inside = sandbox.inside().clone();
-        let wanted_files = admission::check(&inside, offer)?;
+        let mapped_files = admission::check(&inside, offer)?;
         if !inside.processes()?.is_empty() {
             return Err(Error::Refused("its sandbox isn't empty".into()));
         }
@@ -113,7 +113,7 @@ impl Target {
             early_files: shm::early::Arrived::default(),
             expects_early_files: offer.has_early_files,
             expects_shared_memory: offer.shares_memory,
-            wanted_files,
+            mapped_files,
             stand_ins: StandIns::new(offer),
             xstate_components: offer.xstate_components.clone(),
             ready: None,
@@ -124,12 +124,13 @@ impl Target {
     /// Files that this machine hasn't as the source has them: the source must be told to send them ([`crate::Source::send_files`]) before
     /// its first round.
     pub fn wanted_files(&self) -> &[String] {
-        &self.wanted_files
+        &self.mapped_files.wanted
     }
 
     /// Makes the address spaces as they are at the source now.
     pub fn layout(&mut self, mut layout: Layout) -> Result<()> {
         self.stand_ins.replace_in(&mut layout)?;
+        self.mapped_files.prefer_files(&mut layout);
         for process in self.stubs.numbers() {
             // Only processes of a layout; leaders of sessions that were made for others stay.
             if self.sessions.contains_key(&process) && layout.process(process).is_none() {

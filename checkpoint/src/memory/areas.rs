@@ -163,6 +163,8 @@ pub(super) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<
             FileState::Deleted | FileState::Unreachable => deleted(),
             state @ (FileState::Present | FileState::Linked(_)) => {
                 let path = if let FileState::Linked(path) = state { path } else { name.to_vec() };
+                // Flags that are only assumed lack "mr", and "mw" unless the mapping is writable now.
+                let writable = writable || !detailed.has(b"mr") && files.may_write(mapping);
                 if writable || !files.is_travelling(&path) {
                     let Mapping { offset, device, inode, .. } = *mapping;
                     area.backing = Backing::File { path, offset, device, inode, writable };

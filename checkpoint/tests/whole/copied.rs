@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use checkpoint::Usage;
+use checkpoint::{HeldFile, Usage};
 use libtest_mimic::Trial;
 
 use crate::disks::Disks;
@@ -19,6 +19,8 @@ pub fn trials() -> Vec<Trial> {
         trial("copied::a_bind_mount_shows_the_file_of_the_last_round", bind_mount),
         trial("copied::an_unlinked_file_is_restored_by_its_remaining_name", remaining_name),
         trial("copied::a_mapped_file_that_differs_keeps_its_content", differing),
+        trial("copied::a_checkpoint_uses_its_copy_of_a_shared_mapping_only_if_the_file_is_gone", recorded),
+        trial("copied::a_late_shared_mapping_of_a_large_process_can_still_become_writable", late_writable),
         trial("copied::a_directory_stays_at_its_end_on_another_file_system", directory_end),
     ]
 }
@@ -220,6 +222,33 @@ fn differing() -> Outcome {
     let is_left = files.iter().any(|file| file.path.starts_with(&disks.data) && file.usage != Usage::WorkingDirectory);
     ensure!(!is_left, "{files:?}");
     disks.expect("cache[:], large[:3], read('cache')", "(b'old', b'old', b'new')")
+}
+
+fn recorded() -> Outcome {
+    let mut disks = Disks::start(
+        "stays, goes = [mapped(write(name, b'old'), R, SHARED, os.O_RDONLY) for name in ('stays', 'goes')]",
+    )?;
+    let mut source = disks.attach()?;
+    let mut offer = source.offer()?;
+    source.send_files(offer.files_to_record());
+    offer.set_stopped(offer.clocks.realtime_ns);
+    fs::hard_link(disks.source.join("stays"), disks.target.join("stays"))?;
+    fs::write(disks.target.join("goes"), "upgraded")?;
+    let migration = disks.accept(source, &offer)?;
+    disks.finish(migration, |_| Ok(()))?;
+    fs::write(disks.source.join("stays"), "new")?;
+    disks.expect("stays[:], goes[:]", "(b'new', b'old')")
+}
+
+/// In the pause, smaps isn't read of a process of this size.
+fn late_writable() -> Outcome {
+    let mut disks = Disks::start("ballast = mmap.mmap(-1, 130 << 20, PRIVATE | mmap.MAP_POPULATE)")?;
+    let mut migration = disks.begin_copying()?;
+    migration.round()?;
+    disks.execute("memory = mapped(write('late', b'x'), R, SHARED)")?;
+    let files = disks.finish(migration, Disks::copy)?;
+    ensure!(files.contains(&HeldFile::new(disks.data.join("late"), Usage::Write)), "{files:?}");
+    disks.expect("libc.mprotect(memory, 4096, RW)", "0")
 }
 
 const DIRECTORY: &str = "

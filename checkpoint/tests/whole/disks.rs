@@ -125,8 +125,13 @@ impl Disks {
         let obstacles = source.obstacles(&self.job.streams)?;
         ensure!(obstacles.is_empty(), "{obstacles:?}");
         let offer = source.offer()?;
-        let mut sandbox = self.target_sandbox(&offer)?;
-        let target = Target::create(&mut sandbox, &offer)?;
+        self.accept(source, &offer)
+    }
+
+    /// Begins a migration with an offer of this source.
+    pub fn accept(&self, mut source: Source, offer: &Offer) -> Result<Migration, Box<dyn Error>> {
+        let mut sandbox = self.target_sandbox(offer)?;
+        let target = Target::create(&mut sandbox, offer)?;
         source.send_files(target.wanted_files().to_vec());
         source.share_memory();
         Ok(Migration { source, target, sandbox })

@@ -189,7 +189,7 @@ impl Recorder<'_> {
         }
         let process = checkpoint::Offer::from_bytes(&offer.process).map_err(undecodable("the offer"));
         let process = process.map_err(|error| error.to_string())?;
-        let files = process.files.into_iter().filter(|file| file.can_travel).map(|file| file.path).collect();
+        let files = process.files_to_record();
         let wanted = Wanted {
             files,
             takes_early_files: process.has_early_files,
