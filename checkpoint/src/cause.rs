@@ -68,6 +68,8 @@ pub enum Cause {
     FirewallRules { table: String, host_pid: i32 },
     #[error("the job has mounted this file system, which can't be migrated")]
     MountedByJob { path: PathBuf, host_pid: i32 },
+    #[error("the job was started with this mount, but it was unmounted or its mount point was removed")]
+    MountLost,
     #[error("the {kind} file system ({device}) is mounted only in the process's own mount namespace")]
     PrivateMount { kind: String, device: String },
     #[error("its own tmpfs mounts hold {} MB that no process maps; the limit is {} MB", .bytes >> 20, .limit_bytes >> 20)]
@@ -153,6 +155,8 @@ pub enum Cause {
     UnixDescriptorsUnaccepted { listener: UnixAddress, client: u64 },
     #[error("unix socket with a connection that its server hasn't accepted yet")]
     UnixConnectionUnaccepted,
+    #[error("stream to journald whose header journald hasn't read yet")]
+    JournalStreamStarting,
     #[error("unix socket that was created outside the job")]
     UnixSocketInherited,
     #[error("kernel TCP socket, which was created outside the job")]
@@ -185,6 +189,8 @@ pub enum Cause {
     TimerId { id: u32, kernel: String },
     #[error("terminal {number} already exists in the job's /dev/pts on the target")]
     TerminalNumberTaken { number: u32 },
+    #[error("another program's file or socket has the path {path} of the job's unix socket on the target")]
+    SocketPathTaken { path: PathBuf },
 }
 
 /// A resource that two processes share although they aren't threads of one process.

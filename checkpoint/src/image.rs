@@ -25,6 +25,8 @@ use crate::thread_settings::ThreadSettings;
 pub const VERSION: u32 = 7;
 /// The version of an offer whose files are copied until the restore. Earlier releases would map them too soon.
 pub(crate) const VERSION_COPIED_FILES: u32 = 7;
+/// The version of an offer or image with a connection to a logger, or with a tmpfs. Earlier releases would drop them.
+pub(crate) const VERSION_SEVENTH: u32 = 7;
 /// The highest version that the second release reads.
 pub(crate) const VERSION_SIXTH: u32 = 6;
 /// The version of an image that holds nothing which came with a later version: nodes of the first release read it.
@@ -156,6 +158,9 @@ impl TreeImage {
 impl TreeImage {
     /// The lowest version that says all of it.
     pub(crate) fn version_needed(&self) -> u32 {
+        if !self.descriptors.loggers.is_empty() {
+            return VERSION_SEVENTH;
+        }
         let alive = self.processes.iter().filter_map(|process| match &process.state {
             ProcessState::Alive(live) => Some(live),
             ProcessState::Zombie { .. } => None,

@@ -1,6 +1,5 @@
 //! What the job has mounted itself. A move can't take that along.
 
-use std::collections::HashSet;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
@@ -19,23 +18,36 @@ const HIDING: &str = "size=4k";
 /// The mounts with which a sandbox began: the machine's at that time, and its own.
 #[derive(Debug, Clone)]
 pub(crate) struct FirstMounts {
-    all: Arc<HashSet<Mount>>,
+    all: Arc<[Mount]>,
     /// Where the job's [`crate::Mount`]s are.
     given: Arc<[PathBuf]>,
 }
 
 /// A mount by what it shows and where.
-#[derive(Debug, PartialEq, Eq, Hash)]
+#[derive(Debug)]
 struct Mount {
-    what: String,
+    id: String,
+    device: String,
+    root: String,
     place: String,
     is_hiding: bool,
+}
+
+impl Mount {
+    fn is_same(&self, other: &Mount) -> bool {
+        // The root of a bind changes when its source is renamed.
+        (&self.place, &self.device) == (&other.place, &other.device) && (self.root == other.root || self.id == other.id)
+    }
+
+    fn path(&self) -> PathBuf {
+        OsString::from_vec(unescape(self.place.as_bytes())).into()
+    }
 }
 
 impl FirstMounts {
     /// Those of a sandbox in which nothing runs yet.
     pub fn of(init: Pid, given: Vec<PathBuf>) -> FirstMounts {
-        FirstMounts { all: Arc::new(mounts(&init.to_string()).into_iter().collect()), given: given.into() }
+        FirstMounts { all: mounts(&init.to_string()).into(), given: given.into() }
     }
 
     /// Where the mounts are that the job was given.
@@ -43,19 +55,19 @@ impl FirstMounts {
         &self.given
     }
 
-    /// What was mounted since, by the job: the machine's later mounts show there as well.
+    /// The mounts that the job has made, as opposed to later ones of the node, and the given ones that it has lost.
     pub fn obstacles(&self, init: Pid) -> Vec<Blocker> {
         let now = mounts(&init.to_string());
         // Read after the job's, so that none is missing that has just come from there.
-        let machines = mounts("self");
-        let is_known = |mount: &Mount| self.all.contains(mount) || machines.contains(mount);
+        let machines = mounts("thread-self");
+        let is_known = |mount: &Mount| self.all.iter().chain(&machines).any(|known| known.is_same(mount));
         let is_ours = |mount: &Mount| mount.is_hiding || OURS.contains(&mount.place.as_str());
-        let own = now.into_iter().filter(|mount| !is_known(mount) && !is_ours(mount));
-        let blocker = |mount: Mount| {
-            let path = PathBuf::from(OsString::from_vec(unescape(mount.place.as_bytes())));
-            Blocker::new(1, format!("mount {}", path.display()), Cause::MountedByJob { path, host_pid: init.as_raw() })
-        };
-        own.map(blocker).collect()
+        let blocker = |path: &PathBuf, cause| Blocker::new(1, format!("mount {}", path.display()), cause);
+        let made = now.iter().filter(|mount| !is_known(mount) && !is_ours(mount)).map(Mount::path);
+        let made = made.map(|path| blocker(&path, Cause::MountedByJob { path: path.clone(), host_pid: init.as_raw() }));
+        // An init that has exited has no mounts.
+        let is_lost = |path: &&PathBuf| !now.is_empty() && now.iter().all(|mount| mount.path() != **path);
+        made.chain(self.given.iter().filter(is_lost).map(|path| blocker(path, Cause::MountLost))).collect()
     }
 }
 
@@ -64,8 +76,8 @@ fn mounts(process: &str) -> Vec<Mount> {
     // "36 35 98:0 /root /place rw,noatime master:1 - ext4 /dev/root rw"
     let mount = |line: &str| {
         let words: Vec<&str> = line.split(' ').collect();
-        let what = format!("{} {}", words.get(2)?, words.get(3)?);
-        Some(Mount { what, place: (*words.get(4)?).to_owned(), is_hiding: line.contains(HIDING) })
+        let [id, device, root, place] = [0, 2, 3, 4].map(|index| words.get(index).map(|word| (*word).to_owned()));
+        Some(Mount { id: id?, device: device?, root: root?, place: place?, is_hiding: line.contains(HIDING) })
     };
     text.lines().filter_map(mount).collect()
 }

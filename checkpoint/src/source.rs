@@ -26,7 +26,7 @@ use crate::error::{Error, Result};
 use crate::external::External;
 use crate::filters::Filters;
 use crate::freeze::{self, Frozen};
-use crate::image::{PosixTimer, ProcessImage, ProcessState, TreeImage, VERSION};
+use crate::image::{PosixTimer, ProcessImage, ProcessState, TreeImage, VERSION, VERSION_SEVENTH};
 use crate::init::protocol::Root;
 use crate::landlock;
 use crate::large_files::{self, LargeFile};
@@ -78,6 +78,7 @@ pub struct Source {
     locks: Vec<descriptors::HeldLock>,
     /// Connections that were taken out of the queues of its listeners.
     unaccepted: Taken,
+    connections: descriptors::NodeConnections,
     /// The epoll instances that the job had when it was last looked at.
     epolls: Vec<descriptors::EpollInfo>,
     /// Files of `/dev/shm` that the target has.
@@ -138,6 +139,7 @@ impl Source {
             tracker,
             locks: Vec::new(),
             unaccepted: Taken::default(),
+            connections: descriptors::NodeConnections::default(),
             epolls: Vec::new(),
             early_files: shm::early::Sent::default(),
             calm: None,
@@ -151,6 +153,15 @@ impl Source {
             files,
             thread_bound: PhantomData,
         })
+    }
+
+    /// Hands the job's connections to these Unix servers outside it over as closed: at the target it reads what was queued and then the end
+    /// of the stream, and writing fails. An abort leaves them intact. To be called before [`Source::blockers`].
+    ///
+    /// A path is one by which the job reaches the server, or the one that the server has bound. `@name` is an abstract name, and `all`
+    /// means every server. Connections to syslog and journald are made again in any case.
+    pub fn close_connections_to(&mut self, paths: &[PathBuf]) {
+        self.connections.closed.extend_from_slice(paths);
     }
 
     /// Former name of [`Source::obstacles`].
@@ -174,7 +185,7 @@ impl Source {
     pub fn blockers(&mut self, external: &dyn External) -> Result<Vec<Blocker>> {
         let look = || {
             let processes = self.inside.living()?;
-            let blockers = survey::blockers(&self.inside, &processes, external)?;
+            let blockers = survey::blockers(&self.inside, &processes, external, &self.connections)?;
             // Mappings of kernel objects have no reachable name either.
             if blockers.is_empty() { self.unreachable_mappings(&processes) } else { Ok(blockers) }
         };
@@ -228,6 +239,9 @@ impl Source {
         for LargeFile { kind, file, memory_bytes } in large_files::find(self.inside.init, &processes, &by_content) {
             offer.memory_bytes += memory_bytes;
             self.tracker.keep(kind, file).map_err(|error| Error::system("looking at a large file", error))?;
+        }
+        if self.connections.has_logger() {
+            offer.image_version = offer.image_version.max(VERSION_SEVENTH);
         }
         // Last, because reading files takes time, by which the target's clocks would lag.
         offer.clocks = self.inside.clocks();
@@ -394,7 +408,11 @@ impl Source {
         let (settings, init) = (Arc::clone(&self.settings), self.inside.init);
         let settings = std::thread::spawn(move || settings.changes(init));
         let tapes = &mut SourceTapes(&mut by_number);
-        let known = descriptors::Known { queues: self.queue_directory.as_ref(), names: self.files.names.clone() };
+        let known = descriptors::Known {
+            queues: self.queue_directory.as_ref(),
+            names: self.files.names.clone(),
+            connections: Some(&self.connections),
+        };
         let mut descriptors = descriptors::dump_for(&job, external, layout, &mut self.epolls, tapes, known, true)?;
         descriptors::tell_timers(&mut descriptors, self.inside.clock_offsets.monotonic_ns);
 

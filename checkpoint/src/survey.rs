@@ -92,7 +92,12 @@ pub(crate) fn sort_by_descent<T>(items: &mut Vec<T>, numbers: impl Fn(&T) -> (u3
 }
 
 /// Everything that keeps the processes here.
-pub(crate) fn blockers(inside: &Inside, processes: &[TrackedProcess], external: &dyn External) -> Result<Vec<Blocker>> {
+pub(crate) fn blockers(
+    inside: &Inside,
+    processes: &[TrackedProcess],
+    external: &dyn External,
+    connections: &descriptors::NodeConnections,
+) -> Result<Vec<Blocker>> {
     let mut reasons = Vec::new();
     for process in inside.processes()? {
         let here = Place::Process(process);
@@ -132,7 +137,7 @@ pub(crate) fn blockers(inside: &Inside, processes: &[TrackedProcess], external: 
     let listed: Vec<descriptors::Process> =
         processes.iter().map(|p| descriptors::Process { process: p.process, pid: p.pid }).collect();
     let job = descriptors::Job { init: inside.init, processes: &listed };
-    reasons.extend(descriptors::blockers(&job, external)?);
+    reasons.extend(descriptors::blockers(&job, external, connections)?);
     Ok(reasons)
 }
 

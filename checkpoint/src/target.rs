@@ -19,7 +19,7 @@ use crate::admission::{self, MappedFiles};
 use crate::births::{self, Born, Step};
 use crate::cause::{Cause, ProcessAttribute};
 use crate::descriptors::image::Kind;
-use crate::descriptors::{self, Early, Preview, Restorer};
+use crate::descriptors::{self, Early, Preview, Restorer, Scratches};
 use crate::early_threads;
 use crate::error::{Error, Result};
 use crate::external::ExternalKey;
@@ -348,18 +348,13 @@ impl Target {
         self.set_sessions_and_groups(&image)?;
 
         let descriptors = std::mem::take(&mut image.descriptors);
+        // Those that have exited as well: another process may have a pidfd of them.
+        let listed = self.listed(&image)?;
+        let job = descriptors::Job { init: self.stubs.inside.init, processes: &listed };
+        let loggers = descriptors::reconnect_loggers(&descriptors, &job, &mut self.stubs)?;
         let removed = descriptors::make_removed(&descriptors, self.stubs.inside.init)?;
         let namespaces = own_namespaces::restore(&mut self.stubs, &image, &self.nested)?;
         restore::programs_and_directories(&mut self.stubs, &image, &removed)?;
-        // Those that have ended as well: somebody may have a pidfd of them.
-        let listed: Vec<descriptors::Process> = image
-            .processes
-            .iter()
-            .map(|process| {
-                Ok(descriptors::Process { process: process.process, pid: self.stubs.get(process.process)?.pid })
-            })
-            .collect::<Result<_>>()?;
-        let job = descriptors::Job { init: self.stubs.inside.init, processes: &listed };
         let opened = match self.terminals.take() {
             Some(terminals) => terminals.restore(&image.processes, &descriptors, &mut self.stubs)?,
             None => return Err(Error::Image("it was restored before".into())),
@@ -369,7 +364,7 @@ impl Target {
         let restorer = Restorer::new(descriptors, &job)?.with_terminals(opened).with_removed(removed).with_ended(ended);
         let restorer =
             restorer.with_namespaces(namespaces).with_clock_offset(self.stubs.inside.clock_offsets.monotonic_ns);
-        let mut restorer = restorer.with_early(std::mem::take(&mut self.early));
+        let mut restorer = restorer.with_early(std::mem::take(&mut self.early)).with_loggers(loggers);
         let filler = &self.filler;
         let mut objects = |device: (u32, u32), inode: u64| {
             filler.object(device, inode).and_then(|object| object.try_clone_to_owned().ok())
@@ -390,6 +385,11 @@ impl Target {
         self.set_last_pid(image.last_pid)?;
         self.ready = Some(Ready { image, first, restorer });
         Ok(())
+    }
+
+    fn listed(&mut self, image: &TreeImage) -> Result<Vec<descriptors::Process>> {
+        let numbers = image.processes.iter().map(|process| process.process);
+        numbers.map(|process| Ok(descriptors::Process { process, pid: self.stubs.get(process)?.pid })).collect()
     }
 
     /// Processes that ended before the dump have to be there for their parents, and for sessions and groups.
@@ -557,7 +557,7 @@ impl Target {
         let Some(Ready { image, first, mut restorer }) = self.ready.take() else {
             return Err(Error::Image("it wasn't restored".into()));
         };
-        restorer.finish(&mut self.stubs)?;
+        let socket_names = restorer.finish_revocably(&mut self.stubs)?;
         // Children first: that they stop may be what their parents have been told before. Those in between go together.
         let mut living: Vec<_> = alive(&image).collect();
         living.reverse();
@@ -565,7 +565,7 @@ impl Target {
             self.complete_processes(&image, some)?;
         }
         self.control.adopt(first)?;
-        Ok(CompleteTree { target: self, image })
+        Ok(CompleteTree { target: self, image, socket_names })
     }
 }
 
@@ -574,12 +574,15 @@ impl Target {
 pub struct CompleteTree {
     target: Target,
     image: TreeImage,
+    /// The source needs them again if the tree never runs.
+    socket_names: Scratches,
 }
 
 impl CompleteTree {
     /// Lets the tree run. From here on its instructions execute.
     pub fn run(self) -> Result<()> {
-        let CompleteTree { mut target, image } = self;
+        let CompleteTree { mut target, image, mut socket_names } = self;
+        socket_names.keep();
         // A thread that waits for a futex has nothing to do until another wakes it, and there may be thousands.
         let (mut first, mut waiting) = (Vec::new(), Vec::new());
         let waits = |thread: &mut Stopped| thread.registers().is_ok_and(|all| all.call() == Some(libc::SYS_futex));

@@ -34,6 +34,11 @@ pub enum Half {
     Both,
 }
 
+/// The `struct sockaddr_un` of a path, as long as the path makes it.
+pub fn address(path: &[u8]) -> Vec<u8> {
+    [&(libc::AF_UNIX as libc::sa_family_t).to_ne_bytes(), path].concat()
+}
+
 /// A pair of connected stream sockets, close-on-exec. `nonblocking` is set on both.
 pub fn pair(nonblocking: bool) -> io::Result<(OwnedFd, OwnedFd)> {
     sockets::socket_pair(libc::SOCK_STREAM | if nonblocking { libc::SOCK_NONBLOCK } else { 0 })

@@ -1,6 +1,6 @@
 //! The stable code of each cause, and what a user can do about it.
 
-use super::{Cause, UnsupportedMemory};
+use super::{Cause, UnixAddress, UnsupportedMemory};
 
 /// What a user can do about a cause.
 enum Advice {
@@ -82,6 +82,7 @@ impl Cause {
             Cause::MountedByJob { path, host_pid } => {
                 ("mounted_by_job", enter(host_pid, "-m -p", format!("umount {}", quoted(&path.to_string_lossy()))))
             }
+            Cause::MountLost => ("mount_lost", Restart),
             Cause::PrivateMount { .. } => {
                 ("private_mount", remedy("mount the file system on both nodes before the job starts"))
             }
@@ -146,7 +147,16 @@ impl Cause {
             Cause::TerminalStatusUnread { .. } => ("terminal_status_unread", Retry),
             Cause::TerminalLineDiscipline { .. } => ("terminal_line_discipline", close()),
 
-            Cause::UnixServerOutside { .. } => ("unix_server_outside", one_job('&')),
+            Cause::UnixServerOutside { server: UnixAddress::Unnamed } => ("unix_server_outside", one_job('&')),
+            Cause::UnixServerOutside { server } => (
+                "unix_server_outside",
+                Advice::Remedy(format!(
+                    "if the program reconnects after a restart of that service, add --close-socket {}; \
+                     otherwise run both programs in one job",
+                    quoted(&server.to_string())
+                )),
+            ),
+            Cause::JournalStreamStarting => ("journal_stream_starting", Retry),
             Cause::UnixClientOutside { .. } => ("unix_client_outside", remedy("disconnect the client")),
             Cause::UnixClientConnecting { .. } => ("unix_client_connecting", Retry),
             Cause::UnixDescriptorsUnaccepted { .. } => ("unix_descriptors_unaccepted", Retry),
@@ -174,6 +184,10 @@ impl Cause {
             Cause::AddressSpaceFull => ("address_space_full", Restart),
             Cause::TimerId { .. } => ("timer_id", remedy("choose a target with Linux 6.15 or later")),
             Cause::TerminalNumberTaken { .. } => ("terminal_number_taken", Retry),
+            Cause::SocketPathTaken { .. } => (
+                "socket_path_taken",
+                remedy("stop that program or remove its file on the target, or choose another target"),
+            ),
         }
     }
 }

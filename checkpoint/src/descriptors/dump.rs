@@ -15,6 +15,7 @@ use super::ask::{self, Told};
 use super::flight;
 use super::held::{self, Scope};
 use super::image::{Kind, OpenFile, ProcessLock, SignalTarget, Slot, Table, TargetKind, TreeDescriptors};
+use super::kinds::unix::outside::NodeConnections;
 use super::kinds::{self, Dumping, Problem, View, index32, locks};
 use super::scan::{self, Listed, Observed, Scan, Seen, is_gone};
 use super::{Job, Process, Tapes};
@@ -46,15 +47,16 @@ fn look(job: &Job<'_>) -> Result<Scan> {
 /// # Errors
 /// /proc can't be read.
 pub fn obstacles(job: &Job<'_>, external: &dyn External) -> Result<Vec<MoveObstacle>> {
-    Ok(blocker::untyped(&blockers(job, external)?))
+    Ok(blocker::untyped(&blockers(job, external, &NodeConnections::default())?))
 }
 
 /// [`obstacles`] with their causes.
-pub(crate) fn blockers(job: &Job<'_>, external: &dyn External) -> Result<Vec<Blocker>> {
+pub(crate) fn blockers(job: &Job<'_>, external: &dyn External, connections: &NodeConnections) -> Result<Vec<Blocker>> {
     let mut scan = look(job)?;
     // What a socket loses meanwhile has gone to somebody who has it.
     let has_more_in_flight = flight::follow_running(&mut scan, external).unwrap_or(true);
     let mut view = View::new(job, external, &scan, false);
+    view.connections = Some(connections);
     view.has_more_in_flight = has_more_in_flight;
     let mut reasons = Vec::new();
     for seen in &scan.files {
@@ -135,7 +137,7 @@ pub fn dump(
     epolls: &mut [EpollInfo],
     tapes: &mut dyn Tapes,
 ) -> Result<TreeDescriptors> {
-    let known = Known { queues: None, names: OtherNames::of(job.init) };
+    let known = Known { queues: None, names: OtherNames::of(job.init), connections: None };
     dump_for(job, external, layout, epolls, tapes, known, false).map_err(|error| match error {
         Error::Blocked(blockers) => Error::Stays(blocker::untyped(&blockers)),
         other => other,
@@ -146,6 +148,7 @@ pub fn dump(
 pub(crate) struct Known<'a> {
     pub queues: Option<&'a kinds::queues::QueueDirectory>,
     pub names: OtherNames,
+    pub connections: Option<&'a NodeConnections>,
 }
 
 /// The same for a caller who may add what waits to be accepted: see [`super::unaccepted`].
@@ -172,6 +175,7 @@ pub(crate) fn dump_for(
         .map_err(|error| Error::system("reading what waits in the job's sockets", error))?;
     let mut view = View::new(job, external, &scan, true);
     view.names = known.names;
+    view.connections = known.connections;
     let named_queues = known
         .queues
         .map_or_else(|| kinds::queues::named(job), |directory| kinds::queues::named_in(directory, job))

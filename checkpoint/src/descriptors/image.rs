@@ -36,6 +36,9 @@ pub struct TreeDescriptors {
     /// POSIX message queues, open or not.
     #[serde(default)]
     pub queues: Vec<MessageQueue>,
+    /// The sockets that are connected to the node's syslog or journald.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub loggers: Vec<LoggerConnection>,
 }
 
 impl TreeDescriptors {
@@ -651,6 +654,22 @@ pub struct UnixImage {
     pub unaccepted: Vec<Unaccepted>,
 }
 
+/// A connection to the node's syslog or journald. Its socket is [`UnixState::Orphaned`], unless the target has such a logger.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LoggerConnection {
+    /// Index in [`TreeDescriptors::sockets`].
+    pub socket: u32,
+    /// The process that connects it.
+    pub process: u32,
+    /// That process's effective user and group.
+    pub user: (u32, u32),
+    /// Paths in the job's mount namespace, to be tried in this order.
+    pub paths: Vec<ByteBuf>,
+    /// What the logger must receive first.
+    pub header: ByteBuf,
+}
+
 /// A connection to a Unix socket that waits to be accepted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unaccepted {
@@ -687,7 +706,13 @@ pub struct SocketFile {
     pub mode: u32,
     /// Owner and group.
     pub owner: (u32, u32),
+    /// By this a target on the same kernel recognizes the file.
+    #[serde(default)]
+    pub identity: Option<SocketFileIdentity>,
 }
+
+/// Device, inode, and the time of modification in nanoseconds: the first two alone are the same on cloned disks.
+pub type SocketFileIdentity = (u64, u64, i64);
 
 /// What a Unix socket is doing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -114,6 +114,8 @@ pub(super) struct View<'a> {
     pub is_frozen: bool,
     /// The remaining names of unlinked files.
     pub names: OtherNames,
+    /// How connections to servers outside the job are treated.
+    pub connections: Option<&'a unix::outside::NodeConnections>,
     unix: OnceCell<HashMap<u64, UnixSocket>>,
     sockets: OnceCell<HashSet<u64>>,
     terminals: OnceCell<Option<u64>>,
@@ -132,6 +134,7 @@ impl<'a> View<'a> {
             scan,
             is_frozen,
             names: OtherNames::of(job.init),
+            connections: None,
             unix: OnceCell::new(),
             sockets: OnceCell::new(),
             terminals: OnceCell::new(),

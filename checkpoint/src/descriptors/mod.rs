@@ -55,6 +55,7 @@ pub use image::TreeDescriptors;
 pub(crate) use kinds::linked::{names as names_for_the_move, remove_names};
 pub(crate) use kinds::locks::{HeldLock, held as held_locks};
 pub(crate) use kinds::queues::{QueueDirectory, make as make_queues, named as named_queues};
+pub(crate) use kinds::unix::{loggers::reconnect as reconnect_loggers, outside::NodeConnections, scratch::Scratches};
 pub(crate) use kinds::{
     content::{make_deleted_beside, program as program_content},
     events::advance,

@@ -24,6 +24,7 @@ use sys::{fds, libc};
 pub(crate) use self::channel::hand_over;
 pub(crate) use self::early::place as place_early;
 use super::image::{ContentImage, Kind, Origin, Slot, TreeDescriptors};
+use super::kinds::unix::loggers::Reconnected;
 use super::kinds::unix::make::Unfinished;
 use super::kinds::unix::scratch::Scratches;
 use super::kinds::{content, index32, inotify, locks, queues, removed};
@@ -53,6 +54,8 @@ pub struct Restorer {
     /// The epoll instances among that which the image has there: by index of the file, process and number.
     kept_epolls: NumberMap<u32, (u32, RawFd)>,
     scratches: Scratches,
+    /// Unix sockets that are connected to the node's loggers.
+    loggers: Reconnected,
     /// Unix sockets whose queues are to be filled yet.
     unfinished_sockets: Option<Unfinished>,
     /// Ends of terminals, by index of the file.
@@ -90,6 +93,7 @@ impl Restorer {
             early: Early::default(),
             kept_epolls: NumberMap::default(),
             scratches: Scratches::default(),
+            loggers: Reconnected::new(),
             unfinished_sockets: None,
             terminals: HashMap::new(),
             removed: Vec::new(),
@@ -110,6 +114,11 @@ impl Restorer {
     /// Takes the ends of terminals, which are made by [`crate::terminals`].
     pub(crate) fn with_terminals(self, terminals: HashMap<usize, OwnedFd>) -> Restorer {
         Restorer { terminals, ..self }
+    }
+
+    /// Takes the sockets that were connected to the node's loggers.
+    pub(crate) fn with_loggers(self, loggers: Reconnected) -> Restorer {
+        Restorer { loggers, ..self }
     }
 
     /// Takes the nodes that were removed, which are made by [`make_removed`].
@@ -147,6 +156,7 @@ impl Restorer {
         make::make(self, tapes, objects)?;
         early::fetch_misplaced(self, &uses)?;
         in_flight::finish_sockets(self, externals)?;
+        self.scratches.check()?;
         let (watched, removals) = early::settle_watches(self);
         let channels = tables::place(self, removals, &mut uses, tapes, externals)?;
         epolls::fill(self, &channels, &watched, tapes, externals)?;
@@ -201,10 +211,17 @@ impl Restorer {
     /// A lock that somebody else has by now is reported in the log: the job is ours, and has to run.
     ///
     /// # Errors
-    /// A stub is gone.
+    /// Another program has the name of a Unix socket; no name has changed then.
     pub fn finish(&mut self, tapes: &mut dyn Tapes) -> Result<()> {
-        // Their directories go with the restorer, when the job runs.
-        self.scratches.publish();
+        self.scratches = self.finish_revocably(tapes)?;
+        self.scratches.keep();
+        Ok(())
+    }
+
+    /// [`Restorer::finish`], but dropping the result gives the names of the Unix sockets back, unless they are kept.
+    pub(crate) fn finish_revocably(&mut self, tapes: &mut dyn Tapes) -> Result<Scratches> {
+        let mut scratches = std::mem::take(&mut self.scratches);
+        scratches.publish()?;
         if let Err(error) = self.watch() {
             tracing::error!(%error, "an inotify of the job doesn't watch what it should");
         }
@@ -225,7 +242,7 @@ impl Restorer {
                 tracing::error!(%error, ?lock, "a file lock of the job could not be taken here");
             }
         }
-        Ok(())
+        Ok(scratches)
     }
 
     /// Adds the watches of inotify descriptors.

@@ -11,11 +11,14 @@ mod inventory;
 mod limits;
 mod mounts;
 mod moves;
+mod node;
+mod node_sockets;
 mod partial;
 mod sandbox;
 mod servers;
 mod sessions;
 mod shared;
+mod socket_names;
 mod support;
 mod terminals;
 mod timers;
@@ -34,6 +37,8 @@ fn main() -> ExitCode {
     let all = [
         sandbox::trials(),
         mounts::trials(),
+        node_sockets::trials(),
+        socket_names::trials(),
         moves::trials(),
         servers::trials(),
         shared::trials(),

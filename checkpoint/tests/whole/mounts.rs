@@ -5,13 +5,12 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{PermissionsExt, chown, symlink};
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use checkpoint::{Mount, Sandbox, SandboxSpec};
+use checkpoint::{Mount, Sandbox, SandboxSpec, Source};
 use libtest_mimic::Trial;
-use sys::namespaces::{self, Namespaces};
 
 use crate::ensure;
+use crate::node::{expect, on_own_node, python, shell};
 use crate::support::{Outcome, command, read_all, trial};
 
 pub fn trials() -> Vec<Trial> {
@@ -22,32 +21,8 @@ pub fn trials() -> Vec<Trial> {
         trial("mounts::ext4_shares_its_superblock", || on_own_node(ext4)),
         trial("mounts::dns_and_syslog_work_with_a_tmpfs_on_run", || on_own_node(services)),
         trial("mounts::a_mount_that_cannot_be_made_is_named", || on_own_node(refusals)),
+        trial("mounts::only_changes_by_the_job_are_obstacles", || on_own_node(obstacles)),
     ]
-}
-
-/// Runs a trial in a thread with a mount namespace of its own, in which /run, /srv and /var/tmp are empty and /dev and /etc can be changed.
-pub fn on_own_node(run: impl FnOnce() -> Outcome + Send) -> Outcome {
-    let inside = || -> Outcome {
-        namespaces::unshare(Namespaces::MOUNT)?;
-        shell("mount --make-rprivate /")?;
-        shell(
-            "for place in /run /srv /var/tmp; do mount -t tmpfs -o mode=755 node $place; done; chmod 1777 /var/tmp
-             mkdir /srv/.dev /srv/.upper /srv/.work; mount -t tmpfs -o mode=755 node /srv/.dev; cd /srv/.dev
-             cp -a /dev/null /dev/zero /dev/full /dev/random /dev/urandom /dev/ptmx /dev/loop* .; mkdir shm pts
-             ln -s /proc/self/fd fd; cd /; mount --move /srv/.dev /dev
-             mount -t overlay -o lowerdir=/etc,upperdir=/srv/.upper,workdir=/srv/.work etc /etc",
-        )?;
-        run()
-    };
-    let ended = std::thread::scope(|scope| scope.spawn(|| inside().map_err(|error| error.to_string())).join());
-    Ok(ended.map_err(|_| "the trial panicked")??)
-}
-
-/// Runs a script on the node and returns its output.
-pub fn shell(script: &str) -> Result<String, Box<dyn std::error::Error>> {
-    let output = Command::new("sh").args(["-ec", script]).output()?;
-    ensure!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(String::from_utf8(output.stdout)?)
 }
 
 /// The output of a script in a new sandbox.
@@ -129,6 +104,18 @@ fn services() -> Outcome {
     let seen = read_all(output)?;
     ensure!(seen == "old\n", "{seen}");
     ensure!(sys::fds::bytes_waiting(logger.as_fd())? > 0, "nothing was logged");
+    Ok(())
+}
+
+fn obstacles() -> Outcome {
+    shell("mount --make-rshared /; mkdir -p /srv/a/late")?;
+    let mut job = python(&[Mount::bind("/srv/a", "/run/a"), Mount::tmpfs("/run/t")], "")?;
+    shell("mv /srv/a /srv/renamed; mount -t tmpfs late /srv/renamed/late")?;
+    ensure!(job.reasons()?.is_empty(), "{:?}", job.reasons()?);
+    expect(&mut job, "os.system('mount -t tmpfs own /run/a/late && umount /run/t')", "0")?;
+    let blockers = Source::attach(&job.sandbox)?.blockers(&job.streams)?;
+    let found: Vec<_> = blockers.iter().map(|blocker| (blocker.what.as_str(), blocker.cause.code())).collect();
+    ensure!(found == [("mount /run/a/late", "mounted_by_job"), ("mount /run/t", "mount_lost")], "{found:?}");
     Ok(())
 }
 

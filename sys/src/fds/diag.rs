@@ -58,6 +58,22 @@ pub fn unix_listeners(diag: &OwnedFd) -> io::Result<HashMap<u64, UnixSocket>> {
 
 /// The Unix socket with this inode, if it is in the namespace.
 pub fn unix_socket(diag: &OwnedFd, inode: u64) -> io::Result<Option<UnixSocket>> {
+    let Some(answer) = ask_for_one(diag, inode)? else { return Ok(None) };
+    parse(&answer).map(Some).ok_or_else(|| io::Error::from_raw_os_error(libc::EBADMSG))
+}
+
+/// Device and inode (its low 32 bits) of the file that the Unix socket with this inode is bound to, if it is in the namespace.
+pub fn bound_file(diag: &OwnedFd, inode: u64) -> io::Result<Option<(u64, u64)>> {
+    const UNIX_DIAG_VFS: u16 = 1;
+    let answer = ask_for_one(diag, inode)?.unwrap_or_default();
+    let file = attributes(answer.get(16..).unwrap_or_default()).find(|(kind, _)| *kind == UNIX_DIAG_VFS);
+    // The kernel's own encoding of a device has 20 bits of minor.
+    let device = |device: u32| libc::makedev(device >> 20, device & 0xf_ffff);
+    Ok(file.map(|(_, body)| (device(word(body, 4)), u64::from(word(body, 0)))))
+}
+
+/// `struct unix_diag_msg` and its attributes.
+fn ask_for_one(diag: &OwnedFd, inode: u64) -> io::Result<Option<Vec<u8>>> {
     let Ok(inode) = u32::try_from(inode) else { return Ok(None) };
     if inode == 0 {
         return Ok(None);
@@ -66,9 +82,7 @@ pub fn unix_socket(diag: &OwnedFd, inode: u64) -> io::Result<Option<UnixSocket>>
     let mut buffer = vec![0u8; 64 << 10];
     let length = super::read(diag.as_fd(), &mut buffer)?;
     match message(&buffer[..length])? {
-        (Answer::Socket, size) => {
-            parse(&buffer[16..size]).map(Some).ok_or_else(|| io::Error::from_raw_os_error(libc::EBADMSG))
-        }
+        (Answer::Socket, size) => Ok(Some(buffer[16..size].to_vec())),
         (Answer::Failed(libc::ENOENT), _) => Ok(None),
         (Answer::Failed(code), _) => Err(io::Error::from_raw_os_error(code)),
         (Answer::Done, _) => Err(io::Error::from_raw_os_error(libc::EBADMSG)),
@@ -166,8 +180,8 @@ fn attributes(mut rest: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
 /// Requests all sockets in certain states, or the one with this inode.
 fn ask(diag: &OwnedFd, flags: u16, states: u32, inode: u32) -> io::Result<()> {
     // struct unix_diag_req follows the header.
-    // NAME | PEER | ICONS | RQLEN
-    const SHOW: u32 = 1 | 4 | 8 | 16;
+    // NAME | VFS | PEER | ICONS | RQLEN
+    const SHOW: u32 = 1 | 2 | 4 | 8 | 16;
     let mut request = header(40, flags);
     request.extend([libc::AF_UNIX as u8, 0, 0, 0]);
     request.extend(states.to_ne_bytes());

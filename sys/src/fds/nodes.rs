@@ -33,6 +33,15 @@ pub fn link(file: BorrowedFd<'_>, path: &OsStr) -> io::Result<()> {
     check(result).map(drop)
 }
 
+/// `renameat2(2)` with RENAME_NOREPLACE, inside one directory. `EINVAL` on a file system that doesn't support it.
+pub fn rename_no_replace(directory: BorrowedFd<'_>, from: &OsStr, to: &OsStr) -> io::Result<()> {
+    let (from, to, directory) = (c_string(from)?, c_string(to)?, directory.as_raw_fd());
+    let flags = libc::RENAME_NOREPLACE;
+    // SAFETY: both paths end in a zero byte.
+    check(unsafe { libc::syscall(libc::SYS_renameat2, directory, from.as_ptr(), directory, to.as_ptr(), flags) })
+        .map(drop)
+}
+
 /// The target of the symbolic link that an `O_PATH` descriptor refers to.
 pub fn link_target(link: BorrowedFd<'_>) -> io::Result<Vec<u8>> {
     let mut buffer = vec![0; libc::PATH_MAX as usize];

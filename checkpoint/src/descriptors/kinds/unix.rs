@@ -1,10 +1,13 @@
-//! Unix sockets whose peers are in the job.
+//! Unix sockets.
 //!
-//! `sock_diag(7)` tells who is connected to whom; what waits in a socket is peeked. A socket whose peer is outside the job
-//! stays, and the reason names whom it talks to. How they are made anew is in [`make`].
+//! `sock_diag(7)` tells who is connected to whom; what waits in a socket is peeked. [`outside`] judges a socket whose peer is outside the
+//! job. [`make`] creates them at the target.
 
+mod claim;
+pub(crate) mod loggers;
 pub(in super::super) mod make;
-pub(in super::super) mod scratch;
+pub(crate) mod outside;
+pub(crate) mod scratch;
 
 use std::ffi::OsStr;
 use std::io;
@@ -17,9 +20,12 @@ use sys::fds::diag::{self, Name, UnixSocket};
 use sys::fds::{self, sockets};
 use sys::libc;
 
+use self::outside::Outside;
 use super::super::Job;
 use super::super::flight::Message;
-use super::super::image::{Kind, SocketFile, Unaccepted, UnixImage, UnixMessage, UnixName, UnixState};
+use super::super::image::{
+    Kind, LoggerConnection, SocketFile, Unaccepted, UnixImage, UnixMessage, UnixName, UnixState,
+};
 use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View, sockets as native};
 use crate::cause::{Cause, UnixAddress};
@@ -62,22 +68,14 @@ impl Handler for Unix {
                 .find(has_sent)
                 .map(|client| Cause::UnixDescriptorsUnaccepted { listener, client: *client }));
         }
-        match socket.peer {
-            None | Some(0) => Ok(None),
-            Some(peer) if view.has_socket(peer) => Ok(None),
-            Some(_) if view.may_be_on_its_way() => Ok(None),
-            Some(peer) => {
-                let named = known.get(&peer).and_then(|peer| peer.name.clone());
-                let server = match named {
-                    Some(name) => address(Some(&name)),
-                    None => parse_address(&sockets::peer_address(seen.file()?.as_fd()).unwrap_or_default()),
-                };
-                // A server's socket has the name of its listener, its client usually none.
-                Ok(Some(match (&socket.name, server) {
-                    (Some(own), UnixAddress::Unnamed) => Cause::UnixClientOutside { listener: address(Some(own)) },
-                    (_, server) => Cause::UnixServerOutside { server },
-                }))
-            }
+        match outside::judge(seen, socket, view)? {
+            Some(Outside::Blocked(cause)) => Ok(Some(cause)),
+            Some(Outside::Logger(paths)) => match loggers::describe(seen, socket, paths, view) {
+                Ok(_) => Ok(None),
+                Err(Problem::Blocked(cause)) => Ok(Some(cause)),
+                Err(Problem::System(error)) => Err(error),
+            },
+            Some(Outside::Closed) | None => Ok(None),
         }
     }
 
@@ -85,13 +83,22 @@ impl Handler for Unix {
         if dump.sockets.is_empty() {
             number_sockets(dump)?;
         }
-        if let Some(cause) = self.obstacle(seen, dump.view)? {
+        let inode = seen.socket().unwrap_or_default();
+        let known = dump.view.unix_sockets()?.get(&inode).filter(|known| known.state != LISTENING);
+        let outside = match known {
+            Some(known) => outside::judge(seen, known, dump.view)?,
+            None => self.obstacle(seen, dump.view)?.map(Outside::Blocked),
+        };
+        if let Some(Outside::Blocked(cause)) = outside {
             return Err(Problem::Blocked(cause));
         }
-        let inode = seen.socket().unwrap_or_default();
         let socket = dump.sockets.get(&inode).copied().ok_or(Problem::Blocked(Cause::DescriptorChanged))?;
+        let is_cut_off = outside.is_some();
+        if let (Some(known), Some(Outside::Logger(paths))) = (known, outside) {
+            dump.image.loggers.push(LoggerConnection { socket, ..loggers::describe(seen, known, paths, dump.view)? });
+        }
         let queue = dump.queues.remove(&index).unwrap_or_default();
-        let image = image(seen, inode, queue, dump)?;
+        let image = image(seen, inode, queue, is_cut_off, dump)?;
         if let Some(place) = dump.image.sockets.get_mut(socket as usize) {
             *place = image;
         }
@@ -165,7 +172,14 @@ fn number_sockets(dump: &mut Dumping<'_>) -> Result<(), Problem> {
     Ok(())
 }
 
-fn image(seen: &Seen, inode: u64, waiting: Vec<Message>, dump: &Dumping<'_>) -> Result<UnixImage, Problem> {
+/// A socket that `is_cut_off` leaves its peer behind.
+fn image(
+    seen: &Seen,
+    inode: u64,
+    waiting: Vec<Message>,
+    is_cut_off: bool,
+    dump: &Dumping<'_>,
+) -> Result<UnixImage, Problem> {
     let known = dump.view.unix_sockets()?;
     let fd = seen.file()?.as_fd();
     let orphan;
@@ -179,7 +193,7 @@ fn image(seen: &Seen, inode: u64, waiting: Vec<Message>, dump: &Dumping<'_>) -> 
         }
         None => return Err(Problem::Blocked(Cause::DescriptorChanged)),
     };
-    let state = state(socket, inode, dump)?;
+    let state = if is_cut_off { UnixState::Orphaned } else { state(socket, inode, dump)? };
     // A client that has gone may have left some.
     let has_unread = socket.waiting.contains(&0) || state == UnixState::Waiting && sockets::memory_unread(fd)? > 0;
     if has_unread && !dump.takes_unaccepted {
@@ -270,7 +284,12 @@ pub(in super::super) fn file(seen: &Seen, view: &View<'_>) -> io::Result<Option<
     let is_it = |there: &fds::Status| (there.device, there.inode) == (status.device, status.inode);
     let found = view.path_to(path.as_bytes(), is_it);
     let Some(path) = found.or_else(|| other_name(path.as_bytes(), &status, view)) else { return Ok(None) };
-    Ok(Some(SocketFile { path: ByteBuf::from(path), mode: status.mode & 0o7777, owner: (status.uid, status.gid) }))
+    Ok(Some(SocketFile {
+        path: ByteBuf::from(path),
+        mode: status.mode & 0o7777,
+        owner: (status.uid, status.gid),
+        identity: Some((status.device, status.inode, status.modified_ns)),
+    }))
 }
 
 /// Another name that a socket's file has in the same directory. Who wants a socket to appear in one step binds it under a name of no

@@ -29,7 +29,9 @@ pub(super) fn make(restorer: &mut Restorer, tapes: &mut dyn Tapes, objects: &mut
     let pairs = make_pairs(restorer, tapes)?;
     restorer.queues = queues::make(&restorer.image.queues, restorer.init)
         .map_err(|error| Error::system("making the job's message queues", error))?;
-    let inside = make_inside(restorer, pairs).map_err(|error| Error::system("opening the job's files here", error))?;
+    let loggers = std::mem::take(&mut restorer.loggers);
+    let inside =
+        make_inside(restorer, pairs, loggers).map_err(|error| Error::system("opening the job's files here", error))?;
     let Inside { mut files, mut pipes, contents, sockets } = inside;
     restorer.scratches = sockets.scratches;
     restorer.unfinished_sockets = sockets.unfinished;
@@ -104,7 +106,11 @@ fn name_of(kind: &Kind) -> String {
     }
 }
 
-fn make_inside(restorer: &Restorer, pairs: unix::make::Pairs) -> io::Result<Inside> {
+fn make_inside(
+    restorer: &Restorer,
+    pairs: unix::make::Pairs,
+    loggers: unix::loggers::Reconnected,
+) -> io::Result<Inside> {
     let image = &restorer.image;
     let processes = &restorer.processes;
     let in_networks = make_in_networks(restorer)?;
@@ -132,7 +138,7 @@ fn make_inside(restorer: &Restorer, pairs: unix::make::Pairs) -> io::Result<Insi
             (!image.in_memory_image).then(|| content::make(image).map(content::Made::from)).transpose()
         };
         let contents = image.contents.iter().map(own).collect::<io::Result<Vec<_>>>()?;
-        let sockets = unix::make::make(&image.sockets, &pid_of, pairs)?;
+        let sockets = unix::make::make(&image.sockets, &pid_of, pairs, loggers)?;
         Ok(Inside { files, pipes, contents, sockets })
     })
 }

@@ -10,8 +10,10 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
 use sys::fds::{self, sockets};
 use sys::libc;
 
-use super::super::super::image::{Unaccepted, UnixImage, UnixMessage, UnixState};
+use super::super::super::image::{SocketFile, Unaccepted, UnixImage, UnixMessage, UnixState};
 use super::super::sockets::{set_options, shut};
+use super::claim::Predecessor;
+use super::loggers::Reconnected;
 use super::scratch::{Roots, Scratch, Scratches, bind_in_scratch, with_root};
 
 /// All Unix sockets of an image.
@@ -77,6 +79,7 @@ pub(in super::super::super) fn make(
     images: &[UnixImage],
     pid_of: &(dyn Fn(u32) -> Option<i32> + Sync),
     pairs: Pairs,
+    reconnected: Reconnected,
 ) -> io::Result<Made> {
     let mut maker = Maker {
         images,
@@ -91,6 +94,12 @@ pub(in super::super::super) fn make(
     };
     for index in 0..images.len() {
         maker.check(index)?;
+    }
+    for (index, socket) in reconnected {
+        if images.get(index).is_some_and(|image| image.name.is_some()) {
+            maker.bind(index, socket.as_fd())?;
+        }
+        maker.made.insert(index, socket);
     }
     // Listeners first: an abstract name that a listener has can't be bound a second time afterwards, so pairs with
     // the name of a listener are made before it.
@@ -382,6 +391,9 @@ impl Maker<'_> {
             })
         });
         let file = name.file.as_ref().filter(|_| !is_taken);
+        let predecessor =
+            |file: &SocketFile| file.identity.map_or(Predecessor::Socket(self.images[index].inode), Predecessor::File);
+        let file = file.map(|file| (file, predecessor(file)));
         if let Some(scratch) = bind_in_scratch(&self.roots, fd, &name.address, file)? {
             self.bound.insert(index, self.scratches.len());
             self.scratches.push(scratch);
@@ -473,13 +485,13 @@ mod tests {
     use std::os::unix::ffi::OsStrExt;
     use std::path::Path;
 
-    use super::super::super::super::image::{SocketFile, UnixName};
+    use super::super::super::super::image::UnixName;
     use super::*;
 
     fn listener(directory: &Path, name: &str) -> UnixImage {
         let path = directory.join(name).as_os_str().as_bytes().to_vec();
         let family = u16::try_from(libc::AF_UNIX).expect("it is small").to_ne_bytes();
-        let file = SocketFile { path: path.clone().into(), owner: (0, 0), mode: 0o600 };
+        let file = SocketFile { path: path.clone().into(), owner: (0, 0), mode: 0o600, identity: None };
         UnixImage {
             inode: 0,
             kind: libc::SOCK_STREAM,
@@ -506,10 +518,11 @@ mod tests {
     fn sockets_of_one_directory_share_a_scratch_directory() {
         let directory = tempfile::tempdir().expect("a directory");
         let images: Vec<UnixImage> = ["a", "b", "c"].map(|name| listener(directory.path(), name)).into();
-        let mut made = make(&images, &|_| None, Pairs::new()).expect("they are made");
+        let mut made = make(&images, &|_| None, Pairs::new(), Reconnected::new()).expect("they are made");
         let scratch = names_in(directory.path());
         assert!(matches!(&scratch[..], [one] if one.starts_with(".migd-")), "{scratch:?}");
-        made.scratches.publish();
+        made.scratches.publish().expect("the names are free");
+        made.scratches.keep();
         drop(made);
         assert_eq!(names_in(directory.path()), ["a", "b", "c"]);
     }
@@ -520,7 +533,10 @@ mod tests {
         for names in [["a", "a/b"], ["a/b", "a"]] {
             let mut images: Vec<UnixImage> = names.map(|name| listener(directory.path(), name)).into();
             images.iter_mut().filter_map(|image| image.name.as_mut()).for_each(|name| name.file = None);
-            assert_eq!(make(&images, &|_| None, Pairs::new()).expect("they are made").sockets.len(), 2);
+            assert_eq!(
+                make(&images, &|_| None, Pairs::new(), Reconnected::new()).expect("they are made").sockets.len(),
+                2
+            );
         }
     }
 
@@ -528,7 +544,7 @@ mod tests {
     fn what_was_not_published_leaves_nothing() {
         let directory = tempfile::tempdir().expect("a directory");
         let images: Vec<UnixImage> = ["a", "b"].map(|name| listener(directory.path(), name)).into();
-        drop(make(&images, &|_| None, Pairs::new()).expect("they are made"));
+        drop(make(&images, &|_| None, Pairs::new(), Reconnected::new()).expect("they are made"));
         assert_eq!(names_in(directory.path()), [""; 0]);
     }
 }

@@ -3,7 +3,7 @@
 //! A socket's name is the string it was bound with, and binding makes a file. The file of the source may be the target's as
 //! well (a shared file system) and belongs to the source until the owner changes. So a socket is bound in a *scratch
 //! directory* beside the place of its file, with that directory as root: the string is right, and [`Scratches::publish`]
-//! renames the file to its place in one step when the time has come.
+//! renames the file to its place when the time has come, if that is [free](super::claim).
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -11,7 +11,7 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -19,6 +19,10 @@ use sys::fds::{self, sockets};
 use sys::{libc, namespaces, own_thread};
 
 use super::super::super::image::SocketFile;
+use super::claim::{Claim, Holder, Predecessor};
+use crate::cause::Cause;
+use crate::error::{Error, Result};
+use crate::sandbox::INIT;
 
 /// A directory in which sockets were bound, with directories of its own. It goes with the last of them.
 ///
@@ -57,10 +61,10 @@ impl Root {
         fds::open_at(Some(self.parent.as_fd()), self.name.as_ref(), libc::O_PATH | libc::O_DIRECTORY, 0)
     }
 
-    /// Makes the directories above a file.
+    /// Makes a directory below the scratch directory, and those above it.
     fn make_room(&self, below: &Path) -> io::Result<()> {
-        let file = Path::new(&self.name).join(below);
-        let mut wanted: Vec<&Path> = file.ancestors().skip(1).filter(|path| !path.as_os_str().is_empty()).collect();
+        let directory = Path::new(&self.name).join(below);
+        let mut wanted: Vec<&Path> = directory.ancestors().filter(|path| !path.as_os_str().is_empty()).collect();
         wanted.reverse();
         let mut inside = self.inside();
         for directory in wanted {
@@ -123,7 +127,7 @@ impl Roots {
         };
         root.inside().files.insert(below.clone());
         let scratch = Scratch { root, below, place: None };
-        scratch.root.make_room(&scratch.below)?;
+        scratch.root.make_room(scratch.below.parent().unwrap_or(Path::new("")))?;
         Ok(scratch)
     }
 }
@@ -134,8 +138,19 @@ pub(super) struct Scratch {
     root: Arc<Root>,
     /// The socket's file, below the scratch directory.
     below: PathBuf,
-    /// The name that the file gets in the parent.
-    place: Option<Vec<u8>>,
+    place: Option<Place>,
+}
+
+/// Where a socket's file belongs.
+#[derive(Debug)]
+struct Place {
+    /// Its last component is the name in the scratch directory's parent.
+    path: PathBuf,
+    predecessor: Predecessor,
+    /// Where the file goes that has had the name, from the parent.
+    displaced: PathBuf,
+    /// The inode of the socket's file, from when it has the name until that is final.
+    revocable: Option<u64>,
 }
 
 impl Scratch {
@@ -143,15 +158,48 @@ impl Scratch {
         Path::new(&self.root.name).join(&self.below)
     }
 
+    fn claim<T>(&self, place: &Place, work: impl FnOnce(Claim<'_>) -> io::Result<T>) -> Result<T> {
+        let name = place.path.file_name().unwrap_or_default();
+        let (directory, file) = (self.root.parent.as_fd(), self.file());
+        work(Claim { directory, name, scratch: file.as_os_str(), displaced: place.displaced.as_os_str() })
+            .map_err(|error| Error::system(format!("naming the unix socket {}", place.path.display()), error))
+    }
+
+    fn check(&self) -> Result<()> {
+        let Some(place) = &self.place else { return Ok(()) };
+        match self.claim(place, |claim| claim.holder(place.predecessor))? {
+            Holder::Other => Err(place.taken()),
+            Holder::Nothing | Holder::Obsolete(_) => Ok(()),
+        }
+    }
+
     /// Puts the socket's file where it belongs.
-    fn publish(&mut self) -> io::Result<()> {
-        let Some(place) = self.place.take() else { return Ok(()) };
-        fds::rename_at(self.root.parent.as_fd(), self.file().as_os_str(), OsStr::from_bytes(&place))
+    fn publish(&mut self) -> Result<()> {
+        let Some(place) = &self.place else { return Ok(()) };
+        let taken = self.claim(place, |claim| {
+            let own = claim.inode(claim.scratch)?;
+            Ok(claim.take(claim.holder(place.predecessor)?)?.then_some(own))
+        });
+        let own = taken?.ok_or_else(|| place.taken())?;
+        self.place.iter_mut().for_each(|place| place.revocable = Some(own));
+        Ok(())
+    }
+}
+
+impl Place {
+    fn taken(&self) -> Error {
+        Error::rejected(INIT, Cause::SocketPathTaken { path: self.path.clone() })
     }
 }
 
 impl Drop for Scratch {
     fn drop(&mut self) {
+        if let Some(place) = &self.place {
+            if let Some(Err(error)) = place.revocable.map(|own| self.claim(place, |claim| claim.give_back(own))) {
+                tracing::warn!(%error, "the name of a unix socket wasn't given back");
+            }
+            self.root.remove(&place.displaced, false);
+        }
         self.root.remove(&self.file(), false);
         self.root.inside().files.remove(&self.below);
     }
@@ -159,20 +207,26 @@ impl Drop for Scratch {
 
 /// The scratch directories and the sockets' files in them.
 #[derive(Debug, Default)]
-pub(in super::super::super) struct Scratches {
+pub(crate) struct Scratches {
     pub(super) files: Vec<Scratch>,
     /// Kept, also if nothing is in them any more: they are not to be removed while the job stands still.
     pub(super) roots: Roots,
 }
 
 impl Scratches {
-    /// Puts the sockets' files where they belong. The directories go when this is dropped.
-    pub fn publish(&mut self) {
-        for scratch in &mut self.files {
-            if let Err(error) = scratch.publish() {
-                tracing::error!(%error, "a unix socket of the job doesn't have its name in the file system");
-            }
-        }
+    /// Fails if another program has the name of a socket.
+    pub fn check(&self) -> Result<()> {
+        self.files.iter().try_for_each(Scratch::check)
+    }
+
+    /// Puts the sockets' files where they belong. Dropping this before [`Scratches::keep`] undoes it; the directories go then in any case.
+    pub fn publish(&mut self) -> Result<()> {
+        self.files.iter_mut().try_for_each(Scratch::publish)
+    }
+
+    /// Makes the names final.
+    pub fn keep(&mut self) {
+        self.files.iter_mut().flat_map(|scratch| &mut scratch.place).for_each(|place| place.revocable = None);
     }
 }
 
@@ -191,28 +245,40 @@ pub(super) fn bind_in_scratch(
     roots: &Roots,
     fd: BorrowedFd<'_>,
     address: &[u8],
-    file: Option<&SocketFile>,
+    file: Option<(&SocketFile, Predecessor)>,
 ) -> io::Result<Option<Scratch>> {
     let path = match address.get(2..) {
         Some([0, ..]) | None => return sockets::bind(fd, address).map(|()| None),
         Some(path) => path.split(|byte| *byte == 0).next().unwrap_or_default(),
     };
-    let directory = file.map(|file| Path::new(OsStr::from_bytes(&file.path)).parent().unwrap_or(Path::new("/")));
+    let directory = file.map(|(file, _)| Path::new(OsStr::from_bytes(&file.path)).parent().unwrap_or(Path::new("/")));
     // Absolute or not, it is the same place when root and working directory are one.
-    let components = Path::new(OsStr::from_bytes(path)).components();
-    let below: PathBuf = components.filter(|part| matches!(part, std::path::Component::Normal(_))).collect();
+    let (mut below, mut passed) = (PathBuf::new(), Vec::new());
+    for component in Path::new(OsStr::from_bytes(path)).components() {
+        match component {
+            Component::Normal(name) => below.push(name),
+            Component::ParentDir => {
+                passed.push(below.clone());
+                below.pop();
+            }
+            _ => {}
+        }
+    }
     let mut scratch = roots.place(directory, below)?;
+    passed.iter().try_for_each(|directory| scratch.root.make_room(directory))?;
     with_root(&scratch, || sockets::bind(fd, address))?;
     let node = fds::open_at(Some(scratch.root.parent.as_fd()), scratch.file().as_os_str(), libc::O_PATH, 0)?;
-    let Some(file) = file else {
+    let Some((file, predecessor)) = file else {
         fds::change_node(node.as_fd(), None, 0o777)?;
         return Ok(Some(scratch));
     };
     fds::change_node(node.as_fd(), Some(file.owner), file.mode)?;
-    let last = Path::new(OsStr::from_bytes(&file.path))
-        .file_name()
-        .ok_or_else(|| io::Error::other("the file of a unix socket has no name"))?;
-    scratch.place = Some(last.as_bytes().to_vec());
+    let path = PathBuf::from(OsStr::from_bytes(&file.path));
+    if path.file_name().is_none() {
+        return Err(io::Error::other("the file of a unix socket has no name"));
+    }
+    let displaced = Path::new(&scratch.root.name).join(format!(".migd-displaced-{}", fds::status(node.as_fd())?.inode));
+    scratch.place = Some(Place { path, predecessor, displaced, revocable: None });
     Ok(Some(scratch))
 }
 

@@ -1,0 +1,141 @@
+//! Gives a socket's file its name without taking that name from another program.
+//!
+//! The name may be free, or have a socket that no process is bound to, or the job's own socket of the source, on storage that both
+//! share. The file that was there is kept under another name, so that the claim can be undone until the job runs.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+
+use sys::fds::{self, Status, diag, sockets};
+use sys::libc;
+
+use super::super::super::image::SocketFileIdentity;
+use super::super::super::namespace;
+
+/// The job's own socket at the source.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Predecessor {
+    File(SocketFileIdentity),
+    /// Earlier releases name only the inode of the socket itself.
+    Socket(u64),
+}
+
+/// What has the name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Holder {
+    Nothing,
+    /// A socket's file that may be replaced, with its inode.
+    Obsolete(u64),
+    /// Another program's file or socket.
+    Other,
+}
+
+/// A name in a directory that a socket is to have.
+#[derive(Clone, Copy)]
+pub(super) struct Claim<'a> {
+    pub directory: BorrowedFd<'a>,
+    pub name: &'a OsStr,
+    /// Where the socket's file is until then.
+    pub scratch: &'a OsStr,
+    /// Where the file goes that has the name.
+    pub displaced: &'a OsStr,
+}
+
+impl Claim<'_> {
+    /// To be called where `/proc/self` is ours.
+    pub fn holder(&self, predecessor: Predecessor) -> io::Result<Holder> {
+        let file = match self.open(self.name) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Holder::Nothing),
+            other => other?,
+        };
+        let status = fds::status(file.as_fd())?;
+        let is_obsolete = status.file_type() == libc::S_IFSOCK && (!is_bound(&file)? || predecessor.is(&status));
+        Ok(if is_obsolete { Holder::Obsolete(status.inode) } else { Holder::Other })
+    }
+
+    /// Takes the name from the holder that was found. Returns false, with nothing changed, if another program has it.
+    pub fn take(&self, holder: Holder) -> io::Result<bool> {
+        match holder {
+            Holder::Other => Ok(false),
+            Holder::Nothing => self.rename_unless_taken(self.scratch, self.name),
+            Holder::Obsolete(inode) => {
+                match fds::rename_at(self.directory, self.name, self.displaced) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => return self.take(Holder::Nothing),
+                    other => other?,
+                }
+                // Another program may have replaced the file since it was examined.
+                let taken = self.inode(self.displaced).and_then(|displaced| match displaced == inode {
+                    true => self.rename_unless_taken(self.scratch, self.name),
+                    false => Ok(false),
+                });
+                if !matches!(taken, Ok(true)) {
+                    self.rename_unless_taken(self.displaced, self.name)?;
+                }
+                taken
+            }
+        }
+    }
+
+    /// Undoes [`Claim::take`], unless the name no longer is that of the file with this inode.
+    pub fn give_back(&self, own: u64) -> io::Result<()> {
+        if self.inode(self.name)? != own {
+            return Ok(());
+        }
+        match fds::rename_at(self.directory, self.displaced, self.name) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => fds::remove_at(self.directory, self.name, false),
+            other => other,
+        }
+    }
+
+    pub fn inode(&self, name: &OsStr) -> io::Result<u64> {
+        Ok(fds::status(self.open(name)?.as_fd())?.inode)
+    }
+
+    fn open(&self, name: &OsStr) -> io::Result<OwnedFd> {
+        fds::open_at(Some(self.directory), name, libc::O_PATH | libc::O_NOFOLLOW, 0)
+    }
+
+    fn rename_unless_taken(&self, from: &OsStr, to: &OsStr) -> io::Result<bool> {
+        match fds::nodes::rename_no_replace(self.directory, from, to) {
+            Ok(()) => Ok(true),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
+            // NFS has no such rename. A hard link would be atomic, but the kernel would go on reporting the scratch name for the socket.
+            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => match self.open(to) {
+                Ok(_) => Ok(false),
+                Err(_) => fds::rename_at(self.directory, from, to).map(|()| true),
+            },
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Whether a socket of this kernel is bound to a file. A datagram socket can find out without any effect on a listener.
+fn is_bound(file: &OwnedFd) -> io::Result<bool> {
+    let probe = sockets::socket(libc::AF_UNIX, libc::SOCK_DGRAM, 0)?;
+    let address = sys::unix::address(format!("/proc/self/fd/{}", file.as_raw_fd()).as_bytes());
+    let refused = sockets::connect(probe.as_fd(), &address).err().and_then(|error| error.raw_os_error());
+    Ok(refused != Some(libc::ECONNREFUSED))
+}
+
+impl Predecessor {
+    fn is(self, file: &Status) -> bool {
+        match self {
+            Predecessor::File(identity) => identity == (file.device, file.inode, file.modified_ns),
+            Predecessor::Socket(inode) => file_of_socket(inode) == Some((file.device, file.inode)),
+        }
+    }
+}
+
+/// Device and inode of the file that a socket is bound to, in whichever network namespace it is.
+fn file_of_socket(inode: u64) -> Option<(u64, u64)> {
+    let processes = fs::read_dir("/proc").ok()?.flatten();
+    let mut seen = std::collections::HashSet::new();
+    let networks = processes.filter_map(|process| File::open(process.path().join("ns/net")).ok());
+    networks.filter(|network| network.metadata().is_ok_and(|found| seen.insert(found.ino()))).find_map(|network| {
+        let diag = namespace::enter_namespace(network.as_fd(), libc::CLONE_NEWNET, diag::open).ok()?;
+        diag::bound_file(&diag, inode).ok()?
+    })
+}
