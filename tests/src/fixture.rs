@@ -79,7 +79,7 @@ impl Fixture {
     /// As [`Fixture::new`].
     #[must_use]
     pub fn of_on(spec: Spec, disks: Disks) -> Fixture {
-        Fixture::with_binary(Spec { binary: binary(), ..spec }, disks, directory())
+        Fixture::with_binary(Spec { binary: binary(), ..spec }, disks.into(), directory())
     }
 
     /// As [`Fixture::new`] with further arguments for the daemons.
@@ -116,25 +116,25 @@ impl Fixture {
         Fixture::of_script_on(spec, script, Disks::Separate)
     }
 
-    /// As [`Fixture::of_script`] with disks of this kind.
+    /// As [`Fixture::of_script`] with disks of this kind, or with further shared paths.
     ///
     /// # Panics
     /// As [`Fixture::new`].
     #[must_use]
-    pub fn of_script_on(spec: Spec, script: &str, disks: Disks) -> Fixture {
+    pub fn of_script_on(spec: Spec, script: &str, storage: impl Into<Storage>) -> Fixture {
         let directory = directory();
         let program = directory.path().join("migd");
         std::fs::write(&program, format!("#!/bin/sh\n{script}\n")).expect("the directory is ours");
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
         std::fs::set_permissions(&program, mode).expect("it is ours");
-        Fixture::with_binary(Spec { binary: program, ..spec }, disks, directory)
+        Fixture::with_binary(Spec { binary: program, ..spec }, storage.into(), directory)
     }
 
-    fn with_binary(spec: Spec, disks: Disks, directory: tempfile::TempDir) -> Fixture {
+    fn with_binary(spec: Spec, storage: Storage, directory: tempfile::TempDir) -> Fixture {
         remove_abandoned(PURPOSE);
         let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace");
         let test = std::env::current_exe().expect("the path of the test");
-        let storage = Storage::new(disks).share(directory.path()).share(checkout).share(binary()).share(test);
+        let storage = storage.share(directory.path()).share(checkout).share(binary()).share(test);
         let lab = Lab::up_with(&Spec { name: own_name(PURPOSE), ..spec }, &storage);
         Fixture { lab: lab.unwrap_or_else(|error| panic!("no lab: {error:#}")), directory }
     }

@@ -145,7 +145,7 @@ pub fn nft(fixture: &Fixture, node: &str, rules: &str) {
 pub fn on_node(fixture: &Fixture, node: &str, argv: &[&str]) -> String {
     let mut command = Command::new(argv[0]);
     command.args(&argv[1..]);
-    let output = fixture.lab.namespace(node).expect("the node").run(|| command.output());
+    let output = fixture.lab.inside(node, || command.output());
     let output = output.unwrap_or_else(|error| panic!("{}: {error}", argv[0]));
     assert!(output.status.success(), "{argv:?}: {}", text(&output.stderr));
     text(&output.stdout)

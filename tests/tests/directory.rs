@@ -250,8 +250,8 @@ impl SmallDisk {
             assert!(Command::new(argv[0]).args(&argv[1..]).status().expect("it starts").success(), "{argv:?}")
         };
         let [at, aside] = [folder, &aside].map(|path| path.to_str().expect("plain names"));
-        run(&["mv", at, aside]);
-        run(&["mkdir", "-m", "700", at]);
+        run(&["cp", "-a", at, aside]);
+        // The mount propagates into the nodes.
         run(&["mount", "-t", "tmpfs", "-o", "size=16m,mode=700", "tmpfs", at]);
         let disk = SmallDisk(folder.to_owned());
         run(&["sh", "-c", "mv \"$0\"/* \"$0\"/.[!.]* \"$1\" 2> /dev/null; rmdir \"$0\"", aside, at]);

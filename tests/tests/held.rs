@@ -70,11 +70,8 @@ fn a_parent_in_vfork_can_be_killed_after_its_move_was_given_up() {
     kill_job(&fixture, "parent");
 }
 
-/// A file server that answers nothing, and where it is mounted.
-struct SilentServer {
-    process: Child,
-    place: String,
-}
+/// A file server that answers nothing. Its mount is on node A, and goes with the lab.
+struct SilentServer(Child);
 
 const SILENT: &str = r#"
 import ctypes, os, struct, sys
@@ -95,26 +92,26 @@ while True:
 "#;
 
 impl SilentServer {
-    fn start(place: String) -> (SilentServer, impl FnMut(&str)) {
-        std::fs::create_dir(&place).expect("the test's directory");
+    fn start(fixture: &Fixture, place: &str) -> (SilentServer, impl FnMut(&str)) {
+        std::fs::create_dir(fixture.file_on("A", place)).expect("the node's disk");
         let mut command = Command::new("python3");
-        let mut process = command.args(["-c", SILENT, &place]).stdout(Stdio::piped()).spawn().expect("python3 starts");
+        command.args(["-c", SILENT, place]).stdout(Stdio::piped());
+        let mut process = fixture.lab.inside("A", || command.spawn()).expect("python3 starts");
         let mut output = BufReader::new(process.stdout.take().expect("a pipe"));
         let wait_for = move |word: &str| {
             let mut line = String::new();
             output.read_line(&mut line).expect("a pipe");
             assert_eq!(line.trim_end(), word);
         };
-        (SilentServer { process, place }, wait_for)
+        (SilentServer(process), wait_for)
     }
 }
 
 impl Drop for SilentServer {
     fn drop(&mut self) {
         // With it the kernel ends everything that waits for its answers.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-        let _ = Command::new("umount").args(["--lazy", &self.place]).status();
+        let _ = self.0.kill();
+        let _ = self.0.wait();
     }
 }
 
@@ -132,9 +129,9 @@ while True:
 #[test]
 fn a_job_with_a_dead_file_server_runs_on_and_can_be_killed() {
     let fixture = Fixture::new();
-    let (_server, mut wait_for) = SilentServer::start(fixture.path("silent"));
+    let (_server, mut wait_for) = SilentServer::start(&fixture, "/srv/silent");
     wait_for("mounted");
-    let _ = fixture.run("A", "client", &["python3", "-S", "-c", CLIENT, &fixture.path("silent")]);
+    let _ = fixture.run("A", "client", &["python3", "-S", "-c", CLIENT, "/srv/silent"]);
     wait_for("asked");
     let reason = move_in_vain(&fixture, "client");
     assert!(reason.contains("request_wait_answer"), "{reason}");

@@ -1,15 +1,17 @@
 //! The lab itself, and what is left of it when anything in it was killed.
 
+use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use migd::lab::{Names, down};
+use migd::lab::{Disks, Names, down};
 use tests::Fixture;
 use tests::fixture::{binary, text};
 use tests::processes::{kill, with_argument, with_variable};
 
-/// What of a lab is on the machine: namespaces, files, mounts, and processes that its daemons marked.
+/// What of a lab is on the machine: namespaces, files, mounts, loop devices, images, and processes that its daemons marked.
 fn traces(names: &Names) -> Vec<String> {
     let mut found: Vec<String> = sys::netns::named_with_prefix(&names.namespace("")).expect("/run/netns");
     for path in [names.root(), names.lock()] {
@@ -17,9 +19,13 @@ fn traces(names: &Names) -> Vec<String> {
             found.push(path.display().to_string());
         }
     }
-    let mounts = std::fs::read_to_string("/proc/self/mountinfo").expect("the mounts");
-    let own = format!("migd-{}", names.lab());
-    found.extend(mounts.lines().filter(|line| line.contains(&own)).map(str::to_owned));
+    let is_own =
+        |text: &String| ["-", ".", "/", " "].iter().any(|end| text.contains(&format!("migd-{}{end}", names.lab())));
+    let mounts = fs::read_to_string("/proc/self/mountinfo").expect("the mounts");
+    found.extend(mounts.lines().map(str::to_owned).filter(is_own));
+    found.extend(sys::disks::attached().iter().map(|device| format!("{device:?}")).filter(is_own));
+    let temporary = fs::read_dir(std::env::temp_dir()).expect("the directory for temporary files").flatten();
+    found.extend(temporary.map(|entry| entry.path().display().to_string()).filter(is_own));
     let mark = format!("MIGD_LAB={}", names.lab());
     let marked = with_variable(|variable| variable == mark.as_bytes());
     found.extend(marked.into_iter().map(|pid| format!("process {pid}")));
@@ -46,16 +52,31 @@ fn shim(fixture: &Fixture, node: &str) -> u32 {
     shims[0]
 }
 
+/// Takes a lab down when an assertion fails.
+struct Down(String);
+
+impl Drop for Down {
+    fn drop(&mut self) {
+        let _ = down(&self.0);
+    }
+}
+
+/// Waits until a node's /var/log/syslog has all of these texts, and returns it.
+fn syslog_with(fixture: &Fixture, node: &str, texts: &[&str]) -> String {
+    let deadline = Instant::now() + Duration::from_secs(10);
+    loop {
+        let log = fs::read_to_string(fixture.file_on(node, "/var/log/syslog")).expect("the node's log");
+        if texts.iter().all(|text| log.contains(text)) {
+            return log;
+        }
+        assert!(Instant::now() < deadline, "{texts:?} are not all in: {log}");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
 #[test]
 fn commands_make_use_and_remove_a_lab() {
     let lab = migd::lab::own_name("test");
-    // Takes the lab down when an assertion below fails.
-    struct Down(String);
-    impl Drop for Down {
-        fn drop(&mut self) {
-            let _ = down(&self.0);
-        }
-    }
     let _down = Down(lab.clone());
     let run = |arguments: &[&str]| {
         let output = Command::new(binary()).args(arguments).output().expect("migd starts");
@@ -162,4 +183,135 @@ fn benchmarks_start_their_servers_in_jobs() {
     for test in ["rr", "redis-benchmark", "connect"] {
         assert!(runs.iter().any(|run| run["stack"] == "migd" && run["test"] == test), "{test}: {measured}");
     }
+}
+
+/// Prints the UUID of the node's file system.
+const UUID: &str = "blkid -p -o value -s UUID $(findmnt -n -o SOURCE --nofsroot /srv | tail -n 1)";
+
+#[test]
+fn nodes_with_separate_disks_have_their_own_files_and_logs() {
+    let had_log = Path::new("/dev/log").exists();
+    let mut fixture = Fixture::new();
+    let name = fixture.lab.names().lab().to_owned();
+    let files = ["/tmp", "/run", "/var/lib", "/srv", "/var/run/lock"].map(|directory| format!("{directory}/{name}"));
+    for file in &files {
+        fixture.sh("A", &format!("echo a > {file}"));
+    }
+    fixture.lab.kill_daemon("A").expect("it was running");
+    fixture.lab.restart_daemon("A").unwrap_or_else(|error| panic!("{error:#}"));
+    for file in &files {
+        assert_eq!(fs::read_to_string(fixture.file_on("A", file)).expect(file), "a\n");
+        assert!(!fixture.file_on("B", file).exists() && !Path::new(file).exists(), "{file}");
+    }
+    assert_ne!(fixture.sh("A", UUID), fixture.sh("B", UUID));
+    fixture.sh("A", &format!("echo all > {}", fixture.path("shared")));
+    assert_eq!(fixture.sh("B", &format!("cat {}", fixture.path("shared"))), "all\n");
+
+    // A job sees its node's files, and what the node mounts later.
+    let script = "logger from-a-job; echo started; until cat /srv/later/file 2>/dev/null; do sleep 0.02; done";
+    let _ = fixture.run("B", "reader", &["sh", "-c", script]);
+    fixture.wait_for_log("B", "reader", "started");
+    fixture.sh("B", "mkdir /srv/later; mount -t tmpfs later /srv/later; echo mounted > /srv/later/file");
+    fixture.wait_for_log("B", "reader", "mounted");
+
+    let journal = r#"
+from socket import *
+socket(AF_UNIX, SOCK_DGRAM).sendto(b"MESSAGE=native\n", "/run/systemd/journal/socket")
+stream = socket(AF_UNIX)
+stream.connect("/run/systemd/journal/stdout")
+stream.sendall(b"web\n\n6\n1\n0\n0\n0\n<3>streamed\n")"#;
+    fixture.sh("A", &format!("setpriv --reuid 65534 logger unprivileged; python3 -c '{journal}'"));
+    assert_eq!(syslog_with(&fixture, "A", &["unprivileged\n", "native\n", "web: streamed\n"]).lines().count(), 3);
+    assert_eq!(syslog_with(&fixture, "B", &["from-a-job\n"]).lines().count(), 1);
+    assert_eq!(Path::new("/dev/log").exists(), had_log);
+}
+
+#[test]
+fn cloned_disks_have_equal_inodes_and_diverge() {
+    let fixture = Fixture::with_disks(Disks::Cloned);
+    let describe = format!("{UUID}; find /srv /var/lib -xdev -printf '%p %i %T@ %C@\\n'");
+    assert_eq!(fixture.sh("A", &describe), fixture.sh("B", &describe));
+    let [a, b] = ["A", "B"].map(|node| fixture.file_on(node, "/srv"));
+    assert_ne!(a.metadata().expect("/srv").dev(), b.metadata().expect("/srv").dev());
+    fs::write(a.join("file"), "a").expect("the node's disk");
+    assert!(!b.join("file").exists());
+}
+
+#[test]
+fn a_reboot_keeps_synced_data_only() {
+    let mut fixture = Fixture::new();
+    let names = fixture.lab.names().clone();
+    let image = names.state("B").join("test.img").display().to_string();
+    let _ = fixture.run("B", "victim", &["sleep", "987605"]);
+    let _ = fixture.run("A", "bystander", &["sleep", "987606"]);
+    // The loop device is not detached automatically, as one that a killed daemon leaves.
+    let mount = format!("mount $(losetup --find --show {image}) /srv/volume");
+    fixture.sh("B", &format!("truncate -s 16M {image}; mkfs.ext4 -q {image}; mkdir /srv/volume; {mount}"));
+    let write = "for top in /srv /srv/volume; do echo synced > $top/kept; sync $top/kept $top; done; \
+                 for top in /srv /srv/volume /run; do echo unsynced > $top/lost; done; ip link add left type veth";
+    fixture.sh("B", write);
+    let ethernet = "ip -brief link show eth0 | awk '{ print $3 }'";
+    let before = fixture.sh("B", ethernet);
+    // A reader outside the node keeps the old file system mounted.
+    let reader = fs::File::open(names.state("B").join("daemon.log")).expect("the daemon's log");
+
+    fixture.reboot("B");
+
+    drop(reader);
+    assert_eq!(processes_with("987605"), Vec::<u32>::new());
+    fixture.sh("B", &format!("! ip link show left && ! test -e /run/lost && {mount}"));
+    assert_eq!(
+        fixture.sh("B", "cat /srv/kept /srv/volume/kept; cat /srv/lost /srv/volume/lost || :"),
+        "synced\nsynced\n"
+    );
+    assert_eq!(fixture.sh("B", ethernet), before);
+    fixture.sh("B", "logger rebooted");
+    syslog_with(&fixture, "B", &["rebooted"]);
+    fixture.move_job("bystander", "A", "B");
+    // Node A has the cluster store.
+    fixture.reboot("A");
+    fixture.move_job("bystander", "B", "A");
+    drop(fixture);
+    assert_eq!(traces(&names), Vec::<String>::new());
+}
+
+#[test]
+fn commands_use_a_lab_with_disks_and_no_other_lab_keeps_its_disks() {
+    let lab = migd::lab::own_name("test");
+    let _down = Down(lab.clone());
+    // Both the binary and the working directory are where nodes have their own files.
+    let directory = tempfile::tempdir_in("/tmp").expect("a directory");
+    let migd = directory.path().join("migd");
+    std::os::unix::fs::symlink(binary(), &migd).expect("the directory is ours");
+    let run = |line: &str| {
+        let line = line.replace("MIGD", &binary().display().to_string()).replace("LAB", &lab);
+        let output = Command::new(&migd).args(line.split(' ')).current_dir(&directory).output().expect("migd starts");
+        if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+    };
+    run("lab up --lab LAB --disks separate").expect("a lab");
+    // Their mount namespaces begin as copies of the machine's, with the first lab's mounts.
+    let others = [Disks::Shared, Disks::Separate].map(Fixture::with_disks);
+    for other in &others {
+        let _ = other.run("A", "sleeper", &["unshare", "--mount", "sleep", "1000"]);
+    }
+    run("--node LAB/A run -- touch file").expect("a job in the working directory");
+    assert_eq!(run("lab exec --lab LAB A -- ls").as_deref(), Ok("file\n"));
+    assert_eq!(run("lab exec --lab LAB B -- ls").as_deref(), Ok(""));
+    run("lab reboot --lab LAB B").expect("a reboot");
+    run("lab exec --lab LAB A -- MIGD --node LAB/B nodes").expect("the rebooted node's socket");
+    run("lab exec --lab LAB A -- MIGD lab exec --lab LAB B -- test ! -e file").expect("the rebooted node's files");
+    assert!(run("lab exec --lab LAB A -- MIGD lab down --lab LAB").is_err_and(|error| error.contains("inside node A")));
+    assert!(run("lab reboot --lab LAB client1").is_err_and(|error| error.contains("has no node client1")));
+    run("lab down --lab LAB").expect("nothing is left");
+    assert_eq!(traces(&Names::new(&lab).expect("a name")), Vec::<String>::new());
+}
+
+#[test]
+fn a_reboot_with_shared_disks_kills_the_node_and_leaves_the_files() {
+    let mut fixture = Fixture::with_disks(Disks::Shared);
+    let _ = fixture.run("B", "victim", &["sleep", "987607"]);
+    fixture.sh("B", &format!("echo unsynced > {}", fixture.path("file")));
+    fixture.reboot("B");
+    assert_eq!(processes_with("987607"), Vec::<u32>::new());
+    assert_eq!(fs::read_to_string(fixture.file_on("B", fixture.path("file"))).expect("the file"), "unsynced\n");
 }

@@ -153,7 +153,7 @@ fn natively(fixture: &Fixture, name: &str, command: &[String]) -> Result<String,
     let mut unshared = Command::new(UNSHARE[0]);
     unshared.args(&UNSHARE[1..]).args(["sh", "-c", LIKE_A_JOB, "sh"]).args(run.arguments(command));
     unshared.stdin(Stdio::null()).stderr(file.try_clone().expect("a file")).stdout(file).current_dir("/tmp");
-    let process = Process::from(unshared.spawn().expect("unshare starts"));
+    let process = Process::from(fixture.lab.inside("A", || unshared.spawn()).expect("unshare starts"));
     let waited = run.wait_for("ready").and_then(|()| {
         run.cue();
         run.wait_for("done")

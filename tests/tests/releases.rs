@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use migd::api::{DaemonRequest, DaemonStatus, JobView};
-use migd::lab::{Spec, ask, own_name};
+use migd::lab::{Disks, Spec, Storage, ask, own_name};
 use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{REDIS, REDIS_PORT, binary};
@@ -16,6 +16,18 @@ const NODES: [&str; 3] = ["A", "B", "C"];
 fn shim(fixture: &Fixture, node: &str, job: &str) -> Option<String> {
     let jobs: Vec<JobView> = serde_json::from_str(&fixture.migd_output(node, &["ps", "--json"])).expect("jobs");
     jobs.into_iter().find(|other| other.name == job).expect("it is listed").shim_release
+}
+
+/// A lab whose daemons are of the first release until the file `switch` exists in the fixture's directory. In that name, `$3` is the
+/// node's name.
+fn lab(spec: Spec, switch: &str) -> Fixture {
+    let former = PathBuf::from(std::env::var_os("MIGD_FORMER").expect("the program of the first release"));
+    let script = format!(
+        "[ \"$1\" = lab ] || [ -e \"$(dirname \"$0\")/{switch}\" ] && exec {} \"$@\"\nexec {} \"$@\"",
+        binary().display(),
+        former.display()
+    );
+    Fixture::of_script_on(spec, &script, Storage::new(Disks::Separate).share(former))
 }
 
 /// Starts a node's daemon, and waits until it is in its cluster again.
@@ -32,17 +44,9 @@ fn restart(fixture: &mut Fixture, node: &str) {
 #[test]
 #[ignore = "needs the program of the first release; `make releases` builds it"]
 fn a_cluster_is_upgraded_node_by_node() {
-    let former = PathBuf::from(std::env::var_os("MIGD_FORMER").expect("the program of the first release"));
-    let migd = binary();
     let spec =
         Spec { nodes: NODES.len(), plain: true, ..Spec::new(own_name("releases")).expect("this program has a path") };
-    // The daemon's arguments begin with its node's name.
-    let script = format!(
-        "[ -e \"$(dirname \"$0\")/new-$3\" ] && exec {} \"$@\"\nexec {} \"$@\"",
-        migd.display(),
-        former.display()
-    );
-    let mut fixture = Fixture::of_script(spec, &script);
+    let mut fixture = lab(spec, "new-$3");
     let jobs = NODES.map(|node| fixture.run(node, &format!("redis{node}"), &REDIS));
     let mut counters: Vec<Counter> = Vec::new();
     for job in &jobs {
@@ -77,12 +81,8 @@ fn a_cluster_is_upgraded_node_by_node() {
 #[test]
 #[ignore = "needs the program of the first release; `make releases` builds it"]
 fn a_job_gets_a_new_shim_where_it_is() {
-    let former = PathBuf::from(std::env::var_os("MIGD_FORMER").expect("the program of the first release"));
-    let migd = binary();
     let spec = Spec { plain: true, ..Spec::new(own_name("releases")).expect("this program has a path") };
-    let script =
-        format!("[ -e \"$(dirname \"$0\")/new\" ] && exec {} \"$@\"\nexec {} \"$@\"", migd.display(), former.display());
-    let mut fixture = Fixture::of_script(spec, &script);
+    let mut fixture = lab(spec, "new");
     let mut counter = Counter::new(&fixture, fixture.serve_redis());
     std::fs::write(fixture.path("new"), "").expect("the directory is ours");
     for node in ["A", "B"] {

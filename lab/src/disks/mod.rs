@@ -33,6 +33,8 @@ use seed::Seed;
 
 /// How long the kernel may take to release a disk after its last process was killed.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a reboot waits for that before it fences the old device, which is safe at any time but logs I/O errors.
+const FENCE_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(2);
 const NONE: Option<&str> = None;
 
@@ -75,6 +77,12 @@ impl Storage {
     pub fn share(mut self, path: impl Into<PathBuf>) -> Storage {
         self.shared.push(path.into());
         self
+    }
+}
+
+impl From<Disks> for Storage {
+    fn from(disks: Disks) -> Storage {
+        Storage::new(disks)
     }
 }
 
@@ -173,7 +181,7 @@ impl DiskSet {
         // A process outside the node, such as `tail -f` on the daemon's log, keeps the old file system mounted.
         let image = self.image(node);
         let inode = fs::metadata(&image).map(|image| (image.dev(), image.ino()))?;
-        for busy in wait_for_release(&image) {
+        for busy in wait_for_release(&image, FENCE_TIMEOUT) {
             if let Ok(device) = LoopDevice::open(&busy.device)
                 && device.backing_inode().is_ok_and(|backing| backing == inode)
             {
@@ -190,7 +198,7 @@ impl DiskSet {
 
     /// Waits until the kernel has released the disks, whose mount points have been removed. Returns the loop devices that remain.
     pub(super) fn wait_for_release(&self) -> Vec<PathBuf> {
-        wait_for_release(&self.images).into_iter().map(|busy| busy.device).collect()
+        wait_for_release(&self.images, RELEASE_TIMEOUT).into_iter().map(|busy| busy.device).collect()
     }
 
     fn image(&self, node: &str) -> PathBuf {
@@ -233,8 +241,8 @@ pub(super) fn detach_loop_devices(directory: &Path, devices: &[u64]) {
 }
 
 /// Waits until no loop device has a backing file at or below `path`. Returns those that remain.
-fn wait_for_release(path: &Path) -> Vec<Attached> {
-    let deadline = Instant::now() + RELEASE_TIMEOUT;
+fn wait_for_release(path: &Path, timeout: Duration) -> Vec<Attached> {
+    let deadline = Instant::now() + timeout;
     loop {
         let mut busy = sys::disks::attached();
         busy.retain(|attached| attached.backing_file.starts_with(path));
