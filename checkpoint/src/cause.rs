@@ -86,8 +86,12 @@ pub enum Cause {
     ShmDeviceNode,
     #[error("more than {} MB are in files of up to {} MB that no process has mapped", .limit_bytes >> 20, .file_bytes >> 20)]
     ShmTooLarge { limit_bytes: u64, file_bytes: u64 },
+    #[error("more than {} MB are in files of up to {} MB that no process has mapped", .limit_bytes >> 20, .file_bytes >> 20)]
+    TmpfsTooLarge { limit_bytes: u64, file_bytes: u64 },
 
     // Files.
+    #[error("the program is in the middle of reading the directory {path}")]
+    TmpfsDirectoryHalfRead { path: PathBuf },
     #[error("{path} no longer exists under this path")]
     PathGone { path: PathBuf },
     #[error("its path {path} now leads to another file")]
@@ -191,6 +195,8 @@ pub enum Cause {
     TerminalNumberTaken { number: u32 },
     #[error("another program's file or socket has the path {path} of the job's unix socket on the target")]
     SocketPathTaken { path: PathBuf },
+    #[error("the job has a tmpfs at this path, but not on the target, where the path may lead through a symbolic link")]
+    TmpfsMissing,
 }
 
 /// A resource that two processes share although they aren't threads of one process.

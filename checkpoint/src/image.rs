@@ -87,6 +87,9 @@ pub struct TreeImage {
     /// What is in file systems in memory that only [nested](crate::nested) mount namespaces have.
     #[serde(default)]
     pub memory_files: Vec<MemoryFiles>,
+    /// What is in each [`crate::Mount::tmpfs`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tmpfs: Vec<shm::TmpfsImage>,
 }
 
 /// The files of a file system in memory.
@@ -158,7 +161,7 @@ impl TreeImage {
 impl TreeImage {
     /// The lowest version that says all of it.
     pub(crate) fn version_needed(&self) -> u32 {
-        if !self.descriptors.loggers.is_empty() {
+        if !self.descriptors.loggers.is_empty() || !self.tmpfs.is_empty() {
             return VERSION_SEVENTH;
         }
         let alive = self.processes.iter().filter_map(|process| match &process.state {

@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 /// The source that `mountinfo` shows for a job's tmpfs. It tells these from the tmpfs that the job inherits from its node.
 pub(crate) const TMPFS_SOURCE: &str = "migd-tmpfs";
 
+/// The inode numbers of a tmpfs up to this one are for init's mount points, of which two nodes may need different numbers.
+pub(crate) const TMPFS_RESERVED_INODES: u64 = 64;
+
 /// A file system that only one job has at a path: see [`crate::Sandbox::create_with_mounts`].
 ///
 /// The target is an absolute path as the job sees it, and is created if it is missing. A source is a path as the node sees it, before

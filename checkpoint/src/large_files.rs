@@ -1,4 +1,4 @@
-//! Large files that only the job has and no process maps: deleted ones, memfds, those in `/dev/shm`.
+//! Large files that only the job has and no process maps: deleted ones, memfds, those in its own tmpfs.
 //!
 //! Small ones are a part of the image. These travel as shared memory does, in rounds while the job runs.
 
@@ -10,12 +10,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use sys::{Pid, fds, libc, vm};
+use sys::{fds, libc, vm};
 
 use crate::descriptors::DELETED;
 use crate::memory::{ObjectKind, TrackedProcess};
 use crate::other_names::Inode;
 use crate::shm;
+use crate::shm::own::OwnTmpfs;
 use crate::sparse::is_large;
 
 /// One of them.
@@ -27,17 +28,17 @@ pub(crate) struct LargeFile {
 }
 
 /// Those of a running job. What goes away meanwhile is left out. The files `by_content` count as deleted.
-pub(crate) fn find(init: Pid, processes: &[TrackedProcess], by_content: &HashSet<Inode>) -> Vec<LargeFile> {
-    let own_shm = shm::device(init);
+pub(crate) fn find(tmpfs: &[OwnTmpfs], processes: &[TrackedProcess], by_content: &HashSet<Inode>) -> Vec<LargeFile> {
+    let is_in_tmpfs = |file: &Metadata| tmpfs.iter().any(|own| own.device == file.dev());
     let is_nameless = |file: &Metadata| file.nlink() == 0 || by_content.contains(&(file.dev(), file.ino()));
-    let is_one = |file: &Metadata| is_large(file) && (is_nameless(file) || Some(file.dev()) == own_shm);
+    let is_one = |file: &Metadata| is_large(file) && (is_nameless(file) || is_in_tmpfs(file));
     let mut found = BTreeMap::new();
     let mut add = |path: &Path, flags: i32| -> io::Result<()> {
         // The path may lead elsewhere by now, and to open a device or a FIFO has effects.
         let named = File::from(fds::open_at(None, path.as_os_str(), libc::O_PATH | flags, 0)?);
         let metadata = named.metadata()?;
         if is_one(&metadata) {
-            let kind = if Some(metadata.dev()) == own_shm { ObjectKind::Shm } else { nameless(&named)? };
+            let kind = if is_in_tmpfs(&metadata) { ObjectKind::Shm } else { nameless(&named)? };
             let memory_bytes = if matches!(kind, ObjectKind::Deleted(_)) { 0 } else { metadata.blocks() * 512 };
             let file = fds::reopen(named.as_fd(), libc::O_RDONLY)?.into();
             found.insert(shm::identity(&metadata), LargeFile { kind, file, memory_bytes });
@@ -50,8 +51,8 @@ pub(crate) fn find(init: Pid, processes: &[TrackedProcess], by_content: &HashSet
             let _ = add(&path, 0);
         }
     }
-    if own_shm.is_some() {
-        let _ = shm::walk(&shm::directory(init), Path::new(""), &mut |_, path, metadata| {
+    for own in tmpfs {
+        let _ = shm::walk(&own.top, Path::new(""), &mut |_, path, metadata| {
             if is_large(metadata) {
                 let _ = add(path, libc::O_NOFOLLOW);
             }

@@ -13,7 +13,7 @@
 //! | `early_threads` | threads that the target makes before the freeze |
 //! | [`memory`] | address spaces: dirty tracking and filling |
 //! | [`descriptors`] | open files to an image and back |
-//! | [`shm`] | the job's `/dev/shm`: what is not mapped of it, and its names |
+//! | [`shm`] | the job's `/dev/shm` and tmpfs: what is not mapped of them, and their names |
 //! | [`sysv`] | System V shared memory that nobody has attached, semaphores, message queues |
 //! | [`nested`] | namespaces of mounts, process numbers and users that programs made for themselves |
 //! | `own_namespaces` | those of other kinds |

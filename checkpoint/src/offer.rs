@@ -1,6 +1,7 @@
 //! What a source tells a target before anything is copied, so that a refusal costs nothing.
 
 use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
 use sys::process::XstateComponent;
 
 use crate::machine::Machine;
@@ -92,6 +93,9 @@ pub struct Offer {
     /// More about the job's files.
     #[serde(default)]
     pub file_details: FileDetails,
+    /// The job's [`crate::Mount::tmpfs`]; the target's sandbox needs the same.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tmpfs: Vec<OfferedTmpfs>,
 }
 
 impl Offer {
@@ -142,6 +146,18 @@ impl Offer {
     pub fn from_bytes(bytes: &[u8]) -> std::result::Result<Self, codec::Error> {
         codec::plain::from_slice(bytes)
     }
+}
+
+/// A tmpfs whose content comes with the job.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct OfferedTmpfs {
+    /// Where it is mounted in the job.
+    pub place: ByteBuf,
+    /// `(major, minor)` of its device at the source.
+    pub device: (u32, u32),
+    /// The lowest inode numbers of its regular files, ascending.
+    pub inodes: Vec<u64>,
 }
 
 /// A file that must be the same at the target.

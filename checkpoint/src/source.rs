@@ -81,7 +81,9 @@ pub struct Source {
     connections: descriptors::NodeConnections,
     /// The epoll instances that the job had when it was last looked at.
     epolls: Vec<descriptors::EpollInfo>,
-    /// Files of `/dev/shm` that the target has.
+    /// `/dev/shm` and each other tmpfs of the job's.
+    tmpfs: Vec<shm::own::OwnTmpfs>,
+    /// Files in them that the target has.
     early_files: shm::early::Sent,
     /// How to find a calm moment, as of the last round.
     calm: Option<Calm>,
@@ -133,6 +135,7 @@ impl Source {
         let tracker = Tracker::in_namespace_of(inside.init).stopping_with(stop).with_names(files.names.clone());
         let control = sandbox.control();
         Ok(Source {
+            tmpfs: shm::own::OwnTmpfs::all(inside.init)?,
             inside,
             control,
             frozen: Vec::new(),
@@ -236,11 +239,12 @@ impl Source {
         self.queue_directory = QueueDirectory::open(self.inside.init).ok();
         let mut offer = survey::offer(&self.inside, &processes)?;
         let by_content = self.offer_files(&mut offer, &processes)?.by_content;
-        for LargeFile { kind, file, memory_bytes } in large_files::find(self.inside.init, &processes, &by_content) {
+        for LargeFile { kind, file, memory_bytes } in large_files::find(&self.tmpfs, &processes, &by_content) {
             offer.memory_bytes += memory_bytes;
             self.tracker.keep(kind, file).map_err(|error| Error::system("looking at a large file", error))?;
         }
-        if self.connections.has_logger() {
+        shm::dump::offer(&self.tmpfs, &mut offer)?;
+        if self.connections.has_logger() || !offer.tmpfs.is_empty() {
             offer.image_version = offer.image_version.max(VERSION_SEVENTH);
         }
         // Last, because reading files takes time, by which the target's clocks would lag.
@@ -289,12 +293,12 @@ impl Source {
         Ok(parts)
     }
 
-    /// Sends what is in `/dev/shm` and not mapped, in messages for [`crate::Target::take_early_files`], while the tree runs on. To be
+    /// Sends what is in the job's own tmpfs and not mapped, in messages for [`crate::Target::take_early_files`], while the tree runs on. To be
     /// called once at most, and only if the target asks for it.
     pub fn early_files(&mut self, send: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> Result<()> {
         self.early_files
-            .send(self.inside.init, &self.inside.living()?, self.tracker.kept(), send)
-            .map_err(|error| Error::system("sending /dev/shm while the job runs", error))
+            .send(&self.tmpfs, &self.inside.living()?, self.tracker.objects(), send)
+            .map_err(|error| Error::system("sending files in memory while the job runs", error))
     }
 
     /// Stops every thread, at a moment when nothing is on its way that can't be looked at: until it finds one it stops the tree and lets it
@@ -422,7 +426,8 @@ impl Source {
             Err(_) => return Err(Error::Image("a thread that read settings ended early".into())),
         };
         let system_v = sysv::dump(self.inside.init)?;
-        let shm = shm::dump(self.inside.init, layout, &self.early_files)?;
+        self.early_files.forget(&self.tracker.objects());
+        let (shm, tmpfs) = shm::dump::dump(&self.tmpfs, layout, &self.early_files)?;
         let pid_of = |process: u32| {
             processes.iter().find(|candidate| candidate.process == process).map(|candidate| candidate.pid)
         };
@@ -512,6 +517,7 @@ impl Source {
             network,
             namespaces,
             memory_files,
+            tmpfs,
         };
         self.clocks = image.clocks;
         image.version = image.version_needed();

@@ -133,7 +133,7 @@ pub(crate) fn blockers(
     reasons.extend(added.into_iter().map(|cause| Blocker::new(INIT, "network", cause)));
     reasons.extend(judge_nested(inside, processes)?);
     reasons.extend(sysv::obstacles(inside.init)?);
-    reasons.extend(shm::obstacles(inside.init, processes)?);
+    reasons.extend(shm::dump::obstacles(inside.init, processes)?);
     let listed: Vec<descriptors::Process> =
         processes.iter().map(|p| descriptors::Process { process: p.process, pid: p.pid }).collect();
     let job = descriptors::Job { init: inside.init, processes: &listed };
@@ -316,6 +316,7 @@ pub(crate) fn offer(inside: &Inside, processes: &[TrackedProcess]) -> Result<Off
         has_early_files: true,
         shares_memory: true,
         image_version: VERSION_SIXTH,
+        tmpfs: Vec::new(),
         kernel,
         cpu_features,
         hidden_cpu_features,

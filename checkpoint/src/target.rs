@@ -57,14 +57,14 @@ pub struct Target {
     exit_signals: HashMap<u32, i32>,
     /// Descriptors that were put into stubs before the freeze.
     early: Early,
-    /// Files that were made before the freeze.
-    early_files: shm::early::Arrived,
+    /// `/dev/shm` and each other tmpfs of the job's.
+    tmpfs: shm::restore::Arriving,
     expects_early_files: bool,
     expects_shared_memory: bool,
     /// Terminals; taken by the restore.
     terminals: Option<Terminals>,
     mapped_files: MappedFiles,
-    /// Files and trees that the caller changes until the restore.
+    /// Files and trees that change until the restore.
     copied: Vec<PathBuf>,
     stand_ins: StandIns,
     /// Where the source's processor has the parts of the register state.
@@ -95,7 +95,9 @@ impl Target {
             return Err(Error::Refused("its sandbox isn't empty".into()));
         }
         let mut filler = Filler::in_namespace_of(inside.init);
-        let mut copied = Vec::new();
+        let tmpfs = shm::restore::Arriving::new(inside.init, &offer.tmpfs)?;
+        tmpfs.roots()?.into_iter().for_each(|(device, root)| filler.know_memory_system(device, root));
+        let mut copied: Vec<PathBuf> = tmpfs.given().map(|own| own.place.clone()).collect();
         if let Some(settled) = &offer.file_details.settled {
             filler.defer_all_but(settled.stable.iter().cloned().collect());
             copied.extend(settled.copied.iter().map(|path| PathBuf::from(OsStr::from_bytes(path))));
@@ -110,7 +112,7 @@ impl Target {
             sessions: offer.processes.iter().map(|summary| (summary.process, summary.session)).collect(),
             exit_signals: HashMap::new(),
             early: Early::default(),
-            early_files: shm::early::Arrived::default(),
+            tmpfs,
             expects_early_files: offer.has_early_files,
             expects_shared_memory: offer.shares_memory,
             mapped_files,
@@ -290,11 +292,9 @@ impl Target {
         self.expects_early_files
     }
 
-    /// Makes files of `/dev/shm` that the source has sent before the freeze.
+    /// Makes files in memory that the source has sent before the freeze.
     pub fn take_early_files(&mut self, message: &[u8]) -> Result<()> {
-        self.early_files
-            .take(self.stubs.inside.init, message)
-            .map_err(|error| Error::system("making files in /dev/shm", error))
+        self.tmpfs.take_early(message, |(device, inode)| self.filler.object(device, inode).is_some())
     }
 
     /// What is placed already and need not be given to [`Target::restore`].
@@ -321,6 +321,8 @@ impl Target {
         }
         let first = image.first()?;
         early_threads::keep_fitting(&mut self.stubs, &image)?;
+        // Nested mounts may be made of what is in there.
+        self.tmpfs.restore(&image.shm, &image.tmpfs)?;
         self.stubs.expect(&image.layout.namespaces);
         self.make_namespaces(&image.layout.namespaces)?;
         self.filler.map_deferred(&mut self.stubs).map_err(memory_error("mapping the job's files"))?;
@@ -339,11 +341,8 @@ impl Target {
         namespace_settings::restore(self.stubs.inside.init, image.host.as_ref(), &image.settings)?;
         namespace_settings::restore_network(self.stubs.inside.init, &image.network)?;
         sysv::restore(self.stubs.inside.init, &image.system_v)?;
-        let (nested, own): (Vec<_>, Vec<_>) =
-            self.filler.shm().into_iter().partition(|(_, device, _)| self.nested.system(*device).is_some());
-        nested::files::restore(&self.nested, &image.layout.namespaces, &image.memory_files, &nested)
+        nested::files::restore(&self.nested, &image.layout.namespaces, &image.memory_files)
             .map_err(|error| Error::system("making files in memory", error))?;
-        shm::restore(self.stubs.inside.init, &image.shm, &own, &self.early_files)?;
         self.make_ended(&image)?;
         self.set_sessions_and_groups(&image)?;
 
@@ -370,6 +369,8 @@ impl Target {
             filler.object(device, inode).and_then(|object| object.try_clone_to_owned().ok())
         };
         restorer.place(&mut self.stubs, externals, &mut objects)?;
+        restorer.name_private_sockets(&self.tmpfs.given().map(|own| own.device).collect::<Vec<_>>())?;
+        self.tmpfs.finish(&image.shm, &image.tmpfs)?;
 
         restore::processes(&mut self.stubs, &image, &self.xstate_components, &self.nested)?;
         let number_for = |observer: u32, thread: u32| {

@@ -111,7 +111,11 @@ impl Cause {
             }
             Cause::ShmDeviceNode => ("shm_device_node", remedy("remove it from the job's /dev/shm")),
             Cause::ShmTooLarge { .. } => ("shm_too_large", remedy("remove some files from the job's /dev/shm")),
+            Cause::TmpfsTooLarge { .. } => {
+                ("tmpfs_too_large", remedy("remove some files there, or give the job a volume for them"))
+            }
 
+            Cause::TmpfsDirectoryHalfRead { .. } => ("tmpfs_directory_half_read", Retry),
             Cause::PathGone { .. } => ("path_gone", reopen()),
             Cause::PathReplaced { .. } => ("path_replaced", reopen()),
             Cause::LinkFailed { .. } => ("link_failed", reopen()),
@@ -184,6 +188,7 @@ impl Cause {
             Cause::AddressSpaceFull => ("address_space_full", Restart),
             Cause::TimerId { .. } => ("timer_id", remedy("choose a target with Linux 6.15 or later")),
             Cause::TerminalNumberTaken { .. } => ("terminal_number_taken", Retry),
+            Cause::TmpfsMissing => ("tmpfs_missing", remedy("make the path lead to the same place on both nodes")),
             Cause::SocketPathTaken { .. } => (
                 "socket_path_taken",
                 remedy("stop that program or remove its file on the target, or choose another target"),

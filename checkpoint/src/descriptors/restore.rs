@@ -174,6 +174,14 @@ impl Restorer {
         Ok(())
     }
 
+    /// Names the Unix sockets in the file systems on these devices, which only the target has, so that [`Restorer::finish`] changes nothing there.
+    pub(crate) fn name_private_sockets(&mut self, devices: &[u64]) -> Result<()> {
+        let mut private = self.scratches.split_off(devices);
+        private.publish()?;
+        private.keep();
+        Ok(())
+    }
+
     /// Opens pidfds of threads, which are made after everything else was opened.
     /// `number_for` gives the number that a thread has for a process.
     pub(crate) fn open_threads(&self, tapes: &mut dyn Tapes, number_for: impl Fn(u32, u32) -> u32) -> Result<()> {

@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Component, Path, PathBuf};
@@ -16,7 +16,7 @@ use sys::mounts::{self, Attributes, Propagation};
 use sys::{fds, libc, namespaces};
 
 use super::{Failure, during};
-use crate::job_mount::{Mount, MountSource, TMPFS_SOURCE};
+use crate::job_mount::{Mount, MountSource, TMPFS_RESERVED_INODES, TMPFS_SOURCE};
 use crate::shm;
 
 /// As the daemon mounts a volume. They matter only for the first mount of a device.
@@ -75,8 +75,8 @@ pub(super) struct Detached {
     services: Vec<ServiceName>,
     /// The node's directories at and above the targets.
     covered: HashMap<PathBuf, Access>,
-    /// Devices of the tmpfs that are attached.
-    tmpfs: Vec<u64>,
+    /// Device and root of each tmpfs that is attached.
+    tmpfs: Vec<(u64, OwnedFd)>,
 }
 
 impl Detached {
@@ -118,6 +118,13 @@ impl Detached {
         for service in std::mem::take(&mut self.services) {
             self.keep_visible(&service).map_err(during(&describe(&service.directory.mount)))?;
         }
+        for (_, root) in &self.tmpfs {
+            let top = PathBuf::from(format!("/proc/self/fd/{}", root.as_raw_fd()));
+            match shm::provisional::skip_to(&top, TMPFS_RESERVED_INODES) {
+                Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {}
+                other => other.map_err(during("preparing a tmpfs"))?,
+            }
+        }
         Ok(attached.into_iter().map(|(place, _)| place).collect())
     }
 
@@ -138,7 +145,7 @@ impl Detached {
         }
         if pending.mount.source == MountSource::Tmpfs {
             covered.unwrap_or(Access::TEMPORARY).apply(place)?;
-            self.tmpfs.push(fs::metadata(place)?.dev());
+            self.tmpfs.push((fs::metadata(place)?.dev(), pending.tree.try_clone()?));
         }
         if pending.mount.is_read_only {
             self.create_mount_points_in(place)?;
@@ -185,7 +192,7 @@ impl Detached {
                 continue;
             }
             let around = place.ancestors().find_map(|path| fs::metadata(path).ok());
-            if around.is_some_and(|around| self.tmpfs.contains(&around.dev())) {
+            if around.is_some_and(|around| self.tmpfs.iter().any(|(device, _)| *device == around.dev())) {
                 return self.attach_one(pending, &place);
             }
         }

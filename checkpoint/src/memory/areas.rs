@@ -43,7 +43,7 @@ pub(crate) fn blockers(process: u32, pid: Pid) -> io::Result<Vec<Blocker>> {
 }
 
 fn unsupported(pid: Pid) -> io::Result<Vec<(String, UnsupportedMemory)>> {
-    let mut files = Files::new(pid, None, KnownFiles::new());
+    let mut files = Files::new(pid, Vec::new(), KnownFiles::new());
     let mut obstacles = Vec::new();
     for detailed in vm::detailed_maps(pid)? {
         if let Err(Unmovable::Obstacle(why)) = classify(&detailed, &mut files) {
@@ -306,7 +306,7 @@ mod tests {
     }
 
     fn backing(detailed: &DetailedMapping) -> Result<Backing, &'static str> {
-        match classify(detailed, &mut Files::new(own(), None, KnownFiles::new())) {
+        match classify(detailed, &mut Files::new(own(), Vec::new(), KnownFiles::new())) {
             Ok(classified) => Ok(classified.area.backing),
             Err(Unmovable::Obstacle(why)) => Err(why.message()),
             Err(other) => panic!("{other:?}"),

@@ -21,8 +21,8 @@ const DELETED: &[u8] = b" (deleted)";
 /// Looks up the files that one process maps, each once.
 pub(super) struct Files {
     pub pid: Pid,
-    /// The device of the job's own `/dev/shm`.
-    shm: Option<u64>,
+    /// The devices of the job's own `/dev/shm` and tmpfs.
+    shm: Vec<u64>,
     memory_devices: Arc<HashSet<u64>>,
     /// Paths of files that differ at the target.
     travelling: Arc<HashSet<Vec<u8>>>,
@@ -51,12 +51,12 @@ pub(super) enum FileState {
     Deleted,
     /// Not a regular file.
     Device,
-    /// It is in the job's own `/dev/shm`, or was.
+    /// It is in the job's own `/dev/shm` or tmpfs, or was.
     Shm,
 }
 
 impl Files {
-    pub fn new(pid: Pid, shm: Option<u64>, known: KnownFiles) -> Files {
+    pub fn new(pid: Pid, shm: Vec<u64>, known: KnownFiles) -> Files {
         Files {
             pid,
             shm,
@@ -114,7 +114,7 @@ impl Files {
         let mapped = fs::metadata(self.opener(mapping))?;
         let state = if mapped.file_type().is_char_device() || mapped.file_type().is_block_device() {
             FileState::Device
-        } else if self.shm == Some(mapped.dev())
+        } else if self.shm.contains(&mapped.dev())
             // One without a name is as good as any other there.
             || mapped.nlink() > 0 && self.memory_devices.contains(&mapped.dev())
         {
@@ -196,7 +196,7 @@ pub(crate) struct FileMapping {
 
 /// The distinct mappings of named files in a running process, except those on `memory_devices`. Mappings that change meanwhile are left out.
 pub(crate) fn file_mappings(pid: Pid, names: &OtherNames, memory_devices: &HashSet<u64>) -> Vec<FileMapping> {
-    let mut files = Files::new(pid, None, KnownFiles::new())
+    let mut files = Files::new(pid, Vec::new(), KnownFiles::new())
         .with_memory_devices(Arc::new(memory_devices.clone()))
         .with_names(Some(names.clone()));
     let mut found = HashSet::new();

@@ -32,7 +32,7 @@ pub struct Filler {
     objects: BTreeMap<u32, Object>,
     /// A process whose IPC and mount namespaces are the job's.
     init: Option<Pid>,
-    /// File systems in memory that only nested mount namespaces have, by their device at the source.
+    /// File systems in memory other than `/dev/shm`, by their device at the source.
     memory_systems: Vec<((u32, u32), OwnedFd)>,
     /// If set, mappings of all other files are [deferred](super::deferred).
     stable: Option<HashSet<MappedFile>>,
@@ -129,12 +129,12 @@ impl Filler {
             let before = own.or(parents.as_ref()).unwrap_or(&nothing);
             let Some(stub) = self.stubs.get_mut(&next.process) else { continue };
             let mapped = stub.deferred.mapped(before);
-            if let Some(stable) = &self.stable {
-                let is_waiting = self.waiting.contains(&next.process);
+            let is_waiting = self.waiting.contains(&next.process);
+            if self.stable.is_some() || is_waiting || !stub.deferred.is_empty() {
                 stub.deferred.advance(before, next, |area| match &area.backing {
                     Backing::File { path, device, inode, .. } => {
-                        is_waiting
-                            || !stable.contains(&MappedFile { path: path.clone(), device: *device, inode: *inode })
+                        let file = || MappedFile { path: path.clone(), device: *device, inode: *inode };
+                        is_waiting || self.stable.as_ref().is_some_and(|stable| !stable.contains(&file()))
                     }
                     _ => false,
                 });
@@ -204,9 +204,13 @@ impl Filler {
                 return Err(io::Error::other(what));
             }
         }
-        for object in self.objects.values() {
+        for object in self.objects.values_mut() {
             for hole in object.description.discards.spans() {
                 memfd::punch_hole(&object.file, hole.start, hole.end)?;
+            }
+            // It may be a program, which can't be executed while it is open for writing.
+            if object.description.kind == ObjectKind::Shm {
+                object.file = object.read_only.try_clone()?;
             }
             // These say that they can't be sealed, by a seal.
             let is_unsealable = matches!(
@@ -261,10 +265,11 @@ impl Filler {
             }
             ObjectKind::Shm => {
                 let own = self.memory_systems.iter().find(|(device, _)| *device == description.device);
-                let file = match own {
-                    Some((_, root)) => crate::shm::make_in(root.as_fd(), description.id)?,
-                    None => crate::shm::make(self.init()?, description.id)?,
+                let top = match own {
+                    Some((_, root)) => format!("/proc/self/fd/{}", root.as_raw_fd()).into(),
+                    None => crate::shm::directory(self.init()?),
                 };
+                let file = crate::shm::provisional::open(&top, description.inode, own.is_some())?;
                 file.set_len(description.size)?;
                 return Ok(file);
             }

@@ -236,7 +236,7 @@ pub enum ObjectKind {
     Memfd(#[serde(with = "serde_bytes")] Vec<u8>),
     /// A file, deleted or replaced since, that had this path.
     Deleted(#[serde(with = "serde_bytes")] Vec<u8>),
-    /// A file in the job's own `/dev/shm`, with a name or without.
+    /// A file in the job's own `/dev/shm` or tmpfs, with a name or without.
     Shm,
     /// System V shared memory.
     SystemV {

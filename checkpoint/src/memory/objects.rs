@@ -34,8 +34,8 @@ type Identity = ((u32, u32), u64);
 #[derive(Debug, Default)]
 pub(super) struct Objects {
     objects: Vec<Object>,
-    /// The device of the job's own `/dev/shm`.
-    pub shm: Option<u64>,
+    /// The devices of the job's own `/dev/shm` and tmpfs.
+    pub shm: Vec<u64>,
     /// Those of other file systems in memory that only the job has.
     pub memory_devices: Arc<HashSet<u64>>,
     /// Paths of files that the target hasn't as they are here.
@@ -94,6 +94,11 @@ impl Objects {
             self.add(kind, identity, file, true)?.is_kept = true;
         }
         Ok(())
+    }
+
+    /// All objects, whether or not they are still mapped.
+    pub fn identities(&self) -> impl Iterator<Item = Identity> {
+        self.objects.iter().map(Object::identity)
     }
 
     /// The files that were given to [`Objects::keep`].

@@ -253,7 +253,7 @@ impl Space {
     fn take_mappings(&mut self, mappings: Vec<Mapping>, objects: &mut Objects, frozen: bool) -> io::Result<bool> {
         // In the freeze what the last look at the running process found still holds.
         let known = if frozen { std::mem::take(&mut self.files) } else { KnownFiles::new() };
-        let mut files = Files::new(self.process.pid, objects.shm, known)
+        let mut files = Files::new(self.process.pid, objects.shm.clone(), known)
             .with_names(objects.names.clone())
             .without(Arc::clone(&objects.travelling))
             .with_memory_devices(Arc::clone(&objects.memory_devices));

@@ -75,11 +75,11 @@ pub struct Tracker {
 }
 
 impl Tracker {
-    /// One that knows the job's own `/dev/shm`: that of this process.
+    /// One that knows the job's own `/dev/shm` and tmpfs: those of this process.
     #[must_use]
     pub fn in_namespace_of(init: Pid) -> Tracker {
         let mut tracker = Tracker::default();
-        tracker.objects.shm = shm::device(init);
+        tracker.objects.shm = shm::devices(init);
         tracker
     }
 
@@ -110,9 +110,9 @@ impl Tracker {
         self.objects.keep(kind, file)
     }
 
-    /// Device and inode of those files.
-    pub(crate) fn kept(&self) -> HashSet<((u32, u32), u64)> {
-        self.objects.kept().map(|object| (object.device, object.inode)).collect()
+    /// Device and inode of all files whose content has ever been a part of the memory.
+    pub(crate) fn objects(&self) -> HashSet<((u32, u32), u64)> {
+        self.objects.identities().collect()
     }
 
     /// Says which other file systems in memory are the job's own.

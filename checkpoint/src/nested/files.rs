@@ -86,7 +86,7 @@ fn parts(found: &Namespaces, system: &FileSystem, pid_of: &dyn Fn(u32) -> Option
 pub(crate) fn obstacles(
     found: &Namespaces,
     pid_of: &dyn Fn(u32) -> Option<Pid>,
-    is_mapped: &dyn Fn(shm::early::Identity) -> bool,
+    is_mapped: &dyn Fn(shm::Identity) -> bool,
 ) -> io::Result<Vec<Blocker>> {
     let mut bytes = 0;
     for system in in_memory(found) {
@@ -112,7 +112,6 @@ pub(crate) fn dump(
 ) -> io::Result<Vec<MemoryFiles>> {
     let mut all = Vec::new();
     let mut known: HashSet<_> = layout.objects.iter().map(|object| (object.device, object.inode)).collect();
-    let nothing = shm::early::Sent::default();
     for system in in_memory(found) {
         let mut entries: Vec<Entry> = Vec::new();
         for part in parts(found, system, pid_of)? {
@@ -126,12 +125,12 @@ pub(crate) fn dump(
                     entries.push(Entry { mode: 0o755, owner: (0, 0), ..entry });
                 }
             }
-            entries.push(shm::read(path, &part.top(), &metadata, &mut known, &nothing)?);
+            entries.push(shm::read(path, &part.top(), &metadata, &mut known, &|_, _, _| false)?);
             if part.is_file {
                 continue;
             }
             shm::walk(&part.top(), Path::new(""), &mut |below, full, metadata| {
-                entries.push(shm::read(&path.join(below), full, metadata, &mut known, &nothing)?);
+                entries.push(shm::read(&path.join(below), full, metadata, &mut known, &|_, _, _| false)?);
                 Ok(())
             })?;
         }
@@ -140,20 +139,15 @@ pub(crate) fn dump(
     Ok(all)
 }
 
-/// Makes it anew. `objects` are shared objects that were made for mapped files: number, device and inode.
-pub(crate) fn restore(
-    made: &Made,
-    namespaces: &Namespaces,
-    files: &[MemoryFiles],
-    objects: &[(u32, (u32, u32), u64)],
-) -> io::Result<()> {
+/// Makes it anew.
+pub(crate) fn restore(made: &Made, namespaces: &Namespaces, files: &[MemoryFiles]) -> io::Result<()> {
     for MemoryFiles { device, entries } in files {
         let Some(system) = made.system(*device) else {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "files of a file system that nobody told of"));
         };
         let top = PathBuf::from(format!("/proc/self/fd/{}", system.as_raw_fd()));
-        let own: Vec<_> = objects.iter().filter(|(_, of, _)| of == device).copied().collect();
-        shm::restore_here(&top, entries, &own, Vec::new(), true)?;
+        shm::restore::restore_here(&top, entries)?;
+        shm::restore::finish_here(&top, entries)?;
         let known = namespaces.file_systems.iter().find(|known| known.device == *device);
         if known.is_some_and(|known| known.options.split(|byte| *byte == b',').any(|option| option == b"ro")) {
             mounts::make_read_only(system)?;

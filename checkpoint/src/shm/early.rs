@@ -1,35 +1,34 @@
-//! Files of `/dev/shm` that nobody has mapped, sent while the job still runs.
+//! Files in memory that no process maps, sent while the job still runs.
 //!
 //! Their times don't tell whether they have changed since: tmpfs doesn't note what is written through a mapping. So the dump, which reads
 //! them in any case, compares their content.
 
 use std::collections::{HashMap, HashSet};
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use sys::fds;
-use sys::{Pid, vm};
+use sys::{fds, libc, vm};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{directory, identity, walk};
+use super::own::OwnTmpfs;
+use super::{Identity, has_gone, identity, walk};
 use crate::memory::TrackedProcess;
 use crate::sparse::{self, Pieces};
-
-/// Device and inode at the source.
-pub(crate) type Identity = ((u32, u32), u64);
 
 /// How much content goes into a message, unless a single file has more.
 const MESSAGE_BYTES: usize = 1 << 20;
 
 /// A file that the target can make before the freeze.
 #[derive(Debug, Serialize, Deserialize)]
-struct EarlyFile {
-    device: (u32, u32),
-    inode: u64,
-    size: u64,
-    content: Pieces,
+pub(super) struct EarlyFile {
+    pub device: (u32, u32),
+    pub inode: u64,
+    pub size: u64,
+    pub content: Pieces,
 }
 
 /// What the target has: a hash of each file's size and content.
@@ -42,17 +41,19 @@ impl Sent {
         self.0.get(&file).is_some_and(|sent| *sent == hash(size, content))
     }
 
-    /// Sends the files of a running job in messages for [`Arrived::take`], but for those that are `skipped`.
+    /// Takes note of files that the target has overwritten since, because they were mapped for a while.
+    pub fn forget(&mut self, files: &HashSet<Identity>) {
+        self.0.retain(|file, _| !files.contains(file));
+    }
+
+    /// Sends the files of a running job in messages for [`crate::Target::take_early_files`], but for those that are `skipped`.
     pub fn send(
         &mut self,
-        init: Pid,
+        systems: &[OwnTmpfs],
         processes: &[TrackedProcess],
         mut skipped: HashSet<Identity>,
         send: &mut dyn FnMut(&[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
-        if super::device(init).is_none() {
-            return Ok(());
-        }
         // What is mapped travels with the memory.
         for process in processes {
             let maps = vm::maps(process.pid).unwrap_or_default();
@@ -61,15 +62,11 @@ impl Sent {
         let (mut files, mut bytes) = (Vec::new(), 0);
         let mut give =
             |files: &mut Vec<EarlyFile>| send(&codec::to_vec(&std::mem::take(files)).map_err(io::Error::other)?);
-        walk(&directory(init), Path::new(""), &mut |_, full, metadata| {
+        let mut add = |full: &Path, metadata: &Metadata| {
             if !metadata.is_file() || metadata.len() == 0 || !skipped.insert(identity(metadata)) {
                 return Ok(());
             }
-            let content = match File::open(full) {
-                Ok(file) => sparse::read(&file, metadata.len())?,
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-                Err(error) => return Err(error),
-            };
+            let Some(content) = read_running(full, metadata)? else { return Ok(()) };
             let ((device, inode), size) = (identity(metadata), metadata.len());
             self.0.insert((device, inode), hash(size, &content));
             bytes += content.iter().map(|(_, piece)| piece.len()).sum::<usize>();
@@ -79,8 +76,31 @@ impl Sent {
                 give(&mut files)?;
             }
             Ok(())
-        })?;
+        };
+        for own in systems {
+            // The job may replace a directory by a symbolic link while it is listed.
+            walk(&own.top, Path::new(""), &mut |_, full, metadata| match metadata.dev() == own.device {
+                true => add(full, metadata),
+                false => Ok(()),
+            })?;
+        }
         if files.is_empty() { Ok(()) } else { give(&mut files) }
+    }
+}
+
+/// `None` if the job has removed, replaced or shortened the file meanwhile.
+fn read_running(path: &Path, listed: &Metadata) -> io::Result<Option<Pieces>> {
+    // To open a FIFO in its place would block.
+    let named = match fds::open_at(None, path.as_os_str(), libc::O_PATH | libc::O_NOFOLLOW, 0) {
+        Err(error) if has_gone(&error) => return Ok(None),
+        other => File::from(other?),
+    };
+    if identity(&named.metadata()?) != identity(listed) {
+        return Ok(None);
+    }
+    match sparse::read(&fds::reopen(named.as_fd(), libc::O_RDONLY)?.into(), listed.len()) {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
+        other => other.map(Some),
     }
 }
 
@@ -93,30 +113,4 @@ fn hash(size: u64, content: &Pieces) -> u128 {
         hasher.update(piece);
     }
     hasher.digest128()
-}
-
-/// Files that have arrived before the freeze, under names of ours.
-#[derive(Debug, Default)]
-pub(crate) struct Arrived(HashMap<Identity, String>);
-
-impl Arrived {
-    /// Makes the files of a message.
-    pub fn take(&mut self, init: Pid, message: &[u8]) -> io::Result<()> {
-        let files: Vec<EarlyFile> = codec::from_slice(message).map_err(io::Error::other)?;
-        for EarlyFile { device, inode, size, content } in files {
-            let name = format!(".migd-early-{}", self.0.len());
-            let file = File::options().write(true).create_new(true).open(directory(init).join(&name))?;
-            fds::set_size(std::os::fd::AsFd::as_fd(&file), size)?;
-            sparse::write(&file, &content)?;
-            if self.0.insert((device, inode), name).is_some() {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "a file of /dev/shm was sent twice"));
-            }
-        }
-        Ok(())
-    }
-
-    /// Each file, with its path below this directory.
-    pub fn files(&self, top: &Path) -> impl Iterator<Item = (Identity, PathBuf)> {
-        self.0.iter().map(|(file, name)| (*file, top.join(name)))
-    }
 }

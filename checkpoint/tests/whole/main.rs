@@ -22,6 +22,7 @@ mod socket_names;
 mod support;
 mod terminals;
 mod timers;
+mod tmpfs;
 
 use std::process::ExitCode;
 
@@ -39,6 +40,7 @@ fn main() -> ExitCode {
         mounts::trials(),
         node_sockets::trials(),
         socket_names::trials(),
+        tmpfs::trials(),
         moves::trials(),
         servers::trials(),
         shared::trials(),

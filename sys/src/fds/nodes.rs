@@ -68,31 +68,46 @@ pub fn times(fd: BorrowedFd<'_>) -> io::Result<Times> {
     Ok(Times { accessed_ns: time(raw.st_atime, raw.st_atime_nsec), modified_ns: time(raw.st_mtime, raw.st_mtime_nsec) })
 }
 
+fn timespec(ns: i64) -> libc::timespec {
+    libc::timespec { tv_sec: ns.div_euclid(SECOND_NS), tv_nsec: ns.rem_euclid(SECOND_NS) }
+}
+
 /// `futimens(2)`.
 pub fn set_times(fd: BorrowedFd<'_>, times: Times) -> io::Result<()> {
-    let time = |ns: i64| libc::timespec { tv_sec: ns.div_euclid(SECOND_NS), tv_nsec: ns.rem_euclid(SECOND_NS) };
-    let both = [time(times.accessed_ns), time(times.modified_ns)];
+    let both = [timespec(times.accessed_ns), timespec(times.modified_ns)];
     // SAFETY: the kernel reads two timespecs at the address of two.
     check(unsafe { libc::futimens(fd.as_raw_fd(), both.as_ptr()) }).map(drop)
 }
 
 /// All extended attributes that can be read, by name. Empty on a file system without any.
 pub fn attributes(fd: BorrowedFd<'_>) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
-    let mut names = vec![0u8; ATTRIBUTE_BYTES];
+    let fd = fd.as_raw_fd();
     // SAFETY: the kernel writes at most the buffer's length into it.
-    let listed = unsafe { libc::flistxattr(fd.as_raw_fd(), names.as_mut_ptr().cast(), names.len()) };
-    let length = match counted(listed) {
-        Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => 0,
-        other => other?,
-    };
+    let list = |into: &mut [u8]| counted(unsafe { libc::flistxattr(fd, into.as_mut_ptr().cast(), into.len()) });
+    // SAFETY: the name ends in a zero byte; the kernel writes at most the buffer's length into it.
+    read_attributes(list, |name, into| {
+        counted(unsafe { libc::fgetxattr(fd, name.as_ptr(), into.as_mut_ptr().cast(), into.len()) })
+    })
+}
+
+fn read_attributes(
+    list: impl Fn(&mut [u8]) -> io::Result<usize>,
+    get: impl Fn(&CStr, &mut [u8]) -> io::Result<usize>,
+) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
+    // Most files have none, which takes no buffer to find out.
+    match list(&mut []) {
+        Err(error) if error.raw_os_error() != Some(libc::EOPNOTSUPP) => return Err(error),
+        Ok(0) | Err(_) => return Ok(Vec::new()),
+        Ok(_) => {}
+    }
+    let mut names = vec![0u8; ATTRIBUTE_BYTES];
+    let length = list(&mut names)?;
     let mut found = Vec::new();
     for name in names[..length].split_inclusive(|byte| *byte == 0) {
         let Ok(name) = CStr::from_bytes_with_nul(name) else { continue };
         let mut value = vec![0u8; ATTRIBUTE_BYTES];
-        // SAFETY: the name ends in a zero byte; the kernel writes at most the buffer's length into it.
-        let read = unsafe { libc::fgetxattr(fd.as_raw_fd(), name.as_ptr(), value.as_mut_ptr().cast(), value.len()) };
         // Some are listed and can't be read, by anybody.
-        let Ok(length) = counted(read) else { continue };
+        let Ok(length) = get(name, &mut value) else { continue };
         value.truncate(length);
         found.push((name.to_bytes().to_vec(), value));
     }
@@ -105,6 +120,34 @@ pub fn set_attribute(fd: BorrowedFd<'_>, name: &[u8], value: &[u8]) -> io::Resul
     // SAFETY: the name ends in a zero byte; the kernel reads as many bytes as the slice has.
     let result = unsafe { libc::fsetxattr(fd.as_raw_fd(), name.as_ptr(), value.as_ptr().cast(), value.len(), 0) };
     check(result).map(drop)
+}
+
+/// `utimensat(2)`, of a symbolic link itself. The time of access stays if none is given.
+pub fn set_times_at(path: &OsStr, accessed_ns: Option<i64>, modified_ns: i64) -> io::Result<()> {
+    let path = c_string(path)?;
+    let both =
+        [accessed_ns.map_or(libc::timespec { tv_sec: 0, tv_nsec: libc::UTIME_OMIT }, timespec), timespec(modified_ns)];
+    // SAFETY: the path ends in a zero byte; the kernel reads two timespecs at the address of two.
+    check(unsafe { libc::utimensat(libc::AT_FDCWD, path.as_ptr(), both.as_ptr(), libc::AT_SYMLINK_NOFOLLOW) }).map(drop)
+}
+
+/// [`attributes`] by a path, of a symbolic link itself.
+pub fn attributes_at(path: &OsStr) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
+    let path = c_string(path)?;
+    // SAFETY: the path ends in a zero byte; the kernel writes at most the buffer's length into it.
+    let list =
+        |into: &mut [u8]| counted(unsafe { libc::llistxattr(path.as_ptr(), into.as_mut_ptr().cast(), into.len()) });
+    read_attributes(list, |name, into| {
+        // SAFETY: path and name end in a zero byte; the kernel writes at most the buffer's length into it.
+        counted(unsafe { libc::lgetxattr(path.as_ptr(), name.as_ptr(), into.as_mut_ptr().cast(), into.len()) })
+    })
+}
+
+/// `lsetxattr(2)`.
+pub fn set_attribute_at(path: &OsStr, name: &[u8], value: &[u8]) -> io::Result<()> {
+    let (path, name) = (c_string(path)?, std::ffi::CString::new(name)?);
+    // SAFETY: path and name end in a zero byte; the kernel reads as many bytes as the slice has.
+    check(unsafe { libc::lsetxattr(path.as_ptr(), name.as_ptr(), value.as_ptr().cast(), value.len(), 0) }).map(drop)
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View, directories, locks};
 use crate::cause::Cause;
 use crate::sandbox::INIT;
+use crate::shm;
 
 /// An O_PATH descriptor.
 pub(in super::super) struct Named;
@@ -121,6 +122,14 @@ fn obstacle(seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
     }
     if is_generated(seen)? {
         return Ok(None);
+    }
+    // The target's tmpfs has other offsets.
+    if status.file_type() == libc::S_IFDIR
+        && seen.info()?.position != 0
+        && !directories::is_at_end(seen)?
+        && shm::devices(view.job.init).contains(&status.device)
+    {
+        return Ok(Some(Cause::TmpfsDirectoryHalfRead { path: seen.path() }));
     }
     moved_away(seen, view)
 }

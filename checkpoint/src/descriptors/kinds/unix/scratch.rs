@@ -224,6 +224,16 @@ impl Scratches {
         self.files.iter_mut().try_for_each(Scratch::publish)
     }
 
+    /// Takes out those on these devices.
+    pub fn split_off(&mut self, devices: &[u64]) -> Scratches {
+        let is_on = |root: &Root| {
+            !devices.is_empty() && fds::status(root.parent.as_fd()).is_ok_and(|parent| devices.contains(&parent.device))
+        };
+        let files = self.files.extract_if(.., |scratch| is_on(&scratch.root)).collect();
+        let roots = self.roots.0.get_mut().extract_if(.., |(_, root)| is_on(root)).collect();
+        Scratches { files, roots: Roots(RefCell::new(roots)) }
+    }
+
     /// Makes the names final.
     pub fn keep(&mut self) {
         self.files.iter_mut().flat_map(|scratch| &mut scratch.place).for_each(|place| place.revocable = None);
