@@ -29,6 +29,7 @@ impl Requirements {
         let written: HashSet<&Path> = held.iter().filter(is_written).map(|file| file.path.as_path()).collect();
         let mut all = Requirements::default();
         all.details.boot_id = offered_files::boot_id();
+        let leased = leased_inodes();
         for file in held.iter().filter(|file| is_checked(file)) {
             let role = match file.usage {
                 Usage::Write => Role::Written,
@@ -45,7 +46,7 @@ impl Requirements {
                 Usage::MappedShared => Role::MappedShared,
                 _ => continue,
             };
-            all.add(init, &file.path, role);
+            all.add(init, &file.path, role, &leased);
         }
         all.files.sort();
         all.written.sort();
@@ -53,14 +54,16 @@ impl Requirements {
         all
     }
 
-    fn add(&mut self, init: Pid, path: &Path, role: Role) {
+    fn add(&mut self, init: Pid, path: &Path, role: Role, leased: &HashSet<u64>) {
         let full = below_root(init, path);
         // An O_PATH descriptor may be that of a symbolic link, a FIFO or a socket.
         if role != Role::HardLink && !full.symlink_metadata().is_ok_and(|file| file.is_file()) {
             return;
         }
         let Ok((metadata, identity)) = offered_files::examine(&full) else { return };
-        let is_compared = matches!(role, Role::Read | Role::Mapped | Role::MappedShared);
+        // Opening a file breaks a write lease on it, with a signal that kills its holder by default.
+        let is_compared =
+            matches!(role, Role::Read | Role::Mapped | Role::MappedShared) && !leased.contains(&identity.inode);
         let content = if is_compared { file_content::identify(&full) } else { 0 };
         let sample = if is_compared && content == 0 { file_content::sample(&full) } else { 0 };
         let (size, modified_ns) = (metadata.size(), offered_files::modified_ns(&metadata));
@@ -81,4 +84,14 @@ impl Requirements {
             }
         }
     }
+}
+
+/// The inode numbers of files with a write lease. Devices are left out, because /proc/locks and stat(2) disagree on them for Btrfs.
+fn leased_inodes() -> HashSet<u64> {
+    // "1: LEASE  ACTIVE    WRITE 4711 fe:00:1234 0 EOF"
+    let inode = |line: &str| match Vec::from_iter(line.split_whitespace())[..] {
+        [_, "LEASE", _, "WRITE", _, file, ..] => file.rsplit(':').next()?.parse().ok(),
+        _ => None,
+    };
+    std::fs::read_to_string("/proc/locks").unwrap_or_default().lines().filter_map(inode).collect()
 }

@@ -21,6 +21,8 @@ pub fn trials() -> Vec<Trial> {
         trial("inventory::paths_are_translated_from_a_chroot_and_a_mount_namespace", translated),
         trial("inventory::files_that_differ_at_the_target_are_refused_unless_settled", mismatches),
         trial("inventory::an_offer_has_the_clocks_of_its_end", clocks),
+        trial("inventory::an_offer_breaks_no_lease", lease),
+        trial("inventory::a_watch_on_an_overlay_is_refused_for_its_file_system", overlay_watch),
         trial("inventory::a_checkpoint_notices_a_file_that_was_changed_since", checkpointed),
         trial("inventory::a_written_file_whose_name_is_not_found_needs_shared_storage", name_not_found),
     ]
@@ -198,6 +200,28 @@ fn clocks() -> Outcome {
     });
     let offered_ns = source.offer()?.clocks.realtime_ns;
     ensure!(offered_ns >= settled_ns.load(Ordering::Relaxed), "the clocks were read before the files");
+    Ok(())
+}
+
+fn lease() -> Outcome {
+    let mut disks = Disks::start(
+        "import fcntl\nfile = open(write('leased', b'x'))\nfcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)",
+    )?;
+    disks.attach()?.offer()?;
+    disks.expect("fcntl.fcntl(file, fcntl.F_GETLEASE) == fcntl.F_WRLCK", "True")
+}
+
+const OVERLAY_WATCH: &str = "
+for name in 'lower lower/watched upper work merged'.split():
+    os.mkdir(name)
+assert libc.mount(b'overlay', b'merged', b'overlay', 0, b'lowerdir=lower,upperdir=upper,workdir=work') == 0
+assert libc.inotify_add_watch(libc.inotify_init(), b'merged/watched', 0x100) == 1
+";
+
+fn overlay_watch() -> Outcome {
+    let disks = Disks::start(OVERLAY_WATCH)?;
+    let blockers = disks.attach()?.blockers(&disks.job.streams)?;
+    ensure!(blockers.iter().any(|blocker| blocker.cause.code() == "inotify_watch_unresolvable"), "{blockers:?}");
     Ok(())
 }
 
