@@ -90,6 +90,8 @@ pub enum Cause {
     TmpfsTooLarge { limit_bytes: u64, file_bytes: u64 },
 
     // Files.
+    #[error("the file is in memory and has a write lease (F_SETLEASE), which copying it would break")]
+    TmpfsWriteLease,
     #[error("the program is in the middle of reading the directory {path}")]
     TmpfsDirectoryHalfRead { path: PathBuf },
     #[error("{path} no longer exists under this path")]

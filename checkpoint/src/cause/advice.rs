@@ -115,6 +115,7 @@ impl Cause {
                 ("tmpfs_too_large", remedy("remove some files there, or give the job a volume for them"))
             }
 
+            Cause::TmpfsWriteLease => ("tmpfs_write_lease", remedy("have the program release the lease")),
             Cause::TmpfsDirectoryHalfRead { .. } => ("tmpfs_directory_half_read", Retry),
             Cause::PathGone { .. } => ("path_gone", reopen()),
             Cause::PathReplaced { .. } => ("path_replaced", reopen()),

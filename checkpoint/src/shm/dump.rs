@@ -1,5 +1,6 @@
 //! The job's file systems in memory at the source.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::{self, Metadata};
 use std::io;
@@ -40,6 +41,7 @@ fn unreadable(own: &OwnTmpfs) -> impl Fn(io::Error) -> Error {
 pub(crate) fn obstacles(init: Pid, processes: &[TrackedProcess]) -> Result<Vec<Blocker>> {
     let (shm, given): (Vec<_>, Vec<_>) = OwnTmpfs::all(init)?.into_iter().partition(OwnTmpfs::is_shm);
     let mut reasons = Vec::new();
+    let leased = LazyCell::new(write_leases);
     for (systems, limit_bytes) in [(shm, SHM_UNMAPPED_BYTES), (given, UNMAPPED_BYTES)] {
         let mut files = HashMap::new();
         for own in &systems {
@@ -47,6 +49,8 @@ pub(crate) fn obstacles(init: Pid, processes: &[TrackedProcess]) -> Result<Vec<B
                 let kind = metadata.file_type();
                 if own.is_shm() && (kind.is_char_device() || kind.is_block_device()) {
                     reasons.push(Blocker::new(INIT, own.place.join(path).to_string_lossy(), Cause::ShmDeviceNode));
+                } else if kind.is_file() && leased.contains(&identity(metadata)) {
+                    reasons.push(Blocker::new(INIT, own.place.join(path).to_string_lossy(), Cause::TmpfsWriteLease));
                 } else if kind.is_file() && !sparse::is_large(metadata) {
                     files.insert(identity(metadata), metadata.blocks() * 512);
                 }
@@ -70,6 +74,19 @@ pub(crate) fn obstacles(init: Pid, processes: &[TrackedProcess]) -> Result<Vec<B
         }
     }
     Ok(reasons)
+}
+
+/// The node's files that have a write lease. Reading one breaks the lease, by a signal that kills a process which doesn't expect it.
+fn write_leases() -> HashSet<Identity> {
+    // "1: LEASE  ACTIVE    WRITE 4711 00:2d:65 0 EOF"
+    let file = |line: &str| {
+        let [_, "LEASE", _, "WRITE", _, file, ..] = line.split_whitespace().collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        let [major, minor, inode] = file.split(':').collect::<Vec<_>>()[..] else { return None };
+        Some(((u32::from_str_radix(major, 16).ok()?, u32::from_str_radix(minor, 16).ok()?), inode.parse().ok()?))
+    };
+    fs::read_to_string("/proc/locks").unwrap_or_default().lines().filter_map(file).collect()
 }
 
 /// Adds each tmpfs that the job was given, and the memory that its small files take.

@@ -160,7 +160,8 @@ held = open('/tmp/to/f')",
 }
 
 fn refusals() -> Outcome {
-    let mut job = start("for name in range(3000): open(f'/tmp/{name}', 'w').close()\nnames = os.scandir('/tmp')")?;
+    let mut job =
+        start("import fcntl\nfor name in range(3000): open(f'/tmp/{name}', 'w').close()\nnames = os.scandir('/tmp')")?;
     let code = |error: Box<dyn std::error::Error>| match error.downcast_ref::<checkpoint::Error>() {
         Some(error) => error.blockers().iter().map(|blocker| blocker.cause.code()).collect(),
         None => error.to_string(),
@@ -170,6 +171,13 @@ fn refusals() -> Outcome {
     expect(&mut job, "next(names).is_file()", "True")?;
     let refused = prepare(&job, &private(), &[]).err().map(code);
     ensure!(refused.as_deref() == Some("tmpfs_directory_half_read"), "{refused:?}");
+    expect(
+        &mut job,
+        "names.close(), fcntl.fcntl(os.open('/tmp/0', os.O_RDWR), fcntl.F_SETLEASE, fcntl.F_WRLCK)",
+        "(None, 0)",
+    )?;
+    let refused = prepare(&job, &private(), &[]).err().map(code);
+    ensure!(refused.as_deref() == Some("tmpfs_write_lease"), "{refused:?}");
     Ok(())
 }
 

@@ -84,8 +84,8 @@ pub fn attributes(fd: BorrowedFd<'_>) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
     let fd = fd.as_raw_fd();
     // SAFETY: the kernel writes at most the buffer's length into it.
     let list = |into: &mut [u8]| counted(unsafe { libc::flistxattr(fd, into.as_mut_ptr().cast(), into.len()) });
-    // SAFETY: the name ends in a zero byte; the kernel writes at most the buffer's length into it.
     read_attributes(list, |name, into| {
+        // SAFETY: the name ends in a zero byte; the kernel writes at most the buffer's length into it.
         counted(unsafe { libc::fgetxattr(fd, name.as_ptr(), into.as_mut_ptr().cast(), into.len()) })
     })
 }
