@@ -39,6 +39,9 @@ pub struct TreeDescriptors {
     /// The sockets that are connected to the node's syslog or journald.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub loggers: Vec<LoggerConnection>,
+    /// The files that the Unix sockets are bound to, by which a target on the same kernel recognizes them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub socket_files: Vec<SocketFileIdentity>,
 }
 
 impl TreeDescriptors {
@@ -706,9 +709,6 @@ pub struct SocketFile {
     pub mode: u32,
     /// Owner and group.
     pub owner: (u32, u32),
-    /// By this a target on the same kernel recognizes the file.
-    #[serde(default)]
-    pub identity: Option<SocketFileIdentity>,
 }
 
 /// Device, inode, and the time of modification in nanoseconds: the first two alone are the same on cloned disks.

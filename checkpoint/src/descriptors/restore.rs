@@ -156,7 +156,7 @@ impl Restorer {
         make::make(self, tapes, objects)?;
         early::fetch_misplaced(self, &uses)?;
         in_flight::finish_sockets(self, externals)?;
-        self.scratches.check()?;
+        self.scratches.check(&self.image.socket_files)?;
         let (watched, removals) = early::settle_watches(self);
         let channels = tables::place(self, removals, &mut uses, tapes, externals)?;
         epolls::fill(self, &channels, &watched, tapes, externals)?;
@@ -177,7 +177,7 @@ impl Restorer {
     /// Names the Unix sockets in the file systems on these devices, which only the target has, so that [`Restorer::finish`] changes nothing there.
     pub(crate) fn name_private_sockets(&mut self, devices: &[u64]) -> Result<()> {
         let mut private = self.scratches.split_off(devices);
-        private.publish()?;
+        private.publish(&self.image.socket_files)?;
         private.keep();
         Ok(())
     }
@@ -229,7 +229,7 @@ impl Restorer {
     /// [`Restorer::finish`], but dropping the result gives the names of the Unix sockets back, unless they are kept.
     pub(crate) fn finish_revocably(&mut self, tapes: &mut dyn Tapes) -> Result<Scratches> {
         let mut scratches = std::mem::take(&mut self.scratches);
-        scratches.publish()?;
+        scratches.publish(&self.image.socket_files)?;
         if let Err(error) = self.watch() {
             tracing::error!(%error, "an inotify of the job doesn't watch what it should");
         }

@@ -103,8 +103,7 @@ fn earlier_release() -> Outcome {
         let mut target = Target::create(&mut next, &source.offer()?)?;
         let memory = source.dump_memory(&mut Wire(&mut target))?;
         let mut image = source.dump_rest(&job.streams, memory)?;
-        let names = image.descriptors.sockets.iter_mut().flat_map(|socket| &mut socket.name);
-        names.flat_map(|name| &mut name.file).for_each(|file| file.identity = None);
+        image.descriptors.socket_files.clear();
         let restored = target.restore(image, &mut |key| job.streams.open(key));
         ensure!(restored.as_ref().map_or_else(|error| !is_own && is_refusal(error), |()| is_own), "{restored:?}");
     }

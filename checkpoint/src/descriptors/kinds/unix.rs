@@ -99,6 +99,12 @@ impl Handler for Unix {
         }
         let queue = dump.queues.remove(&index).unwrap_or_default();
         let image = image(seen, inode, queue, is_cut_off, dump)?;
+        // Accepted sockets, of which there may be thousands, only show the file of their listener.
+        let may_own_file = image.kind == libc::SOCK_DGRAM || !matches!(image.state, UnixState::Connected(_));
+        if may_own_file && image.name.as_ref().is_some_and(|name| name.file.is_some()) {
+            let file = fds::status(sockets::bound_file(seen.file()?.as_fd())?.as_fd())?;
+            dump.image.socket_files.push((file.device, file.inode, file.modified_ns));
+        }
         if let Some(place) = dump.image.sockets.get_mut(socket as usize) {
             *place = image;
         }
@@ -284,12 +290,7 @@ pub(in super::super) fn file(seen: &Seen, view: &View<'_>) -> io::Result<Option<
     let is_it = |there: &fds::Status| (there.device, there.inode) == (status.device, status.inode);
     let found = view.path_to(path.as_bytes(), is_it);
     let Some(path) = found.or_else(|| other_name(path.as_bytes(), &status, view)) else { return Ok(None) };
-    Ok(Some(SocketFile {
-        path: ByteBuf::from(path),
-        mode: status.mode & 0o7777,
-        owner: (status.uid, status.gid),
-        identity: Some((status.device, status.inode, status.modified_ns)),
-    }))
+    Ok(Some(SocketFile { path: ByteBuf::from(path), mode: status.mode & 0o7777, owner: (status.uid, status.gid) }))
 }
 
 /// Another name that a socket's file has in the same directory. Who wants a socket to appear in one step binds it under a name of no

@@ -17,10 +17,11 @@ use super::super::super::namespace;
 
 /// The job's own socket at the source.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Predecessor {
-    File(SocketFileIdentity),
-    /// Earlier releases name only the inode of the socket itself.
-    Socket(u64),
+pub(super) struct Predecessor<'a> {
+    /// The files of all the job's sockets. Earlier releases don't name them.
+    pub files: &'a [SocketFileIdentity],
+    /// The inode of the socket itself.
+    pub socket: u64,
 }
 
 /// What has the name.
@@ -46,7 +47,7 @@ pub(super) struct Claim<'a> {
 
 impl Claim<'_> {
     /// To be called where `/proc/self` is ours.
-    pub fn holder(&self, predecessor: Predecessor) -> io::Result<Holder> {
+    pub fn holder(&self, predecessor: Predecessor<'_>) -> io::Result<Holder> {
         let file = match self.open(self.name) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Holder::Nothing),
             other => other?,
@@ -120,12 +121,12 @@ fn is_bound(file: &OwnedFd) -> io::Result<bool> {
     Ok(refused != Some(libc::ECONNREFUSED))
 }
 
-impl Predecessor {
+impl Predecessor<'_> {
     fn is(self, file: &Status) -> bool {
-        match self {
-            Predecessor::File(identity) => identity == (file.device, file.inode, file.modified_ns),
-            Predecessor::Socket(inode) => file_of_socket(inode) == Some((file.device, file.inode)),
+        if self.files.is_empty() {
+            return file_of_socket(self.socket) == Some((file.device, file.inode));
         }
+        self.files.contains(&(file.device, file.inode, file.modified_ns))
     }
 }
 

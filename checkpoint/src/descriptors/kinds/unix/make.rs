@@ -10,9 +10,8 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
 use sys::fds::{self, sockets};
 use sys::libc;
 
-use super::super::super::image::{SocketFile, Unaccepted, UnixImage, UnixMessage, UnixState};
+use super::super::super::image::{Unaccepted, UnixImage, UnixMessage, UnixState};
 use super::super::sockets::{set_options, shut};
-use super::claim::Predecessor;
 use super::loggers::Reconnected;
 use super::scratch::{Roots, Scratch, Scratches, bind_in_scratch, with_root};
 
@@ -391,9 +390,7 @@ impl Maker<'_> {
             })
         });
         let file = name.file.as_ref().filter(|_| !is_taken);
-        let predecessor =
-            |file: &SocketFile| file.identity.map_or(Predecessor::Socket(self.images[index].inode), Predecessor::File);
-        let file = file.map(|file| (file, predecessor(file)));
+        let file = file.map(|file| (file, self.images[index].inode));
         if let Some(scratch) = bind_in_scratch(&self.roots, fd, &name.address, file)? {
             self.bound.insert(index, self.scratches.len());
             self.scratches.push(scratch);
@@ -485,13 +482,13 @@ mod tests {
     use std::os::unix::ffi::OsStrExt;
     use std::path::Path;
 
-    use super::super::super::super::image::UnixName;
+    use super::super::super::super::image::{SocketFile, UnixName};
     use super::*;
 
     fn listener(directory: &Path, name: &str) -> UnixImage {
         let path = directory.join(name).as_os_str().as_bytes().to_vec();
         let family = u16::try_from(libc::AF_UNIX).expect("it is small").to_ne_bytes();
-        let file = SocketFile { path: path.clone().into(), owner: (0, 0), mode: 0o600, identity: None };
+        let file = SocketFile { path: path.clone().into(), owner: (0, 0), mode: 0o600 };
         UnixImage {
             inode: 0,
             kind: libc::SOCK_STREAM,
@@ -521,7 +518,7 @@ mod tests {
         let mut made = make(&images, &|_| None, Pairs::new(), Reconnected::new()).expect("they are made");
         let scratch = names_in(directory.path());
         assert!(matches!(&scratch[..], [one] if one.starts_with(".migd-")), "{scratch:?}");
-        made.scratches.publish().expect("the names are free");
+        made.scratches.publish(&[]).expect("the names are free");
         made.scratches.keep();
         drop(made);
         assert_eq!(names_in(directory.path()), ["a", "b", "c"]);

@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use sys::fds::{self, sockets};
 use sys::{libc, namespaces, own_thread};
 
-use super::super::super::image::SocketFile;
+use super::super::super::image::{SocketFile, SocketFileIdentity};
 use super::claim::{Claim, Holder, Predecessor};
 use crate::cause::Cause;
 use crate::error::{Error, Result};
@@ -146,7 +146,8 @@ pub(super) struct Scratch {
 struct Place {
     /// Its last component is the name in the scratch directory's parent.
     path: PathBuf,
-    predecessor: Predecessor,
+    /// The inode of the socket at the source.
+    socket: u64,
     /// Where the file goes that has had the name, from the parent.
     displaced: PathBuf,
     /// The inode of the socket's file, from when it has the name until that is final.
@@ -165,20 +166,20 @@ impl Scratch {
             .map_err(|error| Error::system(format!("naming the unix socket {}", place.path.display()), error))
     }
 
-    fn check(&self) -> Result<()> {
+    fn check(&self, files: &[SocketFileIdentity]) -> Result<()> {
         let Some(place) = &self.place else { return Ok(()) };
-        match self.claim(place, |claim| claim.holder(place.predecessor))? {
+        match self.claim(place, |claim| claim.holder(Predecessor { files, socket: place.socket }))? {
             Holder::Other => Err(place.taken()),
             Holder::Nothing | Holder::Obsolete(_) => Ok(()),
         }
     }
 
     /// Puts the socket's file where it belongs.
-    fn publish(&mut self) -> Result<()> {
+    fn publish(&mut self, files: &[SocketFileIdentity]) -> Result<()> {
         let Some(place) = &self.place else { return Ok(()) };
         let taken = self.claim(place, |claim| {
             let own = claim.inode(claim.scratch)?;
-            Ok(claim.take(claim.holder(place.predecessor)?)?.then_some(own))
+            Ok(claim.take(claim.holder(Predecessor { files, socket: place.socket })?)?.then_some(own))
         });
         let own = taken?.ok_or_else(|| place.taken())?;
         self.place.iter_mut().for_each(|place| place.revocable = Some(own));
@@ -214,14 +215,14 @@ pub(crate) struct Scratches {
 }
 
 impl Scratches {
-    /// Fails if another program has the name of a socket.
-    pub fn check(&self) -> Result<()> {
-        self.files.iter().try_for_each(Scratch::check)
+    /// Fails if another program has the name of a socket. `files` are those of the job's sockets at the source.
+    pub fn check(&self, files: &[SocketFileIdentity]) -> Result<()> {
+        self.files.iter().try_for_each(|scratch| scratch.check(files))
     }
 
     /// Puts the sockets' files where they belong. Dropping this before [`Scratches::keep`] undoes it; the directories go then in any case.
-    pub fn publish(&mut self) -> Result<()> {
-        self.files.iter_mut().try_for_each(Scratch::publish)
+    pub fn publish(&mut self, files: &[SocketFileIdentity]) -> Result<()> {
+        self.files.iter_mut().try_for_each(|scratch| scratch.publish(files))
     }
 
     /// Takes out those on these devices.
@@ -250,12 +251,12 @@ pub(super) fn with_root<T: Send>(scratch: &Scratch, work: impl FnOnce() -> io::R
 }
 
 /// Binds a socket. A name that is a path is bound in a scratch directory, which comes back; the file in it gets its place
-/// when there is one for it.
+/// when there is one for it, which comes with the inode of the source's socket.
 pub(super) fn bind_in_scratch(
     roots: &Roots,
     fd: BorrowedFd<'_>,
     address: &[u8],
-    file: Option<(&SocketFile, Predecessor)>,
+    file: Option<(&SocketFile, u64)>,
 ) -> io::Result<Option<Scratch>> {
     let path = match address.get(2..) {
         Some([0, ..]) | None => return sockets::bind(fd, address).map(|()| None),
@@ -278,7 +279,7 @@ pub(super) fn bind_in_scratch(
     passed.iter().try_for_each(|directory| scratch.root.make_room(directory))?;
     with_root(&scratch, || sockets::bind(fd, address))?;
     let node = fds::open_at(Some(scratch.root.parent.as_fd()), scratch.file().as_os_str(), libc::O_PATH, 0)?;
-    let Some((file, predecessor)) = file else {
+    let Some((file, socket)) = file else {
         fds::change_node(node.as_fd(), None, 0o777)?;
         return Ok(Some(scratch));
     };
@@ -288,7 +289,7 @@ pub(super) fn bind_in_scratch(
         return Err(io::Error::other("the file of a unix socket has no name"));
     }
     let displaced = Path::new(&scratch.root.name).join(format!(".migd-displaced-{}", fds::status(node.as_fd())?.inode));
-    scratch.place = Some(Place { path, predecessor, displaced, revocable: None });
+    scratch.place = Some(Place { path, socket, displaced, revocable: None });
     Ok(Some(scratch))
 }
 
