@@ -62,17 +62,11 @@ struct Pending {
     hidden: Vec<PathBuf>,
 }
 
-/// A name on the way from one of [`NODE_SERVICES`] to its file, with both ways to keep it visible in a tmpfs.
-struct ServiceName {
-    /// Preferred: it also shows a file or socket that the service creates again.
-    directory: Pending,
-    file: Option<Pending>,
-}
-
 /// A job's mounts, and all else that is needed of the node's view.
 pub(super) struct Detached {
     pending: Vec<Pending>,
-    services: Vec<ServiceName>,
+    /// Binds that would keep [`NODE_SERVICES`] visible in a tmpfs.
+    services: Vec<Pending>,
     /// The node's directories at and above the targets.
     covered: HashMap<PathBuf, Access>,
     /// Device and root of each tmpfs that is attached.
@@ -86,7 +80,11 @@ impl Detached {
         let pending = mounts.iter().map(open).collect::<Result<_, _>>()?;
         let has_tmpfs = mounts.iter().any(|mount| mount.source == MountSource::Tmpfs);
         let names = NODE_SERVICES.iter().filter(|_| has_tmpfs).flat_map(|path| link_chain(Path::new(path)));
-        let services = names.filter_map(|name| ServiceName::open(&name, hidden)).collect();
+        let names: Vec<PathBuf> = names.collect();
+        // Directories first: they also show the service's other sockets, and a file or socket that it creates again.
+        let shown = names.iter().filter_map(|name| name.parent()).chain(names.iter().map(PathBuf::as_path));
+        let services =
+            shown.filter_map(|path| Pending::open(Mount::bind(path, path).read_only(), hidden).ok()).collect();
         let directories = mounts.iter().flat_map(|mount| mount.target.ancestors()).map(resolve);
         let covered = directories.filter_map(|path| Access::of(&path).map(|access| (path, access))).collect();
         Ok(Detached { pending, services, covered, tmpfs: Vec::new() })
@@ -116,7 +114,7 @@ impl Detached {
             attached.push((place, next.mount.source));
         }
         for service in std::mem::take(&mut self.services) {
-            self.keep_visible(&service).map_err(during(&describe(&service.directory.mount)))?;
+            self.keep_visible(&service).map_err(during(&describe(&service.mount)))?;
         }
         for (_, root) in &self.tmpfs {
             let top = PathBuf::from(format!("/proc/self/fd/{}", root.as_raw_fd()));
@@ -184,19 +182,12 @@ impl Detached {
         Ok(())
     }
 
-    /// Binds a service's file into the tmpfs that covers it, if one does.
-    fn keep_visible(&mut self, service: &ServiceName) -> io::Result<()> {
-        for pending in std::iter::once(&service.directory).chain(&service.file) {
-            let place = resolve(&pending.mount.target);
-            if place.symlink_metadata().is_ok() {
-                continue;
-            }
-            let around = place.ancestors().find_map(|path| fs::metadata(path).ok());
-            if around.is_some_and(|around| self.tmpfs.iter().any(|(device, _)| *device == around.dev())) {
-                return self.attach_one(pending, &place);
-            }
-        }
-        Ok(())
+    /// Binds a service's directory or file into the tmpfs that covers it, if one does.
+    fn keep_visible(&mut self, service: &Pending) -> io::Result<()> {
+        let place = resolve(&service.mount.target);
+        let around = place.ancestors().find_map(|path| fs::metadata(path).ok());
+        let is_in_tmpfs = around.is_some_and(|around| self.tmpfs.iter().any(|(device, _)| *device == around.dev()));
+        if is_in_tmpfs && place.symlink_metadata().is_err() { self.attach_one(service, &place) } else { Ok(()) }
     }
 }
 
@@ -224,14 +215,6 @@ impl Pending {
         };
         let is_directory = fds::status(tree.as_fd())?.file_type() == libc::S_IFDIR;
         Ok(Pending { mount, tree, is_directory, hidden: hidden_inside })
-    }
-}
-
-impl ServiceName {
-    /// `None` if the node hasn't even its directory.
-    fn open(name: &Path, hidden: &[PathBuf]) -> Option<ServiceName> {
-        let same_place = |path: &Path| Pending::open(Mount::bind(path, path).read_only(), hidden).ok();
-        Some(ServiceName { directory: same_place(name.parent()?)?, file: same_place(name) })
     }
 }
 

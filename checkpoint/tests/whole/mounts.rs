@@ -95,8 +95,10 @@ fn services() -> Outcome {
          ln -s systemd/resolve/stub.conf /run/resolv.conf; rm /etc/resolv.conf; ln -s ../run/resolv.conf /etc/resolv.conf
          ln -s /run/systemd/journal/dev-log /dev/log",
     )?;
+    drop(UnixDatagram::bind("/run/systemd/journal/dev-log")?);
     let mut sandbox = Sandbox::create_with_mounts(SandboxSpec::default(), &[Mount::tmpfs("/run")])?;
-    // The logger starts after the job.
+    // The logger restarts after the job has started.
+    fs::remove_file("/run/systemd/journal/dev-log")?;
     let logger = UnixDatagram::bind("/run/systemd/journal/dev-log")?;
     let script = "cat /etc/resolv.conf; test -e /run/pid || python3 -Sc 'import syslog; syslog.syslog(\"hello\")'";
     let (launch, output) = command(&["sh", "-c", script])?;
