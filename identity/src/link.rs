@@ -320,6 +320,8 @@ impl<S: Read + Write> Encrypted<S> {
         if self.start == self.end {
             // Both sides would wait for ever if neither read before it has written.
             match self.send() {
+                // What the other side sent before it closed can still be read, and may say why it did.
+                Err(error) if matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) => {}
                 Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(error),
                 _ => {}
             }

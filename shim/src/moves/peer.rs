@@ -2,6 +2,7 @@
 
 use std::io::{self, IoSlice, Read, Write};
 use std::net::TcpStream;
+use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use handoff::frame::{HEADER_LEN, MAX_CHUNK, MAX_PAYLOAD};
@@ -20,6 +21,10 @@ const GROW_BYTES: usize = 1 << 20;
 const SOCKET_BYTES: usize = 4 << 20;
 /// Shortest timeout of a read: zero would mean forever.
 const SHORTEST: Duration = Duration::from_millis(1);
+/// How long each read waits on a broken connection.
+const BROKEN_READ_TIMEOUT: Duration = Duration::from_millis(20);
+/// How long the last frame may take to be acknowledged. It allows for a few retransmissions.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A frame received.
 #[derive(Debug)]
@@ -215,7 +220,8 @@ impl Peer {
             std::thread::sleep(self.deadline.saturating_duration_since(Instant::now()));
             return Arrival::Timeout(self.timer);
         }
-        match self.receive(self.deadline) {
+        let deadline = self.deadline;
+        match self.receive(|| deadline.saturating_duration_since(Instant::now())) {
             Ok(Some(frame)) => {
                 // The timer bounds the time without progress.
                 self.deadline = Instant::now() + self.limits.duration(self.timer);
@@ -229,9 +235,27 @@ impl Peer {
         }
     }
 
-    /// A frame that has arrived already or arrives at once, such as the reason for a broken connection.
+    /// The frame with which the other side has ended the migration, if it has arrived: the reason for a broken connection. Frames
+    /// before it are dropped.
     pub fn last_words(&mut self) -> Option<Frame> {
-        self.receive(Instant::now() + Duration::from_millis(20)).ok().flatten()
+        let is_final = |frame: &Frame| {
+            matches!(frame.message(), Ok(Message::Abort(_) | Message::Refuse(_) | Message::Committed(_)))
+        };
+        std::iter::from_fn(|| self.receive(|| BROKEN_READ_TIMEOUT).ok().flatten()).find(is_final)
+    }
+
+    /// Closes the connection once the other node has acknowledged all that was sent.
+    ///
+    /// Closing a socket with unread data resets the connection and discards the send queue, which may still hold the reason for an
+    /// abort. The reset itself is wanted: it stops a source in the middle of sending.
+    pub fn close(self) {
+        let (socket, start) = (self.link.get_ref().as_fd(), Instant::now());
+        while sys::fds::sockets::memory_unread(socket).is_ok_and(|unacknowledged| unacknowledged > 0)
+            && sys::fds::readiness(socket, 0).is_ok_and(|failures| failures == 0)
+            && start.elapsed() < DELIVERY_TIMEOUT
+        {
+            std::thread::sleep(SHORTEST);
+        }
     }
 
     /// Reuses a frame's buffer for the next frame.
@@ -246,8 +270,8 @@ impl Peer {
         matches!(self.link, Link::Encrypted(_))
     }
 
-    /// `None` when the deadline passed; a frame received in part stays for the next call.
-    fn receive(&mut self, deadline: Instant) -> io::Result<Option<Frame>> {
+    /// `None` when no time is left, or a read has waited for all of it; a frame received in part stays for the next call.
+    fn receive(&mut self, time_left: impl Fn() -> Duration) -> io::Result<Option<Frame>> {
         loop {
             let header = match self.incoming.get(..self.received).and_then(|bytes| bytes.first_chunk::<HEADER_LEN>()) {
                 Some(header) => Some(Header::decode(header).map_err(|error| invalid(&error))?),
@@ -266,7 +290,7 @@ impl Peer {
             if self.incoming.len() < upto {
                 self.incoming.resize(upto, 0);
             }
-            let left = deadline.saturating_duration_since(Instant::now());
+            let left = time_left();
             if left.is_zero() {
                 return Ok(None);
             }
@@ -326,4 +350,40 @@ fn write_all_vectored(stream: &mut impl Write, head: &[u8], body: &[u8]) -> io::
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use handoff::message::Round;
+    use identity::LinkKey;
+
+    use super::*;
+
+    fn connect(key: Option<&LinkKey>) -> (Peer, Peer) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let source = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let peer = |link| Peer::new(link, Limits::default()).unwrap();
+        (peer(Link::client(source, key)), peer(Link::server(listener.accept().unwrap().0, key)))
+    }
+
+    #[test]
+    fn the_reason_reaches_a_source_that_is_still_sending() {
+        let key: LinkKey = serde_json::from_value(serde_json::json!(vec![7; 32])).unwrap();
+        for key in [None, Some(&key)] {
+            let (mut source, mut target) = connect(key);
+            let aborting = std::thread::spawn(move || {
+                assert!(matches!(target.next(), Arrival::Frame(_)));
+                target.send(&Message::RoundAck(Round { number: 1 })).unwrap();
+                target.send(&Message::abort("the disk is full")).unwrap();
+                target.flush().unwrap();
+                target.close();
+            });
+            while source.send_pages(2, 0, &vec![1; 1 << 20]).is_ok() {}
+            aborting.join().unwrap();
+            let frame = source.last_words().expect("the reason");
+            assert!(matches!(frame.message(), Ok(Message::Abort(abort)) if abort.reason == "the disk is full"));
+        }
+    }
 }

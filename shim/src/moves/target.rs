@@ -130,11 +130,18 @@ fn take(
 ) -> anyhow::Result<Job> {
     tracing::info!(from = source.name, "receiving the job");
     let peer = Peer::new(stream.server(), Limits::default())?;
-    let output = OutputCopy::new(Log::create(&shared.paths.output(), 0)?);
-    let phase =
-        Phase::Greeting(Greeting { output, line: line.map(HomeConnection::over), back, greeted: Instant::now() });
+    // From here on every failure goes through the machine, which tells the source.
+    let (phase, event) = match Log::create(&shared.paths.output(), 0) {
+        Ok(log) => {
+            let (output, line) = (OutputCopy::new(log), line.map(HomeConnection::over));
+            (Phase::Greeting(Greeting { output, line, back, greeted: Instant::now() }), Event::Start)
+        }
+        Err(error) => {
+            (Phase::Discarded, Event::Failed(format!("can't create {}: {error}", shared.paths.output().display())))
+        }
+    };
     let machine = Target::new(&shared.file.node.name);
-    Driver { shared: Arc::clone(shared), machine, peer, phase }.run()
+    Driver { shared: Arc::clone(shared), machine, peer, phase }.run(event)
 }
 
 /// See [`Phase::Greeting`].
@@ -399,14 +406,15 @@ struct Driver<'a> {
 }
 
 impl Driver<'_> {
-    fn run(mut self) -> anyhow::Result<Job> {
-        let actions = self.machine.handle_event(Event::Start);
+    fn run(mut self, first: Event<'_>) -> anyhow::Result<Job> {
+        let actions = self.machine.handle_event(first);
         self.perform_all(actions, None);
         loop {
             match self.phase {
                 Phase::Running(running) => return Ok(running.into_job(self.shared)),
                 Phase::Over { reason } => {
                     tracing::warn!(reason, "the job does not move here");
+                    self.peer.close();
                     let message = format!("job {} did not move here: {reason}", self.shared.file.spec.name);
                     return Err(ApiError::new(ErrorKind::Unavailable, message).into());
                 }
