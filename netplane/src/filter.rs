@@ -116,6 +116,7 @@ fn options(program: &mut Assembler, socket_level: &[i32]) {
     });
     program.if_argument(1, u32::MAX, &[libc::SOL_SOCKET], |program| {
         program.if_argument(2, u32::MAX, socket_level, |program| program.finish(Action::Notify));
+        program.if_argument(2, u32::MAX, &abi::RECORDED, |program| program.finish(Action::Notify));
     });
     program.finish(Action::Allow);
 }
@@ -216,7 +217,8 @@ mod tests {
         assert_eq!(get(libc::SOL_SOCKET, libc::SO_ERROR), NOTIFY);
         assert_eq!(get(libc::SOL_SOCKET, libc::SO_RCVTIMEO), ALLOW);
         assert_eq!(set(libc::SOL_SOCKET, libc::SO_RCVTIMEO), NOTIFY);
-        assert_eq!(set(libc::SOL_SOCKET, libc::SO_PASSCRED), ALLOW);
+        assert_eq!(set(libc::SOL_SOCKET, libc::SO_MARK), NOTIFY);
+        assert_eq!(set(libc::SOL_SOCKET, libc::SO_ATTACH_FILTER), ALLOW);
         assert_eq!(set(libc::SOL_NETLINK, 1), ALLOW);
     }
 

@@ -1,7 +1,12 @@
 //! Numbers of the Linux socket interface that the filter and the bridge share.
 
-/// `SO_*` names whose setting the bridge must know of. The rest acts on the program's end itself, which is a real socket.
-pub(crate) const SET_NOTIFIED: [i32; 16] = [
+/// `SO_*` names whose setting the bridge must know of, besides [`RECORDED`]. The rest acts on the program's end itself, which is a real
+/// socket.
+pub(crate) const SET_NOTIFIED: [i32; 21] = [
+    SO_BINDTOIFINDEX,
+    SO_BUF_LOCK,
+    SO_ZEROCOPY,
+    SO_RESERVE_MEM,
     libc::SO_LINGER,
     libc::SO_KEEPALIVE,
     libc::SO_REUSEADDR,
@@ -19,10 +24,11 @@ pub(crate) const SET_NOTIFIED: [i32; 16] = [
     SO_RCVTIMEO_NEW,
     SO_SNDTIMEO_NEW,
     libc::SO_PRIORITY,
+    libc::SO_PEEK_OFF,
 ];
 
-/// `SO_*` names that a Unix socket would answer differently.
-pub(crate) const GET_NOTIFIED: [i32; 13] = [
+/// `SO_*` names that a Unix socket would answer differently, besides [`RECORDED`].
+pub(crate) const GET_NOTIFIED: [i32; 19] = [
     libc::SO_ERROR,
     libc::SO_DOMAIN,
     libc::SO_PROTOCOL,
@@ -36,7 +42,74 @@ pub(crate) const GET_NOTIFIED: [i32; 13] = [
     libc::SO_BINDTODEVICE,
     libc::SO_OOBINLINE,
     libc::SO_PEERCRED,
+    libc::SO_PEERNAME,
+    libc::SO_PEERSEC,
+    SO_PEERGROUPS,
+    SO_PEERPIDFD,
+    SO_BINDTOIFINDEX,
+    SO_BUF_LOCK,
 ];
+
+/// `SO_*` names that the bridge only records: see [`super::recorded`]. No value of these contains a pointer or a descriptor.
+pub(crate) const RECORDED: [i32; 29] = [
+    libc::SO_DEBUG,
+    libc::SO_DONTROUTE,
+    libc::SO_BROADCAST,
+    libc::SO_NO_CHECK,
+    libc::SO_PASSCRED,
+    libc::SO_PASSSEC,
+    libc::SO_MARK,
+    libc::SO_RXQ_OVFL,
+    libc::SO_WIFI_STATUS,
+    libc::SO_NOFCS,
+    libc::SO_LOCK_FILTER,
+    libc::SO_SELECT_ERR_QUEUE,
+    libc::SO_BUSY_POLL,
+    libc::SO_MAX_PACING_RATE,
+    libc::SO_INCOMING_CPU,
+    libc::SO_TXTIME,
+    libc::SO_TIMESTAMP,
+    libc::SO_TIMESTAMPNS,
+    libc::SO_TIMESTAMPING,
+    SO_TIMESTAMP_NEW,
+    SO_TIMESTAMPNS_NEW,
+    SO_TIMESTAMPING_NEW,
+    SO_PREFER_BUSY_POLL,
+    SO_BUSY_POLL_BUDGET,
+    SO_TXREHASH,
+    SO_RCVMARK,
+    SO_PASSPIDFD,
+    SO_RCVPRIORITY,
+    SO_PASSRIGHTS,
+];
+
+/// The options for timestamps, which depend on each other.
+pub(crate) const TIMESTAMPS: [i32; 6] = [
+    libc::SO_TIMESTAMP,
+    libc::SO_TIMESTAMPNS,
+    libc::SO_TIMESTAMPING,
+    SO_TIMESTAMP_NEW,
+    SO_TIMESTAMPNS_NEW,
+    SO_TIMESTAMPING_NEW,
+];
+
+// asm-generic/socket.h
+pub(crate) const SO_PEERGROUPS: i32 = 59;
+pub(crate) const SO_ZEROCOPY: i32 = 60;
+pub(crate) const SO_BINDTOIFINDEX: i32 = 62;
+pub(crate) const SO_TIMESTAMP_NEW: i32 = 63;
+pub(crate) const SO_TIMESTAMPNS_NEW: i32 = 64;
+pub(crate) const SO_TIMESTAMPING_NEW: i32 = 65;
+pub(crate) const SO_PREFER_BUSY_POLL: i32 = 69;
+pub(crate) const SO_BUSY_POLL_BUDGET: i32 = 70;
+pub(crate) const SO_BUF_LOCK: i32 = 72;
+pub(crate) const SO_RESERVE_MEM: i32 = 73;
+pub(crate) const SO_TXREHASH: i32 = 74;
+pub(crate) const SO_RCVMARK: i32 = 75;
+pub(crate) const SO_PASSPIDFD: i32 = 76;
+pub(crate) const SO_PEERPIDFD: i32 = 77;
+pub(crate) const SO_RCVPRIORITY: i32 = 82;
+pub(crate) const SO_PASSRIGHTS: i32 = 83;
 
 /// `ioctl` requests that a Unix socket would answer differently. Those about interfaces are answered by the kernel, for
 /// the namespace that the socket was made in, which is the job's.

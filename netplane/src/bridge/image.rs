@@ -208,13 +208,17 @@ impl Bridge {
         };
         let mut unread = Waiting::default();
         let mut error_pending = false;
+        let mut peek_offset = socket.options.peek_offset;
         if waits {
             let program_end = match self.seen(key) {
                 Some(end) => Some(end),
                 None => places.get(self, inode).and_then(|place| self.duplicate_checked(place, inode)),
             };
             let program_end = program_end.ok_or(NetError::Unreachable { key, inode })?;
-            unread = peek(program_end.as_fd())?;
+            unread = match &mut peek_offset {
+                Some(offset) => peek_from_start(program_end.as_fd(), offset)?,
+                None => peek(program_end.as_fd())?,
+            };
             error_pending = unix::has_error(program_end.as_fd());
         }
         let Some(socket) = self.sockets.get(&key) else {
@@ -232,6 +236,7 @@ impl Bridge {
             _ => Waiting::default(),
         };
         let mut image = socket_image(key, socket, error_pending, unread, written);
+        image.options.peek_offset = peek_offset;
         if left {
             let refused = matches!(socket.phase, Phase::Gone { ended: Ended::Failed, .. });
             image.error = image.error.or(Some(if refused { libc::ECONNREFUSED } else { libc::ECONNRESET }));
@@ -553,6 +558,16 @@ fn peek(end: BorrowedFd<'_>) -> Result<Waiting, NetError> {
     }
     let mark = unix::peek_across_mark(end, &mut bytes).map_err(failed())?;
     Ok(Waiting { bytes, mark })
+}
+
+/// [`peek`] for an end with SO_PEEK_OFF, which stays as it is and is stored in `offset`.
+fn peek_from_start(end: BorrowedFd<'_>, offset: &mut i32) -> Result<Waiting, NetError> {
+    let failed = || NetError::io("access the peek offset of a socket");
+    *offset = sockets::int_option(end, libc::SOL_SOCKET, libc::SO_PEEK_OFF).map_err(failed())?;
+    sockets::set_int_option(end, libc::SOL_SOCKET, libc::SO_PEEK_OFF, -1).map_err(failed())?;
+    let waiting = peek(end);
+    sockets::set_int_option(end, libc::SOL_SOCKET, libc::SO_PEEK_OFF, *offset).map_err(failed())?;
+    waiting
 }
 
 /// Writes all bytes into an end, whose buffer is enlarged meanwhile if necessary.

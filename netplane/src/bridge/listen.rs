@@ -15,7 +15,7 @@ use sys::unix::{self, Receive, Timeout};
 use super::connect::fill_up;
 use super::native::CALL_OTHERS;
 use super::notify::{Reply, int, refusal, shortage};
-use super::socket::{Connected, End, Ended, Listening, Phase, Socket, Waiter};
+use super::socket::{BridgeOptions, Connected, End, Ended, Listening, Phase, Socket, Waiter};
 use super::{Bridge, errno};
 use api::sockets::SocketKey;
 
@@ -358,7 +358,8 @@ impl Bridge {
         let connected = Connected { reported: true, end_passed: false, finished: false };
         let phase = Phase::Connected { id: connection, end: End::new(ours), connected };
         let mut socket = Socket::new(parent.family, inode, phase);
-        socket.options = parent.options.clone();
+        // Linux resets SO_PRIORITY in an accepted socket.
+        socket.options = BridgeOptions { priority: None, ..parent.options.clone() };
         socket.options.apply(theirs.as_fd());
         self.size_pair(&socket, theirs.as_fd());
         if call.args[1] != 0 {

@@ -7,6 +7,7 @@
 //!
 //! * `notify`: receives calls, finds their sockets, and answers.
 //! * `listen`, `connect`, `options`: the calls by subject; `sockaddr`, `info` and `abi`: their data in a program's memory.
+//! * `socket_level`: options of `SOL_SOCKET`; `recorded`: those among them that have no effect.
 //! * `native`: what a program has before it connects or accepts; `pending`: errors that wait there; `closes`: which are closed.
 //! * `peek`: calls that look at more than has come.
 //! * `stream`: bytes, ends of file and resets between pair and stack.
@@ -26,8 +27,10 @@ mod options;
 mod peek;
 mod pending;
 mod processes;
+mod recorded;
 mod sockaddr;
 mod socket;
+mod socket_level;
 mod stream;
 
 use std::collections::{BTreeSet, HashSet, VecDeque};

@@ -1,36 +1,25 @@
 //! getsockopt(2) and setsockopt(2), as Linux answers them for TCP.
 //!
-//! Options of TCP and IP live in the stack. A few of the socket level live here ([`BridgeOptions`]). Some act on the
-//! program's end itself, which is a real socket: for these the kernel runs the call, and the bridge remembers them for
-//! the image. Options that can have no effect here but that Linux accepts are remembered, so that what was set is what
-//! is read. The rest gets ENOPROTOOPT, as from a kernel that was built without them.
+//! Options of TCP and IP live in the stack; for the socket level see [`super::socket_level`]. Options that can have no effect here but
+//! that Linux accepts are remembered, so that what was set is what is read. The rest gets ENOPROTOOPT, as from a kernel that was built
+//! without them.
 
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use netstack::{Congestion, TcpOption, TcpOptions};
-use sys::fds::sockets;
+
 use sys::seccomp::Notification;
-use sys::unix::{self, Timeout};
 
 use super::notify::{Reply, int};
 use super::sockaddr::Family;
-use super::socket::{BridgeOptions, Ended, Phase, Socket};
-use super::{Bridge, PAIR_BUFFER, abi, errno, info};
+use super::socket::{Phase, Socket};
+use super::socket_level::{Value, text};
+use super::{Bridge, info};
 use api::sockets::SocketKey;
 
 /// `TCP_CA_NAME_MAX`
 const CONGESTION_NAME_MAX: usize = 16;
-/// `IFNAMSIZ`
-const DEVICE_NAME_MAX: usize = 16;
-/// `net.core.wmem_max` and `rmem_max` as Linux ships them, for a system that doesn't show them.
-const BUFFER_MAX_DEFAULT: i32 = 212_992;
-/// `SOCK_MIN_SNDBUF` and `SOCK_MIN_RCVBUF`, halved, as a program would pass them.
-const SEND_BUFFER_MIN: i32 = 2304;
-const RECEIVE_BUFFER_MIN: i32 = 1152;
-/// Defaults of `net.ipv4.tcp_wmem` and `tcp_rmem`, which a fresh socket shows.
-const SEND_BUFFER_DEFAULT: i32 = 16_384;
-const RECEIVE_BUFFER_DEFAULT: i32 = 131_072;
 /// `MAX_TCP_KEEPIDLE` and `MAX_TCP_KEEPINTVL` in seconds, `MAX_TCP_KEEPCNT`, `MAX_TCP_SYNCNT`.
 const KEEP_SECONDS_MAX: i32 = 32_767;
 const KEEP_COUNT_MAX: i32 = 127;
@@ -38,7 +27,7 @@ const KEEP_COUNT_MAX: i32 = 127;
 const IPV6_AUTOFLOWLABEL: i32 = 70;
 
 /// Options with no effect here that Linux accepts, by level and name; all are ints.
-const INERT: [(i32, i32); 28] = [
+const INERT: [(i32, i32); 27] = [
     (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER),
     (libc::IPPROTO_IP, libc::IP_RECVERR),
     (libc::IPPROTO_IP, libc::IP_PKTINFO),
@@ -66,7 +55,6 @@ const INERT: [(i32, i32); 28] = [
     (libc::IPPROTO_TCP, 37), // TCP_TX_DELAY
     (libc::IPPROTO_IP, libc::IP_MULTICAST_TTL),
     (libc::IPPROTO_IP, libc::IP_MULTICAST_LOOP),
-    (libc::SOL_SOCKET, libc::SO_OOBINLINE),
 ];
 
 /// Linux's value of an inert option that was not set.
@@ -91,12 +79,6 @@ fn accepts(level: i32, name: i32, value: i32) -> bool {
         (libc::IPPROTO_IP, libc::IP_MULTICAST_TTL) => false,
         _ => true,
     }
-}
-
-/// What getsockopt hands back.
-enum Value {
-    Int(i32),
-    Bytes(Vec<u8>),
 }
 
 impl Bridge {
@@ -168,97 +150,6 @@ impl Bridge {
         }
     }
 
-    fn set_socket_level(
-        &mut self,
-        call: &Notification,
-        key: SocketKey,
-        end: &OwnedFd,
-        name: i32,
-        length: usize,
-    ) -> Result<Reply, i32> {
-        let done = Ok(Reply::Done(Ok(0)));
-        match name {
-            libc::SO_LINGER => {
-                if length < 8 {
-                    return Err(libc::EINVAL);
-                }
-                let bytes = self.read_bytes(call, call.args[3], 8)?;
-                let on = i32::from_ne_bytes(bytes[..4].try_into().expect("four bytes")) != 0;
-                let seconds = u32::from_ne_bytes(bytes[4..].try_into().expect("four bytes"));
-                let options = &mut self.sockets.get_mut(&key).ok_or(libc::EBADF)?.options;
-                options.linger = on.then_some(seconds);
-                options.linger_off_seconds = seconds;
-                return done;
-            }
-            libc::SO_BINDTODEVICE => {
-                let device = text(&self.read_bytes(call, call.args[3], length.min(DEVICE_NAME_MAX))?);
-                if !["", "lo", "eth0"].contains(&device.as_str()) {
-                    return Err(libc::ENODEV);
-                }
-                self.sockets.get_mut(&key).ok_or(libc::EBADF)?.options.device = device;
-                return done;
-            }
-            libc::SO_RCVTIMEO | libc::SO_SNDTIMEO | abi::SO_RCVTIMEO_NEW | abi::SO_SNDTIMEO_NEW => {
-                if length < 16 {
-                    return Ok(Reply::Proceed);
-                }
-                let timeout = duration(&self.read_bytes(call, call.args[3], 16)?);
-                let options = &mut self.sockets.get_mut(&key).ok_or(libc::EBADF)?.options;
-                if matches!(name, libc::SO_RCVTIMEO | abi::SO_RCVTIMEO_NEW) {
-                    options.receive_timeout = timeout;
-                } else {
-                    options.send_timeout = timeout;
-                }
-                return Ok(Reply::Proceed);
-            }
-            _ => {}
-        }
-        if length < 4 {
-            return Err(libc::EINVAL);
-        }
-        let value = self.read_int(call, call.args[3])?;
-        let on = value != 0;
-        let socket = self.sockets.get_mut(&key).ok_or(libc::EBADF)?;
-        let option = match name {
-            libc::SO_RCVLOWAT => {
-                socket.options.receive_low_water = Some(value);
-                return Ok(Reply::Proceed);
-            }
-            libc::SO_PRIORITY => {
-                socket.options.priority = Some(value);
-                return Ok(Reply::Proceed);
-            }
-            libc::SO_OOBINLINE => {
-                // The kernel applies the option to the program's end, which has the urgent mark; the stack passes the
-                // byte on as urgent either way.
-                socket.options.inert.insert((libc::SOL_SOCKET, name), i32::from(on));
-                return Ok(Reply::Proceed);
-            }
-            libc::SO_KEEPALIVE => TcpOption::KeepAlive(on),
-            libc::SO_REUSEADDR => TcpOption::ReuseAddress(on),
-            libc::SO_REUSEPORT => TcpOption::ReusePort(on),
-            libc::SO_SNDBUF | libc::SO_SNDBUFFORCE => {
-                let bytes = clamp(value, SEND_BUFFER_MIN, buffer_max("wmem_max"));
-                // The pair is part of the buffer, so a small one must keep the pair small as well. While a connection is being made
-                // the pair is kept unwritable on purpose.
-                if !matches!(socket.phase, Phase::Connecting { .. } | Phase::Listening { .. }) {
-                    drop(unix::set_send_buffer(end.as_fd(), bytes.min(PAIR_BUFFER / 2)));
-                }
-                TcpOption::SendBuffer(bytes)
-            }
-            libc::SO_RCVBUF | libc::SO_RCVBUFFORCE => {
-                let bytes = clamp(value, RECEIVE_BUFFER_MIN, buffer_max("rmem_max"));
-                if let Some(end) = socket.end() {
-                    drop(unix::set_send_buffer(end.fd.as_fd(), bytes.min(PAIR_BUFFER / 2)));
-                }
-                TcpOption::ReceiveBuffer(bytes)
-            }
-            _ => return Ok(Reply::Proceed),
-        };
-        self.set_stack_option(key, option)?;
-        done
-    }
-
     pub(super) fn call_getsockopt(&mut self, call: &Notification, key: SocketKey, end: &OwnedFd) -> Reply {
         let result = self.option_value(call, key, end).and_then(|value| {
             let bytes = match value {
@@ -277,8 +168,8 @@ impl Bridge {
         if level == libc::IPPROTO_IPV6 && socket.family == Family::V4 {
             return Err(libc::EOPNOTSUPP);
         }
-        if (level, name) == (libc::SOL_SOCKET, libc::SO_ERROR) {
-            return Ok(Value::Int(self.pending_error(key, end)));
+        if level == libc::SOL_SOCKET {
+            return self.get_socket_level(call, key, end, name);
         }
         let needs_info = [
             (libc::IPPROTO_TCP, libc::TCP_INFO),
@@ -299,7 +190,6 @@ impl Bridge {
             None => socket.kept.as_deref().unwrap_or(&defaults),
         };
         let value = match level {
-            libc::SOL_SOCKET => socket_level_value(socket, options, name),
             libc::IPPROTO_TCP => {
                 let mss = socket.id().map_or(0, |id| self.stack.tcp_info(self.now, id).snd_mss);
                 tcp_value(options, name, mss)
@@ -344,107 +234,6 @@ impl Bridge {
             pmtu => Ok(i32::try_from(pmtu).unwrap_or(i32::MAX)),
         }
     }
-
-    /// Forgets the error of a broken connection once a read has failed with it: it is then no longer pending at the
-    /// program's end of the pair.
-    pub(super) fn settle_error(&mut self, key: SocketKey, end: &OwnedFd) {
-        let Some(socket) = self.sockets.get_mut(&key) else { return };
-        let is_broken = matches!(socket.phase, Phase::Gone { ended: Ended::Broken | Ended::Failed, .. });
-        // EPIPE is never pending there: see `break_pair`.
-        if is_broken && socket.error != Some(libc::EPIPE) && !unix::has_error(end.as_fd()) {
-            socket.error = None;
-        }
-    }
-
-    /// SO_ERROR, which returns an error once.
-    fn pending_error(&mut self, key: SocketKey, end: &OwnedFd) -> i32 {
-        self.settle_error(key, end);
-        // This clears the kernel's own error of a broken pair as well, whatever it is.
-        let native = sockets::int_option(end.as_fd(), libc::SOL_SOCKET, libc::SO_ERROR).unwrap_or(0);
-        let Some(socket) = self.sockets.get_mut(&key) else {
-            return native;
-        };
-        if let Some(number) = socket.error.take() {
-            return number;
-        }
-        match socket.id() {
-            // The stack's error follows the received bytes through the pair; SO_ERROR already returns it now.
-            Some(id) => self.stack.status(id).error.map_or(native, errno),
-            None => native,
-        }
-    }
-}
-
-impl BridgeOptions {
-    /// Whether [`BridgeOptions::apply`] has nothing to do.
-    pub(super) fn is_in_bridge_only(&self) -> bool {
-        let BridgeOptions {
-            linger: _,
-            linger_off_seconds: _,
-            receive_timeout,
-            send_timeout,
-            receive_low_water,
-            priority,
-            device: _,
-            inert,
-        } = self;
-        let in_line = inert.contains_key(&(libc::SOL_SOCKET, libc::SO_OOBINLINE));
-        !in_line
-            && receive_timeout.is_none()
-            && send_timeout.is_none()
-            && receive_low_water.is_none()
-            && priority.is_none()
-    }
-
-    /// Sets the options that act on the program's end itself.
-    pub(super) fn apply(&self, end: BorrowedFd<'_>) {
-        if let Some(on) = self.inert.get(&(libc::SOL_SOCKET, libc::SO_OOBINLINE)) {
-            drop(sockets::set_int_option(end, libc::SOL_SOCKET, libc::SO_OOBINLINE, *on));
-        }
-        if self.receive_timeout.is_some() {
-            drop(unix::set_timeout(end, Timeout::Receive, self.receive_timeout));
-        }
-        if self.send_timeout.is_some() {
-            drop(unix::set_timeout(end, Timeout::Send, self.send_timeout));
-        }
-        if let Some(bytes) = self.receive_low_water {
-            drop(sockets::set_int_option(end, libc::SOL_SOCKET, libc::SO_RCVLOWAT, bytes));
-        }
-        if let Some(priority) = self.priority {
-            drop(sockets::set_int_option(end, libc::SOL_SOCKET, libc::SO_PRIORITY, priority));
-        }
-    }
-}
-
-fn socket_level_value(socket: &Socket, options: &TcpOptions, name: i32) -> Option<Value> {
-    let doubled = |set: Option<usize>, default: i32| {
-        set.map_or(default, |bytes| i32::try_from(bytes.saturating_mul(2)).unwrap_or(i32::MAX))
-    };
-    Some(match name {
-        libc::SO_DOMAIN => Value::Int(socket.family.number()),
-        libc::SO_PROTOCOL => Value::Int(libc::IPPROTO_TCP),
-        libc::SO_ACCEPTCONN => Value::Int(i32::from(matches!(socket.phase, Phase::Listening { .. }))),
-        libc::SO_LINGER => {
-            let on = i32::from(socket.options.linger.is_some());
-            let seconds = socket.options.linger_off_seconds;
-            Value::Bytes([on.to_ne_bytes(), seconds.to_ne_bytes()].concat())
-        }
-        libc::SO_KEEPALIVE => Value::Int(i32::from(options.keepalive)),
-        libc::SO_REUSEADDR => Value::Int(i32::from(options.reuse_address)),
-        libc::SO_REUSEPORT => Value::Int(i32::from(options.reuse_port)),
-        libc::SO_SNDBUF => Value::Int(doubled(options.send_buffer, SEND_BUFFER_DEFAULT)),
-        libc::SO_RCVBUF => Value::Int(doubled(options.receive_buffer, RECEIVE_BUFFER_DEFAULT)),
-        libc::SO_BINDTODEVICE => {
-            let mut name = socket.options.device.clone().into_bytes();
-            if !name.is_empty() {
-                name.push(0);
-            }
-            Value::Bytes(name)
-        }
-        // A TCP socket has no credentials of its peer: pid 0, and the invalid user and group.
-        libc::SO_PEERCRED => Value::Bytes([0i32.to_ne_bytes(), (-1i32).to_ne_bytes(), (-1i32).to_ne_bytes()].concat()),
-        _ => return None,
-    })
 }
 
 fn tcp_value(options: &TcpOptions, name: i32, mss: u32) -> Option<Value> {
@@ -583,30 +372,6 @@ pub(super) fn all(options: &TcpOptions) -> Vec<TcpOption> {
     all
 }
 
-/// Buffer sizes are clamped to the system's limits rather than refused; a negative one is the largest.
-fn clamp(value: i32, least: i32, most: i32) -> usize {
-    let value = if value < 0 { most } else { value.min(most) };
-    usize::try_from(value.max(least)).expect("at least the least")
-}
-
-fn buffer_max(name: &str) -> i32 {
-    let text = std::fs::read_to_string(format!("/proc/sys/net/core/{name}")).unwrap_or_default();
-    text.trim().parse().unwrap_or(BUFFER_MAX_DEFAULT)
-}
-
-fn duration(timeval: &[u8]) -> Option<Duration> {
-    let word = |at: usize| timeval.get(at..at + 8).and_then(|word| word.try_into().ok()).map_or(0, i64::from_ne_bytes);
-    let seconds = u64::try_from(word(0)).unwrap_or(0);
-    let micros = u64::try_from(word(8)).unwrap_or(0);
-    (seconds != 0 || micros != 0).then(|| Duration::from_secs(seconds).saturating_add(Duration::from_micros(micros)))
-}
-
-/// A C string in a buffer that needn't end in NUL.
-fn text(bytes: &[u8]) -> String {
-    let end = bytes.iter().position(|&byte| byte == 0).unwrap_or(bytes.len());
-    String::from_utf8_lossy(&bytes[..end]).into_owned()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -624,13 +389,6 @@ mod tests {
             assert_eq!(stack_option(libc::IPPROTO_TCP, name, bad), Err(libc::EINVAL), "{name} {bad}");
         }
         assert_eq!(stack_option(libc::IPPROTO_TCP, 9999, 1), Ok(None));
-    }
-
-    #[test]
-    fn buffer_sizes_are_clamped() {
-        assert_eq!(clamp(-1, SEND_BUFFER_MIN, BUFFER_MAX_DEFAULT), 212_992);
-        assert_eq!(clamp(1, SEND_BUFFER_MIN, BUFFER_MAX_DEFAULT), 2304);
-        assert_eq!(clamp(65_536, SEND_BUFFER_MIN, BUFFER_MAX_DEFAULT), 65_536);
     }
 
     #[test]

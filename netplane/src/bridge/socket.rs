@@ -15,6 +15,7 @@ use sys::seccomp::Notification;
 use sys::unix;
 
 use super::WATCHED;
+use super::recorded::RecordedOptions;
 use super::sockaddr::Family;
 use crate::lending::{Loan, PageLender};
 
@@ -298,6 +299,15 @@ pub(super) struct BridgeOptions {
     pub(super) device: String,
     /// Options with no effect here, by level and name: what was set is what is read.
     pub(super) inert: BTreeMap<(i32, i32), i32>,
+    /// The same for most options of level `SOL_SOCKET`.
+    #[serde(default, skip_serializing_if = "RecordedOptions::is_empty")]
+    pub(super) recorded: RecordedOptions,
+    /// SO_BUF_LOCK, once the program has set it. Until then it follows from the buffer sizes that were set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) buffer_locks: Option<i32>,
+    /// SO_PEEK_OFF, which acts on the program's end. An image has the offset at the time of the freeze.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) peek_offset: Option<i32>,
 }
 
 impl Socket {

@@ -77,14 +77,14 @@ pub fn peer_address(fd: BorrowedFd<'_>) -> io::Result<Vec<u8>> {
     Ok(buffer[..(length as usize).min(128)].to_vec())
 }
 
-/// `getsockopt(2)`: the option's bytes, at most 256.
+/// `getsockopt(2)`: the option's bytes, at most 2,048, which is the size of the longest IPv6 extension header.
 pub fn option(fd: BorrowedFd<'_>, level: i32, name: i32) -> io::Result<Vec<u8>> {
-    let mut buffer = [0u8; 256];
-    let mut length: libc::socklen_t = 256;
+    let mut buffer = [0u8; 2048];
+    let mut length: libc::socklen_t = 2048;
     // SAFETY: the kernel writes at most `length` bytes into the buffer of that length.
     let result = unsafe { libc::getsockopt(fd.as_raw_fd(), level, name, buffer.as_mut_ptr().cast(), &raw mut length) };
     check(result)?;
-    Ok(buffer[..(length as usize).min(256)].to_vec())
+    Ok(buffer[..(length as usize).min(buffer.len())].to_vec())
 }
 
 /// Where `struct tcp_info` of linux/tcp.h has the times since the last data and the last acknowledgement came, in milliseconds.

@@ -1,0 +1,96 @@
+//! Options of level `SOL_SOCKET` that have no effect on the stack, but that a program can set and read back.
+//!
+//! The program's end can't hold them: it is replaced at connect(2) and in a migration, and a Unix socket treats several of them
+//! differently from TCP. So the bridge records what was set, and replays it on a temporary kernel socket for each call. Validation,
+//! defaults and dependencies between options are then exactly those of the node's kernel.
+
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+use sys::fds::sockets;
+
+use super::abi;
+
+/// The longest value of any of these options.
+pub(super) const VALUE_BYTES_MAX: usize = 16;
+
+const CAP_NET_ADMIN: u32 = 12;
+const CAP_NET_RAW: u32 = 13;
+
+/// The last value of each option, in the order in which they were set.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RecordedOptions(Vec<(i32, ByteBuf)>);
+
+impl RecordedOptions {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// setsockopt(2) of one of [`abi::RECORDED`]. The error is an errno.
+    pub(super) fn set(&mut self, name: i32, value: Vec<u8>, is_connected: bool) -> Result<(), i32> {
+        let is_timestamping = matches!(name, libc::SO_TIMESTAMPING | abi::SO_TIMESTAMPING_NEW);
+        if is_timestamping && !is_connected && first_int(&value).cast_unsigned() & libc::SOF_TIMESTAMPING_OPT_ID != 0 {
+            return Err(libc::EINVAL);
+        }
+        let socket = self.replay(name).map_err(errno)?;
+        sockets::set_option(socket.as_fd(), libc::SOL_SOCKET, name, &value).map_err(errno)?;
+        self.0.retain(|(earlier, _)| *earlier != name);
+        self.0.push((name, ByteBuf::from(value)));
+        Ok(())
+    }
+
+    /// getsockopt(2). The error is an errno.
+    pub(super) fn get(&self, name: i32) -> Result<Vec<u8>, i32> {
+        let socket = self.replay(name).map_err(errno)?;
+        sockets::option(socket.as_fd(), libc::SOL_SOCKET, name).map_err(errno)
+    }
+
+    /// A kernel socket with the recorded options, for a call about the option `name`.
+    fn replay(&self, name: i32) -> io::Result<OwnedFd> {
+        // An unconnected TCP socket rejects timestamp IDs, which a connected one accepts, like a UDP socket.
+        let kind = if abi::TIMESTAMPS.contains(&name) { libc::SOCK_DGRAM } else { libc::SOCK_STREAM };
+        let socket = sockets::socket(libc::AF_INET, kind, 0)?;
+        // The list comes from an image, and other options would take pointers.
+        for (name, value) in self.0.iter().filter(|(name, _)| abi::RECORDED.contains(name)) {
+            // The kernel of an earlier node may have known more options.
+            drop(sockets::set_option(socket.as_fd(), libc::SOL_SOCKET, *name, value));
+        }
+        Ok(socket)
+    }
+}
+
+/// The check that Linux makes of the caller, which the shim itself would always pass. The error is an errno.
+pub(super) fn authorize(name: i32, value: &[u8], has_capability: impl Fn(u32) -> bool) -> Result<(), i32> {
+    let value = first_int(value);
+    let (is_privileged, refusal) = match name {
+        libc::SO_DEBUG => (value != 0, libc::EACCES),
+        libc::SO_MARK => (!has_capability(CAP_NET_RAW), libc::EPERM),
+        abi::SO_PREFER_BUSY_POLL | abi::SO_BUSY_POLL_BUDGET => (value != 0, libc::EPERM),
+        libc::SO_TXTIME => (value != libc::CLOCK_MONOTONIC, libc::EPERM),
+        _ => (false, 0),
+    };
+    if is_privileged && !has_capability(CAP_NET_ADMIN) { Err(refusal) } else { Ok(()) }
+}
+
+fn first_int(value: &[u8]) -> i32 {
+    value.first_chunk().map_or(0, |bytes| i32::from_ne_bytes(*bytes))
+}
+
+fn errno(error: io::Error) -> i32 {
+    error.raw_os_error().unwrap_or(libc::EIO)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mark_requires_a_capability() {
+        let one = 1i32.to_ne_bytes();
+        assert_eq!(authorize(libc::SO_MARK, &one, |_| false), Err(libc::EPERM));
+        assert_eq!(authorize(libc::SO_MARK, &one, |capability| capability == CAP_NET_RAW), Ok(()));
+        assert_eq!(authorize(libc::SO_BROADCAST, &one, |_| false), Ok(()));
+    }
+}
