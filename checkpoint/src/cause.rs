@@ -20,6 +20,10 @@ pub enum Cause {
     ParentOutside,
     #[error("its session or process group is outside the job")]
     SessionOutside,
+    #[error(
+        "it is in session {session}, which can't be recreated: the session's leader is no longer a descendant of its parent"
+    )]
+    SessionUnreachable { session: u32 },
     #[error("its main thread has exited while other threads run, which requires Linux 6.9 or later to migrate")]
     MainThreadExited,
     #[error("process {tracer} traces it (a debugger or strace)")]
@@ -130,6 +134,13 @@ pub enum Cause {
     InotifyEventsUnread { bytes: usize },
     #[error("inotify watch on a file that no longer has a path")]
     InotifyWatchWithoutPath,
+
+    #[error("the lease on {path} is being broken")]
+    LeaseBreaking { path: PathBuf },
+    #[error("{name} is in flight over a Unix socket, and can be migrated only after a process has received it")]
+    DescriptorInFlight { name: String },
+    #[error("pidfd of a single thread that an epoll instance watches")]
+    ThreadPidfdWatched,
     #[error("inotify watch on a file system ({file_system}) that can't find a file by its handle")]
     InotifyWatchUnresolvable { file_system: String },
     #[error("message queue {name} has a notification that starts a thread (mq_notify with SIGEV_THREAD)")]
@@ -227,6 +238,8 @@ impl fmt::Display for SharedResource {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ProcessAttribute {
+    /// Its parent.
+    Parent,
     /// Its session.
     Session,
     /// Its process group.
@@ -242,6 +255,7 @@ pub enum ProcessAttribute {
 impl fmt::Display for ProcessAttribute {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
+            ProcessAttribute::Parent => "parent",
             ProcessAttribute::Session => "session",
             ProcessAttribute::Group => "process group",
             ProcessAttribute::ControllingTerminal => "controlling terminal",
@@ -271,7 +285,7 @@ pub enum UnsupportedMemory {
     Uprobe,
     /// The memory of any other kernel object.
     KernelObject,
-    /// A file on hugetlbfs.
+    /// A file on a mounted hugetlbfs, or a private mapping of a memfd in huge pages.
     HugetlbFile,
     /// A writable shared mapping of a file whose remaining name is unknown.
     NameNotFound,
@@ -291,7 +305,7 @@ impl UnsupportedMemory {
             UnsupportedMemory::NameNotFound => {
                 "the mapped file has another name than the mapping's, which wasn't found"
             }
-            UnsupportedMemory::HugetlbFile => "files on hugetlbfs can't be migrated",
+            UnsupportedMemory::HugetlbFile => "mappings of hugetlbfs files can't be migrated",
         }
     }
 }

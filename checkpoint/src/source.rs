@@ -30,7 +30,10 @@ use crate::image::{PosixTimer, ProcessImage, ProcessState, TreeImage, VERSION, V
 use crate::init::protocol::Root;
 use crate::landlock;
 use crate::large_files::{self, LargeFile};
-use crate::memory::{Layout, MemoryChunk, MemorySink, REGION_AT, RoundStats, StopProcess, TrackedProcess, Tracker};
+use crate::lineage::Lineage;
+use crate::memory::{
+    Layout, MemoryChunk, MemorySink, REGION_AT, RoundStats, StopProcess, TrackedProcess, Tracker, Zombie,
+};
 use crate::move_obstacle::MoveObstacle;
 use crate::namespace_settings::Settings;
 use crate::nested::look::Look;
@@ -265,15 +268,23 @@ impl Source {
             return Err(Error::Gone);
         }
         self.calm = Some(self.look_for_calm()?);
+        let zombies = self.note_lineage(&processes)?;
         let inside = &self.inside;
         let namespaces = self.look.look(inside).map_err(|error| Error::system("looking at its namespaces", error))?;
         self.tracker.know_memory_devices(nested::look::memory_devices(&namespaces));
         let look = &mut self.look;
-        let sink = &mut WithBirths { sink, inside, look: Box::new(|| look.look(inside)) };
+        let sink = &mut WithBirths { sink, inside, zombies, look: Box::new(|| look.look(inside)) };
         let mut inject = |process: TrackedProcess| inject(inside, process).map_err(io::Error::other);
         self.tracker
             .round(&processes, &mut inject, sink)
             .map_err(|error| Error::system("copying memory while the job runs", error))
+    }
+
+    /// Tells the tracker which processes the target has to create together, and returns the zombies among them.
+    fn note_lineage(&mut self, living: &[TrackedProcess]) -> Result<Vec<Zombie>> {
+        let (processes, zombies) = Lineage::read(&self.inside, living)?.interdependent();
+        self.tracker.announce_together(processes);
+        Ok(zombies)
     }
 
     fn look_for_calm(&self) -> Result<Calm> {
@@ -337,11 +348,12 @@ impl Source {
         let reader = Reader::start(&self.inside, self.frozen.iter().map(|held| &held.frozen));
         self.leave_vdso()?;
         let living = self.inside.living()?;
+        let zombies = self.note_lineage(&living)?;
         let namespaces =
             self.look.look(&self.inside).map_err(|error| Error::system("looking at its namespaces", error))?;
         self.tracker.know_memory_devices(nested::look::memory_devices(&namespaces));
         // Memory first: the pages that tapes run in aren't the job's.
-        let mut sink = WithBirths { sink, inside: &self.inside, look: Box::new(|| Ok(namespaces.clone())) };
+        let mut sink = WithBirths { sink, inside: &self.inside, zombies, look: Box::new(|| Ok(namespaces.clone())) };
         let finished = self.tracker.finish(&living, &mut sink);
         drop(sink);
         let (mut layout, _) = finished.map_err(|error| Error::system("copying the rest of the memory", error))?;
@@ -601,6 +613,7 @@ impl Source {
 struct WithBirths<'a> {
     sink: &'a mut dyn MemorySink,
     inside: &'a Inside,
+    zombies: Vec<Zombie>,
     look: Box<dyn FnMut() -> io::Result<Namespaces> + 'a>,
 }
 
@@ -610,7 +623,7 @@ impl MemorySink for WithBirths<'_> {
         let exit_signal = |process| Some((process, self.inside.proc.stat(Place::Process(process)).ok()?.exit_signal));
         let all = layout.processes.iter().filter_map(|next| exit_signal(next.process));
         let exit_signals = all.filter(|(_, signal)| *signal >= 0 && *signal != libc::SIGCHLD).collect();
-        self.sink.layout(Layout { namespaces, exit_signals, ..layout })
+        self.sink.layout(Layout { namespaces, exit_signals, zombies: self.zombies.clone(), ..layout })
     }
 
     fn pages(&mut self, chunk: MemoryChunk<'_>) -> io::Result<()> {

@@ -195,7 +195,7 @@ impl Stubs {
         // and leaves its child to its own forebear by ending.
         let member = match self.member_below(parent, session) {
             Some(member) => member,
-            None if self.contains(session) => {
+            None if self.contains(session) || self.member_of(session).is_some() => {
                 return Err(Error::rejected(
                     process,
                     Cause::ChangedDuringCopy { attribute: ProcessAttribute::Session },
@@ -271,9 +271,18 @@ impl Stubs {
     }
 
     /// A number for a process that is there for a moment only.
-    fn unused(&self) -> u32 {
-        let is_taken = |number: &u32| self.stubs.values().any(|stub| stub.threads.contains_key(number));
-        (2..30_000).rev().find(|number| !self.contains(*number) && !is_taken(number)).unwrap_or(30_000)
+    pub fn unused(&self) -> u32 {
+        (2..30_000).rev().find(|number| self.is_free(*number)).unwrap_or(30_000)
+    }
+
+    /// This number if a process or thread can get it, or else an unused one.
+    pub fn free_or_unused(&self, number: u32) -> u32 {
+        if number > INIT && self.is_free(number) { number } else { self.unused() }
+    }
+
+    fn is_free(&self, number: u32) -> bool {
+        let uses_it = |stub: &Stub| stub.session == number || stub.threads.contains_key(&number);
+        !self.contains(number) && !self.is_nested(number) && !self.stubs.values().any(uses_it)
     }
 
     /// Any process of a session. As long as there is one, the number of a leader that has gone can't be given to another.
@@ -399,7 +408,34 @@ impl Stubs {
         let number = self.number_for(parent, process);
         let Some(stub) = self.stubs.remove(&process) else { return };
         stub.kill();
-        // At once, also if it is init's, which stands still: its number may be wanted again.
+        self.reap(parent, number);
+    }
+
+    /// Kills processes. Their orphans go to the parents that `parents` has for them, as (process, parent).
+    pub fn kill_all(&mut self, processes: &[u32], parents: &[(u32, u32)]) -> Result<()> {
+        let has_changed =
+            |(process, parent): &&(u32, u32)| self.stubs.get(process).is_some_and(|stub| stub.parent != *parent);
+        let orphans: Vec<(u32, u32)> = parents.iter().filter(has_changed).copied().collect();
+        let is_staying = |parent: &u32| self.contains(*parent) && !processes.contains(parent);
+        let reapers: HashSet<u32> = orphans.iter().map(|(_, parent)| *parent).filter(is_staying).collect();
+        reapers.iter().try_for_each(|reaper| self.adopt_orphans(*reaper, true))?;
+        for process in processes {
+            self.kill(*process);
+        }
+        reapers.iter().try_for_each(|reaper| self.adopt_orphans(*reaper, false))
+    }
+
+    /// Whether a process has this parent.
+    pub fn has_parent(&mut self, process: u32, parent: u32) -> Result<bool> {
+        if self.get(process)?.parent != parent {
+            let stat = self.inside.proc.stat(Place::Process(process)).map_err(step(process, "reading its stat"))?;
+            self.get(process)?.parent = stat.parent;
+        }
+        Ok(self.get(process)?.parent == parent)
+    }
+
+    /// Has a parent reap its child, which it knows by `number`. Init is stopped, and the number may be needed again.
+    pub fn reap(&mut self, parent: u32, number: u32) {
         let mut tape = Tape::new();
         let options = libc::WNOHANG | libc::__WALL;
         tape.syscall(libc::SYS_wait4, &[number.into(), 0.into(), options.into()]);
@@ -407,15 +443,6 @@ impl Stubs {
             Some(parent) => drop(tape.run(&mut parent.leader, parent.region)),
             None => drop(self.run_on_init(&tape)),
         }
-    }
-
-    /// A pidfd of a process that has ended and was collected.
-    pub fn ended_process(&mut self) -> Result<OwnedFd> {
-        let process = self.unused();
-        self.create(process, INIT, process, 0)?;
-        let handle = sys::process::pidfd_open(self.get(process)?.pid);
-        self.kill(process);
-        handle.map_err(step(process, "opening a process that is to end"))
     }
 
     /// Makes room for the areas of a layout: what is ours moves out of the way.

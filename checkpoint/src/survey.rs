@@ -16,6 +16,7 @@ use crate::descriptors;
 use crate::error::{Error, Result};
 use crate::external::External;
 use crate::image::VERSION_SIXTH;
+use crate::lineage::Lineage;
 use crate::machine::{self, Machine};
 use crate::memory::{self, TrackedProcess};
 use crate::nested;
@@ -118,6 +119,7 @@ pub(crate) fn blockers(
         }
     }
     judge_sharing(inside, processes, &mut reasons);
+    reasons.extend(Lineage::read(inside, processes)?.blockers());
     for process in processes {
         // A process that ends meanwhile keeps nobody.
         if let Some(why) = judge_mappings(process.pid) {

@@ -104,7 +104,13 @@ pub(crate) fn key(process: Pid, id: i32) -> io::Result<Option<i32>> {
 }
 
 /// Makes an empty segment in the IPC namespace of a process, and opens its memory.
-pub(crate) fn make_segment(process: Pid, id: i32, key: i32, bytes: u64) -> io::Result<File> {
+pub(crate) fn make_segment(
+    process: Pid,
+    id: i32,
+    key: i32,
+    bytes: u64,
+    huge_page_size: Option<u64>,
+) -> io::Result<File> {
     let explained = |error: io::Error| io::Error::new(error.kind(), format!("System V shared memory {id}: {error}"));
     enter(process, || {
         // Whatever has the key or the identifier here has lost them at the source.
@@ -113,7 +119,11 @@ pub(crate) fn make_segment(process: Pid, id: i32, key: i32, bytes: u64) -> io::R
                 sysv::remove_segment(other.id)?;
             }
         }
-        sysv::make_segment(id, Permissions { key, mode: 0o600, ..Permissions::default() }, bytes)?;
+        let permissions = Permissions { key, mode: 0o600, ..Permissions::default() };
+        match huge_page_size {
+            Some(page_size) => sysv::make_huge_segment(id, permissions, bytes, page_size)?,
+            None => sysv::make_segment(id, permissions, bytes)?,
+        }
         sysv::open_segment(id, bytes)
     })
     .map_err(explained)

@@ -18,13 +18,15 @@ use sys::tape::Tape;
 use crate::admission::{self, MappedFiles};
 use crate::births::{self, Born, Step};
 use crate::cause::{Cause, ProcessAttribute};
-use crate::descriptors::image::Kind;
+
 use crate::descriptors::{self, Early, Preview, Restorer, Scratches};
 use crate::early_threads;
 use crate::error::{Error, Result};
+use crate::exited;
 use crate::external::ExternalKey;
 use crate::image::{LiveProcess, ProcessImage, ProcessState, TreeImage, VERSION, VERSION_FIRST};
 use crate::init::protocol::Root;
+use crate::memory::Zombie;
 use crate::memory::{Filler, Layout, ProcessLayout};
 use crate::namespace_settings;
 use crate::nested::make::Made;
@@ -32,6 +34,7 @@ use crate::nested::{self, Namespaces};
 use crate::offer::Offer;
 use crate::own_namespaces;
 use crate::restore::{self, alive};
+use crate::sandbox::INIT;
 use crate::sandbox::{Control, Sandbox};
 use crate::shm;
 use crate::stand_ins::{self, StandIns};
@@ -59,6 +62,8 @@ pub struct Target {
     early: Early,
     /// `/dev/shm` and each other tmpfs of the job's.
     tmpfs: shm::restore::Arriving,
+    /// The stubs that were made for [`Layout::zombies`].
+    zombies: HashSet<u32>,
     expects_early_files: bool,
     expects_shared_memory: bool,
     /// Terminals; taken by the restore.
@@ -111,6 +116,7 @@ impl Target {
             nested: Made::default(),
             sessions: offer.processes.iter().map(|summary| (summary.process, summary.session)).collect(),
             exit_signals: HashMap::new(),
+            zombies: HashSet::new(),
             early: Early::default(),
             tmpfs,
             expects_early_files: offer.has_early_files,
@@ -133,14 +139,19 @@ impl Target {
     pub fn layout(&mut self, mut layout: Layout) -> Result<()> {
         self.stand_ins.replace_in(&mut layout)?;
         self.mapped_files.prefer_files(&mut layout);
-        for process in self.stubs.numbers() {
-            // Only processes of a layout; leaders of sessions that were made for others stay.
-            if self.sessions.contains_key(&process) && layout.process(process).is_none() {
-                self.stubs.kill(process);
-                self.early.forget(process);
-                if let Some(terminals) = &mut self.terminals {
-                    terminals.forget(process);
-                }
+        // Only processes of earlier layouts; placeholders for the leaders of sessions stay.
+        let is_gone = |process: &u32| match self.zombies.contains(process) {
+            true => layout.zombies.iter().all(|zombie| zombie.process != *process),
+            false => self.sessions.contains_key(process) && layout.process(*process).is_none(),
+        };
+        let gone: Vec<u32> = self.stubs.numbers().into_iter().filter(is_gone).collect();
+        let parents: Vec<(u32, u32)> = layout.processes.iter().map(|next| (next.process, next.parent)).collect();
+        self.stubs.kill_all(&gone, &parents)?;
+        for process in gone {
+            self.zombies.remove(&process);
+            self.early.forget(process);
+            if let Some(terminals) = &mut self.terminals {
+                terminals.forget(process);
             }
         }
         self.stubs.expect(&layout.namespaces);
@@ -197,14 +208,23 @@ impl Target {
             self.sessions.insert(next.process, session);
             wanted.push(Born { process: next.process, parent: next.parent, session });
         }
+        for &Zombie { process, parent, session, .. } in &layout.zombies {
+            // The PID of a leader whose session exists already can't be had any more.
+            let is_taken = self.stubs.contains(process) || self.stubs.member_of(process).is_some();
+            if !is_taken && layout.process(process).is_none() && (parent == INIT || layout.process(parent).is_some()) {
+                self.zombies.insert(process);
+                wanted.push(Born { process, parent, session });
+            }
+        }
+        let of_zombies = layout.zombies.iter().map(|zombie| (zombie.process, zombie.exit_signal));
+        let exit_signals: HashMap<u32, i32> = of_zombies.chain(layout.exit_signals.iter().copied()).collect();
         let steps = births::plan(&wanted, |process| self.stubs.session_of(process));
         let terminals: BTreeMap<u32, u32> =
             layout.processes.iter().filter_map(|process| Some((process.process, process.terminal?))).collect();
         for step in steps {
             let process = match step {
                 Step::Make(Born { process, parent, session }) => {
-                    let other = layout.exit_signals.iter().find(|(of, _)| *of == process);
-                    let exit_signal = other.map_or(libc::SIGCHLD, |(_, signal)| *signal);
+                    let exit_signal = exit_signals.get(&process).copied().unwrap_or(libc::SIGCHLD);
                     self.exit_signals.insert(process, exit_signal);
                     if layout.process(process).is_some_and(|next| next.begins_as_parent) {
                         self.stubs.create_copy(process, parent, session, exit_signal)?;
@@ -256,7 +276,7 @@ impl Target {
             tape.require(libc::SYS_setsid, &[]);
             stub.run(&tape, "making its session")?;
             stub.session = process;
-            self.sessions.insert(process, process);
+            self.sessions.entry(process).and_modify(|session| *session = process);
         }
         Ok(())
     }
@@ -335,6 +355,12 @@ impl Target {
                     Cause::ChangedDuringCopy { attribute: ProcessAttribute::ExitSignal },
                 ));
             }
+            if self.stubs.contains(process.process) && !self.stubs.has_parent(process.process, process.parent)? {
+                return Err(Error::rejected(
+                    process.process,
+                    Cause::ChangedDuringCopy { attribute: ProcessAttribute::Parent },
+                ));
+            }
             self.stand_ins.lead(process, live, &mut self.stubs, &mut self.filler)?;
         }
         self.filler.finish(&mut self.stubs).map_err(memory_error("finishing the job's memory"))?;
@@ -354,13 +380,13 @@ impl Target {
         let removed = descriptors::make_removed(&descriptors, self.stubs.inside.init)?;
         let namespaces = own_namespaces::restore(&mut self.stubs, &image, &self.nested)?;
         restore::programs_and_directories(&mut self.stubs, &image, &removed)?;
-        let opened = match self.terminals.take() {
+        let mut opened = match self.terminals.take() {
             Some(terminals) => terminals.restore(&image.processes, &descriptors, &mut self.stubs)?,
             None => return Err(Error::Image("it was restored before".into())),
         };
-        let ended = descriptors.files.iter().any(|file| file.kind == Kind::EndedProcess);
-        let ended = ended.then(|| self.stubs.ended_process()).transpose()?;
-        let restorer = Restorer::new(descriptors, &job)?.with_terminals(opened).with_removed(removed).with_ended(ended);
+
+        opened.extend(exited::open(&descriptors, &image.processes, &mut self.stubs)?);
+        let restorer = Restorer::new(descriptors, &job)?.with_opened(opened).with_removed(removed);
         let restorer =
             restorer.with_namespaces(namespaces).with_clock_offset(self.stubs.inside.clock_offsets.monotonic_ns);
         let mut restorer = restorer.with_early(std::mem::take(&mut self.early)).with_loggers(loggers);
@@ -401,6 +427,13 @@ impl Target {
             }
             if matches!(process.state, ProcessState::Alive(_)) {
                 return Err(Error::Image(format!("process {} has no memory", process.process)));
+            }
+            // It led a session when its stub was killed, and the session keeps its PID in use.
+            if self.stubs.member_of(process.process).is_some() {
+                return Err(Error::rejected(
+                    process.process,
+                    Cause::ChangedDuringCopy { attribute: ProcessAttribute::Session },
+                ));
             }
             self.stubs.create(process.process, process.parent, process.session, process.exit_signal)?;
         }

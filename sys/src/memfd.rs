@@ -16,6 +16,64 @@ pub fn create(name: &CStr) -> io::Result<File> {
     owned(unsafe { libc::memfd_create(name.as_ptr(), libc::MFD_CLOEXEC | libc::MFD_ALLOW_SEALING) }).map(File::from)
 }
 
+/// As [`create`], in huge pages of this many bytes.
+///
+/// # Errors
+/// As memfd_create(2): `ENODEV` or `EINVAL` if the kernel has no such pages.
+pub fn create_huge(name: &CStr, page_size: u64) -> io::Result<File> {
+    let huge = libc::MFD_HUGETLB | (page_size.trailing_zeros() & libc::MFD_HUGE_MASK) << libc::MFD_HUGE_SHIFT;
+    // SAFETY: the name is a terminated string that outlives the call.
+    owned(unsafe { libc::memfd_create(name.as_ptr(), libc::MFD_CLOEXEC | libc::MFD_ALLOW_SEALING | huge) })
+        .map(File::from)
+}
+
+/// A writable shared mapping of a file, for file systems that don't support write(2).
+#[derive(Debug)]
+pub struct SharedMapping {
+    address: usize,
+    bytes: usize,
+}
+
+impl SharedMapping {
+    /// Maps the first `bytes` of a file, which must be a multiple of its page size.
+    ///
+    /// # Errors
+    /// As mmap(2).
+    pub fn new(file: impl AsFd, bytes: u64) -> io::Result<SharedMapping> {
+        let bytes = usize::try_from(bytes).map_err(io::Error::other)?;
+        let (protection, fd) = (libc::PROT_READ | libc::PROT_WRITE, file.as_fd().as_raw_fd());
+        // SAFETY: a new mapping at an address of the kernel's choice.
+        let start = unsafe { libc::mmap(std::ptr::null_mut(), bytes, protection, libc::MAP_SHARED, fd, 0) };
+        if start == libc::MAP_FAILED {
+            return Err(io::Error::last_os_error());
+        }
+        Ok(SharedMapping { address: start.expose_provenance(), bytes })
+    }
+
+    /// Its length.
+    pub fn bytes(&self) -> u64 {
+        self.bytes as u64
+    }
+
+    /// Writes at an offset. The kernel copies, so a page that can't be allocated is an error and not a SIGBUS.
+    ///
+    /// # Errors
+    /// `EFAULT` beyond the end of the mapping, or for such a page.
+    pub fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        let fits = offset.checked_add(data.len() as u64).is_some_and(|end| end <= self.bytes());
+        let write =
+            || crate::vm::write_vectored(crate::Pid::this(), [(self.address as u64 + offset, data)].into_iter());
+        if fits && write()? == data.len() { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::EFAULT)) }
+    }
+}
+
+impl Drop for SharedMapping {
+    fn drop(&mut self) {
+        // SAFETY: `new` made the mapping with this length, and no reference into it exists.
+        unsafe { libc::munmap(std::ptr::with_exposed_provenance_mut(self.address), self.bytes) };
+    }
+}
+
 /// The seals (`F_SEAL_*`) of a memory file; none for a file that has no seals at all.
 ///
 /// # Errors

@@ -55,6 +55,23 @@ pub fn pidfd_open_thread(thread: Pid) -> io::Result<OwnedFd> {
     owned(unsafe { libc::syscall(libc::SYS_pidfd_open, thread.as_raw(), libc::O_EXCL) })
 }
 
+/// The wait status of a process that has been reaped (`PIDFD_GET_INFO`). `None` before that, and before Linux 6.15.
+pub fn pidfd_exit_status(pidfd: BorrowedFd<'_>) -> Option<i32> {
+    // _IOWR(0xFF, 11, struct pidfd_info), in its first size of 64 bytes.
+    const PIDFD_GET_INFO: libc::c_ulong = 0xc040_ff0b;
+    const PIDFD_INFO_EXIT: u64 = 1 << 3;
+    #[repr(C)]
+    struct Info {
+        mask: u64,
+        others: [u32; 13],
+        exit_code: i32,
+    }
+    let mut info = Info { mask: PIDFD_INFO_EXIT, others: [0; 13], exit_code: 0 };
+    // SAFETY: the kernel reads and writes at most the 64 bytes that the request names, which `info` has.
+    let result = unsafe { libc::ioctl(pidfd.as_raw_fd(), PIDFD_GET_INFO, &raw mut info) };
+    (result == 0 && info.mask & PIDFD_INFO_EXIT != 0).then_some(info.exit_code)
+}
+
 /// Duplicates another process's descriptor (pidfd_getfd(2)). The duplicate shares the open file description and is
 /// close-on-exec.
 #[inline]

@@ -169,10 +169,23 @@ fn creation(permissions: Permissions) -> i32 {
 /// # Errors
 /// As shmget(2); `EEXIST` when the key or the identifier is taken.
 pub fn make_segment(id: i32, permissions: Permissions, bytes: u64) -> io::Result<()> {
+    make_segment_with(id, permissions, bytes, 0)
+}
+
+/// As [`make_segment`], in huge pages of this many bytes, which are reserved.
+///
+/// # Errors
+/// As there; `ENOMEM` when too few are free.
+pub fn make_huge_segment(id: i32, permissions: Permissions, bytes: u64, page_size: u64) -> io::Result<()> {
+    let size = (page_size.trailing_zeros().cast_signed() & libc::MAP_HUGE_MASK) << libc::MAP_HUGE_SHIFT;
+    make_segment_with(id, permissions, bytes, libc::SHM_HUGETLB | size)
+}
+
+fn make_segment_with(id: i32, permissions: Permissions, bytes: u64, flags: i32) -> io::Result<()> {
     let bytes = usize::try_from(bytes).map_err(io::Error::other)?;
     choose("shm", id)?;
     // SAFETY: shmget takes numbers only.
-    let got = number(unsafe { libc::shmget(permissions.key, bytes, creation(permissions)) })?;
+    let got = number(unsafe { libc::shmget(permissions.key, bytes, creation(permissions) | flags) })?;
     chosen("shared memory", id, got, remove_segment)
 }
 

@@ -391,6 +391,16 @@ def lease():
 
 
 @state
+def lease_that_is_being_broken():
+    file = os.open(write("file"), os.O_RDONLY)
+    signal.signal(signal.SIGIO, signal.SIG_IGN)
+    fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+    print(attempt(os.open, "file", os.O_WRONLY | os.O_NONBLOCK))
+    yield
+    print(attempt(fcntl.fcntl, file, fcntl.F_SETLEASE, fcntl.F_UNLCK))
+
+
+@state
 def write_lease():
     file = os.open(write("file"), os.O_RDWR)
     print(attempt(fcntl.fcntl, file, fcntl.F_SETLEASE, fcntl.F_WRLCK))

@@ -440,3 +440,47 @@ def area_that_can_only_be_executed():
     protect(code, PAGE, EXECUTE)
     yield
     print(ctypes.CFUNCTYPE(ctypes.c_int)(code)(), flags_of(code)[0])
+
+
+HUGE_PAGE, HUGETLB, SHM_HUGETLB = 2 << 20, 0x40000, 0o4000
+MAP_FAILED = ctypes.c_void_p(-1).value
+
+
+def page_size(address):
+    with open("/proc/self/smaps") as file:
+        lines = file.read().split(f"\n{address:x}-")[1].splitlines()
+    return next(line.split()[1] for line in lines if line.startswith("KernelPageSize"))
+
+
+def shared_with_a_child(address):
+    """Checks two huge pages at an address. Where the machine has no pool, there is nothing to check."""
+    if address == MAP_FAILED:
+        yield
+        return
+    ctypes.memmove(address + HUGE_PAGE + 5, b"before", 6)
+    read, write = os.pipe()
+    child = fork(lambda: (os.read(read, 1), ctypes.memmove(address, b"child", 5)))
+    yield
+    os.write(write, b"x")
+    os.waitpid(child, 0)
+    # Silent when all is well, since only one of the two runs may have got pages from the pool.
+    found = ctypes.string_at(address, 5), ctypes.string_at(address + HUGE_PAGE + 5, 6)
+    if found != (b"child", b"before") or page_size(address) != "2048":
+        print(found, page_size(address))
+
+
+@state
+def shared_huge_pages():
+    yield from shared_with_a_child(area(2 * HUGE_PAGE, flags=SHARED | ANONYMOUS | HUGETLB))
+
+
+@state
+def shared_huge_pages_of_a_memfd():
+    file = os.memfd_create("huge", os.MFD_HUGETLB)
+    os.ftruncate(file, 2 * HUGE_PAGE)
+    yield from shared_with_a_child(area(2 * HUGE_PAGE, flags=SHARED, file=file))
+
+
+@state
+def shared_huge_pages_of_a_segment():
+    yield from shared_with_a_child(libc.shmat(libc.shmget(0, 2 * HUGE_PAGE, SHM_HUGETLB | 0o600), None, 0))

@@ -11,7 +11,7 @@ import time
 import traceback
 
 MODULES = ["processes", "sessions", "signals", "timers", "files", "deleted", "descriptors", "unix", "ipc", "memory", "calls", "network",
-           "namespaces", "terminals"]
+           "namespaces", "terminals", "options", "exited"]
 
 
 def states(name):

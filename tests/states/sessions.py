@@ -5,7 +5,7 @@ import signal
 import subprocess
 import time
 
-from frame import attempt, fork, pause_for_ever, stat, state, until
+from frame import attempt, fork, libc, pause_for_ever, stat, state, until
 
 
 def told(function):
@@ -27,6 +27,10 @@ def place(process, known):
     """Parent, group and session by the names of known processes."""
     names = {number: name for name, number in known.items()} | {1: "init"}
     return [names.get(int(number), "unknown") for number in stat(process)[1:4]]
+
+
+def become_subreaper(on=1):
+    libc.prctl(36, on, 0, 0, 0)
 
 
 @state
@@ -64,8 +68,7 @@ def background_of_a_shell_that_ended():
 
 @state
 def orphan_under_a_subreaper():
-    import ctypes
-    ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)
+    become_subreaper()
 
     def child(tell):
         os.setsid()
@@ -206,3 +209,129 @@ def supervisor():
         until(children)
         os.kill(int(children()[0]), signal.SIGKILL)
         print(shell.stdout.readline())
+
+
+def leader_with_an_orphan(then=pause_for_ever):
+    """Forks a session leader whose grandchild loses its parent; returns the leader and the orphan."""
+    def leader(tell):
+        os.setsid()
+        middle, (orphan,) = told(lambda tell: tell(fork(pause_for_ever)))
+        os.waitpid(middle, 0)
+        tell(orphan)
+        then()
+    leader, (orphan,) = told(leader)
+    return leader, orphan
+
+
+def look_at(**processes):
+    known = processes | {"me": os.getpid(), "my session": os.getsid(0)}
+    for name, process in processes.items():
+        print(name, stat(process)[0] == "Z", place(process, known))
+
+
+def in_a_child(steps, prepare):
+    """Runs a state in a child."""
+    (read, go), (done, write) = os.pipe(), os.pipe()
+
+    def child():
+        prepare()
+        for _ in steps:
+            print(end="", flush=True)
+            os.write(write, b"x")
+            os.read(read, 1)
+
+    child = fork(child)
+    os.close(write)
+    os.read(done, 1)
+    yield
+    os.write(go, b"x")
+    os.waitpid(child, 0)
+
+
+@state
+def orphans_whose_leaders_are_their_siblings():
+    become_subreaper()
+    (first, one), (second, other) = leader_with_an_orphan(), leader_with_an_orphan()
+    yield
+    look_at(first=first, one=one, second=second, other=other)
+
+
+@state
+def orphan_that_is_older_than_its_leader():
+    become_subreaper()
+    set_last_pid = lambda number: open("/proc/sys/kernel/ns_last_pid", "w").write(str(number))
+    set_last_pid(500)
+
+    def leader(tell):
+        os.setsid()
+        set_last_pid(100)
+        middle, (orphan,) = told(lambda tell: tell(fork(pause_for_ever)))
+        os.waitpid(middle, 0)
+        tell(orphan)
+        pause_for_ever()
+
+    leader, (orphan,) = told(leader)
+    yield
+    look_at(leader=leader, orphan=orphan)
+
+
+@state
+def orphans_of_several_sessions_under_a_leader():
+    def steps():
+        become_subreaper()
+        living, one = leader_with_an_orphan()
+        reaped, other = leader_with_an_orphan(lambda: None)
+        os.waitpid(reaped, 0)
+        yield
+        look_at(living=living, one=one, other=other)
+        print(os.getsid(other) == reaped)
+
+    yield from in_a_child(steps(), os.setsid)
+
+
+@state
+def session_of_a_zombie():
+    leader, orphan = leader_with_an_orphan(lambda: os._exit(3))
+    until(lambda: stat(leader)[0] == "Z")
+    yield
+    look_at(leader=leader, orphan=orphan)
+    print(attempt(lambda: os.waitpid(leader, 0)[1]))
+
+
+@state
+def zombie_in_the_session_that_its_parent_left():
+    def parent(tell):
+        child = fork(lambda: None)
+        until(lambda: stat(child)[0] == "Z")
+        os.setsid()
+        tell(child)
+        pause_for_ever()
+    parent, (child,) = told(parent)
+    yield
+    look_at(parent=parent, child=child)
+
+
+def orphan_that_lost_its_leader_to_init():
+    # The leader goes to init once this process is no longer a subreaper, and the orphan stays.
+    become_subreaper()
+
+    def middle(tell):
+        tell(*leader_with_an_orphan())
+        pause_for_ever()
+
+    middle, (leader, orphan) = told(middle)
+    become_subreaper(0)
+    os.kill(middle, signal.SIGKILL)
+    os.waitpid(middle, 0)
+    yield
+    look_at(leader=leader, orphan=orphan)
+
+
+@state
+def orphan_whose_leader_has_another_reaper():
+    yield from in_a_child(orphan_that_lost_its_leader_to_init(), os.setsid)
+
+
+@state
+def orphan_whose_session_is_out_of_reach():
+    yield from in_a_child(orphan_that_lost_its_leader_to_init(), lambda: None)

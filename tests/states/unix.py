@@ -1,6 +1,7 @@
 """Unix sockets: connections in every state, and what is on its way through them."""
 
 import array
+import fcntl
 import os
 import select
 import signal
@@ -658,3 +659,41 @@ def log_socket_that_was_made_anew():
     new.bind("log")
     yield
     print(attempt(client.send, b"x"), attempt(client.send, b"x"), attempt(client.connect, "log"), client.send(b"y"), new.recv(9))
+
+
+def in_flight(*files):
+    """Sends descriptors and closes them; returns the function that receives them."""
+    one, other = socket.socketpair()
+    socket.send_fds(one, [b"x"], files)
+    for file in files:
+        os.close(file)
+    return lambda: (one, socket.recv_fds(other, 1, len(files))[1])[1]
+
+
+@state
+def epoll_in_flight():
+    epoll, pipes = select.epoll(), [os.pipe() for _ in range(2)]
+    for read, into in pipes:
+        epoll.register(read, select.EPOLLIN)
+        os.write(into, b"x")
+    # These watches are under the numbers that restoring uses for itself, and their file is in flight as well.
+    event = os.eventfd(1)
+    for number in range(event + 1, event + 8):
+        epoll.register(os.dup2(event, number), select.EPOLLIN)
+        os.close(number)
+    receive = in_flight(os.dup(epoll.fileno()), event)
+    epoll.close()
+    yield
+    epoll = select.epoll.fromfd(receive()[0])
+    print(sorted(epoll.poll(0)))
+    epoll.unregister(pipes[0][0])
+    print(len(epoll.poll(0)))
+
+
+@state
+def locked_file_in_flight():
+    file = os.open(write("file"), os.O_RDONLY)
+    fcntl.flock(file, fcntl.LOCK_EX)
+    receive = in_flight(file)
+    yield
+    print(attempt(fcntl.flock, os.open("file", os.O_RDONLY), fcntl.LOCK_EX | fcntl.LOCK_NB), len(receive()))

@@ -32,6 +32,8 @@ const DIFFERENT: &[(&str, &str)] = &[
     ("descriptors.shared_table", "each would have its own"),
     ("descriptors.thread_with_a_table_of_its_own", "descriptors move with processes"),
     ("descriptors.user_fault_descriptor", "the program handles page faults of its own"),
+    ("exited.proc_file_of_a_closed_descriptor", "no process has that file"),
+    ("files.lease_that_is_being_broken", "no call starts a break on the target"),
     ("files.lock_of_a_fifo", "locks move with files and directories"),
     ("files.notification_about_a_directory", "the kernel tells nobody what F_NOTIFY watches"),
     ("files.working_directory_beyond_the_longest_path", "the kernel doesn't tell its path"),
@@ -55,10 +57,20 @@ const DIFFERENT: &[(&str, &str)] = &[
     ("processes.processor_time", "it counts from zero"),
     ("processes.traced_child", "a traced process can't be moved"),
     ("processes.traced_child_that_runs", "the same"),
+    ("sessions.orphan_whose_session_is_out_of_reach", "no order of forks and exits recreates it"),
     ("terminals.terminal_that_nobody_opened", "it can't be looked at without opening it"),
     ("unix.credentials_of_a_client", "only the process itself could connect again"),
     ("unix.descriptors_waiting_to_be_accepted", "whether they can move shows only when they are taken"),
+    ("unix.locked_file_in_flight", "only a process that has the file can take its lock"),
     ("unix.urgent_byte", "it becomes one like any other"),
+];
+
+/// Those of them that have to be refused before the pause, with words of the refusal.
+const REFUSED: &[(&str, &str)] = &[
+    ("exited.proc_file_of_a_closed_descriptor", "no longer exists"),
+    ("files.lease_that_is_being_broken", "is being broken"),
+    ("sessions.orphan_whose_session_is_out_of_reach", "can't be recreated"),
+    ("unix.locked_file_in_flight", "is in flight"),
 ];
 
 /// In the names of states from which a dump takes something: they first run on after one, as after a move that is given up.
@@ -75,6 +87,28 @@ const LIKE_A_JOB: &str = "mount -t tmpfs tmpfs /dev/shm; mount -t devpts -o newi
                           mount --bind /dev/pts/ptmx /dev/ptmx; ip link set lo up; env --default-signal setsid --wait \"$@\"; exit $?";
 const UNSHARE: [&str; 9] =
     ["unshare", "--fork", "--kill-child", "--pid", "--mount-proc", "--uts", "--ipc", "--net", "--cgroup"];
+
+/// Lets the kernel allocate huge pages on demand until it is dropped. Without them the states that use huge pages check nothing.
+struct HugePagePool(Option<String>);
+
+impl HugePagePool {
+    const LIMIT: &str = "/proc/sys/vm/nr_overcommit_hugepages";
+    /// Enough for all copies of all states at once.
+    const PAGES: &str = "48";
+
+    fn allow() -> HugePagePool {
+        let before = std::fs::read_to_string(Self::LIMIT).ok().filter(|limit| limit.trim() == "0");
+        HugePagePool(before.filter(|_| std::fs::write(Self::LIMIT, Self::PAGES).is_ok()))
+    }
+}
+
+impl Drop for HugePagePool {
+    fn drop(&mut self) {
+        if let Some(before) = &self.0 {
+            let _ = std::fs::write(Self::LIMIT, before);
+        }
+    }
+}
 
 /// How to start each state.
 struct States {
@@ -214,6 +248,7 @@ fn difference(fixture: &Fixture, name: &str, command: &[String]) -> Option<Strin
 
 #[test]
 fn every_state_of_a_process_moves() {
+    let _pool = HugePagePool::allow();
     let fixture = Fixture::new();
     let states = States::find(&fixture);
     let queue = Mutex::new(states.commands.iter());
@@ -244,6 +279,10 @@ fn every_state_of_a_process_moves() {
         let _ = writeln!(report, "{name}{known}: {}", difference.trim_end());
     }
     eprintln!("{report}{} of {} states move", states.commands.len() - differences.len(), states.commands.len());
+    for (name, words) in REFUSED {
+        let is_refusal = |said: &String| said.contains("was refused") && said.contains(words);
+        assert!(differences.get(name).is_none_or(is_refusal), "{name} isn't refused before the pause");
+    }
     let surprising: Vec<_> = differences.keys().filter(|name| !expected.contains_key(*name)).collect();
     let mended =
         expected.keys().filter(|name| states.commands.contains_key(**name) && !differences.contains_key(*name));

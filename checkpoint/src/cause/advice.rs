@@ -46,6 +46,9 @@ impl Cause {
         match self {
             Cause::ParentOutside => ("parent_outside", remedy("terminate that process, or wait until it exits")),
             Cause::SessionOutside => ("session_outside", remedy("terminate that process, or wait until it exits")),
+            Cause::SessionUnreachable { .. } => {
+                ("session_unreachable", remedy("terminate that process, or wait until it exits"))
+            }
             Cause::MainThreadExited => ("main_thread_exited", Restart),
             Cause::Traced { .. } => ("traced", remedy("detach the debugger or strace")),
             Cause::StrictSeccomp => ("strict_seccomp", Restart),
@@ -141,6 +144,9 @@ impl Cause {
             Cause::InotifyWatchWithoutPath => {
                 ("inotify_watch_without_path", remedy("have the program remove the watch"))
             }
+            Cause::LeaseBreaking { .. } => ("lease_breaking", Retry),
+            Cause::DescriptorInFlight { .. } => ("descriptor_in_flight", Retry),
+            Cause::ThreadPidfdWatched => ("thread_pidfd_watched", remedy("wait until that thread exits")),
             Cause::QueueThreadNotification { .. } => {
                 ("queue_thread_notification", remedy("have the program cancel the notification"))
             }

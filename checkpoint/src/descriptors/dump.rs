@@ -63,7 +63,8 @@ pub(crate) fn blockers(job: &Job<'_>, external: &dyn External, connections: &Nod
         if view.key(seen).is_some() {
             continue;
         }
-        match kinds::handler(seen).obstacle(seen, &view) {
+        let of_kind = || kinds::handler(seen, &view).obstacle(seen, &view);
+        match locks::obstacle(seen).and_then(|cause| cause.map_or_else(of_kind, |cause| Ok(Some(cause)))) {
             Ok(Some(cause)) => reasons.push(blocker(seen, cause)),
             Ok(None) => {}
             Err(error) if is_gone(&error) => {}
@@ -196,7 +197,7 @@ pub(crate) fn dump_for(
         let key = view.key(seen);
         let kind = match key {
             Some(key) => Kind::External(key),
-            None => match kinds::handler(seen).dump(seen, index, &mut dump) {
+            None => match dump_file(seen, index, &mut dump) {
                 Ok(kind) => kind,
                 Err(Problem::Blocked(cause)) => {
                     reasons.push(blocker(seen, cause));
@@ -227,6 +228,13 @@ pub(crate) fn dump_for(
     name_owners(&mut image, job);
     drop_foreign_names(&mut image);
     Ok(image)
+}
+
+fn dump_file(seen: &Seen, index: usize, dump: &mut Dumping<'_>) -> std::result::Result<Kind, Problem> {
+    match locks::obstacle(seen)? {
+        Some(cause) => Err(Problem::Blocked(cause)),
+        None => kinds::handler(seen, dump.view).dump(seen, index, dump),
+    }
 }
 
 /// An open file's flags without what the kernel keeps of how it was made: O_TMPFILE, which contains O_DIRECTORY.

@@ -49,6 +49,7 @@ impl TreeDescriptors {
     pub(crate) fn needs_version_6(&self) -> bool {
         let is_new = |kind: &Kind| match kind {
             Kind::Removed(_) | Kind::EndedProcess | Kind::Queue(_) | Kind::Namespace(_) | Kind::Thread { .. } => true,
+            Kind::ExitedPidfd(_) | Kind::ExitedProcFile(_) => true,
             Kind::Inotify { watches } => watches.iter().any(|watch| watch.file.is_some()),
             Kind::Socket(socket) => socket.ring.is_some(),
             Kind::Path(path) => path.is_made_for_the_move || path.locks.iter().any(|lock| lock.lease),
@@ -199,6 +200,32 @@ pub enum Kind {
         /// Its number in the job.
         thread: u32,
     },
+    /// A pidfd of a process that has been reaped. It replaces [`Kind::EndedProcess`], which doesn't tell such processes apart.
+    ExitedPidfd(ExitedPidfd),
+    /// A file in `/proc` of a process or thread that has exited.
+    ExitedProcFile(ExitedProcFile),
+}
+
+/// See [`Kind::ExitedPidfd`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ExitedPidfd {
+    /// Its inode at the source, which identifies the process since Linux 6.9.
+    pub inode: u64,
+    /// The wait status of the process, if the kernel reports it.
+    pub status: Option<i32>,
+}
+
+/// See [`Kind::ExitedProcFile`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ExitedProcFile {
+    /// The PID in its path.
+    pub process: u32,
+    /// The thread ID in its path, if that is below `/proc/PID/task/TID`.
+    pub thread: Option<u32>,
+    /// The rest of its path: empty, or starting with a slash.
+    pub path: ByteBuf,
 }
 
 /// A file of `/proc/PID/ns`.

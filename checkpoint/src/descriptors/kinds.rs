@@ -24,7 +24,9 @@ pub(super) mod pipes;
 mod portless;
 pub(crate) mod queues;
 pub(crate) mod removed;
+mod socket_options;
 pub(super) mod sockets;
+mod stale_proc;
 pub(super) mod terminals;
 pub(super) mod unix;
 
@@ -95,7 +97,10 @@ static HANDLERS: &[&dyn Handler] = &[
 ];
 
 /// The handler for a file.
-pub(super) fn handler(seen: &Seen) -> &'static dyn Handler {
+pub(super) fn handler(seen: &Seen, view: &View<'_>) -> &'static dyn Handler {
+    if stale_proc::is_stale(seen, view) {
+        return &stale_proc::StaleProcFile;
+    }
     HANDLERS.iter().copied().find(|handler| handler.recognises(seen)).unwrap_or(&others::Other)
 }
 

@@ -59,6 +59,7 @@ pub(crate) use kinds::unix::{loggers::reconnect as reconnect_loggers, outside::N
 pub(crate) use kinds::{
     content::{make_deleted_beside, program as program_content},
     events::advance,
+    paths::open_flags,
     removed::{DELETED, add as add_removed},
 };
 pub(crate) use preview::Early;

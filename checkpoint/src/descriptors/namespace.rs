@@ -18,7 +18,7 @@ pub(crate) const KINDS: [(&str, i32); 4] = [
 ];
 
 /// Runs something in a thread that is in the mount and network namespace of the job's init, at its root directory.
-pub(super) fn enter<T: Send>(init: Pid, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+pub(crate) fn enter<T: Send>(init: Pid, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     enter_kinds(init, libc::CLONE_NEWNS | libc::CLONE_NEWNET, work)
 }
 

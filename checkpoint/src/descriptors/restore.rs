@@ -58,8 +58,8 @@ pub struct Restorer {
     loggers: Reconnected,
     /// Unix sockets whose queues are to be filled yet.
     unfinished_sockets: Option<Unfinished>,
-    /// Ends of terminals, by index of the file.
-    terminals: HashMap<usize, OwnedFd>,
+    /// Files that the caller has opened, by index.
+    opened: HashMap<usize, OwnedFd>,
     /// Nodes that were removed from the file system, by index.
     removed: Vec<OwnedFd>,
     /// Message queues, by index.
@@ -68,8 +68,7 @@ pub struct Restorer {
     namespaces: HashMap<u64, OwnedFd>,
     /// Files without a path that an inotify watches, by index.
     watched: HashMap<u32, OwnedFd>,
-    /// A pidfd of a process that has ended and was collected, if one is needed.
-    ended: Option<OwnedFd>,
+
     /// What the job's CLOCK_MONOTONIC is ahead of ours.
     clock_offset_ns: i64,
     /// The caller's ends of standard streams, while the tables are filled: a program that opens /dev/stdout has a second description
@@ -95,12 +94,12 @@ impl Restorer {
             scratches: Scratches::default(),
             loggers: Reconnected::new(),
             unfinished_sockets: None,
-            terminals: HashMap::new(),
+            opened: HashMap::new(),
             removed: Vec::new(),
             queues: Vec::new(),
             namespaces: HashMap::new(),
             watched: HashMap::new(),
-            ended: None,
+
             clock_offset_ns: 0,
             streams: HashMap::new(),
         })
@@ -111,9 +110,9 @@ impl Restorer {
         Restorer { early, ..self }
     }
 
-    /// Takes the ends of terminals, which are made by [`crate::terminals`].
-    pub(crate) fn with_terminals(self, terminals: HashMap<usize, OwnedFd>) -> Restorer {
-        Restorer { terminals, ..self }
+    /// Takes the files that only the stubs can provide: those of [`crate::terminals`] and [`crate::exited`].
+    pub(crate) fn with_opened(self, opened: HashMap<usize, OwnedFd>) -> Restorer {
+        Restorer { opened, ..self }
     }
 
     /// Takes the sockets that were connected to the node's loggers.
@@ -134,11 +133,6 @@ impl Restorer {
     /// Takes what the job's CLOCK_MONOTONIC is ahead of ours: timers count what has passed since the dump.
     pub(crate) fn with_clock_offset(self, clock_offset_ns: i64) -> Restorer {
         Restorer { clock_offset_ns, ..self }
-    }
-
-    /// Takes a pidfd of a process that has ended and was collected.
-    pub(crate) fn with_ended(self, ended: Option<OwnedFd>) -> Restorer {
-        Restorer { ended, ..self }
     }
 
     /// Makes all open files and fills the stubs' tables with them. Whatever else was in the tables is closed.
@@ -287,7 +281,7 @@ impl Restorer {
         let messages = self.image.sockets.iter().flat_map(|socket| &socket.queue);
         messages.flat_map(|message| &message.files).for_each(|file| uses[*file as usize] += 1);
         watched_files(&self.image).into_iter().for_each(|file| uses[file as usize] += 1);
-        for (_, watch) in epolls::displaced(&self.image) {
+        for watch in epolls::displaced(&self.image) {
             uses[watch.file as usize] += 1;
         }
         uses
@@ -375,7 +369,7 @@ fn check(image: &TreeDescriptors, job: &Job<'_>) -> Result<()> {
             Kind::Terminal(end) => inside(end.terminal, image.terminals.len()),
             Kind::External(_) | Kind::Path(_) | Kind::Event { .. } | Kind::Timer(_) | Kind::Signal { .. } => true,
             Kind::Inotify { .. } | Kind::Socket(_) | Kind::EndedProcess => true,
-            Kind::Namespace(_) | Kind::Thread { .. } => true,
+            Kind::Namespace(_) | Kind::Thread { .. } | Kind::ExitedPidfd(_) | Kind::ExitedProcFile(_) => true,
             Kind::Queue(queue) => inside(*queue, image.queues.len()),
             Kind::Removed(file) => inside(file.removed, image.removed.len()),
         };

@@ -58,6 +58,11 @@ impl Seen {
         }
     }
 
+    /// Whether it is in flight over a Unix socket, and in no process's table.
+    pub fn is_in_flight(&self) -> bool {
+        self.pid == Pid::this()
+    }
+
     /// Whether its name was removed from the file system, and it isn't only called so.
     pub fn is_removed(&self) -> bool {
         let has_no_name = self.status.is_some_and(|status| status.links == 0);

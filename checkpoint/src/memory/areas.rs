@@ -94,6 +94,8 @@ pub(super) struct FoundObject {
 }
 
 const NO_DEVICE: (u32, u32) = (0, 0);
+/// The name of a mapping with `MAP_ANONYMOUS | MAP_HUGETLB`.
+const ANONYMOUS_HUGE: &[u8] = b"/anon_hugepage (deleted)";
 
 pub(super) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<Classified, Unmovable> {
     let mapping = &detailed.mapping;
@@ -130,7 +132,7 @@ pub(super) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<
     if let Some(why) = obstacle(detailed) {
         return Err(Unmovable::Obstacle(why));
     }
-    if detailed.has(b"ht") {
+    if detailed.has(b"ht") && !mapping.shared {
         area.backing = Backing::HugePages { page_size: detailed.page_size };
         return Ok(Classified { area, object: None });
     }
@@ -146,7 +148,7 @@ pub(super) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<
         // Its device has files as well, whose inodes are counted apart. No descriptor can be of a segment.
         device = NO_DEVICE;
         ObjectKind::SystemV { id, key }
-    } else if name == b"/dev/zero (deleted)" || name.starts_with(b"[anon_shmem:") {
+    } else if name == b"/dev/zero (deleted)" || name == ANONYMOUS_HUGE || name.starts_with(b"[anon_shmem:") {
         ObjectKind::Anonymous
     } else if let Some(rest) = name.strip_prefix(b"/memfd:") {
         ObjectKind::Memfd(rest.strip_suffix(b" (deleted)").unwrap_or(rest).to_vec())
@@ -217,7 +219,9 @@ fn obstacle(detailed: &DetailedMapping) -> Option<UnsupportedMemory> {
     if mapping.inode != 0 && !name.starts_with(b"/") && !name.starts_with(b"[anon_shmem:") {
         return Some(UnsupportedMemory::KernelObject);
     }
-    if detailed.has(b"ht") && (mapping.shared || !name.starts_with(b"/anon_hugepage")) {
+    let is_nameless =
+        || name == ANONYMOUS_HUGE || mapping.shared && (name.starts_with(b"/memfd:") || segment_key(mapping).is_some());
+    if detailed.has(b"ht") && !is_nameless() {
         return Some(UnsupportedMemory::HugetlbFile);
     }
     None

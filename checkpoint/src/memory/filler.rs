@@ -16,6 +16,7 @@ use sys::vm::{self, MAX_SEGMENTS, Memory};
 use sys::{Pid, fds};
 
 use super::deferred::Deferred;
+use super::huge::HugeMapping;
 use super::layout::{
     Area, Backing, Layout, MappedFile, OBJECT_BASE, ObjectKind, ProcessLayout, Protection, SharedObject,
 };
@@ -57,6 +58,8 @@ struct Object {
     file: File,
     /// The same file, opened for reading only: for mappings that may never become writable.
     read_only: File,
+    /// Present if the file is in huge pages, until its content is complete.
+    huge: Option<HugeMapping>,
 }
 
 impl Filler {
@@ -205,13 +208,19 @@ impl Filler {
             }
         }
         for object in self.objects.values_mut() {
+            // A writable mapping would prevent sealing.
+            let huge = object.huge.take();
             for hole in object.description.discards.spans() {
-                memfd::punch_hole(&object.file, hole.start, hole.end)?;
+                match &huge {
+                    Some(huge) => huge.zero(*hole)?,
+                    None => memfd::punch_hole(&object.file, hole.start, hole.end)?,
+                }
             }
             // It may be a program, which can't be executed while it is open for writing.
             if object.description.kind == ObjectKind::Shm {
                 object.file = object.read_only.try_clone()?;
             }
+            drop(huge);
             // These say that they can't be sealed, by a seal.
             let is_unsealable = matches!(
                 object.description.kind,
@@ -242,13 +251,26 @@ impl Filler {
                 }
                 if object.description.size != description.size {
                     object.file.set_len(description.size)?;
+                    if object.huge.is_some() && description.size > 0 {
+                        object.huge = Some(HugeMapping::new(&object.file, description.size)?);
+                    }
                 }
                 object.description = description.clone();
                 continue;
             }
-            let file = self.make(description, layout.unmapped.contains(&description.id))?;
+            let page_size = layout.huge_objects.iter().find(|(id, _)| *id == description.id).map(|(_, size)| *size);
+            let huge = page_size.and_then(|page_size| {
+                let warn = |error: &io::Error| {
+                    tracing::warn!(%error, bytes = description.size, "no huge pages for shared memory; using ordinary pages");
+                };
+                self.make_huge(description, page_size).inspect_err(warn).ok()
+            });
+            let (file, huge) = match huge {
+                Some((file, mapping)) => (file, Some(mapping)),
+                None => (self.make(description, layout.unmapped.contains(&description.id))?, None),
+            };
             let read_only = File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
-            let object = Object { description: description.clone(), file, read_only };
+            let object = Object { description: description.clone(), file, read_only, huge };
             self.objects.insert(description.id, object);
         }
         Ok(())
@@ -258,10 +280,26 @@ impl Filler {
         self.init.ok_or_else(|| invalid("shared memory of a namespace that nobody told of".to_owned()))
     }
 
+    fn make_huge(&self, description: &SharedObject, page_size: u64) -> io::Result<(File, HugeMapping)> {
+        let create = |name: &[u8]| {
+            let file = memfd::create_huge(&object_name(name), page_size)?;
+            file.set_len(description.size).map(|()| file)
+        };
+        let file = match &description.kind {
+            ObjectKind::SystemV { id, key } => {
+                crate::sysv::make_segment(self.init()?, *id, *key, description.size, Some(page_size))?
+            }
+            ObjectKind::Memfd(name) => create(name)?,
+            ObjectKind::Anonymous => create(b"shared")?,
+            _ => return Err(io::ErrorKind::Unsupported.into()),
+        };
+        HugeMapping::new(&file, description.size).map(|mapping| (file, mapping))
+    }
+
     fn make(&self, description: &SharedObject, is_unmapped: bool) -> io::Result<File> {
         let name = match &description.kind {
             ObjectKind::SystemV { id, key } => {
-                return crate::sysv::make_segment(self.init()?, *id, *key, description.size);
+                return crate::sysv::make_segment(self.init()?, *id, *key, description.size, None);
             }
             ObjectKind::Shm => {
                 let own = self.memory_systems.iter().find(|(device, _)| *device == description.device);
@@ -295,7 +333,11 @@ impl Filler {
             .ok_or_else(|| invalid(format!("pages of shared memory that the layout hasn't: {:x}", chunk.address)))?;
         // The last page may reach beyond the end of the file.
         let room = usize::try_from(object.description.size - chunk.address).unwrap_or(usize::MAX);
-        object.file.write_all_at(&chunk.data[..chunk.data.len().min(room)], chunk.address)
+        let data = &chunk.data[..chunk.data.len().min(room)];
+        match &object.huge {
+            Some(huge) => huge.write(chunk.address, data),
+            None => object.file.write_all_at(data, chunk.address),
+        }
     }
 
     fn write_process(&mut self, process: u32, chunks: &[MemoryChunk<'_>]) -> io::Result<()> {
@@ -423,4 +465,31 @@ fn object_name(bytes: &[u8]) -> CString {
 
 fn invalid(what: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shared_memory_that_exceeds_the_pool_of_huge_pages_gets_ordinary_ones() {
+        let (device, inode, size) = ((0, 15), 7, 1 << 40);
+        let object = SharedObject {
+            id: 0,
+            kind: ObjectKind::Anonymous,
+            device,
+            inode,
+            size,
+            seals: 0,
+            discards: SpanSet::new(),
+        };
+        let mut filler = Filler::default();
+        filler
+            .take_objects(&Layout { objects: vec![object], huge_objects: vec![(0, 2 << 20)], ..Layout::default() })
+            .unwrap();
+        filler.pages(OBJECT_BASE, PAGE, b"data").unwrap();
+        let mut read = [0; 4];
+        filler.objects[&0].file.read_exact_at(&mut read, PAGE).unwrap();
+        assert_eq!(&read, b"data");
+    }
 }

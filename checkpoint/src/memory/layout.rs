@@ -24,6 +24,26 @@ pub struct Layout {
     /// The numbers of objects that no process mapped when the move began. A deleted file among them is made on its disk, not in memory.
     #[serde(default)]
     pub unmapped: Vec<u32>,
+    /// Zombies that have to be created along with the living processes, because of their sessions.
+    #[serde(default)]
+    pub zombies: Vec<Zombie>,
+    /// The numbers of objects that are in huge pages, with the size of these. A target without such pages uses ordinary ones.
+    #[serde(default)]
+    pub huge_objects: Vec<(u32, u64)>,
+}
+
+/// A process that has exited and hasn't been reaped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Zombie {
+    /// Its PID in the job.
+    pub process: u32,
+    /// Its parent.
+    pub parent: u32,
+    /// Its session.
+    pub session: u32,
+    /// The signal that its parent got when it exited.
+    pub exit_signal: i32,
 }
 
 impl Layout {

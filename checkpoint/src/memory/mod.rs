@@ -22,6 +22,7 @@ mod direct;
 mod files;
 mod filler;
 mod forked;
+mod huge;
 mod layout;
 mod mapping;
 mod objects;
@@ -43,6 +44,7 @@ pub use filler::Filler;
 pub(crate) use layout::MappedFile;
 pub use layout::{
     Area, AreaFlags, Backing, KernelArea, Layout, OBJECT_BASE, ObjectKind, ProcessLayout, Protection, SharedObject,
+    Zombie,
 };
 pub(crate) use mapping::KEYS;
 pub use policy::{Budget, Next, Policy, Reason};

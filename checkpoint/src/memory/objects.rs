@@ -47,6 +47,8 @@ pub(super) struct Objects {
 struct Object {
     description: SharedObject,
     file: File,
+    /// The size of its pages, if they are huge.
+    huge_page_size: Option<u64>,
     /// Some process maps it now. One that nobody maps stays in the books, because the target keeps what it got.
     is_mapped: bool,
     /// It travels also while nobody maps it: see [`crate::large_files`].
@@ -101,6 +103,11 @@ impl Objects {
         self.objects.iter().map(Object::identity)
     }
 
+    /// The numbers of the objects in huge pages, with the size of these.
+    pub fn huge(&self) -> Vec<(u32, u64)> {
+        self.objects.iter().filter_map(|object| Some((object.description.id, object.huge_page_size?))).collect()
+    }
+
     /// The files that were given to [`Objects::keep`].
     pub fn kept(&self) -> impl Iterator<Item = &SharedObject> {
         self.objects.iter().filter(|object| object.is_kept).map(|object| &object.description)
@@ -125,6 +132,7 @@ impl Objects {
         };
         self.objects.push(Object {
             description,
+            huge_page_size: super::huge::page_size(&file)?,
             file,
             is_mapped: true,
             is_kept: false,

@@ -66,6 +66,8 @@ pub type Inject<'a> = &'a mut dyn FnMut(TrackedProcess) -> io::Result<Option<Own
 pub struct Tracker {
     spaces: BTreeMap<u32, Space>,
     objects: Objects,
+    /// See [`Tracker::announce_together`].
+    together: std::collections::HashSet<u32>,
     reader: Reader,
     stop: StopProcess,
     /// The layout that the sink has.
@@ -333,6 +335,11 @@ impl Tracker {
         Ok(bytes)
     }
 
+    /// Names the processes that have to be in the first layout of a round, so none of them can start as a copy of its parent.
+    pub(crate) fn announce_together(&mut self, processes: std::collections::HashSet<u32>) {
+        self.together = processes;
+    }
+
     /// When each process has its turn in a round, and whether its memory begins as its parent's: then it comes after the parent.
     fn generations(&self, processes: &[TrackedProcess], stands: bool) -> io::Result<BTreeMap<u32, (u32, bool)>> {
         let mut generations = BTreeMap::new();
@@ -344,8 +351,7 @@ impl Tracker {
             // Others aren't made by their parents at the target, or are made early, for the sake of their session.
             let is_parents = |parent: &&Space| {
                 [process.process, parent.process().session].contains(&process.session)
-                    && !has_orphans(process.process, processes)
-                    && !has_earlier_children(process, processes)
+                    && !self.together.contains(&process.process)
             };
             let begins_as_parent = match parent.filter(is_parents) {
                 Some(parent) if self.copies_parents && is_new && before < GENERATIONS_MAX => {
@@ -381,10 +387,12 @@ impl Tracker {
                 })
                 .collect(),
             objects: self.objects.describe(is_last)?,
+            huge_objects: self.objects.huge(),
             unmapped: self.objects.kept().map(|object| object.id).collect(),
             // Whoever knows of them adds them on the way.
             namespaces: Namespaces::default(),
             exit_signals: Vec::new(),
+            zombies: Vec::new(),
         };
         if self.told.as_ref() != Some(&layout) {
             sink.layout(layout.clone())?;
@@ -392,18 +400,6 @@ impl Tracker {
         }
         Ok(layout)
     }
-}
-
-/// Whether a process has children of a session that it has left since their birth.
-fn has_earlier_children(process: &TrackedProcess, processes: &[TrackedProcess]) -> bool {
-    let mut children = processes.iter().filter(|child| child.parent == process.process);
-    children.any(|child| ![child.process, process.session].contains(&child.session))
-}
-
-/// Whether a session has members whose parents aren't in it.
-fn has_orphans(session: u32, processes: &[TrackedProcess]) -> bool {
-    let mut members = processes.iter().filter(|process| process.session == session && process.process != session);
-    members.any(|member| !processes.iter().any(|other| other.process == member.parent && other.session == session))
 }
 
 fn copy_rest(

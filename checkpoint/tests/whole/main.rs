@@ -13,6 +13,7 @@ mod mounts;
 mod moves;
 mod node;
 mod node_sockets;
+mod overlay;
 mod partial;
 mod sandbox;
 mod servers;
@@ -52,6 +53,7 @@ fn main() -> ExitCode {
         forks::trials(),
         identity::trials(),
         limits::trials(),
+        overlay::trials(),
         timers::trials(),
         sessions::trials(),
         terminals::trials(),

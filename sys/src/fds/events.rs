@@ -94,6 +94,33 @@ pub fn inotify_watch(fd: BorrowedFd<'_>, path: &OsStr, mask: u32, number: i32) -
     if given == i64::from(number) { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::EEXIST)) }
 }
 
+/// The handle by which inotify and fanotify identify a file: `name_to_handle_at(2)` with `AT_HANDLE_FID` (Linux 6.5). A symbolic link
+/// isn't followed.
+pub fn file_identifier(path: &OsStr) -> io::Result<Vec<u8>> {
+    const AT_HANDLE_FID: i32 = 0x200;
+    /// `struct file_handle` with `MAX_HANDLE_SZ` bytes.
+    #[repr(C)]
+    struct Handle {
+        length: u32,
+        kind: i32,
+        bytes: [u8; 128],
+    }
+    let path = c_string(path)?;
+    let (mut handle, mut mount) = (Handle { length: 128, kind: 0, bytes: [0; 128] }, 0i32);
+    // SAFETY: the path ends in a zero byte; the kernel writes a handle of at most `length` bytes, and one int.
+    check(unsafe {
+        libc::syscall(
+            libc::SYS_name_to_handle_at,
+            libc::AT_FDCWD,
+            path.as_ptr(),
+            &raw mut handle,
+            &raw mut mount,
+            AT_HANDLE_FID,
+        )
+    })?;
+    Ok(handle.bytes.iter().copied().take(handle.length as usize).collect())
+}
+
 /// `open_by_handle_at(2)`: a file by its handle; `mount` is any descriptor on its file system. `O_CLOEXEC` is added.
 pub fn open_by_handle(mount: BorrowedFd<'_>, kind: i32, handle: &[u8], flags: i32) -> io::Result<OwnedFd> {
     open_by_handle_at(mount.as_raw_fd(), kind, handle, flags)

@@ -28,7 +28,8 @@ const ROOM: i32 = 1 << 20;
 
 /// What keeps a socket with such a datagram here: a kernel that doesn't let us catch it.
 pub(super) fn obstacle(fd: BorrowedFd<'_>) -> io::Result<Option<Cause>> {
-    let is_udp = sockets::int_option(fd, libc::SOL_SOCKET, libc::SO_PROTOCOL)? == libc::IPPROTO_UDP;
+    let is_udp = sockets::int_option(fd, libc::SOL_SOCKET, libc::SO_PROTOCOL)? == libc::IPPROTO_UDP
+        && sockets::int_option(fd, libc::SOL_SOCKET, libc::SO_TYPE)? == libc::SOCK_DGRAM;
     if !is_udp || sockets::memory_unread(fd)? == 0 {
         return Ok(None);
     }

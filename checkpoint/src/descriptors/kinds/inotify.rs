@@ -1,5 +1,7 @@
 //! inotify: its watches, found again by the file handles that fdinfo shows.
 
+mod overlay;
+
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -85,6 +87,7 @@ fn paths_of(lines: &[Line], view: &View<'_>) -> io::Result<Vec<Option<Vec<u8>>>>
             }
         }
     }
+    overlay::complete(lines, &mut paths, view)?;
     Ok(paths)
 }
 

@@ -12,7 +12,8 @@ use sys::{fds, libc};
 
 use super::super::Tapes;
 use super::super::image::{Kind, LockImage, ProcessLock, TreeDescriptors};
-use super::super::scan::FdInfo;
+use super::super::scan::{FdInfo, Seen};
+use crate::cause::Cause;
 
 /// The locks of one open file.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -45,12 +46,27 @@ pub(in super::super) fn locks(info: &FdInfo) -> Locks {
         };
         match kind {
             "POSIX" => locks.process.push(lock),
-            // One that is being broken will be given up soon: nothing can be said of it that holds.
+            // See `obstacle`.
             "LEASE" if state != "ACTIVE" => {}
             _ => locks.own.push(lock),
         }
     }
     locks
+}
+
+/// Why the locks of an open file can't be migrated at the moment.
+pub(in super::super) fn obstacle(seen: &Seen) -> io::Result<Option<Cause>> {
+    if !matches!(seen.file_type(), libc::S_IFREG | libc::S_IFDIR) {
+        return Ok(None);
+    }
+    let info = seen.info()?;
+    // The kernel shows only the type that the lease is to be reduced to, and no call starts a break on the target.
+    if info.values("lock:").any(|line| line.split_whitespace().nth(2) == Some("BREAKING")) {
+        return Ok(Some(Cause::LeaseBreaking { path: seen.path() }));
+    }
+    // A process that has the file releases its locks and takes them again.
+    let has_no_holder = seen.is_in_flight() && !locks(info).own.is_empty();
+    Ok(has_no_holder.then(|| Cause::DescriptorInFlight { name: format!("the locked file {}", seen.shown()) }))
 }
 
 /// A lock of a job at its source, and where the job can be made to let go of it.

@@ -4,8 +4,10 @@ use std::io;
 use std::os::fd::BorrowedFd;
 
 use sys::fds::interfaces;
-use sys::libc;
+use sys::{Pid, libc};
 
+/// The obsolete type of packet sockets, whose address is the name of an interface (packet(7)).
+pub(super) const SOCK_PACKET: i32 = 10;
 /// `SOL_PACKET` (linux/socket.h)
 pub(super) const SOL_PACKET: i32 = 263;
 /// `PACKET_FANOUT` (linux/if_packet.h), which a socket can get only once it is bound.
@@ -34,6 +36,18 @@ pub(super) fn address_here(fd: BorrowedFd<'_>, address: &[u8], interface: Option
     let index = interface.map_or(Ok(0), |name| interfaces::interface_index(fd, name.as_bytes()))?;
     address[INDEX].copy_from_slice(&index.to_ne_bytes());
     Ok(address)
+}
+
+/// The protocol of a [`SOCK_PACKET`] socket in the network of `member`, as socket(2) takes it. Only /proc reports it.
+pub(super) fn obsolete_protocol(member: Pid, inode: u64) -> io::Result<i32> {
+    let table = std::fs::read_to_string(format!("/proc/{member}/net/packet"))?;
+    // "sk RefCnt Type Proto Iface R Rmem User Inode"
+    let protocol = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        [_, _, _, protocol, .., own] if own.parse() == Ok(inode) => u16::from_str_radix(protocol, 16).ok(),
+        _ => None,
+    };
+    let protocol = table.lines().find_map(protocol).ok_or(io::ErrorKind::NotFound)?;
+    Ok(protocol.to_be().into())
 }
 
 /// Whether packets pass through memory that the program shares with the kernel.

@@ -189,7 +189,7 @@ const OPEN_FLAGS: i32 = libc::O_ACCMODE
     | libc::O_SYNC;
 
 /// Flags for opening again what had these flags.
-pub(in super::super) fn open_flags(flags: i32) -> i32 {
+pub(crate) fn open_flags(flags: i32) -> i32 {
     flags & OPEN_FLAGS
 }
 

@@ -1,13 +1,17 @@
 //! pidfds of processes of the job, also of those that have ended.
 
 use std::io;
+use std::os::fd::AsFd;
 
 use sys::Pid;
 
-use super::super::image::Kind;
+use super::super::image::{ExitedPidfd, Kind};
 use super::super::scan::{Seen, is_gone};
-use super::{Dumping, Handler, Problem, View};
+use super::{Dumping, Handler, Problem, View, epoll};
+
 use crate::cause::Cause;
+
+const PIDFD_THREAD: i32 = sys::libc::O_EXCL;
 
 /// A pidfd.
 pub(in super::super) struct Process;
@@ -26,10 +30,14 @@ impl Handler for Process {
 
     fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
         let Some(pid) = Process::target(seen)? else { return Ok(None) };
-        Ok(if number_in_job(pid, view)?.is_none() {
-            Some(Cause::PidfdOutside { host_pid: pid.as_raw() })
-        } else {
-            None
+        if number_in_job(pid, view)?.is_none() {
+            return Ok(Some(Cause::PidfdOutside { host_pid: pid.as_raw() }));
+        }
+        // The target opens a thread's pidfd last, when messages have been queued and epoll instances filled.
+        Ok(match seen.info()?.flags & PIDFD_THREAD {
+            0 => None,
+            _ if seen.is_in_flight() => Some(Cause::DescriptorInFlight { name: "a pidfd of a thread".into() }),
+            _ => is_watched(seen, view)?.then_some(Cause::ThreadPidfdWatched),
         })
     }
 
@@ -37,17 +45,38 @@ impl Handler for Process {
         if let Some(cause) = self.obstacle(seen, dump.view)? {
             return Err(Problem::Blocked(cause));
         }
-        const PIDFD_THREAD: i32 = sys::libc::O_EXCL;
+
         let is_of_thread = seen.info()?.flags & PIDFD_THREAD != 0;
         match Process::target(seen)? {
             Some(pid) => match number_in_job(pid, dump.view)? {
                 Some(thread) if thread != 0 && is_of_thread => Ok(Kind::Thread { thread }),
                 Some(process) if process != 0 => Ok(Kind::Process { process }),
-                _ => Ok(Kind::EndedProcess),
+                _ => exited(seen),
             },
-            None => Ok(Kind::EndedProcess),
+            None => exited(seen),
         }
     }
+}
+
+fn exited(seen: &Seen) -> Result<Kind, Problem> {
+    let inode = seen.status.map_or(0, |status| status.inode);
+    Ok(Kind::ExitedPidfd(ExitedPidfd { inode, status: sys::process::pidfd_exit_status(seen.file()?.as_fd()) }))
+}
+
+/// Whether an epoll instance of the job watches a pidfd.
+fn is_watched(seen: &Seen, view: &View<'_>) -> io::Result<bool> {
+    let Some(status) = seen.status else { return Ok(false) };
+    for instance in view.scan.files.iter().filter(|other| other.is_anonymous("eventpoll")) {
+        let is_it = |line: epoll::Line| {
+            let instance = (instance.pid, instance.number);
+            line.inode == status.inode
+                && sys::fds::kcmp_epoll_target((seen.pid, seen.number), instance, line.number, 0).unwrap_or(false)
+        };
+        if instance.info()?.values("tfd:").filter_map(epoll::parse).any(is_it) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// The job's number for a process, which may have ended and not been collected yet.

@@ -49,11 +49,13 @@ struct Assignment {
     straight: BTreeMap<usize, Vec<Addition>>,
     /// Others, each with the index of its table.
     displaced: Vec<(usize, Addition)>,
+    /// Watches of instances that are in flight and in no table, each with the index of the instance's file.
+    in_flight: Vec<(usize, EpollWatch)>,
 }
 
 /// All watches but those that are there already: by index of the epoll's file, and number.
 fn assign(image: &TreeDescriptors, watched: &NumberSet<(u32, RawFd)>) -> Assignment {
-    let Assignment { mut straight, mut displaced } = Assignment::default();
+    let Assignment { mut straight, mut displaced, mut in_flight } = Assignment::default();
     for (index, file) in image.files.iter().enumerate() {
         let Kind::Epoll { watches } = &file.kind else { continue };
         let places = places(image, index);
@@ -65,20 +67,18 @@ fn assign(image: &TreeDescriptors, watched: &NumberSet<(u32, RawFd)>) -> Assignm
                 (Some(_), _) if watched.contains(&(index32(index), watch.number)) => {}
                 (Some(&(table, epoll)), _) => straight.entry(table).or_default().push(Addition { epoll, watch }),
                 (None, Some(&(table, epoll))) => displaced.push((table, Addition { epoll, watch })),
-                (None, None) => {}
+                (None, None) => in_flight.push((index, watch)),
             }
         }
     }
-    Assignment { straight, displaced }
+    Assignment { straight, displaced, in_flight }
 }
 
-/// Watches with numbers that mean something else, with the index of the table whose process adds them.
-pub(super) fn displaced(image: &TreeDescriptors) -> Vec<(usize, EpollWatch)> {
-    assign(image, &NumberSet::default())
-        .displaced
-        .into_iter()
-        .map(|(table, addition)| (table, addition.watch))
-        .collect()
+/// Watches whose file has to be put into a process for the moment.
+pub(super) fn displaced(image: &TreeDescriptors) -> Vec<EpollWatch> {
+    let Assignment { straight: _, displaced, in_flight } = assign(image, &NumberSet::default());
+    let displaced = displaced.into_iter().map(|(_, addition)| addition.watch);
+    displaced.chain(in_flight.into_iter().map(|(_, watch)| watch)).collect()
 }
 
 /// Fills all epolls, with all but what they watch already. Every table is complete by now; its channel is closed afterwards.
@@ -89,7 +89,7 @@ pub(super) fn fill(
     tapes: &mut dyn Tapes,
     externals: &mut Externals<'_>,
 ) -> Result<()> {
-    let Assignment { straight, displaced } = assign(&restorer.image, watched);
+    let Assignment { straight, displaced, in_flight } = assign(&restorer.image, watched);
     let mut live: Vec<Vec<Addition>> = vec![Vec::new(); channels.len()];
     for (table, additions) in straight {
         let process = channels[table].process;
@@ -101,6 +101,12 @@ pub(super) fn fill(
         fetch(restorer, addition.watch.file as usize, externals)?;
         let process = channels[table].process;
         add_displaced(restorer, table, &channels[table], addition, tapes).map_err(|error| failed(process, error))?;
+    }
+    for (epoll, watch) in in_flight {
+        fetch(restorer, watch.file as usize, externals)?;
+        let channel =
+            channels.first().ok_or_else(|| Error::Image("an epoll instance is in flight to no process".into()))?;
+        add_in_flight(restorer, channel, epoll, watch, tapes).map_err(|error| failed(channel.process, error))?;
     }
     let mut last = Vec::with_capacity(channels.len());
     for (channel, live) in channels.iter().zip(live) {
@@ -185,6 +191,29 @@ fn add_spent(process: u32, spent: &[Addition], tapes: &mut dyn Tapes) -> io::Res
     Ok(())
 }
 
+/// Lends an instance that no process has to the process of the first table, which adds the watch.
+fn add_in_flight(
+    restorer: &Restorer,
+    channel: &Channel,
+    epoll: usize,
+    watch: EpollWatch,
+    tapes: &mut dyn Tapes,
+) -> io::Result<()> {
+    let instance = restorer.files[epoll].as_ref().ok_or_else(|| io::Error::other("an epoll instance wasn't made"))?;
+    let close = |number: RawFd, tapes: &mut dyn Tapes| {
+        let mut tape = Tape::new();
+        tape.require(libc::SYS_close, &[number.into()]);
+        tapes.run(channel.process, &tape).map(drop)
+    };
+    let mut epoll = channel.import(instance, tapes)?;
+    if epoll == watch.number {
+        epoll = channel.import(instance, tapes)?;
+        close(watch.number, tapes)?;
+    }
+    add_displaced(restorer, 0, channel, Addition { epoll, watch }, tapes)?;
+    close(epoll, tapes)
+}
+
 fn add_displaced(
     restorer: &Restorer,
     table: usize,
@@ -195,7 +224,9 @@ fn add_displaced(
     let file = restorer.files[addition.watch.file as usize].as_ref();
     let imported = channel.import(file.ok_or_else(|| io::Error::other("a watched file wasn't made"))?, tapes)?;
     let number = addition.watch.number;
-    let present = slot_of(&restorer.image.tables[table].slots, number);
+    // Whether what has the number now is close-on-exec.
+    let present = slot_of(&restorer.image.tables[table].slots, number).map(|slot| slot.close_on_exec);
+    let present = present.or((number == channel.number).then_some(true));
     let mut tape = Tape::new();
     if imported == number {
         control(&mut tape, libc::EPOLL_CTL_ADD, &addition, number.into(), addition.watch.events);
@@ -207,8 +238,8 @@ fn add_displaced(
     tape.require(libc::SYS_dup3, &[imported.into(), number.into(), libc::O_CLOEXEC.into()]);
     control(&mut tape, libc::EPOLL_CTL_ADD, &addition, number.into(), addition.watch.events);
     match (saved, present) {
-        (Some(saved), Some(slot)) => {
-            let flags = if slot.close_on_exec { libc::O_CLOEXEC } else { 0 };
+        (Some(saved), Some(close_on_exec)) => {
+            let flags = if close_on_exec { libc::O_CLOEXEC } else { 0 };
             tape.require(libc::SYS_dup3, &[saved.into(), number.into(), flags.into()]);
             tape.require(libc::SYS_close, &[saved.into()]);
         }

@@ -51,7 +51,9 @@ pub(super) fn make(restorer: &mut Restorer, tapes: &mut dyn Tapes, objects: &mut
         let made = match &file.kind {
             Kind::External(_) => continue,
             Kind::Path(_) | Kind::Inotify { .. } | Kind::Socket(_) => files.remove(&index),
-            Kind::Terminal(_) => restorer.terminals.remove(&index),
+            Kind::Terminal(_) | Kind::EndedProcess | Kind::ExitedPidfd(_) | Kind::ExitedProcFile(_) => {
+                restorer.opened.remove(&index)
+            }
             Kind::Unix(socket) => unix.get_mut(*socket as usize).and_then(Option::take),
             kind => Some(
                 simple(restorer, kind, file.flags, &mut pipes, &mut contents).map_err(|error| describe(file, error))?,
@@ -99,7 +101,8 @@ fn name_of(kind: &Kind) -> String {
         Kind::Socket(_) => "a socket".into(),
         Kind::Terminal(_) => "a terminal".into(),
         Kind::Removed(_) => "a removed directory or node".into(),
-        Kind::EndedProcess => "a pidfd of an ended process".into(),
+        Kind::EndedProcess | Kind::ExitedPidfd(_) => "a pidfd of an exited process".into(),
+        Kind::ExitedProcFile(_) => "a /proc file of an exited process".into(),
         Kind::Queue(_) => "a message queue".into(),
         Kind::Namespace(file) => format!("a {} namespace", file.name),
         Kind::Thread { .. } => "a pidfd of a thread".into(),
@@ -257,12 +260,15 @@ fn simple(
         Kind::Queue(index) => {
             queues::open(restorer.queues.get(*index as usize).ok_or_else(|| missing("no such queue"))?, flags)
         }
-        Kind::EndedProcess => restorer.ended.as_ref().ok_or_else(|| missing("no process has ended"))?.try_clone(),
+
         Kind::External(_)
         | Kind::Path(_)
         | Kind::Inotify { .. }
         | Kind::Socket(_)
         | Kind::Unix(_)
+        | Kind::EndedProcess
+        | Kind::ExitedPidfd(_)
+        | Kind::ExitedProcFile(_)
         | Kind::Terminal(_) => Err(missing("not made here")),
     }
 }
