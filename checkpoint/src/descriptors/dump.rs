@@ -35,7 +35,9 @@ use crate::requirements::Requirements;
 use crate::terminals;
 
 fn blocker(seen: &Seen, cause: Cause) -> Blocker {
-    Blocker::new(seen.process, format!("fd {}", seen.number), cause)
+    // The number of a file in flight is that of our duplicate, which differs between scans.
+    let what = if seen.is_in_flight() { "descriptor in flight".to_owned() } else { format!("fd {}", seen.number) };
+    Blocker::new(seen.process, what, cause)
 }
 
 fn look(job: &Job<'_>) -> Result<Scan> {

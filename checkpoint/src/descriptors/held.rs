@@ -92,7 +92,8 @@ impl Open {
             return Ok(());
         }
         let Some(status) = seen.status.filter(|_| seen.link.starts_with(b"/")) else { return Ok(()) };
-        if seen.link.starts_with(b"/memfd:") || queues::is_queue(seen)? {
+        // Looking up a file in /proc/PID/net would mark the open one as deleted.
+        if seen.link.starts_with(b"/memfd:") || queues::is_queue(seen)? || paths::is_generated(seen)? {
             return Ok(());
         }
         let info = seen.info()?;

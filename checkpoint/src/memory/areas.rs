@@ -342,7 +342,8 @@ mod tests {
             ("/[aio] (deleted)", "rd wr sh", true),
             ("anon_inode:[io_uring]", "rd wr sh", true),
             ("socket:[17]", "rd wr sh", true),
-            ("/anon_hugepage (deleted)", "rd wr ht", true),
+            ("/dev/hugepages/file", "rd wr ht", true),
+            ("/memfd:huge (deleted)", "rd wr ht", false),
         ] {
             assert!(backing(&detailed(name, flags, shared, 9)).is_err(), "{name} {flags}");
         }

@@ -65,7 +65,7 @@ pub(in super::super) fn is_terminal(status: &Status) -> bool {
 }
 
 /// Whether the kernel makes the file's content when it is read.
-fn is_generated(seen: &Seen) -> io::Result<bool> {
+pub(in super::super) fn is_generated(seen: &Seen) -> io::Result<bool> {
     const PROC: i64 = 0x9fa0;
     const SYSFS: i64 = 0x6265_6572;
     const CGROUP: i64 = 0x0027_e0eb;

@@ -47,7 +47,8 @@ const RECORDS: &[i32] = &[
 ];
 
 /// SO_BUF_LOCK: whether the sizes of the buffers are the program's choice. To set a size changes it, so it comes last.
-const LAST: &[i32] = &[72];
+/// Filling a queue changes SO_INCOMING_CPU.
+const LAST: &[i32] = &[72, libc::SO_INCOMING_CPU];
 
 /// Options of netlink sockets.
 const NETLINK: &[i32] = &[
@@ -132,14 +133,7 @@ const SO_PASSRIGHTS: i32 = 83;
 const RARE: &[(i32, &[i32])] = &[
     (
         libc::SOL_SOCKET,
-        &[
-            libc::SO_DEBUG,
-            libc::SO_WIFI_STATUS,
-            libc::SO_NOFCS,
-            libc::SO_SELECT_ERR_QUEUE,
-            libc::SO_INCOMING_CPU,
-            SO_PASSRIGHTS,
-        ],
+        &[libc::SO_DEBUG, libc::SO_WIFI_STATUS, libc::SO_NOFCS, libc::SO_SELECT_ERR_QUEUE, SO_PASSRIGHTS],
     ),
     // SO_ZEROCOPY, SO_TIMESTAMP_NEW, SO_TIMESTAMPNS_NEW, SO_TIMESTAMPING_NEW, SO_RCVMARK, SO_RCVPRIORITY, SO_INQ
     (libc::SOL_SOCKET, &[60, 63, 64, 65, 75, 82, 84]),
@@ -222,7 +216,6 @@ pub(in super::super) fn options(fd: BorrowedFd<'_>, domain: i32) -> Vec<SocketOp
 /// Whether one of [`RARE`], or any option that is off by default, has its default value.
 fn is_default(option: &SocketOption) -> bool {
     match (option.level, option.name) {
-        (libc::SOL_SOCKET, libc::SO_INCOMING_CPU) => option.value == (-1i32).to_ne_bytes(),
         (libc::SOL_SOCKET, SO_PASSRIGHTS) => option.value == 1i32.to_ne_bytes(),
         _ => option.value.iter().all(|byte| *byte == 0),
     }
