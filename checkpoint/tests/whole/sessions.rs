@@ -8,7 +8,10 @@ use crate::ensure;
 use crate::support::{Job, Moment, Outcome, Precopy, trial};
 
 pub fn trials() -> Vec<Trial> {
-    vec![trial("sessions::those_made_during_the_copy_move", made_meanwhile)]
+    vec![
+        trial("sessions::those_made_during_the_copy_move", made_meanwhile),
+        trial("sessions::an_orphan_of_the_copy_goes_to_its_subreaper", orphaned_meanwhile),
+    ]
 }
 
 /// For each line: a child that is there already makes a session and a child in it, and a new child does the same.
@@ -71,5 +74,42 @@ fn made_meanwhile() -> Outcome {
         let line = job.line()?;
         ensure!(line == "True", "a process isn't in its parent's session any more: {line}");
     }
+    Ok(())
+}
+
+/// A subreaper with a grandchild. The first line makes the child exit; each line prints whether the grandchild is adopted.
+const SUBREAPER: &str = r#"
+import ctypes, os, signal, sys
+ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)
+read, write = os.pipe()
+child = os.fork()
+if child == 0:
+    if os.fork() == 0:
+        os.write(write, b"%d" % os.getpid())
+    signal.pause()
+orphan = int(os.read(read, 10))
+print("ready", flush=True)
+for line in sys.stdin:
+    if child:
+        os.kill(child, signal.SIGKILL)
+        os.waitpid(child, 0)
+        child = None
+    print(int(open(f"/proc/{orphan}/stat").read().split()[3]) == os.getpid(), flush=True)
+"#;
+
+fn orphaned_meanwhile() -> Outcome {
+    let mut job = Job::start(&["python3", "-S", "-c", SUBREAPER])?;
+    ensure!(job.line()? == "ready", "it doesn't start");
+    let mut input = job.input.try_clone()?;
+    let mut output = BufReader::new(job.output.get_ref().try_clone()?);
+    job.hop_while(Precopy::Rounds(1), |moment, _| {
+        if moment == Moment::Round {
+            writeln!(input)?;
+            output.read_line(&mut String::new())?;
+        }
+        Ok(())
+    })?;
+    job.say("ask")?;
+    ensure!(job.line()? == "True", "the orphan has another parent on the target");
     Ok(())
 }
