@@ -1,5 +1,6 @@
 //! Disk images as block devices (loop(4)), and a power cut for the file system on one.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -12,8 +13,10 @@ const LOOP_CLR_FD: libc::Ioctl = 0x4c01;
 const LOOP_SET_STATUS64: libc::Ioctl = 0x4c04;
 const LOOP_GET_STATUS64: libc::Ioctl = 0x4c05;
 const LOOP_CONFIGURE: libc::Ioctl = 0x4c0a;
+const LOOP_CTL_ADD: libc::Ioctl = 0x4c80;
 const LOOP_CTL_GET_FREE: libc::Ioctl = 0x4c82;
 const LO_FLAGS_AUTOCLEAR: u32 = 4;
+const LO_FLAGS_DIRECT_IO: u32 = 16;
 /// How often another process may take the free device first.
 const ATTACH_ATTEMPTS: usize = 1000;
 
@@ -42,6 +45,13 @@ struct Config {
     reserved: [u64; 8],
 }
 
+impl Config {
+    fn of(image: BorrowedFd<'_>, flags: u32, block_size: u32) -> Config {
+        let info = Info { flags: LO_FLAGS_AUTOCLEAR | flags, ..Info::default() };
+        Config { fd: image.as_raw_fd(), block_size, info, ..Config::default() }
+    }
+}
+
 /// An open loop device.
 #[derive(Debug)]
 pub struct LoopDevice {
@@ -67,24 +77,58 @@ impl LoopDevice {
     /// # Errors
     /// The kernel's.
     pub fn attach(image: BorrowedFd<'_>) -> io::Result<LoopDevice> {
+        LoopDevice::attach_with(&Config::of(image, 0, 0), None)
+    }
+
+    /// As [`LoopDevice::attach`], to the device with the `preferred` number if that is free. The device uses direct I/O where the image's
+    /// file system supports it, so that data isn't cached twice.
+    ///
+    /// # Errors
+    /// The kernel's.
+    pub fn attach_direct(image: BorrowedFd<'_>, preferred: u32, block_size: u32) -> io::Result<LoopDevice> {
+        LoopDevice::attach_with(&Config::of(image, LO_FLAGS_DIRECT_IO, block_size), Some(preferred))
+    }
+
+    fn attach_with(config: &Config, preferred: Option<u32>) -> io::Result<LoopDevice> {
         let control = File::open("/dev/loop-control")?;
-        let info = Info { flags: LO_FLAGS_AUTOCLEAR, ..Info::default() };
-        let config = Config { fd: image.as_raw_fd(), info, ..Config::default() };
+        let configure = |number: i64| {
+            let device = LoopDevice::open(Path::new(&format!("/dev/loop{number}")))?;
+            // SAFETY: the kernel reads a `loop_config`, whose layout `Config` has.
+            check(unsafe { libc::ioctl(device.file.as_raw_fd(), LOOP_CONFIGURE, std::ptr::from_ref(config)) })?;
+            Ok::<_, io::Error>(device)
+        };
+        if let Some(number) = preferred {
+            // SAFETY: this request takes an integer. It fails if the device exists, which is fine.
+            unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_ADD, libc::c_ulong::from(number)) };
+            if let Ok(device) = configure(number.into()) {
+                return Ok(device);
+            }
+        }
         for _ in 0..ATTACH_ATTEMPTS {
             // SAFETY: this request takes no argument.
-            let number = check(unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_GET_FREE) })?;
-            let attached = LoopDevice::open(Path::new(&format!("/dev/loop{number}"))).and_then(|device| {
-                // SAFETY: the kernel reads a `loop_config`, whose layout `Config` has.
-                check(unsafe { libc::ioctl(device.file.as_raw_fd(), LOOP_CONFIGURE, &raw const config) })?;
-                Ok(device)
-            });
-            match attached {
+            match configure(check(unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_GET_FREE) })?) {
                 // The request for a free device doesn't reserve it: another process has taken or removed it.
                 Err(error) if matches!(error.raw_os_error(), Some(libc::EBUSY | libc::ENXIO | libc::ENOENT)) => {}
                 other => return other,
             }
         }
         Err(io::Error::from_raw_os_error(libc::EBUSY))
+    }
+
+    /// The device to which the file with this name, `st_dev` and `st_ino` is attached, if there is one.
+    ///
+    /// # Errors
+    /// As open(2).
+    pub fn find(name: &OsStr, inode: (u64, u64)) -> io::Result<Option<LoopDevice>> {
+        for found in attached().iter().filter(|found| found.backing_file.file_name() == Some(name)) {
+            match LoopDevice::open(&found.device).and_then(|device| Ok((device.backing_inode()?, device))) {
+                Ok((backing, device)) if backing == inode => return Ok(Some(device)),
+                // Otherwise it has been detached since.
+                Err(error) if !matches!(error.raw_os_error(), Some(libc::ENXIO | libc::ENOENT)) => return Err(error),
+                _ => {}
+            }
+        }
+        Ok(None)
     }
 
     /// Opens a loop device.

@@ -7,7 +7,7 @@
 //! | descriptors | [`fds`], [`tty`], maps of their [`numbers`]; what the net plane's fast path takes: [`epoll`], [`unix`], [`lend`] |
 //! | networks | [`netlink`], [`tun`], [`packet`], [`neighbours`], [`capture`], [`ebpf`], [`intercept`], [`steering`], [`receive_offload`] |
 //! | namespaces | [`namespaces`], [`netns`], [`mounts`]; [`aside`], for those that only a process of its own can enter |
-//! | block devices | [`disks`] |
+//! | block devices | [`disks`], [`extents`] |
 //! | lists | [`sort`] |
 
 pub mod aside;
@@ -16,6 +16,7 @@ pub mod clone;
 pub mod disks;
 pub mod ebpf;
 pub mod epoll;
+pub mod extents;
 pub mod fds;
 pub mod identity;
 pub mod intercept;

@@ -1,59 +1,47 @@
-//! The files of a job that travel with it (`migd move --ship`).
-//!
-//! A [`Sender`] on the job's node and a [`receive`] on the other speak over a connection of their own. Each [`Sender::round`] makes the
-//! other side the same as this one: the first copies what the other side hasn't, in blocks, while the job runs; the last, when the job
-//! stands still, only what was written since.
+//! A job's volumes and files: their copies on a node, and their transfer to another.
 //!
 //! | module | what |
 //! | --- | --- |
+//! | [`Storage`], [`Root`] | one node's trees: directories, ext4 images and scratch directories, with a lock for each volume |
+//! | [`Image`] | the file system of a managed volume, which keeps inode numbers and directory order |
+//! | [`Mark`] | the extended attribute that says whose copy a tree is, and whether it is complete |
+//! | [`Baseline`] | which files at a target are old versions of a volume's, and so may be replaced |
+//! | [`transfer`] | the protocol that makes a tree at the target equal to the source's, in rounds |
+//! | `sharing` | the proof that storage is shared |
 //! | [`tree`] | files beneath a directory, never followed out of it through a symbolic link |
-//! | [`blocks`] | what of a file differs, and its holes |
-//! | [`copies`] | which files are copies that a job has left behind, and so may be overwritten |
-//! | [`protocol`] | what the two sides say |
+//! | `scan`, `content`, `metadata`, `lookup`, `users`, `leases` | reading trees, blocks, attributes, paths, and who has a file open |
+//! | `v1` | the protocol of release 0.2 |
 //!
-//! # Invariants
-//!
-//! * What is there and differs is never overwritten, unless it is a copy that the same job has left and that nobody has changed since.
-//! * A file is read again in each round until it has rested for a moment, so no write is missed that falls into a copy.
-//!
-//! The crate knows no nodes, no processes and no moves.
+//! The crate knows no jobs, no cluster store and no migration. Which copy of a volume is current is the caller's knowledge.
 
-pub mod blocks;
-pub mod copies;
-pub mod protocol;
-mod receiver;
-mod sender;
+mod baseline;
+mod content;
+mod error;
+mod image;
+mod leases;
+mod lookup;
+mod mark;
+mod metadata;
+mod root;
+mod scan;
+mod sharing;
+mod status;
+mod storage;
+pub mod transfer;
 pub mod tree;
+mod users;
+mod v1;
 
-pub use receiver::receive;
-pub use sender::{Sender, Shipped};
-
-use std::io;
-use std::path::PathBuf;
-
-/// Why files can't be made the same.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// The other side has something else, which is not to be lost.
-    #[error("{0}")]
-    Refused(String),
-    /// A file can't be read or written.
-    #[error("{}: {source}", path.display())]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// The error.
-        source: io::Error,
-    },
-    /// The connection broke.
-    #[error("the connection for the job's files broke: {0}")]
-    Connection(#[source] io::Error),
-}
-
-impl Error {
-    /// An error with the file that it is of.
-    pub(crate) fn at(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Error {
-        let path = path.into();
-        move |source| Error::File { path, source }
-    }
-}
+pub use baseline::Baseline;
+pub use content::Digest;
+pub use error::{Side, StorageError};
+pub use image::{Image, ImageSpec};
+pub use leases::has_write_lease;
+pub use lookup::{Lookup, Space};
+pub use mark::{CopyState, Mark};
+pub use root::Root;
+pub use scan::{Item, Selection};
+pub use status::{FileKind, Status, Time};
+pub use storage::{Location, Lock, Storage};
+pub use users::User;
+pub use v1::{Error, Sender, Shipped, blocks, copies, is_shared, protocol, receive};

@@ -6,7 +6,7 @@
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -17,7 +17,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
-/// The extended attribute by which copies are known ([`crate::copies`]). It is no part of what travels.
+/// The extended attribute by which copies are known ([`crate::Mark`]). It is never copied.
 pub const MARK: &str = "trusted.migd.copy";
 /// Longest list of extended attributes, and longest value (xattr(7)).
 const ATTRIBUTE_MAX: usize = 64 << 10;
@@ -76,12 +76,22 @@ impl Folder {
         Ok(Folder { path: path.to_owned(), fd })
     }
 
+    /// A directory that is open already, with the path that messages show.
+    pub(crate) fn of(fd: OwnedFd, path: PathBuf) -> Folder {
+        Folder { path, fd }
+    }
+
+    /// Opens a directory beneath this one.
+    pub(crate) fn descend(&self, path: &[u8]) -> io::Result<Folder> {
+        Ok(Folder::of(self.open_beneath(path, OFlags::RDONLY | OFlags::DIRECTORY, 0)?, self.shown(path)))
+    }
+
     /// The whole path of what is beneath, for messages.
     pub fn shown(&self, path: &[u8]) -> PathBuf {
         if path.is_empty() { self.path.clone() } else { self.path.join(OsStr::from_bytes(path)) }
     }
 
-    fn open_beneath(&self, path: &[u8], flags: OFlags, mode: u32) -> io::Result<OwnedFd> {
+    pub(crate) fn open_beneath(&self, path: &[u8], flags: OFlags, mode: u32) -> io::Result<OwnedFd> {
         let path: &[u8] = if path.is_empty() { b"." } else { path };
         let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
         // A pipe must not keep us waiting.
@@ -91,7 +101,7 @@ impl Folder {
     }
 
     /// The directory of an entry, and the entry's name in it.
-    fn place<'a>(&self, path: &'a [u8]) -> io::Result<(OwnedFd, &'a [u8])> {
+    pub(crate) fn place<'a>(&self, path: &'a [u8]) -> io::Result<(OwnedFd, &'a [u8])> {
         let (parent, name) = match path.iter().rposition(|byte| *byte == b'/') {
             Some(slash) => (&path[..slash], &path[slash + 1..]),
             None => (&[][..], path),
@@ -301,14 +311,34 @@ impl Folder {
     }
 }
 
+impl AsFd for Folder {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.fd.as_fd()
+    }
+}
+
 /// A path to an entry for calls that take no directory. Its name isn't followed by those that begin with `l`.
 fn through(folder: &OwnedFd, name: &[u8]) -> PathBuf {
-    let mut path = PathBuf::from(format!("/proc/self/fd/{}", folder.as_fd().as_raw_fd()));
-    path.push(OsStr::from_bytes(name));
-    path
+    proc_path(folder).join(OsStr::from_bytes(name))
+}
+
+/// The link in /proc that leads to an open file.
+pub(crate) fn proc_path(file: impl AsFd) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_fd().as_raw_fd()).into()
 }
 
 /// The path of an entry in a directory.
 pub fn join(folder: &[u8], name: &[u8]) -> Vec<u8> {
     if folder.is_empty() { name.to_vec() } else { [folder, b"/", name].concat() }
+}
+
+/// The path of the directory that contains an entry.
+pub(crate) fn parent(path: &[u8]) -> &[u8] {
+    &path[..path.iter().rposition(|byte| *byte == b'/').unwrap_or(0)]
+}
+
+/// Whether `path` is `directory` or lies beneath it.
+pub(crate) fn is_within(path: &[u8], directory: &[u8]) -> bool {
+    directory.is_empty()
+        || path.strip_prefix(directory).is_some_and(|rest| rest.first().is_none_or(|byte| *byte == b'/'))
 }

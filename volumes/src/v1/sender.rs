@@ -10,10 +10,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use rustix::fs::{FileType, Stat};
 use serde_bytes::ByteBuf;
 
-use crate::Error;
-use crate::blocks::{self, BLOCK};
-use crate::copies::{self, changed_ns};
-use crate::protocol::{self, Answer, Identity, Request};
+use super::Error;
+use super::blocks::{self, BLOCK};
+use super::copies::{self, changed_ns};
+use super::protocol::{self, Answer, Identity, Request};
+use crate::sharing::Probe;
 use crate::tree::{Entry, Folder, Kind, join};
 
 /// Entries in one message.
@@ -122,6 +123,25 @@ impl Sender {
             }
         }
     }
+}
+
+/// Whether the receiver at the other end of `stream` is proven to see this very directory: it must find a new file with a random name.
+pub fn is_shared(stream: &mut (impl Read + Write), directory: &Path) -> bool {
+    let mut prove = || {
+        let folder = Folder::open(directory)?;
+        let probe = Probe::create(&folder, &[])?;
+        let request = Request::Volume {
+            folder: ByteBuf::from(directory.as_os_str().as_bytes()),
+            file: Some(ByteBuf::from(probe.path.clone())),
+            job: String::new(),
+            is_log: false,
+            identity: identity(&folder.status(&probe.path)?.ok_or(io::ErrorKind::NotFound)?),
+        };
+        protocol::send(stream, &request)?;
+        stream.flush()?;
+        protocol::receive::<Answer>(stream)
+    };
+    matches!(prove(), Ok(Some(Answer::Same)))
 }
 
 /// Names the volume that the next requests are about. Returns whether the other side has the very same.

@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
 
-use crate::Error;
-use crate::blocks;
-use crate::copies::{self, Standing, modified_ns};
-use crate::protocol::{self, Answer, Identity, Request};
-use crate::sender::identity;
+use super::Error;
+use super::blocks;
+use super::copies::{self, Standing, modified_ns};
+use super::protocol::{self, Answer, Identity, Request};
+use super::sender::identity;
 use crate::tree::{Entry, Folder, Kind, join};
 
 /// Serves a sender until it closes the connection. Its paths are taken to begin in the directory `top`.
@@ -139,6 +139,9 @@ impl Receiver {
             }
             Request::Finish => {
                 volume.is_compared = true;
+                if volume.is_own {
+                    rustix::fs::syncfs(&volume.folder).map_err(|error| volume.at(&[])(error.into()))?;
+                }
                 return Ok(if volume.is_own { Answer::Ready } else { Answer::Original });
             }
             Request::Directories(_) | Request::Volume { .. } | Request::Block { .. } | Request::Hole { .. } => {}

@@ -1,0 +1,55 @@
+//! Recognizes old versions of a volume's files at a target that has never had a copy.
+//!
+//! Nodes that were cloned from one image, or that have the same packages, have the volume's directory already. Its files may be replaced
+//! only if the target hasn't changed them. Two things prove that: the file is as the source's was when the directory became a volume, or
+//! the target's disk is a clone that was taken after the file's last change.
+
+use std::collections::HashMap;
+
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::scan::Item;
+use crate::status::{Status, Time};
+
+/// The path, size and mtime of each file that a directory had when it became a volume, as sorted hashes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Baseline(Vec<u64>);
+
+impl Baseline {
+    /// Of a tree as it is now.
+    pub fn of(items: &[Item]) -> Baseline {
+        let mut versions: Vec<_> = items.iter().filter(|item| item.status.holds_data()).map(version).collect();
+        versions.sort_unstable();
+        Baseline(versions)
+    }
+
+    /// The files of `target` with data that is not known to be an old version of the volume's, whose entries are `source` now. Each comes
+    /// with the source's status at the same path.
+    pub fn unexplained<'a>(&self, source: &'a [Item], target: &[&'a Item]) -> Vec<(&'a Item, Option<&'a Status>)> {
+        let source: HashMap<&[u8], &Status> = source.iter().map(|item| (&item.path[..], &item.status)).collect();
+        let pairs = || target.iter().map(|item| (*item, source.get(&item.path[..]).copied()));
+        // Only cloning reproduces an inode with its ctime, so the clone was taken no earlier than the newest such file.
+        let identity = |status: &Status| (status.inode, status.changed, status.born, status.size);
+        let twins = pairs().filter(|(item, ours)| ours.is_some_and(|ours| identity(ours) == identity(&item.status)));
+        let cloned: Option<Time> = twins.map(|(item, _)| item.status.changed).max();
+        let is_explained =
+            |item: &Item| Some(item.status.changed) <= cloned || self.0.binary_search(&version(item)).is_ok();
+        pairs().filter(|(item, _)| item.status.holds_data() && !is_explained(item)).collect()
+    }
+
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
+        self.0.iter().flat_map(|version| version.to_le_bytes()).collect()
+    }
+
+    pub(crate) fn from_bytes(bytes: &[u8]) -> Baseline {
+        Baseline(bytes.as_chunks().0.iter().map(|bytes| u64::from_le_bytes(*bytes)).collect())
+    }
+}
+
+fn version(item: &Item) -> u64 {
+    let mut hasher = Xxh3::new();
+    hasher.update(&item.status.size.to_le_bytes());
+    hasher.update(&item.status.modified.as_ns().to_le_bytes());
+    hasher.update(&item.path);
+    hasher.digest()
+}

@@ -1,0 +1,168 @@
+//! The content of a regular file in blocks, so that only those are sent that differ.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+
+use rustix::fs::SeekFrom;
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::{Xxh3, xxh3_128};
+
+/// A 128-bit hash of content (XXH3).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Digest(u64, u64);
+
+impl std::fmt::Display for Digest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:016x}{:016x}", self.0, self.1)
+    }
+}
+
+impl Digest {
+    pub(crate) fn of(bytes: &[u8]) -> Digest {
+        Digest::from_bits(xxh3_128(bytes))
+    }
+
+    pub(crate) fn from_bits(bits: u128) -> Digest {
+        Digest((bits >> 64) as u64, bits as u64)
+    }
+
+    /// Of a whole file. Holes count as the zeros that they read as, but aren't read.
+    pub(crate) fn of_file(file: &File) -> io::Result<Digest> {
+        let size = file.metadata()?.len();
+        let mut hasher = Xxh3::new();
+        hasher.update(&size.to_le_bytes());
+        let mut blocks = Blocks::new(BlockSize::MAX);
+        blocks.begin(file, size)?;
+        while let Some(block) = blocks.next(file)? {
+            if block.data.iter().any(|byte| *byte != 0) {
+                hasher.update(&block.at.to_le_bytes());
+                hasher.update(block.data);
+            }
+        }
+        Ok(Digest::from_bits(hasher.digest128()))
+    }
+}
+
+/// The unit in which a tree's files are compared, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct BlockSize(u32);
+
+impl BlockSize {
+    const MIN: BlockSize = BlockSize(16 << 10);
+    pub const MAX: BlockSize = BlockSize(1 << 20);
+    /// A tree has about this many blocks at most, so that their hashes take some 24 MB.
+    const BLOCKS: u64 = 1 << 20;
+
+    /// For a tree that occupies this many bytes.
+    pub fn for_tree(bytes: u64) -> BlockSize {
+        let size = u32::try_from((bytes / Self::BLOCKS).next_power_of_two()).unwrap_or(u32::MAX);
+        BlockSize(size.clamp(Self::MIN.0, Self::MAX.0))
+    }
+
+    /// Clamped, since the value may come from a peer.
+    pub fn bytes(self) -> u64 {
+        self.0.clamp(Self::MIN.0, Self::MAX.0).into()
+    }
+}
+
+/// The hashes of a file's blocks by their offsets, ascending. Blocks that lie in a hole have none.
+pub(crate) type Hashes = Vec<(u64, Digest)>;
+
+/// A block with data.
+pub(crate) struct Block<'a> {
+    /// Its offset in the file.
+    pub at: u64,
+    /// Its content, with zeros for holes. Only the file's last block is shorter than the block size.
+    pub data: &'a [u8],
+    /// The ranges of the file that aren't holes, from the first that reaches into this block.
+    pub extents: &'a [Range<u64>],
+}
+
+/// Reads files block by block, past their holes.
+pub(crate) struct Blocks {
+    buffer: Vec<u8>,
+    extents: Vec<Range<u64>>,
+    /// Index of the first extent that isn't read completely.
+    extent: usize,
+    at: u64,
+    size: u64,
+}
+
+impl Blocks {
+    pub fn new(size: BlockSize) -> Blocks {
+        Blocks { buffer: vec![0; size.bytes() as usize], extents: Vec::new(), extent: 0, at: 0, size: 0 }
+    }
+
+    pub fn block_bytes(&self) -> u64 {
+        self.buffer.len() as u64
+    }
+
+    /// Begins with the first `size` bytes of a file. Returns how many of them aren't in holes.
+    ///
+    /// Seeking takes the inode's lock, so a buffered write that has begun is complete when this returns.
+    pub fn begin(&mut self, file: &File, size: u64) -> io::Result<u64> {
+        (self.extent, self.at, self.size) = (0, 0, size);
+        self.extents.clear();
+        let mut at = 0;
+        while at < size {
+            let seek = |to| rustix::fs::seek(file, to);
+            let extent = match seek(SeekFrom::Data(at)).and_then(|start| Ok(start..seek(SeekFrom::Hole(start))?)) {
+                Ok(extent) => extent,
+                Err(Errno::NXIO) => break,
+                // A file system that doesn't report holes has none.
+                Err(Errno::INVAL | Errno::OPNOTSUPP) => at..size,
+                Err(error) => return Err(error.into()),
+            };
+            // An empty one was punched between the two calls.
+            at = extent.end.max(at + 1);
+            if extent.start < extent.end.min(size) {
+                self.extents.push(extent.start..extent.end.min(size));
+            }
+        }
+        Ok(self.extents.iter().map(|extent| extent.end - extent.start).sum())
+    }
+
+    /// The next block with data. The block is consistent with its extents even while the file is written or truncated.
+    pub fn next(&mut self, file: &File) -> io::Result<Option<Block<'_>>> {
+        self.extent += self.extents[self.extent..].iter().take_while(|extent| extent.end <= self.at).count();
+        let extents = &self.extents[self.extent..];
+        let Some(first) = extents.first() else { return Ok(None) };
+        let block_size = self.buffer.len() as u64;
+        let at = self.at.max(first.start / block_size * block_size);
+        self.at = (at + block_size).min(self.size);
+        let data = &mut self.buffer[..(self.at - at) as usize];
+        let mut filled = 0;
+        for part in within(extents, at..self.at) {
+            let part = (part.start - at) as usize..(part.end - at) as usize;
+            data[filled..part.start].fill(0);
+            filled = part.start + read_fully(file, &mut data[part.clone()], at + part.start as u64)?;
+        }
+        data[filled..].fill(0);
+        Ok(Some(Block { at, data, extents }))
+    }
+}
+
+/// The parts of ascending `extents` that lie in `range`. The first extent must end after the range's start.
+pub(crate) fn within(extents: &[Range<u64>], range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    let Range { start, end } = range;
+    extents
+        .iter()
+        .take_while(move |extent| extent.start < end)
+        .map(move |extent| extent.start.max(start)..extent.end.min(end))
+}
+
+fn read_fully(file: &File, buffer: &mut [u8], at: u64) -> io::Result<usize> {
+    let mut filled = 0;
+    while filled < buffer.len() {
+        match file.read_at(&mut buffer[filled..], at + filled as u64) {
+            Ok(0) => break,
+            Ok(count) => filled += count,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(filled)
+}

@@ -1,0 +1,161 @@
+//! The file system of a managed volume: a sparse ext4 image on a loop device.
+//!
+//! Every node formats its image with the same parameters. The same hash seed gives the same directory order and offsets, and ext4's
+//! `inode_goal` lets a transfer choose each inode number. The loop device has the same number wherever that is free, which keeps `st_dev`.
+//!
+//! The daemon's mount is attached nowhere, and the loop device detaches itself, so nothing is left when the last user is gone.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::{Mutex, PoisonError};
+
+use rustix::fs::{Mode, OFlags};
+use serde::{Deserialize, Serialize};
+use sys::disks::LoopDevice;
+
+use crate::tree::Folder;
+
+const BLOCK_BYTES: u32 = 4096;
+/// Listed in full, since defaults differ between versions of e2fsprogs, and some features take an inode.
+const FEATURES: &str = "none,has_journal,ext_attr,dir_index,filetype,extent,64bit,flex_bg,sparse_super,large_file,huge_file,\
+    dir_nlink,extra_isize,metadata_csum";
+/// Freed blocks go back to the node's disk, and the inode tables of a sparse file are zero already.
+const MOUNT_OPTIONS: &[u8] = b"discard,noinit_itable";
+/// How far from the end of the inode table temporary files are created during a transfer.
+const SPARE_INODES: u64 = 1024;
+
+/// An image that is attached twice gets two superblocks, which destroys it.
+static ATTACHING: Mutex<()> = Mutex::new(());
+
+/// The parameters of a managed volume's file system.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ImageSpec {
+    /// The volume's id: 32 hexadecimal digits, which are also the UUID and the hash seed.
+    pub id: String,
+    /// The size of the file system in bytes.
+    pub size_bytes: u64,
+    /// The number of the loop device that it prefers.
+    pub device: u32,
+}
+
+impl ImageSpec {
+    /// See the fields.
+    pub fn new(id: String, size_bytes: u64, device: u32) -> ImageSpec {
+        ImageSpec { id, size_bytes, device }
+    }
+}
+
+/// A mounted image.
+#[derive(Debug)]
+pub struct Image {
+    device: LoopDevice,
+    /// Keeps the mount from being dissolved.
+    mount: OwnedFd,
+}
+
+impl Image {
+    /// Formats an empty file system at `path`.
+    pub(crate) fn create(path: &Path, spec: &ImageSpec) -> io::Result<()> {
+        let unfinished = path.with_extension("new");
+        let made = format(&unfinished, spec).and_then(|()| {
+            // PostgreSQL and others refuse a data directory that isn't empty.
+            let root = Image::open(&unfinished, spec)?.root(path.to_owned())?;
+            root.remove(b"lost+found")?;
+            rustix::fs::syncfs(&root)?;
+            fs::rename(&unfinished, path)?;
+            File::open(path.parent().unwrap_or(path))?.sync_all()
+        });
+        if made.is_err() {
+            let _ = fs::remove_file(&unfinished);
+        }
+        made
+    }
+
+    /// Mounts the image at `path`, or shares the mount of the job that uses it.
+    pub(crate) fn open(path: &Path, spec: &ImageSpec) -> io::Result<Image> {
+        let backing = File::options().read(true).write(true).open(path)?;
+        let inode = backing.metadata()?;
+        let _alone = ATTACHING.lock().unwrap_or_else(PoisonError::into_inner);
+        let device = match LoopDevice::find(path.file_name().unwrap_or_default(), (inode.dev(), inode.ino()))? {
+            Some(device) => device,
+            None => LoopDevice::attach_direct(backing.as_fd(), spec.device, BLOCK_BYTES)
+                .map_err(|error| io::Error::other(format!("can't attach a loop device: {error}")))?,
+        };
+        let mount = sys::mounts::make("ext4", device.path().as_os_str().as_bytes(), MOUNT_OPTIONS)?;
+        Ok(Image { device, mount })
+    }
+
+    /// The block device, which a job mounts in its own namespace.
+    pub fn device(&self) -> PathBuf {
+        self.device.path().to_owned()
+    }
+
+    pub(crate) fn root(&self, shown: PathBuf) -> io::Result<Folder> {
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        Ok(Folder::of(rustix::fs::openat(&self.mount, ".", flags, Mode::empty())?, shown))
+    }
+
+    pub(crate) fn inode_goal(&self) -> io::Result<InodeGoal> {
+        let name = self.device.path().file_name().unwrap_or_default();
+        let file = File::options().write(true).open(Path::new("/sys/fs/ext4").join(name).join("inode_goal"))?;
+        let spare = rustix::fs::fstatvfs(&self.mount)?.f_files.saturating_sub(SPARE_INODES);
+        Ok(InodeGoal { file, spare })
+    }
+}
+
+/// Chooses the inode numbers of new files. Dropping it leaves the choice to ext4 again.
+#[derive(Debug)]
+pub(crate) struct InodeGoal {
+    file: File,
+    spare: u64,
+}
+
+impl InodeGoal {
+    /// The next file gets this number, if it is free.
+    pub fn set(&self, inode: u64) -> io::Result<()> {
+        self.file.write_all_at(inode.to_string().as_bytes(), 0)
+    }
+
+    /// New files get numbers that the source is unlikely to use.
+    pub fn step_aside(&self) -> io::Result<()> {
+        self.set(self.spare)
+    }
+}
+
+impl Drop for InodeGoal {
+    fn drop(&mut self) {
+        if let Err(error) = self.set(0) {
+            tracing::warn!(%error, "can't reset a volume's inode_goal");
+        }
+    }
+}
+
+fn format(path: &Path, spec: &ImageSpec) -> io::Result<()> {
+    let id = &spec.id;
+    if id.len() != 32 || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{id:?} is not the id of a volume")));
+    }
+    let uuid = format!("{}-{}-{}-{}-{}", &id[..8], &id[8..12], &id[12..16], &id[16..20], &id[20..]);
+    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    file.set_len(spec.size_bytes)?;
+    let journal_mb = (spec.size_bytes >> 26).clamp(4, 128);
+    let output = Command::new("mkfs.ext4")
+        .env("PATH", "/usr/local/sbin:/usr/sbin:/sbin:/usr/bin:/bin")
+        .args(["-q", "-F", "-T", "default", "-m", "0", "-I", "256", "-i", "16384", "-O", FEATURES, "-U", &uuid])
+        .args(["-b", &BLOCK_BYTES.to_string(), "-J", &format!("size={journal_mb}")])
+        .args(["-E", &format!("hash_seed={uuid},lazy_itable_init=1,lazy_journal_init=1,nodiscard,root_owner=0:0")])
+        .arg(path)
+        .stdin(Stdio::null())
+        .output()
+        .map_err(|error| io::Error::other(format!("can't run mkfs.ext4 ({error}); install the package e2fsprogs")))?;
+    if !output.status.success() {
+        return Err(io::Error::other(format!("mkfs.ext4: {}", String::from_utf8_lossy(&output.stderr).trim())));
+    }
+    file.sync_all()
+}

@@ -1,0 +1,144 @@
+//! Owner, mode, times and extended attributes of a file.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd;
+use std::path::PathBuf;
+
+use rustix::fs::{AtFlags, CWD, Gid, Mode, OFlags, Timestamps, Uid, XattrFlags};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+
+use crate::content::Digest;
+use crate::status::{FileKind, Status, Time};
+use crate::tree::{Folder, MARK, proc_path};
+
+/// A security module labels files by the policy of its own node.
+const LABEL: &[u8] = b"security.selinux";
+
+type Attributes = Vec<(ByteBuf, ByteBuf)>;
+
+/// Everything of a file but its content and its names.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Metadata {
+    mode: u32,
+    uid: u32,
+    gid: u32,
+    accessed: Time,
+    modified: Time,
+    /// Extended attributes, with ACLs and capabilities among them.
+    attributes: Attributes,
+}
+
+/// A file whose metadata is read or set.
+pub(crate) enum Handle<'a> {
+    Open(&'a File),
+    /// The link in /proc of an `O_PATH` descriptor, which leads to the file itself even if that is a symbolic link.
+    Path(PathBuf),
+}
+
+/// Calls `work` with a handle of any kind of file, without opening it.
+pub(crate) fn with_path<T>(
+    folder: &Folder,
+    path: &[u8],
+    work: impl FnOnce(&Handle<'_>) -> io::Result<T>,
+) -> io::Result<T> {
+    let pinned = folder.open_beneath(path, OFlags::PATH, 0)?;
+    work(&Handle::Path(proc_path(&pinned)))
+}
+
+impl Metadata {
+    pub fn read(file: &Handle<'_>, status: &Status) -> io::Result<Metadata> {
+        let Status { mode, uid, gid, accessed, modified, .. } = *status;
+        Ok(Metadata { mode, uid, gid, accessed, modified, attributes: file.attributes()? })
+    }
+
+    /// Equal for equal metadata. The access time doesn't count: reading a file is no change.
+    pub fn digest(&self) -> Digest {
+        let Metadata { mode, uid, gid, accessed: _, modified, attributes } = self;
+        Digest::of(&rmp_serde::to_vec(&(mode, uid, gid, modified, attributes)).expect("it is plain data"))
+    }
+
+    /// Sets it all, in an order in which no step undoes another: chown(2) clears set-user-ID bits and capabilities.
+    pub fn apply(&self, file: &Handle<'_>, kind: FileKind) -> io::Result<()> {
+        let (uid, gid) = (Some(Uid::from_raw_unchecked(self.uid)), Some(Gid::from_raw_unchecked(self.gid)));
+        let mode = Mode::from_raw_mode(self.mode);
+        let times = Timestamps { last_access: self.accessed.timespec(), last_modification: self.modified.timespec() };
+        match file {
+            Handle::Open(open) => {
+                rustix::fs::fchown(open, uid, gid)?;
+                file.set_attributes(&self.attributes)?;
+                rustix::fs::fchmod(open, mode)?;
+                Ok(rustix::fs::futimens(open, &times)?)
+            }
+            Handle::Path(path) => {
+                rustix::fs::chown(path, uid, gid)?;
+                file.set_attributes(&self.attributes)?;
+                if kind != FileKind::Symlink {
+                    rustix::fs::chmod(path, mode)?;
+                }
+                Ok(rustix::fs::utimensat(CWD, path, &times, AtFlags::empty())?)
+            }
+        }
+    }
+}
+
+impl Handle<'_> {
+    fn attributes(&self) -> io::Result<Attributes> {
+        let list = match read_sized(|buffer| match self {
+            Handle::Open(file) => rustix::fs::flistxattr(file.as_fd(), buffer),
+            Handle::Path(path) => rustix::fs::listxattr(path, buffer),
+        }) {
+            Err(Errno::OPNOTSUPP) => Vec::new(),
+            list => list?,
+        };
+        let mut attributes = Vec::new();
+        for name in list.split(|byte| *byte == 0).filter(|name| ![&[], MARK.as_bytes(), LABEL].contains(name)) {
+            match read_sized(|buffer| match self {
+                Handle::Open(file) => rustix::fs::fgetxattr(file.as_fd(), name, buffer),
+                Handle::Path(path) => rustix::fs::getxattr(path, name, buffer),
+            }) {
+                Err(Errno::NODATA) => {}
+                value => attributes.push((ByteBuf::from(name), ByteBuf::from(value?))),
+            }
+        }
+        attributes.sort();
+        Ok(attributes)
+    }
+
+    fn set_attributes(&self, wanted: &Attributes) -> io::Result<()> {
+        let present = self.attributes()?;
+        for (name, _) in present.iter().filter(|(name, _)| wanted.iter().all(|(wanted, _)| wanted != name)) {
+            match self {
+                Handle::Open(file) => rustix::fs::fremovexattr(file, &name[..])?,
+                Handle::Path(path) => rustix::fs::removexattr(path, &name[..])?,
+            }
+        }
+        for (name, value) in wanted.iter().filter(|attribute| !present.contains(attribute)) {
+            match self {
+                Handle::Open(file) => rustix::fs::fsetxattr(file, &name[..], value, XattrFlags::empty())?,
+                Handle::Path(path) => rustix::fs::setxattr(path, &name[..], value, XattrFlags::empty())?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The result of a call that reports the size that it needs when it gets an empty buffer.
+fn read_sized(call: impl Fn(&mut [u8]) -> rustix::io::Result<usize>) -> rustix::io::Result<Vec<u8>> {
+    loop {
+        let mut buffer = vec![0; call(&mut [])?];
+        if buffer.is_empty() {
+            return Ok(buffer);
+        }
+        match call(&mut buffer) {
+            // It has grown between the two calls.
+            Err(Errno::RANGE) => {}
+            length => {
+                buffer.truncate(length?);
+                return Ok(buffer);
+            }
+        }
+    }
+}

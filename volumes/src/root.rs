@@ -1,0 +1,210 @@
+//! An open tree of this node: its entries, marks and mount points.
+
+use std::collections::HashMap;
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+use std::{fs, io};
+
+use serde_bytes::ByteBuf;
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::content::Digest;
+use crate::error::{At, Result, is_gone};
+use crate::image::Image;
+use crate::lookup::Space;
+use crate::mark::{self, CopyState, Mark, Marker};
+use crate::scan::{self, Item, Selection};
+use crate::status::FileKind;
+use crate::tree::{Folder, join, proc_path};
+use crate::users::{self, User};
+
+/// An open tree.
+#[derive(Debug)]
+pub struct Root {
+    pub(crate) folder: Folder,
+    pub(crate) image: Option<Image>,
+    pub(crate) node: String,
+}
+
+impl Root {
+    /// Its entries, each directory before its content.
+    ///
+    /// # Errors
+    /// As readdir(3).
+    pub fn scan(&self, selection: &Selection) -> Result<Vec<Item>> {
+        scan::scan(&self.folder, selection)
+    }
+
+    /// The path of an entry, for messages.
+    pub fn shown(&self, path: &[u8]) -> PathBuf {
+        self.folder.shown(path)
+    }
+
+    /// A path by which other processes of the node reach the tree, while it is open.
+    pub fn proc_path(&self) -> PathBuf {
+        format!("/proc/{}/fd/{}", std::process::id(), self.folder.as_fd().as_raw_fd()).into()
+    }
+
+    /// The image, if it is a managed volume.
+    pub fn image(&self) -> Option<&Image> {
+        self.image.as_ref()
+    }
+
+    /// Whether it has no entries.
+    ///
+    /// # Errors
+    /// As readdir(3).
+    pub fn is_empty(&self) -> Result<bool> {
+        Ok(self.folder.names(&[]).at(|| self.shown(&[]))?.iter().all(|name| name == b"lost+found"))
+    }
+
+    /// The mark of its root.
+    ///
+    /// # Errors
+    /// As getxattr(2).
+    pub fn mark(&self) -> Result<Option<Mark>> {
+        Mark::read(&self.folder, &[]).at(|| self.shown(&[]))
+    }
+
+    /// Marks it durably as a copy of the volume `owner`. `items` are its entries, of which the root and the mount points count.
+    ///
+    /// # Errors
+    /// As setxattr(2): `Unsupported` on a file system without trusted attributes.
+    pub fn set_mark(&self, owner: &str, state: CopyState, items: &[Item]) -> Result<()> {
+        let inner = items.iter().filter(|item| !item.path.is_empty() && is_marked(item)).map(|item| &item.path[..]);
+        inner.chain([&[][..]]).try_for_each(|path| self.set_mark_at(path, owner, state))
+    }
+
+    pub(crate) fn set_mark_at(&self, path: &[u8], owner: &str, state: CopyState) -> Result<()> {
+        let marked = mark::open(&self.folder, path).and_then(|file| {
+            Marker { owner, node: &self.node }.set(&file, state)?;
+            file.sync_all()
+        });
+        marked.at(|| self.shown(path))
+    }
+
+    /// Removes its marks, so that it is an ordinary directory again.
+    ///
+    /// # Errors
+    /// As removexattr(2).
+    pub fn remove_marks(&self, items: &[Item]) -> Result<()> {
+        for Item { path, .. } in items.iter().filter(|item| is_marked(item)) {
+            mark::open(&self.folder, path).and_then(|file| mark::remove(&file)).at(|| self.shown(path))?;
+        }
+        Ok(())
+    }
+
+    /// The mount points beneath it, by their paths in the tree, outer ones first.
+    ///
+    /// # Errors
+    /// When /proc can't be read.
+    pub fn mount_points(&self) -> Result<Vec<Vec<u8>>> {
+        if self.image.is_some() {
+            return Ok(Vec::new());
+        }
+        let read = || Ok::<_, io::Error>((fs::read_link(proc_path(&self.folder))?, fs::read("/proc/self/mountinfo")?));
+        let (own, table) = read().at(|| self.shown(&[]))?;
+        let prefix = join(own.as_os_str().as_bytes(), b"");
+        let points = table.split(|byte| *byte == b'\n').filter_map(|line| line.split(|byte| *byte == b' ').nth(4));
+        let mut points: Vec<_> =
+            points.filter_map(|point| Some(unescape(point).strip_prefix(&prefix[..])?.to_vec())).collect();
+        points.sort();
+        points.dedup();
+        Ok(points)
+    }
+
+    /// Writes its file system to the disk. Afterwards the next write through any mapping changes the file's times.
+    ///
+    /// # Errors
+    /// As syncfs(2).
+    pub fn sync(&self) -> Result<()> {
+        rustix::fs::syncfs(&self.folder).at(|| self.shown(&[]))
+    }
+
+    /// Equal for trees whose files have the same paths, sizes and mtimes, as a copy has.
+    ///
+    /// # Errors
+    /// As [`Root::scan`].
+    pub fn fingerprint(&self, selection: &Selection) -> Result<Digest> {
+        let mut hasher = Xxh3::new();
+        for Item { path, status } in self.scan(selection)? {
+            // A restore creates sockets again, and so changes the times of directories.
+            let version = match status.kind {
+                FileKind::Regular | FileKind::Symlink => Some((status.size, status.modified)),
+                FileKind::Socket => continue,
+                _ => None,
+            };
+            hasher.update(&rmp_serde::to_vec(&(ByteBuf::from(path), version)).expect("it is plain data"));
+        }
+        Ok(Digest::from_bits(hasher.digest128()))
+    }
+
+    /// Whether its file system can keep a mark.
+    ///
+    /// # Errors
+    /// As statvfs(3).
+    pub fn supports_marks(&self) -> Result<bool> {
+        Ok(Space::of(&self.folder).at(|| self.shown(&[]))?.supports_marks)
+    }
+
+    /// All of it but the file systems mounted beneath it that bear no mark of `owner`.
+    ///
+    /// # Errors
+    /// As [`Root::mount_points`].
+    pub fn own_selection(&self, owner: &str) -> Result<Selection> {
+        let is_own = |point: &Vec<u8>| {
+            Mark::read(&self.folder, point).is_ok_and(|mark| mark.is_some_and(|mark| mark.owner == owner))
+        };
+        Ok(Selection::AllExcept(
+            self.mount_points()?.into_iter().filter(|point| !is_own(point)).map(Into::into).collect(),
+        ))
+    }
+
+    /// A regular file of its that a process has open or mapped.
+    ///
+    /// # Errors
+    /// As [`Root::scan`].
+    pub fn find_user(&self) -> Result<Option<(PathBuf, User)>> {
+        let files = self.scan(&Selection::all())?.into_iter().filter(|item| item.status.kind == FileKind::Regular);
+        let files: HashMap<_, _> = files.map(|item| ((item.status.device, item.status.inode), item.path)).collect();
+        Ok(users::find(&files.keys().copied().collect()).map(|user| (self.shown(&files[&user.file]), user)))
+    }
+
+    /// Removes all entries but mount points and the directories that lead to them or to a skipped one. The marks go last.
+    ///
+    /// # Errors
+    /// As unlink(2).
+    pub fn clear(&self, selection: &Selection) -> Result<()> {
+        let items = self.scan(selection)?;
+        for Item { path, status } in items.iter().rev().filter(|item| !is_marked(item)) {
+            let removed = self.folder.place(path).and_then(|(parent, name)| {
+                let is_directory = status.kind == FileKind::Directory;
+                let flags = if is_directory { rustix::fs::AtFlags::REMOVEDIR } else { rustix::fs::AtFlags::empty() };
+                Ok(rustix::fs::unlinkat(parent, name, flags)?)
+            });
+            match removed {
+                Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty || is_gone(&error) => {}
+                removed => removed.at(|| self.shown(path))?,
+            }
+        }
+        self.remove_marks(&items)
+    }
+}
+
+/// Whether an entry of a whole tree bears a mark: the root, and each file system mounted beneath it.
+pub(crate) fn is_marked(item: &Item) -> bool {
+    item.path.is_empty() || item.status.is_mount_root && item.status.kind == FileKind::Directory
+}
+
+/// mountinfo writes a space, a tab, a newline and a backslash in octal.
+fn unescape(mut text: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    while let [first, rest @ ..] = text {
+        let octal = rest.get(..3).and_then(|digits| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok());
+        let (byte, length) = octal.filter(|_| *first == b'\\').map_or((*first, 1), |byte| (byte, 4));
+        bytes.push(byte);
+        text = &text[length..];
+    }
+    bytes
+}

@@ -1,0 +1,134 @@
+//! Lists a tree.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+
+use rustix::fs::{Dir, Mode, OFlags};
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+
+use crate::error::{At, Result, is_gone};
+use crate::status::{FileKind, Status};
+use crate::tree::{Folder, join};
+
+/// linux/limits.h. A longer path can't be opened in one call.
+const PATH_MAX: usize = 4096;
+
+/// An entry of a tree.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Item {
+    /// Its path beneath the tree's root; empty for the root.
+    #[serde(with = "serde_bytes")]
+    pub path: Vec<u8>,
+    /// Its status.
+    pub status: Status,
+}
+
+/// Which entries beneath a directory make up a tree.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Selection {
+    /// The directory with everything beneath it, except these subdirectories.
+    AllExcept(BTreeSet<ByteBuf>),
+    /// The regular files with these names, without the directory.
+    Files(BTreeSet<ByteBuf>),
+}
+
+impl Selection {
+    /// The directory with everything beneath it.
+    pub fn all() -> Selection {
+        Selection::AllExcept(BTreeSet::new())
+    }
+}
+
+/// The entries of a tree, each directory before its content. Entries that vanish meanwhile are left out.
+pub(crate) fn scan(folder: &Folder, selection: &Selection) -> Result<Vec<Item>> {
+    let mut items = Vec::new();
+    match selection {
+        Selection::Files(names) => {
+            for name in names {
+                let status = folder.place(name).and_then(|(directory, name)| present(directory.as_fd(), name));
+                let status = status.at(|| folder.shown(name))?.filter(|status| status.kind == FileKind::Regular);
+                items.extend(status.map(|status| Item { path: name.to_vec(), status }));
+            }
+        }
+        Selection::AllExcept(skipped) => {
+            let status = Status::of(folder).at(|| folder.shown(&[]))?;
+            items.push(Item { path: Vec::new(), status });
+            Walk { folder, skipped, items: &mut items }.enter(folder.as_fd(), b".", &[], status.is_mount_root)?;
+        }
+    }
+    Ok(items)
+}
+
+/// The entries of a directory itself, in the order of their names.
+pub(crate) fn children(folder: &Folder) -> io::Result<Vec<Item>> {
+    let mut items = Vec::new();
+    for path in folder.names(&[])? {
+        items.extend(present(folder.as_fd(), &path)?.map(|status| Item { path, status }));
+    }
+    Ok(items)
+}
+
+fn present(directory: BorrowedFd<'_>, name: &[u8]) -> io::Result<Option<Status>> {
+    match Status::at(directory, name) {
+        Err(error) if is_gone(&error) => Ok(None),
+        status => status.map(Some),
+    }
+}
+
+struct Walk<'a> {
+    folder: &'a Folder,
+    skipped: &'a BTreeSet<ByteBuf>,
+    items: &'a mut Vec<Item>,
+}
+
+impl Walk<'_> {
+    /// Lists the directory `name` of `above`, whose path in the tree is `path`.
+    fn enter(&mut self, above: BorrowedFd<'_>, name: &[u8], path: &[u8], is_mount_root: bool) -> Result<()> {
+        let (directory, names) = match read(above, name) {
+            Err(error) if is_gone(&error) => return Ok(()),
+            read => read.at(|| self.folder.shown(path))?,
+        };
+        let directory = directory.fd().at(|| self.folder.shown(path))?;
+        for name in names {
+            let path = join(path, &name);
+            if path.len() >= PATH_MAX {
+                return Err(rustix::io::Errno::NAMETOOLONG).at(|| self.folder.shown(&path));
+            }
+            if self.skipped.contains(serde_bytes::Bytes::new(&path)) {
+                continue;
+            }
+            let Some(status) = present(directory, &name).at(|| self.folder.shown(&path))? else { continue };
+            if status.kind != FileKind::Directory {
+                self.items.push(Item { path, status });
+                continue;
+            }
+            // An empty lost+found belongs to the file system, not to the data.
+            if is_mount_root && name == b"lost+found" && read(directory, &name).is_ok_and(|(_, names)| names.is_empty())
+            {
+                continue;
+            }
+            self.items.push(Item { path: path.clone(), status });
+            self.enter(directory, &name, &path, status.is_mount_root)?;
+        }
+        Ok(())
+    }
+}
+
+fn read(above: BorrowedFd<'_>, name: &[u8]) -> io::Result<(Dir, Vec<Vec<u8>>)> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let mut directory = Dir::new(rustix::fs::openat(above, name, flags, Mode::empty())?)?;
+    let mut names = Vec::new();
+    for entry in &mut directory {
+        let entry = entry?;
+        let name = entry.file_name().to_bytes();
+        if name != b"." && name != b".." {
+            names.push(name.to_vec());
+        }
+    }
+    names.sort_unstable();
+    Ok((directory, names))
+}

@@ -1,0 +1,52 @@
+//! Proves that two nodes share a directory.
+//!
+//! Inode numbers, times and UUIDs are all cloned with a disk image, so they prove nothing. The source creates a file with a random name,
+//! the target removes it, and the source must find it gone. Both steps go to the file server, past the caches of NFS clients.
+
+use std::io;
+
+use rustix::fs::{AtFlags, OFlags};
+
+use crate::tree::{Folder, join};
+
+const PREFIX: &str = ".migd-probe-";
+
+/// A file of the source's, which is removed when this is dropped.
+pub(crate) struct Probe<'a> {
+    top: &'a Folder,
+    pub path: Vec<u8>,
+}
+
+impl<'a> Probe<'a> {
+    pub fn create(top: &'a Folder, directory: &[u8]) -> io::Result<Probe<'a>> {
+        let mut random = [0; 16];
+        rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty())?;
+        let path = join(directory, format!("{PREFIX}{:032x}", u128::from_ne_bytes(random)).as_bytes());
+        top.open_beneath(&path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, 0o600)?;
+        Ok(Probe { top, path })
+    }
+
+    /// Whether the target has removed it.
+    pub fn was_taken(&self) -> bool {
+        unlink(self.top, &self.path).is_err_and(|error| crate::error::is_gone(&error))
+    }
+}
+
+impl Drop for Probe<'_> {
+    fn drop(&mut self) {
+        // It is usually gone by now.
+        let _ = unlink(self.top, &self.path);
+    }
+}
+
+/// The target's step. It fails where the storage isn't shared, which the source sees.
+pub(crate) fn take_probe(top: &Folder, path: &[u8]) {
+    if path.rsplit(|byte| *byte == b'/').next().is_some_and(|name| name.starts_with(PREFIX.as_bytes())) {
+        let _ = unlink(top, path);
+    }
+}
+
+fn unlink(top: &Folder, path: &[u8]) -> io::Result<()> {
+    let (directory, name) = top.place(path)?;
+    Ok(rustix::fs::unlinkat(directory, name, AtFlags::empty())?)
+}

@@ -1,0 +1,265 @@
+//! One node's trees.
+
+use std::collections::HashSet;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::Duration;
+
+use rustix::fs::OFlags;
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+
+use crate::baseline::Baseline;
+use crate::content::Digest;
+use crate::error::{At, Result, busy, is_gone};
+use crate::image::{Image, ImageSpec};
+use crate::leases::Leases;
+use crate::lookup::{self, Lookup, Space};
+use crate::mark;
+use crate::root::Root;
+use crate::scan::{self, Item, Selection};
+use crate::status::{FileKind, Status};
+use crate::tree::{Folder, proc_path};
+
+/// How long to wait for another operation on the same volume, such as the rollback of an earlier transfer.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Where a tree is on a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Location {
+    /// A directory of the node, by an absolute path without symbolic links.
+    Directory(ByteBuf),
+    /// A managed volume.
+    Image(ImageSpec),
+    /// A directory with this name that only one job sees.
+    Scratch(String),
+}
+
+impl Location {
+    /// A directory of the node.
+    pub fn directory(path: &Path) -> Location {
+        Location::Directory(path.as_os_str().as_bytes().to_vec().into())
+    }
+}
+
+/// The files of a node.
+#[derive(Debug)]
+pub struct Storage {
+    node: String,
+    root: PathBuf,
+    directory: PathBuf,
+    locked: Mutex<HashSet<String>>,
+    unlocked: Condvar,
+}
+
+/// Exclusive use of a volume on this node, until it is dropped.
+#[derive(Debug)]
+pub struct Lock {
+    storage: Arc<Storage>,
+    id: String,
+}
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        self.storage.locked.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.id);
+        self.storage.unlocked.notify_all();
+    }
+}
+
+impl Storage {
+    /// For the node `node`, whose absolute paths begin at `root`. Images, baselines and scratch directories are kept in `directory`.
+    pub fn new(node: &str, root: &Path, directory: &Path) -> Arc<Storage> {
+        let (node, root, directory) = (node.to_owned(), root.to_owned(), directory.to_owned());
+        Arc::new(Storage { node, root, directory, locked: Mutex::default(), unlocked: Condvar::new() })
+    }
+
+    /// Waits for exclusive use of a volume.
+    ///
+    /// # Errors
+    /// A transient one when another operation keeps the volume for long.
+    pub fn lock(self: &Arc<Self>, id: &str) -> Result<Lock> {
+        let locked = self.locked.lock().unwrap_or_else(PoisonError::into_inner);
+        let waited = self.unlocked.wait_timeout_while(locked, LOCK_TIMEOUT, |locked| locked.contains(id));
+        match waited.unwrap_or_else(PoisonError::into_inner).0.insert(id.to_owned()) {
+            true => Ok(Lock { storage: Arc::clone(self), id: id.to_owned() }),
+            false => Err(busy("another operation is using it")).at(|| format!("volume {id}").into()),
+        }
+    }
+
+    /// What is at an absolute path.
+    ///
+    /// # Errors
+    /// As statx(2), except that a missing file is no error.
+    pub fn look_up(&self, path: &Path) -> Result<Lookup> {
+        lookup::look_up(&self.top()?, relative(path)).at(|| path.to_owned())
+    }
+
+    /// The digest of a regular file; `None` if there is none.
+    ///
+    /// # Errors
+    /// As read(2).
+    pub fn digest(&self, path: &Path) -> Result<Option<Digest>> {
+        let digest = || {
+            // Opening a device can have effects, so the type is checked first.
+            let pinned = lookup::follow(&self.top().map_err(io::Error::other)?, relative(path), OFlags::PATH)?;
+            let status = Status::of(&pinned)?;
+            if status.kind != FileKind::Regular {
+                return Ok(None);
+            }
+            Leases::read().check(&status)?;
+            Digest::of_file(&File::open(proc_path(&pinned))?).map(Some)
+        };
+        match digest() {
+            Err(error) if is_gone(&error) => Ok(None),
+            digest => digest.at(|| path.to_owned()),
+        }
+    }
+
+    /// The entries of a directory, in the order of their names.
+    ///
+    /// # Errors
+    /// As readdir(3).
+    pub fn children(&self, path: &Path) -> Result<Vec<Item>> {
+        let pinned = lookup::follow(&self.top()?, relative(path), OFlags::PATH | OFlags::DIRECTORY);
+        pinned.and_then(|pinned| scan::children(&Folder::of(pinned, path.to_owned()))).at(|| path.to_owned())
+    }
+
+    /// Opens a tree; `None` if the node doesn't have it.
+    ///
+    /// # Errors
+    /// As open(2) and mount(2); `ELOOP` when the path leads through a symbolic link.
+    pub fn open(&self, location: &Location) -> Result<Option<Root>> {
+        let path = self.path(location)?;
+        let opened = match location {
+            Location::Directory(_) => self.top()?.descend(relative(&path)).map(|folder| (folder, None)),
+            Location::Scratch(_) => File::open(&path).map(|file| (Folder::of(file.into(), path.clone()), None)),
+            Location::Image(_) if !path.exists() => return Ok(None),
+            Location::Image(spec) => {
+                let image = Image::open(&path, spec).at(|| path.clone())?;
+                image.root(path.clone()).map(|folder| (folder, Some(image)))
+            }
+        };
+        match opened {
+            Ok((folder, image)) => Ok(Some(Root { folder, image, node: self.node.clone() })),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error).at(|| path),
+        }
+    }
+
+    /// Opens a tree, and creates an empty one if the node doesn't have it. The parent of a directory must exist.
+    ///
+    /// # Errors
+    /// As [`Storage::open`] and mkdir(2).
+    pub fn open_or_create(&self, location: &Location) -> Result<Root> {
+        if let Some(root) = self.open(location)? {
+            return Ok(root);
+        }
+        let path = self.path(location)?;
+        let created = match location {
+            Location::Directory(_) => self.top()?.place(relative(&path)).and_then(|(parent, name)| {
+                rustix::fs::mkdirat(&parent, name, rustix::fs::Mode::from_raw_mode(0o755))?;
+                mark::open(&Folder::of(parent, PathBuf::new()), &[])?.sync_all()
+            }),
+            Location::Scratch(_) => make_private(&path),
+            Location::Image(spec) => make_private(&self.directory).and_then(|()| Image::create(&path, spec)),
+        };
+        created.at(|| path.clone())?;
+        self.open(location)?.ok_or(io::ErrorKind::NotFound).at(|| path)
+    }
+
+    /// Deletes an image or a scratch directory. A directory of the node is emptied, but for `kept` subdirectories, and loses its mark.
+    ///
+    /// # Errors
+    /// As unlink(2).
+    pub fn delete(&self, location: &Location, kept: &Selection) -> Result<()> {
+        let path = self.path(location)?;
+        let deleted = match location {
+            Location::Directory(_) => return self.open(location)?.map_or(Ok(()), |root| root.clear(kept)),
+            Location::Scratch(_) => fs::remove_dir_all(&path),
+            Location::Image(_) => fs::remove_file(&path),
+        };
+        match deleted {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            deleted => deleted.at(|| path),
+        }
+    }
+
+    /// The path of a directory or an image on the node.
+    ///
+    /// # Errors
+    /// When a name that a peer has sent is no file name.
+    pub fn path(&self, location: &Location) -> Result<PathBuf> {
+        match location {
+            Location::Directory(path) => Ok(std::ffi::OsStr::from_bytes(path).into()),
+            Location::Image(spec) => self.own_file(&spec.id, "img"),
+            Location::Scratch(name) => self.own_file(name, "scratch"),
+        }
+    }
+
+    /// The names of all scratch directories.
+    pub fn scratch_names(&self) -> Vec<String> {
+        let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
+        entries.filter_map(|entry| Some(entry.file_name().to_str()?.strip_suffix(".scratch")?.to_owned())).collect()
+    }
+
+    /// The free space for images and scratch directories.
+    ///
+    /// # Errors
+    /// As statvfs(3).
+    pub fn own_space(&self) -> Result<Space> {
+        let existing = self.directory.ancestors().find(|path| path.exists()).unwrap_or(&self.directory);
+        File::open(existing).and_then(Space::of).at(|| self.directory.clone())
+    }
+
+    /// The baseline of a volume; empty if the node has none.
+    pub fn baseline(&self, id: &str) -> Baseline {
+        let bytes = self.own_file(id, "baseline").ok().and_then(|path| fs::read(path).ok());
+        Baseline::from_bytes(&bytes.unwrap_or_default())
+    }
+
+    /// Keeps the baseline of a volume; an empty one removes it. It isn't synced: without it a target's files are only spared.
+    ///
+    /// # Errors
+    /// As write(2).
+    pub fn set_baseline(&self, id: &str, baseline: &Baseline) -> Result<()> {
+        let path = self.own_file(id, "baseline")?;
+        let written = match baseline.to_bytes() {
+            bytes if bytes.is_empty() => {
+                fs::remove_file(&path).or_else(|error| if is_gone(&error) { Ok(()) } else { Err(error) })
+            }
+            bytes => make_private(&self.directory).and_then(|()| fs::write(&path, bytes)),
+        };
+        written.at(|| path)
+    }
+
+    pub(crate) fn node(&self) -> &str {
+        &self.node
+    }
+
+    /// The node's root directory.
+    pub(crate) fn top(&self) -> Result<Folder> {
+        File::open(&self.root).map(|root| Folder::of(root.into(), "/".into())).at(|| self.root.clone())
+    }
+
+    fn own_file(&self, name: &str, extension: &str) -> Result<PathBuf> {
+        let path = self.directory.join(format!("{name}.{extension}"));
+        match name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') {
+            true => Ok(path),
+            false => Err(io::ErrorKind::InvalidFilename).at(|| path),
+        }
+    }
+}
+
+/// An absolute path as one beneath the node's root.
+pub(crate) fn relative(path: &Path) -> &[u8] {
+    path.strip_prefix("/").unwrap_or(path).as_os_str().as_bytes()
+}
+
+fn make_private(path: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
+}

@@ -1,0 +1,142 @@
+//! Decides whether the tree that a target has may be overwritten.
+//!
+//! It may if it is a copy of the same volume that hasn't been changed since it was marked, or if nothing of its own would be lost and no
+//! process uses it. Each file system mounted beneath the tree is judged by its own mark.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+
+use serde_bytes::ByteBuf;
+
+use super::protocol::Examined;
+use crate::lookup::Space;
+use crate::root::Root;
+use crate::scan::Item;
+use crate::status::FileKind;
+use crate::tree::is_within;
+use crate::users::User;
+
+/// Why a tree can't be copied to a target. Paths are the target's.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Conflict {
+    /// This file is not known to be a version of the volume's.
+    ForeignData(PathBuf),
+    /// This file was changed at the target after the volume had left it.
+    Changed(PathBuf),
+    /// This directory is a copy of another volume.
+    OtherVolume(PathBuf),
+    /// A process uses this file.
+    InUse(PathBuf, Option<User>),
+    /// A file system is mounted here, where the source has no directory.
+    MountPoint(PathBuf),
+    /// The file system is read-only.
+    ReadOnly(PathBuf),
+    /// The file system has no trusted extended attributes.
+    NoMarks(PathBuf),
+    /// The path is no directory, or leads through a symbolic link.
+    Diverted(PathBuf),
+    /// The file system of this path lacks space.
+    NoSpace {
+        /// A tree on it.
+        path: PathBuf,
+        /// Bytes that the copies need.
+        needed: u64,
+        /// Bytes that are free.
+        free: u64,
+    },
+    /// The file system of this path lacks inodes.
+    NoInodes {
+        /// A tree on it.
+        path: PathBuf,
+        /// Inodes that the copies need.
+        needed: u64,
+        /// Inodes that are free.
+        free: u64,
+    },
+}
+
+/// Judges what the marks and the mounts allow. Returns the target's entries that no mark of the `owners` covers.
+pub(super) fn unmarked<'a>(
+    root: &Root,
+    owners: &[&str],
+    ours: &[Item],
+    theirs: &'a Examined,
+) -> Result<Vec<&'a Item>, Conflict> {
+    if let Some((path, _)) = theirs.marks.iter().find(|(_, mark)| !owners.contains(&&*mark.owner)) {
+        return Err(Conflict::OtherVolume(root.shown(path)));
+    }
+    let mut unmarked = Vec::new();
+    for (index, (point, space)) in theirs.spaces.iter().enumerate() {
+        if space.is_read_only {
+            return Err(Conflict::ReadOnly(root.shown(point)));
+        }
+        if !space.supports_marks && root.image.is_none() {
+            return Err(Conflict::NoMarks(root.shown(point)));
+        }
+        if !ours.iter().any(|item| item.path == **point && item.status.kind == FileKind::Directory) {
+            return Err(Conflict::MountPoint(root.shown(point)));
+        }
+        let items = theirs.items.iter().filter(|item| file_system(&theirs.spaces, &item.path) == index);
+        match theirs.marks.iter().find(|(path, _)| path == point) {
+            None => unmarked.extend(items),
+            Some((_, mark)) => {
+                if let Some(changed) = mark.first_change(point, items) {
+                    return Err(Conflict::Changed(root.shown(&changed.path)));
+                }
+            }
+        }
+    }
+    Ok(unmarked)
+}
+
+/// The index of the innermost file system that contains a path.
+fn file_system(spaces: &[(ByteBuf, Space)], path: &[u8]) -> usize {
+    spaces.iter().rposition(|(point, _)| is_within(path, point)).unwrap_or(0)
+}
+
+/// What the planned copies need of each of the target's file systems.
+#[derive(Debug, Default)]
+pub(super) struct Needs(HashMap<u64, Need>);
+
+#[derive(Debug)]
+struct Need {
+    path: PathBuf,
+    space: Space,
+    bytes: i128,
+    inodes: i128,
+}
+
+impl Needs {
+    /// Adds a tree, less what the target has of it.
+    pub fn add(&mut self, root: &Root, ours: &[Item], theirs: &Examined) {
+        for (items, sign) in [(ours, 1), (&theirs.items[..], -1)] {
+            for Item { path, status } in items {
+                let Some((point, space)) = theirs.spaces.get(file_system(&theirs.spaces, path)) else { continue };
+                let need = self.0.entry(space.device);
+                let need = need.or_insert_with(|| Need { path: root.shown(point), space: *space, bytes: 0, inodes: 0 });
+                let names = if status.kind == FileKind::Directory { 1 } else { status.links.max(1) };
+                need.bytes += sign * i128::from(status.allocated / u64::from(names));
+                // An image is one file, whatever is in it.
+                need.inodes += if root.image.is_none() { sign } else { 0 };
+            }
+        }
+    }
+
+    /// Bytes that the copies add to the target's disks.
+    pub fn bytes(&self) -> u64 {
+        self.0.values().map(|need| u64::try_from(need.bytes).unwrap_or(0)).sum()
+    }
+
+    /// The file systems that are too small.
+    pub fn shortages(&self) -> impl Iterator<Item = Conflict> {
+        self.0.values().filter_map(|Need { path, space, bytes, inodes }| {
+            let (bytes, inodes) = (u64::try_from(*bytes).unwrap_or(0), u64::try_from(*inodes).unwrap_or(0));
+            if bytes > space.bytes {
+                return Some(Conflict::NoSpace { path: path.clone(), needed: bytes, free: space.bytes });
+            }
+            let free = space.inodes.filter(|free| inodes > *free)?;
+            Some(Conflict::NoInodes { path: path.clone(), needed: inodes, free })
+        })
+    }
+}

@@ -1,0 +1,113 @@
+//! The source's end of the connection.
+
+use std::ffi::OsStr;
+use std::io::{self, BufWriter, Read, Write};
+use std::os::unix::ffi::OsStrExt;
+
+use super::protocol::{Change, Failure, Request, Response};
+use crate::error::{Result, Side, StorageError};
+use crate::v1::protocol::{receive, send};
+
+/// Bytes that are gathered before they are written.
+pub(super) const BUFFER_BYTES: usize = 256 << 10;
+/// Changes have no response, so the source asks after this many bytes whether the target still applies them.
+const PING_BYTES: u64 = 64 << 20;
+
+pub(super) trait Stream: Read + Write + Send {}
+
+impl<S: Read + Write + Send> Stream for S {}
+
+/// Reports the bytes sent so far.
+pub(super) type Progress = Box<dyn FnMut(u64) + Send>;
+
+pub(super) struct Connection {
+    stream: BufWriter<Counted>,
+    pinged_at: u64,
+    pub progress: Progress,
+}
+
+/// Counts the bytes in both directions.
+struct Counted {
+    stream: Box<dyn Stream>,
+    bytes: u64,
+}
+
+impl Connection {
+    pub fn new(stream: Box<dyn Stream>) -> Connection {
+        let stream = BufWriter::with_capacity(BUFFER_BYTES, Counted { stream, bytes: 0 });
+        Connection { stream, pinged_at: 0, progress: Box::new(drop) }
+    }
+
+    /// Bytes sent and received.
+    pub fn bytes(&self) -> u64 {
+        self.stream.get_ref().bytes
+    }
+
+    /// Queues a request.
+    pub fn tell(&mut self, request: &Request) -> Result<()> {
+        send(&mut self.stream, request).map_err(StorageError::Connection)
+    }
+
+    pub fn change(&mut self, change: Change) -> Result<()> {
+        self.tell(&Request::Change(change))
+    }
+
+    /// Queues data for the open file.
+    pub fn write(&mut self, at: u64, data: &[u8]) -> Result<()> {
+        self.change(Change::Write { at, length: data.len() as u64 })?;
+        self.stream.write_all(data).map_err(StorageError::Connection)?;
+        if self.bytes() - self.pinged_at >= PING_BYTES {
+            self.confirm(&Request::Ping)?;
+            self.pinged_at = self.bytes();
+            (self.progress)(self.pinged_at);
+        }
+        Ok(())
+    }
+
+    /// Sends a request now, so that the target works on it until [`Connection::response`] is called.
+    pub fn begin(&mut self, request: &Request) -> Result<()> {
+        self.tell(request)?;
+        self.stream.flush().map_err(StorageError::Connection)
+    }
+
+    pub fn response(&mut self) -> Result<Response> {
+        let response = receive(self.stream.get_mut()).map_err(StorageError::Connection)?;
+        match response.ok_or_else(|| StorageError::Connection(io::ErrorKind::UnexpectedEof.into()))? {
+            Response::Failed(Failure { path, message, is_transient }) => {
+                let kind = if is_transient { io::ErrorKind::ResourceBusy } else { io::ErrorKind::Other };
+                let (path, source) = (OsStr::from_bytes(&path).into(), io::Error::new(kind, message));
+                Err(StorageError::File { side: Side::Remote, path, source })
+            }
+            response => Ok(response),
+        }
+    }
+
+    pub fn ask(&mut self, request: &Request) -> Result<Response> {
+        self.begin(request)?;
+        self.response()
+    }
+
+    /// For a request whose response is [`Response::Done`].
+    pub fn confirm(&mut self, request: &Request) -> Result<()> {
+        match self.ask(request)? {
+            Response::Done => Ok(()),
+            _ => Err(StorageError::unexpected()),
+        }
+    }
+}
+
+impl Write for Counted {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        self.stream.write(data).inspect(|count| self.bytes += *count as u64)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.stream.flush()
+    }
+}
+
+impl Read for Counted {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.stream.read(buffer).inspect(|count| self.bytes += *count as u64)
+    }
+}

@@ -1,0 +1,349 @@
+//! The source's side of one tree: each round sends what has changed since the one before.
+//!
+//! A file is read again unless its `ctime` proves that it is unchanged. That takes a `ctime` that was [settled](Status::is_settled) when
+//! the file was read, and pages that were write-protected then, so that a write through a mapping faults and sets the time.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd;
+
+use rustix::fs::OFlags;
+use serde_bytes::ByteBuf;
+
+use super::connection::Connection;
+use super::model::{Difference, Inode, Model};
+use super::protocol::{Change, LinkTo, Request, Response, Summary, TreeId, TreeSpec};
+use super::{Round, sending};
+use crate::content::Blocks;
+use crate::error::{At, Result, StorageError, busy, is_gone};
+use crate::leases::Leases;
+use crate::mark::CopyState;
+use crate::metadata::{self, Metadata};
+use crate::root::{Root, is_marked};
+use crate::scan::{Item, Selection};
+use crate::status::{FileKind, Status, Time};
+use crate::storage::Location;
+use crate::tree::parent;
+
+/// Files whose hashes the target is asked for in one request.
+const HASHED_AT_ONCE: usize = 1000;
+/// With more files than this, one syncfs(2) is faster than writing each back.
+const MANY_FILES: usize = 1000;
+
+/// A tree of the source, and what the target has of it.
+pub(super) struct Mirror {
+    pub id: TreeId,
+    pub spec: TreeSpec,
+    /// Whether the source's tree stays behind as a marked copy.
+    leaves_copy: bool,
+    root: Root,
+    model: Model,
+    known: HashMap<Inode, Known>,
+    /// The entries that bear marks.
+    marked: Vec<Vec<u8>>,
+    write_tracking: HashMap<u64, WriteTracking>,
+    blocks: Blocks,
+    /// Whether it has had a round.
+    pub has_begun: bool,
+    /// Whether its latest round was a last one.
+    pub is_complete: bool,
+}
+
+/// What the target has of an inode.
+#[derive(Default)]
+struct Known {
+    /// The `ctime` at which it was sent, if that proves that an inode with the same one is unchanged.
+    settled: Option<Time>,
+    /// For a regular file; `None` until the target has been asked.
+    summary: Option<Summary>,
+}
+
+/// How a file system makes a write through a mapping show in the `ctime`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum WriteTracking {
+    /// At the first write after sync_file_range(2).
+    AfterWriteback,
+    /// At the first write after fdatasync(2): the pages belong to a file system below.
+    AfterSync,
+    /// Never, as on tmpfs. The last round reads all files.
+    None,
+}
+
+impl WriteTracking {
+    fn of(file: &File) -> io::Result<WriteTracking> {
+        // linux/magic.h
+        const EXT4_XFS_BTRFS_F2FS: [i64; 4] = [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010];
+        const OVERLAY_ZFS_NFS: [i64; 3] = [0x794c_7630, 0x2fc1_2fc1, 0x6969];
+        Ok(match rustix::fs::fstatfs(file)?.f_type {
+            kind if EXT4_XFS_BTRFS_F2FS.contains(&kind) => WriteTracking::AfterWriteback,
+            kind if OVERLAY_ZFS_NFS.contains(&kind) => WriteTracking::AfterSync,
+            _ => WriteTracking::None,
+        })
+    }
+}
+
+/// The state of one round.
+struct Pass<'a> {
+    connection: &'a mut Connection,
+    round: &'a mut Round,
+    is_last: bool,
+    /// When the scan began.
+    scanned: Time,
+    /// The leases, once a file is to be read.
+    leases: Option<Leases>,
+    /// Directories whose entries have changed at the target, and their mtimes with them.
+    touched: BTreeSet<Vec<u8>>,
+}
+
+impl Mirror {
+    /// `ours` and `theirs` are the entries of both sides.
+    pub fn new(id: TreeId, spec: TreeSpec, from: &Location, root: Root, ours: &[Item], theirs: &[Item]) -> Mirror {
+        let model = Model::new(ours, theirs, root.image.is_some());
+        let known = model.inodes().map(|inode| (inode, Known::default())).collect();
+        Mirror {
+            id,
+            leaves_copy: !matches!(from, Location::Scratch(_)),
+            blocks: Blocks::new(spec.block_size),
+            spec,
+            root,
+            model,
+            known,
+            marked: Vec::new(),
+            write_tracking: HashMap::new(),
+            has_begun: false,
+            is_complete: false,
+        }
+    }
+
+    /// Sends what has changed. After a last round, during which nothing may write to the tree, both sides are equal.
+    pub fn round(&mut self, connection: &mut Connection, is_last: bool, round: &mut Round) -> Result<()> {
+        let mut pass =
+            Pass { connection, round, is_last, scanned: Time::now(), leases: None, touched: BTreeSet::new() };
+        let mut items = self.root.scan(&self.spec.selection)?;
+        if self.root.image.is_some() && !is_last {
+            drop_repeated(&mut items);
+        }
+        if !self.has_begun && items.len() > MANY_FILES {
+            self.root.sync()?;
+        }
+        pass.connection.tell(&Request::Select(self.id))?;
+        let difference = self.model.compare(&items, |status| is_unchanged(&self.known, status));
+        let files = self.send_names(&mut pass, &items, difference)?;
+        for batch in files.chunks(HASHED_AT_ONCE) {
+            self.ask_for_hashes(pass.connection, batch)?;
+            batch.iter().try_for_each(|item| self.send_file(&mut pass, item, false).map(drop))?;
+        }
+        self.send_directories(&mut pass, &items)?;
+        let is_single = matches!(self.spec.selection, Selection::Files(_));
+        if is_single && matches!(self.spec.location, Location::Scratch(_)) {
+            // It stands in for the files' directory.
+            let status = Status::of(&self.root.folder).at(|| self.root.shown(&[]))?;
+            self.send_metadata(&mut pass, &Item { path: Vec::new(), status })?;
+        }
+        self.marked = items.into_iter().filter(|item| is_single || is_marked(item)).map(|item| item.path).collect();
+        (self.has_begun, self.is_complete) = (true, is_last);
+        Ok(())
+    }
+
+    /// Marks the source's tree as stale.
+    pub fn leave(&self) -> Result<()> {
+        let mut marked = self.marked.iter().rev().filter(|_| self.leaves_copy);
+        marked.try_for_each(|path| self.root.set_mark_at(path, &self.spec.owner, CopyState::Stale))
+    }
+
+    /// Removes, links and creates entries. Returns the regular files that the target had before, and whose content may have changed.
+    fn send_names<'a>(
+        &mut self,
+        pass: &mut Pass<'_>,
+        items: &'a [Item],
+        difference: Difference,
+    ) -> Result<Vec<&'a Item>> {
+        let Difference { stashed, removed, is_kept } = difference;
+        let mut slots = HashMap::new();
+        for (slot, (inode, path)) in (0..).zip(stashed) {
+            pass.connection.change(Change::Stash { path: path.into(), slot })?;
+            pass.touched.insert(Vec::new());
+            slots.insert(inode, slot);
+        }
+        if !removed.is_empty() {
+            let present: HashSet<Inode> = self.model.inodes().chain(slots.keys().copied()).collect();
+            self.known.retain(|inode, _| present.contains(inode));
+        }
+        for path in removed {
+            pass.touched.insert(parent(&path).to_vec());
+            pass.connection.change(Change::Remove { path: path.into() })?;
+        }
+        // A name under which the target has each inode.
+        let mut names: HashMap<Inode, &[u8]> = HashMap::with_capacity(items.len());
+        let mut changed = Vec::new();
+        let entries = || items.iter().zip(&is_kept);
+        for (item, _) in entries().filter(|(item, is_kept)| **is_kept && item.status.kind != FileKind::Directory) {
+            let is_first = names.insert(Inode::of(&item.status), &item.path).is_none();
+            if is_first && item.status.kind == FileKind::Regular && self.must_read(&item.status, pass.is_last) {
+                changed.push(item);
+            }
+        }
+        for (item, _) in entries().filter(|(_, is_kept)| !**is_kept) {
+            let (inode, path) = (Inode::of(&item.status), ByteBuf::from(item.path.clone()));
+            if let Some(name) = names.get(&inode) {
+                pass.connection.change(Change::Link { path, to: LinkTo::Path(name.to_vec().into()) })?;
+            } else if let Some(slot) = slots.get(&inode) {
+                pass.connection.change(Change::Link { path, to: LinkTo::Stashed(*slot) })?;
+                changed.push(item);
+            } else if !self.create(pass, item)? {
+                continue;
+            }
+            if item.status.kind != FileKind::Directory {
+                names.entry(inode).or_insert(&item.path);
+            }
+            pass.touched.insert(parent(&item.path).to_vec());
+            self.model.add(item);
+        }
+        Ok(changed)
+    }
+
+    fn must_read(&self, status: &Status, is_last: bool) -> bool {
+        let is_blind = is_last && self.write_tracking.get(&status.device) == Some(&WriteTracking::None);
+        is_blind || !is_unchanged(&self.known, status)
+    }
+
+    /// Creates an entry at the target. Returns `false` if it has vanished at the source.
+    fn create(&mut self, pass: &mut Pass<'_>, item: &Item) -> Result<bool> {
+        let Item { path, status } = item;
+        let create = |symlink: Vec<u8>| Change::Create {
+            path: path.clone().into(),
+            kind: status.kind,
+            inode: status.inode,
+            symlink: symlink.into(),
+        };
+        match status.kind {
+            FileKind::Regular => return self.send_file(pass, item, true),
+            // Its metadata follows after its content.
+            FileKind::Directory => {
+                pass.connection.change(create(Vec::new()))?;
+                pass.touched.insert(path.clone());
+                return Ok(true);
+            }
+            _ => {}
+        }
+        let symlink =
+            match status.kind {
+                FileKind::Symlink => self.root.folder.place(path).and_then(|(directory, name)| {
+                    match rustix::fs::readlinkat(directory, name, Vec::new()) {
+                        Err(rustix::io::Errno::INVAL) => Err(rustix::io::Errno::NOENT.into()),
+                        read => Ok(read?.into_bytes()),
+                    }
+                }),
+                _ => Ok(Vec::new()),
+            };
+        let Some(symlink) = self.unless_gone(pass, path, symlink)? else { return Ok(false) };
+        pass.connection.change(create(symlink))?;
+        self.send_metadata(pass, item)?;
+        Ok(true)
+    }
+
+    fn ask_for_hashes(&mut self, connection: &mut Connection, files: &[&Item]) -> Result<()> {
+        let is_unknown =
+            |item: &&&Item| self.known.get(&Inode::of(&item.status)).is_none_or(|known| known.summary.is_none());
+        let unknown: Vec<&&Item> = files.iter().filter(is_unknown).collect();
+        if unknown.is_empty() {
+            return Ok(());
+        }
+        match connection.ask(&Request::Hashes(unknown.iter().map(|item| item.path.clone().into()).collect()))? {
+            Response::Hashes(summaries) if summaries.len() == unknown.len() => {
+                for (item, summary) in unknown.iter().zip(summaries) {
+                    self.known.insert(Inode::of(&item.status), Known { settled: None, summary: Some(summary) });
+                }
+                Ok(())
+            }
+            _ => Err(StorageError::unexpected()),
+        }
+    }
+
+    /// Sends a regular file, or what the target lacks of it. Returns `false` if it has vanished at the source.
+    fn send_file(&mut self, pass: &mut Pass<'_>, item: &Item, is_new: bool) -> Result<bool> {
+        let inode = Inode::of(&item.status);
+        pass.leases.get_or_insert_with(Leases::read).check(&item.status).at(|| self.root.shown(&item.path))?;
+        let now = Time::now();
+        let opened = self.root.folder.open_beneath(&item.path, OFlags::RDONLY | OFlags::NOATIME | OFlags::NOCTTY, 0);
+        let opened = opened.map(File::from).and_then(|file| match Status::of(&file)? {
+            status if Inode::of(&status) == inode => Ok((file, status)),
+            _ => Err(rustix::io::Errno::NOENT.into()),
+        });
+        let Some((file, status)) = self.unless_gone(pass, &item.path, opened)? else { return Ok(false) };
+        let settled = (!pass.is_last && status.is_settled(now)).then_some(status.changed);
+        if settled.is_some() {
+            self.write_protect(&file, &status).at(|| self.root.shown(&item.path))?;
+        }
+        let before = self.known.remove(&inode).and_then(|known| known.summary).filter(|_| !is_new).unwrap_or_default();
+        let source = sending::Source { root: &self.root, path: &item.path, file: &file, status: &status };
+        let summary = sending::send(&source, &before, &mut self.blocks, pass.connection, pass.round)?;
+        self.known.insert(inode, Known { settled, summary: Some(summary) });
+        Ok(true)
+    }
+
+    fn write_protect(&mut self, file: &File, status: &Status) -> io::Result<()> {
+        let tracking = match self.write_tracking.get(&status.device) {
+            Some(tracking) => *tracking,
+            None => *self.write_tracking.entry(status.device).or_insert(WriteTracking::of(file)?),
+        };
+        match tracking {
+            WriteTracking::AfterWriteback => sys::extents::write_back(file.as_fd()),
+            WriteTracking::AfterSync => file.sync_data(),
+            WriteTracking::None => Ok(()),
+        }
+    }
+
+    /// Sends the metadata of the directories that have changed on either side, inner ones first.
+    fn send_directories(&mut self, pass: &mut Pass<'_>, items: &[Item]) -> Result<()> {
+        for item in items.iter().rev().filter(|item| item.status.kind == FileKind::Directory) {
+            if pass.touched.contains(&item.path) || !is_unchanged(&self.known, &item.status) {
+                self.send_metadata(pass, item)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn send_metadata(&mut self, pass: &mut Pass<'_>, Item { path, status }: &Item) -> Result<()> {
+        let read = metadata::with_path(&self.root.folder, path, |file| Metadata::read(file, status));
+        let metadata = self.unless_gone(pass, path, read)?;
+        let settled = (metadata.is_some() && status.is_settled(pass.scanned)).then_some(status.changed);
+        self.known.insert(Inode::of(status), Known { settled, summary: None });
+        let Some(metadata) = metadata else { return Ok(()) };
+        pass.connection.change(Change::SetMetadata { path: path.clone().into(), kind: status.kind, metadata })
+    }
+
+    /// While the job runs, entries vanish between the scan and their turn; the next round sees that.
+    fn unless_gone<T>(&self, pass: &Pass<'_>, path: &[u8], result: io::Result<T>) -> Result<Option<T>> {
+        match result {
+            Err(error) if is_gone(&error) && pass.is_last => Err(busy("a process outside the job is changing it")),
+            Err(error) if is_gone(&error) => Ok(None),
+            result => result.map(Some),
+        }
+        .at(|| self.root.shown(path))
+    }
+}
+
+fn is_unchanged(known: &HashMap<Inode, Known>, status: &Status) -> bool {
+    known.get(&Inode::of(status)).is_some_and(|known| known.settled == Some(status.changed))
+}
+
+/// A scan of a tree that changes can meet an inode number twice where the target can't have it twice: a directory that was renamed
+/// meanwhile, or a number that was reused for another kind of file. This drops the later entries, which the next round sees.
+fn drop_repeated(items: &mut Vec<Item>) {
+    let mut kinds = HashMap::with_capacity(items.len());
+    let mut dropped: Option<Vec<u8>> = None;
+    items.retain(|Item { path, status }| {
+        if dropped.as_ref().is_some_and(|directory| crate::tree::is_within(path, directory)) {
+            return false;
+        }
+        let first = *kinds.get(&status.inode).unwrap_or(&status.kind);
+        let is_repeated =
+            kinds.insert(status.inode, first).is_some() && (first != status.kind || first == FileKind::Directory);
+        if is_repeated {
+            dropped = Some(path.clone());
+        }
+        !is_repeated
+    });
+}

@@ -1,0 +1,388 @@
+//! Makes trees at a target equal to the source's, in rounds while the job runs and a last one while it is paused.
+//!
+//! The source drives a [`Transfer`]: it inspects the target, plans what to copy, runs rounds, and commits or aborts. The target calls
+//! [`serve`].
+//!
+//! | module | what |
+//! | --- | --- |
+//! | `protocol`, `connection` | the messages, and the source's end of the connection |
+//! | `conflict` | whether the target's tree may be overwritten, and whether there is space |
+//! | `mirror`, `model`, `sending` | the source's side of a tree: what has changed, which names, which blocks |
+//! | `receiver`, `replica` | the target's side of the transfer, and of a tree |
+//!
+//! # Invariants
+//!
+//! * Planning changes nothing at the target.
+//! * Data of the target's own is never overwritten.
+//! * When a round returns, its changes are durable at the target. A tree is marked as partial from before its first change until then.
+//! * An aborted transfer leaves nothing that it has created.
+
+mod conflict;
+mod connection;
+mod mirror;
+mod model;
+mod protocol;
+mod receiver;
+mod replica;
+mod sending;
+
+use std::collections::{BTreeMap, HashMap};
+use std::io::{self, Read, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use serde_bytes::ByteBuf;
+
+pub use conflict::Conflict;
+pub use receiver::{Undecided, serve};
+
+use crate::content::{BlockSize, Digest};
+use crate::error::{At, Result, StorageError};
+use crate::leases::Leases;
+use crate::lookup::Lookup;
+use crate::metadata::{self, Metadata};
+use crate::root::Root;
+use crate::scan::{Item, Selection};
+use crate::sharing::Probe;
+use crate::status::{FileKind, Status};
+use crate::storage::{Location, Storage, relative};
+use crate::users::User;
+use conflict::Needs;
+use connection::Connection;
+use mirror::Mirror;
+use protocol::{Examined, Request, Response, TreeId, TreeSpec};
+
+/// Files whose digests are compared in one request; the first difference ends the comparison.
+const COMPARED_AT_ONCE: usize = 256;
+
+/// What a round has done.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Round {
+    /// Regular files that were new or had changed.
+    pub files: u64,
+    /// Bytes that the source has read to find the changes.
+    pub read_bytes: u64,
+    /// Bytes on the connection, in both directions.
+    pub sent_bytes: u64,
+}
+
+/// The source's side of a transfer.
+pub struct Transfer {
+    connection: Connection,
+    storage: Arc<Storage>,
+    /// Directories in which a probe was tried, and whether they are shared.
+    probed: HashMap<PathBuf, bool>,
+    examined: usize,
+    mirrors: Vec<Mirror>,
+    /// Entries to create at the target, parents first.
+    missing: BTreeMap<PathBuf, (FileKind, Metadata)>,
+    needs: Needs,
+}
+
+/// Inspecting the target. All these fail when a file can't be read on either side, or the connection breaks.
+impl Transfer {
+    /// Begins a transfer from `storage` to the target that [serves](serve) the other end of `stream`.
+    pub fn new(stream: impl Read + Write + Send + 'static, storage: &Arc<Storage>) -> Transfer {
+        Transfer {
+            connection: Connection::new(Box::new(stream)),
+            storage: Arc::clone(storage),
+            probed: HashMap::new(),
+            examined: 0,
+            mirrors: Vec::new(),
+            missing: BTreeMap::new(),
+            needs: Needs::default(),
+        }
+    }
+
+    /// What the target has at these paths.
+    pub fn look_up(&mut self, paths: &[&Path]) -> Result<Vec<Lookup>> {
+        match self.connection.ask(&Request::Look(paths.iter().map(|path| bytes(path)).collect()))? {
+            Response::Lookups(lookups) if lookups.len() == paths.len() => Ok(lookups),
+            _ => Err(StorageError::unexpected()),
+        }
+    }
+
+    /// What the target has at one path.
+    pub fn look_up_one(&mut self, path: &Path) -> Result<Lookup> {
+        self.look_up(&[path])?.pop().ok_or_else(StorageError::unexpected)
+    }
+
+    /// The entries of a directory of the target's.
+    pub fn children(&mut self, path: &Path) -> Result<Vec<Item>> {
+        match self.connection.ask(&Request::Children(bytes(path)))? {
+            Response::Children(items) => Ok(items),
+            _ => Err(StorageError::unexpected()),
+        }
+    }
+
+    /// A process of the target's that uses one of these files of the target's.
+    pub fn find_user<'a>(&mut self, files: impl IntoIterator<Item = &'a Status>) -> Result<Option<User>> {
+        let files: Vec<_> = files.into_iter().map(|status| (status.device, status.inode)).collect();
+        if files.is_empty() {
+            return Ok(None);
+        }
+        match self.connection.ask(&Request::FindUser(files))? {
+            Response::User(user) => Ok(user),
+            _ => Err(StorageError::unexpected()),
+        }
+    }
+
+    /// Whether both nodes have a regular file with the same content at this path.
+    pub fn is_equal(&mut self, path: &Path) -> Result<bool> {
+        let storage = Arc::clone(&self.storage);
+        Ok(self.first_unequal(None, &[bytes(path)], |_| storage.digest(path))?.is_none())
+    }
+
+    /// Whether it is proven that a path leads to the same file on both nodes. `ours` and `theirs` are its lookups.
+    ///
+    /// One probe covers everything beneath the deeper of the two nodes' last mount points on the path.
+    pub fn is_shared(&mut self, path: &Path, ours: &Lookup, theirs: &Lookup) -> Result<bool> {
+        let depth = ours.mount_depth.max(theirs.mount_depth);
+        if ours.is_diverted || theirs.is_diverted || depth > theirs.existing_depth {
+            return Ok(false);
+        }
+        let mut directories: Vec<&Path> = path.ancestors().collect();
+        directories.reverse();
+        let top = self.storage.top()?;
+        // The outermost directory in which the source may write decides.
+        for directory in directories.into_iter().take(ours.existing_depth + 1).skip(depth) {
+            if let Some(is_shared) = self.probed.get(directory) {
+                return Ok(*is_shared);
+            }
+            let Ok(probe) = Probe::create(&top, relative(directory)) else { continue };
+            self.connection.confirm(&Request::TakeProbe(probe.path.clone().into()))?;
+            return Ok(*self.probed.entry(directory.to_owned()).or_insert(probe.was_taken()));
+        }
+        Ok(false)
+    }
+
+    /// The index of the first of these files whose content differs. Both nodes read at the same time.
+    fn first_unequal(
+        &mut self,
+        tree: Option<TreeId>,
+        paths: &[ByteBuf],
+        digest: impl Fn(&[u8]) -> Result<Option<Digest>>,
+    ) -> Result<Option<usize>> {
+        for (number, batch) in paths.chunks(COMPARED_AT_ONCE).enumerate() {
+            self.connection.begin(&Request::Digests(tree, batch.to_vec()))?;
+            let ours = batch.iter().map(|path| digest(path)).collect::<Result<Vec<_>>>();
+            let Response::Digests(theirs) = self.connection.response()? else { return Err(StorageError::unexpected()) };
+            let differs = |(index, ours): (usize, &Option<Digest>)| ours.is_none() || theirs.get(index) != Some(ours);
+            if let Some(index) = ours?.iter().enumerate().position(differs) {
+                return Ok(Some(number * COMPARED_AT_ONCE + index));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Planning, which changes nothing at the target. Errors are as above.
+impl Transfer {
+    /// Plans to create what the target lacks of a path, empty and with the source's owners and modes. `theirs` is its lookup.
+    pub fn plan_path(&mut self, path: &Path, theirs: &Lookup) -> Result<Option<Conflict>> {
+        let lacking = (path.components().count() - 1).saturating_sub(theirs.existing_depth);
+        if theirs.is_diverted {
+            return Ok(Some(Conflict::Diverted(path.to_owned())));
+        }
+        if lacking > 0 && theirs.space.is_read_only {
+            return Ok(Some(Conflict::ReadOnly(path.to_owned())));
+        }
+        let top = self.storage.top()?;
+        for path in path.ancestors().take(lacking) {
+            let name = relative(path);
+            let status =
+                top.place(name).and_then(|(directory, name)| Status::at(directory, name)).at(|| path.to_owned())?;
+            let read = metadata::with_path(&top, name, |file| Metadata::read(file, &status));
+            self.missing.insert(path.to_owned(), (status.kind, read.at(|| path.to_owned())?));
+        }
+        Ok(None)
+    }
+
+    /// Plans to copy the whole tree `from` to `to`, unless the target's may not be overwritten. File systems beneath it that both nodes
+    /// share are left out. `owners[0]` is the volume's id; marks of the others count as its own.
+    pub fn plan_tree(&mut self, owners: &[&str], from: &Location, to: &Location) -> Result<Option<Conflict>> {
+        let root = self.open(from)?;
+        let mut shared = Vec::new();
+        if let Location::Directory(_) = to {
+            let path = root.shown(&[]);
+            let theirs = self.look_up_one(&path)?;
+            let is_directory = theirs.status.is_none_or(|status| status.kind == FileKind::Directory);
+            if let Some((depth, _)) = theirs.mark.as_ref().filter(|(_, mark)| !owners.contains(&&*mark.owner)) {
+                return Ok(Some(Conflict::OtherVolume(path.components().take(depth + 1).collect())));
+            }
+            if let Some(conflict) = self.plan_path(&path, &theirs)? {
+                return Ok(Some(conflict));
+            }
+            if !is_directory {
+                return Ok(Some(Conflict::Diverted(path)));
+            }
+            for point in root.mount_points()? {
+                let path = root.shown(&point);
+                let (ours, theirs) = (self.storage.look_up(&path)?, self.look_up_one(&path)?);
+                if self.is_shared(&path, &ours, &theirs)? {
+                    shared.push(point.into());
+                }
+            }
+        }
+        let selection = Selection::AllExcept(shared.into_iter().collect());
+        let (id, spec, ours, theirs) = self.examine(owners[0], &root, to, selection)?;
+        let conflict = match conflict::unmarked(&root, owners, &ours, &theirs) {
+            Ok(unmarked) => self.judge_unmarked(id, &root, owners[0], &ours, &unmarked)?,
+            Err(conflict) => Some(conflict),
+        };
+        if conflict.is_none() {
+            self.needs.add(&root, &ours, &theirs);
+            self.mirrors.push(Mirror::new(id, spec, from, root, &ours, &theirs.items));
+        }
+        Ok(conflict)
+    }
+
+    /// Plans to copy regular files of a `directory` to `to`. The caller has made sure that the target's may be replaced.
+    pub fn plan_files(&mut self, owner: &str, directory: &Path, names: &[&[u8]], to: &Location) -> Result<()> {
+        let from = Location::directory(directory);
+        let root = self.open(&from)?;
+        let selection = Selection::Files(names.iter().map(|name| name.to_vec().into()).collect());
+        let (id, spec, ours, theirs) = self.examine(owner, &root, to, selection)?;
+        self.needs.add(&root, &ours, &theirs);
+        self.mirrors.push(Mirror::new(id, spec, &from, root, &ours, &theirs.items));
+        Ok(())
+    }
+
+    /// The target's file systems that lack space for what is planned.
+    pub fn shortages(&self) -> Vec<Conflict> {
+        self.needs.shortages().collect()
+    }
+
+    /// Bytes by which the planned copies fill the target's disks.
+    pub fn planned_bytes(&self) -> u64 {
+        self.needs.bytes()
+    }
+
+    /// Whether any tree or file is copied.
+    pub fn copies_anything(&self) -> bool {
+        !self.mirrors.is_empty()
+    }
+
+    /// Whether anything is planned that has had no round yet.
+    pub fn has_unsent(&self) -> bool {
+        !self.missing.is_empty() || self.mirrors.iter().any(|mirror| !mirror.has_begun)
+    }
+
+    fn open(&self, location: &Location) -> Result<Root> {
+        let missing = || Err(io::ErrorKind::NotFound).at(|| self.storage.path(location).unwrap_or_default());
+        self.storage.open(location)?.map_or_else(missing, Ok)
+    }
+
+    fn examine(
+        &mut self,
+        owner: &str,
+        root: &Root,
+        to: &Location,
+        selection: Selection,
+    ) -> Result<(TreeId, TreeSpec, Vec<Item>, Examined)> {
+        let ours = root.scan(&selection)?;
+        let leases = Leases::read();
+        ours.iter().try_for_each(|item| leases.check(&item.status).at(|| root.shown(&item.path)))?;
+        let block_size = BlockSize::for_tree(ours.iter().map(|item| item.status.allocated).sum());
+        let spec = TreeSpec { owner: owner.to_owned(), location: to.clone(), selection, block_size };
+        self.examined += 1;
+        match self.connection.ask(&Request::Examine(spec.clone()))? {
+            Response::Examined(theirs) => Ok((self.examined - 1, spec, ours, theirs)),
+            _ => Err(StorageError::unexpected()),
+        }
+    }
+
+    /// Judges entries of the target's that are no marked copy.
+    fn judge_unmarked(
+        &mut self,
+        id: TreeId,
+        root: &Root,
+        owner: &str,
+        ours: &[Item],
+        theirs: &[&Item],
+    ) -> Result<Option<Conflict>> {
+        let of_kind = |kind| theirs.iter().filter(move |item| item.status.kind == kind);
+        if let Some(user) =
+            self.find_user(of_kind(FileKind::Regular).chain(of_kind(FileKind::Fifo)).map(|item| &item.status))?
+        {
+            let item = theirs.iter().find(|item| (item.status.device, item.status.inode) == user.file);
+            return Ok(Some(Conflict::InUse(root.shown(item.map_or(&[], |item| &item.path)), Some(user))));
+        }
+        for socket in of_kind(FileKind::Socket).map(|item| root.shown(&item.path)) {
+            if self.look_up_one(&socket)?.is_bound {
+                return Ok(Some(Conflict::InUse(socket, None)));
+            }
+        }
+        let mut compared = Vec::new();
+        for (item, ours) in self.storage.baseline(owner).unexplained(ours, theirs) {
+            if ours.is_none_or(|ours| (ours.kind, ours.size) != (item.status.kind, item.status.size)) {
+                return Ok(Some(Conflict::ForeignData(root.shown(&item.path))));
+            }
+            compared.push(ByteBuf::from(item.path.clone()));
+        }
+        // A file that the job has removed meanwhile is not equal.
+        let digest = |path: &[u8]| Ok(root.folder.file(path, false).and_then(|file| Digest::of_file(&file)).ok());
+        Ok(self
+            .first_unequal(Some(id), &compared, digest)?
+            .map(|index| Conflict::ForeignData(root.shown(&compared[index]))))
+    }
+}
+
+/// Copying. After an error only [`Transfer::abort`] is of use.
+impl Transfer {
+    /// Calls `progress` now and then with the bytes sent so far.
+    pub fn on_progress(&mut self, progress: impl FnMut(u64) + Send + 'static) {
+        self.connection.progress = Box::new(progress);
+    }
+
+    /// Sends what has changed, while the job runs.
+    pub fn round(&mut self) -> Result<Round> {
+        self.run(false)
+    }
+
+    /// Sends the last changes, while nothing writes to the trees. Calling it again sends only what was planned since.
+    pub fn last_round(&mut self) -> Result<Round> {
+        self.run(true)
+    }
+
+    fn run(&mut self, is_last: bool) -> Result<Round> {
+        let (mut round, before) = (Round::default(), self.connection.bytes());
+        let mut pending = self.mirrors.iter_mut().filter(|mirror| !(is_last && mirror.is_complete)).peekable();
+        if pending.peek().is_none() && self.missing.is_empty() && !is_last {
+            return Ok(round);
+        }
+        for (path, (kind, metadata)) in std::mem::take(&mut self.missing) {
+            self.connection.tell(&Request::Ensure(bytes(&path), kind, metadata))?;
+        }
+        for mirror in pending {
+            if !mirror.has_begun {
+                let baseline = self.storage.baseline(&mirror.spec.owner).to_bytes();
+                self.connection.tell(&Request::Accept(mirror.id, baseline.into()))?;
+            }
+            mirror.round(&mut self.connection, is_last, &mut round)?;
+        }
+        self.connection.confirm(&Request::Sync { is_last })?;
+        Ok(Round { sent_bytes: self.connection.bytes() - before, ..round })
+    }
+
+    /// The target's copies are the current ones now: marks the source's as stale.
+    pub fn commit(mut self) {
+        for error in self.mirrors.iter().filter_map(|mirror| mirror.leave().err()) {
+            tracing::warn!(%error, "can't mark a copy as stale");
+        }
+        // A target that doesn't hear this finds it out itself.
+        let _ = self.connection.confirm(&Request::Commit);
+    }
+
+    /// The source's copies stay the current ones: waits until the target has rolled back.
+    pub fn abort(mut self) {
+        // A target that doesn't hear this finds it out itself.
+        let _ = self.connection.confirm(&Request::Abort);
+    }
+}
+
+fn bytes(path: &Path) -> ByteBuf {
+    path.as_os_str().as_bytes().to_vec().into()
+}

@@ -1,0 +1,146 @@
+//! The source's model of the names in the target's tree, and the changes that make them equal to the source's. No I/O.
+//!
+//! Files are known by their inodes, so a renamed or linked file is not sent again.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use crate::scan::Item;
+use crate::status::{FileKind, Status};
+use crate::tree::parent;
+
+/// An inode of the source. Its number may be reused for another file of the same kind; that looks like a change of content.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct Inode {
+    device: u64,
+    number: u64,
+    kind: FileKind,
+}
+
+impl Inode {
+    pub fn of(status: &Status) -> Inode {
+        Inode { device: status.device, number: status.inode, kind: status.kind }
+    }
+}
+
+/// An entry at the target.
+#[derive(Debug, Clone, Copy)]
+struct Name {
+    kind: FileKind,
+    /// The source's inode that it is a copy of.
+    inode: Option<Inode>,
+}
+
+/// The entries of the target's tree.
+#[derive(Debug)]
+pub(super) struct Model {
+    names: BTreeMap<Vec<u8>, Name>,
+    /// Whether the target's inode numbers must equal the source's. Otherwise any directory at the right path will do.
+    keeps_inodes: bool,
+}
+
+/// How to get from the target's names to the source's.
+#[derive(Debug, Default)]
+pub(super) struct Difference {
+    /// Files that lose all their names and get others, each by one of its present names.
+    pub stashed: Vec<(Inode, Vec<u8>)>,
+    /// Entries to remove, each before its directory.
+    pub removed: Vec<Vec<u8>>,
+    /// For each of the source's entries, whether the target has it.
+    pub is_kept: Vec<bool>,
+}
+
+impl Model {
+    /// Pairs the entries that the target has with the source's, by inode number in a managed volume, and otherwise by path, or by size
+    /// and mtime. A wrong pairing costs only bandwidth, since the content is compared.
+    pub fn new(source: &[Item], target: &[Item], keeps_inodes: bool) -> Model {
+        let pairs = match keeps_inodes {
+            true => {
+                let device = source.first().map_or(0, |root| root.status.device);
+                target
+                    .iter()
+                    .map(|item| Inode::of(&item.status))
+                    .map(|inode| (inode, Inode { device, ..inode }))
+                    .collect()
+            }
+            false => pair(source, target),
+        };
+        let name = |status: &Status| Name { kind: status.kind, inode: pairs.get(&Inode::of(status)).copied() };
+        let mut names: BTreeMap<_, _> = target.iter().map(|item| (item.path.clone(), name(&item.status))).collect();
+        // The target creates the root when it accepts the tree.
+        if let Some(root) = source.first().filter(|root| root.path.is_empty()) {
+            names.insert(Vec::new(), Name { kind: FileKind::Directory, inode: Some(Inode::of(&root.status)) });
+        }
+        Model { names, keeps_inodes }
+    }
+
+    /// The source's inodes of which the target has a copy.
+    pub fn inodes(&self) -> impl Iterator<Item = Inode> {
+        self.names.values().filter_map(|name| name.inode)
+    }
+
+    /// Records a new entry.
+    pub fn add(&mut self, item: &Item) {
+        self.names.insert(item.path.clone(), Name { kind: item.status.kind, inode: Some(Inode::of(&item.status)) });
+    }
+
+    /// Compares the model with a scan of the source, and drops the entries that are to be removed. `is_current` says of a symbolic link or
+    /// a special file whether the target's is still good: they can't be changed in place.
+    pub fn compare(&mut self, source: &[Item], is_current: impl Fn(&Status) -> bool) -> Difference {
+        let mut kept: HashSet<&[u8]> = HashSet::with_capacity(source.len());
+        for Item { path, status } in source {
+            let Some(name) = self.names.get(path).filter(|name| name.kind == status.kind) else { continue };
+            let is_same = name.inode == Some(Inode::of(status));
+            let is_good = match status.kind {
+                FileKind::Directory => is_same || !self.keeps_inodes,
+                FileKind::Regular => is_same,
+                _ => is_same && is_current(status),
+            };
+            if is_good && (parent(path).is_empty() || kept.contains(parent(path))) {
+                kept.insert(path);
+            }
+        }
+        let is_kept: Vec<bool> = source.iter().map(|item| kept.contains(&item.path[..])).collect();
+        let files = |keeps: bool| {
+            let items = source.iter().zip(&is_kept).filter(move |(_, is_kept)| **is_kept == keeps);
+            items.filter(|(item, _)| item.status.kind == FileKind::Regular).map(|(item, _)| Inode::of(&item.status))
+        };
+        let mut renamed: HashSet<Inode> = files(false).collect();
+        if !renamed.is_empty() {
+            for inode in files(true) {
+                renamed.remove(&inode);
+            }
+        }
+        let (mut stashed, mut removed) = (Vec::new(), Vec::new());
+        for (path, name) in self.names.extract_if(.., |path, _| !kept.contains(&path[..])) {
+            stashed.extend(name.inode.filter(|inode| renamed.remove(inode)).map(|inode| (inode, path.clone())));
+            removed.push(path);
+        }
+        removed.reverse();
+        Difference { stashed, removed, is_kept }
+    }
+}
+
+/// For regular files of the target, the source's that they become, one to one.
+fn pair(source: &[Item], target: &[Item]) -> HashMap<Inode, Inode> {
+    fn files(items: &[Item]) -> impl Iterator<Item = &Item> {
+        items.iter().filter(|item| item.status.kind == FileKind::Regular)
+    }
+    let mut names: HashMap<Inode, u32> = HashMap::new();
+    files(target).for_each(|item| *names.entry(Inode::of(&item.status)).or_default() += 1);
+    // Writing to a file with a name outside the tree would change that too.
+    let usable = || files(target).filter(|item| names[&Inode::of(&item.status)] >= item.status.links);
+    let by_path: HashMap<_, _> = usable().map(|item| (&item.path, Inode::of(&item.status))).collect();
+    let by_version: HashMap<_, _> =
+        usable().map(|Item { status, .. }| ((status.size, status.modified), Inode::of(status))).collect();
+    let (mut pairs, mut taken) = (HashMap::new(), HashSet::new());
+    let at_same_path = files(source).map(|item| (item, by_path.get(&item.path)));
+    let alike = files(source).map(|item| (item, by_version.get(&(item.status.size, item.status.modified))));
+    for (item, theirs) in at_same_path.chain(alike) {
+        if let Some(theirs) = theirs.filter(|theirs| !pairs.contains_key(*theirs))
+            && taken.insert(Inode::of(&item.status))
+        {
+            pairs.insert(*theirs, Inode::of(&item.status));
+        }
+    }
+    pairs
+}

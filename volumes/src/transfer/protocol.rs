@@ -1,0 +1,145 @@
+//! The messages of a transfer: a 32-bit big-endian length, then MessagePack.
+//!
+//! ```text
+//!  source                                    target
+//!    Look, Digests, Children, TakeProbe,
+//!    FindUser, Examine              ----->   answers; changes nothing
+//!    Ensure, Accept                 ----->   creates parents and logs; marks the trees as partial
+//!  each round:
+//!    Select, Change..., Hashes      ----->   applies the changes
+//!    Sync                           ----->   makes them durable; after the last round, marks the trees as complete
+//!  at the end:
+//!    Commit or Abort                ----->   keeps the copies, or rolls them back
+//! ```
+//!
+//! Changes have no response. After a failure the target ignores them, and reports the failure in its next response.
+
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+
+use crate::content::{BlockSize, Digest, Hashes};
+use crate::lookup::{Lookup, Space};
+use crate::mark::Mark;
+use crate::metadata::Metadata;
+use crate::scan::{Item, Selection};
+use crate::status::FileKind;
+use crate::storage::Location;
+use crate::users::User;
+
+/// Identifies a tree within a transfer: the number of `Examine` requests before its own.
+pub(super) type TreeId = usize;
+
+/// Paths are absolute where no tree is meant.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Request {
+    /// [`Response::Lookups`].
+    Look(Vec<ByteBuf>),
+    /// [`Response::Digests`] of files of the node, or of a tree.
+    Digests(Option<TreeId>, Vec<ByteBuf>),
+    /// [`Response::Children`].
+    Children(ByteBuf),
+    /// Removes this file of the source's, if the target sees it. [`Response::Done`].
+    TakeProbe(ByteBuf),
+    /// [`Response::User`] of one of these files, by device and inode number.
+    FindUser(Vec<(u64, u64)>),
+    /// Locks a tree until the end of the transfer. [`Response::Examined`].
+    Examine(TreeSpec),
+    /// Creates an empty directory, file or FIFO, unless there is one.
+    Ensure(ByteBuf, FileKind, Metadata),
+    /// From now on the tree may be changed. It comes with the volume's baseline.
+    Accept(TreeId, ByteBuf),
+    /// The following changes are of this tree.
+    Select(TreeId),
+    /// A change of the selected tree.
+    Change(Change),
+    /// [`Response::Hashes`] of files of the selected tree.
+    Hashes(Vec<ByteBuf>),
+    /// [`Response::Done`], when everything before is applied.
+    Ping,
+    /// [`Response::Done`], when everything before is durable.
+    Sync { is_last: bool },
+    /// [`Response::Done`]. The copies are the current ones now.
+    Commit,
+    /// [`Response::Done`], after the rollback.
+    Abort,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct TreeSpec {
+    /// See [`Mark::owner`].
+    pub owner: String,
+    pub location: Location,
+    pub selection: Selection,
+    pub block_size: BlockSize,
+}
+
+/// Paths are those within the tree. An `inode` is the number that a managed volume must give the new entry.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Change {
+    /// Keeps a file whose names are about to be removed, for a later [`LinkTo::Stashed`].
+    Stash { path: ByteBuf, slot: u64 },
+    /// Removes an entry; a directory is empty by now.
+    Remove { path: ByteBuf },
+    /// Creates anything but a regular file.
+    Create { path: ByteBuf, kind: FileKind, inode: u64, symlink: ByteBuf },
+    /// Gives a file another name.
+    Link { path: ByteBuf, to: LinkTo },
+    /// Opens a regular file for the changes below, or creates it, and sets its size.
+    Open { path: ByteBuf, create: Option<u64>, size: u64 },
+    /// Writes the `length` bytes that follow this message.
+    Write { at: u64, length: u64 },
+    /// Makes a range a hole.
+    Punch { at: u64, length: u64 },
+    /// Reserves disk space for a range.
+    Allocate { at: u64, length: u64 },
+    /// Sets the metadata of the open file, and closes it.
+    Close(Metadata),
+    /// Sets the metadata of anything but a regular file.
+    SetMetadata { path: ByteBuf, kind: FileKind, metadata: Metadata },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum LinkTo {
+    Path(ByteBuf),
+    Stashed(u64),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Response {
+    Done,
+    Lookups(Vec<Lookup>),
+    Digests(Vec<Option<Digest>>),
+    Children(Vec<Item>),
+    User(Option<User>),
+    Examined(Examined),
+    Hashes(Vec<Summary>),
+    Failed(Failure),
+}
+
+/// What the target has of a tree.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Examined {
+    /// Its entries; none if it doesn't exist.
+    pub items: Vec<Item>,
+    /// The file systems that it has or will get, by the path of their mount point in the tree, outer ones first.
+    pub spaces: Vec<(ByteBuf, Space)>,
+    /// The marks of its directories.
+    pub marks: Vec<(ByteBuf, Mark)>,
+}
+
+/// What is known of a regular file at the target.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Summary {
+    pub size: u64,
+    pub hashes: Hashes,
+    /// `None` for a file that doesn't exist yet.
+    pub metadata: Option<Digest>,
+    pub preallocated: Vec<std::ops::Range<u64>>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Failure {
+    pub path: ByteBuf,
+    pub message: String,
+    pub is_transient: bool,
+}

@@ -1,0 +1,243 @@
+//! The target's side of a transfer. It answers the source's requests and decides nothing itself.
+
+use std::ffi::OsStr;
+use std::io::{self, BufReader, Read, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::connection::BUFFER_BYTES;
+use super::protocol::{Change, Failure, Request, Response, TreeId};
+use super::replica::{self, Offered, Replica};
+use crate::baseline::Baseline;
+use crate::content::BlockSize;
+use crate::error::{At, Result, StorageError};
+use crate::metadata::{self, Metadata};
+use crate::sharing;
+use crate::status::FileKind;
+use crate::storage::{Storage, relative};
+use crate::tree::parent;
+use crate::v1::protocol::{receive, send};
+use crate::{mark, users};
+
+/// Serves a [`Transfer`](super::Transfer) until it ends.
+///
+/// If the connection ends after the last round and before the source's verdict, the job may run here already. The copies are returned
+/// then, for the caller to keep or roll back. In all other cases nothing is left to decide.
+pub fn serve(mut stream: impl Read + Write, storage: &Arc<Storage>) -> Option<Undecided> {
+    let mut receiver = Receiver {
+        storage: Arc::clone(storage),
+        trees: Vec::new(),
+        selected: 0,
+        ensured: Vec::new(),
+        synced: 0,
+        failure: None,
+        may_be_in_use: false,
+    };
+    if let Err(error) = receiver.serve(&mut stream) {
+        tracing::warn!(%error, "the transfer of a job's files broke off");
+    }
+    if receiver.may_be_in_use {
+        return Some(Undecided(receiver));
+    }
+    receiver.roll_back();
+    None
+}
+
+/// Complete copies of a transfer whose outcome is unknown. Dropping this keeps them.
+pub struct Undecided(Receiver);
+
+impl Undecided {
+    /// Rolls the copies back.
+    pub fn roll_back(mut self) {
+        self.0.roll_back();
+    }
+}
+
+trait Stream: Read + Write {}
+
+impl<S: Read + Write> Stream for S {}
+
+enum Tree {
+    Offered(Offered),
+    Accepted(Box<Replica>),
+    /// Accepting it has failed.
+    Failed,
+}
+
+struct Receiver {
+    storage: Arc<Storage>,
+    trees: Vec<Tree>,
+    selected: TreeId,
+    /// Entries outside the trees that the transfer has created, and how many of them are durable.
+    ensured: Vec<Vec<u8>>,
+    synced: usize,
+    /// Why a change failed. No further one is applied.
+    failure: Option<Failure>,
+    /// Whether a last round was confirmed, and neither a verdict nor another round has followed.
+    may_be_in_use: bool,
+}
+
+impl Receiver {
+    fn serve(&mut self, stream: &mut dyn Stream) -> io::Result<()> {
+        let mut stream = BufReader::with_capacity(BUFFER_BYTES, stream);
+        let mut data = Vec::new();
+        while let Some(request) = receive::<Request>(&mut stream)? {
+            if let Request::Change(Change::Write { length, .. }) = request {
+                if length > BlockSize::MAX.bytes() {
+                    return Err(io::ErrorKind::InvalidData.into());
+                }
+                data.resize(length as usize, 0);
+                stream.read_exact(&mut data)?;
+            }
+            let response = match request {
+                Request::Ensure(..) | Request::Accept(..) | Request::Select(_) | Request::Change(_) => {
+                    if self.failure.is_none() {
+                        self.failure = self.change(request, &data).err().map(failure);
+                    }
+                    continue;
+                }
+                Request::Commit | Request::Abort => {
+                    if matches!(request, Request::Abort) {
+                        self.roll_back();
+                    }
+                    (self.trees, self.ensured, self.may_be_in_use) = (Vec::new(), Vec::new(), false);
+                    Response::Done
+                }
+                request => match self.failure.clone() {
+                    Some(failure) => Response::Failed(failure),
+                    None => self.answer(request).unwrap_or_else(|error| Response::Failed(failure(error))),
+                },
+            };
+            send(stream.get_mut(), &response)?;
+            stream.get_mut().flush()?;
+        }
+        Ok(())
+    }
+
+    fn change(&mut self, request: Request, data: &[u8]) -> Result<()> {
+        match request {
+            Request::Ensure(path, kind, metadata) => self.ensure(as_path(&path), kind, &metadata),
+            Request::Accept(id, baseline) => {
+                let tree = self.trees.get_mut(id).ok_or_else(StorageError::unexpected)?;
+                let Tree::Offered(offered) = std::mem::replace(tree, Tree::Failed) else {
+                    return Err(StorageError::unexpected());
+                };
+                let owner = offered.owner().to_owned();
+                *tree = Tree::Accepted(Box::new(offered.accept(&self.storage)?));
+                self.storage.set_baseline(&owner, &Baseline::from_bytes(&baseline))
+            }
+            Request::Select(id) => {
+                (self.selected, self.may_be_in_use) = (id, false);
+                self.replica()?.begin()
+            }
+            Request::Change(change) => self.replica()?.apply(change, data),
+            _ => Err(StorageError::unexpected()),
+        }
+    }
+
+    fn answer(&mut self, request: Request) -> Result<Response> {
+        let storage = Arc::clone(&self.storage);
+        Ok(match request {
+            Request::Look(paths) => {
+                Response::Lookups(paths.iter().map(|path| storage.look_up(as_path(path))).collect::<Result<_>>()?)
+            }
+            Request::Digests(tree, paths) => {
+                let digest = |path: &serde_bytes::ByteBuf| match tree.map(|id| self.trees.get(id)) {
+                    None => storage.digest(as_path(path)),
+                    Some(Some(Tree::Offered(offered))) => offered.digest(path),
+                    Some(_) => Err(StorageError::unexpected()),
+                };
+                Response::Digests(paths.iter().map(digest).collect::<Result<_>>()?)
+            }
+            Request::Children(path) => Response::Children(storage.children(as_path(&path))?),
+            Request::TakeProbe(path) => {
+                sharing::take_probe(&storage.top()?, relative(as_path(&path)));
+                Response::Done
+            }
+            Request::FindUser(files) => Response::User(users::find(&files.into_iter().collect())),
+            Request::Examine(spec) => {
+                // The source counts this request whatever its outcome.
+                self.trees.push(Tree::Failed);
+                let (offered, examined) = Offered::examine(&storage, spec)?;
+                self.trees.pop();
+                self.trees.push(Tree::Offered(offered));
+                Response::Examined(examined)
+            }
+            Request::Hashes(paths) => {
+                let replica = self.replica()?;
+                Response::Hashes(paths.iter().map(|path| replica.summary(path)).collect::<Result<_>>()?)
+            }
+            Request::Ping => Response::Done,
+            Request::Sync { is_last } => {
+                self.sync(is_last)?;
+                self.may_be_in_use = is_last;
+                Response::Done
+            }
+            _ => return Err(StorageError::unexpected()),
+        })
+    }
+
+    fn replica(&mut self) -> Result<&mut Replica> {
+        match self.trees.get_mut(self.selected) {
+            Some(Tree::Accepted(replica)) => Ok(replica),
+            _ => Err(StorageError::unexpected()),
+        }
+    }
+
+    fn ensure(&mut self, path: &Path, kind: FileKind, metadata: &Metadata) -> Result<()> {
+        let (top, name) = (self.storage.top()?, relative(path));
+        match replica::make_entry(&top, name, kind, &[]) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(()),
+            made => made.at(|| path.to_owned())?,
+        }
+        self.ensured.push(name.to_vec());
+        metadata::with_path(&top, name, |file| metadata.apply(file, kind)).at(|| path.to_owned())
+    }
+
+    fn sync(&mut self, is_last: bool) -> Result<()> {
+        for path in &self.ensured[self.synced..] {
+            let top = self.storage.top()?;
+            mark::open(&top, parent(path)).and_then(|directory| directory.sync_all()).at(|| top.shown(path))?;
+        }
+        self.synced = self.ensured.len();
+        self.trees.iter_mut().try_for_each(|tree| match tree {
+            Tree::Accepted(replica) => replica.sync(is_last),
+            Tree::Offered(_) | Tree::Failed => Ok(()),
+        })
+    }
+
+    fn roll_back(&mut self) {
+        for tree in self.trees.drain(..).rev() {
+            if let Tree::Accepted(replica) = tree
+                && let Err(error) = replica.roll_back()
+            {
+                tracing::warn!(%error, "can't roll back a copy of a job's files");
+            }
+        }
+        let Ok(top) = self.storage.top() else { return };
+        for path in self.ensured.drain(..).rev() {
+            // Another program may have begun to use a directory or a log meanwhile; then it stays.
+            let is_log = |status: rustix::fs::Stat| {
+                rustix::fs::FileType::from_raw_mode(status.st_mode).is_file() && status.st_size > 0
+            };
+            if !top.status(&path).is_ok_and(|status| status.is_some_and(is_log)) {
+                let _ = replica::remove_entry(&top, &path);
+            }
+        }
+    }
+}
+
+fn as_path(bytes: &[u8]) -> &Path {
+    Path::new(OsStr::from_bytes(bytes))
+}
+
+fn failure(error: StorageError) -> Failure {
+    let is_transient = error.is_transient();
+    match error {
+        StorageError::File { path, source, .. } => {
+            Failure { path: path.as_os_str().as_bytes().to_vec().into(), message: source.to_string(), is_transient }
+        }
+        error => Failure { path: Vec::new().into(), message: error.to_string(), is_transient },
+    }
+}

@@ -1,0 +1,496 @@
+//! The target's side of one tree: applies the source's changes, makes them durable, or rolls them back.
+
+use std::collections::{BTreeSet, HashMap};
+use std::fs::File;
+use std::io::{self, Seek};
+use std::os::fd::AsFd;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use rustix::fs::{AtFlags, FallocateFlags, FileType, Mode, OFlags};
+use rustix::io::Errno;
+
+use super::protocol::{Change, Examined, LinkTo, Summary, TreeSpec};
+use super::sending;
+use crate::content::{Blocks, Digest};
+use crate::error::{At, Result, StorageError, busy};
+use crate::image::InodeGoal;
+use crate::lookup::Space;
+use crate::mark::{self, CopyState, Mark, Marker};
+use crate::metadata::{self, Handle, Metadata};
+use crate::root::{Root, is_marked};
+use crate::scan::{Item, Selection};
+use crate::status::{FileKind, Status};
+use crate::storage::{Location, Lock, Storage};
+use crate::tree::{Folder, join, parent};
+
+/// The directory in the tree's root that holds files between their old and their new names.
+const STASH: &[u8] = b".migd-stash";
+/// With more changed entries than this, one syncfs(2) is faster than an fsync(2) of each.
+const MANY_CHANGES: usize = 128;
+/// Writeback of a file starts after this many bytes, so that the disk works while the network does.
+const WRITEBACK_BYTES: u64 = 8 << 20;
+
+/// A tree that the source has examined.
+pub(super) struct Offered {
+    spec: TreeSpec,
+    root: Option<Root>,
+    /// The entries that bear marks, or will.
+    marked: Vec<Vec<u8>>,
+    /// Whether it has nothing but its root.
+    is_empty: bool,
+    /// Single files have none: several trees of one job may be under way.
+    lock: Option<Lock>,
+}
+
+impl Offered {
+    pub fn examine(storage: &Arc<Storage>, spec: TreeSpec) -> Result<(Offered, Examined)> {
+        let is_single = matches!(spec.selection, Selection::Files(_));
+        let lock = (!is_single).then(|| storage.lock(&spec.owner)).transpose()?;
+        let root = storage.open(&spec.location)?;
+        let items = root.as_ref().map_or(Ok(Vec::new()), |root| root.scan(&spec.selection))?;
+        let outer = match &spec.location {
+            Location::Directory(_) => storage.look_up(&storage.path(&spec.location)?)?.space,
+            _ => storage.own_space()?,
+        };
+        let (mut spaces, mut marks) = (vec![(Vec::new().into(), outer)], Vec::new());
+        if let Some(Root { folder, .. }) = &root {
+            for item @ Item { path, .. } in items.iter().filter(|item| item.status.kind == FileKind::Directory) {
+                marks.extend(
+                    Mark::read(folder, path).at(|| folder.shown(path))?.map(|mark| (path.clone().into(), mark)),
+                );
+                if is_marked(item) && !path.is_empty() {
+                    spaces.push((
+                        path.clone().into(),
+                        folder.descend(path).and_then(Space::of).at(|| folder.shown(path))?,
+                    ));
+                }
+            }
+        }
+        let marked = items.iter().filter(|item| is_single || is_marked(item)).map(|item| item.path.clone()).collect();
+        let is_empty = !is_single && items.iter().all(is_marked);
+        Ok((Offered { spec, root, marked, is_empty, lock }, Examined { items, spaces, marks }))
+    }
+
+    pub fn digest(&self, path: &[u8]) -> Result<Option<Digest>> {
+        let digest =
+            |root: &Root| root.folder.file(path, false).and_then(|file| Digest::of_file(&file)).at(|| root.shown(path));
+        self.root.as_ref().map(digest).transpose()
+    }
+
+    pub fn owner(&self) -> &str {
+        &self.spec.owner
+    }
+
+    /// Creates the tree if it is missing. It stays marked as partial until its last round is durable.
+    pub fn accept(self, storage: &Arc<Storage>) -> Result<Replica> {
+        let Offered { spec, root, mut marked, is_empty, lock } = self;
+        let before = match &root {
+            None => Before::Absent,
+            Some(Root { folder, .. }) if is_empty => {
+                let status = Status::of(folder).at(|| folder.shown(&[]))?;
+                let read = metadata::with_path(folder, &[], |root| Metadata::read(root, &status));
+                Before::Empty(read.at(|| folder.shown(&[]))?)
+            }
+            Some(_) => Before::Filled,
+        };
+        let root = root.map_or_else(|| storage.open_or_create(&spec.location), Ok)?;
+        if marked.is_empty() && !matches!(spec.selection, Selection::Files(_)) {
+            marked.push(Vec::new());
+        }
+        // An entry that is equal already may not have reached the disk yet.
+        let unsynced = match (&before, &spec.selection) {
+            (Before::Filled, Selection::AllExcept(_)) => Unsynced::Many,
+            _ => Unsynced::Few(marked.iter().cloned().collect()),
+        };
+        Ok(Replica {
+            storage: Arc::clone(storage),
+            blocks: Blocks::new(spec.block_size),
+            spec,
+            root,
+            before,
+            marked,
+            state: None,
+            goal: None,
+            created: BTreeSet::new(),
+            unsynced,
+            stash: None,
+            file: None,
+            _lock: lock,
+        })
+    }
+}
+
+/// What the target had before the transfer.
+enum Before {
+    Absent,
+    /// An empty directory with this metadata.
+    Empty(Metadata),
+    Filled,
+}
+
+enum Unsynced {
+    Few(BTreeSet<Vec<u8>>),
+    Many,
+}
+
+/// A tree that is being written.
+pub(super) struct Replica {
+    storage: Arc<Storage>,
+    spec: TreeSpec,
+    /// Before the image in `root`, whose file system it sets.
+    goal: Option<InodeGoal>,
+    root: Root,
+    before: Before,
+    marked: Vec<Vec<u8>>,
+    /// What the marks say, once this transfer has written them.
+    state: Option<CopyState>,
+    /// New entries of a tree that was filled before, without those beneath them.
+    created: BTreeSet<Vec<u8>>,
+    unsynced: Unsynced,
+    /// Stashed files are links in [`STASH`]. Those on another file system are in this map instead.
+    stash: Option<HashMap<u64, File>>,
+    file: Option<OpenFile>,
+    blocks: Blocks,
+    _lock: Option<Lock>,
+}
+
+struct OpenFile {
+    file: File,
+    path: Vec<u8>,
+    unwritten_bytes: u64,
+}
+
+impl Replica {
+    /// Prepares for a round.
+    pub fn begin(&mut self) -> Result<()> {
+        if self.state != Some(CopyState::Partial) {
+            self.mark_each(|marker, file| marker.begin(file))?;
+            self.state = Some(CopyState::Partial);
+        }
+        if let (None, Some(image)) = (&self.goal, &self.root.image) {
+            self.goal = Some(image.inode_goal().at(|| self.root.shown(&[]))?);
+        }
+        Ok(())
+    }
+
+    /// Applies a change. `data` is what came with a [`Change::Write`].
+    pub fn apply(&mut self, change: Change, data: &[u8]) -> Result<()> {
+        let (result, path) = match change {
+            Change::Stash { path, slot } => (self.stash(&path, slot), path),
+            Change::Remove { path } => (self.remove(&path), path),
+            Change::Create { path, kind, inode, symlink } => (self.create(&path, kind, inode, &symlink), path),
+            Change::Link { path, to } => (self.link(&path, &to), path),
+            Change::Open { path, create, size } => (self.open(&path, create, size), path),
+            Change::SetMetadata { path, kind, metadata } => {
+                self.note_change(if kind == FileKind::Directory { &path } else { parent(&path) });
+                (metadata::with_path(&self.root.folder, &path, |file| metadata.apply(file, kind)), path)
+            }
+            change => {
+                let open = self.file.as_mut().ok_or_else(StorageError::unexpected)?;
+                open.apply(&change, data).at(|| self.root.shown(&open.path))?;
+                self.file.take_if(|_| matches!(change, Change::Close(_)));
+                return Ok(());
+            }
+        };
+        result.at(|| self.root.shown(&path))
+    }
+
+    pub fn summary(&mut self, path: &[u8]) -> Result<Summary> {
+        let mut summarize = || {
+            let file = File::from(self.root.folder.open_beneath(path, OFlags::RDONLY | OFlags::NOATIME, 0)?);
+            let status = Status::of(&file)?;
+            let data_bytes = self.blocks.begin(&file, status.size)?;
+            let mut hashes = Vec::new();
+            while let Some(block) = self.blocks.next(&file)? {
+                hashes.push((block.at, Digest::of(block.data)));
+            }
+            let metadata = Some(Metadata::read(&Handle::Open(&file), &status)?.digest());
+            let preallocated = sending::preallocated(&file, &status, data_bytes)?;
+            Ok::<_, io::Error>(Summary { size: status.size, hashes, metadata, preallocated })
+        };
+        summarize().at(|| self.root.shown(path))
+    }
+
+    /// Makes all changes durable. After the last round the tree is marked as complete.
+    pub fn sync(&mut self, is_last: bool) -> Result<()> {
+        if self.state != Some(CopyState::Partial) {
+            return Ok(());
+        }
+        self.drop_stash().at(|| self.root.shown(STASH))?;
+        let folder = &self.root.folder;
+        match std::mem::replace(&mut self.unsynced, Unsynced::Few(BTreeSet::new())) {
+            Unsynced::Few(paths) => {
+                let open = |path| Ok((mark::open(folder, path).at(|| folder.shown(path))?, path));
+                let files = paths.iter().map(|path| open(&path[..])).collect::<Result<Vec<_>>>()?;
+                // All writes are under way before the first is waited for.
+                for (file, path) in &files {
+                    sys::extents::start_writeback(file.as_fd()).at(|| folder.shown(path))?;
+                }
+                files.iter().try_for_each(|(file, path)| file.sync_all().at(|| folder.shown(path)))?;
+            }
+            Unsynced::Many => {
+                for path in &self.marked {
+                    mark::open(folder, path)
+                        .and_then(|file| Ok(rustix::fs::syncfs(file)?))
+                        .at(|| folder.shown(path))?;
+                }
+            }
+        }
+        if !is_last {
+            // The restore may create deleted files in the volume before the next round.
+            return self.goal.as_ref().map_or(Ok(()), InodeGoal::step_aside).at(|| self.root.shown(&[]));
+        }
+        self.goal = None;
+        self.mark_each(|marker, file| marker.set(file, CopyState::Complete))?;
+        self.state = Some(CopyState::Complete);
+        Ok(())
+    }
+
+    /// Removes what the transfer has created. A tree that had content stays marked as partial, and speeds up the next transfer.
+    pub fn roll_back(mut self) -> Result<()> {
+        (self.file, self.goal) = (None, None);
+        self.drop_stash().at(|| self.root.shown(STASH))?;
+        let Replica { storage, spec, root, .. } = &self;
+        let is_directory = matches!(spec.location, Location::Directory(_));
+        if let (Before::Filled, _) | (_, Selection::Files(_)) = (&self.before, &spec.selection)
+            && !matches!(spec.location, Location::Scratch(_))
+        {
+            self.created.iter().try_for_each(|path| root.folder.remove(path).at(|| root.shown(path)))?;
+            self.marked.retain(|path| !self.created.contains(path));
+            return self.mark_each(|marker, file| marker.set(file, CopyState::Partial));
+        }
+        storage.delete(&spec.location, &spec.selection)?;
+        storage.set_baseline(&spec.owner, &crate::Baseline::default())?;
+        match &self.before {
+            Before::Empty(before) if is_directory => {
+                metadata::with_path(&root.folder, &[], |root| before.apply(root, FileKind::Directory))
+            }
+            Before::Absent if is_directory => {
+                let path = storage.path(&spec.location)?;
+                remove_entry(&storage.top()?, crate::storage::relative(&path))
+            }
+            _ => Ok(()),
+        }
+        .at(|| root.shown(&[]))
+    }
+
+    /// Only a volume's marks must be durable. A single file without one is merely not replaced when its job returns.
+    fn mark_each(&self, set: impl Fn(&Marker<'_>, &File) -> io::Result<()>) -> Result<()> {
+        let marker = Marker { owner: &self.spec.owner, node: self.storage.node() };
+        for path in &self.marked {
+            let marked = mark::open(&self.root.folder, path).and_then(|file| set(&marker, &file).map(|()| file));
+            match (&self.spec.location, &self.spec.selection) {
+                (Location::Scratch(_), _) | (_, Selection::Files(_)) => {}
+                _ => marked.and_then(|file| file.sync_all()).at(|| self.root.shown(path))?,
+            }
+        }
+        Ok(())
+    }
+
+    fn note_change(&mut self, path: &[u8]) {
+        match &mut self.unsynced {
+            Unsynced::Few(paths)
+                if paths.len() < MANY_CHANGES || matches!(self.spec.selection, Selection::Files(_)) =>
+            {
+                paths.insert(path.to_vec());
+            }
+            _ => self.unsynced = Unsynced::Many,
+        }
+    }
+
+    /// Creates an entry by `make`, with this inode number in a managed volume.
+    fn add<T>(
+        &mut self,
+        path: &[u8],
+        inode: Option<u64>,
+        make: impl FnOnce(&Folder) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let goal = self.goal.as_ref().zip(inode);
+        goal.map_or(Ok(()), |(goal, inode)| goal.set(inode))?;
+        let made = make(&self.root.folder)?;
+        let is_wrong = match goal {
+            Some((_, inode)) => self.root.folder.status(path)?.is_none_or(|status| status.st_ino != inode),
+            None => false,
+        };
+        let is_single = matches!(self.spec.selection, Selection::Files(_));
+        let mut above = std::iter::successors(Some(parent(path)), |path| (!path.is_empty()).then(|| parent(path)));
+        if (is_single || matches!(self.before, Before::Filled)) && !above.any(|above| self.created.contains(above)) {
+            self.created.insert(path.to_vec());
+        }
+        if is_single {
+            self.marked.push(path.to_vec());
+        }
+        self.note_change(parent(path));
+        if is_wrong { Err(busy("its inode number is still in use by a deleted file")) } else { Ok(made) }
+    }
+
+    fn remove(&mut self, path: &[u8]) -> io::Result<()> {
+        self.note_change(parent(path));
+        self.created.remove(path);
+        self.marked.retain(|marked| marked != path);
+        if let Unsynced::Few(paths) = &mut self.unsynced {
+            paths.remove(path);
+        }
+        remove_entry(&self.root.folder, path)
+    }
+
+    fn create(&mut self, path: &[u8], kind: FileKind, inode: u64, symlink: &[u8]) -> io::Result<()> {
+        self.add(path, Some(inode), |folder| match make_entry(folder, path, kind, symlink) {
+            // The scan leaves out an empty lost+found.
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.ends_with(b"lost+found") => Ok(()),
+            made => made,
+        })
+    }
+
+    fn open(&mut self, path: &[u8], create: Option<u64>, size: u64) -> io::Result<()> {
+        let flags = OFlags::WRONLY | OFlags::NOCTTY;
+        let file = File::from(match create {
+            Some(_) => self
+                .add(path, create, |folder| folder.open_beneath(path, flags | OFlags::CREATE | OFlags::EXCL, 0o600))?,
+            None => self.root.folder.open_beneath(path, flags, 0)?,
+        });
+        if create.is_some() && matches!(self.spec.selection, Selection::Files(_)) {
+            // See `mark_each`.
+            let _ = Marker { owner: &self.spec.owner, node: self.storage.node() }.begin(&file);
+        }
+        // Even to its own size, truncating gives back what is reserved beyond the end.
+        if size != create.map_or_else(|| file.metadata().map(|found| found.len()), |_| Ok(0))? {
+            file.set_len(size)?;
+        }
+        self.note_change(path);
+        self.file = Some(OpenFile { file, path: path.to_vec(), unwritten_bytes: 0 });
+        Ok(())
+    }
+
+    fn stash(&mut self, path: &[u8], slot: u64) -> io::Result<()> {
+        let folder = &self.root.folder;
+        if self.stash.is_none() {
+            self.goal.as_ref().map_or(Ok(()), InodeGoal::step_aside)?;
+            folder.remove(STASH)?;
+            make_entry(folder, STASH, FileKind::Directory, &[])?;
+        }
+        let elsewhere = self.stash.get_or_insert_default();
+        match hard_link(folder, path, &stashed(slot)) {
+            Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
+                elsewhere.insert(slot, folder.file(path, false)?);
+                Ok(())
+            }
+            linked => linked,
+        }
+    }
+
+    fn link(&mut self, path: &[u8], to: &LinkTo) -> io::Result<()> {
+        let (from, open) = match to {
+            LinkTo::Path(from) => (from.to_vec(), None),
+            LinkTo::Stashed(slot) => (stashed(*slot), self.stash.as_mut().and_then(|stash| stash.remove(slot))),
+        };
+        let is_rename = matches!(to, LinkTo::Stashed(_));
+        self.add(path, None, |folder| {
+            let mut original = match open {
+                Some(open) => open,
+                None => match hard_link(folder, &from, path) {
+                    Err(error) if is_rename && error.kind() == io::ErrorKind::CrossesDevices => {
+                        folder.file(&from, false)?
+                    }
+                    linked => return linked,
+                },
+            };
+            // The file moves between file systems that only the target has apart.
+            let mut copy =
+                File::from(folder.open_beneath(path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, 0o600)?);
+            let metadata = Metadata::read(&Handle::Open(&original), &Status::of(&original)?)?;
+            original.rewind()?;
+            io::copy(&mut original, &mut copy)?;
+            metadata.apply(&Handle::Open(&copy), FileKind::Regular)
+        })?;
+        // Symbolic links and special files can't be opened; they are durable with their directory.
+        if self.root.folder.status(path)?.is_some_and(|status| FileType::from_raw_mode(status.st_mode).is_file()) {
+            self.note_change(path);
+        }
+        Ok(())
+    }
+
+    /// Removing the stash must not show in the root's mtime, which the source has set by now.
+    fn drop_stash(&mut self) -> io::Result<()> {
+        if self.stash.take().is_none() {
+            return Ok(());
+        }
+        let folder = &self.root.folder;
+        let status = Status::of(folder)?;
+        folder.remove(STASH)?;
+        let (last_access, last_modification) = (status.accessed.timespec(), status.modified.timespec());
+        Ok(rustix::fs::futimens(folder, &rustix::fs::Timestamps { last_access, last_modification })?)
+    }
+}
+
+impl OpenFile {
+    fn apply(&mut self, change: &Change, data: &[u8]) -> io::Result<()> {
+        match *change {
+            Change::Write { at, length } => {
+                self.file.write_all_at(data, at)?;
+                self.unwritten_bytes += length;
+                if self.unwritten_bytes >= WRITEBACK_BYTES {
+                    self.unwritten_bytes = 0;
+                    sys::extents::start_writeback(self.file.as_fd())?;
+                }
+                Ok(())
+            }
+            Change::Punch { at, length } => {
+                match rustix::fs::fallocate(
+                    &self.file,
+                    FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
+                    at,
+                    length,
+                ) {
+                    Err(Errno::OPNOTSUPP) if length <= crate::content::BlockSize::MAX.bytes() => {
+                        self.file.write_all_at(&vec![0; length as usize], at)
+                    }
+                    punched => Ok(punched?),
+                }
+            }
+            Change::Allocate { at, length } => {
+                match rustix::fs::fallocate(&self.file, FallocateFlags::KEEP_SIZE, at, length) {
+                    Err(Errno::OPNOTSUPP) => Ok(()),
+                    allocated => Ok(allocated?),
+                }
+            }
+            Change::Close(ref metadata) => metadata.apply(&Handle::Open(&self.file), FileKind::Regular),
+            _ => Err(io::ErrorKind::InvalidInput.into()),
+        }
+    }
+}
+
+fn stashed(slot: u64) -> Vec<u8> {
+    join(STASH, slot.to_string().as_bytes())
+}
+
+fn hard_link(folder: &Folder, from: &[u8], to: &[u8]) -> io::Result<()> {
+    let ((from, old), (to, new)) = (folder.place(from)?, folder.place(to)?);
+    Ok(rustix::fs::linkat(from, old, to, new, AtFlags::empty())?)
+}
+
+/// Creates an empty entry that only root can use until it gets its metadata.
+pub(super) fn make_entry(folder: &Folder, path: &[u8], kind: FileKind, symlink: &[u8]) -> io::Result<()> {
+    let (directory, name) = folder.place(path)?;
+    let node = |kind, device| rustix::fs::mknodat(&directory, name, kind, Mode::from_raw_mode(0o600), device);
+    Ok(match kind {
+        FileKind::Directory => rustix::fs::mkdirat(&directory, name, Mode::from_raw_mode(0o700)),
+        FileKind::Symlink => rustix::fs::symlinkat(symlink, &directory, name),
+        FileKind::Regular => node(FileType::RegularFile, 0),
+        FileKind::Fifo => node(FileType::Fifo, 0),
+        FileKind::Socket => node(FileType::Socket, 0),
+        FileKind::CharacterDevice(device) => node(FileType::CharacterDevice, device),
+        FileKind::BlockDevice(device) => node(FileType::BlockDevice, device),
+    }?)
+}
+
+/// Removes a file or an empty directory. One that is gone already is no error.
+pub(super) fn remove_entry(folder: &Folder, path: &[u8]) -> io::Result<()> {
+    let (directory, name) = folder.place(path)?;
+    let removed = match rustix::fs::unlinkat(&directory, name, AtFlags::empty()) {
+        Err(Errno::ISDIR) => rustix::fs::unlinkat(&directory, name, AtFlags::REMOVEDIR),
+        removed => removed,
+    };
+    Ok(removed.or_else(|error| if error == Errno::NOENT { Ok(()) } else { Err(error) })?)
+}

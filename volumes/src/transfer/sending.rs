@@ -1,0 +1,122 @@
+//! Sends the difference between a regular file and the target's copy of it.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::fd::AsFd;
+
+use super::Round;
+use super::connection::Connection;
+use super::protocol::{Change, Summary};
+use crate::content::{self, Block, Blocks, Digest};
+use crate::error::{At, Result};
+use crate::metadata::{Handle, Metadata};
+use crate::root::Root;
+use crate::status::Status;
+
+/// The most by which a file's blocks exceed its data without preallocation: the rest of its last block.
+const SLACK_BYTES: u64 = 4096;
+
+/// An open file of the source.
+pub(super) struct Source<'a> {
+    pub root: &'a Root,
+    pub path: &'a [u8],
+    pub file: &'a File,
+    pub status: &'a Status,
+}
+
+/// Sends what differs from `before`, and returns what the target has then. The target isn't bothered with a file that is equal.
+pub(super) fn send(
+    source: &Source<'_>,
+    before: &Summary,
+    blocks: &mut Blocks,
+    connection: &mut Connection,
+    round: &mut Round,
+) -> Result<Summary> {
+    let Source { root, path, file, status } = *source;
+    let shown = || root.shown(path);
+    let metadata = Metadata::read(&Handle::Open(file), status).at(shown)?;
+    let data_bytes = blocks.begin(file, status.size).at(shown)?;
+    round.read_bytes += data_bytes;
+    let preallocated = preallocated(file, status, data_bytes).at(shown)?;
+    let create = before.metadata.is_none().then_some(status.inode);
+    let mut copy =
+        Copy { connection, open: Some(Change::Open { path: path.to_vec().into(), create, size: status.size }) };
+    let block_bytes = blocks.block_bytes();
+    let mut old = before.hashes.iter().copied().take_while(|(at, _)| *at < status.size).peekable();
+    let mut hashes = Vec::with_capacity(usize::try_from(data_bytes.div_ceil(block_bytes)).unwrap_or(0));
+    let mut has_punched = false;
+    loop {
+        let block = blocks.next(file).at(shown)?;
+        while let Some((at, _)) = old.next_if(|(at, _)| block.as_ref().is_none_or(|block| *at < block.at)) {
+            copy.punch(at..status.size.min(at + block_bytes))?;
+            has_punched = true;
+        }
+        let Some(block) = block else { break };
+        let (digest, former) = (Digest::of(block.data), old.next_if(|(at, _)| *at == block.at));
+        if former != Some((block.at, digest)) {
+            has_punched |= copy.write(&block, former.is_some())?;
+        }
+        hashes.push((block.at, digest));
+    }
+    // Punching and truncating give reserved space back.
+    let is_intact = !has_punched && before.size == status.size;
+    for range in preallocated.iter().filter(|range| !(is_intact && before.preallocated.contains(range))) {
+        copy.change(Change::Allocate { at: range.start, length: range.end - range.start })?;
+    }
+    let summary = Summary { size: status.size, hashes, metadata: Some(metadata.digest()), preallocated };
+    if copy.open.is_none() || (before.size, before.metadata) != (summary.size, summary.metadata) {
+        copy.change(Change::Close(metadata))?;
+        round.files += 1;
+    }
+    Ok(summary)
+}
+
+/// The ranges that fallocate(2) has reserved. `data_bytes` of the file aren't holes.
+pub(super) fn preallocated(file: &File, status: &Status, data_bytes: u64) -> io::Result<Vec<Range<u64>>> {
+    match status.allocated >= data_bytes + SLACK_BYTES {
+        true => sys::extents::preallocated(file.as_fd()),
+        false => Ok(Vec::new()),
+    }
+}
+
+/// The target's file, which is opened at the first change.
+struct Copy<'a> {
+    connection: &'a mut Connection,
+    open: Option<Change>,
+}
+
+impl Copy<'_> {
+    fn connection(&mut self) -> Result<&mut Connection> {
+        if let Some(open) = self.open.take() {
+            self.connection.change(open)?;
+        }
+        Ok(self.connection)
+    }
+
+    fn change(&mut self, change: Change) -> Result<()> {
+        self.connection()?.change(change)
+    }
+
+    fn punch(&mut self, range: Range<u64>) -> Result<()> {
+        self.change(Change::Punch { at: range.start, length: range.end - range.start })
+    }
+
+    /// Sends a block's data. Its holes are punched if the target `had_data` there; returns whether any was.
+    fn write(&mut self, block: &Block<'_>, had_data: bool) -> Result<bool> {
+        let end = block.at + block.data.len() as u64;
+        let (mut at, mut has_punched) = (block.at, false);
+        for part in content::within(block.extents, block.at..end).chain(std::iter::once(end..end)) {
+            if had_data && at < part.start {
+                self.punch(at..part.start)?;
+                has_punched = true;
+            }
+            if !part.is_empty() {
+                let data = &block.data[(part.start - block.at) as usize..(part.end - block.at) as usize];
+                self.connection()?.write(part.start, data)?;
+            }
+            at = part.end;
+        }
+        Ok(has_punched)
+    }
+}
