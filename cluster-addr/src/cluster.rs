@@ -16,6 +16,7 @@ mod membership;
 mod reservations;
 mod restore;
 mod survey;
+mod volumes;
 
 use std::{
     collections::BTreeMap,

@@ -4,6 +4,7 @@
 //!   one node serves, and [`etcd`]. Ownership of a job changes by one transaction here and by nothing else.
 //! - [`records`]: what is stored: the cluster, its nodes, blocks, addresses and jobs.
 //! - [`membership`]: who belongs to the cluster.
+//! - [`volumes`]: which node has the current copy of each volume.
 //! - [`allocator`]: which address a new job gets, decided from the blocks that this node leases, without I/O or a
 //!   clock.
 //! - [`cluster`]: the operations the daemon calls; each is one transaction.
@@ -19,6 +20,7 @@ pub mod embedded;
 pub mod etcd;
 pub mod membership;
 pub mod records;
+pub mod volumes;
 
 pub use cluster::{Cluster, ClusterError, NewJob, Transfer, Wanted};
 pub use directory::{Directory, DirectoryError};
@@ -26,3 +28,4 @@ pub use embedded::Embedded;
 #[cfg(feature = "etcd")]
 pub use etcd::Etcd;
 pub use records::{BlockRecord, ClusterRecord, DrainMark, JobId, JobRecord, MarkedNode, NodeRecord, Owner, Prefix};
+pub use volumes::{StoredVolume, VolumeKind, VolumeRecord};

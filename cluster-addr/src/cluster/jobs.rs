@@ -14,6 +14,7 @@ use crate::{
         AddressRecord, BlockRecord, CLUSTER_KEY, JobId, JobRecord, LostJob, Owner, ReservationRecord, address_key,
         block_key, decode, encode, encode_over, job_key, lost_key, name_key, reservation_key, restart_key,
     },
+    volumes::VolumeRecord,
 };
 
 /// How often a transaction is sent at most while no answer comes.
@@ -475,6 +476,22 @@ impl Cluster {
         home: Option<&str>,
         known: Option<&JobRecord>,
     ) -> Result<Transfer, ClusterError> {
+        self.transfer_with_volumes(id, from, to, home, known, &[]).await
+    }
+
+    /// As [`Cluster::transfer`], and the same transaction makes `to` the node with the current copy of the job's volumes.
+    ///
+    /// # Errors
+    /// As [`Cluster::transfer`].
+    pub async fn transfer_with_volumes(
+        &self,
+        id: &JobId,
+        from: &Owner,
+        to: &str,
+        home: Option<&str>,
+        known: Option<&JobRecord>,
+        volumes: &[VolumeRecord],
+    ) -> Result<Transfer, ClusterError> {
         let key = job_key(id);
         // All fields but the owner and the home stay the same for the job's whole life.
         let believed =
@@ -497,6 +514,7 @@ impl Cluster {
             record.owner = Owner { node: to.to_owned(), epoch: from.epoch + 1 };
             record.home = home.filter(|home| *home != to).map(str::to_owned);
             let swap = Transaction::default().expect(&key, before).put(&key, encode_over(&record, &former)?);
+            let swap = volumes.iter().fold(swap, |swap, volume| swap.put(volume.key(), encode(&volume.moved_to(to))));
             match self.directory.transact(&swap).await? {
                 Outcome::Done(_) => return Ok(Transfer::Won(record.owner)),
                 // The job is gone. If its record differs instead, the next round looks at the owner.

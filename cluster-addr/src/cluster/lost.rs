@@ -41,6 +41,20 @@ impl Cluster {
         Ok(entries.filter_map(read).collect())
     }
 
+    /// Replaces what a job is started with should its node be lost. A job that isn't to be restarted stays so.
+    ///
+    /// # Errors
+    /// [`ClusterError::Directory`], [`ClusterError::Contended`].
+    pub async fn update_restart(&self, id: &JobId, update: impl FnOnce(&[u8]) -> Vec<u8>) -> Result<(), ClusterError> {
+        let key = restart_key(id);
+        let Some(found) = self.directory.get(&key).await? else { return Ok(()) };
+        let put = Transaction::default().expect(&key, Expect::Revision(found.revision)).put(&key, update(&found.value));
+        match self.directory.transact(&put).await? {
+            Outcome::Done(_) => Ok(()),
+            Outcome::Conflict { .. } => Err(ClusterError::Contended),
+        }
+    }
+
     /// Forgets a lost job, and what it would be started with. Returns whether there was one.
     ///
     /// # Errors

@@ -1,0 +1,54 @@
+//! Operations on the records of volumes.
+
+use super::{Cluster, ClusterError, check_name};
+use crate::{
+    directory::{Expect, Outcome, Transaction},
+    records::{decode, encode},
+    volumes::{StoredVolume, VOLUMES, VolumeKind, VolumeRecord},
+};
+
+impl Cluster {
+    /// All volumes.
+    ///
+    /// # Errors
+    /// [`ClusterError::Directory`].
+    pub async fn volumes(&self) -> Result<Vec<StoredVolume>, ClusterError> {
+        let mut volumes = Vec::new();
+        for entry in self.directory.list(VOLUMES).await?.entries {
+            let record = decode(&entry.key, &entry.versioned.value)?;
+            volumes.push(StoredVolume { record, revision: entry.versioned.revision });
+        }
+        Ok(volumes)
+    }
+
+    /// Writes a volume's record, if the store still has `before`, or has no such volume for `None`. Returns `None` otherwise.
+    ///
+    /// # Errors
+    /// [`ClusterError::BadName`], [`ClusterError::Directory`].
+    pub async fn put_volume(
+        &self,
+        before: Option<&StoredVolume>,
+        record: &VolumeRecord,
+    ) -> Result<Option<StoredVolume>, ClusterError> {
+        if let VolumeKind::Managed { name, .. } = &record.kind {
+            check_name(name)?;
+        }
+        let (key, value) = (record.key(), encode(record));
+        let expected = before.map_or(Expect::Absent, |before| Expect::Revision(before.revision));
+        let put = Transaction::default().expect(&key, expected).put(&key, value.clone());
+        Ok(match self.transact_settled(&put, &key, &value).await? {
+            Outcome::Done(revision) => Some(StoredVolume { record: record.clone(), revision }),
+            Outcome::Conflict { .. } => None,
+        })
+    }
+
+    /// Removes a volume's record, unless it has changed since it was read. Returns whether it was removed.
+    ///
+    /// # Errors
+    /// [`ClusterError::Directory`].
+    pub async fn remove_volume(&self, volume: &StoredVolume) -> Result<bool, ClusterError> {
+        let key = volume.record.key();
+        let remove = Transaction::default().expect(&key, Expect::Revision(volume.revision)).delete(&key);
+        Ok(matches!(self.directory.transact(&remove).await?, Outcome::Done(_)))
+    }
+}

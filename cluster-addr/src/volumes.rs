@@ -1,0 +1,110 @@
+//! The records of volumes: which node has the current copy, and which job uses it.
+//!
+//! While a job uses a volume, the record changes in the same transaction as the job's owner.
+
+use serde::{Deserialize, Serialize};
+
+use crate::directory::Revision;
+use crate::records::JobId;
+
+/// Prefix of the keys of volumes.
+pub const VOLUMES: &str = "volume/";
+
+/// A volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct VolumeRecord {
+    /// 128 random bits as 32 hexadecimal digits.
+    pub id: String,
+    /// What it is.
+    pub kind: VolumeKind,
+    /// The node that has the current copy.
+    pub node: String,
+    /// Further nodes that were proven to see that same copy, on shared storage.
+    pub shared_with: Vec<String>,
+    /// The last job that used it. The volume is in use as long as that job has a record.
+    pub job: Option<JobId>,
+    /// When it was created, in milliseconds since 1970.
+    pub created_ms: u64,
+}
+
+/// What a volume is.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum VolumeKind {
+    /// A directory at the same path on each node. Different nodes may have unrelated volumes at one path.
+    Directory {
+        /// Absolute, without symbolic links.
+        path: String,
+    },
+    /// A file system image that migd keeps.
+    Managed {
+        /// Unique in the cluster.
+        name: String,
+        /// The size of the file system.
+        size_bytes: u64,
+        /// The number of the loop device that it prefers.
+        device: u32,
+    },
+}
+
+/// A record as it was read, for a later compare-and-swap.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoredVolume {
+    /// The record.
+    pub record: VolumeRecord,
+    pub(crate) revision: Revision,
+}
+
+impl VolumeRecord {
+    /// A volume on `node` that no job has used yet.
+    pub fn new(id: String, kind: VolumeKind, node: String, created_ms: u64) -> VolumeRecord {
+        VolumeRecord { id, kind, node, shared_with: Vec::new(), job: None, created_ms }
+    }
+
+    /// Its name or path.
+    pub fn name(&self) -> &str {
+        match &self.kind {
+            VolumeKind::Directory { path } => path,
+            VolumeKind::Managed { name, .. } => name,
+        }
+    }
+
+    /// The path, if it is a directory of the node.
+    pub fn directory(&self) -> Option<&str> {
+        match &self.kind {
+            VolumeKind::Directory { path } => Some(path),
+            VolumeKind::Managed { .. } => None,
+        }
+    }
+
+    /// Whether a node sees the current copy.
+    pub fn is_current_on(&self, node: &str) -> bool {
+        self.node == node || self.shared_with.iter().any(|shared| shared == node)
+    }
+
+    /// The record once the volume is on `node`. It stays shared with the others only if it is shared with that node.
+    #[must_use]
+    pub fn moved_to(&self, node: &str) -> VolumeRecord {
+        let sharing =
+            self.shared_with.iter().chain([&self.node]).filter(|other| *other != node && self.is_current_on(node));
+        VolumeRecord { node: node.to_owned(), shared_with: sharing.cloned().collect(), ..self.clone() }
+    }
+
+    /// Records whether `node` was found to see the current copy.
+    pub fn set_shared(&mut self, node: &str, is_shared: bool) {
+        self.shared_with.retain(|other| other != node);
+        if is_shared && node != self.node {
+            self.shared_with.push(node.to_owned());
+        }
+    }
+
+    pub(crate) fn key(&self) -> String {
+        match &self.kind {
+            VolumeKind::Directory { .. } => format!("{VOLUMES}id/{}", self.id),
+            VolumeKind::Managed { name, .. } => format!("{VOLUMES}name/{name}"),
+        }
+    }
+}
