@@ -105,7 +105,7 @@ pub enum DaemonRequest {
         /// Absolute paths of directories on the job's node.
         volumes: Vec<String>,
     },
-    /// From the shim of a job that moves with its files, and stands still. `Reply<()>`: the target has them all.
+    /// From the shim of a paused job whose files are copied. `Reply<()>`: the last round is durable at the target.
     LastFiles {
         /// Full id.
         job: String,
@@ -192,6 +192,56 @@ pub enum DaemonRequest {
         /// How it ended.
         exit: Exit,
     },
+    /// [`DaemonRequest::Run`] for a job with volumes or private directories.
+    RunWithStorage(Box<RunRequest>, super::StorageRequest),
+    /// [`DaemonRequest::Move`] with any options.
+    Migrate {
+        /// Name, id or unique prefix of an id.
+        job: String,
+        /// Target node.
+        node: String,
+        /// The options.
+        options: super::MigrationOptions,
+    },
+    /// `Reply<MigrationCheck>`: what [`DaemonRequest::Migrate`] would do. Nothing is changed.
+    CheckMigration {
+        /// Name, id or unique prefix of an id.
+        job: String,
+        /// Target node.
+        node: String,
+        /// The options.
+        options: super::MigrationOptions,
+    },
+    /// [`DaemonRequest::Drain`] with options for each migration.
+    DrainWithOptions(super::DrainRequest, super::MigrationOptions),
+    /// From the shim of a job whose memory took long to copy. `Reply<()>`: another round of its files is at the target.
+    MoreFiles {
+        /// Full id.
+        job: String,
+    },
+    /// From the shim of a paused job that holds files which its plan lacks. `Reply<Vec<Obstacle>>`: without obstacles, the target has them.
+    LateFiles {
+        /// Full id.
+        job: String,
+        /// The files.
+        files: Vec<super::HeldFile>,
+    },
+    /// `Reply<Option<StorageSnapshot>>`: the state of a job's files when it was last paused for a checkpoint.
+    CheckpointStorage {
+        /// Full id.
+        job: String,
+    },
+    /// [`DaemonRequest::Restore`] for a file that records the state of the job's files.
+    RestoreWithStorage {
+        /// The job.
+        request: Box<super::RestoreRequest>,
+        /// That state.
+        snapshot: super::StorageSnapshot,
+        /// See [`super::StorageRequest::allow_stale_ms`].
+        allow_stale_ms: Option<u64>,
+    },
+    /// A request about volumes, which names its own answer.
+    Volumes(super::VolumeRequest),
 }
 
 /// A job to start.

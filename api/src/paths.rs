@@ -49,6 +49,11 @@ impl StatePaths {
         self.root.join("replica")
     }
 
+    /// The directory for the images of managed volumes. They must survive a reboot, which the default state directory doesn't.
+    pub fn volumes(&self) -> PathBuf {
+        if self.root == Path::new(DEFAULT_STATE) { "/var/lib/migd/volumes".into() } else { self.root.join("volumes") }
+    }
+
     /// Parent of the jobs' directories.
     pub fn jobs(&self) -> PathBuf {
         self.root.join("jobs")
@@ -80,6 +85,11 @@ impl JobPaths {
     /// Path of the [`super::JobFile`].
     pub fn spec(&self) -> PathBuf {
         self.root.join("job.json")
+    }
+
+    /// Path of the [`super::StorageFile`].
+    pub fn storage(&self) -> PathBuf {
+        self.root.join("storage.json")
     }
 
     /// Path of the [`super::ExitFile`].

@@ -13,13 +13,18 @@ use cluster_addr::{JobRecord, Owner};
 use tokio::sync::mpsc;
 
 use super::handover::Link;
+use super::jobs::LocalJob;
 use super::locate::{self, Located};
 use super::moves::{self, Destination};
 use super::node::Node;
-use super::peer::protocol::{CHECKPOINT, PeerRequest};
+use super::peer::protocol::{CHECKPOINT, MoveOffer, PeerRequest, STORAGE};
+use super::storage::{attach, snapshot};
 use super::waiting_clients::ClientLink;
-use super::{launch, supervise};
-use api::{ApiError, ErrorKind, MoveEvent, NodeAddress, RestoreBegun, RestoreRequest, SocketPlace, unix_ms};
+use super::{launch, obstacles, supervise};
+use api::{
+    ApiError, ErrorKind, HeldFile, JobStorage, MigrationEvent, NodeAddress, Obstacle, RestoreBegun, RestoreRequest,
+    StorageSnapshot, unix_ms,
+};
 
 /// How long a job's node may take to connect to the one with the file.
 const ARRIVAL: Duration = Duration::from_secs(20);
@@ -31,7 +36,7 @@ pub struct Begun {
     /// The connection to its shim; `None` if the move has ended already.
     pub link: Option<ClientLink>,
     /// The progress of the move.
-    pub events: mpsc::UnboundedReceiver<MoveEvent>,
+    pub events: mpsc::UnboundedReceiver<MigrationEvent>,
 }
 
 /// Begins to move a job into a file of a client of this daemon.
@@ -52,7 +57,7 @@ pub async fn begin(node: &Arc<Node>, job: &Located) -> Result<Begun, ApiError> {
     let (ticket, mut arrival) = node.files.expect()?;
     let mut events = if job.node == node.name {
         let to = Destination::File { at: node.address(), ticket };
-        moves::depart(node, &locate::here(node, &job.id)?, to, SocketPlace::Along).await?
+        moves::depart(node, &locate::here(node, &job.id)?, to).await?
     } else {
         let request = PeerRequest::Checkpoint { id: job.id.clone(), to: node.address(), ticket };
         moves::relay_request(node, job, &request).await?
@@ -65,7 +70,7 @@ pub async fn begin(node: &Arc<Node>, job: &Located) -> Result<Begun, ApiError> {
         }
         // Nothing but its end can come before the connection.
         event = events.recv() => {
-            let lost = || MoveEvent::Failed(ApiError::internal("the move ended without a word"));
+            let lost = || MigrationEvent::Failed(ApiError::internal("the move ended without a word"));
             // The receiver is in this function.
             let _ = sender.send(event.unwrap_or_else(lost));
             None
@@ -89,7 +94,12 @@ async fn refuse_old_directory(node: &Node) -> Result<(), ApiError> {
 ///
 /// # Errors
 /// When the job runs, when others have its name or addresses, or when the node doesn't take it.
-pub async fn restore(node: &Arc<Node>, request: RestoreRequest) -> Result<(RestoreBegun, Link), ApiError> {
+pub async fn restore(
+    node: &Arc<Node>,
+    request: RestoreRequest,
+    snapshot: StorageSnapshot,
+    allow_stale_ms: Option<u64>,
+) -> Result<(RestoreBegun, Link), ApiError> {
     let RestoreRequest { record, cluster, spec, node: target } = request;
     let own = node.cluster()?.record().id.clone();
     if cluster != own {
@@ -107,12 +117,15 @@ pub async fn restore(node: &Arc<Node>, request: RestoreRequest) -> Result<(Resto
     refuse_old_directory(node).await?;
     let (record, is_new) = settle(node, &record).await?;
     let target = NodeAddress { name: target.name, peer: target.peer, hops: target.hops };
-    let offered = moves::offer(node, &spec, &target, record.clone(), None).await;
-    let refused = |reasons: Vec<String>| {
-        let message = format!("node {} doesn't take job {}: {}", target.name, record.name, reasons.join("; "));
-        ApiError::new(ErrorKind::Conflict, message)
+    let offered = async {
+        let storage = prepare_files(node, &target, &record, snapshot, allow_stale_ms).await?;
+        let offer = MoveOffer { spec, record: record.clone(), source: node.address(), line_to: None, storage };
+        let refused = |found: Vec<Obstacle>| {
+            obstacles::into_error(&format!("node {} doesn't take job {}", target.name, record.name), &found)
+        };
+        moves::offer(node, &target, offer).await?.map_err(refused)
     };
-    match offered.and_then(|link| link.map_err(refused)) {
+    match offered.await {
         Ok(link) => Ok((RestoreBegun { record, node: target.name, is_new, key: None }, link)),
         Err(error) => {
             if is_new {
@@ -121,6 +134,68 @@ pub async fn restore(node: &Arc<Node>, request: RestoreRequest) -> Result<(Resto
             Err(error)
         }
     }
+}
+
+/// Has the target get the job's volumes, and check that its files are as they were.
+async fn prepare_files(
+    node: &Node,
+    target: &NodeAddress,
+    record: &JobRecord,
+    snapshot: StorageSnapshot,
+    allow_stale_ms: Option<u64>,
+) -> Result<JobStorage, ApiError> {
+    if snapshot == StorageSnapshot::default() {
+        return Ok(JobStorage::default());
+    }
+    if node.peers.revision(target.peer).await? < STORAGE {
+        return Err(launch::too_old(&target.name, "can't check the job's files"));
+    }
+    Ok(node
+        .peers
+        .ask_patiently(target.peer, &PeerRequest::PrepareRestore { id: record.id.clone(), snapshot, allow_stale_ms })
+        .await?)
+}
+
+/// Records the state of the files of a job that is paused for a checkpoint, and holds these besides its volumes.
+///
+/// # Errors
+/// When a file can't be read.
+pub async fn take_snapshot(node: &Arc<Node>, job: &LocalJob, files: Vec<HeldFile>) -> Result<(), ApiError> {
+    let storage = job.storage();
+    let taken = attach::blocking(node, |node| snapshot::take(&node.storage, storage, files)).await?;
+    *job.snapshot() = Some(taken);
+    Ok(())
+}
+
+/// The state of a job's files when it was last paused for a checkpoint; none for a shim or a node of an earlier release.
+///
+/// # Errors
+/// When the job's node doesn't respond, or the job has volumes that weren't recorded.
+pub async fn snapshot_of(node: &Arc<Node>, id: &str) -> Result<Option<StorageSnapshot>, ApiError> {
+    let found = locate::find(node, id).await?;
+    if found.node == node.name {
+        return snapshot_here(node, id);
+    }
+    let owner = node.find_node(&found.node).await?;
+    if node.peers.revision(owner.peer).await? < STORAGE {
+        return Ok(None);
+    }
+    Ok(node.peers.ask(owner.peer, &PeerRequest::CheckpointStorage { id: found.id }).await?)
+}
+
+/// [`snapshot_of`] a job of this node.
+///
+/// # Errors
+/// As [`snapshot_of`].
+pub fn snapshot_here(node: &Node, id: &str) -> Result<Option<StorageSnapshot>, ApiError> {
+    let job = locate::here(node, id)?;
+    let snapshot = job.snapshot().clone();
+    if snapshot.is_none() && !job.storage().mounts.is_empty() {
+        let message = format!("the shim of job {} is too old to record its volumes", job.label());
+        return Err(ApiError::new(ErrorKind::Conflict, message)
+            .hint(format!("renew it: migd move {} {}", job.file.spec.name, node.name)));
+    }
+    Ok(snapshot)
 }
 
 /// Makes sure that the file owns the job. Returns the job's record, and whether there was none.

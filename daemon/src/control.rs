@@ -17,11 +17,13 @@ use super::attach::{self, Attachment};
 use super::capture;
 use super::drain;
 use super::examine;
-use super::files;
+use super::handover::Link;
 use super::locate::{self, Located};
 use super::moves;
 use super::node::Node;
 use super::peer::protocol::PeerRequest;
+use super::preflight;
+use super::storage::{commands, departure};
 use super::tasks;
 use super::{
     addresses, backup, checkpoints, clients, launch, members, membership, migrate_directory, ownership, questions,
@@ -29,8 +31,8 @@ use super::{
 };
 use api::{
     ApiError, AttachEvent, AttachInput, CheckpointBegun, Connection, DaemonRequest, DaemonStatus, DrainReport,
-    DrainRequest, ErrorKind, JobAnswer, JobInspection, JobView, MoveEvent, Reply, RestoreBegun, ShimRequest,
-    SocketListing, SocketPlace,
+    DrainRequest, ErrorKind, JobAnswer, JobInspection, JobView, MigrationEvent, MigrationOptions, Reply, RestoreBegun,
+    ShimRequest, SocketListing, StorageRequest,
 };
 
 /// Pause after accept(2) failed, as when no descriptors are left.
@@ -116,8 +118,12 @@ async fn answer(
     match request {
         DaemonRequest::Status => reply(&mut connection, status(node)).await,
         DaemonRequest::Run(request) | DaemonRequest::RunRestricted(request) => {
-            reply(&mut connection, launch::run(node, request).await).await
+            reply(&mut connection, launch::run(node, request, StorageRequest::default()).await).await
         }
+        DaemonRequest::RunWithStorage(request, storage) => {
+            reply(&mut connection, launch::run(node, *request, storage).await).await
+        }
+        DaemonRequest::Volumes(request) => reply(&mut connection, commands::answer(node, request).await).await,
         DaemonRequest::Jobs { all } => reply(&mut connection, Ok(locate::list(node, all).await)).await,
         DaemonRequest::Nodes => reply(&mut connection, Ok(members::list(node).await)).await,
         DaemonRequest::Inspect { job } => reply(&mut connection, questions::inspect(node, &job).await).await,
@@ -148,29 +154,46 @@ async fn answer(
         DaemonRequest::Logs { job, follow, tail } => {
             stream_job(node, connection, logs(node, &job, follow, tail).await).await
         }
-        DaemonRequest::Move { job, node: to, sockets } => move_job(node, &mut connection, &job, &to, sockets).await,
-        DaemonRequest::MoveWithFiles { job, node: to, volumes } => {
-            let begin = async {
-                let found = locate::find(node, &job).await?;
-                let view = describe(node, &found).await?;
-                Ok((view, moves::begin_with_files(node, &found, &to, volumes).await?))
-            };
-            stream_move(&mut connection, begin.await).await
+        DaemonRequest::Move { job, node: to, sockets } => {
+            move_job(node, &mut connection, &job, &to, &MigrationOptions::with_sockets(sockets)).await
         }
-        DaemonRequest::LastFiles { job } => reply(&mut connection, files::finish(node, &job).await).await,
+        DaemonRequest::MoveWithFiles { job, node: to, volumes } => {
+            move_job(node, &mut connection, &job, &to, &MigrationOptions::shipping(volumes)).await
+        }
+        DaemonRequest::Migrate { job, node: to, options } => move_job(node, &mut connection, &job, &to, &options).await,
+        DaemonRequest::CheckMigration { job, node: to, options } => {
+            let checked = async {
+                let found = locate::find(node, &job).await?;
+                moves::refuse_pointless(&found, &to)?;
+                preflight::dry_run(node, &found, &to, &options).await
+            };
+            reply(&mut connection, checked.await).await
+        }
+        DaemonRequest::MoreFiles { job } => reply(&mut connection, departure::catch_up(node, &job).await).await,
+        DaemonRequest::LastFiles { job } => reply(&mut connection, departure::last_round(node, &job).await).await,
+        DaemonRequest::LateFiles { job, files } => {
+            let obstacles = match node.jobs.get(&job).filter(|job| job.destination().as_deref() == Some(IN_FILE)) {
+                Some(job) => checkpoints::take_snapshot(node, &job, files).await.map(|()| Vec::new()),
+                None => departure::finish(node, &job, files).await,
+            };
+            reply(&mut connection, obstacles).await
+        }
         DaemonRequest::Checkpoint { job } => checkpoint(node, connection, &job).await,
-        DaemonRequest::Restore(request) => match checkpoints::restore(node, *request).await {
-            Ok((begun, link)) => {
-                let (socket, key) = link.into_parts();
-                connection.send_with(&Reply::Ok(RestoreBegun { key, ..begun }), &[socket.as_fd()]).await
-            }
-            Err(error) => reply::<RestoreBegun>(&mut connection, Err(error)).await,
-        },
+        DaemonRequest::CheckpointStorage { job } => {
+            reply(&mut connection, checkpoints::snapshot_of(node, &job).await).await
+        }
+        DaemonRequest::Restore(request) => {
+            send_restore(connection, checkpoints::restore(node, *request, Default::default(), None).await).await
+        }
+        DaemonRequest::RestoreWithStorage { request, snapshot, allow_stale_ms } => {
+            send_restore(connection, checkpoints::restore(node, *request, snapshot, allow_stale_ms).await).await
+        }
         DaemonRequest::GiveUpRestore { job } => reply(&mut connection, checkpoints::give_up(node, &job).await).await,
         DaemonRequest::ResolveMove { job, gone } => {
             reply(&mut connection, resolve::find_and_resolve(node, &job, gone).await).await
         }
-        DaemonRequest::Drain(request) => drain_node(node, connection, request).await,
+        DaemonRequest::Drain(request) => drain_node(node, connection, request, MigrationOptions::default()).await,
+        DaemonRequest::DrainWithOptions(request, options) => drain_node(node, connection, request, options).await,
         DaemonRequest::Undrain { node: name } => reply(&mut connection, drain::undo(node, name).await).await,
         DaemonRequest::Doctor { node: name } => reply(&mut connection, examine::report(node, name).await).await,
         DaemonRequest::Owner { job } => reply(&mut connection, ownership::owner(node, &job).await).await,
@@ -362,8 +385,13 @@ async fn stream_packets(
 
 /// Answers with the jobs that have to leave, then streams what happens to them. When the client disconnects, no further
 /// job begins to move.
-async fn drain_node(node: &Arc<Node>, mut connection: Connection, request: DrainRequest) -> io::Result<()> {
-    let (report, events) = match drain::begin(node, request).await {
+async fn drain_node(
+    node: &Arc<Node>,
+    mut connection: Connection,
+    request: DrainRequest,
+    options: MigrationOptions,
+) -> io::Result<()> {
+    let (report, events) = match drain::begin(node, request, options).await {
         Ok(begun) => begun,
         Err(error) => return reply::<DrainReport>(&mut connection, Err(error)).await,
     };
@@ -388,12 +416,12 @@ async fn move_job(
     connection: &mut Connection,
     selector: &str,
     to: &str,
-    sockets: SocketPlace,
+    options: &MigrationOptions,
 ) -> io::Result<()> {
     let begin = async {
         let found = locate::find(node, selector).await?;
         let view = describe(node, &found).await?;
-        Ok((view, renewed_shim::begin(node, &found, to, sockets).await?))
+        Ok((view, renewed_shim::begin(node, &found, to, options).await?))
     };
     stream_move(connection, begin.await).await
 }
@@ -401,7 +429,7 @@ async fn move_job(
 /// Answers with the job, and then with the progress of its move.
 async fn stream_move(
     connection: &mut Connection,
-    begun: Result<(JobView, UnboundedReceiver<MoveEvent>), ApiError>,
+    begun: Result<(JobView, UnboundedReceiver<MigrationEvent>), ApiError>,
 ) -> io::Result<()> {
     let (view, mut events) = match begun {
         Ok(begun) => begun,
@@ -412,6 +440,16 @@ async fn stream_move(
         connection.send(&event).await?;
     }
     Ok(())
+}
+
+async fn send_restore(mut connection: Connection, begun: Result<(RestoreBegun, Link), ApiError>) -> io::Result<()> {
+    match begun {
+        Ok((begun, link)) => {
+            let (socket, key) = link.into_parts();
+            connection.send_with(&Reply::Ok(RestoreBegun { key, ..begun }), &[socket.as_fd()]).await
+        }
+        Err(error) => reply::<RestoreBegun>(&mut connection, Err(error)).await,
+    }
 }
 
 async fn checkpoint(node: &Arc<Node>, mut connection: Connection, selector: &str) -> io::Result<()> {

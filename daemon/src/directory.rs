@@ -261,7 +261,9 @@ impl Remote {
 fn convert(error: PeerError) -> DirectoryError {
     match error {
         PeerError::NoAnswer { .. } => DirectoryError::Unknown(error.to_string()),
-        PeerError::Unreachable { .. } | PeerError::Api(_) => DirectoryError::Unreachable(error.to_string()),
+        PeerError::Unreachable { .. } | PeerError::NotListening { .. } | PeerError::Api(_) => {
+            DirectoryError::Unreachable(error.to_string())
+        }
     }
 }
 

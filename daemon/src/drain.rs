@@ -19,14 +19,13 @@ use super::machine;
 use super::members;
 use super::moves;
 use super::node::Node;
-use super::peer::protocol::PeerRequest;
 use super::placement::{self, Candidate};
 use super::questions;
-use super::remedies::{obstacle, passes};
 use super::tasks;
+use super::{earlier_obstacles, obstacles, preflight};
 use api::{
-    ApiError, DirectoryHealth, DrainEvent, DrainJob, DrainOutcome, DrainReport, DrainRequest, DrainState, ErrorKind,
-    JobInspection, MoveEvent, MoveOutcome, SocketPlace, unix_ms,
+    ApiError, DirectoryHealth, DrainEvent, DrainJob, DrainObstacle, DrainOutcome, DrainReport, DrainRequest,
+    DrainState, ErrorKind, MigrationEvent, MigrationOptions, MigrationOutcome, Obstacle, unix_ms,
 };
 
 /// How many jobs are asked at the same time what keeps them.
@@ -56,6 +55,7 @@ struct Drain {
     node: Arc<Node>,
     /// The node that is emptied.
     name: String,
+    options: MigrationOptions,
     events: mpsc::UnboundedSender<DrainEvent>,
     /// The moves that are under way, by the job's id.
     under_way: Mutex<HashMap<String, UnderWay>>,
@@ -69,6 +69,7 @@ struct Drain {
 pub async fn begin(
     node: &Arc<Node>,
     request: DrainRequest,
+    options: MigrationOptions,
 ) -> Result<(DrainReport, Option<mpsc::UnboundedReceiver<DrainEvent>>), ApiError> {
     let deadline = request.timeout_ms.map(|limit| Instant::now() + Duration::from_millis(limit));
     let name = request.node.clone().unwrap_or_else(|| node.name.clone());
@@ -83,7 +84,7 @@ pub async fn begin(
         true => None,
         false => Some(mark(node, &name, request.until_boot).await?),
     };
-    let listed = list(node, &name).await;
+    let listed = list(node, &name, &options).await;
     let refused =
         |listed: &[Listed]| !request.keep_going && listed.iter().any(|listed| listed.job.state == DrainState::Stays);
     let outcome = match &listed {
@@ -104,7 +105,7 @@ pub async fn begin(
     }
     tracing::info!(node = name, jobs = listed.len(), "draining");
     let (events, receiver) = mpsc::unbounded_channel();
-    let drain = Arc::new(Drain { node: Arc::clone(node), name, events, under_way: Mutex::default() });
+    let drain = Arc::new(Drain { node: Arc::clone(node), name, options, events, under_way: Mutex::default() });
     tasks::spawn(async move {
         let outcome = tokio::select! {
             outcome = Arc::clone(&drain).conduct(listed, request.parallel.max(1)) => outcome,
@@ -181,7 +182,7 @@ fn is_at(record: &JobRecord, name: &str) -> bool {
 
 /// The jobs that have to leave, the smallest first, so that a time limit leaves few behind; each with a planned target or
 /// with what keeps it.
-async fn list(node: &Arc<Node>, name: &str) -> Result<Vec<Listed>, ApiError> {
+async fn list(node: &Arc<Node>, name: &str, options: &MigrationOptions) -> Result<Vec<Listed>, ApiError> {
     let gate = Arc::new(Semaphore::new(ASKED_AT_ONCE));
     let mut asked = tasks::Group::new();
     for record in records(node, name).await? {
@@ -201,37 +202,56 @@ async fn list(node: &Arc<Node>, name: &str) -> Result<Vec<Listed>, ApiError> {
         }
         // If only the job's sockets are here, its processes stay where they are only if there is no third node.
         let others: Vec<_> = candidates.iter().filter(|node| node.name != job.from).cloned().collect();
-        let chosen = placement::choose(&others, *bytes).or_else(|| placement::choose(&candidates, *bytes));
-        match chosen.map(|chosen| chosen.name.clone()) {
-            Some(target) => {
+        let chosen = match placement::choose(&others, *bytes) {
+            Some(_) => preflight::best_target(node, &located(job, &job.from), others, *bytes, options).await,
+            None => placement::choose(&candidates, *bytes)
+                .map(|chosen| chosen.name.clone())
+                .ok_or_else(|| vec![no_target(&candidates, *bytes)]),
+        };
+        match chosen {
+            Ok(target) => {
                 candidates.iter_mut().filter(|node| node.name == target).for_each(|node| node.add(*bytes));
                 job.to = Some(target);
             }
-            None => stays(job, vec![no_target(&candidates, *bytes)]),
+            Err(obstacles) => stays(job, obstacles),
         }
     }
     Ok(listed)
 }
 
-fn no_target(candidates: &[Candidate], bytes: u64) -> String {
+fn located(job: &DrainJob, node: &str) -> Located {
+    Located { id: job.id.clone(), name: job.name.clone(), node: node.to_owned(), ended: false }
+}
+
+fn no_target(candidates: &[Candidate], bytes: u64) -> Obstacle {
     match candidates {
-        [] => "no other node takes jobs: each is drained or does not answer".to_owned(),
-        _ => format!("no other node has {} MB of memory free", bytes.div_ceil(1_000_000)),
+        [] => Obstacle::new("no_target", "no other node takes jobs: each is drained or does not answer").remedy(
+            "start `migd daemon` on another node, or let a drained one take jobs again: migd undrain NODE".to_owned(),
+        ),
+        _ => Obstacle::new("no_memory", format!("no other node has {} MB of memory free", bytes.div_ceil(1_000_000)))
+            .remedy("free memory on another node, or add a node".to_owned()),
     }
 }
 
-fn stays(job: &mut DrainJob, reasons: Vec<String>) {
-    job.obstacles = reasons.iter().map(|reason| obstacle(reason, &job.name)).collect();
+fn stays(job: &mut DrainJob, obstacles: Vec<Obstacle>) {
+    let describe = |Obstacle { message, remedy, transient, .. }| {
+        let remedy = match (remedy, transient) {
+            (_, true) => "repeat the command".to_owned(),
+            (Some(remedy), _) => remedy,
+            (None, _) => format!("end the job and start it on another node: migd kill {}", job.name),
+        };
+        DrainObstacle { what: message, remedy }
+    };
+    job.obstacles = obstacles.into_iter().map(describe).collect();
     job.state = DrainState::Stays;
     job.phase = None;
 }
 
-/// Asks a job what keeps it where it is, and how much memory it has.
+/// Asks a job how much memory it has. What keeps it is found out with its target.
 async fn examine(node: &Arc<Node>, record: &JobRecord) -> Listed {
-    let id = record.id.to_string();
     let owner = &record.owner.node;
     let mut job = DrainJob {
-        id: id.clone(),
+        id: record.id.to_string(),
         name: record.name.clone(),
         from: owner.clone(),
         to: None,
@@ -240,30 +260,20 @@ async fn examine(node: &Arc<Node>, record: &JobRecord) -> Listed {
         downtime_us: None,
         obstacles: Vec::new(),
     };
-    let inspection = if *owner == node.name {
-        questions::inspect_here(node, &id).await
-    } else {
-        match node.find_node(owner).await {
-            Ok(owner) => {
-                node.peers.ask::<JobInspection>(owner.peer, &PeerRequest::Inspect { id }).await.map_err(Into::into)
-            }
-            Err(error) => Err(error),
-        }
-    };
-    let detail = match inspection {
+    let detail = match questions::inspect_located(node, &located(&job, owner)).await {
         Ok(inspection) => inspection.detail.unwrap_or_default(),
         Err(error) if error.kind == ErrorKind::Unavailable => {
-            stays(&mut job, vec![format!("node {owner} does not answer: {}", error.message)]);
+            let obstacle =
+                Obstacle::new("node_unavailable", format!("node {owner} does not answer: {}", error.message));
+            stays(
+                &mut job,
+                vec![obstacle.remedy("start `migd daemon` on that node; its jobs run on without it".to_owned())],
+            );
             return Listed { job, bytes: 0 };
         }
         // The job is just moving or ending; its own move will show.
         Err(_) => return Listed { job, bytes: 0 },
     };
-    let reasons = detail["stay_reasons"].as_array().into_iter().flatten().filter_map(|reason| reason.as_str());
-    let reasons: Vec<String> = reasons.filter(|reason| !passes(reason)).map(str::to_owned).collect();
-    if !reasons.is_empty() {
-        stays(&mut job, reasons);
-    }
     Listed { job, bytes: detail["memory_bytes"].as_u64().unwrap_or(0) }
 }
 
@@ -274,12 +284,8 @@ enum Attempt {
     },
     /// Another move of the job, or its start or end, comes first.
     Busy(String),
-    /// Something that passes by itself.
-    Again(String),
-    /// This target can't have it.
-    Failed(String),
-    /// No target can have it.
-    Stays(Vec<String>),
+    /// It was refused or aborted.
+    Failed(Vec<Obstacle>),
 }
 
 impl Drain {
@@ -308,7 +314,7 @@ impl Drain {
                 continue;
             }
             // Jobs that were just starting or arriving when the node was marked.
-            let found = match list(&self.node, &self.name).await {
+            let found = match list(&self.node, &self.name, &self.options).await {
                 Ok(found) => found,
                 Err(_) => {
                     tokio::time::sleep(PAUSE).await;
@@ -358,7 +364,7 @@ impl Drain {
 
     /// Moves one job, to the next best node if one refuses it. Returns its final state.
     async fn move_away(self: Arc<Self>, Listed { mut job, bytes }: Listed) -> DrainState {
-        let mut failed: Vec<(String, String)> = Vec::new();
+        let mut failed: Vec<(String, Vec<Obstacle>)> = Vec::new();
         let mut again = 0;
         loop {
             let record = match self.record(&job.id).await {
@@ -378,9 +384,8 @@ impl Drain {
                 }
             };
             let Some(target) = self.choose(&record, &failed, bytes).await else {
-                let reasons = failed.iter().map(|(node, reason)| format!("node {node}: {reason}")).collect::<Vec<_>>();
-                let none = || vec![no_target(&[], bytes)];
-                stays(&mut job, if reasons.is_empty() { none() } else { reasons });
+                let obstacles: Vec<_> = failed.into_iter().flat_map(|(_, obstacles)| obstacles).collect();
+                stays(&mut job, if obstacles.is_empty() { vec![no_target(&[], bytes)] } else { obstacles });
                 break;
             };
             job.from = record.owner.node.clone();
@@ -399,22 +404,21 @@ impl Drain {
                     job.downtime_us = Some(job.downtime_us.unwrap_or(0) + downtime_us);
                 }
                 Attempt::Busy(reason) => self.wait(&mut job, &reason).await,
-                Attempt::Again(reason) => {
+                Attempt::Failed(obstacles) if api::are_transient(&obstacles) && again < AGAIN_MAX => {
                     again += 1;
-                    if again > AGAIN_MAX {
-                        failed.push((target, reason));
-                        again = 0;
-                    } else {
-                        self.wait(&mut job, &reason).await;
-                    }
+                    self.wait(&mut job, &obstacles[0].message).await;
                 }
-                Attempt::Failed(reason) => {
-                    tracing::warn!(job = job.name, target, reason, "the job did not move; trying another node");
-                    failed.push((target, reason));
-                }
-                Attempt::Stays(reasons) => {
-                    stays(&mut job, reasons);
+                // No target can have it.
+                Attempt::Failed(obstacles)
+                    if obstacles.iter().any(|obstacle| obstacle.target.is_none() && !obstacle.transient) =>
+                {
+                    stays(&mut job, obstacles);
                     break;
+                }
+                Attempt::Failed(obstacles) => {
+                    tracing::warn!(job = job.name, target, ?obstacles, "the job did not move; trying another node");
+                    failed.push((target, obstacles));
+                    again = 0;
                 }
             }
         }
@@ -438,7 +442,7 @@ impl Drain {
     /// The best node that hasn't failed yet, which has the job under way from then on. If only the job's sockets are here
     /// and no third node can have it, that is this node itself: the process comes back to its sockets, and then both leave
     /// together.
-    async fn choose(&self, record: &JobRecord, failed: &[(String, String)], bytes: u64) -> Option<String> {
+    async fn choose(&self, record: &JobRecord, failed: &[(String, Vec<Obstacle>)], bytes: u64) -> Option<String> {
         let mut candidates = members::candidates(&self.node).await;
         let is_out = |name: &str| name == record.owner.node || failed.iter().any(|(node, _)| node == name);
         candidates.retain(|candidate| candidate.name != self.name && !is_out(&candidate.name));
@@ -463,19 +467,19 @@ impl Drain {
     }
 
     async fn attempt(&self, job: &mut DrainJob, record: &JobRecord, target: &str) -> Attempt {
-        let located =
-            Located { id: job.id.clone(), name: job.name.clone(), node: record.owner.node.clone(), ended: false };
-        let mut events = match moves::begin(&self.node, &located, target, SocketPlace::Along).await {
+        let unavailable = |error: &ApiError| Attempt::Failed(vec![obstacles::of_error(error).at(target)]);
+        let mut events = match moves::begin(&self.node, &located(job, &record.owner.node), target, &self.options).await
+        {
             Ok(events) => events,
             // It is moving already, or has just moved or ended: its record will show.
             Err(error) if matches!(error.kind, ErrorKind::Conflict | ErrorKind::NotFound) => {
                 return Attempt::Busy(error.message);
             }
-            Err(error) => return Attempt::Failed(error.in_full()),
+            Err(error) => return unavailable(&error),
         };
         while let Some(event) = events.recv().await {
             match event {
-                MoveEvent::Progress { phase, bytes, total_bytes, .. } => {
+                MigrationEvent::Progress { phase, bytes, total_bytes, .. } => {
                     let phase = match total_bytes {
                         Some(total @ 1..) => format!("{phase} {}%", (bytes.saturating_mul(100) / total).min(100)),
                         _ => phase,
@@ -485,28 +489,17 @@ impl Drain {
                         self.report(job);
                     }
                 }
-                MoveEvent::Done(MoveOutcome::Moved(summary)) => {
+                MigrationEvent::Done(MigrationOutcome::Moved(summary)) => {
                     return Attempt::Moved { downtime_us: summary.downtime_us };
                 }
-                MoveEvent::Done(MoveOutcome::Refused { reasons }) => {
-                    return if reasons.iter().all(|reason| passes(reason)) {
-                        Attempt::Again(reasons.join("; "))
-                    } else if reasons.iter().all(|reason| reason.starts_with("process ")) {
-                        // So the job's own shim names what keeps the job, whatever the target.
-                        Attempt::Stays(reasons)
-                    } else {
-                        Attempt::Failed(reasons.join("; "))
-                    };
+                MigrationEvent::Done(mut outcome) => {
+                    earlier_obstacles::complete(&mut outcome, target);
+                    return Attempt::Failed(outcome.obstacles().to_vec());
                 }
-                MoveEvent::Done(MoveOutcome::Aborted { reason, .. }) if passes(&reason) => {
-                    return Attempt::Again(reason);
-                }
-                MoveEvent::Done(MoveOutcome::Aborted { phase, reason }) => {
-                    return Attempt::Failed(format!("given up in phase {phase}: {reason}"));
-                }
-                MoveEvent::Failed(error) => return Attempt::Failed(error.in_full()),
+                MigrationEvent::Failed(error) => return unavailable(&error),
+                _ => {}
             }
         }
-        Attempt::Again("the move's end is not known yet".to_owned())
+        Attempt::Failed(vec![Obstacle::new("unknown_outcome", "the move's end is not known yet").transient(true)])
     }
 }

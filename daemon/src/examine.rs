@@ -179,8 +179,8 @@ async fn others(node: &Arc<Node>) -> Vec<Finding> {
 }
 
 fn silent(name: &str, peer: &str, error: &PeerError) -> Finding {
-    let remedy = match error.to_string() {
-        reason if reason.contains("refused") => format!("on node {name}: systemctl restart migd"),
+    let remedy = match error {
+        PeerError::NotListening { .. } => format!("on node {name}: systemctl restart migd"),
         _ => format!(
             "check that the machine is up, and that no firewall drops TCP to {peer}; if the node is gone for ever: migd node \
              forget {name}"

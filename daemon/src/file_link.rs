@@ -9,13 +9,14 @@ use super::jobs::LocalJob;
 use super::node::Node;
 use super::peer::PeerStream;
 use super::peer::protocol::{self, PeerRequest};
-use api::{ApiError, ErrorKind, NodeAddress, Reply};
+use api::{ApiError, ErrorKind, NodeAddress, Obstacle, Reply};
 
 /// Why a job can't be put into a file.
-pub fn obstacle(job: &LocalJob, record: &JobRecord) -> Option<String> {
+pub fn obstacle(job: &LocalJob, record: &JobRecord) -> Option<Obstacle> {
     let home = record.home.as_ref()?;
     let name = &job.file.spec.name;
-    Some(format!("its sockets are on node {home}; have the job follow them first: migd move {name} {home}"))
+    let remedy = format!("have the job follow them first: migd move {name} {home}");
+    Some(Obstacle::new("sockets_at_home", format!("its sockets are on node {home}")).remedy(remedy))
 }
 
 /// For the job's node: connects to the node where a client waits for the job.

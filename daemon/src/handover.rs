@@ -17,7 +17,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use super::node::Node;
 use super::peer::PeerStream;
 use super::tasks;
-use api::{Connection, Reply, ShimRequest, ShimStatus};
+use api::{Connection, DepartureRequest, Reply, ShimRequest, ShimStatus};
 
 /// A connection to another node's shim.
 #[derive(Debug)]
@@ -73,6 +73,20 @@ pub async fn request(
     let descriptors: Vec<_> = links.iter().map(|link| link.socket.as_fd()).collect();
     let mut connection = Connection::connect(shim).await?;
     connection.send_with(&request.encrypted(keys, nodes), &descriptors).await?;
+    Ok(connection)
+}
+
+/// As [`request`], for a shim of this release. `request` gets the link's key and the node at its other end.
+///
+/// # Errors
+/// When the shim can't be reached.
+pub async fn depart(
+    shim: &Path,
+    link: Link,
+    request: impl FnOnce((Option<LinkKey>, Option<Fingerprint>)) -> DepartureRequest,
+) -> io::Result<Connection> {
+    let mut connection = Connection::connect(shim).await?;
+    connection.send_with(&request((link.key, link.node)), &[link.socket.as_fd()]).await?;
     Ok(connection)
 }
 

@@ -14,6 +14,16 @@ pub fn new_job() -> io::Result<JobId> {
     Ok(JobId::from_entropy(bytes))
 }
 
+/// A random id for a new volume.
+///
+/// # Errors
+/// As getrandom(2).
+pub fn new_volume() -> io::Result<String> {
+    let mut bytes = [0; 16];
+    random(&mut bytes)?;
+    Ok(format!("{:032x}", u128::from_ne_bytes(bytes)))
+}
+
 /// Whether `id` is a valid job id. An id from another node must be checked, because it becomes part of a path.
 pub fn is_job(id: &str) -> bool {
     id.parse::<JobId>().is_ok()

@@ -14,12 +14,14 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use api::{
-    ApiError, ErrorKind, Exit, ExitFile, JobFile, JobPaths, JobState, JobView, Reply, ShimRequest, ShimStatus,
-    TransferReply, frame,
+    ApiError, ErrorKind, Exit, ExitFile, JobFile, JobPaths, JobState, JobStorage, JobView, Reply, ShimRequest,
+    ShimStatus, StorageFile, StorageSnapshot, TransferReply, frame,
 };
 
 /// How long a shim may take to answer a question.
 const SHIM_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a shim may take to go through all processes and descriptors of its job.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a job is doing, as seen from this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,6 +82,10 @@ pub struct LocalJob {
     decision: Mutex<Option<(u64, TransferReply)>>,
     /// Whether its addresses are others' by now.
     cut_off: AtomicBool,
+    /// As in its `storage.json`.
+    storage: Mutex<StorageFile>,
+    /// The state of its files when it was last paused for a checkpoint.
+    snapshot: Mutex<Option<StorageSnapshot>>,
 }
 
 /// Reserves a job for one move; other moves are refused until this is dropped.
@@ -98,7 +104,54 @@ impl LocalJob {
         let standing = Standing { phase: Phase::Starting, epoch: file.epoch };
         let (standing, given_back) = (watch::Sender::new(standing), watch::Sender::new(false));
         let (wanted_at, decision, cut_off) = (Mutex::default(), Mutex::default(), AtomicBool::new(false));
-        Arc::new(Self { file, paths, standing, given_back, wanted_at, decision, cut_off })
+        let storage = Mutex::new(StorageFile::read(&paths).unwrap_or_else(|error| {
+            tracing::error!(path = %paths.storage().display(), %error, "can't read the list of a job's volumes");
+            StorageFile::default()
+        }));
+        Arc::new(Self {
+            file,
+            paths,
+            standing,
+            given_back,
+            wanted_at,
+            decision,
+            cut_off,
+            storage,
+            snapshot: Mutex::default(),
+        })
+    }
+
+    /// Its volumes and private directories.
+    pub fn storage(&self) -> JobStorage {
+        self.storage.lock().unwrap_or_else(PoisonError::into_inner).storage.clone()
+    }
+
+    /// Replaces its storage with one that needs no further mounts.
+    ///
+    /// # Errors
+    /// When its file can't be written.
+    pub fn set_storage(&self, storage: JobStorage) -> io::Result<()> {
+        let mut file = self.storage.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        file.storage = storage;
+        self.set_storage_file(file)
+    }
+
+    /// Replaces its storage and its mounts, before its shim makes its namespaces.
+    ///
+    /// # Errors
+    /// When its file can't be written.
+    pub fn set_storage_file(&self, file: StorageFile) -> io::Result<()> {
+        let mut known = self.storage.lock().unwrap_or_else(PoisonError::into_inner);
+        if *known != file {
+            write_json(&self.paths.storage(), &file)?;
+            *known = file;
+        }
+        Ok(())
+    }
+
+    /// The state of its files when it was last paused for a checkpoint.
+    pub fn snapshot(&self) -> MutexGuard<'_, Option<StorageSnapshot>> {
+        self.snapshot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn wanted_at(&self) -> MutexGuard<'_, Option<String>> {
@@ -204,6 +257,26 @@ impl LocalJob {
     pub async fn ask<R: serde::de::DeserializeOwned>(&self, request: &impl serde::Serialize) -> Result<R, ApiError> {
         let body = self.exchange(frame::encode(request)).await?;
         frame::decode::<Reply<R>>(body.as_ref()).map_err(|error| self.unavailable(&error.to_string()))?.into()
+    }
+
+    /// As [`LocalJob::ask`], for a request that takes long for a large job. `None` if the shim closes the connection, as one does that
+    /// doesn't know the request.
+    ///
+    /// # Errors
+    /// As [`LocalJob::ask`].
+    pub async fn ask_if_known<R: serde::de::DeserializeOwned>(
+        &self,
+        request: &impl serde::Serialize,
+    ) -> Result<Option<R>, ApiError> {
+        let exchange = async {
+            let mut connection = api::Connection::connect(&self.paths.socket()).await?;
+            connection.send(request).await?;
+            connection.receive::<Reply<R>>().await
+        };
+        match tokio::time::timeout(SURVEY_TIMEOUT, exchange).await {
+            Ok(reply) => reply.map_err(|error| self.unavailable(&error.to_string()))?.map(Result::from).transpose(),
+            Err(_) => Err(self.unavailable(&format!("nothing within {} s", SURVEY_TIMEOUT.as_secs()))),
+        }
     }
 
     /// What the shim answers to a request in a frame.

@@ -19,19 +19,27 @@ use super::jobs::{LocalJob, Phase, write_json};
 use super::network;
 use super::node::Node;
 use super::peer::client::LAUNCH_TIMEOUT;
-use super::peer::protocol::{ISOLATION, PeerRequest, RESTART};
+use super::peer::protocol::{ISOLATION, PeerRequest, RESTART, STORAGE};
+use super::restart_record::Restart;
+use super::storage::attach;
+use super::storage::mounts::{self, Prepared};
 use super::tasks;
 use super::{supervise, users};
-use api::{ApiError, EnvironmentFile, ErrorKind, JobFile, JobSpec, JobView, Prevented, RunRequest, unix_ms};
+use api::{
+    ApiError, EnvironmentFile, ErrorKind, JobFile, JobSpec, JobStorage, JobView, Prevented, RunRequest, StorageRequest,
+    unix_ms,
+};
 
 /// How long a shim may take to start the program.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a shim may take to mount the job's volumes. One that receives a job waits half of that for its source.
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts a job, here or on the requested node, and waits until its program has been executed.
 ///
 /// # Errors
 /// Why the job did not start; nothing of it is left then.
-pub async fn run(node: &Arc<Node>, mut request: RunRequest) -> Result<JobView, ApiError> {
+pub async fn run(node: &Arc<Node>, mut request: RunRequest, storage: StorageRequest) -> Result<JobView, ApiError> {
     match request.node.take() {
         Some(name) if name != node.name => {
             let target = node.find_node(&name).await?;
@@ -41,10 +49,18 @@ pub async fn run(node: &Arc<Node>, mut request: RunRequest) -> Result<JobView, A
             if request.restart && node.peers.revision(target.peer).await? < RESTART {
                 return Err(too_old(&name, "starts no jobs anew"));
             }
-            let answer = node.peers.ask_within(target.peer, &PeerRequest::Run(request), LAUNCH_TIMEOUT).await;
-            Ok(answer?)
+            if storage == StorageRequest::default() {
+                return Ok(node.peers.ask_within(target.peer, &PeerRequest::Run(request), LAUNCH_TIMEOUT).await?);
+            }
+            if node.peers.revision(target.peer).await? < STORAGE {
+                return Err(too_old(&name, "has no volumes or private directories"));
+            }
+            node.peers
+                .ask_patiently(target.peer, &PeerRequest::RunWithStorage(Box::new(request), storage))
+                .await
+                .map_err(Into::into)
         }
-        _ => run_here(node, request).await,
+        _ => run_here(node, request, &storage).await,
     }
 }
 
@@ -54,7 +70,7 @@ pub fn too_old(node: &str, lack: &str) -> ApiError {
         .hint("update migd on that node")
 }
 
-async fn run_here(node: &Arc<Node>, request: RunRequest) -> Result<JobView, ApiError> {
+async fn run_here(node: &Arc<Node>, request: RunRequest, wanted_storage: &StorageRequest) -> Result<JobView, ApiError> {
     let Some(program) = request.argv.first().filter(|program| !program.is_empty()) else {
         return Err(ApiError::new(ErrorKind::Invalid, "there is no program to run"));
     };
@@ -86,7 +102,16 @@ async fn run_here(node: &Arc<Node>, request: RunRequest) -> Result<JobView, ApiE
     }
     let id = ids::new_job().map_err(|error| ApiError::internal(format!("no entropy: {error}")))?;
     let name = request.name.clone().unwrap_or_else(|| derive_name(program, &id));
-    let anew = anew(node, &request, &name).await?;
+    let mut resolved = attach::resolve(node, wanted_storage, user.as_ref()).await?;
+    let mounted = resolved.storage.mounts.iter().map(|mount| mount.target.clone().into()).collect();
+    let stale = attach::directory::stale_copies(node, &request, mounted).await?;
+    if request.restart {
+        for volume in attach::volumes_mut(&mut resolved.storage) {
+            attach::fetch::find_sharing(node, volume).await;
+        }
+    }
+    let restart = Restart { request: request.clone(), storage: wanted_storage.clone() }.with(&resolved.storage);
+    let anew = anew(node, restart, &name).await?;
     let started_ms = unix_ms();
     let wanted = wanted(request.address);
     let new = NewJob { id, name, command: brief::command(&request.argv, brief::COMMAND_BYTES), started_ms, wanted };
@@ -113,7 +138,12 @@ async fn run_here(node: &Arc<Node>, request: RunRequest) -> Result<JobView, ApiE
         isolation: request.isolation,
     };
     node.learn_job(&spec.id, Some(record.clone()));
-    let job = match start(node, spec, &record, false) {
+    let started = async {
+        let mut mounts = prepare_mounts(node, attach::claim(node, resolved, &record.id).await?).await?;
+        mounts::hide(&mut mounts, &node.paths.volumes(), &stale).map_err(ApiError::internal)?;
+        start(node, spec, &record, mounts, false)
+    };
+    let job = match started.await {
         Ok(job) => job,
         Err(error) => {
             supervise::release(node, &record).await;
@@ -138,12 +168,12 @@ async fn run_here(node: &Arc<Node>, request: RunRequest) -> Result<JobView, ApiE
 }
 
 /// What the directory is to know, should the job be lost with its node (see `restart`).
-async fn anew(node: &Node, request: &RunRequest, name: &str) -> Result<Anew, ApiError> {
+async fn anew(node: &Node, Restart { request, storage }: Restart, name: &str) -> Result<Anew, ApiError> {
     let mut anew = Anew::default();
     if request.restart {
         let name = Some(name.to_owned());
-        let with = RunRequest { name, node: None, in_place_of: None, ..request.clone() };
-        let with = serde_json::to_vec(&with).map_err(ApiError::internal)?;
+        let with = Restart { request: RunRequest { name, node: None, in_place_of: None, ..request.clone() }, storage };
+        let with = with.encode().map_err(ApiError::internal)?;
         if with.len() > VALUE_MAX {
             let (bytes, most) = (with.len() >> 10, VALUE_MAX >> 10);
             let message =
@@ -174,11 +204,43 @@ fn wanted(address: Option<String>) -> Wanted {
     }
 }
 
+/// Finds the sources of a job's mounts on this node.
+///
+/// # Errors
+/// When one is missing.
+pub async fn prepare_mounts(node: &Arc<Node>, storage: JobStorage) -> Result<Prepared, ApiError> {
+    attach::blocking(node, |node| Ok(mounts::prepare(&node.storage, storage))).await?
+}
+
+/// Tells a job's shim what to mount, and keeps the images attached until it has.
+///
+/// # Errors
+/// When the job's file can't be written.
+pub fn give_mounts(job: &Arc<LocalJob>, Prepared { file, images }: Prepared) -> io::Result<()> {
+    job.set_storage_file(file)?;
+    if !images.is_empty() {
+        let job = Arc::clone(job);
+        tasks::spawn(async move {
+            job.wait(MOUNT_TIMEOUT, |phase| !matches!(phase, Phase::Starting | Phase::Receiving | Phase::Home { .. }))
+                .await;
+            // The last user's close unmounts, which blocks.
+            let _ = tasks::spawn_blocking(|| drop(images)).await;
+        });
+    }
+    Ok(())
+}
+
 /// Makes the job's directory, starts its shim and supervises it from now on.
 ///
 /// # Errors
 /// When the directory can't be made or the shim can't be executed; nothing is left then.
-pub fn start(node: &Arc<Node>, spec: JobSpec, record: &JobRecord, receive: bool) -> Result<Arc<LocalJob>, ApiError> {
+pub fn start(
+    node: &Arc<Node>,
+    spec: JobSpec,
+    record: &JobRecord,
+    mounts: Prepared,
+    receive: bool,
+) -> Result<Arc<LocalJob>, ApiError> {
     let paths = node.paths.job(&spec.id);
     let cluster = node.cluster()?;
     let length = |address| cluster.prefix_of(address).map(|prefix| prefix.net.prefix_len());
@@ -205,6 +267,7 @@ pub fn start(node: &Arc<Node>, spec: JobSpec, record: &JobRecord, receive: bool)
     }
     network::settle(node);
     let started = prepare(&job).and_then(|listener| {
+        give_mounts(&job, mounts)?;
         let environment = EnvironmentFile::create(&job.file.spec.env)?;
         node.machine.start_shim(&job.paths, listener, environment)
     });

@@ -3,10 +3,12 @@
 //! | of | modules |
 //! | --- | --- |
 //! | servers | [`control`] for the command line and the shims, unless [`clients`] refuses them, [`peer_server`] for the other daemons, with [`admission`] and [`newcomers`] |
-//! | jobs of this node | [`jobs`], [`launch`] with [`users`], [`supervise`]; [`restart`] for those of lost nodes |
-//! | jobs anywhere | [`locate`], [`questions`], [`signals`], [`attach`], [`capture`], [`moves`] with [`renewed_shim`], [`home`], [`handover`] |
+//! | jobs of this node | [`jobs`], [`launch`] with [`users`], [`supervise`]; [`restart`] with [`restart_record`] for those of lost nodes |
+//! | jobs anywhere | [`locate`], [`questions`], [`signals`], [`attach`], [`capture`], [`home`], [`handover`] |
+//! | migration | [`preflight`] finds the [`obstacles`] ([`earlier_obstacles`] for earlier releases); [`moves`] is the source, [`arrivals`] the target; [`renewed_shim`] |
+//! | volumes and files | [`storage`] |
 //! | who owns a job | [`ownership`], with [`unstarted`] for jobs that come back and [`resolve`] for moves that a silent directory leaves standing |
-//! | emptying a node | [`drain`], with [`placement`] for the choice of targets and [`remedies`] for what can't move |
+//! | emptying a node | [`drain`], with [`placement`] for the choice of targets |
 //! | what is wrong | [`examine`], for all that needs a daemon or other nodes; [`crate::doctor`] for the machine |
 //! | the cluster | [`join`], [`cluster_file`], [`earlier_state`], [`foreign_jobs`], [`given_up`], [`members`], [`directory`], [`lost_records`], [`migrate_directory`], [`rights`], [`addresses`], [`routes`]; [`backup`], [`restored`] and [`restoration`] for a directory that is gone; [`keys`] |
 //! | a directory on several nodes | [`replicas`] decides which, [`etcd_member`] is this node's part |
@@ -21,6 +23,7 @@
 
 mod addresses;
 mod admission;
+mod arrivals;
 mod attach;
 mod backup;
 mod brief;
@@ -34,13 +37,13 @@ mod control;
 mod directory;
 pub mod doctor;
 mod drain;
+mod earlier_obstacles;
 mod earlier_state;
 mod enrol;
 mod etcd_member;
 mod examine;
 mod expel;
 mod file_link;
-mod files;
 mod firewall;
 mod foreign_jobs;
 mod given_up;
@@ -64,25 +67,27 @@ mod newcomers;
 mod node;
 mod node_network;
 mod notify;
+mod obstacles;
 mod ownership;
 mod path_mtu;
 mod peer;
 mod peer_server;
 mod placement;
+mod preflight;
 mod questions;
-mod remedies;
 mod renewal;
 mod renewed_shim;
 mod replicas;
 mod resolve;
 mod restart;
+mod restart_record;
 mod restoration;
 mod restored;
 mod rights;
 mod routes;
 mod secure;
-mod shipments;
 mod signals;
+mod storage;
 mod supervise;
 mod tasks;
 mod tokens;

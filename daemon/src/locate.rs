@@ -57,6 +57,15 @@ pub fn not_found(selector: &str) -> ApiError {
     ApiError::new(ErrorKind::NotFound, format!("there is no job {selector:?}")).hint("`migd ps -a` lists the jobs")
 }
 
+/// A job's record in the store.
+///
+/// # Errors
+/// When it has none, or the store doesn't respond.
+pub async fn record(node: &Node, id: &str) -> Result<JobRecord, ApiError> {
+    let parsed = id.parse().map_err(|error: String| ApiError::new(ErrorKind::Invalid, error))?;
+    node.cluster()?.job(&parsed).await.map_err(|error| node.explain(error))?.ok_or_else(|| not_found(id))
+}
+
 /// A job of this node.
 ///
 /// # Errors

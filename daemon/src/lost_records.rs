@@ -13,6 +13,7 @@ use super::jobs::{LocalJob, Phase};
 use super::node::Node;
 use super::peer::PeerError;
 use super::peer::protocol::PeerRequest;
+use super::storage::attach;
 use super::supervise;
 use super::tasks;
 
@@ -41,6 +42,7 @@ fn restore(node: &Arc<Node>, job: Arc<LocalJob>) {
             Ok(Restored::Recorded(record)) => {
                 let name = &record.name;
                 tracing::warn!(job = job.label(), name, "the directory had lost the job's record, and has it again");
+                attach::restore_records(&node, &job).await;
                 // It may have ended meanwhile, when there was no record to remove.
                 if matches!(job.standing().phase, Phase::Ended(_)) {
                     supervise::release(&node, &record).await;
@@ -122,7 +124,9 @@ async fn look_at(node: &Node, name: &str, id: &str) -> Result<Option<Owner>, Str
     // A job that is being received is not shown as one, but has a shim. Every release understands this question.
     match node.peers.ask::<serde_json::Value>(peer, &PeerRequest::Sockets { id: id.to_owned() }).await {
         Err(PeerError::Api(error)) if error.kind == ErrorKind::NotFound => Ok(None),
-        Err(error @ (PeerError::Unreachable { .. } | PeerError::NoAnswer { .. })) => Err(error.to_string()),
+        Err(error @ (PeerError::Unreachable { .. } | PeerError::NotListening { .. } | PeerError::NoAnswer { .. })) => {
+            Err(error.to_string())
+        }
         Ok(_) | Err(PeerError::Api(_)) => Ok(owner(0)),
     }
 }

@@ -1,43 +1,39 @@
-//! Moves jobs between nodes.
+//! The source's side of a migration.
 //!
-//! The daemons only connect the two shims: the target's daemon starts a shim that waits, and both daemons hand the
-//! connection between them to their shims, which carry out the move alone. The target's shim asks its daemon for one
-//! thing more, the transfer of ownership (`ownership`), which only the directory can decide.
+//! The daemon [checks](preflight) the migration and copies the job's files. Then it only connects the two shims: the target's daemon starts
+//! a shim that waits, and both daemons hand the connection between them to their shims, which migrate the job. The shims ask their daemons
+//! for two things more: the last round of the files, and the transfer of ownership (`ownership`), which only the store can decide.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cluster_addr::JobId;
 use cluster_addr::records::IN_FILE;
-use cluster_addr::{JobId, JobRecord};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
-use super::file_link;
-use super::files;
+use super::arrivals::CLEARING;
 use super::handover::{self, Link};
-use super::home;
-use super::ids;
-use super::jobs::{LocalJob, Phase, Standing};
-use super::launch;
+use super::jobs::{LocalJob, Phase};
 use super::locate::{self, Located};
 use super::node::Node;
-use super::peer::PeerStream;
 use super::peer::client::PeerConnection;
-use super::peer::protocol::{self, CHECKPOINT, ISOLATION, MoveAnswer, MoveOffer, PeerRequest};
-use super::supervise;
-use super::tasks;
-use super::way_finder;
+use super::peer::protocol::{self, MoveAnswer, MoveOffer, PeerRequest, STORAGE};
+use super::preflight::{self, Checked, Shim};
+use super::storage::departure::Departure;
+use super::storage::plan::Planner;
+use super::storage::{attach, snapshot};
+use super::{earlier_obstacles, file_link, home, launch, tasks};
 use api::{
-    ApiError, ErrorKind, JobSpec, Limits, MoveEvent, MoveOutcome, NodeAddress, Prevented, Reply, ShimRequest,
-    SocketPlace,
+    ApiError, Checker, DepartureRequest, ErrorKind, FilePlan, MigrationEvent, MigrationOptions, MigrationOutcome,
+    MovePhase, MoveSummary, NodeAddress, Obstacle, Reply, ShimRequest, SocketPlace, Usage,
 };
 
 /// How long the target may take to prepare a shim.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long to wait until the remains of the job's last move are cleaned up.
-const CLEARING: Duration = Duration::from_secs(5);
-/// Pause between two checks for such remains.
-const CLEARING_STEP: Duration = Duration::from_millis(10);
+/// After a copy of the files that took longer than this, the job is asked again which files it holds.
+const LONG_COPY: Duration = Duration::from_millis(200);
 
 /// Begins to move a job and reports the progress. The move continues even if the receiver is dropped.
 ///
@@ -47,17 +43,21 @@ pub async fn begin(
     node: &Arc<Node>,
     job: &Located,
     to: &str,
-    sockets: SocketPlace,
-) -> Result<mpsc::UnboundedReceiver<MoveEvent>, ApiError> {
+    options: &MigrationOptions,
+) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
     refuse_pointless(job, to)?;
     if job.node != node.name {
-        return relay(node, job, to, sockets).await;
+        return relay(node, job, to, options).await;
     }
-    let target = find_target(node, to).await?;
-    depart(node, &locate::here(node, &job.id)?, Destination::Node(target), sockets).await
+    let target = preflight::find_target(node, to).await?;
+    depart(node, &locate::here(node, &job.id)?, Destination::Node(target, options.clone())).await
 }
 
-fn refuse_pointless(job: &Located, to: &str) -> Result<(), ApiError> {
+/// Refuses a job that has ended, or is on that node already.
+///
+/// # Errors
+/// Which of the two.
+pub fn refuse_pointless(job: &Located, to: &str) -> Result<(), ApiError> {
     if job.ended {
         return Err(has_ended(&job.label()));
     }
@@ -67,52 +67,11 @@ fn refuse_pointless(job: &Located, to: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// As [`begin`], with the files that the job has open and those beneath these directories.
-///
-/// # Errors
-/// As [`begin`].
-pub async fn begin_with_files(
-    node: &Arc<Node>,
-    job: &Located,
-    to: &str,
-    volumes: Vec<String>,
-) -> Result<mpsc::UnboundedReceiver<MoveEvent>, ApiError> {
-    refuse_pointless(job, to)?;
-    if job.node != node.name {
-        let owner = node.find_node(&job.node).await?;
-        if node.peers.revision(owner.peer).await? < CHECKPOINT {
-            return Err(launch::too_old(&job.node, "sends no files"));
-        }
-        let request = PeerRequest::MoveWithFiles { id: job.id.clone(), node: to.to_owned(), volumes };
-        return relay_request(node, job, &request).await;
-    }
-    let target = find_target(node, to).await?;
-    let to = Destination::WithFiles { target, volumes };
-    depart(node, &locate::here(node, &job.id)?, to, SocketPlace::Along).await
-}
-
-/// A node to which jobs of this one can move.
-async fn find_target(node: &Node, to: &str) -> Result<NodeAddress, ApiError> {
-    node.refuse_if_faulty(Prevented::Move)?;
-    let target = node.find_node(to).await?;
-    if let Some(finding) = way_finder::obstacle(node, to) {
-        return Err(crate::doctor::refusal(&finding));
-    }
-    Ok(NodeAddress { name: target.name, peer: target.peer, hops: target.hops })
-}
-
 /// Where a job goes.
 #[derive(Debug, Clone)]
 pub enum Destination {
     /// To another node.
-    Node(NodeAddress),
-    /// To another node, with files.
-    WithFiles {
-        /// The node.
-        target: NodeAddress,
-        /// Directories that travel as well as the files that the job has open.
-        volumes: Vec<String>,
-    },
+    Node(NodeAddress, MigrationOptions),
     /// Into a file, for which a client waits at this node.
     File {
         /// The node.
@@ -126,7 +85,7 @@ impl Destination {
     /// The future owner, and where its end of the connection is.
     fn address(&self) -> NodeAddress {
         match self {
-            Destination::Node(target) | Destination::WithFiles { target, .. } => target.clone(),
+            Destination::Node(target, _) => target.clone(),
             Destination::File { at, .. } => NodeAddress { name: IN_FILE.to_owned(), ..at.clone() },
         }
     }
@@ -140,8 +99,7 @@ pub async fn depart(
     node: &Arc<Node>,
     local: &Arc<LocalJob>,
     to: Destination,
-    sockets: SocketPlace,
-) -> Result<mpsc::UnboundedReceiver<MoveEvent>, ApiError> {
+) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
     let moving = |to: &str| {
         let message = match to {
             IN_FILE => format!("job {} is already being put into a file", local.label()),
@@ -166,9 +124,15 @@ pub async fn depart(
     let (node, local) = (Arc::clone(node), Arc::clone(local));
     tasks::spawn(async move {
         tracing::info!(job = local.label(), to = to.address().name, "move begins");
-        let end = match carry_out(&node, &local, to, standing.epoch, sockets, &events).await {
-            Ok(outcome) => MoveEvent::Done(outcome),
-            Err(error) => MoveEvent::Failed(error),
+        let migration =
+            Migration { node: &node, job: &local, target: to.address(), epoch: standing.epoch, events: &events };
+        let outcome = match to {
+            Destination::Node(_, options) => migration.to_node(&options).await,
+            Destination::File { at, ticket } => migration.to_file(&at, ticket).await,
+        };
+        let end = match outcome {
+            Ok(outcome) => MigrationEvent::Done(outcome),
+            Err(error) => MigrationEvent::Failed(error),
         };
         drop(departure);
         tracing::info!(job = local.label(), ?end, "move ended");
@@ -183,61 +147,196 @@ pub fn has_ended(job: &str) -> ApiError {
     ApiError::new(ErrorKind::Conflict, format!("job {job} has ended"))
 }
 
-async fn carry_out(
-    node: &Arc<Node>,
-    job: &LocalJob,
-    to: Destination,
+/// A migration that has begun.
+struct Migration<'a> {
+    node: &'a Arc<Node>,
+    job: &'a LocalJob,
+    target: NodeAddress,
     epoch: u64,
-    sockets: SocketPlace,
-    events: &mpsc::UnboundedSender<MoveEvent>,
-) -> Result<MoveOutcome, ApiError> {
-    let record = node.cluster()?.job(&parse(job.id())?).await.map_err(|error| node.explain(error))?;
-    let record = record.ok_or_else(|| locate::not_found(job.id()))?;
-    let target = to.address();
-    let mut shipment = None;
-    if let Destination::WithFiles { target, volumes } = &to {
-        match files::ship(node, job, target, volumes, events).await? {
-            Ok(shipped) => shipment = Some(shipped),
-            Err(reason) => return Ok(MoveOutcome::Refused { reasons: vec![reason] }),
+    events: &'a mpsc::UnboundedSender<MigrationEvent>,
+}
+
+impl Migration<'_> {
+    async fn to_node(&self, options: &MigrationOptions) -> Result<MigrationOutcome, ApiError> {
+        let begun = Instant::now();
+        let Checked { report, record, storage, shim, departure } =
+            preflight::check(self.node, self.job, &self.target, options).await?;
+        if !report.obstacles.iter().all(preflight::is_momentary) {
+            return Ok(MigrationOutcome::refused(report.obstacles));
         }
-    }
-    let link = match &to {
-        Destination::Node(target) | Destination::WithFiles { target, .. } => {
-            let line_to = home::line_to(node, &record, sockets).await?;
-            match offer(node, &job.file.spec, target, record, line_to).await? {
-                Ok(link) => link,
-                Err(reasons) => return Ok(MoveOutcome::Refused { reasons }),
+        attach::record(self.node, self.job, &storage).await?;
+        if !report.notes.is_empty() {
+            let (phase, notes) = ("check".to_owned(), report.notes);
+            self.report(MigrationEvent::Progress { phase, round: None, bytes: 0, total_bytes: None, notes });
+        }
+        let line_to = home::line_to(self.node, &record, options.sockets).await?;
+        let offer =
+            MoveOffer { spec: self.job.file.spec.clone(), record, source: self.node.address(), line_to, storage };
+        let Some(mut departure) = departure else {
+            return self.hand_over(offer, options.sockets, shim, preflight::covering(&self.job.storage())).await;
+        };
+        departure.register(self.job.id());
+        // After an error the job may run at the target, which then finds out itself whether to keep its copies.
+        let mut outcome = self.with_files(&departure, offer, options.sockets, shim, report.disk_bytes).await?;
+        match &mut outcome {
+            MigrationOutcome::Moved(summary) => {
+                let sent = departure.with(|planner| planner.file_plan().copied.first().map(|_| planner.sent)).await;
+                add_files(summary, begun.elapsed(), sent.ok().flatten());
+                departure.commit().await;
             }
+            _ => departure.abort().await,
         }
-        Destination::File { at, ticket } => match file_link::obstacle(job, &record) {
-            Some(reason) => return Ok(MoveOutcome::Refused { reasons: vec![reason] }),
-            None => file_link::connect(node, at, *ticket).await?,
-        },
-    };
-    let lost = |what: &str| {
-        ApiError::new(ErrorKind::Unavailable, format!("the shim of job {} {what} during the move", job.label()))
-            .hint("`migd ps` shows where the job runs")
-    };
-    let request = match &shipment {
-        Some(shipment) => ShimRequest::MoveOutWithFiles { target, epoch, files: shipment.paths() },
-        None => ShimRequest::MoveOut { target, epoch, sockets },
-    };
-    let shim = handover::request(&job.paths.socket(), request, vec![link], node.peers.trust.expelled()).await;
-    let mut shim = shim.map_err(|error| lost(&format!("did not answer ({error})")))?;
-    loop {
-        match shim.receive::<MoveEvent>().await {
-            Ok(Some(MoveEvent::Done(outcome))) => {
-                if let (Some(shipment), MoveOutcome::Moved(_)) = (shipment, &outcome) {
-                    shipment.leave().await;
-                }
+        Ok(outcome)
+    }
+
+    /// Copies the files, and has the shims migrate the job. A pause that meets a half-read directory is aborted and tried again.
+    async fn with_files(
+        &self,
+        departure: &Departure,
+        offer: MoveOffer,
+        sockets: SocketPlace,
+        shim: Shim,
+        total_bytes: u64,
+    ) -> Result<MigrationOutcome, ApiError> {
+        let (begun, events) = (Instant::now(), self.events.clone());
+        // The client may have disconnected.
+        let progress = move |round, bytes| {
+            drop(events.send(MigrationEvent::progress("files", Some(round), bytes, Some(total_bytes.max(bytes)))))
+        };
+        let mut obstacles = departure.with(Planner::lock).await?;
+        if obstacles.is_empty() {
+            obstacles = departure.with(|planner| planner.copy(progress)).await?;
+        }
+        let deadline = Instant::now() + preflight::HALF_READ_TIMEOUT;
+        let mut is_outdated = begun.elapsed() > LONG_COPY;
+        loop {
+            if obstacles.is_empty() && is_outdated {
+                obstacles = preflight::look_again(self.job, departure, &offer.storage, &self.target.name).await?;
+            }
+            if obstacles.is_empty() {
+                obstacles = departure.with(Planner::copy_added).await?;
+            }
+            if !obstacles.is_empty() {
+                return Ok(MigrationOutcome::refused(obstacles));
+            }
+            let (storage, plan) = departure.with(|planner| (planner.storage.clone(), planner.file_plan())).await?;
+            let outcome = self.hand_over(MoveOffer { storage, ..offer.clone() }, sockets, shim, plan).await?;
+            if !preflight::is_half_read(outcome.obstacles()) || Instant::now() > deadline {
                 return Ok(outcome);
             }
-            Ok(Some(MoveEvent::Failed(error))) => return Err(error),
-            Ok(Some(progress)) => drop(events.send(progress)),
-            Ok(None) => return Err(lost("closed the connection")),
-            Err(error) => return Err(lost(&format!("closed the connection ({error})"))),
+            self.job.wait(CLEARING, |phase| *phase == Phase::Running).await;
+            is_outdated = true;
         }
     }
+
+    async fn hand_over(
+        &self,
+        offer: MoveOffer,
+        sockets: SocketPlace,
+        shim: Shim,
+        plan: FilePlan,
+    ) -> Result<MigrationOutcome, ApiError> {
+        match self::offer(self.node, &self.target, offer).await? {
+            Ok(link) => self.run_shim(link, sockets, shim, plan).await,
+            Err(obstacles) => Ok(MigrationOutcome::refused(obstacles)),
+        }
+    }
+
+    async fn to_file(&self, at: &NodeAddress, ticket: u64) -> Result<MigrationOutcome, ApiError> {
+        let record = locate::record(self.node, self.job.id()).await?;
+        if let Some(obstacle) = file_link::obstacle(self.job, &record) {
+            return Ok(MigrationOutcome::refused(vec![obstacle]));
+        }
+        let storage = self.job.storage();
+        let mut plan = preflight::covering(&storage);
+        (plan.checker, plan.copied) = (Checker::Restore, plan.covered.clone());
+        *self.job.snapshot() = None;
+        attach::blocking(self.node, move |node| snapshot::sync(&node.storage, &storage)).await?;
+        let status = self.job.ask::<api::ShimStatus>(&ShimRequest::Status).await;
+        let shim =
+            if status.is_ok_and(|status| preflight::is_current(&status)) { Shim::Current } else { Shim::Earlier };
+        let plan = if shim == Shim::Current { plan } else { FilePlan::default() };
+        self.run_shim(file_link::connect(self.node, at, ticket).await?, SocketPlace::Along, shim, plan).await
+    }
+
+    /// Has the job's shim migrate it over `link`, and passes its progress on.
+    async fn run_shim(
+        &self,
+        link: Link,
+        sockets: SocketPlace,
+        shim: Shim,
+        plan: FilePlan,
+    ) -> Result<MigrationOutcome, ApiError> {
+        let lost = |what: &str| {
+            ApiError::new(
+                ErrorKind::Unavailable,
+                format!("the shim of job {} {what} during the move", self.job.label()),
+            )
+            .hint("`migd ps` shows where the job runs")
+        };
+        let (target, epoch, socket) = (self.target.clone(), self.epoch, self.job.paths.socket());
+        let connection = match shim {
+            Shim::Current => {
+                handover::depart(&socket, link, |link| DepartureRequest::Depart { target, epoch, sockets, plan, link })
+                    .await
+            }
+            Shim::Earlier => {
+                let request = match plan.has_last_round && sockets == SocketPlace::Along {
+                    true => {
+                        let settled =
+                            plan.settled.iter().filter(|file| file.usage != Usage::Library).map(|file| &file.path);
+                        let files =
+                            plan.copied.iter().chain(settled).map(|path| path.to_string_lossy().into_owned()).collect();
+                        ShimRequest::MoveOutWithFiles { target, epoch, files }
+                    }
+                    false if plan.copied.is_empty() => ShimRequest::MoveOut { target, epoch, sockets },
+                    false => {
+                        let obstacle = Obstacle::new(
+                            "old_shim",
+                            "the job's shim is of an earlier release, which copies files only with the sockets",
+                        );
+                        return Ok(MigrationOutcome::refused(vec![
+                            obstacle.remedy("leave out --sockets home".to_owned()),
+                        ]));
+                    }
+                };
+                handover::request(&socket, request, vec![link], self.node.peers.trust.expelled()).await
+            }
+        };
+        let mut connection = connection.map_err(|error| lost(&format!("did not answer ({error})")))?;
+        loop {
+            match connection.receive::<MigrationEvent>().await {
+                Ok(Some(MigrationEvent::Done(mut outcome))) => {
+                    earlier_obstacles::complete(&mut outcome, &self.target.name);
+                    return Ok(outcome);
+                }
+                Ok(Some(MigrationEvent::Failed(error))) => return Err(error),
+                Ok(Some(progress)) => self.report(progress),
+                Ok(None) => return Err(lost("closed the connection")),
+                Err(error) => return Err(lost(&format!("closed the connection ({error})"))),
+            }
+        }
+    }
+
+    fn report(&self, event: MigrationEvent) {
+        // The client may have disconnected.
+        let _ = self.events.send(event);
+    }
+}
+
+/// Adds to a shim's summary what the daemon has done: the whole migration took `total`, and `sent` bytes of files before and in the pause.
+fn add_files(summary: &mut MoveSummary, total: Duration, sent: Option<[u64; 2]>) {
+    let total_us = u64::try_from(total.as_micros()).unwrap_or(u64::MAX).max(summary.total_us);
+    let (name, [before, paused]) = sent.map_or(("check", [0; 2]), |sent| ("copy files", sent));
+    summary
+        .phases
+        .insert(0, MovePhase { name: name.to_owned(), duration_us: total_us - summary.total_us, bytes: before });
+    if let Some(phase) = summary.phases.iter_mut().find(|phase| phase.name == "files") {
+        phase.bytes += paused;
+    }
+    summary.total_us = total_us;
+    summary.precopy_bytes += before;
+    summary.freeze_bytes += paused;
 }
 
 /// Offers a job to a node. Returns the connection to the shim that waits there, or why that node doesn't take the job.
@@ -246,18 +345,11 @@ async fn carry_out(
 /// When the node doesn't answer.
 pub async fn offer(
     node: &Arc<Node>,
-    spec: &JobSpec,
     target: &NodeAddress,
-    record: JobRecord,
-    line_to: Option<NodeAddress>,
-) -> Result<Result<Link, Vec<String>>, ApiError> {
-    let label = format!("{} ({})", record.name, record.id.short());
+    offer: MoveOffer,
+) -> Result<Result<Link, Vec<Obstacle>>, ApiError> {
+    let label = format!("{} ({})", offer.record.name, offer.record.id.short());
     let mut connection = connect(node, &label, &target.name, target.peer).await?;
-    if spec.isolation.limits != Limits::default() && connection.welcome.revision < ISOLATION {
-        let error = launch::too_old(&target.name, "can't limit jobs");
-        return Ok(Err(vec![error.in_full()]));
-    }
-    let offer = MoveOffer { spec: spec.clone(), record, source: node.address(), line_to };
     let offer = PeerRequest::MoveOffer(Box::new(offer));
     let answer = connection.exchange_with_patience::<Reply<MoveAnswer>>(&offer);
     let silent = |reason: String| {
@@ -268,8 +360,10 @@ pub async fn offer(
         Ok(Err(error)) => return Err(silent(error.to_string())),
         Err(_) => return Err(silent(format!("no answer within {} s", OFFER_TIMEOUT.as_secs()))),
     };
-    if let MoveAnswer::Refused { reasons } = answer {
-        return Ok(Err(reasons));
+    if let MoveAnswer::Refused { reasons, obstacles } = answer {
+        let mut refusal = MigrationOutcome::Refused { reasons, obstacles };
+        earlier_obstacles::complete(&mut refusal, &target.name);
+        return Ok(Err(refusal.obstacles().to_vec()));
     }
     // The shim owns the connection now. If it stayed open here, the target could not see the shim's end.
     Link::of(&connection.stream).map(Ok).map_err(ApiError::internal)
@@ -291,9 +385,20 @@ pub async fn relay(
     node: &Arc<Node>,
     job: &Located,
     to: &str,
-    sockets: SocketPlace,
-) -> Result<mpsc::UnboundedReceiver<MoveEvent>, ApiError> {
-    relay_request(node, job, &PeerRequest::Move { id: job.id.clone(), node: to.to_owned(), sockets }).await
+    options: &MigrationOptions,
+) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
+    let (id, to) = (job.id.clone(), to.to_owned());
+    if options.are_basic() {
+        return relay_request(node, job, &PeerRequest::Move { id, node: to, sockets: options.sockets }).await;
+    }
+    let request = match node.peers.revision(node.find_node(&job.node).await?.peer).await? {
+        STORAGE.. => PeerRequest::Migrate { id, node: to, options: options.clone() },
+        protocol::CHECKPOINT.. if options.close_sockets.is_empty() => {
+            PeerRequest::MoveWithFiles { id, node: to, volumes: options.volumes.clone() }
+        }
+        _ => return Err(launch::too_old(&job.node, "lacks these options")),
+    };
+    relay_request(node, job, &request).await
 }
 
 /// Sends the job's own node a request that it answers with the progress of a move.
@@ -304,7 +409,7 @@ pub async fn relay_request(
     node: &Arc<Node>,
     job: &Located,
     request: &PeerRequest,
-) -> Result<mpsc::UnboundedReceiver<MoveEvent>, ApiError> {
+) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
     let owner = node.find_node(&job.node).await?;
     let mut connection = connect(node, &job.label(), &owner.name, owner.peer).await?;
     let broken = |error: std::io::Error| {
@@ -316,9 +421,9 @@ pub async fn relay_request(
     tasks::spawn(async move {
         let mut stream = connection.stream;
         loop {
-            let event = match protocol::read::<MoveEvent>(&mut stream).await {
+            let event = match protocol::read::<MigrationEvent>(&mut stream).await {
                 Ok(Some(event)) => event,
-                _ => MoveEvent::Failed(
+                _ => MigrationEvent::Failed(
                     ApiError::new(
                         ErrorKind::Unavailable,
                         format!("the connection to node {name} broke during the move"),
@@ -326,7 +431,7 @@ pub async fn relay_request(
                     .hint("the move continues without this connection; `migd ps` shows where the job runs"),
                 ),
             };
-            let last = !matches!(event, MoveEvent::Progress { .. });
+            let last = !matches!(event, MigrationEvent::Progress { .. });
             if events.send(event).is_err() || last {
                 return;
             }
@@ -335,155 +440,10 @@ pub async fn relay_request(
     Ok(receiver)
 }
 
-/// The target's side: starts a shim, accepts the offer, and hands the connection to the shim.
-///
-/// # Errors
-/// When the stream or the shim fails; the source then sees the end of the stream.
-pub async fn take(node: &Arc<Node>, mut stream: PeerStream, offer: MoveOffer) -> std::io::Result<()> {
-    let _arrival = node.note_arrival();
-    let epoch = offer.record.owner.epoch;
-    let line = home::connect(node, offer.line_to.as_ref(), &offer.spec.id, epoch).await;
-    let prepared = match line {
-        Ok(line) => prepare(node, &offer).await.map(|job| (job, line)),
-        Err(error) => Err(error.to_string()),
-    };
-    let (job, line) = match prepared {
-        Ok(prepared) => prepared,
-        Err(reason) => {
-            tracing::warn!(job = offer.spec.id, source = offer.source.name, reason, "refused to receive a job");
-            let answer = MoveAnswer::Refused { reasons: vec![reason] };
-            return protocol::write(&mut stream, &Reply::Ok(answer)).await;
-        }
-    };
-    tracing::info!(job = job.label(), source = offer.source.name, "receiving a job");
-    protocol::write(&mut stream, &Reply::Ok(MoveAnswer::Accepted)).await?;
-    let links = std::iter::once(Link::of(&stream)?).chain(line).collect();
-    drop(stream);
-    let request = ShimRequest::Receive { source: offer.source };
-    let mut shim = handover::request(&job.paths.socket(), request, links, node.peers.trust.expelled()).await?;
-    match shim.receive::<Reply<()>>().await? {
-        Some(Reply::Ok(())) => Ok(()),
-        Some(Reply::Error(error)) => Err(std::io::Error::other(error)),
-        None => Err(std::io::ErrorKind::UnexpectedEof.into()),
-    }
-}
-
-async fn prepare(node: &Arc<Node>, offer: &MoveOffer) -> Result<Arc<LocalJob>, String> {
-    if !ids::is_job(&offer.spec.id) || offer.record.id.as_str() != offer.spec.id {
-        return Err(format!("{:?} is not the id of a job", offer.spec.id));
-    }
-    let deadline = tokio::time::Instant::now() + CLEARING;
-    while let Some(former) = node.jobs.get(&offer.spec.id) {
-        if offer.record.is_in_file() && supervise::forget_ended(node, &former) {
-            continue;
-        }
-        match leftover(&former.standing(), &offer.record, &node.name) {
-            Leftover::Home => return Ok(former),
-            Leftover::Over if tokio::time::Instant::now() < deadline => tokio::time::sleep(CLEARING_STEP).await,
-            Leftover::Over | Leftover::Present => {
-                return Err(format!(
-                    "node {} still has processes or files of job {}; see `migd ps`",
-                    node.name,
-                    former.label()
-                ));
-            }
-        }
-    }
-    // A process that comes back to its sockets was let in above: the job is on this node anyway.
-    node.refuse_if_drained().await.map_err(|error| error.in_full())?;
-    let faulty = |error: ApiError| format!("node {}: {}", node.name, error.in_full());
-    node.refuse_if_faulty(Prevented::Run).map_err(faulty)?;
-    node.machine.refuse_limits(&offer.spec.isolation.limits).map_err(faulty)?;
-    // The source has looked at the tunnel between the two.
-    if let Some(exit) = &node.ways().exit
-        && let Some(finding) = way_finder::obstacle(node, &exit.name)
-    {
-        return Err(faulty(crate::doctor::refusal(&finding)));
-    }
-    if offer.line_to.is_none() && node.machine.respects_firewall() {
-        let machine = Arc::clone(&node.machine);
-        let addresses: Vec<_> = offer.record.addresses().collect();
-        let obstacles = move || addresses.into_iter().flat_map(|job| machine.obstacles(job)).collect::<Vec<_>>();
-        let obstacles = tasks::spawn_blocking(obstacles).await.unwrap_or_default();
-        if let Some(obstacle) = obstacles.iter().find(|obstacle| obstacle.breaks_connections) {
-            return Err(faulty(crate::doctor::refusal(&obstacle.finding)));
-        }
-    }
-    launch::start(node, offer.spec.clone(), &offer.record, true).map_err(|error| error.to_string())
-}
-
-/// What this node still has of a job that is offered to it.
-#[derive(Debug, PartialEq, Eq)]
-enum Leftover {
-    /// The job's sockets; the shim that has them takes the process back.
-    Home,
-    /// Remains of an earlier move, which a shim is still cleaning up.
-    Over,
-    /// The job itself, as far as is known here.
-    Present,
-}
-
-/// Only the job's owner offers it, in one move at a time. So what the record doesn't mention is left from an earlier
-/// move.
-fn leftover(standing: &Standing, record: &JobRecord, node: &str) -> Leftover {
-    match standing.phase {
-        Phase::Home { .. } if record.home.as_deref() == Some(node) => Leftover::Home,
-        Phase::Home { .. }
-        | Phase::Starting
-        | Phase::Receiving
-        | Phase::MovedAway { .. }
-        | Phase::Failed(_)
-        | Phase::Unstarted
-        | Phase::Unclear => Leftover::Over,
-        // The shim may not have reported yet that another node has won the job.
-        _ if record.owner.epoch > standing.epoch => Leftover::Over,
-        _ => Leftover::Present,
-    }
-}
-
 /// The id of a job.
 ///
 /// # Errors
 /// [`ErrorKind::Invalid`].
 pub fn parse(id: &str) -> Result<JobId, ApiError> {
     id.parse().map_err(|error: String| ApiError::new(ErrorKind::Invalid, error))
-}
-
-#[cfg(test)]
-mod tests {
-    use std::net::Ipv4Addr;
-
-    use cluster_addr::Owner;
-
-    use super::*;
-
-    #[test]
-    fn the_record_decides_what_the_remains_of_an_offered_job_are() {
-        let found = |phase: Phase, epoch, home: Option<&str>| {
-            let record = JobRecord {
-                id: JobId::from_entropy([7; 12]),
-                name: "web".into(),
-                address: Ipv4Addr::new(10, 77, 0, 1),
-                address6: None,
-                reservation: None,
-                owner: Owner { node: "B".into(), epoch: 5 },
-                home: home.map(Into::into),
-                command: Vec::new(),
-                started_ms: 0,
-            };
-            leftover(&Standing { phase, epoch }, &record, "A")
-        };
-        let home = || Phase::Home { to: "B".into() };
-        assert_eq!(found(home(), 5, Some("A")), Leftover::Home);
-        // The sockets have left, and their shim is about to end.
-        assert_eq!(found(home(), 5, None), Leftover::Over);
-        assert_eq!(found(home(), 4, Some("C")), Leftover::Over);
-        // The job didn't arrive, and is offered again.
-        assert_eq!(found(Phase::Receiving, 5, None), Leftover::Over);
-        assert_eq!(found(Phase::Starting, 5, None), Leftover::Over);
-        // The job left, which its shim has reported, or not yet.
-        assert_eq!(found(Phase::MovedAway { to: "B".into() }, 5, None), Leftover::Over);
-        assert_eq!(found(Phase::Running, 4, None), Leftover::Over);
-        assert_eq!(found(Phase::Running, 5, None), Leftover::Present);
-    }
 }

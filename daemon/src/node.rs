@@ -18,7 +18,7 @@ use super::machine::Machine;
 use super::notify;
 use super::peer::{Peers, Trust};
 use super::restoration;
-use super::shipments::Shipments;
+use super::storage::transfers::Transfers;
 use super::waiting_clients::WaitingClients;
 use super::ways::{NodeLinks, Reach, Ways};
 use crate::doctor;
@@ -66,8 +66,10 @@ pub struct Node {
     arrivals: AtomicUsize,
     /// Clients that wait for a job, to put it into a file.
     pub files: WaitingClients,
-    /// The files of jobs that are about to move.
-    pub shipments: Shipments,
+    /// The node's files and its copies of volumes.
+    pub storage: Arc<volumes::Storage>,
+    /// Transfers of files from this node.
+    pub transfers: Transfers,
 }
 
 /// An offer of a job that is being answered; see [`Node::note_arrival`].
@@ -129,6 +131,7 @@ impl Node {
     ) -> Self {
         let peers = Arc::new(Peers::new(&name, trust));
         let etcd_member = Arc::new(EtcdMember::new(&name, peer, paths.replica(), Arc::clone(&peers)));
+        let storage = volumes::Storage::new(&name, std::path::Path::new("/"), &paths.volumes());
         Self {
             name,
             peer,
@@ -149,7 +152,8 @@ impl Node {
             view: Mutex::default(),
             arrivals: AtomicUsize::new(0),
             files: WaitingClients::default(),
-            shipments: Shipments::default(),
+            storage,
+            transfers: Transfers::default(),
         }
     }
 

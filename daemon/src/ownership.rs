@@ -92,7 +92,10 @@ impl Change<'_> {
 
     async fn swap(&self, from: &Owner) -> Result<Transfer, ClusterError> {
         let known = self.node.known_job(self.id.as_str()).filter(|_| *from == self.from);
-        self.cluster.transfer(&self.id, from, self.to, self.home, known.as_ref()).await
+        // A job that goes into a file leaves its volumes where they are.
+        let local = self.node.jobs.get(self.id.as_str()).filter(|_| self.to == self.node.name);
+        let volumes: Vec<_> = local.map(|job| job.storage().volumes().cloned().collect()).unwrap_or_default();
+        self.cluster.transfer_with_volumes(&self.id, from, self.to, self.home, known.as_ref(), &volumes).await
     }
 
     async fn claim(&self) -> TransferReply {

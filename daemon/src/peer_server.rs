@@ -21,13 +21,18 @@ use super::peer::protocol::{self, HELLO_MAX, Hello, MAGIC, PROTOCOL, PeerRequest
 use super::peer::protocol::{DirectoryRequest, Door};
 use super::peer::{Acceptance, PeerStream};
 use super::replicas;
+use super::storage::attach::{fetch, for_restore};
+use super::storage::{arrival, commands};
 use super::tasks;
+use super::{arrivals, checkpoints, preflight};
 use super::{
-    attach, capture, certificates, directory, examine, file_link, files, foreign_jobs, given_up, home, launch, locate,
+    attach, capture, certificates, directory, examine, file_link, foreign_jobs, given_up, home, launch, locate,
     members, membership, migrate_directory, moves, newcomers, questions, renewed_shim, resolve, signals, supervise,
     unstarted,
 };
-use api::{ApiError, ErrorKind, MoveEvent, NodeAddress, Reply, ShimRequest, SocketPlace};
+use api::{
+    ApiError, ErrorKind, MigrationEvent, MigrationOptions, NodeAddress, Reply, RunRequest, ShimRequest, StorageRequest,
+};
 
 /// How long the other side may take to say who it is.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -211,21 +216,23 @@ async fn serve_requests(node: &Arc<Node>, mut stream: PeerStream, hello: &Hello)
                 let request = capture::Request { id, number, snap_length };
                 return serve_capture(node, stream, request).await;
             }
-            PeerRequest::Move { id, node: to, sockets } => return serve_move(node, stream, &id, &to, sockets).await,
+            PeerRequest::Move { id, node: to, sockets } => {
+                return serve_move(node, stream, &id, &to, &MigrationOptions::with_sockets(sockets)).await;
+            }
+            PeerRequest::Migrate { id, node: to, options } => {
+                return serve_move(node, stream, &id, &to, &options).await;
+            }
             PeerRequest::Line { id, from, epoch } => return home::serve_line(node, stream, &id, from, epoch).await,
             PeerRequest::Checkpoint { id, to, ticket } => {
                 return serve_checkpoint(node, stream, &id, to, ticket).await;
             }
             PeerRequest::MoveWithFiles { id, node: to, volumes } => {
-                let begun = match locate::here(node, &id) {
-                    Ok(job) => moves::begin_with_files(node, &locate::Located::of_local(&job), &to, volumes).await,
-                    Err(error) => Err(error),
-                };
-                return serve_progress(stream, begun).await;
+                return serve_move(node, stream, &id, &to, &MigrationOptions::shipping(volumes)).await;
             }
-            PeerRequest::Files => return files::take(stream).await,
+            PeerRequest::Files => return arrival::take_from_earlier_release(stream).await,
+            PeerRequest::Storage(arriving) => return arrival::take(node, stream, arriving).await,
             PeerRequest::File { ticket } => return file_link::take(node, stream, ticket).await,
-            PeerRequest::MoveOffer(offer) => return moves::take(node, stream, *offer).await,
+            PeerRequest::MoveOffer(offer) => return arrivals::take(node, stream, *offer).await,
             other => answer(node, &mut stream, other).await?,
         }
     }
@@ -240,6 +247,7 @@ fn refuse_impostor(certified: &str, request: &PeerRequest) -> Result<(), ApiErro
         PeerRequest::MoveOffer(offer) if offer.source.name == certified => &offer.record.owner.node,
         PeerRequest::MoveOffer(offer) => &offer.source.name,
         PeerRequest::Line { from, .. }
+        | PeerRequest::SendVolume { to: from, .. }
         | PeerRequest::Compare { from, .. }
         | PeerRequest::Checkpoint { to: from, .. } => &from.name,
         _ => return Ok(()),
@@ -310,7 +318,25 @@ async fn answer(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
         PeerRequest::Run(mut request) => {
             // Another node has chosen this one.
             request.node = None;
-            reply(stream, launch::run(node, request).await).await
+            reply(stream, launch::run(node, request, StorageRequest::default()).await).await
+        }
+        PeerRequest::RunWithStorage(request, storage) => {
+            reply(stream, launch::run(node, RunRequest { node: None, ..*request }, storage).await).await
+        }
+        PeerRequest::CheckMigration { id, node: to, options } => {
+            let checked = async {
+                preflight::dry_run(node, &locate::Located::of_local(&*locate::here(node, &id)?), &to, &options).await
+            };
+            reply(stream, checked.await).await
+        }
+        PeerRequest::Admit(offer, needs) => reply(stream, arrivals::admit(node, &offer, needs.into_vec()).await).await,
+        PeerRequest::SendVolume { id, to } => reply(stream, fetch::send(node, &id, &to).await).await,
+        PeerRequest::Copies { volumes, deletion } => {
+            reply(stream, commands::answer_here(node, volumes, deletion).await).await
+        }
+        PeerRequest::CheckpointStorage { id } => reply(stream, checkpoints::snapshot_here(node, &id)).await,
+        PeerRequest::PrepareRestore { id, snapshot, allow_stale_ms } => {
+            reply(stream, for_restore(node, &id, snapshot, allow_stale_ms).await).await
         }
         PeerRequest::LocalJobs => reply(stream, Ok(locate::local_views(node).await)).await,
         PeerRequest::Inspect { id } => reply(stream, questions::inspect_here(node, &id).await).await,
@@ -356,6 +382,8 @@ async fn answer(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
         | PeerRequest::Checkpoint { .. }
         | PeerRequest::MoveWithFiles { .. }
         | PeerRequest::Files
+        | PeerRequest::Migrate { .. }
+        | PeerRequest::Storage(_)
         | PeerRequest::File { .. }
         | PeerRequest::MoveOffer(_) => unreachable!("these end the connection and are dispatched before"),
     }
@@ -430,11 +458,17 @@ async fn serve_capture(node: &Arc<Node>, mut stream: PeerStream, request: captur
     Ok(())
 }
 
-async fn serve_move(node: &Arc<Node>, stream: PeerStream, id: &str, to: &str, sockets: SocketPlace) -> io::Result<()> {
+async fn serve_move(
+    node: &Arc<Node>,
+    stream: PeerStream,
+    id: &str,
+    to: &str,
+    options: &MigrationOptions,
+) -> io::Result<()> {
     let begin = async {
         let job = locate::here(node, id)?;
         let found = locate::Located::of_local(&job);
-        renewed_shim::begin(node, &found, to, sockets).await
+        renewed_shim::begin(node, &found, to, options).await
     };
     serve_progress(stream, begin.await).await
 }
@@ -447,7 +481,7 @@ async fn serve_checkpoint(
     ticket: u64,
 ) -> io::Result<()> {
     let begun = match locate::here(node, id) {
-        Ok(job) => moves::depart(node, &job, Destination::File { at: to, ticket }, SocketPlace::Along).await,
+        Ok(job) => moves::depart(node, &job, Destination::File { at: to, ticket }).await,
         Err(error) => Err(error),
     };
     serve_progress(stream, begun).await
@@ -456,7 +490,7 @@ async fn serve_checkpoint(
 /// Answers whether a move has begun, and then with its progress.
 async fn serve_progress(
     mut stream: PeerStream,
-    begun: Result<UnboundedReceiver<MoveEvent>, ApiError>,
+    begun: Result<UnboundedReceiver<MigrationEvent>, ApiError>,
 ) -> io::Result<()> {
     match begun {
         Ok(mut events) => {

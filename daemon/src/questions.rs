@@ -5,13 +5,14 @@
 
 use std::sync::Arc;
 
-use api::{ApiError, ErrorKind, JobAnswer, JobInspection, Prevented, ShimRequest};
+use api::{ApiError, ErrorKind, JobAnswer, JobInspection, JobStorage, MigrationOptions, Prevented, ShimRequest};
 use serde_json::Value;
 
 use super::jobs::Phase;
-use super::locate::{self, here};
+use super::locate::{self, Located, here};
 use super::node::Node;
 use super::peer::protocol::{ASK, PeerRequest};
+use super::{members, obstacles, preflight};
 
 /// Forwards a question to the job that a user means.
 ///
@@ -38,17 +39,39 @@ pub async fn ask(node: &Arc<Node>, selector: &str, question: Value) -> Result<Jo
     Ok(JobAnswer { job: found.label(), node: found.node, answer })
 }
 
-/// A job's details, from its daemon as well as from its shim.
+/// A job's details, from its daemon and its shim, with the node that `migd drain` would choose or why none takes the job.
 ///
 /// # Errors
 /// As [`ask`].
 pub async fn inspect(node: &Arc<Node>, selector: &str) -> Result<JobInspection, ApiError> {
     let found = locate::find(node, selector).await?;
-    if found.node == node.name {
-        return inspect_here(node, &found.id).await;
+    let mut inspection = inspect_located(node, &found).await?;
+    let mut others = members::candidates(node).await;
+    others.retain(|other| other.name != found.node);
+    let is_free =
+        |detail: &&mut Value| detail["stay_reasons"].as_array().is_some_and(Vec::is_empty) && !others.is_empty();
+    if let Some(detail) = inspection.detail.as_mut().filter(is_free) {
+        match preflight::best_target(node, &found, others, 0, &MigrationOptions::default()).await {
+            Ok(target) => detail["can_move_to"] = target.into(),
+            Err(obstacles) => {
+                detail["stay_reasons"] = obstacles.iter().map(ToString::to_string).collect();
+                detail["obstacles"] = serde_json::to_value(obstacles).map_err(ApiError::internal)?;
+            }
+        }
     }
-    let owner = node.find_node(&found.node).await?;
-    Ok(node.peers.ask(owner.peer, &PeerRequest::Inspect { id: found.id }).await?)
+    Ok(inspection)
+}
+
+/// A job's details, without asking other nodes whether they would take it.
+///
+/// # Errors
+/// As [`ask`].
+pub async fn inspect_located(node: &Arc<Node>, job: &Located) -> Result<JobInspection, ApiError> {
+    if job.node == node.name {
+        return inspect_here(node, &job.id).await;
+    }
+    let owner = node.find_node(&job.node).await?;
+    Ok(node.peers.ask(owner.peer, &PeerRequest::Inspect { id: job.id.clone() }).await?)
 }
 
 /// [`inspect`] for a job of this node.
@@ -68,10 +91,19 @@ pub async fn inspect_here(node: &Arc<Node>, id: &str) -> Result<JobInspection, A
     };
     let detail = detail.map(|mut detail| {
         // What keeps all jobs of this node is no matter of the job's shim.
-        if let (Err(fault), Some(reasons)) =
-            (node.refuse_if_faulty(Prevented::Move), detail.get_mut("stay_reasons").and_then(Value::as_array_mut))
-        {
-            reasons.push(Value::String(fault.in_full()));
+        if let Err(fault) = node.refuse_if_faulty(Prevented::Move) {
+            let obstacle = obstacles::of_error(&fault);
+            for (key, value) in
+                [("stay_reasons", obstacle.to_string().into()), ("obstacles", serde_json::json!(obstacle))]
+            {
+                if let Some(list) = detail.get_mut(key).and_then(Value::as_array_mut) {
+                    list.push(value);
+                }
+            }
+        }
+        let storage = job.storage();
+        if let Some(detail) = detail.as_object_mut().filter(|_| storage != JobStorage::default()) {
+            detail.insert("storage".to_owned(), serde_json::json!(storage));
         }
         detail
     });

@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 use super::locate::{self, Located};
 use super::node::Node;
 use super::{members, moves, placement, tasks};
-use api::{ApiError, ErrorKind, JobView, MoveEvent, MoveOutcome, MoveSummary, SocketPlace};
+use api::{ApiError, ErrorKind, JobView, MigrationEvent, MigrationOptions, MigrationOutcome, MoveSummary};
 
 /// Begins to move a job, as [`moves::begin`] does. One that is there already gets a new shim, if it has an old one.
 ///
@@ -17,14 +17,14 @@ pub async fn begin(
     node: &Arc<Node>,
     job: &Located,
     to: &str,
-    sockets: SocketPlace,
-) -> Result<mpsc::UnboundedReceiver<MoveEvent>, ApiError> {
+    options: &MigrationOptions,
+) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
     if job.ended || job.node != to {
-        moves::begin(node, job, to, sockets).await
+        moves::begin(node, job, to, options).await
     } else if job.node != node.name {
-        moves::relay(node, job, to, sockets).await
+        moves::relay(node, job, to, options).await
     } else {
-        renew(node, job, sockets).await
+        renew(node, job, options).await
     }
 }
 
@@ -32,8 +32,8 @@ pub async fn begin(
 async fn renew(
     node: &Arc<Node>,
     job: &Located,
-    sockets: SocketPlace,
-) -> Result<mpsc::UnboundedReceiver<MoveEvent>, ApiError> {
+    options: &MigrationOptions,
+) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
     let view = locate::here(node, &job.id)?.view().await;
     let Some(JobView { shim_release: Some(release), .. }) = view else {
         return Err(ApiError::new(ErrorKind::Invalid, format!("job {} is on node {} already", job.label(), node.name)));
@@ -46,35 +46,40 @@ async fn renew(
         return Err(ApiError::new(ErrorKind::Conflict, message)
             .hint("no other node takes jobs now; its clients notice nothing of the old shim"));
     };
-    let mut there = moves::begin(node, job, &other, sockets).await?;
+    let mut there = moves::begin(node, job, &other, options).await?;
     let (events, receiver) = mpsc::unbounded_channel();
-    let (node, job) = (Arc::clone(node), job.clone());
+    let (node, job, options) = (Arc::clone(node), job.clone(), options.clone());
     tasks::spawn(async move {
         let first = match forward(&mut there, &events).await {
-            MoveEvent::Done(MoveOutcome::Moved(first)) => first,
+            MigrationEvent::Done(MigrationOutcome::Moved(first)) => first,
             end => return drop(events.send(end)),
         };
         let away = Located { node: other.clone(), ..job.clone() };
-        let back = match moves::relay(&node, &away, &node.name, sockets).await {
+        let back = match moves::relay(&node, &away, &node.name, &options).await {
             Ok(mut back) => forward(&mut back, &events).await,
-            Err(error) => MoveEvent::Failed(error),
+            Err(error) => MigrationEvent::Failed(error),
         };
         let _ = events.send(match back {
-            MoveEvent::Done(MoveOutcome::Moved(second)) => MoveEvent::Done(MoveOutcome::Moved(sum(first, second))),
-            end => MoveEvent::Failed(stranded(&job, &other, &node.name, &end)),
+            MigrationEvent::Done(MigrationOutcome::Moved(second)) => {
+                MigrationEvent::Done(MigrationOutcome::Moved(sum(first, second)))
+            }
+            end => MigrationEvent::Failed(stranded(&job, &other, &node.name, &end)),
         });
     });
     Ok(receiver)
 }
 
 /// Passes the progress on, and returns the end.
-async fn forward(from: &mut mpsc::UnboundedReceiver<MoveEvent>, to: &mpsc::UnboundedSender<MoveEvent>) -> MoveEvent {
+async fn forward(
+    from: &mut mpsc::UnboundedReceiver<MigrationEvent>,
+    to: &mpsc::UnboundedSender<MigrationEvent>,
+) -> MigrationEvent {
     loop {
         match from.recv().await {
             // The client may have disconnected.
-            Some(progress @ MoveEvent::Progress { .. }) => drop(to.send(progress)),
+            Some(progress @ MigrationEvent::Progress { .. }) => drop(to.send(progress)),
             Some(end) => return end,
-            None => return MoveEvent::Failed(ApiError::internal("the move ended without a word")),
+            None => return MigrationEvent::Failed(ApiError::internal("the move ended without a word")),
         }
     }
 }
@@ -92,12 +97,12 @@ fn sum(first: MoveSummary, second: MoveSummary) -> MoveSummary {
     }
 }
 
-fn stranded(job: &Located, at: &str, home: &str, end: &MoveEvent) -> ApiError {
+fn stranded(job: &Located, at: &str, home: &str, end: &MigrationEvent) -> ApiError {
     let reason = match end {
-        MoveEvent::Done(MoveOutcome::Refused { reasons }) => reasons.join("; "),
-        MoveEvent::Done(MoveOutcome::Aborted { reason, .. }) => reason.clone(),
-        MoveEvent::Failed(error) => error.message.clone(),
-        MoveEvent::Done(MoveOutcome::Moved(_)) | MoveEvent::Progress { .. } => String::new(),
+        MigrationEvent::Done(MigrationOutcome::Refused { reasons, .. }) => reasons.join("; "),
+        MigrationEvent::Done(MigrationOutcome::Aborted { reason, .. }) => reason.clone(),
+        MigrationEvent::Failed(error) => error.message.clone(),
+        _ => String::new(),
     };
     ApiError::new(
         ErrorKind::Conflict,

@@ -13,6 +13,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::node::Node;
+use super::restart_record::Restart;
 use super::{launch, members, placement};
 use api::{RestartedJob, RunRequest, WaitingJob, unix_ms};
 
@@ -106,13 +107,13 @@ async fn find(node: &Node) -> Result<Vec<(LostJob, Vec<u8>)>, ClusterError> {
 
 /// Starts a lost job on one of the nodes that take jobs, and returns that.
 async fn start(node: &Arc<Node>, lost: &LostJob, with: &[u8]) -> Result<String, String> {
-    let request: RunRequest = api::json::from_slice(with).map_err(|error| error.to_string())?;
+    let Restart { request, storage } = Restart::decode(with).map_err(|error| error.to_string())?;
     let mut candidates = members::candidates(node).await;
-    let mut failure = "no node takes jobs".to_owned();
+    let mut failures = Vec::new();
     while let Some(target) = placement::choose(&candidates, 0).map(|target| target.name.clone()) {
         candidates.retain(|candidate| candidate.name != target);
         let (at, of) = (Some(target.clone()), Some(lost.job.id.to_string()));
-        match launch::run(node, RunRequest { node: at, in_place_of: of, ..request.clone() }).await {
+        match launch::run(node, RunRequest { node: at, in_place_of: of, ..request.clone() }, storage.clone()).await {
             Ok(job) => {
                 tracing::warn!(job = job.id, name = job.name, on = target, "a lost job was started anew");
                 if let Ok(cluster) = node.cluster()
@@ -122,8 +123,8 @@ async fn start(node: &Arc<Node>, lost: &LostJob, with: &[u8]) -> Result<String, 
                 }
                 return Ok(target);
             }
-            Err(error) => failure = format!("node {target}: {}", error.in_full()),
+            Err(error) => failures.push(format!("node {target}: {}", error.in_full())),
         }
     }
-    Err(failure)
+    Err(if failures.is_empty() { "no node takes jobs".to_owned() } else { failures.join("; ") })
 }

@@ -16,6 +16,7 @@ use super::jobs::{LocalJob, Phase, lost_now, read_exit, write_json};
 use super::locate;
 use super::machine::ShimEnd;
 use super::node::Node;
+use super::storage::mounts;
 use super::tasks;
 use super::unstarted;
 use api::output;
@@ -41,12 +42,15 @@ pub fn spawn(node: Arc<Node>, job: Arc<LocalJob>, shim: Option<ShimEnd>) {
         if moved {
             // The shim has removed the routes to the job and no longer uses the job's files. The kernel takes a while
             // to end the shim's process; the job may be back before that, with another shim.
+            node.transfers.note_remains(job.id());
             forget(&node, &job);
         }
         if let Some(shim) = shim {
             shim.await;
         }
-        if !moved {
+        if moved {
+            node.transfers.forget_remains(job.id());
+        } else {
             conclude(&node, &job, last, fresh).await;
         }
         node.machine.remove_group(job.id()).await;
@@ -266,6 +270,9 @@ async fn conclude_death(node: &Arc<Node>, job: &Arc<LocalJob>) {
 async fn conclude_ended(node: &Arc<Node>, job: &Arc<LocalJob>, ended: ExitFile) {
     end(node, job, ended);
     release_if_owned(node, job.id()).await;
+    let (files, storage) = (Arc::clone(&node.storage), job.storage());
+    // A panic there is in the log.
+    let _ = tasks::spawn_blocking(move || mounts::delete_scratch(&files, &storage)).await;
     prune(node);
 }
 

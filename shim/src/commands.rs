@@ -8,9 +8,26 @@ use std::sync::mpsc::{Receiver, Sender, channel as queue};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use tokio::sync::{mpsc, oneshot};
 
-use api::{ApiError, MoveEvent, NodeAddress, ShimRequest, SocketPlace};
+use api::{ApiError, FilePlan, MigrationEvent, NodeAddress, ShimRequest, SocketPlace, Survey};
 use identity::LinkEnd;
 use netplane::{NetError, PacketStream, PeerNode};
+
+/// A migration that is to begin.
+#[derive(Debug)]
+pub struct Departure {
+    /// The target.
+    pub target: NodeAddress,
+    /// The job's epoch, as far as the daemon knows.
+    pub epoch: u64,
+    /// Where the job's sockets are to be.
+    pub sockets: SocketPlace,
+    /// What the daemons have arranged for the job's files.
+    pub plan: FilePlan,
+    /// The connection to the target's shim.
+    pub stream: LinkEnd,
+    /// Gets the progress and the outcome.
+    pub progress: mpsc::UnboundedSender<MigrationEvent>,
+}
 
 /// A request for the main thread.
 #[derive(Debug)]
@@ -45,21 +62,15 @@ pub enum Command {
         /// Gets the result.
         reply: oneshot::Sender<checkpoint::Result<()>>,
     },
-    /// Move the job to `target` over this connection.
-    MoveOut {
-        /// The target.
-        target: NodeAddress,
-        /// The job's epoch, as far as the daemon knows.
-        epoch: u64,
-        /// Where the job's sockets are to be.
-        sockets: SocketPlace,
-        /// Files that travel with the job.
-        files: Vec<String>,
-        /// The connection to the target's shim.
-        stream: LinkEnd,
-        /// Gets the progress and the outcome.
-        progress: mpsc::UnboundedSender<MoveEvent>,
+    /// Describe the job for a daemon that plans its migration.
+    Survey {
+        /// What is planned so far.
+        plan: FilePlan,
+        /// Gets the description.
+        reply: oneshot::Sender<Result<Survey, ApiError>>,
     },
+    /// Migrate the job.
+    MoveOut(Box<Departure>),
     /// Receive the job over this connection.
     Receive {
         /// The source.

@@ -11,16 +11,17 @@ use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::commands::{Asker, Command};
+use super::commands::{Asker, Command, Departure};
 use super::moves::silence;
 use super::stdio::{Hold, Stdio};
 use super::{Shared, has_left, is_final};
 use crate::output::Reader;
 use api::{
-    ApiError, AttachEvent, AttachInput, CaptureEvent, Connection, ErrorKind, MoveEvent, Output, Receiver, Reply,
-    Sender, ShimEvent, ShimRequest, ShimState, ShimStatus, SocketPlace,
+    ApiError, AttachEvent, AttachInput, CaptureEvent, Connection, DepartureRequest, ErrorKind, FilePlan,
+    MigrationEvent, NodeAddress, Output, Receiver, Reply, Sender, ShimEvent, ShimRequest, ShimState, ShimStatus,
+    SocketPlace,
 };
-use identity::LinkEnd;
+use identity::{Fingerprint, LinkEnd, LinkKey};
 use netplane::PeerNode;
 
 /// How long clients may take to receive the final event.
@@ -116,22 +117,24 @@ async fn serve(
     Ok(())
 }
 
+/// The first frame on a connection.
+#[derive(serde::Deserialize)]
+#[serde(untagged)]
+enum Request {
+    General(ShimRequest),
+    Departure(DepartureRequest),
+}
+
 impl Server {
     async fn answer(self, mut connection: Connection) -> io::Result<()> {
-        let Some(request) = connection.receive::<ShimRequest>().await? else { return Ok(()) };
-        let (request, keys, nodes) = match request {
-            ShimRequest::Encrypted { keys, nodes, request } => (*request, keys, nodes),
-            request => (request, Vec::new(), Vec::new()),
+        let (request, keys, nodes) = match connection.receive::<Request>().await? {
+            None => return Ok(()),
+            Some(Request::Departure(request)) => return self.answer_departure(connection, request).await,
+            Some(Request::General(ShimRequest::Encrypted { keys, nodes, request })) => (*request, keys, nodes),
+            Some(Request::General(request)) => (request, Vec::new(), Vec::new()),
         };
         let (mut keys, mut nodes) = (keys.into_iter(), nodes.into_iter());
-        let peers = &self.shared.peers;
-        let mut link = || {
-            let socket = connection.take_descriptor()?;
-            if let Some(node) = nodes.next().flatten() {
-                peers.note(node, socket.as_fd());
-            }
-            Some(LinkEnd::new(socket, keys.next().flatten()))
-        };
+        let mut link = || self.link(&mut connection, keys.next().flatten(), nodes.next().flatten());
         match request {
             ShimRequest::Status => connection.send(&Reply::Ok(self.status())).await,
             ShimRequest::File => connection.send(&Reply::Ok(&self.shared.file)).await,
@@ -155,24 +158,16 @@ impl Server {
                 self.attach(connection, from_offset, follow, input).await
             }
             ShimRequest::Watch => self.watch(connection).await,
-            ShimRequest::MoveOut { .. } | ShimRequest::MoveOutWithFiles { .. } => {
-                let (target, epoch, sockets, files) = match request {
-                    ShimRequest::MoveOut { target, epoch, sockets } => (target, epoch, sockets, Vec::new()),
-                    ShimRequest::MoveOutWithFiles { target, epoch, files } => {
-                        (target, epoch, SocketPlace::Along, files)
-                    }
-                    _ => unreachable!("no other request gets here"),
-                };
-                let (progress, events) = mpsc::unbounded_channel();
-                if let Some(stream) = link() {
-                    self.asker.ask(Command::MoveOut { target, epoch, sockets, files, stream, progress });
-                    tokio::spawn(silence::watch(Arc::clone(&self.shared)));
-                } else {
-                    let error = ApiError::new(ErrorKind::Invalid, "the request for a move came without its connection");
-                    // The receiver still exists, so this can't fail.
-                    let _ = progress.send(MoveEvent::Failed(error));
-                }
-                self.forward(events, connection).await
+            ShimRequest::MoveOut { target, epoch, sockets } => {
+                let stream = link();
+                self.move_out(connection, (target, epoch, sockets), FilePlan::default(), stream).await
+            }
+            ShimRequest::MoveOutWithFiles { target, epoch, files } => {
+                let mut plan = FilePlan::default();
+                plan.copied = files.into_iter().map(|path| std::path::PathBuf::from(path).into()).collect();
+                plan.has_last_round = true;
+                let stream = link();
+                self.move_out(connection, (target, epoch, SocketPlace::Along), plan, stream).await
             }
             ShimRequest::Line { from, epoch } => {
                 let answer = self.line(PeerNode { node: from, epoch }, link()).await;
@@ -205,18 +200,68 @@ impl Server {
         }
     }
 
-    /// Asks the main thread, which can't answer while the job moves.
+    async fn answer_departure(self, mut connection: Connection, request: DepartureRequest) -> io::Result<()> {
+        match request {
+            DepartureRequest::Survey(plan) => {
+                let survey = self.ask_main(|reply| Command::Survey { plan, reply }).await;
+                connection.send(&Reply::from(survey)).await
+            }
+            DepartureRequest::Depart { target, epoch, sockets, plan, link: (key, node) } => {
+                let stream = self.link(&mut connection, key, node);
+                self.move_out(connection, (target, epoch, sockets), plan, stream).await
+            }
+            _ => Err(io::ErrorKind::Unsupported.into()),
+        }
+    }
+
+    /// Takes the next connection that came with a request.
+    fn link(&self, connection: &mut Connection, key: Option<LinkKey>, node: Option<Fingerprint>) -> Option<LinkEnd> {
+        let socket = connection.take_descriptor()?;
+        if let Some(node) = node {
+            self.shared.peers.note(node, socket.as_fd());
+        }
+        Some(LinkEnd::new(socket, key))
+    }
+
+    async fn move_out(
+        &self,
+        connection: Connection,
+        (target, epoch, sockets): (NodeAddress, u64, SocketPlace),
+        plan: FilePlan,
+        stream: Option<LinkEnd>,
+    ) -> io::Result<()> {
+        let (progress, events) = mpsc::unbounded_channel();
+        if let Some(stream) = stream {
+            self.asker.ask(Command::MoveOut(Box::new(Departure { target, epoch, sockets, plan, stream, progress })));
+            tokio::spawn(silence::watch(Arc::clone(&self.shared)));
+        } else {
+            let error = ApiError::new(ErrorKind::Invalid, "the request for a move came without its connection");
+            // The receiver still exists, so this can't fail.
+            let _ = progress.send(MigrationEvent::Failed(error));
+            drop(progress);
+        }
+        self.forward(events, connection).await
+    }
+
     async fn ask(&self, question: ShimRequest) -> Result<serde_json::Value, ApiError> {
+        match (self.shared.status().state, &question) {
+            (ShimState::Moving { to }, ShimRequest::Inspect) => Ok(serde_json::json!({ "moving_to": to })),
+            _ => self.ask_main(|reply| Command::Ask { question, reply }).await,
+        }
+    }
+
+    /// Asks the main thread, which can't answer while the job moves.
+    async fn ask_main<T>(
+        &self,
+        command: impl FnOnce(oneshot::Sender<Result<T, ApiError>>) -> Command,
+    ) -> Result<T, ApiError> {
         let name = &self.shared.file.spec.name;
         if let ShimState::Moving { to } = self.shared.status().state {
-            if question == ShimRequest::Inspect {
-                return Ok(serde_json::json!({ "moving_to": to }));
-            }
             let error = ApiError::new(ErrorKind::Unavailable, format!("job {name} is moving to node {to}"));
             return Err(error.hint("try again after the move"));
         }
         let (reply, answer) = oneshot::channel();
-        self.asker.ask(Command::Ask { question, reply });
+        self.asker.ask(command(reply));
         let gone = |_| ApiError::new(ErrorKind::Unavailable, format!("job {name} does not run on this node"));
         answer.await.map_err(gone)?
     }
@@ -224,7 +269,7 @@ impl Server {
     /// Forwards the progress of a move.
     async fn forward(
         &self,
-        mut events: mpsc::UnboundedReceiver<MoveEvent>,
+        mut events: mpsc::UnboundedReceiver<MigrationEvent>,
         mut connection: Connection,
     ) -> io::Result<()> {
         let mut last = None;
@@ -232,7 +277,7 @@ impl Server {
             connection.send(&event).await?;
             last = Some(event);
         }
-        if matches!(last, Some(MoveEvent::Done(_) | MoveEvent::Failed(_))) {
+        if matches!(last, Some(MigrationEvent::Done(_) | MigrationEvent::Failed(_))) {
             return Ok(());
         }
         // The job was gone before the main thread read the request; the event that says why arrives in a moment.
@@ -244,7 +289,7 @@ impl Server {
             _ => "is lost: its shim ends".to_owned(),
         };
         let message = format!("job {} {became}", self.shared.file.spec.name);
-        connection.send(&MoveEvent::Failed(ApiError::new(ErrorKind::Conflict, message))).await
+        connection.send(&MigrationEvent::Failed(ApiError::new(ErrorKind::Conflict, message))).await
     }
 
     fn receive(

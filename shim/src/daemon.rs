@@ -13,8 +13,6 @@ use api::{DaemonRequest, DaemonStatus, DirectoryHealth, JobOwner, Reply, Transfe
 
 /// How long the daemon may take to answer. It may have to ask a directory on another node that is restarting.
 const ANSWER: Duration = Duration::from_secs(3);
-/// How long the last changes of a job's files may take. The target waits no longer for a job that stands still.
-const LAST_FILES: Duration = Duration::from_secs(9);
 
 /// Sends a request to the daemon that serves `control`.
 ///
@@ -24,12 +22,12 @@ pub fn ask<R: DeserializeOwned>(control: &Path, request: &DaemonRequest) -> io::
     ask_over(UnixStream::connect(control)?, request)
 }
 
-/// Has the daemon bring the files of a job that stands still to the target of its move.
+/// As [`ask`], for work that may take up to `limit`.
 ///
 /// # Errors
-/// When the target has not got them in time.
-pub fn last_files(control: &Path, job: &str) -> io::Result<()> {
-    ask_within(UnixStream::connect(control)?, &DaemonRequest::LastFiles { job: job.to_owned() }, LAST_FILES)
+/// As [`ask`].
+pub fn ask_for<R: DeserializeOwned>(control: &Path, request: &DaemonRequest, limit: Duration) -> io::Result<R> {
+    ask_within(UnixStream::connect(control)?, request, limit)
 }
 
 fn ask_over<R: DeserializeOwned>(stream: UnixStream, request: &DaemonRequest) -> io::Result<R> {

@@ -13,7 +13,7 @@ use super::commands::{Command, Commands};
 use super::job::{Job, LINGER, LINGER_STEP, Remains, wait_for};
 use super::moves::{self, Back};
 use super::{Shared, daemon};
-use api::{ApiError, ErrorKind, MoveEvent, NodeAddress, ShimEvent, ShimRequest, ShimState};
+use api::{ApiError, ErrorKind, MigrationEvent, NodeAddress, ShimEvent, ShimRequest, ShimState};
 use netplane::{Board, HomeState, NetPlane, PeerNode};
 use node_net::links::Links;
 
@@ -137,10 +137,14 @@ impl Home {
                             }
                         }
                     }
-                    Command::MoveOut { progress, .. } => {
+                    // Dropping the reply says that the job doesn't run here.
+                    Command::Survey { .. } => {}
+                    Command::MoveOut(departure) => {
                         let message = format!("job {} runs on node {}", self.shared.file.spec.name, self.process.name);
                         // The client may have disconnected.
-                        let _ = progress.send(MoveEvent::Failed(ApiError::new(ErrorKind::Conflict, message)));
+                        let _ = departure
+                            .progress
+                            .send(MigrationEvent::Failed(ApiError::new(ErrorKind::Conflict, message)));
                     }
                     Command::Shutdown => {
                         tracing::info!("the shim is ended on request, and the job's connections with it");

@@ -15,7 +15,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use super::stdio::{ProgramEnds, Stdio};
 use super::{Shared, daemon};
 use api::cgroups::JobGroup;
-use api::{DaemonRequest, EnvironmentFile, Exit, ExitFile, JobSpec, ShimEvent};
+use api::{DaemonRequest, EnvironmentFile, Exit, ExitFile, JobSpec, NodeSource, ShimEvent, StorageFile};
 use identity::LinkEnd;
 use netplane::{NetConfig, NetPlane, PeerNode, Site, furnish_namespace};
 use node_net::links::Links;
@@ -108,7 +108,8 @@ impl JobEnvironment {
             clock_offsets: clocks,
             filter: Some(netplane::filter()),
         };
-        let mut sandbox = Sandbox::create(spec).context("can't make the job's namespaces")?;
+        let mounts = mounts(&StorageFile::read(&shared.paths).context("can't read the list of the job's volumes")?)?;
+        let mut sandbox = Sandbox::create_with_mounts(spec, &mounts).context("can't make the job's namespaces")?;
         if let Some(group) = shared.group.get() {
             group.admit(sandbox.init_pid()).context("can't move the job into its control group")?;
         }
@@ -133,6 +134,19 @@ impl JobEnvironment {
             site: Site { node: shared.file.node.name.clone(), device: self.links.device().to_string() },
         })
     }
+}
+
+fn mounts(file: &StorageFile) -> anyhow::Result<Vec<checkpoint::Mount>> {
+    let convert = |api::Mount { source, target, read_only, .. }: &api::Mount<NodeSource>| {
+        let mount = match source {
+            NodeSource::Bind(directory) => checkpoint::Mount::bind(directory, target),
+            NodeSource::Ext4(device) => checkpoint::Mount::ext4(device, target),
+            NodeSource::Tmpfs => checkpoint::Mount::tmpfs(target),
+            other => anyhow::bail!("can't mount {other:?} on {target}"),
+        };
+        Ok(if *read_only { mount.read_only() } else { mount })
+    };
+    file.mounts.iter().map(convert).collect()
 }
 
 /// What no job may see: the daemon's files, and the directory of its control socket unless others use that as well.

@@ -25,6 +25,7 @@ mod daemon;
 mod home;
 mod job;
 mod moves;
+mod obstacles;
 mod peers;
 mod questions;
 mod serve;

@@ -2,11 +2,14 @@
 //! here.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 
 use api::sockets::SocketDescription;
-use api::{ApiError, ErrorKind, OpenFile, ShimRequest};
+use api::{ApiError, ErrorKind, OpenFile, ShimRequest, StorageFile};
+use checkpoint::Usage;
 
 use super::job::Job;
+use super::obstacles;
 
 /// The answer, in the form that [`ShimRequest`] names.
 ///
@@ -16,12 +19,13 @@ pub fn answer(job: &Job, question: &ShimRequest) -> Result<serde_json::Value, Ap
     match question {
         ShimRequest::Inspect => Ok(describe(job)),
         ShimRequest::OpenFiles => {
-            let offer = checkpoint::Source::attach(&job.sandbox).and_then(|mut source| source.offer());
-            let offer = offer.map_err(ApiError::internal)?;
-            let read = offer.files.into_iter().filter(|file| !file.can_travel);
-            let read = read.map(|file| OpenFile { path: file.path, is_log: false });
-            let written = offer.written.into_iter().map(|file| OpenFile { path: file.path, is_log: file.is_log });
-            serde_json::to_value(read.chain(written).collect::<BTreeSet<_>>()).map_err(ApiError::internal)
+            let held = checkpoint::Source::attach(&job.sandbox).and_then(|source| source.held_files());
+            let open = held.map_err(ApiError::internal)?.into_iter().filter_map(|file| {
+                let is_log = matches!(file.usage, Usage::Append { .. });
+                let path = file.path.into_os_string().into_string().ok()?;
+                (is_log || matches!(file.usage, Usage::Read | Usage::Write)).then_some(OpenFile { path, is_log })
+            });
+            serde_json::to_value(open.collect::<BTreeSet<_>>()).map_err(ApiError::internal)
         }
         ShimRequest::Sockets => serde_json::to_value(sockets(job)).map_err(ApiError::internal),
         _ => Err(ApiError::new(ErrorKind::Invalid, format!("{question:?} is no question to a job"))),
@@ -36,11 +40,13 @@ fn sockets(job: &Job) -> Vec<SocketDescription> {
 
 /// For `migd inspect`.
 fn describe(job: &Job) -> serde_json::Value {
-    let obstacles = checkpoint::Source::attach(&job.sandbox)
-        .and_then(|mut source| source.obstacles(&job.externals()))
-        .map(|reasons| reasons.iter().map(ToString::to_string).collect::<Vec<_>>());
-    let (obstacles, error) = match obstacles {
-        Ok(reasons) => (reasons, None),
+    let blockers = checkpoint::Source::attach(&job.sandbox).and_then(|mut source| {
+        let storage = StorageFile::read(&job.shared.paths).unwrap_or_default().storage;
+        source.close_connections_to(&storage.close_sockets.iter().map(PathBuf::from).collect::<Vec<_>>());
+        source.blockers(&job.externals())
+    });
+    let (obstacles, error) = match blockers {
+        Ok(blockers) => (blockers.iter().map(obstacles::of_blocker).collect(), None),
         Err(error) => (Vec::new(), Some(error.to_string())),
     };
     let home = job.shared.home();
@@ -51,7 +57,8 @@ fn describe(job: &Job) -> serde_json::Value {
         "home_bytes": home_bytes,
         "memory_bytes": memory(job.sandbox.init_pid().as_raw()),
         "sockets": socket_counts(&job.plane.describe()),
-        "stay_reasons": obstacles,
+        "stay_reasons": obstacles.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        "obstacles": obstacles,
         "stay_reasons_error": error,
     })
 }

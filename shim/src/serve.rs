@@ -55,8 +55,13 @@ impl Job {
                     Command::Record { number, snap_length, reply } => {
                         let _ = reply.send(self.plane.record(number, snap_length));
                     }
-                    Command::MoveOut { target, epoch, sockets, files, stream, progress } => {
-                        match moves::move_out(self, target, epoch, (sockets, files), stream, progress)? {
+                    Command::Survey { plan, reply } => {
+                        let survey = moves::files::survey(&self, &plan);
+                        // The client may have disconnected.
+                        let _ = reply.send(survey.map_err(|error| api::ApiError::internal(format!("{error:#}"))));
+                    }
+                    Command::MoveOut(departure) => {
+                        match moves::move_out(self, *departure)? {
                             Outcome::Stayed(job) => self = *job,
                             Outcome::Left(left) => return Ok(left),
                         }

@@ -47,6 +47,14 @@ pub enum PeerError {
         /// What failed.
         reason: String,
     },
+    /// The request was not sent: the machine is up, and no daemon listens there.
+    #[error("{peer} can't be reached: {reason}")]
+    NotListening {
+        /// The daemon's address.
+        peer: SocketAddr,
+        /// The error.
+        reason: String,
+    },
     /// The request was sent, and no answer came.
     #[error("{peer} did not answer: {reason}")]
     NoAnswer {
@@ -112,7 +120,7 @@ impl Peers {
     /// Opens a new connection, for a stream or for a shim.
     ///
     /// # Errors
-    /// [`PeerError::Unreachable`]; [`PeerError::Api`] when the other side refuses this node.
+    /// [`PeerError::Unreachable`], [`PeerError::NotListening`]; [`PeerError::Api`] when the other side refuses this node.
     pub async fn connect(&self, peer: SocketAddr) -> Result<PeerConnection, PeerError> {
         self.greet(peer, Vec::new()).await
     }
@@ -138,6 +146,9 @@ impl Peers {
         };
         let (stream, reply) = match timeout(GREETING_TIMEOUT, greet).await {
             Ok(Ok(greeted)) => greeted,
+            Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                return Err(PeerError::NotListening { peer, reason: error.to_string() });
+            }
             Ok(Err(error)) => return Err(unreachable(in_words(&error))),
             Err(_) => return Err(unreachable(format!("no answer within {} s", GREETING_TIMEOUT.as_secs()))),
         };
@@ -226,6 +237,19 @@ impl Peers {
     ) -> Result<R, PeerError> {
         let reply: Reply<R> = self.exchange(peer, request, limit).await?;
         Ok(Result::from(reply)?)
+    }
+
+    /// Sends a request whose work may take any time, such as copying a volume. It fails as soon as the other machine is gone.
+    ///
+    /// # Errors
+    /// See [`PeerError`].
+    pub async fn ask_patiently<R: DeserializeOwned>(
+        &self,
+        peer: SocketAddr,
+        request: &PeerRequest,
+    ) -> Result<R, PeerError> {
+        let reply = self.connect(peer).await?.exchange_with_patience::<Reply<R>>(request).await;
+        Ok(Result::from(reply.map_err(|error| PeerError::NoAnswer { peer, reason: error.to_string() })?)?)
     }
 
     /// Sends a request and reads the one frame that answers it, over an idle connection if there is one.
@@ -325,7 +349,7 @@ impl PeerConnection {
 }
 
 /// Waits until the machine at the other end has been silent for so long that it must be gone.
-async fn gone(socket: &OwnedFd) {
+pub async fn gone(socket: &OwnedFd) {
     while sockets::silence(socket.as_fd()).is_ok_and(|silence| silence < GONE) {
         tokio::time::sleep(STEP).await;
     }

@@ -3,22 +3,26 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use cluster_addr::JobRecord;
 use cluster_addr::directory::{DirectoryError, Listing, Outcome, Revision, Transaction, Versioned};
+use cluster_addr::{JobId, JobRecord, VolumeRecord};
 use identity::request::CertificateRequest;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::super::restoration::Restoration;
+use super::super::storage::copies::Deletion;
 use super::super::ways::NodeLinks;
-use api::{JobSpec, NodeAddress, RunRequest, SocketPlace, frame};
+use api::{
+    JobSpec, JobStorage, MigrationOptions, NodeAddress, Obstacle, RunRequest, SocketPlace, StorageRequest,
+    StorageSnapshot, frame,
+};
 
 /// Version of this protocol. Daemons of different versions refuse each other.
 pub const PROTOCOL: u32 = 1;
 /// Incremented when requests are added. A node sends another only requests that the other's revision has; the first
 /// release has revision 0.
-pub const REVISION: u32 = CHECKPOINT;
+pub const REVISION: u32 = STORAGE;
 /// The revision with [`PeerRequest::Ask`].
 pub const ASK: u32 = 1;
 /// The revision with [`PeerRequest::Doctor`] and [`PeerRequest::Compare`].
@@ -31,6 +35,8 @@ pub const BEGUN: u32 = 5;
 pub const RESTART: u32 = 6;
 /// The revision with [`PeerRequest::Checkpoint`] and [`PeerRequest::File`], and with jobs that are in files.
 pub const CHECKPOINT: u32 = 7;
+/// The revision with volumes, typed obstacles and dry runs: [`PeerRequest::Migrate`] and the requests after it.
+pub const STORAGE: u32 = 8;
 /// Longest hello, in bytes: it comes from anybody.
 pub const HELLO_MAX: usize = 256 << 10;
 /// Longest request, in bytes. The longest in use have a job's arguments and environment, which the kernel limits to
@@ -263,7 +269,7 @@ pub enum PeerRequest {
         /// Directories that travel as well.
         volumes: Vec<String>,
     },
-    /// `()`. After that the connection carries the files of a job that is about to move to that node (`volumes::receive`).
+    /// `()`. After that the connection carries the files of a job that is about to move to that node, in the protocol of release 0.2.
     Files,
     /// `()`. After that the job's shim and the client that waits for the job use the connection.
     File {
@@ -272,6 +278,76 @@ pub enum PeerRequest {
     },
     /// `MoveAnswer`. After `Accepted` the shims use the connection.
     MoveOffer(Box<MoveOffer>),
+    /// As [`PeerRequest::Move`] with any options.
+    Migrate {
+        /// Full id.
+        id: String,
+        /// Target node.
+        node: String,
+        /// The options.
+        options: MigrationOptions,
+    },
+    /// `MigrationCheck`: what [`PeerRequest::Migrate`] would do.
+    CheckMigration {
+        /// Full id.
+        id: String,
+        /// Target node.
+        node: String,
+        /// The options.
+        options: MigrationOptions,
+    },
+    /// `Admission`: whether that node would take the job, which comes with its packed `checkpoint::Offer`. Nothing is changed.
+    Admit(Box<MoveOffer>, serde_bytes::ByteBuf),
+    /// `()`. After that the connection carries a `volumes::transfer`.
+    Storage(Arriving),
+    /// [`PeerRequest::Run`] for a job with volumes or private directories.
+    RunWithStorage(Box<RunRequest>, StorageRequest),
+    /// `Vec<Obstacle>`: without obstacles, the requesting node has the current copy of a volume that was on that one.
+    SendVolume {
+        /// The volume's id.
+        id: String,
+        /// The requesting node.
+        to: NodeAddress,
+    },
+    /// `Vec<Reply<Option<CopyView>>>`: that node's copy of each volume, or the one that it has deleted.
+    Copies {
+        /// The volumes.
+        volumes: Vec<VolumeRecord>,
+        /// Which copies to delete.
+        deletion: Option<Deletion>,
+    },
+    /// `Option<StorageSnapshot>`: the state of a job's files when it was last paused for a checkpoint.
+    CheckpointStorage {
+        /// Full id.
+        id: String,
+    },
+    /// `JobStorage`: that node has the files of a job that is to be restored, as they were.
+    PrepareRestore {
+        /// The job.
+        id: JobId,
+        /// The state of its files.
+        snapshot: StorageSnapshot,
+        /// See `StorageRequest::allow_stale_ms`.
+        allow_stale_ms: Option<u64>,
+    },
+}
+
+/// Whose files a transfer brings.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Arriving {
+    /// The job's id; none for a volume without a job.
+    pub job: Option<String>,
+    /// Whether processes that the job has left on the target must be gone first, because they hold the files that are to be replaced.
+    pub needs_files_closed: bool,
+}
+
+/// Answer to [`PeerRequest::Admit`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Admission {
+    /// Why the node takes no such job.
+    pub obstacles: Vec<Obstacle>,
+    /// What its machine lacks. The source leaves out programs that it is about to copy.
+    pub mismatches: Vec<checkpoint::Mismatch>,
 }
 
 /// Answer to [`PeerRequest::Ping`].
@@ -333,6 +409,9 @@ pub struct MoveOffer {
     pub source: NodeAddress,
     /// The node with the job's sockets, when the target needs a line to it.
     pub line_to: Option<NodeAddress>,
+    /// The job's volumes and private directories, which the target has by now.
+    #[serde(default)]
+    pub storage: JobStorage,
 }
 
 /// Answer to a [`MoveOffer`].
@@ -345,6 +424,9 @@ pub enum MoveAnswer {
     Refused {
         /// The reasons, one sentence each.
         reasons: Vec<String>,
+        /// The same as obstacles; earlier releases send none.
+        #[serde(default)]
+        obstacles: Vec<Obstacle>,
     },
 }
 

@@ -8,6 +8,8 @@ use clap::{Parser, Subcommand};
 use daemon::parse_size;
 use nix::sys::signal::Signal;
 
+use super::storage::{MigrationArgs, StaleArgs, StorageArgs};
+
 /// Move running Linux servers between machines without dropping a connection
 #[derive(Debug, Parser)]
 #[command(name = "migd", version, disable_help_subcommand = true)]
@@ -63,7 +65,8 @@ pub enum Command {
     Rm(RmArgs),
     /// Move a job to another node
     #[command(
-        after_help = "Exit status: 0 moved, 1 error, 3 refused before anything was changed, 4 aborted during the \
+        after_help = "The job's volumes and temporary files are copied with it. The options under Files stay with the job for later \
+        migrations. Exit status: 0 moved (with --dry-run: it would), 1 error, 3 refused before anything was changed, 4 aborted during the \
         move; after 3 and 4 the job is still running where it was. Ctrl-C ends only the command (130), not the move."
     )]
     Move(MoveArgs),
@@ -98,6 +101,8 @@ pub enum Command {
     Nodes(NodesArgs),
     /// Forget a node that is gone for good
     Node(super::forget::NodeArgs),
+    /// Manage volumes and their copies
+    Volume(super::volumes::VolumeArgs),
     /// Manage the cluster's addresses
     Addr(super::addr::AddrArgs),
     /// Make or join a cluster, and manage who belongs to it
@@ -171,6 +176,9 @@ pub struct RunArgs {
     /// The program and its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "PROGRAM")]
     pub argv: Vec<String>,
+    /// Volumes and private directories.
+    #[command(flatten)]
+    pub storage: StorageArgs,
 }
 
 /// Arguments of `migd ps`.
@@ -263,7 +271,7 @@ pub struct MoveArgs {
     pub to: Option<String>,
     /// End a move that stands still because the directory doesn't answer: the job runs on where it was, unless it runs at
     /// its target already
-    #[arg(long, conflicts_with = "to")]
+    #[arg(long, conflicts_with_all = ["to", "ship", "close_socket"])]
     pub resolve: bool,
     /// With --resolve: the target, if it is off for good and can't be asked
     #[arg(long, value_name = "NODE", requires = "resolve")]
@@ -272,12 +280,15 @@ pub struct MoveArgs {
     /// every byte
     #[arg(long, value_name = "PLACE", value_enum, default_value_t)]
     pub sockets: SocketPlace,
-    /// Have the files travel that the job has open. What is there and differs is not overwritten, unless the job has left it there
-    #[arg(long, conflicts_with_all = ["resolve", "sockets"])]
-    pub ship: bool,
-    /// With --ship: a directory of the job's node that travels with all that is in it; can be repeated
-    #[arg(long, value_name = "DIR", requires = "ship")]
+    /// Make this directory of the job's node a volume of the job, which follows it from now on; can be repeated
+    #[arg(short, long, value_name = "DIR", conflicts_with = "resolve", help_heading = "Files")]
     pub volume: Vec<PathBuf>,
+    /// Further options that stay with the job.
+    #[command(flatten)]
+    pub files: MigrationArgs,
+    /// Only ask the job and the target whether the migration would be refused
+    #[arg(long, conflicts_with = "resolve")]
+    pub dry_run: bool,
     /// Print the outcome as JSON
     #[arg(long)]
     pub json: bool,
@@ -306,6 +317,9 @@ pub struct RestoreArgs {
     /// A file that `migd checkpoint` has written
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
+    /// Whether a stale copy of a volume will do.
+    #[command(flatten)]
+    pub stale: StaleArgs,
     /// Print the outcome as JSON
     #[arg(long)]
     pub json: bool,
@@ -334,6 +348,9 @@ pub struct DrainArgs {
     /// been started anew
     #[arg(long)]
     pub shutdown: bool,
+    /// Options for each job.
+    #[command(flatten)]
+    pub files: MigrationArgs,
     /// Print the outcome as JSON
     #[arg(long)]
     pub json: bool,

@@ -16,11 +16,11 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::Target;
 use super::arguments::{CheckpointArgs, RestoreArgs};
 use super::failure;
-use super::moving::{size, time};
+use super::moving::{show_refusal, size, time};
 use api::stdout::{print, print_json};
 use api::{
     ApiError, CheckpointBegun, CheckpointSummary, Client, ClientError, Connection, DaemonRequest, ErrorKind, JobSpec,
-    MoveEvent, MoveOutcome, RestoreBegun, RestoreRequest, RestoreSummary,
+    MigrationEvent, MigrationOutcome, RestoreBegun, RestoreRequest, RestoreSummary, StorageSnapshot,
 };
 
 /// What the file says for the daemon that is to restore it.
@@ -28,6 +28,9 @@ use api::{
 struct About {
     cluster: String,
     record: JobRecord,
+    /// Missing in version 1 of the file.
+    #[serde(default)]
+    storage: Option<StorageSnapshot>,
 }
 
 /// `migd checkpoint`.
@@ -45,11 +48,12 @@ pub async fn checkpoint(target: &Target, args: CheckpointArgs) -> anyhow::Result
         None => Err("it has not begun".to_owned()),
         Some(socket) => {
             let stop = socket.try_clone()?;
-            let about = serde_json::to_vec(&About { cluster, record })?;
+            let about = serde_json::to_vec(&About { cluster, record, storage: None })?;
             let (id, control, leave_running) = (job.id.clone(), client.path().to_owned(), args.leave_running);
             let stream = LinkEnd::new(socket, key);
             let mut recorder = tokio::task::spawn_blocking(move || {
-                job_file::record(stream, file, Recording { job: &id, control: &control, leave_running, about })
+                let recording = Recording { job: &id, control: &control, leave_running, about };
+                job_file::record_amended(stream, file, recording, |about| add_storage(&control, &id, &about))
             });
             loop {
                 tokio::select! {
@@ -81,9 +85,8 @@ pub async fn checkpoint(target: &Target, args: CheckpointArgs) -> anyhow::Result
             }
             Ok(ExitCode::SUCCESS)
         }
-        (Err(_), Ok(MoveOutcome::Refused { reasons })) => {
-            eprintln!("migd: job {} can't be put into a file:", job.name);
-            reasons.iter().for_each(|reason| eprintln!("  {reason}"));
+        (Err(_), Ok(refusal @ MigrationOutcome::Refused { .. })) => {
+            show_refusal(&format!("job {} can't be put into a file", job.name), &refusal);
             Ok(ExitCode::from(failure::REFUSED))
         }
         (Err(reason), Ok(_)) => {
@@ -95,6 +98,17 @@ pub async fn checkpoint(target: &Target, args: CheckpointArgs) -> anyhow::Result
     }
 }
 
+/// Adds the state of the job's files, which its daemon has recorded in the pause. Called on a thread that may block.
+fn add_storage(control: &Path, job: &str, about: &[u8]) -> std::io::Result<Vec<u8>> {
+    let (client, request) = (Client::new(control), DaemonRequest::CheckpointStorage { job: job.to_owned() });
+    let storage = match tokio::runtime::Handle::current().block_on(client.ask(&request)) {
+        // A daemon of an earlier release doesn't know the request.
+        Err(ClientError::Api(error)) if error.kind == ErrorKind::Invalid => None,
+        storage => storage.map_err(std::io::Error::other)?,
+    };
+    Ok(serde_json::to_vec(&About { storage, ..api::json::from_slice(about)? })?)
+}
+
 /// Has the other side give the move up.
 fn end(socket: &OwnedFd) -> std::io::Result<()> {
     std::net::TcpStream::from(socket.try_clone()?).shutdown(Shutdown::Both).or_else(|error| match error.kind() {
@@ -104,13 +118,13 @@ fn end(socket: &OwnedFd) -> std::io::Result<()> {
 }
 
 /// How the move into the file ended for the job's node.
-async fn outcome(connection: &mut Connection) -> Result<MoveOutcome, ApiError> {
+async fn outcome(connection: &mut Connection) -> Result<MigrationOutcome, ApiError> {
     loop {
-        match connection.receive::<MoveEvent>().await {
-            Ok(Some(MoveEvent::Progress { .. })) => {}
-            Ok(Some(MoveEvent::Done(outcome))) => return Ok(outcome),
-            Ok(Some(MoveEvent::Failed(error))) => return Err(error),
-            Ok(None) | Err(_) => {
+        match connection.receive::<MigrationEvent>().await {
+            Ok(Some(MigrationEvent::Progress { .. })) => {}
+            Ok(Some(MigrationEvent::Done(outcome))) => return Ok(outcome),
+            Ok(Some(MigrationEvent::Failed(error))) => return Err(error),
+            _ => {
                 let message = "lost the connection to the daemon";
                 return Err(ApiError::new(ErrorKind::Unavailable, message).hint("`migd ps` shows where the job runs"));
             }
@@ -139,7 +153,7 @@ pub async fn restore(target: &Target, args: RestoreArgs) -> anyhow::Result<ExitC
     let (client, node) = target.client_for_run();
     let path = args.file.clone();
     let read = tokio::task::spawn_blocking(move || read(&path)).await?;
-    let (file, About { cluster, record }, spec) = match read {
+    let (file, About { cluster, record, storage }, spec) = match read {
         Ok(read) => read,
         Err(FileError::Unreadable(error)) => {
             return Err(error).with_context(|| format!("can't read {}", args.file.display()));
@@ -149,7 +163,13 @@ pub async fn restore(target: &Target, args: RestoreArgs) -> anyhow::Result<ExitC
             return Ok(ExitCode::from(failure::REFUSED));
         }
     };
-    let request = DaemonRequest::Restore(Box::new(RestoreRequest { record, cluster, spec, node }));
+    let request = Box::new(RestoreRequest { record, cluster, spec, node });
+    let request = match storage.filter(|snapshot| *snapshot != StorageSnapshot::default()) {
+        Some(snapshot) => {
+            DaemonRequest::RestoreWithStorage { request, snapshot, allow_stale_ms: args.stale.allowed_ms() }
+        }
+        None => DaemonRequest::Restore(request),
+    };
     let (begun, mut connection) = match client.open::<RestoreBegun>(&request).await {
         Err(ClientError::Api(error)) if error.kind == ErrorKind::Conflict => {
             failure::show(&error.into());
@@ -189,7 +209,7 @@ pub async fn restore(target: &Target, args: RestoreArgs) -> anyhow::Result<ExitC
         give_up(&client, &record).await;
     }
     eprintln!("migd: job {} was not restored on node {node}: {reason}", record.name);
-    eprintln!("migd: the file is as it was; trying again is safe");
+    eprintln!("migd: the file is unchanged, and can still be restored");
     Ok(ExitCode::from(status))
 }
 

@@ -36,7 +36,12 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
         }
     };
     tokio::pin!(too_late);
-    let request = DaemonRequest::Drain(request);
+    let options = args.files.to_options(&[])?;
+    let request = if options.are_basic() {
+        DaemonRequest::Drain(request)
+    } else {
+        DaemonRequest::DrainWithOptions(request, options)
+    };
     let (mut report, mut connection) = tokio::select! {
         opened = client.open::<DrainReport>(&request) => opened?,
         () = &mut too_late => {

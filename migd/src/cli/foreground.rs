@@ -57,7 +57,9 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
         restart: args.restart,
         in_place_of: None,
     };
+    let storage = args.storage.into_request();
     let request = match request.is_restricted() {
+        _ if storage != api::StorageRequest::default() => DaemonRequest::RunWithStorage(Box::new(request), storage),
         true => DaemonRequest::RunRestricted(request),
         false => DaemonRequest::Run(request),
     };

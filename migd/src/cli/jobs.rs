@@ -11,7 +11,7 @@ use super::duration::age;
 use super::failure;
 use super::listing::{harmless, state};
 use api::stdout::{print, print_json};
-use api::{Capabilities, Client, DaemonRequest, JobInspection, JobState, Limits, unix_ms};
+use api::{Capabilities, Client, DaemonRequest, JobInspection, JobState, JobStorage, Limits, Mount, Source, unix_ms};
 
 /// `migd inspect`.
 pub async fn inspect(target: &Target, args: InspectArgs) -> anyhow::Result<ExitCode> {
@@ -66,8 +66,25 @@ fn describe(inspection: &JobInspection) -> String {
             line("limits", &isolation.limits.to_string());
         }
     }
-    if let Some(detail) = detail {
-        outline(&mut text, detail, 0);
+    if let Some(mut detail) = detail.clone() {
+        // The typed obstacles repeat `stay_reasons`.
+        let [_, storage] =
+            ["obstacles", "storage"].map(|key| detail.as_object_mut().and_then(|detail| detail.remove(key)));
+        let storage: JobStorage = storage.and_then(|storage| api::json::from_value(&storage).ok()).unwrap_or_default();
+        for Mount { source, target, read_only, .. } in &storage.mounts {
+            let (key, name) = match source {
+                Source::Volume(volume) if volume.name() != target => ("volume", format!("{}:{target}", volume.name())),
+                Source::Volume(_) => ("volume", target.clone()),
+                Source::Tmpfs => ("tmpfs", target.clone()),
+                _ => ("private", target.clone()),
+            };
+            line(key, &harmless(&format!("{name}{}", if *read_only { ":ro" } else { "" })));
+        }
+        if storage.ship {
+            line("ship", "its open files are copied by a migration");
+        }
+        storage.close_sockets.iter().for_each(|socket| line("closes", &harmless(socket)));
+        outline(&mut text, &detail, 0);
     }
     text
 }

@@ -134,7 +134,8 @@ fn way(node: &NodeView) -> String {
     node.mtu.map_or_else(|| way.to_owned(), |mtu| format!("{way}, MTU {mtu}"))
 }
 
-fn warn(warnings: &[String]) {
+/// Prints what a listing lacks.
+pub fn warn(warnings: &[String]) {
     for warning in warnings {
         eprintln!("migd: warning: {warning}");
     }

@@ -21,8 +21,10 @@ mod moving;
 mod pcap;
 mod service;
 mod sockets;
+mod storage;
 mod table;
 mod target;
+mod volumes;
 
 use std::ffi::{OsStr, OsString};
 use std::pin::Pin;
@@ -110,6 +112,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Kill(args) => block_on(jobs::kill(&target, args)),
         Command::Rm(args) => block_on(jobs::rm(&target, args)),
         Command::Node(args) => block_on(forget::node(&target, args)),
+        Command::Volume(args) => block_on(volumes::volume(&target, args)),
         Command::Addr(args) => block_on(addr::addr(&target, args)),
         Command::Cluster(args) => block_on(cluster::cluster(&target, args)),
         Command::Move(args) => block_on(moving::move_job(&target, args)),

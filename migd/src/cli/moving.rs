@@ -2,33 +2,45 @@
 
 use std::fmt::Write as _;
 use std::io::{IsTerminal, Write};
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use super::Target;
 use super::arguments::MoveArgs;
 use super::failure;
+use super::listing::harmless;
 use api::stdout::{print, print_json};
-use api::{ApiError, Client, DaemonRequest, ErrorKind, JobView, MoveEvent, MoveOutcome, MoveSummary, ResolvedMove};
+use api::{
+    ApiError, Client, DaemonRequest, ErrorKind, JobView, MigrationCheck, MigrationEvent, MigrationOptions,
+    MigrationOutcome, MoveSummary, Obstacle, ResolvedMove,
+};
+
+/// Most obstacles that are printed.
+const SHOWN_MAX: usize = 20;
 
 /// `migd move`.
 pub async fn move_job(target: &Target, args: MoveArgs) -> anyhow::Result<ExitCode> {
     let client = target.client()?;
     let Some(to) = args.to else { return resolve(&client, args).await };
-    let request = if args.ship {
-        let absolute = |volume: PathBuf| Ok(std::path::absolute(volume)?.to_string_lossy().into_owned());
-        let volumes = args.volume.into_iter().map(absolute).collect::<anyhow::Result<_>>()?;
-        DaemonRequest::MoveWithFiles { job: args.job, node: to, volumes }
-    } else {
+    let mut options = args.files.to_options(&args.volume)?;
+    options.sockets = args.sockets;
+    if args.dry_run {
+        return dry_run(&client, &DaemonRequest::CheckMigration { job: args.job, node: to, options }, args.json).await;
+    }
+    // Daemons of earlier releases know the first two.
+    let request = if options.are_basic() {
         DaemonRequest::Move { job: args.job, node: to, sockets: args.sockets }
+    } else if options == MigrationOptions::shipping(options.volumes.clone()) {
+        DaemonRequest::MoveWithFiles { job: args.job, node: to, volumes: options.volumes }
+    } else {
+        DaemonRequest::Migrate { job: args.job, node: to, options }
     };
     let (job, mut connection) = client.open::<JobView>(&request).await?;
     let mut progress = Progress::new();
     let mut interrupt = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::interrupt())?;
     let outcome = loop {
         let event = tokio::select! {
-            event = connection.receive::<MoveEvent>() => event.unwrap_or(None),
+            event = connection.receive::<MigrationEvent>() => event.unwrap_or(None),
             _ = interrupt.recv() => {
                 progress.clear();
                 eprintln!("migd: job {} is still moving; `migd ps` shows where it runs", job.name);
@@ -36,15 +48,17 @@ pub async fn move_job(target: &Target, args: MoveArgs) -> anyhow::Result<ExitCod
             }
         };
         match event {
-            Some(MoveEvent::Progress { phase, round, bytes, total_bytes }) => {
+            Some(MigrationEvent::Progress { phase, round, bytes, total_bytes, notes }) => {
+                progress.clear();
+                show_notes(&notes);
                 progress.show(&phase, round, bytes, total_bytes);
             }
-            Some(MoveEvent::Done(outcome)) => break outcome,
-            Some(MoveEvent::Failed(error)) => {
+            Some(MigrationEvent::Done(outcome)) => break outcome,
+            Some(MigrationEvent::Failed(error)) => {
                 progress.clear();
                 return Err(error.into());
             }
-            None => {
+            _ => {
                 progress.clear();
                 let message = format!("lost the connection to the daemon while job {} was moving", job.name);
                 let hint = "the move completes or aborts without the daemon; `migd ps` shows where the job runs";
@@ -57,25 +71,86 @@ pub async fn move_job(target: &Target, args: MoveArgs) -> anyhow::Result<ExitCod
         print_json(&outcome)?;
     }
     match &outcome {
-        MoveOutcome::Moved(summary) => {
+        MigrationOutcome::Moved(summary) => {
             if !args.json {
                 print(&describe(&job.name, summary))?;
             }
             Ok(ExitCode::SUCCESS)
         }
-        MoveOutcome::Refused { reasons } => {
-            eprintln!("migd: job {} can't move from node {}:", job.name, job.node);
-            for reason in reasons {
-                eprintln!("  {reason}");
-            }
-            Ok(ExitCode::from(failure::REFUSED))
-        }
-        MoveOutcome::Aborted { phase, reason } => {
-            eprintln!("migd: the move of job {} was aborted in phase {phase}: {reason}", job.name);
-            eprintln!("migd: the job is still running on node {}; trying again is safe", job.node);
+        MigrationOutcome::Aborted { phase, reason, obstacles } => {
+            let cause = obstacles.first().map_or(reason, |first| &first.message);
+            eprintln!("migd: the move of job {} was aborted in phase {phase}: {cause}", job.name);
+            show_remedy(obstacles.first());
+            show_obstacles(obstacles.get(1..).unwrap_or_default());
+            eprintln!("migd: the job is still running on node {}{}", job.node, retry_advice(obstacles));
             Ok(ExitCode::from(failure::ABORTED))
         }
+        refusal => {
+            show_refusal(&format!("job {} can't move from node {}", job.name, job.node), refusal);
+            Ok(ExitCode::from(failure::REFUSED))
+        }
     }
+}
+
+/// `migd move --dry-run`.
+async fn dry_run(client: &Client, request: &DaemonRequest, json: bool) -> anyhow::Result<ExitCode> {
+    let check: MigrationCheck = client.ask(request).await?;
+    let MigrationCheck { job, from, to, obstacles, memory_bytes, disk_bytes, notes, .. } = &check;
+    show_notes(notes);
+    if json {
+        print_json(&check)?;
+    } else if obstacles.is_empty() {
+        print(&format!(
+            "{job} can move from {from} to {to}, with {} of memory and {} of new files\n",
+            size(*memory_bytes),
+            size(*disk_bytes)
+        ))?;
+    }
+    if obstacles.is_empty() {
+        return Ok(ExitCode::SUCCESS);
+    }
+    show_refusal(&format!("job {job} can't move from node {from}"), &MigrationOutcome::refused(obstacles.clone()));
+    Ok(ExitCode::from(failure::REFUSED))
+}
+
+/// Prints the obstacles of a refusal under a headline.
+pub fn show_refusal(headline: &str, refusal: &MigrationOutcome) {
+    eprintln!("migd: {headline}:");
+    match refusal {
+        // From a daemon of an earlier release.
+        MigrationOutcome::Refused { reasons, obstacles } if obstacles.is_empty() => {
+            reasons.iter().for_each(|reason| eprintln!("  {reason}"))
+        }
+        _ => show_obstacles(refusal.obstacles()),
+    }
+    if api::are_transient(refusal.obstacles()) {
+        eprintln!("migd: this is temporary; trying again is safe");
+    }
+}
+
+/// The end of a sentence that recommends another attempt, if one can help.
+fn retry_advice(obstacles: &[Obstacle]) -> &'static str {
+    if api::are_transient(obstacles) { "; trying again is safe" } else { "" }
+}
+
+fn show_obstacles(obstacles: &[Obstacle]) {
+    for obstacle in obstacles.iter().take(SHOWN_MAX) {
+        eprintln!("  {}", harmless(&obstacle.message));
+        show_remedy(Some(obstacle));
+    }
+    if obstacles.len() > SHOWN_MAX {
+        eprintln!("  and {} more, which --json lists", obstacles.len() - SHOWN_MAX);
+    }
+}
+
+fn show_remedy(obstacle: Option<&Obstacle>) {
+    if let Some(remedy) = obstacle.and_then(|obstacle| obstacle.remedy.as_ref()) {
+        eprintln!("    remedy: {}", harmless(remedy));
+    }
+}
+
+fn show_notes(notes: &[String]) {
+    notes.iter().for_each(|note| eprintln!("migd: note: {}", harmless(note)));
 }
 
 /// Ends a move that can't end by itself.

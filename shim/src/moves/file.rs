@@ -11,4 +11,4 @@ mod recorder;
 
 pub use format::{Description, FileError, Reader, Writer};
 pub use player::{Played, play};
-pub use recorder::{Recorded, Recording, record};
+pub use recorder::{Recorded, Recording, record, record_amended};

@@ -5,6 +5,7 @@
 //! and while a job moves the main thread has nothing else to do for it.
 
 pub mod file;
+pub mod files;
 mod network;
 mod peer;
 mod sections;
@@ -61,7 +62,8 @@ pub fn receive(shared: &std::sync::Arc<Shared>, queue: &mut Commands) -> anyhow:
                 | Command::RepairLinks { .. }
                 | Command::GiveUpAddresses
                 | Command::Signal { .. }
-                | Command::MoveOut { .. } => {}
+                | Command::Survey { .. }
+                | Command::MoveOut(_) => {}
             }
         }
         if Instant::now() >= until {

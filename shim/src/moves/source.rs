@@ -1,10 +1,7 @@
 //! The source's side of a move.
 
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
-use std::thread::JoinHandle;
-
 use std::time::{Duration, Instant};
 
 use checkpoint::memory::{Budget, Next, Policy};
@@ -15,16 +12,20 @@ use handoff::{Limits, Source, Timer};
 use sys::tun::Tun;
 use tokio::sync::mpsc::UnboundedSender;
 
+use super::files::{self, Files};
 use super::peer::{Arrival, Peer};
 use super::stats::Stats;
 use super::{SocketsOffer, in_words, pack, pack_image};
-use crate::daemon;
+use crate::commands::Departure;
 use crate::home::{Home, Left};
 use crate::job::{Announced, Externals, Job, Remains, Stopped};
 use crate::output::Reader;
 use crate::stdio::StdioImage;
-use api::{ApiError, ErrorKind, IN_FILE, MoveEvent, MoveOutcome, NodeAddress, ShimEvent, ShimState, SocketPlace};
-use identity::LinkEnd;
+use crate::{daemon, obstacles};
+use api::{
+    ApiError, ErrorKind, IN_FILE, MigrationEvent, MigrationOutcome, NodeAddress, Obstacle, ShimEvent, ShimState,
+    SocketPlace,
+};
 use netplane::{Freezing, NetPlane, SocketKey};
 
 /// The largest packet that a TUN hands out: header and 64 KiB.
@@ -41,6 +42,8 @@ const MANY_SOCKETS: usize = 500;
 /// The target has this many times the time that the job has stood still by then to complete it, or the usual limit if that is longer. A
 /// PostgreSQL takes three times as long to put together as to take apart.
 const COMMIT_SHARE: u32 = 8;
+/// After a copy of the memory that took longer than this, the files get another round before the pause.
+const LONG_PRECOPY: Duration = Duration::from_millis(100);
 /// How often progress is reported within a round.
 const PROGRESS: Duration = Duration::from_millis(100);
 
@@ -53,16 +56,10 @@ pub enum Outcome {
     Left(Left),
 }
 
-/// Moves the job to `target`. `along` says whether its sockets follow, and which of its files.
-pub fn move_out(
-    job: Job,
-    target: NodeAddress,
-    epoch: u64,
-    along: (SocketPlace, Vec<String>),
-    stream: LinkEnd,
-    progress: UnboundedSender<MoveEvent>,
-) -> anyhow::Result<Outcome> {
-    match Driver::new(job, target, epoch, along, stream, progress.clone()) {
+/// Migrates the job.
+pub fn move_out(job: Job, departure: Departure) -> anyhow::Result<Outcome> {
+    let progress = departure.progress.clone();
+    match Driver::new(job, departure) {
         Ok(driver) => driver.run(),
         Err((job, event)) => {
             // The client may have disconnected.
@@ -76,16 +73,17 @@ struct Driver {
     job: Job,
     target: NodeAddress,
     sockets: SocketPlace,
-    /// Files that travel with the job, and directories with all that is beneath them.
-    files: Vec<String>,
-    /// Waits until the target has them, while the processes are dumped.
-    last_files: Option<JoinHandle<io::Result<()>>>,
+    files: Files,
+    /// When the files had their last round, until they get one more before the pause.
+    files_copied: Option<Instant>,
+    /// Why the migration fails, once that is known here.
+    obstacles: Vec<Obstacle>,
     tree: Option<checkpoint::Source>,
     machine: Source,
     peer: Peer,
     /// Why the greeting didn't reach the target.
     ungreeted: Option<io::Error>,
-    progress: UnboundedSender<MoveEvent>,
+    progress: UnboundedSender<MigrationEvent>,
     stats: Stats,
     output: Reader,
     output_bytes: u64,
@@ -103,6 +101,8 @@ struct Driver {
 enum Done {
     Quietly,
     With(Event<'static>),
+    /// A step failed here.
+    Failed(Vec<Obstacle>),
     /// The connection broke.
     Broken(io::Error),
 }
@@ -115,18 +115,15 @@ enum Unsent {
 }
 
 impl Driver {
-    fn new(
-        job: Job,
-        target: NodeAddress,
-        epoch: u64,
-        (sockets, files): (SocketPlace, Vec<String>),
-        stream: LinkEnd,
-        progress: UnboundedSender<MoveEvent>,
-    ) -> Result<Driver, (Box<Job>, MoveEvent)> {
+    fn new(job: Job, departure: Departure) -> Result<Driver, (Box<Job>, MigrationEvent)> {
+        let Departure { target, epoch, sockets, plan, stream, progress } = departure;
         let name = job.shared.file.spec.name.clone();
         let fail = |job: Job, kind, message: String| {
             job.shared.set_transfer(None);
-            Err((Box::new(job), MoveEvent::Failed(ApiError::new(kind, format!("can't move job {name}: {message}")))))
+            Err((
+                Box::new(job),
+                MigrationEvent::Failed(ApiError::new(kind, format!("can't move job {name}: {message}"))),
+            ))
         };
         if epoch != job.epoch {
             let message = format!("its epoch is {}, but the daemon expects {epoch}", job.epoch);
@@ -151,14 +148,15 @@ impl Driver {
             Ok(tree) => tree,
             Err(error) => return fail(job, ErrorKind::Internal, in_words(&error)),
         };
-        let reasons = match tree.obstacles(&job.externals()) {
-            Ok(reasons) => reasons,
+        let files = Files::new(plan, &job.shared.file, &mut tree);
+        let blockers = match tree.blockers(&job.externals()) {
+            Ok(blockers) => blockers,
             Err(error) => return fail(job, ErrorKind::Internal, in_words(&error)),
         };
-        if !reasons.is_empty() {
+        if !blockers.is_empty() {
             job.shared.set_transfer(None);
-            let reasons = reasons.iter().map(ToString::to_string).collect();
-            return Err((Box::new(job), MoveEvent::Done(MoveOutcome::Refused { reasons })));
+            let refusal = MigrationOutcome::refused(blockers.iter().map(obstacles::of_blocker).collect());
+            return Err((Box::new(job), MigrationEvent::Done(refusal)));
         }
         // That time isn't the target's.
         let greeted = greeted.and_then(|()| peer.arm(Timer::Hello));
@@ -167,8 +165,9 @@ impl Driver {
             job,
             target,
             sockets,
+            files_copied: files.are_copied().then(Instant::now),
             files,
-            last_files: None,
+            obstacles: Vec::new(),
             tree: Some(tree),
             machine,
             peer,
@@ -215,14 +214,14 @@ impl Driver {
                             }
                             Vec::new()
                         }
-                        Ok(message) => self.machine.handle_event(Event::Message(&message)),
-                        Err(error) => self.machine.handle_event(Event::Disconnected(in_words(&error))),
+                        Ok(message) => self.handle(Event::Message(&message)),
+                        Err(error) => self.handle(Event::Disconnected(in_words(&error))),
                     };
                     self.peer.recycle(frame);
                     actions
                 }
-                Arrival::Timeout(timer) => self.machine.handle_event(Event::Timeout(timer)),
-                Arrival::End(reason) => self.machine.handle_event(Event::Disconnected(reason)),
+                Arrival::Timeout(timer) => self.handle(Event::Timeout(timer)),
+                Arrival::End(reason) => self.handle(Event::Disconnected(reason)),
             };
         }
         self.finish()
@@ -234,7 +233,8 @@ impl Driver {
         while let Some(action) = actions.next() {
             let more = match self.perform(action) {
                 Done::Quietly => continue,
-                Done::With(event) => self.machine.handle_event(event),
+                Done::With(event) => self.handle(event),
+                Done::Failed(obstacles) => self.handle_failure(obstacles),
                 Done::Broken(error) => self.handle_broken(&error),
             };
             if !more.is_empty() {
@@ -249,17 +249,52 @@ impl Driver {
         }
     }
 
+    /// Passes an event to the machine. If it is the first sign of a failure, notes of which kind that is.
+    fn handle(&mut self, event: Event<'_>) -> Vec<Action> {
+        let kind = match &event {
+            Event::Disconnected(_) => Some(("connection_lost", true)),
+            Event::Timeout(timer) if *timer != Timer::Retry => Some(("timeout", true)),
+            Event::Message(Message::Refuse(_)) => Some(("target_refused", false)),
+            Event::Message(Message::Abort(_)) => Some(("target_failed", false)),
+            _ => None,
+        };
+        if let (Some((code, is_transient)), []) = (kind, self.obstacles.as_slice()) {
+            // The machine has the words.
+            self.obstacles.push(Obstacle::new(code, "").transient(is_transient).at(&self.target.name));
+        }
+        self.machine.handle_event(event)
+    }
+
+    fn handle_failure(&mut self, obstacles: Vec<Obstacle>) -> Vec<Action> {
+        let reason = obstacles.iter().map(|obstacle| obstacle.message.as_str()).collect::<Vec<_>>().join("; ");
+        if self.obstacles.is_empty() {
+            self.obstacles = obstacles;
+        }
+        self.machine.handle_event(Event::Cancel(reason))
+    }
+
+    /// The obstacles of a migration that the machine has ended for this reason.
+    fn take_obstacles(&mut self, reason: String) -> Vec<Obstacle> {
+        let mut obstacles = std::mem::take(&mut self.obstacles);
+        match obstacles.as_mut_slice() {
+            [] => return vec![obstacles::failed(reason)],
+            [only] if only.message.is_empty() => only.message = format!("node {}: {reason}", self.target.name),
+            _ => {}
+        }
+        obstacles
+    }
+
     /// Handles a broken connection. The target may have sent the reason before.
     fn handle_broken(&mut self, error: &io::Error) -> Vec<Action> {
         if let Some(frame) = self.peer.last_words()
             && let Ok(message) = frame.message()
         {
-            let actions = self.machine.handle_event(Event::Message(&message));
+            let actions = self.handle(Event::Message(&message));
             if !actions.is_empty() {
                 return actions;
             }
         }
-        self.machine.handle_event(Event::Disconnected(error.to_string()))
+        self.handle(Event::Disconnected(error.to_string()))
     }
 
     fn perform(&mut self, action: Action) -> Done {
@@ -304,16 +339,11 @@ impl Driver {
 
     fn send_offer(&mut self) -> Done {
         let Some(tree) = &mut self.tree else { return gone() };
-        let mut offer = match tree.offer() {
+        let offer = match files::offer(&self.job, tree) {
             Ok(offer) => offer,
-            Err(error) => return Done::With(Event::Cancel(in_words(&error))),
+            Err(error) => return blocked(&error),
         };
         self.memory_bytes = offer.memory_bytes;
-        offer.files.retain(|file| file.can_travel || !self.travels(&file.path));
-        offer.written.retain(|file| !self.travels(&file.path));
-        if let Some(baseline) = self.job.shared.file.spec.cpu_baseline {
-            offer.limit_processor(|feature| baseline.has(feature), baseline.xstate_features());
-        }
         let packed = pack(&offer).and_then(|process| {
             let spec = serde_json::to_vec(&self.job.shared.file.spec)?;
             let net = pack(&self.net_offer())?;
@@ -321,13 +351,8 @@ impl Driver {
         });
         match packed {
             Ok(offer) => sent(self.peer.send(&Message::Offer(offer))),
-            Err(error) => Done::With(Event::Cancel(error.to_string())),
+            Err(error) => failed(error.to_string()),
         }
-    }
-
-    /// Whether a file travels with the job.
-    fn travels(&self, path: &str) -> bool {
-        self.files.iter().any(|file| Path::new(path).starts_with(file))
     }
 
     fn net_offer(&self) -> SocketsOffer {
@@ -359,7 +384,7 @@ impl Driver {
         }
         let stats = match result {
             Ok(stats) => stats,
-            Err(error) => return Done::With(Event::Cancel(in_words(&error))),
+            Err(error) => return blocked(&error),
         };
         if let Err(error) = self.peer.flush() {
             return Done::Broken(error);
@@ -378,15 +403,18 @@ impl Driver {
         }
         // The job keeps writing to its memory while the target makes many sockets.
         let again = matches!(next, Next::Round) || sockets > MANY_SOCKETS;
-        Done::With(Event::RoundCopied { again })
+        let is_behind = !again && self.files_copied.take_if(|copied| copied.elapsed() > LONG_PRECOPY).is_some();
+        if is_behind {
+            self.files.catch_up();
+        }
+        Done::With(Event::RoundCopied { again: again || is_behind })
     }
 
     /// Announces the job's sockets to the target. Returns their number.
     fn send_preview(&mut self, tree: &mut checkpoint::Source) -> Result<usize, Done> {
-        let cancel = |reason| Done::With(Event::Cancel(reason));
-        let parts = tree.preview(&self.job.externals(), PREVIEW_SLOTS).map_err(|error| cancel(in_words(&error)))?;
+        let parts = tree.preview(&self.job.externals(), PREVIEW_SLOTS).map_err(|error| blocked(&error))?;
         for part in &parts {
-            let data = pack(part).map_err(|error| cancel(error.to_string()))?;
+            let data = pack(part).map_err(|error| failed(error.to_string()))?;
             let message = Message::Section { kind: SectionKind::Preview, data: &data };
             self.peer.send(&message).map_err(Done::Broken)?;
             self.precopy_sockets(part)?;
@@ -406,7 +434,7 @@ impl Driver {
         });
         match (broken, sent) {
             (Some(error), _) => Err(Done::Broken(error)),
-            (None, sent) => sent.map_err(|error| Done::With(Event::Cancel(in_words(&error)))),
+            (None, sent) => sent.map_err(|error| blocked(&error)),
         }
     }
 
@@ -417,7 +445,6 @@ impl Driver {
 
     /// Sends images of these sockets.
     fn precopy_sockets(&mut self, part: &checkpoint::Preview) -> Result<(), Done> {
-        let cancel = |reason| Done::With(Event::Cancel(reason));
         if !self.sends_sockets() {
             return Ok(());
         }
@@ -426,19 +453,20 @@ impl Driver {
             ExternalKey::Stdio(_) => None,
         };
         let keys = part.slots.iter().filter_map(key).collect();
-        let precopied = self.job.plane.preview(keys, !self.precopied).map_err(|error| cancel(in_words(&error)))?;
+        let precopied = self.job.plane.preview(keys, !self.precopied).map_err(|error| failed(in_words(&error)))?;
         self.precopied = true;
         if precopied.is_empty() {
             return Ok(());
         }
-        let data = precopied.to_bytes().map_err(|error| cancel(error.to_string()))?;
+        let data = precopied.to_bytes().map_err(|error| failed(error.to_string()))?;
         let message = Message::Section { kind: SectionKind::NetPreview, data: &data };
         self.peer.send(&message).map_err(Done::Broken)
     }
 
     fn freeze(&mut self) -> Done {
         if let Err(reason) = daemon::check(&self.job.shared.file.control) {
-            return Done::With(Event::Cancel(reason));
+            let remedy = "repeat the command when the daemon and the cluster store respond again; see migd doctor";
+            return Done::Failed(vec![Obstacle::new("store_unavailable", reason).remedy(remedy.to_owned())]);
         }
         if let Err(error) = self.peer.flush() {
             return Done::Broken(error);
@@ -450,22 +478,19 @@ impl Driver {
         self.stats.stop(self.peer.sent_bytes());
         let Some(tree) = &mut self.tree else { return gone() };
         if let Err(error) = tree.freeze() {
-            return Done::With(Event::Cancel(in_words(&error)));
+            return blocked(&error);
         }
-        if !self.files.is_empty() {
-            let (control, id) = (self.job.shared.file.control.clone(), self.job.shared.file.spec.id.clone());
-            self.last_files = Some(std::thread::spawn(move || daemon::last_files(&control, &id)));
-        }
+        self.files.begin_last_round();
         // This must come first: the net thread is about to freeze the sockets while this thread dumps the processes,
         // and can't answer meanwhile.
         let externals = self.job.externals();
         let net = match self.job.plane.begin_freeze(self.sockets == SocketPlace::Home, self.precopied) {
             Ok(net) => net,
-            Err(error) => return Done::With(Event::Cancel(in_words(&error))),
+            Err(error) => return failed(in_words(&error)),
         };
         let stdio = match self.job.stdio.freeze() {
             Ok(stdio) => stdio,
-            Err(error) => return Done::With(Event::Cancel(format!("the job's standard input: {error}"))),
+            Err(error) => return failed(format!("the job's standard input: {error}")),
         };
         self.frozen = Some((net, stdio, externals));
         Done::With(Event::Frozen)
@@ -495,7 +520,7 @@ impl Driver {
         }
         let memory = match memory {
             Ok(memory) => memory,
-            Err(error) => return Done::With(Event::Cancel(in_words(&error))),
+            Err(error) => return blocked(&error),
         };
         // All output must arrive before the streams' image, with which the target continues.
         if let Err(error) = self.send_output() {
@@ -526,25 +551,23 @@ impl Driver {
         let mut sections = match sent {
             Ok(sections) => sections.to_vec(),
             Err(Unsent::Broken(error)) => return Done::Broken(error),
-            Err(Unsent::Unmade(reason)) => return Done::With(Event::Cancel(reason)),
+            Err(Unsent::Unmade(reason)) => return failed(reason),
         };
-        let image = image.map_err(|error| in_words(&error));
-        let image = match image.and_then(|image| image.to_bytes().map_err(|error| error.to_string())) {
-            Ok(image) => image,
-            Err(reason) => return Done::With(Event::Cancel(reason)),
+        let (late, image) = match image.and_then(|image| Ok((self.files.late(tree, &image)?, image.to_bytes()))) {
+            Ok((late, Ok(image))) => (late, image),
+            Ok((_, Err(error))) => return failed(error.to_string()),
+            Err(error) => return blocked(&error),
         };
         let sent = self.peer.send_section(SectionKind::Tree, &image);
         if let Err(error) = sent.and_then(|()| self.peer.flush()) {
             return Done::Broken(error);
         }
         sections.extend([(SectionKind::Tree, image.len() as u64), (SectionKind::Output, self.output_bytes)]);
-        if let Some(files) = self.last_files.take() {
-            let sent =
-                files.join().unwrap_or_else(|_| Err(io::Error::other("the thread that waits for them panicked")));
-            if let Err(error) = sent {
-                return Done::With(Event::Cancel(format!("the target has not got all files: {error}")));
-            }
+        if self.files.are_copied() || late.is_some() {
             self.stats.enter("files", self.peer.sent_bytes());
+            if let Err(obstacles) = self.files.finish(late) {
+                return Done::Failed(obstacles);
+            }
         }
         // What took long to take apart takes long to put together: giving up then would leave the job a longer pause for nothing.
         self.peer.allow_commit(COMMIT_SHARE * self.stats.stood_still());
@@ -610,10 +633,10 @@ impl Driver {
                 }
                 return self.depart(epoch).map(Outcome::Left);
             }
-            Ended::Refused { reason } => MoveOutcome::Refused { reasons: vec![reason] },
+            Ended::Refused { reason } => MigrationOutcome::refused(self.take_obstacles(reason)),
             Ended::Aborted { reason, epoch } => {
                 self.job.epoch = epoch;
-                MoveOutcome::Aborted { phase: phase.to_owned(), reason }
+                MigrationOutcome::aborted(phase, self.take_obstacles(reason))
             }
         };
         tracing::warn!(?done, "the job did not move");
@@ -623,9 +646,9 @@ impl Driver {
         // The client may have disconnected.
         let _ = self.progress.send(if has_ended {
             let message = format!("job {} ended before it could move", self.job.shared.file.spec.name);
-            MoveEvent::Failed(ApiError::new(ErrorKind::Conflict, message))
+            MigrationEvent::Failed(ApiError::new(ErrorKind::Conflict, message))
         } else {
-            MoveEvent::Done(done)
+            MigrationEvent::Done(done)
         });
         Ok(Outcome::Stayed(Box::new(self.job)))
     }
@@ -668,7 +691,7 @@ impl Driver {
         let summary = self.stats.summary(&shared.file.node.name, &target.name, epoch, over, sent);
         tracing::info!(?summary, "the job has moved");
         // The client may have disconnected.
-        let _ = self.progress.send(MoveEvent::Done(MoveOutcome::Moved(summary)));
+        let _ = self.progress.send(MigrationEvent::Done(MigrationOutcome::Moved(summary)));
         shared.set_home(None);
         stdio.finish();
         if matches!(left, Left::Gone(_)) {
@@ -699,8 +722,16 @@ fn sent(result: io::Result<()>) -> Done {
     }
 }
 
+fn failed(message: String) -> Done {
+    Done::Failed(vec![obstacles::failed(message)])
+}
+
+fn blocked(error: &checkpoint::Error) -> Done {
+    Done::Failed(obstacles::of_error(error, || in_words(error)))
+}
+
 fn gone() -> Done {
-    Done::With(Event::Cancel("the job's processes are no longer attached".to_owned()))
+    failed("the job's processes are no longer attached".to_owned())
 }
 
 /// Ends the net thread of a job that left at `left`, and writes the packets that waited in its TUN device back into the
@@ -731,7 +762,7 @@ struct PeerSink<'a> {
     peer: &'a mut Peer,
     /// Kept here, because the tree's errors don't distinguish the connection's failures from the job's.
     broken: Option<io::Error>,
-    progress: &'a UnboundedSender<MoveEvent>,
+    progress: &'a UnboundedSender<MigrationEvent>,
     phase: &'static str,
     round: Option<u32>,
     total: u64,
@@ -759,12 +790,7 @@ impl MemorySink for PeerSink<'_> {
         let MemoryChunk { process, address, data } = chunk;
         if self.round.is_some() && self.reported.elapsed() >= PROGRESS {
             self.reported = Instant::now();
-            let event = MoveEvent::Progress {
-                phase: self.phase.to_owned(),
-                round: self.round,
-                bytes: self.peer.sent_bytes(),
-                total_bytes: Some(self.total),
-            };
+            let event = MigrationEvent::progress(self.phase, self.round, self.peer.sent_bytes(), Some(self.total));
             // The client may have disconnected.
             let _ = self.progress.send(event);
         }

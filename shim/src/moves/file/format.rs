@@ -24,8 +24,8 @@ use serde::{Deserialize, Serialize};
 use super::naming::Naming;
 
 const MAGIC: [u8; 8] = *b"migd job";
-/// Raised when an older release could misread the file.
-const VERSION: u32 = 1;
+/// Raised when an older release could misread the file. Version 2 records the job's volumes.
+const VERSION: u32 = 2;
 const HEADER_BYTES: u64 = 32;
 /// Longest description: it has little more than the job's command.
 const DESCRIPTION_MAX: u32 = 16 << 20;

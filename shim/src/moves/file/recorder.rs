@@ -45,9 +45,23 @@ pub struct Recorded {
 /// # Errors
 /// Why there is no file, in words.
 pub fn record(stream: LinkEnd, file: Writer, recording: Recording<'_>) -> Result<Recorded, String> {
+    record_amended(stream, file, recording, Ok)
+}
+
+/// As [`record`]. Once the whole job has arrived, `amend` gets [`Recording::about`] and returns what the file is to have instead.
+///
+/// # Errors
+/// As [`record`].
+pub fn record_amended<'a>(
+    stream: LinkEnd,
+    file: Writer,
+    recording: Recording<'a>,
+    amend: impl Fn(Vec<u8>) -> io::Result<Vec<u8>> + 'a,
+) -> Result<Recorded, String> {
     let peer = Peer::new(stream.server(), Limits::default()).map_err(|error| error.to_string())?;
     let mut recorder = Recorder {
         recording,
+        amend: Box::new(amend),
         peer,
         machine: Target::new(IN_FILE),
         file: State::Open(file),
@@ -66,6 +80,7 @@ pub fn record(stream: LinkEnd, file: Writer, recording: Recording<'_>) -> Result
 
 struct Recorder<'a> {
     recording: Recording<'a>,
+    amend: Box<dyn Fn(Vec<u8>) -> io::Result<Vec<u8>> + 'a>,
     peer: Peer,
     machine: Target,
     file: State,
@@ -210,7 +225,7 @@ impl Recorder<'_> {
             stopped_ms,
             ran_ns: u64::try_from(self.greeted.elapsed().as_nanos()).unwrap_or(u64::MAX),
             protocol: handoff::message::PROTOCOL_MAX,
-            about: std::mem::take(&mut self.recording.about),
+            about: (self.amend)(std::mem::take(&mut self.recording.about))?,
         };
         let peer = &mut self.peer;
         let mut complete = file.complete(&description, || {

@@ -1,0 +1,274 @@
+//! A job's volumes and private directories, and requests about volumes.
+
+use std::path::PathBuf;
+
+use cluster_addr::VolumeRecord;
+use serde::{Deserialize, Serialize};
+
+/// The storage that a job is to start with.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct StorageRequest {
+    /// Its volumes and private directories.
+    pub mounts: Vec<Mount<Wanted>>,
+    /// See [`JobStorage::ship`].
+    pub ship: bool,
+    /// See [`JobStorage::close_sockets`].
+    pub close_sockets: Vec<String>,
+    /// If the current copy of a volume can't be had, the job may start on a stale one of at most this age.
+    pub allow_stale_ms: Option<u64>,
+}
+
+/// Something that appears at a path in a job.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Mount<S> {
+    /// What appears.
+    pub source: S,
+    /// The absolute path in the job.
+    pub target: String,
+    /// Whether the job can't write to it.
+    pub read_only: bool,
+}
+
+impl<S> Mount<S> {
+    /// A writable mount.
+    pub fn new(source: S, target: impl Into<String>) -> Self {
+        Self { source, target: target.into(), read_only: false }
+    }
+
+    /// The same mount of another source.
+    pub fn with<T>(&self, source: T) -> Mount<T> {
+        Mount { source, target: self.target.clone(), read_only: self.read_only }
+    }
+}
+
+/// The source of a mount, as a user names it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Wanted {
+    /// A directory of the node, by its absolute path.
+    Directory(String),
+    /// A managed volume, which is created if there is none of this name.
+    Managed {
+        /// Its name.
+        name: String,
+        /// Whether a volume that no job has used yet stays empty, instead of getting the files that it covers.
+        no_copy: bool,
+    },
+    /// The existing volume with this id.
+    Volume(String),
+    /// An empty tmpfs.
+    Tmpfs,
+}
+
+/// The storage of a job. It follows the job from node to node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct JobStorage {
+    /// Its volumes and private directories.
+    pub mounts: Vec<Mount<Source>>,
+    /// Whether a migration copies all files that the job has open.
+    pub ship: bool,
+    /// Unix sockets of the node's services, to which the job's connections are closed by a migration.
+    pub close_sockets: Vec<String>,
+}
+
+impl JobStorage {
+    /// Its volumes.
+    pub fn volumes(&self) -> impl Iterator<Item = &VolumeRecord> {
+        self.mounts.iter().filter_map(|mount| match &mount.source {
+            Source::Volume(volume) => Some(volume),
+            Source::Tmpfs | Source::Scratch(_) => None,
+        })
+    }
+
+    /// What starts a job with the same volumes.
+    pub fn to_request(&self) -> StorageRequest {
+        let wanted = |mount: &Mount<Source>| match &mount.source {
+            Source::Volume(volume) => Some(mount.with(Wanted::Volume(volume.id.clone()))),
+            Source::Tmpfs => Some(mount.with(Wanted::Tmpfs)),
+            Source::Scratch(_) => None,
+        };
+        let mounts = self.mounts.iter().filter_map(wanted).collect();
+        StorageRequest { mounts, ship: self.ship, close_sockets: self.close_sockets.clone(), allow_stale_ms: None }
+    }
+}
+
+/// The source of a running job's mount.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Source {
+    /// A volume.
+    Volume(VolumeRecord),
+    /// A tmpfs, whose content is part of the job's image.
+    Tmpfs,
+    /// A directory of the daemon's with this name. It holds temporary files of the job's whose paths another program uses on this node.
+    Scratch(String),
+}
+
+/// `storage.json` in a job's directory. A job without one has no storage of its own.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct StorageFile {
+    /// For the daemon.
+    pub storage: JobStorage,
+    /// For the shim: what to mount on this node.
+    pub mounts: Vec<Mount<NodeSource>>,
+}
+
+impl StorageFile {
+    /// Reads a job's file.
+    ///
+    /// # Errors
+    /// When it exists and can't be read.
+    pub fn read(job: &crate::paths::JobPaths) -> std::io::Result<StorageFile> {
+        match std::fs::read(job.storage()) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(StorageFile::default()),
+            text => crate::json::from_slice(&text?),
+        }
+    }
+}
+
+/// The source of a mount on one node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum NodeSource {
+    /// A directory.
+    Bind(PathBuf),
+    /// A block device.
+    Ext4(PathBuf),
+    /// A new tmpfs.
+    Tmpfs,
+}
+
+/// The state of a job's files when it was put into a checkpoint file. A restore requires the same state.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct StorageSnapshot {
+    /// The job's storage.
+    pub storage: JobStorage,
+    /// A fingerprint for each of its mounts; none for a tmpfs.
+    pub mounts: Vec<Option<String>>,
+    /// Other files that it writes to, with their fingerprints.
+    pub files: Vec<(crate::migration_types::FilePath, String)>,
+}
+
+/// Requests about volumes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum VolumeRequest {
+    /// `Reply<VolumeList>`.
+    List {
+        /// Only this volume: its name, path, id or the beginning of its id.
+        volume: Option<String>,
+    },
+    /// `Reply<VolumeList>` with the new volume, on the node that is asked.
+    Create {
+        /// Its name.
+        name: String,
+        /// The size of its file system; that of the node's disk when missing.
+        size_bytes: Option<u64>,
+    },
+    /// `Reply<VolumeList>` with the volume and the copies that were deleted.
+    Remove {
+        /// As in [`VolumeRequest::List`].
+        volume: String,
+    },
+    /// `Reply<VolumeList>` with the stale copies that were deleted.
+    Prune {
+        /// As in [`VolumeRequest::List`].
+        volume: Option<String>,
+        /// Whether to delete diverged copies of managed volumes too.
+        diverged: bool,
+    },
+}
+
+/// Volumes with their copies.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct VolumeList {
+    /// The volumes.
+    pub volumes: Vec<VolumeView>,
+    /// What could not be found out or done, one sentence each.
+    pub warnings: Vec<String>,
+}
+
+/// A volume in listings.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct VolumeView {
+    /// Its name, or its path.
+    pub name: String,
+    /// Its id.
+    pub id: String,
+    /// Whether migd manages it.
+    pub managed: bool,
+    /// The size of a managed volume's file system.
+    pub size_bytes: Option<u64>,
+    /// The node with the current copy.
+    pub node: String,
+    /// Further nodes that see that copy on shared storage.
+    pub shared_with: Vec<String>,
+    /// The name of the job that uses it.
+    pub job: Option<String>,
+    /// When it was created, in milliseconds since 1970.
+    pub created_ms: u64,
+    /// Its copies on the nodes that respond.
+    pub copies: Vec<CopyView>,
+}
+
+/// A copy of a volume on one node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct CopyView {
+    /// The node.
+    pub node: String,
+    /// Its state.
+    pub state: CopyStatus,
+    /// The directory or the image on that node.
+    pub path: String,
+    /// When it was last known to be current, in milliseconds since 1970.
+    pub since_ms: Option<u64>,
+}
+
+impl CopyView {
+    /// See the fields.
+    pub fn new(node: String, state: CopyStatus, path: String, since_ms: Option<u64>) -> Self {
+        Self { node, state, path, since_ms }
+    }
+}
+
+/// The state of a copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum CopyStatus {
+    /// The one that jobs use.
+    Current,
+    /// Consistent, and out of date.
+    Stale,
+    /// Left by a transfer that didn't finish, or being written by one.
+    Partial,
+    /// It has changes that the current copy lacks.
+    Diverged,
+}
+
+impl std::fmt::Display for CopyStatus {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            CopyStatus::Current => "current",
+            CopyStatus::Stale => "stale",
+            CopyStatus::Partial => "partial",
+            CopyStatus::Diverged => "diverged",
+        })
+    }
+}

@@ -1,0 +1,47 @@
+//! What the store keeps of a job that was run with `--restart`.
+
+use std::io;
+
+use api::{JobStorage, RunRequest, StorageRequest};
+use serde::{Deserialize, Serialize};
+
+/// How to start a job again.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Restart {
+    /// The job.
+    pub request: RunRequest,
+    /// Its volumes, by their ids.
+    pub storage: StorageRequest,
+}
+
+impl Restart {
+    /// The same with the storage that the job has now.
+    pub fn with(mut self, storage: &JobStorage) -> Restart {
+        let allow_stale_ms = self.storage.allow_stale_ms;
+        self.storage = storage.to_request();
+        self.storage.allow_stale_ms = allow_stale_ms;
+        self
+    }
+
+    /// A job without storage is stored as its bare request, which earlier releases can start. They fail to read any other, and so don't
+    /// start it without its volumes.
+    ///
+    /// # Errors
+    /// Never, since it is plain data.
+    pub fn encode(&self) -> serde_json::Result<Vec<u8>> {
+        if self.storage == StorageRequest::default() {
+            serde_json::to_vec(&self.request)
+        } else {
+            serde_json::to_vec(self)
+        }
+    }
+
+    /// Reads either form.
+    ///
+    /// # Errors
+    /// When it is neither.
+    pub fn decode(bytes: &[u8]) -> io::Result<Restart> {
+        let bare = |_| Ok(Restart { request: api::json::from_slice(bytes)?, storage: StorageRequest::default() });
+        api::json::from_slice(bytes).or_else(bare)
+    }
+}

@@ -1,0 +1,178 @@
+//! `migd volume`. The store has the volumes; each node is asked about its own copies.
+
+use std::sync::Arc;
+
+use api::{ApiError, CopyView, ErrorKind, Reply, VolumeList, VolumeRequest, VolumeView};
+use cluster_addr::{StoredVolume, VolumeKind, VolumeRecord};
+use volumes::{Location, Selection};
+
+use super::attach::{self, blocking};
+use super::copies::{self, Deletion};
+use crate::node::Node;
+use crate::peer::protocol::{PeerRequest, STORAGE};
+use crate::tasks;
+
+/// Shortest prefix of an id that selects a volume.
+const PREFIX_MIN: usize = 4;
+
+/// Responds to a request about volumes.
+///
+/// # Errors
+/// When the store doesn't respond, or as the request says.
+pub async fn answer(node: &Arc<Node>, request: VolumeRequest) -> Result<VolumeList, ApiError> {
+    match request {
+        VolumeRequest::List { volume } => survey(node, select(node, volume.as_deref()).await?, None).await,
+        VolumeRequest::Create { name, size_bytes } => {
+            survey(node, vec![attach::create(node, &name, size_bytes).await?], None).await
+        }
+        VolumeRequest::Prune { volume, diverged } => {
+            let deletion = if diverged { Deletion::Diverged } else { Deletion::Stale };
+            survey(node, select(node, volume.as_deref()).await?, Some(deletion)).await
+        }
+        VolumeRequest::Remove { volume } => remove(node, &volume).await,
+        _ => Err(ApiError::new(ErrorKind::Invalid, "this daemon doesn't know the request")),
+    }
+}
+
+/// This node's copies of some volumes, or those that it has deleted, in the order of the volumes.
+///
+/// # Errors
+/// When the store doesn't respond before a deletion.
+pub async fn answer_here(
+    node: &Arc<Node>,
+    volumes: Vec<VolumeRecord>,
+    deletion: Option<Deletion>,
+) -> Result<Vec<Reply<Option<CopyView>>>, ApiError> {
+    let mut copies = Vec::new();
+    for volume in volumes {
+        copies.push(Reply::from(match deletion {
+            None => blocking(node, move |node| copies::describe(&node.storage, &node.name, &volume)).await,
+            Some(deletion) => delete(node, volume, deletion).await,
+        }));
+    }
+    if deletion.is_some() {
+        delete_orphaned_scratch(node).await?;
+    }
+    Ok(copies)
+}
+
+async fn delete(node: &Arc<Node>, volume: VolumeRecord, deletion: Deletion) -> Result<Option<CopyView>, ApiError> {
+    let id = volume.id.clone();
+    let lock = blocking(node, move |node| node.storage.lock(&id)).await?;
+    // With the lock, no transfer to this node is under way, so a record that is read now says whether the copy is current.
+    let now = attach::list(node).await?.into_iter().find(|stored| stored.record.id == volume.id);
+    let volume = match (now, deletion) {
+        (Some(_), Deletion::Removed) | (None, Deletion::Stale | Deletion::Diverged) => return Ok(None),
+        (now, _) => now.map_or(volume, |now| now.record),
+    };
+    blocking(node, move |node| copies::delete(&node.storage, &node.name, &volume, deletion, &lock)).await
+}
+
+/// Deletes the scratch directories of jobs that no longer exist. Their names begin with the job's id.
+async fn delete_orphaned_scratch(node: &Arc<Node>) -> Result<(), ApiError> {
+    let mut names = node.storage.scratch_names();
+    let (jobs, _) = node.cluster()?.jobs().await.map_err(|error| node.explain(error))?;
+    names.retain(|name| !jobs.iter().any(|job| name.starts_with(job.id.as_str())));
+    blocking(node, |node| {
+        names.into_iter().try_for_each(|name| node.storage.delete(&Location::Scratch(name), &Selection::all()))
+    })
+    .await
+}
+
+async fn remove(node: &Arc<Node>, selector: &str) -> Result<VolumeList, ApiError> {
+    let volumes = select(node, Some(selector)).await?;
+    let [volume] = volumes.as_slice() else {
+        let ids: Vec<_> = volumes
+            .iter()
+            .map(|stored| format!("{} on node {}", &stored.record.id[..12], stored.record.node))
+            .collect();
+        let message = format!("{selector:?} names several volumes: {}", ids.join(", "));
+        return Err(ApiError::new(ErrorKind::Ambiguous, message).hint("give one of their ids"));
+    };
+    attach::refuse_if_used(node, &volume.record).await?;
+    if !node.cluster()?.remove_volume(volume).await.map_err(|error| node.explain(error))? {
+        return Err(ApiError::new(
+            ErrorKind::Conflict,
+            format!("a job has just taken volume {}", volume.record.name()),
+        ));
+    }
+    survey(node, volumes, Some(Deletion::Removed)).await
+}
+
+/// The volumes that a user means by a name, a path or the beginning of an id; all without one.
+async fn select(node: &Node, selector: Option<&str>) -> Result<Vec<StoredVolume>, ApiError> {
+    let mut volumes = attach::list(node).await?;
+    volumes.sort_by(|one, other| (one.record.name(), &one.record.node).cmp(&(other.record.name(), &other.record.node)));
+    let Some(selector) = selector else { return Ok(volumes) };
+    let is_named = |stored: &StoredVolume| std::path::Path::new(stored.record.name()) == std::path::Path::new(selector);
+    match volumes.iter().any(is_named) {
+        true => volumes.retain(is_named),
+        false => volumes.retain(|stored| selector.len() >= PREFIX_MIN && stored.record.id.starts_with(selector)),
+    }
+    if volumes.is_empty() {
+        return Err(ApiError::new(ErrorKind::NotFound, format!("there is no volume {selector:?}"))
+            .hint("`migd volume ls` lists the volumes"));
+    }
+    Ok(volumes)
+}
+
+/// The volumes with the copies that the nodes have, or have deleted.
+async fn survey(
+    node: &Arc<Node>,
+    volumes: Vec<StoredVolume>,
+    deletion: Option<Deletion>,
+) -> Result<VolumeList, ApiError> {
+    let records: Vec<VolumeRecord> = volumes.into_iter().map(|stored| stored.record).collect();
+    let mut list = VolumeList::default();
+    for record in &records {
+        list.volumes.push(view(record, attach::user_of(node, record).await?.map(|job| job.name)));
+    }
+    let mut asked = tasks::Group::new();
+    for member in node.members() {
+        let (node, volumes) = (Arc::clone(node), records.clone());
+        asked.spawn(async move {
+            let copies = match member.record.name == node.name {
+                true => answer_here(&node, volumes, deletion).await,
+                false => ask(&node, member.record.peer, PeerRequest::Copies { volumes, deletion }).await,
+            };
+            (member.record.name, copies)
+        });
+    }
+    let mut responses = asked.join_all().await;
+    responses.sort_by(|(one, _), (other, _)| one.cmp(other));
+    for (name, copies) in responses {
+        match copies {
+            Err(error) => list.warnings.push(format!("copies on node {name} are left out: {}", error.message)),
+            Ok(copies) => {
+                for (volume, copy) in list.volumes.iter_mut().zip(copies) {
+                    match Result::from(copy) {
+                        Ok(copy) => volume.copies.extend(copy),
+                        Err(error) => list.warnings.push(format!("volume {}: {}", volume.name, error.message)),
+                    }
+                }
+            }
+        }
+    }
+    Ok(list)
+}
+
+async fn ask(
+    node: &Node,
+    peer: std::net::SocketAddr,
+    request: PeerRequest,
+) -> Result<Vec<Reply<Option<CopyView>>>, ApiError> {
+    if node.peers.revision(peer).await? < STORAGE {
+        return Ok(Vec::new());
+    }
+    Ok(node.peers.ask_patiently(peer, &request).await?)
+}
+
+fn view(record: &VolumeRecord, job: Option<String>) -> VolumeView {
+    let mut view = VolumeView::default();
+    (view.name, view.id, view.node) = (record.name().to_owned(), record.id.clone(), record.node.clone());
+    (view.shared_with, view.job, view.created_ms) = (record.shared_with.clone(), job, record.created_ms);
+    if let VolumeKind::Managed { size_bytes, .. } = record.kind {
+        (view.managed, view.size_bytes) = (true, Some(size_bytes));
+    }
+    view
+}

@@ -1,0 +1,96 @@
+//! What a job's shim mounts on this node. All functions block.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use api::{ApiError, ErrorKind, JobStorage, Mount, NodeSource, Source, StorageFile};
+use volumes::{Location, Root, Selection, Storage};
+
+use super::copies;
+
+/// The file that a job finds in place of a stale copy.
+const NOTICE: (&str, &str) = (
+    "STALE-COPY-HIDDEN-BY-MIGD",
+    "This node has only a stale copy of this volume. Start the job with `migd run -v DIRECTORY` to get the current one.\n",
+);
+
+/// A job's storage, ready to be mounted.
+#[derive(Debug, Default)]
+pub struct Prepared {
+    /// For the job's directory.
+    pub file: StorageFile,
+    /// Keeps the loop devices attached until the job's init has mounted them.
+    pub images: Vec<Root>,
+}
+
+/// Finds the sources of a job's mounts.
+///
+/// # Errors
+/// When the node lacks one of them.
+pub fn prepare(node: &Storage, storage: JobStorage) -> Result<Prepared, ApiError> {
+    let mut prepared = Prepared::default();
+    for mount in &storage.mounts {
+        let location = match &mount.source {
+            Source::Volume(volume) => copies::location(volume),
+            Source::Scratch(name) => Location::Scratch(name.clone()),
+            _ => {
+                prepared.file.mounts.push(mount.with(NodeSource::Tmpfs));
+                continue;
+            }
+        };
+        let path = node.path(&location).map_err(ApiError::internal)?;
+        let missing = || {
+            ApiError::new(
+                ErrorKind::NotFound,
+                format!("{} is missing, which the job has at {}", path.display(), mount.target),
+            )
+        };
+        let root = node.open(&location).map_err(ApiError::internal)?.ok_or_else(missing)?;
+        let is_covered = |other: &Mount<Source>| other != mount && path.starts_with(&other.target);
+        match root.image().map(volumes::Image::device) {
+            Some(device) => {
+                prepared.file.mounts.push(mount.with(NodeSource::Ext4(device)));
+                prepared.images.push(root);
+            }
+            // The job sees it anyway, and a mount would make a rename into it fail.
+            None if path == Path::new(&mount.target) && !mount.read_only && !storage.mounts.iter().any(is_covered) => {}
+            None => prepared.file.mounts.push(mount.with(NodeSource::Bind(path))),
+        }
+    }
+    prepared.file.storage = storage;
+    Ok(prepared)
+}
+
+/// Hides stale copies from a job, behind a read-only directory in `volumes` with a notice.
+///
+/// # Errors
+/// When that directory can't be made.
+pub fn hide(prepared: &mut Prepared, volumes: &Path, stale: &[PathBuf]) -> std::io::Result<()> {
+    let is_visible =
+        |path: &&PathBuf| !prepared.file.storage.mounts.iter().any(|mount| path.starts_with(&mount.target));
+    let targets: Vec<&str> = stale.iter().filter(is_visible).filter_map(|path| path.to_str()).collect();
+    if targets.is_empty() {
+        return Ok(());
+    }
+    let directory = volumes.join("stale-notice");
+    std::fs::create_dir_all(&directory)?;
+    std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o755))?;
+    std::fs::write(directory.join(NOTICE.0), NOTICE.1)?;
+    for target in targets {
+        let mut mount = Mount::new(NodeSource::Bind(directory.clone()), target);
+        mount.read_only = true;
+        prepared.file.mounts.push(mount);
+    }
+    Ok(())
+}
+
+/// Deletes the scratch directories of a job that has ended.
+pub fn delete_scratch(node: &Storage, storage: &JobStorage) {
+    for mount in &storage.mounts {
+        if let Source::Scratch(name) = &mount.source
+            && let Err(error) = node.delete(&Location::Scratch(name.clone()), &Selection::all())
+        {
+            tracing::warn!(%error, "can't delete a scratch directory");
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! What a path says about a file, by the conventions of the Filesystem Hierarchy Standard.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+/// Directories for files that don't outlive their programs.
+const TEMPORARY: [&str; 3] = ["/tmp", "/var/tmp", "/run"];
+/// Directories in which unrelated programs keep files. A trailing `*` stands for the rest of one component.
+const SYSTEM: [&str; 27] = [
+    "/",
+    "/etc",
+    "/home",
+    "/home/*",
+    "/media",
+    "/mnt",
+    "/opt",
+    "/root",
+    "/run",
+    "/run/lock",
+    "/run/user",
+    "/run/user/*",
+    "/srv",
+    "/tmp",
+    "/tmp/hsperfdata_*",
+    "/usr",
+    "/usr/*",
+    "/usr/local/*",
+    "/var",
+    "/var/cache",
+    "/var/lib",
+    "/var/local",
+    "/var/log",
+    "/var/mail",
+    "/var/opt",
+    "/var/spool",
+    "/var/tmp",
+];
+/// Bytes at each end of a file that show whether it is text.
+const SAMPLE_BYTES: usize = 4096;
+
+/// Whether a path is beneath a directory for temporary files.
+pub fn is_temporary(path: &Path) -> bool {
+    TEMPORARY.iter().any(|directory| path.starts_with(directory))
+}
+
+/// Whether a directory belongs to the node rather than to one program, so that its content differs from node to node.
+pub fn is_system(directory: &Path) -> bool {
+    let Some(directory) = directory.to_str() else { return false };
+    SYSTEM.iter().any(|pattern| match pattern.strip_suffix('*') {
+        Some(start) => directory.strip_prefix(start).is_some_and(|rest| !rest.contains('/')),
+        None => directory == *pattern,
+    })
+}
+
+/// Whether a job can have a directory of its own in this one's place without losing sight of the node's services.
+pub fn can_be_private(directory: &Path) -> bool {
+    is_temporary(directory) && !TEMPORARY.iter().chain(&["/run/lock"]).any(|top| directory == Path::new(top))
+}
+
+/// The outermost directory above a file that belongs to one program.
+pub fn program_directory(path: &Path) -> Option<&Path> {
+    path.ancestors().skip(1).take_while(|directory| !is_system(directory)).last()
+}
+
+/// Whether a file is named like a log, or lies in a directory of logs.
+fn is_named_log(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    let mut words = name.split(|letter: char| !letter.is_ascii_alphabetic());
+    let is_in_logs = path.ancestors().skip(1).filter_map(Path::file_name).any(|name| name == "log" || name == "logs");
+    is_in_logs || words.any(|word| ["log", "logfile", "syslog", "out", "err", "stdout", "stderr"].contains(&word))
+}
+
+/// Whether a file that a job only appends to is a log for people. Databases append too: redis to its AOF, others to binary files named
+/// `*.log`, and those are data.
+pub fn is_log(path: &Path) -> bool {
+    let is_text = |file: File| {
+        let end = file.metadata().map_or(0, |found| found.len()).saturating_sub(SAMPLE_BYTES as u64);
+        [0, end].into_iter().all(|at| {
+            let mut sample = [0; SAMPLE_BYTES];
+            file.read_at(&mut sample, at).is_ok_and(|length| !sample[..length].contains(&0))
+        })
+    };
+    path.starts_with("/var/log")
+        || is_named_log(path) && !volumes::has_write_lease(path) && File::open(path).is_ok_and(is_text)
+}
+
+/// Whether a file matters only while its program runs.
+pub fn is_runtime_file(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "pid" || extension == "lock")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_program_directory_is_the_outermost_below_the_system() {
+        for (file, directory) in [
+            ("/var/lib/postgresql/15/main/base/1", Some("/var/lib/postgresql")),
+            ("/data/x", Some("/data")),
+            ("/home/a/app/x", Some("/home/a/app")),
+            ("/home/a/x", None),
+            ("/tmp/hsperfdata_root/2", None),
+            ("/srv/x.db", None),
+        ] {
+            assert_eq!(program_directory(Path::new(file)), directory.map(Path::new), "{file}");
+        }
+    }
+
+    #[test]
+    fn a_log_has_the_name_of_one_and_is_text() {
+        let directory = tempfile::tempdir().unwrap();
+        let is_log = |name: &str, content: &[u8]| {
+            std::fs::write(directory.path().join(name), content).unwrap();
+            is_log(&directory.path().join(name))
+        };
+        assert!(is_log("access.log", b"GET /\n") && is_log("error_log", b"") && is_log("nohup.out", b"x\n"));
+        assert!(!is_log("appendonly.aof.1.incr.aof", b"*2\r\n") && !is_log("catalog", b"x\n"));
+        assert!(!is_log("000003.log", b"\x7f\0\0\x01"));
+    }
+}

@@ -1,0 +1,316 @@
+//! Decides what happens to each volume and file of a job that migrates, and carries that out.
+//!
+//! Everything that the job holds must be on proven shared storage, have equal content at the target, be copied, or be created there.
+//! Anything else is an obstacle. A dry run makes the same plan and stops there. All methods block.
+//!
+//! | module | what |
+//! | --- | --- |
+//! | this one | volumes, rounds, commit and abort |
+//! | [`files`] | files, FIFOs and sockets outside the volumes |
+//! | [`directories`] | directories outside the volumes, and data directories that aren't volumes |
+
+mod directories;
+mod files;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::{Checker, FilePlan, HeldFile, JobStorage, Obstacle, Source, Usage};
+use cluster_addr::VolumeRecord;
+use volumes::transfer::{Conflict, Round, Transfer};
+use volumes::{Location, Lock, Selection, Status, Storage, StorageError, Time};
+
+use super::copies;
+use crate::ids;
+use crate::obstacles::{Parties, Reason};
+
+/// Most rounds while the job runs.
+const ROUNDS_MAX: u32 = 8;
+/// A round that reads less than this leaves little for the pause.
+const LITTLE_BYTES: u64 = 4 << 20;
+/// So does one that sends fewer files than this.
+const FEW_FILES: u64 = 100;
+/// If the rounds don't get shorter than this, the last one would outlast the target's wait for the paused job.
+const ROUND_MAX: Duration = Duration::from_secs(8);
+
+type Result<T> = std::result::Result<T, StorageError>;
+
+/// Whether the job still runs when files are settled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stage {
+    /// It does.
+    Running,
+    /// It is paused, and the target has made its namespaces. Slow checks of files that the job doesn't hold are left out.
+    Paused,
+}
+
+/// The job whose files are planned.
+#[derive(Debug, Clone)]
+pub struct Subject {
+    /// Its id.
+    pub id: String,
+    /// When it was started.
+    pub started: Time,
+    /// It and its nodes, for messages.
+    pub parties: Parties,
+}
+
+/// The plan and the transfer of one migration.
+pub struct Planner {
+    transfer: Transfer,
+    node: Arc<Storage>,
+    job: Subject,
+    /// The job's storage as the target is to have it.
+    pub storage: JobStorage,
+    /// See [`Planner::file_plan`].
+    plan: FilePlan,
+    settled: BTreeSet<HeldFile>,
+    /// What the user should know.
+    pub notes: Vec<String>,
+    /// What the rounds have done before the pause, and in it.
+    pub sent: [u64; 2],
+    reasons: Vec<Reason>,
+    /// The most demanding use of each path that has been settled.
+    held: BTreeMap<PathBuf, Usage>,
+    /// For each mount, whether directory offsets are valid at the target.
+    keeps_offsets: BTreeMap<PathBuf, bool>,
+    /// Files with equal content, with their status before the comparison; none if that can't show a later change.
+    verified: HashMap<PathBuf, (Usage, Option<Status>)>,
+    /// Files on shared storage that the job writes to.
+    shared: Vec<PathBuf>,
+    /// Names of sockets that the job leaves behind.
+    sockets: Vec<(PathBuf, Status)>,
+    /// Directories that the job gets a private one for at the target.
+    private: HashMap<PathBuf, Location>,
+    /// The job's scratch directories on this node.
+    scratch: Vec<Location>,
+    locks: Vec<Lock>,
+}
+
+impl Planner {
+    /// A plan with nothing in it yet.
+    pub fn new(transfer: Transfer, node: &Arc<Storage>, job: Subject, storage: JobStorage) -> Planner {
+        let mut plan = FilePlan::default();
+        (plan.checker, plan.close_sockets) = (Checker::Daemons, storage.close_sockets.clone());
+        Planner {
+            transfer,
+            node: Arc::clone(node),
+            job,
+            storage,
+            plan,
+            settled: BTreeSet::new(),
+            notes: Vec::new(),
+            sent: [0; 2],
+            reasons: Vec::new(),
+            held: BTreeMap::new(),
+            keeps_offsets: BTreeMap::new(),
+            verified: HashMap::new(),
+            shared: Vec::new(),
+            sockets: Vec::new(),
+            private: HashMap::new(),
+            scratch: Vec::new(),
+            locks: Vec::new(),
+        }
+    }
+
+    /// Plans the job's volumes and these files of its.
+    pub fn plan(&mut self, files: Vec<HeldFile>) -> Vec<Obstacle> {
+        let planned = self.plan_mounts().and_then(|()| self.settle_files(files, Stage::Running));
+        self.conclude(planned)
+    }
+
+    /// Adds files that the job has opened since.
+    pub fn add(&mut self, files: Vec<HeldFile>) -> Vec<Obstacle> {
+        let planned = self.settle_files(files, Stage::Running);
+        self.conclude(planned)
+    }
+
+    /// What the job's shim is told.
+    pub fn file_plan(&self) -> FilePlan {
+        let mut plan = self.plan.clone();
+        plan.settled = self.settled.iter().cloned().collect();
+        plan.has_last_round = self.transfer.copies_anything() || !self.verified.is_empty() || !self.shared.is_empty();
+        plan
+    }
+
+    /// Bytes by which the plan fills the target's disks.
+    pub fn disk_bytes(&self) -> u64 {
+        self.transfer.planned_bytes()
+    }
+
+    /// Keeps other operations away from the volumes on this node until the plan is committed or aborted.
+    pub fn lock(&mut self) -> Vec<Obstacle> {
+        let locks = self.storage.volumes().map(|volume| self.node.lock(&volume.id)).collect::<Result<_>>();
+        let locked = locks.map(|locks| self.locks = locks);
+        self.conclude(locked)
+    }
+
+    /// Copies in rounds while the job runs, until little is left. `progress` gets the round and the bytes sent.
+    pub fn copy(&mut self, progress: impl Fn(u32, u64) + Clone + Send + 'static) -> Vec<Obstacle> {
+        let mut is_converged = false;
+        let (mut before, mut took) = (u64::MAX, Duration::ZERO);
+        for number in 1..=ROUNDS_MAX {
+            let (report, begun) = (progress.clone(), Instant::now());
+            self.transfer.on_progress(move |bytes| report(number, bytes));
+            let round = match self.round() {
+                Ok(round) => round,
+                Err(error) => return self.conclude(Err(error)),
+            };
+            took = begun.elapsed();
+            if !self.transfer.copies_anything() {
+                break;
+            }
+            tracing::info!(job = self.job.id, number, ?round, ?took, "a round of files is at the target");
+            progress(number, self.sent[0]);
+            // The second round may read as much as the first, if the files were fresh then.
+            is_converged = round.read_bytes < LITTLE_BYTES && round.files < FEW_FILES;
+            if is_converged || number > 2 && round.read_bytes > before / 4 * 3 {
+                break;
+            }
+            before = round.read_bytes;
+        }
+        if took > ROUND_MAX && !is_converged {
+            self.reasons.push(Reason::FilesTooSlow { round_s: took.as_secs() });
+        }
+        self.conclude(Ok(()))
+    }
+
+    /// Sends what was added to the plan since the latest round.
+    pub fn copy_added(&mut self) -> Vec<Obstacle> {
+        let copied = if self.transfer.has_unsent() { self.round().map(drop) } else { Ok(()) };
+        self.conclude(copied)
+    }
+
+    /// One round while the job runs.
+    ///
+    /// # Errors
+    /// As [`Transfer::round`].
+    pub fn round(&mut self) -> Result<Round> {
+        self.transfer.round().inspect(|round| self.sent[0] += round.sent_bytes)
+    }
+
+    /// Brings the target up to date with the paused job, which holds the `late` files too.
+    pub fn finish(&mut self, mut late: Vec<HeldFile>) -> Vec<Obstacle> {
+        let is_changed = |path: &PathBuf, (_, before): &mut (Usage, Option<Status>)| {
+            let now = self.node.look_up(path).ok().and_then(|found| found.status);
+            now.zip(*before).is_none_or(|(now, before)| !now.is_unchanged(&before))
+        };
+        let changed: Vec<_> = self.verified.extract_if(is_changed).collect();
+        for (path, (usage, _)) in changed {
+            self.held.remove(&path);
+            late.push(HeldFile::new(path, usage));
+        }
+        let settled = self.settle_files(late, Stage::Paused);
+        let mut obstacles = self.conclude(settled);
+        if !obstacles.is_empty() {
+            // They weren't there when the plan was made. If they last, the next attempt is refused with their remedy.
+            obstacles.iter_mut().for_each(|obstacle| obstacle.transient = true);
+            return obstacles;
+        }
+        let finished = self.flush_shared().and_then(|()| self.transfer.last_round()).map(|round| {
+            tracing::info!(job = self.job.id, ?round, "the target has all files");
+            self.sent[1] += round.sent_bytes;
+        });
+        self.conclude(finished)
+    }
+
+    /// The job runs at the target.
+    pub fn commit(self) {
+        for (path, before) in &self.sockets {
+            let is_same = |now: Status| (now.device, now.inode) == (before.device, before.inode);
+            if self.node.look_up(path).is_ok_and(|found| found.status.is_some_and(is_same)) {
+                // A name without a socket does no harm.
+                let _ = std::fs::remove_file(path);
+            }
+        }
+        self.transfer.commit();
+        for error in self.scratch.iter().filter_map(|scratch| self.node.delete(scratch, &Selection::all()).err()) {
+            tracing::warn!(job = self.job.id, %error, "can't delete a scratch directory");
+        }
+    }
+
+    /// The job stays here.
+    pub fn abort(self) {
+        self.transfer.abort();
+    }
+
+    fn plan_mounts(&mut self) -> Result<()> {
+        let mut mounts = std::mem::take(&mut self.storage.mounts);
+        for mount in &mut mounts {
+            let (is_copied, keeps_offsets) = match &mut mount.source {
+                Source::Volume(volume) => {
+                    let is_copied = self.plan_volume(volume)?;
+                    (is_copied, !is_copied || volume.directory().is_none())
+                }
+                Source::Scratch(name) => {
+                    let from = Location::Scratch(std::mem::replace(name, self.scratch_name()));
+                    let conflict = self.transfer.plan_tree(&[name], &from, &Location::Scratch(name.clone()))?;
+                    self.note_conflict(Path::new(&mount.target), conflict);
+                    self.scratch.push(from);
+                    (true, false)
+                }
+                _ => (false, true),
+            };
+            let target = PathBuf::from(&mount.target);
+            self.plan.covered.push(target.clone().into());
+            self.plan.copied.extend(is_copied.then(|| target.clone().into()));
+            self.keeps_offsets.insert(target, keeps_offsets);
+        }
+        self.storage.mounts = mounts;
+        Ok(())
+    }
+
+    /// Returns whether it is copied.
+    fn plan_volume(&mut self, volume: &mut VolumeRecord) -> Result<bool> {
+        let is_shared = match volume.directory().map(Path::new) {
+            Some(path) => {
+                let (ours, theirs) = (self.node.look_up(path)?, self.transfer.look_up_one(path)?);
+                self.transfer.is_shared(path, &ours, &theirs)?
+            }
+            None => false,
+        };
+        volume.set_shared(&self.job.parties.target, is_shared);
+        if !is_shared {
+            let location = copies::location(volume);
+            // Release 0.2 marked copies with the job's id.
+            let conflict = self.transfer.plan_tree(&[&volume.id, &self.job.id], &location, &location)?;
+            self.note_conflict(Path::new(volume.name()), conflict);
+        }
+        Ok(!is_shared)
+    }
+
+    fn scratch_name(&self) -> String {
+        let mut random = [0; 8];
+        // Without entropy the name is still unique to the job.
+        let _ = ids::random(&mut random);
+        format!("{}-{:016x}", self.job.id, u64::from_ne_bytes(random))
+    }
+
+    /// A client of a network file system keeps written data until the file is closed, which happens here only after the commit.
+    fn flush_shared(&mut self) -> Result<()> {
+        for path in self.shared.iter().filter(|path| !volumes::has_write_lease(path)) {
+            let flushed = std::fs::File::open(path).and_then(|file| file.sync_data());
+            if let Some(source) = flushed.err().filter(|error| error.kind() != std::io::ErrorKind::NotFound) {
+                return Err(StorageError::File { side: volumes::Side::Local, path: path.clone(), source });
+            }
+        }
+        Ok(())
+    }
+
+    fn note_conflict(&mut self, volume: &Path, conflict: Option<Conflict>) {
+        self.reasons.extend(conflict.map(|conflict| Reason::Conflict { volume: volume.to_owned(), conflict }));
+    }
+
+    /// The obstacles that a step has found.
+    fn conclude(&mut self, step: Result<()>) -> Vec<Obstacle> {
+        self.reasons.extend(step.err().map(Reason::Storage));
+        if self.reasons.is_empty() {
+            for conflict in self.transfer.shortages() {
+                self.note_conflict(Path::new(""), Some(conflict));
+            }
+        }
+        std::mem::take(&mut self.reasons).into_iter().map(|reason| self.job.parties.obstacle(reason)).collect()
+    }
+}

@@ -1,0 +1,46 @@
+//! The transfers of files that are under way from this node, by their jobs' ids.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use super::plan::Planner;
+
+/// A planner that the migration and the requests of the job's shim take turns with; none once the migration has ended.
+pub type Shared = Arc<Mutex<Option<Planner>>>;
+
+/// The transfers from this node.
+#[derive(Default)]
+pub struct Transfers {
+    planners: Mutex<HashMap<String, Shared>>,
+    /// Jobs that have left and whose stopped processes still hold their files, once for each such shim.
+    remains: Mutex<Vec<String>>,
+}
+
+impl Transfers {
+    /// The planners.
+    pub fn planners(&self) -> MutexGuard<'_, HashMap<String, Shared>> {
+        self.planners.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that a job has left, until [`Transfers::forget_remains`].
+    pub fn note_remains(&self, job: &str) {
+        self.remains().push(job.to_owned());
+    }
+
+    /// Records that the shim of a job that has left has exited.
+    pub fn forget_remains(&self, job: &str) {
+        let mut remains = self.remains();
+        if let Some(index) = remains.iter().position(|id| id == job) {
+            remains.swap_remove(index);
+        }
+    }
+
+    /// Whether an earlier migration of a job still uses its files on this node.
+    pub fn is_busy_with(&self, job: &str) -> bool {
+        self.planners().contains_key(job) || self.remains().iter().any(|id| id == job)
+    }
+
+    fn remains(&self) -> MutexGuard<'_, Vec<String>> {
+        self.remains.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,144 @@
+//! The options of `migd run`, `move` and `drain` that concern a job's files.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use api::{MigrationOptions, Mount, StorageRequest, Wanted};
+
+const HEADING: &str = "Files";
+/// What `--private-tmp` stands for, as in systemd.
+const TMP: [&str; 2] = ["/tmp", "/var/tmp"];
+
+/// Options of `migd run`.
+#[derive(Debug, clap::Args)]
+pub struct StorageArgs {
+    /// Give the job a volume, which follows it on every migration: a directory of the node (DIR, or DIR:PATH to mount it elsewhere), or a
+    /// volume that migd manages (NAME:PATH). Append :ro for read-only, :nocopy to leave a new managed volume empty. Can be repeated
+    #[arg(short, long, value_name = "DIR|NAME:PATH", value_parser = parse_volume, help_heading = HEADING)]
+    volume: Vec<Mount<Wanted>>,
+    /// Mount an empty tmpfs that only the job sees and that migrates with it; can be repeated
+    #[arg(long, value_name = "DIR", value_parser = parse_target, help_heading = HEADING)]
+    tmpfs: Vec<String>,
+    /// Give the job its own /tmp and /var/tmp
+    #[arg(long, help_heading = HEADING)]
+    private_tmp: bool,
+    #[command(flatten)]
+    stale: StaleArgs,
+    #[command(flatten)]
+    migration: MigrationArgs,
+}
+
+/// The option that allows a stale copy.
+#[derive(Debug, clap::Args)]
+pub struct StaleArgs {
+    /// If the current copy of a volume can't be had, use a stale copy of at most this age, such as 10m or 2h. All later changes are lost
+    #[arg(long, value_name = "AGE", value_parser = super::duration::parse, help_heading = HEADING)]
+    allow_stale: Option<Duration>,
+}
+
+/// Options that stay with a job for all its later migrations.
+#[derive(Debug, clap::Args)]
+pub struct MigrationArgs {
+    /// Copy the job's open files to the target of a migration. Other data at their paths is never overwritten
+    #[arg(long, help_heading = HEADING)]
+    ship: bool,
+    /// Let a migration close the job's connections to this Unix socket of the node, as if its service had restarted: a path, @NAME or
+    /// `all`. Can be repeated
+    #[arg(long, value_name = "SOCKET", help_heading = HEADING)]
+    close_socket: Vec<String>,
+}
+
+impl StorageArgs {
+    /// The request that the options make.
+    pub fn into_request(self) -> StorageRequest {
+        let mut request = StorageRequest::default();
+        let private = TMP.iter().filter(|_| self.private_tmp).map(|&directory| directory.to_owned());
+        request.mounts = self.volume;
+        request.mounts.extend(self.tmpfs.into_iter().chain(private).map(|target| Mount::new(Wanted::Tmpfs, target)));
+        (request.ship, request.close_sockets) = (self.migration.ship, self.migration.close_socket);
+        request.allow_stale_ms = self.stale.allowed_ms();
+        request
+    }
+}
+
+impl StaleArgs {
+    /// The allowed age in milliseconds.
+    pub fn allowed_ms(&self) -> Option<u64> {
+        self.allow_stale.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
+    }
+}
+
+impl MigrationArgs {
+    /// The options of a migration that makes these directories volumes.
+    ///
+    /// # Errors
+    /// When a path is empty or not UTF-8.
+    pub fn to_options(&self, volumes: &[PathBuf]) -> anyhow::Result<MigrationOptions> {
+        let mut options = MigrationOptions::default();
+        (options.ship, options.close_sockets) = (self.ship, self.close_socket.clone());
+        options.volumes =
+            volumes.iter().map(|path| absolute(path)).collect::<Result<_, _>>().map_err(anyhow::Error::msg)?;
+        Ok(options)
+    }
+}
+
+/// `DIR`, `DIR:PATH` or `NAME:PATH`, then options. As in Docker, a directory begins with `/` or `.`.
+fn parse_volume(text: &str) -> Result<Mount<Wanted>, String> {
+    let (source, target, options) = match text.split(':').collect::<Vec<_>>()[..] {
+        [source] => (source, None, ""),
+        [source, options @ ("ro" | "rw")] => (source, None, options),
+        [source, target] => (source, Some(target), ""),
+        [source, target, options] => (source, Some(target), options),
+        _ => return Err("use DIR, DIR:PATH or NAME:PATH".to_owned()),
+    };
+    let options: Vec<&str> = options.split(',').filter(|option| !option.is_empty()).collect();
+    if let Some(unknown) = options.iter().find(|option| !["ro", "rw", "nocopy"].contains(option)) {
+        return Err(format!("{unknown:?} is no option of a volume; there are ro, rw and nocopy"));
+    }
+    let target = target.map(parse_target).transpose()?;
+    let mut mount = match (source.starts_with(['/', '.']), target) {
+        (true, target) => {
+            let path = absolute(Path::new(source))?;
+            Mount::new(Wanted::Directory(path.clone()), target.unwrap_or(path))
+        }
+        (false, Some(target)) => {
+            Mount::new(Wanted::Managed { name: source.to_owned(), no_copy: options.contains(&"nocopy") }, target)
+        }
+        (false, None) => return Err(format!("use {source}:PATH for a managed volume, or ./{source} for a directory")),
+    };
+    mount.read_only = options.contains(&"ro");
+    Ok(mount)
+}
+
+fn parse_target(text: &str) -> Result<String, String> {
+    match text.starts_with('/') && !text.contains(':') {
+        true => Ok(text.to_owned()),
+        false => Err(format!("{text:?} is not an absolute path without options")),
+    }
+}
+
+fn absolute(path: &Path) -> Result<String, String> {
+    let absolute = std::path::absolute(path).map_err(|error| format!("{path:?}: {error}"))?;
+    absolute.into_os_string().into_string().map_err(|path| format!("{path:?} is not UTF-8"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volumes_are_written_as_for_docker() {
+        let parsed = |text| parse_volume(text).map(|mount| (mount.source, mount.target, mount.read_only));
+        let directory = || Wanted::Directory("/srv/db".into());
+        assert_eq!(parsed("/srv/db"), Ok((directory(), "/srv/db".into(), false)));
+        assert_eq!(parsed("/srv/db:ro"), Ok((directory(), "/srv/db".into(), true)));
+        assert_eq!(parsed("/srv/db:/data"), Ok((directory(), "/data".into(), false)));
+        assert_eq!(
+            parsed("db:/data:ro,nocopy"),
+            Ok((Wanted::Managed { name: "db".into(), no_copy: true }, "/data".into(), true))
+        );
+        for bad in ["", "db", "db:data", "db:/data:z", "db:/a:/b:ro", "/srv/db:"] {
+            assert!(parse_volume(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! `migd volume`.
+
+use std::fmt::Write;
+use std::process::ExitCode;
+
+use api::stdout::{print, print_json};
+use api::{Client, CopyStatus, CopyView, DaemonRequest, VolumeList, VolumeRequest, VolumeView, unix_ms};
+
+use super::duration::age;
+use super::listing::{harmless, warn};
+use super::moving::size;
+use super::table::print_table;
+use super::{Target, failure};
+
+/// Arguments of `migd volume`.
+#[derive(Debug, clap::Args)]
+pub struct VolumeArgs {
+    #[command(subcommand)]
+    command: VolumeCommand,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum VolumeCommand {
+    /// List the volumes, with the node of the current copy and the stale copies
+    #[command(visible_alias = "list")]
+    Ls {
+        /// Print only the names
+        #[arg(short, long, conflicts_with = "json")]
+        quiet: bool,
+        /// Print as JSON: an array of volumes
+        #[arg(long)]
+        json: bool,
+    },
+    /// Create a managed volume on this node
+    Create {
+        /// Its name, unique in the cluster
+        name: String,
+        /// The size of its file system, such as 20G; it takes disk space only as it fills [default: the size of the node's disk]
+        #[arg(long, value_name = "SIZE", value_parser = daemon::parse_size)]
+        size: Option<u64>,
+        /// Print as JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Show a volume and its copies
+    Inspect {
+        /// Name, path, or the beginning of an id
+        volume: String,
+        /// Print as JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Remove volumes that no job uses
+    #[command(
+        visible_alias = "remove",
+        after_help = "A managed volume is deleted on all nodes. A directory stops being a volume: its current copy stays as an ordinary \
+        directory, and its stale copies are emptied."
+    )]
+    Rm {
+        /// Names, paths, or the beginnings of ids
+        #[arg(required = true, value_name = "VOLUME")]
+        volumes: Vec<String>,
+    },
+    /// Delete stale and partial copies on all nodes; current copies are never deleted
+    Prune {
+        /// Only of this volume: its name, path, or the beginning of its id
+        volume: Option<String>,
+        /// Also delete copies of managed volumes that have changes which the current copy lacks
+        #[arg(long)]
+        diverged: bool,
+        /// Print as JSON: an array of volumes with the deleted copies
+        #[arg(long)]
+        json: bool,
+    },
+}
+
+/// `migd volume`.
+pub async fn volume(target: &Target, args: VolumeArgs) -> anyhow::Result<ExitCode> {
+    let client = target.client()?;
+    match args.command {
+        VolumeCommand::Ls { quiet, json } => {
+            let volumes = ask(&client, VolumeRequest::List { volume: None }).await?;
+            match (json, quiet) {
+                (true, _) => print_json(&volumes)?,
+                (_, true) => {
+                    print(&volumes.iter().map(|volume| format!("{}\n", harmless(&volume.name))).collect::<String>())?
+                }
+                _ => print_table(
+                    ["NAME", "ID", "KIND", "NODE", "JOB", "OTHER COPIES"].map(str::to_owned),
+                    volumes.iter().map(row),
+                )?,
+            }
+        }
+        VolumeCommand::Create { name, size, json } => {
+            for volume in ask(&client, VolumeRequest::Create { name, size_bytes: size }).await? {
+                if json { print_json(&volume)? } else { print(&format!("{}\n", volume.name))? }
+            }
+        }
+        VolumeCommand::Inspect { volume, json } => {
+            for volume in ask(&client, VolumeRequest::List { volume: Some(volume) }).await? {
+                if json { print_json(&volume)? } else { print(&describe(&volume))? }
+            }
+        }
+        VolumeCommand::Rm { volumes } => {
+            let mut code = ExitCode::SUCCESS;
+            for volume in volumes {
+                if let Err(error) = ask(&client, VolumeRequest::Remove { volume }).await {
+                    failure::show(&error);
+                    code = ExitCode::from(failure::GENERAL);
+                }
+            }
+            return Ok(code);
+        }
+        VolumeCommand::Prune { volume, diverged, json } => {
+            let mut volumes = ask(&client, VolumeRequest::Prune { volume, diverged }).await?;
+            volumes.retain(|volume| !volume.copies.is_empty());
+            let lines = volumes.iter().flat_map(|volume| {
+                volume.copies.iter().map(|copy| {
+                    format!("deleted the {} copy of {} on node {}\n", copy.state, harmless(&volume.name), copy.node)
+                })
+            });
+            if json { print_json(&volumes)? } else { print(&lines.collect::<String>())? }
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn ask(client: &Client, request: VolumeRequest) -> anyhow::Result<Vec<VolumeView>> {
+    let list: VolumeList = client.ask(&DaemonRequest::Volumes(request)).await?;
+    warn(&list.warnings);
+    Ok(list.volumes)
+}
+
+fn row(volume: &VolumeView) -> [String; 6] {
+    let others = volume.copies.iter().filter(|copy| copy.state != CopyStatus::Current);
+    let others: Vec<_> = others.map(|copy| format!("{} ({})", copy.node, state(copy))).collect();
+    [
+        harmless(&volume.name),
+        volume.id.chars().take(12).collect(),
+        kind(volume).to_owned(),
+        volume.node.clone(),
+        volume.job.clone().unwrap_or_else(|| "-".into()),
+        if others.is_empty() { "-".into() } else { others.join(", ") },
+    ]
+}
+
+fn describe(volume: &VolumeView) -> String {
+    let mut text = String::new();
+    let mut line = |key: &str, value: &str| {
+        let _ = writeln!(text, "{key:<10} {}", harmless(value));
+    };
+    line("name", &volume.name);
+    line("id", &volume.id);
+    line("kind", kind(volume));
+    if let Some(bytes) = volume.size_bytes {
+        line("size", &size(bytes));
+    }
+    line("node", &volume.node);
+    if !volume.shared_with.is_empty() {
+        line("shared", &format!("with {}", volume.shared_with.join(", ")));
+    }
+    line("job", volume.job.as_deref().unwrap_or("-"));
+    line("created", &format!("{} ago", age(unix_ms().saturating_sub(volume.created_ms))));
+    for copy in &volume.copies {
+        line("copy", &format!("{}:{} ({})", copy.node, copy.path, state(copy)));
+    }
+    text
+}
+
+fn kind(volume: &VolumeView) -> &'static str {
+    if volume.managed { "managed" } else { "directory" }
+}
+
+fn state(copy: &CopyView) -> String {
+    match (copy.state, copy.since_ms) {
+        (CopyStatus::Stale, Some(since_ms)) => format!("stale, {} old", age(unix_ms().saturating_sub(since_ms))),
+        (state, _) => state.to_string(),
+    }
+}

@@ -1,0 +1,171 @@
+//! The source's part in keeping a job's files: it tells the process tree what the daemons have planned, and the daemon what the job holds.
+//!
+//! The daemons copy and compare the files. The last round runs while this shim dumps the processes, and the image is declared complete only
+//! after the daemon has confirmed that round and every file that the job has opened since the plan was made.
+
+use std::collections::HashSet;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use api::{ApiError, Checker, DaemonRequest, ErrorKind, FilePlan, HeldFile, JobFile, Obstacle, Survey, Usage};
+use checkpoint::{Source, TreeImage};
+
+use super::{in_words, pack};
+use crate::job::Job;
+use crate::{daemon, obstacles};
+
+/// How long the daemon may take in the pause. The target waits no longer for a paused job.
+const PAUSED_TIMEOUT: Duration = Duration::from_secs(9);
+/// How long a round may take while the job runs. The target waits no longer for more memory.
+const RUNNING_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Describes the running job for a daemon that plans its migration.
+///
+/// # Errors
+/// When the job's processes can't be read.
+pub fn survey(job: &Job, plan: &FilePlan) -> anyhow::Result<Survey> {
+    let mut tree = Source::attach(&job.sandbox)?;
+    tree.close_connections_to(&close_sockets(plan));
+    tree.mark_copied(plan.covered.iter().map(|path| path.to_path_buf()));
+    let mut survey = Survey::default();
+    survey.obstacles = tree.blockers(&job.externals())?.iter().map(obstacles::of_blocker).collect();
+    survey.files = convert(tree.held_files()?);
+    settle_all_but_libraries(&mut tree, &survey.files);
+    match offer(job, &mut tree) {
+        Ok(offer) => (survey.memory_bytes, survey.offer) = (offer.memory_bytes, pack(&offer)?),
+        Err(error) => survey.obstacles.extend(obstacles::of_error(&error, || in_words(&error))),
+    }
+    Ok(survey)
+}
+
+/// What the job needs of a target.
+///
+/// # Errors
+/// As [`Source::offer`].
+pub fn offer(job: &Job, tree: &mut Source) -> checkpoint::Result<checkpoint::Offer> {
+    let mut offer = tree.offer()?;
+    if let Some(baseline) = job.shared.file.spec.cpu_baseline {
+        offer.limit_processor(|feature| baseline.has(feature), baseline.xstate_features());
+    }
+    Ok(offer)
+}
+
+/// The files of one migration.
+pub struct Files {
+    plan: FilePlan,
+    control: PathBuf,
+    job: String,
+    last_round: Option<JoinHandle<io::Result<()>>>,
+}
+
+impl Files {
+    /// Tells the tree of the plan, before anything else is done with it.
+    pub fn new(plan: FilePlan, file: &JobFile, tree: &mut Source) -> Files {
+        tree.close_connections_to(&close_sockets(&plan));
+        tree.mark_copied(plan.copied.iter().map(|path| path.to_path_buf()));
+        tree.send_paths(plan.differing.iter().map(|path| path.to_path_buf()));
+        if plan.checker == Checker::Daemons {
+            settle_all_but_libraries(tree, &plan.settled);
+        }
+        Files { plan, control: file.control.clone(), job: file.spec.id.clone(), last_round: None }
+    }
+
+    /// Whether files are copied, so that there is a last round.
+    pub fn are_copied(&self) -> bool {
+        self.plan.has_last_round
+    }
+
+    /// Has the daemon send what the job has written during the copy of its memory, so that less is left for the pause.
+    pub fn catch_up(&self) {
+        let request = DaemonRequest::MoreFiles { job: self.job.clone() };
+        if let Err(error) = daemon::ask_for::<()>(&self.control, &request, RUNNING_TIMEOUT) {
+            // The last round fails for the same reason, or does the work.
+            tracing::warn!(%error, "the files have had no round before the pause");
+        }
+    }
+
+    /// Begins the last round. The job is paused.
+    pub fn begin_last_round(&mut self) {
+        if self.plan.has_last_round {
+            let (control, request) = (self.control.clone(), DaemonRequest::LastFiles { job: self.job.clone() });
+            self.last_round = Some(std::thread::spawn(move || daemon::ask_for(&control, &request, PAUSED_TIMEOUT)));
+        }
+    }
+
+    /// The files in the image that the daemon has yet to learn of.
+    ///
+    /// # Errors
+    /// As [`Source::dumped_files`].
+    pub fn late(&self, tree: &Source, image: &TreeImage) -> checkpoint::Result<Option<Vec<HeldFile>>> {
+        if self.plan.checker == Checker::Shim {
+            return Ok(None);
+        }
+        let settled: HashSet<&HeldFile> = self.plan.settled.iter().collect();
+        let mut files = convert(tree.dumped_files(image)?);
+        // Whether the offset of a half-read directory stays valid depends on the kind of volume.
+        let is_covered = |file: &HeldFile| file.usage != Usage::HalfReadDirectory && self.plan.covers(&file.path);
+        files.retain(|file| file.usage != Usage::Library && !settled.contains(file) && !is_covered(file));
+        Ok((self.plan.checker == Checker::Restore || !files.is_empty()).then_some(files))
+    }
+
+    /// Waits until the target has all files, the `late` ones too.
+    ///
+    /// # Errors
+    /// Why the target doesn't have them.
+    pub fn finish(&mut self, late: Option<Vec<HeldFile>>) -> Result<(), Vec<Obstacle>> {
+        if let Some(round) = self.last_round.take() {
+            round.join().unwrap_or_else(|_| Err(io::Error::other("its thread panicked"))).map_err(unconfirmed)?;
+        }
+        let Some(files) = late else { return Ok(()) };
+        let request = DaemonRequest::LateFiles { job: self.job.clone(), files };
+        let obstacles: Vec<Obstacle> = daemon::ask_for(&self.control, &request, PAUSED_TIMEOUT).map_err(unconfirmed)?;
+        if obstacles.is_empty() { Ok(()) } else { Err(obstacles) }
+    }
+}
+
+fn unconfirmed(error: io::Error) -> Vec<Obstacle> {
+    let refusal = error.get_ref().and_then(|error| error.downcast_ref::<ApiError>());
+    vec![match (refusal, error.kind()) {
+        (None, io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
+            let message = format!("the last changes of the job's files took more than {} s", PAUSED_TIMEOUT.as_secs());
+            Obstacle::new("files_too_slow", message).remedy("migrate the job when it writes less".to_owned())
+        }
+        (refusal, _) => Obstacle::new("files_not_copied", format!("the last round of the job's files failed: {error}"))
+            .transient(refusal.is_none_or(|refusal| refusal.kind != ErrorKind::Conflict)),
+    }]
+}
+
+fn close_sockets(plan: &FilePlan) -> Vec<PathBuf> {
+    plan.close_sockets.iter().map(PathBuf::from).collect()
+}
+
+/// The daemons check everything else, including the files that the job opens later.
+fn settle_all_but_libraries(tree: &mut Source, files: &[HeldFile]) {
+    let libraries = files.iter().filter(|file| file.usage == Usage::Library);
+    let libraries: HashSet<PathBuf> = libraries.map(|file| file.path.to_path_buf()).collect();
+    tree.settle_files(move |path: &Path| !libraries.contains(path));
+}
+
+fn convert(files: Vec<checkpoint::HeldFile>) -> Vec<HeldFile> {
+    use checkpoint::Usage as Held;
+    let usage = |usage| match usage {
+        Held::Read => Usage::Read,
+        Held::Append { is_stdio: true } => Usage::Output,
+        Held::Append { is_stdio: false } => Usage::Append,
+        Held::Mapped { is_identified: true } => Usage::Library,
+        Held::Mapped { is_identified: false } | Held::MappedShared => Usage::Mapped,
+        Held::WorkingDirectory => Usage::WorkingDirectory,
+        Held::Directory { is_half_read: false } => Usage::Directory,
+        Held::Directory { is_half_read: true } => Usage::HalfReadDirectory,
+        Held::Watched => Usage::Watched,
+        Held::Fifo => Usage::Fifo,
+        Held::Socket => Usage::Socket,
+        Held::Parent => Usage::Parent,
+        Held::HardLink => Usage::HardLink,
+        // Writing asks the most of a target, so it stands for any other usage too.
+        _ => Usage::Write,
+    };
+    files.into_iter().map(|file| HeldFile::new(file.path, usage(file.usage))).collect()
+}
