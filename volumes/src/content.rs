@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::{Xxh3, xxh3_128};
+use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed, xxh3_128};
 
 /// A 128-bit hash of content (XXH3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -78,7 +78,26 @@ pub(crate) struct Block<'a> {
     /// Its content, with zeros for holes. Only the file's last block is shorter than the block size.
     pub data: &'a [u8],
     /// The ranges of the file that aren't holes, from the first that reaches into this block.
-    pub extents: &'a [Range<u64>],
+    extents: &'a [Range<u64>],
+}
+
+impl Block<'_> {
+    /// The ranges of the file within this block that aren't holes.
+    pub fn parts(&self) -> impl Iterator<Item = Range<u64>> {
+        within(self.extents, self.at..self.at + self.data.len() as u64)
+    }
+
+    /// The data of one of its [parts](Block::parts).
+    pub fn slice(&self, part: &Range<u64>) -> &[u8] {
+        &self.data[(part.start - self.at) as usize..(part.end - self.at) as usize]
+    }
+
+    /// Tells written zeros from holes too.
+    pub fn digest(&self) -> Digest {
+        let bounds = self.parts().flat_map(|part| [part.start, part.end]);
+        let layout = bounds.fold(0, |seed, bound| xxh3_64_with_seed(&bound.to_le_bytes(), seed));
+        Digest::from_bits(xxh3_128(self.data) ^ u128::from(layout))
+    }
 }
 
 /// Reads files block by block, past their holes.
@@ -98,6 +117,11 @@ impl Blocks {
 
     pub fn block_bytes(&self) -> u64 {
         self.buffer.len() as u64
+    }
+
+    /// The ranges of the present file that aren't holes.
+    pub fn extents(&self) -> &[Range<u64>] {
+        &self.extents
     }
 
     /// Begins with the first `size` bytes of a file. Returns how many of them aren't in holes.
@@ -146,12 +170,26 @@ impl Blocks {
 }
 
 /// The parts of ascending `extents` that lie in `range`. The first extent must end after the range's start.
-pub(crate) fn within(extents: &[Range<u64>], range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+fn within(extents: &[Range<u64>], range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
     let Range { start, end } = range;
     extents
         .iter()
         .take_while(move |extent| extent.start < end)
         .map(move |extent| extent.start.max(start)..extent.end.min(end))
+}
+
+/// The parts of `ranges` outside `others`. Both ascend.
+pub(crate) fn without(ranges: &[Range<u64>], others: &[Range<u64>]) -> Vec<Range<u64>> {
+    let mut rest = Vec::new();
+    for range in ranges {
+        let mut at = range.start;
+        let others = &others[others.partition_point(|other| other.end <= range.start)..];
+        for other in within(others, range.clone()).chain(std::iter::once(range.end..range.end)) {
+            rest.extend((at < other.start).then_some(at..other.start));
+            at = other.end;
+        }
+    }
+    rest
 }
 
 fn read_fully(file: &File, buffer: &mut [u8], at: u64) -> io::Result<usize> {

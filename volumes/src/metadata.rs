@@ -12,10 +12,12 @@ use serde_bytes::ByteBuf;
 
 use crate::content::Digest;
 use crate::status::{FileKind, Status, Time};
-use crate::tree::{Folder, MARK, proc_path};
+use crate::tree::{ATTRIBUTE_MAX, Folder, MARK, proc_path};
 
 /// A security module labels files by the policy of its own node.
 const LABEL: &[u8] = b"security.selinux";
+/// Enough for most lists and values of extended attributes.
+const USUAL_BYTES: usize = 256;
 
 type Attributes = Vec<(ByteBuf, ByteBuf)>;
 
@@ -125,20 +127,13 @@ impl Handle<'_> {
     }
 }
 
-/// The result of a call that reports the size that it needs when it gets an empty buffer.
+/// The result of a call that fails with `ERANGE` when its buffer is too small. rustix doesn't report the size that it needs.
 fn read_sized(call: impl Fn(&mut [u8]) -> rustix::io::Result<usize>) -> rustix::io::Result<Vec<u8>> {
-    loop {
-        let mut buffer = vec![0; call(&mut [])?];
-        if buffer.is_empty() {
-            return Ok(buffer);
-        }
-        match call(&mut buffer) {
-            // It has grown between the two calls.
-            Err(Errno::RANGE) => {}
-            length => {
-                buffer.truncate(length?);
-                return Ok(buffer);
-            }
-        }
-    }
+    let read = |size| {
+        let mut buffer = vec![0; size];
+        let length = call(&mut buffer)?;
+        buffer.truncate(length);
+        Ok(buffer)
+    };
+    read(USUAL_BYTES).or_else(|error| if error == Errno::RANGE { read(ATTRIBUTE_MAX) } else { Err(error) })
 }

@@ -7,7 +7,7 @@ use std::io;
 
 use rustix::fs::{AtFlags, OFlags};
 
-use crate::tree::{Folder, join};
+use crate::tree::{Folder, join, random_name};
 
 const PREFIX: &str = ".migd-probe-";
 
@@ -19,9 +19,7 @@ pub(crate) struct Probe<'a> {
 
 impl<'a> Probe<'a> {
     pub fn create(top: &'a Folder, directory: &[u8]) -> io::Result<Probe<'a>> {
-        let mut random = [0; 16];
-        rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty())?;
-        let path = join(directory, format!("{PREFIX}{:032x}", u128::from_ne_bytes(random)).as_bytes());
+        let path = join(directory, &random_name(PREFIX)?);
         top.open_beneath(&path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, 0o600)?;
         Ok(Probe { top, path })
     }

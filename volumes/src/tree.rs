@@ -20,7 +20,7 @@ use serde_bytes::ByteBuf;
 /// The extended attribute by which copies are known ([`crate::Mark`]). It is never copied.
 pub const MARK: &str = "trusted.migd.copy";
 /// Longest list of extended attributes, and longest value (xattr(7)).
-const ATTRIBUTE_MAX: usize = 64 << 10;
+pub(crate) const ATTRIBUTE_MAX: usize = 64 << 10;
 /// The rights of a file: what chmod(2) sets.
 const RIGHTS: u32 = 0o7777;
 
@@ -330,6 +330,13 @@ pub(crate) fn proc_path(file: impl AsFd) -> PathBuf {
 /// The path of an entry in a directory.
 pub fn join(folder: &[u8], name: &[u8]) -> Vec<u8> {
     if folder.is_empty() { name.to_vec() } else { [folder, b"/", name].concat() }
+}
+
+/// A name that no other file has.
+pub(crate) fn random_name(prefix: &str) -> io::Result<Vec<u8>> {
+    let mut random = [0; 16];
+    rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty())?;
+    Ok(format!("{prefix}{:032x}", u128::from_ne_bytes(random)).into_bytes())
 }
 
 /// The path of the directory that contains an entry.

@@ -19,12 +19,12 @@ use crate::content::Blocks;
 use crate::error::{At, Result, StorageError, busy, is_gone};
 use crate::leases::Leases;
 use crate::mark::CopyState;
-use crate::metadata::{self, Metadata};
+use crate::metadata::{Handle, Metadata};
 use crate::root::{Root, is_marked};
 use crate::scan::{Item, Selection};
 use crate::status::{FileKind, Status, Time};
 use crate::storage::Location;
-use crate::tree::parent;
+use crate::tree::{parent, proc_path};
 
 /// Files whose hashes the target is asked for in one request.
 const HASHED_AT_ONCE: usize = 1000;
@@ -53,8 +53,9 @@ pub(super) struct Mirror {
 /// What the target has of an inode.
 #[derive(Default)]
 struct Known {
-    /// The `ctime` at which it was sent, if that proves that an inode with the same one is unchanged.
-    settled: Option<Time>,
+    /// The `ctime` and size at which it was sent, if they prove that an inode with the same ones is unchanged. A long write sets the
+    /// time when it begins, and goes on extending the file.
+    settled: Option<(Time, u64)>,
     /// For a regular file; `None` until the target has been asked.
     summary: Option<Summary>,
 }
@@ -159,7 +160,8 @@ impl Mirror {
         items: &'a [Item],
         difference: Difference,
     ) -> Result<Vec<&'a Item>> {
-        let Difference { stashed, removed, is_kept } = difference;
+        let Difference { stashed, removed, is_kept, replaced } = difference;
+        pass.touched.extend(replaced);
         let mut slots = HashMap::new();
         for (slot, (inode, path)) in (0..).zip(stashed) {
             pass.connection.change(Change::Stash { path: path.into(), slot })?;
@@ -190,7 +192,7 @@ impl Mirror {
                 pass.connection.change(Change::Link { path, to: LinkTo::Path(name.to_vec().into()) })?;
             } else if let Some(slot) = slots.get(&inode) {
                 pass.connection.change(Change::Link { path, to: LinkTo::Stashed(*slot) })?;
-                changed.push(item);
+                changed.extend(self.must_read(&item.status, pass.is_last).then_some(item));
             } else if !self.create(pass, item)? {
                 continue;
             }
@@ -227,16 +229,10 @@ impl Mirror {
             }
             _ => {}
         }
-        let symlink =
-            match status.kind {
-                FileKind::Symlink => self.root.folder.place(path).and_then(|(directory, name)| {
-                    match rustix::fs::readlinkat(directory, name, Vec::new()) {
-                        Err(rustix::io::Errno::INVAL) => Err(rustix::io::Errno::NOENT.into()),
-                        read => Ok(read?.into_bytes()),
-                    }
-                }),
-                _ => Ok(Vec::new()),
-            };
+        let symlink = self.open(item, OFlags::PATH).and_then(|(pinned, _)| match status.kind {
+            FileKind::Symlink => Ok(rustix::fs::readlinkat(pinned, c"", Vec::new())?.into_bytes()),
+            _ => Ok(Vec::new()),
+        });
         let Some(symlink) = self.unless_gone(pass, path, symlink)? else { return Ok(false) };
         pass.connection.change(create(symlink))?;
         self.send_metadata(pass, item)?;
@@ -266,13 +262,9 @@ impl Mirror {
         let inode = Inode::of(&item.status);
         pass.leases.get_or_insert_with(Leases::read).check(&item.status).at(|| self.root.shown(&item.path))?;
         let now = Time::now();
-        let opened = self.root.folder.open_beneath(&item.path, OFlags::RDONLY | OFlags::NOATIME | OFlags::NOCTTY, 0);
-        let opened = opened.map(File::from).and_then(|file| match Status::of(&file)? {
-            status if Inode::of(&status) == inode => Ok((file, status)),
-            _ => Err(rustix::io::Errno::NOENT.into()),
-        });
+        let opened = self.open(item, OFlags::RDONLY | OFlags::NOATIME | OFlags::NOCTTY);
         let Some((file, status)) = self.unless_gone(pass, &item.path, opened)? else { return Ok(false) };
-        let settled = (!pass.is_last && status.is_settled(now)).then_some(status.changed);
+        let settled = (!pass.is_last && status.is_settled(now)).then_some((status.changed, status.size));
         if settled.is_some() {
             self.write_protect(&file, &status).at(|| self.root.shown(&item.path))?;
         }
@@ -281,6 +273,15 @@ impl Mirror {
         let summary = sending::send(&source, &before, &mut self.blocks, pass.connection, pass.round)?;
         self.known.insert(inode, Known { settled, summary: Some(summary) });
         Ok(true)
+    }
+
+    /// Opens an entry. It counts as gone if its path leads to another inode by now.
+    fn open(&self, item: &Item, flags: OFlags) -> io::Result<(File, Status)> {
+        let file = File::from(self.root.folder.open_beneath(&item.path, flags, 0)?);
+        match Status::of(&file)? {
+            status if Inode::of(&status) == Inode::of(&item.status) => Ok((file, status)),
+            _ => Err(rustix::io::Errno::NOENT.into()),
+        }
     }
 
     fn write_protect(&mut self, file: &File, status: &Status) -> io::Result<()> {
@@ -305,10 +306,11 @@ impl Mirror {
         Ok(())
     }
 
-    fn send_metadata(&mut self, pass: &mut Pass<'_>, Item { path, status }: &Item) -> Result<()> {
-        let read = metadata::with_path(&self.root.folder, path, |file| Metadata::read(file, status));
+    fn send_metadata(&mut self, pass: &mut Pass<'_>, item @ Item { path, status }: &Item) -> Result<()> {
+        let pinned = self.open(item, OFlags::PATH);
+        let read = pinned.and_then(|(pinned, _)| Metadata::read(&Handle::Path(proc_path(&pinned)), status));
         let metadata = self.unless_gone(pass, path, read)?;
-        let settled = (metadata.is_some() && status.is_settled(pass.scanned)).then_some(status.changed);
+        let settled = (metadata.is_some() && status.is_settled(pass.scanned)).then_some((status.changed, status.size));
         self.known.insert(Inode::of(status), Known { settled, summary: None });
         let Some(metadata) = metadata else { return Ok(()) };
         pass.connection.change(Change::SetMetadata { path: path.clone().into(), kind: status.kind, metadata })
@@ -326,7 +328,7 @@ impl Mirror {
 }
 
 fn is_unchanged(known: &HashMap<Inode, Known>, status: &Status) -> bool {
-    known.get(&Inode::of(status)).is_some_and(|known| known.settled == Some(status.changed))
+    known.get(&Inode::of(status)).is_some_and(|known| known.settled == Some((status.changed, status.size)))
 }
 
 /// A scan of a tree that changes can meet an inode number twice where the target can't have it twice: a directory that was renamed

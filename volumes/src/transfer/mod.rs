@@ -8,7 +8,7 @@
 //! | `protocol`, `connection` | the messages, and the source's end of the connection |
 //! | `conflict` | whether the target's tree may be overwritten, and whether there is space |
 //! | `mirror`, `model`, `sending` | the source's side of a tree: what has changed, which names, which blocks |
-//! | `receiver`, `replica` | the target's side of the transfer, and of a tree |
+//! | `receiver`, `replica`, `stash` | the target's side of the transfer, and of a tree |
 //!
 //! # Invariants
 //!
@@ -25,6 +25,7 @@ mod protocol;
 mod receiver;
 mod replica;
 mod sending;
+mod stash;
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{self, Read, Write};
@@ -210,7 +211,7 @@ impl Transfer {
             let theirs = self.look_up_one(&path)?;
             let is_directory = theirs.status.is_none_or(|status| status.kind == FileKind::Directory);
             if let Some((depth, _)) = theirs.mark.as_ref().filter(|(_, mark)| !owners.contains(&&*mark.owner)) {
-                return Ok(Some(Conflict::OtherVolume(path.components().take(depth + 1).collect())));
+                return Ok(Some(Conflict::OtherVolume(path.components().take(depth.saturating_add(1)).collect())));
             }
             if let Some(conflict) = self.plan_path(&path, &theirs)? {
                 return Ok(Some(conflict));

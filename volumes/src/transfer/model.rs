@@ -47,6 +47,8 @@ pub(super) struct Difference {
     pub removed: Vec<Vec<u8>>,
     /// For each of the source's entries, whether the target has it.
     pub is_kept: Vec<bool>,
+    /// Kept directories that stand for another of the source's than before.
+    pub replaced: Vec<Vec<u8>>,
 }
 
 impl Model {
@@ -87,8 +89,9 @@ impl Model {
     /// a special file whether the target's is still good: they can't be changed in place.
     pub fn compare(&mut self, source: &[Item], is_current: impl Fn(&Status) -> bool) -> Difference {
         let mut kept: HashSet<&[u8]> = HashSet::with_capacity(source.len());
+        let mut replaced = Vec::new();
         for Item { path, status } in source {
-            let Some(name) = self.names.get(path).filter(|name| name.kind == status.kind) else { continue };
+            let Some(name) = self.names.get_mut(path).filter(|name| name.kind == status.kind) else { continue };
             let is_same = name.inode == Some(Inode::of(status));
             let is_good = match status.kind {
                 FileKind::Directory => is_same || !self.keeps_inodes,
@@ -97,6 +100,10 @@ impl Model {
             };
             if is_good && (parent(path).is_empty() || kept.contains(parent(path))) {
                 kept.insert(path);
+                if !is_same {
+                    name.inode = Some(Inode::of(status));
+                    replaced.push(path.clone());
+                }
             }
         }
         let is_kept: Vec<bool> = source.iter().map(|item| kept.contains(&item.path[..])).collect();
@@ -116,7 +123,7 @@ impl Model {
             removed.push(path);
         }
         removed.reverse();
-        Difference { stashed, removed, is_kept }
+        Difference { stashed, removed, is_kept, replaced }
     }
 }
 

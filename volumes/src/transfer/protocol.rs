@@ -90,6 +90,8 @@ pub(super) enum Change {
     Write { at: u64, length: u64 },
     /// Makes a range a hole.
     Punch { at: u64, length: u64 },
+    /// Gives back the space that is reserved beyond the end of the file.
+    Truncate { size: u64 },
     /// Reserves disk space for a range.
     Allocate { at: u64, length: u64 },
     /// Sets the metadata of the open file, and closes it.

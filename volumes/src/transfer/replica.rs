@@ -1,8 +1,8 @@
 //! The target's side of one tree: applies the source's changes, makes them durable, or rolls them back.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, Seek};
+use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use rustix::io::Errno;
 
 use super::protocol::{Change, Examined, LinkTo, Summary, TreeSpec};
 use super::sending;
+use super::stash::{Stash, hard_link};
 use crate::content::{Blocks, Digest};
 use crate::error::{At, Result, StorageError, busy};
 use crate::image::InodeGoal;
@@ -22,10 +23,8 @@ use crate::root::{Root, is_marked};
 use crate::scan::{Item, Selection};
 use crate::status::{FileKind, Status};
 use crate::storage::{Location, Lock, Storage};
-use crate::tree::{Folder, join, parent};
+use crate::tree::{Folder, parent};
 
-/// The directory in the tree's root that holds files between their old and their new names.
-const STASH: &[u8] = b".migd-stash";
 /// With more changed entries than this, one syncfs(2) is faster than an fsync(2) of each.
 const MANY_CHANGES: usize = 128;
 /// Writeback of a file starts after this many bytes, so that the disk works while the network does.
@@ -114,7 +113,7 @@ impl Offered {
             goal: None,
             created: BTreeSet::new(),
             unsynced,
-            stash: None,
+            stash: Stash::default(),
             file: None,
             _lock: lock,
         })
@@ -148,8 +147,7 @@ pub(super) struct Replica {
     /// New entries of a tree that was filled before, without those beneath them.
     created: BTreeSet<Vec<u8>>,
     unsynced: Unsynced,
-    /// Stashed files are links in [`STASH`]. Those on another file system are in this map instead.
-    stash: Option<HashMap<u64, File>>,
+    stash: Stash,
     file: Option<OpenFile>,
     blocks: Blocks,
     _lock: Option<Lock>,
@@ -177,7 +175,7 @@ impl Replica {
     /// Applies a change. `data` is what came with a [`Change::Write`].
     pub fn apply(&mut self, change: Change, data: &[u8]) -> Result<()> {
         let (result, path) = match change {
-            Change::Stash { path, slot } => (self.stash(&path, slot), path),
+            Change::Stash { path, slot } => (self.stash.add(&self.root.folder, &path, slot), path),
             Change::Remove { path } => (self.remove(&path), path),
             Change::Create { path, kind, inode, symlink } => (self.create(&path, kind, inode, &symlink), path),
             Change::Link { path, to } => (self.link(&path, &to), path),
@@ -203,7 +201,7 @@ impl Replica {
             let data_bytes = self.blocks.begin(&file, status.size)?;
             let mut hashes = Vec::new();
             while let Some(block) = self.blocks.next(&file)? {
-                hashes.push((block.at, Digest::of(block.data)));
+                hashes.push((block.at, block.digest()));
             }
             let metadata = Some(Metadata::read(&Handle::Open(&file), &status)?.digest());
             let preallocated = sending::preallocated(&file, &status, data_bytes)?;
@@ -217,17 +215,18 @@ impl Replica {
         if self.state != Some(CopyState::Partial) {
             return Ok(());
         }
-        self.drop_stash().at(|| self.root.shown(STASH))?;
         let folder = &self.root.folder;
         match std::mem::replace(&mut self.unsynced, Unsynced::Few(BTreeSet::new())) {
             Unsynced::Few(paths) => {
                 let open = |path| Ok((mark::open(folder, path).at(|| folder.shown(path))?, path));
-                let files = paths.iter().map(|path| open(&path[..])).collect::<Result<Vec<_>>>()?;
-                // All writes are under way before the first is waited for.
-                for (file, path) in &files {
-                    sys::extents::start_writeback(file.as_fd()).at(|| folder.shown(path))?;
+                for paths in Vec::from_iter(&paths).chunks(MANY_CHANGES) {
+                    let files = paths.iter().map(|path| open(&path[..])).collect::<Result<Vec<_>>>()?;
+                    // All writes are under way before the first is waited for.
+                    for (file, path) in &files {
+                        sys::extents::start_writeback(file.as_fd()).at(|| folder.shown(path))?;
+                    }
+                    files.iter().try_for_each(|(file, path)| file.sync_all().at(|| folder.shown(path)))?;
                 }
-                files.iter().try_for_each(|(file, path)| file.sync_all().at(|| folder.shown(path)))?;
             }
             Unsynced::Many => {
                 for path in &self.marked {
@@ -250,7 +249,7 @@ impl Replica {
     /// Removes what the transfer has created. A tree that had content stays marked as partial, and speeds up the next transfer.
     pub fn roll_back(mut self) -> Result<()> {
         (self.file, self.goal) = (None, None);
-        self.drop_stash().at(|| self.root.shown(STASH))?;
+        self.stash.clear(&self.root.folder).at(|| self.root.shown(&[]))?;
         let Replica { storage, spec, root, .. } = &self;
         let is_directory = matches!(spec.location, Location::Directory(_));
         if let (Before::Filled, _) | (_, Selection::Files(_)) = (&self.before, &spec.selection)
@@ -363,64 +362,20 @@ impl Replica {
         Ok(())
     }
 
-    fn stash(&mut self, path: &[u8], slot: u64) -> io::Result<()> {
-        let folder = &self.root.folder;
-        if self.stash.is_none() {
-            self.goal.as_ref().map_or(Ok(()), InodeGoal::step_aside)?;
-            folder.remove(STASH)?;
-            make_entry(folder, STASH, FileKind::Directory, &[])?;
-        }
-        let elsewhere = self.stash.get_or_insert_default();
-        match hard_link(folder, path, &stashed(slot)) {
-            Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
-                elsewhere.insert(slot, folder.file(path, false)?);
-                Ok(())
-            }
-            linked => linked,
-        }
-    }
-
     fn link(&mut self, path: &[u8], to: &LinkTo) -> io::Result<()> {
-        let (from, open) = match to {
-            LinkTo::Path(from) => (from.to_vec(), None),
-            LinkTo::Stashed(slot) => (stashed(*slot), self.stash.as_mut().and_then(|stash| stash.remove(slot))),
-        };
-        let is_rename = matches!(to, LinkTo::Stashed(_));
-        self.add(path, None, |folder| {
-            let mut original = match open {
-                Some(open) => open,
-                None => match hard_link(folder, &from, path) {
-                    Err(error) if is_rename && error.kind() == io::ErrorKind::CrossesDevices => {
-                        folder.file(&from, false)?
-                    }
-                    linked => return linked,
-                },
-            };
-            // The file moves between file systems that only the target has apart.
-            let mut copy =
-                File::from(folder.open_beneath(path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, 0o600)?);
-            let metadata = Metadata::read(&Handle::Open(&original), &Status::of(&original)?)?;
-            original.rewind()?;
-            io::copy(&mut original, &mut copy)?;
-            metadata.apply(&Handle::Open(&copy), FileKind::Regular)
-        })?;
+        match to {
+            LinkTo::Path(from) => self.add(path, None, |folder| hard_link(folder, from, path))?,
+            LinkTo::Stashed(slot) => {
+                let stashed = self.stash.take(*slot)?;
+                self.add(path, None, |folder| stashed.restore(folder, path))?;
+                self.note_change(&[]);
+            }
+        }
         // Symbolic links and special files can't be opened; they are durable with their directory.
         if self.root.folder.status(path)?.is_some_and(|status| FileType::from_raw_mode(status.st_mode).is_file()) {
             self.note_change(path);
         }
         Ok(())
-    }
-
-    /// Removing the stash must not show in the root's mtime, which the source has set by now.
-    fn drop_stash(&mut self) -> io::Result<()> {
-        if self.stash.take().is_none() {
-            return Ok(());
-        }
-        let folder = &self.root.folder;
-        let status = Status::of(folder)?;
-        folder.remove(STASH)?;
-        let (last_access, last_modification) = (status.accessed.timespec(), status.modified.timespec());
-        Ok(rustix::fs::futimens(folder, &rustix::fs::Timestamps { last_access, last_modification })?)
     }
 }
 
@@ -449,6 +404,7 @@ impl OpenFile {
                     punched => Ok(punched?),
                 }
             }
+            Change::Truncate { size } => self.file.set_len(size),
             Change::Allocate { at, length } => {
                 match rustix::fs::fallocate(&self.file, FallocateFlags::KEEP_SIZE, at, length) {
                     Err(Errno::OPNOTSUPP) => Ok(()),
@@ -459,15 +415,6 @@ impl OpenFile {
             _ => Err(io::ErrorKind::InvalidInput.into()),
         }
     }
-}
-
-fn stashed(slot: u64) -> Vec<u8> {
-    join(STASH, slot.to_string().as_bytes())
-}
-
-fn hard_link(folder: &Folder, from: &[u8], to: &[u8]) -> io::Result<()> {
-    let ((from, old), (to, new)) = (folder.place(from)?, folder.place(to)?);
-    Ok(rustix::fs::linkat(from, old, to, new, AtFlags::empty())?)
 }
 
 /// Creates an empty entry that only root can use until it gets its metadata.

@@ -8,14 +8,16 @@ use std::os::fd::AsFd;
 use super::Round;
 use super::connection::Connection;
 use super::protocol::{Change, Summary};
-use crate::content::{self, Block, Blocks, Digest};
+use crate::content::{self, Block, Blocks};
 use crate::error::{At, Result};
 use crate::metadata::{Handle, Metadata};
 use crate::root::Root;
 use crate::status::Status;
 
 /// The most by which a file's blocks exceed its data without preallocation: the rest of its last block.
-const SLACK_BYTES: u64 = 4096;
+const PAGE_BYTES: u64 = 4096;
+/// linux/magic.h
+const TMPFS: i64 = 0x0102_1994;
 
 /// An open file of the source.
 pub(super) struct Source<'a> {
@@ -45,7 +47,8 @@ pub(super) fn send(
     let block_bytes = blocks.block_bytes();
     let mut old = before.hashes.iter().copied().take_while(|(at, _)| *at < status.size).peekable();
     let mut hashes = Vec::with_capacity(usize::try_from(data_bytes.div_ceil(block_bytes)).unwrap_or(0));
-    let mut has_punched = false;
+    let released = content::without(&content::without(&before.preallocated, &preallocated), blocks.extents());
+    let mut has_punched = copy.release(&released, status.size)?;
     loop {
         let block = blocks.next(file).at(shown)?;
         while let Some((at, _)) = old.next_if(|(at, _)| block.as_ref().is_none_or(|block| *at < block.at)) {
@@ -53,7 +56,7 @@ pub(super) fn send(
             has_punched = true;
         }
         let Some(block) = block else { break };
-        let (digest, former) = (Digest::of(block.data), old.next_if(|(at, _)| *at == block.at));
+        let (digest, former) = (block.digest(), old.next_if(|(at, _)| *at == block.at));
         if former != Some((block.at, digest)) {
             has_punched |= copy.write(&block, former.is_some())?;
         }
@@ -74,10 +77,14 @@ pub(super) fn send(
 
 /// The ranges that fallocate(2) has reserved. `data_bytes` of the file aren't holes.
 pub(super) fn preallocated(file: &File, status: &Status, data_bytes: u64) -> io::Result<Vec<Range<u64>>> {
-    match status.allocated >= data_bytes + SLACK_BYTES {
-        true => sys::extents::preallocated(file.as_fd()),
-        false => Ok(Vec::new()),
+    if status.allocated < data_bytes + PAGE_BYTES {
+        return Ok(Vec::new());
     }
+    // tmpfs reports no extents, and reserved pages as holes. Only a file that is reserved as a whole can be recognized.
+    if status.allocated >= status.size && rustix::fs::fstatfs(file)?.f_type == TMPFS {
+        return Ok(std::iter::once(0..status.allocated).collect());
+    }
+    sys::extents::preallocated(file.as_fd())
 }
 
 /// The target's file, which is opened at the first change.
@@ -99,21 +106,37 @@ impl Copy<'_> {
     }
 
     fn punch(&mut self, range: Range<u64>) -> Result<()> {
-        self.change(Change::Punch { at: range.start, length: range.end - range.start })
+        // A page that is punched in part stays allocated. Ranges end within a page only at the end of the file.
+        self.change(Change::Punch { at: range.start, length: range.end.next_multiple_of(PAGE_BYTES) - range.start })
+    }
+
+    /// Gives back space that the source no longer reserves; returns whether there was any.
+    fn release(&mut self, ranges: &[Range<u64>], size: u64) -> Result<bool> {
+        let end = size.next_multiple_of(PAGE_BYTES);
+        let mut has_released = false;
+        // The rest of the last page of data is no reserved space.
+        for range in ranges.iter().filter(|range| range.start < size) {
+            self.punch(range.start..range.end.min(end))?;
+            has_released = true;
+        }
+        if ranges.last().is_some_and(|range| range.end > end) {
+            self.change(Change::Truncate { size })?;
+            has_released = true;
+        }
+        Ok(has_released)
     }
 
     /// Sends a block's data. Its holes are punched if the target `had_data` there; returns whether any was.
     fn write(&mut self, block: &Block<'_>, had_data: bool) -> Result<bool> {
         let end = block.at + block.data.len() as u64;
         let (mut at, mut has_punched) = (block.at, false);
-        for part in content::within(block.extents, block.at..end).chain(std::iter::once(end..end)) {
+        for part in block.parts().chain(std::iter::once(end..end)) {
             if had_data && at < part.start {
                 self.punch(at..part.start)?;
                 has_punched = true;
             }
             if !part.is_empty() {
-                let data = &block.data[(part.start - block.at) as usize..(part.end - block.at) as usize];
-                self.connection()?.write(part.start, data)?;
+                self.connection()?.write(part.start, block.slice(&part))?;
             }
             at = part.end;
         }
