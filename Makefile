@@ -14,6 +14,7 @@ COMPILER_MEMORY := MALLOC_CONF=thp:always,metadata_thp:always
 #   redis-tools memcached nginx-light iperf3 curl python3   unmodified servers and clients that the whole-system tests move
 #   dnsmasq-base                      a server that speaks UDP, moved by the tests
 #   postgresql                        a server with a user of its own, moved by the tests
+#   postfix gunicorn default-jdk-headless python3-lmdb   programs with files of their own, migrated by the tests
 #   nftables                          the firewalls of the tests' nodes
 #   bird2                             tells routers where jobs are
 #   libfaketime                       a clock that jumps
@@ -34,9 +35,10 @@ export MIGD_CRIU := $(or $(MIGD_CRIU),$(wildcard $(CRIU)))
 ifeq ($(MIGD_CRIU),)
 unexport MIGD_CRIU
 endif
-TEST_PACKAGES := redis-server redis-tools memcached nginx-light iperf3 curl python3 golang-go dnsmasq-base etcd-server nftables postgresql bird2 libfaketime iputils-ping tcpdump bubblewrap gdb openssl wrk
+TEST_PACKAGES := redis-server redis-tools memcached nginx-light iperf3 curl python3 golang-go dnsmasq-base etcd-server nftables postgresql bird2 libfaketime iputils-ping tcpdump bubblewrap gdb openssl wrk \
+	postfix gunicorn default-jdk-headless python3-lmdb
 
-.PHONY: all build install dist deb demo test compliance unit system soak-addresses measure-allocation bench bench-flood bench-idle bench-loss soak differential faults outages releases fuzz machines compare criu results fmt lint help demo-packages test-packages bench-packages
+.PHONY: all build install dist deb demo test compliance unit system soak-addresses measure-allocation bench bench-flood bench-idle bench-loss soak differential faults databases outages releases fuzz machines compare criu results fmt lint help demo-packages test-packages bench-packages
 
 all: build ## Build the release binary
 
@@ -144,6 +146,12 @@ FAULT_SECONDS ?= 20
 
 faults: build test-packages ## Meet each step of a move with kill -9, a stop and a cut network, on each node (needs root, a quarter of an hour)
 	MIGD_BINARY=$(MIGD) FAULT_SECONDS=$(FAULT_SECONDS) $(CARGO) test --package tests --test faults -- --ignored --nocapture
+
+# How often each database migrates by `move`, and again by `drain`.
+DATABASE_MIGRATIONS ?= 20
+
+databases: build test-packages ## Migrate PostgreSQL, redis, SQLite and LMDB 40 times each between separate and between cloned disks, and check every write (needs root)
+	MIGD_BINARY=$(MIGD) MIGRATIONS=$(DATABASE_MIGRATIONS) $(CARGO) test --package tests --test databases -- --test-threads=2 --nocapture
 
 # The first release, and where its program goes.
 FORMER_COMMIT := 4a4840d
