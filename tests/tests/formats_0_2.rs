@@ -1,0 +1,257 @@
+//! This release reads, with the right values, what the binary of release 0.2.0 stored (see `fixtures/0.2.0/make`).
+//!
+//! Certificates, tokens and the records of lost jobs expire, so the daemons run with their clocks set back to the day
+//! on which the fixtures were made. The checkpoint needs only the CPU baseline x86-64-v2.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io::Read;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use clap::Parser;
+use migd::api::{Exit, JobState, JobView, unix_ms};
+use migd::daemon::{Args, Firewall, Reach, configuration};
+use migd::lab::{Spec, own_name};
+use serde_json::Value;
+use tests::Fixture;
+use tests::fixture::{binary, text};
+
+/// From Debian's package `libfaketime`.
+const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
+const CLUSTER: &str = "57ca037e2db117be";
+/// The reserved address of the job in the checkpoint file.
+const COUNTER: &str = "10.77.9.9:7";
+
+fn stored(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/0.2.0").join(name)
+}
+
+fn run(command: &mut Command) -> Vec<u8> {
+    let output = command.output().expect("the program starts");
+    assert!(output.status.success(), "{command:?}: {}", text(&output.stderr));
+    output.stdout
+}
+
+/// Decompresses a fixture into the lab's shared directory, and returns its path there.
+fn decompress(fixture: &Fixture, name: &str) -> String {
+    let content = run(Command::new("gzip").arg("-dc").arg(stored(&format!("{name}.gz"))));
+    std::fs::write(fixture.path(name), content).expect("the directory is writable");
+    fixture.path(name)
+}
+
+/// Removes the shared memory that libfaketime leaves behind for each killed daemon. The file lists their PIDs.
+struct FakeClocks(String);
+
+impl Drop for FakeClocks {
+    fn drop(&mut self) {
+        for pid in std::fs::read_to_string(&self.0).unwrap_or_default().lines() {
+            // A daemon that has exited normally has removed them itself.
+            let _ = std::fs::remove_file(format!("/dev/shm/faketime_shm_{pid}"));
+            let _ = std::fs::remove_file(format!("/dev/shm/sem.faketime_sem_{pid}"));
+        }
+    }
+}
+
+/// A lab whose daemons are stopped and whose state directories are empty. A node for which the fixtures have a
+/// configuration file starts with that file.
+fn stopped_lab(nodes: &[&str]) -> (Fixture, FakeClocks) {
+    let made = std::fs::read_to_string(stored("made")).expect("the fixture exists");
+    let made: i128 = made.trim().parse().expect("seconds since 1970");
+    let offset = made + 3600 - i128::from(unix_ms() / 1000);
+    let (migd, fixtures) = (binary(), stored(""));
+    let (migd, fixtures) = (migd.display(), fixtures.display());
+    // The lab passes `daemon --name NODE --state DIR ...`.
+    let script = format!(
+        r#"if [ "$1" = daemon ] && [ -e "$(dirname "$0")/daemons" ]; then
+    echo $$ >> "$(dirname "$0")/daemons"
+    export LD_PRELOAD={FAKETIME} FAKETIME={offset:+} FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1
+    [ -e "{fixtures}/$3.toml" ] && set -- daemon --config "{fixtures}/$3.toml" --state "$5" --control "$5/control.sock"
+fi
+exec {migd} "$@""#
+    );
+    assert!(Path::new(FAKETIME).exists(), "install libfaketime");
+    let spec = Spec { nodes: nodes.len(), plain: true, ..Spec::new(own_name("formats")).expect("a path") };
+    let mut fixture = Fixture::of_script(spec, &script);
+    for node in nodes {
+        fixture.lab.kill_daemon(node).expect("the daemon runs");
+        run(Command::new("find").arg(fixture.lab.names().state(node)).args(["-mindepth", "1", "-delete"]));
+    }
+    let clocks = FakeClocks(fixture.path("daemons"));
+    std::fs::write(&clocks.0, "").expect("the directory is writable");
+    (fixture, clocks)
+}
+
+fn unpack_state(fixture: &Fixture, node: &str) -> PathBuf {
+    let state = fixture.lab.names().state(node);
+    run(Command::new("tar").arg("-xzf").arg(stored(&format!("{node}.tar.gz"))).arg("-C").arg(&state));
+    state
+}
+
+fn wait_until(fixture: &Fixture, what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out waiting until {what}\n{}", fixture.state_logs());
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+fn succeeds(fixture: &Fixture, node: &str, arguments: &[&str]) -> bool {
+    fixture.migd(node, arguments).output().expect("migd starts").status.success()
+}
+
+fn start(fixture: &mut Fixture, node: &str) {
+    fixture.lab.restart_daemon(node).unwrap_or_else(|error| panic!("{error:#}"));
+    wait_until(fixture, &format!("node {node} has joined"), || succeeds(fixture, node, &["addr", "ls"]));
+}
+
+fn jobs(fixture: &Fixture) -> BTreeMap<String, JobView> {
+    let jobs: Vec<JobView> = serde_json::from_str(&fixture.migd_output("A", &["ps", "--all", "--json"])).expect("jobs");
+    jobs.into_iter().map(|job| (job.name.clone(), job)).collect()
+}
+
+/// Connects to the job of the checkpoint file, and returns its response.
+fn count(fixture: &Fixture) -> String {
+    let mut line = String::new();
+    let server: SocketAddr = COUNTER.parse().expect("an address");
+    fixture.connect(server).and_then(|mut stream| stream.read_to_string(&mut line)).expect("the job responds");
+    line
+}
+
+#[test]
+fn a_cluster_continues_from_its_state_directories() {
+    let (mut fixture, _clocks) = stopped_lab(&["A", "B", "C"]);
+    let certificates = ["A", "B"].map(|node| {
+        let certificate = unpack_state(&fixture, node).join("identity/node.pem");
+        (std::fs::read(&certificate).expect("a certificate"), certificate)
+    });
+    // Node C has no state: it joins with the token in its configuration.
+    for node in ["A", "B", "C"] {
+        start(&mut fixture, node);
+    }
+    check_nodes(&fixture);
+    check_jobs(&fixture);
+    check_checkpoint(&fixture);
+    for (content, certificate) in certificates {
+        assert_eq!(std::fs::read(certificate).expect("a certificate"), content, "the stored certificate is in use");
+    }
+    let _ = fixture.migd_output("C", &["addr", "check"]);
+}
+
+fn check_nodes(fixture: &Fixture) {
+    for node in ["A", "B", "C"] {
+        let folder = fixture.lab.names().state(node).join("identity");
+        let credentials = identity::Credentials::load(&folder).expect("readable").expect("a certificate");
+        assert_eq!((credentials.cluster(), credentials.node()), (CLUSTER, node));
+    }
+    let folder = fixture.lab.names().state("A").join("identity");
+    let tokens = identity::issued_tokens::IssuedTokens::load(&folder).expect("readable");
+    let tokens: Vec<_> = tokens.valid(0).map(|token| (token.expires_ms - token.created_ms, &token.joined)).collect();
+    assert_eq!(tokens, [(24 * 3_600_000, &["B", "D", "E", "C"].map(String::from).to_vec())]);
+
+    let nodes: Vec<Value> = serde_json::from_str(&fixture.migd_output("A", &["nodes", "--json"])).expect("nodes");
+    assert_eq!(nodes.iter().map(|node| &node["name"]).collect::<Vec<_>>(), ["A", "B", "C", "E"]);
+    let table = fixture.migd_output("A", &["nodes"]);
+    let drained: Vec<_> = table.lines().filter(|line| line.contains("drained")).map(|line| &line[..1]).collect();
+    assert_eq!(drained, ["E"], "{table}");
+}
+
+fn check_jobs(fixture: &Fixture) {
+    // The shims of the running jobs are gone, as after a reboot.
+    wait_until(fixture, "five jobs have ended", || {
+        jobs(fixture).values().filter(|job| job.exit.is_some()).count() == 5
+    });
+    let jobs = jobs(fixture);
+    for (name, node, address, exit, output) in [
+        ("ended", "A", "10.77.9.0", Exit::Code(3), Some("out\nerr\n")),
+        ("killed", "A", "10.77.9.1", Exit::Signal(15), Some("")),
+        ("running", "A", "10.77.9.2", Exit::Lost, Some("1\n2\n3\n")),
+        ("restarts", "B", "10.77.0.2", Exit::Lost, Some("hello /usr 65534 NoNewPrivs:\t1\n")),
+        ("lost", "D", "10.77.0.1", Exit::Lost, None),
+    ] {
+        let job = &jobs[name];
+        assert_eq!((&*job.node, &*job.address.to_string(), job.exit), (node, address, Some(exit)), "{name}");
+        if let Some(output) = output {
+            assert_eq!(fixture.logs("C", name), output, "{name}");
+        }
+    }
+    assert_eq!(jobs["ended"].argv, ["sh", "-c", "echo out; echo err >&2; exit 3"]);
+    assert_eq!(jobs["lost"].argv, ["sleep", "1000"]);
+    assert_eq!((jobs["counter"].state, &*jobs["counter"].id), (JobState::InFile, "fd7658aeed11431b5a1be0b6"));
+}
+
+/// The job continues with its memory, its pipe, its file offset, its listener and its output, and can migrate.
+fn check_checkpoint(fixture: &Fixture) {
+    for node in ["A", "B"] {
+        fixture.sh(node, &format!("tar -xzf {} -C /srv", stored("srv.tar.gz").display()));
+    }
+    let _ = fixture.migd_output("B", &["restore", &decompress(fixture, "counter.job")]);
+    assert_eq!(count(fixture), "3 c C\n");
+    assert_eq!(fixture.sh("B", "cat /srv/counter/log"), "1 a A\n2 b B\n3 c C\n");
+    fixture.move_job("counter", "B", "A");
+    assert_eq!(count(fixture), "4 d D\n");
+    assert_eq!(fixture.logs("A", "counter"), "serving\n1 a A\n2 b B\n3 c C\n4 d D\n");
+}
+
+/// Node A has lost the cluster store and the CA's key, and node B is gone permanently.
+#[test]
+fn a_backup_is_restored_and_a_lost_job_restarts_from_its_record() {
+    let (mut fixture, _clocks) = stopped_lab(&["A"]);
+    let state = unpack_state(&fixture, "A");
+    let key = state.join("identity/authority.pem");
+    let original_key = std::fs::read(&key).expect("the CA's key");
+    for lost in [&key, &state.join("directory.redb")] {
+        std::fs::remove_file(lost).expect("the fixture has it");
+    }
+    let backup = decompress(&fixture, "backup.json");
+    run(Command::new(binary()).args(["cluster", "restore", &backup, "--state"]).arg(&state));
+    assert_eq!(std::fs::read(&key).expect("the CA's key"), original_key);
+    start(&mut fixture, "A");
+
+    let restored = jobs(&fixture);
+    assert_eq!((restored["counter"].state, restored["lost"].exit), (JobState::InFile, Some(Exit::Lost)));
+    let addresses = fixture.migd_output("A", &["addr", "ls"]);
+    assert!(addresses.lines().any(|line| line.starts_with("10.77.9.9 ") && line.contains("web")), "{addresses}");
+
+    wait_until(&fixture, "node B is forgotten", || succeeds(&fixture, "A", &["node", "forget", "B"]));
+    let restarted = || jobs(&fixture).remove("restarts").filter(|job| job.state == JobState::Running);
+    wait_until(&fixture, "the job has restarted", || restarted().is_some());
+    let job = restarted().expect("the job runs");
+    assert_eq!((&*job.node, &*job.address.to_string()), ("A", "10.77.0.2"));
+    fixture.wait_for_log("A", &job.id, "hello /usr 65534 NoNewPrivs:\t1\n");
+}
+
+/// The daemon's options as a configuration file sets them.
+fn options(file: &str) -> Args {
+    #[derive(Parser)]
+    struct CommandLine {
+        #[command(flatten)]
+        args: Args,
+    }
+    let given: Vec<OsString> = vec!["daemon".into(), "--config".into(), stored(file).into()];
+    let expanded = configuration::expand(given, 0).unwrap_or_else(|error| panic!("{error:#}"));
+    CommandLine::try_parse_from(expanded).unwrap_or_else(|error| panic!("{error}")).args
+}
+
+#[test]
+fn every_key_of_the_configuration_keeps_its_meaning() {
+    fn words<T: ToString>(values: impl IntoIterator<Item = T>) -> String {
+        values.into_iter().map(|value| value.to_string()).collect::<Vec<_>>().join(" ")
+    }
+    let first = options("A.toml");
+    assert_eq!((words(first.name), words([first.listen])), ("A".into(), "10.99.0.1:7700".into()));
+    assert_eq!((words(first.uplinks), words(first.hops)), ("eth0".into(), "fd99::1".into()));
+    assert_eq!((first.state, first.control), ("/var/lib/migd/A".into(), Some("/run/migd/A/control.sock".into())));
+    assert_eq!((first.create, first.secured, first.join), (true, true, None));
+    assert_eq!(words(first.prefixes), "10.77.0.0/16 fd77::/64");
+    assert_eq!((first.firewall, first.reach, first.replicas), (Firewall::Respect, Reach::Auto, 1));
+    assert_eq!((words(first.cpu_baseline), words(first.entry)), ("x86-64-v2".into(), "10.99.0.0/24".into()));
+    assert_eq!((first.memory_max, words([first.log])), (512 << 20, "debug".into()));
+
+    let joining = options("C.toml");
+    assert_eq!((joining.create, words(joining.join)), (false, "10.99.0.1:7700".into()));
+    assert!(joining.token.is_some());
+    assert_eq!(words(options("etcd.toml").directory), "etcd:http://127.0.0.1:2379/keys");
+}
