@@ -5,7 +5,7 @@
 //! | servers | [`control`] for the command line and the shims, unless [`clients`] refuses them, [`peer_server`] for the other daemons, with [`admission`] and [`newcomers`] |
 //! | jobs of this node | [`jobs`], [`launch`] with [`users`], [`supervise`]; [`restart`] with [`restart_record`] for those of lost nodes |
 //! | jobs anywhere | [`locate`], [`questions`], [`signals`], [`attach`], [`capture`], [`home`], [`handover`] |
-//! | migration | [`preflight`] finds the [`obstacles`] ([`earlier_obstacles`] for earlier releases); [`moves`] is the source, [`arrivals`] the target; [`renewed_shim`] |
+//! | migration | [`preflight`] finds the [`obstacles`] ([`earlier_obstacles`] and [`earlier_files`] for earlier releases); [`moves`] is the source, [`arrivals`] the target; [`renewed_shim`] |
 //! | volumes and files | [`storage`] |
 //! | who owns a job | [`ownership`], with [`unstarted`] for jobs that come back and [`resolve`] for moves that a silent directory leaves standing |
 //! | emptying a node | [`drain`], with [`placement`] for the choice of targets |
@@ -37,6 +37,7 @@ mod control;
 mod directory;
 pub mod doctor;
 mod drain;
+mod earlier_files;
 mod earlier_obstacles;
 mod earlier_state;
 mod enrol;

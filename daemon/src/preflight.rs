@@ -2,6 +2,7 @@
 //!
 //! A migration, `move --dry-run`, `drain` and `inspect` all run this, so they agree. It changes nothing on either node.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +22,8 @@ use super::peer::client::LAUNCH_TIMEOUT;
 use super::peer::protocol::{Admission, Arriving, CHECKPOINT, ISOLATION, MoveOffer, PeerRequest, STORAGE};
 use super::placement::{self, Candidate};
 use super::storage::departure::{self, Departure};
-use super::storage::{attach, plan::Subject};
-use super::{earlier_obstacles, home, locate, tasks, way_finder};
+use super::storage::{attach, paths, plan::Subject};
+use super::{earlier_files, earlier_obstacles, home, locate, tasks, way_finder};
 
 /// How long a migration waits for a job to finish reading a directory.
 pub const HALF_READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -256,14 +257,16 @@ pub async fn survey(job: &LocalJob, storage: &JobStorage, target: &str) -> Resul
         return Ok((survey, Shim::Current));
     }
     let status = job.ask::<ShimStatus>(&ShimRequest::Status).await;
-    if status.is_ok_and(|status| is_current(&status)) {
+    if status.as_ref().is_ok_and(is_current) {
         return Err(ApiError::internal(format!("the shim of job {} closed the connection", job.label())));
     }
     let mut survey = survey_of_inspection(&job.ask(&ShimRequest::Inspect).await.unwrap_or_default(), target);
-    // It doesn't say which files are written. One with equal content is compared again in the pause.
-    let files: Vec<OpenFile> = job.ask_if_known(&ShimRequest::OpenFiles).await?.unwrap_or_default();
-    let held = |file: OpenFile| HeldFile::new(file.path.into(), if file.is_log { Usage::Append } else { Usage::Read });
-    survey.files = files.into_iter().map(held).collect();
+    // A shim of the first release lists no files, and can't wait for their last round.
+    if let Some(listed) = job.ask_if_known::<Vec<OpenFile>>(&ShimRequest::OpenFiles).await? {
+        let shim = status?.shim_pid;
+        let held = tasks::spawn_blocking(move || earlier_files::held(shim, listed)).await;
+        survey.files = held.map_err(ApiError::internal)?.map_err(ApiError::internal)?;
+    }
     Ok((survey, Shim::Earlier))
 }
 
@@ -313,9 +316,8 @@ async fn judge_earlier_target(
     if !storage.mounts.is_empty() {
         return Ok(Some(Reason::OldTarget("takes no jobs with volumes or private directories")));
     }
-    let written = survey.files.iter().filter(|file| file.usage == Usage::Write);
-    let directories: std::collections::BTreeSet<PathBuf> =
-        written.filter_map(|file| Some(file.path.parent()?.to_owned())).collect();
+    let files = survey.files.clone();
+    let directories = tasks::spawn_blocking(move || data_directories(&files)).await.map_err(ApiError::internal)?;
     // The first release can't be asked.
     if directories.is_empty() || revision < CHECKPOINT {
         return Ok(None);
@@ -324,4 +326,16 @@ async fn judge_earlier_target(
     let proof =
         tasks::spawn_blocking(move || directories.iter().all(|directory| volumes::is_shared(&mut link, directory)));
     Ok((!proof.await.map_err(ApiError::internal)?).then_some(Reason::OldTarget("can't take the job's files safely")))
+}
+
+/// The directories of the files that the job writes to. Logs are left out, because they may continue in another file.
+fn data_directories(files: &[HeldFile]) -> BTreeSet<PathBuf> {
+    let is_read = |log: &HeldFile| files.iter().any(|file| file.path == log.path && file.usage <= Usage::Read);
+    let written = files.iter().filter(|file| match file.usage {
+        Usage::Write => true,
+        Usage::Append => is_read(file) || !paths::is_log(&file.path),
+        Usage::Output => is_read(file),
+        _ => false,
+    });
+    written.filter_map(|file| Some(file.path.parent()?.to_owned())).collect()
 }

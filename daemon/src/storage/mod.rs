@@ -24,7 +24,7 @@ pub mod commands;
 pub mod copies;
 pub mod departure;
 pub mod mounts;
-mod paths;
+pub mod paths;
 pub mod plan;
 pub mod snapshot;
 pub mod transfers;

@@ -130,9 +130,11 @@ pub fn is_shared(stream: &mut (impl Read + Write), directory: &Path) -> bool {
     let mut prove = || {
         let folder = Folder::open(directory)?;
         let probe = Probe::create(&folder, &[])?;
+        // The receiver creates a missing `folder`, so the probe is named by its path from the root directory.
+        let relative = directory.strip_prefix("/").unwrap_or(directory);
         let request = Request::Volume {
-            folder: ByteBuf::from(directory.as_os_str().as_bytes()),
-            file: Some(ByteBuf::from(probe.path.clone())),
+            folder: ByteBuf::from(*b"/"),
+            file: Some(ByteBuf::from(join(relative.as_os_str().as_bytes(), &probe.path))),
             job: String::new(),
             is_log: false,
             identity: identity(&folder.status(&probe.path)?.ok_or(io::ErrorKind::NotFound)?),
