@@ -153,15 +153,19 @@ DATABASE_MIGRATIONS ?= 20
 databases: build test-packages ## Migrate PostgreSQL, redis, SQLite and LMDB 40 times each between separate and between cloned disks, and check every write (needs root)
 	MIGD_BINARY=$(MIGD) MIGRATIONS=$(DATABASE_MIGRATIONS) $(CARGO) test --package tests --test databases -- --test-threads=2 --nocapture
 
-# The first release, and where its program goes.
-FORMER_COMMIT := 4a4840d
-FORMER := $(TARGET_DIR)/former
+# The binaries of the earlier releases. They are built from their commits, unless you name others.
+MIGD_FORMER ?= $(TARGET_DIR)/releases/4a4840d/release/migd
+MIGD_SECOND ?= $(TARGET_DIR)/releases/b9b7d21/release/migd
 
-releases: build test-packages ## Upgrade a cluster of the first release node by node while its jobs move (needs root; builds that release: a quarter of an hour)
-	@[ -e $(FORMER)/release/migd ] || .ci/packages protobuf-compiler
-	[ -e $(FORMER)/source ] || git worktree add --force --detach $(FORMER)/source $(FORMER_COMMIT)
-	[ -e $(FORMER)/release/migd ] || { cd $(FORMER)/source && $(CARGO) build --release --target-dir $(FORMER) --package migd; }
-	MIGD_FORMER=$(FORMER)/release/migd MIGD_BINARY=$(MIGD) $(CARGO) test --package tests --test releases -- --ignored --nocapture
+$(TARGET_DIR)/releases/%/release/migd:
+	@.ci/packages protobuf-compiler
+	mkdir -p $(TARGET_DIR)/releases/$*/source
+	git archive $* | tar -x -C $(TARGET_DIR)/releases/$*/source
+	cd $(TARGET_DIR)/releases/$*/source && $(CARGO) build --release --target-dir $(TARGET_DIR)/releases/$* --package migd
+
+releases: build test-packages $(MIGD_FORMER) $(MIGD_SECOND) ## Upgrade clusters of releases 0.1.0 and 0.2.0 while jobs and volumes move (needs root; builds both: half an hour)
+	MIGD_FORMER=$(abspath $(MIGD_FORMER)) MIGD_SECOND=$(abspath $(MIGD_SECOND)) MIGD_BINARY=$(MIGD) \
+		$(CARGO) test --package tests --test releases -- --ignored --nocapture --test-threads=2
 
 # How many times a node dies.
 ROUNDS ?= 50

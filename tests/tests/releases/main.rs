@@ -1,0 +1,88 @@
+//! Clusters of earlier releases are upgraded node by node while their jobs serve and migrate between the releases.
+//!
+//! `make releases` builds those releases and runs these tests.
+
+mod files;
+mod mixed;
+
+use std::net::SocketAddr;
+
+use migd::lab::Disks;
+use tests::counter::Counter;
+use tests::fixture::{REDIS, REDIS_PORT};
+
+use mixed::{FIRST, Mixed, Release, SECOND};
+
+const NODES: [&str; 3] = ["A", "B", "C"];
+
+/// Node A has the cluster store.
+fn upgrade_node_by_node(release: Release, order: [&str; 3]) {
+    let mut lab = Mixed::new(release, NODES.len(), Disks::Separate);
+    let jobs = order.map(|node| lab.fixture.run(node, &format!("redis{node}"), &REDIS));
+    let mut counters: Vec<Counter> = Vec::new();
+    for job in &jobs {
+        let server = SocketAddr::new(job.address.into(), REDIS_PORT);
+        lab.fixture.wait_until_it_serves(&job.name, server);
+        counters.push(Counter::new(&lab.fixture, server));
+    }
+    for (job, node) in jobs.iter().zip(order) {
+        lab.fixture.lab.kill_daemon(node).expect("the daemon runs");
+        counters.iter_mut().for_each(|counter| counter.steps(50));
+        lab.start_upgraded(node);
+        assert_eq!(lab.shim(&job.name).as_deref(), Some(release.version));
+        // To the other nodes and back, whichever release they run.
+        for other in NODES.into_iter().filter(|other| *other != node) {
+            for (from, to) in [(node, other), (other, node)] {
+                lab.fixture.move_job(&job.name, from, to);
+                counters.iter_mut().for_each(|counter| counter.steps(50));
+            }
+        }
+        assert_eq!(lab.shim(&job.name), None, "the shim is of this release now");
+    }
+    for (job, node) in jobs.iter().zip(order) {
+        let refused = lab.fixture.migd("A", &["move", &job.name, node]).output().expect("migd starts");
+        assert!(!refused.status.success(), "a current shim needs no renewal");
+    }
+    counters.iter_mut().for_each(|counter| counter.steps(50));
+}
+
+fn renew_shim_in_place(release: Release) {
+    let mut lab = Mixed::new(release, 2, Disks::Separate);
+    let mut counter = Counter::new(&lab.fixture, lab.fixture.serve_redis());
+    lab.upgrade(&["A", "B"]);
+    assert_eq!(lab.shim("redis").as_deref(), Some(release.version));
+    counter.steps(50);
+    let _ = lab.fixture.migd_output("B", &["move", "redis", "A"]);
+    counter.steps(50);
+    assert_eq!((lab.job("redis").node.as_str(), lab.shim("redis")), ("A", None));
+}
+
+#[test]
+#[ignore = "needs earlier releases: make releases"]
+fn a_cluster_of_the_first_release_is_upgraded_node_by_node() {
+    upgrade_node_by_node(FIRST, NODES);
+}
+
+#[test]
+#[ignore = "needs earlier releases: make releases"]
+fn a_cluster_of_the_second_release_is_upgraded_node_by_node() {
+    upgrade_node_by_node(SECOND, NODES);
+}
+
+#[test]
+#[ignore = "needs earlier releases: make releases"]
+fn the_node_with_the_store_is_upgraded_last() {
+    upgrade_node_by_node(SECOND, ["C", "B", "A"]);
+}
+
+#[test]
+#[ignore = "needs earlier releases: make releases"]
+fn a_shim_of_the_first_release_is_renewed_in_place() {
+    renew_shim_in_place(FIRST);
+}
+
+#[test]
+#[ignore = "needs earlier releases: make releases"]
+fn a_shim_of_the_second_release_is_renewed_in_place() {
+    renew_shim_in_place(SECOND);
+}

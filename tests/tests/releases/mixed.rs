@@ -1,0 +1,91 @@
+//! A lab whose nodes start with an earlier release and are upgraded one by one.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use migd::api::{DaemonRequest, DaemonStatus, JobView};
+use migd::lab::{Disks, Spec, Storage, ask, own_name};
+use tests::Fixture;
+use tests::fixture::binary;
+
+/// An earlier release.
+#[derive(Clone, Copy)]
+pub struct Release {
+    pub version: &'static str,
+    /// The environment variable with the path of its binary.
+    variable: &'static str,
+    has_certificates: bool,
+}
+
+pub const FIRST: Release = Release { version: "0.1.0", variable: "MIGD_FORMER", has_certificates: false };
+pub const SECOND: Release = Release { version: "0.2.0", variable: "MIGD_SECOND", has_certificates: true };
+
+impl Release {
+    pub fn binary(self) -> PathBuf {
+        let path = std::env::var_os(self.variable);
+        path.unwrap_or_else(|| panic!("set {} to the binary of release {}", self.variable, self.version)).into()
+    }
+}
+
+pub struct Mixed {
+    pub fixture: Fixture,
+}
+
+impl Mixed {
+    pub fn new(release: Release, nodes: usize, disks: Disks) -> Mixed {
+        let spec = Spec::new(own_name("releases")).expect("this program has a path");
+        let spec = Spec { nodes, plain: !release.has_certificates, ..spec };
+        // The lab passes `daemon --name NODE ...`.
+        let script = format!(
+            "[ \"$1\" = lab ] || [ -e \"$(dirname \"$0\")/new-$3\" ] && exec {} \"$@\"\nexec {} \"$@\"",
+            binary().display(),
+            release.binary().display()
+        );
+        Mixed { fixture: Fixture::of_script_on(spec, &script, Storage::new(disks).share(release.binary())) }
+    }
+
+    pub fn upgrade(&mut self, nodes: &[&str]) {
+        for node in nodes {
+            self.fixture.lab.kill_daemon(node).expect("the daemon runs");
+            self.start_upgraded(node);
+        }
+    }
+
+    /// Starts this release on a node whose daemon is stopped, and waits until all nodes see each other again.
+    pub fn start_upgraded(&mut self, node: &str) {
+        std::fs::write(self.fixture.path(&format!("new-{node}")), "").expect("the directory is writable");
+        self.fixture.lab.restart_daemon(node).unwrap_or_else(|error| panic!("{error:#}"));
+        let (control, deadline) = (self.fixture.lab.control(node), Instant::now() + Duration::from_secs(20));
+        while ask::<DaemonStatus>(&control, &DaemonRequest::Status).expect("the daemon responds").cluster.is_none() {
+            assert!(Instant::now() < deadline, "{}", self.fixture.state_logs());
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        for member in &self.fixture.lab.layout().nodes {
+            while !self.sees_all(&member.name) {
+                assert!(Instant::now() < deadline, "{}", self.fixture.state_logs());
+                std::thread::sleep(Duration::from_millis(50));
+            }
+        }
+    }
+
+    fn sees_all(&self, node: &str) -> bool {
+        let nodes = self.fixture.migd_output(node, &["nodes", "--json"]);
+        let nodes: Vec<serde_json::Value> = serde_json::from_str(&nodes).expect("a list of nodes");
+        nodes.len() == self.fixture.lab.layout().nodes.len() && nodes.iter().all(|node| node["alive"] == true)
+    }
+
+    /// A running job, as its own node lists it.
+    pub fn job(&self, name: &str) -> JobView {
+        let listed_by = |node: &str| {
+            let jobs = self.fixture.migd_output(node, &["ps", "--json"]);
+            let jobs: Vec<JobView> = serde_json::from_str(&jobs).expect("a list of jobs");
+            jobs.into_iter().find(|job| job.name == name).unwrap_or_else(|| panic!("{name} is not listed"))
+        };
+        listed_by(&listed_by("A").node)
+    }
+
+    /// The release of a job's shim, if it differs from its daemon's.
+    pub fn shim(&self, job: &str) -> Option<String> {
+        self.job(job).shim_release
+    }
+}
