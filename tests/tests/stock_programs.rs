@@ -200,3 +200,16 @@ fn a_tmpfs_keeps_the_pid_file_and_the_socket_of_postgresql_from_the_nodes() {
         assert_eq!(fixture.sh(node, "find /run -path '/run/postgresql/*'"), "");
     }
 }
+
+/// squid opens its log with `fopen(path, "a+")`.
+#[test]
+fn a_log_that_is_open_for_reading_too_is_copied() {
+    let fixture = Fixture::new();
+    let script = "mkdir /var/log/proxy; exec 3<>/var/log/proxy/cache.log; echo first >&3; echo ready; exec sleep 1000";
+    start(&fixture, "A", "proxy", &[], &["sh", "-ec", script], 0);
+    fixture.wait_for_log("A", "proxy", "ready");
+    for node in ["B", "A"] {
+        migd(&fixture, &["move", "proxy", node]);
+        assert_eq!(fixture.sh(node, "cat /var/log/proxy/cache.log"), "first\n");
+    }
+}

@@ -36,6 +36,8 @@ const SYSTEM: [&str; 27] = [
     "/var/spool",
     "/var/tmp",
 ];
+/// The node's directory of logs.
+const LOGS: &str = "/var/log";
 /// Bytes at each end of a file that show whether it is text.
 const SAMPLE_BYTES: usize = 4096;
 
@@ -74,15 +76,23 @@ fn is_named_log(path: &Path) -> bool {
 /// Whether a file that a job only appends to is a log for people. Databases append too: redis to its AOF, others to binary files named
 /// `*.log`, and those are data.
 pub fn is_log(path: &Path) -> bool {
-    let is_text = |file: File| {
+    path.starts_with(LOGS) || is_named_log(path) && is_text(path)
+}
+
+/// Whether a file is a log for people however a job has opened it.
+pub fn is_system_log(path: &Path) -> bool {
+    path.starts_with(LOGS) && is_text(path)
+}
+
+fn is_text(path: &Path) -> bool {
+    let has_no_zeros = |file: File| {
         let end = file.metadata().map_or(0, |found| found.len()).saturating_sub(SAMPLE_BYTES as u64);
         [0, end].into_iter().all(|at| {
             let mut sample = [0; SAMPLE_BYTES];
             file.read_at(&mut sample, at).is_ok_and(|length| !sample[..length].contains(&0))
         })
     };
-    path.starts_with("/var/log")
-        || is_named_log(path) && !volumes::has_write_lease(path) && File::open(path).is_ok_and(is_text)
+    !volumes::has_write_lease(path) && File::open(path).is_ok_and(has_no_zeros)
 }
 
 /// Whether a file matters only while its program runs.

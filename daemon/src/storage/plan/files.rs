@@ -144,6 +144,8 @@ impl Planner {
                 Fate::Settled
             }
             Usage::Append | Usage::Write if may_copy => Fate::Copied,
+            // The job may read this log or write at its offset, so it can't continue in the target's.
+            Usage::Write if paths::is_system_log(path) => Fate::Copied,
             Usage::Append | Usage::Write => Fate::Stays,
             _ if *is_temporary => Fate::Copied,
             Usage::Library => Fate::Settled,
