@@ -25,9 +25,10 @@ const KEEP_SECONDS_MAX: i32 = 32_767;
 const KEEP_COUNT_MAX: i32 = 127;
 
 const IPV6_AUTOFLOWLABEL: i32 = 70;
+const IPV6_MIN_MTU: i32 = 1280;
 
 /// Options with no effect here that Linux accepts, by level and name; all are ints.
-const INERT: [(i32, i32); 27] = [
+const INERT: [(i32, i32); 28] = [
     (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER),
     (libc::IPPROTO_IP, libc::IP_RECVERR),
     (libc::IPPROTO_IP, libc::IP_PKTINFO),
@@ -38,6 +39,8 @@ const INERT: [(i32, i32); 27] = [
     (libc::IPPROTO_IP, libc::IP_RECVORIGDSTADDR),
     (libc::IPPROTO_IP, 51), // IP_LOCAL_PORT_RANGE
     (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER),
+    // Reading it gives the path's MTU.
+    (libc::IPPROTO_IPV6, libc::IPV6_MTU),
     (libc::IPPROTO_IPV6, libc::IPV6_RECVERR),
     (libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO),
     (libc::IPPROTO_IPV6, libc::IPV6_RECVTCLASS),
@@ -76,6 +79,7 @@ fn accepts(level: i32, name: i32, value: i32) -> bool {
         (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER) | (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER) => {
             (libc::IP_PMTUDISC_DONT..=libc::IP_PMTUDISC_OMIT).contains(&value)
         }
+        (libc::IPPROTO_IPV6, libc::IPV6_MTU) => value == 0 || value >= IPV6_MIN_MTU,
         (libc::IPPROTO_IP, libc::IP_MULTICAST_TTL) => false,
         _ => true,
     }

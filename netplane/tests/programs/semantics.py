@@ -776,6 +776,8 @@ def v6_fresh_socket():
         (socket.IPPROTO_IPV6, socket.IPV6_TCLASS, 256),
         (socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS, 33),
         (socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS, 256),
+        (socket.IPPROTO_IPV6, 24, 1280),  # IPV6_MTU
+        (socket.IPPROTO_IPV6, 24, 1279),
         (socket.IPPROTO_IP, socket.IP_TOS, 16),
         (socket.IPPROTO_IP, socket.IP_TTL, 12),
     ):
