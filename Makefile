@@ -130,12 +130,18 @@ SOAK_MOVES ?= 1000000
 SOAK_CUTS ?= 100000
 # How many new cases of each property.
 SOAK_CASES ?= 20000
+# How long each test of random file operations runs, and its seed.
+SOAK_FILES_SECONDS ?= 300
+SOAK_FILES_SEED ?= $(shell date +%s)
+SOAK_FILES = FILES_SEED=$(SOAK_FILES_SEED) FILES_SECONDS=$(SOAK_FILES_SECONDS)
 
-soak: test-packages ## Simulate a hundred thousand connections over bad links, a million moves with faults, every cut of many traces, and new cases of all properties (needs root)
+soak: build test-packages ## Simulate a hundred thousand connections over bad links, a million moves with faults, every cut of many traces, random file operations during migrations, and new cases of all properties (needs root)
 	SIMULATOR_WORLDS=$(SOAK_WORLDS) $(CARGO) test --release --package netstack --test simulator -- --nocapture
 	SIMULATED_MOVES=$(SOAK_MOVES) $(CARGO) test --release --package handoff --test simulation
 	CUTS=$(SOAK_CUTS) $(CARGO) test --release --package netstack --test cuts -- --nocapture
 	PROPTEST_CASES=$(SOAK_CASES) $(CARGO) test --workspace --exclude tests
+	$(SOAK_FILES) $(CARGO) test --package volumes --test transfer -- --nocapture random::
+	$(SOAK_FILES) MIGD_BINARY=$(MIGD) $(CARGO) test --package tests --test file_operations -- --nocapture
 
 differential: ## Send the same raw packets to Linux's TCP and to the stack, and compare the answers (needs root, two minutes)
 	$(CARGO) build --package netplane --example netplane

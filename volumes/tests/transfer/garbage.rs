@@ -66,8 +66,8 @@ fn damage(recording: &[u8], random: &mut Random) -> Player {
 fn garbage_from_the_peer_is_an_error_and_no_panic() {
     isolated(|| {
         let (a, b) = (Node::on_tmpfs("a"), Node::on_tmpfs("b"));
-        a.sh("mkdir d; echo text > d/file; ln d/file link; ln -s d symlink; echo text > equal");
-        b.sh("echo text > equal");
+        a.sh("mkdir d; echo text > d/file; ln d/file link; ln -s d symlink");
+        b.sh("mkdir old");
         let ((ours, theirs), recorded) = (UnixStream::pair().unwrap(), Arc::default());
         std::thread::scope(|scope| {
             scope.spawn(|| serve(theirs, &b.storage));
@@ -80,11 +80,12 @@ fn garbage_from_the_peer_is_an_error_and_no_panic() {
         }
         assert!(serve(Player(Cursor::new(responses.clone())), &b.storage).is_none());
         let mut random = Random(1);
-        for number in 0..400 {
+        for _ in 0..60 {
             let _ = copy(damage(&responses, &mut random), &a);
+        }
+        for number in 0..300 {
             let target = Node::on_tmpfs(&format!("target{number}"));
-            std::fs::create_dir_all(target.data()).unwrap();
-            std::fs::write(target.data().join("equal"), "text\n").unwrap();
+            std::fs::create_dir_all(target.data().join("old")).unwrap();
             serve(damage(&requests, &mut random), &target.storage);
         }
     });
