@@ -3,7 +3,7 @@
 //! The kernel doesn't record the names of an inode, so they are searched for: first near the old path, then in ever wider circles, up to a
 //! limit. Results are kept for the migration, so the pause pays one stat(2) for a file that was seen while the job ran.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -47,6 +47,9 @@ struct State {
     found: HashMap<Inode, PathBuf>,
     /// The limit of the longest search that failed. Repeating it could change a decision that the offer was based on.
     failed: HashMap<Inode, usize>,
+    /// Files in copied directories that weren't found while the job ran. A search can miss a file that is being renamed, and the target
+    /// gets all names there whatever the offer says, so the pause searches again.
+    missed: HashSet<Inode>,
     copied: Vec<PathBuf>,
     is_paused: bool,
 }
@@ -84,6 +87,7 @@ impl OtherNames {
 
     /// A name of the file that was at `old`.
     pub fn find(&self, file: Inode, old: &Path, need: Need) -> Option<PathBuf> {
+        let is_copied = self.is_copied(old);
         let mut state = self.state();
         let last = state.found.remove(&file);
         if let Some(last) = last.as_ref().filter(|last| leads_to(self.init, last, file)) {
@@ -92,16 +96,21 @@ impl OtherNames {
         }
         let limit = match need {
             Need::Required => ENTRIES_REQUIRED,
+            // Transferring its content would detach it from a file that the job may still write to by name.
+            Need::Optional if is_copied => ENTRIES_REQUIRED,
             // The target expects it under a name.
             Need::Optional if last.is_some() || !state.is_paused => ENTRIES_OPTIONAL,
             Need::Optional => ENTRIES_IN_PAUSE,
         };
-        if state.failed.get(&file).is_some_and(|failed| *failed >= limit) {
+        if state.failed.get(&file).is_some_and(|failed| *failed >= limit)
+            || !state.is_paused && state.missed.contains(&file)
+        {
             return None;
         }
         let found = search(self.init, file, last.as_deref().unwrap_or(old), limit);
         match &found {
             Some(found) => drop(state.found.insert(file, found.clone())),
+            None if is_copied && !state.is_paused => drop(state.missed.insert(file)),
             None => drop(state.failed.insert(file, limit)),
         }
         found
@@ -161,6 +170,9 @@ fn search(init: Pid, file: Inode, old: &Path, mut entries_left: usize) -> Option
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::AsFd;
+    use std::os::unix::fs::OpenOptionsExt;
+
     use super::*;
 
     #[test]
@@ -176,5 +188,20 @@ mod tests {
         names.pause();
         assert_eq!(names.find(file, &path("tmp/mail"), Need::Optional), Some(path("read")));
         assert_eq!(search(Pid::this(), file, &path("new/mail"), DIRECTORY_COST), None);
+    }
+
+    #[test]
+    fn a_name_that_was_missed_in_a_copied_directory_is_found_in_the_pause() {
+        // On a small file system, so that the search that fails is short.
+        let top = tempfile::tempdir_in("/dev/shm").unwrap();
+        let (old, new) = (top.path().join("old"), top.path().join("new"));
+        let nameless = fs::File::options().write(true).custom_flags(sys::libc::O_TMPFILE).open(&top).unwrap();
+        let file = nameless.metadata().map(|file| (file.dev(), file.ino())).unwrap();
+        let names = OtherNames::of(Pid::this());
+        names.set_copied(&[top.path().to_owned()]);
+        assert_eq!(names.find(file, &old, Need::Required), None);
+        sys::fds::nodes::link(nameless.as_fd(), new.as_os_str()).unwrap();
+        names.pause();
+        assert_eq!(names.find(file, &old, Need::Required), Some(new));
     }
 }

@@ -155,6 +155,15 @@ def use_mapping():
     return serial, before
 
 
+def use_relinked():
+    """The file of this private mapping has only another name than it was mapped by."""
+    written = data()
+    with open("relinked", "r+b") as file:
+        file.write(written)
+        file.truncate()
+    assert ctypes.string_at(relinked, len(written)) == written, "a mapping is detached from its file"
+
+
 def hold():
     held.append(open_file())
     if len(held) > 6:
@@ -243,12 +252,18 @@ os.umask(0o022)
 os.mkdir("listed")
 for name in FILES + DIRECTORIES + [f"name-{number}" for number in range(300)]:
     os.mknod(f"listed/{name}")
+with open("mapped", "w+b") as file:
+    register(file.fileno())
+    relinked = libc.mmap(None, MAPPED_BYTES, mmap.PROT_READ, mmap.MAP_PRIVATE, file.fileno(), 0)
+os.link("mapped", "relinked")
+os.unlink("mapped")
 reader = entries()
 listing = list(iter(reader.__next__, None)) + [None] if is_managed else []
 order, step_of_listing = [entry[0] for entry in listing[:-1]], [0]
 
 OPERATIONS = [write, write_on, read, use_mapping, look] * 3 + [make_directory, unlink] * 2
-OPERATIONS += [truncate, allocate, change_mode, set_attribute, map_file, hold, rename, swap, link, symlink, remove, list_on]
+OPERATIONS += [truncate, allocate, change_mode, set_attribute, map_file, hold, use_relinked]
+OPERATIONS += [rename, swap, link, symlink, remove, list_on]
 trace, step = [], 0
 print("ready", flush=True)
 while step != int(end) if end.isdigit() else step % 64 or not os.path.exists(end):

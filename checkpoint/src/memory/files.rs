@@ -155,15 +155,19 @@ impl Files {
         if !names.is_paused() && fs::read_link(self.opener(mapping))? != path(&mapping.name) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        // A private mapping need not see later writes to its file, so a copy of the content is as good as the file.
-        if !mapping.shared {
-            return Ok(FileState::Deleted);
-        }
         let old = path(mapping.name.strip_suffix(DELETED).unwrap_or(&mapping.name));
         let old = self.in_job(old).map_or_else(|| old.to_owned(), |(_, old)| old);
+        // A private mapping need not see later writes to its file, so a copy of the content does for a replaced library. A job's own data
+        // may still grow, and a copy would raise SIGBUS there.
+        let is_wanted = |name: &Path| mapping.shared || names.is_copied(name);
+        if !is_wanted(&old) {
+            return Ok(FileState::Deleted);
+        }
         let need = if self.may_write(mapping) { Need::Required } else { Need::Optional };
-        let found = names.find((mapped.dev(), mapped.ino()), &old, need).filter(|name| self.is_at(name, mapped));
-        Ok(found.map_or(FileState::Unreachable, |name| FileState::Linked(name.into_os_string().into_vec())))
+        let found = names.find((mapped.dev(), mapped.ino()), &old, need);
+        let found = found.filter(|name| is_wanted(name) && self.is_at(name, mapped));
+        let nameless = if mapping.shared { FileState::Unreachable } else { FileState::Deleted };
+        Ok(found.map_or(nameless, |name| FileState::Linked(name.into_os_string().into_vec())))
     }
 
     /// Whether a mapping can write to its file, now or after mprotect(2). The mode of its link shows how the file was opened, which is
