@@ -96,6 +96,15 @@ pub fn encode(message: &Message<'_>, out: &mut Vec<u8>) {
     out[start..start + HEADER_LEN].copy_from_slice(&header);
 }
 
+/// Appends one frame with a payload that the caller has encoded: a message with further fields, which [`Header::open`] ignores.
+///
+/// # Panics
+/// As [`encode`].
+pub fn encode_payload(kind: Kind, payload: &[u8], out: &mut Vec<u8>) {
+    out.extend_from_slice(&header(kind, &[payload]));
+    out.extend_from_slice(payload);
+}
+
 /// The bytes to send before `data` to make the pages frame `(process, address, data)`, so that memory goes from where
 /// it lies to the connection without a copy.
 ///

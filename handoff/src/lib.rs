@@ -32,7 +32,7 @@ mod error;
 mod kind;
 mod phase;
 
-pub use frame::{DecodeError, Header, authentic_pages_prefix, encode, pages_prefix};
+pub use frame::{DecodeError, Header, authentic_pages_prefix, encode, encode_payload, pages_prefix};
 pub use message::{Message, SectionKind};
 pub use phase::{Limits, Ownership, Timer};
 pub use source::Source;

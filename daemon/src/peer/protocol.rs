@@ -638,6 +638,15 @@ mod tests {
                     | PeerRequest::Withdraw { .. }
                     | PeerRequest::ResolveMove { .. }
                     | PeerRequest::Released { .. }
+                    | PeerRequest::Migrate { .. }
+                    | PeerRequest::CheckMigration { .. }
+                    | PeerRequest::Admit(..)
+                    | PeerRequest::Storage(_)
+                    | PeerRequest::RunWithStorage(..)
+                    | PeerRequest::SendVolume { .. }
+                    | PeerRequest::Copies { .. }
+                    | PeerRequest::CheckpointStorage { .. }
+                    | PeerRequest::PrepareRestore { .. }
                     | PeerRequest::Certify(_) => {
                         panic!("the first release does not ask so")
                     }

@@ -5,6 +5,7 @@ use std::net::TcpStream;
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
+use api::Obstacle;
 use handoff::frame::{HEADER_LEN, MAX_CHUNK, MAX_PAYLOAD};
 use handoff::message::{Message, SectionKind};
 use handoff::{DecodeError, Header, Limits, Timer, authentic_pages_prefix, encode, pages_prefix};
@@ -12,6 +13,7 @@ use identity::Link;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{RcvBufForce, SndBufForce};
 use rustix::net::sockopt;
+use serde::{Deserialize, Serialize};
 
 /// Bytes of frames that are gathered before they are written.
 const GATHER_BYTES: usize = 128 << 10;
@@ -44,6 +46,24 @@ impl Frame {
         let payload = &self.bytes[HEADER_LEN..];
         if self.authentic { self.header.open_authentic(payload) } else { self.header.open(payload) }
     }
+
+    /// The obstacles that came with a refusal or an abort. Earlier releases send none.
+    pub fn obstacles(&self) -> Vec<Obstacle> {
+        let explained = match self.message() {
+            Ok(Message::Abort(_) | Message::Refuse(_)) => {
+                codec::plain::from_slice::<Explained>(&self.bytes[HEADER_LEN..]).ok()
+            }
+            _ => None,
+        };
+        explained.map(|explained| explained.obstacles).unwrap_or_default()
+    }
+}
+
+/// A `handoff::message::Reason` with its typed causes.
+#[derive(Serialize, Deserialize)]
+struct Explained {
+    reason: String,
+    obstacles: Vec<Obstacle>,
 }
 
 /// How a wait ended.
@@ -154,6 +174,22 @@ impl Peer {
         encode(message, &mut self.outgoing);
         self.sent_bytes += (self.outgoing.len() - before) as u64;
         if self.outgoing.len() >= GATHER_BYTES { self.flush() } else { Ok(()) }
+    }
+
+    /// As [`Peer::send`]. A refusal or an abort comes with these obstacles.
+    ///
+    /// # Errors
+    /// As [`Peer::send`].
+    pub fn send_explained(&mut self, message: &Message<'_>, obstacles: &[Obstacle]) -> io::Result<()> {
+        let (Message::Abort(reason) | Message::Refuse(reason)) = message else { return self.send(message) };
+        let explained = Explained { reason: reason.reason.clone(), obstacles: obstacles.to_vec() };
+        let mut frame = Vec::new();
+        handoff::encode_payload(
+            message.kind(),
+            &rmp_serde::to_vec_named(&explained).map_err(io::Error::other)?,
+            &mut frame,
+        );
+        self.forward(&frame)
     }
 
     /// Queues a whole frame with its checksum.

@@ -13,7 +13,7 @@ use sys::tun::Tun;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::files::{self, Files};
-use super::peer::{Arrival, Peer};
+use super::peer::{Arrival, Frame, Peer};
 use super::stats::Stats;
 use super::{SocketsOffer, in_words, pack, pack_image};
 use crate::commands::Departure;
@@ -203,6 +203,7 @@ impl Driver {
             }
             actions = match self.peer.next() {
                 Arrival::Frame(frame) => {
+                    self.note_obstacles(&frame);
                     let actions = match frame.message() {
                         Ok(Message::Wanted(wanted)) => {
                             self.wants_early_files = wanted.takes_early_files;
@@ -265,6 +266,16 @@ impl Driver {
         self.machine.handle_event(event)
     }
 
+    /// Keeps the obstacles with which the target ends the migration.
+    fn note_obstacles(&mut self, frame: &Frame) {
+        if self.obstacles.is_empty() {
+            self.obstacles = frame.obstacles().into_iter().map(|obstacle| obstacle.at(&self.target.name)).collect();
+            for obstacle in &mut self.obstacles {
+                obstacle.message = format!("node {}: {}", self.target.name, obstacle.message);
+            }
+        }
+    }
+
     fn handle_failure(&mut self, obstacles: Vec<Obstacle>) -> Vec<Action> {
         let reason = obstacles.iter().map(|obstacle| obstacle.message.as_str()).collect::<Vec<_>>().join("; ");
         if self.obstacles.is_empty() {
@@ -289,6 +300,7 @@ impl Driver {
         if let Some(frame) = self.peer.last_words()
             && let Ok(message) = frame.message()
         {
+            self.note_obstacles(&frame);
             let actions = self.handle(Event::Message(&message));
             if !actions.is_empty() {
                 return actions;

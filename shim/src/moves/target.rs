@@ -23,8 +23,8 @@ use super::{SocketsOffer, in_words, undecodable, unpack, unpack_image};
 use crate::job::{Announced, Job, JobEnvironment};
 use crate::output::Log;
 use crate::stdio::StdioImage;
-use crate::{Shared, daemon};
-use api::{ApiError, ErrorKind, NodeAddress};
+use crate::{Shared, daemon, obstacles};
+use api::{ApiError, ErrorKind, NodeAddress, Obstacle};
 use identity::LinkEnd;
 use netplane::{HomeConnection, NetPlane, NetPreview, Precopied, Stock};
 
@@ -141,7 +141,7 @@ fn take(
         }
     };
     let machine = Target::new(&shared.file.node.name);
-    Driver { shared: Arc::clone(shared), machine, peer, phase }.run(event)
+    Driver { shared: Arc::clone(shared), machine, peer, phase, obstacles: Vec::new() }.run(event)
 }
 
 /// See [`Phase::Greeting`].
@@ -403,6 +403,8 @@ struct Driver<'a> {
     machine: Target,
     peer: Peer,
     phase: Phase<'a>,
+    /// Why a step has failed, if its error says.
+    obstacles: Vec<Obstacle>,
 }
 
 impl Driver<'_> {
@@ -475,7 +477,7 @@ impl Driver<'_> {
                 if let (Phase::Greeting(greeting), Message::Hello(_)) = (&mut self.phase, &message) {
                     greeting.greeted = Instant::now();
                 }
-                self.peer.send(&message).err().and_then(broken)
+                self.peer.send_explained(&message, &self.obstacles).err().and_then(broken)
             }
             Action::Arm(timer) => self.peer.flush().and_then(|()| self.peer.arm(timer)).err().and_then(broken),
             Action::Transfer => {
@@ -515,6 +517,9 @@ impl Driver<'_> {
             Err(error) => error,
         };
         let reason = in_words(error.as_ref());
+        if let Some(error) = error.chain().find_map(|cause| cause.downcast_ref::<checkpoint::Error>()) {
+            self.obstacles = error.blockers().iter().map(obstacles::of_blocker).collect();
+        }
         match action {
             Action::Judge => Some(Event::Judged(Err(reason))),
             Action::Run { .. } if error.is::<Unstarted>() => Some(Event::Unstarted(reason)),
