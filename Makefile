@@ -38,7 +38,7 @@ endif
 TEST_PACKAGES := redis-server redis-tools memcached nginx-light iperf3 curl python3 golang-go dnsmasq-base etcd-server nftables postgresql bird2 libfaketime iputils-ping tcpdump bubblewrap gdb openssl wrk \
 	postfix gunicorn default-jdk-headless python3-lmdb
 
-.PHONY: all build install dist deb demo test compliance unit system soak-addresses measure-allocation bench bench-flood bench-idle bench-loss soak differential faults databases outages releases fuzz machines compare criu results fmt lint help demo-packages test-packages bench-packages
+.PHONY: all build install dist deb demo test compliance unit system soak-addresses measure-allocation bench bench-flood bench-volumes bench-idle bench-loss soak differential faults databases outages releases fuzz machines compare criu results fmt lint help demo-packages test-packages bench-packages
 
 all: build ## Build the release binary
 
@@ -83,6 +83,10 @@ bench: build bench-packages ## Measure throughput, latency and connections again
 
 bench-flood: build ## Measure what SYN, ACK, RST and data floods leave of running streams, against the kernel (needs root, three minutes)
 	$(MIGD) bench flood
+
+bench-volumes: build ## Migrate a volume of 2 GB in 100,000 files, against rsync (needs root, five minutes; ROUNDS=N)
+	@.ci/packages rsync python3 e2fsprogs
+	MIGD_BINARY=$(MIGD) $(CARGO) test --package tests --test volume_speed -- --ignored --nocapture
 
 bench-idle: ## Measure what 100,000 idle connections cost in the stack: memory, ticks, one more served
 	$(CARGO) bench --package netstack --bench idle

@@ -12,6 +12,7 @@ pub mod nodes;
 pub mod pattern;
 pub mod processes;
 pub mod programs;
+pub mod python;
 pub mod remote;
 pub mod signals;
 pub mod wire;

@@ -1,0 +1,110 @@
+//! The benchmark of `make bench-volumes`: a volume of 2 GB in 100,000 files is migrated, and copied by `rsync -a` and `sync`.
+//!
+//! Both read from the page cache of node A and write to the disk of node B. rsync runs locally, without network and encryption.
+
+use std::process::Command;
+use std::time::Instant;
+
+use serde_json::Value;
+use tests::Fixture;
+use tests::python::Python;
+
+const FILES: u64 = 100_000;
+const FILE_BYTES: u64 = 20_000;
+/// Of each kind of volume, each in a new lab.
+const ROUNDS: usize = 3;
+
+#[derive(Debug)]
+struct Migration {
+    seconds: f64,
+    downtime_ms: f64,
+    /// All that the source's network interface sent, the job's memory too.
+    sent_bytes: u64,
+}
+
+fn migrate(fixture: &Fixture, from: &str, to: &str) -> Migration {
+    let sent_bytes = || {
+        let links: Value = serde_json::from_str(&fixture.sh(from, "ip -j -s link show eth0")).expect("JSON");
+        links[0]["stats64"]["tx"]["bytes"].as_u64().expect("a number")
+    };
+    let (before, start) = (sent_bytes(), Instant::now());
+    let outcome: Value = serde_json::from_str(&fixture.migd_output("A", &["move", "--json", "job", to])).expect("JSON");
+    let seconds = start.elapsed().as_secs_f64();
+    let downtime_ms = outcome["moved"]["downtime_us"].as_f64().expect("a number") / 1e3;
+    Migration { seconds, downtime_ms, sent_bytes: sent_bytes() - before }
+}
+
+/// The seconds in which the job's files get to node B's disk.
+fn rsync(fixture: &Fixture, job: &mut Python) -> f64 {
+    let (source, target) = (job_root(fixture, job) + "/srv/data/", fixture.file_on("B", "/srv/rsync"));
+    let start = Instant::now();
+    assert!(Command::new("rsync").args(["-a", &source]).arg(&target).status().expect("rsync starts").success());
+    fixture.sh("B", "sync -f /srv/rsync");
+    start.elapsed().as_secs_f64()
+}
+
+/// The root directory of the job's process, which alone sees a managed volume.
+fn job_root(fixture: &Fixture, job: &mut Python) -> String {
+    let namespace = job.run("os.readlink('/proc/self/ns/mnt')");
+    let processes = std::fs::read_dir("/proc").expect("/proc").flatten().map(|entry| entry.path());
+    let mut inside = processes
+        .filter(|process| std::fs::read_link(process.join("ns/mnt")).is_ok_and(|link| link.as_os_str() == &*namespace));
+    format!("{}/root", inside.next().unwrap_or_else(|| panic!("the job is gone\n{}", fixture.state_logs())).display())
+}
+
+fn peak_memory_mb(pid: u32) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the daemon runs");
+    let kib =
+        status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok());
+    kib.expect("a process with memory") * 1024 / 1_000_000
+}
+
+fn measure(volume: &str) {
+    let fixture = Fixture::new();
+    let mut job = Python::start(&fixture, "A", "job", &["-v", volume]);
+    job.run(&format!(
+        "import hashlib\nos.chdir('/srv/data')\ndef name(n): return f'{{n // 100}}/{{n}}'\n\
+         def write(n): os.makedirs(str(n // 100), exist_ok=True); open(name(n), 'wb').write(os.urandom({FILE_BYTES}))"
+    ));
+    // In portions, so that no request outlasts the connection's timeout.
+    let portions = || (0..FILES).step_by(2000).map(|first| format!("range({first}, {first} + 2000)"));
+    let digests = |job: &mut Python| -> Vec<String> {
+        portions()
+            .map(|files| {
+                job.run(&format!("hashlib.sha1(b''.join(open(name(n), 'rb').read() for n in {files})).hexdigest()"))
+            })
+            .collect()
+    };
+    for files in portions() {
+        job.run(&format!("for n in {files}: write(n)"));
+    }
+    let settle = || assert!(Command::new("sync").status().expect("sync starts").success());
+    settle();
+    let rsync_seconds = rsync(&fixture, &mut job);
+    settle();
+    let first = migrate(&fixture, "A", "B");
+    job.run(&format!("for n in range(0, {FILES}, 100): write(n)"));
+    let expected = digests(&mut job);
+    let back = migrate(&fixture, "B", "A");
+    assert_eq!(digests(&mut job), expected);
+    println!(
+        "{volume:<15} {rsync_seconds:>7.1} {:>8.1} {:>6.2} {:>12.0} {:>9.1} {:>7.2} {:>12.0} {:>10}",
+        first.seconds,
+        first.seconds / rsync_seconds,
+        first.downtime_ms,
+        back.seconds,
+        back.sent_bytes as f64 * 100.0 / (FILES * FILE_BYTES) as f64,
+        back.downtime_ms,
+        peak_memory_mb(fixture.daemon("A")).max(peak_memory_mb(fixture.daemon("B"))),
+    );
+}
+
+#[test]
+#[ignore = "a benchmark: make bench-volumes"]
+fn many_small_files() {
+    let rounds = std::env::var("ROUNDS").map_or(ROUNDS, |rounds| rounds.parse().expect("ROUNDS is a number"));
+    println!("volume          rsync s   move s  ratio  downtime ms  return s  sent %  downtime ms  daemon MB");
+    for volume in ["/srv/data", "data:/srv/data"].repeat(rounds) {
+        measure(volume);
+    }
+}
