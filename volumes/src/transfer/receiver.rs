@@ -59,7 +59,7 @@ trait Stream: Read + Write {}
 impl<S: Read + Write> Stream for S {}
 
 enum Tree {
-    Offered(Offered),
+    Offered(Box<Offered>),
     Accepted(Box<Replica>),
     /// Accepting it has failed.
     Failed,
@@ -161,7 +161,7 @@ impl Receiver {
                 self.trees.push(Tree::Failed);
                 let (offered, examined) = Offered::examine(&storage, spec)?;
                 self.trees.pop();
-                self.trees.push(Tree::Offered(offered));
+                self.trees.push(Tree::Offered(Box::new(offered)));
                 Response::Examined(examined)
             }
             Request::Hashes(paths) => {
