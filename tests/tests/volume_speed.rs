@@ -36,20 +36,20 @@ fn migrate(fixture: &Fixture, from: &str, to: &str) -> Migration {
 
 /// The seconds in which the job's files get to node B's disk.
 fn rsync(fixture: &Fixture, job: &mut Python) -> f64 {
-    let (source, target) = (job_root(fixture, job) + "/srv/data/", fixture.file_on("B", "/srv/rsync"));
-    let start = Instant::now();
-    assert!(Command::new("rsync").args(["-a", &source]).arg(&target).status().expect("rsync starts").success());
-    fixture.sh("B", "sync -f /srv/rsync");
+    let (pid, start) = (pid_of(job), Instant::now());
+    // Only the job's mount namespace has a managed volume, so rsync's sender runs there, with the PID as its host name.
+    fixture.sh("B", &format!("rsync -a -e 'nsenter -m -t' {pid}:/srv/data/ /srv/rsync; sync -f /srv/rsync"));
     start.elapsed().as_secs_f64()
 }
 
-/// The root directory of the job's process, which alone sees a managed volume.
-fn job_root(fixture: &Fixture, job: &mut Python) -> String {
+/// The PID of a process in the job's mount namespace.
+fn pid_of(job: &mut Python) -> u32 {
     let namespace = job.run("os.readlink('/proc/self/ns/mnt')");
-    let processes = std::fs::read_dir("/proc").expect("/proc").flatten().map(|entry| entry.path());
-    let mut inside = processes
-        .filter(|process| std::fs::read_link(process.join("ns/mnt")).is_ok_and(|link| link.as_os_str() == &*namespace));
-    format!("{}/root", inside.next().unwrap_or_else(|| panic!("the job is gone\n{}", fixture.state_logs())).display())
+    let pids = std::fs::read_dir("/proc").expect("/proc").flatten();
+    let mut pids = pids.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    let is_inside =
+        |pid: &u32| std::fs::read_link(format!("/proc/{pid}/ns/mnt")).is_ok_and(|link| link.as_os_str() == &*namespace);
+    pids.find(is_inside).expect("the job runs")
 }
 
 fn peak_memory_mb(pid: u32) -> u64 {
