@@ -25,6 +25,7 @@ mod forked;
 mod huge;
 mod layout;
 mod mapping;
+mod markers;
 mod objects;
 mod policy;
 mod ranges;

@@ -19,6 +19,7 @@ use super::direct;
 use super::files::{Files, KnownFiles};
 use super::forked::{self, Parent};
 use super::layout::{Area, Backing, ProcessLayout, Protection};
+use super::markers;
 use super::objects::Objects;
 use super::ranges::{Span, SpanSet};
 use super::reader::{Reader, Reading, RunTraits};
@@ -472,11 +473,16 @@ impl Space {
                     guards.push(span);
                     continue;
                 }
+                if run.categories().contains(Category::SWAPPED) && !first.is_zero_when_absent() {
+                    let process = (self.process.pid, &self.memory, &mut self.pagemap);
+                    for own in markers::own_pages(process, stretch, span, &query)?.spans() {
+                        content.push(*own);
+                        wanted.push(*own);
+                    }
+                    continue;
+                }
                 content.push(span);
-                // In a file's mapping a protected page that was dropped (MADV_DONTNEED) leaves a marker behind, which looks
-                // like one that was swapped out. Reading it gives what belongs there in either case.
-                let is_marker = run.categories().contains(Category::SWAPPED) && !first.is_zero_when_absent();
-                if is_fresh || is_marker || run.categories().contains(Category::WRITTEN) {
+                if is_fresh || run.categories().contains(Category::WRITTEN) {
                     wanted.push(span);
                 }
             }

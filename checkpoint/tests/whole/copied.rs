@@ -12,6 +12,7 @@ use crate::support::{Outcome, trial};
 pub fn trials() -> Vec<Trial> {
     vec![
         trial("copied::mappings_lead_to_the_files_of_the_last_round", mappings),
+        trial("copied::private_pages_of_a_truncated_file_are_dropped", truncated),
         trial("copied::a_forked_child_keeps_its_private_pages", forked),
         trial("copied::a_file_that_is_first_mapped_during_pre_copy_may_come_last", late),
         trial("copied::a_program_and_its_library_live_in_the_copied_directory", program),
@@ -53,6 +54,20 @@ watcher = libc.inotify_init1(os.O_NONBLOCK)
         disks.migrate()?;
     }
     Ok(())
+}
+
+/// Truncation drops the private pages too, and leaves write-protection markers beyond the end of the file.
+fn truncated() -> Outcome {
+    let mut disks = Disks::start(
+        "private = mapped(write('private', b'a' * 16384), RW, PRIVATE)\nctypes.memset(private, 112, 16384)",
+    )?;
+    disks.copy()?;
+    let mut migration = disks.begin_copying()?;
+    migration.round()?;
+    disks.execute("os.truncate('private', 4096)\nwith open('private', 'ab') as file: file.write(b'b' * 4096)")?;
+    disks.finish(migration, Disks::copy)?;
+    disks.execute("with open('private', 'r+b') as file: file.seek(4096); file.write(b'c' * 12288)")?;
+    disks.expect("private[::4096]", "b'pccc'")
 }
 
 const FORKED: &str = "

@@ -1,0 +1,40 @@
+//! Tells swapped pages of a private file mapping from markers.
+//!
+//! A write-protected page that is dropped, by `MADV_DONTNEED` or by truncating the file, leaves a marker in the page table, which looks
+//! like a page that was swapped out. It must not be sent: the process sees the file there, and beyond the file's end it can't be read.
+
+use std::{fs, io};
+
+use sys::Pid;
+use sys::pagemap::{Pagemap, Query};
+use sys::vm::Memory;
+
+use super::PAGE;
+use super::layout::{Area, Backing};
+use super::ranges::{Span, SpanSet};
+
+/// The pages of `span` that are the paused process's own. `mappings` are the kernel's, and `own` finds such pages.
+pub(super) fn own_pages(
+    (pid, memory, pagemap): (Pid, &Memory, &mut Pagemap),
+    mappings: &[Area],
+    span: Span,
+    own: &Query,
+) -> io::Result<SpanSet> {
+    let mut pages = SpanSet::new();
+    for area in mappings {
+        let Some(Span { start, mut end }) = area.span().overlap(span) else { continue };
+        if let Backing::File { offset, .. } | Backing::Object { offset, .. } = area.backing {
+            let file = fs::metadata(format!("/proc/{pid}/map_files/{:x}-{:x}", area.start, area.end))?;
+            end = end.min(area.start.saturating_add(file.len().next_multiple_of(PAGE).saturating_sub(offset)));
+        }
+        if start >= end {
+            continue;
+        }
+        // A fault replaces a marker by the file's page. A page that can't be read stays, and is reported when it is copied.
+        for address in (start..end).step_by(PAGE as usize) {
+            let _ = memory.read(address, &mut [0]);
+        }
+        pagemap.scan(start, end, own, |run| pages.push(Span { start: run.start, end: run.end }))?;
+    }
+    Ok(pages)
+}
