@@ -7,6 +7,7 @@ use std::path::Path;
 
 use serde_bytes::ByteBuf;
 use sys::Pid;
+use sys::leases::WriteLeases;
 
 use crate::file_content;
 use crate::held_file::{HeldFile, Usage};
@@ -29,7 +30,7 @@ impl Requirements {
         let written: HashSet<&Path> = held.iter().filter(is_written).map(|file| file.path.as_path()).collect();
         let mut all = Requirements::default();
         all.details.boot_id = offered_files::boot_id();
-        let leased = leased_inodes();
+        let leased = WriteLeases::read();
         for file in held.iter().filter(|file| is_checked(file)) {
             let role = match file.usage {
                 Usage::Write => Role::Written,
@@ -54,7 +55,7 @@ impl Requirements {
         all
     }
 
-    fn add(&mut self, init: Pid, path: &Path, role: Role, leased: &HashSet<u64>) {
+    fn add(&mut self, init: Pid, path: &Path, role: Role, leased: &WriteLeases) {
         let full = below_root(init, path);
         // An O_PATH descriptor may be that of a symbolic link, a FIFO or a socket.
         if role != Role::HardLink && !full.symlink_metadata().is_ok_and(|file| file.is_file()) {
@@ -63,7 +64,7 @@ impl Requirements {
         let Ok((metadata, identity)) = offered_files::examine(&full) else { return };
         // Opening a file breaks a write lease on it, with a signal that kills its holder by default.
         let is_compared =
-            matches!(role, Role::Read | Role::Mapped | Role::MappedShared) && !leased.contains(&identity.inode);
+            matches!(role, Role::Read | Role::Mapped | Role::MappedShared) && !leased.may_contain(identity.inode);
         let content = if is_compared { file_content::identify(&full) } else { 0 };
         let sample = if is_compared && content == 0 { file_content::sample(&full) } else { 0 };
         let (size, modified_ns) = (metadata.size(), offered_files::modified_ns(&metadata));
@@ -84,14 +85,4 @@ impl Requirements {
             }
         }
     }
-}
-
-/// The inode numbers of files with a write lease. Devices are left out, because /proc/locks and stat(2) disagree on them for Btrfs.
-fn leased_inodes() -> HashSet<u64> {
-    // "1: LEASE  ACTIVE    WRITE 4711 fe:00:1234 0 EOF"
-    let inode = |line: &str| match Vec::from_iter(line.split_whitespace())[..] {
-        [_, "LEASE", _, "WRITE", _, file, ..] => file.rsplit(':').next()?.parse().ok(),
-        _ => None,
-    };
-    std::fs::read_to_string("/proc/locks").unwrap_or_default().lines().filter_map(inode).collect()
 }

@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | processes | [`process`], [`clone`], [`identity`], [`proc`]; [`ptrace`] and, on it, [`tape`]; [`seccomp`] |
 //! | memory | [`vm`], [`pagemap`], [`uffd`], [`memfd`], [`sysv`] |
-//! | descriptors | [`fds`], [`tty`], maps of their [`numbers`]; what the net plane's fast path takes: [`epoll`], [`unix`], [`lend`] |
+//! | descriptors | [`fds`], [`leases`], [`tty`], maps of their [`numbers`]; what the net plane's fast path takes: [`epoll`], [`unix`], [`lend`] |
 //! | networks | [`netlink`], [`tun`], [`packet`], [`neighbours`], [`capture`], [`ebpf`], [`intercept`], [`steering`], [`receive_offload`] |
 //! | namespaces | [`namespaces`], [`netns`], [`mounts`]; [`aside`], for those that only a process of its own can enter |
 //! | block devices | [`disks`], [`extents`] |
@@ -20,6 +20,7 @@ pub mod extents;
 pub mod fds;
 pub mod identity;
 pub mod intercept;
+pub mod leases;
 pub mod lend;
 pub mod memfd;
 pub mod mounts;

@@ -10,6 +10,7 @@ use std::path::Path;
 
 use serde_bytes::ByteBuf;
 use sys::fds::{self, nodes};
+use sys::leases::WriteLeases;
 use sys::{Pid, vm};
 
 use super::early::Sent;
@@ -41,7 +42,7 @@ fn unreadable(own: &OwnTmpfs) -> impl Fn(io::Error) -> Error {
 pub(crate) fn obstacles(init: Pid, processes: &[TrackedProcess]) -> Result<Vec<Blocker>> {
     let (shm, given): (Vec<_>, Vec<_>) = OwnTmpfs::all(init)?.into_iter().partition(OwnTmpfs::is_shm);
     let mut reasons = Vec::new();
-    let leased = LazyCell::new(write_leases);
+    let leased = LazyCell::new(WriteLeases::read);
     for (systems, limit_bytes) in [(shm, SHM_UNMAPPED_BYTES), (given, UNMAPPED_BYTES)] {
         let mut files = HashMap::new();
         for own in &systems {
@@ -49,7 +50,7 @@ pub(crate) fn obstacles(init: Pid, processes: &[TrackedProcess]) -> Result<Vec<B
                 let kind = metadata.file_type();
                 if own.is_shm() && (kind.is_char_device() || kind.is_block_device()) {
                     reasons.push(Blocker::new(INIT, own.place.join(path).to_string_lossy(), Cause::ShmDeviceNode));
-                } else if kind.is_file() && leased.contains(&identity(metadata)) {
+                } else if kind.is_file() && leased.contains(metadata.dev(), metadata.ino()) {
                     reasons.push(Blocker::new(INIT, own.place.join(path).to_string_lossy(), Cause::TmpfsWriteLease));
                 } else if kind.is_file() && !sparse::is_large(metadata) {
                     files.insert(identity(metadata), metadata.blocks() * 512);
@@ -74,19 +75,6 @@ pub(crate) fn obstacles(init: Pid, processes: &[TrackedProcess]) -> Result<Vec<B
         }
     }
     Ok(reasons)
-}
-
-/// The node's files that have a write lease. Reading one breaks the lease, by a signal that kills a process which doesn't expect it.
-fn write_leases() -> HashSet<Identity> {
-    // "1: LEASE  ACTIVE    WRITE 4711 00:2d:65 0 EOF"
-    let file = |line: &str| {
-        let [_, "LEASE", _, "WRITE", _, file, ..] = line.split_whitespace().collect::<Vec<_>>()[..] else {
-            return None;
-        };
-        let [major, minor, inode] = file.split(':').collect::<Vec<_>>()[..] else { return None };
-        Some(((u32::from_str_radix(major, 16).ok()?, u32::from_str_radix(minor, 16).ok()?), inode.parse().ok()?))
-    };
-    fs::read_to_string("/proc/locks").unwrap_or_default().lines().filter_map(file).collect()
 }
 
 /// Adds each tmpfs that the job was given, and the memory that its small files take.
