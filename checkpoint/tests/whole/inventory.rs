@@ -22,7 +22,7 @@ pub fn trials() -> Vec<Trial> {
         trial("inventory::files_that_differ_at_the_target_are_refused_unless_settled", mismatches),
         trial("inventory::an_offer_has_the_clocks_of_its_end", clocks),
         trial("inventory::an_offer_breaks_no_lease", lease),
-        trial("inventory::a_watch_on_an_overlay_is_refused_for_its_file_system", overlay_watch),
+        trial("inventory::a_watch_on_a_file_system_without_handles_is_refused", proc_watch),
         trial("inventory::a_checkpoint_notices_a_file_that_was_changed_since", checkpointed),
         trial("inventory::a_written_file_whose_name_is_not_found_needs_shared_storage", name_not_found),
     ]
@@ -211,15 +211,8 @@ fn lease() -> Outcome {
     disks.expect("fcntl.fcntl(file, fcntl.F_GETLEASE) == fcntl.F_WRLCK", "True")
 }
 
-const OVERLAY_WATCH: &str = "
-for name in 'lower lower/watched upper work merged'.split():
-    os.mkdir(name)
-assert libc.mount(b'overlay', b'merged', b'overlay', 0, b'lowerdir=lower,upperdir=upper,workdir=work') == 0
-assert libc.inotify_add_watch(libc.inotify_init(), b'merged/watched', 0x100) == 1
-";
-
-fn overlay_watch() -> Outcome {
-    let disks = Disks::start(OVERLAY_WATCH)?;
+fn proc_watch() -> Outcome {
+    let disks = Disks::start("assert libc.inotify_add_watch(libc.inotify_init(), b'/proc/uptime', 0x2) == 1")?;
     let blockers = disks.attach()?.blockers(&disks.job.streams)?;
     ensure!(blockers.iter().any(|blocker| blocker.cause.code() == "inotify_watch_unresolvable"), "{blockers:?}");
     Ok(())

@@ -457,7 +457,7 @@ mod tests {
     #[test]
     fn what_precedes_the_program_is_for_migd() {
         for (line, option) in [
-            ("migd run --volume /x -- id", "--volume"),
+            ("migd run --device /x -- id", "--device"),
             ("migd run -d -x id", "-x"),
             ("migd run --detached id", "--detached"),
         ] {

@@ -111,8 +111,8 @@ fn paths_in(mount: &table::Line, process: Pid, lines: &[&Line]) -> Vec<Option<Ve
 /// Why no path was found for a watch.
 fn cause(line: &Line, view: &View<'_>) -> Cause {
     let mounts = mounts_of(view.job.init, std::slice::from_ref(line)).unwrap_or_default();
-    // An overlay's handles only identify files, unless it is mounted with nfs_export=on.
-    match mounts.into_iter().find(|mount| line.handle.is_none() || mount.kind == "overlay") {
+    // The handles of /proc only identify files, as do an overlay's unless it is mounted with nfs_export=on.
+    match mounts.into_iter().find(|mount| line.handle.is_none() || matches!(&*mount.kind, "overlay" | "proc")) {
         Some(mount) => Cause::InotifyWatchUnresolvable { file_system: mount.kind },
         None => Cause::InotifyWatchWithoutPath,
     }
