@@ -61,16 +61,23 @@ impl Scene {
 
     fn inflict(&mut self, fault: Fault) {
         let [from, to] = self.at;
-        if fault == Fault::TargetShim {
-            let shims = self.fixture.shims(to);
+        let log = self.fixture.lab.names().state(to).join("jobs").join(&self.job).join("shim.log");
+        let kill_shim_before = |fixture: &Fixture, step: &str| {
+            let shims = fixture.shims(to);
             shims.iter().copied().for_each(stop);
+            let is_late = fs::read_to_string(&log).is_ok_and(|log| log.contains(step));
+            shims.into_iter().for_each(if is_late { go_on } else { kill });
+        };
+        if fault == Fault::TargetShim {
             // A job that runs at the target would die with its shim.
-            let log = self.fixture.lab.names().state(to).join("jobs").join(&self.job).join("shim.log");
-            let may_run = fs::read_to_string(log).is_ok_and(|log| log.contains("Transfer"));
-            return shims.into_iter().for_each(if may_run { go_on } else { kill });
+            return kill_shim_before(&self.fixture, "Transfer");
         }
         let node = if fault == Fault::SourceDaemon { from } else { to };
         self.fixture.lab.kill_daemon(node).expect("it runs");
+        if fault == Fault::TargetDaemon {
+            // A shim that its daemon has not yet given the connection would wait 30 seconds for it.
+            kill_shim_before(&self.fixture, "receiving the job");
+        }
         self.fixture.lab.restart_daemon(node).unwrap_or_else(|error| panic!("{error:#}"));
     }
 

@@ -9,7 +9,7 @@
 //! | [`transfer`] | the protocol that makes a tree at the target equal to the source's, in rounds |
 //! | `sharing` | the proof that storage is shared |
 //! | [`tree`] | files beneath a directory, never followed out of it through a symbolic link |
-//! | `scan`, `content`, `metadata`, `lookup`, `users`, `leases` | reading trees, blocks, attributes, paths, and who has a file open |
+//! | `scan`, `content`, `metadata`, `lookup`, `mount_table`, `users`, `leases` | reading trees, blocks, attributes, paths, mounts, and who has a file open |
 //! | `v1` | the protocol of release 0.2 |
 //!
 //! The crate knows no jobs, no cluster store and no migration. Which copy of a volume is current is the caller's knowledge.
@@ -22,6 +22,7 @@ mod leases;
 mod lookup;
 mod mark;
 mod metadata;
+mod mount_table;
 mod root;
 mod scan;
 mod sharing;
@@ -39,6 +40,7 @@ pub use image::{Image, ImageSpec};
 pub use leases::has_write_lease;
 pub use lookup::{Lookup, Space};
 pub use mark::{CopyState, Mark};
+pub use mount_table::remote_mounts;
 pub use root::Root;
 pub use scan::{Item, Selection};
 pub use status::{FileKind, Status, Time};

@@ -14,6 +14,7 @@ use crate::error::{At, Result, is_gone};
 use crate::image::Image;
 use crate::lookup::Space;
 use crate::mark::{self, CopyState, Mark, Marker};
+use crate::mount_table;
 use crate::scan::{self, Item, Selection};
 use crate::status::FileKind;
 use crate::tree::{Folder, join, proc_path};
@@ -103,12 +104,11 @@ impl Root {
         if self.image.is_some() {
             return Ok(Vec::new());
         }
-        let read = || Ok::<_, io::Error>((fs::read_link(proc_path(&self.folder))?, fs::read("/proc/self/mountinfo")?));
+        let read = || Ok::<_, io::Error>((fs::read_link(proc_path(&self.folder))?, mount_table::read()?));
         let (own, table) = read().at(|| self.shown(&[]))?;
         let prefix = join(own.as_os_str().as_bytes(), b"");
-        let points = table.split(|byte| *byte == b'\n').filter_map(|line| line.split(|byte| *byte == b' ').nth(4));
         let mut points: Vec<_> =
-            points.filter_map(|point| Some(unescape(point).strip_prefix(&prefix[..])?.to_vec())).collect();
+            table.iter().filter_map(|mount| Some(mount.point.strip_prefix(&prefix[..])?.to_vec())).collect();
         points.sort();
         points.dedup();
         Ok(points)
@@ -195,16 +195,4 @@ impl Root {
 /// Whether an entry of a whole tree bears a mark: the root, and each file system mounted beneath it.
 pub(crate) fn is_marked(item: &Item) -> bool {
     item.path.is_empty() || item.status.is_mount_root && item.status.kind == FileKind::Directory
-}
-
-/// mountinfo writes a space, a tab, a newline and a backslash in octal.
-fn unescape(mut text: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    while let [first, rest @ ..] = text {
-        let octal = rest.get(..3).and_then(|digits| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok());
-        let (byte, length) = octal.filter(|_| *first == b'\\').map_or((*first, 1), |byte| (byte, 4));
-        bytes.push(byte);
-        text = &text[length..];
-    }
-    bytes
 }

@@ -110,7 +110,10 @@ pub async fn stale_copies(
             let root: PathBuf = path.components().take(depth + 1).collect();
             (root.is_dir() && (mark.state != CopyState::Complete || stale.contains(&root))).then_some(root)
         };
-        let named = named.into_iter().filter_map(|path| path.ancestors().find_map(|above| above.canonicalize().ok()));
+        // An argument on a file server that doesn't respond must not hang the start. A stale volume there is hidden all the same.
+        let remote = volumes::remote_mounts().unwrap_or_default();
+        let local = named.into_iter().filter(|path| !remote.iter().any(|mount| path.starts_with(mount)));
+        let named = local.filter_map(|path| path.ancestors().find_map(|above| above.canonicalize().ok()));
         let used =
             named.filter(|path| !mounts.iter().any(|mount| path.starts_with(mount))).find_map(|path| marked(&path));
         Ok((stale, used))
