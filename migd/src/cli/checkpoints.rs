@@ -16,7 +16,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::Target;
 use super::arguments::{CheckpointArgs, RestoreArgs};
 use super::failure;
-use super::moving::{show_refusal, size, time};
+use super::moving::{show_refusal, time};
+use super::output::size;
 use api::stdout::{print, print_json};
 use api::{
     ApiError, CheckpointBegun, CheckpointSummary, Client, ClientError, Connection, DaemonRequest, ErrorKind, JobSpec,

@@ -7,8 +7,8 @@ use std::time::Duration;
 use super::Target;
 use super::arguments::{DrainArgs, UndrainArgs};
 use super::failure;
-use super::listing::harmless;
 use super::moving::time;
+use super::output::harmless;
 use api::stdout::{print, print_json};
 use api::{
     ApiError, DaemonRequest, DrainEvent, DrainJob, DrainOutcome, DrainReport, DrainRequest, DrainState, ErrorKind,

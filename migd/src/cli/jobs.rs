@@ -9,7 +9,8 @@ use super::Target;
 use super::arguments::{InspectArgs, KillArgs, RmArgs};
 use super::duration::age;
 use super::failure;
-use super::listing::{harmless, state};
+use super::listing::state;
+use super::output::harmless;
 use api::stdout::{print, print_json};
 use api::{Capabilities, Client, DaemonRequest, JobInspection, JobState, JobStorage, Limits, Mount, Source, unix_ms};
 

@@ -8,6 +8,7 @@ use api::stdout::{print, print_json};
 use super::Target;
 use super::arguments::{NodesArgs, PsArgs};
 use super::duration::age;
+use super::output::{harmless, warn};
 use super::table::print_table;
 use api::{DaemonRequest, JobList, JobState, JobView, NodeList, NodeView, NodeWay, unix_ms};
 
@@ -77,11 +78,6 @@ pub fn state(job: &JobView, now: u64) -> String {
     }
 }
 
-/// A user's text without control characters, which a terminal would interpret.
-pub fn harmless(text: &str) -> String {
-    text.replace(char::is_control, "?")
-}
-
 fn command(argv: &[String]) -> String {
     let text = harmless(&argv.join(" "));
     match text.char_indices().nth(COMMAND_MAX) {
@@ -132,13 +128,6 @@ fn way(node: &NodeView) -> String {
         Some(NodeWay::Tunnel) => "tunnel",
     };
     node.mtu.map_or_else(|| way.to_owned(), |mtu| format!("{way}, MTU {mtu}"))
-}
-
-/// Prints what a listing lacks.
-pub fn warn(warnings: &[String]) {
-    for warning in warnings {
-        eprintln!("migd: warning: {warning}");
-    }
 }
 
 fn print_lines(lines: impl Iterator<Item = String>) -> io::Result<()> {

@@ -18,6 +18,7 @@ mod listing;
 mod members;
 mod membership;
 mod moving;
+mod output;
 mod pcap;
 mod service;
 mod sockets;

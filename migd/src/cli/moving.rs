@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::Target;
 use super::arguments::MoveArgs;
 use super::failure;
-use super::listing::harmless;
+use super::output::{harmless, size};
 use api::stdout::{print, print_json};
 use api::{
     ApiError, Client, DaemonRequest, ErrorKind, JobView, MigrationCheck, MigrationEvent, MigrationOptions,
@@ -186,19 +186,6 @@ fn describe(name: &str, summary: &MoveSummary) -> String {
 pub fn time(us: u64) -> String {
     let time = Duration::from_micros(us);
     if us < 10_000_000 { format!("{:.1} ms", time.as_secs_f64() * 1e3) } else { format!("{:.1} s", time.as_secs_f64()) }
-}
-
-/// A number of bytes, for people.
-pub fn size(bytes: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "KB", "MB", "GB", "TB"];
-    // Exact enough to be shown with one decimal.
-    let mut value = bytes as f64;
-    let mut unit = 0;
-    while value >= 999.95 && unit + 1 < UNITS.len() {
-        value /= 1000.0;
-        unit += 1;
-    }
-    if unit == 0 { format!("{bytes} B") } else { format!("{value:.1} {}", UNITS[unit]) }
 }
 
 /// Shows progress in one line if standard error is a terminal, and nothing otherwise.

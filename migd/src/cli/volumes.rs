@@ -7,8 +7,7 @@ use api::stdout::{print, print_json};
 use api::{Client, CopyStatus, CopyView, DaemonRequest, VolumeList, VolumeRequest, VolumeView, unix_ms};
 
 use super::duration::age;
-use super::listing::{harmless, warn};
-use super::moving::size;
+use super::output::{harmless, size, warn};
 use super::table::print_table;
 use super::{Target, failure};
 
