@@ -9,6 +9,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 
 use sys::{fds, memfd};
 use xxhash_rust::xxh3::xxh3_64;
@@ -26,6 +27,9 @@ const READ_BYTES: u64 = 256 << 10;
 const PIECES_AT_ONCE: usize = 64;
 /// Pages in a block of hashes.
 const BLOCK_PAGES: u64 = 512;
+
+/// A file whose times are older than this has no write in progress.
+const SETTLED: Duration = Duration::from_secs(3);
 
 /// Device and inode.
 type Identity = ((u32, u32), u64);
@@ -198,9 +202,12 @@ impl Object {
         if matches!(self.description.kind, ObjectKind::Deleted(_)) && !self.is_writable {
             let now = self.file.metadata()?;
             let state = (self.description.size, now.mtime(), now.mtime_nsec(), now.ctime(), now.ctime_nsec());
-            if self.read.replace(state) == Some(state) {
+            if self.read == Some(state) {
                 return Ok(0);
             }
+            // A write(2) sets the times before it copies, and the next one may get the same times: only old ones prove anything.
+            let changed = UNIX_EPOCH + Duration::from_secs(now.ctime().try_into().unwrap_or_default());
+            self.read = changed.elapsed().is_ok_and(|age| age > SETTLED).then_some(state);
         }
         let mut pieces = Vec::new();
         let mut at = 0;
