@@ -145,7 +145,9 @@ fn compare_with_one_disk(is_managed: bool) {
     let replay = Command::new(program[0]).args([PROGRAM, &disk, &seed, &trace, steps]).output().expect("python starts");
     assert!(replay.status.success(), "{}", text(&replay.stderr));
     let expected = fs::read_to_string(&trace).expect("the replay writes it");
-    expected.lines().zip(found.lines()).for_each(|(expected, found)| assert_eq!(expected, found, "of {steps} steps"));
+    let differences = expected.lines().zip(found.lines()).filter(|(expected, found)| expected != found);
+    let differences: Vec<_> = differences.take(20).collect();
+    assert!(differences.is_empty(), "expected and found, of {steps} steps: {differences:#?}");
     assert_eq!(expected.len(), found.len());
     assert!(failures.is_empty(), "migrations have failed without a fault\n{}", scene.logs());
 }
