@@ -28,6 +28,9 @@ use crate::other_names::{Inode, OtherNames, below_root, existing_directory};
 use crate::sandbox::Inside;
 use crate::shm;
 
+/// How often a running job is inspected before one of its copied files counts as having no reachable name.
+const LOOKS_FOR_NAME: usize = 3;
+
 /// A private mapping or a program, until it is known whether the offer identifies it.
 const MAPPED: Usage = Usage::Mapped { is_identified: false };
 
@@ -45,6 +48,24 @@ pub(crate) struct Inventory {
 
 /// Looks at a running job. Files that it closes meanwhile may be missing.
 pub(crate) fn of_running(
+    inside: &Inside,
+    processes: &[TrackedProcess],
+    names: &OtherNames,
+    scope: Scope,
+) -> Result<Inventory> {
+    let is_nameless = |file: &HeldFile| file.usage == Usage::HardLink && names.is_copied(&file.path);
+    // The search for a file's remaining name races with the job's renames and unlinks, so a miss counts only if it repeats.
+    for _ in 1..LOOKS_FOR_NAME {
+        let inventory = look_at_running(inside, processes, names, scope)?;
+        if !inventory.files.iter().any(is_nameless) {
+            return Ok(inventory);
+        }
+        names.forget_misses();
+    }
+    look_at_running(inside, processes, names, scope)
+}
+
+fn look_at_running(
     inside: &Inside,
     processes: &[TrackedProcess],
     names: &OtherNames,

@@ -76,6 +76,11 @@ impl OtherNames {
         self.state().is_paused
     }
 
+    /// Lets the searches that have failed while the job ran be made again.
+    pub fn forget_misses(&self) {
+        self.state().missed.clear();
+    }
+
     pub fn set_copied(&self, copied: &[PathBuf]) {
         self.state().copied = copied.to_vec();
     }
