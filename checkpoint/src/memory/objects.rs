@@ -77,13 +77,17 @@ struct Piece {
 
 impl Objects {
     /// The number of an object, which is opened when it's new.
-    pub fn number(&mut self, found: &FoundObject) -> io::Result<u32> {
+    pub fn number(&mut self, found: &FoundObject, is_frozen: bool) -> io::Result<u32> {
         let known = self.objects.iter_mut().find(|object| object.identity() == (found.device, found.inode));
         if let Some(object) = known {
             object.is_writable |= found.writable;
             return Ok(object.description.id);
         }
         let file = File::open(&found.opener)?;
+        // A running process may have mapped another file there by now. It would stand in for the next file that gets this inode number.
+        if !is_frozen && file.metadata()?.ino() != found.inode {
+            return Err(io::ErrorKind::NotFound.into());
+        }
         let mut kind = found.kind.clone();
         if let ObjectKind::SystemV { id, key } = &mut kind {
             // The mapping's name tells the first key, which may belong to another by now.

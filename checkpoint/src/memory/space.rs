@@ -283,7 +283,7 @@ impl Space {
                 }
             };
             if let (Some(found), Backing::Object { id, .. }) = (&classified.object, &mut classified.area.backing) {
-                match objects.number(found) {
+                match objects.number(found, frozen) {
                     Ok(number) => *id = number,
                     Err(error) if frozen => return Err(error),
                     Err(_) => {
