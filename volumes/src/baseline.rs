@@ -28,9 +28,7 @@ impl Baseline {
     pub fn unexplained<'a>(&self, source: &'a [Item], target: &[&'a Item]) -> Vec<(&'a Item, Option<&'a Status>)> {
         let source: HashMap<&[u8], &Status> = source.iter().map(|item| (&item.path[..], &item.status)).collect();
         let pairs = || target.iter().map(|item| (*item, source.get(&item.path[..]).copied()));
-        // Only cloning reproduces an inode with its ctime, so the clone was taken no earlier than the newest such file.
-        let identity = |status: &Status| (status.inode, status.changed, status.born, status.size);
-        let twins = pairs().filter(|(item, ours)| ours.is_some_and(|ours| identity(ours) == identity(&item.status)));
+        let twins = pairs().filter(|(item, ours)| ours.is_some_and(|ours| is_clone(ours, &item.status)));
         let cloned: Option<Time> = twins.map(|(item, _)| item.status.changed).max();
         let is_explained =
             |item: &Item| Some(item.status.changed) <= cloned || self.0.binary_search(&version(item)).is_ok();
@@ -46,10 +44,43 @@ impl Baseline {
     }
 }
 
+/// Whether two files on different disks prove that one disk was cloned from the other no earlier than their ctime.
+///
+/// Directories prove nothing: unrelated changes in the same clock tick leave them with equal ctimes and sizes. Neither do timestamps
+/// in whole seconds, which the same cron job produces on both nodes.
+fn is_clone(ours: &Status, theirs: &Status) -> bool {
+    let identity = |status: &Status| (status.inode, status.changed, status.born, status.size);
+    ours.holds_data() && ours.changed.1 != 0 && identity(ours) == identity(theirs)
+}
+
 fn version(item: &Item) -> u64 {
     let mut hasher = Xxh3::new();
     hasher.update(&item.status.size.to_le_bytes());
     hasher.update(&item.status.modified.as_ns().to_le_bytes());
     hasher.update(&item.path);
     hasher.digest()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::FileKind;
+
+    fn item(path: &str, kind: FileKind, changed: Time) -> Item {
+        let any = Status::of(std::fs::File::open("/").unwrap()).unwrap();
+        Item { path: path.into(), status: Status { kind, size: 1, changed, ..any } }
+    }
+
+    /// Whether `twin`, which both nodes have, allows an older file that only the target has to be removed.
+    fn explains(twin: Item) -> bool {
+        let own = item("own", FileKind::Regular, Time(1, 1));
+        Baseline::default().unexplained(std::slice::from_ref(&twin), &[&twin, &own]).is_empty()
+    }
+
+    #[test]
+    fn timestamps_that_are_equal_by_chance_prove_no_clone() {
+        assert!(explains(item("file", FileKind::Regular, Time(2, 1))));
+        assert!(!explains(item("", FileKind::Directory, Time(2, 1))));
+        assert!(!explains(item("file", FileKind::Regular, Time(2, 0))));
+    }
 }
