@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 /// Crates whose files are looked at: all that have a library.
 fn crates() -> Vec<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace");
-    let entries = fs::read_dir(root).expect("the workspace can be listed");
+    let list = |directory: PathBuf| fs::read_dir(directory).expect("the workspace can be listed");
+    let entries = list(root.to_owned()).chain(list(root.join("crates")));
     let sources = entries.map(|entry| entry.expect("an entry").path().join("src"));
     sources.filter(|source| source.join("lib.rs").exists()).collect()
 }

@@ -15,8 +15,8 @@ use crate::script::Script;
 static ZOOS: LazyLock<[StackImage; 2]> = LazyLock::new(|| {
     let read = |bytes| codec::from_slice(bytes).expect("an image that the tests read");
     [
-        read(include_bytes!("../../netstack/tests/images/v1-ipv4.image")),
-        read(include_bytes!("../../netstack/tests/images/v1-ipv6.image")),
+        read(include_bytes!("../../../netstack/tests/images/v1-ipv4.image")),
+        read(include_bytes!("../../../netstack/tests/images/v1-ipv6.image")),
     ]
 });
 

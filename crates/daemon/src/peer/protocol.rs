@@ -592,7 +592,7 @@ mod tests {
     /// Each question that daemons of the first release asked each other, with its answer (`tests/fixtures/make`).
     #[tokio::test]
     async fn what_the_first_release_said_is_understood() {
-        let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/peers");
+        let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/peers");
         let mut files: Vec<_> = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
         files.retain(|path| path.extension().is_some_and(|extension| extension == "asked"));
         files.sort();

@@ -74,7 +74,7 @@ fn write_seeds() {
     if std::env::var_os("FUZZ_WRITE_SEEDS").is_none() {
         return;
     }
-    let images = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../netstack/tests/images");
+    let images = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../netstack/tests/images");
     for (name, _) in fuzz::TARGETS {
         let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("corpus").join(name);
         std::fs::create_dir_all(&directory).expect("it can be made");

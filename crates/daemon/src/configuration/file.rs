@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn the_packages_file_explains_every_option() {
-        let text = include_str!("../../../packaging/migd.toml");
+        let text = include_str!("../../../../packaging/migd.toml");
         assert_eq!(settings(text), [], "all are comments");
         let on = |line: &str| match line.strip_prefix('#') {
             Some(setting) if !setting.starts_with(' ') => setting.to_owned(),

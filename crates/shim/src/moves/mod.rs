@@ -128,7 +128,7 @@ mod tests {
             ("15-A-B", "A", true, b"serving\n"),
             ("21-B-A", "B", true, b"before\n"),
         ] {
-            let path = format!("{}/../tests/fixtures/peers/{file}.asked", env!("CARGO_MANIFEST_DIR"));
+            let path = format!("{}/../../tests/fixtures/peers/{file}.asked", env!("CARGO_MANIFEST_DIR"));
             let bytes = std::fs::read(path).expect("it is there");
             let begin = bytes.windows(MAGIC.len()).position(|window| window == MAGIC).expect("frames");
             let mut rest = &bytes[begin..];

@@ -43,7 +43,7 @@ fn frames() -> Vec<Frame<'static>> {
 #[test]
 fn what_the_first_release_said_is_understood() {
     let said = |file: &str| -> Vec<String> {
-        let path = format!("{}/../tests/fixtures/peers/{file}", env!("CARGO_MANIFEST_DIR"));
+        let path = format!("{}/../../tests/fixtures/peers/{file}", env!("CARGO_MANIFEST_DIR"));
         let bytes = std::fs::read(path).expect("it is there");
         let mut rest = &bytes[..];
         for _ in 0..2 {

@@ -15,7 +15,7 @@ use case::{Case, Step};
 use rig::{Family, Rig, Stack};
 
 /// Rows of the table of differences: case, step, the kernel's answers, ours.
-const RECORDED: &str = include_str!("../../../netstack/specs/linux.md");
+const RECORDED: &str = include_str!("../../../../netstack/specs/linux.md");
 
 fn run(rig: &mut Rig, expected: Option<&[Vec<Step>]>) -> Vec<Vec<Step>> {
     let mut transcripts = Vec::new();
