@@ -1,79 +1,71 @@
-# One place for what people and CI run. `make help` lists the targets.
+# `make help` lists the targets. CI runs `make test`.
 
 CARGO ?= cargo
-# `make demo DATASET_MB=1024` moves a redis that holds a gigabyte.
-DATASET_MB ?= 0
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),$(CURDIR)/target)
+# The optimized binary, and the one that builds faster for the demo and the tests.
 MIGD := $(TARGET_DIR)/release/migd
+QUICK := $(TARGET_DIR)/quick/migd
 PREFIX ?= /usr/local
-# Huge pages spare the compiler nine of ten page faults.
+# Huge pages save the compiler most of its page faults.
 COMPILER_MEMORY := MALLOC_CONF=thp:always,metadata_thp:always
+# `make demo DATASET_MB=1024` migrates a redis that holds a gigabyte.
+DATASET_MB ?= 0
+# Approximate time limit of `make results`, which drops rounds to meet it.
+MINUTES ?= 20
 
-# What is needed from Debian, and what for:
-#   redis-server                      the server of the demonstration (only its program; Debian's own instance is not started)
-#   redis-tools memcached nginx-light iperf3 curl python3   unmodified servers and clients that the whole-system tests move
-#   dnsmasq-base                      a server that speaks UDP, moved by the tests
-#   postgresql                        a server with a user of its own, moved by the tests
-#   postfix gunicorn default-jdk-headless python3-lmdb   programs with files of their own, migrated by the tests
-#   nftables                          the firewalls of the tests' nodes
-#   bird2                             tells routers where jobs are
-#   libfaketime                       a clock that jumps
-#   iputils-ping tcpdump              programs with sockets of other kinds, moved by the tests
-#   bubblewrap gdb openssl            a sandbox, a debugger and certificates for the tests
-#   golang-go                         a statically linked Go server, built and moved by the tests
-#   etcd-server                       the directory's other engine, for its tests and `migd demo --directory etcd`
-#   wrk                               a load generator, for the benchmarks and their test
-#   librsvg2-bin fonts-dejavu-core    draw the charts of the benchmarks
-# `make criu` names what CRIU is built from (Debian 12's own CRIU does not work on new kernels).
+# Debian packages. Their services are not started.
 DEMO_PACKAGES := redis-server
 BENCH_PACKAGES := redis-server redis-tools nginx-light wrk fonts-dejavu-core librsvg2-bin
-# About how long `make results` may measure; single rounds are dropped to stay within it.
-MINUTES ?= 20
-# The CRIU that `make criu` builds; without it the one on the path is tried.
+# Programs that the tests migrate, and their clients.
+TEST_PACKAGES := redis-server redis-tools memcached nginx-light iperf3 curl wrk dnsmasq-base postgresql postfix gunicorn \
+	python3 python3-lmdb golang-go default-jdk-headless iputils-ping tcpdump bubblewrap
+# The tests' infrastructure: store, firewalls, BGP, clock jumps, a debugger, certificates.
+TEST_PACKAGES += etcd-server nftables bird2 libfaketime gdb openssl
+
+# The benchmarks compare with the CRIU that `make criu` builds, or else with the one on the PATH.
 CRIU := $(TARGET_DIR)/criu/criu
 export MIGD_CRIU := $(or $(MIGD_CRIU),$(wildcard $(CRIU)))
 ifeq ($(MIGD_CRIU),)
 unexport MIGD_CRIU
 endif
-TEST_PACKAGES := redis-server redis-tools memcached nginx-light iperf3 curl python3 golang-go dnsmasq-base etcd-server nftables postgresql bird2 libfaketime iputils-ping tcpdump bubblewrap gdb openssl wrk \
-	postfix gunicorn default-jdk-headless python3-lmdb
 
-.PHONY: all build install dist deb demo test compliance unit system soak-addresses measure-allocation bench bench-flood bench-volumes bench-idle bench-loss soak differential faults databases outages releases fuzz machines compare criu results fmt lint help demo-packages test-packages bench-packages
+.PHONY: $(shell sed -n 's/^\([a-z-]*\):.*/\1/p' Makefile)
 
-all: build ## Build the release binary
+all: build
 
 help: ## List the targets
-	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 16
+	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 20
 
-build: ## Build the release binary
+build: ## Build the optimized binary
 	$(COMPILER_MEMORY) $(CARGO) build --release --bin migd
 
-install: build ## Put migd on the PATH: into PREFIX/bin, /usr/local/bin by default
+quick: ## Build the less optimized binary for the demo and the tests
+	$(COMPILER_MEMORY) $(CARGO) build --profile quick --bin migd
+
+install: build ## Install migd into PREFIX/bin (default: /usr/local/bin)
 	install -D $(MIGD) $(DESTDIR)$(PREFIX)/bin/migd
 
-# What the package is built from: `make deb PACKAGE_PROFILE=dev` is quick, for trying out the package itself.
-PACKAGE_PROFILE ?= dist
+# `make deb PACKAGE_PROFILE=quick` is for trying out the packaging.
+PACKAGE_PROFILE ?= release
 PACKAGE_VERSION ?= $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 PACKAGE_DIR := $(TARGET_DIR)/package
-PACKAGE_PROGRAM = $(TARGET_DIR)/$(PACKAGE_PROFILE:dev=debug)/migd
 
-dist: ## Build the binary for a package, fully optimised, with its debug information in a file beside it
+dist: ## Build the package's binary into target/package
 	$(CARGO) build --profile $(PACKAGE_PROFILE) --bin migd
-	mkdir -p $(PACKAGE_DIR)
-	objcopy --only-keep-debug $(PACKAGE_PROGRAM) $(PACKAGE_DIR)/migd.debug
-	objcopy --strip-all --add-gnu-debuglink=$(PACKAGE_DIR)/migd.debug $(PACKAGE_PROGRAM) $(PACKAGE_DIR)/migd
+	install -D $(TARGET_DIR)/$(PACKAGE_PROFILE:dev=debug)/migd $(PACKAGE_DIR)/migd
 
 deb: dist ## Build the Debian package target/package/migd_VERSION_amd64.deb
 	packaging/build $(PACKAGE_DIR)/migd $(PACKAGE_VERSION) $(PACKAGE_DIR)
 
-demo: build demo-packages ## Show a redis moving between two nodes under load (needs root)
-	$(MIGD) demo --dataset-mb $(DATASET_MB)
+demo: quick demo-packages ## Migrate a redis between two nodes under load (needs root)
+	@echo "This is the quick build. The optimized one (make build) pauses for less time."
+	$(QUICK) demo --dataset-mb $(DATASET_MB)
 
-soak-addresses: ## Simulate 200 nodes taking 60,000 addresses with crashes, partitions and restarts, 1,000 seeds (SEEDS=N, FIRST=N)
+soak-addresses: ## Simulate 200 nodes that allocate addresses under crashes and partitions (SEEDS=N, FIRST=N)
 	SIM_SEEDS=$(or $(SEEDS),1000) SIM_FIRST=$(or $(FIRST),1) SIM_NODES=200 SIM_TAKES=60000 \
 		$(CARGO) test --release --package cluster-addr --test simulation -- --nocapture no_address_is_given_out_twice
 
-measure-allocation: test-packages ## Time allocations: from an own block, and with etcd when a new block is needed
+measure-allocation: test-packages ## Measure address allocation, from a leased block and with a new lease in etcd
 	$(CARGO) test --release --package cluster-addr --lib -- --nocapture allocation_takes_no_time
 	$(CARGO) test --release --package cluster-addr --test conformance -- --ignored --nocapture how_long
 
@@ -81,89 +73,105 @@ bench: build bench-packages ## Measure throughput, latency and connections again
 	$(MIGD) bench throughput
 	$(MIGD) bench rr
 
-bench-flood: build ## Measure what SYN, ACK, RST and data floods leave of running streams, against the kernel (needs root, three minutes)
+bench-flood: build ## Measure throughput under SYN, ACK, RST and data floods (needs root, three minutes)
 	$(MIGD) bench flood
 
 bench-volumes: build ## Migrate a volume of 2 GB in 100,000 files, against rsync (needs root, five minutes; ROUNDS=N)
 	@.ci/packages rsync python3 e2fsprogs
 	MIGD_BINARY=$(MIGD) $(CARGO) test --package tests --test volume_speed -- --ignored --nocapture
 
-bench-idle: ## Measure what 100,000 idle connections cost in the stack: memory, ticks, one more served
+bench-memory: ## Measure how fast memory is tracked and copied (needs root)
+	$(CARGO) test --release --package checkpoint --test memory -- --ignored --nocapture speed
+
+bench-idle: ## Measure the cost of 100,000 idle connections in the stack
 	$(CARGO) bench --package netstack --bench idle
 
 bench-loss: build ## Measure goodput over links with loss against the kernel's CUBIC (needs root, five minutes)
 	$(MIGD) bench loss
 
-compare: build bench-packages ## Measure everything against everything: kernel TCP, migd, home-routed, smoltcp, CRIU (needs root)
+compare: build bench-packages ## Compare migd with kernel TCP, home-routed sockets, smoltcp and CRIU (needs root)
 	$(MIGD) bench compare --minutes $(MINUTES)
 
-criu: ## Build CRIU from Debian's source, to be compared with (needs root; the results do without it)
+criu: ## Build CRIU from Debian's source for the comparison; Debian 12's fails on new kernels (needs root)
 	.ci/criu $(CRIU)
 
-results: build bench-packages ## Measure all and rewrite docs/results.md with its pictures (needs root; MINUTES=10 for less)
-	@[ -n "$$MIGD_CRIU" ] || [ -x $(CRIU) ] || .ci/criu $(CRIU) || echo "CRIU can't be had here: the results will say so"
-	[ ! -x $(CRIU) ] || export MIGD_CRIU=$${MIGD_CRIU:-$(CRIU)}; $(MIGD) bench results --out docs --minutes $(MINUTES)
+results: build bench-packages ## Run the benchmarks and update docs/benchmarks.md (needs root; MINUTES=N)
+	@[ -n "$$MIGD_CRIU" ] || [ -x $(CRIU) ] || .ci/criu $(CRIU) || echo "cannot build CRIU: the results will omit it"
+	[ ! -x $(CRIU) ] || export MIGD_CRIU=$${MIGD_CRIU:-$(CRIU)}; $(MIGD) bench results --out $(TARGET_DIR)/results --minutes $(MINUTES)
+	docs/benchmarks/update $(TARGET_DIR)/results
+
+reference: ## Regenerate the command and configuration reference from the source
+	UPDATE_REFERENCE=1 $(CARGO) test --package migd --test reference
 
 fmt: ## Format the source
 	$(CARGO) fmt --all
 
-lint: ## Check format and lints, warnings as errors
+quick-lint:
 	$(CARGO) fmt --all --check
+	@.ci/packages python3
+	.ci/links
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 
-# The demonstration comes before the tests, so that the last line is the tests' own count.
-test: lint build test-packages ## Format, lints, the demonstration, unit, property and whole-system tests (needs root)
-	$(MIGD) demo
+lint: quick-lint ## Check formatting, links, Clippy and rustdoc, with warnings as errors
+	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --document-private-items
+
+# The daemon's tests run whole clusters, and are left to `make unit`.
+check: quick-lint test-packages ## Check formatting, links and Clippy, and run the quick tests (needs root)
+	PROPTEST_RNG_SEED=1 $(CARGO) test --workspace --exclude tests --lib -- --skip cluster_tests::
+
+# The demo runs first, so that the output ends with the test count.
+test: lint quick test-packages ## Run the lints, the demo, and all unit, property and system tests (needs root)
+	$(QUICK) demo
 	$(MAKE) unit
 	$(MAKE) system
-	@if [ -e $(MACHINES)/disk.img ]; then $(MAKE) machines CASES=alike PACKAGE_PROFILE=release; \
-		else echo "without virtual machines: make machines makes them"; fi
+	@if [ -e $(MACHINES)/disk.img ]; then $(MAKE) machines CASES=alike PACKAGE_PROFILE=quick; \
+		else echo "skipping the VM tests: run make machines once to create their image"; fi
 
-compliance: ## Show which requirement of which RFC is met where, and by which test it is shown
+compliance: ## List each RFC requirement with the code that meets it and its test
 	$(CARGO) test --quiet --package netstack --test compliance -- --nocapture --test-threads=1
 
-# Properties are tried on the same cases each time; `make soak` draws new ones.
-unit: test-packages ## Unit and property tests
+# Property tests use a fixed seed; `make soak` uses new ones.
+unit: test-packages ## Run the unit and property tests (needs root)
 	PROPTEST_RNG_SEED=1 $(CARGO) test --workspace --exclude tests
 
-# How many simulated worlds (of three or four connections each) a soak runs.
+# Simulated networks, of three or four connections each.
 SOAK_WORLDS ?= 30000
-# How many moves, each with its own faults.
+# Simulated migrations, each with its own faults.
 SOAK_MOVES ?= 1000000
-# And how many pairs of trace and cut.
+# Pairs of a packet trace and the point at which it is frozen and thawed.
 SOAK_CUTS ?= 100000
-# How many new cases of each property.
+# New cases per property.
 SOAK_CASES ?= 20000
 # How long each test of random file operations runs, and its seed.
 SOAK_FILES_SECONDS ?= 300
 SOAK_FILES_SEED ?= $(shell date +%s)
 SOAK_FILES = FILES_SEED=$(SOAK_FILES_SEED) FILES_SECONDS=$(SOAK_FILES_SECONDS)
 
-soak: build test-packages ## Simulate a hundred thousand connections over bad links, a million moves with faults, every cut of many traces, random file operations during migrations, and new cases of all properties (needs root)
+soak: quick test-packages ## Run the simulations and property tests at length, with new seeds (needs root)
 	SIMULATOR_WORLDS=$(SOAK_WORLDS) $(CARGO) test --release --package netstack --test simulator -- --nocapture
 	SIMULATED_MOVES=$(SOAK_MOVES) $(CARGO) test --release --package handoff --test simulation
 	CUTS=$(SOAK_CUTS) $(CARGO) test --release --package netstack --test cuts -- --nocapture
 	PROPTEST_CASES=$(SOAK_CASES) $(CARGO) test --workspace --exclude tests
 	$(SOAK_FILES) $(CARGO) test --package volumes --test transfer -- --nocapture random::
-	$(SOAK_FILES) MIGD_BINARY=$(MIGD) $(CARGO) test --package tests --test file_operations -- --nocapture
+	$(SOAK_FILES) MIGD_BINARY=$(QUICK) $(CARGO) test --package tests --test file_operations -- --nocapture
 
-differential: ## Send the same raw packets to Linux's TCP and to the stack, and compare the answers (needs root, two minutes)
+differential: ## Send the same packets to Linux's TCP and to netstack, and compare the responses (needs root, two minutes)
 	$(CARGO) build --package netplane --example netplane
 	$(CARGO) test --package netplane --test differential -- --ignored
 
-# How long a process stands still, or a network is cut, in seconds.
+# Duration of each SIGSTOP or partition, in seconds.
 FAULT_SECONDS ?= 20
 
-faults: build test-packages ## Meet each step of a move with kill -9, a stop and a cut network, on each node (needs root, a quarter of an hour)
-	MIGD_BINARY=$(MIGD) FAULT_SECONDS=$(FAULT_SECONDS) $(CARGO) test --package tests --test faults -- --ignored --nocapture
+faults: quick test-packages ## Inject kill -9, SIGSTOP and partitions at each step of a migration (needs root, 15 minutes)
+	MIGD_BINARY=$(QUICK) FAULT_SECONDS=$(FAULT_SECONDS) $(CARGO) test --package tests --test faults -- --ignored --nocapture
 
 # How often each database migrates by `move`, and again by `drain`.
 DATABASE_MIGRATIONS ?= 20
 
-databases: build test-packages ## Migrate PostgreSQL, redis, SQLite and LMDB 40 times each between separate and between cloned disks, and check every write (needs root)
-	MIGD_BINARY=$(MIGD) MIGRATIONS=$(DATABASE_MIGRATIONS) $(CARGO) test --package tests --test databases -- --test-threads=2 --nocapture
+databases: quick test-packages ## Migrate PostgreSQL, redis, SQLite and LMDB 40 times each between separate and between cloned disks, and check every write (needs root)
+	MIGD_BINARY=$(QUICK) MIGRATIONS=$(DATABASE_MIGRATIONS) $(CARGO) test --package tests --test databases -- --test-threads=2 --nocapture
 
-# The binaries of the earlier releases. They are built from their commits, unless you name others.
+# The binaries of the earlier releases. By default they are built from their commits.
 MIGD_FORMER ?= $(TARGET_DIR)/releases/4a4840d/release/migd
 MIGD_SECOND ?= $(TARGET_DIR)/releases/b9b7d21/release/migd
 
@@ -173,36 +181,35 @@ $(TARGET_DIR)/releases/%/release/migd:
 	git archive $* | tar -x -C $(TARGET_DIR)/releases/$*/source
 	cd $(TARGET_DIR)/releases/$*/source && $(CARGO) build --release --target-dir $(TARGET_DIR)/releases/$* --package migd
 
-releases: build test-packages $(MIGD_FORMER) $(MIGD_SECOND) ## Upgrade clusters of releases 0.1.0 and 0.2.0 while jobs and volumes move (needs root; builds both: half an hour)
-	MIGD_FORMER=$(abspath $(MIGD_FORMER)) MIGD_SECOND=$(abspath $(MIGD_SECOND)) MIGD_BINARY=$(MIGD) \
+releases: quick test-packages $(MIGD_FORMER) $(MIGD_SECOND) ## Upgrade clusters of releases 0.1.0 and 0.2.0 under running jobs (needs root; builds both: half an hour)
+	MIGD_FORMER=$(abspath $(MIGD_FORMER)) MIGD_SECOND=$(abspath $(MIGD_SECOND)) MIGD_BINARY=$(QUICK) \
 		$(CARGO) test --package tests --test releases -- --ignored --nocapture --test-threads=2
 
-# How many times a node dies.
+# Number of node failures.
 ROUNDS ?= 50
 
-outages: build test-packages ## Let any of three nodes die for good while 20 jobs serve and two move (needs root, half an hour; ROUNDS=N)
-	MIGD_BINARY=$(MIGD) ROUNDS=$(ROUNDS) $(CARGO) test --package tests --test outages -- --ignored --nocapture
+outages: quick test-packages ## Kill one of three nodes permanently while 20 jobs serve and two migrate (needs root, half an hour; ROUNDS=N)
+	MIGD_BINARY=$(QUICK) ROUNDS=$(ROUNDS) $(CARGO) test --package tests --test outages -- --ignored --nocapture
 
-# How long each target is fuzzed, in seconds, and which.
+# Seconds per fuzz target, and the targets (default: all).
 FUZZ_SECONDS ?= 300
 FUZZ_TARGETS ?=
 FUZZ_PACKAGES := g++
 
-fuzz: ## Feed packets, options, fragments, images and frames to a fuzzer, 5 minutes each (FUZZ_SECONDS=N, FUZZ_TARGETS=...)
+fuzz: ## Fuzz packets, options, fragments, images and frames, 5 minutes each (FUZZ_SECONDS=N, FUZZ_TARGETS=...)
 	@.ci/packages $(FUZZ_PACKAGES)
 	FUZZ_SECONDS=$(FUZZ_SECONDS) FUZZ_WORK=$(TARGET_DIR)/fuzz .ci/fuzz $(FUZZ_TARGETS)
 
-# Each test makes a lab of its own; two at a time are as many as a small machine carries without the load of one
-# disturbing the other's timing. Without the (empty) documentation tests, so that the last line counts tests.
-system: build test-packages ## Whole-system tests in labs (needs root)
-	MIGD_BINARY=$(MIGD) $(CARGO) test --package tests --tests -- --test-threads=2
+# Each test creates its own lab. More than two at a time disturb each other on a small machine.
+system: quick test-packages ## Run the system tests in labs (needs root)
+	MIGD_BINARY=$(QUICK) $(CARGO) test --package tests --tests -- --test-threads=2
 
-# Where the disk of the virtual machines is kept, and which cases run.
+# The directory of the VM image, and the cases to run (default: all).
 MACHINES ?= $(HOME)/.cache/migd/machines
 CASES ?=
 MACHINE_PACKAGES := qemu-system-x86 mmdebstrap e2fsprogs openssh-client postgresql-client python3 iproute2
 
-machines: deb ## Move servers between virtual machines: kernels, processors, firewalls, reboots (needs root, an hour; CASES="alike update")
+machines: deb ## Test the package on VMs: kernels, CPUs, firewalls, reboots (needs root, an hour; CASES="alike update")
 	@.ci/packages $(MACHINE_PACKAGES)
 	[ -e $(MACHINES)/disk.img ] || tests/machines/image $(MACHINES) redis-server haproxy nginx-light postgresql python3 nftables \
 		kernel@trixie-backports kernel@bookworm

@@ -1,5 +1,5 @@
-# Lists the jobs whose processes or sockets are on this machine, a line each. Those of a lab count if the package's
-# program serves them.
+# Prints one line for each job with processes or sockets on this machine. Jobs in a lab count only if they use the
+# package's binary.
 running_jobs() {
     for cmdline in $(grep -lsaxz shim /proc/[0-9]*/cmdline); do
         process=${cmdline%/cmdline}
@@ -10,9 +10,9 @@ running_jobs() {
             */jobs/*) ;;
             *) continue ;;
         esac
-        # Other containers' jobs are not this machine's.
+        # Skip jobs in other PID namespaces, such as containers.
         [ "$(readlink "$process/ns/pid")" = "$(readlink /proc/self/ns/pid)" ] || continue
         name=$(sed -n 's/^ *"name": "\(.*\)",$/\1/p' "$directory/job.json" 2>/dev/null | head -n 1)
-        echo "  ${name:-without a name} (process ${process#/proc/}, $directory)"
+        echo "  ${name:-unnamed} (PID ${process#/proc/}, $directory)"
     done
 }
