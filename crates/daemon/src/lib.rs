@@ -21,84 +21,22 @@
 //! holds nothing that is not also on disk or in the directory. It changes a job's owner only by the directory's
 //! compare-and-swap.
 
-mod addresses;
-mod admission;
-mod arrivals;
-mod attach;
-mod backup;
-mod brief;
-mod capture;
-mod certificates;
-mod checkpoints;
-mod clients;
-mod cluster_file;
 pub mod configuration;
-mod control;
-mod directory;
 pub mod doctor;
-mod drain;
-mod earlier_files;
-mod earlier_obstacles;
-mod earlier_state;
-mod enrol;
-mod etcd_member;
-mod examine;
-mod expel;
-mod file_link;
-mod firewall;
-mod foreign_jobs;
-mod given_up;
-mod handover;
-mod home;
 mod ids;
 mod jobs;
-mod join;
-mod keys;
-mod launch;
-mod locate;
-mod lost_records;
 mod machine;
-mod members;
 mod membership;
-mod membership_rights;
-mod migrate_directory;
-mod moves;
+mod migration;
 mod network;
-mod newcomers;
 mod node;
-mod node_network;
-mod notify;
-mod obstacles;
-mod ownership;
-mod path_mtu;
 mod peer;
-mod peer_server;
-mod placement;
-mod preflight;
-mod questions;
-mod renewal;
-mod renewed_shim;
-mod replicas;
-mod resolve;
-mod restart;
-mod restart_record;
-mod restoration;
-mod restored;
-mod rights;
-mod routes;
-mod secure;
-mod signals;
+mod pki;
+mod server;
 mod storage;
-mod supervise;
+mod store;
+mod systemd;
 mod tasks;
-mod tokens;
-mod tunnel_check;
-mod unstarted;
-mod upkeep;
-mod users;
-mod waiting_clients;
-mod way_finder;
-mod ways;
 
 use std::fs::{self, File, TryLockError};
 use std::net::{IpAddr, SocketAddr};
@@ -116,17 +54,17 @@ use tracing::level_filters::LevelFilter;
 
 use api::cgroups::Service;
 use api::{CpuBaseline, Prevented, StatePaths};
-pub use backup::restore;
-pub use cluster_file::{CHOICE, Remembered};
-use enrol::Enrolment;
-pub use enrol::{greet, has_certificate, join_with_token};
-use join::Way;
 use machine::{Linux, Machine};
+pub use membership::cluster_file::{CHOICE, Remembered};
+use membership::join::Way;
+use network::kernel_setup::NodeNetwork;
+pub use network::topology::Reach;
 use node::Node;
 pub use node_net::node_settings::Firewall;
-use node_network::NodeNetwork;
 use peer::{Acceptance, Trust};
-pub use ways::Reach;
+use pki::enroll::Enrolment;
+pub use pki::enroll::{greet, has_certificate, join_with_token};
+pub use store::backup::restore;
 
 /// Arguments of `migd daemon`.
 #[derive(Debug, Clone, clap::Args)]
@@ -349,10 +287,10 @@ async fn run(args: Args) -> anyhow::Result<()> {
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
     };
-    etcd_member::kill_leftover(&paths.replica());
+    store::etcd_member::kill_leftover(&paths.replica());
     if result.is_ok() {
         tracing::info!("the daemon stops; its jobs are still running");
-        notify::stopping();
+        systemd::stopping();
         // Without the socket, clients see at once that no daemon runs.
         for path in [control, paths.control()] {
             let _ = fs::remove_file(path);
@@ -415,7 +353,7 @@ async fn serve(settings: Settings, machine: Arc<dyn Machine>) -> anyhow::Result<
             make_directory(directory)?;
             // A daemon that was started by hand may have its state there.
             let lock = lock(&StatePaths::new(directory))?;
-            earlier_state::take_over(directory, &paths)?;
+            configuration::legacy_state::take_over(directory, &paths)?;
             Some(lock)
         }
     };
@@ -427,9 +365,9 @@ async fn serve(settings: Settings, machine: Arc<dyn Machine>) -> anyhow::Result<
     let peer = peers.local_addr()?;
     if Remembered::read(paths.root())?.is_none() {
         match (&enrolment, &way) {
-            (Enrolment::Authority, Way::Create { .. }) => enrol::found(paths.root(), &name)?,
+            (Enrolment::Authority, Way::Create { .. }) => pki::enroll::found(paths.root(), &name)?,
             (Enrolment::Token(token), Way::Join(through)) => {
-                enrol::join_with_token(*through, &name, token, paths.root()).await?;
+                pki::enroll::join_with_token(*through, &name, token, paths.root()).await?;
             }
             _ => {}
         }
@@ -439,7 +377,7 @@ async fn serve(settings: Settings, machine: Arc<dyn Machine>) -> anyhow::Result<
         bail!("this node's certificate is for node {}, so it can't be started as {name}", credentials.node());
     }
     if trust.acceptance() != Acceptance::Secured {
-        tracing::warn!("{}", members::CLEAR);
+        tracing::warn!("{}", membership::heartbeat::CLEAR);
     }
     let mut node = Node::new(name, peer, hops, paths, uplinks, machine, trust);
     node.cpu_baseline = cpu_baseline;
@@ -447,24 +385,24 @@ async fn serve(settings: Settings, machine: Arc<dyn Machine>) -> anyhow::Result<
     node.replicas = wanted;
     let node = Arc::new(node);
     tracing::info!(node = node.name, %peer, state = %node.paths.root().display(), "started");
-    supervise::adopt(&node).await.context("can't read the jobs of the state directory")?;
-    tasks::spawn(control::serve(Arc::clone(&node), control));
-    tasks::spawn(peer_server::serve(Arc::clone(&node), peers));
+    jobs::supervise::adopt(&node).await.context("can't read the jobs of the state directory")?;
+    tasks::spawn(server::control::serve(Arc::clone(&node), control));
+    tasks::spawn(server::peer_port::serve(Arc::clone(&node), peers));
     let is_first_or_old = matches!(way, Way::Create { .. }) || Remembered::read(node.paths.root())?.is_some();
-    join::join(&node, way, etcd).await?;
-    way_finder::settle_entry(&node, entry, is_first_or_old).await;
-    way_finder::update(&node).await;
+    membership::join::join(&node, way, etcd).await?;
+    network::topology_watch::settle_entry(&node, entry, is_first_or_old).await;
+    network::topology_watch::update(&node).await;
     node.report(None);
-    notify::ready();
+    systemd::ready();
     tokio::join!(
-        routes::follow(Arc::clone(&node)),
-        upkeep::watch(Arc::clone(&node)),
-        way_finder::measure(Arc::clone(&node)),
-        members::heartbeat(Arc::clone(&node)),
-        membership::follow(Arc::clone(&node)),
-        renewal::watch(Arc::clone(&node)),
-        replicas::keep(Arc::clone(&node)),
-        restart::keep(Arc::clone(&node))
+        network::routes::follow(Arc::clone(&node)),
+        network::repair::watch(Arc::clone(&node)),
+        network::topology_watch::measure(Arc::clone(&node)),
+        membership::heartbeat::heartbeat(Arc::clone(&node)),
+        membership::key_sync::follow(Arc::clone(&node)),
+        pki::renew::watch(Arc::clone(&node)),
+        store::replicas::keep(Arc::clone(&node)),
+        jobs::failover::keep(Arc::clone(&node))
     );
     Ok(())
 }

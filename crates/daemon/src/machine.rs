@@ -12,20 +12,19 @@ use std::pin::Pin;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use tokio::process::Command;
-use tracing::level_filters::LevelFilter;
-
-use super::firewall::{self, Obstacle};
-use super::node_network::{Needs, NodeNetwork};
-use super::notify;
-use super::tunnel_check::{Passage, TunnelCheck};
-use crate::doctor;
 use api::cgroups::{self, Service};
 use api::{ApiError, EnvironmentFile, Finding, JobPaths, Limits, NodeAddress};
 use ipnet::IpNet;
 use node_net::links;
 use node_net::node_settings::Firewall;
 use sys::netlink::{Monitor, Netlink};
+use tokio::process::Command;
+use tracing::level_filters::LevelFilter;
+
+use crate::network::firewall::{self, Obstacle};
+use crate::network::kernel_setup::{Needs, NodeNetwork};
+use crate::network::tunnel_check::{Passage, TunnelCheck};
+use crate::{doctor, systemd};
 
 /// How long the processes of a job may take to vanish after its shim's last word.
 const GROUP_MAX: Duration = Duration::from_secs(60);
@@ -170,7 +169,7 @@ impl Machine for Linux {
             .arg(LevelFilter::current().to_string())
             .args(self.network.packet_max().map(|bytes| format!("--packet-max={bytes}")))
             .current_dir("/")
-            .env_remove(notify::SOCKET)
+            .env_remove(systemd::SOCKET)
             .stdin(Stdio::from(OwnedFd::from(listener)))
             .stdout(Stdio::from(OwnedFd::from(environment)))
             .stderr(Stdio::from(log))

@@ -6,23 +6,22 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use api::{ApiError, CpuBaseline, DirectoryHealth, ErrorKind, Finding, NodeAddress, Prevented, StatePaths};
 use cluster_addr::directory::Directory;
 use cluster_addr::records::IN_FILE;
 use cluster_addr::{Cluster, ClusterError, DirectoryError, Etcd, JobRecord, MarkedNode, NodeRecord};
 use ipnet::IpNet;
 
-use super::directory::{Current, Location, Place};
-use super::etcd_member::EtcdMember;
-use super::jobs::Registry;
-use super::machine::Machine;
-use super::notify;
-use super::peer::{Peers, Trust};
-use super::restoration;
-use super::storage::transfers::Transfers;
-use super::waiting_clients::WaitingClients;
-use super::ways::{NodeLinks, Reach, Ways};
-use crate::doctor;
-use api::{ApiError, CpuBaseline, DirectoryHealth, ErrorKind, Finding, NodeAddress, Prevented, StatePaths};
+use crate::jobs::registry::Registry;
+use crate::machine::Machine;
+use crate::migration::waiting_clients::WaitingClients;
+use crate::network::topology::{NodeLinks, Reach, Ways};
+use crate::peer::{Peers, Trust};
+use crate::storage::transfers::Transfers;
+use crate::store::client::{Current, Location, Place};
+use crate::store::etcd_member::EtcdMember;
+use crate::store::restore_record;
+use crate::{doctor, systemd};
 
 /// Pause between heartbeats.
 pub const INTERVAL: Duration = Duration::from_secs(2);
@@ -58,7 +57,7 @@ pub struct Node {
     /// What this node itself keeps of a directory that is on several nodes.
     pub etcd_member: Arc<EtcdMember>,
     /// The last time the directory was restored from a copy.
-    pub restored: restoration::Known,
+    pub restored: restore_record::Known,
     cluster: OnceLock<Cluster>,
     network: Mutex<()>,
     view: Mutex<View>,
@@ -146,7 +145,7 @@ impl Node {
             jobs: Registry::default(),
             location: Arc::default(),
             etcd_member,
-            restored: restoration::Known::default(),
+            restored: restore_record::Known::default(),
             cluster: OnceLock::new(),
             network: Mutex::default(),
             view: Mutex::default(),
@@ -342,7 +341,7 @@ impl Node {
             Some(cluster) => format!("node {} of cluster {cluster}", self.name),
             None => format!("node {} is joining its cluster", self.name),
         };
-        notify::status(&match failure {
+        systemd::status(&match failure {
             Some(reason) => format!("{place}; its directory does not answer, jobs go on: {reason}"),
             None => place,
         });

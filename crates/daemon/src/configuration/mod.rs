@@ -5,6 +5,7 @@
 //! daemon`, so the daemon itself knows nothing of all this, and without `--config` everything is as it stands there.
 
 mod file;
+pub(crate) mod legacy_state;
 
 use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr, UdpSocket};

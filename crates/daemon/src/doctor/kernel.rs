@@ -3,8 +3,9 @@
 use std::fs::OpenOptions;
 use std::io::ErrorKind;
 
-use super::Machine;
 use api::{Finding, Prevented};
+
+use super::Machine;
 
 /// Kinds of namespaces that each job gets: the name in /proc/PID/ns, and the parameter that limits their number.
 const NAMESPACES: [(&str, &str); 5] = [

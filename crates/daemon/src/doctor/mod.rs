@@ -7,6 +7,7 @@
 //! reads files below the machine's roots, so that a test can plant a fault, and stays silent about what it can't find
 //! out. Nothing here changes the machine.
 
+pub(crate) mod cluster;
 mod kernel;
 mod machine;
 mod process;

@@ -1,7 +1,8 @@
 //! What the daemon may do, and what systemd does to it and its jobs.
 
-use super::Machine;
 use api::{Finding, Prevented};
+
+use super::Machine;
 
 /// Capabilities without which no job can run and move, with their numbers in linux/capability.h.
 const CAPABILITIES: [(&str, u32); 6] = [

@@ -1,7 +1,8 @@
 //! Kernel parameters.
 
-use super::Machine;
 use api::{Finding, Prevented};
+
+use super::Machine;
 
 /// Percentage of a limit from which on it is nearly reached.
 const NEARLY: u64 = 90;

@@ -4,10 +4,10 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use api::{Finding, Prevented};
 use nix::sys::statvfs::statvfs;
 
 use super::Machine;
-use api::{Finding, Prevented};
 
 /// A job's output takes up to two files of 16 MB, and the directory's file grows.
 const LITTLE_SPACE: u64 = 256 << 20;

@@ -7,6 +7,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
+use api::{ApiError, ErrorKind, Reply, frame};
 use identity::credentials::explain;
 use rustls::pki_types::ServerName;
 use serde::de::DeserializeOwned;
@@ -18,7 +19,6 @@ use tokio_rustls::TlsConnector;
 use super::protocol::{self, ForeignJob, Hello, MAGIC, PROTOCOL, PeerRequest, Welcome};
 use super::stream::PeerStream;
 use super::trust::{Acceptance, Trust};
-use api::{ApiError, ErrorKind, Reply, frame};
 
 /// How long a machine may take to answer at all.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -3,6 +3,10 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+use api::{
+    JobSpec, JobStorage, MigrationOptions, NodeAddress, Obstacle, RunRequest, SocketPlace, StorageRequest,
+    StorageSnapshot, frame,
+};
 use cluster_addr::directory::{DirectoryError, Listing, Outcome, Revision, Transaction, Versioned};
 use cluster_addr::{JobId, JobRecord, VolumeRecord};
 use identity::request::CertificateRequest;
@@ -10,13 +14,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
-use super::super::restoration::Restoration;
-use super::super::storage::copies::Deletion;
-use super::super::ways::NodeLinks;
-use api::{
-    JobSpec, JobStorage, MigrationOptions, NodeAddress, Obstacle, RunRequest, SocketPlace, StorageRequest,
-    StorageSnapshot, frame,
-};
+use crate::network::topology::NodeLinks;
+use crate::storage::copies::Deletion;
+use crate::store::restore_record::Restoration;
 
 /// Version of this protocol. Daemons of different versions refuse each other.
 pub const PROTOCOL: u32 = 1;

@@ -18,13 +18,13 @@
 //! * A volume has at most one job.
 //! * No job starts on a copy that isn't current, unless `--allow-stale` says so.
 
-pub mod arrival;
 pub mod attach;
 pub mod commands;
 pub mod copies;
-pub mod departure;
 pub mod mounts;
 pub mod paths;
 pub mod plan;
+pub mod receive;
+pub mod send;
 pub mod snapshot;
 pub mod transfers;

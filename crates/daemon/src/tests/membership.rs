@@ -169,7 +169,7 @@ async fn a_node_that_is_down_is_not_left_behind_unasked() {
     assert_eq!((secured.nodes.join(" "), secured.absent.join(" ")), ("A".into(), "B".into()));
     // An operator's word brings it back.
     let token = a.token(Some("B")).await;
-    enrol::join_with_token(a.peer, "B", &token, &scene.directory.path().join("B")).await.unwrap();
+    enroll::join_with_token(a.peer, "B", &token, &scene.directory.path().join("B")).await.unwrap();
     let _b = scene.daemon("B", Some(address), Way::Join(a.peer)).await;
     until(async || (a.nodes_up().await == ["A", "B"]).then_some(())).await;
 }

@@ -6,7 +6,7 @@
 mod lost_nodes;
 mod membership;
 mod replicas;
-mod restored;
+mod restore;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,24 +16,24 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use api::*;
 use cluster_addr::directory::{Outcome, Transaction};
+use ipnet::IpNet;
+use sys::netlink::Monitor;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixListener};
 use tokio::sync::watch;
 
-use super::enrol::Enrolment;
-use super::firewall::Obstacle;
-use super::jobs::write_json;
-use super::join::Way;
-use super::machine::{Machine, RunningShim, ShimEnd};
-use super::node_network::Needs;
-use super::peer::protocol::{DirectoryAnswer, DirectoryReply, DirectoryRequest, PeerRequest};
-use super::tunnel_check::Passage;
-use super::ways::Reach;
-use super::{Settings, enrol, serve};
-use api::*;
-use ipnet::IpNet;
-use sys::netlink::Monitor;
+use crate::jobs::registry::write_json;
+use crate::machine::{Machine, RunningShim, ShimEnd};
+use crate::membership::join::Way;
+use crate::network::firewall::Obstacle;
+use crate::network::kernel_setup::Needs;
+use crate::network::topology::Reach;
+use crate::network::tunnel_check::Passage;
+use crate::peer::protocol::{DirectoryAnswer, DirectoryReply, DirectoryRequest, PeerRequest};
+use crate::pki::enroll::{self, Enrolment};
+use crate::{Settings, serve};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 const STEP: Duration = Duration::from_millis(5);
@@ -202,7 +202,7 @@ impl Shim {
                         shim.output.fetch_add(1, Ordering::SeqCst);
                     }
                 }
-                event = event.wait_for(super::supervise::is_final) => break event.unwrap().clone(),
+                event = event.wait_for(crate::jobs::supervise::is_final) => break event.unwrap().clone(),
             }
         };
         if let ShimEvent::Exited(exit) = last {
@@ -238,7 +238,7 @@ impl Shim {
                 let mut event = self.event.subscribe();
                 loop {
                     let now = event.borrow_and_update().clone();
-                    let last = super::supervise::is_final(&now);
+                    let last = crate::jobs::supervise::is_final(&now);
                     if connection.send(&now).await.is_err() || last || event.changed().await.is_err() {
                         return;
                     }

@@ -1,8 +1,8 @@
 //! A directory on several nodes, whose members of an etcd are real.
 
-use super::super::peer::protocol::Door;
-use super::super::peer::{Peers, Trust};
 use super::*;
+use crate::peer::protocol::Door;
+use crate::peer::{Peers, Trust};
 
 impl Daemon {
     /// The nodes that keep the directory, as `migd nodes` shows them.

@@ -12,8 +12,8 @@ use volumes::{CopyState, Mark};
 
 use super::{blocking, fetch, list, put, refuse_if_used, user_of};
 use crate::ids;
+use crate::migration::obstacles::quoted;
 use crate::node::Node;
-use crate::obstacles::quoted;
 use crate::storage::copies;
 
 /// Held while a directory is looked up and recorded, so that two commands don't make two volumes of it.

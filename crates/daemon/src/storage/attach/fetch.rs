@@ -10,12 +10,12 @@ use volumes::Time;
 use volumes::transfer::Conflict;
 
 use super::{adopt, blocking, list, put, user_of};
+use crate::migration::obstacles::{self, Parties, Reason};
 use crate::node::Node;
-use crate::obstacles::{self, Parties, Reason};
 use crate::peer::protocol::{Arriving, PeerRequest, STORAGE};
 use crate::storage::copies;
-use crate::storage::departure::{self, Departure};
 use crate::storage::plan::{Planner, Subject};
+use crate::storage::send::{self, Departure};
 
 /// Makes this node's copy of a volume the current one, and returns the record that says so.
 ///
@@ -109,7 +109,7 @@ pub async fn find_sharing(node: &Arc<Node>, volume: &mut VolumeRecord) {
             if node.peers.revision(other.peer).await? < STORAGE {
                 return Ok(false);
             }
-            let (link, _) = departure::open(node, &other, &PeerRequest::Storage(Arriving::default())).await?;
+            let (link, _) = send::open(node, &other, &PeerRequest::Storage(Arriving::default())).await?;
             blocking(node, move |_| {
                 let mut transfer = volumes::transfer::Transfer::new(link, &storage);
                 let (ours, theirs) = (storage.look_up(&path)?, transfer.look_up_one(&path)?);

@@ -21,9 +21,9 @@ use cluster_addr::{JobId, StoredVolume, VolumeKind, VolumeRecord};
 use volumes::{Root, StorageError};
 
 use super::{copies, snapshot};
-use crate::jobs::LocalJob;
+use crate::jobs::registry::LocalJob;
+use crate::jobs::restart_record::Restart;
 use crate::node::Node;
-use crate::restart_record::Restart;
 use crate::{ids, tasks};
 
 /// Most mounts of a job: its volumes are written in one transaction.

@@ -9,7 +9,7 @@ use volumes::transfer::Conflict;
 use volumes::{CopyState, FileKind, Location, Lookup, Mark, Status, Time};
 
 use super::{Planner, Result, Stage};
-use crate::obstacles::Reason;
+use crate::migration::obstacles::Reason;
 use crate::storage::paths;
 
 /// A held path that isn't on shared storage, as both nodes see it.

@@ -24,7 +24,7 @@ use volumes::{Location, Lock, Selection, Status, Storage, StorageError, Time};
 
 use super::copies;
 use crate::ids;
-use crate::obstacles::{Parties, Reason};
+use crate::migration::obstacles::{Parties, Reason};
 
 /// Most rounds while the job runs.
 const ROUNDS_MAX: u32 = 8;

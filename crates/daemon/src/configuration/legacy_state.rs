@@ -1,0 +1,124 @@
+//! Takes over what a daemon left that was started by hand: its state directory is where the service has its control
+//! socket.
+//!
+//! Jobs run on in their directories, which their shims have open: the service's state directory gets links to them. A
+//! restart of the machine ends the jobs, and with them their directories in /run.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+use anyhow::{Context, bail};
+use api::StatePaths;
+
+use crate::membership::cluster_file::{FILE, Remembered};
+
+/// Takes over the state directory `earlier`, if there is one. No daemon may be using either directory. Can be repeated
+/// after a failure in the middle.
+///
+/// # Errors
+/// When both directories belong to clusters, and not to the same; when a file can't be copied.
+pub fn take_over(earlier: &Path, paths: &StatePaths) -> anyhow::Result<()> {
+    let earlier = StatePaths::new(earlier);
+    let Some(theirs) = Remembered::read(earlier.root())? else { return Ok(()) };
+    if let Some(own) = Remembered::read(paths.root())?
+        && own.cluster != theirs.cluster
+    {
+        bail!(
+            "{} belongs to cluster {}, and {}, the state of a daemon that was started by hand, to cluster {}: start that \
+             daemon again and end its jobs, or remove the directory that is not needed",
+            paths.root().display(),
+            own.cluster,
+            earlier.root().display(),
+            theirs.cluster
+        );
+    }
+    let step = || format!("can't take over the state directory {}", earlier.root().display());
+    link_jobs(&earlier, paths).with_context(step)?;
+    // `cluster.json` comes last, and its original goes first: as long as that exists, something may be missing here.
+    copy(&earlier.directory(), &paths.directory()).with_context(step)?;
+    copy(&earlier.root().join(FILE), &paths.root().join(FILE)).with_context(step)?;
+    fs::remove_file(earlier.root().join(FILE)).with_context(step)?;
+    if let Err(error) = fs::remove_file(earlier.directory())
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        return Err(error).with_context(step);
+    }
+    tracing::info!(from = %earlier.root().display(), to = %paths.root().display(), "took over the state of an earlier daemon");
+    Ok(())
+}
+
+fn link_jobs(earlier: &StatePaths, paths: &StatePaths) -> io::Result<()> {
+    let entries = match fs::read_dir(earlier.jobs()) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        entries => entries?,
+    };
+    for entry in entries {
+        let entry = entry?;
+        match std::os::unix::fs::symlink(entry.path(), paths.jobs().join(entry.file_name())) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            done => done?,
+        }
+    }
+    Ok(())
+}
+
+/// Copies a file unless it is there already, or there is none.
+fn copy(from: &Path, to: &Path) -> io::Result<()> {
+    if !from.exists() || to.exists() {
+        return Ok(());
+    }
+    let temporary = to.with_extension("tmp");
+    fs::copy(from, &temporary)?;
+    File::open(&temporary)?.sync_all()?;
+    fs::rename(temporary, to)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(directory: &Path) -> Vec<String> {
+        let entries = fs::read_dir(directory).unwrap();
+        let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+        names.sort();
+        names
+    }
+
+    fn state(root: &Path, cluster: &str) -> StatePaths {
+        let paths = StatePaths::new(root);
+        fs::create_dir_all(paths.jobs()).unwrap();
+        let memory = format!(r#"{{"cluster": "{cluster}", "directory": "10.99.0.1:7070", "etcd": null}}"#);
+        fs::write(root.join(FILE), memory).unwrap();
+        paths
+    }
+
+    #[test]
+    fn all_is_taken_along_once() {
+        let directory = tempfile::tempdir().unwrap();
+        let earlier = state(&directory.path().join("run"), "c");
+        fs::write(earlier.directory(), "records").unwrap();
+        fs::create_dir(earlier.job("1").root()).unwrap();
+        fs::write(earlier.job("1").spec(), "a job").unwrap();
+        let paths = StatePaths::new(directory.path().join("lib"));
+        fs::create_dir_all(paths.jobs()).unwrap();
+
+        for _ in 0..2 {
+            take_over(earlier.root(), &paths).unwrap();
+            assert_eq!(names(paths.root()), ["cluster.json", "directory.redb", "jobs"]);
+            assert_eq!(names(earlier.root()), ["jobs"]);
+            assert_eq!(fs::read(paths.directory()).unwrap(), b"records");
+            assert_eq!(fs::read(paths.job("1").spec()).unwrap(), b"a job");
+        }
+    }
+
+    #[test]
+    fn the_states_of_two_clusters_are_not_mixed() {
+        let directory = tempfile::tempdir().unwrap();
+        let earlier = state(&directory.path().join("run"), "c");
+        let paths = state(&directory.path().join("lib"), "d");
+        let refused = take_over(earlier.root(), &paths).unwrap_err().to_string();
+        assert!(refused.contains("belongs to cluster d"), "{refused}");
+        assert_eq!(names(earlier.root()), ["cluster.json", "jobs"]);
+    }
+}

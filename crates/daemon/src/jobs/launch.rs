@@ -1,0 +1,319 @@
+//! Starts jobs: gets an address and a record from the directory, makes the job's files, and starts a shim.
+
+use std::net::IpAddr;
+use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::net::UnixListener;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+
+use api::{
+    ApiError, EnvironmentFile, ErrorKind, JobFile, JobSpec, JobStorage, JobView, Prevented, RunRequest, StorageRequest,
+    unix_ms,
+};
+use cluster_addr::cluster::Anew;
+use cluster_addr::directory::VALUE_MAX;
+use cluster_addr::{JobId, JobRecord, NewJob, Wanted};
+
+use super::registry::{LocalJob, Phase, write_json};
+use super::restart_record::Restart;
+use super::{supervise, truncate, users};
+use crate::network::reconcile;
+use crate::node::Node;
+use crate::peer::client::LAUNCH_TIMEOUT;
+use crate::peer::protocol::{ISOLATION, PeerRequest, RESTART, STORAGE};
+use crate::storage::attach;
+use crate::storage::mounts::{self, Prepared};
+use crate::{ids, tasks};
+
+/// How long a shim may take to start the program.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a shim may take to mount the job's volumes. One that receives a job waits half of that for its source.
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Starts a job, here or on the requested node, and waits until its program has been executed.
+///
+/// # Errors
+/// Why the job did not start; nothing of it is left then.
+pub async fn run(node: &Arc<Node>, mut request: RunRequest, storage: StorageRequest) -> Result<JobView, ApiError> {
+    match request.node.take() {
+        Some(name) if name != node.name => {
+            let target = node.find_node(&name).await?;
+            if request.is_restricted() && node.peers.revision(target.peer).await? < ISOLATION {
+                return Err(too_old(&name, "can't restrict jobs"));
+            }
+            if request.restart && node.peers.revision(target.peer).await? < RESTART {
+                return Err(too_old(&name, "starts no jobs anew"));
+            }
+            if storage == StorageRequest::default() {
+                return Ok(node.peers.ask_within(target.peer, &PeerRequest::Run(request), LAUNCH_TIMEOUT).await?);
+            }
+            if node.peers.revision(target.peer).await? < STORAGE {
+                return Err(too_old(&name, "has no volumes or private directories"));
+            }
+            node.peers
+                .ask_patiently(target.peer, &PeerRequest::RunWithStorage(Box::new(request), storage))
+                .await
+                .map_err(Into::into)
+        }
+        _ => run_here(node, request, &storage).await,
+    }
+}
+
+/// The error for a node whose release lacks something.
+pub fn too_old(node: &str, lack: &str) -> ApiError {
+    ApiError::new(ErrorKind::Unavailable, format!("node {node} runs an older release of migd, which {lack}"))
+        .hint("update migd on that node")
+}
+
+async fn run_here(node: &Arc<Node>, request: RunRequest, wanted_storage: &StorageRequest) -> Result<JobView, ApiError> {
+    let Some(program) = request.argv.first().filter(|program| !program.is_empty()) else {
+        return Err(ApiError::new(ErrorKind::Invalid, "there is no program to run"));
+    };
+    if !Path::new(&request.cwd).is_absolute() {
+        let message = format!("the working directory {:?} is not an absolute path", request.cwd);
+        return Err(ApiError::new(ErrorKind::Invalid, message));
+    }
+    node.refuse_if_faulty(Prevented::Run)?;
+    node.machine.refuse_limits(&request.isolation.limits).map_err(|error| {
+        let label = request.name.as_deref().unwrap_or(program);
+        ApiError { message: format!("can't limit job {label} on node {}: {}", node.name, error.message), ..error }
+    })?;
+    let mut env = request.env.clone();
+    let user = match request.user.clone() {
+        None => None,
+        // Users may be known to a server that is slow.
+        Some(text) => {
+            let name = node.name.clone();
+            let found = tasks::spawn_blocking(move || users::find(&text, &name)).await;
+            let (user, account) = found.map_err(ApiError::internal)??;
+            env.extend(
+                account.into_iter().filter(|(name, _)| !env.iter().any(|(set, _)| set == name)).collect::<Vec<_>>(),
+            );
+            Some(user)
+        }
+    };
+    if node.is_known_as_drained() {
+        node.refuse_if_drained().await?;
+    }
+    let id = ids::new_job().map_err(|error| ApiError::internal(format!("no entropy: {error}")))?;
+    let name = request.name.clone().unwrap_or_else(|| derive_name(program, &id));
+    let mut resolved = attach::resolve(node, wanted_storage, user.as_ref()).await?;
+    let mounted = resolved.storage.mounts.iter().map(|mount| mount.target.clone().into()).collect();
+    let stale = attach::directory::stale_copies(node, &request, mounted).await?;
+    if request.restart {
+        for volume in attach::volumes_mut(&mut resolved.storage) {
+            attach::fetch::find_sharing(node, volume).await;
+        }
+    }
+    let restart = Restart { request: request.clone(), storage: wanted_storage.clone() }.with(&resolved.storage);
+    let anew = anew(node, restart, &name).await?;
+    let started_ms = unix_ms();
+    let wanted = wanted(request.address);
+    let new =
+        NewJob { id, name, command: truncate::command(&request.argv, truncate::COMMAND_BYTES), started_ms, wanted };
+    node.restored.settle().await;
+    let record = node.cluster()?.create_job_anew(new, anew).await.map_err(|error| node.explain(error))?;
+    // After the record was made: who drains this node reads the records after marking the node, and so finds this job
+    // unless it is refused here.
+    if let Err(error) = node.refuse_if_drained().await {
+        supervise::release(node, &record).await;
+        return Err(error);
+    }
+    if let Some(baseline) = node.cpu_baseline {
+        baseline.add_to(&mut env);
+    }
+    let spec = JobSpec {
+        id: record.id.to_string(),
+        name: record.name.clone(),
+        argv: request.argv,
+        env,
+        cwd: request.cwd,
+        created_ms: started_ms,
+        cpu_baseline: node.cpu_baseline,
+        user,
+        isolation: request.isolation,
+    };
+    node.learn_job(&spec.id, Some(record.clone()));
+    let started = async {
+        let mut mounts = prepare_mounts(node, attach::claim(node, resolved, &record.id).await?).await?;
+        mounts::hide(&mut mounts, &node.paths.volumes(), &stale).map_err(ApiError::internal)?;
+        start(node, spec, &record, mounts, false)
+    };
+    let job = match started.await {
+        Ok(job) => job,
+        Err(error) => {
+            supervise::release(node, &record).await;
+            return Err(error);
+        }
+    };
+    let decided = job.wait(START_TIMEOUT, |phase| *phase != Phase::Starting).await;
+    match decided.map(|standing| standing.phase) {
+        Some(Phase::Failed(error)) => Err(error),
+        Some(_) => job.view().await.ok_or_else(|| {
+            ApiError::new(
+                ErrorKind::Conflict,
+                format!("job {} moved to another node while it was started", job.label()),
+            )
+        }),
+        None => {
+            let message = format!("job {} did not start within {} s", job.label(), START_TIMEOUT.as_secs());
+            let hint = format!("see {}; `migd ps` shows whether the job still starts", job.paths.shim_log().display());
+            Err(ApiError::new(ErrorKind::Unavailable, message).hint(hint))
+        }
+    }
+}
+
+/// What the directory is to know, should the job be lost with its node (see `restart`).
+async fn anew(node: &Node, Restart { request, storage }: Restart, name: &str) -> Result<Anew, ApiError> {
+    let mut anew = Anew::default();
+    if request.restart {
+        let name = Some(name.to_owned());
+        let with = Restart { request: RunRequest { name, node: None, in_place_of: None, ..request.clone() }, storage };
+        let with = with.encode().map_err(ApiError::internal)?;
+        if with.len() > VALUE_MAX {
+            let (bytes, most) = (with.len() >> 10, VALUE_MAX >> 10);
+            let message =
+                format!("the arguments and the environment of a job with --restart can have {most} KB, not {bytes}");
+            return Err(
+                ApiError::new(ErrorKind::Invalid, message).hint("leave variables out: env -i PATH=$PATH migd run ...")
+            );
+        }
+        anew.with = Some(with);
+    }
+    if let Some(id) = &request.in_place_of {
+        let id: JobId = id.parse().map_err(|error| ApiError::new(ErrorKind::Invalid, error))?;
+        let lost = node.cluster()?.lost_jobs().await.map_err(|error| node.explain(error))?;
+        let lost = lost.into_iter().find(|lost| lost.job.id == id);
+        anew.of = Some(lost.ok_or_else(|| ApiError::new(ErrorKind::NotFound, format!("no job {id} was lost")))?);
+    }
+    Ok(anew)
+}
+
+/// Parses `--address`: an IP address or the name of a reservation.
+fn wanted(address: Option<String>) -> Wanted {
+    match address {
+        None => Wanted::Any,
+        Some(text) => match text.parse() {
+            Ok(address) => Wanted::Address(address),
+            Err(_) => Wanted::Reservation(text),
+        },
+    }
+}
+
+/// Finds the sources of a job's mounts on this node.
+///
+/// # Errors
+/// When one is missing.
+pub async fn prepare_mounts(node: &Arc<Node>, storage: JobStorage) -> Result<Prepared, ApiError> {
+    attach::blocking(node, |node| Ok(mounts::prepare(&node.storage, storage))).await?
+}
+
+/// Tells a job's shim what to mount, and keeps the images attached until it has.
+///
+/// # Errors
+/// When the job's file can't be written.
+pub fn give_mounts(job: &Arc<LocalJob>, Prepared { file, images }: Prepared) -> io::Result<()> {
+    job.set_storage_file(file)?;
+    if !images.is_empty() {
+        let job = Arc::clone(job);
+        tasks::spawn(async move {
+            job.wait(MOUNT_TIMEOUT, |phase| !matches!(phase, Phase::Starting | Phase::Receiving | Phase::Home { .. }))
+                .await;
+            // The last user's close unmounts, which blocks.
+            let _ = tasks::spawn_blocking(|| drop(images)).await;
+        });
+    }
+    Ok(())
+}
+
+/// Makes the job's directory, starts its shim and supervises it from now on.
+///
+/// # Errors
+/// When the directory can't be made or the shim can't be executed; nothing is left then.
+pub fn start(
+    node: &Arc<Node>,
+    spec: JobSpec,
+    record: &JobRecord,
+    mounts: Prepared,
+    receive: bool,
+) -> Result<Arc<LocalJob>, ApiError> {
+    let paths = node.paths.job(&spec.id);
+    let cluster = node.cluster()?;
+    let length = |address| cluster.prefix_of(address).map(|prefix| prefix.net.prefix_len());
+    let own = |address: IpAddr| if address.is_ipv4() { 32 } else { 128 };
+    let prefix_length = |address| length(address).unwrap_or_else(|| own(address));
+    let file = JobFile {
+        spec,
+        address: record.address,
+        prefix_length: prefix_length(record.address.into()),
+        address6: record.address6,
+        prefix_length6: record.address6.map_or(0, |address| prefix_length(address.into())),
+        node: node.address(),
+        epoch: record.owner.epoch,
+        receive,
+        uplinks: node.uplinks.clone(),
+        control: node.paths.control(),
+    };
+    let job = LocalJob::new(file, paths);
+    if !node.jobs.insert(&job) {
+        return Err(ApiError::new(
+            ErrorKind::Conflict,
+            format!("job {} is on node {} already", job.label(), node.name),
+        ));
+    }
+    reconcile::settle(node);
+    let started = prepare(&job).and_then(|listener| {
+        give_mounts(&job, mounts)?;
+        let environment = EnvironmentFile::create(&job.file.spec.env)?;
+        node.machine.start_shim(&job.paths, listener, environment)
+    });
+    match started {
+        Ok(shim) => {
+            supervise::spawn(Arc::clone(node), Arc::clone(&job), Some(shim));
+            Ok(job)
+        }
+        Err(error) => {
+            supervise::remove_directory(&job);
+            node.jobs.remove(job.id());
+            let message = format!("can't start the shim of job {}: {error}", job.label());
+            Err(ApiError::new(ErrorKind::Internal, message).hint("see the daemon's log; is the file system full?"))
+        }
+    }
+}
+
+/// Makes the job's directory, with the shim's listening socket in it.
+fn prepare(job: &LocalJob) -> io::Result<UnixListener> {
+    fs::DirBuilder::new().mode(0o700).recursive(true).create(job.paths.root())?;
+    write_json(&job.paths.spec(), &job.file)?;
+    let socket = job.paths.socket();
+    match fs::remove_file(&socket) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    UnixListener::bind(&socket)
+}
+
+/// The program's file name and some of the id's digits, so that the same program can be started twice.
+fn derive_name(program: &str, id: &JobId) -> String {
+    let file = Path::new(program).file_name().map_or_else(|| "job".into(), |name| name.to_string_lossy());
+    let clean: String = file.chars().filter(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.')).collect();
+    let clean = clean.trim_start_matches(['-', '_', '.']);
+    let clean = if clean.is_empty() { "job" } else { &clean[..clean.len().min(48)] };
+    format!("{clean}-{}", &id.as_str()[..4])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_made_from_the_program() {
+        let id = JobId::from_entropy([0xab; 12]);
+        assert_eq!(derive_name("/usr/bin/redis-server", &id), "redis-server-abab");
+        assert_eq!(derive_name("./.hidden prog", &id), "hiddenprog-abab");
+        assert_eq!(derive_name("/…", &id), "job-abab");
+        assert!(derive_name(&"x".repeat(200), &id).len() <= cluster_addr::cluster::NAME_MAX);
+    }
+}

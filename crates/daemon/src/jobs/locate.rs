@@ -1,0 +1,320 @@
+//! Finds jobs by name, id or prefix of an id, on any node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::{ApiError, ErrorKind, Exit, HomeView, JobList, JobState, JobView};
+use cluster_addr::records::LostJob;
+use cluster_addr::{JobRecord, NodeRecord};
+
+use super::registry::{LocalJob, Phase};
+use super::truncate;
+use crate::node::Node;
+use crate::peer::protocol::PeerRequest;
+use crate::tasks;
+
+/// How long another node may take to list its jobs.
+const LIST_TIMEOUT: Duration = Duration::from_secs(2);
+/// First and longest pause before the directory is asked again.
+const RETRY: Duration = Duration::from_millis(100);
+const RETRY_MAX: Duration = Duration::from_secs(3);
+/// Shortest prefix of an id that selects a job.
+const PREFIX_MIN: usize = 2;
+
+/// A job that was found.
+#[derive(Debug, Clone)]
+pub struct Located {
+    /// Full id.
+    pub id: String,
+    /// Name.
+    pub name: String,
+    /// The node where it runs or ended.
+    pub node: String,
+    /// Whether it ended.
+    pub ended: bool,
+}
+
+impl Located {
+    /// A job of this node.
+    pub fn of_local(job: &LocalJob) -> Self {
+        let file = &job.file;
+        Self {
+            id: file.spec.id.clone(),
+            name: file.spec.name.clone(),
+            node: file.node.name.clone(),
+            ended: matches!(job.standing().phase, Phase::Ended(_)),
+        }
+    }
+
+    /// The job's name and short id, for messages.
+    pub fn label(&self) -> String {
+        format!("{} ({})", self.name, &self.id[..self.id.len().min(12)])
+    }
+}
+
+/// The error for a job that doesn't exist.
+pub fn not_found(selector: &str) -> ApiError {
+    ApiError::new(ErrorKind::NotFound, format!("there is no job {selector:?}")).hint("`migd ps -a` lists the jobs")
+}
+
+/// A job's record in the store.
+///
+/// # Errors
+/// When it has none, or the store doesn't respond.
+pub async fn record(node: &Node, id: &str) -> Result<JobRecord, ApiError> {
+    let parsed = id.parse().map_err(|error: String| ApiError::new(ErrorKind::Invalid, error))?;
+    node.cluster()?.job(&parsed).await.map_err(|error| node.explain(error))?.ok_or_else(|| not_found(id))
+}
+
+/// A job of this node.
+///
+/// # Errors
+/// [`ErrorKind::NotFound`].
+pub fn here(node: &Node, id: &str) -> Result<Arc<LocalJob>, ApiError> {
+    node.jobs.get(id).ok_or_else(|| not_found(id))
+}
+
+/// Finds the job that a user means. Running jobs come before ended ones, and names before ids; of several ended jobs
+/// with the same name, the last one is found.
+///
+/// # Errors
+/// [`ErrorKind::NotFound`], [`ErrorKind::Ambiguous`].
+pub async fn find(node: &Arc<Node>, selector: &str) -> Result<Located, ApiError> {
+    // Jobs of this node are found even if the directory doesn't answer.
+    let mut running: Vec<Located> = records(node).await.0.iter().map(from_record).collect();
+    for job in node.jobs.all() {
+        let known = running.iter().any(|found| found.id == job.id());
+        let phase = job.standing().phase;
+        if !known
+            && !matches!(
+                phase,
+                Phase::Ended(_)
+                    | Phase::Receiving
+                    | Phase::Unstarted
+                    | Phase::Home { .. }
+                    | Phase::MovedAway { .. }
+                    | Phase::Failed(_)
+            )
+        {
+            running.push(Located::of_local(&job));
+        }
+    }
+    if let Some(found) = pick(&running, selector)? {
+        return Ok(found);
+    }
+    let ((mut views, warnings), lost) = tokio::join!(everywhere(node), lost_views(node));
+    views.extend(lost);
+    views.retain(|view| view.state == JobState::Exited);
+    sys::sort::by_key(&mut views, |view| std::cmp::Reverse(view.finished_ms));
+    let ended: Vec<_> = views
+        .iter()
+        .map(|view| Located { id: view.id.clone(), name: view.name.clone(), node: view.node.clone(), ended: true })
+        .collect();
+    if let Some(found) = pick(&ended, selector)? {
+        return Ok(found);
+    }
+    let mut error = not_found(selector);
+    if !warnings.is_empty() {
+        error = error.hint(format!("some nodes could not be asked: {}", warnings.join("; ")));
+    }
+    Err(error)
+}
+
+fn from_record(record: &JobRecord) -> Located {
+    Located { id: record.id.to_string(), name: record.name.clone(), node: record.owner.node.clone(), ended: false }
+}
+
+fn pick(jobs: &[Located], selector: &str) -> Result<Option<Located>, ApiError> {
+    if let Some(found) =
+        jobs.iter().find(|job| job.name == selector).or_else(|| jobs.iter().find(|job| job.id == selector))
+    {
+        return Ok(Some(found.clone()));
+    }
+    if selector.len() < PREFIX_MIN {
+        return Ok(None);
+    }
+    let matching: Vec<_> = jobs.iter().filter(|job| job.id.starts_with(selector)).collect();
+    match matching[..] {
+        [] => Ok(None),
+        [found] => Ok(Some(found.clone())),
+        _ => {
+            let labels: Vec<_> = matching.iter().map(|job| job.label()).collect();
+            let message = format!("{selector} matches several jobs: {}", labels.join(", "));
+            Err(ApiError::new(ErrorKind::Ambiguous, message).hint("use more digits of the id, or the job's name"))
+        }
+    }
+}
+
+/// All job records; if the directory doesn't answer, the last known ones and a warning.
+async fn records(node: &Arc<Node>) -> (Vec<JobRecord>, Option<String>) {
+    let failure = match node.cluster() {
+        Ok(cluster) => match cluster.jobs().await {
+            Ok((records, _)) => {
+                node.note_directory(None);
+                return (records, None);
+            }
+            Err(error) => node.explain(error),
+        },
+        Err(error) => error,
+    };
+    let mut warning = format!("the list may be outdated: {failure}");
+    if let Some(hint) = failure.hint {
+        warning = format!("{warning} ({hint})");
+    }
+    (node.known_jobs(), Some(warning))
+}
+
+/// The node where the job with this full id is now; `None` if that can't be found out.
+pub async fn current_node(node: &Arc<Node>, id: &str) -> Option<String> {
+    let record = match node.cluster() {
+        Ok(cluster) => cluster.job(&id.parse().ok()?).await,
+        Err(_) => return None,
+    };
+    match record {
+        Ok(Some(record)) => Some(record.owner.node),
+        // The job has ended; its last node has its log.
+        Ok(None) => everywhere(node).await.0.into_iter().find(|view| view.id == id).map(|view| view.node),
+        Err(_) => None,
+    }
+}
+
+/// Asks all nodes for their jobs, running or ended. Also returns a warning for each node that did not answer.
+pub async fn everywhere(node: &Arc<Node>) -> (Vec<JobView>, Vec<String>) {
+    let mut asked = tasks::Group::new();
+    let mut warnings = Vec::new();
+    for member in node.members() {
+        let NodeRecord { name, peer, .. } = &member.record;
+        if *name == node.name {
+            continue;
+        }
+        // It is asked again every two seconds: nobody has to wait for it here.
+        if let Some(heard) = member.heard.filter(|_| !member.is_alive()) {
+            warnings.push(format!("node {name} does not answer since {} s", heard.elapsed().as_secs()));
+            continue;
+        }
+        let (name, peer) = (name.clone(), *peer);
+        let node = Arc::clone(node);
+        asked.spawn(async move {
+            let answer = node.peers.ask_within::<Vec<JobView>>(peer, &PeerRequest::LocalJobs, LIST_TIMEOUT).await;
+            (name, answer)
+        });
+    }
+    let mut views = local_views(node).await;
+    while let Some(joined) = asked.join_next().await {
+        let Ok((name, answer)) = joined else { continue };
+        match answer {
+            Ok(more) => {
+                node.note_heard(&name);
+                views.extend(more);
+            }
+            Err(error) => warnings.push(format!("node {name} does not answer: {error}")),
+        }
+    }
+    sys::sort::by(&mut warnings, Ord::cmp);
+    (views, warnings)
+}
+
+/// The jobs of this node.
+pub async fn local_views(node: &Arc<Node>) -> Vec<JobView> {
+    let mut asked = tasks::Group::new();
+    for job in node.jobs.all() {
+        asked.spawn(async move { job.view().await });
+    }
+    truncate::listing(asked.join_all().await.into_iter().flatten().collect())
+}
+
+/// The listing of the cluster's jobs.
+pub async fn list(node: &Arc<Node>, all: bool) -> JobList {
+    let ((records, stale), (views, mut warnings)) = tokio::join!(records(node), everywhere(node));
+    warnings.extend(stale);
+    let mut jobs: Vec<JobView> = Vec::new();
+    for record in &records {
+        let id = record.id.as_str();
+        let view = views.iter().find(|view| view.id == id && view.node == record.owner.node);
+        jobs.push(view.cloned().unwrap_or_else(|| from_record_only(record)));
+    }
+    let lost = if all { lost_views(node).await } else { Vec::new() };
+    for view in views.into_iter().chain(lost) {
+        if !jobs.iter().any(|job| job.id == view.id) {
+            jobs.push(view);
+        }
+    }
+    jobs.retain(|job| all || job.state != JobState::Exited);
+    sys::sort::by(&mut jobs, |a, b| (a.created_ms, &a.id).cmp(&(b.created_ms, &b.id)));
+    JobList { jobs: truncate::listing(jobs), warnings }
+}
+
+/// A job as its directory record describes it, because its node does not answer.
+pub fn from_record_only(record: &JobRecord) -> JobView {
+    JobView {
+        id: record.id.to_string(),
+        name: record.name.clone(),
+        argv: record.command.clone(),
+        created_ms: record.started_ms,
+        address: record.address,
+        address6: record.address6,
+        node: record.owner.node.clone(),
+        epoch: record.owner.epoch,
+        state: if record.is_in_file() { JobState::InFile } else { JobState::Unreachable },
+        home: record.home.clone().map(|node| HomeView { node, sent_bytes: 0, received_bytes: 0, lost: None }),
+        moving_to: None,
+        exit: None,
+        finished_ms: None,
+        out_of_memory: false,
+        pid: None,
+        shim_release: None,
+        cut_off: false,
+    }
+}
+
+/// The jobs that were lost with their nodes, if the directory answers.
+async fn lost_views(node: &Node) -> Vec<JobView> {
+    let lost = match node.cluster() {
+        Ok(cluster) => cluster.lost_jobs().await.unwrap_or_default(),
+        Err(_) => Vec::new(),
+    };
+    let view = |lost: &LostJob| JobView {
+        state: JobState::Exited,
+        exit: Some(Exit::Lost),
+        finished_ms: Some(lost.since_ms),
+        home: None,
+        ..from_record_only(&lost.job)
+    };
+    lost.iter().map(view).collect()
+}
+
+/// The job's record; retries until the directory answers.
+pub async fn ask_record(node: &Arc<Node>, id: &str) -> Option<JobRecord> {
+    let id = id.parse().ok()?;
+    let mut pause = RETRY;
+    loop {
+        if let Ok(cluster) = node.cluster() {
+            match cluster.job(&id).await {
+                Ok(record) => return record,
+                Err(error) => drop(node.explain(error)),
+            }
+        }
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(RETRY_MAX);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn job(id: &str, name: &str) -> Located {
+        Located { id: id.into(), name: name.into(), node: "A".into(), ended: false }
+    }
+
+    #[test]
+    fn a_name_comes_before_an_id_and_an_id_before_a_prefix() {
+        let jobs = [job("aa11", "web"), job("aa22", "aa11"), job("bb33", "cache")];
+        assert_eq!(pick(&jobs, "aa11").unwrap().unwrap().id, "aa22", "the name wins");
+        assert_eq!(pick(&jobs, "bb").unwrap().unwrap().name, "cache");
+        assert_eq!(pick(&jobs, "aa22").unwrap().unwrap().id, "aa22");
+        assert!(pick(&jobs, "b").unwrap().is_none(), "one digit is no prefix");
+        assert!(pick(&jobs, "cc").unwrap().is_none());
+        assert_eq!(pick(&jobs, "aa").unwrap_err().kind, ErrorKind::Ambiguous);
+    }
+}

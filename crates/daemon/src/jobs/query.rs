@@ -1,0 +1,112 @@
+//! Forwards questions to a job, wherever it runs.
+//!
+//! The daemon finds the job's node and forwards the question unread, to that node's daemon or to the job's shim. Only
+//! the client and the shim interpret questions and answers: see [`ShimRequest`].
+
+use std::sync::Arc;
+
+use api::{ApiError, ErrorKind, JobAnswer, JobInspection, JobStorage, MigrationOptions, Prevented, ShimRequest};
+use serde_json::Value;
+
+use super::locate::{self, Located, here};
+use super::registry::Phase;
+use crate::membership::heartbeat;
+use crate::migration::{obstacles, preflight};
+use crate::node::Node;
+use crate::peer::protocol::{ASK, PeerRequest};
+
+/// Forwards a question to the job that a user means.
+///
+/// # Errors
+/// When there is no such job, when its node or its shim does not answer, or when the shim refuses the question.
+pub async fn ask(node: &Arc<Node>, selector: &str, question: Value) -> Result<JobAnswer, ApiError> {
+    let found = locate::find(node, selector).await?;
+    let answer = if found.node == node.name {
+        here(node, &found.id)?.ask(&question).await?
+    } else {
+        let owner = node.find_node(&found.node).await?;
+        let request = match node.peers.revision(owner.peer).await? {
+            ASK.. => PeerRequest::Ask { id: found.id.clone(), question },
+            // The first release has one request for each question.
+            _ if question == serde_json::json!(ShimRequest::Sockets) => PeerRequest::Sockets { id: found.id.clone() },
+            _ => {
+                let message =
+                    format!("node {} runs an older release of migd, which can't answer this question", owner.name);
+                return Err(ApiError::new(ErrorKind::Unavailable, message).hint("update migd on that node"));
+            }
+        };
+        node.peers.ask(owner.peer, &request).await?
+    };
+    Ok(JobAnswer { job: found.label(), node: found.node, answer })
+}
+
+/// A job's details, from its daemon and its shim, with the node that `migd drain` would choose or why none takes the job.
+///
+/// # Errors
+/// As [`ask`].
+pub async fn inspect(node: &Arc<Node>, selector: &str) -> Result<JobInspection, ApiError> {
+    let found = locate::find(node, selector).await?;
+    let mut inspection = inspect_located(node, &found).await?;
+    let mut others = heartbeat::candidates(node).await;
+    others.retain(|other| other.name != found.node);
+    let is_free =
+        |detail: &&mut Value| detail["stay_reasons"].as_array().is_some_and(Vec::is_empty) && !others.is_empty();
+    if let Some(detail) = inspection.detail.as_mut().filter(is_free) {
+        match preflight::best_target(node, &found, others, 0, &MigrationOptions::default()).await {
+            Ok(target) => detail["can_move_to"] = target.into(),
+            Err(obstacles) => {
+                detail["stay_reasons"] = obstacles.iter().map(ToString::to_string).collect();
+                detail["obstacles"] = serde_json::to_value(obstacles).map_err(ApiError::internal)?;
+            }
+        }
+    }
+    Ok(inspection)
+}
+
+/// A job's details, without asking other nodes whether they would take it.
+///
+/// # Errors
+/// As [`ask`].
+pub async fn inspect_located(node: &Arc<Node>, job: &Located) -> Result<JobInspection, ApiError> {
+    if job.node == node.name {
+        return inspect_here(node, &job.id).await;
+    }
+    let owner = node.find_node(&job.node).await?;
+    Ok(node.peers.ask(owner.peer, &PeerRequest::Inspect { id: job.id.clone() }).await?)
+}
+
+/// [`inspect`] for a job of this node.
+///
+/// # Errors
+/// [`ErrorKind::NotFound`].
+pub async fn inspect_here(node: &Arc<Node>, id: &str) -> Result<JobInspection, ApiError> {
+    let job = here(node, id)?;
+    let view = job.view().await.ok_or_else(|| locate::not_found(id))?;
+    let alive = !matches!(job.standing().phase, Phase::Ended(_) | Phase::Unclear);
+    let detail = match alive {
+        true => match job.ask::<Value>(&ShimRequest::Inspect).await {
+            Ok(detail) => Some(detail),
+            Err(error) => Some(serde_json::json!({ "error": error.to_string() })),
+        },
+        false => None,
+    };
+    let detail = detail.map(|mut detail| {
+        // What keeps all jobs of this node is no matter of the job's shim.
+        if let Err(fault) = node.refuse_if_faulty(Prevented::Move) {
+            let obstacle = obstacles::of_error(&fault);
+            for (key, value) in
+                [("stay_reasons", obstacle.to_string().into()), ("obstacles", serde_json::json!(obstacle))]
+            {
+                if let Some(list) = detail.get_mut(key).and_then(Value::as_array_mut) {
+                    list.push(value);
+                }
+            }
+        }
+        let storage = job.storage();
+        if let Some(detail) = detail.as_object_mut().filter(|_| storage != JobStorage::default()) {
+            detail.insert("storage".to_owned(), serde_json::json!(storage));
+        }
+        detail
+    });
+    Ok(JobInspection { job: view, spec: Some(job.file.spec.clone()), detail })
+}

@@ -1,0 +1,430 @@
+//! The jobs of this node: one [`LocalJob`] for each directory under `STATE/jobs`, supervised from its creation until it
+//! is forgotten.
+//!
+//! A job's shim reports the job's phase over a watch connection; `exit.json` holds its exit status. The daemon keeps
+//! nothing in memory that it can't find again after a restart.
+
+use std::collections::{HashMap, HashSet};
+use std::io;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use api::{
+    ApiError, ErrorKind, Exit, ExitFile, JobFile, JobPaths, JobState, JobStorage, JobView, Reply, ShimRequest,
+    ShimStatus, StorageFile, StorageSnapshot, TransferReply, frame,
+};
+use tokio::sync::watch;
+
+/// How long a shim may take to answer a question.
+const SHIM_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a shim may take to go through all processes and descriptors of its job.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// What a job is doing, as seen from this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Phase {
+    /// The shim was started and has not reported anything yet.
+    Starting,
+    /// The job is moving to this node.
+    Receiving,
+    /// The job runs.
+    Running,
+    /// The job is moving to another node.
+    Moving {
+        /// The target.
+        to: String,
+    },
+    /// The process runs on another node; the sockets are here.
+    Home {
+        /// The owner.
+        to: String,
+    },
+    /// The shim died; the daemon is finding out what happened to the job.
+    Unclear,
+    /// The job is this node's and could not be started here. Its source may take it back.
+    Unstarted,
+    /// The job ended. Its log is kept until the job is removed.
+    Ended(ExitFile),
+    /// The job could not be started or received. Final; its directory is gone.
+    Failed(ApiError),
+    /// The job belongs to another node. Final; its directory is gone.
+    MovedAway {
+        /// The new owner.
+        to: String,
+    },
+}
+
+/// Phase and epoch, which change together.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Standing {
+    /// The job's phase.
+    pub phase: Phase,
+    /// The epoch under which this node owns or owned the job.
+    pub epoch: u64,
+}
+
+/// A job of this node.
+#[derive(Debug)]
+pub struct LocalJob {
+    /// The job file with which its shim was started.
+    pub file: JobFile,
+    /// Its directory.
+    pub paths: JobPaths,
+    standing: watch::Sender<Standing>,
+    /// Whether its name and addresses have been released.
+    given_back: watch::Sender<bool>,
+    /// The target of the move that is under way, from the request to its end: a shim can carry out one move at a time.
+    wanted_at: Mutex<Option<String>>,
+    /// What became of the move from the owner of this epoch, if the directory couldn't say.
+    decision: Mutex<Option<(u64, TransferReply)>>,
+    /// Whether its addresses are others' by now.
+    cut_off: AtomicBool,
+    /// As in its `storage.json`.
+    storage: Mutex<StorageFile>,
+    /// The state of its files when it was last paused for a checkpoint.
+    snapshot: Mutex<Option<StorageSnapshot>>,
+}
+
+/// Reserves a job for one move; other moves are refused until this is dropped.
+#[derive(Debug)]
+pub struct Departure(Arc<LocalJob>);
+
+impl Drop for Departure {
+    fn drop(&mut self) {
+        *self.0.wanted_at() = None;
+    }
+}
+
+impl LocalJob {
+    /// A job whose shim is being started, or was found.
+    pub fn new(file: JobFile, paths: JobPaths) -> Arc<Self> {
+        let standing = Standing { phase: Phase::Starting, epoch: file.epoch };
+        let (standing, given_back) = (watch::Sender::new(standing), watch::Sender::new(false));
+        let (wanted_at, decision, cut_off) = (Mutex::default(), Mutex::default(), AtomicBool::new(false));
+        let storage = Mutex::new(StorageFile::read(&paths).unwrap_or_else(|error| {
+            tracing::error!(path = %paths.storage().display(), %error, "can't read the list of a job's volumes");
+            StorageFile::default()
+        }));
+        Arc::new(Self {
+            file,
+            paths,
+            standing,
+            given_back,
+            wanted_at,
+            decision,
+            cut_off,
+            storage,
+            snapshot: Mutex::default(),
+        })
+    }
+
+    /// Its volumes and private directories.
+    pub fn storage(&self) -> JobStorage {
+        self.storage.lock().unwrap_or_else(PoisonError::into_inner).storage.clone()
+    }
+
+    /// Replaces its storage with one that needs no further mounts.
+    ///
+    /// # Errors
+    /// When its file can't be written.
+    pub fn set_storage(&self, storage: JobStorage) -> io::Result<()> {
+        let mut file = self.storage.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        file.storage = storage;
+        self.set_storage_file(file)
+    }
+
+    /// Replaces its storage and its mounts, before its shim makes its namespaces.
+    ///
+    /// # Errors
+    /// When its file can't be written.
+    pub fn set_storage_file(&self, file: StorageFile) -> io::Result<()> {
+        let mut known = self.storage.lock().unwrap_or_else(PoisonError::into_inner);
+        if *known != file {
+            write_json(&self.paths.storage(), &file)?;
+            *known = file;
+        }
+        Ok(())
+    }
+
+    /// The state of its files when it was last paused for a checkpoint.
+    pub fn snapshot(&self) -> MutexGuard<'_, Option<StorageSnapshot>> {
+        self.snapshot.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn wanted_at(&self) -> MutexGuard<'_, Option<String>> {
+        self.wanted_at.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reserves the job for a move to node `to`.
+    ///
+    /// # Errors
+    /// The target of the move that is under way already.
+    pub fn depart(self: &Arc<Self>, to: &str) -> Result<Departure, String> {
+        let mut wanted_at = self.wanted_at();
+        match &*wanted_at {
+            Some(node) => Err(node.clone()),
+            None => {
+                *wanted_at = Some(to.to_owned());
+                Ok(Departure(Arc::clone(self)))
+            }
+        }
+    }
+
+    /// Decides the move that began at this epoch, in the directory's place.
+    pub fn decide(&self, epoch: u64, decision: TransferReply) {
+        *self.decision.lock().unwrap_or_else(PoisonError::into_inner) = Some((epoch, decision));
+    }
+
+    /// The decision on the move that began at this epoch, if the directory didn't make it.
+    pub fn decision(&self, epoch: u64) -> Option<TransferReply> {
+        let decision = self.decision.lock().unwrap_or_else(PoisonError::into_inner);
+        decision.as_ref().filter(|(decided, _)| *decided == epoch).map(|(_, decision)| decision.clone())
+    }
+
+    /// Records that its addresses are others' by now. Returns whether that is new.
+    pub fn cut_off(&self) -> bool {
+        !self.cut_off.swap(true, Ordering::Relaxed)
+    }
+
+    /// Whether its addresses are others' by now.
+    pub fn is_cut_off(&self) -> bool {
+        self.cut_off.load(Ordering::Relaxed)
+    }
+
+    /// Whether a move of the job is under way.
+    pub fn is_departing(&self) -> bool {
+        self.wanted_at().is_some()
+    }
+
+    /// The target of the move that is under way. This daemon may have been started since it began.
+    pub fn destination(&self) -> Option<String> {
+        self.wanted_at().clone().or(match self.standing().phase {
+            Phase::Moving { to } => Some(to),
+            _ => None,
+        })
+    }
+
+    /// Its id.
+    pub fn id(&self) -> &str {
+        &self.file.spec.id
+    }
+
+    /// The job's name and short id, for messages.
+    pub fn label(&self) -> String {
+        format!("{} ({})", self.file.spec.name, &self.id()[..self.id().len().min(12)])
+    }
+
+    /// The job's phase and epoch now.
+    pub fn standing(&self) -> Standing {
+        self.standing.borrow().clone()
+    }
+
+    /// Sets the phase, and the epoch if there is a new one.
+    pub fn set(&self, phase: Phase, epoch: Option<u64>) {
+        self.standing.send_modify(|standing| {
+            standing.phase = phase;
+            standing.epoch = epoch.unwrap_or(standing.epoch);
+        });
+    }
+
+    /// Records that its name and addresses have been released.
+    pub fn set_given_back(&self) {
+        self.given_back.send_replace(true);
+    }
+
+    /// Waits until its name and addresses have been released, no longer than `limit`.
+    pub async fn wait_given_back(&self, limit: Duration) {
+        let mut receiver = self.given_back.subscribe();
+        // If the directory doesn't answer, the end of the job is reported all the same.
+        let _ = tokio::time::timeout(limit, receiver.wait_for(|given| *given)).await;
+    }
+
+    /// Waits until the phase satisfies a condition; `None` when that takes longer than `limit`.
+    pub async fn wait(&self, limit: Duration, mut until: impl FnMut(&Phase) -> bool) -> Option<Standing> {
+        let mut receiver = self.standing.subscribe();
+        let found = tokio::time::timeout(limit, receiver.wait_for(|standing| until(&standing.phase))).await;
+        // The sender lives as long as `self`, so waiting can't fail in another way.
+        found.ok()?.ok().map(|standing| standing.clone())
+    }
+
+    /// Sends the job's shim a request with one answer.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unavailable`] when the shim does not answer, or the error that it answers.
+    pub async fn ask<R: serde::de::DeserializeOwned>(&self, request: &impl serde::Serialize) -> Result<R, ApiError> {
+        let body = self.exchange(frame::encode(request)).await?;
+        frame::decode::<Reply<R>>(body.as_ref()).map_err(|error| self.unavailable(&error.to_string()))?.into()
+    }
+
+    /// As [`LocalJob::ask`], for a request that takes long for a large job. `None` if the shim closes the connection, as one does that
+    /// doesn't know the request.
+    ///
+    /// # Errors
+    /// As [`LocalJob::ask`].
+    pub async fn ask_if_known<R: serde::de::DeserializeOwned>(
+        &self,
+        request: &impl serde::Serialize,
+    ) -> Result<Option<R>, ApiError> {
+        let exchange = async {
+            let mut connection = api::Connection::connect(&self.paths.socket()).await?;
+            connection.send(request).await?;
+            connection.receive::<Reply<R>>().await
+        };
+        match tokio::time::timeout(SURVEY_TIMEOUT, exchange).await {
+            Ok(reply) => reply.map_err(|error| self.unavailable(&error.to_string()))?.map(Result::from).transpose(),
+            Err(_) => Err(self.unavailable(&format!("nothing within {} s", SURVEY_TIMEOUT.as_secs()))),
+        }
+    }
+
+    /// What the shim answers to a request in a frame.
+    async fn exchange(&self, request: io::Result<Vec<u8>>) -> Result<impl AsRef<[u8]>, ApiError> {
+        let exchange = async { api::Connection::connect(&self.paths.socket()).await?.exchange(&request?).await };
+        match tokio::time::timeout(SHIM_TIMEOUT, exchange).await {
+            Ok(answer) => answer.map_err(|error| self.unavailable(&error.to_string())),
+            Err(_) => Err(self.unavailable(&format!("nothing within {} s", SHIM_TIMEOUT.as_secs()))),
+        }
+    }
+
+    fn unavailable(&self, reason: &str) -> ApiError {
+        ApiError::new(ErrorKind::Unavailable, format!("the shim of job {} does not answer: {reason}", self.label()))
+            .hint(format!("see {}", self.paths.shim_log().display()))
+    }
+
+    /// The job as listings show it; `None` if it is not, or no longer, a job of this node.
+    pub async fn view(&self) -> Option<JobView> {
+        let Standing { phase, epoch } = self.standing();
+        let (state, moving_to, ended) = match phase {
+            Phase::Starting => (JobState::Starting, None, None),
+            Phase::Running => (JobState::Running, None, None),
+            Phase::Moving { to } => (JobState::Moving, Some(to), None),
+            Phase::Unclear => (JobState::Unreachable, None, None),
+            Phase::Ended(ended) => (JobState::Exited, None, Some(ended)),
+            Phase::Receiving | Phase::Unstarted | Phase::Home { .. } | Phase::Failed(_) | Phase::MovedAway { .. } => {
+                return None;
+            }
+        };
+        let status = match state {
+            JobState::Running => self.ask::<ShimStatus>(&ShimRequest::Status).await.ok(),
+            _ => None,
+        };
+        // The first release didn't say.
+        let release = status.as_ref().map(|status| status.release.clone().unwrap_or_else(|| "0.1.0".into()));
+        let (pid, home) = status.map_or((None, None), |status| (status.pid, status.home));
+        let spec = &self.file.spec;
+        Some(JobView {
+            id: spec.id.clone(),
+            name: spec.name.clone(),
+            argv: spec.argv.clone(),
+            created_ms: spec.created_ms,
+            address: self.file.address,
+            address6: self.file.address6,
+            node: self.file.node.name.clone(),
+            epoch,
+            state,
+            home,
+            moving_to,
+            exit: ended.as_ref().map(|ended| ended.exit),
+            out_of_memory: ended.as_ref().is_some_and(|ended| ended.out_of_memory),
+            finished_ms: ended.map(|ended| ended.finished_ms),
+            pid,
+            cut_off: self.is_cut_off(),
+            shim_release: release.filter(|release| release != env!("CARGO_PKG_VERSION")),
+        })
+    }
+}
+
+/// The jobs of this node by id.
+#[derive(Debug, Default)]
+pub struct Registry {
+    jobs: Mutex<HashMap<String, Arc<LocalJob>>>,
+    /// Ids of jobs that run here and whose files can't be read or are gone.
+    strays: Mutex<HashSet<String>>,
+}
+
+impl Registry {
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, Arc<LocalJob>>> {
+        // Every change of the map is a single call, so the map is consistent whatever panicked.
+        self.jobs.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The job with this full id.
+    pub fn get(&self, id: &str) -> Option<Arc<LocalJob>> {
+        self.lock().get(id).cloned()
+    }
+
+    fn strays(&self) -> MutexGuard<'_, HashSet<String>> {
+        self.strays.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that a job runs here whose files can't be read or are gone.
+    pub fn note_stray(&self, id: &str) {
+        self.strays().insert(id.to_owned());
+    }
+
+    /// Records that such a job has ended.
+    pub fn forget_stray(&self, id: &str) {
+        self.strays().remove(id);
+    }
+
+    /// Whether something of the job with this full id is here.
+    pub fn is_here(&self, id: &str) -> bool {
+        self.lock().contains_key(id) || self.strays().contains(id)
+    }
+
+    /// Whether any job has not ended.
+    pub fn any_runs(&self) -> bool {
+        !self.strays().is_empty() || self.all().iter().any(|job| !matches!(job.standing().phase, Phase::Ended(_)))
+    }
+
+    /// Adds a job; `false` if there is one with its id.
+    pub fn insert(&self, job: &Arc<LocalJob>) -> bool {
+        match self.lock().entry(job.id().to_owned()) {
+            std::collections::hash_map::Entry::Occupied(_) => false,
+            std::collections::hash_map::Entry::Vacant(vacant) => {
+                vacant.insert(Arc::clone(job));
+                true
+            }
+        }
+    }
+
+    /// Forgets a job.
+    pub fn remove(&self, id: &str) {
+        self.lock().remove(id);
+    }
+
+    /// All jobs, the oldest first.
+    pub fn all(&self) -> Vec<Arc<LocalJob>> {
+        let mut jobs: Vec<_> = self.lock().values().cloned().collect();
+        sys::sort::by_key(&mut jobs, |job| (job.file.spec.created_ms, job.id().to_owned()));
+        jobs
+    }
+}
+
+/// Reads `exit.json`; `None` if there is none.
+pub fn read_exit(paths: &JobPaths) -> Option<ExitFile> {
+    let text = std::fs::read(paths.exit()).ok()?;
+    match api::json::from_slice(&text) {
+        Ok(exit) => Some(exit),
+        Err(error) => {
+            tracing::warn!(path = %paths.exit().display(), %error, "unreadable exit status");
+            Some(lost_now())
+        }
+    }
+}
+
+/// The exit record of a job whose shim died.
+pub fn lost_now() -> ExitFile {
+    ExitFile::now(Exit::Lost)
+}
+
+/// Writes JSON atomically: readers see all of it or nothing.
+///
+/// # Errors
+/// When the file can't be written.
+pub fn write_json<T: serde::Serialize>(path: &Path, value: &T) -> std::io::Result<()> {
+    let temporary = path.with_extension("tmp");
+    std::fs::write(&temporary, serde_json::to_vec_pretty(value)?)?;
+    std::fs::rename(temporary, path)
+}

@@ -1,0 +1,108 @@
+//! Sends signals to jobs, wherever they run.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::{ApiError, ErrorKind, ShimRequest};
+
+use super::locate;
+use super::registry::{LocalJob, Phase};
+use crate::migration::resolve;
+use crate::node::Node;
+use crate::peer::PeerError;
+use crate::peer::protocol::PeerRequest;
+
+/// How long to retry a signal while the job moves.
+const KILL_PATIENCE: Duration = Duration::from_secs(20);
+/// How long SIGKILL may take to break a move.
+const MOVE_PATIENCE: Duration = Duration::from_secs(2);
+/// Pause between tries.
+const RETRY: Duration = Duration::from_millis(50);
+
+/// Sends a signal to a job, wherever it runs; retries while the job moves.
+///
+/// # Errors
+/// [`ErrorKind::NotFound`], [`ErrorKind::Invalid`] when the job has ended, [`ErrorKind::Unavailable`].
+pub async fn kill(node: &Arc<Node>, id: &str, signal: i32) -> Result<(), ApiError> {
+    let deadline = tokio::time::Instant::now() + KILL_PATIENCE;
+    loop {
+        let error = match kill_once(node, id, signal).await {
+            Err(error) if error.kind == ErrorKind::Conflict => error,
+            other => return other,
+        };
+        if tokio::time::Instant::now() > deadline {
+            return Err(error);
+        }
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+async fn kill_once(node: &Arc<Node>, id: &str, signal: i32) -> Result<(), ApiError> {
+    if let Some(job) = node.jobs.get(id) {
+        match kill_here(node, &job, signal).await {
+            Err(error) if error.kind == ErrorKind::NotFound => {}
+            other => return other,
+        }
+    }
+    let place = locate::find(node, id).await?;
+    if place.node == node.name {
+        // The job has just left, and the directory does not show it yet; or it is just arriving.
+        return Err(ApiError::new(ErrorKind::Conflict, format!("job {} is moving", place.label())));
+    }
+    let owner = node.find_node(&place.node).await?;
+    match node.peers.ask(owner.peer, &PeerRequest::Kill { id: id.to_owned(), signal }).await {
+        Err(PeerError::Api(error)) if error.kind == ErrorKind::NotFound => {
+            Err(ApiError::new(ErrorKind::Conflict, error.message))
+        }
+        other => Ok(other?),
+    }
+}
+
+/// Sends a signal to a job of this node.
+///
+/// # Errors
+/// [`ErrorKind::NotFound`] when the job is not, or no longer, here; [`ErrorKind::Conflict`] when it is moving or
+/// starting.
+pub async fn kill_here(node: &Node, job: &LocalJob, signal: i32) -> Result<(), ApiError> {
+    match job.standing().phase {
+        Phase::MovedAway { .. } | Phase::Failed(_) | Phase::Receiving | Phase::Home { .. } => {
+            Err(locate::not_found(job.id()))
+        }
+        Phase::Ended(ended) => {
+            let message = format!("job {} has ended: {}", job.label(), ended.exit);
+            Err(ApiError::new(ErrorKind::Invalid, message))
+        }
+        Phase::Unclear => {
+            let message = format!("the shim of job {} died", job.label());
+            Err(ApiError::new(ErrorKind::Unavailable, message))
+        }
+        Phase::Unstarted => {
+            let message = format!("job {} could not be started here and returns to the node it came from", job.label());
+            Err(ApiError::new(ErrorKind::Conflict, message).hint("`migd ps` shows where it runs"))
+        }
+        Phase::Starting => Err(ApiError::new(ErrorKind::Conflict, format!("job {} is being started", job.label()))),
+        Phase::Moving { .. } if signal == nix::libc::SIGKILL => {
+            let kill = ShimRequest::Kill { signal };
+            if let Ok(ended) = tokio::time::timeout(MOVE_PATIENCE, job.ask(&kill)).await {
+                return ended;
+            }
+            // The move stands still because the directory is silent.
+            if resolve::resolve_here(node, job, None).await? == node.name {
+                return job.ask(&kill).await;
+            }
+            // Where it runs it is asked next.
+            Err(ApiError::new(ErrorKind::Conflict, format!("job {} has just moved", job.label())))
+        }
+        Phase::Running | Phase::Moving { .. } => match job.ask(&ShimRequest::Kill { signal }).await {
+            // The shim may have ended just now, and the phase be about to change.
+            Err(error) if error.kind == ErrorKind::Unavailable => {
+                let over = |phase: &Phase| !matches!(phase, Phase::Running | Phase::Moving { .. });
+                match job.wait(Duration::from_secs(1), over).await {
+                    Some(_) => Err(ApiError::new(ErrorKind::Conflict, error.message)),
+                    None => Err(error),
+                }
+            }
+            other => other,
+        },
+    }
+}

@@ -1,0 +1,420 @@
+//! Supervises each job of this node from its start to its end.
+//!
+//! One task per job holds a watch connection to the job's shim. When the connection ends, the shim's last event,
+//! `exit.json` and the directory together show what happened to the job. Only the node that the directory's record
+//! names as the owner releases the record, and only when the job is known to be gone.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::{
+    ApiError, Connection, ErrorKind, ExitFile, HIDDEN_VALUE, JobFile, JobPaths, Reply, ShimEvent, ShimRequest, output,
+};
+use cluster_addr::JobRecord;
+
+use super::locate;
+use super::registry::{LocalJob, Phase, lost_now, read_exit, write_json};
+use crate::machine::ShimEnd;
+use crate::migration::rollback;
+use crate::node::Node;
+use crate::storage::mounts;
+use crate::{ids, tasks};
+
+/// First pause before a shim or the directory is asked again.
+const RETRY: Duration = Duration::from_millis(100);
+/// How long a shim may take to send the job's file.
+const ANSWER: Duration = Duration::from_secs(5);
+/// Longest pause before the directory is asked again.
+const RETRY_MAX: Duration = Duration::from_secs(3);
+/// How many ended jobs a node remembers; the oldest are forgotten first.
+const ENDED_MAX: usize = 200;
+/// Most bytes of their logs together: the state directory may be in memory.
+const ENDED_LOG_BYTES: u64 = 512 << 20;
+
+/// Supervises a job whose shim was just started (`shim`), or which was found in the state directory (`None`).
+pub fn spawn(node: Arc<Node>, job: Arc<LocalJob>, shim: Option<ShimEnd>) {
+    tasks::spawn(async move {
+        let fresh = shim.is_some();
+        let last = watch(&node, &job).await;
+        let moved = matches!(last, Some(ShimEvent::Moved { .. }));
+        if moved {
+            // The shim has removed the routes to the job and no longer uses the job's files. The kernel takes a while
+            // to end the shim's process; the job may be back before that, with another shim.
+            node.transfers.note_remains(job.id());
+            forget(&node, &job);
+        }
+        if let Some(shim) = shim {
+            shim.await;
+        }
+        if moved {
+            node.transfers.forget_remains(job.id());
+        } else {
+            conclude(&node, &job, last, fresh).await;
+        }
+        node.machine.remove_group(job.id()).await;
+    });
+}
+
+/// Supervises the jobs that an earlier daemon left in the state directory.
+///
+/// # Errors
+/// When the directory of the jobs can't be read.
+pub async fn adopt(node: &Arc<Node>) -> io::Result<()> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(node.paths.jobs())? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        let paths = node.paths.job(&name);
+        if paths.root().is_symlink() && !paths.root().exists() {
+            // A job of a daemon that was started by hand, before the machine was restarted (see `earlier_state`).
+            std::fs::remove_file(paths.root())?;
+            continue;
+        }
+        let file = std::fs::read(paths.spec()).and_then(|text| api::json::from_slice(&text));
+        let file: JobFile = match file {
+            Ok(file) => file,
+            Err(error) => match recover(&paths, &name).await {
+                Recovered::File(file) => {
+                    tracing::warn!(path = %paths.spec().display(), %error, "the job's file is unusable, and is restored from its shim");
+                    *file
+                }
+                Recovered::Nobody => {
+                    tracing::warn!(path = %paths.root().display(), %error, "not the directory of a job, ignored");
+                    continue;
+                }
+                Recovered::Silent => {
+                    tracing::error!(
+                        path = %paths.spec().display(), %error,
+                        "the job's file is unusable and its shim doesn't answer: the job can't be listed or moved; restart \
+                         the daemon when the shim answers, or end the shim"
+                    );
+                    node.jobs.note_stray(&name);
+                    continue;
+                }
+            },
+        };
+        // An earlier release has written the values of the job's environment.
+        if file.spec.env.iter().any(|(_, value)| value != HIDDEN_VALUE)
+            && let Err(error) = write_json(&paths.spec(), &file)
+        {
+            tracing::warn!(path = %paths.spec().display(), %error, "can't write the job's file");
+        }
+        let job = LocalJob::new(file, paths);
+        node.jobs.insert(&job);
+        found.push(job);
+    }
+    // All jobs must be registered before this, because the end of one job checks the others (see `clean_up`).
+    for job in found {
+        tracing::info!(job = job.label(), "found");
+        spawn(Arc::clone(node), job, None);
+    }
+    Ok(())
+}
+
+/// What the attempt to recover a job's file found.
+enum Recovered {
+    File(Box<JobFile>),
+    /// There is no shim.
+    Nobody,
+    /// The shim does not answer.
+    Silent,
+}
+
+/// Recovers a job's file from its shim. A running job must not count as gone, because its address would be assigned to
+/// another job.
+async fn recover(paths: &JobPaths, id: &str) -> Recovered {
+    if !ids::is_job(id) {
+        return Recovered::Nobody;
+    }
+    let mut connection = match Connection::connect(&paths.socket()).await {
+        Ok(connection) => connection,
+        Err(error) if matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound) => {
+            return Recovered::Nobody;
+        }
+        Err(_) => return Recovered::Silent,
+    };
+    let exchange = async {
+        connection.send(&ShimRequest::File).await?;
+        connection.receive::<Reply<JobFile>>().await
+    };
+    match tokio::time::timeout(ANSWER, exchange).await {
+        Ok(Ok(Some(Reply::Ok(file)))) if file.spec.id == id => {
+            if let Err(error) = write_json(&paths.spec(), &file) {
+                tracing::error!(path = %paths.spec().display(), %error, "can't write the job's file");
+            }
+            Recovered::File(Box::new(file))
+        }
+        _ => Recovered::Silent,
+    }
+}
+
+/// Follows the shim's events until the shim's socket is closed; returns the final event.
+async fn watch(node: &Arc<Node>, job: &Arc<LocalJob>) -> Option<ShimEvent> {
+    let mut last = None;
+    loop {
+        let mut connection = match Connection::connect(&job.paths.socket()).await {
+            Ok(connection) => connection,
+            // The socket is bound before the shim starts, so this error means that the shim is gone.
+            Err(error) if matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound) => {
+                return last;
+            }
+            Err(error) => {
+                tracing::warn!(job = job.label(), %error, "can't connect to the shim");
+                tokio::time::sleep(RETRY).await;
+                continue;
+            }
+        };
+        if connection.send(&ShimRequest::Watch).await.is_ok() {
+            while let Ok(Some(event)) = connection.receive::<ShimEvent>().await {
+                note(node, job, &event);
+                last = Some(event).filter(is_final).or(last);
+            }
+        }
+        if last.is_some() {
+            return last;
+        }
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+/// Whether a shim sends nothing more after this event.
+pub fn is_final(event: &ShimEvent) -> bool {
+    matches!(event, ShimEvent::Failed(_) | ShimEvent::Exited(_) | ShimEvent::Moved { .. })
+}
+
+fn note(node: &Arc<Node>, job: &Arc<LocalJob>, event: &ShimEvent) {
+    tracing::debug!(job = job.label(), ?event, "event from the shim");
+    match event {
+        ShimEvent::Receiving => job.set(Phase::Receiving, None),
+        ShimEvent::Running { epoch } => job.set(Phase::Running, Some(*epoch)),
+        ShimEvent::Moving { to } => job.set(Phase::Moving { to: to.clone() }, None),
+        ShimEvent::Home { to, epoch } => job.set(Phase::Home { to: to.clone() }, Some(*epoch)),
+        ShimEvent::Moved { to, epoch } => {
+            tracing::info!(job = job.label(), to, epoch, "moved away");
+            job.set(Phase::MovedAway { to: to.clone() }, Some(*epoch));
+        }
+        ShimEvent::Exited(exit) => {
+            let ended = read_exit(&job.paths);
+            let ended = ended.unwrap_or_else(|| ExitFile::now(*exit));
+            end(node, job, ended);
+        }
+        // `conclude` handles this, once nothing of the job is left.
+        ShimEvent::Failed(_) => {}
+    }
+}
+
+/// Finds out what happened to a job whose shim is gone.
+async fn conclude(node: &Arc<Node>, job: &Arc<LocalJob>, last: Option<ShimEvent>, fresh: bool) {
+    clean_up(node, job);
+    let ended = read_exit(&job.paths);
+    // A shim of an earlier daemon may be of a release that doesn't say when the job begins.
+    let never_ran = fresh && job.file.receive && rollback::never_ran(job);
+    let is_lost = never_ran && rollback::leave_to_source(node, job).await;
+    match (ended, last) {
+        (Some(ended), _) => conclude_ended(node, job, ended).await,
+        (None, Some(ShimEvent::Failed(error))) if !is_lost => fail(node, job, error).await,
+        (None, Some(ShimEvent::Exited(exit))) => {
+            let ended = ExitFile::now(exit);
+            keep_exit(job, &ended);
+            conclude_ended(node, job, ended).await;
+        }
+        (None, _) if fresh && job.standing().phase == Phase::Starting => {
+            let error = format!("the shim of job {} died while it started the job{}", job.label(), last_words(job));
+            fail(node, job, ApiError::new(ErrorKind::Internal, error)).await;
+        }
+        (None, _) => conclude_death(node, job).await,
+    }
+}
+
+/// Removes what the shim may have left in the kernel, unless another job has the address by now.
+fn clean_up(node: &Arc<Node>, job: &LocalJob) {
+    let taken = |other: &Arc<LocalJob>| {
+        let over = matches!(other.standing().phase, Phase::Ended(_) | Phase::Failed(_) | Phase::MovedAway { .. });
+        other.file.address == job.file.address && other.id() != job.id() && !over && read_exit(&other.paths).is_none()
+    };
+    if node.jobs.all().iter().any(taken) {
+        return;
+    }
+    if let Err(error) = node.machine.clean_up(&job.file.addresses(), &node.uplinks) {
+        tracing::warn!(job = job.label(), %error, "can't clean up after the shim");
+    }
+}
+
+/// The shim died without a final event. If this node owns the job, the job is lost; otherwise it runs elsewhere.
+async fn conclude_death(node: &Arc<Node>, job: &Arc<LocalJob>) {
+    let before = job.standing().phase;
+    job.set(Phase::Unclear, None);
+    let record = locate::ask_record(node, job.id()).await;
+    match record {
+        Some(record) if record.owner.node != node.name => {
+            tracing::info!(job = job.label(), owner = record.owner.node, "the shim ended; the job is another node's");
+            job.set(Phase::MovedAway { to: record.owner.node }, Some(record.owner.epoch));
+            forget(node, job);
+        }
+        None if matches!(before, Phase::Receiving | Phase::Unstarted) => {
+            // The job ended at its source before it could move.
+            let message = format!("job {} ended before it arrived", job.label());
+            job.set(Phase::Failed(ApiError::new(ErrorKind::NotFound, message)), None);
+            forget(node, job);
+        }
+        _ => {
+            tracing::error!(job = job.label(), "the shim died and the job with it{}", last_words(job));
+            let ended = lost_now();
+            keep_exit(job, &ended);
+            conclude_ended(node, job, ended).await;
+        }
+    }
+}
+
+async fn conclude_ended(node: &Arc<Node>, job: &Arc<LocalJob>, ended: ExitFile) {
+    end(node, job, ended);
+    release_if_owned(node, job.id()).await;
+    let (files, storage) = (Arc::clone(&node.storage), job.storage());
+    // A panic there is in the log.
+    let _ = tasks::spawn_blocking(move || mounts::delete_scratch(&files, &storage)).await;
+    prune(node);
+}
+
+fn end(node: &Arc<Node>, job: &Arc<LocalJob>, ended: ExitFile) {
+    if matches!(job.standing().phase, Phase::Ended(_)) {
+        return;
+    }
+    tracing::info!(job = job.label(), exit = %ended.exit, "ended");
+    job.set(Phase::Ended(ended), None);
+    // The name must be free as soon as any client can see the end of the job; the shim may still serve attached clients
+    // for a while.
+    let (node, job) = (Arc::clone(node), Arc::clone(job));
+    tasks::spawn(async move {
+        release_if_owned(&node, job.id()).await;
+        job.set_given_back();
+    });
+}
+
+async fn fail(node: &Arc<Node>, job: &Arc<LocalJob>, error: ApiError) {
+    if job.file.receive {
+        // The job is still at the source, which reports the failure to the client.
+        tracing::info!(job = job.label(), %error, "the job did not arrive");
+    } else {
+        tracing::warn!(job = job.label(), %error, "the job could not be started");
+        release_if_owned(node, job.id()).await;
+    }
+    // In this order: see `forget`.
+    remove_directory(job);
+    node.jobs.remove(job.id());
+    job.set(Phase::Failed(error), None);
+}
+
+/// Removes what is left of a job on this node.
+fn forget(node: &Arc<Node>, job: &LocalJob) {
+    // In this order: once the job isn't registered it may come back, into a directory of the same name.
+    remove_directory(job);
+    node.jobs.remove(job.id());
+}
+
+/// Removes what is left of a job that has ended here, because the job is about to return from a file. `false` if it has not ended.
+pub fn forget_ended(node: &Arc<Node>, job: &LocalJob) -> bool {
+    let has_ended = matches!(job.standing().phase, Phase::Ended(_));
+    if has_ended {
+        forget(node, job);
+    }
+    has_ended
+}
+
+/// Removes an ended job of this node with its log.
+///
+/// # Errors
+/// [`ErrorKind::NotFound`]; [`ErrorKind::Conflict`] when the job has not ended.
+pub fn remove_ended(node: &Node, id: &str) -> Result<(), ApiError> {
+    let job = locate::here(node, id)?;
+    match job.standing().phase {
+        Phase::Ended(_) => {
+            node.jobs.remove(id);
+            remove_directory(&job);
+            Ok(())
+        }
+        _ => {
+            let message = format!("job {} is still running", job.label());
+            Err(ApiError::new(ErrorKind::Conflict, message)
+                .hint(format!("end it first: migd kill {}", job.file.spec.name)))
+        }
+    }
+}
+
+/// Removes the job's directory.
+pub fn remove_directory(job: &LocalJob) {
+    let path = job.paths.root();
+    // It may be a link, see `earlier_state`.
+    let linked = std::fs::read_link(path).ok();
+    for path in linked.iter().map(PathBuf::as_path).chain([path]) {
+        match std::fs::remove_dir_all(path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                tracing::warn!(job = job.label(), %error, "can't remove the job's directory");
+            }
+            _ => {}
+        }
+    }
+}
+
+fn keep_exit(job: &LocalJob, ended: &ExitFile) {
+    if let Err(error) = write_json(&job.paths.exit(), ended) {
+        tracing::warn!(job = job.label(), %error, "can't save the exit status");
+    }
+}
+
+/// The last lines of the shim's log, to append to a message.
+fn last_words(job: &LocalJob) -> String {
+    let text = std::fs::read_to_string(job.paths.shim_log()).unwrap_or_default();
+    let lines: Vec<_> = text.lines().filter(|line| !line.trim().is_empty()).collect();
+    match &lines[lines.len().saturating_sub(3)..] {
+        [] => "; it left no message".into(),
+        last => format!(": {}", last.join(" / ")),
+    }
+}
+
+/// Releases the address and the name of an ended job if the directory names this node as its owner.
+async fn release_if_owned(node: &Arc<Node>, id: &str) {
+    match locate::ask_record(node, id).await {
+        Some(record) if record.owner.node == node.name => release(node, &record).await,
+        Some(record) => {
+            tracing::warn!(job = id, owner = record.owner.node, "the job ended here but belongs to another node")
+        }
+        None => {}
+    }
+}
+
+/// Releases the address and the name of a job; retries until the directory answers.
+pub async fn release(node: &Arc<Node>, record: &JobRecord) {
+    let mut pause = RETRY;
+    loop {
+        if let Ok(cluster) = node.cluster() {
+            match cluster.release(record).await {
+                Ok(done) => {
+                    tracing::debug!(job = %record.id, done, "released");
+                    node.learn_job(record.id.as_str(), None);
+                    return;
+                }
+                Err(error) => drop(node.explain(error)),
+            }
+        }
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(RETRY_MAX);
+    }
+}
+
+fn prune(node: &Arc<Node>) {
+    let ended = |job: &Arc<LocalJob>| match job.standing().phase {
+        Phase::Ended(ended) => Some((ended.finished_ms, Arc::clone(job))),
+        _ => None,
+    };
+    let mut jobs: Vec<_> = node.jobs.all().iter().filter_map(ended).collect();
+    sys::sort::by_key(&mut jobs, |(finished_ms, _)| std::cmp::Reverse(*finished_ms));
+    let mut bytes = 0;
+    for (newer, (_, job)) in jobs.iter().enumerate() {
+        bytes += output::stored_bytes(&job.paths.output());
+        // The last one stays, however long its log is.
+        if newer >= ENDED_MAX || (newer > 0 && bytes > ENDED_LOG_BYTES) {
+            forget(node, job);
+        }
+    }
+}

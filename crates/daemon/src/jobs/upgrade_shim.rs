@@ -1,0 +1,114 @@
+//! Gives a job that stays where it is a shim of this release: it goes to another node and comes back. Each move starts a new shim.
+
+use std::sync::Arc;
+
+use api::{ApiError, ErrorKind, JobView, MigrationEvent, MigrationOptions, MigrationOutcome, MoveSummary};
+use tokio::sync::mpsc;
+
+use super::locate::{self, Located};
+use crate::membership::heartbeat;
+use crate::migration::{placement, source};
+use crate::node::Node;
+use crate::tasks;
+
+/// Begins to move a job, as [`moves::begin`] does. One that is there already gets a new shim, if it has an old one.
+///
+/// # Errors
+/// As [`moves::begin`]; when no other node takes the job meanwhile.
+pub async fn begin(
+    node: &Arc<Node>,
+    job: &Located,
+    to: &str,
+    options: &MigrationOptions,
+) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
+    if job.ended || job.node != to {
+        source::begin(node, job, to, options).await
+    } else if job.node != node.name {
+        source::relay(node, job, to, options).await
+    } else {
+        renew(node, job, options).await
+    }
+}
+
+/// Renews the shim of a job of this node, and reports the progress of both moves.
+async fn renew(
+    node: &Arc<Node>,
+    job: &Located,
+    options: &MigrationOptions,
+) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
+    let view = locate::here(node, &job.id)?.view().await;
+    let Some(JobView { shim_release: Some(release), .. }) = view else {
+        return Err(ApiError::new(ErrorKind::Invalid, format!("job {} is on node {} already", job.label(), node.name)));
+    };
+    let mut others = heartbeat::candidates(node).await;
+    others.retain(|other| other.name != node.name);
+    let Some(other) = placement::choose(&others, 0).map(|other| other.name.clone()) else {
+        let message =
+            format!("job {} has a shim of release {release}, which can only be renewed on another node", job.label());
+        return Err(ApiError::new(ErrorKind::Conflict, message)
+            .hint("no other node takes jobs now; its clients notice nothing of the old shim"));
+    };
+    let mut there = source::begin(node, job, &other, options).await?;
+    let (events, receiver) = mpsc::unbounded_channel();
+    let (node, job, options) = (Arc::clone(node), job.clone(), options.clone());
+    tasks::spawn(async move {
+        let first = match forward(&mut there, &events).await {
+            MigrationEvent::Done(MigrationOutcome::Moved(first)) => first,
+            end => return drop(events.send(end)),
+        };
+        let away = Located { node: other.clone(), ..job.clone() };
+        let back = match source::relay(&node, &away, &node.name, &options).await {
+            Ok(mut back) => forward(&mut back, &events).await,
+            Err(error) => MigrationEvent::Failed(error),
+        };
+        let _ = events.send(match back {
+            MigrationEvent::Done(MigrationOutcome::Moved(second)) => {
+                MigrationEvent::Done(MigrationOutcome::Moved(sum(first, second)))
+            }
+            end => MigrationEvent::Failed(stranded(&job, &other, &node.name, &end)),
+        });
+    });
+    Ok(receiver)
+}
+
+/// Passes the progress on, and returns the end.
+async fn forward(
+    from: &mut mpsc::UnboundedReceiver<MigrationEvent>,
+    to: &mpsc::UnboundedSender<MigrationEvent>,
+) -> MigrationEvent {
+    loop {
+        match from.recv().await {
+            // The client may have disconnected.
+            Some(progress @ MigrationEvent::Progress { .. }) => drop(to.send(progress)),
+            Some(end) => return end,
+            None => return MigrationEvent::Failed(ApiError::internal("the move ended without a word")),
+        }
+    }
+}
+
+/// Both moves as one, with the longer standstill.
+fn sum(first: MoveSummary, second: MoveSummary) -> MoveSummary {
+    MoveSummary {
+        from: first.from,
+        downtime_us: first.downtime_us.max(second.downtime_us),
+        total_us: first.total_us + second.total_us,
+        precopy_bytes: first.precopy_bytes + second.precopy_bytes,
+        freeze_bytes: first.freeze_bytes + second.freeze_bytes,
+        phases: first.phases.into_iter().chain(second.phases).collect(),
+        ..second
+    }
+}
+
+fn stranded(job: &Located, at: &str, home: &str, end: &MigrationEvent) -> ApiError {
+    let reason = match end {
+        MigrationEvent::Done(MigrationOutcome::Refused { reasons, .. }) => reasons.join("; "),
+        MigrationEvent::Done(MigrationOutcome::Aborted { reason, .. }) => reason.clone(),
+        MigrationEvent::Failed(error) => error.message.clone(),
+        _ => String::new(),
+    };
+    ApiError::new(
+        ErrorKind::Conflict,
+        format!("job {} has a new shim, and runs on node {at} now: {reason}", job.label()),
+    )
+    .hint(format!("to bring it back: migd move {} {home}", job.name))
+}

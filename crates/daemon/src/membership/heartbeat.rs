@@ -1,0 +1,198 @@
+//! The other nodes: who they are and whether they answer.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use api::{ApiError, ErrorKind, NodeList, NodeView, NodeWay};
+
+use super::cluster_file::remember;
+use super::foreign_jobs;
+use crate::jobs::reassigned_addresses;
+use crate::jobs::registry::Phase;
+use crate::migration::placement::Candidate;
+use crate::network::topology_watch;
+use crate::node::{INTERVAL, LIMIT, Member, Node};
+use crate::peer::protocol::{Load, PeerRequest, Pong};
+use crate::peer::{Acceptance, PeerError};
+use crate::store::client::Place;
+use crate::store::{etcd_member, lost_records, restore};
+use crate::tasks;
+
+/// Heartbeats between two runs of the address maintenance.
+const MAINTENANCE: u32 = 5;
+
+/// What a node says while it takes connections in clear.
+pub const CLEAR: &str =
+    "the nodes talk in clear, and anybody who reaches their ports can use them; `migd cluster secure` ends that";
+
+/// Updates the list of nodes and pings each of them, for ever.
+pub async fn heartbeat(node: Arc<Node>) {
+    let mut ticks = tokio::time::interval(INTERVAL);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    for beat in 1u32.. {
+        ticks.tick().await;
+        let ask = async {
+            let answers = ask_all(&node).await;
+            topology_watch::update(&node).await;
+            answers
+        };
+        // Together: while the directory's node is down, its link needs another carrier.
+        let (_, answers) = tokio::join!(refresh(&node), ask);
+        restore::follow(&node, &answers).await;
+        // There may be new nodes.
+        topology_watch::update(&node).await;
+        if beat.is_multiple_of(MAINTENANCE)
+            && let Ok(cluster) = node.cluster()
+        {
+            match cluster.maintain().await {
+                // The cluster may have new prefixes.
+                Ok(()) => drop(remember(&node, &cluster.record())),
+                Err(error) => drop(node.explain(error)),
+            }
+            topology_watch::read_entry(&node).await;
+            lost_records::restore_all(&node, &node.known_jobs());
+            let others = answers.iter().filter(|(member, _)| member.record.name != node.name);
+            let (silent, others): (Vec<_>, Vec<_>) =
+                others.map(|(member, answer)| (answer.is_err(), member.record.peer)).unzip();
+            // Perhaps they don't talk to this node any more.
+            if silent.into_iter().all(|is_silent| is_silent) {
+                reassigned_addresses::ask(&node, others).await;
+            }
+        }
+        for (member, answer) in answers {
+            if answer.is_err_and(|error| foreign_jobs::is_refusal(&error)) {
+                foreign_jobs::report(&node, member.record.peer).await;
+            }
+        }
+    }
+}
+
+/// Reads the list of nodes again. Returns a warning if the directory doesn't answer.
+pub async fn refresh(node: &Arc<Node>) -> Option<String> {
+    let error = match node.cluster() {
+        Ok(cluster) => match cluster.marked_nodes().await {
+            Ok(records) => {
+                node.note_directory(None);
+                node.learn_nodes(records);
+                return None;
+            }
+            Err(error) => node.explain(error),
+        },
+        Err(error) => error,
+    };
+    Some(match &error.hint {
+        Some(hint) => format!("the list may be outdated: {error} ({hint})"),
+        None => format!("the list may be outdated: {error}"),
+    })
+}
+
+/// This node's answer to a ping.
+pub fn pong(node: &Node) -> Pong {
+    let present = node.jobs.all().iter().filter(|job| !matches!(job.standing().phase, Phase::Ended(_))).count();
+    let load = Load { memory_free_bytes: sys::proc::free_memory(), jobs_present: present + node.arrivals() };
+    let links = Some(topology_watch::own_links(node));
+    let version = env!("CARGO_PKG_VERSION").into();
+    let has_etcd = Some(etcd_member::is_installed());
+    Pong { node: node.name.clone(), version, load: Some(load), links, has_etcd, restored: node.restored.get() }
+}
+
+/// The load of a node, if it answers and its release says it.
+pub async fn load(node: &Arc<Node>, name: &str) -> Option<Load> {
+    if name == node.name {
+        return pong(node).load;
+    }
+    let peer = node.member(name)?.peer;
+    node.peers.ask_within::<Pong>(peer, &PeerRequest::Ping, LIMIT).await.ok()?.load
+}
+
+/// The nodes that can take a job now: they answer, and are not drained.
+pub async fn candidates(node: &Arc<Node>) -> Vec<Candidate> {
+    let jobs = node.known_jobs();
+    let able = node.members().into_iter().filter(|member| !member.drained && member.is_alive()).collect();
+    let answers = ask(node, able).await;
+    let candidate = |(member, answer): (Member, Result<Pong, PeerError>)| {
+        let name = member.record.name;
+        let jobs = jobs.iter().filter(|record| record.owner.node == name).count();
+        Some(Candidate { jobs, free_bytes: answer.ok()?.load.map(|load| load.memory_free_bytes), name })
+    };
+    answers.into_iter().filter_map(candidate).collect()
+}
+
+/// Asks each node how it is.
+pub async fn ask_all(node: &Arc<Node>) -> Vec<(Member, Result<Pong, PeerError>)> {
+    ask(node, node.members()).await
+}
+
+async fn ask(node: &Arc<Node>, members: Vec<Member>) -> Vec<(Member, Result<Pong, PeerError>)> {
+    let mut asked = tasks::Group::new();
+    for member in members {
+        let node = Arc::clone(node);
+        asked.spawn(async move {
+            let itself = member.record.name == node.name;
+            let answer = if itself {
+                Ok(pong(&node))
+            } else {
+                let answer = node.peers.ask_within::<Pong>(member.record.peer, &PeerRequest::Ping, LIMIT).await;
+                // Another node may use the address of a node that is gone.
+                answer.and_then(
+                    |pong| if pong.node == member.record.name { Ok(pong) } else { Err(stranger(&member, &pong)) },
+                )
+            };
+            (member, answer)
+        });
+    }
+    let answers = asked.join_all().await;
+    for (member, answer) in &answers {
+        match answer {
+            Ok(pong) => {
+                node.note_heard(&member.record.name);
+                node.note_links(&member.record.name, pong.links.clone());
+            }
+            Err(error) if member.is_alive() => {
+                tracing::warn!(node = member.record.name, %error, "the node does not answer")
+            }
+            Err(_) => {}
+        }
+    }
+    answers
+}
+
+fn stranger(member: &Member, pong: &Pong) -> PeerError {
+    let message = format!("node {} answers at {}", pong.node, member.record.peer);
+    PeerError::Api(ApiError::new(ErrorKind::Unavailable, message))
+}
+
+/// Lists the cluster's nodes, after a ping to each of them.
+pub async fn list(node: &Arc<Node>) -> NodeList {
+    let stale = refresh(node).await;
+    topology_watch::update(node).await;
+    let directory = match node.place() {
+        Some(Place::Etcd(etcd)) => etcd.place().nodes().unwrap_or_default(),
+        _ => node.directory_address().into_iter().collect(),
+    };
+    let jobs = node.known_jobs();
+    let ways = node.ways();
+    let view = |(member, answer): (Member, Result<Pong, PeerError>)| {
+        let alive = answer.is_ok();
+        let heard = if alive { Some(Instant::now()) } else { member.heard };
+        NodeView {
+            jobs: jobs.iter().filter(|record| record.owner.node == member.record.name).count(),
+            directory: directory.contains(&member.record.peer),
+            alive,
+            last_seen_ms: heard.map(|heard| u64::try_from(heard.elapsed().as_millis()).unwrap_or(u64::MAX)),
+            version: answer.ok().map(|pong| pong.version),
+            drained: member.drained,
+            way: (member.record.name != node.name).then(|| match ways.is_tunnelled(&member.record.name) {
+                true => NodeWay::Tunnel,
+                false => NodeWay::Link,
+            }),
+            mtu: member.path_mtu,
+            peer: member.record.peer,
+            name: member.record.name,
+        }
+    };
+    let mut nodes: Vec<_> = ask_all(node).await.into_iter().map(view).collect();
+    sys::sort::by(&mut nodes, |a, b| a.name.cmp(&b.name));
+    let clear = (node.peers.trust.acceptance() != Acceptance::Secured).then(|| CLEAR.to_owned());
+    NodeList { nodes, warnings: stale.into_iter().chain(clear).collect() }
+}

@@ -1,0 +1,420 @@
+//! Joins a cluster: creates one, joins an existing one, or returns to the one joined before.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use cluster_addr::records::CLUSTER_KEY;
+use cluster_addr::{Cluster, ClusterRecord, Directory, Embedded, JobRecord, NodeRecord};
+use ipnet::{IpNet, Ipv6Net};
+use tokio::time::Instant;
+
+use super::cluster_file::{CHOICE, FILE, Remembered, remember};
+use super::{foreign_jobs, key_sync};
+use crate::ids::random;
+use crate::jobs::{reassigned_addresses, supervise};
+use crate::machine::{self, RunningShim};
+use crate::node::Node;
+use crate::peer::PeerError;
+use crate::peer::protocol::{PeerRequest, Pong, Welcome};
+use crate::pki::renew;
+use crate::store::client::Place;
+use crate::store::migrate::{finish, refuse_unfinished};
+use crate::store::{replicas, restore};
+use crate::{systemd, tasks};
+
+/// IPv4 prefix of a new cluster if `--prefix` names none.
+const DEFAULT_PREFIX: &str = "10.77.0.0/16";
+/// How long a node that has never been in a cluster tries to join one.
+const FIRST_JOIN: Duration = Duration::from_secs(30);
+/// First pause between attempts; it doubles each time.
+const RETRY: Duration = Duration::from_millis(200);
+/// Longest pause between attempts.
+const RETRY_MAX: Duration = Duration::from_secs(5);
+
+/// How this node joins its cluster.
+#[derive(Debug, Clone)]
+pub enum Way {
+    /// Create the cluster, or continue to serve its directory.
+    Create {
+        /// The prefixes of `--prefix`; empty for the defaults.
+        prefixes: Vec<IpNet>,
+    },
+    /// Join the cluster of the node at this address.
+    Join(SocketAddr),
+}
+
+/// Joins the cluster; returns once that is done.
+///
+/// # Errors
+/// When the cluster refuses this node, or when a node that has never been in a cluster finds none.
+///
+/// `etcd` is the place of the directory, if `--directory` names one.
+pub async fn join(node: &Arc<Node>, way: Way, etcd: Option<cluster_addr::etcd::Place>) -> anyhow::Result<()> {
+    let remembered = Remembered::read(node.paths.root())?;
+    if let Some(remembered) = &remembered {
+        node.peers.set_cluster(&remembered.cluster);
+        node.restored.set(remembered.restored.clone(), None);
+    }
+    tasks::spawn(replicas::supervise(Arc::clone(node)));
+    let replicated = remembered.as_ref().and_then(|remembered| remembered.etcd.as_ref()?.nodes());
+    let cluster = match way {
+        // The nodes with the directory may all be starting, and need each other for it.
+        Way::Create { .. } if replicated.is_some() => {
+            let place = remembered.as_ref().and_then(|remembered| remembered.etcd.clone());
+            join_until(node, node.peer, remembered.as_ref(), place.as_ref()).await?
+        }
+        Way::Create { prefixes } => 'create: {
+            if let Some(known) = &remembered
+                && let Some(at) = restore::look_around(node, known).await?
+            {
+                break 'create join_until(node, at, remembered.as_ref(), None).await?;
+            }
+            if let Some(remembered) = &remembered
+                && !node.paths.directory().exists()
+                && etcd.is_none()
+                && remembered.etcd.is_none()
+            {
+                bail!(no_longer(remembered, node));
+            }
+            let etcd = etcd.or_else(|| remembered.as_ref().and_then(|known| known.etcd.clone()));
+            create(node, &prefixes, etcd, remembered.as_ref()).await?
+        }
+        Way::Join(through) => join_until(node, through, remembered.as_ref(), etcd.as_ref()).await?,
+    };
+    let id = cluster.record().id;
+    if let Some(credentials) = node.peers.trust.credentials().filter(|credentials| credentials.cluster() != id) {
+        bail!("this node's certificate is for cluster {}, but the directory holds cluster {id}", credentials.cluster());
+    }
+    let is_restored = restore::learn(node).await?;
+    key_sync::enter(node, &cluster, is_restored).await?;
+    let (records, _) = cluster.jobs().await?;
+    if remembered.is_none() {
+        refuse_orphans(node, &records)?;
+    }
+    remember(node, &cluster.record())
+        .with_context(|| format!("can't write {FILE} in {}", node.paths.root().display()))?;
+    // Where a service's first daemon found which cluster to join. It must not make another one, should the rest of the
+    // state directory get lost.
+    let _ = std::fs::remove_file(node.paths.root().join(CHOICE));
+    release_leaks(node, &cluster, &records).await?;
+    lift_mark(node, &cluster).await?;
+    let nodes = cluster.marked_nodes().await?;
+    tracing::info!(cluster = id, prefixes = cluster.record().prefixes_in_words(), place = ?node.place(), "joined");
+    node.set_cluster(cluster);
+    // Only now: who sees this node list the others may start jobs on it.
+    node.learn_nodes(nodes);
+    // Once more, with the other nodes.
+    drop(remember(node, &node.cluster()?.record()));
+    node.note_directory(None);
+    Ok(())
+}
+
+/// Removes the mark of a node that was drained only until its machine starts anew.
+async fn lift_mark(node: &Node, cluster: &Cluster) -> anyhow::Result<()> {
+    let boot = cluster.drain_mark(&node.name).await?.and_then(|mark| mark.until_boot);
+    if boot.is_some() && boot != machine::boot_id() {
+        cluster.set_drain_mark(&node.name, None).await?;
+        tracing::info!("the machine was started anew; this node takes jobs again");
+    }
+    Ok(())
+}
+
+fn own_record(node: &Node) -> NodeRecord {
+    NodeRecord { name: node.name.clone(), peer: node.peer, hops: node.hops.clone() }
+}
+
+/// The place of the directory, for a daemon that creates or has created the cluster.
+async fn own_place(node: &Arc<Node>, etcd: Option<cluster_addr::etcd::Place>) -> anyhow::Result<Place> {
+    let path = node.paths.directory();
+    // The file decides, because it records whether the directory has moved to an etcd.
+    if path.exists() || etcd.is_none() {
+        let engine = Embedded::open(&path).with_context(|| {
+            let path = path.display();
+            format!(
+                "can't open the directory {path}; running jobs are not affected: restore a complete copy of the file and start again"
+            )
+        })?;
+        let Some(to) = engine.moved() else {
+            if let Some(etcd) = etcd {
+                bail!("this node serves a cluster's directory; move it with: migd cluster migrate-directory {etcd}");
+            }
+            return Ok(Place::Local(Arc::new(engine)));
+        };
+        let to = to.parse().map_err(|error: String| anyhow::anyhow!(error))?;
+        let etcd = node.connect_etcd(to).await?;
+        finish(&etcd).await?;
+        return Ok(Place::Etcd(Arc::new(etcd)));
+    }
+    let Some(etcd) = etcd else { bail!("there is no directory") };
+    Ok(Place::Etcd(Arc::new(node.connect_etcd(etcd).await?)))
+}
+
+/// The error for a node that is started with --create, already belongs to a cluster, and has no directory.
+fn no_longer(remembered: &Remembered, node: &Node) -> String {
+    let Remembered { cluster, directory, etcd, .. } = remembered;
+    if let Some(etcd) = etcd {
+        format!(
+            "the etcd {etcd} holds no records of cluster {cluster}, to which this node belongs; for a new cluster use an empty --state"
+        )
+    } else if *directory == node.peer {
+        let path = node.paths.directory();
+        format!(
+            "this node served the directory of cluster {cluster}, and {} is gone or empty: restore a copy of the file; \
+             without one the cluster is lost, and every node needs an empty --state for a new one",
+            path.display()
+        )
+    } else {
+        format!(
+            "this node belongs to cluster {cluster}, so it can't create a new one; use --join {directory}, or an empty --state"
+        )
+    }
+}
+
+async fn create(
+    node: &Arc<Node>,
+    prefixes: &[IpNet],
+    etcd: Option<cluster_addr::etcd::Place>,
+    remembered: Option<&Remembered>,
+) -> anyhow::Result<Cluster> {
+    node.location.set(own_place(node, etcd).await?);
+    let engine = node.directory();
+    refuse_unfinished(engine.as_ref()).await?;
+    let exists = refuse_other(engine.as_ref(), remembered).await?;
+    if !exists && let Some(remembered) = remembered {
+        bail!(no_longer(remembered, node));
+    }
+    if !exists {
+        refuse_orphans(node, &[])?;
+    }
+    if exists && prefixes.is_empty() {
+        return Ok(Cluster::open(engine, own_record(node)).await?);
+    }
+    let mut bytes = [0; 8];
+    random(&mut bytes)?;
+    let id = match node.peers.trust.credentials() {
+        Some(credentials) => credentials.cluster().to_owned(),
+        None => format!("{:016x}", u64::from_be_bytes(bytes)),
+    };
+    let mut prefixes = prefixes.to_vec();
+    if !exists && !prefixes.iter().any(|net| net.addr().is_ipv4()) {
+        prefixes.push(DEFAULT_PREFIX.parse()?);
+    }
+    if !exists && !prefixes.iter().any(|net| net.addr().is_ipv6()) {
+        prefixes.push(local_prefix(bytes));
+    }
+    Ok(Cluster::create(engine, id, &prefixes, own_record(node)).await?)
+}
+
+/// A prefix of unique local addresses (RFC 4193 section 3.1): 40 random bits after fd00::/8, and subnet 0.
+fn local_prefix(random: [u8; 8]) -> IpNet {
+    let mut octets = [0; 16];
+    octets[0] = 0xfd;
+    octets[1..6].copy_from_slice(&random[..5]);
+    IpNet::V6(Ipv6Net::new_assert(octets.into(), 64))
+}
+
+async fn join_until(
+    node: &Arc<Node>,
+    through: SocketAddr,
+    remembered: Option<&Remembered>,
+    etcd: Option<&cluster_addr::etcd::Place>,
+) -> anyhow::Result<Cluster> {
+    let began = Instant::now();
+    let mut pause = RETRY;
+    let mut reported = false;
+    loop {
+        let failure = match join_once(node, through, remembered, etcd).await {
+            Ok(cluster) => return Ok(cluster),
+            Err(failure) => failure,
+        };
+        let error = match failure {
+            Failure::Final(error) => return Err(error),
+            Failure::Passing(error) => error,
+        };
+        node.note_directory(Some(format!("{error:#}")));
+        if let Some(remembered) = remembered {
+            let others = std::iter::once(through).chain(remembered.nodes.iter().copied());
+            let others = others.filter(|peer| *peer != node.peer).collect();
+            reassigned_addresses::ask(node, others).await;
+        }
+        if remembered.is_none() && began.elapsed() > FIRST_JOIN {
+            return Err(error.context(format!("no cluster at {through}; is its daemon running?")));
+        }
+        if !reported && began.elapsed() > FIRST_JOIN {
+            // This node has its cluster, and serves its jobs. The service manager must not end the daemon because
+            // another node is down.
+            systemd::ready();
+            reported = true;
+        }
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(RETRY_MAX);
+    }
+}
+
+enum Failure {
+    Final(anyhow::Error),
+    Passing(anyhow::Error),
+}
+
+async fn join_once(
+    node: &Arc<Node>,
+    through: SocketAddr,
+    remembered: Option<&Remembered>,
+    etcd: Option<&cluster_addr::etcd::Place>,
+) -> Result<Cluster, Failure> {
+    let passing = |error: anyhow::Error| Failure::Passing(error);
+    let known: Vec<_> = std::iter::once(through).chain(remembered.map(|remembered| remembered.directory)).collect();
+    renew::revive(node, &known).await.map_err(passing)?;
+    let (server, etcd) = match (node.peers.connect(through).await, remembered) {
+        _ if etcd.is_some() => (None, etcd.cloned()),
+        (Ok(connection), _) => (connection.welcome.directory, connection.welcome.etcd),
+        // As when the directory's node was installed anew, with another cluster. The jobs of this node need their
+        // daemon.
+        (Err(error), Some(_)) if foreign_jobs::is_refusal(&error) && node.jobs.any_runs() => {
+            foreign_jobs::report(node, through).await;
+            return Err(Failure::Passing(error.into()));
+        }
+        (Err(PeerError::Api(error)), _) => return Err(Failure::Final(error.into())),
+        // The node that --join names may be down while others are up.
+        (Err(_), Some(remembered)) => match ask_around(node, remembered).await {
+            Some(found) => found,
+            None => (Some(remembered.directory), remembered.etcd.clone()),
+        },
+        (Err(error), None) => return Err(Failure::Passing(error.into())),
+    };
+    node.location.set(match (server, etcd) {
+        (_, Some(etcd)) => {
+            let etcd = node.connect_etcd(etcd).await.map_err(|error| Failure::Final(error.into()))?;
+            Place::Etcd(Arc::new(etcd))
+        }
+        (Some(server), None) => Place::Remote(server),
+        (None, None) => {
+            return Err(passing(anyhow::anyhow!("the node at {through} has not joined a cluster itself yet")));
+        }
+    });
+    let directory = node.directory();
+    refuse_unfinished(directory.as_ref()).await.map_err(passing)?;
+    refuse_other(directory.as_ref(), remembered).await.map_err(passing)?;
+    refuse_twin(node, directory.as_ref()).await?;
+    let cluster = Cluster::open(directory, own_record(node)).await.map_err(|error| match error {
+        cluster_addr::ClusterError::BadName(_) => Failure::Final(error.into()),
+        error => passing(error.into()),
+    })?;
+    Ok(cluster)
+}
+
+/// Where the directory is, by the word of any node that this one remembers.
+async fn ask_around(
+    node: &Arc<Node>,
+    remembered: &Remembered,
+) -> Option<(Option<SocketAddr>, Option<cluster_addr::etcd::Place>)> {
+    let mut asked = tasks::Group::new();
+    for peer in remembered.nodes.iter().copied().filter(|peer| *peer != node.peer) {
+        let node = Arc::clone(node);
+        asked.spawn(async move { node.peers.connect(peer).await.ok().map(|connection| connection.welcome) });
+    }
+    while let Some(answer) = asked.join_next().await {
+        if let Ok(Some(Welcome { cluster: Some(_), directory, etcd, .. })) = answer {
+            return Some((directory, etcd));
+        }
+    }
+    None
+}
+
+/// Refuses a directory that holds another cluster than the one to which this node belongs, such as an etcd that was
+/// emptied and used again. Returns whether it holds any.
+async fn refuse_other(directory: &dyn Directory, remembered: Option<&Remembered>) -> anyhow::Result<bool> {
+    let Some(found) = directory.get(CLUSTER_KEY).await? else { return Ok(false) };
+    let there: ClusterRecord = cluster_addr::records::decode(CLUSTER_KEY, &found.value)?;
+    match remembered {
+        Some(remembered) if remembered.cluster != there.id => bail!(
+            "the directory holds cluster {}, but this node belongs to cluster {}; to let it join another cluster, end its \
+             jobs and start its daemon with an empty state directory",
+            there.id,
+            remembered.cluster
+        ),
+        _ => Ok(true),
+    }
+}
+
+/// Refuses to join while another node with this name answers, because that node would lose its jobs to this one.
+async fn refuse_twin(node: &Arc<Node>, directory: &dyn Directory) -> Result<(), Failure> {
+    let key = cluster_addr::records::node_key(&node.name);
+    let found = directory.get(&key).await.map_err(|error| Failure::Passing(error.into()))?;
+    let Some(found) = found else { return Ok(()) };
+    let record: NodeRecord = match cluster_addr::records::decode(&key, &found.value) {
+        Ok(record) => record,
+        Err(error) => return Err(Failure::Final(error.into())),
+    };
+    if record.peer == node.peer {
+        return Ok(());
+    }
+    match node.peers.ask::<Pong>(record.peer, &PeerRequest::Ping).await {
+        Ok(pong) if pong.node == node.name => Err(Failure::Final(anyhow::anyhow!(
+            "the cluster already has a running node {} at {}; choose another --name",
+            node.name,
+            record.peer
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Releases the names and addresses of this node's jobs that don't exist, because the machine was switched off, or
+/// because the daemon was killed after it had made the record and before it started the job. Runs before any job can be
+/// started here.
+async fn release_leaks(node: &Arc<Node>, cluster: &Cluster, records: &[JobRecord]) -> anyhow::Result<()> {
+    let shims = node.machine.shims();
+    for record in records.iter().filter(|record| record.owner.node == node.name) {
+        if node.jobs.is_here(record.id.as_str()) {
+            continue;
+        }
+        match shims.iter().find(|shim| shim.job == record.id.as_str()) {
+            Some(shim) => keep_until_end(node, record.clone(), shim),
+            None => {
+                tracing::warn!(job = %record.id, name = record.name, "the job is gone from this node; releasing its address and name");
+                cluster.release(record).await?;
+            }
+        }
+    }
+    let _ = node.learn_jobs(records);
+    Ok(())
+}
+
+/// Keeps the addresses of a job that still runs although its files are gone, as after the state directory was emptied.
+/// Nothing can reach its shim any more.
+fn keep_until_end(node: &Arc<Node>, record: JobRecord, shim: &RunningShim) {
+    tracing::error!(
+        job = %record.id, name = record.name, process = shim.process,
+        "the job still runs here, but its files in {} are gone, so nobody can reach or move it; to end it, end this process",
+        shim.directory.display()
+    );
+    node.jobs.note_stray(record.id.as_str());
+    let node = Arc::clone(node);
+    tasks::spawn(async move {
+        while node.machine.shims().iter().any(|shim| shim.job == record.id.as_str()) {
+            tokio::time::sleep(RETRY_MAX).await;
+        }
+        supervise::release(&node, &record).await;
+        node.jobs.forget_stray(record.id.as_str());
+    });
+}
+
+/// Refuses to start in a cluster that doesn't know the jobs which an emptied state directory has left running: it could
+/// give their addresses to others.
+fn refuse_orphans(node: &Node, records: &[JobRecord]) -> anyhow::Result<()> {
+    let known = |job: &str| node.jobs.is_here(job) || records.iter().any(|record| record.id.as_str() == job);
+    let is_ours = |shim: &RunningShim| shim.directory.starts_with(node.paths.jobs()) && !known(&shim.job);
+    let processes: Vec<_> =
+        node.machine.shims().into_iter().filter(is_ours).map(|shim| shim.process.to_string()).collect();
+    if processes.is_empty() {
+        return Ok(());
+    }
+    bail!(
+        "jobs of another cluster are still running here, though the state directory {} has nothing of them. This cluster \
+         could give their addresses to other jobs: end them first (kill {})",
+        node.paths.root().display(),
+        processes.join(" ")
+    )
+}

@@ -1,0 +1,8 @@
+//! Membership.
+
+pub mod cluster_file;
+pub mod expel;
+pub mod foreign_jobs;
+pub mod heartbeat;
+pub mod join;
+pub mod key_sync;

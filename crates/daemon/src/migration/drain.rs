@@ -1,0 +1,503 @@
+//! Empties a node: marks it, so that it takes no jobs, and moves its jobs to the other nodes.
+//!
+//! Any node can do this for any other. All that must last is the mark in the directory: a drain that was interrupted is
+//! simply begun again. The mark comes before the list of jobs, and a node that starts or receives a job reads its mark
+//! after it has made the job known. So each job is either on the list or refused.
+//!
+//! A job counts as present as long as its process or its sockets are on the node.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use api::{
+    ApiError, DirectoryHealth, DrainEvent, DrainJob, DrainObstacle, DrainOutcome, DrainReport, DrainRequest,
+    DrainState, ErrorKind, MigrationEvent, MigrationOptions, MigrationOutcome, Obstacle, unix_ms,
+};
+use cluster_addr::{DrainMark, JobRecord};
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::Instant;
+
+use super::placement::{self, Candidate};
+use super::{legacy_obstacles, obstacles, preflight, source};
+use crate::jobs::locate::Located;
+use crate::jobs::query;
+use crate::membership::heartbeat;
+use crate::node::Node;
+use crate::{machine, tasks};
+
+/// How many jobs are asked at the same time what keeps them.
+const ASKED_AT_ONCE: usize = 8;
+/// Pause before something that passes by itself is tried again.
+const PAUSE: Duration = Duration::from_millis(300);
+/// How often a job is tried again for reasons that pass by themselves.
+const AGAIN_MAX: u32 = 20;
+/// How long the remains of the last moves may take to go away.
+const CLEARING: Duration = Duration::from_secs(15);
+
+/// A job on the list, with the memory that it needs.
+#[derive(Debug, Clone)]
+struct Listed {
+    job: DrainJob,
+    bytes: u64,
+}
+
+/// Where a job is going, and the memory that it needs there.
+struct UnderWay {
+    target: String,
+    bytes: u64,
+}
+
+/// A drain that is under way.
+struct Drain {
+    node: Arc<Node>,
+    /// The node that is emptied.
+    name: String,
+    options: MigrationOptions,
+    events: mpsc::UnboundedSender<DrainEvent>,
+    /// The moves that are under way, by the job's id.
+    under_way: Mutex<HashMap<String, UnderWay>>,
+}
+
+/// Marks a node, lists what has to leave it, and begins to move it. The stream ends with [`DrainEvent::Done`]; there is
+/// none if the report has an outcome. When the receiver is dropped, moves that are under way go on and no other begins.
+///
+/// # Errors
+/// When there is no such node or the directory does not answer. The node then has the mark that it had before.
+pub async fn begin(
+    node: &Arc<Node>,
+    request: DrainRequest,
+    options: MigrationOptions,
+) -> Result<(DrainReport, Option<mpsc::UnboundedReceiver<DrainEvent>>), ApiError> {
+    let deadline = request.timeout_ms.map(|limit| Instant::now() + Duration::from_millis(limit));
+    let name = request.node.clone().unwrap_or_else(|| node.name.clone());
+    if request.until_boot && name != node.name {
+        let message = "only the node that is asked can be drained until its next boot";
+        return Err(ApiError::new(ErrorKind::Invalid, message).hint(format!("run this command on node {name}")));
+    }
+    node.cluster()?;
+    node.find_node(&name).await?;
+    heartbeat::refresh(node).await;
+    let before = match request.dry_run {
+        true => None,
+        false => Some(mark(node, &name, request.until_boot).await?),
+    };
+    let listed = list(node, &name, &options).await;
+    let refused =
+        |listed: &[Listed]| !request.keep_going && listed.iter().any(|listed| listed.job.state == DrainState::Stays);
+    let outcome = match &listed {
+        Ok(_) if request.dry_run => Some(DrainOutcome::Planned),
+        Ok(listed) if refused(listed) => Some(DrainOutcome::Refused),
+        _ => None,
+    };
+    if let Some(before) = before
+        && (listed.is_err() || outcome == Some(DrainOutcome::Refused))
+    {
+        set_mark(node, &name, before).await?;
+    }
+    let listed = listed?;
+    let jobs = listed.iter().map(|listed| listed.job.clone()).collect();
+    let report = DrainReport { node: name.clone(), outcome, jobs, notes: notes(node, &name) };
+    if outcome.is_some() {
+        return Ok((report, None));
+    }
+    tracing::info!(node = name, jobs = listed.len(), "draining");
+    let (events, receiver) = mpsc::unbounded_channel();
+    let drain = Arc::new(Drain { node: Arc::clone(node), name, options, events, under_way: Mutex::default() });
+    tasks::spawn(async move {
+        let outcome = tokio::select! {
+            outcome = Arc::clone(&drain).conduct(listed, request.parallel.max(1)) => outcome,
+            () = sleep_until(deadline) => DrainOutcome::TimedOut,
+            // The moves that have begun go on by themselves.
+            () = drain.events.closed() => return tracing::info!(node = drain.name, "nobody waits for the drain any more"),
+        };
+        tracing::info!(node = drain.name, ?outcome, "the drain ended");
+        let _ = drain.events.send(DrainEvent::Done(outcome));
+    });
+    Ok((report, Some(receiver)))
+}
+
+/// Lets a node take jobs again. Returns whether it was drained.
+///
+/// # Errors
+/// When there is no such node or the directory does not answer.
+pub async fn undo(node: &Arc<Node>, name: Option<String>) -> Result<bool, ApiError> {
+    let name = name.unwrap_or_else(|| node.name.clone());
+    node.cluster()?;
+    node.find_node(&name).await?;
+    let before = set_mark(node, &name, None).await?;
+    tracing::info!(node = name, drained = before.is_some(), "takes jobs again");
+    Ok(before.is_some())
+}
+
+async fn sleep_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline).await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn set_mark(node: &Node, name: &str, mark: Option<DrainMark>) -> Result<Option<DrainMark>, ApiError> {
+    let drained = mark.is_some();
+    let before = node.cluster()?.set_drain_mark(name, mark).await.map_err(|error| node.explain(error))?;
+    node.learn_mark(name, drained);
+    Ok(before)
+}
+
+/// Marks a node; returns the mark that it had before. A mark that lasts longer than the new one stays.
+async fn mark(node: &Node, name: &str, until_boot: bool) -> Result<Option<DrainMark>, ApiError> {
+    let before = node.cluster()?.drain_mark(name).await.map_err(|error| node.explain(error))?;
+    if before.as_ref().is_none_or(|before| before.until_boot.is_some() && !until_boot) {
+        let until_boot = if until_boot { machine::boot_id() } else { None };
+        set_mark(node, name, Some(DrainMark { since_ms: unix_ms(), until_boot })).await?;
+    }
+    Ok(before)
+}
+
+/// What an operator who empties a node should know beside the jobs.
+fn notes(node: &Node, name: &str) -> Vec<String> {
+    let serves = match node.directory_health() {
+        DirectoryHealth::Local => name == node.name,
+        _ => node.member(name).is_some_and(|member| node.directory_address() == Some(member.peer)),
+    };
+    let warning = format!(
+        "node {name} serves the cluster's directory: while its daemon is stopped, no job can be started or moved anywhere. \
+         With etcd-server installed on three nodes, the directory does without any one of them"
+    );
+    serves.then_some(warning).into_iter().collect()
+}
+
+/// Records of the jobs whose processes or sockets are on a node.
+async fn records(node: &Node, name: &str) -> Result<Vec<JobRecord>, ApiError> {
+    let (mut records, _) = node.cluster()?.jobs().await.map_err(|error| node.explain(error))?;
+    records.retain(|record| is_at(record, name));
+    Ok(records)
+}
+
+fn is_at(record: &JobRecord, name: &str) -> bool {
+    record.owner.node == name || record.home.as_deref() == Some(name)
+}
+
+/// The jobs that have to leave, the smallest first, so that a time limit leaves few behind; each with a planned target or
+/// with what keeps it.
+async fn list(node: &Arc<Node>, name: &str, options: &MigrationOptions) -> Result<Vec<Listed>, ApiError> {
+    let gate = Arc::new(Semaphore::new(ASKED_AT_ONCE));
+    let mut asked = tasks::Group::new();
+    for record in records(node, name).await? {
+        let (node, gate) = (Arc::clone(node), Arc::clone(&gate));
+        asked.spawn(async move {
+            let _turn = gate.acquire().await;
+            examine(&node, &record).await
+        });
+    }
+    let mut listed = asked.join_all().await;
+    sys::sort::by(&mut listed, |a, b| (a.bytes, &a.job.name).cmp(&(b.bytes, &b.job.name)));
+    let mut candidates = heartbeat::candidates(node).await;
+    candidates.retain(|candidate| candidate.name != name);
+    for Listed { job, bytes } in &mut listed {
+        if job.state == DrainState::Stays {
+            continue;
+        }
+        // If only the job's sockets are here, its processes stay where they are only if there is no third node.
+        let others: Vec<_> = candidates.iter().filter(|node| node.name != job.from).cloned().collect();
+        let chosen = match placement::choose(&others, *bytes) {
+            Some(_) => preflight::best_target(node, &located(job, &job.from), others, *bytes, options).await,
+            None => placement::choose(&candidates, *bytes)
+                .map(|chosen| chosen.name.clone())
+                .ok_or_else(|| vec![no_target(&candidates, *bytes)]),
+        };
+        match chosen {
+            Ok(target) => {
+                candidates.iter_mut().filter(|node| node.name == target).for_each(|node| node.add(*bytes));
+                job.to = Some(target);
+            }
+            Err(obstacles) => stays(job, obstacles),
+        }
+    }
+    Ok(listed)
+}
+
+fn located(job: &DrainJob, node: &str) -> Located {
+    Located { id: job.id.clone(), name: job.name.clone(), node: node.to_owned(), ended: false }
+}
+
+fn no_target(candidates: &[Candidate], bytes: u64) -> Obstacle {
+    match candidates {
+        [] => Obstacle::new("no_target", "no other node takes jobs: each is drained or does not answer").remedy(
+            "start `migd daemon` on another node, or let a drained one take jobs again: migd undrain NODE".to_owned(),
+        ),
+        _ => Obstacle::new("no_memory", format!("no other node has {} MB of memory free", bytes.div_ceil(1_000_000)))
+            .remedy("free memory on another node, or add a node".to_owned()),
+    }
+}
+
+fn stays(job: &mut DrainJob, obstacles: Vec<Obstacle>) {
+    let describe = |Obstacle { message, remedy, transient, .. }| {
+        let remedy = match (remedy, transient) {
+            (_, true) => "repeat the command".to_owned(),
+            (Some(remedy), _) => remedy,
+            (None, _) => format!("end the job and start it on another node: migd kill {}", job.name),
+        };
+        DrainObstacle { what: message, remedy }
+    };
+    job.obstacles = obstacles.into_iter().map(describe).collect();
+    job.state = DrainState::Stays;
+    job.phase = None;
+}
+
+/// Asks a job how much memory it has. What keeps it is found out with its target.
+async fn examine(node: &Arc<Node>, record: &JobRecord) -> Listed {
+    let owner = &record.owner.node;
+    let mut job = DrainJob {
+        id: record.id.to_string(),
+        name: record.name.clone(),
+        from: owner.clone(),
+        to: None,
+        state: DrainState::Waiting,
+        phase: None,
+        downtime_us: None,
+        obstacles: Vec::new(),
+    };
+    let detail = match query::inspect_located(node, &located(&job, owner)).await {
+        Ok(inspection) => inspection.detail.unwrap_or_default(),
+        Err(error) if error.kind == ErrorKind::Unavailable => {
+            let obstacle =
+                Obstacle::new("node_unavailable", format!("node {owner} does not answer: {}", error.message));
+            stays(
+                &mut job,
+                vec![obstacle.remedy("start `migd daemon` on that node; its jobs run on without it".to_owned())],
+            );
+            return Listed { job, bytes: 0 };
+        }
+        // The job is just moving or ending; its own move will show.
+        Err(_) => return Listed { job, bytes: 0 },
+    };
+    Listed { job, bytes: detail["memory_bytes"].as_u64().unwrap_or(0) }
+}
+
+/// What became of an attempt to move a job.
+enum Attempt {
+    Moved {
+        downtime_us: u64,
+    },
+    /// Another move of the job, or its start or end, comes first.
+    Busy(String),
+    /// It was refused or aborted.
+    Failed(Vec<Obstacle>),
+}
+
+impl Drain {
+    /// Moves all jobs and waits until nothing of them is left on the node.
+    async fn conduct(self: Arc<Self>, listed: Vec<Listed>, parallel: usize) -> DrainOutcome {
+        let mut known: HashSet<String> = listed.iter().map(|listed| listed.job.id.clone()).collect();
+        let (staying, waiting): (Vec<_>, Vec<_>) =
+            listed.into_iter().partition(|listed| listed.job.state == DrainState::Stays);
+        let mut staying = staying.len();
+        let mut waiting = VecDeque::from(waiting);
+        let mut moving = tasks::Group::new();
+        let mut clearing = None;
+        loop {
+            while moving.len() < parallel && !waiting.is_empty() {
+                if self.is_undone().await {
+                    waiting.clear();
+                    while moving.join_next().await.is_some() {}
+                    return DrainOutcome::Undrained;
+                }
+                if let Some(next) = waiting.pop_front() {
+                    moving.spawn(Arc::clone(&self).move_away(next));
+                }
+            }
+            if let Some(ended) = moving.join_next().await {
+                staying += usize::from(!matches!(ended, Ok(DrainState::Moved | DrainState::Ended)));
+                continue;
+            }
+            // Jobs that were just starting or arriving when the node was marked.
+            let found = match list(&self.node, &self.name, &self.options).await {
+                Ok(found) => found,
+                Err(_) => {
+                    tokio::time::sleep(PAUSE).await;
+                    continue;
+                }
+            };
+            for listed in found {
+                if known.insert(listed.job.id.clone()) {
+                    self.report(&listed.job);
+                    match listed.job.state {
+                        DrainState::Stays => staying += 1,
+                        _ => waiting.push_back(listed),
+                    }
+                }
+            }
+            if !waiting.is_empty() {
+                continue;
+            }
+            let since = *clearing.get_or_insert_with(Instant::now);
+            let present = heartbeat::load(&self.node, &self.name).await.map_or(0, |load| load.jobs_present);
+            if present > staying && since.elapsed() > CLEARING {
+                tracing::warn!(node = self.name, present, "remains of jobs that have left don't go away");
+            }
+            if present <= staying || since.elapsed() > CLEARING {
+                return if staying == 0 { DrainOutcome::Empty } else { DrainOutcome::Remaining };
+            }
+            tokio::time::sleep(PAUSE / 3).await;
+        }
+    }
+
+    fn report(&self, job: &DrainJob) {
+        // Fails when nobody waits any more, which ends the drain.
+        let _ = self.events.send(DrainEvent::Job(job.clone()));
+    }
+
+    fn under_way(&self) -> MutexGuard<'_, HashMap<String, UnderWay>> {
+        self.under_way.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether somebody has let the node take jobs again.
+    async fn is_undone(&self) -> bool {
+        match self.node.cluster() {
+            Ok(cluster) => matches!(cluster.drain_mark(&self.name).await, Ok(None)),
+            Err(_) => false,
+        }
+    }
+
+    /// Moves one job, to the next best node if one refuses it. Returns its final state.
+    async fn move_away(self: Arc<Self>, Listed { mut job, bytes }: Listed) -> DrainState {
+        let mut failed: Vec<(String, Vec<Obstacle>)> = Vec::new();
+        let mut again = 0;
+        loop {
+            let record = match self.record(&job.id).await {
+                Ok(Some(record)) if is_at(&record, &self.name) => record,
+                Ok(Some(record)) => {
+                    job.to = Some(record.owner.node);
+                    job.state = DrainState::Moved;
+                    break;
+                }
+                Ok(None) => {
+                    job.state = DrainState::Ended;
+                    break;
+                }
+                Err(error) => {
+                    self.wait(&mut job, &error.message).await;
+                    continue;
+                }
+            };
+            let Some(target) = self.choose(&record, &failed, bytes).await else {
+                let obstacles: Vec<_> = failed.into_iter().flat_map(|(_, obstacles)| obstacles).collect();
+                stays(&mut job, if obstacles.is_empty() { vec![no_target(&[], bytes)] } else { obstacles });
+                break;
+            };
+            job.from = record.owner.node.clone();
+            job.to = Some(target.clone());
+            job.state = DrainState::Moving;
+            job.phase = None;
+            self.report(&job);
+            let attempt = self.attempt(&mut job, &record, &target).await;
+            if matches!(attempt, Attempt::Moved { .. }) {
+                self.node.learn_job(&job.id, self.record(&job.id).await.ok().flatten());
+            }
+            // Not before its record is known: the next choice counts the job by the one or by the other.
+            self.under_way().remove(&job.id);
+            match attempt {
+                Attempt::Moved { downtime_us } => {
+                    job.downtime_us = Some(job.downtime_us.unwrap_or(0) + downtime_us);
+                }
+                Attempt::Busy(reason) => self.wait(&mut job, &reason).await,
+                Attempt::Failed(obstacles) if api::are_transient(&obstacles) && again < AGAIN_MAX => {
+                    again += 1;
+                    self.wait(&mut job, &obstacles[0].message).await;
+                }
+                // No target can have it.
+                Attempt::Failed(obstacles)
+                    if obstacles.iter().any(|obstacle| obstacle.target.is_none() && !obstacle.transient) =>
+                {
+                    stays(&mut job, obstacles);
+                    break;
+                }
+                Attempt::Failed(obstacles) => {
+                    tracing::warn!(job = job.name, target, ?obstacles, "the job did not move; trying another node");
+                    failed.push((target, obstacles));
+                    again = 0;
+                }
+            }
+        }
+        job.phase = None;
+        self.report(&job);
+        job.state
+    }
+
+    /// Shows why a job doesn't move at this moment, and pauses.
+    async fn wait(&self, job: &mut DrainJob, reason: &str) {
+        job.phase = Some(format!("waits: {reason}"));
+        self.report(job);
+        tokio::time::sleep(PAUSE).await;
+    }
+
+    async fn record(&self, id: &str) -> Result<Option<JobRecord>, ApiError> {
+        let id = id.parse().map_err(|error: String| ApiError::new(ErrorKind::Invalid, error))?;
+        self.node.cluster()?.job(&id).await.map_err(|error| self.node.explain(error))
+    }
+
+    /// The best node that hasn't failed yet, which has the job under way from then on. If only the job's sockets are here
+    /// and no third node can have it, that is this node itself: the process comes back to its sockets, and then both leave
+    /// together.
+    async fn choose(&self, record: &JobRecord, failed: &[(String, Vec<Obstacle>)], bytes: u64) -> Option<String> {
+        let mut candidates = heartbeat::candidates(&self.node).await;
+        let is_out = |name: &str| name == record.owner.node || failed.iter().any(|(node, _)| node == name);
+        candidates.retain(|candidate| candidate.name != self.name && !is_out(&candidate.name));
+        // Read at one moment: a job that arrives meanwhile counts by the one or by the other, and once.
+        let mut under_way = self.under_way();
+        let known: HashMap<_, _> =
+            self.node.known_jobs().into_iter().map(|known| (known.id.to_string(), known.owner.node)).collect();
+        for candidate in &mut candidates {
+            let name = candidate.name.clone();
+            candidate.jobs = known.iter().filter(|(id, node)| **node == name && !under_way.contains_key(*id)).count();
+            for (id, UnderWay { bytes, .. }) in under_way.iter().filter(|(_, going)| going.target == name) {
+                let has_arrived = known.get(id) == Some(&name);
+                candidate.add(if has_arrived { 0 } else { *bytes });
+            }
+        }
+        let target = match placement::choose(&candidates, bytes) {
+            Some(best) => best.name.clone(),
+            None => Some(self.name.clone()).filter(|name| !is_out(name))?,
+        };
+        under_way.insert(record.id.to_string(), UnderWay { target: target.clone(), bytes });
+        Some(target)
+    }
+
+    async fn attempt(&self, job: &mut DrainJob, record: &JobRecord, target: &str) -> Attempt {
+        let unavailable = |error: &ApiError| Attempt::Failed(vec![obstacles::of_error(error).at(target)]);
+        let mut events = match source::begin(&self.node, &located(job, &record.owner.node), target, &self.options).await
+        {
+            Ok(events) => events,
+            // It is moving already, or has just moved or ended: its record will show.
+            Err(error) if matches!(error.kind, ErrorKind::Conflict | ErrorKind::NotFound) => {
+                return Attempt::Busy(error.message);
+            }
+            Err(error) => return unavailable(&error),
+        };
+        while let Some(event) = events.recv().await {
+            match event {
+                MigrationEvent::Progress { phase, bytes, total_bytes, .. } => {
+                    let phase = match total_bytes {
+                        Some(total @ 1..) => format!("{phase} {}%", (bytes.saturating_mul(100) / total).min(100)),
+                        _ => phase,
+                    };
+                    if job.phase.as_ref() != Some(&phase) {
+                        job.phase = Some(phase);
+                        self.report(job);
+                    }
+                }
+                MigrationEvent::Done(MigrationOutcome::Moved(summary)) => {
+                    return Attempt::Moved { downtime_us: summary.downtime_us };
+                }
+                MigrationEvent::Done(mut outcome) => {
+                    legacy_obstacles::complete(&mut outcome, target);
+                    return Attempt::Failed(outcome.obstacles().to_vec());
+                }
+                MigrationEvent::Failed(error) => return unavailable(&error),
+                _ => {}
+            }
+        }
+        Attempt::Failed(vec![Obstacle::new("unknown_outcome", "the move's end is not known yet").transient(true)])
+    }
+}

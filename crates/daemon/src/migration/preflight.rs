@@ -1,0 +1,345 @@
+//! Everything that can refuse a migration before it begins, by the word of the job's shim and of the real target.
+//!
+//! A migration, `move --dry-run`, `drain` and `inspect` all run this, so they agree. It changes nothing on either node.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::{
+    ApiError, DepartureRequest, ErrorKind, FilePlan, HeldFile, JobInspection, JobStorage, MigrationCheck,
+    MigrationOptions, NodeAddress, Obstacle, OpenFile, Prevented, ShimRequest, ShimStatus, Survey, Usage,
+};
+use checkpoint::Mismatch;
+use cluster_addr::JobRecord;
+use volumes::Time;
+
+use super::obstacles::{self, Parties, Reason};
+use super::placement::{self, Candidate};
+use super::{legacy_files, legacy_obstacles, relay};
+use crate::jobs::locate;
+use crate::jobs::registry::{LocalJob, Phase};
+use crate::network::topology_watch;
+use crate::node::Node;
+use crate::peer::client::LAUNCH_TIMEOUT;
+use crate::peer::protocol::{Admission, Arriving, CHECKPOINT, ISOLATION, MoveOffer, PeerRequest, STORAGE};
+use crate::storage::plan::Subject;
+use crate::storage::send::{self, Departure};
+use crate::storage::{attach, paths};
+use crate::tasks;
+
+/// How long a migration waits for a job to finish reading a directory.
+pub const HALF_READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// Pause between two looks at such a job.
+const HALF_READ_STEP: Duration = Duration::from_millis(50);
+
+/// What the job's shim can do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Shim {
+    /// It takes a plan for the job's files.
+    Current,
+    /// It is of an earlier release.
+    Earlier,
+}
+
+/// A migration that has been checked.
+pub struct Checked {
+    /// The result.
+    pub report: MigrationCheck,
+    /// The job's record.
+    pub record: JobRecord,
+    /// The job's storage with the options of the migration.
+    pub storage: JobStorage,
+    /// The job's shim.
+    pub shim: Shim,
+    /// The transfer with its plan, if the job has files to care about.
+    pub departure: Option<Departure>,
+}
+
+/// A node to which jobs of this one can migrate.
+///
+/// # Errors
+/// When there is no such node, or a fault of this one prevents that.
+pub async fn find_target(node: &Node, to: &str) -> Result<NodeAddress, ApiError> {
+    node.refuse_if_faulty(Prevented::Move)?;
+    let target = node.find_node(to).await?;
+    if let Some(finding) = topology_watch::obstacle(node, to) {
+        return Err(crate::doctor::refusal(&finding));
+    }
+    Ok(NodeAddress { name: target.name, peer: target.peer, hops: target.hops })
+}
+
+/// What the migration of any job to node `to` would do.
+///
+/// # Errors
+/// When a node or the store doesn't respond.
+pub async fn dry_run(
+    node: &Arc<Node>,
+    job: &locate::Located,
+    to: &str,
+    options: &MigrationOptions,
+) -> Result<MigrationCheck, ApiError> {
+    if job.node == node.name {
+        let job = locate::here(node, &job.id)?;
+        let target = find_target(node, to).await?;
+        return Ok(check(node, &job, &target, options).await?.report);
+    }
+    let owner = node.find_node(&job.node).await?;
+    if node.peers.revision(owner.peer).await? < STORAGE {
+        let inspection: JobInspection =
+            node.peers.ask(owner.peer, &PeerRequest::Inspect { id: job.id.clone() }).await?;
+        let mut report =
+            report(&job.name, &job.node, to, &survey_of_inspection(&inspection.detail.unwrap_or_default(), to));
+        report.notes.push(format!("node {} runs an older release of migd, which can't ask the target", job.node));
+        return Ok(report);
+    }
+    let request = PeerRequest::CheckMigration { id: job.id.clone(), node: to.to_owned(), options: options.clone() };
+    Ok(node.peers.ask_patiently(owner.peer, &request).await?)
+}
+
+/// Checks the migration of a job of this node.
+///
+/// # Errors
+/// When the target, the store or the shim doesn't respond.
+pub async fn check(
+    node: &Arc<Node>,
+    job: &LocalJob,
+    target: &NodeAddress,
+    options: &MigrationOptions,
+) -> Result<Checked, ApiError> {
+    let record = locate::record(node, job.id()).await?;
+    let parties = Parties { job: job.file.spec.name.clone(), source: node.name.clone(), target: target.name.clone() };
+    let (mut storage, invalid) = match attach::with_directories(node, job, &options.volumes).await {
+        Ok(storage) => (storage, None),
+        Err(error) if error.kind == ErrorKind::Unavailable => return Err(error),
+        Err(error) => (job.storage(), Some(Obstacle::new("invalid_volume", error.message).remedy(error.hint))),
+    };
+    storage.ship |= options.ship;
+    storage.close_sockets.extend(options.close_sockets.iter().cloned());
+    storage.close_sockets.sort();
+    storage.close_sockets.dedup();
+    let (survey, shim) = survey(job, &storage, &target.name).await?;
+    let mut report = report(&parties.job, &parties.source, &parties.target, &survey);
+    report.obstacles.extend(invalid);
+    let mut checked = Checked { report, record, storage, shim, departure: None };
+    let unreachable = |error| {
+        let error = ApiError::from(error);
+        ApiError {
+            message: format!("can't move job {}: node {}: {}", job.label(), target.name, error.message),
+            ..error
+        }
+    };
+    let revision = node.peers.revision(target.peer).await.map_err(unreachable)?;
+    if revision < STORAGE {
+        let reason = judge_earlier_target(node, job, target, revision, &checked.storage, &survey).await?;
+        checked.report.obstacles.extend(reason.map(|reason| parties.obstacle(reason)));
+        return Ok(checked);
+    }
+    let line_to = relay::line_to(node, &checked.record, options.sockets).await?;
+    let offer = MoveOffer {
+        spec: job.file.spec.clone(),
+        record: checked.record.clone(),
+        source: node.address(),
+        line_to,
+        storage: checked.storage.clone(),
+    };
+    let request = PeerRequest::Admit(Box::new(offer), survey.offer.into());
+    let Admission { obstacles, mut mismatches } =
+        node.peers.ask_within(target.peer, &request, LAUNCH_TIMEOUT).await.map_err(unreachable)?;
+    checked.report.obstacles.extend(obstacles);
+    if !checked.storage.mounts.is_empty() || !survey.files.is_empty() || shim == Shim::Current {
+        let needs_files_closed = checked.storage.volumes().next().is_some()
+            || survey
+                .files
+                .iter()
+                .any(|file| matches!(file.usage, Usage::Fifo | Usage::Socket | Usage::Append | Usage::Write));
+        let arriving = Arriving { job: Some(job.id().to_owned()), needs_files_closed };
+        let subject = Subject {
+            id: job.id().to_owned(),
+            started: Time::from_unix_ms(job.file.spec.created_ms),
+            parties: parties.clone(),
+        };
+        let departure = Departure::connect(node, target, arriving, subject, checked.storage.clone()).await?;
+        let files = survey.files;
+        let planned = departure.with(|planner| {
+            (planner.plan(files), planner.disk_bytes(), planner.notes.clone(), planner.file_plan().copied)
+        });
+        let (mut obstacles, disk_bytes, notes, copied) = planned.await?;
+        if is_half_read(&obstacles) {
+            obstacles = look_again(job, &departure, &checked.storage, &target.name).await?;
+        }
+        let is_copied =
+            |program: &str| copied.iter().any(|copied| std::path::Path::new(program).starts_with(&**copied));
+        mismatches.retain(|mismatch| !matches!(mismatch, Mismatch::MissingProgram { path, .. } if is_copied(path)));
+        checked.report.obstacles.extend(obstacles);
+        (checked.report.disk_bytes, checked.report.notes, checked.departure) = (disk_bytes, notes, Some(departure));
+    }
+    checked
+        .report
+        .obstacles
+        .extend(mismatches.into_iter().map(|mismatch| parties.obstacle(Reason::Mismatch(mismatch))));
+    Ok(checked)
+}
+
+/// Adds the files that the job has opened since its plan was made. Waits for it to finish reading a directory.
+///
+/// # Errors
+/// When the shim doesn't respond.
+pub async fn look_again(
+    job: &LocalJob,
+    departure: &Departure,
+    storage: &JobStorage,
+    target: &str,
+) -> Result<Vec<Obstacle>, ApiError> {
+    let deadline = tokio::time::Instant::now() + HALF_READ_TIMEOUT;
+    loop {
+        let files = survey(job, storage, target).await?.0.files;
+        let obstacles = departure.with(|planner| planner.add(files)).await?;
+        if !is_half_read(&obstacles) || tokio::time::Instant::now() > deadline {
+            return Ok(obstacles);
+        }
+        tokio::time::sleep(HALF_READ_STEP).await;
+    }
+}
+
+/// Whether nothing is in the way but directories that the job is reading.
+pub fn is_half_read(obstacles: &[Obstacle]) -> bool {
+    !obstacles.is_empty() && obstacles.iter().all(|obstacle| obstacle.code == obstacles::HALF_READ)
+}
+
+/// Whether an obstacle is a state of the job's processes that will have passed by the time that its shim looks again.
+pub fn is_momentary(obstacle: &Obstacle) -> bool {
+    obstacle.transient && obstacle.target.is_none()
+}
+
+/// The best of the candidates that would take a job which needs this much memory, or why none would.
+///
+/// # Errors
+/// The obstacles of all candidates; none if no candidate has the memory.
+pub async fn best_target(
+    node: &Arc<Node>,
+    job: &locate::Located,
+    mut candidates: Vec<Candidate>,
+    bytes: u64,
+    options: &MigrationOptions,
+) -> Result<String, Vec<Obstacle>> {
+    let mut all = Vec::new();
+    while let Some(target) = placement::choose(&candidates, bytes).map(|best| best.name.clone()) {
+        candidates.retain(|candidate| candidate.name != target);
+        let mut obstacles = match dry_run(node, job, &target, options).await {
+            Ok(report) => report.obstacles,
+            // The job is migrating or ending at this moment.
+            Err(error) if matches!(error.kind, ErrorKind::Conflict | ErrorKind::NotFound) => Vec::new(),
+            Err(error) => vec![obstacles::of_error(&error).at(&target)],
+        };
+        obstacles.retain(|obstacle| !is_momentary(obstacle));
+        if obstacles.is_empty() {
+            return Ok(target);
+        }
+        if obstacles.iter().any(|obstacle| obstacle.target.is_none()) {
+            return Err(obstacles);
+        }
+        all.extend(obstacles);
+    }
+    Err(all)
+}
+
+/// Asks a job's shim what keeps the job, and which files it holds.
+///
+/// # Errors
+/// When the shim doesn't respond.
+pub async fn survey(job: &LocalJob, storage: &JobStorage, target: &str) -> Result<(Survey, Shim), ApiError> {
+    let survey = job.ask_if_known(&DepartureRequest::Survey(covering(storage))).await;
+    if !matches!(survey, Ok(Some(_))) && job.standing().phase != Phase::Running {
+        return Err(ApiError::new(
+            ErrorKind::Conflict,
+            format!("job {} is starting, moving or has ended", job.label()),
+        ));
+    }
+    if let Some(survey) = survey? {
+        return Ok((survey, Shim::Current));
+    }
+    let status = job.ask::<ShimStatus>(&ShimRequest::Status).await;
+    if status.as_ref().is_ok_and(is_current) {
+        return Err(ApiError::internal(format!("the shim of job {} closed the connection", job.label())));
+    }
+    let mut survey = survey_of_inspection(&job.ask(&ShimRequest::Inspect).await.unwrap_or_default(), target);
+    // A shim of the first release lists no files, and can't wait for their last round.
+    if let Some(listed) = job.ask_if_known::<Vec<OpenFile>>(&ShimRequest::OpenFiles).await? {
+        let shim = status?.shim_pid;
+        let held = tasks::spawn_blocking(move || legacy_files::held(shim, listed)).await;
+        survey.files = held.map_err(ApiError::internal)?.map_err(ApiError::internal)?;
+    }
+    Ok((survey, Shim::Earlier))
+}
+
+/// Whether a shim takes a plan for its job's files. The first release doesn't say which it is.
+pub fn is_current(status: &ShimStatus) -> bool {
+    status.release.as_ref().is_some_and(|release| !release.starts_with("0.2."))
+}
+
+/// A plan that covers the job's mounts, and has nothing else.
+pub fn covering(storage: &JobStorage) -> FilePlan {
+    let mut plan = FilePlan::default();
+    let on_disk = storage.mounts.iter().filter(|mount| mount.source != api::Source::Tmpfs);
+    plan.covered = on_disk.map(|mount| PathBuf::from(&mount.target).into()).collect();
+    plan.close_sockets = storage.close_sockets.clone();
+    plan
+}
+
+/// What a shim of an earlier release says in `migd inspect`.
+fn survey_of_inspection(detail: &serde_json::Value, target: &str) -> Survey {
+    let reasons = detail["stay_reasons"].as_array().into_iter().flatten().filter_map(|reason| reason.as_str());
+    let mut survey = Survey::default();
+    survey.obstacles = reasons.map(|reason| legacy_obstacles::obstacle(reason, target)).collect();
+    survey.memory_bytes = detail["memory_bytes"].as_u64().unwrap_or(0);
+    survey
+}
+
+fn report(job: &str, from: &str, to: &str, survey: &Survey) -> MigrationCheck {
+    let mut report = MigrationCheck::default();
+    (report.job, report.from, report.to) = (job.to_owned(), from.to_owned(), to.to_owned());
+    (report.obstacles, report.memory_bytes) = (survey.obstacles.clone(), survey.memory_bytes);
+    report
+}
+
+/// A target of an earlier release takes no volumes, and takes equal inode numbers for the same file. It gets a job that writes to files only
+/// if they are proven to be shared.
+async fn judge_earlier_target(
+    node: &Node,
+    job: &LocalJob,
+    target: &NodeAddress,
+    revision: u32,
+    storage: &JobStorage,
+    survey: &Survey,
+) -> Result<Option<Reason>, ApiError> {
+    if job.file.spec.isolation.limits != api::Limits::default() && revision < ISOLATION {
+        return Ok(Some(Reason::OldTarget("can't limit jobs")));
+    }
+    if !storage.mounts.is_empty() {
+        return Ok(Some(Reason::OldTarget("takes no jobs with volumes or private directories")));
+    }
+    let files = survey.files.clone();
+    let directories = tasks::spawn_blocking(move || data_directories(&files)).await.map_err(ApiError::internal)?;
+    // The first release can't be asked.
+    if directories.is_empty() || revision < CHECKPOINT {
+        return Ok(None);
+    }
+    let (mut link, _) = send::open(node, target, &PeerRequest::Files).await?;
+    let proof =
+        tasks::spawn_blocking(move || directories.iter().all(|directory| volumes::is_shared(&mut link, directory)));
+    Ok((!proof.await.map_err(ApiError::internal)?).then_some(Reason::OldTarget("can't take the job's files safely")))
+}
+
+/// The directories of the files that the job writes to. Logs are left out, because they may continue in another file.
+fn data_directories(files: &[HeldFile]) -> BTreeSet<PathBuf> {
+    let is_read = |log: &HeldFile| files.iter().any(|file| file.path == log.path && file.usage <= Usage::Read);
+    let written = files.iter().filter(|file| match file.usage {
+        Usage::Write => true,
+        Usage::Append => is_read(file) || !paths::is_log(&file.path),
+        Usage::Output => is_read(file),
+        _ => false,
+    });
+    written.filter_map(|file| Some(file.path.parent()?.to_owned())).collect()
+}

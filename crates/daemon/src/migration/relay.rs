@@ -1,0 +1,79 @@
+//! Connects the two ends of a line, which leads from a job's home, where its sockets are, to the node of its process.
+
+use std::io;
+use std::sync::Arc;
+
+use api::{ApiError, ErrorKind, NodeAddress, Reply, ShimRequest, SocketPlace};
+use cluster_addr::JobRecord;
+
+use super::shim_link::{self, Link};
+use crate::jobs::locate;
+use crate::node::Node;
+use crate::peer::PeerStream;
+use crate::peer::protocol::{self, PeerRequest};
+
+/// The node to which the target of a move needs a line: the node with the sockets, unless the source sends them along
+/// with the process.
+///
+/// # Errors
+/// When the home is no node of the cluster.
+pub async fn line_to(
+    node: &Arc<Node>,
+    record: &JobRecord,
+    sockets: SocketPlace,
+) -> Result<Option<NodeAddress>, ApiError> {
+    match (&record.home, sockets) {
+        (None, SocketPlace::Along) => Ok(None),
+        (None, SocketPlace::Home) => Ok(Some(node.address())),
+        (Some(home), _) => {
+            let home = node.find_node(home).await?;
+            Ok(Some(NodeAddress { name: home.name, peer: home.peer, hops: home.hops }))
+        }
+    }
+}
+
+/// Connects to the shim at a job's home. `None` when the home is this node.
+///
+/// # Errors
+/// When the home can't be reached, or does not have the job's sockets.
+pub async fn connect(
+    node: &Arc<Node>,
+    home: Option<&NodeAddress>,
+    id: &str,
+    epoch: u64,
+) -> Result<Option<Link>, ApiError> {
+    let Some(home) = home.filter(|home| home.name != node.name) else { return Ok(None) };
+    let failed = |error: io::Error| {
+        let message = format!("node {}, where the job's sockets are, can't be reached: {error}", home.name);
+        ApiError::new(ErrorKind::Unavailable, message)
+    };
+    let mut connection = node.peers.connect(home.peer).await?;
+    let request = PeerRequest::Line { id: id.to_owned(), from: node.address(), epoch };
+    Result::from(connection.exchange::<Reply<()>>(&request).await.map_err(failed)?)?;
+    Link::of(&connection.stream).map(Some).map_err(failed)
+}
+
+/// The home's side: hands the line to the job's shim, and answers once the shim has accepted it.
+///
+/// # Errors
+/// When the stream fails.
+pub async fn serve_line(
+    node: &Arc<Node>,
+    mut stream: PeerStream,
+    id: &str,
+    from: NodeAddress,
+    epoch: u64,
+) -> io::Result<()> {
+    let handed = async {
+        let job = locate::here(node, id)?;
+        let link = Link::of(&stream).map_err(ApiError::internal)?;
+        let request = ShimRequest::Line { from, epoch };
+        let shim = shim_link::request(&job.paths.socket(), request, vec![link], node.peers.trust.expelled()).await;
+        let mut shim = shim.map_err(ApiError::internal)?;
+        let reply = shim.receive::<Reply<()>>().await.map_err(ApiError::internal)?;
+        reply.map_or_else(|| Err(ApiError::internal("the job's shim has gone")), Result::from)
+    };
+    // Neither shim sends anything over the line before this answer has arrived.
+    let answer = handed.await;
+    protocol::write(&mut stream, &Reply::from(answer)).await
+}

@@ -1,0 +1,451 @@
+//! The source's side of a migration.
+//!
+//! The daemon [checks](preflight) the migration and copies the job's files. Then it only connects the two shims: the target's daemon starts
+//! a shim that waits, and both daemons hand the connection between them to their shims, which migrate the job. The shims ask their daemons
+//! for two things more: the last round of the files, and the transfer of ownership (`ownership`), which only the store can decide.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::{
+    ApiError, Checker, DepartureRequest, ErrorKind, FilePlan, MigrationEvent, MigrationOptions, MigrationOutcome,
+    MovePhase, MoveSummary, NodeAddress, Obstacle, Reply, ShimRequest, SocketPlace, Usage,
+};
+use cluster_addr::JobId;
+use cluster_addr::records::IN_FILE;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use super::preflight::{self, Checked, Shim};
+use super::shim_link::{self, Link};
+use super::target::CLEARING;
+use super::{checkpoint_link, legacy_obstacles, relay};
+use crate::jobs::launch;
+use crate::jobs::locate::{self, Located};
+use crate::jobs::registry::{LocalJob, Phase};
+use crate::node::Node;
+use crate::peer::client::PeerConnection;
+use crate::peer::protocol::{self, MoveAnswer, MoveOffer, PeerRequest, STORAGE};
+use crate::storage::plan::Planner;
+use crate::storage::send::Departure;
+use crate::storage::{attach, snapshot};
+use crate::tasks;
+
+/// How long the target may take to prepare a shim.
+const OFFER_TIMEOUT: Duration = Duration::from_secs(15);
+/// After a copy of the files that took longer than this, the job is asked again which files it holds.
+const LONG_COPY: Duration = Duration::from_millis(200);
+
+/// Begins to move a job and reports the progress. The move continues even if the receiver is dropped.
+///
+/// # Errors
+/// When the move can't begin; the job is not affected then.
+pub async fn begin(
+    node: &Arc<Node>,
+    job: &Located,
+    to: &str,
+    options: &MigrationOptions,
+) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
+    refuse_pointless(job, to)?;
+    if job.node != node.name {
+        return relay(node, job, to, options).await;
+    }
+    let target = preflight::find_target(node, to).await?;
+    depart(node, &locate::here(node, &job.id)?, Destination::Node(target, options.clone())).await
+}
+
+/// Refuses a job that has ended, or is on that node already.
+///
+/// # Errors
+/// Which of the two.
+pub fn refuse_pointless(job: &Located, to: &str) -> Result<(), ApiError> {
+    if job.ended {
+        return Err(has_ended(&job.label()));
+    }
+    if job.node == to {
+        return Err(ApiError::new(ErrorKind::Invalid, format!("job {} is on node {to} already", job.label())));
+    }
+    Ok(())
+}
+
+/// Where a job goes.
+#[derive(Debug, Clone)]
+pub enum Destination {
+    /// To another node.
+    Node(NodeAddress, MigrationOptions),
+    /// Into a file, for which a client waits at this node.
+    File {
+        /// The node.
+        at: NodeAddress,
+        /// Identifies the client.
+        ticket: u64,
+    },
+}
+
+impl Destination {
+    /// The future owner, and where its end of the connection is.
+    fn address(&self) -> NodeAddress {
+        match self {
+            Destination::Node(target, _) => target.clone(),
+            Destination::File { at, .. } => NodeAddress { name: IN_FILE.to_owned(), ..at.clone() },
+        }
+    }
+}
+
+/// Begins to move a job of this node away, as [`begin`] does.
+///
+/// # Errors
+/// As [`begin`].
+pub async fn depart(
+    node: &Arc<Node>,
+    local: &Arc<LocalJob>,
+    to: Destination,
+) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
+    let moving = |to: &str| {
+        let message = match to {
+            IN_FILE => format!("job {} is already being put into a file", local.label()),
+            _ => format!("job {} is already moving to node {to}", local.label()),
+        };
+        ApiError::new(ErrorKind::Conflict, message).hint("wait for that move to end")
+    };
+    let departure = local.depart(&to.address().name).map_err(|to| moving(&to))?;
+    // The job may have arrived a moment ago, or its last move may just have failed, and its shim's report of that may
+    // still be on the way.
+    let runs = |phase: &Phase| {
+        !matches!(phase, Phase::Starting | Phase::Receiving | Phase::Home { .. } | Phase::Moving { .. })
+    };
+    let standing = local.wait(CLEARING, runs).await.unwrap_or_else(|| local.standing());
+    match standing.phase {
+        Phase::Running => {}
+        Phase::Moving { to } => return Err(moving(&to)),
+        Phase::Ended(_) => return Err(has_ended(&local.label())),
+        _ => return Err(ApiError::new(ErrorKind::Conflict, format!("job {} does not run yet", local.label()))),
+    }
+    let (events, receiver) = mpsc::unbounded_channel();
+    let (node, local) = (Arc::clone(node), Arc::clone(local));
+    tasks::spawn(async move {
+        tracing::info!(job = local.label(), to = to.address().name, "move begins");
+        let migration =
+            Migration { node: &node, job: &local, target: to.address(), epoch: standing.epoch, events: &events };
+        let outcome = match to {
+            Destination::Node(_, options) => migration.to_node(&options).await,
+            Destination::File { at, ticket } => migration.to_file(&at, ticket).await,
+        };
+        let end = match outcome {
+            Ok(outcome) => MigrationEvent::Done(outcome),
+            Err(error) => MigrationEvent::Failed(error),
+        };
+        drop(departure);
+        tracing::info!(job = local.label(), ?end, "move ended");
+        // The client may have disconnected.
+        let _ = events.send(end);
+    });
+    Ok(receiver)
+}
+
+/// The error for a job that runs no more.
+pub fn has_ended(job: &str) -> ApiError {
+    ApiError::new(ErrorKind::Conflict, format!("job {job} has ended"))
+}
+
+/// A migration that has begun.
+struct Migration<'a> {
+    node: &'a Arc<Node>,
+    job: &'a LocalJob,
+    target: NodeAddress,
+    epoch: u64,
+    events: &'a mpsc::UnboundedSender<MigrationEvent>,
+}
+
+impl Migration<'_> {
+    async fn to_node(&self, options: &MigrationOptions) -> Result<MigrationOutcome, ApiError> {
+        let begun = Instant::now();
+        let Checked { report, record, storage, shim, departure } =
+            preflight::check(self.node, self.job, &self.target, options).await?;
+        if !report.obstacles.iter().all(preflight::is_momentary) {
+            return Ok(MigrationOutcome::refused(report.obstacles));
+        }
+        attach::record(self.node, self.job, &storage).await?;
+        if !report.notes.is_empty() {
+            let (phase, notes) = ("check".to_owned(), report.notes);
+            self.report(MigrationEvent::Progress { phase, round: None, bytes: 0, total_bytes: None, notes });
+        }
+        let line_to = relay::line_to(self.node, &record, options.sockets).await?;
+        let offer =
+            MoveOffer { spec: self.job.file.spec.clone(), record, source: self.node.address(), line_to, storage };
+        let Some(mut departure) = departure else {
+            return self.hand_over(offer, options.sockets, shim, preflight::covering(&self.job.storage())).await;
+        };
+        departure.register(self.job.id());
+        // After an error the job may run at the target, which then finds out itself whether to keep its copies.
+        let mut outcome = self.with_files(&departure, offer, options.sockets, shim, report.disk_bytes).await?;
+        match &mut outcome {
+            MigrationOutcome::Moved(summary) => {
+                let sent = departure.with(|planner| planner.file_plan().copied.first().map(|_| planner.sent)).await;
+                add_files(summary, begun.elapsed(), sent.ok().flatten());
+                departure.commit().await;
+            }
+            _ => departure.abort().await,
+        }
+        Ok(outcome)
+    }
+
+    /// Copies the files, and has the shims migrate the job. A pause that meets a half-read directory is aborted and tried again.
+    async fn with_files(
+        &self,
+        departure: &Departure,
+        offer: MoveOffer,
+        sockets: SocketPlace,
+        shim: Shim,
+        total_bytes: u64,
+    ) -> Result<MigrationOutcome, ApiError> {
+        let (begun, events) = (Instant::now(), self.events.clone());
+        // The client may have disconnected.
+        let progress = move |round, bytes| {
+            drop(events.send(MigrationEvent::progress("files", Some(round), bytes, Some(total_bytes.max(bytes)))))
+        };
+        let mut obstacles = departure.with(Planner::lock).await?;
+        if obstacles.is_empty() {
+            obstacles = departure.with(|planner| planner.copy(progress)).await?;
+        }
+        let deadline = Instant::now() + preflight::HALF_READ_TIMEOUT;
+        let mut is_outdated = begun.elapsed() > LONG_COPY;
+        loop {
+            if obstacles.is_empty() && is_outdated {
+                obstacles = preflight::look_again(self.job, departure, &offer.storage, &self.target.name).await?;
+            }
+            if obstacles.is_empty() {
+                obstacles = departure.with(Planner::copy_added).await?;
+            }
+            if !obstacles.is_empty() {
+                return Ok(MigrationOutcome::refused(obstacles));
+            }
+            let (storage, plan) = departure.with(|planner| (planner.storage.clone(), planner.file_plan())).await?;
+            let outcome = self.hand_over(MoveOffer { storage, ..offer.clone() }, sockets, shim, plan).await?;
+            if !preflight::is_half_read(outcome.obstacles()) || Instant::now() > deadline {
+                return Ok(outcome);
+            }
+            self.job.wait(CLEARING, |phase| *phase == Phase::Running).await;
+            is_outdated = true;
+        }
+    }
+
+    async fn hand_over(
+        &self,
+        offer: MoveOffer,
+        sockets: SocketPlace,
+        shim: Shim,
+        plan: FilePlan,
+    ) -> Result<MigrationOutcome, ApiError> {
+        match self::offer(self.node, &self.target, offer).await? {
+            Ok(link) => self.run_shim(link, sockets, shim, plan).await,
+            Err(obstacles) => Ok(MigrationOutcome::refused(obstacles)),
+        }
+    }
+
+    async fn to_file(&self, at: &NodeAddress, ticket: u64) -> Result<MigrationOutcome, ApiError> {
+        let record = locate::record(self.node, self.job.id()).await?;
+        if let Some(obstacle) = checkpoint_link::obstacle(self.job, &record) {
+            return Ok(MigrationOutcome::refused(vec![obstacle]));
+        }
+        let storage = self.job.storage();
+        let mut plan = preflight::covering(&storage);
+        (plan.checker, plan.copied) = (Checker::Restore, plan.covered.clone());
+        *self.job.snapshot() = None;
+        attach::blocking(self.node, move |node| snapshot::sync(&node.storage, &storage)).await?;
+        let status = self.job.ask::<api::ShimStatus>(&ShimRequest::Status).await;
+        let shim =
+            if status.is_ok_and(|status| preflight::is_current(&status)) { Shim::Current } else { Shim::Earlier };
+        let plan = if shim == Shim::Current { plan } else { FilePlan::default() };
+        self.run_shim(checkpoint_link::connect(self.node, at, ticket).await?, SocketPlace::Along, shim, plan).await
+    }
+
+    /// Has the job's shim migrate it over `link`, and passes its progress on.
+    async fn run_shim(
+        &self,
+        link: Link,
+        sockets: SocketPlace,
+        shim: Shim,
+        plan: FilePlan,
+    ) -> Result<MigrationOutcome, ApiError> {
+        let lost = |what: &str| {
+            ApiError::new(
+                ErrorKind::Unavailable,
+                format!("the shim of job {} {what} during the move", self.job.label()),
+            )
+            .hint("`migd ps` shows where the job runs")
+        };
+        let (target, epoch, socket) = (self.target.clone(), self.epoch, self.job.paths.socket());
+        let connection = match shim {
+            Shim::Current => {
+                shim_link::depart(&socket, link, |link| DepartureRequest::Depart { target, epoch, sockets, plan, link })
+                    .await
+            }
+            Shim::Earlier => {
+                let request = match plan.has_last_round && sockets == SocketPlace::Along {
+                    true => {
+                        let settled =
+                            plan.settled.iter().filter(|file| file.usage != Usage::Library).map(|file| &file.path);
+                        let files =
+                            plan.copied.iter().chain(settled).map(|path| path.to_string_lossy().into_owned()).collect();
+                        ShimRequest::MoveOutWithFiles { target, epoch, files }
+                    }
+                    false if plan.copied.is_empty() => ShimRequest::MoveOut { target, epoch, sockets },
+                    false => {
+                        let obstacle = Obstacle::new(
+                            "old_shim",
+                            "the job's shim is of an earlier release, which copies files only with the sockets",
+                        );
+                        return Ok(MigrationOutcome::refused(vec![
+                            obstacle.remedy("leave out --sockets home".to_owned()),
+                        ]));
+                    }
+                };
+                shim_link::request(&socket, request, vec![link], self.node.peers.trust.expelled()).await
+            }
+        };
+        let mut connection = connection.map_err(|error| lost(&format!("did not answer ({error})")))?;
+        loop {
+            match connection.receive::<MigrationEvent>().await {
+                Ok(Some(MigrationEvent::Done(mut outcome))) => {
+                    legacy_obstacles::complete(&mut outcome, &self.target.name);
+                    return Ok(outcome);
+                }
+                Ok(Some(MigrationEvent::Failed(error))) => return Err(error),
+                Ok(Some(progress)) => self.report(progress),
+                Ok(None) => return Err(lost("closed the connection")),
+                Err(error) => return Err(lost(&format!("closed the connection ({error})"))),
+            }
+        }
+    }
+
+    fn report(&self, event: MigrationEvent) {
+        // The client may have disconnected.
+        let _ = self.events.send(event);
+    }
+}
+
+/// Adds to a shim's summary what the daemon has done: the whole migration took `total`, and `sent` bytes of files before and in the pause.
+fn add_files(summary: &mut MoveSummary, total: Duration, sent: Option<[u64; 2]>) {
+    let total_us = u64::try_from(total.as_micros()).unwrap_or(u64::MAX).max(summary.total_us);
+    let (name, [before, paused]) = sent.map_or(("check", [0; 2]), |sent| ("copy files", sent));
+    summary
+        .phases
+        .insert(0, MovePhase { name: name.to_owned(), duration_us: total_us - summary.total_us, bytes: before });
+    if let Some(phase) = summary.phases.iter_mut().find(|phase| phase.name == "files") {
+        phase.bytes += paused;
+    }
+    summary.total_us = total_us;
+    summary.precopy_bytes += before;
+    summary.freeze_bytes += paused;
+}
+
+/// Offers a job to a node. Returns the connection to the shim that waits there, or why that node doesn't take the job.
+///
+/// # Errors
+/// When the node doesn't answer.
+pub async fn offer(
+    node: &Arc<Node>,
+    target: &NodeAddress,
+    offer: MoveOffer,
+) -> Result<Result<Link, Vec<Obstacle>>, ApiError> {
+    let label = format!("{} ({})", offer.record.name, offer.record.id.short());
+    let mut connection = connect(node, &label, &target.name, target.peer).await?;
+    let offer = PeerRequest::MoveOffer(Box::new(offer));
+    let answer = connection.exchange_with_patience::<Reply<MoveAnswer>>(&offer);
+    let silent = |reason: String| {
+        ApiError::new(ErrorKind::Unavailable, format!("node {} did not accept job {label}: {reason}", target.name))
+    };
+    let answer = match tokio::time::timeout(OFFER_TIMEOUT, answer).await {
+        Ok(Ok(answer)) => Result::from(answer)?,
+        Ok(Err(error)) => return Err(silent(error.to_string())),
+        Err(_) => return Err(silent(format!("no answer within {} s", OFFER_TIMEOUT.as_secs()))),
+    };
+    if let MoveAnswer::Refused { reasons, obstacles } = answer {
+        let mut refusal = MigrationOutcome::Refused { reasons, obstacles };
+        legacy_obstacles::complete(&mut refusal, &target.name);
+        return Ok(Err(refusal.obstacles().to_vec()));
+    }
+    // The shim owns the connection now. If it stayed open here, the target could not see the shim's end.
+    Link::of(&connection.stream).map(Ok).map_err(ApiError::internal)
+}
+
+/// Connects to a node that the move needs.
+async fn connect(node: &Node, job: &str, name: &str, peer: SocketAddr) -> Result<PeerConnection, ApiError> {
+    node.peers.connect(peer).await.map_err(|error| {
+        let error = ApiError::from(error);
+        ApiError { message: format!("can't move job {job}: node {name}: {}", error.message), ..error }
+    })
+}
+
+/// Asks the job's own node to move it.
+///
+/// # Errors
+/// As [`begin`].
+pub async fn relay(
+    node: &Arc<Node>,
+    job: &Located,
+    to: &str,
+    options: &MigrationOptions,
+) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
+    let (id, to) = (job.id.clone(), to.to_owned());
+    if options.are_basic() {
+        return relay_request(node, job, &PeerRequest::Move { id, node: to, sockets: options.sockets }).await;
+    }
+    let request = match node.peers.revision(node.find_node(&job.node).await?.peer).await? {
+        STORAGE.. => PeerRequest::Migrate { id, node: to, options: options.clone() },
+        protocol::CHECKPOINT.. if options.close_sockets.is_empty() => {
+            PeerRequest::MoveWithFiles { id, node: to, volumes: options.volumes.clone() }
+        }
+        _ => return Err(launch::too_old(&job.node, "lacks these options")),
+    };
+    relay_request(node, job, &request).await
+}
+
+/// Sends the job's own node a request that it answers with the progress of a move.
+///
+/// # Errors
+/// As [`begin`].
+pub async fn relay_request(
+    node: &Arc<Node>,
+    job: &Located,
+    request: &PeerRequest,
+) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
+    let owner = node.find_node(&job.node).await?;
+    let mut connection = connect(node, &job.label(), &owner.name, owner.peer).await?;
+    let broken = |error: std::io::Error| {
+        ApiError::new(ErrorKind::Unavailable, format!("the connection to node {} broke: {error}", owner.name))
+    };
+    Result::from(connection.exchange::<Reply<()>>(request).await.map_err(broken)?)?;
+    let (events, receiver) = mpsc::unbounded_channel();
+    let name = owner.name.clone();
+    tasks::spawn(async move {
+        let mut stream = connection.stream;
+        loop {
+            let event = match protocol::read::<MigrationEvent>(&mut stream).await {
+                Ok(Some(event)) => event,
+                _ => MigrationEvent::Failed(
+                    ApiError::new(
+                        ErrorKind::Unavailable,
+                        format!("the connection to node {name} broke during the move"),
+                    )
+                    .hint("the move continues without this connection; `migd ps` shows where the job runs"),
+                ),
+            };
+            let last = !matches!(event, MigrationEvent::Progress { .. });
+            if events.send(event).is_err() || last {
+                return;
+            }
+        }
+    });
+    Ok(receiver)
+}
+
+/// The id of a job.
+///
+/// # Errors
+/// [`ErrorKind::Invalid`].
+pub fn parse(id: &str) -> Result<JobId, ApiError> {
+    id.parse().map_err(|error: String| ApiError::new(ErrorKind::Invalid, error))
+}

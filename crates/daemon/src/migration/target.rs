@@ -1,0 +1,205 @@
+//! The target's side of a migration: whether this node takes a job, and the shim that waits for it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::{ApiError, ErrorKind, Obstacle, Prevented, Reply, ShimRequest};
+use cluster_addr::JobRecord;
+
+use super::obstacles::{Parties, Reason};
+use super::relay;
+use super::shim_link::{self, Link};
+use crate::jobs::registry::{LocalJob, Phase, Standing};
+use crate::jobs::{launch, supervise};
+use crate::network::topology_watch;
+use crate::node::Node;
+use crate::peer::PeerStream;
+use crate::peer::protocol::{self, Admission, MoveAnswer, MoveOffer};
+use crate::storage::attach;
+use crate::{ids, tasks};
+
+/// How long to wait until the remains of the job's last move are cleaned up.
+pub const CLEARING: Duration = Duration::from_secs(5);
+/// Pause between two checks for such remains.
+const CLEARING_STEP: Duration = Duration::from_millis(10);
+
+/// Whether this node would take a job with these needs, which are a packed `checkpoint::Offer`.
+///
+/// # Errors
+/// When they can't be decoded.
+pub async fn admit(node: &Arc<Node>, offer: &MoveOffer, needs: Vec<u8>) -> Result<Admission, ApiError> {
+    // A process that comes back to its sockets is on this node anyway.
+    let is_home = offer.record.home.as_ref() == Some(&node.name);
+    let refusal = if is_home { None } else { judge(node, offer).await.err() };
+    let mismatches = tasks::spawn_blocking(move || match needs.as_slice() {
+        // A shim of an earlier release doesn't say.
+        [] => Ok(Vec::new()),
+        needs => checkpoint::Offer::from_bytes(needs).map(|needs| needs.mismatches()),
+    });
+    let mismatches = mismatches.await.map_err(ApiError::internal)?.map_err(ApiError::internal)?;
+    Ok(Admission { obstacles: refusal.into_iter().map(|reason| obstacle(node, offer, reason)).collect(), mismatches })
+}
+
+/// Starts a shim, accepts the offer, and hands the connection to the shim.
+///
+/// # Errors
+/// When the stream or the shim fails; the source then sees the end of the stream.
+pub async fn take(node: &Arc<Node>, mut stream: PeerStream, offer: MoveOffer) -> std::io::Result<()> {
+    let _arrival = node.note_arrival();
+    let epoch = offer.record.owner.epoch;
+    let line = relay::connect(node, offer.line_to.as_ref(), &offer.spec.id, epoch).await;
+    let prepared = match line {
+        Ok(line) => prepare(node, &offer).await.map(|job| (job, line)),
+        Err(error) => Err(Reason::Failed(error)),
+    };
+    let (job, line) = match prepared {
+        Ok(prepared) => prepared,
+        Err(reason) => {
+            let obstacle = obstacle(node, &offer, reason);
+            tracing::warn!(job = offer.spec.id, source = offer.source.name, %obstacle, "refused to receive a job");
+            let answer = MoveAnswer::Refused { reasons: vec![obstacle.to_string()], obstacles: vec![obstacle] };
+            return protocol::write(&mut stream, &Reply::Ok(answer)).await;
+        }
+    };
+    tracing::info!(job = job.label(), source = offer.source.name, "receiving a job");
+    protocol::write(&mut stream, &Reply::Ok(MoveAnswer::Accepted)).await?;
+    let links = std::iter::once(Link::of(&stream)?).chain(line).collect();
+    drop(stream);
+    let request = ShimRequest::Receive { source: offer.source };
+    let mut shim = shim_link::request(&job.paths.socket(), request, links, node.peers.trust.expelled()).await?;
+    match shim.receive::<Reply<()>>().await? {
+        Some(Reply::Ok(())) => Ok(()),
+        Some(Reply::Error(error)) => Err(std::io::Error::other(error)),
+        None => Err(std::io::ErrorKind::UnexpectedEof.into()),
+    }
+}
+
+async fn prepare(node: &Arc<Node>, offer: &MoveOffer) -> Result<Arc<LocalJob>, Reason> {
+    if !ids::is_job(&offer.spec.id) || offer.record.id.as_str() != offer.spec.id {
+        return Err(Reason::Failed(ApiError::new(
+            ErrorKind::Invalid,
+            format!("{:?} is not the id of a job", offer.spec.id),
+        )));
+    }
+    let mut storage = offer.storage.clone();
+    attach::volumes_mut(&mut storage).for_each(|volume| *volume = volume.moved_to(&node.name));
+    let deadline = tokio::time::Instant::now() + CLEARING;
+    while let Some(former) = node.jobs.get(&offer.spec.id) {
+        if offer.record.is_in_file() && supervise::forget_ended(node, &former) {
+            continue;
+        }
+        match leftover(&former.standing(), &offer.record, &node.name) {
+            Leftover::Home => {
+                let mounts = launch::prepare_mounts(node, storage).await.map_err(Reason::Failed)?;
+                launch::give_mounts(&former, mounts).map_err(|error| Reason::Failed(ApiError::internal(error)))?;
+                return Ok(former);
+            }
+            Leftover::Over if tokio::time::Instant::now() < deadline => tokio::time::sleep(CLEARING_STEP).await,
+            Leftover::Over | Leftover::Present => return Err(Reason::Leftovers),
+        }
+    }
+    judge(node, offer).await?;
+    let mounts = launch::prepare_mounts(node, storage).await.map_err(Reason::Failed)?;
+    launch::start(node, offer.spec.clone(), &offer.record, mounts, true).map_err(Reason::Failed)
+}
+
+/// Whether the node's state allows it to take a job.
+async fn judge(node: &Arc<Node>, offer: &MoveOffer) -> Result<(), Reason> {
+    node.refuse_if_drained()
+        .await
+        .map_err(|error| if error.kind == ErrorKind::Conflict { Reason::Drained } else { Reason::Failed(error) })?;
+    let faulty = |error: ApiError| {
+        Reason::Failed(ApiError { message: format!("node {}: {}", node.name, error.message), ..error })
+    };
+    node.refuse_if_faulty(Prevented::Run).map_err(faulty)?;
+    node.machine.refuse_limits(&offer.spec.isolation.limits).map_err(faulty)?;
+    // The source has looked at the tunnel between the two.
+    if let Some(exit) = &node.ways().exit
+        && let Some(finding) = topology_watch::obstacle(node, &exit.name)
+    {
+        return Err(Reason::Fault(finding));
+    }
+    if offer.line_to.is_none() && node.machine.respects_firewall() {
+        let machine = Arc::clone(&node.machine);
+        let addresses: Vec<_> = offer.record.addresses().collect();
+        let obstacles = move || addresses.into_iter().flat_map(|job| machine.obstacles(job)).collect::<Vec<_>>();
+        let obstacles = tasks::spawn_blocking(obstacles).await.unwrap_or_default();
+        if let Some(obstacle) = obstacles.into_iter().find(|obstacle| obstacle.breaks_connections) {
+            return Err(Reason::Fault(obstacle.finding));
+        }
+    }
+    Ok(())
+}
+
+fn obstacle(node: &Node, offer: &MoveOffer, reason: Reason) -> Obstacle {
+    Parties { job: offer.spec.name.clone(), source: offer.source.name.clone(), target: node.name.clone() }
+        .obstacle(reason)
+}
+
+/// What this node still has of a job that is offered to it.
+#[derive(Debug, PartialEq, Eq)]
+enum Leftover {
+    /// The job's sockets; the shim that has them takes the process back.
+    Home,
+    /// Remains of an earlier move, which a shim is still cleaning up.
+    Over,
+    /// The job itself, as far as is known here.
+    Present,
+}
+
+/// Only the job's owner offers it, in one move at a time. So what the record doesn't mention is left from an earlier
+/// move.
+fn leftover(standing: &Standing, record: &JobRecord, node: &str) -> Leftover {
+    match standing.phase {
+        Phase::Home { .. } if record.home.as_deref() == Some(node) => Leftover::Home,
+        Phase::Home { .. }
+        | Phase::Starting
+        | Phase::Receiving
+        | Phase::MovedAway { .. }
+        | Phase::Failed(_)
+        | Phase::Unstarted
+        | Phase::Unclear => Leftover::Over,
+        // The shim may not have reported yet that another node has won the job.
+        _ if record.owner.epoch > standing.epoch => Leftover::Over,
+        _ => Leftover::Present,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use cluster_addr::{JobId, Owner};
+
+    use super::*;
+
+    #[test]
+    fn the_record_decides_what_the_remains_of_an_offered_job_are() {
+        let found = |phase: Phase, epoch, home: Option<&str>| {
+            let record = JobRecord {
+                id: JobId::from_entropy([7; 12]),
+                name: "web".into(),
+                address: Ipv4Addr::new(10, 77, 0, 1),
+                address6: None,
+                reservation: None,
+                owner: Owner { node: "B".into(), epoch: 5 },
+                home: home.map(Into::into),
+                command: Vec::new(),
+                started_ms: 0,
+            };
+            leftover(&Standing { phase, epoch }, &record, "A")
+        };
+        let home = || Phase::Home { to: "B".into() };
+        assert_eq!(found(home(), 5, Some("A")), Leftover::Home);
+        // The sockets have left, and their shim is about to end.
+        assert_eq!(found(home(), 5, None), Leftover::Over);
+        assert_eq!(found(home(), 4, Some("C")), Leftover::Over);
+        // The job didn't arrive, and is offered again.
+        assert_eq!(found(Phase::Receiving, 5, None), Leftover::Over);
+        assert_eq!(found(Phase::Starting, 5, None), Leftover::Over);
+        // The job left, which its shim has reported, or not yet.
+        assert_eq!(found(Phase::MovedAway { to: "B".into() }, 5, None), Leftover::Over);
+        assert_eq!(found(Phase::Running, 4, None), Leftover::Over);
+        assert_eq!(found(Phase::Running, 5, None), Leftover::Present);
+    }
+}

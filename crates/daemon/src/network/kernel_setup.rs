@@ -1,0 +1,496 @@
+//! What the daemon changes in this machine's network for jobs as a whole: the kernel's settings, and the programs on
+//! the devices through which jobs' packets come. The state directory remembers what was there before, so that the
+//! last job's end undoes everything, whichever daemon sees it.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::{fs, io};
+
+use api::NodeAddress;
+use ipnet::IpNet;
+use node_net::bypass::{self, Network};
+use node_net::links::is_of_job;
+use node_net::node_settings::{self, Change, Firewall};
+use node_net::tunnel::{self, Tunnel};
+use serde::{Deserialize, Serialize};
+use sys::netlink::{Detour, Guard, Link, Netfilter, Netlink, SourceNat};
+use sys::receive_offload;
+
+use crate::jobs::registry::write_json;
+
+/// The table of the machine's firewall that is migd's.
+const TABLE: &str = "migd";
+
+/// Where the rules of the guards stand among those that choose a routing table: before all that lead to more than the
+/// machine's own addresses.
+const GUARD_PRIORITY: u32 = 7070;
+
+/// The routing table for what jobs send to clients beyond this machine's networks.
+const DETOUR_TABLE: u32 = 7070;
+/// Where the rules that choose that table stand: before those of the guards. Also the metric of its routes.
+pub const DETOUR_PRIORITY: u32 = GUARD_PRIORITY - 1;
+
+/// What jobs need of the machine's network.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Needs {
+    /// The networks of their addresses.
+    pub networks: Vec<Network>,
+    /// The tunnel, if nodes are reached through it.
+    pub tunnel: Option<Tunnel>,
+    /// The longest packet of jobs that gets through the tunnel to each node without being cut, if that is known.
+    pub packet_max: Option<u32>,
+    /// Where packets of jobs leave, if that isn't here.
+    pub exit: Option<Exit>,
+}
+
+/// Another node through which packets of jobs leave.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Exit {
+    /// The node.
+    pub node: NodeAddress,
+    /// Whether even those to the uplinks' own networks leave there.
+    pub even_to_neighbours: bool,
+}
+
+/// This machine's network.
+#[derive(Debug)]
+pub struct NodeNetwork {
+    /// Where the former state is kept.
+    file: PathBuf,
+    uplinks: Vec<String>,
+    /// The addresses at which other nodes reach this one, and send it packets for jobs.
+    addresses: Vec<IpAddr>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    /// As the administrator wants it, until the kernel refuses.
+    firewall: Firewall,
+    before: Before,
+    /// The devices whose programs this daemon has attached, and for which networks.
+    attached: Vec<(Link, Vec<Network>)>,
+    /// The uplinks that the programs of jobs' devices know.
+    job_uplinks: Vec<u32>,
+    /// The translations that this daemon has made.
+    translations: Vec<SourceNat>,
+    /// The longest packet of jobs that fits through the tunnel.
+    packet_max: Option<u32>,
+    /// Why there is no tunnel although one is needed.
+    tunnel_failure: Option<String>,
+}
+
+/// What has to be undone.
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct Before {
+    /// The start of the machine that it belongs to: a reboot undoes everything.
+    boot: String,
+    settings: Vec<Change>,
+    /// Devices that have programs now.
+    programs: Vec<String>,
+    /// Those of them that had no hooks for programs.
+    hooks: Vec<String>,
+    /// Those that merged received packets so that they can't be sent on.
+    receive_offload: Vec<String>,
+    /// What limits the forwarding of devices that didn't forward.
+    guards: Vec<Guard>,
+    /// How clients within this machine appear to jobs.
+    translations: bool,
+    /// Whether there is a tunnel to other nodes.
+    tunnel: bool,
+    /// Where packets of jobs leave.
+    detour: Option<Detour>,
+}
+
+impl NodeNetwork {
+    /// The network of a node with these uplinks. `file` is where its former state is kept.
+    pub fn new(firewall: Firewall, uplinks: Vec<String>, addresses: Vec<IpAddr>, file: PathBuf) -> NodeNetwork {
+        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();
+        let saved = fs::read(&file).ok().and_then(|text| api::json::from_slice::<Before>(&text).ok());
+        let before = saved.filter(|before| before.boot == boot).unwrap_or(Before { boot, ..Before::default() });
+        NodeNetwork {
+            file,
+            uplinks,
+            addresses,
+            state: Mutex::new(State {
+                firewall,
+                before,
+                attached: Vec::new(),
+                job_uplinks: Vec::new(),
+                translations: Vec::new(),
+                packet_max: None,
+                tunnel_failure: None,
+            }),
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        // It is only a record of what was done; at worst something is done once more.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the node's firewall sees jobs' packets.
+    pub fn firewall(&self) -> Firewall {
+        self.state().firewall
+    }
+
+    /// The devices through which clients reach jobs.
+    pub fn uplinks(&self) -> &[String] {
+        &self.uplinks
+    }
+
+    /// The longest packet of jobs that fits through the tunnel, if there is one.
+    pub fn packet_max(&self) -> Option<u32> {
+        self.state().packet_max
+    }
+
+    /// Why there is no tunnel to other nodes, although one is needed.
+    pub fn tunnel_failure(&self) -> Option<String> {
+        self.state().tunnel_failure.clone()
+    }
+
+    /// The networks of the uplinks; without uplinks, those of the device through which other nodes reach this one.
+    ///
+    /// # Errors
+    /// When the kernel can't be asked.
+    pub fn uplink_networks(&self) -> io::Result<Vec<IpNet>> {
+        let mut netlink = Netlink::open()?;
+        let mut devices = self.entrances(&mut netlink)?;
+        devices.retain(|link| self.uplinks.is_empty() || self.uplinks.contains(&link.name));
+        let of_uplink = |(device, _): &(u32, Network)| devices.iter().any(|link| link.index == *device);
+        let networks = netlink.networks()?.into_iter().filter(of_uplink);
+        let mut networks: Vec<_> =
+            networks.filter_map(|(_, (address, length))| Some(IpNet::new(address, length).ok()?.trunc())).collect();
+        sys::sort::by(&mut networks, Ord::cmp);
+        networks.dedup();
+        Ok(networks)
+    }
+
+    /// Makes the node ready for jobs. Repeating it repairs what others have changed.
+    ///
+    /// # Errors
+    /// When the kernel can't be asked.
+    pub fn keep(&self, needs: &Needs) -> io::Result<()> {
+        let state = &mut *self.state();
+        let known = state.before.clone();
+        let networks = &needs.networks;
+        let result = self.keep_tunnel(state, needs);
+        state.tunnel_failure = result.as_ref().err().map(ToString::to_string);
+        let result = result.and(self.prepare(state, networks));
+        let result = result.and(self.translate(state, networks));
+        let result = result.and(self.keep_detour(state, needs));
+        if state.before != known {
+            self.save(&state.before);
+        }
+        result
+    }
+
+    /// Makes the tunnel to other nodes, for packets as long as those of the uplinks, or removes it.
+    fn keep_tunnel(&self, state: &mut State, needs: &Needs) -> io::Result<()> {
+        let mut netlink = Netlink::open()?;
+        let Some(tunnel) = &needs.tunnel else {
+            if std::mem::take(&mut state.before.tunnel) {
+                tunnel::remove(&mut netlink)?;
+            }
+            state.packet_max = None;
+            return Ok(());
+        };
+        let mtu = self.entrances(&mut netlink)?.iter().map(|link| link.mtu).min().unwrap_or(1500);
+        state.before.tunnel = true;
+        state.packet_max = needs.packet_max.into_iter().chain([tunnel::packet_max(mtu, tunnel.local.ip())]).min();
+        tunnel::keep(&mut netlink, tunnel, mtu).map(drop)
+    }
+
+    /// Has packets of jobs leave at another node, or no longer.
+    fn keep_detour(&self, state: &mut State, needs: &Needs) -> io::Result<()> {
+        let mut netlink = Netlink::open()?;
+        let former = state.before.detour.take();
+        let Some(exit) = &needs.exit else {
+            return former.map_or(Ok(()), |former| netlink.delete_detour(&former));
+        };
+        let mut except = needs.networks.clone();
+        if exit.even_to_neighbours {
+            except.extend(netlink.inner_networks()?);
+        } else {
+            except.extend(netlink.networks()?.into_iter().map(|(_, network)| network));
+        }
+        let mut except: Vec<_> = except.into_iter().filter_map(in_short).collect();
+        sys::sort::by(&mut except, Ord::cmp);
+        except.dedup();
+        let mut hop_for = |any: IpAddr| {
+            let is_needed = needs.networks.iter().any(|(address, _)| address.is_ipv4() == any.is_ipv4());
+            if is_needed { tunnel::hop_to(&mut netlink, &exit.node, any) } else { Ok(None) }
+        };
+        let hops = [hop_for([0; 4].into())?, hop_for([0; 16].into())?];
+        let detour =
+            Detour { from: needs.networks.clone(), except, hops, table: DETOUR_TABLE, priority: DETOUR_PRIORITY };
+        // Noted first: what fails in the middle is undone as well.
+        state.before.detour = Some(detour.clone());
+        netlink.set_detour(&detour, former.as_ref())
+    }
+
+    fn prepare(&self, state: &mut State, networks: &[Network]) -> io::Result<()> {
+        let mut netlink = Netlink::open()?;
+        let mut entrances = self.entrances(&mut netlink)?;
+        let uplinks: Vec<_> = entrances.iter().map(|link| link.index).collect();
+        entrances.extend(netlink.links()?.into_iter().filter(|link| link.name == tunnel::DEVICE));
+        if state.firewall == Firewall::Bypass {
+            make_settings(state, &entrances);
+            if self.attach(state, &mut netlink, &entrances, &uplinks, networks)? {
+                attach_to_jobs(state, &mut netlink, &entrances)?;
+                undo_outdated_settings(state, &entrances);
+                return set_guards(state, &mut netlink, &[], &[], networks);
+            }
+            state.firewall = Firewall::Respect;
+        }
+        detach(state, &mut netlink)?;
+        // In this order: nothing but jobs' packets is to be forwarded at any moment.
+        let links = netlink.links()?;
+        set_guards(state, &mut netlink, &links, &entrances, networks)?;
+        make_settings(state, &entrances);
+        undo_outdated_settings(state, &entrances);
+        Ok(())
+    }
+
+    /// The uplinks, and the device with the address at which other nodes reach this one.
+    fn entrances(&self, netlink: &mut Netlink) -> io::Result<Vec<Link>> {
+        let own = match self.addresses.first() {
+            Some(address) => netlink.device_of(*address)?,
+            None => None,
+        };
+        let mut links = netlink.links()?;
+        links.retain(|link| link.name != "lo" && (self.uplinks.contains(&link.name) || own == Some(link.index)));
+        Ok(links)
+    }
+
+    /// Attaches a program to each entrance that lacks it. `false` if the kernel refuses the program.
+    fn attach(
+        &self,
+        state: &mut State,
+        netlink: &mut Netlink,
+        entrances: &[Link],
+        uplinks: &[u32],
+        networks: &[Network],
+    ) -> io::Result<bool> {
+        for link in entrances {
+            let is_current = state.attached.iter().any(|(known, of)| is_same(known, link) && of == networks);
+            if is_current && bypass::is_attached(netlink, link)? {
+                continue;
+            }
+            if netlink.add_hooks(link.index)? {
+                note(&mut state.before.hooks, link);
+            }
+            note(&mut state.before.programs, link);
+            // Most devices can't do it at all.
+            if receive_offload::set(&link.name, false).unwrap_or(false) {
+                note(&mut state.before.receive_offload, link);
+            }
+            let attached = if link.name == tunnel::DEVICE {
+                bypass::attach_to_tunnel(netlink, link, networks, uplinks)
+            } else {
+                bypass::attach_to_uplink(netlink, link, networks, self.uplinks.contains(&link.name))
+            };
+            if let Err(error) = attached {
+                tracing::warn!(
+                    %error, device = link.name,
+                    "the kernel takes no program for jobs' packets (needs Linux 5.10), so it forwards them itself: the \
+                     node's firewall must let them pass"
+                );
+                return Ok(false);
+            }
+            state.attached.retain(|(known, _)| known.name != link.name);
+            state.attached.push((link.clone(), networks.to_vec()));
+        }
+        Ok(true)
+    }
+
+    /// Has jobs see the clients in this machine's containers at the machine's own address.
+    ///
+    /// Container engines do that, too, but by a rule (MASQUERADE) that gives a connection up once its packets leave
+    /// through another device, as they do when the job moves: the client's connection was then reset.
+    fn translate(&self, state: &mut State, networks: &[Network]) -> io::Result<()> {
+        let inner = Netlink::open()?.inner_networks()?;
+        let mut wanted = Vec::new();
+        for &to in networks {
+            let is_alike = |address: &IpAddr| address.is_ipv4() == to.0.is_ipv4();
+            let Some(&address) = self.addresses.iter().find(|address| is_alike(address)) else { continue };
+            wanted.extend(inner.iter().filter(|from| is_alike(&from.0)).map(|&from| SourceNat { from, to, address }));
+        }
+        if wanted.is_empty() && !state.before.translations {
+            return Ok(());
+        }
+        let mut netfilter = Netfilter::open()?;
+        let is_there = |address| netfilter.has_table(TABLE, address).unwrap_or(false);
+        if wanted != state.translations || !wanted.iter().map(|rule| rule.address).all(is_there) {
+            state.before.translations = !wanted.is_empty();
+            netfilter.set_source_nat(TABLE, &wanted)?;
+            state.translations = wanted;
+        }
+        Ok(())
+    }
+
+    /// Undoes everything, unless jobs still have devices here.
+    ///
+    /// # Errors
+    /// When the kernel can't be asked.
+    pub fn leave(&self) -> io::Result<()> {
+        let state = &mut *self.state();
+        let mut netlink = Netlink::open()?;
+        if state.before.is_empty() || netlink.links()?.iter().any(|link| is_of_job(&link.name)) {
+            return Ok(());
+        }
+        if let Some(detour) = state.before.detour.take() {
+            netlink.delete_detour(&detour)?;
+        }
+        detach(state, &mut netlink)?;
+        if std::mem::take(&mut state.before.tunnel) {
+            tunnel::remove(&mut netlink)?;
+        }
+        if state.before.translations {
+            Netfilter::open()?.set_source_nat(TABLE, &[])?;
+            state.before.translations = false;
+            state.translations.clear();
+        }
+        node_settings::undo(&state.before.settings);
+        state.before.settings.clear();
+        set_guards(state, &mut netlink, &[], &[], &[])?;
+        self.save(&state.before);
+        tracing::info!("no job is left; the machine's network is as before");
+        Ok(())
+    }
+
+    fn save(&self, before: &Before) {
+        let path: &Path = &self.file;
+        let saved = if before.is_empty() {
+            fs::remove_file(path)
+                .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+        } else {
+            write_json(path, before)
+        };
+        if let Err(error) = saved {
+            tracing::warn!(path = %path.display(), %error, "can't record the former state of the machine's network");
+        }
+    }
+}
+
+fn make_settings(state: &mut State, entrances: &[Link]) {
+    let entrances: Vec<_> = entrances.iter().map(|link| link.name.clone()).collect();
+    for change in node_settings::make(state.firewall, &entrances) {
+        // The first value is the one to go back to.
+        if !state.before.settings.iter().any(|known| known.name == change.name) {
+            state.before.settings.push(change);
+        }
+    }
+}
+
+/// Undoes what an earlier daemon has set that treated the firewall otherwise.
+fn undo_outdated_settings(state: &mut State, entrances: &[Link]) {
+    let names: Vec<_> = entrances.iter().map(|link| link.name.clone()).collect();
+    let outdated = node_settings::take_outdated(&mut state.before.settings, state.firewall, &names);
+    if !outdated.is_empty() {
+        node_settings::undo(&outdated);
+        // The end of forwarding for all devices is also the end of that for each.
+        make_settings(state, entrances);
+    }
+}
+
+/// A shim attaches the program of its job's device, but this daemon may be newer than the shim, or the
+/// administrator may have wanted something else then.
+fn attach_to_jobs(state: &mut State, netlink: &mut Netlink, entrances: &[Link]) -> io::Result<()> {
+    let links = netlink.links()?;
+    let uplinks: Vec<_> = entrances.iter().map(|link| link.index).collect();
+    let has_changed = std::mem::replace(&mut state.job_uplinks, uplinks.clone()) != uplinks;
+    state
+        .attached
+        .retain(|(known, _)| links.iter().any(|link| is_same(known, link)) && !(has_changed && is_of_job(&known.name)));
+    for link in links.into_iter().filter(|link| is_of_job(&link.name)) {
+        let is_current = state.attached.iter().any(|(known, _)| is_same(known, &link));
+        if is_current && bypass::is_attached(netlink, &link)? {
+            continue;
+        }
+        match bypass::attach_to_job(netlink, &link, &uplinks) {
+            Ok(()) if is_current => {}
+            Ok(()) => state.attached.push((link, Vec::new())),
+            // The job has just ended, for example.
+            Err(error) => tracing::debug!(%error, device = link.name, "can't attach a program"),
+        }
+    }
+    Ok(())
+}
+
+/// Makes devices that forward for jobs drop everybody else's packets, unless the machine forwards anyway. With IPv4
+/// these are the entrances, with IPv6 all devices.
+fn set_guards(
+    state: &mut State,
+    netlink: &mut Netlink,
+    links: &[Link],
+    entrances: &[Link],
+    networks: &[Network],
+) -> io::Result<()> {
+    let mut wanted = Vec::new();
+    for v4 in [true, false] {
+        let of_version: Vec<_> = networks.iter().copied().filter(|(address, _)| address.is_ipv4() == v4).collect();
+        if !of_version.is_empty() && !node_settings::forwards_for_all(v4, &state.before.settings) {
+            let guard = |link: &Link| Guard {
+                device: link.name.clone(),
+                networks: of_version.clone(),
+                both_ways: link.name == tunnel::DEVICE,
+                priority: GUARD_PRIORITY,
+            };
+            let is_outside = |link: &&Link| link.name != "lo" && !is_of_job(&link.name);
+            let forwarding = if v4 { entrances } else { links };
+            wanted.extend(forwarding.iter().filter(is_outside).map(guard));
+        }
+    }
+    for guard in state.before.guards.iter().filter(|guard| !wanted.contains(guard)) {
+        netlink.delete_guard(guard)?;
+    }
+    for guard in &wanted {
+        netlink.add_guard(guard)?;
+    }
+    state.before.guards = wanted;
+    Ok(())
+}
+
+fn detach(state: &mut State, netlink: &mut Netlink) -> io::Result<()> {
+    for link in netlink.links()? {
+        bypass::detach(netlink, &link)?;
+        if state.before.hooks.contains(&link.name) && netlink.classifiers(link.index)?.is_empty() {
+            netlink.remove_hooks(link.index)?;
+        }
+    }
+    for device in state.before.receive_offload.drain(..) {
+        if let Err(error) = receive_offload::set(&device, true) {
+            tracing::debug!(%error, device, "can't switch large receive offload on again");
+        }
+    }
+    state.before.hooks.clear();
+    state.before.programs.clear();
+    state.attached.clear();
+    Ok(())
+}
+
+impl Before {
+    fn is_empty(&self) -> bool {
+        *self == Before { boot: self.boot.clone(), ..Before::default() }
+    }
+}
+
+/// A network by its first address.
+fn in_short((address, length): Network) -> Option<Network> {
+    let network = IpNet::new(address, length).ok()?.trunc();
+    Some((network.addr(), length))
+}
+
+fn note(devices: &mut Vec<String>, link: &Link) {
+    if !devices.contains(&link.name) {
+        devices.push(link.name.clone());
+    }
+}
+
+/// Whether a program made for the one device is right for the other.
+fn is_same(known: &Link, link: &Link) -> bool {
+    (known.index, known.ethernet) == (link.index, link.ethernet)
+}

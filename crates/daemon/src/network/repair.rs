@@ -1,0 +1,122 @@
+//! Puts back what others remove from this machine's network: an uplink that goes down takes its routes and proxy entries
+//! with it, a network service that restarts removes routes that it doesn't know, somebody switches a setting back.
+//!
+//! The kernel reports such changes, and they are repaired at once; a slow check repairs what was missed. Each part is
+//! repaired by its owner: the programs and settings and the routes to other nodes by the daemon, a job's own routes and
+//! announcements by its shim, which alone knows whether the job is just moving.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::ShimRequest;
+use node_net::links::{ANNOUNCED_METRIC, CARRIED_METRIC, FOLLOW_METRIC, OWN_METRIC};
+use sys::netlink::Notice;
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+
+use super::kernel_setup::DETOUR_PRIORITY;
+use super::{reconcile, routes};
+use crate::jobs::registry::Phase;
+use crate::node::Node;
+use crate::tasks;
+
+/// Time between checks that no change calls for.
+const PERIOD: Duration = Duration::from_secs(30);
+/// Changes come in groups, as when a device comes up.
+const GROUP: Duration = Duration::from_millis(10);
+
+/// What may have been undone.
+#[derive(Debug, Clone, Copy, Default)]
+struct Damage {
+    /// Something that the daemon looks after.
+    to_node: bool,
+    /// Something that the shims look after.
+    to_jobs: bool,
+    /// Neighbours may have missed where the jobs are.
+    to_neighbours: bool,
+}
+
+/// Repairs the network for ever.
+pub async fn watch(node: Arc<Node>) {
+    let mut notices = notices(&node);
+    loop {
+        let damage = match tokio::time::timeout(PERIOD, next(&node, &mut notices)).await {
+            Ok(damage) => damage,
+            Err(_) => Damage { to_node: true, to_jobs: true, to_neighbours: false },
+        };
+        if damage.to_node {
+            reconcile::settle(&node);
+            routes::repair(&node).await;
+        }
+        if damage.to_jobs {
+            repair_jobs(&node, damage.to_neighbours);
+        }
+    }
+}
+
+/// What the kernel reports, read by a thread of its own.
+fn notices(node: &Node) -> UnboundedReceiver<Notice> {
+    let (sender, receiver) = unbounded_channel();
+    let started = node.machine.watch_network().and_then(|monitor| {
+        let forward = move || {
+            while let Ok(notices) = monitor.next() {
+                if notices.into_iter().any(|notice| sender.send(notice).is_err()) {
+                    return;
+                }
+            }
+        };
+        std::thread::Builder::new().name("network".into()).spawn(forward)
+    });
+    if let Err(error) = started {
+        tracing::debug!(%error, "the kernel reports no changes of the network");
+    }
+    receiver
+}
+
+/// Waits for changes that may have done damage.
+async fn next(node: &Node, notices: &mut UnboundedReceiver<Notice>) -> Damage {
+    let mut damage = Damage::default();
+    while !damage.to_node && !damage.to_jobs {
+        let Some(notice) = notices.recv().await else { return std::future::pending().await };
+        damage.add(&notice, &node.uplinks);
+        tokio::time::sleep(GROUP).await;
+        while let Ok(notice) = notices.try_recv() {
+            damage.add(&notice, &node.uplinks);
+        }
+    }
+    damage
+}
+
+impl Damage {
+    fn add(&mut self, notice: &Notice, uplinks: &[String]) {
+        match notice {
+            Notice::Device { name } => {
+                let is_uplink = uplinks.contains(name);
+                self.to_node = true;
+                self.to_jobs |= is_uplink;
+                self.to_neighbours |= is_uplink;
+            }
+            Notice::Lost => *self = Damage { to_node: true, to_jobs: true, to_neighbours: true },
+            Notice::RouteRemoved { metric: FOLLOW_METRIC | CARRIED_METRIC | DETOUR_PRIORITY }
+            | Notice::RuleRemoved
+            | Notice::Address
+            | Notice::ProgramRemoved
+            | Notice::Settings => {
+                self.to_node = true;
+            }
+            Notice::RouteRemoved { metric } => self.to_jobs |= [ANNOUNCED_METRIC, OWN_METRIC].contains(metric),
+        }
+    }
+}
+
+/// Asks the shims to put their jobs' routes and announcements back.
+fn repair_jobs(node: &Node, announce: bool) {
+    let has_links = |phase: &Phase| matches!(phase, Phase::Running | Phase::Home { .. });
+    for job in node.jobs.all().into_iter().filter(|job| has_links(&job.standing().phase)) {
+        tasks::spawn(async move {
+            // A shim of an earlier release doesn't know the request.
+            if let Err(error) = job.ask::<()>(&ShimRequest::RepairLinks { announce }).await {
+                tracing::debug!(job = job.label(), %error, "can't check the job's routes");
+            }
+        });
+    }
+}

@@ -1,0 +1,121 @@
+//! Decides who gets a certificate: machines that join, and nodes whose certificate ends.
+//!
+//! | who asks | what is needed |
+//! | --- | --- |
+//! | a node, with the key that the cluster knows under its name | nothing: the certificate is of no use to others |
+//! | a machine with a new name | a token |
+//! | a machine with the name of a node, and another key | a token made for that: `migd cluster token --replace NODE` |
+//! | a node of a cluster that is just being secured | nothing, once |
+
+use api::{ApiError, ErrorKind, unix_ms};
+use cluster_addr::cluster::Claim;
+use cluster_addr::membership::{Membership, Security};
+use identity::request::{Admission, CertificateRequest, Granted};
+
+use super::tokens;
+use crate::node::Node;
+
+/// Answers a request for a certificate.
+///
+/// # Errors
+/// Why the machine gets none, with what its operator can do.
+pub async fn answer(node: &Node, request: &CertificateRequest) -> Result<Admission, ApiError> {
+    let cluster = node.cluster()?;
+    let (membership, _) = cluster.membership().await.map_err(|error| node.explain(error))?;
+    let Some(authority) = tokens::usable_authority(node)? else {
+        return elsewhere(node, &membership).await;
+    };
+    let certificate = authority.certify(&request.node, &request.key);
+    let certificate = certificate.map_err(|error| ApiError::new(ErrorKind::Invalid, error.to_string()))?;
+    let granted = Granted { certificate: certificate.to_vec(), authority: authority.certificate().to_vec() };
+    drop(authority);
+    let key = request.fingerprint().to_string();
+    if membership.keys.get(&request.node) != Some(&key) {
+        admit(node, &membership, request, &key).await?;
+    }
+    Ok(Admission::Granted(granted))
+}
+
+/// Gives a name to a key that didn't have it.
+async fn admit(node: &Node, membership: &Membership, request: &CertificateRequest, key: &str) -> Result<(), ApiError> {
+    let cluster = node.cluster()?;
+    let name = &request.node;
+    // A node that was there before the cluster had an authority has a record and no key.
+    let nodes = cluster.nodes().await.map_err(|error| node.explain(error))?;
+    let has_record = nodes.iter().any(|other| other.name == *name);
+    let mut tokens = tokens::open(node).await?;
+    let now = unix_ms();
+    let replaces = match &request.token {
+        Some(token) => {
+            let checked = tokens.issued.check(&token.id, &token.proof, name, &request.fingerprint(), now);
+            let hint = format!("make another on node {}: migd cluster token", node.name);
+            checked.map_err(|error| ApiError::new(ErrorKind::Conflict, error.to_string()).hint(hint))?.replaces.clone()
+        }
+        None if membership.security == Security::Closing && has_record => None,
+        None => {
+            let message = "this cluster lets only machines in that have a token";
+            return Err(ApiError::new(ErrorKind::Conflict, message).hint(how_to_join(node).await));
+        }
+    };
+    if let Some(replaced) = replaces.as_ref().filter(|replaced| *replaced != name) {
+        let message =
+            format!("this token is for a machine that replaces node {replaced}, and this one is called {name}");
+        return Err(ApiError::new(ErrorKind::Conflict, message)
+            .hint(format!("set name = \"{replaced}\" in /etc/migd/migd.toml, or use another token")));
+    }
+    if request.token.is_some() && replaces.is_none() && has_record {
+        return Err(taken(node, name));
+    }
+    let claim = cluster.claim_name(name, key, replaces.is_some().then_some(now)).await;
+    match claim.map_err(|error| node.explain(error))? {
+        Claim::Granted => {}
+        Claim::Taken => return Err(taken(node, name)),
+        Claim::Expelled(gone) => {
+            let message = format!("this machine was expelled from the cluster, as node {}", gone.node);
+            return Err(ApiError::new(ErrorKind::Conflict, message).hint(
+                "to let it in again, end its jobs, empty its state directory (/var/lib/migd), and join with a token",
+            ));
+        }
+    }
+    tracing::info!(node = name, token = request.token.as_ref().map(|token| &*token.id), "let into the cluster");
+    match &request.token {
+        Some(token) => {
+            tokens.issued.note_joined(&token.id, name).map_err(ApiError::internal)?;
+            tokens.keep().await
+        }
+        None => Ok(()),
+    }
+}
+
+/// How a machine gets into the cluster.
+pub async fn how_to_join(node: &Node) -> String {
+    let membership = match node.cluster() {
+        Ok(cluster) => cluster.membership().await.map(|(membership, _)| membership).unwrap_or_default(),
+        Err(_) => Membership::default(),
+    };
+    let place =
+        membership.authorities.first().map_or_else(|| "the cluster's first node".into(), |name| format!("node {name}"));
+    format!("run `migd cluster token` on {place}, and paste the command that it prints on the new machine")
+}
+
+fn taken(node: &Node, name: &str) -> ApiError {
+    ApiError::new(ErrorKind::Conflict, format!("the cluster has a node {name} already, with another key")).hint(format!(
+        "choose another name (`name` in /etc/migd/migd.toml); or, if this machine takes the place of that node, which is off \
+         for ever, use the command that this prints on node {}: migd cluster token --replace {name}",
+        node.name
+    ))
+}
+
+/// Names the nodes that have the authority's key.
+async fn elsewhere(node: &Node, membership: &Membership) -> Result<Admission, ApiError> {
+    let mut peers = Vec::new();
+    for name in membership.authorities.iter().filter(|name| **name != node.name) {
+        // One that was forgotten may come back with the key.
+        peers.extend(node.find_node(name).await.map(|other| other.peer));
+    }
+    if peers.is_empty() {
+        let message = "the cluster can let nobody in, because the key of its authority is gone";
+        return Err(ApiError::new(ErrorKind::Unavailable, message).hint(tokens::no_authority()));
+    }
+    Ok(Admission::Elsewhere(peers))
+}

@@ -1,0 +1,7 @@
+//! Pki.
+
+pub mod enroll;
+pub mod issue;
+pub mod renew;
+pub mod secure;
+pub mod tokens;

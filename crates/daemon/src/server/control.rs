@@ -1,0 +1,472 @@
+//! Serves `control.sock`, for the command line and the shims.
+
+use std::io;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use api::{
+    ApiError, AttachEvent, AttachInput, CheckpointBegun, Connection, DaemonRequest, DaemonStatus, DrainReport,
+    DrainRequest, ErrorKind, JobAnswer, JobInspection, JobView, MigrationEvent, MigrationOptions, Reply, RestoreBegun,
+    ShimRequest, SocketListing, StorageRequest,
+};
+use cluster_addr::Owner;
+use cluster_addr::records::IN_FILE;
+use serde::Serialize;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::control_access;
+use crate::doctor::cluster;
+use crate::jobs::attach::{self, Attachment};
+use crate::jobs::locate::{self, Located};
+use crate::jobs::{capture, launch, query, signals, supervise, upgrade_shim};
+use crate::membership::{heartbeat, key_sync};
+use crate::migration::shim_link::Link;
+use crate::migration::{checkpoints, drain, ownership, preflight, resolve, source};
+use crate::network::addresses;
+use crate::node::Node;
+use crate::peer::protocol::PeerRequest;
+use crate::storage::{commands, send};
+use crate::store::{backup, migrate};
+use crate::tasks;
+
+/// Pause after accept(2) failed, as when no descriptors are left.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
+/// Most connections at a time. Each `migd run` in the foreground keeps one, and each `migd logs -f`.
+const CONNECTIONS_MAX: usize = 4096;
+/// Most requests that are received at a time; others wait.
+const ARRIVING_MAX: usize = 32;
+/// How long a request may take to arrive.
+const ARRIVAL: Duration = Duration::from_secs(30);
+/// The longest request, in bytes. The longest in use start jobs: the kernel takes 6 MB of arguments and environment.
+const REQUEST_BYTES: usize = 16 << 20;
+/// Most bytes of standard input that a client may have sent before the job has accepted them. `migd run` sends 256 KB.
+const INPUT_BYTES: u64 = 16 << 20;
+
+/// Serves connections for ever.
+pub async fn serve(node: Arc<Node>, listener: UnixListener) {
+    let (connections, arriving) = (Semaphore::new(CONNECTIONS_MAX), Semaphore::new(ARRIVING_MAX));
+    let (connections, arriving) = (Arc::new(connections), Arc::new(arriving));
+    loop {
+        let arriving = Arc::clone(&arriving).acquire_owned().await.expect("it is never closed");
+        match listener.accept().await {
+            Ok((stream, _)) => {
+                let node = Arc::clone(&node);
+                let connection = Arc::clone(&connections).try_acquire_owned().ok();
+                tasks::spawn(async move {
+                    if let Err(error) = answer(&node, stream, connection, arriving).await {
+                        tracing::debug!(%error, "a control connection broke");
+                    }
+                });
+            }
+            Err(error) => {
+                tracing::warn!(%error, "can't accept a control connection");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+}
+
+/// Answers one request. `place` is missing if there are too many connections; `arriving` is given back as soon as the
+/// request is here.
+async fn answer(
+    node: &Arc<Node>,
+    stream: UnixStream,
+    place: Option<OwnedSemaphorePermit>,
+    arriving: OwnedSemaphorePermit,
+) -> io::Result<()> {
+    let refused = match place {
+        Some(_) => control_access::refuse(&stream),
+        None => Err(ApiError::new(ErrorKind::Unavailable, format!("the daemon has {CONNECTIONS_MAX} clients already"))
+            .hint("end some of them: pgrep -af 'migd (run|logs)'")),
+    };
+    let mut connection = Connection::from(stream);
+    connection.accept_up_to(REQUEST_BYTES);
+    let request = tokio::time::timeout(ARRIVAL, connection.receive::<DaemonRequest>()).await;
+    drop(arriving);
+    let request = match request.unwrap_or_else(|late| Err(late.into())) {
+        Ok(Some(request)) => request,
+        Ok(None) => return Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::TimedOut => {
+            let message = format!("the request did not arrive within {} s", ARRIVAL.as_secs());
+            return connection.send(&Reply::<()>::Error(ApiError::new(ErrorKind::Unavailable, message))).await;
+        }
+        Err(error) if error.kind() == io::ErrorKind::FileTooLarge => {
+            let error = ApiError::new(ErrorKind::Invalid, format!("the request is too long: {error}"))
+                .hint("shorten the job's arguments and environment: the kernel takes 6 MB of them at most");
+            return connection.send(&Reply::<()>::Error(error)).await;
+        }
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            let message =
+                format!("the daemon (version {}) can't decode the request: {error}", env!("CARGO_PKG_VERSION"));
+            let error = ApiError::new(ErrorKind::Invalid, message)
+                .hint("use the same version of migd for the command and the daemon");
+            return connection.send(&Reply::<()>::Error(error)).await;
+        }
+        Err(error) => return Err(error),
+    };
+    // Not before the request has come: closing with a part unread would lose the answer.
+    if let Err(error) = refused {
+        return reply::<()>(&mut connection, Err(error)).await;
+    }
+    tracing::trace!(?request, "control");
+    match request {
+        DaemonRequest::Status => reply(&mut connection, status(node)).await,
+        DaemonRequest::Run(request) | DaemonRequest::RunRestricted(request) => {
+            reply(&mut connection, launch::run(node, request, StorageRequest::default()).await).await
+        }
+        DaemonRequest::RunWithStorage(request, storage) => {
+            reply(&mut connection, launch::run(node, *request, storage).await).await
+        }
+        DaemonRequest::Volumes(request) => reply(&mut connection, commands::answer(node, request).await).await,
+        DaemonRequest::Jobs { all } => reply(&mut connection, Ok(locate::list(node, all).await)).await,
+        DaemonRequest::Nodes => reply(&mut connection, Ok(heartbeat::list(node).await)).await,
+        DaemonRequest::Inspect { job } => reply(&mut connection, query::inspect(node, &job).await).await,
+        DaemonRequest::Sockets { job } => reply(&mut connection, sockets(node, &job).await).await,
+        DaemonRequest::Ask { job, question } => reply(&mut connection, query::ask(node, &job, question).await).await,
+        DaemonRequest::Capture { job, number, snap_length } => {
+            let begin = async {
+                let found = locate::find(node, &job).await?;
+                Ok((describe(node, &found).await?, found))
+            };
+            stream_packets(node, connection, begin.await, number, snap_length).await
+        }
+        DaemonRequest::Kill { job, signal } => {
+            let result = async { signals::kill(node, &locate::find(node, &job).await?.id, signal).await };
+            reply(&mut connection, result.await).await
+        }
+        DaemonRequest::Remove { job } => reply(&mut connection, remove(node, &job).await).await,
+        DaemonRequest::Attach { job, from_offset, input } => {
+            let begin = async {
+                let found = locate::find(node, &job).await?;
+                let id = found.id.clone();
+                Ok((found, attach::Request { id, from_offset, follow: true, tail: None, input }))
+            };
+            stream_job(node, connection, begin.await).await
+        }
+        DaemonRequest::Logs { job, follow, tail } => {
+            stream_job(node, connection, logs(node, &job, follow, tail).await).await
+        }
+        DaemonRequest::Move { job, node: to, sockets } => {
+            move_job(node, &mut connection, &job, &to, &MigrationOptions::with_sockets(sockets)).await
+        }
+        DaemonRequest::MoveWithFiles { job, node: to, volumes } => {
+            move_job(node, &mut connection, &job, &to, &MigrationOptions::shipping(volumes)).await
+        }
+        DaemonRequest::Migrate { job, node: to, options } => move_job(node, &mut connection, &job, &to, &options).await,
+        DaemonRequest::CheckMigration { job, node: to, options } => {
+            let checked = async {
+                let found = locate::find(node, &job).await?;
+                source::refuse_pointless(&found, &to)?;
+                preflight::dry_run(node, &found, &to, &options).await
+            };
+            reply(&mut connection, checked.await).await
+        }
+        DaemonRequest::MoreFiles { job } => reply(&mut connection, send::catch_up(node, &job).await).await,
+        DaemonRequest::LastFiles { job } => reply(&mut connection, send::last_round(node, &job).await).await,
+        DaemonRequest::LateFiles { job, files } => {
+            let obstacles = match node.jobs.get(&job).filter(|job| job.destination().as_deref() == Some(IN_FILE)) {
+                Some(job) => checkpoints::take_snapshot(node, &job, files).await.map(|()| Vec::new()),
+                None => send::finish(node, &job, files).await,
+            };
+            reply(&mut connection, obstacles).await
+        }
+        DaemonRequest::Checkpoint { job } => checkpoint(node, connection, &job).await,
+        DaemonRequest::CheckpointStorage { job } => {
+            reply(&mut connection, checkpoints::snapshot_of(node, &job).await).await
+        }
+        DaemonRequest::Restore(request) => {
+            send_restore(connection, checkpoints::restore(node, *request, Default::default(), None).await).await
+        }
+        DaemonRequest::RestoreWithStorage { request, snapshot, allow_stale_ms } => {
+            send_restore(connection, checkpoints::restore(node, *request, snapshot, allow_stale_ms).await).await
+        }
+        DaemonRequest::GiveUpRestore { job } => reply(&mut connection, checkpoints::give_up(node, &job).await).await,
+        DaemonRequest::ResolveMove { job, gone } => {
+            reply(&mut connection, resolve::find_and_resolve(node, &job, gone).await).await
+        }
+        DaemonRequest::Drain(request) => drain_node(node, connection, request, MigrationOptions::default()).await,
+        DaemonRequest::DrainWithOptions(request, options) => drain_node(node, connection, request, options).await,
+        DaemonRequest::Undrain { node: name } => reply(&mut connection, drain::undo(node, name).await).await,
+        DaemonRequest::Doctor { node: name } => reply(&mut connection, cluster::report(node, name).await).await,
+        DaemonRequest::Owner { job } => reply(&mut connection, ownership::owner(node, &job).await).await,
+        DaemonRequest::Transfer { job, from_epoch, from_node, to_node, home } => {
+            let from = Owner { node: from_node, epoch: from_epoch };
+            reply(&mut connection, ownership::transfer(node, &job, from, &to_node, home.as_deref()).await).await
+        }
+        DaemonRequest::Reclaim { job, from_epoch, home } => {
+            reply(&mut connection, ownership::reclaim(node, &job, from_epoch, home.as_deref()).await).await
+        }
+        DaemonRequest::Addresses(request) => reply(&mut connection, addresses::answer(node, request).await).await,
+        DaemonRequest::Membership(request) => reply(&mut connection, key_sync::answer(node, request).await).await,
+        DaemonRequest::MigrateDirectory { to } => reply(&mut connection, migrate::migrate(node, &to).await).await,
+        DaemonRequest::Backup => reply(&mut connection, backup::make(node).await).await,
+        DaemonRequest::JobExited { job, exit } => {
+            tracing::debug!(job, %exit, "a shim reports that its job ended");
+            reply(&mut connection, Ok(())).await
+        }
+    }
+}
+
+fn reply<T: Serialize>(
+    connection: &mut Connection,
+    result: Result<T, ApiError>,
+) -> impl Future<Output = io::Result<()>> {
+    connection.send(&Reply::from(result))
+}
+
+fn status(node: &Node) -> Result<DaemonStatus, ApiError> {
+    let prefix = node.cluster().map(|cluster| cluster.record().prefixes_in_words());
+    Ok(DaemonStatus {
+        node: node.name.clone(),
+        version: env!("CARGO_PKG_VERSION").into(),
+        cluster: node.cluster_id(),
+        prefix: prefix.ok(),
+        peer: node.peer,
+        pid: std::process::id(),
+        directory: node.directory_health(),
+    })
+}
+
+/// Answers [`DaemonRequest::Sockets`], a request of the first release.
+async fn sockets(node: &Arc<Node>, selector: &str) -> Result<SocketListing, ApiError> {
+    let question = serde_json::to_value(ShimRequest::Sockets).map_err(ApiError::internal)?;
+    let JobAnswer { job, node, answer } = query::ask(node, selector, question).await?;
+    Ok(SocketListing { job, node, sockets: api::json::from_value(&answer).map_err(ApiError::internal)? })
+}
+
+async fn remove(node: &Arc<Node>, selector: &str) -> Result<(), ApiError> {
+    let found = locate::find(node, selector).await?;
+    if found.node == IN_FILE {
+        return checkpoints::give_up(node, &found.id).await;
+    }
+    if found.ended
+        && let (Ok(cluster), Ok(id)) = (node.cluster(), found.id.parse())
+        && matches!(cluster.forget_lost(&id).await, Ok(true))
+    {
+        return Ok(());
+    }
+    if found.node == node.name {
+        return supervise::remove_ended(node, &found.id);
+    }
+    let owner = node.find_node(&found.node).await?;
+    Ok(node.peers.ask(owner.peer, &PeerRequest::Remove { id: found.id }).await?)
+}
+
+async fn logs(
+    node: &Arc<Node>,
+    selector: &str,
+    follow: bool,
+    tail: Option<u64>,
+) -> Result<(Located, attach::Request), ApiError> {
+    let found = locate::find(node, selector).await?;
+    let from_offset = match tail {
+        None => 0,
+        Some(lines) if found.node == node.name => attach::tail_offset(&*locate::here(node, &found.id)?, lines)?,
+        Some(lines) => {
+            let owner = node.find_node(&found.node).await?;
+            node.peers.ask(owner.peer, &PeerRequest::TailOffset { id: found.id.clone(), lines }).await?
+        }
+    };
+    let id = found.id.clone();
+    Ok((found, attach::Request { id, from_offset, follow, tail, input: false }))
+}
+
+/// The job as listings show it, or as the directory last described it.
+async fn describe(node: &Arc<Node>, found: &Located) -> Result<JobView, ApiError> {
+    let known = node.known_jobs().into_iter().find(|record| record.id.as_str() == found.id);
+    let view = if found.node == node.name {
+        inspect_view(node, &found.id).await
+    } else {
+        let owner = node.find_node(&found.node).await?;
+        let asked = node.peers.ask::<JobInspection>(owner.peer, &PeerRequest::Inspect { id: found.id.clone() }).await;
+        asked.map(|inspection| inspection.job).map_err(ApiError::from)
+    };
+    match (view, known) {
+        (Ok(view), _) => Ok(view),
+        // The job is moving at this moment.
+        (Err(_), Some(record)) => Ok(locate::from_record_only(&record)),
+        (Err(error), None) => Err(error),
+    }
+}
+
+async fn inspect_view(node: &Arc<Node>, id: &str) -> Result<JobView, ApiError> {
+    locate::here(node, id)?.view().await.ok_or_else(|| locate::not_found(id))
+}
+
+/// Answers with the job, then streams its output until the job ends or the client disconnects.
+async fn stream_job(
+    node: &Arc<Node>,
+    mut connection: Connection,
+    begin: Result<(Located, attach::Request), ApiError>,
+) -> io::Result<()> {
+    let begin = match begin {
+        Ok((found, request)) => describe(node, &found).await.map(|view| (found, request, view)),
+        Err(error) => Err(error),
+    };
+    let (found, request, view) = match begin {
+        Ok(begin) => begin,
+        Err(error) => return reply::<JobView>(&mut connection, Err(error)).await,
+    };
+    reply(&mut connection, Ok(view)).await?;
+    let Attachment { mut events, input } = attach::following(Arc::clone(node), found.node, request);
+    let (mut receiver, mut sender) = connection.split();
+    let accepted = AtomicU64::new(0);
+    let output = async {
+        while let Some(event) = events.recv().await {
+            if let AttachEvent::Accepted { bytes } = event {
+                accepted.store(bytes, Relaxed);
+            }
+            sender.send(&event).await?;
+        }
+        Ok(())
+    };
+    let input = async {
+        let mut first = None;
+        while let Some(message) = receiver.receive::<AttachInput>().await? {
+            if let AttachInput::Stdin { offset, bytes } = &message
+                // Who attaches again begins where it was.
+                && let accepted = accepted.load(Relaxed).max(*first.get_or_insert(*offset))
+                && offset.saturating_add(bytes.len() as u64).saturating_sub(accepted) > INPUT_BYTES
+            {
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "the client sends input without waiting for the job",
+                ));
+            }
+            // This fails only after the end of the output, when the job reads no more input.
+            let _ = input.send(message);
+        }
+        Ok(())
+    };
+    tokio::select! {
+        ended = output => ended,
+        ended = input => ended,
+    }
+}
+
+/// Answers with the job, then streams its packets until the job ends or the client disconnects.
+async fn stream_packets(
+    node: &Arc<Node>,
+    mut connection: Connection,
+    begin: Result<(JobView, Located), ApiError>,
+    number: u64,
+    snap_length: u32,
+) -> io::Result<()> {
+    let (view, found) = match begin {
+        Ok(begin) => begin,
+        Err(error) => return reply::<JobView>(&mut connection, Err(error)).await,
+    };
+    reply(&mut connection, Ok(view)).await?;
+    let request = capture::Request { id: found.id, number, snap_length };
+    let mut events = capture::following(Arc::clone(node), found.node, request);
+    let (mut receiver, mut sender) = connection.split();
+    let output = async {
+        while let Some(event) = events.recv().await {
+            sender.send(&event).await?;
+        }
+        Ok(())
+    };
+    tokio::select! {
+        ended = output => ended,
+        // The client sends nothing more; this notices when it disconnects.
+        _ = receiver.receive::<serde_json::Value>() => Ok(()),
+    }
+}
+
+/// Answers with the jobs that have to leave, then streams what happens to them. When the client disconnects, no further
+/// job begins to move.
+async fn drain_node(
+    node: &Arc<Node>,
+    mut connection: Connection,
+    request: DrainRequest,
+    options: MigrationOptions,
+) -> io::Result<()> {
+    let (report, events) = match drain::begin(node, request, options).await {
+        Ok(begun) => begun,
+        Err(error) => return reply::<DrainReport>(&mut connection, Err(error)).await,
+    };
+    reply(&mut connection, Ok(report)).await?;
+    let Some(mut events) = events else { return Ok(()) };
+    let (mut receiver, mut sender) = connection.split();
+    let output = async {
+        while let Some(event) = events.recv().await {
+            sender.send(&event).await?;
+        }
+        Ok(())
+    };
+    tokio::select! {
+        ended = output => ended,
+        // The client sends nothing more; this notices when it disconnects.
+        _ = receiver.receive::<serde_json::Value>() => Ok(()),
+    }
+}
+
+async fn move_job(
+    node: &Arc<Node>,
+    connection: &mut Connection,
+    selector: &str,
+    to: &str,
+    options: &MigrationOptions,
+) -> io::Result<()> {
+    let begin = async {
+        let found = locate::find(node, selector).await?;
+        let view = describe(node, &found).await?;
+        Ok((view, upgrade_shim::begin(node, &found, to, options).await?))
+    };
+    stream_move(connection, begin.await).await
+}
+
+/// Answers with the job, and then with the progress of its move.
+async fn stream_move(
+    connection: &mut Connection,
+    begun: Result<(JobView, UnboundedReceiver<MigrationEvent>), ApiError>,
+) -> io::Result<()> {
+    let (view, mut events) = match begun {
+        Ok(begun) => begun,
+        Err(error) => return reply::<JobView>(connection, Err(error)).await,
+    };
+    reply(connection, Ok(view)).await?;
+    while let Some(event) = events.recv().await {
+        connection.send(&event).await?;
+    }
+    Ok(())
+}
+
+async fn send_restore(mut connection: Connection, begun: Result<(RestoreBegun, Link), ApiError>) -> io::Result<()> {
+    match begun {
+        Ok((begun, link)) => {
+            let (socket, key) = link.into_parts();
+            connection.send_with(&Reply::Ok(RestoreBegun { key, ..begun }), &[socket.as_fd()]).await
+        }
+        Err(error) => reply::<RestoreBegun>(&mut connection, Err(error)).await,
+    }
+}
+
+async fn checkpoint(node: &Arc<Node>, mut connection: Connection, selector: &str) -> io::Result<()> {
+    let begin = async {
+        let found = locate::find(node, selector).await?;
+        let view = describe(node, &found).await?;
+        let cluster = node.cluster()?.record().id.clone();
+        Ok((view, cluster, checkpoints::begin(node, &found).await?))
+    };
+    let (job, cluster, begun) = match begin.await {
+        Ok(begun) => begun,
+        Err(error) => return reply::<CheckpointBegun>(&mut connection, Err(error)).await,
+    };
+    let checkpoints::Begun { record, link, mut events } = begun;
+    let (socket, key) = link.unzip();
+    let begun = CheckpointBegun { job, record, cluster, key: key.flatten() };
+    let descriptors: Vec<_> = socket.iter().map(AsFd::as_fd).collect();
+    connection.send_with(&Reply::Ok(begun), &descriptors).await?;
+    // The shim must see the end of the client.
+    drop(socket);
+    while let Some(event) = events.recv().await {
+        connection.send(&event).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,63 @@
+//! Machines without a certificate, in a cluster whose nodes have certificates. They can only ask for one, and what became of their jobs if
+//! they were expelled.
+
+use std::io;
+use std::sync::Arc;
+
+use api::{ApiError, ErrorKind, Reply};
+
+use crate::jobs::reassigned_addresses;
+use crate::node::Node;
+use crate::peer::PeerStream;
+use crate::peer::protocol::{self, HELLO_MAX, Hello, MAGIC, PROTOCOL, PeerRequest, REVISION, Welcome};
+use crate::pki::issue;
+
+/// Answers a machine that has shown no certificate, over an encrypted connection. Returns why it was refused, if it was.
+///
+/// # Errors
+/// When the stream fails.
+pub async fn serve(node: &Arc<Node>, mut stream: PeerStream) -> io::Result<Option<String>> {
+    let Some(hello) = protocol::read_within::<Hello>(&mut stream, HELLO_MAX).await? else { return Ok(None) };
+    if hello.magic != MAGIC || hello.protocol != PROTOCOL {
+        return refuse(node, &mut stream, &hello).await.map(Some);
+    }
+    protocol::write(&mut stream, &Reply::Ok(welcome(node))).await?;
+    match protocol::read_within::<PeerRequest>(&mut stream, HELLO_MAX).await? {
+        None => Ok(None),
+        Some(PeerRequest::Certify(request)) => {
+            let answer = issue::answer(node, &request).await;
+            let refusal = answer.as_ref().err().map(|error| format!("node {}: {}", request.node, error.message));
+            protocol::write(&mut stream, &Reply::from(answer)).await?;
+            Ok(refusal)
+        }
+        Some(PeerRequest::Released { key, jobs }) => {
+            protocol::write(&mut stream, &Reply::from(reassigned_addresses::answer(node, &key, jobs).await)).await?;
+            Ok(None)
+        }
+        Some(_) => refuse(node, &mut stream, &hello).await.map(Some),
+    }
+}
+
+/// Says no more than this node's certificate does.
+fn welcome(node: &Node) -> Welcome {
+    Welcome {
+        protocol: PROTOCOL,
+        revision: REVISION,
+        version: env!("CARGO_PKG_VERSION").into(),
+        cluster: node.cluster_id(),
+        node: node.name.clone(),
+        directory: None,
+        etcd: None,
+    }
+}
+
+/// Tells a node without a certificate what it needs. Nodes of every release print this.
+///
+/// # Errors
+/// When the stream fails.
+pub async fn refuse(node: &Node, stream: &mut PeerStream, hello: &Hello) -> io::Result<String> {
+    let message = format!("the nodes of this cluster have certificates, and node {} has shown none", hello.node);
+    let error = ApiError::new(ErrorKind::Conflict, message.clone()).hint(issue::how_to_join(node).await);
+    protocol::write(stream, &Reply::<Welcome>::Error(error)).await?;
+    Ok(message)
+}

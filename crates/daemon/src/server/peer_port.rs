@@ -1,0 +1,508 @@
+//! Answers the requests of other daemons.
+
+use std::io;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::{
+    ApiError, ErrorKind, MigrationEvent, MigrationOptions, NodeAddress, Reply, RunRequest, ShimRequest, StorageRequest,
+};
+use cluster_addr::directory::DirectoryError;
+use serde::Serialize;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+
+use super::connection_limits::{Admission, Ticket};
+use super::join_requests;
+use crate::doctor::cluster;
+use crate::jobs::{attach, capture, launch, locate, query, reassigned_addresses, signals, supervise, upgrade_shim};
+use crate::membership::{foreign_jobs, heartbeat, key_sync};
+use crate::migration::source::{self, Destination};
+use crate::migration::{checkpoint_link, checkpoints, preflight, relay, resolve, rollback, target};
+use crate::node::Node;
+use crate::peer::client::{in_words, other_cluster, set_options};
+use crate::peer::protocol::{
+    self, DirectoryRequest, Door, HELLO_MAX, Hello, MAGIC, PROTOCOL, PeerRequest, REQUEST_MAX, REVISION, Welcome,
+};
+use crate::peer::{Acceptance, PeerStream};
+use crate::pki::issue;
+use crate::storage::attach::{fetch, for_restore};
+use crate::storage::{commands, receive};
+use crate::store::client::{self, Place};
+use crate::store::{migrate, replicas};
+use crate::tasks;
+
+/// How long the other side may take to say who it is.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a watcher of the directory may stop reading.
+const WATCHER_PAUSE: Duration = Duration::from_secs(30);
+/// Pause after accept(2) failed, as when no descriptors are left.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
+/// The first byte of a TLS connection (a record with a handshake). That of a hello in clear is 0: its length is small.
+const TLS_HANDSHAKE: u8 = 22;
+
+/// How a connection ended that was not closed in order.
+enum Ended {
+    /// This node refused it, for this reason.
+    Refused(String),
+    /// The stream failed.
+    Broken(io::Error),
+}
+
+impl From<io::Error> for Ended {
+    fn from(error: io::Error) -> Self {
+        Self::Broken(error)
+    }
+}
+
+/// Who is at the other end.
+enum Caller {
+    /// A node, with its hello.
+    Node(PeerStream, Hello),
+    /// A machine that has no certificate, over an encrypted connection.
+    Newcomer(PeerStream),
+    /// It has closed the connection.
+    Nobody,
+}
+
+/// Serves connections for ever.
+pub async fn serve(node: Arc<Node>, listener: TcpListener) {
+    let admission = Arc::new(Admission::default());
+    loop {
+        match listener.accept().await {
+            Ok((stream, from)) => {
+                let Some(ticket) = admission.enter(from.ip()) else {
+                    admission.note_refusal(from.ip(), "it has too many connections, or all places are taken");
+                    continue;
+                };
+                let (node, admission) = (Arc::clone(&node), Arc::clone(&admission));
+                tasks::spawn(async move {
+                    match converse(&node, stream, ticket).await {
+                        Ok(()) => {}
+                        Err(Ended::Refused(reason)) => admission.note_refusal(from.ip(), &reason),
+                        Err(Ended::Broken(error)) => tracing::debug!(%from, %error, "a peer connection broke"),
+                    }
+                });
+            }
+            Err(error) => {
+                tracing::warn!(%error, "can't accept a peer connection");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+}
+
+async fn converse(node: &Arc<Node>, socket: TcpStream, mut ticket: Ticket) -> Result<(), Ended> {
+    set_options(&socket)?;
+    let late = |_| Ended::Refused(format!("it did not say who it is within {} s", HELLO_TIMEOUT.as_secs()));
+    let (stream, hello) = match timeout(HELLO_TIMEOUT, identify(node, socket)).await.map_err(late)?? {
+        Caller::Node(stream, hello) => (stream, hello),
+        Caller::Newcomer(stream) => {
+            return join_requests::serve(node, stream).await?.map_or(Ok(()), |reason| Err(Ended::Refused(reason)));
+        }
+        Caller::Nobody => return Ok(()),
+    };
+    ticket.note_known();
+    let Some(subject) = stream.subject() else { return Ok(serve_requests(node, stream, &hello).await?) };
+    // An expelled node must lose its connections, whatever they are used for at that moment.
+    let socket = stream.socket().as_fd().try_clone_to_owned()?;
+    let expelled = node.peers.trust.expelled();
+    let conversation = serve_requests(node, stream, &hello);
+    tokio::pin!(conversation);
+    tokio::select! {
+        ended = &mut conversation => Ok(ended?),
+        () = expelled.wait_for(&subject.key) => {
+            rustix::net::shutdown(&socket, rustix::net::Shutdown::Both).map_err(io::Error::from)?;
+            let _ = conversation.await;
+            Err(Ended::Refused(format!("node {} was expelled from the cluster", subject.node)))
+        }
+    }
+}
+
+/// Finds out who has connected, and answers the hello.
+async fn identify(node: &Arc<Node>, socket: TcpStream) -> Result<Caller, Ended> {
+    let mut first = [0];
+    if socket.peek(&mut first).await? == 0 {
+        return Ok(Caller::Nobody);
+    }
+    let trust = &node.peers.trust;
+    let mut stream = match (first == [TLS_HANDSHAKE], trust.credentials()) {
+        (false, _) => PeerStream::Plain(socket),
+        (true, None) => return Err(Ended::Refused("it has a certificate, and this node has none".into())),
+        (true, Some(credentials)) => {
+            let accepted = TlsAcceptor::from(credentials.server_config()).accept(socket).await;
+            let stream = accepted.map_err(|error| Ended::Refused(in_words(&error)))?;
+            PeerStream::Server(Box::new(stream))
+        }
+    };
+    let subject = stream.subject();
+    if stream.is_encrypted() && subject.is_none() {
+        return Ok(Caller::Newcomer(stream));
+    }
+    if let Some(subject) = &subject
+        && !key_sync::knows(node, subject).await
+    {
+        return Err(Ended::Refused(format!("the cluster doesn't know this key as that of node {}", subject.node)));
+    }
+    let Some(hello) = protocol::read_within::<Hello>(&mut stream, HELLO_MAX).await? else { return Ok(Caller::Nobody) };
+    if !stream.is_encrypted() && trust.acceptance() == Acceptance::Secured {
+        return Err(Ended::Refused(join_requests::refuse(node, &mut stream, &hello).await?));
+    }
+    let welcome = match &subject {
+        Some(subject) if subject.node != hello.node => {
+            let message =
+                format!("the certificate of node {} doesn't allow it to speak as {}", subject.node, hello.node);
+            Err(ApiError::new(ErrorKind::Conflict, message))
+        }
+        _ => greet(node, &hello),
+    };
+    let refused = welcome.as_ref().err().map(|error| error.message.clone());
+    protocol::write(&mut stream, &Reply::from(welcome)).await?;
+    match refused {
+        Some(reason) => {
+            foreign_jobs::reserve(node, &hello).await;
+            Err(Ended::Refused(reason))
+        }
+        None => Ok(Caller::Node(stream, hello)),
+    }
+}
+
+async fn serve_requests(node: &Arc<Node>, mut stream: PeerStream, hello: &Hello) -> io::Result<()> {
+    let certified = stream.subject().map(|subject| subject.node);
+    while let Some(request) = protocol::read_within::<PeerRequest>(&mut stream, REQUEST_MAX).await? {
+        tracing::trace!(from = hello.node, ?request, "peer");
+        if !stream.is_encrypted() && node.peers.trust.acceptance() == Acceptance::Secured {
+            // The cluster was secured since the hello.
+            return Ok(());
+        }
+        // At the hello this node may not have known its cluster.
+        let is_directory = matches!(
+            request,
+            PeerRequest::Directory(_)
+                | PeerRequest::SharedDirectory(_)
+                | PeerRequest::Watch { .. }
+                | PeerRequest::SharedWatch { .. }
+        );
+        if is_directory && let Err(error) = refuse_other(node, hello) {
+            protocol::write(&mut stream, &Err::<(), _>(error)).await?;
+            continue;
+        }
+        if let Some(certified) = &certified
+            && let Err(error) = refuse_impostor(certified, &request)
+        {
+            tracing::warn!(node = certified, %error, "refused a request");
+            reply::<()>(&mut stream, Err(error)).await?;
+            continue;
+        }
+        // The members of the directory's etcd need each other before any node can join.
+        let is_early = matches!(request, PeerRequest::Ping | PeerRequest::Replica { door: Door::Members });
+        if certified.is_some() && node.cluster_id().is_none() && !is_early {
+            // It doesn't know yet who was expelled while it was down.
+            let message = format!("node {} has not joined its cluster yet", node.name);
+            reply::<()>(&mut stream, Err(ApiError::new(ErrorKind::Unavailable, message))).await?;
+            continue;
+        }
+        match request {
+            PeerRequest::Replica { door } => return node.etcd_member.serve(stream, door).await,
+            PeerRequest::Watch { prefix, after } => return watch(node, stream, false, &prefix, after).await,
+            PeerRequest::SharedWatch { prefix, after } => return watch(node, stream, true, &prefix, after).await,
+            PeerRequest::Attach { id, from_offset, follow, tail, input } => {
+                let request = attach::Request { id, from_offset, follow, tail, input };
+                return serve_attach(node, stream, request).await;
+            }
+            PeerRequest::Capture { id, number, snap_length } => {
+                let request = capture::Request { id, number, snap_length };
+                return serve_capture(node, stream, request).await;
+            }
+            PeerRequest::Move { id, node: to, sockets } => {
+                return serve_move(node, stream, &id, &to, &MigrationOptions::with_sockets(sockets)).await;
+            }
+            PeerRequest::Migrate { id, node: to, options } => {
+                return serve_move(node, stream, &id, &to, &options).await;
+            }
+            PeerRequest::Line { id, from, epoch } => return relay::serve_line(node, stream, &id, from, epoch).await,
+            PeerRequest::Checkpoint { id, to, ticket } => {
+                return serve_checkpoint(node, stream, &id, to, ticket).await;
+            }
+            PeerRequest::MoveWithFiles { id, node: to, volumes } => {
+                return serve_move(node, stream, &id, &to, &MigrationOptions::shipping(volumes)).await;
+            }
+            PeerRequest::Files => return receive::take_from_earlier_release(stream).await,
+            PeerRequest::Storage(arriving) => return receive::take(node, stream, arriving).await,
+            PeerRequest::File { ticket } => return checkpoint_link::take(node, stream, ticket).await,
+            PeerRequest::MoveOffer(offer) => return target::take(node, stream, *offer).await,
+            other => answer(node, &mut stream, other).await?,
+        }
+    }
+    Ok(())
+}
+
+/// Refuses a request that names another node as its sender than the certificate does.
+fn refuse_impostor(certified: &str, request: &PeerRequest) -> Result<(), ApiError> {
+    let named = match request {
+        // Any node may let a job out of a file. The directory decides which of them does.
+        PeerRequest::MoveOffer(offer) if offer.source.name == certified && offer.record.is_in_file() => return Ok(()),
+        PeerRequest::MoveOffer(offer) if offer.source.name == certified => &offer.record.owner.node,
+        PeerRequest::MoveOffer(offer) => &offer.source.name,
+        PeerRequest::Line { from, .. }
+        | PeerRequest::SendVolume { to: from, .. }
+        | PeerRequest::Compare { from, .. }
+        | PeerRequest::Checkpoint { to: from, .. } => &from.name,
+        _ => return Ok(()),
+    };
+    if named == certified {
+        return Ok(());
+    }
+    let message = format!("the certificate of node {certified} doesn't allow it to speak as {named}");
+    Err(ApiError::new(ErrorKind::Conflict, message))
+}
+
+/// Refuses to serve the directory to a node of another cluster, as after this one was installed anew.
+fn refuse_other(node: &Node, hello: &Hello) -> Result<(), DirectoryError> {
+    match (node.cluster_id(), &hello.cluster) {
+        (None, _) => Err(DirectoryError::Unreachable(format!("node {} has not joined its cluster yet", node.name))),
+        (Some(own), Some(theirs)) if own != *theirs => {
+            Err(DirectoryError::Unreachable(other_cluster(&node.name, &own, &hello.node, theirs).to_string()))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn greet(node: &Node, hello: &Hello) -> Result<Welcome, ApiError> {
+    if hello.magic != MAGIC {
+        return Err(ApiError::new(ErrorKind::Invalid, "this is the peer port of a migd daemon"));
+    }
+    if hello.protocol != PROTOCOL {
+        let message = format!("node {} speaks protocol {PROTOCOL}, not {}", node.name, hello.protocol);
+        return Err(ApiError::new(ErrorKind::Conflict, message).hint("run the same version of migd on all nodes"));
+    }
+    let own = node.cluster_id();
+    if let (Some(own), Some(theirs)) = (&own, &hello.cluster)
+        && own != theirs
+    {
+        return Err(other_cluster(&node.name, own, &hello.node, theirs));
+    }
+    Ok(Welcome {
+        protocol: PROTOCOL,
+        revision: REVISION,
+        version: env!("CARGO_PKG_VERSION").into(),
+        cluster: own,
+        node: node.name.clone(),
+        directory: node.directory_address(),
+        etcd: match node.place() {
+            Some(Place::Etcd(etcd)) => Some(etcd.place().clone()),
+            _ => None,
+        },
+    })
+}
+
+fn reply<T: Serialize>(stream: &mut PeerStream, result: Result<T, ApiError>) -> impl Future<Output = io::Result<()>> {
+    protocol::write(stream, &Reply::from(result))
+}
+
+/// Forwards a question to a job of this node.
+async fn ask(node: &Node, id: &str, question: &impl Serialize) -> Result<serde_json::Value, ApiError> {
+    locate::here(node, id)?.ask(question).await
+}
+
+/// Answers a request that leaves the connection ready for the next one.
+async fn answer(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest) -> io::Result<()> {
+    match request {
+        PeerRequest::Ping => reply(stream, Ok(heartbeat::pong(node))).await,
+        PeerRequest::Directory(request) => answer_for_directory(node, stream, false, request).await,
+        PeerRequest::SharedDirectory(request) => answer_for_directory(node, stream, true, request).await,
+        PeerRequest::Certify(request) => reply(stream, issue::answer(node, &request).await).await,
+        PeerRequest::MigrateDirectory { to } => reply(stream, migrate::migrate_here(node, &to).await).await,
+        PeerRequest::Run(mut request) => {
+            // Another node has chosen this one.
+            request.node = None;
+            reply(stream, launch::run(node, request, StorageRequest::default()).await).await
+        }
+        PeerRequest::RunWithStorage(request, storage) => {
+            reply(stream, launch::run(node, RunRequest { node: None, ..*request }, storage).await).await
+        }
+        PeerRequest::CheckMigration { id, node: to, options } => {
+            let checked = async {
+                preflight::dry_run(node, &locate::Located::of_local(&*locate::here(node, &id)?), &to, &options).await
+            };
+            reply(stream, checked.await).await
+        }
+        PeerRequest::Admit(offer, needs) => reply(stream, target::admit(node, &offer, needs.into_vec()).await).await,
+        PeerRequest::SendVolume { id, to } => reply(stream, fetch::send(node, &id, &to).await).await,
+        PeerRequest::Copies { volumes, deletion } => {
+            reply(stream, commands::answer_here(node, volumes, deletion).await).await
+        }
+        PeerRequest::CheckpointStorage { id } => reply(stream, checkpoints::snapshot_here(node, &id)).await,
+        PeerRequest::PrepareRestore { id, snapshot, allow_stale_ms } => {
+            reply(stream, for_restore(node, &id, snapshot, allow_stale_ms).await).await
+        }
+        PeerRequest::LocalJobs => reply(stream, Ok(locate::local_views(node).await)).await,
+        PeerRequest::Inspect { id } => reply(stream, query::inspect_here(node, &id).await).await,
+        PeerRequest::Sockets { id } => reply(stream, ask(node, &id, &ShimRequest::Sockets).await).await,
+        PeerRequest::Ask { id, question } => reply(stream, ask(node, &id, &question).await).await,
+        PeerRequest::Begun { id, epoch } => reply(stream, Ok(rollback::has_begun(node, &id, epoch))).await,
+        PeerRequest::Withdraw { id, epoch } => {
+            reply(stream, rollback::withdraw(node, &id, epoch).map_err(ApiError::internal)).await
+        }
+        PeerRequest::ResolveMove { id, gone } => {
+            let result = match locate::here(node, &id) {
+                Ok(job) => resolve::resolve_here(node, &job, gone.as_deref()).await,
+                Err(error) => Err(error),
+            };
+            reply(stream, result).await
+        }
+        PeerRequest::Authority => {
+            let asker = stream.subject();
+            reply(stream, replicas::authority(node, asker).await).await
+        }
+        PeerRequest::Released { key, jobs } => {
+            reply(stream, reassigned_addresses::answer(node, &key, jobs).await).await
+        }
+        PeerRequest::Doctor => reply(stream, Ok(cluster::examine(node).await)).await,
+        PeerRequest::Compare { from, padding } => reply(stream, Ok(cluster::traits(node, from, padding).await)).await,
+        PeerRequest::Kill { id, signal } => {
+            let result = match locate::here(node, &id) {
+                Ok(job) => signals::kill_here(node, &job, signal).await,
+                Err(error) => Err(error),
+            };
+            reply(stream, result).await
+        }
+        PeerRequest::Remove { id } => reply(stream, supervise::remove_ended(node, &id)).await,
+        PeerRequest::TailOffset { id, lines } => {
+            let result = locate::here(node, &id).and_then(|job| attach::tail_offset(&job, lines));
+            reply(stream, result).await
+        }
+        PeerRequest::Watch { .. }
+        | PeerRequest::SharedWatch { .. }
+        | PeerRequest::Attach { .. }
+        | PeerRequest::Capture { .. }
+        | PeerRequest::Move { .. }
+        | PeerRequest::Line { .. }
+        | PeerRequest::Replica { .. }
+        | PeerRequest::Checkpoint { .. }
+        | PeerRequest::MoveWithFiles { .. }
+        | PeerRequest::Files
+        | PeerRequest::Migrate { .. }
+        | PeerRequest::Storage(_)
+        | PeerRequest::File { .. }
+        | PeerRequest::MoveOffer(_) => unreachable!("these end the connection and are dispatched before"),
+    }
+}
+
+async fn answer_for_directory(
+    node: &Node,
+    stream: &mut PeerStream,
+    is_shared: bool,
+    request: DirectoryRequest,
+) -> io::Result<()> {
+    let answer = match node.served_directory(is_shared) {
+        Some(engine) => client::serve(&*engine, stream.subject(), request).await,
+        None => Err(not_served(node)),
+    };
+    protocol::write(stream, &answer).await
+}
+
+fn not_served(node: &Node) -> DirectoryError {
+    match node.place() {
+        Some(Place::Etcd(etcd)) => DirectoryError::Moved(etcd.place().to_string()),
+        _ => DirectoryError::Unreachable(format!("node {} does not serve the directory", node.name)),
+    }
+}
+
+async fn watch(node: &Node, mut stream: PeerStream, is_shared: bool, prefix: &str, after: u64) -> io::Result<()> {
+    let watch = match node.served_directory(is_shared) {
+        Some(engine) => engine.watch(prefix, after).await,
+        None => Err(not_served(node)),
+    };
+    let mut watch = match watch {
+        Ok(watch) => watch,
+        Err(error) => return protocol::write(&mut stream, &Err::<(), _>(error)).await,
+    };
+    protocol::write(&mut stream, &Ok::<(), DirectoryError>(())).await?;
+    let is_clear = !stream.is_encrypted();
+    let (mut read_half, mut write_half) = tokio::io::split(stream);
+    loop {
+        tokio::select! {
+            () = node.peers.trust.wait_until_closed(), if is_clear => return Ok(()),
+            change = watch.next() => match change {
+                // Changes queue up for a watcher that doesn't read. After this it has to begin anew.
+                Some(change) => timeout(WATCHER_PAUSE, protocol::write(&mut write_half, &change)).await??,
+                None => return Ok(()),
+            },
+            // The other side sends nothing more; this notices when it disconnects.
+            _ = protocol::read::<()>(&mut read_half) => return Ok(()),
+        }
+    }
+}
+
+async fn serve_attach(node: &Arc<Node>, mut stream: PeerStream, request: attach::Request) -> io::Result<()> {
+    match locate::here(node, &request.id) {
+        Ok(job) => {
+            reply(&mut stream, Ok(())).await?;
+            attach::serve_peer(stream, attach::local(job, request)).await
+        }
+        Err(error) => reply::<()>(&mut stream, Err(error)).await,
+    }
+}
+
+async fn serve_capture(node: &Arc<Node>, mut stream: PeerStream, request: capture::Request) -> io::Result<()> {
+    let job = match locate::here(node, &request.id) {
+        Ok(job) => job,
+        Err(error) => return reply::<()>(&mut stream, Err(error)).await,
+    };
+    reply(&mut stream, Ok(())).await?;
+    let mut events = capture::local(job, request);
+    while let Some(event) = events.recv().await {
+        protocol::write(&mut stream, &event).await?;
+    }
+    Ok(())
+}
+
+async fn serve_move(
+    node: &Arc<Node>,
+    stream: PeerStream,
+    id: &str,
+    to: &str,
+    options: &MigrationOptions,
+) -> io::Result<()> {
+    let begin = async {
+        let job = locate::here(node, id)?;
+        let found = locate::Located::of_local(&job);
+        upgrade_shim::begin(node, &found, to, options).await
+    };
+    serve_progress(stream, begin.await).await
+}
+
+async fn serve_checkpoint(
+    node: &Arc<Node>,
+    stream: PeerStream,
+    id: &str,
+    to: NodeAddress,
+    ticket: u64,
+) -> io::Result<()> {
+    let begun = match locate::here(node, id) {
+        Ok(job) => source::depart(node, &job, Destination::File { at: to, ticket }).await,
+        Err(error) => Err(error),
+    };
+    serve_progress(stream, begun).await
+}
+
+/// Answers whether a move has begun, and then with its progress.
+async fn serve_progress(
+    mut stream: PeerStream,
+    begun: Result<UnboundedReceiver<MigrationEvent>, ApiError>,
+) -> io::Result<()> {
+    match begun {
+        Ok(mut events) => {
+            reply(&mut stream, Ok(())).await?;
+            while let Some(event) = events.recv().await {
+                protocol::write(&mut stream, &event).await?;
+            }
+            Ok(())
+        }
+        Err(error) => reply::<()>(&mut stream, Err(error)).await,
+    }
+}

@@ -1,0 +1,84 @@
+//! The target daemon's end of a transfer of files.
+
+use std::io;
+use std::net::TcpStream;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::Reply;
+use identity::LinkEnd;
+use tokio::time::Instant;
+
+use crate::jobs::registry::Phase;
+use crate::migration::shim_link::Link;
+use crate::node::Node;
+use crate::peer::PeerStream;
+use crate::peer::protocol::{self, Arriving};
+use crate::tasks;
+
+/// How long to wait for the processes that a job has left on this node. After that their files are obstacles.
+const REMAINS_TIMEOUT: Duration = Duration::from_secs(15);
+/// Pause between two checks for them.
+const REMAINS_STEP: Duration = Duration::from_millis(2);
+/// How long the outcome of a migration may be unknown before its copies are simply kept.
+const OUTCOME_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Serves a source until its transfer ends.
+///
+/// # Errors
+/// When the stream fails before the transfer begins.
+pub async fn take(node: &Arc<Node>, stream: PeerStream, arriving: Arriving) -> io::Result<()> {
+    if let Some(job) = arriving.job.as_deref().filter(|_| arriving.needs_files_closed) {
+        let deadline = Instant::now() + REMAINS_TIMEOUT;
+        let is_leaving = || {
+            node.jobs.get(job).is_some_and(|job| !matches!(job.standing().phase, Phase::Home { .. } | Phase::Ended(_)))
+        };
+        while (is_leaving() || node.transfers.is_busy_with(job)) && Instant::now() < deadline {
+            tokio::time::sleep(REMAINS_STEP).await;
+        }
+    }
+    let (link, storage) = (accept(stream).await?, Arc::clone(&node.storage));
+    let served =
+        tasks::spawn_blocking(move || volumes::transfer::serve(link, &storage)).await.map_err(io::Error::other)?;
+    if let Some(copies) = served
+        && has_stayed_at_source(node, &arriving).await
+    {
+        tasks::spawn_blocking(move || copies.roll_back()).await.map_err(io::Error::other)?;
+    }
+    Ok(())
+}
+
+/// Serves a source of release 0.2.
+///
+/// # Errors
+/// When the stream fails.
+pub async fn take_from_earlier_release(stream: PeerStream) -> io::Result<()> {
+    let link = accept(stream).await?;
+    let taken = tasks::spawn_blocking(move || volumes::receive(link, Path::new("/"))).await;
+    taken.map_err(io::Error::other)?.map_err(io::Error::other)
+}
+
+async fn accept(mut stream: PeerStream) -> io::Result<identity::Link<TcpStream>> {
+    protocol::write(&mut stream, &Reply::Ok(())).await?;
+    let (socket, key) = Link::of(&stream)?.into_parts();
+    drop(stream);
+    socket.set_nonblocking(false)?;
+    Ok(LinkEnd::new(socket.into(), key).server())
+}
+
+/// Whether it is certain that complete copies have not become the current ones, when the source hasn't said.
+async fn has_stayed_at_source(node: &Node, arriving: &Arriving) -> bool {
+    // Without a job the source's write to the store may still be under way, and a complete copy does no harm.
+    let (Some(id), Ok(cluster)) = (&arriving.job, node.cluster()) else { return false };
+    if let Some(job) = node.jobs.get(id) {
+        let is_decided =
+            |phase: &Phase| !matches!(phase, Phase::Starting | Phase::Receiving | Phase::Unstarted | Phase::Unclear);
+        let standing = job.wait(OUTCOME_TIMEOUT, is_decided).await;
+        if !standing.is_some_and(|standing| matches!(standing.phase, Phase::Failed(_))) {
+            return false;
+        }
+    }
+    let Ok(id) = id.parse() else { return false };
+    matches!(cluster.job(&id).await, Ok(Some(record)) if record.owner.node != node.name)
+}

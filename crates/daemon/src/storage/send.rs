@@ -1,0 +1,173 @@
+//! The source daemon's end of a transfer of files.
+//!
+//! The transfer has a connection of its own. Most files are at the target before the shims connect. In the pause the job's shim asks for
+//! the last round ([`finish`]), and the target can't run the job before that has succeeded.
+
+use std::io;
+use std::net::{Shutdown, TcpStream};
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use api::{ApiError, ErrorKind, HeldFile, JobStorage, NodeAddress, Obstacle, Reply};
+use identity::LinkEnd;
+use tokio::task::JoinHandle;
+use volumes::transfer::Transfer;
+
+use super::plan::{Planner, Subject};
+use super::transfers::Shared;
+use crate::migration::shim_link::Link;
+use crate::node::Node;
+use crate::peer::client::gone;
+use crate::peer::protocol::{Arriving, PeerRequest};
+use crate::tasks;
+
+/// A transfer. Dropping it without [`Departure::commit`] or [`Departure::abort`] leaves the decision to the target.
+pub struct Departure {
+    node: Arc<Node>,
+    planner: Shared,
+    /// The job, once its shim can ask for rounds.
+    registered: Option<String>,
+    socket: TcpStream,
+    /// Ends the connection when the target's machine is gone, where TCP would wait for minutes.
+    watchdog: JoinHandle<()>,
+}
+
+impl Departure {
+    /// Connects to the target.
+    ///
+    /// # Errors
+    /// When the target doesn't respond.
+    pub async fn connect(
+        node: &Arc<Node>,
+        target: &NodeAddress,
+        arriving: Arriving,
+        job: Subject,
+        storage: JobStorage,
+    ) -> Result<Departure, ApiError> {
+        let (link, socket) = open(node, target, &PeerRequest::Storage(arriving)).await?;
+        let watched: OwnedFd = socket.as_fd().try_clone_to_owned().map_err(ApiError::internal)?;
+        let watchdog = tasks::spawn(async move {
+            gone(&watched).await;
+            let _ = TcpStream::from(watched).shutdown(Shutdown::Both);
+        });
+        let planner = Planner::new(Transfer::new(link, &node.storage), &node.storage, job, storage);
+        Ok(Departure {
+            node: Arc::clone(node),
+            planner: Arc::new(Mutex::new(Some(planner))),
+            registered: None,
+            socket,
+            watchdog,
+        })
+    }
+
+    /// Runs a step of the planner on a thread that may block.
+    ///
+    /// # Errors
+    /// When the step panics.
+    pub async fn with<T: Send + 'static>(
+        &self,
+        step: impl FnOnce(&mut Planner) -> T + Send + 'static,
+    ) -> Result<T, ApiError> {
+        with(&self.planner, step).await
+    }
+
+    /// Lets the shim of this job ask for rounds.
+    pub fn register(&mut self, job: &str) {
+        self.node.transfers.planners().insert(job.to_owned(), Arc::clone(&self.planner));
+        self.registered = Some(job.to_owned());
+    }
+
+    /// The target's copies are the current ones.
+    pub async fn commit(self) {
+        self.end(Planner::commit).await;
+    }
+
+    /// This node's copies stay the current ones. Returns when the target has rolled back.
+    pub async fn abort(self) {
+        self.end(Planner::abort).await;
+    }
+
+    async fn end(&self, end: fn(Planner)) {
+        let planner = Arc::clone(&self.planner);
+        // A panic is in the log.
+        let _ =
+            tasks::spawn_blocking(move || planner.lock().unwrap_or_else(PoisonError::into_inner).take().map(end)).await;
+    }
+}
+
+impl Drop for Departure {
+    fn drop(&mut self) {
+        self.watchdog.abort();
+        // This also ends a step that is still running.
+        let _ = self.socket.shutdown(Shutdown::Both);
+        if let Some(job) = &self.registered {
+            self.node.transfers.planners().remove(job);
+        }
+    }
+}
+
+/// Opens a blocking connection that `request` dedicates to files. Returns it with its socket.
+///
+/// # Errors
+/// When the target doesn't respond.
+pub async fn open(
+    node: &Node,
+    target: &NodeAddress,
+    request: &PeerRequest,
+) -> Result<(identity::Link<TcpStream>, TcpStream), ApiError> {
+    let broken = |error: io::Error| {
+        ApiError::new(ErrorKind::Unavailable, format!("the connection to node {} broke: {error}", target.name))
+    };
+    let mut connection = node.peers.connect(target.peer).await?;
+    Result::from(connection.exchange_with_patience::<Reply<()>>(request).await.map_err(broken)?)?;
+    let (socket, key) = Link::of(&connection.stream).map_err(broken)?.into_parts();
+    drop(connection);
+    socket.set_nonblocking(false).map_err(broken)?;
+    Ok((LinkEnd::new(socket.try_clone().map_err(broken)?.into(), key).client(), socket))
+}
+
+/// Runs another round for a job that is still running.
+///
+/// # Errors
+/// When the round fails.
+pub async fn catch_up(node: &Node, job: &str) -> Result<(), ApiError> {
+    with(&planner_of(node, job)?, |planner| planner.round().map(drop)).await?.map_err(ApiError::internal)
+}
+
+/// Brings the target up to date with a paused job, which holds the `late` files too.
+///
+/// # Errors
+/// When the job has no transfer, as after a restart of the daemon.
+pub async fn finish(node: &Node, job: &str, late: Vec<HeldFile>) -> Result<Vec<Obstacle>, ApiError> {
+    with(&planner_of(node, job)?, |planner| planner.finish(late)).await
+}
+
+/// As [`finish`] for a request whose response has no room for obstacles.
+///
+/// # Errors
+/// [`ErrorKind::Conflict`] for lasting obstacles.
+pub async fn last_round(node: &Node, job: &str) -> Result<(), ApiError> {
+    let obstacles = finish(node, job, Vec::new()).await?;
+    let kind = if api::are_transient(&obstacles) { ErrorKind::Unavailable } else { ErrorKind::Conflict };
+    match obstacles.first() {
+        Some(obstacle) => Err(ApiError::new(kind, &obstacle.message)),
+        None => Ok(()),
+    }
+}
+
+fn planner_of(node: &Node, job: &str) -> Result<Shared, ApiError> {
+    node.transfers.planners().get(job).cloned().ok_or_else(ended)
+}
+
+async fn with<T: Send + 'static>(
+    planner: &Shared,
+    step: impl FnOnce(&mut Planner) -> T + Send + 'static,
+) -> Result<T, ApiError> {
+    let planner = Arc::clone(planner);
+    let done = tasks::spawn_blocking(move || planner.lock().ok()?.as_mut().map(step));
+    done.await.map_err(ApiError::internal)?.ok_or_else(ended)
+}
+
+fn ended() -> ApiError {
+    ApiError::new(ErrorKind::NotFound, "the transfer of the job's files has ended")
+}

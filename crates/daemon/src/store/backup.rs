@@ -1,0 +1,115 @@
+//! Copies of the cluster's directory, and the way back from one.
+//!
+//! A restored directory is a file of the node where `migd cluster restore` ran. The other nodes find it there, and bring it up to date with
+//! what they run ([`super::restored`]).
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, bail};
+use api::{ApiError, BACKUP_FORMAT, Backup, BackupRecord, StatePaths, unix_ms};
+use cluster_addr::directory::Directory;
+use cluster_addr::records::{CLUSTER_KEY, decode};
+use cluster_addr::{ClusterRecord, Embedded};
+use identity::authority::{self, Authority};
+use identity::credentials::write_private;
+use identity::issued_tokens::{self, IssuedTokens};
+
+use super::client::Place;
+use super::{keys, migrate, restore, restore_record};
+use crate::configuration;
+use crate::membership::cluster_file::{self, Remembered};
+use crate::node::Node;
+use crate::peer::trust::FOLDER;
+
+/// Copies the directory.
+///
+/// # Errors
+/// When it doesn't answer, and this node has no part of it.
+pub async fn make(node: &Node) -> Result<Backup, ApiError> {
+    let (listing, is_outdated) = match (node.directory().list("").await, node.place()) {
+        (Ok(listing), _) => (listing, false),
+        // Most of the nodes with the directory are gone, perhaps for ever.
+        (Err(error), Some(Place::Etcd(etcd))) if node.etcd_member.runs() => match etcd.list_of_one("").await {
+            Ok(listing) => (listing, true),
+            Err(_) => return Err(node.explain(error.into())),
+        },
+        (Err(error), _) => return Err(node.explain(error.into())),
+    };
+    let records =
+        listing.entries.into_iter().map(|entry| BackupRecord { key: entry.key, value: entry.versioned.value });
+    let records: Vec<_> = records.collect();
+    let Some(cluster) = records.iter().find(|record| record.key == CLUSTER_KEY) else {
+        return Err(ApiError::internal("the directory has no cluster"));
+    };
+    let cluster: ClusterRecord = decode(CLUSTER_KEY, &cluster.value).map_err(|error| node.explain(error.into()))?;
+    Ok(Backup {
+        format: BACKUP_FORMAT,
+        release: env!("CARGO_PKG_VERSION").into(),
+        cluster: cluster.id,
+        made_ms: unix_ms(),
+        is_outdated,
+        authority: fs::read_to_string(node.peers.trust.folder().join(authority::FILE)).ok(),
+        records,
+    })
+}
+
+/// Puts a copy of a cluster's directory into the state directory of a node whose daemon is stopped. The daemon serves it once it is started
+/// with `--create`, or as a service.
+///
+/// # Errors
+/// When the daemon runs, the node belongs to another cluster, or something can't be written. The former directory is still there then.
+pub async fn restore(state: &Path, backup: &Backup) -> anyhow::Result<()> {
+    if backup.format > BACKUP_FORMAT {
+        bail!("this copy was made by release {} of migd, and this one can't read it: upgrade migd", backup.release);
+    }
+    let paths = StatePaths::new(state);
+    crate::make_directory(paths.root())?;
+    let _lock = crate::lock(&paths).context("stop the daemon first (systemctl stop migd); its jobs run on")?;
+    if let Some(there) = Remembered::read(state)?.filter(|there| there.cluster != backup.cluster) {
+        bail!("this node belongs to cluster {}, and the copy is of cluster {}", there.cluster, backup.cluster);
+    }
+    let new = state.join("directory.new");
+    let _ = fs::remove_file(&new);
+    let directory = Embedded::open(&new)?;
+    // Far beyond that of any directory, which counts changes.
+    directory.continue_at(unix_ms() << 8)?;
+    let mark = restore_record::mark(&backup.records);
+    let kept = backup.records.iter().filter(|record| !keys::ALL.contains(&&*record.key));
+    let mut records: Vec<(&str, &[u8])> = kept.map(|record| (&*record.key, &*record.value)).collect();
+    records.push((keys::RESTORED, &mark));
+    migrate::write_all(&directory, &records).await?;
+    drop(directory);
+
+    let folder = state.join(FOLDER);
+    if let Some(text) = &backup.authority
+        && Authority::load(&folder)?.is_none()
+    {
+        write_private(&folder, authority::FILE, text.as_bytes())?;
+    }
+    let tokens = backup.records.iter().find(|record| record.key == keys::TOKENS);
+    if let Some(tokens) = tokens.and_then(|record| IssuedTokens::from_text(&record.value).ok()) {
+        write_private(&folder, issued_tokens::FILE, &tokens.to_text())?;
+    }
+    let mut choice = vec!["create = true".to_owned()];
+    if Authority::load(&folder)?.is_some() {
+        choice.push("secured = true".into());
+    }
+    configuration::choose(state, &choice)?;
+    if paths.directory().exists() {
+        let former = restore::former(&paths);
+        let _ = fs::remove_file(&former);
+        fs::hard_link(paths.directory(), former)?;
+    }
+    fs::rename(&new, paths.directory())?;
+    for left in [state.join(cluster_file::FILE), paths.replica()] {
+        let removed = if left.is_dir() { fs::remove_dir_all(&left) } else { fs::remove_file(&left) };
+        match removed {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                return Err(error).with_context(|| format!("can't remove {}", left.display()));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,200 @@
+//! This node's member of the etcd that has the directory, when the cluster's nodes run that ([`super::replicas`]).
+//!
+//! It is a process that ends with the daemon, and starts with it again. Its folder has its data, its log, the sockets on which it
+//! listens, and those behind which the other members are ([`doors`]).
+
+pub mod proxies;
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::AsFd;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use anyhow::Context;
+use cluster_addr::etcd::{Replica, peer_url};
+
+use crate::jobs::registry::write_json;
+use crate::peer::Peers;
+use crate::peer::protocol::Door;
+use proxies::{Doors, socket};
+
+/// Debian's package `etcd-server` has it.
+const PROGRAM: &str = "etcd";
+/// The member's data.
+const DATA: &str = "data";
+/// Its log, and how long that gets before it begins anew.
+const LOG: &str = "etcd.log";
+const LOG_MAX: u64 = 16 << 20;
+/// The nodes with members, as last seen: this node needs them when it starts, before it can ask for them.
+const KNOWN: &str = "members.json";
+
+/// Nodes by name, with the addresses of their daemons.
+pub type Daemons = BTreeMap<String, SocketAddr>;
+
+/// What this node has of the directory's etcd: nothing, or a member.
+#[derive(Debug)]
+pub struct EtcdMember {
+    node: String,
+    /// This node's daemon.
+    daemon: SocketAddr,
+    folder: PathBuf,
+    peers: Arc<Peers>,
+    held: Mutex<Held>,
+}
+
+#[derive(Debug, Default)]
+struct Held {
+    process: Option<Process>,
+    doors: Doors,
+}
+
+#[derive(Debug)]
+struct Process(Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        // Both fail only when it has ended by itself.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Whether this machine has the program.
+pub fn is_installed() -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).any(|folder| folder.join(PROGRAM).is_file())
+}
+
+impl EtcdMember {
+    /// That of the node with this daemon, in this folder, if there is one.
+    pub fn new(node: &str, daemon: SocketAddr, folder: PathBuf, peers: Arc<Peers>) -> Self {
+        Self { node: node.to_owned(), daemon, folder, peers, held: Mutex::default() }
+    }
+
+    fn held(&self) -> MutexGuard<'_, Held> {
+        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the member runs.
+    pub fn runs(&self) -> bool {
+        self.held().process.as_mut().is_some_and(|process| matches!(process.0.try_wait(), Ok(None)))
+    }
+
+    /// Whether this node has a member's data.
+    pub fn has_data(&self) -> bool {
+        self.folder.join(DATA).exists()
+    }
+
+    /// Starts the member again if it should run and doesn't.
+    ///
+    /// # Errors
+    /// As [`EtcdMember::start`].
+    pub fn revive(&self) -> anyhow::Result<()> {
+        if self.runs() || !self.has_data() {
+            return Ok(());
+        }
+        let path = self.folder.join(KNOWN);
+        let known = fs::read(&path).with_context(|| format!("can't read {}", path.display()))?;
+        let known = api::json::from_slice(&known).with_context(|| format!("{} is damaged", path.display()))?;
+        self.start(&known, &[])
+    }
+
+    /// Starts the member, and opens the ways to those of these nodes. `others` are the members that it joins; without any it is
+    /// the first of a new etcd. That counts only as long as it has no data.
+    ///
+    /// # Errors
+    /// When the program can't be started.
+    pub fn start(&self, daemons: &Daemons, others: &[Replica]) -> anyhow::Result<()> {
+        self.know(daemons)?;
+        let mut held = self.held();
+        held.process = None;
+        kill_leftover(&self.folder);
+        // One that was killed leaves its sockets, and they would keep the next from starting.
+        for door in [Door::Members, Door::Clients] {
+            let _ = fs::remove_file(self.folder.join(socket(&self.node, door)));
+        }
+        held.process = Some(Process(self.command(others)?.spawn().context("can't start etcd")?));
+        Ok(())
+    }
+
+    fn command(&self, others: &[Replica]) -> io::Result<Command> {
+        let own = &self.node;
+        let names = others.iter().map(|replica| &replica.node).filter(|name| *name != own).chain([own]);
+        let all: Vec<_> = names.map(|name| format!("{name}={}", peer_url(name))).collect();
+        let log = self.folder.join(LOG);
+        if fs::metadata(&log).is_ok_and(|log| log.len() > LOG_MAX) {
+            fs::remove_file(&log)?;
+        }
+        let output = File::options().create(true).append(true).open(&log)?;
+        let mut command = Command::new(PROGRAM);
+        command.args(["--name", own, "--data-dir", DATA, "--initial-cluster", &all.join(",")]);
+        command.args(["--initial-cluster-state", if others.is_empty() { "new" } else { "existing" }]);
+        command.args(["--listen-peer-urls", &peer_url(own), "--initial-advertise-peer-urls", &peer_url(own)]);
+        let clients = format!("unix://{}", socket(own, Door::Clients));
+        command.args(["--listen-client-urls", &clients, "--advertise-client-urls", &clients]);
+        command.args(["--auto-compaction-mode", "periodic", "--auto-compaction-retention", "1h"]);
+        // So that a busy machine doesn't look like a dead one.
+        command.args(["--heartbeat-interval", "200", "--election-timeout", "2000"]);
+        for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"ETCD_")) {
+            command.env_remove(name);
+        }
+        command.current_dir(&self.folder).process_group(0);
+        command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
+        Ok(command)
+    }
+
+    /// Opens the ways to the members of these nodes, and closes those to others.
+    ///
+    /// # Errors
+    /// When something can't be written in the folder.
+    pub fn know(&self, daemons: &Daemons) -> anyhow::Result<()> {
+        let failed = || format!("can't write in {}", self.folder.display());
+        fs::create_dir_all(&self.folder).with_context(failed)?;
+        if self.held().doors.open(self, daemons).with_context(failed)? || !self.folder.join(KNOWN).exists() {
+            write_json(&self.folder.join(KNOWN), daemons).with_context(failed)?;
+        }
+        Ok(())
+    }
+
+    /// Ends the member, and deletes all that it has.
+    ///
+    /// # Errors
+    /// When its files can't be removed.
+    pub fn delete(&self) -> anyhow::Result<()> {
+        *self.held() = Held::default();
+        match fs::remove_dir_all(&self.folder) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                Err(error).with_context(|| format!("can't remove {}", self.folder.display()))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Ends a member that an earlier daemon has left behind.
+pub fn kill_leftover(folder: &Path) {
+    if !folder.exists() {
+        return;
+    }
+    for process in sys::proc::Proc::own().processes().unwrap_or_default() {
+        let is_ours = || {
+            let link = |name| fs::read_link(format!("/proc/{process}/{name}")).ok();
+            link("cwd").is_some_and(|at| at == folder)
+                && link("exe").is_some_and(|program| program.file_name() == Some(OsStr::new(PROGRAM)))
+        };
+        let Some(pid) = i32::try_from(process).ok().filter(|_| is_ours()).map(sys::Pid::from_raw) else { continue };
+        // Looked at again, because the number may be another's by now.
+        if let Ok(handle) = sys::process::pidfd_open(pid)
+            && is_ours()
+            && let Err(error) = sys::process::pidfd_send_signal(handle.as_fd(), nix::libc::SIGKILL)
+        {
+            tracing::warn!(%error, process, "an earlier member of the directory's etcd can't be ended");
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! The ways to the members of the directory's etcd, which have no ports.
+//!
+//! A member listens on two Unix sockets, for the other members and for clients. Beside them are sockets of the same kind for each
+//! other member. There the daemon listens, and carries what is said to that member's daemon, over a connection like any
+//! other between nodes. So the same certificates count, and no firewall needs another rule.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::{ApiError, ErrorKind, Reply};
+use cluster_addr::etcd::{Dial, Dialling, Link, peer_url};
+use tokio::io::copy_bidirectional;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::task::JoinHandle;
+
+use super::{Daemons, EtcdMember};
+use crate::peer::protocol::{self, Door, PeerRequest};
+use crate::peer::{PeerStream, Peers};
+use crate::tasks;
+
+/// Pause after a connection that was not made.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// The name of the socket of a node's member. What looks like a port is there because etcd wants one.
+pub(super) fn socket(node: &str, door: Door) -> String {
+    match door {
+        Door::Members => peer_url(node).trim_start_matches("unix://").to_owned(),
+        Door::Clients => format!("{node}:2"),
+    }
+}
+
+/// The sockets that stand for other members, by node.
+#[derive(Debug, Default)]
+pub(super) struct Doors(HashMap<String, Open>);
+
+#[derive(Debug)]
+struct Open {
+    daemon: SocketAddr,
+    task: JoinHandle<()>,
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl Doors {
+    /// Opens those that are missing and closes those that aren't needed any more. Returns whether that changed anything.
+    ///
+    /// # Errors
+    /// When a socket can't be made.
+    pub(super) fn open(&mut self, own: &EtcdMember, daemons: &Daemons) -> io::Result<bool> {
+        let before = self.0.len();
+        self.0.retain(|name, open| daemons.get(name) == Some(&open.daemon));
+        let mut changed = self.0.len() != before;
+        for (name, &daemon) in daemons.iter().filter(|(name, _)| **name != own.node) {
+            if self.0.contains_key(name) {
+                continue;
+            }
+            let path = own.folder.join(socket(name, Door::Members));
+            // One that an earlier daemon has left.
+            let _ = std::fs::remove_file(&path);
+            let task = tasks::spawn(carry(UnixListener::bind(path)?, Arc::clone(&own.peers), daemon));
+            self.0.insert(name.clone(), Open { daemon, task });
+            changed = true;
+        }
+        Ok(changed)
+    }
+}
+
+async fn carry(listener: UnixListener, peers: Arc<Peers>, daemon: SocketAddr) {
+    while let Ok((mut own, _)) = listener.accept().await {
+        let peers = Arc::clone(&peers);
+        tasks::spawn(async move {
+            let carried = async {
+                let mut theirs = connect(&peers, daemon, Door::Members).await?;
+                copy_bidirectional(&mut own, &mut theirs).await
+            };
+            if let Err(error) = carried.await {
+                tracing::debug!(%daemon, %error, "a connection between two members of the directory's etcd has ended");
+                // The member tries again at once.
+                tokio::time::sleep(RETRY).await;
+            }
+        });
+    }
+}
+
+/// Connects to the member of another node.
+async fn connect(peers: &Peers, daemon: SocketAddr, door: Door) -> io::Result<PeerStream> {
+    let mut connection = peers.connect(daemon).await.map_err(io::Error::other)?;
+    let reply: Reply<()> = connection.exchange(&PeerRequest::Replica { door }).await?;
+    Result::from(reply).map_err(io::Error::other)?;
+    Ok(connection.stream)
+}
+
+impl EtcdMember {
+    /// Has another node speak to this node's member, if that keeps the directory too: nobody checks what is written there.
+    ///
+    /// # Errors
+    /// When the stream fails.
+    pub async fn serve(&self, mut stream: PeerStream, door: Door) -> io::Result<()> {
+        let refused = |kind, message: String| Reply::<()>::Error(ApiError::new(kind, message));
+        if !stream.subject().is_some_and(|subject| self.held().doors.0.contains_key(&subject.node)) {
+            let message = "only nodes that keep the directory reach its etcd".to_owned();
+            return protocol::write(&mut stream, &refused(ErrorKind::Conflict, message)).await;
+        }
+        match UnixStream::connect(self.folder.join(socket(&self.node, door))).await {
+            Ok(mut member) => {
+                protocol::write(&mut stream, &Reply::Ok(())).await?;
+                copy_bidirectional(&mut stream, &mut member).await.map(drop)
+            }
+            Err(error) => {
+                let message = format!("no member of the directory's etcd runs on node {}: {error}", self.node);
+                protocol::write(&mut stream, &refused(ErrorKind::Unavailable, message)).await
+            }
+        }
+    }
+}
+
+impl Dial for EtcdMember {
+    fn dial(&self, node: SocketAddr) -> Dialling<'_> {
+        Box::pin(async move {
+            if node != self.daemon {
+                return Ok(Box::new(connect(&self.peers, node, Door::Clients).await?) as Box<dyn Link>);
+            }
+            let own = self.folder.join(socket(&self.node, Door::Clients));
+            Ok(Box::new(UnixStream::connect(own).await?) as Box<dyn Link>)
+        })
+    }
+}

@@ -1,0 +1,80 @@
+//! Directories that come back from a copy, while jobs run.
+
+use super::*;
+use crate::restore;
+
+impl Daemon {
+    async fn backup(&self) -> Backup {
+        self.client.ask(&DaemonRequest::Backup).await.unwrap()
+    }
+
+    /// Waits until this node asks that daemon for the directory. Listings don't tell: the nodes answer them without one.
+    async fn finds_directory_at(&self, place: SocketAddr) {
+        until(async || {
+            let status: DaemonStatus = self.client.ask(&DaemonRequest::Status).await.ok()?;
+            matches!(status.directory, DirectoryHealth::Remote { peer } if peer == place).then_some(())
+        })
+        .await;
+    }
+
+    async fn running(&self) -> Vec<(String, String)> {
+        let jobs = self.jobs().await.jobs.into_iter().filter(|job| job.state == JobState::Running);
+        jobs.map(|job| (job.name, job.node)).collect()
+    }
+}
+
+fn places(all: &[(&str, &str)]) -> Vec<(String, String)> {
+    all.iter().map(|(name, node)| ((*name).to_owned(), (*node).to_owned())).collect()
+}
+
+#[tokio::test]
+async fn a_directory_comes_back_on_another_node() {
+    let scene = Scene::new();
+    let a = scene.secured().await;
+    let token = a.token(None).await;
+    let (b, c) = (scene.join("B", &a, token.clone()).await, scene.join("C", &a, token).await);
+    b.run("stays", "prog", "B").await.unwrap();
+    b.run("moves", "prog", "B").await.unwrap();
+    b.run("ends", "prog", "B").await.unwrap();
+    let copy = a.backup().await;
+    // The copy is older than all this.
+    assert!(matches!(b.move_job("moves", "C").await, MoveEvent::Done(_)));
+    let later = c.run("later", "prog", "C").await.unwrap();
+    b.kill_job("ends", 15).await.unwrap();
+    until(async || b.jobs().await.jobs.iter().all(|job| job.name != "ends" || job.exit.is_some()).then_some(())).await;
+
+    // The node that had the directory is gone, and another takes over.
+    let former = a.kill();
+    let error = restore(b.paths.root(), &copy).await.unwrap_err();
+    assert!(format!("{error:#}").contains("stop the daemon first"), "{error:#}");
+    let place = b.kill();
+    restore(&scene.directory.path().join("B"), &copy).await.unwrap();
+    let b = scene.daemon_with("B", Some(place), Way::Create { prefixes: Vec::new() }, Enrolment::Authority).await;
+    c.finds_directory_at(place).await;
+    let all = places(&[("stays", "B"), ("moves", "C"), ("later", "C")]);
+    until(async || (b.running().await == all && c.running().await == all).then_some(())).await;
+    // No address is given out twice, and the names of ended jobs are free.
+    let new = c.run("ends", "prog", "C").await.unwrap();
+    assert!(b.jobs().await.jobs.iter().filter(|job| job.address == new.address && job.exit.is_none()).count() == 1);
+    assert_ne!(new.address, later.address);
+    let _d = scene.join("D", &b, b.token(None).await).await;
+
+    // The former node comes back and gives way.
+    let a = scene.daemon("A", Some(former), Way::Create { prefixes: Vec::new() }).await;
+    a.finds_directory_at(place).await;
+    until(async || (a.running().await == b.running().await).then_some(())).await;
+}
+
+#[tokio::test]
+async fn a_copy_of_another_cluster_is_refused() {
+    let scene = Scene::new();
+    let (a, other) = (scene.secured().await, Scene::new());
+    let copy = other.secured().await.backup().await;
+    let _ = a.kill();
+    let state = scene.directory.path().join("A");
+    let error = restore(&state, &copy).await.unwrap_err().to_string();
+    assert!(error.contains("the copy is of cluster"), "{error}");
+    let newer = Backup { format: BACKUP_FORMAT + 1, release: "9.9".into(), ..copy };
+    let error = restore(&state, &newer).await.unwrap_err().to_string();
+    assert!(error.contains("release 9.9"), "{error}");
+}
