@@ -4,6 +4,7 @@
 //! directory, the node's address and uplink from its default route. The result is an ordinary command line of `migd
 //! daemon`, so the daemon itself knows nothing of all this, and without `--config` everything is as it stands there.
 
+pub(crate) mod args;
 mod file;
 pub(crate) mod legacy_state;
 
@@ -254,7 +255,7 @@ fn address_of(device: &str) -> Option<IpAddr> {
 /// The address of a machine that has a single device with one.
 fn only_address() -> Option<IpAddr> {
     let mut devices: Vec<_> = addresses().filter(|(_, ip)| is_reachable(ip)).map(|(device, _)| device).collect();
-    sys::sort::by(&mut devices, Ord::cmp);
+    devices.sort();
     devices.dedup();
     if let [device] = &devices[..] { address_of(device) } else { None }
 }

@@ -8,13 +8,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{ApiError, DoctorReport, Finding, NodeAddress, Prevented, unix_ms};
+use tokio::task::JoinSet;
 
+use crate::doctor;
+use crate::membership::view::Member;
 use crate::network::topology_watch;
-use crate::node::{Member, Node};
+use crate::node::Node;
 use crate::peer::PeerError;
 use crate::peer::protocol::{DOCTOR, PeerRequest, Pong, Traits};
 use crate::store::client::Place;
-use crate::{doctor, tasks};
 
 /// Checks of this node that need its daemon and no other node. They may block.
 const CHECKS: &[fn(&Node) -> Vec<Finding>] = &[uplinks, firewall, reverse_paths, replicas];
@@ -37,7 +39,7 @@ pub async fn report(node: &Arc<Node>, name: Option<String>) -> Result<DoctorRepo
     if name == node.name {
         return Ok(DoctorReport { node: Some(name), findings: examine(node).await });
     }
-    let member = node.find_node(&name).await?;
+    let member = node.members.find(&name).await?;
     let findings = match node.peers.revision(member.peer).await {
         Ok(DOCTOR..) => node.peers.ask_within(member.peer, &PeerRequest::Doctor, EXAMINATION).await?,
         Ok(_) => {
@@ -52,9 +54,9 @@ pub async fn report(node: &Arc<Node>, name: Option<String>) -> Result<DoctorRepo
 /// What is wrong with this node; what prevents most comes first.
 pub async fn examine(node: &Arc<Node>) -> Vec<Finding> {
     let state = node.paths.root().to_owned();
-    let machine = tasks::spawn_blocking(move || doctor::examine(&doctor::Machine::own(Some(&state)).with_unit()));
+    let machine = tokio::task::spawn_blocking(move || doctor::examine(&doctor::Machine::own(Some(&state)).with_unit()));
     let here = Arc::clone(node);
-    let own = tasks::spawn_blocking(move || CHECKS.iter().flat_map(|check| check(&here)).collect::<Vec<_>>());
+    let own = tokio::task::spawn_blocking(move || CHECKS.iter().flat_map(|check| check(&here)).collect::<Vec<_>>());
     let (machine, own, directory, others) = tokio::join!(machine, own, directory(node), others(node));
     let mut findings = machine.unwrap_or_default();
     findings.extend(own.unwrap_or_default());
@@ -66,9 +68,9 @@ pub async fn examine(node: &Arc<Node>) -> Vec<Finding> {
 
 /// The directory, while it depends on this node.
 fn replicas(node: &Node) -> Vec<Finding> {
-    let alive = node.members().iter().filter(|member| member.is_alive()).count();
-    let is_here = matches!(node.place(), Some(Place::Local(_)));
-    alone(&node.name, node.replicas, alive).filter(|_| is_here).into_iter().collect()
+    let alive = node.members.all().iter().filter(|member| member.is_alive()).count();
+    let is_here = matches!(node.store.backend(), Some(Place::Local(_)));
+    alone(&node.name, node.store.wanted_replicas(), alive).filter(|_| is_here).into_iter().collect()
 }
 
 fn alone(node: &str, wanted: usize, alive: usize) -> Option<Finding> {
@@ -82,7 +84,7 @@ fn alone(node: &str, wanted: usize, alive: usize) -> Option<Finding> {
 fn uplinks(node: &Node) -> Vec<Finding> {
     let Ok(links) = sys::netlink::Netlink::open().and_then(|mut netlink| netlink.links()) else { return Vec::new() };
     let mut findings = Vec::new();
-    for uplink in &node.uplinks {
+    for uplink in node.network.uplinks() {
         let (what, remedy) = match links.iter().find(|link| link.name == *uplink) {
             Some(link) if link.up => continue,
             Some(_) => (format!("the uplink {uplink} is down"), format!("ip link set {uplink} up")),
@@ -100,10 +102,10 @@ fn uplinks(node: &Node) -> Vec<Finding> {
 /// address.
 fn firewall(node: &Node) -> Vec<Finding> {
     let of_job = |job: &Arc<crate::jobs::registry::LocalJob>| {
-        node.known_job(job.id()).map(|record| record.addresses().collect())
+        node.job_cache.get(job.id()).map(|record| record.addresses().collect())
     };
     let addresses: Vec<IpAddr> = node.jobs.all().iter().find_map(of_job).unwrap_or_else(|| {
-        let cluster = node.cluster().map(|cluster| cluster.record());
+        let cluster = node.store.cluster().map(|cluster| cluster.record());
         cluster
             .into_iter()
             .flat_map(|cluster| cluster.prefixes)
@@ -135,8 +137,8 @@ fn reverse_paths(node: &Node) -> Vec<Finding> {
 }
 
 async fn directory(node: &Node) -> Vec<Finding> {
-    let asked = match node.cluster() {
-        Ok(cluster) => cluster.marked_nodes().await.map(drop).map_err(|error| node.explain(error)),
+    let asked = match node.store.cluster() {
+        Ok(cluster) => cluster.marked_nodes().await.map(drop).map_err(|error| node.store.report_error(error)),
         Err(error) => Err(error),
     };
     let Err(ApiError { message, hint, .. }) = asked else { return Vec::new() };
@@ -147,8 +149,8 @@ async fn directory(node: &Node) -> Vec<Finding> {
 /// Looks at this node beside each other one.
 async fn others(node: &Arc<Node>) -> Vec<Finding> {
     let own = Arc::new(traits(node, node.address(), String::new()).await);
-    let mut asked = tasks::Group::new();
-    for Member { record, .. } in node.members().into_iter().filter(|member| member.record.name != node.name) {
+    let mut asked = JoinSet::new();
+    for Member { record, .. } in node.members.all().into_iter().filter(|member| member.record.name != node.name) {
         let (node, own) = (Arc::clone(node), Arc::clone(&own));
         asked.spawn(async move {
             let peer = record.peer;
@@ -176,7 +178,7 @@ async fn others(node: &Arc<Node>) -> Vec<Finding> {
         });
     }
     let mut findings: Vec<_> = asked.join_all().await.into_iter().flatten().collect();
-    sys::sort::by(&mut findings, |a, b| a.what.cmp(&b.what));
+    findings.sort_by(|a, b| a.what.cmp(&b.what));
     findings
 }
 
@@ -262,7 +264,7 @@ pub async fn traits(node: &Node, from: NodeAddress, padding: String) -> Traits {
         false => node.peers.connect(from.peer).await.err().map(|error| error.to_string()),
     };
     let links = sys::netlink::Netlink::open().and_then(|mut netlink| netlink.links()).unwrap_or_default();
-    let mtus = links.iter().filter(|link| node.uplinks.contains(&link.name)).map(|link| link.mtu);
+    let mtus = links.iter().filter(|link| node.network.uplinks().contains(&link.name)).map(|link| link.mtu);
     let pid_max = std::fs::read_to_string("/proc/sys/kernel/pid_max").unwrap_or_default();
     let mut machine = checkpoint::Machine::own();
     if let Some(baseline) = node.cpu_baseline {

@@ -53,7 +53,7 @@ pub fn examine(machine: &Machine) -> Vec<Finding> {
 
 /// Puts what prevents most first.
 pub fn sort(findings: &mut [Finding]) {
-    sys::sort::by_key(findings, |finding| match finding.prevents {
+    findings.sort_by_key(|finding| match finding.prevents {
         Some(Prevented::Daemon) => 0,
         Some(Prevented::Run) => 1,
         Some(Prevented::Move) => 2,

@@ -22,7 +22,6 @@ use super::{locate, signals};
 use crate::node::Node;
 use crate::peer::PeerStream;
 use crate::peer::protocol::{self, PeerRequest};
-use crate::tasks;
 
 /// Events in a channel; few, so that a reader that pauses makes the writer pause.
 const QUEUE: usize = 16;
@@ -77,7 +76,7 @@ pub struct Request {
 /// Attaches to a job of this node until it ends or moves.
 pub fn local(job: Arc<LocalJob>, request: Request) -> Attachment {
     let (attachment, mut pump) = Attachment::new();
-    tasks::spawn(async move {
+    tokio::spawn(async move {
         if !request.follow && what_is_there(&job, &request, &pump).await {
             return;
         }
@@ -223,7 +222,7 @@ async fn at(node: &Arc<Node>, place: &str, request: Request) -> Result<Attachmen
         let job = job.ok_or_else(|| locate::not_found(&request.id))?;
         return Ok(local(job, request));
     }
-    let target = node.find_node(place).await?;
+    let target = node.members.find(place).await?;
     let mut connection = node.peers.connect(target.peer).await?;
     let Request { id, from_offset, follow, tail, input } = request;
     let ask = PeerRequest::Attach { id, from_offset, follow, tail, input };
@@ -234,7 +233,7 @@ async fn at(node: &Arc<Node>, place: &str, request: Request) -> Result<Attachmen
     let (attachment, mut pump) = Attachment::new();
     let (mut read_half, mut write_half) = tokio::io::split(connection.stream);
     let events = pump.events.clone();
-    let reader = tasks::spawn(async move {
+    let reader = tokio::spawn(async move {
         while let Ok(Some(event)) = protocol::read::<AttachEvent>(&mut read_half).await {
             let last = is_final(&event);
             if events.send(event).await.is_err() || last {
@@ -244,7 +243,7 @@ async fn at(node: &Arc<Node>, place: &str, request: Request) -> Result<Attachmen
         let lost = ApiError::new(ErrorKind::Unavailable, "the connection to the job's node broke");
         let _ = events.send(AttachEvent::Failed(lost)).await;
     });
-    tasks::spawn(async move {
+    tokio::spawn(async move {
         loop {
             let message = tokio::select! {
                 message = pump.input.recv() => message,
@@ -266,7 +265,7 @@ async fn at(node: &Arc<Node>, place: &str, request: Request) -> Result<Attachmen
 pub async fn serve_peer(stream: PeerStream, mut attachment: Attachment) -> std::io::Result<()> {
     let (mut read_half, mut write_half) = tokio::io::split(stream);
     let input = attachment.input.clone();
-    let reader = tasks::spawn(async move {
+    let reader = tokio::spawn(async move {
         while let Ok(Some(message)) = protocol::read::<AttachInput>(&mut read_half).await {
             // After the job's end input is discarded, but reading on shows when the other side closes the connection.
             let _ = input.send(message);
@@ -291,7 +290,7 @@ pub async fn serve_peer(stream: PeerStream, mut attachment: Attachment) -> std::
 /// Attaches to a job until it ends, and attaches again after each move. Here [`AttachEvent::Moved`] is only a notice.
 pub fn following(node: Arc<Node>, place: String, request: Request) -> Attachment {
     let (attachment, pump) = Attachment::new();
-    tasks::spawn(async move {
+    tokio::spawn(async move {
         let follower = Follower {
             node,
             place,
@@ -433,7 +432,7 @@ impl Follower {
             AttachInput::Signal { signal } => {
                 // Not sent over this connection, where the signal would be lost if the job moved at this moment.
                 let (node, id, signal) = (Arc::clone(&self.node), self.request.id.clone(), *signal);
-                tasks::spawn(async move {
+                tokio::spawn(async move {
                     if let Err(error) = signals::kill(&node, &id, signal).await {
                         tracing::warn!(job = id, signal, %error, "can't forward a signal");
                     }

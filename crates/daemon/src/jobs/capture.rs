@@ -14,7 +14,6 @@ use super::locate;
 use super::registry::{LocalJob, Phase};
 use crate::node::Node;
 use crate::peer::protocol::{self, PeerRequest};
-use crate::tasks;
 
 /// Events in a channel; few, so that a slow reader slows down the shim, which counts the packets that it drops.
 const QUEUE: usize = 4;
@@ -43,7 +42,7 @@ fn is_final(event: &CaptureEvent) -> bool {
 /// The packets of a job of this node until it ends or moves, which the last event reports.
 pub fn local(job: Arc<LocalJob>, request: Request) -> mpsc::Receiver<CaptureEvent> {
     let (sender, receiver) = mpsc::channel(QUEUE);
-    tasks::spawn(async move {
+    tokio::spawn(async move {
         if from_shim(&job, &request, &sender).await {
             return;
         }
@@ -97,7 +96,7 @@ async fn at(node: &Arc<Node>, place: &str, request: Request) -> Result<mpsc::Rec
         let job = node.jobs.get(&request.id).ok_or_else(|| locate::not_found(&request.id))?;
         return Ok(local(job, request));
     }
-    let target = node.find_node(place).await?;
+    let target = node.members.find(place).await?;
     let mut connection = node.peers.connect(target.peer).await?;
     let Request { id, number, snap_length } = request;
     let broken = |error: std::io::Error| {
@@ -107,7 +106,7 @@ async fn at(node: &Arc<Node>, place: &str, request: Request) -> Result<mpsc::Rec
     Result::from(connection.exchange::<Reply<()>>(&ask).await.map_err(broken)?)?;
     let (sender, receiver) = mpsc::channel(QUEUE);
     let mut stream = connection.stream;
-    tasks::spawn(async move {
+    tokio::spawn(async move {
         loop {
             let event = tokio::select! {
                 event = protocol::read::<CaptureEvent>(&mut stream) => event,
@@ -129,7 +128,7 @@ async fn at(node: &Arc<Node>, place: &str, request: Request) -> Result<mpsc::Rec
 /// The packets of a job until it ends, across its moves. Here [`CaptureEvent::Moved`] is only a notice.
 pub fn following(node: Arc<Node>, mut place: String, request: Request) -> mpsc::Receiver<CaptureEvent> {
     let (sender, receiver) = mpsc::channel(QUEUE);
-    tasks::spawn(async move {
+    tokio::spawn(async move {
         let mut lost_since: Option<Instant> = None;
         loop {
             let lost = match at(&node, &place, request.clone()).await {

@@ -56,7 +56,7 @@ pub async fn keep(node: Arc<Node>) {
     let mut attempts: HashMap<JobId, Attempt> = HashMap::new();
     loop {
         tokio::time::sleep(PAUSE).await;
-        let alive = node.members().into_iter().filter(|member| member.is_alive()).map(|member| member.record.name);
+        let alive = node.members.all().into_iter().filter(|member| member.is_alive()).map(|member| member.record.name);
         if alive.min().is_none_or(|first| first != node.name) {
             attempts.clear();
             continue;
@@ -65,7 +65,7 @@ pub async fn keep(node: Arc<Node>) {
         let lost = match find(&node).await {
             Ok(lost) => lost,
             Err(error) => {
-                drop(node.explain(error));
+                drop(node.store.report_error(error));
                 continue;
             }
         };
@@ -86,7 +86,7 @@ pub async fn keep(node: Arc<Node>) {
 
 /// The lost jobs that are to start anew, with their requests. What has no use any more is removed from the directory.
 async fn find(node: &Node) -> Result<Vec<(LostJob, Vec<u8>)>, ClusterError> {
-    let Ok(cluster) = node.cluster() else { return Ok(Vec::new()) };
+    let Ok(cluster) = node.store.cluster() else { return Ok(Vec::new()) };
     let restarts = cluster.restarts().await?;
     // In this order: a job that is lost meanwhile is in one of the two lists.
     let jobs = if restarts.is_empty() { Vec::new() } else { cluster.jobs().await?.0 };
@@ -118,10 +118,10 @@ async fn start(node: &Arc<Node>, lost: &LostJob, with: &[u8]) -> Result<String, 
         match launch::run(node, RunRequest { node: at, in_place_of: of, ..request.clone() }, storage.clone()).await {
             Ok(job) => {
                 tracing::warn!(job = job.id, name = job.name, on = target, "a lost job was started anew");
-                if let Ok(cluster) = node.cluster()
+                if let Ok(cluster) = node.store.cluster()
                     && let Err(error) = cluster.forget_lost(&lost.job.id).await
                 {
-                    drop(node.explain(error));
+                    drop(node.store.report_error(error));
                 }
                 return Ok(target);
             }

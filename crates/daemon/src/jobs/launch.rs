@@ -16,16 +16,17 @@ use cluster_addr::cluster::Anew;
 use cluster_addr::directory::VALUE_MAX;
 use cluster_addr::{JobId, JobRecord, NewJob, Wanted};
 
-use super::registry::{LocalJob, Phase, write_json};
+use super::registry::{LocalJob, Phase};
 use super::restart_record::Restart;
 use super::{supervise, truncate, users};
+use crate::ids;
 use crate::network::reconcile;
 use crate::node::Node;
 use crate::peer::client::LAUNCH_TIMEOUT;
 use crate::peer::protocol::{ISOLATION, PeerRequest, RESTART, STORAGE};
+use crate::state_dir::write_json;
 use crate::storage::attach;
 use crate::storage::mounts::{self, Prepared};
-use crate::{ids, tasks};
 
 /// How long a shim may take to start the program.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,7 +40,7 @@ const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
 pub async fn run(node: &Arc<Node>, mut request: RunRequest, storage: StorageRequest) -> Result<JobView, ApiError> {
     match request.node.take() {
         Some(name) if name != node.name => {
-            let target = node.find_node(&name).await?;
+            let target = node.members.find(&name).await?;
             if request.is_restricted() && node.peers.revision(target.peer).await? < ISOLATION {
                 return Err(too_old(&name, "can't restrict jobs"));
             }
@@ -86,7 +87,7 @@ async fn run_here(node: &Arc<Node>, request: RunRequest, wanted_storage: &Storag
         // Users may be known to a server that is slow.
         Some(text) => {
             let name = node.name.clone();
-            let found = tasks::spawn_blocking(move || users::find(&text, &name)).await;
+            let found = tokio::task::spawn_blocking(move || users::find(&text, &name)).await;
             let (user, account) = found.map_err(ApiError::internal)??;
             env.extend(
                 account.into_iter().filter(|(name, _)| !env.iter().any(|(set, _)| set == name)).collect::<Vec<_>>(),
@@ -94,8 +95,8 @@ async fn run_here(node: &Arc<Node>, request: RunRequest, wanted_storage: &Storag
             Some(user)
         }
     };
-    if node.is_known_as_drained() {
-        node.refuse_if_drained().await?;
+    if node.members.is_cached_as_drained() {
+        node.members.refuse_if_drained().await?;
     }
     let id = ids::new_job().map_err(|error| ApiError::internal(format!("no entropy: {error}")))?;
     let name = request.name.clone().unwrap_or_else(|| derive_name(program, &id));
@@ -113,11 +114,12 @@ async fn run_here(node: &Arc<Node>, request: RunRequest, wanted_storage: &Storag
     let wanted = wanted(request.address);
     let new =
         NewJob { id, name, command: truncate::command(&request.argv, truncate::COMMAND_BYTES), started_ms, wanted };
-    node.restored.settle().await;
-    let record = node.cluster()?.create_job_anew(new, anew).await.map_err(|error| node.explain(error))?;
+    node.store.last_restore().settle().await;
+    let record =
+        node.store.cluster()?.create_job_anew(new, anew).await.map_err(|error| node.store.report_error(error))?;
     // After the record was made: who drains this node reads the records after marking the node, and so finds this job
     // unless it is refused here.
-    if let Err(error) = node.refuse_if_drained().await {
+    if let Err(error) = node.members.refuse_if_drained().await {
         supervise::release(node, &record).await;
         return Err(error);
     }
@@ -135,7 +137,7 @@ async fn run_here(node: &Arc<Node>, request: RunRequest, wanted_storage: &Storag
         user,
         isolation: request.isolation,
     };
-    node.learn_job(&spec.id, Some(record.clone()));
+    node.job_cache.update(&spec.id, Some(record.clone()));
     let started = async {
         let mut mounts = prepare_mounts(node, attach::claim(node, resolved, &record.id).await?).await?;
         mounts::hide(&mut mounts, &node.paths.volumes(), &stale).map_err(ApiError::internal)?;
@@ -184,7 +186,7 @@ async fn anew(node: &Node, Restart { request, storage }: Restart, name: &str) ->
     }
     if let Some(id) = &request.in_place_of {
         let id: JobId = id.parse().map_err(|error| ApiError::new(ErrorKind::Invalid, error))?;
-        let lost = node.cluster()?.lost_jobs().await.map_err(|error| node.explain(error))?;
+        let lost = node.store.cluster()?.lost_jobs().await.map_err(|error| node.store.report_error(error))?;
         let lost = lost.into_iter().find(|lost| lost.job.id == id);
         anew.of = Some(lost.ok_or_else(|| ApiError::new(ErrorKind::NotFound, format!("no job {id} was lost")))?);
     }
@@ -218,11 +220,11 @@ pub fn give_mounts(job: &Arc<LocalJob>, Prepared { file, images }: Prepared) -> 
     job.set_storage_file(file)?;
     if !images.is_empty() {
         let job = Arc::clone(job);
-        tasks::spawn(async move {
+        tokio::spawn(async move {
             job.wait(MOUNT_TIMEOUT, |phase| !matches!(phase, Phase::Starting | Phase::Receiving | Phase::Home { .. }))
                 .await;
             // The last user's close unmounts, which blocks.
-            let _ = tasks::spawn_blocking(|| drop(images)).await;
+            let _ = tokio::task::spawn_blocking(|| drop(images)).await;
         });
     }
     Ok(())
@@ -240,7 +242,7 @@ pub fn start(
     receive: bool,
 ) -> Result<Arc<LocalJob>, ApiError> {
     let paths = node.paths.job(&spec.id);
-    let cluster = node.cluster()?;
+    let cluster = node.store.cluster()?;
     let length = |address| cluster.prefix_of(address).map(|prefix| prefix.net.prefix_len());
     let own = |address: IpAddr| if address.is_ipv4() { 32 } else { 128 };
     let prefix_length = |address| length(address).unwrap_or_else(|| own(address));
@@ -253,7 +255,7 @@ pub fn start(
         node: node.address(),
         epoch: record.owner.epoch,
         receive,
-        uplinks: node.uplinks.clone(),
+        uplinks: node.network.uplinks().to_vec(),
         control: node.paths.control(),
     };
     let job = LocalJob::new(file, paths);

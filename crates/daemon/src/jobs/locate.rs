@@ -6,12 +6,12 @@ use std::time::Duration;
 use api::{ApiError, ErrorKind, Exit, HomeView, JobList, JobState, JobView};
 use cluster_addr::records::LostJob;
 use cluster_addr::{JobRecord, NodeRecord};
+use tokio::task::JoinSet;
 
 use super::registry::{LocalJob, Phase};
 use super::truncate;
 use crate::node::Node;
 use crate::peer::protocol::PeerRequest;
-use crate::tasks;
 
 /// How long another node may take to list its jobs.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -63,7 +63,12 @@ pub fn not_found(selector: &str) -> ApiError {
 /// When it has none, or the store doesn't respond.
 pub async fn record(node: &Node, id: &str) -> Result<JobRecord, ApiError> {
     let parsed = id.parse().map_err(|error: String| ApiError::new(ErrorKind::Invalid, error))?;
-    node.cluster()?.job(&parsed).await.map_err(|error| node.explain(error))?.ok_or_else(|| not_found(id))
+    node.store
+        .cluster()?
+        .job(&parsed)
+        .await
+        .map_err(|error| node.store.report_error(error))?
+        .ok_or_else(|| not_found(id))
 }
 
 /// A job of this node.
@@ -105,7 +110,7 @@ pub async fn find(node: &Arc<Node>, selector: &str) -> Result<Located, ApiError>
     let ((mut views, warnings), lost) = tokio::join!(everywhere(node), lost_views(node));
     views.extend(lost);
     views.retain(|view| view.state == JobState::Exited);
-    sys::sort::by_key(&mut views, |view| std::cmp::Reverse(view.finished_ms));
+    views.sort_by_key(|view| std::cmp::Reverse(view.finished_ms));
     let ended: Vec<_> = views
         .iter()
         .map(|view| Located { id: view.id.clone(), name: view.name.clone(), node: view.node.clone(), ended: true })
@@ -147,13 +152,13 @@ fn pick(jobs: &[Located], selector: &str) -> Result<Option<Located>, ApiError> {
 
 /// All job records; if the directory doesn't answer, the last known ones and a warning.
 async fn records(node: &Arc<Node>) -> (Vec<JobRecord>, Option<String>) {
-    let failure = match node.cluster() {
+    let failure = match node.store.cluster() {
         Ok(cluster) => match cluster.jobs().await {
             Ok((records, _)) => {
-                node.note_directory(None);
+                node.store.set_failure(None);
                 return (records, None);
             }
-            Err(error) => node.explain(error),
+            Err(error) => node.store.report_error(error),
         },
         Err(error) => error,
     };
@@ -161,12 +166,12 @@ async fn records(node: &Arc<Node>) -> (Vec<JobRecord>, Option<String>) {
     if let Some(hint) = failure.hint {
         warning = format!("{warning} ({hint})");
     }
-    (node.known_jobs(), Some(warning))
+    (node.job_cache.all(), Some(warning))
 }
 
 /// The node where the job with this full id is now; `None` if that can't be found out.
 pub async fn current_node(node: &Arc<Node>, id: &str) -> Option<String> {
-    let record = match node.cluster() {
+    let record = match node.store.cluster() {
         Ok(cluster) => cluster.job(&id.parse().ok()?).await,
         Err(_) => return None,
     };
@@ -180,15 +185,15 @@ pub async fn current_node(node: &Arc<Node>, id: &str) -> Option<String> {
 
 /// Asks all nodes for their jobs, running or ended. Also returns a warning for each node that did not answer.
 pub async fn everywhere(node: &Arc<Node>) -> (Vec<JobView>, Vec<String>) {
-    let mut asked = tasks::Group::new();
+    let mut asked = JoinSet::new();
     let mut warnings = Vec::new();
-    for member in node.members() {
+    for member in node.members.all() {
         let NodeRecord { name, peer, .. } = &member.record;
         if *name == node.name {
             continue;
         }
         // It is asked again every two seconds: nobody has to wait for it here.
-        if let Some(heard) = member.heard.filter(|_| !member.is_alive()) {
+        if let Some(heard) = member.last_seen.filter(|_| !member.is_alive()) {
             warnings.push(format!("node {name} does not answer since {} s", heard.elapsed().as_secs()));
             continue;
         }
@@ -204,19 +209,19 @@ pub async fn everywhere(node: &Arc<Node>) -> (Vec<JobView>, Vec<String>) {
         let Ok((name, answer)) = joined else { continue };
         match answer {
             Ok(more) => {
-                node.note_heard(&name);
+                node.members.mark_seen(&name);
                 views.extend(more);
             }
             Err(error) => warnings.push(format!("node {name} does not answer: {error}")),
         }
     }
-    sys::sort::by(&mut warnings, Ord::cmp);
+    warnings.sort();
     (views, warnings)
 }
 
 /// The jobs of this node.
 pub async fn local_views(node: &Arc<Node>) -> Vec<JobView> {
-    let mut asked = tasks::Group::new();
+    let mut asked = JoinSet::new();
     for job in node.jobs.all() {
         asked.spawn(async move { job.view().await });
     }
@@ -240,7 +245,7 @@ pub async fn list(node: &Arc<Node>, all: bool) -> JobList {
         }
     }
     jobs.retain(|job| all || job.state != JobState::Exited);
-    sys::sort::by(&mut jobs, |a, b| (a.created_ms, &a.id).cmp(&(b.created_ms, &b.id)));
+    jobs.sort_by(|a, b| (a.created_ms, &a.id).cmp(&(b.created_ms, &b.id)));
     JobList { jobs: truncate::listing(jobs), warnings }
 }
 
@@ -269,7 +274,7 @@ pub fn from_record_only(record: &JobRecord) -> JobView {
 
 /// The jobs that were lost with their nodes, if the directory answers.
 async fn lost_views(node: &Node) -> Vec<JobView> {
-    let lost = match node.cluster() {
+    let lost = match node.store.cluster() {
         Ok(cluster) => cluster.lost_jobs().await.unwrap_or_default(),
         Err(_) => Vec::new(),
     };
@@ -288,10 +293,10 @@ pub async fn ask_record(node: &Arc<Node>, id: &str) -> Option<JobRecord> {
     let id = id.parse().ok()?;
     let mut pause = RETRY;
     loop {
-        if let Ok(cluster) = node.cluster() {
+        if let Ok(cluster) = node.store.cluster() {
             match cluster.job(&id).await {
                 Ok(record) => return record,
-                Err(error) => drop(node.explain(error)),
+                Err(error) => drop(node.store.report_error(error)),
             }
         }
         tokio::time::sleep(pause).await;

@@ -24,7 +24,7 @@ pub async fn ask(node: &Arc<Node>, selector: &str, question: Value) -> Result<Jo
     let answer = if found.node == node.name {
         here(node, &found.id)?.ask(&question).await?
     } else {
-        let owner = node.find_node(&found.node).await?;
+        let owner = node.members.find(&found.node).await?;
         let request = match node.peers.revision(owner.peer).await? {
             ASK.. => PeerRequest::Ask { id: found.id.clone(), question },
             // The first release has one request for each question.
@@ -71,7 +71,7 @@ pub async fn inspect_located(node: &Arc<Node>, job: &Located) -> Result<JobInspe
     if job.node == node.name {
         return inspect_here(node, &job.id).await;
     }
-    let owner = node.find_node(&job.node).await?;
+    let owner = node.members.find(&job.node).await?;
     Ok(node.peers.ask(owner.peer, &PeerRequest::Inspect { id: job.id.clone() }).await?)
 }
 

@@ -20,12 +20,12 @@ const JOBS_MAX: usize = 4000;
 /// # Errors
 /// When the directory doesn't answer.
 pub async fn answer(node: &Node, key: &str, mut jobs: Vec<String>) -> Result<Vec<String>, ApiError> {
-    let cluster = node.cluster()?;
-    let (membership, _) = cluster.membership().await.map_err(|error| node.explain(error))?;
+    let cluster = node.store.cluster()?;
+    let (membership, _) = cluster.membership().await.map_err(|error| node.store.report_error(error))?;
     if !membership.expelled.contains_key(key) {
         return Err(ApiError::new(ErrorKind::Conflict, "that node was not expelled"));
     }
-    let (records, _) = cluster.jobs().await.map_err(|error| node.explain(error))?;
+    let (records, _) = cluster.jobs().await.map_err(|error| node.store.report_error(error))?;
     jobs.retain(|job| !records.iter().any(|record| record.id.as_str() == job));
     Ok(jobs)
 }

@@ -6,7 +6,6 @@
 
 use std::collections::{HashMap, HashSet};
 use std::io;
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -16,6 +15,8 @@ use api::{
     ShimStatus, StorageFile, StorageSnapshot, TransferReply, frame,
 };
 use tokio::sync::watch;
+
+use crate::state_dir::write_json;
 
 /// How long a shim may take to answer a question.
 const SHIM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -397,7 +398,7 @@ impl Registry {
     /// All jobs, the oldest first.
     pub fn all(&self) -> Vec<Arc<LocalJob>> {
         let mut jobs: Vec<_> = self.lock().values().cloned().collect();
-        sys::sort::by_key(&mut jobs, |job| (job.file.spec.created_ms, job.id().to_owned()));
+        jobs.sort_by_key(|job| (job.file.spec.created_ms, job.id().to_owned()));
         jobs
     }
 }
@@ -405,7 +406,7 @@ impl Registry {
 /// Reads `exit.json`; `None` if there is none.
 pub fn read_exit(paths: &JobPaths) -> Option<ExitFile> {
     let text = std::fs::read(paths.exit()).ok()?;
-    match api::json::from_slice(&text) {
+    match serde_json::from_slice(&text) {
         Ok(exit) => Some(exit),
         Err(error) => {
             tracing::warn!(path = %paths.exit().display(), %error, "unreadable exit status");
@@ -417,14 +418,4 @@ pub fn read_exit(paths: &JobPaths) -> Option<ExitFile> {
 /// The exit record of a job whose shim died.
 pub fn lost_now() -> ExitFile {
     ExitFile::now(Exit::Lost)
-}
-
-/// Writes JSON atomically: readers see all of it or nothing.
-///
-/// # Errors
-/// When the file can't be written.
-pub fn write_json<T: serde::Serialize>(path: &Path, value: &T) -> std::io::Result<()> {
-    let temporary = path.with_extension("tmp");
-    std::fs::write(&temporary, serde_json::to_vec_pretty(value)?)?;
-    std::fs::rename(temporary, path)
 }

@@ -41,7 +41,7 @@ impl Restart {
     /// # Errors
     /// When it is neither.
     pub fn decode(bytes: &[u8]) -> io::Result<Restart> {
-        let bare = |_| Ok(Restart { request: api::json::from_slice(bytes)?, storage: StorageRequest::default() });
-        api::json::from_slice(bytes).or_else(bare)
+        let bare = |_| Ok(Restart { request: serde_json::from_slice(bytes)?, storage: StorageRequest::default() });
+        serde_json::from_slice(bytes).or_else(bare)
     }
 }

@@ -49,7 +49,7 @@ async fn kill_once(node: &Arc<Node>, id: &str, signal: i32) -> Result<(), ApiErr
         // The job has just left, and the directory does not show it yet; or it is just arriving.
         return Err(ApiError::new(ErrorKind::Conflict, format!("job {} is moving", place.label())));
     }
-    let owner = node.find_node(&place.node).await?;
+    let owner = node.members.find(&place.node).await?;
     match node.peers.ask(owner.peer, &PeerRequest::Kill { id: id.to_owned(), signal }).await {
         Err(PeerError::Api(error)) if error.kind == ErrorKind::NotFound => {
             Err(ApiError::new(ErrorKind::Conflict, error.message))

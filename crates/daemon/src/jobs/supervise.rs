@@ -15,12 +15,13 @@ use api::{
 use cluster_addr::JobRecord;
 
 use super::locate;
-use super::registry::{LocalJob, Phase, lost_now, read_exit, write_json};
+use super::registry::{LocalJob, Phase, lost_now, read_exit};
+use crate::ids;
 use crate::machine::ShimEnd;
 use crate::migration::rollback;
 use crate::node::Node;
+use crate::state_dir::write_json;
 use crate::storage::mounts;
-use crate::{ids, tasks};
 
 /// First pause before a shim or the directory is asked again.
 const RETRY: Duration = Duration::from_millis(100);
@@ -35,21 +36,21 @@ const ENDED_LOG_BYTES: u64 = 512 << 20;
 
 /// Supervises a job whose shim was just started (`shim`), or which was found in the state directory (`None`).
 pub fn spawn(node: Arc<Node>, job: Arc<LocalJob>, shim: Option<ShimEnd>) {
-    tasks::spawn(async move {
+    tokio::spawn(async move {
         let fresh = shim.is_some();
         let last = watch(&node, &job).await;
         let moved = matches!(last, Some(ShimEvent::Moved { .. }));
         if moved {
             // The shim has removed the routes to the job and no longer uses the job's files. The kernel takes a while
             // to end the shim's process; the job may be back before that, with another shim.
-            node.transfers.note_remains(job.id());
+            node.migrations.transfers().note_remains(job.id());
             forget(&node, &job);
         }
         if let Some(shim) = shim {
             shim.await;
         }
         if moved {
-            node.transfers.forget_remains(job.id());
+            node.migrations.transfers().forget_remains(job.id());
         } else {
             conclude(&node, &job, last, fresh).await;
         }
@@ -71,7 +72,7 @@ pub async fn adopt(node: &Arc<Node>) -> io::Result<()> {
             std::fs::remove_file(paths.root())?;
             continue;
         }
-        let file = std::fs::read(paths.spec()).and_then(|text| api::json::from_slice(&text));
+        let file = std::fs::read(paths.spec()).and_then(|text| Ok(serde_json::from_slice(&text)?));
         let file: JobFile = match file {
             Ok(file) => file,
             Err(error) => match recover(&paths, &name).await {
@@ -236,7 +237,7 @@ fn clean_up(node: &Arc<Node>, job: &LocalJob) {
     if node.jobs.all().iter().any(taken) {
         return;
     }
-    if let Err(error) = node.machine.clean_up(&job.file.addresses(), &node.uplinks) {
+    if let Err(error) = node.machine.clean_up(&job.file.addresses(), node.network.uplinks()) {
         tracing::warn!(job = job.label(), %error, "can't clean up after the shim");
     }
 }
@@ -272,7 +273,7 @@ async fn conclude_ended(node: &Arc<Node>, job: &Arc<LocalJob>, ended: ExitFile) 
     release_if_owned(node, job.id()).await;
     let (files, storage) = (Arc::clone(&node.storage), job.storage());
     // A panic there is in the log.
-    let _ = tasks::spawn_blocking(move || mounts::delete_scratch(&files, &storage)).await;
+    let _ = tokio::task::spawn_blocking(move || mounts::delete_scratch(&files, &storage)).await;
     prune(node);
 }
 
@@ -285,7 +286,7 @@ fn end(node: &Arc<Node>, job: &Arc<LocalJob>, ended: ExitFile) {
     // The name must be free as soon as any client can see the end of the job; the shim may still serve attached clients
     // for a while.
     let (node, job) = (Arc::clone(node), Arc::clone(job));
-    tasks::spawn(async move {
+    tokio::spawn(async move {
         release_if_owned(&node, job.id()).await;
         job.set_given_back();
     });
@@ -387,14 +388,14 @@ async fn release_if_owned(node: &Arc<Node>, id: &str) {
 pub async fn release(node: &Arc<Node>, record: &JobRecord) {
     let mut pause = RETRY;
     loop {
-        if let Ok(cluster) = node.cluster() {
+        if let Ok(cluster) = node.store.cluster() {
             match cluster.release(record).await {
                 Ok(done) => {
                     tracing::debug!(job = %record.id, done, "released");
-                    node.learn_job(record.id.as_str(), None);
+                    node.job_cache.update(record.id.as_str(), None);
                     return;
                 }
-                Err(error) => drop(node.explain(error)),
+                Err(error) => drop(node.store.report_error(error)),
             }
         }
         tokio::time::sleep(pause).await;
@@ -408,7 +409,7 @@ fn prune(node: &Arc<Node>) {
         _ => None,
     };
     let mut jobs: Vec<_> = node.jobs.all().iter().filter_map(ended).collect();
-    sys::sort::by_key(&mut jobs, |(finished_ms, _)| std::cmp::Reverse(*finished_ms));
+    jobs.sort_by_key(|(finished_ms, _)| std::cmp::Reverse(*finished_ms));
     let mut bytes = 0;
     for (newer, (_, job)) in jobs.iter().enumerate() {
         bytes += output::stored_bytes(&job.paths.output());

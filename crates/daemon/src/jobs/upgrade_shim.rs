@@ -9,7 +9,6 @@ use super::locate::{self, Located};
 use crate::membership::heartbeat;
 use crate::migration::{placement, source};
 use crate::node::Node;
-use crate::tasks;
 
 /// Begins to move a job, as [`moves::begin`] does. One that is there already gets a new shim, if it has an old one.
 ///
@@ -51,7 +50,7 @@ async fn renew(
     let mut there = source::begin(node, job, &other, options).await?;
     let (events, receiver) = mpsc::unbounded_channel();
     let (node, job, options) = (Arc::clone(node), job.clone(), options.clone());
-    tasks::spawn(async move {
+    tokio::spawn(async move {
         let first = match forward(&mut there, &events).await {
             MigrationEvent::Done(MigrationOutcome::Moved(first)) => first,
             end => return drop(events.send(end)),

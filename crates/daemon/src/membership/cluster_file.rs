@@ -8,8 +8,8 @@ use cluster_addr::ClusterRecord;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use crate::jobs::registry::write_json;
 use crate::node::Node;
+use crate::state_dir::write_json;
 use crate::store::client::Place;
 use crate::store::restore_record::Restoration;
 
@@ -54,7 +54,7 @@ impl Remembered {
             )
         };
         match std::fs::read(&path) {
-            Ok(text) => Ok(Some(api::json::from_slice(&text).with_context(damaged)?)),
+            Ok(text) => Ok(Some(serde_json::from_slice(&text).with_context(damaged)?)),
             Err(_) => Ok(None),
         }
     }
@@ -66,15 +66,15 @@ impl Remembered {
 /// When the file can't be written.
 pub fn remember(node: &Node, cluster: &ClusterRecord) -> std::io::Result<()> {
     let memory = node.paths.root().join(FILE);
-    let etcd = match node.place() {
+    let etcd = match node.store.backend() {
         Some(Place::Etcd(etcd)) => Some(etcd.place().clone()),
         _ => None,
     };
-    let directory = node.directory_address().unwrap_or(node.peer);
+    let directory = node.store.server_address().unwrap_or(node.peer);
     let prefixes = cluster.prefixes.iter().map(|prefix| prefix.net).collect();
-    let nodes = node.members().into_iter().map(|member| member.record.peer).collect();
-    let restored = node.restored.get();
+    let nodes = node.members.all().into_iter().map(|member| member.record.peer).collect();
+    let restored = node.store.last_restore().get();
     let fresh = Remembered { cluster: cluster.id.clone(), directory, etcd, prefixes, nodes, restored };
-    let there = std::fs::read(&memory).ok().and_then(|text| api::json::from_slice(&text).ok());
+    let there = std::fs::read(&memory).ok().and_then(|text| serde_json::from_slice(&text).ok());
     if there.as_ref() == Some(&fresh) { Ok(()) } else { write_json(&memory, &fresh) }
 }

@@ -20,18 +20,18 @@ use crate::store::replicas;
 /// # Errors
 /// When the cluster can't do without the node, or has no such node.
 pub async fn expel(node: &Node, name: &str) -> Result<Expelled, ApiError> {
-    let cluster = node.cluster()?;
+    let cluster = node.store.cluster()?;
     let refuse = |message: String, hint: String| Err(ApiError::new(ErrorKind::Conflict, message).hint(hint));
     if name == node.name {
         return refuse(format!("node {name} can't expel itself"), "run the command on another node".into());
     }
-    let (membership, _) = cluster.membership().await.map_err(|error| node.explain(error))?;
+    let (membership, _) = cluster.membership().await.map_err(|error| node.store.report_error(error))?;
     if membership.security != Security::Secured {
         let message = "this cluster takes any machine, so it can't keep one out".to_owned();
         return refuse(message, "first give its nodes certificates: migd cluster secure".into());
     }
-    let record = node.find_node(name).await?;
-    if matches!(node.place(), Some(Place::Remote(server)) if server == record.peer) {
+    let record = node.members.find(name).await?;
+    if matches!(node.store.backend(), Some(Place::Remote(server)) if server == record.peer) {
         let message =
             format!("node {name} serves the cluster's directory, without which no job can be started or moved");
         return refuse(
@@ -55,7 +55,7 @@ pub async fn expel(node: &Node, name: &str) -> Result<Expelled, ApiError> {
         };
     }
     replicas::dismiss(node, name).await?;
-    if !cluster.expel(name, unix_ms()).await.map_err(|error| node.explain(error))? {
+    if !cluster.expel(name, unix_ms()).await.map_err(|error| node.store.report_error(error))? {
         let message = format!("node {name} has no certificate, so it is not in the cluster any more");
         return Err(ApiError::new(ErrorKind::NotFound, message));
     }
@@ -63,9 +63,9 @@ pub async fn expel(node: &Node, name: &str) -> Result<Expelled, ApiError> {
     if has_authority {
         shut_out_unknown(node).await?;
     }
-    let (membership, _) = cluster.membership().await.map_err(|error| node.explain(error))?;
+    let (membership, _) = cluster.membership().await.map_err(|error| node.store.report_error(error))?;
     end_connections(node, &membership).await.map_err(ApiError::internal)?;
-    let (jobs, _) = cluster.jobs().await.map_err(|error| node.explain(error))?;
+    let (jobs, _) = cluster.jobs().await.map_err(|error| node.store.report_error(error))?;
     let on_it = jobs.into_iter().filter(|job| job.owner.node == name);
     Ok(Expelled { node: name.to_owned(), jobs: on_it.map(|job| job.name).collect() })
 }
@@ -73,8 +73,8 @@ pub async fn expel(node: &Node, name: &str) -> Result<Expelled, ApiError> {
 /// Ends all tokens, and expels those that have a certificate and never came: a node that could let machines in may have done so in secret.
 async fn shut_out_unknown(node: &Node) -> Result<(), ApiError> {
     tokens::withdraw_all(node).await?;
-    let cluster = node.cluster()?;
-    let explain = |error| node.explain(error);
+    let cluster = node.store.cluster()?;
+    let explain = |error| node.store.report_error(error);
     let (membership, _) = cluster.membership().await.map_err(explain)?;
     let nodes = cluster.nodes().await.map_err(explain)?;
     for name in membership.keys.keys().filter(|name| !nodes.iter().any(|known| known.name == **name)) {

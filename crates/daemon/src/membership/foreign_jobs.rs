@@ -36,13 +36,13 @@ pub async fn report(node: &Node, stranger: SocketAddr) {
 
 /// Reserves the addresses of another cluster's jobs, as far as they are this cluster's too.
 pub async fn reserve(node: &Node, hello: &Hello) {
-    let Ok(cluster) = node.cluster() else { return };
+    let Ok(cluster) = node.store.cluster() else { return };
     // Nodes refuse each other for other reasons, too.
     if hello.cluster.as_ref().is_none_or(|theirs| *theirs == cluster.record().id) {
         return;
     }
     for job in &hello.jobs {
-        let is_ours = |address: &IpAddr| cluster.prefix_of(*address).is_some() && !node.knows_foreign(*address);
+        let is_ours = |address: &IpAddr| cluster.prefix_of(*address).is_some() && !node.network.is_foreign(*address);
         let addresses: Vec<_> = job.addresses.iter().copied().filter(is_ours).collect();
         if addresses.is_empty() {
             continue;
@@ -66,6 +66,6 @@ pub async fn reserve(node: &Node, hello: &Hello) {
             },
             Err(_) => continue,
         }
-        node.note_foreign(&addresses);
+        node.network.add_foreign(&addresses);
     }
 }

@@ -4,19 +4,20 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use api::{ApiError, ErrorKind, NodeList, NodeView, NodeWay};
+use tokio::task::JoinSet;
 
 use super::cluster_file::remember;
 use super::foreign_jobs;
+use super::view::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Member};
 use crate::jobs::reassigned_addresses;
 use crate::jobs::registry::Phase;
 use crate::migration::placement::Candidate;
 use crate::network::topology_watch;
-use crate::node::{INTERVAL, LIMIT, Member, Node};
+use crate::node::Node;
 use crate::peer::protocol::{Load, PeerRequest, Pong};
 use crate::peer::{Acceptance, PeerError};
 use crate::store::client::Place;
 use crate::store::{etcd_member, lost_records, restore};
-use crate::tasks;
 
 /// Heartbeats between two runs of the address maintenance.
 const MAINTENANCE: u32 = 5;
@@ -27,7 +28,7 @@ pub const CLEAR: &str =
 
 /// Updates the list of nodes and pings each of them, for ever.
 pub async fn heartbeat(node: Arc<Node>) {
-    let mut ticks = tokio::time::interval(INTERVAL);
+    let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for beat in 1u32.. {
         ticks.tick().await;
@@ -42,15 +43,15 @@ pub async fn heartbeat(node: Arc<Node>) {
         // There may be new nodes.
         topology_watch::update(&node).await;
         if beat.is_multiple_of(MAINTENANCE)
-            && let Ok(cluster) = node.cluster()
+            && let Ok(cluster) = node.store.cluster()
         {
             match cluster.maintain().await {
                 // The cluster may have new prefixes.
                 Ok(()) => drop(remember(&node, &cluster.record())),
-                Err(error) => drop(node.explain(error)),
+                Err(error) => drop(node.store.report_error(error)),
             }
             topology_watch::read_entry(&node).await;
-            lost_records::restore_all(&node, &node.known_jobs());
+            lost_records::restore_all(&node, &node.job_cache.all());
             let others = answers.iter().filter(|(member, _)| member.record.name != node.name);
             let (silent, others): (Vec<_>, Vec<_>) =
                 others.map(|(member, answer)| (answer.is_err(), member.record.peer)).unzip();
@@ -69,14 +70,14 @@ pub async fn heartbeat(node: Arc<Node>) {
 
 /// Reads the list of nodes again. Returns a warning if the directory doesn't answer.
 pub async fn refresh(node: &Arc<Node>) -> Option<String> {
-    let error = match node.cluster() {
+    let error = match node.store.cluster() {
         Ok(cluster) => match cluster.marked_nodes().await {
             Ok(records) => {
-                node.note_directory(None);
-                node.learn_nodes(records);
+                node.store.set_failure(None);
+                node.members.replace_all(records);
                 return None;
             }
-            Err(error) => node.explain(error),
+            Err(error) => node.store.report_error(error),
         },
         Err(error) => error,
     };
@@ -89,11 +90,18 @@ pub async fn refresh(node: &Arc<Node>) -> Option<String> {
 /// This node's answer to a ping.
 pub fn pong(node: &Node) -> Pong {
     let present = node.jobs.all().iter().filter(|job| !matches!(job.standing().phase, Phase::Ended(_))).count();
-    let load = Load { memory_free_bytes: sys::proc::free_memory(), jobs_present: present + node.arrivals() };
+    let load = Load { memory_free_bytes: sys::proc::free_memory(), jobs_present: present + node.migrations.arrivals() };
     let links = Some(topology_watch::own_links(node));
     let version = env!("CARGO_PKG_VERSION").into();
     let has_etcd = Some(etcd_member::is_installed());
-    Pong { node: node.name.clone(), version, load: Some(load), links, has_etcd, restored: node.restored.get() }
+    Pong {
+        node: node.name.clone(),
+        version,
+        load: Some(load),
+        links,
+        has_etcd,
+        restored: node.store.last_restore().get(),
+    }
 }
 
 /// The load of a node, if it answers and its release says it.
@@ -101,14 +109,14 @@ pub async fn load(node: &Arc<Node>, name: &str) -> Option<Load> {
     if name == node.name {
         return pong(node).load;
     }
-    let peer = node.member(name)?.peer;
-    node.peers.ask_within::<Pong>(peer, &PeerRequest::Ping, LIMIT).await.ok()?.load
+    let peer = node.members.get(name)?.peer;
+    node.peers.ask_within::<Pong>(peer, &PeerRequest::Ping, HEARTBEAT_TIMEOUT).await.ok()?.load
 }
 
 /// The nodes that can take a job now: they answer, and are not drained.
 pub async fn candidates(node: &Arc<Node>) -> Vec<Candidate> {
-    let jobs = node.known_jobs();
-    let able = node.members().into_iter().filter(|member| !member.drained && member.is_alive()).collect();
+    let jobs = node.job_cache.all();
+    let able = node.members.all().into_iter().filter(|member| !member.drained && member.is_alive()).collect();
     let answers = ask(node, able).await;
     let candidate = |(member, answer): (Member, Result<Pong, PeerError>)| {
         let name = member.record.name;
@@ -120,11 +128,11 @@ pub async fn candidates(node: &Arc<Node>) -> Vec<Candidate> {
 
 /// Asks each node how it is.
 pub async fn ask_all(node: &Arc<Node>) -> Vec<(Member, Result<Pong, PeerError>)> {
-    ask(node, node.members()).await
+    ask(node, node.members.all()).await
 }
 
 async fn ask(node: &Arc<Node>, members: Vec<Member>) -> Vec<(Member, Result<Pong, PeerError>)> {
-    let mut asked = tasks::Group::new();
+    let mut asked = JoinSet::new();
     for member in members {
         let node = Arc::clone(node);
         asked.spawn(async move {
@@ -132,7 +140,8 @@ async fn ask(node: &Arc<Node>, members: Vec<Member>) -> Vec<(Member, Result<Pong
             let answer = if itself {
                 Ok(pong(&node))
             } else {
-                let answer = node.peers.ask_within::<Pong>(member.record.peer, &PeerRequest::Ping, LIMIT).await;
+                let answer =
+                    node.peers.ask_within::<Pong>(member.record.peer, &PeerRequest::Ping, HEARTBEAT_TIMEOUT).await;
                 // Another node may use the address of a node that is gone.
                 answer.and_then(
                     |pong| if pong.node == member.record.name { Ok(pong) } else { Err(stranger(&member, &pong)) },
@@ -145,8 +154,8 @@ async fn ask(node: &Arc<Node>, members: Vec<Member>) -> Vec<(Member, Result<Pong
     for (member, answer) in &answers {
         match answer {
             Ok(pong) => {
-                node.note_heard(&member.record.name);
-                node.note_links(&member.record.name, pong.links.clone());
+                node.members.mark_seen(&member.record.name);
+                node.members.set_links(&member.record.name, pong.links.clone());
             }
             Err(error) if member.is_alive() => {
                 tracing::warn!(node = member.record.name, %error, "the node does not answer")
@@ -166,15 +175,15 @@ fn stranger(member: &Member, pong: &Pong) -> PeerError {
 pub async fn list(node: &Arc<Node>) -> NodeList {
     let stale = refresh(node).await;
     topology_watch::update(node).await;
-    let directory = match node.place() {
+    let directory = match node.store.backend() {
         Some(Place::Etcd(etcd)) => etcd.place().nodes().unwrap_or_default(),
-        _ => node.directory_address().into_iter().collect(),
+        _ => node.store.server_address().into_iter().collect(),
     };
-    let jobs = node.known_jobs();
-    let ways = node.ways();
+    let jobs = node.job_cache.all();
+    let ways = node.network.topology();
     let view = |(member, answer): (Member, Result<Pong, PeerError>)| {
         let alive = answer.is_ok();
-        let heard = if alive { Some(Instant::now()) } else { member.heard };
+        let heard = if alive { Some(Instant::now()) } else { member.last_seen };
         NodeView {
             jobs: jobs.iter().filter(|record| record.owner.node == member.record.name).count(),
             directory: directory.contains(&member.record.peer),
@@ -192,7 +201,7 @@ pub async fn list(node: &Arc<Node>) -> NodeList {
         }
     };
     let mut nodes: Vec<_> = ask_all(node).await.into_iter().map(view).collect();
-    sys::sort::by(&mut nodes, |a, b| a.name.cmp(&b.name));
+    nodes.sort_by(|a, b| a.name.cmp(&b.name));
     let clear = (node.peers.trust.acceptance() != Acceptance::Secured).then(|| CLEAR.to_owned());
     NodeList { nodes, warnings: stale.into_iter().chain(clear).collect() }
 }

@@ -8,6 +8,7 @@ use anyhow::{Context, bail};
 use cluster_addr::records::CLUSTER_KEY;
 use cluster_addr::{Cluster, ClusterRecord, Directory, Embedded, JobRecord, NodeRecord};
 use ipnet::{IpNet, Ipv6Net};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::cluster_file::{CHOICE, FILE, Remembered, remember};
@@ -22,7 +23,7 @@ use crate::pki::renew;
 use crate::store::client::Place;
 use crate::store::migrate::{finish, refuse_unfinished};
 use crate::store::{replicas, restore};
-use crate::{systemd, tasks};
+use crate::systemd;
 
 /// IPv4 prefix of a new cluster if `--prefix` names none.
 const DEFAULT_PREFIX: &str = "10.77.0.0/16";
@@ -55,9 +56,9 @@ pub async fn join(node: &Arc<Node>, way: Way, etcd: Option<cluster_addr::etcd::P
     let remembered = Remembered::read(node.paths.root())?;
     if let Some(remembered) = &remembered {
         node.peers.set_cluster(&remembered.cluster);
-        node.restored.set(remembered.restored.clone(), None);
+        node.store.last_restore().set(remembered.restored.clone(), None);
     }
-    tasks::spawn(replicas::supervise(Arc::clone(node)));
+    tokio::spawn(replicas::supervise(Arc::clone(node)));
     let replicated = remembered.as_ref().and_then(|remembered| remembered.etcd.as_ref()?.nodes());
     let cluster = match way {
         // The nodes with the directory may all be starting, and need each other for it.
@@ -101,13 +102,13 @@ pub async fn join(node: &Arc<Node>, way: Way, etcd: Option<cluster_addr::etcd::P
     release_leaks(node, &cluster, &records).await?;
     lift_mark(node, &cluster).await?;
     let nodes = cluster.marked_nodes().await?;
-    tracing::info!(cluster = id, prefixes = cluster.record().prefixes_in_words(), place = ?node.place(), "joined");
-    node.set_cluster(cluster);
+    tracing::info!(cluster = id, prefixes = cluster.record().prefixes_in_words(), place = ?node.store.backend(), "joined");
+    node.store.set_cluster(cluster);
     // Only now: who sees this node list the others may start jobs on it.
-    node.learn_nodes(nodes);
+    node.members.replace_all(nodes);
     // Once more, with the other nodes.
-    drop(remember(node, &node.cluster()?.record()));
-    node.note_directory(None);
+    drop(remember(node, &node.store.cluster()?.record()));
+    node.store.set_failure(None);
     Ok(())
 }
 
@@ -143,12 +144,12 @@ async fn own_place(node: &Arc<Node>, etcd: Option<cluster_addr::etcd::Place>) ->
             return Ok(Place::Local(Arc::new(engine)));
         };
         let to = to.parse().map_err(|error: String| anyhow::anyhow!(error))?;
-        let etcd = node.connect_etcd(to).await?;
+        let etcd = node.store.connect_etcd(to).await?;
         finish(&etcd).await?;
         return Ok(Place::Etcd(Arc::new(etcd)));
     }
     let Some(etcd) = etcd else { bail!("there is no directory") };
-    Ok(Place::Etcd(Arc::new(node.connect_etcd(etcd).await?)))
+    Ok(Place::Etcd(Arc::new(node.store.connect_etcd(etcd).await?)))
 }
 
 /// The error for a node that is started with --create, already belongs to a cluster, and has no directory.
@@ -178,8 +179,8 @@ async fn create(
     etcd: Option<cluster_addr::etcd::Place>,
     remembered: Option<&Remembered>,
 ) -> anyhow::Result<Cluster> {
-    node.location.set(own_place(node, etcd).await?);
-    let engine = node.directory();
+    node.store.location().set(own_place(node, etcd).await?);
+    let engine = node.store.client();
     refuse_unfinished(engine.as_ref()).await?;
     let exists = refuse_other(engine.as_ref(), remembered).await?;
     if !exists && let Some(remembered) = remembered {
@@ -233,7 +234,7 @@ async fn join_until(
             Failure::Final(error) => return Err(error),
             Failure::Passing(error) => error,
         };
-        node.note_directory(Some(format!("{error:#}")));
+        node.store.set_failure(Some(format!("{error:#}")));
         if let Some(remembered) = remembered {
             let others = std::iter::once(through).chain(remembered.nodes.iter().copied());
             let others = others.filter(|peer| *peer != node.peer).collect();
@@ -284,9 +285,9 @@ async fn join_once(
         },
         (Err(error), None) => return Err(Failure::Passing(error.into())),
     };
-    node.location.set(match (server, etcd) {
+    node.store.location().set(match (server, etcd) {
         (_, Some(etcd)) => {
-            let etcd = node.connect_etcd(etcd).await.map_err(|error| Failure::Final(error.into()))?;
+            let etcd = node.store.connect_etcd(etcd).await.map_err(|error| Failure::Final(error.into()))?;
             Place::Etcd(Arc::new(etcd))
         }
         (Some(server), None) => Place::Remote(server),
@@ -294,7 +295,7 @@ async fn join_once(
             return Err(passing(anyhow::anyhow!("the node at {through} has not joined a cluster itself yet")));
         }
     });
-    let directory = node.directory();
+    let directory = node.store.client();
     refuse_unfinished(directory.as_ref()).await.map_err(passing)?;
     refuse_other(directory.as_ref(), remembered).await.map_err(passing)?;
     refuse_twin(node, directory.as_ref()).await?;
@@ -310,7 +311,7 @@ async fn ask_around(
     node: &Arc<Node>,
     remembered: &Remembered,
 ) -> Option<(Option<SocketAddr>, Option<cluster_addr::etcd::Place>)> {
-    let mut asked = tasks::Group::new();
+    let mut asked = JoinSet::new();
     for peer in remembered.nodes.iter().copied().filter(|peer| *peer != node.peer) {
         let node = Arc::clone(node);
         asked.spawn(async move { node.peers.connect(peer).await.ok().map(|connection| connection.welcome) });
@@ -378,7 +379,7 @@ async fn release_leaks(node: &Arc<Node>, cluster: &Cluster, records: &[JobRecord
             }
         }
     }
-    let _ = node.learn_jobs(records);
+    let _ = node.job_cache.replace_all(records);
     Ok(())
 }
 
@@ -392,7 +393,7 @@ fn keep_until_end(node: &Arc<Node>, record: JobRecord, shim: &RunningShim) {
     );
     node.jobs.note_stray(record.id.as_str());
     let node = Arc::clone(node);
-    tasks::spawn(async move {
+    tokio::spawn(async move {
         while node.machine.shims().iter().any(|shim| shim.job == record.id.as_str()) {
             tokio::time::sleep(RETRY_MAX).await;
         }

@@ -4,45 +4,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::bail;
-use api::{ApiError, MembershipRequest, unix_ms};
+use api::unix_ms;
 use cluster_addr::Cluster;
 use cluster_addr::cluster::Claim;
 use cluster_addr::membership::{Membership, Security};
 use identity::Subject;
-use serde::Serialize;
 
 use super::expel;
 use crate::node::Node;
 use crate::peer::Acceptance;
-use crate::pki::{renew, secure, tokens};
+use crate::pki::{renew, tokens};
 
 /// Pause before a new watch after the last one ended.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Answers a request, with a value of the type that the request's documentation names.
-///
-/// # Errors
-/// Why the request was not carried out.
-pub async fn answer(node: &Arc<Node>, request: MembershipRequest) -> Result<serde_json::Value, ApiError> {
-    match request {
-        MembershipRequest::MakeToken { valid_s, replaces } => {
-            json(tokens::make(node, Duration::from_secs(valid_s), replaces).await?)
-        }
-        MembershipRequest::Tokens => json(tokens::list(node).await?),
-        MembershipRequest::WithdrawToken { id } => json(tokens::withdraw(node, &id).await?),
-        MembershipRequest::Expel { node: name } => json(expel::expel(node, &name).await?),
-        MembershipRequest::Secure { without_absent } => json(secure::secure(node, without_absent).await?),
-    }
-}
-
-fn json(value: impl Serialize) -> Result<serde_json::Value, ApiError> {
-    serde_json::to_value(value).map_err(ApiError::internal)
-}
-
 /// Follows who belongs to the cluster, for ever.
 pub async fn follow(node: Arc<Node>) {
     loop {
-        if let Ok(cluster) = node.cluster()
+        if let Ok(cluster) = node.store.cluster()
             && let Err(error) = follow_once(&node, cluster).await
         {
             tracing::debug!(error = format!("{error:#}"), "following who belongs to the cluster");
@@ -52,7 +31,7 @@ pub async fn follow(node: Arc<Node>) {
 }
 
 async fn follow_once(node: &Node, cluster: &Cluster) -> anyhow::Result<()> {
-    let mut moves = node.location.changes();
+    let mut moves = node.store.location().changes();
     let (mut membership, revision) = cluster.membership().await?;
     let mut changes = cluster.watch_membership(revision).await?;
     loop {
@@ -90,7 +69,7 @@ pub async fn enter(node: &Node, cluster: &Cluster, replaces: bool) -> anyhow::Re
             node.paths.root().display()
         ),
     }
-    if node.keeps_directory() {
+    if node.store.has_direct_access() {
         cluster.set_authority(tokens::usable_authority(node)?.is_some()).await?;
     }
     let (membership, _) = cluster.membership().await?;
@@ -105,7 +84,7 @@ pub async fn enter(node: &Node, cluster: &Cluster, replaces: bool) -> anyhow::Re
 /// Whether the cluster knows the key of a certificate under the node's name. Once a node was expelled that had the authority's key, a
 /// certificate alone lets nobody in.
 pub async fn knows(node: &Node, subject: &Subject) -> bool {
-    match (node.peers.trust.knows(subject), node.cluster()) {
+    match (node.peers.trust.knows(subject), node.store.cluster()) {
         (Some(true) | None, _) => true,
         // It may have joined just now.
         (Some(false), Ok(cluster)) => {

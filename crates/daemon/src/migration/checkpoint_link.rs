@@ -37,7 +37,7 @@ pub async fn connect(node: &Node, at: &NodeAddress, ticket: u64) -> Result<Link,
 /// # Errors
 /// When the stream fails.
 pub async fn take(node: &Node, mut stream: PeerStream, ticket: u64) -> io::Result<()> {
-    let Some(client) = node.files.take(ticket) else {
+    let Some(client) = node.migrations.waiting_clients().take(ticket) else {
         let error = ApiError::new(ErrorKind::Unavailable, "the command that was to write the file has ended");
         return protocol::write(&mut stream, &Reply::<()>::Error(error)).await;
     };

@@ -48,14 +48,15 @@ pub async fn begin(node: &Arc<Node>, job: &Located) -> Result<Begun, ApiError> {
     if job.ended {
         return Err(source::has_ended(&job.label()));
     }
-    let owner = node.find_node(&job.node).await?;
+    let owner = node.members.find(&job.node).await?;
     if node.peers.revision(owner.peer).await? < CHECKPOINT {
         return Err(launch::too_old(&job.node, "puts no jobs into files"));
     }
     refuse_old_directory(node).await?;
-    let record = node.cluster()?.job(&source::parse(&job.id)?).await.map_err(|error| node.explain(error))?;
+    let record =
+        node.store.cluster()?.job(&source::parse(&job.id)?).await.map_err(|error| node.store.report_error(error))?;
     let record = record.ok_or_else(|| locate::not_found(&job.id))?;
-    let (ticket, mut arrival) = node.files.expect()?;
+    let (ticket, mut arrival) = node.migrations.waiting_clients().expect()?;
     let mut events = if job.node == node.name {
         let to = Destination::File { at: node.address(), ticket };
         source::depart(node, &locate::here(node, &job.id)?, to).await?
@@ -83,7 +84,7 @@ pub async fn begin(node: &Arc<Node>, job: &Located) -> Result<Begun, ApiError> {
 
 /// A node of an earlier release that serves the directory lets nobody leave a job to a file.
 async fn refuse_old_directory(node: &Node) -> Result<(), ApiError> {
-    match node.directory_address().filter(|server| *server != node.peer) {
+    match node.store.server_address().filter(|server| *server != node.peer) {
         Some(server) if node.peers.revision(server).await? < CHECKPOINT => {
             Err(launch::too_old(&format!("at {server}, which serves the directory,"), "knows no jobs in files"))
         }
@@ -102,7 +103,7 @@ pub async fn restore(
     allow_stale_ms: Option<u64>,
 ) -> Result<(RestoreBegun, Link), ApiError> {
     let RestoreRequest { record, cluster, spec, node: target } = request;
-    let own = node.cluster()?.record().id.clone();
+    let own = node.store.cluster()?.record().id.clone();
     if cluster != own {
         let message = format!("the file is of cluster {cluster}, and node {} belongs to cluster {own}", node.name);
         return Err(ApiError::new(ErrorKind::Conflict, message)
@@ -111,7 +112,7 @@ pub async fn restore(
     if spec.id != record.id.as_str() {
         return Err(ApiError::new(ErrorKind::Invalid, "the file has the records of two jobs"));
     }
-    let target = node.find_node(target.as_ref().unwrap_or(&node.name)).await?;
+    let target = node.members.find(target.as_ref().unwrap_or(&node.name)).await?;
     if node.peers.revision(target.peer).await? < CHECKPOINT {
         return Err(launch::too_old(&target.name, "takes no jobs out of files"));
     }
@@ -177,7 +178,7 @@ pub async fn snapshot_of(node: &Arc<Node>, id: &str) -> Result<Option<StorageSna
     if found.node == node.name {
         return snapshot_here(node, id);
     }
-    let owner = node.find_node(&found.node).await?;
+    let owner = node.members.find(&found.node).await?;
     if node.peers.revision(owner.peer).await? < STORAGE {
         return Ok(None);
     }
@@ -201,17 +202,17 @@ pub fn snapshot_here(node: &Node, id: &str) -> Result<Option<StorageSnapshot>, A
 
 /// Makes sure that the file owns the job. Returns the job's record, and whether there was none.
 async fn settle(node: &Arc<Node>, filed: &JobRecord) -> Result<(JobRecord, bool), ApiError> {
-    let cluster = node.cluster()?;
+    let cluster = node.store.cluster()?;
     let label = format!("{} ({})", filed.name, filed.id.short());
     let conflict = |message: String| ApiError::new(ErrorKind::Conflict, message);
     loop {
-        let (jobs, _) = cluster.jobs().await.map_err(|error| node.explain(error))?;
+        let (jobs, _) = cluster.jobs().await.map_err(|error| node.store.report_error(error))?;
         match jobs.iter().find(|job| job.id == filed.id) {
             Some(record) if record.is_in_file() => return Ok((record.clone(), false)),
             Some(record) => {
                 let owner = &record.owner.node;
                 let is_alive = *owner == node.name
-                    || node.members().iter().any(|member| member.record.name == *owner && member.is_alive());
+                    || node.members.all().iter().any(|member| member.record.name == *owner && member.is_alive());
                 let hint = match is_alive {
                     true => format!("to go back to the file, end the job first: migd kill -s KILL {}", record.name),
                     false => format!("node {owner} doesn't answer; if it is off for good: migd node forget {owner}"),
@@ -230,9 +231,9 @@ async fn settle(node: &Arc<Node>, filed: &JobRecord) -> Result<(JobRecord, bool)
         // Beyond the epochs of its former life, however often it has moved.
         let owner = Owner { node: IN_FILE.to_owned(), epoch: unix_ms() / 1000 };
         let wanted = JobRecord { owner, home: None, reservation: None, ..filed.clone() };
-        match cluster.restore_job(&wanted).await.map_err(|error| node.explain(error))? {
+        match cluster.restore_job(&wanted).await.map_err(|error| node.store.report_error(error))? {
             Restored::Recorded(record) if record.name == filed.name => {
-                cluster.forget_lost(&record.id).await.map_err(|error| node.explain(error))?;
+                cluster.forget_lost(&record.id).await.map_err(|error| node.store.report_error(error))?;
                 return Ok((record, true));
             }
             // Another job got its name, or another file the job, since the jobs were listed.
@@ -252,7 +253,8 @@ async fn settle(node: &Arc<Node>, filed: &JobRecord) -> Result<(JobRecord, bool)
 /// # Errors
 /// [`ErrorKind::Conflict`] when the job is not, or no longer, in a file.
 pub async fn give_up(node: &Arc<Node>, id: &str) -> Result<(), ApiError> {
-    let record = node.cluster()?.job(&source::parse(id)?).await.map_err(|error| node.explain(error))?;
+    let record =
+        node.store.cluster()?.job(&source::parse(id)?).await.map_err(|error| node.store.report_error(error))?;
     match record {
         Some(record) if record.is_in_file() => {
             supervise::release(node, &record).await;

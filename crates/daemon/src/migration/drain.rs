@@ -16,15 +16,16 @@ use api::{
 };
 use cluster_addr::{DrainMark, JobRecord};
 use tokio::sync::{Semaphore, mpsc};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::placement::{self, Candidate};
 use super::{legacy_obstacles, obstacles, preflight, source};
 use crate::jobs::locate::Located;
 use crate::jobs::query;
+use crate::machine;
 use crate::membership::heartbeat;
 use crate::node::Node;
-use crate::{machine, tasks};
 
 /// How many jobs are asked at the same time what keeps them.
 const ASKED_AT_ONCE: usize = 8;
@@ -75,8 +76,8 @@ pub async fn begin(
         let message = "only the node that is asked can be drained until its next boot";
         return Err(ApiError::new(ErrorKind::Invalid, message).hint(format!("run this command on node {name}")));
     }
-    node.cluster()?;
-    node.find_node(&name).await?;
+    node.store.cluster()?;
+    node.members.find(&name).await?;
     heartbeat::refresh(node).await;
     let before = match request.dry_run {
         true => None,
@@ -104,7 +105,7 @@ pub async fn begin(
     tracing::info!(node = name, jobs = listed.len(), "draining");
     let (events, receiver) = mpsc::unbounded_channel();
     let drain = Arc::new(Drain { node: Arc::clone(node), name, options, events, under_way: Mutex::default() });
-    tasks::spawn(async move {
+    tokio::spawn(async move {
         let outcome = tokio::select! {
             outcome = Arc::clone(&drain).conduct(listed, request.parallel.max(1)) => outcome,
             () = sleep_until(deadline) => DrainOutcome::TimedOut,
@@ -123,8 +124,8 @@ pub async fn begin(
 /// When there is no such node or the directory does not answer.
 pub async fn undo(node: &Arc<Node>, name: Option<String>) -> Result<bool, ApiError> {
     let name = name.unwrap_or_else(|| node.name.clone());
-    node.cluster()?;
-    node.find_node(&name).await?;
+    node.store.cluster()?;
+    node.members.find(&name).await?;
     let before = set_mark(node, &name, None).await?;
     tracing::info!(node = name, drained = before.is_some(), "takes jobs again");
     Ok(before.is_some())
@@ -139,14 +140,15 @@ async fn sleep_until(deadline: Option<Instant>) {
 
 async fn set_mark(node: &Node, name: &str, mark: Option<DrainMark>) -> Result<Option<DrainMark>, ApiError> {
     let drained = mark.is_some();
-    let before = node.cluster()?.set_drain_mark(name, mark).await.map_err(|error| node.explain(error))?;
-    node.learn_mark(name, drained);
+    let before =
+        node.store.cluster()?.set_drain_mark(name, mark).await.map_err(|error| node.store.report_error(error))?;
+    node.members.set_drained(name, drained);
     Ok(before)
 }
 
 /// Marks a node; returns the mark that it had before. A mark that lasts longer than the new one stays.
 async fn mark(node: &Node, name: &str, until_boot: bool) -> Result<Option<DrainMark>, ApiError> {
-    let before = node.cluster()?.drain_mark(name).await.map_err(|error| node.explain(error))?;
+    let before = node.store.cluster()?.drain_mark(name).await.map_err(|error| node.store.report_error(error))?;
     if before.as_ref().is_none_or(|before| before.until_boot.is_some() && !until_boot) {
         let until_boot = if until_boot { machine::boot_id() } else { None };
         set_mark(node, name, Some(DrainMark { since_ms: unix_ms(), until_boot })).await?;
@@ -156,9 +158,9 @@ async fn mark(node: &Node, name: &str, until_boot: bool) -> Result<Option<DrainM
 
 /// What an operator who empties a node should know beside the jobs.
 fn notes(node: &Node, name: &str) -> Vec<String> {
-    let serves = match node.directory_health() {
+    let serves = match node.store.health() {
         DirectoryHealth::Local => name == node.name,
-        _ => node.member(name).is_some_and(|member| node.directory_address() == Some(member.peer)),
+        _ => node.members.get(name).is_some_and(|member| node.store.server_address() == Some(member.peer)),
     };
     let warning = format!(
         "node {name} serves the cluster's directory: while its daemon is stopped, no job can be started or moved anywhere. \
@@ -169,7 +171,7 @@ fn notes(node: &Node, name: &str) -> Vec<String> {
 
 /// Records of the jobs whose processes or sockets are on a node.
 async fn records(node: &Node, name: &str) -> Result<Vec<JobRecord>, ApiError> {
-    let (mut records, _) = node.cluster()?.jobs().await.map_err(|error| node.explain(error))?;
+    let (mut records, _) = node.store.cluster()?.jobs().await.map_err(|error| node.store.report_error(error))?;
     records.retain(|record| is_at(record, name));
     Ok(records)
 }
@@ -182,7 +184,7 @@ fn is_at(record: &JobRecord, name: &str) -> bool {
 /// with what keeps it.
 async fn list(node: &Arc<Node>, name: &str, options: &MigrationOptions) -> Result<Vec<Listed>, ApiError> {
     let gate = Arc::new(Semaphore::new(ASKED_AT_ONCE));
-    let mut asked = tasks::Group::new();
+    let mut asked = JoinSet::new();
     for record in records(node, name).await? {
         let (node, gate) = (Arc::clone(node), Arc::clone(&gate));
         asked.spawn(async move {
@@ -191,7 +193,7 @@ async fn list(node: &Arc<Node>, name: &str, options: &MigrationOptions) -> Resul
         });
     }
     let mut listed = asked.join_all().await;
-    sys::sort::by(&mut listed, |a, b| (a.bytes, &a.job.name).cmp(&(b.bytes, &b.job.name)));
+    listed.sort_by(|a, b| (a.bytes, &a.job.name).cmp(&(b.bytes, &b.job.name)));
     let mut candidates = heartbeat::candidates(node).await;
     candidates.retain(|candidate| candidate.name != name);
     for Listed { job, bytes } in &mut listed {
@@ -294,7 +296,7 @@ impl Drain {
             listed.into_iter().partition(|listed| listed.job.state == DrainState::Stays);
         let mut staying = staying.len();
         let mut waiting = VecDeque::from(waiting);
-        let mut moving = tasks::Group::new();
+        let mut moving = JoinSet::new();
         let mut clearing = None;
         loop {
             while moving.len() < parallel && !waiting.is_empty() {
@@ -354,7 +356,7 @@ impl Drain {
 
     /// Whether somebody has let the node take jobs again.
     async fn is_undone(&self) -> bool {
-        match self.node.cluster() {
+        match self.node.store.cluster() {
             Ok(cluster) => matches!(cluster.drain_mark(&self.name).await, Ok(None)),
             Err(_) => false,
         }
@@ -393,7 +395,7 @@ impl Drain {
             self.report(&job);
             let attempt = self.attempt(&mut job, &record, &target).await;
             if matches!(attempt, Attempt::Moved { .. }) {
-                self.node.learn_job(&job.id, self.record(&job.id).await.ok().flatten());
+                self.node.job_cache.update(&job.id, self.record(&job.id).await.ok().flatten());
             }
             // Not before its record is known: the next choice counts the job by the one or by the other.
             self.under_way().remove(&job.id);
@@ -434,7 +436,7 @@ impl Drain {
 
     async fn record(&self, id: &str) -> Result<Option<JobRecord>, ApiError> {
         let id = id.parse().map_err(|error: String| ApiError::new(ErrorKind::Invalid, error))?;
-        self.node.cluster()?.job(&id).await.map_err(|error| self.node.explain(error))
+        self.node.store.cluster()?.job(&id).await.map_err(|error| self.node.store.report_error(error))
     }
 
     /// The best node that hasn't failed yet, which has the job under way from then on. If only the job's sockets are here
@@ -447,7 +449,7 @@ impl Drain {
         // Read at one moment: a job that arrives meanwhile counts by the one or by the other, and once.
         let mut under_way = self.under_way();
         let known: HashMap<_, _> =
-            self.node.known_jobs().into_iter().map(|known| (known.id.to_string(), known.owner.node)).collect();
+            self.node.job_cache.all().into_iter().map(|known| (known.id.to_string(), known.owner.node)).collect();
         for candidate in &mut candidates {
             let name = candidate.name.clone();
             candidate.jobs = known.iter().filter(|(id, node)| **node == name && !under_way.contains_key(*id)).count();

@@ -14,5 +14,6 @@ pub mod resolve;
 pub mod rollback;
 pub mod shim_link;
 pub mod source;
+pub mod state;
 pub mod target;
 pub mod waiting_clients;

@@ -53,7 +53,7 @@ async fn change(
     word: Option<Begun>,
 ) -> Result<TransferReply, ApiError> {
     let id = parse(job)?;
-    let cluster = match node.cluster() {
+    let cluster = match node.store.cluster() {
         Ok(cluster) => cluster,
         Err(error) => return Ok(TransferReply::NotMade { reason: error.to_string() }),
     };
@@ -72,7 +72,7 @@ async fn change(
 /// # Errors
 /// When the directory does not answer.
 pub async fn owner(node: &Arc<Node>, job: &str) -> Result<Option<JobOwner>, ApiError> {
-    let record = node.cluster()?.job(&parse(job)?).await.map_err(|error| node.explain(error))?;
+    let record = node.store.cluster()?.job(&parse(job)?).await.map_err(|error| node.store.report_error(error))?;
     Ok(record.map(|record| JobOwner { node: record.owner.node, epoch: record.owner.epoch }))
 }
 
@@ -91,7 +91,7 @@ impl Change<'_> {
     }
 
     async fn swap(&self, from: &Owner) -> Result<Transfer, ClusterError> {
-        let known = self.node.known_job(self.id.as_str()).filter(|_| *from == self.from);
+        let known = self.node.job_cache.get(self.id.as_str()).filter(|_| *from == self.from);
         // A job that goes into a file leaves its volumes where they are.
         let local = self.node.jobs.get(self.id.as_str()).filter(|_| self.to == self.node.name);
         let volumes: Vec<_> = local.map(|job| job.storage().volumes().cloned().collect()).unwrap_or_default();

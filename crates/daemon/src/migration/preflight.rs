@@ -27,7 +27,6 @@ use crate::peer::protocol::{Admission, Arriving, CHECKPOINT, ISOLATION, MoveOffe
 use crate::storage::plan::Subject;
 use crate::storage::send::{self, Departure};
 use crate::storage::{attach, paths};
-use crate::tasks;
 
 /// How long a migration waits for a job to finish reading a directory.
 pub const HALF_READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -63,7 +62,7 @@ pub struct Checked {
 /// When there is no such node, or a fault of this one prevents that.
 pub async fn find_target(node: &Node, to: &str) -> Result<NodeAddress, ApiError> {
     node.refuse_if_faulty(Prevented::Move)?;
-    let target = node.find_node(to).await?;
+    let target = node.members.find(to).await?;
     if let Some(finding) = topology_watch::obstacle(node, to) {
         return Err(crate::doctor::refusal(&finding));
     }
@@ -85,7 +84,7 @@ pub async fn dry_run(
         let target = find_target(node, to).await?;
         return Ok(check(node, &job, &target, options).await?.report);
     }
-    let owner = node.find_node(&job.node).await?;
+    let owner = node.members.find(&job.node).await?;
     if node.peers.revision(owner.peer).await? < STORAGE {
         let inspection: JobInspection =
             node.peers.ask(owner.peer, &PeerRequest::Inspect { id: job.id.clone() }).await?;
@@ -268,7 +267,7 @@ pub async fn survey(job: &LocalJob, storage: &JobStorage, target: &str) -> Resul
     // A shim of the first release lists no files, and can't wait for their last round.
     if let Some(listed) = job.ask_if_known::<Vec<OpenFile>>(&ShimRequest::OpenFiles).await? {
         let shim = status?.shim_pid;
-        let held = tasks::spawn_blocking(move || legacy_files::held(shim, listed)).await;
+        let held = tokio::task::spawn_blocking(move || legacy_files::held(shim, listed)).await;
         survey.files = held.map_err(ApiError::internal)?.map_err(ApiError::internal)?;
     }
     Ok((survey, Shim::Earlier))
@@ -321,14 +320,16 @@ async fn judge_earlier_target(
         return Ok(Some(Reason::OldTarget("takes no jobs with volumes or private directories")));
     }
     let files = survey.files.clone();
-    let directories = tasks::spawn_blocking(move || data_directories(&files)).await.map_err(ApiError::internal)?;
+    let directories =
+        tokio::task::spawn_blocking(move || data_directories(&files)).await.map_err(ApiError::internal)?;
     // The first release can't be asked.
     if directories.is_empty() || revision < CHECKPOINT {
         return Ok(None);
     }
     let (mut link, _) = send::open(node, target, &PeerRequest::Files).await?;
-    let proof =
-        tasks::spawn_blocking(move || directories.iter().all(|directory| volumes::is_shared(&mut link, directory)));
+    let proof = tokio::task::spawn_blocking(move || {
+        directories.iter().all(|directory| volumes::is_shared(&mut link, directory))
+    });
     Ok((!proof.await.map_err(ApiError::internal)?).then_some(Reason::OldTarget("can't take the job's files safely")))
 }
 

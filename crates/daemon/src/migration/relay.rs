@@ -26,7 +26,7 @@ pub async fn line_to(
         (None, SocketPlace::Along) => Ok(None),
         (None, SocketPlace::Home) => Ok(Some(node.address())),
         (Some(home), _) => {
-            let home = node.find_node(home).await?;
+            let home = node.members.find(home).await?;
             Ok(Some(NodeAddress { name: home.name, peer: home.peer, hops: home.hops }))
         }
     }

@@ -28,7 +28,7 @@ pub async fn resolve(node: &Arc<Node>, job: &Located, gone: Option<String>) -> R
     if let Some(local) = node.jobs.get(&job.id) {
         return resolve_here(node, &local, gone.as_deref()).await;
     }
-    let owner = node.find_node(&job.node).await?;
+    let owner = node.members.find(&job.node).await?;
     let request = PeerRequest::ResolveMove { id: job.id.clone(), gone };
     match node.peers.revision(owner.peer).await? {
         BEGUN.. => Ok(node.peers.ask(owner.peer, &request).await?),
@@ -86,7 +86,7 @@ pub async fn resolve_here(node: &Node, job: &LocalJob, gone: Option<&str>) -> Re
 }
 
 async fn directory_answers(node: &Node, job: &LocalJob) -> bool {
-    let (Ok(cluster), Ok(id)) = (node.cluster(), job.id().parse()) else { return false };
+    let (Ok(cluster), Ok(id)) = (node.store.cluster(), job.id().parse()) else { return false };
     matches!(tokio::time::timeout(ANSWER, cluster.job(&id)).await, Ok(Ok(_)))
 }
 

@@ -77,7 +77,7 @@ pub fn withdraw(node: &Node, id: &str, epoch: u64) -> io::Result<Begun> {
 /// # Errors
 /// When the node doesn't answer.
 pub async fn withdraw_at(node: &Node, at: &str, id: &str, epoch: u64) -> Result<Begun, ApiError> {
-    let peer = node.find_node(at).await?.peer;
+    let peer = node.members.find(at).await?.peer;
     if node.peers.revision(peer).await? < BEGUN {
         let message = format!("node {at} runs a release that can't take a move back");
         return Err(ApiError::new(ErrorKind::Invalid, message).hint("upgrade it; its jobs run on meanwhile"));
@@ -115,7 +115,7 @@ pub async fn leave_to_source(node: &Arc<Node>, job: &LocalJob) -> bool {
 /// Asks a job's new owner whether it has run there.
 pub async fn ask(node: &Node, id: &str, owner: &Owner) -> Begun {
     let request = PeerRequest::Begun { id: id.to_owned(), epoch: owner.epoch };
-    let Ok(found) = node.find_node(&owner.node).await else { return Begun::Unknown };
+    let Ok(found) = node.members.find(&owner.node).await else { return Begun::Unknown };
     match node.peers.revision(found.peer).await {
         Ok(BEGUN..) => node.peers.ask(found.peer, &request).await.unwrap_or(Begun::Unknown),
         _ => Begun::Unknown,

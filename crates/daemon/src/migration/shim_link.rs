@@ -17,7 +17,6 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::node::Node;
 use crate::peer::PeerStream;
-use crate::tasks;
 
 /// A connection to another node's shim.
 #[derive(Debug)]
@@ -116,7 +115,7 @@ async fn relay(
     };
     ours.set_nodelay(true)?;
     let socket = TcpStream::from_std(socket)?;
-    tasks::spawn(async move {
+    tokio::spawn(async move {
         let copy = async {
             if is_client {
                 let mut link = TlsConnector::from(key.client_config()).connect(nobody(), socket).await?;

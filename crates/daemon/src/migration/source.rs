@@ -30,7 +30,6 @@ use crate::peer::protocol::{self, MoveAnswer, MoveOffer, PeerRequest, STORAGE};
 use crate::storage::plan::Planner;
 use crate::storage::send::Departure;
 use crate::storage::{attach, snapshot};
-use crate::tasks;
 
 /// How long the target may take to prepare a shim.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -124,7 +123,7 @@ pub async fn depart(
     }
     let (events, receiver) = mpsc::unbounded_channel();
     let (node, local) = (Arc::clone(node), Arc::clone(local));
-    tasks::spawn(async move {
+    tokio::spawn(async move {
         tracing::info!(job = local.label(), to = to.address().name, "move begins");
         let migration =
             Migration { node: &node, job: &local, target: to.address(), epoch: standing.epoch, events: &events };
@@ -393,7 +392,7 @@ pub async fn relay(
     if options.are_basic() {
         return relay_request(node, job, &PeerRequest::Move { id, node: to, sockets: options.sockets }).await;
     }
-    let request = match node.peers.revision(node.find_node(&job.node).await?.peer).await? {
+    let request = match node.peers.revision(node.members.find(&job.node).await?.peer).await? {
         STORAGE.. => PeerRequest::Migrate { id, node: to, options: options.clone() },
         protocol::CHECKPOINT.. if options.close_sockets.is_empty() => {
             PeerRequest::MoveWithFiles { id, node: to, volumes: options.volumes.clone() }
@@ -412,7 +411,7 @@ pub async fn relay_request(
     job: &Located,
     request: &PeerRequest,
 ) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
-    let owner = node.find_node(&job.node).await?;
+    let owner = node.members.find(&job.node).await?;
     let mut connection = connect(node, &job.label(), &owner.name, owner.peer).await?;
     let broken = |error: std::io::Error| {
         ApiError::new(ErrorKind::Unavailable, format!("the connection to node {} broke: {error}", owner.name))
@@ -420,7 +419,7 @@ pub async fn relay_request(
     Result::from(connection.exchange::<Reply<()>>(request).await.map_err(broken)?)?;
     let (events, receiver) = mpsc::unbounded_channel();
     let name = owner.name.clone();
-    tasks::spawn(async move {
+    tokio::spawn(async move {
         let mut stream = connection.stream;
         loop {
             let event = match protocol::read::<MigrationEvent>(&mut stream).await {

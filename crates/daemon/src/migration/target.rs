@@ -9,6 +9,7 @@ use cluster_addr::JobRecord;
 use super::obstacles::{Parties, Reason};
 use super::relay;
 use super::shim_link::{self, Link};
+use crate::ids;
 use crate::jobs::registry::{LocalJob, Phase, Standing};
 use crate::jobs::{launch, supervise};
 use crate::network::topology_watch;
@@ -16,7 +17,6 @@ use crate::node::Node;
 use crate::peer::PeerStream;
 use crate::peer::protocol::{self, Admission, MoveAnswer, MoveOffer};
 use crate::storage::attach;
-use crate::{ids, tasks};
 
 /// How long to wait until the remains of the job's last move are cleaned up.
 pub const CLEARING: Duration = Duration::from_secs(5);
@@ -31,7 +31,7 @@ pub async fn admit(node: &Arc<Node>, offer: &MoveOffer, needs: Vec<u8>) -> Resul
     // A process that comes back to its sockets is on this node anyway.
     let is_home = offer.record.home.as_ref() == Some(&node.name);
     let refusal = if is_home { None } else { judge(node, offer).await.err() };
-    let mismatches = tasks::spawn_blocking(move || match needs.as_slice() {
+    let mismatches = tokio::task::spawn_blocking(move || match needs.as_slice() {
         // A shim of an earlier release doesn't say.
         [] => Ok(Vec::new()),
         needs => checkpoint::Offer::from_bytes(needs).map(|needs| needs.mismatches()),
@@ -45,7 +45,7 @@ pub async fn admit(node: &Arc<Node>, offer: &MoveOffer, needs: Vec<u8>) -> Resul
 /// # Errors
 /// When the stream or the shim fails; the source then sees the end of the stream.
 pub async fn take(node: &Arc<Node>, mut stream: PeerStream, offer: MoveOffer) -> std::io::Result<()> {
-    let _arrival = node.note_arrival();
+    let _arrival = node.migrations.begin_arrival();
     let epoch = offer.record.owner.epoch;
     let line = relay::connect(node, offer.line_to.as_ref(), &offer.spec.id, epoch).await;
     let prepared = match line {
@@ -105,7 +105,8 @@ async fn prepare(node: &Arc<Node>, offer: &MoveOffer) -> Result<Arc<LocalJob>, R
 
 /// Whether the node's state allows it to take a job.
 async fn judge(node: &Arc<Node>, offer: &MoveOffer) -> Result<(), Reason> {
-    node.refuse_if_drained()
+    node.members
+        .refuse_if_drained()
         .await
         .map_err(|error| if error.kind == ErrorKind::Conflict { Reason::Drained } else { Reason::Failed(error) })?;
     let faulty = |error: ApiError| {
@@ -114,7 +115,7 @@ async fn judge(node: &Arc<Node>, offer: &MoveOffer) -> Result<(), Reason> {
     node.refuse_if_faulty(Prevented::Run).map_err(faulty)?;
     node.machine.refuse_limits(&offer.spec.isolation.limits).map_err(faulty)?;
     // The source has looked at the tunnel between the two.
-    if let Some(exit) = &node.ways().exit
+    if let Some(exit) = &node.network.topology().exit
         && let Some(finding) = topology_watch::obstacle(node, &exit.name)
     {
         return Err(Reason::Fault(finding));
@@ -123,7 +124,7 @@ async fn judge(node: &Arc<Node>, offer: &MoveOffer) -> Result<(), Reason> {
         let machine = Arc::clone(&node.machine);
         let addresses: Vec<_> = offer.record.addresses().collect();
         let obstacles = move || addresses.into_iter().flat_map(|job| machine.obstacles(job)).collect::<Vec<_>>();
-        let obstacles = tasks::spawn_blocking(obstacles).await.unwrap_or_default();
+        let obstacles = tokio::task::spawn_blocking(obstacles).await.unwrap_or_default();
         if let Some(obstacle) = obstacles.into_iter().find(|obstacle| obstacle.breaks_connections) {
             return Err(Reason::Fault(obstacle.finding));
         }

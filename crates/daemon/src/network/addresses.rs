@@ -25,21 +25,21 @@ const LATELY: Duration = Duration::from_secs(6);
 /// # Errors
 /// Why the request was not carried out.
 pub async fn answer(node: &Arc<Node>, request: AddressRequest) -> Result<serde_json::Value, ApiError> {
-    let cluster = node.cluster()?;
+    let cluster = node.store.cluster()?;
     match request {
         AddressRequest::List => json(list(&survey(node).await?)),
         AddressRequest::Blocks => json(blocks(node, &survey(node).await?)),
         AddressRequest::Reserve { name, addresses } => {
-            let reserved = cluster.reserve(&name, &addresses).await.map_err(|error| node.explain(error))?;
+            let reserved = cluster.reserve(&name, &addresses).await.map_err(|error| node.store.report_error(error))?;
             json(reservation(&reserved, None))
         }
         AddressRequest::ReleaseReservation { name } => {
-            let released = cluster.release_reservation(&name).await.map_err(|error| node.explain(error))?;
+            let released = cluster.release_reservation(&name).await.map_err(|error| node.store.report_error(error))?;
             json(reservation(&released, None))
         }
         AddressRequest::ReleaseBlock { block } => {
             let survey = survey(node).await?;
-            cluster.release_block(block).await.map_err(|error| node.explain(error))?;
+            cluster.release_block(block).await.map_err(|error| node.store.report_error(error))?;
             let before = blocks(node, &survey).blocks.into_iter().find(|view| view.net == block);
             json(
                 before
@@ -51,17 +51,17 @@ pub async fn answer(node: &Arc<Node>, request: AddressRequest) -> Result<serde_j
                 true => cluster.lose_node(&name, unix_ms()).await,
                 false => cluster.forget_node(&name, false).await,
             };
-            let forgotten = forgotten.map_err(|error| node.explain(error))?;
+            let forgotten = forgotten.map_err(|error| node.store.report_error(error))?;
             if gone {
                 // Should the machine come back after all, its name may be another's.
-                cluster.expel(&name, unix_ms()).await.map_err(|error| node.explain(error))?;
+                cluster.expel(&name, unix_ms()).await.map_err(|error| node.store.report_error(error))?;
             }
-            node.forget_node(&name);
+            node.members.remove(&name);
             let (restarted, waiting) = failover::start_lost(node, &forgotten.jobs).await;
             json(ForgottenNode { forgotten, restarted, waiting })
         }
         AddressRequest::AddPrefix { net } => {
-            cluster.add_prefix(net).await.map_err(|error| node.explain(error))?;
+            cluster.add_prefix(net).await.map_err(|error| node.store.report_error(error))?;
             json(prefixes(&survey(node).await?))
         }
         AddressRequest::Check { repair } => json(check(node, repair).await?),
@@ -73,7 +73,7 @@ fn json(value: impl Serialize) -> Result<serde_json::Value, ApiError> {
 }
 
 async fn survey(node: &Node) -> Result<Survey, ApiError> {
-    node.cluster()?.survey().await.map_err(|error| node.explain(error))
+    node.store.cluster()?.survey().await.map_err(|error| node.store.report_error(error))
 }
 
 fn list(survey: &Survey) -> AddressList {
@@ -120,9 +120,10 @@ fn special_in(cluster: &ClusterRecord, net: IpNet) -> u64 {
 
 fn blocks(node: &Node, survey: &Survey) -> BlockList {
     let alive: BTreeMap<_, _> = node
-        .members()
+        .members
+        .all()
         .into_iter()
-        .map(|member| (member.record.name, member.heard.is_some_and(|heard| heard.elapsed() < LATELY)))
+        .map(|member| (member.record.name, member.last_seen.is_some_and(|heard| heard.elapsed() < LATELY)))
         .collect();
     let view = |block: &cluster_addr::BlockRecord| {
         let of_block = survey.addresses.iter().filter(|(address, _)| block.net.contains(*address));
@@ -142,15 +143,16 @@ fn blocks(node: &Node, survey: &Survey) -> BlockList {
 }
 
 async fn check(node: &Node, repair: bool) -> Result<CheckReport, ApiError> {
-    let cluster = node.cluster()?;
+    let cluster = node.store.cluster()?;
     let survey = survey(node).await?;
     let mut findings = Vec::new();
     for finding in survey.check() {
-        let repaired = repair && cluster.repair(&survey, &finding).await.map_err(|error| node.explain(error))?;
+        let repaired =
+            repair && cluster.repair(&survey, &finding).await.map_err(|error| node.store.report_error(error))?;
         findings.push(CheckFinding { text: finding.to_string(), finding, repaired });
     }
     if repair {
-        cluster.reconcile().await.map_err(|error| node.explain(error))?;
+        cluster.reconcile().await.map_err(|error| node.store.report_error(error))?;
     }
     Ok(CheckReport { revision: survey.revision, jobs: survey.jobs.len(), addresses: survey.addresses.len(), findings })
 }

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use sys::netlink::{Detour, Guard, Link, Netfilter, Netlink, SourceNat};
 use sys::receive_offload;
 
-use crate::jobs::registry::write_json;
+use crate::state_dir::write_json;
 
 /// The table of the machine's firewall that is migd's.
 const TABLE: &str = "migd";
@@ -108,7 +108,7 @@ impl NodeNetwork {
     /// The network of a node with these uplinks. `file` is where its former state is kept.
     pub fn new(firewall: Firewall, uplinks: Vec<String>, addresses: Vec<IpAddr>, file: PathBuf) -> NodeNetwork {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();
-        let saved = fs::read(&file).ok().and_then(|text| api::json::from_slice::<Before>(&text).ok());
+        let saved = fs::read(&file).ok().and_then(|text| serde_json::from_slice::<Before>(&text).ok());
         let before = saved.filter(|before| before.boot == boot).unwrap_or(Before { boot, ..Before::default() });
         NodeNetwork {
             file,
@@ -163,7 +163,7 @@ impl NodeNetwork {
         let networks = netlink.networks()?.into_iter().filter(of_uplink);
         let mut networks: Vec<_> =
             networks.filter_map(|(_, (address, length))| Some(IpNet::new(address, length).ok()?.trunc())).collect();
-        sys::sort::by(&mut networks, Ord::cmp);
+        networks.sort();
         networks.dedup();
         Ok(networks)
     }
@@ -217,7 +217,7 @@ impl NodeNetwork {
             except.extend(netlink.networks()?.into_iter().map(|(_, network)| network));
         }
         let mut except: Vec<_> = except.into_iter().filter_map(in_short).collect();
-        sys::sort::by(&mut except, Ord::cmp);
+        except.sort();
         except.dedup();
         let mut hop_for = |any: IpAddr| {
             let is_needed = needs.networks.iter().any(|(address, _)| address.is_ipv4() == any.is_ipv4());

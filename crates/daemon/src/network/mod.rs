@@ -7,6 +7,7 @@ pub mod path_mtu;
 pub mod reconcile;
 pub mod repair;
 pub mod routes;
+pub mod state;
 pub mod topology;
 pub mod topology_watch;
 pub mod tunnel_check;

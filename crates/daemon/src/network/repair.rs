@@ -17,7 +17,6 @@ use super::kernel_setup::DETOUR_PRIORITY;
 use super::{reconcile, routes};
 use crate::jobs::registry::Phase;
 use crate::node::Node;
-use crate::tasks;
 
 /// Time between checks that no change calls for.
 const PERIOD: Duration = Duration::from_secs(30);
@@ -77,10 +76,10 @@ async fn next(node: &Node, notices: &mut UnboundedReceiver<Notice>) -> Damage {
     let mut damage = Damage::default();
     while !damage.to_node && !damage.to_jobs {
         let Some(notice) = notices.recv().await else { return std::future::pending().await };
-        damage.add(&notice, &node.uplinks);
+        damage.add(&notice, node.network.uplinks());
         tokio::time::sleep(GROUP).await;
         while let Ok(notice) = notices.try_recv() {
-            damage.add(&notice, &node.uplinks);
+            damage.add(&notice, node.network.uplinks());
         }
     }
     damage
@@ -112,7 +111,7 @@ impl Damage {
 fn repair_jobs(node: &Node, announce: bool) {
     let has_links = |phase: &Phase| matches!(phase, Phase::Running | Phase::Home { .. });
     for job in node.jobs.all().into_iter().filter(|job| has_links(&job.standing().phase)) {
-        tasks::spawn(async move {
+        tokio::spawn(async move {
             // A shim of an earlier release doesn't know the request.
             if let Err(error) = job.ask::<()>(&ShimRequest::RepairLinks { announce }).await {
                 tracing::debug!(job = job.label(), %error, "can't check the job's routes");

@@ -16,7 +16,6 @@ use cluster_addr::{Cluster, ClusterError, JobRecord};
 use super::reconcile;
 use crate::node::Node;
 use crate::store::{lost_records, migrate};
-use crate::tasks;
 
 /// Pause before a new watch after the last one ended.
 const RETRY: Duration = Duration::from_millis(500);
@@ -26,12 +25,12 @@ const ANNOUNCEMENTS: [Duration; 3] = [Duration::ZERO, Duration::from_millis(30),
 /// Follows the directory for ever.
 pub async fn follow(node: Arc<Node>) {
     loop {
-        if let Ok(cluster) = node.cluster()
+        if let Ok(cluster) = node.store.cluster()
             && let Err(error) = follow_once(&node, cluster).await
         {
             match error {
                 ClusterError::Directory(DirectoryError::Compacted(_)) => continue,
-                error => drop(node.explain(error)),
+                error => drop(node.store.report_error(error)),
             }
         }
         tokio::time::sleep(RETRY).await;
@@ -40,16 +39,16 @@ pub async fn follow(node: Arc<Node>) {
 
 /// Lists the jobs, then applies changes until the watch ends.
 async fn follow_once(node: &Arc<Node>, cluster: &Cluster) -> Result<(), ClusterError> {
-    let mut changes = node.location.changes();
+    let mut changes = node.store.location().changes();
     migrate::after_change(node).await;
     let (records, mut revision) = cluster.jobs().await?;
-    if node.location.take_changed() {
+    if node.store.location().take_changed() {
         // This request has found that the directory has moved.
-        node.location.put_changed();
+        node.store.location().put_changed();
         migrate::after_change(node).await;
     }
-    node.note_directory(None);
-    for gone in node.learn_jobs(&records) {
+    node.store.set_failure(None);
+    for gone in node.job_cache.replace_all(&records) {
         unroute(node, &gone);
     }
     // Releases before the watch may have been missed.
@@ -77,19 +76,19 @@ async fn follow_once(node: &Arc<Node>, cluster: &Cluster) -> Result<(), ClusterE
 async fn take(node: &Arc<Node>, cluster: &Cluster, change: Change) {
     let id = change.key.trim_start_matches(cluster_addr::records::JOBS).to_owned();
     let Some(value) = change.value else {
-        if let Some(gone) = node.learn_job(&id, None) {
+        if let Some(gone) = node.job_cache.update(&id, None) {
             cluster.note_released(&gone, change.revision);
             unroute(node, &gone);
         }
-        if node.known_jobs().is_empty() {
+        if node.job_cache.all().is_empty() {
             reconcile::settle(node);
         }
         return;
     };
     match cluster_addr::records::decode::<JobRecord>(&change.key, &value) {
         Ok(record) => {
-            let is_first = node.known_jobs().is_empty();
-            node.learn_job(&id, Some(record.clone()));
+            let is_first = node.job_cache.all().is_empty();
+            node.job_cache.update(&id, Some(record.clone()));
             if is_first {
                 reconcile::settle(node);
             }
@@ -117,14 +116,14 @@ async fn route(node: &Arc<Node>, record: &JobRecord) -> Vec<String> {
         let hush = |address| node.machine.hush(address).err().map(|error| format!("{address}: {error}"));
         return record.addresses().filter_map(hush).collect();
     }
-    let owner = match node.find_node(at).await {
+    let owner = match node.members.find(at).await {
         Ok(owner) => owner,
         Err(error) => return vec![error.to_string()],
     };
     // Of nodes without IPv6 no neighbour expects to reach a job by it.
     let reachable: Vec<_> = record.addresses().filter(|address| owner.hop_for(*address).is_some()).collect();
     let owner = NodeAddress { name: owner.name, peer: owner.peer, hops: owner.hops };
-    let is_carried = node.ways().carried.contains(at);
+    let is_carried = node.network.topology().carried.contains(at);
     let (mut problems, mut new) = (Vec::new(), Vec::new());
     for address in reachable {
         match node.machine.follow(address, &owner, is_carried) {
@@ -134,7 +133,7 @@ async fn route(node: &Arc<Node>, record: &JobRecord) -> Vec<String> {
         }
     }
     if !new.is_empty() {
-        tasks::spawn(announce(Arc::clone(node), record.clone(), new));
+        tokio::spawn(announce(Arc::clone(node), record.clone(), new));
     }
     problems
 }
@@ -143,7 +142,7 @@ async fn route(node: &Arc<Node>, record: &JobRecord) -> Vec<String> {
 async fn announce(node: Arc<Node>, record: JobRecord, addresses: Vec<IpAddr>) {
     for pause in ANNOUNCEMENTS {
         tokio::time::sleep(pause).await;
-        if node.known_job(record.id.as_str()).is_none_or(|now| now.addressed_at() != record.addressed_at()) {
+        if node.job_cache.get(record.id.as_str()).is_none_or(|now| now.addressed_at() != record.addressed_at()) {
             return;
         }
         node.machine.announce(&addresses);
@@ -164,7 +163,7 @@ fn unroute_address(node: &Node, address: IpAddr, is_here: bool) {
 
 /// Routes all jobs of other nodes anew, after the ways to the nodes have changed.
 pub async fn renew(node: &Arc<Node>) {
-    for record in node.known_jobs() {
+    for record in node.job_cache.all() {
         apply(node, &record).await;
     }
 }
@@ -172,10 +171,10 @@ pub async fn renew(node: &Arc<Node>) {
 /// Puts back routes that somebody has removed.
 pub async fn repair(node: &Arc<Node>) {
     let there: BTreeSet<IpAddr> = node.machine.followed().into_iter().collect();
-    for record in node.known_jobs() {
+    for record in node.job_cache.all() {
         let is_here = record.addressed_at() == node.name;
         // An uplink that was down has lost what answers for an address on other links.
-        let is_carried = node.ways().carried.contains(record.addressed_at());
+        let is_carried = node.network.topology().carried.contains(record.addressed_at());
         if !is_here && (is_carried || !record.addresses().all(|address| there.contains(&address))) {
             // Known from the first attempt, if it isn't just that an uplink is down.
             for problem in route(node, &record).await {

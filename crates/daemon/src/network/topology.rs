@@ -107,7 +107,7 @@ impl Ways {
     /// Finds the ways from the node called `name` at `own`. `entry` are the networks of the entry.
     pub fn find(reach: Reach, name: &str, own: &NodeLinks, others: &[OtherNode], entry: &[IpNet]) -> Ways {
         let mut others: Vec<_> = others.iter().collect();
-        sys::sort::by(&mut others, |a, b| a.address.name.cmp(&b.address.name));
+        others.sort_by(|a, b| a.address.name.cmp(&b.address.name));
         let shares_link = |other: &OtherNode| match &other.links {
             Some(links) => own.shares_link(links),
             None => other.on_link,

@@ -7,31 +7,32 @@ use std::time::Duration;
 use api::{Finding, NodeAddress};
 use cluster_addr::records::EntryRecord;
 use ipnet::IpNet;
+use tokio::task::JoinSet;
 
 use super::topology::{NodeLinks, OtherNode, Reach, Ways};
 use super::{path_mtu, reconcile, routes, tunnel_check};
-use crate::node::{INTERVAL, LIMIT, Member, Node};
-use crate::tasks;
+use crate::membership::view::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Member};
+use crate::node::Node;
 
 /// Pause between measurements of the paths to the other nodes.
 const MEASURE: Duration = Duration::from_secs(10);
 
 /// The links that this node is on. Without a common link every node is on one of its own.
 pub fn own_links(node: &Node) -> NodeLinks {
-    let networks = match node.reach {
+    let networks = match node.network.reach() {
         Reach::Tunnel => vec![IpNet::from(node.peer.ip())],
         Reach::Auto | Reach::Routed => node.machine.uplink_networks(),
     };
-    NodeLinks { networks, carries: node.reach == Reach::Auto && !node.uplinks.is_empty() }
+    NodeLinks { networks, carries: node.network.reach() == Reach::Auto && !node.network.uplinks().is_empty() }
 }
 
 /// Finds the ways anew. If they have changed, the machine's network and the routes to jobs follow.
 pub async fn update(node: &Arc<Node>) {
-    let others = node.members().into_iter().filter(|member| member.record.name != node.name);
+    let others = node.members.all().into_iter().filter(|member| member.record.name != node.name);
     let others: Vec<_> = others.map(|member| look_at(node, member)).collect();
-    let ways = Ways::find(node.reach, &node.name, &own_links(node), &others, &node.entry());
-    if node.set_ways(ways) {
-        tracing::info!(ways = %node.ways(), "the ways to other nodes have changed");
+    let ways = Ways::find(node.network.reach(), &node.name, &own_links(node), &others, &node.network.entry());
+    if node.network.set_topology(ways) {
+        tracing::info!(ways = %node.network.topology(), "the ways to other nodes have changed");
         reconcile::settle(node);
         routes::renew(node).await;
     }
@@ -39,17 +40,18 @@ pub async fn update(node: &Arc<Node>) {
 
 fn look_at(node: &Node, member: Member) -> OtherNode {
     // One heartbeat without an answer is enough: should the node be there after all, two carry packets instead of one.
-    let alive = member.heard.is_some_and(|heard| heard.elapsed() < INTERVAL + LIMIT);
+    let alive = member.last_seen.is_some_and(|heard| heard.elapsed() < HEARTBEAT_INTERVAL + HEARTBEAT_TIMEOUT);
     let Member { record, links, path_mtu, .. } = member;
     // Without any route, as while an uplink is down, the last way is as good as another.
-    let on_link = node.machine.is_on_link(record.peer.ip()).unwrap_or(!node.ways().is_tunnelled(&record.name));
+    let on_link =
+        node.machine.is_on_link(record.peer.ip()).unwrap_or(!node.network.topology().is_tunnelled(&record.name));
     let address = NodeAddress { name: record.name, peer: record.peer, hops: record.hops };
     OtherNode { address, links, alive, on_link, path_mtu }
 }
 
 /// What keeps packets of jobs from getting through the tunnel to a node, if that is the way there.
 pub fn obstacle(node: &Node, to: &str) -> Option<Finding> {
-    let ways = node.ways();
+    let ways = node.network.topology();
     let there = ways.tunnelled.iter().find(|other| other.name == to)?;
     tunnel_check::finding(there, node.machine.passage(there))
 }
@@ -60,14 +62,16 @@ pub async fn measure(node: Arc<Node>) {
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let mut measured = tasks::Group::new();
-        for member in node.members().into_iter().filter(|member| member.record.name != node.name && member.is_alive()) {
+        let mut measured = JoinSet::new();
+        for member in
+            node.members.all().into_iter().filter(|member| member.record.name != node.name && member.is_alive())
+        {
             let own = node.peer.ip();
             measured.spawn(async move { (member.record.name, path_mtu::measure(own, member.record.peer).await) });
         }
         for (name, mtu) in measured.join_all().await {
             match mtu {
-                Ok(mtu) => node.note_path_mtu(&name, mtu),
+                Ok(mtu) => node.members.set_path_mtu(&name, mtu),
                 Err(error) => tracing::debug!(node = name, %error, "can't measure the path"),
             }
         }
@@ -76,10 +80,10 @@ pub async fn measure(node: Arc<Node>) {
 
 /// Reads where the cluster's entry is.
 pub async fn read_entry(node: &Arc<Node>) {
-    let Ok(cluster) = node.cluster() else { return };
+    let Ok(cluster) = node.store.cluster() else { return };
     match cluster.entry().await {
-        Ok(entry) => node.learn_entry(entry.map(|entry| entry.networks).unwrap_or_default()),
-        Err(error) => drop(node.explain(error)),
+        Ok(entry) => node.network.set_entry(entry.map(|entry| entry.networks).unwrap_or_default()),
+        Err(error) => drop(node.store.report_error(error)),
     }
 }
 
@@ -92,10 +96,10 @@ pub async fn settle_entry(node: &Arc<Node>, configured: Option<IpNet>, is_first_
         None => Vec::new(),
     };
     if !networks.is_empty()
-        && let Ok(cluster) = node.cluster()
+        && let Ok(cluster) = node.store.cluster()
         && let Err(error) = cluster.record_entry(EntryRecord { networks }, configured.is_some()).await
     {
-        drop(node.explain(error));
+        drop(node.store.report_error(error));
     }
     read_entry(node).await;
 }

@@ -42,6 +42,8 @@ pub const HELLO_MAX: usize = 256 << 10;
 /// Longest request, in bytes. The longest in use have a job's arguments and environment, which the kernel limits to
 /// 6 MiB.
 pub const REQUEST_MAX: usize = 16 << 20;
+/// Maximum nesting depth of a message. It bounds the stack that the decoder uses.
+const DEPTH_MAX: usize = 96;
 /// The revision with [`api::Isolation`] in the specification of a job and in a request to start one.
 pub const ISOLATION: u32 = 3;
 /// The first field of a hello, by which a client that is no daemon is detected.
@@ -491,7 +493,15 @@ pub async fn read_within<T: DeserializeOwned>(
 /// # Errors
 /// [`io::ErrorKind::InvalidData`] when it is not a `T`.
 pub fn decode<T: DeserializeOwned>(body: &[u8]) -> io::Result<T> {
-    codec::plain::from_readable_slice(body).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+    let mut rest = body;
+    let mut deserializer = rmp_serde::Deserializer::new(&mut rest).with_human_readable();
+    deserializer.set_max_depth(DEPTH_MAX);
+    let message =
+        T::deserialize(&mut deserializer).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+    if !rest.is_empty() {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "trailing bytes after the message"));
+    }
+    Ok(message)
 }
 
 /// Writes one message.

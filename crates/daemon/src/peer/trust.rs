@@ -201,7 +201,7 @@ impl Trust {
 /// What a file of the folder has, if there is one.
 fn read<T: DeserializeOwned>(folder: &Path, name: &str) -> anyhow::Result<Option<T>> {
     match fs::read(folder.join(name)) {
-        Ok(text) => Ok(Some(api::json::from_slice(&text)?)),
+        Ok(text) => Ok(Some(serde_json::from_slice(&text)?)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error.into()),
     }

@@ -20,8 +20,8 @@ use crate::node::Node;
 /// # Errors
 /// Why the machine gets none, with what its operator can do.
 pub async fn answer(node: &Node, request: &CertificateRequest) -> Result<Admission, ApiError> {
-    let cluster = node.cluster()?;
-    let (membership, _) = cluster.membership().await.map_err(|error| node.explain(error))?;
+    let cluster = node.store.cluster()?;
+    let (membership, _) = cluster.membership().await.map_err(|error| node.store.report_error(error))?;
     let Some(authority) = tokens::usable_authority(node)? else {
         return elsewhere(node, &membership).await;
     };
@@ -38,10 +38,10 @@ pub async fn answer(node: &Node, request: &CertificateRequest) -> Result<Admissi
 
 /// Gives a name to a key that didn't have it.
 async fn admit(node: &Node, membership: &Membership, request: &CertificateRequest, key: &str) -> Result<(), ApiError> {
-    let cluster = node.cluster()?;
+    let cluster = node.store.cluster()?;
     let name = &request.node;
     // A node that was there before the cluster had an authority has a record and no key.
-    let nodes = cluster.nodes().await.map_err(|error| node.explain(error))?;
+    let nodes = cluster.nodes().await.map_err(|error| node.store.report_error(error))?;
     let has_record = nodes.iter().any(|other| other.name == *name);
     let mut tokens = tokens::open(node).await?;
     let now = unix_ms();
@@ -67,7 +67,7 @@ async fn admit(node: &Node, membership: &Membership, request: &CertificateReques
         return Err(taken(node, name));
     }
     let claim = cluster.claim_name(name, key, replaces.is_some().then_some(now)).await;
-    match claim.map_err(|error| node.explain(error))? {
+    match claim.map_err(|error| node.store.report_error(error))? {
         Claim::Granted => {}
         Claim::Taken => return Err(taken(node, name)),
         Claim::Expelled(gone) => {
@@ -89,7 +89,7 @@ async fn admit(node: &Node, membership: &Membership, request: &CertificateReques
 
 /// How a machine gets into the cluster.
 pub async fn how_to_join(node: &Node) -> String {
-    let membership = match node.cluster() {
+    let membership = match node.store.cluster() {
         Ok(cluster) => cluster.membership().await.map(|(membership, _)| membership).unwrap_or_default(),
         Err(_) => Membership::default(),
     };
@@ -111,7 +111,7 @@ async fn elsewhere(node: &Node, membership: &Membership) -> Result<Admission, Ap
     let mut peers = Vec::new();
     for name in membership.authorities.iter().filter(|name| **name != node.name) {
         // One that was forgotten may come back with the key.
-        peers.extend(node.find_node(name).await.map(|other| other.peer));
+        peers.extend(node.members.find(name).await.map(|other| other.peer));
     }
     if peers.is_empty() {
         let message = "the cluster can let nobody in, because the key of its authority is gone";

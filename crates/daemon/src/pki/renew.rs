@@ -96,7 +96,7 @@ pub async fn obtain_first(node: &Node, membership: &Membership) -> anyhow::Resul
     let request = CertificateRequest::new(&node.name, &key, None);
     let mut failure = anyhow::anyhow!("no node has the authority's key");
     for name in membership.authorities.iter().filter(|name| **name != node.name) {
-        match ask(&node.peers, node.find_node(name).await?.peer, &request).await {
+        match ask(&node.peers, node.members.find(name).await?.peer, &request).await {
             Ok(granted) => {
                 node.peers.trust.replace(granted.into_credentials(key)?, true)?;
                 NodeKey::forget(folder);

@@ -15,7 +15,8 @@ use api::{ApiError, ErrorKind, Secured};
 use cluster_addr::membership::{Membership, Security};
 use identity::authority::Authority;
 
-use crate::node::{Member, Node};
+use crate::membership::view::Member;
+use crate::node::Node;
 use crate::peer::Acceptance;
 use crate::peer::protocol::MEMBERSHIP;
 use crate::store::client::Place;
@@ -29,23 +30,23 @@ const POLL: Duration = Duration::from_millis(200);
 /// # Errors
 /// When a node doesn't answer, or can't have a certificate. The cluster still takes anybody then.
 pub async fn secure(node: &Arc<Node>, without_absent: bool) -> Result<Secured, ApiError> {
-    if let Some(Place::Remote(server)) = node.place() {
+    if let Some(Place::Remote(server)) = node.store.backend() {
         let message = "the key of the cluster's authority has to be on the node that serves the directory";
         return Err(
             ApiError::new(ErrorKind::Conflict, message).hint(format!("run the command there: the node at {server}"))
         );
     }
-    let cluster = node.cluster()?;
-    let (membership, _) = cluster.membership().await.map_err(|error| node.explain(error))?;
+    let cluster = node.store.cluster()?;
+    let (membership, _) = cluster.membership().await.map_err(|error| node.store.report_error(error))?;
     let (present, absent) = roll_call(node, &membership, without_absent).await?;
     if membership.security != Security::Secured {
         found(node, &membership).await?;
-        cluster.set_security(Security::Closing).await.map_err(|error| node.explain(error))?;
+        cluster.set_security(Security::Closing).await.map_err(|error| node.store.report_error(error))?;
         let deadline = Instant::now() + LIMIT;
         for member in &present {
             wait_until_encrypted(node, member, deadline).await?;
         }
-        cluster.set_security(Security::Secured).await.map_err(|error| node.explain(error))?;
+        cluster.set_security(Security::Secured).await.map_err(|error| node.store.report_error(error))?;
         node.peers.trust.close().map_err(ApiError::internal)?;
         tracing::info!("the cluster is secured");
     }
@@ -59,8 +60,9 @@ async fn roll_call(
     without_absent: bool,
 ) -> Result<(Vec<Member>, Vec<String>), ApiError> {
     let (mut present, mut absent) = (Vec::new(), Vec::new());
-    node.learn_nodes(node.cluster()?.marked_nodes().await.map_err(|error| node.explain(error))?);
-    for member in node.members() {
+    node.members
+        .replace_all(node.store.cluster()?.marked_nodes().await.map_err(|error| node.store.report_error(error))?);
+    for member in node.members.all() {
         let name = &member.record.name;
         if *name == node.name {
             present.push(member);
@@ -89,7 +91,7 @@ async fn roll_call(
 
 /// Makes the authority and this node's certificate, unless an earlier attempt has.
 async fn found(node: &Node, membership: &Membership) -> Result<(), ApiError> {
-    let cluster = node.cluster()?;
+    let cluster = node.store.cluster()?;
     let trust = &node.peers.trust;
     if let Some(other) = membership.authorities.iter().find(|name| **name != node.name) {
         let message = format!("node {other} has begun to secure the cluster, and has the authority's key");
@@ -108,8 +110,8 @@ async fn found(node: &Node, membership: &Membership) -> Result<(), ApiError> {
         trust.replace(credentials, true).map_err(ApiError::internal)?;
     }
     let key = trust.credentials().map(|credentials| credentials.key().to_string()).unwrap_or_default();
-    cluster.claim_name(&node.name, &key, None).await.map_err(|error| node.explain(error))?;
-    cluster.set_authority(true).await.map_err(|error| node.explain(error))
+    cluster.claim_name(&node.name, &key, None).await.map_err(|error| node.store.report_error(error))?;
+    cluster.set_authority(true).await.map_err(|error| node.store.report_error(error))
 }
 
 async fn wait_until_encrypted(node: &Node, member: &Member, deadline: Instant) -> Result<(), ApiError> {

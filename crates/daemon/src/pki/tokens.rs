@@ -33,11 +33,11 @@ pub struct Tokens<'a> {
 /// When they can't be read.
 pub async fn open(node: &Node) -> Result<Tokens<'_>, ApiError> {
     let lock = LOCK.lock().await;
-    let found = match node.place() {
+    let found = match node.store.backend() {
         Some(Place::Etcd(etcd)) if etcd.place().nodes().is_some() => Some(etcd.get(TOKENS).await),
         _ => None,
     };
-    let (issued, there) = match found.transpose().map_err(|error| node.explain(error.into()))? {
+    let (issued, there) = match found.transpose().map_err(|error| node.store.report_error(error.into()))? {
         Some(Some(found)) => {
             let issued = IssuedTokens::from_text(&found.value).map_err(ApiError::internal)?;
             (issued, Some(Expect::Revision(found.revision)))
@@ -58,7 +58,14 @@ impl Tokens<'_> {
     pub async fn keep(self) -> Result<(), ApiError> {
         let Some(expect) = self.there else { return Ok(()) };
         let write = Transaction::default().expect(TOKENS, expect).put(TOKENS, self.issued.to_text());
-        match self.node.directory().transact(&write).await.map_err(|error| self.node.explain(error.into()))? {
+        match self
+            .node
+            .store
+            .client()
+            .transact(&write)
+            .await
+            .map_err(|error| self.node.store.report_error(error.into()))?
+        {
             Outcome::Done(_) => Ok(()),
             Outcome::Conflict { .. } => {
                 let message = "another node has just changed the tokens";
@@ -75,10 +82,11 @@ impl Tokens<'_> {
 pub async fn make(node: &Node, valid: Duration, replaces: Option<String>) -> Result<NewToken, ApiError> {
     let authority = authority(node).await?;
     if let Some(name) = &replaces {
-        let (membership, _) = node.cluster()?.membership().await.map_err(|error| node.explain(error))?;
+        let (membership, _) =
+            node.store.cluster()?.membership().await.map_err(|error| node.store.report_error(error))?;
         // A machine may have got its certificate and never come.
         if !membership.keys.contains_key(name) {
-            node.find_node(name).await?;
+            node.members.find(name).await?;
         }
     }
     let mut seed = [0; 32];
@@ -132,7 +140,7 @@ async fn authority(node: &Node) -> Result<Authority, ApiError> {
     if let Some(authority) = usable_authority(node)? {
         return Ok(authority);
     }
-    let (membership, _) = node.cluster()?.membership().await.map_err(|error| node.explain(error))?;
+    let (membership, _) = node.store.cluster()?.membership().await.map_err(|error| node.store.report_error(error))?;
     let message =
         format!("node {} doesn't have the key of the cluster's authority, so it can make no tokens", node.name);
     Err(match membership.authorities.first() {
@@ -154,7 +162,7 @@ async fn authority(node: &Node) -> Result<Authority, ApiError> {
 /// # Errors
 /// When the key's file is damaged.
 pub fn usable_authority(node: &Node) -> Result<Option<Authority>, ApiError> {
-    if !node.keeps_directory() {
+    if !node.store.has_direct_access() {
         return Ok(None);
     }
     Authority::load(node.peers.trust.folder()).map_err(ApiError::internal)

@@ -24,7 +24,7 @@ use crate::doctor::cluster;
 use crate::jobs::attach::{self, Attachment};
 use crate::jobs::locate::{self, Located};
 use crate::jobs::{capture, launch, query, signals, supervise, upgrade_shim};
-use crate::membership::{heartbeat, key_sync};
+use crate::membership::{self, heartbeat};
 use crate::migration::shim_link::Link;
 use crate::migration::{checkpoints, drain, ownership, preflight, resolve, source};
 use crate::network::addresses;
@@ -32,7 +32,6 @@ use crate::node::Node;
 use crate::peer::protocol::PeerRequest;
 use crate::storage::{commands, send};
 use crate::store::{backup, migrate};
-use crate::tasks;
 
 /// Pause after accept(2) failed, as when no descriptors are left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
@@ -57,7 +56,7 @@ pub async fn serve(node: Arc<Node>, listener: UnixListener) {
             Ok((stream, _)) => {
                 let node = Arc::clone(&node);
                 let connection = Arc::clone(&connections).try_acquire_owned().ok();
-                tasks::spawn(async move {
+                tokio::spawn(async move {
                     if let Err(error) = answer(&node, stream, connection, arriving).await {
                         tracing::debug!(%error, "a control connection broke");
                     }
@@ -202,7 +201,9 @@ async fn answer(
             reply(&mut connection, ownership::reclaim(node, &job, from_epoch, home.as_deref()).await).await
         }
         DaemonRequest::Addresses(request) => reply(&mut connection, addresses::answer(node, request).await).await,
-        DaemonRequest::Membership(request) => reply(&mut connection, key_sync::answer(node, request).await).await,
+        DaemonRequest::Membership(request) => {
+            reply(&mut connection, membership::commands::answer(node, request).await).await
+        }
         DaemonRequest::MigrateDirectory { to } => reply(&mut connection, migrate::migrate(node, &to).await).await,
         DaemonRequest::Backup => reply(&mut connection, backup::make(node).await).await,
         DaemonRequest::JobExited { job, exit } => {
@@ -220,15 +221,15 @@ fn reply<T: Serialize>(
 }
 
 fn status(node: &Node) -> Result<DaemonStatus, ApiError> {
-    let prefix = node.cluster().map(|cluster| cluster.record().prefixes_in_words());
+    let prefix = node.store.cluster().map(|cluster| cluster.record().prefixes_in_words());
     Ok(DaemonStatus {
         node: node.name.clone(),
         version: env!("CARGO_PKG_VERSION").into(),
-        cluster: node.cluster_id(),
+        cluster: node.store.cluster_id(),
         prefix: prefix.ok(),
         peer: node.peer,
         pid: std::process::id(),
-        directory: node.directory_health(),
+        directory: node.store.health(),
     })
 }
 
@@ -236,7 +237,7 @@ fn status(node: &Node) -> Result<DaemonStatus, ApiError> {
 async fn sockets(node: &Arc<Node>, selector: &str) -> Result<SocketListing, ApiError> {
     let question = serde_json::to_value(ShimRequest::Sockets).map_err(ApiError::internal)?;
     let JobAnswer { job, node, answer } = query::ask(node, selector, question).await?;
-    Ok(SocketListing { job, node, sockets: api::json::from_value(&answer).map_err(ApiError::internal)? })
+    Ok(SocketListing { job, node, sockets: serde_json::from_value(answer).map_err(ApiError::internal)? })
 }
 
 async fn remove(node: &Arc<Node>, selector: &str) -> Result<(), ApiError> {
@@ -245,7 +246,7 @@ async fn remove(node: &Arc<Node>, selector: &str) -> Result<(), ApiError> {
         return checkpoints::give_up(node, &found.id).await;
     }
     if found.ended
-        && let (Ok(cluster), Ok(id)) = (node.cluster(), found.id.parse())
+        && let (Ok(cluster), Ok(id)) = (node.store.cluster(), found.id.parse())
         && matches!(cluster.forget_lost(&id).await, Ok(true))
     {
         return Ok(());
@@ -253,7 +254,7 @@ async fn remove(node: &Arc<Node>, selector: &str) -> Result<(), ApiError> {
     if found.node == node.name {
         return supervise::remove_ended(node, &found.id);
     }
-    let owner = node.find_node(&found.node).await?;
+    let owner = node.members.find(&found.node).await?;
     Ok(node.peers.ask(owner.peer, &PeerRequest::Remove { id: found.id }).await?)
 }
 
@@ -268,7 +269,7 @@ async fn logs(
         None => 0,
         Some(lines) if found.node == node.name => attach::tail_offset(&*locate::here(node, &found.id)?, lines)?,
         Some(lines) => {
-            let owner = node.find_node(&found.node).await?;
+            let owner = node.members.find(&found.node).await?;
             node.peers.ask(owner.peer, &PeerRequest::TailOffset { id: found.id.clone(), lines }).await?
         }
     };
@@ -278,11 +279,11 @@ async fn logs(
 
 /// The job as listings show it, or as the directory last described it.
 async fn describe(node: &Arc<Node>, found: &Located) -> Result<JobView, ApiError> {
-    let known = node.known_jobs().into_iter().find(|record| record.id.as_str() == found.id);
+    let known = node.job_cache.all().into_iter().find(|record| record.id.as_str() == found.id);
     let view = if found.node == node.name {
         inspect_view(node, &found.id).await
     } else {
-        let owner = node.find_node(&found.node).await?;
+        let owner = node.members.find(&found.node).await?;
         let asked = node.peers.ask::<JobInspection>(owner.peer, &PeerRequest::Inspect { id: found.id.clone() }).await;
         asked.map(|inspection| inspection.job).map_err(ApiError::from)
     };
@@ -451,7 +452,7 @@ async fn checkpoint(node: &Arc<Node>, mut connection: Connection, selector: &str
     let begin = async {
         let found = locate::find(node, selector).await?;
         let view = describe(node, &found).await?;
-        let cluster = node.cluster()?.record().id.clone();
+        let cluster = node.store.cluster()?.record().id.clone();
         Ok((view, cluster, checkpoints::begin(node, &found).await?))
     };
     let (job, cluster, begun) = match begin.await {

@@ -44,7 +44,7 @@ fn welcome(node: &Node) -> Welcome {
         protocol: PROTOCOL,
         revision: REVISION,
         version: env!("CARGO_PKG_VERSION").into(),
-        cluster: node.cluster_id(),
+        cluster: node.store.cluster_id(),
         node: node.name.clone(),
         directory: None,
         etcd: None,

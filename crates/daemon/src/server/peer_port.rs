@@ -33,7 +33,6 @@ use crate::storage::attach::{fetch, for_restore};
 use crate::storage::{commands, receive};
 use crate::store::client::{self, Place};
 use crate::store::{migrate, replicas};
-use crate::tasks;
 
 /// How long the other side may take to say who it is.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -79,7 +78,7 @@ pub async fn serve(node: Arc<Node>, listener: TcpListener) {
                     continue;
                 };
                 let (node, admission) = (Arc::clone(&node), Arc::clone(&admission));
-                tasks::spawn(async move {
+                tokio::spawn(async move {
                     match converse(&node, stream, ticket).await {
                         Ok(()) => {}
                         Err(Ended::Refused(reason)) => admission.note_refusal(from.ip(), &reason),
@@ -199,14 +198,14 @@ async fn serve_requests(node: &Arc<Node>, mut stream: PeerStream, hello: &Hello)
         }
         // The members of the directory's etcd need each other before any node can join.
         let is_early = matches!(request, PeerRequest::Ping | PeerRequest::Replica { door: Door::Members });
-        if certified.is_some() && node.cluster_id().is_none() && !is_early {
+        if certified.is_some() && node.store.cluster_id().is_none() && !is_early {
             // It doesn't know yet who was expelled while it was down.
             let message = format!("node {} has not joined its cluster yet", node.name);
             reply::<()>(&mut stream, Err(ApiError::new(ErrorKind::Unavailable, message))).await?;
             continue;
         }
         match request {
-            PeerRequest::Replica { door } => return node.etcd_member.serve(stream, door).await,
+            PeerRequest::Replica { door } => return node.store.etcd_member().serve(stream, door).await,
             PeerRequest::Watch { prefix, after } => return watch(node, stream, false, &prefix, after).await,
             PeerRequest::SharedWatch { prefix, after } => return watch(node, stream, true, &prefix, after).await,
             PeerRequest::Attach { id, from_offset, follow, tail, input } => {
@@ -262,7 +261,7 @@ fn refuse_impostor(certified: &str, request: &PeerRequest) -> Result<(), ApiErro
 
 /// Refuses to serve the directory to a node of another cluster, as after this one was installed anew.
 fn refuse_other(node: &Node, hello: &Hello) -> Result<(), DirectoryError> {
-    match (node.cluster_id(), &hello.cluster) {
+    match (node.store.cluster_id(), &hello.cluster) {
         (None, _) => Err(DirectoryError::Unreachable(format!("node {} has not joined its cluster yet", node.name))),
         (Some(own), Some(theirs)) if own != *theirs => {
             Err(DirectoryError::Unreachable(other_cluster(&node.name, &own, &hello.node, theirs).to_string()))
@@ -279,7 +278,7 @@ fn greet(node: &Node, hello: &Hello) -> Result<Welcome, ApiError> {
         let message = format!("node {} speaks protocol {PROTOCOL}, not {}", node.name, hello.protocol);
         return Err(ApiError::new(ErrorKind::Conflict, message).hint("run the same version of migd on all nodes"));
     }
-    let own = node.cluster_id();
+    let own = node.store.cluster_id();
     if let (Some(own), Some(theirs)) = (&own, &hello.cluster)
         && own != theirs
     {
@@ -291,8 +290,8 @@ fn greet(node: &Node, hello: &Hello) -> Result<Welcome, ApiError> {
         version: env!("CARGO_PKG_VERSION").into(),
         cluster: own,
         node: node.name.clone(),
-        directory: node.directory_address(),
-        etcd: match node.place() {
+        directory: node.store.server_address(),
+        etcd: match node.store.backend() {
             Some(Place::Etcd(etcd)) => Some(etcd.place().clone()),
             _ => None,
         },
@@ -398,7 +397,7 @@ async fn answer_for_directory(
     is_shared: bool,
     request: DirectoryRequest,
 ) -> io::Result<()> {
-    let answer = match node.served_directory(is_shared) {
+    let answer = match node.store.served_backend(is_shared) {
         Some(engine) => client::serve(&*engine, stream.subject(), request).await,
         None => Err(not_served(node)),
     };
@@ -406,14 +405,14 @@ async fn answer_for_directory(
 }
 
 fn not_served(node: &Node) -> DirectoryError {
-    match node.place() {
+    match node.store.backend() {
         Some(Place::Etcd(etcd)) => DirectoryError::Moved(etcd.place().to_string()),
         _ => DirectoryError::Unreachable(format!("node {} does not serve the directory", node.name)),
     }
 }
 
 async fn watch(node: &Node, mut stream: PeerStream, is_shared: bool, prefix: &str, after: u64) -> io::Result<()> {
-    let watch = match node.served_directory(is_shared) {
+    let watch = match node.store.served_backend(is_shared) {
         Some(engine) => engine.watch(prefix, after).await,
         None => Err(not_served(node)),
     };

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use api::{ApiError, CopyView, ErrorKind, Reply, VolumeList, VolumeRequest, VolumeView};
 use cluster_addr::{StoredVolume, VolumeKind, VolumeRecord};
+use tokio::task::JoinSet;
 use volumes::{Location, Selection};
 
 use super::attach::{self, blocking};
 use super::copies::{self, Deletion};
 use crate::node::Node;
 use crate::peer::protocol::{PeerRequest, STORAGE};
-use crate::tasks;
 
 /// Shortest prefix of an id that selects a volume.
 const PREFIX_MIN: usize = 4;
@@ -71,7 +71,7 @@ async fn delete(node: &Arc<Node>, volume: VolumeRecord, deletion: Deletion) -> R
 /// Deletes the scratch directories of jobs that no longer exist. Their names begin with the job's id.
 async fn delete_orphaned_scratch(node: &Arc<Node>) -> Result<(), ApiError> {
     let mut names = node.storage.scratch_names();
-    let (jobs, _) = node.cluster()?.jobs().await.map_err(|error| node.explain(error))?;
+    let (jobs, _) = node.store.cluster()?.jobs().await.map_err(|error| node.store.report_error(error))?;
     names.retain(|name| !jobs.iter().any(|job| name.starts_with(job.id.as_str())));
     blocking(node, |node| {
         names.into_iter().try_for_each(|name| node.storage.delete(&Location::Scratch(name), &Selection::all()))
@@ -90,7 +90,7 @@ async fn remove(node: &Arc<Node>, selector: &str) -> Result<VolumeList, ApiError
         return Err(ApiError::new(ErrorKind::Ambiguous, message).hint("give one of their ids"));
     };
     attach::refuse_if_used(node, &volume.record).await?;
-    if !node.cluster()?.remove_volume(volume).await.map_err(|error| node.explain(error))? {
+    if !node.store.cluster()?.remove_volume(volume).await.map_err(|error| node.store.report_error(error))? {
         return Err(ApiError::new(
             ErrorKind::Conflict,
             format!("a job has just taken volume {}", volume.record.name()),
@@ -127,8 +127,8 @@ async fn survey(
     for record in &records {
         list.volumes.push(view(record, attach::user_of(node, record).await?.map(|job| job.name)));
     }
-    let mut asked = tasks::Group::new();
-    for member in node.members() {
+    let mut asked = JoinSet::new();
+    for member in node.members.all() {
         let (node, volumes) = (Arc::clone(node), records.clone());
         asked.spawn(async move {
             let copies = match member.record.name == node.name {

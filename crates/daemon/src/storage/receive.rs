@@ -15,7 +15,6 @@ use crate::migration::shim_link::Link;
 use crate::node::Node;
 use crate::peer::PeerStream;
 use crate::peer::protocol::{self, Arriving};
-use crate::tasks;
 
 /// How long to wait for the processes that a job has left on this node. After that their files are obstacles.
 const REMAINS_TIMEOUT: Duration = Duration::from_secs(15);
@@ -34,17 +33,18 @@ pub async fn take(node: &Arc<Node>, stream: PeerStream, arriving: Arriving) -> i
         let is_leaving = || {
             node.jobs.get(job).is_some_and(|job| !matches!(job.standing().phase, Phase::Home { .. } | Phase::Ended(_)))
         };
-        while (is_leaving() || node.transfers.is_busy_with(job)) && Instant::now() < deadline {
+        while (is_leaving() || node.migrations.transfers().is_busy_with(job)) && Instant::now() < deadline {
             tokio::time::sleep(REMAINS_STEP).await;
         }
     }
     let (link, storage) = (accept(stream).await?, Arc::clone(&node.storage));
-    let served =
-        tasks::spawn_blocking(move || volumes::transfer::serve(link, &storage)).await.map_err(io::Error::other)?;
+    let served = tokio::task::spawn_blocking(move || volumes::transfer::serve(link, &storage))
+        .await
+        .map_err(io::Error::other)?;
     if let Some(copies) = served
         && has_stayed_at_source(node, &arriving).await
     {
-        tasks::spawn_blocking(move || copies.roll_back()).await.map_err(io::Error::other)?;
+        tokio::task::spawn_blocking(move || copies.roll_back()).await.map_err(io::Error::other)?;
     }
     Ok(())
 }
@@ -55,7 +55,7 @@ pub async fn take(node: &Arc<Node>, stream: PeerStream, arriving: Arriving) -> i
 /// When the stream fails.
 pub async fn take_from_earlier_release(stream: PeerStream) -> io::Result<()> {
     let link = accept(stream).await?;
-    let taken = tasks::spawn_blocking(move || volumes::receive(link, Path::new("/"))).await;
+    let taken = tokio::task::spawn_blocking(move || volumes::receive(link, Path::new("/"))).await;
     taken.map_err(io::Error::other)?.map_err(io::Error::other)
 }
 
@@ -70,7 +70,7 @@ async fn accept(mut stream: PeerStream) -> io::Result<identity::Link<TcpStream>>
 /// Whether it is certain that complete copies have not become the current ones, when the source hasn't said.
 async fn has_stayed_at_source(node: &Node, arriving: &Arriving) -> bool {
     // Without a job the source's write to the store may still be under way, and a complete copy does no harm.
-    let (Some(id), Ok(cluster)) = (&arriving.job, node.cluster()) else { return false };
+    let (Some(id), Ok(cluster)) = (&arriving.job, node.store.cluster()) else { return false };
     if let Some(job) = node.jobs.get(id) {
         let is_decided =
             |phase: &Phase| !matches!(phase, Phase::Starting | Phase::Receiving | Phase::Unstarted | Phase::Unclear);

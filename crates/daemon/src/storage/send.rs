@@ -19,7 +19,6 @@ use crate::migration::shim_link::Link;
 use crate::node::Node;
 use crate::peer::client::gone;
 use crate::peer::protocol::{Arriving, PeerRequest};
-use crate::tasks;
 
 /// A transfer. Dropping it without [`Departure::commit`] or [`Departure::abort`] leaves the decision to the target.
 pub struct Departure {
@@ -46,7 +45,7 @@ impl Departure {
     ) -> Result<Departure, ApiError> {
         let (link, socket) = open(node, target, &PeerRequest::Storage(arriving)).await?;
         let watched: OwnedFd = socket.as_fd().try_clone_to_owned().map_err(ApiError::internal)?;
-        let watchdog = tasks::spawn(async move {
+        let watchdog = tokio::spawn(async move {
             gone(&watched).await;
             let _ = TcpStream::from(watched).shutdown(Shutdown::Both);
         });
@@ -73,7 +72,7 @@ impl Departure {
 
     /// Lets the shim of this job ask for rounds.
     pub fn register(&mut self, job: &str) {
-        self.node.transfers.planners().insert(job.to_owned(), Arc::clone(&self.planner));
+        self.node.migrations.transfers().planners().insert(job.to_owned(), Arc::clone(&self.planner));
         self.registered = Some(job.to_owned());
     }
 
@@ -91,7 +90,8 @@ impl Departure {
         let planner = Arc::clone(&self.planner);
         // A panic is in the log.
         let _ =
-            tasks::spawn_blocking(move || planner.lock().unwrap_or_else(PoisonError::into_inner).take().map(end)).await;
+            tokio::task::spawn_blocking(move || planner.lock().unwrap_or_else(PoisonError::into_inner).take().map(end))
+                .await;
     }
 }
 
@@ -101,7 +101,7 @@ impl Drop for Departure {
         // This also ends a step that is still running.
         let _ = self.socket.shutdown(Shutdown::Both);
         if let Some(job) = &self.registered {
-            self.node.transfers.planners().remove(job);
+            self.node.migrations.transfers().planners().remove(job);
         }
     }
 }
@@ -156,7 +156,7 @@ pub async fn last_round(node: &Node, job: &str) -> Result<(), ApiError> {
 }
 
 fn planner_of(node: &Node, job: &str) -> Result<Shared, ApiError> {
-    node.transfers.planners().get(job).cloned().ok_or_else(ended)
+    node.migrations.transfers().planners().get(job).cloned().ok_or_else(ended)
 }
 
 async fn with<T: Send + 'static>(
@@ -164,7 +164,7 @@ async fn with<T: Send + 'static>(
     step: impl FnOnce(&mut Planner) -> T + Send + 'static,
 ) -> Result<T, ApiError> {
     let planner = Arc::clone(planner);
-    let done = tasks::spawn_blocking(move || planner.lock().ok()?.as_mut().map(step));
+    let done = tokio::task::spawn_blocking(move || planner.lock().ok()?.as_mut().map(step));
     done.await.map_err(ApiError::internal)?.ok_or_else(ended)
 }
 

@@ -17,24 +17,24 @@ use identity::issued_tokens::{self, IssuedTokens};
 
 use super::client::Place;
 use super::{keys, migrate, restore, restore_record};
-use crate::configuration;
 use crate::membership::cluster_file::{self, Remembered};
 use crate::node::Node;
 use crate::peer::trust::FOLDER;
+use crate::{configuration, state_dir};
 
 /// Copies the directory.
 ///
 /// # Errors
 /// When it doesn't answer, and this node has no part of it.
 pub async fn make(node: &Node) -> Result<Backup, ApiError> {
-    let (listing, is_outdated) = match (node.directory().list("").await, node.place()) {
+    let (listing, is_outdated) = match (node.store.client().list("").await, node.store.backend()) {
         (Ok(listing), _) => (listing, false),
         // Most of the nodes with the directory are gone, perhaps for ever.
-        (Err(error), Some(Place::Etcd(etcd))) if node.etcd_member.runs() => match etcd.list_of_one("").await {
+        (Err(error), Some(Place::Etcd(etcd))) if node.store.etcd_member().runs() => match etcd.list_of_one("").await {
             Ok(listing) => (listing, true),
-            Err(_) => return Err(node.explain(error.into())),
+            Err(_) => return Err(node.store.report_error(error.into())),
         },
-        (Err(error), _) => return Err(node.explain(error.into())),
+        (Err(error), _) => return Err(node.store.report_error(error.into())),
     };
     let records =
         listing.entries.into_iter().map(|entry| BackupRecord { key: entry.key, value: entry.versioned.value });
@@ -42,7 +42,8 @@ pub async fn make(node: &Node) -> Result<Backup, ApiError> {
     let Some(cluster) = records.iter().find(|record| record.key == CLUSTER_KEY) else {
         return Err(ApiError::internal("the directory has no cluster"));
     };
-    let cluster: ClusterRecord = decode(CLUSTER_KEY, &cluster.value).map_err(|error| node.explain(error.into()))?;
+    let cluster: ClusterRecord =
+        decode(CLUSTER_KEY, &cluster.value).map_err(|error| node.store.report_error(error.into()))?;
     Ok(Backup {
         format: BACKUP_FORMAT,
         release: env!("CARGO_PKG_VERSION").into(),
@@ -64,8 +65,8 @@ pub async fn restore(state: &Path, backup: &Backup) -> anyhow::Result<()> {
         bail!("this copy was made by release {} of migd, and this one can't read it: upgrade migd", backup.release);
     }
     let paths = StatePaths::new(state);
-    crate::make_directory(paths.root())?;
-    let _lock = crate::lock(&paths).context("stop the daemon first (systemctl stop migd); its jobs run on")?;
+    state_dir::create(paths.root())?;
+    let _lock = state_dir::lock(&paths).context("stop the daemon first (systemctl stop migd); its jobs run on")?;
     if let Some(there) = Remembered::read(state)?.filter(|there| there.cluster != backup.cluster) {
         bail!("this node belongs to cluster {}, and the copy is of cluster {}", there.cluster, backup.cluster);
     }

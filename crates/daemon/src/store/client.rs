@@ -20,7 +20,6 @@ use super::etcd_member::EtcdMember;
 use super::{access, membership_access};
 use crate::peer::protocol::{self, DirectoryAnswer, DirectoryReply, DirectoryRequest, PeerRequest};
 use crate::peer::{PeerError, Peers};
-use crate::tasks;
 
 /// How long the directory may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -240,7 +239,7 @@ impl Remote {
             Err(_) => return Err(DirectoryError::Unreachable("no answer".into())),
         }
         let (sender, receiver) = mpsc::unbounded_channel();
-        tasks::spawn(async move {
+        tokio::spawn(async move {
             let mut stream = connection.stream;
             loop {
                 let change = tokio::select! {

@@ -13,7 +13,6 @@ use crate::node::Node;
 use crate::peer::PeerError;
 use crate::peer::protocol::PeerRequest;
 use crate::storage::attach;
-use crate::tasks;
 
 /// Records the jobs that run here and that these records don't have, or only with an earlier owner. What this node knows of
 /// the directory is enough: it is asked again before it is changed.
@@ -33,9 +32,9 @@ fn restore(node: &Arc<Node>, job: Arc<LocalJob>) {
         return;
     }
     let node = Arc::clone(node);
-    tasks::spawn(async move {
+    tokio::spawn(async move {
         let Some(record) = record(&node, &job, standing.epoch).await else { return };
-        let Ok(cluster) = node.cluster() else { return };
+        let Ok(cluster) = node.store.cluster() else { return };
         match cluster.restore_job(&record).await {
             Ok(Restored::Recorded(record)) => {
                 let name = &record.name;
@@ -50,7 +49,7 @@ fn restore(node: &Arc<Node>, job: Arc<LocalJob>) {
             Ok(Restored::Taken { address, job: other }) => {
                 reassigned_addresses::cut_off(&job, &format!("job {} has {address}", other.short())).await;
             }
-            Err(error) => drop(node.explain(error)),
+            Err(error) => drop(node.store.report_error(error)),
         }
     });
 }
@@ -90,7 +89,7 @@ pub enum Found {
 pub async fn find(node: &Node, job: &LocalJob, epoch: u64) -> Result<Found, String> {
     let in_words = |error: &dyn std::fmt::Display| error.to_string();
     let Some(record) = record(node, job, epoch).await else { return Ok(Found::Ended) };
-    let cluster = node.cluster().map_err(|error| in_words(&error))?;
+    let cluster = node.store.cluster().map_err(|error| in_words(&error))?;
     if cluster.has_ended(&record).await.map_err(|error| in_words(&error))? {
         return Ok(Found::Ended);
     }
@@ -111,7 +110,7 @@ pub async fn find(node: &Node, job: &LocalJob, epoch: u64) -> Result<Found, Stri
 
 /// The owner of a job by what a node has of it; at epoch 0 if that is no whole job.
 async fn look_at(node: &Node, name: &str, id: &str) -> Result<Option<Owner>, String> {
-    let peer = node.find_node(name).await.map_err(|error| error.to_string())?.peer;
+    let peer = node.members.find(name).await.map_err(|error| error.to_string())?.peer;
     let owner = |epoch| Some(Owner { node: name.to_owned(), epoch });
     let inspect = PeerRequest::Inspect { id: id.to_owned() };
     match node.peers.ask::<JobInspection>(peer, &inspect).await {

@@ -37,7 +37,7 @@ const TRIES: usize = 10;
 /// # Errors
 /// Why the directory was not moved. It is still in its old place then, unless the message says otherwise.
 pub async fn migrate(node: &Arc<Node>, to: &str) -> Result<Migrated, ApiError> {
-    match node.place() {
+    match node.store.backend() {
         Some(Place::Remote(server)) => {
             let request = PeerRequest::MigrateDirectory { to: to.to_owned() };
             Ok(node.peers.ask_within(server, &request, TIMEOUT).await?)
@@ -52,7 +52,7 @@ pub async fn migrate(node: &Arc<Node>, to: &str) -> Result<Migrated, ApiError> {
 /// As [`migrate`].
 pub async fn migrate_here(node: &Arc<Node>, to: &str) -> Result<Migrated, ApiError> {
     let place: cluster_addr::etcd::Place = to.parse().map_err(|error| ApiError::new(ErrorKind::Invalid, error))?;
-    let engine = match node.place() {
+    let engine = match node.store.backend() {
         Some(Place::Local(engine)) => engine,
         Some(Place::Etcd(etcd)) => {
             let message = format!("the directory is in {} already", etcd.place());
@@ -60,13 +60,13 @@ pub async fn migrate_here(node: &Arc<Node>, to: &str) -> Result<Migrated, ApiErr
         }
         _ => return Err(ApiError::new(ErrorKind::Unavailable, format!("node {} serves no directory", node.name))),
     };
-    let cluster = node.cluster()?;
+    let cluster = node.store.cluster()?;
     let id = cluster.record().id;
     let failed = |error: anyhow::Error| {
         ApiError::new(ErrorKind::Unavailable, format!("the directory stays where it is: {error:#}"))
             .hint("try again; what was copied is removed then")
     };
-    let etcd = node.connect_etcd(place).await.map_err(|error| failed(error.into()))?;
+    let etcd = node.store.connect_etcd(place).await.map_err(|error| failed(error.into()))?;
     prepare(&etcd, &id).await.map_err(failed)?;
     let began = Instant::now();
     let copied = copy(&engine, &etcd).await;
@@ -86,20 +86,20 @@ pub async fn migrate_here(node: &Arc<Node>, to: &str) -> Result<Migrated, ApiErr
     if let Err(error) = finish(&etcd).await {
         tracing::warn!(error = format!("{error:#}"), "the mark in the etcd stays until this daemon is restarted");
     }
-    node.location.change(Place::Etcd(Arc::new(etcd)));
+    node.store.location().change(Place::Etcd(Arc::new(etcd)));
     after_change(node).await;
     Ok(Migrated { to, records, held_ms })
 }
 
 /// Reacts to a move of the directory: renews this node's leases there, and records the new place.
 pub async fn after_change(node: &Node) {
-    let Ok(cluster) = node.cluster() else { return };
-    if !node.location.take_changed() {
+    let Ok(cluster) = node.store.cluster() else { return };
+    if !node.store.location().take_changed() {
         return;
     }
     if let Err(error) = cluster.reopen().await {
-        drop(node.explain(error));
-        node.location.put_changed();
+        drop(node.store.report_error(error));
+        node.store.location().put_changed();
         return;
     }
     if let Err(error) = remember(node, &cluster.record()) {

@@ -4,6 +4,8 @@ pub mod access;
 pub mod backup;
 pub mod client;
 pub mod etcd_member;
+pub mod handle;
+pub mod job_cache;
 pub mod keys;
 pub mod lost_records;
 pub mod membership_access;

@@ -21,6 +21,7 @@ use identity::Subject;
 use identity::authority::{self, Authority};
 use identity::credentials::write_private;
 use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
 
 use super::client::Place;
 use super::etcd_member::{self, Daemons};
@@ -28,11 +29,11 @@ use super::keys::REPLICAS;
 use super::migrate;
 use crate::membership::cluster_file::remember;
 use crate::membership::heartbeat;
-use crate::node::{Member, Node};
+use crate::membership::view::Member;
+use crate::node::Node;
 use crate::peer::protocol::{PeerRequest, Pong};
 use crate::peer::{Acceptance, PeerError};
 use crate::pki::tokens;
-use crate::tasks;
 
 /// Pause between two looks at the record.
 const PAUSE: Duration = Duration::from_secs(2);
@@ -81,7 +82,7 @@ impl Replicas {
 /// members none can.
 pub async fn supervise(node: Arc<Node>) {
     loop {
-        if let Err(error) = node.etcd_member.revive() {
+        if let Err(error) = node.store.etcd_member().revive() {
             tracing::warn!(error = format!("{error:#}"), "this node's part of the directory doesn't run");
         }
         tokio::time::sleep(PAUSE).await;
@@ -90,11 +91,11 @@ pub async fn supervise(node: Arc<Node>) {
 
 /// Keeps the directory on as many nodes as it is to be, for ever.
 pub async fn keep(node: Arc<Node>) {
-    let wanted = node.replicas;
+    let wanted = node.store.wanted_replicas();
     let mut last = String::new();
     loop {
         tokio::time::sleep(PAUSE).await;
-        let kept = match node.place() {
+        let kept = match node.store.backend() {
             Some(Place::Local(_)) if wanted > 1 => found(&node, wanted).await,
             Some(Place::Etcd(etcd)) if etcd.place().nodes().is_some() => maintain(&node, &etcd, wanted).await,
             _ => Ok(()),
@@ -119,7 +120,7 @@ struct TooSlow;
 /// Finds out whether an etcd can do what a cluster asks of it.
 async fn try_out(etcd: Etcd) -> anyhow::Result<()> {
     let etcd = Arc::new(etcd);
-    let mut askers = tasks::Group::new();
+    let mut askers = JoinSet::new();
     for _ in 0..ASKERS {
         let etcd = Arc::clone(&etcd);
         askers.spawn(async move {
@@ -152,7 +153,7 @@ fn choose(mut answers: Vec<(Member, Result<Pong, PeerError>)>, but: &Replicas) -
         .into_iter()
         .map(|(member, _)| (member.record.name, Replica { daemon: member.record.peer, votes: false }))
         .collect();
-    sys::sort::by(&mut found, |(one, _), (other, _)| one.cmp(other));
+    found.sort_by(|(one, _), (other, _)| one.cmp(other));
     found
 }
 
@@ -172,9 +173,9 @@ async fn found(node: &Arc<Node>, wanted: usize) -> anyhow::Result<()> {
     let place = own.place();
     let moved = async {
         // What an interrupted attempt has left.
-        node.etcd_member.delete()?;
-        node.etcd_member.start(&own.daemons(), &[])?;
-        let etcd = node.connect_etcd(place.clone()).await?;
+        node.store.etcd_member().delete()?;
+        node.store.etcd_member().start(&own.daemons(), &[])?;
+        let etcd = node.store.connect_etcd(place.clone()).await?;
         let answers = async { while etcd.get(REPLICAS).await.is_err() {} };
         tokio::time::timeout(START, answers).await.context("its etcd does not answer")?;
         try_out(etcd).await?;
@@ -183,8 +184,8 @@ async fn found(node: &Arc<Node>, wanted: usize) -> anyhow::Result<()> {
         Ok(tokens::open(node).await?.keep().await?)
     };
     let result = moved.await;
-    if matches!(node.place(), Some(Place::Local(_))) {
-        node.etcd_member.delete()?;
+    if matches!(node.store.backend(), Some(Place::Local(_))) {
+        node.store.etcd_member().delete()?;
     }
     result
 }
@@ -199,37 +200,37 @@ async fn write(directory: &Etcd, replicas: &Replicas, expect: Expect) -> anyhow:
 
 /// Brings this node in line with the record, and the record with the nodes that are there.
 async fn maintain(node: &Arc<Node>, etcd: &Arc<Etcd>, wanted: usize) -> anyhow::Result<()> {
-    let Some(found) = node.directory().get(REPLICAS).await? else {
+    let Some(found) = node.store.client().get(REPLICAS).await? else {
         // The first node has moved the directory and not recorded that yet.
         let first = Replicas::of(node);
         return if first.place() == *etcd.place() { write(etcd, &first, Expect::Absent).await } else { Ok(()) };
     };
     let replicas: Replicas = decode(REPLICAS, &found.value)?;
     if replicas.place() != *etcd.place() {
-        node.location.set(Place::Etcd(Arc::new(node.connect_etcd(replicas.place()).await?)));
-        remember(node, &node.cluster()?.record())?;
+        node.store.location().set(Place::Etcd(Arc::new(node.store.connect_etcd(replicas.place()).await?)));
+        remember(node, &node.store.cluster()?.record())?;
     }
     if !replicas.nodes.contains_key(&node.name) {
-        if node.etcd_member.has_data() {
-            node.etcd_member.delete()?;
+        if node.store.etcd_member().has_data() {
+            node.store.etcd_member().delete()?;
             return give_up_authority(node).await;
         }
         return Ok(());
     }
-    node.etcd_member.know(&replicas.daemons())?;
+    node.store.etcd_member().know(&replicas.daemons())?;
     let there = etcd.replicas().await?;
     let mut next = replicas.clone();
     match there.iter().find(|replica| replica.node == node.name) {
         None => return join(node, etcd, &replicas, &there).await,
-        Some(own) if node.etcd_member.runs() => {
+        Some(own) if node.store.etcd_member().runs() => {
             if !own.votes {
                 etcd.promote_replica(own).await.context("this node does not have all records yet")?;
             }
             take_authority(node).await.context("the key of the cluster's authority is not on this node yet")?;
             next.nodes.entry(own.node.clone()).and_modify(|replica| replica.votes = true);
         }
-        Some(own) if node.etcd_member.has_data() || !own.has_run => {
-            node.etcd_member.start(&replicas.daemons(), &there)?
+        Some(own) if node.store.etcd_member().has_data() || !own.has_run => {
+            node.store.etcd_member().start(&replicas.daemons(), &there)?
         }
         // Its vote must not come from one that has forgotten how it voted.
         Some(own) => etcd.remove_replica(own).await?,
@@ -239,9 +240,9 @@ async fn maintain(node: &Arc<Node>, etcd: &Arc<Etcd>, wanted: usize) -> anyhow::
         etcd.remove_replica(gone).await?;
     }
     // A node that was forgotten, or sent away, is replaced; one that is only down comes back.
-    let records = node.members().into_iter().map(|member| member.record);
+    let records = node.members.all().into_iter().map(|member| member.record);
     let known: Daemons = records.map(|record| (record.name, record.peer)).collect();
-    let (membership, _) = node.cluster()?.membership().await?;
+    let (membership, _) = node.store.cluster()?.membership().await?;
     next.nodes.retain(|name, _| known.contains_key(name) && membership.keys.contains_key(name));
     // A machine that took another's place may have another address.
     next.nodes.iter_mut().for_each(|(name, replica)| replica.daemon = known[name]);
@@ -259,20 +260,20 @@ async fn maintain(node: &Arc<Node>, etcd: &Arc<Etcd>, wanted: usize) -> anyhow::
 /// Has this node's member join the others.
 async fn join(node: &Node, etcd: &Etcd, replicas: &Replicas, there: &[etcd::Replica]) -> anyhow::Result<()> {
     // What is left of an earlier member belongs to no etcd any more.
-    node.etcd_member.delete()?;
+    node.store.etcd_member().delete()?;
     etcd.add_replica(&node.name).await.context("the others don't let this node's member in yet")?;
-    node.etcd_member.start(&replicas.daemons(), there)
+    node.store.etcd_member().start(&replicas.daemons(), there)
 }
 
 /// Takes over the key of the cluster's authority, so that machines can still join when the node that made the cluster is gone.
 async fn take_authority(node: &Node) -> anyhow::Result<()> {
     let folder = node.peers.trust.folder();
-    let cluster = node.cluster()?;
+    let cluster = node.store.cluster()?;
     if Authority::load(folder)?.is_some() {
         return Ok(cluster.set_authority(true).await?);
     }
     for name in cluster.membership().await?.0.authorities {
-        let Some(peer) = node.member(&name).map(|other| other.peer) else { continue };
+        let Some(peer) = node.members.get(&name).map(|other| other.peer) else { continue };
         if let Ok(text) = node.peers.ask::<String>(peer, &PeerRequest::Authority).await {
             write_private(folder, authority::FILE, text.as_bytes())?;
             return Ok(cluster.set_authority(true).await?);
@@ -283,7 +284,7 @@ async fn take_authority(node: &Node) -> anyhow::Result<()> {
 
 /// Forgets the key of the cluster's authority, unless this node alone has it.
 async fn give_up_authority(node: &Node) -> anyhow::Result<()> {
-    let cluster = node.cluster()?;
+    let cluster = node.store.cluster()?;
     let authorities = cluster.membership().await?.0.authorities;
     if authorities.contains(&node.name) && authorities.len() > 1 {
         cluster.set_authority(false).await?;
@@ -297,7 +298,9 @@ async fn give_up_authority(node: &Node) -> anyhow::Result<()> {
 /// # Errors
 /// When the directory doesn't answer, or this node doesn't keep it.
 pub async fn dismiss(node: &Node, name: &str) -> Result<(), ApiError> {
-    let Some(Place::Etcd(etcd)) = node.place().filter(|_| node.etcd_member.runs()) else { return Ok(()) };
+    let Some(Place::Etcd(etcd)) = node.store.backend().filter(|_| node.store.etcd_member().runs()) else {
+        return Ok(());
+    };
     let dismissed = async {
         let Some(found) = etcd.get(REPLICAS).await? else { return Ok(()) };
         let mut replicas: Replicas = decode(REPLICAS, &found.value)?;
@@ -321,9 +324,9 @@ pub async fn dismiss(node: &Node, name: &str) -> Result<(), ApiError> {
 /// # Errors
 /// When the node that asks is another, or this one doesn't have the file.
 pub async fn authority(node: &Node, asker: Option<Subject>) -> Result<String, ApiError> {
-    let found = node.directory().get(REPLICAS).await.map_err(|error| node.explain(error.into()))?;
+    let found = node.store.client().get(REPLICAS).await.map_err(|error| node.store.report_error(error.into()))?;
     let replicas: Replicas = match found {
-        Some(found) => decode(REPLICAS, &found.value).map_err(|error| node.explain(error.into()))?,
+        Some(found) => decode(REPLICAS, &found.value).map_err(|error| node.store.report_error(error.into()))?,
         None => Replicas::default(),
     };
     if !asker.is_some_and(|asker| replicas.nodes.contains_key(&asker.node)) {

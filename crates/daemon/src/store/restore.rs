@@ -17,6 +17,7 @@ use cluster_addr::directory::{Directory, Transaction};
 use cluster_addr::records::{decode, encode};
 use cluster_addr::{Cluster, ClusterError, JobRecord};
 use identity::authority::{self, Authority};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::client::Place;
@@ -24,10 +25,10 @@ use super::keys::RESTORED;
 use super::restore_record::{Restoration, SETTLING};
 use crate::jobs::supervise;
 use crate::membership::cluster_file::{Remembered, remember};
-use crate::node::{Member, Node};
+use crate::membership::view::Member;
+use crate::node::Node;
 use crate::peer::PeerError;
 use crate::peer::protocol::{PeerRequest, Pong};
-use crate::tasks;
 
 /// How long another node may take to say what it knows, before this one serves its directory.
 const LOOK: Duration = Duration::from_secs(1);
@@ -42,7 +43,7 @@ pub fn former(paths: &StatePaths) -> PathBuf {
 /// # Errors
 /// When the directory doesn't answer, or the authority's key is missing.
 pub async fn learn(node: &Arc<Node>) -> anyhow::Result<bool> {
-    let directory = node.directory();
+    let directory = node.store.client();
     let Some(found) = directory.get(RESTORED).await? else { return Ok(false) };
     let mut restoration: Restoration = decode(RESTORED, &found.value)?;
     let is_new = restoration.directory.is_none();
@@ -56,8 +57,8 @@ pub async fn learn(node: &Arc<Node>) -> anyhow::Result<bool> {
         }
         directory.transact(&Transaction::default().put(RESTORED, encode(&restoration))).await?;
     }
-    let heard = (is_new || restoration.at_ms > node.restored.at_ms()).then(Instant::now);
-    node.restored.set(Some(restoration), heard);
+    let heard = (is_new || restoration.at_ms > node.store.last_restore().at_ms()).then(Instant::now);
+    node.store.last_restore().set(Some(restoration), heard);
     Ok(is_new)
 }
 
@@ -71,7 +72,9 @@ fn is_genuine(node: &Node, restoration: &Restoration) -> bool {
 
 /// Where the directory is by now, if one of these answers tells of a restoration that this node doesn't know.
 fn elsewhere<'a>(node: &Node, answers: impl Iterator<Item = &'a Pong>) -> Option<(SocketAddr, Restoration)> {
-    let newer = answers.filter_map(|pong| pong.restored.clone()).filter(|other| other.at_ms > node.restored.at_ms());
+    let newer = answers
+        .filter_map(|pong| pong.restored.clone())
+        .filter(|other| other.at_ms > node.store.last_restore().at_ms());
     let newest = newer.filter(|other| is_genuine(node, other)).max_by_key(|other| other.at_ms)?;
     Some((newest.directory.filter(|directory| *directory != node.peer)?, newest))
 }
@@ -79,7 +82,7 @@ fn elsewhere<'a>(node: &Node, answers: impl Iterator<Item = &'a Pong>) -> Option
 /// Leaves the former directory, if this node serves it or a part of it.
 fn step_back(node: &Node, at: SocketAddr) -> anyhow::Result<()> {
     tracing::warn!(%at, "the cluster's directory was restored from a copy there");
-    node.etcd_member.delete()?;
+    node.store.etcd_member().delete()?;
     match std::fs::rename(node.paths.directory(), former(&node.paths)) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error.into()),
         _ => Ok(()),
@@ -91,7 +94,7 @@ fn step_back(node: &Node, at: SocketAddr) -> anyhow::Result<()> {
 /// # Errors
 /// When the former directory can't be put aside.
 pub async fn look_around(node: &Arc<Node>, remembered: &Remembered) -> anyhow::Result<Option<SocketAddr>> {
-    let mut asked = tasks::Group::new();
+    let mut asked = JoinSet::new();
     for peer in remembered.nodes.iter().copied().filter(|peer| *peer != node.peer) {
         let node = Arc::clone(node);
         asked.spawn(async move { tokio::time::timeout(LOOK, node.peers.ask::<Pong>(peer, &PeerRequest::Ping)).await });
@@ -111,18 +114,18 @@ pub async fn follow(node: &Arc<Node>, answers: &[(Member, Result<Pong, PeerError
         tracing::error!(error = format!("{error:#}"), "can't leave the former directory");
         return;
     }
-    node.restored.set(Some(restoration), Some(Instant::now()));
-    node.location.change(Place::Remote(at));
-    if let Ok(cluster) = node.cluster() {
+    node.store.last_restore().set(Some(restoration), Some(Instant::now()));
+    node.store.location().change(Place::Remote(at));
+    if let Ok(cluster) = node.store.cluster() {
         drop(remember(node, &cluster.record()));
-        tasks::spawn(release_missing(Arc::clone(node)));
+        tokio::spawn(release_missing(Arc::clone(node)));
     }
 }
 
 /// Removes the records of jobs that the directory has on this node, and that ended here after the copy was made.
 async fn release_missing(node: Arc<Node>) {
-    node.restored.settle().await;
-    let Ok(known) = node.cluster() else { return };
+    node.store.last_restore().settle().await;
+    let Ok(known) = node.store.cluster() else { return };
     // Twice, because a job that is just being started has a record before it is here.
     let first = missing(&node, known).await;
     tokio::time::sleep(SETTLING).await;

@@ -36,9 +36,9 @@ impl Restoration {
 
 /// The last restoration that this node knows of, and when it heard of that.
 #[derive(Debug, Default)]
-pub struct Known(Mutex<(Option<Restoration>, Option<Instant>)>);
+pub struct LastRestore(Mutex<(Option<Restoration>, Option<Instant>)>);
 
-impl Known {
+impl LastRestore {
     /// The restoration.
     pub fn get(&self) -> Option<Restoration> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).0.clone()

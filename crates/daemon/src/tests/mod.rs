@@ -24,7 +24,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixListener};
 use tokio::sync::watch;
 
-use crate::jobs::registry::write_json;
 use crate::machine::{Machine, RunningShim, ShimEnd};
 use crate::membership::join::Way;
 use crate::network::firewall::Obstacle;
@@ -33,7 +32,8 @@ use crate::network::topology::Reach;
 use crate::network::tunnel_check::Passage;
 use crate::peer::protocol::{DirectoryAnswer, DirectoryReply, DirectoryRequest, PeerRequest};
 use crate::pki::enroll::{self, Enrolment};
-use crate::{Settings, serve};
+use crate::startup::{Settings, serve};
+use crate::state_dir::write_json;
 
 const PATIENCE: Duration = Duration::from_secs(20);
 const STEP: Duration = Duration::from_millis(5);

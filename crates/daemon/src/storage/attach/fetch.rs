@@ -102,7 +102,7 @@ pub fn allow_stale(
 /// Records which other nodes see a directory volume on shared storage, so that its job can restart there after this node is lost.
 pub async fn find_sharing(node: &Arc<Node>, volume: &mut VolumeRecord) {
     let Some(path) = volume.directory().map(std::path::PathBuf::from) else { return };
-    for member in node.members().into_iter().filter(|member| member.is_alive() && member.record.name != node.name) {
+    for member in node.members.all().into_iter().filter(|member| member.is_alive() && member.record.name != node.name) {
         let other = NodeAddress { name: member.record.name, peer: member.record.peer, hops: member.record.hops };
         let (path, storage) = (path.clone(), Arc::clone(&node.storage));
         let proof = async {
@@ -122,7 +122,7 @@ pub async fn find_sharing(node: &Arc<Node>, volume: &mut VolumeRecord) {
 }
 
 async fn request(node: &Node, volume: &VolumeRecord) -> Result<Vec<Obstacle>, ApiError> {
-    let holder = node.find_node(&volume.node).await?;
+    let holder = node.members.find(&volume.node).await?;
     let request = PeerRequest::SendVolume { id: volume.id.clone(), to: node.address() };
     Ok(node.peers.ask_patiently(holder.peer, &request).await?)
 }

@@ -21,10 +21,10 @@ use cluster_addr::{JobId, StoredVolume, VolumeKind, VolumeRecord};
 use volumes::{Root, StorageError};
 
 use super::{copies, snapshot};
+use crate::ids;
 use crate::jobs::registry::LocalJob;
 use crate::jobs::restart_record::Restart;
 use crate::node::Node;
-use crate::{ids, tasks};
 
 /// Most mounts of a job: its volumes are written in one transaction.
 const MOUNTS_MAX: usize = 64;
@@ -148,7 +148,7 @@ pub async fn record(node: &Arc<Node>, job: &LocalJob, storage: &JobStorage) -> R
     let restart = |with: &[u8]| {
         Restart::decode(with).ok().and_then(|restart| restart.with(storage).encode().ok()).unwrap_or(with.to_vec())
     };
-    node.cluster()?.update_restart(&id, restart).await.map_err(|error| node.explain(error))?;
+    node.store.cluster()?.update_restart(&id, restart).await.map_err(|error| node.store.report_error(error))?;
     job.set_storage(storage.clone()).map_err(ApiError::internal)
 }
 
@@ -245,7 +245,7 @@ pub fn volumes_mut(storage: &mut JobStorage) -> impl Iterator<Item = &mut Volume
 /// # Errors
 /// When the store doesn't respond.
 pub async fn list(node: &Node) -> Result<Vec<StoredVolume>, ApiError> {
-    node.cluster()?.volumes().await.map_err(|error| node.explain(error))
+    node.store.cluster()?.volumes().await.map_err(|error| node.store.report_error(error))
 }
 
 /// The name of the job that uses a volume.
@@ -254,7 +254,7 @@ pub async fn list(node: &Node) -> Result<Vec<StoredVolume>, ApiError> {
 /// When the store doesn't respond.
 pub async fn user_of(node: &Node, volume: &VolumeRecord) -> Result<Option<cluster_addr::JobRecord>, ApiError> {
     let Some(job) = &volume.job else { return Ok(None) };
-    node.cluster()?.job(job).await.map_err(|error| node.explain(error))
+    node.store.cluster()?.job(job).await.map_err(|error| node.store.report_error(error))
 }
 
 /// Refuses a volume that a job uses.
@@ -281,12 +281,13 @@ pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce(&Node) -> Result<T, StorageError> + Send + 'static,
 ) -> Result<T, ApiError> {
     let owned = Arc::clone(node);
-    let done = tasks::spawn_blocking(move || work(&owned)).await.map_err(ApiError::internal)?;
+    let done = tokio::task::spawn_blocking(move || work(&owned)).await.map_err(ApiError::internal)?;
     done.map_err(|error| ApiError::new(ErrorKind::Conflict, format!("node {}: {error}", node.name)))
 }
 
 async fn put(node: &Node, before: Option<&StoredVolume>, volume: &VolumeRecord) -> Result<StoredVolume, ApiError> {
-    let stored = node.cluster()?.put_volume(before, volume).await.map_err(|error| node.explain(error))?;
+    let stored =
+        node.store.cluster()?.put_volume(before, volume).await.map_err(|error| node.store.report_error(error))?;
     stored.ok_or_else(|| {
         let message = format!("another command has changed volume {} meanwhile", volume.name());
         ApiError::new(ErrorKind::Conflict, message).hint("`migd volume ls` shows which job uses it")

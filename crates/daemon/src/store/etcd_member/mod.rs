@@ -19,9 +19,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use anyhow::Context;
 use cluster_addr::etcd::{Replica, peer_url};
 
-use crate::jobs::registry::write_json;
 use crate::peer::Peers;
 use crate::peer::protocol::Door;
+use crate::state_dir::write_json;
 use proxies::{Doors, socket};
 
 /// Debian's package `etcd-server` has it.
@@ -101,7 +101,7 @@ impl EtcdMember {
         }
         let path = self.folder.join(KNOWN);
         let known = fs::read(&path).with_context(|| format!("can't read {}", path.display()))?;
-        let known = api::json::from_slice(&known).with_context(|| format!("{} is damaged", path.display()))?;
+        let known = serde_json::from_slice(&known).with_context(|| format!("{} is damaged", path.display()))?;
         self.start(&known, &[])
     }
 

@@ -19,7 +19,6 @@ use tokio::task::JoinHandle;
 use super::{Daemons, EtcdMember};
 use crate::peer::protocol::{self, Door, PeerRequest};
 use crate::peer::{PeerStream, Peers};
-use crate::tasks;
 
 /// Pause after a connection that was not made.
 const RETRY: Duration = Duration::from_secs(1);
@@ -64,7 +63,7 @@ impl Doors {
             let path = own.folder.join(socket(name, Door::Members));
             // One that an earlier daemon has left.
             let _ = std::fs::remove_file(&path);
-            let task = tasks::spawn(carry(UnixListener::bind(path)?, Arc::clone(&own.peers), daemon));
+            let task = tokio::spawn(carry(UnixListener::bind(path)?, Arc::clone(&own.peers), daemon));
             self.0.insert(name.clone(), Open { daemon, task });
             changed = true;
         }
@@ -75,7 +74,7 @@ impl Doors {
 async fn carry(listener: UnixListener, peers: Arc<Peers>, daemon: SocketAddr) {
     while let Ok((mut own, _)) = listener.accept().await {
         let peers = Arc::clone(&peers);
-        tasks::spawn(async move {
+        tokio::spawn(async move {
             let carried = async {
                 let mut theirs = connect(&peers, daemon, Door::Members).await?;
                 copy_bidirectional(&mut own, &mut theirs).await

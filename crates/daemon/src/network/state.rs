@@ -1,0 +1,85 @@
+//! The node's network options, and its current view of the cluster's topology.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use ipnet::IpNet;
+
+use super::topology::{Reach, Ways};
+
+/// The network state that a daemon's tasks share.
+#[derive(Debug)]
+pub struct NetworkState {
+    uplinks: Vec<String>,
+    reach: Reach,
+    setup_lock: Mutex<()>,
+    view: Mutex<View>,
+}
+
+#[derive(Debug, Default)]
+struct View {
+    topology: Arc<Ways>,
+    entry: Vec<IpNet>,
+    /// Addresses in this cluster's prefixes that jobs of another cluster use.
+    foreign_addresses: BTreeSet<IpAddr>,
+}
+
+impl NetworkState {
+    pub fn new(uplinks: Vec<String>, reach: Reach) -> Self {
+        Self { uplinks, reach, setup_lock: Mutex::default(), view: Mutex::default() }
+    }
+
+    /// The network interfaces on which job addresses are announced (`--uplink`).
+    pub fn uplinks(&self) -> &[String] {
+        &self.uplinks
+    }
+
+    /// How packets reach jobs on other nodes (`--reach`).
+    pub fn reach(&self) -> Reach {
+        self.reach
+    }
+
+    /// Serializes setting up and tearing down the kernel's network configuration for jobs.
+    pub fn lock_setup(&self) -> MutexGuard<'_, ()> {
+        self.setup_lock.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn topology(&self) -> Arc<Ways> {
+        Arc::clone(&self.view().topology)
+    }
+
+    /// Replaces the topology, and returns whether it has changed.
+    pub fn set_topology(&self, topology: Ways) -> bool {
+        let mut view = self.view();
+        let changed = *view.topology != topology;
+        if changed {
+            view.topology = Arc::new(topology);
+        }
+        changed
+    }
+
+    /// The subnets of the entry link, on which clients and routers resolve job addresses, as last read from the store.
+    pub fn entry(&self) -> Vec<IpNet> {
+        self.view().entry.clone()
+    }
+
+    pub fn set_entry(&self, networks: Vec<IpNet>) {
+        self.view().entry = networks;
+    }
+
+    /// Whether a job of another cluster is known to use this address.
+    pub fn is_foreign(&self, address: IpAddr) -> bool {
+        self.view().foreign_addresses.contains(&address)
+    }
+
+    /// Records that a job of another cluster uses these addresses.
+    pub fn add_foreign(&self, addresses: &[IpAddr]) {
+        self.view().foreign_addresses.extend(addresses);
+    }
+
+    fn view(&self) -> MutexGuard<'_, View> {
+        // Every change is a single call, so a panic can't leave the view inconsistent.
+        self.view.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

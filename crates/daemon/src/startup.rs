@@ -1,0 +1,289 @@
+//! Starts the daemon: prepares the state directory and sockets, joins the cluster, and runs the background tasks.
+
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use anyhow::{Context, bail};
+use api::cgroups::Service;
+use api::{CpuBaseline, Prevented, StatePaths};
+use ipnet::IpNet;
+use tokio::net::{TcpListener, UnixListener};
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::configuration::args::{Args, host_name};
+use crate::configuration::legacy_state;
+use crate::jobs::registry::Registry;
+use crate::jobs::{failover, supervise};
+use crate::machine::{self, Linux, Machine};
+use crate::membership::cluster_file::Remembered;
+use crate::membership::join::{self, Way};
+use crate::membership::view::Members;
+use crate::membership::{heartbeat, key_sync};
+use crate::migration::state::Migrations;
+use crate::network::kernel_setup::NodeNetwork;
+use crate::network::state::NetworkState;
+use crate::network::topology::Reach;
+use crate::network::{repair, routes, topology_watch};
+use crate::node::Node;
+use crate::peer::{Acceptance, Peers, Trust};
+use crate::pki::enroll::{self, Enrolment};
+use crate::pki::renew;
+use crate::server::{control, peer_port};
+use crate::store::handle::Store;
+use crate::store::job_cache::JobCache;
+use crate::store::{etcd_member, replicas};
+use crate::{doctor, state_dir, systemd};
+
+/// The file of the state directory that has the former state of the machine's network.
+const NETWORK_FILE: &str = "network.json";
+
+/// Runs the daemon until SIGTERM or SIGINT. The jobs run on.
+///
+/// # Errors
+/// Why the daemon did not start.
+pub fn main(args: Args) -> anyhow::Result<ExitCode> {
+    let terminal = std::io::IsTerminal::is_terminal(&std::io::stderr());
+    let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(args.log).with_ansi(terminal);
+    // To report that the log can't be written, as on a full disk, it would panic.
+    let log = log.log_internal_errors(false);
+    if logs_to_journal() {
+        log.without_time().init()
+    } else {
+        log.init()
+    }
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    let result = runtime.block_on(run(args));
+    // No task needs an orderly end.
+    runtime.shutdown_background();
+    result.map(|()| ExitCode::SUCCESS)
+}
+
+/// Whether standard error is the journal, which has a time for each line (see JOURNAL_STREAM in systemd.exec(5)).
+fn logs_to_journal() -> bool {
+    let error = rustix::fs::fstat(std::io::stderr());
+    error.is_ok_and(|file| {
+        std::env::var("JOURNAL_STREAM").is_ok_and(|it| it == format!("{}:{}", file.st_dev, file.st_ino))
+    })
+}
+
+async fn run(args: Args) -> anyhow::Result<()> {
+    let name = args.name.unwrap_or_else(host_name);
+    let enrolment = match (args.token, args.secured) {
+        (Some(token), _) => Enrolment::Token(token),
+        (None, true) => Enrolment::Authority,
+        (None, false) => Enrolment::Open,
+    };
+    let way = match (args.join, args.create) {
+        (Some(through), _) => Way::Join(through),
+        (None, true) => Way::Create { prefixes: args.prefixes },
+        (None, false) => bail!("either --create or --join IP:PORT is needed"),
+    };
+    let hops = match args.hops.as_slice() {
+        [] => machine::global_addresses6(&args.uplinks).into_iter().map(IpAddr::V6).collect(),
+        _ => args.hops,
+    };
+    for uplink in &args.uplinks {
+        if !machine::has_device(uplink)? {
+            bail!("this node has no network device {uplink} (--uplink); `ip link` lists those it has");
+        }
+    }
+    // A daemon that somebody starts by hand, as in a container, stays in the group where it is, unless that was made for it.
+    if let Some(service) = Service::find().filter(|service| args.config.is_some() || service.expects_daemon())
+        && let Err(error) = service.enter_daemon(args.memory_max)
+    {
+        tracing::warn!(%error, "can't separate the control groups of the daemon and the jobs");
+    }
+    let root = std::path::absolute(&args.state).context("the state directory")?;
+    let paths = StatePaths::new(root);
+    let faults = doctor::examine(&doctor::Machine::own(Some(paths.root())));
+    if let Some(fault) = faults.first().filter(|fault| fault.prevents == Some(Prevented::Daemon)) {
+        return Err(doctor::refusal(fault).into());
+    }
+    let state = paths.root().to_owned();
+    // systemd may be slow to answer while the machine boots.
+    let _unawaited = tokio::task::spawn_blocking(move || {
+        for fault in doctor::examine(&doctor::Machine::own(Some(&state)).with_unit()) {
+            tracing::warn!(remedy = fault.remedy, "{}", fault.sentence());
+        }
+    });
+    let control = match args.control {
+        Some(control) => std::path::absolute(control).context("the control socket")?,
+        None => paths.control(),
+    };
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let _file_too_large = signal(api::output::FILE_TOO_LARGE)?;
+    let addresses = std::iter::once(args.listen.ip()).chain(hops.iter().copied()).collect();
+    let record = paths.root().join(NETWORK_FILE);
+    let machine = Linux::new(NodeNetwork::new(args.firewall, args.uplinks.clone(), addresses, record));
+    let settings = Settings {
+        name,
+        paths: paths.clone(),
+        control: control.clone(),
+        listen: args.listen,
+        hops,
+        uplinks: args.uplinks,
+        cpu_baseline: args.cpu_baseline,
+        reach: args.reach,
+        entry: args.entry,
+        way,
+        etcd: args.directory,
+        enrolment,
+        replicas: args.replicas.into(),
+    };
+    let result = tokio::select! {
+        result = serve(settings, Arc::new(machine)) => result,
+        _ = terminate.recv() => Ok(()),
+        _ = interrupt.recv() => Ok(()),
+    };
+    etcd_member::kill_leftover(&paths.replica());
+    if result.is_ok() {
+        tracing::info!("the daemon stops; its jobs are still running");
+        systemd::stopping();
+        // Without the socket, clients see at once that no daemon runs.
+        for path in [control, paths.control()] {
+            let _ = fs::remove_file(path);
+        }
+    }
+    result
+}
+
+/// Removes what a daemon leaves on its machine for the next one: routes to the jobs of other nodes.
+///
+/// # Errors
+/// When the kernel refuses.
+pub fn retire(remembered: &Remembered) -> std::io::Result<()> {
+    let is_ours = |address: &IpAddr| remembered.prefixes.iter().any(|prefix| prefix.contains(address));
+    machine::followed().into_iter().filter(is_ours).try_for_each(node_net::links::unfollow)
+}
+
+/// A daemon's configuration.
+pub(crate) struct Settings {
+    pub name: String,
+    pub paths: StatePaths,
+    /// The control socket; the one in `paths` leads there.
+    pub control: PathBuf,
+    pub listen: SocketAddr,
+    pub hops: Vec<IpAddr>,
+    pub uplinks: Vec<String>,
+    pub cpu_baseline: Option<CpuBaseline>,
+    pub reach: Reach,
+    pub entry: Option<IpNet>,
+    pub way: Way,
+    pub etcd: Option<cluster_addr::etcd::Place>,
+    pub enrolment: Enrolment,
+    /// On how many nodes the directory is to be.
+    pub replicas: usize,
+}
+
+/// Runs a node's daemon; returns only with an error.
+pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>) -> anyhow::Result<()> {
+    let Settings {
+        name,
+        paths,
+        control,
+        listen,
+        hops,
+        uplinks,
+        cpu_baseline,
+        reach,
+        entry,
+        way,
+        etcd,
+        enrolment,
+        replicas: wanted,
+    } = settings;
+    state_dir::create(&paths.jobs())?;
+    let _lock = state_dir::lock(&paths)?;
+    let elsewhere = control.parent().filter(|parent| *parent != paths.root());
+    let _second_lock = match elsewhere {
+        None => None,
+        Some(directory) => {
+            state_dir::create(directory)?;
+            // A daemon that was started by hand may have its state there.
+            let lock = state_dir::lock(&StatePaths::new(directory))?;
+            legacy_state::take_over(directory, &paths)?;
+            Some(lock)
+        }
+    };
+    let control = listen_control(&control, &paths)?;
+    let peer_listener = TcpListener::bind(listen)
+        .await
+        .with_context(|| format!("can't listen at {listen}; is it an address of this node, and the port free?"))?;
+    // For port 0 the kernel has chosen one.
+    let peer = peer_listener.local_addr()?;
+    if Remembered::read(paths.root())?.is_none() {
+        match (&enrolment, &way) {
+            (Enrolment::Authority, Way::Create { .. }) => enroll::found(paths.root(), &name)?,
+            (Enrolment::Token(token), Way::Join(through)) => {
+                enroll::join_with_token(*through, &name, token, paths.root()).await?;
+            }
+            _ => {}
+        }
+    }
+    let trust = Trust::load(paths.root())?;
+    if let Some(credentials) = trust.credentials().filter(|credentials| credentials.node() != name) {
+        bail!("this node's certificate is for node {}, so it can't be started as {name}", credentials.node());
+    }
+    if trust.acceptance() != Acceptance::Secured {
+        tracing::warn!("{}", heartbeat::CLEAR);
+    }
+    let peers = Arc::new(Peers::new(&name, trust));
+    let store = Arc::new(Store::new(&name, peer, &peers, paths.replica(), wanted));
+    let node = Arc::new(Node {
+        members: Members::new(&name, &store, &peers),
+        jobs: Registry::default(),
+        job_cache: JobCache::default(),
+        network: NetworkState::new(uplinks, reach),
+        migrations: Migrations::default(),
+        storage: volumes::Storage::new(&name, Path::new("/"), &paths.volumes()),
+        name,
+        peer,
+        hops,
+        paths,
+        cpu_baseline,
+        machine,
+        peers,
+        store,
+    });
+    tracing::info!(node = node.name, %peer, state = %node.paths.root().display(), "started");
+    supervise::adopt(&node).await.context("can't read the jobs of the state directory")?;
+    tokio::spawn(control::serve(Arc::clone(&node), control));
+    tokio::spawn(peer_port::serve(Arc::clone(&node), peer_listener));
+    let is_first_or_old = matches!(way, Way::Create { .. }) || Remembered::read(node.paths.root())?.is_some();
+    join::join(&node, way, etcd).await?;
+    topology_watch::settle_entry(&node, entry, is_first_or_old).await;
+    topology_watch::update(&node).await;
+    node.store.notify_systemd(None);
+    systemd::ready();
+    tokio::join!(
+        routes::follow(Arc::clone(&node)),
+        repair::watch(Arc::clone(&node)),
+        topology_watch::measure(Arc::clone(&node)),
+        heartbeat::heartbeat(Arc::clone(&node)),
+        key_sync::follow(Arc::clone(&node)),
+        renew::watch(Arc::clone(&node)),
+        replicas::keep(Arc::clone(&node)),
+        failover::keep(Arc::clone(&node))
+    );
+    Ok(())
+}
+
+/// Listens at `path`. Shims, whoever started them, ask the socket in the state directory, so that leads there too.
+fn listen_control(path: &Path, paths: &StatePaths) -> anyhow::Result<UnixListener> {
+    let known = paths.control();
+    // This daemon holds the lock, so the sockets are left over from one that was killed.
+    for old in [path, &known] {
+        let _ = fs::remove_file(old);
+    }
+    let listener = UnixListener::bind(path).with_context(|| format!("can't listen at {}", path.display()))?;
+    fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
+    if path != known {
+        std::os::unix::fs::symlink(path, &known).with_context(|| format!("can't make {}", known.display()))?;
+    }
+    Ok(listener)
+}

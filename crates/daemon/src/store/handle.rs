@@ -1,0 +1,224 @@
+//! This daemon's handle on the cluster store: where the store is, whether it responds, and when it was last restored.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use api::{ApiError, DirectoryHealth, ErrorKind};
+use cluster_addr::directory::Directory;
+use cluster_addr::{Cluster, ClusterError, DirectoryError, Etcd};
+
+use super::client::{Current, Location, Place};
+use super::etcd_member::EtcdMember;
+use super::restore_record::LastRestore;
+use crate::peer::Peers;
+use crate::systemd;
+
+/// The cluster store as one node sees it.
+pub struct Store {
+    node_name: String,
+    /// This daemon's peer address.
+    peer: SocketAddr,
+    peers: Arc<Peers>,
+    wanted_replicas: usize,
+    location: Arc<Location>,
+    etcd_member: Arc<EtcdMember>,
+    last_restore: LastRestore,
+    cluster: OnceLock<Cluster>,
+    /// Why the latest request to the store failed; `None` if it succeeded.
+    failure: Mutex<Option<String>>,
+}
+
+impl Store {
+    /// The handle of a node that has not joined yet. `replica_dir` is the directory for the node's etcd member.
+    pub fn new(
+        node_name: &str,
+        peer: SocketAddr,
+        peers: &Arc<Peers>,
+        replica_dir: PathBuf,
+        wanted_replicas: usize,
+    ) -> Self {
+        Self {
+            node_name: node_name.to_owned(),
+            peer,
+            peers: Arc::clone(peers),
+            wanted_replicas,
+            location: Arc::default(),
+            etcd_member: Arc::new(EtcdMember::new(node_name, peer, replica_dir, Arc::clone(peers))),
+            last_restore: LastRestore::default(),
+            cluster: OnceLock::new(),
+            failure: Mutex::default(),
+        }
+    }
+
+    /// The configured number of nodes that should hold a replica of the store (`--replicas`).
+    pub fn wanted_replicas(&self) -> usize {
+        self.wanted_replicas
+    }
+
+    /// The store's location, which can change while the daemon runs.
+    pub fn location(&self) -> &Location {
+        &self.location
+    }
+
+    /// The backend that currently holds the store; `None` until this node has found it.
+    pub fn backend(&self) -> Option<Place> {
+        self.location.get()
+    }
+
+    /// This node's member of the etcd cluster, which runs only if the node holds a replica.
+    pub fn etcd_member(&self) -> &EtcdMember {
+        &self.etcd_member
+    }
+
+    /// The latest restore of the store from a backup that this node knows of.
+    pub fn last_restore(&self) -> &LastRestore {
+        &self.last_restore
+    }
+
+    /// A client that sends each request to the store's current backend.
+    pub fn client(&self) -> Arc<Current> {
+        Arc::new(Current {
+            location: Arc::clone(&self.location),
+            peers: Arc::clone(&self.peers),
+            etcd_member: Arc::clone(&self.etcd_member),
+        })
+    }
+
+    /// The backend that this daemon serves to other nodes, if any: its etcd replica if `is_replicated`, otherwise the
+    /// embedded store.
+    pub fn served_backend(&self, is_replicated: bool) -> Option<Arc<dyn Directory>> {
+        match self.backend()? {
+            Place::Local(backend) if !is_replicated => Some(backend),
+            Place::Etcd(etcd) if is_replicated && etcd.place().nodes().is_some() && self.etcd_member.runs() => {
+                Some(etcd)
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether this node writes to the store directly, without another daemon checking its permissions.
+    pub fn has_direct_access(&self) -> bool {
+        match self.backend() {
+            Some(Place::Local(_)) => true,
+            Some(Place::Etcd(etcd)) => etcd.place().nodes().is_none() || self.etcd_member.has_data(),
+            Some(Place::Remote(_)) | None => false,
+        }
+    }
+
+    /// Connects to an etcd cluster.
+    ///
+    /// # Errors
+    /// As [`Etcd::connect`].
+    pub async fn connect_etcd(&self, place: cluster_addr::etcd::Place) -> Result<Etcd, DirectoryError> {
+        Etcd::connect_through(place, Arc::clone(&self.etcd_member) as _).await
+    }
+
+    /// The address of the daemon that serves the embedded store; `None` if the backend is etcd.
+    pub fn server_address(&self) -> Option<SocketAddr> {
+        match self.backend()? {
+            Place::Local(_) => Some(self.peer),
+            Place::Remote(server) => Some(server),
+            Place::Etcd(_) => None,
+        }
+    }
+
+    /// Sets the cluster that this node has joined. Later calls have no effect.
+    pub fn set_cluster(&self, cluster: Cluster) {
+        self.peers.set_cluster(&cluster.record().id);
+        let _ = self.cluster.set(cluster);
+    }
+
+    /// The cluster's ID, once this node has joined it.
+    pub fn cluster_id(&self) -> Option<String> {
+        Some(self.cluster.get()?.record().id.clone())
+    }
+
+    /// Typed access to the cluster's records.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unavailable`] until this node has joined its cluster.
+    pub fn cluster(&self) -> Result<&Cluster, ApiError> {
+        self.cluster.get().ok_or_else(|| {
+            let reason = self.failure().clone().unwrap_or_else(|| "the daemon is still starting".into());
+            let message = format!("node {} has not joined its cluster yet: {reason}", self.node_name);
+            ApiError::new(ErrorKind::Unavailable, message).hint(self.outage_hint())
+        })
+    }
+
+    /// Converts a cluster error into an error for the user. If the store is unreachable, also records that.
+    pub fn report_error(&self, error: ClusterError) -> ApiError {
+        let kind = match &error {
+            ClusterError::Directory(DirectoryError::Unreachable(_) | DirectoryError::Unknown(_)) => {
+                self.set_failure(Some(error.to_string()));
+                return ApiError::new(ErrorKind::Unavailable, error.to_string()).hint(self.outage_hint());
+            }
+            ClusterError::NameTaken { .. }
+            | ClusterError::AddressUnavailable { .. }
+            | ClusterError::ReservationTaken(_)
+            | ClusterError::NodeHasJobs { .. }
+            | ClusterError::Contended => ErrorKind::Conflict,
+            ClusterError::NoReservation(_) | ClusterError::NotFound(_) => ErrorKind::NotFound,
+            ClusterError::BadName(_) | ClusterError::BadPrefix { .. } => ErrorKind::Invalid,
+            ClusterError::Exhausted { .. } => ErrorKind::Unavailable,
+            _ => ErrorKind::Internal,
+        };
+        ApiError::new(kind, error.to_string())
+    }
+
+    /// Records why the store is unreachable, or with `None` that it responds. Logs a change.
+    pub fn set_failure(&self, failure: Option<String>) {
+        let before = std::mem::replace(&mut *self.failure(), failure.clone());
+        match (&before, &failure) {
+            (None, Some(reason)) => tracing::warn!(%reason, "the cluster store is unreachable"),
+            (Some(_), None) => tracing::info!("the cluster store is reachable again"),
+            _ => {}
+        }
+        if before != failure {
+            self.notify_systemd(failure.as_deref());
+        }
+    }
+
+    /// Sets the text that `systemctl status` shows: the node's cluster, and why the store is unreachable if it is.
+    pub fn notify_systemd(&self, failure: Option<&str>) {
+        let status = match self.cluster_id() {
+            Some(cluster) => format!("node {} of cluster {cluster}", self.node_name),
+            None => format!("node {} is joining its cluster", self.node_name),
+        };
+        systemd::status(&match failure {
+            Some(reason) => format!("{status}; the cluster store is unreachable, jobs keep running: {reason}"),
+            None => status,
+        });
+    }
+
+    /// Where the store is, and whether it is reachable.
+    pub fn health(&self) -> DirectoryHealth {
+        let failure = self.failure().clone();
+        match (self.backend(), failure) {
+            (Some(Place::Local(_)), _) => DirectoryHealth::Local,
+            (Some(Place::Remote(peer)), None) => DirectoryHealth::Remote { peer },
+            (Some(Place::Remote(peer)), Some(reason)) => DirectoryHealth::Unreachable { peer, reason },
+            (Some(Place::Etcd(etcd)), None) => DirectoryHealth::Etcd { place: etcd.place().to_string() },
+            (Some(Place::Etcd(etcd)), Some(reason)) => {
+                DirectoryHealth::EtcdUnreachable { place: etcd.place().to_string(), reason }
+            }
+            (None, reason) => {
+                let reason = reason.unwrap_or_else(|| "not joined yet".into());
+                DirectoryHealth::Unreachable { peer: self.peer, reason }
+            }
+        }
+    }
+
+    fn failure(&self) -> MutexGuard<'_, Option<String>> {
+        self.failure.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn outage_hint(&self) -> String {
+        if let Some(Place::Etcd(etcd)) = self.backend() {
+            return format!("check the members of {}; running jobs are not affected", etcd.place());
+        }
+        let server = self.server_address();
+        let server = server.map_or_else(|| "the node".into(), |server| format!("the node at {server}"));
+        format!("check `migd daemon` on {server} that serves the cluster store; running jobs are not affected")
+    }
+}
