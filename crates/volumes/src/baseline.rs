@@ -1,8 +1,9 @@
 //! Recognizes old versions of a volume's files at a target that has never had a copy.
 //!
-//! Nodes that were cloned from one image, or that have the same packages, have the volume's directory already. Its files may be replaced
-//! only if the target hasn't changed them. Two things prove that: the file is as the source's was when the directory became a volume, or
-//! the target's disk is a clone that was taken after the file's last change.
+//! Nodes that were cloned from one image, or that have the same packages, already have the volume's directory. Its
+//! files may be replaced only if the target hasn't changed them. Either of two facts proves that: the file matches the
+//! source's version from when the directory became a volume, or the target's disk was cloned after the file's last
+//! change.
 
 use std::collections::HashMap;
 
@@ -16,15 +17,15 @@ use crate::status::{Status, Time};
 pub struct Baseline(Vec<u64>);
 
 impl Baseline {
-    /// Of a tree as it is now.
+    /// Records the current versions of a tree's files.
     pub fn of(items: &[Item]) -> Baseline {
         let mut versions: Vec<_> = items.iter().filter(|item| item.status.holds_data()).map(version).collect();
         versions.sort_unstable();
         Baseline(versions)
     }
 
-    /// The files of `target` with data that is not known to be an old version of the volume's, whose entries are `source` now. Each comes
-    /// with the source's status at the same path.
+    /// Returns the non-empty files in `target` that are not known to be old versions of the volume's files, each with
+    /// the status of the same path in `source`, the volume's current entries.
     pub fn unexplained<'a>(&self, source: &'a [Item], target: &[&'a Item]) -> Vec<(&'a Item, Option<&'a Status>)> {
         let source: HashMap<&[u8], &Status> = source.iter().map(|item| (&item.path[..], &item.status)).collect();
         let pairs = || target.iter().map(|item| (*item, source.get(&item.path[..]).copied()));
@@ -46,8 +47,8 @@ impl Baseline {
 
 /// Whether two files on different disks prove that one disk was cloned from the other no earlier than their ctime.
 ///
-/// Directories prove nothing: unrelated changes in the same clock tick leave them with equal ctimes and sizes. Neither do timestamps
-/// in whole seconds, which the same cron job produces on both nodes.
+/// Directories prove nothing: unrelated changes in the same clock tick leave them with equal ctimes and sizes. Neither
+/// do whole-second timestamps, which the same cron job can produce on both nodes.
 fn is_clone(ours: &Status, theirs: &Status) -> bool {
     let identity = |status: &Status| (status.inode, status.changed, status.born, status.size);
     ours.holds_data() && ours.changed.1 != 0 && identity(ours) == identity(theirs)

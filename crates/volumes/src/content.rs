@@ -1,4 +1,4 @@
-//! The content of a regular file in blocks, so that only those are sent that differ.
+//! Reads and hashes regular files in blocks, so that only the blocks that differ are sent.
 
 use std::fs::File;
 use std::io;
@@ -29,7 +29,7 @@ impl Digest {
         Digest((bits >> 64) as u64, bits as u64)
     }
 
-    /// Of a whole file. Holes count as the zeros that they read as, but aren't read.
+    /// Hashes a whole file. Holes count as zeros, but aren't read.
     pub(crate) fn of_file(file: &File) -> io::Result<Digest> {
         let size = file.metadata()?.len();
         let mut hasher = Xxh3::new();
@@ -53,16 +53,16 @@ pub(crate) struct BlockSize(u32);
 impl BlockSize {
     const MIN: BlockSize = BlockSize(16 << 10);
     pub const MAX: BlockSize = BlockSize(1 << 20);
-    /// A tree has about this many blocks at most, so that their hashes take some 24 MB.
+    /// Approximate limit on the blocks in a tree, which keeps their hashes to about 24 MB.
     const BLOCKS: u64 = 1 << 20;
 
-    /// For a tree that occupies this many bytes.
+    /// Chooses the block size for a tree that occupies this many bytes.
     pub fn for_tree(bytes: u64) -> BlockSize {
         let size = u32::try_from((bytes / Self::BLOCKS).next_power_of_two()).unwrap_or(u32::MAX);
         BlockSize(size.clamp(Self::MIN.0, Self::MAX.0))
     }
 
-    /// Clamped, since the value may come from a peer.
+    /// The size in bytes, clamped because the value may come from a peer.
     pub fn bytes(self) -> u64 {
         self.0.clamp(Self::MIN.0, Self::MAX.0).into()
     }
@@ -77,7 +77,7 @@ pub(crate) struct Block<'a> {
     pub at: u64,
     /// Its content, with zeros for holes. Only the file's last block is shorter than the block size.
     pub data: &'a [u8],
-    /// The ranges of the file that aren't holes, from the first that reaches into this block.
+    /// The file's data extents, starting with the first that overlaps this block.
     extents: &'a [Range<u64>],
 }
 
@@ -92,7 +92,7 @@ impl Block<'_> {
         &self.data[(part.start - self.at) as usize..(part.end - self.at) as usize]
     }
 
-    /// Tells written zeros from holes too.
+    /// Hashes the block's data and layout, so that written zeros differ from holes.
     pub fn digest(&self) -> Digest {
         let bounds = self.parts().flat_map(|part| [part.start, part.end]);
         let layout = bounds.fold(0, |seed, bound| xxh3_64_with_seed(&bound.to_le_bytes(), seed));
@@ -100,7 +100,7 @@ impl Block<'_> {
     }
 }
 
-/// Reads files block by block, past their holes.
+/// Reads files block by block, skipping holes.
 pub(crate) struct Blocks {
     buffer: Vec<u8>,
     extents: Vec<Range<u64>>,
@@ -119,14 +119,14 @@ impl Blocks {
         self.buffer.len() as u64
     }
 
-    /// The ranges of the present file that aren't holes.
+    /// The data extents of the current file.
     pub fn extents(&self) -> &[Range<u64>] {
         &self.extents
     }
 
-    /// Begins with the first `size` bytes of a file. Returns how many of them aren't in holes.
+    /// Starts reading the first `size` bytes of a file. Returns how many of them aren't in holes.
     ///
-    /// Seeking takes the inode's lock, so a buffered write that has begun is complete when this returns.
+    /// Seeking takes the inode lock, so any buffered write in progress has completed when this returns.
     pub fn begin(&mut self, file: &File, size: u64) -> io::Result<u64> {
         (self.extent, self.at, self.size) = (0, 0, size);
         self.extents.clear();
@@ -136,11 +136,11 @@ impl Blocks {
             let extent = match seek(SeekFrom::Data(at)).and_then(|start| Ok(start..seek(SeekFrom::Hole(start))?)) {
                 Ok(extent) => extent,
                 Err(Errno::NXIO) => break,
-                // A file system that doesn't report holes has none.
+                // Without SEEK_DATA support, treat the rest of the file as data.
                 Err(Errno::INVAL | Errno::OPNOTSUPP) => at..size,
                 Err(error) => return Err(error.into()),
             };
-            // An empty one was punched between the two calls.
+            // The extent is empty if a hole was punched between the two seeks.
             at = extent.end.max(at + 1);
             if extent.start < extent.end.min(size) {
                 self.extents.push(extent.start..extent.end.min(size));
@@ -178,7 +178,7 @@ fn within(extents: &[Range<u64>], range: Range<u64>) -> impl Iterator<Item = Ran
         .map(move |extent| extent.start.max(start)..extent.end.min(end))
 }
 
-/// The parts of `ranges` outside `others`. Both ascend.
+/// Subtracts `others` from `ranges`. Both must be sorted.
 pub(crate) fn without(ranges: &[Range<u64>], others: &[Range<u64>]) -> Vec<Range<u64>> {
     let mut rest = Vec::new();
     for range in ranges {

@@ -1,4 +1,4 @@
-//! Why an operation on a tree failed.
+//! Errors of storage operations and transfers.
 
 use std::io;
 use std::path::PathBuf;
@@ -17,10 +17,10 @@ pub enum Side {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StorageError {
-    /// A file can't be read or written. `ResourceBusy` is the kind of failures that pass.
+    /// A file can't be read or written. Transient failures have the kind `ResourceBusy`.
     #[error("{}: {source}", path.display())]
     File {
-        /// Where.
+        /// The node on which the error occurred.
         side: Side,
         /// The file.
         path: PathBuf,
@@ -33,7 +33,7 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    /// Whether the same operation can succeed a moment later.
+    /// Whether a retry can succeed.
     pub fn is_transient(&self) -> bool {
         match self {
             StorageError::File { source, .. } => {
@@ -61,7 +61,7 @@ impl<T, E: Into<io::Error>> At<T> for std::result::Result<T, E> {
     }
 }
 
-/// An error that passes.
+/// Creates a transient error.
 pub(crate) fn busy(why: &str) -> io::Error {
     io::Error::new(io::ErrorKind::ResourceBusy, why)
 }

@@ -1,9 +1,10 @@
 //! The file system of a managed volume: a sparse ext4 image on a loop device.
 //!
-//! Every node formats its image with the same parameters. The same hash seed gives the same directory order and offsets, and ext4's
-//! `inode_goal` lets a transfer choose each inode number. The loop device has the same number wherever that is free, which keeps `st_dev`.
+//! Every node formats its image with the same parameters. The same hash seed gives the same directory order and
+//! offsets, and ext4's `inode_goal` lets a transfer choose each inode number. The loop device keeps its number if that
+//! is free on the node, which preserves `st_dev`.
 //!
-//! The daemon's mount is attached nowhere, and the loop device detaches itself, so nothing is left when the last user is gone.
+//! The daemon's mount is detached and the loop device is set to autoclear, so both disappear with their last user.
 
 use std::fs::{self, File};
 use std::io;
@@ -24,12 +25,12 @@ const BLOCK_BYTES: u32 = 4096;
 /// Listed in full, since defaults differ between versions of e2fsprogs, and some features take an inode.
 const FEATURES: &str = "none,has_journal,ext_attr,dir_index,filetype,extent,64bit,flex_bg,sparse_super,large_file,huge_file,\
     dir_nlink,extra_isize,metadata_csum";
-/// Freed blocks go back to the node's disk, and the inode tables of a sparse file are zero already.
+/// `discard` returns freed blocks to the node's disk. A sparse file's inode tables need no zeroing.
 const MOUNT_OPTIONS: &[u8] = b"discard,noinit_itable";
 /// How far from the end of the inode table temporary files are created during a transfer.
 const SPARE_INODES: u64 = 1024;
 
-/// An image that is attached twice gets two superblocks, which destroys it.
+/// Serializes attaching: an image attached to two loop devices gets two superblocks, which corrupts it.
 static ATTACHING: Mutex<()> = Mutex::new(());
 
 /// The parameters of a managed volume's file system.
@@ -40,12 +41,12 @@ pub struct ImageSpec {
     pub id: String,
     /// The size of the file system in bytes.
     pub size_bytes: u64,
-    /// The number of the loop device that it prefers.
+    /// The preferred loop device number.
     pub device: u32,
 }
 
 impl ImageSpec {
-    /// See the fields.
+    /// Creates a specification from its fields.
     pub fn new(id: String, size_bytes: u64, device: u32) -> ImageSpec {
         ImageSpec { id, size_bytes, device }
     }
@@ -55,7 +56,7 @@ impl ImageSpec {
 #[derive(Debug)]
 pub struct Image {
     device: LoopDevice,
-    /// Keeps the mount from being dissolved.
+    /// Keeps the detached mount alive.
     mount: OwnedFd,
 }
 
@@ -109,7 +110,7 @@ impl Image {
     }
 }
 
-/// Chooses the inode numbers of new files. Dropping it leaves the choice to ext4 again.
+/// Chooses the inode numbers of new files. Dropping it restores ext4's default allocation.
 #[derive(Debug)]
 pub(crate) struct InodeGoal {
     file: File,
@@ -117,12 +118,12 @@ pub(crate) struct InodeGoal {
 }
 
 impl InodeGoal {
-    /// The next file gets this number, if it is free.
+    /// Requests this inode number for the next file. ext4 uses it if it is free.
     pub fn set(&self, inode: u64) -> io::Result<()> {
         self.file.write_all_at(inode.to_string().as_bytes(), 0)
     }
 
-    /// New files get numbers that the source is unlikely to use.
+    /// Makes new files use inode numbers that the source is unlikely to use.
     pub fn step_aside(&self) -> io::Result<()> {
         self.set(self.spare)
     }

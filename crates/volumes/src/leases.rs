@@ -8,7 +8,7 @@ use sys::leases::WriteLeases;
 
 use crate::status::Status;
 
-/// The leased files of this machine at one moment.
+/// A snapshot of the files that have write leases on this machine.
 #[derive(Debug)]
 pub(crate) struct Leases(WriteLeases);
 

@@ -1,18 +1,19 @@
 //! A job's volumes and files: their copies on a node, and their transfer to another.
 //!
-//! | module | what |
+//! | module | contents |
 //! | --- | --- |
 //! | [`Storage`], [`Root`] | one node's trees: directories, ext4 images and scratch directories, with a lock for each volume |
 //! | [`Image`] | the file system of a managed volume, which keeps inode numbers and directory order |
 //! | [`Mark`] | the extended attribute that says whose copy a tree is, and whether it is complete |
 //! | [`Baseline`] | which files at a target are old versions of a volume's, and so may be replaced |
 //! | [`transfer`] | the protocol that makes a tree at the target equal to the source's, in rounds |
-//! | `sharing` | the proof that storage is shared |
-//! | [`tree`] | files beneath a directory, never followed out of it through a symbolic link |
-//! | `scan`, `content`, `metadata`, `lookup`, `mount_table`, `users`, `leases` | reading trees, blocks, attributes, paths, mounts, and who has a file open |
+//! | `sharing` | detection of shared storage |
+//! | [`tree`] | file access confined to a directory, without following symbolic links |
+//! | `scan`, `content`, `metadata`, `lookup`, `mount_table`, `users`, `leases` | reading trees, blocks, attributes, paths, mounts, open files and leases |
 //! | `v1` | the protocol of release 0.2 |
 //!
-//! The crate knows no jobs, no cluster store and no migration. Which copy of a volume is current is the caller's knowledge.
+//! This crate doesn't depend on jobs, the cluster store or migrations. The caller decides which copy of a volume is
+//! current.
 
 mod baseline;
 mod content;

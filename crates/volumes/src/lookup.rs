@@ -1,4 +1,4 @@
-//! What a node has at a path.
+//! Path lookups: the file, file system and copy mark at a path on a node.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -12,15 +12,15 @@ use crate::mark::Mark;
 use crate::status::{FileKind, Status};
 use crate::tree::{Folder, MARK, join, proc_path};
 
-/// What a node has at a path. Depths count the path's components: `/` has depth 0.
+/// The result of looking up a path on a node. Depths count the path's components: `/` has depth 0.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Lookup {
-    /// What the path leads to, also through symbolic links.
+    /// The status of the file at the path, following symbolic links.
     pub status: Option<Status>,
     /// The depth to which the path exists without a symbolic link.
     pub existing_depth: usize,
-    /// Whether the next component is a symbolic link, or the last existing one is no directory. Nothing can be created there.
+    /// Whether a symbolic link or a non-directory interrupts the path, so that its missing components can't be created.
     pub is_diverted: bool,
     /// The depth of the last mount point on the path.
     pub mount_depth: usize,
@@ -42,7 +42,7 @@ pub struct Space {
     pub bytes: u64,
     /// Its size in bytes.
     pub total_bytes: u64,
-    /// Whether it is on a disk or in the memory of this machine, so that all its processes see a write at once.
+    /// Whether the file system is local (disk or memory), so that all processes see a write immediately.
     pub is_local: bool,
     /// Free inodes; `None` if the file system has no fixed number.
     pub inodes: Option<u64>,
@@ -106,19 +106,19 @@ pub(crate) fn look_up(root: &Folder, path: &[u8]) -> io::Result<Lookup> {
     Ok(Lookup { status, existing_depth, is_diverted, mount_depth, space: Space::of(&last)?, mark, is_bound })
 }
 
-/// Opens a path as a program on the node does, through symbolic links.
+/// Opens a path within the node's root, following symbolic links.
 pub(crate) fn follow(root: &Folder, path: &[u8], flags: OFlags) -> io::Result<OwnedFd> {
     let path = if path.is_empty() { b"." } else { path };
     loop {
         match rustix::fs::openat2(root, path, flags | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::IN_ROOT) {
-            // A rename elsewhere on the machine has raced with a `..` in a link.
+            // A concurrent rename anywhere on the machine can make openat2(2) fail on `..`; retry.
             Err(rustix::io::Errno::AGAIN) if flags.contains(OFlags::PATH) => {}
             opened => return Ok(opened?),
         }
     }
 }
 
-/// Connecting a datagram socket tells whether a socket is bound, and its server sees nothing of that.
+/// Tests whether a socket is bound to this file by connecting a datagram socket, which the server doesn't notice.
 fn is_bound(name: &OwnedFd) -> io::Result<bool> {
     let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
     let address = SocketAddrUnix::new(proc_path(name))?;

@@ -1,7 +1,8 @@
-//! The mark of a copy: an extended attribute that only root can set.
+//! Copy marks: a trusted extended attribute that records the owner and state of a volume's copy.
 //!
-//! It is on a volume's root and on each file system mounted beneath it, or on a single file that was copied. Whether a complete copy is
-//! the current one is recorded in the cluster store; the mark keeps a stale or partial copy from being used when the store is wrong.
+//! The mark is set on a volume's root and on each file system mounted beneath it, or on a single copied file. The
+//! cluster store records which complete copy is current; the mark keeps a stale or partial copy from being used when
+//! the store is wrong.
 
 use std::fs::File;
 use std::io;
@@ -15,17 +16,19 @@ use crate::scan::Item;
 use crate::status::{FileKind, Status, Time};
 use crate::tree::{Folder, MARK};
 
-/// Whose copy a tree is.
+/// The owner and state of a copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Mark {
     /// The id of the volume, or of the job for a single file.
     pub owner: String,
-    /// The node that wrote the mark; another node sees it only on shared storage or a cloned disk. Release 0.2 didn't record it.
+    /// The node that wrote the mark; another node sees it only on shared storage or a cloned disk. Release 0.2 didn't
+    /// record it.
     pub node: Option<String>,
     /// The state of the copy.
     pub state: CopyState,
-    /// Entries that changed at or after this time were changed on this node. `None` while a transfer writes to the copy.
+    /// Entries that changed at or after this time were changed on this node. `None` while a transfer writes to the
+    /// copy.
     pub since: Option<Time>,
 }
 
@@ -37,7 +40,7 @@ pub enum CopyState {
     Partial,
     /// It was the current copy when it was marked, or was about to become it.
     Complete,
-    /// The volume has moved on to another node.
+    /// The volume has migrated to another node.
     Stale,
 }
 
@@ -50,7 +53,7 @@ impl Mark {
         Ok(folder.attribute(path, MARK)?.map(|value| Mark::parse(&String::from_utf8_lossy(&value))))
     }
 
-    /// `OWNER NODE STATE [NANOSECONDS]`; release 0.2 wrote `JOB`, or `JOB NANOSECONDS` when the job had left.
+    /// Parses `OWNER NODE STATE [NANOSECONDS]`. Release 0.2 wrote `JOB`, or `JOB NANOSECONDS` once the job had left.
     fn parse(text: &str) -> Mark {
         let time = |word: Option<&&str>| word.and_then(|word| word.parse().ok()).map(Time::from_ns);
         let words: Vec<&str> = text.split(' ').collect();
@@ -66,19 +69,20 @@ impl Mark {
         }
     }
 
-    /// Whether a single file with this mark was modified after the mark was set. Setting it has changed the file's `ctime`.
+    /// Whether a single file was modified after it was marked. Uses the mtime, because marking changes the ctime.
     pub fn is_modified(&self, status: &Status) -> bool {
         self.since.is_some_and(|since| status.modified >= since)
     }
 
-    /// The first of these entries of the copy that was created or modified after the mark was set. `root` is the marked entry's path.
+    /// The first of these entries of the copy that was created or modified after the mark was set. `root` is the marked
+    /// entry's path.
     ///
     /// Entries that were only removed don't count: replacing the copy then loses nothing.
     pub fn first_change<'a>(&self, root: &[u8], items: impl IntoIterator<Item = &'a Item>) -> Option<&'a Item> {
         let since = self.since?;
         items.into_iter().find(|Item { path, status }| match status.kind {
             FileKind::Regular | FileKind::Symlink => status.changed >= since,
-            // It was moved here with all its content.
+            // The directory was renamed into the copy, with all its content.
             FileKind::Directory => path != root && status.changed >= since && status.modified < since,
             _ => false,
         })
@@ -98,7 +102,8 @@ impl Marker<'_> {
         self.write(file, "partial")
     }
 
-    /// Marks a file or directory so that all earlier changes lie before [`Mark::since`]. The time is the file system's own.
+    /// Marks a file or directory. [`Mark::since`] is taken from the file system's clock, and is later than all previous
+    /// changes.
     pub fn set(&self, file: &File, state: CopyState) -> io::Result<()> {
         let (_, name) = STATES.iter().find(|(known, _)| *known == state).expect("every state has a name");
         // Only a new value changes the ctime.
@@ -108,8 +113,8 @@ impl Marker<'_> {
         };
         let before = touch(0)?;
         let mut since = before.after(Duration::from_nanos(1));
-        // The clock advances in ticks. Waiting for the next one keeps a change right after the mark from being missed, which only a copy
-        // that is left alone needs, and is never in the pause.
+        // The file system's clock advances in ticks. Wait for the next one, so that a change right after the mark isn't
+        // missed. Only stale copies need this, and they are never marked during the pause.
         for count in (1..20).take_while(|_| state == CopyState::Stale) {
             match touch(count)? {
                 now if now > before => {
@@ -128,7 +133,7 @@ impl Marker<'_> {
     }
 }
 
-/// Opens an entry that can bear a mark.
+/// Opens a file or directory in order to mark it.
 pub(crate) fn open(folder: &Folder, path: &[u8]) -> io::Result<File> {
     Ok(folder.open_beneath(path, OFlags::RDONLY | OFlags::NOCTTY, 0)?.into())
 }

@@ -14,14 +14,14 @@ use crate::content::Digest;
 use crate::status::{FileKind, Status, Time};
 use crate::tree::{ATTRIBUTE_MAX, Folder, MARK, proc_path};
 
-/// A security module labels files by the policy of its own node.
+/// Not copied: SELinux labels files according to each node's own policy.
 const LABEL: &[u8] = b"security.selinux";
 /// Enough for most lists and values of extended attributes.
 const USUAL_BYTES: usize = 256;
 
 type Attributes = Vec<(ByteBuf, ByteBuf)>;
 
-/// Everything of a file but its content and its names.
+/// A file's owner, mode, timestamps and extended attributes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Metadata {
     mode: u32,
@@ -36,7 +36,7 @@ pub(crate) struct Metadata {
 /// A file whose metadata is read or set.
 pub(crate) enum Handle<'a> {
     Open(&'a File),
-    /// The link in /proc of an `O_PATH` descriptor, which leads to the file itself even if that is a symbolic link.
+    /// The /proc link of an `O_PATH` fd. It refers to the file itself, even if that is a symbolic link.
     Path(PathBuf),
 }
 
@@ -56,13 +56,13 @@ impl Metadata {
         Ok(Metadata { mode, uid, gid, accessed, modified, attributes: file.attributes()? })
     }
 
-    /// Equal for equal metadata. The access time doesn't count: reading a file is no change.
+    /// Hashes the metadata except the atime, since reading a file is not a change.
     pub fn digest(&self) -> Digest {
         let Metadata { mode, uid, gid, accessed: _, modified, attributes } = self;
         Digest::of(&rmp_serde::to_vec(&(mode, uid, gid, modified, attributes)).expect("it is plain data"))
     }
 
-    /// Sets it all, in an order in which no step undoes another: chown(2) clears set-user-ID bits and capabilities.
+    /// Applies the metadata. Order matters: chown(2) clears set-user-ID bits and capabilities.
     pub fn apply(&self, file: &Handle<'_>, kind: FileKind) -> io::Result<()> {
         let (uid, gid) = (Some(Uid::from_raw_unchecked(self.uid)), Some(Gid::from_raw_unchecked(self.gid)));
         let mode = Mode::from_raw_mode(self.mode);
@@ -127,7 +127,7 @@ impl Handle<'_> {
     }
 }
 
-/// The result of a call that fails with `ERANGE` when its buffer is too small. rustix doesn't report the size that it needs.
+/// Runs an xattr call, and retries with the maximum buffer on `ERANGE`: rustix doesn't report the required size.
 fn read_sized(call: impl Fn(&mut [u8]) -> rustix::io::Result<usize>) -> rustix::io::Result<Vec<u8>> {
     let read = |size| {
         let mut buffer = vec![0; size];

@@ -29,7 +29,7 @@ pub(crate) fn read() -> io::Result<Vec<Mount>> {
     Ok(std::fs::read("/proc/self/mountinfo")?.split(|byte| *byte == b'\n').filter_map(parse).collect())
 }
 
-/// A line such as `36 35 0:52 / /mnt rw shared:1 - fuse.sshfs host:/ rw`.
+/// Parses a line such as `36 35 0:52 / /mnt rw shared:1 - fuse.sshfs host:/ rw`.
 fn parse(line: &[u8]) -> Option<Mount> {
     let mut fields = line.split(|byte| *byte == b' ');
     let point = unescape(fields.nth(4)?);

@@ -29,7 +29,7 @@ pub struct Root {
 }
 
 impl Root {
-    /// Its entries, each directory before its content.
+    /// Lists the tree's entries, each directory before its content.
     ///
     /// # Errors
     /// As readdir(3).
@@ -52,7 +52,7 @@ impl Root {
         self.image.as_ref()
     }
 
-    /// Whether it has no entries.
+    /// Whether the tree is empty, apart from `lost+found`.
     ///
     /// # Errors
     /// As readdir(3).
@@ -60,7 +60,7 @@ impl Root {
         Ok(self.folder.names(&[]).at(|| self.shown(&[]))?.iter().all(|name| name == b"lost+found"))
     }
 
-    /// The mark of its root.
+    /// Reads the mark of the tree's root.
     ///
     /// # Errors
     /// As getxattr(2).
@@ -68,7 +68,7 @@ impl Root {
         Mark::read(&self.folder, &[]).at(|| self.shown(&[]))
     }
 
-    /// Marks it durably as a copy of the volume `owner`. `items` are its entries, of which the root and the mount points count.
+    /// Durably marks the tree as a copy of the volume `owner`. Marks go on the root and on the mount points in `items`.
     ///
     /// # Errors
     /// As setxattr(2): `Unsupported` on a file system without trusted attributes.
@@ -85,7 +85,7 @@ impl Root {
         marked.at(|| self.shown(path))
     }
 
-    /// Removes its marks, so that it is an ordinary directory again.
+    /// Removes the tree's marks, which makes it an ordinary directory again.
     ///
     /// # Errors
     /// As removexattr(2).
@@ -96,7 +96,7 @@ impl Root {
         Ok(())
     }
 
-    /// The mount points beneath it, by their paths in the tree, outer ones first.
+    /// Lists the mount points in the tree by relative path, outermost first.
     ///
     /// # Errors
     /// When /proc can't be read.
@@ -114,7 +114,7 @@ impl Root {
         Ok(points)
     }
 
-    /// Writes its file system to the disk. Afterwards the next write through any mapping changes the file's times.
+    /// Syncs the tree's file system. Afterwards the next write through any mapping updates the file's timestamps.
     ///
     /// # Errors
     /// As syncfs(2).
@@ -122,14 +122,14 @@ impl Root {
         rustix::fs::syncfs(&self.folder).at(|| self.shown(&[]))
     }
 
-    /// Equal for trees whose files have the same paths, sizes and mtimes, as a copy has.
+    /// Hashes the paths, sizes and mtimes of the tree's files. A complete copy has the same fingerprint.
     ///
     /// # Errors
     /// As [`Root::scan`].
     pub fn fingerprint(&self, selection: &Selection) -> Result<Digest> {
         let mut hasher = Xxh3::new();
         for Item { path, status } in self.scan(selection)? {
-            // A restore creates sockets again, and so changes the times of directories.
+            // A restore recreates sockets, which changes directory timestamps, so ignore both.
             let version = match status.kind {
                 FileKind::Regular | FileKind::Symlink => Some((status.size, status.modified)),
                 FileKind::Socket => continue,
@@ -140,7 +140,7 @@ impl Root {
         Ok(Digest::from_bits(hasher.digest128()))
     }
 
-    /// Whether its file system can keep a mark.
+    /// Whether the tree's file system supports marks.
     ///
     /// # Errors
     /// As statvfs(3).
@@ -148,7 +148,7 @@ impl Root {
         Ok(Space::of(&self.folder).at(|| self.shown(&[]))?.supports_marks)
     }
 
-    /// All of it but the file systems mounted beneath it that bear no mark of `owner`.
+    /// Selects the whole tree except nested mounts that aren't marked as belonging to `owner`.
     ///
     /// # Errors
     /// As [`Root::mount_points`].
@@ -161,7 +161,7 @@ impl Root {
         ))
     }
 
-    /// A regular file of its that a process has open or mapped.
+    /// Finds a regular file in the tree that a process has open or mapped.
     ///
     /// # Errors
     /// As [`Root::scan`].
@@ -171,7 +171,7 @@ impl Root {
         Ok(users::find(&files.keys().copied().collect()).map(|user| (self.shown(&files[&user.file]), user)))
     }
 
-    /// Removes all entries but mount points and the directories that lead to them or to a skipped one. The marks go last.
+    /// Removes all entries except mount points, excluded directories and their ancestors. Marks are removed last.
     ///
     /// # Errors
     /// As unlink(2).

@@ -43,7 +43,7 @@ impl Selection {
     }
 }
 
-/// The entries of a tree, each directory before its content. Entries that vanish meanwhile are left out.
+/// Lists a tree, each directory before its content. Entries that vanish during the scan are skipped.
 pub(crate) fn scan(folder: &Folder, selection: &Selection) -> Result<Vec<Item>> {
     let mut items = Vec::new();
     match selection {
@@ -63,7 +63,7 @@ pub(crate) fn scan(folder: &Folder, selection: &Selection) -> Result<Vec<Item>> 
     Ok(items)
 }
 
-/// The entries of a directory itself, in the order of their names.
+/// Lists a directory's immediate entries, sorted by name.
 pub(crate) fn children(folder: &Folder) -> io::Result<Vec<Item>> {
     let mut items = Vec::new();
     for path in folder.names(&[])? {

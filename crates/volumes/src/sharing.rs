@@ -1,7 +1,8 @@
 //! Proves that two nodes share a directory.
 //!
-//! Inode numbers, times and UUIDs are all cloned with a disk image, so they prove nothing. The source creates a file with a random name,
-//! the target removes it, and the source must find it gone. Both steps go to the file server, past the caches of NFS clients.
+//! Inode numbers, timestamps and UUIDs are all cloned with a disk image, so they prove nothing. Instead, the source
+//! creates a probe file with a random name, the target removes it, and the source must find it gone. Both steps reach
+//! the file server, bypassing NFS client caches.
 
 use std::io;
 
@@ -11,7 +12,7 @@ use crate::tree::{Folder, join, random_name};
 
 const PREFIX: &str = ".migd-probe-";
 
-/// A file of the source's, which is removed when this is dropped.
+/// A probe file created by the source, and removed on drop.
 pub(crate) struct Probe<'a> {
     top: &'a Folder,
     pub path: Vec<u8>,
@@ -32,12 +33,12 @@ impl<'a> Probe<'a> {
 
 impl Drop for Probe<'_> {
     fn drop(&mut self) {
-        // It is usually gone by now.
+        // On shared storage the target has already removed it.
         let _ = unlink(self.top, &self.path);
     }
 }
 
-/// The target's step. It fails where the storage isn't shared, which the source sees.
+/// Removes the probe file on the target. Errors are ignored: the source sees that the file still exists.
 pub(crate) fn take_probe(top: &Folder, path: &[u8]) {
     if path.rsplit(|byte| *byte == b'/').next().is_some_and(|name| name.starts_with(PREFIX.as_bytes())) {
         let _ = unlink(top, path);

@@ -1,4 +1,4 @@
-//! What statx(2) says of a file.
+//! File status, from statx(2).
 
 use std::io;
 use std::os::fd::AsFd;
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 pub struct Time(pub(crate) i64, pub(crate) u32);
 
 impl Time {
-    /// The wall clock.
+    /// The current wall-clock time.
     pub fn now() -> Time {
         Time::default().after(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
     }
@@ -61,7 +61,7 @@ pub enum FileKind {
     Symlink,
     /// A named pipe.
     Fifo,
-    /// A Unix socket's name.
+    /// A Unix socket.
     Socket,
     /// A character device with this number.
     CharacterDevice(u64),
@@ -79,7 +79,7 @@ pub struct Status {
     pub device: u64,
     /// `st_ino`.
     pub inode: u64,
-    /// The number of its names.
+    /// The number of hard links.
     pub links: u32,
     /// Its length in bytes.
     pub size: u64,
@@ -97,14 +97,14 @@ pub struct Status {
     pub modified: Time,
     /// `ctime`, which no program can set.
     pub changed: Time,
-    /// When it was created, if its file system records that.
+    /// The birth time, if the file system records it.
     pub born: Option<Time>,
     /// Whether a file system is mounted on it.
     pub is_mount_root: bool,
 }
 
 impl Status {
-    /// Of the entry `name` in a directory, without following it; of the open file itself for an empty name.
+    /// Reads the status of `name` in `directory`, without following links. An empty name means the fd itself.
     pub(crate) fn at(directory: impl AsFd, name: &[u8]) -> io::Result<Status> {
         let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::EMPTY_PATH | AtFlags::NO_AUTOMOUNT;
         let found = rustix::fs::statx(directory, name, flags, StatxFlags::BASIC_STATS | StatxFlags::BTIME)?;
@@ -136,12 +136,12 @@ impl Status {
         })
     }
 
-    /// Of an open file.
+    /// Reads the status of an open file.
     pub(crate) fn of(file: impl AsFd) -> io::Result<Status> {
         Status::at(file, b"")
     }
 
-    /// Whether it has content that would be lost with it.
+    /// Whether this is a non-empty regular file.
     pub fn holds_data(&self) -> bool {
         self.kind == FileKind::Regular && self.size > 0
     }
@@ -152,10 +152,11 @@ impl Status {
             == (earlier.device, earlier.inode, earlier.changed, earlier.size)
     }
 
-    /// Whether every later write is certain to change the `ctime`, and every earlier one is complete, for a status that was read at `now`.
+    /// Whether the `ctime` was old enough at `now` to be relied on: all earlier writes have completed, and any later
+    /// write will change it.
     ///
-    /// The kernel sets the time before it copies the data, from a clock that advances in ticks; some file systems keep whole or even
-    /// seconds only.
+    /// The kernel sets the timestamp before it copies the data, from a coarse clock. Some file systems have a
+    /// granularity of one or two seconds.
     pub fn is_settled(&self, now: Time) -> bool {
         let margin_s = if self.changed.1 == 0 { 3 } else { 1 };
         self.changed.after(Duration::from_secs(margin_s)) < now

@@ -1,4 +1,4 @@
-//! One node's trees.
+//! A node's storage: directories, volume images and scratch directories, and their locks.
 
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -72,7 +72,8 @@ impl Drop for Lock {
 }
 
 impl Storage {
-    /// For the node `node`, whose absolute paths begin at `root`. Images, baselines and scratch directories are kept in `directory`.
+    /// Creates the storage of `node`. Absolute paths are resolved beneath `root`. Images, baselines and scratch
+    /// directories are kept in `directory`.
     pub fn new(node: &str, root: &Path, directory: &Path) -> Arc<Storage> {
         let (node, root, directory) = (node.to_owned(), root.to_owned(), directory.to_owned());
         Arc::new(Storage { node, root, directory, locked: Mutex::default(), unlocked: Condvar::new() })
@@ -81,7 +82,7 @@ impl Storage {
     /// Waits for exclusive use of a volume.
     ///
     /// # Errors
-    /// A transient one when another operation keeps the volume for long.
+    /// A transient error if another operation holds the lock for more than 20 seconds.
     pub fn lock(self: &Arc<Self>, id: &str) -> Result<Lock> {
         let locked = self.locked.lock().unwrap_or_else(PoisonError::into_inner);
         let waited = self.unlocked.wait_timeout_while(locked, LOCK_TIMEOUT, |locked| locked.contains(id));
@@ -91,7 +92,7 @@ impl Storage {
         }
     }
 
-    /// What is at an absolute path.
+    /// Looks up an absolute path.
     ///
     /// # Errors
     /// As statx(2), except that a missing file is no error.
@@ -172,7 +173,8 @@ impl Storage {
         self.open(location)?.ok_or(io::ErrorKind::NotFound).at(|| path)
     }
 
-    /// Deletes an image or a scratch directory. A directory of the node is emptied, but for `kept` subdirectories, and loses its mark.
+    /// Deletes an image or a scratch directory. A node directory is instead emptied and unmarked, except for the
+    /// subdirectories that `kept` excludes.
     ///
     /// # Errors
     /// As unlink(2).
@@ -192,7 +194,7 @@ impl Storage {
     /// The path of a directory or an image on the node.
     ///
     /// # Errors
-    /// When a name that a peer has sent is no file name.
+    /// If the name, which may come from a peer, is not a valid file name.
     pub fn path(&self, location: &Location) -> Result<PathBuf> {
         match location {
             Location::Directory(path) => Ok(std::ffi::OsStr::from_bytes(path).into()),
@@ -222,7 +224,8 @@ impl Storage {
         Baseline::from_bytes(&bytes.unwrap_or_default())
     }
 
-    /// Keeps the baseline of a volume; an empty one removes it. It isn't synced: without it a target's files are only spared.
+    /// Stores the baseline of a volume; an empty one removes it. The file isn't synced: losing it only means that fewer
+    /// files on a target may be overwritten.
     ///
     /// # Errors
     /// As write(2).
@@ -255,7 +258,7 @@ impl Storage {
     }
 }
 
-/// An absolute path as one beneath the node's root.
+/// Makes an absolute path relative to the node's root.
 pub(crate) fn relative(path: &Path) -> &[u8] {
     path.strip_prefix("/").unwrap_or(path).as_os_str().as_bytes()
 }

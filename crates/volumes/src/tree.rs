@@ -1,7 +1,7 @@
-//! Files beneath a directory.
+//! File access confined to a directory.
 //!
-//! Every path is resolved by the kernel with the promise that it stays beneath the directory and meets no symbolic link
-//! (`openat2(2)`), whatever other programs do to the directory meanwhile.
+//! Every path is resolved with `openat2(2)`, which guarantees that it stays beneath the directory and contains no
+//! symbolic link, even if other programs modify the directory concurrently.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -17,48 +17,48 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
-/// The extended attribute by which copies are known ([`crate::Mark`]). It is never copied.
+/// The extended attribute that identifies a copy ([`crate::Mark`]). It is never copied.
 pub const MARK: &str = "trusted.migd.copy";
 /// Longest list of extended attributes, and longest value (xattr(7)).
 pub(crate) const ATTRIBUTE_MAX: usize = 64 << 10;
-/// The rights of a file: what chmod(2) sets.
+/// The mode bits that chmod(2) sets.
 const RIGHTS: u32 = 0o7777;
 
-/// A file, directory or anything else with a name.
+/// A directory entry of any file type, with its metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// Its path beneath the directory; empty for the directory itself.
     pub path: ByteBuf,
-    /// What it is.
+    /// Its file type.
     pub kind: Kind,
-    /// Its rights.
+    /// Its permission bits.
     pub mode: u32,
     /// Its owner.
     pub uid: u32,
     /// Its group.
     pub gid: u32,
-    /// When its content was last changed: seconds and nanoseconds.
+    /// Its mtime: seconds and nanoseconds.
     pub modified: (i64, i64),
     /// Extended attributes, with access control lists and capabilities among them.
     pub attributes: Vec<(ByteBuf, ByteBuf)>,
 }
 
-/// What an entry is.
+/// The file type of an entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Kind {
     /// A regular file of this length.
     File(u64),
     /// A directory.
     Directory,
-    /// A symbolic link to this.
+    /// A symbolic link with this target.
     Symlink(ByteBuf),
-    /// Another name of the file with this path.
+    /// A hard link to the file at this path.
     Link(ByteBuf),
     /// A pipe, a socket or a device: its type as in `st_mode`, and its number.
     Special(u32, u64),
 }
 
-/// A directory, and what is beneath it.
+/// An open directory, beneath which all paths are resolved.
 #[derive(Debug)]
 pub struct Folder {
     path: PathBuf,
@@ -66,7 +66,7 @@ pub struct Folder {
 }
 
 impl Folder {
-    /// Opens a directory whose path meets no symbolic link.
+    /// Opens a directory whose path contains no symbolic link.
     ///
     /// # Errors
     /// As openat2(2): ELOOP for a symbolic link.
@@ -76,7 +76,7 @@ impl Folder {
         Ok(Folder { path: path.to_owned(), fd })
     }
 
-    /// A directory that is open already, with the path that messages show.
+    /// Wraps an open directory. `path` is used in messages.
     pub(crate) fn of(fd: OwnedFd, path: PathBuf) -> Folder {
         Folder { path, fd }
     }
@@ -86,7 +86,7 @@ impl Folder {
         Ok(Folder::of(self.open_beneath(path, OFlags::RDONLY | OFlags::DIRECTORY, 0)?, self.shown(path)))
     }
 
-    /// The whole path of what is beneath, for messages.
+    /// The full path of an entry, for messages.
     pub fn shown(&self, path: &[u8]) -> PathBuf {
         if path.is_empty() { self.path.clone() } else { self.path.join(OsStr::from_bytes(path)) }
     }
@@ -94,13 +94,13 @@ impl Folder {
     pub(crate) fn open_beneath(&self, path: &[u8], flags: OFlags, mode: u32) -> io::Result<OwnedFd> {
         let path: &[u8] = if path.is_empty() { b"." } else { path };
         let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
-        // A pipe must not keep us waiting.
+        // Opening a FIFO must not block.
         let wait = if flags.contains(OFlags::PATH) { OFlags::empty() } else { OFlags::NONBLOCK };
         let flags = flags | OFlags::CLOEXEC | OFlags::NOFOLLOW | wait;
         Ok(rustix::fs::openat2(&self.fd, path, flags, Mode::from_raw_mode(mode), resolve)?)
     }
 
-    /// The directory of an entry, and the entry's name in it.
+    /// Opens an entry's parent directory, and returns it with the entry's name.
     pub(crate) fn place<'a>(&self, path: &'a [u8]) -> io::Result<(OwnedFd, &'a [u8])> {
         let (parent, name) = match path.iter().rposition(|byte| *byte == b'/') {
             Some(slash) => (&path[..slash], &path[slash + 1..]),
@@ -113,7 +113,7 @@ impl Folder {
         Ok((self.open_beneath(parent, OFlags::PATH | OFlags::DIRECTORY, 0)?, name))
     }
 
-    /// What the kernel says of an entry; `None` if there is none.
+    /// The status of an entry; `None` if it doesn't exist.
     ///
     /// # Errors
     /// As fstatat(2).
@@ -137,7 +137,7 @@ impl Folder {
         Ok(self.open_beneath(path, access | OFlags::NOCTTY, 0)?.into())
     }
 
-    /// The names in a directory with their types, in the order of the names.
+    /// The sorted names in a directory.
     ///
     /// # Errors
     /// As readdir(3).
@@ -180,7 +180,7 @@ impl Folder {
         })
     }
 
-    /// The extended attributes but migd's own.
+    /// Reads the extended attributes, except the copy mark.
     fn attributes(&self, path: &[u8]) -> io::Result<Vec<(ByteBuf, ByteBuf)>> {
         let (folder, name) = self.place(path)?;
         let there = through(&folder, name);
@@ -227,7 +227,7 @@ impl Folder {
         Ok(rustix::fs::lsetxattr(through(&folder, name), attribute, value, XattrFlags::empty())?)
     }
 
-    /// Makes an entry, unless one of its kind is there. Its content, its times and its rights come later.
+    /// Creates an entry, unless one of the same type exists. Content and metadata are set separately.
     ///
     /// # Errors
     /// As mkdir(2), link(2), symlink(2) and mknod(2).
@@ -236,7 +236,7 @@ impl Folder {
         let there = self.status(path)?;
         if let Some(there) = &there {
             let is_alike = match (&entry.kind, FileType::from_raw_mode(there.st_mode)) {
-                // A file with further names would be changed under those as well.
+                // Replace a file with other hard links, which writing to it would change too.
                 (Kind::File(_), FileType::RegularFile) => there.st_nlink == 1,
                 (Kind::Directory, FileType::Directory) => true,
                 (Kind::Link(to), _) => {
@@ -269,7 +269,7 @@ impl Folder {
         Ok(())
     }
 
-    /// Gives an entry its owner, rights, attributes and times, in an order in which none undoes another.
+    /// Sets an entry's owner, mode, extended attributes and timestamps, in an order in which no step undoes another.
     ///
     /// # Errors
     /// As chown(2), chmod(2), setxattr(2) and utimensat(2).
@@ -294,7 +294,7 @@ impl Folder {
         Ok(rustix::fs::utimensat(&folder, name, &times, AtFlags::SYMLINK_NOFOLLOW)?)
     }
 
-    /// Removes an entry with all that is beneath it.
+    /// Removes an entry recursively.
     ///
     /// # Errors
     /// As unlink(2).
@@ -317,7 +317,7 @@ impl AsFd for Folder {
     }
 }
 
-/// A path to an entry for calls that take no directory. Its name isn't followed by those that begin with `l`.
+/// Builds a path for syscalls without a dirfd argument. The `l*xattr` calls don't follow its last component.
 fn through(folder: &OwnedFd, name: &[u8]) -> PathBuf {
     proc_path(folder).join(OsStr::from_bytes(name))
 }
@@ -332,7 +332,7 @@ pub fn join(folder: &[u8], name: &[u8]) -> Vec<u8> {
     if folder.is_empty() { name.to_vec() } else { [folder, b"/", name].concat() }
 }
 
-/// A name that no other file has.
+/// Generates a unique file name.
 pub(crate) fn random_name(prefix: &str) -> io::Result<Vec<u8>> {
     let mut random = [0; 16];
     rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty())?;

@@ -1,4 +1,4 @@
-//! Finds a process that uses one of some files.
+//! Finds a process that has any of a set of files open or mapped.
 
 use std::collections::HashSet;
 use std::fs;
@@ -19,9 +19,9 @@ pub struct User {
     pub file: (u64, u64),
 }
 
-/// The first process but the caller that uses one of these files, given by device and inode number.
+/// Finds the first process, other than the caller, that uses one of these files, given by device and inode number.
 pub(crate) fn find(files: &HashSet<(u64, u64)>) -> Option<User> {
-    // Processes come and go meanwhile, so errors only mean that there is nothing to see.
+    // Errors are ignored: processes can exit during the scan.
     fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
         let pid = process.file_name().to_str()?.parse().ok().filter(|pid| *pid != std::process::id())?;
         let process = process.path();

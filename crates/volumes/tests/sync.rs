@@ -1,4 +1,4 @@
-//! Two directories on one machine, made the same in rounds.
+//! Tests of the release 0.2 protocol, between two directories on one machine.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
@@ -10,7 +10,7 @@ use volumes::{Error, Sender, Shipped};
 
 const JOB: &str = "0123456789abcdef01234567";
 
-/// The node with the job sees its files as they are; those of the other are beneath `top`.
+/// The sender uses real paths; the receiver's files are beneath `top`.
 struct Scene {
     _folder: tempfile::TempDir,
     here: PathBuf,
@@ -28,7 +28,7 @@ impl Scene {
         Scene { _folder: folder, here, top, there }
     }
 
-    /// Ships these paths. `between` changes files between the rounds; the job leaves after the last.
+    /// Copies these paths. `between` changes files between the rounds; the job leaves after the last.
     fn ship(&self, paths: &[&Path], between: &[&dyn Fn()]) -> Result<Vec<Shipped>, Error> {
         ship(&self.top, paths, between)
     }
@@ -53,7 +53,7 @@ fn ship(top: &Path, paths: &[&Path], between: &[&dyn Fn()]) -> Result<Vec<Shippe
     shipped
 }
 
-/// Everything that can be seen of a tree, but for its place.
+/// Lists a tree's metadata and checksums, by relative path.
 fn describe(top: &Path) -> String {
     let script = "cd \"$0\" && find . -printf '%P %y %m %U %G %s %n %TY-%Tm-%TdT%TT %l\\n' | sort && find . -type f -exec sha256sum {} + | sort";
     let found = Command::new("sh").args(["-c", script]).arg(top).output().expect("a shell");
@@ -122,7 +122,7 @@ fn a_former_copy_is_updated_and_anything_else_is_not_overwritten() {
     scene.ship(&[&scene.here], &[]).expect("it is a copy of the job's");
     assert_eq!(fs::read(&there).expect("a copy"), b"other");
 
-    // What nobody has made a copy of.
+    // A file that isn't marked as a copy.
     let foreign = Scene::new();
     write(&foreign.here.join("data"), 0, b"ours");
     fs::create_dir_all(&foreign.there).expect("a directory");
@@ -130,7 +130,7 @@ fn a_former_copy_is_updated_and_anything_else_is_not_overwritten() {
     let refused = foreign.ship(&[&foreign.here], &[]).expect_err("it differs").to_string();
     assert!(refused.contains("data") && refused.contains("mv "), "{refused}");
     assert_eq!(fs::read(foreign.there.join("data")).expect("it is there"), b"them");
-    // The same content is no difference.
+    // Identical content is accepted.
     write(&foreign.there.join("data"), 0, b"ours");
     foreign.ship(&[&foreign.here], &[]).expect("it is the same");
     let further = Scene::new();
@@ -145,7 +145,7 @@ fn what_was_changed_after_the_job_had_left_is_kept() {
     let scene = Scene::new();
     write(&scene.here.join("data"), 0, b"first");
     scene.ship(&[&scene.here], &[]).expect("there is nothing yet");
-    // The job comes back: now the files there are the newer ones.
+    // The job migrates back, so the former receiver's files are the newer ones.
     let top = tempfile::tempdir().expect("a directory");
     let back = top.path().join(scene.there.strip_prefix("/").expect("an absolute path"));
     fs::create_dir_all(back.parent().expect("it has one")).expect("directories");
@@ -153,7 +153,7 @@ fn what_was_changed_after_the_job_had_left_is_kept() {
     write(&scene.there.join("data"), 0, b"newer");
     ship(top.path(), &[&scene.there], &[]).expect("nobody has changed what was left");
     assert_eq!(fs::read(back.join("data")).expect("it is there"), b"newer");
-    // It leaves again, and somebody edits what it leaves behind.
+    // The job leaves again, and its stale copy is edited by hand.
     ship(&scene.top, &[&back], &[]).expect("a new place");
     write(&back.join("data"), 0, b"by hand");
     let refused = ship(top.path(), &[&scene.there], &[]).expect_err("it was changed").to_string();

@@ -1,7 +1,8 @@
 //! Decides whether the tree that a target has may be overwritten.
 //!
-//! It may if it is a copy of the same volume that hasn't been changed since it was marked, or if nothing of its own would be lost and no
-//! process uses it. Each file system mounted beneath the tree is judged by its own mark.
+//! It may if it is a copy of the same volume that hasn't changed since it was marked, or if no data unique to the
+//! target would be lost and no process uses it. Each file system mounted beneath the tree is checked against its own
+//! mark.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -34,11 +35,11 @@ pub enum Conflict {
     ReadOnly(PathBuf),
     /// The file system has no trusted extended attributes.
     NoMarks(PathBuf),
-    /// The path is no directory, or leads through a symbolic link.
+    /// The path is not a directory, or contains a symbolic link.
     Diverted(PathBuf),
     /// The file system of this path lacks space.
     NoSpace {
-        /// A tree on it.
+        /// A tree on that file system.
         path: PathBuf,
         /// Bytes that the copies need.
         needed: u64,
@@ -47,7 +48,7 @@ pub enum Conflict {
     },
     /// The file system of this path lacks inodes.
     NoInodes {
-        /// A tree on it.
+        /// A tree on that file system.
         path: PathBuf,
         /// Inodes that the copies need.
         needed: u64,
@@ -56,7 +57,7 @@ pub enum Conflict {
     },
 }
 
-/// Judges what the marks and the mounts allow. Returns the target's entries that no mark of the `owners` covers.
+/// Checks the target's marks and mounts. Returns the target's entries that no mark of the `owners` covers.
 pub(super) fn unmarked<'a>(
     root: &Root,
     owners: &[&str],
@@ -95,7 +96,7 @@ fn file_system(spaces: &[(ByteBuf, Space)], path: &[u8]) -> usize {
     spaces.iter().rposition(|(point, _)| is_within(path, point)).unwrap_or(0)
 }
 
-/// What the planned copies need of each of the target's file systems.
+/// The space and inodes that the planned copies need on each of the target's file systems.
 #[derive(Debug, Default)]
 pub(super) struct Needs(HashMap<u64, Need>);
 
@@ -108,7 +109,7 @@ struct Need {
 }
 
 impl Needs {
-    /// Adds a tree, less what the target has of it.
+    /// Adds a tree's requirements, minus what the target's existing copy occupies.
     pub fn add(&mut self, root: &Root, ours: &[Item], theirs: &Examined) {
         for (items, sign) in [(ours, 1), (&theirs.items[..], -1)] {
             for Item { path, status } in items {
@@ -117,7 +118,7 @@ impl Needs {
                 let need = need.or_insert_with(|| Need { path: root.shown(point), space: *space, bytes: 0, inodes: 0 });
                 let names = if status.kind == FileKind::Directory { 1 } else { status.links.max(1) };
                 need.bytes += sign * i128::from(status.allocated / u64::from(names));
-                // An image is one file, whatever is in it.
+                // An image uses one inode of the node, regardless of its contents.
                 need.inodes += if root.image.is_none() { sign } else { 0 };
             }
         }

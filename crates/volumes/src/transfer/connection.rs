@@ -8,9 +8,9 @@ use super::protocol::{Change, Failure, Request, Response};
 use crate::error::{Result, Side, StorageError};
 use crate::v1::protocol::{receive, send};
 
-/// Bytes that are gathered before they are written.
+/// Size of the write buffer.
 pub(super) const BUFFER_BYTES: usize = 256 << 10;
-/// Changes have no response, so the source asks after this many bytes whether the target still applies them.
+/// Changes aren't acknowledged, so the source pings the target after this many bytes to detect failures.
 const PING_BYTES: u64 = 64 << 20;
 
 pub(super) trait Stream: Read + Write + Send {}
@@ -64,7 +64,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends a request now, so that the target works on it until [`Connection::response`] is called.
+    /// Sends a request without waiting. Read the result with [`Connection::response`].
     pub fn begin(&mut self, request: &Request) -> Result<()> {
         self.tell(request)?;
         self.stream.flush().map_err(StorageError::Connection)
@@ -87,7 +87,7 @@ impl Connection {
         self.response()
     }
 
-    /// For a request whose response is [`Response::Done`].
+    /// Sends a request and expects [`Response::Done`].
     pub fn confirm(&mut self, request: &Request) -> Result<()> {
         match self.ask(request)? {
             Response::Done => Ok(()),

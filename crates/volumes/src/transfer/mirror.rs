@@ -1,7 +1,8 @@
 //! The source's side of one tree: each round sends what has changed since the one before.
 //!
-//! A file is read again unless its `ctime` proves that it is unchanged. That takes a `ctime` that was [settled](Status::is_settled) when
-//! the file was read, and pages that were write-protected then, so that a write through a mapping faults and sets the time.
+//! A file is read again unless its `ctime` proves that it is unchanged. That takes a `ctime` that was
+//! [settled](Status::is_settled) when the file was read, and pages that were write-protected then, so that a write
+//! through a mapping faults and sets the time.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::File;
@@ -26,12 +27,12 @@ use crate::status::{FileKind, Status, Time};
 use crate::storage::Location;
 use crate::tree::{parent, proc_path};
 
-/// Files whose hashes the target is asked for in one request.
+/// Number of files per hash request.
 const HASHED_AT_ONCE: usize = 1000;
 /// With more files than this, one syncfs(2) is faster than writing each back.
 const MANY_FILES: usize = 1000;
 
-/// A tree of the source, and what the target has of it.
+/// A tree on the source, and the known state of its copy on the target.
 pub(super) struct Mirror {
     pub id: TreeId,
     pub spec: TreeSpec,
@@ -44,28 +45,28 @@ pub(super) struct Mirror {
     marked: Vec<Vec<u8>>,
     write_tracking: HashMap<u64, WriteTracking>,
     blocks: Blocks,
-    /// Whether it has had a round.
+    /// Whether at least one round has run.
     pub has_begun: bool,
-    /// Whether its latest round was a last one.
+    /// Whether the most recent round was a final round.
     pub is_complete: bool,
 }
 
-/// What the target has of an inode.
+/// The state of the target's copy of an inode.
 #[derive(Default)]
 struct Known {
-    /// The `ctime` and size at which it was sent, if they prove that an inode with the same ones is unchanged. A long write sets the
-    /// time when it begins, and goes on extending the file.
+    /// The `ctime` and size when the inode was sent, if equal values later prove it unchanged. The size is needed
+    /// because a long write sets the `ctime` at its start and then keeps extending the file.
     settled: Option<(Time, u64)>,
-    /// For a regular file; `None` until the target has been asked.
+    /// Set for regular files, once the target's hashes have been fetched.
     summary: Option<Summary>,
 }
 
-/// How a file system makes a write through a mapping show in the `ctime`.
+/// When a file system updates the `ctime` for a write through a mapping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WriteTracking {
     /// At the first write after sync_file_range(2).
     AfterWriteback,
-    /// At the first write after fdatasync(2): the pages belong to a file system below.
+    /// At the first write after fdatasync(2): the pages belong to an underlying file system.
     AfterSync,
     /// Never, as on tmpfs. The last round reads all files.
     None,
@@ -91,14 +92,14 @@ struct Pass<'a> {
     is_last: bool,
     /// When the scan began.
     scanned: Time,
-    /// The leases, once a file is to be read.
+    /// Loaded when the first file is read.
     leases: Option<Leases>,
-    /// Directories whose entries have changed at the target, and their mtimes with them.
+    /// Directories whose entries, and therefore mtimes, have changed on the target.
     touched: BTreeSet<Vec<u8>>,
 }
 
 impl Mirror {
-    /// `ours` and `theirs` are the entries of both sides.
+    /// `ours` and `theirs` are the source's and the target's entries.
     pub fn new(id: TreeId, spec: TreeSpec, from: &Location, root: Root, ours: &[Item], theirs: &[Item]) -> Mirror {
         let model = Model::new(ours, theirs, root.image.is_some());
         let known = model.inodes().map(|inode| (inode, Known::default())).collect();
@@ -138,7 +139,7 @@ impl Mirror {
         self.send_directories(&mut pass, &items)?;
         let is_single = matches!(self.spec.selection, Selection::Files(_));
         if is_single && matches!(self.spec.location, Location::Scratch(_)) {
-            // It stands in for the files' directory.
+            // The scratch directory replaces the files' parent directory, so it gets the same metadata.
             let status = Status::of(&self.root.folder).at(|| self.root.shown(&[]))?;
             self.send_metadata(&mut pass, &Item { path: Vec::new(), status })?;
         }
@@ -153,7 +154,8 @@ impl Mirror {
         marked.try_for_each(|path| self.root.set_mark_at(path, &self.spec.owner, CopyState::Stale))
     }
 
-    /// Removes, links and creates entries. Returns the regular files that the target had before, and whose content may have changed.
+    /// Removes, links and creates entries. Returns the regular files that the target had before, and whose content may
+    /// have changed.
     fn send_names<'a>(
         &mut self,
         pass: &mut Pass<'_>,
@@ -176,7 +178,7 @@ impl Mirror {
             pass.touched.insert(parent(&path).to_vec());
             pass.connection.change(Change::Remove { path: path.into() })?;
         }
-        // A name under which the target has each inode.
+        // One existing path on the target for each inode.
         let mut names: HashMap<Inode, &[u8]> = HashMap::with_capacity(items.len());
         let mut changed = Vec::new();
         let entries = || items.iter().zip(&is_kept);
@@ -257,7 +259,7 @@ impl Mirror {
         }
     }
 
-    /// Sends a regular file, or what the target lacks of it. Returns `false` if it has vanished at the source.
+    /// Sends a regular file, or the blocks that differ on the target. Returns `false` if it has vanished on the source.
     fn send_file(&mut self, pass: &mut Pass<'_>, item: &Item, is_new: bool) -> Result<bool> {
         let inode = Inode::of(&item.status);
         pass.leases.get_or_insert_with(Leases::read).check(&item.status).at(|| self.root.shown(&item.path))?;
@@ -275,7 +277,7 @@ impl Mirror {
         Ok(true)
     }
 
-    /// Opens an entry. It counts as gone if its path leads to another inode by now.
+    /// Opens an entry. Fails with `ENOENT` if its path now refers to another inode.
     fn open(&self, item: &Item, flags: OFlags) -> io::Result<(File, Status)> {
         let file = File::from(self.root.folder.open_beneath(&item.path, flags, 0)?);
         match Status::of(&file)? {
@@ -316,7 +318,7 @@ impl Mirror {
         pass.connection.change(Change::SetMetadata { path: path.clone().into(), kind: status.kind, metadata })
     }
 
-    /// While the job runs, entries vanish between the scan and their turn; the next round sees that.
+    /// Ignores an entry that vanished after the scan; the next round handles it. In the last round this is an error.
     fn unless_gone<T>(&self, pass: &Pass<'_>, path: &[u8], result: io::Result<T>) -> Result<Option<T>> {
         match result {
             Err(error) if is_gone(&error) && pass.is_last => Err(busy("a process outside the job is changing it")),
@@ -331,8 +333,8 @@ fn is_unchanged(known: &HashMap<Inode, Known>, status: &Status) -> bool {
     known.get(&Inode::of(status)).is_some_and(|known| known.settled == Some((status.changed, status.size)))
 }
 
-/// A scan of a tree that changes can meet an inode number twice where the target can't have it twice: a directory that was renamed
-/// meanwhile, or a number that was reused for another kind of file. This drops the later entries, which the next round sees.
+/// Drops entries that repeat an inode number in a way that the target can't reproduce; the next round handles them.
+/// This happens if, during the scan, a directory is renamed or an inode number is reused for another file type.
 fn drop_repeated(items: &mut Vec<Item>) {
     let mut kinds = HashMap::with_capacity(items.len());
     let mut dropped: Option<Vec<u8>> = None;

@@ -1,20 +1,21 @@
-//! Makes trees at a target equal to the source's, in rounds while the job runs and a last one while it is paused.
+//! Copies directory trees to a target, in incremental rounds while the job runs and a last round while it is paused.
 //!
-//! The source drives a [`Transfer`]: it inspects the target, plans what to copy, runs rounds, and commits or aborts. The target calls
-//! [`serve`].
+//! The source drives a [`Transfer`]: it inspects the target, plans what to copy, runs rounds, and commits or aborts.
+//! The target calls [`serve`].
 //!
-//! | module | what |
+//! | module | contents |
 //! | --- | --- |
 //! | `protocol`, `connection` | the messages, and the source's end of the connection |
 //! | `conflict` | whether the target's tree may be overwritten, and whether there is space |
-//! | `mirror`, `model`, `sending` | the source's side of a tree: what has changed, which names, which blocks |
+//! | `mirror`, `model`, `sending` | the source's side of a tree: change detection, renames and links, block differences |
 //! | `receiver`, `replica`, `stash` | the target's side of the transfer, and of a tree |
 //!
 //! # Invariants
 //!
 //! * Planning changes nothing at the target.
-//! * Data of the target's own is never overwritten.
-//! * When a round returns, its changes are durable at the target. A tree is marked as partial from before its first change until then.
+//! * Data that exists only on the target is never overwritten.
+//! * When a round returns, its changes are durable at the target. A tree is marked as partial from before its first
+//!   change until then.
 //! * An aborted transfer leaves nothing that it has created.
 
 mod conflict;
@@ -57,7 +58,7 @@ use protocol::{Examined, Request, Response, TreeId, TreeSpec};
 /// Files whose digests are compared in one request; the first difference ends the comparison.
 const COMPARED_AT_ONCE: usize = 256;
 
-/// What a round has done.
+/// Statistics of one round.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Round {
@@ -82,7 +83,7 @@ pub struct Transfer {
     needs: Needs,
 }
 
-/// Inspecting the target. All these fail when a file can't be read on either side, or the connection breaks.
+/// Inspecting the target. These methods fail if a file can't be read on either node, or the connection breaks.
 impl Transfer {
     /// Begins a transfer from `storage` to the target that [serves](serve) the other end of `stream`.
     pub fn new(stream: impl Read + Write + Send + 'static, storage: &Arc<Storage>) -> Transfer {
@@ -97,7 +98,7 @@ impl Transfer {
         }
     }
 
-    /// What the target has at these paths.
+    /// Looks up paths on the target.
     pub fn look_up(&mut self, paths: &[&Path]) -> Result<Vec<Lookup>> {
         match self.connection.ask(&Request::Look(paths.iter().map(|path| bytes(path)).collect()))? {
             Response::Lookups(lookups) if lookups.len() == paths.len() => Ok(lookups),
@@ -105,12 +106,12 @@ impl Transfer {
         }
     }
 
-    /// What the target has at one path.
+    /// Looks up one path on the target.
     pub fn look_up_one(&mut self, path: &Path) -> Result<Lookup> {
         self.look_up(&[path])?.pop().ok_or_else(StorageError::unexpected)
     }
 
-    /// The entries of a directory of the target's.
+    /// Lists a directory on the target.
     pub fn children(&mut self, path: &Path) -> Result<Vec<Item>> {
         match self.connection.ask(&Request::Children(bytes(path)))? {
             Response::Children(items) => Ok(items),
@@ -118,7 +119,7 @@ impl Transfer {
         }
     }
 
-    /// A process of the target's that uses one of these files of the target's.
+    /// Finds a process on the target that uses one of these target files.
     pub fn find_user<'a>(&mut self, files: impl IntoIterator<Item = &'a Status>) -> Result<Option<User>> {
         let files: Vec<_> = files.into_iter().map(|status| (status.device, status.inode)).collect();
         if files.is_empty() {
@@ -147,7 +148,7 @@ impl Transfer {
         let mut directories: Vec<&Path> = path.ancestors().collect();
         directories.reverse();
         let top = self.storage.top()?;
-        // The outermost directory in which the source may write decides.
+        // Probe the outermost directory that the source can write to.
         for directory in directories.into_iter().take(ours.existing_depth + 1).skip(depth) {
             if let Some(is_shared) = self.probed.get(directory) {
                 return Ok(*is_shared);
@@ -181,7 +182,8 @@ impl Transfer {
 
 /// Planning, which changes nothing at the target. Errors are as above.
 impl Transfer {
-    /// Plans to create what the target lacks of a path, empty and with the source's owners and modes. `theirs` is its lookup.
+    /// Plans to create the components of `path` that the target lacks: empty, with the source's owners and modes.
+    /// `theirs` is the target's lookup of `path`.
     pub fn plan_path(&mut self, path: &Path, theirs: &Lookup) -> Result<Option<Conflict>> {
         let lacking = (path.components().count() - 1).saturating_sub(theirs.existing_depth);
         if theirs.is_diverted {
@@ -201,8 +203,9 @@ impl Transfer {
         Ok(None)
     }
 
-    /// Plans to copy the whole tree `from` to `to`, unless the target's may not be overwritten. File systems beneath it that both nodes
-    /// share are left out. `owners[0]` is the volume's id; marks of the others count as its own.
+    /// Plans to copy the whole tree `from` to `to`, or returns the conflict that forbids it. Nested mounts that both
+    /// nodes share are skipped. `owners[0]` is the volume's id; marks with the other ids are accepted as the volume's
+    /// too.
     pub fn plan_tree(&mut self, owners: &[&str], from: &Location, to: &Location) -> Result<Option<Conflict>> {
         let root = self.open(from)?;
         let mut shared = Vec::new();
@@ -240,7 +243,8 @@ impl Transfer {
         Ok(conflict)
     }
 
-    /// Plans to copy regular files of a `directory` to `to`. The caller has made sure that the target's may be replaced.
+    /// Plans to copy regular files in `directory` to `to`. The caller must have checked that the target's files may be
+    /// replaced.
     pub fn plan_files(&mut self, owner: &str, directory: &Path, names: &[&[u8]], to: &Location) -> Result<()> {
         let from = Location::directory(directory);
         let root = self.open(&from)?;
@@ -256,7 +260,7 @@ impl Transfer {
         self.needs.shortages().collect()
     }
 
-    /// Bytes by which the planned copies fill the target's disks.
+    /// Additional disk space that the planned copies need on the target, in bytes.
     pub fn planned_bytes(&self) -> u64 {
         self.needs.bytes()
     }
@@ -295,7 +299,7 @@ impl Transfer {
         }
     }
 
-    /// Judges entries of the target's that are no marked copy.
+    /// Checks whether the target's entries that aren't part of a marked copy may be overwritten.
     fn judge_unmarked(
         &mut self,
         id: TreeId,
@@ -331,9 +335,9 @@ impl Transfer {
     }
 }
 
-/// Copying. After an error only [`Transfer::abort`] is of use.
+/// Copying. After an error, only [`Transfer::abort`] may be called.
 impl Transfer {
-    /// Calls `progress` now and then with the bytes sent so far.
+    /// Calls `progress` periodically with the bytes sent so far.
     pub fn on_progress(&mut self, progress: impl FnMut(u64) + Send + 'static) {
         self.connection.progress = Box::new(progress);
     }
@@ -368,18 +372,18 @@ impl Transfer {
         Ok(Round { sent_bytes: self.connection.bytes() - before, ..round })
     }
 
-    /// The target's copies are the current ones now: marks the source's as stale.
+    /// Commits the transfer: the target's copies become current, and the source's are marked as stale.
     pub fn commit(mut self) {
         for error in self.mirrors.iter().filter_map(|mirror| mirror.leave().err()) {
             tracing::warn!(%error, "can't mark a copy as stale");
         }
-        // A target that doesn't hear this finds it out itself.
+        // If this request is lost, the target's daemon determines the outcome (see `Undecided`).
         let _ = self.connection.confirm(&Request::Commit);
     }
 
-    /// The source's copies stay the current ones: waits until the target has rolled back.
+    /// Aborts the transfer and waits for the target to roll back. The source's copies stay current.
     pub fn abort(mut self) {
-        // A target that doesn't hear this finds it out itself.
+        // If this request is lost, the target rolls back or its daemon determines the outcome.
         let _ = self.connection.confirm(&Request::Abort);
     }
 }

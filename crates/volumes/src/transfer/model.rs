@@ -1,6 +1,6 @@
 //! The source's model of the names in the target's tree, and the changes that make them equal to the source's. No I/O.
 //!
-//! Files are known by their inodes, so a renamed or linked file is not sent again.
+//! Files are identified by inode, so a renamed or linked file is not sent again.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -8,7 +8,8 @@ use crate::scan::Item;
 use crate::status::{FileKind, Status};
 use crate::tree::parent;
 
-/// An inode of the source. Its number may be reused for another file of the same kind; that looks like a change of content.
+/// An inode of the source. Its number may be reused for another file of the same kind; that looks like a change of
+/// content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Inode {
     device: u64,
@@ -34,26 +35,26 @@ struct Name {
 #[derive(Debug)]
 pub(super) struct Model {
     names: BTreeMap<Vec<u8>, Name>,
-    /// Whether the target's inode numbers must equal the source's. Otherwise any directory at the right path will do.
+    /// Whether the target's inode numbers must equal the source's. Otherwise directories are matched by path alone.
     keeps_inodes: bool,
 }
 
-/// How to get from the target's names to the source's.
+/// The changes that turn the target's directory entries into the source's.
 #[derive(Debug, Default)]
 pub(super) struct Difference {
-    /// Files that lose all their names and get others, each by one of its present names.
+    /// Renamed files that keep none of their current paths, each with one of those paths.
     pub stashed: Vec<(Inode, Vec<u8>)>,
     /// Entries to remove, each before its directory.
     pub removed: Vec<Vec<u8>>,
     /// For each of the source's entries, whether the target has it.
     pub is_kept: Vec<bool>,
-    /// Kept directories that stand for another of the source's than before.
+    /// Directories that are kept, but now correspond to a different source inode.
     pub replaced: Vec<Vec<u8>>,
 }
 
 impl Model {
-    /// Pairs the entries that the target has with the source's, by inode number in a managed volume, and otherwise by path, or by size
-    /// and mtime. A wrong pairing costs only bandwidth, since the content is compared.
+    /// Pairs the entries that the target has with the source's, by inode number in a managed volume, and otherwise by
+    /// path, or by size and mtime. A wrong pairing costs only bandwidth, since the content is compared.
     pub fn new(source: &[Item], target: &[Item], keeps_inodes: bool) -> Model {
         let pairs = match keeps_inodes {
             true => {
@@ -85,8 +86,8 @@ impl Model {
         self.names.insert(item.path.clone(), Name { kind: item.status.kind, inode: Some(Inode::of(&item.status)) });
     }
 
-    /// Compares the model with a scan of the source, and drops the entries that are to be removed. `is_current` says of a symbolic link or
-    /// a special file whether the target's is still good: they can't be changed in place.
+    /// Compares the model with a scan of the source, and drops the entries that are to be removed. `is_current` reports
+    /// whether the target's copy of a symbolic link or special file is up to date; these can't be changed in place.
     pub fn compare(&mut self, source: &[Item], is_current: impl Fn(&Status) -> bool) -> Difference {
         let mut kept: HashSet<&[u8]> = HashSet::with_capacity(source.len());
         let mut replaced = Vec::new();
@@ -127,14 +128,14 @@ impl Model {
     }
 }
 
-/// For regular files of the target, the source's that they become, one to one.
+/// Maps regular files on the target, one to one, to the source files that they will be updated to match.
 fn pair(source: &[Item], target: &[Item]) -> HashMap<Inode, Inode> {
     fn files(items: &[Item]) -> impl Iterator<Item = &Item> {
         items.iter().filter(|item| item.status.kind == FileKind::Regular)
     }
     let mut names: HashMap<Inode, u32> = HashMap::new();
     files(target).for_each(|item| *names.entry(Inode::of(&item.status)).or_default() += 1);
-    // Writing to a file with a name outside the tree would change that too.
+    // Skip files with hard links outside the tree: writing to them would change data outside the volume.
     let usable = || files(target).filter(|item| names[&Inode::of(&item.status)] >= item.status.links);
     let by_path: HashMap<_, _> = usable().map(|item| (&item.path, Inode::of(&item.status))).collect();
     let by_version: HashMap<_, _> =

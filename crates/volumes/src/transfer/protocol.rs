@@ -3,7 +3,7 @@
 //! ```text
 //!  source                                    target
 //!    Look, Digests, Children, TakeProbe,
-//!    FindUser, Examine              ----->   answers; changes nothing
+//!    FindUser, Examine              ----->   responds; changes nothing
 //!    Ensure, Accept                 ----->   creates parents and logs; marks the trees as partial
 //!  each round:
 //!    Select, Change..., Hashes      ----->   applies the changes
@@ -29,7 +29,7 @@ use crate::users::User;
 /// Identifies a tree within a transfer: the number of `Examine` requests before its own.
 pub(super) type TreeId = usize;
 
-/// Paths are absolute where no tree is meant.
+/// A request from the source. Paths are absolute unless the request refers to a tree.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Request {
     /// [`Response::Lookups`].
@@ -38,17 +38,17 @@ pub(super) enum Request {
     Digests(Option<TreeId>, Vec<ByteBuf>),
     /// [`Response::Children`].
     Children(ByteBuf),
-    /// Removes this file of the source's, if the target sees it. [`Response::Done`].
+    /// Removes the source's probe file, if the target can see it. [`Response::Done`].
     TakeProbe(ByteBuf),
     /// [`Response::User`] of one of these files, by device and inode number.
     FindUser(Vec<(u64, u64)>),
     /// Locks a tree until the end of the transfer. [`Response::Examined`].
     Examine(TreeSpec),
-    /// Creates an empty directory, file or FIFO, unless there is one.
+    /// Creates an empty directory, file or FIFO, unless it exists.
     Ensure(ByteBuf, FileKind, Metadata),
-    /// From now on the tree may be changed. It comes with the volume's baseline.
+    /// Allows changes to the tree, and supplies the volume's baseline.
     Accept(TreeId, ByteBuf),
-    /// The following changes are of this tree.
+    /// Selects the tree to which the following changes apply.
     Select(TreeId),
     /// A change of the selected tree.
     Change(Change),
@@ -73,24 +73,25 @@ pub(super) struct TreeSpec {
     pub block_size: BlockSize,
 }
 
-/// Paths are those within the tree. An `inode` is the number that a managed volume must give the new entry.
+/// A change to a tree. Paths are relative to its root. `inode` is the number that a managed volume must give the new
+/// entry.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Change {
     /// Keeps a file whose names are about to be removed, for a later [`LinkTo::Stashed`].
     Stash { path: ByteBuf, slot: u64 },
-    /// Removes an entry; a directory is empty by now.
+    /// Removes a file or an empty directory.
     Remove { path: ByteBuf },
     /// Creates anything but a regular file.
     Create { path: ByteBuf, kind: FileKind, inode: u64, symlink: ByteBuf },
-    /// Gives a file another name.
+    /// Creates a hard link.
     Link { path: ByteBuf, to: LinkTo },
     /// Opens a regular file for the changes below, or creates it, and sets its size.
     Open { path: ByteBuf, create: Option<u64>, size: u64 },
     /// Writes the `length` bytes that follow this message.
     Write { at: u64, length: u64 },
-    /// Makes a range a hole.
+    /// Punches a hole.
     Punch { at: u64, length: u64 },
-    /// Gives back the space that is reserved beyond the end of the file.
+    /// Releases space preallocated beyond the end of the file.
     Truncate { size: u64 },
     /// Reserves disk space for a range.
     Allocate { at: u64, length: u64 },
@@ -118,7 +119,7 @@ pub(super) enum Response {
     Failed(Failure),
 }
 
-/// What the target has of a tree.
+/// The target's existing copy of a tree.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Examined {
     /// Its entries; none if it doesn't exist.
@@ -129,7 +130,7 @@ pub(super) struct Examined {
     pub marks: Vec<(ByteBuf, Mark)>,
 }
 
-/// What is known of a regular file at the target.
+/// The size, hashes and preallocated ranges of a regular file on the target.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Summary {
     pub size: u64,

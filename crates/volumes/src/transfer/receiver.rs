@@ -1,4 +1,4 @@
-//! The target's side of a transfer. It answers the source's requests and decides nothing itself.
+//! The target's side of a transfer. It executes the source's requests and makes no decisions.
 
 use std::ffi::OsStr;
 use std::io::{self, BufReader, Read, Write};
@@ -22,8 +22,8 @@ use crate::{mark, users};
 
 /// Serves a [`Transfer`](super::Transfer) until it ends.
 ///
-/// If the connection ends after the last round and before the source's verdict, the job may run here already. The copies are returned
-/// then, for the caller to keep or roll back. In all other cases nothing is left to decide.
+/// If the connection closes after the last round but before a commit or abort, the job may already be running on the
+/// target. The copies are then returned for the caller to keep or roll back. Otherwise the result is `None`.
 pub fn serve(mut stream: impl Read + Write, storage: &Arc<Storage>) -> Option<Undecided> {
     let mut receiver = Receiver {
         storage: Arc::clone(storage),
@@ -61,7 +61,7 @@ impl<S: Read + Write> Stream for S {}
 enum Tree {
     Offered(Box<Offered>),
     Accepted(Box<Replica>),
-    /// Accepting it has failed.
+    /// Examining or accepting the tree failed.
     Failed,
 }
 
@@ -72,9 +72,9 @@ struct Receiver {
     /// Entries outside the trees that the transfer has created, and how many of them are durable.
     ensured: Vec<Vec<u8>>,
     synced: usize,
-    /// Why a change failed. No further one is applied.
+    /// The first failed change. Later changes are ignored.
     failure: Option<Failure>,
-    /// Whether a last round was confirmed, and neither a verdict nor another round has followed.
+    /// Whether a last round was confirmed, and no commit, abort or further round has followed.
     may_be_in_use: bool,
 }
 
@@ -157,7 +157,7 @@ impl Receiver {
             }
             Request::FindUser(files) => Response::User(users::find(&files.into_iter().collect())),
             Request::Examine(spec) => {
-                // The source counts this request whatever its outcome.
+                // Keep tree ids in step: the source counts this request even if it fails.
                 self.trees.push(Tree::Failed);
                 let (offered, examined) = Offered::examine(&storage, spec)?;
                 self.trees.pop();
@@ -217,7 +217,7 @@ impl Receiver {
         }
         let Ok(top) = self.storage.top() else { return };
         for path in self.ensured.drain(..).rev() {
-            // Another program may have begun to use a directory or a log meanwhile; then it stays.
+            // Keep non-empty directories and log files: another program may have started to use them.
             let is_log = |status: rustix::fs::Stat| {
                 rustix::fs::FileType::from_raw_mode(status.st_mode).is_file() && status.st_size > 0
             };

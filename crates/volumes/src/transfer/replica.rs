@@ -27,7 +27,7 @@ use crate::tree::{Folder, parent};
 
 /// With more changed entries than this, one syncfs(2) is faster than an fsync(2) of each.
 const MANY_CHANGES: usize = 128;
-/// Writeback of a file starts after this many bytes, so that the disk works while the network does.
+/// Writeback of a file starts after this many bytes, so that disk I/O overlaps with the transfer.
 const WRITEBACK_BYTES: u64 = 8 << 20;
 
 /// A tree that the source has examined.
@@ -36,9 +36,9 @@ pub(super) struct Offered {
     root: Option<Root>,
     /// The entries that bear marks, or will.
     marked: Vec<Vec<u8>>,
-    /// Whether it has nothing but its root.
+    /// Whether the tree contains only its root and mount points.
     is_empty: bool,
-    /// Single files have none: several trees of one job may be under way.
+    /// `None` for single files, because one job may transfer several sets of them at once.
     lock: Option<Lock>,
 }
 
@@ -97,7 +97,7 @@ impl Offered {
         if marked.is_empty() && !matches!(spec.selection, Selection::Files(_)) {
             marked.push(Vec::new());
         }
-        // An entry that is equal already may not have reached the disk yet.
+        // Existing files that need no change may not be on disk yet, so sync the whole file system.
         let unsynced = match (&before, &spec.selection) {
             (Before::Filled, Selection::AllExcept(_)) => Unsynced::Many,
             _ => Unsynced::Few(marked.iter().cloned().collect()),
@@ -120,7 +120,7 @@ impl Offered {
     }
 }
 
-/// What the target had before the transfer.
+/// The state of the tree on the target before the transfer.
 enum Before {
     Absent,
     /// An empty directory with this metadata.
@@ -137,14 +137,14 @@ enum Unsynced {
 pub(super) struct Replica {
     storage: Arc<Storage>,
     spec: TreeSpec,
-    /// Before the image in `root`, whose file system it sets.
+    /// Declared before `root`, so that it is dropped while the image is still mounted.
     goal: Option<InodeGoal>,
     root: Root,
     before: Before,
     marked: Vec<Vec<u8>>,
-    /// What the marks say, once this transfer has written them.
+    /// The state that this transfer last wrote to the marks.
     state: Option<CopyState>,
-    /// New entries of a tree that was filled before, without those beneath them.
+    /// Entries that the transfer added to a non-empty tree, excluding their descendants.
     created: BTreeSet<Vec<u8>>,
     unsynced: Unsynced,
     stash: Stash,
@@ -172,7 +172,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Applies a change. `data` is what came with a [`Change::Write`].
+    /// Applies a change. `data` is the payload of a [`Change::Write`].
     pub fn apply(&mut self, change: Change, data: &[u8]) -> Result<()> {
         let (result, path) = match change {
             Change::Stash { path, slot } => (self.stash.add(&self.root.folder, &path, slot), path),
@@ -221,7 +221,7 @@ impl Replica {
                 let open = |path| Ok((mark::open(folder, path).at(|| folder.shown(path))?, path));
                 for paths in Vec::from_iter(&paths).chunks(MANY_CHANGES) {
                     let files = paths.iter().map(|path| open(&path[..])).collect::<Result<Vec<_>>>()?;
-                    // All writes are under way before the first is waited for.
+                    // Start writeback of all files before waiting for any.
                     for (file, path) in &files {
                         sys::extents::start_writeback(file.as_fd()).at(|| folder.shown(path))?;
                     }
@@ -237,7 +237,8 @@ impl Replica {
             }
         }
         if !is_last {
-            // The restore may create deleted files in the volume before the next round.
+            // The restore may recreate unlinked files in the volume before the next round. Keep them from taking inode
+            // numbers that the source uses.
             return self.goal.as_ref().map_or(Ok(()), InodeGoal::step_aside).at(|| self.root.shown(&[]));
         }
         self.goal = None;
@@ -246,7 +247,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Removes what the transfer has created. A tree that had content stays marked as partial, and speeds up the next transfer.
+    /// Removes what the transfer has created. A tree that had content stays marked as partial, and speeds up the next
+    /// transfer.
     pub fn roll_back(mut self) -> Result<()> {
         (self.file, self.goal) = (None, None);
         self.stash.clear(&self.root.folder).at(|| self.root.shown(&[]))?;
@@ -274,7 +276,8 @@ impl Replica {
         .at(|| root.shown(&[]))
     }
 
-    /// Only a volume's marks must be durable. A single file without one is merely not replaced when its job returns.
+    /// Updates the marks. Only a volume's marks must be durable: an unmarked single file is merely not overwritten when
+    /// its job returns.
     fn mark_each(&self, set: impl Fn(&Marker<'_>, &File) -> io::Result<()>) -> Result<()> {
         let marker = Marker { owner: &self.spec.owner, node: self.storage.node() };
         for path in &self.marked {
@@ -298,7 +301,7 @@ impl Replica {
         }
     }
 
-    /// Creates an entry by `make`, with this inode number in a managed volume.
+    /// Creates an entry by calling `make`. In a managed volume, the entry must get this inode number.
     fn add<T>(
         &mut self,
         path: &[u8],
@@ -350,10 +353,10 @@ impl Replica {
             None => self.root.folder.open_beneath(path, flags, 0)?,
         });
         if create.is_some() && matches!(self.spec.selection, Selection::Files(_)) {
-            // See `mark_each`.
+            // Marking a single file is best effort; see `mark_each`.
             let _ = Marker { owner: &self.spec.owner, node: self.storage.node() }.begin(&file);
         }
-        // Even to its own size, truncating gives back what is reserved beyond the end.
+        // Truncating releases space preallocated beyond the end, even if the size doesn't change.
         if size != create.map_or_else(|| file.metadata().map(|found| found.len()), |_| Ok(0))? {
             file.set_len(size)?;
         }

@@ -14,7 +14,7 @@ use crate::metadata::{Handle, Metadata};
 use crate::root::Root;
 use crate::status::Status;
 
-/// The most by which a file's blocks exceed its data without preallocation: the rest of its last block.
+/// Without preallocation, a file occupies less than this many bytes beyond its data.
 const PAGE_BYTES: u64 = 4096;
 /// linux/magic.h
 const TMPFS: i64 = 0x0102_1994;
@@ -27,7 +27,8 @@ pub(super) struct Source<'a> {
     pub status: &'a Status,
 }
 
-/// Sends what differs from `before`, and returns what the target has then. The target isn't bothered with a file that is equal.
+/// Sends the differences from `before` and returns the new state of the target's copy. Sends nothing for an unchanged
+/// file.
 pub(super) fn send(
     source: &Source<'_>,
     before: &Summary,
@@ -62,7 +63,7 @@ pub(super) fn send(
         }
         hashes.push((block.at, digest));
     }
-    // Punching and truncating give reserved space back.
+    // Punching holes and truncating release preallocated space.
     let is_intact = !has_punched && before.size == status.size;
     for range in preallocated.iter().filter(|range| !(is_intact && before.preallocated.contains(range))) {
         copy.change(Change::Allocate { at: range.start, length: range.end - range.start })?;
@@ -80,7 +81,8 @@ pub(super) fn preallocated(file: &File, status: &Status, data_bytes: u64) -> io:
     if status.allocated < data_bytes + PAGE_BYTES {
         return Ok(Vec::new());
     }
-    // tmpfs reports no extents, and reserved pages as holes. Only a file that is reserved as a whole can be recognized.
+    // tmpfs reports no extents, and reports preallocated pages as holes. Only a fully preallocated file can be
+    // detected.
     if status.allocated >= status.size && rustix::fs::fstatfs(file)?.f_type == TMPFS {
         return Ok(std::iter::once(0..status.allocated).collect());
     }
@@ -106,15 +108,15 @@ impl Copy<'_> {
     }
 
     fn punch(&mut self, range: Range<u64>) -> Result<()> {
-        // A page that is punched in part stays allocated. Ranges end within a page only at the end of the file.
+        // A partially punched page stays allocated, so round up. Only the file's last range can end within a page.
         self.change(Change::Punch { at: range.start, length: range.end.next_multiple_of(PAGE_BYTES) - range.start })
     }
 
-    /// Gives back space that the source no longer reserves; returns whether there was any.
+    /// Releases space that is no longer preallocated on the source. Returns whether there was any.
     fn release(&mut self, ranges: &[Range<u64>], size: u64) -> Result<bool> {
         let end = size.next_multiple_of(PAGE_BYTES);
         let mut has_released = false;
-        // The rest of the last page of data is no reserved space.
+        // The remainder of the last data page doesn't count as preallocated.
         for range in ranges.iter().filter(|range| range.start < size) {
             self.punch(range.start..range.end.min(end))?;
             has_released = true;

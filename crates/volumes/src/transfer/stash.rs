@@ -1,6 +1,7 @@
-//! Keeps files at the target between their old and their new names.
+//! Holds renamed files on the target between the removal of the old name and the creation of the new one.
 //!
-//! A stashed file has a temporary name in the tree's root. A directory for them would take an inode, which a managed volume may need.
+//! A stashed file has a temporary name in the tree's root. A separate directory would use an inode number that a
+//! managed volume may need.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -16,14 +17,14 @@ use crate::metadata::{Handle, Metadata};
 use crate::status::{FileKind, Status};
 use crate::tree::{Folder, random_name};
 
-/// The files that wait for a name, by their slots.
+/// The stashed files, by slot number.
 #[derive(Default)]
 pub(super) struct Stash(HashMap<u64, Stashed>);
 
 pub(super) enum Stashed {
-    /// Under this name in the root.
+    /// Hard-linked under this name in the tree's root.
     Linked(Vec<u8>),
-    /// It is on another file system than the root.
+    /// Held open, because it is on a different file system than the root.
     Open(File),
 }
 
@@ -52,7 +53,7 @@ impl Stash {
 }
 
 impl Stashed {
-    /// Gives the file its new name. It is copied if it moves between file systems that only the target has apart.
+    /// Gives the file its new name. It is copied if the old and new paths are on different file systems on the target.
     pub fn restore(self, folder: &Folder, path: &[u8]) -> io::Result<()> {
         let name = match self {
             Stashed::Open(original) => return copy(&original, folder, path),
@@ -73,7 +74,7 @@ pub(super) fn hard_link(folder: &Folder, from: &[u8], to: &[u8]) -> io::Result<(
     Ok(rustix::fs::linkat(from, old, to, new, AtFlags::empty())?)
 }
 
-/// Keeps holes and reserved space. A failure leaves nothing.
+/// Copies a file, preserving holes and preallocated space. Removes the copy on failure.
 fn copy(original: &File, folder: &Folder, path: &[u8]) -> io::Result<()> {
     let copy = File::from(folder.open_beneath(path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, 0o600)?);
     let fill = || {

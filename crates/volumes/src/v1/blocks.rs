@@ -1,4 +1,4 @@
-//! The content of a file in blocks, so that only those travel that differ.
+//! Hashes files in blocks, so that only the blocks that differ are sent.
 
 use std::fs::File;
 use std::io;
@@ -10,10 +10,11 @@ use xxhash_rust::xxh3::xxh3_128;
 
 /// Bytes in a block; the last of a file may be shorter.
 pub const BLOCK: usize = 64 << 10;
-/// What stands for a block without content.
+/// The hash that represents a hole or an all-zero block.
 pub const HOLE: u128 = 0;
 
-/// The hashes of a file's blocks. Calls `take` with each block whose hash is not that of `known`, and with none for a hole.
+/// Hashes a file's blocks. Calls `take` for each block whose hash differs from `known`, with `None` as the data of a
+/// hole.
 ///
 /// # Errors
 /// As read(2), or those of `take`.
@@ -39,7 +40,7 @@ pub fn scan<E: From<io::Error>>(
         let block = &buffer[..length];
         let is_empty = is_hole || block.iter().all(|byte| *byte == 0);
         let hash = if is_empty { HOLE } else { xxh3_128(block).max(1) };
-        // Beyond what is known there is nothing yet, which reads as a hole.
+        // The receiver has no data beyond `known`, which is equivalent to holes.
         if known.get(hashes.len()).copied().unwrap_or(HOLE) != hash {
             take(at, (!is_empty).then_some(block))?;
         }
@@ -50,12 +51,12 @@ pub fn scan<E: From<io::Error>>(
     }
 }
 
-/// Where the next data begins; `None` if only a hole follows.
+/// The offset of the next data; `None` if only a hole follows.
 fn next_data(file: &File, at: u64) -> io::Result<Option<u64>> {
     match rustix::fs::seek(file, SeekFrom::Data(at)) {
         Ok(data) => Ok(Some(data)),
         Err(Errno::NXIO) => Ok(None),
-        // A file system that doesn't tell has no holes.
+        // Without SEEK_DATA support, treat everything as data.
         Err(Errno::INVAL | Errno::OPNOTSUPP) => Ok(Some(at)),
         Err(error) => Err(error.into()),
     }
@@ -78,7 +79,7 @@ fn read_full(file: &File, buffer: &mut [u8], at: u64) -> io::Result<usize> {
     Ok(filled)
 }
 
-/// Takes the content out of a block.
+/// Punches a hole over the block at `at`.
 ///
 /// # Errors
 /// As fallocate(2) and write(2).

@@ -1,7 +1,7 @@
-//! Which files are copies that a job has left behind.
+//! Identifies the copies of a job's files that a migration has left on a node.
 //!
-//! An extended attribute of the volume says so, which only root can set: the job's id while its files are or may be in use there, and
-//! with the time once the job has left. Such a copy may be overwritten for the same job, unless somebody has changed it since.
+//! A trusted extended attribute on the volume holds the job's id and, once the job has left, the time of its departure.
+//! Such a copy may be overwritten for the same job, unless it has been modified since.
 
 use std::io;
 
@@ -9,20 +9,20 @@ use rustix::fs::{FileType, Stat};
 
 use crate::tree::{Folder, MARK, join};
 
-/// What a volume is for a job.
+/// The ownership of a volume, relative to one job.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Standing {
-    /// Nobody's copy.
+    /// Not marked as a copy.
     Foreign,
-    /// The job's.
+    /// Belongs to the job.
     Own,
-    /// The job's, until it left at this time, in nanoseconds since 1970.
+    /// Belonged to the job until it left at this time, in nanoseconds since 1970.
     Left(i128),
-    /// Another job's.
+    /// Belongs to the job with this id.
     Other(String),
 }
 
-/// Finds out whose copy a volume is.
+/// Reads a volume's ownership from its mark.
 ///
 /// # Errors
 /// As getxattr(2).
@@ -40,17 +40,17 @@ pub fn standing(folder: &Folder, root: &[u8], job: &str) -> io::Result<Standing>
 /// Marks a volume as the job's.
 ///
 /// # Errors
-/// As setxattr(2): not every file system can.
+/// As setxattr(2). Not every file system supports trusted attributes.
 pub fn take(folder: &Folder, root: &[u8], job: &str) -> io::Result<()> {
     folder.set_attribute(root, MARK, job.as_bytes())
 }
 
-/// Marks a volume as left by the job just now. The time is the file system's, whose clock goes in steps.
+/// Records that the job has left the volume. The time is taken from the file system's coarse clock.
 ///
 /// # Errors
 /// As [`take`].
 pub fn leave(folder: &Folder, root: &[u8], job: &str) -> io::Result<()> {
-    // Another value than before, or the file system would change nothing, not even the time.
+    // The value must differ from the old one, or the file system doesn't update the ctime.
     folder.set_attribute(root, MARK, format!("{job} leaves").as_bytes())?;
     let status = folder.status(root)?.ok_or(io::ErrorKind::NotFound)?;
     folder.set_attribute(root, MARK, format!("{job} {}", changed_ns(&status)).as_bytes())
@@ -63,7 +63,7 @@ pub fn leave(folder: &Folder, root: &[u8], job: &str) -> io::Result<()> {
 pub fn changed_since(folder: &Folder, path: &[u8], root: &[u8], since: i128) -> io::Result<Option<Vec<u8>>> {
     let Some(status) = folder.status(path)? else { return Ok(None) };
     let is_directory = FileType::from_raw_mode(status.st_mode) == FileType::Directory;
-    // The mark itself is a change of the volume's status, so of that only the content counts.
+    // Marking changes the root's ctime, so use its mtime instead.
     let changed = if path == root { modified_ns(&status) } else { changed_ns(&status) };
     if changed >= since {
         return Ok(Some(path.to_vec()));
@@ -78,12 +78,12 @@ pub fn changed_since(folder: &Folder, path: &[u8], root: &[u8], since: i128) -> 
     Ok(None)
 }
 
-/// When an entry's content last changed, in nanoseconds since 1970.
+/// An entry's mtime, in nanoseconds since 1970.
 pub fn modified_ns(status: &Stat) -> i128 {
     i128::from(status.st_mtime) * 1_000_000_000 + status.st_mtime_nsec as i128
 }
 
-/// When anything of an entry last changed, in nanoseconds since 1970. No program can set this time.
+/// An entry's ctime, in nanoseconds since 1970. No program can set it.
 pub fn changed_ns(status: &Stat) -> i128 {
     i128::from(status.st_ctime) * 1_000_000_000 + status.st_ctime_nsec as i128
 }

@@ -1,7 +1,7 @@
 //! The file transfer protocol of release 0.2 (`migd move --ship`), for nodes that still run that release.
 //!
-//! It takes equal inode numbers and times for proof of shared storage, which cloned disks have too, and is otherwise superseded by
-//! [`crate::transfer`].
+//! [`crate::transfer`] supersedes it. This protocol treats equal inode numbers and ctimes as proof of shared storage,
+//! although cloned disks have them too.
 
 pub mod blocks;
 pub mod copies;
@@ -15,10 +15,10 @@ pub use sender::{Sender, Shipped, is_shared};
 use std::io;
 use std::path::PathBuf;
 
-/// Why files can't be made the same.
+/// Why a transfer failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The other side has something else, which is not to be lost.
+    /// The receiver has different data that must not be overwritten, or has reported a failure.
     #[error("{0}")]
     Refused(String),
     /// A file can't be read or written.
@@ -35,7 +35,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// An error with the file that it is of.
+    /// Returns a function that adds `path` to an I/O error.
     pub(crate) fn at(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Error {
         let path = path.into();
         move |source| Error::File { path, source }

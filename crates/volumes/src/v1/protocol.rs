@@ -1,4 +1,4 @@
-//! What the two sides say: a 32-bit big-endian length, then MessagePack.
+//! The messages and their framing: a 32-bit big-endian length, then MessagePack.
 
 use std::io::{self, Read, Write};
 
@@ -11,76 +11,76 @@ use crate::tree::Entry;
 /// Longest message, in bytes: the hashes of a file of 4 TB.
 const LONGEST: usize = 1 << 30;
 
-/// From the side that has the files.
+/// A message from the sender.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// Answered. What follows is of this volume.
+    /// Selects the volume to which the following requests apply. Has a response.
     Volume {
-        /// The directory that it is or is in, an absolute path.
+        /// The absolute path of the volume's directory, or of a single file's parent.
         folder: ByteBuf,
         /// Its name in the directory, if it is a single file.
         file: Option<ByteBuf>,
         /// The job whose files they are.
         job: String,
-        /// Whether the job only appends to it: then any file will do that is there.
+        /// Whether the job only appends to the file. If so, any existing file on the receiver is acceptable.
         is_log: bool,
-        /// By what a volume is known that both sides have, on a shared file system.
+        /// Used to detect that both nodes see the same volume on a shared file system.
         identity: Identity,
     },
-    /// Answered by what each of these files lacks.
+    /// Announces entries. The response has the block hashes of the receiver's copies.
     Entries {
         /// Entries that are new or have changed.
         entries: Vec<Entry>,
-        /// Whether the other side knows what is there of a file: it has sent it.
+        /// For each entry, whether the sender already knows the receiver's hashes from an earlier round.
         is_known: Vec<bool>,
     },
-    /// The next content is of this file.
+    /// Selects the file to which the following blocks belong.
     File(Entry),
     /// The content of a block.
     Block {
-        /// Where it begins.
+        /// Its offset in the file.
         at: u64,
         /// The block.
         data: ByteBuf,
     },
-    /// A block without content.
+    /// A block that is a hole.
     Hole {
-        /// Where it begins.
+        /// Its offset in the file.
         at: u64,
     },
-    /// These entries are gone.
+    /// Removes these entries.
     Removed(Vec<ByteBuf>),
-    /// Whatever was not named so far is to go.
+    /// Removes all entries that haven't been announced.
     Sweep,
-    /// Owners, rights and times of these directories, whose content is complete.
+    /// Sets the owners, modes and timestamps of directories whose content is complete.
     Directories(Vec<Entry>),
-    /// Answered when everything before is done.
+    /// Ends a round. The response follows once all earlier requests have been applied.
     Finish,
 }
 
-/// From the side that gets the files.
+/// A response from the receiver.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
-    /// Go on.
+    /// The request succeeded.
     Ready,
     /// It is the same volume, on a shared file system.
     Same,
-    /// The same was there already, and is nobody's copy.
+    /// The receiver already had identical files, which aren't marked as a copy.
     Original,
-    /// For each entry the hashes of its blocks there; none for what needs no content.
+    /// For each entry, the block hashes of the receiver's copy; `None` if no content is needed.
     Lacking(Vec<Option<Vec<u128>>>),
-    /// There is something that is not to be lost.
+    /// The receiver has data that must not be overwritten.
     Refused(String),
-    /// It failed.
+    /// The request failed with this message.
     Failed(String),
 }
 
-/// What no copy has in common with its original.
+/// Attributes that distinguish a file from its copies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// Inode number.
     pub inode: u64,
-    /// When anything of it last changed, in seconds and nanoseconds.
+    /// The ctime, in seconds and nanoseconds.
     pub changed: (i64, i64),
 }
 
@@ -100,7 +100,7 @@ pub fn send<T: Serialize>(stream: &mut dyn Write, message: &T) -> io::Result<()>
     stream.write_all(&bytes)
 }
 
-/// Receives a message; `None` at the end.
+/// Receives a message; `None` at end of file.
 ///
 /// # Errors
 /// As read(2), or [`io::ErrorKind::InvalidData`].
@@ -114,7 +114,7 @@ pub fn receive<T: DeserializeOwned>(stream: &mut dyn Read) -> io::Result<Option<
     if length > LONGEST {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "a message about files is too long"));
     }
-    // Room is made only for what arrives.
+    // Grow the buffer as data arrives, instead of trusting the length.
     let mut bytes = Vec::new();
     if stream.take(length as u64).read_to_end(&mut bytes)? < length {
         return Err(io::ErrorKind::UnexpectedEof.into());

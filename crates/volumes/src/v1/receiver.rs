@@ -1,4 +1,4 @@
-//! The side that gets the files.
+//! The receiving side of a transfer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -17,10 +17,10 @@ use super::protocol::{self, Answer, Identity, Request};
 use super::sender::identity;
 use crate::tree::{Entry, Folder, Kind, join};
 
-/// Serves a sender until it closes the connection. Its paths are taken to begin in the directory `top`.
+/// Serves a sender until it closes the connection. Its paths are resolved beneath `top`.
 ///
 /// # Errors
-/// [`Error::Connection`]. What goes wrong with the files is the sender's to know.
+/// [`Error::Connection`]. File errors are reported to the sender instead.
 pub fn receive(mut stream: impl Read + Write, top: &Path) -> Result<(), Error> {
     serve(&mut stream, top)
 }
@@ -41,7 +41,7 @@ fn serve(stream: &mut dyn Stream, top: &Path) -> Result<(), Error> {
     };
     while let Some(request) = protocol::receive::<Request>(&mut stream).map_err(Error::Connection)? {
         let is_answered = matches!(request, Request::Volume { .. } | Request::Entries { .. } | Request::Finish);
-        // After a failure nothing more is done, and the sender learns of it with the next answer.
+        // After a failure, requests are ignored and the next response reports the failure.
         if receiver.failure.is_none() {
             match receiver.take(request) {
                 Ok(answer) => receiver.answer = answer,
@@ -72,11 +72,11 @@ struct Volume {
     folder: Folder,
     root: Vec<u8>,
     job: String,
-    /// Whether it is the job's copy, so that it may be changed. Otherwise it must be the same already.
+    /// Whether the volume is the job's copy and may be changed. Otherwise it must already equal the sender's.
     is_own: bool,
-    /// Whether it was found to be the same as the sender's. It becomes a copy with the first change after that.
+    /// Whether the volume was found equal to the sender's. The first change after that marks it as a copy.
     is_compared: bool,
-    /// What the sender has named.
+    /// The paths that the sender has announced.
     named: BTreeSet<Vec<u8>>,
 }
 
@@ -164,7 +164,7 @@ impl Receiver {
         written.map_err(volume.at(&entry.path))
     }
 
-    /// The content of the last file is complete: its owner, rights and times follow.
+    /// Closes the current file and sets its metadata.
     fn finish_file(&mut self) -> Result<(), Error> {
         match (self.file.take(), self.volumes.get(&self.current)) {
             (Some((_, entry)), Some(volume)) if volume.is_own => {
@@ -175,7 +175,7 @@ impl Receiver {
     }
 }
 
-/// Opens a directory, and makes it and those above it if they aren't there.
+/// Opens a directory, creating it and its ancestors if they are missing.
 fn open_or_make(path: &Path) -> io::Result<Folder> {
     match Folder::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -196,7 +196,7 @@ fn open_or_make(path: &Path) -> io::Result<Folder> {
 }
 
 impl Volume {
-    /// `None` when it is the very volume that the sender has, or a log that goes on in what is there.
+    /// Returns `None` if nothing is to be copied: the volume is shared with the sender, or is an existing log file.
     fn open(path: &Path, root: Vec<u8>, job: String, is_log: bool, theirs: &Identity) -> Result<Option<Volume>, Error> {
         let folder = open_or_make(path).map_err(|error| match Errno::from_io_error(&error) {
             Some(Errno::LOOP | Errno::NOTDIR) => {
@@ -264,7 +264,7 @@ impl Volume {
         })
     }
 
-    /// From now on it is a copy.
+    /// Marks the volume as the job's copy.
     fn own(&mut self) -> Result<(), Error> {
         if !self.is_own {
             self.mark()?;
@@ -273,7 +273,7 @@ impl Volume {
         Ok(())
     }
 
-    /// Makes an entry and says what its content lacks.
+    /// Creates an entry. Returns its block hashes if the sender must send content.
     fn prepare(&mut self, entry: &Entry, is_known: bool) -> Result<Option<Vec<u128>>, Error> {
         let path = &entry.path;
         self.named.insert(path.to_vec());
@@ -313,7 +313,7 @@ impl Volume {
         blocks::scan::<io::Error>(&file, &[], |_, _| Ok(())).map_err(self.at(path))
     }
 
-    /// For what isn't the job's copy: it must be the same.
+    /// Checks that an entry of a volume that isn't the job's copy equals the sender's.
     fn compare(&self, entry: &Entry) -> Result<Option<Vec<u128>>, Error> {
         let path = &entry.path;
         let Some(status) = self.folder.status(path).map_err(self.at(path))? else {
@@ -328,7 +328,7 @@ impl Volume {
         }
     }
 
-    /// Removes what the sender hasn't.
+    /// Removes the entries that the sender hasn't announced.
     fn sweep(&self, path: &[u8]) -> Result<(), Error> {
         if !self.named.contains(path) {
             return match self.is_own {

@@ -1,4 +1,4 @@
-//! The side that has the files.
+//! The sending side of a transfer.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Debug;
@@ -19,12 +19,12 @@ use crate::tree::{Entry, Folder, Kind, join};
 
 /// Entries in one message.
 const BATCH: usize = 500;
-/// A file that was changed less than this before it was read may have been changed again at the same time by the file system's clock.
+/// Granularity of file timestamps. A file read this soon after a change may change again without a new ctime.
 const CLOCK_STEP_NS: i128 = 20_000_000;
-/// linux/magic.h: what is written to such a file through a mapping doesn't change its times.
+/// linux/magic.h. On tmpfs, a write through a mapping doesn't update the file's timestamps.
 const TMPFS: i64 = 0x0102_1994;
 
-/// What a round has sent.
+/// Statistics of one round.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Shipped {
     /// Files, directories and other entries that were new or had changed.
@@ -33,14 +33,14 @@ pub struct Shipped {
     pub bytes: u64,
 }
 
-/// A connection to the other side. Behind a pointer, so that the sender isn't compiled for each kind of connection.
+/// A connection to the receiver.
 trait Stream: Read + Write + Send + Debug {}
 
 impl<S: Read + Write + Send + Debug> Stream for S {}
 
 type Output = BufWriter<Box<dyn Stream>>;
 
-/// Makes volumes on the other side the same as here.
+/// Copies volumes to a receiver, in rounds.
 #[derive(Debug)]
 pub struct Sender {
     stream: Output,
@@ -48,16 +48,16 @@ pub struct Sender {
     volumes: Vec<Volume>,
 }
 
-/// A directory with all that is in it, or a single file.
+/// A directory tree, or a single file.
 #[derive(Debug)]
 struct Volume {
     folder: Folder,
     path: PathBuf,
-    /// Its path in the folder: empty, or the name of the single file.
+    /// Its path in `folder`: empty, or the name of the single file.
     root: Vec<u8>,
     is_log: bool,
     is_shared: bool,
-    /// Whether the other side has a copy that was made for the job.
+    /// Whether the receiver has a copy that was made for the job.
     is_copied: bool,
     seen: BTreeMap<Vec<u8>, Seen>,
     is_tmpfs: bool,
@@ -80,8 +80,8 @@ struct Changed {
 }
 
 impl Sender {
-    /// For volumes at these absolute paths, which are to have no symbolic links. Logs go only where there are none, or older ones of the
-    /// job's.
+    /// Creates a sender for the volumes at these absolute paths, which must not contain symbolic links. `logs` are
+    /// copied only if the receiver has no such file, or has the job's older copy.
     ///
     /// # Errors
     /// [`Error::File`] when one of them is neither a directory nor a regular file.
@@ -97,7 +97,8 @@ impl Sender {
         Ok(Sender { stream: BufWriter::with_capacity(4 * BLOCK, Box::new(stream)), job: job.to_owned(), volumes })
     }
 
-    /// Sends what has changed since the last round. After the last round, in which nobody may write, both sides are the same.
+    /// Sends the changes since the previous round. After the last round, during which no process may write, both sides
+    /// are equal.
     ///
     /// # Errors
     /// See [`Error`].
@@ -115,7 +116,7 @@ impl Sender {
         Ok(shipped)
     }
 
-    /// The job has left: its files here are copies from now on.
+    /// Marks the local files as stale copies, after the job has migrated.
     pub fn leave(self) {
         for volume in self.volumes.iter().filter(|volume| volume.is_copied) {
             if let Err(error) = copies::leave(&volume.folder, &volume.root, &self.job) {
@@ -125,7 +126,7 @@ impl Sender {
     }
 }
 
-/// Whether the receiver at the other end of `stream` is proven to see this very directory: it must find a new file with a random name.
+/// Whether the receiver at the other end of `stream` shares this directory: it must find a new file with a random name.
 pub fn is_shared(stream: &mut (impl Read + Write), directory: &Path) -> bool {
     let mut prove = || {
         let folder = Folder::open(directory)?;
@@ -146,7 +147,7 @@ pub fn is_shared(stream: &mut (impl Read + Write), directory: &Path) -> bool {
     matches!(prove(), Ok(Some(Answer::Same)))
 }
 
-/// Names the volume that the next requests are about. Returns whether the other side has the very same.
+/// Selects the volume for the following requests. Returns whether the receiver shares it.
 fn open(stream: &mut Output, job: &str, volume: &Volume) -> Result<bool, Error> {
     let status = volume.folder.status(&volume.root).map_err(Error::at(&volume.path))?;
     let status = status.ok_or_else(|| Error::at(&volume.path)(io::ErrorKind::NotFound.into()))?;
@@ -163,7 +164,7 @@ fn open(stream: &mut Output, job: &str, volume: &Volume) -> Result<bool, Error> 
     }
 }
 
-/// By what a volume is known.
+/// The attributes by which a shared volume is recognized.
 pub(crate) fn identity(status: &Stat) -> Identity {
     Identity { inode: status.st_ino, changed: (status.st_ctime, i64::try_from(status.st_ctime_nsec).unwrap_or(0)) }
 }
@@ -231,7 +232,7 @@ impl Volume {
             for (Changed { entry, seen }, lacking) in batch.iter().zip(lacking) {
                 let mut seen = seen.clone();
                 if matches!(entry.kind, Kind::File(_)) {
-                    // Without an answer the other side has what was sent, or the same from before.
+                    // If the receiver returned no hashes, it has what was sent earlier, or an identical file.
                     if let Some(known) = lacking.or_else(|| seen.hashes.take()) {
                         match self.send_file(stream, entry, &known, is_last, shipped) {
                             Ok(hashes) => seen.hashes = Some(hashes),
@@ -241,7 +242,7 @@ impl Volume {
                         }
                     }
                 }
-                // What happens in a directory changes its time on the other side.
+                // Changing an entry also changes its parent's mtime on the receiver.
                 let parent = entry.path.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash);
                 for folder in [&entry.path[..parent], &entry.path[..]] {
                     if let Some(entry) = self.directory(folder).map_err(Error::at(self.folder.shown(folder)))? {
@@ -254,7 +255,7 @@ impl Volume {
         if is_first {
             tell(stream, &Request::Sweep)?;
         }
-        // Those within others come first.
+        // Children come before their parents.
         let directories: Vec<_> = directories.into_values().rev().collect();
         for batch in directories.chunks(BATCH) {
             tell(stream, &Request::Directories(batch.to_vec()))?;
@@ -273,7 +274,7 @@ impl Volume {
         status.filter(is_directory).map(|status| self.folder.describe(path, &status)).transpose()
     }
 
-    /// Sends the blocks of a file that differ from these, and returns the hashes of all.
+    /// Sends the blocks whose hashes differ from `known`, and returns the hashes of all blocks.
     fn send_file(
         &self,
         stream: &mut Output,
@@ -285,7 +286,7 @@ impl Volume {
         let shown = self.folder.shown(&entry.path);
         let file = self.folder.file(&entry.path, false).map_err(Error::at(&shown))?;
         if !is_last {
-            // What is written through a mapping changes the file's time only at the first write after this.
+            // Write-protect the pages, so that the next write through a mapping updates the timestamps.
             file.sync_data().map_err(Error::at(&shown))?;
         }
         tell(stream, &Request::File(entry.clone()))?;
@@ -318,11 +319,11 @@ impl From<io::Error> for Scan {
     }
 }
 
-/// One look at all of a volume.
+/// One scan of a volume.
 struct Walk {
     changed: Vec<Changed>,
     there: BTreeSet<Vec<u8>>,
-    /// The first name of each file that has several.
+    /// The first path found for each inode with several hard links.
     links: HashMap<u64, Vec<u8>>,
     device: Option<u64>,
     is_last: bool,
@@ -331,7 +332,7 @@ struct Walk {
 impl Walk {
     fn enter(&mut self, volume: &Volume, path: &[u8]) -> Result<(), Error> {
         match self.look(volume, path) {
-            // Programs come and go with their files.
+            // A running job may remove files during the scan.
             Err(Error::File { source, .. }) if source.kind() == io::ErrorKind::NotFound && !self.is_last => Ok(()),
             looked => looked,
         }

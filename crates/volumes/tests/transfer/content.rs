@@ -1,4 +1,4 @@
-//! What arrives at the target, and how much is sent for it.
+//! The content and metadata that reach the target, and the bytes sent for them.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -21,7 +21,7 @@ fn write_through_a_mapping(a: &Node, b: &Node) {
     link.transfer.last_round().unwrap();
     assert_eq!(&fs::read(b.data().join("mapped")).unwrap()[..3], b"two");
     link.abort();
-    // The page is dirty already, so this changes no time.
+    // The page is already dirty, so this write doesn't update the timestamps.
     job.run("memory[:3] = b'six'");
     migrate(a, b);
 }
@@ -61,7 +61,7 @@ fn allocated_space_stays_allocated_and_holes_stay_holes() {
         migrate(&a, &b);
         let kilobytes = |node: &Node, name| node.data().join(name).metadata().unwrap().blocks() / 2;
         assert_eq!(["reserved", "beyond", "zeros", "sparse"].map(|name| kilobytes(&b, name)), [1024, 1024, 1024, 4]);
-        // None of this changes what the files read as.
+        // These commands change the allocation but not the content.
         b.sh("fallocate -p -l 512K reserved; truncate -s 0 beyond; fallocate -p -o 4K -l 4K zeros
               dd if=/dev/zero of=filled bs=4K seek=1 count=1 conv=notrunc");
         migrate(&b, &a);

@@ -1,4 +1,4 @@
-//! Damaged recordings of a transfer are played to each side, which must not panic.
+//! Replays corrupted captures of a transfer to each side, which must not panic.
 
 use std::io::{self, Cursor, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -10,7 +10,7 @@ use volumes::transfer::{Transfer, serve};
 use crate::random::Random;
 use crate::scene::{Node, OWNER, directory, isolated};
 
-/// Records what is read, and what is written.
+/// Captures the bytes read and written.
 struct Recorder(UnixStream, Arc<Mutex<[Vec<u8>; 2]>>);
 
 impl Read for Recorder {

@@ -1,6 +1,8 @@
-//! Seeded file operations between and during rounds, with aborts, broken connections and returns to stale and partial copies.
+//! Seeded file operations between and during rounds, with aborts, broken connections and returns to stale and partial
+//! copies.
 //!
-//! A transfer must leave the source's tree as it is and make the target's equal to it, so the operations go on as on one disk.
+//! A transfer must leave the source's tree as it is and make the target's equal to it, so the operations go on as on
+//! one disk.
 //! `FILES_SEED` and `FILES_SECONDS` choose other and longer runs.
 
 use std::fs::{self, File};
@@ -81,7 +83,7 @@ fn operate(root: &Path, kind: Kind, random: &mut Random) -> io::Result<()> {
     }
 }
 
-/// A volume that goes from node to node.
+/// A volume that migrates between three nodes.
 struct World {
     kind: Kind,
     location: Location,

@@ -1,4 +1,4 @@
-//! What a transfer must leave alone.
+//! Data that a transfer must not modify.
 
 use std::path::{Path, PathBuf};
 

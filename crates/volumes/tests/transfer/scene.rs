@@ -18,7 +18,7 @@ pub const OWNER: &str = "0123456789abcdef0123456789abcdef";
 pub const DATA: &str = "/srv/data";
 const TOP: &str = "MIGD_TEST_TOP";
 
-/// Runs the calling test again in a mount namespace, with a tmpfs as its working directory. Its mounts end with it.
+/// Re-executes the calling test in a private mount namespace, with a tmpfs as its working directory.
 pub fn isolated(test: impl FnOnce()) {
     if let Some(top) = std::env::var_os(TOP) {
         run(Command::new("mount").args(["-t", "tmpfs", "top"]).arg(&top));
@@ -59,7 +59,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// With a directory on the test's tmpfs as its disk.
+    /// Creates a node whose disk is a directory on the test's tmpfs.
     pub fn on_tmpfs(name: &str) -> Node {
         let top = std::env::current_dir().unwrap();
         let root = top.join(name);
@@ -144,7 +144,7 @@ impl Link {
         Link { transfer: Transfer::new(Fragile(ours, bytes), &from.storage), target }
     }
 
-    /// With the volume planned.
+    /// Connects the nodes and plans to copy the volume.
     pub fn planned(from: &Node, to: &Node) -> Link {
         let mut link = Link::new(from, to);
         assert_eq!(link.transfer.plan_tree(&[OWNER], &directory(), &directory()).unwrap(), None);
@@ -176,7 +176,7 @@ pub fn migrate(from: &Node, to: &Node) -> Round {
     Link::planned(from, to).finish(from, to)
 }
 
-/// Why the volume can't be copied. The target must stay as it is.
+/// Returns the conflict that prevents the copy, and asserts that the target is unchanged.
 pub fn refusal(from: &Node, to: &Node) -> Conflict {
     let before = snapshot(&to.root, true);
     let mut link = Link::new(from, to);
