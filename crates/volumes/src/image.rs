@@ -19,7 +19,7 @@ use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 use sys::disks::LoopDevice;
 
-use crate::tree::Folder;
+use crate::tree::DirHandle;
 
 const BLOCK_BYTES: u32 = 4096;
 /// Listed in full, since defaults differ between versions of e2fsprogs, and some features take an inode.
@@ -97,9 +97,9 @@ impl Image {
         self.device.path().to_owned()
     }
 
-    pub(crate) fn root(&self, shown: PathBuf) -> io::Result<Folder> {
+    pub(crate) fn root(&self, shown: PathBuf) -> io::Result<DirHandle> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        Ok(Folder::of(rustix::fs::openat(&self.mount, ".", flags, Mode::empty())?, shown))
+        Ok(DirHandle::of(rustix::fs::openat(&self.mount, ".", flags, Mode::empty())?, shown))
     }
 
     pub(crate) fn inode_goal(&self) -> io::Result<InodeGoal> {
@@ -124,7 +124,7 @@ impl InodeGoal {
     }
 
     /// Makes new files use inode numbers that the source is unlikely to use.
-    pub fn step_aside(&self) -> io::Result<()> {
+    pub fn use_spare_inodes(&self) -> io::Result<()> {
         self.set(self.spare)
     }
 }
@@ -140,7 +140,7 @@ impl Drop for InodeGoal {
 fn format(path: &Path, spec: &ImageSpec) -> io::Result<()> {
     let id = &spec.id;
     if id.len() != 32 || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{id:?} is not the id of a volume")));
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{id:?} is not a valid volume id")));
     }
     let uuid = format!("{}-{}-{}-{}-{}", &id[..8], &id[8..12], &id[12..16], &id[16..20], &id[20..]);
     let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;

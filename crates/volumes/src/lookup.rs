@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::is_gone;
 use crate::mark::Mark;
 use crate::status::{FileKind, Status};
-use crate::tree::{Folder, MARK, join, proc_path};
+use crate::tree::{DirHandle, MARK, join, proc_path};
 
 /// The result of looking up a path on a node. Depths count the path's components: `/` has depth 0.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,7 +72,7 @@ impl Space {
 }
 
 /// Looks up a path that is relative to the node's `root`.
-pub(crate) fn look_up(root: &Folder, path: &[u8]) -> io::Result<Lookup> {
+pub(crate) fn look_up(root: &DirHandle, path: &[u8]) -> io::Result<Lookup> {
     let names: Vec<&[u8]> = path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()).collect();
     let mut last = root.open_beneath(&[], OFlags::PATH, 0)?;
     let (mut walked, mut existing_depth, mut mount_depth, mut mark, mut is_diverted) = (Vec::new(), 0, 0, None, false);
@@ -107,7 +107,7 @@ pub(crate) fn look_up(root: &Folder, path: &[u8]) -> io::Result<Lookup> {
 }
 
 /// Opens a path within the node's root, following symbolic links.
-pub(crate) fn follow(root: &Folder, path: &[u8], flags: OFlags) -> io::Result<OwnedFd> {
+pub(crate) fn follow(root: &DirHandle, path: &[u8], flags: OFlags) -> io::Result<OwnedFd> {
     let path = if path.is_empty() { b"." } else { path };
     loop {
         match rustix::fs::openat2(root, path, flags | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::IN_ROOT) {

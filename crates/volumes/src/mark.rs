@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::scan::Item;
 use crate::status::{FileKind, Status, Time};
-use crate::tree::{Folder, MARK};
+use crate::tree::{DirHandle, MARK};
 
 /// The owner and state of a copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,7 +49,7 @@ const STATES: [(CopyState, &str); 3] =
 
 impl Mark {
     /// The mark of an entry, if it has one.
-    pub(crate) fn read(folder: &Folder, path: &[u8]) -> io::Result<Option<Mark>> {
+    pub(crate) fn read(folder: &DirHandle, path: &[u8]) -> io::Result<Option<Mark>> {
         Ok(folder.attribute(path, MARK)?.map(|value| Mark::parse(&String::from_utf8_lossy(&value))))
     }
 
@@ -134,7 +134,7 @@ impl Marker<'_> {
 }
 
 /// Opens a file or directory in order to mark it.
-pub(crate) fn open(folder: &Folder, path: &[u8]) -> io::Result<File> {
+pub(crate) fn open(folder: &DirHandle, path: &[u8]) -> io::Result<File> {
     Ok(folder.open_beneath(path, OFlags::RDONLY | OFlags::NOCTTY, 0)?.into())
 }
 

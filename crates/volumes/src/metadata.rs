@@ -12,7 +12,7 @@ use serde_bytes::ByteBuf;
 
 use crate::content::Digest;
 use crate::status::{FileKind, Status, Time};
-use crate::tree::{ATTRIBUTE_MAX, Folder, MARK, proc_path};
+use crate::tree::{ATTRIBUTE_MAX, DirHandle, MARK, proc_path};
 
 /// Not copied: SELinux labels files according to each node's own policy.
 const LABEL: &[u8] = b"security.selinux";
@@ -42,7 +42,7 @@ pub(crate) enum Handle<'a> {
 
 /// Calls `work` with a handle of any kind of file, without opening it.
 pub(crate) fn with_path<T>(
-    folder: &Folder,
+    folder: &DirHandle,
     path: &[u8],
     work: impl FnOnce(&Handle<'_>) -> io::Result<T>,
 ) -> io::Result<T> {

@@ -17,13 +17,13 @@ use crate::mark::{self, CopyState, Mark, Marker};
 use crate::mount_table;
 use crate::scan::{self, Item, Selection};
 use crate::status::FileKind;
-use crate::tree::{Folder, join, proc_path};
+use crate::tree::{DirHandle, join, proc_path};
 use crate::users::{self, User};
 
 /// An open tree.
 #[derive(Debug)]
 pub struct Root {
-    pub(crate) folder: Folder,
+    pub(crate) folder: DirHandle,
     pub(crate) image: Option<Image>,
     pub(crate) node: String,
 }
@@ -178,7 +178,7 @@ impl Root {
     pub fn clear(&self, selection: &Selection) -> Result<()> {
         let items = self.scan(selection)?;
         for Item { path, status } in items.iter().rev().filter(|item| !is_marked(item)) {
-            let removed = self.folder.place(path).and_then(|(parent, name)| {
+            let removed = self.folder.open_parent(path).and_then(|(parent, name)| {
                 let is_directory = status.kind == FileKind::Directory;
                 let flags = if is_directory { rustix::fs::AtFlags::REMOVEDIR } else { rustix::fs::AtFlags::empty() };
                 Ok(rustix::fs::unlinkat(parent, name, flags)?)

@@ -10,7 +10,7 @@ use serde_bytes::ByteBuf;
 
 use crate::error::{At, Result, is_gone};
 use crate::status::{FileKind, Status};
-use crate::tree::{Folder, join};
+use crate::tree::{DirHandle, join};
 
 /// linux/limits.h. A longer path can't be opened in one call.
 const PATH_MAX: usize = 4096;
@@ -44,12 +44,12 @@ impl Selection {
 }
 
 /// Lists a tree, each directory before its content. Entries that vanish during the scan are skipped.
-pub(crate) fn scan(folder: &Folder, selection: &Selection) -> Result<Vec<Item>> {
+pub(crate) fn scan(folder: &DirHandle, selection: &Selection) -> Result<Vec<Item>> {
     let mut items = Vec::new();
     match selection {
         Selection::Files(names) => {
             for name in names {
-                let status = folder.place(name).and_then(|(directory, name)| present(directory.as_fd(), name));
+                let status = folder.open_parent(name).and_then(|(directory, name)| present(directory.as_fd(), name));
                 let status = status.at(|| folder.shown(name))?.filter(|status| status.kind == FileKind::Regular);
                 items.extend(status.map(|status| Item { path: name.to_vec(), status }));
             }
@@ -64,7 +64,7 @@ pub(crate) fn scan(folder: &Folder, selection: &Selection) -> Result<Vec<Item>> 
 }
 
 /// Lists a directory's immediate entries, sorted by name.
-pub(crate) fn children(folder: &Folder) -> io::Result<Vec<Item>> {
+pub(crate) fn children(folder: &DirHandle) -> io::Result<Vec<Item>> {
     let mut items = Vec::new();
     for path in folder.names(&[])? {
         items.extend(present(folder.as_fd(), &path)?.map(|status| Item { path, status }));
@@ -80,7 +80,7 @@ fn present(directory: BorrowedFd<'_>, name: &[u8]) -> io::Result<Option<Status>>
 }
 
 struct Walk<'a> {
-    folder: &'a Folder,
+    folder: &'a DirHandle,
     skipped: &'a BTreeSet<ByteBuf>,
     items: &'a mut Vec<Item>,
 }

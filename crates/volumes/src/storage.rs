@@ -23,7 +23,7 @@ use crate::mark;
 use crate::root::Root;
 use crate::scan::{self, Item, Selection};
 use crate::status::{FileKind, Status};
-use crate::tree::{Folder, proc_path};
+use crate::tree::{DirHandle, proc_path};
 
 /// How long to wait for another operation on the same volume, such as the rollback of an earlier transfer.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
@@ -127,7 +127,7 @@ impl Storage {
     /// As readdir(3).
     pub fn children(&self, path: &Path) -> Result<Vec<Item>> {
         let pinned = lookup::follow(&self.top()?, relative(path), OFlags::PATH | OFlags::DIRECTORY);
-        pinned.and_then(|pinned| scan::children(&Folder::of(pinned, path.to_owned()))).at(|| path.to_owned())
+        pinned.and_then(|pinned| scan::children(&DirHandle::of(pinned, path.to_owned()))).at(|| path.to_owned())
     }
 
     /// Opens a tree; `None` if the node doesn't have it.
@@ -138,7 +138,7 @@ impl Storage {
         let path = self.path(location)?;
         let opened = match location {
             Location::Directory(_) => self.top()?.descend(relative(&path)).map(|folder| (folder, None)),
-            Location::Scratch(_) => File::open(&path).map(|file| (Folder::of(file.into(), path.clone()), None)),
+            Location::Scratch(_) => File::open(&path).map(|file| (DirHandle::of(file.into(), path.clone()), None)),
             Location::Image(_) if !path.exists() => return Ok(None),
             Location::Image(spec) => {
                 let image = Image::open(&path, spec).at(|| path.clone())?;
@@ -162,12 +162,12 @@ impl Storage {
         }
         let path = self.path(location)?;
         let created = match location {
-            Location::Directory(_) => self.top()?.place(relative(&path)).and_then(|(parent, name)| {
+            Location::Directory(_) => self.top()?.open_parent(relative(&path)).and_then(|(parent, name)| {
                 rustix::fs::mkdirat(&parent, name, rustix::fs::Mode::from_raw_mode(0o755))?;
-                mark::open(&Folder::of(parent, PathBuf::new()), &[])?.sync_all()
+                mark::open(&DirHandle::of(parent, PathBuf::new()), &[])?.sync_all()
             }),
-            Location::Scratch(_) => make_private(&path),
-            Location::Image(spec) => make_private(&self.directory).and_then(|()| Image::create(&path, spec)),
+            Location::Scratch(_) => create_private_dir(&path),
+            Location::Image(spec) => create_private_dir(&self.directory).and_then(|()| Image::create(&path, spec)),
         };
         created.at(|| path.clone())?;
         self.open(location)?.ok_or(io::ErrorKind::NotFound).at(|| path)
@@ -235,7 +235,7 @@ impl Storage {
             bytes if bytes.is_empty() => {
                 fs::remove_file(&path).or_else(|error| if is_gone(&error) { Ok(()) } else { Err(error) })
             }
-            bytes => make_private(&self.directory).and_then(|()| fs::write(&path, bytes)),
+            bytes => create_private_dir(&self.directory).and_then(|()| fs::write(&path, bytes)),
         };
         written.at(|| path)
     }
@@ -245,8 +245,8 @@ impl Storage {
     }
 
     /// The node's root directory.
-    pub(crate) fn top(&self) -> Result<Folder> {
-        File::open(&self.root).map(|root| Folder::of(root.into(), "/".into())).at(|| self.root.clone())
+    pub(crate) fn top(&self) -> Result<DirHandle> {
+        File::open(&self.root).map(|root| DirHandle::of(root.into(), "/".into())).at(|| self.root.clone())
     }
 
     fn own_file(&self, name: &str, extension: &str) -> Result<PathBuf> {
@@ -263,6 +263,6 @@ pub(crate) fn relative(path: &Path) -> &[u8] {
     path.strip_prefix("/").unwrap_or(path).as_os_str().as_bytes()
 }
 
-fn make_private(path: &Path) -> io::Result<()> {
+fn create_private_dir(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }

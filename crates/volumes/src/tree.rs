@@ -22,7 +22,7 @@ pub const MARK: &str = "trusted.migd.copy";
 /// Longest list of extended attributes, and longest value (xattr(7)).
 pub(crate) const ATTRIBUTE_MAX: usize = 64 << 10;
 /// The mode bits that chmod(2) sets.
-const RIGHTS: u32 = 0o7777;
+const PERMISSION_BITS: u32 = 0o7777;
 
 /// A directory entry of any file type, with its metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,30 +60,30 @@ pub enum Kind {
 
 /// An open directory, beneath which all paths are resolved.
 #[derive(Debug)]
-pub struct Folder {
+pub struct DirHandle {
     path: PathBuf,
     fd: OwnedFd,
 }
 
-impl Folder {
+impl DirHandle {
     /// Opens a directory whose path contains no symbolic link.
     ///
     /// # Errors
     /// As openat2(2): ELOOP for a symbolic link.
-    pub fn open(path: &Path) -> io::Result<Folder> {
+    pub fn open(path: &Path) -> io::Result<DirHandle> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let fd = rustix::fs::openat2(CWD, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?;
-        Ok(Folder { path: path.to_owned(), fd })
+        Ok(DirHandle { path: path.to_owned(), fd })
     }
 
     /// Wraps an open directory. `path` is used in messages.
-    pub(crate) fn of(fd: OwnedFd, path: PathBuf) -> Folder {
-        Folder { path, fd }
+    pub(crate) fn of(fd: OwnedFd, path: PathBuf) -> DirHandle {
+        DirHandle { path, fd }
     }
 
     /// Opens a directory beneath this one.
-    pub(crate) fn descend(&self, path: &[u8]) -> io::Result<Folder> {
-        Ok(Folder::of(self.open_beneath(path, OFlags::RDONLY | OFlags::DIRECTORY, 0)?, self.shown(path)))
+    pub(crate) fn descend(&self, path: &[u8]) -> io::Result<DirHandle> {
+        Ok(DirHandle::of(self.open_beneath(path, OFlags::RDONLY | OFlags::DIRECTORY, 0)?, self.shown(path)))
     }
 
     /// The full path of an entry, for messages.
@@ -101,7 +101,7 @@ impl Folder {
     }
 
     /// Opens an entry's parent directory, and returns it with the entry's name.
-    pub(crate) fn place<'a>(&self, path: &'a [u8]) -> io::Result<(OwnedFd, &'a [u8])> {
+    pub(crate) fn open_parent<'a>(&self, path: &'a [u8]) -> io::Result<(OwnedFd, &'a [u8])> {
         let (parent, name) = match path.iter().rposition(|byte| *byte == b'/') {
             Some(slash) => (&path[..slash], &path[slash + 1..]),
             None => (&[][..], path),
@@ -119,7 +119,7 @@ impl Folder {
     /// As fstatat(2).
     pub fn status(&self, path: &[u8]) -> io::Result<Option<Stat>> {
         let found = self
-            .place(path)
+            .open_parent(path)
             .and_then(|(folder, name)| Ok(rustix::fs::statat(&folder, name, AtFlags::SYMLINK_NOFOLLOW)?));
         match found {
             Ok(status) => Ok(Some(status)),
@@ -164,15 +164,15 @@ impl Folder {
             FileType::RegularFile => Kind::File(u64::try_from(status.st_size).unwrap_or(0)),
             FileType::Directory => Kind::Directory,
             FileType::Symlink => {
-                let (folder, name) = self.place(path)?;
+                let (folder, name) = self.open_parent(path)?;
                 Kind::Symlink(ByteBuf::from(rustix::fs::readlinkat(&folder, name, Vec::new())?.into_bytes()))
             }
-            _ => Kind::Special(status.st_mode & !RIGHTS, status.st_rdev),
+            _ => Kind::Special(status.st_mode & !PERMISSION_BITS, status.st_rdev),
         };
         Ok(Entry {
             path: ByteBuf::from(path),
             kind,
-            mode: status.st_mode & RIGHTS,
+            mode: status.st_mode & PERMISSION_BITS,
             uid: status.st_uid,
             gid: status.st_gid,
             modified: (status.st_mtime, i64::try_from(status.st_mtime_nsec).unwrap_or(0)),
@@ -182,10 +182,10 @@ impl Folder {
 
     /// Reads the extended attributes, except the copy mark.
     fn attributes(&self, path: &[u8]) -> io::Result<Vec<(ByteBuf, ByteBuf)>> {
-        let (folder, name) = self.place(path)?;
-        let there = through(&folder, name);
+        let (folder, name) = self.open_parent(path)?;
+        let full_path = entry_path(&folder, name);
         let mut list = vec![0; ATTRIBUTE_MAX];
-        let length = match rustix::fs::llistxattr(&there, &mut list[..]) {
+        let length = match rustix::fs::llistxattr(&full_path, &mut list[..]) {
             Err(Errno::OPNOTSUPP) => 0,
             length => length?,
         };
@@ -193,7 +193,7 @@ impl Folder {
         for name in list[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty() && *name != MARK.as_bytes())
         {
             let mut value = vec![0; ATTRIBUTE_MAX];
-            let length = rustix::fs::lgetxattr(&there, name, &mut value[..])?;
+            let length = rustix::fs::lgetxattr(&full_path, name, &mut value[..])?;
             value.truncate(length);
             found.push((ByteBuf::from(name), ByteBuf::from(value)));
         }
@@ -206,9 +206,9 @@ impl Folder {
     /// # Errors
     /// As getxattr(2).
     pub fn attribute(&self, path: &[u8], attribute: &str) -> io::Result<Option<Vec<u8>>> {
-        let (folder, name) = self.place(path)?;
+        let (folder, name) = self.open_parent(path)?;
         let mut value = vec![0; ATTRIBUTE_MAX];
-        match rustix::fs::lgetxattr(through(&folder, name), attribute, &mut value[..]) {
+        match rustix::fs::lgetxattr(entry_path(&folder, name), attribute, &mut value[..]) {
             Ok(length) => {
                 value.truncate(length);
                 Ok(Some(value))
@@ -223,8 +223,8 @@ impl Folder {
     /// # Errors
     /// As setxattr(2).
     pub fn set_attribute(&self, path: &[u8], attribute: &str, value: &[u8]) -> io::Result<()> {
-        let (folder, name) = self.place(path)?;
-        Ok(rustix::fs::lsetxattr(through(&folder, name), attribute, value, XattrFlags::empty())?)
+        let (folder, name) = self.open_parent(path)?;
+        Ok(rustix::fs::lsetxattr(entry_path(&folder, name), attribute, value, XattrFlags::empty())?)
     }
 
     /// Creates an entry, unless one of the same type exists. Content and metadata are set separately.
@@ -233,16 +233,16 @@ impl Folder {
     /// As mkdir(2), link(2), symlink(2) and mknod(2).
     pub fn make(&self, entry: &Entry) -> io::Result<()> {
         let path = &entry.path;
-        let there = self.status(path)?;
-        if let Some(there) = &there {
-            let is_alike = match (&entry.kind, FileType::from_raw_mode(there.st_mode)) {
+        let existing = self.status(path)?;
+        if let Some(existing) = &existing {
+            let is_alike = match (&entry.kind, FileType::from_raw_mode(existing.st_mode)) {
                 // Replace a file with other hard links, which writing to it would change too.
-                (Kind::File(_), FileType::RegularFile) => there.st_nlink == 1,
+                (Kind::File(_), FileType::RegularFile) => existing.st_nlink == 1,
                 (Kind::Directory, FileType::Directory) => true,
                 (Kind::Link(to), _) => {
-                    self.status(to)?.is_some_and(|to| (to.st_dev, to.st_ino) == (there.st_dev, there.st_ino))
+                    self.status(to)?.is_some_and(|to| (to.st_dev, to.st_ino) == (existing.st_dev, existing.st_ino))
                 }
-                (Kind::Symlink(_) | Kind::Special(..), _) => self.describe(path, there)?.kind == entry.kind,
+                (Kind::Symlink(_) | Kind::Special(..), _) => self.describe(path, existing)?.kind == entry.kind,
                 _ => false,
             };
             if is_alike {
@@ -250,7 +250,7 @@ impl Folder {
             }
             self.remove(path)?;
         }
-        let (folder, name) = self.place(path)?;
+        let (folder, name) = self.open_parent(path)?;
         match &entry.kind {
             Kind::File(_) => {
                 drop(self.open_beneath(path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, 0o600)?);
@@ -258,7 +258,7 @@ impl Folder {
             Kind::Directory => rustix::fs::mkdirat(&folder, name, Mode::from_raw_mode(0o700))?,
             Kind::Symlink(to) => rustix::fs::symlinkat(&to[..], &folder, name)?,
             Kind::Link(to) => {
-                let (from, first) = self.place(to)?;
+                let (from, first) = self.open_parent(to)?;
                 rustix::fs::linkat(&from, first, &folder, name, AtFlags::empty())?;
             }
             Kind::Special(kind, device) => {
@@ -273,21 +273,21 @@ impl Folder {
     ///
     /// # Errors
     /// As chown(2), chmod(2), setxattr(2) and utimensat(2).
-    pub fn dress(&self, entry: &Entry) -> io::Result<()> {
-        let (folder, name) = self.place(&entry.path)?;
+    pub fn apply_metadata(&self, entry: &Entry) -> io::Result<()> {
+        let (folder, name) = self.open_parent(&entry.path)?;
         let (uid, gid) = (Uid::from_raw(entry.uid), Gid::from_raw(entry.gid));
         rustix::fs::chownat(&folder, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
         if !matches!(entry.kind, Kind::Symlink(_)) {
             rustix::fs::chmodat(&folder, name, Mode::from_raw_mode(entry.mode), AtFlags::empty())?;
         }
-        let there = through(&folder, name);
+        let full_path = entry_path(&folder, name);
         for (stale, _) in self.attributes(&entry.path)? {
             if !entry.attributes.iter().any(|(name, _)| *name == stale) {
-                rustix::fs::lremovexattr(&there, &stale[..])?;
+                rustix::fs::lremovexattr(&full_path, &stale[..])?;
             }
         }
         for (attribute, value) in &entry.attributes {
-            rustix::fs::lsetxattr(&there, &attribute[..], value, XattrFlags::empty())?;
+            rustix::fs::lsetxattr(&full_path, &attribute[..], value, XattrFlags::empty())?;
         }
         let modified = Timespec { tv_sec: entry.modified.0, tv_nsec: entry.modified.1 };
         let times = Timestamps { last_access: modified, last_modification: modified };
@@ -299,26 +299,26 @@ impl Folder {
     /// # Errors
     /// As unlink(2).
     pub fn remove(&self, path: &[u8]) -> io::Result<()> {
-        let Some(there) = self.status(path)? else { return Ok(()) };
-        let is_directory = FileType::from_raw_mode(there.st_mode) == FileType::Directory;
+        let Some(existing) = self.status(path)? else { return Ok(()) };
+        let is_directory = FileType::from_raw_mode(existing.st_mode) == FileType::Directory;
         if is_directory {
             for name in self.names(path)? {
                 self.remove(&join(path, &name))?;
             }
         }
-        let (folder, name) = self.place(path)?;
+        let (folder, name) = self.open_parent(path)?;
         Ok(rustix::fs::unlinkat(&folder, name, if is_directory { AtFlags::REMOVEDIR } else { AtFlags::empty() })?)
     }
 }
 
-impl AsFd for Folder {
+impl AsFd for DirHandle {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.fd.as_fd()
     }
 }
 
 /// Builds a path for syscalls without a dirfd argument. The `l*xattr` calls don't follow its last component.
-fn through(folder: &OwnedFd, name: &[u8]) -> PathBuf {
+fn entry_path(folder: &OwnedFd, name: &[u8]) -> PathBuf {
     proc_path(folder).join(OsStr::from_bytes(name))
 }
 

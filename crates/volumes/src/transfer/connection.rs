@@ -44,12 +44,12 @@ impl Connection {
     }
 
     /// Queues a request.
-    pub fn tell(&mut self, request: &Request) -> Result<()> {
+    pub fn queue(&mut self, request: &Request) -> Result<()> {
         send(&mut self.stream, request).map_err(StorageError::Connection)
     }
 
     pub fn change(&mut self, change: Change) -> Result<()> {
-        self.tell(&Request::Change(change))
+        self.queue(&Request::Change(change))
     }
 
     /// Queues data for the open file.
@@ -66,7 +66,7 @@ impl Connection {
 
     /// Sends a request without waiting. Read the result with [`Connection::response`].
     pub fn begin(&mut self, request: &Request) -> Result<()> {
-        self.tell(request)?;
+        self.queue(request)?;
         self.stream.flush().map_err(StorageError::Connection)
     }
 
@@ -82,14 +82,14 @@ impl Connection {
         }
     }
 
-    pub fn ask(&mut self, request: &Request) -> Result<Response> {
+    pub fn call(&mut self, request: &Request) -> Result<Response> {
         self.begin(request)?;
         self.response()
     }
 
     /// Sends a request and expects [`Response::Done`].
     pub fn confirm(&mut self, request: &Request) -> Result<()> {
-        match self.ask(request)? {
+        match self.call(request)? {
             Response::Done => Ok(()),
             _ => Err(StorageError::unexpected()),
         }

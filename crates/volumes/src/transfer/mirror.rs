@@ -15,7 +15,7 @@ use serde_bytes::ByteBuf;
 use super::connection::Connection;
 use super::model::{Difference, Inode, Model};
 use super::protocol::{Change, LinkTo, Request, Response, Summary, TreeId, TreeSpec};
-use super::{Round, sending};
+use super::{Round, delta};
 use crate::content::Blocks;
 use crate::error::{At, Result, StorageError, busy, is_gone};
 use crate::leases::Leases;
@@ -28,7 +28,7 @@ use crate::storage::Location;
 use crate::tree::{parent, proc_path};
 
 /// Number of files per hash request.
-const HASHED_AT_ONCE: usize = 1000;
+const HASH_BATCH: usize = 1000;
 /// With more files than this, one syncfs(2) is faster than writing each back.
 const MANY_FILES: usize = 1000;
 
@@ -129,11 +129,11 @@ impl Mirror {
         if !self.has_begun && items.len() > MANY_FILES {
             self.root.sync()?;
         }
-        pass.connection.tell(&Request::Select(self.id))?;
+        pass.connection.queue(&Request::Select(self.id))?;
         let difference = self.model.compare(&items, |status| is_unchanged(&self.known, status));
         let files = self.send_names(&mut pass, &items, difference)?;
-        for batch in files.chunks(HASHED_AT_ONCE) {
-            self.ask_for_hashes(pass.connection, batch)?;
+        for batch in files.chunks(HASH_BATCH) {
+            self.fetch_hashes(pass.connection, batch)?;
             batch.iter().try_for_each(|item| self.send_file(&mut pass, item, false).map(drop))?;
         }
         self.send_directories(&mut pass, &items)?;
@@ -208,8 +208,8 @@ impl Mirror {
     }
 
     fn must_read(&self, status: &Status, is_last: bool) -> bool {
-        let is_blind = is_last && self.write_tracking.get(&status.device) == Some(&WriteTracking::None);
-        is_blind || !is_unchanged(&self.known, status)
+        let is_untracked = is_last && self.write_tracking.get(&status.device) == Some(&WriteTracking::None);
+        is_untracked || !is_unchanged(&self.known, status)
     }
 
     /// Creates an entry at the target. Returns `false` if it has vanished at the source.
@@ -241,14 +241,14 @@ impl Mirror {
         Ok(true)
     }
 
-    fn ask_for_hashes(&mut self, connection: &mut Connection, files: &[&Item]) -> Result<()> {
+    fn fetch_hashes(&mut self, connection: &mut Connection, files: &[&Item]) -> Result<()> {
         let is_unknown =
             |item: &&&Item| self.known.get(&Inode::of(&item.status)).is_none_or(|known| known.summary.is_none());
         let unknown: Vec<&&Item> = files.iter().filter(is_unknown).collect();
         if unknown.is_empty() {
             return Ok(());
         }
-        match connection.ask(&Request::Hashes(unknown.iter().map(|item| item.path.clone().into()).collect()))? {
+        match connection.call(&Request::Hashes(unknown.iter().map(|item| item.path.clone().into()).collect()))? {
             Response::Hashes(summaries) if summaries.len() == unknown.len() => {
                 for (item, summary) in unknown.iter().zip(summaries) {
                     self.known.insert(Inode::of(&item.status), Known { settled: None, summary: Some(summary) });
@@ -271,8 +271,8 @@ impl Mirror {
             self.write_protect(&file, &status).at(|| self.root.shown(&item.path))?;
         }
         let before = self.known.remove(&inode).and_then(|known| known.summary).filter(|_| !is_new).unwrap_or_default();
-        let source = sending::Source { root: &self.root, path: &item.path, file: &file, status: &status };
-        let summary = sending::send(&source, &before, &mut self.blocks, pass.connection, pass.round)?;
+        let source = delta::Source { root: &self.root, path: &item.path, file: &file, status: &status };
+        let summary = delta::send(&source, &before, &mut self.blocks, pass.connection, pass.round)?;
         self.known.insert(inode, Known { settled, summary: Some(summary) });
         Ok(true)
     }

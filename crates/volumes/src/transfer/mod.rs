@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | `protocol`, `connection` | the messages, and the source's end of the connection |
 //! | `conflict` | whether the target's tree may be overwritten, and whether there is space |
-//! | `mirror`, `model`, `sending` | the source's side of a tree: change detection, renames and links, block differences |
+//! | `mirror`, `model`, `delta` | the source's side of a tree: change detection, renames and links, block differences |
 //! | `receiver`, `replica`, `stash` | the target's side of the transfer, and of a tree |
 //!
 //! # Invariants
@@ -20,12 +20,12 @@
 
 mod conflict;
 mod connection;
+mod delta;
 mod mirror;
 mod model;
 mod protocol;
 mod receiver;
 mod replica;
-mod sending;
 mod stash;
 
 use std::collections::{BTreeMap, HashMap};
@@ -56,7 +56,7 @@ use mirror::Mirror;
 use protocol::{Examined, Request, Response, TreeId, TreeSpec};
 
 /// Files whose digests are compared in one request; the first difference ends the comparison.
-const COMPARED_AT_ONCE: usize = 256;
+const COMPARE_BATCH: usize = 256;
 
 /// Statistics of one round.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -100,7 +100,7 @@ impl Transfer {
 
     /// Looks up paths on the target.
     pub fn look_up(&mut self, paths: &[&Path]) -> Result<Vec<Lookup>> {
-        match self.connection.ask(&Request::Look(paths.iter().map(|path| bytes(path)).collect()))? {
+        match self.connection.call(&Request::Look(paths.iter().map(|path| bytes(path)).collect()))? {
             Response::Lookups(lookups) if lookups.len() == paths.len() => Ok(lookups),
             _ => Err(StorageError::unexpected()),
         }
@@ -113,7 +113,7 @@ impl Transfer {
 
     /// Lists a directory on the target.
     pub fn children(&mut self, path: &Path) -> Result<Vec<Item>> {
-        match self.connection.ask(&Request::Children(bytes(path)))? {
+        match self.connection.call(&Request::Children(bytes(path)))? {
             Response::Children(items) => Ok(items),
             _ => Err(StorageError::unexpected()),
         }
@@ -125,7 +125,7 @@ impl Transfer {
         if files.is_empty() {
             return Ok(None);
         }
-        match self.connection.ask(&Request::FindUser(files))? {
+        match self.connection.call(&Request::FindUser(files))? {
             Response::User(user) => Ok(user),
             _ => Err(StorageError::unexpected()),
         }
@@ -155,7 +155,7 @@ impl Transfer {
             }
             let Ok(probe) = Probe::create(&top, relative(directory)) else { continue };
             self.connection.confirm(&Request::TakeProbe(probe.path.clone().into()))?;
-            return Ok(*self.probed.entry(directory.to_owned()).or_insert(probe.was_taken()));
+            return Ok(*self.probed.entry(directory.to_owned()).or_insert(probe.was_removed()));
         }
         Ok(false)
     }
@@ -167,13 +167,13 @@ impl Transfer {
         paths: &[ByteBuf],
         digest: impl Fn(&[u8]) -> Result<Option<Digest>>,
     ) -> Result<Option<usize>> {
-        for (number, batch) in paths.chunks(COMPARED_AT_ONCE).enumerate() {
+        for (number, batch) in paths.chunks(COMPARE_BATCH).enumerate() {
             self.connection.begin(&Request::Digests(tree, batch.to_vec()))?;
             let ours = batch.iter().map(|path| digest(path)).collect::<Result<Vec<_>>>();
             let Response::Digests(theirs) = self.connection.response()? else { return Err(StorageError::unexpected()) };
             let differs = |(index, ours): (usize, &Option<Digest>)| ours.is_none() || theirs.get(index) != Some(ours);
             if let Some(index) = ours?.iter().enumerate().position(differs) {
-                return Ok(Some(number * COMPARED_AT_ONCE + index));
+                return Ok(Some(number * COMPARE_BATCH + index));
             }
         }
         Ok(None)
@@ -195,8 +195,10 @@ impl Transfer {
         let top = self.storage.top()?;
         for path in path.ancestors().take(lacking) {
             let name = relative(path);
-            let status =
-                top.place(name).and_then(|(directory, name)| Status::at(directory, name)).at(|| path.to_owned())?;
+            let status = top
+                .open_parent(name)
+                .and_then(|(directory, name)| Status::at(directory, name))
+                .at(|| path.to_owned())?;
             let read = metadata::with_path(&top, name, |file| Metadata::read(file, &status));
             self.missing.insert(path.to_owned(), (status.kind, read.at(|| path.to_owned())?));
         }
@@ -233,7 +235,7 @@ impl Transfer {
         let selection = Selection::AllExcept(shared.into_iter().collect());
         let (id, spec, ours, theirs) = self.examine(owners[0], &root, to, selection)?;
         let conflict = match conflict::unmarked(&root, owners, &ours, &theirs) {
-            Ok(unmarked) => self.judge_unmarked(id, &root, owners[0], &ours, &unmarked)?,
+            Ok(unmarked) => self.check_unmarked(id, &root, owners[0], &ours, &unmarked)?,
             Err(conflict) => Some(conflict),
         };
         if conflict.is_none() {
@@ -293,14 +295,14 @@ impl Transfer {
         let block_size = BlockSize::for_tree(ours.iter().map(|item| item.status.allocated).sum());
         let spec = TreeSpec { owner: owner.to_owned(), location: to.clone(), selection, block_size };
         self.examined += 1;
-        match self.connection.ask(&Request::Examine(spec.clone()))? {
+        match self.connection.call(&Request::Examine(spec.clone()))? {
             Response::Examined(theirs) => Ok((self.examined - 1, spec, ours, theirs)),
             _ => Err(StorageError::unexpected()),
         }
     }
 
     /// Checks whether the target's entries that aren't part of a marked copy may be overwritten.
-    fn judge_unmarked(
+    fn check_unmarked(
         &mut self,
         id: TreeId,
         root: &Root,
@@ -359,12 +361,12 @@ impl Transfer {
             return Ok(round);
         }
         for (path, (kind, metadata)) in std::mem::take(&mut self.missing) {
-            self.connection.tell(&Request::Ensure(bytes(&path), kind, metadata))?;
+            self.connection.queue(&Request::Ensure(bytes(&path), kind, metadata))?;
         }
         for mirror in pending {
             if !mirror.has_begun {
                 let baseline = self.storage.baseline(&mirror.spec.owner).to_bytes();
-                self.connection.tell(&Request::Accept(mirror.id, baseline.into()))?;
+                self.connection.queue(&Request::Accept(mirror.id, baseline.into()))?;
             }
             mirror.round(&mut self.connection, is_last, &mut round)?;
         }

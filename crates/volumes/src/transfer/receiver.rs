@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::connection::BUFFER_BYTES;
 use super::protocol::{Change, Failure, Request, Response, TreeId};
-use super::replica::{self, Offered, Replica};
+use super::replica::{self, ExaminedTree, Replica};
 use crate::baseline::Baseline;
 use crate::content::BlockSize;
 use crate::error::{At, Result, StorageError};
@@ -35,7 +35,7 @@ pub fn serve(mut stream: impl Read + Write, storage: &Arc<Storage>) -> Option<Un
         may_be_in_use: false,
     };
     if let Err(error) = receiver.serve(&mut stream) {
-        tracing::warn!(%error, "the transfer of a job's files broke off");
+        tracing::warn!(%error, "the transfer of a job's files was interrupted");
     }
     if receiver.may_be_in_use {
         return Some(Undecided(receiver));
@@ -59,7 +59,7 @@ trait Stream: Read + Write {}
 impl<S: Read + Write> Stream for S {}
 
 enum Tree {
-    Offered(Box<Offered>),
+    Examined(Box<ExaminedTree>),
     Accepted(Box<Replica>),
     /// Examining or accepting the tree failed.
     Failed,
@@ -106,7 +106,7 @@ impl Receiver {
                 }
                 request => match self.failure.clone() {
                     Some(failure) => Response::Failed(failure),
-                    None => self.answer(request).unwrap_or_else(|error| Response::Failed(failure(error))),
+                    None => self.respond(request).unwrap_or_else(|error| Response::Failed(failure(error))),
                 },
             };
             send(stream.get_mut(), &response)?;
@@ -120,7 +120,7 @@ impl Receiver {
             Request::Ensure(path, kind, metadata) => self.ensure(as_path(&path), kind, &metadata),
             Request::Accept(id, baseline) => {
                 let tree = self.trees.get_mut(id).ok_or_else(StorageError::unexpected)?;
-                let Tree::Offered(offered) = std::mem::replace(tree, Tree::Failed) else {
+                let Tree::Examined(offered) = std::mem::replace(tree, Tree::Failed) else {
                     return Err(StorageError::unexpected());
                 };
                 let owner = offered.owner().to_owned();
@@ -136,7 +136,7 @@ impl Receiver {
         }
     }
 
-    fn answer(&mut self, request: Request) -> Result<Response> {
+    fn respond(&mut self, request: Request) -> Result<Response> {
         let storage = Arc::clone(&self.storage);
         Ok(match request {
             Request::Look(paths) => {
@@ -145,23 +145,23 @@ impl Receiver {
             Request::Digests(tree, paths) => {
                 let digest = |path: &serde_bytes::ByteBuf| match tree.map(|id| self.trees.get(id)) {
                     None => storage.digest(as_path(path)),
-                    Some(Some(Tree::Offered(offered))) => offered.digest(path),
+                    Some(Some(Tree::Examined(offered))) => offered.digest(path),
                     Some(_) => Err(StorageError::unexpected()),
                 };
                 Response::Digests(paths.iter().map(digest).collect::<Result<_>>()?)
             }
             Request::Children(path) => Response::Children(storage.children(as_path(&path))?),
             Request::TakeProbe(path) => {
-                sharing::take_probe(&storage.top()?, relative(as_path(&path)));
+                sharing::remove_probe(&storage.top()?, relative(as_path(&path)));
                 Response::Done
             }
             Request::FindUser(files) => Response::User(users::find(&files.into_iter().collect())),
             Request::Examine(spec) => {
                 // Keep tree ids in step: the source counts this request even if it fails.
                 self.trees.push(Tree::Failed);
-                let (offered, examined) = Offered::examine(&storage, spec)?;
+                let (offered, examined) = ExaminedTree::examine(&storage, spec)?;
                 self.trees.pop();
-                self.trees.push(Tree::Offered(Box::new(offered)));
+                self.trees.push(Tree::Examined(Box::new(offered)));
                 Response::Examined(examined)
             }
             Request::Hashes(paths) => {
@@ -187,7 +187,7 @@ impl Receiver {
 
     fn ensure(&mut self, path: &Path, kind: FileKind, metadata: &Metadata) -> Result<()> {
         let (top, name) = (self.storage.top()?, relative(path));
-        match replica::make_entry(&top, name, kind, &[]) {
+        match replica::create_entry(&top, name, kind, &[]) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(()),
             made => made.at(|| path.to_owned())?,
         }
@@ -203,7 +203,7 @@ impl Receiver {
         self.synced = self.ensured.len();
         self.trees.iter_mut().try_for_each(|tree| match tree {
             Tree::Accepted(replica) => replica.sync(is_last),
-            Tree::Offered(_) | Tree::Failed => Ok(()),
+            Tree::Examined(_) | Tree::Failed => Ok(()),
         })
     }
 

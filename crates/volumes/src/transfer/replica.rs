@@ -10,8 +10,8 @@ use std::sync::Arc;
 use rustix::fs::{AtFlags, FallocateFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
+use super::delta;
 use super::protocol::{Change, Examined, LinkTo, Summary, TreeSpec};
-use super::sending;
 use super::stash::{Stash, hard_link};
 use crate::content::{Blocks, Digest};
 use crate::error::{At, Result, StorageError, busy};
@@ -23,7 +23,7 @@ use crate::root::{Root, is_marked};
 use crate::scan::{Item, Selection};
 use crate::status::{FileKind, Status};
 use crate::storage::{Location, Lock, Storage};
-use crate::tree::{Folder, parent};
+use crate::tree::{DirHandle, parent};
 
 /// With more changed entries than this, one syncfs(2) is faster than an fsync(2) of each.
 const MANY_CHANGES: usize = 128;
@@ -31,7 +31,7 @@ const MANY_CHANGES: usize = 128;
 const WRITEBACK_BYTES: u64 = 8 << 20;
 
 /// A tree that the source has examined.
-pub(super) struct Offered {
+pub(super) struct ExaminedTree {
     spec: TreeSpec,
     root: Option<Root>,
     /// The entries that bear marks, or will.
@@ -42,8 +42,8 @@ pub(super) struct Offered {
     lock: Option<Lock>,
 }
 
-impl Offered {
-    pub fn examine(storage: &Arc<Storage>, spec: TreeSpec) -> Result<(Offered, Examined)> {
+impl ExaminedTree {
+    pub fn examine(storage: &Arc<Storage>, spec: TreeSpec) -> Result<(ExaminedTree, Examined)> {
         let is_single = matches!(spec.selection, Selection::Files(_));
         let lock = (!is_single).then(|| storage.lock(&spec.owner)).transpose()?;
         let root = storage.open(&spec.location)?;
@@ -68,7 +68,7 @@ impl Offered {
         }
         let marked = items.iter().filter(|item| is_single || is_marked(item)).map(|item| item.path.clone()).collect();
         let is_empty = !is_single && items.iter().all(is_marked);
-        Ok((Offered { spec, root, marked, is_empty, lock }, Examined { items, spaces, marks }))
+        Ok((ExaminedTree { spec, root, marked, is_empty, lock }, Examined { items, spaces, marks }))
     }
 
     pub fn digest(&self, path: &[u8]) -> Result<Option<Digest>> {
@@ -83,7 +83,7 @@ impl Offered {
 
     /// Creates the tree if it is missing. It stays marked as partial until its last round is durable.
     pub fn accept(self, storage: &Arc<Storage>) -> Result<Replica> {
-        let Offered { spec, root, mut marked, is_empty, lock } = self;
+        let ExaminedTree { spec, root, mut marked, is_empty, lock } = self;
         let before = match &root {
             None => Before::Absent,
             Some(Root { folder, .. }) if is_empty => {
@@ -204,7 +204,7 @@ impl Replica {
                 hashes.push((block.at, block.digest()));
             }
             let metadata = Some(Metadata::read(&Handle::Open(&file), &status)?.digest());
-            let preallocated = sending::preallocated(&file, &status, data_bytes)?;
+            let preallocated = delta::preallocated(&file, &status, data_bytes)?;
             Ok::<_, io::Error>(Summary { size: status.size, hashes, metadata, preallocated })
         };
         summarize().at(|| self.root.shown(path))
@@ -239,7 +239,7 @@ impl Replica {
         if !is_last {
             // The restore may recreate unlinked files in the volume before the next round. Keep them from taking inode
             // numbers that the source uses.
-            return self.goal.as_ref().map_or(Ok(()), InodeGoal::step_aside).at(|| self.root.shown(&[]));
+            return self.goal.as_ref().map_or(Ok(()), InodeGoal::use_spare_inodes).at(|| self.root.shown(&[]));
         }
         self.goal = None;
         self.mark_each(|marker, file| marker.set(file, CopyState::Complete))?;
@@ -306,7 +306,7 @@ impl Replica {
         &mut self,
         path: &[u8],
         inode: Option<u64>,
-        make: impl FnOnce(&Folder) -> io::Result<T>,
+        make: impl FnOnce(&DirHandle) -> io::Result<T>,
     ) -> io::Result<T> {
         let goal = self.goal.as_ref().zip(inode);
         goal.map_or(Ok(()), |(goal, inode)| goal.set(inode))?;
@@ -338,7 +338,7 @@ impl Replica {
     }
 
     fn create(&mut self, path: &[u8], kind: FileKind, inode: u64, symlink: &[u8]) -> io::Result<()> {
-        self.add(path, Some(inode), |folder| match make_entry(folder, path, kind, symlink) {
+        self.add(path, Some(inode), |folder| match create_entry(folder, path, kind, symlink) {
             // The scan leaves out an empty lost+found.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.ends_with(b"lost+found") => Ok(()),
             made => made,
@@ -421,8 +421,8 @@ impl OpenFile {
 }
 
 /// Creates an empty entry that only root can use until it gets its metadata.
-pub(super) fn make_entry(folder: &Folder, path: &[u8], kind: FileKind, symlink: &[u8]) -> io::Result<()> {
-    let (directory, name) = folder.place(path)?;
+pub(super) fn create_entry(folder: &DirHandle, path: &[u8], kind: FileKind, symlink: &[u8]) -> io::Result<()> {
+    let (directory, name) = folder.open_parent(path)?;
     let node = |kind, device| rustix::fs::mknodat(&directory, name, kind, Mode::from_raw_mode(0o600), device);
     Ok(match kind {
         FileKind::Directory => rustix::fs::mkdirat(&directory, name, Mode::from_raw_mode(0o700)),
@@ -436,8 +436,8 @@ pub(super) fn make_entry(folder: &Folder, path: &[u8], kind: FileKind, symlink: 
 }
 
 /// Removes a file or an empty directory. One that is gone already is no error.
-pub(super) fn remove_entry(folder: &Folder, path: &[u8]) -> io::Result<()> {
-    let (directory, name) = folder.place(path)?;
+pub(super) fn remove_entry(folder: &DirHandle, path: &[u8]) -> io::Result<()> {
+    let (directory, name) = folder.open_parent(path)?;
     let removed = match rustix::fs::unlinkat(&directory, name, AtFlags::empty()) {
         Err(Errno::ISDIR) => rustix::fs::unlinkat(&directory, name, AtFlags::REMOVEDIR),
         removed => removed,

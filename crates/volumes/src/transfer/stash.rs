@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use crate::content::{BlockSize, Blocks};
 use crate::metadata::{Handle, Metadata};
 use crate::status::{FileKind, Status};
-use crate::tree::{Folder, random_name};
+use crate::tree::{DirHandle, random_name};
 
 /// The stashed files, by slot number.
 #[derive(Default)]
@@ -29,7 +29,7 @@ pub(super) enum Stashed {
 }
 
 impl Stash {
-    pub fn add(&mut self, folder: &Folder, path: &[u8], slot: u64) -> io::Result<()> {
+    pub fn add(&mut self, folder: &DirHandle, path: &[u8], slot: u64) -> io::Result<()> {
         let name = random_name(".migd-stash-")?;
         let stashed = match hard_link(folder, path, &name) {
             Err(error) if error.kind() == io::ErrorKind::CrossesDevices => Stashed::Open(folder.file(path, false)?),
@@ -44,7 +44,7 @@ impl Stash {
     }
 
     /// Removes the files that an interrupted round has left.
-    pub fn clear(&mut self, folder: &Folder) -> io::Result<()> {
+    pub fn clear(&mut self, folder: &DirHandle) -> io::Result<()> {
         self.0.drain().try_for_each(|(_, stashed)| match stashed {
             Stashed::Linked(name) => folder.remove(&name),
             Stashed::Open(_) => Ok(()),
@@ -54,7 +54,7 @@ impl Stash {
 
 impl Stashed {
     /// Gives the file its new name. It is copied if the old and new paths are on different file systems on the target.
-    pub fn restore(self, folder: &Folder, path: &[u8]) -> io::Result<()> {
+    pub fn restore(self, folder: &DirHandle, path: &[u8]) -> io::Result<()> {
         let name = match self {
             Stashed::Open(original) => return copy(&original, folder, path),
             Stashed::Linked(name) => name,
@@ -69,13 +69,13 @@ impl Stashed {
     }
 }
 
-pub(super) fn hard_link(folder: &Folder, from: &[u8], to: &[u8]) -> io::Result<()> {
-    let ((from, old), (to, new)) = (folder.place(from)?, folder.place(to)?);
+pub(super) fn hard_link(folder: &DirHandle, from: &[u8], to: &[u8]) -> io::Result<()> {
+    let ((from, old), (to, new)) = (folder.open_parent(from)?, folder.open_parent(to)?);
     Ok(rustix::fs::linkat(from, old, to, new, AtFlags::empty())?)
 }
 
 /// Copies a file, preserving holes and preallocated space. Removes the copy on failure.
-fn copy(original: &File, folder: &Folder, path: &[u8]) -> io::Result<()> {
+fn copy(original: &File, folder: &DirHandle, path: &[u8]) -> io::Result<()> {
     let copy = File::from(folder.open_beneath(path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, 0o600)?);
     let fill = || {
         let (status, mut blocks) = (Status::of(original)?, Blocks::new(BlockSize::MAX));

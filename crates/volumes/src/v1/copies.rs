@@ -7,11 +7,11 @@ use std::io;
 
 use rustix::fs::{FileType, Stat};
 
-use crate::tree::{Folder, MARK, join};
+use crate::tree::{DirHandle, MARK, join};
 
 /// The ownership of a volume, relative to one job.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Standing {
+pub enum Ownership {
     /// Not marked as a copy.
     Foreign,
     /// Belongs to the job.
@@ -26,14 +26,14 @@ pub enum Standing {
 ///
 /// # Errors
 /// As getxattr(2).
-pub fn standing(folder: &Folder, root: &[u8], job: &str) -> io::Result<Standing> {
-    let Some(mark) = folder.attribute(root, MARK)? else { return Ok(Standing::Foreign) };
+pub fn ownership(folder: &DirHandle, root: &[u8], job: &str) -> io::Result<Ownership> {
+    let Some(mark) = folder.attribute(root, MARK)? else { return Ok(Ownership::Foreign) };
     let mark = String::from_utf8_lossy(&mark).into_owned();
     let (owner, left) = mark.split_once(' ').map_or((&mark[..], None), |(owner, left)| (owner, left.parse().ok()));
     Ok(match left {
-        _ if owner != job => Standing::Other(owner.to_owned()),
-        Some(left) => Standing::Left(left),
-        None => Standing::Own,
+        _ if owner != job => Ownership::Other(owner.to_owned()),
+        Some(left) => Ownership::Left(left),
+        None => Ownership::Own,
     })
 }
 
@@ -41,7 +41,7 @@ pub fn standing(folder: &Folder, root: &[u8], job: &str) -> io::Result<Standing>
 ///
 /// # Errors
 /// As setxattr(2). Not every file system supports trusted attributes.
-pub fn take(folder: &Folder, root: &[u8], job: &str) -> io::Result<()> {
+pub fn take(folder: &DirHandle, root: &[u8], job: &str) -> io::Result<()> {
     folder.set_attribute(root, MARK, job.as_bytes())
 }
 
@@ -49,7 +49,7 @@ pub fn take(folder: &Folder, root: &[u8], job: &str) -> io::Result<()> {
 ///
 /// # Errors
 /// As [`take`].
-pub fn leave(folder: &Folder, root: &[u8], job: &str) -> io::Result<()> {
+pub fn leave(folder: &DirHandle, root: &[u8], job: &str) -> io::Result<()> {
     // The value must differ from the old one, or the file system doesn't update the ctime.
     folder.set_attribute(root, MARK, format!("{job} leaves").as_bytes())?;
     let status = folder.status(root)?.ok_or(io::ErrorKind::NotFound)?;
@@ -60,7 +60,7 @@ pub fn leave(folder: &Folder, root: &[u8], job: &str) -> io::Result<()> {
 ///
 /// # Errors
 /// As readdir(3).
-pub fn changed_since(folder: &Folder, path: &[u8], root: &[u8], since: i128) -> io::Result<Option<Vec<u8>>> {
+pub fn changed_since(folder: &DirHandle, path: &[u8], root: &[u8], since: i128) -> io::Result<Option<Vec<u8>>> {
     let Some(status) = folder.status(path)? else { return Ok(None) };
     let is_directory = FileType::from_raw_mode(status.st_mode) == FileType::Directory;
     // Marking changes the root's ctime, so use its mtime instead.

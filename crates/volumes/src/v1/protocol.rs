@@ -9,7 +9,7 @@ use serde_bytes::ByteBuf;
 use crate::tree::Entry;
 
 /// Longest message, in bytes: the hashes of a file of 4 TB.
-const LONGEST: usize = 1 << 30;
+const MAX_MESSAGE_BYTES: usize = 1 << 30;
 
 /// A message from the sender.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,7 +60,7 @@ pub enum Request {
 
 /// A response from the receiver.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum Response {
     /// The request succeeded.
     Ready,
     /// It is the same volume, on a shared file system.
@@ -92,8 +92,8 @@ pub fn send<T: Serialize>(stream: &mut dyn Write, message: &T) -> io::Result<()>
     let mut bytes = vec![0; 4];
     rmp_serde::encode::write(&mut bytes, message).map_err(io::Error::other)?;
     let length = bytes.len() - 4;
-    if length > LONGEST {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "a message about files is too long"));
+    if length > MAX_MESSAGE_BYTES {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "file transfer message is too long"));
     }
     // Fits: LONGEST is below 2^32.
     bytes[..4].copy_from_slice(&(length as u32).to_be_bytes());
@@ -111,8 +111,8 @@ pub fn receive<T: DeserializeOwned>(stream: &mut dyn Read) -> io::Result<Option<
         read => read?,
     }
     let length = u32::from_be_bytes(length) as usize;
-    if length > LONGEST {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "a message about files is too long"));
+    if length > MAX_MESSAGE_BYTES {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "file transfer message is too long"));
     }
     // Grow the buffer as data arrives, instead of trusting the length.
     let mut bytes = Vec::new();

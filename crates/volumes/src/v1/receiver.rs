@@ -12,10 +12,10 @@ use rustix::io::Errno;
 
 use super::Error;
 use super::blocks;
-use super::copies::{self, Standing, modified_ns};
-use super::protocol::{self, Answer, Identity, Request};
+use super::copies::{self, Ownership, modified_ns};
+use super::protocol::{self, Identity, Request, Response};
 use super::sender::identity;
-use crate::tree::{Entry, Folder, Kind, join};
+use crate::tree::{DirHandle, Entry, Kind, join};
 
 /// Serves a sender until it closes the connection. Its paths are resolved beneath `top`.
 ///
@@ -36,22 +36,23 @@ fn serve(stream: &mut dyn Stream, top: &Path) -> Result<(), Error> {
         volumes: BTreeMap::new(),
         current: PathBuf::new(),
         file: None,
-        answer: Answer::Ready,
+        response: Response::Ready,
         failure: None,
     };
     while let Some(request) = protocol::receive::<Request>(&mut stream).map_err(Error::Connection)? {
-        let is_answered = matches!(request, Request::Volume { .. } | Request::Entries { .. } | Request::Finish);
+        let has_response = matches!(request, Request::Volume { .. } | Request::Entries { .. } | Request::Finish);
         // After a failure, requests are ignored and the next response reports the failure.
         if receiver.failure.is_none() {
-            match receiver.take(request) {
-                Ok(answer) => receiver.answer = answer,
-                Err(Error::Refused(reason)) => receiver.failure = Some(Answer::Refused(reason)),
-                Err(error) => receiver.failure = Some(Answer::Failed(format!("on the other node: {error}"))),
+            match receiver.handle(request) {
+                Ok(response) => receiver.response = response,
+                Err(Error::Refused(reason)) => receiver.failure = Some(Response::Refused(reason)),
+                Err(error) => receiver.failure = Some(Response::Failed(format!("on the target node: {error}"))),
             }
         }
-        if is_answered {
-            let answer = receiver.failure.clone().unwrap_or(std::mem::replace(&mut receiver.answer, Answer::Ready));
-            protocol::send(stream.get_mut(), &answer).map_err(Error::Connection)?;
+        if has_response {
+            let response =
+                receiver.failure.clone().unwrap_or(std::mem::replace(&mut receiver.response, Response::Ready));
+            protocol::send(stream.get_mut(), &response).map_err(Error::Connection)?;
         }
     }
     Ok(())
@@ -64,12 +65,12 @@ struct Receiver {
     current: PathBuf,
     /// The file whose content arrives.
     file: Option<(File, Entry)>,
-    answer: Answer,
-    failure: Option<Answer>,
+    response: Response,
+    failure: Option<Response>,
 }
 
 struct Volume {
-    folder: Folder,
+    folder: DirHandle,
     root: Vec<u8>,
     job: String,
     /// Whether the volume is the job's copy and may be changed. Otherwise it must already equal the sender's.
@@ -81,19 +82,19 @@ struct Volume {
 }
 
 impl Receiver {
-    fn take(&mut self, request: Request) -> Result<Answer, Error> {
+    fn handle(&mut self, request: Request) -> Result<Response, Error> {
         match request {
             Request::Block { at, data } => self.write(Some(&data), at)?,
             Request::Hole { at } => self.write(None, at)?,
             request => {
                 self.finish_file()?;
-                return self.take_other(request);
+                return self.handle_other(request);
             }
         }
-        Ok(Answer::Ready)
+        Ok(Response::Ready)
     }
 
-    fn take_other(&mut self, request: Request) -> Result<Answer, Error> {
+    fn handle_other(&mut self, request: Request) -> Result<Response, Error> {
         if let Request::Volume { folder, file, job, is_log, identity } = request {
             let folder = Path::new(OsStr::from_bytes(&folder));
             let folder = self.top.join(folder.strip_prefix("/").unwrap_or(folder));
@@ -101,11 +102,11 @@ impl Receiver {
             self.current = folder.join(OsStr::from_bytes(&root));
             if !self.volumes.contains_key(&self.current) {
                 let Some(volume) = Volume::open(&folder, root, job, is_log, &identity)? else {
-                    return Ok(Answer::Same);
+                    return Ok(Response::Same);
                 };
                 self.volumes.insert(self.current.clone(), volume);
             }
-            return Ok(Answer::Ready);
+            return Ok(Response::Ready);
         }
         let volume = self.volumes.get_mut(&self.current);
         let volume = volume.ok_or_else(|| Error::Connection(io::ErrorKind::InvalidData.into()))?;
@@ -115,7 +116,7 @@ impl Receiver {
                     volume.own()?;
                 }
                 let lacking = entries.iter().zip(is_known).map(|(entry, is_known)| volume.prepare(entry, is_known));
-                return Ok(Answer::Lacking(lacking.collect::<Result<_, _>>()?));
+                return Ok(Response::Lacking(lacking.collect::<Result<_, _>>()?));
             }
             Request::File(entry) => {
                 let file = volume.folder.file(&entry.path, volume.is_own).map_err(volume.at(&entry.path))?;
@@ -134,7 +135,7 @@ impl Receiver {
             Request::Sweep => volume.sweep(&volume.root.clone())?,
             Request::Directories(entries) if volume.is_own => {
                 for entry in entries {
-                    volume.folder.dress(&entry).map_err(volume.at(&entry.path))?;
+                    volume.folder.apply_metadata(&entry).map_err(volume.at(&entry.path))?;
                 }
             }
             Request::Finish => {
@@ -142,11 +143,11 @@ impl Receiver {
                 if volume.is_own {
                     rustix::fs::syncfs(&volume.folder).map_err(|error| volume.at(&[])(error.into()))?;
                 }
-                return Ok(if volume.is_own { Answer::Ready } else { Answer::Original });
+                return Ok(if volume.is_own { Response::Ready } else { Response::Original });
             }
             Request::Directories(_) | Request::Volume { .. } | Request::Block { .. } | Request::Hole { .. } => {}
         }
-        Ok(Answer::Ready)
+        Ok(Response::Ready)
     }
 
     fn write(&mut self, data: Option<&[u8]>, at: u64) -> Result<(), Error> {
@@ -155,7 +156,7 @@ impl Receiver {
             return Err(Error::Connection(io::ErrorKind::InvalidData.into()));
         };
         if !volume.is_own {
-            return Err(volume.differs(&entry.path, "has other content"));
+            return Err(volume.differs(&entry.path, "has different content"));
         }
         let written = match data {
             Some(data) => file.write_all_at(data, at),
@@ -168,7 +169,7 @@ impl Receiver {
     fn finish_file(&mut self) -> Result<(), Error> {
         match (self.file.take(), self.volumes.get(&self.current)) {
             (Some((_, entry)), Some(volume)) if volume.is_own => {
-                volume.folder.dress(&entry).map_err(volume.at(&entry.path))
+                volume.folder.apply_metadata(&entry).map_err(volume.at(&entry.path))
             }
             _ => Ok(()),
         }
@@ -176,11 +177,11 @@ impl Receiver {
 }
 
 /// Opens a directory, creating it and its ancestors if they are missing.
-fn open_or_make(path: &Path) -> io::Result<Folder> {
-    match Folder::open(path) {
+fn open_or_create(path: &Path) -> io::Result<DirHandle> {
+    match DirHandle::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Err(error) };
-            open_or_make(parent)?.make(&Entry {
+            open_or_create(parent)?.make(&Entry {
                 path: name.as_bytes().to_vec().into(),
                 kind: Kind::Directory,
                 mode: 0o755,
@@ -189,7 +190,7 @@ fn open_or_make(path: &Path) -> io::Result<Folder> {
                 modified: (0, 0),
                 attributes: Vec::new(),
             })?;
-            Folder::open(path)
+            DirHandle::open(path)
         }
         opened => opened,
     }
@@ -198,12 +199,10 @@ fn open_or_make(path: &Path) -> io::Result<Folder> {
 impl Volume {
     /// Returns `None` if nothing is to be copied: the volume is shared with the sender, or is an existing log file.
     fn open(path: &Path, root: Vec<u8>, job: String, is_log: bool, theirs: &Identity) -> Result<Option<Volume>, Error> {
-        let folder = open_or_make(path).map_err(|error| match Errno::from_io_error(&error) {
+        let folder = open_or_create(path).map_err(|error| match Errno::from_io_error(&error) {
             Some(Errno::LOOP | Errno::NOTDIR) => {
                 let path = path.display();
-                Error::Refused(format!(
-                    "{path} is no directory on the other node, or leads through a symbolic link there"
-                ))
+                Error::Refused(format!("{path} is not a directory on the target node, or contains a symbolic link"))
             }
             _ => Error::at(path)(error),
         })?;
@@ -215,20 +214,20 @@ impl Volume {
         if status.as_ref().is_some_and(|status| identity(status) == *theirs) {
             return Ok(None);
         }
-        volume.is_own = match copies::standing(folder, root, &volume.job).map_err(volume.at(root))? {
-            Standing::Own => true,
-            Standing::Left(left) => match copies::changed_since(folder, root, root, left).map_err(volume.at(root))? {
+        volume.is_own = match copies::ownership(folder, root, &volume.job).map_err(volume.at(root))? {
+            Ownership::Own => true,
+            Ownership::Left(left) => match copies::changed_since(folder, root, root, left).map_err(volume.at(root))? {
                 None => true,
                 Some(_) if is_log => return Ok(None),
                 Some(changed) => {
-                    return Err(volume.differs(&changed, "was changed there since the job left it"));
+                    return Err(volume.differs(&changed, "was modified after the job left"));
                 }
             },
-            Standing::Other(_) | Standing::Foreign if is_log && status.is_some() => return Ok(None),
-            Standing::Other(other) => {
-                return Err(Error::Refused(format!("{shown} on the other node belongs to job {other}")));
+            Ownership::Other(_) | Ownership::Foreign if is_log && status.is_some() => return Ok(None),
+            Ownership::Other(other) => {
+                return Err(Error::Refused(format!("{shown} on the target node belongs to job {other}")));
             }
-            Standing::Foreign => match &status {
+            Ownership::Foreign => match &status {
                 None => true,
                 Some(_) => root.is_empty() && folder.names(&[]).map_err(volume.at(root))?.is_empty(),
             },
@@ -247,7 +246,7 @@ impl Volume {
         let (shown, root) = (self.folder.shown(path), self.folder.shown(&self.root));
         let (shown, root) = (shown.display(), root.display());
         Error::Refused(format!(
-            "{shown} {how} on the other node, and is not overwritten; to give it up, move it away there: mv {root} {root}.old"
+            "{shown} {how} on the target node, so the copy is not overwritten; to discard it, run on that node: mv {root} {root}.old"
         ))
     }
 
@@ -256,7 +255,7 @@ impl Volume {
             Some(Errno::OPNOTSUPP) => {
                 let shown = self.folder.shown(&self.root);
                 Error::Refused(format!(
-                    "{} can't be marked as a copy: its file system on the other node has no extended attributes",
+                    "{} can't be marked as a copy: its file system on the target node has no extended attributes",
                     shown.display()
                 ))
             }
@@ -287,14 +286,15 @@ impl Volume {
         }
         let Kind::File(length) = entry.kind else {
             if entry.kind != Kind::Directory && !matches!(entry.kind, Kind::Link(_)) {
-                self.folder.dress(entry).map_err(self.at(path))?;
+                self.folder.apply_metadata(entry).map_err(self.at(path))?;
             }
             return Ok(None);
         };
         let now = self.folder.status(path).map_err(self.at(path))?;
         let is_new = before.as_ref().map(|before| before.st_ino) != now.as_ref().map(|now| now.st_ino);
         let modified = i128::from(entry.modified.0) * 1_000_000_000 + i128::from(entry.modified.1);
-        let is_same = |there: &rustix::fs::Stat| there.st_size == length as i64 && modified_ns(there) == modified;
+        let is_same =
+            |existing: &rustix::fs::Stat| existing.st_size == length as i64 && modified_ns(existing) == modified;
         if is_new {
             return Ok(Some(Vec::new()));
         }
@@ -302,7 +302,7 @@ impl Volume {
             return Ok(None);
         }
         if now.as_ref().is_some_and(is_same) {
-            self.folder.dress(entry).map_err(self.at(path))?;
+            self.folder.apply_metadata(entry).map_err(self.at(path))?;
             return Ok(None);
         }
         self.hashes(path).map(Some)
@@ -319,11 +319,11 @@ impl Volume {
         let Some(status) = self.folder.status(path).map_err(self.at(path))? else {
             return Err(self.differs(path, "is missing"));
         };
-        let there = self.folder.describe(path, &status).map_err(self.at(path))?;
-        match (&entry.kind, &there.kind) {
-            (Kind::File(here), Kind::File(there)) if here == there => self.hashes(path).map(Some),
+        let existing = self.folder.describe(path, &status).map_err(self.at(path))?;
+        match (&entry.kind, &existing.kind) {
+            (Kind::File(sent), Kind::File(existing)) if sent == existing => self.hashes(path).map(Some),
             (Kind::Link(_), Kind::File(_)) => Ok(None),
-            (here, there) if here == there && !matches!(here, Kind::File(_)) => Ok(None),
+            (sent, existing) if sent == existing && !matches!(sent, Kind::File(_)) => Ok(None),
             _ => Err(self.differs(path, "differs")),
         }
     }
@@ -333,7 +333,7 @@ impl Volume {
         if !self.named.contains(path) {
             return match self.is_own {
                 true => self.folder.remove(path).map_err(self.at(path)),
-                false => Err(self.differs(path, "is there only")),
+                false => Err(self.differs(path, "exists only")),
             };
         }
         let status = self.folder.status(path).map_err(self.at(path))?;

@@ -13,9 +13,9 @@ use serde_bytes::ByteBuf;
 use super::Error;
 use super::blocks::{self, BLOCK};
 use super::copies::{self, changed_ns};
-use super::protocol::{self, Answer, Identity, Request};
+use super::protocol::{self, Identity, Request, Response};
 use crate::sharing::Probe;
-use crate::tree::{Entry, Folder, Kind, join};
+use crate::tree::{DirHandle, Entry, Kind, join};
 
 /// Entries in one message.
 const BATCH: usize = 500;
@@ -51,7 +51,7 @@ pub struct Sender {
 /// A directory tree, or a single file.
 #[derive(Debug)]
 struct Volume {
-    folder: Folder,
+    folder: DirHandle,
     path: PathBuf,
     /// Its path in `folder`: empty, or the name of the single file.
     root: Vec<u8>,
@@ -68,7 +68,7 @@ struct Volume {
 struct Seen {
     changed_ns: i128,
     inode: u64,
-    looked_ns: i128,
+    scanned_ns: i128,
     /// The hashes of its blocks, if its content was read.
     hashes: Option<Vec<u128>>,
 }
@@ -120,7 +120,7 @@ impl Sender {
     pub fn leave(self) {
         for volume in self.volumes.iter().filter(|volume| volume.is_copied) {
             if let Err(error) = copies::leave(&volume.folder, &volume.root, &self.job) {
-                tracing::warn!(path = %volume.path.display(), %error, "the files that the job has left can't be marked as copies");
+                tracing::warn!(path = %volume.path.display(), %error, "can't mark the migrated job's files as stale copies");
             }
         }
     }
@@ -129,7 +129,7 @@ impl Sender {
 /// Whether the receiver at the other end of `stream` shares this directory: it must find a new file with a random name.
 pub fn is_shared(stream: &mut (impl Read + Write), directory: &Path) -> bool {
     let mut prove = || {
-        let folder = Folder::open(directory)?;
+        let folder = DirHandle::open(directory)?;
         let probe = Probe::create(&folder, &[])?;
         // The receiver creates a missing `folder`, so the probe is named by its path from the root directory.
         let relative = directory.strip_prefix("/").unwrap_or(directory);
@@ -142,9 +142,9 @@ pub fn is_shared(stream: &mut (impl Read + Write), directory: &Path) -> bool {
         };
         protocol::send(stream, &request)?;
         stream.flush()?;
-        protocol::receive::<Answer>(stream)
+        protocol::receive::<Response>(stream)
     };
-    matches!(prove(), Ok(Some(Answer::Same)))
+    matches!(prove(), Ok(Some(Response::Same)))
 }
 
 /// Selects the volume for the following requests. Returns whether the receiver shares it.
@@ -158,8 +158,8 @@ fn open(stream: &mut Output, job: &str, volume: &Volume) -> Result<bool, Error> 
         is_log: volume.is_log,
         identity: identity(&status),
     };
-    match ask(stream, &request)? {
-        Answer::Same => Ok(true),
+    match call(stream, &request)? {
+        Response::Same => Ok(true),
         _ => Ok(false),
     }
 }
@@ -169,17 +169,17 @@ pub(crate) fn identity(status: &Stat) -> Identity {
     Identity { inode: status.st_ino, changed: (status.st_ctime, i64::try_from(status.st_ctime_nsec).unwrap_or(0)) }
 }
 
-fn tell(stream: &mut Output, request: &Request) -> Result<(), Error> {
+fn send_request(stream: &mut Output, request: &Request) -> Result<(), Error> {
     protocol::send(stream, request).map_err(Error::Connection)
 }
 
-fn ask(stream: &mut Output, request: &Request) -> Result<Answer, Error> {
-    tell(stream, request)?;
+fn call(stream: &mut Output, request: &Request) -> Result<Response, Error> {
+    send_request(stream, request)?;
     stream.flush().map_err(Error::Connection)?;
-    let answer = protocol::receive(stream.get_mut()).map_err(Error::Connection)?;
-    match answer.ok_or_else(|| Error::Connection(io::ErrorKind::UnexpectedEof.into()))? {
-        Answer::Refused(reason) | Answer::Failed(reason) => Err(Error::Refused(reason)),
-        answer => Ok(answer),
+    let response = protocol::receive(stream.get_mut()).map_err(Error::Connection)?;
+    match response.ok_or_else(|| Error::Connection(io::ErrorKind::UnexpectedEof.into()))? {
+        Response::Refused(reason) | Response::Failed(reason) => Err(Error::Refused(reason)),
+        response => Ok(response),
     }
 }
 
@@ -191,7 +191,7 @@ impl Volume {
             (false, Some(parent), Some(name)) => (parent, name.as_bytes().to_vec()),
             _ => return Err(io::ErrorKind::InvalidInput.into()),
         };
-        let folder = Folder::open(folder)?;
+        let folder = DirHandle::open(folder)?;
         let is_tmpfs = rustix::fs::statfs(path)?.f_type == TMPFS;
         Ok(Volume {
             folder,
@@ -213,20 +213,20 @@ impl Volume {
         shipped: &mut Shipped,
     ) -> Result<(), Error> {
         let mut walk =
-            Walk { changed: Vec::new(), there: BTreeSet::new(), links: HashMap::new(), device: None, is_last };
+            Walk { changed: Vec::new(), present: BTreeSet::new(), links: HashMap::new(), device: None, is_last };
         walk.enter(self, &self.root.clone())?;
-        let Walk { changed, there, .. } = walk;
-        let gone: Vec<_> = self.seen.keys().filter(|path| !there.contains(*path)).cloned().collect();
+        let Walk { changed, present, .. } = walk;
+        let gone: Vec<_> = self.seen.keys().filter(|path| !present.contains(*path)).cloned().collect();
         if !gone.is_empty() {
             gone.iter().for_each(|path| drop(self.seen.remove(path)));
-            tell(stream, &Request::Removed(gone.into_iter().map(ByteBuf::from).collect()))?;
+            send_request(stream, &Request::Removed(gone.into_iter().map(ByteBuf::from).collect()))?;
         }
         shipped.entries += changed.len() as u64;
         let mut directories: BTreeMap<Vec<u8>, Entry> = BTreeMap::new();
         for batch in changed.chunks(BATCH) {
             let entries: Vec<_> = batch.iter().map(|changed| changed.entry.clone()).collect();
             let is_known: Vec<_> = batch.iter().map(|changed| changed.seen.hashes.is_some()).collect();
-            let Answer::Lacking(lacking) = ask(stream, &Request::Entries { entries, is_known })? else {
+            let Response::Lacking(lacking) = call(stream, &Request::Entries { entries, is_known })? else {
                 return Err(Error::Connection(io::ErrorKind::InvalidData.into()));
             };
             for (Changed { entry, seen }, lacking) in batch.iter().zip(lacking) {
@@ -253,14 +253,14 @@ impl Volume {
             }
         }
         if is_first {
-            tell(stream, &Request::Sweep)?;
+            send_request(stream, &Request::Sweep)?;
         }
         // Children come before their parents.
         let directories: Vec<_> = directories.into_values().rev().collect();
         for batch in directories.chunks(BATCH) {
-            tell(stream, &Request::Directories(batch.to_vec()))?;
+            send_request(stream, &Request::Directories(batch.to_vec()))?;
         }
-        self.is_copied = ask(stream, &Request::Finish)? != Answer::Original;
+        self.is_copied = call(stream, &Request::Finish)? != Response::Original;
         Ok(())
     }
 
@@ -289,7 +289,7 @@ impl Volume {
             // Write-protect the pages, so that the next write through a mapping updates the timestamps.
             file.sync_data().map_err(Error::at(&shown))?;
         }
-        tell(stream, &Request::File(entry.clone()))?;
+        send_request(stream, &Request::File(entry.clone()))?;
         let sent = blocks::scan(&file, known, |at, data| {
             let request = match data {
                 Some(data) => {
@@ -322,7 +322,7 @@ impl From<io::Error> for Scan {
 /// One scan of a volume.
 struct Walk {
     changed: Vec<Changed>,
-    there: BTreeSet<Vec<u8>>,
+    present: BTreeSet<Vec<u8>>,
     /// The first path found for each inode with several hard links.
     links: HashMap<u64, Vec<u8>>,
     device: Option<u64>,
@@ -331,16 +331,16 @@ struct Walk {
 
 impl Walk {
     fn enter(&mut self, volume: &Volume, path: &[u8]) -> Result<(), Error> {
-        match self.look(volume, path) {
+        match self.visit(volume, path) {
             // A running job may remove files during the scan.
             Err(Error::File { source, .. }) if source.kind() == io::ErrorKind::NotFound && !self.is_last => Ok(()),
-            looked => looked,
+            visited => visited,
         }
     }
 
-    fn look(&mut self, volume: &Volume, path: &[u8]) -> Result<(), Error> {
+    fn visit(&mut self, volume: &Volume, path: &[u8]) -> Result<(), Error> {
         let shown = || volume.folder.shown(path);
-        let looked_ns = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() as i128;
+        let scanned_ns = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() as i128;
         let Some(status) = volume.folder.status(path).map_err(Error::at(shown()))? else {
             return Err(Error::at(shown())(io::ErrorKind::NotFound.into()));
         };
@@ -348,7 +348,7 @@ impl Walk {
             let shown = shown();
             let shown = shown.display();
             return Err(Error::Refused(format!(
-                "{shown} is a file system of its own; add --volume {shown}, or unmount it"
+                "{shown} is a separate file system; add --volume {shown}, or unmount it"
             )));
         }
         let kind = FileType::from_raw_mode(status.st_mode);
@@ -357,19 +357,19 @@ impl Walk {
             .filter(|first| first != path);
         let before = volume.seen.get(path);
         let changed_ns = changed_ns(&status);
-        let has_rested = before.is_some_and(|seen| {
-            (seen.changed_ns, seen.inode) == (changed_ns, status.st_ino) && changed_ns + CLOCK_STEP_NS < seen.looked_ns
+        let is_settled = before.is_some_and(|seen| {
+            (seen.changed_ns, seen.inode) == (changed_ns, status.st_ino) && changed_ns + CLOCK_STEP_NS < seen.scanned_ns
         });
         let is_hidden = self.is_last && volume.is_tmpfs && kind == FileType::RegularFile;
-        if !has_rested || is_hidden {
+        if !is_settled || is_hidden {
             let mut entry = volume.folder.describe(path, &status).map_err(Error::at(shown()))?;
             if let Some(first) = link {
                 entry.kind = Kind::Link(ByteBuf::from(first));
             }
             let hashes = before.filter(|seen| seen.inode == status.st_ino).and_then(|seen| seen.hashes.clone());
-            self.changed.push(Changed { entry, seen: Seen { changed_ns, inode: status.st_ino, looked_ns, hashes } });
+            self.changed.push(Changed { entry, seen: Seen { changed_ns, inode: status.st_ino, scanned_ns, hashes } });
         }
-        self.there.insert(path.to_vec());
+        self.present.insert(path.to_vec());
         if kind == FileType::Directory {
             for name in volume.folder.names(path).map_err(Error::at(shown()))? {
                 self.enter(volume, &join(path, &name))?;

@@ -5,8 +5,8 @@ use std::os::unix::fs::MetadataExt;
 
 use volumes::{CopyState, ImageSpec, Location};
 
-use crate::scene::{Link, Node, OWNER, Python, directory, isolated, migrate, pair, settle, sh};
 use crate::snapshot::{assert_same, snapshot};
+use crate::support::{Link, Node, OWNER, Python, directory, isolated, migrate, pair, settle, sh};
 
 fn write_through_a_mapping(a: &Node, b: &Node) {
     a.sh("head -c 65536 /dev/urandom > mapped");
@@ -96,7 +96,7 @@ fn a_renamed_or_linked_file_is_not_sent_again() {
 }
 
 #[test]
-fn directories_that_change_places_with_their_parents_keep_their_metadata() {
+fn subdirectories_of_swapped_directories_keep_their_metadata() {
     isolated(|| {
         let (a, b) = pair("mkdir -p one/inner two/inner; chmod 700 one/inner");
         settle();

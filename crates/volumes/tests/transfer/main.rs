@@ -1,9 +1,9 @@
-//! Transfers between two nodes' storage over a socket pair. The tests need root: each has a mount namespace with disks
-//! of its own.
+//! Transfers between two nodes' storage over a socket pair. The tests need root: each runs in a mount namespace with
+//! its own disks.
 
 mod content;
-mod garbage;
+mod corruption;
 mod random;
 mod refusals;
-mod scene;
 mod snapshot;
+mod support;

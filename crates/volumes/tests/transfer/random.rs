@@ -17,8 +17,8 @@ use volumes::transfer::Transfer;
 use volumes::{ImageSpec, Location, StorageError};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::scene::{DATA, Link, Node, OWNER, directory, isolated, settle};
 use crate::snapshot::{Snapshot, assert_same, snapshot};
+use crate::support::{DATA, Link, Node, OWNER, directory, isolated, settle};
 
 const FILES: [&str; 4] = ["f0", "f1", "f2", "f3"];
 
@@ -204,16 +204,16 @@ fn run(kind: Kind) {
 }
 
 #[test]
-fn a_directory_is_as_on_one_disk() {
+fn random_operations_on_a_directory_are_replicated() {
     isolated(|| run(Kind::Directory));
 }
 
 #[test]
-fn an_image_is_as_on_one_disk() {
+fn random_operations_on_an_image_are_replicated() {
     isolated(|| run(Kind::Image));
 }
 
 #[test]
-fn single_files_are_as_on_one_disk() {
+fn random_operations_on_single_files_are_replicated() {
     isolated(|| run(Kind::Files));
 }

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use volumes::transfer::Conflict;
 use volumes::{Baseline, Selection};
 
-use crate::scene::{DATA, Link, Node, OWNER, Python, directory, isolated, migrate, pair, refusal, sh};
 use crate::snapshot::{assert_same, snapshot};
+use crate::support::{DATA, Link, Node, OWNER, Python, directory, isolated, migrate, pair, refusal, sh};
 
 fn path(name: &str) -> PathBuf {
     Path::new(DATA).join(name)
@@ -86,7 +86,7 @@ fn a_mount_where_the_source_has_no_directory_is_refused() {
 }
 
 #[test]
-fn links_at_the_target_lead_nowhere() {
+fn links_at_the_target_are_not_followed() {
     isolated(|| {
         let (a, b) = pair("mkdir d; echo new > d/file; echo new > file; echo old > linked");
         sh("mkdir b/srv b/outside; echo old > b/outside/file; ln -s ../outside b/srv/data");
@@ -107,7 +107,7 @@ fn links_at_the_target_lead_nowhere() {
 }
 
 #[test]
-fn the_probe_tells_shared_from_cloned_storage() {
+fn the_probe_distinguishes_shared_from_cloned_storage() {
     isolated(|| {
         let (a, b) = clones("echo text > file");
         sh("mkdir c; mount --bind a c");

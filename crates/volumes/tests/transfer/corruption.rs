@@ -8,7 +8,7 @@ use volumes::StorageError;
 use volumes::transfer::{Transfer, serve};
 
 use crate::random::Random;
-use crate::scene::{Node, OWNER, directory, isolated};
+use crate::support::{Node, OWNER, directory, isolated};
 
 /// Captures the bytes read and written.
 struct Recorder(UnixStream, Arc<Mutex<[Vec<u8>; 2]>>);
@@ -55,8 +55,8 @@ fn copy(stream: impl Read + Write + Send + 'static, from: &Node) -> Result<(), S
     transfer.last_round().map(drop)
 }
 
-fn damage(recording: &[u8], random: &mut Random) -> Player {
-    let mut bytes = recording.to_vec();
+fn damage(capture: &[u8], random: &mut Random) -> Player {
+    let mut bytes = capture.to_vec();
     let at = random.below(bytes.len() as u64) as usize;
     bytes[at] = random.below(256) as u8;
     Player(Cursor::new(bytes))
