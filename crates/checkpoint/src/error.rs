@@ -5,9 +5,9 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use crate::blocker::{self, Blocker};
-use crate::cause::Cause;
-use crate::move_obstacle::MoveObstacle;
+use crate::obstacles::blocker::{self, Blocker};
+use crate::obstacles::cause::Cause;
+use crate::obstacles::move_obstacle::MoveObstacle;
 
 /// The result of an operation on a tree.
 pub type Result<T> = std::result::Result<T, Error>;

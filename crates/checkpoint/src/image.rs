@@ -12,14 +12,14 @@ use sys::ptrace::{Dispatch, Register, Registers};
 use crate::descriptors::TreeDescriptors;
 use crate::descriptors::image::{ContentImage, MessageQueue};
 use crate::error::{Error, Result};
-use crate::exit::ExitStatus;
+use crate::files::tmpfs;
 use crate::init::protocol::Root;
 use crate::memory::Layout;
-use crate::offer::Clocks;
-use crate::shm;
+use crate::preflight::offer::Clocks;
+use crate::process::state::thread_settings::ThreadSettings;
+use crate::sandbox::exit_status::ExitStatus;
 use crate::sysv::SystemV;
 use crate::terminals::Controlling;
-use crate::thread_settings::ThreadSettings;
 
 /// Version of [`TreeImage`]'s meaning; a higher one is refused.
 pub const VERSION: u32 = 7;
@@ -66,7 +66,7 @@ pub struct TreeImage {
     /// System V IPC.
     pub system_v: SystemV,
     /// What is in `/dev/shm`.
-    pub shm: Vec<shm::Entry>,
+    pub shm: Vec<tmpfs::Entry>,
     /// System call filters that programs have set for themselves, each once.
     pub filters: Vec<Filter>,
     /// Programs that processes run and whose files have no name: see [`LiveProcess::program_content`].
@@ -84,12 +84,12 @@ pub struct TreeImage {
     /// Namespaces that programs have made for themselves.
     #[serde(default)]
     pub namespaces: Vec<OwnNamespace>,
-    /// What is in file systems in memory that only [nested](crate::nested) mount namespaces have.
+    /// What is in file systems in memory that only [nested](crate::namespaces::nested) mount namespaces have.
     #[serde(default)]
     pub memory_files: Vec<MemoryFiles>,
     /// What is in each [`crate::Mount::tmpfs`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub tmpfs: Vec<shm::TmpfsImage>,
+    pub tmpfs: Vec<tmpfs::TmpfsImage>,
 }
 
 /// The files of a file system in memory.
@@ -98,7 +98,7 @@ pub struct MemoryFiles {
     /// `(major, minor)` of its device at the source.
     pub device: (u32, u32),
     /// What is in it.
-    pub entries: Vec<shm::Entry>,
+    pub entries: Vec<tmpfs::Entry>,
 }
 
 /// A namespace.

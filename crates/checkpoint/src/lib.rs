@@ -1,115 +1,65 @@
-//! A process tree to an image and back, with live pre-copy of its memory.
+//! Checkpoint and restore of a process tree, with live pre-copy of its memory.
 //!
-//! | module | what |
+//! | module | content |
 //! | --- | --- |
-//! | [`sandbox`], [`init`] | the namespaces a job lives in, and the PID 1 inside them |
-//! | `job_mount` | the tmpfs, binds and volumes that a job is given: [`Mount`] |
-//! | [`source`] | a running tree: pre-copy, freeze, dump, and either resume or discard |
-//! | [`target`] | the tree built anew: stubs, memory, everything else, run |
-//! | [`image`], [`offer`] | the plain data that travels, with [`memory::Layout`] |
-//! | `inventory`, `other_names` | the paths that a job needs at a target: [`HeldFile`] |
-//! | `requirements`, `admission` | what an offer says about files, and the target's checks of an offer: [`Mismatch`] |
-//! | [`machine`] | what of a machine has to be alike on both sides |
-//! | `early_threads` | threads that the target makes before the freeze |
-//! | [`memory`] | address spaces: dirty tracking and filling |
-//! | [`descriptors`] | open files to an image and back |
-//! | [`shm`] | the job's `/dev/shm` and tmpfs: what is not mapped of them, and their names |
-//! | [`sysv`] | System V shared memory that nobody has attached, semaphores, message queues |
-//! | [`nested`] | namespaces of mounts, process numbers and users that programs made for themselves |
-//! | `own_namespaces` | those of other kinds |
-//! | [`terminals`] | pseudo-terminals, and whom they control |
-//! | [`sparse`] | content of files, without their holes |
-//! | [`blocker`], [`cause`] | what prevents a migration; [`move_obstacle`] is the same as text |
-//! | [`external`] | descriptors that belong to the caller |
+//! | [`sandbox`], [`init`] | the namespaces that a job runs in, and their PID 1 |
+//! | [`source`] | the source side of a migration: pre-copy, freeze, dump, then resume or discard |
+//! | [`target`] | the target side: create stub processes, fill their memory, restore, run |
+//! | [`preflight`] | the source's [`Offer`] and the target's checks of it |
+//! | [`obstacles`] | reasons why a job can't migrate |
+//! | [`image`] | the serialized process tree; memory is described by [`Layout`] |
+//! | [`process`] | freeze, dump and restore of processes and threads |
+//! | [`memory`] | address spaces: dirty page tracking and filling |
+//! | [`descriptors`], [`external`] | file descriptors, and those among them that the caller restores |
+//! | [`files`] | paths that the job needs on the target, and its tmpfs mounts |
+//! | [`namespaces`] | namespaces that the job's programs created |
+//! | [`sysv`] | System V shared memory, semaphores and message queues |
+//! | [`terminals`] | pseudo-terminals and controlling terminals |
 //!
-//! The crate knows no TCP, no network and no protocol: descriptors of which the caller holds the other end are named by
-//! [`External`] keys, and everything that travels is handed to a [`MemorySink`] or returned as a [`TreeImage`].
+//! The crate implements no TCP and no transport. File descriptors whose peer the caller holds are identified by
+//! [`External`] keys, and all data for the target is passed to a [`MemorySink`] or returned as a [`TreeImage`].
 //!
-//! ptrace belongs to a thread: every call on one [`Source`] or one [`Target`], including its drop, must come from the
-//! thread that made it, and nothing else in the calling process may reap children with `waitpid(-1)`.
+//! A ptrace tracer is a thread, so every call on a [`Source`] or [`Target`], including its drop, must come from the
+//! thread that created it. No other code in the calling process may reap children with `waitpid(-1)`.
 
-mod admission;
-mod births;
-pub mod blocker;
-mod calls;
-pub mod cause;
+#[doc(hidden)]
+mod compat;
 pub mod descriptors;
-mod dump;
-mod early_threads;
 pub mod error;
-mod exit;
-mod exited;
 pub mod external;
-mod file_content;
-pub mod filters;
-mod freeze;
-mod held_file;
+pub mod files;
 pub mod image;
 pub mod init;
-mod inventory;
-mod job_mount;
-mod landlock;
-mod large_files;
-mod lineage;
-pub mod machine;
 pub mod memory;
-mod mismatch;
-mod mounts;
-pub mod move_obstacle;
-mod namespace_settings;
-pub mod nested;
-mod network_obstacles;
-mod node_paths;
-pub mod offer;
-mod offered_files;
-mod other_names;
-mod own_namespaces;
+pub mod namespaces;
+pub mod obstacles;
 mod parallel;
-mod partial;
-mod posix_timers;
-mod requirements;
-mod restore;
-mod robust;
+pub mod preflight;
+pub mod process;
 pub mod sandbox;
-mod segments;
-pub mod shm;
 pub mod source;
-pub mod sparse;
-mod stand_ins;
-mod stubs;
-mod survey;
 pub mod sysv;
 pub mod target;
 pub mod terminals;
-pub mod thread_settings;
-mod vdso;
-mod xstate;
 
-pub use blocker::Blocker;
-pub use cause::Cause;
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use compat::*;
 pub use descriptors::Preview;
 pub use error::{Error, Obstacle, Result};
 pub use external::{External, ExternalKey, FdKind};
-pub use held_file::{HeldFile, Usage};
+pub use files::held_file::{HeldFile, Usage};
 pub use image::TreeImage;
-pub use job_mount::Mount;
-pub use machine::Machine;
 pub use memory::{Layout, MemoryChunk, MemorySink, RoundStats};
-pub use mismatch::Mismatch;
-pub use move_obstacle::MoveObstacle;
-pub use offer::Offer;
+pub use obstacles::blocker::Blocker;
+pub use obstacles::cause::Cause;
+pub use obstacles::move_obstacle::MoveObstacle;
+pub use preflight::machine::Machine;
+pub use preflight::mismatch::Mismatch;
+pub use preflight::offer::Offer;
+pub use sandbox::mount::Mount;
 pub use sandbox::{ClockOffsets, Event, ExitStatus, Sandbox, SandboxSpec};
 pub use source::Source;
 pub use sys::clone::Launch;
 pub use sys::identity::Identity;
 pub use target::Target;
-
-/// Former name of [`MoveObstacle`].
-#[deprecated(note = "renamed to `MoveObstacle`")]
-pub type StayReason = MoveObstacle;
-
-/// Former name of [`move_obstacle`].
-pub mod stay {
-    #[allow(deprecated)]
-    pub use crate::StayReason;
-}

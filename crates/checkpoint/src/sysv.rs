@@ -15,11 +15,11 @@ use serde_bytes::ByteBuf;
 use sys::sysv::{self, Permissions};
 use sys::{Pid, libc};
 
-use crate::blocker::Blocker;
-use crate::cause::Cause;
 use crate::descriptors::namespace::visit;
 use crate::error::{Error, Result};
-use crate::sparse::{self, Pieces};
+use crate::files::sparse::{self, Pieces};
+use crate::obstacles::blocker::Blocker;
+use crate::obstacles::cause::Cause;
 
 /// The most of a segment that nobody has attached, in bytes: it is read while the job stands still, and is held in memory.
 const UNATTACHED_BYTES: u64 = 64 << 20;

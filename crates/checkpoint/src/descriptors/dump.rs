@@ -19,19 +19,19 @@ use super::kinds::unix::outside::NodeConnections;
 use super::kinds::{self, Dumping, Problem, View, index32, locks};
 use super::scan::{self, Listed, Observed, Scan, Seen, is_gone};
 use super::{Job, Process, Tapes};
-use crate::blocker::{self, Blocker};
-use crate::cause::Cause;
 use crate::error::{Error, Result};
 use crate::external::{External, ExternalKey};
-use crate::held_file::{self, HeldFile, Usage};
+use crate::files::hard_links::LinkFinder;
+use crate::files::held_file::{self, HeldFile, Usage};
+use crate::files::node_paths::NodePaths;
 use crate::memory::Layout;
-use crate::move_obstacle::MoveObstacle;
-use crate::nested::look::JobPaths;
-use crate::node_paths::NodePaths;
-use crate::offer::{RequiredFile, WrittenFile};
-use crate::other_names::OtherNames;
+use crate::namespaces::nested::scan::JobPaths;
+use crate::obstacles::blocker::{self, Blocker};
+use crate::obstacles::cause::Cause;
+use crate::obstacles::move_obstacle::MoveObstacle;
 use crate::parallel;
-use crate::requirements::Requirements;
+use crate::preflight::offer::{RequiredFile, WrittenFile};
+use crate::preflight::requirements::Requirements;
 use crate::terminals;
 
 fn blocker(seen: &Seen, cause: Cause) -> Blocker {
@@ -113,7 +113,7 @@ fn failure(seen: &Seen, error: io::Error) -> Error {
 /// # Errors
 /// /proc can't be read.
 pub fn required_files(job: &Job<'_>) -> Result<(Vec<RequiredFile>, Vec<WrittenFile>)> {
-    let open = held::of_running(job, &OtherNames::of(job.init), Scope::RegularFiles)?;
+    let open = held::of_running(job, &LinkFinder::of(job.init), Scope::RegularFiles)?;
     let node = NodePaths::read(job.init).map_err(|error| Error::system("reading the job's mounts", error))?;
     let mut paths = JobPaths::default();
     let in_job = |(path, usage): (Vec<u8>, Usage)| {
@@ -140,7 +140,7 @@ pub fn dump(
     epolls: &mut [EpollInfo],
     tapes: &mut dyn Tapes,
 ) -> Result<TreeDescriptors> {
-    let known = Known { queues: None, names: OtherNames::of(job.init), connections: None };
+    let known = Known { queues: None, names: LinkFinder::of(job.init), connections: None };
     dump_for(job, external, layout, epolls, tapes, known, false).map_err(|error| match error {
         Error::Blocked(blockers) => Error::Stays(blocker::untyped(&blockers)),
         other => other,
@@ -150,7 +150,7 @@ pub fn dump(
 /// What was prepared for a dump while the job ran.
 pub(crate) struct Known<'a> {
     pub queues: Option<&'a kinds::queues::QueueDirectory>,
-    pub names: OtherNames,
+    pub names: LinkFinder,
     pub connections: Option<&'a NodeConnections>,
 }
 

@@ -20,8 +20,8 @@ use super::scan::{self, DELETED, Scan, Seen, is_gone};
 use super::{Job, flight, namespace};
 use crate::error::{Error, Result};
 use crate::external::{External, ExternalKey, FdKind};
-use crate::held_file::Usage;
-use crate::other_names::{Inode, OtherNames, below_root};
+use crate::files::hard_links::{Inode, LinkFinder, below_root};
+use crate::files::held_file::Usage;
 
 /// How much is looked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub(crate) struct Open {
 }
 
 /// Scans a running job. Descriptors that it closes meanwhile are left out.
-pub(crate) fn of_running(job: &Job<'_>, names: &OtherNames, scope: Scope) -> Result<Open> {
+pub(crate) fn of_running(job: &Job<'_>, names: &LinkFinder, scope: Scope) -> Result<Open> {
     let unreadable = |error| Error::system("reading the job's descriptors", error);
     let mut scan = scan::scan(job).map_err(unreadable)?;
     let sockets = unix_sockets(job, &scan).map_err(unreadable)?;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
 use crate::external::ExternalKey;
-use crate::sparse::Pieces;
+use crate::files::sparse::Pieces;
 use crate::terminals::{TerminalEnd, TerminalImage};
 
 /// All open files of a tree.

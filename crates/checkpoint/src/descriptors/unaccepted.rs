@@ -21,9 +21,9 @@ use super::kinds::unix::make::{as_user, large_send_buffer, send};
 use super::kinds::unix::{self, scratch};
 use super::restore::hand_over;
 use super::{Job, Process, Tapes, namespace};
-use crate::blocker::Blocker;
-use crate::cause::Cause;
 use crate::error::{Error, Result};
+use crate::obstacles::blocker::Blocker;
+use crate::obstacles::cause::Cause;
 
 /// What was taken out of the queues of a frozen job.
 #[derive(Debug, Default)]

@@ -26,8 +26,9 @@ use sys::process;
 use sys::seccomp::Listener;
 
 use self::protocol::{Begin, Notice, Reply, Request, Root, Setup, Spawn, receive, send};
-use crate::exit::ExitStatus;
-use crate::{shm, terminals};
+use crate::files::tmpfs;
+use crate::sandbox::exit_status::ExitStatus;
+use crate::terminals;
 
 /// What `/proc/self/exe init` does. Must be called before the process has a second thread. Returns when the sandbox is over.
 pub fn main() -> ExitCode {
@@ -123,12 +124,12 @@ fn run(channels: &Channels) -> Result<(), Failure> {
     for place in &begin.hidden {
         namespaces::hide(place).map_err(during(&format!("hiding {}", place.display())))?;
     }
-    if let Err(error) = hosts::mount(&begin.hostname, &begin.addresses, Path::new(shm::PLACE)) {
+    if let Err(error) = hosts::mount(&begin.hostname, &begin.addresses, Path::new(tmpfs::PLACE)) {
         // The job does without, as programs do on many machines.
         say(&format!("the job's name is not in its /etc/hosts: {error}"));
     }
-    if Path::new(shm::PLACE).is_dir() {
-        namespaces::mount_memory(Path::new(shm::PLACE)).map_err(during("mounting /dev/shm"))?;
+    if Path::new(tmpfs::PLACE).is_dir() {
+        namespaces::mount_memory(Path::new(tmpfs::PLACE)).map_err(during("mounting /dev/shm"))?;
     }
     let queues = Path::new("/dev/mqueue");
     if queues.is_dir()

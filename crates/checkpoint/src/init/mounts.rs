@@ -16,13 +16,13 @@ use sys::mounts::{self, Attributes, Propagation};
 use sys::{fds, libc, namespaces};
 
 use super::{Failure, during};
-use crate::job_mount::{Mount, MountSource, TMPFS_RESERVED_INODES, TMPFS_SOURCE};
-use crate::shm;
+use crate::files::tmpfs;
+use crate::sandbox::mount::{Mount, MountSource, TMPFS_RESERVED_INODES, TMPFS_SOURCE};
 
 /// As the daemon mounts a volume. They matter only for the first mount of a device.
 const EXT4_OPTIONS: &[u8] = b"discard,noinit_itable";
 /// Mounts of the sandbox itself, which a job's mount may not cover.
-const RESERVED: [&str; 3] = ["/proc", shm::PLACE, "/dev/pts"];
+const RESERVED: [&str; 3] = ["/proc", tmpfs::PLACE, "/dev/pts"];
 /// Files through which programs reach services of the node. They often are symbolic links into /run.
 const NODE_SERVICES: [&str; 3] = ["/etc/resolv.conf", "/dev/log", "/run/systemd/journal/socket"];
 /// As the kernel's MAXSYMLINKS.
@@ -99,7 +99,7 @@ impl Detached {
             let source = &next.mount.source;
             let other = attached.iter().find(|(taken, _)| *taken == place).map(|(_, source)| source);
             // The job has a tmpfs there already: /var/tmp may be a link to /tmp.
-            if *source == MountSource::Tmpfs && (other == Some(source) || place == Path::new(shm::PLACE)) {
+            if *source == MountSource::Tmpfs && (other == Some(source) || place == Path::new(tmpfs::PLACE)) {
                 continue;
             }
             let refused = if other.is_some() {
@@ -118,7 +118,7 @@ impl Detached {
         }
         for (_, root) in &self.tmpfs {
             let top = PathBuf::from(format!("/proc/self/fd/{}", root.as_raw_fd()));
-            match shm::provisional::skip_to(&top, TMPFS_RESERVED_INODES) {
+            match tmpfs::provisional::skip_to(&top, TMPFS_RESERVED_INODES) {
                 Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {}
                 other => other.map_err(during("preparing a tmpfs"))?,
             }

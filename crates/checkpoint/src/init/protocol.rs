@@ -11,9 +11,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sys::identity::Identity;
 
-use crate::exit::ExitStatus;
-use crate::job_mount::Mount;
-use crate::offer::ClockOffsets;
+use crate::preflight::offer::ClockOffsets;
+use crate::sandbox::exit_status::ExitStatus;
+use crate::sandbox::mount::Mount;
 
 /// A message can't be longer: arguments and environment of a program are limited by the kernel to less.
 const MAX_BYTES: usize = 16 << 20;

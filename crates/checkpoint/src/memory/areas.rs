@@ -11,8 +11,8 @@ use sys::vm::{self, DetailedMapping, Mapping};
 
 use super::files::{FileState, Files, KnownFiles};
 use super::layout::{Area, AreaFlags, Backing, KernelArea, ObjectKind, Protection};
-use crate::blocker::Blocker;
-use crate::cause::{Cause, UnsupportedMemory};
+use crate::obstacles::blocker::Blocker;
+use crate::obstacles::cause::{Cause, UnsupportedMemory};
 
 /// A mapping that can't move.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -13,8 +13,8 @@ use sys::vm::{self, Mapping};
 use sys::{Pid, libc};
 
 use super::layout::MappedFile;
-use crate::nested::look::JobPaths;
-use crate::other_names::{Need, OtherNames, leads_to};
+use crate::files::hard_links::{LinkFinder, Need, is_link_to};
+use crate::namespaces::nested::scan::JobPaths;
 
 const DELETED: &[u8] = b" (deleted)";
 
@@ -26,7 +26,7 @@ pub(super) struct Files {
     memory_devices: Arc<HashSet<u64>>,
     /// Paths of files that differ at the target.
     travelling: Arc<HashSet<Vec<u8>>>,
-    names: Option<OtherNames>,
+    names: Option<LinkFinder>,
     paths: JobPaths,
     known: KnownFiles,
     /// States that can change while the name in `/proc/PID/maps` stays the same.
@@ -80,7 +80,7 @@ impl Files {
     }
 
     /// Also looks for files outside the root directory of the process, and under other names.
-    pub fn with_names(self, names: Option<OtherNames>) -> Files {
+    pub fn with_names(self, names: Option<LinkFinder>) -> Files {
         Files { names, ..self }
     }
 
@@ -91,7 +91,7 @@ impl Files {
 
     /// Whether the job is known to be frozen.
     pub fn is_paused(&self) -> bool {
-        self.names.as_ref().is_some_and(OtherNames::is_paused)
+        self.names.as_ref().is_some_and(LinkFinder::is_paused)
     }
 
     /// Whether the same list of mappings may give other states next time.
@@ -139,7 +139,7 @@ impl Files {
     /// Whether a path in the process's mount namespace is a name of this file. A stub maps its files before its chroot(2).
     fn is_at(&mut self, name: &Path, mapped: &Metadata) -> bool {
         let file = (mapped.dev(), mapped.ino());
-        leads_to(self.pid, name, file) || self.in_job(name).is_some_and(|(init, path)| leads_to(init, &path, file))
+        is_link_to(self.pid, name, file) || self.in_job(name).is_some_and(|(init, path)| is_link_to(init, &path, file))
     }
 
     /// The job's init, and its path for one of the process.
@@ -199,7 +199,7 @@ pub(crate) struct FileMapping {
 }
 
 /// The distinct mappings of named files in a running process, except those on `memory_devices`. Mappings that change meanwhile are left out.
-pub(crate) fn file_mappings(pid: Pid, names: &OtherNames, memory_devices: &HashSet<u64>) -> Vec<FileMapping> {
+pub(crate) fn file_mappings(pid: Pid, names: &LinkFinder, memory_devices: &HashSet<u64>) -> Vec<FileMapping> {
     let mut files = Files::new(pid, Vec::new(), KnownFiles::new())
         .with_memory_devices(Arc::new(memory_devices.clone()))
         .with_names(Some(names.clone()));

@@ -305,9 +305,9 @@ impl Filler {
                 let own = self.memory_systems.iter().find(|(device, _)| *device == description.device);
                 let top = match own {
                     Some((_, root)) => format!("/proc/self/fd/{}", root.as_raw_fd()).into(),
-                    None => crate::shm::directory(self.init()?),
+                    None => crate::files::tmpfs::directory(self.init()?),
                 };
-                let file = crate::shm::provisional::open(&top, description.inode, own.is_some())?;
+                let file = crate::files::tmpfs::provisional::open(&top, description.inode, own.is_some())?;
                 file.set_len(description.size)?;
                 return Ok(file);
             }

@@ -6,7 +6,7 @@ use bitflags::bitflags;
 use serde::{Deserialize, Serialize};
 
 use super::ranges::{Span, SpanSet};
-use crate::nested::Namespaces;
+use crate::namespaces::nested::Namespaces;
 
 /// The address spaces of a job, and the shared memory that they map. Sent whole whenever it has changed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -19,7 +19,7 @@ use super::layout::{ObjectKind, SharedObject};
 use super::ranges::{Span, SpanSet};
 use super::reader::is_zero;
 use super::{MemoryChunk, MemorySink, PAGE};
-use crate::other_names::OtherNames;
+use crate::files::hard_links::LinkFinder;
 
 /// What is read at once.
 const READ_BYTES: u64 = 256 << 10;
@@ -44,7 +44,7 @@ pub(super) struct Objects {
     pub memory_devices: Arc<HashSet<u64>>,
     /// Paths of files that the target hasn't as they are here.
     pub travelling: Arc<HashSet<Vec<u8>>>,
-    pub names: Option<OtherNames>,
+    pub names: Option<LinkFinder>,
 }
 
 #[derive(Debug)]
@@ -55,7 +55,7 @@ struct Object {
     huge_page_size: Option<u64>,
     /// Some process maps it now. One that nobody maps stays in the books, because the target keeps what it got.
     is_mapped: bool,
-    /// It travels also while nobody maps it: see [`crate::large_files`].
+    /// It travels also while nobody maps it: see [`crate::files::large`].
     is_kept: bool,
     /// Some mapping can change the content without a trace in the file's times.
     is_writable: bool,

@@ -12,7 +12,7 @@ use sys::pagemap::{self, Category, Pagemap, Query, Region};
 use sys::uffd::WriteTracker;
 use sys::vm::{self, DetailedMapping, Mapping, Memory};
 
-use crate::vdso::Code;
+use crate::process::vdso::VdsoRanges;
 
 use super::areas::{Unmovable, classify, describe, push_merged};
 use super::direct;
@@ -26,9 +26,9 @@ use super::reader::{Reader, Reading, RunTraits};
 use super::settled::{self, NOT_TRACKED};
 use super::stop::StopProcess;
 use super::{MemorySink, PAGE, TrackedProcess};
-use crate::blocker::Blocker;
-use crate::cause::Cause;
 use crate::error::Error;
+use crate::obstacles::blocker::Blocker;
+use crate::obstacles::cause::Cause;
 
 /// The properties of mappings (`VmFlags`: what madvise and mlock have set) are found in smaps only, for which the kernel looks
 /// at every page: 20 ms a gigabyte, and 10 us a mapping. While a process runs they are read once in [`DETAILS_AGE`]; if it is larger
@@ -69,7 +69,7 @@ pub(super) struct Space {
     /// The same as the target sees them.
     layout: ProcessLayout,
     /// Where the process has functions of a kernel.
-    code: Code,
+    code: VdsoRanges,
     /// It reads with `O_DIRECT`: see [`super::direct`].
     bypasses_faults: bool,
     /// Whether the job has other processes, with which it may share pages since a fork.
@@ -127,7 +127,7 @@ impl Space {
                 terminal: process.terminal,
                 ..ProcessLayout::default()
             },
-            code: Code::default(),
+            code: VdsoRanges::default(),
             bypasses_faults: false,
             has_relatives: false,
             sent: SpanSet::new(),
@@ -143,7 +143,7 @@ impl Space {
         &self.layout
     }
 
-    pub fn code(&self) -> Code {
+    pub fn code(&self) -> VdsoRanges {
         self.code
     }
 
@@ -174,7 +174,7 @@ impl Space {
             self.tracker = None;
             self.details_read = None;
             self.surveyed = None;
-            self.code = Code::default();
+            self.code = VdsoRanges::default();
             self.pagemap = Pagemap::open(process.pid)?;
             self.memory = Memory::open(process.pid)?;
         }
@@ -258,7 +258,7 @@ impl Space {
             .with_names(objects.names.clone())
             .without(Arc::clone(&objects.travelling))
             .with_memory_devices(Arc::clone(&objects.memory_devices));
-        self.code = Code::find(self.process.pid, &mappings, self.code);
+        self.code = VdsoRanges::find(self.process.pid, &mappings, self.code);
         self.took_all = true;
         let listed = if self.is_looked_at_standing() { mappings.clone() } else { Vec::new() };
         let mut areas = Vec::with_capacity(mappings.len());

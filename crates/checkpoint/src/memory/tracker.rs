@@ -20,12 +20,12 @@ use super::reader::Reader;
 use super::space::{EXACT_DETAILS_BYTES, Listing, Space};
 use super::stop::StopProcess;
 use super::{MemorySink, PAGE, RoundStats};
-use crate::nested::Namespaces;
-use crate::other_names::OtherNames;
+use crate::files::hard_links::LinkFinder;
+use crate::files::tmpfs;
+use crate::namespaces::nested::Namespaces;
 use crate::parallel;
+use crate::process::vdso::VdsoRanges;
 use crate::sandbox::INIT;
-use crate::shm;
-use crate::vdso::Code;
 
 /// A round waits at most this long for a pause in writing.
 const SETTLE_TIME: Duration = Duration::from_millis(40);
@@ -81,7 +81,7 @@ impl Tracker {
     #[must_use]
     pub fn in_namespace_of(init: Pid) -> Tracker {
         let mut tracker = Tracker::default();
-        tracker.objects.shm = shm::devices(init);
+        tracker.objects.shm = tmpfs::devices(init);
         tracker
     }
 
@@ -102,7 +102,7 @@ impl Tracker {
     }
 
     /// Lets it find files that processes can't reach by the names of their mappings.
-    pub(crate) fn with_names(mut self, names: OtherNames) -> Tracker {
+    pub(crate) fn with_names(mut self, names: LinkFinder) -> Tracker {
         self.objects.names = Some(names);
         self
     }
@@ -189,7 +189,7 @@ impl Tracker {
     }
 
     /// Where the process had functions of a kernel when it was last looked at.
-    pub(crate) fn code(&self, process: u32) -> Option<Code> {
+    pub(crate) fn code(&self, process: u32) -> Option<VdsoRanges> {
         self.spaces.get(&process).map(Space::code)
     }
 

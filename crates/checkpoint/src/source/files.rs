@@ -9,26 +9,26 @@ use serde_bytes::ByteBuf;
 use sys::Pid;
 
 use super::Source;
-use crate::blocker::Blocker;
-use crate::cause::{Cause, UnsupportedMemory};
 use crate::descriptors::{self, held::Scope};
 use crate::error::{Error, Result};
-use crate::held_file::{HeldFile, Usage};
+use crate::files::hard_links::LinkFinder;
+use crate::files::held_file::{HeldFile, Usage};
+use crate::files::inventory::{self, Inventory};
+use crate::files::node_paths::NodePaths;
 use crate::image::{TreeImage, VERSION_COPIED_FILES};
-use crate::inventory::{self, Inventory};
 use crate::memory::{FileMapping, MappedFile, TrackedProcess};
-use crate::node_paths::NodePaths;
-use crate::offer::Offer;
-use crate::offered_files::Settled;
-use crate::other_names::OtherNames;
-use crate::requirements::Requirements;
+use crate::obstacles::blocker::Blocker;
+use crate::obstacles::cause::{Cause, UnsupportedMemory};
+use crate::preflight::file_details::Settled;
+use crate::preflight::offer::Offer;
+use crate::preflight::requirements::Requirements;
 use crate::sandbox::INIT;
 
 type IsSettled = Box<dyn Fn(&Path) -> bool + Send>;
 
 /// What a source knows about the job's files.
 pub(super) struct Files {
-    pub names: OtherNames,
+    pub names: LinkFinder,
     is_settled: Option<IsSettled>,
     copied: Vec<PathBuf>,
     /// Mapped files whose content is transferred.
@@ -48,7 +48,7 @@ impl fmt::Debug for Files {
 impl Files {
     pub fn of(init: Pid) -> Files {
         Files {
-            names: OtherNames::of(init),
+            names: LinkFinder::of(init),
             is_settled: None,
             copied: Vec::new(),
             sent: HashSet::new(),

@@ -1,7 +1,7 @@
 //! A running tree that is to move: pre-copy, freeze, dump.
 
 mod files;
-mod held;
+mod frozen;
 mod userfaultfd;
 
 use std::collections::BTreeMap;
@@ -15,40 +15,40 @@ use sys::libc;
 use sys::proc::Place;
 use sys::tape::{Region, Tape};
 
-use crate::blocker::{self, Blocker};
-use crate::cause::Cause;
 use crate::descriptors::calm::Calm;
 use crate::descriptors::unaccepted::Taken;
 use crate::descriptors::{self, Preview, QueueDirectory, Tapes, TreeDescriptors};
-use crate::dump::{self, Reader};
-use crate::early_threads;
 use crate::error::{Error, Result};
 use crate::external::External;
-use crate::filters::Filters;
-use crate::freeze::{self, Frozen};
+use crate::files::large::{self, LargeFile};
+use crate::files::tmpfs;
 use crate::image::{PosixTimer, ProcessImage, ProcessState, TreeImage, VERSION, VERSION_SEVENTH};
 use crate::init::protocol::Root;
-use crate::landlock;
-use crate::large_files::{self, LargeFile};
-use crate::lineage::Lineage;
 use crate::memory::{
     Layout, MemoryChunk, MemorySink, REGION_AT, RoundStats, StopProcess, TrackedProcess, Tracker, Zombie,
 };
-use crate::move_obstacle::MoveObstacle;
-use crate::namespace_settings::Settings;
-use crate::nested::look::Look;
-use crate::nested::{self, Namespaces};
-use crate::offer::{Clocks, Offer};
-use crate::own_namespaces;
-use crate::posix_timers;
+use crate::namespaces::nested::scan::Look;
+use crate::namespaces::nested::{self, Namespaces};
+use crate::namespaces::settings::Settings;
+use crate::namespaces::unshared;
+use crate::obstacles::blocker::{self, Blocker};
+use crate::obstacles::cause::Cause;
+use crate::obstacles::landlock;
+use crate::obstacles::move_obstacle::MoveObstacle;
+use crate::preflight::offer::{Clocks, Offer};
+use crate::preflight::survey;
+use crate::process::dump::{self, Reader};
+use crate::process::early_threads;
+use crate::process::freeze::{self, Frozen};
+use crate::process::lineage::Lineage;
+use crate::process::state::posix_timers;
+use crate::process::state::seccomp::Filters;
+use crate::process::stubs::FIRST;
+use crate::process::vdso::VdsoRanges;
 use crate::sandbox::{Control, Inside, Sandbox};
-use crate::shm;
-use crate::stubs::FIRST;
-use crate::survey;
 use crate::sysv;
-use crate::vdso::Code;
 use files::Files;
-use held::{Held, SourceTapes, ask};
+use frozen::{Held, SourceTapes, ask};
 use userfaultfd::inject;
 
 /// Scans that must agree before an obstacle is reported.
@@ -85,9 +85,9 @@ pub struct Source {
     /// The epoll instances that the job had when it was last looked at.
     epolls: Vec<descriptors::EpollInfo>,
     /// `/dev/shm` and each other tmpfs of the job's.
-    tmpfs: Vec<shm::own::OwnTmpfs>,
+    tmpfs: Vec<tmpfs::mounted::OwnTmpfs>,
     /// Files in them that the target has.
-    early_files: shm::early::Sent,
+    early_files: tmpfs::early::Sent,
     /// How to find a calm moment, as of the last round.
     calm: Option<Calm>,
     /// The settings of the job's namespaces.
@@ -138,7 +138,7 @@ impl Source {
         let tracker = Tracker::in_namespace_of(inside.init).stopping_with(stop).with_names(files.names.clone());
         let control = sandbox.control();
         Ok(Source {
-            tmpfs: shm::own::OwnTmpfs::all(inside.init)?,
+            tmpfs: tmpfs::mounted::OwnTmpfs::all(inside.init)?,
             inside,
             control,
             frozen: Vec::new(),
@@ -147,7 +147,7 @@ impl Source {
             unaccepted: Taken::default(),
             connections: descriptors::NodeConnections::default(),
             epolls: Vec::new(),
-            early_files: shm::early::Sent::default(),
+            early_files: tmpfs::early::Sent::default(),
             calm: None,
             settings: Arc::default(),
             queue_directory: None,
@@ -242,11 +242,11 @@ impl Source {
         self.queue_directory = QueueDirectory::open(self.inside.init).ok();
         let mut offer = survey::offer(&self.inside, &processes)?;
         let by_content = self.offer_files(&mut offer, &processes)?.by_content;
-        for LargeFile { kind, file, memory_bytes } in large_files::find(&self.tmpfs, &processes, &by_content) {
+        for LargeFile { kind, file, memory_bytes } in large::find(&self.tmpfs, &processes, &by_content) {
             offer.memory_bytes += memory_bytes;
             self.tracker.keep(kind, file).map_err(|error| Error::system("looking at a large file", error))?;
         }
-        shm::dump::offer(&self.tmpfs, &mut offer)?;
+        tmpfs::dump::offer(&self.tmpfs, &mut offer)?;
         if self.connections.has_logger() || !offer.tmpfs.is_empty() {
             offer.image_version = offer.image_version.max(VERSION_SEVENTH);
         }
@@ -271,7 +271,7 @@ impl Source {
         let zombies = self.note_lineage(&processes)?;
         let inside = &self.inside;
         let namespaces = self.look.look(inside).map_err(|error| Error::system("looking at its namespaces", error))?;
-        self.tracker.know_memory_devices(nested::look::memory_devices(&namespaces));
+        self.tracker.know_memory_devices(nested::scan::memory_devices(&namespaces));
         let look = &mut self.look;
         let sink = &mut WithBirths { sink, inside, zombies, look: Box::new(|| look.look(inside)) };
         let mut inject = |process: TrackedProcess| inject(inside, process).map_err(io::Error::other);
@@ -351,7 +351,7 @@ impl Source {
         let zombies = self.note_lineage(&living)?;
         let namespaces =
             self.look.look(&self.inside).map_err(|error| Error::system("looking at its namespaces", error))?;
-        self.tracker.know_memory_devices(nested::look::memory_devices(&namespaces));
+        self.tracker.know_memory_devices(nested::scan::memory_devices(&namespaces));
         // Memory first: the pages that tapes run in aren't the job's.
         let mut sink = WithBirths { sink, inside: &self.inside, zombies, look: Box::new(|| Ok(namespaces.clone())) };
         let finished = self.tracker.finish(&living, &mut sink);
@@ -367,7 +367,7 @@ impl Source {
             let Frozen { process, pid, threads } = &mut held.frozen;
             let code = match self.tracker.code(*process) {
                 Some(code) => code,
-                None => Code::find(*pid, &sys::vm::maps(*pid).unwrap_or_default(), Code::default()),
+                None => VdsoRanges::find(*pid, &sys::vm::maps(*pid).unwrap_or_default(), VdsoRanges::default()),
             };
             for thread in threads.values_mut() {
                 thread.step_out_of(|address| code.contains(address), STEPS_OUT).map_err(|error| {
@@ -439,7 +439,7 @@ impl Source {
         };
         let system_v = sysv::dump(self.inside.init)?;
         self.early_files.forget(&self.tracker.objects());
-        let (shm, tmpfs) = shm::dump::dump(&self.tmpfs, layout, &self.early_files)?;
+        let (shm, tmpfs) = tmpfs::dump::dump(&self.tmpfs, layout, &self.early_files)?;
         let pid_of = |process: u32| {
             processes.iter().find(|candidate| candidate.process == process).map(|candidate| candidate.pid)
         };
@@ -452,7 +452,7 @@ impl Source {
             filters: Filters::new(init.seccomp_filters),
             removed: &mut descriptors.removed,
             programs: Vec::new(),
-            namespaces: own_namespaces::Found::new(self.inside.init)
+            namespaces: unshared::Found::new(self.inside.init)
                 .map_err(|error| Error::system("reading the job's namespaces", error))?,
         };
         let mut answered = ask(&mut by_number, &facts)?;
@@ -491,7 +491,7 @@ impl Source {
         let dump::Context {
             filters: Filters { found: filters, .. },
             programs,
-            namespaces: own_namespaces::Found { all: namespaces, .. },
+            namespaces: unshared::Found { all: namespaces, .. },
             ..
         } = context;
         ask_parents(&mut images, &layout.namespaces, &mut SourceTapes(&mut by_number))?;

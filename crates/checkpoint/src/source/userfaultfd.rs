@@ -8,8 +8,8 @@ use sys::ptrace::Stopped;
 use sys::tape::{Region, Tape};
 
 use crate::error::{Error, Result};
-use crate::freeze;
 use crate::memory::{REGION_AT, TrackedProcess};
+use crate::process::freeze;
 use crate::sandbox::Inside;
 
 /// Makes a userfaultfd in a process and fetches it, with the process standing still meanwhile. `None` when the process has no room

@@ -15,7 +15,7 @@ use serde_bytes::ByteBuf;
 use sys::tty::Modes;
 use sys::{fds, libc, tty};
 
-use super::{Line, Stop, Waiting};
+use super::{Line, QueuedData, Stop};
 
 const START: u8 = 0x11;
 const STOP: u8 = 0x13;
@@ -38,7 +38,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(1);
 
 /// Both ends of a terminal of which nobody else makes use now.
-pub(crate) struct Pair<'a> {
+pub(crate) struct PtyPair<'a> {
     /// The master, not in packet mode.
     pub master: BorrowedFd<'a>,
     /// An open slave that doesn't wait.
@@ -59,7 +59,7 @@ fn is_readable(fd: BorrowedFd<'_>) -> io::Result<bool> {
     Ok(fds::readiness(fd, libc::POLLIN)? & libc::POLLIN != 0)
 }
 
-impl Pair<'_> {
+impl PtyPair<'_> {
     /// Nothing that goes in is changed or has an effect, and all can be read at once.
     fn plain(&self) -> Modes {
         let mut characters = [0; 19];
@@ -84,7 +84,7 @@ impl Pair<'_> {
     }
 
     /// Takes all out and adds it to what is known. What is known is right also when this fails.
-    pub fn take(&self, waiting: &mut Waiting) -> io::Result<()> {
+    pub fn take(&self, waiting: &mut QueuedData) -> io::Result<()> {
         self.take_output(waiting)?;
         if !is_writable(self.slave)? {
             self.start(waiting)?;
@@ -99,7 +99,7 @@ impl Pair<'_> {
         self.take_output(waiting)
     }
 
-    fn take_output(&self, waiting: &mut Waiting) -> io::Result<()> {
+    fn take_output(&self, waiting: &mut QueuedData) -> io::Result<()> {
         let mut buffer = vec![0; 1 << 16];
         while is_readable(self.master)? {
             let length = fds::read(self.master, &mut buffer)?;
@@ -109,7 +109,7 @@ impl Pair<'_> {
     }
 
     /// Lets stopped output go on, and notes what it was stopped by.
-    fn start(&self, waiting: &mut Waiting) -> io::Result<()> {
+    fn start(&self, waiting: &mut QueuedData) -> io::Result<()> {
         tty::set_modes(self.slave, &self.with_flow(libc::VSTART, START))?;
         tty::type_byte(self.slave, START)?;
         if is_writable(self.slave)? {
@@ -121,7 +121,7 @@ impl Pair<'_> {
         tty::set_modes(self.slave, &self.modes)
     }
 
-    fn take_input(&self, waiting: &mut Waiting) -> io::Result<()> {
+    fn take_input(&self, waiting: &mut QueuedData) -> io::Result<()> {
         let mut buffer = vec![0; 1 << 16];
         if is_canonical(&self.modes) {
             let ends = [b'\n', self.modes.characters[libc::VEOL], self.modes.characters[libc::VEOL2]];
@@ -149,7 +149,7 @@ impl Pair<'_> {
     }
 
     /// Puts all in, and gives the terminal its modes.
-    pub fn put(&self, waiting: &Waiting) -> io::Result<()> {
+    pub fn put(&self, waiting: &QueuedData) -> io::Result<()> {
         tty::set_modes(self.slave, &self.plain())?;
         write_all(self.slave, self.master, &waiting.output, CAPACITY)?;
         let late = self.put_input(waiting)?;
@@ -175,7 +175,7 @@ impl Pair<'_> {
     }
 
     /// Types all input. Returns what can only be written to the master, when the terminal has its own modes again.
-    fn put_input(&self, waiting: &Waiting) -> io::Result<Vec<u8>> {
+    fn put_input(&self, waiting: &QueuedData) -> io::Result<Vec<u8>> {
         let mut room = CAPACITY;
         let mut late = Vec::new();
         let mut put = |data: &[u8], room: &mut usize| -> io::Result<()> {

@@ -15,6 +15,10 @@
 pub(crate) mod content;
 mod restore;
 
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::compat::renamed::Waiting;
+
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -65,12 +69,12 @@ pub struct LiveTerminal {
     /// Owner and group of the slave.
     pub owner: (u32, u32),
     /// What waits in it.
-    pub waiting: Waiting,
+    pub waiting: QueuedData,
 }
 
 /// What waits in a terminal.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Waiting {
+pub struct QueuedData {
     /// Lines that a reader of the slave gets one by one (canonical mode).
     pub lines: Vec<Line>,
     /// What comes after: the line that is being typed, or in other modes all that can be read.

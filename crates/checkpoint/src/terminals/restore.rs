@@ -12,16 +12,16 @@ use sys::proc::Place;
 use sys::tape::Tape;
 use sys::{Pid, fds, libc, tty};
 
-use super::content::Pair;
+use super::content::PtyPair;
 use super::{LiveTerminal, MAKER, TerminalEnd, TerminalImage, quiet};
-use crate::cause::{Cause, ProcessAttribute};
 use crate::descriptors::Tapes;
 use crate::descriptors::image::{Kind, OpenFile, TerminalFile, TreeDescriptors};
 use crate::descriptors::namespace::enter_kinds;
 use crate::error::{Error, Result};
 use crate::image::{ProcessImage, ProcessState};
+use crate::obstacles::cause::{Cause, ProcessAttribute};
+use crate::process::stubs::Stubs;
 use crate::sandbox::INIT;
-use crate::stubs::Stubs;
 
 /// The terminals of a tree under construction.
 #[derive(Debug)]
@@ -147,7 +147,7 @@ impl Terminals {
         let slave = tty::open_slave(master, libc::O_RDWR | libc::O_NOCTTY | libc::O_NONBLOCK);
         let slave = slave.map_err(failed("opening a terminal"))?;
         if let Some(live) = &image.live {
-            let pair = Pair { master, slave: slave.as_fd(), modes: live.modes };
+            let pair = PtyPair { master, slave: slave.as_fd(), modes: live.modes };
             let filled = tty::set_window(master, &live.window).and_then(|()| pair.put(&live.waiting));
             filled.map_err(failed("filling a terminal"))?;
         }

@@ -1,7 +1,7 @@
 //! Files without a name: memfds and files that were deleted while open. Their content travels.
 //!
 //! Several open files of one inode refer to one [`ContentImage`]; what the job also maps, or is
-//! [large](crate::large_files), is carried by the memory part, and the target opens that very object.
+//! [large](crate::files::large), is carried by the memory part, and the target opens that very object.
 
 use std::ffi::CString;
 use std::fs::File;
@@ -19,8 +19,8 @@ use super::super::namespace;
 use super::super::scan::Seen;
 use super::removed::{DELETED, for_a_moment, nearest_directory};
 use super::{Dumping, Handler, Problem, View, index32, locks};
-use crate::cause::{Cause, UnsupportedMemory};
-use crate::sparse;
+use crate::files::sparse;
+use crate::obstacles::cause::{Cause, UnsupportedMemory};
 
 /// A file without a name.
 pub(in super::super) struct Nameless;

@@ -17,7 +17,7 @@ use sys::libc;
 use super::super::image::CorkedImage;
 use super::Problem;
 use super::datagrams::{SOL_UDP, Senders, write_address};
-use crate::cause::Cause;
+use crate::obstacles::cause::Cause;
 
 /// `UDP_CORK`, `UDP_SEGMENT` (linux/udp.h)
 const UDP_CORK: i32 = 1;

@@ -12,7 +12,7 @@ use sys::numbers::NumberMap;
 use super::super::image::{EpollWatch, Kind};
 use super::super::scan::{Scan, Seen, is_gone};
 use super::{Dumping, Handler, Problem, View, index32};
-use crate::cause::Cause;
+use crate::obstacles::cause::Cause;
 
 /// An epoll instance.
 pub(in super::super) struct Epoll;

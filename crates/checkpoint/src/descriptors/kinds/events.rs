@@ -10,7 +10,7 @@ use sys::libc;
 use super::super::image::{Kind, TimerImage};
 use super::super::scan::{FdInfo, Seen};
 use super::{Dumping, Handler, Problem, View};
-use crate::cause::Cause;
+use crate::obstacles::cause::Cause;
 
 fn incomplete(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the kernel doesn't tell the state of {what}"))

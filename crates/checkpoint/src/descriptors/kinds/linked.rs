@@ -1,6 +1,6 @@
 //! Regular files whose path is gone while they have another name.
 //!
-//! The file is restored by its remaining name if that is [found](crate::other_names). Otherwise one that the job only reads is transferred
+//! The file is restored by its remaining name if that is [found](crate::files::hard_links). Otherwise one that the job only reads is transferred
 //! by content. One that it writes to gets a temporary hard link beside its old path, which works on shared storage only; the target removes
 //! the link once it has opened the file, and the source if the migration is aborted.
 
@@ -21,9 +21,9 @@ use super::super::scan::Seen;
 use super::content::Nameless;
 use super::removed::DELETED;
 use super::{Dumping, Handler, Problem, View, locks};
-use crate::cause::Cause;
-use crate::nested::look::JobPaths;
-use crate::other_names::{Need, TEMPORARY_LINK, existing_directory};
+use crate::files::hard_links::{Need, TEMPORARY_LINK, existing_directory};
+use crate::namespaces::nested::scan::JobPaths;
+use crate::obstacles::cause::Cause;
 
 /// A file with another name than the one it was opened by.
 pub(in super::super) struct Linked;

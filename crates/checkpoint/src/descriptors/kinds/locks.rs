@@ -13,7 +13,7 @@ use sys::{fds, libc};
 use super::super::Tapes;
 use super::super::image::{Kind, LockImage, ProcessLock, TreeDescriptors};
 use super::super::scan::{FdInfo, Seen};
-use crate::cause::Cause;
+use crate::obstacles::cause::Cause;
 
 /// The locks of one open file.
 #[derive(Debug, Default, PartialEq, Eq)]

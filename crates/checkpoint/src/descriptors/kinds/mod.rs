@@ -42,10 +42,10 @@ use super::flight::Queues;
 use super::image::{Kind, TreeDescriptors};
 use super::scan::{Scan, Seen};
 use super::{Job, namespace};
-use crate::cause::Cause;
 use crate::external::{External, ExternalKey, FdKind};
+use crate::files::hard_links::LinkFinder;
 use crate::memory::Layout;
-use crate::other_names::OtherNames;
+use crate::obstacles::cause::Cause;
 
 /// Why something wasn't dumped.
 #[derive(Debug)]
@@ -118,7 +118,7 @@ pub(super) struct View<'a> {
     /// The job stands still.
     pub is_frozen: bool,
     /// The remaining names of unlinked files.
-    pub names: OtherNames,
+    pub names: LinkFinder,
     /// How connections to servers outside the job are treated.
     pub connections: Option<&'a unix::outside::NodeConnections>,
     unix: OnceCell<HashMap<u64, UnixSocket>>,
@@ -138,7 +138,7 @@ impl<'a> View<'a> {
             external,
             scan,
             is_frozen,
-            names: OtherNames::of(job.init),
+            names: LinkFinder::of(job.init),
             connections: None,
             unix: OnceCell::new(),
             sockets: OnceCell::new(),

@@ -8,7 +8,7 @@ use super::super::image::{Kind, NamespaceFile};
 use super::super::namespace::KINDS;
 use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View};
-use crate::cause::Cause;
+use crate::obstacles::cause::Cause;
 
 /// A file of `/proc/PID/ns`.
 pub(in super::super) struct Namespace;

@@ -5,7 +5,7 @@ use std::io;
 use super::super::image::Kind;
 use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View};
-use crate::cause::Cause;
+use crate::obstacles::cause::Cause;
 
 /// Anything that no other handler knows.
 pub(super) struct Other;

@@ -20,7 +20,7 @@ use super::super::scan::Seen;
 use super::super::{Tapes, namespace};
 use super::packet::{self, SOL_PACKET};
 use super::{Problem, View, index32};
-use crate::cause::Cause;
+use crate::obstacles::cause::Cause;
 
 /// The status of a slot that is the kernel's, and of one that is the program's.
 const FREE: u32 = libc::TP_STATUS_KERNEL;

@@ -1,7 +1,7 @@
 //! Files, directories and devices that have a path.
 //!
 //! The target opens the same path in the job's mount namespace. So the path must lead to the very file that is open, here
-//! and there: here it is compared by inode, there by size (and before the freeze by the caller, or by `crate::admission`).
+//! and there: here it is compared by inode, there by size (and before the freeze by the caller, or by `crate::preflight::admission`).
 
 use std::ffi::OsStr;
 use std::io;
@@ -16,9 +16,9 @@ use sys::proc::Proc;
 use super::super::image::{Kind, PathImage, PathKind};
 use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View, directories, locks};
-use crate::cause::Cause;
+use crate::files::tmpfs;
+use crate::obstacles::cause::Cause;
 use crate::sandbox::INIT;
-use crate::shm;
 
 /// An O_PATH descriptor.
 pub(in super::super) struct Named;
@@ -127,7 +127,7 @@ fn obstacle(seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
     if status.file_type() == libc::S_IFDIR
         && seen.info()?.position != 0
         && !directories::is_at_end(seen)?
-        && shm::devices(view.job.init).contains(&status.device)
+        && tmpfs::devices(view.job.init).contains(&status.device)
     {
         return Ok(Some(Cause::TmpfsDirectoryHalfRead { path: seen.path() }));
     }

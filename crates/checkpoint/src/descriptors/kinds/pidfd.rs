@@ -9,7 +9,7 @@ use super::super::image::{ExitedPidfd, Kind};
 use super::super::scan::{Seen, is_gone};
 use super::{Dumping, Handler, Problem, View, epoll};
 
-use crate::cause::Cause;
+use crate::obstacles::cause::Cause;
 
 const PIDFD_THREAD: i32 = sys::libc::O_EXCL;
 

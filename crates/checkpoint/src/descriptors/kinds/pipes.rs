@@ -17,7 +17,7 @@ use sys::libc;
 use super::super::image::{Kind, PipeEnd, PipeImage};
 use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View, index32, removed};
-use crate::cause::Cause;
+use crate::obstacles::cause::Cause;
 
 /// A pipe or FIFO.
 pub(in super::super) struct Pipe;

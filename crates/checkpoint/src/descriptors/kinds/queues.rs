@@ -20,7 +20,7 @@ use super::super::scan::Seen;
 use super::super::{Job, Tapes};
 use super::removed::DELETED;
 use super::{Dumping, Handler, Problem, View, index32, paths};
-use crate::cause::Cause;
+use crate::obstacles::cause::Cause;
 
 /// An open queue.
 pub(in super::super) struct Queue;

@@ -19,7 +19,7 @@ use super::super::image::{Kind, RemovedFile, RemovedImage, RemovedKind};
 pub(crate) use super::super::scan::DELETED;
 use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View, index32, paths};
-use crate::cause::Cause;
+use crate::obstacles::cause::Cause;
 
 /// A removed node.
 pub(in super::super) struct Removed;

@@ -17,7 +17,7 @@ use super::super::scan::Seen;
 use super::socket_options::{is_filter, is_filter_lock, is_last};
 pub(in super::super) use super::socket_options::{options, set_options};
 use super::{Dumping, Handler, Problem, View, corked, datagrams, memberships, packet, packet_ring, portless};
-use crate::cause::Cause;
+use crate::obstacles::cause::Cause;
 
 /// A netlink or datagram socket.
 pub(in super::super) struct Native;

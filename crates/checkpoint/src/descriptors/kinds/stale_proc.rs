@@ -12,7 +12,7 @@ use sys::{fds, libc};
 use super::super::image::{ExitedProcFile, Kind};
 use super::super::scan::{DELETED, Seen, is_gone};
 use super::{Dumping, Handler, Problem, View};
-use crate::cause::Cause;
+use crate::obstacles::cause::Cause;
 
 /// Directories whose entries a temporary process doesn't have.
 const PER_PROCESS: [&[u8]; 3] = [b"/fd/", b"/fdinfo/", b"/map_files/"];

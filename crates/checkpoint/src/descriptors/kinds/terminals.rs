@@ -8,9 +8,9 @@ use sys::{fds, libc, tty};
 use super::super::image::{Kind, TerminalFile};
 use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View, index32};
-use crate::cause::Cause;
-use crate::terminals::content::Pair;
-use crate::terminals::{self, LiveTerminal, TerminalEnd, TerminalImage, Waiting};
+use crate::obstacles::cause::Cause;
+use crate::terminals::content::PtyPair;
+use crate::terminals::{self, LiveTerminal, QueuedData, TerminalEnd, TerminalImage};
 
 /// An end of a pseudo-terminal.
 pub(in super::super) struct Terminal;
@@ -142,8 +142,8 @@ fn live(master: &Seen, number: u32, view: &View<'_>) -> Result<LiveTerminal, Pro
     let node = fds::status(slave)?;
     let modes = tty::modes(slave)?;
     tty::set_packet(master, false)?;
-    let pair = Pair { master, slave, modes };
-    let mut waiting = Waiting::default();
+    let pair = PtyPair { master, slave, modes };
+    let mut waiting = QueuedData::default();
     let taken = pair.take(&mut waiting);
     let put = pair.put(&waiting);
     tty::set_packet(master, packet)?;

@@ -110,7 +110,7 @@ impl Restorer {
         Restorer { early, ..self }
     }
 
-    /// Takes the files that only the stubs can provide: those of [`crate::terminals`] and [`crate::exited`].
+    /// Takes the files that only the stubs can provide: those of [`crate::terminals`] and [`crate::process::exited`].
     pub(crate) fn with_opened(self, opened: HashMap<usize, OwnedFd>) -> Restorer {
         Restorer { opened, ..self }
     }

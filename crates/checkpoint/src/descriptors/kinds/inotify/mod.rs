@@ -14,8 +14,8 @@ use super::super::image::{InotifyWatch, Kind};
 use super::super::namespace;
 use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View};
-use crate::cause::Cause;
-use crate::nested::table;
+use crate::namespaces::nested::mountinfo;
+use crate::obstacles::cause::Cause;
 
 /// inotify.
 pub(in super::super) struct Inotify;
@@ -61,8 +61,8 @@ const RESOLVED_AT_ONCE: usize = 128;
 
 /// The mounts of a process that may show a watched file. A bind mount comes before the mount that it is a part of, so a file in a volume gets
 /// its path in the volume.
-fn mounts_of(process: Pid, lines: &[Line]) -> io::Result<Vec<table::Line>> {
-    let mut mounts = table::parse(&std::fs::read(format!("/proc/{process}/mountinfo"))?);
+fn mounts_of(process: Pid, lines: &[Line]) -> io::Result<Vec<mountinfo::Line>> {
+    let mut mounts = mountinfo::parse(&std::fs::read(format!("/proc/{process}/mountinfo"))?);
     mounts.retain(|mount| lines.iter().any(|line| line.device == mount.device));
     sys::sort::by_key(&mut mounts, |mount| std::cmp::Reverse(mount.root.len()));
     Ok(mounts)
@@ -92,7 +92,7 @@ fn paths_of(lines: &[Line], view: &View<'_>) -> io::Result<Vec<Option<Vec<u8>>>>
 }
 
 /// The paths that files would have in a mount of a process. They may lead elsewhere.
-fn paths_in(mount: &table::Line, process: Pid, lines: &[&Line]) -> Vec<Option<Vec<u8>>> {
+fn paths_in(mount: &mountinfo::Line, process: Pid, lines: &[&Line]) -> Vec<Option<Vec<u8>>> {
     let opened = namespace::enter(process, || {
         std::env::set_current_dir(std::ffi::OsStr::from_bytes(&mount.place))?;
         let open = |line: &&Line| {

@@ -22,8 +22,8 @@ use super::super::super::{Job, Tapes, namespace};
 use super::super::sockets::shut;
 use super::super::{Problem, View};
 use super::outside::JOURNAL_STDOUT;
-use crate::cause::Cause;
 use crate::error::{Error, Result};
+use crate::obstacles::cause::Cause;
 
 /// journald saves the header of each stdout stream here, for its own restart.
 const JOURNAL_STREAMS: &str = "/run/systemd/journal/streams";

@@ -28,7 +28,7 @@ use super::super::image::{
 };
 use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View, sockets as native};
-use crate::cause::{Cause, UnixAddress};
+use crate::obstacles::cause::{Cause, UnixAddress};
 
 /// States as sock_diag shows them.
 const LISTENING: u8 = 10;

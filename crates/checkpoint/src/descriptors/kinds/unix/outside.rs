@@ -19,7 +19,7 @@ use super::super::super::namespace;
 use super::super::super::scan::Seen;
 use super::super::View;
 use super::{LISTENING, address, parse_address};
-use crate::cause::{Cause, UnixAddress};
+use crate::obstacles::cause::{Cause, UnixAddress};
 
 /// Where syslog(3) connects to.
 const SYSLOG: &str = "/dev/log";

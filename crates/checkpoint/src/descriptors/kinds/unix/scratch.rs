@@ -20,8 +20,8 @@ use sys::{libc, namespaces, own_thread};
 
 use super::super::super::image::{SocketFile, SocketFileIdentity};
 use super::claim::{Claim, Holder, Predecessor};
-use crate::cause::Cause;
 use crate::error::{Error, Result};
+use crate::obstacles::cause::Cause;
 use crate::sandbox::INIT;
 
 /// A directory in which sockets were bound, with directories of its own. It goes with the last of them.

@@ -1,0 +1,1 @@
+//! Deprecated names of items in [`crate::descriptors`] and [`crate::memory`].

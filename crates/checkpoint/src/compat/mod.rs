@@ -1,0 +1,62 @@
+//! Deprecated paths of items that were public in a release.
+
+#![allow(deprecated)]
+
+pub(crate) mod descriptors;
+
+#[allow(unused_imports)]
+pub use descriptors::*;
+
+#[deprecated(note = "renamed to `MoveObstacle`")]
+pub type StayReason = crate::MoveObstacle;
+
+/// Old names within modules that still exist; each of these re-exports its own.
+pub(crate) mod renamed {
+    #[deprecated(note = "renamed to `QueuedData`")]
+    pub type Waiting = crate::terminals::QueuedData;
+}
+
+#[deprecated(note = "moved to `obstacles::move_obstacle`")]
+pub mod stay {
+    pub use super::StayReason;
+}
+
+#[deprecated(note = "moved to `process::state::seccomp`")]
+pub mod filters {
+    pub use crate::process::state::seccomp::*;
+}
+
+#[deprecated(note = "moved to `preflight::machine`")]
+pub mod machine {
+    pub use crate::preflight::machine::*;
+}
+
+#[deprecated(note = "moved to `obstacles::move_obstacle`")]
+pub mod move_obstacle {
+    pub use crate::obstacles::move_obstacle::*;
+}
+
+#[deprecated(note = "moved to `namespaces::nested`")]
+pub mod nested {
+    pub use crate::namespaces::nested::*;
+}
+
+#[deprecated(note = "moved to `preflight::offer`")]
+pub mod offer {
+    pub use crate::preflight::offer::*;
+}
+
+#[deprecated(note = "moved to `files::tmpfs`")]
+pub mod shm {
+    pub use crate::files::tmpfs::*;
+}
+
+#[deprecated(note = "moved to `files::sparse`")]
+pub mod sparse {
+    pub use crate::files::sparse::*;
+}
+
+#[deprecated(note = "moved to `process::state::thread_settings`")]
+pub mod thread_settings {
+    pub use crate::process::state::thread_settings::*;
+}

@@ -1,0 +1,141 @@
+//! The job's file systems in memory at the source.
+
+use std::cell::LazyCell;
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::fs::{self, Metadata};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::Path;
+
+use serde_bytes::ByteBuf;
+use sys::fds::{self, nodes};
+use sys::leases::WriteLeases;
+use sys::{Pid, vm};
+
+use super::early::Sent;
+use super::mounted::OwnTmpfs;
+use super::{Details, Entry, Identity, TmpfsImage, What, entry, identity, read, walk};
+use crate::error::{Error, Result};
+use crate::files::sparse;
+use crate::memory::{Layout, TrackedProcess};
+use crate::obstacles::blocker::Blocker;
+use crate::obstacles::cause::Cause;
+use crate::preflight::offer::{Offer, OfferedTmpfs};
+use crate::sandbox::INIT;
+use crate::sandbox::mount::TMPFS_RESERVED_INODES;
+
+/// Mode of `/dev/shm` itself.
+const SHM_MODE: u32 = 0o1777;
+/// The most in small files of `/dev/shm` that no process maps, in bytes: they are read in the pause, and may be held in memory.
+const SHM_UNMAPPED_BYTES: u64 = 64 << 20;
+/// The same for all other tmpfs together.
+const UNMAPPED_BYTES: u64 = 256 << 20;
+/// So many inode numbers of a tmpfs are in an offer.
+const OFFERED_INODES: usize = 16 << 10;
+
+fn unreadable(own: &OwnTmpfs) -> impl Fn(io::Error) -> Error {
+    move |error| Error::system(format!("reading {}", own.place.display()), error)
+}
+
+/// What keeps the job here.
+pub(crate) fn obstacles(init: Pid, processes: &[TrackedProcess]) -> Result<Vec<Blocker>> {
+    let (shm, given): (Vec<_>, Vec<_>) = OwnTmpfs::all(init)?.into_iter().partition(OwnTmpfs::is_shm);
+    let mut reasons = Vec::new();
+    let leased = LazyCell::new(WriteLeases::read);
+    for (systems, limit_bytes) in [(shm, SHM_UNMAPPED_BYTES), (given, UNMAPPED_BYTES)] {
+        let mut files = HashMap::new();
+        for own in &systems {
+            let looked = walk(&own.top, Path::new(""), &mut |path, _, metadata| {
+                let kind = metadata.file_type();
+                if own.is_shm() && (kind.is_char_device() || kind.is_block_device()) {
+                    reasons.push(Blocker::new(INIT, own.place.join(path).to_string_lossy(), Cause::ShmDeviceNode));
+                } else if kind.is_file() && leased.contains(metadata.dev(), metadata.ino()) {
+                    reasons.push(Blocker::new(INIT, own.place.join(path).to_string_lossy(), Cause::TmpfsWriteLease));
+                } else if kind.is_file() && !sparse::is_large(metadata) {
+                    files.insert(identity(metadata), metadata.blocks() * 512);
+                }
+                Ok(())
+            });
+            looked.map_err(unreadable(own))?;
+        }
+        let is_large = |files: &HashMap<_, u64>| files.values().sum::<u64>() > limit_bytes;
+        if is_large(&files) {
+            for mapping in processes.iter().flat_map(|process| vm::maps(process.pid).unwrap_or_default()) {
+                files.remove(&(mapping.device, mapping.inode));
+            }
+        }
+        if is_large(&files) {
+            let places: Vec<_> = systems.iter().map(|own| own.place.to_string_lossy()).collect();
+            let cause = match systems.iter().any(OwnTmpfs::is_shm) {
+                true => Cause::ShmTooLarge { limit_bytes, file_bytes: sparse::LARGE_BYTES },
+                false => Cause::TmpfsTooLarge { limit_bytes, file_bytes: sparse::LARGE_BYTES },
+            };
+            reasons.push(Blocker::new(INIT, places.join(", "), cause));
+        }
+    }
+    Ok(reasons)
+}
+
+/// Adds each tmpfs that the job was given, and the memory that its small files take.
+pub(crate) fn offer(systems: &[OwnTmpfs], offer: &mut Offer) -> Result<()> {
+    for own in systems.iter().filter(|own| !own.is_shm()) {
+        let mut inodes = BTreeSet::new();
+        let looked = walk(&own.top, Path::new(""), &mut |_, _, metadata| {
+            if metadata.is_file() && inodes.insert(metadata.ino()) && !sparse::is_large(metadata) {
+                offer.memory_bytes += metadata.blocks() * 512;
+            }
+            Ok(())
+        });
+        looked.map_err(unreadable(own))?;
+        offer.tmpfs.push(OfferedTmpfs {
+            place: ByteBuf::from(own.place.as_os_str().as_bytes()),
+            device: fds::device_numbers(own.device),
+            inodes: inodes.range(TMPFS_RESERVED_INODES + 1..).take(OFFERED_INODES).copied().collect(),
+        });
+    }
+    Ok(())
+}
+
+/// What is in `/dev/shm`, and in each other tmpfs. The job is paused.
+pub(crate) fn dump(systems: &[OwnTmpfs], layout: &Layout, sent: &Sent) -> Result<(Vec<Entry>, Vec<TmpfsImage>)> {
+    let mut known = layout.objects.iter().map(|object| (object.device, object.inode)).collect();
+    let (mut shm, mut given) = (Vec::new(), Vec::new());
+    for own in systems {
+        let entries = entries(own, &mut known, sent).map_err(unreadable(own))?;
+        match own.is_shm() {
+            true => shm = entries,
+            false => given.push(TmpfsImage { device: fds::device_numbers(own.device), entries }),
+        }
+    }
+    Ok((shm, given))
+}
+
+fn entries(own: &OwnTmpfs, known: &mut HashSet<Identity>, sent: &Sent) -> io::Result<Vec<Entry>> {
+    let details = |full: &Path, metadata: &Metadata| (!own.is_shm()).then(|| details(full, metadata)).transpose();
+    let mut entries = Vec::new();
+    // With a slash at its end, the path isn't that of the link in /proc.
+    let top = own.top.join("");
+    let metadata = fs::metadata(&top)?;
+    if !own.is_shm() || (metadata.mode() & 0o7777, metadata.uid(), metadata.gid()) != (SHM_MODE, 0, 0) {
+        entries.push(Entry { details: details(&top, &metadata)?, ..entry(Path::new(""), &metadata, What::Directory) });
+    }
+    walk(&top, Path::new(""), &mut |path, full, metadata| {
+        // In /dev/shm only a bound socket gets its file, by the bind.
+        if !(own.is_shm() && metadata.file_type().is_socket()) {
+            let entry = read(path, full, metadata, known, &|file, size, content| sent.has(file, size, content))?;
+            entries.push(Entry { details: details(full, metadata)?, ..entry });
+        }
+        Ok(())
+    })?;
+    Ok(entries)
+}
+
+fn details(full: &Path, metadata: &Metadata) -> io::Result<Details> {
+    let attributes = nodes::attributes_at(full.as_os_str())?;
+    Ok(Details {
+        inode: metadata.ino(),
+        accessed_ns: metadata.atime().saturating_mul(1_000_000_000).saturating_add(metadata.atime_nsec()),
+        attributes: attributes.into_iter().map(|(name, value)| (ByteBuf::from(name), ByteBuf::from(value))).collect(),
+    })
+}

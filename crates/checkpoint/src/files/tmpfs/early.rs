@@ -1,0 +1,116 @@
+//! Files in memory that no process maps, sent while the job still runs.
+//!
+//! Their times don't tell whether they have changed since: tmpfs doesn't note what is written through a mapping. So the dump, which reads
+//! them in any case, compares their content.
+
+use std::collections::{HashMap, HashSet};
+use std::fs::{File, Metadata};
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use sys::{fds, libc, vm};
+use xxhash_rust::xxh3::Xxh3;
+
+use super::mounted::OwnTmpfs;
+use super::{Identity, has_gone, identity, walk};
+use crate::files::sparse::{self, Pieces};
+use crate::memory::TrackedProcess;
+
+/// How much content goes into a message, unless a single file has more.
+const MESSAGE_BYTES: usize = 1 << 20;
+
+/// A file that the target can make before the freeze.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct EarlyFile {
+    pub device: (u32, u32),
+    pub inode: u64,
+    pub size: u64,
+    pub content: Pieces,
+}
+
+/// What the target has: a hash of each file's size and content.
+#[derive(Debug, Default)]
+pub(crate) struct Sent(HashMap<Identity, u128>);
+
+impl Sent {
+    /// Whether the target has this file as it is now.
+    pub fn has(&self, file: Identity, size: u64, content: &Pieces) -> bool {
+        self.0.get(&file).is_some_and(|sent| *sent == hash(size, content))
+    }
+
+    /// Takes note of files that the target has overwritten since, because they were mapped for a while.
+    pub fn forget(&mut self, files: &HashSet<Identity>) {
+        self.0.retain(|file, _| !files.contains(file));
+    }
+
+    /// Sends the files of a running job in messages for [`crate::Target::take_early_files`], but for those that are `skipped`.
+    pub fn send(
+        &mut self,
+        systems: &[OwnTmpfs],
+        processes: &[TrackedProcess],
+        mut skipped: HashSet<Identity>,
+        send: &mut dyn FnMut(&[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        // What is mapped travels with the memory.
+        for process in processes {
+            let maps = vm::maps(process.pid).unwrap_or_default();
+            skipped.extend(maps.iter().map(|mapping| (mapping.device, mapping.inode)));
+        }
+        let (mut files, mut bytes) = (Vec::new(), 0);
+        let mut give =
+            |files: &mut Vec<EarlyFile>| send(&codec::to_vec(&std::mem::take(files)).map_err(io::Error::other)?);
+        let mut add = |full: &Path, metadata: &Metadata| {
+            if !metadata.is_file() || metadata.len() == 0 || !skipped.insert(identity(metadata)) {
+                return Ok(());
+            }
+            let Some(content) = read_running(full, metadata)? else { return Ok(()) };
+            let ((device, inode), size) = (identity(metadata), metadata.len());
+            self.0.insert((device, inode), hash(size, &content));
+            bytes += content.iter().map(|(_, piece)| piece.len()).sum::<usize>();
+            files.push(EarlyFile { device, inode, size, content });
+            if bytes >= MESSAGE_BYTES {
+                bytes = 0;
+                give(&mut files)?;
+            }
+            Ok(())
+        };
+        for own in systems {
+            // The job may replace a directory by a symbolic link while it is listed.
+            walk(&own.top, Path::new(""), &mut |_, full, metadata| match metadata.dev() == own.device {
+                true => add(full, metadata),
+                false => Ok(()),
+            })?;
+        }
+        if files.is_empty() { Ok(()) } else { give(&mut files) }
+    }
+}
+
+/// `None` if the job has removed, replaced or shortened the file meanwhile.
+fn read_running(path: &Path, listed: &Metadata) -> io::Result<Option<Pieces>> {
+    // To open a FIFO in its place would block.
+    let named = match fds::open_at(None, path.as_os_str(), libc::O_PATH | libc::O_NOFOLLOW, 0) {
+        Err(error) if has_gone(&error) => return Ok(None),
+        other => File::from(other?),
+    };
+    if identity(&named.metadata()?) != identity(listed) {
+        return Ok(None);
+    }
+    match sparse::read(&fds::reopen(named.as_fd(), libc::O_RDONLY)?.into(), listed.len()) {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+fn hash(size: u64, content: &Pieces) -> u128 {
+    let mut hasher = Xxh3::new();
+    hasher.update(&size.to_le_bytes());
+    for (offset, piece) in content {
+        hasher.update(&offset.to_le_bytes());
+        hasher.update(&(piece.len() as u64).to_le_bytes());
+        hasher.update(piece);
+    }
+    hasher.digest128()
+}

@@ -1,0 +1,71 @@
+//! The file systems in memory that a job's init has mounted, and how they are reached from outside the job.
+
+use std::ffi::OsStr;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use sys::mounts::{self, Attributes};
+use sys::{Pid, fds, libc};
+
+use super::{PLACE, device, is_given, mounts_of};
+use crate::descriptors::namespace::enter_kinds;
+use crate::error::{Error, Result};
+use crate::namespaces::nested::mountinfo::{Line, below};
+
+/// `/dev/shm`, or a [`crate::Mount::tmpfs`].
+#[derive(Debug)]
+pub(crate) struct OwnTmpfs {
+    /// Where the job has it.
+    pub place: PathBuf,
+    pub device: u64,
+    /// Its root, by the job's own mount: a file that is opened there has the job's path in `/proc/PID/maps`.
+    pub mounted: PathBuf,
+    /// Its root, without the mounts inside it, and without any effect on times of access.
+    pub top: PathBuf,
+    /// The mount that `top` leads to.
+    _bare: Option<OwnedFd>,
+}
+
+impl OwnTmpfs {
+    /// All of a job's, `/dev/shm` first.
+    pub fn all(init: Pid) -> Result<Vec<OwnTmpfs>> {
+        let mounts = mounts_of(init);
+        let is_inside = |mount: &Line| below(&mount.place, PLACE.as_bytes()).is_some_and(|rest| !rest.is_empty());
+        let shm =
+            device(init).map(|device| OwnTmpfs::open(init, Path::new(PLACE), device, mounts.iter().any(is_inside)));
+        let given = mounts.iter().filter(|mount| is_given(mount)).map(|mount| {
+            let device = libc::makedev(mount.device.0, mount.device.1);
+            OwnTmpfs::open(init, Path::new(OsStr::from_bytes(&mount.place)), device, true)
+        });
+        let opened = shm.into_iter().chain(given).filter_map(io::Result::transpose).collect::<io::Result<_>>();
+        opened.map_err(|error| Error::system("opening the job's file systems in memory", error))
+    }
+
+    /// `None` if the job has covered it, which is an obstacle of its own.
+    fn open(init: Pid, place: &Path, device: u64, needs_copy: bool) -> io::Result<Option<OwnTmpfs>> {
+        let mounted = PathBuf::from(format!("/proc/{init}/root")).join(place.strip_prefix("/").unwrap_or(place));
+        let mut own = OwnTmpfs { place: place.to_owned(), device, top: mounted.clone(), mounted, _bare: None };
+        if !needs_copy {
+            return Ok(Some(own));
+        }
+        let bare =
+            enter_kinds(init, libc::CLONE_NEWNS, || match fds::open_at(None, place.as_os_str(), libc::O_PATH, 0) {
+                Ok(root) if fds::status(root.as_fd())?.device == device => {
+                    mounts::copy(root.as_fd(), b"", false).map(Some)
+                }
+                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+                _ => Ok(None),
+            })?;
+        let Some(bare) = bare else { return Ok(None) };
+        mounts::set_attributes(bare.as_fd(), Attributes::NO_ATIME | Attributes::NO_DEVICES)?;
+        own.top = PathBuf::from(format!("/proc/self/fd/{}", bare.as_raw_fd()));
+        Ok(Some(OwnTmpfs { _bare: Some(bare), ..own }))
+    }
+
+    /// Every release has `/dev/shm`, and reads its image.
+    pub fn is_shm(&self) -> bool {
+        self.place == Path::new(PLACE)
+    }
+}

@@ -1,0 +1,157 @@
+//! What is in file systems in memory that only nested mount namespaces have.
+//!
+//! The content of files that are mapped travels with the memory of the processes, as in `/dev/shm`.
+
+use std::collections::HashSet;
+use std::fs;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use sys::{Pid, fds, libc, mounts};
+
+use super::mount_tree::root;
+use super::mountinfo::below;
+use super::restore::Made;
+use super::scan::{in_memory, os};
+use super::{FileSystem, Namespaces, Shown};
+use crate::descriptors::namespace::enter_kinds;
+use crate::files::tmpfs::{self, Entry, What};
+use crate::image::MemoryFiles;
+use crate::memory::Layout;
+use crate::obstacles::blocker::Blocker;
+use crate::obstacles::cause::Cause;
+
+/// The most that nobody has mapped, in bytes: it is read while the job stands still.
+const UNMAPPED_BYTES: u64 = 64 << 20;
+
+/// The directory of one file system that a mount shows.
+struct Part {
+    /// Its path in the file system.
+    path: PathBuf,
+    /// A mount of it with nothing mounted in it.
+    mount: OwnedFd,
+    is_file: bool,
+}
+
+impl Part {
+    fn top(&self) -> PathBuf {
+        PathBuf::from(format!("/proc/self/fd/{}", self.mount.as_raw_fd()))
+    }
+}
+
+/// All parts of a file system that can be seen, none within another. `pid_of` gives our number for a process.
+fn parts(found: &Namespaces, system: &FileSystem, pid_of: &dyn Fn(u32) -> Option<Pid>) -> io::Result<Vec<Part>> {
+    let mut shown = Vec::new();
+    for namespace in &found.mounts {
+        let mut members = found.members.iter().filter(|member| member.mounts == namespace.inode);
+        let Some(pid) = members.find_map(|member| pid_of(member.process)) else { continue };
+        for mount in &namespace.mounts {
+            if let Shown::Own { device, root } = &mount.shows
+                && *device == system.device
+            {
+                shown.push((root.as_slice(), pid, mount));
+            }
+        }
+    }
+    let mut parts: Vec<Part> = Vec::new();
+    let mut seen = HashSet::new();
+    sys::sort::by_key(&mut shown, |(path, ..)| path.len());
+    for (path, pid, mount) in shown {
+        if seen.iter().any(|around: &Vec<u8>| below(path, around).is_some()) {
+            continue;
+        }
+        let copied = enter_kinds(pid, libc::CLONE_NEWNS, || {
+            let place = mount.place.strip_prefix(b"/").unwrap_or(&mount.place);
+            let top = root()?;
+            let copied = match mounts::copy(top.as_fd(), place, false) {
+                // With what is locked to it.
+                Err(error) if error.raw_os_error() == Some(libc::EINVAL) => mounts::copy(top.as_fd(), place, true),
+                other => other,
+            }?;
+            let status = fds::status(copied.as_fd())?;
+            // Something else may cover it, and then nobody sees it.
+            Ok((fds::device_numbers(status.device) == system.device).then_some(copied))
+        })?;
+        if let Some(copied) = copied {
+            seen.insert(path.to_vec());
+            parts.push(Part { path: Path::new(os(path)).to_owned(), mount: copied, is_file: mount.is_file });
+        }
+    }
+    Ok(parts)
+}
+
+/// What keeps the job here.
+pub(crate) fn obstacles(
+    found: &Namespaces,
+    pid_of: &dyn Fn(u32) -> Option<Pid>,
+    is_mapped: &dyn Fn(tmpfs::Identity) -> bool,
+) -> io::Result<Vec<Blocker>> {
+    let mut bytes = 0;
+    for system in in_memory(found) {
+        for part in parts(found, system, pid_of)?.iter().filter(|part| !part.is_file) {
+            tmpfs::walk(&part.top(), Path::new(""), &mut |_, _, metadata| {
+                if metadata.is_file() && !is_mapped(tmpfs::identity(metadata)) {
+                    bytes += metadata.blocks() * 512;
+                }
+                Ok(())
+            })?;
+        }
+    }
+    let cause = Cause::PrivateTmpfsTooLarge { bytes, limit_bytes: UNMAPPED_BYTES };
+    let process = found.members.iter().find(|member| member.mounts != 0).map_or(1, |member| member.process);
+    Ok(if bytes > UNMAPPED_BYTES { vec![Blocker::process(process, cause)] } else { Vec::new() })
+}
+
+/// What there is. The job stands still.
+pub(crate) fn dump(
+    found: &Namespaces,
+    layout: &Layout,
+    pid_of: &dyn Fn(u32) -> Option<Pid>,
+) -> io::Result<Vec<MemoryFiles>> {
+    let mut all = Vec::new();
+    let mut known: HashSet<_> = layout.objects.iter().map(|object| (object.device, object.inode)).collect();
+    for system in in_memory(found) {
+        let mut entries: Vec<Entry> = Vec::new();
+        for part in parts(found, system, pid_of)? {
+            let path = part.path.strip_prefix("/").unwrap_or(&part.path);
+            let metadata = fs::metadata(part.top())?;
+            let around = path.ancestors().skip(1).filter(|around| !around.as_os_str().is_empty());
+            for around in around.collect::<Vec<_>>().into_iter().rev() {
+                if !entries.iter().any(|entry| Path::new(os(&entry.path)) == around) {
+                    // What it is like nobody can see.
+                    let entry = tmpfs::entry(around, &metadata, What::Directory);
+                    entries.push(Entry { mode: 0o755, owner: (0, 0), ..entry });
+                }
+            }
+            entries.push(tmpfs::read(path, &part.top(), &metadata, &mut known, &|_, _, _| false)?);
+            if part.is_file {
+                continue;
+            }
+            tmpfs::walk(&part.top(), Path::new(""), &mut |below, full, metadata| {
+                entries.push(tmpfs::read(&path.join(below), full, metadata, &mut known, &|_, _, _| false)?);
+                Ok(())
+            })?;
+        }
+        all.push(MemoryFiles { device: system.device, entries });
+    }
+    Ok(all)
+}
+
+/// Makes it anew.
+pub(crate) fn restore(made: &Made, namespaces: &Namespaces, files: &[MemoryFiles]) -> io::Result<()> {
+    for MemoryFiles { device, entries } in files {
+        let Some(system) = made.system(*device) else {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "files of a file system that nobody told of"));
+        };
+        let top = PathBuf::from(format!("/proc/self/fd/{}", system.as_raw_fd()));
+        tmpfs::restore::restore_here(&top, entries)?;
+        tmpfs::restore::finish_here(&top, entries)?;
+        let known = namespaces.file_systems.iter().find(|known| known.device == *device);
+        if known.is_some_and(|known| known.options.split(|byte| *byte == b',').any(|option| option == b"ro")) {
+            mounts::make_read_only(system)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,336 @@
+//! A table of mounts (`/proc/PID/mountinfo`), and how to make one from another.
+//!
+//! At the target the job has what that node has mounted, which may be something else than at the source. So a mount that shows what the job
+//! has elsewhere is made of that, with all that is mounted below it there; only the differences are told.
+
+use std::collections::{HashMap, HashSet};
+
+use serde_bytes::ByteBuf;
+use sys::mounts::Attributes;
+
+use super::{Mount, Sharing, Shown};
+use crate::obstacles::mounts::unescape;
+
+/// A line.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Line {
+    pub id: u32,
+    pub parent: u32,
+    pub device: (u32, u32),
+    /// The path in the file system that it shows.
+    pub root: Vec<u8>,
+    pub place: Vec<u8>,
+    pub attributes: Attributes,
+    pub sharing: Sharing,
+    pub kind: String,
+    pub source: Vec<u8>,
+    /// Those of the file system.
+    pub options: Vec<u8>,
+}
+
+/// The lines of a table.
+pub(crate) fn parse(text: &[u8]) -> Vec<Line> {
+    text.split(|byte| *byte == b'\n').filter_map(line).collect()
+}
+
+/// "36 35 98:0 /root /place rw,noatime master:1 - ext4 /dev/root rw"
+fn line(text: &[u8]) -> Option<Line> {
+    let words: Vec<&[u8]> = text.split(|byte| *byte == b' ').collect();
+    let number = |word: &[u8]| std::str::from_utf8(word).ok()?.parse::<u32>().ok();
+    let end = words.iter().position(|word| *word == b"-")?;
+    let device = std::str::from_utf8(words.get(2)?).ok()?.split_once(':')?;
+    let mut sharing = Sharing::default();
+    for word in words.get(6..end)? {
+        if let Some(group) = word.strip_prefix(b"shared:") {
+            sharing.shared = number(group)?;
+        } else if let Some(group) = word.strip_prefix(b"master:") {
+            sharing.master = number(group)?;
+        } else if *word == b"unbindable" {
+            sharing.unbindable = true;
+        }
+    }
+    Some(Line {
+        id: number(words.first()?)?,
+        parent: number(words.get(1)?)?,
+        device: (device.0.parse().ok()?, device.1.parse().ok()?),
+        root: unescape(words.get(3)?),
+        place: unescape(words.get(4)?),
+        attributes: attributes(words.get(5)?),
+        sharing,
+        kind: String::from_utf8_lossy(words.get(end + 1)?).into_owned(),
+        source: unescape(words.get(end + 2)?),
+        options: unescape(words.get(end + 3)?),
+    })
+}
+
+fn attributes(options: &[u8]) -> Attributes {
+    let mut attributes = Attributes::STRICT_ATIME;
+    for option in options.split(|byte| *byte == b',') {
+        match option {
+            b"ro" => attributes |= Attributes::READ_ONLY,
+            b"nosuid" => attributes |= Attributes::NO_SUID,
+            b"nodev" => attributes |= Attributes::NO_DEVICES,
+            b"noexec" => attributes |= Attributes::NO_EXEC,
+            b"nodiratime" => attributes |= Attributes::NO_DIRECTORY_ATIME,
+            b"nosymfollow" => attributes |= Attributes::NO_SYMLINK_FOLLOW,
+            b"relatime" => attributes -= Attributes::STRICT_ATIME,
+            b"noatime" => attributes = (attributes - Attributes::STRICT_ATIME) | Attributes::NO_ATIME,
+            _ => {}
+        }
+    }
+    attributes
+}
+
+/// What follows a directory in a path that is in it: nothing, or something that begins with a slash.
+pub(crate) fn below<'a>(path: &'a [u8], directory: &[u8]) -> Option<&'a [u8]> {
+    if path == directory {
+        return Some(b"");
+    }
+    let rest = path.strip_prefix(directory.strip_suffix(b"/").unwrap_or(directory))?;
+    rest.starts_with(b"/").then_some(rest)
+}
+
+/// A path in a directory; `rest` is as of [`below`].
+pub(crate) fn join(directory: &[u8], rest: &[u8]) -> Vec<u8> {
+    match (directory.strip_suffix(b"/").unwrap_or(directory), rest) {
+        (b"", b"") => b"/".to_vec(),
+        (directory, rest) => [directory, rest].concat(),
+    }
+}
+
+fn root(lines: &[Line]) -> Option<&Line> {
+    let ids: HashSet<u32> = lines.iter().map(|line| line.id).collect();
+    lines.iter().find(|line| line.place == b"/" && !ids.contains(&line.parent))
+}
+
+/// The mount in which a path ends.
+pub(crate) fn mount_at<'a>(lines: &'a [Line], path: &[u8]) -> Option<&'a Line> {
+    let mut at = root(lines)?;
+    loop {
+        // The first that the way leads into.
+        let next = lines.iter().filter(|line| line.parent == at.id && line.id != at.id);
+        let next = next.filter(|line| below(path, &line.place).is_some()).min_by_key(|line| line.place.len());
+        match next {
+            Some(next) => at = next,
+            None => return Some(at),
+        }
+    }
+}
+
+/// Parents before their children, and what was mounted first before what may cover it.
+fn in_order(lines: &[Line]) -> Vec<&Line> {
+    let mut ordered = Vec::with_capacity(lines.len());
+    let mut next: Vec<&Line> = root(lines).into_iter().collect();
+    while let Some(line) = next.pop() {
+        ordered.push(line);
+        let mut children: Vec<&Line> =
+            lines.iter().rev().filter(|child| child.parent == line.id && child.id != line.id).collect();
+        // What is within the place of another of the same parent was there before that covered it.
+        sys::sort::by_key(&mut children, |child| child.place.len());
+        next.extend(children);
+    }
+    ordered
+}
+
+/// The file at a path of the job's that a mount shows, if the job can reach it.
+fn path_in_job(job: &[Line], line: &Line) -> Option<Vec<u8>> {
+    let shows = |mount: &&Line| mount.device == line.device && below(&line.root, &mount.root).is_some();
+    let path = |mount: &Line| Some(join(&mount.place, below(&line.root, &mount.root)?));
+    // A bind mount comes before the mount that it is a part of: a file in a volume has the volume's path on every node.
+    let mut showing: Vec<&Line> = job.iter().filter(shows).collect();
+    sys::sort::by_key(&mut showing, |mount| std::cmp::Reverse(mount.root.len()));
+    showing.into_iter().find_map(|mount| {
+        let path = path(mount)?;
+        mount_at(job, &path).is_some_and(|found| found.id == mount.id).then_some(path)
+    })
+}
+
+/// What is at a path of one table, as a path of another.
+pub(crate) fn path_elsewhere(own: &[Line], other: &[Line], path: &[u8]) -> Option<Vec<u8>> {
+    let mount = mount_at(own, path)?;
+    let root = join(&mount.root, below(path, &mount.place)?);
+    let shows_the_same = |same: &Line| {
+        same.device == mount.device && below(path, &same.place).is_some_and(|rest| join(&same.root, rest) == root)
+    };
+    if mount_at(other, path).is_some_and(shows_the_same) {
+        return Some(path.to_vec());
+    }
+    path_in_job(other, &Line { root, ..mount.clone() })
+}
+
+/// How to make the mounts `own` where the job has `job`. What only `own` has is [`Shown::Own`].
+pub(crate) fn plan(job: &[Line], own: &[Line]) -> Vec<Mount> {
+    let mut mounts: Vec<Mount> = Vec::new();
+    // By the number of a mount: the path of the job's that it shows, and the mount of `mounts` that brings it.
+    let mut shown: HashMap<u32, (Vec<u8>, usize)> = HashMap::new();
+    let mut brought: HashSet<(usize, u32)> = HashSet::new();
+    for line in in_order(own) {
+        let mount = |shows| Mount {
+            place: ByteBuf::from(line.place.clone()),
+            shows,
+            attributes: line.attributes,
+            sharing: line.sharing,
+            is_file: false,
+        };
+        let around = own.iter().find(|around| around.id == line.parent);
+        let expected = around.and_then(|around| {
+            let (path, by) = shown.get(&around.id)?;
+            Some((join(path, below(&line.place, &around.place)?), *by))
+        });
+        if let Some((path, by)) = expected {
+            let is_it = |mount: &&Line| {
+                mount.place == path
+                    && (mount.device, &mount.root) == (line.device, &line.root)
+                    && !brought.contains(&(by, mount.id))
+            };
+            if let Some(same) = job.iter().find(is_it) {
+                brought.insert((by, same.id));
+                let added = match &mounts[by].shows {
+                    Shown::Job { added, .. } => *added,
+                    _ => Attributes::empty(),
+                };
+                shown.insert(line.id, (path, by));
+                let is_seen = mount_at(own, &line.place).is_some_and(|seen| seen.id == line.id);
+                if same.attributes | added != line.attributes && is_seen {
+                    mounts.push(mount(Shown::SameAsAround));
+                }
+                continue;
+            }
+        }
+        if let Some(path) = path_in_job(job, line) {
+            let before = mount_at(job, &path).map(|mount| mount.attributes).unwrap_or_default();
+            let times = Attributes::NO_ATIME | Attributes::STRICT_ATIME;
+            let added = line.attributes - before - times;
+            shown.insert(line.id, (path.clone(), mounts.len()));
+            let (path, without) = (ByteBuf::from(path), Vec::new());
+            mounts.push(mount(Shown::Job { path, with_all_below: true, without, added }));
+        } else if line.kind != "nsfs" {
+            mounts.push(mount(Shown::Own { device: line.device, root: ByteBuf::from(line.root.clone()) }));
+        }
+    }
+    for (index, mount) in mounts.iter_mut().enumerate() {
+        if let Shown::Job { path, with_all_below, without, .. } = &mut mount.shows {
+            let (present, missing) = mounted_below(job, path, |id| brought.contains(&(index, id)));
+            *with_all_below = present || missing.is_empty();
+            if present {
+                let place = |gone: &Line| Some(ByteBuf::from(join(&mount.place, below(&gone.place, path)?)));
+                *without = missing.into_iter().filter_map(place).collect();
+            }
+        }
+    }
+    mounts
+}
+
+/// What is mounted below a path of the job's: whether any of it is there (`is_there`), and the mounts around all else that isn't.
+fn mounted_below<'a>(job: &'a [Line], path: &[u8], is_there: impl Fn(u32) -> bool) -> (bool, Vec<&'a Line>) {
+    let (mut present, mut missing) = (false, Vec::new());
+    let mut next: Vec<&Line> = mount_at(job, path).into_iter().collect();
+    let top = next.first().map(|line| line.id);
+    while let Some(line) = next.pop() {
+        if Some(line.id) != top {
+            if !is_there(line.id) {
+                missing.push(line);
+                continue;
+            }
+            present = true;
+        }
+        let is_below =
+            |child: &&Line| child.parent == line.id && child.id != line.id && below(&child.place, path).is_some();
+        next.extend(job.iter().filter(is_below));
+    }
+    (present, missing)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A job's mounts, as those of a machine with one disk.
+    const JOB: &str = "\
+83 82 254:0 / / rw,relatime - ext4 /dev/vda rw
+85 83 0:21 / /proc rw,relatime - proc proc rw
+86 85 0:42 / /proc rw,nosuid,nodev,noexec,relatime - proc proc rw
+87 83 0:22 / /sys rw,relatime - sysfs sysfs rw
+88 87 0:29 / /sys/fs/cgroup rw,relatime - tmpfs tmpfs rw,mode=755
+99 83 0:6 / /dev rw,relatime - devtmpfs devtmpfs rw
+100 99 0:24 / /dev/shm rw,relatime - tmpfs tmpfs rw
+102 100 0:45 / /dev/shm rw,nosuid,nodev,relatime - tmpfs tmpfs rw
+112 83 0:44 /hosts /etc/hosts rw,nosuid,nodev,relatime - tmpfs tmpfs rw
+";
+
+    fn planned(own: &str) -> Vec<String> {
+        let mounts = plan(&parse(JOB.as_bytes()), &parse(own.as_bytes()));
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let describe = |mount: &Mount| {
+            let shows = match &mount.shows {
+                Shown::SameAsAround => "same".to_owned(),
+                Shown::Job { path, with_all_below, without, added } => {
+                    let without: Vec<String> = without.iter().map(|place| text(place)).collect();
+                    format!("job {} {with_all_below} {without:?} {:x}", text(path), added.bits())
+                }
+                Shown::Own { device, root } => format!("own {} {}", device.1, text(root)),
+            };
+            format!("{}: {shows}", text(&mount.place))
+        };
+        mounts.iter().map(describe).collect()
+    }
+
+    /// The job's own table with other numbers, as unshare(CLONE_NEWNS) makes it.
+    fn copied() -> String {
+        let lines = JOB.lines().map(|line| {
+            let (id, rest) = line.split_once(' ').expect("an id");
+            let (parent, rest) = rest.split_once(' ').expect("a parent");
+            let later = |number: &str| number.parse::<u32>().expect("a number") + 100;
+            format!("{} {} {rest}\n", later(id), later(parent))
+        });
+        lines.collect()
+    }
+
+    #[test]
+    fn a_copy_of_the_jobs_mounts_is_told_by_its_differences() {
+        assert_eq!(planned(&copied()), ["/: job / true [] 0"]);
+        let with_more = copied() + "250 183 0:47 / /mnt rw,relatime - tmpfs tmpfs rw\n";
+        assert_eq!(planned(&with_more), ["/: job / true [] 0", "/mnt: own 47 /"]);
+        let without =
+            copied().lines().filter(|line| !line.contains("/sys")).map(|line| format!("{line}\n")).collect::<String>();
+        assert_eq!(planned(&without), ["/: job / true [\"/sys\"] 0"]);
+        let remounted = copied().replace("0:22 / /sys rw", "0:22 / /sys ro");
+        assert_eq!(planned(&remounted), ["/: job / true [] 0", "/sys: same"]);
+    }
+
+    #[test]
+    fn the_mounts_of_a_sandbox_are_made_of_the_jobs() {
+        let own = "\
+255 222 0:66 /newroot / rw,nosuid,nodev,relatime - tmpfs tmpfs rw,uid=65534
+256 255 254:0 /usr /usr ro,nosuid,nodev,relatime - ext4 /dev/vda rw
+257 255 254:0 /srv/my\\040files /files ro,nosuid,nodev,relatime - ext4 /dev/vda rw
+258 255 0:67 / /proc rw,nosuid,nodev,noexec,relatime - proc proc rw
+259 255 0:68 / /dev rw,nosuid,nodev,relatime - tmpfs tmpfs rw,mode=755
+260 259 0:6 /null /dev/null rw,nosuid,relatime - devtmpfs devtmpfs rw
+261 255 0:4 net:[4026532174] /run/netns/old rw - nsfs nsfs rw
+";
+        let expected = [
+            "/: own 66 /newroot",
+            "/files: job /srv/my files true [] 7",
+            "/proc: own 67 /",
+            "/usr: job /usr true [] 7",
+            "/dev: own 68 /",
+            "/dev/null: job /dev/null true [] 2",
+        ];
+        assert_eq!(planned(own), expected);
+    }
+
+    #[test]
+    fn a_bind_of_a_single_mount_leaves_out_those_below() {
+        let own = "10 9 254:0 / / ro,relatime - ext4 /dev/vda rw\n";
+        assert_eq!(planned(own), ["/: job / false [] 1"]);
+    }
+
+    #[test]
+    fn what_is_hidden_in_the_job_is_not_reached() {
+        // The machine's own /dev/shm, below the job's.
+        let own = "10 9 0:24 / / rw,relatime - tmpfs tmpfs rw\n";
+        assert_eq!(planned(own), ["/: own 24 /"]);
+        assert_eq!(mount_at(&parse(JOB.as_bytes()), b"/dev/shm/x").map(|mount| mount.id), Some(102));
+    }
+}

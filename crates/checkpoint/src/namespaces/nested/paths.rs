@@ -1,0 +1,46 @@
+//! The paths of the job on which a nested mount namespace depends.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
+
+use super::mountinfo::{below, join};
+use super::{MountNamespace, Namespaces, Shown};
+
+/// The sources of its bind mounts, and its mount points that lie in the job's file systems; each with whether it is a file.
+pub(crate) fn in_job(namespace: &MountNamespace) -> Vec<(PathBuf, bool)> {
+    let made: Vec<_> = namespace.mounts.iter().filter(|mount| mount.shows != Shown::SameAsAround).collect();
+    let mut paths = Vec::new();
+    for (index, mount) in made.iter().enumerate() {
+        if let Shown::Job { path, .. } = &mount.shows {
+            paths.push((path.to_vec(), mount.is_file));
+        }
+        // Of mounts at one place the last covers the others, and `max_by_key` returns the last.
+        let around = made[..index].iter().filter_map(|around| Some((around, below(&mount.place, &around.place)?)));
+        if let Some((around, rest)) = around.max_by_key(|(around, _)| around.place.len())
+            && let Shown::Job { path, .. } = &around.shows
+        {
+            paths.push((join(path, rest), mount.is_file));
+        }
+    }
+    paths.into_iter().map(|(path, is_file)| (OsString::from_vec(path).into(), is_file)).collect()
+}
+
+/// Splits off the mount namespaces that depend on a path which the last round of the file copy may still create or replace: a mount holds on
+/// to the inode that it was made with. Returns the others, and the processes that have to wait in the job's mount namespace.
+pub(crate) fn without_copied(all: &Namespaces, copied: &[PathBuf]) -> (Namespaces, Vec<u32>) {
+    // The top directory of a copied tree stays.
+    let may_change =
+        |(path, is_file): &(PathBuf, bool)| copied.iter().any(|top| path.starts_with(top) && (*is_file || path != top));
+    let mut early = all.clone();
+    early.mounts.retain(|namespace| !in_job(namespace).iter().any(may_change));
+    let has = |namespaces: &[MountNamespace], inode: u64| namespaces.iter().any(|namespace| namespace.inode == inode);
+    let mut waiting = Vec::new();
+    for member in &mut early.members {
+        if has(&all.mounts, member.mounts) && !has(&early.mounts, member.mounts) {
+            member.mounts = 0;
+            waiting.push(member.process);
+        }
+    }
+    (early, waiting)
+}

@@ -1,0 +1,189 @@
+//! Nested namespaces made anew, with their mounts. Processes join them: see [`crate::process::stubs`].
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+use sys::aside::{self, UserMaps};
+use sys::mounts::{self, Propagation};
+use sys::{Pid, libc};
+
+use super::mount_tree::{self, root};
+use super::scan::is_in_memory;
+use super::{FileSystem, Mount, MountNamespace, Namespaces, Shown};
+use crate::descriptors::namespace::enter_namespace;
+
+/// What was made, by inodes at the source.
+#[derive(Debug, Default)]
+pub(crate) struct Made {
+    users: HashMap<u64, OwnedFd>,
+    others: HashMap<u64, OwnedFd>,
+    mounts: HashMap<u64, MadeMounts>,
+    /// A mount namespace of ours, in which each file system is mounted once, with nothing below it.
+    store: Option<OwnedFd>,
+    systems: HashMap<(u32, u32), OwnedFd>,
+    /// How many mount namespaces there have been.
+    count: u32,
+}
+
+#[derive(Debug)]
+struct MadeMounts {
+    of: MountNamespace,
+    file: OwnedFd,
+    /// Another number each time that it is made.
+    number: u32,
+}
+
+/// A mount namespace to join.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Mounts<'a> {
+    /// The namespace.
+    pub file: BorrowedFd<'a>,
+    /// What tells it from others, and from what was made before in its place.
+    pub number: u32,
+}
+
+fn during(what: String) -> impl FnOnce(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{what}: {error}"))
+}
+
+impl Made {
+    /// Makes what is new, and the mount namespaces anew whose mounts have changed. `processes` gives PID namespaces, which are there.
+    pub fn make(
+        &mut self,
+        wanted: &Namespaces,
+        init: Pid,
+        processes: &dyn Fn(u64) -> Option<OwnedFd>,
+    ) -> io::Result<()> {
+        for user in wanted.users.iter().filter(|user| !user.user_map.is_empty()) {
+            if self.users.contains_key(&user.inode) {
+                continue;
+            }
+            let parent = self.users.get(&user.parent).map(AsFd::as_fd);
+            let maps = UserMaps {
+                users: user.user_map.clone(),
+                groups: user.group_map.clone(),
+                denies_setgroups: user.denies_setgroups,
+            };
+            // Which group makes it leaves no trace, but the parent must know it.
+            let group = match user.parent {
+                0 => 0,
+                parent => {
+                    let map = wanted.users.iter().find(|user| user.inode == parent).map(|user| user.group_map.as_str());
+                    map.and_then(|map| map.split_whitespace().next()?.parse().ok()).unwrap_or(0)
+                }
+            };
+            let made = aside::make_user_namespace(parent, (user.owner, group), &maps);
+            self.users.insert(user.inode, made.map_err(during("making a user namespace".into()))?);
+        }
+        for other in &wanted.others {
+            if !self.others.contains_key(&other.inode) {
+                let made = aside::make_namespace(other.kind, self.users.get(&other.owner).map(AsFd::as_fd), None);
+                self.others.insert(other.inode, made.map_err(during("making a namespace".into()))?);
+            }
+        }
+        for system in &wanted.file_systems {
+            if !self.systems.contains_key(&system.device) {
+                let made = self.make_system(system, init, processes);
+                let made = made.map_err(during(format!("making a {} file system", system.kind)))?;
+                self.systems.insert(system.device, made);
+            }
+        }
+        for namespace in &wanted.mounts {
+            if self.mounts.get(&namespace.inode).is_none_or(|made| made.of != *namespace) {
+                self.make_mounts(namespace, init)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn make_mounts(&mut self, namespace: &MountNamespace, init: Pid) -> io::Result<()> {
+        let jobs = File::open(format!("/proc/{init}/ns/mnt"))?;
+        let owner = self.users.get(&namespace.owner).map(AsFd::as_fd);
+        let file = aside::make_namespace(libc::CLONE_NEWNS, owner, Some(jobs.as_fd()))
+            .map_err(during("making a mount namespace".into()))?;
+        let own = namespace.mounts.iter().map(|mount| self.copy_of(mount)).collect::<io::Result<_>>()?;
+        mount_tree::build(file.as_fd(), &namespace.mounts, own)?;
+        self.count += 1;
+        let made = MadeMounts { of: namespace.clone(), file, number: self.count };
+        self.mounts.insert(namespace.inode, made);
+        Ok(())
+    }
+
+    /// A mount of one of our file systems that can be mounted elsewhere.
+    fn copy_of(&self, mount: &Mount) -> io::Result<Option<OwnedFd>> {
+        let Shown::Own { device, root } = &mount.shows else { return Ok(None) };
+        let (Some(system), Some(store)) = (self.systems.get(device), &self.store) else {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "a mount of a file system that nobody told of"));
+        };
+        let path = root.strip_prefix(b"/").unwrap_or(root);
+        enter_namespace(store.as_fd(), libc::CLONE_NEWNS, || {
+            mount_tree::make_place(system.as_fd(), path, mount.is_file)?;
+            mounts::copy(system.as_fd(), path, false)
+        })
+        .map(Some)
+        .map_err(during(format!("mounting {}", String::from_utf8_lossy(&mount.place))))
+    }
+
+    fn make_system(
+        &mut self,
+        system: &FileSystem,
+        init: Pid,
+        processes: &dyn Fn(u64) -> Option<OwnedFd>,
+    ) -> io::Result<OwnedFd> {
+        // One that can't be written to gets its files first.
+        let options: Vec<&[u8]> =
+            system.options.split(|byte| *byte == b',').filter(|option| *option != b"ro").collect();
+        let options = if is_in_memory(system) { options.join(&b',') } else { system.options.to_vec() };
+        let make = || mounts::make(&system.kind, &system.source, &options);
+        let made = match system.kind.as_str() {
+            "proc" => {
+                let namespace = match system.namespace {
+                    0 => File::open(format!("/proc/{init}/ns/pid"))?.into(),
+                    inode => processes(inode).ok_or_else(|| io::Error::other("nobody is in its PID namespace"))?,
+                };
+                aside::run_among(namespace.as_fd(), make)
+            }
+            "sysfs" | "mqueue" => {
+                let (name, kind) =
+                    if system.kind == "sysfs" { ("net", libc::CLONE_NEWNET) } else { ("ipc", libc::CLONE_NEWIPC) };
+                let jobs = File::open(format!("/proc/{init}/ns/{name}"))?;
+                let namespace = self.others.get(&system.namespace).map_or(jobs.as_fd(), AsFd::as_fd);
+                enter_namespace(namespace, kind, make)
+            }
+            _ => make(),
+        }?;
+        if self.store.is_none() {
+            let store = aside::make_namespace(libc::CLONE_NEWNS, None, None)?;
+            enter_namespace(store.as_fd(), libc::CLONE_NEWNS, || {
+                mounts::set_propagation(root()?.as_fd(), Propagation::Private, true)
+            })?;
+            self.store = Some(store);
+        }
+        if let Some(store) = &self.store {
+            enter_namespace(store.as_fd(), libc::CLONE_NEWNS, || mounts::attach(made.as_fd(), root()?.as_fd(), b""))?;
+        }
+        Ok(made)
+    }
+
+    /// A mount namespace that was made.
+    pub fn mounts(&self, inode: u64) -> Option<Mounts<'_>> {
+        self.mounts.get(&inode).map(|made| Mounts { file: made.file.as_fd(), number: made.number })
+    }
+
+    /// A user namespace that was made.
+    pub fn users(&self, inode: u64) -> Option<BorrowedFd<'_>> {
+        self.users.get(&inode).map(AsFd::as_fd)
+    }
+
+    /// A namespace of another kind that was made.
+    pub fn other(&self, inode: u64) -> Option<BorrowedFd<'_>> {
+        self.others.get(&inode).map(AsFd::as_fd)
+    }
+
+    /// The root of a file system that was made, without what is mounted in it.
+    pub fn system(&self, device: (u32, u32)) -> Option<BorrowedFd<'_>> {
+        self.systems.get(&device).map(AsFd::as_fd)
+    }
+}

@@ -1,0 +1,415 @@
+//! What there is at the source of nested namespaces.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ffi::{CString, OsStr};
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+
+use serde_bytes::ByteBuf;
+use sys::aside::{self, UserMaps};
+use sys::proc::Place;
+use sys::{Pid, fds, libc, mounts};
+
+use super::mountinfo::{self, Line};
+use super::{FileSystem, Level, Member, Mount, MountNamespace, Namespaces, OtherNamespace, Shown, UserNamespace};
+use crate::obstacles::blocker::Blocker;
+use crate::obstacles::cause::Cause;
+use crate::parallel;
+use crate::sandbox::{INIT, Inside};
+
+/// File systems that can be made anew: their content is the kernel's, or travels.
+const CAN_BE_MADE: [&str; 17] = [
+    "tmpfs",
+    "ramfs",
+    "proc",
+    "sysfs",
+    "devpts",
+    "mqueue",
+    "cgroup",
+    "cgroup2",
+    "devtmpfs",
+    "debugfs",
+    "tracefs",
+    "securityfs",
+    "configfs",
+    "fusectl",
+    "pstore",
+    "efivarfs",
+    "binfmt_misc",
+];
+/// Those whose content travels.
+const IN_MEMORY: [&str; 2] = ["tmpfs", "ramfs"];
+
+/// Looks at nested namespaces, and remembers what can't change of them.
+#[derive(Debug, Default)]
+pub(crate) struct Look {
+    users: HashMap<u64, UserNamespace>,
+}
+
+fn inode(inside: &Inside, process: u32, name: &str) -> Option<u64> {
+    inside.proc.namespace(Place::Process(process), name).ok()
+}
+
+fn open(inside: &Inside, process: u32, name: &str) -> io::Result<OwnedFd> {
+    File::open(inside.proc.path(Place::Process(process), &format!("ns/{name}"))).map(OwnedFd::from)
+}
+
+fn inode_of(file: &OwnedFd) -> io::Result<u64> {
+    fds::status(file.as_fd()).map(|status| status.inode)
+}
+
+/// The job's own namespaces.
+struct Jobs {
+    mounts: Option<u64>,
+    processes: Option<u64>,
+    users: Option<u64>,
+}
+
+impl Jobs {
+    fn of(inside: &Inside) -> Jobs {
+        let inode = |name| inode(inside, INIT, name);
+        Jobs { mounts: inode("mnt"), processes: inode("pid"), users: inode("user") }
+    }
+}
+
+/// What isn't the job's.
+fn own(found: Option<u64>, jobs: Option<u64>) -> u64 {
+    found.filter(|_| found != jobs).unwrap_or(0)
+}
+
+impl Look {
+    /// Everything there is now. Processes that end meanwhile may be missing.
+    pub fn look(&mut self, inside: &Inside) -> io::Result<Namespaces> {
+        let jobs = Jobs::of(inside);
+        let mut found = Namespaces::default();
+        // The chain of PID namespaces below the job's that leads to each.
+        let mut chains: HashMap<u64, Vec<u64>> = HashMap::new();
+        let all = inside.processes().map_err(io::Error::other)?;
+        let inodes = parallel::map(&all, |&process| {
+            ["mnt", "pid_for_children", "pid", "user"].map(|name| inode(inside, process, name))
+        });
+        for (&process, [mounts, of_children, processes, users]) in all.iter().zip(inodes) {
+            let users = own(users, jobs.users);
+            // One that has ended has only numbers.
+            let children = mounts.filter(|_| of_children != processes).map(|_| own(of_children, jobs.processes));
+            let (mounts, processes) = (own(mounts, jobs.mounts), own(processes, jobs.processes));
+            if (mounts, processes, users) == (0, 0, 0) && children.is_none() {
+                continue;
+            }
+            let Ok(status) = inside.proc.status(Place::Process(process)) else { continue };
+            if processes != 0 && !chains.contains_key(&processes) {
+                match chain(inside, process, jobs.processes) {
+                    Ok(chain) => drop(chains.insert(processes, chain)),
+                    Err(_) => continue,
+                }
+            }
+            let chain = chains.get(&processes).map(Vec::as_slice).unwrap_or_default();
+            let levels = |numbers: &[u32]| -> Vec<Level> {
+                let inner = chain.iter().zip(numbers.iter().skip(1)).filter(|(_, number)| **number != 0);
+                inner.map(|(&namespace, &number)| Level { namespace, number }).collect()
+            };
+            // Groups and sessions outlive their leaders, whose numbers must be known all the same.
+            for numbers in [&status.group_numbers, &status.session_numbers] {
+                if let Some(&leader) = numbers.first()
+                    && numbers.last() != Some(&0)
+                    && !all.contains(&leader)
+                    && found.member(leader).is_none()
+                    && processes != 0
+                {
+                    found.members.push(Member { process: leader, levels: levels(numbers), ..Member::default() });
+                }
+            }
+            let outer_group = (status.group_numbers.last() == Some(&0)).then(|| status.group_numbers[0]);
+            let levels = levels(&status.numbers);
+            found.members.push(Member { process, levels, children, outer_group, mounts, users });
+        }
+        self.look_at_users(inside, &jobs, &mut found)?;
+        look_at_others(inside, &mut found);
+        look_at_mounts(inside, &mut found)?;
+        // Somebody who has ended meanwhile is in no namespace that could be looked at.
+        let Namespaces { members, users, mounts, .. } = &mut found;
+        members.retain(|member| {
+            (member.users == 0 || users.iter().any(|known| known.inode == member.users))
+                && (member.mounts == 0 || mounts.iter().any(|known| known.inode == member.mounts))
+        });
+        Ok(found)
+    }
+
+    fn look_at_users(&mut self, inside: &Inside, jobs: &Jobs, found: &mut Namespaces) -> io::Result<()> {
+        for processes in by_namespace(found, |member| member.users).into_values() {
+            let Some((_, mut namespace)) = open_any(inside, &processes, "user") else { continue };
+            let mut chain = Vec::new();
+            loop {
+                let inode = inode_of(&namespace)?;
+                if Some(inode) == jobs.users || found.users.iter().any(|known| known.inode == inode) {
+                    break;
+                }
+                let parent = aside::owner(namespace.as_fd(), true)?;
+                let parent_inode = parent.as_ref().map(inode_of).transpose()?;
+                chain.push((namespace, inode, own(parent_inode, jobs.users)));
+                match parent {
+                    Some(parent) => namespace = parent,
+                    None => break,
+                }
+            }
+            for (namespace, inode, parent) in chain.into_iter().rev() {
+                let known = match self.users.get(&inode) {
+                    Some(known) => known.clone(),
+                    None => {
+                        let UserMaps { users, groups, denies_setgroups } = aside::user_maps(namespace.as_fd())?;
+                        let owner = aside::owning_user(namespace.as_fd())?;
+                        let owner = found.user_in(parent, owner).unwrap_or(0);
+                        UserNamespace { inode, parent, owner, user_map: users, group_map: groups, denies_setgroups }
+                    }
+                };
+                // Each map is written once, some time after the namespace was made.
+                if !known.user_map.is_empty() && !known.group_map.is_empty() {
+                    self.users.insert(inode, known.clone());
+                }
+                found.users.push(known);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The processes in each namespace of a kind that isn't the job's, the oldest first.
+fn by_namespace(found: &Namespaces, namespace_of: impl Fn(&Member) -> u64) -> BTreeMap<u64, Vec<u32>> {
+    let mut namespaces: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
+    for member in found.members.iter().filter(|member| namespace_of(member) != 0) {
+        namespaces.entry(namespace_of(member)).or_default().push(member.process);
+    }
+    namespaces
+}
+
+/// Opens the namespace of the first of these processes that is still there: a server's children may end at any moment.
+fn open_any(inside: &Inside, processes: &[u32], name: &str) -> Option<(u32, OwnedFd)> {
+    processes.iter().find_map(|&process| Some((process, open(inside, process, name).ok()?)))
+}
+
+/// The PID namespaces from below the job's to a process's own.
+fn chain(inside: &Inside, process: u32, jobs: Option<u64>) -> io::Result<Vec<u64>> {
+    let mut namespace = open(inside, process, "pid")?;
+    let mut chain = Vec::new();
+    loop {
+        let inode = inode_of(&namespace)?;
+        if Some(inode) == jobs {
+            break;
+        }
+        chain.push(inode);
+        match aside::owner(namespace.as_fd(), true)? {
+            Some(parent) => namespace = parent,
+            None => break,
+        }
+    }
+    chain.reverse();
+    Ok(chain)
+}
+
+fn look_at_others(inside: &Inside, found: &mut Namespaces) {
+    for (name, kind) in [("uts", libc::CLONE_NEWUTS), ("ipc", libc::CLONE_NEWIPC), ("net", libc::CLONE_NEWNET)] {
+        let jobs = inode(inside, INIT, name);
+        for member in &found.members {
+            let inode = own(inode(inside, member.process, name), jobs);
+            if inode == 0 || found.others.iter().any(|known| known.inode == inode) {
+                continue;
+            }
+            let owner = open(inside, member.process, name).and_then(|file| aside::owner(file.as_fd(), false));
+            let owner = owner.ok().flatten().and_then(|owner| inode_of(&owner).ok()).unwrap_or(0);
+            let owner = if found.users.iter().any(|user| user.inode == owner) { owner } else { 0 };
+            found.others.push(OtherNamespace { inode, kind, owner });
+        }
+    }
+}
+
+/// The mounts of the job itself.
+fn jobs_mounts(init: Pid) -> io::Result<Vec<Line>> {
+    Ok(mountinfo::parse(&std::fs::read(format!("/proc/{init}/mountinfo"))?))
+}
+
+fn look_at_mounts(inside: &Inside, found: &mut Namespaces) -> io::Result<()> {
+    let namespaces = by_namespace(found, |member| member.mounts);
+    if namespaces.is_empty() {
+        return Ok(());
+    }
+    let job = jobs_mounts(inside.init)?;
+    for (inode, processes) in namespaces {
+        let Some((process, namespace)) = open_any(inside, &processes, "mnt") else { continue };
+        let owner = aside::owner(namespace.as_fd(), false)?.as_ref().map(inode_of).transpose()?.unwrap_or(0);
+        let owner = if found.users.iter().any(|user| user.inode == owner) { owner } else { 0 };
+        let (text, root) = mounts::table_of(namespace.as_fd())?;
+        let own = mountinfo::parse(&text);
+        let mut mounts = mountinfo::plan(&job, &own);
+        for mount in &mut mounts {
+            mount.is_file = status_in(&root, &mount.place).is_ok_and(|status| status.file_type() != libc::S_IFDIR);
+        }
+        for mount in &mounts {
+            if let Shown::Own { device, .. } = &mount.shows {
+                add_file_system(inside, process, *device, &own, &root, found);
+            }
+        }
+        found.mounts.push(MountNamespace { inode, owner, mounts });
+    }
+    Ok(())
+}
+
+fn status_in(root: &OwnedFd, place: &[u8]) -> io::Result<fds::Status> {
+    let place = place.strip_prefix(b"/").unwrap_or(place);
+    let place = CString::new(if place.is_empty() { b"." } else { place }).map_err(io::Error::other)?;
+    fds::status_at(root.as_fd(), &place, true)
+}
+
+fn add_file_system(
+    inside: &Inside,
+    process: u32,
+    device: (u32, u32),
+    own: &[Line],
+    root: &OwnedFd,
+    found: &mut Namespaces,
+) {
+    let Some(line) = own.iter().find(|line| line.device == device) else { return };
+    if found.file_systems.iter().any(|known| known.device == device) {
+        return;
+    }
+    let member = |name| super::scan::own(inode(inside, process, name), inode(inside, INIT, name));
+    let namespace = match line.kind.as_str() {
+        "proc" => {
+            // Its first process is that of the namespace.
+            let mut whole = own.iter().filter(|line| line.device == device && line.root == b"/");
+            let first = whole.find_map(|line| status_in(root, &mountinfo::join(&line.place, b"/1/ns/pid")).ok());
+            let inode = first.map_or(0, |first| first.inode);
+            let is_known = |member: &Member| member.levels.iter().any(|level| level.namespace == inode);
+            if found.members.iter().any(is_known) { inode } else { 0 }
+        }
+        "mqueue" => member("ipc"),
+        "sysfs" => member("net"),
+        _ => 0,
+    };
+    found.file_systems.push(FileSystem {
+        device,
+        kind: line.kind.clone(),
+        source: ByteBuf::from(line.source.clone()),
+        options: ByteBuf::from(line.options.clone()),
+        namespace,
+    });
+}
+
+/// What keeps processes in such namespaces here.
+pub(crate) fn obstacles(found: &Namespaces) -> Vec<Blocker> {
+    let mut reasons = Vec::new();
+    for namespace in &found.mounts {
+        let process = found.members.iter().find(|member| member.mounts == namespace.inode);
+        let process = process.map_or(INIT, |member| member.process);
+        for (mount, device) in own_mounts(namespace) {
+            let Some(system) = found.file_systems.iter().find(|system| system.device == device) else { continue };
+            if CAN_BE_MADE.contains(&system.kind.as_str()) {
+                continue;
+            }
+            let place = String::from_utf8_lossy(&mount.place);
+            let device = String::from_utf8_lossy(&system.source).into_owned();
+            let cause = Cause::PrivateMount { kind: system.kind.clone(), device };
+            reasons.push(Blocker::new(process, format!("mount {place}"), cause));
+        }
+    }
+    reasons
+}
+
+fn own_mounts(namespace: &MountNamespace) -> impl Iterator<Item = (&Mount, (u32, u32))> {
+    namespace.mounts.iter().filter_map(|mount| match &mount.shows {
+        Shown::Own { device, .. } => Some((mount, *device)),
+        _ => None,
+    })
+}
+
+/// Finds what the job calls the files of processes with mounts of their own.
+#[derive(Debug, Default)]
+pub(crate) struct JobPaths {
+    job: Option<Vec<Line>>,
+    /// Tables of mounts by namespace.
+    own: HashMap<u64, Vec<Line>>,
+    /// The process that was asked for last, with its namespace: 0 for the job's.
+    last: Option<(Pid, u64)>,
+}
+
+impl JobPaths {
+    /// The job's path of a file that a process has at this one; `None` for what only its own mounts have.
+    pub fn of(&mut self, init: Pid, process: Pid, path: &[u8]) -> Option<Vec<u8>> {
+        let own = match self.last {
+            Some((last, own)) if last == process => own,
+            _ => {
+                let inode = |pid: Pid| sys::proc::namespace(pid, "mnt").ok();
+                let found = own(Some(inode(process)?), inode(init));
+                self.last = Some((process, found));
+                found
+            }
+        };
+        if own == 0 {
+            return Some(path.to_vec());
+        }
+        if self.job.is_none() {
+            self.job = Some(jobs_mounts(init).ok()?);
+        }
+        if let std::collections::hash_map::Entry::Vacant(vacant) = self.own.entry(own) {
+            let namespace = File::open(format!("/proc/{process}/ns/mnt")).ok()?;
+            vacant.insert(mountinfo::parse(&mounts::table_of(namespace.as_fd()).ok()?.0));
+        }
+        mountinfo::path_elsewhere(self.own.get(&own)?, self.job.as_ref()?, path)
+    }
+}
+
+/// The file systems in memory that only such namespaces have.
+pub(crate) fn in_memory(found: &Namespaces) -> impl Iterator<Item = &FileSystem> {
+    found.file_systems.iter().filter(|system| is_in_memory(system))
+}
+
+/// Whether the content of a file system travels.
+pub(super) fn is_in_memory(system: &FileSystem) -> bool {
+    IN_MEMORY.contains(&system.kind.as_str())
+}
+
+/// The devices of file systems in memory that only such namespaces have.
+pub(crate) fn memory_devices(found: &Namespaces) -> HashSet<u64> {
+    in_memory(found).map(|system| libc::makedev(system.device.0, system.device.1)).collect()
+}
+
+/// A path as the kernel takes it.
+pub(super) fn os(path: &[u8]) -> &OsStr {
+    OsStr::from_bytes(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_systems_that_belong_to_a_machine_are_named() {
+        let system = |number, kind: &str| FileSystem {
+            device: (0, number),
+            kind: kind.into(),
+            source: ByteBuf::from("/dev/sdb1"),
+            options: ByteBuf::new(),
+            namespace: 0,
+        };
+        let mount = |place: &str, number| Mount {
+            place: ByteBuf::from(place),
+            shows: Shown::Own { device: (0, number), root: ByteBuf::from("/") },
+            attributes: mounts::Attributes::empty(),
+            sharing: super::super::Sharing::default(),
+            is_file: false,
+        };
+        let mounts = vec![mount("/", 1), mount("/data", 2)];
+        let found = Namespaces {
+            members: vec![Member { process: 7, mounts: 9, ..Member::default() }],
+            mounts: vec![MountNamespace { inode: 9, owner: 0, mounts }],
+            file_systems: vec![system(1, "tmpfs"), system(2, "ext4")],
+            ..Namespaces::default()
+        };
+        let reasons: Vec<String> = obstacles(&found).iter().map(ToString::to_string).collect();
+        assert_eq!(reasons.len(), 1, "{reasons:?}");
+        for part in ["process 7", "/data", "ext4", "/dev/sdb1"] {
+            assert!(reasons[0].contains(part), "{reasons:?}");
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! Namespaces that programs of the job have made for themselves: of host names, System V IPC and message queues, control groups, and networks
+//! that have nothing but their loopback device.
+//!
+//! At the target the first process of each makes it, and the others join that. Those of processes in [`crate::namespaces::nested`] namespaces are there
+//! already, because a user namespace may own them.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+
+use sys::netlink::Netlink;
+use sys::proc::namespace;
+use sys::tape::Tape;
+use sys::{Pid, libc, vm};
+
+use crate::descriptors;
+use crate::descriptors::namespace::{KINDS, enter_kinds};
+use crate::error::{Error, Result};
+use crate::image::{NamespaceContent, OwnNamespace, ProcessState, TreeImage};
+use crate::namespaces::nested::restore::Made;
+use crate::namespaces::settings;
+use crate::obstacles::cause::Cause;
+use crate::obstacles::network;
+use crate::process::stubs::Stubs;
+use crate::sandbox::Inside;
+use crate::sysv;
+
+/// The namespaces that were found in the processes of a frozen job.
+pub(crate) struct Found {
+    /// Those of the job itself, in the order of [`KINDS`].
+    jobs: [u64; KINDS.len()],
+    pub all: Vec<OwnNamespace>,
+}
+
+impl Found {
+    /// None so far.
+    pub fn new(init: Pid) -> io::Result<Found> {
+        let mut jobs = [0; KINDS.len()];
+        for (inode, (name, _)) in jobs.iter_mut().zip(KINDS) {
+            *inode = namespace(init, name)?;
+        }
+        Ok(Found { jobs, all: Vec::new() })
+    }
+}
+
+/// The namespaces that a thread can leave on its own. At the target all threads have those of their process.
+const OF_A_THREAD: [&str; 5] = ["net", "mnt", "uts", "ipc", "cgroup"];
+
+/// Those of the first thread of a process.
+pub(crate) struct ThreadNamespaces([Option<u64>; OF_A_THREAD.len()]);
+
+impl ThreadNamespaces {
+    pub fn of(first: Pid) -> ThreadNamespaces {
+        ThreadNamespaces(OF_A_THREAD.map(|name| namespace(first, name).ok()))
+    }
+
+    /// Why another thread keeps the process here. One that has ended doesn't.
+    pub fn obstacle(&self, thread: Pid) -> Option<Cause> {
+        let differs = |(name, first): &(&str, Option<u64>)| {
+            first.is_some_and(|first| namespace(thread, name).is_ok_and(|own| own != first))
+        };
+        let (name, _) = OF_A_THREAD.into_iter().zip(self.0).find(differs)?;
+        Some(Cause::ThreadNamespace { kind: name })
+    }
+}
+
+/// Why a namespace of a process can't be made anew. `name` is one of [`KINDS`].
+pub(crate) fn obstacle(inside: &Inside, process: u32, name: &str) -> Option<Cause> {
+    let pid = inside.pids.outside(process).ok()?;
+    if namespace(pid, name).ok()? == namespace(inside.init, name).ok()? {
+        return None;
+    }
+    match name {
+        "net" => network::find(pid, &["lo"]).ok()?.into_iter().next(),
+        "ipc" => {
+            let is_segment = |mapping: &vm::Mapping| mapping.shared && mapping.name.starts_with(b"/SYSV");
+            let attached = vm::maps(pid).ok()?.iter().any(is_segment);
+            attached.then_some(Cause::SegmentInOwnNamespace)
+        }
+        _ => None,
+    }
+}
+
+/// The namespaces of a frozen process that aren't the job's, as indexes of those found, to which new ones are added.
+pub(crate) fn dump(pid: Pid, living: u32, found: &mut Found) -> Result<Vec<u32>> {
+    let failed = |error| Error::process(living, "reading its namespaces", error);
+    let mut indexes = Vec::new();
+    let Found { jobs, all: known } = found;
+    for ((name, kind), jobs) in KINDS.into_iter().zip(jobs) {
+        let inode = namespace(pid, name).map_err(failed)?;
+        if inode == *jobs {
+            continue;
+        }
+        let index = match known.iter().position(|known| known.inode == inode) {
+            Some(index) => index,
+            None => {
+                known.push(OwnNamespace { inode, kind, content: content(pid, kind)? });
+                known.len() - 1
+            }
+        };
+        indexes.push(u32::try_from(index).unwrap_or(u32::MAX));
+    }
+    Ok(indexes)
+}
+
+fn content(pid: Pid, kind: i32) -> Result<NamespaceContent> {
+    let failed = |error| Error::system("reading a namespace of the job's", error);
+    Ok(match kind {
+        libc::CLONE_NEWUTS => NamespaceContent::Host(enter_kinds(pid, kind, settings::names).map_err(failed)?),
+        libc::CLONE_NEWIPC => {
+            let job = descriptors::Job { init: pid, processes: &[] };
+            NamespaceContent::Ipc(sysv::dump(pid)?, descriptors::named_queues(&job).map_err(failed)?)
+        }
+        libc::CLONE_NEWNET => {
+            let look = || {
+                let mut netlink = Netlink::open()?;
+                Ok((netlink.links()?, netlink.entries()?))
+            };
+            let (links, entries) = enter_kinds(pid, kind, look).map_err(failed)?;
+            NamespaceContent::Network { is_up: links.iter().any(|link| link.up), entries }
+        }
+        _ => NamespaceContent::Nothing,
+    })
+}
+
+/// Puts the stubs into their namespaces, and returns a descriptor of each, by its inode at the source.
+pub(crate) fn restore(stubs: &mut Stubs, image: &TreeImage, nested: &Made) -> Result<HashMap<u64, OwnedFd>> {
+    let mut made = HashMap::new();
+    for (index, namespace) in (0u32..).zip(&image.namespaces) {
+        let mut members = image.processes.iter().filter_map(|process| match &process.state {
+            ProcessState::Alive(live) if live.namespaces.contains(&index) => Some(process.process),
+            _ => None,
+        });
+        let Some(first) = members.next() else { continue };
+        if let Some(there) = nested.other(namespace.inode) {
+            stubs.join(first, there, namespace.kind, "joining a namespace")?;
+        } else {
+            let mut tape = Tape::new();
+            tape.require(libc::SYS_unshare, &[namespace.kind.into()]);
+            stubs.get(first)?.run(&tape, "making a namespace")?;
+        }
+        let pid = stubs.get(first)?.pid;
+        fill(pid, &namespace.content)?;
+        let failed = |error| Error::process(first, "joining a namespace", error);
+        let name = KINDS.iter().find(|(_, kind)| *kind == namespace.kind).map(|(name, _)| name);
+        let name = name.ok_or_else(|| Error::Image("it has a namespace of a kind that can't be made".into()))?;
+        let file = OwnedFd::from(File::open(format!("/proc/{pid}/ns/{name}")).map_err(failed)?);
+        for member in members {
+            stubs.join(member, file.as_fd(), namespace.kind, "joining a namespace")?;
+        }
+        made.insert(namespace.inode, file);
+    }
+    Ok(made)
+}
+
+fn fill(pid: Pid, content: &NamespaceContent) -> Result<()> {
+    match content {
+        NamespaceContent::Nothing | NamespaceContent::Network { is_up: false, .. } => Ok(()),
+        NamespaceContent::Host(names) => settings::restore(pid, Some(names), &[]),
+        NamespaceContent::Ipc(system_v, queues) => {
+            sysv::restore(pid, system_v)?;
+            let made = descriptors::make_queues(queues, pid);
+            made.map(drop).map_err(|error| Error::system("making the message queues of a namespace", error))
+        }
+        NamespaceContent::Network { is_up: true, entries } => {
+            let set_up = || {
+                let mut netlink = Netlink::open()?;
+                let loopback = netlink.link("lo")?.index;
+                netlink.set_up(loopback, None, None)
+            };
+            enter_kinds(pid, libc::CLONE_NEWNET, set_up)
+                .map_err(|error| Error::system("setting up a network of the job's own", error))?;
+            settings::restore_network(pid, entries)
+        }
+    }
+}

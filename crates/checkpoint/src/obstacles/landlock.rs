@@ -1,0 +1,60 @@
+//! Finds threads that Landlock confines. The kernel tells nobody their rules, so a move would set them free.
+//!
+//! It doesn't even tell that there are any. But a thread can have only so many rule sets: a copy of it tries how many it can add.
+
+use std::io;
+
+use sys::libc;
+use sys::ptrace::{Seized, Stopped};
+use sys::tape::{Region, Tape};
+
+use crate::error::{Error, Result};
+use crate::memory::REGION_AT;
+use crate::obstacles::blocker::Blocker;
+use crate::obstacles::cause::Cause;
+use crate::process::freeze::Frozen;
+use crate::process::stubs::BIRTH;
+
+/// See landlock_restrict_self(2).
+const RULE_SETS_MAX: usize = 16;
+const LANDLOCK_ACCESS_FS_EXECUTE: u64 = 1;
+
+/// The processes among these that have such a thread.
+pub(crate) fn obstacles<'a>(processes: impl Iterator<Item = &'a mut Frozen>) -> Result<Vec<Blocker>> {
+    let mut obstacles = Vec::new();
+    for frozen in processes {
+        let process = frozen.process;
+        let failed = |error| Error::process(process, "finding out whether Landlock confines it", error);
+        let region = Region::install(frozen.leader()?, REGION_AT, true).map_err(failed)?;
+        let any = frozen.threads.values_mut().try_fold(false, |any, thread| Ok(any || is_confined(thread, region)?));
+        region.remove(frozen.leader()?).map_err(failed)?;
+        if any.map_err(failed)? {
+            obstacles.push(Blocker::process(process, Cause::Landlock));
+        }
+    }
+    Ok(obstacles)
+}
+
+fn is_confined(thread: &mut Stopped, region: Region) -> io::Result<bool> {
+    let mut tape = Tape::new();
+    // With descriptors of its own, which end with it.
+    tape.require(libc::SYS_clone, &[(libc::CLONE_VM | libc::CLONE_SIGHAND | libc::CLONE_THREAD).into()]);
+    tape.run(thread, region)?;
+    let born = thread.take_children().pop().ok_or(io::ErrorKind::NotFound)?;
+    let mut copy = Seized::born(born).wait_stop(BIRTH)?.ok_or(io::ErrorKind::NotFound)?;
+
+    let mut tape = Tape::new();
+    // Room for the rule set, in a table that may be full.
+    tape.syscall(libc::SYS_close, &[0.into()]);
+    tape.require(libc::SYS_prctl, &[libc::PR_SET_NO_NEW_PRIVS.into(), 1.into()]);
+    let handled = tape.data(&LANDLOCK_ACCESS_FS_EXECUTE.to_ne_bytes());
+    let rules = tape.syscall(libc::SYS_landlock_create_ruleset, &[handled.into(), 8.into()]);
+    let added = [(); RULE_SETS_MAX].map(|()| tape.syscall(libc::SYS_landlock_restrict_self, &[rules.into()]));
+    let results = tape.run(&mut copy, region);
+    copy.end(region)?;
+    let results = results?;
+    match results.get(rules) {
+        Err(error) if matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EOPNOTSUPP)) => Ok(false),
+        made => made.map(|_| added.iter().any(|added| results.get(*added).is_err())),
+    }
+}

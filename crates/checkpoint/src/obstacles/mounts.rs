@@ -1,0 +1,103 @@
+//! What the job has mounted itself. A move can't take that along.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use sys::Pid;
+
+use crate::obstacles::blocker::Blocker;
+use crate::obstacles::cause::Cause;
+
+/// What a sandbox gets of its own after it was made.
+const OURS: [&str; 6] = ["/proc", "/dev/shm", "/dev/pts", "/dev/ptmx", "/dev/mqueue", "/etc/hosts"];
+/// An option of the mounts that hide directories from a job.
+const HIDING: &str = "size=4k";
+
+/// The mounts with which a sandbox began: the machine's at that time, and its own.
+#[derive(Debug, Clone)]
+pub(crate) struct FirstMounts {
+    all: Arc<[Mount]>,
+    /// Where the job's [`crate::Mount`]s are.
+    given: Arc<[PathBuf]>,
+}
+
+/// A mount by what it shows and where.
+#[derive(Debug)]
+struct Mount {
+    id: String,
+    device: String,
+    root: String,
+    place: String,
+    is_hiding: bool,
+}
+
+impl Mount {
+    fn is_same(&self, other: &Mount) -> bool {
+        // The root of a bind changes when its source is renamed.
+        (&self.place, &self.device) == (&other.place, &other.device) && (self.root == other.root || self.id == other.id)
+    }
+
+    fn path(&self) -> PathBuf {
+        OsString::from_vec(unescape(self.place.as_bytes())).into()
+    }
+}
+
+impl FirstMounts {
+    /// Those of a sandbox in which nothing runs yet.
+    pub fn of(init: Pid, given: Vec<PathBuf>) -> FirstMounts {
+        FirstMounts { all: mounts(&init.to_string()).into(), given: given.into() }
+    }
+
+    /// Where the mounts are that the job was given.
+    pub fn given(&self) -> &[PathBuf] {
+        &self.given
+    }
+
+    /// The mounts that the job has made, as opposed to later ones of the node, and the given ones that it has lost.
+    pub fn obstacles(&self, init: Pid) -> Vec<Blocker> {
+        let now = mounts(&init.to_string());
+        // Read after the job's, so that none is missing that has just come from there.
+        let machines = mounts("thread-self");
+        let is_known = |mount: &Mount| self.all.iter().chain(&machines).any(|known| known.is_same(mount));
+        let is_ours = |mount: &Mount| mount.is_hiding || OURS.contains(&mount.place.as_str());
+        let blocker = |path: &PathBuf, cause| Blocker::new(1, format!("mount {}", path.display()), cause);
+        let made = now.iter().filter(|mount| !is_known(mount) && !is_ours(mount)).map(Mount::path);
+        let made = made.map(|path| blocker(&path, Cause::MountedByJob { path: path.clone(), host_pid: init.as_raw() }));
+        // An init that has exited has no mounts.
+        let is_lost = |path: &&PathBuf| !now.is_empty() && now.iter().all(|mount| mount.path() != **path);
+        made.chain(self.given.iter().filter(is_lost).map(|path| blocker(path, Cause::MountLost))).collect()
+    }
+}
+
+fn mounts(process: &str) -> Vec<Mount> {
+    let text = std::fs::read_to_string(format!("/proc/{process}/mountinfo")).unwrap_or_default();
+    // "36 35 98:0 /root /place rw,noatime master:1 - ext4 /dev/root rw"
+    let mount = |line: &str| {
+        let words: Vec<&str> = line.split(' ').collect();
+        let [id, device, root, place] = [0, 2, 3, 4].map(|index| words.get(index).map(|word| (*word).to_owned()));
+        Some(Mount { id: id?, device: device?, root: root?, place: place?, is_hiding: line.contains(HIDING) })
+    };
+    text.lines().filter_map(mount).collect()
+}
+
+/// Spaces and the like are octal numbers behind a backslash.
+pub(crate) fn unescape(word: &[u8]) -> Vec<u8> {
+    let mut text = Vec::with_capacity(word.len());
+    let mut at = 0;
+    while let Some(&byte) = word.get(at) {
+        let digits = word.get(at + 1..at + 4).filter(|_| byte == b'\\').and_then(|d| std::str::from_utf8(d).ok());
+        match digits.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
+            Some(meant) => {
+                text.push(meant);
+                at += 4;
+            }
+            None => {
+                text.push(byte);
+                at += 1;
+            }
+        }
+    }
+    text
+}

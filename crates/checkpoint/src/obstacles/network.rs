@@ -1,0 +1,34 @@
+//! What a program has added to a network namespace and a move can't take along: devices and firewall rules.
+
+use std::io;
+
+use sys::namespaces::{self, Namespaces};
+use sys::netlink::{Netfilter, Netlink};
+use sys::{Pid, libc, own_thread};
+
+use crate::descriptors::namespace::enter_kinds;
+use crate::obstacles::cause::Cause;
+
+/// The devices that a job is given on each node.
+pub(crate) const DEVICES_OF_A_JOB: [&str; 2] = ["lo", "eth0"];
+
+/// Each such thing in the network of a process. The target will have the devices `given`.
+pub(crate) fn find(pid: Pid, given: &[&str]) -> io::Result<Vec<Cause>> {
+    let (mut devices, tables) = enter_kinds(pid, libc::CLONE_NEWNET, || {
+        // A kernel may have no nftables.
+        let tables = Netfilter::open().and_then(|mut netfilter| netfilter.tables_in_effect()).unwrap_or_default();
+        Ok((Netlink::open()?.links()?, tables))
+    })?;
+    devices.retain(|device| !given.contains(&device.name.as_str()));
+    if !devices.is_empty() {
+        // Modules for tunnels put a device into every namespace: sit0, tunl0, gre0.
+        let everywhere = own_thread::run("new namespace", || {
+            namespaces::unshare(Namespaces::NETWORK)?;
+            Netlink::open()?.links()
+        })?;
+        devices.retain(|device| device.up || everywhere.iter().all(|other| other.name != device.name));
+    }
+    let device = |name| Cause::NetworkInterface { name, host_pid: pid.as_raw() };
+    let table = |table| Cause::FirewallRules { table, host_pid: pid.as_raw() };
+    Ok(devices.into_iter().map(|link| device(link.name)).chain(tables.into_iter().map(table)).collect())
+}

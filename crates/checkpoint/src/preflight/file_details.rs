@@ -1,0 +1,158 @@
+//! What an offer says about files beyond [`crate::Offer::files`] and [`crate::Offer::written`], which older releases read.
+
+use std::collections::BTreeMap;
+use std::fs::{File, Metadata};
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::UNIX_EPOCH;
+
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+use sys::{fds, libc};
+
+use crate::memory::MappedFile;
+
+/// Details of the job's files that only this crate interprets. Offers of older releases have the default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FileDetails {
+    /// Identifies the source's running kernel, in which device numbers have a meaning.
+    pub(crate) boot_id: Option<String>,
+    /// For paths in the offer's own lists.
+    pub(crate) identities: BTreeMap<String, Identity>,
+    /// Files that those lists can't describe, by their role or because their path isn't UTF-8.
+    pub(crate) others: Vec<OfferedFile>,
+    /// For a checkpoint: when the job stopped, in nanoseconds since 1970.
+    pub(crate) stopped_ns: Option<i64>,
+    /// Present if the target's files may change until the restore.
+    pub(crate) settled: Option<Settled>,
+}
+
+/// How much of the files in read-only shared mappings a checkpoint holds. This is meant for the system's caches, not for a job's data.
+const RECORDED_SHARED_BYTES: u64 = 64 << 20;
+
+impl FileDetails {
+    /// The files in read-only shared mappings whose content is in a checkpoint: the smallest.
+    pub(crate) fn recorded_shared(&self) -> Vec<&OfferedFile> {
+        let mut shared: Vec<_> = self.others.iter().filter(|file| file.role == Role::MappedShared).collect();
+        sys::sort::by_key(&mut shared, |file| file.size);
+        let mut bytes = 0u64;
+        shared.retain(|file| {
+            bytes = bytes.saturating_add(file.size);
+            bytes <= RECORDED_SHARED_BYTES
+        });
+        shared
+    }
+}
+
+/// What the target may rely on during pre-copy.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Settled {
+    /// Files and trees that are final only at the restore.
+    pub copied: Vec<ByteBuf>,
+    /// The files that can be mapped earlier. Those that the job maps after the offer aren't known to be at the target.
+    pub stable: Vec<MappedFile>,
+}
+
+/// A file that the target checks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OfferedFile {
+    pub path: ByteBuf,
+    pub role: Role,
+    pub size: u64,
+    pub modified_ns: i64,
+    /// As [`crate::preflight::offer::RequiredFile::content`].
+    pub content: u64,
+    pub identity: Option<Identity>,
+}
+
+/// Decides what the target checks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Role {
+    /// The content must be equal.
+    Read,
+    /// The content is transferred if it differs.
+    Mapped,
+    /// The same, unless it is the same file.
+    MappedShared,
+    /// It must be the same file.
+    Written,
+    /// It must exist.
+    Log,
+    /// It must be the same directory.
+    HardLink,
+}
+
+/// Tells a file from others with the same path.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Identity {
+    pub inode: u64,
+    /// Unknown in offers of older releases.
+    pub device: Option<u64>,
+    /// When the inode was created, if its file system records that.
+    pub born_ns: Option<u64>,
+    pub storage: Storage,
+    /// A hash of parts of a file that is too large to be read; otherwise 0.
+    pub sample: u64,
+}
+
+/// Whether several kernels can have a file system mounted at once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Storage {
+    Local,
+    Network,
+    Unknown,
+}
+
+impl Storage {
+    /// By `f_type` of statfs(2).
+    fn of(magic: i64) -> Storage {
+        // ext4, XFS, Btrfs, F2FS, ZFS, tmpfs, ramfs.
+        const LOCAL: [i64; 7] = [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010, 0x2fc1_2fc1, 0x0102_1994, 0x8584_58f6];
+        // NFS, CIFS, SMB2, Ceph, 9P, FUSE, GFS2, OCFS2, Lustre.
+        const NETWORK: [i64; 9] = [
+            0x6969,
+            0xff53_4d42,
+            0xfe53_4d42,
+            0x00c3_6400,
+            0x0102_1997,
+            0x6573_5546,
+            0x0116_1970,
+            0x7461_636f,
+            0x0bd0_0bd0,
+        ];
+        match magic {
+            _ if LOCAL.contains(&magic) => Storage::Local,
+            _ if NETWORK.contains(&magic) => Storage::Network,
+            _ => Storage::Unknown,
+        }
+    }
+}
+
+/// The status and identity of the file at a path.
+pub(crate) fn examine(path: &Path) -> io::Result<(Metadata, Identity)> {
+    let file = File::from(fds::open_at(None, path.as_os_str(), libc::O_PATH, 0)?);
+    let storage = Storage::of(fds::file_system(file.as_fd())?);
+    let mut metadata = file.metadata()?;
+    // NFS answers from its attribute cache unless the file was just opened.
+    if storage == Storage::Network && metadata.is_file() {
+        let opened = fds::reopen(file.as_fd(), libc::O_RDONLY | libc::O_NONBLOCK);
+        metadata = opened.and_then(|file| File::from(file).metadata()).unwrap_or(metadata);
+    }
+    let born = metadata.created().ok().and_then(|born| born.duration_since(UNIX_EPOCH).ok());
+    let born_ns = born.and_then(|born| u64::try_from(born.as_nanos()).ok()).filter(|born| *born != 0);
+    let identity = Identity { inode: metadata.ino(), device: Some(metadata.dev()), born_ns, storage, sample: 0 };
+    Ok((metadata, identity))
+}
+
+/// Nanoseconds since 1970.
+pub(crate) fn modified_ns(file: &Metadata) -> i64 {
+    file.mtime().saturating_mul(1_000_000_000).saturating_add(file.mtime_nsec())
+}
+
+/// A number that the kernel draws when it boots.
+pub(crate) fn boot_id() -> Option<String> {
+    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok().map(|id| id.trim().to_owned())
+}

@@ -1,0 +1,339 @@
+//! What a running tree is made of: reasons to stay, and what a target must have.
+
+use std::cell::OnceCell;
+use std::cmp::Ordering;
+use std::collections::{HashMap, HashSet};
+use std::os::unix::ffi::OsStrExt;
+
+use sys::fds::{self, Compare};
+use sys::proc::{Place, Stat, Status};
+use sys::vm;
+use sys::{Pid, libc};
+
+use crate::descriptors;
+use crate::error::{Error, Result};
+use crate::external::External;
+use crate::files::tmpfs;
+use crate::image::VERSION_SIXTH;
+use crate::memory::{self, TrackedProcess};
+use crate::namespaces::nested;
+use crate::namespaces::nested::scan::Look;
+use crate::namespaces::unshared::{self, ThreadNamespaces};
+use crate::obstacles::blocker::Blocker;
+use crate::obstacles::cause::{Cause, SharedResource};
+use crate::obstacles::network::{self, DEVICES_OF_A_JOB};
+use crate::parallel;
+use crate::preflight::machine::{self, Machine};
+use crate::preflight::offer::{Clocks, FileDetails, Offer, ProcessSummary};
+use crate::process::lineage::Lineage;
+use crate::process::vdso::{self, VdsoRanges};
+use crate::sandbox::{INIT, Inside};
+use crate::sysv;
+use crate::terminals;
+
+impl Inside {
+    /// The processes that have an address space of their own, parents first.
+    pub fn living(&self) -> Result<Vec<TrackedProcess>> {
+        let look = |&process: &u32| {
+            let stat = self.proc.stat(Place::Process(process)).ok()?;
+            let pid = self.pids.outside(self.living_thread(process, &stat)?).ok()?;
+            let terminal = terminals::number(&stat);
+            Some(TrackedProcess { process, parent: stat.parent, session: stat.session, terminal, pid })
+        };
+        let mut living: Vec<_> = parallel::map(&self.processes()?, look).into_iter().flatten().collect();
+        // A child of vfork borrows its parent's memory until it executes a program.
+        let pids: HashMap<u32, Pid> = living.iter().map(|p| (p.process, p.pid)).collect();
+        living.retain(|process| pids.get(&process.parent).is_none_or(|parent| !share_memory(*parent, process.pid)));
+        sort_by_descent(&mut living, |process| (process.process, process.parent));
+        Ok(living)
+    }
+}
+
+impl Inside {
+    /// A thread in which all of a process shows: its first, or another when that has ended. `None` for a process that has ended.
+    pub fn living_thread(&self, process: u32, stat: &Stat) -> Option<u32> {
+        if !stat.is_zombie() {
+            return Some(process);
+        }
+        if stat.threads < 2 {
+            return None;
+        }
+        let runs = |thread: &u32| self.proc.stat(Place::Thread(process, *thread)).is_ok_and(|stat| !stat.is_zombie());
+        self.proc.threads(process).ok()?.into_iter().find(runs)
+    }
+}
+
+fn share_memory(one: Pid, other: Pid) -> bool {
+    matches!(fds::kcmp(Compare::Memory, (one, 0), (other, 0)), Ok(Ordering::Equal))
+}
+
+/// Sorts so that every parent comes before its children. `numbers` gives an item's own number and its parent's.
+pub(crate) fn sort_by_descent<T>(items: &mut Vec<T>, numbers: impl Fn(&T) -> (u32, u32)) {
+    let mut rest: Vec<T> = std::mem::take(items);
+    let all: HashSet<u32> = rest.iter().map(|item| numbers(item).0).collect();
+    let mut placed: HashSet<u32> = HashSet::new();
+    while !rest.is_empty() {
+        let before = rest.len();
+        let mut later = Vec::new();
+        for item in rest {
+            let (number, parent) = numbers(&item);
+            if !all.contains(&parent) || placed.contains(&parent) || number == parent {
+                placed.insert(number);
+                items.push(item);
+            } else {
+                later.push(item);
+            }
+        }
+        rest = later;
+        if rest.len() == before {
+            // A circle, which a kernel has not; keep the order rather than loop.
+            items.append(&mut rest);
+        }
+    }
+}
+
+/// Everything that keeps the processes here.
+pub(crate) fn blockers(
+    inside: &Inside,
+    processes: &[TrackedProcess],
+    external: &dyn External,
+    connections: &descriptors::NodeConnections,
+) -> Result<Vec<Blocker>> {
+    let mut reasons = Vec::new();
+    for process in inside.processes()? {
+        let here = Place::Process(process);
+        let (Ok(stat), Ok(status)) = (inside.proc.stat(here), inside.proc.status(here)) else { continue };
+        let mut obstacle = |what: &str, cause: Cause| reasons.push(Blocker::new(process, what, cause));
+        judge_place(&stat, &mut obstacle);
+        match inside.living_thread(process, &stat) {
+            Some(thread) if thread != process => {
+                // Without a pidfd of a single thread nobody reaches the descriptors of such a process.
+                let is_reached = inside.pids.outside(thread).and_then(sys::process::pidfd_open_thread).is_ok();
+                match inside.proc.status(Place::Process(thread)) {
+                    Ok(status) if is_reached => judge_process(inside, thread, &status, &mut obstacle),
+                    _ => obstacle("process", Cause::MainThreadExited),
+                }
+            }
+            Some(_) => judge_process(inside, process, &status, &mut obstacle),
+            None => {}
+        }
+    }
+    judge_sharing(inside, processes, &mut reasons);
+    reasons.extend(Lineage::read(inside, processes)?.blockers());
+    for process in processes {
+        // A process that ends meanwhile keeps nobody.
+        if let Some(why) = judge_mappings(process.pid) {
+            reasons.push(Blocker::new(process.process, "process", why));
+            // So many take seconds to look at.
+            continue;
+        }
+        reasons.extend(memory::blockers(process.process, process.pid).unwrap_or_default());
+    }
+    reasons.extend(inside.first_mounts.obstacles(inside.init));
+    let added = network::find(inside.init, &DEVICES_OF_A_JOB)
+        .map_err(|error| Error::system("looking at its network", error))?;
+    reasons.extend(added.into_iter().map(|cause| Blocker::new(INIT, "network", cause)));
+    reasons.extend(judge_nested(inside, processes)?);
+    reasons.extend(sysv::obstacles(inside.init)?);
+    reasons.extend(tmpfs::dump::obstacles(inside.init, processes)?);
+    let listed: Vec<descriptors::Process> =
+        processes.iter().map(|p| descriptors::Process { process: p.process, pid: p.pid }).collect();
+    let job = descriptors::Job { init: inside.init, processes: &listed };
+    reasons.extend(descriptors::blockers(&job, external, connections)?);
+    Ok(reasons)
+}
+
+/// What of nested namespaces can't be made anew.
+fn judge_nested(inside: &Inside, processes: &[TrackedProcess]) -> Result<Vec<Blocker>> {
+    let failed = |error| Error::system("looking at the namespaces of its programs", error);
+    let found = Look::default().look(inside).map_err(failed)?;
+    let mut reasons = nested::scan::obstacles(&found);
+    for member in found.members.iter().filter(|member| member.users != 0 && member.children.is_some_and(|own| own != 0))
+    {
+        if inside.proc.threads(member.process).is_ok_and(|threads| threads.len() > 1) {
+            reasons.push(Blocker::process(member.process, Cause::ThreadsWithPidNamespace));
+        }
+    }
+    let pid_of = |process: u32| processes.iter().find(|known| known.process == process).map(|known| known.pid);
+    let mapped = OnceCell::new();
+    let is_mapped = |(device, inode): ((u32, u32), u64)| {
+        let mappings = || -> HashSet<((u32, u32), u64)> {
+            let all = processes.iter().flat_map(|process| vm::maps(process.pid).unwrap_or_default());
+            all.map(|mapping| (mapping.device, mapping.inode)).collect()
+        };
+        mapped.get_or_init(mappings).contains(&(device, inode))
+    };
+    // What goes away while it is looked at keeps nobody.
+    reasons.extend(nested::files::obstacles(&found, &pid_of, &is_mapped).unwrap_or_default());
+    Ok(reasons)
+}
+
+/// A process needs room for the pages in which we run calls.
+fn judge_mappings(pid: Pid) -> Option<Cause> {
+    /// Those pages, and what they part.
+    const OURS: usize = 4;
+    let most: usize = std::fs::read_to_string("/proc/sys/vm/max_map_count").ok()?.trim().parse().ok()?;
+    let count = vm::maps(pid).ok()?.len();
+    (count + OURS > most).then_some(Cause::TooManyMappings { count, limit: most })
+}
+
+fn judge_place(stat: &Stat, obstacle: &mut impl FnMut(&str, Cause)) {
+    if stat.parent == 0 {
+        obstacle("process", Cause::ParentOutside);
+    }
+    if stat.session == 0 || stat.group == 0 {
+        obstacle("process", Cause::SessionOutside);
+    }
+}
+
+fn judge_process(inside: &Inside, process: u32, status: &Status, obstacle: &mut impl FnMut(&str, Cause)) {
+    if status.tracer != 0 {
+        obstacle("process", Cause::Traced { tracer: status.tracer });
+    }
+    if status.seccomp == 1 {
+        obstacle("process", Cause::StrictSeccomp);
+    }
+    if status.untag_mask != u64::MAX {
+        obstacle("process", Cause::AddressMasking);
+    }
+    if !status.thread_features.is_empty() {
+        obstacle("process", Cause::ThreadFeatures { features: status.thread_features.clone() });
+    }
+    let here = Place::Process(process);
+    let mut threads = inside.proc.threads(process).unwrap_or_default();
+    threads.retain(|thread| inside.proc.stat(Place::Thread(process, *thread)).is_ok_and(|stat| !stat.is_zombie()));
+    let pids: Vec<Pid> = threads.into_iter().filter_map(|thread| inside.pids.outside(thread).ok()).collect();
+    if let [first, others @ ..] = pids.as_slice()
+        && others
+            .iter()
+            .any(|other| matches!(fds::kcmp(Compare::Table, (*first, 0), (*other, 0)), Ok(order) if order.is_ne()))
+    {
+        obstacle("process", Cause::ThreadDescriptorTable);
+    }
+    if let [first, others @ ..] = pids.as_slice()
+        && !others.is_empty()
+    {
+        let namespaces = ThreadNamespaces::of(*first);
+        if let Some(why) = others.iter().find_map(|other| namespaces.obstacle(*other)) {
+            obstacle("process", why);
+        }
+    }
+    if inside.proc.link(here, "cwd").is_err_and(|error| error.raw_os_error() == Some(sys::libc::ENAMETOOLONG)) {
+        obstacle("working directory", Cause::WorkingDirectoryTooLong);
+    }
+    for (name, _) in descriptors::namespace::KINDS {
+        if let Some(why) = unshared::obstacle(inside, process, name) {
+            obstacle("process", why);
+        }
+    }
+    let clocks = |process: u32| inside.proc.link(Place::Process(process), "ns/time");
+    if let (Ok(own), Ok(init)) = (clocks(process), clocks(INIT))
+        && own != init
+    {
+        obstacle("process", Cause::TimeNamespace);
+    }
+    if let Ok(root) = inside.proc.link(here, "root")
+        && root.as_os_str().as_bytes().ends_with(b" (deleted)")
+    {
+        obstacle("root directory", Cause::RootRemoved { path: root });
+    }
+    let mut header = [0; 5];
+    let class = std::fs::File::open(inside.proc.path(here, "exe"))
+        .and_then(|file| std::os::unix::fs::FileExt::read_exact_at(&file, &mut header, 0).map(|()| header[4]));
+    if class.is_ok_and(|class| class == 1) {
+        obstacle("process", Cause::Program32Bit);
+    }
+    if let Ok(pid) = inside.pids.outside(process)
+        && let Ok(attributes) = sys::process::scheduling(pid)
+        && attributes.policy == 6
+    {
+        obstacle("process", Cause::DeadlineScheduling);
+    }
+}
+
+/// What processes share without being threads of one: at the target each would have its own of it.
+fn judge_sharing(inside: &Inside, processes: &[TrackedProcess], reasons: &mut Vec<Blocker>) {
+    let mut shares = |process: u32, resource: SharedResource, with: u32| {
+        reasons.push(Blocker::process(process, Cause::SharedWithProcess { resource, with }));
+    };
+    for process in inside.processes().unwrap_or_default() {
+        // Those that aren't among the living borrow their parent's memory. It waits for their end only if it is in vfork.
+        let Ok(stat) = inside.proc.stat(Place::Process(process)) else { continue };
+        if stat.is_zombie() || processes.iter().any(|known| known.process == process) {
+            continue;
+        }
+        let threads = inside.proc.threads(stat.parent).unwrap_or_default();
+        let state = |thread: u32| inside.proc.stat(Place::Thread(stat.parent, thread)).map(|stat| stat.state);
+        if !threads.into_iter().any(|thread| state(thread).is_ok_and(|state| state == b'D')) {
+            shares(process, SharedResource::Memory, stat.parent);
+        }
+    }
+    for (kind, what) in
+        [(Compare::Table, SharedResource::Descriptors), (Compare::Directories, SharedResource::WorkingDirectory)]
+    {
+        let listed: Vec<descriptors::Process> =
+            processes.iter().map(|p| descriptors::Process { process: p.process, pid: p.pid }).collect();
+        for group in descriptors::sharing(kind, &listed).unwrap_or_default() {
+            if let [first, others @ ..] = group.as_slice() {
+                others.iter().for_each(|other| shares(other.process, what, first.process));
+            }
+        }
+    }
+}
+
+/// What a target must have, apart from files and clocks.
+pub(crate) fn offer(inside: &Inside, processes: &[TrackedProcess]) -> Result<Offer> {
+    let mut summaries = Vec::new();
+    let mut timer_ids = 0;
+    let mut avx512_users = Vec::new();
+    let mut has_stand_in = false;
+    for process in processes {
+        let here = Place::Process(inside.pids.inside(process.pid).unwrap_or(process.process));
+        // One that ends meanwhile isn't part of the offer.
+        let (Ok(stat), Ok(status)) = (inside.proc.stat(here), inside.proc.status(here)) else { continue };
+        summaries.push(ProcessSummary {
+            process: process.process,
+            parent: stat.parent,
+            session: stat.session,
+            name: String::from_utf8_lossy(&stat.comm).into_owned(),
+            threads: stat.threads,
+            memory_bytes: status.resident,
+        });
+        if machine::uses_avx512(&inside.proc, process.process, &stat) {
+            avx512_users.push(process.process);
+        }
+        for timer in inside.proc.timers(process.process).unwrap_or_default() {
+            timer_ids = timer_ids.max(timer.id.unsigned_abs().saturating_add(1));
+        }
+        let mappings = vm::maps(process.pid).unwrap_or_default();
+        has_stand_in |= VdsoRanges::find(process.pid, &mappings, VdsoRanges::default()).stand_in.is_some();
+    }
+    let page = 4096;
+    debug_assert_eq!(libc::_SC_PAGESIZE, 30);
+    let Machine { kernel, vdso, cpu_features, hidden_cpu_features, xstate_features } = Machine::own();
+    let has = |name: &str| cpu_features.iter().any(|feature| feature == name);
+    Ok(Offer {
+        has_fixed_xsave_room: has("xsave") && !has("xsavec"),
+        avx512_users,
+        has_early_files: true,
+        shares_memory: true,
+        image_version: VERSION_SIXTH,
+        tmpfs: Vec::new(),
+        kernel,
+        cpu_features,
+        hidden_cpu_features,
+        xstate_features,
+        page_bytes: page,
+        vdso: if has_stand_in { 0 } else { vdso },
+        memory_bytes: summaries.iter().map(|summary| summary.memory_bytes).sum(),
+        processes: summaries,
+        files: Vec::new(),
+        written: Vec::new(),
+        file_details: FileDetails::default(),
+        clocks: Clocks::default(),
+        timer_ids,
+        vdso_image: vdso::own().to_vec(),
+        programs: Vec::new(),
+        xstate_components: sys::process::xstate_components(),
+    })
+}

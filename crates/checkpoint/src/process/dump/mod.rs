@@ -1,0 +1,287 @@
+//! A frozen process as an image.
+//!
+//! What /proc and ptrace tell is read from outside; the rest each thread is asked for with one tape.
+
+mod query;
+mod reader;
+mod thread;
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+
+use serde_bytes::ByteBuf;
+use sys::proc::{Place, Stat, Status, Timer};
+use sys::tape::Region;
+use sys::{fds, libc};
+
+use crate::descriptors::image::{ContentImage, RemovedImage};
+use crate::descriptors::{self, DELETED};
+use crate::error::{Error, Result};
+use crate::image::{LiveProcess, MemoryFields, ProcessImage, ProcessState, WorkingDirectory};
+use crate::namespaces::unshared::{self, Found};
+use crate::process::freeze::Frozen;
+use crate::process::state::ldt;
+pub(crate) use crate::process::state::posix_timers::SIGNAL_SET_BYTES;
+use crate::process::state::seccomp::Filters;
+use crate::sandbox::{INIT, Inside};
+use crate::terminals;
+pub(crate) use query::{Answered, Asked};
+pub(crate) use reader::Reader;
+use thread::Shown;
+
+/// Signals are numbered from 1 to this.
+pub(crate) const SIGNALS: usize = 64;
+/// Bytes of the kernel's `struct sigaction` and of its signal set.
+pub(crate) const ACTION_BYTES: usize = 32;
+
+/// An ended process.
+pub(crate) fn zombie(process: u32, stat: &Stat) -> ProcessImage {
+    place(process, stat, ProcessState::Zombie { status: stat.exit_status })
+}
+
+fn place(process: u32, stat: &Stat, state: ProcessState) -> ProcessImage {
+    ProcessImage {
+        process,
+        parent: stat.parent,
+        group: stat.group,
+        session: stat.session,
+        terminal: terminals::controlling(stat),
+        name: ByteBuf::from(stat.comm.clone()),
+        exit_signal: stat.exit_signal,
+        state,
+    }
+}
+
+/// The path of a program, of which the kernel says when it was replaced since the process has started: then the new one stands for it.
+pub(crate) fn program(link: &str) -> &str {
+    link.strip_suffix(" (deleted)").unwrap_or(link)
+}
+
+/// What the images of all processes of a tree refer to.
+pub(crate) struct Context<'a> {
+    pub inside: &'a Inside,
+    pub filters: Filters,
+    /// Nodes that were removed from the file system.
+    pub removed: &'a mut Vec<RemovedImage>,
+    /// Programs whose files have no name.
+    pub programs: Vec<ContentImage>,
+    /// Namespaces that programs have made for themselves.
+    pub namespaces: Found,
+}
+
+/// What /proc tells of a process that stands still. That doesn't concern its tracer, so another thread reads it meanwhile.
+pub(crate) struct Facts {
+    /// Any of its threads: what a process is shows in each of them. The first may have ended.
+    living: u32,
+    stat: Stat,
+    status: Status,
+    timers: Vec<Timer>,
+    directory: PathBuf,
+    program: PathBuf,
+    root: PathBuf,
+    limits: Vec<(u64, u64)>,
+    auxv: Vec<u8>,
+    oom_score_adjust: i64,
+    coredump_filter: i64,
+    personality: i64,
+    /// What each of its threads shows, in the order of their numbers.
+    threads: mpsc::Receiver<io::Result<Shown>>,
+}
+
+impl Facts {
+    /// Reads them. `living` is one of its threads; what comes of `threads` may come later.
+    pub fn read(
+        inside: &Inside,
+        number: u32,
+        living: u32,
+        threads: mpsc::Receiver<io::Result<Shown>>,
+    ) -> Result<Facts> {
+        let failed = |what: &'static str| move |error: std::io::Error| Error::process(number, what, error);
+        let here = Place::Process(living);
+        let link = |file: &'static str| inside.proc.link(here, file).map_err(failed("reading a link of it"));
+        let number_in = |file: &'static str, radix: u32| -> Result<i64> {
+            let text = inside.proc.read_text(here, file).map_err(failed("reading a setting of it"))?;
+            i64::from_str_radix(text.trim(), radix)
+                .map_err(|_| Error::Image(format!("process {number}: {file} is {text:?}")))
+        };
+        Ok(Facts {
+            living,
+            stat: inside.proc.stat(here).map_err(failed("reading its stat"))?,
+            status: inside.proc.status(here).map_err(failed("reading its status"))?,
+            timers: inside.proc.timers(living).map_err(failed("reading its timers"))?,
+            directory: link("cwd")?,
+            program: link("exe")?,
+            root: link("root")?,
+            limits: inside.proc.limits(living).map_err(failed("reading its limits"))?,
+            auxv: inside.proc.read(here, "auxv").map_err(failed("reading its auxiliary vector"))?,
+            oom_score_adjust: number_in("oom_score_adj", 10)?,
+            coredump_filter: number_in("coredump_filter", 16)?,
+            personality: number_in("personality", 16)?,
+            threads,
+        })
+    }
+}
+
+/// A process that stands still, with a region to run tapes in.
+pub(crate) fn process(
+    context: &mut Context<'_>,
+    frozen: &mut Frozen,
+    region: Region,
+    answered: Answered,
+) -> Result<ProcessImage> {
+    let inside = context.inside;
+    let number = frozen.process;
+    let failed = |what: &'static str| move |error: std::io::Error| Error::process(number, what, error);
+    let Answered { facts, pending, stopped_by, process: answer, leader } = answered;
+    let Facts { living, stat, status, .. } = facts;
+    let here = Place::Process(living);
+    let first_thread_ended = living != number && !frozen.threads.contains_key(&number);
+    let text = |path: &Path| path.to_string_lossy().into_owned();
+
+    let mut threads = thread::threads(inside, frozen, region, leader, &mut context.filters, &facts.threads)?;
+    // The first is the one that has the process's number.
+    sys::sort::by_key(&mut threads, |thread| (thread.thread != number, thread.thread));
+
+    let segments = if answer.has_segments { ldt::read(frozen.leader()?, region) } else { Ok(Vec::new()) };
+    let segments = segments.map_err(|error| Error::process(number, "reading its segments", error))?;
+    let working_directory =
+        working_directory(context, here, &facts.directory).map_err(failed("opening its directory"))?;
+    let program_is_the_jobs = is_the_jobs(inside, here, &facts.program);
+    let program_content = if program_is_the_jobs {
+        None
+    } else {
+        program_content(context, here, &facts.program).map_err(failed("reading its program"))?
+    };
+    let pid = inside.pids.outside(living).map_err(failed("finding it"))?;
+    let live = LiveProcess {
+        memory: MemoryFields {
+            start_code: stat.start_code,
+            end_code: stat.end_code,
+            start_data: stat.start_data,
+            end_data: stat.end_data,
+            start_brk: stat.start_brk,
+            brk: answer.brk,
+            start_stack: stat.start_stack,
+            arg_start: stat.arg_start,
+            arg_end: stat.arg_end,
+            env_start: stat.env_start,
+            env_end: stat.env_end,
+            auxv: ByteBuf::from(facts.auxv),
+        },
+        program: program(&text(&facts.program)).to_owned(),
+        directory: text(&facts.directory),
+        root_directory: text(&facts.root),
+        umask: status.umask,
+        actions: answer.actions,
+        pending,
+        interval_timers: answer.interval_timers,
+        posix_timers: answer.posix_timers,
+        limits: facts.limits,
+        stopped_by,
+        // Only its parent knows.
+        stop_seen: false,
+        dumpable: answer.dumpable,
+        subreaper: answer.subreaper,
+        huge_pages_disabled: answer.huge_pages_disabled,
+        memory_deny_write_execute: answer.memory_deny_write_execute,
+        memory_barriers: answer.memory_barriers,
+        oom_score_adjust: i32::try_from(facts.oom_score_adjust).unwrap_or_default(),
+        coredump_filter: u32::try_from(facts.coredump_filter).unwrap_or_default(),
+        personality: u32::try_from(facts.personality).unwrap_or_default(),
+        threads,
+        first_thread_ended,
+        segments,
+        working_directory,
+        program_content,
+        program_is_the_jobs,
+        locks_memory_to_come: locks_memory_to_come(pid, &status, region).map_err(failed("reading its memory"))?,
+        settings: answer.settings,
+        protection_keys: answer.protection_keys,
+        namespaces: unshared::dump(pid, living, &mut context.namespaces)?,
+    };
+    let mut image = place(number, &stat, ProcessState::Alive(Box::new(live)));
+    if first_thread_ended {
+        // A thread has none of its own.
+        let own = inside.proc.stat(Place::Process(number)).map_err(failed("reading its stat"))?;
+        (image.exit_signal, image.name) = (own.exit_signal, ByteBuf::from(own.comm));
+    }
+    Ok(image)
+}
+
+/// A working directory that its path doesn't lead to.
+fn working_directory(context: &mut Context<'_>, here: Place, path: &Path) -> io::Result<Option<WorkingDirectory>> {
+    let bytes = path.as_os_str().as_bytes();
+    if bytes.ends_with(DELETED) {
+        let cwd = context.inside.proc.path(here, "cwd");
+        let directory = fds::open_at(None, cwd.as_os_str(), libc::O_PATH | libc::O_DIRECTORY, 0)?;
+        // One may really be called so.
+        if fds::status(directory.as_fd())?.links == 0 {
+            return descriptors::add_removed(context.removed, &directory, bytes)
+                .map(WorkingDirectory::Removed)
+                .map(Some);
+        }
+    }
+    Ok(path.to_str().is_none().then(|| WorkingDirectory::Path(ByteBuf::from(bytes))))
+}
+
+/// Whether a process has other mounts than the job, and its program isn't among them but the job's: it was started before it made them.
+pub(crate) fn is_the_jobs(inside: &Inside, here: Place, exe: &Path) -> bool {
+    let mounts = |place: Place| inside.proc.link(place, "ns/mnt").ok();
+    if mounts(here) == mounts(Place::Process(INIT)) {
+        return false;
+    }
+    let identity = |path: std::path::PathBuf| std::fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
+    let path = format!("root{}", exe.to_string_lossy());
+    let own = identity(inside.proc.path(here, "exe"));
+    own.is_some()
+        && identity(inside.proc.path(here, &path)) != own
+        && identity(inside.proc.path(Place::Process(INIT), &path)) == own
+}
+
+/// Whether nothing is at the path of a program, in words of the kernel's. If something is, that stands for it: see [`program`]. A process with
+/// other mounts than the job may see another file there, or none. An image can't name a program whose path isn't UTF-8.
+pub(crate) fn is_without_file(inside: &Inside, here: Place, exe: &Path) -> bool {
+    let Some(path) = exe.to_str() else { return true };
+    let there = std::fs::metadata(inside.proc.path(here, &format!("root{}", program(path))));
+    path.ends_with(" (deleted)") && there.is_err()
+        || there.is_err()
+            && inside.proc.link(here, "ns/mnt").ok() != inside.proc.link(Place::Process(INIT), "ns/mnt").ok()
+}
+
+/// The program of a process, as an index of those that travel, if the target can't have it by its path.
+fn program_content(context: &mut Context<'_>, here: Place, exe: &Path) -> io::Result<Option<u32>> {
+    if !is_without_file(context.inside, here, exe) {
+        return Ok(None);
+    }
+    let file = File::open(context.inside.proc.path(here, "exe"))?;
+    let (metadata, programs) = (file.metadata()?, &mut context.programs);
+    let identity = (fds::device_numbers(metadata.dev()), metadata.ino());
+    let known = programs.iter().position(|known| (known.device, known.inode) == identity);
+    let index = match known {
+        Some(known) => known,
+        None => {
+            programs.push(descriptors::program_content(&file, exe.as_os_str().as_bytes())?);
+            programs.len() - 1
+        }
+    };
+    u32::try_from(index).map(Some).map_err(io::Error::other)
+}
+
+/// What mlockall(2) said of memory to come. The kernel tells nobody, but our own pages came after it.
+fn locks_memory_to_come(pid: sys::Pid, status: &Status, region: Region) -> io::Result<i32> {
+    if status.locked == 0 {
+        return Ok(0);
+    }
+    let mappings = sys::vm::detailed_maps(pid)?;
+    let has = |flag: &[u8; 2]| mappings.iter().any(|own| own.mapping.end == region.end() && own.has(flag));
+    Ok(match (has(b"lo"), has(b"lf")) {
+        (false, _) => 0,
+        (true, false) => libc::MCL_FUTURE,
+        (true, true) => libc::MCL_FUTURE | libc::MCL_ONFAULT,
+    })
+}

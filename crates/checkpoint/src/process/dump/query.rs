@@ -1,0 +1,248 @@
+//! What only a frozen process itself knows. All processes of a job are asked at the same time, each with one tape.
+
+use serde_bytes::ByteBuf;
+use sys::libc;
+use sys::proc::Timer;
+use sys::ptrace::{Cause, Stopped};
+use sys::tape::{self, Address, Region, Results, Slot, Tape};
+
+use super::{ACTION_BYTES, Facts, SIGNAL_SET_BYTES, SIGNALS, thread};
+use crate::error::{Error, Result};
+use crate::image::{IntervalTimer, PosixTimer, SignalAction};
+use crate::memory::KEYS;
+use crate::process::freeze::Frozen;
+use crate::process::state::ldt;
+use crate::process::state::posix_timers;
+
+/// A process whose tape is yet to run.
+pub(crate) struct Asked {
+    facts: Facts,
+    pending: Vec<ByteBuf>,
+    /// Timers whose signals were taken, with how often they have expired.
+    expired: Vec<(i32, u64)>,
+    /// The first thread's registers, if the tape tries protection keys: each key is allowed in one of them.
+    xstate: Option<Vec<u8>>,
+    process: Question,
+    leader: thread::Question,
+}
+
+/// A process whose tape has run.
+pub(crate) struct Answered {
+    pub(super) facts: Facts,
+    pub(super) pending: Vec<ByteBuf>,
+    pub(super) stopped_by: Option<i32>,
+    pub(super) process: Answer,
+    pub(super) leader: (thread::Question, Results),
+}
+
+impl Asked {
+    /// Also returns the tape, for the process's first thread.
+    pub fn new(frozen: &mut Frozen, region: Region, facts: Facts) -> Result<(Asked, Tape)> {
+        let number = frozen.process;
+        let failed = |what: &'static str| move |error: std::io::Error| Error::process(number, what, error);
+        let leader = frozen.leader()?;
+        let pending = leader.pending_signals(true).map_err(failed("reading its pending signals"))?;
+        let mut pending: Vec<ByteBuf> = pending.into_iter().map(|info| ByteBuf::from(info.to_vec())).collect();
+        // One without a period has its signal and is done.
+        let periodic = periodic_timers(leader, region, &facts.timers, &pending)
+            .map_err(|error| Error::process(number, "asking for its timers", error))?;
+        let expired = posix_timers::take_expired(leader, region, &mut pending, |timer| periodic.contains(&timer))
+            .map_err(|error| Error::process(number, "taking the signals of its timers", error))?;
+        let mut tape = Tape::new();
+        let process = Question::ask(&mut tape, &facts.timers);
+        let xstate = (!process.left_keys.is_empty()).then(|| leader.xstate());
+        let xstate = xstate.transpose().map_err(failed("reading its registers"))?;
+        let asked = Asked { facts, pending, expired, xstate, process, leader: thread::Question::ask(&mut tape) };
+        Ok((asked, tape))
+    }
+
+    /// Takes the results of the tape, and undoes what that has changed.
+    pub fn answer(self, frozen: &mut Frozen, results: Results) -> Result<Answered> {
+        let Asked { facts, pending, expired, xstate, process, leader } = self;
+        let number = frozen.process;
+        let thread = frozen.leader()?;
+        if let Some(xstate) = xstate {
+            thread.set_xstate(&xstate).map_err(|error| Error::process(number, "setting its registers", error))?;
+        }
+        let stopped_by = match thread.cause() {
+            Cause::Group(signal) => Some(signal),
+            Cause::Interrupted => None,
+        };
+        let mut process = process.answer(&results, &facts.timers);
+        process.settings.extend(leader.settings(&results).changed);
+        for (id, times) in expired {
+            process.posix_timers.iter_mut().filter(|timer| timer.id == id).for_each(|timer| timer.expired = times);
+        }
+        Ok(Answered { facts, pending, stopped_by, process, leader: (leader, results) })
+    }
+}
+
+impl Answered {
+    /// The timers whose signals were taken: they must be set again if the process runs on here.
+    pub fn expired_timers(&self) -> Vec<PosixTimer> {
+        self.process.posix_timers.iter().filter(|timer| timer.expired > 0).copied().collect()
+    }
+}
+
+/// The timers with a period, if a signal of any timer waits.
+fn periodic_timers(
+    leader: &mut Stopped,
+    region: Region,
+    timers: &[Timer],
+    pending: &[ByteBuf],
+) -> std::result::Result<Vec<i32>, tape::Error> {
+    if timers.is_empty() || pending.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut tape = Tape::new();
+    let rooms: Vec<Address> = timers
+        .iter()
+        .map(|timer| {
+            let room = tape.room(32);
+            tape.syscall(libc::SYS_timer_gettime, &[timer.id.into(), room.into()]);
+            room
+        })
+        .collect();
+    let results = tape.run(leader, region)?;
+    let has_period = |room: Address| results.word(room) != 0 || results.word(room.plus(8)) != 0;
+    Ok(timers.iter().zip(rooms).filter(|(_, room)| has_period(*room)).map(|(timer, _)| timer.id).collect())
+}
+
+/// What only the process itself knows, on a tape.
+struct Question {
+    actions: Vec<Address>,
+    interval_timers: [Address; 3],
+    posix_timers: Vec<Address>,
+    brk: Slot,
+    dumpable: Slot,
+    subreaper: Address,
+    huge_pages: Slot,
+    deny: Slot,
+    barriers: Slot,
+    merges: Slot,
+    segments: Slot,
+    /// Memory protection keys that it hasn't: the kernel tells nobody which a process has, but gives it those that are left.
+    left_keys: Vec<Slot>,
+}
+
+pub(super) struct Answer {
+    pub actions: Vec<SignalAction>,
+    pub interval_timers: [IntervalTimer; 3],
+    pub posix_timers: Vec<PosixTimer>,
+    pub brk: u64,
+    pub dumpable: u32,
+    pub subreaper: bool,
+    pub huge_pages_disabled: bool,
+    pub memory_deny_write_execute: u64,
+    pub memory_barriers: u64,
+    pub settings: Vec<(i32, u64, u64)>,
+    pub protection_keys: u16,
+    pub has_segments: bool,
+}
+
+const PR_SET_MEMORY_MERGE: i32 = 67;
+const PR_GET_MEMORY_MERGE: i32 = 68;
+const PR_GET_MDWE: i32 = 66;
+const MEMBARRIER_CMD_GET_REGISTRATIONS: i32 = 1 << 9;
+
+impl Question {
+    fn ask(tape: &mut Tape, timers: &[Timer]) -> Question {
+        let actions = (1..=SIGNALS)
+            .map(|signal| {
+                let room = tape.room(ACTION_BYTES);
+                let set = SIGNAL_SET_BYTES;
+                tape.require(libc::SYS_rt_sigaction, &[signal.into(), 0.into(), room.into(), set.into()]);
+                room
+            })
+            .collect();
+        let interval_timers = [libc::ITIMER_REAL, libc::ITIMER_VIRTUAL, libc::ITIMER_PROF].map(|which| {
+            let room = tape.room(32);
+            tape.require(libc::SYS_getitimer, &[which.into(), room.into()]);
+            room
+        });
+        let posix_timers = timers
+            .iter()
+            .map(|timer| {
+                let room = tape.room(32);
+                tape.require(libc::SYS_timer_gettime, &[timer.id.into(), room.into()]);
+                room
+            })
+            .collect();
+        let merges = tape.syscall(libc::SYS_prctl, &[PR_GET_MEMORY_MERGE.into()]);
+        const PKRU: u32 = 9;
+        let keys = if sys::process::xstate_features() >> PKRU & 1 == 0 { 0 } else { KEYS };
+        let left_keys: Vec<Slot> =
+            (0..keys).map(|_| tape.syscall(libc::SYS_pkey_alloc, &[0.into(), 0.into()])).collect();
+        for key in &left_keys {
+            tape.syscall(libc::SYS_pkey_free, &[(*key).into()]);
+        }
+        let subreaper = tape.room(8);
+        tape.require(libc::SYS_prctl, &[libc::PR_GET_CHILD_SUBREAPER.into(), subreaper.into()]);
+        Question {
+            actions,
+            merges,
+            segments: ldt::probe(tape),
+            left_keys,
+            interval_timers,
+            posix_timers,
+            brk: tape.require(libc::SYS_brk, &[0.into()]),
+            dumpable: tape.require(libc::SYS_prctl, &[libc::PR_GET_DUMPABLE.into()]),
+            subreaper,
+            huge_pages: tape.require(libc::SYS_prctl, &[libc::PR_GET_THP_DISABLE.into()]),
+            deny: tape.syscall(libc::SYS_prctl, &[PR_GET_MDWE.into()]),
+            // Fails in a kernel that was built without membarrier(2).
+            barriers: tape
+                .syscall(libc::SYS_membarrier, &[MEMBARRIER_CMD_GET_REGISTRATIONS.into(), 0.into(), 0.into()]),
+        }
+    }
+
+    fn answer(&self, results: &Results, timers: &[Timer]) -> Answer {
+        let word = |address: Address, index: usize| results.word(address.plus(index * 8));
+        let value = |slot: Slot| results.get(slot).unwrap_or_default();
+        let actions = self.actions.iter().map(|&at| SignalAction {
+            handler: word(at, 0),
+            flags: word(at, 1),
+            restorer: word(at, 2),
+            mask: word(at, 3),
+        });
+        let interval_timers = self.interval_timers.map(|at| IntervalTimer {
+            interval_us: word(at, 0) * 1_000_000 + word(at, 1),
+            left_us: word(at, 2) * 1_000_000 + word(at, 3),
+        });
+        let posix_timers = timers.iter().zip(&self.posix_timers).map(|(timer, &at)| PosixTimer {
+            id: timer.id,
+            clock: timer.clock,
+            notify: timer.notify,
+            signal: timer.signal,
+            value: timer.value,
+            thread: timer.target,
+            interval_ns: word(at, 0) * 1_000_000_000 + word(at, 1),
+            left_ns: word(at, 2) * 1_000_000_000 + word(at, 3),
+            expired: 0,
+        });
+        Answer {
+            actions: actions.collect(),
+            interval_timers,
+            posix_timers: posix_timers.collect(),
+            brk: value(self.brk),
+            dumpable: u32::try_from(value(self.dumpable)).unwrap_or_default(),
+            subreaper: word(self.subreaper, 0) & 0xffff_ffff != 0,
+            huge_pages_disabled: value(self.huge_pages) != 0,
+            memory_deny_write_execute: value(self.deny),
+            memory_barriers: value(self.barriers),
+            settings: Vec::from_iter((results.raw(self.merges) == 1).then_some((PR_SET_MEMORY_MERGE, 1, 0))),
+            protection_keys: self.protection_keys(results),
+            // Its errors are numbers of 32 bits.
+            has_segments: i32::try_from(results.raw(self.segments)).is_ok_and(|bytes| bytes > 0),
+        }
+    }
+
+    fn protection_keys(&self, results: &Results) -> u16 {
+        if self.left_keys.is_empty() {
+            return 0;
+        }
+        let all = (1..=KEYS).fold(0u16, |keys, key| keys | 1 << key);
+        let left = self.left_keys.iter().filter_map(|key| u32::try_from(results.get(*key).ok()?).ok());
+        left.fold(all, |keys, key| keys & !1u16.checked_shl(key).unwrap_or(0))
+    }
+}

@@ -1,0 +1,67 @@
+//! Reads what frozen processes and threads show to others than their tracer, while that goes on with the dump.
+
+use std::io;
+use std::sync::mpsc::{self, Receiver};
+
+use sys::proc::Place;
+
+use super::Facts;
+use super::thread::Shown;
+use crate::error::Result;
+use crate::namespaces::unshared::ThreadNamespaces;
+use crate::process::freeze::Frozen;
+use crate::sandbox::Inside;
+
+/// The namespaces of more threads than this are compared only before the freeze: it takes as long as all else that is read of them.
+const THREADS_COMPARED: usize = 256;
+
+/// Each process with one of its threads, and what all of them show.
+#[derive(Debug)]
+pub(crate) struct Reader {
+    inside: Inside,
+    processes: Vec<(u32, u32, Receiver<io::Result<Shown>>)>,
+}
+
+impl Reader {
+    /// Begins with the threads, of which there may be thousands.
+    pub fn start<'a>(inside: &Inside, frozen: impl Iterator<Item = &'a Frozen>) -> Reader {
+        let (mut processes, mut all) = (Vec::new(), Vec::new());
+        for frozen in frozen {
+            let (sender, receiver) = mpsc::channel();
+            let threads: Vec<_> = frozen.threads.iter().map(|(number, thread)| (*number, thread.thread())).collect();
+            processes.push((frozen.process, threads.first().map_or(frozen.process, |(number, _)| *number), receiver));
+            all.push((frozen.process, threads, sender));
+        }
+        let theirs = inside.clone();
+        std::thread::spawn(move || {
+            for (process, threads, sender) in all {
+                let Some(&(_, first)) = threads.first() else { continue };
+                let namespaces = (2..=THREADS_COMPARED).contains(&threads.len()).then(|| ThreadNamespaces::of(first));
+                for (number, tid) in threads {
+                    let namespaces = namespaces.as_ref().filter(|_| tid != first);
+                    // Nobody wants the rest when the dump has failed.
+                    if sender
+                        .send(Shown::read(&theirs, Place::Thread(process, number), tid, first, namespaces))
+                        .is_err()
+                    {
+                        return;
+                    }
+                }
+            }
+        });
+        Reader { inside: inside.clone(), processes }
+    }
+
+    /// Goes on with the processes, in their order. They must have their regions: those show whether memory to come is locked.
+    pub fn facts(self) -> Receiver<(u32, Result<Facts>)> {
+        let (sender, receiver) = mpsc::channel();
+        std::thread::spawn(move || {
+            for (process, living, threads) in self.processes {
+                if sender.send((process, Facts::read(&self.inside, process, living, threads))).is_err() {
+                    return;
+                }
+            }
+        });
+        receiver
+    }
+}

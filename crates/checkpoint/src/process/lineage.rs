@@ -1,0 +1,54 @@
+//! Parents and sessions of a running job's processes, including its zombies, as [`crate::process::fork_order`] needs them.
+
+use std::collections::HashSet;
+
+use sys::proc::Place;
+
+use crate::error::Result;
+use crate::memory::{TrackedProcess, Zombie};
+use crate::obstacles::blocker::Blocker;
+use crate::obstacles::cause::Cause;
+use crate::process::fork_order::{self, Born};
+use crate::sandbox::Inside;
+
+/// The process tree at one moment.
+pub(crate) struct Lineage {
+    /// Parents first.
+    all: Vec<Born>,
+    zombies: Vec<Zombie>,
+}
+
+impl Lineage {
+    /// Adds the zombies to the living processes, of which parents come first.
+    pub fn read(inside: &Inside, living: &[TrackedProcess]) -> Result<Lineage> {
+        let known: HashSet<u32> = living.iter().map(|process| process.process).collect();
+        let zombie = |process: u32| {
+            let stat = inside.proc.stat(Place::Process(process)).ok()?;
+            // A process that is being reaped reports session 0.
+            let zombie = Zombie { process, parent: stat.parent, session: stat.session, exit_signal: stat.exit_signal };
+            (stat.is_zombie() && stat.parent != 0 && stat.session != 0).then_some(zombie)
+        };
+        let others = inside.processes()?.into_iter().filter(|process| !known.contains(process));
+        let zombies: Vec<Zombie> = others.filter_map(zombie).collect();
+        let alive =
+            living.iter().map(|&TrackedProcess { process, parent, session, .. }| Born { process, parent, session });
+        let exited = zombies.iter().map(|&Zombie { process, parent, session, .. }| Born { process, parent, session });
+        Ok(Lineage { all: alive.chain(exited).collect(), zombies })
+    }
+
+    /// The processes whose session the target can't recreate.
+    pub fn blockers(&self) -> Vec<Blocker> {
+        // Session 0 is outside the job, which is a cause of its own.
+        let unreachable = fork_order::unreachable(&self.all).into_iter().filter(|born| born.session != 0);
+        unreachable
+            .map(|born| Blocker::process(born.process, Cause::SessionUnreachable { session: born.session }))
+            .collect()
+    }
+
+    /// The processes that the target has to create together, and the zombies among them.
+    pub fn interdependent(mut self) -> (HashSet<u32>, Vec<Zombie>) {
+        let processes = fork_order::interdependent(&self.all);
+        self.zombies.retain(|zombie| processes.contains(&zombie.process));
+        (processes, self.zombies)
+    }
+}

@@ -1,0 +1,613 @@
+//! A stub becomes the process of an image.
+//!
+//! Order matters. The program and directories come while everything may still be opened; threads are made while the stub
+//! may still choose their numbers; then each thread takes on its own identity and gives rights up; what those steps reset
+//! (dumpable, death signals) follows; clocks start to run at the very last.
+
+mod thread;
+
+use std::cell::OnceCell;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
+
+use serde_bytes::ByteBuf;
+use sys::proc::Place;
+use sys::process::XstateComponent;
+use sys::tape::{Address, Tape};
+use sys::{fds, libc};
+
+use crate::descriptors::namespace::enter_kinds;
+use crate::descriptors::{self, Tapes};
+use crate::error::{Error, Result};
+use crate::image::{
+    LiveProcess, MemoryFields, PosixTimer, ProcessImage, ProcessState, SignalAction, ThreadImage, TreeImage,
+    WorkingDirectory,
+};
+use crate::memory::KEYS;
+use crate::namespaces::nested::restore::Made;
+use crate::obstacles::cause::{Cause, ProcessAttribute};
+use crate::preflight::offer::Clocks;
+use crate::process::dump::SIGNAL_SET_BYTES;
+use crate::process::state::ldt;
+use crate::process::state::posix_timers;
+use crate::process::state::seccomp;
+use crate::process::state::thread_settings;
+use crate::process::stubs::{Stub, Stubs};
+use crate::sandbox::{INIT, Inside};
+
+pub(crate) use thread::{set_identity, set_same_users};
+
+const PR_SET_MM_MAP: i32 = 14;
+const PR_SET_MDWE: i32 = 65;
+const PR_TIMER_CREATE_RESTORE_IDS: i32 = 77;
+/// How many timer numbers can be passed over on a kernel that lets nobody choose them. Each takes some 2 us of the
+/// freeze.
+pub(crate) const TIMER_IDS_MAX: u32 = 1 << 16;
+
+/// Everything but what must wait until the processes are about to run.
+pub(crate) fn processes(stubs: &mut Stubs, tree: &TreeImage, xstate: &[XstateComponent], nested: &Made) -> Result<()> {
+    let settings: Vec<_> = alive(tree).map(|(image, live)| (image.process, settings(live))).collect();
+    stubs.run_each(&settings, "setting its signal handlers")?;
+    let inherited = Inherited::read(&stubs.inside);
+    let inside = stubs.inside.clone();
+    let loader = thread::Loader { inside: &inside, frozen_at: tree.clocks, components: xstate, here: OnceCell::new() };
+    let (mut last, mut timers, mut leaders) = (Vec::new(), Vec::new(), Vec::new());
+    for (image, live) in alive(tree) {
+        let limits = make_room(stubs.get(image.process)?, live)
+            .map_err(|error| Error::process(image.process, "reading the limits of this node", error))?;
+        let (leader, mut tape) = process(stubs, image, live, tree, nested, &loader)?;
+        leaders.extend(leader.map(|leader| (image.process, leader)));
+        inherited.replace(&stubs.inside, image.process, live)?;
+        set_after_identity(&mut tape, live);
+        timers.push(create_timers(&mut tape, live, &stubs.inside)?);
+        set_limits(&mut tape, &limits);
+        last.push((image.process, tape));
+    }
+    let results = stubs.run_each(&last, "setting its identity, timers and limits")?;
+    for (((process, _), timers), results) in last.iter().zip(timers).zip(results) {
+        if let Some((id, _)) = timers.iter().find(|(id, place)| results.data(*place, 4) != id.to_ne_bytes()) {
+            let cause = Cause::TimerId { id: id.unsigned_abs(), kernel: sys::process::kernel_release() };
+            return Err(Error::rejected(*process, cause));
+        }
+    }
+    for (process, image) in leaders {
+        let stub = stubs.get(process)?;
+        loader.load(process, &mut stub.leader, stub.region, image)?;
+    }
+    Ok(())
+}
+
+/// The processes of an image that haven't ended.
+pub(crate) fn alive(image: &TreeImage) -> impl Iterator<Item = (&ProcessImage, &LiveProcess)> {
+    image.processes.iter().filter_map(|process| match &process.state {
+        ProcessState::Alive(live) => Some((process, &**live)),
+        ProcessState::Zombie { .. } => None,
+    })
+}
+
+/// Filters, namespaces and threads of a process. Returns what [`thread::set_up`] leaves to do.
+fn process<'a>(
+    stubs: &mut Stubs,
+    image: &ProcessImage,
+    live: &'a LiveProcess,
+    tree: &TreeImage,
+    nested: &Made,
+    loader: &thread::Loader<'_>,
+) -> Result<(Option<&'a ThreadImage>, Tape)> {
+    let filters = tree.filters.as_slice();
+    let inside = stubs.inside.clone();
+    let stub = stubs.get(image.process)?;
+    // What is installed now, all threads to come have from the first.
+    let common = seccomp::common(&live.threads);
+    if let Some(first) = live.threads.first() {
+        for tape in seccomp::install(filters, &first.filters[..common])? {
+            stub.run(&tape, "installing its system call filters")?;
+        }
+    }
+    let member = tree.layout.namespaces.member(image.process);
+    let users = member.map_or(0, |member| member.users);
+    let children = member.and_then(|member| member.children);
+    // A thread can't begin in another PID namespace than its process; and who is in a user namespace can't enter the job's.
+    let is_alone = live.threads.len() < 2;
+    if let Some(children) = children.filter(|children| is_alone && *children != 0) {
+        enter_for_children(stubs, image.process, children)?;
+    }
+    let stub = stubs.get(image.process)?;
+    if users == 0 {
+        make_missing_threads(stub, live, &inside)?;
+    } else {
+        enter_users(stubs, image.process, live, nested.users(users))?;
+        make_threads_one_by_one(stubs, image.process, live)?;
+    }
+    if let Some(children) = children.filter(|children| !is_alone || *children == 0) {
+        enter_for_children(stubs, image.process, children)?;
+    }
+    let stub = stubs.get(image.process)?;
+    for thread in &live.threads {
+        for tape in seccomp::install(filters, &thread.filters[common..])? {
+            stub.run_on(thread.thread, &tape, "installing a thread's system call filters")?;
+        }
+        if let Some(places) = &thread.places {
+            thread::set_places(stub, thread.thread, places, live.root_directory.as_bytes())?;
+        }
+    }
+    thread::set_up(stub, live, &thread::Identity { users, namespaces: &tree.layout.namespaces }, loader)
+}
+
+/// What all stubs have from init, of the settings that are made through /proc.
+struct Inherited {
+    oom_score_adjust: Option<i32>,
+    coredump_filter: Option<u32>,
+}
+
+impl Inherited {
+    fn read(inside: &Inside) -> Inherited {
+        let read = |file| inside.proc.read_text(Place::Process(INIT), file).unwrap_or_default();
+        Inherited {
+            oom_score_adjust: read("oom_score_adj").trim().parse().ok(),
+            coredump_filter: u32::from_str_radix(read("coredump_filter").trim(), 16).ok(),
+        }
+    }
+
+    /// Sets those that a process has otherwise.
+    fn replace(&self, inside: &Inside, process: u32, live: &LiveProcess) -> Result<()> {
+        let write = |file: &str, content: String| {
+            let written = inside.proc.write(Place::Process(process), file, content.as_bytes());
+            written.map_err(|error| Error::process(process, format!("setting its {file}"), error))
+        };
+        if self.oom_score_adjust != Some(live.oom_score_adjust) {
+            write("oom_score_adj", live.oom_score_adjust.to_string())?;
+        }
+        if self.coredump_filter != Some(live.coredump_filter) {
+            write("coredump_filter", format!("{:#x}", live.coredump_filter))?;
+        }
+        Ok(())
+    }
+}
+
+/// Raises the hard limits to those that the process had: some depend on how much memory a node has, and a process that has given up its
+/// rights can only lower them. Returns the limits that it can have here.
+fn make_room(stub: &Stub, live: &LiveProcess) -> io::Result<Vec<(u64, u64)>> {
+    let mut limits = live.limits.clone();
+    for (resource, (soft, hard)) in (0u32..).zip(&mut limits) {
+        let (now, most) = sys::process::limit(stub.pid, resource)?;
+        if *hard > most
+            && let Err(error) = sys::process::set_limit(stub.pid, resource, now, *hard)
+        {
+            tracing::warn!(process = stub.process, resource, wanted = *hard, most, %error, "a limit is lower on this node");
+            (*soft, *hard) = ((*soft).min(most), most);
+        }
+    }
+    Ok(limits)
+}
+
+/// Last, for they might stand in the way of all the rest. The process lowers them itself: it may have another user or group by now, and
+/// then only it can without a capability.
+fn set_limits(tape: &mut Tape, limits: &[(u64, u64)]) {
+    for (resource, &(soft, hard)) in (0u32..).zip(limits) {
+        let limit = tape.data(&[soft.to_ne_bytes(), hard.to_ne_bytes()].concat());
+        tape.require(libc::SYS_prlimit64, &[0.into(), resource.into(), limit.into(), 0.into()]);
+    }
+}
+
+/// The processes' programs and where they are, as long as everything can be opened. `removed` are the nodes that were removed from the file
+/// system.
+pub(crate) fn programs_and_directories(stubs: &mut Stubs, image: &TreeImage, removed: &[OwnedFd]) -> Result<()> {
+    let programs = if image.programs.is_empty() {
+        Vec::new()
+    } else {
+        descriptors::make_programs(&image.programs, stubs.inside.init)?
+    };
+    let (mut openings, mut places) = (Vec::new(), Vec::new());
+    for (process, live) in alive(image) {
+        let mut import = |from: &[OwnedFd], index: u32| {
+            let missing =
+                || Error::Image(format!("process {} has a program or directory that isn't in it", process.process));
+            let descriptor = from.get(index as usize).ok_or_else(missing)?;
+            Tapes::import(stubs, process.process, descriptor.as_fd())
+                .map_err(|error| Error::process(process.process, "handing it its program or directory", error))
+        };
+        let program = live.program_content.map(|index| import(&programs, index)).transpose()?;
+        let directory = match &live.working_directory {
+            Some(WorkingDirectory::Removed(index)) => Some(import(removed, *index)?),
+            _ => None,
+        };
+        let program = match program {
+            None if live.program_is_the_jobs => {
+                let open = || fds::open_at(None, live.program.as_ref(), libc::O_RDONLY, 0);
+                let opened = enter_kinds(stubs.inside.init, libc::CLONE_NEWNS, open)
+                    .and_then(|program| Tapes::import(stubs, process.process, program.as_fd()));
+                Some(opened.map_err(|error| Error::process(process.process, "opening its program", error))?)
+            }
+            other => other,
+        };
+        openings.push((process.process, if program.is_none() { open_program(live) } else { Tape::new() }));
+        places.push((program, directory));
+    }
+    let opened = stubs.run_each(&openings, "opening its program")?;
+    let mut tapes = Vec::new();
+    for (((process, live), (imported, directory)), opened) in alive(image).zip(places).zip(opened) {
+        let program = imported.or_else(|| RawFd::try_from(*opened.values().first()?).ok()).ok_or(Error::Gone)?;
+        tapes.push((process.process, set_program(live, program, directory)));
+    }
+    stubs.run_each(&tapes, "setting its program and directories").map(drop)
+}
+
+fn open_program(live: &LiveProcess) -> Tape {
+    let mut tape = Tape::new();
+    let path = tape.string(live.program.as_bytes());
+    let flags = libc::O_RDONLY | libc::O_CLOEXEC;
+    tape.require(libc::SYS_openat, &[libc::AT_FDCWD.into(), path.into(), flags.into()]);
+    tape
+}
+
+/// Sets a process's program and directories; closes the descriptors.
+fn set_program(live: &LiveProcess, program: RawFd, directory: Option<RawFd>) -> Tape {
+    let mut tape = Tape::new();
+    let auxv = tape.data(&live.memory.auxv);
+    let map = mm_map(&live.memory, u32::try_from(program).unwrap_or(u32::MAX));
+    let place = tape.data(&map);
+    const AUXV_AT: usize = 11 * 8;
+    tape.link(place.plus(AUXV_AT), auxv);
+    let arguments = [libc::PR_SET_MM.into(), PR_SET_MM_MAP.into(), place.into(), map.len().into(), 0.into()];
+    tape.require(libc::SYS_prctl, &arguments);
+    tape.require(libc::SYS_close, &[program.into()]);
+    if live.root_directory != "/" {
+        let root = tape.string(live.root_directory.as_bytes());
+        tape.require(libc::SYS_chroot, &[root.into()]);
+    }
+    match directory {
+        Some(directory) => {
+            tape.require(libc::SYS_fchdir, &[directory.into()]);
+            tape.require(libc::SYS_close, &[directory.into()]);
+        }
+        None => {
+            let path = match &live.working_directory {
+                Some(WorkingDirectory::Path(path)) => path.as_slice(),
+                _ => live.directory.as_bytes(),
+            };
+            let path = tape.string(inside_root(path, live.root_directory.as_bytes()));
+            tape.require(libc::SYS_chdir, &[path.into()]);
+        }
+    }
+    tape
+}
+
+/// A path as somebody sees it who has this root directory.
+fn inside_root<'a>(path: &'a [u8], root: &[u8]) -> &'a [u8] {
+    match path.strip_prefix(root.strip_suffix(b"/").unwrap_or(root)) {
+        Some([]) => b"/",
+        Some(inner) => inner,
+        None => path,
+    }
+}
+
+/// `struct prctl_mm_map`, with the auxiliary vector's address left open.
+fn mm_map(memory: &MemoryFields, program: u32) -> Vec<u8> {
+    let MemoryFields {
+        start_code,
+        end_code,
+        start_data,
+        end_data,
+        start_brk,
+        brk,
+        start_stack,
+        arg_start,
+        arg_end,
+        env_start,
+        env_end,
+        auxv,
+    } = memory;
+    let words = [
+        start_code,
+        end_code,
+        start_data,
+        end_data,
+        start_brk,
+        brk,
+        start_stack,
+        arg_start,
+        arg_end,
+        env_start,
+        env_end,
+    ];
+    let mut bytes: Vec<u8> = words.into_iter().flat_map(|word| word.to_ne_bytes()).collect();
+    bytes.extend_from_slice(&[0; 8]);
+    bytes.extend_from_slice(&u32::try_from(auxv.len()).unwrap_or_default().to_ne_bytes());
+    bytes.extend_from_slice(&program.to_ne_bytes());
+    bytes
+}
+
+/// Signal handlers, and the other settings of a process as a whole.
+fn settings(live: &LiveProcess) -> Tape {
+    let mut tape = Tape::new();
+    tape.require(libc::SYS_umask, &[live.umask.into()]);
+    for (signal, action) in (1i32..).zip(&live.actions) {
+        if signal == libc::SIGKILL || signal == libc::SIGSTOP {
+            continue;
+        }
+        let SignalAction { handler, flags, restorer, mask } = action;
+        let bytes: Vec<u8> = [handler, flags, restorer, mask].into_iter().flat_map(|word| word.to_ne_bytes()).collect();
+        let place = tape.data(&bytes);
+        let set = SIGNAL_SET_BYTES;
+        tape.require(libc::SYS_rt_sigaction, &[signal.into(), place.into(), 0.into(), set.into()]);
+    }
+    let prctl = |tape: &mut Tape, what: i32, value: u64| {
+        tape.require(libc::SYS_prctl, &[what.into(), value.into(), 0.into(), 0.into(), 0.into()]);
+    };
+    prctl(&mut tape, libc::PR_SET_CHILD_SUBREAPER, live.subreaper.into());
+    prctl(&mut tape, libc::PR_SET_THP_DISABLE, live.huge_pages_disabled.into());
+    thread_settings::change(&mut tape, live.personality, &live.settings);
+    ldt::write(&mut tape, &live.segments);
+    if live.protection_keys != 0 {
+        for _ in 0..KEYS {
+            tape.syscall(libc::SYS_pkey_alloc, &[0.into(), 0.into()]);
+        }
+        for key in (1..=KEYS).filter(|key| live.protection_keys >> key & 1 == 0) {
+            tape.syscall(libc::SYS_pkey_free, &[u64::from(key).into()]);
+        }
+    }
+    // While it has one thread: with more the kernel waits until every processor has switched.
+    for command in (0..64).map(|bit| 1u64 << bit).filter(|command| live.memory_barriers & command != 0) {
+        tape.require(libc::SYS_membarrier, &[command.into(), 0.into(), 0.into()]);
+    }
+    tape
+}
+
+/// The numbers of each thread but the first, in the job and in the PID namespaces below it.
+fn thread_numbers(process: u32, live: &LiveProcess) -> Vec<Vec<u32>> {
+    let others = live.threads.iter().filter(|thread| thread.thread != process);
+    others.map(|thread| std::iter::once(thread.thread).chain(thread.numbers.iter().copied()).collect()).collect()
+}
+
+/// All threads but the first, and those that were made early.
+fn make_missing_threads(stub: &mut Stub, live: &LiveProcess, inside: &Inside) -> Result<()> {
+    let mut numbers = thread_numbers(stub.process, live);
+    numbers.retain(|numbers| numbers.first().is_some_and(|number| !stub.threads.contains_key(number)));
+    stub.make_threads(&numbers, &inside.pids)
+}
+
+/// Puts a process that has the program's descriptors already into a namespace.
+fn join_late(stubs: &mut Stubs, process: u32, namespace: BorrowedFd<'_>, kind: i32, what: &'static str) -> Result<()> {
+    let pid = stubs.get(process)?.pid;
+    let number =
+        descriptors::hand_over(process, pid, namespace, stubs).map_err(|error| Error::process(process, what, error))?;
+    let mut tape = Tape::new();
+    tape.require(libc::SYS_setns, &[number.into(), kind.into()]);
+    tape.require(libc::SYS_close, &[number.into()]);
+    stubs.get(process)?.run(&tape, what).map(drop)
+}
+
+/// Puts a process that has one thread into its user namespace, with its users and groups, which may have no number there.
+fn enter_users(stubs: &mut Stubs, process: u32, live: &LiveProcess, users: Option<BorrowedFd<'_>>) -> Result<()> {
+    let users = users.ok_or_else(|| Error::Image(format!("process {process} is in a user namespace without a map")))?;
+    if let Some(first) = live.threads.first() {
+        let mut tape = Tape::new();
+        thread::set_users(&mut tape, &first.credentials);
+        stubs.get(process)?.run(&tape, "setting its users")?;
+    }
+    join_late(stubs, process, users, libc::CLONE_NEWUSER, "joining its user namespace")
+}
+
+/// Has the children to come of a process begin in another PID namespace than its own; 0 is a new one.
+fn enter_for_children(stubs: &mut Stubs, process: u32, namespace: u64) -> Result<()> {
+    if namespace == 0 {
+        let mut tape = Tape::new();
+        tape.require(libc::SYS_unshare, &[libc::CLONE_NEWPID.into()]);
+        stubs.get(process)?.run(&tape, "making a PID namespace for its children")?;
+        return Ok(());
+    }
+    let failed = |error| Error::process(process, "finding the PID namespace of its children", error);
+    let namespace = stubs.pid_namespace(namespace).map_err(failed)?;
+    join_late(stubs, process, namespace.as_fd(), libc::CLONE_NEWPID, "entering a PID namespace for its children")
+}
+
+/// The threads of a process that is in a user namespace: it may not choose numbers, so each namespace is told which comes next.
+fn make_threads_one_by_one(stubs: &mut Stubs, process: u32, live: &LiveProcess) -> Result<()> {
+    let failed = |error| Error::process(process, "choosing the number of a thread", error);
+    let pids = stubs.inside.pids.clone();
+    let mut spaces = vec![stubs.pid_namespace(0).map_err(failed)?];
+    for level in stubs.get(process)?.levels.clone() {
+        spaces.push(stubs.pid_namespace(level.namespace).map_err(failed)?);
+    }
+    let numbers = thread_numbers(process, live);
+    let follows = |one: &Vec<u32>, next: &Vec<u32>| one.iter().zip(next).all(|(one, next)| one + 1 == *next);
+    for group in numbers.chunk_by(follows) {
+        let Some(first) = group.first() else { continue };
+        // The innermost first: whoever says it to one takes a number of those around it.
+        for (space, number) in spaces.iter().zip(first).rev() {
+            sys::aside::set_last_pid(space.as_fd(), number.saturating_sub(1)).map_err(failed)?;
+        }
+        stubs.get(process)?.make_threads(&vec![Vec::new(); group.len()], &pids)?;
+    }
+    let stub = stubs.get(process)?;
+    match numbers.iter().filter_map(|numbers| numbers.first()).find(|number| !stub.threads.contains_key(number)) {
+        Some(_) => Err(Error::rejected(process, Cause::ChangedDuringCopy { attribute: ProcessAttribute::ThreadIds })),
+        None => Ok(()),
+    }
+}
+
+/// What changes of identity reset.
+fn set_after_identity(tape: &mut Tape, live: &LiveProcess) {
+    // 2 is set by the kernel only; 0 is what is meant for a program.
+    let dumpable = u32::from(live.dumpable == 1);
+    tape.require(libc::SYS_prctl, &[libc::PR_SET_DUMPABLE.into(), dumpable.into(), 0.into(), 0.into(), 0.into()]);
+    if live.memory_deny_write_execute != 0 {
+        let value = live.memory_deny_write_execute;
+        tape.require(libc::SYS_prctl, &[PR_SET_MDWE.into(), value.into(), 0.into(), 0.into(), 0.into()]);
+    }
+}
+
+/// Whether the kernel can make timers whose numbers are below `timer_ids`.
+fn check_timer_ids(inside: &Inside, timer_ids: u32) -> Result<()> {
+    if inside.chooses_timer_ids || timer_ids <= TIMER_IDS_MAX {
+        return Ok(());
+    }
+    Err(Error::rejected(
+        crate::sandbox::INIT,
+        Cause::TimerId { id: timer_ids - 1, kernel: sys::process::kernel_release() },
+    ))
+}
+
+/// Returns the numbers of the timers with the places where the kernel writes which it gave.
+fn create_timers(tape: &mut Tape, live: &LiveProcess, inside: &Inside) -> Result<Vec<(i32, Address)>> {
+    // The kernel counts on from the last, so that must be the highest.
+    let mut timers: Vec<&PosixTimer> = live.posix_timers.iter().collect();
+    sys::sort::by_key(&mut timers, |timer| timer.id);
+    let Some(last) = timers.last() else { return Ok(Vec::new()) };
+    check_timer_ids(inside, last.id.unsigned_abs().saturating_add(1))?;
+    let restoring = |tape: &mut Tape, on: u64| {
+        if inside.chooses_timer_ids {
+            let arguments = [PR_TIMER_CREATE_RESTORE_IDS.into(), on.into(), 0.into(), 0.into(), 0.into()];
+            tape.require(libc::SYS_prctl, &arguments);
+        }
+    };
+    restoring(tape, 1);
+    let mut created = Vec::new();
+    let mut next = 0;
+    for timer in timers {
+        if !inside.chooses_timer_ids {
+            // Numbers count up from 0 in each process. A timer whose number can't be written to the program uses it up and is
+            // gone at once.
+            for _ in next..timer.id {
+                tape.syscall(libc::SYS_timer_create, &[libc::CLOCK_MONOTONIC.into(), 0.into(), u64::MAX.into()]);
+            }
+            next = timer.id.saturating_add(1);
+        }
+        // struct sigevent: value, signal, notify, thread.
+        let mut event = timer.value.to_ne_bytes().to_vec();
+        event.extend_from_slice(&timer.signal.to_ne_bytes());
+        event.extend_from_slice(&timer.notify.to_ne_bytes());
+        let thread = live.threads.iter().find(|thread| thread.thread == timer.thread);
+        let number = thread.and_then(|thread| thread.numbers.last()).copied().unwrap_or(timer.thread);
+        event.extend_from_slice(&number.to_ne_bytes());
+        event.resize(64, 0);
+        let event = tape.data(&event);
+        let id = tape.data(&timer.id.to_ne_bytes());
+        tape.require(libc::SYS_timer_create, &[timer.clock.into(), event.into(), id.into()]);
+        created.push((timer.id, id));
+    }
+    restoring(tape, 0);
+    Ok(created)
+}
+
+/// What must wait until these processes are about to run: pending signals, running timers.
+pub(crate) fn start_clocks(stubs: &mut Stubs, processes: &[(u32, &LiveProcess)], frozen_at: Clocks) -> Result<()> {
+    let now = stubs.inside.clocks();
+    let mut tapes = Vec::with_capacity(processes.len());
+    for &(process, live) in processes {
+        let stub = stubs.get(process)?;
+        let waiting = live.pending.iter().chain(live.threads.iter().flat_map(|thread| &thread.pending));
+        let waiting: Vec<&[u8]> = waiting.map(|info| info.as_slice()).collect();
+        for thread in std::iter::once(&mut stub.leader).chain(stub.threads.values_mut()) {
+            thread.keep_waiting(&waiting).map_err(|error| Error::process(process, "queueing its signals", error))?;
+        }
+        tapes.push((process, signals_and_timers(stub.own_number(), live, frozen_at, now)));
+    }
+    stubs.run_each(&tapes, "starting its timers")?;
+    for &(process, live) in processes {
+        let stub = stubs.get(process)?;
+        for thread in live.threads.iter().filter(|thread| !thread.pending.is_empty()) {
+            let mut tape = Tape::new();
+            let number = thread.numbers.last().copied().unwrap_or(thread.thread);
+            queue(&mut tape, stub.own_number(), Some(number), &thread.pending);
+            stub.run_on(thread.thread, &tape, "queueing a thread's signals")?;
+        }
+    }
+    Ok(())
+}
+
+/// For the process that has this number for itself.
+fn signals_and_timers(number: u32, live: &LiveProcess, frozen_at: Clocks, now: Clocks) -> Tape {
+    let mut tape = Tape::new();
+    // Children that were made and ended during the restore have left a SIGCHLD, which isn't the program's; what was done to
+    // terminals, and leaders of sessions that have gone meanwhile, have left others.
+    let left = [libc::SIGCHLD, libc::SIGHUP, libc::SIGCONT, libc::SIGWINCH];
+    let set = left.iter().fold(0u64, |set, signal| set | 1 << (signal - 1));
+    let set = tape.data(&set.to_ne_bytes());
+    let at_once = tape.data(&[0; 16]);
+    for _ in left {
+        tape.syscall(libc::SYS_rt_sigtimedwait, &[set.into(), 0.into(), at_once.into(), SIGNAL_SET_BYTES.into()]);
+    }
+    queue(&mut tape, number, None, &live.pending);
+
+    let passed_us = u64::try_from(now.monotonic_ns - frozen_at.monotonic_ns).unwrap_or_default() / 1000;
+    for (which, timer) in (0i32..).zip(&live.interval_timers) {
+        let is_wall = which == libc::ITIMER_REAL;
+        let (expired, left_us) = match timer.left_us {
+            // It has expired, and would be started again when its signal is taken. That is at most a period away; nothing tells how much less.
+            0 if is_wall => (0, timer.interval_us),
+            left_us if is_wall => descriptors::advance(left_us, timer.interval_us, passed_us),
+            left_us => (0, left_us),
+        };
+        if expired > 0 {
+            queue(&mut tape, number, None, &[alarm()]);
+        }
+        if left_us == 0 {
+            continue;
+        }
+        let value =
+            [timer.interval_us / 1_000_000, timer.interval_us % 1_000_000, left_us / 1_000_000, left_us % 1_000_000];
+        let value = tape.data(&value.map(u64::to_ne_bytes).concat());
+        tape.syscall(libc::SYS_setitimer, &[which.into(), value.into(), 0.into()]);
+    }
+    posix_timers::arm(&mut tape, &live.posix_timers, frozen_at, now);
+    if live.locks_memory_to_come != 0 {
+        tape.syscall(libc::SYS_mlockall, &[live.locks_memory_to_come.into()]);
+    }
+    tape
+}
+
+/// The signal of an interval timer, as the kernel sends it.
+fn alarm() -> ByteBuf {
+    const SI_KERNEL: i32 = 0x80;
+    let mut info = [libc::SIGALRM, 0, SI_KERNEL].map(i32::to_ne_bytes).concat();
+    info.resize(128, 0);
+    ByteBuf::from(info)
+}
+
+/// Queues pending signals again. The kernel lets only the thread itself queue one with an origin that isn't the queueing
+/// program, so those of a process go on the tape of its first thread and those of a thread on its own.
+///
+/// Past the commit a signal that is lost is better than a job that is: the calls may fail.
+fn queue(tape: &mut Tape, process: u32, thread: Option<u32>, pending: &[ByteBuf]) {
+    for info in pending {
+        let Some(signal) = info.get(..4).and_then(|bytes| bytes.try_into().ok()).map(i32::from_ne_bytes) else {
+            continue;
+        };
+        let info = tape.data(info);
+        match thread {
+            None => tape.syscall(libc::SYS_rt_sigqueueinfo, &[process.into(), signal.into(), info.into()]),
+            Some(thread) => {
+                let arguments = [process.into(), thread.into(), signal.into(), info.into()];
+                tape.syscall(libc::SYS_rt_tgsigqueueinfo, &arguments)
+            }
+        };
+    }
+}
+
+/// Ends a stub as the image's process had ended.
+pub(crate) fn end(mut stub: Stub, name: &[u8], status: i32) -> Result<()> {
+    let process = stub.process;
+    let mut tape = Tape::new();
+    let name = tape.string(name);
+    tape.require(libc::SYS_prctl, &[libc::PR_SET_NAME.into(), name.into()]);
+    let no_core = tape.data(&[0; 16]);
+    tape.require(libc::SYS_setrlimit, &[libc::RLIMIT_CORE.into(), no_core.into()]);
+    let signal = status & 0x7f;
+    if signal != 0 {
+        let default = tape.data(&[0; 32]);
+        // Fails for SIGKILL and SIGSTOP, whose action is the default anyway.
+        let set = SIGNAL_SET_BYTES;
+        tape.syscall(libc::SYS_rt_sigaction, &[signal.into(), default.into(), 0.into(), set.into()]);
+        stub.run(&tape, "preparing its end")?;
+        return stub.leader.die_of(signal).map_err(|error| Error::process(process, "ending it", error));
+    }
+    stub.run(&tape, "preparing its end")?;
+    let mut tape = Tape::new();
+    tape.syscall(libc::SYS_exit_group, &[(status >> 8 & 0xff).into()]);
+    // The run can't come to its end, since the process has come to its own.
+    let _ = tape.run(&mut stub.leader, stub.region);
+    stub.leader.forget();
+    Ok(())
+}

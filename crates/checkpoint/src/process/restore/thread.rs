@@ -1,0 +1,288 @@
+//! A stub's thread becomes the thread of an image.
+
+use std::cell::OnceCell;
+
+use sys::libc;
+use sys::numbers::NumberMap;
+use sys::process::{SchedulingAttributes, XstateComponent};
+use sys::ptrace::{Registers, Stopped, restart};
+use sys::tape::{self, Region, Tape};
+
+use super::inside_root;
+use crate::error::{Error, Result};
+use crate::image::{Credentials, LiveProcess, Scheduling, ThreadImage, ThreadPlaces};
+use crate::namespaces::nested::Namespaces;
+use crate::preflight::offer::Clocks;
+use crate::process::state::thread_settings;
+use crate::process::state::timed_syscalls;
+use crate::process::state::xstate;
+use crate::process::stubs::Stub;
+use crate::sandbox::Inside;
+
+/// Sets up all threads but the first, which are all there. Returns the image of the first, unless that has ended, and the tape with which it takes on its settings
+/// and identity; after that it needs its registers.
+pub(super) fn set_up<'a>(
+    stub: &mut Stub,
+    live: &'a LiveProcess,
+    identity: &Identity<'_>,
+    loader: &Loader<'_>,
+) -> Result<(Option<&'a ThreadImage>, Tape)> {
+    let Stub { process, region, leader, threads, early_threads, .. } = stub;
+    let (process, region, images) = (*process, *region, &live.threads);
+    let settings = |stopped: &Stopped, image: &ThreadImage| {
+        set_scheduling(stopped.thread(), &image.scheduling)
+            .map_err(|error| Error::process(process, "setting how a thread is scheduled", error))?;
+        Ok(own_settings(image, identity, live, early_threads.contains(image.thread)))
+    };
+    let mut by_number: NumberMap<u32, &mut Stopped> =
+        threads.iter_mut().map(|(number, thread)| (*number, thread)).collect();
+    let (mut first, mut others) = (None, Vec::with_capacity(images.len()));
+    for image in images {
+        match by_number.remove(&image.thread) {
+            Some(stopped) => others.push((stopped, image)),
+            None if first.is_none() => first = Some(image),
+            None => return Err(Error::Image(format!("thread {} was never made", image.thread))),
+        }
+    }
+    for some in others.chunks_mut(tape::THREADS_AT_ONCE) {
+        let tapes = some.iter_mut().map(|(stopped, image)| settings(stopped, image).map(|tape| (&mut **stopped, tape)));
+        tape::run_together(&mut tapes.collect::<Result<Vec<_>>>()?, region)
+            .map_err(|error| Error::process(process, "setting its threads up", error))?;
+        some.iter_mut().try_for_each(|(stopped, image)| loader.load(process, stopped, region, image))?;
+    }
+    Ok((first, first.map(|first| settings(leader, first)).transpose()?.unwrap_or_default()))
+}
+
+/// Gives threads their registers.
+pub(super) struct Loader<'a> {
+    pub inside: &'a Inside,
+    pub frozen_at: Clocks,
+    /// Where the source's processor has the parts of the register state.
+    pub components: &'a [XstateComponent],
+    /// A state of this machine: all have the same form.
+    pub here: OnceCell<Vec<u8>>,
+}
+
+impl Loader<'_> {
+    pub fn load(&self, process: u32, stopped: &mut Stopped, region: Region, image: &ThreadImage) -> Result<()> {
+        let failed = |what: &'static str| move |error: std::io::Error| Error::process(process, what, error);
+        let here = match self.here.get() {
+            Some(here) => here,
+            None => {
+                let here = stopped.xstate().map_err(failed("reading vector registers"))?;
+                self.here.get_or_init(|| here)
+            }
+        };
+        let state = xstate::translate(&image.xstate, self.components, here)?;
+        stopped.set_xstate(&state).map_err(failed("setting vector registers"))?;
+        let registers = <[u64; 27]>::try_from(image.registers.as_slice())
+            .map_err(|_| Error::Image(format!("thread {} has {} registers", image.thread, image.registers.len())))?;
+        let mut registers = Registers(registers);
+        match &image.interrupted {
+            Some(call) => {
+                let now_ns = self.inside.clocks().monotonic_ns;
+                let times = (now_ns, u64::try_from(now_ns - self.frozen_at.monotonic_ns).unwrap_or_default());
+                let continued =
+                    self.inside.calls.continue_call(stopped, region, image.thread, call, &mut registers, times);
+                continued.map_err(failed("continuing a call"))?;
+            }
+            // A call whose deadline is lost: all that can be said of it is that it was interrupted.
+            None if registers.result() == restart::BLOCK => {
+                timed_syscalls::finish_with(&mut registers, -i64::from(libc::EINTR))
+            }
+            None => {}
+        }
+        if let Some(dispatch) = image.dispatch {
+            stopped
+                .set_dispatch(dispatch)
+                .map_err(failed("having its system calls dispatched, which needs Linux 6.4"))?;
+        }
+        stopped.set_state(registers, image.blocked).map_err(failed("setting registers"))
+    }
+}
+
+/// The user namespace that a process is in, and what it calls users.
+pub(super) struct Identity<'a> {
+    /// 0 for the job's.
+    pub users: u64,
+    pub namespaces: &'a Namespaces,
+}
+
+/// What a thread has to set by itself. One that was made early has its identity.
+fn own_settings(image: &ThreadImage, identity: &Identity<'_>, live: &LiveProcess, is_early: bool) -> Tape {
+    let mut tape = Tape::new();
+    set_own(&mut tape, image);
+    if let Some(own) = &image.settings {
+        thread_settings::replace(&mut tape, &live.settings, own);
+    }
+    let Identity { users, namespaces } = identity;
+    let users_of = |thread: &ThreadImage| {
+        let Credentials { uids, gids, groups, .. } = &thread.credentials;
+        (*uids, *gids, groups.clone())
+    };
+    let has_them = *users != 0 && live.threads.first().map(users_of) == Some(users_of(image));
+    let set_users = |tape: &mut Tape, credentials: &Credentials| {
+        if has_them {
+            // Since before it was in its user namespace.
+            return;
+        }
+        // What has no number there can't be set.
+        let user = |user: u32| namespaces.user_in(*users, user).unwrap_or(u32::MAX);
+        let group = |group: u32| namespaces.group_in(*users, group).unwrap_or(u32::MAX);
+        set_user_numbers(
+            tape,
+            credentials.uids.map(user),
+            credentials.gids.map(group),
+            &credentials.groups.iter().map(|own| group(*own)).collect::<Vec<_>>(),
+        );
+    };
+    if !is_early {
+        set_identity(&mut tape, &image.credentials, set_users);
+    }
+    if image.parent_death_signal != 0 {
+        let signal = image.parent_death_signal.unsigned_abs();
+        tape.require(libc::SYS_prctl, &[libc::PR_SET_PDEATHSIG.into(), signal.into(), 0.into(), 0.into(), 0.into()]);
+    }
+    tape
+}
+
+/// Has a thread leave the others in where they are in the file system. `root` is the root directory that they have.
+pub(super) fn set_places(stub: &mut Stub, thread: u32, places: &ThreadPlaces, root: &[u8]) -> Result<()> {
+    let mut tape = Tape::new();
+    tape.require(libc::SYS_unshare, &[libc::CLONE_FS.into()]);
+    if places.root != root {
+        let root = tape.string(inside_root(&places.root, root));
+        tape.require(libc::SYS_chroot, &[root.into()]);
+    }
+    let directory = tape.string(inside_root(&places.directory, &places.root));
+    tape.require(libc::SYS_chdir, &[directory.into()]);
+    tape.require(libc::SYS_umask, &[places.umask.into()]);
+    stub.run_on(thread, &tape, "setting where a thread is")?;
+    Ok(())
+}
+
+/// What the kernel keeps of a thread at the thread's own word.
+fn set_own(tape: &mut Tape, image: &ThreadImage) {
+    tape.require(libc::SYS_set_tid_address, &[image.clear_child_tid.into()]);
+    let (head, length) = image.robust_list;
+    if head != 0 {
+        tape.require(libc::SYS_set_robust_list, &[head.into(), length.into()]);
+    }
+    if let Some(rseq) = image.rseq {
+        let arguments = [rseq.address.into(), rseq.size.into(), 0.into(), rseq.signature.into()];
+        tape.require(libc::SYS_rseq, &arguments);
+    }
+    // Whether the thread is on that stack now is no setting.
+    const SS_ONSTACK: u32 = 1;
+    let (address, flags, size) = image.alternate_stack;
+    let flags = u64::from(flags & !SS_ONSTACK);
+    let stack = tape.data(&[address, flags, size].map(u64::to_ne_bytes).concat());
+    tape.require(libc::SYS_sigaltstack, &[stack.into(), 0.into()]);
+    let name = tape.string(&image.name);
+    tape.require(libc::SYS_prctl, &[libc::PR_SET_NAME.into(), name.into()]);
+    tape.require(libc::SYS_prctl, &[libc::PR_SET_TIMERSLACK.into(), image.timer_slack_ns.into()]);
+}
+
+/// Users, groups and capabilities. The raw calls concern one thread only.
+///
+/// Each step takes rights that a later one no longer leaves: a capability can become inheritable only while it is in the
+/// bounding set, and ambient only before the secure bits may forbid that.
+pub(crate) fn set_identity(
+    tape: &mut Tape,
+    credentials: &Credentials,
+    set_users: impl FnOnce(&mut Tape, &Credentials),
+) {
+    let Credentials {
+        uids: _,
+        gids: _,
+        groups: _,
+        inheritable,
+        permitted,
+        effective,
+        bounding,
+        ambient,
+        secure_bits,
+        no_new_privileges,
+    } = credentials;
+    let prctl = |tape: &mut Tape, what: i32, value: u64| {
+        tape.require(libc::SYS_prctl, &[what.into(), value.into(), 0.into(), 0.into(), 0.into()]);
+    };
+    // Capabilities are set one by one here, so changes of user must leave them alone.
+    prctl(tape, libc::PR_SET_SECUREBITS, NO_SETUID_FIXUP);
+    // CAP_SETGID, CAP_SETUID and CAP_SETPCAP are for the steps that follow.
+    let meanwhile = permitted | 1 << 6 | 1 << 7 | 1 << 8;
+    set_capabilities(tape, meanwhile, meanwhile, *inheritable);
+    for capability in (0..64u64).filter(|capability| ambient >> capability & 1 == 1) {
+        let raise = libc::PR_CAP_AMBIENT_RAISE;
+        let arguments = [libc::PR_CAP_AMBIENT.into(), raise.into(), capability.into(), 0.into(), 0.into()];
+        tape.require(libc::SYS_prctl, &arguments);
+    }
+    for capability in (0..64u64).filter(|capability| bounding >> capability & 1 == 0) {
+        // Fails for those that this kernel doesn't know.
+        let arguments = [libc::PR_CAPBSET_DROP.into(), capability.into(), 0.into(), 0.into(), 0.into()];
+        tape.syscall(libc::SYS_prctl, &arguments);
+    }
+    set_users(tape, credentials);
+    prctl(tape, libc::PR_SET_SECUREBITS, u64::from(*secure_bits));
+    set_capabilities(tape, *effective, *permitted, *inheritable);
+    if *no_new_privileges {
+        prctl(tape, libc::PR_SET_NO_NEW_PRIVS, 1);
+    }
+}
+
+/// The users and groups that are in the credentials.
+pub(crate) fn set_same_users(tape: &mut Tape, credentials: &Credentials) {
+    set_user_numbers(tape, credentials.uids, credentials.gids, &credentials.groups);
+}
+
+/// Has setuid(2) and its like leave capabilities alone.
+const NO_SETUID_FIXUP: u64 = 1 << 2;
+
+/// Gives a process its users and groups, and leaves its rights.
+pub(super) fn set_users(tape: &mut Tape, credentials: &Credentials) {
+    let arguments = [libc::PR_SET_SECUREBITS.into(), NO_SETUID_FIXUP.into(), 0.into(), 0.into(), 0.into()];
+    tape.require(libc::SYS_prctl, &arguments);
+    set_same_users(tape, credentials);
+}
+
+fn set_user_numbers(tape: &mut Tape, uids: [u32; 4], gids: [u32; 4], groups: &[u32]) {
+    let list: Vec<u8> = groups.iter().flat_map(|group| group.to_ne_bytes()).collect();
+    let list = tape.data(&list);
+    tape.require(libc::SYS_setgroups, &[groups.len().into(), list.into()]);
+    tape.require(libc::SYS_setresgid, &[gids[0].into(), gids[1].into(), gids[2].into()]);
+    tape.syscall(libc::SYS_setfsgid, &[gids[3].into()]);
+    tape.require(libc::SYS_setresuid, &[uids[0].into(), uids[1].into(), uids[2].into()]);
+    tape.syscall(libc::SYS_setfsuid, &[uids[3].into()]);
+}
+
+fn set_capabilities(tape: &mut Tape, effective: u64, permitted: u64, inheritable: u64) {
+    // struct __user_cap_header_struct, version 3, and two of __user_cap_data_struct.
+    let header = tape.data(&[0x2008_0522u32, 0].map(u32::to_ne_bytes).concat());
+    let words = [0, 32].map(|shift| [effective, permitted, inheritable].map(|set| (set >> shift) as u32));
+    let sets = tape.data(&words.concat().into_iter().flat_map(u32::to_ne_bytes).collect::<Vec<_>>());
+    tape.require(libc::SYS_capset, &[header.into(), sets.into()]);
+}
+
+fn set_scheduling(thread: sys::Pid, scheduling: &Scheduling) -> std::io::Result<()> {
+    let Scheduling { policy, flags, nice, priority, io_priority, affinity } = scheduling;
+    if (*policy, *flags, *nice, *priority) != (0, 0, 0, 0) {
+        let attributes = SchedulingAttributes {
+            policy: *policy,
+            flags: *flags,
+            nice: *nice,
+            priority: *priority,
+            ..SchedulingAttributes::default()
+        };
+        sys::process::set_scheduling(thread, &attributes)?;
+    }
+    if *io_priority != 0 {
+        sys::process::set_io_priority(thread, *io_priority)?;
+    }
+    if let Some(processors) = affinity
+        && let Err(error) = sys::process::set_affinity(thread, processors)
+    {
+        // This machine may have fewer processors; then all of them are as good.
+        tracing::debug!(thread = thread.as_raw(), %error, "a thread isn't bound to processors that aren't here");
+    }
+    Ok(())
+}

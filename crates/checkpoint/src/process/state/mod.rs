@@ -1,0 +1,21 @@
+//! Kinds of process and thread state that need special handling, one per file.
+//!
+//! | module | content |
+//! | --- | --- |
+//! | `ldt` | local descriptor tables |
+//! | `partial_syscalls` | system calls that the freeze interrupted after a partial transfer |
+//! | `posix_timers` | timers from timer_create(2) |
+//! | `robust_futexes` | robust futex lists |
+//! | [`seccomp`] | seccomp filters |
+//! | [`thread_settings`] | settings from prctl(2) and personality(2) |
+//! | `timed_syscalls` | interrupted system calls with a timeout |
+//! | `xstate` | floating-point and vector registers |
+
+pub(crate) mod ldt;
+pub(crate) mod partial_syscalls;
+pub(crate) mod posix_timers;
+pub(crate) mod robust_futexes;
+pub mod seccomp;
+pub mod thread_settings;
+pub(crate) mod timed_syscalls;
+pub(crate) mod xstate;

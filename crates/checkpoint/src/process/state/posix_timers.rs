@@ -1,0 +1,108 @@
+//! Timers of timer_create(2).
+//!
+//! Once a periodic timer has expired it rests until its signal is taken; the expiries from then to now are its *overruns*. The kernel tells
+//! them only to whoever takes the signal. So a dump takes the signals of such timers, and each timer is set to the time of its first expiry
+//! that nobody has heard of: then the kernel sends the signal again, and counts from there. That happens at the target, and at the source if the
+//! move is given up.
+
+use serde_bytes::ByteBuf;
+use sys::libc;
+use sys::ptrace::Stopped;
+use sys::tape::{self, Region, Tape};
+
+use crate::image::PosixTimer;
+use crate::preflight::offer::Clocks;
+
+/// Bytes of the kernel's signal set.
+pub(crate) const SIGNAL_SET_BYTES: usize = 8;
+const SECOND_NS: i64 = 1_000_000_000;
+/// Where `siginfo_t` has the code, and for a timer its number and its overruns.
+const CODE_AT: usize = 8;
+const TIMER_AT: usize = 16;
+const OVERRUNS_AT: usize = 20;
+
+fn word(info: &[u8], at: usize) -> i32 {
+    info.get(at..at + 4).and_then(|bytes| bytes.try_into().ok()).map_or(0, i32::from_ne_bytes)
+}
+
+/// The timer that a signal comes from.
+fn timer_of(info: &[u8]) -> Option<i32> {
+    (word(info, CODE_AT) == libc::SI_TIMER).then(|| word(info, TIMER_AT))
+}
+
+/// Takes the signals of expired timers from those that wait for a process, and returns how often each timer has expired. `is_periodic` says
+/// whether a timer rests until its signal is taken.
+pub(crate) fn take_expired(
+    leader: &mut Stopped,
+    region: Region,
+    pending: &mut Vec<ByteBuf>,
+    is_periodic: impl Fn(i32) -> bool,
+) -> Result<Vec<(i32, u64)>, tape::Error> {
+    let rests = |info: &ByteBuf| timer_of(info).is_some_and(&is_periodic);
+    let mut signals: Vec<i32> = pending.iter().filter(|info| rests(info)).map(|info| word(info, 0)).collect();
+    signals.sort_unstable();
+    signals.dedup();
+    if signals.is_empty() {
+        return Ok(Vec::new());
+    }
+    // All with the same number, since they come in their order.
+    let (taken, left): (Vec<ByteBuf>, Vec<ByteBuf>) =
+        std::mem::take(pending).into_iter().partition(|info| signals.contains(&word(info, 0)));
+    *pending = left;
+    let mut tape = Tape::new();
+    let at_once = tape.data(&[0; 16]);
+    let mut rooms = Vec::with_capacity(taken.len());
+    for info in &taken {
+        let set = tape.data(&(1u64 << (word(info, 0) - 1)).to_ne_bytes());
+        let room = tape.room(128);
+        let arguments = [set.into(), room.into(), at_once.into(), SIGNAL_SET_BYTES.into()];
+        rooms.push((tape.syscall(libc::SYS_rt_sigtimedwait, &arguments), room));
+    }
+    let results = tape.run(leader, region)?;
+    let mut expired = Vec::new();
+    for (slot, room) in rooms {
+        if results.get(slot).is_err() {
+            continue;
+        }
+        let info = results.data(room, 128);
+        match timer_of(info).filter(|timer| is_periodic(*timer)) {
+            Some(timer) => expired.push((timer, 1 + u64::from(word(info, OVERRUNS_AT).unsigned_abs()))),
+            None => pending.push(ByteBuf::from(info)),
+        }
+    }
+    Ok(expired)
+}
+
+/// Sets timers to go on as they were when the clocks of the process were `then`.
+pub(crate) fn arm<'a>(tape: &mut Tape, timers: impl IntoIterator<Item = &'a PosixTimer>, then: Clocks, now: Clocks) {
+    for timer in timers {
+        let (left, interval) = (ns(timer.left_ns), ns(timer.interval_ns));
+        let next = |clock: i64| clock.saturating_add(left).saturating_sub(ns(timer.expired).saturating_mul(interval));
+        let (flags, value) = match timer.clock {
+            _ if timer.left_ns == 0 && timer.expired == 0 => continue,
+            // A point in time that has passed is one that the kernel counts from.
+            libc::CLOCK_MONOTONIC => (libc::TIMER_ABSTIME, next(then.monotonic_ns)),
+            libc::CLOCK_BOOTTIME | libc::CLOCK_BOOTTIME_ALARM => (libc::TIMER_ABSTIME, next(then.boottime_ns)),
+            libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_ALARM | libc::CLOCK_TAI => {
+                let passed = now.monotonic_ns.saturating_sub(then.monotonic_ns);
+                if timer.expired == 0 && passed < left {
+                    // What is left of a time doesn't depend on whether somebody sets the clock.
+                    (0, left - passed)
+                } else {
+                    let leap = sys::process::clock_ns(timer.clock).saturating_sub(now.realtime_ns);
+                    (libc::TIMER_ABSTIME, next(now.realtime_ns.saturating_add(leap).saturating_sub(passed)))
+                }
+            }
+            // Time of processors stands still with the process.
+            _ => (0, left),
+        };
+        let value = value.max(1);
+        let value = [interval / SECOND_NS, interval % SECOND_NS, value / SECOND_NS, value % SECOND_NS];
+        let value = tape.data(&value.map(i64::to_ne_bytes).concat());
+        tape.syscall(libc::SYS_timer_settime, &[timer.id.into(), flags.into(), value.into(), 0.into()]);
+    }
+}
+
+fn ns(time: u64) -> i64 {
+    i64::try_from(time).unwrap_or(i64::MAX)
+}

@@ -1,0 +1,129 @@
+//! Vector and floating-point registers between processors that save them differently.
+//!
+//! The kernel takes a thread's state only in exactly the size that this machine's processor has, and the same registers may lie elsewhere in
+//! it (AMD's and Intel's protection keys do).
+
+use std::borrow::Cow;
+
+use sys::process::XstateComponent;
+
+use crate::error::{Error, Result};
+use crate::obstacles::cause::Cause;
+use crate::sandbox::INIT;
+
+/// The header's bitmap of components that aren't in their initial state.
+const IN_USE_AT: usize = 512;
+/// x87 and SSE state with the header, which are the same everywhere.
+const COMMON: usize = 576;
+
+/// Protection keys: which of them a thread may use.
+const PKRU: u32 = 9;
+/// Linux gives every thread this: access by key 0 alone. No memory of a job has another key unless the program asked for one.
+const PKRU_AT_START: [u8; 4] = 0x5555_5554_u32.to_le_bytes();
+
+/// Puts a state from the source into the form that the kernel gave `here`, a thread's state on this machine.
+pub(crate) fn translate<'a>(state: &'a [u8], source: &[XstateComponent], here: &[u8]) -> Result<Cow<'a, [u8]>> {
+    let own = sys::process::xstate_components();
+    // A source that doesn't say where they lie has the same processor, as far as it knows.
+    let source = if source.is_empty() { &own } else { source };
+    if state.len() == here.len() && source == own {
+        return Ok(Cow::Borrowed(state));
+    }
+    if state.len() < COMMON || here.len() < COMMON {
+        return Err(Error::Image(format!("{} bytes are no register state", state.len())));
+    }
+    let mut here = vec![0; here.len()];
+    here[..COMMON].copy_from_slice(&state[..COMMON]);
+    let in_use = u64::from_le_bytes(std::array::from_fn(|index| state[IN_USE_AT + index]));
+    let mut kept = in_use;
+    for number in (2..64).filter(|number| in_use >> number & 1 == 1) {
+        let find = |all: &[XstateComponent]| all.iter().find(|component| component.number == number).copied();
+        let range =
+            |component: XstateComponent| component.offset as usize..(component.offset + component.size) as usize;
+        let (from, to) = (find(source).map(range), find(&own).map(range));
+        let (from, to) = (from.and_then(|from| state.get(from)), to.and_then(|to| here.get_mut(to)));
+        match (from, to) {
+            (Some(from), Some(to)) if from.len() == to.len() => to.copy_from_slice(from),
+            (Some(from), None) if is_initial(number, from) => kept &= !(1 << number),
+            _ => {
+                return Err(Error::rejected(INIT, Cause::RegistersMissing { component: number }));
+            }
+        }
+    }
+    here[IN_USE_AT..IN_USE_AT + 8].copy_from_slice(&kept.to_le_bytes());
+    Ok(Cow::Owned(here))
+}
+
+/// Whether these registers are as a thread gets them. Some processors, emulated ones for instance, say of all registers that they are in
+/// use.
+fn is_initial(number: u32, registers: &[u8]) -> bool {
+    if number == PKRU { registers.starts_with(&PKRU_AT_START) } else { registers.iter().all(|byte| *byte == 0) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const AVX: u32 = 2;
+
+    fn state(length: usize, in_use: u64) -> Vec<u8> {
+        let mut state = vec![0; length];
+        state[0] = 7;
+        state[IN_USE_AT..IN_USE_AT + 8].copy_from_slice(&in_use.to_le_bytes());
+        state
+    }
+
+    #[test]
+    fn registers_come_to_the_place_where_this_processor_has_them() {
+        let own = sys::process::xstate_components();
+        let Some(avx) = own.iter().find(|component| component.number == AVX) else { return };
+        let elsewhere = [XstateComponent { number: AVX, offset: 1024, size: avx.size }];
+        let mut sent = state(4096, 1 << AVX);
+        sent[1024..1024 + avx.size as usize].fill(9);
+        let here = [0xff; 3000];
+        let translated = translate(&sent, &elsewhere, &here).expect("it fits");
+        assert_eq!(translated.len(), 3000);
+        assert_eq!(translated[0], 7);
+        assert!(translated[avx.offset as usize..][..avx.size as usize].iter().all(|byte| *byte == 9));
+        assert!(translated[(avx.offset + avx.size) as usize..].iter().all(|byte| *byte == 0));
+    }
+
+    #[test]
+    fn registers_in_use_that_are_not_here_are_named() {
+        let unknown = [XstateComponent { number: 60, offset: 1024, size: 64 }];
+        let mut sent = state(4096, 1 << 60);
+        sent[1024] = 1;
+        let refused = translate(&sent, &unknown, &[0; 2000]).expect_err("no processor has it");
+        assert!(refused.to_string().contains("component 60"), "{refused}");
+        translate(&state(4096, 0), &unknown, &[0; 2000]).expect("unused registers don't matter");
+    }
+
+    #[test]
+    fn registers_that_nobody_has_written_need_no_place() {
+        let unknown = [60, 61].map(|number| XstateComponent { number, offset: 1024 + 64 * (number - 60), size: 64 });
+        let mut sent = state(4096, 1 << 60 | 1 << 61 | 1);
+        let translated = translate(&sent, &unknown, &[0; COMMON]).expect("they are all zero");
+        assert_eq!(translated[IN_USE_AT..IN_USE_AT + 8], 1_u64.to_le_bytes());
+        sent[1100] = 1;
+        assert!(translate(&sent, &unknown, &[0; COMMON]).is_err(), "one is not");
+    }
+
+    #[test]
+    fn protection_keys_that_nobody_uses_need_no_register() {
+        let source = [XstateComponent { number: PKRU, offset: 1024, size: 8 }];
+        let mut sent = state(1032, 1 << PKRU | 1);
+        sent[1024..1028].copy_from_slice(&PKRU_AT_START);
+        // Too short for any such register.
+        let here = [0; COMMON];
+        let translated = translate(&sent, &source, &here).expect("no key is in use");
+        assert_eq!(translated[IN_USE_AT], 1);
+        assert_eq!(translated[IN_USE_AT + 1], 0);
+        sent[1024] = 0;
+        assert!(translate(&sent, &source, &here).is_err(), "a key that is in use is lost");
+    }
+
+    #[test]
+    fn a_short_state_is_no_state() {
+        assert!(translate(&[0; 100], &[], &[0; 2000]).is_err());
+    }
+}

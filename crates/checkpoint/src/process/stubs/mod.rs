@@ -1,0 +1,619 @@
+//! Processes under construction.
+//!
+//! A stub is a child of init or of another stub, made with the number it must have, with nothing mapped but the region
+//! that tapes run in and nothing open but a descriptor for our own process, from which it fetches descriptors of ours.
+//! All stubs are traced and stand still. Their session is decided at birth: a process is in the session of whoever made it
+//! unless it makes its own, so each is made by somebody who is in the right one.
+
+mod stub;
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::time::Duration;
+
+use sys::Pid;
+use sys::clone::CloneArguments;
+use sys::libc;
+use sys::numbers::NumberSet;
+use sys::proc::Place;
+use sys::ptrace::{Seized, Stopped};
+use sys::tape::{Region, Results, Slot, Tape};
+
+use crate::descriptors::Tapes;
+use crate::error::{Error, Result};
+use crate::image::Credentials;
+use crate::memory::REGION_AT;
+use crate::memory::{self, Area, Argument, Backing, Batch, KernelArea, ProcessLayout};
+use crate::namespaces::nested::restore::Mounts;
+use crate::namespaces::nested::{Level, Namespaces};
+use crate::obstacles::cause::{Cause, ProcessAttribute};
+use crate::sandbox::{INIT, Inside};
+
+/// The number of the first process of a PID namespace, whose end is the end of all others there.
+pub(crate) const FIRST: u32 = 1;
+/// How long a new process may take to come to its first stop.
+pub(crate) const BIRTH: Duration = Duration::from_secs(5);
+const ARCH_MAP_VDSO_64: i32 = 0x2003;
+
+/// A process under construction.
+#[derive(Debug)]
+pub(crate) struct Stub {
+    pub process: u32,
+    /// The process whose child it is, or will be.
+    parent: u32,
+    pub pid: Pid,
+    pub session: u32,
+    /// It began with its parent's memory.
+    pub is_copy: bool,
+    pub leader: Stopped,
+    pub region: Region,
+    /// The other threads, by the job's numbers.
+    pub threads: BTreeMap<u32, Stopped>,
+    /// Those of them that were made before the freeze.
+    pub early_threads: EarlyThreads,
+    /// Where the kernel's own areas are now, the vdso last.
+    kernel: Vec<(u64, u64)>,
+    /// The PID namespaces below the job's that it is in, with its numbers there.
+    pub levels: Vec<Level>,
+    /// The mount namespace that it is in ([`Mounts::number`]); 0 for the job's.
+    mounts: u32,
+}
+
+/// Threads of a stub that were made before the freeze.
+#[derive(Debug, Default)]
+pub(crate) struct EarlyThreads {
+    /// Those that have their credentials already.
+    pub numbers: HashSet<u32>,
+    pub credentials: Credentials,
+}
+
+impl EarlyThreads {
+    /// Whether a thread has its credentials.
+    pub fn contains(&self, thread: u32) -> bool {
+        self.numbers.contains(&thread)
+    }
+}
+
+/// All of them, and init, which makes the first.
+#[derive(Debug)]
+pub(crate) struct Stubs {
+    pub inside: Inside,
+    init: Option<(Stopped, Region)>,
+    stubs: BTreeMap<u32, Stub>,
+    /// Which processes are to be in nested namespaces.
+    nested: Namespaces,
+    /// PID namespaces that have a process, by their inodes at the source.
+    pid_namespaces: HashMap<u64, OwnedFd>,
+}
+
+fn step(process: u32, what: &'static str) -> impl Fn(io::Error) -> Error {
+    move |error| Error::process(process, what, error)
+}
+
+impl Stubs {
+    /// Stops init and prepares it to make processes.
+    pub fn new(inside: Inside) -> Result<Stubs> {
+        let failed = |error| Error::system("stopping init", error);
+        let seized = Seized::new(inside.init).map_err(failed)?;
+        seized.interrupt().map_err(failed)?;
+        let mut init = seized.wait_stop(BIRTH).map_err(failed)?.ok_or(Error::Gone)?;
+        let region = Region::install(&mut init, REGION_AT, false).map_err(failed)?;
+        Ok(Stubs {
+            inside,
+            init: Some((init, region)),
+            stubs: BTreeMap::new(),
+            nested: Namespaces::default(),
+            pid_namespaces: HashMap::new(),
+        })
+    }
+
+    /// Whether a process is in a nested namespace.
+    pub fn is_nested(&self, process: u32) -> bool {
+        self.nested.member(process).is_some()
+    }
+
+    /// Says in which nested namespaces processes are to be made.
+    pub fn expect(&mut self, nested: &Namespaces) {
+        if self.nested != *nested {
+            self.nested = nested.clone();
+        }
+    }
+
+    /// A PID namespace that was made.
+    pub fn pid_namespace(&self, inode: u64) -> io::Result<OwnedFd> {
+        match self.pid_namespaces.get(&inode) {
+            Some(namespace) => namespace.try_clone(),
+            None if inode == 0 => File::open(format!("/proc/{}/ns/pid", self.inside.init)).map(OwnedFd::from),
+            None => Err(io::Error::new(io::ErrorKind::NotFound, "a PID namespace without a process")),
+        }
+    }
+
+    /// The number that a process has for another one, or for init; 0 when that can't see it.
+    pub fn number_for(&self, observer: u32, process: u32) -> u32 {
+        let levels = |process: u32| self.stubs.get(&process).map(|stub| stub.levels.as_slice()).unwrap_or_default();
+        let Some(Level { namespace, .. }) = levels(observer).last() else { return process };
+        let seen = levels(process).iter().find(|level| level.namespace == *namespace);
+        seen.map_or(0, |level| level.number)
+    }
+
+    /// Puts a process into the job's mount namespace, or another. Its root and working directory are the root directory afterwards.
+    pub fn join_mounts(&mut self, process: u32, mounts: Option<Mounts<'_>>) -> Result<()> {
+        let number = mounts.map_or(0, |mounts| mounts.number);
+        if self.get(process)?.mounts == number {
+            return Ok(());
+        }
+        // Only a process with one thread can.
+        self.get(process)?.end_threads(|_| false)?;
+        let failed = |error| Error::process(process, "joining a mount namespace", error);
+        let jobs = File::open(format!("/proc/{}/ns/mnt", self.inside.init)).map_err(failed)?;
+        let file = mounts.map_or(jobs.as_fd(), |mounts| mounts.file);
+        self.join(process, file, libc::CLONE_NEWNS, "joining a mount namespace")?;
+        self.get(process)?.mounts = number;
+        Ok(())
+    }
+
+    /// Puts a process, or for PID namespaces its children to come, into a namespace.
+    pub fn join(&mut self, process: u32, namespace: BorrowedFd<'_>, kind: i32, what: &'static str) -> Result<()> {
+        let mut tape = Tape::new();
+        let arguments = [self.inside.owner.into(), namespace.as_raw_fd().into(), 0.into()];
+        let fetched = tape.require(libc::SYS_pidfd_getfd, &arguments);
+        tape.require(libc::SYS_setns, &[fetched.into(), kind.into()]);
+        tape.require(libc::SYS_close, &[fetched.into()]);
+        match process {
+            INIT => self.run_on_init(&tape),
+            _ => self.get(process)?.run(&tape, what).map(drop),
+        }
+    }
+
+    pub fn get(&mut self, process: u32) -> Result<&mut Stub> {
+        self.stubs.get_mut(&process).ok_or_else(|| Error::Image(format!("process {process} was never announced")))
+    }
+
+    pub fn contains(&self, process: u32) -> bool {
+        self.stubs.contains_key(&process)
+    }
+
+    /// All processes, in an order in which they can be killed: the first process of a PID namespace ends after all others there.
+    pub fn numbers(&self) -> Vec<u32> {
+        let mut numbers: Vec<u32> = self.stubs.keys().copied().collect();
+        sys::sort::by_key(&mut numbers, |number| self.stubs.get(number).map_or(0, Stub::depth_as_first));
+        numbers
+    }
+
+    pub fn remove(&mut self, process: u32) -> Option<Stub> {
+        self.stubs.remove(&process)
+    }
+
+    /// Makes a process with this number, parent and session, without memory. A parent must be there already.
+    pub fn create(&mut self, process: u32, parent: u32, session: u32, exit_signal: i32) -> Result<()> {
+        if session == process || self.session_of(parent) == Some(session) {
+            return self.create_by(parent, process, parent, session, exit_signal, false);
+        }
+        // Somebody born in a session in which its parent isn't: its real parent has ended. A member of the session takes that part,
+        // and leaves its child to its own forebear by ending.
+        let member = match self.member_below(parent, session) {
+            Some(member) => member,
+            None if self.contains(session) || self.member_of(session).is_some() => {
+                return Err(Error::rejected(
+                    process,
+                    Cause::ChangedDuringCopy { attribute: ProcessAttribute::Session },
+                ));
+            }
+            None => {
+                self.create(session, parent, session, 0)?;
+                session
+            }
+        };
+        let helper = self.unused();
+        self.create_by(member, helper, member, session, 0, false)?;
+        self.create_by(helper, process, parent, session, exit_signal, false)?;
+        self.adopt_orphans(parent, true)?;
+        self.kill(helper);
+        self.adopt_orphans(parent, false)
+    }
+
+    /// As [`Stubs::create`]; the process keeps the memory that it has from its parent, in whose session it is unless it leads one.
+    pub fn create_copy(&mut self, process: u32, parent: u32, session: u32, exit_signal: i32) -> Result<()> {
+        if session != process && self.session_of(parent) != Some(session) {
+            return Err(Error::Image(format!("process {process} has its parent's memory and not its session")));
+        }
+        self.create_by(parent, process, parent, session, exit_signal, true)
+    }
+
+    /// Makes a process by a certain one, whose session it is in unless it leads one.
+    fn create_by(
+        &mut self,
+        creator: u32,
+        process: u32,
+        parent: u32,
+        session: u32,
+        exit_signal: i32,
+        keeps_memory: bool,
+    ) -> Result<()> {
+        let levels = self.levels_of(process, creator);
+        let child = self.fork(process, creator, u64::from(exit_signal.unsigned_abs()), &levels)?;
+        let mounts = self.stubs.get(&creator).map_or(0, |creator| creator.mounts);
+        let mut stub = Stub {
+            levels,
+            mounts,
+            process,
+            parent,
+            pid: child.thread(),
+            session,
+            is_copy: keeps_memory,
+            leader: child,
+            region: self.region_of(creator)?,
+            threads: BTreeMap::new(),
+            early_threads: EarlyThreads::default(),
+            kernel: self
+                .stubs
+                .get(&creator)
+                .filter(|_| keeps_memory)
+                .map(|stub| stub.kernel.clone())
+                .unwrap_or_default(),
+        };
+        stub.empty(self.inside.owner, session == process, keeps_memory)?;
+        self.stubs.insert(process, stub);
+        Ok(())
+    }
+
+    /// Whether the orphans among the descendants of a process become its children, or those of one above it, which is in the end init.
+    fn adopt_orphans(&mut self, process: u32, adopts: bool) -> Result<()> {
+        if process == INIT {
+            return Ok(());
+        }
+        let mut tape = Tape::new();
+        tape.require(libc::SYS_prctl, &[libc::PR_SET_CHILD_SUBREAPER.into(), u64::from(adopts).into()]);
+        self.get(process)?.run(&tape, "adopting a process")?;
+        Ok(())
+    }
+
+    /// A number for a process that is there for a moment only.
+    pub fn unused(&self) -> u32 {
+        (2..30_000).rev().find(|number| self.is_free(*number)).unwrap_or(30_000)
+    }
+
+    /// This number if a process or thread can get it, or else an unused one.
+    pub fn free_or_unused(&self, number: u32) -> u32 {
+        if number > INIT && self.is_free(number) { number } else { self.unused() }
+    }
+
+    fn is_free(&self, number: u32) -> bool {
+        let uses_it = |stub: &Stub| stub.session == number || stub.threads.contains_key(&number);
+        !self.contains(number) && !self.is_nested(number) && !self.stubs.values().any(uses_it)
+    }
+
+    /// Any process of a session. As long as there is one, the number of a leader that has gone can't be given to another.
+    pub fn member_of(&self, session: u32) -> Option<u32> {
+        self.stubs.values().find(|stub| stub.session == session).map(|stub| stub.process)
+    }
+
+    /// A process of a session that descends from this one.
+    fn member_below(&self, forebear: u32, session: u32) -> Option<u32> {
+        let descends = |stub: &&Stub| {
+            let mut parent = stub.parent;
+            while parent != forebear && parent != INIT {
+                match self.stubs.get(&parent) {
+                    Some(stub) => parent = stub.parent,
+                    None => break,
+                }
+            }
+            parent == forebear
+        };
+        self.stubs.values().filter(|stub| stub.session == session).find(descends).map(|stub| stub.process)
+    }
+
+    /// The session of a process, if it is there.
+    pub fn session_of(&self, process: u32) -> Option<u32> {
+        self.stubs.get(&process).map(|stub| stub.session)
+    }
+
+    fn region_of(&self, process: u32) -> Result<Region> {
+        let init = self.init.as_ref().filter(|_| process == INIT).map(|(_, region)| *region);
+        init.or_else(|| self.stubs.get(&process).map(|stub| stub.region))
+            .ok_or_else(|| Error::Image(format!("process {process}, a parent, isn't there")))
+    }
+
+    /// The PID namespaces that a process is to be in. One that the image doesn't have is born where its creator is.
+    fn levels_of(&self, process: u32, creator: u32) -> Vec<Level> {
+        if let Some(member) = self.nested.member(process) {
+            return member.levels.clone();
+        }
+        let around = self.stubs.get(&creator).map(|stub| stub.levels.as_slice()).unwrap_or_default();
+        let known = self.nested.members.iter().map(|member| member.levels.as_slice());
+        let taken: Vec<Level> =
+            known.chain(self.stubs.values().map(|stub| stub.levels.as_slice())).flatten().copied().collect();
+        let unused = |namespace: u64| {
+            let is_free = |number: &u32| !taken.contains(&Level { namespace, number: *number });
+            Level { namespace, number: (2..30_000).rev().find(is_free).unwrap_or(30_000) }
+        };
+        around.iter().map(|level| unused(level.namespace)).collect()
+    }
+
+    /// Puts a process into a group that its children to come can't see, for they are born into it.
+    fn enter_group(&mut self, process: u32, group: u32) -> Result<()> {
+        let stat = |process: u32| self.inside.proc.stat(Place::Process(process));
+        let is_in = |process: u32| stat(process).is_ok_and(|stat| stat.group == group);
+        if process == INIT || is_in(process) {
+            return Ok(());
+        }
+        if group != process && self.contains(group) && !is_in(group) {
+            let mut tape = Tape::new();
+            tape.syscall(libc::SYS_setpgid, &[0.into(), 0.into()]);
+            self.get(group)?.run(&tape, "making its group")?;
+        }
+        let number = if group == process { 0 } else { self.number_for(process, group) };
+        let mut tape = Tape::new();
+        // If it can't be, the group is found to be another in the end.
+        tape.syscall(libc::SYS_setpgid, &[0.into(), number.into()]);
+        self.get(process)?.run(&tape, "entering a group")?;
+        Ok(())
+    }
+
+    fn fork(&mut self, process: u32, creator: u32, exit_signal: u64, levels: &[Level]) -> Result<Stopped> {
+        let namespace_of = |levels: &[Level]| levels.last().map_or(0, |level| level.namespace);
+        let here = self.stubs.get(&creator).map_or(0, |creator| namespace_of(&creator.levels));
+        let there = namespace_of(levels);
+        let is_new = there != here && !self.pid_namespaces.contains_key(&there);
+        let failed = |error| Error::process(process, "making its PID namespace", error);
+        if there != here {
+            if let Some(group) = self.nested.member(process).and_then(|member| member.outer_group) {
+                self.enter_group(creator, group)?;
+            }
+            if !is_new {
+                let namespace = self.pid_namespace(there).map_err(failed)?;
+                self.join(creator, namespace.as_fd(), libc::CLONE_NEWPID, "entering a PID namespace")?;
+            }
+        }
+        let flags = if is_new { u64::from(libc::CLONE_NEWPID.unsigned_abs()) } else { 0 };
+        let numbers: Vec<u32> = std::iter::once(process).chain(levels.iter().map(|level| level.number)).collect();
+        let child =
+            self.clone_from(creator, CloneArguments { exit_signal, flags, ..CloneArguments::default() }, &numbers);
+        if there != here && !is_new {
+            let namespace = self.pid_namespace(here).map_err(failed)?;
+            self.join(creator, namespace.as_fd(), libc::CLONE_NEWPID, "leaving a PID namespace")?;
+        }
+        let child = child?;
+        if is_new {
+            let namespace = File::open(format!("/proc/{}/ns/pid", child.thread())).map_err(failed)?;
+            self.pid_namespaces.insert(there, namespace.into());
+        }
+        Ok(child)
+    }
+
+    fn clone_from(&mut self, creator: u32, arguments: CloneArguments, numbers: &[u32]) -> Result<Stopped> {
+        let process = numbers.first().copied().unwrap_or_default();
+        // A thread that was made early may have ended at the source, and its number be another's.
+        let of = |stub: &mut Stub| stub.threads.remove(&process).map(|thread| (thread, stub.region));
+        if let Some((thread, region)) = self.stubs.values_mut().find_map(of) {
+            thread.end(region).map_err(step(process, "ending a thread that has its number"))?;
+        }
+        let region = self.region_of(creator)?;
+        let thread = match (&mut self.init, creator) {
+            (Some((init, _)), INIT) => init,
+            _ => &mut self.get(creator)?.leader,
+        };
+        let mut tape = Tape::new();
+        clone(&mut tape, arguments, numbers);
+        tape.run(thread, region).map_err(|error| Error::process(process, "making the process", error))?;
+        let child = thread.take_children().pop().ok_or(Error::Gone)?;
+        Seized::born(child).wait_stop(BIRTH).map_err(step(process, "waiting for the new process"))?.ok_or(Error::Gone)
+    }
+
+    /// Kills a process under construction.
+    pub fn kill(&mut self, process: u32) {
+        let parent = self.inside.proc.stat(Place::Process(process)).map(|stat| stat.parent).unwrap_or(INIT);
+        let number = self.number_for(parent, process);
+        let Some(stub) = self.stubs.remove(&process) else { return };
+        stub.kill();
+        self.reap(parent, number);
+    }
+
+    /// Kills processes. Their orphans go to the parents that `parents` has for them, as (process, parent).
+    pub fn kill_all(&mut self, processes: &[u32], parents: &[(u32, u32)]) -> Result<()> {
+        let has_changed =
+            |(process, parent): &&(u32, u32)| self.stubs.get(process).is_some_and(|stub| stub.parent != *parent);
+        let orphans: Vec<(u32, u32)> = parents.iter().filter(has_changed).copied().collect();
+        let is_staying = |parent: &u32| self.contains(*parent) && !processes.contains(parent);
+        let reapers: HashSet<u32> = orphans.iter().map(|(_, parent)| *parent).filter(is_staying).collect();
+        reapers.iter().try_for_each(|reaper| self.adopt_orphans(*reaper, true))?;
+        for process in processes {
+            self.kill(*process);
+        }
+        reapers.iter().try_for_each(|reaper| self.adopt_orphans(*reaper, false))
+    }
+
+    /// Whether a process has this parent.
+    pub fn has_parent(&mut self, process: u32, parent: u32) -> Result<bool> {
+        if self.get(process)?.parent != parent {
+            let stat = self.inside.proc.stat(Place::Process(process)).map_err(step(process, "reading its stat"))?;
+            self.get(process)?.parent = stat.parent;
+        }
+        Ok(self.get(process)?.parent == parent)
+    }
+
+    /// Has a parent reap its child, which it knows by `number`. Init is stopped, and the number may be needed again.
+    pub fn reap(&mut self, parent: u32, number: u32) {
+        let mut tape = Tape::new();
+        let options = libc::WNOHANG | libc::__WALL;
+        tape.syscall(libc::SYS_wait4, &[number.into(), 0.into(), options.into()]);
+        match self.stubs.get_mut(&parent) {
+            Some(parent) => drop(tape.run(&mut parent.leader, parent.region)),
+            None => drop(self.run_on_init(&tape)),
+        }
+    }
+
+    /// Makes room for the areas of a layout: what is ours moves out of the way.
+    pub fn make_room(&mut self, next: &ProcessLayout) -> Result<()> {
+        let stub = self.get(next.process)?;
+        let wanted = kernel_areas(next);
+        // Where the layout has none, ours may be anywhere.
+        let is_in_the_way = match wanted.as_slice() {
+            [] => stub.kernel.iter().any(|span| next.areas.iter().any(|area| overlaps(*span, (area.start, area.end)))),
+            wanted => stub.kernel != wanted,
+        };
+        if is_in_the_way {
+            let mut tape = Tape::new();
+            for (start, end) in std::mem::take(&mut stub.kernel) {
+                tape.require(libc::SYS_munmap, &[start.into(), (end - start).into()]);
+            }
+            stub.run(&tape, "moving the vdso")?;
+        }
+        stub.leave(&next.areas)
+    }
+
+    /// Puts the kernel's areas where the layout has them.
+    pub fn place_kernel_areas(&mut self, next: &ProcessLayout) -> Result<()> {
+        let stub = self.get(next.process)?;
+        let wanted = kernel_areas(next);
+        let start = match wanted.first() {
+            Some(_) if stub.kernel == wanted => return Ok(()),
+            None if !stub.kernel.is_empty() => return Ok(()),
+            Some((start, _)) => *start,
+            None => stub.room_for_vdso(&next.areas)?,
+        };
+        let mut tape = Tape::new();
+        tape.require(libc::SYS_arch_prctl, &[ARCH_MAP_VDSO_64.into(), start.into()]);
+        stub.run(&tape, "mapping the vdso")?;
+        let placed: Vec<(u64, u64)> = sys::vm::maps(stub.pid)
+            .map_err(step(next.process, "reading its mappings"))?
+            .into_iter()
+            .filter(|map| [b"[vdso]".as_slice(), b"[vvar]", b"[vvar_vclock]"].contains(&map.name.as_slice()))
+            .map(|map| (map.start, map.end))
+            .collect();
+        if placed.is_empty() || !wanted.is_empty() && placed != wanted {
+            return Err(Error::rejected(next.process, Cause::VdsoLayout));
+        }
+        stub.kernel = placed;
+        Ok(())
+    }
+
+    /// Takes the regions out of these processes, and leaves their first threads ready to run.
+    pub fn remove_regions(&mut self, processes: &[u32]) -> Result<()> {
+        let meant: NumberSet<u32> = processes.iter().copied().collect();
+        let mut stubs: Vec<&mut Stub> = self.stubs.values_mut().filter(|stub| meant.contains(&stub.process)).collect();
+        let regions: Vec<Region> = stubs.iter().map(|stub| stub.region).collect();
+        let mut leaders: Vec<&mut Stopped> = stubs.iter_mut().map(|stub| &mut stub.leader).collect();
+        let mut removed = Region::remove_each(&mut leaders, &regions).into_iter().zip(&stubs);
+        removed.try_for_each(|(removed, stub)| removed.map_err(step(stub.process, "taking our pages away")))
+    }
+
+    /// Runs a tape in init.
+    pub fn run_on_init(&mut self, tape: &Tape) -> Result<()> {
+        let (init, region) = self.init.as_mut().ok_or(Error::Gone)?;
+        tape.run(init, *region).map_err(|error| Error::process(INIT, "running calls", error))?;
+        Ok(())
+    }
+
+    /// Lets init go on.
+    pub fn release_init(&mut self) -> Result<()> {
+        let Some((mut init, region)) = self.init.take() else { return Ok(()) };
+        let failed = |error| Error::system("letting init run on", error);
+        region.remove(&mut init).map_err(failed)?;
+        init.release().map_err(failed)
+    }
+}
+
+impl Drop for Stubs {
+    fn drop(&mut self) {
+        for process in self.numbers() {
+            if let Some(stub) = self.stubs.remove(&process) {
+                stub.kill();
+            }
+        }
+        if let Err(error) = self.release_init() {
+            tracing::warn!(%error, "init of a sandbox doesn't go on");
+        }
+    }
+}
+
+/// Adds a clone3 whose child gets these numbers, that in the job first, that in the innermost PID namespace last.
+pub(crate) fn clone(tape: &mut Tape, arguments: CloneArguments, numbers: &[u32]) -> Slot {
+    const SET_TID_AT: usize = 64;
+    let tid = tape.data(&numbers.iter().rev().flat_map(|number| number.to_ne_bytes()).collect::<Vec<_>>());
+    let bytes = CloneArguments { set_tid_size: numbers.len() as u64, ..arguments }.bytes();
+    let place = tape.data(&bytes);
+    // Without numbers the kernel chooses.
+    if !numbers.is_empty() {
+        tape.link(place.plus(SET_TID_AT), tid);
+    }
+    tape.require(libc::SYS_clone3, &[place.into(), bytes.len().into()])
+}
+
+/// Whether a process has a vdso, as all have that don't unmap it.
+pub(crate) fn has_vdso(layout: &ProcessLayout) -> bool {
+    layout.areas.iter().any(|area| matches!(area.backing, Backing::Kernel(KernelArea::Vdso)))
+}
+
+fn overlaps(one: (u64, u64), other: (u64, u64)) -> bool {
+    one.0 < other.1 && other.0 < one.1
+}
+
+/// Where a process has the vdso and its data; nothing if the program has unmapped the vdso.
+fn kernel_areas(layout: &ProcessLayout) -> Vec<(u64, u64)> {
+    if !has_vdso(layout) {
+        return Vec::new();
+    }
+    let is_kernels = |area: &&Area| {
+        matches!(area.backing, Backing::Kernel(KernelArea::Vdso | KernelArea::Vvar | KernelArea::VvarClock))
+    };
+    layout.areas.iter().filter(is_kernels).map(|area| (area.start, area.end)).collect()
+}
+
+impl memory::Stubs for Stubs {
+    fn pid(&self, process: u32) -> Option<Pid> {
+        self.stubs.get(&process).map(|stub| stub.pid)
+    }
+
+    fn run(&mut self, process: u32, batch: &Batch) -> io::Result<Vec<i64>> {
+        let mut tape = Tape::new();
+        let data = tape.data(&batch.data);
+        let mut slots: Vec<Slot> = Vec::with_capacity(batch.calls.len());
+        for call in &batch.calls {
+            let mut arguments = [sys::tape::Argument::Value(0); 6];
+            for (place, argument) in arguments.iter_mut().zip(call.arguments) {
+                *place = match argument {
+                    Argument::Value(value) => value.into(),
+                    Argument::Data(offset) => data.plus(offset).into(),
+                    Argument::Result(index) => slots.get(index).copied().ok_or(io::ErrorKind::InvalidInput)?.into(),
+                };
+            }
+            slots.push(tape.syscall(call.number, &arguments));
+        }
+        Ok(Tapes::run(self, process, &tape)?.values().to_vec())
+    }
+
+    fn import(&mut self, process: u32, descriptor: BorrowedFd<'_>) -> io::Result<u64> {
+        let number = Tapes::import(self, process, descriptor)?;
+        u64::try_from(number).map_err(io::Error::other)
+    }
+}
+
+impl Tapes for Stubs {
+    fn run(&mut self, process: u32, tape: &Tape) -> io::Result<Results> {
+        let stub = self.stubs.get_mut(&process).ok_or_else(|| io::Error::from_raw_os_error(libc::ESRCH))?;
+        Ok(tape.run(&mut stub.leader, stub.region)?)
+    }
+
+    fn run_each(&mut self, tapes: &[(u32, Tape)], what: &'static str) -> Result<Vec<Results>> {
+        let mut stubs: HashMap<u32, &mut Stub> = self.stubs.values_mut().map(|stub| (stub.process, stub)).collect();
+        let mut runs = Vec::with_capacity(tapes.len());
+        for (process, tape) in tapes {
+            let missing = || Error::Image(format!("process {process} was never announced, or is there twice"));
+            let stub = stubs.remove(process).ok_or_else(missing)?;
+            runs.push((&mut stub.leader, stub.region, tape));
+        }
+        let results = sys::tape::run_each(&mut runs).into_iter().zip(tapes);
+        results.map(|(result, (process, _))| result.map_err(|error| Error::process(*process, what, error))).collect()
+    }
+
+    fn import(&mut self, process: u32, descriptor: BorrowedFd<'_>) -> io::Result<RawFd> {
+        let mut tape = Tape::new();
+        let arguments = [self.inside.owner.into(), descriptor.as_raw_fd().into(), 0.into()];
+        let fetched = tape.require(libc::SYS_pidfd_getfd, &arguments);
+        let results = Tapes::run(self, process, &tape)?;
+        RawFd::try_from(results.get(fetched)?).map_err(io::Error::other)
+    }
+}

@@ -1,0 +1,199 @@
+//! What one process under construction does: its tapes, its threads, and room in its memory.
+
+use std::io;
+use std::os::fd::RawFd;
+use std::time::{Duration, Instant};
+
+use sys::clone::CloneArguments;
+use sys::libc;
+use sys::proc::{Place, Proc};
+use sys::process::PidNamespace;
+use sys::ptrace::Seized;
+use sys::tape::{Results, Tape};
+
+use super::{BIRTH, FIRST, Stub, clone, overlaps, step};
+use crate::error::{Error, Result};
+use crate::memory::{Area, REGION_AT};
+use crate::obstacles::cause::Cause;
+use crate::process::state::robust_futexes;
+
+/// One past the last address of a program.
+const ADDRESSES_END: u64 = 0x7fff_ffff_f000;
+
+impl Stub {
+    /// The number that it has for itself.
+    pub fn own_number(&self) -> u32 {
+        self.levels.last().map_or(self.process, |level| level.number)
+    }
+
+    /// 0 unless it is the first process of a PID namespace; the outermost of those have the highest number.
+    pub(super) fn depth_as_first(&self) -> usize {
+        let is_first = self.levels.last().is_some_and(|level| level.number == FIRST);
+        if is_first { usize::MAX - self.levels.len() } else { 0 }
+    }
+
+    /// Runs a tape on the first thread.
+    pub fn run(&mut self, tape: &Tape, what: &'static str) -> Result<Results> {
+        if tape.is_empty() {
+            return Ok(Results::default());
+        }
+        tape.run(&mut self.leader, self.region).map_err(|error| Error::process(self.process, what, error))
+    }
+
+    /// Runs a tape on one of its threads.
+    pub fn run_on(&mut self, thread: u32, tape: &Tape, what: &'static str) -> Result<Results> {
+        let stopped = self.threads.get_mut(&thread).unwrap_or(&mut self.leader);
+        tape.run(stopped, self.region).map_err(|error| Error::process(self.process, what, error))
+    }
+
+    /// Ends its threads but the first and some others.
+    pub fn end_threads(&mut self, is_kept: impl Fn(u32) -> bool) -> Result<()> {
+        let ended: Vec<u32> = self.threads.keys().copied().filter(|thread| !is_kept(*thread)).collect();
+        for number in ended {
+            self.early_threads.numbers.remove(&number);
+            if let Some(thread) = self.threads.remove(&number) {
+                thread.end(self.region).map_err(step(self.process, "ending a thread that was made early"))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes threads in one go, with these numbers, that in the job first; without any, the kernel chooses.
+    pub fn make_threads(&mut self, numbers: &[Vec<u32>], pids: &PidNamespace) -> Result<()> {
+        const SHARED: i32 = libc::CLONE_VM
+            | libc::CLONE_FS
+            | libc::CLONE_FILES
+            | libc::CLONE_SIGHAND
+            | libc::CLONE_THREAD
+            | libc::CLONE_SYSVSEM;
+        if numbers.is_empty() {
+            return Ok(());
+        }
+        let process = self.process;
+        let mut tape = Tape::new();
+        for numbers in numbers {
+            let flags = u64::from(SHARED.unsigned_abs());
+            clone(&mut tape, CloneArguments { flags, ..CloneArguments::default() }, numbers);
+        }
+        let made = self.run(&tape, "making its threads");
+        for tid in self.leader.take_children() {
+            let failed = |error| Error::process(process, "waiting for a new thread", error);
+            let number = pids.inside(tid).map_err(failed)?;
+            let thread = Seized::born(tid).wait_stop(BIRTH).map_err(failed)?.ok_or(Error::Gone)?;
+            self.threads.insert(number, thread);
+        }
+        made.map(drop)
+    }
+
+    /// Ends its first thread, which then waits for the end of the others. From here on another one is the stub's.
+    pub fn end_first_thread(&mut self, proc: &Proc) -> Result<()> {
+        let process = self.process;
+        let Some((_, next)) = self.threads.pop_first() else {
+            return Err(Error::Image(format!("process {process} has no thread but one that has ended")));
+        };
+        let first = std::mem::replace(&mut self.leader, next);
+        first.end_alone(self.region).map_err(step(process, "ending its first thread"))?;
+        // Its last instruction is in the region, which goes next.
+        let start = Instant::now();
+        while !proc.stat(Place::Process(process)).is_ok_and(|stat| stat.is_zombie()) {
+            if start.elapsed() > BIRTH {
+                return Err(Error::process(
+                    process,
+                    "ending its first thread",
+                    io::Error::from(io::ErrorKind::TimedOut),
+                ));
+            }
+            std::thread::sleep(Duration::from_micros(50));
+        }
+        Ok(())
+    }
+
+    /// Unmaps the vdso and its data.
+    pub fn remove_kernel_areas(&mut self) -> Result<()> {
+        let mut tape = Tape::new();
+        for (start, end) in std::mem::take(&mut self.kernel) {
+            tape.require(libc::SYS_munmap, &[start.into(), (end - start).into()]);
+        }
+        self.run(&tape, "unmapping the vdso")?;
+        Ok(())
+    }
+
+    /// Where it has this kernel's vdso.
+    pub fn own_vdso(&self) -> Option<u64> {
+        self.kernel.last().map(|(start, _)| *start)
+    }
+
+    /// An address for this kernel's vdso and its data where the process has nothing.
+    pub(super) fn room_for_vdso(&self, areas: &[Area]) -> Result<u64> {
+        const ROOM: u64 = 1 << 20;
+        const STEP: u64 = 16 << 20;
+        let taken = areas.iter().map(|area| (area.start, area.end)).chain([(self.region.start, self.region.end())]);
+        let taken: Vec<(u64, u64)> = taken.collect();
+        let mut places = (1..1 << 16).map(|index| REGION_AT + index * STEP + STEP / 2);
+        let is_free = |place: &u64| !taken.iter().any(|span| overlaps((*place, place + ROOM), *span));
+        places.find(is_free).ok_or_else(|| Error::rejected(self.process, Cause::AddressSpaceFull))
+    }
+
+    /// Takes leave of everything inherited, but perhaps memory.
+    pub(super) fn empty(&mut self, owner: RawFd, lead_session: bool, keeps_memory: bool) -> Result<()> {
+        let process = self.process;
+        let mut tape = Tape::new();
+        // The kernel would write to the area of the program whose copy this is.
+        if let Some(rseq) = self.leader.rseq().map_err(step(process, "reading restartable sequences"))? {
+            const UNREGISTER: i32 = 1;
+            let arguments = [rseq.address.into(), rseq.size.into(), UNREGISTER.into(), rseq.signature.into()];
+            tape.require(libc::SYS_rseq, &arguments);
+        }
+        tape.require(libc::SYS_set_robust_list, &[0.into(), 24.into()]);
+        tape.require(libc::SYS_set_tid_address, &[0.into()]);
+        if lead_session {
+            tape.require(libc::SYS_setsid, &[]);
+        }
+        if owner > 0 {
+            tape.require(libc::SYS_close_range, &[0.into(), (owner - 1).into()]);
+        }
+        tape.require(libc::SYS_close_range, &[(owner + 1).into(), u32::MAX.into()]);
+        if !keeps_memory {
+            tape.require(libc::SYS_munmap, &[0.into(), self.region.start.into()]);
+            let end = self.region.end();
+            tape.require(libc::SYS_munmap, &[end.into(), (ADDRESSES_END - end).into()]);
+        }
+        self.run(&tape, "emptying a new process")?;
+        Ok(())
+    }
+
+    /// Moves the region out of the way of areas.
+    pub(super) fn leave(&mut self, areas: &[Area]) -> Result<()> {
+        let length = self.region.length;
+        let free = |start: u64| !areas.iter().any(|area| area.start < start + length && start < area.end);
+        if free(self.region.start) {
+            return Ok(());
+        }
+        const STEP: u64 = 16 << 20;
+        for at in (1..1 << 16).map(|index| REGION_AT + index * STEP).filter(|at| free(*at)) {
+            match self.region.relocate(&mut self.leader, at) {
+                Ok(region) => {
+                    self.region = region;
+                    return Ok(());
+                }
+                Err(error) if error.raw_os_error() == Some(libc::EEXIST) => {}
+                Err(error) => return Err(Error::process(self.process, "moving our pages out of the way", error)),
+            }
+        }
+        Err(Error::rejected(self.process, Cause::AddressSpaceFull))
+    }
+
+    pub(super) fn kill(mut self) {
+        for thread in std::iter::once(&mut self.leader).chain(self.threads.values_mut()) {
+            if let Err(error) = robust_futexes::forget(thread, self.region) {
+                tracing::debug!(process = self.process, %error, "its robust mutexes lose their owner");
+            }
+        }
+        // It can't be gone: it is ours and stands still.
+        let _ = sys::process::kill(self.pid, libc::SIGKILL);
+        for (_, thread) in self.threads {
+            thread.bury();
+        }
+        self.leader.bury();
+    }
+}

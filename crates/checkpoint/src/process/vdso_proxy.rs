@@ -1,0 +1,87 @@
+//! The target's side of [`crate::process::vdso`]: where programs expect another kernel's functions, they get stand-ins.
+
+use std::collections::HashMap;
+
+use crate::error::{Error, Result};
+use crate::image::{LiveProcess, ProcessImage};
+use crate::memory::{AreaFlags, Backing, Filler, KernelArea, Layout, ProcessLayout, Protection};
+use crate::obstacles::cause::Cause;
+use crate::preflight::offer::Offer;
+use crate::process::stubs::{Stubs, has_vdso};
+use crate::process::vdso;
+
+/// The stand-ins of a tree under construction.
+#[derive(Debug, Default)]
+pub(crate) struct StandIns {
+    /// One for the vdso of the source, if its processes can't have ours instead.
+    other: Option<Vec<u8>>,
+    /// Where each process has the source's vdso.
+    places: HashMap<u32, u64>,
+}
+
+impl StandIns {
+    pub fn new(offer: &Offer) -> StandIns {
+        let other = (offer.vdso_image != vdso::own()).then(|| vdso::stand_in_for(&offer.vdso_image)).flatten();
+        StandIns { other, places: HashMap::new() }
+    }
+
+    /// Makes ordinary memory of the source's vdso. The data behind it is of no use here.
+    pub fn replace_in(&mut self, layout: &mut Layout) -> Result<()> {
+        let Some(other) = &self.other else { return Ok(()) };
+        for process in &mut layout.processes {
+            process.areas.retain(|area| !area.is_kernels() || area.backing == Backing::Kernel(KernelArea::Vdso));
+            self.places.remove(&process.process);
+            for area in process.areas.iter_mut().filter(|area| area.is_kernels()) {
+                if area.end - area.start != other.len() as u64 {
+                    return Err(Error::Image(format!(
+                        "the vdso of process {} isn't the one it came with",
+                        process.process
+                    )));
+                }
+                area.backing = Backing::Anonymous;
+                area.protection = Protection::READ | Protection::EXECUTE;
+                area.flags = AreaFlags::default();
+                self.places.insert(process.process, area.start);
+            }
+        }
+        Ok(())
+    }
+
+    /// Leads the stand-ins of a process to this kernel's functions, once all its memory is there.
+    pub fn lead(&self, image: &ProcessImage, live: &LiveProcess, stubs: &mut Stubs, filler: &mut Filler) -> Result<()> {
+        let process = image.process;
+        let stub = stubs.get(process)?;
+        let Some(kernels) = stub.own_vdso() else { return Ok(()) };
+        let (address, mut stand_in) = match (self.places.get(&process), &self.other) {
+            (Some(address), Some(other)) => (*address, other.clone()),
+            _ => {
+                let known = auxiliary(&live.memory.auxv, sys::libc::AT_SYSINFO_EHDR);
+                let Some(found) = known.and_then(|at| Some((at, vdso::read_stand_in(stub.pid, at)?))) else {
+                    return Ok(());
+                };
+                found
+            }
+        };
+        let inside = address..address + stand_in.len() as u64;
+        if live.threads.iter().any(|thread| thread.instruction().is_some_and(|at| inside.contains(&at))) {
+            // The source lets them come out, unless that takes long.
+            return Err(Error::rejected(process, Cause::InsideVdso));
+        }
+        vdso::lead(&mut stand_in, kernels);
+        let failed = |error| Error::process(process, "leading its vdso to this kernel's", error);
+        filler.pages(process, address, &stand_in).map_err(failed)
+    }
+}
+
+/// Whether a program has the functions of a kernel where it knows them, or has unmapped them. Those of a kernel behind a stand-in aren't in the
+/// layout.
+pub(crate) fn knows_vdso(layout: &ProcessLayout, live: &LiveProcess) -> bool {
+    let known = auxiliary(&live.memory.auxv, sys::libc::AT_SYSINFO_EHDR);
+    has_vdso(layout) || known.is_some_and(|address| layout.area_at(address).is_some())
+}
+
+/// A word of the auxiliary vector (getauxval(3)).
+fn auxiliary(vector: &[u8], wanted: u64) -> Option<u64> {
+    let word = |bytes: &[u8]| bytes.try_into().map(u64::from_ne_bytes).ok();
+    vector.chunks_exact(16).find(|pair| word(&pair[..8]) == Some(wanted)).and_then(|pair| word(&pair[8..]))
+}

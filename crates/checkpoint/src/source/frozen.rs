@@ -1,0 +1,95 @@
+//! The frozen processes of a source, and the tapes that they run.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::{BorrowedFd, RawFd};
+use std::sync::mpsc::Receiver;
+
+use sys::libc;
+use sys::tape::{Region, Results, Tape};
+
+use crate::descriptors::Tapes;
+use crate::error::{Error, Result};
+use crate::process::dump::{Answered, Asked, Facts};
+use crate::process::freeze::Frozen;
+use crate::process::state::robust_futexes;
+
+/// A frozen process, with the region that has to go before it runs on.
+#[derive(Debug)]
+pub(super) struct Held {
+    pub frozen: Frozen,
+    pub region: Option<Region>,
+}
+
+impl Held {
+    /// See [`robust`]. It can only fail for threads that have been killed already.
+    pub(super) fn forget_robust(&mut self) {
+        let Some(region) = self.region else { return };
+        for (number, thread) in &mut self.frozen.threads {
+            if let Err(error) = robust_futexes::forget(thread, region) {
+                tracing::debug!(thread = number, %error, "its robust mutexes lose their owner");
+            }
+        }
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        if let Some(region) = self.region.take()
+            && let Ok(leader) = self.frozen.leader()
+            && let Err(error) = region.remove(leader)
+        {
+            // Only a process that has been killed can't do it.
+            tracing::debug!(process = self.frozen.process, %error, "a region stays behind");
+        }
+    }
+}
+
+/// Runs tapes for the dump of descriptors.
+pub(super) struct SourceTapes<'a, 'b>(pub &'a mut BTreeMap<u32, &'b mut Held>);
+
+impl Tapes for SourceTapes<'_, '_> {
+    fn run(&mut self, process: u32, tape: &Tape) -> io::Result<Results> {
+        let gone = || io::Error::from_raw_os_error(libc::ESRCH);
+        let held = self.0.get_mut(&process).ok_or_else(gone)?;
+        let region = held.region.ok_or_else(gone)?;
+        Ok(tape.run(held.frozen.leader().map_err(io::Error::other)?, region)?)
+    }
+
+    fn run_each(&mut self, tapes: &[(u32, Tape)], what: &'static str) -> Result<Vec<Results>> {
+        let mut all: BTreeMap<u32, &mut Held> =
+            self.0.iter_mut().map(|(process, held)| (*process, &mut **held)).collect();
+        let mut runs = Vec::with_capacity(tapes.len());
+        for (process, tape) in tapes {
+            let held = all.remove(process).ok_or(Error::Gone)?;
+            let region = held.region.ok_or(Error::Gone)?;
+            runs.push((held.frozen.leader()?, region, tape));
+        }
+        let results = sys::tape::run_each(&mut runs).into_iter().zip(tapes);
+        results.map(|(result, (process, _))| result.map_err(|error| Error::process(*process, what, error))).collect()
+    }
+
+    /// A process at the source can't fetch descriptors of ours.
+    fn import(&mut self, _: u32, _: BorrowedFd<'_>) -> io::Result<RawFd> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+}
+
+/// Asks all processes for what only they know.
+pub(super) fn ask(
+    all: &mut BTreeMap<u32, &mut Held>,
+    facts: &Receiver<(u32, Result<Facts>)>,
+) -> Result<BTreeMap<u32, Answered>> {
+    let (mut asked, mut tapes) = (Vec::with_capacity(all.len()), Vec::with_capacity(all.len()));
+    for (process, facts) in facts {
+        let held = all.get_mut(&process).ok_or(Error::Gone)?;
+        let (questions, tape) = Asked::new(&mut held.frozen, held.region.ok_or(Error::Gone)?, facts?)?;
+        asked.push((process, questions));
+        tapes.push((process, tape));
+    }
+    let results = SourceTapes(all).run_each(&tapes, "asking it")?;
+    let answer = |((process, asked), results): ((u32, Asked), Results)| {
+        Ok((process, asked.answer(&mut all.get_mut(&process).ok_or(Error::Gone)?.frozen, results)?))
+    };
+    asked.into_iter().zip(results).map(answer).collect()
+}

@@ -1,0 +1,693 @@
+//! A tree built anew from what a source sent.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ffi::OsStr;
+use std::io;
+use std::marker::PhantomData;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use sys::libc;
+use sys::proc::Place;
+use sys::process::XstateComponent;
+use sys::ptrace::Stopped;
+use sys::tape::Tape;
+
+use crate::obstacles::cause::{Cause, ProcessAttribute};
+use crate::preflight::admission::{self, MappedFiles};
+use crate::process::fork_order::{self, Born, Step};
+
+use crate::descriptors::{self, Early, Preview, Restorer, Scratches};
+use crate::error::{Error, Result};
+use crate::external::ExternalKey;
+use crate::files::tmpfs;
+use crate::image::{LiveProcess, ProcessImage, ProcessState, TreeImage, VERSION, VERSION_FIRST};
+use crate::init::protocol::Root;
+use crate::memory::Zombie;
+use crate::memory::{Filler, Layout, ProcessLayout};
+use crate::namespaces::nested::restore::Made;
+use crate::namespaces::nested::{self, Namespaces};
+use crate::namespaces::settings;
+use crate::namespaces::unshared;
+use crate::preflight::offer::Offer;
+use crate::process::early_threads;
+use crate::process::exited;
+use crate::process::restore::{self, alive};
+use crate::process::stubs::{Stub, Stubs};
+use crate::process::vdso_proxy::{self, StandIns};
+use crate::sandbox::INIT;
+use crate::sandbox::{Control, Sandbox};
+use crate::sysv;
+use crate::terminals::Terminals;
+
+/// A tree under construction.
+///
+/// While the job runs at the source, [`Target::layout`] and [`Target::pages`] build and fill its address spaces in the
+/// order in which the source's [`crate::MemorySink`] was called. [`Target::restore`] adds the rest, and [`Target::run`]
+/// lets it go. Dropping it before kills what was built; the sandbox is empty again.
+#[derive(Debug)]
+pub struct Target {
+    control: Arc<Control>,
+    stubs: Stubs,
+    filler: Filler,
+    /// Namespaces of programs of the job's.
+    nested: Made,
+    /// Session of each process that the offer knew.
+    sessions: HashMap<u32, u32>,
+    /// The signal with which each process of a layout was made to end.
+    exit_signals: HashMap<u32, i32>,
+    /// Descriptors that were put into stubs before the freeze.
+    early: Early,
+    /// `/dev/shm` and each other tmpfs of the job's.
+    tmpfs: tmpfs::restore::Arriving,
+    /// The stubs that were made for [`Layout::zombies`].
+    zombies: HashSet<u32>,
+    expects_early_files: bool,
+    expects_shared_memory: bool,
+    /// Terminals; taken by the restore.
+    terminals: Option<Terminals>,
+    mapped_files: MappedFiles,
+    /// Files and trees that change until the restore.
+    copied: Vec<PathBuf>,
+    stand_ins: StandIns,
+    /// Where the source's processor has the parts of the register state.
+    xstate_components: Vec<XstateComponent>,
+    ready: Option<Ready>,
+    // ptrace belongs to a thread, so a target does too.
+    thread_bound: PhantomData<*const ()>,
+}
+
+/// A tree that is complete.
+#[derive(Debug)]
+struct Ready {
+    image: TreeImage,
+    first: Root,
+    restorer: Restorer,
+}
+
+fn memory_error(what: &'static str) -> impl Fn(io::Error) -> Error {
+    move |error| Error::system(what, error)
+}
+
+impl Target {
+    /// Checks whether this machine can take the tree, and prepares to build it in an empty sandbox.
+    pub fn create(sandbox: &mut Sandbox, offer: &Offer) -> Result<Target> {
+        let inside = sandbox.inside().clone();
+        let mapped_files = admission::check(&inside, offer)?;
+        if !inside.processes()?.is_empty() {
+            return Err(Error::Refused("its sandbox isn't empty".into()));
+        }
+        let mut filler = Filler::in_namespace_of(inside.init);
+        let tmpfs = tmpfs::restore::Arriving::new(inside.init, &offer.tmpfs)?;
+        tmpfs.roots()?.into_iter().for_each(|(device, root)| filler.know_memory_system(device, root));
+        let mut copied: Vec<PathBuf> = tmpfs.given().map(|own| own.place.clone()).collect();
+        if let Some(settled) = &offer.file_details.settled {
+            filler.defer_all_but(settled.stable.iter().cloned().collect());
+            copied.extend(settled.copied.iter().map(|path| PathBuf::from(OsStr::from_bytes(path))));
+        }
+        Ok(Target {
+            control: sandbox.control(),
+            filler,
+            copied,
+            terminals: Some(Terminals::of(inside.init)),
+            stubs: Stubs::new(inside)?,
+            nested: Made::default(),
+            sessions: offer.processes.iter().map(|summary| (summary.process, summary.session)).collect(),
+            exit_signals: HashMap::new(),
+            zombies: HashSet::new(),
+            early: Early::default(),
+            tmpfs,
+            expects_early_files: offer.has_early_files,
+            expects_shared_memory: offer.shares_memory,
+            mapped_files,
+            stand_ins: StandIns::new(offer),
+            xstate_components: offer.xstate_components.clone(),
+            ready: None,
+            thread_bound: PhantomData,
+        })
+    }
+
+    /// Files that this machine hasn't as the source has them: the source must be told to send them ([`crate::Source::send_files`]) before
+    /// its first round.
+    pub fn wanted_files(&self) -> &[String] {
+        &self.mapped_files.wanted
+    }
+
+    /// Makes the address spaces as they are at the source now.
+    pub fn layout(&mut self, mut layout: Layout) -> Result<()> {
+        self.stand_ins.replace_in(&mut layout)?;
+        self.mapped_files.prefer_files(&mut layout);
+        // Only processes of earlier layouts; placeholders for the leaders of sessions stay.
+        let is_gone = |process: &u32| match self.zombies.contains(process) {
+            true => layout.zombies.iter().all(|zombie| zombie.process != *process),
+            false => self.sessions.contains_key(process) && layout.process(*process).is_none(),
+        };
+        let gone: Vec<u32> = self.stubs.numbers().into_iter().filter(is_gone).collect();
+        let parents: Vec<(u32, u32)> = layout.processes.iter().map(|next| (next.process, next.parent)).collect();
+        self.stubs.kill_all(&gone, &parents)?;
+        for process in gone {
+            self.zombies.remove(&process);
+            self.early.forget(process);
+            if let Some(terminals) = &mut self.terminals {
+                terminals.forget(process);
+            }
+        }
+        self.stubs.expect(&layout.namespaces);
+        self.make_processes(&layout)?;
+        let (early, waiting) = nested::paths::without_copied(&layout.namespaces, &self.copied);
+        self.make_namespaces(&early)?;
+        self.filler.defer_processes(waiting);
+        for next in &layout.processes {
+            self.stubs.make_room(next)?;
+        }
+        let kernel_areas: Vec<ProcessLayout> = layout.processes.clone();
+        self.filler.layout(layout, &mut self.stubs).map_err(memory_error("mapping the job's memory"))?;
+        for next in &kernel_areas {
+            self.stubs.place_kernel_areas(next)?;
+        }
+        Ok(())
+    }
+
+    /// Makes nested namespaces, and puts processes into their mounts. What has been done for an earlier layout stays.
+    fn make_namespaces(&mut self, namespaces: &Namespaces) -> Result<()> {
+        let stubs = &self.stubs;
+        self.nested
+            .make(namespaces, stubs.inside.init, &|inode| stubs.pid_namespace(inode).ok())
+            .map_err(|error| Error::system("making the namespaces of its programs", error))?;
+        for system in nested::scan::in_memory(namespaces) {
+            if let Some(root) = self.nested.system(system.device) {
+                let root = root.try_clone_to_owned().map_err(memory_error("opening a file system in memory"))?;
+                self.filler.know_memory_system(system.device, root);
+            }
+        }
+        for process in self.stubs.numbers() {
+            let mounts = namespaces.member(process).map_or(0, |member| member.mounts);
+            if mounts != 0 && self.nested.mounts(mounts).is_none() {
+                return Err(Error::Image(format!("process {process} is in a mount namespace that isn't in it")));
+            }
+            self.stubs.join_mounts(process, self.nested.mounts(mounts))?;
+        }
+        Ok(())
+    }
+
+    /// Makes the processes that are new, and the sessions that those make which are there.
+    fn make_processes(&mut self, layout: &Layout) -> Result<()> {
+        let mut wanted: Vec<Born> = Vec::with_capacity(layout.processes.len());
+        for next in &layout.processes {
+            let session = match next.session {
+                // From a source that doesn't tell: as it was, or as its parent's, or the image will say otherwise.
+                0 => {
+                    let known = self.sessions.get(&next.process).or_else(|| self.sessions.get(&next.parent));
+                    known.copied().unwrap_or(next.process)
+                }
+                // It may have made one since the offer.
+                told => told,
+            };
+            self.sessions.insert(next.process, session);
+            wanted.push(Born { process: next.process, parent: next.parent, session });
+        }
+        for &Zombie { process, parent, session, .. } in &layout.zombies {
+            // The PID of a leader whose session exists already can't be had any more.
+            let is_taken = self.stubs.contains(process) || self.stubs.member_of(process).is_some();
+            if !is_taken && layout.process(process).is_none() && (parent == INIT || layout.process(parent).is_some()) {
+                self.zombies.insert(process);
+                wanted.push(Born { process, parent, session });
+            }
+        }
+        let of_zombies = layout.zombies.iter().map(|zombie| (zombie.process, zombie.exit_signal));
+        let exit_signals: HashMap<u32, i32> = of_zombies.chain(layout.exit_signals.iter().copied()).collect();
+        let steps = fork_order::plan(&wanted, |process| self.stubs.session_of(process));
+        let terminals: BTreeMap<u32, u32> =
+            layout.processes.iter().filter_map(|process| Some((process.process, process.terminal?))).collect();
+        for step in steps {
+            let process = match step {
+                Step::Make(Born { process, parent, session }) => {
+                    let exit_signal = exit_signals.get(&process).copied().unwrap_or(libc::SIGCHLD);
+                    self.exit_signals.insert(process, exit_signal);
+                    if layout.process(process).is_some_and(|next| next.begins_as_parent) {
+                        self.stubs.create_copy(process, parent, session, exit_signal)?;
+                    } else {
+                        self.stubs.create(process, parent, session, exit_signal)?;
+                    }
+                    process
+                }
+                Step::Lead(process) => {
+                    self.lead_session(process)?;
+                    process
+                }
+            };
+            // Before it has children, which are born with its terminal.
+            if let Some(&number) = terminals.get(&process) {
+                self.control(process, number)?;
+            }
+        }
+        for next in layout.processes.iter().filter(|next| next.begins_as_parent) {
+            if !self.stubs.get(next.process)?.is_copy {
+                return Err(Error::Image(format!("process {} was made before its parent had memory", next.process)));
+            }
+        }
+        // Who has been there before may have got one since.
+        for (&process, &number) in &terminals {
+            self.control(process, number)?;
+        }
+        Ok(())
+    }
+
+    /// Gives a process its controlling terminal, if it leads a session.
+    fn control(&mut self, process: u32, number: u32) -> Result<()> {
+        match &mut self.terminals {
+            Some(terminals) if self.stubs.session_of(process) == Some(process) => {
+                terminals.control(process, number, &mut self.stubs)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Has a process, if it is there already, make a session of its own, unless it has.
+    fn lead_session(&mut self, process: u32) -> Result<()> {
+        if !self.stubs.contains(process) {
+            return Ok(());
+        }
+        let stub = self.stubs.get(process)?;
+        if stub.session != process {
+            let mut tape = Tape::new();
+            tape.require(libc::SYS_setsid, &[]);
+            stub.run(&tape, "making its session")?;
+            stub.session = process;
+            self.sessions.entry(process).and_modify(|session| *session = process);
+        }
+        Ok(())
+    }
+
+    /// Fills in memory.
+    pub fn pages(&mut self, process: u32, address: u64, data: &[u8]) -> Result<()> {
+        self.filler.pages(process, address, data).map_err(memory_error("filling in the job's memory"))
+    }
+
+    /// Puts the caller's descriptors for a preview's slots, in that order, where the preview saw them, and makes the epoll instances
+    /// that watch them. The descriptors must be non-blocking. What can't go there is left out: see [`Target::early_keys`].
+    pub fn place_early(&mut self, preview: &Preview, descriptors: &[OwnedFd]) -> Result<()> {
+        let process = preview.process;
+        if !self.stubs.contains(process) {
+            return Ok(());
+        }
+        if let Some(threads) = preview.threads.as_ref().filter(|_| !self.stubs.is_nested(process)) {
+            let (pids, owner) = (Arc::clone(&self.stubs.inside.pids), self.stubs.inside.owner);
+            early_threads::make(self.stubs.get(process)?, threads, &pids, owner)?;
+        }
+        let us = (self.stubs.get(process)?.pid, self.stubs.inside.owner);
+        descriptors::place_early(&mut self.early, preview, descriptors, us, &mut self.stubs)
+            .map_err(|error| Error::process(process, "placing descriptors in it", error))
+    }
+
+    /// Whether the source sends memory that processes share since a fork once, if it is asked to.
+    pub fn expects_shared_memory(&self) -> bool {
+        self.expects_shared_memory
+    }
+
+    /// Whether the source sends files of `/dev/shm` before the freeze, if it is asked to.
+    pub fn expects_early_files(&self) -> bool {
+        self.expects_early_files
+    }
+
+    /// Makes files in memory that the source has sent before the freeze.
+    pub fn take_early_files(&mut self, message: &[u8]) -> Result<()> {
+        self.tmpfs.take_early(message, |(device, inode)| self.filler.object(device, inode).is_some())
+    }
+
+    /// What is placed already and need not be given to [`Target::restore`].
+    pub fn early_keys(&self) -> HashSet<ExternalKey> {
+        self.early.slots.values().copied().collect()
+    }
+
+    /// Of what was placed early, keeps only the sockets that the caller still has in mind.
+    pub fn keep_early(&mut self, is_kept: impl Fn(ExternalKey) -> bool) {
+        self.early.slots.retain(|_, key| is_kept(*key));
+    }
+
+    /// Everything else; after it the tree is complete and stands still. The job's files must be final by now.
+    pub fn restore(
+        &mut self,
+        mut image: TreeImage,
+        externals: &mut dyn FnMut(ExternalKey) -> io::Result<OwnedFd>,
+    ) -> Result<()> {
+        if !(VERSION_FIRST..=VERSION).contains(&image.version) {
+            return Err(Error::Image(format!(
+                "it has version {}, this release reads {VERSION_FIRST} to {VERSION}: run the same release on both nodes",
+                image.version
+            )));
+        }
+        let first = image.first()?;
+        early_threads::keep_fitting(&mut self.stubs, &image)?;
+        // Nested mounts may be made of what is in there.
+        self.tmpfs.restore(&image.shm, &image.tmpfs)?;
+        self.stubs.expect(&image.layout.namespaces);
+        self.make_namespaces(&image.layout.namespaces)?;
+        self.filler.map_deferred(&mut self.stubs).map_err(memory_error("mapping the job's files"))?;
+        for (process, live) in alive(&image) {
+            // A new program or a new parent makes it SIGCHLD.
+            let made = self.exit_signals.get(&process.process);
+            if made.is_some_and(|made| ![libc::SIGCHLD, process.exit_signal].contains(made)) {
+                return Err(Error::rejected(
+                    process.process,
+                    Cause::ChangedDuringCopy { attribute: ProcessAttribute::ExitSignal },
+                ));
+            }
+            if self.stubs.contains(process.process) && !self.stubs.has_parent(process.process, process.parent)? {
+                return Err(Error::rejected(
+                    process.process,
+                    Cause::ChangedDuringCopy { attribute: ProcessAttribute::Parent },
+                ));
+            }
+            self.stand_ins.lead(process, live, &mut self.stubs, &mut self.filler)?;
+        }
+        self.filler.finish(&mut self.stubs).map_err(memory_error("finishing the job's memory"))?;
+        settings::restore(self.stubs.inside.init, image.host.as_ref(), &image.settings)?;
+        settings::restore_network(self.stubs.inside.init, &image.network)?;
+        sysv::restore(self.stubs.inside.init, &image.system_v)?;
+        nested::files::restore(&self.nested, &image.layout.namespaces, &image.memory_files)
+            .map_err(|error| Error::system("making files in memory", error))?;
+        self.make_ended(&image)?;
+        self.set_sessions_and_groups(&image)?;
+
+        let descriptors = std::mem::take(&mut image.descriptors);
+        // Those that have exited as well: another process may have a pidfd of them.
+        let listed = self.listed(&image)?;
+        let job = descriptors::Job { init: self.stubs.inside.init, processes: &listed };
+        let loggers = descriptors::reconnect_loggers(&descriptors, &job, &mut self.stubs)?;
+        let removed = descriptors::make_removed(&descriptors, self.stubs.inside.init)?;
+        let namespaces = unshared::restore(&mut self.stubs, &image, &self.nested)?;
+        restore::programs_and_directories(&mut self.stubs, &image, &removed)?;
+        let mut opened = match self.terminals.take() {
+            Some(terminals) => terminals.restore(&image.processes, &descriptors, &mut self.stubs)?,
+            None => return Err(Error::Image("it was restored before".into())),
+        };
+
+        opened.extend(exited::open(&descriptors, &image.processes, &mut self.stubs)?);
+        let restorer = Restorer::new(descriptors, &job)?.with_opened(opened).with_removed(removed);
+        let restorer =
+            restorer.with_namespaces(namespaces).with_clock_offset(self.stubs.inside.clock_offsets.monotonic_ns);
+        let mut restorer = restorer.with_early(std::mem::take(&mut self.early)).with_loggers(loggers);
+        let filler = &self.filler;
+        let mut objects = |device: (u32, u32), inode: u64| {
+            filler.object(device, inode).and_then(|object| object.try_clone_to_owned().ok())
+        };
+        restorer.place(&mut self.stubs, externals, &mut objects)?;
+        restorer.name_private_sockets(&self.tmpfs.given().map(|own| own.device).collect::<Vec<_>>())?;
+        self.tmpfs.finish(&image.shm, &image.tmpfs)?;
+
+        restore::processes(&mut self.stubs, &image, &self.xstate_components, &self.nested)?;
+        let number_for = |observer: u32, thread: u32| {
+            let depth = image.layout.namespaces.member(observer).map_or(0, |member| member.levels.len());
+            let mut threads = alive(&image).flat_map(|(_, live)| &live.threads);
+            let numbers = threads.find(|image| image.thread == thread).map(|thread| thread.numbers.as_slice());
+            let inner = depth.checked_sub(1).and_then(|index| numbers?.get(index).copied());
+            inner.unwrap_or(thread)
+        };
+        restorer.open_threads(&mut self.stubs, number_for)?;
+        self.end_ended(&image)?;
+        self.set_last_numbers(&image);
+        self.set_last_pid(image.last_pid)?;
+        self.ready = Some(Ready { image, first, restorer });
+        Ok(())
+    }
+
+    fn listed(&mut self, image: &TreeImage) -> Result<Vec<descriptors::Process>> {
+        let numbers = image.processes.iter().map(|process| process.process);
+        numbers.map(|process| Ok(descriptors::Process { process, pid: self.stubs.get(process)?.pid })).collect()
+    }
+
+    /// Processes that ended before the dump have to be there for their parents, and for sessions and groups.
+    fn make_ended(&mut self, image: &TreeImage) -> Result<()> {
+        for process in &image.processes {
+            if self.stubs.contains(process.process) {
+                continue;
+            }
+            if matches!(process.state, ProcessState::Alive(_)) {
+                return Err(Error::Image(format!("process {} has no memory", process.process)));
+            }
+            // It led a session when its stub was killed, and the session keeps its PID in use.
+            if self.stubs.member_of(process.process).is_some() {
+                return Err(Error::rejected(
+                    process.process,
+                    Cause::ChangedDuringCopy { attribute: ProcessAttribute::Session },
+                ));
+            }
+            self.stubs.create(process.process, process.parent, process.session, process.exit_signal)?;
+        }
+        // A browser's sandbox has the directory in /proc of somebody who has ended as its root, which nobody can use.
+        for process in &image.processes {
+            let ProcessState::Alive(live) = &process.state else { continue };
+            for path in [&live.root_directory, &live.directory] {
+                let number = path.strip_prefix("/proc/").and_then(|rest| rest.split('/').next()?.parse().ok());
+                if let Some(number) = number
+                    && number > 1
+                    && !self.stubs.contains(number)
+                {
+                    self.stubs.create(number, 1, number, 0)?;
+                }
+            }
+        }
+        // A group outlives its leader; it is made anew by somebody with the leader's number. That of a session's leader, in
+        // which everybody is born, need not be.
+        for process in &image.processes {
+            // A terminal's foreground may have ended as a whole.
+            let foreground = process.terminal.map_or(0, |terminal| terminal.foreground);
+            if foreground > 1 && !self.stubs.contains(foreground) && self.stubs.member_of(foreground).is_none() {
+                self.stubs.create(foreground, 1, process.session, 0)?;
+            }
+            if !self.stubs.contains(process.group) && self.stubs.member_of(process.group).is_none() {
+                self.stubs.create(process.group, 1, process.session, 0)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn set_sessions_and_groups(&mut self, image: &TreeImage) -> Result<()> {
+        for process in &image.processes {
+            let stub = self.stubs.get(process.process)?;
+            if stub.session == process.session {
+                continue;
+            }
+            if process.session != process.process {
+                return Err(Error::rejected(
+                    process.process,
+                    Cause::ChangedDuringCopy { attribute: ProcessAttribute::Session },
+                ));
+            }
+            self.lead_session(process.process)?;
+        }
+        // Leaders first: a group has to be there to be joined.
+        let foreground = |process: &ProcessImage| process.terminal.map_or(0, |terminal| terminal.foreground);
+        let is_leader = |number: &u32| {
+            let mut processes = image.processes.iter();
+            let is_made = !processes.clone().any(|process| process.process == *number);
+            processes.any(|process| process.group == *number || is_made && foreground(process) == *number)
+        };
+        let leaders = self.stubs.numbers().into_iter().filter(is_leader);
+        for leader in leaders.collect::<Vec<_>>() {
+            self.join(leader, leader)?;
+        }
+        for process in &image.processes {
+            self.join(process.process, process.group)?;
+        }
+        Ok(())
+    }
+
+    fn join(&mut self, process: u32, group: u32) -> Result<()> {
+        let number = self.stubs.number_for(process, group);
+        if self.group_of(process)? == group {
+            return Ok(());
+        }
+        let mut tape = Tape::new();
+        if number == 0 {
+            return Err(Error::rejected(process, Cause::ChangedDuringCopy { attribute: ProcessAttribute::Group }));
+        }
+        tape.require(libc::SYS_setpgid, &[0.into(), number.into()]);
+        self.stubs.get(process)?.run(&tape, "joining its process group")?;
+        Ok(())
+    }
+
+    fn group_of(&mut self, process: u32) -> Result<u32> {
+        let outside = sys::process::group(self.stubs.get(process)?.pid);
+        let inside = &self.stubs.inside;
+        // Only /proc knows the number of a group whose leader has gone.
+        let group = outside.and_then(|group| inside.pids.inside(group));
+        let group = group.or_else(|_| inside.proc.stat(Place::Process(process)).map(|stat| stat.group));
+        group.map_err(|error| Error::process(process, "reading its stat", error))
+    }
+
+    /// Ends what had ended, and what was made for sessions and groups only.
+    fn end_ended(&mut self, image: &TreeImage) -> Result<()> {
+        // Children first, or they would be handed to another parent.
+        for process in image.processes.iter().rev() {
+            if let ProcessState::Zombie { status } = process.state
+                && let Some(stub) = self.stubs.remove(process.process)
+            {
+                restore::end(stub, &process.name, status)?;
+            }
+        }
+        for process in self.stubs.numbers() {
+            if !image.processes.iter().any(|wanted| wanted.process == process) {
+                self.stubs.kill(process);
+            }
+        }
+        Ok(())
+    }
+
+    /// The same for nested PID namespaces, as far as living processes tell.
+    fn set_last_numbers(&self, image: &TreeImage) {
+        let mut last: HashMap<u64, u32> = HashMap::new();
+        for member in &image.layout.namespaces.members {
+            let process = image.processes.iter().find(|process| process.process == member.process);
+            let threads = process.map_or([].as_slice(), |process| match &process.state {
+                ProcessState::Alive(live) => live.threads.as_slice(),
+                ProcessState::Zombie { .. } => &[],
+            });
+            for (index, level) in member.levels.iter().enumerate() {
+                let numbers = threads.iter().filter_map(|thread| thread.numbers.get(index).copied());
+                let highest = numbers.fold(level.number, u32::max);
+                last.entry(level.namespace).and_modify(|last| *last = highest.max(*last)).or_insert(highest);
+            }
+        }
+        // Those further out come later: each new number takes one of all that are around.
+        let depth = |namespace: u64| {
+            let levels = image.layout.namespaces.members.iter().map(|member| &member.levels);
+            levels.filter_map(|levels| levels.iter().position(|level| level.namespace == namespace)).next()
+        };
+        let mut last: Vec<(u64, u32)> = last.into_iter().collect();
+        sys::sort::by_key(&mut last, |(namespace, _)| std::cmp::Reverse(depth(*namespace)));
+        for (namespace, number) in last {
+            let said = self.stubs.pid_namespace(namespace);
+            // In one whose first process has ended there will be nobody.
+            if let Err(error) = said.and_then(|namespace| sys::aside::set_last_pid(namespace.as_fd(), number)) {
+                tracing::debug!(%error, "a PID namespace counts from another number on");
+            }
+        }
+    }
+
+    /// The next number given to a process is the one that would have been next at the source.
+    fn set_last_pid(&mut self, last: u32) -> Result<()> {
+        let mut tape = Tape::new();
+        let path = tape.string(b"/proc/sys/kernel/ns_last_pid");
+        let flags = libc::O_WRONLY | libc::O_CLOEXEC;
+        let file = tape.syscall(libc::SYS_openat, &[libc::AT_FDCWD.into(), path.into(), flags.into()]);
+        let text = last.to_string();
+        let place = tape.data(text.as_bytes());
+        tape.syscall(libc::SYS_write, &[file.into(), place.into(), text.len().into()]);
+        tape.syscall(libc::SYS_close, &[file.into()]);
+        self.stubs.run_on_init(&tape)
+    }
+
+    /// Lets the tree run. From here on its instructions execute.
+    pub fn run(self) -> Result<()> {
+        self.complete()?.run()
+    }
+
+    /// Does the last work on the tree. Whatever fails here leaves nothing, and no instruction of the tree has run.
+    pub fn complete(mut self) -> Result<CompleteTree> {
+        let Some(Ready { image, first, mut restorer }) = self.ready.take() else {
+            return Err(Error::Image("it wasn't restored".into()));
+        };
+        let socket_names = restorer.finish_revocably(&mut self.stubs)?;
+        // Children first: that they stop may be what their parents have been told before. Those in between go together.
+        let mut living: Vec<_> = alive(&image).collect();
+        living.reverse();
+        for some in living.split_inclusive(|(_, live)| live.stopped_by.is_some()) {
+            self.complete_processes(&image, some)?;
+        }
+        self.control.adopt(first)?;
+        Ok(CompleteTree { target: self, image, socket_names })
+    }
+}
+
+/// A tree that only has to be let go. Dropping it kills it.
+#[derive(Debug)]
+pub struct CompleteTree {
+    target: Target,
+    image: TreeImage,
+    /// The source needs them again if the tree never runs.
+    socket_names: Scratches,
+}
+
+impl CompleteTree {
+    /// Lets the tree run. From here on its instructions execute.
+    pub fn run(self) -> Result<()> {
+        let CompleteTree { mut target, image, mut socket_names } = self;
+        socket_names.keep();
+        // A thread that waits for a futex has nothing to do until another wakes it, and there may be thousands.
+        let (mut first, mut waiting) = (Vec::new(), Vec::new());
+        let waits = |thread: &mut Stopped| thread.registers().is_ok_and(|all| all.call() == Some(libc::SYS_futex));
+        for (process, _) in alive(&image) {
+            let Some(Stub { process, mut leader, threads, .. }) = target.stubs.remove(process.process) else {
+                continue;
+            };
+            // The leader goes before or after all others: if they end their process, it can only be collected last.
+            let at = if waits(&mut leader) { threads.len() } else { 0 };
+            let mut threads = Vec::from_iter(threads.into_values());
+            threads.insert(at, leader);
+            for mut thread in threads {
+                if waits(&mut thread) { &mut waiting } else { &mut first }.push((process, thread));
+            }
+        }
+        for (process, thread) in first.into_iter().chain(waiting) {
+            // Others of the job run already: what they did may have been to end this one.
+            if let Err(error) = thread.release()
+                && error.raw_os_error() != Some(libc::ESRCH)
+            {
+                return Err(Error::process(process, "letting it run", error));
+            }
+        }
+        target.stubs.release_init()?;
+        target.control.adopted()
+    }
+}
+
+impl Target {
+    /// Makes processes ready to run, or stops them again.
+    fn complete_processes(&mut self, image: &TreeImage, processes: &[(&ProcessImage, &LiveProcess)]) -> Result<()> {
+        let numbered: Vec<_> = processes.iter().map(|(process, live)| (process.process, *live)).collect();
+        restore::start_clocks(&mut self.stubs, &numbered, image.clocks)?;
+        let inside = self.stubs.inside.clone();
+        for &(process, live) in &numbered {
+            let stub = self.stubs.get(process)?;
+            if image.layout.process(process).is_some_and(|layout| !vdso_proxy::knows_vdso(layout, live)) {
+                stub.remove_kernel_areas()?;
+            }
+            if live.first_thread_ended {
+                stub.end_first_thread(&inside.proc)?;
+            }
+        }
+        self.stubs.remove_regions(&Vec::from_iter(numbered.iter().map(|(process, _)| *process)))?;
+        for &(process, live) in processes {
+            match live.stopped_by {
+                Some(_) if live.stop_seen => self.stop_unnoticed(process)?,
+                Some(signal) => sys::process::kill(self.stubs.get(process.process)?.pid, signal)
+                    .map_err(|error| Error::process(process.process, "stopping it again", error))?,
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops a process, of which its parent, which stands still, isn't told.
+    fn stop_unnoticed(&mut self, image: &ProcessImage) -> Result<()> {
+        let number = self.stubs.number_for(image.parent, image.process);
+        let stub = self.stubs.get(image.process)?;
+        let failed = |error| Error::process(image.process, "stopping it again", error);
+        let mut threads: Vec<_> = std::iter::once(&mut stub.leader).chain(stub.threads.values_mut()).collect();
+        threads.iter_mut().try_for_each(|thread| thread.settle()).map_err(failed)?;
+        sys::process::kill(stub.pid, libc::SIGSTOP).map_err(failed)?;
+        threads.iter_mut().try_for_each(|thread| thread.stop_with_process()).map_err(failed)?;
+        if self.stubs.contains(image.parent) {
+            let mut tape = Tape::new();
+            let options = libc::WSTOPPED | libc::WNOHANG;
+            tape.syscall(libc::SYS_waitid, &[libc::P_PID.into(), number.into(), 0.into(), options.into(), 0.into()]);
+            // The SIGCHLD goes with those that the restore has left.
+            self.stubs.get(image.parent)?.run(&tape, "collecting the stop of a child")?;
+        }
+        Ok(())
+    }
+}
