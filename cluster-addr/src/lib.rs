@@ -1,31 +1,32 @@
-//! Cluster-wide unique addresses and the one authority on who owns what.
+//! A cluster store, and an allocator of cluster-wide unique IP addresses on top of it.
 //!
-//! - [`directory`]: a small key-value interface with transactions and watches, and its engines: [`embedded`], a file that
-//!   one node serves, and [`etcd`]. Ownership of a job changes by one transaction here and by nothing else.
-//! - [`records`]: what is stored: the cluster, its nodes, blocks, addresses and jobs.
-//! - [`membership`]: who belongs to the cluster.
-//! - [`volumes`]: which node has the current copy of each volume.
-//! - [`allocator`]: which address a new job gets, decided from the blocks that this node leases, without I/O or a
-//!   clock.
-//! - [`cluster`]: the operations the daemon calls; each is one transaction.
+//! - [`store`]: a key-value interface with transactions and watches, and its two backends: [`store::embedded`] (a file
+//!   on one node) and [`store::etcd`].
+//! - [`records`]: the stored records of the cluster and its nodes, address blocks, addresses and jobs.
+//! - [`membership`]: the records of node keys and expelled nodes.
+//! - [`volumes`]: the records of which node has the current copy of each volume.
+//! - [`allocator`]: picks addresses from the blocks that a node leases, without I/O or a clock.
+//! - [`cluster`]: the operations that a node performs on the store, such as creating a job or changing its owner.
 //!
-//! An address is assigned only by a transaction that finds it unused, so two nodes can't assign the same one even if
-//! their allocators disagree about blocks.
+//! An address is assigned only by a transaction that finds it unused, so two nodes can't assign the same address even
+//! if their allocators disagree about who leases its block.
 
 pub mod allocator;
 pub mod cluster;
-pub mod directory;
-pub mod embedded;
-#[cfg(feature = "etcd")]
-pub mod etcd;
+#[doc(hidden)]
+mod compat;
 pub mod membership;
 pub mod records;
+pub mod store;
 pub mod volumes;
 
-pub use cluster::{Cluster, ClusterError, NewJob, Transfer, Wanted};
-pub use directory::{Directory, DirectoryError};
-pub use embedded::Embedded;
-#[cfg(feature = "etcd")]
-pub use etcd::Etcd;
+pub use cluster::{AddressChoice, Cluster, ClusterError, NewJob, Transfer};
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use compat::*;
 pub use records::{BlockRecord, ClusterRecord, DrainMark, JobId, JobRecord, MarkedNode, NodeRecord, Owner, Prefix};
+pub use store::embedded::Embedded;
+#[cfg(feature = "etcd")]
+pub use store::etcd::Etcd;
+pub use store::{ClusterStore, StoreError};
 pub use volumes::{StoredVolume, VolumeKind, VolumeRecord};

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::directory::{DirectoryError, Listing};
 use crate::records::decode;
+use crate::store::{Listing, StoreError};
 
 /// Prefix of all these keys, for listings and watches.
 pub const MEMBERSHIP: &str = "member/";
@@ -68,7 +68,7 @@ pub struct Membership {
 
 impl Membership {
     /// Reads the records under [`MEMBERSHIP`].
-    pub(crate) fn read(listing: &Listing) -> Result<Membership, DirectoryError> {
+    pub(crate) fn read(listing: &Listing) -> Result<Membership, StoreError> {
         let mut all = Membership::default();
         for entry in &listing.entries {
             let (key, value) = (entry.key.as_str(), &entry.versioned.value);

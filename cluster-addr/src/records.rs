@@ -26,7 +26,7 @@ use serde::{
     de::{self, DeserializeOwned, Visitor},
 };
 
-use crate::{allocator::Family, directory::DirectoryError};
+use crate::{allocator::Family, store::StoreError};
 
 /// Key of the [`ClusterRecord`].
 pub const CLUSTER_KEY: &str = "cluster";
@@ -193,7 +193,7 @@ impl ClusterRecord {
 
     /// All prefixes in words.
     #[must_use]
-    pub fn prefixes_in_words(&self) -> String {
+    pub fn format_prefixes(&self) -> String {
         self.prefixes.iter().map(|prefix| prefix.net.to_string()).collect::<Vec<_>>().join(", ")
     }
 
@@ -368,7 +368,7 @@ impl JobRecord {
 
     /// The node that the job's addresses are on.
     #[must_use]
-    pub fn addressed_at(&self) -> &str {
+    pub fn address_node(&self) -> &str {
         self.home.as_deref().unwrap_or(&self.owner.node)
     }
 }
@@ -474,19 +474,19 @@ pub fn encode<T: Serialize>(record: &T) -> Vec<u8> {
 /// A record as the directory stores it, in the place of `former`: fields that a later release has written stay.
 ///
 /// # Errors
-/// [`DirectoryError::Storage`] if `former` is no record.
-pub fn encode_over<T: Serialize + DeserializeOwned>(record: &T, former: &[u8]) -> Result<Vec<u8>, DirectoryError> {
+/// [`StoreError::Storage`] if `former` is no record.
+pub fn encode_over<T: Serialize + DeserializeOwned>(record: &T, former: &[u8]) -> Result<Vec<u8>, StoreError> {
     codec::plain::keep_unknown::<T>(encode(record), former)
-        .map_err(|error| DirectoryError::Storage(format!("a record can't be read: {error}")))
+        .map_err(|error| StoreError::Storage(format!("a record can't be read: {error}")))
 }
 
 /// Decodes a record.
 ///
 /// # Errors
-/// [`DirectoryError::Storage`] if the bytes are not such a record.
-pub fn decode<T: DeserializeOwned>(key: &str, bytes: &[u8]) -> Result<T, DirectoryError> {
+/// [`StoreError::Storage`] if the bytes are not such a record.
+pub fn decode<T: DeserializeOwned>(key: &str, bytes: &[u8]) -> Result<T, StoreError> {
     codec::plain::from_slice(bytes)
-        .map_err(|e| DirectoryError::Storage(format!("the record under {key} can't be read: {e}")))
+        .map_err(|e| StoreError::Storage(format!("the record under {key} can't be read: {e}")))
 }
 
 #[cfg(test)]

@@ -4,8 +4,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::directory::Revision;
 use crate::records::JobId;
+use crate::store::Revision;
 
 /// Prefix of the keys of volumes.
 pub const VOLUMES: &str = "volume/";

@@ -20,10 +20,14 @@ use std::{
 
 use ipnet::IpNet;
 
-use crate::directory::Revision;
+use crate::store::Revision;
+
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::compat::in_allocator::*;
 
 /// How long an address rests: 2 MSL, which is 4 minutes, and one minute more for packets delayed in the network.
-pub const REST: Duration = Duration::from_secs(5 * 60);
+pub const QUARANTINE: Duration = Duration::from_secs(5 * 60);
 
 /// Most addresses of a block that are considered; the blocks that a cluster makes have 64.
 const BLOCK_MAX: usize = 4096;
@@ -69,7 +73,7 @@ pub struct Pick {
 
 /// The state of an address in this node's view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum AddressState {
     /// In none of this node's blocks.
     Foreign,
     /// Can be assigned.
@@ -84,7 +88,7 @@ pub enum Standing {
 
 /// What the directory's record of an address says, with the record's revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Recorded {
+pub enum RecordedState {
     /// In use or reserved.
     Held(Revision),
     /// Resting.
@@ -93,7 +97,7 @@ pub enum Recorded {
 
 /// A block and how full it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Fill {
+pub struct BlockUsage {
     /// The addresses.
     pub net: IpNet,
     /// Number of addresses assigned or reserved.
@@ -167,12 +171,12 @@ impl Pool {
     }
 
     /// Takes over what the directory shows of an address, from `now` on.
-    fn learn(&mut self, address: IpAddr, recorded: Option<Recorded>, now: Duration) {
+    fn learn(&mut self, address: IpAddr, recorded: Option<RecordedState>, now: Duration) {
         let turn = self.turn();
         let known = match recorded {
             None => Known::Free { turn, leftover: None },
-            Some(Recorded::Held(revision)) => Known::Held(Some(revision)),
-            Some(Recorded::Resting(record)) => Known::Resting { turn, since: now, record },
+            Some(RecordedState::Held(revision)) => Known::Held(Some(revision)),
+            Some(RecordedState::Resting(record)) => Known::Resting { turn, since: now, record },
         };
         self.set(address, known);
     }
@@ -183,9 +187,9 @@ impl Pool {
     }
 
     /// Addresses that have rested, in the order in which they were freed, with the revisions of their records.
-    fn rested(&self, now: Duration) -> impl Iterator<Item = (IpAddr, Revision)> {
+    fn quarantine_expired(&self, now: Duration) -> impl Iterator<Item = (IpAddr, Revision)> {
         let record = move |address: &IpAddr| match self.known.get(address) {
-            Some(Known::Resting { since, record, .. }) if now.saturating_sub(*since) >= REST => {
+            Some(Known::Resting { since, record, .. }) if now.saturating_sub(*since) >= QUARANTINE => {
                 Some((*address, *record))
             }
             _ => None,
@@ -212,7 +216,13 @@ impl Allocator {
 
     /// Adds a block whose lease has this revision, with the records of its addresses. Addresses without a record are
     /// free. A block that was added before only gets the new revision.
-    pub fn add_block(&mut self, net: IpNet, lease: Revision, recorded: &BTreeMap<IpAddr, Recorded>, now: Duration) {
+    pub fn add_block(
+        &mut self,
+        net: IpNet,
+        lease: Revision,
+        recorded: &BTreeMap<IpAddr, RecordedState>,
+        now: Duration,
+    ) {
         if self.blocks.insert(net, lease).is_some() {
             return;
         }
@@ -250,9 +260,9 @@ impl Allocator {
 
     /// How full each block is.
     #[must_use]
-    pub fn fill(&self) -> Vec<Fill> {
+    pub fn usage(&self) -> Vec<BlockUsage> {
         let count = |net: &IpNet| {
-            let mut fill = Fill { net: *net, held: 0, resting: 0, free: 0 };
+            let mut fill = BlockUsage { net: *net, held: 0, resting: 0, free: 0 };
             for (_, known) in self.pools[Family::of_net(*net) as usize].of_net(*net) {
                 match known {
                     Known::Held(_) => fill.held += 1,
@@ -269,31 +279,31 @@ impl Allocator {
     #[must_use]
     pub fn available(&self, family: Family, now: Duration) -> usize {
         let pool = &self.pools[family as usize];
-        pool.free.len() + pool.rested(now).count()
+        pool.free.len() + pool.quarantine_expired(now).count()
     }
 
     /// Picks an address that is free and rested, and holds it; `None` if another block is needed.
     pub fn allocate(&mut self, family: Family, now: Duration) -> Option<Pick> {
         let pool = &self.pools[family as usize];
         // Addresses that have rested come before those never used, so that their records go.
-        let rested = pool.rested(now).map(|(address, _)| address).next();
+        let rested = pool.quarantine_expired(now).map(|(address, _)| address).next();
         let address = rested.or_else(|| pool.free.first_key_value().map(|(_, address)| *address))?;
-        self.hold(address)
+        self.suspend_writes(address)
     }
 
     /// Picks this address and holds it, or returns the state that prevents this.
     ///
     /// # Errors
-    /// The address's [`Standing`], if it is not [`Standing::Free`].
-    pub fn take(&mut self, address: IpAddr, now: Duration) -> Result<Pick, Standing> {
-        match self.standing(address, now) {
-            Standing::Free => self.hold(address).ok_or(Standing::Foreign),
+    /// The address's [`AddressState`], if it is not [`AddressState::Free`].
+    pub fn take(&mut self, address: IpAddr, now: Duration) -> Result<Pick, AddressState> {
+        match self.state(address, now) {
+            AddressState::Free => self.suspend_writes(address).ok_or(AddressState::Foreign),
             other => Err(other),
         }
     }
 
     /// Picks an address that is free or has rested.
-    fn hold(&mut self, address: IpAddr) -> Option<Pick> {
+    fn suspend_writes(&mut self, address: IpAddr) -> Option<Pick> {
         let (block, lease) = self.block_of(address)?;
         let pool = &mut self.pools[Family::of(address) as usize];
         let leftover = match pool.forget(address) {
@@ -307,19 +317,19 @@ impl Allocator {
 
     /// The state of an address.
     #[must_use]
-    pub fn standing(&self, address: IpAddr, now: Duration) -> Standing {
+    pub fn state(&self, address: IpAddr, now: Duration) -> AddressState {
         if self.special.contains(&address) {
-            return Standing::Special;
+            return AddressState::Special;
         }
         match self.pools[Family::of(address) as usize].known.get(&address) {
-            Some(Known::Held(_)) => Standing::Held,
-            Some(Known::Free { .. }) => Standing::Free,
-            Some(Known::Resting { since, .. }) => match REST.saturating_sub(now.saturating_sub(*since)) {
-                Duration::ZERO => Standing::Free,
-                left => Standing::Resting(left),
+            Some(Known::Held(_)) => AddressState::Held,
+            Some(Known::Free { .. }) => AddressState::Free,
+            Some(Known::Resting { since, .. }) => match QUARANTINE.saturating_sub(now.saturating_sub(*since)) {
+                Duration::ZERO => AddressState::Free,
+                left => AddressState::Resting(left),
             },
-            None if self.block_of(address).is_some() => Standing::Free,
-            None => Standing::Foreign,
+            None if self.block_of(address).is_some() => AddressState::Free,
+            None => AddressState::Foreign,
         }
     }
 
@@ -341,7 +351,7 @@ impl Allocator {
 
     /// Notes that the change of this revision freed an address and left a record that says so. Ignored for an address
     /// in another node's block: that node learns of it from the directory.
-    pub fn rest(&mut self, address: IpAddr, record: Revision, now: Duration) {
+    pub fn quarantine(&mut self, address: IpAddr, record: Revision, now: Duration) {
         if self.block_of(address).is_none() || self.special.contains(&address) {
             return;
         }
@@ -353,12 +363,12 @@ impl Allocator {
             Some(Known::Free { .. }) | None => false,
         };
         if !later {
-            pool.learn(address, Some(Recorded::Resting(record)), now);
+            pool.learn(address, Some(RecordedState::Resting(record)), now);
         }
     }
 
     /// Corrects an address whose pick failed because the directory has this record of it, or none.
-    pub fn correct(&mut self, address: IpAddr, recorded: Option<Recorded>, now: Duration) {
+    pub fn correct(&mut self, address: IpAddr, recorded: Option<RecordedState>, now: Duration) {
         if self.block_of(address).is_some() {
             self.pools[Family::of(address) as usize].learn(address, recorded, now);
         }
@@ -366,7 +376,13 @@ impl Allocator {
 
     /// Updates a block from all that the directory recorded of it at `revision`. Newer state, and records that are
     /// being written, stay as they are.
-    pub fn reconcile(&mut self, net: IpNet, recorded: &BTreeMap<IpAddr, Recorded>, revision: Revision, now: Duration) {
+    pub fn reconcile(
+        &mut self,
+        net: IpNet,
+        recorded: &BTreeMap<IpAddr, RecordedState>,
+        revision: Revision,
+        now: Duration,
+    ) {
         if !self.blocks.contains_key(&net) {
             return;
         }
@@ -376,12 +392,14 @@ impl Allocator {
             let recorded = recorded.get(&address).copied();
             let (newer, same) = match (pool.known.get(&address), recorded) {
                 (Some(Known::Held(held)), recorded) => {
-                    (held.is_none_or(|held| held > revision), matches!(recorded, Some(Recorded::Held(_))))
+                    (held.is_none_or(|held| held > revision), matches!(recorded, Some(RecordedState::Held(_))))
                 }
                 (Some(Known::Resting { record, .. }), recorded) => {
-                    (*record > revision, recorded == Some(Recorded::Resting(*record)))
+                    (*record > revision, recorded == Some(RecordedState::Resting(*record)))
                 }
-                (Some(Known::Free { leftover, .. }), recorded) => (false, recorded == leftover.map(Recorded::Resting)),
+                (Some(Known::Free { leftover, .. }), recorded) => {
+                    (false, recorded == leftover.map(RecordedState::Resting))
+                }
                 (None, recorded) => (false, recorded.is_none()),
             };
             if !newer && !same {
@@ -392,12 +410,12 @@ impl Allocator {
 
     /// Addresses that have rested, with the revisions of their records, which can be removed. At most `limit`.
     #[must_use]
-    pub fn rested(&self, now: Duration, limit: usize) -> Vec<(IpAddr, Revision)> {
-        self.pools.iter().flat_map(|pool| pool.rested(now)).take(limit).collect()
+    pub fn quarantine_expired(&self, now: Duration, limit: usize) -> Vec<(IpAddr, Revision)> {
+        self.pools.iter().flat_map(|pool| pool.quarantine_expired(now)).take(limit).collect()
     }
 
     /// Notes that the record of a rested address was removed.
-    pub fn swept(&mut self, address: IpAddr, record: Revision) {
+    pub fn note_record_removed(&mut self, address: IpAddr, record: Revision) {
         let pool = &mut self.pools[Family::of(address) as usize];
         if let Some(Known::Resting { record: there, .. }) = pool.known.get(&address)
             && *there == record

@@ -21,9 +21,9 @@ fn a_freed_address_rests() {
         assert_ne!(first.address, second.address);
         assert_eq!(allocator.allocate(family, Duration::ZERO), None);
         allocator.confirm(&first, 5);
-        allocator.rest(first.address, 6, Duration::from_secs(10));
-        assert_eq!(allocator.allocate(family, Duration::from_secs(10) + REST - Duration::from_nanos(1)), None);
-        let again = allocator.allocate(family, Duration::from_secs(10) + REST).expect("it has rested");
+        allocator.quarantine(first.address, 6, Duration::from_secs(10));
+        assert_eq!(allocator.allocate(family, Duration::from_secs(10) + QUARANTINE - Duration::from_nanos(1)), None);
+        let again = allocator.allocate(family, Duration::from_secs(10) + QUARANTINE).expect("it has rested");
         assert_eq!((again.address, again.leftover, again.lease), (first.address, Some(6), Some(1)));
     }
 }
@@ -34,30 +34,30 @@ fn what_the_directory_knows_is_respected() {
     let here = |last: u8| address(&format!("10.77.0.{last}"));
     let net = "10.77.0.0/30".parse().expect("a net");
     allocator.set_special([here(0)]);
-    let recorded = BTreeMap::from([(here(1), Recorded::Held(3)), (here(2), Recorded::Resting(4))]);
+    let recorded = BTreeMap::from([(here(1), RecordedState::Held(3)), (here(2), RecordedState::Resting(4))]);
     allocator.add_block(net, 7, &recorded, Duration::ZERO);
     assert_eq!(allocator.allocate(Family::V4, Duration::ZERO).map(|pick| pick.address), Some(here(3)));
     assert_eq!(allocator.allocate(Family::V4, Duration::ZERO), None);
-    assert_eq!(allocator.standing(here(0), REST), Standing::Special);
-    assert_eq!(allocator.standing(here(1), REST), Standing::Held);
-    assert_eq!(allocator.take(here(2), Duration::ZERO), Err(Standing::Resting(REST)));
-    assert_eq!(allocator.standing(address("10.77.0.4"), REST), Standing::Foreign);
-    assert_eq!(allocator.take(here(2), REST).map(|pick| pick.leftover), Ok(Some(4)));
+    assert_eq!(allocator.state(here(0), QUARANTINE), AddressState::Special);
+    assert_eq!(allocator.state(here(1), QUARANTINE), AddressState::Held);
+    assert_eq!(allocator.take(here(2), Duration::ZERO), Err(AddressState::Resting(QUARANTINE)));
+    assert_eq!(allocator.state(address("10.77.0.4"), QUARANTINE), AddressState::Foreign);
+    assert_eq!(allocator.take(here(2), QUARANTINE).map(|pick| pick.leftover), Ok(Some(4)));
 }
 
 #[test]
 fn a_release_heard_of_late_does_not_free_the_next_use() {
     let mut allocator = allocator("10.77.0.0/32");
     let pick = allocator.allocate(Family::V4, Duration::ZERO).expect("the one");
-    allocator.rest(pick.address, 4, REST);
-    assert_eq!(allocator.standing(pick.address, REST), Standing::Held, "its record is being written");
+    allocator.quarantine(pick.address, 4, QUARANTINE);
+    assert_eq!(allocator.state(pick.address, QUARANTINE), AddressState::Held, "its record is being written");
     allocator.confirm(&pick, 9);
-    allocator.rest(pick.address, 4, REST);
-    assert_eq!(allocator.standing(pick.address, REST), Standing::Held);
-    allocator.rest(pick.address, 10, REST);
-    assert_eq!(allocator.standing(pick.address, REST), Standing::Resting(REST));
-    allocator.rest(pick.address, 10, REST * 2);
-    assert_eq!(allocator.standing(pick.address, REST * 2), Standing::Free, "heard twice, it rests once");
+    allocator.quarantine(pick.address, 4, QUARANTINE);
+    assert_eq!(allocator.state(pick.address, QUARANTINE), AddressState::Held);
+    allocator.quarantine(pick.address, 10, QUARANTINE);
+    assert_eq!(allocator.state(pick.address, QUARANTINE), AddressState::Resting(QUARANTINE));
+    allocator.quarantine(pick.address, 10, QUARANTINE * 2);
+    assert_eq!(allocator.state(pick.address, QUARANTINE * 2), AddressState::Free, "heard twice, it rests once");
 }
 
 #[test]
@@ -68,10 +68,10 @@ fn reconciling_leaves_alone_what_is_newer() {
     allocator.confirm(&picks[0], 5);
     allocator.confirm(&picks[1], 20);
     // At revision 10 the directory has none of the three, and a job at the fourth.
-    let recorded = BTreeMap::from([(address("10.77.0.3"), Recorded::Held(8))]);
+    let recorded = BTreeMap::from([(address("10.77.0.3"), RecordedState::Held(8))]);
     allocator.reconcile(net, &recorded, 10, Duration::ZERO);
-    let standing: Vec<_> = addresses(net).map(|address| allocator.standing(address, Duration::ZERO)).collect();
-    assert_eq!(standing, [Standing::Free, Standing::Held, Standing::Held, Standing::Held]);
+    let standing: Vec<_> = addresses(net).map(|address| allocator.state(address, Duration::ZERO)).collect();
+    assert_eq!(standing, [AddressState::Free, AddressState::Held, AddressState::Held, AddressState::Held]);
 }
 
 #[test]
@@ -92,11 +92,11 @@ fn swept_addresses_have_no_record_any_more() {
     let mut allocator = allocator("fd77::/128");
     let pick = allocator.allocate(Family::V6, Duration::ZERO).expect("the one");
     allocator.confirm(&pick, 2);
-    allocator.rest(pick.address, 3, Duration::ZERO);
-    assert_eq!(allocator.rested(Duration::ZERO, 9), []);
-    assert_eq!(allocator.rested(REST, 9), [(pick.address, 3)]);
-    allocator.swept(pick.address, 3);
-    assert_eq!(allocator.allocate(Family::V6, REST).map(|pick| pick.leftover), Some(None));
+    allocator.quarantine(pick.address, 3, Duration::ZERO);
+    assert_eq!(allocator.quarantine_expired(Duration::ZERO, 9), []);
+    assert_eq!(allocator.quarantine_expired(QUARANTINE, 9), [(pick.address, 3)]);
+    allocator.note_record_removed(pick.address, 3);
+    assert_eq!(allocator.allocate(Family::V6, QUARANTINE).map(|pick| pick.leftover), Some(None));
 }
 
 /// The bound is the promised one, for any machine; the measured figure is far below it.
@@ -130,15 +130,15 @@ proptest! {
                     allocator.confirm(&pick, revision);
                     prop_assert!(!held.contains(&pick.address));
                     if let Some(at) = freed.get(&pick.address) {
-                        prop_assert!(now - *at >= REST);
+                        prop_assert!(now - *at >= QUARANTINE);
                     }
                     held.push(pick.address);
                 } else {
-                    let resting = freed.iter().filter(|(a, at)| !held.contains(a) && now - **at < REST).count();
+                    let resting = freed.iter().filter(|(a, at)| !held.contains(a) && now - **at < QUARANTINE).count();
                     prop_assert_eq!(held.len() + resting, 16);
                 }
             } else if let Some(address) = held.pop() {
-                allocator.rest(address, revision, now);
+                allocator.quarantine(address, revision, now);
                 freed.insert(address, now);
             }
         }

@@ -10,12 +10,12 @@ use ipnet::IpNet;
 
 use super::{Cluster, ClusterError, RACES_MAX, State, claim::Claim, jobs::recorded};
 use crate::{
-    allocator::{Family, Pick, Recorded, addresses},
-    directory::{Expect, Outcome, Revision, TRANSACTION_MAX, Transaction, Versioned},
+    allocator::{Family, Pick, RecordedState, addresses},
     records::{
         BlockRecord, CLUSTER_KEY, ClusterRecord, JOBS, JobRecord, NodeRecord, Owner, Prefix, address_key,
         address_of_key, addresses_of_block, block_key, decode, encode, encode_over, node_key,
     },
+    store::{Expect, Outcome, Revision, TRANSACTION_MAX, Transaction, Versioned},
 };
 
 /// Length of IPv4 blocks: 64 addresses.
@@ -33,7 +33,7 @@ const NAMED: usize = 3;
 
 /// What happened to the leases and jobs of a node that was given up.
 #[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
-pub struct Forgotten {
+pub struct NodeRemoval {
     /// Blocks that nobody leases now.
     pub blocks: Vec<IpNet>,
     /// Jobs whose records were removed.
@@ -148,7 +148,7 @@ impl Cluster {
         Ok(())
     }
 
-    async fn recorded_of(&self, net: IpNet) -> Result<(BTreeMap<IpAddr, Recorded>, Revision), ClusterError> {
+    async fn recorded_of(&self, net: IpNet) -> Result<(BTreeMap<IpAddr, RecordedState>, Revision), ClusterError> {
         let listing = self.directory.list(&addresses_of_block(net)).await?;
         let mut found = BTreeMap::new();
         for entry in listing.entries {
@@ -283,7 +283,7 @@ impl Cluster {
     }
 
     async fn sweep(&self) -> Result<(), ClusterError> {
-        let rested = self.state().allocator.rested(self.now(), SWEEP);
+        let rested = self.state().allocator.quarantine_expired(self.now(), SWEEP);
         if rested.is_empty() {
             return Ok(());
         }
@@ -296,7 +296,7 @@ impl Cluster {
             Outcome::Done(_) => {
                 let mut state = self.state();
                 for (address, record) in rested {
-                    state.allocator.swept(address, record);
+                    state.allocator.note_record_removed(address, record);
                 }
             }
             Outcome::Conflict { key, found } => {
@@ -316,10 +316,10 @@ impl Cluster {
         for family in Family::BOTH {
             let surplus: Vec<_> = {
                 let mut state = self.state();
-                let spare = |fill: &crate::allocator::Fill| {
+                let spare = |fill: &crate::allocator::BlockUsage| {
                     Family::of_net(fill.net) == family && fill.held == 0 && fill.resting == 0
                 };
-                let spare: Vec<_> = state.allocator.fill().into_iter().filter(spare).map(|fill| fill.net).collect();
+                let spare: Vec<_> = state.allocator.usage().into_iter().filter(spare).map(|fill| fill.net).collect();
                 let leases: BTreeMap<_, _> = state.allocator.blocks().collect();
                 let surplus: Vec<_> = spare.into_iter().skip(SPARE).map(|net| (net, leases[&net])).collect();
                 // Done before the leases end, so that nobody picks addresses of these blocks meanwhile.
@@ -392,7 +392,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`ClusterError::NodeHasJobs`] without `gone`, [`ClusterError::NotFound`], [`ClusterError::Directory`].
-    pub async fn forget_node(&self, node: &str, gone: bool) -> Result<Forgotten, ClusterError> {
+    pub async fn forget_node(&self, node: &str, gone: bool) -> Result<NodeRemoval, ClusterError> {
         self.give_up(node, gone, None).await
     }
 
@@ -400,11 +400,11 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::forget_node`].
-    pub async fn lose_node(&self, node: &str, since_ms: u64) -> Result<Forgotten, ClusterError> {
+    pub async fn mark_node_lost(&self, node: &str, since_ms: u64) -> Result<NodeRemoval, ClusterError> {
         self.give_up(node, true, Some(since_ms)).await
     }
 
-    async fn give_up(&self, node: &str, gone: bool, since_ms: Option<u64>) -> Result<Forgotten, ClusterError> {
+    async fn give_up(&self, node: &str, gone: bool, since_ms: Option<u64>) -> Result<NodeRemoval, ClusterError> {
         if node == self.node.name {
             let why = format!("node {node} answers this command, so it is not gone; ask another node");
             return Err(ClusterError::NotFound(why));
@@ -412,7 +412,7 @@ impl Cluster {
         if self.directory.get(&node_key(node)).await?.is_none() {
             return Err(ClusterError::NotFound(format!("there is no node {node}; see `migd nodes`")));
         }
-        let mut forgotten = Forgotten::default();
+        let mut forgotten = NodeRemoval::default();
         // The blocks go first: without them the node can't start a job that the listing below would miss.
         for (block, _) in self.blocks_recorded().await?.into_iter().filter(|(block, _)| block.node == node) {
             if !gone {

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::{allocator::Pick, directory::Expect};
+use crate::{allocator::Pick, store::Expect};
 
 /// An address about to be assigned: its expected record, and where it comes from.
 #[derive(Debug, Clone)]

@@ -2,8 +2,8 @@
 
 use super::{Cluster, ClusterError, RACES_MAX};
 use crate::{
-    directory::{Expect, Outcome, Revision, Transaction, Versioned},
     records::{DrainMark, MarkedNode, NODES, decode, encode, encode_over, node_key},
+    store::{Expect, Outcome, Revision, Transaction, Versioned},
 };
 
 impl Cluster {

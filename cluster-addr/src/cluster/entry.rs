@@ -2,8 +2,8 @@
 
 use super::{Cluster, ClusterError, RACES_MAX};
 use crate::{
-    directory::{Expect, Outcome, Transaction},
     records::{ENTRY_KEY, EntryRecord, decode, encode},
+    store::{Expect, Outcome, Transaction},
 };
 
 impl Cluster {

@@ -5,15 +5,15 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use super::claim::Claim;
-use super::lost::Anew;
+use super::lost::RestartSpec;
 use super::{Cluster, ClusterError, RACES_MAX, check_name};
 use crate::{
-    allocator::{Family, Recorded, Standing},
-    directory::{DirectoryError, Expect, Outcome, Revision, Transaction, Versioned},
+    allocator::{AddressState, Family, RecordedState},
     records::{
         AddressRecord, BlockRecord, CLUSTER_KEY, JobId, JobRecord, LostJob, Owner, ReservationRecord, address_key,
         block_key, decode, encode, encode_over, job_key, lost_key, name_key, reservation_key, restart_key,
     },
+    store::{Expect, Outcome, Revision, StoreError, Transaction, Versioned},
     volumes::VolumeRecord,
 };
 
@@ -34,12 +34,12 @@ pub struct NewJob {
     /// Milliseconds since 1970, for listings.
     pub started_ms: u64,
     /// Which addresses.
-    pub wanted: Wanted,
+    pub wanted: AddressChoice,
 }
 
 /// Which addresses a job is to have.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub enum Wanted {
+pub enum AddressChoice {
     /// Any free addresses.
     #[default]
     Any,
@@ -60,7 +60,7 @@ pub enum Transfer {
 
 /// A job whose record may have been written though no answer came.
 #[derive(Debug, Clone)]
-pub(super) struct Doubt {
+pub(super) struct UnconfirmedWrite {
     record: JobRecord,
     claims: Vec<Claim>,
 }
@@ -74,14 +74,14 @@ impl Cluster {
     /// [`ClusterError::AddressUnavailable`], [`ClusterError::NoReservation`], [`ClusterError::Directory`],
     /// [`ClusterError::Contended`].
     pub async fn create_job(&self, job: NewJob) -> Result<JobRecord, ClusterError> {
-        self.create_job_anew(job, Anew::default()).await
+        self.recreate_job(job, RestartSpec::default()).await
     }
 
     /// As [`Cluster::create_job`], for a job that starts anew when its node is lost, or that takes the place of a lost one.
     ///
     /// # Errors
     /// As [`Cluster::create_job`].
-    pub async fn create_job_anew(&self, job: NewJob, anew: Anew) -> Result<JobRecord, ClusterError> {
+    pub async fn recreate_job(&self, job: NewJob, anew: RestartSpec) -> Result<JobRecord, ClusterError> {
         check_name(&job.name)?;
         for _ in 0..RACES_MAX {
             let (reservation, claims) = match &anew.of {
@@ -90,7 +90,7 @@ impl Cluster {
             };
             let Some(record) = self.record_of(&job, reservation.as_ref(), &claims) else {
                 self.put_back(&claims, None);
-                return Err(DirectoryError::Storage("the cluster has no IPv4 prefix".to_owned()).into());
+                return Err(StoreError::Storage("the cluster has no IPv4 prefix".to_owned()).into());
             };
             let key = job_key(&job.id);
             let encoded = encode(&record);
@@ -113,7 +113,7 @@ impl Cluster {
                 Ok(Outcome::Done(revision)) => {
                     self.confirm(&claims, revision);
                     if anew.of.is_some() {
-                        self.hold(&record, revision);
+                        self.suspend_writes(&record, revision);
                     }
                     return Ok(record);
                 }
@@ -124,18 +124,18 @@ impl Cluster {
                         other => other?,
                     }
                     if lost == key {
-                        return Err(DirectoryError::Invalid(format!("a job {} exists already", job.id)).into());
+                        return Err(StoreError::Invalid(format!("a job {} exists already", job.id)).into());
                     }
                     if let (true, Some(found)) = (lost == name_key(&job.name), found) {
                         let holder: JobId = decode(&lost, &found.value)?;
                         return Err(ClusterError::NameTaken { name: job.name, job: holder.to_string() });
                     }
                 }
-                Err(error @ DirectoryError::Unknown(_)) => {
+                Err(error @ StoreError::Unknown(_)) => {
                     // The addresses stay held until [`Cluster::maintain`] has found out what became of the transaction.
                     let mut state = self.state();
                     if state.doubtful.len() < DOUBTS_MAX {
-                        state.doubtful.push(Doubt { record, claims });
+                        state.doubtful.push(UnconfirmedWrite { record, claims });
                     }
                     return Err(error.into());
                 }
@@ -171,11 +171,11 @@ impl Cluster {
     }
 
     /// Claims one address of each family.
-    async fn claims(&self, wanted: &Wanted) -> Result<(Option<ReservationRecord>, Vec<Claim>), ClusterError> {
+    async fn claims(&self, wanted: &AddressChoice) -> Result<(Option<ReservationRecord>, Vec<Claim>), ClusterError> {
         let (reservation, claims) = match wanted {
-            Wanted::Any => (None, Vec::new()),
-            Wanted::Reservation(name) => self.claims_of_reservation(name).await?,
-            Wanted::Address(address) => {
+            AddressChoice::Any => (None, Vec::new()),
+            AddressChoice::Reservation(name) => self.claims_of_reservation(name).await?,
+            AddressChoice::Address(address) => {
                 let key = address_key(*address);
                 match self.directory.get(&key).await? {
                     Some(found) => match decode(&key, &found.value)? {
@@ -228,27 +228,29 @@ impl Cluster {
         let unavailable = |why: String| Err(ClusterError::AddressUnavailable { address, why });
         let record = self.record();
         let Some(prefix) = record.prefix_of(address) else {
-            return unavailable(format!("the cluster's addresses are those of {}", record.prefixes_in_words()));
+            return unavailable(format!("the cluster's addresses are those of {}", record.format_prefixes()));
         };
         let block = match IpNet::new(address, prefix.block_length) {
             Ok(net) => net.trunc(),
-            Err(_) => return Err(DirectoryError::Storage("the cluster's record is damaged".to_owned()).into()),
+            Err(_) => return Err(StoreError::Storage("the cluster's record is damaged".to_owned()).into()),
         };
         for _ in 0..RACES_MAX {
             let taken = self.state().allocator.take(address, self.now());
             match taken {
                 Ok(pick) => return Ok(Claim::of(pick)),
-                Err(Standing::Special) => {
+                Err(AddressState::Special) => {
                     return unavailable(format!("it has a special meaning in {}; choose another", prefix.net));
                 }
-                Err(Standing::Held) => return unavailable("it is in use or reserved; see `migd addr ls`".to_owned()),
-                Err(Standing::Resting(left)) => {
+                Err(AddressState::Held) => {
+                    return unavailable("it is in use or reserved; see `migd addr ls`".to_owned());
+                }
+                Err(AddressState::Resting(left)) => {
                     return unavailable(format!(
                         "it was freed lately and rests for {} s more, so that no old packet reaches its next user",
                         left.as_secs() + 1
                     ));
                 }
-                Err(Standing::Free | Standing::Foreign) => {}
+                Err(AddressState::Free | AddressState::Foreign) => {}
             }
             match self.block_recorded(block).await? {
                 Some((there, _)) if there.node != self.node.name => {
@@ -293,7 +295,7 @@ impl Cluster {
         for claim in claims {
             match &claim.pick {
                 Some(pick) if pick.lease.is_none() => {
-                    let held = [(claim.address, Recorded::Held(revision))].into();
+                    let held = [(claim.address, RecordedState::Held(revision))].into();
                     state.allocator.add_block(pick.block, revision, &held, self.now());
                     state.leased.insert(pick.block, self.node.name.clone());
                     state.races_lost = 0;
@@ -380,11 +382,11 @@ impl Cluster {
         transaction: &Transaction,
         key: &str,
         written: &[u8],
-    ) -> Result<Outcome, DirectoryError> {
+    ) -> Result<Outcome, StoreError> {
         let mut doubt = None;
         for _ in 0..TRIES {
             match (self.directory.transact(transaction).await, &doubt) {
-                (Err(error @ DirectoryError::Unknown(_)), _) => doubt = Some(error),
+                (Err(error @ StoreError::Unknown(_)), _) => doubt = Some(error),
                 // This attempt did nothing, but an earlier one may have.
                 (Err(_), Some(_)) => {}
                 (Ok(Outcome::Conflict { key: lost, found: Some(found) }), Some(_))
@@ -395,7 +397,7 @@ impl Cluster {
                 (other, _) => return other,
             }
         }
-        Err(doubt.unwrap_or_else(|| DirectoryError::Unreachable("it did not answer".to_owned())))
+        Err(doubt.unwrap_or_else(|| StoreError::Unreachable("it did not answer".to_owned())))
     }
 
     /// Finds out what became of jobs whose creation was not answered, and removes those that were created. No such job
@@ -405,7 +407,9 @@ impl Cluster {
     /// [`ClusterError::Directory`]; the rest is tried again the next time.
     pub(super) async fn settle_doubts(&self) -> Result<(), ClusterError> {
         loop {
-            let Some(Doubt { record, claims }) = self.state().doubtful.last().cloned() else { return Ok(()) };
+            let Some(UnconfirmedWrite { record, claims }) = self.state().doubtful.last().cloned() else {
+                return Ok(());
+            };
             let id = record.id.clone();
             // The old transaction may still be on its way. It fails once the records that it expects have changed.
             let resting = encode(&AddressRecord::Resting { last: Some(record.id.clone()) });
@@ -434,7 +438,7 @@ impl Cluster {
                         if let Some(pick) = &claim.pick {
                             state.allocator.confirm(pick, revision.saturating_sub(1));
                         }
-                        state.allocator.rest(claim.address, revision, self.now());
+                        state.allocator.quarantine(claim.address, revision, self.now());
                     }
                 }
                 Outcome::Conflict { key, .. } if key == job_key(&record.id) => {
@@ -467,7 +471,7 @@ impl Cluster {
     /// If `to` is the present owner, this is a fence: any other change from the same epoch then fails.
     ///
     /// # Errors
-    /// [`DirectoryError::Unknown`]: the change may have been made; look with [`Cluster::job`].
+    /// [`StoreError::Unknown`]: the change may have been made; look with [`Cluster::job`].
     pub async fn transfer(
         &self,
         id: &JobId,
@@ -567,7 +571,7 @@ impl Cluster {
                 Outcome::Done(revision) => {
                     let mut state = self.state();
                     for address in record.addresses().filter(|address| !kept.contains(address)) {
-                        state.allocator.rest(address, revision, self.now());
+                        state.allocator.quarantine(address, revision, self.now());
                     }
                     return Ok(true);
                 }
@@ -592,7 +596,7 @@ impl Cluster {
         if record.reservation.is_none() {
             let mut state = self.state();
             for address in record.addresses() {
-                state.allocator.rest(address, revision, self.now());
+                state.allocator.quarantine(address, revision, self.now());
             }
         }
     }
@@ -604,9 +608,9 @@ fn is_reserved(key: &str, found: Option<&Versioned>) -> bool {
 }
 
 /// An address's record, as the allocator needs it.
-pub(super) fn recorded(key: &str, found: &Versioned) -> Result<Recorded, DirectoryError> {
+pub(super) fn recorded(key: &str, found: &Versioned) -> Result<RecordedState, StoreError> {
     Ok(match decode(key, &found.value)? {
-        AddressRecord::Held { .. } | AddressRecord::Reserved { .. } => Recorded::Held(found.revision),
-        AddressRecord::Resting { .. } => Recorded::Resting(found.revision),
+        AddressRecord::Held { .. } | AddressRecord::Reserved { .. } => RecordedState::Held(found.revision),
+        AddressRecord::Resting { .. } => RecordedState::Resting(found.revision),
     })
 }

@@ -2,17 +2,17 @@
 
 use super::{Cluster, ClusterError, claim::Claim};
 use crate::{
-    allocator::Recorded,
-    directory::{Expect, Outcome, Revision, Transaction},
+    allocator::RecordedState,
     records::{
         AddressRecord, JobId, JobRecord, LOST, LostJob, RESTARTS, ReservationRecord, address_key, decode, encode,
         lost_key, restart_key,
     },
+    store::{Expect, Outcome, Revision, Transaction},
 };
 
 /// What concerns the start of a job anew.
 #[derive(Debug, Clone, Default)]
-pub struct Anew {
+pub struct RestartSpec {
     /// What to start it with should its node be lost, for the caller to read.
     pub with: Option<Vec<u8>>,
     /// The lost job whose place it takes, with its addresses if they are still free.
@@ -35,9 +35,8 @@ impl Cluster {
     /// [`ClusterError::Directory`].
     pub async fn restarts(&self) -> Result<Vec<(JobId, Vec<u8>)>, ClusterError> {
         let entries = self.directory.list(RESTARTS).await?.entries.into_iter();
-        let read = |entry: crate::directory::Entry| {
-            Some((entry.key.strip_prefix(RESTARTS)?.parse().ok()?, entry.versioned.value))
-        };
+        let read =
+            |entry: crate::store::Entry| Some((entry.key.strip_prefix(RESTARTS)?.parse().ok()?, entry.versioned.value));
         Ok(entries.filter_map(read).collect())
     }
 
@@ -110,10 +109,10 @@ impl Cluster {
     }
 
     /// Notes that a job has its addresses since this revision, whichever blocks they are in.
-    pub(super) fn hold(&self, job: &JobRecord, revision: Revision) {
+    pub(super) fn suspend_writes(&self, job: &JobRecord, revision: Revision) {
         let mut state = self.state();
         for address in job.addresses() {
-            state.allocator.correct(address, Some(Recorded::Held(revision)), self.now());
+            state.allocator.correct(address, Some(RecordedState::Held(revision)), self.now());
         }
     }
 }

@@ -1,9 +1,9 @@
 //! Who belongs to the cluster: keys of nodes, and nodes that were sent away.
 
 use super::{Cluster, ClusterError, RACES_MAX};
-use crate::directory::{Expect, Outcome, Revision, Transaction, Watch};
 use crate::membership::{Expulsion, MEMBERSHIP, Membership, SECURITY, Security, authority_key, expulsion_key, key_of};
 use crate::records::{decode, encode};
+use crate::store::{Expect, Outcome, Revision, Transaction, Watch};
 
 /// Whether a node got its name.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,7 +29,7 @@ impl Cluster {
     /// Changes of [`Cluster::membership`] after a revision.
     ///
     /// # Errors
-    /// [`crate::DirectoryError::Compacted`]: list again.
+    /// [`crate::StoreError::Compacted`]: list again.
     pub async fn watch_membership(&self, after: Revision) -> Result<Watch, ClusterError> {
         Ok(self.directory.watch(MEMBERSHIP, after).await?)
     }
@@ -47,7 +47,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`ClusterError::Directory`].
-    pub async fn set_authority(&self, has_key: bool) -> Result<(), ClusterError> {
+    pub async fn set_has_ca_key(&self, has_key: bool) -> Result<(), ClusterError> {
         let key = authority_key(&self.node.name);
         if self.directory.get(&key).await?.is_some() != has_key {
             let change = Transaction::default();

@@ -15,7 +15,7 @@ mod lost;
 mod membership;
 mod reservations;
 mod restore;
-mod survey;
+mod snapshot;
 mod volumes;
 
 use std::{
@@ -28,19 +28,22 @@ use ipnet::IpNet;
 
 use crate::{
     allocator::Allocator,
-    directory::{Directory, DirectoryError, Expect, Outcome, Revision, Transaction, Versioned, Watch},
     records::{
         BLOCKS, BlockRecord, CLUSTER_KEY, ClusterRecord, JOBS, JobId, JobRecord, NODES, NodeRecord, Prefix, block_key,
         decode, encode, job_key,
     },
+    store::{ClusterStore, Expect, Outcome, Revision, StoreError, Transaction, Versioned, Watch},
 };
 
-pub use blocks::Forgotten;
-pub use jobs::{NewJob, Transfer, Wanted};
-pub use lost::Anew;
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::compat::in_cluster::*;
+pub use blocks::NodeRemoval;
+pub use jobs::{AddressChoice, NewJob, Transfer};
+pub use lost::RestartSpec;
 pub use membership::Claim;
-pub use restore::Restored;
-pub use survey::{Finding, Survey, UsedAddress};
+pub use restore::RestoreOutcome;
+pub use snapshot::{Finding, Snapshot, UsedAddress};
 
 /// How often an operation is repeated after losing a race, before it fails.
 const RACES_MAX: usize = 64;
@@ -53,7 +56,7 @@ pub type Clock = Arc<dyn Fn() -> Duration + Send + Sync>;
 
 /// A node's view of its cluster.
 pub struct Cluster {
-    directory: Arc<dyn Directory>,
+    directory: Arc<dyn ClusterStore>,
     node: NodeRecord,
     clock: Clock,
     state: Mutex<State>,
@@ -74,17 +77,17 @@ struct State {
     /// How many races for a fresh block this node has lost in a row.
     races_lost: u32,
     /// Changes that the directory may or may not have made.
-    doubtful: Vec<jobs::Doubt>,
+    doubtful: Vec<jobs::UnconfirmedWrite>,
     /// Index of the block to compare with the directory next.
     reconciled: usize,
 }
 
-/// Why an operation on the cluster failed. Nothing was changed, except perhaps after [`DirectoryError::Unknown`].
+/// Why an operation on the cluster failed. Nothing was changed, except perhaps after [`StoreError::Unknown`].
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
-    /// See [`DirectoryError`].
+    /// See [`StoreError`].
     #[error(transparent)]
-    Directory(#[from] DirectoryError),
+    Directory(#[from] StoreError),
     /// The cluster has not been made.
     #[error("there is no cluster in this directory yet: start its first daemon with --create")]
     NoCluster,
@@ -171,7 +174,7 @@ impl Cluster {
     /// # Errors
     /// [`ClusterError::OtherCluster`], [`ClusterError::BadPrefix`], [`ClusterError::Directory`].
     pub async fn create(
-        directory: Arc<dyn Directory>,
+        directory: Arc<dyn ClusterStore>,
         id: String,
         prefixes: &[IpNet],
         node: NodeRecord,
@@ -193,7 +196,7 @@ impl Cluster {
             let there: ClusterRecord = decode(CLUSTER_KEY, &found.value)?;
             let known = |net: &IpNet| there.prefixes.iter().any(|prefix| prefix.net.contains(net));
             if !prefixes.iter().all(known) {
-                return Err(ClusterError::OtherCluster(there.prefixes_in_words()));
+                return Err(ClusterError::OtherCluster(there.format_prefixes()));
             }
         }
         Self::open(directory, node).await
@@ -203,7 +206,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`ClusterError::NoCluster`], [`ClusterError::BadName`], [`ClusterError::Directory`].
-    pub async fn open(directory: Arc<dyn Directory>, node: NodeRecord) -> Result<Self, ClusterError> {
+    pub async fn open(directory: Arc<dyn ClusterStore>, node: NodeRecord) -> Result<Self, ClusterError> {
         let started = Instant::now();
         Self::open_with_clock(directory, node, Arc::new(move || started.elapsed())).await
     }
@@ -213,7 +216,7 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::open`].
     pub async fn open_with_clock(
-        directory: Arc<dyn Directory>,
+        directory: Arc<dyn ClusterStore>,
         node: NodeRecord,
         clock: Clock,
     ) -> Result<Self, ClusterError> {
@@ -257,7 +260,7 @@ impl Cluster {
         match &self.state().record {
             Some((own, _)) if own.id != there.id => {
                 let reason = format!("in its place is that of another cluster ({} instead of {})", there.id, own.id);
-                Err(DirectoryError::Unreachable(reason).into())
+                Err(StoreError::Unreachable(reason).into())
             }
             _ => Ok(()),
         }
@@ -297,7 +300,7 @@ impl Cluster {
     /// Changes of job records after a revision; values decode as [`JobRecord`].
     ///
     /// # Errors
-    /// [`DirectoryError::Compacted`]: list again.
+    /// [`StoreError::Compacted`]: list again.
     pub async fn watch_jobs(&self, after: Revision) -> Result<Watch, ClusterError> {
         Ok(self.directory.watch(JOBS, after).await?)
     }
@@ -318,9 +321,8 @@ impl Cluster {
 
     async fn blocks_recorded(&self) -> Result<Vec<(BlockRecord, Revision)>, ClusterError> {
         let listing = self.directory.list(BLOCKS).await?;
-        let read = |entry: crate::directory::Entry| {
-            Ok((decode(&entry.key, &entry.versioned.value)?, entry.versioned.revision))
-        };
+        let read =
+            |entry: crate::store::Entry| Ok((decode(&entry.key, &entry.versioned.value)?, entry.versioned.revision));
         listing.entries.into_iter().map(read).collect()
     }
 

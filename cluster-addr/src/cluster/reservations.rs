@@ -9,8 +9,8 @@ use std::net::IpAddr;
 use super::{Cluster, ClusterError, RACES_MAX, check_name, jobs::TRIES};
 use crate::{
     allocator::Family,
-    directory::{DirectoryError, Expect, Outcome, Transaction},
     records::{AddressRecord, ReservationRecord, address_key, decode, encode, reservation_key},
+    store::{Expect, Outcome, StoreError, Transaction},
 };
 
 impl Cluster {
@@ -106,13 +106,13 @@ impl Cluster {
                 Ok(Outcome::Done(revision)) => {
                     let mut state = self.state();
                     for address in freed {
-                        state.allocator.rest(address, revision, self.now());
+                        state.allocator.quarantine(address, revision, self.now());
                     }
                     return Ok(record);
                 }
                 Ok(Outcome::Conflict { .. }) => {}
                 // The next round reads whether the release was made, and updates the allocator.
-                Err(DirectoryError::Unknown(_)) if unanswered + 1 < TRIES => {
+                Err(StoreError::Unknown(_)) if unanswered + 1 < TRIES => {
                     unanswered += 1;
                     doubt = Some(record);
                 }

@@ -5,13 +5,13 @@ use std::net::IpAddr;
 
 use super::{Cluster, ClusterError, RACES_MAX};
 use crate::{
-    directory::{Expect, Outcome, Transaction, Versioned},
     records::{AddressRecord, JobId, JobRecord, Owner, address_key, decode, encode, encode_over, job_key, name_key},
+    store::{Expect, Outcome, Transaction, Versioned},
 };
 
 /// What became of a job that [`Cluster::restore_job`] was to record.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Restored {
+pub enum RestoreOutcome {
     /// It has this record now.
     Recorded(JobRecord),
     /// The directory names this owner, at the same epoch or a later one.
@@ -33,7 +33,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`ClusterError::Directory`], [`ClusterError::Contended`].
-    pub async fn restore_job(&self, job: &JobRecord) -> Result<Restored, ClusterError> {
+    pub async fn restore_job(&self, job: &JobRecord) -> Result<RestoreOutcome, ClusterError> {
         let key = job_key(&job.id);
         for _ in 0..RACES_MAX {
             let there = self.directory.get(&key).await?;
@@ -41,7 +41,7 @@ impl Cluster {
                 Some(found) => {
                     let known: JobRecord = decode(&key, &found.value)?;
                     if known.owner.epoch >= job.owner.epoch {
-                        return Ok(Restored::Known(known.owner));
+                        return Ok(RestoreOutcome::Known(known.owner));
                     }
                     JobRecord { owner: job.owner.clone(), home: job.home.clone(), ..known }
                 }
@@ -63,7 +63,7 @@ impl Cluster {
                 let found = self.directory.get(&key).await?;
                 match found.as_ref().map(|found| decode(&key, &found.value)).transpose()? {
                     Some(AddressRecord::Held { job: other }) if other != job.id => {
-                        return Ok(Restored::Taken { address, job: other });
+                        return Ok(RestoreOutcome::Taken { address, job: other });
                     }
                     Some(AddressRecord::Reserved { name }) => record.reservation = Some(name),
                     Some(AddressRecord::Held { .. } | AddressRecord::Resting { .. }) | None => {}
@@ -77,8 +77,8 @@ impl Cluster {
             };
             transaction = transaction.put(&key, encoded);
             if let Outcome::Done(revision) = self.directory.transact(&transaction).await? {
-                self.hold(&record, revision);
-                return Ok(Restored::Recorded(record));
+                self.suspend_writes(&record, revision);
+                return Ok(RestoreOutcome::Recorded(record));
             }
         }
         Err(ClusterError::Contended)

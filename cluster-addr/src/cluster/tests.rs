@@ -4,11 +4,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::*;
 use crate::Embedded;
-use crate::allocator::{Family, REST};
-use crate::directory::{Listing, Reply};
+use crate::allocator::{Family, QUARANTINE};
 use crate::records::{DrainMark, Owner, address_key, job_key, name_key, node_key};
+use crate::store::{Listing, Reply};
 
-fn directory() -> (tempfile::TempDir, Arc<dyn Directory>) {
+fn directory() -> (tempfile::TempDir, Arc<dyn ClusterStore>) {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let engine = Embedded::open(&dir.path().join("directory.redb")).expect("a new file");
     (dir, Arc::new(engine))
@@ -22,10 +22,10 @@ fn job(number: u8) -> NewJob {
     let mut entropy = [0; 12];
     entropy[0] = number;
     let id = JobId::from_entropy(entropy);
-    NewJob { id, name: format!("job{number}"), command: vec!["true".into()], started_ms: 0, wanted: Wanted::Any }
+    NewJob { id, name: format!("job{number}"), command: vec!["true".into()], started_ms: 0, wanted: AddressChoice::Any }
 }
 
-fn wanting(number: u8, wanted: Wanted) -> NewJob {
+fn wanting(number: u8, wanted: AddressChoice) -> NewJob {
     NewJob { wanted, ..job(number) }
 }
 
@@ -33,18 +33,18 @@ fn nets(prefixes: &str) -> Vec<IpNet> {
     prefixes.split(' ').map(|prefix| prefix.parse().expect("a prefix")).collect()
 }
 
-async fn create(directory: &Arc<dyn Directory>, prefixes: &str, name: &str) -> Cluster {
+async fn create(directory: &Arc<dyn ClusterStore>, prefixes: &str, name: &str) -> Cluster {
     Cluster::create(directory.clone(), "test".into(), &nets(prefixes), node(name)).await.expect("a cluster")
 }
 
 /// A node whose clock stands at `now`, in seconds.
-async fn node_at(directory: &Arc<dyn Directory>, name: &str, now: Arc<std::sync::atomic::AtomicU64>) -> Cluster {
+async fn node_at(directory: &Arc<dyn ClusterStore>, name: &str, now: Arc<std::sync::atomic::AtomicU64>) -> Cluster {
     let clock: Clock = Arc::new(move || Duration::from_secs(now.load(std::sync::atomic::Ordering::Relaxed)));
     Cluster::open_with_clock(directory.clone(), node(name), clock).await.expect("joined")
 }
 
 async fn assert_sound(cluster: &Cluster) {
-    assert_eq!(cluster.survey().await.expect("a survey").check(), []);
+    assert_eq!(cluster.snapshot().await.expect("a survey").check(), []);
 }
 
 #[tokio::test]
@@ -114,7 +114,7 @@ async fn an_address_is_used_again_after_its_rest_wherever_its_job_ended() {
     let change = watch.next().await.expect("it is told");
     a.note_released(&job1, change.revision);
     assert!(a.create_job(job(3)).await.is_err());
-    now.store(REST.as_secs(), std::sync::atomic::Ordering::Relaxed);
+    now.store(QUARANTINE.as_secs(), std::sync::atomic::Ordering::Relaxed);
     let job3 = a.create_job(job(3)).await.expect("it has rested");
     assert_eq!(job3.address, job1.address);
     assert_ne!(job3.address, job2.address);
@@ -132,7 +132,7 @@ async fn what_a_node_missed_it_learns_by_looking() {
     a.create_job(job(2)).await.expect("two of two");
     assert!(b.release(&record).await.expect("released by another, unseen"));
     a.reconcile().await.expect("looked");
-    now.store(REST.as_secs(), std::sync::atomic::Ordering::Relaxed);
+    now.store(QUARANTINE.as_secs(), std::sync::atomic::Ordering::Relaxed);
     a.maintain().await.expect("swept");
     assert_eq!(directory.list("address/").await.expect("listed").entries.len(), 1);
     assert_eq!(a.create_job(job(3)).await.expect("it has rested").address, record.address);
@@ -154,15 +154,15 @@ async fn a_former_start_of_a_daemon_can_do_nothing_any_more() {
 }
 
 /// A directory in whose place another one can be put.
-struct Replaced(Mutex<Arc<dyn Directory>>);
+struct Replaced(Mutex<Arc<dyn ClusterStore>>);
 
 impl Replaced {
-    fn now(&self) -> Arc<dyn Directory> {
+    fn now(&self) -> Arc<dyn ClusterStore> {
         self.0.lock().expect("not poisoned").clone()
     }
 }
 
-impl Directory for Replaced {
+impl ClusterStore for Replaced {
     fn get<'a>(&'a self, key: &'a str) -> Reply<'a, Option<Versioned>> {
         Box::pin(async move { self.now().get(key).await })
     }
@@ -185,7 +185,7 @@ async fn a_node_takes_no_address_of_another_cluster() {
     let (_dir, own) = directory();
     let (_other_dir, other) = directory();
     let replaced = Arc::new(Replaced(Mutex::new(own.clone())));
-    let place: Arc<dyn Directory> = replaced.clone();
+    let place: Arc<dyn ClusterStore> = replaced.clone();
     // One with leased blocks, one without any.
     let a = create(&place, "10.77.0.0/24", "a").await;
     let b = Cluster::open(place.clone(), node("b")).await.expect("joined");
@@ -253,7 +253,7 @@ async fn prefixes_are_added_and_widened_but_not_mixed_up() {
     }
     assert!(matches!(b.create_job(job(2)).await, Err(ClusterError::Exhausted { .. })));
     let record = a.add_prefix("10.77.0.0/24".parse().expect("a net")).await.expect("widened");
-    assert_eq!(record.prefixes_in_words(), "10.77.0.0/24, fd77::/64");
+    assert_eq!(record.format_prefixes(), "10.77.0.0/24, fd77::/64");
     assert_eq!(record.prefixes[0].block_length, 32, "blocks keep their size");
     let more = b.create_job(job(2)).await.expect("b learns of it when it needs it");
     assert_eq!(more.address.octets()[..3], [10, 77, 0]);
@@ -285,21 +285,21 @@ async fn reserved_addresses_wait_for_their_job() {
     let of = |record: &JobRecord| record.addresses().collect::<BTreeSet<_>>();
     let kept: BTreeSet<_> = reserved.addresses.iter().copied().collect();
     // Used twice, on different nodes, by name and by address, without a rest between.
-    let first = b.create_job(wanting(1, Wanted::Reservation("web".into()))).await.expect("its job");
+    let first = b.create_job(wanting(1, AddressChoice::Reservation("web".into()))).await.expect("its job");
     assert_eq!(of(&first), kept);
-    let second = a.create_job(wanting(2, Wanted::Reservation("web".into()))).await;
+    let second = a.create_job(wanting(2, AddressChoice::Reservation("web".into()))).await;
     assert!(matches!(second, Err(ClusterError::AddressUnavailable { .. })), "one job at a time");
     assert_sound(&a).await;
     assert!(b.release(&first).await.expect("ended"));
-    let second = a.create_job(wanting(2, Wanted::Address(wanted))).await.expect("the next job of it");
+    let second = a.create_job(wanting(2, AddressChoice::Address(wanted))).await.expect("the next job of it");
     assert_eq!(of(&second), kept);
     // Released while in use: the job keeps its addresses, which rest afterwards.
     b.release_reservation("web").await.expect("given up");
     assert!(a.release(&second).await.expect("ended"));
-    let third = a.create_job(wanting(3, Wanted::Address(wanted))).await;
+    let third = a.create_job(wanting(3, AddressChoice::Address(wanted))).await;
     assert!(matches!(third, Err(ClusterError::AddressUnavailable { .. })), "it rests");
     assert!(matches!(
-        a.create_job(wanting(3, Wanted::Reservation("web".into()))).await,
+        a.create_job(wanting(3, AddressChoice::Reservation("web".into()))).await,
         Err(ClusterError::NoReservation(_))
     ));
     assert_sound(&a).await;
@@ -312,15 +312,15 @@ async fn one_address_in_particular_whoever_has_its_block() {
     let b = Cluster::open(directory.clone(), node("b")).await.expect("joined");
     let of_a = a.create_job(job(1)).await.expect("an address");
     let next: IpAddr = std::net::Ipv4Addr::from(u32::from(of_a.address) + 1).into();
-    let taken = b.create_job(wanting(2, Wanted::Address(next))).await.expect("of a block of a's");
+    let taken = b.create_job(wanting(2, AddressChoice::Address(next))).await.expect("of a block of a's");
     assert_eq!(IpAddr::V4(taken.address), next);
     let third = a.create_job(job(3)).await.expect("a finds it taken and gives out another");
     assert_ne!(third.address, taken.address);
     for bad in ["10.77.0.0", "10.77.0.255", "10.78.0.1", "fd77::1"] {
-        let refused = b.create_job(wanting(4, Wanted::Address(bad.parse().expect("an address")))).await;
+        let refused = b.create_job(wanting(4, AddressChoice::Address(bad.parse().expect("an address")))).await;
         assert!(matches!(refused, Err(ClusterError::AddressUnavailable { .. })), "{bad}");
     }
-    let again = a.create_job(wanting(5, Wanted::Address(next))).await;
+    let again = a.create_job(wanting(5, AddressChoice::Address(next))).await;
     assert!(matches!(again, Err(ClusterError::AddressUnavailable { .. })), "in use");
     assert_sound(&a).await;
 }
@@ -359,7 +359,7 @@ async fn idle_blocks_go_back_and_can_be_leased_by_others() {
     for job in jobs {
         assert!(a.release(&job).await.expect("released"));
     }
-    now.store(REST.as_secs(), std::sync::atomic::Ordering::Relaxed);
+    now.store(QUARANTINE.as_secs(), std::sync::atomic::Ordering::Relaxed);
     for _ in 0..6 {
         a.maintain().await.expect("swept and given back");
     }
@@ -370,7 +370,7 @@ async fn idle_blocks_go_back_and_can_be_leased_by_others() {
 
 /// A directory that counts its requests, loses the answers to some, and can make another change first.
 struct Counting {
-    inner: Arc<dyn Directory>,
+    inner: Arc<dyn ClusterStore>,
     requests: AtomicUsize,
     /// How many of the next changes are made but not answered.
     silent: AtomicUsize,
@@ -379,18 +379,18 @@ struct Counting {
 }
 
 impl Counting {
-    fn new(inner: &Arc<dyn Directory>) -> Arc<Self> {
+    fn new(inner: &Arc<dyn ClusterStore>) -> Arc<Self> {
         let (requests, silent) = (AtomicUsize::new(0), AtomicUsize::new(0));
         Arc::new(Self { inner: inner.clone(), requests, silent, first: std::sync::Mutex::default() })
     }
 
-    fn inner(&self) -> &Arc<dyn Directory> {
+    fn inner(&self) -> &Arc<dyn ClusterStore> {
         self.requests.fetch_add(1, Ordering::Relaxed);
         &self.inner
     }
 }
 
-impl Directory for Counting {
+impl ClusterStore for Counting {
     fn get<'a>(&'a self, key: &'a str) -> Reply<'a, Option<Versioned>> {
         self.inner().get(key)
     }
@@ -407,7 +407,7 @@ impl Directory for Counting {
             }
             let outcome = self.inner().transact(transaction).await;
             let silent = self.silent.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
-            silent.map_or(outcome, |_| Err(DirectoryError::Unknown("the answer was lost".to_owned())))
+            silent.map_or(outcome, |_| Err(StoreError::Unknown("the answer was lost".to_owned())))
         })
     }
 
@@ -445,10 +445,10 @@ async fn an_address_whose_job_ends_just_now_is_had_by_its_reservation() {
     let b = Cluster::open(line.clone(), node("b")).await.expect("joined");
     let address = IpAddr::from([10, 77, 0, 9]);
     a.reserve("web", &[address]).await.expect("reserved");
-    let former = a.create_job(wanting(1, Wanted::Reservation("web".into()))).await.expect("its address");
+    let former = a.create_job(wanting(1, AddressChoice::Reservation("web".into()))).await.expect("its address");
     let ending = Arc::clone(&a);
     *line.first.lock().unwrap() = Some(Box::pin(async move { Ok(ending.release(&former).await.expect("released")) }));
-    let record = b.create_job(wanting(2, Wanted::Address(address))).await.expect("the address");
+    let record = b.create_job(wanting(2, AddressChoice::Address(address))).await.expect("the address");
     assert_eq!((record.address.into(), record.reservation.as_deref()), (address, Some("web")));
     assert_sound(&b).await;
 }
@@ -467,7 +467,7 @@ async fn reserving_and_giving_up_bear_lost_answers() {
     // Three lost answers are one too many.
     line.silent.store(3, Ordering::Relaxed);
     let lost = b.reserve("mail", &[]).await;
-    assert!(matches!(lost, Err(ClusterError::Directory(DirectoryError::Unknown(_)))), "{lost:?}");
+    assert!(matches!(lost, Err(ClusterError::Directory(StoreError::Unknown(_)))), "{lost:?}");
     assert_sound(&b).await;
 }
 
@@ -483,7 +483,7 @@ async fn a_survey_finds_what_is_wrong_and_repairs_leaks() {
         .put("name/ghost", encode(&job(9).id))
         .put("job/x", encode(&JobRecord { id: job(8).id, name: "twin".into(), ..record.clone() }));
     directory.transact(&plant).await.expect("planted");
-    let survey = a.survey().await.expect("a survey");
+    let survey = a.snapshot().await.expect("a survey");
     let findings = survey.check();
     for finding in &findings {
         println!("{finding}");
@@ -495,7 +495,7 @@ async fn a_survey_finds_what_is_wrong_and_repairs_leaks() {
         repaired += usize::from(a.repair(&survey, finding).await.expect("an answer"));
     }
     assert_eq!(repaired, 3, "two addresses and a name");
-    let left = a.survey().await.expect("a survey").check();
+    let left = a.snapshot().await.expect("a survey").check();
     assert!(left.iter().all(|finding| !matches!(finding, Finding::Leaked { .. } | Finding::LeakedName { .. })));
     assert!(!a.repair(&survey, &findings[0]).await.expect("an answer"), "not on an old survey");
 }
@@ -526,7 +526,7 @@ async fn jobs_that_the_directory_has_lost_are_recorded_again() {
     let (_dir, directory) = directory();
     let a = create(&directory, "10.77.0.0/24 fd77::/64", "a").await;
     let (one, two) = (a.create_job(job(1)).await.expect("a job"), a.create_job(job(2)).await.expect("a job"));
-    assert_eq!(a.restore_job(&one).await.expect("asked"), Restored::Known(one.owner.clone()));
+    assert_eq!(a.restore_job(&one).await.expect("asked"), RestoreOutcome::Known(one.owner.clone()));
     let empty = Transaction::default()
         .delete(job_key(&one.id))
         .delete(name_key(&one.name))
@@ -544,9 +544,9 @@ async fn jobs_that_the_directory_has_lost_are_recorded_again() {
     let namesake = NewJob { name: one.name.clone(), ..job(3) };
     let namesake = b.create_job(namesake).await.expect("the name is free");
     let expected = JobRecord { name: one.id.short().to_owned(), ..one.clone() };
-    assert_eq!(a.restore_job(&one).await.expect("asked"), Restored::Recorded(expected.clone()));
+    assert_eq!(a.restore_job(&one).await.expect("asked"), RestoreOutcome::Recorded(expected.clone()));
     assert_eq!(a.job(&one.id).await.expect("asked"), Some(expected));
-    assert_eq!(a.restore_job(&two).await.expect("asked"), Restored::Recorded(two.clone()));
+    assert_eq!(a.restore_job(&two).await.expect("asked"), RestoreOutcome::Recorded(two.clone()));
     assert_sound(&a).await;
     for number in 10..40 {
         let fresh = a.create_job(job(number)).await.expect("there is room");
@@ -555,18 +555,18 @@ async fn jobs_that_the_directory_has_lost_are_recorded_again() {
 
     // An older record gives way, a newer one stays.
     let moved = JobRecord { owner: Owner { node: "b".into(), epoch: 5 }, ..two.clone() };
-    assert_eq!(b.restore_job(&moved).await.expect("asked"), Restored::Recorded(moved.clone()));
-    assert_eq!(a.restore_job(&two).await.expect("asked"), Restored::Known(moved.owner));
+    assert_eq!(b.restore_job(&moved).await.expect("asked"), RestoreOutcome::Recorded(moved.clone()));
+    assert_eq!(a.restore_job(&two).await.expect("asked"), RestoreOutcome::Known(moved.owner));
 
     // An address that is another job's stays that job's.
     let late = JobRecord { address: namesake.address, ..a.create_job(job(50)).await.expect("a job") };
     directory.transact(&Transaction::default().delete(job_key(&late.id))).await.expect("written");
-    let taken = Restored::Taken { address: namesake.address.into(), job: namesake.id };
+    let taken = RestoreOutcome::Taken { address: namesake.address.into(), job: namesake.id };
     assert_eq!(a.restore_job(&late).await.expect("asked"), taken);
 }
 
 /// What a later release would write: a record with one field more.
-async fn add_field(directory: &Arc<dyn Directory>, key: &str) {
+async fn add_field(directory: &Arc<dyn ClusterStore>, key: &str) {
     let found = directory.get(key).await.expect("an answer").expect("a record");
     let mut fields: BTreeMap<String, serde::de::IgnoredAny> = decode(key, &found.value).expect("fields");
     assert!(fields.insert("colour".into(), serde::de::IgnoredAny).is_none());
@@ -577,7 +577,7 @@ async fn add_field(directory: &Arc<dyn Directory>, key: &str) {
     directory.transact(&Transaction::default().put(key, value)).await.expect("written");
 }
 
-async fn colour(directory: &Arc<dyn Directory>, key: &str) -> String {
+async fn colour(directory: &Arc<dyn ClusterStore>, key: &str) -> String {
     #[derive(serde::Deserialize)]
     struct Coloured {
         colour: String,

@@ -2,8 +2,8 @@
 
 use super::{Cluster, ClusterError, check_name};
 use crate::{
-    directory::{Expect, Outcome, Transaction},
     records::{decode, encode},
+    store::{Expect, Outcome, Transaction},
     volumes::{StoredVolume, VOLUMES, VolumeKind, VolumeRecord},
 };
 

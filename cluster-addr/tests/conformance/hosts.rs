@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 
-use cluster_addr::directory::{Directory, DirectoryError, Expect, Outcome, Transaction};
+use cluster_addr::store::{ClusterStore, Expect, Outcome, StoreError, Transaction};
 use cluster_addr::{Embedded, Etcd};
 
 use crate::members::Members;
@@ -18,7 +18,7 @@ pub const FULL: &str = "CLUSTER_ADDR_TEST_FULL";
 /// Changes that the embedded engine keeps here: more than any test makes between two looks.
 const HISTORY: u64 = 200;
 
-pub type Handle = Arc<dyn Directory>;
+pub type Handle = Arc<dyn ClusterStore>;
 
 /// An engine.
 pub trait Host {
@@ -51,7 +51,7 @@ impl EmbeddedHost {
 impl Host for EmbeddedHost {
     async fn handle(&mut self) -> Handle {
         let path = self.path();
-        let open = || -> Handle { Arc::new(Embedded::open_keeping(&path, HISTORY).expect("a sound file")) };
+        let open = || -> Handle { Arc::new(Embedded::open_with_history(&path, HISTORY).expect("a sound file")) };
         Arc::clone(self.engine.get_or_insert_with(open))
     }
 
@@ -111,7 +111,7 @@ pub fn write_until_killed(path: &Path) {
 }
 
 /// Two keys that change together, and one of their own.
-pub async fn write_count(engine: &dyn Directory, number: u64) -> Result<Outcome, DirectoryError> {
+pub async fn write_count(engine: &dyn ClusterStore, number: u64) -> Result<Outcome, StoreError> {
     let text = number.to_string().into_bytes();
     let transaction = Transaction::default()
         .expect(format!("count/{number:020}"), Expect::Absent)
@@ -130,14 +130,14 @@ impl EtcdHost {
         Self { members: Members::start(count, &[]) }
     }
 
-    fn place(&self) -> cluster_addr::etcd::Place {
+    fn location(&self) -> cluster_addr::store::etcd::EtcdLocation {
         format!("etcd:{}", self.members.endpoints().join(",")).parse().expect("a place")
     }
 }
 
 impl Host for EtcdHost {
     async fn handle(&mut self) -> Handle {
-        Arc::new(Etcd::connect(self.place()).await.expect("endpoints"))
+        Arc::new(Etcd::connect(self.location()).await.expect("endpoints"))
     }
 
     fn restart(&mut self) {
@@ -205,11 +205,11 @@ pub async fn fill_disk(directory: PathBuf) {
         }
         assert!(acknowledged < 1000, "the disk is small");
     };
-    assert!(matches!(failure, DirectoryError::Storage(_) | DirectoryError::Unknown(_)), "{failure:?}");
+    assert!(matches!(failure, StoreError::Storage(_) | StoreError::Unknown(_)), "{failure:?}");
     assert!(acknowledged > 0);
     // Still full: it goes on saying so, and answers questions when it can be opened at all.
     let again = engine.transact(&Transaction::default().put("more", vec![7; 60_000])).await;
-    assert!(matches!(again, Err(DirectoryError::Storage(_) | DirectoryError::Unknown(_))), "{again:?}");
+    assert!(matches!(again, Err(StoreError::Storage(_) | StoreError::Unknown(_))), "{again:?}");
     let status = Command::new("mount").args(["-o", "remount,size=64m"]).arg(&directory).status().expect("mount runs");
     assert!(status.success());
     engine.transact(&Transaction::default().put("after", vec![1])).await.expect("there is room again");
@@ -235,13 +235,13 @@ pub async fn fill_etcd() {
         }
         assert!(acknowledged < 1000, "it is small");
     };
-    assert!(matches!(failure, DirectoryError::Unknown(_)), "{failure:?}");
+    assert!(matches!(failure, StoreError::Unknown(_)), "{failure:?}");
     let count = u64::try_from(engine.list("big/").await.expect("it can be read").entries.len()).expect("few");
     // The one that failed may have been written or not.
     assert!(count == acknowledged || count == acknowledged + 1, "{count} of {acknowledged}");
     // Where the conditions would show the change, its absence is certain: a job that moves needn't stand still.
     let swap = Transaction::default().expect("owner", Expect::Absent).put("owner", vec![7; 60_000]);
     let refused = engine.transact(&swap).await;
-    assert!(matches!(refused, Err(DirectoryError::Storage(_))), "{refused:?}");
+    assert!(matches!(refused, Err(StoreError::Storage(_))), "{refused:?}");
     assert!(engine.get("owner").await.expect("it can be read").is_none());
 }

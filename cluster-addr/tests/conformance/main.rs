@@ -3,9 +3,9 @@
 //! `promises` holds the tests, `hosts` the engines with their ways to be restarted and killed, `members` the etcd processes
 //! (Debian's etcd-server), on ports of the loopback device that were free.
 
+mod guarantees;
 mod hosts;
 mod members;
-mod promises;
 
 use std::time::Duration;
 
@@ -21,14 +21,14 @@ fn run(test: impl Future<Output = ()>) {
 
 /// On one engine, since they only differ in the keys they use.
 async fn all_promises(host: &mut impl Host) {
-    promises::conditions(host).await;
-    promises::bounds(host).await;
-    promises::listings(host).await;
-    promises::swaps_are_linearizable(host).await;
-    promises::watches_have_no_gap(host).await;
-    promises::compaction_is_told(host).await;
-    promises::a_restart_loses_nothing(host).await;
-    promises::epochs_never_go_back(host).await;
+    guarantees::conditions(host).await;
+    guarantees::bounds(host).await;
+    guarantees::listings(host).await;
+    guarantees::swaps_are_linearizable(host).await;
+    guarantees::watches_have_no_gap(host).await;
+    guarantees::compaction_is_told(host).await;
+    guarantees::a_restart_loses_nothing(host).await;
+    guarantees::epochs_never_go_back(host).await;
 }
 
 #[test]
@@ -46,12 +46,12 @@ fn the_embedded_engine_killed_in_the_middle_of_writes() {
     if let Some(path) = std::env::var_os(hosts::WRITER) {
         return hosts::write_until_killed(path.as_ref());
     }
-    run(async { promises::what_was_acknowledged_survives_kills(&mut EmbeddedHost::new()).await });
+    run(async { guarantees::what_was_acknowledged_survives_kills(&mut EmbeddedHost::new()).await });
 }
 
 #[test]
 fn the_etcd_engine_killed_in_the_middle_of_writes() {
-    run(async { promises::what_was_acknowledged_survives_kills(&mut EtcdHost::new(1)).await });
+    run(async { guarantees::what_was_acknowledged_survives_kills(&mut EtcdHost::new(1)).await });
 }
 
 #[test]
@@ -69,12 +69,12 @@ fn the_etcd_engine_on_a_full_disk() {
 
 #[test]
 fn of_three_members_one_may_go_at_any_time() {
-    run(async { promises::members_may_go(&mut EtcdHost::new(3)).await });
+    run(async { guarantees::members_may_go(&mut EtcdHost::new(3)).await });
 }
 
 /// Not run by `make test`, since a loaded machine would decide; see `make measure-allocation`.
 #[test]
 #[ignore = "a measurement"]
 fn how_long_an_allocation_takes_that_needs_a_new_block() {
-    run(promises::time_new_blocks(&mut EtcdHost::new(3)));
+    run(guarantees::time_new_blocks(&mut EtcdHost::new(3)));
 }

@@ -10,8 +10,8 @@
 use std::{collections::HashMap, fmt, net::IpAddr, time::Duration};
 
 use cluster_addr::{
-    directory::{Change, DirectoryError},
     records::{JOBS, JobId, JobRecord, Owner, decode},
+    store::{Change, StoreError},
 };
 
 /// Something that happened.
@@ -130,7 +130,7 @@ impl History {
     ///
     /// # Errors
     /// When a job's record can't be read.
-    pub fn note_change(&mut self, at: Duration, change: &Change) -> Result<(), DirectoryError> {
+    pub fn note_change(&mut self, at: Duration, change: &Change) -> Result<(), StoreError> {
         if !change.key.starts_with(JOBS) {
             return Ok(());
         }
@@ -228,7 +228,7 @@ impl History {
 mod tests {
     use super::*;
 
-    const REST: Duration = Duration::from_secs(300);
+    const QUARANTINE: Duration = Duration::from_secs(300);
 
     fn id(number: u8) -> JobId {
         JobId::from_entropy([number; 12])
@@ -256,7 +256,7 @@ mod tests {
         for (second, event) in events {
             history.note(Duration::from_secs(*second), event.clone());
         }
-        history.check(REST)
+        history.check(QUARANTINE)
     }
 
     #[test]

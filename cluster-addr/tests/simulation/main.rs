@@ -11,7 +11,7 @@ mod world;
 
 use std::time::{Duration, Instant};
 
-use cluster_addr::allocator::REST;
+use cluster_addr::allocator::QUARANTINE;
 
 use world::{Faults, World};
 
@@ -59,6 +59,6 @@ fn a_directory_that_does_not_check_conditions_is_found_out() {
 #[test]
 fn a_rest_that_is_cut_short_is_found_out() {
     let world = World::play(3, 5, 500, Faults::ALL);
-    assert_eq!(world.told.check(REST), []);
-    assert!(!world.told.check(REST * 20).is_empty(), "as if the addresses had to rest longer than they did");
+    assert_eq!(world.told.check(QUARANTINE), []);
+    assert!(!world.told.check(QUARANTINE * 20).is_empty(), "as if the addresses had to rest longer than they did");
 }

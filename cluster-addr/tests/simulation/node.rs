@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_addr::cluster::Clock;
-use cluster_addr::{Cluster, JobId, JobRecord, NewJob, NodeRecord, Transfer, Wanted};
+use cluster_addr::{AddressChoice, Cluster, JobId, JobRecord, NewJob, NodeRecord, Transfer};
 
 use crate::world::{Line, Shared, World, lock, sleep};
 
@@ -121,7 +121,7 @@ impl Node {
             JobId::from_entropy(entropy)
         };
         let name = format!("j-{id}");
-        let job = NewJob { id, name, command: vec![], started_ms: 0, wanted: Wanted::Any };
+        let job = NewJob { id, name, command: vec![], started_ms: 0, wanted: AddressChoice::Any };
         if let Ok(record) = self.cluster.create_job(job).await {
             lock(&self.world).begin(self.node, record);
         }

@@ -9,12 +9,12 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use cluster_addr::allocator::REST;
-use cluster_addr::cluster::Survey;
-use cluster_addr::directory::{
-    Change, Directory, DirectoryError, Entry, Listing, Outcome, Reply, Revision, Transaction, Versioned, Watch,
-};
+use cluster_addr::allocator::QUARANTINE;
+use cluster_addr::cluster::Snapshot;
 use cluster_addr::records::{CLUSTER_KEY, JOBS, decode, encode};
+use cluster_addr::store::{
+    Change, ClusterStore, Entry, Listing, Outcome, Reply, Revision, StoreError, Transaction, Versioned, Watch,
+};
 use cluster_addr::{ClusterRecord, JobId, JobRecord, Prefix};
 
 use crate::history::{Event, History};
@@ -78,7 +78,7 @@ pub enum Answer {
     Slept,
 }
 
-type Result<T> = std::result::Result<T, DirectoryError>;
+type Result<T> = std::result::Result<T, StoreError>;
 
 enum Step {
     /// A request reaches the directory.
@@ -266,10 +266,10 @@ pub fn run(seed: u64, nodes: usize, takes: u64, faults: Faults) -> Report {
     let world = World::play(seed, nodes, takes, faults);
     let mut violations: Vec<String> = Vec::new();
     for history in [&world.told, &world.recorded] {
-        violations.extend(history.check(REST).iter().map(ToString::to_string));
+        violations.extend(history.check(QUARANTINE).iter().map(ToString::to_string));
     }
     let listing = world.list("");
-    match Survey::of(&listing) {
+    match Snapshot::of(&listing) {
         Ok(survey) => violations.extend(survey.check().iter().map(ToString::to_string)),
         Err(error) => violations.push(error.to_string()),
     }
@@ -452,8 +452,8 @@ impl World {
             // Nothing arrived; the node can't tell unless it was refused a connection.
             self.unanswered += 1;
             let lost = match self.dice.one_in(2) {
-                true => DirectoryError::Unreachable("refused".into()),
-                false => DirectoryError::Unknown("no answer".into()),
+                true => StoreError::Unreachable("refused".into()),
+                false => StoreError::Unknown("no answer".into()),
             };
             return self.schedule(PATIENCE, Step::Answer { node, id, answer: Err(lost) });
         }
@@ -469,7 +469,7 @@ impl World {
         let after = self.dice.millis(1, 5);
         if faults && self.dice.one_in(300) {
             self.unanswered += 1;
-            let lost = Err(DirectoryError::Unknown("the answer was lost".into()));
+            let lost = Err(StoreError::Unknown("the answer was lost".into()));
             return self.schedule(PATIENCE, Step::Answer { node, id, answer: lost });
         }
         self.schedule(after, Step::Answer { node, id, answer });
@@ -563,7 +563,7 @@ impl Line {
             let node = self.node;
             if after > PATIENCE {
                 world.unanswered += 1;
-                let late = Err(DirectoryError::Unknown("no answer yet".into()));
+                let late = Err(StoreError::Unknown("no answer yet".into()));
                 world.schedule(PATIENCE, Step::Answer { node, id, answer: late });
                 let id = 0;
                 world.schedule(after, Step::Arrive { node, id, call });
@@ -599,10 +599,10 @@ pub async fn sleep(world: &Shared, node: usize, time: Duration) {
 }
 
 fn odd<T>() -> Result<T> {
-    Err(DirectoryError::Storage("an answer to another question".into()))
+    Err(StoreError::Storage("an answer to another question".into()))
 }
 
-impl Directory for Line {
+impl ClusterStore for Line {
     fn get<'a>(&'a self, key: &'a str) -> Reply<'a, Option<Versioned>> {
         Box::pin(async move {
             match self.ask(Call::Get(key.to_owned())).await? {
@@ -632,6 +632,6 @@ impl Directory for Line {
 
     fn watch<'a>(&'a self, _: &'a str, _: Revision) -> Reply<'a, Watch> {
         // Nodes here learn by looking, which is the harder way.
-        Box::pin(async { Err(DirectoryError::Unreachable("not here".into())) })
+        Box::pin(async { Err(StoreError::Unreachable("not here".into())) })
     }
 }

@@ -3,7 +3,7 @@
 //! A transaction is one etcd transaction, its revisions are etcd's own, and reads are linearizable. A watch resumes at
 //! another member after the last change it reported. A request goes to one member at a time, first to the one that
 //! answered last. If a request certainly did not reach a member, it goes to the next; a change that may have reached
-//! one is reported as [`DirectoryError::Unknown`] and never sent twice.
+//! one is reported as [`StoreError::Unknown`] and never sent twice.
 //!
 //! Only this part of the crate needs an async runtime, tokio's, because `h2` does for the protocol, gRPC. The rest
 //! sees only the trait's boxed futures, and can be built without the feature `etcd`.
@@ -15,11 +15,11 @@
 mod client;
 mod failure;
 mod grpc;
+mod location;
 mod messages;
-mod place;
 mod protobuf;
 mod replicas;
-mod watching;
+mod watch;
 
 use std::{
     future::Future,
@@ -35,15 +35,15 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::directory::{
-    Directory, DirectoryError, Entry, Expect, Listing, Outcome, Reply, Revision, Transaction, Versioned, Watch,
+use crate::store::{
+    ClusterStore, Entry, Expect, Listing, Outcome, Reply, Revision, StoreError, Transaction, Versioned, Watch,
 };
 use client::Client;
 use failure::Failure;
 use grpc::{CallError, Way};
 use messages::{Compare, Equals, KeyValue, Operation, RangeRequest, RangeResponse, TxnRequest};
 
-pub use place::{Place, TlsFiles};
+pub use location::{EtcdLocation, TlsFiles};
 pub use replicas::{Replica, peer_url};
 
 /// How long one member may take to answer before the next is asked.
@@ -72,7 +72,7 @@ pub trait Dial: Send + Sync {
 
 /// The engine.
 pub struct Etcd {
-    place: Place,
+    place: EtcdLocation,
     members: Vec<Member>,
     /// The member that answered last.
     preferred: AtomicUsize,
@@ -94,11 +94,11 @@ impl Etcd {
     /// the engine keeps using.
     ///
     /// # Errors
-    /// [`DirectoryError::Invalid`] when nodes of the cluster run the members ([`Etcd::connect_through`]), or a file for https can't be
+    /// [`StoreError::Invalid`] when nodes of the cluster run the members ([`Etcd::connect_through`]), or a file for https can't be
     /// read.
-    pub async fn connect(place: Place) -> Result<Self, DirectoryError> {
+    pub async fn connect(place: EtcdLocation) -> Result<Self, StoreError> {
         if place.nodes().is_some() {
-            return Err(DirectoryError::Invalid(format!("only the daemons of the cluster reach {place}")));
+            return Err(StoreError::Invalid(format!("only the daemons of the cluster reach {place}")));
         }
         let way = place.tls().map(client::read_tls).transpose()?.map_or(Way::Clear, Way::Encrypted);
         Ok(Self::new(place, |_| way.clone()))
@@ -107,15 +107,15 @@ impl Etcd {
     /// As [`Etcd::connect`], also for members that nodes run.
     ///
     /// # Errors
-    /// [`DirectoryError::Invalid`] when a file for https can't be read.
-    pub async fn connect_through(place: Place, dial: Arc<dyn Dial>) -> Result<Self, DirectoryError> {
+    /// [`StoreError::Invalid`] when a file for https can't be read.
+    pub async fn connect_through(place: EtcdLocation, dial: Arc<dyn Dial>) -> Result<Self, StoreError> {
         match place.nodes() {
             Some(nodes) => Ok(Self::new(place, |number| Way::Through(nodes[number], Arc::clone(&dial)))),
             None => Self::connect(place).await,
         }
     }
 
-    fn new(place: Place, way: impl Fn(usize) -> Way) -> Self {
+    fn new(place: EtcdLocation, way: impl Fn(usize) -> Way) -> Self {
         let member = |(number, endpoint): (usize, &String)| Member {
             endpoint: endpoint.clone(),
             client: Client::new(endpoint, way(number)),
@@ -126,14 +126,14 @@ impl Etcd {
 
     /// The place of this directory.
     #[must_use]
-    pub fn place(&self) -> &Place {
+    pub fn location(&self) -> &EtcdLocation {
         &self.place
     }
 
     /// Asks the members one after the other, beginning with the one that answered last, until one answers.
     ///
     /// `once`: the request must not be repeated if it may have been carried out.
-    async fn ask<'a, T, F>(&'a self, once: bool, request: impl Fn(&'a Member) -> F) -> Result<T, DirectoryError>
+    async fn ask<'a, T, F>(&'a self, once: bool, request: impl Fn(&'a Member) -> F) -> Result<T, StoreError>
     where
         F: Future<Output = Result<T, CallError>>,
     {
@@ -158,7 +158,7 @@ impl Etcd {
                     Failure::Unclear(reason) if once => {
                         // The next request begins at another member.
                         self.preferred.store(index + 1, Ordering::Relaxed);
-                        return Err(DirectoryError::Unknown(format!("{}: {reason}", member.endpoint)));
+                        return Err(StoreError::Unknown(format!("{}: {reason}", member.endpoint)));
                     }
                     Failure::Unclear(reason) | Failure::NotDone(reason) => {
                         last = format!("{}: {reason}", member.endpoint);
@@ -166,13 +166,13 @@ impl Etcd {
                 }
             }
             if tokio::time::Instant::now() + PAUSE >= deadline {
-                return Err(DirectoryError::Unreachable(last));
+                return Err(StoreError::Unreachable(last));
             }
             tokio::time::sleep(PAUSE).await;
         }
     }
 
-    async fn range(&self, request: RangeRequest) -> Result<RangeResponse, DirectoryError> {
+    async fn range(&self, request: RangeRequest) -> Result<RangeResponse, StoreError> {
         self.ask(false, |member| member.client.range(&request)).await
     }
 
@@ -180,13 +180,13 @@ impl Etcd {
     ///
     /// # Errors
     /// When no member answers.
-    pub async fn list_of_one(&self, prefix: &str) -> Result<Listing, DirectoryError> {
+    pub async fn list_serializable(&self, prefix: &str) -> Result<Listing, StoreError> {
         self.list_all(prefix, true).await
     }
 
-    async fn list_all(&self, prefix: &str, serializable: bool) -> Result<Listing, DirectoryError> {
+    async fn list_all(&self, prefix: &str, serializable: bool) -> Result<Listing, StoreError> {
         let first = self.place.key(prefix);
-        let end = place::end_of_prefix(&first);
+        let end = location::end_of_prefix(&first);
         let mut from = first.clone();
         let mut entries = Vec::new();
         // The revision of the first page, at which all pages are read.
@@ -197,7 +197,7 @@ impl Etcd {
                 RangeRequest { key, range_end, limit: PAGE, revision, serializable, ..RangeRequest::default() };
             let page = match self.range(request).await {
                 // A compaction has removed this revision: the listing starts again.
-                Err(DirectoryError::Compacted(_)) if revision != 0 => {
+                Err(StoreError::Compacted(_)) if revision != 0 => {
                     (from, revision) = (first.clone(), 0);
                     entries.clear();
                     continue;
@@ -220,7 +220,7 @@ impl Etcd {
         }
     }
 
-    async fn transact_once(&self, transaction: &Transaction) -> Result<Outcome, DirectoryError> {
+    async fn transact_once(&self, transaction: &Transaction) -> Result<Outcome, StoreError> {
         transaction.check()?;
         let Transaction { conditions, writes } = transaction;
         let key = |key: &String| self.place.key(key);
@@ -246,7 +246,7 @@ impl Etcd {
         };
         let answer = self.ask(!writes.is_empty(), |member| member.client.txn(&request)).await;
         let response = match answer {
-            Err(DirectoryError::Unknown(reason)) if failure::is_full(&reason) => {
+            Err(StoreError::Unknown(reason)) if failure::is_full(&reason) => {
                 return Err(self.after_full(request, transaction, reason).await);
             }
             other => other?,
@@ -261,14 +261,14 @@ impl Etcd {
                 return Ok(Outcome::Conflict { key: key.clone(), found });
             }
         }
-        Err(DirectoryError::Storage("etcd refused a transaction all of whose conditions hold".to_owned()))
+        Err(StoreError::Storage("etcd refused a transaction all of whose conditions hold".to_owned()))
     }
 }
 
 impl Etcd {
     /// What a transaction came to that etcd answered by saying that it is full: then the change was made or never will be. If its
     /// conditions still hold, it was not made.
-    async fn after_full(&self, request: TxnRequest, transaction: &Transaction, reason: String) -> DirectoryError {
+    async fn after_full(&self, request: TxnRequest, transaction: &Transaction, reason: String) -> StoreError {
         let Transaction { conditions, writes } = transaction;
         let would_show = conditions.iter().any(|(name, expect)| {
             let written = writes.iter().find(|(other, _)| other == name).map(|(_, value)| value);
@@ -277,8 +277,8 @@ impl Etcd {
         });
         let look = TxnRequest { success: Vec::new(), ..request };
         match self.ask(false, |member| member.client.txn(&look)).await {
-            Ok(response) if response.succeeded && would_show => DirectoryError::Storage(reason),
-            _ => DirectoryError::Unknown(reason),
+            Ok(response) if response.succeeded && would_show => StoreError::Storage(reason),
+            _ => StoreError::Unknown(reason),
         }
     }
 }
@@ -292,7 +292,7 @@ fn unsigned(revision: i64) -> Revision {
     Revision::try_from(revision).unwrap_or(0)
 }
 
-impl Directory for Etcd {
+impl ClusterStore for Etcd {
     fn get<'a>(&'a self, key: &'a str) -> Reply<'a, Option<Versioned>> {
         Box::pin(async move {
             let request = RangeRequest { key: self.place.key(key), ..RangeRequest::default() };

@@ -11,17 +11,17 @@ use serde::{Deserialize, Serialize};
 
 use super::{Cluster, ClusterError};
 use crate::{
-    directory::{Expect, Listing, Outcome, Revision, Transaction},
     records::{
         ADDRESSES, AddressRecord, BLOCKS, BlockRecord, CLAIMED_NAMES, CLUSTER_KEY, ClusterRecord, JOBS, JobId,
         JobRecord, NODES, NodeRecord, RESERVATIONS, ReservationRecord, address_key, address_of_key, decode, encode,
         name_key,
     },
+    store::{Expect, Listing, Outcome, Revision, Transaction},
 };
 
 /// All records, as they were at one revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Survey {
+pub struct Snapshot {
     /// The revision at which the records were read.
     pub revision: Revision,
     /// The cluster.
@@ -162,7 +162,7 @@ impl fmt::Display for Finding {
     }
 }
 
-impl Survey {
+impl Snapshot {
     /// Decodes a listing of the whole directory.
     ///
     /// # Errors
@@ -351,8 +351,8 @@ impl Cluster {
     ///
     /// # Errors
     /// [`ClusterError::Directory`].
-    pub async fn survey(&self) -> Result<Survey, ClusterError> {
-        Survey::of(&self.directory.list("").await?)
+    pub async fn snapshot(&self) -> Result<Snapshot, ClusterError> {
+        Snapshot::of(&self.directory.list("").await?)
     }
 
     /// Removes a leak that a survey found. Returns `false` if the finding is of another kind, or if the records have
@@ -360,7 +360,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`ClusterError::Directory`].
-    pub async fn repair(&self, survey: &Survey, finding: &Finding) -> Result<bool, ClusterError> {
+    pub async fn repair(&self, survey: &Snapshot, finding: &Finding) -> Result<bool, ClusterError> {
         let Some(repair) = survey.repair(finding) else { return Ok(false) };
         Ok(matches!(self.directory.transact(&repair).await?, Outcome::Done(_)))
     }

@@ -6,7 +6,7 @@
 //! After a failed write redb refuses all requests, because it no longer knows what is on disk. The engine then opens
 //! the file again for the next request, which repairs it: once a full disk has room again, the directory works again.
 //!
-//! The directory can move to another engine ([`Embedded::hold`], [`Embedded::seal`]). From then on this engine answers
+//! The directory can move to another engine ([`Embedded::suspend_writes`], [`Embedded::seal`]). From then on this engine answers
 //! every request with the new place.
 
 use std::{
@@ -18,8 +18,8 @@ use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinitio
 use serde_bytes::ByteBuf;
 use tokio::sync::mpsc;
 
-use crate::directory::{
-    Change, Directory, DirectoryError, Entry, Listing, Outcome, Reply, Revision, Transaction, Versioned, Watch,
+use crate::store::{
+    Change, ClusterStore, Entry, Listing, Outcome, Reply, Revision, StoreError, Transaction, Versioned, Watch,
 };
 
 /// How many changes are kept for watches that reconnect.
@@ -69,25 +69,25 @@ impl std::fmt::Debug for Embedded {
 /// How a write failed.
 enum Failure {
     /// Before anything could be on disk.
-    Before(DirectoryError),
+    Before(StoreError),
     /// In the commit of this revision: opening the file again shows whether the change is on disk.
-    Committing(Revision, DirectoryError),
+    Committing(Revision, StoreError),
 }
 
 impl Embedded {
     /// Opens the file, or makes it.
     ///
     /// # Errors
-    /// [`DirectoryError::Storage`] if it can't be opened, is held by another process or is damaged.
-    pub fn open(path: &Path) -> Result<Self, DirectoryError> {
-        Self::open_keeping(path, HISTORY_MAX)
+    /// [`StoreError::Storage`] if it can't be opened, is held by another process or is damaged.
+    pub fn open(path: &Path) -> Result<Self, StoreError> {
+        Self::open_with_history(path, HISTORY_MAX)
     }
 
     /// [`Embedded::open`], keeping another number of changes for watches that reconnect.
     ///
     /// # Errors
     /// As [`Embedded::open`].
-    pub fn open_keeping(path: &Path, history: u64) -> Result<Self, DirectoryError> {
+    pub fn open_with_history(path: &Path, history: u64) -> Result<Self, StoreError> {
         let database = Database::create(path).map_err(storage)?;
         let write = database.begin_write().map_err(storage)?;
         {
@@ -114,8 +114,8 @@ impl Embedded {
     /// something else, and whoever watched lists again.
     ///
     /// # Errors
-    /// [`DirectoryError::Storage`].
-    pub fn continue_at(&self, revision: Revision) -> Result<(), DirectoryError> {
+    /// [`StoreError::Storage`].
+    pub fn continue_at(&self, revision: Revision) -> Result<(), StoreError> {
         let write = self.database()?.begin_write().map_err(storage)?;
         {
             let mut meta = write.open_table(META).map_err(storage)?;
@@ -132,27 +132,27 @@ impl Embedded {
         self.moved.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Refuses changes until [`Embedded::resume`], and returns all that is stored. A refused change is not made, and
+    /// Refuses changes until [`Embedded::resume_writes`], and returns all that is stored. A refused change is not made, and
     /// its caller tries again. The hold ends with the process.
     ///
     /// # Errors
-    /// [`DirectoryError::Storage`]; [`DirectoryError::Moved`].
-    pub fn hold(&self, reason: &str) -> Result<Listing, DirectoryError> {
+    /// [`StoreError::Storage`]; [`StoreError::Moved`].
+    pub fn suspend_writes(&self, reason: &str) -> Result<Listing, StoreError> {
         self.still_here()?;
         self.lock().held = Some(reason.to_owned());
-        self.read_all("").inspect_err(|_| self.resume())
+        self.read_all("").inspect_err(|_| self.resume_writes())
     }
 
-    /// Ends [`Embedded::hold`].
-    pub fn resume(&self) {
+    /// Ends [`Embedded::suspend_writes`].
+    pub fn resume_writes(&self) {
         self.lock().held = None;
     }
 
     /// Moves the directory to another place, for good. This one step decides the move, and ends all watches.
     ///
     /// # Errors
-    /// [`DirectoryError::Unknown`]: open the file again, and [`Embedded::moved`] shows whether the directory has moved.
-    pub fn seal(&self, place: &str) -> Result<(), DirectoryError> {
+    /// [`StoreError::Unknown`]: open the file again, and [`Embedded::moved`] shows whether the directory has moved.
+    pub fn seal(&self, place: &str) -> Result<(), StoreError> {
         let mut writer = self.lock();
         let database = self.database()?;
         let write = database.begin_write().map_err(storage)?;
@@ -160,15 +160,15 @@ impl Embedded {
         if let Err(error) = write.commit() {
             drop(database);
             self.close();
-            return Err(DirectoryError::Unknown(error.to_string()));
+            return Err(StoreError::Unknown(error.to_string()));
         }
         *self.moved.write().unwrap_or_else(PoisonError::into_inner) = Some(place.to_owned());
         writer.watches.clear();
         Ok(())
     }
 
-    fn still_here(&self) -> Result<(), DirectoryError> {
-        self.moved().map_or(Ok(()), |place| Err(DirectoryError::Moved(place)))
+    fn still_here(&self) -> Result<(), StoreError> {
+        self.moved().map_or(Ok(()), |place| Err(StoreError::Moved(place)))
     }
 
     fn lock(&self) -> MutexGuard<'_, Writer> {
@@ -176,7 +176,7 @@ impl Embedded {
         self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn database(&self) -> Result<Arc<Database>, DirectoryError> {
+    fn database(&self) -> Result<Arc<Database>, StoreError> {
         if let Some(database) = &*self.database.read().unwrap_or_else(PoisonError::into_inner) {
             return Ok(Arc::clone(database));
         }
@@ -195,20 +195,20 @@ impl Embedded {
         *self.database.write().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
-    fn read(&self, key: &str) -> Result<Option<Versioned>, DirectoryError> {
+    fn read(&self, key: &str) -> Result<Option<Versioned>, StoreError> {
         let read = self.database()?.begin_read().map_err(storage)?;
         let data = read.open_table(DATA).map_err(storage)?;
         data.get(key).map_err(storage)?.map(|stored| unpack(stored.value())).transpose()
     }
 
     /// The revision of the newest change.
-    fn newest(&self) -> Result<Revision, DirectoryError> {
+    fn newest(&self) -> Result<Revision, StoreError> {
         let read = self.database()?.begin_read().map_err(storage)?;
         let meta = read.open_table(META).map_err(storage)?;
         Ok(meta.get("revision").map_err(storage)?.map_or(0, |revision| revision.value()))
     }
 
-    fn read_all(&self, prefix: &str) -> Result<Listing, DirectoryError> {
+    fn read_all(&self, prefix: &str) -> Result<Listing, StoreError> {
         let read = self.database()?.begin_read().map_err(storage)?;
         let data = read.open_table(DATA).map_err(storage)?;
         let mut entries = Vec::new();
@@ -224,12 +224,12 @@ impl Embedded {
         Ok(Listing { entries, revision })
     }
 
-    fn write(&self, transaction: &Transaction) -> Result<Outcome, DirectoryError> {
+    fn write(&self, transaction: &Transaction) -> Result<Outcome, StoreError> {
         transaction.check()?;
         let mut writer = self.lock();
         self.still_here()?;
         if let Some(reason) = writer.held.as_ref().filter(|_| !transaction.writes.is_empty()) {
-            return Err(DirectoryError::Unreachable(reason.clone()));
+            return Err(StoreError::Unreachable(reason.clone()));
         }
         let database = self.database()?;
         let written = write_to(&database, transaction, self.history);
@@ -245,7 +245,7 @@ impl Embedded {
                     Failure::Committing(revision, error) => match self.newest() {
                         Ok(newest) if newest == revision => Ok(Outcome::Done(revision)),
                         Ok(_) => Err(error),
-                        Err(_) => Err(DirectoryError::Unknown(error.to_string())),
+                        Err(_) => Err(StoreError::Unknown(error.to_string())),
                     },
                 };
             }
@@ -261,7 +261,7 @@ impl Embedded {
         Ok(outcome)
     }
 
-    fn subscribe(&self, prefix: &str, after: Revision) -> Result<Watch, DirectoryError> {
+    fn subscribe(&self, prefix: &str, after: Revision) -> Result<Watch, StoreError> {
         let mut writer = self.lock();
         self.still_here()?;
         let (sender, receiver) = mpsc::unbounded_channel();
@@ -269,7 +269,7 @@ impl Embedded {
         let meta = read.open_table(META).map_err(storage)?;
         let compacted = meta.get("compacted").map_err(storage)?.map_or(0, |r| r.value());
         if after < compacted {
-            return Err(DirectoryError::Compacted(compacted));
+            return Err(StoreError::Compacted(compacted));
         }
         let history = read.open_table(HISTORY).map_err(storage)?;
         for item in history.range((after.saturating_add(1), 0)..).map_err(storage)? {
@@ -286,7 +286,7 @@ impl Embedded {
     }
 }
 
-impl Directory for Embedded {
+impl ClusterStore for Embedded {
     fn get<'a>(&'a self, key: &'a str) -> Reply<'a, Option<Versioned>> {
         Box::pin(async move {
             self.still_here()?;
@@ -325,11 +325,7 @@ fn write_to(database: &Database, transaction: &Transaction, history_max: u64) ->
 }
 
 /// Checks the conditions and makes the writes, without committing.
-fn apply(
-    write: &redb::WriteTransaction,
-    transaction: &Transaction,
-    history_max: u64,
-) -> Result<Outcome, DirectoryError> {
+fn apply(write: &redb::WriteTransaction, transaction: &Transaction, history_max: u64) -> Result<Outcome, StoreError> {
     let mut data = write.open_table(DATA).map_err(storage)?;
     for (key, expect) in &transaction.conditions {
         let found = data.get(key.as_str()).map_err(storage)?.map(|s| unpack(s.value())).transpose()?;
@@ -366,15 +362,15 @@ fn apply(
     Ok(Outcome::Done(revision))
 }
 
-fn unpack(stored: &[u8]) -> Result<Versioned, DirectoryError> {
+fn unpack(stored: &[u8]) -> Result<Versioned, StoreError> {
     match stored.split_first_chunk::<8>() {
         Some((revision, value)) => Ok(Versioned { revision: u64::from_le_bytes(*revision), value: value.to_vec() }),
-        None => Err(DirectoryError::Storage("a stored value is cut short".to_owned())),
+        None => Err(StoreError::Storage("a stored value is cut short".to_owned())),
     }
 }
 
-fn storage(error: impl std::fmt::Display) -> DirectoryError {
-    DirectoryError::Storage(error.to_string())
+fn storage(error: impl std::fmt::Display) -> StoreError {
+    StoreError::Storage(error.to_string())
 }
 
 #[cfg(test)]

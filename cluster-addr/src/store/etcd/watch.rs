@@ -5,14 +5,14 @@ use tokio::sync::mpsc;
 
 use super::client::{Changes, Client};
 use super::grpc::CallError;
+use super::location::end_of_prefix;
 use super::messages::{RangeRequest, WatchCreateRequest};
-use super::place::end_of_prefix;
-use super::{ATTEMPT, Etcd, Failure, PAUSE, Place, unsigned};
-use crate::directory::{Change, DirectoryError, Revision, Watch};
+use super::{ATTEMPT, Etcd, EtcdLocation, Failure, PAUSE, unsigned};
+use crate::store::{Change, Revision, StoreError, Watch};
 
 /// What a watch needs to go on by itself.
 struct Watcher {
-    place: Place,
+    place: EtcdLocation,
     clients: Vec<Client>,
     /// Index of the member to ask next.
     turn: usize,
@@ -33,7 +33,7 @@ enum End {
 }
 
 impl Etcd {
-    pub(super) async fn watch_from(&self, prefix: &str, after: Revision) -> Result<Watch, DirectoryError> {
+    pub(super) async fn watch_from(&self, prefix: &str, after: Revision) -> Result<Watch, StoreError> {
         self.refuse_compacted(after).await?;
         let prefix = self.place.key(prefix);
         // The first stream is opened here, so that the caller learns when no member answers.
@@ -56,14 +56,14 @@ impl Etcd {
 
     /// etcd would first confirm a watch from a revision that it no longer has, and then cancel it. So this reads at the
     /// revision first.
-    async fn refuse_compacted(&self, after: Revision) -> Result<(), DirectoryError> {
+    async fn refuse_compacted(&self, after: Revision) -> Result<(), StoreError> {
         // Revision 1 is that of an empty etcd.
         let revision = i64::try_from(after.max(1)).unwrap_or(i64::MAX);
         let key = self.place.key("");
         match self.range(RangeRequest { key, revision, count_only: true, ..RangeRequest::default() }).await {
-            Err(DirectoryError::Compacted(_)) => Err(DirectoryError::Compacted(after)),
+            Err(StoreError::Compacted(_)) => Err(StoreError::Compacted(after)),
             // The revision is still to come, so nothing was missed.
-            Ok(_) | Err(DirectoryError::Invalid(_)) => Ok(()),
+            Ok(_) | Err(StoreError::Invalid(_)) => Ok(()),
             Err(error) => Err(error),
         }
     }

@@ -1,13 +1,13 @@
 //! What a failed request to a member means.
 
 use super::grpc::CallError;
-use crate::directory::DirectoryError;
+use crate::store::StoreError;
 
 /// What a failed request implies.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Failure {
     /// Every member would answer this.
-    Final(DirectoryError),
+    Final(StoreError),
     /// The request was not carried out; another member may succeed.
     NotDone(String),
     /// The request may have been carried out.
@@ -24,15 +24,15 @@ impl Failure {
         // The texts are etcd's interface (api/v3rpc/rpctypes/error.go): its own clients tell errors apart by them.
         let says = |known: &[&str]| known.iter().any(|known| text.contains(known));
         if says(&["required revision has been compacted"]) {
-            return Self::Final(DirectoryError::Compacted(0));
+            return Self::Final(StoreError::Compacted(0));
         }
         // etcd says this before making a change, but also after making the one that used up the space (etcd's
         // quotaApplierV3).
         if is_full(&text) {
-            return Self::Final(DirectoryError::Unknown(text));
+            return Self::Final(StoreError::Unknown(text));
         }
         if says(&["duplicate key given", "too many operations", "request is too large", "key is not provided"]) {
-            return Self::Final(DirectoryError::Invalid(text));
+            return Self::Final(StoreError::Invalid(text));
         }
         if says(&["etcdserver: no leader", "not capable", "too many requests", "rpc not supported for learner"]) {
             return Self::NotDone(text);
@@ -61,6 +61,6 @@ mod tests {
         assert!(matches!(of("etcdserver: leader changed"), Failure::Unclear(_)));
         assert!(matches!(of("transport is closing"), Failure::Unclear(_)));
         let full = of("etcdserver: mvcc: database space exceeded");
-        assert!(matches!(full, Failure::Final(DirectoryError::Unknown(_))), "{full:?}");
+        assert!(matches!(full, Failure::Final(StoreError::Unknown(_))), "{full:?}");
     }
 }

@@ -4,7 +4,7 @@ use std::{fmt, net::SocketAddr, path::PathBuf, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::directory::DirectoryError;
+use crate::store::StoreError;
 
 /// What every key of the cluster begins with, by default.
 const KEYS: &str = "migd";
@@ -22,7 +22,7 @@ const NODE: &str = "node://";
 /// node's certificate for the etcd with its key. Each node has files of its own under these paths.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Place {
+pub struct EtcdLocation {
     endpoints: Vec<String>,
     keys: String,
     tls: Option<TlsFiles>,
@@ -71,7 +71,7 @@ impl fmt::Display for TlsFiles {
     }
 }
 
-impl Place {
+impl EtcdLocation {
     /// The members' endpoints, at least one.
     #[must_use]
     pub fn endpoints(&self) -> &[String] {
@@ -101,8 +101,8 @@ impl Place {
         format!("{}/{key}", self.keys).into_bytes()
     }
 
-    pub(super) fn strip(&self, key: &[u8]) -> Result<String, DirectoryError> {
-        let foreign = || DirectoryError::Storage(format!("{} is no key of the cluster", String::from_utf8_lossy(key)));
+    pub(super) fn strip(&self, key: &[u8]) -> Result<String, StoreError> {
+        let foreign = || StoreError::Storage(format!("{} is no key of the cluster", String::from_utf8_lossy(key)));
         let rest =
             key.strip_prefix(self.keys.as_bytes()).and_then(|rest| rest.strip_prefix(b"/")).ok_or_else(foreign)?;
         String::from_utf8(rest.to_vec()).map_err(|_| foreign())
@@ -122,7 +122,7 @@ pub(super) fn end_of_prefix(prefix: &[u8]) -> Vec<u8> {
     vec![0]
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for EtcdLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{SCHEME}{}", self.endpoints.join(","))?;
         if self.keys != KEYS {
@@ -132,7 +132,7 @@ impl fmt::Display for Place {
     }
 }
 
-impl FromStr for Place {
+impl FromStr for EtcdLocation {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -183,7 +183,7 @@ impl FromStr for Place {
     }
 }
 
-impl TryFrom<String> for Place {
+impl TryFrom<String> for EtcdLocation {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
@@ -191,8 +191,8 @@ impl TryFrom<String> for Place {
     }
 }
 
-impl From<Place> for String {
-    fn from(place: Place) -> Self {
+impl From<EtcdLocation> for String {
+    fn from(place: EtcdLocation) -> Self {
         place.to_string()
     }
 }
@@ -210,16 +210,16 @@ mod tests {
             "etcd:node://10.0.0.1:7070,node://[fd99::1]:7070",
             "etcd:https://a:1,https://b:2/keys?ca=/ca&cert=/cert&key=/key",
         ] {
-            assert_eq!(text.parse::<Place>().expect("a place").to_string(), text);
+            assert_eq!(text.parse::<EtcdLocation>().expect("a place").to_string(), text);
         }
-        let place: Place = "etcd:http://a:1,http://b:2/x/".parse().expect("a place");
+        let place: EtcdLocation = "etcd:http://a:1,http://b:2/x/".parse().expect("a place");
         assert_eq!(place.endpoints(), ["http://a:1", "http://b:2"]);
         assert_eq!(place.key("job/1"), b"x/job/1");
         assert_eq!(place.strip(b"x/job/1"), Ok("job/1".into()));
         assert!(place.strip(b"xy/job/1").is_err());
         assert_eq!(place.nodes(), None);
         let nodes = ["10.0.0.1:7070", "[fd99::1]:7070"].map(|node| node.parse().expect("an address"));
-        assert_eq!(Place::of_nodes(nodes).nodes(), Some(nodes.to_vec()));
+        assert_eq!(EtcdLocation::of_nodes(nodes).nodes(), Some(nodes.to_vec()));
         for wrong in [
             "http://a:1",
             "etcd:",
@@ -236,7 +236,7 @@ mod tests {
             "etcd:node://a:7070",
             "etcd:node://10.0.0.1:7070,http://b:1",
         ] {
-            assert!(wrong.parse::<Place>().is_err(), "{wrong}");
+            assert!(wrong.parse::<EtcdLocation>().is_err(), "{wrong}");
         }
     }
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cluster_addr::directory::{
-    Change, DirectoryError, Expect, KEY_MAX, Outcome, Revision, TRANSACTION_MAX, Transaction, VALUE_MAX, Watch,
+use cluster_addr::store::{
+    Change, Expect, KEY_MAX, Outcome, Revision, StoreError, TRANSACTION_MAX, Transaction, VALUE_MAX, Watch,
 };
-use cluster_addr::{Cluster, NewJob, NodeRecord, Transfer, Wanted};
+use cluster_addr::{AddressChoice, Cluster, NewJob, NodeRecord, Transfer};
 
 use crate::hosts::{EtcdHost, Handle, Host};
 
@@ -88,7 +88,7 @@ pub async fn bounds(host: &mut impl Host) {
         most.put("b/more", vec![1]),
         (0..20).fold(Transaction::default(), |all, n| all.put(format!("b/{n}"), vec![1; VALUE_MAX])),
     ] {
-        assert!(matches!(handle.transact(&bad).await, Err(DirectoryError::Invalid(_))));
+        assert!(matches!(handle.transact(&bad).await, Err(StoreError::Invalid(_))));
     }
 }
 
@@ -210,8 +210,8 @@ pub async fn compaction_is_told(host: &mut impl Host) {
     let mut running = handle.watch("k/", old).await.expect("watched");
     host.compact().await;
     let newest = done(&handle, &put("k/a", "2")).await;
-    assert!(matches!(handle.watch("k/", 0).await, Err(DirectoryError::Compacted(_))));
-    assert!(matches!(handle.watch("k/", old - 1).await, Err(DirectoryError::Compacted(_))));
+    assert!(matches!(handle.watch("k/", 0).await, Err(StoreError::Compacted(_))));
+    assert!(matches!(handle.watch("k/", old - 1).await, Err(StoreError::Compacted(_))));
     assert_eq!(until(&mut running, newest).await.len(), 1, "a watch that kept up goes on");
     let listing = handle.list("k/").await.expect("listed");
     assert_eq!(listing.entries.len(), 1);
@@ -238,7 +238,7 @@ pub async fn epochs_never_go_back(host: &mut impl Host) {
     let handle = host.handle().await;
     let cluster = Cluster::create(Arc::clone(&handle), "test".into(), &prefix, node("a")).await.expect("a cluster");
     let id = cluster_addr::JobId::from_entropy([7; 12]);
-    let job = NewJob { id: id.clone(), name: "job".into(), command: vec![], started_ms: 0, wanted: Wanted::Any };
+    let job = NewJob { id: id.clone(), name: "job".into(), command: vec![], started_ms: 0, wanted: AddressChoice::Any };
     let record = cluster.create_job(job).await.expect("created");
     drop((cluster, handle));
     let (mut won, mut owner) = (0, record.owner.clone());
@@ -321,7 +321,7 @@ pub async fn members_may_go(host: &mut EtcdHost) {
                         assert_eq!(there, Some((number + 1).to_string()));
                         break;
                     }
-                    Err(DirectoryError::Unknown(_) | DirectoryError::Unreachable(_)) => doubts += 1,
+                    Err(StoreError::Unknown(_) | StoreError::Unreachable(_)) => doubts += 1,
                     Err(error) => panic!("{error:?}"),
                 }
                 assert!(doubts < 200, "two members are enough");
@@ -353,7 +353,7 @@ pub async fn time_new_blocks(host: &mut EtcdHost) {
         let mut entropy = [0; 12];
         entropy[..8].copy_from_slice(&n.to_le_bytes());
         let id = cluster_addr::JobId::from_entropy(entropy);
-        let job = NewJob { id, name: format!("j{n}"), command: vec![], started_ms: 0, wanted: Wanted::Any };
+        let job = NewJob { id, name: format!("j{n}"), command: vec![], started_ms: 0, wanted: AddressChoice::Any };
         let began = std::time::Instant::now();
         cluster.create_job(job).await.expect("created");
         times.push(began.elapsed());

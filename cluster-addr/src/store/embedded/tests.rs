@@ -1,5 +1,5 @@
 use super::*;
-use crate::directory::{Expect, KEY_MAX, VALUE_MAX};
+use crate::store::{Expect, KEY_MAX, VALUE_MAX};
 
 fn engine() -> (tempfile::TempDir, Embedded) {
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -54,11 +54,11 @@ fn a_watch_replays_what_came_before_and_follows_without_a_gap() {
 fn history_is_bounded_and_says_when_it_is_too_short() {
     let (dir, engine) = engine();
     drop(engine);
-    let engine = Embedded::open_keeping(&dir.path().join("directory.redb"), 5).expect("opened again");
+    let engine = Embedded::open_with_history(&dir.path().join("directory.redb"), 5).expect("opened again");
     for _ in 0..11 {
         engine.write(&put("a", b"1")).expect("written");
     }
-    assert_eq!(engine.subscribe("", 0).expect_err("too old"), DirectoryError::Compacted(6));
+    assert_eq!(engine.subscribe("", 0).expect_err("too old"), StoreError::Compacted(6));
     assert!(engine.subscribe("", 6).is_ok());
 }
 
@@ -67,7 +67,7 @@ fn a_copy_continues_where_nobody_has_been() {
     let (_dir, engine) = engine();
     engine.continue_at(1000).expect("set");
     assert_eq!(engine.write(&put("a", b"1")), Ok(Outcome::Done(1001)));
-    assert_eq!(engine.subscribe("", 7).expect_err("from before"), DirectoryError::Compacted(1000));
+    assert_eq!(engine.subscribe("", 7).expect_err("from before"), StoreError::Compacted(1000));
     assert!(engine.subscribe("", 1000).expect("new").0.blocking_recv().is_some());
 }
 
@@ -80,7 +80,7 @@ fn bad_requests_are_refused() {
         put("k", &vec![0; VALUE_MAX + 1]),
         put("k", b"1").put("k", vec![2]),
     ] {
-        assert!(matches!(engine.write(&bad), Err(DirectoryError::Invalid(_))));
+        assert!(matches!(engine.write(&bad), Err(StoreError::Invalid(_))));
     }
 }
 
@@ -89,17 +89,17 @@ fn held_it_refuses_changes_and_sealed_everything() {
     let (dir, engine) = engine();
     engine.write(&put("a", b"1")).expect("written");
     let mut watch = engine.subscribe("", 1).expect("watched");
-    assert_eq!(engine.hold("just now").expect("held").entries.len(), 1);
-    assert!(matches!(engine.write(&put("b", b"1")), Err(DirectoryError::Unreachable(_))));
-    engine.resume();
+    assert_eq!(engine.suspend_writes("just now").expect("held").entries.len(), 1);
+    assert!(matches!(engine.write(&put("b", b"1")), Err(StoreError::Unreachable(_))));
+    engine.resume_writes();
     engine.write(&put("b", b"1")).expect("written");
-    engine.hold("just now").expect("held");
+    engine.suspend_writes("just now").expect("held");
     engine.seal("elsewhere").expect("sealed");
     assert!(watch.0.blocking_recv().is_some() && watch.0.blocking_recv().is_none(), "watches end");
     drop(engine);
     let engine = Embedded::open(&dir.path().join("directory.redb")).expect("opened again");
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-    let moved = DirectoryError::Moved("elsewhere".into());
+    let moved = StoreError::Moved("elsewhere".into());
     assert_eq!(runtime.block_on(engine.get("a")), Err(moved.clone()));
     assert_eq!(runtime.block_on(engine.transact(&put("a", b"2"))), Err(moved.clone()));
     assert_eq!(runtime.block_on(engine.watch("", 0)).map(|_| ()), Err(moved));

@@ -5,7 +5,7 @@
 
 use super::Etcd;
 use super::messages::{MemberAddRequest, MemberId, MemberView};
-use crate::directory::DirectoryError;
+use crate::store::StoreError;
 
 const SCHEME: &str = "unix://";
 /// Stands where a port would: etcd wants one.
@@ -33,8 +33,8 @@ impl Etcd {
     /// The nodes that run a member.
     ///
     /// # Errors
-    /// [`DirectoryError::Unreachable`].
-    pub async fn replicas(&self) -> Result<Vec<Replica>, DirectoryError> {
+    /// [`StoreError::Unreachable`].
+    pub async fn replicas(&self) -> Result<Vec<Replica>, StoreError> {
         let answer = self.ask(false, |member| member.client.members()).await?;
         let replica = |MemberView { id, name, peer_url, is_learner }| {
             let node = peer_url.strip_prefix(SCHEME)?.strip_suffix(PORT)?.to_owned();
@@ -47,7 +47,7 @@ impl Etcd {
     ///
     /// # Errors
     /// etcd's own words, as when another member has not got all records yet.
-    pub async fn add_replica(&self, node: &str) -> Result<(), DirectoryError> {
+    pub async fn add_replica(&self, node: &str) -> Result<(), StoreError> {
         let request = MemberAddRequest { peer_url: peer_url(node) };
         self.ask(true, |member| member.client.add_member(&request)).await.map(drop)
     }
@@ -56,7 +56,7 @@ impl Etcd {
     ///
     /// # Errors
     /// etcd's own words, as when some records are missing yet.
-    pub async fn promote_replica(&self, replica: &Replica) -> Result<(), DirectoryError> {
+    pub async fn promote_replica(&self, replica: &Replica) -> Result<(), StoreError> {
         self.ask(true, |member| member.client.promote_member(replica.id)).await.map(drop)
     }
 
@@ -64,7 +64,7 @@ impl Etcd {
     ///
     /// # Errors
     /// etcd's own words, as when too few would be left.
-    pub async fn remove_replica(&self, replica: &Replica) -> Result<(), DirectoryError> {
+    pub async fn remove_replica(&self, replica: &Replica) -> Result<(), StoreError> {
         self.ask(true, |member| member.client.remove_member(replica.id)).await.map(drop)
     }
 }

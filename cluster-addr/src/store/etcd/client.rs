@@ -9,23 +9,23 @@ use rustls::{ClientConfig, RootCertStore};
 use tokio_rustls::TlsConnector;
 
 use super::grpc::{Answers, CallError, Connection, Way};
+use super::location::TlsFiles;
 use super::messages::{
     Decode, Done, Encode, MemberAddRequest, MemberId, MemberListResponse, Nothing, RangeRequest, RangeResponse,
     TxnRequest, TxnResponse, WatchCreateRequest, WatchResponse,
 };
-use super::place::TlsFiles;
-use crate::directory::DirectoryError;
+use crate::store::StoreError;
 
 /// Reads the files for https.
 #[expect(deprecated, reason = "the other provider takes far longer to build; see docs/decisions.md")]
-pub(super) fn read_tls(files: &TlsFiles) -> Result<TlsConnector, DirectoryError> {
+pub(super) fn read_tls(files: &TlsFiles) -> Result<TlsConnector, StoreError> {
     let mut roots = RootCertStore::empty();
     for certificate in read_certificates(&files.ca)? {
         roots.add(certificate).map_err(|error| invalid(&files.ca, &error))?;
     }
     let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
-        .map_err(|error| DirectoryError::Invalid(error.to_string()))?
+        .map_err(|error| StoreError::Invalid(error.to_string()))?
         .with_root_certificates(roots);
     let mut config = match &files.client {
         Some((cert, key)) => {
@@ -39,7 +39,7 @@ pub(super) fn read_tls(files: &TlsFiles) -> Result<TlsConnector, DirectoryError>
 }
 
 /// The certificates of a file, at least one.
-fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, DirectoryError> {
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, StoreError> {
     let certificates = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     match certificates {
         Ok(certificates) if certificates.is_empty() => Err(unreadable(path, &pem::Error::NoItemsFound)),
@@ -48,16 +48,16 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Direct
     }
 }
 
-fn unreadable(path: &Path, error: &pem::Error) -> DirectoryError {
-    DirectoryError::Invalid(match error {
+fn unreadable(path: &Path, error: &pem::Error) -> StoreError {
+    StoreError::Invalid(match error {
         pem::Error::Io(error) => format!("{}: {error}", path.display()),
         pem::Error::NoItemsFound => format!("{}: there is none of what it is named for in it", path.display()),
         error => format!("{}: {error}", path.display()),
     })
 }
 
-fn invalid(path: &Path, error: &rustls::Error) -> DirectoryError {
-    DirectoryError::Invalid(format!("{}: {error}", path.display()))
+fn invalid(path: &Path, error: &rustls::Error) -> StoreError {
+    StoreError::Invalid(format!("{}: {error}", path.display()))
 }
 
 /// One member of an etcd.

@@ -2,7 +2,11 @@
 //!
 //! An engine promises: transactions are linearizable; a revision grows by one with every transaction that writes; a
 //! watch reports every change after its starting revision, in order and without gaps, or fails with
-//! [`DirectoryError::Compacted`], after which the caller lists again.
+//! [`StoreError::Compacted`], after which the caller lists again.
+
+pub mod embedded;
+#[cfg(feature = "etcd")]
+pub mod etcd;
 
 use std::{future::Future, pin::Pin};
 
@@ -13,7 +17,7 @@ use tokio::sync::mpsc;
 pub type Revision = u64;
 
 /// What an engine returns: a boxed future, so that engines can be chosen at run time.
-pub type Reply<'a, T> = Pin<Box<dyn Future<Output = Result<T, DirectoryError>> + Send + 'a>>;
+pub type Reply<'a, T> = Pin<Box<dyn Future<Output = Result<T, StoreError>> + Send + 'a>>;
 
 /// Longest key in bytes.
 pub const KEY_MAX: usize = 512;
@@ -121,9 +125,9 @@ impl Transaction {
     /// Checks the transaction against the limits of the interface; engines call this first.
     ///
     /// # Errors
-    /// [`DirectoryError::Invalid`].
-    pub fn check(&self) -> Result<(), DirectoryError> {
-        let invalid = |text: String| Err(DirectoryError::Invalid(text));
+    /// [`StoreError::Invalid`].
+    pub fn check(&self) -> Result<(), StoreError> {
+        let invalid = |text: String| Err(StoreError::Invalid(text));
         let Self { conditions, writes } = self;
         if conditions.len() > TRANSACTION_MAX || writes.len() > TRANSACTION_MAX {
             return invalid(format!("more than {TRANSACTION_MAX} conditions or writes"));
@@ -197,7 +201,7 @@ impl Watch {
 
 /// Why the directory could not answer.
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq, Serialize, Deserialize)]
-pub enum DirectoryError {
+pub enum StoreError {
     /// The directory was not reached, and nothing was done.
     #[error("the directory can't be reached: {0}")]
     Unreachable(String),
@@ -211,7 +215,7 @@ pub enum DirectoryError {
     /// The changes asked for are no longer kept: list and watch from there.
     #[error("changes before revision {0} are no longer kept")]
     Compacted(Revision),
-    /// The directory has moved for good, and nothing was done. The new place, as [`crate::etcd::Place`] reads it.
+    /// The directory has moved for good, and nothing was done. The new place, as [`crate::store::etcd::EtcdLocation`] reads it.
     #[error("the directory has moved to {0}")]
     Moved(String),
     /// The request breaks a bound of the interface.
@@ -220,7 +224,7 @@ pub enum DirectoryError {
 }
 
 /// The one authority on who owns what. The module says what an engine promises.
-pub trait Directory: Send + Sync + 'static {
+pub trait ClusterStore: Send + Sync + 'static {
     /// The value under a key.
     fn get<'a>(&'a self, key: &'a str) -> Reply<'a, Option<Versioned>>;
 
