@@ -7,10 +7,10 @@ use bytes::BytesMut;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::connection::Connection;
-use super::daemon_types::{DaemonRequest, Reply};
-use super::frame;
-use super::types::ApiError;
+use crate::connection::Connection;
+use crate::daemon::DaemonRequest;
+use crate::frame;
+use crate::reply::{ApiError, Reply};
 
 /// Why a daemon (or a shim) did not do what it was asked.
 #[derive(Debug, thiserror::Error)]
@@ -36,7 +36,7 @@ pub enum ClientError {
     Api(#[from] ApiError),
 }
 
-/// A control socket to which requests are sent. Also serves for a shim's socket with [`Client::ask_with`].
+/// A control socket to which requests are sent. Also serves for a shim's socket with [`Client::request_with`].
 #[derive(Debug, Clone)]
 pub struct Client {
     path: PathBuf,
@@ -57,7 +57,7 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn ask<R: DeserializeOwned>(&self, request: &DaemonRequest) -> Result<R, ClientError> {
+    pub async fn request<R: DeserializeOwned>(&self, request: &DaemonRequest) -> Result<R, ClientError> {
         Ok(self.open(request).await?.0)
     }
 
@@ -67,14 +67,14 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn open<R: DeserializeOwned>(&self, request: &DaemonRequest) -> Result<(R, Connection), ClientError> {
-        self.ask_with(request).await
+        self.request_with(request).await
     }
 
     /// As [`Client::open`] with any request type.
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn ask_with<Q: Serialize, R: DeserializeOwned>(
+    pub async fn request_with<Q: Serialize, R: DeserializeOwned>(
         &self,
         request: &Q,
     ) -> Result<(R, Connection), ClientError> {

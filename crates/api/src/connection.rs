@@ -20,7 +20,7 @@ use serde::de::DeserializeOwned;
 use tokio::io::Interest;
 use tokio::net::UnixStream;
 
-use super::frame;
+use crate::frame;
 
 /// Most descriptors that come with one frame.
 const MAX_DESCRIPTORS: usize = 4;

@@ -6,8 +6,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use super::json;
-
 /// Longest frame that is sent or accepted, in bytes. The longest in use are parts of a log, and the inspection of a job
 /// with very many sockets.
 pub const MAX_FRAME: usize = 64 << 20;
@@ -33,7 +31,7 @@ pub fn encode<T: Serialize>(message: &T) -> io::Result<Vec<u8>> {
 /// # Errors
 /// [`io::ErrorKind::InvalidData`] when it is not a `T`.
 pub fn decode<T: DeserializeOwned>(body: &[u8]) -> io::Result<T> {
-    json::from_slice(body)
+    serde_json::from_slice(body).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 /// The length of the body that follows this header.

@@ -1,52 +1,82 @@
-//! What the command line, the daemon and the shims have in common: what they say to each other, a node's files, and the
-//! control groups of its jobs.
+//! The messages that the command line, the daemon and the shims exchange on a node, their framing, and a client.
 //!
-//! Three conversations use the same framing ([`frame`]: a 32-bit big-endian length, then JSON):
+//! There are two kinds of Unix socket:
 //!
-//! * the command line and the shims talk to the daemon over `STATE/control.sock` ([`DaemonRequest`]),
-//! * the daemon talks to a job's shim over `STATE/jobs/ID/shim.sock` ([`ShimRequest`]),
-//! * daemons talk to each other over TCP (`daemon::peer`, private to the daemon).
+//! * the daemon serves `STATE/control.sock` to the command line and the shims ([`DaemonRequest`]);
+//! * each shim serves `STATE/jobs/ID/shim.sock` to the daemon ([`ShimRequest`]).
 //!
-//! One connection carries one request. One reply frame ([`Reply`]) answers it; for some requests, as their
-//! documentation says, a stream of event frames follows an accepting reply. Closing the connection cancels a stream and
-//! nothing else: it never cancels a move and never stops a job.
+//! Both use the same framing ([`frame`]: a 32-bit big-endian length, then JSON). Daemons exchange MessagePack over TCP;
+//! that protocol is private to the `daemon` crate.
+//!
+//! A connection carries one request and one [`Reply`]. For some requests, as documented, a stream of events follows a
+//! successful reply. Closing the connection cancels only that stream: it never aborts a migration or stops a job.
+//!
+//! | modules | contents |
+//! | --- | --- |
+//! | [`frame`], `connection`, `client` | framing, file descriptor passing, [`Client`] |
+//! | `daemon`, `shim`, `reply` | requests and the reply |
+//! | `job`, `isolation`, `storage` | the description of a job |
+//! | `status`, [`sockets`], `streams`, `doctor` | status reports and event streams |
+//! | `migration`, `move_progress`, `checkpoint`, `drain` | live migration and the operations built on it |
+//! | `addresses`, `membership`, `backup` | cluster administration |
 
-mod backup_types;
-pub mod cgroups;
-mod checkpoint_types;
+mod addresses;
+mod backup;
+pub mod base64_bytes;
+mod checkpoint;
 mod client;
+#[doc(hidden)]
+mod compat;
 mod connection;
-mod cpu_baseline;
-mod daemon_types;
-mod doctor_types;
-mod drain_types;
+mod daemon;
+mod doctor;
+mod drain;
 pub mod frame;
 mod isolation;
-pub mod json;
-pub mod lab_paths;
-mod membership_types;
-mod migration_types;
-pub mod output;
-mod paths;
-mod shim_types;
+mod job;
+mod membership;
+mod migration;
+mod move_progress;
+mod reply;
+mod shim;
 pub mod sockets;
-pub mod stdout;
-mod storage_types;
-mod types;
+mod status;
+mod storage;
+mod streams;
 
-pub use backup_types::{BACKUP_FORMAT, Backup, BackupRecord};
-pub use checkpoint_types::*;
-pub use client::{Client, ClientError};
 pub use cluster_addr::records::IN_FILE;
+pub use host::job_log::Stream;
+pub use host::{CpuBaseline, Limits};
+
+pub use addresses::{
+    AddressList, AddressRequest, BlockList, BlockView, CheckFinding, CheckReport, ForgottenNode, PrefixView,
+    ReservationView, RestartedJob, WaitingJob,
+};
+pub use backup::{BACKUP_FORMAT, Backup, BackupRecord};
+pub use checkpoint::{CheckpointBegun, CheckpointSummary, RestoreBegun, RestoreRequest, RestoreSummary};
+pub use client::{Client, ClientError};
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use compat::*;
 pub use connection::{Connection, Receiver, Sender};
-pub use cpu_baseline::CpuBaseline;
-pub use daemon_types::*;
-pub use doctor_types::*;
-pub use drain_types::*;
-pub use isolation::{Capabilities, HIDDEN_VALUE, Isolation, Limits, User};
-pub use membership_types::*;
-pub use migration_types::*;
-pub use paths::{DEFAULT_STATE, JobPaths, LAB_STATE, StatePaths};
-pub use shim_types::*;
-pub use storage_types::*;
-pub use types::*;
+pub use daemon::{DaemonRequest, JobOwner, JobResponse, ResolvedMove, RunRequest, StoreMigrationReport, TransferReply};
+pub use doctor::{DoctorReport, Finding, Prevented};
+pub use drain::{DrainEvent, DrainJob, DrainObstacle, DrainOutcome, DrainReport, DrainRequest, DrainState};
+pub use isolation::{Capabilities, HIDDEN_VALUE, Isolation, User};
+pub use job::{Exit, ExitFile, HomeView, JobFile, JobSpec, NodeAddress, SocketPlacement, unix_ms};
+pub use membership::{Expelled, MembershipRequest, NewToken, Secured, TokenView};
+pub use migration::{
+    Checker, DepartureRequest, FilePath, FilePlan, HeldFile, MigrationCheck, MigrationEvent, MigrationOptions,
+    MigrationOutcome, Obstacle, Survey, Usage, are_transient,
+};
+pub use move_progress::{MoveEvent, MoveOutcome, MovePhase, MoveSummary};
+pub use reply::{ApiError, ErrorKind, Reply};
+pub use shim::{EnvironmentFile, OpenFile, ShimEvent, ShimRequest, ShimState, ShimStatus, shim_listener};
+pub use status::{
+    DaemonStatus, JobInspection, JobList, JobState, JobView, NodeList, NodeRoute, NodeView, SocketListing, StoreHealth,
+};
+pub use storage::{
+    CopyStatus, CopyView, JobStorage, Mount, NodeSource, RequestedSource, Source, StorageFile, StorageRequest,
+    StorageSnapshot, VolumeList, VolumeRequest, VolumeView,
+};
+pub use streams::{AttachEvent, AttachInput, CaptureEvent, Output};

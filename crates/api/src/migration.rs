@@ -8,7 +8,10 @@ use std::path::{Path, PathBuf};
 use identity::{Fingerprint, LinkKey};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::types::{ApiError, MoveSummary, NodeAddress, SocketPlace, base64_bytes};
+use crate::base64_bytes;
+use crate::job::{NodeAddress, SocketPlacement};
+use crate::move_progress::MoveSummary;
+use crate::reply::ApiError;
 
 /// The options of a migration. All but `sockets` become part of the job's record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,7 +19,7 @@ use super::types::{ApiError, MoveSummary, NodeAddress, SocketPlace, base64_bytes
 #[non_exhaustive]
 pub struct MigrationOptions {
     /// Where the job's sockets are to be.
-    pub sockets: SocketPlace,
+    pub sockets: SocketPlacement,
     /// See [`crate::JobStorage::ship`].
     pub ship: bool,
     /// Directories of the job's node that become its volumes, by absolute paths.
@@ -27,7 +30,7 @@ pub struct MigrationOptions {
 
 impl MigrationOptions {
     /// No option but the place of the sockets.
-    pub fn with_sockets(sockets: SocketPlace) -> Self {
+    pub fn with_sockets(sockets: SocketPlacement) -> Self {
         Self { sockets, ..Self::default() }
     }
 
@@ -301,7 +304,7 @@ pub enum DepartureRequest {
         /// The epoch at which this node owns the job.
         epoch: u64,
         /// Where the job's sockets are to be.
-        sockets: SocketPlace,
+        sockets: SocketPlacement,
         /// The plan.
         plan: FilePlan,
         /// The key of the connection, and the node at its other end.
@@ -370,7 +373,7 @@ impl FilePlan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{MoveEvent, MoveOutcome, json};
+    use crate::{MoveEvent, MoveOutcome};
 
     #[test]
     fn events_with_and_without_obstacles_decode_as_each_other() {
@@ -378,8 +381,8 @@ mod tests {
         let typed = serde_json::to_vec(&MigrationEvent::Done(MigrationOutcome::refused(vec![obstacle]))).unwrap();
         let reasons = vec!["the disk is full; remedy: free space".to_owned()];
         let released = MoveEvent::Done(MoveOutcome::Refused { reasons: reasons.clone() });
-        assert_eq!(json::from_slice::<MoveEvent>(&typed).unwrap(), released);
+        assert_eq!(serde_json::from_slice::<MoveEvent>(&typed).unwrap(), released);
         let untyped = MigrationEvent::Done(MigrationOutcome::Refused { reasons, obstacles: Vec::new() });
-        assert_eq!(json::from_slice::<MigrationEvent>(&serde_json::to_vec(&released).unwrap()).unwrap(), untyped);
+        assert_eq!(serde_json::from_slice::<MigrationEvent>(&serde_json::to_vec(&released).unwrap()).unwrap(), untyped);
     }
 }

@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use identity::{Fingerprint, LinkKey};
 
-use super::types::{ApiError, Exit, HomeView, NodeAddress, SocketPlace};
+use crate::job::{Exit, HomeView, NodeAddress, SocketPlacement};
+use crate::reply::ApiError;
 
 /// A request to a shim, the first frame on each connection to `shim.sock`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,7 +75,7 @@ pub enum ShimRequest {
         epoch: u64,
         /// Where the job's sockets are to be.
         #[serde(default)]
-        sockets: SocketPlace,
+        sockets: SocketPlacement,
     },
     /// As [`ShimRequest::MoveOut`], for a job whose files travel with it. Once it stands still, the shim sends
     /// [`super::DaemonRequest::LastFiles`].
@@ -248,7 +249,7 @@ impl EnvironmentFile {
         file.rewind()?;
         file.read_to_end(&mut text)?;
         file.set_len(0)?;
-        crate::json::from_slice(&text)
+        crate::frame::decode(&text)
     }
 }
 

@@ -1,14 +1,12 @@
-//! Requests of the command line (and of shims) to the daemon.
+//! Requests to a daemon, and their smaller responses.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::isolation::{Isolation, names_only};
-use super::sockets::SocketDescription;
-use super::types::{ApiError, Exit, HomeView, JobSpec, SocketPlace};
+use crate::addresses::AddressRequest;
+use crate::isolation::{Isolation, names_only};
+use crate::job::{Exit, SocketPlacement};
 
 /// A request to a daemon, the first frame on each connection to `control.sock`. Each variant names its answer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +31,7 @@ pub enum DaemonRequest {
         /// Name, id or unique prefix of an id.
         job: String,
     },
-    /// `Reply<JobAnswer>`: a question to the job itself.
+    /// `Reply<JobResponse>`: a question to the job itself.
     Ask {
         /// Name, id or unique prefix of an id.
         job: String,
@@ -94,7 +92,7 @@ pub enum DaemonRequest {
         node: String,
         /// Where the job's sockets are to be.
         #[serde(default)]
-        sockets: SocketPlace,
+        sockets: SocketPlacement,
     },
     /// As [`DaemonRequest::Move`], with the files that the job has open and those beneath these directories.
     MoveWithFiles {
@@ -178,7 +176,7 @@ pub enum DaemonRequest {
     Addresses(AddressRequest),
     /// A request about who belongs to the cluster, which names its own answer.
     Membership(super::MembershipRequest),
-    /// `Reply<Migrated>`: moves the directory from the node that serves it to an etcd.
+    /// `Reply<StoreMigrationReport>`: moves the directory from the node that serves it to an etcd.
     MigrateDirectory {
         /// The new place, as [`cluster_addr::etcd::Place`] reads it.
         to: String,
@@ -299,176 +297,9 @@ impl fmt::Debug for RunRequest {
     }
 }
 
-/// Requests about the cluster's addresses.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum AddressRequest {
-    /// `Reply<AddressList>`.
-    List,
-    /// `Reply<BlockList>`.
-    Blocks,
-    /// `Reply<ReservationView>`.
-    Reserve {
-        /// Name of the reservation.
-        name: String,
-        /// The addresses wanted, at most one of each family; others are picked.
-        addresses: Vec<IpAddr>,
-    },
-    /// `Reply<ReservationView>`: the reservation that was released.
-    ReleaseReservation {
-        /// Its name.
-        name: String,
-    },
-    /// `Reply<BlockView>`: the block before its release.
-    ReleaseBlock {
-        /// The block.
-        block: IpNet,
-    },
-    /// `Reply<ForgottenNode>`.
-    ForgetNode {
-        /// Its name.
-        node: String,
-        /// The operator's word that nothing of the node still runs.
-        gone: bool,
-    },
-    /// `Reply<Vec<PrefixView>>`: all prefixes of the cluster afterwards.
-    AddPrefix {
-        /// The prefix.
-        net: IpNet,
-    },
-    /// `Reply<CheckReport>`.
-    Check {
-        /// Whether to remove leaks.
-        repair: bool,
-    },
-}
-
-/// Answer to [`AddressRequest::ForgetNode`].
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ForgottenNode {
-    /// What the node had.
-    #[serde(flatten)]
-    pub forgotten: cluster_addr::cluster::Forgotten,
-    /// Those of its jobs that run again elsewhere.
-    #[serde(default)]
-    pub restarted: Vec<RestartedJob>,
-    /// Those that should, and can't yet.
-    #[serde(default)]
-    pub waiting: Vec<WaitingJob>,
-}
-
-/// A lost job that runs again.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestartedJob {
-    /// Its name, which is the same as before.
-    pub name: String,
-    /// Its node now.
-    pub node: String,
-}
-
-/// A lost job that is to run again.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WaitingJob {
-    /// Its name.
-    pub name: String,
-    /// Why it doesn't run yet.
-    pub reason: String,
-}
-
-/// A range of addresses of the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PrefixView {
-    /// The range.
-    pub net: IpNet,
-    /// Length of its blocks.
-    pub block_length: u8,
-    /// Number of addresses that jobs can have; `u64::MAX` if there are more.
-    pub size: u64,
-    /// Number of addresses that jobs have.
-    pub held: usize,
-    /// Number of addresses that are reserved and not in use.
-    pub reserved: usize,
-    /// Number of addresses that rest after their use.
-    pub resting: usize,
-    /// Number of blocks that are leased.
-    pub leased_blocks: usize,
-}
-
-/// A reservation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReservationView {
-    /// Its name.
-    pub name: String,
-    /// Its addresses.
-    pub addresses: Vec<IpAddr>,
-    /// The name of the job that uses them.
-    pub job: Option<String>,
-}
-
-/// Answer to [`AddressRequest::List`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AddressList {
-    /// Where addresses come from.
-    pub prefixes: Vec<PrefixView>,
-    /// Every address that is not simply free.
-    pub addresses: Vec<cluster_addr::cluster::UsedAddress>,
-    /// The reservations.
-    pub reservations: Vec<ReservationView>,
-}
-
-/// A leased block.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BlockView {
-    /// Its addresses.
-    pub net: IpNet,
-    /// The node that may give them out.
-    pub node: String,
-    /// Whether that node answered lately.
-    pub alive: bool,
-    /// Number of addresses that jobs have or that are reserved.
-    pub held: usize,
-    /// Number of addresses that rest.
-    pub resting: usize,
-    /// Number of addresses that can be assigned.
-    pub free: usize,
-}
-
-/// Answer to [`AddressRequest::Blocks`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BlockList {
-    /// The prefixes that the blocks belong to.
-    pub prefixes: Vec<PrefixView>,
-    /// The leased blocks.
-    pub blocks: Vec<BlockView>,
-}
-
-/// Answer to [`AddressRequest::Check`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CheckReport {
-    /// The revision of the directory that was checked.
-    pub revision: u64,
-    /// Number of jobs checked.
-    pub jobs: usize,
-    /// Number of addresses checked.
-    pub addresses: usize,
-    /// Contradictions between the records.
-    pub findings: Vec<CheckFinding>,
-}
-
-/// A contradiction between records.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CheckFinding {
-    /// The finding in one sentence.
-    pub text: String,
-    /// The finding for programs.
-    pub finding: cluster_addr::cluster::Finding,
-    /// Whether the contradiction was repaired.
-    pub repaired: bool,
-}
-
 /// Answer to [`DaemonRequest::MigrateDirectory`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Migrated {
+pub struct StoreMigrationReport {
     /// The directory's new place.
     pub to: String,
     /// Number of records moved.
@@ -477,233 +308,15 @@ pub struct Migrated {
     pub held_ms: u64,
 }
 
-/// How a request ended.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Reply<T> {
-    /// The request succeeded.
-    Ok(T),
-    /// The request failed.
-    Error(ApiError),
-}
-
-impl<T> From<Result<T, ApiError>> for Reply<T> {
-    fn from(result: Result<T, ApiError>) -> Self {
-        match result {
-            Ok(value) => Reply::Ok(value),
-            Err(error) => Reply::Error(error),
-        }
-    }
-}
-
-impl<T> From<Reply<T>> for Result<T, ApiError> {
-    fn from(reply: Reply<T>) -> Self {
-        match reply {
-            Reply::Ok(value) => Ok(value),
-            Reply::Error(error) => Err(error),
-        }
-    }
-}
-
-/// The status of a daemon.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DaemonStatus {
-    /// Its node's name.
-    pub node: String,
-    /// Its version.
-    pub version: String,
-    /// The cluster's id, once the daemon has joined one.
-    pub cluster: Option<String>,
-    /// The cluster's prefixes with commas between, once the daemon has joined one.
-    pub prefix: Option<String>,
-    /// Where it listens for peers.
-    pub peer: SocketAddr,
-    /// Process id.
-    pub pid: u32,
-    /// Whether the directory answers.
-    pub directory: DirectoryHealth,
-}
-
-/// Whether the directory answers.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum DirectoryHealth {
-    /// This daemon serves the directory.
-    Local,
-    /// Another node serves the directory, and answers.
-    Remote {
-        /// Address of that node's daemon.
-        peer: SocketAddr,
-    },
-    /// An etcd has the directory, and answers.
-    Etcd {
-        /// The place of the etcd.
-        place: String,
-    },
-    /// An etcd has the directory, and no member answers.
-    EtcdUnreachable {
-        /// The place of the etcd.
-        place: String,
-        /// The error.
-        reason: String,
-    },
-    /// Another node serves the directory, and does not answer.
-    Unreachable {
-        /// Address of that node's daemon.
-        peer: SocketAddr,
-        /// The error.
-        reason: String,
-    },
-}
-
-/// State of a job for listings.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum JobState {
-    /// Being launched.
-    Starting,
-    /// Runs.
-    Running,
-    /// On its way from its node to another.
-    Moving,
-    /// Ended.
-    Exited,
-    /// Its node does not answer.
-    Unreachable,
-    /// In a file (`migd checkpoint`). It runs on no node.
-    InFile,
-}
-
-/// A job in listings.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JobView {
-    /// Unique for ever.
-    pub id: String,
-    /// Unique among the jobs that run.
-    pub name: String,
-    /// Program and arguments.
-    pub argv: Vec<String>,
-    /// When it was started, milliseconds since the Unix epoch.
-    pub created_ms: u64,
-    /// The job's IPv4 address (the last one, if the job has ended).
-    pub address: Ipv4Addr,
-    /// The job's IPv6 address, if the cluster has an IPv6 prefix.
-    pub address6: Option<Ipv6Addr>,
-    /// The node where the job is.
-    pub node: String,
-    /// Its epoch.
-    pub epoch: u64,
-    /// Its state.
-    pub state: JobState,
-    /// Where the job's addresses and sockets are, if on another node.
-    pub home: Option<HomeView>,
-    /// The target, while it moves.
-    pub moving_to: Option<String>,
-    /// How it ended, when it did.
-    pub exit: Option<Exit>,
-    /// When it ended, milliseconds since the Unix epoch.
-    pub finished_ms: Option<u64>,
-    /// Whether it had used up the memory that it may use.
-    #[serde(default)]
-    pub out_of_memory: bool,
-    /// Process id of the job's first process on its node, while the job runs.
-    pub pid: Option<i32>,
-    /// The release of the job's shim, if that is another than its daemon's. A move renews the shim.
-    #[serde(default)]
-    pub shim_release: Option<String>,
-    /// Whether nobody reaches it any more, because its addresses are others' by now.
-    #[serde(default)]
-    pub cut_off: bool,
-}
-
-/// Answer to [`DaemonRequest::Jobs`].
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JobList {
-    /// The jobs of the cluster.
-    pub jobs: Vec<JobView>,
-    /// What could not be found out (a node or the directory does not answer), one sentence each.
-    pub warnings: Vec<String>,
-}
-
-/// A node in listings.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeView {
-    /// Its name.
-    pub name: String,
-    /// Where its daemon listens.
-    pub peer: SocketAddr,
-    /// Whether it answers.
-    pub alive: bool,
-    /// Milliseconds since the node last answered, if it ever did.
-    pub last_seen_ms: Option<u64>,
-    /// Whether it serves the directory.
-    pub directory: bool,
-    /// Jobs it owns.
-    pub jobs: usize,
-    /// Its version, when it answers.
-    pub version: Option<String>,
-    /// Whether it takes no jobs, because it was drained.
-    #[serde(default)]
-    pub drained: bool,
-    /// The way there from the node that was asked; `None` for that node itself.
-    #[serde(default)]
-    pub way: Option<NodeWay>,
-    /// The longest packet on that way, in bytes, once it is known.
-    #[serde(default)]
-    pub mtu: Option<u32>,
-}
-
-/// How packets for jobs get to another node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum NodeWay {
-    /// Over a common link.
-    Link,
-    /// Through the tunnel between nodes.
-    Tunnel,
-}
-
-/// Answer to [`DaemonRequest::Nodes`].
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeList {
-    /// The nodes.
-    pub nodes: Vec<NodeView>,
-    /// What could not be found out, one sentence each.
-    pub warnings: Vec<String>,
-}
-
-/// Answer to [`DaemonRequest::Inspect`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JobInspection {
-    /// As in the listing.
-    #[serde(flatten)]
-    pub job: JobView,
-    /// What it was started with, when its node answers.
-    pub spec: Option<JobSpec>,
-    /// What the shim reports: processes, sockets, memory, and obstacles to a move.
-    pub detail: Option<serde_json::Value>,
-}
-
 /// The answer to [`DaemonRequest::Ask`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct JobAnswer {
+pub struct JobResponse {
     /// The job, as messages name it.
     pub job: String,
     /// The node where it is.
     pub node: String,
     /// The answer of the job's shim.
     pub answer: serde_json::Value,
-}
-
-/// Answer to [`DaemonRequest::Sockets`].
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct SocketListing {
-    /// Name of the job.
-    pub job: String,
-    /// The node where its sockets are.
-    pub node: String,
-    /// Its sockets.
-    pub sockets: Vec<SocketDescription>,
 }
 
 /// Answer to [`DaemonRequest::Owner`].

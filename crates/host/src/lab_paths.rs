@@ -8,26 +8,26 @@ use anyhow::bail;
 /// name.
 #[must_use]
 pub fn state_directory(node: &str) -> Option<PathBuf> {
-    let (lab, node) = node.split_once('/').unwrap_or((Names::DEFAULT, node));
-    let names = Names::new(lab).ok()?;
+    let (lab, node) = node.split_once('/').unwrap_or((LabNames::DEFAULT, node));
+    let names = LabNames::new(lab).ok()?;
     is_member_name(node).then(|| names.state(node))
 }
 
 /// The directory of the lab that a state directory belongs to, if it is that of a lab's node.
 #[must_use]
-pub fn lab_around(state: &Path) -> Option<&Path> {
+pub fn lab_root_of(state: &Path) -> Option<&Path> {
     let root = state.parent()?;
-    let names = Names::new(root.to_str()?.strip_prefix("/run/migd-")?).ok()?;
+    let names = LabNames::new(root.to_str()?.strip_prefix("/run/migd-")?).ok()?;
     (names.root() == root).then_some(root)
 }
 
 /// The names of a lab's parts. Each contains the lab's name, so that labs don't collide.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Names {
+pub struct LabNames {
     lab: String,
 }
 
-impl Names {
+impl LabNames {
     /// The lab that commands mean when none is named.
     pub const DEFAULT: &'static str = "lab";
     /// Name of the switch, which connects the other members.
@@ -40,11 +40,11 @@ impl Names {
     /// # Errors
     /// When `lab` isn't one to twenty letters and digits. The lab's name becomes part of the names of namespaces, which
     /// must not be mistaken for another lab's.
-    pub fn new(lab: &str) -> anyhow::Result<Names> {
+    pub fn new(lab: &str) -> anyhow::Result<LabNames> {
         if lab.is_empty() || lab.len() > 20 || !lab.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
             bail!("{lab:?} is no name for a lab: use one to twenty letters and digits");
         }
-        Ok(Names { lab: lab.to_owned() })
+        Ok(LabNames { lab: lab.to_owned() })
     }
 
     /// The lab's own name.
@@ -94,7 +94,7 @@ impl Names {
 /// Whether `name` can be that of a switch, a router, a node or a client.
 fn is_member_name(name: &str) -> bool {
     let client = name.strip_prefix("client").or_else(|| name.strip_prefix("etcd"));
-    [Names::SWITCH, Names::ROUTER].contains(&name)
+    [LabNames::SWITCH, LabNames::ROUTER].contains(&name)
         || (name.len() == 1 && name.bytes().all(|byte| byte.is_ascii_uppercase()))
         || client.is_some_and(|number| !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit()))
 }
@@ -109,7 +109,7 @@ mod tests {
         assert_eq!(state_directory("demo/B"), Some("/run/migd-demo/B".into()));
         assert_eq!(state_directory("demo/../B"), None);
         assert_eq!(state_directory("node7"), None);
-        assert_eq!(lab_around(Path::new("/run/migd-demo/B")), Some(Path::new("/run/migd-demo")));
-        assert_eq!(lab_around(Path::new("/run/migd")), None);
+        assert_eq!(lab_root_of(Path::new("/run/migd-demo/B")), Some(Path::new("/run/migd-demo")));
+        assert_eq!(lab_root_of(Path::new("/run/migd")), None);
     }
 }

@@ -20,9 +20,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use serde::{Deserialize, Serialize};
 use tokio::signal::unix::SignalKind;
-
-use crate::Stream;
 
 /// Bytes of a frame's header.
 const HEADER: usize = 24;
@@ -36,9 +35,19 @@ const RESERVED_BYTES: u64 = 64 << 20;
 /// SIGXFSZ, which the kernel sends to a process that writes beyond its file size limit (`ulimit -f`). Without a handler
 /// the process dies. Daemon and shims have a handler, so that only the write fails and a log of that size ends no job.
 /// Programs that they start don't inherit the handler.
-pub const FILE_TOO_LARGE: SignalKind = SignalKind::from_raw(nix::libc::SIGXFSZ);
+pub const FILE_TOO_LARGE: SignalKind = SignalKind::from_raw(libc::SIGXFSZ);
 /// The longest piece of output in one frame.
 pub const MAX_PIECE: usize = 64 << 10;
+
+/// One of the job's two output streams.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Stream {
+    /// Standard output.
+    Out,
+    /// Standard error.
+    Err,
+}
 
 /// A piece of output.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::types::base64_bytes;
+use crate::base64_bytes;
 
 /// The format of [`Backup`] that this release writes; it reads all up to this one.
 pub const BACKUP_FORMAT: u32 = 1;

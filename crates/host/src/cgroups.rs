@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use sys::proc::group_directory;
 
-use crate::{ApiError, ErrorKind, Limits};
+use crate::limits::Limits;
 
 /// The daemon's group. systemd 254 and later starts the daemon in it (`DelegateSubgroup=`).
 const DAEMON: &str = "daemon";
@@ -25,32 +25,32 @@ const JOBS: &str = "jobs";
 /// Within a job's group, that of its shim.
 const SHIM: &str = "shim";
 /// How often a shim makes a group again that the daemon removes at the same moment, after an earlier shim of the job.
-const TRIES: usize = 10;
+const CREATE_ATTEMPTS: usize = 10;
 /// What `cpu.max` counts by, in microseconds.
 const CPU_PERIOD_US: u64 = 100_000;
 
 /// The group that is delegated to the service.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Service {
+pub struct ServiceCgroup {
     group: PathBuf,
     /// Whether this process is in the daemon's group, rather than in `group` itself.
     in_subgroup: bool,
 }
 
-impl Service {
+impl ServiceCgroup {
     /// The service that this process is part of; `None` without delegation.
-    pub fn find() -> Option<Service> {
+    pub fn find() -> Option<ServiceCgroup> {
         let own = fs::read_to_string("/proc/self/cgroup").ok()?;
         let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
         Self::around(&group_directory(&own, &mounts)?, is_delegated)
     }
 
-    fn around(own: &Path, is_delegated: impl Fn(&Path) -> bool) -> Option<Service> {
+    fn around(own: &Path, is_delegated: impl Fn(&Path) -> bool) -> Option<ServiceCgroup> {
         if is_delegated(own) {
-            return Some(Service { group: own.to_owned(), in_subgroup: false });
+            return Some(ServiceCgroup { group: own.to_owned(), in_subgroup: false });
         }
         let parent = own.parent().filter(|parent| own.ends_with(DAEMON) && is_delegated(parent))?;
-        Some(Service { group: parent.to_owned(), in_subgroup: true })
+        Some(ServiceCgroup { group: parent.to_owned(), in_subgroup: true })
     }
 
     /// Whether this process was started in a group that was made for the daemon.
@@ -65,8 +65,8 @@ impl Service {
     /// When the kernel refuses.
     pub fn enter_daemon(&self, memory_max: u64) -> io::Result<()> {
         let daemon = self.group.join(DAEMON);
-        make(&daemon)?;
-        make(&self.group.join(JOBS))?;
+        create(&daemon)?;
+        create(&self.group.join(JOBS))?;
         if self.in_subgroup {
             // Only here: a group with controllers for its subgroups takes no process, so an older systemd, which starts
             // the daemon in the service's group itself, could start it only once.
@@ -94,7 +94,7 @@ impl Service {
     ///
     /// # Errors
     /// When the kernel refuses, or lacks what the limits need.
-    pub fn enter_job(&self, id: &str, limits: &Limits) -> io::Result<JobGroup> {
+    pub fn enter_job(&self, id: &str, limits: &Limits) -> io::Result<JobCgroup> {
         let jobs = self.group.join(JOBS);
         for controller in limits.controllers() {
             enable(&self.group, controller)?;
@@ -102,16 +102,16 @@ impl Service {
         }
         let group = jobs.join(id);
         let enter = || {
-            make(&group)?;
+            create(&group)?;
             for controller in limits.controllers() {
                 enable(&group, controller)?;
             }
-            make(&group.join(SHIM))?;
+            create(&group.join(SHIM))?;
             fs::write(group.join(SHIM).join("cgroup.procs"), "0")
         };
-        insist(enter)?;
+        retry_if_removed(enter)?;
         // One of its own: of a job that comes back soon, the earlier processes may still be here.
-        Ok(JobGroup { group: group.join(format!("job-{}", std::process::id())), limits: *limits })
+        Ok(JobCgroup { group: group.join(format!("job-{}", std::process::id())), limits: *limits })
     }
 
     /// For the daemon: removes a job's group.
@@ -128,19 +128,19 @@ impl Service {
 
 /// The group of a job's processes.
 #[derive(Debug)]
-pub struct JobGroup {
+pub struct JobCgroup {
     group: PathBuf,
     limits: Limits,
 }
 
-impl JobGroup {
+impl JobCgroup {
     /// Makes the group and moves a process into it, whose future children will be there, too.
     ///
     /// # Errors
     /// When the kernel refuses.
     pub fn admit(&self, process: sys::Pid) -> io::Result<()> {
-        insist(|| {
-            make(&self.group)?;
+        retry_if_removed(|| {
+            create(&self.group)?;
             fs::write(self.group.join("cgroup.procs"), process.to_string())
         })
     }
@@ -166,8 +166,8 @@ impl JobGroup {
     }
 
     /// Lets the job's processes have all the processor time they need: those of a job that stands still do the work of
-    /// its move. [`JobGroup::limit`] ends this.
-    pub fn hurry(&self) {
+    /// its move. [`JobCgroup::limit`] ends this.
+    pub fn lift_cpu_limit(&self) {
         if self.limits.milli_cpus.is_some()
             && let Err(error) = fs::write(self.group.join("cpu.max"), "max")
         {
@@ -194,16 +194,26 @@ impl JobGroup {
     }
 }
 
+/// The reason why a node can't enforce a job's resource limits.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{reason}")]
+pub struct UnsupportedLimits {
+    /// The feature that the node lacks.
+    pub reason: String,
+    /// How the operator can enable that feature.
+    pub remedy: &'static str,
+}
+
 /// Refuses limits that this machine can't set, with a remedy.
 ///
 /// # Errors
 /// What is missing.
-pub fn refuse(limits: &Limits) -> Result<(), ApiError> {
+pub fn check_limits(limits: &Limits) -> Result<(), UnsupportedLimits> {
     if *limits == Limits::default() {
         return Ok(());
     }
-    let refused = |why: String, remedy: &str| Err(ApiError::new(ErrorKind::Unavailable, why).hint(remedy));
-    let Some(service) = Service::find() else {
+    let refused = |reason, remedy| Err(UnsupportedLimits { reason, remedy });
+    let Some(service) = ServiceCgroup::find() else {
         return refused(
             "a daemon that was started by hand can't limit jobs, because it has no control group of its own".to_owned(),
             "run it as the package's service, or start it so: systemd-run -p Delegate=yes -p DelegateSubgroup=daemon migd \
@@ -245,17 +255,17 @@ fn enable(group: &Path, controller: &str) -> io::Result<()> {
 }
 
 /// Repeats what fails because somebody removes an empty group.
-fn insist(step: impl Fn() -> io::Result<()>) -> io::Result<()> {
+fn retry_if_removed(step: impl Fn() -> io::Result<()>) -> io::Result<()> {
     let mut tries = 1..;
     loop {
         match step() {
-            Err(error) if error.kind() == io::ErrorKind::NotFound && tries.next() < Some(TRIES) => {}
+            Err(error) if error.kind() == io::ErrorKind::NotFound && tries.next() < Some(CREATE_ATTEMPTS) => {}
             done => return done,
         }
     }
 }
 
-fn make(group: &Path) -> io::Result<()> {
+fn create(group: &Path) -> io::Result<()> {
     match fs::create_dir(group) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         other => other,
@@ -305,10 +315,10 @@ mod tests {
 
     #[test]
     fn only_a_delegated_group_is_used() {
-        let service = |own: &str| Service::around(Path::new(own), |group| group == Path::new("/g/migd.service"));
+        let service = |own: &str| ServiceCgroup::around(Path::new(own), |group| group == Path::new("/g/migd.service"));
         let group = PathBuf::from("/g/migd.service");
-        assert_eq!(service("/g/migd.service"), Some(Service { group: group.clone(), in_subgroup: false }));
-        assert_eq!(service("/g/migd.service/daemon"), Some(Service { group, in_subgroup: true }));
+        assert_eq!(service("/g/migd.service"), Some(ServiceCgroup { group: group.clone(), in_subgroup: false }));
+        assert_eq!(service("/g/migd.service/daemon"), Some(ServiceCgroup { group, in_subgroup: true }));
         assert_eq!(service("/g/migd.service/jobs/1"), None);
         assert_eq!(service("/g/session-1.scope"), None);
         assert_eq!(service("/"), None);

@@ -7,8 +7,8 @@ use cluster_addr::JobRecord;
 use identity::LinkKey;
 use serde::{Deserialize, Serialize};
 
-use super::daemon_types::JobView;
-use super::types::JobSpec;
+use crate::job::JobSpec;
+use crate::status::JobView;
 
 /// The first answer to [`super::DaemonRequest::Checkpoint`]. The connection that comes with it was opened by the job's node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

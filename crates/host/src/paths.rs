@@ -40,7 +40,7 @@ impl StatePaths {
     }
 
     /// The embedded directory's file, on the node that serves it.
-    pub fn directory(&self) -> PathBuf {
+    pub fn store_file(&self) -> PathBuf {
         self.root.join("directory.redb")
     }
 

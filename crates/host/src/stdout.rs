@@ -22,12 +22,12 @@ pub fn print(text: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        Err(error) => Err(unwritable("standard output", &error)),
+        Err(error) => Err(write_error("standard output", &error)),
         Ok(()) => Ok(()),
     }
 }
 
 /// An error of a write, with the name of what was to be written.
-pub fn unwritable(what: &str, error: &io::Error) -> io::Error {
+pub fn write_error(what: &str, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("can't write to {what}: {error}"))
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 #[non_exhaustive]
 pub struct StorageRequest {
     /// Its volumes and private directories.
-    pub mounts: Vec<Mount<Wanted>>,
+    pub mounts: Vec<Mount<RequestedSource>>,
     /// See [`JobStorage::ship`].
     pub ship: bool,
     /// See [`JobStorage::close_sockets`].
@@ -48,7 +48,7 @@ impl<S> Mount<S> {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum Wanted {
+pub enum RequestedSource {
     /// A directory of the node, by its absolute path.
     Directory(String),
     /// A managed volume, which is created if there is none of this name.
@@ -89,8 +89,8 @@ impl JobStorage {
     /// What starts a job with the same volumes.
     pub fn to_request(&self) -> StorageRequest {
         let wanted = |mount: &Mount<Source>| match &mount.source {
-            Source::Volume(volume) => Some(mount.with(Wanted::Volume(volume.id.clone()))),
-            Source::Tmpfs => Some(mount.with(Wanted::Tmpfs)),
+            Source::Volume(volume) => Some(mount.with(RequestedSource::Volume(volume.id.clone()))),
+            Source::Tmpfs => Some(mount.with(RequestedSource::Tmpfs)),
             Source::Scratch(_) => None,
         };
         let mounts = self.mounts.iter().filter_map(wanted).collect();
@@ -127,10 +127,10 @@ impl StorageFile {
     ///
     /// # Errors
     /// When it exists and can't be read.
-    pub fn read(job: &crate::paths::JobPaths) -> std::io::Result<StorageFile> {
+    pub fn read(job: &host::paths::JobPaths) -> std::io::Result<StorageFile> {
         match std::fs::read(job.storage()) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(StorageFile::default()),
-            text => crate::json::from_slice(&text?),
+            text => crate::frame::decode(&text?),
         }
     }
 }
@@ -158,7 +158,7 @@ pub struct StorageSnapshot {
     /// A fingerprint for each of its mounts; none for a tmpfs.
     pub mounts: Vec<Option<String>>,
     /// Other files that it writes to, with their fingerprints.
-    pub files: Vec<(crate::migration_types::FilePath, String)>,
+    pub files: Vec<(crate::migration::FilePath, String)>,
 }
 
 /// Requests about volumes.

@@ -1,0 +1,199 @@
+//! The description of a job, and the files in which the daemon and the shim record its start and exit.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use host::CpuBaseline;
+use serde::{Deserialize, Serialize};
+
+use crate::isolation::{Isolation, User, names_only};
+
+/// What a job was started with. Never changes, travels with the job.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobSpec {
+    /// Unique for ever: [`cluster_addr::JobId`], 24 lower-case hexadecimal digits.
+    pub id: String,
+    /// Unique in the cluster, chosen by the user or made from the program's name.
+    pub name: String,
+    /// Program and arguments, at least one element.
+    pub argv: Vec<String>,
+    /// The whole environment of the job. Its values are needed only at the start: they are neither written nor sent
+    /// with this, and read as `(hidden)`.
+    #[serde(serialize_with = "names_only::serialize")]
+    pub env: Vec<(String, String)>,
+    /// Absolute working directory.
+    pub cwd: String,
+    /// When the job was started, in milliseconds since the Unix epoch.
+    pub created_ms: u64,
+    /// The processor that it is content with. Without one it may use all that its first node's can do.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu_baseline: Option<CpuBaseline>,
+    /// As whom it was started; root when missing.
+    #[serde(default)]
+    pub user: Option<User>,
+    /// What it may do and use.
+    #[serde(default)]
+    pub isolation: Isolation,
+}
+
+impl fmt::Debug for JobSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let JobSpec { id, name, argv, env, cwd, created_ms, cpu_baseline, user, isolation } = self;
+        f.debug_struct("JobSpec")
+            .field("id", id)
+            .field("name", name)
+            .field("argv", argv)
+            .field("env", &names_only::hide(env))
+            .field("cwd", cwd)
+            .field("created_ms", created_ms)
+            .field("cpu_baseline", cpu_baseline)
+            .field("user", user)
+            .field("isolation", isolation)
+            .finish()
+    }
+}
+
+/// A node as other nodes reach it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeAddress {
+    /// The node's name.
+    pub name: String,
+    /// Address where its daemon listens for peers. The IP address is also the next hop of routes to the node's jobs.
+    pub peer: SocketAddr,
+    /// Further addresses of the node, for routes to jobs' addresses of the other family.
+    #[serde(default)]
+    pub hops: Vec<IpAddr>,
+}
+
+impl NodeAddress {
+    /// The next hop to an address of a job on that node: an address of the node of the same family.
+    pub fn hop_for(&self, address: IpAddr) -> Option<IpAddr> {
+        let mut all = std::iter::once(self.peer.ip()).chain(self.hops.iter().copied());
+        all.find(|hop| hop.is_ipv4() == address.is_ipv4())
+    }
+}
+
+/// `job.json`: all that a shim needs at its start. The daemon writes it; the shim only reads it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobFile {
+    /// The job to run or to receive.
+    pub spec: JobSpec,
+    /// The job's cluster address.
+    pub address: Ipv4Addr,
+    /// Length of that address's prefix, for the netmask that the job sees.
+    pub prefix_length: u8,
+    /// The job's IPv6 cluster address, if the cluster has an IPv6 prefix.
+    pub address6: Option<Ipv6Addr>,
+    /// Length of that address's prefix; 0 without one.
+    pub prefix_length6: u8,
+    /// This node.
+    pub node: NodeAddress,
+    /// Epoch at which this node owns the job; for a job to be received, the epoch at which the source owns it.
+    pub epoch: u64,
+    /// Whether the job is to be received from another node ([`super::ShimRequest::Receive`]) instead of being started.
+    pub receive: bool,
+    /// Devices on which the address is announced.
+    pub uplinks: Vec<String>,
+    /// The daemon's control socket, for [`super::DaemonRequest::Transfer`] and [`super::DaemonRequest::JobExited`].
+    pub control: std::path::PathBuf,
+}
+
+impl JobFile {
+    /// All the job's addresses.
+    pub fn addresses(&self) -> Vec<IpAddr> {
+        self.networks().into_iter().map(|(address, _)| address).collect()
+    }
+
+    /// All the job's addresses, with the lengths of their prefixes.
+    pub fn networks(&self) -> Vec<(IpAddr, u8)> {
+        let v4 = (IpAddr::V4(self.address), self.prefix_length);
+        let v6 = self.address6.map(|address| (IpAddr::V6(address), self.prefix_length6));
+        std::iter::once(v4).chain(v6).collect()
+    }
+}
+
+/// How a job ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Exit {
+    /// By returning from main or calling exit, with this status.
+    Code(u8),
+    /// Killed by this signal.
+    Signal(i32),
+    /// The job's shim died (killed, or the machine went down), and the job with it.
+    Lost,
+}
+
+impl Exit {
+    /// What a shell would show: the status, or 128 plus the signal number; 255 for a lost job.
+    pub fn shell_status(self) -> u8 {
+        match self {
+            Exit::Code(code) => code,
+            Exit::Signal(signal) => u8::try_from(signal).map_or(255, |signal| signal.saturating_add(128)),
+            Exit::Lost => 255,
+        }
+    }
+}
+
+impl fmt::Display for Exit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Exit::Code(code) => write!(f, "exited ({code})"),
+            Exit::Signal(signal) => match nix::sys::signal::Signal::try_from(*signal) {
+                Ok(name) => write!(f, "killed ({name})"),
+                Err(_) => write!(f, "killed (signal {signal})"),
+            },
+            Exit::Lost => f.write_str("lost"),
+        }
+    }
+}
+
+/// `exit.json`: the shim writes it (to a temporary file, then renamed) before it reports the job's end anywhere, so
+/// that the status survives whatever happens to the daemon meanwhile.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExitFile {
+    /// How the job ended.
+    pub exit: Exit,
+    /// When, in milliseconds since the Unix epoch.
+    pub finished_ms: u64,
+    /// Whether the kernel has ended a process of the job because the job had no memory left.
+    #[serde(default)]
+    pub out_of_memory: bool,
+}
+
+impl ExitFile {
+    /// A job that has ended so just now.
+    pub fn now(exit: Exit) -> ExitFile {
+        ExitFile { exit, finished_ms: unix_ms(), out_of_memory: false }
+    }
+}
+
+/// Where a job's addresses and sockets are after a move.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "snake_case")]
+pub enum SocketPlacement {
+    /// Where the job runs.
+    #[default]
+    Along,
+    /// Where the sockets are now: on the job's home node, through which every byte passes from then on.
+    Home,
+}
+
+/// Where a job's sockets are, if the job runs on another node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HomeView {
+    /// The node.
+    pub node: String,
+    /// Bytes sent to that node, for the job's peers.
+    pub sent_bytes: u64,
+    /// Bytes received from that node.
+    pub received_bytes: u64,
+    /// Why that node can't be reached any more; the job's connections are then lost.
+    pub lost: Option<String>,
+}
+
+/// Milliseconds since the Unix epoch, now.
+pub fn unix_ms() -> u64 {
+    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+}

@@ -1,0 +1,22 @@
+//! A node's local resources, used by the command line, the daemon and the shims.
+//!
+//! - [`cgroups`]: the cgroups of the daemon and the jobs, which enforce [`Limits`].
+//! - [`paths`] and [`lab_paths`]: the layout of a daemon's state directory and of a lab's.
+//! - [`job_log`]: the log file of a job's output.
+//! - [`CpuBaseline`]: restricts the CPU features that a job uses.
+//! - [`stdout`]: prints a command's results.
+//! - [`units`]: parses sizes.
+
+pub mod cgroups;
+#[doc(hidden)]
+mod compat;
+mod cpu_baseline;
+pub mod job_log;
+pub mod lab_paths;
+mod limits;
+pub mod paths;
+pub mod stdout;
+pub mod units;
+
+pub use cpu_baseline::CpuBaseline;
+pub use limits::Limits;
