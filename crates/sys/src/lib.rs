@@ -1,54 +1,39 @@
-//! The kernel interfaces migd needs, behind safe wrappers. The only crate of the workspace with `unsafe`.
+//! Safe wrappers for the kernel interfaces that migd needs. The only crate of the workspace that uses `unsafe`.
 //!
-//! | of | modules |
+//! | module | subject |
 //! | --- | --- |
-//! | processes | [`process`], [`clone`], [`identity`], [`proc`]; [`ptrace`] and, on it, [`tape`]; [`seccomp`] |
-//! | memory | [`vm`], [`pagemap`], [`uffd`], [`memfd`], [`sysv`] |
-//! | descriptors | [`fds`], [`leases`], [`tty`], maps of their [`numbers`]; what the net plane's fast path takes: [`epoll`], [`unix`], [`lend`] |
-//! | networks | [`netlink`], [`tun`], [`packet`], [`neighbours`], [`capture`], [`ebpf`], [`intercept`], [`steering`], [`receive_offload`] |
-//! | namespaces | [`namespaces`], [`netns`], [`mounts`]; [`aside`], for those that only a process of its own can enter |
-//! | block devices | [`disks`], [`extents`] |
-//! | lists | [`sort`] |
+//! | [`fd`] | file descriptors, pipes, epoll and other event descriptors, terminals |
+//! | [`fs`] | inodes, extents, leases, loop devices |
+//! | [`socket`] | socket calls and options, Unix sockets, sock_diag |
+//! | [`proc`] | parsers for /proc |
+//! | [`process`] | starting processes, signals, scheduling, credentials, seccomp |
+//! | [`memory`] | mappings, dirty page tracking, memfds, zero-copy sends |
+//! | [`ptrace`] | stopping threads and accessing their state |
+//! | [`inject`] | injecting system calls into a stopped thread |
+//! | [`namespaces`] | namespaces and mounts |
+//! | [`ipc`] | System V IPC and POSIX message queues |
+//! | [`net`] | netlink, TUN devices, packet sockets, eBPF |
+//! | [`helper_thread`] | running code that changes per-thread state |
 
-pub mod aside;
-pub mod capture;
-pub mod clone;
-pub mod disks;
-pub mod ebpf;
-pub mod epoll;
-pub mod extents;
-pub mod fds;
-pub mod identity;
-pub mod intercept;
-pub mod leases;
-pub mod lend;
-pub mod memfd;
-pub mod mounts;
-pub mod mqueue;
-pub mod multicast;
+pub mod fd;
+pub mod fs;
+pub mod helper_thread;
+pub mod inject;
+pub mod ipc;
+pub mod memory;
 pub mod namespaces;
-pub mod neighbours;
-pub mod netlink;
-pub mod netns;
-pub mod numbers;
-mod outcome;
-pub mod own_thread;
-pub mod packet;
-pub mod pagemap;
+pub mod net;
 pub mod proc;
 pub mod process;
 pub mod ptrace;
-pub mod receive_offload;
-pub mod seccomp;
-pub mod sort;
-pub mod steering;
-pub mod sysv;
-pub mod tape;
-pub mod tty;
-pub mod tun;
-pub mod uffd;
-pub mod unix;
-pub mod vm;
+pub mod socket;
 
+#[doc(hidden)]
+mod compat;
+mod errno;
+
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use compat::*;
 pub use libc;
 pub use nix::unistd::Pid;

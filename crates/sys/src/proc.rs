@@ -13,6 +13,9 @@ use std::time::Duration;
 
 use crate::Pid;
 
+#[doc(hidden)]
+pub use crate::compat::in_proc::*;
+
 /// A proc mount.
 #[derive(Debug)]
 pub struct Proc {
@@ -23,19 +26,19 @@ pub struct Proc {
 
 /// A process or one of its threads, as a place in a [`Proc`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub enum Task {
     /// A process.
     Process(u32),
     /// A thread: process, thread.
     Thread(u32, u32),
 }
 
-impl Place {
+impl Task {
     /// Path of one of its files within the mount.
     fn path(self, file: &str) -> String {
         match self {
-            Place::Process(process) => format!("{process}/{file}"),
-            Place::Thread(process, thread) => format!("{process}/task/{thread}/{file}"),
+            Task::Process(process) => format!("{process}/{file}"),
+            Task::Thread(process, thread) => format!("{process}/task/{thread}/{file}"),
         }
     }
 }
@@ -80,24 +83,24 @@ impl Proc {
     }
 
     /// Path of a file of a process or thread, valid only in this process.
-    pub fn path(&self, place: Place, file: &str) -> PathBuf {
+    pub fn path(&self, place: Task, file: &str) -> PathBuf {
         self.root.join(place.path(file))
     }
 
     /// Content of a file.
-    pub fn read(&self, place: Place, file: &str) -> io::Result<Vec<u8>> {
+    pub fn read(&self, place: Task, file: &str) -> io::Result<Vec<u8>> {
         let Some(directory) = &self.directory else { return read_file(&self.path(place, file)) };
-        read_all(crate::fds::open_at(Some(directory.as_fd()), place.path(file).as_ref(), libc::O_RDONLY, 0)?.into())
+        read_all(crate::fd::open_at(Some(directory.as_fd()), place.path(file).as_ref(), libc::O_RDONLY, 0)?.into())
     }
 
     /// Content of a file that is text.
-    pub fn read_text(&self, place: Place, file: &str) -> io::Result<String> {
+    pub fn read_text(&self, place: Task, file: &str) -> io::Result<String> {
         let text = String::from_utf8(self.read(place, file)?);
         Ok(text.unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
     }
 
     /// Where a link points.
-    pub fn link(&self, place: Place, file: &str) -> io::Result<PathBuf> {
+    pub fn link(&self, place: Task, file: &str) -> io::Result<PathBuf> {
         let Some(directory) = &self.directory else { return std::fs::read_link(self.path(place, file)) };
         let target = nix::fcntl::readlinkat(directory, place.path(file).as_str())?;
         Ok(target.into())
@@ -105,14 +108,14 @@ impl Proc {
 
     /// The inode of a namespace that a process is in, by its name in `ns/`. The link tells that in half the time of stat(2), which has
     /// to make the inode.
-    pub fn namespace(&self, place: Place, name: &str) -> io::Result<u64> {
+    pub fn namespace(&self, place: Task, name: &str) -> io::Result<u64> {
         let link = self.link(place, &format!("ns/{name}"))?;
         let inode = link.to_str().and_then(|link| link.split_once('[')?.1.strip_suffix(']')?.parse().ok());
         inode.ok_or_else(|| malformed("ns"))
     }
 
     /// Writes a file.
-    pub fn write(&self, place: Place, file: &str, content: &[u8]) -> io::Result<()> {
+    pub fn write(&self, place: Task, file: &str, content: &[u8]) -> io::Result<()> {
         std::fs::write(self.path(place, file), content)
     }
 
@@ -123,41 +126,41 @@ impl Proc {
 
     /// All threads of a process, ascending.
     pub fn threads(&self, process: u32) -> io::Result<Vec<u32>> {
-        numbers(&self.path(Place::Process(process), "task"))
+        numbers(&self.path(Task::Process(process), "task"))
     }
 
     /// How many threads [`Proc::threads`] would list.
     pub fn thread_count(&self, process: u32) -> io::Result<usize> {
         // The directory has a link for each, and two as every directory.
-        let links = std::fs::metadata(self.path(Place::Process(process), "task"))?.nlink();
+        let links = std::fs::metadata(self.path(Task::Process(process), "task"))?.nlink();
         usize::try_from(links.saturating_sub(2)).map_err(io::Error::other)
     }
 
     /// The directory of a process's control group (version 2) among its mounts.
-    pub fn control_group(&self, process: u32) -> Option<PathBuf> {
-        let read = |file| self.read_text(Place::Process(process), file).ok();
-        group_directory(&read("cgroup")?, &read("mountinfo")?)
+    pub fn cgroup_path(&self, process: u32) -> Option<PathBuf> {
+        let read = |file| self.read_text(Task::Process(process), file).ok();
+        cgroup_directory(&read("cgroup")?, &read("mountinfo")?)
     }
 
     /// `stat`.
-    pub fn stat(&self, place: Place) -> io::Result<Stat> {
+    pub fn stat(&self, place: Task) -> io::Result<Stat> {
         Stat::parse(&self.read(place, "stat")?).ok_or_else(|| malformed("stat"))
     }
 
     /// `status`.
-    pub fn status(&self, place: Place) -> io::Result<Status> {
+    pub fn status(&self, place: Task) -> io::Result<Status> {
         Status::parse(&self.read_text(place, "status")?).ok_or_else(|| malformed("status"))
     }
 
     /// `timers`.
     pub fn timers(&self, process: u32) -> io::Result<Vec<Timer>> {
-        parse_timers(&self.read_text(Place::Process(process), "timers")?).ok_or_else(|| malformed("timers"))
+        parse_timers(&self.read_text(Task::Process(process), "timers")?).ok_or_else(|| malformed("timers"))
     }
 
     /// `limits`: soft and hard limit of each resource, indexed by its number. prlimit(2) would need a capability when
     /// the process has changed its user or group.
     pub fn limits(&self, process: u32) -> io::Result<Vec<(u64, u64)>> {
-        parse_limits(&self.read_text(Place::Process(process), "limits")?).ok_or_else(|| malformed("limits"))
+        parse_limits(&self.read_text(Task::Process(process), "limits")?).ok_or_else(|| malformed("limits"))
     }
 }
 
@@ -410,7 +413,7 @@ fn parse_timers(text: &str) -> Option<Vec<Timer>> {
 }
 
 /// Memory that new processes can have without others being swapped out, in bytes.
-pub fn free_memory() -> u64 {
+pub fn available_memory() -> u64 {
     let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"));
     let kilobytes = line.and_then(|line| line.split_ascii_whitespace().next()?.parse::<u64>().ok());
@@ -426,7 +429,7 @@ pub fn vdso_address(pid: Pid) -> Option<u64> {
 }
 
 /// The directory of a control group (version 2), from what a process has in its files `cgroup` and `mountinfo`.
-pub fn group_directory(own: &str, mounts: &str) -> Option<PathBuf> {
+pub fn cgroup_directory(own: &str, mounts: &str) -> Option<PathBuf> {
     let path = own.lines().find_map(|line| line.strip_prefix("0::"))?;
     let mount = mounts.lines().find_map(|line| {
         let (place, kind) = line.split_once(" - ")?;
@@ -440,7 +443,7 @@ pub fn group_directory(own: &str, mounts: &str) -> Option<PathBuf> {
 
 /// [`Proc::namespace`] of a process as the caller numbers it.
 pub fn namespace(pid: Pid, name: &str) -> io::Result<u64> {
-    Proc::own().namespace(Place::Process(pid.as_raw().unsigned_abs()), name)
+    Proc::own().namespace(Task::Process(pid.as_raw().unsigned_abs()), name)
 }
 
 #[cfg(test)]
@@ -451,7 +454,7 @@ mod tests {
     fn links_and_counts_say_what_the_files_do() {
         let mut child = std::process::Command::new("sleep").arg("1000").spawn().unwrap();
         let proc = Proc::new(File::open("/proc").unwrap().into());
-        let (count, inode) = (proc.thread_count(child.id()), proc.namespace(Place::Process(child.id()), "net"));
+        let (count, inode) = (proc.thread_count(child.id()), proc.namespace(Task::Process(child.id()), "net"));
         let file = std::fs::metadata(format!("/proc/{}/ns/net", child.id()));
         child.kill().unwrap();
         child.wait().unwrap();
@@ -482,7 +485,7 @@ mod tests {
     #[test]
     fn own_files_can_be_read() {
         let proc = Proc::own();
-        let place = Place::Process(std::process::id());
+        let place = Task::Process(std::process::id());
         assert!(!proc.stat(place).expect("it is there").is_zombie());
         assert!(proc.status(place).expect("it is there").bounding != 0);
         assert!(proc.threads(std::process::id()).expect("it is there").contains(&std::process::id()));

@@ -1,14 +1,21 @@
 //! Operations on processes other than tracing: pidfds, signals, waiting, clocks, scheduling, and what system calls
 //! report about a process.
 
-mod by_proc;
+pub mod clone;
+pub mod identity;
+pub mod seccomp;
+
+mod pid_translation;
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::sync::OnceLock;
 
 use crate::Pid;
-use crate::outcome::{check, owned};
+use crate::errno::{check, owned};
+
+#[doc(hidden)]
+pub use crate::compat::in_process::*;
 
 /// Reading of a clock in nanoseconds; 0 for a clock that doesn't exist.
 pub fn clock_ns(clock: libc::clockid_t) -> i64 {
@@ -258,7 +265,7 @@ pub fn set_io_priority(thread: Pid, priority: i32) -> io::Result<()> {
 }
 
 /// The calling thread, for the calls that expect a thread's number.
-pub const MYSELF: Pid = Pid::from_raw(0);
+pub const CALLER: Pid = Pid::from_raw(0);
 
 /// Sets the processors a thread may run on (sched_setaffinity(2)).
 pub fn set_affinity(thread: Pid, processors: &[u32]) -> io::Result<()> {
@@ -312,8 +319,8 @@ pub fn set_limit(pid: Pid, resource: u32, soft: u64, hard: u64) -> io::Result<()
 
 /// Raises this process's soft limit of open descriptors to the hard limit, and returns it.
 pub fn raise_descriptor_limit() -> io::Result<u64> {
-    let (_, hard) = limit(MYSELF, libc::RLIMIT_NOFILE)?;
-    set_limit(MYSELF, libc::RLIMIT_NOFILE, hard, hard)?;
+    let (_, hard) = limit(CALLER, libc::RLIMIT_NOFILE)?;
+    set_limit(CALLER, libc::RLIMIT_NOFILE, hard, hard)?;
     Ok(hard)
 }
 
@@ -341,7 +348,7 @@ pub fn take_inherited(number: RawFd) -> io::Result<OwnedFd> {
 pub struct PidNamespace {
     namespace: OwnedFd,
     /// For a kernel that doesn't translate.
-    numbers: Option<by_proc::Numbers>,
+    numbers: Option<pid_translation::Numbers>,
 }
 
 /// `NS_GET_PID_FROM_PIDNS` (linux/nsfs.h): `_IOR(0xb7, 6, int)`.
@@ -355,14 +362,14 @@ impl PidNamespace {
         if kernel_translates() {
             Ok(PidNamespace { namespace: open_pid_namespace(pid)?, numbers: None })
         } else {
-            PidNamespace::by_proc(pid)
+            PidNamespace::using_procfs(pid)
         }
     }
 
     /// The same for a kernel before Linux 6.11, which doesn't translate: /proc is read instead, which takes longer.
-    pub fn by_proc(pid: Pid) -> io::Result<PidNamespace> {
+    pub fn using_procfs(pid: Pid) -> io::Result<PidNamespace> {
         let namespace = open_pid_namespace(pid)?;
-        let numbers = by_proc::Numbers::of(namespace.as_fd())?;
+        let numbers = pid_translation::Numbers::of(namespace.as_fd())?;
         Ok(PidNamespace { namespace, numbers: Some(numbers) })
     }
 
@@ -495,7 +502,7 @@ pub fn kernel_release() -> String {
 }
 
 /// Closes every descriptor but standard input, output and error in programs that this process starts from now on.
-pub fn bequeath_nothing() -> io::Result<()> {
+pub fn close_all_on_exec() -> io::Result<()> {
     let first: libc::c_uint = 3;
     // SAFETY: this changes only what happens at an execve; no descriptor is closed in this process.
     check(unsafe { libc::syscall(libc::SYS_close_range, first, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC) })

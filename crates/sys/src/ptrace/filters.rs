@@ -3,7 +3,7 @@
 use std::io;
 
 use super::{Stopped, request};
-use crate::seccomp::{Instruction, Program};
+use crate::process::seccomp::{Instruction, Program};
 
 const PTRACE_SECCOMP_GET_FILTER: u32 = 0x420c;
 const PTRACE_SECCOMP_GET_METADATA: u32 = 0x420d;

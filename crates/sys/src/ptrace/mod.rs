@@ -5,7 +5,7 @@
 //! registers and the signal mask that it had when it stopped.
 //!
 //! The kernel detaches only a thread that is stopped. A thread that ignores signals while it waits in the kernel (a
-//! parent in vfork, a file server that doesn't answer) may stop long after its value was dropped; [`release_late`]
+//! parent in vfork, a file server that doesn't answer) may stop long after its value was dropped; [`detach_pending`]
 //! detaches it then.
 //!
 //! Only the thread that seized a tracee can use ptrace on it: on any other thread all of this fails with `ESRCH`. When
@@ -22,13 +22,16 @@ use std::io;
 use std::os::raw::c_void;
 
 use crate::Pid;
-use crate::outcome::check;
+use crate::errno::check;
 
 pub use dispatch::Dispatch;
 pub use registers::{Register, Registers, restart};
-pub use seized::{Progress, Seized, pause, release_late};
+pub use seized::{Progress, Seized, back_off, detach_pending};
 pub(crate) use stopped::Call;
 pub use stopped::{RseqConfiguration, Stopped};
+
+#[doc(hidden)]
+pub use crate::compat::in_ptrace::*;
 
 const PTRACE_EVENT_STOP: i32 = 128;
 

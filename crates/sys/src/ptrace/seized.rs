@@ -30,10 +30,10 @@ thread_local! {
 /// Detaches the threads that hadn't stopped when they were dropped, and have stopped since. Returns whether there are
 /// others, for which this must be called again. Until then such a thread stops as soon as it leaves the kernel, and its
 /// end stays unreported.
-pub fn release_late() -> bool {
+pub fn detach_pending() -> bool {
     for thread in LATE.take() {
         // Dropping the stopped thread detaches it.
-        if let Ok(Progress::Running(seized)) = Seized::born(thread).poll_stop() {
+        if let Ok(Progress::Running(seized)) = Seized::auto_attached(thread).poll_stop() {
             seized.leave();
         }
     }
@@ -59,11 +59,11 @@ impl Seized {
             Some(index) => drop(LATE.with_borrow_mut(|late| late.swap_remove(index))),
             None => drop(request(libc::PTRACE_SEIZE, thread, 0, FOLLOW as usize)?),
         }
-        Ok(Seized::born(thread))
+        Ok(Seized::auto_attached(thread))
     }
 
     /// A thread or process that a tracee has made. It is traced from the start and stops by itself.
-    pub fn born(thread: Pid) -> Seized {
+    pub fn auto_attached(thread: Pid) -> Seized {
         Seized { thread, children: Vec::new(), ended: false, since: Instant::now() }
     }
 
@@ -73,7 +73,7 @@ impl Seized {
     }
 
     /// Threads and processes that this thread has made since the last call. They are traced as well: pass them to
-    /// [`Seized::born`].
+    /// [`Seized::auto_attached`].
     pub fn take_children(&mut self) -> Vec<Pid> {
         std::mem::take(&mut self.children)
     }
@@ -133,13 +133,13 @@ impl Seized {
             if waited > patience {
                 return Err(io::ErrorKind::TimedOut.into());
             }
-            pause(waited);
+            back_off(waited);
         }
     }
 }
 
 /// Yields the processor during the first millisecond of a wait, and sleeps briefly after that.
-pub fn pause(waited: Duration) {
+pub fn back_off(waited: Duration) {
     if waited < Duration::from_millis(1) {
         std::thread::yield_now();
     } else {
@@ -148,7 +148,7 @@ pub fn pause(waited: Duration) {
 }
 
 impl Seized {
-    /// Leaves the thread to [`release_late`].
+    /// Leaves the thread to [`detach_pending`].
     pub(super) fn leave(mut self) {
         self.ended = true;
         LATE.with_borrow_mut(|late| late.push(self.thread));
@@ -159,7 +159,7 @@ impl Drop for Seized {
     /// The kernel doesn't detach a running tracee, so it is stopped first.
     fn drop(&mut self) {
         for child in self.take_children() {
-            drop(Seized::born(child));
+            drop(Seized::auto_attached(child));
         }
         // `poll_stop` consumes its value, so this drop builds a new one, whose own drop must not repeat this.
         if std::mem::replace(&mut self.ended, true) {
@@ -174,13 +174,13 @@ impl Drop for Seized {
         while let Ok(Progress::Running(mut running)) = seized.poll_stop() {
             // The thread may be waiting for its children (vfork(2)).
             for child in running.take_children() {
-                drop(Seized::born(child));
+                drop(Seized::auto_attached(child));
             }
             let waited = running.since.elapsed();
             if waited > STOPPING {
                 return running.leave();
             }
-            pause(waited);
+            back_off(waited);
             seized = running;
         }
     }

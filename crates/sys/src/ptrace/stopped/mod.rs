@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use super::dispatch::{self, Dispatch};
 use super::registers::{raw_registers, set_raw_registers};
 use super::{
-    Cause, FOLLOW, PTRACE_EVENT_STOP, Register, Registers, Report, Seized, event_message, release_late, request,
+    Cause, FOLLOW, PTRACE_EVENT_STOP, Register, Registers, Report, Seized, detach_pending, event_message, request,
     resume, wait,
 };
 use crate::Pid;
+use crate::memory::vm::{self, Remote};
 use crate::process::tgkill;
-use crate::vm::{self, Remote};
 
 pub(crate) use run::Call;
 
@@ -90,7 +90,7 @@ impl Stopped {
     }
 
     /// Threads and processes that this thread has made since the last call. They are traced as well: pass them to
-    /// [`Seized::born`].
+    /// [`Seized::auto_attached`].
     pub fn take_children(&mut self) -> Vec<Pid> {
         std::mem::take(&mut self.children)
     }
@@ -131,7 +131,7 @@ impl Stopped {
     }
 
     /// Keeps these signals, each a `siginfo_t`, from being taken while the thread runs for us. They wait for it or its process, or are about to.
-    pub fn keep_waiting(&mut self, signals: &[&[u8]]) -> io::Result<()> {
+    pub fn keep_pending(&mut self, signals: &[&[u8]]) -> io::Result<()> {
         let saved = self.save()?;
         let is_free = |signal: &i32| !signals.iter().any(|info| info.starts_with(&signal.to_ne_bytes()));
         if is_free(&saved.end_signal) {
@@ -181,7 +181,7 @@ impl Stopped {
         }
         // Otherwise it would have been delivered.
         if mask & bit(saved.end_signal) != 0 || self.cause != Cause::Interrupted {
-            self.keep_waiting(&Vec::from_iter(self.all_pending_signals()?.iter().map(|info| info.as_slice())))?;
+            self.keep_pending(&Vec::from_iter(self.all_pending_signals()?.iter().map(|info| info.as_slice())))?;
         }
         self.save()
     }
@@ -337,7 +337,7 @@ impl Stopped {
     /// Moves the thread into the stop that a SIGSTOP for its process begins; the thread stays stopped when it is
     /// detached. Call this for each thread of the process after sending the signal. Before the signal,
     /// [settle](Stopped::settle) each thread.
-    pub fn stop_with_process(&mut self) -> io::Result<()> {
+    pub fn enter_group_stop(&mut self) -> io::Result<()> {
         resume(libc::PTRACE_CONT, self.thread, 0)?;
         loop {
             match wait(self.thread, 0)? {
@@ -370,7 +370,7 @@ impl Stopped {
 
     fn let_go(&mut self) -> io::Result<()> {
         for child in self.take_children() {
-            drop(Seized::born(child));
+            drop(Seized::auto_attached(child));
         }
         if std::mem::replace(&mut self.over, true) {
             return Ok(());
@@ -393,12 +393,12 @@ impl Stopped {
         let start = Instant::now();
         while matches!(crate::process::reap_if_ended(self.thread), Ok(None)) {
             if start.elapsed() > COLLECTING {
-                return Seized::born(self.thread).leave();
+                return Seized::auto_attached(self.thread).leave();
             }
             std::thread::sleep(Duration::from_micros(200));
         }
         // The end of the process may have waited for this thread alone.
-        release_late();
+        detach_pending();
     }
 
     fn put_back(&mut self) -> io::Result<()> {
@@ -423,7 +423,7 @@ impl Stopped {
     }
 
     /// Lets the thread die of a signal that has its default action. The last thing it ran for us must be a tape.
-    pub fn die_of(mut self, signal: i32) -> io::Result<()> {
+    pub fn kill_with(mut self, signal: i32) -> io::Result<()> {
         self.over = true;
         self.set_mask(0)?;
         // At a stop for the delivery of a signal, the tracer decides which signal it is.
@@ -437,9 +437,9 @@ impl Stopped {
     }
 
     /// Lets the thread end, and nothing else of its process. If that is its first thread, the process is a zombie whose other threads run.
-    pub fn end_alone(mut self, region: crate::tape::Region) -> io::Result<()> {
+    pub(crate) fn exit_and_detach_at(mut self, instruction: u64) -> io::Result<()> {
         let Saved { mut registers, .. } = self.save()?;
-        registers.set(Register::Rip, region.call());
+        registers.set(Register::Rip, instruction);
         registers.set(Register::Rax, libc::SYS_exit.cast_unsigned());
         registers.set(Register::OrigRax, u64::MAX);
         registers.set(Register::Rdi, 0);
@@ -450,9 +450,9 @@ impl Stopped {
     }
 
     /// Ends a thread that isn't the first of its process, and waits until it is gone.
-    pub fn end(mut self, region: crate::tape::Region) -> io::Result<()> {
+    pub(crate) fn exit_and_reap_at(mut self, instruction: u64) -> io::Result<()> {
         let mut registers = self.save()?.registers;
-        registers.set(Register::Rip, region.call());
+        registers.set(Register::Rip, instruction);
         registers.set(Register::Rax, libc::SYS_exit.cast_unsigned());
         registers.set(Register::OrigRax, u64::MAX);
         registers.set(Register::Rdi, 0);
@@ -471,7 +471,7 @@ impl Stopped {
     }
 
     /// Waits until a killed thread is gone, and reaps it.
-    pub fn bury(mut self) {
+    pub fn reap(mut self) {
         self.over = true;
         while let Ok(Some(Report::Stopped { .. })) = wait(self.thread, 0) {
             // Only SIGKILL is pending, and it ends any stop that comes before it.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::{Stopped, bit};
 use crate::ptrace::registers::{raw_registers, restart, set_raw_registers};
-use crate::ptrace::{PTRACE_EVENT_STOP, Register, Registers, Report, pause, resume, wait};
+use crate::ptrace::{PTRACE_EVENT_STOP, Register, Registers, Report, back_off, resume, wait};
 
 /// A system call that a stopped thread is to execute.
 #[derive(Clone, Copy, Debug)]
@@ -148,7 +148,7 @@ impl Stopped {
         loop {
             match wait(self.thread, libc::WNOHANG)? {
                 None if start.elapsed() > patience => return Err(io::ErrorKind::TimedOut.into()),
-                None => pause(start.elapsed()),
+                None => back_off(start.elapsed()),
                 Some(Report::Stopped { event: PTRACE_EVENT_STOP, .. }) => return raw_registers(self.thread),
                 Some(Report::Stopped { signal, event }) => {
                     if event == 0 {

@@ -1,0 +1,505 @@
+//! System calls that another process makes on our behalf.
+//!
+//! Much of a process can be read or changed only by the process itself. A [`SyscallBatch`] is a list of system calls with their
+//! data; a stopped thread of the process makes all of them in one run, in a small [`Region`] mapped into its address
+//! space:
+//!
+//! ```text
+//! | code page, r-x | data pages, rw-: calls with arguments and results, then the data they point to |
+//! ```
+//!
+//! Arguments may be plain numbers, addresses of the tape's data, or results of earlier calls. When a call made with
+//! [`SyscallBatch::require`] fails, the run ends and reports the call and its error; for a call made with [`SyscallBatch::syscall`] it
+//! only stores the result. At the end the thread sends itself a signal, which the tracer suppresses: unlike a
+//! breakpoint, this leaves the program's own handlers alone.
+
+mod parallel;
+mod region;
+
+use std::arch::global_asm;
+use std::io;
+use std::time::Duration;
+
+use crate::Pid;
+use crate::memory::vm::{self, Remote};
+use crate::ptrace::{Register, Registers, Stopped};
+
+pub use parallel::{THREADS_AT_ONCE, run_in_processes, run_in_threads};
+pub use region::Region;
+
+/// Bytes in a page.
+const PAGE: u64 = 4096;
+/// Bytes of an entry: number, six arguments, flags, result.
+const ENTRY: usize = 72;
+const FLAGS_AT: usize = 56;
+const RESULT_AT: usize = 64;
+/// Flag of an entry: the run ends when the call fails. Each lower bit says that an argument is the address of its
+/// value.
+const REQUIRED: u64 = 1 << 6;
+/// An entry's result before the call is made. No system call returns this value.
+const NOT_RUN: i64 = i64::MIN;
+
+global_asm!(
+    ".pushsection .rodata.migd_tape,\"a\",@progbits",
+    ".globl migd_tape_begin",
+    "migd_tape_begin:",
+    // rbx: the next entry, r12: one past the last, r15: the signal that ends the run. No stack is used.
+    "2:",
+    "cmp rbx, r12",
+    "jae 9f",
+    "mov r13, [rbx + 56]",
+    "mov rax, [rbx]",
+    "mov rdi, [rbx + 8]",
+    "test r13b, 1",
+    "jz 3f",
+    "mov rdi, [rdi]",
+    "3:",
+    "mov rsi, [rbx + 16]",
+    "test r13b, 2",
+    "jz 3f",
+    "mov rsi, [rsi]",
+    "3:",
+    "mov rdx, [rbx + 24]",
+    "test r13b, 4",
+    "jz 3f",
+    "mov rdx, [rdx]",
+    "3:",
+    "mov r10, [rbx + 32]",
+    "test r13b, 8",
+    "jz 3f",
+    "mov r10, [r10]",
+    "3:",
+    "mov r8, [rbx + 40]",
+    "test r13b, 16",
+    "jz 3f",
+    "mov r8, [r8]",
+    "3:",
+    "mov r9, [rbx + 48]",
+    "test r13b, 32",
+    "jz 3f",
+    "mov r9, [r9]",
+    "3:",
+    ".globl migd_tape_call",
+    "migd_tape_call:",
+    "syscall",
+    "mov [rbx + 64], rax",
+    "test r13b, 64",
+    "jz 4f",
+    "cmp rax, -4095",
+    "jae 9f",
+    "4:",
+    "add rbx, 72",
+    "jmp 2b",
+    // tgkill(getpid(), gettid(), r15)
+    "9:",
+    "mov eax, 39",
+    "syscall",
+    "mov r14, rax",
+    "mov eax, 186",
+    "syscall",
+    "mov rsi, rax",
+    "mov rdi, r14",
+    "mov rdx, r15",
+    "mov eax, 234",
+    "syscall",
+    "8:",
+    "pause",
+    "jmp 8b",
+    ".globl migd_tape_end",
+    "migd_tape_end:",
+    ".popsection",
+);
+
+unsafe extern "C" {
+    static migd_tape_begin: u8;
+    static migd_tape_call: u8;
+    static migd_tape_end: u8;
+}
+
+/// The machine code of a run.
+fn code() -> &'static [u8] {
+    let (begin, end) = ((&raw const migd_tape_begin), (&raw const migd_tape_end));
+    // SAFETY: both symbols delimit one read-only block of the assembly above.
+    unsafe { std::slice::from_raw_parts(begin, end.addr() - begin.addr()) }
+}
+
+/// Offset of the `syscall` instruction in the code.
+fn call_offset() -> u64 {
+    ((&raw const migd_tape_call).addr() - (&raw const migd_tape_begin).addr()) as u64
+}
+
+fn succeed(result: i64) -> io::Result<u64> {
+    match i32::try_from(result) {
+        Ok(errno @ -4095..=-1) => Err(io::Error::from_raw_os_error(-errno)),
+        _ => Ok(result.cast_unsigned()),
+    }
+}
+
+/// A call on a tape, and later its result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct Slot(usize);
+
+/// A place in a tape's data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct Address(usize);
+
+impl Address {
+    /// The place this many bytes further on.
+    #[must_use]
+    pub fn plus(self, bytes: usize) -> Address {
+        Address(self.0 + bytes)
+    }
+}
+
+/// An argument of a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Argument {
+    /// A number or an address of the process's own.
+    Value(u64),
+    /// The address of a place in the tape's data.
+    Data(Address),
+    /// The result of an earlier call.
+    Result(Slot),
+}
+
+impl From<u64> for Argument {
+    fn from(value: u64) -> Argument {
+        Argument::Value(value)
+    }
+}
+
+impl From<u32> for Argument {
+    fn from(value: u32) -> Argument {
+        Argument::Value(value.into())
+    }
+}
+
+impl From<usize> for Argument {
+    fn from(value: usize) -> Argument {
+        Argument::Value(value as u64)
+    }
+}
+
+impl From<i64> for Argument {
+    fn from(value: i64) -> Argument {
+        Argument::Value(value.cast_unsigned())
+    }
+}
+
+impl From<i32> for Argument {
+    fn from(value: i32) -> Argument {
+        Argument::Value(i64::from(value).cast_unsigned())
+    }
+}
+
+impl From<Address> for Argument {
+    fn from(address: Address) -> Argument {
+        Argument::Data(address)
+    }
+}
+
+impl From<Slot> for Argument {
+    fn from(slot: Slot) -> Argument {
+        Argument::Result(slot)
+    }
+}
+
+/// Why a run failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// A required call failed. The calls after it weren't made.
+    #[error("system call {number} (call {} of the tape): {source}", .slot.0)]
+    Call {
+        /// The call on the tape.
+        slot: Slot,
+        /// The number of the system call.
+        number: i64,
+        /// The error of the call.
+        source: io::Error,
+    },
+    /// A link of the tape lies beyond its data.
+    #[error("a tape has a link beyond its {0} bytes of data")]
+    TooLong(usize),
+    /// A call refers to the result of a later call.
+    #[error("call {} of a tape uses a result that isn't there yet", .0.0)]
+    Order(Slot),
+    /// The thread can't run the tape.
+    #[error("running a tape: {0}")]
+    Thread(#[source] io::Error),
+}
+
+impl From<Error> for io::Error {
+    fn from(error: Error) -> io::Error {
+        match &error {
+            Error::Call { source, .. } | Error::Thread(source) => match source.raw_os_error() {
+                // Keeps the error number, by which callers tell errors apart.
+                Some(errno) => io::Error::from_raw_os_error(errno),
+                None => io::Error::new(source.kind(), error),
+            },
+            _ => io::Error::other(error),
+        }
+    }
+}
+
+/// A list of system calls with their data.
+#[derive(Clone, Debug, Default)]
+pub struct SyscallBatch {
+    calls: Vec<Call>,
+    data: Vec<u8>,
+    /// (place, address): the word at the place is set to the address.
+    links: Vec<(Address, Address)>,
+}
+
+#[derive(Clone, Debug)]
+struct Call {
+    number: i64,
+    arguments: [Argument; 6],
+    required: bool,
+}
+
+impl SyscallBatch {
+    /// An empty tape.
+    pub fn new() -> SyscallBatch {
+        SyscallBatch::default()
+    }
+
+    /// Whether it has no calls.
+    pub fn is_empty(&self) -> bool {
+        self.calls.is_empty()
+    }
+
+    /// Adds a call that may fail. Arguments not given are 0.
+    pub fn syscall(&mut self, number: i64, arguments: &[Argument]) -> Slot {
+        self.add(number, arguments, false)
+    }
+
+    /// Adds a call that ends the run when it fails.
+    pub fn require(&mut self, number: i64, arguments: &[Argument]) -> Slot {
+        self.add(number, arguments, true)
+    }
+
+    fn add(&mut self, number: i64, given: &[Argument], required: bool) -> Slot {
+        let mut arguments = [Argument::Value(0); 6];
+        for (place, argument) in arguments.iter_mut().zip(given) {
+            *place = *argument;
+        }
+        self.calls.push(Call { number, arguments, required });
+        Slot(self.calls.len() - 1)
+    }
+
+    /// Adds data; it is aligned to 16 bytes.
+    pub fn data(&mut self, bytes: &[u8]) -> Address {
+        let at = self.data.len().next_multiple_of(16);
+        self.data.resize(at, 0);
+        self.data.extend_from_slice(bytes);
+        Address(at)
+    }
+
+    /// Adds a zero-terminated string.
+    pub fn string(&mut self, text: &[u8]) -> Address {
+        let address = self.data(text);
+        self.data.push(0);
+        address
+    }
+
+    /// Adds room for data that a call writes.
+    pub fn reserve(&mut self, bytes: usize) -> Address {
+        let at = self.data.len().next_multiple_of(16);
+        self.data.resize(at + bytes, 0);
+        Address(at)
+    }
+
+    /// Makes the word at a place of the data hold the address of another place.
+    pub fn link(&mut self, place: Address, to: Address) {
+        self.links.push((place, to));
+    }
+
+    /// The data as it is at an address.
+    fn linked(&self, base: u64) -> Result<Vec<u8>, Error> {
+        let mut data = self.data.clone();
+        for &(place, to) in &self.links {
+            let word = (base + to.0 as u64).to_ne_bytes();
+            let Some(bytes) = data.get_mut(place.0..place.0 + 8) else { return Err(Error::TooLong(data.len())) };
+            bytes.copy_from_slice(&word);
+        }
+        Ok(data)
+    }
+
+    /// Runs the tape on a thread of the process that has the region.
+    pub fn run(&self, thread: &mut Stopped, region: Region) -> Result<Results, Error> {
+        parallel::Run::start(self, thread, region)?.finish(self, thread, region)
+    }
+
+    /// The data stays in the region, and the calls pass through what is left of it. Data that would leave little get a mapping of their own
+    /// for this run.
+    fn run_in_parts(&self, thread: &mut Stopped, region: Region) -> Result<Results, Error> {
+        let data_at = region.capacity().saturating_sub(self.data.len()) & !15;
+        if data_at >= PAGE as usize {
+            return self.run_with_data_at(thread, region, region.data() + data_at as u64, data_at / ENTRY);
+        }
+        let length = self.data.len() as u64;
+        let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
+        let map = [0, length, protection as u64, flags as u64, u64::MAX, 0];
+        let base = thread.call_at(region.call(), libc::SYS_mmap, map).and_then(succeed).map_err(Error::Thread)?;
+        let results = self.run_with_data_at(thread, region, base, region.capacity() / ENTRY);
+        thread.call_at(region.call(), libc::SYS_munmap, [base, length, 0, 0, 0, 0]).map_err(Error::Thread)?;
+        results
+    }
+
+    /// Runs `batch` calls at a time.
+    fn run_with_data_at(
+        &self,
+        thread: &mut Stopped,
+        region: Region,
+        base: u64,
+        batch: usize,
+    ) -> Result<Results, Error> {
+        let mut data = self.linked(base)?;
+        let pid = thread.thread();
+        write(pid, base, &data).map_err(Error::Thread)?;
+
+        let mut values: Vec<i64> = Vec::with_capacity(self.calls.len());
+        for calls in self.calls.chunks(batch) {
+            let first = values.len();
+            let bytes = encode(calls, &values, base, region.data())?;
+            write(pid, region.data(), &bytes).map_err(Error::Thread)?;
+            let registers = start_registers(thread, region, region.data(), calls.len()).map_err(Error::Thread)?;
+            thread.run(&registers).map_err(Error::Thread)?;
+            let mut back = vec![0; bytes.len()];
+            read(pid, region.data(), &mut back).map_err(Error::Thread)?;
+            for (index, (entry, call)) in back.chunks_exact(ENTRY).zip(calls).enumerate() {
+                let value = i64::from_ne_bytes(std::array::from_fn(|byte| entry[RESULT_AT + byte]));
+                if call.required
+                    && let Err(source) = succeed(value)
+                {
+                    return Err(Error::Call { slot: Slot(first + index), number: call.number, source });
+                }
+                values.push(value);
+            }
+        }
+        read(pid, base, &mut data).map_err(Error::Thread)?;
+        Ok(Results { values, data })
+    }
+}
+
+fn encode(calls: &[Call], earlier: &[i64], data: u64, entries: u64) -> Result<Vec<u8>, Error> {
+    let mut bytes = Vec::with_capacity(calls.len() * ENTRY);
+    let first = earlier.len();
+    for (index, call) in calls.iter().enumerate() {
+        let mut flags = if call.required { REQUIRED } else { 0 };
+        bytes.extend_from_slice(&call.number.to_ne_bytes());
+        for (position, argument) in call.arguments.iter().enumerate() {
+            let word = match *argument {
+                Argument::Value(value) => value,
+                Argument::Data(address) => data + address.0 as u64,
+                Argument::Result(slot) if slot.0 < first => earlier[slot.0].cast_unsigned(),
+                Argument::Result(slot) if slot.0 < first + index => {
+                    flags |= 1 << position;
+                    entries + ((slot.0 - first) * ENTRY + RESULT_AT) as u64
+                }
+                Argument::Result(_) => return Err(Error::Order(Slot(first + index))),
+            };
+            bytes.extend_from_slice(&word.to_ne_bytes());
+        }
+        debug_assert_eq!(bytes.len() % ENTRY, FLAGS_AT);
+        bytes.extend_from_slice(&flags.to_ne_bytes());
+        bytes.extend_from_slice(&NOT_RUN.to_ne_bytes());
+    }
+    Ok(bytes)
+}
+
+fn start_registers(thread: &mut Stopped, region: Region, entries: u64, calls: usize) -> io::Result<Registers> {
+    let mut registers = thread.registers()?;
+    registers.set(Register::Rip, region.start);
+    registers.set(Register::Rbx, entries);
+    registers.set(Register::R12, entries + (calls * ENTRY) as u64);
+    registers.set(Register::R15, thread.end_signal()?.unsigned_abs().into());
+    // Keeps the kernel from restarting a system call when the thread continues.
+    registers.set(Register::OrigRax, u64::MAX);
+    // A program that single-steps itself must not single-step the tape.
+    const TRAP_FLAG: u64 = 1 << 8;
+    registers.set(Register::Eflags, registers.get(Register::Eflags) & !TRAP_FLAG);
+    Ok(registers)
+}
+
+fn write(pid: Pid, address: u64, bytes: &[u8]) -> io::Result<()> {
+    if bytes.is_empty() {
+        return Ok(());
+    }
+    let written = vm::write_vectored(pid, std::iter::once((address, bytes)))?;
+    if written == bytes.len() { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::EFAULT)) }
+}
+
+fn read(pid: Pid, address: u64, bytes: &mut [u8]) -> io::Result<()> {
+    if bytes.is_empty() {
+        return Ok(());
+    }
+    let length = bytes.len();
+    let read = vm::read_vectored(pid, bytes, &[Remote { address, length }])?;
+    if read == length { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::EFAULT)) }
+}
+
+/// The results of a run.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Results {
+    values: Vec<i64>,
+    data: Vec<u8>,
+}
+
+impl Results {
+    /// What a call returned: a value, or its error.
+    pub fn get(&self, slot: Slot) -> io::Result<u64> {
+        succeed(self.values.get(slot.0).copied().unwrap_or(-i64::from(libc::ENOSYS)))
+    }
+
+    /// What a call returned, errors as negative numbers.
+    pub fn raw(&self, slot: Slot) -> i64 {
+        self.values.get(slot.0).copied().unwrap_or(-i64::from(libc::ENOSYS))
+    }
+
+    /// All results in the order of the calls, errors as negative numbers.
+    pub fn values(&self) -> &[i64] {
+        &self.values
+    }
+
+    /// The tape's data after the run.
+    pub fn data(&self, address: Address, bytes: usize) -> &[u8] {
+        self.data.get(address.0..address.0 + bytes).unwrap_or_default()
+    }
+
+    /// The word at a place of the data after the run.
+    pub fn word(&self, address: Address) -> u64 {
+        self.data(address, 8).try_into().map(u64::from_ne_bytes).unwrap_or_default()
+    }
+}
+
+/// Lets a thread enter a system call that blocks, and interrupts it there. One argument may point to data. The kernel
+/// then remembers how to continue the call, exactly as if the program had made it.
+///
+/// Returns the call's result: [`crate::ptrace::restart::BLOCK`] when the call was interrupted in this way, and its real
+/// result when it didn't block.
+pub fn enter_call(
+    thread: &mut Stopped,
+    region: Region,
+    number: i64,
+    arguments: [u64; 6],
+    pointed: Option<(usize, &[u8])>,
+) -> io::Result<i64> {
+    let mut registers = start_registers(thread, region, region.data(), 0)?;
+    registers.set(Register::Rip, region.start + call_offset());
+    registers.set(Register::Rax, number.cast_unsigned());
+    let places = [Register::Rdi, Register::Rsi, Register::Rdx, Register::R10, Register::R8, Register::R9];
+    for (register, value) in places.into_iter().zip(arguments) {
+        registers.set(register, value);
+    }
+    if let Some((index, bytes)) = pointed {
+        write(thread.thread(), region.data(), bytes)?;
+        if let Some(place) = places.get(index) {
+            registers.set(*place, region.data());
+        }
+    }
+    // The code stores the call's result in the entry at this address, which nothing reads.
+    registers.set(Register::Rbx, region.data() + PAGE);
+    let after = thread.start_and_interrupt(&registers, Duration::from_secs(2))?;
+    Ok(after.result())
+}

@@ -1,0 +1,288 @@
+//! Work in a process of its own that has our memory and our descriptors.
+//!
+//! Some namespaces can be entered only by a process with a single thread (user namespaces), or by one that is born in them (PID namespaces).
+//! Such a process costs some 50 us, since nothing of ours is copied for it: the calling thread waits until it has ended.
+
+use std::ffi::c_void;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::path::Path;
+use std::sync::mpsc;
+
+use crate::errno::{check, owned};
+use crate::namespaces::{enter_namespaces, unshare_kinds};
+use crate::{Pid, helper_thread};
+
+const STACK_BYTES: usize = 256 << 10;
+
+struct Work<'a> {
+    function: Option<&'a mut dyn FnMut()>,
+}
+
+extern "C" fn begin(work: *mut c_void) -> libc::c_int {
+    // SAFETY: `run` passes a pointer to its own `Work`, and waits for our end before it touches that again.
+    let work = unsafe { &mut *work.cast::<Work<'_>>() };
+    if let Some(function) = work.function.take() {
+        function();
+    }
+    0
+}
+
+/// Runs something in such a process: descriptors that it opens are ours, and its identity, namespaces, root and working directory are
+/// its own. It must change its identity by system calls only, not by functions of the C library, which change all threads.
+///
+/// # Errors
+/// Those of `work`; the kernel's when there can't be another process.
+pub fn run<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    let mut work = Some(work);
+    let mut result = Err(io::Error::other("a process beside ours ended early"));
+    let mut function = || {
+        if let Some(work) = work.take() {
+            // A panic must not unwind into the kernel's hands.
+            let done = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
+            result = done.unwrap_or_else(|_| Err(io::Error::other("a process beside ours panicked")));
+        }
+    };
+    let mut passed = Work { function: Some(&mut function) };
+    let mut stack = vec![0u128; STACK_BYTES / size_of::<u128>()];
+    let top = stack.as_mut_ptr_range().end.cast::<c_void>();
+    let dumpable = is_dumpable();
+    let flags = libc::CLONE_VM | libc::CLONE_VFORK | libc::CLONE_FILES;
+    // SAFETY: the stack and what is passed outlive the new process, because CLONE_VFORK has the calling thread, whose thread-local memory it
+    // uses, wait for its end. It shares no signal handlers, and ends by returning.
+    let process = check(unsafe { libc::clone(begin, top, flags, (&raw mut passed).cast()) })?;
+    let process = libc::pid_t::try_from(process).map_err(io::Error::other)?;
+    crate::process::reap(Pid::from_raw(process))?;
+    // A change of identity is noted in the memory that it shares with us.
+    set_dumpable(dumpable)?;
+    result
+}
+
+fn is_dumpable() -> libc::c_int {
+    // SAFETY: this request has no argument.
+    unsafe { libc::prctl(libc::PR_GET_DUMPABLE) }
+}
+
+fn set_dumpable(dumpable: libc::c_int) -> io::Result<()> {
+    // 2 can't be set, and is what the kernel gives by itself.
+    if dumpable == is_dumpable() || dumpable > 1 {
+        return Ok(());
+    }
+    // SAFETY: the argument is an integer.
+    check(unsafe { libc::prctl(libc::PR_SET_DUMPABLE, libc::c_long::from(dumpable)) }).map(drop)
+}
+
+/// Runs something as [`run`] does, born in this PID namespace.
+///
+/// # Errors
+/// As there; `ENOMEM` when the first process of the namespace has ended.
+pub fn run_in_pid_namespace<T: Send>(
+    processes: BorrowedFd<'_>,
+    work: impl FnOnce() -> io::Result<T> + Send,
+) -> io::Result<T> {
+    helper_thread::run("among others", || {
+        enter_namespaces(processes, libc::CLONE_NEWPID)?;
+        run(work)
+    })
+}
+
+/// Has the next process of a PID namespace get the number after this one, unless that is taken.
+///
+/// # Errors
+/// As [`run_in_pid_namespace`].
+pub fn set_last_pid(processes: BorrowedFd<'_>, last: u32) -> io::Result<()> {
+    run_in_pid_namespace(processes, || std::fs::write("/proc/sys/kernel/ns_last_pid", last.to_string()))
+}
+
+/// Makes a namespace of this kind (`CLONE_NEW*`) whose owner is a user namespace; a mount namespace begins with the mounts of another.
+///
+/// # Errors
+/// The kernel's.
+pub fn make_namespace(kind: i32, owner: Option<BorrowedFd<'_>>, mounts: Option<BorrowedFd<'_>>) -> io::Result<OwnedFd> {
+    run(|| {
+        // /proc may be another where we go.
+        let own = File::open("/proc/self/ns")?;
+        if let Some(mounts) = mounts {
+            enter_namespaces(mounts, libc::CLONE_NEWNS)?;
+        }
+        if let Some(owner) = owner {
+            enter_namespaces(owner, libc::CLONE_NEWUSER)?;
+        }
+        unshare_kinds(kind)?;
+        open_own(&own, kind)
+    })
+}
+
+fn open_own(directory: &File, kind: i32) -> io::Result<OwnedFd> {
+    let name = match kind {
+        libc::CLONE_NEWNS => c"mnt",
+        libc::CLONE_NEWUTS => c"uts",
+        libc::CLONE_NEWIPC => c"ipc",
+        libc::CLONE_NEWNET => c"net",
+        libc::CLONE_NEWUSER => c"user",
+        libc::CLONE_NEWCGROUP => c"cgroup",
+        _ => return Err(io::ErrorKind::InvalidInput.into()),
+    };
+    // SAFETY: the name ends in a zero byte.
+    owned(unsafe { libc::openat(directory.as_raw_fd(), name.as_ptr(), libc::O_RDONLY | libc::O_CLOEXEC) })
+}
+
+/// What a user namespace maps, in the words of `/proc/PID/uid_map` and its like; outer numbers are those of its parent.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UserMaps {
+    /// `uid_map`.
+    pub users: String,
+    /// `gid_map`.
+    pub groups: String,
+    /// `setgroups` says "deny".
+    pub denies_setgroups: bool,
+}
+
+/// Reads the maps of a user namespace.
+///
+/// # Errors
+/// The kernel's.
+pub fn user_maps(namespace: BorrowedFd<'_>) -> io::Result<UserMaps> {
+    run(|| {
+        enter_namespaces(namespace, libc::CLONE_NEWUSER)?;
+        let read = |name: &str| std::fs::read_to_string(Path::new("/proc/self").join(name));
+        Ok(UserMaps {
+            users: read("uid_map")?,
+            groups: read("gid_map")?,
+            denies_setgroups: read("setgroups")?.starts_with("deny"),
+        })
+    })
+}
+
+/// Makes a user namespace in another, or in the caller's. The owner's user and group are numbers in that one.
+///
+/// # Errors
+/// The kernel's.
+pub fn make_user_namespace(
+    parent: Option<BorrowedFd<'_>>,
+    (user, group): (u32, u32),
+    maps: &UserMaps,
+) -> io::Result<OwnedFd> {
+    let enter = move || parent.map_or(Ok(()), |parent| enter_namespaces(parent, libc::CLONE_NEWUSER));
+    let (made, is_made) = mpsc::channel();
+    let (written, is_written) = mpsc::channel::<()>();
+    std::thread::scope(|scope| {
+        let maker = std::thread::Builder::new().name("user namespace".into()).spawn_scoped(scope, move || {
+            run(move || {
+                enter()?;
+                let own = File::open("/proc/self/ns")?;
+                let process = std::process::id();
+                // SAFETY: setresgid takes three integers; the raw call changes this process only.
+                check(unsafe { libc::syscall(libc::SYS_setresgid, group, group, group) })?;
+                // SAFETY: setresuid takes three integers; the raw call changes this process only.
+                check(unsafe { libc::syscall(libc::SYS_setresuid, user, user, user) })?;
+                unshare_kinds(libc::CLONE_NEWUSER)?;
+                let namespace = open_own(&own, libc::CLONE_NEWUSER)?;
+                let _ = made.send(process);
+                // Its maps can be written only as long as somebody is in it.
+                let _ = is_written.recv();
+                Ok(namespace)
+            })
+        })?;
+        let ended = |_| io::Error::other("a thread that makes a namespace ended early");
+        let written = match is_made.recv() {
+            Ok(process) => {
+                let done = run(|| {
+                    // Only who is in the parent may write any map.
+                    enter()?;
+                    let write = |name: &str, text: &str| match text {
+                        "" => Ok(()),
+                        text => std::fs::write(format!("/proc/{process}/{name}"), text),
+                    };
+                    if maps.denies_setgroups {
+                        write("setgroups", "deny")?;
+                    }
+                    write("uid_map", &maps.users)?;
+                    write("gid_map", &maps.groups)
+                });
+                let _ = written.send(());
+                done
+            }
+            // Then the maker says why.
+            Err(_) => Ok(()),
+        };
+        let namespace = maker.join().map_err(ended)??;
+        written.map(|()| namespace)
+    })
+}
+
+/// The user namespace that owns a namespace, or for a user namespace its parent; `None` when that can't be seen from here.
+///
+/// # Errors
+/// The kernel's.
+pub fn owner(namespace: BorrowedFd<'_>, is_user: bool) -> io::Result<Option<OwnedFd>> {
+    // linux/nsfs.h
+    const NS_GET_USERNS: libc::c_ulong = 0xb701;
+    const NS_GET_PARENT: libc::c_ulong = 0xb702;
+    let request = if is_user { NS_GET_PARENT } else { NS_GET_USERNS };
+    // SAFETY: these requests have no argument.
+    match owned(unsafe { libc::ioctl(namespace.as_raw_fd(), request) }) {
+        Ok(owner) => Ok(Some(owner)),
+        Err(error) if error.raw_os_error() == Some(libc::EPERM) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// The user whose a user namespace is, as the caller's numbers him.
+///
+/// # Errors
+/// The kernel's.
+pub fn owner_uid(namespace: BorrowedFd<'_>) -> io::Result<u32> {
+    // linux/nsfs.h
+    const NS_GET_OWNER_UID: libc::c_ulong = 0xb704;
+    let mut user: libc::uid_t = 0;
+    // SAFETY: the request writes one uid_t to the address, which is ours.
+    check(unsafe { libc::ioctl(namespace.as_raw_fd(), NS_GET_OWNER_UID, &raw mut user) })?;
+    Ok(user)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsFd;
+    use std::os::unix::fs::MetadataExt;
+
+    use super::*;
+
+    fn inode(file: &OwnedFd) -> u64 {
+        File::from(file.try_clone().expect("a descriptor")).metadata().expect("it is there").ino()
+    }
+
+    #[test]
+    fn what_is_opened_aside_is_ours_and_the_directory_is_not() {
+        let before = std::env::current_dir().expect("there is one");
+        let file = run(|| {
+            // SAFETY: the path is a literal that ends in a zero byte.
+            check(unsafe { libc::chdir(c"/proc".as_ptr()) })?;
+            File::open("self/stat")
+        });
+        assert!(file.expect("it was opened").metadata().is_ok());
+        assert_eq!(std::env::current_dir().expect("there is one"), before);
+        let failed = run(|| File::open("/there/is/no/such/file"));
+        assert_eq!(failed.expect_err("it isn't there").kind(), io::ErrorKind::NotFound);
+    }
+
+    #[test]
+    fn user_namespaces_have_the_maps_that_they_were_made_with() {
+        let maps =
+            |users: &str, groups: &str| UserMaps { users: users.into(), groups: groups.into(), denies_setgroups: true };
+        let numbers = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
+        let outer = make_user_namespace(None, (1000, 1000), &maps("0 1000 1\n1 100000 500\n", "0 1000 2\n"));
+        let outer = outer.expect("these tests need root");
+        let inner = make_user_namespace(Some(outer.as_fd()), (0, 0), &maps("5 0 1", "6 1 1")).expect("it can be made");
+        let found = user_maps(inner.as_fd()).expect("it can be entered");
+        assert_eq!((numbers(&found.users), numbers(&found.groups)), (numbers("5 0 1"), numbers("6 1 1")));
+        assert!(found.denies_setgroups);
+        let parent = owner(inner.as_fd(), true).expect("it can be asked").expect("it is below ours");
+        assert_eq!(inode(&parent), inode(&outer));
+        assert_eq!((owner_uid(outer.as_fd()).unwrap(), owner_uid(inner.as_fd()).unwrap()), (1000, 1000));
+        let network = make_namespace(libc::CLONE_NEWNET, Some(outer.as_fd()), None).expect("it can be made");
+        let owners = owner(network.as_fd(), false).expect("it can be asked").expect("it is below ours");
+        assert_eq!(inode(&owners), inode(&outer));
+    }
+}

@@ -1,0 +1,162 @@
+//! Namespaces, the mounts inside them, and a thread's root and working directory.
+
+pub mod helper_process;
+pub mod mounts;
+pub mod netns;
+
+use std::ffi::CStr;
+use std::fs;
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::path::Path;
+
+use nix::mount::MsFlags;
+
+use crate::errno::{check, owned};
+
+#[doc(hidden)]
+pub use crate::compat::in_namespaces::*;
+
+bitflags::bitflags! {
+    /// Kinds of namespaces (unshare(2)).
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Namespaces: i32 {
+        /// Mounts.
+        const MOUNT = libc::CLONE_NEWNS;
+        /// Network.
+        const NETWORK = libc::CLONE_NEWNET;
+        /// Host name.
+        const HOSTNAME = libc::CLONE_NEWUTS;
+        /// System V IPC and POSIX message queues.
+        const IPC = libc::CLONE_NEWIPC;
+        /// Process numbers, of future children.
+        const PID = libc::CLONE_NEWPID;
+        /// Clocks, of future children.
+        const TIME = 0x80;
+    }
+}
+
+/// Moves the calling process into new namespaces (for [`Namespaces::PID`] and [`Namespaces::TIME`]: its future children).
+pub fn unshare(namespaces: Namespaces) -> io::Result<()> {
+    // SAFETY: unshare takes one integer; none of these flags affects memory.
+    check(unsafe { libc::unshare(namespaces.bits()) }).map(drop)
+}
+
+/// [`unshare`] by `CLONE_NEW*` bits.
+pub(crate) fn unshare_kinds(kinds: i32) -> io::Result<()> {
+    // SAFETY: unshare takes one integer; flags of namespaces affect no memory.
+    check(unsafe { libc::unshare(kinds) }).map(drop)
+}
+
+/// `chroot(2)` and `chdir("/")` for the calling thread alone, which must have a file system state of its own
+/// ([`unshare_fs`]).
+pub fn change_root(directory: BorrowedFd<'_>) -> io::Result<()> {
+    // SAFETY: fchdir takes one integer.
+    check(unsafe { libc::fchdir(directory.as_raw_fd()) })?;
+    // SAFETY: the path is a literal that ends in a zero byte.
+    check(unsafe { libc::chroot(c".".as_ptr()) })?;
+    // SAFETY: the path is a literal that ends in a zero byte.
+    check(unsafe { libc::chdir(c"/".as_ptr()) }).map(drop)
+}
+
+/// `unshare(CLONE_FS)`: from here on root, working directory and umask are the calling thread's own.
+pub fn unshare_fs() -> io::Result<()> {
+    // SAFETY: unshare takes one integer; CLONE_FS touches no memory.
+    check(unsafe { libc::unshare(libc::CLONE_FS) }).map(drop)
+}
+
+/// `setns(2)` for the calling thread: `CLONE_NEW*` bits with a pidfd, or one bit with a namespace's descriptor.
+pub fn enter_namespaces(of: BorrowedFd<'_>, kinds: i32) -> io::Result<()> {
+    // SAFETY: setns takes two integers.
+    check(unsafe { libc::setns(of.as_raw_fd(), kinds) }).map(drop)
+}
+
+/// Sets the offsets that a new time namespace adds to the clocks, in nanoseconds. Must come after [`unshare`] and
+/// before the first child.
+pub fn set_clock_offsets(monotonic_ns: i64, boottime_ns: i64) -> io::Result<()> {
+    const SECOND_NS: i64 = 1_000_000_000;
+    // The kernel expects seconds of either sign and nanoseconds that aren't negative.
+    let line =
+        |name, offset: i64| format!("{name} {} {}\n", offset.div_euclid(SECOND_NS), offset.rem_euclid(SECOND_NS));
+    fs::write("/proc/self/timens_offsets", line("monotonic", monotonic_ns) + &line("boottime", boottime_ns))
+}
+
+/// Hides changes to the mounts of this namespace from other namespaces (`MS_SLAVE`); their changes still show here.
+pub fn make_mounts_slave() -> io::Result<()> {
+    const NOTHING: Option<&str> = None;
+    nix::mount::mount(NOTHING, "/", NOTHING, MsFlags::MS_REC | MsFlags::MS_SLAVE, NOTHING)?;
+    Ok(())
+}
+
+/// Mounts a file system that needs no device.
+pub fn mount_virtual(kind: &str, place: &Path, options: &str) -> io::Result<()> {
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+    nix::mount::mount(Some(kind), place, Some(kind), flags, Some(options))?;
+    Ok(())
+}
+
+/// Mounts an empty tmpfs that everybody may write to.
+pub fn mount_tmpfs(place: &Path) -> io::Result<()> {
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+    nix::mount::mount(Some("tmpfs"), place, Some("tmpfs"), flags, Some("mode=1777"))?;
+    Ok(())
+}
+
+/// Makes a directory appear empty, for good: nobody can write there. Nothing happens if there is none.
+pub fn hide(place: &Path) -> io::Result<()> {
+    if !place.is_dir() {
+        return Ok(());
+    }
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC | MsFlags::MS_RDONLY;
+    nix::mount::mount(Some("tmpfs"), place, Some("tmpfs"), flags, Some("size=4k,mode=0555"))?;
+    Ok(())
+}
+
+/// Mounts a devpts for the namespace. Everybody may make terminals; each belongs to its user, and the terminals' group
+/// may write to it.
+pub fn mount_devpts(place: &Path) -> io::Result<()> {
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
+    // The group "tty" has number 5 on all usual systems, and grantpt(3) expects it.
+    let options = "newinstance,ptmxmode=0666,mode=0620,gid=5";
+    nix::mount::mount(Some("devpts"), place, Some("devpts"), flags, Some(options))?;
+    Ok(())
+}
+
+/// Bind-mounts a file over another.
+pub fn bind_mount(file: &Path, place: &Path) -> io::Result<()> {
+    const NOTHING: Option<&str> = None;
+    nix::mount::mount(Some(file), place, NOTHING, MsFlags::MS_BIND, NOTHING)?;
+    Ok(())
+}
+
+/// Unmounts the newest mount at `place`; processes that use it keep it (`MNT_DETACH`).
+pub fn detach(place: &Path) -> io::Result<()> {
+    nix::mount::umount2(place, nix::mount::MntFlags::MNT_DETACH)?;
+    Ok(())
+}
+
+/// The root of this namespace's cgroups (version 2), whether or not they are mounted anywhere.
+pub(crate) fn root_cgroup() -> io::Result<OwnedFd> {
+    mount_detached(c"cgroup2")
+}
+
+/// The root of a file system that needs no device, mounted nowhere: it goes with the descriptor. `ENODEV` when the kernel hasn't this kind.
+pub fn mount_detached(kind: &CStr) -> io::Result<OwnedFd> {
+    // linux/mount.h
+    const FSOPEN_CLOEXEC: libc::c_int = 1;
+    const FSCONFIG_CMD_CREATE: libc::c_int = 6;
+    const FSMOUNT_CLOEXEC: libc::c_int = 1;
+    // SAFETY: the name ends in a zero byte.
+    let context = owned(unsafe { libc::syscall(libc::SYS_fsopen, kind.as_ptr(), FSOPEN_CLOEXEC) })?;
+    let none = std::ptr::null::<libc::c_char>();
+    // SAFETY: this command takes neither key nor value.
+    check(unsafe { libc::syscall(libc::SYS_fsconfig, context.as_raw_fd(), FSCONFIG_CMD_CREATE, none, none, 0) })?;
+    // SAFETY: fsmount takes three integers.
+    owned(unsafe { libc::syscall(libc::SYS_fsmount, context.as_raw_fd(), FSMOUNT_CLOEXEC, 0) })
+}
+
+/// Sets the host name of this namespace.
+pub fn set_hostname(name: &str) -> io::Result<()> {
+    nix::unistd::sethostname(name)?;
+    Ok(())
+}

@@ -1,0 +1,500 @@
+//! Small programs that the kernel runs on packets (extended BPF), and memory shared with them (bpf(2), linux/bpf.h).
+//!
+//! [`Assembler`] writes what a packet filter needs: loads from the packet, arithmetic, forward jumps, the clock, and
+//! access to the words of a [`SharedWords`]. For programs that send packets elsewhere it has the program's stack and
+//! calls of the kernel's functions ([`Helper`]). Nothing here checks whether a program is safe: the kernel's verifier
+//! refuses a program that reads where it must not.
+
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::ptr::NonNull;
+use std::sync::atomic::AtomicU64;
+
+use crate::errno::owned;
+use crate::namespaces;
+
+const BPF_MAP_CREATE: libc::c_int = 0;
+const BPF_PROG_LOAD: libc::c_int = 5;
+const BPF_LINK_CREATE: libc::c_int = 28;
+const BPF_MAP_TYPE_ARRAY: u32 = 2;
+const BPF_F_MMAPABLE: u32 = 1 << 10;
+const BPF_PROG_TYPE_SOCKET_FILTER: u32 = 1;
+const BPF_PROG_TYPE_SCHED_CLS: u32 = 3;
+const BPF_PROG_TYPE_CGROUP_SKB: u32 = 8;
+const BPF_CGROUP_INET_INGRESS: u32 = 0;
+const BPF_CGROUP_INET_EGRESS: u32 = 1;
+/// In the source register of a 64-bit load: makes the load yield the address of a map's value (`BPF_PSEUDO_MAP_VALUE`).
+const PSEUDO_MAP_VALUE: u8 = 2;
+const KTIME_GET_NS: i32 = 5;
+const SKB_LOAD_BYTES: i32 = 26;
+const GET_SOCKET_COOKIE: i32 = 46;
+const WORD_LEN: usize = 8;
+
+/// The fields of `union bpf_attr` that create a map.
+#[repr(C)]
+struct MapAttributes {
+    kind: u32,
+    key_size: u32,
+    value_size: u32,
+    max_entries: u32,
+    flags: u32,
+}
+
+/// The fields of `union bpf_attr` that load a program.
+#[repr(C)]
+struct ProgramAttributes {
+    kind: u32,
+    count: u32,
+    instructions: u64,
+    license: u64,
+    log_level: u32,
+    log_size: u32,
+    log: u64,
+}
+
+/// The fields of `union bpf_attr` that attach a program.
+#[repr(C)]
+struct LinkAttributes {
+    program: u32,
+    target: u32,
+    kind: u32,
+    flags: u32,
+}
+
+fn bpf<T>(command: libc::c_int, attributes: &T) -> io::Result<OwnedFd> {
+    // SAFETY: the kernel reads the attributes for their size; what they point to outlives the call.
+    owned(unsafe { libc::syscall(libc::SYS_bpf, command, &raw const *attributes, size_of::<T>()) })
+}
+
+/// 64-bit words that programs and this process share, zero at first.
+#[derive(Debug)]
+pub struct SharedWords {
+    map: OwnedFd,
+    start: NonNull<AtomicU64>,
+    count: usize,
+}
+
+// SAFETY: the mapping belongs to this value alone and may be used from any thread, as its words are atomic.
+unsafe impl Send for SharedWords {}
+
+impl SharedWords {
+    /// Makes `count` words: at most 524,287, which all kernels allow (4 MiB).
+    ///
+    /// # Errors
+    /// As bpf(2) and mmap(2); EPERM without CAP_BPF.
+    pub fn new(count: usize) -> io::Result<SharedWords> {
+        let len = count * WORD_LEN;
+        let value_size = u32::try_from(len).map_err(|_| io::Error::from_raw_os_error(libc::E2BIG))?;
+        let attributes =
+            MapAttributes { kind: BPF_MAP_TYPE_ARRAY, key_size: 4, value_size, max_entries: 1, flags: BPF_F_MMAPABLE };
+        let map = bpf(BPF_MAP_CREATE, &attributes)?;
+        let protection = libc::PROT_READ | libc::PROT_WRITE;
+        // SAFETY: a new mapping at an address of the kernel's choice.
+        let start = unsafe { libc::mmap(std::ptr::null_mut(), len, protection, libc::MAP_SHARED, map.as_raw_fd(), 0) };
+        if start == libc::MAP_FAILED {
+            return Err(io::Error::last_os_error());
+        }
+        let start = NonNull::new(start.cast()).ok_or_else(io::Error::last_os_error)?;
+        Ok(SharedWords { map, start, count })
+    }
+
+    /// The words.
+    pub fn words(&self) -> &[AtomicU64] {
+        // SAFETY: the mapping has `count` words, aligned to a page, and lives as long as `self`; all access is atomic.
+        unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.count) }
+    }
+}
+
+impl Drop for SharedWords {
+    fn drop(&mut self) {
+        // SAFETY: the mapping was made by `new` with this length, and nothing borrows it any more.
+        unsafe { libc::munmap(self.start.as_ptr().cast(), self.count * WORD_LEN) };
+    }
+}
+
+/// A register of the BPF machine. Loads from the packet and the clock overwrite `R0` to `R5`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+#[allow(missing_docs)]
+pub enum Register {
+    R0,
+    R1,
+    R2,
+    R3,
+    R4,
+    R5,
+    /// Must hold the packet while the program loads from it.
+    R6,
+    R7,
+    R8,
+    R9,
+    /// The end of the program's stack; read-only.
+    R10,
+}
+
+/// The second operand of an operation.
+#[derive(Clone, Copy, Debug)]
+pub enum Operand {
+    /// The content of a register.
+    Register(Register),
+    /// A number, sign-extended to 64 bits.
+    Value(i32),
+}
+
+impl From<Register> for Operand {
+    fn from(register: Register) -> Operand {
+        Operand::Register(register)
+    }
+}
+
+impl From<i32> for Operand {
+    fn from(value: i32) -> Operand {
+        Operand::Value(value)
+    }
+}
+
+/// 64-bit arithmetic, wrapping.
+#[derive(Clone, Copy, Debug)]
+#[repr(u8)]
+#[allow(missing_docs)]
+pub enum Arithmetic {
+    Add = 0x07,
+    Subtract = 0x17,
+    Multiply = 0x27,
+    Or = 0x47,
+    And = 0x57,
+    ShiftLeft = 0x67,
+    ShiftRight = 0x77,
+    Xor = 0xa7,
+    Set = 0xb7,
+}
+
+/// A comparison of unsigned numbers.
+#[derive(Clone, Copy, Debug)]
+#[repr(u8)]
+#[allow(missing_docs)]
+pub enum Condition {
+    Equal = 0x15,
+    NotEqual = 0x55,
+    Greater = 0x25,
+    AtLeast = 0x35,
+    /// The operands have a bit in common.
+    AnyBit = 0x45,
+}
+
+/// The size of a load from a packet, in network byte order.
+#[derive(Clone, Copy, Debug)]
+#[repr(u8)]
+#[allow(missing_docs)]
+pub enum Size {
+    Word = 0x00,
+    Half = 0x08,
+    Byte = 0x10,
+}
+
+/// What the kernel records of a packet beside its bytes, by the offset in `struct __sk_buff`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(i16)]
+pub enum SkbField {
+    /// Length of the packet in bytes.
+    Len = 0,
+    /// `PACKET_*` (linux/if_packet.h).
+    PktType = 4,
+    /// `ETH_P_*` (linux/if_ether.h), in network byte order.
+    Protocol = 16,
+    /// Whether the network card has taken a VLAN's tag off the packet, which the device still has to look at.
+    VlanPresent = 20,
+    /// Index of the interface that received the packet; 0 for a packet that is being sent.
+    IngressIfindex = 36,
+    /// Data bytes of each segment into which the packet is to be cut; 0 if it stays whole.
+    GsoSize = 176,
+}
+
+/// The size of an access to memory, in the machine's byte order.
+#[derive(Clone, Copy, Debug)]
+#[repr(u8)]
+#[allow(missing_docs)]
+pub enum Width {
+    Word = 0x00,
+    Half = 0x08,
+    Byte = 0x10,
+    Double = 0x18,
+}
+
+/// A function of the kernel for programs of the traffic control hook, by its number in linux/bpf.h, which describes its
+/// arguments (`R1` to `R5`) and its result (`R0`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(i32)]
+pub enum Helper {
+    /// `bpf_skb_store_bytes`
+    SkbStoreBytes = 9,
+    /// `bpf_l3_csum_replace`
+    L3CsumReplace = 10,
+    /// `bpf_redirect`
+    Redirect = 23,
+    /// `bpf_csum_diff`
+    CsumDiff = 28,
+    /// `bpf_skb_change_tail`
+    SkbChangeTail = 38,
+    /// `bpf_skb_change_head`
+    SkbChangeHead = 43,
+    /// `bpf_fib_lookup`
+    FibLookup = 69,
+    /// `bpf_redirect_neigh`
+    RedirectNeigh = 152,
+}
+
+/// A forward jump whose target isn't set yet.
+#[derive(Debug)]
+#[must_use]
+pub struct Jump(usize);
+
+/// Writes a program.
+#[derive(Debug, Default)]
+pub struct Assembler(Vec<u64>);
+
+impl Assembler {
+    /// A program that begins by saving the packet in `R6`, where loads from the packet expect it.
+    pub fn new() -> Assembler {
+        let mut assembler = Assembler::default();
+        assembler.apply(Arithmetic::Set, Register::R6, Register::R1);
+        assembler
+    }
+
+    fn push(&mut self, code: u8, to: u8, from: u8, offset: i16, value: i32) {
+        let bytes = [
+            u64::from(code),
+            u64::from(from << 4 | to) << 8,
+            u64::from(offset.cast_unsigned()) << 16,
+            u64::from(value.cast_unsigned()) << 32,
+        ];
+        self.0.push(bytes.iter().sum());
+    }
+
+    fn push_with(&mut self, code: u8, to: Register, operand: Operand) {
+        // Marks the operand as a register.
+        const FROM_REGISTER: u8 = 0x08;
+        match operand {
+            Operand::Register(from) => self.push(code | FROM_REGISTER, to as u8, from as u8, 0, 0),
+            Operand::Value(value) => self.push(code, to as u8, 0, 0, value),
+        }
+    }
+
+    /// `to = to operation operand`
+    pub fn apply(&mut self, operation: Arithmetic, to: Register, operand: impl Into<Operand>) {
+        self.push_with(operation as u8, to, operand.into());
+    }
+
+    fn set_wide(&mut self, to: Register, from: u8, low: u32, high: u32) {
+        self.push(0x18, to as u8, from, 0, low.cast_signed());
+        self.push(0, 0, 0, 0, high.cast_signed());
+    }
+
+    /// `to = value`
+    pub fn set(&mut self, to: Register, value: u64) {
+        self.set_wide(to, 0, (value & 0xffff_ffff) as u32, (value >> 32) as u32);
+    }
+
+    /// Sets `to` to the address of the word `index`.
+    pub fn address(&mut self, to: Register, words: &SharedWords, index: usize) {
+        // There are fewer than 2^19 words.
+        let offset = (index * WORD_LEN) as u32;
+        self.set_wide(to, PSEUDO_MAP_VALUE, words.map.as_raw_fd().cast_unsigned(), offset);
+    }
+
+    /// Loads into `to` the word `index` words behind the address in `base`.
+    pub fn load(&mut self, to: Register, base: Register, index: i16) {
+        self.push(0x79, to as u8, base as u8, index * WORD_LEN as i16, 0);
+    }
+
+    /// Stores `from` in the word `index` words behind the address in `base`.
+    pub fn store(&mut self, base: Register, index: i16, from: Register) {
+        self.push(0x7b, base as u8, from as u8, index * WORD_LEN as i16, 0);
+    }
+
+    /// Adds `from` to the word `index` words behind the address in `base`, atomically.
+    pub fn add_to(&mut self, base: Register, index: i16, from: Register) {
+        self.push(0xdb, base as u8, from as u8, index * WORD_LEN as i16, 0x00);
+    }
+
+    /// Sets the bits of `from` in the word `index` words behind the address in `base`, atomically.
+    pub fn or_to(&mut self, base: Register, index: i16, from: Register) {
+        self.push(0xdb, base as u8, from as u8, index * WORD_LEN as i16, 0x40);
+    }
+
+    /// Loads into `to` what is `offset` bytes behind the address in `base`; higher bits become 0.
+    pub fn load_memory(&mut self, width: Width, to: Register, base: Register, offset: i16) {
+        self.push(0x61 | width as u8, to as u8, base as u8, offset, 0);
+    }
+
+    /// Stores the low bits of a register or a number `offset` bytes behind the address in `base`.
+    pub fn store_memory(&mut self, width: Width, base: Register, offset: i16, operand: impl Into<Operand>) {
+        match operand.into() {
+            Operand::Register(from) => self.push(0x63 | width as u8, base as u8, from as u8, offset, 0),
+            Operand::Value(value) => self.push(0x62 | width as u8, base as u8, 0, offset, value),
+        }
+    }
+
+    /// Calls a function of the kernel, which overwrites `R0` to `R5`.
+    pub fn call(&mut self, function: Helper) {
+        self.push(0x85, 0, 0, 0, function as i32);
+    }
+
+    /// Loads a part of the packet into `R0`: at `offset`, plus the value of `base` if there is one. If the packet ends
+    /// before that, the program ends with 0.
+    pub fn load_packet(&mut self, size: Size, base: Option<Register>, offset: i32) {
+        match base {
+            None => self.push(0x20 | size as u8, 0, 0, 0, offset),
+            Some(base) => self.push(0x40 | size as u8, 0, base as u8, 0, offset),
+        }
+    }
+
+    /// Loads a property of the packet into `to`. Needs the packet in `R6`.
+    pub fn load_field(&mut self, to: Register, property: SkbField) {
+        self.push(0x61, to as u8, Register::R6 as u8, property as i16, 0);
+    }
+
+    /// Copies `R4` bytes of the packet, from `offset` on, to the address in `R3`; the verifier must know `R4` to be at
+    /// least 1. `R0` becomes 0 if the packet has that many bytes. For programs of sockets, which can't
+    /// [load](Assembler::load_packet).
+    pub fn copy_packet(&mut self, offset: i32) {
+        self.apply(Arithmetic::Set, Register::R1, Register::R6);
+        self.apply(Arithmetic::Set, Register::R2, offset);
+        self.push(0x85, 0, 0, 0, SKB_LOAD_BYTES);
+    }
+
+    /// Loads the cookie (SO_COOKIE) of the packet's socket into `R0`.
+    pub fn load_cookie(&mut self) {
+        self.apply(Arithmetic::Set, Register::R1, Register::R6);
+        self.push(0x85, 0, 0, 0, GET_SOCKET_COOKIE);
+    }
+
+    /// Loads CLOCK_MONOTONIC, in nanoseconds, into `R0`.
+    pub fn load_clock(&mut self) {
+        self.push(0x85, 0, 0, 0, KTIME_GET_NS);
+    }
+
+    /// If the condition holds, jumps to where the result is passed to [`Assembler::patch_jumps`].
+    pub fn jump_if(&mut self, condition: Condition, left: Register, right: impl Into<Operand>) -> Jump {
+        self.push_with(condition as u8, left, right.into());
+        Jump(self.0.len() - 1)
+    }
+
+    /// Jumps to where the result is passed to [`Assembler::patch_jumps`].
+    pub fn jump(&mut self) -> Jump {
+        self.push(0x05, 0, 0, 0, 0);
+        Jump(self.0.len() - 1)
+    }
+
+    /// Makes this place the target of the jumps.
+    pub fn patch_jumps(&mut self, jumps: impl IntoIterator<Item = Jump>) {
+        for Jump(at) in jumps {
+            // Programs have far fewer than 32,768 instructions.
+            let distance = (self.0.len() - at - 1) as u64;
+            self.0[at] |= distance << 16;
+        }
+    }
+
+    /// Ends the program with the result `value`.
+    pub fn finish(&mut self, value: i32) {
+        self.apply(Arithmetic::Set, Register::R0, value);
+        self.push(0x95, 0, 0, 0, 0);
+    }
+
+    /// Ends the program with the result in `R0`.
+    pub fn finish_with_result(&mut self) {
+        self.push(0x95, 0, 0, 0, 0);
+    }
+
+    /// Loads the program into the kernel as a classifier of the traffic control hook, whose result is a `TC_ACT_*` of
+    /// linux/pkt_cls.h.
+    ///
+    /// Some functions of the kernel, such as [`Helper::FibLookup`], are for programs whose licence agrees with the
+    /// GPL. So the kernel is told the MIT licence, by the one name for it that it knows.
+    ///
+    /// # Errors
+    /// As [`Assembler::load_filter`], also without CAP_NET_ADMIN.
+    pub fn load_classifier(&self) -> io::Result<Classifier> {
+        self.load_as(BPF_PROG_TYPE_SCHED_CLS).map(Classifier)
+    }
+
+    /// Loads the program into the kernel as a filter, whose result says how many bytes of a packet are let through.
+    ///
+    /// # Errors
+    /// As bpf(2); EPERM without CAP_BPF. The message says what the verifier objects to.
+    pub fn load_filter(&self) -> io::Result<Filter> {
+        self.load_as(BPF_PROG_TYPE_SOCKET_FILTER).map(Filter)
+    }
+
+    /// Makes the kernel run the program on each IP packet that a socket of this machine (or of this cgroup namespace)
+    /// sends or is about to receive, until the returned value is dropped. The program returns 1 to let the packet pass
+    /// and 0 to drop it.
+    ///
+    /// # Errors
+    /// As bpf(2); EPERM without CAP_BPF and CAP_NET_ADMIN. ENODEV if the kernel has no cgroups of version 2.
+    pub fn attach_to_sockets(&self) -> io::Result<Attached> {
+        let program = self.load_as(BPF_PROG_TYPE_CGROUP_SKB)?;
+        let root = namespaces::root_cgroup()?;
+        let attach = |kind| {
+            let [program, target] = [&program, &root].map(|fd| fd.as_raw_fd().cast_unsigned());
+            bpf(BPF_LINK_CREATE, &LinkAttributes { program, target, kind, flags: 0 })
+        };
+        Ok(Attached { _links: [attach(BPF_CGROUP_INET_EGRESS)?, attach(BPF_CGROUP_INET_INGRESS)?] })
+    }
+
+    fn load_as(&self, kind: u32) -> io::Result<OwnedFd> {
+        match self.load_with(kind, &mut []) {
+            Err(error) if matches!(error.raw_os_error(), Some(libc::EINVAL | libc::EACCES)) => {
+                let mut log = vec![0; 256 << 10];
+                // The second attempt fails for the same reason, and fills the log.
+                drop(self.load_with(kind, &mut log));
+                let end = log.iter().position(|&byte| byte == 0).unwrap_or(log.len());
+                let log = String::from_utf8_lossy(&log[..end]);
+                let last: Vec<&str> = log.lines().rev().take(4).collect();
+                Err(io::Error::new(error.kind(), format!("{error}: {}", last.join(" < "))))
+            }
+            result => result,
+        }
+    }
+
+    fn load_with(&self, kind: u32, log: &mut [u8]) -> io::Result<OwnedFd> {
+        let attributes = ProgramAttributes {
+            kind,
+            count: u32::try_from(self.0.len()).map_err(|_| io::Error::from_raw_os_error(libc::E2BIG))?,
+            instructions: self.0.as_ptr().addr() as u64,
+            license: if kind == BPF_PROG_TYPE_SCHED_CLS { c"Dual MIT/GPL" } else { c"Apache-2.0" }.as_ptr().addr()
+                as u64,
+            log_level: u32::from(!log.is_empty()),
+            log_size: u32::try_from(log.len()).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))?,
+            log: if log.is_empty() { 0 } else { log.as_mut_ptr().addr() as u64 },
+        };
+        bpf(BPF_PROG_LOAD, &attributes)
+    }
+}
+
+/// A loaded filter on packets.
+#[derive(Debug)]
+pub struct Filter(OwnedFd);
+
+impl AsFd for Filter {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
+
+/// A loaded classifier; [`crate::net::netlink::Netlink::attach_classifier`] makes a device use it.
+#[derive(Debug)]
+pub struct Classifier(OwnedFd);
+
+impl AsFd for Classifier {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
+
+/// A program that the kernel runs on the packets of sockets, until this value is dropped.
+#[derive(Debug)]
+#[must_use]
+pub struct Attached {
+    _links: [OwnedFd; 2],
+}

@@ -1,0 +1,20 @@
+//! Network interfaces and packets.
+//!
+//! | subject | modules |
+//! | --- | --- |
+//! | interfaces, addresses, routes, netfilter | [`netlink`] |
+//! | TUN and TAP devices | [`tun`] |
+//! | packet sockets | [`packet`], [`capture`], [`multicast`]; ARP and NDP frames in [`neighbours`] |
+//! | eBPF | [`ebpf`], [`intercept`] |
+//! | interface settings | [`steering`] (RPS), [`receive_offload`] (LRO) |
+
+pub mod capture;
+pub mod ebpf;
+pub mod intercept;
+pub mod multicast;
+pub mod neighbours;
+pub mod netlink;
+pub mod packet;
+pub mod receive_offload;
+pub mod steering;
+pub mod tun;

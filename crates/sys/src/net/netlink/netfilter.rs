@@ -1,0 +1,345 @@
+//! Firewall and connection tracking (nfnetlink: linux/netfilter/nf_tables.h and linux/netfilter/nfnetlink_conntrack.h): which
+//! tables there are, under which address clients behind this machine appear elsewhere, and which connections must be forgotten.
+
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::AsRawFd;
+
+use nix::sys::socket::{MsgFlags, SockProtocol, recv, send};
+
+use super::messages::{Attributes, Request, encode_attribute, octets, split_message, terminated, word};
+use super::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLMSG_ERROR, Netlink, Network, absent_is_fine};
+
+// linux/netfilter/nfnetlink.h
+const CONNTRACK: u16 = 1 << 8;
+const TABLES: u16 = 10 << 8;
+const BATCH_BEGIN: u16 = 0x10;
+const BATCH_END: u16 = 0x11;
+const NLA_F_NESTED: u16 = 0x8000;
+const NLM_F_APPEND: u16 = 0x800;
+
+// linux/netfilter/nf_tables.h: messages, then attributes by what they belong to.
+const NEW_TABLE: u16 = TABLES;
+const GET_TABLE: u16 = TABLES | 1;
+const DELETE_TABLE: u16 = TABLES | 2;
+const NEW_CHAIN: u16 = TABLES | 3;
+const GET_CHAIN: u16 = TABLES | 4;
+const NEW_RULE: u16 = TABLES | 6;
+const GET_RULE: u16 = TABLES | 7;
+const TABLE_NAME: u16 = 1;
+const CHAIN_TABLE: u16 = 1;
+const CHAIN_NAME: u16 = 3;
+const CHAIN_HOOK: u16 = 4;
+const CHAIN_POLICY: u16 = 5;
+const CHAIN_TYPE: u16 = 7;
+const HOOK_NUMBER: u16 = 1;
+const HOOK_PRIORITY: u16 = 2;
+const RULE_TABLE: u16 = 1;
+const RULE_CHAIN: u16 = 2;
+const RULE_EXPRESSIONS: u16 = 4;
+const ELEMENT: u16 = 1;
+const EXPRESSION_NAME: u16 = 1;
+const EXPRESSION_DATA: u16 = 2;
+const DATA_VALUE: u16 = 1;
+const NF_INET_POST_ROUTING: u32 = 4;
+/// Before `srcnat` (100), at which others' rules are: the first one that applies decides.
+const PRIORITY: u32 = 90;
+const REGISTER: u32 = 1;
+
+// linux/netfilter/nfnetlink_conntrack.h
+const GET_CONNECTION: u16 = CONNTRACK | 1;
+const DELETE_CONNECTION: u16 = CONNTRACK | 2;
+const CTA_TUPLE_ORIG: u16 = 1;
+const CTA_STATUS: u16 = 3;
+const CTA_TUPLE_IP: u16 = 1;
+/// `IPS_SRC_NAT | IPS_DST_NAT`
+const TRANSLATED: u32 = 1 << 4 | 1 << 5;
+
+/// Packets that come from one network and go to another leave under another source address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SourceNat {
+    /// Where the packets come from.
+    pub from: Network,
+    /// Where they go.
+    pub to: Network,
+    /// Their source address from then on.
+    pub address: IpAddr,
+}
+
+/// An nfnetlink socket.
+#[derive(Debug)]
+pub struct Netfilter(Netlink);
+
+impl Netfilter {
+    /// Opens a socket for the calling thread's network namespace.
+    ///
+    /// # Errors
+    /// As socket(2) and bind(2).
+    pub fn open() -> io::Result<Netfilter> {
+        Netlink::open_protocol(SockProtocol::NetlinkNetFilter).map(Netfilter)
+    }
+
+    /// Makes the table `name`, for IPv4 and IPv6, have these rules and nothing else, in one step. Without rules there is
+    /// no table.
+    ///
+    /// # Errors
+    /// The error with which the kernel refuses the request.
+    pub fn set_source_nat(&mut self, name: &str, rules: &[SourceNat]) -> io::Result<()> {
+        let table = encode_attribute(TABLE_NAME, &terminated(name));
+        for family in [libc::AF_INET as u8, libc::AF_INET6 as u8] {
+            let message = |kind, flags, content: &[u8]| {
+                let mut request = Request::new(kind, NLM_F_ACK | flags, &[family, 0, 0, 0]);
+                request.0.extend_from_slice(content);
+                request
+            };
+            // Made first, so that there is one to delete.
+            let mut batch = vec![message(NEW_TABLE, NLM_F_CREATE, &table), message(DELETE_TABLE, 0, &table)];
+            let mut own = rules.iter().filter(|rule| super::family(rule.address) == family).peekable();
+            if own.peek().is_some() {
+                batch.push(message(NEW_TABLE, NLM_F_CREATE, &table));
+                batch.push(message(NEW_CHAIN, NLM_F_CREATE, &chain(name)));
+            }
+            batch.extend(own.map(|own| message(NEW_RULE, NLM_F_CREATE | NLM_F_APPEND, &rule(name, own))));
+            self.transact(batch)?;
+        }
+        Ok(())
+    }
+
+    /// Whether there is a table `name` for the family of `address`.
+    ///
+    /// # Errors
+    /// The error with which the kernel refuses the request.
+    pub fn has_table(&mut self, name: &str, address: IpAddr) -> io::Result<bool> {
+        let mut request = Request::new(GET_TABLE, NLM_F_ACK, &[super::family(address), 0, 0, 0]);
+        request.attribute(TABLE_NAME, &terminated(name));
+        match self.0.exchange(request, |_, _| {}) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            other => other.map(|()| true),
+        }
+    }
+
+    /// The tables that have a rule, or a chain whose policy is to drop, as nft(8) names them: "inet filter".
+    ///
+    /// # Errors
+    /// The error with which the kernel refuses the request.
+    pub fn tables_in_effect(&mut self) -> io::Result<Vec<String>> {
+        let mut tables = Vec::new();
+        for (kind, table) in [(GET_RULE, RULE_TABLE), (GET_CHAIN, CHAIN_TABLE)] {
+            self.0.exchange(Request::new(kind, NLM_F_DUMP, &[0; 4]), |_, body| {
+                let [family, _, _, _, attributes @ ..] = body else { return };
+                let find = |wanted| Attributes(attributes).find(|(kind, _)| *kind == wanted).map(|(_, value)| value);
+                if kind == GET_CHAIN && find(CHAIN_POLICY) != Some(&libc::NF_DROP.to_be_bytes()) {
+                    return;
+                }
+                let name = String::from_utf8_lossy(find(table).unwrap_or_default());
+                let name = format!("{} {}", family_name(*family), name.trim_end_matches('\0'));
+                if !tables.contains(&name) {
+                    tables.push(name);
+                }
+            })?;
+        }
+        Ok(tables)
+    }
+
+    /// Carries out all requests or none.
+    fn transact(&mut self, requests: Vec<Request>) -> io::Result<()> {
+        let mark = |kind| Request::new(kind, 0, &[0, 0, 0, (TABLES >> 8) as u8]);
+        let mut unanswered = requests.len();
+        let mut bytes = Vec::new();
+        for request in std::iter::once(mark(BATCH_BEGIN)).chain(requests).chain([mark(BATCH_END)]) {
+            bytes.extend(request.finish(0));
+        }
+        send(self.0.fd.as_raw_fd(), &bytes, MsgFlags::empty())?;
+        let mut buffer = vec![0; 64 << 10];
+        let mut result = Ok(());
+        while unanswered > 0 {
+            let count = recv(self.0.fd.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
+            let mut rest = &buffer[..count];
+            while let Some((header, body, next)) = split_message(rest) {
+                rest = next;
+                let code = word(body, 0).map_or(0, u32::cast_signed);
+                if header.kind == NLMSG_ERROR && code != 0 {
+                    result = result.and(Err(io::Error::from_raw_os_error(-code)));
+                }
+                unanswered = unanswered.saturating_sub(1);
+            }
+        }
+        result
+    }
+
+    /// Makes connection tracking forget the connections of these addresses, and returns how many there were. Those whose
+    /// addresses it translates stay, because nobody else knows their other end.
+    ///
+    /// # Errors
+    /// The error with which the kernel refuses the request.
+    pub fn delete_conntrack_entries(&mut self, addresses: &[IpAddr]) -> io::Result<usize> {
+        let mut found = Vec::new();
+        for family in [libc::AF_INET as u8, libc::AF_INET6 as u8] {
+            let request = Request::new(GET_CONNECTION, NLM_F_DUMP, &[family, 0, 0, 0]);
+            self.0.exchange(request, |_, body| found.extend(connection_of(body, addresses)))?;
+        }
+        for (family, tuple) in &found {
+            let mut request = Request::new(DELETE_CONNECTION, NLM_F_ACK, &[*family, 0, 0, 0]);
+            request.attribute(CTA_TUPLE_ORIG | NLA_F_NESTED, tuple);
+            absent_is_fine(self.0.exchange(request, |_, _| {}))?;
+        }
+        Ok(found.len())
+    }
+}
+
+fn family_name(family: u8) -> &'static str {
+    match family.into() {
+        libc::NFPROTO_IPV4 => "ip",
+        libc::NFPROTO_IPV6 => "ip6",
+        libc::NFPROTO_ARP => "arp",
+        libc::NFPROTO_BRIDGE => "bridge",
+        libc::NFPROTO_NETDEV => "netdev",
+        _ => "inet",
+    }
+}
+
+/// Family and tuple of a connection, if it is one of these addresses' and isn't translated.
+fn connection_of(body: &[u8], addresses: &[IpAddr]) -> Option<(u8, Vec<u8>)> {
+    let find = |attributes, wanted| {
+        Attributes(attributes).find(|(kind, _)| kind & !NLA_F_NESTED == wanted).map(|(_, value)| value)
+    };
+    let family = *body.first()?;
+    let body = body.get(4..)?;
+    let status = u32::from_be_bytes(find(body, CTA_STATUS)?.try_into().ok()?);
+    let tuple = find(body, CTA_TUPLE_ORIG)?;
+    let is_theirs = Attributes(find(tuple, CTA_TUPLE_IP)?)
+        .any(|(_, value)| addresses.iter().any(|address| octets(*address) == value));
+    (is_theirs && status & TRANSLATED == 0).then(|| (family, tuple.to_vec()))
+}
+
+fn nested(kind: u16, parts: &[Vec<u8>]) -> Vec<u8> {
+    encode_attribute(kind | NLA_F_NESTED, &parts.concat())
+}
+
+fn number(kind: u16, value: u32) -> Vec<u8> {
+    encode_attribute(kind, &value.to_be_bytes())
+}
+
+fn text(kind: u16, value: &str) -> Vec<u8> {
+    encode_attribute(kind, &terminated(value))
+}
+
+/// The table's only chain has the table's name.
+fn chain(name: &str) -> Vec<u8> {
+    let hook = [number(HOOK_NUMBER, NF_INET_POST_ROUTING), number(HOOK_PRIORITY, PRIORITY)];
+    [text(CHAIN_TABLE, name), text(CHAIN_NAME, name), nested(CHAIN_HOOK, &hook), text(CHAIN_TYPE, "nat")].concat()
+}
+
+fn rule(name: &str, rule: &SourceNat) -> Vec<u8> {
+    let (source, destination) = if rule.address.is_ipv4() { (12, 16) } else { (8, 24) };
+    let mut expressions = matches(source, rule.from);
+    expressions.extend(matches(destination, rule.to));
+    let address = nested(2, &[encode_attribute(DATA_VALUE, &octets(rule.address))]);
+    expressions.push(expression("immediate", &[number(1, REGISTER), address]));
+    let family = u32::from(super::family(rule.address));
+    // Type (0: source), family, register with the address.
+    expressions.push(expression("nat", &[number(1, 0), number(2, family), number(3, REGISTER)]));
+    [text(RULE_TABLE, name), text(RULE_CHAIN, name), nested(RULE_EXPRESSIONS, &expressions)].concat()
+}
+
+/// Goes on if the address at `offset` of the IP header is in the network.
+fn matches(offset: u32, (address, length): Network) -> Vec<Vec<u8>> {
+    const NETWORK_HEADER: u32 = 1;
+    let address = octets(address);
+    let len = address.len() as u32;
+    let mask: Vec<u8> = (0..address.len())
+        .map(|at| {
+            let bits = usize::from(length).saturating_sub(at * 8).min(8);
+            // A shift by all eight bits isn't defined for a byte.
+            (0xff00_u16 >> bits) as u8
+        })
+        .collect();
+    let masked: Vec<u8> = address.iter().zip(&mask).map(|(byte, mask)| byte & mask).collect();
+    let value = |kind, bytes: &[u8]| nested(kind, &[encode_attribute(DATA_VALUE, bytes)]);
+    vec![
+        // Register, base, offset, length.
+        expression("payload", &[number(1, REGISTER), number(2, NETWORK_HEADER), number(3, offset), number(4, len)]),
+        // From and to a register, length, mask, and what to flip.
+        expression(
+            "bitwise",
+            &[
+                number(1, REGISTER),
+                number(2, REGISTER),
+                number(3, len),
+                value(4, &mask),
+                value(5, &vec![0; address.len()]),
+            ],
+        ),
+        // Register, whether it is equal (0), to what.
+        expression("cmp", &[number(1, REGISTER), number(2, 0), value(3, &masked)]),
+    ]
+}
+
+fn expression(name: &str, parts: &[Vec<u8>]) -> Vec<u8> {
+    nested(ELEMENT, &[text(EXPRESSION_NAME, name), nested(EXPRESSION_DATA, parts)])
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+    use std::net::{TcpListener, TcpStream};
+    use std::time::{Duration, Instant};
+
+    use super::*;
+
+    /// The kernel makes the route of a new IPv6 address a moment after the address.
+    fn connect(listener: &TcpListener) -> TcpStream {
+        let begun = Instant::now();
+        loop {
+            match TcpStream::connect(listener.local_addr().unwrap()) {
+                Err(error)
+                    if error.kind() == io::ErrorKind::NetworkUnreachable
+                        && begun.elapsed() < Duration::from_secs(10) =>
+                {
+                    std::thread::sleep(Duration::from_millis(1));
+                }
+                other => return other.unwrap(),
+            }
+        }
+    }
+
+    #[test]
+    fn connections_are_translated_and_forgotten() {
+        let inside = std::thread::spawn(|| {
+            nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("these tests need root");
+            let mut netlink = Netlink::open().unwrap();
+            let lo = netlink.link("lo").unwrap().index;
+            netlink.set_up(lo, None, None).unwrap();
+            let mut netfilter = Netfilter::open().unwrap();
+            for (server, address) in [("127.0.0.9", "127.7.7.7"), ("fd77::9", "fd77::7")] {
+                let [server, address] = [server, address].map(|text| text.parse::<IpAddr>().unwrap());
+                let whole = if address.is_ipv4() { 32 } else { 128 };
+                for address in [server, address] {
+                    netlink.add_address(lo, address, whole).unwrap();
+                }
+                netlink.wait_for_addresses().unwrap();
+                let source = if address.is_ipv4() { ("127.0.0.0".parse().unwrap(), 9) } else { (server, 127) };
+                let rule = SourceNat { from: source, to: (server, whole), address };
+                netfilter.set_source_nat("test", &[rule]).unwrap();
+                netfilter.set_source_nat("test", &[rule]).unwrap();
+                let listener = TcpListener::bind((server, 0)).unwrap();
+                let client = connect(&listener);
+                assert_eq!(listener.accept().unwrap().1.ip(), address);
+                assert_eq!(netfilter.delete_conntrack_entries(&[server]).unwrap(), 0);
+                drop(client);
+                let other = SourceNat { to: (address, whole), ..rule };
+                netfilter.set_source_nat("test", &[other]).unwrap();
+                let _client = connect(&listener);
+                assert_ne!(listener.accept().unwrap().1.ip(), address);
+                assert_eq!(netfilter.delete_conntrack_entries(&[server]).unwrap(), 1);
+                assert_eq!(netfilter.delete_conntrack_entries(&[server]).unwrap(), 0);
+                assert!(netfilter.has_table("test", server).unwrap());
+                netfilter.set_source_nat("test", &[]).unwrap();
+                assert!(!netfilter.has_table("test", server).unwrap());
+            }
+        });
+        if let Err(panic) = inside.join() {
+            std::panic::resume_unwind(panic);
+        }
+    }
+}

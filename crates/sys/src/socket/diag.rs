@@ -1,0 +1,314 @@
+//! The Unix sockets of a network namespace and who is connected to whom, which UDP sockets are shut, and the rings of packet sockets, as
+//! the kernel lists them (`sock_diag(7)`).
+
+use std::collections::HashMap;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+
+use crate::fd;
+use crate::socket;
+
+/// One Unix socket.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UnixSocket {
+    /// Its inode.
+    pub inode: u64,
+    /// SOCK_STREAM, SOCK_DGRAM or SOCK_SEQPACKET.
+    pub kind: i32,
+    /// TCP_LISTEN (10), TCP_ESTABLISHED (1), TCP_CLOSE (7).
+    pub state: u8,
+    /// Inode of the peer.
+    pub peer: Option<u64>,
+    /// The name it is bound to: a path, or what follows the leading zero byte of an abstract name.
+    pub name: Option<Name>,
+    /// For a listener: inodes of the connecting sockets that wait to be accepted (0: closed already).
+    pub waiting: Vec<u64>,
+    /// For a listener its backlog; otherwise memory in the send queue, in bytes.
+    pub backlog: u32,
+    /// Bytes that can be read; for a listener, connections that wait to be accepted.
+    pub queued: u32,
+    /// RCV_SHUTDOWN (1) and SEND_SHUTDOWN (2).
+    pub shutdown: u8,
+}
+
+/// The name of a Unix socket.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Name {
+    /// A path as given to bind(2), perhaps relative.
+    Path(Vec<u8>),
+    /// An abstract name.
+    Abstract(Vec<u8>),
+}
+
+/// Opens a netlink socket for these requests. The answers describe the network namespace of the calling thread.
+pub fn open() -> io::Result<OwnedFd> {
+    const NETLINK_SOCK_DIAG: i32 = 4;
+    socket::socket(libc::AF_NETLINK, libc::SOCK_RAW, NETLINK_SOCK_DIAG)
+}
+
+/// All Unix sockets of the namespace, by inode.
+pub fn unix_sockets(diag: &OwnedFd) -> io::Result<HashMap<u64, UnixSocket>> {
+    dump(diag, u32::MAX)
+}
+
+/// The listening Unix sockets of the namespace, by inode.
+pub fn unix_listeners(diag: &OwnedFd) -> io::Result<HashMap<u64, UnixSocket>> {
+    const LISTENING: u32 = 10;
+    dump(diag, 1 << LISTENING)
+}
+
+/// The Unix socket with this inode, if it is in the namespace.
+pub fn unix_socket(diag: &OwnedFd, inode: u64) -> io::Result<Option<UnixSocket>> {
+    let Some(answer) = ask_for_one(diag, inode)? else { return Ok(None) };
+    parse(&answer).map(Some).ok_or_else(|| io::Error::from_raw_os_error(libc::EBADMSG))
+}
+
+/// Device and inode (its low 32 bits) of the file that the Unix socket with this inode is bound to, if it is in the namespace.
+pub fn bound_file(diag: &OwnedFd, inode: u64) -> io::Result<Option<(u64, u64)>> {
+    const UNIX_DIAG_VFS: u16 = 1;
+    let answer = ask_for_one(diag, inode)?.unwrap_or_default();
+    let file = attributes(answer.get(16..).unwrap_or_default()).find(|(kind, _)| *kind == UNIX_DIAG_VFS);
+    // The kernel's own encoding of a device has 20 bits of minor.
+    let device = |device: u32| libc::makedev(device >> 20, device & 0xf_ffff);
+    Ok(file.map(|(_, body)| (device(word(body, 4)), u64::from(word(body, 0)))))
+}
+
+/// `struct unix_diag_msg` and its attributes.
+fn ask_for_one(diag: &OwnedFd, inode: u64) -> io::Result<Option<Vec<u8>>> {
+    let Ok(inode) = u32::try_from(inode) else { return Ok(None) };
+    if inode == 0 {
+        return Ok(None);
+    }
+    ask(diag, 0, u32::MAX, inode)?;
+    let mut buffer = vec![0u8; 64 << 10];
+    let length = fd::read(diag.as_fd(), &mut buffer)?;
+    match message(&buffer[..length])? {
+        (Answer::Socket, size) => Ok(Some(buffer[16..size].to_vec())),
+        (Answer::Failed(libc::ENOENT), _) => Ok(None),
+        (Answer::Failed(code), _) => Err(io::Error::from_raw_os_error(code)),
+        (Answer::Done, _) => Err(io::Error::from_raw_os_error(libc::EBADMSG)),
+    }
+}
+
+/// Which directions of the namespace's UDP sockets are shut, of those that have any: RCV_SHUTDOWN (1), SEND_SHUTDOWN (2), by inode. Empty on a
+/// kernel that can't tell.
+pub fn udp_shutdowns(diag: &OwnedFd) -> io::Result<HashMap<u64, u8>> {
+    /// Bytes of `struct inet_diag_req_v2` with its header, and of `struct inet_diag_msg`.
+    const REQUEST: u32 = 72;
+    const MESSAGE: usize = 72;
+    const INODE_AT: usize = 68;
+    const INET_DIAG_SHUTDOWN: u16 = 8;
+    let mut shutdowns = HashMap::new();
+    for family in [libc::AF_INET, libc::AF_INET6] {
+        let mut request = header(REQUEST, NLM_F_DUMP);
+        request.extend([family as u8, libc::IPPROTO_UDP as u8, 0, 0]);
+        // Every state; no socket in particular.
+        request.extend(u32::MAX.to_ne_bytes());
+        request.resize(REQUEST as usize, 0);
+        fd::write(diag.as_fd(), &request)?;
+        let answered = each_answer(diag, |message| {
+            let rest = message.get(MESSAGE..).unwrap_or_default();
+            let shutdown = attributes(rest).find(|(kind, _)| *kind == INET_DIAG_SHUTDOWN);
+            if let Some(shutdown @ 1..) = shutdown.and_then(|(_, body)| body.first().copied()) {
+                shutdowns.insert(u64::from(word(message, INODE_AT)), shutdown);
+            }
+        });
+        match answered {
+            Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::EINVAL)) => {}
+            other => other?,
+        }
+    }
+    Ok(shutdowns)
+}
+
+/// `struct tpacket_req3`
+pub type RingRequest = [u32; 7];
+
+/// The rings through which the packet socket with this inode receives and sends. None on a kernel that can't tell.
+pub fn packet_rings(diag: &OwnedFd, inode: u64) -> io::Result<(Option<RingRequest>, Option<RingRequest>)> {
+    /// Bytes of `struct packet_diag_req` with its header, and of `struct packet_diag_msg`.
+    const REQUEST: u32 = 36;
+    const MESSAGE: usize = 16;
+    const PACKET_SHOW_RING_CFG: u32 = 4;
+    const PACKET_DIAG_RX_RING: u16 = 2;
+    const PACKET_DIAG_TX_RING: u16 = 3;
+    let mut request = header(REQUEST, NLM_F_DUMP);
+    request.extend([libc::AF_PACKET as u8, 0, 0, 0, 0, 0, 0, 0]);
+    request.extend(PACKET_SHOW_RING_CFG.to_ne_bytes());
+    request.resize(REQUEST as usize, 0);
+    fd::write(diag.as_fd(), &request)?;
+    let mut rings = (None, None);
+    let answered = each_answer(diag, |message| {
+        let ring = |wanted| {
+            let (_, body) = attributes(message.get(MESSAGE..)?).find(|(kind, _)| *kind == wanted)?;
+            Some(std::array::from_fn(|index| word(body, index * 4)))
+        };
+        if u64::from(word(message, 4)) == inode {
+            rings = (ring(PACKET_DIAG_RX_RING), ring(PACKET_DIAG_TX_RING));
+        }
+    });
+    match answered {
+        Err(error) if error.raw_os_error() != Some(libc::ENOENT) => Err(error),
+        _ => Ok(rings),
+    }
+}
+
+const NLM_F_DUMP: u16 = 0x300;
+
+/// `struct nlmsghdr` of a request with so many bytes in all.
+fn header(length: u32, flags: u16) -> Vec<u8> {
+    const SOCK_DIAG_BY_FAMILY: u16 = 20;
+    const NLM_F_REQUEST: u16 = 1;
+    let mut request = Vec::with_capacity(length as usize);
+    request.extend(length.to_ne_bytes());
+    request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
+    request.extend((NLM_F_REQUEST | flags).to_ne_bytes());
+    request.extend([0; 8]);
+    request
+}
+
+/// The attributes of a netlink message: kind, content.
+fn attributes(mut rest: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    std::iter::from_fn(move || {
+        let size = usize::from(u16::from_ne_bytes(*rest.first_chunk()?));
+        let kind = u16::from_ne_bytes(*rest.get(2..)?.first_chunk()?);
+        let body = rest.get(4..size)?;
+        rest = rest.get(size.next_multiple_of(4)..).unwrap_or(&[]);
+        Some((kind, body))
+    })
+}
+
+/// Requests all sockets in certain states, or the one with this inode.
+fn ask(diag: &OwnedFd, flags: u16, states: u32, inode: u32) -> io::Result<()> {
+    // struct unix_diag_req follows the header.
+    // NAME | VFS | PEER | ICONS | RQLEN
+    const SHOW: u32 = 1 | 2 | 4 | 8 | 16;
+    let mut request = header(40, flags);
+    request.extend([libc::AF_UNIX as u8, 0, 0, 0]);
+    request.extend(states.to_ne_bytes());
+    request.extend(inode.to_ne_bytes());
+    request.extend(SHOW.to_ne_bytes());
+    // A cookie of all ones matches every socket.
+    request.extend([0xff; 8]);
+    fd::write(diag.as_fd(), &request).map(drop)
+}
+
+fn dump(diag: &OwnedFd, states: u32) -> io::Result<HashMap<u64, UnixSocket>> {
+    ask(diag, NLM_F_DUMP, states, 0)?;
+    let mut sockets = HashMap::new();
+    each_answer(diag, |message| {
+        if let Some(socket) = parse(message) {
+            sockets.insert(socket.inode, socket);
+        }
+    })?;
+    Ok(sockets)
+}
+
+/// Reads the answers to a request for many sockets.
+fn each_answer(diag: &OwnedFd, mut take: impl FnMut(&[u8])) -> io::Result<()> {
+    let mut buffer = vec![0u8; 64 << 10];
+    loop {
+        let length = fd::read(diag.as_fd(), &mut buffer)?;
+        let mut rest = &buffer[..length];
+        while rest.len() >= 16 {
+            let (answer, size) = message(rest)?;
+            match answer {
+                Answer::Done => return Ok(()),
+                Answer::Failed(code) => return Err(io::Error::from_raw_os_error(code)),
+                Answer::Socket => take(&rest[16..size]),
+            }
+            rest = rest.get(size.next_multiple_of(4)..).unwrap_or(&[]);
+        }
+        if length == 0 {
+            return Err(io::Error::from_raw_os_error(libc::EBADMSG));
+        }
+    }
+}
+
+/// A netlink message, decoded.
+enum Answer {
+    Done,
+    /// An errno.
+    Failed(i32),
+    Socket,
+}
+
+/// Decodes the first message, and returns its size in bytes too.
+fn message(bytes: &[u8]) -> io::Result<(Answer, usize)> {
+    let malformed = || io::Error::from_raw_os_error(libc::EBADMSG);
+    if bytes.len() < 16 {
+        return Err(malformed());
+    }
+    let size = word(bytes, 0) as usize;
+    if size < 16 || size > bytes.len() {
+        return Err(malformed());
+    }
+    let answer = match i32::from(u16::from_ne_bytes([bytes[4], bytes[5]])) {
+        libc::NLMSG_DONE => Answer::Done,
+        libc::NLMSG_ERROR => {
+            let code = if size >= 20 { word(bytes, 16) } else { 0 };
+            Answer::Failed(-i32::from_ne_bytes(code.to_ne_bytes()))
+        }
+        _ => Answer::Socket,
+    };
+    Ok((answer, size))
+}
+
+fn word(bytes: &[u8], at: usize) -> u32 {
+    bytes.get(at..at + 4).and_then(|bytes| bytes.try_into().ok()).map_or(0, u32::from_ne_bytes)
+}
+
+/// `struct unix_diag_msg` and its attributes.
+fn parse(message: &[u8]) -> Option<UnixSocket> {
+    if message.len() < 16 {
+        return None;
+    }
+    let mut socket = UnixSocket {
+        kind: i32::from(message[1]),
+        state: message[2],
+        inode: u64::from(word(message, 4)),
+        ..UnixSocket::default()
+    };
+    for (kind, body) in attributes(&message[16..]) {
+        match kind {
+            // UNIX_DIAG_NAME
+            0 => socket.name = Some(name(body)),
+            // UNIX_DIAG_PEER
+            2 => socket.peer = Some(u64::from(word(body, 0))),
+            // UNIX_DIAG_ICONS
+            3 => socket.waiting = (0..body.len() / 4).map(|index| u64::from(word(body, index * 4))).collect(),
+            // UNIX_DIAG_RQLEN
+            4 => (socket.queued, socket.backlog) = (word(body, 0), word(body, 4)),
+            // UNIX_DIAG_SHUTDOWN
+            6 => socket.shutdown = body.first().copied().unwrap_or(0),
+            _ => {}
+        }
+    }
+    Some(socket)
+}
+
+fn name(body: &[u8]) -> Name {
+    match body.split_first() {
+        Some((0, rest)) => Name::Abstract(rest.to_vec()),
+        _ => Name::Path(body.strip_suffix(&[0]).unwrap_or(body).to_vec()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_socket_is_found_like_all() {
+        let diag = open().expect("a netlink socket");
+        let (one, other) = crate::socket::unix::pair(false).expect("a pair");
+        let inode = crate::socket::unix::inode(one.as_fd()).expect("it has one");
+        let peer = crate::socket::unix::inode(other.as_fd()).expect("it has one");
+        let found = unix_socket(&diag, inode).expect("the kernel answers").expect("it is there");
+        assert_eq!(found.peer, Some(peer));
+        assert_eq!(unix_sockets(&diag).expect("the kernel answers").get(&inode), Some(&found));
+        assert!(!unix_listeners(&diag).expect("the kernel answers").contains_key(&inode));
+        drop((one, other));
+        assert_eq!(unix_socket(&diag, inode).expect("the kernel answers"), None);
+    }
+}
