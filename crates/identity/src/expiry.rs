@@ -46,14 +46,14 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::authority::Authority;
+    use crate::ca::CertificateAuthority;
 
     #[test]
     fn both_forms_of_time_are_read_and_nothing_else() {
-        let authority = Authority::create("c").unwrap();
+        let authority = CertificateAuthority::create("c").unwrap();
         for year in [2030, 2070] {
             let time = SystemTime::UNIX_EPOCH + Duration::from_hours(24 * 365 * (year - 1970));
-            let key = crate::authority::NodeKey::generate().unwrap();
+            let key = crate::ca::NodeKey::generate().unwrap();
             let certificate = authority.certify_until("a", &key.public(), time).unwrap();
             assert_eq!(expiry(&certificate), Some(time));
             for end in 0..certificate.len() {

@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 use crate::credentials::{CredentialsError, Fingerprint, write_private};
 use crate::token::{Token, Verifier};
 
+#[doc(hidden)]
+pub use crate::compat::in_issued_tokens::*;
+
 /// The file's name, in the folder `identity` of a state directory.
 pub const FILE: &str = "tokens.json";
 /// How long a token is remembered after its end, so that its late use gets a fitting answer.
@@ -27,7 +30,7 @@ pub struct IssuedToken {
     /// The node in whose place it lets a machine in. Such a token works once.
     pub replaces: Option<String>,
     /// Why it ended before its time.
-    pub ended: Option<Ended>,
+    pub ended: Option<EndReason>,
     /// The nodes that joined with it.
     pub joined: Vec<String>,
 }
@@ -35,7 +38,7 @@ pub struct IssuedToken {
 /// Why a token ended before its time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Ended {
+pub enum EndReason {
     /// An operator withdrew it.
     Withdrawn,
     /// It works once, and was used.
@@ -137,11 +140,11 @@ impl IssuedTokens {
     ///
     /// # Errors
     /// When the file can't be written.
-    pub fn withdraw(&mut self, id: &str, now_ms: u64) -> Result<bool, CredentialsError> {
+    pub fn revoke(&mut self, id: &str, now_ms: u64) -> Result<bool, CredentialsError> {
         let is_valid = self.valid(now_ms).any(|token| token.id == id);
         if is_valid {
             self.change(id, |token| {
-                token.ended = Some(Ended::Withdrawn);
+                token.ended = Some(EndReason::Withdrawn);
                 token.expires_ms = now_ms;
             })?;
         }
@@ -163,8 +166,8 @@ impl IssuedTokens {
         let token = self.all.iter().find(|token| token.id == id && token.verifier.accepts(proof, node, key));
         let token = token.ok_or(InvalidToken::Unknown)?;
         match token.ended {
-            Some(Ended::Withdrawn) => Err(InvalidToken::Withdrawn),
-            Some(Ended::Used) => Err(InvalidToken::Used),
+            Some(EndReason::Withdrawn) => Err(InvalidToken::Withdrawn),
+            Some(EndReason::Used) => Err(InvalidToken::Used),
             None if token.expires_ms <= now_ms => Err(InvalidToken::Expired),
             None => Ok(token),
         }
@@ -174,13 +177,13 @@ impl IssuedTokens {
     ///
     /// # Errors
     /// When the file can't be written.
-    pub fn note_joined(&mut self, id: &str, node: &str) -> Result<(), CredentialsError> {
+    pub fn record_join(&mut self, id: &str, node: &str) -> Result<(), CredentialsError> {
         self.change(id, |token| {
             if !token.joined.iter().any(|joined| joined == node) {
                 token.joined.push(node.to_owned());
             }
             if token.replaces.is_some() {
-                token.ended = Some(Ended::Used);
+                token.ended = Some(EndReason::Used);
             }
         })
     }
@@ -232,13 +235,13 @@ mod tests {
         let (token, other) = (scene.issue(1, None), scene.issue(2, None));
         assert_eq!(scene.check(&token, HOUR_MS - 1), Ok(()));
         assert_eq!(scene.check(&token, HOUR_MS), Err(InvalidToken::Expired));
-        scene.tokens.note_joined(&token.id(), "b").unwrap();
+        scene.tokens.record_join(&token.id(), "b").unwrap();
         assert_eq!(scene.check(&token, 0), Ok(()), "it is for several machines");
-        assert!(scene.tokens.withdraw(&token.id(), 5).unwrap());
-        assert!(!scene.tokens.withdraw(&token.id(), 5).unwrap(), "only once");
+        assert!(scene.tokens.revoke(&token.id(), 5).unwrap());
+        assert!(!scene.tokens.revoke(&token.id(), 5).unwrap(), "only once");
         assert_eq!(scene.check(&token, 6), Err(InvalidToken::Withdrawn));
         assert_eq!(scene.tokens.valid(6).map(|token| &token.id).collect::<Vec<_>>(), [&other.id()]);
-        assert_eq!(scene.check(&Token::new([9; 32], other.authority()), 0), Err(InvalidToken::Unknown));
+        assert_eq!(scene.check(&Token::new([9; 32], other.ca_fingerprint()), 0), Err(InvalidToken::Unknown));
     }
 
     #[test]
@@ -246,7 +249,7 @@ mod tests {
         let mut scene = Scene::new();
         let token = scene.issue(1, Some("b"));
         assert_eq!(scene.check(&token, 0), Ok(()));
-        scene.tokens.note_joined(&token.id(), "b").unwrap();
+        scene.tokens.record_join(&token.id(), "b").unwrap();
         assert_eq!(scene.check(&token, 0), Err(InvalidToken::Used));
     }
 

@@ -11,7 +11,7 @@ use webpki::{EndEntityCert, KeyUsage};
 
 use crate::credentials::Fingerprint;
 use crate::provider::provider;
-use crate::verifier::{Judge, Verifier};
+use crate::verifier::{PeerVerifier, Verifier};
 
 /// For a connection to any node of the cluster with this authority.
 #[must_use]
@@ -36,8 +36,8 @@ pub struct OtherCluster;
 #[derive(Debug)]
 struct AnyNode(Fingerprint);
 
-impl Judge for AnyNode {
-    fn judge(
+impl PeerVerifier for AnyNode {
+    fn verify_certificate(
         &self,
         certificate: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
@@ -58,12 +58,12 @@ impl Judge for AnyNode {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::authority::Authority;
+    use crate::ca::CertificateAuthority;
     use rustls::pki_types::ServerName;
     use rustls::{ClientConnection, ServerConnection};
 
     /// What the new machine says to a node of `authority`, knowing the fingerprint of `expected`.
-    fn greet(authority: &Authority, expected: &Authority) -> Result<(), Error> {
+    fn greet(authority: &CertificateAuthority, expected: &CertificateAuthority) -> Result<(), Error> {
         let node = authority.issue("a").unwrap();
         let config = client_config(Fingerprint::of(expected.certificate()));
         let address = ServerName::from(std::net::IpAddr::from([127, 0, 0, 1]));
@@ -85,9 +85,9 @@ mod tests {
 
     #[test]
     fn a_machine_talks_to_the_cluster_of_its_token_alone() {
-        let (ours, other) = (Authority::create("c1").unwrap(), Authority::create("c1").unwrap());
+        let (ours, other) = (CertificateAuthority::create("c1").unwrap(), CertificateAuthority::create("c1").unwrap());
         assert_eq!(greet(&ours, &ours), Ok(()));
-        let refusal = crate::credentials::explain(&greet(&other, &ours).unwrap_err());
+        let refusal = crate::credentials::describe_handshake_error(&greet(&other, &ours).unwrap_err());
         assert!(refusal.contains("another cluster"), "{refusal}");
     }
 }

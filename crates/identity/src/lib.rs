@@ -5,9 +5,9 @@
 //! the shims get keys of their own ([`link`]).
 //!
 //! A machine joins with a [`token`]. It connects without a certificate ([`joining`]) and sends a [`request`], which the
-//! node with the [`authority`]'s key compares with the [`issued_tokens`].
+//! node with the [`ca`]'s key compares with the [`issued_tokens`].
 
-pub mod authority;
+pub mod ca;
 pub mod credentials;
 pub mod issued_tokens;
 pub mod joining;
@@ -15,9 +15,14 @@ pub mod link;
 pub mod request;
 pub mod token;
 
+#[doc(hidden)]
+mod compat;
 mod expiry;
 mod provider;
 mod verifier;
 
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use compat::*;
 pub use credentials::{Credentials, CredentialsError, Expelled, Fingerprint, Subject};
 pub use link::{Link, LinkEnd, LinkKey};

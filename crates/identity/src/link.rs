@@ -26,7 +26,10 @@ use serde::{Deserialize, Serialize};
 use webpki::KeyUsage;
 
 use crate::provider::provider;
-use crate::verifier::{Judge, Verifier};
+use crate::verifier::{PeerVerifier, Verifier};
+
+#[doc(hidden)]
+pub use crate::compat::in_link::*;
 
 /// The exporter's label.
 const LABEL: &[u8] = b"EXPORTER-migd-link";
@@ -93,12 +96,12 @@ impl LinkKey {
 }
 
 /// The name that a client has to give, though the server is known by its key.
-pub fn nobody() -> ServerName<'static> {
+pub fn placeholder_server_name() -> ServerName<'static> {
     std::net::IpAddr::from(Ipv4Addr::UNSPECIFIED).into()
 }
 
 fn client(key: &LinkKey) -> Connection {
-    ClientConnection::new(key.client_config(), nobody()).expect("the configuration is complete").into()
+    ClientConnection::new(key.client_config(), placeholder_server_name()).expect("the configuration is complete").into()
 }
 
 fn server(key: &LinkKey) -> Connection {
@@ -116,10 +119,10 @@ fn fast_provider() -> Arc<CryptoProvider> {
 #[derive(Debug)]
 struct PublicKey(SubjectPublicKeyInfoDer<'static>);
 
-impl Judge for PublicKey {
+impl PeerVerifier for PublicKey {
     const RAW_KEYS: bool = true;
 
-    fn judge(
+    fn verify_certificate(
         &self,
         shown: &CertificateDer<'_>,
         _: &[CertificateDer<'_>],
@@ -205,7 +208,7 @@ impl<S: Read + Write> Link<S> {
     }
 
     /// Whether the stream is to become writable for this end to continue. `more` says that there is more to write.
-    pub fn waits_to_write(&self, more: bool) -> bool {
+    pub fn wants_write(&self, more: bool) -> bool {
         match self {
             Self::Plain(_) => more,
             Self::Encrypted(it) => it.session.wants_write() || more && !it.session.is_handshaking(),

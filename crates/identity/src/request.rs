@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 
-use crate::authority::NodeKey;
+use crate::ca::NodeKey;
 use crate::credentials::{Credentials, CredentialsError, Fingerprint};
 use crate::token::Token;
 
@@ -75,6 +75,6 @@ impl Granted {
     /// # Errors
     /// When the certificate is for another key.
     pub fn into_credentials(self, key: NodeKey) -> Result<Credentials, CredentialsError> {
-        key.with(CertificateDer::from(self.certificate), CertificateDer::from(self.authority))
+        key.into_credentials(CertificateDer::from(self.certificate), CertificateDer::from(self.authority))
     }
 }

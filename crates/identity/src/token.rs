@@ -64,7 +64,7 @@ impl Token {
 
     /// The authority of the cluster to which the token belongs.
     #[must_use]
-    pub fn authority(&self) -> Fingerprint {
+    pub fn ca_fingerprint(&self) -> Fingerprint {
         self.authority
     }
 

@@ -1,6 +1,6 @@
 //! What both sides of a connection ask about the other's certificate.
 //!
-//! rustls has a trait for each side. They ask the same, so one [`Judge`] answers both.
+//! rustls has a trait for each side. They ask the same, so one [`PeerVerifier`] answers both.
 
 use std::fmt::Debug;
 
@@ -14,14 +14,14 @@ use webpki::KeyUsage;
 use crate::provider::provider;
 
 /// Decides whether the other side is who it should be.
-pub(crate) trait Judge: Debug + Send + Sync + 'static {
+pub(crate) trait PeerVerifier: Debug + Send + Sync + 'static {
     /// Whether a client must show a certificate.
-    const CLIENTS_MUST_SHOW: bool = true;
+    const CLIENT_AUTH_MANDATORY: bool = true;
     /// Whether certificates are bare public keys (RFC 7250).
     const RAW_KEYS: bool = false;
 
     /// Checks a certificate; `others` came with it.
-    fn judge(
+    fn verify_certificate(
         &self,
         shown: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
@@ -39,7 +39,7 @@ pub(crate) trait Judge: Debug + Send + Sync + 'static {
         verify_tls13_signature(message, shown, signature, &provider().signature_verification_algorithms)
     }
 
-    /// The signatures that [`Judge::verify`] can check.
+    /// The signatures that [`PeerVerifier::verify`] can check.
     fn schemes(&self) -> Vec<SignatureScheme> {
         provider().signature_verification_algorithms.supported_schemes()
     }
@@ -53,7 +53,7 @@ fn only_tls13<T>() -> Result<T, Error> {
     Err(Error::General("only TLS 1.3 is supported".into()))
 }
 
-impl<J: Judge> ServerCertVerifier for Verifier<J> {
+impl<J: PeerVerifier> ServerCertVerifier for Verifier<J> {
     fn verify_server_cert(
         &self,
         shown: &CertificateDer<'_>,
@@ -62,7 +62,7 @@ impl<J: Judge> ServerCertVerifier for Verifier<J> {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.0.judge(shown, others, now, KeyUsage::server_auth()).map(|()| ServerCertVerified::assertion())
+        self.0.verify_certificate(shown, others, now, KeyUsage::server_auth()).map(|()| ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -92,13 +92,13 @@ impl<J: Judge> ServerCertVerifier for Verifier<J> {
     }
 }
 
-impl<J: Judge> ClientCertVerifier for Verifier<J> {
+impl<J: PeerVerifier> ClientCertVerifier for Verifier<J> {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
 
     fn client_auth_mandatory(&self) -> bool {
-        J::CLIENTS_MUST_SHOW
+        J::CLIENT_AUTH_MANDATORY
     }
 
     fn verify_client_cert(
@@ -107,7 +107,7 @@ impl<J: Judge> ClientCertVerifier for Verifier<J> {
         others: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.0.judge(shown, others, now, KeyUsage::client_auth()).map(|()| ClientCertVerified::assertion())
+        self.0.verify_certificate(shown, others, now, KeyUsage::client_auth()).map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(

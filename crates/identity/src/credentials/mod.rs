@@ -26,7 +26,10 @@ use webpki::{EndEntityCert, KeyUsage};
 
 use crate::expiry::expiry;
 use crate::provider::provider;
-use crate::verifier::{Judge, Verifier};
+use crate::verifier::{PeerVerifier, Verifier};
+
+#[doc(hidden)]
+pub use crate::compat::in_credentials::*;
 
 /// The file with a node's key, its certificate and the authority's, in this order. One file, so that it is replaced as
 /// a whole.
@@ -255,7 +258,7 @@ impl Credentials {
     ///
     /// # Errors
     /// None that [`Credentials::new`] hasn't found.
-    pub fn sharing(self, expelled: Expelled) -> Result<Self, CredentialsError> {
+    pub fn with_expelled_keys(self, expelled: Expelled) -> Result<Self, CredentialsError> {
         Self::with_expelled(self.certificate, self.key, self.authority, expelled)
     }
 
@@ -315,7 +318,7 @@ impl Credentials {
     }
 
     /// The fingerprint of the authority's certificate.
-    pub fn authority(&self) -> Fingerprint {
+    pub fn ca_fingerprint(&self) -> Fingerprint {
         Fingerprint::of(&self.authority)
     }
 
@@ -335,7 +338,7 @@ impl Credentials {
     }
 
     /// The authority's certificate, in DER.
-    pub fn authority_certificate(&self) -> &CertificateDer<'static> {
+    pub fn ca_certificate(&self) -> &CertificateDer<'static> {
         &self.authority
     }
 
@@ -407,7 +410,7 @@ struct Member {
 }
 
 /// Why a handshake failed, in words for people.
-pub fn explain(error: &Error) -> String {
+pub fn describe_handshake_error(error: &Error) -> String {
     use rustls::AlertDescription as Alert;
     match error {
         Error::InvalidCertificate(CertificateError::Other(reason)) => reason.0.to_string(),
@@ -453,11 +456,11 @@ impl Member {
     }
 }
 
-impl Judge for Member {
+impl PeerVerifier for Member {
     /// A node without a certificate may ask to join.
-    const CLIENTS_MUST_SHOW: bool = false;
+    const CLIENT_AUTH_MANDATORY: bool = false;
 
-    fn judge(
+    fn verify_certificate(
         &self,
         certificate: &CertificateDer<'_>,
         _: &[CertificateDer<'_>],

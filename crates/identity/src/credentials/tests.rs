@@ -5,10 +5,10 @@ use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, ServerConnection};
 
 use super::*;
-use crate::authority::Authority;
+use crate::ca::CertificateAuthority;
 
-fn authority() -> Authority {
-    Authority::create("c1").unwrap()
+fn authority() -> CertificateAuthority {
+    CertificateAuthority::create("c1").unwrap()
 }
 
 /// A handshake in memory: whom the server sees, or the first error.
@@ -51,7 +51,7 @@ fn everybody_else_is_refused() {
     let authority = authority();
     let (a, b) = (authority.issue("A").unwrap(), authority.issue("B").unwrap());
     let refused = |server: &Credentials, client: &Credentials, node: Option<&str>| {
-        explain(&handshake(server, client.client_config(node)).unwrap_err())
+        describe_handshake_error(&handshake(server, client.client_config(node)).unwrap_err())
     };
     let named = refused(&a, &b, Some("C"));
     assert!(named.contains("for node A, not for node C"), "{named}");
@@ -78,7 +78,7 @@ fn credentials_survive_a_restart_and_nobody_else_reads_them() {
         made.save(&folder).unwrap();
         let read = Credentials::load(&folder).unwrap().unwrap();
         assert_eq!((read.node(), read.cluster(), read.key()), (node, "c1", made.key()));
-        assert_eq!((read.authority(), read.not_after()), (made.authority(), made.not_after()));
+        assert_eq!((read.ca_fingerprint(), read.not_after()), (made.ca_fingerprint(), made.not_after()));
     }
     let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!((mode(&folder), mode(&folder.join(FILE))), (0o700, 0o600));

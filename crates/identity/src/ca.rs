@@ -23,7 +23,7 @@ pub const FILE: &str = "authority.pem";
 const KEY_FILE: &str = "key.pem";
 /// How long a node's certificate is valid. A node renews it when a third of this time has passed, so the authority may
 /// be away for the other two.
-pub const VALID: Duration = Duration::from_hours(24 * 365);
+pub const CERTIFICATE_LIFETIME: Duration = Duration::from_hours(24 * 365);
 /// How long the authority's own certificate is valid.
 const AUTHORITY_VALID: Duration = Duration::from_hours(24 * 365 * 30);
 /// The kind of all keys. Signing with the default of rcgen, the curve P-384, takes many times as long.
@@ -35,7 +35,7 @@ const NAME: &str = "migd cluster ";
 
 /// Why the authority can't be used.
 #[derive(Debug, thiserror::Error)]
-pub enum AuthorityError {
+pub enum CaError {
     /// The file can't be read or written, or is damaged.
     #[error(transparent)]
     File(#[from] CredentialsError),
@@ -48,15 +48,15 @@ pub enum AuthorityError {
 }
 
 /// The cluster's authority, with its key.
-pub struct Authority {
+pub struct CertificateAuthority {
     cluster: String,
     certificate: CertificateDer<'static>,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl std::fmt::Debug for Authority {
+impl std::fmt::Debug for CertificateAuthority {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Authority").field("cluster", &self.cluster).finish_non_exhaustive()
+        f.debug_struct("CertificateAuthority").field("cluster", &self.cluster).finish_non_exhaustive()
     }
 }
 
@@ -74,7 +74,7 @@ impl NodeKey {
     ///
     /// # Errors
     /// When the system gives no random numbers.
-    pub fn generate() -> Result<NodeKey, AuthorityError> {
+    pub fn generate() -> Result<NodeKey, CaError> {
         Ok(NodeKey(KeyPair::generate_for(KEYS)?))
     }
 
@@ -83,7 +83,7 @@ impl NodeKey {
     ///
     /// # Errors
     /// When the file can't be read or written.
-    pub fn keep(folder: &Path) -> Result<NodeKey, AuthorityError> {
+    pub fn load_or_generate(folder: &Path) -> Result<NodeKey, CaError> {
         let kept = std::fs::read_to_string(folder.join(KEY_FILE)).ok();
         if let Some(key) = kept.and_then(|text| KeyPair::from_pem(&text).ok()) {
             return Ok(NodeKey(key));
@@ -94,7 +94,7 @@ impl NodeKey {
     }
 
     /// Removes the key in this folder, when it has a certificate, with which it is stored again.
-    pub fn forget(folder: &Path) {
+    pub fn remove(folder: &Path) {
         // What is left does no harm: the next to join from here uses it.
         let _ = std::fs::remove_file(folder.join(KEY_FILE));
     }
@@ -103,7 +103,7 @@ impl NodeKey {
     ///
     /// # Errors
     /// When it is of a kind that authorities don't certify.
-    pub fn of(credentials: &Credentials) -> Result<NodeKey, AuthorityError> {
+    pub fn of(credentials: &Credentials) -> Result<NodeKey, CaError> {
         Ok(NodeKey(KeyPair::try_from(credentials.private_key())?))
     }
 
@@ -123,7 +123,7 @@ impl NodeKey {
     ///
     /// # Errors
     /// When the certificate is for another key.
-    pub fn with(
+    pub fn into_credentials(
         self,
         certificate: CertificateDer<'static>,
         authority: CertificateDer<'static>,
@@ -153,23 +153,23 @@ impl PublicKeyData for NodePublicKey {
     }
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Makes the authority of a cluster.
     ///
     /// # Errors
-    /// [`AuthorityError::Certificate`].
-    pub fn create(cluster: &str) -> Result<Authority, AuthorityError> {
+    /// [`CaError::Certificate`].
+    pub fn create(cluster: &str) -> Result<CertificateAuthority, CaError> {
         let key = KeyPair::generate_for(KEYS)?;
         let params = own_parameters(cluster);
         let certificate = params.self_signed(&key)?.der().clone();
-        Ok(Authority { cluster: cluster.to_owned(), certificate, issuer: Issuer::new(params, key) })
+        Ok(CertificateAuthority { cluster: cluster.to_owned(), certificate, issuer: Issuer::new(params, key) })
     }
 
     /// Reads the authority from the folder `identity` of a state directory; `None` if it isn't there.
     ///
     /// # Errors
     /// When the file can't be read, or is damaged.
-    pub fn load(folder: &Path) -> Result<Option<Authority>, AuthorityError> {
+    pub fn load(folder: &Path) -> Result<Option<CertificateAuthority>, CaError> {
         let path = folder.join(FILE);
         let text = match std::fs::read_to_string(&path) {
             Ok(text) => text,
@@ -188,8 +188,8 @@ impl Authority {
     /// Writes the file into this folder, which only its owner can read.
     ///
     /// # Errors
-    /// [`AuthorityError::File`].
-    pub fn save(&self, folder: &Path) -> Result<(), AuthorityError> {
+    /// [`CaError::File`].
+    pub fn save(&self, folder: &Path) -> Result<(), CaError> {
         let certificate = pem::Pem::new("CERTIFICATE", self.certificate.as_ref());
         let line_end = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
         let text = self.issuer.key().serialize_pem() + &pem::encode_config(&certificate, line_end);
@@ -208,67 +208,67 @@ impl Authority {
         &self.certificate
     }
 
-    /// Signs a message, so that nodes know that it comes from somebody with this key ([`has_signed`]).
+    /// Signs a message, so that nodes know that it comes from somebody with this key ([`verify_signature`]).
     ///
     /// # Errors
     /// When the system gives no random numbers.
-    pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, AuthorityError> {
+    pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, CaError> {
         Ok(self.issuer.key().sign(message)?)
     }
 
     /// Makes the credentials of a node, with a key that nobody else has seen: for the node that has the authority's.
     ///
     /// # Errors
-    /// [`AuthorityError::Certificate`].
-    pub fn issue(&self, node: &str) -> Result<Credentials, AuthorityError> {
-        self.issue_until(node, SystemTime::now() + VALID)
+    /// [`CaError::Certificate`].
+    pub fn issue(&self, node: &str) -> Result<Credentials, CaError> {
+        self.issue_until(node, SystemTime::now() + CERTIFICATE_LIFETIME)
     }
 
-    /// As [`Authority::issue`], with a certificate that expires at this time.
+    /// As [`CertificateAuthority::issue`], with a certificate that expires at this time.
     ///
     /// # Errors
-    /// As [`Authority::issue`].
-    pub fn issue_until(&self, node: &str, not_after: SystemTime) -> Result<Credentials, AuthorityError> {
+    /// As [`CertificateAuthority::issue`].
+    pub fn issue_until(&self, node: &str, not_after: SystemTime) -> Result<Credentials, CaError> {
         let key = NodeKey::generate()?;
         let certificate = self.certify_until(node, &key.public(), not_after)?;
-        Ok(key.with(certificate, self.certificate.clone())?)
+        Ok(key.into_credentials(certificate, self.certificate.clone())?)
     }
 
     /// Makes a certificate for a node with this public key (a SubjectPublicKeyInfo in DER). It is of no use without the
     /// key's other half, so it can be given to anybody.
     ///
     /// # Errors
-    /// [`AuthorityError::Certificate`].
-    pub fn certify(&self, node: &str, key: &[u8]) -> Result<CertificateDer<'static>, AuthorityError> {
-        self.certify_until(node, key, SystemTime::now() + VALID)
+    /// [`CaError::Certificate`].
+    pub fn certify(&self, node: &str, key: &[u8]) -> Result<CertificateDer<'static>, CaError> {
+        self.certify_until(node, key, SystemTime::now() + CERTIFICATE_LIFETIME)
     }
 
-    /// As [`Authority::certify`], with a certificate that expires at this time.
+    /// As [`CertificateAuthority::certify`], with a certificate that expires at this time.
     ///
     /// # Errors
-    /// As [`Authority::certify`].
+    /// As [`CertificateAuthority::certify`].
     pub fn certify_until(
         &self,
         node: &str,
         key: &[u8],
         not_after: SystemTime,
-    ) -> Result<CertificateDer<'static>, AuthorityError> {
+    ) -> Result<CertificateDer<'static>, CaError> {
         let mut params = parameters(node, not_after);
         params.subject_alt_names = vec![SanType::URI(Subject::uri(&self.cluster, node).try_into()?)];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        Ok(params.signed_by(&NodePublicKey::from_der(key).ok_or(AuthorityError::Key)?, &self.issuer)?.der().clone())
+        Ok(params.signed_by(&NodePublicKey::from_der(key).ok_or(CaError::Key)?, &self.issuer)?.der().clone())
     }
 }
 
 /// Whether the authority with this certificate has signed the message.
-pub fn has_signed(authority: &CertificateDer<'_>, message: &[u8], signature: &[u8]) -> bool {
+pub fn verify_signature(authority: &CertificateDer<'_>, message: &[u8], signature: &[u8]) -> bool {
     let certificate = EndEntityCert::try_from(authority);
     certificate.is_ok_and(|it| it.verify_signature(webpki::ring::ECDSA_P256_SHA256, message, signature).is_ok())
 }
 
 /// Reads the text of the file.
-fn parse(text: &str) -> Result<Authority, String> {
+fn parse(text: &str) -> Result<CertificateAuthority, String> {
     let words = |error: &dyn std::fmt::Display| error.to_string();
     let key = KeyPair::from_pem(text).map_err(|error| words(&error))?;
     let certificate = CertificateDer::from_pem_slice(text.as_bytes()).map_err(|error| words(&error))?;
@@ -280,7 +280,7 @@ fn parse(text: &str) -> Result<Authority, String> {
     let subject = String::from_utf8_lossy(parsed.subject());
     let (_, cluster) = subject.split_once(NAME).ok_or("the certificate names no cluster")?;
     let issuer = Issuer::new(own_parameters(cluster), key);
-    Ok(Authority { cluster: cluster.to_owned(), issuer, certificate: certificate.clone() })
+    Ok(CertificateAuthority { cluster: cluster.to_owned(), issuer, certificate: certificate.clone() })
 }
 
 /// What the authority's own certificate says.
@@ -306,42 +306,43 @@ mod tests {
 
     #[test]
     fn a_certificate_names_one_node_and_fits_one_key() {
-        let authority = Authority::create("c1").unwrap();
+        let authority = CertificateAuthority::create("c1").unwrap();
         let credentials = authority.issue("Node_1.x").unwrap();
         assert_eq!((credentials.cluster(), credentials.node()), ("c1", "Node_1.x"));
         let other = NodeKey::generate().unwrap();
-        assert!(other.with(credentials.certificate().clone(), authority.certificate().clone()).is_err());
+        assert!(other.into_credentials(credentials.certificate().clone(), authority.certificate().clone()).is_err());
         assert!(authority.certify("a", b"no key").is_err());
     }
 
     #[test]
     fn a_signature_is_one_authoritys_and_one_messages() {
-        let (authority, other) = (Authority::create("c1").unwrap(), Authority::create("c1").unwrap());
+        let (authority, other) =
+            (CertificateAuthority::create("c1").unwrap(), CertificateAuthority::create("c1").unwrap());
         let signature = authority.sign(b"true").unwrap();
-        assert!(has_signed(authority.certificate(), b"true", &signature));
-        assert!(!has_signed(authority.certificate(), b"false", &signature));
-        assert!(!has_signed(other.certificate(), b"true", &signature));
-        assert!(!has_signed(authority.certificate(), b"true", b""));
+        assert!(verify_signature(authority.certificate(), b"true", &signature));
+        assert!(!verify_signature(authority.certificate(), b"false", &signature));
+        assert!(!verify_signature(other.certificate(), b"true", &signature));
+        assert!(!verify_signature(authority.certificate(), b"true", b""));
     }
 
     #[test]
     fn the_authority_is_one_file() {
         let folder = tempfile::tempdir().unwrap();
-        assert!(Authority::load(folder.path()).unwrap().is_none());
-        let authority = Authority::create("c1").unwrap();
+        assert!(CertificateAuthority::load(folder.path()).unwrap().is_none());
+        let authority = CertificateAuthority::create("c1").unwrap();
         authority.save(folder.path()).unwrap();
-        let again = Authority::load(folder.path()).unwrap().unwrap();
+        let again = CertificateAuthority::load(folder.path()).unwrap().unwrap();
         assert_eq!((again.cluster(), again.certificate()), ("c1", authority.certificate()));
-        assert_eq!(again.issue("a").unwrap().authority(), Fingerprint::of(authority.certificate()));
+        assert_eq!(again.issue("a").unwrap().ca_fingerprint(), Fingerprint::of(authority.certificate()));
 
         let file = folder.path().join(FILE);
         let whole = std::fs::read_to_string(&file).unwrap();
-        Authority::create("c1").unwrap().save(folder.path()).unwrap();
+        CertificateAuthority::create("c1").unwrap().save(folder.path()).unwrap();
         let other = std::fs::read_to_string(&file).unwrap();
         let key = |text: &str| text[..text.find("-----BEGIN CERTIFICATE").unwrap()].to_owned();
         for bad in ["", &whole[..whole.len() / 2], &whole.replacen(&key(&whole), &key(&other), 1)] {
             std::fs::write(&file, bad).unwrap();
-            let error = Authority::load(folder.path()).unwrap_err().to_string();
+            let error = CertificateAuthority::load(folder.path()).unwrap_err().to_string();
             assert!(error.contains("damaged"), "{error}");
         }
     }
