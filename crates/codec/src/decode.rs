@@ -11,7 +11,7 @@ use crate::{Error, HEADER_LEN, MAGIC, marker};
 /// Structs of the standard library, whose readers in `serde` know their fields by name only. Derived ones know the positions as well.
 const HAND_WRITTEN: [&str; 6] = ["Duration", "SystemTime", "Range", "RangeFrom", "RangeInclusive", "RangeTo"];
 /// Values within values.
-const DEPTH_MAX: usize = 96;
+pub(crate) const DEPTH_MAX: usize = 96;
 
 /// A list of fields, and what was found out about a type that was read from it.
 struct Shape<'de> {
@@ -42,11 +42,6 @@ pub(crate) struct Tables<'de> {
 }
 
 impl<'de> Tables<'de> {
-    /// Plain MessagePack, which has none.
-    pub(crate) fn none(body: &'de [u8]) -> Self {
-        Tables { body, shapes: Vec::new(), variants: Vec::new() }
-    }
-
     pub(crate) fn read(bytes: &'de [u8]) -> Result<Self, Failure> {
         let rest = bytes.strip_prefix(&MAGIC).ok_or(Error::Magic)?;
         let (len, rest) = rest.split_first_chunk::<8>().ok_or(Error::Truncated)?;
@@ -230,24 +225,17 @@ enum Number {
 }
 
 /// Reads values.
-///
-/// Structs and enums are taken as images have them and as plain MessagePack has them, which differ in their first byte: a map of fields
-/// for an array, and text or a map of one entry for a number or an array.
-///
-/// What depends on the type that is read is compiled for each of hundreds of types: whatever doesn't stands in functions of
-/// its own.
 pub(crate) struct Decoder<'t, 'de> {
     tables: &'t Tables<'de>,
     input: Input<'de>,
     /// The field whose name is read next, if the input doesn't hold it.
     field: Option<Field<'de>>,
     depth: usize,
-    human_readable: bool,
 }
 
 impl<'t, 'de> Decoder<'t, 'de> {
-    pub(crate) fn new(tables: &'t Tables<'de>, human_readable: bool) -> Self {
-        Decoder { tables, input: Input { bytes: tables.body }, field: None, depth: 0, human_readable }
+    pub(crate) fn new(tables: &'t Tables<'de>) -> Self {
+        Decoder { tables, input: Input { bytes: tables.body }, field: None, depth: 0 }
     }
 
     pub(crate) fn finish(self) -> Result<(), Failure> {
@@ -298,9 +286,6 @@ impl<'t, 'de> Decoder<'t, 'de> {
 
     /// Where the names of a struct's fields are.
     fn fields(&mut self, name: &str, fields: &'static [&'static str]) -> Result<Keys<'t, 'de>, Failure> {
-        if matches!(self.input.peek()?, 0x80..=0x8f | marker::MAP16 | marker::MAP32) {
-            return Ok(Keys::Read { left: self.input.map()? });
-        }
         let len = self.input.array()?;
         let tables = self.tables;
         let shape = tables.shapes.get(self.input.reference()?).ok_or(Error::Table("a shape"))?;
@@ -326,11 +311,6 @@ impl<'t, 'de> Decoder<'t, 'de> {
                 let values = self.input.array()?.checked_sub(1).ok_or(Error::Table("a variant"))?;
                 Ok((self.variant()?, Content::Values(values)))
             }
-            0xa0..=0xbf | marker::STR8 | marker::STR16 | marker::STR32 => Ok((self.input.text()?, Content::Nothing)),
-            0x80..=0x8f | marker::MAP16 | marker::MAP32 => match self.input.map()? {
-                1 => Ok((self.input.text()?, Content::Whole)),
-                _ => Err(Error::Table("a variant").into()),
-            },
             _ => Ok((self.variant()?, Content::Nothing)),
         }
     }
@@ -463,8 +443,6 @@ enum Content {
     Nothing,
     /// So many values, in an image.
     Values(usize),
-    /// One value that holds them all, in plain MessagePack.
-    Whole,
 }
 
 impl<'de> de::EnumAccess<'de> for Enum<'_, '_, 'de> {
@@ -480,7 +458,7 @@ impl<'de> de::EnumAccess<'de> for Enum<'_, '_, 'de> {
 impl Content {
     fn one(self) -> Result<(), Failure> {
         match self {
-            Content::Values(1) | Content::Whole => Ok(()),
+            Content::Values(1) => Ok(()),
             Content::Nothing | Content::Values(_) => Err(Error::Table("a variant with other content").into()),
         }
     }
@@ -507,7 +485,6 @@ impl<'de> de::VariantAccess<'de> for Enum<'_, '_, 'de> {
     fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Failure> {
         match self.content {
             Content::Values(values) if values == len => self.decoder.sequence(len, visitor),
-            Content::Whole => de::Deserializer::deserialize_seq(self.decoder, visitor),
             _ => Err(Error::Table("a variant with other content").into()),
         }
     }
@@ -523,7 +500,7 @@ impl<'de> de::Deserializer<'de> for &mut Decoder<'_, 'de> {
     type Error = Failure;
 
     fn is_human_readable(&self) -> bool {
-        self.human_readable
+        false
     }
 
     /// For types that take what there is, such as `serde_bytes`. Structs and enums need `deserialize_struct` and
@@ -601,10 +578,6 @@ impl<'de> de::Deserializer<'de> for &mut Decoder<'_, 'de> {
     }
 
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
-        // What comes from JSON has them as numbers.
-        if self.human_readable && matches!(self.input.peek()?, 0x90..=0x9f | marker::ARRAY16 | marker::ARRAY32) {
-            return self.deserialize_seq(visitor);
-        }
         visitor.visit_borrowed_bytes(self.input.binary()?)
     }
 

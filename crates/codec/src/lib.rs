@@ -19,23 +19,26 @@
 //! The first byte, `c1`, begins no MessagePack value: [`is_packed`] tells such an image from one that was written in plain
 //! MessagePack.
 //!
-//! [`plain`] reads values that stand alone, such as records and requests, from MessagePack without tables.
-//!
 //! A reader whose struct has exactly the fields of the shape takes them by position, without looking at a name; otherwise
 //! they are matched by name: fields it doesn't know are skipped, fields that are missing take their `#[serde(default)]`.
 //!
 //! Left out, since no image holds them: 128-bit integers, and types that must be told apart by what the input looks like
 //! (`untagged` and internally tagged enums).
 
-pub mod plain;
-
+#[doc(hidden)]
+mod compat;
 mod decode;
 mod encode;
 mod failure;
-mod keep;
 mod marker;
+mod unknown_fields;
 
 use serde::{Deserialize, Serialize};
+
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use compat::*;
+pub use unknown_fields::keep_unknown_fields;
 
 /// First bytes of a packed image, the last being the number of the format.
 const MAGIC: [u8; 4] = [marker::NEVER, b'M', b'I', 1];
@@ -113,11 +116,7 @@ pub fn to_vec<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, Error> {
 /// When `bytes` are not one whole image, or not one of this type.
 pub fn from_slice<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, Error> {
     let tables = decode::Tables::read(bytes)?;
-    read(&tables, false)
-}
-
-fn read<'de, T: Deserialize<'de>>(tables: &decode::Tables<'de>, human_readable: bool) -> Result<T, Error> {
-    let mut decoder = decode::Decoder::new(tables, human_readable);
+    let mut decoder = decode::Decoder::new(&tables);
     let value = T::deserialize(&mut decoder)?;
     decoder.finish()?;
     Ok(value)

@@ -111,6 +111,7 @@ proptest! {
     }
 
     #[test]
+    #[allow(deprecated)]
     fn plain_message_pack_comes_back(value in everything()) {
         let bytes = rmp_serde::to_vec_named(&value).expect("encodes");
         prop_assert_eq!(&codec::plain::from_slice::<Everything>(&bytes).expect("decodes"), &value);
@@ -118,7 +119,8 @@ proptest! {
         let mut serializer = rmp_serde::Serializer::new(&mut readable).with_struct_map().with_human_readable();
         value.serialize(&mut serializer).expect("encodes");
         prop_assert_eq!(codec::plain::from_readable_slice::<Everything>(&readable).expect("decodes"), value);
-        let _ = codec::plain::from_slice::<Everything>(&bytes[..bytes.len() / 2]);
+        prop_assert!(codec::plain::from_slice::<Everything>(&bytes[..bytes.len() / 2]).is_err());
+        prop_assert_eq!(codec::plain::from_slice::<Everything>(&[&bytes[..], &[0]].concat()), Err(Error::Trailing(1)));
     }
 
     #[test]
@@ -140,7 +142,6 @@ proptest! {
         let _ = from_slice::<Everything>(&bytes);
         let _ = from_slice::<Vec<Choice>>(&bytes);
         let _ = from_slice::<Everything>(&body);
-        let _ = codec::plain::from_slice::<Vec<Choice>>(&body);
     }
 }
 

@@ -10,7 +10,7 @@ use crate::{Error, decode, marker};
 ///
 /// # Errors
 /// When one of the two is not a map of fields.
-pub fn keep_unknown<'de, T: Deserialize<'de>>(record: Vec<u8>, former: &[u8]) -> Result<Vec<u8>, Error> {
+pub fn keep_unknown_fields<'de, T: Deserialize<'de>>(record: Vec<u8>, former: &[u8]) -> Result<Vec<u8>, Error> {
     let known = fields_of::<T>();
     let mut kept = decode::entries(former)?;
     kept.retain(|(field, _)| !known.contains(field));
@@ -91,10 +91,10 @@ mod tests {
         let later = Later { name: "a".into(), mark: Some(1), colours: colours.clone() };
         let former = rmp_serde::to_vec_named(&later).unwrap();
         let changed = rmp_serde::to_vec_named(&Earlier { name: "b".into(), mark: None }).unwrap();
-        let kept = keep_unknown::<Earlier>(changed.clone(), &former).unwrap();
-        assert_eq!(crate::plain::from_slice::<Later>(&kept), Ok(Later { name: "b".into(), mark: None, colours }));
-        assert_eq!(crate::plain::from_slice::<Earlier>(&kept), Ok(Earlier { name: "b".into(), mark: None }));
-        assert_eq!(keep_unknown::<Later>(changed.clone(), &former), Ok(changed.clone()), "nothing is unknown");
-        assert!(keep_unknown::<Earlier>(changed, b"\x93").is_err());
+        let kept = keep_unknown_fields::<Earlier>(changed.clone(), &former).unwrap();
+        assert_eq!(rmp_serde::from_slice::<Later>(&kept).unwrap(), Later { name: "b".into(), mark: None, colours });
+        assert_eq!(rmp_serde::from_slice::<Earlier>(&kept).unwrap(), Earlier { name: "b".into(), mark: None });
+        assert_eq!(keep_unknown_fields::<Later>(changed.clone(), &former), Ok(changed.clone()), "nothing is unknown");
+        assert!(keep_unknown_fields::<Earlier>(changed, b"\x93").is_err());
     }
 }
