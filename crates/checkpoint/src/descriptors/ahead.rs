@@ -1,7 +1,7 @@
-//! What a second thread reads while the processes are asked.
+//! Reads the fdinfo of epoll instances in a second thread during the pause.
 //!
-//! What an epoll instance watches is told by its fdinfo only, a line for each; with thousands of them that takes as long as all the rest. Nothing
-//! changes it while the job stands still, so it is read while the processes tell of their descriptors.
+//! Only fdinfo lists an epoll instance's watches, one per line. With thousands of watches, reading it takes as long as
+//! the rest of the dump. It can't change while the job is frozen, so it is read in parallel with the fd queries.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -12,19 +12,18 @@ use sys::Pid;
 
 use super::scan::{FdInfo, Scan, Seen};
 
-/// The fdinfo of an epoll instance, open to be read again: for its first reader the kernel gathers the text several times until
-/// its buffer is large enough.
+/// The open fdinfo file of an epoll instance. It is kept open because the first read is slow: the kernel regenerates
+/// the text until its buffer is large enough.
 #[derive(Debug)]
 pub struct EpollInfo {
     pid: Pid,
     number: RawFd,
     file: File,
-    /// Bytes that it had when last read.
+    /// Length of the previous read, in bytes.
     length: usize,
 }
 
 impl EpollInfo {
-    /// Opens and reads it.
     fn open(seen: &Seen) -> io::Result<(EpollInfo, FdInfo)> {
         let (pid, number) = (seen.pid, seen.number);
         let file = File::open(format!("/proc/{pid}/fdinfo/{number}"))?;
@@ -42,17 +41,17 @@ impl EpollInfo {
     }
 }
 
-/// What was read in the freeze.
+/// The fdinfo read during the pause, by host PID and fd.
 pub(super) struct Ahead(Vec<(Pid, RawFd, FdInfo)>);
 
 impl Ahead {
-    /// Reads. The job stands still.
+    /// Reads the fdinfo of each instance. The job must be frozen.
     pub(super) fn read(epolls: &mut [EpollInfo]) -> Ahead {
         let read = |epoll: &mut EpollInfo| Some((epoll.pid, epoll.number, epoll.read().ok()?));
         Ahead(epolls.iter_mut().filter_map(read).collect())
     }
 
-    /// Gives it to those who would read it otherwise.
+    /// Caches the results in `scan`, so that they aren't read again.
     pub(super) fn tell(self, scan: &Scan) {
         let epolls = scan.files.iter().filter(|seen| is_epoll(seen));
         let epolls: HashMap<(Pid, RawFd), &Seen> = epolls.map(|seen| ((seen.pid, seen.number), seen)).collect();
@@ -64,7 +63,7 @@ impl Ahead {
     }
 }
 
-/// The epoll instances of a scan; what their fdinfo says now is known to the scan then.
+/// Opens the fdinfo of each epoll instance in `scan`, and caches its current content there.
 pub(super) fn epolls(scan: &Scan) -> Vec<EpollInfo> {
     let open = |seen: &Seen| {
         let (epoll, info) = EpollInfo::open(seen).ok()?;

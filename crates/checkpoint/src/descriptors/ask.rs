@@ -1,6 +1,7 @@
-//! What the processes of a frozen job tell of their own descriptors: which numbers are open, the flags of each, and which are sockets.
+//! Queries a frozen job's fds with injected syscalls: which are open, their flags, and which are sockets.
 //!
-//! Asked from outside, a descriptor costs five times as much for its link, and ten times for its flags. All processes answer at the same time.
+//! Through /proc, an fd's link costs five times as much, and its flags ten times. All processes are queried in
+//! parallel.
 
 use std::io;
 use std::os::fd::RawFd;
@@ -13,14 +14,14 @@ use super::{Process, Tapes};
 use crate::error::{Error, Result};
 
 const READING: &str = "reading its descriptors";
-/// As many as one region holds with their calls and a `struct stat` each.
+/// Number of fds whose syscalls and `struct stat` buffers fit into one batch.
 const DESCRIBED_AT_ONCE: usize = 700;
-/// So many numbers may be unused before a table needs a search.
+/// Number of unused fds that a table may contain before it has to be searched.
 const GAPS: usize = 6;
-/// The least numbers that a search tries at once.
+/// Minimum number of fds that one search batch probes.
 const TRIED_AT_ONCE: RawFd = 64;
 
-/// What a process tells of one of its descriptors.
+/// The result of querying one fd.
 pub(super) struct Told {
     pub number: RawFd,
     pub close_on_exec: bool,
@@ -30,7 +31,7 @@ pub(super) struct Told {
     pub socket: Option<u64>,
 }
 
-/// The descriptors of each process, ascending. No two of them share their table.
+/// Returns the fds of each process, in ascending order. The processes must not share fd tables.
 pub(super) fn ask(processes: &[Process], tapes: &mut dyn Tapes) -> Result<Vec<Vec<Told>>> {
     let mut tables: Vec<Table> = processes.iter().map(|process| Table::new(*process)).collect();
     loop {
@@ -52,37 +53,37 @@ pub(super) fn ask(processes: &[Process], tapes: &mut dyn Tapes) -> Result<Vec<Ve
     }
 }
 
-/// What is known of one table so far.
+/// The progress of querying one fd table.
 struct Table {
     process: Process,
-    /// How many descriptors are open, if the kernel tells.
+    /// The number of open fds, if the kernel reports it.
     count: Option<usize>,
-    /// How many numbers it has room for; read when a search begins.
+    /// The table's capacity; read when a search begins.
     size: Option<RawFd>,
-    /// Numbers that may be open, and are yet to be described.
+    /// Fds that may be open and haven't been queried yet.
     likely: std::vec::IntoIter<RawFd>,
-    /// Where a search goes on.
+    /// The fd at which the search continues.
     next: RawFd,
     told: Vec<Told>,
 }
 
 enum Question {
-    /// All about these numbers: the calls for the flags of the descriptor, for those of its file and for its status, and where that is.
+    /// Queries these fds. Each has the slots of its F_GETFD, F_GETFL and fstat calls, and its stat buffer.
     Describe(Vec<(RawFd, Slot, Slot, Slot, Address)>),
-    /// Which numbers are open, from this one on.
+    /// Probes which fds are open, starting with this one.
     Search(RawFd),
 }
 
 impl Table {
     fn new(process: Process) -> Table {
         let count = open_count(process.pid);
-        // The numbers are dense as a rule.
+        // Fds are usually contiguous.
         let next = count.and_then(|count| RawFd::try_from(count + GAPS).ok()).unwrap_or(0);
         let told = Vec::with_capacity(count.unwrap_or_default());
         Table { process, count, size: None, likely: Vec::from_iter(0..next).into_iter(), next, told }
     }
 
-    /// Puts the next question on a tape, unless all is known.
+    /// Appends the next query to a batch. Returns `None` when the table is complete.
     fn ask(&mut self, tape: &mut Tape) -> io::Result<Option<Question>> {
         let missing = self.count.map(|count| count.saturating_sub(self.told.len()));
         if missing == Some(0) {
@@ -101,7 +102,7 @@ impl Table {
             Some(size) => size,
             None => *self.size.insert(table_size(self.process.pid)?),
         };
-        // A table can have room for many more than are open.
+        // The table's capacity can far exceed the number of open fds, so probe in steps.
         let missing = missing.and_then(|missing| RawFd::try_from(missing).ok()).unwrap_or(size);
         let (first, end) = (self.next, size.min(self.next.saturating_add(missing.max(TRIED_AT_ONCE))));
         for number in first..end {
@@ -123,7 +124,7 @@ impl Table {
                     let flags = i32::try_from(results.get(files)?).map_err(io::Error::other)?;
                     results.get(stat)?;
                     let (mode, inode) = fds::mode_and_inode(results.data(status, fds::STATUS_BYTES));
-                    // A socket in the file system that was opened with O_PATH is a file.
+                    // A socket file opened with O_PATH counts as a file.
                     let is_socket = mode & libc::S_IFMT == libc::S_IFSOCK && flags & libc::O_PATH == 0;
                     let close_on_exec = own & libc::FD_CLOEXEC as u64 != 0;
                     self.told.push(Told { number, close_on_exec, flags, socket: is_socket.then_some(inode) });
@@ -134,13 +135,13 @@ impl Table {
     }
 }
 
-/// How many descriptors a process has open; `None` on a kernel before Linux 6.2, which doesn't tell.
+/// The number of fds that a process has open; `None` before Linux 6.2, which doesn't report it.
 fn open_count(pid: Pid) -> Option<usize> {
     let size = std::fs::metadata(format!("/proc/{pid}/fd")).ok()?.len();
     usize::try_from(size).ok().filter(|count| *count > 0)
 }
 
-/// How many numbers a table has room for.
+/// The capacity of a process's fd table (`FDSize`).
 pub(crate) fn table_size(pid: Pid) -> io::Result<RawFd> {
     let status = Proc::own().read_text(Place::Process(pid.as_raw().unsigned_abs()), "status")?;
     let size = status.lines().find_map(|line| line.strip_prefix("FDSize:")?.trim().parse().ok());

@@ -1,7 +1,7 @@
-//! Whether a frozen job holds what is there for a moment only and is hard to take along.
+//! Detects transient state for which the freeze should be retried: data on Unix connections that the server hasn't
+//! accepted yet.
 //!
-//! What a client has sent to a Unix socket whose server hasn't accepted it yet is such a thing: see [`super::unaccepted`]. A freeze
-//! which hits upon it is better repeated.
+//! Such data can only be read by accepting the connection (see [`super::unaccepted`]), which is hard to undo.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -12,28 +12,30 @@ use sys::fds::diag;
 use super::kinds::unix;
 use super::namespace;
 
-/// Asks about one job. Made before the freeze: it takes a thread of its own, and a look at all Unix sockets of the job.
+/// Checks one job for data on unaccepted connections. Create it before the freeze: that spawns a thread and lists all
+/// of the job's Unix sockets.
 #[derive(Debug)]
 pub(crate) struct Calm {
-    /// `None` when no Unix socket listened: then there is nothing to ask for, which with many sockets takes milliseconds.
+    /// `None` if the job had no listening Unix socket. That skips the check, which takes milliseconds with many
+    /// sockets.
     diag: Option<OwnedFd>,
 }
 
 impl Calm {
-    /// For the job of this init.
+    /// Prepares the check for the job whose init process is `init`.
     ///
     /// # Errors
-    /// Those of entering its namespaces, and of sock_diag(7).
+    /// If entering the job's namespaces or sock_diag(7) fails.
     pub fn new(init: Pid) -> io::Result<Calm> {
         let diag = namespace::enter(init, diag::open)?;
         let listens = !diag::unix_listeners(&diag)?.is_empty();
         Ok(Calm { diag: listens.then_some(diag) })
     }
 
-    /// Whether nothing is on its way where it can't be looked at.
+    /// Whether no unaccepted connection has data queued.
     ///
     /// # Errors
-    /// Those of sock_diag(7).
+    /// If sock_diag(7) fails.
     pub fn is_calm(&self) -> io::Result<bool> {
         let unaccepted = self.diag.as_ref().map(unix::is_unaccepted).transpose()?;
         Ok(unaccepted != Some(true))

@@ -1,4 +1,4 @@
-//! Asks the handlers, before the freeze for what keeps the job here and what it needs, and in the freeze for its image.
+//! Runs the handlers: before the freeze to find obstacles and required files, and during the pause to dump the fds.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
@@ -35,7 +35,7 @@ use crate::preflight::requirements::Requirements;
 use crate::terminals;
 
 fn blocker(seen: &Seen, cause: Cause) -> Blocker {
-    // The number of a file in flight is that of our duplicate, which differs between scans.
+    // The fd number of a file in flight is that of the local duplicate, which differs between scans.
     let what = if seen.is_in_flight() { "descriptor in flight".to_owned() } else { format!("fd {}", seen.number) };
     Blocker::new(seen.process, what, cause)
 }
@@ -44,7 +44,7 @@ fn look(job: &Job<'_>) -> Result<Scan> {
     scan::scan(job).map_err(|error| Error::system("reading the job's descriptors", error))
 }
 
-/// What among the descriptors keeps the job here. The job runs on; descriptors that it closes meanwhile are left out.
+/// Finds the fds that prevent a migration. The job keeps running; fds that it closes during the scan are skipped.
 ///
 /// # Errors
 /// /proc can't be read.
@@ -55,7 +55,7 @@ pub fn obstacles(job: &Job<'_>, external: &dyn External) -> Result<Vec<MoveObsta
 /// [`obstacles`] with their causes.
 pub(crate) fn blockers(job: &Job<'_>, external: &dyn External, connections: &NodeConnections) -> Result<Vec<Blocker>> {
     let mut scan = look(job)?;
-    // What a socket loses meanwhile has gone to somebody who has it.
+    // An fd that leaves a socket's queue during the scan has been received by a process.
     let has_more_in_flight = flight::follow_running(&mut scan, external).unwrap_or(true);
     let mut view = View::new(job, external, &scan, false);
     view.connections = Some(connections);
@@ -77,12 +77,12 @@ pub(crate) fn blockers(job: &Job<'_>, external: &dyn External, connections: &Nod
     Ok(reasons)
 }
 
-/// Processes with a controlling terminal whose master isn't in the job.
+/// Finds processes whose controlling terminal has its master outside the job.
 fn foreign_terminals(view: &View<'_>) -> Result<Vec<Blocker>> {
     let mut reasons = Vec::new();
     let proc = Proc::own();
     for process in view.job.processes {
-        // One that has ended has none.
+        // Skip processes that have exited.
         let Some(stat) = process.pid.as_raw().try_into().ok().and_then(|pid| proc.stat(Place::Process(pid)).ok())
         else {
             continue;
@@ -107,8 +107,8 @@ fn failure(seen: &Seen, error: io::Error) -> Error {
     Error::process(seen.process, format!("fd {} ({})", seen.number, seen.shown()), error)
 }
 
-/// Files that the job has open and that must be at the target: those that it reads, and those that it writes to, which may change until
-/// the freeze.
+/// Lists the open files that must exist on the target: the files that the job reads, and the files that it writes,
+/// which may change until the freeze.
 ///
 /// # Errors
 /// /proc can't be read.
@@ -128,11 +128,11 @@ pub fn required_files(job: &Job<'_>) -> Result<(Vec<RequiredFile>, Vec<WrittenFi
     Ok((files, written))
 }
 
-/// The image of all descriptors of a frozen job. Changes nothing that the job could notice. `epolls` are the epoll instances that it
-/// had when it was last looked at.
+/// Dumps all fds of a frozen job, without any effect that the job could notice. `epolls` are the epoll instances from
+/// the latest [`preview`](super::preview()).
 ///
 /// # Errors
-/// [`Error::Stays`] when something can't move after all; the job may simply go on.
+/// [`Error::Stays`] if an obstacle has appeared. The job can be resumed.
 pub fn dump(
     job: &Job<'_>,
     external: &dyn External,
@@ -147,14 +147,14 @@ pub fn dump(
     })
 }
 
-/// What was prepared for a dump while the job ran.
+/// State that was prepared for the dump while the job was running.
 pub(crate) struct Known<'a> {
     pub queues: Option<&'a kinds::queues::QueueDirectory>,
     pub names: LinkFinder,
     pub connections: Option<&'a NodeConnections>,
 }
 
-/// The same for a caller who may add what waits to be accepted: see [`super::unaccepted`].
+/// Like [`dump`]. With `takes_unaccepted`, the caller dumps unaccepted connections: see [`super::unaccepted`].
 pub(crate) fn dump_for(
     job: &Job<'_>,
     external: &dyn External,
@@ -169,7 +169,7 @@ pub(crate) fn dump_for(
         (look_into(job, tapes), ahead.join())
     });
     let (mut scan, mut flags) = looked?;
-    // One that panicked leaves everything to be read by who needs it.
+    // If the thread panicked, fdinfo is read on demand instead.
     if let Ok(ahead) = ahead {
         ahead.tell(&scan);
     }
@@ -239,12 +239,12 @@ fn dump_file(seen: &Seen, index: usize, dump: &mut Dumping<'_>) -> std::result::
     }
 }
 
-/// An open file's flags without what the kernel keeps of how it was made: O_TMPFILE, which contains O_DIRECTORY.
+/// Removes O_TMPFILE (which includes O_DIRECTORY) from an open file's flags: it only describes the file's creation.
 fn to_open_again(flags: i32) -> i32 {
     if flags & libc::O_TMPFILE == libc::O_TMPFILE { flags & !libc::O_TMPFILE } else { flags }
 }
 
-/// Looks at a frozen job: what there is, and the flags of each open file.
+/// Scans a frozen job. Returns its fds, and the status flags of each open file.
 fn look_into(job: &Job<'_>, tapes: &mut dyn Tapes) -> Result<(Scan, Vec<i32>)> {
     let unreadable = |error| Error::system("reading the job's descriptors", error);
     let tables = scan::tables(job.processes).map_err(unreadable)?;
@@ -274,9 +274,9 @@ fn look_into(job: &Job<'_>, tapes: &mut dyn Tapes) -> Result<(Scan, Vec<i32>)> {
     Ok((scan, of_files))
 }
 
-/// Who is signalled for I/O on a file.
+/// Reads the recipient of a file's I/O signals (F_GETOWN_EX, F_GETSIG).
 fn owner(seen: &Seen, key: Option<ExternalKey>, flags: i32, job: &Job<'_>) -> io::Result<Option<SignalTarget>> {
-    // For the many sockets of the caller's, which never have one in practice, the flag that makes it work must do.
+    // External sockets are numerous and in practice have no owner, so check them only if O_ASYNC is set.
     if flags & libc::O_PATH != 0 || (key.is_some() && flags & libc::O_ASYNC == 0) {
         return Ok(None);
     }
@@ -292,7 +292,7 @@ fn owner(seen: &Seen, key: Option<ExternalKey>, flags: i32, job: &Job<'_>) -> io
     Ok((to.is_some() || signal != 0).then_some(SignalTarget { to, signal }))
 }
 
-/// The job's number for a thread, process or group; `None` when it is gone.
+/// Translates a host PID, TID or process group ID into the job's PID namespace; `None` if it no longer exists.
 fn inner_number(pid: Pid, job: &Job<'_>) -> io::Result<Option<u32>> {
     if let Some(number) = job.number_of(pid) {
         return Ok(Some(number));
@@ -306,7 +306,7 @@ fn inner_number(pid: Pid, job: &Job<'_>) -> io::Result<Option<u32>> {
     Ok(numbers.and_then(|numbers| numbers.split_whitespace().next_back()?.parse().ok()))
 }
 
-/// Turns the times at which timers were read into those of the job's CLOCK_MONOTONIC, which is so much ahead of ours.
+/// Converts the timers' read times to the job's CLOCK_MONOTONIC, which is `offset_ns` ahead of the host's.
 pub(crate) fn tell_timers(image: &mut TreeDescriptors, offset_ns: i64) {
     for file in &mut image.files {
         if let Kind::Timer(timer) = &mut file.kind {
@@ -315,7 +315,7 @@ pub(crate) fn tell_timers(image: &mut TreeDescriptors, offset_ns: i64) {
     }
 }
 
-/// Gives the owners of locks the numbers that they have in the job.
+/// Translates the PIDs of lock owners into the job's PID namespace.
 fn name_owners(image: &mut TreeDescriptors, job: &Job<'_>) {
     let own = image.files.iter_mut().flat_map(|file| locks::own_locks_mut(&mut file.kind));
     for lock in own.chain(image.process_locks.iter_mut().map(|lock| &mut lock.lock)) {
@@ -324,7 +324,7 @@ fn name_owners(image: &mut TreeDescriptors, job: &Job<'_>) {
     }
 }
 
-/// POSIX locks, once for each table and open file.
+/// Collects POSIX locks, once for each fd table and open file.
 fn process_locks(scan: &Scan) -> Result<Vec<ProcessLock>> {
     let mut found = Vec::new();
     for (index, table) in scan.tables.iter().enumerate() {
@@ -347,7 +347,7 @@ fn process_locks(scan: &Scan) -> Result<Vec<ProcessLock>> {
     Ok(found)
 }
 
-/// A descriptor with which such a lock can be taken: a lock for writing needs one that is open for writing.
+/// Finds an fd through which the lock can be taken: a write lock needs an fd that is open for writing.
 fn writable_number(scan: &Scan, table: usize, identity: (u64, u64), write: bool, otherwise: RawFd) -> RawFd {
     let suits = |file: &Seen| {
         let is_same = file.status.is_some_and(|status| (status.device, status.inode) == identity);
@@ -358,8 +358,8 @@ fn writable_number(scan: &Scan, table: usize, identity: (u64, u64), write: bool,
     entries.iter().find(|entry| suits(&scan.files[entry.file])).map_or(otherwise, |entry| entry.number)
 }
 
-/// Accepted sockets show the file of their listener. Only the socket that owns it brings it along: the listener, or when that
-/// is gone the first one.
+/// Assigns each socket file to one socket. Accepted sockets report their listener's file, but only the listener
+/// recreates it, or the first accepted socket if the listener is closed.
 fn drop_foreign_names(image: &mut TreeDescriptors) {
     use super::image::UnixState;
     let mut owners: HashMap<Vec<u8>, usize> = HashMap::new();

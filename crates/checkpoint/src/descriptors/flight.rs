@@ -1,7 +1,8 @@
-//! Descriptors on their way through Unix sockets (SCM_RIGHTS).
+//! Finds fds in flight over Unix sockets (SCM_RIGHTS).
 //!
-//! An open file may be in no table: it waits in the queue of a socket, which may wait in the queue of another. To peek at a queue gives us a duplicate
-//! of each. So the queues of a frozen job are read as part of the look at what it has open, and what is found there is listed with the rest.
+//! An open file may be in no fd table, but queued on a socket, which may itself be queued on another. Peeking at a
+//! queue yields a duplicate of each fd in it. The scan of a frozen job therefore reads all queues, and adds the files
+//! in them.
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -16,22 +17,23 @@ use sys::{Pid, libc};
 use super::scan::{Scan, Seen};
 use crate::external::External;
 
-/// What waits in the queue of a Unix socket.
+/// A message queued on a Unix socket.
 #[derive(Debug)]
 pub(super) struct Message {
     pub peeked: Peeked,
-    /// What comes with it: indexes of [`Scan::files`].
+    /// The attached fds, as indexes into [`Scan::files`].
     pub files: Vec<usize>,
 }
 
 /// The queues of Unix sockets, by index of [`Scan::files`].
 pub(super) type Queues = HashMap<usize, Vec<Message>>;
 
-/// Reads the queues of all Unix sockets that aren't the caller's, and adds the open files in them to those of the scan. `flags` are those of each.
+/// Reads the queues of all non-external Unix sockets. Appends the files in flight to `scan`, and their status flags to
+/// `flags`.
 pub(super) fn follow(scan: &mut Scan, flags: &mut Vec<i32>, external: &dyn External) -> io::Result<Queues> {
     let mut queues = Queues::new();
     let mut index = 0;
-    // The list grows on the way.
+    // `scan.files` grows during the loop.
     while index < scan.files.len() {
         let process = scan.files[index].process;
         let mut messages = Vec::new();
@@ -60,7 +62,7 @@ fn queue(seen: &Seen, external: &dyn External) -> io::Result<Vec<(Peeked, Vec<Ow
     }
 }
 
-/// A Unix socket that isn't the caller's and can have something in its queue.
+/// Returns the fd if `seen` is a non-external Unix socket that may have queued messages.
 fn own_unix_socket<'a>(seen: &'a Seen, external: &dyn External) -> io::Result<Option<&'a OwnedFd>> {
     let Some(inode) = seen.socket().filter(|_| seen.socket_key(external).is_none()) else {
         return Ok(None);
@@ -74,8 +76,8 @@ fn own_unix_socket<'a>(seen: &'a Seen, external: &dyn External) -> io::Result<Op
     Ok(can_have.then_some(socket))
 }
 
-/// Adds the open files to a scan that come next in the queues of a job that runs. Returns whether there may be others behind them: more than the
-/// beginning of a queue can't be seen while others use it.
+/// Adds the fds at the head of each queue of a running job to `scan`. Returns whether more may follow: only the head of
+/// a queue can be peeked while the socket is in use.
 pub(super) fn follow_running(scan: &mut Scan, external: &dyn External) -> io::Result<bool> {
     let (mut has_more, mut index) = (false, 0);
     while index < scan.files.len() {
@@ -93,7 +95,7 @@ pub(super) fn follow_running(scan: &mut Scan, external: &dyn External) -> io::Re
     Ok(has_more)
 }
 
-/// The index of an open file of which we have a duplicate.
+/// Finds or adds the open file of a duplicated fd, and returns its index.
 fn add(scan: &mut Scan, flags: &mut Vec<i32>, process: u32, descriptor: OwnedFd) -> io::Result<usize> {
     let ours = (Pid::this(), descriptor.as_raw_fd());
     let status = fds::status(descriptor.as_fd())?;

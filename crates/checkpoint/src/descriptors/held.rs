@@ -1,7 +1,7 @@
-//! The paths that the restore of a job's descriptors needs, from a scan of the running job or from an image.
+//! Lists the paths that restoring a job's fds requires, from a scan of the running job or from an image.
 //!
-//! Paths are as in an image: what only a nested mount namespace has begins with `/proc/PROCESS/root`. Those in the kernel's file systems and
-//! in the job's own are included; the caller knows the mounts.
+//! As in an image, a path that exists only in a nested mount namespace begins with `/proc/PROCESS/root`. Paths on
+//! kernel file systems and on the job's private mounts are included; the caller filters by mount.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
@@ -23,30 +23,30 @@ use crate::external::{External, ExternalKey, FdKind};
 use crate::files::hard_links::{Inode, LinkFinder, below_root};
 use crate::files::held_file::Usage;
 
-/// How much is looked for.
+/// The kinds of files to list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scope {
     /// Everything that has a path.
     All,
-    /// Regular files. Watches are slow to resolve.
+    /// Only regular files, because inotify watches are slow to resolve.
     RegularFiles,
 }
 
-/// What a scan found.
+/// The result of a scan.
 #[derive(Debug, Default)]
 pub(crate) struct Open {
     pub paths: Vec<(Vec<u8>, Usage)>,
-    /// Files that still have a name, but are transferred by content because it wasn't found.
+    /// Files that are copied by content, because their remaining hard link wasn't found.
     pub by_content: HashSet<Inode>,
 }
 
-/// Scans a running job. Descriptors that it closes meanwhile are left out.
+/// Scans a running job. Fds that it closes during the scan are skipped.
 pub(crate) fn of_running(job: &Job<'_>, names: &LinkFinder, scope: Scope) -> Result<Open> {
     let unreadable = |error| Error::system("reading the job's descriptors", error);
     let mut scan = scan::scan(job).map_err(unreadable)?;
     let sockets = unix_sockets(job, &scan).map_err(unreadable)?;
     let carriers = Carriers::among(&scan, &sockets);
-    // Descriptors that leave a queue meanwhile are in the image, and so in the final list.
+    // Errors are harmless: an fd that is missed here is in the image, from which the final list is made.
     let _ = flight::follow_running(&mut scan, &carriers);
     let mut view = View::new(job, &carriers, &scan, false);
     view.names = names.clone();
@@ -58,7 +58,7 @@ pub(crate) fn of_running(job: &Job<'_>, names: &LinkFinder, scope: Scope) -> Res
         let added = match seen.socket() {
             _ if scope == Scope::RegularFiles && seen.file_type() != libc::S_IFREG => Ok(()),
             Some(inode) => match sockets.get(&inode) {
-                // The connections of a listener all have its name.
+                // Accepted connections all have their listener's name, so list it once.
                 Some(UnixSocket { name: Some(Name::Path(name)), peer, .. })
                     if peer.is_none() || accepted.insert(name) =>
                 {
@@ -125,7 +125,7 @@ impl Open {
     }
 }
 
-/// Reads an image, of a job with this init.
+/// Lists the paths in an image. `init` is the job's init process.
 pub(crate) fn of_image(image: &TreeDescriptors, init: Pid) -> Vec<(Vec<u8>, Usage)> {
     let stdio = image.tables.iter().flat_map(|table| table.slots.iter().take(3)).filter(|slot| is_stdio(slot.number));
     let stdio: HashSet<usize> = stdio.map(|slot| slot.file as usize).collect();
@@ -178,7 +178,7 @@ fn dumped_usage(image: &PathImage, regular: Usage, init: Pid) -> Option<Usage> {
     }
 }
 
-/// For a path in a nested mount namespace: a process in that namespace, and the path as it sees it.
+/// Splits a path in a nested mount namespace into the PID of a member process and the path within the namespace.
 pub(crate) fn in_process(path: &[u8]) -> Option<(u32, &[u8])> {
     let rest = path.strip_prefix(b"/proc/")?;
     let (number, rest) = rest.split_at(rest.iter().position(|byte| *byte == b'/')?);
@@ -221,8 +221,8 @@ fn unix_sockets(job: &Job<'_>, scan: &Scan) -> io::Result<HashMap<u64, UnixSocke
     Ok(sockets)
 }
 
-/// The sockets that have descriptors in their queues. All others count as external, so that they aren't duplicated: the caller may have
-/// tens of thousands.
+/// The sockets that have fds in their queues. All others are treated as external, so that they aren't duplicated: a job
+/// may have tens of thousands of external sockets.
 #[derive(Default)]
 struct Carriers(HashSet<u64>);
 
@@ -230,7 +230,7 @@ impl Carriers {
     fn among(scan: &Scan, sockets: &HashMap<u64, UnixSocket>) -> Carriers {
         let carrier = |seen: &Seen| {
             let socket = sockets.get(&seen.socket()?)?;
-            // A datagram may be empty.
+            // A zero-length datagram can carry fds too.
             let may_carry = socket.queued > 0 || socket.kind != libc::SOCK_STREAM;
             (may_carry && seen.info().ok()?.value("scm_fds:") != Some("0")).then_some(socket.inode)
         };

@@ -1,8 +1,8 @@
-//! Open files as data.
+//! The image format of fd tables and open files.
 //!
-//! Three levels, as the kernel has them: a *table* maps numbers to *open files* (open file descriptions: offset, status
-//! flags), and several open files may refer to one *object* (a pipe, a deleted file). Each level refers to the next by index,
-//! so whatever was shared at the source is shared at the target.
+//! The image has the kernel's three levels: a *table* maps fds to *open files* (open file descriptions, with offset and
+//! status flags), and several open files may refer to one *object*, such as a pipe or a deleted file. Each level refers
+//! to the next by index, so anything shared on the source is also shared on the target.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -13,7 +13,7 @@ use crate::external::ExternalKey;
 use crate::files::sparse::Pieces;
 use crate::terminals::{TerminalEnd, TerminalImage};
 
-/// All open files of a tree.
+/// All open files of a process tree.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct TreeDescriptors {
     /// Descriptor tables; a process has exactly one.
@@ -26,11 +26,11 @@ pub struct TreeDescriptors {
     pub contents: Vec<ContentImage>,
     /// Unix sockets whose peers are all in the job.
     pub sockets: Vec<UnixImage>,
-    /// Locks on ranges that belong to a process.
+    /// POSIX record locks.
     pub process_locks: Vec<ProcessLock>,
     /// Pseudo-terminals.
     pub terminals: Vec<TerminalImage>,
-    /// Directories and other nodes that were removed from the file system while the job has them.
+    /// Directories and special files that were unlinked while the job has them open.
     #[serde(default)]
     pub removed: Vec<RemovedImage>,
     /// POSIX message queues, open or not.
@@ -45,7 +45,7 @@ pub struct TreeDescriptors {
 }
 
 impl TreeDescriptors {
-    /// Whether it has what images of version 5 can't say.
+    /// Whether this uses features that image version 5 can't represent.
     pub(crate) fn needs_version_6(&self) -> bool {
         let is_new = |kind: &Kind| match kind {
             Kind::Removed(_) | Kind::EndedProcess | Kind::Queue(_) | Kind::Namespace(_) | Kind::Thread { .. } => true,
@@ -67,17 +67,17 @@ impl TreeDescriptors {
 /// A descriptor table.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Table {
-    /// The processes that share it (CLONE_FILES), as the job numbers them.
+    /// The job PIDs of the processes that share the table (CLONE_FILES).
     pub processes: Vec<u32>,
     /// Its descriptors, ascending by number.
     pub slots: Vec<Slot>,
 }
 
-/// One descriptor. There may be tens of thousands, so it travels as a tuple.
+/// One fd. Serialized as a tuple, because there may be tens of thousands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "(i32, u32, bool)", into = "(i32, u32, bool)")]
 pub struct Slot {
-    /// The number that the program knows.
+    /// The fd number.
     pub number: i32,
     /// Index in [`TreeDescriptors::files`].
     pub file: u32,
@@ -97,15 +97,15 @@ impl From<Slot> for (i32, u32, bool) {
     }
 }
 
-/// An open file description. It travels as a tuple.
+/// An open file description. Serialized as a tuple.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(from = "(i32, Kind, Option<SignalTarget>)", into = "(i32, Kind, Option<SignalTarget>)")]
 pub struct OpenFile {
-    /// Access mode and status flags as F_GETFL gives them.
+    /// Access mode and status flags, as returned by F_GETFL.
     pub flags: i32,
-    /// What it refers to.
+    /// The object that the file refers to.
     pub kind: Kind,
-    /// Who is signalled for I/O.
+    /// The recipient of I/O signals.
     pub owner: Option<SignalTarget>,
 }
 
@@ -126,11 +126,11 @@ impl From<OpenFile> for (i32, Kind, Option<SignalTarget>) {
 pub struct SignalTarget {
     /// Thread, process or group; `None` when only the signal is set.
     pub to: Option<(TargetKind, u32)>,
-    /// The signal; 0 is SIGIO without information.
+    /// The signal; 0 means SIGIO without siginfo.
     pub signal: i32,
 }
 
-/// What a [`SignalTarget`]'s number means.
+/// The kind of ID in a [`SignalTarget`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TargetKind {
     /// A thread.
@@ -141,14 +141,14 @@ pub enum TargetKind {
     Group,
 }
 
-/// What an open file refers to.
+/// The object that an open file refers to.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Kind {
-    /// The caller's.
+    /// An external file, which the caller recreates from this key.
     External(ExternalKey),
     /// A file, directory or device with a path.
     Path(PathImage),
-    /// A file without a name.
+    /// A memfd or a deleted file.
     Content(ContentFile),
     /// One end of a pipe, or both (a pipe opened again for reading and writing).
     Pipe(PipeEnd),
@@ -168,17 +168,17 @@ pub enum Kind {
     },
     /// epoll.
     Epoll {
-        /// What it watches.
+        /// The interest list.
         watches: Vec<EpollWatch>,
     },
     /// inotify.
     Inotify {
-        /// What it watches.
+        /// The watches.
         watches: Vec<InotifyWatch>,
     },
     /// pidfd of a process of the job.
     Process {
-        /// Its number in the job.
+        /// The PID in the job's namespace.
         process: u32,
     },
     /// A Unix socket: index in [`TreeDescriptors::sockets`].
@@ -187,9 +187,9 @@ pub enum Kind {
     Socket(SocketImage),
     /// An end of a pseudo-terminal.
     Terminal(TerminalFile),
-    /// A removed node.
+    /// An unlinked directory or special file.
     Removed(RemovedFile),
-    /// A pidfd of a process that has ended and was collected.
+    /// A pidfd of a process that has been reaped, as older releases wrote it.
     EndedProcess,
     /// A POSIX message queue: index in [`TreeDescriptors::queues`].
     Queue(u32),
@@ -197,10 +197,11 @@ pub enum Kind {
     Namespace(NamespaceFile),
     /// pidfd of a single thread.
     Thread {
-        /// Its number in the job.
+        /// The thread ID in the job's namespace.
         thread: u32,
     },
-    /// A pidfd of a process that has been reaped. It replaces [`Kind::EndedProcess`], which doesn't tell such processes apart.
+    /// A pidfd of a process that has been reaped. It replaces [`Kind::EndedProcess`], which doesn't tell such processes
+    /// apart.
     ExitedPidfd(ExitedPidfd),
     /// A file in `/proc` of a process or thread that has exited.
     ExitedProcFile(ExitedProcFile),
@@ -231,9 +232,9 @@ pub struct ExitedProcFile {
 /// A file of `/proc/PID/ns`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamespaceFile {
-    /// Its name there.
+    /// The file's name, such as `net`.
     pub name: String,
-    /// Inode at the source of one of [`crate::TreeImage::namespaces`]; 0 for the job's.
+    /// The source inode of one of [`crate::TreeImage::namespaces`]; 0 for the job's own namespace.
     pub inode: u64,
 }
 
@@ -244,26 +245,26 @@ pub struct MessageQueue {
     pub identity: (u64, u64),
     /// Its name, without a slash.
     pub name: ByteBuf,
-    /// It had that name, and has it no more.
+    /// Whether the queue has been unlinked.
     pub removed: bool,
     /// Permissions.
     pub mode: u32,
     /// Owner and group.
     pub owner: (u32, u32),
-    /// The most messages that it takes.
+    /// `mq_maxmsg`: the maximum number of messages.
     pub messages_max: i64,
-    /// The most bytes of a message.
+    /// `mq_msgsize`: the maximum size of a message, in bytes.
     pub message_bytes: i64,
-    /// What waits in it, in the order of their delivery: priority and content.
+    /// The queued messages in delivery order: priority and content.
     pub messages: Vec<(u32, ByteBuf)>,
-    /// Who is to be told of the next message.
+    /// The registered mq_notify(3) request.
     pub notification: Option<QueueNotification>,
 }
 
 /// mq_notify(3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueNotification {
-    /// The process, as the job numbers it.
+    /// The PID in the job's namespace.
     pub process: u32,
     /// SIGEV_*.
     pub how: i32,
@@ -276,11 +277,11 @@ pub struct QueueNotification {
 pub struct TerminalFile {
     /// Index in [`TreeDescriptors::terminals`].
     pub terminal: u32,
-    /// Which.
+    /// The end of the terminal that is open.
     pub end: TerminalEnd,
 }
 
-/// An open directory or other node that was removed.
+/// An open file that refers to an unlinked directory or special file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovedFile {
     /// Index in [`TreeDescriptors::removed`].
@@ -289,14 +290,14 @@ pub struct RemovedFile {
     pub offset: i64,
 }
 
-/// A node that was removed from the file system. A directory is empty then, and nothing can be made in it.
+/// An unlinked directory or special file. An unlinked directory is empty, and no entry can be created in it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovedImage {
-    /// Device and inode at the source: what is the same there is the same at the target.
+    /// Device and inode on the source, which identify the files that must share an inode on the target.
     pub identity: (u64, u64),
     /// Path that it had in the job's mount namespace.
     pub path: ByteBuf,
-    /// What it is.
+    /// The file type.
     pub what: RemovedKind,
     /// Permissions.
     pub mode: u32,
@@ -304,12 +305,12 @@ pub struct RemovedImage {
     pub owner: (u32, u32),
 }
 
-/// What a [`RemovedImage`] is.
+/// The file type of a [`RemovedImage`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RemovedKind {
     /// A directory.
     Directory,
-    /// A symbolic link to this.
+    /// A symbolic link with this target.
     Link(ByteBuf),
     /// A character device with this number.
     Device {
@@ -318,35 +319,37 @@ pub enum RemovedKind {
         /// Minor number.
         minor: u32,
     },
-    /// The name of a pipe (O_PATH).
+    /// A FIFO, opened with O_PATH.
     Fifo,
-    /// The name of a Unix socket (O_PATH).
+    /// A socket file, opened with O_PATH.
     Socket,
 }
 
 /// A file that has a path.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PathImage {
-    /// Path in the job's mount namespace. What only the mounts of a process have is reached by its `/proc/PROCESS/root`, as everywhere here.
+    /// Path in the job's mount namespace. Throughout the image, a path that exists only in a nested mount namespace
+    /// begins with `/proc/PROCESS/root`.
     pub path: ByteBuf,
-    /// What there must be at the path.
+    /// The file type expected at the path.
     pub what: PathKind,
     /// Offset.
     pub offset: i64,
     /// Locks that belong to the open file description.
     pub locks: Vec<LockImage>,
-    /// Its old path is gone, and this is one that it got for the move: whoever has opened the file removes it.
+    /// Whether `path` is a temporary hard link, created because the original name was unlinked. The target removes it
+    /// after opening the file.
     #[serde(default)]
     pub is_made_for_the_move: bool,
-    /// It is a file of the job's control group, with this path from there: each node has the group elsewhere.
+    /// For a file in the job's cgroup, its path relative to that cgroup, whose location differs between nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_own_group: Option<ByteBuf>,
-    /// It is a directory that has been read to its end, whatever offset the target's file system has for that.
+    /// Whether this is a directory that has been read to its end. The end offset depends on the file system.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_at_end: bool,
 }
 
-/// What there is at a path.
+/// The file type expected at a path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PathKind {
     /// A regular file of this size.
@@ -363,35 +366,35 @@ pub enum PathKind {
         /// Minor number.
         minor: u32,
     },
-    /// Anything; only the name is held (O_PATH).
+    /// Any type, opened with O_PATH.
     Name,
-    /// A file that the kernel generates.
+    /// A file in procfs, sysfs or a cgroup file system.
     Generated,
 }
 
 /// A lock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockImage {
-    /// flock(2) on the whole, as opposed to a range.
+    /// Whether this is a flock(2) lock rather than a byte-range lock.
     pub whole: bool,
     /// Exclusive.
     pub write: bool,
     /// First byte.
     pub start: i64,
-    /// Number of bytes; 0 reaches to the end.
+    /// Number of bytes; 0 means up to the end of the file.
     pub length: i64,
-    /// The process that took it, as others see; 0 when it has ended.
+    /// The job PID that other processes see as the lock's owner; 0 if that process has exited.
     #[serde(default)]
     pub owner: u32,
-    /// A lease (F_SETLEASE) on the whole.
+    /// Whether this is a lease (F_SETLEASE).
     #[serde(default)]
     pub lease: bool,
 }
 
-/// A lock on a range that belongs to a process (fcntl F_SETLK).
+/// A POSIX record lock (F_SETLK).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessLock {
-    /// Index of the table: the kernel's owner is the table.
+    /// Index of the fd table, which is the lock's owner in the kernel.
     pub table: u32,
     /// A descriptor of the file.
     pub number: i32,
@@ -399,7 +402,7 @@ pub struct ProcessLock {
     pub lock: LockImage,
 }
 
-/// An open file without a name.
+/// An open file that refers to a memfd or a deleted file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContentFile {
     /// Index in [`TreeDescriptors::contents`].
@@ -410,14 +413,14 @@ pub struct ContentFile {
     pub locks: Vec<LockImage>,
 }
 
-/// A file without a name.
+/// A memfd or a deleted file.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ContentImage {
-    /// Device at the source (major, minor): with the inode what ties it to a mapping.
+    /// Device on the source (major, minor). With the inode, it matches the file to its memory mappings.
     pub device: (u32, u32),
     /// Inode at the source.
     pub inode: u64,
-    /// Where it comes from.
+    /// How the file was created.
     pub origin: Origin,
     /// Permissions.
     pub mode: u32,
@@ -425,13 +428,13 @@ pub struct ContentImage {
     pub owner: (u32, u32),
     /// Size in bytes.
     pub size: u64,
-    /// Its data. Empty when it travels as shared memory.
+    /// The file's data. Empty if `in_memory_image` is set.
     pub data: Pieces,
-    /// It travels as shared memory of the layout.
+    /// Whether the data is transferred as a shared memory object of the layout.
     pub in_memory_image: bool,
     /// F_GET_SEALS.
     pub seals: u32,
-    /// Last read and last change, nanoseconds since 1970.
+    /// atime and mtime, in nanoseconds since 1970.
     #[serde(default)]
     pub times: Option<(i64, i64)>,
     /// Extended attributes.
@@ -439,7 +442,7 @@ pub struct ContentImage {
     pub attributes: Vec<(ByteBuf, ByteBuf)>,
 }
 
-/// Where a file without a name comes from.
+/// How a file without a name was created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
     /// memfd_create(2) with this name.
@@ -464,17 +467,17 @@ pub struct PipeImage {
     pub path: Option<ByteBuf>,
     /// Capacity in bytes.
     pub capacity: u64,
-    /// What waits in it.
+    /// The buffered data.
     pub data: Vec<ByteBuf>,
-    /// `data` are packets (O_DIRECT), one each.
+    /// Whether each element of `data` is one packet (O_DIRECT).
     pub packets: bool,
-    /// The path is one that it had, and has no more.
+    /// Whether the FIFO has been unlinked from `path`.
     #[serde(default)]
     pub removed: bool,
-    /// User, group and mode of one without a path. They decide who may open `/dev/fd/N`.
+    /// User, group and mode of a pipe without a path. They control access to `/dev/fd/N`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<(u32, u32, u32)>,
-    /// A FIFO that nobody has opened for writing since its readers came: poll(2) shows them no hang-up.
+    /// Whether this FIFO has had no writer since its readers opened it, so that poll(2) reports no POLLHUP.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_writer: bool,
 }
@@ -486,30 +489,30 @@ pub struct TimerImage {
     pub clock: i32,
     /// TFD_TIMER_* of the last timerfd_settime.
     pub settime_flags: i32,
-    /// Expiries that were not read.
+    /// The number of unread expirations.
     pub ticks: u64,
-    /// Time left in nanoseconds; 0 is off.
+    /// Time left in nanoseconds; 0 if the timer is disarmed.
     pub left_ns: u64,
-    /// For absolute times on a settable clock: when, in nanoseconds since 1970.
+    /// The expiration time of an absolute timer on a settable clock, in nanoseconds since 1970.
     pub expires_at_ns: Option<u64>,
-    /// Period in nanoseconds; 0 is once.
+    /// Period in nanoseconds; 0 for a one-shot timer.
     pub interval_ns: u64,
-    /// When this was so, by the job's CLOCK_MONOTONIC.
+    /// When the timer was dumped, on the job's CLOCK_MONOTONIC.
     #[serde(default)]
     pub read_at_ns: Option<i64>,
 }
 
-/// One thing an epoll watches. It travels as a tuple.
+/// An entry of an epoll interest list. Serialized as a tuple.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "(i32, u32, u32, u64)", into = "(i32, u32, u32, u64)")]
 pub struct EpollWatch {
-    /// The number it was added with.
+    /// The fd with which it was added.
     pub number: i32,
     /// Index in [`TreeDescriptors::files`].
     pub file: u32,
     /// EPOLL*.
     pub events: u32,
-    /// The program's word.
+    /// The user data (`epoll_data_t`).
     pub data: u64,
 }
 
@@ -525,16 +528,16 @@ impl From<EpollWatch> for (i32, u32, u32, u64) {
     }
 }
 
-/// One thing an inotify watches.
+/// An inotify watch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InotifyWatch {
-    /// The program's number for it.
+    /// The watch descriptor.
     pub number: i32,
     /// Path in the job's mount namespace.
     pub path: ByteBuf,
     /// IN_*.
     pub mask: u32,
-    /// Index in [`TreeDescriptors::files`] of the watched file, when no path leads to it any more.
+    /// Index in [`TreeDescriptors::files`] of the watched file, if it has been unlinked.
     #[serde(default)]
     pub file: Option<u32>,
 }
@@ -544,13 +547,13 @@ pub struct InotifyWatch {
 pub struct SocketOption {
     /// SOL_*.
     pub level: i32,
-    /// Its number.
+    /// The option name (`SO_*`, `IP_*`, ...).
     pub name: i32,
-    /// Its bytes.
+    /// The raw value.
     pub value: ByteBuf,
 }
 
-/// A socket that is made anew.
+/// A netlink, UDP, ping, raw or packet socket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SocketImage {
     /// AF_*.
@@ -565,9 +568,9 @@ pub struct SocketImage {
     pub remote: Option<ByteBuf>,
     /// Options.
     pub options: Vec<SocketOption>,
-    /// What waits to be received, oldest first; UDP only.
+    /// The receive queue, oldest first; UDP and ping sockets only.
     pub queue: Vec<DatagramImage>,
-    /// The datagram that was begun and waits for its rest; UDP only.
+    /// A corked, partially written datagram; UDP only.
     #[serde(default)]
     pub corked: Option<CorkedImage>,
     /// RCV_SHUTDOWN (1) and SEND_SHUTDOWN (2).
@@ -576,10 +579,10 @@ pub struct SocketImage {
     /// The interface that a packet socket is bound to.
     #[serde(default)]
     pub interface: Option<String>,
-    /// The multicast groups that it is in.
+    /// Multicast group memberships.
     #[serde(default)]
     pub memberships: Vec<MembershipImage>,
-    /// Its network: the inode at the source of one of [`crate::TreeImage::namespaces`]; 0 for the job's.
+    /// The network namespace: the source inode of one of [`crate::TreeImage::namespaces`]; 0 for the job's own.
     #[serde(default)]
     pub network: u64,
     /// The ring of a packet socket.
@@ -594,18 +597,18 @@ pub struct PacketRing {
     pub request: [u32; 7],
     /// The slot that the kernel fills next.
     pub next: u32,
-    /// The slots that the program hasn't given back, by index.
+    /// The slots that the program hasn't returned to the kernel, by index.
     pub unread: Vec<(u32, ByteBuf)>,
-    /// Where processes have it.
+    /// The ring's mappings in the job's processes.
     pub mappings: Vec<RingMapping>,
 }
 
 /// A mapping of a whole [`PacketRing`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingMapping {
-    /// As the job numbers it.
+    /// The PID in the job's namespace.
     pub process: u32,
-    /// First byte.
+    /// The start address.
     pub start: u64,
     /// PROT_WRITE
     pub writable: bool,
@@ -618,18 +621,18 @@ pub struct MembershipImage {
     pub interface: String,
     /// The group.
     pub group: IpAddr,
-    /// Packets are taken from all but `sources`, instead of from these alone.
+    /// Whether the source filter excludes `sources` rather than including only them.
     pub exclude: bool,
-    /// Senders.
+    /// The addresses in the source filter.
     pub sources: Vec<IpAddr>,
 }
 
-/// A datagram that waits to be received, with what a program can learn of it.
+/// A queued datagram with its ancillary data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatagramImage {
     /// Its data.
     pub data: ByteBuf,
-    /// Who sent it.
+    /// The sender's address.
     pub source: SocketAddr,
     /// The address it was sent to.
     pub destination: IpAddr,
@@ -637,24 +640,24 @@ pub struct DatagramImage {
     pub hop_limit: u8,
     /// TOS or traffic class.
     pub traffic_class: u8,
-    /// It came through the loopback device.
+    /// Whether it arrived on the loopback interface.
     pub looped: bool,
 }
 
-/// The first part of a datagram, whose rest is to be sent yet (MSG_MORE, UDP_CORK), with what the program said for the whole.
+/// A partially written datagram (MSG_MORE, UDP_CORK), with the parameters that the program set for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CorkedImage {
     /// Its data.
     pub data: ByteBuf,
     /// The address it is sent from.
     pub source: IpAddr,
-    /// Who is to get it.
+    /// The destination address.
     pub destination: SocketAddr,
     /// TTL or hop limit.
     pub hop_limit: u8,
     /// TOS or traffic class.
     pub traffic_class: u8,
-    /// Data bytes of each datagram that it is to be cut into (UDP_SEGMENT); 0 for none.
+    /// The UDP_SEGMENT size in bytes; 0 for no segmentation.
     pub segment_size: u16,
 }
 
@@ -673,30 +676,32 @@ pub struct UnixImage {
     pub shutdown: u8,
     /// There is a pending ECONNRESET.
     pub reset: bool,
-    /// What waits to be read.
+    /// The receive queue.
     pub queue: Vec<UnixMessage>,
-    /// User and group of SO_PEERCRED, and the process when it is one of the job.
+    /// SO_PEERCRED: user, group, and the job PID if the peer is in the job.
     pub peer_credentials: Option<(u32, u32, Option<u32>)>,
     /// Options.
     pub options: Vec<SocketOption>,
-    /// All connections that a listener hasn't accepted, oldest first. If they weren't read, [`UnixState::Listening`] has the clients.
+    /// A listener's unaccepted connections, oldest first. If they weren't dumped, [`UnixState::Listening`] lists the
+    /// clients.
     #[serde(default)]
     pub unaccepted: Vec<Unaccepted>,
 }
 
-/// A connection to the node's syslog or journald. Its socket is [`UnixState::Orphaned`], unless the target has such a logger.
+/// A connection to the node's syslog or journald. Its socket is [`UnixState::Orphaned`], unless the target has such a
+/// logger.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LoggerConnection {
     /// Index in [`TreeDescriptors::sockets`].
     pub socket: u32,
-    /// The process that connects it.
+    /// The job PID of the process that reconnects the socket.
     pub process: u32,
     /// That process's effective user and group.
     pub user: (u32, u32),
     /// Paths in the job's mount namespace, to be tried in this order.
     pub paths: Vec<ByteBuf>,
-    /// What the logger must receive first.
+    /// Data to send first on the new connection.
     pub header: ByteBuf,
 }
 
@@ -707,12 +712,12 @@ pub struct Unaccepted {
     pub client: Option<u32>,
     /// The client's user and group, as the server will see them.
     pub user: Option<(u32, u32)>,
-    /// What the client has sent.
+    /// The data that the client has sent.
     pub queue: Vec<UnixMessage>,
 }
 
 impl Unaccepted {
-    /// One that hasn't been read.
+    /// A connection whose credentials and data haven't been read.
     pub(super) fn of(client: Option<u32>) -> Unaccepted {
         Unaccepted { client, user: None, queue: Vec::new() }
     }
@@ -721,9 +726,9 @@ impl Unaccepted {
 /// The name of a Unix socket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnixName {
-    /// `struct sockaddr_un` as it was given.
+    /// The `struct sockaddr_un` that was passed to bind(2).
     pub address: ByteBuf,
-    /// The file it is bound to, when it still has one under a path.
+    /// The socket file, if it still has a path.
     pub file: Option<SocketFile>,
 }
 
@@ -738,13 +743,13 @@ pub struct SocketFile {
     pub owner: (u32, u32),
 }
 
-/// Device, inode, and the time of modification in nanoseconds: the first two alone are the same on cloned disks.
+/// Device, inode, and mtime in nanoseconds. Device and inode alone are equal on cloned disks.
 pub type SocketFileIdentity = (u64, u64, i64);
 
-/// What a Unix socket is doing.
+/// The connection state of a Unix socket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UnixState {
-    /// Neither of the others.
+    /// Neither listening nor connected.
     Idle,
     /// listen(2) was called.
     Listening {
@@ -755,22 +760,22 @@ pub enum UnixState {
     },
     /// Connected to this socket (index).
     Connected(u32),
-    /// Connected to a listener (its `waiting` says which) and not yet accepted.
+    /// Connected but not yet accepted. The listener's `waiting` list has this socket.
     Waiting,
-    /// The peer is gone.
+    /// The peer has been closed.
     Orphaned,
 }
 
-/// What waits in a Unix socket.
+/// A message queued on a Unix socket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnixMessage {
     /// Its bytes.
     pub data: ByteBuf,
     /// Address of the sender, when it has one.
     pub sender: ByteBuf,
-    /// The sender's process (when in the job), user, group; when the receiver asks for them.
+    /// The sender's job PID (if it is in the job), user and group. Present if the receiver requests credentials.
     pub credentials: Option<(Option<u32>, u32, u32)>,
-    /// What comes with it (SCM_RIGHTS): indexes in [`TreeDescriptors::files`].
+    /// The attached fds (SCM_RIGHTS), as indexes into [`TreeDescriptors::files`].
     #[serde(default)]
     pub files: Vec<u32>,
 }

@@ -1,25 +1,29 @@
-//! Open files to an image and back.
+//! Dumps and restores a job's file descriptors (fds).
 //!
-//! | module | what |
+//! | module | contents |
 //! | --- | --- |
-//! | [`image`] | tables, open files and objects as plain data |
-//! | `scan` | which descriptors there are, and which are the same open file |
-//! | `kinds` | one handler for each kind: recognises, says what keeps it here, dumps; and makes it anew |
-//! | `ahead` | what a second thread reads in the freeze |
-//! | `flight` | what is on its way through Unix sockets |
-//! | `held` | the paths that their restore needs |
-//! | `unaccepted` | connections that a Unix server hasn't accepted |
-//! | `dump` | asks the handlers, gathers flags |
-//! | `preview` | which sockets of the caller's are likely to be there in the freeze |
-//! | `namespace` | work done inside the job's mount and network namespaces |
-//! | `restore` | makes everything anew and puts it into the stubs |
+//! | [`image`] | the image format: fd tables, open files and their objects |
+//! | `scan`, `fd_query` | listing the fds, and finding those that share an open file description |
+//! | `kinds` | one handler for each kind of file: obstacles, dump and restore |
+//! | `epoll_info` | reading epoll fdinfo in parallel during the pause |
+//! | `in_flight` | fds in flight over Unix sockets |
+//! | `held_paths` | the paths that a restore requires |
+//! | `pending_accept`, `unaccepted` | connections that a Unix server hasn't accepted |
+//! | `dump` | running the handlers |
+//! | `preview` | predicting the external sockets before the freeze |
+//! | `namespace` | running code in the job's namespaces |
+//! | `restore` | recreating the files and installing them in the stubs |
+//!
+//! An *external* fd is one whose other end the caller holds, such as a TCP socket or a standard stream; the caller
+//! migrates it. A *job PID* is a PID in the job's namespace, and a *host PID* one in the caller's. A *stub* is the
+//! process on the target into which a process is restored.
 //!
 //! Invariants:
-//! - A dump changes nothing the job could notice: queues are peeked, pipes are copied with tee(2). After an abort it
-//!   carries on as if nothing had been. What `unaccepted` has to take, it puts back.
-//! - Open files shared at the source (by dup, fork or CLONE_FILES) are shared at the target.
-//! - What two machines can't both have (locks, the names of Unix sockets in a shared file system) is taken in
-//!   [`Restorer::finish`], after the job's owner has changed.
+//! - A dump has no effect that the job could notice: queues are peeked, and pipes are copied with tee(2). After an
+//!   abort, `unaccepted` recreates the connections that it had to accept.
+//! - Open files shared on the source (by dup, fork or CLONE_FILES) are shared on the target.
+//! - Resources that only one node can hold (locks, and Unix socket paths on a shared file system) are taken in
+//!   [`Restorer::finish`], after the commit.
 
 mod ahead;
 mod ask;
@@ -73,46 +77,45 @@ pub(crate) use scan::sharing;
 /// A process of the job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Process {
-    /// Its number in the job.
+    /// The PID in the job's namespace.
     pub process: u32,
-    /// Its number as we see it.
+    /// The PID in the caller's namespace.
     pub pid: Pid,
 }
 
-/// The processes whose descriptors are meant, parents first.
+/// The processes whose fds are dumped or restored.
 #[derive(Clone, Copy, Debug)]
 pub struct Job<'a> {
-    /// The job's init, whose mount and network namespace are the job's.
+    /// The job's init process, which is in the job's mount and network namespaces.
     pub init: Pid,
-    /// Its processes (not init).
+    /// The other processes, parents first.
     pub processes: &'a [Process],
 }
 
 impl Job<'_> {
-    /// Our number for a process of the job.
+    /// Translates a job PID into a host PID.
     fn pid_of(&self, process: u32) -> Option<Pid> {
         self.processes.iter().find(|candidate| candidate.process == process).map(|candidate| candidate.pid)
     }
 
-    /// The job's number for a process that we see.
+    /// Translates a host PID into a job PID.
     fn number_of(&self, pid: Pid) -> Option<u32> {
         self.processes.iter().find(|candidate| candidate.pid == pid).map(|candidate| candidate.process)
     }
 }
 
-/// Runs tapes in stopped processes of a job.
+/// Injects syscalls into the stopped processes of a job.
 pub trait Tapes {
-    /// Runs a tape in a process (by its number in the job).
+    /// Runs a batch of syscalls in the process with this job PID.
     ///
     /// # Errors
-    /// A required call failed, or the process can't run it.
+    /// A required syscall failed, or the process can't run the batch.
     fn run(&mut self, process: u32, tape: &Tape) -> io::Result<Results>;
 
-    /// Runs a tape in each of these processes, in any order or all at once; returns the results in the order of the tapes. No
-    /// process is named twice.
+    /// Runs one batch in each of these distinct processes, possibly in parallel. Returns the results in the same order.
     ///
     /// # Errors
-    /// The first of any, which failed at `what`.
+    /// The first failure, with `what` as its context.
     fn run_each(&mut self, tapes: &[(u32, Tape)], what: &'static str) -> Result<Vec<Results>> {
         let run = |(process, tape): &(u32, Tape)| {
             self.run(*process, tape).map_err(|error| Error::process(*process, what, error))
@@ -120,9 +123,9 @@ pub trait Tapes {
         tapes.iter().map(run).collect()
     }
 
-    /// Duplicates a descriptor of ours into a stub, close-on-exec, and returns its number there.
+    /// Duplicates one of the caller's fds into a stub, close-on-exec, and returns the new fd number.
     ///
     /// # Errors
-    /// The stub can't take it, or isn't one.
+    /// The process isn't a stub, or can't receive the fd.
     fn import(&mut self, process: u32, descriptor: BorrowedFd<'_>) -> io::Result<RawFd>;
 }

@@ -1,7 +1,7 @@
-//! Work inside the job's namespaces.
+//! Runs code in the job's namespaces.
 //!
-//! A thread of ours enters them and makes files and sockets there; descriptors belong to the whole process, so they are ours
-//! at once. The thread ends afterwards: it is never handed out to anything else.
+//! A temporary thread enters the namespaces and creates files and sockets there. It shares the process's fd table, so
+//! its fds are directly usable. The thread exits afterwards and is never reused.
 
 use std::fs::File;
 use std::io;
@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 
 use sys::{Pid, libc, namespaces, own_thread};
 
-/// What can be made anew: the name in `/proc/PID/ns`, and the flag of unshare(2).
+/// The namespace kinds that can be recreated: the name in `/proc/PID/ns`, and the flag for unshare(2).
 pub(crate) const KINDS: [(&str, i32); 4] = [
     ("uts", libc::CLONE_NEWUTS),
     ("ipc", libc::CLONE_NEWIPC),
@@ -17,12 +17,12 @@ pub(crate) const KINDS: [(&str, i32); 4] = [
     ("net", libc::CLONE_NEWNET),
 ];
 
-/// Runs something in a thread that is in the mount and network namespace of the job's init, at its root directory.
+/// Runs `work` in a thread in the mount and network namespaces of the job's init, at its root directory.
 pub(crate) fn enter<T: Send>(init: Pid, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     enter_kinds(init, libc::CLONE_NEWNS | libc::CLONE_NEWNET, work)
 }
 
-/// Runs something in a thread that is in these namespaces (`CLONE_NEW*`) of a process.
+/// Runs `work` in a thread in these namespaces (`CLONE_NEW*`) of a process.
 pub(crate) fn enter_kinds<T: Send>(
     process: Pid,
     kinds: i32,
@@ -32,7 +32,7 @@ pub(crate) fn enter_kinds<T: Send>(
     enter_namespace(process.as_fd(), kinds, work)
 }
 
-/// The same by a pidfd, or by the descriptor of a single namespace.
+/// Like [`enter_kinds`], with a pidfd or a namespace fd.
 pub(crate) fn enter_namespace<T: Send>(
     of: BorrowedFd<'_>,
     kinds: i32,
@@ -45,14 +45,14 @@ pub(crate) fn enter_namespace<T: Send>(
     })
 }
 
-/// Like [`enter_kinds`] for some of [`KINDS`], but in the calling thread, which then returns: a new one costs a freeze 0.2 ms. `work`
-/// must change nothing else of its thread.
+/// Like [`enter_kinds`] for a subset of [`KINDS`], but switches the calling thread and back, because a new thread adds
+/// 0.2 ms to the pause. `work` must not change other thread state.
 pub(crate) fn visit<T>(process: Pid, kinds: i32, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let _visit = Visit::begin(process, kinds)?;
     work()
 }
 
-/// The namespaces that a thread came from.
+/// A thread's original namespaces, to which it returns on drop.
 struct Visit(Vec<File>);
 
 impl Visit {

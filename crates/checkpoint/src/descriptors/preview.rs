@@ -1,8 +1,8 @@
-//! Sockets of the caller's, and what watches them, as they are while the job still runs.
+//! Predicts the job's external sockets and their epoll watches before the freeze.
 //!
-//! Making a socket and putting it into a process costs many times what looking after it in the freeze costs. So the source
-//! says before the freeze what it sees, the target makes that, and in the freeze only what has changed since is made anew.
-//! A preview is a guess: nothing may depend on it but time.
+//! Creating a socket and installing it in a process costs far more than checking it during the pause. The source
+//! therefore sends a preview while the job runs, and the target creates those sockets early. During the pause, only the
+//! differences are applied. A wrong preview may cost time, but never correctness.
 
 use std::os::fd::RawFd;
 
@@ -18,68 +18,68 @@ use super::scan;
 use crate::error::{Error, Result};
 use crate::external::{External, ExternalKey};
 
-/// A part of what one process has open.
+/// One message's share of a process's predicted fds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Preview {
     /// The process.
     pub process: u32,
-    /// Numbers, and which of the caller's sockets they mean. Each socket is open there and nowhere else.
+    /// The fd and key of each external socket. Only sockets with a single fd are listed.
     pub slots: Vec<(RawFd, ExternalKey)>,
-    /// Its epoll instances, with what they watch among the slots of this part and those before.
+    /// The process's epoll instances, with their watches on sockets in this or earlier previews.
     pub epolls: Vec<EpollPreview>,
-    /// Its threads but the first, as `early_threads` packs them.
+    /// The process's non-leader threads, in serialized form.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub threads: Option<ByteBuf>,
 }
 
 impl Preview {
-    /// Of what `rmp_serde::to_vec_named` made of it. Here rather than where it arrives, so that it is compiled once, and for speed.
+    /// Decodes the output of `rmp_serde::to_vec_named`.
     ///
     /// # Errors
-    /// When the bytes are none.
+    /// If the bytes aren't a valid preview.
     pub fn from_bytes(bytes: &[u8]) -> std::result::Result<Self, codec::Error> {
         codec::plain::from_slice(bytes)
     }
 }
 
-/// A part of what an epoll instance watches.
+/// Part of an epoll instance's interest list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpollPreview {
-    /// Its number.
+    /// The instance's fd.
     pub number: RawFd,
-    /// Numbers, EPOLL*, and the program's word.
+    /// The fd, EPOLL* events and user data of each watch.
     pub watches: Vec<(RawFd, u32, u64)>,
 }
 
-/// What was put into stubs before the freeze, by process and number.
+/// The fds installed in the stubs before the freeze, by job PID and fd.
 #[derive(Debug, Default)]
 pub(crate) struct Early {
-    /// Sockets of the caller's.
+    /// External sockets.
     pub slots: NumberMap<(u32, RawFd), ExternalKey>,
-    /// Epoll instances: what they watch, by number.
+    /// Epoll instances, with their watches by fd.
     pub epolls: NumberMap<(u32, RawFd), NumberMap<RawFd, (u32, u64)>>,
 }
 
 impl Early {
-    /// Numbers of a process that are taken.
+    /// The fds in use in a process.
     pub fn taken(&self, process: u32) -> NumberSet<RawFd> {
         let places = self.slots.keys().chain(self.epolls.keys());
         places.filter(|place| place.0 == process).map(|place| place.1).collect()
     }
 
-    /// A process is gone with all it had.
+    /// Forgets the fds of a process that no longer exists.
     pub fn forget(&mut self, process: u32) {
         self.slots.retain(|place, _| place.0 != process);
         self.epolls.retain(|place, _| place.0 != process);
     }
 }
 
-/// Watches in one part.
+/// Maximum number of watches in one preview.
 const WATCHES: usize = 4096;
-/// Watches that report in another way than most are added in the freeze.
+/// Watches with these flags aren't previewed, but added during the pause.
 const RARE_MODES: u32 = (libc::EPOLLONESHOT | libc::EPOLLWAKEUP | libc::EPOLLEXCLUSIVE).cast_unsigned();
 
-/// What the processes of a running job have open now, at most `most` slots in a part.
+/// Previews the fds of a running job, with at most `most` sockets in each [`Preview`].
 ///
 /// Also returns the epoll instances, for [`super::dump()`].
 ///
@@ -107,7 +107,7 @@ pub fn preview(job: &Job<'_>, external: &dyn External, most: usize) -> Result<(V
         parts.extend(slots.chunks(most).map(told));
         let numbers: NumberSet<RawFd> = slots.iter().map(|(number, _)| *number).collect();
         for entry in &table.entries {
-            // Its other numbers are made of the first.
+            // Preview each epoll instance once; its other fds are duplicated from the first.
             if !looked_at.insert(entry.file) {
                 continue;
             }
@@ -120,7 +120,7 @@ pub fn preview(job: &Job<'_>, external: &dyn External, most: usize) -> Result<(V
     Ok((parts, epolls))
 }
 
-/// What an epoll instance watches among these numbers; nothing when it is none.
+/// Returns an epoll instance's watches on these fds, or nothing if `entry` isn't an epoll instance.
 fn watches(
     scan: &scan::Scan,
     table: &scan::TableSeen,
@@ -131,7 +131,7 @@ fn watches(
     if !ahead::is_epoll(seen) {
         return Vec::new();
     }
-    // It may be closed by now.
+    // The running job may have closed the fd.
     let Ok(info) = seen.info() else { return Vec::new() };
     let inode_of = |number: RawFd| {
         let at = table.entries.binary_search_by_key(&number, |entry| entry.number).ok()?;

@@ -1,9 +1,9 @@
-//! Which descriptors there are, and which of them are the same open file.
+//! Lists a job's fds, and finds those that share an open file description.
 //!
-//! Only links are read for every descriptor (`/proc/PID/fd/N`); everything else costs several times as much and is asked for
-//! where it is needed. In a freeze the processes tell themselves which of their numbers are sockets ([`Listed::told`]), which
-//! costs a fraction even of a link. A socket's inode belongs to one open file description and no other, so sockets are told apart by that
-//! alone; other files are compared with kcmp(2), and only those whose links agree.
+//! Only the link (`/proc/PID/fd/N`) is read for every fd. Other information costs several times as much, and is read on
+//! demand. During the pause, injected syscalls identify the sockets ([`Listed::told`]), which is cheaper still. A
+//! socket inode has exactly one open file description, so sockets are compared by inode. Other files are compared with
+//! kcmp(2) if their links are equal.
 
 use std::cell::OnceCell;
 use std::cmp::Ordering;
@@ -20,21 +20,21 @@ use super::{Job, Process};
 use crate::external::{External, ExternalKey, FdKind};
 use crate::parallel;
 
-/// What the kernel adds to the path of something that was removed.
+/// The suffix that the kernel appends to the path of an unlinked file.
 pub(crate) const DELETED: &[u8] = b" (deleted)";
 
-/// A descriptor as it was seen, not yet interpreted. One for each open file description.
+/// An open file description found by a scan, before it is classified.
 #[derive(Debug)]
 pub(super) struct Seen {
-    /// A process that has it, as we see it.
+    /// The host PID of a process that has it open.
     pub pid: Pid,
-    /// That process as the job numbers it.
+    /// That process's job PID.
     pub process: u32,
-    /// Its number there.
+    /// The fd in that process.
     pub number: RawFd,
-    /// What `/proc/PID/fd/N` points to; empty for sockets.
+    /// The target of `/proc/PID/fd/N`; empty for sockets.
     pub link: Vec<u8>,
-    /// What stat(2) says; `None` for sockets.
+    /// The result of stat(2); `None` for sockets.
     pub status: Option<Status>,
     socket: Option<u64>,
     info: OnceCell<FdInfo>,
@@ -43,7 +43,7 @@ pub(super) struct Seen {
 }
 
 impl Seen {
-    /// An open file that is on its way to somebody, in a queue that `process` has. The duplicate is ours.
+    /// Describes a file in flight in a socket queue of `process`. `file` is a local duplicate.
     pub fn on_its_way(process: u32, file: OwnedFd, link: Vec<u8>, status: Status, is_socket: bool) -> Seen {
         Seen {
             pid: Pid::this(),
@@ -63,7 +63,7 @@ impl Seen {
         self.pid == Pid::this()
     }
 
-    /// Whether its name was removed from the file system, and it isn't only called so.
+    /// Whether the file has been unlinked, as opposed to having a name that ends in " (deleted)".
     pub fn is_removed(&self) -> bool {
         let has_no_name = self.status.is_some_and(|status| status.links == 0);
         self.link.starts_with(b"/") && self.link.ends_with(DELETED) && has_no_name
@@ -74,7 +74,7 @@ impl Seen {
         self.socket
     }
 
-    /// The caller's key for it, if it is a socket of the caller's; asked for once.
+    /// The key of an external socket; cached.
     pub fn socket_key(&self, external: &dyn External) -> Option<ExternalKey> {
         *self.key.get_or_init(|| external.key(FdKind::Socket, self.socket?))
     }
@@ -86,12 +86,12 @@ impl Seen {
         kind == name.as_bytes()
     }
 
-    /// The bits of the file type; that of a socket for sockets.
+    /// The `S_IFMT` bits of the file's mode.
     pub fn file_type(&self) -> u32 {
         self.status.map_or(sys::libc::S_IFSOCK, |status| status.file_type())
     }
 
-    /// The link as text for people.
+    /// The link target, for messages.
     pub fn shown(&self) -> String {
         match self.socket {
             Some(inode) => format!("socket:[{inode}]"),
@@ -104,7 +104,7 @@ impl Seen {
         <std::ffi::OsStr as std::os::unix::ffi::OsStrExt>::from_bytes(&self.link).into()
     }
 
-    /// What fdinfo says, read once.
+    /// The file's fdinfo; cached.
     pub fn info(&self) -> io::Result<&FdInfo> {
         if let Some(info) = self.info.get() {
             return Ok(info);
@@ -113,13 +113,13 @@ impl Seen {
         Ok(self.info.get_or_init(|| info))
     }
 
-    /// Takes what somebody else has read of it.
+    /// Caches fdinfo that was read elsewhere.
     pub fn know(&self, info: FdInfo) {
-        // Read already, it says the same.
+        // If it is already cached, the content is the same.
         let _ = self.info.set(info);
     }
 
-    /// A duplicate of the descriptor of ours.
+    /// A local duplicate of the fd; cached.
     pub fn file(&self) -> io::Result<&OwnedFd> {
         if let Some(file) = self.file.get() {
             return Ok(file);
@@ -145,13 +145,11 @@ pub(super) struct FdInfo {
 }
 
 impl FdInfo {
-    /// Reads it.
     pub fn read(pid: Pid, number: RawFd) -> io::Result<FdInfo> {
         let text = std::fs::read_to_string(format!("/proc/{pid}/fdinfo/{number}"))?;
         FdInfo::parse(text).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "fdinfo without flags"))
     }
 
-    /// Understands its text.
     pub fn parse(text: String) -> Option<FdInfo> {
         let info = FdInfo { position: 0, flags: 0, text };
         let position = info.value("pos:").and_then(|text| text.parse().ok()).unwrap_or(0);
@@ -159,21 +157,21 @@ impl FdInfo {
         Some(FdInfo { position, flags, ..info })
     }
 
-    /// What follows this at the start of a line.
+    /// The value of the first line that starts with `key`.
     pub fn value(&self, key: &str) -> Option<&str> {
         self.text.lines().find_map(|line| line.strip_prefix(key)).map(str::trim)
     }
 
-    /// What follows this at the start of each line that has it.
+    /// The values of all lines that start with `key`.
     pub fn values<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a str> {
         self.text.lines().filter_map(move |line| line.strip_prefix(key)).map(str::trim)
     }
 }
 
-/// A number in a table.
+/// An entry of an fd table.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Entry {
-    /// The number.
+    /// The fd.
     pub number: RawFd,
     /// Index of the open file in [`Scan::files`].
     pub file: usize,
@@ -184,9 +182,9 @@ pub(super) struct Entry {
 /// One descriptor table.
 #[derive(Debug)]
 pub(super) struct TableSeen {
-    /// The processes that share it, the first one asked.
+    /// The processes that share the table. The first is the one that was scanned.
     pub processes: Vec<Process>,
-    /// What is in it, ascending.
+    /// The entries, in ascending fd order.
     pub entries: Vec<Entry>,
 }
 
@@ -200,8 +198,8 @@ pub(super) struct Scan {
 }
 
 impl Scan {
-    /// Fetches at once what would be fetched one by one: the job's own sockets, and the fdinfo of anonymous inodes. What fails here is tried
-    /// again when it is needed.
+    /// Prefetches, in parallel, duplicates of non-external sockets and the fdinfo of anonymous inodes. Failures are
+    /// retried on demand.
     pub fn read_ahead(&self, external: &dyn External) {
         let is_wanted = |seen: &&Seen| match seen.socket {
             Some(_) => seen.socket_key(external).is_none(),
@@ -219,26 +217,26 @@ impl Scan {
     }
 }
 
-/// A table with its numbers.
+/// An fd table whose fds have been listed.
 #[derive(Debug)]
 pub(super) struct Listed {
-    /// The processes that share it, the first one asked.
+    /// The processes that share the table. The first is the one that was scanned.
     pub processes: Vec<Process>,
-    /// Its numbers, ascending.
+    /// The fds, in ascending order.
     pub numbers: Vec<RawFd>,
     /// `/proc/PID/fd` of the first process.
     directory: OwnedFd,
 }
 
 impl Listed {
-    /// A table whose numbers are known.
+    /// Describes a table whose fds are already known.
     pub fn told(processes: Vec<Process>, pid: Pid, numbers: Vec<RawFd>) -> io::Result<Listed> {
         let directory = fds::open_at(None, format!("/proc/{pid}/fd").as_ref(), DIRECTORY, 0)?;
         Ok(Listed { processes, numbers, directory })
     }
 }
 
-/// What a link says.
+/// The identity of an fd's target.
 #[derive(Debug, PartialEq, Eq, Hash)]
 enum Link {
     Socket(u64),
@@ -259,20 +257,20 @@ impl Observed {
         Observed { number, link: Link::Socket(inode), status: None }
     }
 
-    /// Reads the link of a number and what it leads to.
+    /// Reads an fd's link and the status of its target.
     pub fn read(table: &Listed, number: RawFd) -> io::Result<Observed> {
         observe_one(table, number, &mut [0; 4097])
     }
 }
 
-/// Looks at the descriptors of all processes. Those that come and go meanwhile may be missing.
+/// Scans the fds of all processes. Fds that are opened or closed during the scan may be missing.
 pub(super) fn scan(job: &Job<'_>) -> io::Result<Scan> {
     let listed = list(job)?;
     let observed = observe(&listed)?;
     group(listed, observed)
 }
 
-/// The tables and their numbers.
+/// Lists the fd tables and their fds.
 fn list(job: &Job<'_>) -> io::Result<Vec<Listed>> {
     let mut listed = Vec::new();
     for processes in tables(job.processes)? {
@@ -288,7 +286,7 @@ fn list(job: &Job<'_>) -> io::Result<Vec<Listed>> {
     Ok(listed)
 }
 
-/// What is in a process's `/proc/PID/fd`; `None` when it has ended.
+/// Lists a process's `/proc/PID/fd`; `None` if the process has exited.
 fn numbers(directory: &OwnedFd) -> io::Result<Option<Vec<RawFd>>> {
     match fds::numbers_in(directory.as_fd()) {
         Ok(mut numbers) => {
@@ -300,7 +298,7 @@ fn numbers(directory: &OwnedFd) -> io::Result<Option<Vec<RawFd>>> {
     }
 }
 
-/// Reads the link of each number, and asks for the status of what isn't a socket.
+/// Reads each fd's link, and the status of each non-socket.
 fn observe(listed: &[Listed]) -> io::Result<Vec<Vec<Observed>>> {
     listed.iter().map(observe_table).collect()
 }
@@ -330,11 +328,11 @@ fn observe_one(table: &Listed, number: RawFd, buffer: &mut [u8]) -> io::Result<O
     Ok(Observed { number, link, status: Some(status) })
 }
 
-/// Finds out which of them are the same open file.
+/// Groups the fds by open file description.
 pub(super) fn group(listed: Vec<Listed>, observed: Vec<Vec<Observed>>) -> io::Result<Scan> {
     let mut scan = Scan::default();
     let mut sockets: NumberMap<u64, usize> = NumberMap::default();
-    // Files that may be the same: in the order of kcmp, for a search in logarithmic time.
+    // Files with equal links, sorted in kcmp(2) order for binary search.
     let mut alike: HashMap<Link, Vec<usize>> = HashMap::new();
     for (table, observed) in listed.into_iter().zip(observed) {
         let Some(&Process { process, pid }) = table.processes.first() else { continue };
@@ -388,7 +386,7 @@ fn name_of(number: RawFd) -> io::Result<CString> {
     CString::new(number.to_string()).map_err(io::Error::other)
 }
 
-/// Where in the kcmp-ordered list a descriptor's open file is, or belongs.
+/// Binary search for an fd's open file in a list sorted in kcmp(2) order.
 fn search(known: &[usize], files: &[Seen], pid: Pid, number: RawFd) -> io::Result<Result<usize, usize>> {
     let (mut low, mut high) = (0, known.len());
     while low < high {
@@ -398,8 +396,8 @@ fn search(known: &[usize], files: &[Seen], pid: Pid, number: RawFd) -> io::Resul
             Ok(Ordering::Equal) => return Ok(Ok(middle)),
             Ok(Ordering::Less) => low = middle + 1,
             Ok(Ordering::Greater) => high = middle,
-            // One of the two was closed meanwhile, which happens only while the job runs: then this is for a listing of
-            // reasons, where one file too many does no harm.
+            // One of the fds was closed, so the job is running and this scan only looks for obstacles. Listing a file
+            // twice is harmless there.
             Err(error) if is_gone(&error) => return Ok(Err(low)),
             Err(error) => return Err(error),
         }
@@ -407,12 +405,12 @@ fn search(known: &[usize], files: &[Seen], pid: Pid, number: RawFd) -> io::Resul
     Ok(Err(low))
 }
 
-/// Processes by the table they use.
+/// Groups processes by fd table.
 pub(super) fn tables(processes: &[Process]) -> io::Result<Vec<Vec<Process>>> {
     sharing(Compare::Table, processes)
 }
 
-/// Processes by what they share of this kind.
+/// Groups processes by a shared resource of this kind.
 pub(crate) fn sharing(kind: Compare, processes: &[Process]) -> io::Result<Vec<Vec<Process>>> {
     let mut tables: Vec<Vec<Process>> = Vec::new();
     // Indexes of `tables` in the order of kcmp.

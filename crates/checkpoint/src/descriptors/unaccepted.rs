@@ -1,8 +1,8 @@
 //! Connections that a Unix server hasn't accepted.
 //!
-//! Who the client is and what it has sent shows only to whoever accepts, and nothing returns a connection to its queue. So the source
-//! accepts them all as the last step of a dump. If the job stays after all, they are made anew as a target would make them, and each
-//! client gets the new socket in place of its old one, under the same numbers and in the same epoll instances.
+//! A pending connection's credentials and data can only be read by accepting it, which can't be undone. The source
+//! therefore accepts them all as the last step of a dump. If the migration is aborted, it recreates the connections,
+//! and replaces each client's socket with the new one, at the same fds and in the same epoll instances.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
@@ -25,7 +25,7 @@ use crate::error::{Error, Result};
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
 
-/// What was taken out of the queues of a frozen job.
+/// The connections that the dump has accepted from a frozen job's listeners.
 #[derive(Debug, Default)]
 pub(crate) struct Taken {
     listeners: Vec<Listener>,
@@ -40,25 +40,26 @@ struct Listener {
     /// Its index among the image's sockets.
     index: usize,
     socket: OwnedFd,
-    /// A process that has it.
+    /// The host PID of a process that has the listener open.
     pid: Pid,
     connections: Vec<Unaccepted>,
 }
 
-/// Who has each Unix socket, by its index.
+/// The fds that refer to each Unix socket, by socket index.
 type Holders = NumberMap<u32, Vec<Holder>>;
 
-/// A number that means a socket.
+/// An fd that refers to a socket.
 #[derive(Debug)]
 struct Holder {
     process: Process,
     slot: Slot,
-    /// The process's epoll instances that watch this number.
+    /// The process's epoll watches on this fd.
     watches: Vec<(RawFd, EpollWatch)>,
 }
 
 impl Taken {
-    /// Accepts what waits at the listeners of an image, and adds it there. After an error too, [`Taken::put_back`] undoes that.
+    /// Accepts the pending connections of the image's listeners, and adds them to the image. [`Taken::put_back`] undoes
+    /// this, even after an error.
     pub fn take(&mut self, image: &mut TreeDescriptors, job: &Job<'_>) -> Result<()> {
         if image.sockets.iter().all(|socket| socket.unaccepted.is_empty()) {
             return Ok(());
@@ -90,7 +91,7 @@ impl Taken {
         Ok(())
     }
 
-    /// Makes the connections wait again. The job stands still.
+    /// Recreates the pending connections. The job must be frozen.
     pub fn put_back(self, tapes: &mut dyn Tapes) {
         for listener in &self.listeners {
             for connection in &listener.connections {
@@ -117,13 +118,13 @@ impl Taken {
             fds::set_status_flags(socket.as_fd(), self.image.files[holder.slot.file as usize].flags)?;
             holder.replace(&socket, tapes)?;
         }
-        // The old socket had the name until now.
+        // Bind last, because the old socket had the name until now.
         client.name.as_ref().map_or(Ok(()), |name| scratch::name(socket.as_fd(), &name.address))
     }
 }
 
 impl Listener {
-    /// Accepts and reads the connections that its image names.
+    /// Accepts and reads the connections that the listener's image lists.
     fn accept(&mut self, image: &UnixImage, job: &Job<'_>) -> io::Result<()> {
         for &Unaccepted { client, .. } in &image.unaccepted {
             if fds::readiness(self.socket.as_fd(), libc::POLLIN)? & libc::POLLIN == 0 {
@@ -142,10 +143,10 @@ impl Listener {
         Ok(())
     }
 
-    /// A new client; to be called inside the listener's network namespace.
+    /// Connects a new client. Must run in the listener's network namespace.
     fn connect(&self, image: &UnixImage, user: Option<(u32, u32)>) -> io::Result<OwnedFd> {
         let mut address = sockets::local_address(self.socket.as_fd())?;
-        // Its file may have another path by now, or none.
+        // The socket file may have been renamed or unlinked, so connect through its fd.
         let file = (address.get(2) != Some(&0)).then(|| sockets::bound_file(self.socket.as_fd())).transpose()?;
         if let Some(file) = &file {
             address.truncate(2);
@@ -154,7 +155,7 @@ impl Listener {
         let client = sockets::socket(libc::AF_UNIX, image.kind | libc::SOCK_NONBLOCK, 0)?;
         let connect = || as_user(user, || sockets::connect(client.as_fd(), &address));
         match (connect(), &image.state) {
-            // Clients outside the job have taken the room, or the backlog was lowered while these waited.
+            // Clients outside the job have filled the backlog, or it was lowered while these connections were pending.
             (Err(error), UnixState::Listening { backlog, .. }) if error.kind() == io::ErrorKind::WouldBlock => {
                 let server = image.peer_credentials.map(|(uid, gid, _)| (uid, gid));
                 let listen = |backlog| as_user(server, || sockets::listen(self.socket.as_fd(), backlog));
@@ -168,7 +169,7 @@ impl Listener {
 }
 
 impl Holder {
-    /// Makes the number mean another socket. Watches of the old one end with its last number.
+    /// Replaces the socket at this fd. The old socket's watches disappear when its last fd is closed.
     fn replace(&self, socket: &OwnedFd, tapes: &mut dyn Tapes) -> io::Result<()> {
         let Holder { process: Process { process, pid }, slot, watches } = self;
         let handed = hand_over(*process, *pid, socket.as_fd(), tapes)?;
@@ -190,7 +191,7 @@ impl Holder {
 fn holders(image: &TreeDescriptors, job: &Job<'_>) -> Holders {
     let kind = |file: u32| &image.files[file as usize].kind;
     let mut holders = Holders::default();
-    // An instance may have many numbers; each of its watches is added once.
+    // An epoll instance may have several fds; add each of its watches only once.
     let mut added = NumberSet::default();
     for table in &image.tables {
         let Some(&process) = job.processes.iter().find(|known| table.processes.contains(&known.process)) else {
@@ -217,10 +218,10 @@ fn holders(image: &TreeDescriptors, job: &Job<'_>) -> Holders {
     holders
 }
 
-/// The Unix sockets that have more than their holders could give to another: a place in a message, signals, a watch by a former number.
-/// And those of processes that have no room for another.
+/// Lists the Unix sockets that can't be replaced: those in flight, with an I/O signal owner, watched under a former fd,
+/// or in a process without enough free fds.
 fn irreplaceable(image: &TreeDescriptors, holders: &Holders, job: &Job<'_>) -> Vec<u32> {
-    /// Free numbers that [`hand_over`] takes.
+    /// The number of free fds that [`hand_over`] needs.
     const ROOM: u64 = 3;
     let mut uses = vec![0; image.files.len()];
     for table in &image.tables {

@@ -1,4 +1,4 @@
-//! From `/proc/PID/smaps` to areas: what is behind each mapping, and which mappings can't move.
+//! Converts `/proc/PID/smaps` entries to areas: classifies each mapping's backing, and detects unsupported mappings.
 
 use std::fmt;
 use std::fs;
@@ -14,12 +14,12 @@ use super::layout::{Area, AreaFlags, Backing, KernelArea, ObjectKind, Protection
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::{Cause, UnsupportedMemory};
 
-/// A mapping that can't move.
+/// A mapping that can't be migrated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Obstacle {
     /// The mapping: its addresses, and its name if it has one.
     pub what: String,
-    /// Why it can't move.
+    /// The reason.
     pub why: &'static str,
 }
 
@@ -29,7 +29,7 @@ impl fmt::Display for Obstacle {
     }
 }
 
-/// Lists the mappings of a process that can't move. An empty list means that its memory can.
+/// Lists the mappings of a process that can't be migrated.
 ///
 /// # Errors
 /// `/proc/PID/smaps` can't be read.
@@ -37,7 +37,7 @@ pub fn obstacles(pid: Pid) -> io::Result<Vec<Obstacle>> {
     Ok(unsupported(pid)?.into_iter().map(|(what, kind)| Obstacle { what, why: kind.message() }).collect())
 }
 
-/// [`obstacles`] with their causes. `process` is the PID in the job.
+/// Like [`obstacles`], with typed causes. `process` is the job PID.
 pub(crate) fn blockers(process: u32, pid: Pid) -> io::Result<Vec<Blocker>> {
     Ok(unsupported(pid)?.into_iter().map(|(what, kind)| Blocker::new(process, what, Cause::Memory(kind))).collect())
 }
@@ -62,18 +62,18 @@ pub(super) fn describe(mapping: &Mapping) -> String {
     what
 }
 
-/// Why a mapping isn't an area.
+/// Why a mapping yields no area.
 #[derive(Debug)]
 pub(super) enum Unmovable {
-    /// No memory of the process's: `[vsyscall]`, or the ring of a packet socket, which moves with its descriptor.
+    /// The mapping is skipped: `[vsyscall]`, or a packet socket's ring, which is restored with its fd.
     Nothing,
-    /// It can't move.
+    /// The mapping can't be migrated.
     Obstacle(UnsupportedMemory),
-    /// It went away while we looked.
+    /// The mapping was removed or changed during the scan.
     Vanished,
 }
 
-/// What is behind a mapping; a shared object is still without its number.
+/// A classified mapping. A shared object hasn't been assigned its id yet.
 pub(super) struct Classified {
     pub area: Area,
     pub object: Option<FoundObject>,
@@ -112,7 +112,7 @@ pub(super) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<
         backing: Backing::Anonymous,
         flags: area_flags(detailed),
         name: anonymous_name(name).to_vec(),
-        // One that can only be executed gets a key by itself.
+        // The kernel assigns a key to execute-only mappings automatically.
         key: if mapping.read || mapping.write { u8::try_from(detailed.protection_key).unwrap_or(0) } else { 0 },
     };
     let kernel = match name {
@@ -136,7 +136,7 @@ pub(super) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<
         area.backing = Backing::HugePages { page_size: detailed.page_size };
         return Ok(Classified { area, object: None });
     }
-    // The inode of System V shared memory is its identifier, and the first one is 0.
+    // The inode of a System V segment is its shmid, which may be 0.
     let segment_key = segment_key(mapping);
     if segment_key.is_none() && (mapping.inode == 0 || (!mapping.shared && name == b"/dev/zero")) {
         return Ok(Classified { area, object: None });
@@ -145,7 +145,8 @@ pub(super) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<
     let mut device = mapping.device;
     let kind = if let Some(key) = segment_key {
         let id = i32::try_from(mapping.inode).map_err(|_| Unmovable::Vanished)?;
-        // Its device has files as well, whose inodes are counted apart. No descriptor can be of a segment.
+        // Drop the device: its files have separate inode numbers that could collide with shmids, and no fd can refer to
+        // a segment.
         device = NO_DEVICE;
         ObjectKind::SystemV { id, key }
     } else if name == b"/dev/zero (deleted)" || name == ANONYMOUS_HUGE || name.starts_with(b"[anon_shmem:") {
@@ -157,7 +158,8 @@ pub(super) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<
         match files.state(mapping).map_err(|_| Unmovable::Vanished)? {
             FileState::Device => return Err(Unmovable::Obstacle(UnsupportedMemory::Device)),
             FileState::Shm => ObjectKind::Shm,
-            // Transferring its content would detach the mapping from the file. While the job runs it may be in the middle of a rename.
+            // Copying the content would detach the mapping from its file. A running job may be in the middle of a
+            // rename.
             FileState::Unreachable if writable && files.is_paused() => {
                 return Err(Unmovable::Obstacle(UnsupportedMemory::NameNotFound));
             }
@@ -165,7 +167,7 @@ pub(super) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<
             FileState::Deleted | FileState::Unreachable => deleted(),
             state @ (FileState::Present | FileState::Linked(_)) => {
                 let path = if let FileState::Linked(path) = state { path } else { name.to_vec() };
-                // Flags that are only assumed lack "mr", and "mw" unless the mapping is writable now.
+                // Assumed flags lack "mr", and lack "mw" unless the mapping is currently writable.
                 let writable = writable || !detailed.has(b"mr") && files.may_write(mapping);
                 if writable || !files.is_travelling(&path) {
                     let Mapping { offset, device, inode, .. } = *mapping;
@@ -176,7 +178,7 @@ pub(super) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<
             }
         }
     };
-    // The number is the tracker's to give.
+    // The tracker assigns the id later.
     area.backing = Backing::Object { id: 0, offset: mapping.offset, writable };
     let opener = files.opener(mapping);
     let object = FoundObject { kind, device, inode: mapping.inode, pid: files.pid, opener, writable };
@@ -191,7 +193,7 @@ fn is_open_packet_socket(pid: Pid, mapping: &Mapping) -> bool {
     inodes.any(|inode| inode == mapping.inode) && links.any(|link| link.as_os_str().as_bytes() == mapping.name)
 }
 
-/// What can be told from the line alone.
+/// Detects the obstacles that are evident from the smaps entry alone.
 fn obstacle(detailed: &DetailedMapping) -> Option<UnsupportedMemory> {
     let mapping = &detailed.mapping;
     let name = mapping.name.as_slice();
@@ -227,7 +229,7 @@ fn obstacle(detailed: &DetailedMapping) -> Option<UnsupportedMemory> {
     None
 }
 
-/// The key that System V shared memory was made with, when the mapping is of such.
+/// The original key of a System V segment, if the mapping is one.
 fn segment_key(mapping: &Mapping) -> Option<i32> {
     let key = mapping.name.strip_prefix(b"/SYSV")?.strip_suffix(b" (deleted)").filter(|_| mapping.shared)?;
     let key = std::str::from_utf8(key).ok().filter(|key| key.len() == 8)?;
@@ -263,8 +265,8 @@ pub(super) fn area_flags(detailed: &DetailedMapping) -> AreaFlags {
     FLAG_CODES.iter().filter(|(code, _)| detailed.has(code)).map(|(_, flag)| *flag).collect()
 }
 
-/// Appends an area, as part of the last one where the kernel would have them as one mapping: tracking splits mappings, and the
-/// target shouldn't see that.
+/// Appends an area, merging it with the previous one where the kernel would. Dirty tracking splits mappings, and the
+/// target shouldn't reproduce those splits.
 pub(super) fn push_merged(areas: &mut Vec<Area>, area: Area) {
     if let Some(last) = areas.last_mut()
         && last.end == area.start

@@ -1,10 +1,11 @@
-//! File mappings that a stub gets only when the target's files are final.
+//! File mappings that are created in a stub only once the target's files are final.
 //!
-//! Until the last round of the file copy has ended, a file at the target may be missing or too short, and may still be replaced or truncated.
-//! A mapping made earlier would keep the old inode, and truncation would drop the pages that the process has written privately. So these
-//! addresses stay unmapped, and their private pages wait here. The source doesn't know of this.
+//! Until the last round of the file transfer, a file on the target may be missing or too short, and may still be
+//! replaced or truncated. An earlier mapping would keep the old inode, and truncation would drop the process's private
+//! pages. These addresses therefore stay unmapped, and their private pages are buffered here. This is invisible to the
+//! source.
 //!
-//! Invariant: an address is deferred or not for as long as [`ProcessLayout::kept`] keeps its content.
+//! Invariant: whether an address is deferred doesn't change while [`ProcessLayout::kept`] keeps its content.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -26,7 +27,7 @@ impl Deferred {
         self.spans.is_empty()
     }
 
-    /// Follows a change of the layout. `defers` decides for mappings that are new.
+    /// Applies a layout change. `defers` selects which new mappings are deferred.
     pub fn advance(&mut self, before: &ProcessLayout, next: &ProcessLayout, defers: impl Fn(&Area) -> bool) {
         let wanted: SpanSet = next.areas.iter().filter(|area| defers(area)).map(Area::span).collect();
         if wanted.is_empty() && self.is_empty() {
@@ -40,7 +41,7 @@ impl Deferred {
         self.spans = staying.union(&wanted.difference(&kept));
     }
 
-    /// The part of a layout that the stub has already.
+    /// The part of a layout that is already mapped in the stub.
     pub fn mapped<'a>(&self, layout: &'a ProcessLayout) -> Cow<'a, ProcessLayout> {
         if self.is_empty() {
             return Cow::Borrowed(layout);

@@ -1,9 +1,8 @@
-//! Reads with `O_DIRECT`, which write tracking doesn't see.
+//! Detects `O_DIRECT` I/O, which bypasses dirty page tracking.
 //!
-//! The kernel pins the pages of the buffer before the device writes into them. A page that a round protects and reads in
-//! between is written without a fault afterwards, so the round would hand on old content and never learn of the new. (The
-//! freeze is safe: it waits for such reads to end.) Nothing tells whether a page is pinned, so a process that has a file open
-//! in this way isn't copied while it runs.
+//! The kernel pins a read buffer before the device writes to it. If a pre-copy round write-protects and copies the page
+//! in between, the device's write causes no fault, and the target keeps stale data. The freeze is safe, because it
+//! waits for such reads. Pinned pages can't be detected, so a process with an `O_DIRECT` file isn't pre-copied.
 
 use std::fs;
 use std::io;
@@ -14,12 +13,12 @@ use sys::Pid;
 
 const O_DIRECT: u32 = 0o40000;
 
-/// Whether the process has a file open with `O_DIRECT`. A process that has ended hasn't.
+/// Whether the process has a file open with `O_DIRECT`; false if it has exited.
 pub(super) fn is_used_by(pid: Pid) -> bool {
     let directory = format!("/proc/{pid}");
     let Ok(descriptors) = fs::read_dir(format!("{directory}/fd")) else { return false };
     descriptors.flatten().any(|entry| {
-        // Sockets and pipes, of which there may be thousands, needn't be looked at: a pipe's O_DIRECT means packets.
+        // Skip sockets and pipes: there may be thousands, and on a pipe O_DIRECT only selects packet mode.
         let is_file = fs::read_link(entry.path()).is_ok_and(|target| target.as_os_str().as_bytes().starts_with(b"/"));
         is_file
             && flags(&Path::new(&directory).join("fdinfo").join(entry.file_name()))

@@ -1,4 +1,4 @@
-//! The files behind mappings, and the paths by which a stub can open them.
+//! Resolves the files that back mappings to paths that a stub can open.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
@@ -18,13 +18,13 @@ use crate::namespaces::nested::scan::JobPaths;
 
 const DELETED: &[u8] = b" (deleted)";
 
-/// Looks up the files that one process maps, each once.
+/// Looks up and caches the files that one process maps.
 pub(super) struct Files {
     pub pid: Pid,
     /// The devices of the job's own `/dev/shm` and tmpfs.
     shm: Vec<u64>,
     memory_devices: Arc<HashSet<u64>>,
-    /// Paths of files that differ at the target.
+    /// Paths of files that differ on the target, so that their content is copied.
     travelling: Arc<HashSet<Vec<u8>>>,
     names: Option<LinkFinder>,
     paths: JobPaths,
@@ -33,7 +33,7 @@ pub(super) struct Files {
     volatile: KnownFiles,
 }
 
-/// States that hold for as long as a mapping has the same name: it changes when the file is renamed or unlinked.
+/// Cached file states. Each is valid while the mapping's name is unchanged; renaming or unlinking the file changes it.
 pub(super) type KnownFiles = HashMap<FileKey, FileState>;
 
 /// Device, inode, name, and whether the mapping is shared.
@@ -43,15 +43,15 @@ pub(super) type FileKey = ((u32, u32), u64, Vec<u8>, bool);
 pub(super) enum FileState {
     /// The mapping's name leads to the file.
     Present,
-    /// The file was unlinked from that name, and has this one.
+    /// The original name was unlinked, but the file has this other hard link.
     Linked(Vec<u8>),
-    /// The file has a name, but none was found.
+    /// The file still has a hard link, but it couldn't be found.
     Unreachable,
     /// The file has no name, or its name doesn't matter.
     Deleted,
     /// Not a regular file.
     Device,
-    /// It is in the job's own `/dev/shm` or tmpfs, or was.
+    /// The file is or was in the job's own `/dev/shm` or tmpfs.
     Shm,
 }
 
@@ -69,7 +69,7 @@ impl Files {
         }
     }
 
-    /// Knows other file systems in memory that only the job has.
+    /// Adds the devices of the job's other private in-memory file systems.
     pub fn with_memory_devices(self, memory_devices: Arc<HashSet<u64>>) -> Files {
         Files { memory_devices, ..self }
     }
@@ -94,7 +94,7 @@ impl Files {
         self.names.as_ref().is_some_and(LinkFinder::is_paused)
     }
 
-    /// Whether the same list of mappings may give other states next time.
+    /// Whether any state may change even if the mappings don't.
     pub fn is_volatile(&self) -> bool {
         !self.volatile.is_empty()
     }
@@ -109,13 +109,13 @@ impl Files {
         if let Some(state) = self.known.get(&key).or_else(|| self.volatile.get(&key)) {
             return Ok(state.clone());
         }
-        // The link leads to the mapped file itself, whatever has become of its path. Device numbers in maps aren't
-        // comparable with stat's on every file system, so both sides come from stat.
+        // The map_files link refers to the mapped file, even after a rename or unlink. Device numbers in maps differ
+        // from stat's on some file systems, so compare two stat results.
         let mapped = fs::metadata(self.opener(mapping))?;
         let state = if mapped.file_type().is_char_device() || mapped.file_type().is_block_device() {
             FileState::Device
         } else if self.shm.contains(&mapped.dev())
-            // One without a name is as good as any other there.
+            // An unlinked file on such a device is handled like any deleted file.
             || mapped.nlink() > 0 && self.memory_devices.contains(&mapped.dev())
         {
             FileState::Shm
@@ -136,20 +136,21 @@ impl Files {
         Ok(state)
     }
 
-    /// Whether a path in the process's mount namespace is a name of this file. A stub maps its files before its chroot(2).
+    /// Whether a path in the process's mount namespace is a name of this file. A stub maps its files before its
+    /// chroot(2).
     fn is_at(&mut self, name: &Path, mapped: &Metadata) -> bool {
         let file = (mapped.dev(), mapped.ino());
         is_link_to(self.pid, name, file) || self.in_job(name).is_some_and(|(init, path)| is_link_to(init, &path, file))
     }
 
-    /// The job's init, and its path for one of the process.
+    /// Translates a path of the process into the job's mount namespace. Also returns the job's init.
     fn in_job(&mut self, name: &Path) -> Option<(Pid, PathBuf)> {
         let init = self.names.as_ref()?.init();
         let path = self.paths.of(init, self.pid, name.as_os_str().as_bytes())?;
         Some((init, OsString::from_vec(path).into()))
     }
 
-    /// For a file that has a name, though not the mapping's.
+    /// Classifies a file that still has a hard link, but not under the mapping's name.
     fn look_further(&mut self, mapping: &Mapping, mapped: &Metadata) -> io::Result<FileState> {
         let Some(names) = self.names.clone() else { return Ok(FileState::Deleted) };
         if !names.is_paused() && fs::read_link(self.opener(mapping))? != path(&mapping.name) {
@@ -157,8 +158,8 @@ impl Files {
         }
         let old = path(mapping.name.strip_suffix(DELETED).unwrap_or(&mapping.name));
         let old = self.in_job(old).map_or_else(|| old.to_owned(), |(_, old)| old);
-        // A private mapping need not see later writes to its file, so a copy of the content does for a replaced library. A job's own data
-        // may still grow, and a copy would raise SIGBUS there.
+        // A private mapping need not see later writes to its file, so a copy suffices for a replaced library. The job's
+        // own data files may still grow, and access beyond the end of a copy would raise SIGBUS.
         let is_wanted = |name: &Path| mapping.shared || names.is_copied(name);
         if !is_wanted(&old) {
             return Ok(FileState::Deleted);
@@ -170,8 +171,8 @@ impl Files {
         Ok(found.map_or(nameless, |name| FileState::Linked(name.into_os_string().into_vec())))
     }
 
-    /// Whether a mapping can write to its file, now or after mprotect(2). The mode of its link shows how the file was opened, which is
-    /// much quicker to read than smaps.
+    /// Whether a mapping can write to its file, now or after mprotect(2). The mode of its map_files link shows how the
+    /// file was opened, and is much faster to read than smaps.
     pub fn may_write(&self, mapping: &Mapping) -> bool {
         let is_open_for_writing =
             || fs::symlink_metadata(self.opener(mapping)).is_ok_and(|link| link.mode() & libc::S_IWUSR != 0);
@@ -192,13 +193,14 @@ fn path(bytes: &[u8]) -> &Path {
 pub(crate) struct FileMapping {
     pub file: MappedFile,
     pub is_shared: bool,
-    /// It can write to the file.
+    /// Whether the mapping can write to the file.
     pub is_writable: bool,
-    /// The path leads to the file.
+    /// Whether the path leads to the file.
     pub is_reachable: bool,
 }
 
-/// The distinct mappings of named files in a running process, except those on `memory_devices`. Mappings that change meanwhile are left out.
+/// Lists the distinct mappings of named files in a running process, except those on `memory_devices`. Mappings that
+/// change during the scan are skipped.
 pub(crate) fn file_mappings(pid: Pid, names: &LinkFinder, memory_devices: &HashSet<u64>) -> Vec<FileMapping> {
     let mut files = Files::new(pid, Vec::new(), KnownFiles::new())
         .with_memory_devices(Arc::new(memory_devices.clone()))

@@ -1,8 +1,8 @@
-//! The target's side: builds the mappings in the stubs and fills them, while the job still runs at the source.
+//! The target side of the memory transfer: creates the mappings in the stubs and writes their pages, while the job
+//! still runs on the source.
 //!
-//! Areas get their final protection at once; what the process itself couldn't write goes through `/proc/PID/mem`. What comes
-//! from the source is checked as far as it decides where we write: a chunk outside the layout is an error, never a write
-//! elsewhere.
+//! Areas get their final protection immediately; non-writable pages are written through `/proc/PID/mem`. Addresses from
+//! the source are validated: a chunk outside the layout is an error, and is never written.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::CString;
@@ -25,7 +25,7 @@ use super::ranges::{Span, SpanSet};
 use super::stubs::{Script, Stubs};
 use super::{MemoryChunk, PAGE};
 
-/// Fills the stubs of a job.
+/// Writes a job's memory into its stubs.
 #[derive(Debug, Default)]
 pub struct Filler {
     layout: Layout,
@@ -33,7 +33,7 @@ pub struct Filler {
     objects: BTreeMap<u32, Object>,
     /// A process whose IPC and mount namespaces are the job's.
     init: Option<Pid>,
-    /// File systems in memory other than `/dev/shm`, by their device at the source.
+    /// In-memory file systems other than `/dev/shm`, by their device on the source.
     memory_systems: Vec<((u32, u32), OwnedFd)>,
     /// If set, mappings of all other files are [deferred](super::deferred).
     stable: Option<HashSet<MappedFile>>,
@@ -45,9 +45,9 @@ pub struct Filler {
 struct Stub {
     pid: Pid,
     memory: Memory,
-    /// Pages that couldn't be written. While the job runs that may happen: the source reads a page of a mapping that has just
-    /// taken another's place, and the target still has the old one, where nothing can be written (a file's end). The layout
-    /// that follows settles it; what is left at the end is an error.
+    /// Pages that couldn't be written. This can happen during pre-copy: the source reads a page of a mapping that has
+    /// just replaced another, while the target still has the old one, whose file may be shorter. The next layout
+    /// resolves that; pages that remain at the end are an error.
     failed: SpanSet,
     deferred: Deferred,
 }
@@ -56,30 +56,30 @@ struct Stub {
 struct Object {
     description: SharedObject,
     file: File,
-    /// The same file, opened for reading only: for mappings that may never become writable.
+    /// A read-only fd of the same file, for mappings that must never become writable.
     read_only: File,
-    /// Present if the file is in huge pages, until its content is complete.
+    /// A mapping of the file if it uses huge pages, kept until its content is complete.
     huge: Option<HugeMapping>,
 }
 
 impl Filler {
-    /// One that can make System V shared memory and files in `/dev/shm`, in the namespaces of this process.
+    /// Creates a filler that puts System V shared memory and `/dev/shm` files into the namespaces of `init`.
     #[must_use]
     pub fn in_namespace_of(init: Pid) -> Filler {
         Filler { init: Some(init), ..Filler::default() }
     }
 
-    /// Leaves the mappings of all files but these to [`Filler::map_deferred`].
+    /// Defers the mappings of all other files until [`Filler::map_deferred`].
     pub(crate) fn defer_all_but(&mut self, stable: HashSet<MappedFile>) {
         self.stable = Some(stable);
     }
 
-    /// Leaves all new file mappings of these processes to [`Filler::map_deferred`].
+    /// Defers all new file mappings of these processes until [`Filler::map_deferred`].
     pub(crate) fn defer_processes(&mut self, waiting: Vec<u32>) {
         self.waiting = waiting;
     }
 
-    /// Maps the files that were left out, and writes their private pages. No layout may follow.
+    /// Creates the deferred mappings and writes their private pages. No layout may follow.
     pub(crate) fn map_deferred(&mut self, stubs: &mut dyn Stubs) -> io::Result<()> {
         let due = self.stubs.iter_mut().filter(|(_, stub)| !stub.deferred.is_empty());
         let due: Vec<_> = due.map(|(process, stub)| (*process, std::mem::take(&mut stub.deferred))).collect();
@@ -93,19 +93,20 @@ impl Filler {
         Ok(())
     }
 
-    /// Takes note of a file system in memory, by its device at the source.
+    /// Registers an in-memory file system, by its device on the source.
     pub(crate) fn know_memory_system(&mut self, device: (u32, u32), root: OwnedFd) {
         if !self.memory_systems.iter().any(|(known, _)| *known == device) {
             self.memory_systems.push((device, root));
         }
     }
 
-    /// Gives the stubs the mappings of this layout; content stays where the mapping stays. Every process of it has a stub by
-    /// now, and nothing is mapped in a stub where the layout has an area but what this filler put there, or into the parent whose copy
-    /// the stub is ([`ProcessLayout::begins_as_parent`]).
+    /// Updates the stubs' mappings to match `layout`. Mappings that remain keep their content.
+    ///
+    /// Every process in the layout must have a stub. At the layout's addresses, a stub may only have mappings that this
+    /// filler created, or that it inherited from its parent ([`ProcessLayout::begins_as_parent`]).
     ///
     /// # Errors
-    /// The layout contradicts itself, or a mapping can't be made (which says why).
+    /// The layout is inconsistent, or a mapping can't be created.
     pub fn layout(&mut self, layout: Layout, stubs: &mut dyn Stubs) -> io::Result<()> {
         check(&layout)?;
         self.take_objects(&layout)?;
@@ -180,24 +181,25 @@ impl Filler {
         Ok(())
     }
 
-    /// The shared object that was this inode at the source, for descriptors that refer to it.
+    /// Finds the shared object that had this inode on the source, for fds that refer to it.
     #[must_use]
     pub fn object(&self, device: (u32, u32), inode: u64) -> Option<BorrowedFd<'_>> {
         let known = |object: &&Object| (object.description.device, object.description.inode) == (device, inode);
         self.objects.values().find(known).map(|object| object.file.as_fd())
     }
 
-    /// The files that were made in the job's `/dev/shm`: their objects' numbers, and device and inode at the source.
+    /// Lists the files created in the job's `/dev/shm`: the object id, and the device and inode on the source.
     #[must_use]
     pub fn shm(&self) -> Vec<(u32, (u32, u32), u64)> {
         let own = self.objects.values().map(|object| &object.description);
         own.filter(|own| own.kind == ObjectKind::Shm).map(|own| (own.id, own.device, own.inode)).collect()
     }
 
-    /// Does what comes after the last page: drops what the source dropped, installs guard pages, locks and seals.
+    /// Completes the memory after the last page: discards the pages that the source dropped, installs guard pages, and
+    /// applies mlock and seals.
     ///
     /// # Errors
-    /// A stub can't do it.
+    /// A page couldn't be written, or a syscall failed in a stub.
     pub fn finish(&mut self, stubs: &mut dyn Stubs) -> io::Result<()> {
         for process in &self.layout.processes {
             let failed = self.stubs.get(&process.process).map(|stub| stub.failed.difference(&process.discards));
@@ -216,18 +218,19 @@ impl Filler {
                     None => memfd::punch_hole(&object.file, hole.start, hole.end)?,
                 }
             }
-            // It may be a program, which can't be executed while it is open for writing.
+            // Close the writable fd: the file may be a program, which can't be executed while it is open for writing.
             if object.description.kind == ObjectKind::Shm {
                 object.file = object.read_only.try_clone()?;
             }
             drop(huge);
-            // These say that they can't be sealed, by a seal.
+            // These files report F_SEAL_SEAL only because they don't support seals.
             let is_unsealable = matches!(
                 object.description.kind,
                 ObjectKind::SystemV { .. } | ObjectKind::Shm | ObjectKind::Deleted(_)
             );
             if object.description.seals != 0 && !is_unsealable {
-                // To seal the mode of an executable file seals its content too: one that isn't sealed so was made without (MFD_NOEXEC_SEAL).
+                // F_SEAL_EXEC on an executable file also seals its content. Without that seal, the original wasn't
+                // executable (MFD_NOEXEC_SEAL).
                 const MODE: u32 = 0x20;
                 if object.description.seals & (MODE | sys::libc::F_SEAL_WRITE.cast_unsigned()) == MODE {
                     fds::set_mode(object.file.as_fd(), 0o666)?;
@@ -381,7 +384,7 @@ impl Stub {
             });
             rest = &rest[whole.count()..];
             if let Some((first, others)) = rest.split_first() {
-                // It met a page that only the tracer's way can write, if at all.
+                // process_vm_writev(2) stopped at this page; try `/proc/PID/mem`.
                 self.write_protected(first, left - left % PAGE as usize)?;
                 rest = others;
             }
@@ -389,7 +392,7 @@ impl Stub {
         Ok(())
     }
 
-    /// Writes what follows the first `done` bytes of a chunk in the tracer's way.
+    /// Writes a chunk from offset `done` through `/proc/PID/mem`, which ignores page protection.
     fn write_protected(&mut self, chunk: &MemoryChunk<'_>, done: usize) -> io::Result<()> {
         if self.memory.write(chunk.address + done as u64, &chunk.data[done..]).is_ok() {
             return Ok(());
@@ -428,7 +431,7 @@ impl ObjectFiles for BTreeMap<u32, Object> {
     }
 }
 
-/// The area that a chunk belongs to: all of it to one.
+/// Finds the area that contains the whole chunk.
 fn area_of<'a>(layout: &'a ProcessLayout, chunk: &MemoryChunk<'_>) -> io::Result<&'a Area> {
     let end = chunk.address.checked_add(chunk.data.len() as u64);
     layout

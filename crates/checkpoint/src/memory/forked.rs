@@ -1,9 +1,8 @@
-//! Memory that a process still shares with its parent since the fork: it is sent once, and at the target they share it again until one of them
-//! writes.
+//! Preserves copy-on-write sharing between a parent and its forked children, so that shared pages are sent once.
 //!
-//! At the target each process is forked from its parent's stub. If the stub has the parent's memory by then, the child begins with it, as it
-//! did at the source. So the source tells of such a child in a layout of its own, after the parent's pages
-//! ([`super::ProcessLayout::begins_as_parent`]), and sends those pages of the child that aren't the parent's any more.
+//! On the target, each stub is forked from its parent's stub, and inherits the memory that the parent has by then. The
+//! source therefore announces such a child in a separate layout, after the parent's pages
+//! ([`super::ProcessLayout::begins_as_parent`]), and sends only the pages that the child no longer shares.
 
 use std::io;
 
@@ -14,24 +13,24 @@ use super::PAGE;
 use super::layout::{AreaFlags, ProcessLayout};
 use super::ranges::{Span, SpanSet};
 
-/// With less than this in common, a child is as well off with its own pages as with a copy of all that its parent has.
+/// Minimum shared memory for which a child starts as a copy of its parent.
 const WORTHWHILE_BYTES: u64 = 1 << 20;
-/// Bytes of page table entries read at once. Little, since most runs of pages are short.
+/// Bytes of pagemap entries per read. Small, because most runs of pages are short.
 const ROOM: usize = 4 << 10;
 
-/// A process whose memory the target has, as a child of its sees it.
+/// A parent process whose memory has been sent, for comparison with a child.
 #[derive(Debug)]
 pub(super) struct Parent {
     pub pagemap: Pagemap,
-    /// Pages whose content is at the target, as far as they weren't written since.
+    /// The pages that the target has, unless they have been dirtied since.
     pub sent: SpanSet,
-    /// It stands still since they were sent, so that none was written since.
+    /// Whether the parent has been frozen since its pages were sent, so that none is dirty.
     pub stands: bool,
 }
 
 impl Parent {
-    /// The part of these spans that the child has to send: pages that aren't the parent's, or that the parent had written before the fork and
-    /// after they were sent.
+    /// Reduces `spans` to the pages that the child must send: those not shared with the parent, and those that the
+    /// parent dirtied between sending them and the fork.
     pub fn without_shared(&self, child: &Pagemap, spans: impl IntoIterator<Item = Span>) -> io::Result<SpanSet> {
         let spans: SpanSet = spans.into_iter().collect();
         let mut shared = SpanSet::new();
@@ -48,7 +47,7 @@ impl Parent {
     }
 }
 
-/// Calls `visit` with the pages of a span in runs, and whether others may have them as well.
+/// Calls `visit` with each run of pages in `span`, and whether that run may be shared with other processes.
 pub(super) fn split_shared(
     pagemap: &Pagemap,
     span: Span,
@@ -59,7 +58,7 @@ pub(super) fn split_shared(
     while run.0.end < span.end {
         let pages = usize::try_from((span.end - run.0.end) / PAGE).unwrap_or(usize::MAX).min(ROOM / Entry::BYTES);
         let entries = pagemap.entries(run.0.end, &mut room[..pages * Entry::BYTES])?;
-        // Of an address space that is gone it doesn't matter.
+        // Missing entries mean that the address space is gone, so their value doesn't matter.
         for is_shared in entries.map(Entry::is_shared).chain(std::iter::repeat(false)).take(pages) {
             if is_shared != run.1 && run.0.start < run.0.end {
                 visit(run.0, run.1)?;
@@ -71,21 +70,21 @@ pub(super) fn split_shared(
     visit(run.0, run.1)
 }
 
-/// What of a parent's content a child begins with at the target.
+/// The sent pages of a parent that a child inherits on the target.
 pub(super) fn inherited(parent: &ProcessLayout, sent: &SpanSet, child: &ProcessLayout) -> SpanSet {
     let forked = parent.forked();
     let wiped = forked.areas.iter().filter(|area| area.flags.contains(AreaFlags::WIPE_ON_FORK));
     sent.intersection(&forked.kept(child)).difference(&wiped.map(|area| area.span()).collect())
 }
 
-/// Whether a child has much of its parent's memory: not if it runs another program by now.
+/// Whether a child shares enough memory with its parent. After execve(2) it doesn't.
 pub(super) fn is_worthwhile(parent: (&Pagemap, &ProcessLayout), child: (Pid, &ProcessLayout)) -> io::Result<bool> {
     let own = child.1.areas.iter().filter(|area| area.has_own_pages()).map(|area| area.span()).collect();
     let mut pagemap = Pagemap::open(child.0)?;
     let present = Query { any_of: Category::PRESENT, ..Query::default() };
     let mut common = 0;
     for span in parent.1.forked().kept(child.1).intersection(&own).spans() {
-        // Programs reserve terabytes of which they use little.
+        // Scan only present pages, because programs may reserve terabytes.
         let mut runs = Vec::new();
         pagemap.scan(span.start, span.end, &present, |run| runs.push(Span { start: run.start, end: run.end }))?;
         for run in runs {
@@ -101,7 +100,7 @@ pub(super) fn is_worthwhile(parent: (&Pagemap, &ProcessLayout), child: (Pid, &Pr
     Ok(false)
 }
 
-/// Calls `visit` with each page that is the same for both, and what the parent's page table says of it, until it returns false.
+/// Calls `visit` with each page that parent and child share, and the parent's pagemap entry, until it returns false.
 fn visit_shared(
     parent: &Pagemap,
     child: &Pagemap,

@@ -16,7 +16,8 @@ pub(super) fn page_size(file: &File) -> io::Result<Option<u64>> {
     Ok(if is_huge { Some(file.metadata()?.blksize()) } else { None })
 }
 
-/// The target's mapping of such a file. Creating it reserves all pages of the file, so the job can't run out of them later.
+/// The target's mapping of such a file. Creating it reserves all pages of the file, so the job can't run out of them
+/// later.
 #[derive(Debug)]
 pub(super) struct HugeMapping(SharedMapping);
 
@@ -30,7 +31,7 @@ impl HugeMapping {
         self.0.write(offset, data)
     }
 
-    /// Punching a hole instead would also release the reservation.
+    /// Zeroes a range. Punching a hole instead would release the reservation.
     pub fn zero(&self, span: Span) -> io::Result<()> {
         static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
         let end = span.end.min(self.0.bytes());

@@ -1,4 +1,4 @@
-//! What a process's address space looks like, apart from its content.
+//! Describes the mappings of an address space, without their content.
 
 use std::fmt;
 
@@ -8,26 +8,27 @@ use serde::{Deserialize, Serialize};
 use super::ranges::{Span, SpanSet};
 use crate::namespaces::nested::Namespaces;
 
-/// The address spaces of a job, and the shared memory that they map. Sent whole whenever it has changed.
+/// The address spaces of a job, and the shared memory that they map. Sent in full after every change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layout {
     /// One per process that has an address space of its own.
     pub processes: Vec<ProcessLayout>,
-    /// Shared memory whose content travels: once each, however many processes map it.
+    /// Shared memory whose content is copied. Each object is listed once, however many processes map it.
     pub objects: Vec<SharedObject>,
-    /// The namespaces that processes have to be made in.
+    /// The namespaces in which the processes must be created.
     #[serde(default)]
     pub namespaces: Namespaces,
-    /// Processes whose parents learn of their end by another signal than SIGCHLD, with that; 0 is none.
+    /// Processes whose exit signal isn't SIGCHLD, with that signal; 0 means none.
     #[serde(default)]
     pub exit_signals: Vec<(u32, i32)>,
-    /// The numbers of objects that no process mapped when the move began. A deleted file among them is made on its disk, not in memory.
+    /// The ids of objects that no process mapped when the migration began. Deleted files among them are recreated on
+    /// disk rather than in memory.
     #[serde(default)]
     pub unmapped: Vec<u32>,
     /// Zombies that have to be created along with the living processes, because of their sessions.
     #[serde(default)]
     pub zombies: Vec<Zombie>,
-    /// The numbers of objects that are in huge pages, with the size of these. A target without such pages uses ordinary ones.
+    /// The ids of objects that use huge pages, with their page size. A target without such pages uses ordinary ones.
     #[serde(default)]
     pub huge_objects: Vec<(u32, u64)>,
 }
@@ -47,10 +48,10 @@ pub struct Zombie {
 }
 
 impl Layout {
-    /// Of what `rmp_serde::to_vec_named` made of it. Here rather than where it arrives, so that it is compiled once, and for speed.
+    /// Decodes the output of `rmp_serde::to_vec_named`.
     ///
     /// # Errors
-    /// When the bytes are none.
+    /// If the bytes aren't a valid layout.
     pub fn from_bytes(bytes: &[u8]) -> std::result::Result<Self, codec::Error> {
         codec::plain::from_slice(bytes)
     }
@@ -59,22 +60,23 @@ impl Layout {
 /// One process's address space.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessLayout {
-    /// Number of the process in the job's image.
+    /// The PID in the job's namespace.
     pub process: u32,
-    /// Number of its parent; 1 is init. Parents come before their children in [`Layout::processes`].
+    /// The parent's job PID; 1 is init. Parents precede their children in [`Layout::processes`].
     pub parent: u32,
-    /// Its session; 0 when it isn't told, which is then known from the offer or inherited.
+    /// The session ID; 0 if it is to be taken from the offer or inherited.
     pub session: u32,
-    /// Number of the pseudo-terminal that controls it.
+    /// The index of the controlling pseudo-terminal.
     pub terminal: Option<u32>,
     /// Its mappings, ascending.
     pub areas: Vec<Area>,
-    /// Pages sent earlier that are back to what the mapping has by itself (zeros, or the file's bytes). Only the layout of
-    /// the freeze lists them.
+    /// Pages sent earlier that have reverted to the mapping's backing (zeros, or the file's bytes). Only the final
+    /// layout lists them.
     pub discards: SpanSet,
-    /// Guard pages (`MADV_GUARD_INSTALL`). Only the layout of the freeze lists them.
+    /// Guard pages (`MADV_GUARD_INSTALL`). Only the final layout lists them.
     pub guards: SpanSet,
-    /// In the first layout that names it, its memory is its parent's as of the layout before: see [`super::forked`].
+    /// Whether the stub starts as a fork of its parent's stub, with the parent's memory as of the previous layout.
+    /// Applies to the first layout that lists the process.
     #[serde(default)]
     pub begins_as_parent: bool,
 }
@@ -86,7 +88,7 @@ pub struct Area {
     pub start: u64,
     /// One past the last byte.
     pub end: u64,
-    /// What the process may do with it.
+    /// The access protection.
     pub protection: Protection,
     /// MAP_SHARED, as opposed to MAP_PRIVATE.
     pub shared: bool,
@@ -97,7 +99,7 @@ pub struct Area {
     /// Name given by `PR_SET_VMA_ANON_NAME`.
     #[serde(with = "serde_bytes")]
     pub name: Vec<u8>,
-    /// Its memory protection key (pkeys(7)); 0 is everybody's.
+    /// The memory protection key (pkeys(7)); 0 is the default key.
     #[serde(default)]
     pub key: u8,
 }
@@ -107,7 +109,7 @@ pub struct Area {
 pub enum Backing {
     /// Zeros.
     Anonymous,
-    /// Zeros, in huge pages of this many bytes.
+    /// Zeros, in hugetlb pages.
     HugePages {
         /// Bytes in a page.
         page_size: u64,
@@ -119,11 +121,12 @@ pub enum Backing {
         path: Vec<u8>,
         /// Offset in the file of the first byte.
         offset: u64,
-        /// `(major, minor)` of the file's device at the source: an identity, not a place at the target.
+        /// `(major, minor)` of the file's device on the source. It only identifies the file, and has no meaning on the
+        /// target.
         device: (u32, u32),
         /// Inode at the source.
         inode: u64,
-        /// The mapping may become writable to the file (shared, and the file was opened for writing).
+        /// Whether the mapping is shared and its file was opened for writing, so that it may become writable.
         writable: bool,
     },
     /// Memory in a [`SharedObject`].
@@ -135,7 +138,7 @@ pub enum Backing {
         /// The mapping may become writable.
         writable: bool,
     },
-    /// The kernel's own: vdso and its data. Nothing of it is sent; whoever restores the process puts it there.
+    /// The vDSO or its data. No content is sent; the process restore maps it.
     Kernel(KernelArea),
 }
 
@@ -207,24 +210,25 @@ bitflags! {
     }
 }
 
-/// Advice that can be exchanged for its opposite, but not taken back.
+/// The THP flags. madvise(2) can switch between them, but can't clear both.
 const HUGE_ADVICE: AreaFlags = AreaFlags::HUGE_PAGE.union(AreaFlags::NO_HUGE_PAGE);
 
 impl AreaFlags {
-    /// Flags that only mmap can give: a mapping with others is another mapping.
+    /// Flags that only mmap(2) can set. If they change, the mapping must be recreated.
     pub const FIXED_AT_CREATION: AreaFlags =
         AreaFlags::GROWS_DOWN.union(AreaFlags::NO_RESERVE).union(AreaFlags::DROPPABLE);
 }
 
-/// Memory that several mappings or descriptors share and that is no file the target has: shared anonymous memory, memfd,
-/// files that were deleted, files of the job's own `/dev/shm`.
+/// Shareable memory that isn't backed by a file on the target: shared anonymous memory, memfds, deleted files, and
+/// files in the job's own `/dev/shm`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedObject {
-    /// Its number in the image. Its pages are sent as those of the "process" [`SharedObject::sink_process`].
+    /// The object's id. Its pages are sent under the pseudo-PID [`SharedObject::sink_process`].
     pub id: u32,
-    /// What it was at the source.
+    /// The object's type on the source.
     pub kind: ObjectKind,
-    /// `(major, minor)` of its device at the source: with the inode its identity there. System V shared memory has none.
+    /// `(major, minor)` of the device on the source. With the inode, it identifies the object. System V segments have
+    /// none.
     pub device: (u32, u32),
     /// Inode at the source; the identifier of System V shared memory.
     pub inode: u64,
@@ -232,22 +236,22 @@ pub struct SharedObject {
     pub size: u64,
     /// `F_GET_SEALS` of a memfd.
     pub seals: u32,
-    /// Offsets sent earlier that are holes now. Only the layout of the freeze lists them.
+    /// Offsets sent earlier that are now holes. Only the final layout lists them.
     pub discards: SpanSet,
 }
 
-/// The first "process number" that means a shared object.
+/// The first pseudo-PID that denotes a shared object.
 pub const OBJECT_BASE: u32 = 1 << 31;
 
 impl SharedObject {
-    /// The number that [`super::MemoryChunk::process`] has for this object's content; the address is an offset then.
+    /// The value of [`super::MemoryChunk::process`] for this object's content. The chunk's address is then an offset.
     #[must_use]
     pub fn sink_process(&self) -> u32 {
         OBJECT_BASE | self.id
     }
 }
 
-/// What a [`SharedObject`] was at the source.
+/// The type of a [`SharedObject`] on the source.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ObjectKind {
     /// mmap(MAP_SHARED | MAP_ANONYMOUS).
@@ -256,13 +260,13 @@ pub enum ObjectKind {
     Memfd(#[serde(with = "serde_bytes")] Vec<u8>),
     /// A file, deleted or replaced since, that had this path.
     Deleted(#[serde(with = "serde_bytes")] Vec<u8>),
-    /// A file in the job's own `/dev/shm` or tmpfs, with a name or without.
+    /// A named or unlinked file in the job's own `/dev/shm` or tmpfs.
     Shm,
     /// System V shared memory.
     SystemV {
         /// Its identifier.
         id: i32,
-        /// Its key; 0 when it can't be found by one, or not any more.
+        /// Its key; 0 if the segment is private or has been removed.
         key: i32,
     },
 }
@@ -274,29 +278,29 @@ impl Area {
         Span { start: self.start, end: self.end }
     }
 
-    /// Whether the mapping is the kernel's own (vdso and its data).
+    /// Whether the kernel provides this mapping (the vDSO and its data).
     #[must_use]
     pub fn is_kernels(&self) -> bool {
         matches!(self.backing, Backing::Kernel(_))
     }
 
-    /// Whether the process's own pages of this mapping have to be sent.
+    /// Whether the mapping can have private pages that must be sent.
     #[must_use]
     pub fn has_own_pages(&self) -> bool {
         !self.shared && !self.is_kernels() && !self.flags.contains(AreaFlags::DROPPABLE)
     }
 
-    /// Whether a page that isn't there reads as zeros (rather than as a file's bytes).
+    /// Whether an absent page reads as zeros rather than as a file's bytes.
     #[must_use]
     pub fn is_zero_when_absent(&self) -> bool {
         matches!(self.backing, Backing::Anonymous | Backing::HugePages { .. })
     }
 
-    /// Whether content written into `self` stays right when the mapping becomes `other`: the same backing at the same place,
-    /// so that mprotect and madvise are enough.
+    /// Whether `self` can become `other` without losing its content: the backing and offset are the same, so
+    /// mprotect(2) and madvise(2) suffice.
     ///
-    /// What no call can take back ends it as well. Accounting, which the kernel takes back only sometimes, isn't worth that: a
-    /// mapping may stay counted against the overcommit limit at the target that isn't at the source.
+    /// Flags that can't be cleared also force a new mapping, except overcommit accounting, which isn't worth resending
+    /// the content. A mapping may therefore stay accounted on the target although it isn't on the source.
     #[must_use]
     pub fn continues_as(&self, other: &Area) -> bool {
         if self.shared != other.shared
@@ -350,8 +354,8 @@ impl Layout {
 }
 
 impl ProcessLayout {
-    /// The addresses whose content survives the change from `self` to `next`. Source and target both compute this, the one
-    /// to know what it has to send again, the other to know what to map anew.
+    /// The addresses whose content survives the change from `self` to `next`. Both sides compute this: the source to
+    /// know what to resend, and the target to know what to remap.
     #[must_use]
     pub fn kept(&self, next: &ProcessLayout) -> SpanSet {
         let mut kept = SpanSet::new();
@@ -369,7 +373,7 @@ impl ProcessLayout {
         kept
     }
 
-    /// What a child has of this address space when it is forked.
+    /// The mappings that a forked child inherits.
     #[must_use]
     pub fn forked(&self) -> ProcessLayout {
         let areas = self.areas.iter().filter(|area| !area.flags.contains(AreaFlags::DONT_FORK));
@@ -384,14 +388,14 @@ impl ProcessLayout {
         })
     }
 
-    /// The area that has the address.
+    /// The area that contains the address.
     #[must_use]
     pub fn area_at(&self, address: u64) -> Option<&Area> {
         let after = self.areas.partition_point(|area| area.end <= address);
         self.areas.get(after).filter(|area| area.start <= address)
     }
 
-    /// Whether areas are page-aligned, ascending and disjoint below the end of user space: what a layout from a peer must be.
+    /// Validates a layout from a peer: areas must be page-aligned, ascending, disjoint and within user space.
     #[must_use]
     pub fn is_well_formed(&self) -> bool {
         const USER_END: u64 = 1 << 56;

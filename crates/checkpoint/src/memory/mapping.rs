@@ -1,4 +1,4 @@
-//! From one layout of a process to the next, as system calls in its stub.
+//! Generates the syscalls that change a stub's mappings from one layout to the next.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -13,11 +13,11 @@ use super::stubs::{Argument, Argument::Value, Script};
 pub(super) trait ObjectFiles {
     fn file(&self, id: u32, writable: bool) -> Option<BorrowedFd<'_>>;
 
-    /// The identifier and size in bytes of System V shared memory, which is attached and not mapped.
+    /// The shmid and size of a System V segment, which is attached with shmat(2) instead of mapped.
     fn segment(&self, id: u32) -> Option<(i32, u64)>;
 }
 
-/// System call numbers of x86-64: the target of the calls is a stub, not us.
+/// The x86-64 numbers of the syscalls that are injected into stubs.
 mod number {
     pub const CLOSE: i64 = 3;
     pub const MMAP: i64 = 9;
@@ -59,8 +59,8 @@ const MADV_DONTNEED: u64 = 4;
 const MADV_GUARD_INSTALL: u64 = 102;
 const MLOCK_ONFAULT: u64 = 1;
 
-/// What sets and what clears each property that madvise sets. MADV_HUGEPAGE and its opposite can't be cleared, only
-/// exchanged.
+/// For each flag, the madvise(2) advice that sets it and the advice that clears it. MADV_HUGEPAGE and MADV_NOHUGEPAGE
+/// can't be cleared, only exchanged.
 const ADVICE: [(AreaFlags, u64, Option<u64>); 8] = [
     (AreaFlags::DONT_FORK, 10, Some(11)),
     (AreaFlags::WIPE_ON_FORK, 18, Some(19)),
@@ -72,7 +72,7 @@ const ADVICE: [(AreaFlags, u64, Option<u64>); 8] = [
     (AreaFlags::RANDOM, 1, Some(MADV_NORMAL)),
 ];
 
-/// Memory protection keys that a program can have, besides the one that all memory has at first.
+/// The number of memory protection keys besides the default key.
 pub(crate) const KEYS: u8 = 15;
 
 /// Turns the mappings of `before` into those of `next`.
@@ -93,7 +93,7 @@ pub(super) fn change(
     }
     let has_keys = |layout: &ProcessLayout| layout.areas.iter().any(|area| area.key != 0);
     if has_keys(next) && !has_keys(before) {
-        // All there are, since nobody can choose one. Those that the program hasn't are given back in the end.
+        // pkey_alloc(2) can't request a specific key, so allocate all. The unused ones are freed later.
         script.begin(KEYS.into(), 0)?;
         for _ in 0..KEYS {
             script.attempt(number::PKEY_ALLOC, [Value(0); 6]);
@@ -111,7 +111,7 @@ pub(super) fn change(
     Ok(())
 }
 
-/// What comes after the last page.
+/// Applies discards, guard pages, mlock and mseal after the last page.
 pub(super) fn finish(process: &ProcessLayout, script: &mut Script<'_>) -> io::Result<()> {
     let own: SpanSet = process.areas.iter().filter(|area| area.has_own_pages()).map(Area::span).collect();
     for span in process.discards.intersection(&own).spans() {
@@ -122,7 +122,7 @@ pub(super) fn finish(process: &ProcessLayout, script: &mut Script<'_>) -> io::Re
         if vm::has_guard_pages() {
             advise(*span, MADV_GUARD_INSTALL, "install guard pages", script)?;
         } else {
-            // Whoever touches them is stopped all the same.
+            // Without guard page support, PROT_NONE also makes accesses fault.
             script.begin(1, 0)?;
             let arguments = [Value(span.start), Value(span.length()), Value(0), Value(0), Value(0), Value(0)];
             script.call(number::MPROTECT, arguments, format!("protect guard pages {:x}-{:x}", span.start, span.end));
@@ -162,7 +162,7 @@ fn map(area: &Area, objects: &dyn ObjectFiles, script: &mut Script<'_>) -> io::R
     let mut closes = false;
     let mut segment = None;
     match &area.backing {
-        // On an older kernel it is memory like any other: that may be dropped at any time, and need not.
+        // Older kernels get ordinary memory, which is valid: droppable memory need never be dropped.
         Backing::Anonymous if area.flags.contains(AreaFlags::DROPPABLE) && vm::has_droppable_memory() => {
             flags = flags & !MAP_PRIVATE | MAP_DROPPABLE | MAP_ANONYMOUS;
         }
@@ -193,7 +193,8 @@ fn map(area: &Area, objects: &dyn ObjectFiles, script: &mut Script<'_>) -> io::R
         Backing::Kernel(_) => return Ok(()),
     }
     let length = area.end - area.start;
-    // The kernel counts private memory against the overcommit limit once it is writable, and keeps counting it.
+    // The kernel accounts private memory against the overcommit limit once it has been writable, so map it writable
+    // first.
     let counts = area.flags.contains(AreaFlags::ACCOUNTED) && !area.shared;
     let first = if counts { area.protection | Protection::WRITE } else { area.protection };
     if let Some((segment, offset, writable)) = segment {
@@ -226,10 +227,11 @@ fn map(area: &Area, objects: &dyn ObjectFiles, script: &mut Script<'_>) -> io::R
     Ok(())
 }
 
-/// Where System V shared memory is attached of which only a part is wanted: far below all that the kernel maps by itself.
+/// Temporary address for a partially mapped System V segment, far below the kernel's mmap area.
 const ATTACHED_AT: u64 = 1 << 44;
 
-/// Attaches System V shared memory. That can only be done with all of it, so a part is moved to its place, and the rest unmapped.
+/// Attaches a System V segment. shmat(2) only attaches whole segments, so a partial mapping is moved into place and the
+/// rest is unmapped.
 fn attach(area: &Area, (segment, size): (i32, u64), offset: u64, writable: bool, script: &mut Script<'_>) {
     let mut flags = if writable { 0 } else { SHM_RDONLY };
     let mut given = if writable { Protection::READ | Protection::WRITE } else { Protection::READ };
@@ -261,12 +263,12 @@ fn attach(area: &Area, (segment, size): (i32, u64), offset: u64, writable: bool,
     }
 }
 
-/// Gives a part of a mapping that stays the properties it has now.
+/// Updates the protection, name and flags of a range that stays mapped.
 fn adjust(before: &ProcessLayout, span: Span, area: &Area, script: &mut Script<'_>) -> io::Result<()> {
     let overlapping = before.areas.iter().filter(|old| old.end > span.start && old.start < span.end);
     for (old, part) in overlapping.filter_map(|old| Some((old, old.span().overlap(span)?))) {
         script.begin(5 + 2 * ADVICE.len(), area.name.len() + 1)?;
-        // Being writable for a moment is what makes the kernel count it.
+        // Making the range writable temporarily turns on overcommit accounting.
         let is_counted = |area: &Area| area.flags.contains(AreaFlags::ACCOUNTED) && !area.shared;
         let counts = is_counted(area) && !is_counted(old) && !area.protection.contains(Protection::WRITE);
         if counts {
@@ -278,7 +280,7 @@ fn adjust(before: &ProcessLayout, span: Span, area: &Area, script: &mut Script<'
         if old.name != area.name {
             give_name(part, &area.name, script);
         }
-        // Clearing comes first: what clears one property may clear another (MADV_NORMAL).
+        // Clear flags first, because MADV_NORMAL clears more than one.
         for (flag, _, clear) in ADVICE {
             if let (true, Some(clear)) = (old.flags.contains(flag) && !area.flags.contains(flag), clear) {
                 advise_now(part, clear, format!("clear {flag:?} of {area}"), script);
@@ -297,14 +299,14 @@ fn protect(span: Span, protection: Protection, area: &Area, had_key: bool, scrip
     let protection = Value(u64::from(protection.bits()));
     let key = Value(u64::from(area.key));
     let arguments = [Value(span.start), Value(span.length()), protection, key, Value(0), Value(0)];
-    // Not every kernel and processor has keys; and memory keeps the one that it has unless it is given another.
+    // Use pkey_mprotect(2) only to set or reset a key, because not every kernel and CPU supports it.
     let number = if area.key == 0 && !had_key { number::MPROTECT } else { number::PKEY_MPROTECT };
     script.call(number, arguments, format!("protect {area}"));
 }
 
 fn give_name(span: Span, name: &[u8], script: &mut Script<'_>) {
     let name = if name.is_empty() { Value(0) } else { script.string(name) };
-    // A kernel without names for anonymous memory does without.
+    // Ignore failure: the kernel may not support names for anonymous memory.
     let arguments =
         [Value(PR_SET_VMA), Value(PR_SET_VMA_ANON_NAME), Value(span.start), Value(span.length()), name, Value(0)];
     script.attempt(number::PRCTL, arguments);

@@ -1,7 +1,8 @@
-//! Tells swapped pages of a private file mapping from markers.
+//! Distinguishes swapped pages of a private file mapping from userfaultfd PTE markers.
 //!
-//! A write-protected page that is dropped, by `MADV_DONTNEED` or by truncating the file, leaves a marker in the page table, which looks
-//! like a page that was swapped out. It must not be sent: the process sees the file there, and beyond the file's end it can't be read.
+//! Dropping a write-protected page, by `MADV_DONTNEED` or by truncating the file, leaves a marker in the page table
+//! that looks like a swapped page. It must not be sent: the process sees the file's content there, and beyond the end
+//! of the file the page can't be read.
 
 use std::{fs, io};
 
@@ -13,7 +14,8 @@ use super::PAGE;
 use super::layout::{Area, Backing};
 use super::ranges::{Span, SpanSet};
 
-/// The pages of `span` that are the paused process's own. `mappings` are the kernel's, and `own` finds such pages.
+/// Returns the private pages in `span` of a frozen process. `mappings` are the kernel's mappings, and `own` is the
+/// query that matches private pages.
 pub(super) fn own_pages(
     (pid, memory, pagemap): (Pid, &Memory, &mut Pagemap),
     mappings: &[Area],
@@ -30,7 +32,8 @@ pub(super) fn own_pages(
         if start >= end {
             continue;
         }
-        // A fault replaces a marker by the file's page. A page that can't be read stays, and is reported when it is copied.
+        // A fault replaces a marker by the file's page. A page that can't be read stays, and is reported when it is
+        // copied.
         for address in (start..end).step_by(PAGE as usize) {
             let _ = memory.read(address, &mut [0]);
         }

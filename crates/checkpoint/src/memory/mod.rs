@@ -1,20 +1,29 @@
-//! Memory of a job: tracked and copied while it runs, written into the stubs that wait at the target.
+//! Transfers a job's memory: pre-copy with dirty page tracking on the source, and writing into stubs on the target.
 //!
-//! The source has a [`Tracker`], the target a [`Filler`]. Between them travel [`Layout`]s (which mappings there are) and
-//! [`MemoryChunk`]s (what is in them), through a [`MemorySink`] that knows nothing of either.
+//! The source's [`Tracker`] sends [`Layout`]s (the mappings) and [`MemoryChunk`]s (their content) through a
+//! [`MemorySink`] to the target's [`Filler`].
+//!
+//! | module | contents |
+//! | --- | --- |
+//! | `layout`, `ranges` | the layout format, and sets of address ranges |
+//! | `tracker`, `policy`, `stop` | pre-copy rounds, and the decision to freeze |
+//! | `address_space`, `reader`, `clean_ranges`, `pte_markers`, `direct_io` | finding and reading dirty pages |
+//! | `areas`, `files` | classifying mappings and their files |
+//! | `shared_objects`, `hugetlb`, `cow` | shared memory, huge pages, and pages shared since a fork |
+//! | `filler`, `mapping`, `deferred`, `stubs` | creating and filling the mappings on the target |
 //!
 //! Invariants:
-//! - A page that isn't sent reads at the target as the mapping gives it: zeros, or the file's bytes.
-//! - The target's content depends on nothing but the sequence of layouts and chunks; the source knows that content at any
-//!   time without asking ([`ProcessLayout::kept`] is computed on both sides).
-//! - Tracking changes nothing that the job can see, and ends without a trace.
+//! - A page that isn't sent reads on the target as its backing: zeros, or the file's bytes.
+//! - The target's content depends only on the sequence of layouts and chunks, so the source always knows it
+//!   ([`ProcessLayout::kept`] is computed on both sides).
+//! - Tracking is invisible to the job, and leaves nothing behind.
 //!
-//! What it leaves out on purpose, and where its limits are:
-//! - Shared mappings of files that have a path: their content is the file's, and the file is at the target by the
-//!   time of the restore.
-//! - NUMA policies, and accounting against the overcommit limit of mappings that aren't writable any more.
-//! - Programs that read with `O_DIRECT` are copied in the freeze as a whole: a device's writes into memory cause no faults.
-//! - While tracked, mappings that the kernel would join stay apart; mremap of a range that spans two of them fails.
+//! Limits:
+//! - Shared mappings of named files aren't copied. The file must be on the target by the time of the restore.
+//! - NUMA policies aren't preserved, nor is overcommit accounting of mappings that are no longer writable.
+//! - Processes that use `O_DIRECT` are copied entirely during the pause, because DMA writes cause no page faults.
+//! - During tracking, the kernel doesn't merge adjacent mappings, so mremap(2) of a range that spans two of them fails.
+//! - Flags set by madvise(2), mlock(2) or mseal(2) during pre-copy can be lost; see `address_space::SMAPS_MAX_BYTES`.
 
 mod areas;
 mod deferred;
@@ -54,7 +63,7 @@ pub use stop::StopProcess;
 pub use stubs::{Argument, Batch, Call, MAX_CALLS, MAX_DATA, Stubs};
 pub use tracker::{Inject, TrackedProcess, Tracker};
 
-/// Where a region of ours is mapped into a process if nothing is there: below where programs are linked to.
+/// Preferred address of the region for injected syscalls: below the usual link addresses of programs.
 pub(crate) const REGION_AT: u64 = 0x10_0000;
 /// Bytes in a page.
 const PAGE: u64 = 4096;
@@ -62,45 +71,44 @@ const PAGE: u64 = 4096;
 /// Some of a process's memory, or of a shared object's ([`SharedObject::sink_process`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryChunk<'a> {
-    /// Number of the process in the job's image, or [`OBJECT_BASE`] + number of the object.
+    /// The job PID, or [`OBJECT_BASE`] plus the object's id.
     pub process: u32,
-    /// Where the bytes belong. Page-aligned.
+    /// The page-aligned address, or the offset in a shared object.
     pub address: u64,
     /// Whole pages.
     pub data: &'a [u8],
 }
 
-/// Takes what the source reads; it ends in a [`Filler`] at the target in the same order.
+/// Receives the layouts and pages that the source reads. They must reach the target's [`Filler`] in the same order.
 pub trait MemorySink {
-    /// The mappings have changed. Chunks that follow are to be understood by this layout.
+    /// Sends a new layout, to which the following chunks refer.
     ///
     /// # Errors
-    /// The move can't go on.
+    /// Any error aborts the migration.
     fn layout(&mut self, layout: Layout) -> io::Result<()>;
 
-    /// Content.
+    /// Sends one chunk of pages.
     ///
     /// # Errors
-    /// The move can't go on.
+    /// Any error aborts the migration.
     fn pages(&mut self, chunk: MemoryChunk<'_>) -> io::Result<()>;
 
-    /// Several chunks at once, ascending and none overlapping: scattered pages of one reading. Worth overriding (one
-    /// `writev` with all headers).
+    /// Sends several ascending, non-overlapping chunks. Override it to write them with one `writev`.
     ///
     /// # Errors
-    /// The move can't go on.
+    /// Any error aborts the migration.
     fn batch(&mut self, chunks: &[MemoryChunk<'_>]) -> io::Result<()> {
         chunks.iter().try_for_each(|chunk| self.pages(*chunk))
     }
 }
 
-/// What a copying round did.
+/// Statistics of one pre-copy round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct RoundStats {
     /// Bytes handed to the sink.
     pub bytes: u64,
     /// Pages handed to the sink.
     pub pages: u64,
-    /// Bytes that are dirty again, as of the end of the round.
+    /// Bytes that are dirty at the end of the round.
     pub dirty_left: u64,
 }

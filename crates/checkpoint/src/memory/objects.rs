@@ -1,8 +1,8 @@
-//! Shared memory at the source.
+//! Copies shared memory objects on the source.
 //!
-//! A page of shared memory can be written through any mapping in any process, by processes that live only between two
-//! rounds, and by write(2): no page table tells. So what was sent is remembered as one hash a page, and a round reads the
-//! object and sends what differs. That costs a reading of the whole object in the freeze, on all processors.
+//! Page tables can't track writes to shared memory: it can be written through any mapping in any process, including
+//! short-lived ones, and by write(2). Each round therefore reads the whole object, and sends the pages whose hashes
+//! have changed. During the pause this costs one full read, spread over all CPUs.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -21,9 +21,9 @@ use super::reader::is_zero;
 use super::{MemoryChunk, MemorySink, PAGE};
 use crate::files::hard_links::LinkFinder;
 
-/// What is read at once.
+/// Bytes per read.
 const READ_BYTES: u64 = 256 << 10;
-/// How many such pieces are read before what has changed in them is sent: they are in memory meanwhile.
+/// Number of reads that are buffered before their changed pages are sent.
 const PIECES_AT_ONCE: usize = 64;
 /// Pages in a block of hashes.
 const BLOCK_PAGES: u64 = 512;
@@ -40,9 +40,9 @@ pub(super) struct Objects {
     objects: Vec<Object>,
     /// The devices of the job's own `/dev/shm` and tmpfs.
     pub shm: Vec<u64>,
-    /// Those of other file systems in memory that only the job has.
+    /// The devices of the job's other private in-memory file systems.
     pub memory_devices: Arc<HashSet<u64>>,
-    /// Paths of files that the target hasn't as they are here.
+    /// Paths of files that differ on the target, so that their content is copied.
     pub travelling: Arc<HashSet<Vec<u8>>>,
     pub names: Option<LinkFinder>,
 }
@@ -53,11 +53,11 @@ struct Object {
     file: File,
     /// The size of its pages, if they are huge.
     huge_page_size: Option<u64>,
-    /// Some process maps it now. One that nobody maps stays in the books, because the target keeps what it got.
+    /// Whether a process currently maps it. Unmapped objects stay listed, because the target keeps their content.
     is_mapped: bool,
-    /// It travels also while nobody maps it: see [`crate::files::large`].
+    /// Whether it is copied even while unmapped, as large deleted files are.
     is_kept: bool,
-    /// Some mapping can change the content without a trace in the file's times.
+    /// Whether a mapping can change the content without updating the file's timestamps.
     is_writable: bool,
     /// Size and times of the file when it was last read.
     read: Option<(u64, i64, i64, i64, i64)>,
@@ -66,17 +66,17 @@ struct Object {
     sent: SpanSet,
 }
 
-/// What was read at once.
+/// The result of one read.
 struct Piece {
     start: u64,
-    /// One a page.
+    /// One hash per page.
     hashes: Vec<u64>,
-    /// Nothing if the target has all of it.
+    /// Empty if the target already has all of these pages.
     data: Vec<u8>,
 }
 
 impl Objects {
-    /// The number of an object, which is opened when it's new.
+    /// Returns an object's id, opening the object if it is new.
     pub fn number(&mut self, found: &FoundObject, is_frozen: bool) -> io::Result<u32> {
         let known = self.objects.iter_mut().find(|object| object.identity() == (found.device, found.inode));
         if let Some(object) = known {
@@ -84,19 +84,20 @@ impl Objects {
             return Ok(object.description.id);
         }
         let file = File::open(&found.opener)?;
-        // A running process may have mapped another file there by now. It would stand in for the next file that gets this inode number.
+        // A running process may have replaced the mapping. Its new file must not be recorded under the old inode
+        // number, which may be reused.
         if !is_frozen && file.metadata()?.ino() != found.inode {
             return Err(io::ErrorKind::NotFound.into());
         }
         let mut kind = found.kind.clone();
         if let ObjectKind::SystemV { id, key } = &mut kind {
-            // The mapping's name tells the first key, which may belong to another by now.
+            // The mapping's name has the original key, which may have been reused for another segment.
             *key = crate::sysv::key(found.pid, *id)?.unwrap_or_default();
         }
         self.add(kind, (found.device, found.inode), file, found.writable).map(|object| object.description.id)
     }
 
-    /// Lets a file travel that no process maps.
+    /// Adds a file that is copied although no process maps it.
     pub fn keep(&mut self, kind: ObjectKind, file: File) -> io::Result<()> {
         let metadata = file.metadata()?;
         let identity = (fds::device_numbers(metadata.dev()), metadata.ino());
@@ -111,7 +112,7 @@ impl Objects {
         self.objects.iter().map(Object::identity)
     }
 
-    /// The numbers of the objects in huge pages, with the size of these.
+    /// The ids of the objects that use huge pages, with their page size.
     pub fn huge(&self) -> Vec<(u32, u64)> {
         self.objects.iter().filter_map(|object| Some((object.description.id, object.huge_page_size?))).collect()
     }
@@ -152,14 +153,14 @@ impl Objects {
         Ok(&mut self.objects[id as usize])
     }
 
-    /// Takes note of which objects are mapped.
+    /// Records which objects are currently mapped.
     pub fn note_mapped(&mut self, ids: &HashSet<u32>) {
         for object in &mut self.objects {
             object.is_mapped = ids.contains(&object.description.id);
         }
     }
 
-    /// What the layout says about the objects that travel, as of now. The discards are those of the last round.
+    /// Describes the objects to copy, for the layout. The discards are from the most recent round.
     pub fn describe(&mut self, with_discards: bool) -> io::Result<Vec<SharedObject>> {
         let mut descriptions = Vec::with_capacity(self.objects.len());
         for object in self.objects.iter_mut().filter(|object| object.is_mapped || object.is_kept) {
@@ -174,7 +175,7 @@ impl Objects {
         Ok(descriptions)
     }
 
-    /// Sends what differs from what was sent; returns the bytes.
+    /// Sends the pages that have changed, and returns their size in bytes.
     pub fn round(&mut self, sink: &mut dyn MemorySink) -> io::Result<u64> {
         let mut bytes = 0;
         for object in self.objects.iter_mut().filter(|object| object.is_mapped || object.is_kept) {
@@ -189,7 +190,7 @@ impl Object {
         (self.description.device, self.description.inode)
     }
 
-    /// Takes note of the size that the target's copy gets: what is cut off there has to be sent again.
+    /// Records the new size of the target's copy. Truncated pages must be sent again if the file regrows.
     fn resize(&mut self, size: u64) {
         if size < self.description.size {
             for (block, hashes) in &mut self.hashes {
@@ -200,7 +201,7 @@ impl Object {
         self.description.size = size;
     }
 
-    /// Sends what has changed within the size that the target knows: the file may have grown since.
+    /// Sends the changed pages, up to the size in the last layout. The file may have grown since.
     fn round(&mut self, sink: &mut dyn MemorySink) -> io::Result<u64> {
         // Programs and libraries that were replaced are read once.
         if matches!(self.description.kind, ObjectKind::Deleted(_)) && !self.is_writable {
@@ -209,7 +210,8 @@ impl Object {
             if self.read == Some(state) {
                 return Ok(0);
             }
-            // A write(2) sets the times before it copies, and the next one may get the same times: only old ones prove anything.
+            // write(2) sets the timestamps before copying, and a later write may get the same ones, so only old
+            // timestamps prove that the file is unchanged.
             let changed = UNIX_EPOCH + Duration::from_secs(now.ctime().try_into().unwrap_or_default());
             self.read = changed.elapsed().is_ok_and(|age| age > SETTLED).then_some(state);
         }
@@ -230,12 +232,12 @@ impl Object {
                 bytes += self.send(&piece, &mut content, sink)?;
             }
         }
-        // A hole where there was content: the target is told with the last layout.
+        // Pages that have become holes are reported in the final layout.
         self.description.discards = self.sent.difference(&content);
         Ok(bytes)
     }
 
-    /// Reads these pieces, on all processors if they are many.
+    /// Reads and hashes these ranges, on all CPUs if there are many.
     fn look_at(&self, pieces: &[Span]) -> io::Result<Vec<Piece>> {
         let read = |pieces: &[Span]| -> io::Result<Vec<Piece>> {
             let mut buffer = Vec::new();
@@ -305,7 +307,7 @@ impl Object {
     }
 }
 
-/// Reads at `offset`; what lies beyond the end of the file is zeros, as it is in a mapping.
+/// Reads at `offset`, padding with zeros beyond the end of the file, as a mapping does.
 fn read_padded(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
     let mut done = 0;
     while done < buffer.len() {
@@ -343,7 +345,7 @@ mod tests {
     #[test]
     fn a_file_may_change_its_size_between_a_layout_and_its_pages() {
         let content = vec![7; 3 << 20];
-        // Its size when the layout is told, and when the pages are read.
+        // The file's size when the layout is sent, and when the pages are read.
         for (told, read) in [(100, 4096), (100, 3 << 20), (0, 100), (3 << 20, 5000), (5000, 5000)] {
             for before in [0, 3 << 20] {
                 let file = memfd::create(c"object").unwrap();

@@ -1,52 +1,52 @@
-//! When to stop copying and freeze.
+//! Decides when to end pre-copy and freeze the job.
 //!
-//! "Dirty below a threshold" is not enough: a program that writes in bursts (a server that copies a large value for each
-//! request) is above any threshold half of the time and far below it the other half, and one that writes steadily never gets
-//! below. So: freeze at once when little is left; go on while rounds shrink; otherwise take the best moment that comes by,
-//! asking less of it the longer it takes. Rounds and time are bounded.
+//! A dirty page threshold isn't enough. A program that writes in bursts alternates between far above and far below any
+//! threshold, and a steady writer may never get below it. The policy freezes immediately if few pages are dirty, and
+//! continues while rounds shrink. Otherwise it waits for a round with comparatively few dirty pages, and lowers its
+//! standard over time. Rounds and time are bounded.
 //!
-//! Pure: the caller tells the time.
+//! The policy does no I/O; the caller supplies the time.
 
 use std::time::Duration;
 
 use super::RoundStats;
 
-/// What a move may cost before the freeze, and what it should leave for the freeze.
+/// The limits of pre-copy, and the amount of dirty memory that is acceptable at the freeze.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Budget {
-    /// With no more than this many bytes left the freeze comes at once. A good value is what the connection carries in a tenth
-    /// of the downtime that is acceptable.
+    /// Freeze immediately if at most this many bytes are dirty. A good value is the amount that the connection carries
+    /// in a tenth of the acceptable downtime.
     pub freeze_bytes: u64,
-    /// Rounds at most.
+    /// The maximum number of rounds.
     pub rounds: u32,
-    /// No further round after this much time.
+    /// No round starts after this much time.
     pub time: Duration,
 }
 
 impl Default for Budget {
-    /// 4 MiB left, 40 rounds, 20 seconds.
+    /// 4 MiB dirty, 40 rounds, 20 seconds.
     fn default() -> Budget {
         Budget { freeze_bytes: 4 << 20, rounds: 40, time: Duration::from_secs(20) }
     }
 }
 
-/// What to do next.
+/// The decision after a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Next {
-    /// Another round.
+    /// Run another round.
     Round,
-    /// Freeze now: every moment that passes makes more dirty.
+    /// Freeze immediately, before more pages become dirty.
     Freeze(Reason),
 }
 
 /// Why it's time to freeze.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reason {
-    /// Little is left.
+    /// At most [`Budget::freeze_bytes`] are dirty.
     LittleLeft,
-    /// It doesn't get better than this.
+    /// Rounds have stopped shrinking, and this one left comparatively few dirty pages.
     GoodMoment,
-    /// The budget is used up.
+    /// The limit on rounds or time has been reached.
     BudgetSpent,
 }
 
@@ -60,17 +60,17 @@ pub struct Policy {
     last_bytes: Option<u64>,
 }
 
-/// Rounds that only watch, before a moment can be called good.
+/// Number of non-shrinking rounds to observe before [`Reason::GoodMoment`] is possible.
 const WATCHED_ROUNDS: usize = 4;
 
 impl Policy {
-    /// A policy for one move.
+    /// Creates a policy for one migration.
     #[must_use]
     pub fn new(budget: Budget) -> Policy {
         Policy { budget, rounds: 0, seen: Vec::new(), last_bytes: None }
     }
 
-    /// Tells what a round did, `elapsed` after the first one began, and asks what to do.
+    /// Decides what to do after a round. `elapsed` is the time since the first round began.
     pub fn after_round(&mut self, stats: RoundStats, elapsed: Duration) -> Next {
         self.rounds += 1;
         let left = stats.dirty_left;
@@ -80,7 +80,7 @@ impl Policy {
         if self.rounds >= self.budget.rounds || elapsed >= self.budget.time {
             return Next::Freeze(Reason::BudgetSpent);
         }
-        // A round shorter than the one before leaves less for the next, so it pays to go on.
+        // While rounds get shorter, each leaves fewer dirty pages, so continue.
         let shrinks = self.last_bytes.is_none_or(|last| stats.bytes < last / 4 * 3);
         self.last_bytes = Some(stats.bytes);
         if shrinks {
@@ -91,7 +91,8 @@ impl Policy {
         if is_good { Next::Freeze(Reason::GoodMoment) } else { Next::Round }
     }
 
-    /// The best moment seen at first, later any that is better than a growing share of those seen.
+    /// The acceptable number of dirty bytes: initially the minimum observed, then a percentile that grows as the budget
+    /// is used.
     fn acceptable(&self, elapsed: Duration) -> u64 {
         let spent = (elapsed.as_secs_f64() / self.budget.time.as_secs_f64())
             .max(f64::from(self.rounds) / f64::from(self.budget.rounds))
@@ -100,7 +101,7 @@ impl Policy {
         sorted.sort_unstable();
         let rank = (spent * spent * sorted.len() as f64) as usize;
         let value = sorted.get(rank.min(sorted.len().saturating_sub(1))).copied().unwrap_or(0);
-        // Moments that differ by a tenth are equally good.
+        // Allow 10% tolerance.
         value + value / 10
     }
 }
@@ -111,8 +112,8 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// Runs rounds against a program that has written `written(from, to)` bytes between two instants (milliseconds), over a
-    /// connection of 1 MiB a millisecond. Returns the bytes left for the freeze, the rounds and the milliseconds.
+    /// Simulates a program that dirties `written(from, to)` bytes between two times in milliseconds, and a connection
+    /// of 1 MiB/ms. Returns the dirty bytes at the freeze, the rounds, the milliseconds and the reason.
     fn run(initial: u64, written: impl Fn(u64, u64) -> u64) -> (u64, u32, u64, Reason) {
         let mut policy = Policy::new(Budget::default());
         let (mut now, mut dirty) = (0, initial);
@@ -160,7 +161,7 @@ mod tests {
 
     #[test]
     fn the_best_of_varying_moments_is_taken() {
-        // Never little, but sometimes much less than at other times.
+        // The dirty set is never small, but varies widely.
         let left = |from: u64, _| if from.is_multiple_of(7) { 20 * MIB } else { (60 + from % 50) * MIB };
         let (left, rounds, ..) = run(100 * MIB, left);
         assert!(left <= 80 * MIB && rounds < 40, "{left} after {rounds}");

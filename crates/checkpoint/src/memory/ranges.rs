@@ -1,6 +1,6 @@
 //! Sets of addresses as sorted, disjoint, non-adjacent spans.
 //!
-//! Every operation on two sets is one merge over both lists, so a round costs what its runs cost, however many pages they hold.
+//! Each binary operation is one merge of both lists, so its cost depends on the number of spans rather than of pages.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +20,7 @@ impl Span {
         self.end - self.start
     }
 
-    /// What both spans have, if anything.
+    /// The intersection of two spans, if any.
     #[must_use]
     pub fn overlap(self, other: Span) -> Option<Span> {
         let (start, end) = (self.start.max(other.start), self.end.min(other.end));
@@ -28,7 +28,7 @@ impl Span {
     }
 }
 
-/// A set of addresses. One that comes from a peer is checked when it's decoded.
+/// A set of addresses. It is validated when deserialized.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Vec<Span>", into = "Vec<Span>")]
 pub struct SpanSet {
@@ -72,7 +72,7 @@ impl SpanSet {
         }
     }
 
-    /// What is in either set.
+    /// The addresses in either set.
     #[must_use]
     pub fn union(&self, other: &SpanSet) -> SpanSet {
         let (mut left, mut right) = (self.spans.iter().peekable(), other.spans.iter().peekable());
@@ -90,7 +90,7 @@ impl SpanSet {
         }
     }
 
-    /// What is in both sets.
+    /// The addresses in both sets.
     #[must_use]
     pub fn intersection(&self, other: &SpanSet) -> SpanSet {
         let mut result = SpanSet::new();
@@ -108,7 +108,7 @@ impl SpanSet {
         result
     }
 
-    /// What is in this set and not in the other.
+    /// The addresses in this set but not in the other.
     #[must_use]
     pub fn difference(&self, other: &SpanSet) -> SpanSet {
         let mut result = SpanSet::new();
@@ -129,7 +129,7 @@ impl SpanSet {
         result
     }
 
-    /// What the set has of a span.
+    /// The part of the set within `span`.
     #[must_use]
     pub fn within(&self, span: Span) -> SpanSet {
         let first = self.spans.partition_point(|own| own.end <= span.start);

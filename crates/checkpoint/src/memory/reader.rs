@@ -1,4 +1,4 @@
-//! Reads runs of pages of one process in large batches, leaves zeros out, and hands the rest to the sink.
+//! Reads a process's pages in large batches, skips zero pages, and passes the rest to the sink.
 
 use std::io;
 
@@ -8,7 +8,7 @@ use sys::vm::{self, MAX_SEGMENTS, Memory, Remote};
 use super::ranges::{Span, SpanSet};
 use super::{MemoryChunk, MemorySink, PAGE};
 
-/// Bytes read at once. Small enough to stay in the second-level cache between reading and sending.
+/// Bytes per batch. Small enough to stay in the L2 cache between reading and sending.
 const BATCH_BYTES: usize = 512 << 10;
 
 /// The reading buffer, kept over all rounds.
@@ -17,20 +17,20 @@ pub(super) struct Reader {
     buffer: Vec<u8>,
 }
 
-/// One process to read, and what came of it.
+/// One pass of reading a process, with its results.
 pub(super) struct Reading<'a> {
     reader: &'a mut Reader,
     sink: &'a mut dyn MemorySink,
     process: u32,
     pid: Pid,
     memory: &'a Memory,
-    /// A page that can't be read is an error only when the process stands still; otherwise it has just gone away.
+    /// An unreadable page is an error only if the process is frozen; otherwise it has just been unmapped.
     frozen: bool,
     queue: Vec<Run>,
     queued: usize,
     /// Pages handed to the sink.
     pub sent: SpanSet,
-    /// Pages that are all zeros and read as zeros where they are absent, so that they weren't handed on.
+    /// Zero pages that weren't sent, because absent pages read as zeros there.
     pub zeros: SpanSet,
 }
 
@@ -40,12 +40,12 @@ struct Run {
     traits: RunTraits,
 }
 
-/// What a run's mapping says about its pages.
+/// The properties of a run of pages that determine how it is read.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RunTraits {
-    /// The process itself may read them.
+    /// Whether the mapping has PROT_READ.
     pub readable: bool,
-    /// Others may have them as well, since a fork. To read such a page with process_vm_readv would give the process one of its own.
+    /// Whether the pages may be shared copy-on-write. process_vm_readv(2) would break that sharing.
     pub shared: bool,
     /// An absent page reads as zeros.
     pub zero_when_absent: bool,
@@ -82,7 +82,7 @@ impl Reader {
 }
 
 impl Reading<'_> {
-    /// Takes a run of pages. Runs come in ascending order.
+    /// Queues a run of pages. Runs must be added in ascending order.
     pub fn add(&mut self, span: Span, traits: RunTraits) -> io::Result<()> {
         let mut at = span.start;
         while at < span.end {
@@ -98,7 +98,7 @@ impl Reading<'_> {
         Ok(())
     }
 
-    /// Reads and hands on what is still queued.
+    /// Reads and sends the remaining runs. Returns the sent pages and the skipped zero pages.
     pub fn finish(mut self) -> io::Result<(SpanSet, SpanSet)> {
         self.flush()?;
         Ok((self.sent, self.zeros))
@@ -109,7 +109,7 @@ impl Reading<'_> {
         let mut at = 0;
         let mut rest = queue.as_slice();
         while let Some(first) = rest.first() {
-            // Runs of one kind are read together: as a rule that is the whole batch.
+            // Consecutive runs that use the same read method are read together; usually that is the whole batch.
             let way = |run: &Run| (run.traits.readable, run.traits.shared);
             let count = rest.iter().take_while(|run| way(run) == way(first)).count();
             let (group, tail) = rest.split_at(count);
@@ -142,7 +142,7 @@ impl Reading<'_> {
             done += read;
             pending = rest;
             if let Some(first) = pending.first_mut() {
-                // The first page that's left is protected, or has just gone away.
+                // The next page is protected or has just been unmapped; try `/proc/PID/mem`.
                 let span = Span { start: first.remote.address, end: first.remote.address + PAGE };
                 let traits = first.traits;
                 let page = at + done..at + done + PAGE as usize;
@@ -182,7 +182,7 @@ impl Reading<'_> {
         end - at
     }
 
-    /// Hands on the first `length` bytes of the runs, which lie in the buffer from `at` on; returns the runs that are left.
+    /// Sends the first `length` bytes of the runs, which are in the buffer at `at`. Returns the remaining runs.
     fn hand_on(&mut self, runs: &[Run], at: usize, length: usize) -> io::Result<Vec<Run>> {
         let mut chunks: Vec<MemoryChunk<'_>> = Vec::new();
         let mut rest = Vec::new();
@@ -245,7 +245,7 @@ pub(super) fn split_zeros<'a>(data: &'a [u8], look: bool, mut visit: impl FnMut(
     }
 }
 
-/// Pages with content almost always show it in their first bytes, so this costs a cache line for those.
+/// Usually reads only one cache line of a non-zero page.
 pub(super) fn is_zero(page: &[u8]) -> bool {
     page.chunks(64).all(|line| line.iter().fold(0, |bits, byte| bits | byte) == 0)
 }

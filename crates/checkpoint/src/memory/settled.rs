@@ -1,9 +1,9 @@
-//! Which memory needs no second look in the freeze.
+//! Finds clean memory ranges that the final scan can skip.
 //!
-//! The freeze has to know of every page whether it is still there, and asking the kernel for that costs 4 ms a gigabyte. Asking it for
-//! the pages that aren't write-protected costs a tenth, and that is enough for private anonymous memory: what a round has protected
-//! and what has gone since (MADV_DONTNEED) is no longer protected. Only where a whole page table has gone nothing is
-//! reported; so one page is looked at for each table.
+//! The final pass must know which pages are still present, and scanning for that costs 4 ms per GB. Scanning for pages
+//! that aren't write-protected costs a tenth of that, and suffices for private anonymous memory, because a dropped page
+//! (MADV_DONTNEED) loses its protection. Only a freed page table goes unreported, so one page per table is checked for
+//! presence.
 
 use std::io;
 
@@ -13,16 +13,16 @@ use sys::pagemap::{self, Category, Pagemap, Query};
 use super::PAGE;
 use super::ranges::{Span, SpanSet};
 
-/// EPERM: `PM_SCAN_CHECK_WPASYNC` met a mapping that isn't registered.
+/// EPERM: `PM_SCAN_CHECK_WPASYNC` found a mapping that isn't registered with userfaultfd.
 pub(super) const NOT_TRACKED: i32 = 1;
 
-/// What one page table maps.
+/// Bytes that one page table maps.
 const TABLE: u64 = 2 << 20;
-/// A smaller area is looked through as quickly.
+/// Smaller areas are just as fast to scan in full.
 const WORTH_IT: u64 = 16 * TABLE;
 
-/// Parts of private anonymous memory, whole page tables each, whose pages are all there and unchanged since the rounds that made them `known`.
-/// The process stands still, and the memory is tracked.
+/// Returns the page-table-sized ranges of private anonymous `memory` whose pages are all `known`, present and clean.
+/// The process must be frozen, and the memory tracked.
 pub(super) fn settled(pagemap: &mut Pagemap, pid: Pid, memory: Span, known: &SpanSet) -> io::Result<SpanSet> {
     let mut settled = SpanSet::new();
     if memory.length() < WORTH_IT || !pagemap::written_scan_reports_absent_pages() {
@@ -33,10 +33,11 @@ pub(super) fn settled(pagemap: &mut Pagemap, pid: Pid, memory: Span, known: &Spa
         Query { all_of: Category::WRITTEN, report: Category::WRITTEN, require_tracked: true, ..Query::default() };
     let visit = |run: pagemap::Region| changed.push(Span { start: run.start, end: run.end });
     if let Err(error) = pagemap.scan(memory.start, memory.end, &written, visit) {
-        // Not tracked: every page counts as written.
+        // In an untracked mapping, every page counts as dirty.
         return if error.raw_os_error() == Some(NOT_TRACKED) { Ok(settled) } else { Err(error) };
     }
-    // Of pages that were swapped out some kernels read the wrong bit. Looked at last, for the kernel swaps when it likes.
+    // Some kernels report the wrong bit for swapped pages. Check after the scan, because the kernel can swap at any
+    // time.
     if has_swapped(pid) {
         return Ok(settled);
     }
@@ -56,7 +57,7 @@ pub(super) fn settled(pagemap: &mut Pagemap, pid: Pid, memory: Span, known: &Spa
     Ok(settled)
 }
 
-/// Whether anything of a process is swapped out, or that can't be told.
+/// Whether the process has swapped pages, or that can't be determined.
 fn has_swapped(pid: Pid) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let swapped = status.lines().find_map(|line| line.strip_prefix("VmSwap:")?.split_ascii_whitespace().next());

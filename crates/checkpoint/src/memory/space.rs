@@ -1,5 +1,4 @@
-//! One process's address space at the source: its mappings as last seen, which of their pages the target has, and which were
-//! written since.
+//! Tracks one address space on the source: its mappings, the pages that the target has, and the pages dirtied since.
 
 use std::collections::HashMap;
 use std::io;
@@ -30,57 +29,68 @@ use crate::error::Error;
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
 
-/// The properties of mappings (`VmFlags`: what madvise and mlock have set) are found in smaps only, for which the kernel looks
-/// at every page: 20 ms a gigabyte, and 10 us a mapping. While a process runs they are read once in [`DETAILS_AGE`]; if it is larger
-/// than this, only when it has new mappings. In the freeze they are read of those no larger, while there is other work to do
-/// ([`super::Tracker::finish`]). Of the rest what was set in between on a mapping whose bounds have stayed is missed, and a mapping
-/// that is newer is taken to have none.
+/// The largest process, by resident size, whose smaps is read regularly.
+///
+/// Only smaps shows a mapping's `VmFlags` (set by mmap, madvise, mlock and mseal) and protection key. Reading it walks
+/// every page: 20 ms per GB, and 10 us per mapping. It is therefore cached:
+///
+/// - In the first pre-copy round it is always read. Later rounds reread it if the cache is older than [`DETAILS_AGE`]
+///   or a mapping is new or changed; above this size, only if both are true.
+/// - During the pause ([`super::Tracker::finish`]) it is read for processes that have no cache. Other processes qualify
+///   if their resident size plus [`MAPPING_COST_BYTES`] per mapping is within this size. At most one of those is
+///   certain to be read, and the rest only until the last pages have been copied.
+///
+/// **Limit:** for a process that isn't reread during the pause, flags set or cleared since the last read are silently
+/// lost. A mapping created or resized since then gets the flags of the mapping that it overlaps in the cache, or
+/// otherwise none (see [`assume`]). The target may thus lack a recent mlock(2), MADV_DONTFORK or MADV_WIPEONFORK.
 pub(super) const EXACT_DETAILS_BYTES: u64 = 128 << 20;
-/// What a mapping costs more, in bytes that take as long: beyond 2000 they are not read in the freeze.
+/// The cost of one mapping in smaps, in resident bytes that take as long. Beyond 2,000 mappings, smaps isn't reread
+/// during the pause.
 const MAPPING_COST_BYTES: u64 = EXACT_DETAILS_BYTES / 2000;
 const DETAILS_AGE: Duration = Duration::from_millis(500);
 
-/// What is known of one process.
+/// The tracking state of one process.
 #[derive(Debug)]
 pub(super) struct Space {
     process: TrackedProcess,
-    /// Absent while the process (or its new program) has none yet; then nothing of it is tracked.
+    /// `None` until a userfaultfd has been created for the current program; no writes are tracked until then.
     tracker: Option<WriteTracker>,
     pagemap: Pagemap,
     knows_guards: bool,
     memory: Memory,
-    /// Details of mappings as last read from smaps.
+    /// The cached smaps entries.
     details: HashMap<Mapping, DetailedMapping>,
-    /// When they were read.
+    /// When smaps was last read.
     details_read: Option<Instant>,
-    /// The kernel's list of mappings of which `mappings` and `layout` were made, if they hold all of it and nothing but memory of the
-    /// process's own and files.
+    /// The `/proc/PID/maps` text from which `mappings` and `layout` were built, if they can be reused for the same
+    /// text: all entries were converted, and none is a shared object.
     surveyed: Option<Vec<u8>>,
-    /// Whether `mappings` hold all that was listed, and follow from the list alone.
+    /// Whether `mappings` covers every listed mapping, and depends only on the list.
     took_all: bool,
     /// The files that the process maps, as last looked up.
     files: KnownFiles,
-    /// The kernel's mappings, one area each: tracking is by mapping.
+    /// The kernel's mappings, unmerged, because tracking is per mapping.
     mappings: Vec<Area>,
-    /// Whether "written" means written since our last pass, on kernels where that is not a matter of the tracker.
+    /// With soft-dirty tracking: whether this tracker has cleared the bits, so that they mean "dirty since the last
+    /// pass".
     has_copied: bool,
-    /// The list that they were made of, if it is needed.
+    /// The list from which `mappings` was built; kept only for soft-dirty tracking.
     listed: Vec<Mapping>,
-    /// The same as the target sees them.
+    /// The mappings as the target sees them, with adjacent ones merged.
     layout: ProcessLayout,
-    /// Where the process has functions of a kernel.
+    /// The location of the process's vDSO code.
     code: VdsoRanges,
-    /// It reads with `O_DIRECT`: see [`super::direct`].
+    /// Whether the process uses `O_DIRECT`: see [`super::direct`].
     bypasses_faults: bool,
     /// Whether the job has other processes, with which it may share pages since a fork.
     pub has_relatives: bool,
-    /// Pages of which the target has content from here.
+    /// Pages that have been sent to the target.
     sent: SpanSet,
-    /// Pages that were zeros when last looked at. Of those that are in `sent` as well the target learns at the end.
+    /// Pages that were zero when last read. Those that are also in `sent` are discarded in the final layout.
     zeros: SpanSet,
 }
 
-/// What one pass over a process did.
+/// Statistics of one pass over a process.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct Pass {
     pub bytes: u64,
@@ -147,13 +157,13 @@ impl Space {
         self.code
     }
 
-    /// Whether a child of this process's should begin at the target as its copy. `stands` says that both stand still.
+    /// Whether `child` should start on the target as a copy of this process. `stands` means that both are frozen.
     pub fn is_worth_copying(&self, child: &Space, stands: bool) -> io::Result<bool> {
         let is_sent = stands || self.is_followed();
         Ok(is_sent && forked::is_worthwhile((&self.pagemap, &self.layout), (child.process.pid, &child.layout))?)
     }
 
-    /// Takes note that the target makes this process as a copy of its parent, whose memory it has.
+    /// Records that the target forks this process from its parent, whose memory it already has.
     pub fn begin_as(&mut self, parent: &Space, stands: bool) -> io::Result<Parent> {
         self.layout.begins_as_parent = true;
         self.sent = forked::inherited(&parent.layout, &parent.sent, &self.layout);
@@ -161,7 +171,7 @@ impl Space {
         Ok(Parent { pagemap: Pagemap::open(parent.process.pid)?, sent, stands })
     }
 
-    /// Makes sure that what we hold belongs to the program that the process runs now. Returns whether it needs a userfaultfd.
+    /// Reopens the process's memory if it has called execve(2). Returns whether it needs a new userfaultfd.
     pub fn follow(&mut self, process: TrackedProcess) -> io::Result<bool> {
         let same = self.process.pid == process.pid
             && self.tracker.as_ref().is_some_and(|tracker| tracker.is_alive().unwrap_or(false));
@@ -170,7 +180,7 @@ impl Space {
         self.layout.session = process.session;
         self.layout.terminal = process.terminal;
         if !same {
-            // Another program (execve), or nothing held yet. What was sent stays in the books: the target has it.
+            // The process is untracked or has called execve(2). Keep `sent`, because the target still has those pages.
             self.tracker = None;
             self.details_read = None;
             self.surveyed = None;
@@ -181,7 +191,7 @@ impl Space {
         Ok(!same)
     }
 
-    /// Takes the userfaultfd that was made in the process.
+    /// Starts tracking with a userfaultfd that was created in the process.
     pub fn track(&mut self, userfaultfd: OwnedFd) -> io::Result<()> {
         self.tracker = Some(WriteTracker::new(userfaultfd)?);
         self.has_copied = false;
@@ -201,7 +211,8 @@ impl Space {
         };
         let mut is_listed = true;
         if reads {
-            // From here on it's this reading that counts: a mapping that has grown since the first one must not be missing.
+            // Use the list from smaps from here on, so that a mapping that has grown since the read of maps isn't
+            // missed.
             let details = vm::detailed_maps(self.process.pid)?;
             is_listed = details.iter().map(|detailed| &detailed.mapping).eq(&mappings);
             mappings = details.iter().map(|detailed| detailed.mapping.clone()).collect();
@@ -216,9 +227,8 @@ impl Space {
         Ok(())
     }
 
-    /// Takes the mappings of a process that stands still, without the properties that are slow to read: those are as last
-    /// read, or assumed for new mappings, until [`Space::correct`]. Returns what reading them would cost, in bytes that the
-    /// kernel looks at: 0 when it has to be done.
+    /// Updates the mappings of a frozen process without reading smaps. Flags are cached or assumed until
+    /// [`Space::correct`]. Returns the cost of reading smaps in equivalent bytes, or 0 if it must be read.
     pub fn survey_frozen(&mut self, listing: Listing, objects: &mut Objects) -> io::Result<u64> {
         let Listing { text, resident_bytes } = listing;
         if self.surveyed.as_ref() != Some(&text) {
@@ -236,8 +246,8 @@ impl Space {
         self.details.extend(assumptions.into_iter().map(|detailed| (detailed.mapping.clone(), detailed)));
     }
 
-    /// Corrects what was assumed. Returns whether the target loses content by it, so that
-    /// [`Space::copy_rest`] is needed again.
+    /// Replaces cached and assumed flags with `details`. Returns whether the target loses pages as a result, so that
+    /// [`Space::copy_rest`] must run again.
     pub fn correct(&mut self, details: Vec<DetailedMapping>, objects: &mut Objects) -> io::Result<bool> {
         let mappings = details.iter().map(|detailed| detailed.mapping.clone()).collect();
         self.use_details(details);
@@ -249,10 +259,10 @@ impl Space {
         self.details_read = Some(Instant::now());
     }
 
-    /// Makes areas of the mappings. What the target loses by the change is no longer counted as sent; returns whether there
-    /// was any.
+    /// Converts mappings to areas. Pages that the target loses by the new layout no longer count as sent. Returns
+    /// whether there were any.
     fn take_mappings(&mut self, mappings: Vec<Mapping>, objects: &mut Objects, frozen: bool) -> io::Result<bool> {
-        // In the freeze what the last look at the running process found still holds.
+        // During the pause, reuse the file states from the last pre-copy round.
         let known = if frozen { std::mem::take(&mut self.files) } else { KnownFiles::new() };
         let mut files = Files::new(self.process.pid, objects.shm.clone(), known)
             .with_names(objects.names.clone())
@@ -292,11 +302,11 @@ impl Space {
                     }
                 }
             }
-            // The target has a vdso of its own for a stand-in.
+            // If the vDSO is a stand-in from an earlier migration, skip the kernel's mappings: the target has its own.
             if classified.area.is_kernels() && self.code.stand_in.is_some() {
                 continue;
             }
-            // While the process runs the list isn't of one instant, and the next round reads it anew.
+            // The list of a running process isn't an atomic snapshot. Skip overlaps; the next round reads it again.
             if areas.last().is_some_and(|last: &Area| last.end > mapping.start) {
                 self.took_all = false;
                 continue;
@@ -319,22 +329,23 @@ impl Space {
         Ok(loses)
     }
 
-    /// Whether it can be seen what the process writes to.
+    /// Whether the process's writes can be tracked.
     fn is_followed(&self) -> bool {
         let is_tracked = |tracker: &WriteTracker| tracker.protects() || pagemap::has_soft_dirty();
         self.tracker.as_ref().is_some_and(is_tracked) && !self.bypasses_faults
     }
 
-    /// Whether the process must stand still while it is looked at what it has written: on kernels that can't tell and forget it in one step.
+    /// Whether soft-dirty tracking is used. It can't read and clear the bits atomically, so the process must be stopped
+    /// for each scan.
     pub fn is_looked_at_standing(&self) -> bool {
         self.is_followed() && self.tracker.as_ref().is_some_and(|tracker| !tracker.protects())
     }
 
-    /// Sends every page that was written since the last pass, while the process may go on writing. Nothing when it can't be
-    /// seen what it writes to: all of that is for the freeze.
+    /// Sends the pages dirtied since the last pass, while the process runs. If writes can't be tracked, nothing is sent
+    /// until the pause.
     ///
-    /// `stop` makes the process stand still until its result is dropped; see [`Space::is_looked_at_standing`]. What a process that
-    /// has just begun shares with its parent isn't sent.
+    /// `stop` stops the process until its result is dropped; see [`Space::is_looked_at_standing`]. Pages that a new
+    /// process shares with `parent` aren't sent.
     pub fn copy(
         &mut self,
         reader: &mut Reader,
@@ -353,7 +364,7 @@ impl Space {
         for area in self.mappings.iter().filter(|area| area.has_own_pages()) {
             runs.clear();
             match collect_written(&mut self.pagemap, self.tracker.as_ref(), self.knows_guards, area, &mut runs) {
-                // It has just executed another program: the next round will see.
+                // The process has just called execve(2); the next round handles that.
                 Err(error) if error.raw_os_error() == Some(NO_ADDRESS_SPACE) => break,
                 other => other?,
             }
@@ -363,7 +374,7 @@ impl Space {
         let (sent, zeros) = reading.finish()?;
         self.zeros = self.zeros.union(&zeros).difference(&sent);
         self.sent = self.sent.union(&sent);
-        // Looked at after the scan: a read that was in flight then had its descriptor open.
+        // Check after the scan: any read that was in flight during the scan had its fd open.
         self.bypasses_faults = direct::is_used_by(self.process.pid);
         Ok(Pass { bytes: sent.length() })
     }
@@ -379,7 +390,7 @@ impl Space {
         let mut written = Vec::new();
         for (index, area) in self.mappings.iter().enumerate().filter(|(_, area)| area.has_own_pages()) {
             let mut query = content_query(area, self.knows_guards);
-            // Whoever looked before us may have made the kernel forget.
+            // On the first pass send everything, because an earlier tracker may have cleared the soft-dirty bits.
             if self.has_copied {
                 query.all_of |= Category::WRITTEN;
             }
@@ -389,7 +400,7 @@ impl Space {
                 other => other?,
             }
         }
-        // What was written into mappings that are newer than our list must go on counting.
+        // Clear the bits only if the mappings are unchanged, so that writes to newer mappings aren't lost.
         if vm::maps(self.process.pid)? == self.listed {
             self.pagemap.forget_written()?;
             self.has_copied = true;
@@ -413,7 +424,8 @@ impl Space {
         Ok(Pass { bytes: sent.length() })
     }
 
-    /// Sends every page that the target doesn't have as it is. The process stands still, and isn't touched. For `parent` see [`Space::copy`].
+    /// Sends every page that is missing or stale on the target. The process must be frozen, and isn't modified. For
+    /// `parent`, see [`Space::copy`].
     pub fn copy_rest(
         &mut self,
         reader: &mut Reader,
@@ -434,7 +446,7 @@ impl Space {
             let content = content_query(first, self.knows_guards);
             let query = Query {
                 report: Category::WRITTEN | Category::SWAPPED | guard,
-                // Guard pages are to be seen here, in the same walk.
+                // Include guard pages, to find them in the same scan.
                 inverted: content.inverted - guard,
                 all_of: content.all_of - guard,
                 ..content
@@ -452,7 +464,7 @@ impl Space {
                 .try_for_each(|span| self.pagemap.scan(span.start, span.end, &tracked, |run| runs.push(run)));
             let is_fresh = match scanned {
                 Ok(()) => !is_followed,
-                // Only some of them may be new.
+                // Some of the mappings are untracked; bisect to find them.
                 Err(error) if error.raw_os_error() == Some(NOT_TRACKED) && stretch.len() > 1 => {
                     let (one, other) = stretch.split_at(stretch.len() / 2);
                     stretches.extend([other, one]);
@@ -486,10 +498,10 @@ impl Space {
                     wanted.push(span);
                 }
             }
-            // A page may be protected although the target doesn't have it: when the mapping was replaced by one of another
-            // kind between the reading of the mappings and the scan, and the target has dropped what it got then.
+            // A page can be clean although the target lacks it. This happens if its mapping was replaced by another
+            // kind between listing and scanning, so that the target dropped what it received.
             wanted = wanted.union(&content.difference(&known));
-            // The target takes pages of one area at a time.
+            // A chunk must not span several areas.
             for span in wanted.spans() {
                 let mut rest = *span;
                 while let Some(area) = self.layout.area_at(rest.start).filter(|_| rest.start < rest.end) {
@@ -517,7 +529,7 @@ impl Space {
         Ok(Pass { bytes: sent.length() })
     }
 
-    /// Bytes written since the last pass, as of now, of what a further pass would send.
+    /// The number of dirty bytes that another pass would send.
     pub fn dirty(&mut self) -> io::Result<u64> {
         let mut bytes = 0;
         if !self.is_followed() {
@@ -536,8 +548,8 @@ impl Space {
     }
 }
 
-/// The areas with pages of the process's own, those together that lie side by side and are asked for in the same way: a process can have 65,000,
-/// and each question takes a microsecond.
+/// Groups adjacent areas with private pages that use the same pagemap query. A process can have 65,000 mappings, and
+/// each scan takes a microsecond.
 fn stretches(areas: &[Area]) -> impl Iterator<Item = &[Area]> {
     let is_one = |one: &Area, other: &Area| {
         let way = |area: &Area| (area.is_zero_when_absent(), matches!(area.backing, Backing::HugePages { .. }));
@@ -550,7 +562,7 @@ fn span_of(stretch: &[Area]) -> Option<Span> {
     Some(Span { start: stretch.first()?.start, end: stretch.last()?.end })
 }
 
-/// Has these pages read, but for those that the target has from the parent.
+/// Queues these pages for reading, except those that the target inherits from the parent.
 fn add_own(
     reading: &mut Reading<'_>,
     pagemap: &Pagemap,
@@ -568,8 +580,8 @@ fn add_own(
     }
 }
 
-/// What can be said of a mapping by its line alone, and by what was in its place before: as a rule it's the same with other
-/// bounds.
+/// Guesses the smaps entry of a mapping that isn't cached. It copies the flags of an overlapping cached mapping of the
+/// same file, which is usually the same mapping resized. Otherwise it derives them from the name and permissions alone.
 fn assume(mapping: &Mapping, known: &HashMap<Mapping, DetailedMapping>) -> DetailedMapping {
     let before = known.values().find(|before| {
         let old = &before.mapping;
@@ -598,7 +610,7 @@ fn assume(mapping: &Mapping, known: &HashMap<Mapping, DetailedMapping>) -> Detai
 /// ESRCH: the address space that was opened is gone.
 const NO_ADDRESS_SPACE: i32 = 3;
 
-/// Protects and collects the written pages of one mapping.
+/// Collects the dirty pages of one mapping, and write-protects them.
 fn collect_written(
     pagemap: &mut Pagemap,
     tracker: Option<&WriteTracker>,
@@ -614,18 +626,18 @@ fn collect_written(
         Err(error) if error.raw_os_error() == Some(NOT_TRACKED) => {}
         Err(error) => return Err(error),
     }
-    // The mapping is new, or was made anew at the same place. Whatever its pages say about protection stems from elsewhere
-    // (a mapping moved by mremap brings its old bits along on some kernels), so all of them count as written.
+    // The mapping is new or was recreated at the same address. Treat all its pages as dirty, because their protection
+    // bits are unreliable: on some kernels mremap(2) preserves the old ones.
     //
-    // What can't be registered (it has just gone away or changed) waits for the next round, at the latest for the freeze,
-    // where an untracked mapping is sent whole.
+    // If registration fails because the mapping has just changed, it waits for the next round or for the pause, when
+    // untracked mappings are sent in full.
     if tracker.register(area.start, area.end).is_err() {
         return Ok(());
     }
     let mut all = Vec::new();
     match pagemap.scan(area.start, area.end, &content, |run| all.push(run)) {
         Err(error) if error.raw_os_error() != Some(NOT_TRACKED) => return Err(error),
-        // What was protected before the process changed the mapping once more has to be sent like the rest.
+        // If the mapping changed again, the pages that have been protected so far must still be sent.
         _ => {}
     }
     // Pages that the first scan protected below the unregistered mapping appear in both.
@@ -635,17 +647,17 @@ fn collect_written(
     Ok(())
 }
 
-/// Matches the pages that are the process's own: not those that read as the mapping's backing without being sent.
+/// Builds a query for private pages, which differ from the mapping's backing and must be sent.
 fn content_query(area: &Area, knows_guards: bool) -> Query {
     let mut absent = Category::ZERO;
     if knows_guards {
         absent |= Category::GUARD;
     }
     if !area.is_zero_when_absent() {
-        // A clean page of a private file mapping is the file's.
+        // An unmodified page of a private file mapping belongs to the page cache.
         absent |= Category::FILE;
     }
-    // Huge pages of hugetlbfs are never swapped out: what looks like it is a marker of a page that was dropped.
+    // hugetlb pages are never swapped, so a swap entry is the marker of a dropped page.
     let is_hugetlb = matches!(area.backing, Backing::HugePages { .. });
     Query {
         inverted: absent,

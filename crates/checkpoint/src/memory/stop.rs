@@ -1,4 +1,4 @@
-//! How the tracker makes a process stand still, which is the caller's to know.
+//! The callback with which the tracker briefly stops a process.
 
 use std::any::Any;
 use std::fmt;
@@ -11,7 +11,7 @@ pub struct StopProcess(Option<Box<Stop>>);
 type Stop = dyn Fn(u32) -> io::Result<Box<dyn Any>>;
 
 impl StopProcess {
-    /// `stop` is given the process's number in the job, and returns what keeps it stopped until it is dropped.
+    /// `stop` takes a job PID, and returns a guard that keeps the process stopped until it is dropped.
     pub fn new(stop: impl Fn(u32) -> io::Result<Box<dyn Any>> + 'static) -> StopProcess {
         StopProcess(Some(Box::new(stop)))
     }

@@ -1,4 +1,4 @@
-//! What the filler asks of the stub processes at the target: system calls in them.
+//! The interface through which the filler runs syscalls in the target's stubs.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -7,20 +7,20 @@ use sys::Pid;
 
 /// Runs system calls inside stubs.
 pub trait Stubs {
-    /// The stub's number for us.
+    /// The host PID of the stub for this job PID.
     fn pid(&self, process: u32) -> Option<Pid>;
 
-    /// Runs the calls one after the other, also after one that failed, and returns what each returned (`-errno` for a
-    /// failure).
+    /// Runs the calls in order, continuing after failures, and returns their results (`-errno` for a failure).
     ///
     /// # Errors
     /// The stub can't run calls.
     fn run(&mut self, process: u32, batch: &Batch) -> io::Result<Vec<i64>>;
 
-    /// Duplicates a descriptor of ours into the stub and returns its number there. The filler closes it with the next batch.
+    /// Duplicates one of the caller's fds into the stub, and returns the new fd number. The filler closes it in the
+    /// next batch.
     ///
     /// # Errors
-    /// The stub can't take it.
+    /// The stub can't receive the fd.
     fn import(&mut self, process: u32, descriptor: BorrowedFd<'_>) -> io::Result<u64>;
 }
 
@@ -33,9 +33,9 @@ pub struct Batch {
     pub data: Vec<u8>,
 }
 
-/// The most calls in a batch of the filler.
+/// The maximum number of calls in a batch from the filler.
 pub const MAX_CALLS: usize = 128;
-/// The most data of a batch of the filler, in bytes.
+/// The maximum size of [`Batch::data`] from the filler, in bytes.
 pub const MAX_DATA: usize = 16 << 10;
 
 /// One system call.
@@ -52,20 +52,20 @@ pub struct Call {
 pub enum Argument {
     /// A number.
     Value(u64),
-    /// What an earlier call of the batch returned.
+    /// The return value of the call with this index in the batch.
     Result(usize),
     /// The address in the stub of this offset in [`Batch::data`].
     Data(usize),
 }
 
-/// What to make of a call's result.
+/// How a call's result is checked.
 #[derive(Debug, Clone)]
 enum Check {
-    /// A failure ends the move.
+    /// A failure aborts the migration, with this description.
     Succeeds(String),
-    /// It must return this.
+    /// The call must return this value.
     Returns(u64, String),
-    /// A failure doesn't matter.
+    /// A failure is ignored.
     Any,
 }
 
@@ -82,7 +82,7 @@ impl<'a> Script<'a> {
         Script { stubs, process, batch: Batch::default(), checks: Vec::new() }
     }
 
-    /// Makes room for a group of calls that refer to each other.
+    /// Ensures that a group of dependent calls fits into the current batch, by running the batch if necessary.
     pub fn begin(&mut self, calls: usize, data: usize) -> io::Result<()> {
         if self.batch.calls.len() + calls > MAX_CALLS || self.batch.data.len() + data > MAX_DATA {
             self.run()?;
@@ -90,22 +90,22 @@ impl<'a> Script<'a> {
         Ok(())
     }
 
-    /// A call that must succeed; `what` is said when it doesn't.
+    /// Appends a call that must succeed. `what` describes it in the error.
     pub fn call(&mut self, number: i64, arguments: [Argument; 6], what: impl Into<String>) -> Argument {
         self.push(number, arguments, Check::Succeeds(what.into()))
     }
 
-    /// A call that must return this.
+    /// Appends a call that must return `expected`.
     pub fn call_expecting(&mut self, number: i64, arguments: [Argument; 6], expected: u64, what: impl Into<String>) {
         self.push(number, arguments, Check::Returns(expected, what.into()));
     }
 
-    /// A call that may fail.
+    /// Appends a call that may fail.
     pub fn attempt(&mut self, number: i64, arguments: [Argument; 6]) -> Argument {
         self.push(number, arguments, Check::Any)
     }
 
-    /// A terminated string for a call to point to.
+    /// Adds a NUL-terminated string to the batch's data.
     pub fn string(&mut self, bytes: &[u8]) -> Argument {
         let at = self.batch.data.len();
         self.batch.data.extend_from_slice(bytes);
@@ -118,7 +118,7 @@ impl<'a> Script<'a> {
         Ok(Argument::Value(self.stubs.import(self.process, descriptor)?))
     }
 
-    /// Runs what has been collected.
+    /// Runs the pending calls.
     pub fn run(&mut self) -> io::Result<()> {
         if self.batch.calls.is_empty() {
             return Ok(());

@@ -1,4 +1,4 @@
-//! The source's side: rounds while the job runs, and the rest in the freeze.
+//! The source side of the memory transfer: pre-copy rounds while the job runs, and the final pass during the pause.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
@@ -27,41 +27,41 @@ use crate::parallel;
 use crate::process::vdso::VdsoRanges;
 use crate::sandbox::INIT;
 
-/// A round waits at most this long for a pause in writing.
+/// Maximum wait for a burst of writes to end before a round starts.
 const SETTLE_TIME: Duration = Duration::from_millis(40);
-/// How often it looks.
+/// The polling interval of that wait.
 const SETTLE_STEP: Duration = Duration::from_millis(2);
-/// Writing less than this in one step is a pause.
+/// A burst has ended when less than this is dirtied in one interval.
 const SETTLE_BYTES: u64 = 1 << 20;
 
-/// How many processes, each forked from the one before, share memory at the target: each takes a layout of its own.
+/// Maximum length of a fork chain that keeps its copy-on-write sharing. Each generation needs a separate layout.
 const GENERATIONS_MAX: u32 = 8;
 
-/// A process with an address space of its own. Of processes that share one (vfork, CLONE_VM) only one is to be named.
+/// A process with its own address space. List only one of several processes that share one (vfork, CLONE_VM).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TrackedProcess {
-    /// Its number in the job's image.
+    /// The PID in the job's namespace.
     pub process: u32,
-    /// Its parent's; 1 is init.
+    /// The parent's job PID; 1 is init.
     pub parent: u32,
     /// Its session.
     pub session: u32,
-    /// Number of its controlling pseudo-terminal.
+    /// The index of its controlling pseudo-terminal.
     pub terminal: Option<u32>,
-    /// Its number for us.
+    /// The PID in the caller's namespace.
     pub pid: Pid,
 }
 
-/// Makes a userfaultfd *inside* the process (flags [`sys::uffd::CREATE_FLAGS`]), fetches it, and closes it there: the process
-/// must stand still meanwhile, so that no child inherits the number. `None` when it can't have one: then all its memory is sent in
-/// the freeze.
+/// Creates a userfaultfd *inside* the process (flags [`sys::uffd::CREATE_FLAGS`]), duplicates it, and closes the
+/// original. The process must be stopped meanwhile, so that no child inherits the fd. `None` means that creation isn't
+/// possible, and all its memory is sent during the pause.
 pub type Inject<'a> = &'a mut dyn FnMut(TrackedProcess) -> io::Result<Option<OwnedFd>>;
 
 /// Copies a job's memory while it runs.
 ///
-/// Call [`round`](Tracker::round) as long as it pays (see [`super::Policy`]), freeze the job, call
-/// [`finish`](Tracker::finish). Dropping the tracker ends all tracking; the job can't tell that there was any. When a move is
-/// given up, let the job run first and drop then: lifting the protection of a gigabyte takes some 16 ms.
+/// Call [`round`](Tracker::round) until [`super::Policy`] says to stop, freeze the job, then call
+/// [`finish`](Tracker::finish). Dropping the tracker ends all tracking without a trace. On an abort, resume the job
+/// before dropping it: removing write protection takes about 16 ms per GB.
 #[derive(Debug, Default)]
 pub struct Tracker {
     spaces: BTreeMap<u32, Space>,
@@ -70,14 +70,14 @@ pub struct Tracker {
     together: std::collections::HashSet<u32>,
     reader: Reader,
     stop: StopProcess,
-    /// The layout that the sink has.
+    /// The layout that was last sent.
     told: Option<Layout>,
-    /// Whether the target can make a process as a copy of its parent: see [`super::forked`].
+    /// Whether the target can fork a stub from its filled parent: see [`super::forked`].
     copies_parents: bool,
 }
 
 impl Tracker {
-    /// One that knows the job's own `/dev/shm` and tmpfs: those of this process.
+    /// Creates a tracker that treats the `/dev/shm` and tmpfs mounts of `init` as the job's own.
     #[must_use]
     pub fn in_namespace_of(init: Pid) -> Tracker {
         let mut tracker = Tracker::default();
@@ -85,54 +85,54 @@ impl Tracker {
         tracker
     }
 
-    /// Says how to make a process stand still, which rounds on kernels before Linux 6.7 need.
+    /// Sets the callback that stops a process, which pre-copy needs before Linux 6.7.
     #[must_use]
     pub fn stopping_with(self, stop: StopProcess) -> Tracker {
         Tracker { stop, ..self }
     }
 
-    /// Sends the content of these files, which the target hasn't as they are here, wherever they are mapped.
+    /// Copies the content of these files wherever they are mapped, because they differ on the target.
     pub fn send_files(&mut self, paths: impl IntoIterator<Item = String>) {
         self.send_names(paths.into_iter().map(String::into_bytes).collect());
     }
 
-    /// The same for any paths, as the processes see them.
+    /// Like [`Tracker::send_files`], with raw paths as the processes see them.
     pub(crate) fn send_names(&mut self, paths: HashSet<Vec<u8>>) {
         self.objects.travelling = Arc::new(paths);
     }
 
-    /// Lets it find files that processes can't reach by the names of their mappings.
+    /// Enables the search for other hard links of mapped files whose names are unreachable.
     pub(crate) fn with_names(mut self, names: LinkFinder) -> Tracker {
         self.objects.names = Some(names);
         self
     }
 
-    /// Sends a file that no process maps as if one did.
+    /// Copies a file as a shared object although no process maps it.
     pub(crate) fn keep(&mut self, kind: ObjectKind, file: File) -> io::Result<()> {
         self.objects.keep(kind, file)
     }
 
-    /// Device and inode of all files whose content has ever been a part of the memory.
+    /// The device and inode of every file that has been copied as a shared object.
     pub(crate) fn objects(&self) -> HashSet<((u32, u32), u64)> {
         self.objects.identities().collect()
     }
 
-    /// Says which other file systems in memory are the job's own.
+    /// Sets the devices of the job's other private in-memory file systems.
     pub(crate) fn know_memory_devices(&mut self, devices: HashSet<u64>) {
         self.objects.memory_devices = Arc::new(devices);
     }
 
-    /// Sends memory that processes share since a fork once.
+    /// Enables sending pages that are shared copy-on-write only once.
     pub fn copy_parents(&mut self) {
         self.copies_parents = true;
     }
 
-    /// Sends what was written since the last round: in the first one, everything. New processes and new programs (execve) are
-    /// tracked from here on; `inject` is called for them, parents first.
+    /// Runs a pre-copy round: the first sends all pages, and later ones the dirty pages. `inject` is called, parents
+    /// first, for each process that is new or has called execve(2).
     ///
     /// # Errors
-    /// The sink's errors; a mapping that can't move; anything the kernel says that isn't explained by a process that ends or
-    /// changes its mappings at this moment.
+    /// An error of the sink, an unsupported mapping, or a kernel error that isn't due to a process exiting or changing
+    /// its mappings.
     pub fn round(
         &mut self,
         processes: &[TrackedProcess],
@@ -155,8 +155,8 @@ impl Tracker {
         Ok(RoundStats { bytes, pages: bytes / PAGE, dirty_left })
     }
 
-    /// Waits for a moment in which little is written, but not long: a round that starts right after a burst ends before the
-    /// next one, and one that starts in its middle sends half of it twice.
+    /// Waits briefly for a burst of writes to end. A round that starts after a burst can finish before the next, while
+    /// one that starts in its middle sends half of it twice.
     fn settle(&mut self) -> io::Result<()> {
         if self.told.is_none() {
             return Ok(());
@@ -174,8 +174,7 @@ impl Tracker {
         Ok(())
     }
 
-    /// Bytes that were written since the last round, as of now. Takes about half a millisecond a gigabyte, so it can be asked
-    /// often to find a quiet moment.
+    /// The number of bytes dirtied since the last round. It takes about 0.5 ms per GB, so it can be polled.
     ///
     /// # Errors
     /// As [`round`](Tracker::round).
@@ -188,23 +187,23 @@ impl Tracker {
         Ok(bytes)
     }
 
-    /// Where the process had functions of a kernel when it was last looked at.
+    /// The location of the process's vDSO code, as of the last scan.
     pub(crate) fn code(&self, process: u32) -> Option<VdsoRanges> {
         self.spaces.get(&process).map(Space::code)
     }
 
-    /// Sends the rest. Every process stands still, and none is changed. The layout, which is told to the sink after the pages,
-    /// is returned as well: it belongs into the image. After this the tracker is only good for being dropped.
+    /// Sends the remaining pages and the final layout, which is also returned for the image. All processes must be
+    /// frozen; none is modified. Afterwards the tracker may only be dropped.
     ///
     /// # Errors
-    /// As [`round`](Tracker::round), with fewer excuses: nothing may change now.
+    /// As [`round`](Tracker::round), but a process or mapping that disappears is now an error.
     pub fn finish(
         &mut self,
         processes: &[TrackedProcess],
         sink: &mut dyn MemorySink,
     ) -> io::Result<(Layout, RoundStats)> {
         self.follow(processes, None)?;
-        // Those whose mappings' properties are read in any case, and those of which they are if there is time.
+        // The processes whose smaps is always read, and those whose smaps is read if there is time.
         let (mut surely, mut perhaps) = (Vec::new(), Vec::new());
         let pids: Vec<Pid> = self.spaces.values().map(|space| space.process().pid).collect();
         for ((number, space), listing) in self.spaces.iter_mut().zip(parallel::map(&pids, |pid| Listing::read(*pid))) {
@@ -217,7 +216,7 @@ impl Tracker {
                 _ => {}
             }
         }
-        // They are slow to read, and needed last: a second thread does it meanwhile.
+        // smaps is slow to read and needed last, so read it in a second thread.
         let copied = Arc::new(AtomicBool::new(false));
         let details = (!surely.is_empty()).then(|| {
             let copied = Arc::clone(&copied);
@@ -251,7 +250,7 @@ impl Tracker {
         Ok((layout, RoundStats { bytes, pages: bytes / PAGE, dirty_left: 0 }))
     }
 
-    /// Makes `spaces` hold exactly the processes named.
+    /// Adds and removes entries of `spaces` to match `processes`.
     fn follow(&mut self, processes: &[TrackedProcess], mut inject: Option<Inject<'_>>) -> io::Result<()> {
         self.spaces.retain(|number, _| processes.iter().any(|process| process.process == *number));
         for process in processes {
@@ -275,8 +274,8 @@ impl Tracker {
         Ok(())
     }
 
-    /// Forgets those whose parent is ending: it has no memory any more, and they are nobody else's children yet. The next round,
-    /// or the last, tells whose they are.
+    /// Drops processes whose parent is exiting: the parent has no memory left, and they haven't been reparented yet. A
+    /// later round adds them again.
     fn forget_orphans(&mut self) {
         loop {
             let there: HashSet<u32> = self.spaces.keys().copied().collect();
@@ -288,7 +287,8 @@ impl Tracker {
         }
     }
 
-    /// Sends the layout, and what every process has written. Those whose memory begins as their parent's come after their parents.
+    /// Sends the layout and each process's dirty pages. A process that inherits its parent's memory is sent after the
+    /// parent.
     fn copy(&mut self, processes: &[TrackedProcess], sink: &mut dyn MemorySink, stands: bool) -> io::Result<u64> {
         let has_relatives = self.spaces.len() > 1;
         self.spaces.values_mut().for_each(|space| space.has_relatives = has_relatives);
@@ -335,12 +335,13 @@ impl Tracker {
         Ok(bytes)
     }
 
-    /// Names the processes that have to be in the first layout of a round, so none of them can start as a copy of its parent.
+    /// Sets the processes that must be in a round's first layout, and therefore can't start as copies of their parents.
     pub(crate) fn announce_together(&mut self, processes: std::collections::HashSet<u32>) {
         self.together = processes;
     }
 
-    /// When each process has its turn in a round, and whether its memory begins as its parent's: then it comes after the parent.
+    /// Assigns each process its generation within a round, and whether it starts as a copy of its parent. If so, it is
+    /// one generation later.
     fn generations(&self, processes: &[TrackedProcess], stands: bool) -> io::Result<BTreeMap<u32, (u32, bool)>> {
         let mut generations = BTreeMap::new();
         for process in processes {
@@ -348,7 +349,8 @@ impl Tracker {
             let parent = self.spaces.get(&process.parent);
             let (before, _) = generations.get(&process.parent).copied().unwrap_or_default();
             let is_new = self.told.as_ref().is_none_or(|told| told.process(process.process).is_none());
-            // Others aren't made by their parents at the target, or are made early, for the sake of their session.
+            // On the target, a process in another session isn't forked by its parent, or is forked early to set up the
+            // session.
             let is_parents = |parent: &&Space| {
                 [process.process, parent.process().session].contains(&process.session)
                     && !self.together.contains(&process.process)
@@ -365,7 +367,7 @@ impl Tracker {
         Ok(generations)
     }
 
-    /// Tells the sink of the processes that are due.
+    /// Sends a layout with the processes that are due, if it differs from the previous one.
     fn tell_layout(
         &mut self,
         processes: &[TrackedProcess],
@@ -382,14 +384,14 @@ impl Tracker {
                 .filter_map(|process| self.spaces.get(&process.process))
                 .map(|space| match space.layout() {
                     layout if is_last => layout.clone(),
-                    // Only now is it certain what has to be discarded.
+                    // Discards and guard pages are only certain in the final layout.
                     layout => ProcessLayout { discards: SpanSet::new(), guards: SpanSet::new(), ..layout.clone() },
                 })
                 .collect(),
             objects: self.objects.describe(is_last)?,
             huge_objects: self.objects.huge(),
             unmapped: self.objects.kept().map(|object| object.id).collect(),
-            // Whoever knows of them adds them on the way.
+            // The caller's sink fills in these fields.
             namespaces: Namespaces::default(),
             exit_signals: Vec::new(),
             zombies: Vec::new(),
@@ -419,7 +421,7 @@ fn read_details(processes: impl Iterator<Item = (u32, Pid)>) -> io::Result<Vec<(
     processes.map(|(number, pid)| Ok((number, vm::detailed_maps(pid)?))).collect()
 }
 
-/// `None` for an error that only says that the process has ended.
+/// Maps an error to `None` if the process has exited.
 fn unless_ended<T>(process: TrackedProcess, what: &str, result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),
@@ -432,7 +434,7 @@ fn explain(process: TrackedProcess, what: &str, error: &io::Error) -> io::Error 
     io::Error::new(error.kind(), format!("process {}: {what}: {error}", process.process))
 }
 
-/// Whether the process has no address space any more: a zombie, or not even that.
+/// Whether the process has no address space: it is a zombie or has been reaped.
 fn has_ended(pid: Pid) -> bool {
     !std::fs::read(format!("/proc/{pid}/statm")).is_ok_and(|text| !text.starts_with(b"0 "))
 }

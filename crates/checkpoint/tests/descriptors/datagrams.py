@@ -1,5 +1,5 @@
-# UDP sockets with full queues, at fixed numbers, in a network namespace of its own that looks like a job's; on SIGUSR1 checks what it
-# has and says how that went.
+# Creates UDP sockets with queued datagrams at fixed fds, in a network namespace that resembles a job's.
+# On SIGUSR1, checks them and writes the result to DIRECTORY/verdict.
 #
 # usage: datagrams.py open|stub DIRECTORY
 import ctypes, os, signal, socket, struct, subprocess, sys, time
@@ -12,7 +12,7 @@ IP_TTL, UDP_CORK = (0, 2), (17, 1)
 IPV6_RECVPKTINFO, IPV6_PKTINFO, IPV6_RECVHOPLIMIT, IPV6_HOPLIMIT, IPV6_RECVTCLASS, IPV6_TCLASS = 49, 50, 51, 52, 66, 67
 UDP = socket.AF_INET, socket.SOCK_DGRAM
 UDP6 = socket.AF_INET6, socket.SOCK_DGRAM
-# Where datagrams go of which only the first part is there yet, and whether a cork holds it or MSG_MORE.
+# Destinations of partially written datagrams, and whether UDP_CORK (True) or MSG_MORE holds them.
 BEGUN = (
     (UDP, "127.0.0.1", False),
     (UDP, "10.77.0.5", True),
@@ -24,7 +24,7 @@ BEGUN = (
 
 
 def furnish():
-    # The kernel takes an IPv6 address into use when it gets round to it; here, where nothing was received yet, after a second or more.
+    # Without nodad, duplicate address detection delays the IPv6 address by a second or more.
     late = "nodad" if role == "open" else ""
     for line in (
         "link set lo up",
@@ -48,7 +48,7 @@ def checksum(data):
     return ~total & 0xFFFF or 0xFFFF
 
 
-# As if it came through eth0.
+# Injects a datagram that appears to arrive on eth0.
 def arrive(source, port, destination, to_port, data):
     family = socket.AF_INET6 if ":" in source else socket.AF_INET
     raw = socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_RAW)
@@ -89,7 +89,7 @@ def open_everything():
     arrive("8.8.8.8", 0, "10.77.0.5", 5000, big(65507))
     socket.socket(*UDP6).sendto(big(65527), ("::1", 5000))
     at(20, both)
-    # One whose peer is not the only one it heard of.
+    # A connected socket with a queued datagram from another sender.
     peer = bound(UDP, ("127.0.0.1", 5001))
     connected = bound(UDP, ("127.0.0.1", 5002), (0, IP_RECVTOS, 1))
     arrive("9.9.9.9", 53, "10.77.0.5", 5002, b"for nobody")
@@ -98,12 +98,12 @@ def open_everything():
     socket.socket(*UDP).sendto(b"refused", ("127.0.0.1", 5002))
     peer.sendto(b"after", ("127.0.0.1", 5002))
     at(21, connected), at(22, peer)
-    # Two on one port: what waits at one must not go to the other.
+    # Two sockets on one port: each must keep its own queue.
     pair = [bound(UDP, ("0.0.0.0", 7000), (1, SO_REUSEPORT, 1)) for _ in range(2)]
     for turn in range(10):
         arrive("8.8.8.8", 1000 + turn, "10.77.0.5", 7000, b"%d" % turn)
     at(23, pair[0]), at(24, pair[1])
-    # A buffer that is smaller than what was let in while it was large.
+    # A receive buffer that was shrunk below the size of its queue.
     small = bound(UDP, ("0.0.0.0", 8000), (1, SO_BINDTODEVICE, b"eth0\0"))
     for turn in range(8):
         arrive("8.8.8.8", 99, "10.77.0.5", 8000, big(4000))
@@ -120,14 +120,14 @@ def open_everything():
         more = 0 if corked else socket.MSG_MORE
         begun.sendmsg([b"first, "], [(level, kind, struct.pack("i", 9))], more, (address, 9000))
         at(number, begun)
-    # More than its buffer takes in one part. The test compares what dumps say of it.
+    # A corked datagram too large for one write. The test compares its dumps.
     full = bound(UDP, ("", 0), (1, socket.SO_SNDBUF, 2048))
     for _ in range(2):
         full.sendto(big(3000), socket.MSG_MORE, ("8.8.8.8", 9))
     at(28 + len(BEGUN), full)
 
 
-# The control message that sets and tells the hop limit.
+# The control message that sets and reports the hop limit.
 def hops(address):
     return IP_TTL if "." in address else (41, IPV6_HOPLIMIT)
 

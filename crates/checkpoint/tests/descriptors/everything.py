@@ -1,4 +1,4 @@
-# Opens one of every kind, at fixed numbers, then waits; on SIGUSR1 checks what it has and says how that went.
+# Opens every kind of fd at fixed numbers. On SIGUSR1, checks them and writes the result to DIRECTORY/verdict.
 #
 # usage: everything.py open|stub DIRECTORY
 # "stub" opens nothing: its descriptors are put there by the test.
@@ -40,7 +40,7 @@ def open_everything():
     os.write(28, b"memfd content")
     os.truncate(28, 1 << 20)
     fcntl.fcntl(28, 1033, 0x0002)  # F_ADD_SEALS, F_SEAL_SHRINK
-    # A file that was made without a name.
+    # An O_TMPFILE file.
     at(82, os.open(directory, os.O_TMPFILE | os.O_RDWR, 0o600))
     os.write(82, b"temporary")
     # Pipes: with data; in packets; with the reader gone.
@@ -98,7 +98,7 @@ def open_everything():
     netlink = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 0)
     netlink.bind((0, 1))
     at(61, netlink.detach())
-    # epoll: level, edge with words of its own, a spent one-shot, a number that is closed, one that means something else.
+    # epoll: level- and edge-triggered watches, a fired one-shot, a closed fd, and a reused fd.
     at(70, libc.epoll_create1(0))
     ctl = lambda op, fd, events, data: libc.epoll_ctl(70, op, fd, struct.pack("=IQ", events, data))
     assert ctl(1, 40, select.EPOLLIN, 0xDEADBEEF00000040) == 0
@@ -112,7 +112,7 @@ def open_everything():
     os.dup2(32, 81)
     assert ctl(1, 81, select.EPOLLIN, 81) == 0
     os.dup2(25, 81)
-    # inotify, and far away numbers.
+    # inotify, and fds after a large gap.
     at(71, libc.inotify_init1(0))
     libc.inotify_add_watch(71, directory.encode(), 0x100)
     os.dup2(31, 900)
@@ -178,7 +178,7 @@ def check():
     assert datagrams.recv(100) == b"more"
     orphan = socket.socket(fileno=60)
     assert orphan.recv(100) == b"last words" and orphan.recv(100) == b""
-    # What the epoll reports: semaphore eventfd readable (it counts on), nothing of the spent one-shot.
+    # epoll must report the semaphore eventfd as still readable, and not the fired one-shot.
     buffer = ctypes.create_string_buffer(12 * 16)
     count = libc.epoll_wait(70, buffer, 16, 0)
     seen = {struct.unpack_from("=IQ", buffer, i * 12)[1] for i in range(count)}

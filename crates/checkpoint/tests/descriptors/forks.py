@@ -1,4 +1,4 @@
-# A parent and a child that share open files: one under two numbers, one under the same; and a socket.
+# A parent and a child that share a file under different fds, and a socket pair under the same fds.
 import os, socket, sys, time
 
 os.closerange(3, 1024)

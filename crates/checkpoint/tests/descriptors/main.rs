@@ -1,4 +1,4 @@
-//! Descriptors of real processes, dumped from outside and put into other processes.
+//! Dumps the fds of real processes, and restores them in other processes.
 
 mod support;
 
@@ -17,7 +17,7 @@ fn everything_is_the_same_in_another_process() {
 
     let mut frozen = Tree::stop(&[&source]);
     let image = frozen.dump(&NoExternals).expect("everything can move");
-    // A dump changes nothing: a second one says the same.
+    // A dump changes nothing, so a second one must be equal.
     support::assert_alike(&image, &frozen.dump(&NoExternals).expect("again"));
 
     let mut stubs = Tree::stop(&[&target]);
@@ -52,7 +52,7 @@ fn an_aborted_dump_and_restore_leave_the_source_as_it_was() {
     assert!(directory.names().iter().all(|name| !name.starts_with(".migd")), "{:?}", directory.names());
 }
 
-/// Datagrams that wait are received after a move by whom they waited for, with all that the kernel told of them.
+/// Queued datagrams reach the same sockets after a restore, with their ancillary data.
 #[test]
 fn queued_datagrams_move() {
     let directory = Directory::new("datagrams");
@@ -66,7 +66,7 @@ fn queued_datagrams_move() {
     stubs.finish(&mut restorer);
     drop(restorer);
     support::assert_alike(&image, &stubs.dump(&NoExternals).expect("the restored can move"));
-    // The source goes on as if nothing had been, and so does the copy.
+    // Both the source and the restored copy must pass the program's checks.
     for (mut tree, program) in [(frozen, &source), (stubs, &target)] {
         tree.release();
         program.signal(sys::libc::SIGUSR1);
@@ -94,7 +94,7 @@ fn a_socket_from_outside_moves_once_its_peer_is_gone() {
     assert_eq!(image.sockets[0].queue[0].data.as_slice(), b"last words");
 }
 
-/// Holds no descriptor of the job.
+/// Treats no fd as external.
 struct NoExternals;
 
 impl External for NoExternals {
@@ -103,7 +103,7 @@ impl External for NoExternals {
     }
 }
 
-/// Calls every socket the test's.
+/// Treats every socket as external.
 struct AllSockets;
 
 impl External for AllSockets {
@@ -148,7 +148,7 @@ fn what_stays_is_named() {
         let what = format!("fd {number}");
         let found = reasons.iter().find(|reason| reason.what == what);
         if number == 26 {
-            // Descriptors on their way are seen only when the job stands still.
+            // Fds in flight are only found once the job is frozen.
             assert!(found.is_none(), "{found:?}");
             continue;
         }

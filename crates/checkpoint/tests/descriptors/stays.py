@@ -1,4 +1,4 @@
-# Holds one of everything that can't move. The other ends are in a process outside the job.
+# Holds one fd of each kind that can't be migrated. The other ends are in a process outside the job.
 import ctypes, os, pty, socket, sys, time
 
 os.closerange(3, 1024)

@@ -1,4 +1,4 @@
-//! Programs, stopped processes and directories for the tests. All of them end with their values.
+//! Test programs, stopped processes and temporary directories, all cleaned up on drop.
 
 use std::collections::HashMap;
 use std::io::{self, BufRead, BufReader};
@@ -14,7 +14,7 @@ use sys::Pid;
 use sys::ptrace::{Seized, Stopped};
 use sys::tape::{Region, Results, Tape};
 
-/// A directory that goes away.
+/// A temporary directory.
 pub struct Directory(PathBuf);
 
 impl Directory {
@@ -65,7 +65,7 @@ impl Program {
         Program::run(command)
     }
 
-    /// One in a network namespace of its own, as a target has it: names of sockets are free there.
+    /// Starts a script in its own network namespace, as on a target, so that socket names are free.
     pub fn start_elsewhere(script: &str, arguments: &[&str]) -> Program {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/descriptors").join(script);
         let mut command = Command::new("unshare");
@@ -82,7 +82,7 @@ impl Program {
         Program::run(command)
     }
 
-    /// One whose descriptors don't matter.
+    /// Starts a program that only sleeps.
     pub fn sleeper() -> Program {
         let mut command = Command::new("python3");
         command.args([
@@ -95,7 +95,7 @@ impl Program {
     }
 
     fn run(mut command: Command) -> Program {
-        // Its output must not end in the image: a pipe to us would be one that leads out of the job.
+        // Close the read end afterwards, because a pipe that leads out of the job would be an obstacle.
         let (read, write) = io::pipe().expect("a pipe");
         let mut child = command.stdout(write).spawn().expect("python3 runs");
         drop(command);
@@ -132,7 +132,7 @@ impl Drop for Program {
     }
 }
 
-/// Processes as a job, stopped or not.
+/// A set of processes treated as a job.
 pub struct Tree {
     processes: Vec<Process>,
     stopped: HashMap<u32, (Stopped, Region)>,
@@ -162,7 +162,7 @@ impl Tree {
     }
 
     fn job(&self) -> Job<'_> {
-        // A process of the job is in its namespaces as much as its init.
+        // Use the first process as init, since it is in the same namespaces.
         Job { init: self.processes[0].pid, processes: &self.processes }
     }
 
@@ -173,7 +173,7 @@ impl Tree {
     pub fn dump(&mut self, external: &dyn External) -> checkpoint::Result<TreeDescriptors> {
         let processes = self.processes.clone();
         let job = Job { init: processes[0].pid, processes: &processes };
-        // The programs' output, a pipe to the test that it has closed by now, is a pipe without a reader.
+        // The test has closed its end of each program's stdout, so that is a pipe without a reader.
         descriptors::dump(&job, external, &Layout::default(), &mut [], self)
     }
 
@@ -191,7 +191,7 @@ impl Tree {
         restorer.finish(self).expect("it can be finished");
     }
 
-    /// Lets them run on.
+    /// Resumes the processes.
     pub fn release(&mut self) {
         for (_, (mut stopped, region)) in self.stopped.drain() {
             region.remove(&mut stopped).expect("the region goes away");
@@ -224,7 +224,7 @@ impl Tapes for Tree {
     }
 }
 
-/// Two images say the same, but for the numbers that a kernel gives.
+/// Asserts that two images are equal, apart from kernel-assigned numbers.
 pub fn assert_alike(one: &TreeDescriptors, other: &TreeDescriptors) {
     let slots = |image: &TreeDescriptors| image.tables.iter().map(|table| table.slots.clone()).collect::<Vec<_>>();
     assert_eq!(slots(one), slots(other));
@@ -243,7 +243,7 @@ pub fn assert_alike(one: &TreeDescriptors, other: &TreeDescriptors) {
             socket.inode = 0;
             // The process that connected is the test now.
             socket.peer_credentials = socket.peer_credentials.map(|(uid, gid, _)| (uid, gid, None));
-            // A stream's data may come in other pieces.
+            // A stream's data may be split into different messages.
             if socket.kind == sys::libc::SOCK_STREAM && !socket.queue.is_empty() {
                 let data: Vec<u8> = socket.queue.iter().flat_map(|message| message.data.to_vec()).collect();
                 socket.queue.truncate(1);
@@ -262,7 +262,7 @@ pub fn assert_alike(one: &TreeDescriptors, other: &TreeDescriptors) {
 
 fn plain_file(file: &OpenFile) -> OpenFile {
     let mut file = file.clone();
-    // The kernel adds it to whatever a 64-bit process opens by itself.
+    // The kernel adds O_LARGEFILE to every file that a 64-bit process opens.
     file.flags &= !sys::libc::O_LARGEFILE & !0o100_000;
     match &mut file.kind {
         Kind::External(ExternalKey::Socket(key)) => *key = 0,

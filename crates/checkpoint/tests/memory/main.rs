@@ -1,4 +1,4 @@
-//! Memory of real processes, copied while they run into stubs, and compared. Needs root and a C compiler.
+//! Pre-copies the memory of real processes into stubs, and compares the result. Needs root and a C compiler.
 
 mod support;
 
@@ -69,7 +69,7 @@ fn memory_that_changes_in_every_way_arrives() {
     }
 }
 
-/// Keeps only who was told of, with their parents.
+/// A sink that records the PIDs and parents in the last layout.
 #[derive(Default)]
 struct Told(Vec<(u32, u32)>);
 
@@ -100,7 +100,7 @@ fn a_process_whose_parent_is_ending_is_told_of_once_it_has_another() {
         let mut told = Told::default();
         tracker.round(listed, &mut |_| Ok(None), &mut told).map(|_| told.0)
     };
-    // As they were listed: the parent was there, and its children had it.
+    // A stale listing, from before the parent exited.
     let early = round(&[process(2, 1, parent_pid), process(3, 2, child_pid), process(4, 3, child_pid)]);
     let late = round(&[process(3, 1, child_pid), process(4, 3, child_pid)]);
     child.kill().unwrap();
@@ -114,13 +114,13 @@ fn a_process_whose_parent_is_ending_is_told_of_once_it_has_another() {
 fn a_mapped_file_that_is_replaced_just_before_the_freeze_is_not_taken_for_the_new_one() {
     let scratch = Scratch::new();
     let (program, other) = (scratch.path().join("program"), scratch.path().join("other"));
-    // By a program: a descriptor of ours would be open in processes that other tests start, and keep the copy from being executed.
+    // Copy with cp: a writable fd here could leak into other tests' children, and cause ETXTBSY.
     for path in [&program, &other] {
         assert!(std::process::Command::new("cp").arg("/bin/sleep").arg(path).status().unwrap().success());
     }
     let mut child = std::process::Command::new(&program).arg("1000").spawn().unwrap();
     let pid = support::pid_of(&child);
-    // Until it sleeps, in clock_nanosleep(2), its loader changes its mappings.
+    // Wait for clock_nanosleep(2); until then the loader changes the mappings.
     while !fs::read_to_string(format!("/proc/{pid}/syscall")).unwrap().starts_with("230 ") {
         std::thread::sleep(Duration::from_millis(1));
     }
@@ -137,7 +137,7 @@ fn a_mapped_file_that_is_replaced_just_before_the_freeze_is_not_taken_for_the_ne
     assert!(layout.objects.iter().any(|object| is_gone(&object.kind)), "{layout:?}");
 }
 
-/// Takes everything and keeps nothing.
+/// A sink that discards everything.
 struct Nowhere;
 
 impl MemorySink for Nowhere {
@@ -150,11 +150,11 @@ impl MemorySink for Nowhere {
     }
 }
 
-/// A program that has written a newline when it was ready.
+/// A test program that has signalled readiness with a newline.
 struct Source {
     group: Group,
     mailbox: UnixStream,
-    /// What it wrote before the newline.
+    /// Its output up to the newline.
     said: Vec<u8>,
 }
 
@@ -252,7 +252,7 @@ fn a_bursty_writer_is_frozen_in_a_pause() {
             break (stats.dirty_left, reason);
         }
     };
-    // Most moments of this program have 32 MiB dirty.
+    // Most of the time, this program has 32 MiB dirty.
     assert!(left.0 <= 8 << 20, "{left:?} after {:?}", started.elapsed());
 }
 
@@ -271,7 +271,7 @@ fn special_mappings_arrive() {
     let scratch = Scratch::new();
     let _pages = HugePages::reserve(8);
     let mut source = Source::start(&scratch, "special", &[scratch.path().to_str().unwrap()]);
-    // At once, and after a round.
+    // Without pre-copy, and with one round.
     for rounds in 0..2 {
         let (mut target, mut tracker) = (Target::new(&scratch), Tracker::default());
         for _ in 0..rounds {
@@ -339,7 +339,7 @@ fn memory_that_cannot_move_is_named() {
     }
 }
 
-/// Huge pages that the kernel keeps ready for the time of a test.
+/// Reserves huge pages for the duration of a test.
 struct HugePages {
     before: String,
 }
@@ -349,7 +349,7 @@ impl HugePages {
 
     fn reserve(pages: u32) -> HugePages {
         let before = fs::read_to_string(HugePages::FILE).unwrap_or_default();
-        // Without them the program simply has none.
+        // If this fails, the program skips its hugetlb mapping.
         let _ = fs::write(HugePages::FILE, pages.to_string());
         HugePages { before }
     }

@@ -15,7 +15,7 @@ use checkpoint::memory::{Argument, Batch, Filler, Layout, MemoryChunk, MemorySin
 use sys::Pid;
 use sys::vm::{self, DetailedMapping, Memory, Remote};
 
-/// A directory that goes away with the test.
+/// A temporary directory.
 pub struct Scratch(PathBuf);
 
 impl Scratch {
@@ -59,16 +59,16 @@ pub fn pid_of(child: &Child) -> Pid {
     Pid::from_raw(i32::try_from(child.id()).unwrap())
 }
 
-/// A program in a PID namespace of its own, which dies whole when this is dropped.
+/// A program in its own PID namespace, which is killed on drop.
 pub struct Group {
-    /// `unshare`, which isn't part of the group's work.
+    /// The `unshare` process, which doesn't count as a member.
     wrapper: Child,
 }
 
 impl Group {
     pub fn start(program: &Path, arguments: &[&OsStr], output: Stdio) -> Group {
         let mut command = Command::new("unshare");
-        // The first process of the namespace is a shell: a program there couldn't stop itself.
+        // Run a shell as PID 1, because PID 1 can't stop itself.
         command.args(["--pid", "--fork", "--kill-child=KILL", "sh", "-c", "nice -n 10 \"$0\" \"$@\"; exit $?"]);
         command.arg(program).args(arguments);
         let wrapper = command.stdin(Stdio::null()).stdout(output).process_group(0).spawn().unwrap();
@@ -101,7 +101,7 @@ impl Group {
         members
     }
 
-    /// Stops every process, also those that are forked meanwhile.
+    /// Stops every process, including those forked in the meantime.
     pub fn freeze(&self) -> Vec<(Pid, Pid)> {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -273,16 +273,16 @@ impl MemorySink for Target {
     }
 }
 
-/// Every wait of the tests ends at the latest after this.
+/// The limit for every wait in the tests.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Asks a program that knows SIGUSR1 (see `fixtures/churn.c`) for a userfaultfd.
+/// Obtains a userfaultfd from a program that handles SIGUSR1 (see `fixtures/churn.c`).
 pub fn inject(pid: Pid, mailbox: &mut UnixStream) -> io::Result<OwnedFd> {
     let process = sys::process::pidfd_open(pid)?;
     mailbox.set_read_timeout(Some(PATIENCE))?;
     let deadline = Instant::now() + PATIENCE;
-    // While it executes itself anew the signal is ignored, and no answer would come. So it is sent to a program that stands still and is
-    // seen to handle it, which it then does before anything else.
+    // The signal is ignored during the program's execve(2). So stop the program, check that its handler is installed,
+    // and only then send the signal.
     loop {
         sys::process::pidfd_send_signal(process.as_fd(), sys::libc::SIGSTOP)?;
         wait_stopped(pid, deadline)?;
@@ -321,7 +321,7 @@ fn catches(pid: Pid) -> io::Result<bool> {
     Ok(u64::from_str_radix(&caught, 16).is_ok_and(|mask| mask >> (sys::libc::SIGUSR1 - 1) & 1 == 1))
 }
 
-/// A mapping as both sides must have it.
+/// The properties of a mapping that must match on both sides.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Comparable {
     start: u64,
@@ -347,8 +347,7 @@ fn comparable(mappings: &[DetailedMapping]) -> Vec<Comparable> {
         {
             continue;
         }
-        // Not compared: tracking, soft-dirty, "has had guard pages" and accounting, which stay or go by rules of
-        // their own.
+        // Ignore the flags for tracking, soft-dirty, past guard pages and accounting, which may legitimately differ.
         let mut flags: Vec<[u8; 2]> =
             detailed.flags.iter().copied().filter(|code| ![*b"uw", *b"sd", *b"gu", *b"ac"].contains(code)).collect();
         flags.sort_unstable();
@@ -384,7 +383,7 @@ fn comparable(mappings: &[DetailedMapping]) -> Vec<Comparable> {
     result
 }
 
-/// Says how the two processes' memory differs.
+/// Describes the first difference between two processes' memory.
 pub fn difference(source: Pid, target: Pid) -> Option<String> {
     let (a, b) = (vm::detailed_maps(source).unwrap(), vm::detailed_maps(target).unwrap());
     let (a, b) = (comparable(&a), comparable(&b));
@@ -399,7 +398,7 @@ pub fn difference(source: Pid, target: Pid) -> Option<String> {
     let (source_memory, target_memory) = (Memory::open(source).unwrap(), Memory::open(target).unwrap());
     let mut pages = (vec![0; 4096], vec![0; 4096]);
     let mut blocks = (vec![0; 256 << 10], vec![0; 256 << 10]);
-    // A reservation of gigabytes has no content; looking at each of its pages would take minutes.
+    // Skip reservations of gigabytes: they are empty, and checking each page would take minutes.
     for mapping in a.iter().filter(|mapping| mapping.end - mapping.start < 4 << 30) {
         let mut at = mapping.start;
         while at < mapping.end {

@@ -1,7 +1,7 @@
-//! Files without a name: memfds and files that were deleted while open. Their content travels.
+//! Memfds and files that were deleted while open. Their content is copied to the target.
 //!
-//! Several open files of one inode refer to one [`ContentImage`]; what the job also maps, or is
-//! [large](crate::files::large), is carried by the memory part, and the target opens that very object.
+//! All open files of one inode refer to one [`ContentImage`]. A file that is mapped or large is transferred as a shared
+//! memory object instead, and the target opens that object.
 
 use std::ffi::CString;
 use std::fs::File;
@@ -22,10 +22,10 @@ use super::{Dumping, Handler, Problem, View, index32, locks};
 use crate::files::sparse;
 use crate::obstacles::cause::{Cause, UnsupportedMemory};
 
-/// A file without a name.
+/// The handler for memfds and deleted files.
 pub(in super::super) struct Nameless;
 
-/// The most that is carried with the descriptors, which all travel while the job stands still. Holes don't count.
+/// Maximum size of a file in the fd image, which is transferred during the pause. Holes don't count.
 const MOST_BYTES: u64 = 256 << 20;
 
 fn memfd_name(link: &[u8]) -> Option<&[u8]> {
@@ -38,7 +38,7 @@ fn obstacle(seen: &Seen) -> Option<Cause> {
 
 impl Handler for Nameless {
     fn recognises(&self, seen: &Seen) -> bool {
-        // A file may really be called so; then it has links.
+        // A file's name may really end in " (deleted)", so check its links too.
         let is_regular = seen.status.is_some_and(|status| status.file_type() == libc::S_IFREG);
         is_regular
             && seen.link.ends_with(DELETED)
@@ -94,10 +94,10 @@ fn content(seen: &Seen, dump: &Dumping<'_>) -> Result<ContentImage, Problem> {
     Ok(image)
 }
 
-/// A file without its data. `link` is its path as the kernel shows it.
+/// Describes a file without reading its data. `link` is its /proc link target.
 fn describe(file: BorrowedFd<'_>, link: &[u8]) -> io::Result<ContentImage> {
     let status = fds::status(file)?;
-    // Not by way of a descriptor that is only a name (O_PATH).
+    // Reopen the file, because the fd may be O_PATH.
     let readable = fds::reopen(file, libc::O_RDONLY)?;
     let times = nodes::times(file)?;
     let origin = match memfd_name(link) {
@@ -124,18 +124,18 @@ fn describe(file: BorrowedFd<'_>, link: &[u8]) -> io::Result<ContentImage> {
     })
 }
 
-/// The program of a process, whose file has no name any more, or never had one. `link` is its path as the kernel shows it.
+/// Dumps an executable that is a memfd or has been deleted. `link` is its /proc link target.
 pub(crate) fn program(file: &File, link: &[u8]) -> io::Result<ContentImage> {
     let image = describe(file.as_fd(), link)?;
     Ok(ContentImage { data: sparse::read(file, image.size)?, ..image })
 }
 
-/// Makes the file anew, with its content; to be called inside the job's mount namespace. Seals come later: they would keep
-/// others from opening it for writing.
+/// Recreates the file with its content. Must run in the job's mount namespace. Seals are added later, because they
+/// would prevent opening it for writing.
 pub(in super::super) fn make(image: &ContentImage) -> io::Result<OwnedFd> {
     let fd = match &image.origin {
         Origin::Memfd(name) => {
-            // Made so that it can be sealed: else the kernel starts with F_SEAL_SEAL, which the image then has as well.
+            // Always allow sealing. If the original didn't, its image has F_SEAL_SEAL, which is added later.
             memfd::create(&CString::new(name.as_slice())?)?.into()
         }
         Origin::Deleted(directory) => make_deleted(directory, image.mode & 0o777)?,
@@ -147,7 +147,7 @@ pub(in super::super) fn make(image: &ContentImage) -> io::Result<OwnedFd> {
     Ok(file.into())
 }
 
-/// An empty file without a name where one with this path was, among the mounts of a job's init.
+/// Creates an empty unnamed file in the parent directory of `path`, in the mount namespace of `init`.
 pub(crate) fn make_deleted_beside(init: Pid, path: &[u8]) -> io::Result<File> {
     namespace::enter(init, || make_deleted(directory_of(path), 0o600)).map(File::from)
 }
@@ -156,14 +156,14 @@ fn directory_of(path: &[u8]) -> &[u8] {
     path.iter().rposition(|byte| *byte == b'/').map_or(b"/", |end| &path[..end.max(1)])
 }
 
-/// A file without a name in a directory, or above it if that is gone.
+/// Creates an unnamed file in `directory`, or in its nearest existing ancestor.
 fn make_deleted(directory: &[u8], mode: u32) -> io::Result<OwnedFd> {
     let path = [directory, b"/removed"].concat();
     let near = nearest_directory(Path::new(std::ffi::OsStr::from_bytes(&path)));
     match fds::open_at(None, near.as_os_str(), libc::O_TMPFILE | libc::O_RDWR, mode) {
         // The last round of the file copy may just have removed the directory.
         Err(_) if !near.is_dir() && near.parent().is_some() => make_deleted(directory, mode),
-        // Not every file system makes files without a name.
+        // Not every file system supports O_TMPFILE.
         Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EISDIR)) => {
             let path = near.join(format!(".migd-file-{}", std::process::id()));
             let flags = libc::O_CREAT | libc::O_EXCL | libc::O_RDWR;
@@ -173,17 +173,17 @@ fn make_deleted(directory: &[u8], mode: u32) -> io::Result<OwnedFd> {
     }
 }
 
-/// Gives a file, once it has its content, its owner, mode, attributes and times.
+/// Sets a file's owner, mode, extended attributes and timestamps. Call it after writing the content.
 pub(in super::super) fn finish(file: BorrowedFd<'_>, image: &ContentImage) -> io::Result<()> {
     fds::set_owner(file, image.owner.0, image.owner.1)?;
     match fds::set_mode(file, image.mode) {
-        // The memory part has sealed its mode.
+        // The memory restore has already sealed the file's mode.
         Err(error) if image.in_memory_image && error.raw_os_error() == Some(libc::EPERM) => {}
         result => result?,
     }
     for (name, value) in &image.attributes {
         if let Err(error) = nodes::set_attribute(file, name, value) {
-            // Those of security modules belong to a machine, and not every file system has those of users.
+            // Security labels are specific to a machine, and not every file system supports user attributes.
             tracing::debug!(%error, name = %String::from_utf8_lossy(name), "an extended attribute stays behind");
         }
     }
@@ -193,12 +193,13 @@ pub(in super::super) fn finish(file: BorrowedFd<'_>, image: &ContentImage) -> io
     }
 }
 
-/// A nameless file that was made, to be opened as the job's files.
+/// A recreated unnamed file, from which the job's open files are derived.
 #[derive(Debug)]
 pub(in super::super) struct Made {
-    /// The first open file of it.
+    /// The original open file description.
     pub file: OwnedFd,
-    /// One of the job's open files is that. To the kernel a memfd isn't open for writing then, so that it can be executed.
+    /// Whether `file` has been handed to the job. The kernel doesn't count a memfd's original description as a writer,
+    /// so the memfd can still be executed.
     is_given: bool,
 }
 
@@ -228,7 +229,7 @@ pub(in super::super) fn open(
     Ok(fd)
 }
 
-/// Seals it as it was.
+/// Restores the file's seals.
 pub(in super::super) fn seal(content: &OwnedFd, image: &ContentImage) -> io::Result<()> {
     let missing = image.seals & !memfd::seals(content).unwrap_or(image.seals);
     if missing == 0 { Ok(()) } else { memfd::add_seals(content, missing) }

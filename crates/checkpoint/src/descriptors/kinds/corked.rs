@@ -1,9 +1,11 @@
-//! The datagram that a UDP socket has begun and whose rest is to come (MSG_MORE, UDP_CORK).
+//! Corked UDP datagrams, which a program has partially written with MSG_MORE or UDP_CORK.
 //!
-//! The kernel shows it to nobody. So the socket is made to send it, the packet is caught before it goes anywhere ([`sys::intercept`]), and
-//! the datagram is begun again: at once at the source, which may have to go on, and at the target.
+//! The kernel has no interface for reading one. The dump therefore flushes the socket, intercepts the packet
+//! ([`sys::intercept`]), and writes the partial datagram again: immediately on the source, in case the migration is
+//! aborted, and on the target.
 //!
-//! Left out: the segment size that was given with a first part of at most one segment (a control message UDP_SEGMENT, not the option).
+//! Not preserved: a segment size set by a UDP_SEGMENT control message, if at most one segment has been written. The
+//! socket option is preserved.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -23,17 +25,17 @@ use crate::obstacles::cause::Cause;
 const UDP_CORK: i32 = 1;
 const UDP_SEGMENT: i32 = 103;
 const UDP_HEADER_LEN: usize = 8;
-/// Send buffer for a datagram that has no room any more once it is sent in one part.
+/// Temporary send buffer size, for a datagram that doesn't fit when it is written in one call.
 const ROOM: i32 = 1 << 20;
 
-/// What keeps a socket with such a datagram here: a kernel that doesn't let us catch it.
+/// Reports an obstacle if the socket has a corked datagram and the kernel doesn't support intercepting it.
 pub(super) fn obstacle(fd: BorrowedFd<'_>) -> io::Result<Option<Cause>> {
     let is_udp = sockets::int_option(fd, libc::SOL_SOCKET, libc::SO_PROTOCOL)? == libc::IPPROTO_UDP
         && sockets::int_option(fd, libc::SOL_SOCKET, libc::SO_TYPE)? == libc::SOCK_DGRAM;
     if !is_udp || sockets::memory_unread(fd)? == 0 {
         return Ok(None);
     }
-    // With another socket: this one may be sending.
+    // Test with a separate socket, because the job may be sending on this one.
     let other = sockets::socket(libc::AF_INET, libc::SOCK_DGRAM, 0)?;
     Ok(intercept(other.as_fd(), || Ok(())).err().map(|error| cause(&error)))
 }
@@ -42,7 +44,7 @@ fn cause(error: &io::Error) -> Cause {
     Cause::CorkedDatagram { error: error.to_string() }
 }
 
-/// Reads the datagram that a socket has begun, and leaves it there.
+/// Reads a socket's corked datagram, and writes it back.
 pub(super) fn take(fd: BorrowedFd<'_>, domain: i32) -> Result<Option<CorkedImage>, Problem> {
     if sockets::memory_unread(fd)? == 0 {
         return Ok(None);
@@ -63,7 +65,7 @@ pub(super) fn take(fd: BorrowedFd<'_>, domain: i32) -> Result<Option<CorkedImage
     Ok(Some(image))
 }
 
-/// Begins the datagram again. To be called inside the job's network namespace if the socket is new.
+/// Writes a corked datagram. For a new socket, this must run in the job's network namespace.
 pub(super) fn put(fd: BorrowedFd<'_>, domain: i32, image: &CorkedImage) -> io::Result<()> {
     let int = |value: u8| i32::from(value).to_ne_bytes().to_vec();
     let (hops, class) = (int(image.hop_limit.max(1)), int(image.traffic_class));
@@ -85,7 +87,7 @@ pub(super) fn put(fd: BorrowedFd<'_>, domain: i32, image: &CorkedImage) -> io::R
         control.push((SOL_UDP, UDP_SEGMENT, image.segment_size.to_ne_bytes().to_vec()));
     }
     if let IpAddr::V6(destination) = image.destination.ip() {
-        // The way that a datagram takes is settled when it is begun.
+        // The route is chosen at the first write, so the destination address must be ready.
         Senders::default().await_use(destination)?;
     }
     let address = write_address(image.destination, domain);
@@ -95,7 +97,7 @@ pub(super) fn put(fd: BorrowedFd<'_>, domain: i32, image: &CorkedImage) -> io::R
             let before = sockets::int_option(fd, libc::SOL_SOCKET, libc::SO_SNDBUF)?;
             sockets::set_int_option(fd, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, ROOM)?;
             let begun = begin();
-            // The kernel doubles what it is given.
+            // The kernel doubles the requested size.
             sockets::set_int_option(fd, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, before / 2)?;
             begun
         }
@@ -103,7 +105,7 @@ pub(super) fn put(fd: BorrowedFd<'_>, domain: i32, image: &CorkedImage) -> io::R
     }
 }
 
-/// Reads the packet that a datagram was sent in.
+/// Parses the intercepted packet.
 fn read(caught: &Intercepted) -> Option<CorkedImage> {
     let packet = caught.packet.as_slice();
     let v6 = |at: usize| Some(IpAddr::from(*packet.get(at..)?.first_chunk::<16>()?));
@@ -125,7 +127,7 @@ fn read(caught: &Intercepted) -> Option<CorkedImage> {
     })
 }
 
-/// Where the UDP header is in an IPv6 packet: behind the options and routing headers (RFC 8200, 4) that a program may have set.
+/// Finds the UDP header in an IPv6 packet, after any options and routing headers (RFC 8200, section 4).
 fn after_extensions(packet: &[u8]) -> Option<usize> {
     let (mut next, mut at) = (*packet.get(6)?, 40);
     while matches!(next, 0 | 43 | 60) {

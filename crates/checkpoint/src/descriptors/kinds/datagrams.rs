@@ -1,10 +1,10 @@
-//! What waits in UDP and ping sockets.
+//! The receive queues of UDP and ping sockets.
 //!
-//! A queue is read without being taken away. At the target each datagram is sent once more, as a whole IP packet over the loopback device
-//! of the job's namespace, by which the kernel neither asks where its source lies nor changes it: so it waits again with its sender, its destination,
-//! its hop limit, its traffic class, and the interface it came through, and every option that tells of those goes on working.
+//! The dump peeks at the queue. The target reinjects each datagram as a complete IP packet over loopback in the job's
+//! network namespace, where the kernel neither validates nor rewrites the source address. This preserves the sender,
+//! destination, hop limit, traffic class and incoming interface, and the ancillary data that reports them.
 //!
-//! Left out: time stamps (they tell when it was sent again), a pending error, and the queue of errors.
+//! Not preserved: receive timestamps (they show the time of reinjection), a pending socket error, and the error queue.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -17,7 +17,7 @@ use sys::libc;
 
 use super::super::image::DatagramImage;
 
-/// The options that make the kernel tell what an image has to know.
+/// The options that enable the ancillary data needed for the image.
 const TELLING: [(i32, i32); 6] = [
     (libc::IPPROTO_IP, libc::IP_PKTINFO),
     (libc::IPPROTO_IP, libc::IP_RECVTTL),
@@ -27,25 +27,25 @@ const TELLING: [(i32, i32); 6] = [
     (libc::IPPROTO_IPV6, libc::IPV6_RECVTCLASS),
 ];
 
-/// The interface through which everything that isn't looped comes, as far as a job sees.
+/// The interface on which a job receives all non-loopback traffic.
 const INTERFACE: &[u8] = b"eth0\0";
 /// The loopback device is the first of every namespace (LOOPBACK_IFINDEX).
 const LOOPBACK_INDEX: u32 = 1;
 const UDP: u8 = 17;
 const UDP_HEADER_LEN: usize = 8;
-/// `UDP_GRO` (linux/udp.h): the control message that tells where several datagrams that wait as one are to be parted.
+/// `UDP_GRO` (linux/udp.h): the control message with the segment size of coalesced datagrams.
 const UDP_GRO: i32 = 104;
 pub(super) const SOL_UDP: i32 = 17;
-/// Receive buffer of a socket that is being filled: its own limit comes back afterwards.
+/// Temporary receive buffer size while a queue is refilled.
 const ROOM: i32 = 256 << 20;
-/// The kernel delivers at once; this is for a machine that is very busy.
+/// Delivery is normally immediate; the timeout is for an overloaded machine.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// How long to wait at most for an address to be taken into use.
+/// Maximum wait for a new IPv6 address to become usable.
 const ADDRESS_PATIENCE: Duration = Duration::from_secs(10);
 /// `RTF_LOCAL` (linux/ipv6_route.h)
 const LOCAL_ROUTE: u32 = 0x8000_0000;
 
-/// Reads the queue of a socket and leaves it, and the socket's options, as they are.
+/// Reads a socket's receive queue, leaving the queue and the socket's options unchanged.
 pub(super) fn queue(fd: BorrowedFd<'_>, domain: i32) -> io::Result<Vec<DatagramImage>> {
     let levels: &[i32] =
         if domain == libc::AF_INET6 { &[libc::IPPROTO_IP, libc::IPPROTO_IPV6] } else { &[libc::IPPROTO_IP] };
@@ -65,7 +65,7 @@ pub(super) fn queue(fd: BorrowedFd<'_>, domain: i32) -> io::Result<Vec<DatagramI
     Ok(peeked?.iter().flat_map(images).collect())
 }
 
-/// A datagram, or the several that wait as one.
+/// Converts a peeked datagram, splitting it if GRO has coalesced several.
 fn images(peeked: &PeekedDatagram) -> Vec<DatagramImage> {
     let Some(source) = read_address(&peeked.sender) else {
         return Vec::new();
@@ -117,7 +117,7 @@ fn images(peeked: &PeekedDatagram) -> Vec<DatagramImage> {
     parted.map(|data| DatagramImage { data: ByteBuf::from(data), ..image.clone() }).collect()
 }
 
-/// Reads a `struct sockaddr_in` or `sockaddr_in6`, IPv4 freed from its mapped form.
+/// Parses a `struct sockaddr_in` or `sockaddr_in6`. IPv4-mapped addresses become IPv4.
 fn read_address(bytes: &[u8]) -> Option<SocketAddr> {
     let family = i32::from(u16::from_ne_bytes(*bytes.first_chunk()?));
     let port = u16::from_be_bytes([*bytes.get(2)?, *bytes.get(3)?]);
@@ -153,8 +153,8 @@ pub(super) fn write_address(address: SocketAddr, domain: i32) -> Vec<u8> {
     bytes
 }
 
-/// Fills the queue of a socket that is bound but not connected yet. To be called inside the job's network namespace. `shared`: another
-/// socket has its port already.
+/// Refills the queue of a socket that is bound but not yet connected. Must run in the job's network namespace. `shared`
+/// means that another socket is already bound to the same port.
 pub(super) fn fill(fd: BorrowedFd<'_>, domain: i32, queue: &[DatagramImage], shared: bool) -> io::Result<()> {
     if queue.is_empty() {
         return Ok(());
@@ -172,11 +172,11 @@ pub(super) fn fill(fd: BorrowedFd<'_>, domain: i32, queue: &[DatagramImage], sha
         if let IpAddr::V6(address) = destination {
             senders.await_use(address)?;
         }
-        // Of sockets that are bound alike, the kernel gives a packet to the one that is connected to its sender.
+        // Among sockets with the same address, the kernel prefers the one that is connected to the sender.
         let connected = shared
             && datagram.source.port() != 0
             && sockets::connect(fd, &write_address(datagram.source, domain)).is_ok();
-        // To connect chooses a local address as well, and shuts out what comes to another.
+        // connect(2) also picks a local address, which would reject packets to any other.
         let chosen = read_address(&sockets::local_address(fd)?).map(|chosen| chosen.ip());
         if connected && chosen != Some(destination) {
             disconnect()?;
@@ -187,16 +187,16 @@ pub(super) fn fill(fd: BorrowedFd<'_>, domain: i32, queue: &[DatagramImage], sha
         }
         sent?;
     }
-    // The kernel doubles what it is given.
+    // The kernel doubles the requested size.
     sockets::set_int_option(fd, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, before / 2)
 }
 
-/// The address to which a datagram is sent again, for a socket that is bound to `local`.
+/// Chooses the destination of a reinjected datagram, for a socket that is bound to `local`.
 fn destination(local: SocketAddr, datagram: &DatagramImage) -> IpAddr {
     let to_one = |ip: IpAddr| !ip.is_multicast() && !ip.is_unspecified() && ip != IpAddr::V4(Ipv4Addr::BROADCAST);
     match datagram.destination {
         ip if to_one(ip) => ip,
-        // What came to a group can only be given back to its one member here.
+        // Reinject multicast and broadcast datagrams as unicast, so that only this socket gets them.
         _ if to_one(local.ip()) => local.ip(),
         _ if datagram.source.is_ipv4() => IpAddr::V4(Ipv4Addr::LOCALHOST),
         _ => IpAddr::V6(Ipv6Addr::LOCALHOST),
@@ -229,11 +229,11 @@ fn deliver(fd: BorrowedFd<'_>, to: SocketAddr, datagram: &DatagramImage, senders
     Ok(())
 }
 
-/// Raw sockets, made when first needed.
+/// Raw sockets for reinjection, created on demand.
 #[derive(Default)]
 pub(super) struct Senders {
     sockets: [Option<OwnedFd>; 4],
-    /// Addresses that the kernel uses.
+    /// Addresses that are known to be usable.
     used: Vec<Ipv6Addr>,
 }
 
@@ -244,7 +244,7 @@ impl Senders {
             let domain = if v6 { libc::AF_INET6 } else { libc::AF_INET };
             let fd = sockets::socket(domain, libc::SOCK_RAW, libc::IPPROTO_RAW)?;
             if !looped {
-                // Sent through it to the job itself, a packet counts as one that came in through it.
+                // A packet sent to a local address through this interface appears to have arrived on it.
                 sockets::set_option(fd.as_fd(), libc::SOL_SOCKET, libc::SO_BINDTODEVICE, INTERFACE)?;
             }
             *place = Some(fd);
@@ -252,18 +252,18 @@ impl Senders {
         place.as_ref().map(AsFd::as_fd).ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    /// Waits until the kernel uses an address that an interface has. It does so some time after the address was added, by a thread of its
-    /// own; a packet to it that comes before that isn't taken for one to the job, and leaves the namespace.
+    /// Waits until an interface's address has its local route. The kernel adds the route asynchronously; until then,
+    /// packets to the address would leave the namespace.
     pub(super) fn await_use(&mut self, address: Ipv6Addr) -> io::Result<()> {
         if self.used.contains(&address) {
             return Ok(());
         }
         let digits: String = address.octets().iter().map(|octet| format!("{octet:02x}")).collect();
-        // Of the namespace that this thread is in.
+        // Read the tables of this thread's network namespace.
         let has = |table: &str, fits: fn(&str) -> bool| -> io::Result<bool> {
             let of = |thread: &str| std::fs::read_to_string(format!("/proc/{thread}/net/{table}"));
             let text = match of("thread-self") {
-                // This /proc is the job's, in which we aren't, but its first process, which is in that namespace.
+                // The job's /proc doesn't show this thread, but its PID 1 is in the same network namespace.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => of("1"),
                 text => text,
             };
@@ -278,16 +278,16 @@ impl Senders {
     }
 }
 
-/// Whether a line of `/proc/net/ipv6_route` says, behind its address, that packets to that are taken in.
+/// Whether a line of `/proc/net/ipv6_route`, with its address removed, is a local host route.
 fn is_local_route(line: &str) -> bool {
     let mut words = line.split_whitespace();
     let is_host = words.next() == Some("80");
-    // Source, its length, next hop, metric, references and uses come in between.
+    // Skip the source, source length, next hop, metric, reference count and use count.
     let flags = words.nth(6).and_then(|word| u32::from_str_radix(word, 16).ok());
     is_host && flags.is_some_and(|flags| flags & LOCAL_ROUTE != 0)
 }
 
-/// The answer to a ping as the IP packet it came in. What a ping socket shows begins with the ICMP header.
+/// Builds the IP packet of an echo reply. A ping socket's data begins with the ICMP header.
 fn echo(datagram: &DatagramImage, destination: IpAddr) -> Vec<u8> {
     let (class, hops) = (datagram.traffic_class, datagram.hop_limit.max(1));
     let mut packet = match (datagram.source.ip(), destination) {
@@ -309,7 +309,7 @@ fn echo(datagram: &DatagramImage, destination: IpAddr) -> Vec<u8> {
     packet
 }
 
-/// The datagram as the IP packet it came in; two if it is longer than the loopback device takes at once.
+/// Builds the IP packet of a datagram, or two fragments if it exceeds the loopback MTU.
 fn packets(datagram: &DatagramImage, destination: IpAddr, port: u16) -> Vec<Vec<u8>> {
     let mut udp = Vec::with_capacity(UDP_HEADER_LEN + datagram.data.len());
     let length = u16::try_from(UDP_HEADER_LEN + datagram.data.len()).unwrap_or(u16::MAX);
@@ -362,15 +362,15 @@ fn packets(datagram: &DatagramImage, destination: IpAddr, port: u16) -> Vec<Vec<
     }
 }
 
-/// The loopback device's packets have 65,536 bytes.
+/// The loopback MTU is 65,536 bytes.
 const LOOPBACK_PAYLOAD_MAX: usize = 65_536 - 40;
 /// RFC 8200 (4.5)
 const FRAGMENT: u8 = 44;
 const FRAGMENT_HEADER_LEN: usize = 8;
-/// Where a datagram is cut that is too long: at a multiple of eight.
+/// The length of the first fragment; must be a multiple of eight.
 const FRAGMENT_LEN: usize = 32_768;
 
-/// RFC 768: an all-zero checksum would say that there is none.
+/// Sets the UDP checksum. Zero is sent as 0xffff, because zero means "no checksum" (RFC 768).
 fn set_checksum(udp: &mut [u8], pseudo: &[u8]) {
     let words = pseudo.chunks(2).chain(udp.chunks(2));
     let mut sum: u64 = words.map(|pair| u64::from(pair[0]) << 8 | pair.get(1).copied().map_or(0, u64::from)).sum();

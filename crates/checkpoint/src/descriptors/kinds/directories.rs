@@ -1,7 +1,7 @@
 //! Offsets of open directories.
 //!
-//! An offset is a cookie that only its own file system understands: ext4 uses hashes and ends at `i64::MAX`, XFS uses positions in the
-//! directory's blocks, tmpfs counts. Only the start and the end have a meaning everywhere.
+//! An offset is a cookie that is specific to the file system: ext4 uses hashes and ends at `i64::MAX`, XFS uses
+//! positions in the directory's blocks, and tmpfs uses a counter. Only the start and the end are portable.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -12,10 +12,10 @@ use super::super::scan::Seen;
 
 /// The end on ext4, and beyond the end on most others.
 const LAST_OFFSET: i64 = i64::MAX;
-/// Room for an entry with the longest name.
+/// Buffer size for one entry with the longest name.
 const ONE_ENTRY_BYTES: usize = 512;
 
-/// Whether the job has read an open directory to its end. Its offset stays as it is.
+/// Whether the job has read an open directory to its end. Doesn't change its offset.
 pub(in super::super) fn is_at_end(seen: &Seen) -> io::Result<bool> {
     match seen.info()?.position {
         0 => Ok(false),
@@ -38,7 +38,7 @@ pub(in super::super) fn seek_to_end(directory: BorrowedFd<'_>, offset: i64) -> i
     Ok(())
 }
 
-/// Seeks, and tells whether the file system accepts the offset and has no entry after it.
+/// Seeks, and returns whether the file system accepts the offset and has no entry after it.
 fn ends_at(directory: BorrowedFd<'_>, offset: i64) -> bool {
     let read = fds::seek(directory, offset).and_then(|()| fds::read_directory(directory, &mut [0; ONE_ENTRY_BYTES]));
     matches!(read, Ok(0))

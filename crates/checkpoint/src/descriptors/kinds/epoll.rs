@@ -1,8 +1,8 @@
-//! epoll.
+//! Dumps epoll instances.
 //!
-//! The kernel identifies what is watched by open file *and* by the number it was added with, and shows the number and the
-//! file's inode. The number may be closed or mean another file by now while the watch lives on, because a duplicate of the
-//! file is still open somewhere: such watches are looked for among all files of the job.
+//! The kernel identifies a watch by its open file *and* the fd with which it was added; fdinfo shows the fd and the
+//! file's inode. A watch outlives that fd while a duplicate is open, so the fd may be closed or reused by now. Such
+//! watches are matched against all of the job's files.
 
 use std::io;
 
@@ -20,13 +20,13 @@ pub(in super::super) struct Epoll;
 /// A `tfd:` line of fdinfo.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in super::super) struct Line {
-    /// The number that the file was added with.
+    /// The fd with which the file was added.
     pub number: i32,
     /// EPOLL*.
     pub events: u32,
-    /// The program's word.
+    /// The user data (`epoll_data_t`).
     pub data: u64,
-    /// The file's.
+    /// The watched file's inode.
     pub inode: u64,
 }
 
@@ -40,7 +40,8 @@ pub(in super::super) fn parse(line: &str) -> Option<Line> {
     Some(Line { number: number.try_into().ok()?, events: events.try_into().ok()?, data, inode })
 }
 
-/// The number after a key, and what follows. Byte by byte: a freeze reads a line for each connection.
+/// Parses the number after `key`, and returns it with the remaining text. This works on bytes for speed: the dump
+/// parses one line per connection.
 fn value<'a>(text: &'a [u8], key: &[u8], radix: u32) -> Option<(u64, &'a [u8])> {
     let text = text.trim_ascii_start().strip_prefix(key)?.trim_ascii_start();
     let (mut value, mut length) = (0u64, 0);
@@ -51,15 +52,15 @@ fn value<'a>(text: &'a [u8], key: &[u8], radix: u32) -> Option<(u64, &'a [u8])> 
     (length > 0).then(|| (value, &text[length..]))
 }
 
-/// Finds the files behind the lines.
+/// Matches fdinfo lines to open files.
 struct Finder<'a> {
     scan: &'a Scan,
     epoll: &'a Seen,
     /// Tables that have the epoll instance.
     tables: Vec<usize>,
-    /// Files by inode, made when the numbers alone don't do.
+    /// Files by inode; built only if a lookup by fd fails.
     by_inode: Option<NumberMap<u64, Vec<usize>>>,
-    /// How many lines there were for each number.
+    /// The number of lines seen so far for each fd.
     lines_of: NumberMap<i32, u32>,
 }
 
@@ -99,7 +100,7 @@ impl Finder<'_> {
         if inode(file) != Some(line.inode) {
             return Ok(false);
         }
-        // A socket's inode has one open file only.
+        // A socket inode has only one open file description.
         if file.socket().is_some() {
             return Ok(true);
         }
@@ -137,8 +138,8 @@ impl Handler for Epoll {
         let mut watches = Vec::new();
         for text in seen.info()?.values("tfd:") {
             let line = parse(text).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "epoll fdinfo"))?;
-            // A file that no process of the job has any more can't be removed from the epoll by the job either, and
-            // nothing can happen on it that the job could see.
+            // Drop the watch if no process of the job has the file open: the job can neither remove it nor see events
+            // on it.
             let Some(file) = finder.find(line)? else {
                 tracing::debug!(number = line.number, inode = line.inode, "an epoll watch outlived its descriptors");
                 continue;

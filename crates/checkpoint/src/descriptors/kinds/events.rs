@@ -1,4 +1,4 @@
-//! eventfd, timerfd and signalfd: all they hold is in fdinfo.
+//! eventfd, timerfd and signalfd, whose whole state is in fdinfo.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -53,7 +53,7 @@ impl Handler for Timer {
 
     fn dump(&self, seen: &Seen, _: usize, _: &mut Dumping<'_>) -> Result<Kind, Problem> {
         let mut timer = settled_timer(seen)?;
-        // By our clock; whoever knows the job's makes it that.
+        // This is the host's clock; `adjust_timer_clocks` converts it to the job's.
         timer.read_at_ns = Some(sys::process::clock_ns(libc::CLOCK_MONOTONIC));
         if timer.settime_flags & libc::TFD_TIMER_ABSTIME != 0 && is_settable(timer.clock) && timer.left_ns > 0 {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -64,8 +64,9 @@ impl Handler for Timer {
     }
 }
 
-/// A timer with the time that is left of it. A periodic one that has expired and wasn't read shows none, as one that is off; when its
-/// expiries are counted it runs again. That changes nothing that a program could notice: whoever reads the timer has the same done.
+/// Reads a timer with its remaining time. An expired periodic timer that hasn't been read shows no remaining time, like
+/// a disarmed one, until its expirations are counted. Counting them is invisible to the program, because read(2) does
+/// the same.
 fn settled_timer(seen: &Seen) -> io::Result<TimerImage> {
     let mut attempts = 0;
     loop {
@@ -75,7 +76,7 @@ fn settled_timer(seen: &Seen) -> io::Result<TimerImage> {
         if timer.interval_ns == 0 || timer.left_ns > 0 || timer.ticks == 0 {
             return Ok(timer);
         }
-        // It has expired again between the two.
+        // The timer expired again between the two calls.
         attempts += 1;
         if attempts == ATTEMPTS {
             timer.left_ns = timer.interval_ns;
@@ -84,14 +85,15 @@ fn settled_timer(seen: &Seen) -> io::Result<TimerImage> {
     }
 }
 
-/// How often a timer that expires all the time is looked at before it is given its whole interval.
+/// Attempts at reading a rapidly expiring timer before assuming that a full interval is left.
 const ATTEMPTS: u32 = 16;
 
 fn is_settable(clock: i32) -> bool {
     clock == libc::CLOCK_REALTIME || clock == libc::CLOCK_REALTIME_ALARM
 }
 
-/// How often a timer expires while some time passes, and what is left of it then. All in nanoseconds; nothing is left of one that is off.
+/// Advances a timer by `passed`. Returns the number of expirations and the time left. Times are in nanoseconds; a
+/// disarmed timer has 0 left.
 pub(crate) fn advance(left: u64, interval: u64, passed: u64) -> (u64, u64) {
     match passed.checked_sub(left) {
         _ if left == 0 => (0, 0),
@@ -120,7 +122,7 @@ fn parse_timer(info: &FdInfo) -> Option<TimerImage> {
     })
 }
 
-/// A timer that goes on as the image's would have. `now_ns` is the job's CLOCK_MONOTONIC.
+/// Recreates a timer, accounting for the time since the dump. `now_ns` is the job's CLOCK_MONOTONIC.
 pub(in super::super) fn make_timer(image: &TimerImage, now_ns: i64) -> io::Result<OwnedFd> {
     let TimerImage { clock, settime_flags, mut ticks, mut left_ns, expires_at_ns, interval_ns, read_at_ns } = *image;
     let fd = events::timerfd(clock)?;
@@ -135,7 +137,7 @@ pub(in super::super) fn make_timer(image: &TimerImage, now_ns: i64) -> io::Resul
     let interval = Duration::from_nanos(interval_ns);
     match expires_at_ns {
         Some(at) => events::set_timer(fd.as_fd(), settime_flags, Duration::from_nanos(at), interval)?,
-        // On a clock that nobody sets, an absolute time is as well kept as what is left of it.
+        // On a clock that can't be set, a relative expiration is equivalent to an absolute one.
         None if left_ns > 0 => events::set_timer(fd.as_fd(), 0, Duration::from_nanos(left_ns), interval)?,
         None => {}
     }

@@ -1,8 +1,8 @@
-//! Regular files whose path is gone while they have another name.
+//! Regular files whose original path was unlinked, but which have another hard link.
 //!
-//! The file is restored by its remaining name if that is [found](crate::files::hard_links). Otherwise one that the job only reads is transferred
-//! by content. One that it writes to gets a temporary hard link beside its old path, which works on shared storage only; the target removes
-//! the link once it has opened the file, and the source if the migration is aborted.
+//! The file is restored by its remaining name if that can be found. Otherwise a file that the job only reads is copied
+//! by content. A file that it writes gets a temporary hard link beside its old path, which works on shared storage
+//! only. The target removes that link once it has opened the file; the source removes it if the migration is aborted.
 
 use std::ffi::OsStr;
 use std::io;
@@ -25,13 +25,13 @@ use crate::files::hard_links::{Need, TEMPORARY_LINK, existing_directory};
 use crate::namespaces::nested::scan::JobPaths;
 use crate::obstacles::cause::Cause;
 
-/// A file with another name than the one it was opened by.
+/// The handler for such files.
 pub(in super::super) struct Linked;
 
 /// Whether a regular file's path is gone while it has another name.
 pub(in super::super) fn has_only_another_name(seen: &Seen) -> bool {
     let has_names = seen.status.is_some_and(|status| status.file_type() == libc::S_IFREG && status.links > 0);
-    // A file may really be called so. Secret memory has a link that leads nowhere.
+    // A file's name may really end in " (deleted)". Secret memory has a dangling /proc link.
     has_names
         && seen.link.ends_with(DELETED)
         && !seen.link.starts_with(b"/secretmem")
@@ -48,7 +48,7 @@ pub(in super::super) enum Route {
     Link(PathBuf),
 }
 
-/// Decides for a file that [has only another name](has_only_another_name).
+/// Chooses how to transfer a file that [has only another name](has_only_another_name).
 pub(in super::super) fn route(seen: &Seen, view: &View<'_>) -> Route {
     let inode = |seen: &Seen| seen.status.map(|status| (status.device, status.inode));
     let writes = |other: &Seen| other.info().is_ok_and(|info| info.flags & libc::O_ACCMODE != libc::O_RDONLY);
@@ -113,7 +113,7 @@ fn give_name(seen: &Seen, directory: &Path, init: Pid) -> io::Result<PathBuf> {
     })
 }
 
-/// Removes the names that files of an image were given.
+/// Removes the temporary hard links.
 pub(crate) fn remove_names(init: Pid, names: &[PathBuf]) -> io::Result<()> {
     if names.is_empty() {
         return Ok(());
@@ -125,7 +125,7 @@ pub(crate) fn remove_names(init: Pid, names: &[PathBuf]) -> io::Result<()> {
     })
 }
 
-/// The names that files of an image were given.
+/// Lists the temporary hard links in an image.
 pub(crate) fn names(image: &TreeDescriptors) -> Vec<PathBuf> {
     let given = |kind: &Kind| match kind {
         Kind::Path(path) if path.is_made_for_the_move => Some(PathBuf::from(OsStr::from_bytes(&path.path))),

@@ -1,7 +1,7 @@
 //! Locks on files, from the `lock:` lines of fdinfo.
 //!
-//! flock(2) locks and open file description locks belong to the open file; POSIX locks belong to the descriptor table, and
-//! fdinfo shows them with the open file that they were taken with.
+//! flock(2) locks and open file description locks belong to the open file. POSIX locks belong to the fd table, and
+//! fdinfo shows them under the open file through which they were taken.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,13 +18,13 @@ use crate::obstacles::cause::Cause;
 /// The locks of one open file.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(in super::super) struct Locks {
-    /// Of the open file description.
+    /// Locks owned by the open file description.
     pub own: Vec<LockImage>,
-    /// Of the table.
+    /// POSIX locks, owned by the fd table.
     pub process: Vec<LockImage>,
 }
 
-/// Reads the locks.
+/// Parses the locks in fdinfo.
 pub(in super::super) fn locks(info: &FdInfo) -> Locks {
     let mut locks = Locks::default();
     for line in info.values("lock:") {
@@ -46,7 +46,7 @@ pub(in super::super) fn locks(info: &FdInfo) -> Locks {
         };
         match kind {
             "POSIX" => locks.process.push(lock),
-            // See `obstacle`.
+            // A lease that is being broken is reported by `obstacle`.
             "LEASE" if state != "ACTIVE" => {}
             _ => locks.own.push(lock),
         }
@@ -64,22 +64,23 @@ pub(in super::super) fn obstacle(seen: &Seen) -> io::Result<Option<Cause>> {
     if info.values("lock:").any(|line| line.split_whitespace().nth(2) == Some("BREAKING")) {
         return Ok(Some(Cause::LeaseBreaking { path: seen.path() }));
     }
-    // A process that has the file releases its locks and takes them again.
+    // Locks are released and retaken by a process that has the fd, and a file in flight has no such process.
     let has_no_holder = seen.is_in_flight() && !locks(info).own.is_empty();
     Ok(has_no_holder.then(|| Cause::DescriptorInFlight { name: format!("the locked file {}", seen.shown()) }))
 }
 
-/// A lock of a job at its source, and where the job can be made to let go of it.
+/// A lock, with the process and fd through which it can be released and taken.
 #[derive(Clone, Debug)]
 pub(crate) struct HeldLock {
     process: u32,
     number: RawFd,
-    /// It belongs to the table, not to the open file.
+    /// Whether the lock belongs to the fd table rather than the open file.
     is_process: bool,
     lock: LockImage,
 }
 
-/// The locks of a job that are in its image. Each is with the process that took it, if that has the file still: others see who it was.
+/// Lists the locks in an image. Each is assigned to its original owner if that still has the file open, because other
+/// processes can see the owner's PID.
 pub(crate) fn held(image: &TreeDescriptors) -> Vec<HeldLock> {
     let mut by_lock: BTreeMap<(u32, usize), HeldLock> = BTreeMap::new();
     for table in &image.tables {
@@ -115,7 +116,7 @@ pub(in super::super) fn own_locks(kind: &Kind) -> &[LockImage] {
     }
 }
 
-/// [`own_locks`], to be changed.
+/// Mutable version of [`own_locks`].
 pub(in super::super) fn own_locks_mut(kind: &mut Kind) -> &mut [LockImage] {
     match kind {
         Kind::Path(image) => &mut image.locks,
@@ -125,7 +126,7 @@ pub(in super::super) fn own_locks_mut(kind: &mut Kind) -> &mut [LockImage] {
 }
 
 impl HeldLock {
-    /// Lets go of it.
+    /// Releases the lock.
     pub(crate) fn release(&self, tapes: &mut dyn Tapes) -> io::Result<()> {
         let LockImage { whole, start, length, lease, .. } = self.lock;
         if lease {
@@ -134,7 +135,7 @@ impl HeldLock {
         self.set(tapes, whole.then_some(libc::LOCK_UN), &fds::unlock_record_bytes(start, length))
     }
 
-    /// Takes it, without waiting.
+    /// Takes the lock without blocking.
     pub(crate) fn take(&self, tapes: &mut dyn Tapes) -> io::Result<()> {
         let LockImage { whole, write, start, length, lease, .. } = self.lock;
         if lease {

@@ -1,4 +1,5 @@
-//! Memberships in multicast groups. The kernel lists the groups of each interface, and says of a socket whether it is in one.
+//! Multicast group memberships. /proc lists each interface's groups, and each socket is queried for its membership in
+//! them.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -28,7 +29,7 @@ pub(super) fn of(fd: BorrowedFd<'_>, init: Pid, domain: i32) -> io::Result<Vec<M
     Ok(found)
 }
 
-/// Makes a new socket a member again.
+/// Restores the memberships on a new socket.
 pub(super) fn join(fd: BorrowedFd<'_>, memberships: &[MembershipImage]) -> io::Result<()> {
     for MembershipImage { interface, group, exclude, sources } in memberships {
         let index = interfaces::interface_index(fd, interface.as_bytes())?;
@@ -37,8 +38,8 @@ pub(super) fn join(fd: BorrowedFd<'_>, memberships: &[MembershipImage]) -> io::R
     Ok(())
 }
 
-/// The groups in `/proc/net/igmp`: a line for each interface, and below it one for each of its groups, whose address is a word in the byte
-/// order of the machine. Every interface is in the first group (all hosts), which no socket joins.
+/// Parses `/proc/net/igmp`: one line per interface, followed by one line per group with the address in host byte order.
+/// Every interface is in the all-hosts group, without any socket joining it.
 fn groups_v4(text: &str) -> Vec<(String, IpAddr)> {
     let mut interface = String::new();
     let mut found = Vec::new();
@@ -53,7 +54,7 @@ fn groups_v4(text: &str) -> Vec<(String, IpAddr)> {
     found
 }
 
-/// The groups in `/proc/net/igmp6`, a line for each: index and name of the interface, address, users, flags.
+/// Parses `/proc/net/igmp6`. Each line has the interface's index and name, the address, users and flags.
 fn groups_v6(text: &str) -> Vec<(String, IpAddr)> {
     let group = |line: &str| {
         let mut words = line.split_whitespace().skip(1);

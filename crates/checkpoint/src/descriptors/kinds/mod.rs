@@ -1,8 +1,8 @@
 //! One handler for each kind of open file.
 //!
-//! A handler [recognises](Handler::recognises) its kind by what a scan saw, tells [what keeps it here](Handler::obstacle)
-//! while the job runs and without touching it, and [dumps](Handler::dump) it when the job stands still. Making it anew is in
-//! the same file, as a function of the image.
+//! A handler [recognises](Handler::recognises) its kind in a scan, reports [obstacles](Handler::obstacle) while the job
+//! runs, without modifying the file, and [dumps](Handler::dump) the file once the job is frozen. The functions that
+//! restore a kind from its image are in the same module.
 
 pub(super) mod content;
 mod corked;
@@ -47,12 +47,12 @@ use crate::files::hard_links::LinkFinder;
 use crate::memory::Layout;
 use crate::obstacles::cause::Cause;
 
-/// Why something wasn't dumped.
+/// Why a file couldn't be dumped.
 #[derive(Debug)]
 pub(super) enum Problem {
-    /// It can't move.
+    /// The file can't be migrated.
     Blocked(Cause),
-    /// The kernel refused something.
+    /// A system call failed.
     System(io::Error),
 }
 
@@ -62,19 +62,19 @@ impl From<io::Error> for Problem {
     }
 }
 
-/// Knows one kind of open file.
+/// Checks and dumps one kind of open file.
 pub(super) trait Handler: Sync {
-    /// Whether this is of its kind.
+    /// Whether this handler is responsible for the file.
     fn recognises(&self, seen: &Seen) -> bool;
 
-    /// Why this can't move.
+    /// Returns the reason why the file can't be migrated, if any.
     fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>>;
 
-    /// Its image. `index` is its place in the scan's files, and in the image's.
+    /// Dumps the file. `index` is its position in both the scan's and the image's files.
     fn dump(&self, seen: &Seen, index: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem>;
 }
 
-/// All handlers; the first that recognises a file has it.
+/// All handlers, in priority order: the first that recognises a file handles it.
 static HANDLERS: &[&dyn Handler] = &[
     &queues::Queue,
     &removed::Removed,
@@ -104,18 +104,19 @@ pub(super) fn handler(seen: &Seen, view: &View<'_>) -> &'static dyn Handler {
     HANDLERS.iter().copied().find(|handler| handler.recognises(seen)).unwrap_or(&others::Other)
 }
 
-/// The kernel looks through all sockets to find one: so many are asked for one by one, more with all others in one go.
+/// Maximum number of sockets to query individually. Each sock_diag query scans all sockets, so beyond this a single
+/// dump is faster.
 const ASKED_FOR_SINGLY: usize = 8;
 
-/// What handlers look at.
+/// The context for handlers, with lazily cached lookups.
 pub(super) struct View<'a> {
     /// The processes.
     pub job: &'a Job<'a>,
-    /// The caller's descriptors.
+    /// Identifies external fds, which the caller migrates.
     pub external: &'a dyn External,
     /// All open files.
     pub scan: &'a Scan,
-    /// The job stands still.
+    /// Whether the job is frozen.
     pub is_frozen: bool,
     /// The remaining names of unlinked files.
     pub names: LinkFinder,
@@ -124,7 +125,7 @@ pub(super) struct View<'a> {
     unix: OnceCell<HashMap<u64, UnixSocket>>,
     sockets: OnceCell<HashSet<u64>>,
     terminals: OnceCell<Option<u64>>,
-    /// Not all that is on its way through sockets could be seen.
+    /// Whether socket queues may hold fds that the scan couldn't see.
     pub has_more_in_flight: bool,
     shutdowns: OnceCell<HashMap<u64, u8>>,
     roots: OnceCell<Vec<(sys::Pid, Vec<u8>)>>,
@@ -150,12 +151,12 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Whether what seems to be outside the job may be on its way from one process to another. In a frozen job all of that is known.
+    /// Whether a peer that seems to be outside the job may instead be in flight. Never true for a frozen job.
     pub fn may_be_on_its_way(&self) -> bool {
         self.has_more_in_flight
     }
 
-    /// The caller's key for an open file, when it is one of the caller's.
+    /// The key of an open file, if it is external.
     pub fn key(&self, seen: &Seen) -> Option<ExternalKey> {
         if seen.socket().is_some() {
             return seen.socket_key(self.external);
@@ -164,13 +165,13 @@ impl<'a> View<'a> {
         let kind = match status.file_type() {
             libc::S_IFIFO => FdKind::Pipe,
             libc::S_IFCHR if paths::is_terminal(&status) => FdKind::Terminal,
-            // Inode numbers of other files mean something on their file system only.
+            // Other inode numbers are only unique within their file system.
             _ => return None,
         };
         self.external.key(kind, status.inode)
     }
 
-    /// Whether the job has the socket with this inode, and it isn't one of the caller's.
+    /// Whether the job has a non-external socket with this inode.
     pub fn has_socket(&self, inode: u64) -> bool {
         self.own_sockets().contains(&inode)
     }
@@ -180,8 +181,8 @@ impl<'a> View<'a> {
         self.sockets.get_or_init(|| own.filter_map(Seen::socket).collect())
     }
 
-    /// The Unix sockets of the job's network namespace, by inode: those of the job that aren't the caller's, their peers, and
-    /// the listeners at which they wait; perhaps others.
+    /// Returns Unix sockets by inode: at least the job's non-external ones, their peers, and the listeners that haven't
+    /// accepted them yet.
     pub fn unix_sockets(&self) -> io::Result<&HashMap<u64, UnixSocket>> {
         if let Some(known) = self.unix.get() {
             return Ok(known);
@@ -191,7 +192,7 @@ impl<'a> View<'a> {
         let known = if own.len() > ASKED_FOR_SINGLY {
             diag::unix_sockets(&diag)?
         } else {
-            // The caller has thousands of them in the namespace.
+            // Avoid a full dump: the namespace may have thousands of external sockets.
             let mut known = HashMap::new();
             for &inode in own {
                 if known.contains_key(&inode) {
@@ -206,7 +207,7 @@ impl<'a> View<'a> {
                 }
                 known.insert(inode, socket);
             }
-            // One whose peer has no inode may be waiting at a listener.
+            // A socket whose peer has no inode may be in a listener's accept queue.
             if known.values().any(|socket| socket.peer == Some(0)) {
                 known.extend(diag::unix_listeners(&diag)?);
             }
@@ -220,7 +221,7 @@ impl<'a> View<'a> {
         Ok(self.unix.get_or_init(|| known))
     }
 
-    /// Each network namespace that isn't the job's, with a process in it.
+    /// Lists the nested network namespaces, each with a member process.
     pub fn own_networks(&self) -> &[(u64, sys::Pid)] {
         self.networks.get_or_init(|| {
             let inode = |pid: sys::Pid| sys::proc::namespace(pid, "net").ok();
@@ -237,7 +238,7 @@ impl<'a> View<'a> {
         })
     }
 
-    /// Which directions of a UDP socket are shut: RCV_SHUTDOWN (1) and SEND_SHUTDOWN (2).
+    /// The shutdown state of a UDP socket: RCV_SHUTDOWN (1) and SEND_SHUTDOWN (2).
     pub fn shutdown(&self, seen: &Seen) -> io::Result<u8> {
         let known = match self.shutdowns.get() {
             Some(known) => known,
@@ -259,7 +260,7 @@ impl<'a> View<'a> {
         *self.terminals.get_or_init(|| crate::terminals::device(self.job.init))
     }
 
-    /// The mount namespaces of the job: a process in each, and how its root directory is reached from the job's.
+    /// Lists the job's mount namespaces, each with a member process and the path prefix that reaches its root.
     pub fn roots(&self) -> &[(sys::Pid, Vec<u8>)] {
         self.roots.get_or_init(|| {
             let inode = |pid: sys::Pid| sys::proc::namespace(pid, "mnt").ok();
@@ -276,14 +277,15 @@ impl<'a> View<'a> {
         })
     }
 
-    /// The path by which the job reaches a file that somebody knows by this one; `None` if that leads to another everywhere.
+    /// Finds the mount namespace in which `path` leads to the expected file, and returns the path with that namespace's
+    /// prefix.
     pub fn path_to(&self, path: &[u8], is_it: impl Fn(&sys::fds::Status) -> bool) -> Option<Vec<u8>> {
         let found =
             self.roots().iter().find(|(process, _)| self.status_for(*process, path).is_ok_and(|there| is_it(&there)));
         found.map(|(_, root)| [root.as_slice(), path].concat())
     }
 
-    /// The path by which the job reaches what the kernel generates for a process.
+    /// The path of a kernel-generated file, with the prefix of its process's mount namespace.
     pub fn path_for(&self, seen: &Seen) -> Vec<u8> {
         let inode = |pid: sys::Pid| sys::proc::namespace(pid, "mnt").ok();
         let mut others = self.roots().iter().skip(1);
@@ -291,12 +293,12 @@ impl<'a> View<'a> {
         root.map_or_else(|| seen.link.clone(), |(_, root)| [root.as_slice(), &seen.link].concat())
     }
 
-    /// What a path leads to in the job's mount namespace.
+    /// Looks up a path in the job's mount namespace.
     pub fn status_of(&self, path: &[u8]) -> io::Result<sys::fds::Status> {
         self.status_for(self.job.init, path)
     }
 
-    /// What a path leads to, seen from the root directory of a process.
+    /// Looks up a path relative to a process's root directory.
     pub fn status_for(&self, process: sys::Pid, path: &[u8]) -> io::Result<sys::fds::Status> {
         let relative = path.strip_prefix(b"/").unwrap_or(path);
         let root = format!("/proc/{process}/root");
@@ -307,15 +309,15 @@ impl<'a> View<'a> {
     }
 }
 
-/// A dump under way.
+/// The state of a dump in progress.
 pub(super) struct Dumping<'a> {
-    /// The caller reads connections that wait to be accepted.
+    /// Whether the caller dumps unaccepted connections.
     pub takes_unaccepted: bool,
-    /// What there is.
+    /// The scan and its cached lookups.
     pub view: &'a View<'a>,
-    /// What the memory part carries.
+    /// The memory layout, which lists the files that are transferred as shared memory.
     pub layout: &'a Layout,
-    /// What was dumped so far.
+    /// The image so far.
     pub image: TreeDescriptors,
     /// Indexes of pipes by inode (and device, for named ones).
     pub pipes: HashMap<(u64, u64), u32>,
@@ -323,11 +325,11 @@ pub(super) struct Dumping<'a> {
     pub contents: HashMap<(u64, u64), u32>,
     /// Indexes of Unix sockets by inode.
     pub sockets: HashMap<u64, u32>,
-    /// What waits in Unix sockets.
+    /// The queued messages of Unix sockets.
     pub queues: Queues,
 }
 
-/// An index as it is in an image.
+/// Converts an index to the image's representation.
 pub(super) fn index32(index: usize) -> u32 {
     u32::try_from(index).unwrap_or(u32::MAX)
 }

@@ -1,4 +1,4 @@
-//! Descriptors of namespaces: the job's, and those that its processes are in.
+//! Namespace fds that refer to one of the job's namespaces, or to a nested one with a member process.
 
 use std::fs::File;
 use std::io;
@@ -13,14 +13,14 @@ use crate::obstacles::cause::Cause;
 /// A file of `/proc/PID/ns`.
 pub(in super::super) struct Namespace;
 
-/// What the links of such files begin with.
+/// The prefixes of the /proc links of namespace fds.
 const NAMES: [&str; 8] = ["net", "mnt", "pid", "user", "uts", "ipc", "cgroup", "time"];
 
 fn name(seen: &Seen) -> Option<&'static str> {
     NAMES.into_iter().find(|name| seen.link.strip_prefix(name.as_bytes()).is_some_and(|rest| rest.starts_with(b":[")))
 }
 
-/// Whose it is: 0 for the job's, its inode for one that a process is in.
+/// Identifies the namespace: 0 for the job's own, the inode for a nested one, or `None` if it can't be recreated.
 fn whose(seen: &Seen, name: &str, view: &View<'_>) -> io::Result<Option<u64>> {
     let Some(status) = seen.status else { return Ok(None) };
     if sys::proc::namespace(view.job.init, name)? == status.inode {

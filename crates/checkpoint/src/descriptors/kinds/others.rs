@@ -1,4 +1,4 @@
-//! Descriptors that can't be migrated, by name.
+//! The fallback handler, which reports an unsupported fd as an obstacle.
 
 use std::io;
 
@@ -7,10 +7,10 @@ use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View};
 use crate::obstacles::cause::Cause;
 
-/// Anything that no other handler knows.
+/// Handles every file that no other handler recognises.
 pub(super) struct Other;
 
-/// (name of the anonymous inode, what it is)
+/// Anonymous inode names, with their descriptions for messages.
 const KNOWN: &[(&str, &str)] = &[
     ("userfaultfd", "userfaultfd"),
     ("perf_event", "performance counter"),

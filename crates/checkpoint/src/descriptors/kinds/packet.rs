@@ -1,4 +1,4 @@
-//! Packet sockets: their address names an interface by its index, which may be another at the target.
+//! Packet sockets. Their address contains an interface index, which may differ on the target.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -10,13 +10,13 @@ use sys::{Pid, libc};
 pub(super) const SOCK_PACKET: i32 = 10;
 /// `SOL_PACKET` (linux/socket.h)
 pub(super) const SOL_PACKET: i32 = 263;
-/// `PACKET_FANOUT` (linux/if_packet.h), which a socket can get only once it is bound.
+/// `PACKET_FANOUT` (linux/if_packet.h), which can only be set after bind(2).
 pub(super) const PACKET_FANOUT: i32 = 18;
-/// Other options that can be read and set: PACKET_AUXDATA, PACKET_ORIGDEV, PACKET_VERSION, PACKET_RESERVE, PACKET_LOSS, PACKET_VNET_HDR,
-/// PACKET_TIMESTAMP, PACKET_TX_HAS_OFF, PACKET_QDISC_BYPASS, PACKET_IGNORE_OUTGOING.
+/// Other options that can be read and set: PACKET_AUXDATA, PACKET_ORIGDEV, PACKET_VERSION, PACKET_RESERVE, PACKET_LOSS,
+/// PACKET_VNET_HDR, PACKET_TIMESTAMP, PACKET_TX_HAS_OFF, PACKET_QDISC_BYPASS, PACKET_IGNORE_OUTGOING.
 pub(super) const OPTIONS: &[i32] = &[8, 9, 10, 12, 14, 15, 17, 19, 20, 23];
 
-/// Where a `struct sockaddr_ll` has the interface's index, and its size.
+/// The position of `sll_ifindex` in `struct sockaddr_ll`, and the struct's size.
 const INDEX: std::ops::Range<usize> = 4..8;
 const ADDRESS_LEN: usize = 20;
 
@@ -29,7 +29,7 @@ pub(super) fn interface(fd: BorrowedFd<'_>, address: &[u8]) -> io::Result<Option
     interfaces::interface_name(fd, index).map(|name| Some(String::from_utf8_lossy(&name).into_owned()))
 }
 
-/// The address with the index that the interface has here, as bind(2) takes it.
+/// Builds the address for bind(2), with the interface's index on this node.
 pub(super) fn address_here(fd: BorrowedFd<'_>, address: &[u8], interface: Option<&str>) -> io::Result<Vec<u8>> {
     let mut address = address.to_vec();
     address.resize(ADDRESS_LEN, 0);
@@ -50,9 +50,9 @@ pub(super) fn obsolete_protocol(member: Pid, inode: u64) -> io::Result<i32> {
     Ok(protocol.to_be().into())
 }
 
-/// Whether packets pass through memory that the program shares with the kernel.
+/// Whether the socket has a PACKET_MMAP ring.
 pub(super) fn has_ring(fd: BorrowedFd<'_>) -> bool {
-    // The reserve can't be changed any more once there is a ring (packet(7)).
+    // Setting PACKET_RESERVE fails with EBUSY once a ring exists (packet(7)).
     let reserve = sys::fds::sockets::int_option(fd, SOL_PACKET, PACKET_RESERVE);
     let again = reserve.and_then(|bytes| sys::fds::sockets::set_int_option(fd, SOL_PACKET, PACKET_RESERVE, bytes));
     again.is_err_and(|error| error.raw_os_error() == Some(libc::EBUSY))

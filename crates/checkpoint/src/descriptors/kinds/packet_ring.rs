@@ -1,7 +1,7 @@
-//! The ring through which a packet socket hands packets to a program such as tcpdump (PACKET_RX_RING in packet(7)).
+//! The receive ring of a packet socket, as used by tcpdump (PACKET_RX_RING in packet(7)).
 //!
-//! Kernel and program go round its slots, each with a count of its own. No call sets the kernel's: a new ring is brought to the
-//! right slot by filling those before it with packets of ours. Then it gets the slots that the program hasn't read.
+//! The kernel and the program each keep their own position in the ring, and no syscall sets the kernel's. The restore
+//! advances a new ring to the right slot by sending filler packets, and then copies in the unread slots.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -22,18 +22,18 @@ use super::packet::{self, SOL_PACKET};
 use super::{Problem, View, index32};
 use crate::obstacles::cause::Cause;
 
-/// The status of a slot that is the kernel's, and of one that is the program's.
+/// The status of a slot owned by the kernel, and of one owned by the program.
 const FREE: u32 = libc::TP_STATUS_KERNEL;
 const UNREAD: u32 = libc::TP_STATUS_USER;
 
-/// Words of `struct tpacket_block_desc`. A packet in a block begins with the distance to the next.
+/// Word offsets in `struct tpacket_block_desc`. Each packet in a block begins with the offset of the next.
 const STATUS: usize = 2;
 const PACKETS: usize = 3;
 const FIRST_PACKET: usize = 4;
 const LENGTH: usize = 5;
 const SEQUENCE: std::ops::Range<usize> = 6..8;
 
-/// The EtherType of our packets: one for local experiments (IEEE 802).
+/// The EtherType of filler packets, reserved for local experiments (IEEE 802).
 const FILLER: u16 = 0x88b5;
 const FILLING_MAX: Duration = Duration::from_secs(5);
 /// A socket filter of one instruction, `ret #0`.
@@ -46,7 +46,7 @@ impl PacketRing {
     }
 }
 
-/// The ring of a packet socket in the network of `member`, if it has one, without what is in it.
+/// Describes a packet socket's ring, without its content. `member` is a process in the socket's network namespace.
 pub(super) fn find(seen: &Seen, member: Pid, view: &View<'_>) -> Result<Option<PacketRing>, Problem> {
     if !packet::has_ring(seen.file()?.as_fd()) {
         return Ok(None);
@@ -71,11 +71,11 @@ pub(super) fn find(seen: &Seen, member: Pid, view: &View<'_>) -> Result<Option<P
     Ok(Some(ring))
 }
 
-/// Adds its position and its packets.
+/// Reads the ring's position and unread packets.
 pub(super) fn dump(fd: BorrowedFd<'_>, ring: PacketRing) -> Result<PacketRing, Problem> {
     let ours = Mapped::new(fd, &ring)?;
     let look = || if ours.has_blocks { Ok(ours.read_blocks()) } else { ours.read_frames(fd) };
-    // The kernel's timer closes a block also while the job stands still.
+    // The kernel's timer can retire a block while the job is frozen, so read until two results agree.
     let mut before = look()?;
     for _ in 0..3 {
         match look()? {
@@ -86,7 +86,8 @@ pub(super) fn dump(fd: BorrowedFd<'_>, ring: PacketRing) -> Result<PacketRing, P
     Err(Problem::Blocked(Cause::PacketRingBusy))
 }
 
-/// Gives a new socket its ring. It takes no packets until [`open`]. Other packet sockets must not be bound yet, or they see ours.
+/// Restores the ring on a new socket, which drops all packets until [`open`]. Other packet sockets must not be bound
+/// yet, or they receive the filler packets.
 pub(super) fn make(fd: BorrowedFd<'_>, ring: &PacketRing) -> io::Result<()> {
     sockets::set_option(fd, SOL_PACKET, libc::PACKET_RX_RING, ring.request.map(u32::to_ne_bytes).as_flattened())?;
     let ours = Mapped::new(fd, ring)?;
@@ -95,7 +96,7 @@ pub(super) fn make(fd: BorrowedFd<'_>, ring: &PacketRing) -> io::Result<()> {
     let next = slot(ring.next)?;
     let is_full = ring.unread.iter().any(|(index, _)| *index == ring.next);
     if ring.next > 0 {
-        // The kernel stops in front of it.
+        // Mark the slot as unread, so that the kernel stops before it.
         ours.status(next).store(UNREAD, SeqCst);
         ours.fill_up_to(fd, slot(ring.next - 1)?)?;
     } else if is_full && let Some(last) = slots.last() {
@@ -105,7 +106,7 @@ pub(super) fn make(fd: BorrowedFd<'_>, ring: &PacketRing) -> io::Result<()> {
     let mut is_unread = vec![false; slots.len()];
     for (index, content) in &ring.unread {
         let words = slot(*index)?.iter().zip(content.as_chunks().0).enumerate();
-        // Blocks are numbered as this kernel counts them.
+        // Keep the sequence numbers that this kernel assigned to the blocks.
         for (_, (word, bytes)) in words.filter(|(at, _)| !(ours.has_blocks && SEQUENCE.contains(at))) {
             word.store(u32::from_ne_bytes(*bytes), SeqCst);
         }
@@ -114,16 +115,16 @@ pub(super) fn make(fd: BorrowedFd<'_>, ring: &PacketRing) -> io::Result<()> {
     for (slot, _) in slots.iter().zip(is_unread).filter(|(_, is_unread)| !is_unread) {
         ours.status(slot).store(FREE, SeqCst);
     }
-    // To read the counters clears them.
+    // Reading the statistics resets them.
     sockets::option(fd, SOL_PACKET, libc::PACKET_STATISTICS).map(drop)
 }
 
-/// Lets packets into the ring of a socket that has no filter of its own.
+/// Removes the drop-all filter from a socket that has no filter of its own.
 pub(super) fn open(fd: BorrowedFd<'_>) -> io::Result<()> {
     sockets::set_int_option(fd, libc::SOL_SOCKET, libc::SO_DETACH_FILTER, 0)
 }
 
-/// Has the processes map it. Their layouts leave these places free.
+/// Maps the ring into the processes. Their layouts leave these addresses free.
 pub(in super::super) fn map(fd: BorrowedFd<'_>, ring: &PacketRing, tapes: &mut dyn Tapes) -> io::Result<()> {
     for &RingMapping { process, start, writable } in &ring.mappings {
         let there = tapes.import(process, fd)?;
@@ -141,12 +142,12 @@ type Slot = [AtomicU32];
 /// [`PacketRing::next`] and [`PacketRing::unread`].
 type Content = (u32, Vec<(u32, ByteBuf)>);
 
-/// A ring in our own memory.
+/// A ring mapped into this process.
 struct Mapped {
     memory: RingMemory,
     block_bytes: usize,
     slot_bytes: usize,
-    /// A slot is a block of packets (TPACKET_V3), not a frame with one.
+    /// Whether each slot is a block of packets (TPACKET_V3) rather than a single frame.
     has_blocks: bool,
 }
 
@@ -178,7 +179,8 @@ impl Mapped {
         unread.map(|(index, slot)| (index, self.copy(slot))).collect()
     }
 
-    /// The socket is readable when the frame that was filled last isn't free: so that is the one whose status makes a difference.
+    /// Finds the kernel's position in a frame ring. The socket is readable when the most recently filled frame isn't
+    /// free, so toggle each frame's status until readability changes.
     fn read_frames(&self, fd: BorrowedFd<'_>) -> io::Result<Option<Content>> {
         let is_readable = || fds::readiness(fd, libc::POLLIN).map(|events| events & libc::POLLIN != 0);
         let (slots, before) = (self.slots(), is_readable()?);
@@ -190,7 +192,7 @@ impl Mapped {
                 continue;
             }
             let meanwhile = is_readable();
-            // What the kernel has put there since then stays.
+            // Restore the status, unless the kernel has written the frame in the meantime.
             let _ = status.compare_exchange(other, own, SeqCst, SeqCst);
             if meanwhile? != before {
                 return Ok(Some((index32((index + 1) % slots.len()), self.unread())));
@@ -199,7 +201,7 @@ impl Mapped {
         Ok(None)
     }
 
-    /// The block that the kernel is filling is closed in the copy, as its timer would do.
+    /// Reads a block ring. The block that the kernel is filling is retired in the copy, as its timer would do.
     fn read_blocks(&self) -> Option<Content> {
         let slots = self.slots();
         let sequence = |block: &Slot| [1, 0].map(|half| block[SEQUENCE][half].load(SeqCst));
@@ -222,7 +224,7 @@ impl Mapped {
         Some((index32((index + 1) % slots.len()), unread))
     }
 
-    /// Sends packets over the loopback device until the kernel is done with this slot.
+    /// Sends filler packets over loopback until the kernel has filled the slot `last`.
     fn fill_up_to(&self, fd: BorrowedFd<'_>, last: &Slot) -> io::Result<()> {
         let address = [(libc::AF_PACKET as u16).to_ne_bytes(), FILLER.to_be_bytes()];
         sockets::bind(fd, &packet::address_here(fd, address.as_flattened(), Some("lo"))?)?;

@@ -1,7 +1,8 @@
 //! Files, directories and devices that have a path.
 //!
-//! The target opens the same path in the job's mount namespace. So the path must lead to the very file that is open, here
-//! and there: here it is compared by inode, there by size (and before the freeze by the caller, or by `crate::preflight::admission`).
+//! The target reopens the same path in the job's mount namespace, so the path must still lead to the open file. The
+//! source verifies that by inode and the target by size. Before the freeze, the caller or the target's admission check
+//! compares the files.
 
 use std::ffi::OsStr;
 use std::io;
@@ -25,8 +26,8 @@ pub(in super::super) struct Named;
 
 impl Handler for Named {
     fn recognises(&self, seen: &Seen) -> bool {
-        // A socket opened with O_PATH has a path, an open one never has.
-        // The content of a regular file that was removed travels.
+        // This includes socket files, which have a path only when opened with O_PATH. Deleted regular files are
+        // excluded, because their content is copied.
         seen.link.starts_with(b"/")
             && !seen.is_removed()
             && seen.info().is_ok_and(|info| info.flags & libc::O_PATH != 0)
@@ -52,7 +53,7 @@ impl Handler for Named {
     }
 }
 
-/// Anything with a path that handlers before it didn't want.
+/// Any file with a path that no earlier handler recognises.
 pub(in super::super) struct Path;
 
 /// Devices that are the same everywhere and keep no state: null, zero, full, random, urandom.
@@ -64,20 +65,20 @@ pub(in super::super) fn is_terminal(status: &Status) -> bool {
     status.file_type() == libc::S_IFCHR && matches!(major, 2..=5 | 136..=143)
 }
 
-/// Whether the kernel makes the file's content when it is read.
+/// Whether the file is in procfs, sysfs or a cgroup file system.
 pub(in super::super) fn is_generated(seen: &Seen) -> io::Result<bool> {
     const PROC: i64 = 0x9fa0;
     const SYSFS: i64 = 0x6265_6572;
     const CGROUP: i64 = 0x0027_e0eb;
     const CGROUP2: i64 = 0x6367_7270;
-    // Only these directories can be on such file systems: asking would cost a duplicate of every descriptor.
+    // Check the path first, because fstatfs(2) would need a duplicate of every fd.
     if !seen.link.starts_with(b"/proc/") && !seen.link.starts_with(b"/sys/") && seen.link != b"/proc" {
         return Ok(false);
     }
     Ok(matches!(fds::file_system(seen.file()?.as_fd())?, PROC | SYSFS | CGROUP | CGROUP2))
 }
 
-/// Its path from the job's control group, if it is in there. Runtimes keep `cpu.max` open, for instance.
+/// The file's path relative to the job's cgroup, if it is inside it. Some runtimes keep `cpu.max` open.
 fn in_own_group(seen: &Seen, view: &View<'_>) -> Option<ByteBuf> {
     if !seen.link.starts_with(b"/sys/fs/cgroup") {
         return None;
@@ -123,7 +124,7 @@ fn obstacle(seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
     if is_generated(seen)? {
         return Ok(None);
     }
-    // The target's tmpfs has other offsets.
+    // Directory offsets differ on the target's tmpfs.
     if status.file_type() == libc::S_IFDIR
         && seen.info()?.position != 0
         && !directories::is_at_end(seen)?
@@ -159,7 +160,7 @@ impl Handler for Path {
         };
         let info = seen.info()?;
         let path = match what {
-            // Its inode may be another at each look.
+            // The inode number may change between lookups, so don't compare it.
             PathKind::Generated => dump.view.path_for(seen),
             _ => path_of(seen, dump.view).unwrap_or_else(|| seen.link.clone()),
         };
@@ -175,7 +176,7 @@ impl Handler for Path {
     }
 }
 
-/// Flags that open(2) takes and that stay with an open file.
+/// The open(2) flags that persist in the open file description.
 const OPEN_FLAGS: i32 = libc::O_ACCMODE
     | libc::O_APPEND
     | libc::O_DIRECT
@@ -188,22 +189,22 @@ const OPEN_FLAGS: i32 = libc::O_ACCMODE
     | libc::O_PATH
     | libc::O_SYNC;
 
-/// Flags for opening again what had these flags.
+/// Reduces a file's status flags to those to pass to open(2).
 pub(crate) fn open_flags(flags: i32) -> i32 {
     flags & OPEN_FLAGS
 }
 
-/// Whether what is open with these flags is only appended to: its reader is somebody else.
+/// Whether these flags are write-only and append, as for a log file.
 pub(in super::super) fn is_log(flags: i32) -> bool {
     flags & libc::O_ACCMODE == libc::O_WRONLY && flags & libc::O_APPEND != 0
 }
 
-/// Opens it; to be called inside the job's mount namespace.
+/// Reopens the file. Must run in the job's mount namespace.
 pub(in super::super) fn open(image: &PathImage, flags: i32) -> io::Result<OwnedFd> {
     let in_group = |rest: &ByteBuf| Some(Proc::own().control_group(INIT)?.join(OsStr::from_bytes(rest)));
     let in_group = image.in_own_group.as_ref().and_then(in_group).filter(|path| path.exists());
     let path = in_group.as_ref().map_or(OsStr::from_bytes(&image.path), |path| path.as_os_str());
-    // An O_PATH descriptor of a symbolic link has O_NOFOLLOW among its flags, or it would be one of the link's target.
+    // An O_PATH fd of a symbolic link has O_NOFOLLOW in its flags, so the link itself is reopened.
     let flags = open_flags(flags) | libc::O_NOCTTY;
     let fd = fds::open_at(None, path, flags, 0)?;
     if image.is_made_for_the_move {

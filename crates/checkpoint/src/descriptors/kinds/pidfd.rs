@@ -1,4 +1,4 @@
-//! pidfds of processes of the job, also of those that have ended.
+//! pidfds that refer to the job's processes, including exited ones.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -33,7 +33,7 @@ impl Handler for Process {
         if number_in_job(pid, view)?.is_none() {
             return Ok(Some(Cause::PidfdOutside { host_pid: pid.as_raw() }));
         }
-        // The target opens a thread's pidfd last, when messages have been queued and epoll instances filled.
+        // The target opens a thread's pidfd last, too late to queue it on a socket or add it to an epoll instance.
         Ok(match seen.info()?.flags & PIDFD_THREAD {
             0 => None,
             _ if seen.is_in_flight() => Some(Cause::DescriptorInFlight { name: "a pidfd of a thread".into() }),
@@ -79,7 +79,7 @@ fn is_watched(seen: &Seen, view: &View<'_>) -> io::Result<bool> {
     Ok(false)
 }
 
-/// The job's number for a process, which may have ended and not been collected yet.
+/// Translates a host PID into the job's PID namespace. The process may be a zombie.
 fn number_in_job(pid: Pid, view: &View<'_>) -> io::Result<Option<u32>> {
     if let Some(number) = view.job.number_of(pid) {
         return Ok(Some(number));
@@ -87,11 +87,11 @@ fn number_in_job(pid: Pid, view: &View<'_>) -> io::Result<Option<u32>> {
     let namespace = |pid: Pid| std::fs::read_link(format!("/proc/{pid}/ns/pid"));
     let status = match std::fs::read_to_string(format!("/proc/{pid}/status")) {
         Ok(status) => status,
-        // It was collected since we saw it.
+        // The process has been reaped since the scan.
         Err(error) if is_gone(&error) => return Ok(Some(0)),
         Err(error) => return Err(error),
     };
-    // Our number, then the job's. An ended process shows no namespace any more.
+    // NSpid lists the host PID, then the job PID. A zombie has no namespace link.
     let numbers = status.lines().find_map(|line| line.strip_prefix("NSpid:")).unwrap_or_default();
     let number = numbers.split_whitespace().nth(1).and_then(|number| number.parse().ok());
     let is_elsewhere = namespace(pid).is_ok_and(|own| namespace(view.job.init).is_ok_and(|job| own != job));

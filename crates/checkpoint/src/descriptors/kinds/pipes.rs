@@ -1,8 +1,8 @@
 //! Pipes and FIFOs.
 //!
-//! Every open end in the job belongs to one [`PipeImage`]. What waits in a pipe is copied with tee(2), so the pipe stays as it
-//! is. An end that the job doesn't hold is either closed, which the other end's poll(2) tells, or held by somebody outside,
-//! and then the pipe stays here.
+//! All ends of a pipe refer to one [`PipeImage`]. Buffered data is copied with tee(2), which leaves the pipe unchanged.
+//! If the job lacks one end, poll(2) shows whether that end is closed or held outside the job; the latter is an
+//! obstacle.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -57,13 +57,13 @@ fn obstacle(seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
     Ok(None)
 }
 
-/// Whether it is the empty reading end of a FIFO that has no writer, and has seen none leave.
+/// Whether this is the read end of an empty FIFO that hasn't had a writer since it was opened.
 fn awaits_writer(seen: &Seen) -> io::Result<bool> {
     if !seen.link.starts_with(b"/") || seen.info()?.flags & libc::O_ACCMODE != libc::O_RDONLY {
         return Ok(false);
     }
     let (file, (_reader, scratch)) = (seen.file()?.as_fd(), fds::pipe(0)?);
-    // With a writer this would have to wait.
+    // If a writer existed, tee(2) would fail with EAGAIN instead of returning 0.
     Ok(fds::readiness(file, libc::POLLIN)? == 0 && matches!(fds::tee(file, scratch.as_fd(), 1), Ok(0)))
 }
 
@@ -110,7 +110,7 @@ fn pipe(seen: &Seen, of: (u64, u64), dump: &Dumping<'_>) -> Result<PipeImage, Pr
             reader = Some(other);
         }
     }
-    // Without a reader nobody can ever see what is in it.
+    // Without a reader, the buffered data can never be observed.
     let (data, packets) = match reader {
         Some(reader) => copy(reader.file()?.as_fd(), capacity, writes_packets)?,
         None => (Vec::new(), false),
@@ -130,14 +130,14 @@ fn pipe(seen: &Seen, of: (u64, u64), dump: &Dumping<'_>) -> Result<PipeImage, Pr
     })
 }
 
-/// What waits in a pipe, and whether it is packets.
+/// Copies a pipe's buffered data, and returns whether it consists of packets.
 fn copy(reader: BorrowedFd<'_>, capacity: usize, writes_packets: bool) -> io::Result<(Vec<ByteBuf>, bool)> {
     let waiting = fds::bytes_waiting(reader)?;
     if waiting == 0 {
         return Ok((Vec::new(), false));
     }
     let (copy, into) = fds::pipe(libc::O_NONBLOCK)?;
-    // As many buffers as the original has: partly filled ones count whole.
+    // Use the same capacity, because tee(2) needs one buffer for each partially filled original.
     fds::set_pipe_capacity(into.as_fd(), capacity)?;
     if fds::tee(reader, into.as_fd(), waiting)? != waiting {
         return Err(io::Error::other("a pipe's content could not be copied whole"));
@@ -158,16 +158,16 @@ fn copy(reader: BorrowedFd<'_>, capacity: usize, writes_packets: bool) -> io::Re
     Ok((data, packets))
 }
 
-/// A pipe made anew: its ends, each shared by all open files that need no other flags than its own.
+/// A recreated pipe, from whose ends the job's open files are derived.
 #[derive(Debug)]
 pub(in super::super) struct Made {
     read: OwnedFd,
     write: OwnedFd,
-    /// Ends already given away: at most one open file may have the original description of each.
+    /// The ends that have been handed to the job. Only one open file may use each original description.
     given: HashMap<bool, ()>,
 }
 
-/// Makes a pipe with its content; to be called inside the job's mount namespace.
+/// Recreates a pipe with its content. Must run in the job's mount namespace.
 pub(in super::super) fn make(image: &PipeImage) -> io::Result<Made> {
     let (read, write) = match &image.path {
         Some(path) if image.removed => removed::for_a_moment(path, false, |path| {
@@ -183,7 +183,7 @@ pub(in super::super) fn make(image: &PipeImage) -> io::Result<Made> {
         fds::set_owner(read.as_fd(), uid, gid)?;
         fds::set_mode(read.as_fd(), mode)?;
     }
-    // Source and target may be the same kernel, and then a FIFO is still full.
+    // If source and target share a kernel, the FIFO still has its data.
     if fds::bytes_waiting(read.as_fd())? == 0 {
         let direct = if image.packets { libc::O_DIRECT } else { 0 };
         fds::set_status_flags(write.as_fd(), libc::O_NONBLOCK | direct)?;
@@ -196,9 +196,9 @@ pub(in super::super) fn make(image: &PipeImage) -> io::Result<Made> {
     Ok(Made { read, write, given: HashMap::new() })
 }
 
-/// Both ends; for one that awaits its writer, the reading end twice.
+/// Opens both ends of a FIFO. If it is still waiting for a writer, opens the read end twice instead.
 fn open_fifo(path: &OsStr, image: &PipeImage) -> io::Result<(OwnedFd, OwnedFd)> {
-    // Reading first: a FIFO can't be opened for writing alone without a reader.
+    // Open the read end first: a non-blocking open for writing fails without a reader.
     let read = fds::open_at(None, path, libc::O_RDONLY | libc::O_NONBLOCK, 0)?;
     let mode = if image.awaits_writer { libc::O_RDONLY } else { libc::O_WRONLY };
     Ok((read, fds::open_at(None, path, mode | libc::O_NONBLOCK, 0)?))

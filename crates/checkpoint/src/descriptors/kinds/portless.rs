@@ -1,4 +1,4 @@
-//! Who a raw or ping socket is connected to. getpeername(2) knows of no peer without a port; the kernel's tables do.
+//! Finds the peer of a raw or ping socket in `/proc/net`, because getpeername(2) fails for a peer without a port.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -6,7 +6,7 @@ use sys::{Pid, libc};
 
 use super::datagrams::write_address;
 
-/// The address that such a socket of the job is connected to, as connect(2) takes it.
+/// The socket's peer address, in the form that connect(2) takes.
 pub(super) fn peer(init: Pid, domain: i32, kind: i32, inode: u64) -> Option<Vec<u8>> {
     let table = match (domain, kind) {
         (libc::AF_INET, libc::SOCK_RAW) => "raw",
@@ -27,7 +27,7 @@ fn remote(line: &str, inode: u64) -> Option<IpAddr> {
         return None;
     }
     let (address, _) = words.get(2)?.split_once(':')?;
-    // The address is in words of the machine's byte order.
+    // The address consists of 32-bit words in host byte order.
     let word = |at: usize| Some(u32::from_str_radix(address.get(at * 8..at * 8 + 8)?, 16).ok()?.to_ne_bytes());
     match address.len() {
         8 => Some(IpAddr::V4(Ipv4Addr::from(word(0)?))),

@@ -1,8 +1,9 @@
 //! POSIX message queues.
 //!
-//! They are files of a file system that each IPC namespace has. What waits in a queue can only be read by taking it, so that is put back at once.
+//! Each IPC namespace has its own mqueue file system. Messages can't be peeked, so the dump receives them and
+//! immediately sends them again.
 //!
-//! Left out: the word that comes with the signal of mq_notify(3), which the kernel tells nobody.
+//! Not preserved: the `sigev_value` of mq_notify(3), which the kernel doesn't expose.
 
 use std::ffi::{CString, OsStr};
 use std::io;
@@ -25,7 +26,7 @@ use crate::obstacles::cause::Cause;
 /// An open queue.
 pub(in super::super) struct Queue;
 
-/// Whether a file is a queue. Only few links can be of one: to look at the file would cost a duplicate of each.
+/// Whether a file is a message queue. Checks the path first, because fstatfs(2) would need a duplicate of every fd.
 pub(in super::super) fn is_queue(seen: &Seen) -> io::Result<bool> {
     let may_be = seen.link.strip_prefix(b"/dev/mqueue/").or_else(|| seen.link.strip_prefix(b"/"));
     let may_be = may_be.is_some_and(|name| !name.is_empty() && !name.contains(&b'/'));
@@ -58,7 +59,7 @@ impl Handler for Queue {
         let known = dump.image.queues.iter().position(|known| known.identity == identity);
         let index = match known {
             Some(known) => known,
-            // One with a name is known by that already.
+            // Named queues are already in the image, so this one has been unlinked.
             None => {
                 let link = seen.link.strip_suffix(DELETED).unwrap_or(&seen.link);
                 let name = link.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
@@ -71,12 +72,13 @@ impl Handler for Queue {
     }
 }
 
-/// Where the queues of an IPC namespace are listed; nowhere on a kernel without them.
+/// The root of an IPC namespace's mqueue file system; `None` if the kernel doesn't support it.
 #[derive(Debug)]
 pub(crate) struct QueueDirectory(Option<OwnedFd>);
 
 impl QueueDirectory {
-    /// That of a process. It may be a mount of its own, which is too slow to make and remove in a freeze.
+    /// Opens the directory for a process's IPC namespace. This may need a temporary mount, which is too slow for the
+    /// pause.
     pub fn open(process: Pid) -> io::Result<QueueDirectory> {
         match directory(process) {
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(QueueDirectory(None)),
@@ -85,12 +87,12 @@ impl QueueDirectory {
     }
 }
 
-/// The queues that have names.
+/// Dumps the queues that have names.
 pub(crate) fn named(job: &Job<'_>) -> io::Result<Vec<MessageQueue>> {
     named_in(&QueueDirectory::open(job.init)?, job)
 }
 
-/// The same with their directory at hand.
+/// Like [`named`], with the directory already open.
 pub(crate) fn named_in(directory: &QueueDirectory, job: &Job<'_>) -> io::Result<Vec<MessageQueue>> {
     let Some(directory) = &directory.0 else { return Ok(Vec::new()) };
     let mut queues = Vec::new();
@@ -106,7 +108,7 @@ pub(crate) fn named_in(directory: &QueueDirectory, job: &Job<'_>) -> io::Result<
 fn directory(process: Pid) -> io::Result<OwnedFd> {
     let path = format!("/proc/{process}/root/dev/mqueue");
     let mounted = fds::open_at(None, path.as_ref(), libc::O_RDONLY | libc::O_DIRECTORY, 0);
-    // A job's own is there from its start. To unmount another costs the kernel milliseconds.
+    // Prefer the job's existing mount, because unmounting a temporary one takes milliseconds.
     let is_own = |directory: &OwnedFd| {
         let shown = |namespace: Pid| std::fs::read_link(format!("/proc/{namespace}/ns/ipc"));
         let is_its_owners = shown(process).is_ok_and(|own| shown(Pid::this()).is_ok_and(|ours| own != ours));
@@ -121,7 +123,7 @@ fn directory(process: Pid) -> io::Result<OwnedFd> {
     }
 }
 
-/// Reads a queue. It is as before afterwards.
+/// Dumps a queue, and restores its messages afterwards.
 fn read(queue: BorrowedFd<'_>, name: &[u8], removed: bool, job: &Job<'_>) -> io::Result<MessageQueue> {
     let Attributes { messages_max, message_bytes, waiting } = mqueue::attributes(queue)?;
     let status = fds::status(queue)?;
@@ -130,7 +132,7 @@ fn read(queue: BorrowedFd<'_>, name: &[u8], removed: bool, job: &Job<'_>) -> io:
         Some(QueueNotification { process, how, signal })
     });
     let mut messages = Vec::new();
-    // To put a message into an empty queue would use the notification up; then nothing is to be taken out (see `obstacle`).
+    // Sending to an empty queue would consume the notification, so don't drain a queue that has one (see `obstacle`).
     if waiting > 0 && notification.is_none() {
         let bytes = usize::try_from(message_bytes).map_err(io::Error::other)?;
         while let Some((priority, content)) = mqueue::receive(queue, bytes)? {
@@ -155,14 +157,14 @@ fn fill(queue: BorrowedFd<'_>, messages: &[(u32, ByteBuf)]) -> io::Result<()> {
     messages.iter().try_for_each(|(priority, content)| mqueue::send(queue, *priority, content))
 }
 
-/// Makes the queues of an image.
+/// Recreates the queues of an image.
 pub(crate) fn make(images: &[MessageQueue], init: Pid) -> io::Result<Vec<OwnedFd>> {
     if images.is_empty() {
         return Ok(Vec::new());
     }
     enter_kinds(init, libc::CLONE_NEWIPC, || {
         let mut made: Vec<Option<OwnedFd>> = images.iter().map(|_| None).collect();
-        // One that was removed may have the name of another.
+        // Create unlinked queues first, because their names may have been reused.
         for is_removed in [true, false] {
             for (place, image) in made.iter_mut().zip(images).filter(|(_, image)| image.removed == is_removed) {
                 *place = Some(make_one(image)?);
@@ -193,7 +195,7 @@ pub(in super::super) fn open(queue: &OwnedFd, flags: i32) -> io::Result<OwnedFd>
     fds::reopen(queue.as_fd(), paths::open_flags(flags))
 }
 
-/// Has those told of the next message that were to be. `number_of` gives a number of a queue in a process.
+/// Restores the mq_notify(3) registrations. `number_of` returns a process's fd for a queue.
 pub(in super::super) fn notify(
     images: &[MessageQueue],
     number_of: impl Fn(u32, u32) -> Option<i32>,

@@ -1,8 +1,9 @@
-//! Directories, links, devices and names of pipes and sockets that were removed from the file system while the job has them. Regular files
-//! are in [`super::content`].
+//! Directories, symbolic links, devices, FIFOs and socket files that were unlinked while the job has them open. For
+//! regular files, see [`super::content`].
 //!
-//! The target makes each anew at its old place, opens it, and removes it again at once. Where the place is taken or gone, that happens in a
-//! directory made for it, as near as possible: what a program sees of its path is the end of it.
+//! The target recreates each at its old path, opens it, and unlinks it again. If that path is taken or its parent is
+//! gone, a temporary directory in the nearest existing ancestor is used, and only the last component of the path is
+//! preserved.
 
 use std::ffi::OsStr;
 use std::io;
@@ -21,7 +22,7 @@ use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View, index32, paths};
 use crate::obstacles::cause::Cause;
 
-/// A removed node.
+/// The handler for unlinked directories and special files.
 pub(in super::super) struct Removed;
 
 fn obstacle(seen: &Seen) -> Option<Cause> {
@@ -55,7 +56,7 @@ impl Handler for Removed {
     }
 }
 
-/// The index of a removed node among those of an image, to which it is added if it is new. `link` is its path as the kernel shows it.
+/// Finds or adds an unlinked file in `images`, and returns its index. `link` is its /proc link target.
 pub(crate) fn add(images: &mut Vec<RemovedImage>, file: &OwnedFd, link: &[u8]) -> io::Result<u32> {
     let status = fds::status(file.as_fd())?;
     let identity = (status.device, status.inode);
@@ -85,7 +86,7 @@ fn what(file: &OwnedFd, status: &Status) -> io::Result<RemovedKind> {
     })
 }
 
-/// Makes it anew; the descriptor is one of its name (O_PATH). To be called inside the job's mount namespace.
+/// Recreates and unlinks the file, and returns an O_PATH fd. Must run in the job's mount namespace.
 pub(in super::super) fn make(image: &RemovedImage) -> io::Result<OwnedFd> {
     let RemovedImage { identity: _, path, what, mode, owner } = image;
     for_a_moment(path, matches!(what, RemovedKind::Directory), |path| {
@@ -107,14 +108,14 @@ pub(in super::super) fn make(image: &RemovedImage) -> io::Result<OwnedFd> {
     })
 }
 
-/// Opens a node that was [made](make) as one of the job's open files.
+/// Derives one of the job's open files from the result of [`make`].
 pub(in super::super) fn open(node: &OwnedFd, image: &RemovedFile, flags: i32) -> io::Result<OwnedFd> {
-    // A name has no state of its own; and what is behind a link can't be opened through it.
+    // An O_PATH fd has no state, and a symbolic link can't be reopened through /proc.
     if flags & libc::O_PATH != 0 {
         return node.try_clone();
     }
     let fd = fds::reopen(node.as_fd(), paths::open_flags(flags) & !libc::O_NOFOLLOW)?;
-    // The target's file system may not know the source's offset. A removed directory is empty at every offset.
+    // The target's file system may reject the source's offset. An unlinked directory is empty at every offset.
     if image.offset != 0
         && let Err(error) = fds::seek(fd.as_fd(), image.offset)
         && error.kind() != io::ErrorKind::InvalidInput
@@ -124,7 +125,8 @@ pub(in super::super) fn open(node: &OwnedFd, image: &RemovedFile, flags: i32) ->
     Ok(fd)
 }
 
-/// Has something made at a path, or else in a directory for it as near to that as possible, and removes it again.
+/// Calls `make` to create a file at `path`, then unlinks it. Falls back to a temporary directory in the nearest
+/// existing ancestor.
 pub(in super::super) fn for_a_moment<T>(
     path: &[u8],
     is_directory: bool,
@@ -153,7 +155,7 @@ pub(in super::super) fn for_a_moment<T>(
     made
 }
 
-/// The nearest directory above a path that is there.
+/// The nearest existing ancestor of a path.
 pub(in super::super) fn nearest_directory(path: &Path) -> PathBuf {
     path.ancestors().skip(1).find(|ancestor| ancestor.is_dir()).unwrap_or(Path::new("/")).to_owned()
 }
@@ -174,7 +176,7 @@ mod tests {
         let shown =
             |image: &RemovedImage| fds::link_of(make(image).expect("it is made").as_fd()).expect("it has a path");
         assert_eq!(shown(&directory(&gone)), OsStr::new(&format!("{} (deleted)", gone.display())));
-        // Its place is taken, or above it is nothing any more.
+        // The path is taken, or its parent is missing.
         std::fs::create_dir(&gone).expect("it is new");
         assert!(shown(&directory(&gone)).as_bytes().ends_with(b"/gone (deleted)"));
         assert!(shown(&directory(&there.path().join("a/b/c"))).as_bytes().ends_with(b"/c (deleted)"));

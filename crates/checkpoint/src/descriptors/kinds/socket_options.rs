@@ -1,4 +1,4 @@
-//! The options of the kernel's own sockets: which are copied, and in which order they are set.
+//! The options of kernel sockets that are copied, and the order in which they are set.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -36,7 +36,7 @@ const INTEGERS: &[i32] = &[
     76,
 ];
 
-/// Options that aren't integers, or have a meaning of their own.
+/// Options that aren't plain integers.
 const RECORDS: &[i32] = &[
     libc::SO_LINGER,
     libc::SO_RCVTIMEO,
@@ -46,8 +46,8 @@ const RECORDS: &[i32] = &[
     libc::SO_TXTIME,
 ];
 
-/// SO_BUF_LOCK: whether the sizes of the buffers are the program's choice. To set a size changes it, so it comes last.
-/// Filling a queue changes SO_INCOMING_CPU.
+/// Options to set last, because the restore changes them: setting a buffer size changes SO_BUF_LOCK (72), and filling a
+/// queue changes SO_INCOMING_CPU.
 const LAST: &[i32] = &[72, libc::SO_INCOMING_CPU];
 
 /// Options of netlink sockets.
@@ -128,8 +128,8 @@ const ICMPV6: &[i32] = &[1];
 /// `SO_PASSRIGHTS` (Linux 6.16), which is on by default.
 const SO_PASSRIGHTS: i32 = 83;
 
-/// Options that few programs set, by level. They are copied only if they differ from their default, because the target's kernel may not
-/// have them.
+/// Options that few programs set, by level. They are copied only if they differ from their default, because the
+/// target's kernel may not have them.
 const RARE: &[(i32, &[i32])] = &[
     (
         libc::SOL_SOCKET,
@@ -172,12 +172,12 @@ const RARE: &[(i32, &[i32])] = &[
     (packet::SOL_PACKET, &[7, 24]),
 ];
 
-/// Buffer sizes: the kernel reports twice what is asked for.
+/// Buffer sizes. The kernel reports twice the requested size.
 const BUFFERS: [(i32, i32); 2] = [(libc::SO_SNDBUF, libc::SO_SNDBUFFORCE), (libc::SO_RCVBUF, libc::SO_RCVBUFFORCE)];
 
-/// The options of a socket, as far as it has them.
+/// Reads the options that a socket supports.
 pub(in super::super) fn options(fd: BorrowedFd<'_>, domain: i32) -> Vec<SocketOption> {
-    // An IPv6 socket that takes IPv4 as well has the options of both.
+    // A dual-stack socket has both IPv6 and IPv4 options.
     let of_family: &[(i32, &[i32])] = match domain {
         libc::AF_NETLINK => &[(libc::SOL_NETLINK, NETLINK)],
         libc::AF_INET => &[(libc::IPPROTO_IP, IP), (libc::IPPROTO_UDP, UDP), (SOL_RAW, RAW)],
@@ -204,7 +204,7 @@ pub(in super::super) fn options(fd: BorrowedFd<'_>, domain: i32) -> Vec<SocketOp
     let rare = rare.flat_map(|(level, names)| names.iter().map(|name| (*level, *name)));
     let values = names.filter_map(read).chain(rare.filter_map(read).filter(|option| !is_default(option)));
     let lock = read((libc::SOL_SOCKET, libc::SO_LOCK_FILTER)).filter(|option| !is_default(option));
-    // The program's filter looks like an option, with its code as the value.
+    // Store the socket filter as an option whose value is the BPF code.
     let filter = sockets::filter(fd).ok().flatten().map(|code| SocketOption {
         level: libc::SOL_SOCKET,
         name: libc::SO_ATTACH_FILTER,
@@ -221,8 +221,8 @@ fn is_default(option: &SocketOption) -> bool {
     }
 }
 
-/// Whether an option is to be set once everything else is done: filling a queue changes the lock of the buffers, and a filter is for what comes,
-/// not for what has come.
+/// Whether an option must be set last. Filling a queue changes SO_BUF_LOCK, and a filter must not apply to the restored
+/// packets.
 pub(super) fn is_last(option: &SocketOption) -> bool {
     is_filter(option)
         || is_filter_lock(option)
@@ -238,7 +238,7 @@ pub(super) fn is_filter(option: &SocketOption) -> bool {
     (option.level, option.name) == (libc::SOL_SOCKET, libc::SO_ATTACH_FILTER)
 }
 
-/// Gives a new socket these options, where it doesn't have them anyway.
+/// Sets the options that differ from a new socket's current values.
 pub(in super::super) fn set_options(fd: BorrowedFd<'_>, options: &[SocketOption]) -> io::Result<()> {
     for option in options {
         let SocketOption { level, name, value } = option;
@@ -246,7 +246,7 @@ pub(in super::super) fn set_options(fd: BorrowedFd<'_>, options: &[SocketOption]
             sockets::set_filter(fd, value)?;
             continue;
         }
-        // An option that this kernel doesn't have for the socket is as good as one that is off.
+        // If this kernel lacks an option, that is acceptable as long as it had its default value.
         if sockets::option(fd, *level, *name).map_or(is_default(option), |now| now == value.as_slice()) {
             continue;
         }

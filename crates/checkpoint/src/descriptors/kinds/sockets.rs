@@ -1,7 +1,9 @@
-//! Sockets that aren't Unix sockets and aren't the caller's: netlink, and UDP, ping, raw and packet sockets in the job's own network namespace.
-//! They are made anew with their addresses, options and memberships of groups, and UDP and ping sockets with what waits in their queues
-//! ([`super::datagrams`]) and to be sent ([`super::corked`]); a netlink answer that waits to be read keeps the job here for the moment. Packets that
-//! wait in a raw or packet socket are lost, as if there had been no room for them, unless they are in its ring ([`super::packet_ring`]).
+//! Netlink, UDP, ping, raw and packet sockets in the job's network namespaces.
+//!
+//! They are recreated with their addresses, options and multicast memberships. UDP and ping sockets keep their receive
+//! queues ([`super::datagrams`]), and UDP sockets their corked data ([`super::corked`]). An unread netlink response is
+//! a transient obstacle. Packets queued on a raw or packet socket are dropped, as if its buffer had been full, unless
+//! they are in its ring ([`super::packet_ring`]).
 
 use std::collections::HashSet;
 use std::io;
@@ -30,7 +32,7 @@ fn kind(seen: &Seen) -> io::Result<i32> {
     sockets::int_option(seen.file()?.as_fd(), libc::SOL_SOCKET, libc::SO_TYPE)
 }
 
-/// What a family and type are called, and whether a socket of it can be made anew.
+/// Checks that a socket of this family and type can be recreated.
 fn judge(domain: i32, kind: i32) -> Result<(), Cause> {
     match (domain, kind) {
         (libc::AF_NETLINK | libc::AF_PACKET, _)
@@ -42,7 +44,7 @@ fn judge(domain: i32, kind: i32) -> Result<(), Cause> {
     }
 }
 
-/// The network of a socket: 0 and init for the job's, or else its inode and a process in it.
+/// Returns a socket's network namespace and a member process: 0 and init for the job's own, otherwise its inode.
 fn network(seen: &Seen, view: &View<'_>) -> Result<(u64, Pid), Problem> {
     let networks = view.own_networks();
     if networks.is_empty() {
@@ -92,7 +94,7 @@ impl Handler for Native {
         // A raw socket can have UDP's protocol number too.
         let is_ip_datagram = matches!(domain, libc::AF_INET | libc::AF_INET6) && kind == libc::SOCK_DGRAM;
         let (queue, corked) = if is_ip_datagram && protocol == libc::IPPROTO_UDP {
-            // In this order: an error that is pending would be taken for one of putting back what is corked.
+            // Read the queue first: a pending socket error would otherwise make rewriting the corked datagram fail.
             (datagrams::queue(fd, domain)?, corked::take(fd, domain)?)
         } else if is_ip_datagram && matches!(protocol, libc::IPPROTO_ICMP | libc::IPPROTO_ICMPV6) {
             (datagrams::queue(fd, domain)?, None)
@@ -112,7 +114,8 @@ impl Handler for Native {
             protocol,
             interface: if domain == libc::AF_PACKET && !is_obsolete { packet::interface(fd, &local)? } else { None },
             memberships: memberships::of(fd, member, domain)?,
-            // With an address, an earlier release rejects a SOCK_PACKET socket instead of restoring it without its protocol.
+            // With an address, an earlier release rejects a SOCK_PACKET socket instead of restoring it without its
+            // protocol.
             local: (is_obsolete || is_bound(domain, &local)).then(|| ByteBuf::from(local)),
             remote: remote.map(ByteBuf::from),
             options: options(fd, domain),
@@ -125,7 +128,8 @@ impl Handler for Native {
     }
 }
 
-/// Whether an address says anything: a port or host, for netlink a port number or groups, for packet sockets a protocol or interface.
+/// Whether an address isn't the wildcard: it has a port or host, a netlink port ID or groups, or a packet protocol or
+/// interface.
 fn is_bound(domain: i32, address: &[u8]) -> bool {
     let (from, length) = match domain {
         libc::AF_NETLINK => (4, 8),
@@ -136,7 +140,7 @@ fn is_bound(domain: i32, address: &[u8]) -> bool {
     said.iter().take(length).any(|byte| *byte != 0)
 }
 
-/// Makes the sockets of one network, inside its namespace; by index of the file.
+/// Recreates the sockets of one network namespace, in which it must run. Returns them with their file indexes.
 pub(in super::super) fn make(files: &[OpenFile], network: u64) -> io::Result<Vec<(usize, OwnedFd)>> {
     let mut images = Vec::new();
     for (index, file) in files.iter().enumerate() {
@@ -152,7 +156,7 @@ pub(in super::super) fn make(files: &[OpenFile], network: u64) -> io::Result<Vec
     let unbound = unbound.collect::<io::Result<Vec<_>>>()?;
     let mut ports = HashSet::new();
     let finished = unbound.into_iter().map(|(index, image, fd)| {
-        // `sin_port` and `sin6_port` are at the same place.
+        // `sin_port` and `sin6_port` have the same offset.
         let port = image.local.as_ref().and_then(|local| local.get(2..4));
         let shares_port = !ports.insert((image.protocol, port));
         Ok((index, image, finish(image, fd, shares_port)?))
@@ -173,8 +177,8 @@ fn is_bound_udp(image: &SocketImage) -> bool {
         && image.local.is_some()
 }
 
-/// Options that are on until all UDP sockets are bound. A program may have switched them off since it bound its own, and an address may
-/// have gone.
+/// Options that are enabled until all UDP sockets are bound. The program may have disabled them after binding, and a
+/// bound address may no longer exist.
 fn allowances(image: &SocketImage) -> [(i32, i32); 2] {
     let is_v6 = image.domain == libc::AF_INET6;
     let any_address =
@@ -210,7 +214,7 @@ fn finish(image: &SocketImage, fd: OwnedFd, shares_port: bool) -> io::Result<Own
         None => {}
     }
     memberships::join(fd.as_fd(), &image.memberships)?;
-    // Before it is connected: what waits may come from others than its peer of now.
+    // Fill the queue before connecting, because queued datagrams may come from other senders than the current peer.
     datagrams::fill(fd.as_fd(), image.domain, &image.queue, shares_port)?;
     if let Some(remote) = &image.remote {
         sockets::connect(fd.as_fd(), remote)?;
@@ -226,13 +230,13 @@ fn finish(image: &SocketImage, fd: OwnedFd, shares_port: bool) -> io::Result<Own
     }
     set_options(fd.as_fd(), &lock)?;
     match shut(fd.as_fd(), image.shutdown) {
-        // It has been done all the same (inet_shutdown).
+        // inet_shutdown() applies the shutdown despite this error.
         Err(error) if error.raw_os_error() == Some(libc::ENOTCONN) => Ok(fd),
         result => result.map(|()| fd),
     }
 }
 
-/// Ends directions of a socket: RCV_SHUTDOWN (1), SEND_SHUTDOWN (2).
+/// Restores a socket's shutdown state: RCV_SHUTDOWN (1), SEND_SHUTDOWN (2).
 pub(in super::super) fn shut(fd: BorrowedFd<'_>, shutdown: u8) -> io::Result<()> {
     match shutdown & 3 {
         0 => Ok(()),

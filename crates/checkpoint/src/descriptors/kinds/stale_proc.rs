@@ -17,7 +17,7 @@ use crate::obstacles::cause::Cause;
 /// Directories whose entries a temporary process doesn't have.
 const PER_PROCESS: [&[u8]; 3] = [b"/fd/", b"/fdinfo/", b"/map_files/"];
 
-/// Such a file.
+/// The handler for stale /proc files.
 pub(super) struct StaleProcFile;
 
 /// Whether a file in `/proc/PID` can't be reopened by its path.
@@ -65,7 +65,7 @@ fn image(seen: &Seen, view: &View<'_>) -> io::Result<Result<ExitedProcFile, Caus
 }
 
 impl Handler for StaleProcFile {
-    /// Only [`is_stale`] can tell.
+    /// Always false: [`is_stale`] selects this handler, because it needs the [`View`].
     fn recognises(&self, _: &Seen) -> bool {
         false
     }

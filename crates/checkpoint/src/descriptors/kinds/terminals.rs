@@ -19,7 +19,7 @@ fn end(seen: &Seen) -> Option<TerminalEnd> {
     seen.status.filter(|status| status.file_type() == libc::S_IFCHR).and_then(|status| terminals::end(status.special))
 }
 
-/// The number of the terminal behind a file that isn't hung up.
+/// The pseudo-terminal index of a file that isn't hung up.
 fn number(seen: &Seen) -> io::Result<Option<u32>> {
     let (_, minor) = fds::device_numbers(match end(seen) {
         Some(TerminalEnd::Master) => return Ok(seen.info()?.value("tty-index:").and_then(|index| index.parse().ok())),
@@ -37,7 +37,7 @@ fn is_hung_up(seen: &Seen) -> io::Result<bool> {
     }
 }
 
-/// The master of a terminal of the job's.
+/// Finds the master of one of the job's pseudo-terminals.
 pub(in super::super) fn master<'a>(wanted: u32, view: &View<'a>) -> io::Result<Option<&'a Seen>> {
     for seen in &view.scan.files {
         let is_own = || seen.status.map(|status| status.device) == view.terminals();
@@ -61,7 +61,7 @@ impl Handler for Terminal {
             Some(TerminalEnd::Master) if is_own => Ok(Some(Cause::TerminalMasterOneWay { path: seen.path() })),
             Some(TerminalEnd::Slave) if !is_own => foreign(),
             Some(TerminalEnd::Slave | TerminalEnd::Controlling) => {
-                // A descriptor is hung up as a whole or not; only a living terminal has a master.
+                // A hung-up fd needs no master; a live terminal's master must be in the job.
                 if is_hung_up(seen)? || number(seen)?.map_or(Ok(None), |number| master(number, view))?.is_some() {
                     return Ok(None);
                 }
@@ -78,12 +78,12 @@ impl Handler for Terminal {
         let end = end(seen).ok_or(Problem::Blocked(Cause::DescriptorChanged))?;
         let is_live = end == TerminalEnd::Master || !is_hung_up(seen)?;
         let number = match end {
-            // What it was opened as leads nowhere any more.
+            // A hung-up /dev/tty no longer refers to any terminal.
             TerminalEnd::Controlling if !is_live => None,
             _ => number(seen)?,
         };
         let master = number.map_or(Ok(None), |number| master(number, dump.view))?;
-        // The number of one that is hung up is kept for it, unless it was hung up in another way.
+        // A hung-up terminal keeps its index only if the hang-up came from closing its master.
         let number = if is_live || master.is_none() { number } else { None };
         let known =
             |image: &TerminalImage| number.is_some() && (image.number, image.live.is_some()) == (number, is_live);
@@ -102,7 +102,7 @@ impl Handler for Terminal {
     }
 }
 
-/// Whether somebody has the slave open.
+/// Whether the job has the slave open.
 fn has_slave(wanted: u32, view: &View<'_>) -> io::Result<bool> {
     for seen in &view.scan.files {
         let is_slave = matches!(end(seen), Some(TerminalEnd::Slave | TerminalEnd::Controlling));
@@ -113,11 +113,11 @@ fn has_slave(wanted: u32, view: &View<'_>) -> io::Result<bool> {
     Ok(false)
 }
 
-/// What there is to a terminal. It is as before afterwards.
+/// Dumps a live terminal's state, and leaves it unchanged.
 fn live(master: &Seen, number: u32, view: &View<'_>) -> Result<LiveTerminal, Problem> {
     let master = master.file()?.as_fd();
     let events = fds::readiness(master, libc::POLLPRI)?;
-    // To open it only to look, and to close it again, would tell the master that whoever used it has gone.
+    // Opening and closing a slave that has never been open would signal a hang-up to the master.
     if events & libc::POLLHUP == 0 && !has_slave(number, view)? {
         return Err(Problem::Blocked(Cause::TerminalUnopened { number }));
     }

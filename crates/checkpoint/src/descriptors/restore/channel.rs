@@ -1,4 +1,4 @@
-//! Socket pairs that stubs make, and descriptors sent to a stub through one.
+//! Passes fds to a stub over a socket pair that the stub creates.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
@@ -10,18 +10,18 @@ use sys::tape::{Address, Results, Tape};
 
 use super::super::Tapes;
 
-/// A way for descriptors into a stub.
+/// A socket for passing fds to a stub.
 #[derive(Debug)]
 pub(super) struct Channel {
-    /// The stub.
+    /// The stub's job PID.
     pub process: u32,
-    /// Our end.
+    /// The local end.
     own: OwnedFd,
-    /// Its number in the stub.
+    /// The fd of the stub's end.
     pub number: RawFd,
 }
 
-/// Puts a descriptor into a stub that has its own table already; its number there.
+/// Passes an fd to a process whose fd table is already populated. Returns its fd number there.
 pub(crate) fn hand_over(
     process: u32,
     pid: sys::Pid,
@@ -40,7 +40,7 @@ pub(crate) fn hand_over(
     handed
 }
 
-/// Adds a socketpair(2). Returns where its numbers will be.
+/// Appends a socketpair(2) call to a batch. Returns the address of its result.
 pub(super) fn pair(tape: &mut Tape, kind: i32) -> Address {
     let ends = tape.room(8);
     let kind = kind | libc::SOCK_CLOEXEC;
@@ -53,7 +53,7 @@ pub(super) fn pair_numbers(results: &Results, ends: Address) -> [RawFd; 2] {
     [both & 0xffff_ffff, both >> 32].map(|number| RawFd::try_from(number).unwrap_or(-1))
 }
 
-/// A message on its way, to be received on a tape.
+/// A sent message that a syscall batch is to receive.
 pub(super) struct Message {
     at: Address,
     control: Address,
@@ -61,9 +61,9 @@ pub(super) struct Message {
 }
 
 impl Channel {
-    /// Opens one, of a pair that the stub has made; `hard` is its limit of descriptors. The other end has a number that none of the stub's descriptors will need.
-    /// Everything else in the stub's table is closed, but for the numbers that are `kept`. That is left on `tape`, which must run before the
-    /// channel is used.
+    /// Sets up a channel from a socket pair that the stub has created. `hard` is its hard RLIMIT_NOFILE. The stub's end
+    /// moves to an fd that the image doesn't use, and all its other fds except `kept` are closed. These syscalls are
+    /// appended to `tape`, which must run before the channel is used.
     pub(super) fn open(
         process: u32,
         pid: sys::Pid,
@@ -77,7 +77,7 @@ impl Channel {
 
         let most = RawFd::try_from(hard).unwrap_or(RawFd::MAX);
         let last = occupied.last().copied().unwrap_or(-1);
-        // Above all others when the limit allows, otherwise the highest number that is free.
+        // Use an fd above all others if the limit allows, otherwise the highest free one.
         let number = if last < most - 1 {
             (last + 1).max(there.max(here) + 1).min(most - 1)
         } else {
@@ -86,7 +86,7 @@ impl Channel {
                 .find(|number| occupied.binary_search(number).is_err())
                 .ok_or_else(|| io::Error::other("the process uses every descriptor that its limit allows"))?
         };
-        // The soft limit is set to what it was with the others, later.
+        // Raise the soft limit. It is restored later, with the other resource limits.
         let raised = tape.data(&[hard.to_ne_bytes(), hard.to_ne_bytes()].concat());
         tape.require(libc::SYS_prlimit64, &[0.into(), u64::from(libc::RLIMIT_NOFILE).into(), raised.into(), 0.into()]);
         if number != there {
@@ -106,7 +106,7 @@ impl Channel {
         Ok(Channel { process, own, number })
     }
 
-    /// Sends descriptors and puts their receipt on a tape.
+    /// Sends fds, and appends the recvmsg(2) that receives them to a batch.
     pub(super) fn send(&self, descriptors: &[RawFd], close_on_exec: bool, tape: &mut Tape) -> io::Result<Message> {
         sockets::send_with_descriptors(self.own.as_fd(), b"d", descriptors)?;
         let room = sockets::rights_message_bytes(descriptors.len());
@@ -125,7 +125,7 @@ impl Channel {
         Ok(Message { at: header, control, count: descriptors.len() })
     }
 
-    /// Puts one descriptor into the stub; its number there.
+    /// Passes one fd to the stub. Returns its fd number there.
     pub(super) fn import(&self, descriptor: &OwnedFd, tapes: &mut dyn Tapes) -> io::Result<RawFd> {
         let mut tape = Tape::new();
         let message = self.send(&[descriptor.as_raw_fd()], true, &mut tape)?;
@@ -133,14 +133,14 @@ impl Channel {
         message.numbers(&results)?.first().copied().ok_or_else(|| io::Error::other("no descriptor came"))
     }
 
-    /// Adds what closes the stub's end.
+    /// Appends the syscall that closes the stub's end.
     pub(super) fn close(&self, tape: &mut Tape) {
         tape.require(libc::SYS_close, &[self.number.into()]);
     }
 }
 
 impl Message {
-    /// The numbers that its descriptors got.
+    /// The fd numbers that the stub received.
     pub(super) fn numbers(&self, results: &Results) -> io::Result<Vec<RawFd>> {
         let flags = results.data(self.at.plus(48), 4);
         let truncated = flags.first().is_none_or(|low| i32::from(*low) & libc::MSG_CTRUNC != 0);

@@ -1,4 +1,4 @@
-//! What is put into the stubs while the job still runs: sockets of the caller's, and epoll instances that watch them.
+//! Installs external sockets and their epoll instances in the stubs while the job still runs on the source.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
@@ -15,11 +15,11 @@ use super::{Restorer, make};
 use crate::error::{Error, Result};
 use crate::external::ExternalKey;
 
-/// Watches on one tape: their records and the calls fit a region many times.
+/// Number of watches per syscall batch, well within a batch's capacity.
 const WATCHES_ON_TAPE: usize = 4096;
 
-/// Puts the caller's descriptors for a preview's slots, in that order, where the preview saw them, and makes the epoll
-/// instances that it saw. What can't go there is left out. `owner` is the number with which the stub knows our process.
+/// Installs `descriptors` at the fds of the preview's slots, in order, and creates the preview's epoll instances. Fds
+/// that are unavailable are skipped. `owner` is the stub's pidfd for this process.
 pub(crate) fn place(
     early: &mut Early,
     preview: &Preview,
@@ -41,7 +41,7 @@ pub(crate) fn place(
         if !(0..most).contains(&number) || taken.contains(&number) {
             continue;
         }
-        // The kernel gives it the lowest free number, which may be the right one.
+        // pidfd_getfd(2) returns the lowest free fd, which may already be the right one.
         let arguments = [owner.into(), descriptor.as_raw_fd().into(), 0.into()];
         let fetched = tape.require(libc::SYS_pidfd_getfd, &arguments);
         while taken.contains(&lowest_free) {
@@ -72,7 +72,7 @@ pub(crate) fn place(
     Ok(())
 }
 
-/// Makes an epoll instance with this number.
+/// Creates an epoll instance at this fd.
 fn make_epoll(process: u32, number: RawFd, tapes: &mut dyn Tapes) -> io::Result<bool> {
     let mut tape = Tape::new();
     let made = tape.require(libc::SYS_epoll_create1, &[libc::EPOLL_CLOEXEC.into()]);
@@ -105,7 +105,8 @@ fn watch(early: &mut Early, process: u32, epoll: &EpollPreview, tapes: &mut dyn 
     Ok(())
 }
 
-/// Which slots of a table are as the image has them already: their numbers. What else there is of them is put on the tape.
+/// Returns the fds that were installed early and match the image. Appends the syscalls that correct their flags to the
+/// batch.
 pub(super) fn kept(restorer: &Restorer, process: u32, slots: &[Slot], tape: &mut Tape) -> NumberSet<RawFd> {
     let mut kept = NumberSet::default();
     for slot in slots {
@@ -115,11 +116,11 @@ pub(super) fn kept(restorer: &Restorer, process: u32, slots: &[Slot], tape: &mut
         }
         kept.insert(slot.number);
         let flags = restorer.image.files[slot.file as usize].flags & make::SETTABLE;
-        // They came non-blocking, as nearly all are.
+        // Early sockets are non-blocking, as nearly all are in the image.
         if flags != libc::O_NONBLOCK && !is_epoll {
             tape.require(libc::SYS_fcntl, &[slot.number.into(), libc::F_SETFL.into(), flags.into()]);
         }
-        // They were placed close-on-exec, as nearly all are.
+        // Early fds are close-on-exec, as nearly all are in the image.
         if !slot.close_on_exec {
             tape.require(libc::SYS_fcntl, &[slot.number.into(), libc::F_SETFD.into(), 0.into()]);
         }
@@ -139,7 +140,7 @@ fn is_simple(file: &OpenFile) -> bool {
     file.owner.is_none() && file.flags & libc::O_ASYNC == 0
 }
 
-/// The epoll instances that are in place: by index of the file, the process and the number.
+/// Finds the early epoll instances that match the image. Maps each file index to its job PID and fd.
 pub(super) fn kept_epolls(restorer: &Restorer) -> NumberMap<u32, (u32, RawFd)> {
     let mut kept = NumberMap::default();
     if restorer.early.epolls.is_empty() {
@@ -159,8 +160,8 @@ pub(super) fn kept_epolls(restorer: &Restorer) -> NumberMap<u32, (u32, RawFd)> {
     kept
 }
 
-/// The watches of the epoll instances in place that the image has too, by the index of the instance's file and the number; and for each
-/// process a tape that takes the others out.
+/// Compares the early epoll watches with the image. Returns the matching ones, by epoll file index and fd, and for each
+/// process a batch that removes the rest.
 pub(super) fn settle_watches(restorer: &Restorer) -> (NumberSet<(u32, RawFd)>, NumberMap<u32, Tape>) {
     let mut there = NumberSet::default();
     let mut tapes: NumberMap<u32, Tape> = NumberMap::default();
@@ -193,7 +194,7 @@ pub(super) fn settle_watches(restorer: &Restorer) -> (NumberSet<(u32, RawFd)>, N
     (there, tapes)
 }
 
-/// Fetches those that the image has elsewhere, or more than once, before their numbers are given to others.
+/// Duplicates the early files that the image has at another fd, or at several, before their fds are overwritten.
 pub(super) fn fetch_misplaced(restorer: &mut Restorer, uses: &[u32]) -> Result<()> {
     for (&index, &place) in restorer.kept_epolls.iter().filter(|(index, _)| uses[**index as usize] > 1) {
         let fd = fetch(restorer, place).map_err(|error| Error::system("taking over an epoll", error))?;

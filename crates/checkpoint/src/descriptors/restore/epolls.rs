@@ -1,7 +1,7 @@
-//! Fills epoll instances, in the processes that have them.
+//! Restores epoll interest lists by injecting epoll_ctl(2) calls.
 //!
-//! The kernel remembers the number with which something is added, so it has to be added by a process where that number is it.
-//! Where the number means something else by now, or nothing, it gets its old meaning for that moment.
+//! The kernel records the fd with which a file is added, so the call must come from a process in which that fd refers
+//! to the file. If the fd has been closed or reused, the file is temporarily installed there.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,18 +21,18 @@ use super::{Externals, Restorer};
 use crate::error::{Error, Result};
 
 const FILLING: &str = "filling its epoll";
-/// Bits that say how to report, not what.
+/// The epoll flags that select a reporting mode rather than events.
 const MODES: u32 = (libc::EPOLLONESHOT | libc::EPOLLET | libc::EPOLLWAKEUP | libc::EPOLLEXCLUSIVE).cast_unsigned();
 
 /// One watch that a process adds.
 #[derive(Clone, Copy)]
 struct Addition {
-    /// Number of the epoll in the process.
+    /// The epoll instance's fd in that process.
     epoll: RawFd,
     watch: EpollWatch,
 }
 
-/// Where an epoll is: indexes of tables with its number there.
+/// Lists the fd tables that contain an epoll instance, each with its fd.
 fn places(image: &TreeDescriptors, epoll: usize) -> Vec<(usize, RawFd)> {
     let slot = |table: usize| image.tables[table].slots.iter().find(|slot| slot.file as usize == epoll);
     (0..image.tables.len()).filter_map(|table| Some((table, slot(table)?.number))).collect()
@@ -45,15 +45,15 @@ fn slot_of(slots: &[Slot], number: RawFd) -> Option<&Slot> {
 /// Watches by the process that adds them.
 #[derive(Default)]
 struct Assignment {
-    /// With numbers that mean their file there, by index of the table.
+    /// Watches whose fd still refers to the watched file, by table index.
     straight: BTreeMap<usize, Vec<Addition>>,
-    /// Others, each with the index of its table.
+    /// Watches whose fd has been closed or reused, each with its table index.
     displaced: Vec<(usize, Addition)>,
     /// Watches of instances that are in flight and in no table, each with the index of the instance's file.
     in_flight: Vec<(usize, EpollWatch)>,
 }
 
-/// All watches but those that are there already: by index of the epoll's file, and number.
+/// Assigns all watches except those in `watched`, which are identified by epoll file index and fd.
 fn assign(image: &TreeDescriptors, watched: &NumberSet<(u32, RawFd)>) -> Assignment {
     let Assignment { mut straight, mut displaced, mut in_flight } = Assignment::default();
     for (index, file) in image.files.iter().enumerate() {
@@ -74,14 +74,14 @@ fn assign(image: &TreeDescriptors, watched: &NumberSet<(u32, RawFd)>) -> Assignm
     Assignment { straight, displaced, in_flight }
 }
 
-/// Watches whose file has to be put into a process for the moment.
+/// Lists the watches whose file must be installed in a process temporarily.
 pub(super) fn displaced(image: &TreeDescriptors) -> Vec<EpollWatch> {
     let Assignment { straight: _, displaced, in_flight } = assign(image, &NumberSet::default());
     let displaced = displaced.into_iter().map(|(_, addition)| addition.watch);
     displaced.chain(in_flight.into_iter().map(|(_, watch)| watch)).collect()
 }
 
-/// Fills all epolls, with all but what they watch already. Every table is complete by now; its channel is closed afterwards.
+/// Adds all missing watches, then closes the channels. All fd tables must be complete.
 pub(super) fn fill(
     restorer: &mut Restorer,
     channels: &[Channel],
@@ -130,7 +130,7 @@ fn control(tape: &mut Tape, operation: i32, addition: &Addition, number: Argumen
     tape.require(libc::SYS_epoll_ctl, &[addition.epoll.into(), operation.into(), number, event.into()]);
 }
 
-/// Watches on one tape: their records of 16 bytes and the calls fit a region many times.
+/// Number of watches per syscall batch, well within a batch's capacity.
 const ADDITIONS_ON_TAPE: usize = 4096;
 
 fn add(additions: &[Addition]) -> Tape {
@@ -146,12 +146,12 @@ fn is_spent(addition: &Addition) -> bool {
     events & libc::EPOLLONESHOT.cast_unsigned() != 0 && events & !MODES == 0
 }
 
-/// One-shot watches that have fired: they report nothing until the program arms them again. The kernel arms whatever is
-/// added, for errors and hang-ups at least; so they are added for what is probably ready, and what they report is taken.
-/// One that isn't ready stays armed for errors and hang-ups.
+/// Restores EPOLLONESHOT watches that have fired and are disarmed. Adding a watch always arms it, at least for EPOLLERR
+/// and EPOLLHUP. So each is added for events that are probably ready, and the resulting event is consumed. A watch that
+/// isn't ready stays armed for EPOLLERR and EPOLLHUP.
 fn add_spent(process: u32, spent: &[Addition], tapes: &mut dyn Tapes) -> io::Result<()> {
     const MOST: usize = 64;
-    // 12 bytes an event.
+    // `struct epoll_event` has 12 bytes.
     const ROOM: usize = MOST * 12;
     let ready = (libc::EPOLLIN | libc::EPOLLOUT).cast_unsigned();
     for additions in spent.chunks(MOST) {
@@ -191,7 +191,7 @@ fn add_spent(process: u32, spent: &[Addition], tapes: &mut dyn Tapes) -> io::Res
     Ok(())
 }
 
-/// Lends an instance that no process has to the process of the first table, which adds the watch.
+/// Adds a watch to an epoll instance in flight, by temporarily passing the instance to the first process.
 fn add_in_flight(
     restorer: &Restorer,
     channel: &Channel,
@@ -224,7 +224,7 @@ fn add_displaced(
     let file = restorer.files[addition.watch.file as usize].as_ref();
     let imported = channel.import(file.ok_or_else(|| io::Error::other("a watched file wasn't made"))?, tapes)?;
     let number = addition.watch.number;
-    // Whether what has the number now is close-on-exec.
+    // If the fd is in use, whether it is close-on-exec.
     let present = slot_of(&restorer.image.tables[table].slots, number).map(|slot| slot.close_on_exec);
     let present = present.or((number == channel.number).then_some(true));
     let mut tape = Tape::new();

@@ -1,4 +1,4 @@
-//! Sends on what was on its way through Unix sockets.
+//! Restores fds that were in flight over Unix sockets.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -7,7 +7,7 @@ use super::super::namespace;
 use super::{Externals, Restorer, tables};
 use crate::error::{Error, Result};
 
-/// Fills the queues of Unix sockets through which descriptors are on their way, now that what those refer to is made.
+/// Fills the Unix socket queues that carry fds, once the files that they refer to exist.
 pub(super) fn finish_sockets(restorer: &mut Restorer, externals: &mut Externals<'_>) -> Result<()> {
     let Some(unfinished) = restorer.unfinished_sockets.take() else { return Ok(()) };
     let messages = restorer.image.sockets.iter().flat_map(|socket| &socket.queue);

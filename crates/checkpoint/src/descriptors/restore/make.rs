@@ -1,4 +1,4 @@
-//! Makes the open files.
+//! Recreates the open file descriptions of an image.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -16,7 +16,7 @@ use super::super::{Tapes, namespace};
 use super::{Objects, Restorer, channel};
 use crate::error::{Error, Result};
 
-/// What is made inside the job's namespaces.
+/// The objects that are created inside the job's namespaces.
 struct Inside {
     files: HashMap<usize, OwnedFd>,
     pipes: Vec<pipes::Made>,
@@ -24,7 +24,7 @@ struct Inside {
     sockets: unix::make::Made,
 }
 
-/// Makes all files but the caller's, which are fetched when they are placed, and what is in its place already.
+/// Recreates all files except external ones, which are fetched on demand, and those that were installed early.
 pub(super) fn make(restorer: &mut Restorer, tapes: &mut dyn Tapes, objects: &mut Objects<'_>) -> Result<()> {
     let pairs = make_pairs(restorer, tapes)?;
     restorer.queues = queues::make(&restorer.image.queues, restorer.init)
@@ -36,7 +36,7 @@ pub(super) fn make(restorer: &mut Restorer, tapes: &mut dyn Tapes, objects: &mut
     restorer.scratches = sockets.scratches;
     restorer.unfinished_sockets = sockets.unfinished;
 
-    // What the job maps exists already; descriptors must refer to the same object.
+    // Mapped files already exist as shared memory objects, and the fds must refer to the same objects.
     let mut contents = contents;
     for (image, made) in restorer.image.contents.iter().zip(&mut contents) {
         if made.is_none() {
@@ -71,7 +71,7 @@ pub(super) fn make(restorer: &mut Restorer, tapes: &mut dyn Tapes, objects: &mut
     for (image, made) in restorer.image.contents.iter().zip(&contents) {
         let Some(made) = made else { continue };
         if image.in_memory_image {
-            // Its content came before.
+            // The content was transferred with the memory.
             content::finish(made.file.as_fd(), image)
                 .map_err(|error| Error::system("setting owner and times of a file", error))?;
         } else {
@@ -146,7 +146,7 @@ fn make_inside(
     })
 }
 
-/// Makes the sockets of networks that programs made for themselves.
+/// Recreates the sockets of nested network namespaces.
 fn make_in_networks(restorer: &Restorer) -> io::Result<HashMap<usize, OwnedFd>> {
     let mut files = HashMap::new();
     for (index, file) in restorer.image.files.iter().enumerate() {
@@ -163,10 +163,10 @@ fn make_in_networks(restorer: &Restorer) -> io::Result<HashMap<usize, OwnedFd>> 
     Ok(files)
 }
 
-/// Has processes make the pairs of Unix sockets that they made for themselves.
+/// Recreates socket pairs in the processes that originally created them, to preserve SO_PEERCRED.
 fn make_pairs(restorer: &Restorer, tapes: &mut dyn Tapes) -> Result<unix::make::Pairs> {
     const MAKING: &str = "making a pair of its sockets";
-    /// So many pairs fit into a stub's table, whatever else is there.
+    /// Number of pairs that always fit into a stub's fd table.
     const AT_ONCE: usize = 16;
     let mut wanted: BTreeMap<u32, (Pid, Vec<_>)> = BTreeMap::new();
     for (index, kind, (process, uid, gid)) in unix::make::own_pairs(&restorer.image.sockets) {
@@ -203,7 +203,7 @@ fn make_pairs(restorer: &Restorer, tapes: &mut dyn Tapes) -> Result<unix::make::
     Ok(pairs)
 }
 
-/// Adds a socketpair(2) that this user and group make. Returns where its numbers will be.
+/// Appends a socketpair(2) call, made as this user and group. Returns the address of its result.
 fn pair_as(tape: &mut Tape, kind: i32, uid: u32, gid: u32) -> Address {
     let set = |tape: &mut Tape, call: i64, effective: u32| {
         if (uid, gid) != (0, 0) {
@@ -218,7 +218,7 @@ fn pair_as(tape: &mut Tape, kind: i32, uid: u32, gid: u32) -> Address {
     ends
 }
 
-/// What needs no namespace.
+/// Recreates a file that doesn't depend on a namespace.
 fn simple(
     restorer: &Restorer,
     kind: &Kind,
@@ -255,7 +255,7 @@ fn simple(
             let namespace = restorer.namespaces.get(&file.inode).ok_or_else(|| missing("no such namespace"))?;
             fds::reopen(namespace.as_fd(), libc::O_RDONLY)
         }
-        // Something to take its place until its thread is there.
+        // A placeholder, until the thread has been created.
         Kind::Thread { .. } => fds::events::eventfd(0, false),
         Kind::Queue(index) => {
             queues::open(restorer.queues.get(*index as usize).ok_or_else(|| missing("no such queue"))?, flags)
@@ -277,10 +277,10 @@ pub(super) fn pid_of(restorer: &Restorer, process: u32) -> Option<Pid> {
     restorer.processes.iter().find(|candidate| candidate.process == process).map(|candidate| candidate.pid)
 }
 
-/// Status flags that may be changed.
+/// The status flags that F_SETFL can change.
 pub(super) const SETTABLE: i32 = libc::O_APPEND | libc::O_DIRECT | libc::O_NOATIME | libc::O_NONBLOCK;
 
-/// Status flags and owner.
+/// Restores a file's status flags and I/O signal owner.
 pub(super) fn finish(restorer: &Restorer, file: &OpenFile, made: &OwnedFd) -> io::Result<()> {
     if file.flags & libc::O_PATH != 0 {
         return Ok(());
@@ -300,6 +300,6 @@ pub(super) fn finish(restorer: &Restorer, file: &OpenFile, made: &OwnedFd) -> io
             fds::set_io_signal(made.as_fd(), signal)?;
         }
     }
-    // O_ASYNC last: it is what makes signals come.
+    // Set the flags last, because O_ASYNC enables the signals.
     fds::set_status_flags(made.as_fd(), file.flags & (SETTABLE | libc::O_ASYNC))
 }

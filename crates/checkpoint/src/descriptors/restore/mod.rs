@@ -1,9 +1,9 @@
-//! Makes the descriptors of an image anew and puts them into the stubs.
+//! Recreates the open files of an image and installs them in the stubs.
 //!
-//! Open files are made by us: inside the job's namespaces where that matters, with our rights, since a program may have opened
-//! a file before it gave up the right to. Then each table is filled by the process itself: descriptors come to it in messages
-//! over a socket pair, 253 at once, and the kernel gives each the lowest free number; sent in ascending order, with gaps
-//! filled, nearly all of them land where they belong. That costs a tenth of fetching them one by one.
+//! This process opens the files, inside the job's namespaces where necessary. It uses its own privileges, because a
+//! program may have opened a file before dropping privileges. Each stub then receives its fds over a socket pair, 253
+//! per message. The kernel assigns the lowest free fd, so sending them in ascending order, with placeholders in the
+//! gaps, puts nearly all of them in the right place. That is ten times faster than fetching them one by one.
 
 mod channel;
 mod early;
@@ -32,55 +32,55 @@ use super::{Early, Job, Process, Tapes, namespace};
 use crate::error::{Error, Result};
 use crate::external::ExternalKey;
 
-/// Gives the caller's descriptor for a key.
+/// Returns the fd of an external file.
 pub(crate) type Externals<'a> = dyn FnMut(ExternalKey) -> io::Result<OwnedFd> + 'a;
-/// Gives the shared memory object that was this inode of this device at the source.
+/// Returns the shared memory object that had this device and inode on the source.
 pub(crate) type Objects<'a> = dyn FnMut((u32, u32), u64) -> Option<OwnedFd> + 'a;
 
-/// How long to wait for locks that others hold, and for a file system that spans machines to notice that the source doesn't.
+/// Maximum wait for contended locks. A network file system may take time to notice that the source has released them.
 const LOCK_PATIENCE: Duration = Duration::from_millis(500);
 
-/// Restores descriptors: [`place`](Restorer::place) while nothing is decided yet, then [`finish`](Restorer::finish) once the job
-/// is ours. Dropped before that it takes back what it made.
+/// Restores a job's fds. Call [`place`](Restorer::place) before the commit, and [`finish`](Restorer::finish) after it.
+/// Dropping the restorer before that removes everything it created.
 #[derive(Debug)]
 pub struct Restorer {
     image: TreeDescriptors,
     init: sys::Pid,
     processes: Vec<Process>,
-    /// By index of the image's files; those that are needed still.
+    /// The open files that are still needed, by image index.
     files: Vec<Option<OwnedFd>>,
-    /// What is in the stubs' tables already.
+    /// The fds that were installed before the freeze.
     early: Early,
-    /// The epoll instances among that which the image has there: by index of the file, process and number.
+    /// The early epoll instances that match the image: file index to job PID and fd.
     kept_epolls: NumberMap<u32, (u32, RawFd)>,
     scratches: Scratches,
     /// Unix sockets that are connected to the node's loggers.
     loggers: Reconnected,
-    /// Unix sockets whose queues are to be filled yet.
+    /// Unix sockets whose queues haven't been filled yet.
     unfinished_sockets: Option<Unfinished>,
     /// Files that the caller has opened, by index.
     opened: HashMap<usize, OwnedFd>,
-    /// Nodes that were removed from the file system, by index.
+    /// Unlinked directories and special files, by index.
     removed: Vec<OwnedFd>,
     /// Message queues, by index.
     queues: Vec<OwnedFd>,
-    /// Namespaces that programs made for themselves, by their inode at the source.
+    /// Nested namespaces, by their inode on the source.
     namespaces: HashMap<u64, OwnedFd>,
-    /// Files without a path that an inotify watches, by index.
+    /// Unlinked files with an inotify watch, by index.
     watched: HashMap<u32, OwnedFd>,
 
-    /// What the job's CLOCK_MONOTONIC is ahead of ours.
+    /// How far the job's CLOCK_MONOTONIC is ahead of the host's.
     clock_offset_ns: i64,
-    /// The caller's ends of standard streams, while the tables are filled: a program that opens /dev/stdout has a second description
-    /// of the same pipe.
+    /// The external standard streams, cached while the tables are filled: a program that opens /dev/stdout has a second
+    /// open file description of the same pipe.
     streams: HashMap<ExternalKey, OwnedFd>,
 }
 
 impl Restorer {
-    /// A restorer for these stubs. They must share tables as the image says.
+    /// Creates a restorer for these stubs. They must share fd tables as in the image.
     ///
     /// # Errors
-    /// The image contradicts itself.
+    /// The image is inconsistent.
     pub fn new(image: TreeDescriptors, job: &Job<'_>) -> Result<Restorer> {
         check(&image, job)?;
         let files = image.files.iter().map(|_| None).collect();
@@ -105,40 +105,41 @@ impl Restorer {
         })
     }
 
-    /// Leaves what was put into the stubs' tables before where it is, if the image has it there.
+    /// Supplies the fds installed before the freeze. Those that match the image are kept.
     pub(crate) fn with_early(self, early: Early) -> Restorer {
         Restorer { early, ..self }
     }
 
-    /// Takes the files that only the stubs can provide: those of [`crate::terminals`] and [`crate::process::exited`].
+    /// Supplies the files that only the stubs can open: terminals, and files that refer to exited processes.
     pub(crate) fn with_opened(self, opened: HashMap<usize, OwnedFd>) -> Restorer {
         Restorer { opened, ..self }
     }
 
-    /// Takes the sockets that were connected to the node's loggers.
+    /// Supplies the sockets that were reconnected to the node's loggers.
     pub(crate) fn with_loggers(self, loggers: Reconnected) -> Restorer {
         Restorer { loggers, ..self }
     }
 
-    /// Takes the nodes that were removed, which are made by [`make_removed`].
+    /// Supplies the unlinked files from [`make_removed`].
     pub(crate) fn with_removed(self, removed: Vec<OwnedFd>) -> Restorer {
         Restorer { removed, ..self }
     }
 
-    /// Takes the namespaces that programs made for themselves.
+    /// Supplies the nested namespaces.
     pub(crate) fn with_namespaces(self, namespaces: HashMap<u64, OwnedFd>) -> Restorer {
         Restorer { namespaces, ..self }
     }
 
-    /// Takes what the job's CLOCK_MONOTONIC is ahead of ours: timers count what has passed since the dump.
+    /// Sets how far the job's CLOCK_MONOTONIC is ahead of the host's, so that timers account for the time since the
+    /// dump.
     pub(crate) fn with_clock_offset(self, clock_offset_ns: i64) -> Restorer {
         Restorer { clock_offset_ns, ..self }
     }
 
-    /// Makes all open files and fills the stubs' tables with them. Whatever else was in the tables is closed.
+    /// Recreates all open files and installs them in the stubs. The stubs' other fds are closed.
     ///
     /// # Errors
-    /// A file is missing or different here, or the kernel refused something. The stubs are of no use then.
+    /// A file is missing or differs on the target, or a syscall failed. The stubs are unusable afterwards.
     pub fn place(
         &mut self,
         tapes: &mut dyn Tapes,
@@ -168,7 +169,8 @@ impl Restorer {
         Ok(())
     }
 
-    /// Names the Unix sockets in the file systems on these devices, which only the target has, so that [`Restorer::finish`] changes nothing there.
+    /// Publishes the Unix socket files on these devices early. They are private to the target, so this needn't wait for
+    /// [`Restorer::finish`].
     pub(crate) fn name_private_sockets(&mut self, devices: &[u64]) -> Result<()> {
         let mut private = self.scratches.split_off(devices);
         private.publish(&self.image.socket_files)?;
@@ -176,8 +178,8 @@ impl Restorer {
         Ok(())
     }
 
-    /// Opens pidfds of threads, which are made after everything else was opened.
-    /// `number_for` gives the number that a thread has for a process.
+    /// Opens pidfds of threads, which are created after all other files. `number_for` returns a thread's ID as a given
+    /// process sees it.
     pub(crate) fn open_threads(&self, tapes: &mut dyn Tapes, number_for: impl Fn(u32, u32) -> u32) -> Result<()> {
         const PIDFD_THREAD: i32 = libc::O_EXCL;
         for table in &self.image.tables {
@@ -186,7 +188,7 @@ impl Restorer {
                 let Kind::Thread { thread } = self.image.files[slot.file as usize].kind else { continue };
                 let failed = |error| Error::process(process, "opening a pidfd of a thread", error);
                 let mut tape = Tape::new();
-                // With a number that another may have: what is there is ours.
+                // Close the placeholder first, which frees an fd for the pidfd.
                 tape.require(libc::SYS_close, &[slot.number.into()]);
                 let thread = number_for(process, thread);
                 let opened = tape.require(libc::SYS_pidfd_open, &[thread.into(), PIDFD_THREAD.into()]);
@@ -206,21 +208,20 @@ impl Restorer {
         Ok(())
     }
 
-    /// Takes what source and target can't both have: locks, and the names of Unix sockets in the file system; and lets inotify
-    /// watch. To be called
-    /// when the job's owner has changed and before it runs.
+    /// Takes the resources that only one node can hold (locks and Unix socket paths), and adds the inotify watches.
+    /// Call it after the commit and before the job runs.
     ///
-    /// A lock that somebody else has by now is reported in the log: the job is ours, and has to run.
+    /// A lock that another process has taken in the meantime is only logged, because the committed job has to run.
     ///
     /// # Errors
-    /// Another program has the name of a Unix socket; no name has changed then.
+    /// Another program occupies the path of a Unix socket. No path has been changed in that case.
     pub fn finish(&mut self, tapes: &mut dyn Tapes) -> Result<()> {
         self.scratches = self.finish_revocably(tapes)?;
         self.scratches.keep();
         Ok(())
     }
 
-    /// [`Restorer::finish`], but dropping the result gives the names of the Unix sockets back, unless they are kept.
+    /// Like [`Restorer::finish`], but dropping the result without [`Scratches::keep`] releases the Unix socket paths.
     pub(crate) fn finish_revocably(&mut self, tapes: &mut dyn Tapes) -> Result<Scratches> {
         let mut scratches = std::mem::take(&mut self.scratches);
         scratches.publish(&self.image.socket_files)?;
@@ -257,7 +258,7 @@ impl Restorer {
         if watching.is_empty() {
             return Ok(());
         }
-        // Files without a path are reached through our own descriptors, before those go.
+        // Unlinked files are watched through this process's /proc/self/fd, so do this outside the job's mounts.
         for (fd, watches) in &watching {
             for watch in watches.iter() {
                 let file = watch.file.and_then(|file| self.watched.get(&file));
@@ -267,7 +268,7 @@ impl Restorer {
         namespace::enter(self.init, || watching.into_iter().try_for_each(|(fd, watches)| inotify::watch(fd, watches)))
     }
 
-    /// In how many slots and watches each file is needed.
+    /// Counts the references to each file from fds, messages and watches.
     fn count_uses(&self) -> Vec<u32> {
         let mut uses = vec![0; self.image.files.len()];
         for slot in self.image.tables.iter().flat_map(|table| &table.slots) {
@@ -288,7 +289,7 @@ impl Restorer {
     }
 }
 
-/// Makes the nodes of an image that were removed from the file system.
+/// Recreates the unlinked directories and special files of an image.
 pub(crate) fn make_removed(image: &TreeDescriptors, init: sys::Pid) -> Result<Vec<OwnedFd>> {
     if image.removed.is_empty() {
         return Ok(Vec::new());
@@ -297,14 +298,14 @@ pub(crate) fn make_removed(image: &TreeDescriptors, init: sys::Pid) -> Result<Ve
         .map_err(|error| Error::system("making what was removed from the file system", error))
 }
 
-/// Makes the files of programs that have none at their path.
+/// Recreates executables that are memfds or have been deleted.
 pub(crate) fn make_programs(images: &[ContentImage], init: sys::Pid) -> Result<Vec<OwnedFd>> {
     let failed = |error| Error::system("making a program that has no file", error);
     let made = namespace::enter(init, || images.iter().map(content::make).collect::<io::Result<Vec<_>>>());
     let finish = |(file, image): (OwnedFd, &ContentImage)| {
         content::seal(&file, image)?;
         match image.origin {
-            // To the kernel it isn't open for writing, which no program's file may be.
+            // An executable must not be open for writing, but a memfd's original fd doesn't count as a writer.
             Origin::Memfd(_) => Ok(file),
             Origin::Deleted(_) => fds::reopen(file.as_fd(), libc::O_RDONLY),
         }
@@ -312,7 +313,7 @@ pub(crate) fn make_programs(images: &[ContentImage], init: sys::Pid) -> Result<V
     made.map_err(failed)?.into_iter().zip(images).map(finish).collect::<io::Result<_>>().map_err(failed)
 }
 
-/// Files without a path that an inotify watches.
+/// Lists the unlinked files that have an inotify watch.
 fn watched_files(image: &TreeDescriptors) -> Vec<u32> {
     let watches = image.files.iter().filter_map(|file| match &file.kind {
         Kind::Inotify { watches } => Some(watches),
@@ -321,12 +322,12 @@ fn watched_files(image: &TreeDescriptors) -> Vec<u32> {
     watches.flatten().filter_map(|watch| watch.file).filter(|file| (*file as usize) < image.files.len()).collect()
 }
 
-/// Whether something is left for [`Restorer::finish`].
+/// Whether [`Restorer::finish`] still needs a file of this kind.
 fn is_unfinished(kind: &Kind) -> bool {
     matches!(kind, Kind::Inotify { .. })
 }
 
-/// Repeats what fails because somebody else holds a lock: the source has let go of its own, and may be far away.
+/// Retries while a lock is contended: the source's release may take time to propagate.
 fn insist(deadline: Instant, mut attempt: impl FnMut() -> io::Result<()>) -> io::Result<()> {
     loop {
         match attempt() {
@@ -342,7 +343,7 @@ fn is_contended(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::EACCES))
 }
 
-/// Indexes lead to something, and every table has a stub.
+/// Checks that all indexes are in range, and that every fd table has a stub.
 fn check(image: &TreeDescriptors, job: &Job<'_>) -> Result<()> {
     let wrong = |what: String| Err(Error::Image(format!("descriptors: {what}")));
     let files = image.files.len();

@@ -16,34 +16,34 @@ use crate::error::{Error, Result};
 use crate::external::ExternalKey;
 
 const PLACING: &str = "placing its descriptors";
-/// Gaps in the numbers up to this many are filled with descriptors that are closed again.
+/// Gaps of up to this many fds are filled with placeholders, which are closed afterwards.
 const SMALL_GAP: RawFd = 64;
 
 fn failed(process: u32, error: io::Error) -> Error {
     Error::process(process, PLACING, error)
 }
 
-/// Messages with the numbers that their descriptors must get.
+/// Sent messages, each with the fd numbers that the stub must receive.
 type Messages = Vec<(Message, Vec<RawFd>)>;
 
-/// What is on its way to one table.
+/// The fds being sent to one table.
 struct Filling<'a> {
     channel: &'a Channel,
     tape: Tape,
     messages: Messages,
-    /// Descriptors of the message being gathered, with their numbers there and whether they are to be close-on-exec.
+    /// The next message's fds: the local fd, the fd in the stub, and FD_CLOEXEC.
     gathered: Vec<(RawFd, RawFd, bool)>,
 }
 
 impl Filling<'_> {
-    /// Sends what was gathered. Afterwards the descriptors can be closed here.
+    /// Sends the gathered fds. The local copies can be closed afterwards.
     fn flush(&mut self) -> io::Result<()> {
         if self.gathered.is_empty() {
             return Ok(());
         }
         let gathered = std::mem::take(&mut self.gathered);
         let descriptors: Vec<RawFd> = gathered.iter().map(|(descriptor, ..)| *descriptor).collect();
-        // What most of them want comes with the message, the others are changed one by one.
+        // MSG_CMSG_CLOEXEC sets the more common value for the whole message; the exceptions are corrected individually.
         let marked = gathered.iter().filter(|(.., close_on_exec)| *close_on_exec).count();
         let mostly = marked * 2 > gathered.len();
         let message = self.channel.send(&descriptors, mostly, &mut self.tape)?;
@@ -56,8 +56,8 @@ impl Filling<'_> {
     }
 }
 
-/// Fills all tables at the same time, after what `first` has for their processes. `uses` counts down how often each file is still needed; what
-/// isn't is closed here.
+/// Fills all fd tables in parallel, after running each process's batch in `first`. `uses` counts the remaining
+/// references to each file, whose local fd is closed at zero.
 pub(super) fn place(
     restorer: &mut Restorer,
     mut first: NumberMap<u32, Tape>,
@@ -94,7 +94,7 @@ pub(super) fn place(
     Ok(channels)
 }
 
-/// Sends the descriptors of one table. Returns the tape that receives them. `filler` stands in gaps for a moment.
+/// Sends the fds of one table, and returns the batch that receives them. `filler` is the placeholder for gaps.
 fn send(
     restorer: &mut Restorer,
     index: usize,
@@ -115,12 +115,12 @@ fn send(
 
     let mut filling = Filling { channel: &channel, tape, messages: Vec::new(), gathered: Vec::new() };
     let mut to_close: Vec<(RawFd, RawFd)> = Vec::new();
-    // Files whose descriptor here can go once the message has been sent.
+    // Files whose local fd can be released once the message has been sent.
     let mut sent: Vec<u32> = Vec::new();
     let mut next: RawFd = 0;
-    // Numbers after a large gap: received in the gap and moved.
+    // Fds after a large gap are received into the gap, then moved with dup3(2).
     let mut moves: Vec<(RawFd, RawFd, bool)> = Vec::new();
-    // Where the first of those gaps ends: from there on numbers are taken.
+    // The end of the first large gap, from where fds may be in use.
     let mut gap_end = None;
     let skip_taken = |next: &mut RawFd| {
         while *next == channel.number || kept.contains(next) {
@@ -178,7 +178,7 @@ fn send(
     Ok((channel, tape, messages))
 }
 
-/// Adjacent ranges as one.
+/// Merges adjacent ranges.
 fn join(ranges: Vec<(RawFd, RawFd)>) -> Vec<(RawFd, RawFd)> {
     let mut joined: Vec<(RawFd, RawFd)> = Vec::new();
     for (first, last) in ranges {
@@ -190,7 +190,7 @@ fn join(ranges: Vec<(RawFd, RawFd)>) -> Vec<(RawFd, RawFd)> {
     joined
 }
 
-/// Our descriptor of a file, fetched from the caller when it is one of the caller's.
+/// Returns the local fd of a file, fetching it from the caller if it is external.
 pub(super) fn fetch(restorer: &mut Restorer, index: usize, externals: &mut Externals<'_>) -> Result<RawFd> {
     if let Some(fd) = &restorer.files[index] {
         return Ok(fd.as_raw_fd());
@@ -207,8 +207,8 @@ pub(super) fn fetch(restorer: &mut Restorer, index: usize, externals: &mut Exter
     Ok(number)
 }
 
-/// A descriptor of the caller's. The caller is asked for a stream once, and gives one open file description; whatever else the job has of the
-/// same stream, or with another access mode, is opened from that.
+/// Fetches an external file. The caller provides each stream only once; further open files of the same stream, or with
+/// another access mode, are reopened from it.
 fn take_over(
     restorer: &mut Restorer,
     index: usize,
@@ -219,7 +219,7 @@ fn take_over(
         return externals(key);
     }
     let mode = restorer.image.files[index].flags & libc::O_ACCMODE;
-    // A pipe whose other end is closed must not be waited for; the status flags are set to what they were in any case.
+    // O_NONBLOCK avoids blocking on a pipe whose other end is closed. The status flags are restored later.
     let again = |end: &OwnedFd| fds::reopen(end.as_fd(), mode | libc::O_NONBLOCK);
     if let Some(end) = restorer.streams.get(&key) {
         return again(end);

@@ -1,4 +1,4 @@
-//! inotify: its watches, found again by the file handles that fdinfo shows.
+//! inotify instances. The paths of their watches are resolved from the file handles in fdinfo.
 
 mod overlay;
 
@@ -20,13 +20,13 @@ use crate::obstacles::cause::Cause;
 /// inotify.
 pub(in super::super) struct Inotify;
 
-/// A `inotify` line of fdinfo.
+/// An `inotify` line of fdinfo.
 struct Line {
     number: i32,
     inode: u64,
     device: (u32, u32),
     mask: u32,
-    /// Its type and bytes. Not every file system has handles.
+    /// The file handle's type and bytes, if the file system supports handles.
     handle: Option<(i32, Vec<u8>)>,
 }
 
@@ -59,8 +59,8 @@ fn parse(text: &str) -> Option<Line> {
 /// How many watched files are open at once while their paths are read.
 const RESOLVED_AT_ONCE: usize = 128;
 
-/// The mounts of a process that may show a watched file. A bind mount comes before the mount that it is a part of, so a file in a volume gets
-/// its path in the volume.
+/// Lists a process's mounts that may contain a watched file. A bind mount sorts before the mount that contains its
+/// source, so that a file in a volume gets its path within the volume.
 fn mounts_of(process: Pid, lines: &[Line]) -> io::Result<Vec<mountinfo::Line>> {
     let mut mounts = mountinfo::parse(&std::fs::read(format!("/proc/{process}/mountinfo"))?);
     mounts.retain(|mount| lines.iter().any(|line| line.device == mount.device));
@@ -68,7 +68,7 @@ fn mounts_of(process: Pid, lines: &[Line]) -> io::Result<Vec<mountinfo::Line>> {
     Ok(mounts)
 }
 
-/// Where the watched files are now.
+/// Resolves the current path of each watched file.
 fn paths_of(lines: &[Line], view: &View<'_>) -> io::Result<Vec<Option<Vec<u8>>>> {
     let mut paths = vec![None; lines.len()];
     for (process, root) in view.roots() {
@@ -91,7 +91,7 @@ fn paths_of(lines: &[Line], view: &View<'_>) -> io::Result<Vec<Option<Vec<u8>>>>
     Ok(paths)
 }
 
-/// The paths that files would have in a mount of a process. They may lead elsewhere.
+/// Resolves file handles within one mount. The caller must verify that each path leads to the watched file.
 fn paths_in(mount: &mountinfo::Line, process: Pid, lines: &[&Line]) -> Vec<Option<Vec<u8>>> {
     let opened = namespace::enter(process, || {
         std::env::set_current_dir(std::ffi::OsStr::from_bytes(&mount.place))?;
@@ -101,17 +101,17 @@ fn paths_in(mount: &mountinfo::Line, process: Pid, lines: &[&Line]) -> Vec<Optio
         };
         Ok(Vec::from_iter(lines.iter().map(open)))
     });
-    // The job's own /proc doesn't know us, so the path is asked for outside.
+    // The job's /proc doesn't show this process, so read the link outside the job's mount namespace.
     let path = |file: Option<OwnedFd>| Some(fds::link_of(file?.as_fd()).ok()?.as_bytes().to_vec());
-    // A mount of a single file has no other path than its own, and the top of a mount needs no handle.
+    // Fall back to the mount point, which covers single-file mounts and watches on a mount's root.
     let opened = opened.unwrap_or_default().into_iter().map(path).chain(std::iter::repeat(None));
     opened.take(lines.len()).map(|path| path.or_else(|| Some(mount.place.clone()))).collect()
 }
 
-/// Why no path was found for a watch.
+/// Explains why a watch's path couldn't be resolved.
 fn cause(line: &Line, view: &View<'_>) -> Cause {
     let mounts = mounts_of(view.job.init, std::slice::from_ref(line)).unwrap_or_default();
-    // The handles of /proc only identify files, as do an overlay's unless it is mounted with nfs_export=on.
+    // Handles from procfs can't be opened, nor can an overlay's unless it is mounted with nfs_export=on.
     match mounts.into_iter().find(|mount| line.handle.is_none() || matches!(&*mount.kind, "overlay" | "proc")) {
         Some(mount) => Cause::InotifyWatchUnresolvable { file_system: mount.kind },
         None => Cause::InotifyWatchWithoutPath,
@@ -125,7 +125,7 @@ pub(in super::super) fn watches(seen: &Seen, view: &View<'_>) -> Result<Vec<Inot
     for (line, path) in lines.iter().zip(paths_of(&lines, view)?) {
         let (path, file) = match path {
             Some(path) => (path, None),
-            // Without a name it is there only for as long as somebody has it open.
+            // An unlinked file exists only while it is open, so refer to the open file.
             None => (Vec::new(), Some(open_file(line, view).ok_or_else(|| Problem::Blocked(cause(line, view)))?)),
         };
         watches.push(InotifyWatch { number: line.number, path: ByteBuf::from(path), mask: line.mask, file });
@@ -133,7 +133,7 @@ pub(in super::super) fn watches(seen: &Seen, view: &View<'_>) -> Result<Vec<Inot
     Ok(watches)
 }
 
-/// The index of an open file of the job that is the watched one.
+/// Finds the index of an open file that refers to the watched inode.
 fn open_file(line: &Line, view: &View<'_>) -> Option<u32> {
     view.scan.files.iter().position(|seen| seen.status.is_some_and(|status| line.is(&status))).map(super::index32)
 }
@@ -144,7 +144,7 @@ impl Handler for Inotify {
     }
 
     fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
-        // What the kernel has told can't be told again: nobody but the kernel writes there.
+        // Unread events can't be restored, because only the kernel can queue them.
         let waiting = fds::bytes_waiting(seen.file()?.as_fd())?;
         if waiting > 0 {
             return Ok(Some(Cause::InotifyEventsUnread { bytes: waiting }));
@@ -165,7 +165,7 @@ impl Handler for Inotify {
     }
 }
 
-/// Checks that what it watches is there; to be called inside the job's mount namespace.
+/// Checks that all watched paths exist. Must run in the job's mount namespace.
 pub(in super::super) fn check(watches: &[InotifyWatch]) -> io::Result<()> {
     for watch in watches.iter().filter(|watch| watch.file.is_none()) {
         let path = std::ffi::OsStr::from_bytes(&watch.path);
@@ -175,20 +175,20 @@ pub(in super::super) fn check(watches: &[InotifyWatch]) -> io::Result<()> {
     Ok(())
 }
 
-/// The kernel shows flags of the event too; only what inotify_add_watch(2) takes is kept.
+/// The mask bits that inotify_add_watch(2) accepts; fdinfo also shows event flags.
 const SETTABLE: u32 = libc::IN_ALL_EVENTS | libc::IN_EXCL_UNLINK | libc::IN_ONESHOT;
 
-/// Watches a file that has no path, through a descriptor of ours.
+/// Watches an unlinked file through its `/proc/self/fd` link.
 pub(in super::super) fn watch_file(fd: &OwnedFd, file: &OwnedFd, watch: &InotifyWatch) -> io::Result<()> {
     let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(file));
     events::inotify_watch(fd.as_fd(), path.as_ref(), watch.mask & SETTABLE, watch.number)
 }
 
-/// Watches what it watched; to be called inside the job's mount namespace, as the last thing: what we do ourselves in a watched
-/// directory is no news to the program.
+/// Restores the watches. Must run in the job's mount namespace, and last, so that the restore's own file operations
+/// generate no events.
 pub(in super::super) fn watch(fd: &OwnedFd, watches: &[InotifyWatch]) -> io::Result<()> {
     let mut watches: Vec<&InotifyWatch> = watches.iter().filter(|watch| watch.file.is_none()).collect();
-    // The kernel gives the next free number from the one asked for.
+    // The kernel assigns the first free watch descriptor at or above the requested one.
     sys::sort::by_key(&mut watches, |watch| watch.number);
     for watch in watches {
         let path = std::ffi::OsStr::from_bytes(&watch.path);

@@ -1,4 +1,5 @@
-//! Finds the paths of watched files on overlayfs, which can't open a file by its handle unless it is mounted with `nfs_export`.
+//! Finds the paths of watched files on overlayfs, which can't open a file by its handle unless it is mounted with
+//! `nfs_export`.
 //!
 //! The mount is searched for the inode numbers while the job runs. The pause only confirms what was found.
 
@@ -17,7 +18,7 @@ use sys::fds::{self, events};
 use super::super::View;
 use super::{Line, mounts_of};
 
-/// The longest search of one mount. The target waits for the offer meanwhile.
+/// Time limit for searching one mount. The search delays the offer to the target.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Device and inode number, as inotify reports them.
@@ -78,8 +79,8 @@ fn search(process: Pid, mount_point: &Path, mut wanted: Vec<&Line>, found: &mut 
     }
 }
 
-/// Whether a path leads to the watched file. Inode numbers alone aren't unique among an overlay's layers, so the file handle has to
-/// match too, on kernels that report one.
+/// Whether a path leads to the watched file. Inode numbers alone aren't unique among an overlay's layers, so the file
+/// handle has to match too, on kernels that report one.
 fn is_watched(process: Pid, path: &Path, line: &Line) -> bool {
     let path = from_outside(process, path);
     let is_same =

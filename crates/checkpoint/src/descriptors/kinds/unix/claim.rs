@@ -1,7 +1,7 @@
-//! Gives a socket's file its name without taking that name from another program.
+//! Moves a restored socket file to its path, without replacing another program's file.
 //!
-//! The name may be free, or have a socket that no process is bound to, or the job's own socket of the source, on storage that both
-//! share. The file that was there is kept under another name, so that the claim can be undone until the job runs.
+//! The path may be free, or have a stale socket file, or have the job's own socket from the source on shared storage.
+//! An existing file is renamed rather than removed, so that the claim can be undone until the job runs.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -18,13 +18,13 @@ use super::super::super::namespace;
 /// The job's own socket at the source.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Predecessor<'a> {
-    /// The files of all the job's sockets. Earlier releases don't name them.
+    /// The files of all the job's sockets. Empty in images from earlier releases.
     pub files: &'a [SocketFileIdentity],
     /// The inode of the socket itself.
     pub socket: u64,
 }
 
-/// What has the name.
+/// The current occupant of the path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Holder {
     Nothing,
@@ -34,19 +34,19 @@ pub(super) enum Holder {
     Other,
 }
 
-/// A name in a directory that a socket is to have.
+/// A directory entry that a socket file is to take.
 #[derive(Clone, Copy)]
 pub(super) struct Claim<'a> {
     pub directory: BorrowedFd<'a>,
     pub name: &'a OsStr,
-    /// Where the socket's file is until then.
+    /// The socket file's temporary path.
     pub scratch: &'a OsStr,
-    /// Where the file goes that has the name.
+    /// The path to which an existing file is renamed.
     pub displaced: &'a OsStr,
 }
 
 impl Claim<'_> {
-    /// To be called where `/proc/self` is ours.
+    /// Examines the current occupant. `/proc/self` must refer to this process.
     pub fn holder(&self, predecessor: Predecessor<'_>) -> io::Result<Holder> {
         let file = match self.open(self.name) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Holder::Nothing),
@@ -57,7 +57,7 @@ impl Claim<'_> {
         Ok(if is_obsolete { Holder::Obsolete(status.inode) } else { Holder::Other })
     }
 
-    /// Takes the name from the holder that was found. Returns false, with nothing changed, if another program has it.
+    /// Takes the name from `holder`. Returns false, with nothing changed, if another program has it.
     pub fn take(&self, holder: Holder) -> io::Result<bool> {
         match holder {
             Holder::Other => Ok(false),
@@ -80,7 +80,7 @@ impl Claim<'_> {
         }
     }
 
-    /// Undoes [`Claim::take`], unless the name no longer is that of the file with this inode.
+    /// Undoes [`Claim::take`], unless the name no longer refers to the inode `own`.
     pub fn give_back(&self, own: u64) -> io::Result<()> {
         if self.inode(self.name)? != own {
             return Ok(());
@@ -103,7 +103,8 @@ impl Claim<'_> {
         match fds::nodes::rename_no_replace(self.directory, from, to) {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
-            // NFS has no such rename. A hard link would be atomic, but the kernel would go on reporting the scratch name for the socket.
+            // NFS doesn't support RENAME_NOREPLACE. A hard link would be atomic, but the kernel would keep reporting
+            // the scratch path for the socket.
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => match self.open(to) {
                 Ok(_) => Ok(false),
                 Err(_) => fds::rename_at(self.directory, from, to).map(|()| true),
@@ -113,7 +114,7 @@ impl Claim<'_> {
     }
 }
 
-/// Whether a socket of this kernel is bound to a file. A datagram socket can find out without any effect on a listener.
+/// Whether a socket on this kernel is bound to a file. Probing with a datagram socket has no effect on a listener.
 fn is_bound(file: &OwnedFd) -> io::Result<bool> {
     let probe = sockets::socket(libc::AF_UNIX, libc::SOCK_DGRAM, 0)?;
     let address = sys::unix::address(format!("/proc/self/fd/{}", file.as_raw_fd()).as_bytes());

@@ -1,7 +1,7 @@
-//! Connections to the node's syslog and journald, made again at the target.
+//! Reconnects the job's syslog and journald sockets on the target.
 //!
-//! Messages that the job has sent are in the source's logger already, and stay there when the job's end is closed. The image says that
-//! the peer is gone, which is what the job gets if the target has no such logger.
+//! Messages that the job has sent are already queued at the source's logger, and survive closing the job's end. The
+//! image records the peer as closed, which is what the job sees if the target has no such logger.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -38,7 +38,7 @@ const HEADER: [(&str, &str); 7] = [
     ("FORWARD_TO_CONSOLE=", "0"),
 ];
 
-/// The sockets that are connected again, by index.
+/// The reconnected sockets, by index.
 pub(crate) type Reconnected = BTreeMap<usize, OwnedFd>;
 
 /// Describes a connection to a logger, without its index.
@@ -84,7 +84,7 @@ fn stream_header(saved: &[u8]) -> Vec<u8> {
     header
 }
 
-/// Undoes escapes as in C.
+/// Decodes C-style escapes.
 fn unescape(mut text: &[u8]) -> Vec<u8> {
     let mut plain = Vec::new();
     loop {
@@ -104,7 +104,7 @@ fn unescape(mut text: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Connects the job's sockets to the loggers of this node, as far as it has them. The stubs must not have changed their root yet.
+/// Connects the job's sockets to this node's loggers, where they exist. The stubs must not have changed their root yet.
 pub(crate) fn reconnect(image: &TreeDescriptors, job: &Job<'_>, tapes: &mut dyn Tapes) -> Result<Reconnected> {
     let mut connected = Reconnected::new();
     for logger in &image.loggers {
@@ -121,7 +121,8 @@ pub(crate) fn reconnect(image: &TreeDescriptors, job: &Job<'_>, tapes: &mut dyn 
     Ok(connected)
 }
 
-/// The process itself connects, as its own user: a logger takes a stream's sender from SO_PEERCRED, and the job may control the path.
+/// Connects from within the process, as its own user: a logger identifies the sender by SO_PEERCRED, and the job may
+/// control the path.
 fn connect(
     logger: &LoggerConnection,
     image: &UnixImage,
@@ -129,7 +130,7 @@ fn connect(
     init: Pid,
     tapes: &mut dyn Tapes,
 ) -> io::Result<Option<OwnedFd>> {
-    // It doesn't block, so a logger that is stuck can't prolong the pause.
+    // Use a non-blocking socket, so that a stuck logger can't prolong the pause.
     let make = || sockets::socket(libc::AF_UNIX, image.kind | libc::SOCK_NONBLOCK, 0);
     let socket = namespace::visit(init, libc::CLONE_NEWNET, make)?;
     let (uid, gid) = logger.user;

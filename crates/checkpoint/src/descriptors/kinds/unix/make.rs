@@ -1,7 +1,7 @@
-//! Unix sockets made anew.
+//! Recreates Unix sockets.
 //!
-//! Connected pairs come from socketpair(2) when neither end has a name, and otherwise from a listener that exists for that
-//! moment: an accepted socket has its listener's name.
+//! Connected pairs come from socketpair(2) if neither end has a name. Otherwise they come from a temporary listener,
+//! because an accepted socket inherits its listener's name.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -18,15 +18,15 @@ use super::scratch::{Roots, Scratch, Scratches, bind_in_scratch, with_root};
 /// All Unix sockets of an image.
 #[derive(Debug)]
 pub(in super::super::super) struct Made {
-    /// By index.
+    /// The sockets, by index.
     pub sockets: Vec<OwnedFd>,
-    /// Where those with files are.
+    /// The temporary locations of their socket files.
     pub scratches: Scratches,
-    /// What is left to do, when descriptors are on their way through them: to be made as well, first.
+    /// Set if queued messages carry fds. The queues can only be filled once those files exist.
     pub unfinished: Option<Unfinished>,
 }
 
-/// Sockets whose queues are empty yet.
+/// Sockets whose queues haven't been filled yet.
 #[derive(Debug)]
 pub(in super::super::super) struct Unfinished {
     made: BTreeMap<usize, OwnedFd>,
@@ -34,10 +34,10 @@ pub(in super::super::super) struct Unfinished {
     bound: HashMap<usize, usize>,
 }
 
-/// The open files that are on their way through Unix sockets, by index.
+/// The fds of the files in flight, by file index.
 pub(in super::super::super) type InFlight = HashMap<u32, RawFd>;
 
-/// Fills the queues of sockets, and does what comes after that; to be called inside the job's namespaces.
+/// Fills the queues and completes the sockets. Must run in the job's namespaces.
 pub(in super::super::super) fn finish(
     images: &[UnixImage],
     pid_of: &(dyn Fn(u32) -> Option<i32> + Sync),
@@ -52,11 +52,11 @@ pub(in super::super::super) fn finish(
     Ok(Scratches { files: maker.scratches, roots: maker.roots })
 }
 
-/// Connected pairs that were made by others: by index of the first, that and its peer.
+/// Socket pairs that the stubs have created, by the index of the first end.
 pub(in super::super::super) type Pairs = BTreeMap<usize, (OwnedFd, OwnedFd)>;
 
-/// The pairs that a process made for itself: each end tells the other that it is of this process (SO_PEERCRED). To make one so again, the process
-/// itself has to do it: the index of the first end, with the process and its user and group of then.
+/// Lists the pairs whose ends both report the same process in SO_PEERCRED. That process has to call socketpair(2)
+/// itself. Returns the first end's index, the socket type, and the job PID, user and group.
 pub(in super::super::super) fn own_pairs(images: &[UnixImage]) -> Vec<(usize, i32, (u32, u32, u32))> {
     let mut pairs = Vec::new();
     for (index, image) in images.iter().enumerate() {
@@ -73,7 +73,7 @@ pub(in super::super::super) fn own_pairs(images: &[UnixImage]) -> Vec<(usize, i3
     pairs
 }
 
-/// Makes them; to be called inside the job's namespaces. `pid_of` gives our number of a process of the job.
+/// Recreates the sockets. Must run in the job's namespaces. `pid_of` translates job PIDs into host PIDs.
 pub(in super::super::super) fn make(
     images: &[UnixImage],
     pid_of: &(dyn Fn(u32) -> Option<i32> + Sync),
@@ -100,8 +100,8 @@ pub(in super::super::super) fn make(
         }
         maker.made.insert(index, socket);
     }
-    // Listeners first: an abstract name that a listener has can't be bound a second time afterwards, so pairs with
-    // the name of a listener are made before it.
+    // Create connected pairs before listeners: their temporary listeners need the same abstract names, which can't be
+    // bound twice.
     for index in 0..images.len() {
         maker.connected(index)?;
     }
@@ -127,10 +127,10 @@ struct Maker<'a> {
     images: &'a [UnixImage],
     pid_of: &'a (dyn Fn(u32) -> Option<i32> + Sync),
     made: BTreeMap<usize, OwnedFd>,
-    /// Peers of those whose peer is gone, until their queues are filled.
+    /// Temporary peers of orphaned sockets, kept until the queues are filled.
     gone: BTreeMap<usize, OwnedFd>,
     pairs: Pairs,
-    /// Where named sockets were bound: index of their scratch.
+    /// For each socket bound to a path, its index in `scratches`.
     bound: HashMap<usize, usize>,
     scratches: Vec<Scratch>,
     roots: Roots,
@@ -142,7 +142,7 @@ fn broken(what: &str) -> io::Error {
 }
 
 impl Maker<'_> {
-    /// References between sockets stay inside the image.
+    /// Checks that a socket's references to other sockets are in range.
     fn check(&self, index: usize) -> io::Result<()> {
         let inside = |other: u32| (other as usize) < self.images.len();
         let fine = match &self.images[index].state {
@@ -168,7 +168,7 @@ impl Maker<'_> {
         self.made.get(&index).map(AsFd::as_fd).ok_or_else(|| broken("one that was needed early"))
     }
 
-    /// Pairs of streams, streams whose peer is gone, and pairs of datagram sockets without names.
+    /// Creates connected and orphaned stream sockets, and unnamed datagram pairs.
     fn connected(&mut self, index: usize) -> io::Result<()> {
         if self.made.contains_key(&index) {
             return Ok(());
@@ -194,7 +194,7 @@ impl Maker<'_> {
         Ok(())
     }
 
-    /// Fills all queues, and does what has to come after that.
+    /// Fills all queues, then connects datagram sockets and applies shutdowns and options.
     fn fill_all(&mut self) -> io::Result<()> {
         for index in 0..self.images.len() {
             self.fill_connected(index)?;
@@ -211,7 +211,7 @@ impl Maker<'_> {
         Ok(())
     }
 
-    /// Fills the queue of one that [`Maker::connected`] has made, and ends what has ended of the connection.
+    /// Fills the queue of a socket from [`Maker::connected`], and restores the connection's shutdown state.
     fn fill_connected(&mut self, index: usize) -> io::Result<()> {
         let image = &self.images[index];
         if let Some(other) = self.gone.remove(&index) {
@@ -219,21 +219,21 @@ impl Maker<'_> {
             large_send_buffer(other.as_fd())?;
             self.fill(other.as_fd(), &image.queue)?;
             if image.reset {
-                // Unread data in a socket that is closed makes ECONNRESET at its peer.
+                // Closing a socket with unread data causes ECONNRESET at its peer.
                 fds::write(own, b"x")?;
             }
             return Ok(());
         }
         let UnixState::Connected(peer) = image.state else { return Ok(()) };
         let peer = peer as usize;
-        // Datagram sockets with names have their own way.
+        // Named datagram sockets are filled by `fill_datagrams`.
         if self.is_datagram(index) && (image.name.is_some() || self.address(peer).is_some()) {
             return Ok(());
         }
         let other = self.fd(peer)?;
         large_send_buffer(other)?;
         self.fill(other, &image.queue)?;
-        // An end that is shut can't be filled any more: whoever comes second of the two shuts both.
+        // A socket can't be filled after shutdown, so shut down both ends once the second is filled.
         if peer < index {
             shut(self.fd(index)?, image.shutdown)?;
             shut(other, self.images[peer].shutdown)?;
@@ -241,15 +241,15 @@ impl Maker<'_> {
         Ok(())
     }
 
-    /// A connected pair: the socket, its peer.
+    /// Creates a connected pair, and returns the socket and its peer.
     fn pair(&mut self, index: usize, peer: Option<usize>) -> io::Result<(OwnedFd, OwnedFd)> {
         let image = &self.images[index];
         let credentials = |index: usize| self.images[index].peer_credentials.map(|(uid, gid, _)| (uid, gid));
         let (own_name, peer_name) = (self.address(index), peer.and_then(|peer| self.address(peer)));
         match (own_name, peer_name) {
             (None, None) => as_user(credentials(index), || sockets::socket_pair(image.kind)),
-            // The named one was accepted. Where both have names either may have been; the one that shares its name with
-            // others certainly was.
+            // The named end is the accepted one. If both have names, either may be, but one that shares its name with
+            // other sockets must be.
             (None, Some(name)) => {
                 let (server, client) = (credentials(index), peer.and_then(credentials));
                 let (client, server) = connect_to(&self.roots, image.kind, name, None, server, client)?;
@@ -278,7 +278,7 @@ impl Maker<'_> {
         let backlog = i32::try_from(*backlog).unwrap_or(i32::MAX);
         let unread: Vec<_> = waiting.iter().map(|client| Unaccepted::of(Some(*client))).collect();
         let waiting = if image.unaccepted.is_empty() { &unread } else { &image.unaccepted };
-        // Clients learn from the listener who their server is.
+        // Clients get SO_PEERCRED from the user that calls listen(2).
         as_user(user, || sockets::listen(fd.as_fd(), i32::MAX))?;
         for connection in waiting {
             let client = connection.client.map(|client| client as usize);
@@ -299,7 +299,7 @@ impl Maker<'_> {
         Ok(())
     }
 
-    /// What is left: sockets that stand alone, and datagram sockets with names.
+    /// Creates the remaining sockets: unconnected ones, and named datagram sockets.
     fn single(&mut self, index: usize) -> io::Result<()> {
         if self.made.contains_key(&index) {
             return Ok(());
@@ -318,7 +318,7 @@ impl Maker<'_> {
 
     fn fill_datagrams(&mut self, index: usize) -> io::Result<()> {
         let image = &self.images[index];
-        // Pairs without names are filled already.
+        // Unnamed pairs are already filled.
         let Some(address) = self.address(index) else { return Ok(()) };
         if !self.is_datagram(index) {
             return Ok(());
@@ -334,7 +334,7 @@ impl Maker<'_> {
                 None => {
                     temporary = sockets::socket(libc::AF_UNIX, libc::SOCK_DGRAM, 0)?;
                     if !message.sender.is_empty() {
-                        // The sender is gone; its name is needed for this moment.
+                        // The sender has been closed, so bind its name temporarily.
                         borrowed = bind_in_scratch(&self.roots, temporary.as_fd(), &message.sender, None)?;
                     }
                     temporary.as_fd()
@@ -354,7 +354,7 @@ impl Maker<'_> {
         if !self.is_datagram(index) {
             return Ok(());
         }
-        // A pair without names is connected already.
+        // An unnamed pair is already connected.
         let Some(address) = self.address(peer) else { return Ok(()) };
         let fd = self.fd(index)?;
         self.at_name_of(peer, || sockets::connect(fd, address))
@@ -369,7 +369,7 @@ impl Maker<'_> {
         set_options(fd, &image.options)
     }
 
-    /// The open files that come with a message.
+    /// The fds attached to a message.
     fn files(&self, message: &UnixMessage) -> io::Result<Vec<RawFd>> {
         let file = |index: &u32| self.in_flight.get(index).copied().ok_or_else(|| broken("a descriptor of no file"));
         message.files.iter().map(file).collect()
@@ -382,7 +382,7 @@ impl Maker<'_> {
     /// Binds a socket to its name.
     fn bind(&mut self, index: usize, fd: BorrowedFd<'_>) -> io::Result<()> {
         let name = self.images[index].name.as_ref().ok_or_else(|| broken("a listener without a name"))?;
-        // Accepted sockets show the file of their listener; only one socket may bring it.
+        // Accepted sockets report their listener's file, but only one socket may recreate it.
         let is_taken = name.file.as_ref().is_some_and(|file| {
             self.bound.keys().any(|other| {
                 self.images[*other].name.as_ref().and_then(|other| other.file.as_ref()).map(|other| &other.path)
@@ -398,7 +398,7 @@ impl Maker<'_> {
         Ok(())
     }
 
-    /// Runs something where this socket's name leads to it.
+    /// Runs `work` with a root directory in which this socket's address resolves to it.
     fn at_name_of<T: Send>(&self, index: usize, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         match self.bound.get(&index) {
             Some(&scratch) => with_root(&self.scratches[scratch], work),
@@ -409,7 +409,7 @@ impl Maker<'_> {
 
 fn credentials(message: &UnixMessage, pid_of: &dyn Fn(u32) -> Option<i32>) -> Option<(i32, u32, u32)> {
     let (process, uid, gid) = message.credentials?;
-    // A process that isn't in the job shows as 0 there, and so do we.
+    // A sender outside the job appears as PID 0 inside it, and so does this process.
     let own = i32::try_from(std::process::id()).unwrap_or(0);
     Some((process.and_then(pid_of).unwrap_or(own), uid, gid))
 }
@@ -431,7 +431,7 @@ pub(in super::super::super) fn send(
     }
 }
 
-/// A client and its server, through a listener of that name that ends at once.
+/// Creates a client and an accepted socket through a temporary listener with this name.
 fn connect_to(
     roots: &Roots,
     kind: i32,
@@ -458,21 +458,21 @@ fn connect_to(
     Ok((client, server))
 }
 
-/// Runs something as another user, for the sake of SO_PEERCRED.
+/// Runs `work` as another user, so that SO_PEERCRED reports that user.
 pub(in super::super::super) fn as_user<T>(
     user: Option<(u32, u32)>,
     work: impl FnOnce() -> io::Result<T>,
 ) -> io::Result<T> {
     let Some((uid, gid)) = user.filter(|user| *user != (0, 0) && user.0 != u32::MAX) else { return work() };
     fds::set_thread_identity(uid, gid)?;
-    // The user may have reached a socket's file by a group, or before its mode was changed.
+    // Keep root's file access: the user may have reached the socket file through a group, or before a chmod.
     fds::use_files_as_root();
     let result = work();
     fds::set_thread_identity(0, 0)?;
     result
 }
 
-/// Makes room for whatever was in the queue; the size that belongs there is set last.
+/// Enlarges the send buffer so that the whole queue fits. The original size is restored last.
 pub(in super::super::super) fn large_send_buffer(fd: BorrowedFd<'_>) -> io::Result<()> {
     sockets::set_int_option(fd, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, 256i32 << 20)
 }

@@ -1,7 +1,7 @@
 //! Unix sockets.
 //!
-//! `sock_diag(7)` tells who is connected to whom; what waits in a socket is peeked. [`outside`] judges a socket whose peer is outside the
-//! job. [`make`] creates them at the target.
+//! `sock_diag(7)` reports each socket's peer, and queued messages are peeked. [`outside`] classifies sockets whose peer
+//! is outside the job. [`make`] recreates the sockets on the target.
 
 mod claim;
 pub(crate) mod loggers;
@@ -33,7 +33,7 @@ use crate::obstacles::cause::{Cause, UnixAddress};
 /// States as sock_diag shows them.
 const LISTENING: u8 = 10;
 const ESTABLISHED: u8 = 1;
-/// How many names of a directory are looked at for one of a socket's file. The job stands still meanwhile.
+/// Maximum number of directory entries searched for another link to a socket file. The search runs during the pause.
 const NAMES_LOOKED_AT: usize = 4096;
 
 /// A Unix socket.
@@ -99,7 +99,7 @@ impl Handler for Unix {
         }
         let queue = dump.queues.remove(&index).unwrap_or_default();
         let image = image(seen, inode, queue, is_cut_off, dump)?;
-        // Accepted sockets, of which there may be thousands, only show the file of their listener.
+        // Skip accepted sockets: there may be thousands, and they only report their listener's file.
         let may_own_file = image.kind == libc::SOCK_DGRAM || !matches!(image.state, UnixState::Connected(_));
         if may_own_file && image.name.as_ref().is_some_and(|name| name.file.is_some()) {
             let file = fds::status(sockets::bound_file(seen.file()?.as_fd())?.as_fd())?;
@@ -112,14 +112,15 @@ impl Handler for Unix {
     }
 }
 
-/// Judges a socket of another network namespace that the caller doesn't claim.
+/// Checks a non-external socket that belongs to a network namespace outside the job.
 fn stranger(seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
-    // One whose peer is gone says all about itself: what is left of a connection that the caller has closed.
+    // A socket whose peer is closed needs no sock_diag data. It remains from an external connection that the caller has
+    // closed.
     if has_lost_its_peer(seen)? {
         return Ok(None);
     }
-    // The caller gave its keys before we looked: what came since is most likely the caller's too. In the freeze there is
-    // nothing newer than the keys. Standard streams are as old as the job.
+    // While the job runs, this is most likely an external socket created after the caller listed its keys. That can't
+    // happen during the pause, or for the standard streams, which exist from the job's start.
     if !view.is_frozen && seen.number > libc::STDERR_FILENO {
         return Ok(None);
     }
@@ -141,7 +142,7 @@ fn is_unix(seen: &Seen) -> io::Result<bool> {
 /// Whether a client has sent something to a server that hasn't accepted it yet.
 ///
 /// # Errors
-/// Those of asking `diag`.
+/// If the sock_diag query fails.
 pub(in super::super) fn is_unaccepted(diag: &OwnedFd) -> io::Result<bool> {
     for listener in diag::unix_listeners(diag)?.values() {
         for client in &listener.waiting {
@@ -178,7 +179,7 @@ fn number_sockets(dump: &mut Dumping<'_>) -> Result<(), Problem> {
     Ok(())
 }
 
-/// A socket that `is_cut_off` leaves its peer behind.
+/// Dumps a socket. With `is_cut_off`, its peer is outside the job and is recorded as closed.
 fn image(
     seen: &Seen,
     inode: u64,
@@ -200,7 +201,7 @@ fn image(
         None => return Err(Problem::Blocked(Cause::DescriptorChanged)),
     };
     let state = if is_cut_off { UnixState::Orphaned } else { state(socket, inode, dump)? };
-    // A client that has gone may have left some.
+    // A client that has closed its socket may have left data.
     let has_unread = socket.waiting.contains(&0) || state == UnixState::Waiting && sockets::memory_unread(fd)? > 0;
     if has_unread && !dump.takes_unaccepted {
         return Err(Problem::Blocked(Cause::UnixConnectionUnaccepted));
@@ -255,7 +256,7 @@ fn state(socket: &UnixSocket, inode: u64, dump: &Dumping<'_>) -> Result<UnixStat
     }
 }
 
-/// The images of messages.
+/// Converts queued messages to their images.
 pub(in super::super) fn queue(waiting: Vec<Message>, job: &Job<'_>) -> Vec<UnixMessage> {
     let number = |pid: i32| (pid > 0).then(|| job.number_of(Pid::from_raw(pid))).flatten();
     let message = |Message { peeked, files }| UnixMessage {
@@ -270,7 +271,7 @@ pub(in super::super) fn queue(waiting: Vec<Message>, job: &Job<'_>) -> Vec<UnixM
 fn name(seen: &Seen, view: &View<'_>) -> Result<Option<UnixName>, Problem> {
     let fd = seen.file()?.as_fd();
     let address = sockets::local_address(fd)?;
-    // The family alone: it has no name.
+    // An unnamed socket's address has only the family.
     if address.len() <= 2 {
         return Ok(None);
     }
@@ -293,8 +294,8 @@ pub(in super::super) fn file(seen: &Seen, view: &View<'_>) -> io::Result<Option<
     Ok(Some(SocketFile { path: ByteBuf::from(path), mode: status.mode & 0o7777, owner: (status.uid, status.gid) }))
 }
 
-/// Another name that a socket's file has in the same directory. Who wants a socket to appear in one step binds it under a name of no
-/// matter, makes a link under the one that clients know, and removes the first.
+/// Finds another hard link to a socket file in the same directory. Some servers publish a socket atomically: they bind
+/// a temporary name, link it to the public one, and unlink the first.
 fn other_name(path: &[u8], status: &fds::Status, view: &View<'_>) -> Option<Vec<u8>> {
     if status.links == 0 {
         return None;

@@ -1,7 +1,7 @@
 //! Connections from the job to servers outside it.
 //!
-//! A connection to the node's syslog or journald is made again at the target ([`super::loggers`]). Any other can be handed over as
-//! closed if the user says so. Both are only read at the source, so an abort leaves them intact.
+//! A connection to the node's syslog or journald is reconnected on the target ([`super::loggers`]). Any other can be
+//! restored as closed if the user allows it. The source only reads these sockets, so an abort leaves them intact.
 
 use std::ffi::OsStr;
 use std::io;
@@ -21,7 +21,7 @@ use super::super::View;
 use super::{LISTENING, address, parse_address};
 use crate::obstacles::cause::{Cause, UnixAddress};
 
-/// Where syslog(3) connects to.
+/// The socket that syslog(3) connects to.
 const SYSLOG: &str = "/dev/log";
 /// The socket to which programs connect their standard output.
 pub(super) const JOURNAL_STDOUT: &str = "/run/systemd/journal/stdout";
@@ -33,7 +33,7 @@ const LOGGERS: [(&str, bool); 5] = [
     ("/run/systemd/journal/socket", false),
     (JOURNAL_STDOUT, false),
 ];
-/// In place of a path: every server.
+/// The keyword that matches every server, in place of a path.
 const ALL: &str = "all";
 /// RCV_SHUTDOWN and SEND_SHUTDOWN, which a stream gets when its peer is closed.
 const SHUT_BOTH: u8 = 3;
@@ -41,7 +41,7 @@ const SHUT_BOTH: u8 = 3;
 /// How one migration treats connections to servers outside the job.
 #[derive(Debug, Default)]
 pub(crate) struct NodeConnections {
-    /// Servers whose connections are handed over as closed.
+    /// Servers whose connections are restored as closed.
     pub closed: Vec<PathBuf>,
     has_logger: AtomicBool,
 }
@@ -53,16 +53,16 @@ impl NodeConnections {
     }
 }
 
-/// What becomes of a socket whose peer is outside the job.
+/// How a socket with a peer outside the job is migrated.
 pub(super) enum Outside {
-    /// It is connected to the first of these paths that accepts it.
+    /// Reconnect it to the first of these paths that accepts the connection.
     Logger(Vec<PathBuf>),
-    /// It behaves as if its peer had closed.
+    /// Restore it as if its peer had closed.
     Closed,
     Blocked(Cause),
 }
 
-/// `None` for a socket without a peer outside the job.
+/// Classifies a socket; `None` if it has no peer outside the job.
 pub(super) fn judge(seen: &Seen, socket: &UnixSocket, view: &View<'_>) -> io::Result<Option<Outside>> {
     let known = view.unix_sockets()?;
     let mut listeners = known.values().filter(|other| other.state == LISTENING && view.has_socket(other.inode));
@@ -90,7 +90,8 @@ pub(super) fn judge(seen: &Seen, socket: &UnixSocket, view: &View<'_>) -> io::Re
         return Ok(Some(Outside::Blocked(cause)));
     }
     let server = Server { address: server, inode: socket.peer.unwrap_or(0), view };
-    // A new connection couldn't deliver what a logger has sent, so the job reads that and then connects again itself.
+    // Unread data from the logger can't be put on a new connection. Restore it as closed, so that the job reads the
+    // data and reconnects.
     if let Some(paths) = server.logger_paths(seen)? {
         if sys::fds::bytes_waiting(seen.file()?.as_fd())? > 0 {
             return Ok(Some(Outside::Closed));
@@ -107,14 +108,14 @@ pub(super) fn judge(seen: &Seen, socket: &UnixSocket, view: &View<'_>) -> io::Re
 
 /// The other end of a connection.
 struct Server<'a> {
-    /// As the server has bound it, which need not be the path that the job has connected to.
+    /// The server's bound address, which may differ from the path that the job connected to.
     address: UnixAddress,
     inode: u64,
     view: &'a View<'a>,
 }
 
 impl Server<'_> {
-    /// If it is a logger: the paths at which another node may have the same service.
+    /// If the server is a logger, returns the paths at which another node may provide the same service.
     fn logger_paths(&self, seen: &Seen) -> io::Result<Option<Vec<PathBuf>>> {
         let UnixAddress::Path(bound) = &self.address else { return Ok(None) };
         let in_chroot = |root: &Path| root.join(SYSLOG.trim_start_matches('/'));
@@ -128,7 +129,7 @@ impl Server<'_> {
         Ok(Some(std::iter::once(path.to_owned()).chain(fallback).collect()))
     }
 
-    /// The one of these names that is the server's, or else the first that leads to its file.
+    /// Returns the path that equals the server's address, or else the first that resolves to its socket file.
     fn find_among<'p>(&self, paths: &'p [PathBuf]) -> io::Result<Option<&'p Path>> {
         let mut paths = paths.iter().map(PathBuf::as_path);
         let bound = match &self.address {

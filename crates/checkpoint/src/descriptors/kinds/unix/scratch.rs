@@ -1,9 +1,9 @@
-//! Names of Unix sockets in the file system.
+//! Binds Unix sockets to their original paths without touching the files at those paths.
 //!
-//! A socket's name is the string it was bound with, and binding makes a file. The file of the source may be the target's as
-//! well (a shared file system) and belongs to the source until the owner changes. So a socket is bound in a *scratch
-//! directory* beside the place of its file, with that directory as root: the string is right, and [`Scratches::publish`]
-//! renames the file to its place when the time has come, if that is [free](super::claim).
+//! A socket's address is the string passed to bind(2), which also creates a file. On a shared file system, that file
+//! belongs to the source until the commit. Each socket is therefore bound while chrooted into a *scratch directory*
+//! beside its final path, which gives it the right address. [`Scratches::publish`] later renames the file into place,
+//! if the path is [free](super::claim).
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -24,23 +24,23 @@ use crate::error::{Error, Result};
 use crate::obstacles::cause::Cause;
 use crate::sandbox::INIT;
 
-/// A directory in which sockets were bound, with directories of its own. It goes with the last of them.
+/// A scratch directory with its subdirectories. It is removed when its last user is dropped.
 ///
-/// Everything in it is reached from the descriptor of its parent, which means the same in every mount namespace.
+/// All access goes through the parent's fd, which is valid in every mount namespace.
 #[derive(Debug)]
 struct Root {
-    /// The directory that the sockets' files belong into.
+    /// The final directory of the socket files.
     parent: OwnedFd,
-    /// The scratch directory in it.
+    /// The scratch directory's name in `parent`.
     name: String,
     inside: Mutex<Inside>,
 }
 
 #[derive(Debug, Default)]
 struct Inside {
-    /// From the parent, in the order in which they were made.
+    /// Relative to the parent, in order of creation.
     directories: Vec<PathBuf>,
-    /// Where sockets are, below the scratch directory.
+    /// The socket files, relative to the scratch directory.
     files: HashSet<PathBuf>,
 }
 
@@ -49,8 +49,7 @@ impl Root {
         self.inside.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether nothing in it is in the way of a socket that is called `below`: one of that name, a socket where it needs a directory, or
-    /// the other way round.
+    /// Whether a socket can be bound at `below` without colliding with an existing socket file or directory.
     fn has_room(&self, below: &Path) -> bool {
         let inside = self.inside();
         !inside.files.iter().any(|file| below.starts_with(file))
@@ -61,7 +60,7 @@ impl Root {
         fds::open_at(Some(self.parent.as_fd()), self.name.as_ref(), libc::O_PATH | libc::O_DIRECTORY, 0)
     }
 
-    /// Makes a directory below the scratch directory, and those above it.
+    /// Creates a directory and its ancestors within the scratch directory.
     fn make_room(&self, below: &Path) -> io::Result<()> {
         let directory = Path::new(&self.name).join(below);
         let mut wanted: Vec<&Path> = directory.ancestors().filter(|path| !path.as_os_str().is_empty()).collect();
@@ -93,15 +92,15 @@ impl Drop for Root {
     }
 }
 
-/// The scratch directories, by the directory that they are in (none: a temporary one).
+/// The scratch directories, by parent directory (`None` for a temporary directory).
 ///
-/// One serves all sockets whose files belong into the same directory: to remove one takes some file systems milliseconds, and a server may
-/// listen at dozens of names.
+/// All sockets in one directory share a scratch directory: rmdir takes milliseconds on some file systems, and a server
+/// may listen on dozens of paths.
 #[derive(Debug, Default)]
 pub(super) struct Roots(RefCell<Vec<(Option<PathBuf>, Arc<Root>)>>);
 
 impl Roots {
-    /// A place for a socket that is called `below`.
+    /// Reserves the path `below` in a scratch directory.
     fn place(&self, directory: Option<&Path>, below: PathBuf) -> io::Result<Scratch> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let mut roots = self.0.borrow_mut();
@@ -141,16 +140,16 @@ pub(super) struct Scratch {
     place: Option<Place>,
 }
 
-/// Where a socket's file belongs.
+/// The final location of a socket file.
 #[derive(Debug)]
 struct Place {
     /// Its last component is the name in the scratch directory's parent.
     path: PathBuf,
     /// The inode of the socket at the source.
     socket: u64,
-    /// Where the file goes that has had the name, from the parent.
+    /// The path, relative to the parent, to which an existing file is renamed.
     displaced: PathBuf,
-    /// The inode of the socket's file, from when it has the name until that is final.
+    /// The socket file's inode, from when it is published until that is made permanent.
     revocable: Option<u64>,
 }
 
@@ -174,7 +173,7 @@ impl Scratch {
         }
     }
 
-    /// Puts the socket's file where it belongs.
+    /// Renames the socket file to its final path.
     fn publish(&mut self, files: &[SocketFileIdentity]) -> Result<()> {
         let Some(place) = &self.place else { return Ok(()) };
         let taken = self.claim(place, |claim| {
@@ -210,22 +209,23 @@ impl Drop for Scratch {
 #[derive(Debug, Default)]
 pub(crate) struct Scratches {
     pub(super) files: Vec<Scratch>,
-    /// Kept, also if nothing is in them any more: they are not to be removed while the job stands still.
+    /// Kept even when empty, so that they aren't removed during the pause.
     pub(super) roots: Roots,
 }
 
 impl Scratches {
-    /// Fails if another program has the name of a socket. `files` are those of the job's sockets at the source.
+    /// Fails if another program occupies a socket's path. `files` identifies the job's socket files on the source.
     pub fn check(&self, files: &[SocketFileIdentity]) -> Result<()> {
         self.files.iter().try_for_each(|scratch| scratch.check(files))
     }
 
-    /// Puts the sockets' files where they belong. Dropping this before [`Scratches::keep`] undoes it; the directories go then in any case.
+    /// Renames the socket files to their final paths. Dropping `self` before [`Scratches::keep`] undoes that. The
+    /// scratch directories are removed on drop either way.
     pub fn publish(&mut self, files: &[SocketFileIdentity]) -> Result<()> {
         self.files.iter_mut().try_for_each(|scratch| scratch.publish(files))
     }
 
-    /// Takes out those on these devices.
+    /// Splits off the sockets whose files are on these devices.
     pub fn split_off(&mut self, devices: &[u64]) -> Scratches {
         let is_on = |root: &Root| {
             !devices.is_empty() && fds::status(root.parent.as_fd()).is_ok_and(|parent| devices.contains(&parent.device))
@@ -235,13 +235,13 @@ impl Scratches {
         Scratches { files, roots: Roots(RefCell::new(roots)) }
     }
 
-    /// Makes the names final.
+    /// Makes the published paths permanent.
     pub fn keep(&mut self) {
         self.files.iter_mut().flat_map(|scratch| &mut scratch.place).for_each(|place| place.revocable = None);
     }
 }
 
-/// Runs something in a thread whose root and working directory are this directory.
+/// Runs `work` in a thread whose root and working directory are the scratch directory.
 pub(super) fn with_root<T: Send>(scratch: &Scratch, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     own_thread::run("in a scratch", || {
         namespaces::leave_shared_directory()?;
@@ -250,8 +250,8 @@ pub(super) fn with_root<T: Send>(scratch: &Scratch, work: impl FnOnce() -> io::R
     })
 }
 
-/// Binds a socket. A name that is a path is bound in a scratch directory, which comes back; the file in it gets its place
-/// when there is one for it, which comes with the inode of the source's socket.
+/// Binds a socket. A path address is bound in a scratch directory, which is returned. `file` gives the socket file's
+/// final path, if it has one, and the inode of the source's socket.
 pub(super) fn bind_in_scratch(
     roots: &Roots,
     fd: BorrowedFd<'_>,
@@ -263,7 +263,7 @@ pub(super) fn bind_in_scratch(
         Some(path) => path.split(|byte| *byte == 0).next().unwrap_or_default(),
     };
     let directory = file.map(|(file, _)| Path::new(OsStr::from_bytes(&file.path)).parent().unwrap_or(Path::new("/")));
-    // Absolute or not, it is the same place when root and working directory are one.
+    // Absolute and relative paths are equivalent here, because the root is also the working directory.
     let (mut below, mut passed) = (PathBuf::new(), Vec::new());
     for component in Path::new(OsStr::from_bytes(path)).components() {
         match component {
@@ -293,7 +293,7 @@ pub(super) fn bind_in_scratch(
     Ok(Some(scratch))
 }
 
-/// A directory of the job in which files can be made.
+/// Opens a writable directory in the job's mount namespace.
 fn temporary_directory() -> io::Result<OwnedFd> {
     let writable = |path: &&str| {
         let path = std::ffi::CString::new(*path).unwrap_or_default();
@@ -305,7 +305,7 @@ fn temporary_directory() -> io::Result<OwnedFd> {
     fds::open_at(None, path.as_ref(), libc::O_PATH | libc::O_DIRECTORY, 0)
 }
 
-/// Gives a socket a name under which nobody can find it in the file system.
+/// Binds a socket to an address without leaving a file at that path.
 pub(in super::super::super) fn name(fd: BorrowedFd<'_>, address: &[u8]) -> io::Result<()> {
     bind_in_scratch(&Roots::default(), fd, address, None).map(drop)
 }
