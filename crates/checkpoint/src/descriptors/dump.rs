@@ -10,12 +10,12 @@ use sys::fds::{self, Owner};
 use sys::proc::{Place, Proc};
 use sys::{Pid, libc, tty};
 
-use super::ahead::{Ahead, EpollInfo};
-use super::ask::{self, Told};
-use super::flight;
-use super::held::{self, Scope};
+use super::epoll_info::{Ahead, EpollInfo};
+use super::fd_query::{self, Told};
+use super::held_paths::{self, Scope};
 use super::image::{Kind, OpenFile, ProcessLock, SignalTarget, Slot, Table, TargetKind, TreeDescriptors};
-use super::kinds::unix::outside::NodeConnections;
+use super::in_flight;
+use super::kinds::unix::outside_peers::NodeConnections;
 use super::kinds::{self, Dumping, Problem, View, index32, locks};
 use super::scan::{self, Listed, Observed, Scan, Seen, is_gone};
 use super::{Job, Process, Tapes};
@@ -56,7 +56,7 @@ pub fn obstacles(job: &Job<'_>, external: &dyn External) -> Result<Vec<MoveObsta
 pub(crate) fn blockers(job: &Job<'_>, external: &dyn External, connections: &NodeConnections) -> Result<Vec<Blocker>> {
     let mut scan = look(job)?;
     // An fd that leaves a socket's queue during the scan has been received by a process.
-    let has_more_in_flight = flight::follow_running(&mut scan, external).unwrap_or(true);
+    let has_more_in_flight = in_flight::follow_running(&mut scan, external).unwrap_or(true);
     let mut view = View::new(job, external, &scan, false);
     view.connections = Some(connections);
     view.has_more_in_flight = has_more_in_flight;
@@ -113,11 +113,11 @@ fn failure(seen: &Seen, error: io::Error) -> Error {
 /// # Errors
 /// /proc can't be read.
 pub fn required_files(job: &Job<'_>) -> Result<(Vec<RequiredFile>, Vec<WrittenFile>)> {
-    let open = held::of_running(job, &LinkFinder::of(job.init), Scope::RegularFiles)?;
+    let open = held_paths::of_running(job, &LinkFinder::of(job.init), Scope::RegularFiles)?;
     let node = NodePaths::read(job.init).map_err(|error| Error::system("reading the job's mounts", error))?;
     let mut paths = JobPaths::default();
     let in_job = |(path, usage): (Vec<u8>, Usage)| {
-        let path = match held::in_process(&path) {
+        let path = match held_paths::in_process(&path) {
             Some((process, path)) => paths.of(job.init, job.pid_of(process)?, path)?,
             None => path,
         };
@@ -149,7 +149,7 @@ pub fn dump(
 
 /// State that was prepared for the dump while the job was running.
 pub(crate) struct Known<'a> {
-    pub queues: Option<&'a kinds::queues::QueueDirectory>,
+    pub queues: Option<&'a kinds::message_queues::QueueDirectory>,
     pub names: LinkFinder,
     pub connections: Option<&'a NodeConnections>,
 }
@@ -174,14 +174,14 @@ pub(crate) fn dump_for(
         ahead.tell(&scan);
     }
     scan.read_ahead(external);
-    let queues = flight::follow(&mut scan, &mut flags, external)
+    let queues = in_flight::follow(&mut scan, &mut flags, external)
         .map_err(|error| Error::system("reading what waits in the job's sockets", error))?;
     let mut view = View::new(job, external, &scan, true);
     view.names = known.names;
     view.connections = known.connections;
     let named_queues = known
         .queues
-        .map_or_else(|| kinds::queues::named(job), |directory| kinds::queues::named_in(directory, job))
+        .map_or_else(|| kinds::message_queues::named(job), |directory| kinds::message_queues::named_in(directory, job))
         .map_err(|error| Error::system("reading the job's message queues", error))?;
     let mut dump = Dumping {
         takes_unaccepted,
@@ -249,7 +249,7 @@ fn look_into(job: &Job<'_>, tapes: &mut dyn Tapes) -> Result<(Scan, Vec<i32>)> {
     let unreadable = |error| Error::system("reading the job's descriptors", error);
     let tables = scan::tables(job.processes).map_err(unreadable)?;
     let first: Vec<Process> = tables.iter().filter_map(|processes| processes.first().copied()).collect();
-    let told = ask::ask(&first, tapes)?;
+    let told = fd_query::ask(&first, tapes)?;
     let asked: Vec<_> = tables.iter().zip(&first).zip(&told).collect();
     let looked = parallel::map(&asked, |&((processes, first), told)| {
         let failed = |error| Error::process(first.process, "reading its descriptors", error);

@@ -25,15 +25,15 @@
 //! - Resources that only one node can hold (locks, and Unix socket paths on a shared file system) are taken in
 //!   [`Restorer::finish`], after the commit.
 
-mod ahead;
-mod ask;
-pub(crate) mod calm;
 mod dump;
-mod flight;
-pub(crate) mod held;
+mod epoll_info;
+mod fd_query;
+pub(crate) mod held_paths;
 pub mod image;
+mod in_flight;
 mod kinds;
 pub(crate) mod namespace;
+pub(crate) mod pending_accept;
 mod preview;
 mod restore;
 mod scan;
@@ -47,8 +47,8 @@ use sys::tape::{Results, Tape};
 
 use crate::error::{Error, Result};
 
-pub use ahead::EpollInfo;
-pub(crate) use ask::table_size;
+pub use epoll_info::EpollInfo;
+pub(crate) use fd_query::table_size;
 
 /// Former name of [`obstacles`].
 #[deprecated(note = "renamed to `obstacles`")]
@@ -56,15 +56,17 @@ pub use dump::obstacles as stay_reasons;
 pub(crate) use dump::{Known, blockers, dump_for, tell_timers};
 pub use dump::{dump, obstacles, required_files};
 pub use image::TreeDescriptors;
-pub(crate) use kinds::linked::{names as names_for_the_move, remove_names};
+pub(crate) use kinds::hard_linked::{names as names_for_the_move, remove_names};
 pub(crate) use kinds::locks::{HeldLock, held as held_locks};
-pub(crate) use kinds::queues::{QueueDirectory, make as make_queues, named as named_queues};
-pub(crate) use kinds::unix::{loggers::reconnect as reconnect_loggers, outside::NodeConnections, scratch::Scratches};
+pub(crate) use kinds::message_queues::{QueueDirectory, make as make_queues, named as named_queues};
+pub(crate) use kinds::unix::{
+    loggers::reconnect as reconnect_loggers, outside_peers::NodeConnections, scratch::Scratches,
+};
 pub(crate) use kinds::{
-    content::{make_deleted_beside, program as program_content},
     events::advance,
     paths::open_flags,
-    removed::{DELETED, add as add_removed},
+    unlinked::{DELETED, add as add_removed},
+    unnamed_files::{make_deleted_beside, program as program_content},
 };
 pub(crate) use preview::Early;
 pub use preview::{EpollPreview, Preview, preview};
@@ -129,3 +131,8 @@ pub trait Tapes {
     /// The process isn't a stub, or can't receive the fd.
     fn import(&mut self, process: u32, descriptor: BorrowedFd<'_>) -> io::Result<RawFd>;
 }
+
+// TEMPORARY
+pub(crate) use held_paths as held;
+// TEMPORARY
+pub(crate) use pending_accept as calm;

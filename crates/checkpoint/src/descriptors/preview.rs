@@ -12,7 +12,7 @@ use sys::libc;
 use sys::numbers::{NumberMap, NumberSet};
 
 use super::Job;
-use super::ahead::{self, EpollInfo};
+use super::epoll_info::{self, EpollInfo};
 use super::kinds::{View, epoll};
 use super::scan;
 use crate::error::{Error, Result};
@@ -88,7 +88,7 @@ const RARE_MODES: u32 = (libc::EPOLLONESHOT | libc::EPOLLWAKEUP | libc::EPOLLEXC
 pub fn preview(job: &Job<'_>, external: &dyn External, most: usize) -> Result<(Vec<Preview>, Vec<EpollInfo>)> {
     let scan = scan::scan(job).map_err(|error| Error::system("reading the job's descriptors", error))?;
     let view = View::new(job, external, &scan, false);
-    let epolls = ahead::epolls(&scan);
+    let epolls = epoll_info::epolls(&scan);
     let mut uses = vec![0u32; scan.files.len()];
     for entry in scan.tables.iter().flat_map(|table| &table.entries) {
         uses[entry.file] += 1;
@@ -128,7 +128,7 @@ fn watches(
     numbers: &NumberSet<RawFd>,
 ) -> Vec<(RawFd, u32, u64)> {
     let seen = &scan.files[entry.file];
-    if !ahead::is_epoll(seen) {
+    if !epoll_info::is_epoll(seen) {
         return Vec::new();
     }
     // The running job may have closed the fd.

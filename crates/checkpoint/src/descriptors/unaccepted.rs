@@ -14,10 +14,10 @@ use sys::proc::Proc;
 use sys::tape::Tape;
 use sys::{Pid, libc};
 
-use super::flight::Message;
 use super::image::{EpollWatch, Kind, Slot, TreeDescriptors, Unaccepted, UnixImage, UnixState};
+use super::in_flight::Message;
 use super::kinds::sockets::{set_options, shut};
-use super::kinds::unix::make::{as_user, large_send_buffer, send};
+use super::kinds::unix::restore::{as_user, large_send_buffer, send};
 use super::kinds::unix::{self, scratch};
 use super::restore::hand_over;
 use super::{Job, Process, Tapes, namespace};

@@ -16,7 +16,7 @@ use sys::vm::{self, MAX_SEGMENTS, Memory};
 use sys::{Pid, fds};
 
 use super::deferred::Deferred;
-use super::huge::HugeMapping;
+use super::hugetlb::HugeMapping;
 use super::layout::{
     Area, Backing, Layout, MappedFile, OBJECT_BASE, ObjectKind, ProcessLayout, Protection, SharedObject,
 };

@@ -25,22 +25,22 @@
 //! - During tracking, the kernel doesn't merge adjacent mappings, so mremap(2) of a range that spans two of them fails.
 //! - Flags set by madvise(2), mlock(2) or mseal(2) during pre-copy can be lost; see `address_space::SMAPS_MAX_BYTES`.
 
+mod address_space;
 mod areas;
+mod clean_ranges;
+mod cow;
 mod deferred;
-mod direct;
+mod direct_io;
 mod files;
 mod filler;
-mod forked;
-mod huge;
+mod hugetlb;
 mod layout;
 mod mapping;
-mod markers;
-mod objects;
 mod policy;
+mod pte_markers;
 mod ranges;
 mod reader;
-mod settled;
-mod space;
+mod shared_objects;
 mod stop;
 mod stubs;
 mod tracker;

@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 use sys::Pid;
 use sys::vm::{self, DetailedMapping};
 
-use super::forked::Parent;
+use super::address_space::{EXACT_DETAILS_BYTES, Listing, Space};
+use super::cow::Parent;
 use super::layout::{Layout, ObjectKind, ProcessLayout};
-use super::objects::Objects;
 use super::ranges::SpanSet;
 use super::reader::Reader;
-use super::space::{EXACT_DETAILS_BYTES, Listing, Space};
+use super::shared_objects::Objects;
 use super::stop::StopProcess;
 use super::{MemorySink, PAGE, RoundStats};
 use crate::files::hard_links::LinkFinder;
@@ -72,7 +72,7 @@ pub struct Tracker {
     stop: StopProcess,
     /// The layout that was last sent.
     told: Option<Layout>,
-    /// Whether the target can fork a stub from its filled parent: see [`super::forked`].
+    /// Whether the target can fork a stub from its filled parent: see [`super::cow`].
     copies_parents: bool,
 }
 

@@ -133,7 +133,7 @@ fn files_shared_by_processes_stay_shared() {
 
 #[test]
 fn what_stays_is_named() {
-    let source = Program::start("stays.py", &[]);
+    let source = Program::start("obstacles.py", &[]);
     let tree = Tree::without_stopping(&[source.pid()]);
     let reasons = tree.obstacles(&NoExternals);
     for (number, words) in [

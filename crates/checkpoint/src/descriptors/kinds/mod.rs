@@ -4,31 +4,31 @@
 //! runs, without modifying the file, and [dumps](Handler::dump) the file once the job is frozen. The functions that
 //! restore a kind from its image are in the same module.
 
-pub(super) mod content;
 mod corked;
 mod datagrams;
 pub(super) mod directories;
 pub(super) mod epoll;
 pub(super) mod events;
+pub(crate) mod hard_linked;
 pub(super) mod inotify;
-pub(crate) mod linked;
 pub(super) mod locks;
-mod memberships;
+pub(crate) mod message_queues;
+mod multicast;
 pub(super) mod namespaces;
-mod others;
 mod packet;
 pub(super) mod packet_ring;
 pub(super) mod paths;
 pub(super) mod pidfd;
 pub(super) mod pipes;
-mod portless;
-pub(crate) mod queues;
-pub(crate) mod removed;
+mod raw_peer;
 mod socket_options;
 pub(super) mod sockets;
 mod stale_proc;
 pub(super) mod terminals;
 pub(super) mod unix;
+pub(crate) mod unlinked;
+pub(super) mod unnamed_files;
+mod unsupported;
 
 use std::cell::OnceCell;
 use std::collections::{HashMap, HashSet};
@@ -38,8 +38,8 @@ use std::os::fd::AsFd;
 use sys::fds::diag::{self, UnixSocket};
 use sys::libc;
 
-use super::flight::Queues;
 use super::image::{Kind, TreeDescriptors};
+use super::in_flight::Queues;
 use super::scan::{Scan, Seen};
 use super::{Job, namespace};
 use crate::external::{External, ExternalKey, FdKind};
@@ -76,8 +76,8 @@ pub(super) trait Handler: Sync {
 
 /// All handlers, in priority order: the first that recognises a file handles it.
 static HANDLERS: &[&dyn Handler] = &[
-    &queues::Queue,
-    &removed::Removed,
+    &message_queues::Queue,
+    &unlinked::Removed,
     &paths::Named,
     &events::Event,
     &events::Timer,
@@ -86,14 +86,14 @@ static HANDLERS: &[&dyn Handler] = &[
     &pipes::Pipe,
     &unix::Unix,
     &sockets::Native,
-    &linked::Linked,
-    &content::Nameless,
+    &hard_linked::Linked,
+    &unnamed_files::Nameless,
     &terminals::Terminal,
     &paths::Path,
     &inotify::Inotify,
     &pidfd::Process,
     &namespaces::Namespace,
-    &others::Other,
+    &unsupported::Other,
 ];
 
 /// The handler for a file.
@@ -101,7 +101,7 @@ pub(super) fn handler(seen: &Seen, view: &View<'_>) -> &'static dyn Handler {
     if stale_proc::is_stale(seen, view) {
         return &stale_proc::StaleProcFile;
     }
-    HANDLERS.iter().copied().find(|handler| handler.recognises(seen)).unwrap_or(&others::Other)
+    HANDLERS.iter().copied().find(|handler| handler.recognises(seen)).unwrap_or(&unsupported::Other)
 }
 
 /// Maximum number of sockets to query individually. Each sock_diag query scans all sockets, so beyond this a single
@@ -121,7 +121,7 @@ pub(super) struct View<'a> {
     /// The remaining names of unlinked files.
     pub names: LinkFinder,
     /// How connections to servers outside the job are treated.
-    pub connections: Option<&'a unix::outside::NodeConnections>,
+    pub connections: Option<&'a unix::outside_peers::NodeConnections>,
     unix: OnceCell<HashMap<u64, UnixSocket>>,
     sockets: OnceCell<HashSet<u64>>,
     terminals: OnceCell<Option<u64>>,

@@ -16,7 +16,7 @@ use sys::libc;
 
 use super::super::image::{Kind, PipeEnd, PipeImage};
 use super::super::scan::Seen;
-use super::{Dumping, Handler, Problem, View, index32, removed};
+use super::{Dumping, Handler, Problem, View, index32, unlinked};
 use crate::obstacles::cause::Cause;
 
 /// A pipe or FIFO.
@@ -99,7 +99,7 @@ fn pipe(seen: &Seen, of: (u64, u64), dump: &Dumping<'_>) -> Result<PipeImage, Pr
     } else if let Some(path) = dump.view.path_to(&seen.link, same) {
         (Some(ByteBuf::from(path)), false)
     } else {
-        (Some(ByteBuf::from(seen.link.strip_suffix(removed::DELETED).unwrap_or(&seen.link))), true)
+        (Some(ByteBuf::from(seen.link.strip_suffix(unlinked::DELETED).unwrap_or(&seen.link))), true)
     };
     let capacity = fds::pipe_capacity(seen.file()?.as_fd())?;
     let (mut reader, mut writes_packets) = (None, false);
@@ -170,7 +170,7 @@ pub(in super::super) struct Made {
 /// Recreates a pipe with its content. Must run in the job's mount namespace.
 pub(in super::super) fn make(image: &PipeImage) -> io::Result<Made> {
     let (read, write) = match &image.path {
-        Some(path) if image.removed => removed::for_a_moment(path, false, |path| {
+        Some(path) if image.removed => unlinked::for_a_moment(path, false, |path| {
             fds::make_fifo(path)?;
             open_fifo(path.as_os_str(), image)
         })?,

@@ -18,7 +18,7 @@ use super::super::image::{Kind, OpenFile, SocketImage};
 use super::super::scan::Seen;
 use super::socket_options::{is_filter, is_filter_lock, is_last};
 pub(in super::super) use super::socket_options::{options, set_options};
-use super::{Dumping, Handler, Problem, View, corked, datagrams, memberships, packet, packet_ring, portless};
+use super::{Dumping, Handler, Problem, View, corked, datagrams, multicast, packet, packet_ring, raw_peer};
 use crate::obstacles::cause::Cause;
 
 /// A netlink or datagram socket.
@@ -104,7 +104,7 @@ impl Handler for Native {
         let has_ports = !matches!(domain, libc::AF_INET | libc::AF_INET6)
             || is_ip_datagram && matches!(protocol, libc::IPPROTO_UDP | libc::IPPROTO_UDPLITE);
         let remote = match seen.socket() {
-            Some(inode) if !has_ports => portless::peer(member, domain, kind, inode),
+            Some(inode) if !has_ports => raw_peer::peer(member, domain, kind, inode),
             _ => sockets::peer_address(fd).ok().filter(|peer| is_bound(domain, peer)),
         };
         let ring = packet_ring::find(seen, member, dump.view)?.map(|ring| packet_ring::dump(fd, ring)).transpose()?;
@@ -113,7 +113,7 @@ impl Handler for Native {
             kind,
             protocol,
             interface: if domain == libc::AF_PACKET && !is_obsolete { packet::interface(fd, &local)? } else { None },
-            memberships: memberships::of(fd, member, domain)?,
+            memberships: multicast::of(fd, member, domain)?,
             // With an address, an earlier release rejects a SOCK_PACKET socket instead of restoring it without its
             // protocol.
             local: (is_obsolete || is_bound(domain, &local)).then(|| ByteBuf::from(local)),
@@ -213,7 +213,7 @@ fn finish(image: &SocketImage, fd: OwnedFd, shares_port: bool) -> io::Result<Own
         Some(local) => sockets::bind(fd.as_fd(), local)?,
         None => {}
     }
-    memberships::join(fd.as_fd(), &image.memberships)?;
+    multicast::join(fd.as_fd(), &image.memberships)?;
     // Fill the queue before connecting, because queued datagrams may come from other senders than the current peer.
     datagrams::fill(fd.as_fd(), image.domain, &image.queue, shares_port)?;
     if let Some(remote) = &image.remote {

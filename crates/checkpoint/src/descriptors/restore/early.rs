@@ -11,7 +11,7 @@ use sys::{Pid, libc};
 use super::super::image::{EpollWatch, Kind, OpenFile, Slot};
 use super::super::preview::{EpollPreview, Preview};
 use super::super::{Early, Tapes};
-use super::{Restorer, make};
+use super::{Restorer, open_files};
 use crate::error::{Error, Result};
 use crate::external::ExternalKey;
 
@@ -115,7 +115,7 @@ pub(super) fn kept(restorer: &Restorer, process: u32, slots: &[Slot], tape: &mut
             continue;
         }
         kept.insert(slot.number);
-        let flags = restorer.image.files[slot.file as usize].flags & make::SETTABLE;
+        let flags = restorer.image.files[slot.file as usize].flags & open_files::SETTABLE;
         // Early sockets are non-blocking, as nearly all are in the image.
         if flags != libc::O_NONBLOCK && !is_epoll {
             tape.require(libc::SYS_fcntl, &[slot.number.into(), libc::F_SETFL.into(), flags.into()]);
@@ -150,7 +150,7 @@ pub(super) fn kept_epolls(restorer: &Restorer) -> NumberMap<u32, (u32, RawFd)> {
         let process = table.processes.first().copied().unwrap_or_default();
         for slot in &table.slots {
             let file = &restorer.image.files[slot.file as usize];
-            let is_plain = is_simple(file) && file.flags & make::SETTABLE == 0;
+            let is_plain = is_simple(file) && file.flags & open_files::SETTABLE == 0;
             let place = (process, slot.number);
             if matches!(file.kind, Kind::Epoll { .. }) && is_plain && restorer.early.epolls.contains_key(&place) {
                 kept.entry(slot.file).or_insert(place);
@@ -232,7 +232,7 @@ pub(super) fn fetch_misplaced(restorer: &mut Restorer, uses: &[u32]) -> Result<(
         .collect();
     for (place, key, index) in misplaced {
         let fd = fetch(restorer, place)
-            .and_then(|fd| make::finish(restorer, &restorer.image.files[index], &fd).map(|()| fd))
+            .and_then(|fd| open_files::finish(restorer, &restorer.image.files[index], &fd).map(|()| fd))
             .map_err(|error| Error::system(format!("taking over {key:?}"), error))?;
         restorer.files[index] = Some(fd);
     }
@@ -240,6 +240,6 @@ pub(super) fn fetch_misplaced(restorer: &mut Restorer, uses: &[u32]) -> Result<(
 }
 
 fn fetch(restorer: &Restorer, (process, number): (u32, RawFd)) -> io::Result<OwnedFd> {
-    let pid = make::pid_of(restorer, process).ok_or(io::ErrorKind::NotFound)?;
+    let pid = open_files::pid_of(restorer, process).ok_or(io::ErrorKind::NotFound)?;
     sys::process::fetch_descriptor(pid, number)
 }

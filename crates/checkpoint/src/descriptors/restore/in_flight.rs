@@ -12,7 +12,7 @@ pub(super) fn finish_sockets(restorer: &mut Restorer, externals: &mut Externals<
     let Some(unfinished) = restorer.unfinished_sockets.take() else { return Ok(()) };
     let messages = restorer.image.sockets.iter().flat_map(|socket| &socket.queue);
     let needed: BTreeSet<u32> = messages.flat_map(|message| message.files.iter().copied()).collect();
-    let mut in_flight = unix::make::InFlight::new();
+    let mut in_flight = unix::restore::InFlight::new();
     for file in needed {
         in_flight.insert(file, tables::fetch(restorer, file as usize, externals)?);
     }
@@ -20,7 +20,8 @@ pub(super) fn finish_sockets(restorer: &mut Restorer, externals: &mut Externals<
     let (images, init) = (&restorer.image.sockets, restorer.init);
     let pids: HashMap<u32, i32> = restorer.processes.iter().map(|known| (known.process, known.pid.as_raw())).collect();
     let pid_of = |process: u32| pids.get(&process).copied();
-    let scratches = namespace::enter(init, || unix::make::finish(images, &pid_of, unfinished, scratches, &in_flight));
+    let scratches =
+        namespace::enter(init, || unix::restore::finish(images, &pid_of, unfinished, scratches, &in_flight));
     restorer.scratches = scratches.map_err(|error| Error::system("filling the job's Unix sockets", error))?;
     Ok(())
 }

@@ -9,7 +9,7 @@ mod channel;
 mod early;
 mod epolls;
 mod in_flight;
-mod make;
+mod open_files;
 mod tables;
 
 use std::collections::HashMap;
@@ -25,9 +25,9 @@ pub(crate) use self::channel::hand_over;
 pub(crate) use self::early::place as place_early;
 use super::image::{ContentImage, Kind, Origin, Slot, TreeDescriptors};
 use super::kinds::unix::loggers::Reconnected;
-use super::kinds::unix::make::Unfinished;
+use super::kinds::unix::restore::Unfinished;
 use super::kinds::unix::scratch::Scratches;
-use super::kinds::{content, index32, inotify, locks, queues, removed};
+use super::kinds::{index32, inotify, locks, message_queues, unlinked, unnamed_files};
 use super::{Early, Job, Process, Tapes, namespace};
 use crate::error::{Error, Result};
 use crate::external::ExternalKey;
@@ -148,7 +148,7 @@ impl Restorer {
     ) -> Result<()> {
         let mut uses = self.count_uses();
         self.kept_epolls = early::kept_epolls(self);
-        make::make(self, tapes, objects)?;
+        open_files::make(self, tapes, objects)?;
         early::fetch_misplaced(self, &uses)?;
         in_flight::finish_sockets(self, externals)?;
         self.scratches.check(&self.image.socket_files)?;
@@ -235,7 +235,7 @@ impl Restorer {
             let is_it = |slot: &&Slot| self.image.files[slot.file as usize].kind == Kind::Queue(queue);
             table.slots.iter().find(is_it).map(|slot| slot.number)
         };
-        if let Err(error) = queues::notify(&self.image.queues, number_of, tapes) {
+        if let Err(error) = message_queues::notify(&self.image.queues, number_of, tapes) {
             tracing::error!(%error, "a program of the job isn't told of messages in a queue");
         }
         self.queues.clear();
@@ -294,16 +294,16 @@ pub(crate) fn make_removed(image: &TreeDescriptors, init: sys::Pid) -> Result<Ve
     if image.removed.is_empty() {
         return Ok(Vec::new());
     }
-    namespace::enter(init, || image.removed.iter().map(removed::make).collect())
+    namespace::enter(init, || image.removed.iter().map(unlinked::make).collect())
         .map_err(|error| Error::system("making what was removed from the file system", error))
 }
 
 /// Recreates executables that are memfds or have been deleted.
 pub(crate) fn make_programs(images: &[ContentImage], init: sys::Pid) -> Result<Vec<OwnedFd>> {
     let failed = |error| Error::system("making a program that has no file", error);
-    let made = namespace::enter(init, || images.iter().map(content::make).collect::<io::Result<Vec<_>>>());
+    let made = namespace::enter(init, || images.iter().map(unnamed_files::make).collect::<io::Result<Vec<_>>>());
     let finish = |(file, image): (OwnedFd, &ContentImage)| {
-        content::seal(&file, image)?;
+        unnamed_files::seal(&file, image)?;
         match image.origin {
             // An executable must not be open for writing, but a memfd's original fd doesn't count as a writer.
             Origin::Memfd(_) => Ok(file),

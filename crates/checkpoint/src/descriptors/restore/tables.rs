@@ -11,7 +11,7 @@ use sys::{fds, libc};
 use super::super::Tapes;
 use super::super::image::Kind;
 use super::channel::{Channel, Message, pair, pair_numbers};
-use super::{Externals, Restorer, early, make};
+use super::{Externals, Restorer, early, open_files};
 use crate::error::{Error, Result};
 use crate::external::ExternalKey;
 
@@ -200,7 +200,7 @@ pub(super) fn fetch(restorer: &mut Restorer, index: usize, externals: &mut Exter
     };
     let fd = take_over(restorer, index, key, externals)
         .map_err(|error| Error::system(format!("taking over {key:?}"), error))?;
-    make::finish(restorer, &restorer.image.files[index], &fd)
+    open_files::finish(restorer, &restorer.image.files[index], &fd)
         .map_err(|error| Error::system(format!("setting the flags of {key:?}"), error))?;
     let number = fd.as_raw_fd();
     restorer.files[index] = Some(fd);

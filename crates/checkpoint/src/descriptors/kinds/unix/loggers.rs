@@ -21,7 +21,7 @@ use super::super::super::scan::Seen;
 use super::super::super::{Job, Tapes, namespace};
 use super::super::sockets::shut;
 use super::super::{Problem, View};
-use super::outside::JOURNAL_STDOUT;
+use super::outside_peers::JOURNAL_STDOUT;
 use crate::error::{Error, Result};
 use crate::obstacles::cause::Cause;
 

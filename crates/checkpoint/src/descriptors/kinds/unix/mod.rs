@@ -1,12 +1,12 @@
 //! Unix sockets.
 //!
-//! `sock_diag(7)` reports each socket's peer, and queued messages are peeked. [`outside`] classifies sockets whose peer
-//! is outside the job. [`make`] recreates the sockets on the target.
+//! `sock_diag(7)` reports each socket's peer, and queued messages are peeked. [`outside_peers`] classifies sockets whose peer
+//! is outside the job. [`restore`] recreates the sockets on the target.
 
 mod claim;
 pub(crate) mod loggers;
-pub(in super::super) mod make;
-pub(crate) mod outside;
+pub(crate) mod outside_peers;
+pub(in super::super) mod restore;
 pub(crate) mod scratch;
 
 use std::ffi::OsStr;
@@ -20,12 +20,12 @@ use sys::fds::diag::{self, Name, UnixSocket};
 use sys::fds::{self, sockets};
 use sys::libc;
 
-use self::outside::Outside;
+use self::outside_peers::Outside;
 use super::super::Job;
-use super::super::flight::Message;
 use super::super::image::{
     Kind, LoggerConnection, SocketFile, Unaccepted, UnixImage, UnixMessage, UnixName, UnixState,
 };
+use super::super::in_flight::Message;
 use super::super::scan::Seen;
 use super::{Dumping, Handler, Problem, View, sockets as native};
 use crate::obstacles::cause::{Cause, UnixAddress};
@@ -68,7 +68,7 @@ impl Handler for Unix {
                 .find(has_sent)
                 .map(|client| Cause::UnixDescriptorsUnaccepted { listener, client: *client }));
         }
-        match outside::judge(seen, socket, view)? {
+        match outside_peers::judge(seen, socket, view)? {
             Some(Outside::Blocked(cause)) => Ok(Some(cause)),
             Some(Outside::Logger(paths)) => match loggers::describe(seen, socket, paths, view) {
                 Ok(_) => Ok(None),
@@ -86,7 +86,7 @@ impl Handler for Unix {
         let inode = seen.socket().unwrap_or_default();
         let known = dump.view.unix_sockets()?.get(&inode).filter(|known| known.state != LISTENING);
         let outside = match known {
-            Some(known) => outside::judge(seen, known, dump.view)?,
+            Some(known) => outside_peers::judge(seen, known, dump.view)?,
             None => self.obstacle(seen, dump.view)?.map(Outside::Blocked),
         };
         if let Some(Outside::Blocked(cause)) = outside {

@@ -14,10 +14,10 @@ use sys::fds::diag::{self, Name, UnixSocket};
 use sys::{Pid, libc};
 
 use super::image::{Kind, Origin, PathImage, PathKind, TreeDescriptors};
-use super::kinds::linked::{self, Route};
-use super::kinds::{View, directories, inotify, paths, queues, unix};
+use super::kinds::hard_linked::{self, Route};
+use super::kinds::{View, directories, inotify, message_queues, paths, unix};
 use super::scan::{self, DELETED, Scan, Seen, is_gone};
-use super::{Job, flight, namespace};
+use super::{Job, in_flight, namespace};
 use crate::error::{Error, Result};
 use crate::external::{External, ExternalKey, FdKind};
 use crate::files::hard_links::{Inode, LinkFinder, below_root};
@@ -47,7 +47,7 @@ pub(crate) fn of_running(job: &Job<'_>, names: &LinkFinder, scope: Scope) -> Res
     let sockets = unix_sockets(job, &scan).map_err(unreadable)?;
     let carriers = Carriers::among(&scan, &sockets);
     // Errors are harmless: an fd that is missed here is in the image, from which the final list is made.
-    let _ = flight::follow_running(&mut scan, &carriers);
+    let _ = in_flight::follow_running(&mut scan, &carriers);
     let mut view = View::new(job, &carriers, &scan, false);
     view.names = names.clone();
     let stdio = scan.tables.iter().flat_map(|table| &table.entries).filter(|entry| is_stdio(entry.number));
@@ -93,7 +93,7 @@ impl Open {
         }
         let Some(status) = seen.status.filter(|_| seen.link.starts_with(b"/")) else { return Ok(()) };
         // Looking up a file in /proc/PID/net would mark the open one as deleted.
-        if seen.link.starts_with(b"/memfd:") || queues::is_queue(seen)? || paths::is_generated(seen)? {
+        if seen.link.starts_with(b"/memfd:") || message_queues::is_queue(seen)? || paths::is_generated(seen)? {
             return Ok(());
         }
         let info = seen.info()?;
@@ -111,7 +111,7 @@ impl Open {
                 None => self.add(old_directory(), Usage::Parent),
                 path => self.add(path, Usage::Fifo),
             },
-            _ if linked::has_only_another_name(seen) => match linked::route(seen, view) {
+            _ if hard_linked::has_only_another_name(seen) => match hard_linked::route(seen, view) {
                 Route::Name(name) => self.add(Some(name.into_os_string().into_vec()), usage(info.flags, is_stdio)),
                 Route::Link(directory) => self.add(Some(directory.into_os_string().into_vec()), Usage::HardLink),
                 Route::Content => {

@@ -141,7 +141,7 @@ impl Objects {
         };
         self.objects.push(Object {
             description,
-            huge_page_size: super::huge::page_size(&file)?,
+            huge_page_size: super::hugetlb::page_size(&file)?,
             file,
             is_mapped: true,
             is_kept: false,

@@ -18,8 +18,8 @@ use sys::{Pid, libc};
 use super::super::image::{Kind, PathImage, PathKind, TreeDescriptors};
 use super::super::namespace;
 use super::super::scan::Seen;
-use super::content::Nameless;
-use super::removed::DELETED;
+use super::unlinked::DELETED;
+use super::unnamed_files::Nameless;
 use super::{Dumping, Handler, Problem, View, locks};
 use crate::files::hard_links::{Need, TEMPORARY_LINK, existing_directory};
 use crate::namespaces::nested::scan::JobPaths;
@@ -35,7 +35,7 @@ pub(in super::super) fn has_only_another_name(seen: &Seen) -> bool {
     has_names
         && seen.link.ends_with(DELETED)
         && !seen.link.starts_with(b"/secretmem")
-        && !super::content::has_this_path(seen)
+        && !super::unnamed_files::has_this_path(seen)
 }
 
 /// How such a file reaches the target.

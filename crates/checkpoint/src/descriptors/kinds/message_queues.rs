@@ -19,7 +19,7 @@ use super::super::image::{Kind, MessageQueue, QueueNotification};
 use super::super::namespace::enter_kinds;
 use super::super::scan::Seen;
 use super::super::{Job, Tapes};
-use super::removed::DELETED;
+use super::unlinked::DELETED;
 use super::{Dumping, Handler, Problem, View, index32, paths};
 use crate::obstacles::cause::Cause;
 

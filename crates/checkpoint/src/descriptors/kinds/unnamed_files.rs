@@ -17,7 +17,7 @@ use sys::{Pid, fds, libc, memfd};
 use super::super::image::{ContentFile, ContentImage, Kind, Origin};
 use super::super::namespace;
 use super::super::scan::Seen;
-use super::removed::{DELETED, for_a_moment, nearest_directory};
+use super::unlinked::{DELETED, for_a_moment, nearest_directory};
 use super::{Dumping, Handler, Problem, View, index32, locks};
 use crate::files::sparse;
 use crate::obstacles::cause::{Cause, UnsupportedMemory};

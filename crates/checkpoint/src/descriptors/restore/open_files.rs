@@ -10,7 +10,7 @@ use sys::{Pid, libc};
 
 use super::super::image::{ContentImage, Kind, OpenFile, SignalTarget, TargetKind};
 use super::super::kinds::{
-    content, events, inotify, namespaces, packet_ring, paths, pipes, queues, removed, sockets, unix,
+    events, inotify, message_queues, namespaces, packet_ring, paths, pipes, sockets, unix, unlinked, unnamed_files,
 };
 use super::super::{Tapes, namespace};
 use super::{Objects, Restorer, channel};
@@ -20,14 +20,14 @@ use crate::error::{Error, Result};
 struct Inside {
     files: HashMap<usize, OwnedFd>,
     pipes: Vec<pipes::Made>,
-    contents: Vec<Option<content::Made>>,
-    sockets: unix::make::Made,
+    contents: Vec<Option<unnamed_files::Made>>,
+    sockets: unix::restore::Made,
 }
 
 /// Recreates all files except external ones, which are fetched on demand, and those that were installed early.
 pub(super) fn make(restorer: &mut Restorer, tapes: &mut dyn Tapes, objects: &mut Objects<'_>) -> Result<()> {
     let pairs = make_pairs(restorer, tapes)?;
-    restorer.queues = queues::make(&restorer.image.queues, restorer.init)
+    restorer.queues = message_queues::make(&restorer.image.queues, restorer.init)
         .map_err(|error| Error::system("making the job's message queues", error))?;
     let loggers = std::mem::take(&mut restorer.loggers);
     let inside =
@@ -40,7 +40,7 @@ pub(super) fn make(restorer: &mut Restorer, tapes: &mut dyn Tapes, objects: &mut
     let mut contents = contents;
     for (image, made) in restorer.image.contents.iter().zip(&mut contents) {
         if made.is_none() {
-            *made = objects(image.device, image.inode).map(content::Made::from);
+            *made = objects(image.device, image.inode).map(unnamed_files::Made::from);
         }
     }
     let mut unix: Vec<Option<OwnedFd>> = sockets.sockets.into_iter().map(Some).collect();
@@ -72,10 +72,10 @@ pub(super) fn make(restorer: &mut Restorer, tapes: &mut dyn Tapes, objects: &mut
         let Some(made) = made else { continue };
         if image.in_memory_image {
             // The content was transferred with the memory.
-            content::finish(made.file.as_fd(), image)
+            unnamed_files::finish(made.file.as_fd(), image)
                 .map_err(|error| Error::system("setting owner and times of a file", error))?;
         } else {
-            content::seal(&made.file, image).map_err(|error| Error::system("sealing a memfd", error))?;
+            unnamed_files::seal(&made.file, image).map_err(|error| Error::system("sealing a memfd", error))?;
         }
     }
     Ok(())
@@ -111,7 +111,7 @@ fn name_of(kind: &Kind) -> String {
 
 fn make_inside(
     restorer: &Restorer,
-    pairs: unix::make::Pairs,
+    pairs: unix::restore::Pairs,
     loggers: unix::loggers::Reconnected,
 ) -> io::Result<Inside> {
     let image = &restorer.image;
@@ -138,10 +138,10 @@ fn make_inside(
         }
         let pipes = image.pipes.iter().map(pipes::make).collect::<io::Result<Vec<_>>>()?;
         let own = |image: &ContentImage| {
-            (!image.in_memory_image).then(|| content::make(image).map(content::Made::from)).transpose()
+            (!image.in_memory_image).then(|| unnamed_files::make(image).map(unnamed_files::Made::from)).transpose()
         };
         let contents = image.contents.iter().map(own).collect::<io::Result<Vec<_>>>()?;
-        let sockets = unix::make::make(&image.sockets, &pid_of, pairs, loggers)?;
+        let sockets = unix::restore::make(&image.sockets, &pid_of, pairs, loggers)?;
         Ok(Inside { files, pipes, contents, sockets })
     })
 }
@@ -164,16 +164,16 @@ fn make_in_networks(restorer: &Restorer) -> io::Result<HashMap<usize, OwnedFd>> 
 }
 
 /// Recreates socket pairs in the processes that originally created them, to preserve SO_PEERCRED.
-fn make_pairs(restorer: &Restorer, tapes: &mut dyn Tapes) -> Result<unix::make::Pairs> {
+fn make_pairs(restorer: &Restorer, tapes: &mut dyn Tapes) -> Result<unix::restore::Pairs> {
     const MAKING: &str = "making a pair of its sockets";
     /// Number of pairs that always fit into a stub's fd table.
     const AT_ONCE: usize = 16;
     let mut wanted: BTreeMap<u32, (Pid, Vec<_>)> = BTreeMap::new();
-    for (index, kind, (process, uid, gid)) in unix::make::own_pairs(&restorer.image.sockets) {
+    for (index, kind, (process, uid, gid)) in unix::restore::own_pairs(&restorer.image.sockets) {
         let Some(pid) = pid_of(restorer, process) else { continue };
         wanted.entry(process).or_insert((pid, Vec::new())).1.push((index, kind, uid, gid));
     }
-    let mut pairs = unix::make::Pairs::new();
+    let mut pairs = unix::restore::Pairs::new();
     while !wanted.is_empty() {
         let (mut making, mut places) = (Vec::new(), Vec::new());
         for (&process, (pid, rest)) in &mut wanted {
@@ -224,7 +224,7 @@ fn simple(
     kind: &Kind,
     flags: i32,
     pipes: &mut [pipes::Made],
-    contents: &mut [Option<content::Made>],
+    contents: &mut [Option<unnamed_files::Made>],
 ) -> io::Result<OwnedFd> {
     let missing = |what: &str| io::Error::new(io::ErrorKind::NotFound, what.to_owned());
     match kind {
@@ -232,7 +232,7 @@ fn simple(
             let index = image.content as usize;
             let content = contents.get_mut(index).and_then(Option::as_mut);
             let content = content.ok_or_else(|| missing("its shared memory isn't there"))?;
-            content::open(content, &restorer.image.contents[index].origin, image, flags)
+            unnamed_files::open(content, &restorer.image.contents[index].origin, image, flags)
         }
         Kind::Pipe(end) => pipes.get_mut(end.pipe as usize).ok_or_else(|| missing("no such pipe"))?.open(flags),
         Kind::Event { count, semaphore } => fds::events::eventfd(*count, *semaphore),
@@ -248,7 +248,7 @@ fn simple(
         }
         Kind::Removed(image) => {
             let node = restorer.removed.get(image.removed as usize).ok_or_else(|| missing("no such node"))?;
-            removed::open(node, image, flags)
+            unlinked::open(node, image, flags)
         }
         Kind::Namespace(file) if file.inode == 0 => namespaces::open(restorer.init, &file.name),
         Kind::Namespace(file) => {
@@ -258,7 +258,7 @@ fn simple(
         // A placeholder, until the thread has been created.
         Kind::Thread { .. } => fds::events::eventfd(0, false),
         Kind::Queue(index) => {
-            queues::open(restorer.queues.get(*index as usize).ok_or_else(|| missing("no such queue"))?, flags)
+            message_queues::open(restorer.queues.get(*index as usize).ok_or_else(|| missing("no such queue"))?, flags)
         }
 
         Kind::External(_)

@@ -1,5 +1,5 @@
 //! Directories, symbolic links, devices, FIFOs and socket files that were unlinked while the job has them open. For
-//! regular files, see [`super::content`].
+//! regular files, see [`super::unnamed_files`].
 //!
 //! The target recreates each at its old path, opens it, and unlinks it again. If that path is taken or its parent is
 //! gone, a temporary directory in the nearest existing ancestor is used, and only the last component of the path is

@@ -14,15 +14,15 @@ use sys::vm::{self, DetailedMapping, Mapping, Memory};
 use crate::process::vdso::VdsoRanges;
 
 use super::areas::{Unmovable, classify, describe, push_merged};
-use super::direct;
+use super::clean_ranges::{self, NOT_TRACKED};
+use super::cow::{self, Parent};
+use super::direct_io;
 use super::files::{Files, KnownFiles};
-use super::forked::{self, Parent};
 use super::layout::{Area, Backing, ProcessLayout, Protection};
-use super::markers;
-use super::objects::Objects;
+use super::pte_markers;
 use super::ranges::{Span, SpanSet};
 use super::reader::{Reader, Reading, RunTraits};
-use super::settled::{self, NOT_TRACKED};
+use super::shared_objects::Objects;
 use super::stop::StopProcess;
 use super::{MemorySink, PAGE, TrackedProcess};
 use crate::error::Error;
@@ -80,7 +80,7 @@ pub(super) struct Space {
     layout: ProcessLayout,
     /// The location of the process's vDSO code.
     code: VdsoRanges,
-    /// Whether the process uses `O_DIRECT`: see [`super::direct`].
+    /// Whether the process uses `O_DIRECT`: see [`super::direct_io`].
     bypasses_faults: bool,
     /// Whether the job has other processes, with which it may share pages since a fork.
     pub has_relatives: bool,
@@ -160,13 +160,13 @@ impl Space {
     /// Whether `child` should start on the target as a copy of this process. `stands` means that both are frozen.
     pub fn is_worth_copying(&self, child: &Space, stands: bool) -> io::Result<bool> {
         let is_sent = stands || self.is_followed();
-        Ok(is_sent && forked::is_worthwhile((&self.pagemap, &self.layout), (child.process.pid, &child.layout))?)
+        Ok(is_sent && cow::is_worthwhile((&self.pagemap, &self.layout), (child.process.pid, &child.layout))?)
     }
 
     /// Records that the target forks this process from its parent, whose memory it already has.
     pub fn begin_as(&mut self, parent: &Space, stands: bool) -> io::Result<Parent> {
         self.layout.begins_as_parent = true;
-        self.sent = forked::inherited(&parent.layout, &parent.sent, &self.layout);
+        self.sent = cow::inherited(&parent.layout, &parent.sent, &self.layout);
         let sent = self.sent.difference(&parent.zeros);
         Ok(Parent { pagemap: Pagemap::open(parent.process.pid)?, sent, stands })
     }
@@ -375,7 +375,7 @@ impl Space {
         self.zeros = self.zeros.union(&zeros).difference(&sent);
         self.sent = self.sent.union(&sent);
         // Check after the scan: any read that was in flight during the scan had its fd open.
-        self.bypasses_faults = direct::is_used_by(self.process.pid);
+        self.bypasses_faults = direct_io::is_used_by(self.process.pid);
         Ok(Pass { bytes: sent.length() })
     }
 
@@ -420,7 +420,7 @@ impl Space {
         let (sent, zeros) = reading.finish()?;
         self.zeros = self.zeros.union(&zeros).difference(&sent);
         self.sent = self.sent.union(&sent);
-        self.bypasses_faults = direct::is_used_by(self.process.pid);
+        self.bypasses_faults = direct_io::is_used_by(self.process.pid);
         Ok(Pass { bytes: sent.length() })
     }
 
@@ -455,7 +455,7 @@ impl Space {
             let tracked = Query { require_tracked: true, ..query };
             let mut settled = SpanSet::new();
             if is_followed && matches!(first.backing, Backing::Anonymous) {
-                settled = settled::settled(&mut self.pagemap, self.process.pid, whole, &known)?;
+                settled = clean_ranges::settled(&mut self.pagemap, self.process.pid, whole, &known)?;
             }
             let scanned = SpanSet::from_iter([whole])
                 .difference(&settled)
@@ -487,7 +487,7 @@ impl Space {
                 }
                 if run.categories().contains(Category::SWAPPED) && !first.is_zero_when_absent() {
                     let process = (self.process.pid, &self.memory, &mut self.pagemap);
-                    for own in markers::own_pages(process, stretch, span, &query)?.spans() {
+                    for own in pte_markers::own_pages(process, stretch, span, &query)?.spans() {
                         content.push(*own);
                         wanted.push(*own);
                     }
@@ -571,7 +571,7 @@ fn add_own(
     traits: RunTraits,
 ) -> io::Result<()> {
     let mut add = |span| match has_relatives {
-        true => forked::split_shared(pagemap, span, |run, shared| reading.add(run, RunTraits { shared, ..traits })),
+        true => cow::split_shared(pagemap, span, |run, shared| reading.add(run, RunTraits { shared, ..traits })),
         false => reading.add(span, traits),
     };
     match parent {
