@@ -17,6 +17,7 @@ use crate::node::Node;
 use crate::peer::PeerError;
 use crate::peer::protocol::{DOCTOR, PeerRequest, Pong, Traits};
 use crate::store::client::Place;
+use crate::store::handle::Store;
 
 /// Checks of this node that need its daemon and no other node. They may block.
 const CHECKS: &[fn(&Node) -> Vec<Finding>] = &[uplinks, firewall, reverse_paths, replicas];
@@ -57,7 +58,7 @@ pub async fn examine(node: &Arc<Node>) -> Vec<Finding> {
     let machine = tokio::task::spawn_blocking(move || doctor::examine(&doctor::Machine::own(Some(&state)).with_unit()));
     let here = Arc::clone(node);
     let own = tokio::task::spawn_blocking(move || CHECKS.iter().flat_map(|check| check(&here)).collect::<Vec<_>>());
-    let (machine, own, directory, others) = tokio::join!(machine, own, directory(node), others(node));
+    let (machine, own, directory, others) = tokio::join!(machine, own, directory(&node.store), others(node));
     let mut findings = machine.unwrap_or_default();
     findings.extend(own.unwrap_or_default());
     findings.extend(directory);
@@ -136,9 +137,9 @@ fn reverse_paths(node: &Node) -> Vec<Finding> {
     )]
 }
 
-async fn directory(node: &Node) -> Vec<Finding> {
-    let asked = match node.store.cluster() {
-        Ok(cluster) => cluster.marked_nodes().await.map(drop).map_err(|error| node.store.report_error(error)),
+async fn directory(store: &Store) -> Vec<Finding> {
+    let asked = match store.cluster() {
+        Ok(cluster) => cluster.marked_nodes().await.map(drop).map_err(|error| store.report_error(error)),
         Err(error) => Err(error),
     };
     let Err(ApiError { message, hint, .. }) = asked else { return Vec::new() };
@@ -157,7 +158,7 @@ async fn others(node: &Arc<Node>) -> Vec<Finding> {
             if let Err(error) = node.peers.ask_within::<Pong>(peer, &PeerRequest::Ping, ANSWER).await {
                 return vec![silent(&record.name, &peer.to_string(), &error)];
             }
-            let mut findings = Vec::from_iter(topology_watch::obstacle(&node, &record.name));
+            let mut findings = Vec::from_iter(topology_watch::obstacle(&node.network, &*node.machine, &record.name));
             if !matches!(node.peers.revision(peer).await, Ok(DOCTOR..)) {
                 return findings;
             }

@@ -18,6 +18,7 @@ use super::restart_record::Restart;
 use crate::membership::heartbeat;
 use crate::migration::placement;
 use crate::node::Node;
+use crate::store::handle::Store;
 
 /// Pause between two looks at the lost jobs.
 const PAUSE: Duration = Duration::from_secs(10);
@@ -33,7 +34,7 @@ static LOCK: Mutex<()> = Mutex::const_new(());
 pub async fn start_lost(node: &Arc<Node>, names: &[String]) -> (Vec<RestartedJob>, Vec<WaitingJob>) {
     let (mut restarted, mut waiting) = (Vec::new(), Vec::new());
     let _alone = LOCK.lock().await;
-    for (lost, with) in find(node).await.unwrap_or_default() {
+    for (lost, with) in find(&node.store).await.unwrap_or_default() {
         let name = lost.job.name.clone();
         if names.contains(&name) {
             match start(node, &lost, &with).await {
@@ -62,7 +63,7 @@ pub async fn keep(node: Arc<Node>) {
             continue;
         }
         let _alone = LOCK.lock().await;
-        let lost = match find(&node).await {
+        let lost = match find(&node.store).await {
             Ok(lost) => lost,
             Err(error) => {
                 drop(node.store.report_error(error));
@@ -85,8 +86,8 @@ pub async fn keep(node: Arc<Node>) {
 }
 
 /// The lost jobs that are to start anew, with their requests. What has no use any more is removed from the directory.
-async fn find(node: &Node) -> Result<Vec<(LostJob, Vec<u8>)>, ClusterError> {
-    let Ok(cluster) = node.store.cluster() else { return Ok(Vec::new()) };
+async fn find(store: &Store) -> Result<Vec<(LostJob, Vec<u8>)>, ClusterError> {
+    let Ok(cluster) = store.cluster() else { return Ok(Vec::new()) };
     let restarts = cluster.restarts().await?;
     // In this order: a job that is lost meanwhile is in one of the two lists.
     let jobs = if restarts.is_empty() { Vec::new() } else { cluster.jobs().await?.0 };

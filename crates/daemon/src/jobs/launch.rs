@@ -27,6 +27,7 @@ use crate::peer::protocol::{ISOLATION, PeerRequest, RESTART, STORAGE};
 use crate::state_dir::write_json;
 use crate::storage::attach;
 use crate::storage::mounts::{self, Prepared};
+use crate::store::handle::Store;
 
 /// How long a shim may take to start the program.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -109,7 +110,7 @@ async fn run_here(node: &Arc<Node>, request: RunRequest, wanted_storage: &Storag
         }
     }
     let restart = Restart { request: request.clone(), storage: wanted_storage.clone() }.with(&resolved.storage);
-    let anew = anew(node, restart, &name).await?;
+    let anew = anew(&node.store, restart, &name).await?;
     let started_ms = unix_ms();
     let wanted = wanted(request.address);
     let new =
@@ -120,7 +121,7 @@ async fn run_here(node: &Arc<Node>, request: RunRequest, wanted_storage: &Storag
     // After the record was made: who drains this node reads the records after marking the node, and so finds this job
     // unless it is refused here.
     if let Err(error) = node.members.refuse_if_drained().await {
-        supervise::release(node, &record).await;
+        supervise::release(&node.store, &node.job_cache, &record).await;
         return Err(error);
     }
     if let Some(baseline) = node.cpu_baseline {
@@ -139,14 +140,14 @@ async fn run_here(node: &Arc<Node>, request: RunRequest, wanted_storage: &Storag
     };
     node.job_cache.update(&spec.id, Some(record.clone()));
     let started = async {
-        let mut mounts = prepare_mounts(node, attach::claim(node, resolved, &record.id).await?).await?;
+        let mut mounts = prepare_mounts(node, attach::claim(&node.store, resolved, &record.id).await?).await?;
         mounts::hide(&mut mounts, &node.paths.volumes(), &stale).map_err(ApiError::internal)?;
         start(node, spec, &record, mounts, false)
     };
     let job = match started.await {
         Ok(job) => job,
         Err(error) => {
-            supervise::release(node, &record).await;
+            supervise::release(&node.store, &node.job_cache, &record).await;
             return Err(error);
         }
     };
@@ -168,7 +169,7 @@ async fn run_here(node: &Arc<Node>, request: RunRequest, wanted_storage: &Storag
 }
 
 /// What the directory is to know, should the job be lost with its node (see `restart`).
-async fn anew(node: &Node, Restart { request, storage }: Restart, name: &str) -> Result<Anew, ApiError> {
+async fn anew(store: &Store, Restart { request, storage }: Restart, name: &str) -> Result<Anew, ApiError> {
     let mut anew = Anew::default();
     if request.restart {
         let name = Some(name.to_owned());
@@ -186,7 +187,7 @@ async fn anew(node: &Node, Restart { request, storage }: Restart, name: &str) ->
     }
     if let Some(id) = &request.in_place_of {
         let id: JobId = id.parse().map_err(|error| ApiError::new(ErrorKind::Invalid, error))?;
-        let lost = node.store.cluster()?.lost_jobs().await.map_err(|error| node.store.report_error(error))?;
+        let lost = store.cluster()?.lost_jobs().await.map_err(|error| store.report_error(error))?;
         let lost = lost.into_iter().find(|lost| lost.job.id == id);
         anew.of = Some(lost.ok_or_else(|| ApiError::new(ErrorKind::NotFound, format!("no job {id} was lost")))?);
     }

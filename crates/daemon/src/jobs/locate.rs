@@ -8,10 +8,12 @@ use cluster_addr::records::LostJob;
 use cluster_addr::{JobRecord, NodeRecord};
 use tokio::task::JoinSet;
 
-use super::registry::{LocalJob, Phase};
+use super::registry::{LocalJob, Phase, Registry};
 use super::truncate;
 use crate::node::Node;
 use crate::peer::protocol::PeerRequest;
+use crate::store::handle::Store;
+use crate::store::job_cache::JobCache;
 
 /// How long another node may take to list its jobs.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -61,22 +63,17 @@ pub fn not_found(selector: &str) -> ApiError {
 ///
 /// # Errors
 /// When it has none, or the store doesn't respond.
-pub async fn record(node: &Node, id: &str) -> Result<JobRecord, ApiError> {
+pub async fn record(store: &Store, id: &str) -> Result<JobRecord, ApiError> {
     let parsed = id.parse().map_err(|error: String| ApiError::new(ErrorKind::Invalid, error))?;
-    node.store
-        .cluster()?
-        .job(&parsed)
-        .await
-        .map_err(|error| node.store.report_error(error))?
-        .ok_or_else(|| not_found(id))
+    store.cluster()?.job(&parsed).await.map_err(|error| store.report_error(error))?.ok_or_else(|| not_found(id))
 }
 
 /// A job of this node.
 ///
 /// # Errors
 /// [`ErrorKind::NotFound`].
-pub fn here(node: &Node, id: &str) -> Result<Arc<LocalJob>, ApiError> {
-    node.jobs.get(id).ok_or_else(|| not_found(id))
+pub fn here(jobs: &Registry, id: &str) -> Result<Arc<LocalJob>, ApiError> {
+    jobs.get(id).ok_or_else(|| not_found(id))
 }
 
 /// Finds the job that a user means. Running jobs come before ended ones, and names before ids; of several ended jobs
@@ -86,7 +83,7 @@ pub fn here(node: &Node, id: &str) -> Result<Arc<LocalJob>, ApiError> {
 /// [`ErrorKind::NotFound`], [`ErrorKind::Ambiguous`].
 pub async fn find(node: &Arc<Node>, selector: &str) -> Result<Located, ApiError> {
     // Jobs of this node are found even if the directory doesn't answer.
-    let mut running: Vec<Located> = records(node).await.0.iter().map(from_record).collect();
+    let mut running: Vec<Located> = records(&node.store, &node.job_cache).await.0.iter().map(from_record).collect();
     for job in node.jobs.all() {
         let known = running.iter().any(|found| found.id == job.id());
         let phase = job.standing().phase;
@@ -107,7 +104,7 @@ pub async fn find(node: &Arc<Node>, selector: &str) -> Result<Located, ApiError>
     if let Some(found) = pick(&running, selector)? {
         return Ok(found);
     }
-    let ((mut views, warnings), lost) = tokio::join!(everywhere(node), lost_views(node));
+    let ((mut views, warnings), lost) = tokio::join!(everywhere(node), lost_views(&node.store));
     views.extend(lost);
     views.retain(|view| view.state == JobState::Exited);
     views.sort_by_key(|view| std::cmp::Reverse(view.finished_ms));
@@ -151,14 +148,14 @@ fn pick(jobs: &[Located], selector: &str) -> Result<Option<Located>, ApiError> {
 }
 
 /// All job records; if the directory doesn't answer, the last known ones and a warning.
-async fn records(node: &Arc<Node>) -> (Vec<JobRecord>, Option<String>) {
-    let failure = match node.store.cluster() {
+async fn records(store: &Store, job_cache: &JobCache) -> (Vec<JobRecord>, Option<String>) {
+    let failure = match store.cluster() {
         Ok(cluster) => match cluster.jobs().await {
             Ok((records, _)) => {
-                node.store.set_failure(None);
+                store.set_failure(None);
                 return (records, None);
             }
-            Err(error) => node.store.report_error(error),
+            Err(error) => store.report_error(error),
         },
         Err(error) => error,
     };
@@ -166,7 +163,7 @@ async fn records(node: &Arc<Node>) -> (Vec<JobRecord>, Option<String>) {
     if let Some(hint) = failure.hint {
         warning = format!("{warning} ({hint})");
     }
-    (node.job_cache.all(), Some(warning))
+    (job_cache.all(), Some(warning))
 }
 
 /// The node where the job with this full id is now; `None` if that can't be found out.
@@ -204,7 +201,7 @@ pub async fn everywhere(node: &Arc<Node>) -> (Vec<JobView>, Vec<String>) {
             (name, answer)
         });
     }
-    let mut views = local_views(node).await;
+    let mut views = local_views(&node.jobs).await;
     while let Some(joined) = asked.join_next().await {
         let Ok((name, answer)) = joined else { continue };
         match answer {
@@ -220,9 +217,9 @@ pub async fn everywhere(node: &Arc<Node>) -> (Vec<JobView>, Vec<String>) {
 }
 
 /// The jobs of this node.
-pub async fn local_views(node: &Arc<Node>) -> Vec<JobView> {
+pub async fn local_views(jobs: &Registry) -> Vec<JobView> {
     let mut asked = JoinSet::new();
-    for job in node.jobs.all() {
+    for job in jobs.all() {
         asked.spawn(async move { job.view().await });
     }
     truncate::listing(asked.join_all().await.into_iter().flatten().collect())
@@ -230,7 +227,8 @@ pub async fn local_views(node: &Arc<Node>) -> Vec<JobView> {
 
 /// The listing of the cluster's jobs.
 pub async fn list(node: &Arc<Node>, all: bool) -> JobList {
-    let ((records, stale), (views, mut warnings)) = tokio::join!(records(node), everywhere(node));
+    let ((records, stale), (views, mut warnings)) =
+        tokio::join!(records(&node.store, &node.job_cache), everywhere(node));
     warnings.extend(stale);
     let mut jobs: Vec<JobView> = Vec::new();
     for record in &records {
@@ -238,7 +236,7 @@ pub async fn list(node: &Arc<Node>, all: bool) -> JobList {
         let view = views.iter().find(|view| view.id == id && view.node == record.owner.node);
         jobs.push(view.cloned().unwrap_or_else(|| from_record_only(record)));
     }
-    let lost = if all { lost_views(node).await } else { Vec::new() };
+    let lost = if all { lost_views(&node.store).await } else { Vec::new() };
     for view in views.into_iter().chain(lost) {
         if !jobs.iter().any(|job| job.id == view.id) {
             jobs.push(view);
@@ -273,8 +271,8 @@ pub fn from_record_only(record: &JobRecord) -> JobView {
 }
 
 /// The jobs that were lost with their nodes, if the directory answers.
-async fn lost_views(node: &Node) -> Vec<JobView> {
-    let lost = match node.store.cluster() {
+async fn lost_views(store: &Store) -> Vec<JobView> {
+    let lost = match store.cluster() {
         Ok(cluster) => cluster.lost_jobs().await.unwrap_or_default(),
         Err(_) => Vec::new(),
     };
@@ -289,14 +287,14 @@ async fn lost_views(node: &Node) -> Vec<JobView> {
 }
 
 /// The job's record; retries until the directory answers.
-pub async fn ask_record(node: &Arc<Node>, id: &str) -> Option<JobRecord> {
+pub async fn ask_record(store: &Store, id: &str) -> Option<JobRecord> {
     let id = id.parse().ok()?;
     let mut pause = RETRY;
     loop {
-        if let Ok(cluster) = node.store.cluster() {
+        if let Ok(cluster) = store.cluster() {
             match cluster.job(&id).await {
                 Ok(record) => return record,
-                Err(error) => drop(node.store.report_error(error)),
+                Err(error) => drop(store.report_error(error)),
             }
         }
         tokio::time::sleep(pause).await;

@@ -22,7 +22,7 @@ use crate::peer::protocol::{ASK, PeerRequest};
 pub async fn ask(node: &Arc<Node>, selector: &str, question: Value) -> Result<JobAnswer, ApiError> {
     let found = locate::find(node, selector).await?;
     let answer = if found.node == node.name {
-        here(node, &found.id)?.ask(&question).await?
+        here(&node.jobs, &found.id)?.ask(&question).await?
     } else {
         let owner = node.members.find(&found.node).await?;
         let request = match node.peers.revision(owner.peer).await? {
@@ -80,7 +80,7 @@ pub async fn inspect_located(node: &Arc<Node>, job: &Located) -> Result<JobInspe
 /// # Errors
 /// [`ErrorKind::NotFound`].
 pub async fn inspect_here(node: &Arc<Node>, id: &str) -> Result<JobInspection, ApiError> {
-    let job = here(node, id)?;
+    let job = here(&node.jobs, id)?;
     let view = job.view().await.ok_or_else(|| locate::not_found(id))?;
     let alive = !matches!(job.standing().phase, Phase::Ended(_) | Phase::Unclear);
     let detail = match alive {

@@ -11,6 +11,7 @@ use super::registry::{LocalJob, Phase};
 use crate::node::Node;
 use crate::peer::protocol::PeerRequest;
 use crate::pki::enroll;
+use crate::store::handle::Store;
 
 /// Most jobs in one question, which must fit into the first message of a machine without a certificate.
 const JOBS_MAX: usize = 4000;
@@ -19,13 +20,13 @@ const JOBS_MAX: usize = 4000;
 ///
 /// # Errors
 /// When the directory doesn't answer.
-pub async fn answer(node: &Node, key: &str, mut jobs: Vec<String>) -> Result<Vec<String>, ApiError> {
-    let cluster = node.store.cluster()?;
-    let (membership, _) = cluster.membership().await.map_err(|error| node.store.report_error(error))?;
+pub async fn answer(store: &Store, key: &str, mut jobs: Vec<String>) -> Result<Vec<String>, ApiError> {
+    let cluster = store.cluster()?;
+    let (membership, _) = cluster.membership().await.map_err(|error| store.report_error(error))?;
     if !membership.expelled.contains_key(key) {
         return Err(ApiError::new(ErrorKind::Conflict, "that node was not expelled"));
     }
-    let (records, _) = cluster.jobs().await.map_err(|error| node.store.report_error(error))?;
+    let (records, _) = cluster.jobs().await.map_err(|error| store.report_error(error))?;
     jobs.retain(|job| !records.iter().any(|record| record.id.as_str() == job));
     Ok(jobs)
 }

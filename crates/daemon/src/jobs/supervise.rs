@@ -15,13 +15,15 @@ use api::{
 use cluster_addr::JobRecord;
 
 use super::locate;
-use super::registry::{LocalJob, Phase, lost_now, read_exit};
+use super::registry::{LocalJob, Phase, Registry, lost_now, read_exit};
 use crate::ids;
 use crate::machine::ShimEnd;
 use crate::migration::rollback;
 use crate::node::Node;
 use crate::state_dir::write_json;
 use crate::storage::mounts;
+use crate::store::handle::Store;
+use crate::store::job_cache::JobCache;
 
 /// First pause before a shim or the directory is asked again.
 const RETRY: Duration = Duration::from_millis(100);
@@ -44,7 +46,7 @@ pub fn spawn(node: Arc<Node>, job: Arc<LocalJob>, shim: Option<ShimEnd>) {
             // The shim has removed the routes to the job and no longer uses the job's files. The kernel takes a while
             // to end the shim's process; the job may be back before that, with another shim.
             node.migrations.transfers().note_remains(job.id());
-            forget(&node, &job);
+            forget(&node.jobs, &job);
         }
         if let Some(shim) = shim {
             shim.await;
@@ -246,18 +248,18 @@ fn clean_up(node: &Arc<Node>, job: &LocalJob) {
 async fn conclude_death(node: &Arc<Node>, job: &Arc<LocalJob>) {
     let before = job.standing().phase;
     job.set(Phase::Unclear, None);
-    let record = locate::ask_record(node, job.id()).await;
+    let record = locate::ask_record(&node.store, job.id()).await;
     match record {
         Some(record) if record.owner.node != node.name => {
             tracing::info!(job = job.label(), owner = record.owner.node, "the shim ended; the job is another node's");
             job.set(Phase::MovedAway { to: record.owner.node }, Some(record.owner.epoch));
-            forget(node, job);
+            forget(&node.jobs, job);
         }
         None if matches!(before, Phase::Receiving | Phase::Unstarted) => {
             // The job ended at its source before it could move.
             let message = format!("job {} ended before it arrived", job.label());
             job.set(Phase::Failed(ApiError::new(ErrorKind::NotFound, message)), None);
-            forget(node, job);
+            forget(&node.jobs, job);
         }
         _ => {
             tracing::error!(job = job.label(), "the shim died and the job with it{}", last_words(job));
@@ -307,17 +309,17 @@ async fn fail(node: &Arc<Node>, job: &Arc<LocalJob>, error: ApiError) {
 }
 
 /// Removes what is left of a job on this node.
-fn forget(node: &Arc<Node>, job: &LocalJob) {
+fn forget(jobs: &Registry, job: &LocalJob) {
     // In this order: once the job isn't registered it may come back, into a directory of the same name.
     remove_directory(job);
-    node.jobs.remove(job.id());
+    jobs.remove(job.id());
 }
 
 /// Removes what is left of a job that has ended here, because the job is about to return from a file. `false` if it has not ended.
-pub fn forget_ended(node: &Arc<Node>, job: &LocalJob) -> bool {
+pub fn forget_ended(jobs: &Registry, job: &LocalJob) -> bool {
     let has_ended = matches!(job.standing().phase, Phase::Ended(_));
     if has_ended {
-        forget(node, job);
+        forget(jobs, job);
     }
     has_ended
 }
@@ -326,11 +328,11 @@ pub fn forget_ended(node: &Arc<Node>, job: &LocalJob) -> bool {
 ///
 /// # Errors
 /// [`ErrorKind::NotFound`]; [`ErrorKind::Conflict`] when the job has not ended.
-pub fn remove_ended(node: &Node, id: &str) -> Result<(), ApiError> {
-    let job = locate::here(node, id)?;
+pub fn remove_ended(jobs: &Registry, id: &str) -> Result<(), ApiError> {
+    let job = locate::here(jobs, id)?;
     match job.standing().phase {
         Phase::Ended(_) => {
-            node.jobs.remove(id);
+            jobs.remove(id);
             remove_directory(&job);
             Ok(())
         }
@@ -375,8 +377,8 @@ fn last_words(job: &LocalJob) -> String {
 
 /// Releases the address and the name of an ended job if the directory names this node as its owner.
 async fn release_if_owned(node: &Arc<Node>, id: &str) {
-    match locate::ask_record(node, id).await {
-        Some(record) if record.owner.node == node.name => release(node, &record).await,
+    match locate::ask_record(&node.store, id).await {
+        Some(record) if record.owner.node == node.name => release(&node.store, &node.job_cache, &record).await,
         Some(record) => {
             tracing::warn!(job = id, owner = record.owner.node, "the job ended here but belongs to another node")
         }
@@ -385,17 +387,17 @@ async fn release_if_owned(node: &Arc<Node>, id: &str) {
 }
 
 /// Releases the address and the name of a job; retries until the directory answers.
-pub async fn release(node: &Arc<Node>, record: &JobRecord) {
+pub async fn release(store: &Store, job_cache: &JobCache, record: &JobRecord) {
     let mut pause = RETRY;
     loop {
-        if let Ok(cluster) = node.store.cluster() {
+        if let Ok(cluster) = store.cluster() {
             match cluster.release(record).await {
                 Ok(done) => {
                     tracing::debug!(job = %record.id, done, "released");
-                    node.job_cache.update(record.id.as_str(), None);
+                    job_cache.update(record.id.as_str(), None);
                     return;
                 }
-                Err(error) => drop(node.store.report_error(error)),
+                Err(error) => drop(store.report_error(error)),
             }
         }
         tokio::time::sleep(pause).await;
@@ -415,7 +417,7 @@ fn prune(node: &Arc<Node>) {
         bytes += output::stored_bytes(&job.paths.output());
         // The last one stays, however long its log is.
         if newer >= ENDED_MAX || (newer > 0 && bytes > ENDED_LOG_BYTES) {
-            forget(node, job);
+            forget(&node.jobs, job);
         }
     }
 }

@@ -23,7 +23,7 @@ pub async fn begin(
     if job.ended || job.node != to {
         source::begin(node, job, to, options).await
     } else if job.node != node.name {
-        source::relay(node, job, to, options).await
+        source::relay(&node.members, &node.peers, job, to, options).await
     } else {
         renew(node, job, options).await
     }
@@ -35,7 +35,7 @@ async fn renew(
     job: &Located,
     options: &MigrationOptions,
 ) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
-    let view = locate::here(node, &job.id)?.view().await;
+    let view = locate::here(&node.jobs, &job.id)?.view().await;
     let Some(JobView { shim_release: Some(release), .. }) = view else {
         return Err(ApiError::new(ErrorKind::Invalid, format!("job {} is on node {} already", job.label(), node.name)));
     };
@@ -56,7 +56,7 @@ async fn renew(
             end => return drop(events.send(end)),
         };
         let away = Located { node: other.clone(), ..job.clone() };
-        let back = match source::relay(&node, &away, &node.name, &options).await {
+        let back = match source::relay(&node.members, &node.peers, &away, &node.name, &options).await {
             Ok(mut back) => forward(&mut back, &events).await,
             Err(error) => MigrationEvent::Failed(error),
         };

@@ -9,8 +9,10 @@ use api::{ApiError, ErrorKind, Expelled, unix_ms};
 use cluster_addr::membership::{Membership, Security};
 use identity::{CredentialsError, Fingerprint};
 
+use crate::jobs::registry::Registry;
 use crate::migration::shim_link;
 use crate::node::Node;
+use crate::peer::Peers;
 use crate::pki::tokens;
 use crate::store::client::Place;
 use crate::store::replicas;
@@ -54,7 +56,7 @@ pub async fn expel(node: &Node, name: &str) -> Result<Expelled, ApiError> {
             ),
         };
     }
-    replicas::dismiss(node, name).await?;
+    replicas::dismiss(&node.store, name).await?;
     if !cluster.expel(name, unix_ms()).await.map_err(|error| node.store.report_error(error))? {
         let message = format!("node {name} has no certificate, so it is not in the cluster any more");
         return Err(ApiError::new(ErrorKind::NotFound, message));
@@ -64,7 +66,7 @@ pub async fn expel(node: &Node, name: &str) -> Result<Expelled, ApiError> {
         shut_out_unknown(node).await?;
     }
     let (membership, _) = cluster.membership().await.map_err(|error| node.store.report_error(error))?;
-    end_connections(node, &membership).await.map_err(ApiError::internal)?;
+    end_connections(&node.jobs, &node.peers, &membership).await.map_err(ApiError::internal)?;
     let (jobs, _) = cluster.jobs().await.map_err(|error| node.store.report_error(error))?;
     let on_it = jobs.into_iter().filter(|job| job.owner.node == name);
     Ok(Expelled { node: name.to_owned(), jobs: on_it.map(|job| job.name).collect() })
@@ -89,14 +91,14 @@ async fn shut_out_unknown(node: &Node) -> Result<(), ApiError> {
 ///
 /// # Errors
 /// When the list can't be written; it holds until the next start then.
-pub async fn end_connections(node: &Node, membership: &Membership) -> Result<(), CredentialsError> {
+pub async fn end_connections(jobs: &Registry, peers: &Peers, membership: &Membership) -> Result<(), CredentialsError> {
     let keys: HashSet<Fingerprint> = membership.expelled.keys().filter_map(|key| key.parse().ok()).collect();
-    let known = node.peers.trust.expelled();
+    let known = peers.trust.expelled();
     let new: Vec<Fingerprint> = keys.iter().filter(|key| !known.contains(key)).copied().collect();
     if !new.is_empty() {
-        let stored = node.peers.trust.expel(keys);
-        shim_link::end_links(node, new).await;
+        let stored = peers.trust.expel(keys);
+        shim_link::end_links(jobs, new).await;
         stored?;
     }
-    node.peers.trust.learn_names(&membership.keys)
+    peers.trust.learn_names(&membership.keys)
 }

@@ -11,9 +11,11 @@ use cluster_addr::ClusterError;
 use cluster_addr::cluster::NAME_MAX;
 
 use crate::jobs::registry::{LocalJob, Phase, read_exit};
+use crate::network::state::NetworkState;
 use crate::node::Node;
 use crate::peer::PeerError;
 use crate::peer::protocol::{ForeignJob, Hello};
+use crate::store::handle::Store;
 
 /// Whether this is the answer of a node of another cluster.
 pub fn is_refusal(error: &PeerError) -> bool {
@@ -35,14 +37,14 @@ pub async fn report(node: &Node, stranger: SocketAddr) {
 }
 
 /// Reserves the addresses of another cluster's jobs, as far as they are this cluster's too.
-pub async fn reserve(node: &Node, hello: &Hello) {
-    let Ok(cluster) = node.store.cluster() else { return };
+pub async fn reserve(store: &Store, network: &NetworkState, hello: &Hello) {
+    let Ok(cluster) = store.cluster() else { return };
     // Nodes refuse each other for other reasons, too.
     if hello.cluster.as_ref().is_none_or(|theirs| *theirs == cluster.record().id) {
         return;
     }
     for job in &hello.jobs {
-        let is_ours = |address: &IpAddr| cluster.prefix_of(*address).is_some() && !node.network.is_foreign(*address);
+        let is_ours = |address: &IpAddr| cluster.prefix_of(*address).is_some() && !network.is_foreign(*address);
         let addresses: Vec<_> = job.addresses.iter().copied().filter(is_ours).collect();
         if addresses.is_empty() {
             continue;
@@ -66,6 +68,6 @@ pub async fn reserve(node: &Node, hello: &Hello) {
             },
             Err(_) => continue,
         }
-        node.network.add_foreign(&addresses);
+        network.add_foreign(&addresses);
     }
 }

@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 
 use super::cluster_file::remember;
 use super::foreign_jobs;
-use super::view::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Member};
+use super::view::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Member, Members};
 use crate::jobs::reassigned_addresses;
 use crate::jobs::registry::Phase;
 use crate::migration::placement::Candidate;
@@ -17,6 +17,7 @@ use crate::node::Node;
 use crate::peer::protocol::{Load, PeerRequest, Pong};
 use crate::peer::{Acceptance, PeerError};
 use crate::store::client::Place;
+use crate::store::handle::Store;
 use crate::store::{etcd_member, lost_records, restore};
 
 /// Heartbeats between two runs of the address maintenance.
@@ -38,7 +39,7 @@ pub async fn heartbeat(node: Arc<Node>) {
             answers
         };
         // Together: while the directory's node is down, its link needs another carrier.
-        let (_, answers) = tokio::join!(refresh(&node), ask);
+        let (_, answers) = tokio::join!(refresh(&node.store, &node.members), ask);
         restore::follow(&node, &answers).await;
         // There may be new nodes.
         topology_watch::update(&node).await;
@@ -50,7 +51,7 @@ pub async fn heartbeat(node: Arc<Node>) {
                 Ok(()) => drop(remember(&node, &cluster.record())),
                 Err(error) => drop(node.store.report_error(error)),
             }
-            topology_watch::read_entry(&node).await;
+            topology_watch::read_entry(&node.store, &node.network).await;
             lost_records::restore_all(&node, &node.job_cache.all());
             let others = answers.iter().filter(|(member, _)| member.record.name != node.name);
             let (silent, others): (Vec<_>, Vec<_>) =
@@ -69,15 +70,15 @@ pub async fn heartbeat(node: Arc<Node>) {
 }
 
 /// Reads the list of nodes again. Returns a warning if the directory doesn't answer.
-pub async fn refresh(node: &Arc<Node>) -> Option<String> {
-    let error = match node.store.cluster() {
+pub async fn refresh(store: &Store, members: &Members) -> Option<String> {
+    let error = match store.cluster() {
         Ok(cluster) => match cluster.marked_nodes().await {
             Ok(records) => {
-                node.store.set_failure(None);
-                node.members.replace_all(records);
+                store.set_failure(None);
+                members.replace_all(records);
                 return None;
             }
-            Err(error) => node.store.report_error(error),
+            Err(error) => store.report_error(error),
         },
         Err(error) => error,
     };
@@ -173,7 +174,7 @@ fn stranger(member: &Member, pong: &Pong) -> PeerError {
 
 /// Lists the cluster's nodes, after a ping to each of them.
 pub async fn list(node: &Arc<Node>) -> NodeList {
-    let stale = refresh(node).await;
+    let stale = refresh(&node.store, &node.members).await;
     topology_watch::update(node).await;
     let directory = match node.store.backend() {
         Some(Place::Etcd(etcd)) => etcd.place().nodes().unwrap_or_default(),

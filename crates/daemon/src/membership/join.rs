@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use api::StatePaths;
 use cluster_addr::records::CLUSTER_KEY;
 use cluster_addr::{Cluster, ClusterRecord, Directory, Embedded, JobRecord, NodeRecord};
 use ipnet::{IpNet, Ipv6Net};
@@ -21,6 +22,7 @@ use crate::peer::PeerError;
 use crate::peer::protocol::{PeerRequest, Pong, Welcome};
 use crate::pki::renew;
 use crate::store::client::Place;
+use crate::store::handle::Store;
 use crate::store::migrate::{finish, refuse_unfinished};
 use crate::store::{replicas, restore};
 use crate::systemd;
@@ -127,8 +129,12 @@ fn own_record(node: &Node) -> NodeRecord {
 }
 
 /// The place of the directory, for a daemon that creates or has created the cluster.
-async fn own_place(node: &Arc<Node>, etcd: Option<cluster_addr::etcd::Place>) -> anyhow::Result<Place> {
-    let path = node.paths.directory();
+async fn own_place(
+    store: &Store,
+    paths: &StatePaths,
+    etcd: Option<cluster_addr::etcd::Place>,
+) -> anyhow::Result<Place> {
+    let path = paths.directory();
     // The file decides, because it records whether the directory has moved to an etcd.
     if path.exists() || etcd.is_none() {
         let engine = Embedded::open(&path).with_context(|| {
@@ -144,12 +150,12 @@ async fn own_place(node: &Arc<Node>, etcd: Option<cluster_addr::etcd::Place>) ->
             return Ok(Place::Local(Arc::new(engine)));
         };
         let to = to.parse().map_err(|error: String| anyhow::anyhow!(error))?;
-        let etcd = node.store.connect_etcd(to).await?;
+        let etcd = store.connect_etcd(to).await?;
         finish(&etcd).await?;
         return Ok(Place::Etcd(Arc::new(etcd)));
     }
     let Some(etcd) = etcd else { bail!("there is no directory") };
-    Ok(Place::Etcd(Arc::new(node.store.connect_etcd(etcd).await?)))
+    Ok(Place::Etcd(Arc::new(store.connect_etcd(etcd).await?)))
 }
 
 /// The error for a node that is started with --create, already belongs to a cluster, and has no directory.
@@ -179,7 +185,7 @@ async fn create(
     etcd: Option<cluster_addr::etcd::Place>,
     remembered: Option<&Remembered>,
 ) -> anyhow::Result<Cluster> {
-    node.store.location().set(own_place(node, etcd).await?);
+    node.store.location().set(own_place(&node.store, &node.paths, etcd).await?);
     let engine = node.store.client();
     refuse_unfinished(engine.as_ref()).await?;
     let exists = refuse_other(engine.as_ref(), remembered).await?;
@@ -267,7 +273,7 @@ async fn join_once(
 ) -> Result<Cluster, Failure> {
     let passing = |error: anyhow::Error| Failure::Passing(error);
     let known: Vec<_> = std::iter::once(through).chain(remembered.map(|remembered| remembered.directory)).collect();
-    renew::revive(node, &known).await.map_err(passing)?;
+    renew::revive(&node.peers, &known).await.map_err(passing)?;
     let (server, etcd) = match (node.peers.connect(through).await, remembered) {
         _ if etcd.is_some() => (None, etcd.cloned()),
         (Ok(connection), _) => (connection.welcome.directory, connection.welcome.etcd),
@@ -397,7 +403,7 @@ fn keep_until_end(node: &Arc<Node>, record: JobRecord, shim: &RunningShim) {
         while node.machine.shims().iter().any(|shim| shim.job == record.id.as_str()) {
             tokio::time::sleep(RETRY_MAX).await;
         }
-        supervise::release(&node, &record).await;
+        supervise::release(&node.store, &node.job_cache, &record).await;
         node.jobs.forget_stray(record.id.as_str());
     });
 }

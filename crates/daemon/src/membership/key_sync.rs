@@ -12,8 +12,9 @@ use identity::Subject;
 
 use super::expel;
 use crate::node::Node;
-use crate::peer::Acceptance;
+use crate::peer::{Acceptance, Peers};
 use crate::pki::{renew, tokens};
+use crate::store::handle::Store;
 
 /// Pause before a new watch after the last one ended.
 const RETRY: Duration = Duration::from_millis(500);
@@ -70,7 +71,7 @@ pub async fn enter(node: &Node, cluster: &Cluster, replaces: bool) -> anyhow::Re
         ),
     }
     if node.store.has_direct_access() {
-        cluster.set_authority(tokens::usable_authority(node)?.is_some()).await?;
+        cluster.set_authority(tokens::usable_authority(&node.store, &node.peers)?.is_some()).await?;
     }
     let (membership, _) = cluster.membership().await?;
     let has_authority = membership.authorities.contains(&node.name);
@@ -78,13 +79,13 @@ pub async fn enter(node: &Node, cluster: &Cluster, replaces: bool) -> anyhow::Re
         // The cluster was made with certificates.
         cluster.set_security(Security::Secured).await?;
     }
-    Ok(expel::end_connections(node, &membership).await?)
+    Ok(expel::end_connections(&node.jobs, &node.peers, &membership).await?)
 }
 
 /// Whether the cluster knows the key of a certificate under the node's name. Once a node was expelled that had the authority's key, a
 /// certificate alone lets nobody in.
-pub async fn knows(node: &Node, subject: &Subject) -> bool {
-    match (node.peers.trust.knows(subject), node.store.cluster()) {
+pub async fn knows(store: &Store, peers: &Peers, subject: &Subject) -> bool {
+    match (peers.trust.knows(subject), store.cluster()) {
         (Some(true) | None, _) => true,
         // It may have joined just now.
         (Some(false), Ok(cluster)) => {
@@ -98,7 +99,7 @@ pub async fn knows(node: &Node, subject: &Subject) -> bool {
 }
 
 async fn apply(node: &Node, membership: &Membership) -> anyhow::Result<()> {
-    expel::end_connections(node, membership).await?;
+    expel::end_connections(&node.jobs, &node.peers, membership).await?;
     let trust = &node.peers.trust;
     match (membership.security, trust.acceptance()) {
         (Security::Closing, Acceptance::Open) => renew::obtain_first(node, membership).await?,

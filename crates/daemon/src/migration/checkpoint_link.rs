@@ -6,10 +6,10 @@ use api::{ApiError, ErrorKind, NodeAddress, Obstacle, Reply};
 use cluster_addr::JobRecord;
 
 use super::shim_link::Link;
+use super::state::Migrations;
 use crate::jobs::registry::LocalJob;
-use crate::node::Node;
-use crate::peer::PeerStream;
 use crate::peer::protocol::{self, PeerRequest};
+use crate::peer::{PeerStream, Peers};
 
 /// Why a job can't be put into a file.
 pub fn obstacle(job: &LocalJob, record: &JobRecord) -> Option<Obstacle> {
@@ -23,8 +23,8 @@ pub fn obstacle(job: &LocalJob, record: &JobRecord) -> Option<Obstacle> {
 ///
 /// # Errors
 /// When that node does not answer, or the client is gone.
-pub async fn connect(node: &Node, at: &NodeAddress, ticket: u64) -> Result<Link, ApiError> {
-    let mut connection = node.peers.connect(at.peer).await?;
+pub async fn connect(peers: &Peers, at: &NodeAddress, ticket: u64) -> Result<Link, ApiError> {
+    let mut connection = peers.connect(at.peer).await?;
     let broken = |error: io::Error| {
         ApiError::new(ErrorKind::Unavailable, format!("the connection to node {} broke: {error}", at.name))
     };
@@ -36,8 +36,8 @@ pub async fn connect(node: &Node, at: &NodeAddress, ticket: u64) -> Result<Link,
 ///
 /// # Errors
 /// When the stream fails.
-pub async fn take(node: &Node, mut stream: PeerStream, ticket: u64) -> io::Result<()> {
-    let Some(client) = node.migrations.waiting_clients().take(ticket) else {
+pub async fn take(migrations: &Migrations, mut stream: PeerStream, ticket: u64) -> io::Result<()> {
+    let Some(client) = migrations.waiting_clients().take(ticket) else {
         let error = ApiError::new(ErrorKind::Unavailable, "the command that was to write the file has ended");
         return protocol::write(&mut stream, &Reply::<()>::Error(error)).await;
     };

@@ -21,11 +21,14 @@ use super::shim_link::Link;
 use super::source::{self, Destination};
 use super::waiting_clients::ClientLink;
 use crate::jobs::locate::{self, Located};
-use crate::jobs::registry::LocalJob;
+use crate::jobs::registry::{LocalJob, Registry};
 use crate::jobs::{launch, supervise};
 use crate::node::Node;
+use crate::peer::Peers;
 use crate::peer::protocol::{CHECKPOINT, MoveOffer, PeerRequest, STORAGE};
 use crate::storage::{attach, snapshot};
+use crate::store::handle::Store;
+use crate::store::job_cache::JobCache;
 
 /// How long a job's node may take to connect to the one with the file.
 const ARRIVAL: Duration = Duration::from_secs(20);
@@ -59,10 +62,10 @@ pub async fn begin(node: &Arc<Node>, job: &Located) -> Result<Begun, ApiError> {
     let (ticket, mut arrival) = node.migrations.waiting_clients().expect()?;
     let mut events = if job.node == node.name {
         let to = Destination::File { at: node.address(), ticket };
-        source::depart(node, &locate::here(node, &job.id)?, to).await?
+        source::depart(node, &locate::here(&node.jobs, &job.id)?, to).await?
     } else {
         let request = PeerRequest::Checkpoint { id: job.id.clone(), to: node.address(), ticket };
-        source::relay_request(node, job, &request).await?
+        source::relay_request(&node.members, &node.peers, job, &request).await?
     };
     let (sender, receiver) = mpsc::unbounded_channel();
     let link = tokio::select! {
@@ -120,18 +123,18 @@ pub async fn restore(
     let (record, is_new) = settle(node, &record).await?;
     let target = NodeAddress { name: target.name, peer: target.peer, hops: target.hops };
     let offered = async {
-        let storage = prepare_files(node, &target, &record, snapshot, allow_stale_ms).await?;
+        let storage = prepare_files(&node.peers, &target, &record, snapshot, allow_stale_ms).await?;
         let offer = MoveOffer { spec, record: record.clone(), source: node.address(), line_to: None, storage };
         let refused = |found: Vec<Obstacle>| {
             obstacles::into_error(&format!("node {} doesn't take job {}", target.name, record.name), &found)
         };
-        source::offer(node, &target, offer).await?.map_err(refused)
+        source::offer(&node.peers, &target, offer).await?.map_err(refused)
     };
     match offered.await {
         Ok(link) => Ok((RestoreBegun { record, node: target.name, is_new, key: None }, link)),
         Err(error) => {
             if is_new {
-                supervise::release(node, &record).await;
+                supervise::release(&node.store, &node.job_cache, &record).await;
             }
             Err(error)
         }
@@ -140,7 +143,7 @@ pub async fn restore(
 
 /// Has the target get the job's volumes, and check that its files are as they were.
 async fn prepare_files(
-    node: &Node,
+    peers: &Peers,
     target: &NodeAddress,
     record: &JobRecord,
     snapshot: StorageSnapshot,
@@ -149,11 +152,10 @@ async fn prepare_files(
     if snapshot == StorageSnapshot::default() {
         return Ok(JobStorage::default());
     }
-    if node.peers.revision(target.peer).await? < STORAGE {
+    if peers.revision(target.peer).await? < STORAGE {
         return Err(launch::too_old(&target.name, "can't check the job's files"));
     }
-    Ok(node
-        .peers
+    Ok(peers
         .ask_patiently(target.peer, &PeerRequest::PrepareRestore { id: record.id.clone(), snapshot, allow_stale_ms })
         .await?)
 }
@@ -176,7 +178,7 @@ pub async fn take_snapshot(node: &Arc<Node>, job: &LocalJob, files: Vec<HeldFile
 pub async fn snapshot_of(node: &Arc<Node>, id: &str) -> Result<Option<StorageSnapshot>, ApiError> {
     let found = locate::find(node, id).await?;
     if found.node == node.name {
-        return snapshot_here(node, id);
+        return snapshot_here(&node.jobs, &node.name, id);
     }
     let owner = node.members.find(&found.node).await?;
     if node.peers.revision(owner.peer).await? < STORAGE {
@@ -189,13 +191,13 @@ pub async fn snapshot_of(node: &Arc<Node>, id: &str) -> Result<Option<StorageSna
 ///
 /// # Errors
 /// As [`snapshot_of`].
-pub fn snapshot_here(node: &Node, id: &str) -> Result<Option<StorageSnapshot>, ApiError> {
-    let job = locate::here(node, id)?;
+pub fn snapshot_here(jobs: &Registry, node_name: &str, id: &str) -> Result<Option<StorageSnapshot>, ApiError> {
+    let job = locate::here(jobs, id)?;
     let snapshot = job.snapshot().clone();
     if snapshot.is_none() && !job.storage().mounts.is_empty() {
         let message = format!("the shim of job {} is too old to record its volumes", job.label());
         return Err(ApiError::new(ErrorKind::Conflict, message)
-            .hint(format!("renew it: migd move {} {}", job.file.spec.name, node.name)));
+            .hint(format!("renew it: migd move {} {}", job.file.spec.name, node_name)));
     }
     Ok(snapshot)
 }
@@ -237,7 +239,7 @@ async fn settle(node: &Arc<Node>, filed: &JobRecord) -> Result<(JobRecord, bool)
                 return Ok((record, true));
             }
             // Another job got its name, or another file the job, since the jobs were listed.
-            Restored::Recorded(record) => supervise::release(node, &record).await,
+            Restored::Recorded(record) => supervise::release(&node.store, &node.job_cache, &record).await,
             Restored::Known(_) => {}
             Restored::Taken { address, job } => {
                 let message =
@@ -252,12 +254,11 @@ async fn settle(node: &Arc<Node>, filed: &JobRecord) -> Result<(JobRecord, bool)
 ///
 /// # Errors
 /// [`ErrorKind::Conflict`] when the job is not, or no longer, in a file.
-pub async fn give_up(node: &Arc<Node>, id: &str) -> Result<(), ApiError> {
-    let record =
-        node.store.cluster()?.job(&source::parse(id)?).await.map_err(|error| node.store.report_error(error))?;
+pub async fn give_up(store: &Store, job_cache: &JobCache, id: &str) -> Result<(), ApiError> {
+    let record = store.cluster()?.job(&source::parse(id)?).await.map_err(|error| store.report_error(error))?;
     match record {
         Some(record) if record.is_in_file() => {
-            supervise::release(node, &record).await;
+            supervise::release(store, job_cache, &record).await;
             Ok(())
         }
         Some(record) => {

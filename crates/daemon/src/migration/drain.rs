@@ -25,7 +25,9 @@ use crate::jobs::locate::Located;
 use crate::jobs::query;
 use crate::machine;
 use crate::membership::heartbeat;
+use crate::membership::view::Members;
 use crate::node::Node;
+use crate::store::handle::Store;
 
 /// How many jobs are asked at the same time what keeps them.
 const ASKED_AT_ONCE: usize = 8;
@@ -78,10 +80,10 @@ pub async fn begin(
     }
     node.store.cluster()?;
     node.members.find(&name).await?;
-    heartbeat::refresh(node).await;
+    heartbeat::refresh(&node.store, &node.members).await;
     let before = match request.dry_run {
         true => None,
-        false => Some(mark(node, &name, request.until_boot).await?),
+        false => Some(mark(&node.store, &node.members, &name, request.until_boot).await?),
     };
     let listed = list(node, &name, &options).await;
     let refused =
@@ -94,7 +96,7 @@ pub async fn begin(
     if let Some(before) = before
         && (listed.is_err() || outcome == Some(DrainOutcome::Refused))
     {
-        set_mark(node, &name, before).await?;
+        set_mark(&node.store, &node.members, &name, before).await?;
     }
     let listed = listed?;
     let jobs = listed.iter().map(|listed| listed.job.clone()).collect();
@@ -126,7 +128,7 @@ pub async fn undo(node: &Arc<Node>, name: Option<String>) -> Result<bool, ApiErr
     let name = name.unwrap_or_else(|| node.name.clone());
     node.store.cluster()?;
     node.members.find(&name).await?;
-    let before = set_mark(node, &name, None).await?;
+    let before = set_mark(&node.store, &node.members, &name, None).await?;
     tracing::info!(node = name, drained = before.is_some(), "takes jobs again");
     Ok(before.is_some())
 }
@@ -138,20 +140,24 @@ async fn sleep_until(deadline: Option<Instant>) {
     }
 }
 
-async fn set_mark(node: &Node, name: &str, mark: Option<DrainMark>) -> Result<Option<DrainMark>, ApiError> {
+async fn set_mark(
+    store: &Store,
+    members: &Members,
+    name: &str,
+    mark: Option<DrainMark>,
+) -> Result<Option<DrainMark>, ApiError> {
     let drained = mark.is_some();
-    let before =
-        node.store.cluster()?.set_drain_mark(name, mark).await.map_err(|error| node.store.report_error(error))?;
-    node.members.set_drained(name, drained);
+    let before = store.cluster()?.set_drain_mark(name, mark).await.map_err(|error| store.report_error(error))?;
+    members.set_drained(name, drained);
     Ok(before)
 }
 
 /// Marks a node; returns the mark that it had before. A mark that lasts longer than the new one stays.
-async fn mark(node: &Node, name: &str, until_boot: bool) -> Result<Option<DrainMark>, ApiError> {
-    let before = node.store.cluster()?.drain_mark(name).await.map_err(|error| node.store.report_error(error))?;
+async fn mark(store: &Store, members: &Members, name: &str, until_boot: bool) -> Result<Option<DrainMark>, ApiError> {
+    let before = store.cluster()?.drain_mark(name).await.map_err(|error| store.report_error(error))?;
     if before.as_ref().is_none_or(|before| before.until_boot.is_some() && !until_boot) {
         let until_boot = if until_boot { machine::boot_id() } else { None };
-        set_mark(node, name, Some(DrainMark { since_ms: unix_ms(), until_boot })).await?;
+        set_mark(store, members, name, Some(DrainMark { since_ms: unix_ms(), until_boot })).await?;
     }
     Ok(before)
 }
@@ -170,8 +176,8 @@ fn notes(node: &Node, name: &str) -> Vec<String> {
 }
 
 /// Records of the jobs whose processes or sockets are on a node.
-async fn records(node: &Node, name: &str) -> Result<Vec<JobRecord>, ApiError> {
-    let (mut records, _) = node.store.cluster()?.jobs().await.map_err(|error| node.store.report_error(error))?;
+async fn records(store: &Store, name: &str) -> Result<Vec<JobRecord>, ApiError> {
+    let (mut records, _) = store.cluster()?.jobs().await.map_err(|error| store.report_error(error))?;
     records.retain(|record| is_at(record, name));
     Ok(records)
 }
@@ -185,7 +191,7 @@ fn is_at(record: &JobRecord, name: &str) -> bool {
 async fn list(node: &Arc<Node>, name: &str, options: &MigrationOptions) -> Result<Vec<Listed>, ApiError> {
     let gate = Arc::new(Semaphore::new(ASKED_AT_ONCE));
     let mut asked = JoinSet::new();
-    for record in records(node, name).await? {
+    for record in records(&node.store, name).await? {
         let (node, gate) = (Arc::clone(node), Arc::clone(&gate));
         asked.spawn(async move {
             let _turn = gate.acquire().await;

@@ -14,6 +14,7 @@ use super::rollback::{self, Begun};
 use super::source::parse;
 use crate::jobs::registry::LocalJob;
 use crate::node::Node;
+use crate::store::handle::Store;
 use crate::store::lost_records::{self, Found};
 
 /// How long to ask the directory whether an unanswered transfer was made, before the shim has to ask again.
@@ -71,8 +72,8 @@ async fn change(
 ///
 /// # Errors
 /// When the directory does not answer.
-pub async fn owner(node: &Arc<Node>, job: &str) -> Result<Option<JobOwner>, ApiError> {
-    let record = node.store.cluster()?.job(&parse(job)?).await.map_err(|error| node.store.report_error(error))?;
+pub async fn owner(store: &Store, job: &str) -> Result<Option<JobOwner>, ApiError> {
+    let record = store.cluster()?.job(&parse(job)?).await.map_err(|error| store.report_error(error))?;
     Ok(record.map(|record| JobOwner { node: record.owner.node, epoch: record.owner.epoch }))
 }
 
@@ -99,7 +100,7 @@ impl Change<'_> {
     }
 
     async fn claim(&self) -> TransferReply {
-        if rollback::has_begun(self.node, self.id.as_str(), self.next_epoch()) == Begun::Never {
+        if rollback::has_begun(&self.node.jobs, self.id.as_str(), self.next_epoch()) == Begun::Never {
             return lost(Some(self.from.clone()));
         }
         self.conclude(self.swap(&self.from).await).await
@@ -113,7 +114,13 @@ impl Change<'_> {
         // The target's word comes first: a directory that was put back from an older copy may have forgotten that the job runs there.
         let target = local.destination().filter(|target| *target != self.node.name);
         if let (Some(target), None) = (&target, word) {
-            let asked = rollback::withdraw_at(self.node, target, self.id.as_str(), self.next_epoch());
+            let asked = rollback::withdraw_at(
+                &self.node.members,
+                &self.node.peers,
+                target,
+                self.id.as_str(),
+                self.next_epoch(),
+            );
             word = tokio::time::timeout(WORD, asked).await.ok().and_then(Result::ok);
             if word == Some(Begun::Yes) {
                 return lost(Some(Owner { node: target.clone(), epoch: self.next_epoch() }));
@@ -172,7 +179,7 @@ impl Change<'_> {
     async fn take_back(&self, target: &Owner, word: Option<Begun>) -> TransferReply {
         let word = match word {
             Some(Begun::Never) => Begun::Never,
-            _ => rollback::ask(self.node, self.id.as_str(), target).await,
+            _ => rollback::ask(&self.node.members, &self.node.peers, self.id.as_str(), target).await,
         };
         match word {
             Begun::Yes | Begun::Unknown => lost(Some(target.clone())),

@@ -22,6 +22,7 @@ use crate::jobs::locate;
 use crate::jobs::registry::{LocalJob, Phase};
 use crate::network::topology_watch;
 use crate::node::Node;
+use crate::peer::Peers;
 use crate::peer::client::LAUNCH_TIMEOUT;
 use crate::peer::protocol::{Admission, Arriving, CHECKPOINT, ISOLATION, MoveOffer, PeerRequest, STORAGE};
 use crate::storage::plan::Subject;
@@ -63,7 +64,7 @@ pub struct Checked {
 pub async fn find_target(node: &Node, to: &str) -> Result<NodeAddress, ApiError> {
     node.refuse_if_faulty(Prevented::Move)?;
     let target = node.members.find(to).await?;
-    if let Some(finding) = topology_watch::obstacle(node, to) {
+    if let Some(finding) = topology_watch::obstacle(&node.network, &*node.machine, to) {
         return Err(crate::doctor::refusal(&finding));
     }
     Ok(NodeAddress { name: target.name, peer: target.peer, hops: target.hops })
@@ -80,7 +81,7 @@ pub async fn dry_run(
     options: &MigrationOptions,
 ) -> Result<MigrationCheck, ApiError> {
     if job.node == node.name {
-        let job = locate::here(node, &job.id)?;
+        let job = locate::here(&node.jobs, &job.id)?;
         let target = find_target(node, to).await?;
         return Ok(check(node, &job, &target, options).await?.report);
     }
@@ -107,7 +108,7 @@ pub async fn check(
     target: &NodeAddress,
     options: &MigrationOptions,
 ) -> Result<Checked, ApiError> {
-    let record = locate::record(node, job.id()).await?;
+    let record = locate::record(&node.store, job.id()).await?;
     let parties = Parties { job: job.file.spec.name.clone(), source: node.name.clone(), target: target.name.clone() };
     let (mut storage, invalid) = match attach::with_directories(node, job, &options.volumes).await {
         Ok(storage) => (storage, None),
@@ -131,7 +132,7 @@ pub async fn check(
     };
     let revision = node.peers.revision(target.peer).await.map_err(unreachable)?;
     if revision < STORAGE {
-        let reason = judge_earlier_target(node, job, target, revision, &checked.storage, &survey).await?;
+        let reason = judge_earlier_target(&node.peers, job, target, revision, &checked.storage, &survey).await?;
         checked.report.obstacles.extend(reason.map(|reason| parties.obstacle(reason)));
         return Ok(checked);
     }
@@ -306,7 +307,7 @@ fn report(job: &str, from: &str, to: &str, survey: &Survey) -> MigrationCheck {
 /// A target of an earlier release takes no volumes, and takes equal inode numbers for the same file. It gets a job that writes to files only
 /// if they are proven to be shared.
 async fn judge_earlier_target(
-    node: &Node,
+    peers: &Peers,
     job: &LocalJob,
     target: &NodeAddress,
     revision: u32,
@@ -326,7 +327,7 @@ async fn judge_earlier_target(
     if directories.is_empty() || revision < CHECKPOINT {
         return Ok(None);
     }
-    let (mut link, _) = send::open(node, target, &PeerRequest::Files).await?;
+    let (mut link, _) = send::open(peers, target, &PeerRequest::Files).await?;
     let proof = tokio::task::spawn_blocking(move || {
         directories.iter().all(|directory| volumes::is_shared(&mut link, directory))
     });

@@ -8,9 +8,10 @@ use cluster_addr::JobRecord;
 
 use super::shim_link::{self, Link};
 use crate::jobs::locate;
+use crate::jobs::registry::Registry;
 use crate::node::Node;
-use crate::peer::PeerStream;
 use crate::peer::protocol::{self, PeerRequest};
+use crate::peer::{PeerStream, Peers};
 
 /// The node to which the target of a move needs a line: the node with the sockets, unless the source sends them along
 /// with the process.
@@ -58,17 +59,18 @@ pub async fn connect(
 /// # Errors
 /// When the stream fails.
 pub async fn serve_line(
-    node: &Arc<Node>,
+    jobs: &Registry,
+    peers: &Peers,
     mut stream: PeerStream,
     id: &str,
     from: NodeAddress,
     epoch: u64,
 ) -> io::Result<()> {
     let handed = async {
-        let job = locate::here(node, id)?;
+        let job = locate::here(jobs, id)?;
         let link = Link::of(&stream).map_err(ApiError::internal)?;
         let request = ShimRequest::Line { from, epoch };
-        let shim = shim_link::request(&job.paths.socket(), request, vec![link], node.peers.trust.expelled()).await;
+        let shim = shim_link::request(&job.paths.socket(), request, vec![link], peers.trust.expelled()).await;
         let mut shim = shim.map_err(ApiError::internal)?;
         let reply = shim.receive::<Reply<()>>().await.map_err(ApiError::internal)?;
         reply.map_or_else(|| Err(ApiError::internal("the job's shim has gone")), Result::from)

@@ -13,6 +13,7 @@ use crate::jobs::locate::{self, Located};
 use crate::jobs::registry::{LocalJob, Phase, Standing};
 use crate::node::Node;
 use crate::peer::protocol::{BEGUN, PeerRequest};
+use crate::store::handle::Store;
 
 /// How long the directory may take to answer.
 const ANSWER: Duration = Duration::from_secs(2);
@@ -53,7 +54,7 @@ pub async fn resolve_here(node: &Node, job: &LocalJob, gone: Option<&str>) -> Re
     {
         return Err(conflict(format!("job {} moves to node {to}, not to {gone}", job.label())));
     }
-    if directory_answers(node, job).await {
+    if directory_answers(&node.store, job).await {
         return match job.wait(DECISION, |phase| !matches!(phase, Phase::Moving { .. })).await {
             Some(standing) => Ok(place(&standing, &node.name)),
             None => Err(conflict(format!(
@@ -65,7 +66,7 @@ pub async fn resolve_here(node: &Node, job: &LocalJob, gone: Option<&str>) -> Re
     }
     let begun = match gone {
         Some(_) => Begun::Never,
-        None => rollback::withdraw_at(node, &to, job.id(), epoch + 1)
+        None => rollback::withdraw_at(&node.members, &node.peers, &to, job.id(), epoch + 1)
             .await
             .map_err(|error| silent(job, &to, &error.message))?,
     };
@@ -85,8 +86,8 @@ pub async fn resolve_here(node: &Node, job: &LocalJob, gone: Option<&str>) -> Re
     }
 }
 
-async fn directory_answers(node: &Node, job: &LocalJob) -> bool {
-    let (Ok(cluster), Ok(id)) = (node.store.cluster(), job.id().parse()) else { return false };
+async fn directory_answers(store: &Store, job: &LocalJob) -> bool {
+    let (Ok(cluster), Ok(id)) = (store.cluster(), job.id().parse()) else { return false };
     matches!(tokio::time::timeout(ANSWER, cluster.job(&id)).await, Ok(Ok(_)))
 }
 

@@ -11,8 +11,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::jobs::locate;
-use crate::jobs::registry::{LocalJob, Phase};
+use crate::jobs::registry::{LocalJob, Phase, Registry};
+use crate::membership::view::Members;
 use crate::node::Node;
+use crate::peer::Peers;
 use crate::peer::protocol::{BEGUN, PeerRequest};
 
 /// How long the source has to take the job back. It asks within seconds, unless its machine is gone.
@@ -37,8 +39,8 @@ pub enum Begun {
 }
 
 /// Whether a job that was to move to this node and be its at this epoch has run here.
-pub fn has_begun(node: &Node, id: &str, epoch: u64) -> Begun {
-    let Some(job) = node.jobs.get(id) else { return Begun::Unknown };
+pub fn has_begun(jobs: &Registry, id: &str, epoch: u64) -> Begun {
+    let Some(job) = jobs.get(id) else { return Begun::Unknown };
     let standing = job.standing();
     match std::fs::read(job.paths.begun(epoch)) {
         Ok(word) if word == WITHDRAWN => Begun::Never,
@@ -57,9 +59,9 @@ pub fn has_begun(node: &Node, id: &str, epoch: u64) -> Begun {
 ///
 /// # Errors
 /// When the job's directory can't be written.
-pub fn withdraw(node: &Node, id: &str, epoch: u64) -> io::Result<Begun> {
-    if has_begun(node, id, epoch) == Begun::NotYet
-        && let Some(job) = node.jobs.get(id)
+pub fn withdraw(jobs: &Registry, id: &str, epoch: u64) -> io::Result<Begun> {
+    if has_begun(jobs, id, epoch) == Begun::NotYet
+        && let Some(job) = jobs.get(id)
     {
         // Whoever makes the file first decides: the shim, which then runs the job, or this.
         let word = job.paths.begun(epoch).with_extension("withdrawn");
@@ -69,20 +71,20 @@ pub fn withdraw(node: &Node, id: &str, epoch: u64) -> io::Result<Begun> {
             _ => {}
         }
     }
-    Ok(has_begun(node, id, epoch))
+    Ok(has_begun(jobs, id, epoch))
 }
 
 /// Has a node promise that a job never runs there, unless it does already.
 ///
 /// # Errors
 /// When the node doesn't answer.
-pub async fn withdraw_at(node: &Node, at: &str, id: &str, epoch: u64) -> Result<Begun, ApiError> {
-    let peer = node.members.find(at).await?.peer;
-    if node.peers.revision(peer).await? < BEGUN {
+pub async fn withdraw_at(members: &Members, peers: &Peers, at: &str, id: &str, epoch: u64) -> Result<Begun, ApiError> {
+    let peer = members.find(at).await?.peer;
+    if peers.revision(peer).await? < BEGUN {
         let message = format!("node {at} runs a release that can't take a move back");
         return Err(ApiError::new(ErrorKind::Invalid, message).hint("upgrade it; its jobs run on meanwhile"));
     }
-    Ok(node.peers.ask(peer, &PeerRequest::Withdraw { id: id.to_owned(), epoch }).await?)
+    Ok(peers.ask(peer, &PeerRequest::Withdraw { id: id.to_owned(), epoch }).await?)
 }
 
 /// Whether a job whose shim has ended was to move here and never ran.
@@ -99,7 +101,7 @@ pub async fn leave_to_source(node: &Arc<Node>, job: &LocalJob) -> bool {
     let here = Owner { node: node.name.clone(), epoch: job.file.epoch.saturating_add(1) };
     let is_here = |record: Option<JobRecord>| record.is_some_and(|record| record.owner == here);
     let until = Instant::now() + HOLD;
-    while is_here(locate::ask_record(node, job.id()).await) {
+    while is_here(locate::ask_record(&node.store, job.id()).await) {
         if Instant::now() >= until {
             tracing::error!(
                 job = job.label(),
@@ -113,11 +115,11 @@ pub async fn leave_to_source(node: &Arc<Node>, job: &LocalJob) -> bool {
 }
 
 /// Asks a job's new owner whether it has run there.
-pub async fn ask(node: &Node, id: &str, owner: &Owner) -> Begun {
+pub async fn ask(members: &Members, peers: &Peers, id: &str, owner: &Owner) -> Begun {
     let request = PeerRequest::Begun { id: id.to_owned(), epoch: owner.epoch };
-    let Ok(found) = node.members.find(&owner.node).await else { return Begun::Unknown };
-    match node.peers.revision(found.peer).await {
-        Ok(BEGUN..) => node.peers.ask(found.peer, &request).await.unwrap_or(Begun::Unknown),
+    let Ok(found) = members.find(&owner.node).await else { return Begun::Unknown };
+    match peers.revision(found.peer).await {
+        Ok(BEGUN..) => peers.ask(found.peer, &request).await.unwrap_or(Begun::Unknown),
         _ => Begun::Unknown,
     }
 }

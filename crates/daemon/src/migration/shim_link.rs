@@ -15,7 +15,7 @@ use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use crate::node::Node;
+use crate::jobs::registry::Registry;
 use crate::peer::PeerStream;
 
 /// A connection to another node's shim.
@@ -134,8 +134,8 @@ async fn relay(
 }
 
 /// Has the shims of this node end their connections to nodes that were expelled.
-pub async fn end_links(node: &Node, expelled: Vec<Fingerprint>) {
-    for job in node.jobs.all() {
+pub async fn end_links(jobs: &Registry, expelled: Vec<Fingerprint>) {
+    for job in jobs.all() {
         let ended = async {
             let mut shim = Connection::connect(&job.paths.socket()).await?;
             shim.send(&ShimRequest::EndLinks { nodes: expelled.clone() }).await?;

@@ -24,7 +24,9 @@ use super::{checkpoint_link, legacy_obstacles, relay};
 use crate::jobs::launch;
 use crate::jobs::locate::{self, Located};
 use crate::jobs::registry::{LocalJob, Phase};
+use crate::membership::view::Members;
 use crate::node::Node;
+use crate::peer::Peers;
 use crate::peer::client::PeerConnection;
 use crate::peer::protocol::{self, MoveAnswer, MoveOffer, PeerRequest, STORAGE};
 use crate::storage::plan::Planner;
@@ -48,10 +50,10 @@ pub async fn begin(
 ) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
     refuse_pointless(job, to)?;
     if job.node != node.name {
-        return relay(node, job, to, options).await;
+        return relay(&node.members, &node.peers, job, to, options).await;
     }
     let target = preflight::find_target(node, to).await?;
-    depart(node, &locate::here(node, &job.id)?, Destination::Node(target, options.clone())).await
+    depart(node, &locate::here(&node.jobs, &job.id)?, Destination::Node(target, options.clone())).await
 }
 
 /// Refuses a job that has ended, or is on that node already.
@@ -237,14 +239,14 @@ impl Migration<'_> {
         shim: Shim,
         plan: FilePlan,
     ) -> Result<MigrationOutcome, ApiError> {
-        match self::offer(self.node, &self.target, offer).await? {
+        match self::offer(&self.node.peers, &self.target, offer).await? {
             Ok(link) => self.run_shim(link, sockets, shim, plan).await,
             Err(obstacles) => Ok(MigrationOutcome::refused(obstacles)),
         }
     }
 
     async fn to_file(&self, at: &NodeAddress, ticket: u64) -> Result<MigrationOutcome, ApiError> {
-        let record = locate::record(self.node, self.job.id()).await?;
+        let record = locate::record(&self.node.store, self.job.id()).await?;
         if let Some(obstacle) = checkpoint_link::obstacle(self.job, &record) {
             return Ok(MigrationOutcome::refused(vec![obstacle]));
         }
@@ -257,7 +259,8 @@ impl Migration<'_> {
         let shim =
             if status.is_ok_and(|status| preflight::is_current(&status)) { Shim::Current } else { Shim::Earlier };
         let plan = if shim == Shim::Current { plan } else { FilePlan::default() };
-        self.run_shim(checkpoint_link::connect(self.node, at, ticket).await?, SocketPlace::Along, shim, plan).await
+        self.run_shim(checkpoint_link::connect(&self.node.peers, at, ticket).await?, SocketPlace::Along, shim, plan)
+            .await
     }
 
     /// Has the job's shim migrate it over `link`, and passes its progress on.
@@ -345,12 +348,12 @@ fn add_files(summary: &mut MoveSummary, total: Duration, sent: Option<[u64; 2]>)
 /// # Errors
 /// When the node doesn't answer.
 pub async fn offer(
-    node: &Arc<Node>,
+    peers: &Peers,
     target: &NodeAddress,
     offer: MoveOffer,
 ) -> Result<Result<Link, Vec<Obstacle>>, ApiError> {
     let label = format!("{} ({})", offer.record.name, offer.record.id.short());
-    let mut connection = connect(node, &label, &target.name, target.peer).await?;
+    let mut connection = connect(peers, &label, &target.name, target.peer).await?;
     let offer = PeerRequest::MoveOffer(Box::new(offer));
     let answer = connection.exchange_with_patience::<Reply<MoveAnswer>>(&offer);
     let silent = |reason: String| {
@@ -371,8 +374,8 @@ pub async fn offer(
 }
 
 /// Connects to a node that the move needs.
-async fn connect(node: &Node, job: &str, name: &str, peer: SocketAddr) -> Result<PeerConnection, ApiError> {
-    node.peers.connect(peer).await.map_err(|error| {
+async fn connect(peers: &Peers, job: &str, name: &str, peer: SocketAddr) -> Result<PeerConnection, ApiError> {
+    peers.connect(peer).await.map_err(|error| {
         let error = ApiError::from(error);
         ApiError { message: format!("can't move job {job}: node {name}: {}", error.message), ..error }
     })
@@ -383,23 +386,24 @@ async fn connect(node: &Node, job: &str, name: &str, peer: SocketAddr) -> Result
 /// # Errors
 /// As [`begin`].
 pub async fn relay(
-    node: &Arc<Node>,
+    members: &Members,
+    peers: &Peers,
     job: &Located,
     to: &str,
     options: &MigrationOptions,
 ) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
     let (id, to) = (job.id.clone(), to.to_owned());
     if options.are_basic() {
-        return relay_request(node, job, &PeerRequest::Move { id, node: to, sockets: options.sockets }).await;
+        return relay_request(members, peers, job, &PeerRequest::Move { id, node: to, sockets: options.sockets }).await;
     }
-    let request = match node.peers.revision(node.members.find(&job.node).await?.peer).await? {
+    let request = match peers.revision(members.find(&job.node).await?.peer).await? {
         STORAGE.. => PeerRequest::Migrate { id, node: to, options: options.clone() },
         protocol::CHECKPOINT.. if options.close_sockets.is_empty() => {
             PeerRequest::MoveWithFiles { id, node: to, volumes: options.volumes.clone() }
         }
         _ => return Err(launch::too_old(&job.node, "lacks these options")),
     };
-    relay_request(node, job, &request).await
+    relay_request(members, peers, job, &request).await
 }
 
 /// Sends the job's own node a request that it answers with the progress of a move.
@@ -407,12 +411,13 @@ pub async fn relay(
 /// # Errors
 /// As [`begin`].
 pub async fn relay_request(
-    node: &Arc<Node>,
+    members: &Members,
+    peers: &Peers,
     job: &Located,
     request: &PeerRequest,
 ) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
-    let owner = node.members.find(&job.node).await?;
-    let mut connection = connect(node, &job.label(), &owner.name, owner.peer).await?;
+    let owner = members.find(&job.node).await?;
+    let mut connection = connect(peers, &job.label(), &owner.name, owner.peer).await?;
     let broken = |error: std::io::Error| {
         ApiError::new(ErrorKind::Unavailable, format!("the connection to node {} broke: {error}", owner.name))
     };

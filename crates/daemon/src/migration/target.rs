@@ -85,7 +85,7 @@ async fn prepare(node: &Arc<Node>, offer: &MoveOffer) -> Result<Arc<LocalJob>, R
     attach::volumes_mut(&mut storage).for_each(|volume| *volume = volume.moved_to(&node.name));
     let deadline = tokio::time::Instant::now() + CLEARING;
     while let Some(former) = node.jobs.get(&offer.spec.id) {
-        if offer.record.is_in_file() && supervise::forget_ended(node, &former) {
+        if offer.record.is_in_file() && supervise::forget_ended(&node.jobs, &former) {
             continue;
         }
         match leftover(&former.standing(), &offer.record, &node.name) {
@@ -116,7 +116,7 @@ async fn judge(node: &Arc<Node>, offer: &MoveOffer) -> Result<(), Reason> {
     node.machine.refuse_limits(&offer.spec.isolation.limits).map_err(faulty)?;
     // The source has looked at the tunnel between the two.
     if let Some(exit) = &node.network.topology().exit
-        && let Some(finding) = topology_watch::obstacle(node, &exit.name)
+        && let Some(finding) = topology_watch::obstacle(&node.network, &*node.machine, &exit.name)
     {
         return Err(Reason::Fault(finding));
     }

@@ -16,6 +16,7 @@ use serde::Serialize;
 
 use crate::jobs::failover;
 use crate::node::Node;
+use crate::store::handle::Store;
 
 /// A node that answered within this time counts as alive.
 const LATELY: Duration = Duration::from_secs(6);
@@ -27,8 +28,8 @@ const LATELY: Duration = Duration::from_secs(6);
 pub async fn answer(node: &Arc<Node>, request: AddressRequest) -> Result<serde_json::Value, ApiError> {
     let cluster = node.store.cluster()?;
     match request {
-        AddressRequest::List => json(list(&survey(node).await?)),
-        AddressRequest::Blocks => json(blocks(node, &survey(node).await?)),
+        AddressRequest::List => json(list(&survey(&node.store).await?)),
+        AddressRequest::Blocks => json(blocks(node, &survey(&node.store).await?)),
         AddressRequest::Reserve { name, addresses } => {
             let reserved = cluster.reserve(&name, &addresses).await.map_err(|error| node.store.report_error(error))?;
             json(reservation(&reserved, None))
@@ -38,7 +39,7 @@ pub async fn answer(node: &Arc<Node>, request: AddressRequest) -> Result<serde_j
             json(reservation(&released, None))
         }
         AddressRequest::ReleaseBlock { block } => {
-            let survey = survey(node).await?;
+            let survey = survey(&node.store).await?;
             cluster.release_block(block).await.map_err(|error| node.store.report_error(error))?;
             let before = blocks(node, &survey).blocks.into_iter().find(|view| view.net == block);
             json(
@@ -62,9 +63,9 @@ pub async fn answer(node: &Arc<Node>, request: AddressRequest) -> Result<serde_j
         }
         AddressRequest::AddPrefix { net } => {
             cluster.add_prefix(net).await.map_err(|error| node.store.report_error(error))?;
-            json(prefixes(&survey(node).await?))
+            json(prefixes(&survey(&node.store).await?))
         }
-        AddressRequest::Check { repair } => json(check(node, repair).await?),
+        AddressRequest::Check { repair } => json(check(&node.store, repair).await?),
     }
 }
 
@@ -72,8 +73,8 @@ fn json(value: impl Serialize) -> Result<serde_json::Value, ApiError> {
     serde_json::to_value(value).map_err(ApiError::internal)
 }
 
-async fn survey(node: &Node) -> Result<Survey, ApiError> {
-    node.store.cluster()?.survey().await.map_err(|error| node.store.report_error(error))
+async fn survey(store: &Store) -> Result<Survey, ApiError> {
+    store.cluster()?.survey().await.map_err(|error| store.report_error(error))
 }
 
 fn list(survey: &Survey) -> AddressList {
@@ -142,17 +143,16 @@ fn blocks(node: &Node, survey: &Survey) -> BlockList {
     BlockList { prefixes: prefixes(survey), blocks: survey.blocks.iter().map(view).collect() }
 }
 
-async fn check(node: &Node, repair: bool) -> Result<CheckReport, ApiError> {
-    let cluster = node.store.cluster()?;
-    let survey = survey(node).await?;
+async fn check(store: &Store, repair: bool) -> Result<CheckReport, ApiError> {
+    let cluster = store.cluster()?;
+    let survey = survey(store).await?;
     let mut findings = Vec::new();
     for finding in survey.check() {
-        let repaired =
-            repair && cluster.repair(&survey, &finding).await.map_err(|error| node.store.report_error(error))?;
+        let repaired = repair && cluster.repair(&survey, &finding).await.map_err(|error| store.report_error(error))?;
         findings.push(CheckFinding { text: finding.to_string(), finding, repaired });
     }
     if repair {
-        cluster.reconcile().await.map_err(|error| node.store.report_error(error))?;
+        cluster.reconcile().await.map_err(|error| store.report_error(error))?;
     }
     Ok(CheckReport { revision: survey.revision, jobs: survey.jobs.len(), addresses: survey.addresses.len(), findings })
 }

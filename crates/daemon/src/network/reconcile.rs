@@ -8,6 +8,7 @@ use super::kernel_setup::{Exit, Needs};
 use super::topology::Reach;
 use crate::jobs::registry::Phase;
 use crate::node::Node;
+use crate::store::handle::Store;
 
 /// Makes the machine's network ready if the cluster has jobs, which may come here or send their packets this way, and
 /// undoes that if it has none. Repeating it repairs what others have changed.
@@ -41,7 +42,7 @@ pub fn settle(node: &Node) {
 fn between_nodes(node: &Node) -> Needs {
     let ways = node.network.topology();
     let is_needed = !ways.tunnelled.is_empty();
-    let tunnel = || Tunnel { id: tunnel_id(node), local: node.peer, nodes: ways.tunnelled.clone() };
+    let tunnel = || Tunnel { id: tunnel_id(&node.store), local: node.peer, nodes: ways.tunnelled.clone() };
     let exit = ways
         .exit
         .clone()
@@ -50,7 +51,7 @@ fn between_nodes(node: &Node) -> Needs {
 }
 
 /// A number of 24 bits out of the cluster's id, which is random.
-fn tunnel_id(node: &Node) -> u32 {
-    let id = node.store.cluster_id().unwrap_or_default();
+fn tunnel_id(store: &Store) -> u32 {
+    let id = store.cluster_id().unwrap_or_default();
     u32::from_str_radix(id.get(..6).unwrap_or_default(), 16).unwrap_or(1)
 }

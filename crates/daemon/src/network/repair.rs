@@ -14,8 +14,10 @@ use sys::netlink::Notice;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use super::kernel_setup::DETOUR_PRIORITY;
+use super::state::NetworkState;
 use super::{reconcile, routes};
-use crate::jobs::registry::Phase;
+use crate::jobs::registry::{Phase, Registry};
+use crate::machine::Machine;
 use crate::node::Node;
 
 /// Time between checks that no change calls for.
@@ -36,9 +38,9 @@ struct Damage {
 
 /// Repairs the network for ever.
 pub async fn watch(node: Arc<Node>) {
-    let mut notices = notices(&node);
+    let mut notices = notices(&*node.machine);
     loop {
-        let damage = match tokio::time::timeout(PERIOD, next(&node, &mut notices)).await {
+        let damage = match tokio::time::timeout(PERIOD, next(&node.network, &mut notices)).await {
             Ok(damage) => damage,
             Err(_) => Damage { to_node: true, to_jobs: true, to_neighbours: false },
         };
@@ -47,15 +49,15 @@ pub async fn watch(node: Arc<Node>) {
             routes::repair(&node).await;
         }
         if damage.to_jobs {
-            repair_jobs(&node, damage.to_neighbours);
+            repair_jobs(&node.jobs, damage.to_neighbours);
         }
     }
 }
 
 /// What the kernel reports, read by a thread of its own.
-fn notices(node: &Node) -> UnboundedReceiver<Notice> {
+fn notices(machine: &dyn Machine) -> UnboundedReceiver<Notice> {
     let (sender, receiver) = unbounded_channel();
-    let started = node.machine.watch_network().and_then(|monitor| {
+    let started = machine.watch_network().and_then(|monitor| {
         let forward = move || {
             while let Ok(notices) = monitor.next() {
                 if notices.into_iter().any(|notice| sender.send(notice).is_err()) {
@@ -72,14 +74,14 @@ fn notices(node: &Node) -> UnboundedReceiver<Notice> {
 }
 
 /// Waits for changes that may have done damage.
-async fn next(node: &Node, notices: &mut UnboundedReceiver<Notice>) -> Damage {
+async fn next(network: &NetworkState, notices: &mut UnboundedReceiver<Notice>) -> Damage {
     let mut damage = Damage::default();
     while !damage.to_node && !damage.to_jobs {
         let Some(notice) = notices.recv().await else { return std::future::pending().await };
-        damage.add(&notice, node.network.uplinks());
+        damage.add(&notice, network.uplinks());
         tokio::time::sleep(GROUP).await;
         while let Ok(notice) = notices.try_recv() {
-            damage.add(&notice, node.network.uplinks());
+            damage.add(&notice, network.uplinks());
         }
     }
     damage
@@ -108,9 +110,9 @@ impl Damage {
 }
 
 /// Asks the shims to put their jobs' routes and announcements back.
-fn repair_jobs(node: &Node, announce: bool) {
+fn repair_jobs(jobs: &Registry, announce: bool) {
     let has_links = |phase: &Phase| matches!(phase, Phase::Running | Phase::Home { .. });
-    for job in node.jobs.all().into_iter().filter(|job| has_links(&job.standing().phase)) {
+    for job in jobs.all().into_iter().filter(|job| has_links(&job.standing().phase)) {
         tokio::spawn(async move {
             // A shim of an earlier release doesn't know the request.
             if let Err(error) = job.ask::<()>(&ShimRequest::RepairLinks { announce }).await {

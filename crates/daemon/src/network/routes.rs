@@ -14,6 +14,7 @@ use cluster_addr::directory::{Change, DirectoryError};
 use cluster_addr::{Cluster, ClusterError, JobRecord};
 
 use super::reconcile;
+use crate::machine::Machine;
 use crate::node::Node;
 use crate::store::{lost_records, migrate};
 
@@ -58,7 +59,7 @@ async fn follow_once(node: &Arc<Node>, cluster: &Cluster) -> Result<(), ClusterE
     for record in &records {
         apply(node, record).await;
     }
-    remove_strays(node, cluster, &records);
+    remove_strays(&*node.machine, cluster, &records);
     lost_records::restore_all(node, &records);
     let mut watch = cluster.watch_jobs(revision).await?;
     loop {
@@ -151,12 +152,12 @@ async fn announce(node: Arc<Node>, record: JobRecord, addresses: Vec<IpAddr>) {
 
 fn unroute(node: &Node, record: &JobRecord) {
     for address in record.addresses() {
-        unroute_address(node, address, record.addressed_at() == node.name);
+        unroute_address(&*node.machine, address, record.addressed_at() == node.name);
     }
 }
 
-fn unroute_address(node: &Node, address: IpAddr, is_here: bool) {
-    if let Err(error) = node.machine.unfollow(address, is_here) {
+fn unroute_address(machine: &dyn Machine, address: IpAddr, is_here: bool) {
+    if let Err(error) = machine.unfollow(address, is_here) {
         tracing::warn!(%address, %error, "can't remove a route");
     }
 }
@@ -185,12 +186,12 @@ pub async fn repair(node: &Arc<Node>) {
 }
 
 /// Removes routes that an earlier daemon made for jobs that are gone.
-fn remove_strays(node: &Node, cluster: &Cluster, records: &[JobRecord]) {
+fn remove_strays(machine: &dyn Machine, cluster: &Cluster, records: &[JobRecord]) {
     let wanted: BTreeSet<IpAddr> = records.iter().flat_map(JobRecord::addresses).collect();
-    for address in node.machine.followed() {
+    for address in machine.followed() {
         if cluster.prefix_of(address).is_some() && !wanted.contains(&address) {
             tracing::info!(%address, "removing the route of a job that is gone");
-            unroute_address(node, address, false);
+            unroute_address(machine, address, false);
         }
     }
 }

@@ -9,10 +9,13 @@ use cluster_addr::records::EntryRecord;
 use ipnet::IpNet;
 use tokio::task::JoinSet;
 
+use super::state::NetworkState;
 use super::topology::{NodeLinks, OtherNode, Reach, Ways};
 use super::{path_mtu, reconcile, routes, tunnel_check};
+use crate::machine::Machine;
 use crate::membership::view::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Member};
 use crate::node::Node;
+use crate::store::handle::Store;
 
 /// Pause between measurements of the paths to the other nodes.
 const MEASURE: Duration = Duration::from_secs(10);
@@ -29,7 +32,7 @@ pub fn own_links(node: &Node) -> NodeLinks {
 /// Finds the ways anew. If they have changed, the machine's network and the routes to jobs follow.
 pub async fn update(node: &Arc<Node>) {
     let others = node.members.all().into_iter().filter(|member| member.record.name != node.name);
-    let others: Vec<_> = others.map(|member| look_at(node, member)).collect();
+    let others: Vec<_> = others.map(|member| look_at(&node.network, &*node.machine, member)).collect();
     let ways = Ways::find(node.network.reach(), &node.name, &own_links(node), &others, &node.network.entry());
     if node.network.set_topology(ways) {
         tracing::info!(ways = %node.network.topology(), "the ways to other nodes have changed");
@@ -38,22 +41,21 @@ pub async fn update(node: &Arc<Node>) {
     }
 }
 
-fn look_at(node: &Node, member: Member) -> OtherNode {
+fn look_at(network: &NetworkState, machine: &dyn Machine, member: Member) -> OtherNode {
     // One heartbeat without an answer is enough: should the node be there after all, two carry packets instead of one.
     let alive = member.last_seen.is_some_and(|heard| heard.elapsed() < HEARTBEAT_INTERVAL + HEARTBEAT_TIMEOUT);
     let Member { record, links, path_mtu, .. } = member;
     // Without any route, as while an uplink is down, the last way is as good as another.
-    let on_link =
-        node.machine.is_on_link(record.peer.ip()).unwrap_or(!node.network.topology().is_tunnelled(&record.name));
+    let on_link = machine.is_on_link(record.peer.ip()).unwrap_or(!network.topology().is_tunnelled(&record.name));
     let address = NodeAddress { name: record.name, peer: record.peer, hops: record.hops };
     OtherNode { address, links, alive, on_link, path_mtu }
 }
 
 /// What keeps packets of jobs from getting through the tunnel to a node, if that is the way there.
-pub fn obstacle(node: &Node, to: &str) -> Option<Finding> {
-    let ways = node.network.topology();
+pub fn obstacle(network: &NetworkState, machine: &dyn Machine, to: &str) -> Option<Finding> {
+    let ways = network.topology();
     let there = ways.tunnelled.iter().find(|other| other.name == to)?;
-    tunnel_check::finding(there, node.machine.passage(there))
+    tunnel_check::finding(there, machine.passage(there))
 }
 
 /// Measures the paths to the other nodes, for ever.
@@ -79,11 +81,11 @@ pub async fn measure(node: Arc<Node>) {
 }
 
 /// Reads where the cluster's entry is.
-pub async fn read_entry(node: &Arc<Node>) {
-    let Ok(cluster) = node.store.cluster() else { return };
+pub async fn read_entry(store: &Store, network: &NetworkState) {
+    let Ok(cluster) = store.cluster() else { return };
     match cluster.entry().await {
-        Ok(entry) => node.network.set_entry(entry.map(|entry| entry.networks).unwrap_or_default()),
-        Err(error) => drop(node.store.report_error(error)),
+        Ok(entry) => network.set_entry(entry.map(|entry| entry.networks).unwrap_or_default()),
+        Err(error) => drop(store.report_error(error)),
     }
 }
 
@@ -101,5 +103,5 @@ pub async fn settle_entry(node: &Arc<Node>, configured: Option<IpNet>, is_first_
     {
         drop(node.store.report_error(error));
     }
-    read_entry(node).await;
+    read_entry(&node.store, &node.network).await;
 }

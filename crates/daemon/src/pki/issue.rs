@@ -14,6 +14,7 @@ use identity::request::{Admission, CertificateRequest, Granted};
 
 use super::tokens;
 use crate::node::Node;
+use crate::store::handle::Store;
 
 /// Answers a request for a certificate.
 ///
@@ -22,7 +23,7 @@ use crate::node::Node;
 pub async fn answer(node: &Node, request: &CertificateRequest) -> Result<Admission, ApiError> {
     let cluster = node.store.cluster()?;
     let (membership, _) = cluster.membership().await.map_err(|error| node.store.report_error(error))?;
-    let Some(authority) = tokens::usable_authority(node)? else {
+    let Some(authority) = tokens::usable_authority(&node.store, &node.peers)? else {
         return elsewhere(node, &membership).await;
     };
     let certificate = authority.certify(&request.node, &request.key);
@@ -54,7 +55,7 @@ async fn admit(node: &Node, membership: &Membership, request: &CertificateReques
         None if membership.security == Security::Closing && has_record => None,
         None => {
             let message = "this cluster lets only machines in that have a token";
-            return Err(ApiError::new(ErrorKind::Conflict, message).hint(how_to_join(node).await));
+            return Err(ApiError::new(ErrorKind::Conflict, message).hint(how_to_join(&node.store).await));
         }
     };
     if let Some(replaced) = replaces.as_ref().filter(|replaced| *replaced != name) {
@@ -88,8 +89,8 @@ async fn admit(node: &Node, membership: &Membership, request: &CertificateReques
 }
 
 /// How a machine gets into the cluster.
-pub async fn how_to_join(node: &Node) -> String {
-    let membership = match node.store.cluster() {
+pub async fn how_to_join(store: &Store) -> String {
+    let membership = match store.cluster() {
         Ok(cluster) => cluster.membership().await.map(|(membership, _)| membership).unwrap_or_default(),
         Err(_) => Membership::default(),
     };

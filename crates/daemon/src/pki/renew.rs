@@ -66,12 +66,12 @@ async fn renew(node: &Node, credentials: &Credentials) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// When none of these nodes leads to a new certificate.
-pub async fn revive(node: &Node, through: &[SocketAddr]) -> anyhow::Result<()> {
-    let Some(expired) = node.peers.trust.credentials().filter(|credentials| left(credentials).is_zero()) else {
+pub async fn revive(peers: &Peers, through: &[SocketAddr]) -> anyhow::Result<()> {
+    let Some(expired) = peers.trust.credentials().filter(|credentials| left(credentials).is_zero()) else {
         return Ok(());
     };
     let renewed = renew_at(through, &expired).await.context("this node's certificate has expired")?;
-    Ok(node.peers.trust.replace(renewed, node.peers.trust.acceptance() == Acceptance::Both)?)
+    Ok(peers.trust.replace(renewed, peers.trust.acceptance() == Acceptance::Both)?)
 }
 
 /// Asks each of these nodes in turn.

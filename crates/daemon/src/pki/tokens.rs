@@ -11,7 +11,9 @@ use tokio::sync::{Mutex, MutexGuard};
 
 use crate::ids::random;
 use crate::node::Node;
+use crate::peer::Peers;
 use crate::store::client::Place;
+use crate::store::handle::Store;
 use crate::store::keys::TOKENS;
 
 /// Held while the tokens are read and written.
@@ -137,7 +139,7 @@ pub async fn withdraw_all(node: &Node) -> Result<(), ApiError> {
 
 /// The authority, if this node has its key.
 async fn authority(node: &Node) -> Result<Authority, ApiError> {
-    if let Some(authority) = usable_authority(node)? {
+    if let Some(authority) = usable_authority(&node.store, &node.peers)? {
         return Ok(authority);
     }
     let (membership, _) = node.store.cluster()?.membership().await.map_err(|error| node.store.report_error(error))?;
@@ -161,11 +163,11 @@ async fn authority(node: &Node) -> Result<Authority, ApiError> {
 ///
 /// # Errors
 /// When the key's file is damaged.
-pub fn usable_authority(node: &Node) -> Result<Option<Authority>, ApiError> {
-    if !node.store.has_direct_access() {
+pub fn usable_authority(store: &Store, peers: &Peers) -> Result<Option<Authority>, ApiError> {
+    if !store.has_direct_access() {
         return Ok(None);
     }
-    Authority::load(node.peers.trust.folder()).map_err(ApiError::internal)
+    Authority::load(peers.trust.folder()).map_err(ApiError::internal)
 }
 
 /// What to do in a cluster without its authority.

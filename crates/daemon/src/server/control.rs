@@ -23,6 +23,7 @@ use super::control_access;
 use crate::doctor::cluster;
 use crate::jobs::attach::{self, Attachment};
 use crate::jobs::locate::{self, Located};
+use crate::jobs::registry::Registry;
 use crate::jobs::{capture, launch, query, signals, supervise, upgrade_shim};
 use crate::membership::{self, heartbeat};
 use crate::migration::shim_link::Link;
@@ -165,12 +166,14 @@ async fn answer(
             };
             reply(&mut connection, checked.await).await
         }
-        DaemonRequest::MoreFiles { job } => reply(&mut connection, send::catch_up(node, &job).await).await,
-        DaemonRequest::LastFiles { job } => reply(&mut connection, send::last_round(node, &job).await).await,
+        DaemonRequest::MoreFiles { job } => reply(&mut connection, send::catch_up(&node.migrations, &job).await).await,
+        DaemonRequest::LastFiles { job } => {
+            reply(&mut connection, send::last_round(&node.migrations, &job).await).await
+        }
         DaemonRequest::LateFiles { job, files } => {
             let obstacles = match node.jobs.get(&job).filter(|job| job.destination().as_deref() == Some(IN_FILE)) {
                 Some(job) => checkpoints::take_snapshot(node, &job, files).await.map(|()| Vec::new()),
-                None => send::finish(node, &job, files).await,
+                None => send::finish(&node.migrations, &job, files).await,
             };
             reply(&mut connection, obstacles).await
         }
@@ -184,7 +187,9 @@ async fn answer(
         DaemonRequest::RestoreWithStorage { request, snapshot, allow_stale_ms } => {
             send_restore(connection, checkpoints::restore(node, *request, snapshot, allow_stale_ms).await).await
         }
-        DaemonRequest::GiveUpRestore { job } => reply(&mut connection, checkpoints::give_up(node, &job).await).await,
+        DaemonRequest::GiveUpRestore { job } => {
+            reply(&mut connection, checkpoints::give_up(&node.store, &node.job_cache, &job).await).await
+        }
         DaemonRequest::ResolveMove { job, gone } => {
             reply(&mut connection, resolve::find_and_resolve(node, &job, gone).await).await
         }
@@ -192,7 +197,7 @@ async fn answer(
         DaemonRequest::DrainWithOptions(request, options) => drain_node(node, connection, request, options).await,
         DaemonRequest::Undrain { node: name } => reply(&mut connection, drain::undo(node, name).await).await,
         DaemonRequest::Doctor { node: name } => reply(&mut connection, cluster::report(node, name).await).await,
-        DaemonRequest::Owner { job } => reply(&mut connection, ownership::owner(node, &job).await).await,
+        DaemonRequest::Owner { job } => reply(&mut connection, ownership::owner(&node.store, &job).await).await,
         DaemonRequest::Transfer { job, from_epoch, from_node, to_node, home } => {
             let from = Owner { node: from_node, epoch: from_epoch };
             reply(&mut connection, ownership::transfer(node, &job, from, &to_node, home.as_deref()).await).await
@@ -205,7 +210,7 @@ async fn answer(
             reply(&mut connection, membership::commands::answer(node, request).await).await
         }
         DaemonRequest::MigrateDirectory { to } => reply(&mut connection, migrate::migrate(node, &to).await).await,
-        DaemonRequest::Backup => reply(&mut connection, backup::make(node).await).await,
+        DaemonRequest::Backup => reply(&mut connection, backup::make(&node.store, &node.peers).await).await,
         DaemonRequest::JobExited { job, exit } => {
             tracing::debug!(job, %exit, "a shim reports that its job ended");
             reply(&mut connection, Ok(())).await
@@ -243,7 +248,7 @@ async fn sockets(node: &Arc<Node>, selector: &str) -> Result<SocketListing, ApiE
 async fn remove(node: &Arc<Node>, selector: &str) -> Result<(), ApiError> {
     let found = locate::find(node, selector).await?;
     if found.node == IN_FILE {
-        return checkpoints::give_up(node, &found.id).await;
+        return checkpoints::give_up(&node.store, &node.job_cache, &found.id).await;
     }
     if found.ended
         && let (Ok(cluster), Ok(id)) = (node.store.cluster(), found.id.parse())
@@ -252,7 +257,7 @@ async fn remove(node: &Arc<Node>, selector: &str) -> Result<(), ApiError> {
         return Ok(());
     }
     if found.node == node.name {
-        return supervise::remove_ended(node, &found.id);
+        return supervise::remove_ended(&node.jobs, &found.id);
     }
     let owner = node.members.find(&found.node).await?;
     Ok(node.peers.ask(owner.peer, &PeerRequest::Remove { id: found.id }).await?)
@@ -267,7 +272,7 @@ async fn logs(
     let found = locate::find(node, selector).await?;
     let from_offset = match tail {
         None => 0,
-        Some(lines) if found.node == node.name => attach::tail_offset(&*locate::here(node, &found.id)?, lines)?,
+        Some(lines) if found.node == node.name => attach::tail_offset(&*locate::here(&node.jobs, &found.id)?, lines)?,
         Some(lines) => {
             let owner = node.members.find(&found.node).await?;
             node.peers.ask(owner.peer, &PeerRequest::TailOffset { id: found.id.clone(), lines }).await?
@@ -281,7 +286,7 @@ async fn logs(
 async fn describe(node: &Arc<Node>, found: &Located) -> Result<JobView, ApiError> {
     let known = node.job_cache.all().into_iter().find(|record| record.id.as_str() == found.id);
     let view = if found.node == node.name {
-        inspect_view(node, &found.id).await
+        inspect_view(&node.jobs, &found.id).await
     } else {
         let owner = node.members.find(&found.node).await?;
         let asked = node.peers.ask::<JobInspection>(owner.peer, &PeerRequest::Inspect { id: found.id.clone() }).await;
@@ -295,8 +300,8 @@ async fn describe(node: &Arc<Node>, found: &Located) -> Result<JobView, ApiError
     }
 }
 
-async fn inspect_view(node: &Arc<Node>, id: &str) -> Result<JobView, ApiError> {
-    locate::here(node, id)?.view().await.ok_or_else(|| locate::not_found(id))
+async fn inspect_view(jobs: &Registry, id: &str) -> Result<JobView, ApiError> {
+    locate::here(jobs, id)?.view().await.ok_or_else(|| locate::not_found(id))
 }
 
 /// Answers with the job, then streams its output until the job ends or the client disconnects.

@@ -11,6 +11,7 @@ use crate::node::Node;
 use crate::peer::PeerStream;
 use crate::peer::protocol::{self, HELLO_MAX, Hello, MAGIC, PROTOCOL, PeerRequest, REVISION, Welcome};
 use crate::pki::issue;
+use crate::store::handle::Store;
 
 /// Answers a machine that has shown no certificate, over an encrypted connection. Returns why it was refused, if it was.
 ///
@@ -19,7 +20,7 @@ use crate::pki::issue;
 pub async fn serve(node: &Arc<Node>, mut stream: PeerStream) -> io::Result<Option<String>> {
     let Some(hello) = protocol::read_within::<Hello>(&mut stream, HELLO_MAX).await? else { return Ok(None) };
     if hello.magic != MAGIC || hello.protocol != PROTOCOL {
-        return refuse(node, &mut stream, &hello).await.map(Some);
+        return refuse(&node.store, &mut stream, &hello).await.map(Some);
     }
     protocol::write(&mut stream, &Reply::Ok(welcome(node))).await?;
     match protocol::read_within::<PeerRequest>(&mut stream, HELLO_MAX).await? {
@@ -31,10 +32,11 @@ pub async fn serve(node: &Arc<Node>, mut stream: PeerStream) -> io::Result<Optio
             Ok(refusal)
         }
         Some(PeerRequest::Released { key, jobs }) => {
-            protocol::write(&mut stream, &Reply::from(reassigned_addresses::answer(node, &key, jobs).await)).await?;
+            protocol::write(&mut stream, &Reply::from(reassigned_addresses::answer(&node.store, &key, jobs).await))
+                .await?;
             Ok(None)
         }
-        Some(_) => refuse(node, &mut stream, &hello).await.map(Some),
+        Some(_) => refuse(&node.store, &mut stream, &hello).await.map(Some),
     }
 }
 
@@ -55,9 +57,9 @@ fn welcome(node: &Node) -> Welcome {
 ///
 /// # Errors
 /// When the stream fails.
-pub async fn refuse(node: &Node, stream: &mut PeerStream, hello: &Hello) -> io::Result<String> {
+pub async fn refuse(store: &Store, stream: &mut PeerStream, hello: &Hello) -> io::Result<String> {
     let message = format!("the nodes of this cluster have certificates, and node {} has shown none", hello.node);
-    let error = ApiError::new(ErrorKind::Conflict, message.clone()).hint(issue::how_to_join(node).await);
+    let error = ApiError::new(ErrorKind::Conflict, message.clone()).hint(issue::how_to_join(store).await);
     protocol::write(stream, &Reply::<Welcome>::Error(error)).await?;
     Ok(message)
 }

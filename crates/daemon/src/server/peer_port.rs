@@ -18,6 +18,7 @@ use tokio_rustls::TlsAcceptor;
 use super::connection_limits::{Admission, Ticket};
 use super::join_requests;
 use crate::doctor::cluster;
+use crate::jobs::registry::Registry;
 use crate::jobs::{attach, capture, launch, locate, query, reassigned_addresses, signals, supervise, upgrade_shim};
 use crate::membership::{foreign_jobs, heartbeat, key_sync};
 use crate::migration::source::{self, Destination};
@@ -32,6 +33,7 @@ use crate::pki::issue;
 use crate::storage::attach::{fetch, for_restore};
 use crate::storage::{commands, receive};
 use crate::store::client::{self, Place};
+use crate::store::handle::Store;
 use crate::store::{migrate, replicas};
 
 /// How long the other side may take to say who it is.
@@ -142,13 +144,13 @@ async fn identify(node: &Arc<Node>, socket: TcpStream) -> Result<Caller, Ended> 
         return Ok(Caller::Newcomer(stream));
     }
     if let Some(subject) = &subject
-        && !key_sync::knows(node, subject).await
+        && !key_sync::knows(&node.store, &node.peers, subject).await
     {
         return Err(Ended::Refused(format!("the cluster doesn't know this key as that of node {}", subject.node)));
     }
     let Some(hello) = protocol::read_within::<Hello>(&mut stream, HELLO_MAX).await? else { return Ok(Caller::Nobody) };
     if !stream.is_encrypted() && trust.acceptance() == Acceptance::Secured {
-        return Err(Ended::Refused(join_requests::refuse(node, &mut stream, &hello).await?));
+        return Err(Ended::Refused(join_requests::refuse(&node.store, &mut stream, &hello).await?));
     }
     let welcome = match &subject {
         Some(subject) if subject.node != hello.node => {
@@ -162,7 +164,7 @@ async fn identify(node: &Arc<Node>, socket: TcpStream) -> Result<Caller, Ended> 
     protocol::write(&mut stream, &Reply::from(welcome)).await?;
     match refused {
         Some(reason) => {
-            foreign_jobs::reserve(node, &hello).await;
+            foreign_jobs::reserve(&node.store, &node.network, &hello).await;
             Err(Ended::Refused(reason))
         }
         None => Ok(Caller::Node(stream, hello)),
@@ -185,7 +187,7 @@ async fn serve_requests(node: &Arc<Node>, mut stream: PeerStream, hello: &Hello)
                 | PeerRequest::Watch { .. }
                 | PeerRequest::SharedWatch { .. }
         );
-        if is_directory && let Err(error) = refuse_other(node, hello) {
+        if is_directory && let Err(error) = refuse_other(&node.store, &node.name, hello) {
             protocol::write(&mut stream, &Err::<(), _>(error)).await?;
             continue;
         }
@@ -210,11 +212,11 @@ async fn serve_requests(node: &Arc<Node>, mut stream: PeerStream, hello: &Hello)
             PeerRequest::SharedWatch { prefix, after } => return watch(node, stream, true, &prefix, after).await,
             PeerRequest::Attach { id, from_offset, follow, tail, input } => {
                 let request = attach::Request { id, from_offset, follow, tail, input };
-                return serve_attach(node, stream, request).await;
+                return serve_attach(&node.jobs, stream, request).await;
             }
             PeerRequest::Capture { id, number, snap_length } => {
                 let request = capture::Request { id, number, snap_length };
-                return serve_capture(node, stream, request).await;
+                return serve_capture(&node.jobs, stream, request).await;
             }
             PeerRequest::Move { id, node: to, sockets } => {
                 return serve_move(node, stream, &id, &to, &MigrationOptions::with_sockets(sockets)).await;
@@ -222,7 +224,9 @@ async fn serve_requests(node: &Arc<Node>, mut stream: PeerStream, hello: &Hello)
             PeerRequest::Migrate { id, node: to, options } => {
                 return serve_move(node, stream, &id, &to, &options).await;
             }
-            PeerRequest::Line { id, from, epoch } => return relay::serve_line(node, stream, &id, from, epoch).await,
+            PeerRequest::Line { id, from, epoch } => {
+                return relay::serve_line(&node.jobs, &node.peers, stream, &id, from, epoch).await;
+            }
             PeerRequest::Checkpoint { id, to, ticket } => {
                 return serve_checkpoint(node, stream, &id, to, ticket).await;
             }
@@ -231,7 +235,7 @@ async fn serve_requests(node: &Arc<Node>, mut stream: PeerStream, hello: &Hello)
             }
             PeerRequest::Files => return receive::take_from_earlier_release(stream).await,
             PeerRequest::Storage(arriving) => return receive::take(node, stream, arriving).await,
-            PeerRequest::File { ticket } => return checkpoint_link::take(node, stream, ticket).await,
+            PeerRequest::File { ticket } => return checkpoint_link::take(&node.migrations, stream, ticket).await,
             PeerRequest::MoveOffer(offer) => return target::take(node, stream, *offer).await,
             other => answer(node, &mut stream, other).await?,
         }
@@ -260,11 +264,11 @@ fn refuse_impostor(certified: &str, request: &PeerRequest) -> Result<(), ApiErro
 }
 
 /// Refuses to serve the directory to a node of another cluster, as after this one was installed anew.
-fn refuse_other(node: &Node, hello: &Hello) -> Result<(), DirectoryError> {
-    match (node.store.cluster_id(), &hello.cluster) {
-        (None, _) => Err(DirectoryError::Unreachable(format!("node {} has not joined its cluster yet", node.name))),
+fn refuse_other(store: &Store, node_name: &str, hello: &Hello) -> Result<(), DirectoryError> {
+    match (store.cluster_id(), &hello.cluster) {
+        (None, _) => Err(DirectoryError::Unreachable(format!("node {} has not joined its cluster yet", node_name))),
         (Some(own), Some(theirs)) if own != *theirs => {
-            Err(DirectoryError::Unreachable(other_cluster(&node.name, &own, &hello.node, theirs).to_string()))
+            Err(DirectoryError::Unreachable(other_cluster(node_name, &own, &hello.node, theirs).to_string()))
         }
         _ => Ok(()),
     }
@@ -303,16 +307,18 @@ fn reply<T: Serialize>(stream: &mut PeerStream, result: Result<T, ApiError>) -> 
 }
 
 /// Forwards a question to a job of this node.
-async fn ask(node: &Node, id: &str, question: &impl Serialize) -> Result<serde_json::Value, ApiError> {
-    locate::here(node, id)?.ask(question).await
+async fn ask(jobs: &Registry, id: &str, question: &impl Serialize) -> Result<serde_json::Value, ApiError> {
+    locate::here(jobs, id)?.ask(question).await
 }
 
 /// Answers a request that leaves the connection ready for the next one.
 async fn answer(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest) -> io::Result<()> {
     match request {
         PeerRequest::Ping => reply(stream, Ok(heartbeat::pong(node))).await,
-        PeerRequest::Directory(request) => answer_for_directory(node, stream, false, request).await,
-        PeerRequest::SharedDirectory(request) => answer_for_directory(node, stream, true, request).await,
+        PeerRequest::Directory(request) => answer_for_directory(&node.store, &node.name, stream, false, request).await,
+        PeerRequest::SharedDirectory(request) => {
+            answer_for_directory(&node.store, &node.name, stream, true, request).await
+        }
         PeerRequest::Certify(request) => reply(stream, issue::answer(node, &request).await).await,
         PeerRequest::MigrateDirectory { to } => reply(stream, migrate::migrate_here(node, &to).await).await,
         PeerRequest::Run(mut request) => {
@@ -325,7 +331,8 @@ async fn answer(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
         }
         PeerRequest::CheckMigration { id, node: to, options } => {
             let checked = async {
-                preflight::dry_run(node, &locate::Located::of_local(&*locate::here(node, &id)?), &to, &options).await
+                preflight::dry_run(node, &locate::Located::of_local(&*locate::here(&node.jobs, &id)?), &to, &options)
+                    .await
             };
             reply(stream, checked.await).await
         }
@@ -334,20 +341,22 @@ async fn answer(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
         PeerRequest::Copies { volumes, deletion } => {
             reply(stream, commands::answer_here(node, volumes, deletion).await).await
         }
-        PeerRequest::CheckpointStorage { id } => reply(stream, checkpoints::snapshot_here(node, &id)).await,
+        PeerRequest::CheckpointStorage { id } => {
+            reply(stream, checkpoints::snapshot_here(&node.jobs, &node.name, &id)).await
+        }
         PeerRequest::PrepareRestore { id, snapshot, allow_stale_ms } => {
             reply(stream, for_restore(node, &id, snapshot, allow_stale_ms).await).await
         }
-        PeerRequest::LocalJobs => reply(stream, Ok(locate::local_views(node).await)).await,
+        PeerRequest::LocalJobs => reply(stream, Ok(locate::local_views(&node.jobs).await)).await,
         PeerRequest::Inspect { id } => reply(stream, query::inspect_here(node, &id).await).await,
-        PeerRequest::Sockets { id } => reply(stream, ask(node, &id, &ShimRequest::Sockets).await).await,
-        PeerRequest::Ask { id, question } => reply(stream, ask(node, &id, &question).await).await,
-        PeerRequest::Begun { id, epoch } => reply(stream, Ok(rollback::has_begun(node, &id, epoch))).await,
+        PeerRequest::Sockets { id } => reply(stream, ask(&node.jobs, &id, &ShimRequest::Sockets).await).await,
+        PeerRequest::Ask { id, question } => reply(stream, ask(&node.jobs, &id, &question).await).await,
+        PeerRequest::Begun { id, epoch } => reply(stream, Ok(rollback::has_begun(&node.jobs, &id, epoch))).await,
         PeerRequest::Withdraw { id, epoch } => {
-            reply(stream, rollback::withdraw(node, &id, epoch).map_err(ApiError::internal)).await
+            reply(stream, rollback::withdraw(&node.jobs, &id, epoch).map_err(ApiError::internal)).await
         }
         PeerRequest::ResolveMove { id, gone } => {
-            let result = match locate::here(node, &id) {
+            let result = match locate::here(&node.jobs, &id) {
                 Ok(job) => resolve::resolve_here(node, &job, gone.as_deref()).await,
                 Err(error) => Err(error),
             };
@@ -355,23 +364,23 @@ async fn answer(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
         }
         PeerRequest::Authority => {
             let asker = stream.subject();
-            reply(stream, replicas::authority(node, asker).await).await
+            reply(stream, replicas::authority(&node.store, &node.peers, asker).await).await
         }
         PeerRequest::Released { key, jobs } => {
-            reply(stream, reassigned_addresses::answer(node, &key, jobs).await).await
+            reply(stream, reassigned_addresses::answer(&node.store, &key, jobs).await).await
         }
         PeerRequest::Doctor => reply(stream, Ok(cluster::examine(node).await)).await,
         PeerRequest::Compare { from, padding } => reply(stream, Ok(cluster::traits(node, from, padding).await)).await,
         PeerRequest::Kill { id, signal } => {
-            let result = match locate::here(node, &id) {
+            let result = match locate::here(&node.jobs, &id) {
                 Ok(job) => signals::kill_here(node, &job, signal).await,
                 Err(error) => Err(error),
             };
             reply(stream, result).await
         }
-        PeerRequest::Remove { id } => reply(stream, supervise::remove_ended(node, &id)).await,
+        PeerRequest::Remove { id } => reply(stream, supervise::remove_ended(&node.jobs, &id)).await,
         PeerRequest::TailOffset { id, lines } => {
-            let result = locate::here(node, &id).and_then(|job| attach::tail_offset(&job, lines));
+            let result = locate::here(&node.jobs, &id).and_then(|job| attach::tail_offset(&job, lines));
             reply(stream, result).await
         }
         PeerRequest::Watch { .. }
@@ -392,29 +401,30 @@ async fn answer(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
 }
 
 async fn answer_for_directory(
-    node: &Node,
+    store: &Store,
+    node_name: &str,
     stream: &mut PeerStream,
     is_shared: bool,
     request: DirectoryRequest,
 ) -> io::Result<()> {
-    let answer = match node.store.served_backend(is_shared) {
+    let answer = match store.served_backend(is_shared) {
         Some(engine) => client::serve(&*engine, stream.subject(), request).await,
-        None => Err(not_served(node)),
+        None => Err(not_served(store, node_name)),
     };
     protocol::write(stream, &answer).await
 }
 
-fn not_served(node: &Node) -> DirectoryError {
-    match node.store.backend() {
+fn not_served(store: &Store, node_name: &str) -> DirectoryError {
+    match store.backend() {
         Some(Place::Etcd(etcd)) => DirectoryError::Moved(etcd.place().to_string()),
-        _ => DirectoryError::Unreachable(format!("node {} does not serve the directory", node.name)),
+        _ => DirectoryError::Unreachable(format!("node {} does not serve the directory", node_name)),
     }
 }
 
 async fn watch(node: &Node, mut stream: PeerStream, is_shared: bool, prefix: &str, after: u64) -> io::Result<()> {
     let watch = match node.store.served_backend(is_shared) {
         Some(engine) => engine.watch(prefix, after).await,
-        None => Err(not_served(node)),
+        None => Err(not_served(&node.store, &node.name)),
     };
     let mut watch = match watch {
         Ok(watch) => watch,
@@ -437,8 +447,8 @@ async fn watch(node: &Node, mut stream: PeerStream, is_shared: bool, prefix: &st
     }
 }
 
-async fn serve_attach(node: &Arc<Node>, mut stream: PeerStream, request: attach::Request) -> io::Result<()> {
-    match locate::here(node, &request.id) {
+async fn serve_attach(jobs: &Registry, mut stream: PeerStream, request: attach::Request) -> io::Result<()> {
+    match locate::here(jobs, &request.id) {
         Ok(job) => {
             reply(&mut stream, Ok(())).await?;
             attach::serve_peer(stream, attach::local(job, request)).await
@@ -447,8 +457,8 @@ async fn serve_attach(node: &Arc<Node>, mut stream: PeerStream, request: attach:
     }
 }
 
-async fn serve_capture(node: &Arc<Node>, mut stream: PeerStream, request: capture::Request) -> io::Result<()> {
-    let job = match locate::here(node, &request.id) {
+async fn serve_capture(jobs: &Registry, mut stream: PeerStream, request: capture::Request) -> io::Result<()> {
+    let job = match locate::here(jobs, &request.id) {
         Ok(job) => job,
         Err(error) => return reply::<()>(&mut stream, Err(error)).await,
     };
@@ -468,7 +478,7 @@ async fn serve_move(
     options: &MigrationOptions,
 ) -> io::Result<()> {
     let begin = async {
-        let job = locate::here(node, id)?;
+        let job = locate::here(&node.jobs, id)?;
         let found = locate::Located::of_local(&job);
         upgrade_shim::begin(node, &found, to, options).await
     };
@@ -482,7 +492,7 @@ async fn serve_checkpoint(
     to: NodeAddress,
     ticket: u64,
 ) -> io::Result<()> {
-    let begun = match locate::here(node, id) {
+    let begun = match locate::here(&node.jobs, id) {
         Ok(job) => source::depart(node, &job, Destination::File { at: to, ticket }).await,
         Err(error) => Err(error),
     };

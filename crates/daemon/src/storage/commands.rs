@@ -10,7 +10,9 @@ use volumes::{Location, Selection};
 use super::attach::{self, blocking};
 use super::copies::{self, Deletion};
 use crate::node::Node;
+use crate::peer::Peers;
 use crate::peer::protocol::{PeerRequest, STORAGE};
+use crate::store::handle::Store;
 
 /// Shortest prefix of an id that selects a volume.
 const PREFIX_MIN: usize = 4;
@@ -21,13 +23,13 @@ const PREFIX_MIN: usize = 4;
 /// When the store doesn't respond, or as the request says.
 pub async fn answer(node: &Arc<Node>, request: VolumeRequest) -> Result<VolumeList, ApiError> {
     match request {
-        VolumeRequest::List { volume } => survey(node, select(node, volume.as_deref()).await?, None).await,
+        VolumeRequest::List { volume } => survey(node, select(&node.store, volume.as_deref()).await?, None).await,
         VolumeRequest::Create { name, size_bytes } => {
             survey(node, vec![attach::create(node, &name, size_bytes).await?], None).await
         }
         VolumeRequest::Prune { volume, diverged } => {
             let deletion = if diverged { Deletion::Diverged } else { Deletion::Stale };
-            survey(node, select(node, volume.as_deref()).await?, Some(deletion)).await
+            survey(node, select(&node.store, volume.as_deref()).await?, Some(deletion)).await
         }
         VolumeRequest::Remove { volume } => remove(node, &volume).await,
         _ => Err(ApiError::new(ErrorKind::Invalid, "this daemon doesn't know the request")),
@@ -60,7 +62,7 @@ async fn delete(node: &Arc<Node>, volume: VolumeRecord, deletion: Deletion) -> R
     let id = volume.id.clone();
     let lock = blocking(node, move |node| node.storage.lock(&id)).await?;
     // With the lock, no transfer to this node is under way, so a record that is read now says whether the copy is current.
-    let now = attach::list(node).await?.into_iter().find(|stored| stored.record.id == volume.id);
+    let now = attach::list(&node.store).await?.into_iter().find(|stored| stored.record.id == volume.id);
     let volume = match (now, deletion) {
         (Some(_), Deletion::Removed) | (None, Deletion::Stale | Deletion::Diverged) => return Ok(None),
         (now, _) => now.map_or(volume, |now| now.record),
@@ -80,7 +82,7 @@ async fn delete_orphaned_scratch(node: &Arc<Node>) -> Result<(), ApiError> {
 }
 
 async fn remove(node: &Arc<Node>, selector: &str) -> Result<VolumeList, ApiError> {
-    let volumes = select(node, Some(selector)).await?;
+    let volumes = select(&node.store, Some(selector)).await?;
     let [volume] = volumes.as_slice() else {
         let ids: Vec<_> = volumes
             .iter()
@@ -89,7 +91,7 @@ async fn remove(node: &Arc<Node>, selector: &str) -> Result<VolumeList, ApiError
         let message = format!("{selector:?} names several volumes: {}", ids.join(", "));
         return Err(ApiError::new(ErrorKind::Ambiguous, message).hint("give one of their ids"));
     };
-    attach::refuse_if_used(node, &volume.record).await?;
+    attach::refuse_if_used(&node.store, &volume.record).await?;
     if !node.store.cluster()?.remove_volume(volume).await.map_err(|error| node.store.report_error(error))? {
         return Err(ApiError::new(
             ErrorKind::Conflict,
@@ -100,8 +102,8 @@ async fn remove(node: &Arc<Node>, selector: &str) -> Result<VolumeList, ApiError
 }
 
 /// The volumes that a user means by a name, a path or the beginning of an id; all without one.
-async fn select(node: &Node, selector: Option<&str>) -> Result<Vec<StoredVolume>, ApiError> {
-    let mut volumes = attach::list(node).await?;
+async fn select(store: &Store, selector: Option<&str>) -> Result<Vec<StoredVolume>, ApiError> {
+    let mut volumes = attach::list(store).await?;
     volumes.sort_by(|one, other| (one.record.name(), &one.record.node).cmp(&(other.record.name(), &other.record.node)));
     let Some(selector) = selector else { return Ok(volumes) };
     let is_named = |stored: &StoredVolume| std::path::Path::new(stored.record.name()) == std::path::Path::new(selector);
@@ -125,7 +127,7 @@ async fn survey(
     let records: Vec<VolumeRecord> = volumes.into_iter().map(|stored| stored.record).collect();
     let mut list = VolumeList::default();
     for record in &records {
-        list.volumes.push(view(record, attach::user_of(node, record).await?.map(|job| job.name)));
+        list.volumes.push(view(record, attach::user_of(&node.store, record).await?.map(|job| job.name)));
     }
     let mut asked = JoinSet::new();
     for member in node.members.all() {
@@ -133,7 +135,7 @@ async fn survey(
         asked.spawn(async move {
             let copies = match member.record.name == node.name {
                 true => answer_here(&node, volumes, deletion).await,
-                false => ask(&node, member.record.peer, PeerRequest::Copies { volumes, deletion }).await,
+                false => ask(&node.peers, member.record.peer, PeerRequest::Copies { volumes, deletion }).await,
             };
             (member.record.name, copies)
         });
@@ -157,14 +159,14 @@ async fn survey(
 }
 
 async fn ask(
-    node: &Node,
+    peers: &Peers,
     peer: std::net::SocketAddr,
     request: PeerRequest,
 ) -> Result<Vec<Reply<Option<CopyView>>>, ApiError> {
-    if node.peers.revision(peer).await? < STORAGE {
+    if peers.revision(peer).await? < STORAGE {
         return Ok(Vec::new());
     }
-    Ok(node.peers.ask_patiently(peer, &request).await?)
+    Ok(peers.ask_patiently(peer, &request).await?)
 }
 
 fn view(record: &VolumeRecord, job: Option<String>) -> VolumeView {

@@ -16,7 +16,9 @@ use volumes::transfer::Transfer;
 use super::plan::{Planner, Subject};
 use super::transfers::Shared;
 use crate::migration::shim_link::Link;
+use crate::migration::state::Migrations;
 use crate::node::Node;
+use crate::peer::Peers;
 use crate::peer::client::gone;
 use crate::peer::protocol::{Arriving, PeerRequest};
 
@@ -43,7 +45,7 @@ impl Departure {
         job: Subject,
         storage: JobStorage,
     ) -> Result<Departure, ApiError> {
-        let (link, socket) = open(node, target, &PeerRequest::Storage(arriving)).await?;
+        let (link, socket) = open(&node.peers, target, &PeerRequest::Storage(arriving)).await?;
         let watched: OwnedFd = socket.as_fd().try_clone_to_owned().map_err(ApiError::internal)?;
         let watchdog = tokio::spawn(async move {
             gone(&watched).await;
@@ -111,14 +113,14 @@ impl Drop for Departure {
 /// # Errors
 /// When the target doesn't respond.
 pub async fn open(
-    node: &Node,
+    peers: &Peers,
     target: &NodeAddress,
     request: &PeerRequest,
 ) -> Result<(identity::Link<TcpStream>, TcpStream), ApiError> {
     let broken = |error: io::Error| {
         ApiError::new(ErrorKind::Unavailable, format!("the connection to node {} broke: {error}", target.name))
     };
-    let mut connection = node.peers.connect(target.peer).await?;
+    let mut connection = peers.connect(target.peer).await?;
     Result::from(connection.exchange_with_patience::<Reply<()>>(request).await.map_err(broken)?)?;
     let (socket, key) = Link::of(&connection.stream).map_err(broken)?.into_parts();
     drop(connection);
@@ -130,24 +132,24 @@ pub async fn open(
 ///
 /// # Errors
 /// When the round fails.
-pub async fn catch_up(node: &Node, job: &str) -> Result<(), ApiError> {
-    with(&planner_of(node, job)?, |planner| planner.round().map(drop)).await?.map_err(ApiError::internal)
+pub async fn catch_up(migrations: &Migrations, job: &str) -> Result<(), ApiError> {
+    with(&planner_of(migrations, job)?, |planner| planner.round().map(drop)).await?.map_err(ApiError::internal)
 }
 
 /// Brings the target up to date with a paused job, which holds the `late` files too.
 ///
 /// # Errors
 /// When the job has no transfer, as after a restart of the daemon.
-pub async fn finish(node: &Node, job: &str, late: Vec<HeldFile>) -> Result<Vec<Obstacle>, ApiError> {
-    with(&planner_of(node, job)?, |planner| planner.finish(late)).await
+pub async fn finish(migrations: &Migrations, job: &str, late: Vec<HeldFile>) -> Result<Vec<Obstacle>, ApiError> {
+    with(&planner_of(migrations, job)?, |planner| planner.finish(late)).await
 }
 
 /// As [`finish`] for a request whose response has no room for obstacles.
 ///
 /// # Errors
 /// [`ErrorKind::Conflict`] for lasting obstacles.
-pub async fn last_round(node: &Node, job: &str) -> Result<(), ApiError> {
-    let obstacles = finish(node, job, Vec::new()).await?;
+pub async fn last_round(migrations: &Migrations, job: &str) -> Result<(), ApiError> {
+    let obstacles = finish(migrations, job, Vec::new()).await?;
     let kind = if api::are_transient(&obstacles) { ErrorKind::Unavailable } else { ErrorKind::Conflict };
     match obstacles.first() {
         Some(obstacle) => Err(ApiError::new(kind, &obstacle.message)),
@@ -155,8 +157,8 @@ pub async fn last_round(node: &Node, job: &str) -> Result<(), ApiError> {
     }
 }
 
-fn planner_of(node: &Node, job: &str) -> Result<Shared, ApiError> {
-    node.migrations.transfers().planners().get(job).cloned().ok_or_else(ended)
+fn planner_of(migrations: &Migrations, job: &str) -> Result<Shared, ApiError> {
+    migrations.transfers().planners().get(job).cloned().ok_or_else(ended)
 }
 
 async fn with<T: Send + 'static>(

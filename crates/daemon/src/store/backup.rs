@@ -16,9 +16,10 @@ use identity::credentials::write_private;
 use identity::issued_tokens::{self, IssuedTokens};
 
 use super::client::Place;
+use super::handle::Store;
 use super::{keys, migrate, restore, restore_record};
 use crate::membership::cluster_file::{self, Remembered};
-use crate::node::Node;
+use crate::peer::Peers;
 use crate::peer::trust::FOLDER;
 use crate::{configuration, state_dir};
 
@@ -26,15 +27,15 @@ use crate::{configuration, state_dir};
 ///
 /// # Errors
 /// When it doesn't answer, and this node has no part of it.
-pub async fn make(node: &Node) -> Result<Backup, ApiError> {
-    let (listing, is_outdated) = match (node.store.client().list("").await, node.store.backend()) {
+pub async fn make(store: &Store, peers: &Peers) -> Result<Backup, ApiError> {
+    let (listing, is_outdated) = match (store.client().list("").await, store.backend()) {
         (Ok(listing), _) => (listing, false),
         // Most of the nodes with the directory are gone, perhaps for ever.
-        (Err(error), Some(Place::Etcd(etcd))) if node.store.etcd_member().runs() => match etcd.list_of_one("").await {
+        (Err(error), Some(Place::Etcd(etcd))) if store.etcd_member().runs() => match etcd.list_of_one("").await {
             Ok(listing) => (listing, true),
-            Err(_) => return Err(node.store.report_error(error.into())),
+            Err(_) => return Err(store.report_error(error.into())),
         },
-        (Err(error), _) => return Err(node.store.report_error(error.into())),
+        (Err(error), _) => return Err(store.report_error(error.into())),
     };
     let records =
         listing.entries.into_iter().map(|entry| BackupRecord { key: entry.key, value: entry.versioned.value });
@@ -43,14 +44,14 @@ pub async fn make(node: &Node) -> Result<Backup, ApiError> {
         return Err(ApiError::internal("the directory has no cluster"));
     };
     let cluster: ClusterRecord =
-        decode(CLUSTER_KEY, &cluster.value).map_err(|error| node.store.report_error(error.into()))?;
+        decode(CLUSTER_KEY, &cluster.value).map_err(|error| store.report_error(error.into()))?;
     Ok(Backup {
         format: BACKUP_FORMAT,
         release: env!("CARGO_PKG_VERSION").into(),
         cluster: cluster.id,
         made_ms: unix_ms(),
         is_outdated,
-        authority: fs::read_to_string(node.peers.trust.folder().join(authority::FILE)).ok(),
+        authority: fs::read_to_string(peers.trust.folder().join(authority::FILE)).ok(),
         records,
     })
 }

@@ -9,9 +9,10 @@ use cluster_addr::{JobRecord, Owner};
 
 use crate::jobs::registry::{LocalJob, Phase};
 use crate::jobs::{reassigned_addresses, supervise, truncate};
+use crate::membership::view::Members;
 use crate::node::Node;
-use crate::peer::PeerError;
 use crate::peer::protocol::PeerRequest;
+use crate::peer::{PeerError, Peers};
 use crate::storage::attach;
 
 /// Records the jobs that run here and that these records don't have, or only with an earlier owner. What this node knows of
@@ -39,10 +40,10 @@ fn restore(node: &Arc<Node>, job: Arc<LocalJob>) {
             Ok(Restored::Recorded(record)) => {
                 let name = &record.name;
                 tracing::warn!(job = job.label(), name, "the directory had lost the job's record, and has it again");
-                attach::restore_records(&node, &job).await;
+                attach::restore_records(&node.store, &node.name, &job).await;
                 // It may have ended meanwhile, when there was no record to remove.
                 if matches!(job.standing().phase, Phase::Ended(_)) {
-                    supervise::release(&node, &record).await;
+                    supervise::release(&node.store, &node.job_cache, &record).await;
                 }
             }
             Ok(Restored::Known(_)) => {}
@@ -94,7 +95,7 @@ pub async fn find(node: &Node, job: &LocalJob, epoch: u64) -> Result<Found, Stri
         return Ok(Found::Ended);
     }
     if let Some(target) = job.destination()
-        && let Some(owner) = look_at(node, &target, job.id()).await?
+        && let Some(owner) = look_at(&node.members, &node.peers, &target, job.id()).await?
     {
         return if owner.epoch > epoch {
             Ok(Found::At(owner))
@@ -109,17 +110,17 @@ pub async fn find(node: &Node, job: &LocalJob, epoch: u64) -> Result<Found, Stri
 }
 
 /// The owner of a job by what a node has of it; at epoch 0 if that is no whole job.
-async fn look_at(node: &Node, name: &str, id: &str) -> Result<Option<Owner>, String> {
-    let peer = node.members.find(name).await.map_err(|error| error.to_string())?.peer;
+async fn look_at(members: &Members, peers: &Peers, name: &str, id: &str) -> Result<Option<Owner>, String> {
+    let peer = members.find(name).await.map_err(|error| error.to_string())?.peer;
     let owner = |epoch| Some(Owner { node: name.to_owned(), epoch });
     let inspect = PeerRequest::Inspect { id: id.to_owned() };
-    match node.peers.ask::<JobInspection>(peer, &inspect).await {
+    match peers.ask::<JobInspection>(peer, &inspect).await {
         Ok(found) => return Ok(owner(found.job.epoch)),
         Err(PeerError::Api(error)) if error.kind == ErrorKind::NotFound => {}
         Err(error) => return Err(error.to_string()),
     }
     // A job that is being received is not shown as one, but has a shim. Every release understands this question.
-    match node.peers.ask::<serde_json::Value>(peer, &PeerRequest::Sockets { id: id.to_owned() }).await {
+    match peers.ask::<serde_json::Value>(peer, &PeerRequest::Sockets { id: id.to_owned() }).await {
         Err(PeerError::Api(error)) if error.kind == ErrorKind::NotFound => Ok(None),
         Err(error @ (PeerError::Unreachable { .. } | PeerError::NotListening { .. } | PeerError::NoAnswer { .. })) => {
             Err(error.to_string())

@@ -25,6 +25,7 @@ use tokio::task::JoinSet;
 
 use super::client::Place;
 use super::etcd_member::{self, Daemons};
+use super::handle::Store;
 use super::keys::REPLICAS;
 use super::migrate;
 use crate::membership::cluster_file::remember;
@@ -32,7 +33,7 @@ use crate::membership::heartbeat;
 use crate::membership::view::Member;
 use crate::node::Node;
 use crate::peer::protocol::{PeerRequest, Pong};
-use crate::peer::{Acceptance, PeerError};
+use crate::peer::{Acceptance, PeerError, Peers};
 use crate::pki::tokens;
 
 /// Pause between two looks at the record.
@@ -221,7 +222,7 @@ async fn maintain(node: &Arc<Node>, etcd: &Arc<Etcd>, wanted: usize) -> anyhow::
     let there = etcd.replicas().await?;
     let mut next = replicas.clone();
     match there.iter().find(|replica| replica.node == node.name) {
-        None => return join(node, etcd, &replicas, &there).await,
+        None => return join(&node.store, &node.name, etcd, &replicas, &there).await,
         Some(own) if node.store.etcd_member().runs() => {
             if !own.votes {
                 etcd.promote_replica(own).await.context("this node does not have all records yet")?;
@@ -258,11 +259,17 @@ async fn maintain(node: &Arc<Node>, etcd: &Arc<Etcd>, wanted: usize) -> anyhow::
 }
 
 /// Has this node's member join the others.
-async fn join(node: &Node, etcd: &Etcd, replicas: &Replicas, there: &[etcd::Replica]) -> anyhow::Result<()> {
+async fn join(
+    store: &Store,
+    node_name: &str,
+    etcd: &Etcd,
+    replicas: &Replicas,
+    there: &[etcd::Replica],
+) -> anyhow::Result<()> {
     // What is left of an earlier member belongs to no etcd any more.
-    node.store.etcd_member().delete()?;
-    etcd.add_replica(&node.name).await.context("the others don't let this node's member in yet")?;
-    node.store.etcd_member().start(&replicas.daemons(), there)
+    store.etcd_member().delete()?;
+    etcd.add_replica(node_name).await.context("the others don't let this node's member in yet")?;
+    store.etcd_member().start(&replicas.daemons(), there)
 }
 
 /// Takes over the key of the cluster's authority, so that machines can still join when the node that made the cluster is gone.
@@ -297,8 +304,8 @@ async fn give_up_authority(node: &Node) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// When the directory doesn't answer, or this node doesn't keep it.
-pub async fn dismiss(node: &Node, name: &str) -> Result<(), ApiError> {
-    let Some(Place::Etcd(etcd)) = node.store.backend().filter(|_| node.store.etcd_member().runs()) else {
+pub async fn dismiss(store: &Store, name: &str) -> Result<(), ApiError> {
+    let Some(Place::Etcd(etcd)) = store.backend().filter(|_| store.etcd_member().runs()) else {
         return Ok(());
     };
     let dismissed = async {
@@ -323,14 +330,14 @@ pub async fn dismiss(node: &Node, name: &str) -> Result<(), ApiError> {
 ///
 /// # Errors
 /// When the node that asks is another, or this one doesn't have the file.
-pub async fn authority(node: &Node, asker: Option<Subject>) -> Result<String, ApiError> {
-    let found = node.store.client().get(REPLICAS).await.map_err(|error| node.store.report_error(error.into()))?;
+pub async fn authority(store: &Store, peers: &Peers, asker: Option<Subject>) -> Result<String, ApiError> {
+    let found = store.client().get(REPLICAS).await.map_err(|error| store.report_error(error.into()))?;
     let replicas: Replicas = match found {
-        Some(found) => decode(REPLICAS, &found.value).map_err(|error| node.store.report_error(error.into()))?,
+        Some(found) => decode(REPLICAS, &found.value).map_err(|error| store.report_error(error.into()))?,
         None => Replicas::default(),
     };
     if !asker.is_some_and(|asker| replicas.nodes.contains_key(&asker.node)) {
         return Err(ApiError::new(ErrorKind::Conflict, "only nodes with the directory get the authority's key"));
     }
-    std::fs::read_to_string(node.peers.trust.folder().join(authority::FILE)).map_err(ApiError::internal)
+    std::fs::read_to_string(peers.trust.folder().join(authority::FILE)).map_err(ApiError::internal)
 }

@@ -21,14 +21,15 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::client::Place;
+use super::handle::Store;
 use super::keys::RESTORED;
 use super::restore_record::{Restoration, SETTLING};
 use crate::jobs::supervise;
 use crate::membership::cluster_file::{Remembered, remember};
 use crate::membership::view::Member;
 use crate::node::Node;
-use crate::peer::PeerError;
 use crate::peer::protocol::{PeerRequest, Pong};
+use crate::peer::{PeerError, Peers};
 
 /// How long another node may take to say what it knows, before this one serves its directory.
 const LOOK: Duration = Duration::from_secs(1);
@@ -63,8 +64,8 @@ pub async fn learn(node: &Arc<Node>) -> anyhow::Result<bool> {
 }
 
 /// Whether the cluster's authority says so. A cluster without one believes its nodes.
-fn is_genuine(node: &Node, restoration: &Restoration) -> bool {
-    node.peers.trust.credentials().is_none_or(|credentials| {
+fn is_genuine(peers: &Peers, restoration: &Restoration) -> bool {
+    peers.trust.credentials().is_none_or(|credentials| {
         let message = restoration.message(credentials.cluster());
         authority::has_signed(credentials.authority_certificate(), &message, &restoration.signature)
     })
@@ -75,15 +76,15 @@ fn elsewhere<'a>(node: &Node, answers: impl Iterator<Item = &'a Pong>) -> Option
     let newer = answers
         .filter_map(|pong| pong.restored.clone())
         .filter(|other| other.at_ms > node.store.last_restore().at_ms());
-    let newest = newer.filter(|other| is_genuine(node, other)).max_by_key(|other| other.at_ms)?;
+    let newest = newer.filter(|other| is_genuine(&node.peers, other)).max_by_key(|other| other.at_ms)?;
     Some((newest.directory.filter(|directory| *directory != node.peer)?, newest))
 }
 
 /// Leaves the former directory, if this node serves it or a part of it.
-fn step_back(node: &Node, at: SocketAddr) -> anyhow::Result<()> {
+fn step_back(store: &Store, paths: &StatePaths, at: SocketAddr) -> anyhow::Result<()> {
     tracing::warn!(%at, "the cluster's directory was restored from a copy there");
-    node.store.etcd_member().delete()?;
-    match std::fs::rename(node.paths.directory(), former(&node.paths)) {
+    store.etcd_member().delete()?;
+    match std::fs::rename(paths.directory(), former(paths)) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error.into()),
         _ => Ok(()),
     }
@@ -101,7 +102,7 @@ pub async fn look_around(node: &Arc<Node>, remembered: &Remembered) -> anyhow::R
     }
     let answers: Vec<Pong> = asked.join_all().await.into_iter().flatten().flatten().collect();
     let Some((at, _)) = elsewhere(node, answers.iter()) else { return Ok(None) };
-    step_back(node, at)?;
+    step_back(&node.store, &node.paths, at)?;
     Ok(Some(at))
 }
 
@@ -110,7 +111,7 @@ pub async fn follow(node: &Arc<Node>, answers: &[(Member, Result<Pong, PeerError
     let Some((at, restoration)) = elsewhere(node, answers.iter().filter_map(|(_, answer)| answer.as_ref().ok())) else {
         return;
     };
-    if let Err(error) = step_back(node, at) {
+    if let Err(error) = step_back(&node.store, &node.paths, at) {
         tracing::error!(error = format!("{error:#}"), "can't leave the former directory");
         return;
     }
@@ -132,7 +133,7 @@ async fn release_missing(node: Arc<Node>) {
     if let (Ok(first), Ok(second)) = (first, missing(&node, known).await) {
         for record in second.iter().filter(|record| first.contains(record)) {
             tracing::warn!(job = %record.id, name = record.name, "the job has ended since the copy was made; releasing its address and name");
-            supervise::release(&node, record).await;
+            supervise::release(&node.store, &node.job_cache, record).await;
         }
     }
 }

@@ -36,14 +36,14 @@ pub async fn find(
         None => {
             let mut idle = Vec::new();
             for stored in same_path {
-                if mark.is_none() && user_of(node, &stored.record).await?.is_none() {
+                if mark.is_none() && user_of(&node.store, &stored.record).await?.is_none() {
                     idle.push(stored);
                 }
             }
             match idle.len() {
                 0 => {
                     refuse_orphan(node, path, mark.as_ref(), allow_stale_ms)?;
-                    put(node, None, &new(node, path)?).await?
+                    put(&node.store, None, &new(node, path)?).await?
                 }
                 1 => idle.remove(0),
                 _ => {
@@ -78,7 +78,7 @@ pub async fn of_running_job(node: &Arc<Node>, path: &str) -> Result<VolumeRecord
     }
     let (mut same_path, mark) = look_up(node, path).await?;
     let Some(stored) = take_own(node, &mut same_path, mark.as_ref()) else { return new(node, path) };
-    refuse_if_used(node, &stored.record).await?;
+    refuse_if_used(&node.store, &stored.record).await?;
     if !stored.record.is_current_on(&node.name) {
         let message =
             format!("{path} on node {} is a stale copy of a volume that is on node {}", node.name, stored.record.node);
@@ -98,7 +98,7 @@ pub async fn stale_copies(
     request: &RunRequest,
     mounts: Vec<PathBuf>,
 ) -> Result<Vec<PathBuf>, ApiError> {
-    let volumes = list(node).await?;
+    let volumes = list(&node.store).await?;
     let words = request.argv.iter().flat_map(|argument| argument.split([' ', '=', '\'', '"', '\n', ';', '<', '>']));
     let named: Vec<PathBuf> =
         words.filter(|word| word.starts_with('/')).take(256).chain([&*request.cwd]).map(Into::into).collect();
@@ -130,7 +130,7 @@ async fn look_up(node: &Arc<Node>, path: &str) -> Result<(Vec<StoredVolume>, Opt
     let (owned, depth) = (PathBuf::from(path), Path::new(path).components().count() - 1);
     let mark = blocking(node, move |node| node.storage.look_up(&owned)).await?.mark;
     let (same_path, others): (Vec<_>, Vec<_>) =
-        list(node).await?.into_iter().partition(|stored| stored.record.directory() == Some(path));
+        list(&node.store).await?.into_iter().partition(|stored| stored.record.directory() == Some(path));
     let overlaps = |StoredVolume { record, .. }: &&StoredVolume| {
         let is_here =
             record.is_current_on(&node.name) || mark.as_ref().is_some_and(|(_, mark)| mark.owner == record.id);

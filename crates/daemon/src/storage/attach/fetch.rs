@@ -32,7 +32,7 @@ pub async fn make_current(
     } else {
         match request(node, &stored.record).await {
             Ok(obstacles) if obstacles.is_empty() => {
-                let now = list(node)
+                let now = list(&node.store)
                     .await?
                     .into_iter()
                     .find(|now| now.record.id == stored.record.id && now.record.node == node.name);
@@ -67,7 +67,7 @@ pub async fn make_current(
             record.shared_with.clear();
         }
     }
-    let stored = if record == stored.record { stored } else { put(node, Some(&stored), &record).await? };
+    let stored = if record == stored.record { stored } else { put(&node.store, Some(&stored), &record).await? };
     adopt(node, &record).await?;
     Ok(stored)
 }
@@ -109,7 +109,7 @@ pub async fn find_sharing(node: &Arc<Node>, volume: &mut VolumeRecord) {
             if node.peers.revision(other.peer).await? < STORAGE {
                 return Ok(false);
             }
-            let (link, _) = send::open(node, &other, &PeerRequest::Storage(Arriving::default())).await?;
+            let (link, _) = send::open(&node.peers, &other, &PeerRequest::Storage(Arriving::default())).await?;
             blocking(node, move |_| {
                 let mut transfer = volumes::transfer::Transfer::new(link, &storage);
                 let (ours, theirs) = (storage.look_up(&path)?, transfer.look_up_one(&path)?);
@@ -133,13 +133,13 @@ async fn request(node: &Node, volume: &VolumeRecord) -> Result<Vec<Obstacle>, Ap
 /// When this node doesn't have the current copy.
 pub async fn send(node: &Arc<Node>, id: &str, target: &NodeAddress) -> Result<Vec<Obstacle>, ApiError> {
     let missing = || ApiError::new(ErrorKind::NotFound, format!("node {} doesn't have it", node.name));
-    let stored = list(node)
+    let stored = list(&node.store)
         .await?
         .into_iter()
         .find(|stored| stored.record.id == id && stored.record.node == node.name)
         .ok_or_else(missing)?;
     let (volume, name) = (stored.record.clone(), stored.record.name().to_owned());
-    if let Some(job) = user_of(node, &volume).await?.filter(|job| !job.is_in_file()) {
+    if let Some(job) = user_of(&node.store, &volume).await?.filter(|job| !job.is_in_file()) {
         return Ok(vec![Obstacle::new("volume_in_use", format!("job {} uses it", job.name))]);
     }
     let (copy, user) = blocking(node, move |node| {
@@ -174,7 +174,7 @@ pub async fn send(node: &Arc<Node>, id: &str, target: &NodeAddress) -> Result<Ve
         departure.abort().await;
         return Ok(obstacles);
     };
-    match put(node, Some(&stored), &volume.moved_to(&target.name)).await {
+    match put(&node.store, Some(&stored), &volume.moved_to(&target.name)).await {
         Ok(_) => departure.commit().await,
         Err(error) => {
             // After any other error the write may have been made, and the target keeps its copy.

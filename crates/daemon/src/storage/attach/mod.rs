@@ -16,7 +16,9 @@ use std::path::{Component, Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use api::{ApiError, ErrorKind, JobStorage, Mount, Source, StorageRequest, StorageSnapshot, User, Wanted, unix_ms};
+use api::{
+    ApiError, ErrorKind, JobStorage, Mount, Source, StatePaths, StorageRequest, StorageSnapshot, User, Wanted, unix_ms,
+};
 use cluster_addr::{JobId, StoredVolume, VolumeKind, VolumeRecord};
 use volumes::{Root, StorageError};
 
@@ -25,6 +27,7 @@ use crate::ids;
 use crate::jobs::registry::LocalJob;
 use crate::jobs::restart_record::Restart;
 use crate::node::Node;
+use crate::store::handle::Store;
 
 /// Most mounts of a job: its volumes are written in one transaction.
 const MOUNTS_MAX: usize = 64;
@@ -51,18 +54,18 @@ pub struct Resolved {
 pub async fn resolve(node: &Arc<Node>, request: &StorageRequest, user: Option<&User>) -> Result<Resolved, ApiError> {
     let mut resolved = Resolved::default();
     (resolved.storage.ship, resolved.storage.close_sockets) = (request.ship, request.close_sockets.clone());
-    let mounts = normalize(node, &request.mounts)?;
+    let mounts = normalize(&node.paths, &request.mounts)?;
     for mount in &mounts {
         let stored = match &mount.source {
             Wanted::Directory(path) => directory::find(node, path, request.allow_stale_ms, user).await?,
             Wanted::Managed { name, .. } => {
-                match list(node).await?.into_iter().find(|stored| stored.record.name() == name) {
+                match list(&node.store).await?.into_iter().find(|stored| stored.record.name() == name) {
                     Some(stored) => stored,
                     None => create(node, name, None).await?,
                 }
             }
             Wanted::Volume(id) => {
-                list(node).await?.into_iter().find(|stored| stored.record.id == *id).ok_or_else(|| {
+                list(&node.store).await?.into_iter().find(|stored| stored.record.id == *id).ok_or_else(|| {
                     ApiError::new(
                         ErrorKind::Conflict,
                         format!("the volume that the job had at {} was removed", mount.target),
@@ -77,7 +80,7 @@ pub async fn resolve(node: &Arc<Node>, request: &StorageRequest, user: Option<&U
         if resolved.stored.iter().any(|other| other.record.id == stored.record.id) {
             return Err(invalid(format!("volume {} is given twice", stored.record.name())));
         }
-        refuse_if_used(node, &stored.record).await?;
+        refuse_if_used(&node.store, &stored.record).await?;
         let stored = fetch::make_current(node, stored, request.allow_stale_ms).await?;
         if let (Wanted::Managed { no_copy, .. }, None) = (&mount.source, &stored.record.job) {
             let (volume, covered, owner) =
@@ -100,11 +103,11 @@ pub async fn resolve(node: &Arc<Node>, request: &StorageRequest, user: Option<&U
 ///
 /// # Errors
 /// [`ErrorKind::Conflict`] when another job was faster.
-pub async fn claim(node: &Node, resolved: Resolved, job: &JobId) -> Result<JobStorage, ApiError> {
+pub async fn claim(store: &Store, resolved: Resolved, job: &JobId) -> Result<JobStorage, ApiError> {
     let Resolved { mut storage, stored } = resolved;
     for (volume, stored) in volumes_mut(&mut storage).zip(&stored) {
         volume.job = Some(job.clone());
-        put(node, Some(stored), volume).await?;
+        put(store, Some(stored), volume).await?;
     }
     Ok(storage)
 }
@@ -116,7 +119,7 @@ pub async fn claim(node: &Node, resolved: Resolved, job: &JobId) -> Result<JobSt
 pub async fn with_directories(node: &Arc<Node>, job: &LocalJob, paths: &[String]) -> Result<JobStorage, ApiError> {
     let mut storage = job.storage();
     let wanted: Vec<_> = paths.iter().map(|path| Mount::new(Wanted::Directory(path.clone()), path)).collect();
-    for Mount { target, .. } in normalize(node, &wanted)? {
+    for Mount { target, .. } in normalize(&node.paths, &wanted)? {
         if storage.mounts.iter().any(|mount| Path::new(&target).starts_with(&mount.target)) {
             continue;
         }
@@ -137,11 +140,11 @@ pub async fn record(node: &Arc<Node>, job: &LocalJob, storage: &JobStorage) -> R
         return Ok(());
     }
     for volume in storage.volumes().filter(|volume| before.volumes().all(|had| had.id != volume.id)) {
-        let stored = list(node).await?.into_iter().find(|stored| stored.record.id == volume.id);
+        let stored = list(&node.store).await?.into_iter().find(|stored| stored.record.id == volume.id);
         if let Some(stored) = stored.as_ref().filter(|stored| stored.record.job != volume.job) {
-            refuse_if_used(node, &stored.record).await?;
+            refuse_if_used(&node.store, &stored.record).await?;
         }
-        put(node, stored.as_ref(), volume).await?;
+        put(&node.store, stored.as_ref(), volume).await?;
         adopt(node, volume).await?;
     }
     let id = job.id().parse().map_err(invalid)?;
@@ -164,28 +167,28 @@ pub async fn for_restore(
 ) -> Result<JobStorage, ApiError> {
     let mut resolved = Resolved { storage: snapshot.storage.clone(), stored: Vec::new() };
     for volume in volumes_mut(&mut resolved.storage) {
-        let stored = list(node).await?.into_iter().find(|stored| stored.record.id == volume.id);
+        let stored = list(&node.store).await?.into_iter().find(|stored| stored.record.id == volume.id);
         let stored = stored.ok_or_else(|| {
             ApiError::new(ErrorKind::Conflict, format!("the job's volume {} was removed", volume.name()))
         })?;
         if stored.record.job.as_ref() != Some(job) {
-            refuse_if_used(node, &stored.record).await?;
+            refuse_if_used(&node.store, &stored.record).await?;
         }
         let stored = fetch::make_current(node, stored, allow_stale_ms).await?;
         *volume = stored.record.clone();
         resolved.stored.push(stored);
     }
     blocking(node, move |node| Ok(snapshot::check(&node.storage, &node.name, &snapshot))).await??;
-    claim(node, resolved, job).await
+    claim(&node.store, resolved, job).await
 }
 
 /// Writes the records of a running job's volumes again, into a store that has lost the job's.
-pub async fn restore_records(node: &Node, job: &LocalJob) {
+pub async fn restore_records(store: &Store, node_name: &str, job: &LocalJob) {
     let storage = job.storage();
     for volume in storage.volumes() {
         let restored = async {
-            let stored = list(node).await?.into_iter().find(|stored| stored.record.id == volume.id);
-            put(node, stored.as_ref(), &volume.moved_to(&node.name)).await
+            let stored = list(store).await?.into_iter().find(|stored| stored.record.id == volume.id);
+            put(store, stored.as_ref(), &volume.moved_to(node_name)).await
         };
         if let Err(error) = restored.await {
             tracing::error!(job = job.label(), volume = volume.name(), %error, "can't restore the record of a volume");
@@ -198,7 +201,7 @@ pub async fn restore_records(node: &Node, job: &LocalJob) {
 /// # Errors
 /// When the name is invalid or taken, or the image can't be formatted.
 pub async fn create(node: &Arc<Node>, name: &str, size_bytes: Option<u64>) -> Result<StoredVolume, ApiError> {
-    let others = list(node).await?;
+    let others = list(&node.store).await?;
     if others.iter().any(|other| other.record.name() == name) {
         return Err(ApiError::new(ErrorKind::Conflict, format!("there is a volume {name} already"))
             .hint("`migd volume ls` lists the volumes"));
@@ -225,7 +228,7 @@ pub async fn create(node: &Arc<Node>, name: &str, size_bytes: Option<u64>) -> Re
     let location = copies::location(&volume);
     let image = location.clone();
     blocking(node, move |node| node.storage.open_or_create(&image).map(drop)).await?;
-    let stored = put(node, None, &volume).await;
+    let stored = put(&node.store, None, &volume).await;
     if stored.as_ref().is_err_and(|error| error.kind != ErrorKind::Unavailable) {
         blocking(node, move |node| node.storage.delete(&location, &volumes::Selection::all())).await?;
     }
@@ -244,25 +247,25 @@ pub fn volumes_mut(storage: &mut JobStorage) -> impl Iterator<Item = &mut Volume
 ///
 /// # Errors
 /// When the store doesn't respond.
-pub async fn list(node: &Node) -> Result<Vec<StoredVolume>, ApiError> {
-    node.store.cluster()?.volumes().await.map_err(|error| node.store.report_error(error))
+pub async fn list(store: &Store) -> Result<Vec<StoredVolume>, ApiError> {
+    store.cluster()?.volumes().await.map_err(|error| store.report_error(error))
 }
 
 /// The name of the job that uses a volume.
 ///
 /// # Errors
 /// When the store doesn't respond.
-pub async fn user_of(node: &Node, volume: &VolumeRecord) -> Result<Option<cluster_addr::JobRecord>, ApiError> {
+pub async fn user_of(store: &Store, volume: &VolumeRecord) -> Result<Option<cluster_addr::JobRecord>, ApiError> {
     let Some(job) = &volume.job else { return Ok(None) };
-    node.store.cluster()?.job(job).await.map_err(|error| node.store.report_error(error))
+    store.cluster()?.job(job).await.map_err(|error| store.report_error(error))
 }
 
 /// Refuses a volume that a job uses.
 ///
 /// # Errors
 /// [`ErrorKind::Conflict`].
-pub async fn refuse_if_used(node: &Node, volume: &VolumeRecord) -> Result<(), ApiError> {
-    let Some(job) = user_of(node, volume).await? else { return Ok(()) };
+pub async fn refuse_if_used(store: &Store, volume: &VolumeRecord) -> Result<(), ApiError> {
+    let Some(job) = user_of(store, volume).await? else { return Ok(()) };
     let (place, end) = match job.is_in_file() {
         true => ("in a checkpoint file".to_owned(), "rm"),
         false => (format!("on node {}", job.owner.node), "kill"),
@@ -285,9 +288,8 @@ pub async fn blocking<T: Send + 'static>(
     done.map_err(|error| ApiError::new(ErrorKind::Conflict, format!("node {}: {error}", node.name)))
 }
 
-async fn put(node: &Node, before: Option<&StoredVolume>, volume: &VolumeRecord) -> Result<StoredVolume, ApiError> {
-    let stored =
-        node.store.cluster()?.put_volume(before, volume).await.map_err(|error| node.store.report_error(error))?;
+async fn put(store: &Store, before: Option<&StoredVolume>, volume: &VolumeRecord) -> Result<StoredVolume, ApiError> {
+    let stored = store.cluster()?.put_volume(before, volume).await.map_err(|error| store.report_error(error))?;
     stored.ok_or_else(|| {
         let message = format!("another command has changed volume {} meanwhile", volume.name());
         ApiError::new(ErrorKind::Conflict, message).hint("`migd volume ls` shows which job uses it")
@@ -305,14 +307,14 @@ async fn adopt(node: &Arc<Node>, volume: &VolumeRecord) -> Result<(), ApiError> 
 }
 
 /// The mounts with their paths as the kernel shows them, outer ones first. A directory within another that is given adds nothing.
-fn normalize(node: &Node, mounts: &[Mount<Wanted>]) -> Result<Vec<Mount<Wanted>>, ApiError> {
+fn normalize(paths: &StatePaths, mounts: &[Mount<Wanted>]) -> Result<Vec<Mount<Wanted>>, ApiError> {
     if mounts.len() > MOUNTS_MAX {
         return Err(invalid(format!(
             "a job can have {MOUNTS_MAX} volumes and private directories, not {}",
             mounts.len()
         )));
     }
-    let own = [node.paths.root().to_owned(), node.paths.volumes()].map(|path| path.canonicalize().unwrap_or(path));
+    let own = [paths.root().to_owned(), paths.volumes()].map(|path| path.canonicalize().unwrap_or(path));
     let mut normal: Vec<Mount<Wanted>> = Vec::new();
     for mount in mounts {
         let mut mount = mount.clone();
