@@ -51,7 +51,7 @@ async fn a_lost_job_waits_until_a_node_takes_it() {
     let a = scene.secured().await;
     let b = scene.join("B", &a, a.token(None).await).await;
     b.run_for("web", "prog", "B", true).await.unwrap();
-    let drain = DaemonRequest::Drain(of("A"));
+    let drain = DaemonRequest::Drain(drain_request("A"));
     let _ = a.client.open::<DrainReport>(&drain).await.unwrap();
     let _ = b.kill();
     let forgotten = a.forget("B").await;

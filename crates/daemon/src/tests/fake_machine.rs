@@ -1,0 +1,356 @@
+//! A fake machine with fake shims, which need no namespaces, routes or processes.
+//!
+//! A fake shim writes one byte of output every few milliseconds, exits on SIGTERM, dies on SIGKILL without a final
+//! event, and migrates by sending its output offset to the target. The job's `argv[0]` selects an injected fault.
+
+use super::*;
+
+/// One machine for all daemons of a test. Shims run on its runtime, so that they survive daemons.
+pub struct Stage {
+    pub runtime: Option<tokio::runtime::Runtime>,
+    pub routes: Mutex<BTreeMap<(String, IpAddr), IpAddr>>,
+    /// What is wrong with a node.
+    pub faults: Mutex<BTreeMap<String, Finding>>,
+    /// Started and not ended, by their nodes' names.
+    pub shims: Arc<Mutex<Vec<(String, RunningShim)>>>,
+}
+
+impl Drop for Stage {
+    fn drop(&mut self) {
+        // The last to hold it may be a task, where waiting is not allowed.
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+pub struct PlayedMachine {
+    pub name: String,
+    pub stage: Arc<Stage>,
+}
+
+impl Machine for PlayedMachine {
+    fn refuse_limits(&self, _: &Limits) -> Result<(), ApiError> {
+        Ok(())
+    }
+
+    fn start_shim(&self, job: &JobPaths, listener: StdListener, _: EnvironmentFile) -> io::Result<ShimEnd> {
+        listener.set_nonblocking(true)?;
+        let job = job.clone();
+        let id = job.root().file_name().unwrap().to_string_lossy().into_owned();
+        let running = RunningShim { job: id, directory: job.root().to_owned(), process: 1 };
+        let entry = (self.name.clone(), running);
+        let shims = Arc::clone(&self.stage.shims);
+        shims.lock().unwrap().push(entry.clone());
+        let shim = self.stage.runtime.as_ref().unwrap().spawn(async move {
+            let slowly = Shim::play(job, UnixListener::from_std(listener).unwrap()).await;
+            shims.lock().unwrap().retain(|shim| *shim != entry);
+            slowly
+        });
+        Ok(Box::pin(async move {
+            if shim.await.unwrap_or_default() {
+                // The kernel takes down what it held, and takes its time.
+                std::future::pending::<()>().await;
+            }
+        }))
+    }
+
+    fn follow(&self, address: IpAddr, node: &NodeAddress, _: bool) -> io::Result<bool> {
+        let via = node.hop_for(address).ok_or(io::ErrorKind::AddrNotAvailable)?;
+        self.stage.routes.lock().unwrap().insert((self.name.clone(), address), via);
+        Ok(false)
+    }
+
+    fn announce(&self, _: &[IpAddr]) {}
+
+    fn uplink_networks(&self) -> Vec<IpNet> {
+        vec!["127.0.0.0/8".parse().unwrap()]
+    }
+
+    fn is_on_link(&self, _: IpAddr) -> io::Result<bool> {
+        Ok(true)
+    }
+
+    fn unfollow(&self, address: IpAddr, _: bool) -> io::Result<()> {
+        self.stage.routes.lock().unwrap().remove(&(self.name.clone(), address));
+        Ok(())
+    }
+
+    fn followed(&self) -> Vec<IpAddr> {
+        let routes = self.stage.routes.lock().unwrap();
+        routes.keys().filter(|(name, _)| *name == self.name).map(|(_, address)| *address).collect()
+    }
+
+    fn keep_network(&self, _: &Needs) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn passage(&self, _: &NodeAddress) -> Passage {
+        Passage::Open
+    }
+
+    fn leave_network(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn watch_network(&self) -> io::Result<Monitor> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    fn clean_up(&self, _: &[IpAddr], _: &[String]) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn faults(&self, _: &std::path::Path) -> Vec<Finding> {
+        self.stage.faults.lock().unwrap().get(&self.name).cloned().into_iter().collect()
+    }
+
+    fn respects_firewall(&self) -> bool {
+        false
+    }
+
+    fn obstacles(&self, _: IpAddr) -> Vec<Obstacle> {
+        Vec::new()
+    }
+
+    fn shims(&self) -> Vec<RunningShim> {
+        let shims = self.stage.shims.lock().unwrap();
+        shims.iter().filter(|(name, _)| *name == self.name).map(|(_, shim)| shim.clone()).collect()
+    }
+
+    fn remove_group(&self, _: &str) -> ShimEnd {
+        Box::pin(async {})
+    }
+}
+
+/// A played shim.
+struct Shim {
+    paths: JobPaths,
+    file: JobFile,
+    event: watch::Sender<ShimEvent>,
+    /// Bytes of output so far: the text of all numbers from 0, a line each.
+    output: AtomicU64,
+    dead: watch::Sender<bool>,
+}
+
+/// The output of a played job from `offset` to `end`: the same bytes wherever it runs.
+pub fn text(offset: u64, end: u64) -> Vec<u8> {
+    (offset..end).map(|at| b'a' + u8::try_from(at % 26).unwrap()).collect()
+}
+
+impl Shim {
+    /// Plays until its job has ended or moved away. Returns whether its process is then to take for ever to end.
+    async fn play(paths: JobPaths, listener: UnixListener) -> bool {
+        let file: JobFile = serde_json::from_slice(&std::fs::read(paths.spec()).unwrap()).unwrap();
+        let first = match file.spec.argv[0].as_str() {
+            "missing" => ShimEvent::Failed(ApiError::new(ErrorKind::NoSuchProgram, "no such program")),
+            _ if file.receive => ShimEvent::Receiving,
+            _ => ShimEvent::Running { epoch: file.epoch },
+        };
+        let shim = Arc::new(Shim {
+            paths,
+            file,
+            event: watch::Sender::new(first),
+            output: AtomicU64::new(0),
+            dead: watch::Sender::new(false),
+        });
+        let mut event = shim.event.subscribe();
+        let mut dead = shim.dead.subscribe();
+        let mut tasks = tokio::task::JoinSet::new();
+        let last = loop {
+            tokio::select! {
+                accepted = listener.accept() => {
+                    let shim = Arc::clone(&shim);
+                    tasks.spawn(async move { shim.answer(accepted.unwrap().0.into()).await });
+                }
+                _ = dead.wait_for(|dead| *dead) => return false,
+                () = tokio::time::sleep(STEP) => {
+                    if matches!(*shim.event.borrow(), ShimEvent::Running { .. }) {
+                        shim.output.fetch_add(1, Ordering::SeqCst);
+                    }
+                }
+                event = event.wait_for(crate::jobs::supervise::is_final) => break event.unwrap().clone(),
+            }
+        };
+        if let ShimEvent::Exited(exit) = last {
+            write_json(&shim.paths.exit(), &ExitFile::now(exit)).unwrap();
+        }
+        // Those who listen, or are about to, hear the end.
+        let farewell = async {
+            while let Ok((stream, _)) = listener.accept().await {
+                let shim = Arc::clone(&shim);
+                tasks.spawn(async move { shim.answer(stream.into()).await });
+            }
+        };
+        let _ = tokio::time::timeout(Duration::from_millis(200), farewell).await;
+        shim.file.spec.argv[0] == "ends slowly" && matches!(last, ShimEvent::Moved { .. })
+    }
+
+    async fn answer(self: Arc<Self>, mut connection: Connection) {
+        let Ok(Some(request)) = connection.receive::<ShimRequest>().await else { return };
+        match request {
+            ShimRequest::Status | ShimRequest::Inspect | ShimRequest::Sockets | ShimRequest::Capture { .. } => {
+                let error = ApiError::new(ErrorKind::Internal, "only played");
+                let _ = connection.send(&Reply::<()>::Error(error)).await;
+            }
+            ShimRequest::File => drop(connection.send(&Reply::Ok(&self.file)).await),
+            ShimRequest::Kill { signal } => {
+                let _ = connection.send(&Reply::Ok(())).await;
+                match signal {
+                    nix::libc::SIGKILL => drop(self.dead.send_replace(true)),
+                    signal => self.exit(Exit::Signal(signal)),
+                }
+            }
+            ShimRequest::Watch => {
+                let mut event = self.event.subscribe();
+                loop {
+                    let now = event.borrow_and_update().clone();
+                    let last = crate::jobs::supervise::is_final(&now);
+                    if connection.send(&now).await.is_err() || last || event.changed().await.is_err() {
+                        return;
+                    }
+                }
+            }
+            ShimRequest::Attach { from_offset, .. } => self.attach(connection, from_offset).await,
+            ShimRequest::MoveOut { target, epoch, .. } => self.move_out(connection, target, epoch).await,
+            ShimRequest::Receive { source } => self.receive(connection, source.name).await,
+            ShimRequest::Line { .. } | ShimRequest::Cancel | ShimRequest::RepairLinks { .. } => {}
+            ShimRequest::GiveUpAddresses => drop(connection.send(&Reply::Ok(())).await),
+            // As a shim of the first release, which doesn't know these requests.
+            ShimRequest::Encrypted { .. }
+            | ShimRequest::EndLinks { .. }
+            | ShimRequest::MoveOutWithFiles { .. }
+            | ShimRequest::OpenFiles => {}
+        }
+    }
+
+    fn exit(&self, exit: Exit) {
+        write_json(&self.paths.exit(), &ExitFile::now(exit)).unwrap();
+        self.event.send_replace(ShimEvent::Exited(exit));
+    }
+
+    async fn attach(&self, mut connection: Connection, mut offset: u64) {
+        connection.send(&Reply::Ok(())).await.unwrap();
+        loop {
+            let event = self.event.borrow().clone();
+            let end = self.output.load(Ordering::SeqCst);
+            if offset < end {
+                let output = Output { stream: Stream::Out, offset, bytes: text(offset, end) };
+                offset = end;
+                if connection.send(&AttachEvent::Output(output)).await.is_err() {
+                    return;
+                }
+            }
+            let last = match event {
+                ShimEvent::Exited(exit) => AttachEvent::Exited(exit),
+                ShimEvent::Moved { to, .. } => AttachEvent::Moved { node: to },
+                _ => {
+                    tokio::time::sleep(STEP).await;
+                    continue;
+                }
+            };
+            let _ = connection.send(&last).await;
+            return;
+        }
+    }
+
+    async fn move_out(&self, mut connection: Connection, target: NodeAddress, epoch: u64) {
+        let mut stream = stream_of(&mut connection);
+        self.event.send_replace(ShimEvent::Moving { to: target.name.clone() });
+        stream.write_u64(self.output.load(Ordering::SeqCst)).await.unwrap();
+        let mut epoch = epoch;
+        if self.file.spec.argv[0] == "stays undecided" {
+            epoch = self.fence(epoch).await;
+            self.event.send_replace(ShimEvent::Running { epoch });
+            return;
+        }
+        let outcome = match stream.read_u64().await {
+            Ok(won) => {
+                self.event.send_replace(ShimEvent::Moved { to: target.name.clone(), epoch: won });
+                MoveOutcome::Moved(MoveSummary {
+                    from: self.file.node.name.clone(),
+                    to: target.name,
+                    epoch: won,
+                    downtime_us: 1,
+                    total_us: 2,
+                    precopy_bytes: 0,
+                    freeze_bytes: 8,
+                    phases: Vec::new(),
+                })
+            }
+            Err(error) => {
+                self.event.send_replace(ShimEvent::Running { epoch });
+                MoveOutcome::Aborted { phase: "residual".into(), reason: error.to_string() }
+            }
+        };
+        let _ = connection.send(&MoveEvent::Done(outcome)).await;
+    }
+
+    /// Asks for the job until it is certain that it is here, as after a move whose target is silent.
+    async fn fence(&self, epoch: u64) -> u64 {
+        let node = &self.file.node.name;
+        let fence = DaemonRequest::Transfer {
+            job: self.file.spec.id.clone(),
+            from_epoch: epoch,
+            from_node: node.clone(),
+            to_node: node.clone(),
+            home: None,
+        };
+        loop {
+            // The test ends the directory's node meanwhile.
+            tokio::time::sleep(STEP * 40).await;
+            if let Ok(TransferReply::Won { epoch }) = Client::new(self.file.control.clone()).ask(&fence).await {
+                return epoch;
+            }
+        }
+    }
+
+    async fn receive(&self, mut connection: Connection, source: String) {
+        let mut stream = stream_of(&mut connection);
+        connection.send(&Reply::Ok(())).await.unwrap();
+        let offset = stream.read_u64().await.unwrap();
+        let JobFile { spec, node, epoch, control, .. } = &self.file;
+        if ["never arrives", "stays undecided"].contains(&spec.argv[0].as_str()) {
+            return std::future::pending().await;
+        }
+        if spec.argv[0] == "refuses" {
+            let error = ApiError::new(ErrorKind::Internal, "this shim refuses");
+            self.event.send_replace(ShimEvent::Failed(error));
+            return;
+        }
+        let transfer = DaemonRequest::Transfer {
+            job: spec.id.clone(),
+            from_epoch: *epoch,
+            from_node: source,
+            to_node: node.name.clone(),
+            home: None,
+        };
+        let client = Client::new(control.clone());
+        let won = loop {
+            match client.ask::<TransferReply>(&transfer).await {
+                Ok(TransferReply::Won { epoch }) => break epoch,
+                Ok(TransferReply::Lost { .. }) => panic!("nobody else is there to win"),
+                Ok(TransferReply::Unknown { .. } | TransferReply::NotMade { .. }) | Err(_) => {
+                    tokio::time::sleep(STEP).await
+                }
+            }
+        };
+        if spec.argv[0] == "wins and dies" {
+            self.dead.send_replace(true);
+            return;
+        }
+        std::fs::File::create(self.paths.begun(won)).unwrap();
+        self.output.store(offset, Ordering::SeqCst);
+        self.event.send_replace(ShimEvent::Running { epoch: won });
+        if spec.argv[0] == "is not heard" && won == 2 {
+            return std::future::pending().await;
+        }
+        stream.write_u64(won).await.unwrap();
+    }
+}
+
+fn stream_of(connection: &mut Connection) -> TcpStream {
+    let stream = std::net::TcpStream::from(connection.take_descriptor().expect("comes with the request"));
+    stream.set_nonblocking(true).unwrap();
+    TcpStream::from_std(stream).unwrap()
+}

@@ -1,0 +1,158 @@
+//! Jobs and migrations while the cluster store is unreachable or has lost records.
+
+use super::*;
+
+#[tokio::test]
+async fn jobs_survive_a_rollback_of_the_store() {
+    let scene = Scene::new();
+    let (a, b) = scene.pair().await;
+    let old = a.run("old", "prog", "B").await.unwrap();
+    let file = a.paths.directory();
+    let restart = async |a: Daemon, change: &dyn Fn()| {
+        let peer = a.kill();
+        change();
+        scene.daemon("A", Some(peer), Way::Create { prefixes: Vec::new() }).await
+    };
+    let copy = scene.directory.path().join("copy");
+    let a = restart(a, &|| assert!(std::fs::copy(&file, &copy).is_ok())).await;
+    let started = b.run("new", "prog", "B").await.unwrap();
+    let MoveEvent::Done(MoveOutcome::Moved(_)) = b.move_job("old", "A").await else { panic!("moved") };
+
+    let a = restart(a, &|| assert!(std::fs::copy(&copy, &file).is_ok())).await;
+    let found = until(async || a.job("new").await).await;
+    assert_eq!((found.id, found.address, found.node.as_str()), (started.id, started.address, "B"));
+    until(async || a.job("old").await.filter(|job| job.node == "A")).await;
+    let next = a.run("next", "prog", "B").await.unwrap();
+    assert!(next.address != started.address && next.address != old.address);
+    // Until then only its node knows it.
+    until(async || a.client.ask::<JobInspection>(&DaemonRequest::Inspect { job: "new".into() }).await.ok()).await;
+    let MoveEvent::Done(MoveOutcome::Moved(_)) = a.move_job("new", "A").await else { panic!("moved") };
+}
+
+#[tokio::test]
+async fn a_job_keeps_running_if_its_record_vanishes_during_a_migration() {
+    let scene = Scene::new();
+    let (a, b) = scene.pair().await;
+    let job = b.run("web", "never arrives", "B").await.unwrap();
+    let forget = async || {
+        let delete = DirectoryRequest::Transact(Transaction::default().delete(format!("job/{}", job.id)));
+        let peers = crate::peer::Peers::new("B", crate::peer::Trust::load(&a.paths.root().join("nobody")).unwrap());
+        let done = peers.exchange::<DirectoryReply>(a.peer, &PeerRequest::Directory(delete), STEP * 1000).await;
+        assert!(matches!(done, Ok(Ok(DirectoryAnswer::Transact(Outcome::Done(_))))), "{done:?}");
+    };
+    // Nobody waits for the end of the move.
+    let _ = tokio::time::timeout(STEP * 50, b.move_job("web", "A")).await;
+    let shim = a.paths.job(&job.id).socket();
+    until(async || shim.exists().then_some(())).await;
+    forget().await;
+    let reply = b.transfer(&job, 1, "B", "B").await;
+    assert!(matches!(reply, TransferReply::Unknown { .. }), "A may still get it: {reply:?}");
+
+    Connection::connect(&shim).await.unwrap().send(&ShimRequest::Kill { signal: 9 }).await.unwrap();
+    until(async || (b.transfer(&job, 1, "B", "B").await == TransferReply::Won { epoch: 2 }).then_some(())).await;
+    b.kill_job("web", 15).await.unwrap();
+    until(async || a.run("web", "prog", "A").await.ok()).await;
+    let lost = TransferReply::Lost { owner: None, epoch: 0 };
+    assert_eq!(b.transfer(&job, 2, "B", "B").await, lost, "it has ended");
+}
+
+#[tokio::test]
+async fn a_stuck_migration_is_resolved_once_the_target_withdraws() {
+    let scene = Scene::new();
+    let (a, b) = scene.pair().await;
+    let c = scene.daemon("C", None, Way::Join(a.peer)).await;
+    let jobs =
+        [b.run("web", "stays undecided", "B").await.unwrap(), b.run("old", "stays undecided", "B").await.unwrap()];
+    for job in &jobs {
+        let _ = tokio::time::timeout(STEP * 10, b.move_job(&job.name, "C")).await;
+        until(async || c.paths.job(&job.id).socket().exists().then_some(())).await;
+    }
+    let (at, peer) = (c.kill(), a.kill());
+    let resolve = async |job: &str, gone: Option<&str>| {
+        let request = DaemonRequest::ResolveMove { job: job.into(), gone: gone.map(Into::into) };
+        b.client.ask::<ResolvedMove>(&request).await.map(|resolved| resolved.node)
+    };
+    assert_eq!(kind(resolve("old", Some("A")).await.unwrap_err()), ErrorKind::Conflict, "it doesn't move to A");
+    assert_eq!(kind(resolve("old", None).await.unwrap_err()), ErrorKind::Unavailable, "C may run it");
+    assert_eq!(resolve("old", Some("C")).await.unwrap(), "B");
+    assert_eq!(kind(resolve("old", None).await.unwrap_err()), ErrorKind::Conflict, "it runs");
+
+    // The target's word is enough.
+    let (c, _served) = scene.start("C", Some(at), Way::Join(peer));
+    until(async || b.job("web").await.filter(|job| job.state == JobState::Running)).await;
+
+    let a = scene.daemon("A", Some(peer), Way::Create { prefixes: Vec::new() }).await;
+    for job in ["web", "old"] {
+        let known = until(async || a.job(job).await.filter(|job| job.epoch == 3)).await;
+        assert_eq!((known.node.as_str(), known.state), ("B", JobState::Running));
+    }
+    let lost = TransferReply::Lost { owner: Some("B".into()), epoch: 1 };
+    until(async || c.client.ask::<DaemonStatus>(&DaemonRequest::Status).await.ok()?.cluster).await;
+    assert_eq!(c.transfer(&jobs[0], 1, "B", "C").await, lost, "C never runs it");
+}
+
+#[tokio::test]
+async fn a_job_that_runs_on_the_target_stays_there_after_a_store_rollback() {
+    let scene = Scene::new();
+    let (a, b) = scene.pair().await;
+    let c = scene.daemon("C", None, Way::Join(a.peer)).await;
+    let job = b.run("web", "is not heard", "B").await.unwrap();
+    let (file, copy) = (a.paths.directory(), scene.directory.path().join("copy"));
+    let restart = async |a: Daemon, from: &std::path::Path, to: &std::path::Path| {
+        let peer = a.kill();
+        std::fs::copy(from, to).unwrap();
+        scene.daemon("A", Some(peer), Way::Create { prefixes: Vec::new() }).await
+    };
+    let a = restart(a, &file, &copy).await;
+    // The move needs the directory, which B finds again after a moment.
+    until(async || b.run("probe", "prog", "B").await.ok()).await;
+    let _ = tokio::time::timeout(STEP * 50, b.move_job("web", "C")).await;
+    until(async || c.paths.job(&job.id).begun(2).exists().then_some(())).await;
+    let _a = restart(a, &copy, &file).await;
+    let answer = until(async || match b.transfer(&job, 1, "B", "B").await {
+        TransferReply::Unknown { .. } | TransferReply::NotMade { .. } => None,
+        answer => Some(answer),
+    });
+    assert_eq!(answer.await, TransferReply::Lost { owner: Some("C".into()), epoch: 2 });
+}
+
+#[tokio::test]
+async fn resolving_does_not_resume_a_job_that_has_migrated_again() {
+    let scene = Scene::new();
+    let (a, b) = scene.pair().await;
+    let c = scene.daemon("C", None, Way::Join(a.peer)).await;
+    let job = b.run("web", "is not heard", "B").await.unwrap();
+    let _ = tokio::time::timeout(STEP * 50, b.move_job("web", "C")).await;
+    until(async || c.job("web").await.filter(|job| job.node == "C" && job.state == JobState::Running)).await;
+    let MoveEvent::Done(MoveOutcome::Moved(_)) = c.move_job("web", "A").await else { panic!("moved") };
+    until(async || (!c.paths.job(&job.id).root().exists()).then_some(())).await;
+    a.kill();
+    let request = DaemonRequest::ResolveMove { job: "web".into(), gone: None };
+    let refused = b.client.ask::<ResolvedMove>(&request).await.unwrap_err();
+    assert_eq!(kind(refused), ErrorKind::Unavailable, "it runs on A");
+    let answer = b.transfer(&job, 1, "B", "B").await;
+    assert!(!matches!(answer, TransferReply::Won { .. }), "B would run it too: {answer:?}");
+}
+
+#[tokio::test]
+async fn without_the_store_local_jobs_work_and_transfers_stay_undecided() {
+    let scene = Scene::new();
+    let (a, b) = scene.pair().await;
+    let job = b.run("web", "prog", "B").await.unwrap();
+    until(async || b.job("web").await).await;
+    let peer = a.kill();
+
+    let list = b.jobs().await;
+    assert_eq!(list.jobs.iter().map(|job| job.state).collect::<Vec<_>>(), [JobState::Running]);
+    assert!(list.warnings.iter().any(|warning| warning.contains("directory")), "{:?}", list.warnings);
+    let nodes: NodeList = b.client.ask(&DaemonRequest::Nodes).await.unwrap();
+    assert_eq!(nodes.nodes.iter().map(|node| node.alive).collect::<Vec<_>>(), [false, true]);
+    let reply = b.transfer(&job, 1, "B", "A").await;
+    assert!(matches!(reply, TransferReply::Unknown { .. } | TransferReply::NotMade { .. }), "{reply:?}");
+    assert_eq!(kind(b.run("more", "prog", "B").await.unwrap_err()), ErrorKind::Unavailable);
+    b.kill_job("web", 15).await.unwrap();
+    until(async || b.job("web").await.filter(|job| job.exit.is_some())).await;
+
+    let a = scene.daemon("A", Some(peer), Way::Create { prefixes: Vec::new() }).await;
+    until(async || a.run("web", "prog", "A").await.ok()).await;
+}
