@@ -14,77 +14,82 @@ use crate::network::topology::Reach;
 /// Arguments of `migd daemon`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Args {
-    /// Run as a service: take the options that are not given here from this file. Those of neither are found out: the
-    /// cluster from the state directory [then: /var/lib/migd], the address and the uplink from the default route
+    /// Read options from this TOML file, whose keys are the long option names. Command-line options win. Options set in
+    /// neither place are detected: the cluster from the state directory, --listen and --uplink from the default route
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// The node's name, unique in the cluster [default: the host name]
+    /// Name of this node, unique in the cluster [default: the host name]
     #[arg(long)]
     pub name: Option<String>,
-    /// State directory: control socket, jobs, and on one node the directory
+    /// State directory, which holds the node's jobs, its certificate and, on one node, the embedded cluster store. With
+    /// --config the default is /var/lib/migd
     #[arg(long, value_name = "DIR", default_value = api::DEFAULT_STATE)]
     pub state: PathBuf,
-    /// Control socket, which the command line asks [default: control.sock in the state directory; with --config:
-    /// /run/migd/control.sock]
+    /// Path of the control socket, to which the migd command connects [default: control.sock in the state directory;
+    /// with --config: /run/migd/control.sock]
     #[arg(long, value_name = "PATH")]
     pub control: Option<PathBuf>,
-    /// Address and port at which other nodes reach this one; packets for its jobs are routed via this address
+    /// Address at which other nodes connect to this node; the port defaults to 7070. Packets for this node's jobs are
+    /// routed via this address. Required without --config [default with --config: the source address of the default
+    /// route]
     #[arg(long, value_name = "IP:PORT", value_parser = parse_listen)]
     pub listen: SocketAddr,
-    /// Prefix for the addresses of jobs, with --create; can be repeated, for IPv4 and IPv6 [default: 10.77.0.0/16 and a
-    /// random unique local /64]
+    /// With --create: IP prefix from which jobs get their addresses. Can be repeated, for IPv4 and IPv6 [default:
+    /// 10.77.0.0/16 and a random unique local /64]
     #[arg(long = "prefix", value_name = "PREFIX", conflicts_with = "join")]
     pub prefixes: Vec<IpNet>,
-    /// Another address of this node, for routes to those addresses of its jobs that are not of the family of --listen
-    /// [default: the global IPv6 addresses of the uplinks]
-    #[arg(long = "hop", value_name = "IP")]
+    /// Address of this node that other nodes use as the next hop to its jobs, for the IP version that --listen doesn't
+    /// cover. Can be repeated [default: the global IPv6 addresses of the uplinks]
+    #[arg(long = "next-hop", alias = "hop", value_name = "IP")]
     pub hops: Vec<IpAddr>,
-    /// Network device on which the addresses of jobs are announced; can be repeated
-    #[arg(long = "uplink", value_name = "DEV", value_delimiter = ',')]
+    /// Network interface on which job addresses are announced by ARP and NDP. Can be repeated [default: none; with
+    /// --config: the interface that has the --listen address]
+    #[arg(long = "uplink", value_name = "INTERFACE", value_delimiter = ',')]
     pub uplinks: Vec<String>,
-    /// Create a cluster and serve its directory from this node; after a restart, continue with that cluster
+    /// Create a cluster and serve its store from this node. After a restart, continue with the same cluster
     #[arg(long, conflicts_with = "join")]
     pub create: bool,
-    /// Join the cluster of the node at this address
+    /// Join the cluster of the node at this address; the port defaults to 7070
     #[arg(long, value_name = "IP:PORT", value_parser = parse_listen, required_unless_present = "create")]
     pub join: Option<SocketAddr>,
-    /// With --create: let only machines in that have a token, from `migd cluster token`. A cluster that is there already
-    /// stays as it is; see `migd cluster secure`
+    /// With --create: encrypt traffic between nodes, and admit only machines that have a join token from `migd cluster
+    /// token`. Has no effect on an existing cluster; use `migd cluster secure` for that [default: off]
     #[arg(long)]
     pub secured: bool,
-    /// With --join: the token that lets this machine in. Later starts don't need it
+    /// With --join: the join token from `migd cluster token`. Needed only at the first start
     #[arg(long, value_name = "TOKEN")]
     pub token: Option<Token>,
-    /// The etcd that holds the directory: `etcd:http://HOST:PORT[,http://HOST:PORT...][/KEYS]` [default with --join:
-    /// that node's]
-    #[arg(long, value_name = "PLACE")]
+    /// Keep the cluster store in an external etcd: `etcd:http://HOST:PORT[,http://HOST:PORT...][/KEY-PREFIX]` [default:
+    /// with --create, the embedded store; with --join, the store that the cluster uses]
+    #[arg(long = "store", alias = "directory", value_name = "URL")]
     pub directory: Option<cluster_addr::etcd::Place>,
-    /// On how many nodes the cluster keeps its directory, so that it outlives each of them: 1, 3 or 5. More than one need
-    /// the program etcd, of Debian's package etcd-server
+    /// Number of nodes that hold a replica of the cluster store: 1, 3 or 5. More than one requires a secured cluster,
+    /// and etcd (Debian package etcd-server) on those nodes. With --config the default is 3
     #[arg(long, value_name = "N", default_value = "1", value_parser = parse_replicas)]
     pub replicas: u8,
-    /// Whether this node's firewall sees the packets of jobs: `bypass` passes them on before its rules, with eBPF
-    /// programs; `respect` has the kernel forward them, so that the rules must let them pass
+    /// Whether the node's firewall filters job traffic. `bypass` redirects the packets with eBPF before netfilter sees
+    /// them. `respect` uses normal kernel forwarding, so the firewall rules must accept them
     #[arg(long, value_name = "MODE", default_value_t)]
     pub firewall: Firewall,
-    /// The processor that jobs which start here are to be content with: x86-64-v2, x86-64-v3 or x86-64-v4. So they can move
-    /// to a node whose processor does less than this one's [default: this node's processor]
+    /// Baseline CPU level for jobs started on this node: x86-64-v2, x86-64-v3 or x86-64-v4. CPU features above it are
+    /// hidden from jobs, so that they can migrate to nodes with older CPUs [default: all features of this node's CPU]
     #[arg(long, value_name = "LEVEL")]
     pub cpu_baseline: Option<CpuBaseline>,
-    /// How packets reach jobs on nodes of other links: `auto` through a tunnel, with one node of each link answering for the
-    /// addresses there; `tunnel` always through the tunnel; `routed` by routes to the jobs that the network learns from
-    /// the nodes
-    #[arg(long, value_name = "WAY", default_value_t)]
+    /// How packets reach jobs on nodes in other subnets. `auto` uses a VXLAN tunnel, and one node in each subnet
+    /// responds to ARP and NDP for jobs elsewhere. `tunnel` uses the tunnel between all nodes, for networks that drop
+    /// packets with job addresses. `routed` is for networks that learn routes to the jobs from the nodes, for example
+    /// by BGP
+    #[arg(long = "routing", alias = "reach", value_name = "MODE", default_value_t)]
     pub reach: Reach,
-    /// Network of the link on which clients and routers find the addresses of jobs, for the whole cluster [default: that
-    /// of the cluster's first node]
-    #[arg(long, value_name = "NETWORK")]
+    /// Subnet in which clients and routers resolve job addresses. Applies to the whole cluster, and matters only if it
+    /// spans several subnets [default: the subnet of the cluster's first node]
+    #[arg(long = "entry-subnet", alias = "entry", value_name = "SUBNET")]
     pub entry: Option<IpNet>,
-    /// Most memory of the daemon itself, such as 512M or 2G. Jobs have no part in it. For a service to which systemd
-    /// 254 or later delegates control groups
+    /// Memory limit of the daemon, not counting its jobs, in bytes or with a suffix such as 512M or 2G. Takes effect
+    /// only in a systemd service with cgroup delegation (systemd 254 or later)
     #[arg(long, value_name = "SIZE", default_value = "1G", value_parser = parse_size)]
     pub memory_max: u64,
-    /// Log level on standard error: off, error, warn, info, debug or trace
+    /// Level of the log on standard error: off, error, warn, info, debug or trace
     #[arg(long, value_name = "LEVEL", env = "MIGD_LOG", default_value = "info")]
     pub log: LevelFilter,
 }

@@ -65,9 +65,26 @@ fn parse(text: &str) -> Result<Vec<Setting>, Wrong> {
             Ok(values)
         });
         let values = values.map_err(|what| wrong(Some(value.span()), format!("{name}: {what}")))?;
-        settings.push(Setting { key: name.to_owned(), values });
+        let current = spellings(name).swap_remove(0);
+        if settings.iter().any(|setting: &Setting| setting.key == current) {
+            return Err(wrong(Some(key.span()), format!("{current} is set twice, under its old and its new name")));
+        }
+        settings.push(Setting { key: current, values });
     }
     Ok(settings)
+}
+
+/// The names of the option `key`: its current name, then its hidden aliases. Only `key` if there is no such option.
+pub fn spellings(key: &str) -> Vec<String> {
+    find_option(key).map_or_else(|| vec![key.to_owned()], |option| names(&option).map(str::to_owned).collect())
+}
+
+fn find_option(key: &str) -> Option<clap::Arg> {
+    CommandLine::command().get_arguments().find(|option| names(option).any(|name| name == key)).cloned()
+}
+
+fn names(option: &clap::Arg) -> impl Iterator<Item = &str> {
+    option.get_long().into_iter().chain(option.get_all_aliases().unwrap_or_default())
 }
 
 /// What TOML value an option takes.
@@ -81,8 +98,7 @@ enum Kind {
 impl Kind {
     /// `None` if the daemon has no such option.
     fn of(key: &str) -> Option<Kind> {
-        let command = CommandLine::command();
-        let option = command.get_arguments().find(|option| option.get_long() == Some(key))?;
+        let option = find_option(key)?;
         if NOT_HERE.contains(&key) {
             return None;
         }
@@ -172,7 +188,7 @@ mod tests {
     fn keys_are_the_options_of_the_daemon() {
         let text = "# a comment\nname = \"a\"\nuplink = [\"eth0\", \"eth1\"]\nhop = \"fd99::1\"\ncreate = true\nmemory-max = \"2G\"";
         let expected =
-            [("create", "true"), ("hop", "fd99::1"), ("memory-max", "2G"), ("name", "a"), ("uplink", "eth0 eth1")];
+            [("create", "true"), ("next-hop", "fd99::1"), ("memory-max", "2G"), ("name", "a"), ("uplink", "eth0 eth1")];
         let expected = expected.map(|(key, values)| (key.to_owned(), values.to_owned()));
         assert_eq!(settings(text), expected);
         let windows = format!("\u{feff}{}\r\n", text.replace('\n', "\r\n"));

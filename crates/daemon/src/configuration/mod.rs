@@ -75,7 +75,7 @@ impl Configuration {
     }
 
     fn is_given(&self, key: &str) -> bool {
-        value(&self.given, key).is_some()
+        file::spellings(key).iter().any(|name| value(&self.given, name).is_some())
     }
 
     /// The value of an option, wherever it is set.
@@ -204,7 +204,7 @@ impl Configuration {
         if api::StatePaths::new(directory).directory().exists() || (is_own && remembered.etcd.is_none()) {
             return Ok(vec!["--create".into()]);
         }
-        let etcd = remembered.etcd.map(|place| format!("--directory={place}"));
+        let etcd = remembered.etcd.map(|place| format!("--store={place}"));
         Ok([format!("--join={}", remembered.directory)].into_iter().chain(etcd).collect())
     }
 }
@@ -215,7 +215,7 @@ fn way_in(settings: &[Setting]) -> Vec<String> {
     let mut way: Vec<_> = values("join").map(|join| format!("--join={join}")).collect();
     way.extend(values("create").map(|_| "--create".to_owned()));
     if !way.is_empty() {
-        for key in ["prefix", "directory", "token"] {
+        for key in ["prefix", "store", "token"] {
             way.extend(values(key).map(|value| format!("--{key}={value}")));
         }
         way.extend(values("secured").map(|_| "--secured".to_owned()));

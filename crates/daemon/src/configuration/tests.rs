@@ -58,7 +58,7 @@ fn the_cluster_is_found_in_the_state_directory() {
         std::fs::write(state.join("cluster.json"), memory("10.99.0.1:7070", r#""etcd:http://h:2379""#)).unwrap();
     };
     let options = expand_with("", text, etcd).unwrap();
-    assert_eq!(options[..2], ["--join=10.99.0.1:7070", "--directory=etcd:http://h:2379"]);
+    assert_eq!(options[..2], ["--join=10.99.0.1:7070", "--store=etcd:http://h:2379"]);
     let chosen = |state: &Path| choose(state, &["join = \"127.0.0.3\"".into()]).unwrap();
     assert_eq!(way(&chosen).unwrap(), "--join=127.0.0.3");
     // The state of a daemon that was started by hand.
@@ -68,4 +68,16 @@ fn the_cluster_is_found_in_the_state_directory() {
         member(&run);
     };
     assert_eq!(way(&earlier).unwrap(), "--join=10.99.0.1:7070");
+}
+
+#[test]
+fn old_option_names_are_aliases() {
+    let base = "create = true\nlisten = \"127.0.0.1\"\nuplink = []\n";
+    let expand = |options: &str, text: &str| expand_with(options, &format!("{base}{text}"), |_| {});
+    let old = expand("", "directory = \"etcd:http://h:2379\"\nreach = \"tunnel\"").unwrap();
+    assert_eq!(old, ["--create", "--store=etcd:http://h:2379", "--listen=127.0.0.1", "--routing=tunnel"]);
+    let overridden = expand("--reach=auto", "routing = \"tunnel\"").unwrap();
+    assert_eq!(overridden, ["--reach=auto", "--create", "--listen=127.0.0.1"]);
+    let twice = expand("", "reach = \"auto\"\nrouting = \"tunnel\"").unwrap_err().to_string();
+    assert!(twice.contains("routing is set twice"), "{twice}");
 }
