@@ -25,6 +25,8 @@
 //! * The daemon can rebuild all of its state from the state directory and the cluster store.
 //! * A job's owner changes only by a compare-and-swap in the cluster store.
 
+#[doc(hidden)]
+mod compat;
 pub mod configuration;
 pub mod doctor;
 mod ids;
@@ -45,10 +47,14 @@ mod systemd;
 #[cfg(test)]
 mod tests;
 
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use compat::*;
 pub use configuration::args::{Args, PEER_PORT, host_name, parse_size};
-pub use membership::cluster_file::{CHOICE, Remembered};
+pub use configuration::{Configuration, write_bootstrap_file};
+pub use membership::cluster_file::{BOOTSTRAP_FILE, ClusterFile};
 pub use network::topology::Reach;
 pub use node_net::node_settings::Firewall;
-pub use pki::enroll::{greet, has_certificate, join_with_token};
-pub use startup::{main, retire};
+pub use pki::enroll::{check_admission, has_certificate, join_with_token};
+pub use startup::{main, remove_routes};
 pub use store::backup::restore;

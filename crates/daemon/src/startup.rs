@@ -19,7 +19,7 @@ use crate::configuration::legacy_state;
 use crate::jobs::registry::Registry;
 use crate::jobs::{failover, supervise};
 use crate::machine::{self, Linux, Machine};
-use crate::membership::cluster_file::Remembered;
+use crate::membership::cluster_file::ClusterFile;
 use crate::membership::join::{self, Way};
 use crate::membership::view::Members;
 use crate::membership::{heartbeat, key_sync};
@@ -156,7 +156,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// When the kernel refuses.
-pub fn retire(remembered: &Remembered) -> std::io::Result<()> {
+pub fn remove_routes(remembered: &ClusterFile) -> std::io::Result<()> {
     let is_ours = |address: &IpAddr| remembered.prefixes.iter().any(|prefix| prefix.contains(address));
     machine::followed().into_iter().filter(is_ours).try_for_each(node_net::links::unfollow)
 }
@@ -216,7 +216,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>) -> anyh
         .with_context(|| format!("can't listen at {listen}; is it an address of this node, and the port free?"))?;
     // For port 0 the kernel has chosen one.
     let peer = peer_listener.local_addr()?;
-    if Remembered::read(paths.root())?.is_none() {
+    if ClusterFile::read(paths.root())?.is_none() {
         match (&enrolment, &way) {
             (Enrolment::Authority, Way::Create { .. }) => enroll::found(paths.root(), &name)?,
             (Enrolment::Token(token), Way::Join(through)) => {
@@ -254,7 +254,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>) -> anyh
     supervise::adopt(&node).await.context("can't read the jobs of the state directory")?;
     tokio::spawn(control::serve(Arc::clone(&node), control));
     tokio::spawn(peer_port::serve(Arc::clone(&node), peer_listener));
-    let is_first_or_old = matches!(way, Way::Create { .. }) || Remembered::read(node.paths.root())?.is_some();
+    let is_first_or_old = matches!(way, Way::Create { .. }) || ClusterFile::read(node.paths.root())?.is_some();
     join::join(&node, way, etcd).await?;
     topology_watch::settle_entry(&node, entry, is_first_or_old).await;
     topology_watch::update(&node).await;

@@ -11,7 +11,7 @@ use std::path::Path;
 use anyhow::{Context, bail};
 use api::StatePaths;
 
-use crate::membership::cluster_file::{FILE, Remembered};
+use crate::membership::cluster_file::{ClusterFile, FILE};
 
 /// Takes over the state directory `earlier`, if there is one. No daemon may be using either directory. Can be repeated
 /// after a failure in the middle.
@@ -20,8 +20,8 @@ use crate::membership::cluster_file::{FILE, Remembered};
 /// When both directories belong to clusters, and not to the same; when a file can't be copied.
 pub fn take_over(earlier: &Path, paths: &StatePaths) -> anyhow::Result<()> {
     let earlier = StatePaths::new(earlier);
-    let Some(theirs) = Remembered::read(earlier.root())? else { return Ok(()) };
-    if let Some(own) = Remembered::read(paths.root())?
+    let Some(theirs) = ClusterFile::read(earlier.root())? else { return Ok(()) };
+    if let Some(own) = ClusterFile::read(paths.root())?
         && own.cluster != theirs.cluster
     {
         bail!(

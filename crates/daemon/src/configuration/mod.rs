@@ -14,8 +14,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 
-use crate::{CHOICE, Remembered};
+use crate::{BOOTSTRAP_FILE, ClusterFile};
 use file::Setting;
+
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::compat::choose;
 
 /// The configuration of the package's service.
 pub const FILE: &str = "/etc/migd/migd.toml";
@@ -106,10 +110,10 @@ impl Configuration {
     ///
     /// # Errors
     /// When the file is there and can't be read.
-    pub fn remembered(&self) -> anyhow::Result<Option<(PathBuf, Remembered)>> {
+    pub fn cluster_file(&self) -> anyhow::Result<Option<(PathBuf, ClusterFile)>> {
         let control = self.control();
         for directory in [self.state().as_path()].into_iter().chain(control.parent()) {
-            if let Some(remembered) = Remembered::read(directory)? {
+            if let Some(remembered) = ClusterFile::read(directory)? {
                 return Ok(Some((directory.to_owned(), remembered)));
             }
         }
@@ -117,7 +121,7 @@ impl Configuration {
     }
 
     /// Whether the file itself says which cluster to make or join.
-    pub fn chooses(&self) -> bool {
+    pub fn selects_cluster(&self) -> bool {
         !way_in(&self.settings).is_empty()
     }
 
@@ -126,7 +130,7 @@ impl Configuration {
     ///
     /// # Errors
     /// When there is neither.
-    pub fn place(&self) -> anyhow::Result<(String, Vec<String>)> {
+    pub fn listen_and_uplinks(&self) -> anyhow::Result<(String, Vec<String>)> {
         let uplinks =
             self.settings.iter().find(|setting| setting.key == "uplink").map(|setting| setting.values.clone());
         let uplinks = match value(&self.given, "uplink") {
@@ -154,7 +158,7 @@ impl Configuration {
     fn complete(&self) -> anyhow::Result<Vec<String>> {
         let mut found = self.way()?;
         let creates = self.is_given("create") || found.iter().any(|option| option == "--create");
-        let (listen, uplinks) = self.place()?;
+        let (listen, uplinks) = self.listen_and_uplinks()?;
         let mut settings = vec![
             Setting { key: "listen".into(), values: vec![listen] },
             Setting { key: "uplink".into(), values: uplinks },
@@ -189,11 +193,11 @@ impl Configuration {
         if !configured.is_empty() {
             return Ok(configured);
         }
-        let choice = self.state().join(CHOICE);
+        let choice = self.state().join(BOOTSTRAP_FILE);
         if choice.exists() {
             return Ok(way_in(&file::read(&choice)?));
         }
-        let Some((directory, remembered)) = self.remembered()? else {
+        let Some((directory, remembered)) = self.cluster_file()? else {
             bail!(
                 "this node is in no cluster yet: make one with `migd cluster init`, or join one with `migd cluster join \
                  HOST`"
@@ -270,14 +274,14 @@ fn is_reachable(ip: &IpAddr) -> bool {
 ///
 /// # Errors
 /// When the file can't be written.
-pub fn choose(state: &Path, lines: &[String]) -> anyhow::Result<()> {
+pub fn write_bootstrap_file(state: &Path, lines: &[String]) -> anyhow::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     std::fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(state)
         .with_context(|| format!("can't make the state directory {}", state.display()))?;
-    let choice = state.join(CHOICE);
+    let choice = state.join(BOOTSTRAP_FILE);
     std::fs::write(&choice, lines.join("\n") + "\n").with_context(|| format!("can't write {}", choice.display()))
 }
 

@@ -59,7 +59,7 @@ fn the_cluster_is_found_in_the_state_directory() {
     };
     let options = expand_with("", text, etcd).unwrap();
     assert_eq!(options[..2], ["--join=10.99.0.1:7070", "--store=etcd:http://h:2379"]);
-    let chosen = |state: &Path| choose(state, &["join = \"127.0.0.3\"".into()]).unwrap();
+    let chosen = |state: &Path| write_bootstrap_file(state, &["join = \"127.0.0.3\"".into()]).unwrap();
     assert_eq!(way(&chosen).unwrap(), "--join=127.0.0.3");
     // The state of a daemon that was started by hand.
     let earlier = |state: &Path| {

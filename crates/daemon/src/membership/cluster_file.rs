@@ -17,11 +17,11 @@ use crate::store::restore_record::Restoration;
 pub const FILE: &str = "cluster.json";
 /// A file in the state directory of a service that has not joined yet: which cluster to make or join, in options of the
 /// daemon's configuration. It goes once `cluster.json` is there.
-pub const CHOICE: &str = "start.toml";
+pub const BOOTSTRAP_FILE: &str = "start.toml";
 
 /// `cluster.json`: what a node remembers of its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Remembered {
+pub struct ClusterFile {
     /// The cluster's id.
     pub cluster: String,
     /// The node that serves the directory, or this node's own address when none does.
@@ -39,12 +39,12 @@ pub struct Remembered {
     pub restored: Option<Restoration>,
 }
 
-impl Remembered {
+impl ClusterFile {
     /// Reads the file in a state directory; `None` if there is none.
     ///
     /// # Errors
     /// When the file is damaged.
-    pub fn read(state: &Path) -> anyhow::Result<Option<Remembered>> {
+    pub fn read(state: &Path) -> anyhow::Result<Option<ClusterFile>> {
         let path = state.join(FILE);
         let damaged = || {
             format!(
@@ -74,7 +74,7 @@ pub fn remember(node: &Node, cluster: &ClusterRecord) -> std::io::Result<()> {
     let prefixes = cluster.prefixes.iter().map(|prefix| prefix.net).collect();
     let nodes = node.members.all().into_iter().map(|member| member.record.peer).collect();
     let restored = node.store.last_restore().get();
-    let fresh = Remembered { cluster: cluster.id.clone(), directory, etcd, prefixes, nodes, restored };
+    let fresh = ClusterFile { cluster: cluster.id.clone(), directory, etcd, prefixes, nodes, restored };
     let there = std::fs::read(&memory).ok().and_then(|text| serde_json::from_slice(&text).ok());
     if there.as_ref() == Some(&fresh) { Ok(()) } else { write_json(&memory, &fresh) }
 }

@@ -12,7 +12,7 @@ use ipnet::{IpNet, Ipv6Net};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::cluster_file::{CHOICE, FILE, Remembered, remember};
+use super::cluster_file::{BOOTSTRAP_FILE, ClusterFile, FILE, remember};
 use super::{foreign_jobs, key_sync};
 use crate::ids::random;
 use crate::jobs::{reassigned_addresses, supervise};
@@ -55,7 +55,7 @@ pub enum Way {
 ///
 /// `etcd` is the place of the directory, if `--directory` names one.
 pub async fn join(node: &Arc<Node>, way: Way, etcd: Option<cluster_addr::etcd::Place>) -> anyhow::Result<()> {
-    let remembered = Remembered::read(node.paths.root())?;
+    let remembered = ClusterFile::read(node.paths.root())?;
     if let Some(remembered) = &remembered {
         node.peers.set_cluster(&remembered.cluster);
         node.store.last_restore().set(remembered.restored.clone(), None);
@@ -100,7 +100,7 @@ pub async fn join(node: &Arc<Node>, way: Way, etcd: Option<cluster_addr::etcd::P
         .with_context(|| format!("can't write {FILE} in {}", node.paths.root().display()))?;
     // Where a service's first daemon found which cluster to join. It must not make another one, should the rest of the
     // state directory get lost.
-    let _ = std::fs::remove_file(node.paths.root().join(CHOICE));
+    let _ = std::fs::remove_file(node.paths.root().join(BOOTSTRAP_FILE));
     release_leaks(node, &cluster, &records).await?;
     lift_mark(node, &cluster).await?;
     let nodes = cluster.marked_nodes().await?;
@@ -159,8 +159,8 @@ async fn own_place(
 }
 
 /// The error for a node that is started with --create, already belongs to a cluster, and has no directory.
-fn no_longer(remembered: &Remembered, node: &Node) -> String {
-    let Remembered { cluster, directory, etcd, .. } = remembered;
+fn no_longer(remembered: &ClusterFile, node: &Node) -> String {
+    let ClusterFile { cluster, directory, etcd, .. } = remembered;
     if let Some(etcd) = etcd {
         format!(
             "the etcd {etcd} holds no records of cluster {cluster}, to which this node belongs; for a new cluster use an empty --state"
@@ -183,7 +183,7 @@ async fn create(
     node: &Arc<Node>,
     prefixes: &[IpNet],
     etcd: Option<cluster_addr::etcd::Place>,
-    remembered: Option<&Remembered>,
+    remembered: Option<&ClusterFile>,
 ) -> anyhow::Result<Cluster> {
     node.store.location().set(own_place(&node.store, &node.paths, etcd).await?);
     let engine = node.store.client();
@@ -225,7 +225,7 @@ fn local_prefix(random: [u8; 8]) -> IpNet {
 async fn join_until(
     node: &Arc<Node>,
     through: SocketAddr,
-    remembered: Option<&Remembered>,
+    remembered: Option<&ClusterFile>,
     etcd: Option<&cluster_addr::etcd::Place>,
 ) -> anyhow::Result<Cluster> {
     let began = Instant::now();
@@ -268,7 +268,7 @@ enum Failure {
 async fn join_once(
     node: &Arc<Node>,
     through: SocketAddr,
-    remembered: Option<&Remembered>,
+    remembered: Option<&ClusterFile>,
     etcd: Option<&cluster_addr::etcd::Place>,
 ) -> Result<Cluster, Failure> {
     let passing = |error: anyhow::Error| Failure::Passing(error);
@@ -315,7 +315,7 @@ async fn join_once(
 /// Where the directory is, by the word of any node that this one remembers.
 async fn ask_around(
     node: &Arc<Node>,
-    remembered: &Remembered,
+    remembered: &ClusterFile,
 ) -> Option<(Option<SocketAddr>, Option<cluster_addr::etcd::Place>)> {
     let mut asked = JoinSet::new();
     for peer in remembered.nodes.iter().copied().filter(|peer| *peer != node.peer) {
@@ -332,7 +332,7 @@ async fn ask_around(
 
 /// Refuses a directory that holds another cluster than the one to which this node belongs, such as an etcd that was
 /// emptied and used again. Returns whether it holds any.
-async fn refuse_other(directory: &dyn Directory, remembered: Option<&Remembered>) -> anyhow::Result<bool> {
+async fn refuse_other(directory: &dyn Directory, remembered: Option<&ClusterFile>) -> anyhow::Result<bool> {
     let Some(found) = directory.get(CLUSTER_KEY).await? else { return Ok(false) };
     let there: ClusterRecord = cluster_addr::records::decode(CLUSTER_KEY, &found.value)?;
     match remembered {

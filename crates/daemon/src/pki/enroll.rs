@@ -99,7 +99,7 @@ pub fn has_certificate(state: &Path) -> anyhow::Result<bool> {
 ///
 /// # Errors
 /// When it doesn't, with what to do.
-pub async fn greet(through: SocketAddr, node: &str, state: &Path) -> anyhow::Result<()> {
+pub async fn check_admission(through: SocketAddr, node: &str, state: &Path) -> anyhow::Result<()> {
     match Peers::new(node, Trust::load(state)?).connect(through).await {
         Err(PeerError::Api(refusal)) => Err(refusal.into()),
         // The daemon will find out, and has the patience.

@@ -18,7 +18,7 @@ use identity::issued_tokens::{self, IssuedTokens};
 use super::client::Place;
 use super::handle::Store;
 use super::{keys, migrate, restore, restore_record};
-use crate::membership::cluster_file::{self, Remembered};
+use crate::membership::cluster_file::{self, ClusterFile};
 use crate::peer::Peers;
 use crate::peer::trust::FOLDER;
 use crate::{configuration, state_dir};
@@ -68,7 +68,7 @@ pub async fn restore(state: &Path, backup: &Backup) -> anyhow::Result<()> {
     let paths = StatePaths::new(state);
     state_dir::create(paths.root())?;
     let _lock = state_dir::lock(&paths).context("stop the daemon first (systemctl stop migd); its jobs run on")?;
-    if let Some(there) = Remembered::read(state)?.filter(|there| there.cluster != backup.cluster) {
+    if let Some(there) = ClusterFile::read(state)?.filter(|there| there.cluster != backup.cluster) {
         bail!("this node belongs to cluster {}, and the copy is of cluster {}", there.cluster, backup.cluster);
     }
     let new = state.join("directory.new");
@@ -97,7 +97,7 @@ pub async fn restore(state: &Path, backup: &Backup) -> anyhow::Result<()> {
     if Authority::load(&folder)?.is_some() {
         choice.push("secured = true".into());
     }
-    configuration::choose(state, &choice)?;
+    configuration::write_bootstrap_file(state, &choice)?;
     if paths.directory().exists() {
         let former = restore::former(&paths);
         let _ = fs::remove_file(&former);

@@ -25,7 +25,7 @@ use super::handle::Store;
 use super::keys::RESTORED;
 use super::restore_record::{Restoration, SETTLING};
 use crate::jobs::supervise;
-use crate::membership::cluster_file::{Remembered, remember};
+use crate::membership::cluster_file::{ClusterFile, remember};
 use crate::membership::view::Member;
 use crate::node::Node;
 use crate::peer::protocol::{PeerRequest, Pong};
@@ -94,7 +94,7 @@ fn step_back(store: &Store, paths: &StatePaths, at: SocketAddr) -> anyhow::Resul
 ///
 /// # Errors
 /// When the former directory can't be put aside.
-pub async fn look_around(node: &Arc<Node>, remembered: &Remembered) -> anyhow::Result<Option<SocketAddr>> {
+pub async fn look_around(node: &Arc<Node>, remembered: &ClusterFile) -> anyhow::Result<Option<SocketAddr>> {
     let mut asked = JoinSet::new();
     for peer in remembered.nodes.iter().copied().filter(|peer| *peer != node.peer) {
         let node = Arc::clone(node);
