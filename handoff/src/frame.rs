@@ -1,4 +1,4 @@
-//! The envelope of every message: a fixed header, checked before anything is decoded.
+//! Framing: every message has a fixed header, which is validated before the payload is decoded.
 //!
 //! ```text
 //!  0      4         6      8        12      16
@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Numbers are big-endian. The checksum covers version, kind, length and payload. A length above [`MAX_PAYLOAD`] is
-//! refused before a byte of the payload is read, so a peer can't make this side reserve memory that it doesn't send.
+//! rejected before the payload is read, which bounds the memory that a peer can make the receiver allocate.
 
 use crate::kind::{Kind, PAGES_PREFIX};
 use crate::message::Message;
@@ -15,11 +15,11 @@ pub use crate::error::{DecodeError, MAX_PAYLOAD, VERSION};
 
 /// The first four bytes of every frame.
 pub const MAGIC: [u8; 4] = *b"MIGD";
-/// Bytes of a header.
+/// The length of a header, in bytes.
 pub const HEADER_LEN: usize = 16;
-/// The largest piece of memory or of a section that a sender puts into one frame, in bytes.
+/// The largest amount of memory or section data that a sender puts into one frame, in bytes.
 pub const MAX_CHUNK: usize = 1 << 20;
-/// A checked header: what follows is `payload_len` bytes of `kind`.
+/// A validated frame header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
     kind: Kind,
@@ -28,10 +28,10 @@ pub struct Header {
 }
 
 impl Header {
-    /// Checks the sixteen bytes of a header.
+    /// Parses and validates a header.
     ///
     /// # Errors
-    /// Says which field is not one of this protocol.
+    /// Fails if the magic number, version, kind or length is invalid.
     pub fn decode(bytes: &[u8; HEADER_LEN]) -> Result<Header, DecodeError> {
         let [m0, m1, m2, m3, v0, v1, k0, k1, l0, l1, l2, l3, c0, c1, c2, c3] = *bytes;
         if [m0, m1, m2, m3] != MAGIC {
@@ -51,7 +51,7 @@ impl Header {
         Ok(Header { kind, payload_len, crc: u32::from_be_bytes([c0, c1, c2, c3]) })
     }
 
-    /// Bytes of payload that follow this header.
+    /// The length of the payload that follows this header, in bytes.
     pub fn payload_len(&self) -> usize {
         self.payload_len
     }
@@ -59,7 +59,7 @@ impl Header {
     /// Checks the payload against the header and decodes it.
     ///
     /// # Errors
-    /// When the payload is not the one the header describes, or does not decode.
+    /// Fails if the payload's length or checksum doesn't match the header, or if the payload can't be decoded.
     pub fn open<'a>(&self, payload: &'a [u8]) -> Result<Message<'a>, DecodeError> {
         if payload.len() != self.payload_len {
             return Err(DecodeError::Length(self.kind));
@@ -71,10 +71,10 @@ impl Header {
         Message::decode(self.kind, payload)
     }
 
-    /// Decodes the payload without its checksum, for a connection that lets nothing through that was changed on the way.
+    /// Decodes the payload without verifying its checksum. For transports that guarantee integrity, such as TLS.
     ///
     /// # Errors
-    /// When the payload has another length, or does not decode.
+    /// Fails if the payload's length doesn't match the header, or if the payload can't be decoded.
     pub fn open_authentic<'a>(&self, payload: &'a [u8]) -> Result<Message<'a>, DecodeError> {
         if payload.len() != self.payload_len {
             return Err(DecodeError::Length(self.kind));
@@ -86,8 +86,8 @@ impl Header {
 /// Appends `message` as one frame to `out`.
 ///
 /// # Panics
-/// When the message is larger than [`MAX_PAYLOAD`]: senders cut bulk data into pieces of [`MAX_CHUNK`], and offers are
-/// bounded by the caller.
+/// Panics if the message is larger than [`MAX_PAYLOAD`]. Callers must split bulk data into chunks of [`MAX_CHUNK`] and
+/// limit the size of offers.
 pub fn encode(message: &Message<'_>, out: &mut Vec<u8>) {
     let start = out.len();
     out.extend_from_slice(&[0; HEADER_LEN]);
@@ -96,29 +96,29 @@ pub fn encode(message: &Message<'_>, out: &mut Vec<u8>) {
     out[start..start + HEADER_LEN].copy_from_slice(&header);
 }
 
-/// Appends one frame with a payload that the caller has encoded: a message with further fields, which [`Header::open`] ignores.
+/// Appends a frame with an already encoded payload, such as a message with extra fields that [`Header::open`] ignores.
 ///
 /// # Panics
-/// As [`encode`].
+/// Panics if the payload is larger than [`MAX_PAYLOAD`].
 pub fn encode_payload(kind: Kind, payload: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&header(kind, &[payload]));
     out.extend_from_slice(payload);
 }
 
-/// The bytes to send before `data` to make the pages frame `(process, address, data)`, so that memory goes from where
-/// it lies to the connection without a copy.
+/// Returns the bytes that precede `data` in a [`Message::Pages`] frame, so that the caller can send `data` from its own
+/// buffer without copying it.
 ///
 /// # Panics
-/// When `data` is larger than a frame may be.
+/// Panics if the payload would be larger than [`MAX_PAYLOAD`].
 pub fn pages_prefix(process: u32, address: u64, data: &[u8]) -> [u8; HEADER_LEN + PAGES_PREFIX] {
     let place = place(process, address);
     pages_frame(header(Kind::Pages, &[&place, data]), place)
 }
 
-/// As [`pages_prefix`], without a checksum, for a connection whose other end opens frames with [`Header::open_authentic`].
+/// Like [`pages_prefix`], but without a checksum. The receiver must use [`Header::open_authentic`].
 ///
 /// # Panics
-/// When `data` is larger than a frame may be.
+/// Panics if the payload would be larger than [`MAX_PAYLOAD`].
 pub fn authentic_pages_prefix(process: u32, address: u64, data: &[u8]) -> [u8; HEADER_LEN + PAGES_PREFIX] {
     pages_frame(header_with(Kind::Pages, PAGES_PREFIX + data.len(), |_| 0), place(process, address))
 }

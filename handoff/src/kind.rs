@@ -1,6 +1,6 @@
-//! The kinds of messages.
+//! Message kinds and their wire numbers.
 
-/// Bytes before the data in the payload of a pages frame: the process and the address.
+/// The length of the process number and the address that precede the data in a pages frame.
 pub(crate) const PAGES_PREFIX: usize = 12;
 
 /// The kinds of messages, as numbered on the wire.
@@ -25,7 +25,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Every kind; a kind's number on the wire is its place here plus one.
+    /// All kinds. A kind's wire number is its index in this array plus one.
     pub const ALL: [Kind; 15] = [
         Kind::Hello,
         Kind::Offer,

@@ -1,7 +1,30 @@
-//! What the two sides say to each other.
+//! The messages of the migration protocol.
 //!
-//! Control messages are MessagePack maps with named fields, so that a field can be added without breaking the peer;
-//! bulk data (memory, layouts, sections) is raw bytes that this crate carries without looking inside.
+//! ```text
+//!               source                            target                 cluster store
+//!                 | ---------- Hello -------------> |                          |
+//!                 | <--------- Hello -------------- |                          |
+//!                 | ---------- Offer -------------> |                          |
+//!   job runs      | <------- [Wanted] ------------- |                          |
+//!                 | <---- Accept (or Refuse) ------ |                          |
+//!              .- | --- Layout, Pages, Section ---> |                          |
+//!     pre-copy |  | --------- RoundEnd -----------> |                          |
+//!     rounds   '- | <-------- RoundAck ------------ |                          |
+//!   ------------- | --------- Freezing -----------> |                          |
+//!                 | --- Layout, Pages, Section ---> |                          |
+//!   job is        | -------- ResidualEnd ---------> | restores the job         |
+//!   paused        | <-------- Prepared ------------ |                          |
+//!                 |                                 | --- compare-and-swap --> |
+//!   ------------- |                                 | <-------- won ---------- |
+//!   job runs      | <-------- Committed ----------- | resumes the job          |
+//!                 | discards its copy               |                          |
+//! ```
+//!
+//! The *residual* is the state that is sent while the job is paused: the last dirty pages and the sections. Either side
+//! may send `Abort`, under the rules in the [crate documentation](crate).
+//!
+//! Control messages are MessagePack maps with named fields, so that a field can be added without breaking older peers.
+//! Bulk data (memory, layouts, sections) is opaque to this crate.
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -10,27 +33,27 @@ use crate::kind::PAGES_PREFIX;
 
 pub use crate::kind::Kind;
 
-/// The oldest meaning of the messages that this release understands: that of the first release, which says in its greeting that it
-/// speaks older ones, too.
+/// The oldest protocol version that this release supports. It is the first release's version, although that release's
+/// [`Hello`] advertises older ones too.
 pub const PROTOCOL_MIN: u16 = 3;
-/// The newest meaning of the messages that this release understands.
+/// The newest protocol version that this release supports.
 pub const PROTOCOL_MAX: u16 = 3;
 
 /// The first message of each side.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The oldest protocol the sender speaks.
+    /// The oldest protocol version that the sender supports.
     pub protocol_min: u16,
-    /// The newest protocol the sender speaks.
+    /// The newest protocol version that the sender supports.
     pub protocol_max: u16,
-    /// The sender's node.
+    /// The name of the sender's node.
     pub node: String,
-    /// The sender's release, for people.
+    /// The sender's release, for display only.
     pub release: String,
 }
 
 impl Hello {
-    /// The greeting of `node` running this release.
+    /// Creates this release's `Hello` for `node`.
     pub fn new(node: &str) -> Hello {
         Hello {
             protocol_min: PROTOCOL_MIN,
@@ -40,27 +63,27 @@ impl Hello {
         }
     }
 
-    /// The newest protocol both sides speak.
+    /// Returns the newest protocol version that both the sender and this release support.
     pub fn common_protocol(&self) -> Option<u16> {
         let newest = self.protocol_max.min(PROTOCOL_MAX);
         (newest >= self.protocol_min.max(PROTOCOL_MIN)).then_some(newest)
     }
 }
 
-/// Which ownership changes hands.
+/// The ownership transfer that a migration attempts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
-    /// The job's identifier in the directory.
+    /// The job's ID in the cluster store.
     pub job: String,
-    /// The owner's fencing number before the move.
+    /// The job's epoch (its fencing token) before the migration.
     pub epoch: u64,
     /// The node that owns the job now.
     pub source: String,
-    /// The node that shall own it.
+    /// The node that is to become the owner.
     pub target: String,
 }
 
-/// What the source offers; the target accepts or refuses it as a whole.
+/// The source's description of the job, which the target accepts or refuses as a whole.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
     /// The ownership to be transferred.
@@ -68,10 +91,10 @@ pub struct Offer {
     /// The job's specification, as the source's shim holds it.
     #[serde(with = "serde_bytes")]
     pub spec: Vec<u8>,
-    /// The process tree's requirements (a `checkpoint` offer).
+    /// The process tree's requirements on the target, encoded by the `checkpoint` crate.
     #[serde(with = "serde_bytes")]
     pub process: Vec<u8>,
-    /// Where the job's sockets are and where they are to be.
+    /// The current and the requested placement of the job's sockets.
     #[serde(with = "serde_bytes")]
     pub net: Vec<u8>,
 }
@@ -83,45 +106,45 @@ pub struct Round {
     pub number: u32,
 }
 
-/// Everything was sent: after this frame the target may take the job.
+/// The end of the image. After this message the target may request ownership of the job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResidualEnd {
-    /// Every section sent with its length in bytes, so that a lost piece is noticed.
+    /// The total length of each section in bytes, so that the target can detect a missing chunk.
     pub sections: Vec<(SectionKind, u64)>,
 }
 
-/// The target won the swap and runs the job.
+/// The target's report that it has won the compare-and-swap and runs the job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Committed {
-    /// The target's epoch.
+    /// The job's new epoch.
     pub epoch: u64,
     /// When the job's first instruction ran at the target, CLOCK_REALTIME in nanoseconds.
     pub running_at_ns: u64,
-    /// What the target did since the end of the residual: names and durations in microseconds, for people.
+    /// The target's steps since [`ResidualEnd`], as names and durations in microseconds, for display only.
     pub steps: Vec<(String, u64)>,
 }
 
-/// What the target wants beside the job's memory: files that it has not, or not as the source has them.
+/// The files that the target needs because its copies are missing or differ, and the optional features it supports.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wanted {
-    /// Their paths as the job sees them.
+    /// The paths of the files, as the job sees them.
     pub files: Vec<String>,
-    /// Whether the target takes [`SectionKind::EarlyFiles`].
+    /// Whether the target supports [`SectionKind::EarlyFiles`].
     #[serde(default)]
     pub takes_early_files: bool,
-    /// Whether the target takes memory that processes share since a fork once, and shares it among them.
+    /// Whether the target can receive pages shared copy-on-write since a fork only once, and share them again.
     #[serde(default)]
     pub shares_memory: bool,
 }
 
-/// Why a side does not go on.
+/// The reason for a refusal or an abort.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reason {
-    /// In words, for the person who asked for the move.
+    /// A message for the user who requested the migration.
     pub reason: String,
 }
 
-/// A named piece of the image that is no memory.
+/// A section: a part of the job's image other than memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum SectionKind {
     /// The process tree.
@@ -132,13 +155,13 @@ pub enum SectionKind {
     Output,
     /// The shim's own state (descriptors of standard input and output, counters).
     Shim,
-    /// What the job has open while it still runs, so that the target can make it before the freeze. Each piece stands for
-    /// itself; it is no part of the image.
+    /// A preview of the running job's open files, which lets the target open them before the freeze. Each chunk is
+    /// self-contained and is not part of the image.
     Preview,
-    /// Images of sockets that the job has while it still runs. Each piece stands for itself; the sockets' section names those that
-    /// are left out of it.
+    /// Pre-copied sockets of the running job. Each chunk is self-contained. The [`Net`](Self::Net) section lists the
+    /// pre-copied sockets that it omits.
     NetPreview,
-    /// Files of `/dev/shm`, as they are while the job still runs. Each piece stands for itself.
+    /// Pre-copied files of the running job's `/dev/shm`. Each chunk is self-contained.
     EarlyFiles,
 }
 
@@ -169,47 +192,47 @@ impl SectionKind {
 /// One message. Bulk variants borrow the bytes they were decoded from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message<'a> {
-    /// Both sides, first.
+    /// From both sides: version negotiation.
     Hello(Hello),
-    /// Source: the job to be moved.
+    /// From the source: the job to migrate.
     Offer(Offer),
-    /// Target: go on.
+    /// From the target: the offer is accepted.
     Accept,
-    /// Target: this job can't run here.
+    /// From the target: it can't run the job.
     Refuse(Reason),
-    /// Source: the address spaces that the following pages belong to.
+    /// From the source: the address spaces that the following pages belong to.
     Layout(&'a [u8]),
-    /// Source: memory.
+    /// From the source: memory pages.
     Pages {
         /// The process, as numbered by the layout.
         process: u32,
-        /// Where the memory lies in that process.
+        /// The virtual address of the first page.
         address: u64,
-        /// Its content.
+        /// The content of the pages.
         data: &'a [u8],
     },
-    /// Source: the end of a round.
+    /// From the source: the end of a pre-copy round.
     RoundEnd(Round),
-    /// Target: everything up to the end of that round is in place.
+    /// From the target: all data of that round has been applied.
     RoundAck(Round),
-    /// Source: the job stops now, what follows is the residual.
+    /// From the source: the job is being paused, and the residual follows.
     Freezing,
-    /// Source: a piece of a section.
+    /// From the source: a chunk of a section.
     Section {
-        /// Which section.
+        /// The section that the chunk belongs to.
         kind: SectionKind,
-        /// The next bytes of it.
+        /// The section's next bytes.
         data: &'a [u8],
     },
-    /// Source: the image is complete.
+    /// From the source: the image is complete.
     ResidualEnd(ResidualEnd),
-    /// Target: everything is ready; the swap is being asked for.
+    /// From the target: the job is restored, and the target is requesting ownership.
     Prepared,
-    /// Target: the job runs here.
+    /// From the target: the job is running.
     Committed(Committed),
-    /// Either side: the move is off, see the promise in the crate's documentation.
+    /// From either side: the migration is aborted. This is binding; see the [crate documentation](crate).
     Abort(Reason),
-    /// Target, before it accepts: these files must travel with the job.
+    /// From the target, before [`Accept`](Self::Accept): the files that the source must copy.
     Wanted(Wanted),
 }
 
@@ -235,7 +258,7 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// An abort for `reason`.
+    /// Creates a [`Message::Abort`].
     pub fn abort(reason: impl Into<String>) -> Message<'static> {
         Message::Abort(Reason { reason: reason.into() })
     }

@@ -1,24 +1,24 @@
-//! What both machines share: time limits and the directory's answers.
+//! Types that both state machines use: timeouts, and the result of an ownership request.
 
 use std::time::Duration;
 
-/// How long each wait may take before it becomes a time-out event.
+/// The timeouts of a migration.
 ///
-/// The machines only name the duration; whoever drives them keeps the clock. A limit bounds the time without progress:
-/// the driver starts it anew when bytes of the phase arrive.
+/// The state machines only name a [`Timer`]; the driver runs it. A timeout limits the time without progress, so the
+/// driver restarts the timer whenever data of the current phase is transferred.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
-    /// For the peer's greeting.
+    /// Timeout for the peer's `Hello`.
     pub hello: Duration,
-    /// For the offer, and for its answer.
+    /// Timeout for the offer, and for the response to it.
     pub offer: Duration,
-    /// For progress while memory is copied and the job runs on.
+    /// Timeout for progress during pre-copy, while the job runs.
     pub precopy: Duration,
-    /// For progress of the residual while the job is frozen.
+    /// Timeout for progress of the residual transfer, while the job is paused.
     pub residual: Duration,
-    /// For the target's answer after the residual, while the job is frozen.
+    /// Timeout for the target's response to the residual, while the job is paused.
     pub commit: Duration,
-    /// Between two questions to a directory that does not answer.
+    /// Delay before a failed request to the cluster store is retried.
     pub retry: Duration,
 }
 
@@ -35,20 +35,20 @@ impl Default for Limits {
     }
 }
 
-/// Which wait a timer bounds; one timer runs at a time, arming another replaces it.
+/// A protocol timer. Only one runs at a time: arming a timer replaces the previous one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Timer {
-    /// The peer's greeting.
+    /// Waiting for the peer's `Hello`.
     Hello,
-    /// The offer or its answer.
+    /// Waiting for the offer or the response to it.
     Offer,
-    /// Progress of the pre-copy.
+    /// Waiting for progress of the pre-copy.
     Precopy,
-    /// Progress of the residual.
+    /// Waiting for progress of the residual transfer.
     Residual,
-    /// The target's answer to the residual.
+    /// Waiting for the target's response to the residual.
     Commit,
-    /// The pause before the directory is asked again.
+    /// Waiting to retry a request to the cluster store.
     Retry,
 }
 
@@ -66,30 +66,30 @@ impl Limits {
     }
 }
 
-/// The directory's answer to a compare-and-swap of the ownership.
+/// The result of a compare-and-swap on a job's owner in the cluster store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Ownership {
-    /// The swap was made.
+    /// The swap succeeded.
     Won {
         /// The new epoch.
         epoch: u64,
     },
-    /// The record holds something else than was expected.
+    /// The swap failed, because the record has another owner or epoch than expected.
     Lost {
-        /// The node it names.
+        /// The owner in the record.
         owner: String,
-        /// Its epoch.
+        /// The epoch in the record.
         epoch: u64,
     },
-    /// No answer came: the swap may or may not have been made.
+    /// No response arrived: the swap may or may not have been applied.
     Unknown,
-    /// The swap was certainly not made by this question: it never left the machine, or the directory says that it did nothing.
+    /// This request definitely had no effect: it was never sent, or the store reported that it didn't apply it.
     Unasked,
 }
 
 impl Ownership {
-    /// Reads the answer as `node`, which asked for `(before, _) -> (before + 1, node)`: a question asked twice finds
-    /// its own first success as the record's content, which is a win.
+    /// Interprets the result for `node`, which requested `(before, _) -> (before + 1, node)`. A retry that finds its
+    /// own earlier write in the record counts as won.
     pub(crate) fn judged_by(self, node: &str, before: u64) -> Ownership {
         match self {
             Ownership::Lost { owner, epoch } if owner == node && epoch == before + 1 => Ownership::Won { epoch },

@@ -1,137 +1,139 @@
-//! The side that has the job.
+//! The state machine of the source, the node that the job is leaving.
 
 use crate::message::{Claim, Committed, Hello, Message, PROTOCOL_MAX, PROTOCOL_MIN, ResidualEnd, Round, SectionKind};
 use crate::phase::{Ownership, Timer};
 
-/// Where the source stands. The order is the order of a move that succeeds.
+/// The source's phases, in the order in which a migration goes through them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Phase {
-    /// Nothing was said yet.
+    /// Not started.
     Idle,
-    /// Waiting for the target's greeting.
+    /// Waiting for the target's `Hello`.
     Greeting,
-    /// Waiting for the target's answer to the offer.
+    /// Waiting for the target's response to the offer.
     Offered,
     /// The driver is copying memory; the job runs.
     Copying,
-    /// Waiting until the target has the round; the job runs.
+    /// Waiting for the target to acknowledge the round; the job runs.
     RoundSent,
-    /// The job is being stopped.
+    /// The job is being paused.
     Freezing,
     /// The residual is being sent; the job is frozen.
     Residual,
-    /// The image is out: the target may take the job at any moment; the job is frozen.
+    /// The image has been sent, so the target may take ownership at any moment; the job is frozen.
     Committing,
-    /// Asking the directory to keep the job here; the job is frozen.
+    /// Aborting: waiting for the cluster store to confirm that the source keeps the job.
     Fencing,
-    /// The move is over, one way or the other.
+    /// The migration has succeeded or failed.
     Done,
 }
 
-/// What happened.
+/// An input to [`Source`].
 #[derive(Debug)]
 pub enum Event<'a> {
-    /// The connection to the target is there.
+    /// The connection to the target is established.
     Start,
-    /// The target said something.
+    /// A message arrived from the target.
     Message(&'a Message<'a>),
-    /// The connection is gone, in words.
+    /// The connection was lost, for the given reason.
     Disconnected(String),
-    /// The armed timer ran out.
+    /// The armed timer expired.
     Timeout(Timer),
-    /// [`Action::CopyRound`] is done: the round is written.
+    /// [`Action::CopyRound`] is done: the round's pages have been sent.
     RoundCopied {
-        /// Whether another round is worth while.
+        /// Whether to run another pre-copy round.
         again: bool,
     },
     /// [`Action::Freeze`] is done.
     Frozen,
     /// [`Action::SendResidual`] is done.
     ResidualSent {
-        /// The sections of the whole move with their lengths.
+        /// The total length of each section sent during the migration.
         sections: Vec<(SectionKind, u64)>,
     },
-    /// The answer to [`Action::Fence`].
+    /// The result of [`Action::Fence`].
     Fenced(Ownership),
-    /// The person who asked for the move takes it back, or a step failed here.
+    /// The user cancelled the migration, or a step failed on the source.
     Cancel(String),
 }
 
-/// What is to be done, in the order given.
+/// An output of [`Source`]. The driver must perform the actions in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Send this.
+    /// Send this message to the target.
     Send(Message<'static>),
     /// Send the offer (the driver holds its content).
     SendOffer,
-    /// Start the timer, instead of any other.
+    /// Start this timer, replacing any other.
     Arm(Timer),
-    /// Send a round of memory while the job runs (track its writes from the first round on); then
-    /// [`Event::RoundCopied`].
+    /// Send one pre-copy round while the job runs, then report [`Event::RoundCopied`]. Dirty page tracking starts with
+    /// the first round.
     CopyRound {
         /// Counted from 1.
         number: u32,
     },
-    /// Stop every thread of the job and its sockets; then [`Event::Frozen`].
+    /// Stop the job's threads and freeze its sockets, then report [`Event::Frozen`].
     Freeze,
-    /// Send what is left; then [`Event::ResidualSent`].
+    /// Send the remaining state, then report [`Event::ResidualSent`].
     SendResidual,
-    /// Ask the directory for `(epoch, source) -> (epoch + 1, source)`; then [`Event::Fenced`]. If the target owns the job and never ran it
-    /// (see also [`Source::has_promise`]), ask for `(epoch + 1, target) -> (epoch + 2, source)`.
+    /// Request the swap `(epoch, source) -> (epoch + 1, source)` from the cluster store, then report [`Event::Fenced`].
+    /// If the target owns the job but never ran it (see [`Source::has_promise`]), request
+    /// `(epoch + 1, target) -> (epoch + 2, source)` instead.
     Fence,
-    /// The job runs on here, as if nothing had been.
+    /// Let the job continue on the source, undoing the freeze if there was one.
     Resume,
-    /// The job runs at the target: end what is here without a trace.
+    /// The job runs on the target: kill the source's copy without any effect that the job's peers could observe.
     Discard,
-    /// The move is over.
+    /// The migration is over.
     Finish(Outcome),
 }
 
-/// How the move ended for the source.
+/// The result of a migration on the source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     /// The job runs at the target.
     Moved {
-        /// The target's epoch.
+        /// The job's new epoch.
         epoch: u64,
-        /// What the target said of it, when it could.
+        /// The target's report, unless it never arrived.
         committed: Option<Committed>,
     },
-    /// The target did not want the job; it never stopped.
+    /// The target refused the job, which was never paused.
     Refused {
-        /// In words.
+        /// A message for the user.
         reason: String,
     },
-    /// The move was given up; the job runs here.
+    /// The migration was aborted; the job runs on the source.
     Aborted {
-        /// In words.
+        /// A message for the user.
         reason: String,
         /// The epoch the job has now.
         epoch: u64,
     },
 }
 
-/// The source's machine.
+/// The source's state machine.
 #[derive(Debug)]
 pub struct Source {
     claim: Claim,
     phase: Phase,
     round: u32,
     again: bool,
-    /// What both sides speak, once the target has greeted.
+    /// The negotiated protocol version.
     protocol: u16,
-    /// Why the move is being given up, while that is not certain yet.
+    /// The reason for the abort, kept until the fence completes.
     reason: String,
-    /// The target has promised during the fence that it never runs this epoch: the job runs on here, and only its epoch is open.
+    /// The target promised during the fence never to run the job. The job has been resumed; only its epoch is
+    /// undecided.
     promised: bool,
-    /// A fence was lost, and asked anew with the promise.
+    /// A fence was lost and has been repeated after the target's promise.
     reclaimed: bool,
-    /// A fence was asked for without an answer: it may have been made.
+    /// A fence request got no response, so it may have been applied.
     asked: bool,
 }
 
 impl Source {
-    /// A move of `claim` that has not begun.
+    /// Creates the state machine for the migration that `claim` describes.
     pub fn new(claim: Claim) -> Source {
         Source {
             claim,
@@ -146,22 +148,23 @@ impl Source {
         }
     }
 
-    /// The newest protocol that both sides speak; before the target's greeting the oldest.
+    /// The negotiated protocol version, or [`PROTOCOL_MIN`] before the target's `Hello`.
     pub fn protocol(&self) -> u16 {
         self.protocol
     }
 
-    /// What is being moved.
+    /// The ownership transfer that this migration attempts.
     pub fn claim(&self) -> &Claim {
         &self.claim
     }
 
-    /// Whether the target has promised never to run the job: whatever the directory says of it, the job is here.
+    /// Whether the target has promised never to run the job. If so, the source keeps it whichever owner the store
+    /// names.
     pub fn has_promise(&self) -> bool {
         self.promised
     }
 
-    /// Tells what happened and asks what is to be done.
+    /// Handles an event and returns the actions to perform.
     pub fn handle_event(&mut self, event: Event<'_>) -> Vec<Action> {
         if self.phase == Phase::Done {
             return Vec::new();
@@ -203,7 +206,7 @@ impl Source {
                     vec![Action::Arm(Timer::Residual), Action::Send(Message::Freezing), Action::Freeze]
                 }
             }
-            // It may have won the job. Then the fence gets it back, or finds that it can't.
+            // The target may already own the job, so only a fence can take it back.
             (Message::Refuse(refusal), Phase::Committing) => {
                 self.give_up(format!("the target can't start it: {}", refusal.reason))
             }
@@ -260,7 +263,7 @@ impl Source {
         if self.phase != Phase::Residual {
             return Vec::new();
         }
-        // Before the first byte of the frame leaves: from here on the target may know everything.
+        // Change phase before sending: once any of the frame is sent, the target may have the complete image.
         self.phase = Phase::Committing;
         vec![Action::Send(Message::ResidualEnd(ResidualEnd { sections })), Action::Arm(Timer::Commit)]
     }
@@ -272,13 +275,13 @@ impl Source {
             Timer::Precopy => "progress of the copy",
             Timer::Residual => "progress of the residual",
             Timer::Commit => "the target's commit",
-            // The retry timer belongs to the fence alone; elsewhere it is a stale one.
+            // Only the fence uses the retry timer; in other phases the event is stale.
             Timer::Retry => return Vec::new(),
         };
         self.give_up(format!("timed out waiting for {waited_for}"))
     }
 
-    /// Gives up as far as this phase allows.
+    /// Aborts the migration, by way of a fence if the target may already have requested ownership.
     fn give_up(&mut self, reason: String) -> Vec<Action> {
         match self.phase {
             Phase::Committing => {
@@ -286,7 +289,7 @@ impl Source {
                 self.reason = reason;
                 vec![Action::Fence]
             }
-            // The fence decides; nothing that happens meanwhile changes that.
+            // Only the fence's result matters now.
             Phase::Fencing => Vec::new(),
             _ => self.abort(reason, true),
         }
@@ -307,12 +310,12 @@ impl Source {
         actions
     }
 
-    /// The job is certainly this side's.
+    /// Finishes the abort once the source's ownership is certain.
     fn fenced(&mut self, epoch: u64) -> Vec<Action> {
         let reason = std::mem::take(&mut self.reason);
         let mut actions = self.aborted(reason, epoch, !self.promised);
         if self.promised {
-            // It runs already.
+            // `handle_promise` has resumed the job.
             actions.retain(|action| *action != Action::Resume);
         }
         actions
@@ -323,8 +326,8 @@ impl Source {
         vec![Action::Discard, Action::Finish(Outcome::Moved { epoch, committed })]
     }
 
-    /// The target never runs this epoch, so the job need not stand still any longer. The fence that is under way says which epoch it
-    /// has now.
+    /// The target has promised never to run the job, so the source resumes it at once. The pending fence determines the
+    /// job's new epoch.
     fn handle_promise(&mut self) -> Vec<Action> {
         if std::mem::replace(&mut self.promised, true) { Vec::new() } else { vec![Action::Resume] }
     }
@@ -335,9 +338,9 @@ impl Source {
         }
         match answer.judged_by(&self.claim.source, self.claim.epoch) {
             Ownership::Won { epoch } => self.fenced(epoch),
-            // Nobody but this side has asked for a change that may have been made, and it has asked for none.
+            // Neither side has a request that may have been applied, so the record is unchanged.
             Ownership::Unasked if self.promised && !self.asked => self.fenced(self.claim.epoch),
-            // Asked before the promise was here. With it the job comes back, whoever the directory names.
+            // This fence was sent before the promise arrived. A second one can take the job back from the target.
             Ownership::Lost { .. } if self.promised && !self.reclaimed => {
                 self.reclaimed = true;
                 vec![Action::Fence]

@@ -1,130 +1,131 @@
-//! The side that gets the job.
+//! The state machine of the target, the node that receives the job.
 
 use crate::message::{Claim, Committed, Hello, Message, Reason, Round};
 use crate::phase::{Ownership, Timer};
 
-/// Where the target stands. The order is the order of a move that succeeds.
+/// The target's phases, in the order in which a migration goes through them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Phase {
-    /// Nothing was said yet.
+    /// Not started.
     Idle,
-    /// Waiting for the source's greeting.
+    /// Waiting for the source's `Hello`.
     Greeting,
     /// Waiting for the offer.
     Greeted,
-    /// The driver looks at the offer.
+    /// The driver is checking the offer.
     Judging,
     /// Memory arrives while the job runs at the source.
     Receiving,
     /// The job is frozen at the source; the residual arrives.
     Residual,
-    /// Everything is here; the driver restores it.
+    /// The image is complete; the driver is restoring the job.
     Preparing,
-    /// The swap was asked for; its answer decides.
+    /// Ownership has been requested; waiting for the cluster store's response.
     Committing,
-    /// The move is over, one way or the other.
+    /// The migration has succeeded or failed.
     Done,
 }
 
-/// What happened.
+/// An input to [`Target`].
 #[derive(Debug)]
 pub enum Event<'a> {
-    /// The connection to the source is there.
+    /// The connection to the source is established.
     Start,
-    /// The source said something.
+    /// A message arrived from the source.
     Message(&'a Message<'a>),
-    /// The connection is gone, in words.
+    /// The connection was lost, for the given reason.
     Disconnected(String),
-    /// The armed timer ran out.
+    /// The armed timer expired.
     Timeout(Timer),
-    /// The answer to [`Action::Judge`]: what was made ready for the job, or why it can't run here.
+    /// The result of [`Action::Judge`]. An error says why the target can't run the job.
     Judged(Result<(), String>),
-    /// [`Action::Prepare`] is done: only the swap is missing.
+    /// [`Action::Prepare`] is done: the job can run as soon as the target owns it.
     Prepared,
-    /// The answer to [`Action::Transfer`].
+    /// The result of [`Action::Transfer`].
     Transferred(Ownership),
     /// [`Action::Run`] is done.
     Running {
         /// When the job's first instruction ran, CLOCK_REALTIME in nanoseconds.
         at_ns: u64,
-        /// What was done since the end of the residual, with durations in microseconds.
+        /// The steps since the end of the residual, as names and durations in microseconds.
         steps: Vec<(String, u64)>,
     },
     /// [`Action::Run`] failed before the job's first instruction.
     Unstarted(String),
-    /// A step failed here, or someone takes the move back.
+    /// A step failed on the target, or the migration was cancelled.
     Failed(String),
 }
 
-/// What is to be done, in the order given.
+/// An output of [`Target`]. The driver must perform the actions in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Send this.
+    /// Send this message to the source.
     Send(Message<'static>),
-    /// Start the timer, instead of any other.
+    /// Start this timer, replacing any other.
     Arm(Timer),
-    /// Look at the offer just received and build what the job needs; then [`Event::Judged`].
+    /// Check the offer just received and set up the job's environment, then report [`Event::Judged`].
     Judge,
-    /// Put the layout, pages or section just received in place.
+    /// Apply the layout, pages or section chunk just received.
     Apply,
-    /// Everything has arrived: restore all but the running; then [`Event::Prepared`].
+    /// Restore the job but leave it paused, then report [`Event::Prepared`].
     Prepare,
-    /// Ask the directory for `(epoch, source) -> (epoch + 1, target)`; then [`Event::Transferred`].
+    /// Request the swap `(epoch, source) -> (epoch + 1, target)` from the cluster store, then report
+    /// [`Event::Transferred`].
     Transfer,
-    /// The job is this node's: let it run; then [`Event::Running`].
+    /// The target owns the job: resume it, then report [`Event::Running`].
     Run {
-        /// Its epoch.
+        /// The job's new epoch.
         epoch: u64,
     },
-    /// Leave nothing of the job here.
+    /// Destroy everything that was created for the job.
     Discard,
-    /// The move is over.
+    /// The migration is over.
     Finish(Outcome),
 }
 
-/// How the move ended for the target.
+/// The result of a migration on the target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// The job runs here.
+    /// The job runs on the target.
     Running {
-        /// Its epoch.
+        /// The job's new epoch.
         epoch: u64,
     },
-    /// The job was not wanted here.
+    /// The target refused the job, or couldn't start it.
     Refused {
-        /// In words.
+        /// A message for the user.
         reason: String,
     },
-    /// The job does not run here.
+    /// The migration was aborted; the job doesn't run on the target.
     Aborted {
-        /// In words.
+        /// A message for the user.
         reason: String,
     },
 }
 
-/// The target's machine.
+/// The target's state machine.
 #[derive(Debug)]
 pub struct Target {
     node: String,
     claim: Option<Claim>,
     phase: Phase,
     epoch: u64,
-    /// The swap was asked for without an answer: it may have been made.
+    /// An ownership request got no response, so it may have been applied.
     asked: bool,
 }
 
 impl Target {
-    /// A target on `node` that has heard nothing yet.
+    /// Creates the state machine for the target named `node`.
     pub fn new(node: &str) -> Target {
         Target { node: node.to_owned(), claim: None, phase: Phase::Idle, epoch: 0, asked: false }
     }
 
-    /// What is being moved, once the offer is here.
+    /// The ownership transfer that this migration attempts, once the offer has arrived.
     pub fn claim(&self) -> Option<&Claim> {
         self.claim.as_ref()
     }
 
-    /// Tells what happened and asks what is to be done.
+    /// Handles an event and returns the actions to perform.
     pub fn handle_event(&mut self, event: Event<'_>) -> Vec<Action> {
         if self.phase == Phase::Done && !matches!(event, Event::Running { .. } | Event::Unstarted(_)) {
             return Vec::new();
@@ -166,8 +167,8 @@ impl Target {
                 self.phase = Phase::Preparing;
                 vec![Action::Prepare]
             }
-            // The source's promise that it keeps the job, see the crate's documentation: valid even while the swap's
-            // answer is out, which can only be that it was lost.
+            // The source sends `Abort` only when it is certain to keep the job. So it is safe to discard the job even
+            // while an ownership request is pending: that request can only fail.
             (Message::Abort(abort), _) => self.end(format!("the source gave up: {}", abort.reason), false),
             (message, phase) => self.give_up(format!("the source said {:?} in phase {phase:?}", message.kind())),
         }
@@ -249,7 +250,7 @@ impl Target {
             Ownership::Lost { owner, epoch } => {
                 self.end(format!("the directory gives the job to {owner} with epoch {epoch}"), true)
             }
-            // No question of this side is under way, so it may still promise never to run.
+            // No request of the target can have been applied, so it may still abort.
             Ownership::Unasked if !self.asked => self
                 .end("the directory did not take the change; the log of the target's daemon says why".to_owned(), true),
             Ownership::Unasked => vec![Action::Arm(Timer::Retry)],
@@ -272,8 +273,8 @@ impl Target {
 
     fn handle_disconnected(&mut self, reason: String) -> Vec<Action> {
         match self.phase {
-            // The image is complete. Should the source be dead, this is the job's only chance to live on; should it
-            // be alive, the directory decides between us.
+            // The image is complete, so continue. If the source has died, this is the job's only copy; otherwise
+            // the cluster store decides which side runs it.
             Phase::Preparing | Phase::Committing => Vec::new(),
             _ => self.end(format!("lost the connection to the source: {reason}"), false),
         }
@@ -282,7 +283,7 @@ impl Target {
     fn handle_timeout(&mut self, timer: Timer) -> Vec<Action> {
         let waited_for = match timer {
             Timer::Retry if self.phase == Phase::Committing => return vec![Action::Transfer],
-            // The driver is at work, or the directory decides: stale timers mean nothing.
+            // These phases wait for the driver or the cluster store, so any timer event is stale.
             _ if matches!(self.phase, Phase::Judging | Phase::Preparing | Phase::Committing) => {
                 return Vec::new();
             }
@@ -295,7 +296,7 @@ impl Target {
         self.give_up(format!("timed out waiting for {waited_for}"))
     }
 
-    /// Gives up, unless the swap was asked for: then only its answer, or the source's abort, ends the move.
+    /// Aborts, unless ownership has been requested: then only the response or the source's `Abort` ends the migration.
     fn give_up(&mut self, reason: String) -> Vec<Action> {
         match self.phase {
             Phase::Committing => Vec::new(),

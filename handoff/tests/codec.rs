@@ -1,4 +1,4 @@
-//! Frames survive the way there and back, and no bytes make the decoder panic.
+//! Frames round-trip, and no input makes the decoder panic.
 
 use handoff::frame::{DecodeError, HEADER_LEN, Header, MAX_PAYLOAD, encode, pages_prefix};
 use handoff::message::{Claim, Committed, Hello, Message, Offer, Reason, ResidualEnd, Round, SectionKind};
@@ -73,7 +73,7 @@ proptest! {
         encode(&message, &mut bytes);
         let at = at.index(bytes.len());
         bytes[at] ^= flip;
-        // A damaged length may ask for more than is there; whatever is complete must be refused.
+        // A corrupted length may make the frame look incomplete; any complete frame must be rejected.
         if let Some(result) = decode(&bytes) {
             prop_assert!(result.is_err());
         }
@@ -84,7 +84,7 @@ proptest! {
         let _ = decode(&bytes);
     }
 
-    /// Past magic, version and checksum, where the decoders of the payloads are.
+    /// Uses a valid header and checksum, so that random input reaches the payload decoders.
     #[test]
     fn any_payload_of_any_kind_is_survived(kind in 0_u16..20, payload in proptest::collection::vec(any::<u8>(), 0..200)) {
         let mut bytes = b"MIGD\x00\x01".to_vec();

@@ -1,7 +1,8 @@
-//! Both machines, a directory and a connection under a seeded scheduler that delivers, delays, loses, cuts and crashes.
+//! Simulates both state machines, the cluster store and the connection under a seeded scheduler that injects delays,
+//! message loss, disconnections and crashes.
 //!
-//! At every step at most one side runs the job; at the end, with the directory reachable again, nobody is left frozen:
-//! the job runs where the directory says, unless that node died. A failure prints the seed that replays it.
+//! At every step at most one side runs the job. At the end, when the store is reachable again, no side is frozen and
+//! the job runs on the owner recorded in the store, unless that node crashed. A failure prints the seed to replay.
 
 use std::collections::VecDeque;
 
@@ -14,9 +15,9 @@ use handoff::{Ownership, Timer};
 const SOURCE: &str = "A";
 const TARGET: &str = "B";
 const EPOCH: u64 = 7;
-/// The directory has no record of the job.
+/// The store's content when it has no record of the job.
 const NOBODY: (&str, u64) = ("nobody", 0);
-/// A move that works takes about 60 steps; with every fault it must end long before this.
+/// A successful migration takes about 60 steps. Even with all faults it must finish well within this limit.
 const STEP_LIMIT: usize = 20_000;
 
 struct Random(u64);
@@ -53,13 +54,13 @@ enum Job {
     Frozen,
 }
 
-/// A swap on its way to the directory; `answered` when its asker was told "unknown" meanwhile.
+/// A compare-and-swap in flight to the store. `answered` is set if its sender has already seen a timeout.
 struct Request {
     asker: Side,
     answered: bool,
     /// The source has the target's promise.
     promised: bool,
-    /// When it was sent, the target had not given the job up.
+    /// The request was sent before the target promised not to run the job.
     in_time: bool,
 }
 
@@ -78,7 +79,7 @@ struct Node {
     alive: bool,
     job: Job,
     inbox: VecDeque<Vec<u8>>,
-    /// The connection ended and this side has not noticed.
+    /// The connection has closed, and this side has not noticed yet.
     hangup: bool,
     work: Option<Work>,
     timer: Option<Timer>,
@@ -92,36 +93,36 @@ impl Node {
 }
 
 struct Faults {
-    /// One in so many steps cuts the connection; 0 is never.
+    /// The connection is cut in one of this many steps; 0 means never.
     cut: usize,
     crash: Option<(Side, usize)>,
     cancel: usize,
     fail: usize,
     unknown: usize,
     early_timeouts: bool,
-    /// The directory's disk is full, for ever.
+    /// The store's disk is permanently full.
     full: bool,
-    /// The target can't start what it has won.
+    /// The target fails to start the job after winning ownership.
     unstartable: bool,
-    /// One in so many steps puts an older copy of the directory back, which has the job at its source or not at all. The nodes can talk
-    /// to each other then: otherwise nobody can tell where the job runs.
+    /// In one of this many steps the store is restored from a backup, in which the source owns the job or the job is
+    /// missing. The nodes can reach each other in these runs; otherwise they couldn't determine where the job runs.
     put_back: usize,
-    /// A mistake that the checks must notice.
+    /// A deliberate bug that the invariant checks must detect.
     mistake: Option<Mistake>,
 }
 
-/// Mistakes that a driver or a daemon could make.
+/// Bugs that a driver or a daemon could have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Mistake {
-    /// The target runs a job that it has lost.
+    /// The target runs the job after losing the swap.
     TakesLostForWon,
-    /// The source runs the job on while it is not certain whose it is.
+    /// The source resumes the job while the fence's result is unknown.
     TakesUnknownForWon,
-    /// The source discards the job while it is not certain whose it is.
+    /// The source discards the job while the fence's result is unknown.
     TakesUnknownForLost,
-    /// The directory's answers get lost for ever.
+    /// All responses of the store are lost.
     NeverAnswers,
-    /// The source's daemon does without the directory's word, and without the target's promise.
+    /// The source's daemon keeps the job with neither the store's confirmation nor the target's promise.
     NeedsNoPromise,
 }
 
@@ -136,11 +137,11 @@ struct World {
     answers: Vec<(Side, Ownership)>,
     residual_received: bool,
     target_ran: bool,
-    /// The target has won the job and given it up before its first instruction.
+    /// The target won the job but failed before its first instruction.
     unstarted: bool,
-    /// The target's node has promised that the job never runs there.
+    /// The target's node has promised never to run the job.
     withdrawn: bool,
-    /// The source's daemon has decided without the directory, which learns of it later.
+    /// The source's daemon has kept the job without the store, and updates the record later.
     decided: bool,
     faults: Faults,
     refuse: bool,
@@ -263,7 +264,7 @@ impl World {
         self.close();
     }
 
-    /// The connection ends; what was sent may still arrive, then both sides see the end.
+    /// Closes the connection. Messages already sent may still arrive before each side sees the hang-up.
     fn close(&mut self) {
         if self.connected {
             self.connected = false;
@@ -289,18 +290,18 @@ impl World {
         if self.nodes[1].job == Job::Running && !self.is_behind() {
             assert_eq!(self.directory, (TARGET, EPOCH + 1), "the target runs what it does not own");
         }
-        // With the promise the job runs on at once, and the directory learns of it next.
+        // After the target's promise the source resumes the job before the store is updated.
         if self.nodes[0].job == Job::Running && !self.is_behind() && !self.source.has_promise() && !self.decided {
             assert_eq!(self.directory.0, SOURCE, "the source runs what it does not own");
         }
     }
 
-    /// Whether the directory knows less than it did: it gets back what the nodes know.
+    /// Whether the store may have been rolled back to a backup, so that the nodes have to repair its record.
     fn is_behind(&self) -> bool {
         self.faults.put_back > 0 && self.directory.1 <= EPOCH
     }
 
-    /// What daemons do when they find their jobs missing in the directory.
+    /// Models the daemons repairing the store's record of a job that they run.
     fn restore_records(&mut self) {
         if self.is_behind() && self.nodes[1].job == Job::Running {
             self.directory = (TARGET, EPOCH + 1);
@@ -323,14 +324,14 @@ impl World {
                 let lose = self.random.below(3);
                 self.close();
                 for node in &mut self.nodes {
-                    // A cut connection loses the end of what was sent.
+                    // Cutting the connection loses the last messages sent.
                     let keep = node.inbox.len().saturating_sub(lose);
                     node.inbox.truncate(keep);
                 }
             }
             if self.faults.put_back > 0 && self.random.chance(self.faults.put_back) {
                 self.directory = if self.random.chance(2) { (SOURCE, EPOCH) } else { NOBODY };
-                // Whoever serves the directory was ended for it, and what was asked with him.
+                // Restoring a backup restarts the store, which loses the requests in flight.
                 for request in self.requests.drain(..).filter(|request| !request.answered) {
                     if self.nodes[request.asker as usize].alive {
                         self.answers.push((request.asker, Ownership::Unknown));
@@ -359,7 +360,7 @@ impl World {
         choices.extend((!self.answers.is_empty()).then_some(5));
         let timers: Vec<usize> =
             (0..2).filter(|&side| self.nodes[side].alive && self.nodes[side].timer.is_some()).map(|s| 6 + s).collect();
-        // Time passes only when nothing else can happen, unless the schedule is one of slow peers.
+        // Timers fire only when nothing else can happen, unless the run simulates slow peers.
         if choices.is_empty() || (faulty && self.faults.early_timeouts && self.random.chance(8)) {
             choices.extend(timers);
         }
@@ -449,7 +450,7 @@ impl World {
     }
 
     fn serve_directory(&mut self, faulty: bool) {
-        // The asker's daemon is down: the question never leaves.
+        // The requester's daemon is down, so the request is never sent.
         let daemon_down = faulty && self.faults.unknown > 0 && self.random.chance(3 * self.faults.unknown);
         let index = self.random.below(self.requests.len());
         if daemon_down && !self.requests[index].answered {
@@ -461,7 +462,7 @@ impl World {
         }
         let unreachable = faulty && self.faults.unknown > 0 && self.random.chance(self.faults.unknown);
         if unreachable && !self.requests[index].answered {
-            // The asker gives up on the answer while the request is still under way.
+            // The requester times out while the request is still in flight.
             self.requests[index].answered = true;
             let asker = self.requests[index].asker;
             if self.nodes[asker as usize].alive {
@@ -472,7 +473,7 @@ impl World {
             return;
         }
         let request = self.requests.remove(index).expect("in range");
-        // The target's daemon asks for no job that it has given up, but may have asked before.
+        // The target's daemon sends no request after its promise, but an earlier request may still be in flight.
         let is_held_back = self.withdrawn && !(request.in_time && self.random.chance(2));
         let answer = if self.faults.full {
             if request.asker == Side::Source { self.do_without(Ownership::Unasked) } else { Ownership::Unasked }
@@ -491,7 +492,7 @@ impl World {
         }
     }
 
-    /// What the source's daemon does when the directory gives it this answer: the target's promise is enough.
+    /// Models the source's daemon when the store fails with `answer`: the target's promise suffices to keep the job.
     fn do_without(&mut self, answer: Ownership) -> Ownership {
         let is_heard = self.nodes[1].alive && !self.random.chance(3);
         let has_promise = match self.nodes[1].job {
@@ -511,7 +512,7 @@ impl World {
         Ownership::Won { epoch: EPOCH + 2 }
     }
 
-    /// What the source's daemon does: it asks the target's for a promise, and then the directory.
+    /// Models the source's daemon during a fence: it requests a promise from the target, then the swap from the store.
     fn fence(&mut self, faulty: bool, promised: bool) -> Ownership {
         let is_heard = self.faults.put_back > 0 || !faulty || !self.random.chance(3);
         let target = &self.nodes[1];
@@ -558,7 +559,7 @@ impl World {
         }
     }
 
-    /// Runs to the end and returns the number of steps; faults stop after 300 steps.
+    /// Runs the simulation to its end. Faults stop after 300 steps.
     fn run(mut self) -> World {
         self.tell_source(source::Event::Start);
         self.tell_target(target::Event::Start);
@@ -573,7 +574,7 @@ impl World {
     fn check_end(&self) {
         let [source, target] = &self.nodes;
         if self.is_behind() {
-            // Who has the job says so, once the directory is there again.
+            // The store's record is out of date, so check only that the job survives and no side is frozen.
             let runs = [source, target].into_iter().any(|node| node.job == Job::Running);
             assert!(runs || !source.alive || !target.alive, "the job is lost");
             assert!(source.job != Job::Frozen && target.job != Job::Frozen, "a side is left frozen");
@@ -618,7 +619,7 @@ fn calm() -> Faults {
     }
 }
 
-/// Runs `make(seed)` for every seed and names the one that fails.
+/// Runs a simulation with the faults `make(seed)` for every seed, and prints the seed that fails.
 fn sweep(seeds: std::ops::Range<u64>, make: impl Fn(u64) -> Faults) {
     for seed in seeds {
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| World::new(seed, make(seed)).run()));
@@ -653,7 +654,7 @@ fn a_directory_without_space_leaves_the_job_running() {
     sweep(0..2_000, |_| Faults { full: true, early_timeouts: true, ..calm() });
 }
 
-/// `make soak` simulates a million moves; `SIMULATED_FIRST=SEED SIMULATED_MOVES=1` replays one.
+/// `make soak` simulates a million migrations; `SIMULATED_FIRST=SEED SIMULATED_MOVES=1` replays one.
 #[test]
 fn every_fault_at_once_leaves_one_owner() {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));

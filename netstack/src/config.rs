@@ -1,4 +1,4 @@
-//! What a stack is told when it is made or thawed.
+//! The configuration that a stack is created or thawed with.
 
 use std::net::IpAddr;
 
@@ -14,47 +14,47 @@ impl std::fmt::Debug for Secrets {
     }
 }
 
-/// What the device below can do.
+/// The offload capabilities of the network device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offload {
-    /// It cuts super-packets, so the stack may emit them.
+    /// TCP segmentation offload: the stack may emit GSO packets larger than the MTU.
     pub tso: bool,
-    /// It finishes partial checksums, so the stack may leave them.
+    /// Checksum offload: the stack may emit partial checksums.
     pub checksum: bool,
-    /// Longest super-packet in bytes, IP header included; at most 65,535.
+    /// The maximum size of a GSO packet in bytes, including the IP header; at most 65,535.
     pub max_size: usize,
 }
 
 impl Offload {
-    /// A device that does everything, like a TUN with `TUNSETOFFLOAD`.
+    /// All offloads, as on a TUN device with `TUNSETOFFLOAD`.
     pub const FULL: Offload = Offload { tso: true, checksum: true, max_size: 65_535 };
-    /// A device that does nothing.
+    /// No offloads.
     pub const NONE: Offload = Offload { tso: false, checksum: false, max_size: 65_535 };
 }
 
-/// What a stack is and what it may use.
+/// A stack's addresses, limits and features.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Config {
     /// The host's own addresses, IPv4 and IPv6, the preferred one of each family first.
     pub addresses: Vec<IpAddr>,
-    /// Largest packet the link carries, in bytes, IP header included.
+    /// The link's MTU in bytes, including the IP header.
     pub mtu: usize,
-    /// What the device can do.
+    /// The device's offload capabilities.
     pub offload: Offload,
-    /// Most bytes of one connection's send buffer; it grows up to here by itself.
+    /// The autotuning limit of each connection's send buffer, in bytes.
     pub send_buffer: usize,
-    /// Most bytes of one connection's receive buffer; it grows up to here by itself.
+    /// The autotuning limit of each connection's receive buffer, in bytes.
     pub receive_buffer: usize,
     /// First and last port that `connect` and `bind` to port 0 choose from.
     pub ephemeral_ports: (u16, u16),
-    /// Most connections in TIME-WAIT; beyond it the oldest ends early.
+    /// The maximum number of connections in TIME-WAIT. Beyond it, the oldest is dropped.
     pub time_wait_limit: usize,
-    /// Half-open connections of a listener beyond its backlog are answered with SYN cookies rather than dropped.
+    /// Whether to send SYN cookies, rather than drop SYNs, when a listener's SYN queue is full.
     pub syn_cookies: bool,
-    /// Something beside the stack speaks the host's other protocols: what isn't for TCP is passed on to it ([`crate::Handled`]), and
-    /// it is for that to refuse what nobody wants. Otherwise the stack refuses it.
+    /// Whether another stack handles the host's other protocols, such as UDP. If so, their packets are returned to the
+    /// driver as [`crate::Handled::Foreign`]. Otherwise this stack rejects them with an ICMP error.
     pub foreign: bool,
-    /// Ask for ECN on connections this host opens (it always agrees when asked).
+    /// Whether to request ECN on outgoing connections. A peer's request is always accepted.
     pub ecn: bool,
 }
 

@@ -1,5 +1,7 @@
-//! Keyed hashing (SipHash-2-4): initial sequence numbers, timestamp offsets, ports, SYN cookies and the lookup tables are
-//! all unpredictable to who doesn't know the stack's secrets, and the same again after a thaw.
+//! Keyed hashing (SipHash-2-4) for initial sequence numbers, timestamp offsets, ports, SYN cookies and hash tables.
+//!
+//! The results are unpredictable without the stack's secrets. They must also stay the same after a thaw, even by
+//! another release, or SYN cookies in flight would become invalid and timestamps would jump.
 
 use std::hash::{BuildHasher, Hasher};
 
@@ -159,7 +161,7 @@ impl Keys {
         }
     }
 
-    /// RFC 6528: a clock of 64 ns ticks (like Linux's) plus a secret function of the connection's ends.
+    /// RFC 6528: a clock with 64 ns ticks (as on Linux) plus a keyed hash of the 4-tuple.
     pub(crate) fn initial_sequence(&self, tuple: &Tuple, now: Instant) -> u32 {
         //= https://www.rfc-editor.org/rfc/rfc9293#section-3.4.1
         //# A TCP implementation MUST use the above type of "clock" for clock-driven selection of initial sequence
@@ -189,12 +191,12 @@ impl Keys {
         (self.timestamp.of_tuple(tuple, 1) & 0xf_ffff) as u32
     }
 
-    /// A number for choosing among listeners of one port.
+    /// The hash that selects one of several `SO_REUSEPORT` listeners.
     pub(crate) fn spread(&self, tuple: &Tuple) -> u64 {
         self.port.of_tuple(tuple, 1)
     }
 
-    /// RFC 6056, algorithm 3: where to start looking for a port towards a peer.
+    /// RFC 6056, algorithm 3: the offset at which the search for an ephemeral port starts.
     pub(crate) fn port_offset(&mut self, tuple: &Tuple) -> u64 {
         //= https://www.rfc-editor.org/rfc/rfc6056#section-3.3.3
         //# Ephemeral ports are chosen by a keyed hash of the peer and a counter.

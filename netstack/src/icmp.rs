@@ -1,4 +1,4 @@
-//! ICMP and ICMPv6: echo, and the errors that tell about connections. Read and written through smoltcp's packet views.
+//! ICMP and ICMPv6 echo and error messages, parsed and built with smoltcp's packet views.
 
 use std::net::IpAddr;
 
@@ -6,39 +6,39 @@ use smoltcp::wire::{Icmpv4Message, Icmpv4Packet, Icmpv6Message, Icmpv6Packet};
 
 use crate::ip::{self, Datagram, protocol};
 
-/// What an ICMP packet asks or tells.
+/// A parsed ICMP message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Message<'a> {
-    /// To be sent back.
+    /// An echo request.
     Echo(&'a [u8]),
-    /// A packet of this host didn't arrive.
+    /// An error about a packet that this host sent.
     Failed(Failure<'a>),
 }
 
-/// Why a packet didn't arrive.
+/// An ICMP error message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Failure<'a> {
     pub(crate) reason: Reason,
-    /// The start of the packet, IP header first.
+    /// The start of the offending packet, beginning with its IP header.
     pub(crate) original: &'a [u8],
 }
 
-/// The reasons that matter.
+/// The kinds of ICMP error that the stack distinguishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reason {
-    /// No route to the host.
+    /// Host unreachable, or time exceeded.
     Host,
-    /// No route to its network.
+    /// Network unreachable.
     Network,
-    /// Nobody listens.
+    /// Port unreachable.
     Port,
-    /// The host doesn't know the protocol.
+    /// Protocol unreachable.
     Protocol,
-    /// Forbidden.
+    /// Administratively prohibited.
     Prohibited,
-    /// Larger than this many bytes may be (zero if unknown).
+    /// Packet too big, with the next-hop MTU (zero if unknown).
     TooBig(usize),
-    /// A header was wrong.
+    /// Parameter problem.
     Parameter,
 }
 
@@ -53,7 +53,7 @@ pub(crate) fn parse<'a>(datagram: &Datagram<'a>, verify: bool) -> Option<Message
 
 fn parse_v4(payload: &[u8]) -> Option<Message<'_>> {
     let packet = Icmpv4Packet::new_checked(payload).ok()?;
-    // ICMPv4's checksum is never left to a device.
+    // The ICMPv4 checksum is never offloaded.
     if !packet.verify_checksum() {
         return None;
     }
@@ -105,7 +105,7 @@ fn parse_v6<'a>(datagram: &Datagram<'a>, verify: bool) -> Option<Message<'a>> {
     Some(Message::Failed(Failure { reason, original }))
 }
 
-/// The answer to an echo request, as a whole packet from `local` to `remote`.
+/// Builds the IP packet that replies to an echo request.
 pub(crate) fn echo_reply(local: IpAddr, remote: IpAddr, request: &[u8], traffic_class: u8) -> Vec<u8> {
     let mut message = request.to_vec();
     if let Some(kind) = message.first_mut() {
@@ -120,7 +120,7 @@ pub(crate) fn unreachable(local: IpAddr, remote: IpAddr, original: &[u8], port: 
         (IpAddr::V4(_), true) => (3, 3),
         (IpAddr::V4(_), false) => (3, 2),
         (IpAddr::V6(_), true) => (1, 4),
-        // Parameter problem, unrecognized next header, which the fixed header names at offset 6.
+        // Parameter Problem, unrecognized Next Header. That field is at offset 6 of the IPv6 header.
         (IpAddr::V6(_), false) => (4, 1),
     };
     error(local, remote, original, (kind, code), u32::from(kind == 4) * 6)
@@ -137,7 +137,7 @@ pub(crate) fn parameter_problem(local: IpAddr, remote: IpAddr, original: &[u8], 
 }
 
 fn error(local: IpAddr, remote: IpAddr, original: &[u8], (kind, code): (u8, u8), parameter: u32) -> Vec<u8> {
-    // RFC 1812 (4.3.2.3): as much of the original as fits 576 bytes; RFC 4443 (2.4 c): 1280.
+    // Quote as much of the original as fits in 576 bytes (RFC 1812, 4.3.2.3), or 1280 for IPv6 (RFC 4443, 2.4 c).
     let most = if local.is_ipv4() { 576 - 28 } else { 1280 - 48 };
     let mut message = vec![kind, code, 0, 0];
     message.extend_from_slice(&parameter.to_be_bytes());

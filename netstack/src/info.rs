@@ -1,4 +1,4 @@
-//! What `TCP_INFO` tells.
+//! The statistics returned by `TCP_INFO`.
 
 use std::time::Duration;
 
@@ -6,8 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::State;
 
-/// The fields of Linux's `struct tcp_info` that have a meaning here, in plain types. Counts are in segments or bytes as
-/// in Linux; units are in the names.
+/// The fields of Linux's `struct tcp_info` that apply to this stack. As on Linux, counts are in segments or bytes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TcpInfo {
@@ -21,13 +20,13 @@ pub struct TcpInfo {
     pub probes: u8,
     /// `tcpi_backoff`
     pub backoff: u8,
-    /// timestamps agreed (`TCPI_OPT_TIMESTAMPS`)
+    /// Timestamps were negotiated (`TCPI_OPT_TIMESTAMPS`)
     pub timestamps: bool,
-    /// SACK agreed (`TCPI_OPT_SACK`)
+    /// SACK was negotiated (`TCPI_OPT_SACK`)
     pub sack: bool,
-    /// window scaling agreed (`TCPI_OPT_WSCALE`)
+    /// Window scaling was negotiated (`TCPI_OPT_WSCALE`)
     pub window_scaling: bool,
-    /// ECN agreed (`TCPI_OPT_ECN`)
+    /// ECN was negotiated (`TCPI_OPT_ECN`)
     pub ecn: bool,
     /// `tcpi_snd_wscale`
     pub snd_wscale: u8,

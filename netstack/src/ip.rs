@@ -1,13 +1,13 @@
 //! The Internet layer: IPv4 and IPv6 headers, read and written through smoltcp's packet views.
 //!
-//! The views don't judge, so everything is checked here once and trusted afterwards. `Ipv4Repr` isn't used, since it
-//! zeroes DSCP and ECN.
+//! The views don't validate much, so packets are validated here once and trusted afterwards. `Ipv4Repr` isn't used,
+//! because it zeroes DSCP and ECN.
 
 use std::net::{IpAddr, Ipv6Addr};
 
 use smoltcp::wire::{IpProtocol, Ipv4Packet, Ipv6Packet, checksum};
 
-/// Protocol numbers that matter here.
+/// IP protocol numbers.
 pub(crate) mod protocol {
     pub(crate) const ICMP: u8 = 1;
     pub(crate) const TCP: u8 = 6;
@@ -20,23 +20,22 @@ pub(crate) const ECN_CE: u8 = 0b11;
 /// ECN-capable transport (0).
 pub(crate) const ECN_ECT0: u8 = 0b10;
 
-/// A piece of a datagram.
+/// The fragmentation fields of a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fragment {
     pub(crate) identification: u32,
     pub(crate) offset: usize,
     pub(crate) more: bool,
-    /// Bytes before the piece that the whole datagram begins with as well: the IPv4 header, or all headers in front of the
-    /// IPv6 fragment header.
+    /// The length of the unfragmentable part: the IPv4 header, or all IPv6 headers before the fragment header.
     pub(crate) header_len: usize,
-    /// Where among those the number of the protocol that follows stands.
+    /// The offset of the Protocol or Next Header field that describes what follows the unfragmentable part.
     pub(crate) next_at: usize,
 }
 
 /// Length of the IPv6 fragment header.
 pub(crate) const FRAGMENT_HEADER_LEN: usize = 8;
 
-/// A datagram (or a piece of one) that was checked.
+/// A validated datagram or fragment.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Datagram<'a> {
     pub(crate) source: IpAddr,
@@ -56,7 +55,7 @@ pub(crate) fn parse(data: &[u8], verify: bool) -> Option<Datagram<'_>> {
     }
 }
 
-/// Whether these bytes are one packet with nothing behind it.
+/// Whether `data` is exactly one valid IP packet, without trailing bytes.
 pub(crate) fn is_whole(data: &[u8]) -> bool {
     let word = |at: usize| data.get(at..at + 2).map(|bytes| usize::from(u16::from_be_bytes([bytes[0], bytes[1]])));
     let told = match data.first().map(|first| first >> 4) {
@@ -93,9 +92,9 @@ fn parse_v4(data: &[u8], verify: bool) -> Option<Datagram<'_>> {
     })
 }
 
-/// Extension headers a packet may have before it is taken for an attack.
+/// The limit on IPv6 extension headers. A packet that reaches it is dropped as a likely attack.
 const EXTENSIONS_MAX: usize = 8;
-/// The number of the fragment header.
+/// The Next Header value of the IPv6 fragment header.
 const EXTENSION_FRAGMENT: u8 = 44;
 const HEADER_LEN_V6: usize = 40;
 
@@ -109,7 +108,7 @@ fn parse_v6(data: &[u8]) -> Option<Datagram<'_>> {
             // hop-by-hop, routing, destination options
             0 | 43 | 60 => {
                 let len = 8 + 8 * usize::from(*payload.get(1)?);
-                // A routing header with segments left is for a router, which this isn't (RFC 5095).
+                // A routing header with Segments Left > 0 asks for forwarding, which a host must not do (RFC 5095).
                 if next == 43 && *payload.get(3)? != 0 {
                     return None;
                 }
@@ -155,8 +154,8 @@ fn parse_v6(data: &[u8]) -> Option<Datagram<'_>> {
     None
 }
 
-/// Makes a packet of the headers that its fragments repeated (the first `header_len` bytes of `packet`) and their joined pieces.
-/// False if it is too long for one.
+/// Turns the first fragment's headers (`header_len` bytes), followed by the reassembled payload, into a valid
+/// unfragmented packet. Returns false if the packet is too long.
 pub(crate) fn make_whole(
     packet: &mut [u8],
     header_len: usize,
@@ -192,7 +191,7 @@ pub(crate) fn make_whole(
     true
 }
 
-/// One fragment of a packet with the plain header `header`.
+/// Builds one fragment. `header` must have no options or extension headers.
 pub(crate) fn write_fragment(header: &[u8], piece: &[u8], identification: u32, offset: usize, more: bool) -> Vec<u8> {
     let mut packet = header.to_vec();
     let offset = u16::try_from(offset).unwrap_or(!7);
@@ -219,7 +218,7 @@ pub(crate) fn write_fragment(header: &[u8], piece: &[u8], identification: u32, o
     packet
 }
 
-/// A header to write.
+/// The fields of an outgoing IP header.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Header {
     pub(crate) source: IpAddr,
@@ -232,7 +231,7 @@ pub(crate) struct Header {
 }
 
 impl Header {
-    /// Bytes the header takes.
+    /// The header's length in bytes.
     pub(crate) const fn len(&self) -> usize {
         header_len(self.destination)
     }
@@ -290,7 +289,7 @@ fn v6(address: IpAddr) -> Ipv6Addr {
     }
 }
 
-/// The address with an IPv4 one freed from its IPv6-mapped form.
+/// Converts an IPv4-mapped IPv6 address to IPv4, and returns other addresses unchanged.
 pub(crate) fn canonical(address: IpAddr) -> IpAddr {
     address.to_canonical()
 }
@@ -308,7 +307,7 @@ pub(crate) fn pseudo_header_sum(source: IpAddr, destination: IpAddr, protocol: u
     }
 }
 
-/// The Internet checksum of `parts` one after the other, on top of `initial`, complemented.
+/// The Internet checksum (RFC 1071) of the concatenated `parts`, starting from the sum `initial`.
 pub(crate) fn internet_checksum(initial: u16, parts: &[&[u8]]) -> u16 {
     let mut sums = [0u16; 4];
     let mut odd = false;
@@ -323,7 +322,7 @@ pub(crate) fn internet_checksum(initial: u16, parts: &[&[u8]]) -> u16 {
     !checksum::combine(&sums)
 }
 
-/// Whether packets may go to or come from the address as a peer of a connection.
+/// Whether `address` is a unicast address, and so a valid peer of a connection.
 pub(crate) fn is_unicast(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => {

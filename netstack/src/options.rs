@@ -26,14 +26,14 @@ impl Congestion {
         }
     }
 
-    /// The algorithm `TCP_CONGESTION` calls `name`.
+    /// Looks up an algorithm by its `TCP_CONGESTION` name.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         [Congestion::Cubic, Congestion::Reno].into_iter().find(|algorithm| algorithm.name() == name)
     }
 }
 
-/// One option to set; the comment names the `setsockopt` it stands for.
+/// A socket option and its new value, as passed to `setsockopt(2)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TcpOption {
     /// `TCP_NODELAY`
@@ -50,17 +50,17 @@ pub enum TcpOption {
     KeepInterval(Duration),
     /// `TCP_KEEPCNT`
     KeepCount(u8),
-    /// `TCP_USER_TIMEOUT`; zero stands for the default
+    /// `TCP_USER_TIMEOUT`; zero selects the default
     UserTimeout(Duration),
-    /// `TCP_MAXSEG`; zero stands for the path's own
+    /// `TCP_MAXSEG`; zero derives the MSS from the MTU
     MaxSegment(u16),
-    /// `TCP_LINGER2`: life of an orphan in FIN-WAIT-2; `None` (a negative value) ends it at once
+    /// `TCP_LINGER2`: the lifetime of an orphan in FIN-WAIT-2; `None` (a negative value) resets it at once
     Linger2(Option<Duration>),
     /// `TCP_DEFER_ACCEPT`; zero switches it off
     DeferAccept(Duration),
     /// `TCP_SYNCNT`
     SynCount(u8),
-    /// `TCP_WINDOW_CLAMP`; zero stands for none
+    /// `TCP_WINDOW_CLAMP`; zero means no clamp
     WindowClamp(u32),
     /// `TCP_NOTSENT_LOWAT`
     NotSentLowat(u32),
@@ -91,9 +91,9 @@ pub enum TcpOption {
 /// All options of a socket. An accepted connection inherits its listener's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TcpOptions {
-    /// `TCP_NODELAY`: small segments leave at once
+    /// `TCP_NODELAY`: disables Nagle's algorithm
     pub nodelay: bool,
-    /// `TCP_CORK`: only full segments leave, or what waited for 200 ms
+    /// `TCP_CORK`: holds back partial segments for up to 200 ms
     pub cork: bool,
     /// `TCP_QUICKACK`: acknowledge at once
     pub quickack: bool,
@@ -105,19 +105,19 @@ pub struct TcpOptions {
     pub keep_interval: Duration,
     /// `TCP_KEEPCNT`
     pub keep_count: u8,
-    /// `TCP_USER_TIMEOUT`; zero stands for the default
+    /// `TCP_USER_TIMEOUT`; zero selects the default
     pub user_timeout: Duration,
-    /// `TCP_MAXSEG`; zero stands for the path's own
+    /// `TCP_MAXSEG`; zero derives the MSS from the MTU
     pub max_segment: u16,
-    /// `TCP_LINGER2`: life of an orphan in FIN-WAIT-2; `None` ends it at once
+    /// `TCP_LINGER2`: the lifetime of an orphan in FIN-WAIT-2; `None` resets it at once
     pub linger2: Option<Duration>,
     /// `TCP_DEFER_ACCEPT`; zero is off
     pub defer_accept: Duration,
     /// `TCP_SYNCNT`
     pub syn_count: u8,
-    /// `TCP_WINDOW_CLAMP`; zero is none
+    /// `TCP_WINDOW_CLAMP`; zero means no clamp
     pub window_clamp: u32,
-    /// `TCP_NOTSENT_LOWAT`; zero and `u32::MAX` are none
+    /// `TCP_NOTSENT_LOWAT`; zero and `u32::MAX` mean no limit
     pub notsent_lowat: u32,
     /// `TCP_CONGESTION`
     pub congestion: Congestion,
@@ -178,14 +178,13 @@ impl Default for TcpOptions {
 }
 
 impl TcpOptions {
-    /// Whether the times can be calculated with; for images.
+    /// Checks that the durations read from an image can't overflow in later arithmetic.
     pub(crate) fn is_consistent(&self) -> bool {
         let times = [self.keep_idle, self.keep_interval, self.user_timeout, self.defer_accept];
         times.into_iter().chain(self.linger2).all(is_measurable)
     }
 
     /// Sets one option.
-    /// Sets one.
     pub fn set(&mut self, option: TcpOption) {
         match option {
             TcpOption::NoDelay(value) => self.nodelay = value,

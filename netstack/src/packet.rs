@@ -1,38 +1,38 @@
-//! What crosses the border between a stack and its driver: IP packets with their offload marks.
+//! The packets exchanged between a stack and its driver, with their offload metadata.
 //!
-//! The marks mirror `struct virtio_net_hdr`, so that a TUN device opened with `IFF_VNET_HDR` maps onto them one to one.
+//! The metadata mirrors `struct virtio_net_hdr`, so it maps directly onto a TUN device opened with `IFF_VNET_HDR`.
 
-/// What is known of the checksum of a packet that arrived.
+/// The checksum status of a received packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Checksum {
-    /// Nothing: the stack verifies it.
+    /// Not verified yet: the stack verifies it.
     Verify,
     /// Verified already, or partial because the packet comes from the local kernel and never crossed a wire.
     Verified,
 }
 
-/// What became of a packet that arrived.
+/// The result of [`crate::Stack::handle_packet`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Handled {
-    /// The stack has taken it in, or dropped it.
+    /// The stack has processed or dropped the packet.
     Taken,
-    /// It is for this host and whole, but of a protocol that isn't spoken here: it is for the driver to pass on as it is.
-    /// Only with [`crate::Config::foreign`].
+    /// The packet is addressed to this host and unfragmented, but belongs to a protocol that the stack doesn't
+    /// implement. The driver should forward it unchanged. Returned only with [`crate::Config::foreign`].
     Foreign,
 }
 
-/// A packet that arrived.
+/// A received packet.
 #[derive(Clone, Copy, Debug)]
 pub struct RxPacket<'a> {
     /// The whole IP packet, header first.
     pub data: &'a [u8],
     /// Whether the checksums in it must be verified.
     pub checksum: Checksum,
-    /// If the packet stands for several that were coalesced: the payload size of each.
+    /// For a coalesced (GSO or GRO) packet, the payload size of each original segment.
     pub gso_size: Option<u16>,
 }
 
-/// How a super-packet is to be cut.
+/// The segmentation parameters of a GSO packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gso {
     /// Payload bytes of each segment (the last may be shorter).
@@ -45,7 +45,7 @@ pub struct Gso {
     pub ecn: bool,
 }
 
-/// A checksum left for the device to finish: the checksum field holds the pseudo header's sum.
+/// A checksum for the device to complete. The checksum field holds the sum of the pseudo header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PartialChecksum {
     /// Where the sum starts, from the start of the packet (`csum_start`).
@@ -57,11 +57,11 @@ pub struct PartialChecksum {
 /// A packet to send: the header followed by both payload parts. The payload is borrowed from the socket's buffer.
 #[derive(Clone, Copy, Debug)]
 pub struct TxPacket<'a> {
-    /// The IP header and what follows it up to the payload. For small control packets it is the whole packet.
+    /// The IP and transport headers, or the whole packet if it is a small control packet.
     pub header: &'a [u8],
     /// The payload, in two parts because buffers are rings.
     pub payload: [&'a [u8]; 2],
-    /// Set if the packet is to be cut into several.
+    /// Set if the device must segment the packet.
     pub gso: Option<Gso>,
     /// Set if the transport checksum is left to the device.
     pub checksum: Option<PartialChecksum>,
@@ -74,13 +74,13 @@ impl TxPacket<'_> {
         self.header.len() + self.payload[0].len() + self.payload[1].len()
     }
 
-    /// Whether the packet has no byte at all (it never has none).
+    /// Whether the packet has zero length, which is never true of a packet from a stack.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The packet as one vector, for tests and for packets that are looped.
+    /// Copies the packet into one contiguous vector.
     #[must_use]
     pub fn to_vec(&self) -> Vec<u8> {
         let mut packet = Vec::with_capacity(self.len());

@@ -1,25 +1,24 @@
-//! Sockets as the driver sees them: names, states, errors.
+//! The driver's view of sockets: IDs, states and errors.
 
 use serde::{Deserialize, Serialize};
 
-/// Names a socket of one stack, for the socket's whole life. It stays the same across freeze and thaw and is never used
-/// twice by a stack and its descendants.
+/// Identifies a socket within a stack. The ID survives freeze and thaw, and is not reused after the socket is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SocketId(u64);
 
-/// The bits for the number of a stack, above those of the place in it.
+/// The position of the stack number in an ID, above the slot index.
 const STACK_SHIFT: u32 = 24;
 const STACK_MASK: u64 = 0xff << STACK_SHIFT;
 
 impl SocketId {
-    /// The name of this socket among those of several stacks. Stacks themselves know only names with the number 0.
+    /// Tags this ID with a stack number, for drivers that run several stacks. A stack accepts only IDs tagged 0.
     #[must_use]
     pub const fn of_stack(self, number: u8) -> Self {
         SocketId(self.0 & !STACK_MASK | (number as u64) << STACK_SHIFT)
     }
 
-    /// The number given to [`SocketId::of_stack`].
+    /// The stack number set by [`SocketId::of_stack`].
     #[must_use]
     pub const fn stack(self) -> u8 {
         ((self.0 & STACK_MASK) >> STACK_SHIFT) as u8
@@ -37,13 +36,13 @@ impl SocketId {
         (self.0 >> 32) as u32
     }
 
-    /// The name as a number, unique within its stack.
+    /// The ID as an integer, unique within its stack.
     #[must_use]
     pub const fn as_u64(self) -> u64 {
         self.0
     }
 
-    /// The name that [`SocketId::as_u64`] gave. A number that no socket has names one that does not exist.
+    /// The inverse of [`SocketId::as_u64`]. Any integer is safe: an unknown one refers to no socket.
     #[must_use]
     pub const fn from_u64(number: u64) -> Self {
         SocketId(number)
@@ -53,15 +52,15 @@ impl SocketId {
 /// State of a TCP socket, with Linux's names (`enum` in `include/net/tcp_states.h`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum State {
-    /// No connection, or not one any more.
+    /// Not connected, or no longer connected.
     Closed,
     /// Waiting for connections.
     Listen,
     /// SYN sent.
     SynSent,
-    /// SYN received, SYN-ACK sent (simultaneous open; half-open connections of a listener are no sockets yet).
+    /// SYN received and SYN-ACK sent in a simultaneous open. A listener's half-open connections have no socket.
     SynReceived,
-    /// Data flows both ways.
+    /// Data can flow in both directions.
     Established,
     /// This side has sent its FIN.
     FinWait1,
@@ -73,7 +72,7 @@ pub enum State {
     Closing,
     /// The peer closed first, and this side's FIN is not acknowledged.
     LastAck,
-    /// Over; the pair of ends is kept from being used again for a while.
+    /// Closed; the 4-tuple stays reserved for a while.
     TimeWait,
 }
 
@@ -97,20 +96,20 @@ impl State {
     }
 }
 
-/// What a socket looks like right now.
+/// A snapshot of a socket's state and readiness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Status {
     /// State of the connection.
     pub state: State,
-    /// Bytes that can be received at once.
+    /// The number of bytes that can be read now.
     pub readable: usize,
-    /// Bytes that can be sent at once.
+    /// The free space in the send buffer, in bytes.
     pub send_space: usize,
-    /// The peer's FIN arrived and everything before it: after `readable` bytes comes the end of the stream.
+    /// The peer's FIN and all data before it have arrived: the stream ends after `readable` bytes.
     pub peer_closed: bool,
-    /// Connections that wait to be accepted.
+    /// The length of a listener's accept queue.
     pub acceptable: usize,
-    /// Pending error; [`crate::Stack::take_error`] takes it.
+    /// The pending error, which [`crate::Stack::take_error`] clears.
     pub error: Option<SocketError>,
     /// Bytes queued and not yet sent.
     pub unsent: usize,
@@ -121,7 +120,7 @@ pub struct Status {
 }
 
 impl Status {
-    /// A socket that doesn't exist, or is in no state.
+    /// The status of a socket that doesn't exist, or is neither listening nor connected.
     pub const CLOSED: Status = Status {
         state: State::Closed,
         readable: 0,
@@ -135,13 +134,13 @@ impl Status {
     };
 }
 
-/// Urgent data of the peer that the program has not read past (RFC 9293, 3.8.5). A driver that finds it in [`Status`]
-/// tells the program (`SIGURG`, `POLLPRI`).
+/// Urgent data from the peer that the program has not read past (RFC 9293, 3.8.5). The driver should notify the program
+/// with `SIGURG` or `POLLPRI`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Urgent {
     /// Bytes of the stream before the mark; at zero the stream is at the mark (`SIOCATMARK`).
     pub ahead: usize,
-    /// The urgent byte is here and [`crate::Stack::tcp_recv_urgent`] would return it.
+    /// The urgent byte has arrived, and [`crate::Stack::tcp_recv_urgent`] would return it.
     pub available: bool,
 }
 
@@ -213,12 +212,12 @@ pub struct Reuse {
     pub port: bool,
 }
 
-/// Which directions `shutdown(2)` ends.
+/// The directions that `shutdown(2)` closes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shutdown {
     /// `SHUT_RD`
     Read,
-    /// `SHUT_WR`: FIN after what is queued
+    /// `SHUT_WR`: sends a FIN after the queued data
     Write,
     /// `SHUT_RDWR`
     Both,

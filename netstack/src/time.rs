@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// A point in time: nanoseconds since an arbitrary epoch that the driver chose and keeps to (a monotonic clock).
+/// A point in time: nanoseconds on a monotonic clock whose epoch the driver chooses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Instant(u64);
@@ -51,7 +51,7 @@ impl Instant {
     }
 }
 
-/// Whether a clock could have measured so much, which leaves room to calculate with it; for images.
+/// Whether a duration read from an image fits in 64 bits of nanoseconds, so that arithmetic on it can't overflow.
 pub(crate) fn is_measurable(duration: Duration) -> bool {
     duration <= Duration::from_nanos(u64::MAX)
 }

@@ -1,9 +1,9 @@
-//! Fragments: collected until their datagram is whole, and made of packets too long for the link.
+//! IP fragmentation and reassembly (RFC 791; RFC 8200, 4.5).
 //!
-//! RFC 791 and RFC 8200 (4.5) with what experience has added: fragments that overlap take their datagram with them
-//! (RFC 5722; an exact repetition is no overlap), what is incomplete ends after a while, and memory is bounded, altogether and for
-//! each source, so that a flood of fragments leaves room for those of others. As Linux does, a fragment that finds no room
-//! is dropped rather than an older one thrown out, and the marks of congestion of all fragments are joined (RFC 3168, 5.3).
+//! An overlapping fragment discards its whole datagram (RFC 5722), but an exact duplicate is ignored. Incomplete
+//! datagrams expire. Memory is limited both in total and per source address, so that one host's flood leaves room for
+//! others. As on Linux, a fragment that exceeds a limit is dropped instead of evicting an older one, and the ECN marks
+//! of all fragments are combined (RFC 3168, 5.3).
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -19,46 +19,46 @@ use crate::stack::timer_queue::TimerQueue;
 /// How long a datagram may stay incomplete: Linux's `IP_FRAG_TIME` and `IPV6_FRAG_TIMEOUT` (RFC 8200 says 60 s).
 const LIFETIME_V4: Duration = Duration::from_secs(30);
 const LIFETIME_V6: Duration = Duration::from_secs(60);
-/// Most bytes of incomplete datagrams (`net.ipv4.ipfrag_high_thresh`).
+/// The memory limit for all incomplete datagrams, in bytes (`net.ipv4.ipfrag_high_thresh`).
 const MEMORY_MAX: usize = 4 << 20;
-/// Most bytes of incomplete datagrams of one source.
+/// The memory limit for the incomplete datagrams of one source address, in bytes.
 const MEMORY_OF_SOURCE_MAX: usize = 1 << 20;
-/// What a piece and what an incomplete datagram cost beside their bytes.
+/// The bookkeeping overhead charged for each fragment and each incomplete datagram, in bytes.
 const OVERHEAD_OF_PIECE: usize = 64;
 const OVERHEAD_OF_DATAGRAM: usize = 256;
-/// Longest header that each fragment may repeat.
+/// The maximum length of the headers that are repeated in each fragment.
 const HEADER_MAX: usize = 256;
 /// Bytes of the first fragment, beyond its headers, kept for an ICMP error to quote.
 const QUOTED: usize = 64;
-/// Longest payload of an IP packet.
+/// The maximum payload length of an IP packet.
 const PAYLOAD_MAX: usize = 65_535;
 
-/// What tells datagrams apart.
+/// Identifies the datagram that a fragment belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Name {
     source: IpAddr,
     destination: IpAddr,
-    /// IPv6 doesn't look at it (RFC 8200, 4.5).
+    /// `None` for IPv6, where the protocol is not part of the key (RFC 8200, 4.5).
     protocol: Option<u8>,
     identification: u32,
 }
 
-/// A datagram of which not everything has come.
+/// An incomplete datagram.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Partial {
     name: Name,
     expires_at: Instant,
-    /// The start of the fragment with offset 0, once it has come: the headers that the datagram begins with and a little more.
+    /// The headers and first payload bytes of the fragment at offset 0; empty until that fragment arrives.
     #[serde(with = "serde_bytes")]
     head: Vec<u8>,
     header_len: usize,
     next_at: usize,
     next: u8,
-    /// Length of the datagram's payload, once its last fragment has come.
+    /// The length of the datagram's payload, known once the last fragment has arrived.
     total: Option<usize>,
-    /// In order, without overlap.
+    /// The fragments received, sorted by offset and not overlapping.
     pieces: Vec<Piece>,
-    /// A bit for each value of the ECN field that a fragment had.
+    /// A bitmask of the ECN codepoints seen in the fragments.
     marks: u8,
 }
 
@@ -75,18 +75,18 @@ impl Piece {
     }
 }
 
-/// What a fragment led to.
+/// The result of adding a fragment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Added {
-    /// It was kept, or dropped.
+    /// The fragment was stored or dropped; no datagram is complete.
     Pending,
-    /// It was the last: the whole packet.
+    /// The fragment completed this packet.
     Whole(Vec<u8>),
-    /// It can't be right (IPv6 only): where in it the mistake is, for an ICMPv6 parameter problem.
+    /// The IPv6 fragment is invalid. `pointer` is the offset of the bad field, for an ICMPv6 Parameter Problem.
     Malformed { pointer: u32 },
 }
 
-/// All incomplete datagrams.
+/// The reassembly queue: all incomplete datagrams.
 #[derive(Debug, Default)]
 pub(crate) struct Fragments {
     partial: Slab<Partial>,
@@ -97,7 +97,7 @@ pub(crate) struct Fragments {
 }
 
 impl Fragments {
-    /// Takes over what an image holds.
+    /// Rebuilds the queue from the datagrams in an image.
     pub(crate) fn thaw(partial: Slab<Partial>) -> Fragments {
         let mut fragments = Fragments::default();
         for (index, datagram) in partial.iter() {
@@ -110,18 +110,18 @@ impl Fragments {
         fragments
     }
 
-    /// What an image has to hold.
+    /// Returns the state to store in an image.
     pub(crate) fn freeze(&self) -> Slab<Partial> {
         self.partial.clone()
     }
 
-    /// When the next incomplete datagram ends.
+    /// The time at which the next incomplete datagram expires.
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
         self.timers.next()
     }
 
-    /// Ends a datagram whose time is over. Returns the start of its first fragment, empty if that never came, for the ICMP
-    /// error that is due then (RFC 792, RFC 8200 4.5).
+    /// Removes one expired datagram. Returns its source, its destination and the start of its first fragment (empty if
+    /// that never arrived), for the ICMP Time Exceeded message (RFC 792; RFC 8200, 4.5).
     pub(crate) fn expire(&mut self, now: Instant) -> Option<(IpAddr, IpAddr, Vec<u8>)> {
         let index = self.timers.take_due(now, |index| self.partial.get(index).map(|partial| partial.expires_at))?;
         let partial = self.remove(index)?;
@@ -134,7 +134,7 @@ impl Fragments {
         self.by_name.remove(&partial.name);
         self.release(partial.name.source, partial.memory());
         if self.by_name.is_empty() {
-            // What a flood took is given back.
+            // Free the memory that the tables may have grown to during a flood.
             *self = Fragments::default();
         }
         Some(partial)
@@ -150,7 +150,7 @@ impl Fragments {
         }
     }
 
-    /// Counts memory in; false if there is no room for it.
+    /// Charges `bytes` to `source`. Returns false if that would exceed a limit.
     fn reserve(&mut self, source: IpAddr, bytes: usize) -> bool {
         let of_source = self.memory_of.get(&source).copied().unwrap_or(0);
         if self.memory + bytes > MEMORY_MAX || of_source + bytes > MEMORY_OF_SOURCE_MAX {
@@ -161,13 +161,13 @@ impl Fragments {
         true
     }
 
-    /// Takes in a fragment. `packet` is all of it, `datagram` what was read from it.
+    /// Adds a fragment. `packet` is the raw IP packet, and `datagram` its parsed form.
     pub(crate) fn add(&mut self, now: Instant, datagram: &Datagram<'_>, fragment: &Fragment, packet: &[u8]) -> Added {
         let v6 = datagram.source.is_ipv6();
         let mut data = datagram.payload;
         if fragment.more && !data.len().is_multiple_of(8) {
             if v6 {
-                // RFC 8200 (4.5): the Payload Length field is to blame.
+                // RFC 8200 (4.5): the error points to the Payload Length field.
                 return Added::Malformed { pointer: 4 };
             }
             data = &data[..data.len() & !7];
@@ -245,12 +245,12 @@ impl Fragments {
     }
 }
 
-/// Where a new fragment belongs.
+/// The position of a new fragment among the stored ones.
 enum Place {
     At(usize),
-    /// It is there already.
+    /// The fragment is a duplicate.
     Repeated,
-    /// It contradicts what is there.
+    /// The fragment overlaps another, or is inconsistent with the datagram's length.
     Conflict,
 }
 
@@ -279,12 +279,12 @@ impl Partial {
     }
 
     fn is_whole(&self) -> bool {
-        // They don't overlap, so as many bytes as there should be are the right ones.
+        // Fragments don't overlap, so the datagram is complete when their lengths add up.
         let have: usize = self.pieces.iter().map(|piece| piece.data.len()).sum();
         self.total == Some(have) && !self.head.is_empty()
     }
 
-    /// The packet; `None` if it would be longer than a packet can be, or if its marks contradict each other.
+    /// Reassembles the packet. Returns `None` if it is too long, or if it mixes ECN-capable and not-ECT fragments.
     fn join(self) -> Option<Vec<u8>> {
         const NOT_ECT: u8 = 1;
         const CE: u8 = 1 << ip::ECN_CE;
@@ -300,7 +300,7 @@ impl Partial {
         ip::make_whole(&mut packet, self.header_len, self.next_at, self.next, mark).then_some(packet)
     }
 
-    /// Whether it is what [`Fragments`] could have made; for images.
+    /// Checks the invariants of a datagram read from an image.
     pub(crate) fn is_consistent(&self) -> bool {
         let ordered = self.pieces.windows(2).all(|pair| pair[0].end() <= pair[1].offset);
         let end = self.pieces.last().map_or(0, Piece::end);
@@ -310,13 +310,12 @@ impl Partial {
         !self.pieces.is_empty() && ordered && fits && header && has_start && !self.is_whole()
     }
 
-    /// Whose it is.
     pub(crate) fn destination(&self) -> IpAddr {
         self.name.destination
     }
 }
 
-/// Cuts a packet with a plain header (no options, no extensions) into fragments of at most `mtu` bytes.
+/// Splits a packet without IP options or extension headers into fragments of at most `mtu` bytes.
 pub(crate) fn split(packet: &[u8], mtu: usize, identification: u32) -> Vec<Vec<u8>> {
     let v6 = packet.first().is_some_and(|first| first >> 4 == 6);
     let header_len = if v6 { 40 } else { 20 };

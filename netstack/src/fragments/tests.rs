@@ -5,7 +5,7 @@ use crate::ip::protocol;
 
 const NOW: Instant = Instant::from_millis(1 << 30);
 
-/// A packet with a plain header and a payload that tells places apart.
+/// Builds a packet without IP options, whose payload bytes depend on their offset.
 fn packet(v6: bool, len: usize) -> Vec<u8> {
     let (source, destination) = if v6 { ("fd00::2", "fd00::1") } else { ("10.0.0.2", "10.0.0.1") };
     let header = ip::Header {
@@ -29,7 +29,7 @@ fn add(fragments: &mut Fragments, now: Instant, packet: &[u8]) -> Added {
     fragments.add(now, &datagram, &fragment, packet)
 }
 
-/// What must be the same of a packet that was cut and put together.
+/// The fields that fragmentation and reassembly must preserve.
 fn content(packet: &[u8]) -> (IpAddr, IpAddr, u8, Vec<u8>) {
     let datagram = ip::parse(packet, true).expect("well-formed");
     assert_eq!(datagram.fragment, None);
@@ -42,7 +42,7 @@ fn assert_empty(fragments: &Fragments) {
 }
 
 proptest! {
-    /// In any order, with any of them repeated, and with a freeze and thaw in between.
+    /// Reassembly works in any order, with a duplicate fragment, and with a freeze and thaw after each fragment.
     #[test]
     fn what_was_cut_becomes_whole(
         v6 in any::<bool>(),
@@ -70,7 +70,7 @@ proptest! {
         assert_empty(&fragments);
     }
 
-    /// No packet leads to a panic, and none to more memory than allowed.
+    /// Arbitrary fragments cause no panic, and the memory accounting stays exact.
     #[test]
     fn anything_may_come(pieces in proptest::collection::vec((0u16..400, 0usize..400, any::<bool>(), 0u32..3, any::<bool>()), 1..200)) {
         let mut fragments = Fragments::default();
@@ -89,7 +89,7 @@ proptest! {
     }
 }
 
-/// RFC 5722: what overlaps takes the datagram along, pieces that come later included.
+/// RFC 5722: an overlap discards the datagram, so that later fragments can't complete it.
 #[test]
 fn overlap_takes_the_datagram_along() {
     for v6 in [false, true] {
@@ -140,7 +140,7 @@ fn the_incomplete_ends_and_its_start_is_quoted() {
     }
 }
 
-/// A source that floods finds its own room full; others find theirs.
+/// A flooding source hits its own memory limit, and other sources are unaffected.
 #[test]
 fn a_flood_leaves_room_for_others() {
     let mut fragments = Fragments::default();
@@ -194,7 +194,7 @@ fn congestion_marks_are_joined() {
     }
 }
 
-/// Destination options in front of the fragment header belong to the datagram; those behind it to its payload.
+/// Extension headers before the fragment header are kept in the reassembled packet.
 #[test]
 fn ipv6_headers_in_front_are_kept() {
     let mut fragments = Fragments::default();

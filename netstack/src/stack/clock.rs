@@ -1,13 +1,13 @@
 //! The stack's own clock.
 //!
-//! It runs with the driver's but has its own epoch, and it stands still while the stack is frozen. So every time in a
-//! stack image means the same after a thaw on another machine, and the timestamps told to peers go on without a step.
+//! It advances with the driver's clock but has its own epoch, and it stops while the stack is frozen. Times in an image
+//! therefore stay valid after a thaw on another machine, and the TCP timestamps sent to peers don't jump.
 
 use serde::{Deserialize, Serialize};
 
 use crate::Instant;
 
-/// Where the clock of a new stack starts: late enough that ages can be subtracted.
+/// The initial time of a new stack, large enough that subtracting an age can't underflow.
 const START: Instant = Instant::from_millis(1 << 30);
 
 /// Translates between the driver's clock and the stack's.
@@ -23,21 +23,21 @@ impl Clock {
         Clock::resume(START, driver)
     }
 
-    /// A clock that shows `own` when the driver's shows `driver`.
+    /// Creates a clock that reads `own` when the driver's clock reads `driver`.
     pub(crate) const fn resume(own: Instant, driver: Instant) -> Self {
         Clock { ahead: own.as_nanos().wrapping_sub(driver.as_nanos()), latest: own }
     }
 
-    /// The stack's time. It never goes back, even if the driver's does.
+    /// Advances the clock and returns the stack's time. It is monotonic even if the driver's clock isn't.
     pub(crate) fn enter(&mut self, driver: Instant) -> Instant {
         self.latest = self.peek(driver);
         self.latest
     }
 
-    /// The stack's time, for looking only.
+    /// Returns the stack's time without advancing the clock.
     pub(crate) fn peek(&self, driver: Instant) -> Instant {
         let own = Instant::from_nanos(driver.as_nanos().wrapping_add(self.ahead));
-        // A driver's clock that went back would otherwise seem to have leapt ahead by centuries.
+        // Stay monotonic if the driver's clock went backwards.
         own.max(self.latest)
     }
 
@@ -46,7 +46,8 @@ impl Clock {
         self.latest
     }
 
-    /// The driver's time for a time of the stack; zero for one before the driver's clock began, as what was due before a thaw may be.
+    /// Converts a stack time to driver time. Saturates at zero: a deadline from before a thaw may precede the driver's
+    /// epoch.
     pub(crate) const fn leave(&self, own: Instant) -> Instant {
         let (own, latest) = (own.as_nanos(), self.latest.as_nanos());
         let driver = latest.wrapping_sub(self.ahead);

@@ -1,9 +1,8 @@
 //! Freeze and thaw.
 //!
-//! Everything a stack knows is plain data, and every time in it is told by the stack's own clock, which stands still
-//! while the stack is frozen. So an image is a copy of the data and the clock's reading; lookup tables, timer queues and
-//! ready lists are derived from it again. Both directions name every field of [`Stack`], so that a new one can't be
-//! forgotten.
+//! All of a stack's state is plain data, and all its times use the stack's own clock, which stops while the stack is
+//! frozen. An image is therefore a copy of that data plus the clock's reading. Lookup tables and timer queues are
+//! rebuilt from it. Freeze and thaw destructure their input exhaustively, so that a new field can't be forgotten.
 
 use std::collections::{HashSet, VecDeque};
 use std::net::IpAddr;
@@ -26,57 +25,57 @@ use crate::tcp::half_open::HalfOpen;
 use crate::tcp::time_wait::TimeWait;
 use crate::{Config, Instant, State};
 
-/// Format of the image. It grows when an earlier release could not go on with what is in an image. Formats of releases stay
-/// readable: a field that came later says by its `#[serde(default)]` what it is in an image without it. `tests/golden.rs` thaws images
-/// of every release's format.
+/// The image format's version. Increase it when an earlier release couldn't thaw a new image correctly. Released
+/// formats stay readable, so a new field needs `#[serde(default)]`. `tests/golden.rs` thaws an image of every released
+/// format.
 const VERSION: u32 = 1;
 
-/// A connection that has been silent for longer has nothing to say after a thaw.
+/// A connection that has been idle for this long sends no ACK after a thaw.
 const SILENT: Duration = Duration::from_secs(60);
-/// After a thaw so many idle connections acknowledge at a time, and more when that would take more steps than these: an
-/// acknowledgment may be delayed by half a second (RFC 9293, MUST-40).
+/// After a thaw, idle connections send their ACKs in paced batches of this size. Batches grow if there would be more
+/// than `THAW_ACK_BATCHES_MAX`, because an ACK must not be delayed by 500 ms or more (RFC 9293, MUST-40).
 const SPEAK_AT_A_TIME: usize = 64;
 const SPEAK_STEP: Duration = Duration::from_micros(2500);
 const SPEAK_STEPS: usize = 160;
 
-/// A frozen stack: every socket in every state. Made by [`Stack::freeze`], continued by [`Stack::thaw`].
+/// A frozen stack with all its sockets. Created by [`Stack::freeze`] and consumed by [`Stack::thaw`].
 ///
-/// It holds secrets and what the connections carry, so it is to be treated like the memory of the programs it belongs to.
+/// It contains the stack's secrets and buffered payload, so protect it like the application's memory.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct StackImage {
     version: u32,
-    /// The stack's clock at the freeze; all times in the image are told by it.
+    /// The time of the freeze. Like all times in the image, it uses the stack's own clock.
     frozen_at: Instant,
     keys: Keys,
     pub(super) sockets: Slab<Socket>,
     half_open: Slab<HalfOpen>,
     time_wait: Slab<TimeWait>,
-    /// Connections in the order in which they were to send.
+    /// The transmit queue: slots of connections that may have something to send.
     ready: VecDeque<u32>,
     changed: VecDeque<u32>,
     replies: Replies,
     looped: VecDeque<serde_bytes::ByteBuf>,
     limiter: Limiter,
-    /// Datagrams of which not everything has come.
+    /// Incomplete datagrams.
     fragments: Slab<Partial>,
-    /// Packets that the driver had yet to take.
+    /// Reassembled non-TCP packets that the driver hasn't fetched yet.
     foreign: VecDeque<serde_bytes::ByteBuf>,
-    /// In the place of `sockets`, those that were not told before.
+    /// Replaces `sockets` in an image that omits the pre-copied ones.
     pub(super) rest: Option<Rest<Socket>>,
 }
 
 /// Why an image can't be thawed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ImageError {
-    /// The image was made by a release whose format this one doesn't know.
+    /// The image's format version is unknown to this release.
     #[error("stack image has format {found}, this release reads format {known}: update the node that is behind")]
     Version {
         /// The image's format.
         found: u32,
-        /// The format known here.
+        /// The newest format that this release reads.
         known: u32,
     },
-    /// The image contradicts itself.
+    /// The image is inconsistent.
     #[error("stack image is corrupt: {0}")]
     Corrupt(String),
     /// The new configuration doesn't fit the image.
@@ -93,13 +92,14 @@ impl StackImage {
 }
 
 impl Stack {
-    /// The whole stack as data. Changes nothing: a stack that is frozen in vain simply goes on.
+    /// Returns the stack's complete state. The stack is unchanged, so it can continue if the migration is aborted.
     #[must_use]
     pub fn freeze(&self, now: Instant) -> StackImage {
         self.image(now, self.sockets.clone(), None)
     }
 
-    /// The same without the sockets that are as they were copied before ([`Stack::precopy`]): [`StackImage::complete`] puts them in.
+    /// Like [`Stack::freeze`], but omits sockets unchanged since [`Stack::precopy`]. [`StackImage::complete`] adds
+    /// them.
     #[must_use]
     pub fn freeze_changed(&self, now: Instant) -> StackImage {
         self.image(now, Slab::default(), Some(self.sockets.rest()))
@@ -149,7 +149,7 @@ impl Stack {
         }
     }
 
-    /// Continues a frozen stack. Every connection with something to say says it at the next [`Stack::poll_transmit`].
+    /// Recreates a stack from an image. Connections that aren't idle send an ACK at the next [`Stack::poll_transmit`].
     pub fn thaw(image: StackImage, now: Instant, config: Config) -> Result<Stack, ImageError> {
         let frozen_at = image.frozen_at;
         let mut stack = Stack::thaw_silently(image, now, config)?;
@@ -158,8 +158,8 @@ impl Stack {
         Ok(stack)
     }
 
-    /// Continues a frozen stack as if it had never been frozen: what follows is, segment by segment, what the frozen one would
-    /// have done. After a move [`Stack::thaw`] is better, since packets were lost meanwhile.
+    /// Like [`Stack::thaw`], but without the extra ACKs: the stack sends exactly the segments that the original would
+    /// have sent. Prefer [`Stack::thaw`] after a migration, during which packets may have been lost.
     pub fn thaw_silently(image: StackImage, now: Instant, config: Config) -> Result<Stack, ImageError> {
         image.check(&config)?;
         let StackImage {
@@ -198,7 +198,7 @@ impl Stack {
         Ok(stack)
     }
 
-    /// Derives the tables from the data.
+    /// Rebuilds the lookup tables and timer queues.
     fn rebuild(&mut self) {
         self.flows.reserve(self.sockets.len() + self.half_open.len() + self.time_wait.len());
         for (slot, socket) in self.sockets.iter() {
@@ -229,10 +229,10 @@ impl Stack {
         }
     }
 
-    /// Lets every connection with something to say say it, and the driver look at every socket that isn't idle.
+    /// Makes every connection that isn't idle send an ACK, and reports all sockets but the idle connections as changed.
     ///
-    /// Idle ones whose peers may have spoken in vain acknowledge what they have, those that spoke last first, some at a time:
-    /// all at once, thousands of them would hold up those with something to say.
+    /// Recently active idle connections send an ACK too, because their peers' segments may have been lost in the pause.
+    /// Those ACKs are paced, most recently active first, so that thousands of them don't delay the busy connections.
     fn speak(&mut self, now: Instant) {
         let slots: Vec<u32> = self.sockets.iter().map(|(slot, _)| slot).collect();
         let mut idle = Vec::new();
@@ -263,12 +263,11 @@ impl Stack {
     }
 }
 
-/// A stack's clock begins near zero with the stack. Far later times have no times after them: what would be due then is due forever.
+/// The latest plausible freeze time. Near the end of the clock's range, deadlines would saturate and fire forever.
 const LATEST: Instant = Instant::from_nanos(1 << 62);
 
 impl StackImage {
-    /// Whether the image can be trusted not to lead a stack astray. It comes from a peer that was authenticated, but a
-    /// bug there must not become a panic here.
+    /// Validates the image. It comes from an authenticated peer, but a bug in that peer must not cause a panic on thaw.
     fn check(&self, config: &Config) -> Result<(), ImageError> {
         if !(1..=VERSION).contains(&self.version) {
             return Err(ImageError::Version { found: self.version, known: VERSION });

@@ -1,4 +1,4 @@
-//! How many ICMP errors this host sends (RFC 1812, 4.3.2.8; RFC 4443, 2.4 f), with Linux's figures.
+//! Rate limiting of outgoing ICMP errors (RFC 1812, 4.3.2.8; RFC 4443, 2.4 f), with Linux's defaults.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -8,21 +8,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::Instant;
 
-/// To everybody together: one each millisecond, and at most so many at once (`icmp_msgs_per_sec`, `icmp_msgs_burst`).
+/// The global limit, as interval and burst size (`icmp_msgs_per_sec`, `icmp_msgs_burst`).
 const ALL: (Duration, u32) = (Duration::from_millis(1), 50);
-/// To one host: one each second (`icmp_ratelimit`), and at most so many at once (`XRLIM_BURST_FACTOR`).
+/// The limit per destination, as interval and burst size (`icmp_ratelimit`, `XRLIM_BURST_FACTOR`).
 const ONE: (Duration, u32) = (Duration::from_secs(1), 6);
-/// Hosts remembered. Whoever is forgotten may get a few more, which the limit for all still bounds.
+/// The number of destinations tracked. An evicted one gets a new burst, still subject to the global limit.
 const HOSTS_MAX: usize = 256;
 
-/// Allowances that grow with time.
+/// A global token bucket and one per destination.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Limiter {
     all: Bucket,
     hosts: VecDeque<(IpAddr, Bucket)>,
 }
 
-/// One allowance: empty so far, and full again at this time if nothing is taken.
+/// A token bucket, represented by the time at which it will be full again.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct Bucket {
     full_at: Option<Instant>,
@@ -40,7 +40,7 @@ impl Bucket {
 }
 
 impl Limiter {
-    /// Whether one more may be sent to `host`; if so it counts as sent.
+    /// Returns whether an error may be sent to `host`, and consumes a token if so.
     pub(crate) fn allows(&mut self, now: Instant, host: IpAddr) -> bool {
         let known = self.hosts.iter().position(|(known, _)| *known == host);
         let at = known.unwrap_or_else(|| {

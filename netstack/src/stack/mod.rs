@@ -1,11 +1,12 @@
-//! The host: everything between packets and sockets.
+//! The [`Stack`]: everything between packets and sockets.
 //!
-//! * this file: the stack's parts, its clock, timers and queues, and what happens when a connection changes;
-//! * [`sockets`]: the calls a program makes;
-//! * [`receive`]: packets in;
-//! * [`transmit`]: packets out, and the loop back;
+//! * this file: the stack's tables, timers and queues, and the teardown of connections;
+//! * [`calls`]: the socket calls;
+//! * [`receive`]: input processing;
+//! * [`transmit`], [`reply`]: output processing and loopback;
 //! * [`image`]: freeze and thaw;
-//! * [`told`]: what of it leaves before the freeze.
+//! * [`precopied`]: pre-copy of idle sockets;
+//! * [`socket`], [`ports`], [`clock`], [`rate_limit`], [`slab`], [`timer_queue`]: data structures.
 
 mod clock;
 mod image;
@@ -45,7 +46,7 @@ use crate::tcp::time_wait::TimeWait;
 use crate::tcp::{Env, Tuple};
 use crate::{Config, Instant, Secrets, SocketId, State, TcpOptions};
 
-/// Who a segment between two ends is for.
+/// The owner of a 4-tuple, to which its segments are delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Flow {
     Socket(u32),
@@ -53,10 +54,10 @@ enum Flow {
     TimeWait(u32),
 }
 
-/// How long after a move segments may arrive that a peer sent during it.
+/// The time after a thaw during which segments sent in the pause may still arrive.
 const AFTER_MOVE: std::time::Duration = std::time::Duration::from_millis(500);
 
-/// One host: addresses, sockets, connections.
+/// The TCP/IP stack of one host. See the [crate documentation](crate) for how to drive it.
 pub struct Stack {
     config: Config,
     keys: Keys,
@@ -71,29 +72,29 @@ pub struct Stack {
     time_wait_timers: TimerQueue,
     /// Connections that may have something to send, each at most once.
     ready: VecDeque<u32>,
-    /// The driver has packets that weren't taken in yet.
+    /// The driver has more received packets to deliver; see [`Stack::set_more_queued`].
     more_queued: bool,
-    /// Connections that owe an acknowledgment which waits for those.
+    /// Connections whose ACK is deferred until `more_queued` is cleared.
     held: Vec<u32>,
     /// Sockets whose status has changed, each at most once.
     changed: VecDeque<u32>,
     replies: Replies,
-    /// How many errors may be among those.
+    /// Limits the rate of ICMP errors.
     limiter: Limiter,
-    /// Datagrams of which not everything has come.
+    /// Incomplete datagrams.
     fragments: Fragments,
-    /// Packets for the driver that came in fragments.
+    /// Reassembled non-TCP packets, for [`Stack::poll_foreign`].
     foreign: VecDeque<Vec<u8>>,
-    /// Packets from this host to itself.
+    /// The loopback queue.
     looped: VecDeque<Vec<u8>>,
     scratch: Scratch,
     default_options: TcpOptions,
-    /// When it came here, on its own clock.
+    /// The time of the last [`Stack::thaw`], on the stack's clock.
     moved_at: Option<Instant>,
 }
 
 impl Stack {
-    /// A host without sockets.
+    /// Creates a stack without sockets.
     #[must_use]
     pub fn new(config: Config, secrets: Secrets, now: Instant) -> Stack {
         Stack::with_keys(config, Keys::new(&secrets), Clock::new(now))
@@ -127,7 +128,7 @@ impl Stack {
         }
     }
 
-    /// What the stack was configured with.
+    /// The stack's configuration.
     #[must_use]
     pub fn config(&self) -> &Config {
         &self.config
@@ -141,7 +142,7 @@ impl Stack {
         timers.chain(self.fragments.next_timeout()).min().map(|at| self.clock.leave(at))
     }
 
-    /// Does what was due by `now`.
+    /// Runs all timers that have expired by `now`.
     pub fn handle_timeout(&mut self, now: Instant) {
         let now = self.clock.enter(now);
         while let Some(slot) = self.due_socket(now) {
@@ -169,7 +170,7 @@ impl Stack {
         self.socket_timers.take_due(now, |slot| self.sockets.get(slot)?.connection()?.next_timeout())
     }
 
-    /// A socket whose status has changed since it was last returned here.
+    /// Returns the next socket whose [`Stack::status`] has changed since this method last returned it.
     pub fn poll_changed(&mut self) -> Option<SocketId> {
         while let Some(slot) = self.changed.pop_front() {
             if let Some(socket) = self.sockets.get_mut(slot) {
@@ -185,13 +186,13 @@ impl Stack {
         self.sockets.iter().map(|(_, socket)| socket.id)
     }
 
-    /// How many connections are half open and how many are in TIME-WAIT; neither are sockets.
+    /// The numbers of half-open and of TIME-WAIT connections, neither of which has a socket.
     #[must_use]
     pub fn connections_without_socket(&self) -> (usize, usize) {
         (self.half_open.len(), self.time_wait.len())
     }
 
-    // ---- shared by the parts
+    // Helpers for the submodules.
 
     fn socket(&self, id: SocketId) -> Option<&Socket> {
         self.sockets.get(id.index()).filter(|socket| socket.id == id)
@@ -206,12 +207,12 @@ impl Stack {
         self.config.addresses.contains(&address)
     }
 
-    /// Whether packets to the address stay here.
+    /// Whether packets to the address use loopback.
     fn is_looped(&self, address: IpAddr) -> bool {
         address.is_loopback() || self.is_own(address)
     }
 
-    /// Does something to the connection in `slot`, if there is one.
+    /// Calls `act` on the connection in `slot`, if there is one.
     fn with_connection<R>(
         &mut self,
         now: Instant,
@@ -226,7 +227,7 @@ impl Stack {
         Some(act(connection, &env))
     }
 
-    /// Notes that the connection in `slot` may have something to send, and when its timers are due.
+    /// Adds the connection in `slot` to the transmit queue and schedules its timers.
     fn touch(&mut self, slot: u32) {
         let Some(socket) = self.sockets.get_mut(slot) else {
             return;
@@ -245,7 +246,7 @@ impl Stack {
         }
     }
 
-    /// Notes that the driver should look at the socket in `slot`.
+    /// Queues the socket in `slot` for [`Stack::poll_changed`].
     fn note_change(&mut self, slot: u32) {
         let Some(socket) = self.sockets.get_mut(slot) else {
             return;
@@ -257,7 +258,7 @@ impl Stack {
         }
     }
 
-    /// Acts on what a segment or a timer did to a connection. What answers a segment has been sent.
+    /// Applies the verdict of a segment or timer. The caller has already sent any RST in reply to the segment.
     fn finish(&mut self, now: Instant, slot: u32, verdict: Verdict) {
         let (error, reset) = match verdict {
             Verdict::Continue | Verdict::Reject => return self.touch(slot),
@@ -285,7 +286,7 @@ impl Stack {
         }
     }
 
-    /// Tells the peer that the connection in `slot` is over.
+    /// Sends an RST for the connection in `slot`, if its state calls for one.
     fn send_reset(&mut self, now: Instant, slot: u32) {
         let Some(Socket { options, kind: Kind::Connection(connection), .. }) = self.sockets.get(slot) else {
             return;
@@ -298,7 +299,7 @@ impl Stack {
         self.replies.push_segment(&connection.tuple, &header, &looks, connection.looped);
     }
 
-    /// The connection in `slot` ends; the socket stays with what is unread.
+    /// Closes the connection in `slot`. The socket and its unread data remain.
     fn end_connection(&mut self, slot: u32) {
         let Some(socket) = self.sockets.get_mut(slot) else {
             return;
@@ -321,7 +322,7 @@ impl Stack {
         }
     }
 
-    /// The socket in `slot` is gone.
+    /// Destroys the socket in `slot`.
     fn free(&mut self, slot: u32) {
         self.end_connection(slot);
         self.socket_timers.remove(slot);
@@ -344,8 +345,8 @@ impl Stack {
             return;
         };
         let mut entry = connection.to_time_wait(now, options.reuse_address);
-        // A peer whose FIN waited while the stack moved may have repeated it, and all of them arrive now. Its connection ends
-        // with the first answer, and to another it would answer with an RST.
+        // The peer may have retransmitted its FIN during the pause, and all copies arrive now. The first ACK closes
+        // the peer's connection, and a second would provoke an RST, so start the ACK rate limit.
         if self.moved_at.is_some_and(|at| now.since(at) < AFTER_MOVE) {
             entry.acked_at = Some(now);
         }
@@ -360,7 +361,7 @@ impl Stack {
                 break;
             };
             match self.time_wait.get(oldest).map(|entry| entry.ends_at) {
-                // Its wait has begun again since.
+                // The entry's TIME-WAIT period was restarted, so it may not be the oldest.
                 Some(ends_at) if ends_at > due => {
                     self.time_wait_timers.remove(oldest);
                     self.time_wait_timers.at_latest(oldest, ends_at);

@@ -1,4 +1,4 @@
-//! Which sockets hold which ports.
+//! The table of local ports in use.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -7,13 +7,12 @@ use super::slab::Slab;
 use super::socket::{Kind, Socket};
 use crate::hash::Key;
 
-/// Who is on a port.
+/// The users of one port.
 #[derive(Clone, Debug, Default)]
 struct Port {
-    /// Sockets that were bound to it by name, or listen on it.
+    /// Sockets that were bound to the port by `bind` or `listen`.
     owners: Vec<u32>,
-    /// How many connections are on it that were accepted or chose it themselves, and what is left of such: one entry
-    /// for each of this host's few addresses.
+    /// Counts of accepted, auto-bound and TIME-WAIT connections on the port, with one entry per local address.
     connections: Vec<Connections>,
 }
 
@@ -21,9 +20,9 @@ struct Port {
 #[derive(Clone, Copy, Debug)]
 struct Connections {
     address: IpAddr,
-    /// With `SO_REUSEADDR`.
+    /// The number of connections with `SO_REUSEADDR`.
     shared: u32,
-    /// Without it.
+    /// The number of connections without `SO_REUSEADDR`.
     exclusive: u32,
 }
 
@@ -33,7 +32,7 @@ pub(crate) struct Ports {
     ports: HashMap<u16, Port, Key>,
 }
 
-/// What a socket asks for.
+/// A request to bind to an address or listen on it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Claim {
     pub(crate) address: SocketAddr,
@@ -90,17 +89,18 @@ impl Ports {
         }
     }
 
-    /// Sockets bound to `port` by name.
+    /// The sockets that are explicitly bound to `port`.
     pub(crate) fn owners(&self, port: u16) -> &[u32] {
         self.ports.get(&port).map_or(&[], |entry| &entry.owners)
     }
 
-    /// Whether anything at all is on `port`.
+    /// Whether any socket or connection uses `port`.
     pub(crate) fn is_used(&self, port: u16) -> bool {
         self.ports.contains_key(&port)
     }
 
-    /// Linux's `inet_csk_bind_conflict`: whether `claim` collides with what is on the port, `except` itself.
+    /// Whether `claim` conflicts with a user of the port other than the socket `except` (Linux:
+    /// `inet_csk_bind_conflict`).
     pub(crate) fn conflicts(&self, sockets: &Slab<Socket>, claim: &Claim, except: u32) -> bool {
         let Some(entry) = self.ports.get(&claim.address.port()) else {
             return false;
@@ -109,7 +109,7 @@ impl Ports {
             overlap(claim.address.ip(), claim.v6only, connections.address, false)
                 && (connections.exclusive > 0 || !claim.reuse_address)
         });
-        // A socket that is bound already and now listens has passed this.
+        // A socket that starts listening passed this check when it was bound.
         if taken && !claim.listening {
             return true;
         }
@@ -130,7 +130,7 @@ impl Ports {
             //# A TCP implementation that supports multiple concurrent connections MUST provide an OPEN call that will
             //# functionally allow an application to LISTEN on a port while a connection block with the same local port
             //# is in SYN-SENT or SYN-RECEIVED state (MUST-42).
-            // Two sockets may be bound alike with SO_REUSEADDR, but only one of them may listen.
+            // With SO_REUSEADDR two sockets may bind to the same address, but only one of them may listen.
             let bound_alike = claim.reuse_address && other.options.reuse_address && claim.listening && !other_listens;
             !(both_reuse || both_share || bound_alike)
         })

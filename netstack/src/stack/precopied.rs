@@ -1,9 +1,8 @@
-//! Copies of sockets that leave before the freeze.
+//! Pre-copy of idle sockets.
 //!
-//! The image of ten thousand connections takes longer to make, to write and to read than the rest of a move takes, and
-//! nearly all of them are idle. All times in an image are told by the stack's own clock, so an idle connection's part of it is the
-//! same whenever it is made: it can be made and sent while the stack runs. The stack remembers which of its sockets have not been touched
-//! since, and leaves them out of its image.
+//! Creating, encoding and decoding the image of ten thousand connections takes longer than the rest of a migration's
+//! pause, and nearly all of them are idle. An idle connection's state doesn't change over time, so it can be copied and
+//! sent while the stack runs. The stack tracks which sockets are unchanged since then and omits them from the image.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,13 +11,13 @@ use super::socket::{Kind, Socket};
 use super::{ImageError, Stack, StackImage};
 use crate::SocketId;
 
-/// A socket as it was when [`Stack::precopy`] was called. To be treated like a [`StackImage`].
+/// A socket's state at the time of [`Stack::precopy`]. It is as sensitive as a [`StackImage`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SocketCopy(Box<Socket>);
 
 impl SocketCopy {
-    /// Its name.
+    /// The socket's ID.
     #[must_use]
     pub fn id(&self) -> SocketId {
         self.0.id
@@ -26,34 +25,34 @@ impl SocketCopy {
 }
 
 impl Stack {
-    /// A copy of a socket, which counts as unchanged from now on, until something touches it. Only a connection that holds
-    /// nothing is worth that.
+    /// Copies a socket and marks it as unchanged until its next modification. Returns `None` unless the socket
+    /// [is idle](Stack::is_idle).
     pub fn precopy(&mut self, id: SocketId) -> Option<SocketCopy> {
         let socket = self.socket_mut(id)?;
         let Kind::Connection(connection) = &mut socket.kind else { return None };
         if !connection.is_idle() {
             return None;
         }
-        // Or the timer for that would touch it soon.
+        // Free the buffers now, or the release timer would soon invalidate the copy.
         connection.release_idle();
         let copy = SocketCopy(Box::new(socket.clone()));
         self.sockets.mark_precopied(id.index());
         Some(copy)
     }
 
-    /// Whether a socket is an established connection that holds nothing, neither for its peer nor for its program.
+    /// Whether a socket is an established connection with empty send and receive buffers.
     #[must_use]
     pub fn is_idle(&self, id: SocketId) -> bool {
         self.socket(id).and_then(Socket::connection).is_some_and(|connection| connection.is_idle())
     }
 
-    /// Whether a socket is as it was when it was last precopied.
+    /// Whether a socket is unchanged since it was last pre-copied.
     #[must_use]
     pub fn is_unchanged(&self, id: SocketId) -> bool {
         self.socket(id).is_some() && self.sockets.is_precopied(id.index())
     }
 
-    /// Copies that were made before don't count any more.
+    /// Invalidates all copies made by [`Stack::precopy`].
     pub fn reset_precopied(&mut self) {
         self.sockets.reset_precopied();
     }
@@ -85,7 +84,7 @@ impl Stack {
     }
 }
 
-/// Sockets that were precopied, gathered for the image that will lack them.
+/// The pre-copied sockets that a target has received, for [`StackImage::complete`].
 #[derive(Clone, Debug, Default)]
 pub struct PrecopiedSockets(Copies<Socket>);
 
@@ -94,18 +93,18 @@ pub struct PrecopiedSockets(Copies<Socket>);
 pub type ToldSockets = PrecopiedSockets;
 
 impl PrecopiedSockets {
-    /// Takes one in. Of those that had a place one after the other the last counts.
+    /// Adds a copy, replacing any earlier copy of a socket in the same slot.
     pub fn add(&mut self, copy: SocketCopy) {
         self.0.add(copy.id().index(), copy.id().generation(), *copy.0);
     }
 }
 
 impl StackImage {
-    /// Puts the sockets in that were left out of an image that [`Stack::freeze_changed`] made. Copies that are out of date by now
-    /// are ignored. Nothing happens to an image that is complete.
+    /// Adds the sockets that [`Stack::freeze_changed`] omitted. Outdated copies are ignored, and a complete image is
+    /// left unchanged.
     ///
     /// # Errors
-    /// One is missing.
+    /// Fails if an omitted socket is missing from `precopied`.
     pub fn complete(&mut self, precopied: PrecopiedSockets) -> Result<(), ImageError> {
         let Some(rest) = self.rest.take() else { return Ok(()) };
         let incomplete = |slot| ImageError::Corrupt(format!("the socket at place {slot} was never copied"));

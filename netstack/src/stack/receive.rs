@@ -1,4 +1,4 @@
-//! Packets in: checked, told apart, and given to who they are for.
+//! Input processing: validation and demultiplexing of received packets.
 
 use std::net::IpAddr;
 
@@ -19,7 +19,7 @@ use crate::tcp::time_wait;
 use crate::tcp::{Agreed, Env, Tuple, default_mss};
 use crate::{Instant, SocketError, SocketId, State};
 
-/// A packet with what is known of it beside its bytes.
+/// A received packet and its metadata.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Arrival<'a> {
     pub(super) data: &'a [u8],
@@ -28,13 +28,13 @@ pub(super) struct Arrival<'a> {
     pub(super) looped: bool,
 }
 
-/// Packets for the driver that may wait; it takes them after each one that it hands in.
+/// The limit of the `foreign` queue. The driver is expected to drain it after each received packet.
 const FOREIGN_MAX: usize = 64;
 
-/// Takes bytes that are next in a connection's stream, see [`Stack::handle_packet_with`].
+/// A callback that consumes in-order data; see [`Stack::handle_packet_with`].
 type Deliver<'a> = dyn FnMut(SocketId, [&[u8]; 3]) -> usize + 'a;
 
-/// What of a connection a driver can see; a change of it is reported.
+/// The part of a connection's state whose changes are reported to the driver.
 type Visible = (State, usize, bool, bool, Option<(usize, bool)>);
 
 //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.5
@@ -45,23 +45,24 @@ fn visible(connection: &Connection) -> Visible {
 }
 
 impl Stack {
-    /// Takes in a packet that arrived from the link.
+    /// Processes a packet received from the link.
     pub fn handle_packet(&mut self, now: Instant, packet: RxPacket<'_>) -> Handled {
         self.handle_packet_with(now, packet, &mut |_, _| 0)
     }
 
-    /// Takes in a packet that arrived from the link, and offers bytes that are next in a connection's stream to `deliver`,
-    /// which returns how many it took. They come in three parts: what could be read before, and the packet's payload.
-    /// What isn't taken is kept for [`Stack::tcp_recv_with`]; not all bytes are offered. So the bulk of a stream
-    /// needs no copy here.
+    /// Like [`Stack::handle_packet`], but offers in-order data to `deliver`, so that bulk data needn't be copied into
+    /// the receive buffer.
+    ///
+    /// `deliver` gets three slices (two of data already buffered, then the packet's payload) and returns the number of
+    /// bytes it consumed. Data that it leaves, or that isn't offered, is buffered for [`Stack::tcp_recv_with`].
     pub fn handle_packet_with(&mut self, now: Instant, packet: RxPacket<'_>, deliver: &mut Deliver<'_>) -> Handled {
         let now = self.clock.enter(now);
         let verify = packet.checksum == Checksum::Verify;
         self.receive(now, Arrival { data: packet.data, verify, gso_size: packet.gso_size, looped: false }, deliver)
     }
 
-    /// A packet that came in fragments and isn't for the stack, like those that [`Handled::Foreign`] speaks of. Its checksums
-    /// haven't been looked at.
+    /// Returns the next reassembled packet of a protocol that the stack doesn't implement; see [`Handled::Foreign`].
+    /// Its transport checksum has not been verified.
     pub fn poll_foreign(&mut self) -> Option<Vec<u8>> {
         self.foreign.pop_front()
     }
@@ -77,7 +78,7 @@ impl Stack {
             //= https://www.rfc-editor.org/rfc/rfc9293#section-3.9.2.3
             //# An incoming SYN with an invalid source address MUST be ignored either by TCP or by the IP layer
             //# [(MUST-63)] (see Section 3.2.1.3).
-            // Martians: nobody outside has this host's addresses, and loopback addresses stay inside.
+            // Drop martians: packets from the link with a local, loopback or non-unicast source address.
             let foreign = !self.is_looped(datagram.source) && ip::is_unicast(datagram.source);
             if !self.is_own(datagram.destination) || !foreign {
                 return Handled::Taken;
@@ -107,7 +108,7 @@ impl Stack {
         Handled::Taken
     }
 
-    /// Takes in a piece of a datagram, and the datagram with its last piece.
+    /// Adds a fragment to the reassembly queue, and processes the datagram if it is complete.
     fn collect(&mut self, now: Instant, arrival: &Arrival<'_>, datagram: &Datagram<'_>, fragment: &Fragment) {
         match self.fragments.add(now, datagram, fragment, arrival.data) {
             Added::Pending => {}
@@ -119,12 +120,12 @@ impl Stack {
                 }
             }
             Added::Whole(packet) => {
-                // Whoever checked the fragments can't have checked what is in them.
+                // Checksum offload can't have verified a datagram that arrived in fragments.
                 let arrival = Arrival { data: &packet, verify: true, gso_size: None, looped: arrival.looped };
                 let Some(datagram) = ip::parse(arrival.data, arrival.verify) else {
                     return;
                 };
-                // A fragment of fragments is nobody's honest work.
+                // Nested fragmentation is never legitimate.
                 if datagram.fragment.is_none()
                     && self.receive_whole(now, &arrival, &datagram, &mut |_, _| 0) == Handled::Foreign
                     && self.foreign.len() < FOREIGN_MAX
@@ -135,7 +136,7 @@ impl Stack {
         }
     }
 
-    /// Ends datagrams that don't become whole, and tells those who sent their start.
+    /// Drops expired incomplete datagrams, and sends ICMP Time Exceeded if their first fragment had arrived.
     pub(super) fn expire_fragments(&mut self, now: Instant) {
         while let Some((source, destination, head)) = self.fragments.expire(now) {
             if !head.is_empty() && self.limiter.allows(now, source) {
@@ -145,7 +146,7 @@ impl Stack {
         }
     }
 
-    /// RFC 1122 (3.2.2.1): nobody here understands the packet.
+    /// Sends ICMP Port Unreachable or Protocol Unreachable (RFC 1122, 3.2.2.1).
     fn refuse(&mut self, now: Instant, arrival: &Arrival<'_>, datagram: &Datagram<'_>, port: bool) {
         if self.limiter.allows(now, datagram.source) {
             let packet = icmp::unreachable(datagram.destination, datagram.source, arrival.data, port);
@@ -156,7 +157,7 @@ impl Stack {
     fn receive_icmp(&mut self, now: Instant, arrival: &Arrival<'_>, datagram: &Datagram<'_>) -> Handled {
         let foreign = if self.config.foreign { Handled::Foreign } else { Handled::Taken };
         match icmp::parse(datagram, arrival.verify) {
-            // What is said of packets that aren't the stack's is for whoever sent them.
+            // An error about a non-TCP packet belongs to the stack that sent that packet.
             Some(Message::Failed(failure)) if original_segment(failure.original).is_none() => return foreign,
             None => return foreign,
             Some(Message::Echo(request)) => {
@@ -169,7 +170,7 @@ impl Stack {
         Handled::Taken
     }
 
-    /// A packet of this host didn't arrive, somebody says.
+    /// Handles an ICMP error about a TCP segment that this host sent.
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.9.2.2
     //# TCP implementations MUST act on an ICMP error message passed up from the IP layer, directing it to the
     //# connection that created the error (MUST-54).
@@ -200,8 +201,8 @@ impl Stack {
         }
     }
 
-    /// A SYN-ACK didn't arrive (Linux: `tcp_req_err`): if there is no way to the peer, so many SYNs are a flood with faked
-    /// addresses.
+    /// Handles an ICMP error about a SYN-ACK (Linux: `tcp_req_err`). An unreachable peer suggests a SYN flood with
+    /// spoofed addresses, so the entry is dropped.
     fn half_open_failed(&mut self, index: u32, reason: Reason, seq: u32) {
         let genuine = self.half_open.get(index).is_some_and(|entry| entry.iss == seq);
         if genuine && matches!(reason, Reason::Host | Reason::Network | Reason::Parameter) {
@@ -263,7 +264,7 @@ impl Stack {
         self.finish(now, slot, verdict);
     }
 
-    /// Answers with an RST.
+    /// Replies to `segment` with an RST.
     fn reject(&mut self, tuple: &Tuple, segment: &Segment<'_>, looped: bool) {
         if let Some(header) = reset_for(tuple, segment) {
             let looks = Looks { flow_label: self.keys.flow_label(tuple), ..Looks::default() };
@@ -308,7 +309,7 @@ impl Stack {
         let is_syn = segment.has(Flags::SYN) && !segment.has(Flags::ACK) && !segment.has(Flags::RST);
         match self.listener_for(tuple) {
             Some(listener) if is_syn => {
-                // A SYN with FIN comes from scanners only.
+                // Only port scanners send SYN together with FIN.
                 if !segment.has(Flags::FIN) {
                     self.handle_syn(now, listener, arrival, tuple, segment, None);
                 }
@@ -319,7 +320,7 @@ impl Stack {
         }
     }
 
-    /// The listener for a connection: one bound to the address rather than to all, and one of those that share.
+    /// Selects the listener for `tuple`: the most specific bind wins, and a hash chooses among `SO_REUSEPORT` sockets.
     fn listener_for(&self, tuple: &Tuple) -> Option<u32> {
         let mut best = 0;
         let mut found: Vec<u32> = Vec::new();
@@ -361,7 +362,7 @@ impl Stack {
         isn: Option<u32>,
     ) {
         let Some(Socket { kind: Kind::Listener(queue), options, .. }) = self.sockets.get_mut(listener) else { return };
-        // Linux: a SYN that takes the place of a connection in TIME-WAIT needs no cookie, whose ISN wouldn't do.
+        // As on Linux, a SYN that replaces a TIME-WAIT connection never gets a cookie, because it needs a specific ISN.
         let full = isn.is_none() && queue.syn_queue_is_full();
         if queue.accept_queue_is_full() || (full && !self.config.syn_cookies) {
             queue.overflows += 1;
@@ -377,7 +378,7 @@ impl Stack {
             None => self.keys.initial_sequence(tuple, now),
         };
         let offer = offer(&env, &self.keys, tuple, arrival.looped, iss);
-        // RFC 3168 (6.1.1): agree if asked, and if the SYN itself isn't marked, which only a broken path would do.
+        // RFC 3168 (6.1.1): accept a request for ECN, unless the SYN is marked CE, which indicates a broken path.
         let ecn = segment.has(Flags::ECE.with(Flags::CWR)) && !segment.congestion_experienced;
         //= https://www.rfc-editor.org/rfc/rfc7413#section-4.2
         //# Data in a SYN without a valid cookie isn't acknowledged by the SYN-ACK, and comes again.
@@ -403,7 +404,7 @@ impl Stack {
         self.send_syn_ack(now, index);
     }
 
-    /// An ACK for a connection nobody knows: does it bring back a cookie? Returns whether it did.
+    /// Handles an ACK that matches no connection. Returns whether it carried a valid SYN cookie.
     fn accept_cookie(
         &mut self,
         now: Instant,
@@ -427,7 +428,7 @@ impl Stack {
         let index = self.half_open.insert(|_, _| entry);
         self.flows.insert(*tuple, Flow::HalfOpen(index));
         self.complete_half_open(now, index, arrival, tuple, segment);
-        // With no room to accept it, it is forgotten again, and the peer's next segment brings the cookie back.
+        // If the accept queue is full, keep no state: the peer's next segment carries the cookie again.
         if self.flows.get(tuple) == Some(&Flow::HalfOpen(index)) {
             self.drop_half_open(index);
         }
@@ -480,7 +481,7 @@ impl Stack {
         self.half_open.get(index).map_or(Looks::default(), |entry| self.looks_of(entry.listener, &entry.tuple))
     }
 
-    /// The final ACK of a handshake: a connection is made and waits to be accepted.
+    /// Handles the final ACK of a handshake: creates the connection and adds it to the accept queue.
     fn complete_half_open(
         &mut self,
         now: Instant,
@@ -496,7 +497,7 @@ impl Stack {
             self.drop_half_open(index);
             return self.reject(tuple, segment, arrival.looped);
         };
-        // TCP_DEFER_ACCEPT: wait for data, as long as the option says.
+        // TCP_DEFER_ACCEPT: wait for data until the option's timeout.
         let defer = options.defer_accept;
         if segment.len() == 0 && entry.waits_for_data(defer) {
             entry.acked = true;
@@ -530,13 +531,13 @@ impl Stack {
         if let Some(queue) = self.sockets.get_mut(listener).and_then(Socket::listener_mut) {
             queue.queue.push_back(slot);
         }
-        // Nobody can read it before it is accepted.
+        // Buffer any payload: the connection has no reader until it is accepted.
         self.segment_for_socket(now, slot, tuple, segment, &mut |_, _| 0);
         self.note_change(listener);
     }
 }
 
-/// What this side's SYN-ACK says.
+/// The parameters of this host's SYN-ACK.
 fn offer(env: &Env<'_>, keys: &Keys, tuple: &Tuple, looped: bool, iss: u32) -> Offer {
     let limit = receive_limit(env);
     Offer {
@@ -550,7 +551,7 @@ fn offer(env: &Env<'_>, keys: &Keys, tuple: &Tuple, looped: bool, iss: u32) -> O
 
 /// The connection and sequence number of the segment that an ICMP error quotes.
 fn original_segment(original: &[u8]) -> Option<(Tuple, u32)> {
-    // Only the first eight bytes of the segment are sure to be there, so no packet view will do.
+    // The error may quote only the first eight bytes of the segment, too few for smoltcp's packet view.
     let (source, destination, tcp): (IpAddr, IpAddr, &[u8]) = match original.first()? >> 4 {
         4 => {
             let header_len = usize::from(original[0] & 15) * 4;

@@ -1,4 +1,4 @@
-//! Small packets that belong to no connection: resets, SYN-ACKs, ACKs out of TIME-WAIT, ICMP.
+//! The queue of control packets that no connection sends: RSTs, SYN-ACKs, ACKs in TIME-WAIT, and ICMP.
 
 use std::collections::VecDeque;
 
@@ -8,7 +8,7 @@ use crate::ip;
 use crate::tcp::Tuple;
 use crate::tcp::segment::{self, Flags, Segment};
 
-/// Replies that may wait to be sent; in a flood the rest is dropped, as on a full link.
+/// The queue's limit. Further replies are dropped, as on a congested link.
 const REPLIES_MAX: usize = 4096;
 
 /// Replies that wait to be sent, each a whole packet.
@@ -17,7 +17,7 @@ pub(crate) struct Replies {
     waiting: VecDeque<Reply>,
 }
 
-/// A packet and whether it is for this host itself.
+/// A packet, and whether it goes to loopback.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Reply {
     #[serde(with = "serde_bytes")]
@@ -32,19 +32,19 @@ impl Replies {
         }
     }
 
-    /// Puts packets for others in front of those that wait.
+    /// Inserts non-loopback packets at the front of the queue.
     pub(crate) fn push_first(&mut self, packets: Vec<Vec<u8>>) {
         for packet in packets.into_iter().rev() {
             self.waiting.push_front(Reply { packet, looped: false });
         }
     }
 
-    /// Whether each is a packet that can be sent.
+    /// Checks that every queued reply is a valid IP packet.
     pub(crate) fn is_consistent(&self) -> bool {
         self.waiting.iter().all(|reply| ip::is_whole(&reply.packet))
     }
 
-    /// Those for this host itself.
+    /// The queued loopback packets.
     pub(crate) fn looped(&self) -> impl Iterator<Item = &[u8]> {
         self.waiting.iter().filter(|reply| reply.looped).map(|reply| reply.packet.as_slice())
     }
@@ -76,7 +76,7 @@ impl Replies {
     }
 }
 
-/// What the IP header of a reply says.
+/// The per-socket fields of a reply's IP header.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Looks {
     pub(crate) ttl: u8,
@@ -90,7 +90,7 @@ impl Default for Looks {
     }
 }
 
-/// The RST that answers `segment` (RFC 9293, 3.10.7.1); `None` if it must not be answered.
+/// The RST to send in reply to `segment` (RFC 9293, 3.10.7.1), or `None` if `segment` is itself an RST.
 pub(crate) fn reset_for(tuple: &Tuple, segment: &Segment<'_>) -> Option<segment::Header> {
     if segment.has(Flags::RST) {
         return None;

@@ -1,10 +1,10 @@
-//! Numbered places that remember how often they were used.
+//! A generational slab, with dirty tracking for pre-copy.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// A vector with holes. A place that is used again has a new generation, so that old names don't fit.
+/// A vector of reusable slots. Each reuse increments the slot's generation, so that stale IDs don't match.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Slab<T> {
     places: Vec<Place<T>>,
@@ -15,29 +15,30 @@ pub(crate) struct Slab<T> {
 struct Place<T> {
     generation: u32,
     value: Option<T>,
-    /// It has not been touched since [`Slab::mark_precopied`].
+    /// The value has not been borrowed mutably since [`Slab::mark_precopied`].
     #[serde(skip)]
     precopied: bool,
 }
 
-/// A slab without the values that were precopied.
+/// A slab without its pre-copied values.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Rest<T> {
-    /// How many places there are.
+    /// The total number of slots.
     places: u32,
-    /// Those with a value that was precopied.
+    /// The indices of the omitted slots.
     #[serde(rename = "told")]
     precopied: Vec<u32>,
-    /// All others.
+    /// All other slots, with their indices.
     others: Vec<(u32, Place<T>)>,
     free: Vec<u32>,
 }
 
-/// Values that were precopied, most of them where they will be in the slab: thousands would take milliseconds to move.
+/// Pre-copied values, mostly stored at their final index: moving thousands in the pause would take milliseconds.
 #[derive(Clone, Debug)]
 pub(crate) struct Copies<T> {
     places: Vec<Place<T>>,
-    /// Those far beyond the others. An index is a number that somebody sent, and must not decide how much memory is taken.
+    /// Values with implausibly large indices. The peer supplies the index, so it must not determine an allocation's
+    /// size.
     far: BTreeMap<u32, Place<T>>,
     added: usize,
 }
@@ -55,9 +56,9 @@ impl<T> Default for Copies<T> {
 }
 
 impl<T> Copies<T> {
-    /// Of those that have one index the last counts.
+    /// Adds a value, replacing any earlier one with the same index.
     pub(crate) fn add(&mut self, index: u32, generation: u32, value: T) {
-        /// So many places may be empty, beside one for each value.
+        /// The number of empty slots allowed, in addition to one per value.
         const SLACK: usize = 1024;
         self.added += 1;
         let place = Place { generation, value: Some(value), precopied: false };
@@ -78,7 +79,7 @@ impl<T> Default for Slab<T> {
 }
 
 impl<T> Slab<T> {
-    /// Puts a value into a free place. Returns its index and generation.
+    /// Stores `make(index, generation)` in a free slot and returns the index.
     pub(crate) fn insert(&mut self, make: impl FnOnce(u32, u32) -> T) -> u32 {
         let index = self.free.pop().unwrap_or_else(|| {
             self.places.push(Place::empty());
@@ -109,7 +110,7 @@ impl<T> Slab<T> {
         place.value.as_mut()
     }
 
-    /// Notes that somebody has a copy of this value; it counts until the value is touched.
+    /// Marks a value as pre-copied, until it is next borrowed mutably.
     pub(crate) fn mark_precopied(&mut self, index: u32) {
         if let Some(place) = self.places.get_mut(index as usize) {
             place.precopied = place.value.is_some();
@@ -124,7 +125,7 @@ impl<T> Slab<T> {
         self.places.iter_mut().for_each(|place| place.precopied = false);
     }
 
-    /// A copy without the values that were precopied.
+    /// Clones the slab without its pre-copied values.
     pub(crate) fn rest(&self) -> Rest<T>
     where
         T: Clone,
@@ -138,13 +139,13 @@ impl<T> Slab<T> {
         }
     }
 
-    /// The whole slab: the rest, and those of the copies that it names. Fails with the index of a place that is missing or there twice.
+    /// Rebuilds a slab from `rest` and the copies that it refers to. Fails with the index of a missing or duplicate
+    /// slot.
     pub(crate) fn complete(rest: Rest<T>, copies: Copies<T>) -> Result<Slab<T>, u32> {
         let Rest { places: count, precopied, others, free } = rest;
         if precopied.len() + others.len() != count as usize {
             return Err(count);
         }
-        // By place.
         let mut is_set = vec![false; count as usize];
         let mut set =
             |index: u32| is_set.get_mut(index as usize).is_some_and(|is_set| !std::mem::replace(is_set, true));
@@ -177,7 +178,7 @@ impl<T> Slab<T> {
         })
     }
 
-    /// Whether the list of free places is right; for images.
+    /// Checks the free list of a slab read from an image.
     pub(crate) fn is_consistent(&self) -> bool {
         let mut free = self.free.clone();
         free.sort_unstable();

@@ -1,4 +1,4 @@
-//! A socket as the stack keeps it.
+//! The stack's internal representation of a socket.
 
 use std::net::SocketAddr;
 
@@ -12,25 +12,25 @@ use crate::{SocketError, SocketId, TcpOptions};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Socket {
     pub(crate) id: SocketId,
-    /// What it was bound to by name (or by listening); `None` for accepted connections and chosen ports.
+    /// The address from `bind` or `listen`; `None` for accepted and auto-bound connections.
     pub(crate) bound: Option<SocketAddr>,
     pub(crate) options: TcpOptions,
     pub(crate) error: Option<SocketError>,
     pub(crate) kind: Kind,
-    /// It is in the queue of those to send.
+    /// The socket is in the stack's `ready` queue.
     pub(crate) ready: bool,
-    /// It is in the queue of those that changed.
+    /// The socket is in the stack's `changed` queue.
     pub(crate) changed: bool,
-    /// Slot of the listener in whose accept queue it waits.
+    /// The slot of the listener whose accept queue holds this socket.
     pub(crate) waits_at: Option<u32>,
-    /// It counts as a connection on its local port.
+    /// The socket is included in its local port's connection count.
     pub(crate) counted: bool,
 }
 
-/// What a socket is at the moment.
+/// A socket's current role.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Kind {
-    /// Neither listens nor is connected.
+    /// Neither listening nor connected.
     Idle,
     Listener(Listener),
     Connection(Box<Connection>),

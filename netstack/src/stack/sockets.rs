@@ -1,4 +1,4 @@
-//! The calls a program makes, as the bridge passes them on.
+//! The socket calls: `bind`, `listen`, `connect`, `send` and so on.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -20,7 +20,7 @@ impl Stack {
         self.sockets.insert(|index, generation| Socket::new(SocketId::new(index, generation), options))
     }
 
-    /// What the socket looks like now. A socket that does not exist looks closed.
+    /// Returns the socket's current status, or [`Status::CLOSED`] if it doesn't exist.
     #[must_use]
     pub fn status(&self, id: SocketId) -> Status {
         let mut status = Status::CLOSED;
@@ -52,13 +52,13 @@ impl Stack {
         Env { now, config: &self.config, options: &socket.options }
     }
 
-    /// A new TCP socket, bound to nothing.
+    /// `socket(2)`: creates an unbound TCP socket.
     pub fn tcp_open(&mut self) -> SocketId {
         let slot = self.insert_socket(TcpOptions::default());
         self.sockets.get(slot).map_or(SocketId::new(slot, 0), |socket| socket.id)
     }
 
-    /// `bind(2)`: port 0 picks a free one. `[::]` takes IPv4 as well unless `IPV6_V6ONLY` is set.
+    /// `bind(2)`: port 0 picks a free port. `[::]` also covers IPv4 unless `IPV6_V6ONLY` is set.
     pub fn tcp_bind(&mut self, id: SocketId, address: SocketAddr, reuse: Reuse) -> Result<()> {
         let socket = self.socket(id).ok_or(SocketError::NoSuchSocket)?;
         if socket.bound.is_some() || !matches!(socket.kind, Kind::Idle) {
@@ -87,14 +87,14 @@ impl Stack {
         Ok(())
     }
 
-    /// The address of a claim with its port, which is chosen if it is 0.
+    /// Checks `claim` for conflicts and returns the address to bind, choosing an ephemeral port for port 0.
     fn claim_port(&mut self, slot: u32, claim: Claim) -> Result<SocketAddr> {
         if claim.address.port() != 0 {
             let taken = self.ports.conflicts(&self.sockets, &claim, slot);
             return if taken { Err(SocketError::AddressInUse) } else { Ok(claim.address) };
         }
         let start = self.keys.random();
-        // Ports that nobody is on come first; those that may be shared are a last resort.
+        // Prefer unused ports; share one only as a last resort.
         for only_free in [true, false] {
             for port in ephemeral(self.config.ephemeral_ports, start, false) {
                 if only_free && self.ports.is_used(port) {
@@ -115,7 +115,7 @@ impl Stack {
         let has_v6 = self.config.addresses.iter().any(IpAddr::is_ipv6);
         let socket = self.socket_mut(id).ok_or(SocketError::NoSuchSocket)?;
         if socket.waits_at.is_some() {
-            // It is nobody's before it is accepted, even if it has been reset meanwhile.
+            // A socket in an accept queue doesn't belong to the program yet, even if its connection was reset.
             return Err(SocketError::InvalidArgument);
         }
         match &mut socket.kind {
@@ -156,19 +156,19 @@ impl Stack {
         Ok(())
     }
 
-    /// The longest established connection that waits at a listener.
+    /// `accept(2)`: removes the oldest connection from a listener's accept queue.
     pub fn tcp_accept(&mut self, now: Instant, id: SocketId) -> Option<SocketId> {
         self.clock.enter(now);
         let slot = self.socket_mut(id)?.listener_mut()?.queue.pop_front()?;
         let socket = self.sockets.get_mut(slot)?;
         socket.waits_at = None;
         let accepted = socket.id;
-        // What came while it waited is news to whoever has it now.
+        // Report the events that occurred while the socket was queued.
         self.note_change(slot);
         Some(accepted)
     }
 
-    /// `connect(2)`: starts the handshake; [`Stack::status`] tells how it goes.
+    /// `connect(2)`: starts the handshake. [`Stack::status`] reports its progress.
     pub fn tcp_connect(&mut self, now: Instant, id: SocketId, remote: SocketAddr) -> Result<()> {
         let now = self.clock.enter(now);
         let socket = self.socket(id).ok_or(SocketError::NoSuchSocket)?;
@@ -218,7 +218,7 @@ impl Stack {
         Ok(())
     }
 
-    /// The unspecified address stands for this host, as on Linux.
+    /// Resolves the destination of `connect`. As on Linux, the unspecified address means loopback.
     fn connect_target(&self, target: IpAddr) -> Result<IpAddr> {
         let target = match target {
             IpAddr::V4(address) if address.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
@@ -228,7 +228,7 @@ impl Stack {
         //= https://www.rfc-editor.org/rfc/rfc9293#section-3.9.1.1
         //# A TCP implementation MUST reject as an error a local OPEN call for an invalid remote IP address (e.g., a
         //# broadcast or multicast address) (MUST-46).
-        // No link is spoken to here, so what is known on one link only is known nowhere.
+        // The stack has no link layer, so other hosts' link-local addresses are unreachable.
         let on_link = matches!(target, IpAddr::V6(address) if address.is_unicast_link_local());
         let reachable = ip::is_unicast(target) && (!on_link || self.is_own(target));
         if reachable { Ok(target) } else { Err(SocketError::NetworkUnreachable) }
@@ -248,11 +248,11 @@ impl Stack {
                     (IpAddr::V6(_), IpAddr::V4(_)) => return Err(SocketError::NetworkUnreachable),
                     _ => {}
                 }
-                // A loopback address can't talk to the world.
+                // A loopback source address can't reach other hosts.
                 if local.is_loopback() && !self.is_looped(target) {
                     return Err(SocketError::InvalidArgument);
                 }
-                // Linux: IP_FREEBIND lets a socket listen where nobody is yet, but not speak for somebody else.
+                // As on Linux, IP_FREEBIND allows listening on a non-local address, but not connecting from one.
                 if !self.is_looped(local) {
                     return Err(SocketError::NetworkUnreachable);
                 }
@@ -267,10 +267,10 @@ impl Stack {
         }
     }
 
-    /// RFC 6056: a port from which nobody talks to that peer yet.
+    /// Chooses an ephemeral port that makes the 4-tuple unique (RFC 6056).
     fn choose_port(&mut self, tuple: &Tuple) -> Result<u16> {
         let start = self.keys.port_offset(tuple);
-        // A connection in TIME-WAIT may be replaced, but only if nothing else is to be had.
+        // Replace a TIME-WAIT connection only if no other port is free.
         for reuse_time_wait in [false, true] {
             for port in ephemeral(self.config.ephemeral_ports, start, true) {
                 if !self.ports.owners(port).is_empty() {
@@ -289,7 +289,7 @@ impl Stack {
         Err(SocketError::AddressNotAvailable)
     }
 
-    /// Makes sure that `tuple` is free. Returns an ISN beyond what a connection in TIME-WAIT there used.
+    /// Checks that `tuple` is free, or frees it from TIME-WAIT and returns an ISN above the old connection's numbers.
     fn make_way(&mut self, now: Instant, tuple: &Tuple) -> Result<Option<u32>> {
         match self.flows.get(tuple).copied() {
             None => Ok(None),
@@ -298,7 +298,7 @@ impl Stack {
                 //= https://www.rfc-editor.org/rfc/rfc6191#section-2
                 //# An active opener takes a place in TIME-WAIT again once a timestamp can tell the two connections
                 //# apart.
-                // RFC 6191: timestamps tell old segments from new ones if a tick has passed.
+                // RFC 6191: timestamps distinguish old segments from new ones once the clock has ticked.
                 if !entry.timestamps || now.since(entry.timestamp_recent_at).as_secs() < 1 {
                     return Err(SocketError::AddressNotAvailable);
                 }
@@ -310,7 +310,7 @@ impl Stack {
         }
     }
 
-    /// Why a connection can't be used.
+    /// The error for a send on a socket that can't send.
     fn unusable(socket: &Socket) -> SocketError {
         match &socket.kind {
             Kind::Connection(connection) if connection.state == State::Closed => {
@@ -321,8 +321,9 @@ impl Stack {
         }
     }
 
-    /// Lets `fill` write into the send buffer, at most [`Status::send_space`] bytes in two parts, or 256 KiB if that is less; it
-    /// returns how many it wrote, from the start of the first part on. Returns that number.
+    /// `send(2)`: passes `fill` two slices of free send buffer, together at most [`Status::send_space`] bytes and at
+    /// most 256 KiB. `fill` writes to them in order and returns the number of bytes written, which this method returns
+    /// too.
     pub fn tcp_send_with(
         &mut self,
         now: Instant,
@@ -342,8 +343,8 @@ impl Stack {
         Ok(written)
     }
 
-    /// Lets `take` read what was received, in two parts; it returns how many bytes it consumed. The window update follows
-    /// by itself. Returns that number.
+    /// `recv(2)`: passes `take` the received data as two slices. `take` returns the number of bytes consumed, which
+    /// this method returns too. The stack sends a window update if needed.
     pub fn tcp_recv_with(
         &mut self,
         now: Instant,
@@ -363,7 +364,7 @@ impl Stack {
         Ok(taken)
     }
 
-    /// `send(MSG_OOB)`: queues what there is room for and marks the last byte of it as urgent. Returns how much it was.
+    /// `send(MSG_OOB)`: queues as much of `bytes` as fits, and marks the last queued byte as urgent. Returns the count.
     pub fn tcp_send_urgent(&mut self, now: Instant, id: SocketId, bytes: &[u8]) -> Result<usize> {
         let now = self.clock.enter(now);
         let socket = self.socket(id).ok_or(SocketError::NoSuchSocket)?;
@@ -375,9 +376,9 @@ impl Stack {
         written.ok_or(SocketError::NotConnected)
     }
 
-    /// `recv(MSG_OOB)`, with `MSG_PEEK` if `peek`: the urgent byte; none if it is announced and has not come (EAGAIN, or
-    /// the end of the stream if [`Status::peer_closed`]). [`SocketError::InvalidArgument`] if there is none to take, or if
-    /// `SO_OOBINLINE` keeps it in the stream.
+    /// `recv(MSG_OOB)`, with `MSG_PEEK` if `peek` is set. Returns the urgent byte, or `None` if it has been announced
+    /// but not received (EAGAIN, or end of stream if [`Status::peer_closed`]). Fails with
+    /// [`SocketError::InvalidArgument`] if there is no urgent byte or `SO_OOBINLINE` is set.
     pub fn tcp_recv_urgent(&mut self, id: SocketId, peek: bool) -> Result<Option<u8>> {
         let socket = self.socket_mut(id).ok_or(SocketError::NoSuchSocket)?;
         let Kind::Connection(connection) = &mut socket.kind else {
@@ -390,7 +391,7 @@ impl Stack {
         }
     }
 
-    /// Queues bytes beyond [`Status::send_space`]: for a freeze, where what waited in the socketpair has to go along.
+    /// Queues `data` regardless of [`Status::send_space`], so that a driver can flush its own buffers before a freeze.
     pub fn tcp_send_over(&mut self, now: Instant, id: SocketId, data: &[u8]) -> Result<()> {
         let now = self.clock.enter(now);
         let socket = self.socket(id).ok_or(SocketError::NoSuchSocket)?;
@@ -409,7 +410,7 @@ impl Stack {
         match &socket.kind {
             Kind::Idle => return Err(SocketError::NotConnected),
             Kind::Listener(_) => {
-                // Linux: shutdown(SHUT_RD) on a listener ends listening; the socket stays bound.
+                // As on Linux, shutdown(SHUT_RD) stops a listener but leaves it bound.
                 if how != Shutdown::Write {
                     self.stop_listening(now, id.index());
                     if let Some(socket) = self.sockets.get_mut(id.index()) {
@@ -441,8 +442,8 @@ impl Stack {
         Ok(())
     }
 
-    /// The program closed its last descriptor: a FIN follows what is queued, and the stack keeps the orphan till it ends.
-    /// The socket's name means nothing any more.
+    /// `close(2)`: sends a FIN after the queued data. The stack keeps the connection as an orphan until it terminates.
+    /// `id` must not be used again.
     pub fn tcp_close(&mut self, now: Instant, id: SocketId) {
         let now = self.clock.enter(now);
         let slot = id.index();
@@ -465,7 +466,7 @@ impl Stack {
         }
     }
 
-    /// Ends the connection with an RST, like `close(2)` with `SO_LINGER` 0 or with unread data. The socket is gone.
+    /// Resets the connection and destroys the socket, like `close(2)` with `SO_LINGER` 0 or with unread data.
     pub fn tcp_abort(&mut self, now: Instant, id: SocketId) {
         let now = self.clock.enter(now);
         let slot = id.index();
@@ -479,7 +480,7 @@ impl Stack {
         self.free(slot);
     }
 
-    /// What waits at a listener that ends is reset, what is half open forgotten (Linux: `inet_csk_listen_stop`).
+    /// Resets the connections in the accept queue and drops the half-open ones (Linux: `inet_csk_listen_stop`).
     fn stop_listening(&mut self, now: Instant, slot: u32) {
         let Some(listener) = self.sockets.get_mut(slot).and_then(Socket::listener_mut) else {
             return;
@@ -496,7 +497,7 @@ impl Stack {
         }
     }
 
-    /// The socket's own and its peer's address. Addresses of IPv4 are never in their IPv6-mapped form.
+    /// The socket's local and remote addresses. IPv4 addresses are never returned in IPv4-mapped form.
     #[must_use]
     pub fn tcp_endpoints(&self, id: SocketId) -> (Option<SocketAddr>, Option<SocketAddr>) {
         let Some(socket) = self.socket(id) else {
@@ -542,15 +543,15 @@ impl Stack {
         }
     }
 
-    /// `SO_ERROR`: the pending error, which is pending no more.
+    /// `SO_ERROR`: returns and clears the pending error.
     pub fn take_error(&mut self, id: SocketId) -> Option<SocketError> {
         self.socket_mut(id)?.error.take()
     }
 }
 
-/// The ephemeral ports in the order in which to try them: from a place that `start` says on, those for `connect` first or
-/// those for `bind` first. Like Linux, the two prefer ports of different parity, so that a port that was just bound and
-/// closed isn't at once the source of a connection to itself.
+/// The ephemeral ports in the order in which to try them, beginning at the offset `start`. As on Linux, `connect` and
+/// `bind` prefer ports of opposite parity, so that connecting to a port that was just bound and closed is unlikely to
+/// pick it as the source port and connect to itself.
 fn ephemeral((first, last): (u16, u16), start: u64, for_connect: bool) -> impl Iterator<Item = u16> {
     let pairs = (u64::from(last.saturating_sub(first)) + 1).div_ceil(2);
     let preferred = u64::from(!for_connect);

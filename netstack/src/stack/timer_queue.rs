@@ -1,8 +1,8 @@
-//! When each of many things is due: an indexed heap.
+//! A priority queue of deadlines, implemented as an indexed heap.
 //!
-//! Each key is in the heap at most once. Moving a deadline later costs nothing until the old one comes, which is what an
-//! acknowledgment does to the retransmission timer each time; moving it earlier costs a sift. Of equal deadlines the smaller
-//! key comes first, so that the order doesn't depend on how the queue came to be, and a thawed one has the same.
+//! Each key is in the heap at most once. Postponing a deadline, as every ACK does to the retransmission timer, is free
+//! until the old deadline expires; advancing one costs a sift. Ties go to the smaller key, so the order doesn't depend
+//! on the queue's history and is the same after a thaw.
 
 use crate::Instant;
 
@@ -13,12 +13,12 @@ const ABSENT: u32 = u32::MAX;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TimerQueue {
     heap: Vec<(Instant, u32)>,
-    /// Where each key is in the heap.
+    /// The heap index of each key.
     position: Vec<u32>,
 }
 
 impl TimerQueue {
-    /// Makes sure that `key` comes up at `deadline` or earlier.
+    /// Schedules `key` for `deadline`, unless it is already scheduled earlier.
     pub(crate) fn at_latest(&mut self, key: u32, deadline: Instant) {
         let slot = key as usize;
         if self.position.len() <= slot {
@@ -44,8 +44,8 @@ impl TimerQueue {
         self.heap.first().copied()
     }
 
-    /// Takes out the first key whose deadline has come. The owner tells what that is really: one that was moved later waits on, so that
-    /// the order doesn't depend on what the deadline was before, and without one there is nothing to do.
+    /// Removes and returns the first key that is due. `really` supplies a key's current deadline: a postponed key is
+    /// requeued, so that the order doesn't depend on old deadlines, and a key without a deadline is dropped.
     pub(crate) fn take_due(&mut self, now: Instant, really: impl Fn(u32) -> Option<Instant>) -> Option<u32> {
         loop {
             let &(noted, key) = self.heap.first()?;
@@ -61,7 +61,7 @@ impl TimerQueue {
         }
     }
 
-    /// Takes out a key.
+    /// Cancels the deadline of `key`.
     pub(crate) fn remove(&mut self, key: u32) {
         let Some(at) = self.position.get(key as usize).copied().filter(|&at| at != ABSENT) else {
             return;

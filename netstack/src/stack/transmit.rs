@@ -1,5 +1,5 @@
-//! Packets out: control replies first, then each connection in turn, one packet at a time. Packets of this host to itself
-//! are taken in again at once and never leave.
+//! Output processing. Control replies go first, then the connections in round-robin order, one packet each. Loopback
+//! packets are processed as input at once and never reach the driver.
 
 use super::Stack;
 use super::receive::Arrival;
@@ -11,14 +11,14 @@ use crate::tcp::connection::{Connection, Emission};
 use crate::tcp::segment::HEADER_MAX;
 use crate::{Config, Instant, TcpOptions};
 
-/// Where the packet being sent is put together.
+/// Buffers in which outgoing packets are assembled.
 #[derive(Debug)]
 pub(super) struct Scratch {
     /// Headers of a segment.
     headers: [u8; 40 + HEADER_MAX],
     /// A reply.
     reply: Vec<u8>,
-    /// Vectors for looped packets, to be used again.
+    /// A pool of buffers for loopback packets.
     spare: Vec<Vec<u8>>,
 }
 
@@ -28,11 +28,11 @@ impl Default for Scratch {
     }
 }
 
-/// What the next packet is made of.
+/// The location of the next packet's bytes.
 enum Plan {
     /// The packet in `scratch.reply`.
     Reply,
-    /// The headers in `scratch.headers` and a stretch of a socket's send buffer.
+    /// The headers in `scratch.headers`, followed by a range of a socket's send buffer.
     Segment {
         slot: u32,
         header_len: usize,
@@ -42,13 +42,13 @@ enum Plan {
     },
 }
 
-/// Vectors kept for looped packets.
+/// The maximum size of the pool of loopback buffers.
 const SPARE_MAX: usize = 8;
 
 impl Stack {
-    /// Says whether packets have arrived that [`Stack::handle_packet`] hasn't been given yet. While that is so, data that came in
-    /// order is acknowledged only when a good part of the window is used up, so that one acknowledgment answers for many
-    /// packets (RFC 9293, 3.10.7.4).
+    /// Tells the stack whether the driver has more received packets for [`Stack::handle_packet`]. While it has, ACKs of
+    /// in-order data are deferred until a significant part of the window is used, so that one ACK covers many packets
+    /// (RFC 9293, 3.10.7.4).
     pub fn set_more_queued(&mut self, more: bool) {
         self.more_queued = more;
         if !more {
@@ -88,7 +88,7 @@ impl Stack {
                     continue;
                 }
                 if reply.packet.len() > self.config.mtu {
-                    // Only echo replies get this long, and only when their requests came in fragments themselves.
+                    // Only the reply to a fragmented echo request can exceed the MTU.
                     let identification = (self.keys.random() & u64::from(u32::MAX)) as u32;
                     let fragments = crate::fragments::split(&reply.packet, self.config.mtu, identification);
                     self.replies.push_first(fragments);
@@ -116,7 +116,7 @@ impl Stack {
             };
             let looped = connection.looped;
             let plan = write_headers(&mut self.scratch.headers, &self.config, options, slot, connection, &emission);
-            // It may have more; others come first.
+            // The connection may have more to send, so requeue it at the back.
             socket.ready = true;
             self.ready.push_back(slot);
             if !looped {
@@ -126,7 +126,7 @@ impl Stack {
         }
     }
 
-    /// Puts a packet of this host to itself into the queue of those that arrive.
+    /// Copies a segment into the loopback queue.
     fn loop_back(&mut self, plan: Plan) {
         let Plan::Segment { slot, header_len, payload: (offset, len), .. } = plan else {
             return;

@@ -1,8 +1,8 @@
 //! SYN cookies (RFC 4987): a handshake that keeps no state until it is complete, for when a listener's SYN queue is full.
 //!
-//! The ISN carries a counter of 64 s ticks (8 bits) and a keyed hash of the connection with an index of the peer's MSS
-//! added to it (24 bits). The low 6 bits of the timestamp carry what was agreed; a peer without timestamps gets neither
-//! window scaling nor SACK, as with Linux.
+//! The ISN holds a counter of 64 s ticks (8 bits), and a keyed hash of the connection plus an index of the peer's MSS
+//! (24 bits). The low 6 bits of the timestamp hold the negotiated options. As on Linux, a peer without timestamps gets
+//! neither window scaling nor SACK.
 
 use std::net::IpAddr;
 
@@ -11,17 +11,17 @@ use super::{Agreed, Tuple};
 use crate::Instant;
 use crate::hash::Keys;
 
-/// Ticks for which a cookie is good, the current one included.
+/// The number of ticks for which a cookie is valid, including the current one.
 const TICKS_GOOD: u32 = 2;
 /// Mask of the timestamp bits that carry options.
 const OPTION_MASK: u32 = 0x3f;
-/// The scale bits that say "no scaling".
+/// The value of the scale bits that means no window scaling.
 const NO_SCALE: u32 = 0xf;
 const SACK_BIT: u32 = 1 << 4;
 const ECN_BIT: u32 = 1 << 5;
 const HASH_MASK: u32 = 0x00ff_ffff;
 
-/// The segment sizes a cookie can tell apart, as Linux has them.
+/// The MSS values that a cookie can encode, the same as on Linux.
 const fn sizes(local: IpAddr) -> [u16; 4] {
     match local {
         IpAddr::V4(_) => [536, 1300, 1440, 1460],
@@ -51,7 +51,7 @@ pub(crate) fn check(keys: &Keys, tuple: &Tuple, irs: u32, iss: u32, now: Instant
     sizes(tuple.local).get(usize::try_from(index).ok()?).copied()
 }
 
-/// A timestamp that carries what was agreed and isn't ahead of the clock.
+/// Encodes the negotiated options in a timestamp that is no later than `value`.
 pub(crate) fn encode_options(value: u32, agreed: Agreed, snd_scale: u8) -> u32 {
     let scale = if agreed.scaling { u32::from(snd_scale) & NO_SCALE } else { NO_SCALE };
     let bits = scale | if agreed.sack { SACK_BIT } else { 0 } | if agreed.ecn { ECN_BIT } else { 0 };
@@ -59,7 +59,7 @@ pub(crate) fn encode_options(value: u32, agreed: Agreed, snd_scale: u8) -> u32 {
     if candidate.wrapping_sub(value).cast_signed() > 0 { candidate.wrapping_sub(OPTION_MASK + 1) } else { candidate }
 }
 
-/// What the echo of such a timestamp says was agreed, and the peer's window scale.
+/// Decodes the negotiated options and the peer's window scale from an echoed timestamp.
 pub(crate) fn decode_options(echo: u32) -> (Agreed, u8) {
     let scale = echo & NO_SCALE;
     let scaling = scale != NO_SCALE;
@@ -91,7 +91,7 @@ mod tests {
             prop_assert_eq!(check(&keys, &tuple(5), irs, iss, Instant::from_millis(at + 128_000)), None);
             prop_assert_eq!(check(&keys, &tuple(6), irs, iss, now), None);
             if other != iss {
-                // Four of 2^24 hashes in two of 2^8 ticks are genuine: a guess is as good as never right.
+                // Only 4 of 2^24 hashes in 2 of 2^8 ticks are valid, so a random guess almost never succeeds.
                 prop_assert!(other.wrapping_sub(iss) < 4 || iss.wrapping_sub(other) < 4 || check(&keys, &tuple(5), irs, other, now).is_none());
             }
         }

@@ -1,6 +1,6 @@
-//! A connection that was asked for and not yet confirmed: an entry of a listener's SYN queue.
+//! Half-open connections: the entries of a listener's SYN queue.
 //!
-//! It is a small record rather than a connection, since a flood makes many of them (Linux: `request_sock`).
+//! An entry is much smaller than a full connection, because a SYN flood creates many (Linux: `request_sock`).
 
 use std::time::Duration;
 
@@ -13,15 +13,15 @@ use super::seq::wire_before;
 use super::{Agreed, MSS_MIN, TIMESTAMP_AGE_MAX, Tuple, default_mss, timestamp};
 use crate::Instant;
 
-/// SYN-ACKs sent again before the entry is dropped (Linux: `tcp_synack_retries`).
+/// The number of SYN-ACK retransmissions before an entry is dropped (Linux: `tcp_synack_retries`).
 //= https://www.rfc-editor.org/rfc/rfc4987#section-3.4
 //# Half-open connections end after five repeated SYN-ACKs.
 pub(crate) const RETRIES_MAX: u8 = 5;
 
-/// Least time between two answers to segments that have no place here (Linux: `tcp_invalid_ratelimit`).
+/// The minimum interval between replies to unacceptable segments (Linux: `tcp_invalid_ratelimit`).
 const ANSWER_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How many time-outs of the SYN-ACK `TCP_DEFER_ACCEPT` waits for data (Linux: `secs_to_retrans`).
+/// Converts a `TCP_DEFER_ACCEPT` duration into a number of SYN-ACK timeouts (Linux: `secs_to_retrans`).
 fn deferred_timeouts(defer: Duration) -> u8 {
     if defer.is_zero() {
         return 0;
@@ -35,7 +35,7 @@ fn deferred_timeouts(defer: Duration) -> u8 {
     timeouts
 }
 
-/// What this side offers in its SYN-ACK.
+/// The parameters of this host's SYN-ACK.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Offer {
     pub(crate) iss: u32,
@@ -58,7 +58,7 @@ pub(crate) struct HalfOpen {
     pub(crate) own_mss: u16,
     pub(crate) snd_scale: u8,
     pub(crate) rcv_scale: u8,
-    /// The window told in the SYN-ACK.
+    /// The window advertised in the SYN-ACK.
     pub(crate) offered: u16,
     pub(crate) timestamp_offset: u32,
     pub(crate) timestamp_recent: u32,
@@ -68,38 +68,38 @@ pub(crate) struct HalfOpen {
     pub(crate) sent_at: Instant,
     /// The final ACK came but the accept queue was full, or no data came with it (`TCP_DEFER_ACCEPT`).
     pub(crate) acked: bool,
-    /// When a segment that has no place here was answered last.
+    /// The time of the last reply to an unacceptable segment, for rate limiting.
     pub(crate) answered_at: Option<Instant>,
 }
 
-/// What a segment means for a half-open connection.
+/// The action to take for a segment that matches a half-open connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Disposition {
-    /// Nothing.
+    /// Ignore the segment.
     Drop,
-    /// The SYN again: so was the SYN-ACK lost.
+    /// The SYN was retransmitted, so resend the SYN-ACK.
     SendSynAck,
-    /// Outside the window: tell where this side stands.
+    /// The segment is unacceptable, so send an ACK.
     SendAck,
-    /// Answer with an RST; the entry stays (RFC 9293, 3.10.7.4).
+    /// Reply with an RST, but keep the entry (RFC 9293, 3.10.7.4).
     Reject,
-    /// The peer gave up.
+    /// The peer sent a valid RST, so drop the entry.
     Remove,
     /// The handshake is complete.
     Complete,
 }
 
-/// What to do when a SYN-ACK wasn't answered in time.
+/// The action to take when the SYN-ACK timer expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OnTimeout {
     SendSynAck,
-    /// Until the next deadline.
+    /// Send nothing until the next deadline.
     Wait,
     Remove,
 }
 
 impl HalfOpen {
-    /// Judges a SYN and makes the entry for it.
+    /// Creates the entry for a SYN, negotiating its options.
     pub(crate) fn new(tuple: Tuple, listener: u32, now: Instant, syn: &Segment<'_>, offer: Offer, ecn: bool) -> Self {
         let options = &syn.options;
         let scaling = options.window_scale.is_some();
@@ -127,7 +127,7 @@ impl HalfOpen {
         }
     }
 
-    /// Makes the entry again from the final ACK, which brings back a cookie that stood for `mss`.
+    /// Reconstructs the entry from a final ACK with a valid SYN cookie, which encoded `mss`.
     pub(crate) fn from_cookie(
         tuple: Tuple,
         listener: u32,
@@ -207,14 +207,14 @@ impl HalfOpen {
         self.sent_at + RTO_INITIAL.saturating_mul(1 << self.timeouts.min(7)).min(RTO_MAX)
     }
 
-    /// The deadline came; the listener has `TCP_DEFER_ACCEPT` set to `defer` (Linux: `syn_ack_recalc`).
+    /// Handles the SYN-ACK timer. `defer` is the listener's `TCP_DEFER_ACCEPT` (Linux: `syn_ack_recalc`).
     pub(crate) fn on_timeout(&mut self, now: Instant, defer: Duration) -> OnTimeout {
         let deferred = deferred_timeouts(defer);
         let waits_for_data = self.acked && deferred > 0;
         if self.timeouts >= RETRIES_MAX && (!waits_for_data || self.timeouts >= deferred) {
             return OnTimeout::Remove;
         }
-        // A peer that has acknowledged is left in peace, until at the end of the time its ACK is to come once more.
+        // If the peer has sent its ACK, resend the SYN-ACK only when the deferral ends, to elicit another ACK.
         let next = self.timeouts.saturating_add(1);
         let quiet = waits_for_data && next < deferred;
         self.timeouts = next;
@@ -222,12 +222,13 @@ impl HalfOpen {
         if quiet { OnTimeout::Wait } else { OnTimeout::SendSynAck }
     }
 
-    /// Whether a bare final ACK isn't enough yet.
+    /// Whether `TCP_DEFER_ACCEPT` still requires data to complete the handshake.
     pub(crate) fn waits_for_data(&self, defer: Duration) -> bool {
         self.timeouts < deferred_timeouts(defer)
     }
 
-    /// Whether a segment that has no place here may be answered now. Only segments without data can be part of a loop.
+    /// Applies the rate limit for replies to unacceptable segments. Data segments are exempt: they can't cause an ACK
+    /// loop.
     pub(crate) fn may_answer(&mut self, now: Instant, segment: &Segment<'_>) -> bool {
         if segment.len() > 0 && !segment.has(Flags::SYN) {
             return true;
@@ -239,7 +240,7 @@ impl HalfOpen {
         may
     }
 
-    /// Whether the parts agree with each other; for images.
+    /// Checks the invariants of an entry read from an image.
     pub(crate) fn is_consistent(&self) -> bool {
         self.snd_scale <= super::receive::SCALE_MAX
             && self.rcv_scale <= super::receive::SCALE_MAX
@@ -247,7 +248,7 @@ impl HalfOpen {
             && self.tuple.local.is_ipv4() == self.tuple.remote.is_ipv4()
     }
 
-    /// How long the handshake has taken, if nothing had to be repeated.
+    /// The handshake's RTT, unless the SYN-ACK was retransmitted.
     pub(crate) fn round_trip(&self, now: Instant) -> Option<Duration> {
         (self.timeouts == 0).then(|| now.since(self.sent_at))
     }
@@ -274,7 +275,7 @@ impl HalfOpen {
             return if segment.has(Flags::RST) { Disposition::Drop } else { Disposition::SendAck };
         }
         if segment.has(Flags::RST) {
-            // RFC 5961 (3.2): only an exact hit resets.
+            // RFC 5961 (3.2): an RST is valid only at exactly RCV.NXT.
             return if segment.seq == expected { Disposition::Remove } else { Disposition::SendAck };
         }
         if segment.has(Flags::SYN) {

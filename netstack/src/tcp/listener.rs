@@ -1,7 +1,7 @@
 //! A listening socket: its queues and their bounds.
 //!
-//! The bounds are Linux's: the accept queue holds one more than the backlog; while it is full, SYNs are dropped, and a
-//! final ACK is ignored so that the peer's data or the SYN-ACK's timer tries again.
+//! The bounds are Linux's: the accept queue holds one more than the backlog. While it is full, SYNs are dropped and
+//! final ACKs are ignored; the handshake is retried by the peer's data or by the SYN-ACK timer.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,20 +10,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::Instant;
 
-/// Ceiling of a backlog (Linux: `somaxconn`).
+/// The maximum backlog (Linux: `somaxconn`).
 pub(crate) const BACKLOG_MAX: u32 = 4096;
 
-/// The part of a socket that listens.
+/// The state of a listening socket.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Listener {
     pub(crate) backlog: u32,
-    /// Half-open connections.
+    /// The number of half-open connections.
     pub(crate) half_open: u32,
-    /// Slots of connections that wait to be accepted, the longest waiting first.
+    /// The accept queue: socket slots, oldest first.
     pub(crate) queue: VecDeque<u32>,
-    /// SYNs and final ACKs that found no room.
+    /// The number of SYNs and final ACKs that found a queue full.
     pub(crate) overflows: u64,
-    /// When a SYN was last answered with a cookie.
+    /// The time at which the last SYN cookie was sent.
     pub(crate) cookie_sent_at: Option<Instant>,
 }
 
@@ -41,9 +41,9 @@ impl Listener {
         self.queue.len() > self.backlog as usize
     }
 
-    /// Whether an ACK out of the blue may carry a cookie (Linux: `tcp_synq_no_recent_overflow`).
+    /// Whether an ACK that matches no connection may carry a SYN cookie (Linux: `tcp_synq_no_recent_overflow`).
     pub(crate) fn expects_cookies(&self, now: Instant) -> bool {
-        /// Longer than any cookie is good.
+        /// Roughly the maximum lifetime of a cookie.
         const RECENT: Duration = Duration::from_secs(120);
         self.cookie_sent_at.is_some_and(|at| now.since(at) < RECENT)
     }

@@ -1,4 +1,9 @@
-//! One TCP connection, from its sequence numbers up. Nothing here knows packets' way in or out, or other connections.
+//! The TCP protocol for a single connection, independent of packet I/O and of other connections.
+//!
+//! * [`connection`], [`half_open`], [`time_wait`], [`listener`], [`cookie`]: the state machine.
+//! * [`send`], [`receive`], [`ring`], [`urgent`]: the two byte streams.
+//! * [`congestion`], [`recovery`], [`rtt`], [`timers`]: congestion control and loss recovery.
+//! * [`segment`], [`seq`]: the wire format.
 
 pub(crate) mod congestion;
 pub(crate) mod connection;
@@ -22,7 +27,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Config, Instant, TcpOptions};
 
-/// The two ends of a connection.
+/// The 4-tuple that identifies a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Tuple {
     pub(crate) local: IpAddr,
@@ -41,7 +46,7 @@ impl Tuple {
     }
 }
 
-/// What surrounds a connection while something happens to it.
+/// The context of a call on a connection: the time, the stack's configuration and the socket's options.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Env<'a> {
     pub(crate) now: Instant,
@@ -49,15 +54,15 @@ pub(crate) struct Env<'a> {
     pub(crate) options: &'a TcpOptions,
 }
 
-/// The timestamp clock: milliseconds, moved by a secret that differs from peer to peer.
+/// The timestamp clock: milliseconds plus a secret per-peer offset.
 pub(crate) const fn timestamp(now: Instant, offset: u32) -> u32 {
     ((now.as_millis() & 0xffff_ffff) as u32).wrapping_add(offset)
 }
 
-/// Age at which a timestamp of the peer means nothing any more (RFC 7323, 5.5).
+/// The age at which TS.Recent becomes invalid (RFC 7323, 5.5).
 pub(crate) const TIMESTAMP_AGE_MAX: std::time::Duration = std::time::Duration::from_secs(24 * 24 * 3600);
 
-/// What both sides agreed on in their SYNs.
+/// The options negotiated in the handshake.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Agreed {
     pub(crate) timestamps: bool,
@@ -77,5 +82,5 @@ pub(crate) const fn default_mss(local: IpAddr) -> u16 {
     }
 }
 
-/// Least segment size accepted from a peer; smaller ones are attacks on the sender (Linux: `tcp_min_snd_mss`).
+/// The minimum MSS accepted from a peer, against resource exhaustion by tiny segments (Linux: `tcp_min_snd_mss`).
 pub(crate) const MSS_MIN: u16 = 48;

@@ -14,11 +14,11 @@ use super::urgent::{NoUrgent, Urgent, UrgentByte};
 use crate::Instant;
 use crate::time::is_measurable;
 
-/// Ranges kept out of order; a peer that makes more has its data dropped and must send it again.
+/// The maximum number of out-of-order ranges. Data that would create more is dropped, and the peer retransmits it.
 const RANGES_MAX: usize = 2048;
-/// What a connection may hold unread before it has shown that it needs more. Several super-packets fit.
+/// The receive buffer's limit before autotuning raises it. It holds several GSO packets.
 pub(crate) const INITIAL_LIMIT: usize = 256 << 10;
-/// Longest shift RFC 7323 allows.
+/// The maximum window scale (RFC 7323).
 pub(crate) const SCALE_MAX: u8 = 14;
 
 /// A run of bytes that arrived out of order.
@@ -26,21 +26,21 @@ pub(crate) const SCALE_MAX: u8 = 14;
 struct Range {
     start: Seq,
     end: Seq,
-    /// When it last grew, as a counter: RFC 2018 wants the freshest first.
+    /// A counter value from the range's last growth. RFC 2018 requires reporting the most recent range first.
     stamp: u64,
 }
 
-/// Takes bytes that are next in the stream, in three parts, and returns how many of them: what it leaves is kept to be read.
+/// A callback that is offered in-order data as three slices and returns the bytes consumed. The remainder is buffered.
 pub(crate) type Deliver<'a> = dyn FnMut([&[u8]; 3]) -> usize + 'a;
 
-/// What taking in a segment's payload did.
+/// The result of [`Receiver::insert`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Inserted {
-    /// Bytes that became readable, those delivered at once included.
+    /// The number of bytes that became readable, including those delivered directly.
     pub(crate) readable: usize,
-    /// Bytes that were delivered at once; some may have been readable before.
+    /// The number of bytes that the callback consumed, which may include previously buffered data.
     pub(crate) delivered: usize,
-    /// The segment left or met a gap, or was a duplicate: acknowledge at once (RFC 5681, 4.2).
+    /// The segment created or filled a gap, or was a duplicate, so it needs an immediate ACK (RFC 5681, 4.2).
     pub(crate) out_of_order: bool,
     /// The peer's FIN was reached.
     pub(crate) finished: bool,
@@ -80,7 +80,7 @@ struct Autotune {
 }
 
 impl Receiver {
-    /// A receiver before the peer's SYN; `scale` is what will be offered.
+    /// Creates an unsynchronized receiver. Its buffer is fixed at `limit`, or else autotuned up to `limit_max`.
     pub(crate) fn new(limit: Option<usize>, limit_max: usize) -> Self {
         let limit_max = limit_max.max(4096);
         Receiver {
@@ -102,12 +102,12 @@ impl Receiver {
         }
     }
 
-    /// The shift to offer so that the largest window can be told.
+    /// The smallest window scale that can express a window of `limit_max` bytes.
     pub(crate) fn scale_to_offer(limit_max: usize) -> u8 {
         (0..SCALE_MAX).find(|&scale| limit_max >> scale <= usize::from(u16::MAX)).unwrap_or(SCALE_MAX)
     }
 
-    /// The peer's SYN arrived. `offered` is the window that was or will be told in this side's SYN.
+    /// Initializes the sequence space from the peer's SYN. `offered` is the window in this host's SYN or SYN-ACK.
     pub(crate) fn synchronize(&mut self, irs: Seq, scale: u8, offered: usize) {
         self.irs = irs;
         self.nxt = irs + 1;
@@ -131,22 +131,22 @@ impl Receiver {
         self.scale
     }
 
-    /// Most that may be held unread.
+    /// The current size limit of the receive buffer.
     pub(crate) const fn limit(&self) -> usize {
         self.limit
     }
 
-    /// Right end of what the peer may send.
+    /// The right edge of the advertised window.
     pub(crate) const fn edge(&self) -> Seq {
         self.edge
     }
 
-    /// The window the peer knows of.
+    /// The remainder of the advertised window.
     pub(crate) fn window(&self) -> usize {
         self.edge.since(self.nxt)
     }
 
-    /// Bytes that can be read at once: a read ends at the urgent mark, and the byte before it isn't in the stream.
+    /// The number of bytes that one read can return. A read stops at the urgent mark and skips an out-of-band byte.
     pub(crate) fn readable(&self) -> usize {
         match self.urgent {
             None => self.ring.len(),
@@ -162,7 +162,7 @@ impl Receiver {
         !self.ranges.is_empty()
     }
 
-    /// Blocks there would be to report, had an option room for all.
+    /// The number of SACK blocks to report, ignoring the option's size limit.
     pub(crate) fn blocks_len(&self) -> usize {
         self.ranges.len() + usize::from(self.dsack.is_some()) + usize::from(self.lone_fin().is_some())
     }
@@ -171,7 +171,7 @@ impl Receiver {
         self.autotune.rtt
     }
 
-    /// End of the out-of-order data furthest right.
+    /// The end of the highest out-of-order range.
     pub(crate) fn rightmost(&self) -> Option<Seq> {
         self.ranges.last().map(|range| range.end)
     }
@@ -194,7 +194,7 @@ impl Receiver {
         self.ring.parts(0, self.readable())
     }
 
-    /// Drops what the program has read.
+    /// Removes `bytes` that the program has read from the buffer.
     pub(crate) fn consume(&mut self, now: Instant, bytes: usize, rtt: Option<Duration>) {
         self.ring.consume(bytes);
         if self.urgent.is_some_and(|urgent| urgent.at < self.base()) {
@@ -203,14 +203,14 @@ impl Receiver {
         self.note_read(now, bytes, rtt);
     }
 
-    /// The program has been given bytes: grows the limit if it keeps up.
+    /// Records a read by the program, for autotuning.
     pub(crate) fn note_read(&mut self, now: Instant, bytes: usize, rtt: Option<Duration>) {
         if self.autotune.enabled {
             self.adjust_limit(now, bytes, rtt);
         }
     }
 
-    /// Linux's `tcp_rcv_space_adjust`: what was read within a round trip says what the next one can bring.
+    /// Sizes the buffer from the amount read in the last round trip (Linux: `tcp_rcv_space_adjust`).
     fn adjust_limit(&mut self, now: Instant, bytes: usize, rtt: Option<Duration>) {
         let tune = &mut self.autotune;
         tune.copied += bytes;
@@ -223,8 +223,8 @@ impl Receiver {
         }
         if tune.copied > tune.space {
             tune.space = tune.copied;
-            // Twice, since in slow start the peer sends twice as much the next round; and half again, since what is
-            // being read is in flight a second time when window updates are late.
+            // A factor of 2, because in slow start the peer doubles its rate each round, times 1.5, to allow for late
+            // window updates.
             let wanted = tune.copied.saturating_mul(3) + (16 << 10);
             self.limit = self.limit.max(wanted.min(self.limit_max));
         }
@@ -232,7 +232,7 @@ impl Receiver {
         tune.copied_from = now;
     }
 
-    /// Without timestamps of its own to go by, a receiver measures how long a window takes to arrive.
+    /// Estimates the RTT on the receiving side, as the time that one window of data takes to arrive.
     fn measure_round_trip(&mut self, now: Instant) {
         let window = self.window();
         let tune = &mut self.autotune;
@@ -247,16 +247,16 @@ impl Receiver {
         tune.rtt_target = self.nxt + window;
     }
 
-    /// Fixes the limit (`SO_RCVBUF`). What was promised stays promised.
+    /// Sets a fixed limit (`SO_RCVBUF`) and disables autotuning. The window already advertised doesn't shrink.
     pub(crate) fn set_limit(&mut self, limit: usize) {
         self.limit = limit.max(2048);
         self.limit_max = self.limit_max.max(self.limit);
         self.autotune.enabled = false;
     }
 
-    /// An urgent pointer came with a segment at `seq` (Linux: `tcp_check_urg`). Comes before the segment's payload is taken in.
+    /// Records the urgent pointer of a segment at `seq` (Linux: `tcp_check_urg`). Call before inserting the payload.
     pub(crate) fn note_urgent(&mut self, seq: Seq, pointer: u16) {
-        // The pointer says what follows the urgent data; a pointer of zero is no one's, and is read as Linux reads it.
+        // The pointer refers to the byte after the urgent data. Zero is invalid, and is interpreted as on Linux.
         //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.5
         //# However, TCP implementations MUST still include support for the urgent mechanism (MUST-30).
         //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.5
@@ -269,7 +269,7 @@ impl Receiver {
             if at <= known.at {
                 return;
             }
-            // The last urgent byte was never stepped over: it mustn't come up as data behind the mark that moves on.
+            // The previous urgent byte was never skipped. Drop it now, or it would appear as normal data.
             if known.at == self.base() && !self.urgent_inline && !self.ring.is_empty() {
                 self.ring.consume(1);
             }
@@ -284,7 +284,7 @@ impl Receiver {
         }
     }
 
-    /// What is known of urgent data: how much can be read before the mark, and whether the byte is there to be taken.
+    /// The number of bytes before the urgent mark, and whether the urgent byte is available.
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.5
     //# The TCP implementation MUST (MUST-33) provide a way for the application to learn how much urgent data remains to
     //# be read from the connection, or at least to determine whether more urgent data remains to be read [19].
@@ -313,15 +313,15 @@ impl Receiver {
         self.urgent_inline = inline;
     }
 
-    /// A segment lies wholly before what is expected: the peer sent it twice (RFC 2883).
+    /// Schedules a D-SACK for a segment that lies entirely below RCV.NXT (RFC 2883).
     pub(crate) fn note_duplicate(&mut self, start: Seq, end: Seq) {
         if start < end && end <= self.nxt {
             self.dsack = Some((start, end));
         }
     }
 
-    /// Takes in a segment's payload and FIN. What lies outside the window is cut off. What is next in the stream is
-    /// offered to `deliver` together with all that was readable before, and copied into the buffer only if not taken.
+    /// Inserts a segment's payload and FIN, trimmed to the window. In-order data is offered to `deliver` together with
+    /// the data already buffered, and is copied into the buffer only if `deliver` doesn't consume it.
     pub(crate) fn insert(
         &mut self,
         now: Instant,
@@ -335,7 +335,7 @@ impl Receiver {
         let mut payload = payload;
         let mut fin = fin;
         if start < self.nxt {
-            // RFC 2883: tell the peer what it sent twice.
+            // RFC 2883: report the duplicate part with a D-SACK.
             let duplicate_end = (start + payload.len() + usize::from(fin)).min(self.nxt);
             if duplicate_end > start {
                 self.dsack = Some((start, duplicate_end));
@@ -357,7 +357,7 @@ impl Receiver {
         }
         let end = start + payload.len();
         if self.fin.is_some_and(|at| end > at) || self.finished {
-            // Data beyond a FIN: the peer is confused; RFC 9293 has it ignored.
+            // RFC 9293: ignore data after a FIN.
             return inserted;
         }
         if fin {
@@ -383,8 +383,8 @@ impl Receiver {
         let before = self.nxt;
         if !payload.is_empty() {
             let mut rest = payload;
-            // With a gap behind it the payload joins what lies beyond, and all of that is read together. An urgent byte
-            // has to be taken out.
+            // Deliver directly only without out-of-order data, which is merged in the buffer, and without an urgent
+            // byte, which must be removed from the stream.
             if self.ranges.is_empty() && self.urgent.is_none() {
                 let waiting = self.ring.len();
                 let [first, second] = self.ring.parts(0, waiting);
@@ -419,7 +419,7 @@ impl Receiver {
     //# Segments with higher beginning sequence numbers SHOULD be held for later processing (SHLD-31).
     fn insert_ahead(&mut self, start: Seq, end: Seq, payload: &[u8]) {
         if payload.is_empty() {
-            // With a FIN alone, the block that it belongs to has grown.
+            // A bare FIN extends the SACK block that ends at it, making that block the most recent.
             if self.fin == Some(end)
                 && let Some(range) = self.ranges.iter_mut().find(|range| range.end == end)
             {
@@ -428,13 +428,13 @@ impl Receiver {
             }
             return;
         }
-        // First range that ends at or after the new one's start: the first it can touch.
+        // `first..last` are the ranges that overlap or adjoin the new one.
         let first = self.ranges.partition_point(|range| range.end < start);
         let last = first + self.ranges[first..].partition_point(|range| range.start <= end);
         if first == last && self.ranges.len() >= RANGES_MAX {
             return;
         }
-        // RFC 2883 (4.2.3): what of it was here already, as far as it is contiguous.
+        // RFC 2883 (4.2.3): report the first contiguous duplicate part with a D-SACK.
         //= https://www.rfc-editor.org/rfc/rfc2883#section-4.2.3
         //# A partial duplicate is reported by the part that was there already.
         let overlap = self.ranges[first..last].iter().find(|range| range.start < end && start < range.end);
@@ -451,7 +451,7 @@ impl Receiver {
         self.ranges.splice(first..last, [union]);
     }
 
-    /// The blocks to report, at most `most`: a duplicate first (RFC 2883), then the freshest (RFC 2018).
+    /// Returns up to `most` SACK blocks: the D-SACK first (RFC 2883), then the most recent ranges (RFC 2018).
     pub(crate) fn sack_blocks(&self, most: usize) -> SackBlocks {
         let mut blocks = SackBlocks::default();
         //= https://www.rfc-editor.org/rfc/rfc2883#section-4
@@ -467,7 +467,7 @@ impl Receiver {
             //# The first block holds the segment that triggered the acknowledgment.
             let freshest = self.ranges.iter().filter(|range| range.stamp < below).max_by_key(|range| range.stamp);
             let Some(range) = freshest else { break };
-            // A FIN that came early takes its place in the sequence space like everything else.
+            // An out-of-order FIN occupies one sequence number, so the block includes it.
             let end = range.end + usize::from(self.fin == Some(range.end));
             blocks.push(range.start.wire(), end.wire());
             below = range.stamp;
@@ -478,36 +478,36 @@ impl Receiver {
         blocks
     }
 
-    /// A FIN that came early, with a gap before it.
+    /// An out-of-order FIN that doesn't adjoin any received data.
     fn lone_fin(&self) -> Option<Seq> {
         self.fin.filter(|&fin| fin > self.nxt && self.rightmost() != Some(fin))
     }
 
-    /// Whether there is anything to report.
+    /// Whether there are SACK blocks to report.
     pub(crate) fn has_sack(&self) -> bool {
         //= https://www.rfc-editor.org/rfc/rfc2018#section-4
         //# Every acknowledgment reports what is out of order while there is any.
         self.dsack.is_some() || !self.ranges.is_empty() || self.lone_fin().is_some()
     }
 
-    /// A duplicate is reported once.
+    /// Clears the D-SACK, which is reported only once.
     //= https://www.rfc-editor.org/rfc/rfc2883#section-4
     //# A duplicate is reported once.
     pub(crate) fn sack_sent(&mut self) {
         self.dsack = None;
     }
 
-    /// What the window could be, were it told now.
+    /// The largest window that could be advertised now.
     pub(crate) fn window_to_offer(&self) -> usize {
         //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.6.1
         //# A TCP implementation MAY keep its offered receive window closed indefinitely (MAY-8).
         self.limit.saturating_sub(self.ring.len()).min(usize::from(u16::MAX) << self.scale)
     }
 
-    /// The window to write into a segment, and the promise that goes with it.
+    /// Returns the value for a segment's window field, and records it as advertised.
     ///
-    /// It never moves the right edge left (RFC 9293, 3.8.6), and moves it right only by a worthwhile amount (RFC 1122,
-    /// 4.2.3.3).
+    /// The right edge never moves left (RFC 9293, 3.8.6), and moves right only in steps large enough to avoid silly
+    /// window syndrome (RFC 1122, 4.2.3.3).
     pub(crate) fn advertise(&mut self, segment: usize) -> u16 {
         //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.6
         //# A TCP receiver SHOULD NOT shrink the window, i.e., move the right window edge to the left (SHLD-14).
@@ -518,18 +518,18 @@ impl Receiver {
         //# A TCP implementation MUST include a SWS avoidance algorithm in the receiver (MUST-39).
         let worthwhile = segment.min(self.limit / 2).max(unit);
         let window = if possible >= current + worthwhile { (possible & !(unit - 1)).max(current) } else { current };
-        // What the wire can express must not be less than what was promised.
+        // Round up, so that scaling doesn't shrink the window already advertised.
         let told = window.div_ceil(unit).min(usize::from(u16::MAX));
         self.edge = self.edge.max(self.nxt + (told << self.scale));
         u16::try_from(told).unwrap_or(u16::MAX)
     }
 
-    /// The window the peer knows of, as a segment writes it: rounded up, since down would take back what was promised.
+    /// The advertised window as a scaled header field, rounded up so that the window doesn't shrink.
     pub(crate) fn window_told(&self) -> u16 {
         u16::try_from(self.window().div_ceil(1 << self.scale)).unwrap_or(u16::MAX)
     }
 
-    /// Gives memory back if nothing is held. Returns whether none is held now.
+    /// Frees the buffer if it is empty. Returns whether no memory remains allocated.
     pub(crate) fn release(&mut self) -> bool {
         if self.ranges.is_empty() {
             self.ring.forget_ahead();
@@ -538,7 +538,7 @@ impl Receiver {
         self.ring.release()
     }
 
-    /// Bytes of memory held.
+    /// The allocated size of the buffer, in bytes.
     pub(crate) const fn memory(&self) -> usize {
         self.ring.capacity()
     }
@@ -550,9 +550,9 @@ impl Receiver {
         }
     }
 
-    /// Whether the parts agree with each other; for images.
+    /// Checks the invariants of a receiver read from an image.
     pub(crate) fn is_consistent(&self) -> bool {
-        // What the pointer can express, and never behind what was read.
+        // The urgent mark must be unread and within reach of a 16-bit urgent pointer.
         let marked = self.urgent.is_none_or(|urgent| {
             urgent.at >= self.base() && urgent.at.since(self.edge.max(self.nxt)) <= usize::from(u16::MAX)
         });
@@ -584,14 +584,14 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever the order, overlap and repetition of segments, and however much of them is taken on arrival, the
-        /// stream comes out whole and once.
+        /// The stream is reassembled exactly once, whatever the order, overlap and duplication of segments, and however
+        /// much is delivered directly.
         #[test]
         fn reassembles(isn in any::<u32>(), mut pieces in proptest::collection::vec((0usize..5000, 1usize..700), 1..60), seed in any::<u64>()) {
             let stream: Vec<u8> = (0..6000u32).map(|i| (i.wrapping_mul(31) >> 3) as u8).collect();
             let mut receiver = receiver(isn);
             let start = receiver.nxt();
-            // Everything once, so that the end is reached.
+            // Cover the whole stream, so that reassembly can finish.
             for at in (0..6000).step_by(500) {
                 pieces.push((at, 500));
             }
@@ -618,7 +618,7 @@ mod tests {
                 // The blocks are exactly the covered runs beyond what is in order.
                 for (left, right) in receiver.sack_blocks(4).iter().skip(usize::from(receiver.dsack.is_some())) {
                     let left = start.expand(left).since(start);
-                    // The FIN is one more.
+                    // A block may include the FIN's sequence number.
                     let right = start.expand(right).since(start).min(6000);
                     prop_assert!(left > in_order && covered[left..right].iter().all(|&seen| seen));
                     prop_assert!(!covered[left - 1] && (right == 6000 || !covered[right]));

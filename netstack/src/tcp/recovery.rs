@@ -1,6 +1,6 @@
 //! Loss detection and recovery: RACK-TLP (RFC 8985), proportional rate reduction (RFC 6937), undo.
 //!
-//! Pure parts: they judge and count; [`super::connection`] acts on it.
+//! This module has only the calculations; [`super::connection`] acts on their results.
 
 use std::time::Duration;
 
@@ -12,20 +12,20 @@ use super::seq::Seq;
 use crate::Instant;
 use crate::time::is_measurable;
 
-/// Segments that must be reported beyond a hole for it to count as a loss at once (RFC 5681).
+/// The number of duplicate ACKs or SACKed segments beyond a hole that signals a loss (RFC 5681).
 pub(crate) const DUPLICATE_THRESHOLD: usize = 3;
 
-/// The phases of congestion avoidance (Linux: `tcp_ca_state`; its "disorder" is `Open` with something sacked).
+/// The congestion state (Linux: `tcp_ca_state`, whose Disorder is `Open` with SACKed data).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Phase {
-    /// Nothing is wrong.
+    /// No loss or congestion signal is being handled.
     #[default]
     Open,
     /// The window is being reduced because of an ECN mark.
     Reducing,
     /// Fast recovery.
     Recovery,
-    /// After a retransmission time-out.
+    /// Recovery after a retransmission timeout.
     Loss,
 }
 
@@ -38,18 +38,18 @@ pub(crate) struct Reduction {
 }
 
 impl Reduction {
-    /// Starts from `prior` in flight.
+    /// Starts a reduction with `prior` bytes in flight.
     pub(crate) fn new(prior: usize) -> Self {
         Reduction { prior: prior.max(1), delivered: 0, sent: 0 }
     }
 
-    /// Counts what leaves.
+    /// Counts bytes sent during the reduction (`prr_out`).
     pub(crate) fn on_sent(&mut self, bytes: usize) {
         self.sent += bytes;
     }
 
-    /// The window after an acknowledgment that delivered `delivered` bytes. `progress` if it advanced and nothing new was
-    /// found lost.
+    /// Returns cwnd after an ACK that delivered `delivered` bytes. `progress` means that SND.UNA advanced and no new
+    /// loss was detected.
     pub(crate) fn window(
         &mut self,
         delivered: usize,
@@ -69,24 +69,24 @@ impl Reduction {
             let bound = self.delivered.saturating_sub(self.sent).max(delivered) + if progress { mss } else { 0 };
             bound.min(ssthresh - pipe)
         };
-        // The fast retransmission itself always leaves.
+        // Always allow the fast retransmit itself.
         let quota = if self.sent == 0 { quota.max(mss) } else { quota };
         pipe + quota
     }
 }
 
-/// What is needed to undo a reduction that turns out to be a mistake.
+/// The state needed to detect and undo a spurious window reduction.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Undo {
-    /// What to go back to.
+    /// The congestion state before the reduction.
     pub(crate) saved: Saved,
-    /// Bytes sent again since; a D-SACK for each proves that none was lost.
+    /// Retransmitted bytes not yet covered by a D-SACK. Reaching zero proves that nothing was lost.
     pub(crate) retransmitted: usize,
-    /// The timestamp of the first retransmission: an echo of an older one proves the same (RFC 3522).
+    /// The timestamp of the first retransmission. An echo of an older one proves that it was spurious (RFC 3522).
     pub(crate) timestamp: Option<u32>,
 }
 
-/// RACK: what was delivered last, in the order of sending.
+/// RACK's state: the most recently sent segment known to be delivered, and the reordering window.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Rack {
     sent_at: Instant,
@@ -101,7 +101,7 @@ pub(crate) struct Rack {
 }
 
 impl Rack {
-    /// Whether the time can be calculated with; for images.
+    /// Checks that the RTT read from an image can't overflow in later arithmetic.
     pub(crate) fn is_consistent(&self) -> bool {
         is_measurable(self.rtt)
     }
@@ -110,7 +110,7 @@ impl Rack {
     pub(crate) fn on_delivered(&mut self, now: Instant, chunk: &Chunk, min_rtt: Option<Duration>) {
         let rtt = now.since(chunk.sent_at);
         if chunk.ever_retransmitted && min_rtt.is_some_and(|min| rtt < min) {
-            // Acknowledges the original, so its time says nothing about the repetition.
+            // The ACK must be for the original transmission, so it says nothing about the retransmission.
             return;
         }
         self.rtt = rtt;
@@ -142,7 +142,7 @@ impl Rack {
         }
     }
 
-    /// A recovery ended: after 16 without a D-SACK the tolerance goes back.
+    /// Counts a completed recovery. The reordering window is reset after 16 recoveries without a D-SACK.
     pub(crate) fn on_recovery_end(&mut self) {
         self.persist = self.persist.saturating_sub(1);
         if self.persist == 0 {
@@ -163,13 +163,13 @@ impl Rack {
         (min_rtt / 4 * (1 + u32::from(self.window_multiplier))).min(smoothed)
     }
 
-    /// Whether `chunk` was sent long enough ago for one sent later to have arrived.
+    /// Whether `chunk` was sent at least one RTT ago.
     pub(crate) fn is_expired(&self, now: Instant, chunk: &Chunk) -> bool {
         chunk.sent_at + self.rtt <= now
     }
 
-    /// RFC 8985 (6.2), step 5: marks what must be lost. Returns the bytes newly lost, and how long to wait until more may
-    /// turn out to be.
+    /// RFC 8985 (6.2), step 5: marks chunks as lost. Returns the number of bytes newly marked, and the timeout for the
+    /// reordering timer.
     pub(crate) fn detect(
         &self,
         now: Instant,
@@ -197,28 +197,28 @@ impl Rack {
     }
 }
 
-/// A tail loss probe that is out.
+/// A tail loss probe in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Probe {
     pub(crate) end: Seq,
     pub(crate) retransmission: bool,
 }
 
-/// Was a retransmission time-out spurious? F-RTO (RFC 5682, 3.1, the variant for SACK, as in Linux) for peers whose
-/// acknowledgments carry no timestamp that would tell.
+/// The state of F-RTO (RFC 5682, 3.1; the SACK variant, as on Linux), which detects spurious retransmission timeouts
+/// without timestamps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Frto {
-    /// Not in question, or answered.
+    /// F-RTO is inactive or has finished.
     #[default]
     Settled,
-    /// The first segment was sent again; the next acknowledgment tells more.
+    /// The first segment was retransmitted; waiting for the next ACK.
     Repeated,
-    /// That acknowledgment advanced, so new data leaves rather than what is taken for lost: only an original that was
-    /// late, and no repetition, can explain an acknowledgment of what was never sent again.
+    /// That ACK advanced SND.UNA, so new data is sent instead of further retransmissions. If data that was never
+    /// retransmitted is acknowledged next, it was only delayed and the timeout was spurious.
     Probing,
 }
 
-/// All of it for one connection.
+/// The loss recovery state of a connection.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Recovery {
     pub(crate) phase: Phase,
@@ -230,15 +230,15 @@ pub(crate) struct Recovery {
     pub(crate) probe: Option<Probe>,
     /// For peers without SACK: duplicate acknowledgments in a row.
     pub(crate) duplicates: usize,
-    /// Time-outs in a row.
+    /// The number of consecutive retransmission timeouts.
     pub(crate) timeouts: u8,
-    /// When the first retransmission of what is still outstanding left.
+    /// The time of the first retransmission since SND.UNA last advanced.
     pub(crate) retransmitting_since: Option<Instant>,
     pub(crate) frto: Frto,
 }
 
 impl Recovery {
-    /// Up to where delivery of what was sent only once would show that a time-out was spurious.
+    /// While F-RTO is active, the point below which an ACK of never retransmitted data proves the timeout spurious.
     pub(crate) fn frto_point(&self) -> Option<Seq> {
         (self.frto != Frto::Settled).then_some(self.point)
     }

@@ -1,8 +1,8 @@
-//! The byte ring behind both buffers of a connection.
+//! The ring buffer that backs a connection's send and receive buffers.
 //!
-//! It grows on demand by doubling, hands out its content and its room as at most two slices, and takes bytes beyond its
-//! end (segments that arrived out of order) without counting them as content. An empty ring can be released, so that an
-//! idle connection holds no memory.
+//! It grows by doubling, and exposes its content and its free space as two slices each. Out-of-order data can be
+//! written beyond the content without becoming part of it. An empty ring can be freed, so that an idle connection uses
+//! no buffer memory.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -31,12 +31,12 @@ impl Ring {
         self.data.len()
     }
 
-    /// End of what was written, in order or ahead.
+    /// The end of all data written, including out-of-order data.
     pub(crate) const fn extent(&self) -> usize {
         self.extent
     }
 
-    /// Makes room for `bytes` in all.
+    /// Grows the ring to a total capacity of at least `bytes`.
     pub(crate) fn reserve(&mut self, bytes: usize) {
         if bytes <= self.data.len() {
             return;
@@ -50,7 +50,7 @@ impl Ring {
         self.head = 0;
     }
 
-    /// Gives the memory back if nothing is in it. Returns whether the ring holds none now.
+    /// Frees the ring if it holds no data. Returns whether no memory remains allocated.
     pub(crate) fn release(&mut self) -> bool {
         if self.extent == 0 {
             self.data = Box::default();
@@ -78,7 +78,7 @@ impl Ring {
         self.span(offset, len)
     }
 
-    /// Room behind the content, at most `len` bytes of it; follow with [`Ring::commit`].
+    /// Up to `len` bytes of free space after the content. Call [`Ring::commit`] after writing to it.
     pub(crate) fn room(&mut self, len: usize) -> [&mut [u8]; 2] {
         let len = len.min(self.data.len() - self.len);
         if len == 0 {
@@ -90,7 +90,7 @@ impl Ring {
         [&mut high[..first], &mut low[..len - first]]
     }
 
-    /// Counts `bytes` that are in place behind the content as content.
+    /// Extends the content by `bytes` that have already been written after it.
     pub(crate) fn commit(&mut self, bytes: usize) {
         debug_assert!(self.len + bytes <= self.data.len());
         self.len += bytes;
@@ -125,7 +125,7 @@ impl Ring {
         self.head = if self.extent == 0 { 0 } else { self.wrap(self.head + bytes) };
     }
 
-    /// Forgets what was written ahead of the content.
+    /// Discards the data written beyond the content.
     pub(crate) fn forget_ahead(&mut self) {
         self.extent = self.len;
     }
@@ -196,7 +196,7 @@ mod tests {
                         model.extend_from_slice(&bytes);
                     }
                     Step::Ahead(gap, bytes) => {
-                        // What is written ahead becomes content only when it is committed.
+                        // Data written beyond the content becomes content only when it is committed.
                         let offset = ring.len() + gap;
                         ring.write_at(offset, &bytes);
                         prop_assert_eq!(ring.len(), model.len());

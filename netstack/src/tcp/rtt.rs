@@ -1,4 +1,4 @@
-//! Round-trip time and the retransmission time-out (RFC 6298), with the floor and ceiling Linux uses.
+//! Round-trip time estimation and the retransmission timeout (RFC 6298), with Linux's bounds.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::Instant;
 use crate::time::is_measurable;
 
-/// RFC 6298 asks for 1 s; Linux, and with it everyone's expectations, uses 200 ms (`TCP_RTO_MIN`).
+/// RFC 6298 recommends 1 s, but peers and programs expect Linux's 200 ms (`TCP_RTO_MIN`).
 pub(crate) const RTO_MIN: Duration = Duration::from_millis(200);
 /// `TCP_RTO_MAX`; RFC 6298 allows any ceiling of 60 s or more.
 //= https://www.rfc-editor.org/rfc/rfc6298#section-2.5
@@ -17,11 +17,11 @@ pub(crate) const RTO_MAX: Duration = Duration::from_secs(120);
 //= https://www.rfc-editor.org/rfc/rfc6298#section-2.1
 //# Before any measurement the time-out is one second.
 pub(crate) const RTO_INITIAL: Duration = Duration::from_secs(1);
-/// RFC 6298 (5.7): before any measurement, when the SYN itself had to be repeated.
+/// RFC 6298 (5.7): the RTO before any measurement, if the SYN was retransmitted.
 //= https://www.rfc-editor.org/rfc/rfc6298#section-5.7
 //# If the SYN had to be repeated, data starts with a time-out of three seconds.
 const RTO_FALLBACK: Duration = Duration::from_secs(3);
-/// How long a minimum stands for the path (Linux: `tcp_min_rtt_wlen`).
+/// How long a minimum RTT sample stays valid (Linux: `tcp_min_rtt_wlen`).
 const MIN_RTT_WINDOW: Duration = Duration::from_secs(300);
 
 /// The estimator of one connection.
@@ -33,7 +33,7 @@ pub(crate) struct RttEstimator {
     minimum: Duration,
     minimum_since: Instant,
     backoff: u8,
-    /// The path seems to be slower than the first time-out allowed for.
+    /// The SYN was retransmitted, so the RTT may exceed the initial RTO.
     slow: bool,
 }
 
@@ -52,13 +52,13 @@ impl Default for RttEstimator {
 }
 
 impl RttEstimator {
-    /// Whether the times can be calculated with; for images.
+    /// Checks that the durations read from an image can't overflow in later arithmetic.
     pub(crate) fn is_consistent(&self) -> bool {
         let measured = self.smoothed.is_none_or(|smoothed| is_measurable(smoothed) && is_measurable(self.minimum));
         measured && is_measurable(self.variance)
     }
 
-    /// Takes a measurement of a segment that was sent once (Karn), or one told by timestamps.
+    /// Adds an RTT sample, taken from timestamps or from a segment that was never retransmitted (Karn's algorithm).
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.1
     //# The RTO MUST be computed according to the algorithm in [10], including Karn's algorithm for taking RTT samples
     //# (MUST-18).
@@ -89,7 +89,7 @@ impl RttEstimator {
         }
     }
 
-    /// The smoothed time, if anything was measured.
+    /// The smoothed RTT, if there has been a sample.
     pub(crate) const fn smoothed(&self) -> Option<Duration> {
         self.smoothed
     }
@@ -98,22 +98,23 @@ impl RttEstimator {
         self.variance
     }
 
-    /// The smallest time seen lately, if anything was measured.
+    /// The minimum recent RTT, if there has been a sample.
     pub(crate) fn minimum(&self) -> Option<Duration> {
         self.smoothed.map(|_| self.minimum)
     }
 
-    /// The time-out without backoff.
+    /// The RTO without backoff.
     pub(crate) fn base_rto(&self) -> Duration {
         match self.smoothed {
             None if self.slow => RTO_FALLBACK,
             None => RTO_INITIAL,
-            // Linux keeps the variance term itself above the floor, so that a steady path isn't timed out at SRTT + 0.
+            // Like Linux, apply the minimum to the variance term, so that a steady path doesn't get an RTO equal to
+            // SRTT.
             Some(smoothed) => (smoothed + (self.variance * 4).max(RTO_MIN)).min(RTO_MAX),
         }
     }
 
-    /// The time-out now.
+    /// The current RTO, including backoff.
     pub(crate) fn rto(&self) -> Duration {
         self.base_rto().saturating_mul(1 << self.backoff.min(16)).min(RTO_MAX)
     }
@@ -122,20 +123,20 @@ impl RttEstimator {
         self.backoff
     }
 
-    /// RFC 6298 (5.5): the timer expired.
+    /// RFC 6298 (5.5): doubles the RTO after a timeout.
     //= https://www.rfc-editor.org/rfc/rfc6298#section-5.5
     //# Each time it expires the time-out doubles.
     pub(crate) fn back_off(&mut self) {
         self.backoff = self.backoff.saturating_add(1).min(32);
     }
 
-    /// The handshake is over; `repeated` if it took more than one SYN.
+    /// Resets the backoff after the handshake. `repeated` means that the SYN was retransmitted.
     pub(crate) fn on_established(&mut self, repeated: bool) {
         self.backoff = 0;
         self.slow = repeated;
     }
 
-    /// New data was acknowledged.
+    /// Resets the backoff after an ACK of new data.
     pub(crate) fn reset_backoff(&mut self) {
         self.backoff = 0;
     }

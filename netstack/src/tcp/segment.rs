@@ -1,7 +1,7 @@
 //! TCP segments, read and written through smoltcp's packet view.
 //!
-//! Options are walked here, since smoltcp's walker knows three SACK blocks only, and one malformed option must not hide
-//! those before it (Linux stops at it and keeps what it has).
+//! Options are parsed by hand, because smoltcp supports only three SACK blocks, and because the options before a
+//! malformed one must be kept, as they are on Linux.
 
 use std::net::IpAddr;
 
@@ -76,7 +76,7 @@ pub(crate) struct Options {
     pub(crate) mss: Option<u16>,
     pub(crate) window_scale: Option<u8>,
     pub(crate) sack_permitted: bool,
-    /// Value and echo.
+    /// TSval and TSecr.
     pub(crate) timestamps: Option<(u32, u32)>,
     pub(crate) sack: SackBlocks,
 }
@@ -115,7 +115,7 @@ impl Options {
             //# A TCP implementation MUST (MUST-6) ignore without error any TCP Option it does not implement, assuming
             //# that the option has a length field.
             match (kind, body.len()) {
-                // As Linux has it, a segment size of nothing is none at all.
+                // As on Linux, an MSS of zero counts as no MSS option.
                 (2, 2) => options.mss = Some(u16::from_be_bytes([body[0], body[1]])).filter(|&mss| mss > 0),
                 (3, 1) => options.window_scale = Some(body[0]),
                 (4, 0) => options.sack_permitted = true,
@@ -137,7 +137,7 @@ fn word(bytes: &[u8], at: usize) -> u32 {
     bytes.get(at..at + 4).and_then(|word| word.try_into().ok()).map_or(0, u32::from_be_bytes)
 }
 
-/// A segment that arrived and was checked.
+/// A received and validated segment.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Segment<'a> {
     pub(crate) source_port: u16,
@@ -149,9 +149,9 @@ pub(crate) struct Segment<'a> {
     pub(crate) urgent: u16,
     pub(crate) options: Options,
     pub(crate) payload: &'a [u8],
-    /// Payload of each wire segment this one stands for; the payload's length if it wasn't coalesced.
+    /// The payload size of each original segment if this one was coalesced; otherwise the payload's length.
     pub(crate) segment_size: usize,
-    /// The IP header said congestion was experienced.
+    /// The IP header had the ECN mark CE.
     pub(crate) congestion_experienced: bool,
 }
 
@@ -199,18 +199,18 @@ impl<'a> Segment<'a> {
         self.flags.has(flags)
     }
 
-    /// Sequence space the segment takes.
+    /// The segment's length in sequence space, including SYN and FIN.
     pub(crate) const fn len(&self) -> usize {
         self.payload.len() + self.has(Flags::SYN) as usize + self.has(Flags::FIN) as usize
     }
 
-    /// Wire segments it stands for.
+    /// The number of original segments that were coalesced into this one.
     pub(crate) const fn count(&self) -> usize {
         if self.payload.is_empty() { 1 } else { self.payload.len().div_ceil(self.segment_size) }
     }
 }
 
-/// A segment's header to write.
+/// The header of an outgoing segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) source_port: u16,
@@ -322,7 +322,7 @@ mod tests {
             timestamps in any::<Option<(u32, u32)>>(), sack in blocks(), payload in proptest::collection::vec(any::<u8>(), 0..50),
             syn in any::<bool>(),
         ) {
-            // A SYN carries no SACK blocks and other segments carry no SYN options: together they needn't fit.
+            // Only a SYN has the SYN options, and only other segments have SACK blocks, so both never need to fit.
             let header = Header {
                 source_port: 1, destination_port: 2, seq, ack, flags: Flags(flags), window, urgent,
                 mss: mss.filter(|&mss| syn && mss > 0), window_scale: scale.filter(|_| syn), sack_permitted: permitted && syn,

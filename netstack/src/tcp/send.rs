@@ -1,8 +1,8 @@
-//! The sending half of a connection: what is queued, what is in flight, and what became of it.
+//! The sending half of a connection: the send buffer and the SACK scoreboard.
 //!
-//! What is in flight is a list of chunks. A chunk is what was sent as one packet, a super-packet of up to 64 KiB as a
-//! rule, and is split only where an acknowledgment or a retransmission ends inside it. So a bulk stream keeps a hundred
-//! entries for 6 MiB in flight rather than four thousand.
+//! Data in flight is tracked as a list of chunks. A chunk is the data of one packet, typically a GSO packet of up to
+//! 64 KiB, and is split only where an ACK or a retransmission ends inside it. So 6 MiB in flight needs about a hundred
+//! entries rather than four thousand.
 //!
 //! Invariants: chunks are adjacent and cover `una..nxt` (the SYN excepted); `sacked`, `lost` and `retransmitted` are the
 //! sums of the lengths of the chunks so marked; a sacked chunk is neither lost nor retransmitted.
@@ -15,23 +15,23 @@ use super::ring::Ring;
 use super::seq::Seq;
 use crate::Instant;
 
-/// Chunks kept; a peer whose SACKs would split into more has them ignored (CVE-2019-11478 and its like).
+/// The maximum number of chunks. SACKs that would create more are ignored (against attacks like CVE-2019-11478).
 const CHUNKS_MAX: usize = 16_384;
 
-/// Something sent and not yet acknowledged cumulatively.
+/// A range of sequence space that was sent but not cumulatively acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Chunk {
     pub(crate) start: Seq,
     pub(crate) end: Seq,
     /// When it was last sent.
     pub(crate) sent_at: Instant,
-    /// The peer reported to have it.
+    /// Covered by a SACK block.
     pub(crate) sacked: bool,
-    /// Taken for lost.
+    /// Marked lost.
     pub(crate) lost: bool,
-    /// Sent again since it was last taken for lost.
+    /// Retransmitted since it was last marked lost.
     pub(crate) retransmitted: bool,
-    /// Ever sent again: no RTT may be taken from it (Karn).
+    /// Retransmitted at least once, so it can't provide an RTT sample (Karn's algorithm).
     pub(crate) ever_retransmitted: bool,
 }
 
@@ -57,9 +57,9 @@ pub(crate) struct Sender {
     lost: usize,
     retransmitted: usize,
     highest_sacked: Seq,
-    /// Nothing before it waits to be sent again.
+    /// A search hint: no chunk below this point awaits retransmission.
     lost_from: Seq,
-    /// How much was queued at most since the ring was last given back: what to make room for the next time.
+    /// The recent peak of queued bytes, used to size the ring when it is allocated again.
     peak: usize,
     /// SND.UP: the end of the urgent data, until it is acknowledged.
     urgent: Option<Seq>,
@@ -109,7 +109,7 @@ impl Sender {
         self.retransmitted
     }
 
-    /// The SYN has left (again).
+    /// Records the transmission or retransmission of the SYN.
     pub(crate) fn syn_sent(&mut self) {
         self.nxt = self.nxt.max(self.iss + 1);
     }
@@ -146,7 +146,7 @@ impl Sender {
         self.nxt.since(self.una)
     }
 
-    /// What is thought to be in the network (RFC 6675 `pipe`).
+    /// The estimated number of bytes in the network (RFC 6675: `pipe`).
     pub(crate) fn pipe(&self) -> usize {
         (self.outstanding() + self.retransmitted).saturating_sub(self.sacked + self.lost)
     }
@@ -160,16 +160,16 @@ impl Sender {
         self.fin && self.una == self.end()
     }
 
-    /// Ends the stream after what is queued.
+    /// Queues a FIN after the buffered data.
     pub(crate) fn queue_fin(&mut self) {
         self.fin = true;
     }
 
-    /// Room of `bytes`, to be followed by [`Sender::commit`].
+    /// Returns up to `bytes` of free space. Call [`Sender::commit`] after writing to it.
     pub(crate) fn room(&mut self, bytes: usize) -> [&mut [u8]; 2] {
         let free = self.ring.capacity() - self.ring.len();
         if free < bytes {
-            // Grow by what is there: a stream that fills its room gets twice as much the next time.
+            // Grow in proportion to the capacity: a stream that fills the space offered gets twice as much next time.
             let step = bytes.min(self.ring.capacity().max(4 << 10).max(self.peak.min(64 << 10)));
             self.ring.reserve(self.ring.len() + step);
         }
@@ -192,7 +192,7 @@ impl Sender {
         self.urgent = Some(self.base + self.ring.len());
     }
 
-    /// Whether the peer is still to learn of urgent data.
+    /// Whether urgent data is unacknowledged.
     pub(crate) const fn is_urgent(&self) -> bool {
         self.urgent.is_some()
     }
@@ -205,12 +205,13 @@ impl Sender {
             Ok(ahead) => Some(ahead),
             //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.5
             //# A TCP implementation MUST support a sequence of urgent data of any length (MUST-31) [19].
-            // Too far for the field. It says at least that there is urgent data, if that is beyond all that was sent.
+            // The offset exceeds 16 bits. Send the maximum to signal urgent data, provided that it points beyond
+            // SND.NXT.
             Err(_) => (seq + usize::from(u16::MAX) > self.nxt).then_some(u16::MAX),
         }
     }
 
-    /// Payload of `start..end` as it lies in the ring, the FIN left out: offset and length.
+    /// The offset and length in the ring of the payload of `start..end`, excluding the FIN.
     pub(crate) fn payload_span(&self, start: Seq, end: Seq) -> (usize, usize) {
         let offset = start.since(self.base);
         let len = end.since(start).min(self.ring.len().saturating_sub(offset));
@@ -221,7 +222,7 @@ impl Sender {
         self.ring.parts(offset, len)
     }
 
-    /// Whether `end` lies behind the FIN.
+    /// Whether a segment that ends at `end` includes the FIN.
     pub(crate) fn covers_fin(&self, end: Seq) -> bool {
         self.fin && end == self.end()
     }
@@ -230,7 +231,7 @@ impl Sender {
         self.chunks.front()
     }
 
-    /// `len` new bytes of sequence space leave now.
+    /// Records the first transmission of `len` bytes of sequence space.
     pub(crate) fn transmitted(&mut self, now: Instant, len: usize) {
         let chunk = Chunk {
             start: self.nxt,
@@ -245,8 +246,8 @@ impl Sender {
         self.chunks.push_back(chunk);
     }
 
-    /// Takes a cumulative acknowledgment; `delivered` sees each chunk (or part of one) that it covers. Returns the bytes
-    /// that no SACK had reported before.
+    /// Applies a cumulative ACK, and calls `delivered` for each covered chunk or part of one that wasn't SACKed.
+    /// Returns the total length of those.
     pub(crate) fn acknowledge(&mut self, ack: Seq, mut delivered: impl FnMut(&Chunk)) -> usize {
         let mut newly = 0;
         while let Some(&front) = self.chunks.front() {
@@ -306,7 +307,7 @@ impl Sender {
         true
     }
 
-    /// Takes a SACK block; `delivered` sees what it newly covers. Returns the bytes newly covered.
+    /// Applies a SACK block, and calls `delivered` for each newly covered chunk. Returns their total length.
     pub(crate) fn sack(&mut self, left: Seq, right: Seq, mut delivered: impl FnMut(&Chunk)) -> usize {
         if left >= right || left <= self.una || right > self.nxt {
             return 0;
@@ -348,8 +349,7 @@ impl Sender {
         newly
     }
 
-    /// Joins the sacked chunk `index` with sacked neighbours. Nothing but their extent matters any more. Returns where
-    /// the joint chunk is.
+    /// Merges the SACKed chunk `index` with its SACKed neighbours, and returns the merged chunk's index.
     fn merge_sacked(&mut self, mut index: usize) -> usize {
         if index + 1 < self.chunks.len() && self.chunks[index + 1].sacked {
             self.chunks[index].end = self.chunks[index + 1].end;
@@ -363,8 +363,8 @@ impl Sender {
         index
     }
 
-    /// Takes every chunk for lost that `judge` says is, among those that a loss detector may judge: neither sacked nor
-    /// waiting to be sent again. Returns the bytes newly lost.
+    /// Marks the chunks that satisfy `is_lost` as lost, skipping those that are SACKed or already await retransmission.
+    /// Returns the number of bytes newly marked.
     pub(crate) fn mark_lost(&mut self, mut judge: impl FnMut(&Chunk) -> bool) -> usize {
         let mut newly = 0;
         for chunk in &mut self.chunks {
@@ -386,14 +386,14 @@ impl Sender {
         newly
     }
 
-    /// How much of `start..end` is taken for lost and not sent again.
+    /// The number of bytes in `start..end` that are marked lost and not yet retransmitted.
     pub(crate) fn lost_in(&self, start: Seq, end: Seq) -> usize {
         let from = self.index_of(start);
         let chunks = self.chunks.iter().skip(from).take_while(|chunk| chunk.start < end);
         chunks.filter(|chunk| chunk.lost && !chunk.retransmitted).map(Chunk::len).sum()
     }
 
-    /// Takes the first `bytes` in flight for lost (for peers without SACK). Returns the bytes newly lost.
+    /// Marks the first `bytes` in flight as lost, for peers without SACK. Returns the number of bytes newly marked.
     pub(crate) fn mark_head_lost(&mut self, bytes: usize) -> usize {
         let limit = self.una + bytes;
         if self.chunks.is_empty() || !self.split(0, limit) {
@@ -402,7 +402,7 @@ impl Sender {
         self.mark_lost(|chunk| chunk.end <= limit)
     }
 
-    /// Forgets all SACKs: the peer has thrown away what it reported (RFC 2018, 8).
+    /// Clears all SACK marks, because the peer has discarded data that it had SACKed (RFC 2018, 8).
     pub(crate) fn renege(&mut self) {
         for chunk in &mut self.chunks {
             chunk.sacked = false;
@@ -411,18 +411,18 @@ impl Sender {
         self.highest_sacked = self.una;
     }
 
-    /// Undoes the marks of lost chunks that were taken for lost wrongly.
+    /// Clears all loss marks after a spurious loss event.
     pub(crate) fn unmark_lost(&mut self) {
         for chunk in &mut self.chunks {
             chunk.lost = false;
-            // An outstanding repetition counts only while its original is taken for lost.
+            // A retransmission counts towards `pipe` only while its original is marked lost.
             chunk.retransmitted = false;
         }
         self.lost = 0;
         self.retransmitted = 0;
     }
 
-    /// The first chunk that waits to be sent again.
+    /// The first chunk that awaits retransmission, and its index.
     pub(crate) fn next_lost(&mut self) -> Option<(usize, Chunk)> {
         if self.lost <= self.retransmitted {
             return None;
@@ -436,10 +436,11 @@ impl Sender {
         found
     }
 
-    /// The first `len` bytes of chunk `index` leave again now.
+    /// Records the retransmission of the first `len` bytes of chunk `index`.
     pub(crate) fn retransmit(&mut self, now: Instant, index: usize, len: usize) -> Chunk {
         let start = self.chunks[index].start;
-        // With too many chunks to split, the whole one counts as sent again; the rest is repaired by the next loss.
+        // If the chunk limit prevents the split, the whole chunk counts as retransmitted. Loss detection repairs the
+        // remainder.
         let _ = self.split(index, start + len);
         let chunk = &mut self.chunks[index];
         //= https://www.rfc-editor.org/rfc/rfc8985#section-4
@@ -453,7 +454,7 @@ impl Sender {
         *chunk
     }
 
-    /// The last `mss` bytes in flight leave again as a probe. Returns them.
+    /// Records the retransmission of the last `mss` bytes in flight as a tail loss probe, and returns their chunk.
     pub(crate) fn retransmit_tail(&mut self, now: Instant, mss: usize) -> Option<Chunk> {
         let last = self.chunks.len().checked_sub(1)?;
         let chunk = self.chunks[last];
@@ -472,7 +473,7 @@ impl Sender {
     pub(crate) fn release_small(&mut self, keep: usize) {
         if self.ring.is_empty() && self.ring.capacity() <= keep {
             self.ring.release();
-            // It fades, so that one large message isn't made room for ever after.
+            // Decay the peak, so that one large message doesn't inflate all later allocations.
             self.peak -= self.peak / 8;
         }
     }
@@ -493,7 +494,7 @@ impl Sender {
         self.lost_from = position;
     }
 
-    /// Whether the parts agree with each other; for images and tests.
+    /// Checks the invariants, for images and tests.
     pub(crate) fn is_consistent(&self) -> bool {
         let adjacent =
             self.chunks.iter().zip(self.chunks.iter().skip(1)).all(|(a, b)| a.end == b.start && a.start < a.end);
@@ -501,7 +502,7 @@ impl Sender {
             (Some(first), Some(last)) => first.start == self.una && last.end == self.nxt && last.start < last.end,
             _ => self.una == self.nxt || self.nxt == self.iss + 1,
         };
-        // Of chunks in order, whose lengths add up to what is between the first and the last.
+        // Evaluated only after the chunks are known to be adjacent, so that the sums can't overflow.
         let sum =
             |judge: fn(&Chunk) -> bool| self.chunks.iter().filter(|chunk| judge(chunk)).map(Chunk::len).sum::<usize>();
         let counted = || {
@@ -563,7 +564,7 @@ mod tests {
     }
 
     proptest! {
-        /// The scoreboard against one flag per byte.
+        /// Compares the scoreboard with a model that keeps one flag per byte.
         #[test]
         fn agrees_with_a_flag_per_byte(isn in any::<u32>(), steps in proptest::collection::vec(step(), 1..80)) {
             //= https://www.rfc-editor.org/rfc/rfc8985#section-4

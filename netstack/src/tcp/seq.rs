@@ -1,8 +1,8 @@
 //! Sequence numbers.
 //!
-//! On the wire they are 32 bits and wrap. Inside they are 64 bits and never do: a [`Seq`] is the wire's number with the
-//! count of wraps above it, so comparing and subtracting are plain arithmetic and can't be got wrong. The only place
-//! where the modulus matters is [`Seq::expand`], which puts a number from the wire next to one that is known.
+//! On the wire they have 32 bits and wrap around. A [`Seq`] has 64 bits, the upper half counting the wraps, so that
+//! comparison and subtraction are ordinary arithmetic. Only [`Seq::expand`], which converts a wire number, deals with
+//! wraparound.
 
 use std::ops::{Add, AddAssign, Sub};
 
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct Seq(u64);
 
 impl Seq {
-    /// The first position of a connection: one wrap up, so that numbers below it can be expressed too.
+    /// Converts an ISN. The wrap count starts at 1, so that numbers below the ISN can be represented.
     pub(crate) const fn initial(wire: u32) -> Self {
         Seq((1 << 32) + wire as u64)
     }
@@ -24,7 +24,7 @@ impl Seq {
         (self.0 & 0xffff_ffff) as u32
     }
 
-    /// The position nearest to `self` that the wire would write as `wire`.
+    /// Converts a wire number to the position with those low 32 bits that is nearest to `self`.
     pub(crate) const fn expand(self, wire: u32) -> Seq {
         let distance = wire.wrapping_sub(self.wire()).cast_signed();
         Seq(self.0.wrapping_add_signed(distance as i64))
@@ -35,7 +35,7 @@ impl Seq {
         self.0.saturating_sub(earlier.0) as usize
     }
 
-    /// `self` moved back; at most to zero, which no connection reaches.
+    /// Subtracts `bytes`, saturating at zero, which no real connection reaches.
     pub(crate) const fn back(self, bytes: usize) -> Seq {
         Seq(self.0.saturating_sub(bytes as u64))
     }
@@ -63,7 +63,7 @@ impl Sub<Seq> for Seq {
     }
 }
 
-/// Whether `a` lies before `b` on the wire's circle; for timestamps and numbers of connections that are no more.
+/// Whether `a` precedes `b` in 32-bit serial number arithmetic. For timestamps and TIME-WAIT sequence numbers.
 pub(crate) const fn wire_before(a: u32, b: u32) -> bool {
     a.wrapping_sub(b).cast_signed() < 0
 }

@@ -1,4 +1,4 @@
-//! What is left of a connection in TIME-WAIT: enough to answer a repeated FIN and to refuse old segments.
+//! The TIME-WAIT record: enough state to acknowledge a retransmitted FIN and to reject old segments.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::Instant;
 //# When a connection is closed actively, it MUST linger in the TIME-WAIT state for a time 2xMSL (Maximum Segment
 //# Lifetime) (MUST-13).
 pub(crate) const DURATION: Duration = Duration::from_secs(60);
-/// Least time between two ACKs, to repeated FINs and to segments outside the window (Linux: `tcp_invalid_ratelimit`).
+/// The minimum interval between ACKs of retransmitted FINs or out-of-window segments (Linux: `tcp_invalid_ratelimit`).
 const ACK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A connection in TIME-WAIT.
@@ -23,9 +23,9 @@ pub(crate) struct TimeWait {
     pub(crate) tuple: Tuple,
     pub(crate) snd_nxt: u32,
     pub(crate) rcv_nxt: u32,
-    /// As last told, scaled.
+    /// The last advertised window, as a scaled header field.
     pub(crate) window: u16,
-    /// In bytes.
+    /// The receive window in bytes.
     pub(crate) rcv_wnd: u32,
     pub(crate) timestamps: bool,
     pub(crate) timestamp_offset: u32,
@@ -37,15 +37,15 @@ pub(crate) struct TimeWait {
     pub(crate) reuse_address: bool,
 }
 
-/// What a segment means in TIME-WAIT.
+/// The action to take for a segment in TIME-WAIT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Disposition {
     Drop,
-    /// Acknowledge; `restart` starts the wait again.
+    /// Send an ACK, and restart the TIME-WAIT period if `restart` is set.
     Acknowledge {
         restart: bool,
     },
-    /// A new connection may take the place; its ISN must lie beyond what was used (RFC 6191, RFC 1122 4.2.2.13).
+    /// Accept the SYN as a new connection, with an ISN above the old sequence numbers (RFC 6191; RFC 1122, 4.2.2.13).
     Reopen,
 }
 
@@ -93,7 +93,7 @@ impl TimeWait {
         Disposition::Acknowledge { restart: repeated_fin }
     }
 
-    /// The ACK that answers.
+    /// The header of an ACK sent in TIME-WAIT.
     pub(crate) fn ack(&self, now: Instant) -> Header {
         Header {
             source_port: self.tuple.local_port,
@@ -107,7 +107,7 @@ impl TimeWait {
         }
     }
 
-    /// An ISN for a connection that takes the place, certainly beyond what this one used.
+    /// An ISN for a new connection with this 4-tuple, above all sequence numbers of the old one.
     pub(crate) const fn successor_isn(&self) -> u32 {
         self.snd_nxt.wrapping_add(65_535 + 2)
     }

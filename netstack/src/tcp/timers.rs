@@ -4,12 +4,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::Instant;
 
-/// What can be due.
+/// The kinds of timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Timer {
     /// RTO, also of SYN and SYN-ACK.
     Retransmit,
-    /// The reordering window of RACK is over.
+    /// RACK's reordering timer.
     Reorder,
     /// Tail loss probe.
     LossProbe,
@@ -19,11 +19,11 @@ pub(crate) enum Timer {
     DelayedAck,
     /// Keepalive.
     KeepAlive,
-    /// An orphan's life in FIN-WAIT-2 ends.
+    /// The lifetime of an orphan in FIN-WAIT-2.
     FinWait2,
-    /// A corked partial segment leaves.
+    /// Flushes a partial segment held back by `TCP_CORK`.
     Cork,
-    /// Memory of idle buffers is given back.
+    /// Frees idle buffers.
     Release,
 }
 
@@ -52,7 +52,7 @@ impl Timers {
         self.due[timer as usize] = Some(at);
     }
 
-    /// Sets the timer unless it runs.
+    /// Sets the timer unless it is already running.
     pub(crate) fn start(&mut self, timer: Timer, at: Instant) {
         self.due[timer as usize].get_or_insert(at);
     }
@@ -69,7 +69,7 @@ impl Timers {
         self.due[timer as usize]
     }
 
-    /// When the first is due.
+    /// The earliest deadline.
     pub(crate) fn next(&self) -> Option<Instant> {
         self.due.iter().flatten().min().copied()
     }

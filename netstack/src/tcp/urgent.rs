@@ -1,18 +1,18 @@
 //! Urgent data (RFC 9293, 3.8.5; RFC 6093): a mark in the stream, and the byte before it.
 //!
-//! The pointer says where urgent data ends, for a sequence of any length. What programs make of it is the sockets'
-//! interface: the last urgent byte is out of band, taken by `recv(MSG_OOB)` and left out of the stream, unless
-//! `SO_OOBINLINE` keeps it there; a read stops at the mark, so that `SIOCATMARK` can tell of it. All as in Linux
-//! (`tcp_check_urg`, `tcp_recv_urg`), whose oddities programs know.
+//! The urgent pointer marks the end of urgent data of any length. The sockets API treats only the last urgent byte as
+//! out of band: `recv(MSG_OOB)` returns it, and it is removed from the stream unless `SO_OOBINLINE` is set. A read
+//! stops at the mark, which `SIOCATMARK` reports. The details follow Linux (`tcp_check_urg`, `tcp_recv_urg`), because
+//! programs depend on its quirks.
 
 use serde::{Deserialize, Serialize};
 
 use super::seq::Seq;
 
-/// What is known of the last urgent byte that the peer pointed behind.
+/// The urgent byte that the peer announced most recently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Urgent {
-    /// Where the byte is.
+    /// The byte's sequence number.
     pub(crate) at: Seq,
     pub(crate) byte: UrgentByte,
 }
@@ -20,25 +20,25 @@ pub(crate) struct Urgent {
 /// The byte before the mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum UrgentByte {
-    /// Only the pointer has come.
+    /// Only the urgent pointer has arrived.
     Awaited,
-    /// It is here.
+    /// The byte has arrived.
     Held(u8),
-    /// The program has taken it.
+    /// The program has read the byte.
     Taken,
 }
 
-/// Why there is no urgent byte to take.
+/// The reason why `recv(MSG_OOB)` has no byte to return.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NoUrgent {
-    /// None was announced, or it was taken, or it is in the stream.
+    /// No byte was announced, or it was already read, or `SO_OOBINLINE` is set.
     Never,
-    /// It is announced and has not come.
+    /// The byte was announced but has not arrived.
     NotYet,
 }
 
 impl Urgent {
-    /// Takes the byte out of a segment's payload if it is in there.
+    /// Saves the urgent byte if this segment's payload contains it.
     pub(crate) fn look_into(&mut self, seq: Seq, payload: &[u8]) {
         if self.byte == UrgentByte::Awaited
             && self.at >= seq

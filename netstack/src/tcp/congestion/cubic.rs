@@ -10,22 +10,22 @@ use crate::Instant;
 const C: f64 = 0.4;
 /// RFC 9438 (4.6).
 const BETA: f64 = 0.7;
-/// RFC 9438 (4.3): the growth of a Reno that reduces by beta and is fair to one that halves.
+/// RFC 9438 (4.3): the additive increase that makes a Reno flow with decrease factor `BETA` fair to standard Reno.
 const ALPHA: f64 = 3.0 * (1.0 - BETA) / (1.0 + BETA);
 
-/// The state of the function. Windows are in segments, as in the RFC.
+/// CUBIC's state. Windows are in segments, as in the RFC.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Cubic {
-    /// The window before the last reduction.
+    /// The plateau of the cubic function: the window before the last reduction, lowered by fast convergence.
     w_max: f64,
-    /// The window before that one, for fast convergence.
+    /// The window before the last reduction.
     cwnd_prior: f64,
     /// The Reno-friendly estimate.
     w_est: f64,
     /// Seconds from the epoch to `w_max`.
     k: f64,
     epoch: Option<Instant>,
-    /// Growth smaller than a byte.
+    /// Accumulated window growth of less than one byte.
     fraction: f64,
 }
 
@@ -55,7 +55,7 @@ impl Cubic {
         //# In congestion avoidance the window follows C(t-K)^3 + W_max, one round trip ahead.
         //= https://www.rfc-editor.org/rfc/rfc9438#section-4.2
         //# The target is at least the window and at most one and a half times it.
-        // RFC 9438 (4.2): where the function will be one round trip from now.
+        // RFC 9438 (4.2): the target is the function's value one RTT from now.
         let t = (now.since(epoch) + rtt).as_secs_f64() - self.k;
         let target = (C * t * t * t + self.w_max).clamp(window, window * 1.5);
         // RFC 9438 (4.3)
@@ -79,7 +79,8 @@ impl Cubic {
         self.fraction = 0.0;
         //= https://www.rfc-editor.org/rfc/rfc9438#section-4.7
         //# A flow that didn't get back to its former maximum leaves room by remembering less.
-        // RFC 9438 (4.7), fast convergence: a flow that didn't get back to where it was leaves room to newcomers.
+        // RFC 9438 (4.7), fast convergence: a flow that didn't regain its previous maximum yields bandwidth to new
+        // flows.
         self.w_max = if window < self.w_max { window * (1.0 + BETA) / 2.0 } else { window };
         self.cwnd_prior = window;
         //= https://www.rfc-editor.org/rfc/rfc9438#section-4.6
@@ -87,7 +88,7 @@ impl Cubic {
         (cwnd as f64 * BETA) as usize
     }
 
-    /// RFC 9438 (5.8): time without data doesn't count.
+    /// RFC 9438 (5.8): excludes idle time from the cubic function's clock.
     pub(super) fn on_idle(&mut self, idle: Duration) {
         if let Some(epoch) = &mut self.epoch {
             //= https://www.rfc-editor.org/rfc/rfc9438#section-5.8

@@ -1,8 +1,7 @@
 //! HyStart++, RFC 9406: leaving slow start when the round-trip time rises, before anything is lost.
 //!
-//! Left out on purpose: the limit L on growth per acknowledgment. It guards against bursts when one acknowledgment
-//! covers much; here one acknowledgment stands for a super-packet of up to 45 segments as a rule, and with the limit
-//! slow start would crawl.
+//! The limit L on growth per ACK is deliberately omitted. It guards against bursts after stretch ACKs, but here an ACK
+//! typically covers a GSO packet of up to 45 segments, so the limit would make slow start very slow.
 
 use std::time::Duration;
 
@@ -18,7 +17,7 @@ const MIN_RTT_DIVISOR: u32 = 8;
 const N_RTT_SAMPLE: u32 = 8;
 const CSS_GROWTH_DIVISOR: usize = 4;
 const CSS_ROUNDS: u32 = 5;
-/// Below this many segments slow start is never left early (Linux: `hystart_low_window`).
+/// Slow start is never left early with a window of fewer segments than this (Linux: `hystart_low_window`).
 const LOW_WINDOW_SEGMENTS: usize = 16;
 
 /// The round counter and its round-trip times.
@@ -28,18 +27,18 @@ pub(super) struct HyStart {
     last_min: Option<Duration>,
     current_min: Option<Duration>,
     samples: u32,
-    /// In conservative slow start: the baseline and the rounds spent in it.
+    /// In conservative slow start: the baseline RTT and the number of rounds so far.
     conservative: Option<(Duration, u32)>,
 }
 
 impl HyStart {
-    /// Whether the times can be calculated with; for images.
+    /// Checks that the durations read from an image can't overflow in later arithmetic.
     pub(super) fn is_consistent(&self) -> bool {
         let baseline = self.conservative.map(|(baseline, _)| baseline);
         [self.last_min, self.current_min, baseline].into_iter().flatten().all(is_measurable)
     }
 
-    /// Whether slow start is over.
+    /// Processes an ACK, and returns whether to leave slow start.
     pub(super) fn on_ack(&mut self, acked: &Acked, cwnd: usize) -> bool {
         if self.round_end.is_none_or(|end| acked.una >= end) {
             self.round_end = Some(acked.nxt);
@@ -80,7 +79,7 @@ impl HyStart {
             }
             //= https://www.rfc-editor.org/rfc/rfc9406#section-4.2
             //# If the round-trip time falls again slow start resumes.
-            // The rise was a false alarm.
+            // The RTT increase was spurious.
             Some((baseline, _)) if current < baseline => self.conservative = None,
             Some(_) => {}
         }

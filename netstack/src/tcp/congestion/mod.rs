@@ -1,7 +1,7 @@
 //! Congestion control: how much may be in flight.
 //!
-//! [`Controller`] holds what all algorithms share (window, threshold, slow start with HyStart++) and asks the algorithm
-//! only how to grow in congestion avoidance and where to fall back to. Everything is in bytes.
+//! [`Controller`] holds the state common to all algorithms (cwnd, ssthresh, slow start with HyStart++). The algorithm
+//! determines only the growth in congestion avoidance and the new ssthresh after a loss. All sizes are in bytes.
 
 mod cubic;
 mod hystart;
@@ -19,7 +19,7 @@ use crate::{Congestion, Instant};
 //= https://www.rfc-editor.org/rfc/rfc6928#section-2
 //# The first flight has up to ten segments.
 pub(crate) const INITIAL_WINDOW_SEGMENTS: usize = 10;
-/// Beyond any window that can be told.
+/// An upper bound for cwnd, larger than any window that a peer can advertise.
 const WINDOW_MAX: usize = 1 << 30;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -34,23 +34,23 @@ struct Reno {
     acked: usize,
 }
 
-/// What an acknowledgment of new data tells a controller.
+/// The controller's input for an ACK of new data.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Acked {
     pub(crate) now: Instant,
     /// Bytes acknowledged.
     pub(crate) bytes: usize,
-    /// Up to where, and up to where data has been sent: for counting rounds.
+    /// SND.UNA and SND.NXT, for counting rounds.
     pub(crate) una: Seq,
     pub(crate) nxt: Seq,
     /// The round-trip time this acknowledgment measured.
     pub(crate) rtt: Option<Duration>,
-    /// The smoothed one.
+    /// The smoothed RTT.
     pub(crate) smoothed_rtt: Duration,
     pub(crate) mss: usize,
 }
 
-/// What an undone reduction goes back to.
+/// The state to restore if a window reduction proves spurious.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Saved {
     cwnd: usize,
@@ -59,7 +59,7 @@ pub(crate) struct Saved {
 }
 
 impl Saved {
-    /// Whether it can be calculated with; for images.
+    /// Checks that the values read from an image are in range.
     pub(crate) fn is_consistent(&self) -> bool {
         (1..=WINDOW_MAX).contains(&self.cwnd) && self.ssthresh <= WINDOW_MAX
     }
@@ -84,7 +84,7 @@ impl Controller {
         }
     }
 
-    /// Another algorithm takes over where this one stands.
+    /// Switches to another algorithm, keeping cwnd and ssthresh.
     pub(crate) fn switch(&mut self, kind: Congestion) {
         if kind != self.kind() {
             self.algorithm = Algorithm::new(kind);
@@ -98,7 +98,7 @@ impl Controller {
         }
     }
 
-    /// Whether it can be calculated with; for images.
+    /// Checks that the values read from an image are in range.
     pub(crate) fn is_consistent(&self) -> bool {
         self.save().is_consistent() && self.hystart.is_consistent()
     }
@@ -117,24 +117,24 @@ impl Controller {
         self.cwnd < self.ssthresh
     }
 
-    /// Sets the window, as recovery does from packet to packet.
+    /// Sets cwnd directly. Loss recovery does this on every ACK.
     pub(crate) fn set_cwnd(&mut self, cwnd: usize, mss: usize) {
         self.cwnd = cwnd.clamp(mss, WINDOW_MAX);
     }
 
-    /// The handshake is done and the segment size known. `lossy` if the SYN had to be repeated (RFC 6298, 5.7).
+    /// Sets the initial window after the handshake. `lossy` means that the SYN was retransmitted (RFC 6298, 5.7).
     pub(crate) fn start(&mut self, mss: usize, lossy: bool) {
         self.cwnd = if lossy { mss } else { INITIAL_WINDOW_SEGMENTS * mss };
     }
 
-    /// The segment size has changed: the window keeps its count of segments.
+    /// Scales cwnd down after the MSS has shrunk, so that it covers the same number of segments.
     pub(crate) fn rescale(&mut self, before: usize, after: usize) {
         if after < before {
             self.cwnd = (self.cwnd / before.max(1)).max(1) * after;
         }
     }
 
-    /// New data was acknowledged and the window was what limited sending.
+    /// Grows cwnd for an ACK of new data. Call only while sending is limited by cwnd.
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.2
     //# A TCP endpoint MUST implement the basic congestion control algorithms slow start, congestion avoidance, and
     //# exponential backoff of RTO to avoid creating congestion collapse conditions (MUST-19).
@@ -161,7 +161,7 @@ impl Controller {
         self.cwnd = self.cwnd.min(WINDOW_MAX);
     }
 
-    /// A loss was detected or an ECN mark came back: the threshold falls. The caller brings the window there (PRR).
+    /// Lowers ssthresh after a loss or an ECN echo. The caller reduces cwnd to it, using PRR.
     pub(crate) fn on_congestion(&mut self, flight: usize, mss: usize) {
         self.hystart = HyStart::default();
         self.ssthresh = match &mut self.algorithm {
@@ -171,12 +171,12 @@ impl Controller {
         .max(2 * mss);
     }
 
-    /// What [`Controller::restore`] goes back to.
+    /// Saves the state for [`Controller::restore`].
     pub(crate) fn save(&self) -> Saved {
         Saved { cwnd: self.cwnd, ssthresh: self.ssthresh, algorithm: self.algorithm.clone() }
     }
 
-    /// The reduction since `saved` was a mistake (RFC 3522, RFC 2883).
+    /// Undoes a spurious window reduction (RFC 3522, RFC 2883).
     //= https://www.rfc-editor.org/rfc/rfc9438#section-4.9
     //# A reduction that turns out to be spurious is undone with the function's state.
     pub(crate) fn restore(&mut self, saved: Saved) {
@@ -186,7 +186,7 @@ impl Controller {
         self.algorithm = algorithm;
     }
 
-    /// Sending starts again after an idle time of `idle` with a time-out of `rto` (RFC 5681, 4.1; RFC 9438, 5.8).
+    /// Decays cwnd when sending resumes after `idle` (RFC 5681, 4.1; RFC 9438, 5.8).
     pub(crate) fn on_idle(&mut self, idle: Duration, rto: Duration, mss: usize) {
         if let Algorithm::Cubic(cubic) = &mut self.algorithm {
             cubic.on_idle(idle);
@@ -195,7 +195,7 @@ impl Controller {
         //# After an idle time the window restarts from no more than the initial one.
         let restart = (INITIAL_WINDOW_SEGMENTS * mss).min(self.cwnd);
         if idle > rto {
-            // RFC 2861: what the window knew ages by half each time-out.
+            // RFC 2861: halve cwnd for each RTO of idle time.
             self.ssthresh = self.ssthresh.max(self.cwnd / 4 * 3);
             let halvings = u32::try_from(idle.as_nanos() / rto.as_nanos().max(1)).unwrap_or(u32::MAX);
             self.cwnd = self.cwnd.checked_shr(halvings).unwrap_or(0).max(restart);
@@ -324,7 +324,7 @@ mod tests {
                 controller.on_congestion(window, MSS);
                 controller.set_cwnd(controller.ssthresh(), MSS);
             }
-            // Up to the plateau, which is what the flow remembers.
+            // Grow up to the plateau, W_max.
             (0..60).for_each(|step| controller.on_ack(&acked(controller.cwnd(), step * 100)));
             controller.cwnd()
         };
@@ -363,14 +363,14 @@ mod tests {
         controller.set_cwnd(20_000, MSS);
         controller.on_congestion(20_000, MSS);
         controller.set_cwnd(controller.ssthresh(), MSS);
-        // A short path: the cubic term is still flat, Reno has gained half a segment in each round.
+        // With a short RTT the cubic term is still flat, while Reno gains half a segment per round.
         for round in 0..40 {
             let mut one = acked(controller.cwnd(), round);
             one.smoothed_rtt = Duration::from_millis(1);
             controller.on_ack(&one);
         }
         assert!(controller.cwnd() >= 14_000 + 15_000, "{}", controller.cwnd());
-        // An hour later the term is beyond all bounds, and yet:
+        // An hour later the cubic term is huge, but growth is still capped.
         let before = controller.cwnd();
         controller.on_ack(&acked(before, 3_600_000));
         assert!(controller.cwnd() <= before + before / 2, "{} {before}", controller.cwnd());

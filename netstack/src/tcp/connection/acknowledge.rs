@@ -1,4 +1,4 @@
-//! What an acknowledgment means for what is in flight: RTT, SACK, loss detection, congestion window.
+//! ACK processing: RTT measurement, SACK, loss detection and the congestion window.
 
 use std::time::Duration;
 
@@ -14,25 +14,25 @@ use super::super::timestamp;
 use super::{Connection, Verdict};
 use crate::Instant;
 
-/// Room a delayed ACK of the peer needs (RFC 8985: `WCDelAckT`; Linux: `TCP_RTO_MIN`).
+/// The allowance for a peer's delayed ACK (RFC 8985: `WCDelAckT`; Linux: `TCP_RTO_MIN`).
 const PEER_DELAY: Duration = Duration::from_millis(200);
-/// Slack on a tail loss probe, as Linux's `TCP_TIMEOUT_MIN`.
+/// The slack added to the tail loss probe's timeout (Linux: `TCP_TIMEOUT_MIN`).
 const PROBE_SLACK: Duration = Duration::from_millis(2);
 
-/// What one acknowledgment reported.
+/// The information gathered from one ACK.
 #[derive(Default)]
 struct Report {
-    /// Bytes delivered that weren't known to be.
+    /// The number of bytes newly acknowledged, cumulatively or by SACK.
     delivered: usize,
-    /// The send time of the last segment delivered that was sent only once.
+    /// The send time of the latest acknowledged segment that was never retransmitted.
     sample: Option<Instant>,
-    /// SND.UNA moved.
+    /// SND.UNA advanced.
     advanced: bool,
-    /// A D-SACK came.
+    /// The ACK carried a D-SACK.
     duplicate: bool,
-    /// Something was delivered by a SACK.
+    /// A SACK block covered new data.
     sacked: bool,
-    /// Something before this was delivered that was never sent again.
+    /// For F-RTO: `original` is set if data below this point is acknowledged that was never retransmitted.
     original_before: Option<Seq>,
     original: bool,
 }
@@ -66,7 +66,7 @@ impl Connection {
         }
     }
 
-    /// Takes in the acknowledgment of a segment. Returns a verdict if that ends the connection.
+    /// Processes a segment's ACK field, window and SACK blocks. Returns a verdict if the connection ends.
     pub(super) fn handle_acknowledgment(
         &mut self,
         env: &Env<'_>,
@@ -76,7 +76,7 @@ impl Connection {
     ) -> Option<Verdict> {
         let una = self.snd.una();
         self.last_ack_received = env.now;
-        // Any answer shows that the peer is there, even if its window stays shut.
+        // Any ACK shows that the peer is alive, even if its window stays closed.
         self.probing.window_probes = 0;
         //= https://www.rfc-editor.org/rfc/rfc9293#section-3.1
         //# The window size MUST be treated as an unsigned number, or else large window sizes will appear like negative
@@ -86,8 +86,8 @@ impl Connection {
         //# the connection record and do all window computations with 32 bits (REC-1).
         let size = usize::from(segment.window) << self.window.scale;
         let old_window = self.window.size;
-        // RFC 9293 (3.10.7.4): the window of the newest segment counts. Linux lets one that is equally new only widen or
-        // close it, since smaller ones are as a rule overtaken.
+        // RFC 9293 (3.10.7.4): take the window from the newest segment. As on Linux, a segment with the same sequence
+        // number may only enlarge the window or close it, because a smaller value usually comes from reordering.
         let newer = ack > una
             || seq > self.window.updated_by_seq
             || (seq == self.window.updated_by_seq
@@ -115,7 +115,8 @@ impl Connection {
                 self.update_path_mtu(env);
             }
         }
-        // After the acknowledgment and in the order of the stream, so that what arrived in order doesn't look reordered.
+        // Process SACK blocks after the cumulative ACK and in sequence order, so that in-order delivery isn't taken for
+        // reordering.
         if self.agreed.sack && !segment.options.sack.is_empty() {
             self.take_sack_blocks(env, segment, ack, &mut report);
         }
@@ -228,7 +229,7 @@ impl Connection {
         match self.recovery.phase {
             Phase::Recovery | Phase::Reducing => {
                 let progress = report.advanced && newly_lost == 0;
-                // Without SACK a duplicate acknowledgment is all that tells of a delivery.
+                // Without SACK, a duplicate ACK is the only sign that a segment was delivered.
                 let delivered = if duplicate_ack && !self.agreed.sack { mss } else { report.delivered };
                 let window = self.recovery.reduction.window(
                     delivered,
@@ -243,14 +244,14 @@ impl Connection {
         }
     }
 
-    /// RFC 9293 and RFC 5681: grow only while the window is what limits.
+    /// Grows cwnd, but only while it limits sending (RFC 9293, RFC 5681).
     fn grow(&mut self, env: &Env<'_>, report: &Report) {
         //= https://www.rfc-editor.org/rfc/rfc5681#section-3.1
         //# In slow start the window grows by what was acknowledged.
         let slow = self.congestion.in_slow_start();
         let used = if slow { self.congestion.cwnd() < 2 * self.usage.most } else { self.usage.limited };
-        // RFC 5681 (3.2): what was only reported beyond a hole lets new data out, but doesn't open the window; Linux goes on
-        // where reordering is usual.
+        // RFC 5681 (3.2): SACKed data lets new data be sent but doesn't grow cwnd. As on Linux, it does in slow start
+        // once reordering has been seen.
         //= https://www.rfc-editor.org/rfc/rfc5681#section-3.2
         //# Each of the first two duplicates lets a new segment out and leaves the window as it is.
         let progress = report.advanced || (slow && self.recovery.rack.has_reordering());
@@ -269,7 +270,7 @@ impl Connection {
         self.congestion.on_ack(&acked);
     }
 
-    /// RACK. Returns the bytes newly lost.
+    /// Runs RACK loss detection. Returns the number of bytes newly marked lost.
     pub(super) fn detect_loss(&mut self, now: Instant) -> usize {
         if self.snd.sacked() == 0 && self.snd.lost() == 0 && self.recovery.phase == Phase::Open {
             self.timers.stop(Timer::Reorder);
@@ -287,7 +288,7 @@ impl Connection {
         lost
     }
 
-    /// RFC 6582, for peers without SACK. Returns the bytes newly lost.
+    /// Runs NewReno loss detection (RFC 6582), for peers without SACK. Returns the number of bytes newly marked lost.
     fn count_duplicates(&mut self, report: &Report, duplicate_ack: bool) -> usize {
         let mss = self.mss();
         if report.advanced {
@@ -316,7 +317,7 @@ impl Connection {
     fn enter(&mut self, phase: Phase) {
         let mss = self.mss();
         self.recovery.phase = phase;
-        // RFC 3168 (6.1.2): every reduction is told to the peer, whatever the reason.
+        // RFC 3168 (6.1.2): set CWR after every window reduction, whatever its cause.
         self.ecn.confirm = self.agreed.ecn;
         self.recovery.point = self.snd.nxt();
         self.recovery.reduction = Reduction::new(self.snd.pipe().max(self.snd.outstanding() - self.snd.sacked()));
@@ -327,20 +328,20 @@ impl Connection {
         self.recovery.undo = Some(Undo { saved: self.congestion.save(), retransmitted: 0, timestamp: None });
     }
 
-    /// RFC 6675 and RFC 8985: a loss begins a recovery.
+    /// Enters fast recovery after a loss (RFC 6675, RFC 8985).
     pub(super) fn enter_recovery(&mut self) {
         if self.recovery.phase == Phase::Open {
             self.remember_for_undo();
             self.enter(Phase::Recovery);
         } else {
-            // The window is already being reduced: once a round trip is enough.
+            // The window is already being reduced, and one reduction per round trip is enough.
             self.recovery.phase = Phase::Recovery;
             self.recovery.point = self.snd.nxt();
         }
         self.timers.stop(Timer::LossProbe);
     }
 
-    /// The recovery point is acknowledged.
+    /// Leaves recovery once the recovery point is acknowledged.
     fn complete(&mut self) {
         if matches!(self.recovery.phase, Phase::Recovery | Phase::Reducing) {
             let mss = self.mss();
@@ -353,8 +354,8 @@ impl Connection {
         self.recovery.duplicates = 0;
     }
 
-    /// Was the reduction a mistake? RFC 3522 (Eifel): an acknowledgment echoes a timestamp from before the first
-    /// retransmission. RFC 3708: every retransmission was reported as a duplicate.
+    /// Undoes the window reduction if it was spurious: an ACK echoes a timestamp from before the first retransmission
+    /// (Eifel, RFC 3522), or D-SACKs have covered every retransmission (RFC 3708).
     fn try_undo(&mut self, segment: &Segment<'_>, report: &Report) {
         let Some(undo) = &self.recovery.undo else {
             return;
@@ -371,7 +372,7 @@ impl Connection {
         }
     }
 
-    /// Nothing was lost: back to where things stood before.
+    /// Restores the congestion state from before a spurious loss event.
     fn undo(&mut self) {
         self.recovery.frto = Frto::Settled;
         if let Some(undo) = self.recovery.undo.take() {
@@ -381,7 +382,7 @@ impl Connection {
         }
     }
 
-    /// RFC 5682 (3.1), after a retransmission time-out (Linux: `tcp_process_loss`).
+    /// F-RTO: detects a spurious retransmission timeout (RFC 5682, 3.1; Linux: `tcp_process_loss`).
     fn question_time_out(&mut self, report: &Report, duplicate_ack: bool) {
         if self.recovery.phase != Phase::Loss || self.recovery.frto == Frto::Settled {
             return;
@@ -391,7 +392,7 @@ impl Connection {
             return self.undo();
         }
         match self.recovery.frto {
-            // Step 3a: what was sent in between arrived before what is taken for lost.
+            // Step 3a: data sent after the timeout arrived before the data marked lost, so the loss is real.
             //= https://www.rfc-editor.org/rfc/rfc5682#section-3.1
             //# If what was sent after the time-out arrives while what is before it is missing, recovery goes on as
             //# usual.
@@ -407,7 +408,7 @@ impl Connection {
         }
     }
 
-    /// RTO (5.1), (5.3): restart while something is outstanding.
+    /// RFC 6298 (5.2, 5.3): restarts the retransmission timer if data is outstanding, and stops it otherwise.
     pub(super) fn restart_retransmission_timer(&mut self, now: Instant) {
         if self.snd.outstanding() > 0 {
             //= https://www.rfc-editor.org/rfc/rfc6298#section-5.3
@@ -452,7 +453,7 @@ impl Connection {
         }
     }
 
-    /// RFC 8985 (7.4): what became of a tail loss probe.
+    /// RFC 8985 (7.4): evaluates the outcome of a tail loss probe.
     fn finish_probe(&mut self, report: &Report, duplicate_ack: bool) {
         let Some(probe) = self.recovery.probe else {
             return;
@@ -466,7 +467,7 @@ impl Connection {
         } else if self.snd.una() > probe.end {
             //= https://www.rfc-editor.org/rfc/rfc8985#section-7.4.2
             //# SHOULD invoke a congestion control response equivalent to a fast recovery.
-            // The probe repaired a loss that nothing else has shown: react to it once.
+            // The probe repaired a loss that wasn't otherwise detected, so reduce the window once.
             self.recovery.probe = None;
             if self.recovery.phase == Phase::Open {
                 let mss = self.mss();

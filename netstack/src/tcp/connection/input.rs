@@ -1,6 +1,6 @@
-//! What a segment means, state by state (RFC 9293, 3.10.7, with RFC 5961 and RFC 7323).
+//! Segment processing in each state (RFC 9293, 3.10.7, with RFC 5961 and RFC 7323).
 //!
-//! A segment is first judged, without changing anything ([`Disposition`]); then it is acted on.
+//! A segment is first classified without side effects ([`Disposition`]), and then acted on.
 
 use std::time::Duration;
 
@@ -12,51 +12,51 @@ use super::super::{Agreed, Env, MSS_MIN, TIMESTAMP_AGE_MAX, default_mss, timesta
 use super::{Connection, DELAYED_ACK_MAX, KEEP_SMALL, QUICK_ACKS, RELEASE_AFTER};
 use crate::{SocketError, State};
 
-/// Least time between two challenge ACKs of one connection (Linux: `tcp_invalid_ratelimit`).
+/// The minimum interval between a connection's challenge ACKs (Linux: `tcp_invalid_ratelimit`).
 const CHALLENGE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Payload from which on a segment is worth a delivery of its own.
+/// The minimum payload size for delivering a segment without PSH directly to the driver.
 const DELIVER_LEN: usize = 8 << 10;
 
-/// How soon a SYN leaves again after an answer to something else (Linux: `TCP_TIMEOUT_MIN`).
+/// The delay before a SYN is retransmitted after an unacceptable ACK (Linux: `TCP_TIMEOUT_MIN`).
 const SYN_AGAIN: Duration = Duration::from_millis(2);
 
-/// What a segment did to its connection.
+/// The effect of a segment or timer on its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// It goes on.
+    /// The connection continues.
     Continue,
-    /// It goes on, and the segment is answered with an RST made from the segment itself.
+    /// The connection continues, and the stack replies to the segment with an RST.
     Reject,
-    /// Both sides are done: TIME-WAIT takes over.
+    /// The connection enters TIME-WAIT.
     TimeWait,
-    /// It is over.
+    /// The connection is closed without an RST.
     Closed(Option<SocketError>),
-    /// It is over, and the segment is answered with an RST made from the segment itself.
+    /// The connection is closed, and the stack replies to the segment with an RST.
     Refuse,
-    /// It is over, and the peer is told by an RST.
+    /// The connection is aborted with an RST at SND.NXT.
     Abort(Option<SocketError>),
 }
 
-/// What a segment of a synchronized connection deserves.
+/// The action to take for a segment in a synchronized state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Disposition {
-    /// Nothing.
+    /// Ignore the segment.
     Drop,
-    /// Say where this side stands, at once.
+    /// Drop the segment and send an ACK at once.
     Acknowledge,
-    /// The same, but only so often: it may be an attack, or two stacks in a loop.
+    /// Drop the segment and send a rate-limited ACK, because it may be an attack or part of an ACK loop.
     Challenge,
-    /// The peer ends the connection.
+    /// The segment is a valid RST.
     Reset,
-    /// It acknowledges what a handshake never sent.
+    /// Reply with an RST: the segment has an unacceptable ACK in SYN-RECEIVED.
     Reject,
-    /// To be processed.
+    /// Process the segment.
     Process { seq: Seq, ack: Seq },
 }
 
 impl Connection {
-    /// Takes in a segment.
+    /// Processes a received segment.
     pub(crate) fn handle_segment(
         &mut self,
         env: &Env<'_>,
@@ -96,7 +96,7 @@ impl Connection {
         }
     }
 
-    /// RFC 5961 (7): challenge ACKs are limited, per connection here and per host in the stack.
+    /// Schedules a challenge ACK, subject to a per-connection rate limit (RFC 5961, 7).
     pub(super) fn challenge(&mut self, env: &Env<'_>) {
         //= https://www.rfc-editor.org/rfc/rfc5961#section-7
         //# Challenges are limited.
@@ -117,7 +117,7 @@ impl Connection {
         //# An RST isn't subject to the test.
         //= https://www.rfc-editor.org/rfc/rfc7323#section-5.5
         //# After 24 days without a newer one TS.Recent means nothing.
-        // RFC 7323 (5.3), R1: a segment older than one already seen.
+        // PAWS (RFC 7323, 5.3, R1): reject a segment with an old timestamp.
         if self.agreed.timestamps
             && !is_reset
             && let Some((value, _)) = segment.options.timestamps
@@ -125,7 +125,7 @@ impl Connection {
             && env.now.since(self.timestamps.recent_at) < TIMESTAMP_AGE_MAX
             && !self.is_reordered_ack(segment, seq, self.timestamps.recent.wrapping_sub(value))
         {
-            // Linux's `PAWS_OLD_ACK`: one that was merely overtaken is common and not worth an answer.
+            // A reordered pure ACK is common and needs no reply (Linux: `PAWS_OLD_ACK`).
             if segment.len() == 0 && segment.has(Flags::ACK) && seq < self.rcv.nxt() {
                 return Disposition::Drop;
             }
@@ -133,8 +133,8 @@ impl Connection {
             return if limited { Disposition::Challenge } else { Disposition::Acknowledge };
         }
 
-        // RFC 9293 (3.10.7.4), first: is it in the window? Like Linux, the left end is the last ACK sent, since what lies
-        // between that and RCV.NXT has only been overtaken.
+        // RFC 9293 (3.10.7.4), first check: the segment must be in the window. As on Linux, the left edge is the last
+        // ACK sent rather than RCV.NXT, because a segment between the two was merely reordered.
         let left = self.timestamps.last_ack_sent.min(self.rcv.nxt());
         //= https://www.rfc-editor.org/rfc/rfc9293#section-3.4
         //# A TCP receiver MUST process the RST and URG fields of all incoming segments, even when the receive window is
@@ -144,7 +144,7 @@ impl Connection {
             return if is_reset {
                 Disposition::Drop
             } else if segment.len() == 0 || segment.has(Flags::SYN) {
-                // Linux's `tcp_oow_rate_limited`: only these can be part of a loop of acknowledgments.
+                // Only pure ACKs and SYNs can cause an ACK loop (Linux: `tcp_oow_rate_limited`).
                 Disposition::Challenge
             } else {
                 Disposition::Acknowledge
@@ -152,7 +152,7 @@ impl Connection {
         }
 
         if is_reset {
-            // RFC 5961 (3.2): exactly at RCV.NXT, or, as Linux has it, right behind what was received out of order.
+            // RFC 5961 (3.2): an RST must be exactly at RCV.NXT or, as on Linux, at the end of the out-of-order data.
             //= https://www.rfc-editor.org/rfc/rfc9293#section-3.5.3
             //# TCP implementations SHOULD allow a received RST segment to include data (SHLD-2).
             //= https://www.rfc-editor.org/rfc/rfc5961#section-3.2
@@ -191,7 +191,7 @@ impl Connection {
         if ack > self.snd.nxt() {
             return Disposition::Challenge;
         }
-        // No further back than was ever acknowledged (Linux: `bytes_acked`).
+        // An old ACK must also lie within the data acknowledged so far (Linux: `bytes_acked`).
         let acked = self.snd.una().since(self.snd.iss() + 1);
         if ack + self.window.largest.min(acked) < self.snd.una() {
             return Disposition::Challenge;
@@ -199,8 +199,9 @@ impl Connection {
         Disposition::Process { seq, ack }
     }
 
-    /// A pure ACK that was overtaken by a later segment is old but harmless, unless it is so old that it must be from
-    /// another life (Linux: `tcp_disordered_ack`, `tcp_tsval_replay`). `age_ms` is by the peer's clock.
+    /// Whether a segment that fails PAWS is a harmless reordered pure ACK, and not so old that it must be a replay
+    /// (Linux:
+    /// `tcp_disordered_ack`, `tcp_tsval_replay`). `age_ms` is measured by the peer's timestamp clock.
     fn is_reordered_ack(&self, segment: &Segment<'_>, seq: Seq, age_ms: u32) -> bool {
         let replay = self.rtt.base_rto() * 6 / 5;
         segment.len() == 0
@@ -214,7 +215,7 @@ impl Connection {
         let acceptable =
             segment.has(Flags::ACK) && segment.ack == self.snd.iss().wire().wrapping_add(1) && !self.syn_due_first();
         if segment.has(Flags::ACK) && !acceptable {
-            // Linux: the peer has an older connection of these ends, which the RST is to end; the SYN again finds it gone.
+            // As on Linux: the peer has an old connection with this 4-tuple. The RST clears it, so resend the SYN soon.
             if self.syn_repeated == 0 && !self.syn_due_first() {
                 self.timers.set(Timer::Retransmit, env.now + SYN_AGAIN);
             }
@@ -222,12 +223,12 @@ impl Connection {
         }
         //= https://www.rfc-editor.org/rfc/rfc7323#section-4.1
         //# A SYN-ACK that echoes a timestamp never sent doesn't open a connection.
-        // Linux's `PAWSACTIVEREJECTED`: an echo of a timestamp that was never sent is from another life.
+        // An echo of a timestamp that was never sent belongs to an earlier connection (Linux: `PAWSACTIVEREJECTED`).
         if acceptable
             && let Some((_, echo)) = segment.options.timestamps
             && echo != 0
         {
-            // Both by the timestamp clock, which counts whole milliseconds: the time between could be one less.
+            // Compare timestamp values, not durations, which could round to one millisecond less.
             let now = timestamp(env.now, self.timestamps.offset);
             let opened = timestamp(self.opened_at(), self.timestamps.offset);
             if now.wrapping_sub(echo) > now.wrapping_sub(opened) {
@@ -276,7 +277,6 @@ impl Connection {
         self.establish(env);
         //= https://www.rfc-editor.org/rfc/rfc7323#section-2.2
         //# The window of a SYN is never scaled.
-        // The window of a SYN is never scaled.
         self.set_window(usize::from(segment.window), irs, self.snd.una());
         self.acking.now = true;
         if !segment.payload.is_empty() || segment.has(Flags::FIN) {
@@ -285,7 +285,7 @@ impl Connection {
         Verdict::Continue
     }
 
-    /// The SYN hasn't left yet, so nothing can acknowledge it.
+    /// Whether the first SYN is still unsent, so that no ACK can be acceptable.
     fn syn_due_first(&self) -> bool {
         self.snd.nxt() == self.snd.iss()
     }
@@ -302,7 +302,7 @@ impl Connection {
         self.probing.keepalives = 0;
         //= https://www.rfc-editor.org/rfc/rfc7323#section-4.3
         //# TS.Recent is taken only from a segment that reaches back to the last acknowledgment sent.
-        // RFC 7323 (4.3): only a segment that reaches back to the last ACK updates TS.Recent.
+        // RFC 7323 (4.3): update TS.Recent only if SEG.SEQ <= Last.ACK.sent.
         if self.agreed.timestamps
             && let Some((value, _)) = segment.options.timestamps
             && seq <= self.timestamps.last_ack_sent
@@ -327,7 +327,7 @@ impl Connection {
                 State::FinWait1 => {
                     self.state = State::FinWait2;
                     self.start_fin_wait_2(env);
-                    // Linux: with no patience at all the orphan ends here.
+                    // As on Linux, a negative TCP_LINGER2 resets an orphan instead of letting it wait in FIN-WAIT-2.
                     if self.orphan && env.options.linger2.is_none() {
                         return Verdict::Refuse;
                     }
@@ -349,11 +349,11 @@ impl Connection {
         self.receive(env, segment, seq, deliver)
     }
 
-    /// Takes in payload and FIN.
+    /// Processes a segment's payload and FIN.
     fn receive(&mut self, env: &Env<'_>, segment: &Segment<'_>, seq: Seq, deliver: &mut Deliver<'_>) -> Verdict {
         if !matches!(self.state, State::Established | State::FinWait1 | State::FinWait2) {
-            // The peer's FIN has been here already: there can't be anything beyond it. Linux takes bytes in the FIN's own
-            // place for data that can't be delivered.
+            // The peer's FIN has already arrived, so no more data can follow. As on Linux, data that overlaps the FIN's
+            // sequence number resets the connection.
             if seq < self.rcv.nxt() && seq + segment.payload.len() > self.rcv.nxt() {
                 return Verdict::Refuse;
             }
@@ -363,7 +363,7 @@ impl Connection {
             }
             return Verdict::Continue;
         }
-        // RFC 1122 (4.2.2.13): data for a program that is gone can't be delivered.
+        // RFC 1122 (4.2.2.13): new data for a closed socket can't be delivered.
         //= https://www.rfc-editor.org/rfc/rfc9293#section-3.6.1
         //# If such a host issues a CLOSE call while received data is still pending in the TCP connection, or if new
         //# data is received after CLOSE is called, its TCP implementation SHOULD send a RST to show that data was lost
@@ -386,7 +386,7 @@ impl Connection {
             self.ecn.echo = segment.congestion_experienced;
         }
         let before = self.rcv.nxt();
-        // Small segments of a longer stretch gather in the buffer, so that the driver moves them together.
+        // Buffer small segments without PSH, so that the driver can read them in one batch.
         let prompt = segment.has(Flags::PSH) || segment.payload.len() >= DELIVER_LEN;
         let may_deliver = prompt && !self.read_shut;
         let inserted = self.rcv.insert(env.now, seq, segment.payload, segment.has(Flags::FIN), &mut |parts| {
@@ -400,7 +400,7 @@ impl Connection {
         if inserted.out_of_order {
             self.statistics.out_of_order += segment.count() as u64;
         }
-        // Linux waits a little before it acknowledges a FIN: as a rule the program answers it with a close.
+        // As on Linux, delay the ACK of a FIN: the program usually closes in response, and its FIN carries the ACK.
         let program_may_close = inserted.finished && self.state == State::Established;
         self.acking.interactive |= program_may_close;
         let unusual = inserted.out_of_order || (inserted.finished && !program_may_close);
@@ -428,8 +428,8 @@ impl Connection {
         Verdict::Continue
     }
 
-    /// RFC 5681 (4.2), RFC 9293 (3.8.6.3): at once for every second full segment and for anything unusual, soon
-    /// otherwise. A coalesced segment counts as what it was on the wire.
+    /// Schedules an ACK (RFC 5681, 4.2; RFC 9293, 3.8.6.3): immediate for every second full segment and for unusual
+    /// input, delayed otherwise. A coalesced segment counts as the segments that it contains.
     fn owe_acknowledgment(&mut self, env: &Env<'_>, segment: &Segment<'_>, unusual: bool, progressed: bool) {
         let full = usize::from(self.size.received);
         let seen = segment.segment_size.min(usize::from(self.size.own).max(full));
@@ -437,7 +437,7 @@ impl Connection {
             self.size.received = u16::try_from(seen.min(65_535)).unwrap_or(u16::MAX).max(MSS_MIN);
         }
         if env.now.since(self.last_data_received) > self.rtt.rto() {
-            // After a pause the peer starts slowly again, so help it.
+            // After an idle period the peer is in slow start again, which quick ACKs speed up.
             self.acking.quick = QUICK_ACKS;
         }
         //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.6.3
@@ -469,7 +469,7 @@ impl Connection {
         }
     }
 
-    /// ICMP says that the peer can't be reached. Returns whether that ends the connection.
+    /// Handles an ICMP Destination Unreachable. Returns the error if it aborts the connection.
     pub(crate) fn handle_unreachable(&mut self, error: SocketError, seq: u32) -> Option<SocketError> {
         let seq = self.snd.una().expand(seq);
         //= https://www.rfc-editor.org/rfc/rfc1122#section-4.2.3.9
@@ -485,14 +485,15 @@ impl Connection {
             //# These are hard error conditions, so TCP implementations SHOULD abort the connection (SHLD-26). [35]
             //# notes that some implementations do not abort connections when an ICMP hard error is received for a
             //# connection that is in any of the synchronized states.
-            // Linux gives an attempt up at any such error, so that programs try the next address at once (RFC 5461, 4.1).
+            // As on Linux, any such error aborts a handshake, so that programs try the next address at once (RFC 5461,
+            // 4.1).
             State::SynSent | State::SynReceived => Some(error),
             //= https://www.rfc-editor.org/rfc/rfc9293#section-3.9.2.2
             //# Since these Unreachable messages indicate soft error conditions, a TCP implementation MUST NOT abort the
             //# connection (MUST-56), and it SHOULD make the information available to the application (SHLD-25).
             //= https://www.rfc-editor.org/rfc/rfc5927#section-5.2
             //# Hard errors don't end a synchronized connection.
-            // In later states even a hard one is as good as an attack (RFC 5927, 5.2), so that it is only remembered.
+            // In later states even a hard error may be forged (RFC 5927, 5.2), so it is only recorded as a soft error.
             _ => {
                 self.soft_error = Some(error);
                 None

@@ -1,4 +1,4 @@
-//! What others ask of a connection: for sending its packets, for `TCP_INFO`, for images.
+//! The connection's interface to the stack: accessors, `TCP_INFO`, and the hooks for freeze and thaw.
 
 use super::super::recovery::Phase;
 use super::super::segment::{Flags, Header};
@@ -9,14 +9,14 @@ use super::parts::{Acknowledging, Probing};
 use super::{Connection, DELAYED_ACK_MAX, mss_of};
 use crate::{Instant, State, TcpInfo};
 
-/// What a connection is right after a thaw.
+/// A connection's condition right after a thaw.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AfterThaw {
-    /// Something may be to be done for it.
+    /// The connection has buffered data or isn't established.
     Busy,
-    /// Nothing waits here, but the peer may have sent something that was lost on the way.
+    /// The buffers are empty, but a segment from the peer may have been lost in the pause.
     Idle {
-        /// When the two last spoke.
+        /// The time of the last segment received or data sent.
         latest: Instant,
     },
 }
@@ -29,7 +29,7 @@ impl Connection {
         )
     }
 
-    /// Whether a close must tell the peer by RST: Linux sends one in the states where the peer may still care.
+    /// Whether aborting the connection sends an RST (Linux: `tcp_need_reset`).
     pub(crate) const fn abort_needs_reset(&self) -> bool {
         matches!(
             self.state,
@@ -37,7 +37,7 @@ impl Connection {
         )
     }
 
-    /// The RST that tells the peer that the connection is over, with what Linux puts into it.
+    /// The header of the RST that aborts the connection, with the same fields as on Linux.
     pub(crate) fn reset_header(&self, now: Instant) -> Header {
         Header {
             source_port: self.tuple.local_port,
@@ -54,17 +54,17 @@ impl Connection {
         }
     }
 
-    /// When the first SYN left.
+    /// The time at which the first SYN was sent.
     pub(super) const fn opened_at(&self) -> Instant {
         self.opened_at
     }
 
-    /// Whether the peer waits for an acknowledgment.
+    /// Whether an undelayed ACK is pending.
     pub(crate) const fn owes_acknowledgment(&self) -> bool {
         self.acking.now || self.acking.soon
     }
 
-    /// A stretch of what is queued to be sent.
+    /// A range of the send buffer.
     pub(crate) fn payload(&self, offset: usize, len: usize) -> [&[u8]; 2] {
         self.snd.payload(offset, len)
     }
@@ -77,12 +77,12 @@ impl Connection {
         self.timers.next()
     }
 
-    /// Payload bytes a segment may carry, the timestamp option allowed for.
+    /// The maximum payload of a segment, after subtracting the timestamp option.
     pub(crate) fn mss(&self) -> usize {
         self.mss_without_options().saturating_sub(Header::options_len(self.agreed.timestamps, 0)).max(16)
     }
 
-    /// The same with the option's bytes.
+    /// The effective send MSS, before subtracting any options.
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.7.1
     //# The maximum size of a segment that a TCP endpoint really sends, the "effective send MSS", MUST be the smaller
     //# (MUST-16) of the send MSS (that reflects the available reassembly buffer size at the remote host, the EMTU_R
@@ -91,7 +91,7 @@ impl Connection {
         usize::from(self.size.peer.min(mss_of(self.size.path_mtu as usize, self.tuple.remote)))
     }
 
-    /// The record that takes this connection's place in TIME-WAIT.
+    /// Creates the TIME-WAIT record that replaces this connection.
     pub(crate) fn to_time_wait(&self, now: Instant, reuse_address: bool) -> TimeWait {
         let window = self.rcv.window();
         TimeWait {
@@ -110,7 +110,7 @@ impl Connection {
         }
     }
 
-    /// The connection is over; only what is unread stays.
+    /// Moves to CLOSED, and discards everything except unread data.
     pub(crate) fn end(&mut self) {
         self.state = State::Closed;
         self.timers.stop_all();
@@ -120,7 +120,7 @@ impl Connection {
         self.probing = Probing::default();
     }
 
-    /// Whether an established connection holds nothing, neither for its peer nor for its program.
+    /// Whether the connection is established and its send and receive buffers are empty.
     pub(crate) fn is_idle(&self) -> bool {
         self.state == State::Established
             && self.snd.queued() == 0
@@ -129,7 +129,8 @@ impl Connection {
             && !self.rcv.has_gaps()
     }
 
-    /// After a thaw: one that holds something acknowledges at once, so that the peer needn't wait for a timer of its own.
+    /// After a thaw, schedules an immediate ACK unless the connection is idle, so that the peer needn't wait for its
+    /// RTO.
     pub(crate) fn wake_after_thaw(&mut self) -> AfterThaw {
         if self.is_idle() {
             return AfterThaw::Idle { latest: self.last_received.max(self.last_data_sent) };
@@ -140,7 +141,7 @@ impl Connection {
         AfterThaw::Busy
     }
 
-    /// After a thaw: acknowledge what came so far, at this time at the latest.
+    /// Schedules an ACK for `at` or earlier.
     pub(crate) fn speak_at(&mut self, now: Instant, at: Instant) {
         if at <= now {
             self.acking.now = true;
@@ -150,7 +151,7 @@ impl Connection {
         self.timers.start(Timer::DelayedAck, at);
     }
 
-    /// Whether the parts agree with each other; for images.
+    /// Checks the invariants of a connection read from an image.
     pub(crate) fn is_consistent(&self) -> bool {
         self.snd.is_consistent()
             && self.rcv.is_consistent()

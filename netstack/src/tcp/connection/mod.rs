@@ -1,19 +1,19 @@
-//! A connection from SYN-SENT or ESTABLISHED to its end.
+//! A TCP connection, from SYN-SENT or ESTABLISHED until it closes.
 //!
-//! Half-open connections of a listener and connections in TIME-WAIT are small records of their own
-//! ([`super::half_open`], [`super::time_wait`]); everything else is this.
+//! A listener's half-open connections and connections in TIME-WAIT use smaller records instead ([`super::half_open`],
+//! [`super::time_wait`]).
 //!
-//! * [`parts`]: what it consists of beside its two streams.
-//! * [`open`]: how it begins.
-//! * [`program`]: what the program does with it.
-//! * [`input`]: what a segment means, state by state.
-//! * [`acknowledge`]: what an acknowledgment means for what is in flight.
-//! * [`output`]: what to send next.
-//! * [`timeout`]: what the timers do.
-//! * [`mtu`]: how large its packets may be.
-//! * [`look`]: what others ask of it.
+//! * [`parts`]: the state other than the sender and receiver.
+//! * [`open`]: construction and MSS negotiation.
+//! * [`calls`]: send, receive, shutdown and socket options.
+//! * [`input`]: segment processing.
+//! * [`acknowledge`]: ACK processing and loss recovery.
+//! * [`output`]: the choice of the next segment.
+//! * [`timeout`]: timer handlers.
+//! * [`mtu`]: path MTU discovery.
+//! * [`inspect`]: accessors, `TCP_INFO`, and the hooks for freeze and thaw.
 //!
-//! A connection is plain data and holds its whole state: serializing it is freezing it.
+//! A connection is plain data and contains all of its state, so it is frozen by serializing it.
 
 mod acknowledge;
 mod input;
@@ -48,9 +48,9 @@ use crate::{Instant, SocketError, State};
 const KEEP_SMALL: usize = 16 << 10;
 /// Idle time after which empty buffers are freed.
 const RELEASE_AFTER: Duration = Duration::from_secs(2);
-/// Acknowledgments sent at once at the start, so that the peer's window opens quickly (Linux: `TCP_MAX_QUICKACKS`).
+/// The number of undelayed ACKs at the start, which let the peer's cwnd grow quickly (Linux: `TCP_MAX_QUICKACKS`).
 const QUICK_ACKS: u8 = 16;
-/// How long an acknowledgment waits for company (Linux: `TCP_DELACK_MIN`).
+/// The delayed ACK timeout (Linux: `TCP_DELACK_MIN`).
 //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.6.3
 //# A TCP endpoint SHOULD implement a delayed ACK (SHLD-18), but an ACK should not be excessively delayed; in
 //# particular, the delay MUST be less than 0.5 seconds (MUST-40).
@@ -63,9 +63,9 @@ pub(crate) struct Connection {
     pub(crate) state: State,
     /// This side opened it.
     active: bool,
-    /// The program has closed it: nobody will read, and nobody cares how it ends.
+    /// The program has closed the socket, so neither data nor errors can be delivered.
     pub(crate) orphan: bool,
-    /// `shutdown(SHUT_RD)`: what arrives is thrown away.
+    /// `shutdown(SHUT_RD)` was called: received data is discarded.
     read_shut: bool,
     /// The peer is this host.
     pub(crate) looped: bool,
@@ -83,15 +83,15 @@ pub(crate) struct Connection {
     acking: Acknowledging,
     ecn: Ecn,
     probing: Probing,
-    /// The SYN or SYN-ACK is to leave now.
+    /// A SYN or SYN-ACK must be sent now.
     syn_due: bool,
-    /// How often it left again.
+    /// The number of SYN or SYN-ACK retransmissions.
     syn_repeated: u8,
     syn_sent_at: Instant,
     opened_at: Instant,
     /// End of the last segment that wasn't full (Minshall's variant of Nagle's algorithm).
     small_end: Seq,
-    /// What is corked leaves all the same up to here.
+    /// Data up to this point is sent despite `TCP_CORK` and Nagle's algorithm.
     uncorked: Seq,
     /// Error reported by ICMP, which matters only if the connection times out (RFC 1122, 4.2.3.9).
     soft_error: Option<SocketError>,

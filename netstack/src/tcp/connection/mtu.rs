@@ -1,10 +1,10 @@
-//! How large a packet the path carries: told by ICMP (RFC 1191, RFC 8201), and found out where nobody tells (RFC 4821).
+//! Path MTU discovery, by ICMP (RFC 1191, RFC 8201) and by probing (RFC 4821).
 //!
-//! A path is taken for what the link carries until something says otherwise. Then the size falls to what certainly passes,
-//! and a *search* looks for the largest that does, by probes: single segments of stream data larger than the others. A
-//! probe that is acknowledged raises the size; one that is lost, while what was sent after it arrives, lowers the search's
-//! upper end and says nothing about congestion (RFC 4821, 7.5). Both ways of learning feed the same search: when what ICMP
-//! said has aged, the path is probed rather than flooded with large packets.
+//! The path MTU starts at the link's MTU. After an ICMP message or a suspected black hole it drops to a safe value, and
+//! a *search* later looks for the largest working size. The search sends probes: single, larger segments of stream
+//! data. An acknowledged probe raises the MTU. A probe that is lost while later data arrives lowers the search's upper
+//! bound, and doesn't count as congestion (RFC 4821, 7.5). An MTU learned from ICMP is also raised by probing once it
+//! has aged, rather than by reverting to large packets.
 
 use std::time::Duration;
 
@@ -16,25 +16,26 @@ use super::super::seq::Seq;
 use super::{Connection, Emission, path_mtu};
 use crate::{Instant, ip};
 
-/// How long the path is believed to be narrow before it is probed again (RFC 1191, 6.3; Linux: `tcp_probe_interval`).
+/// How long a reduced path MTU is kept before probing for a larger one (RFC 1191, 6.3; Linux: `tcp_probe_interval`).
 const AGE: Duration = Duration::from_secs(600);
-/// After a black hole: it may have been an outage, so that a first look is worth the loss of one segment.
+/// The delay before the first probe after a suspected black hole. It is short because the cause may have been an
+/// outage.
 const FIRST_LOOK: Duration = Duration::from_secs(1);
 /// A search ends when its bounds are this close (Linux: `tcp_probe_threshold`).
 const CLOSE_ENOUGH: u32 = 8;
-/// Segments that must be there to follow a probe, so that its loss shows at once and not by a time-out.
+/// The number of segments that must be ready to follow a probe, so that its loss is detected without an RTO.
 const FOLLOWERS: usize = 4;
 
-/// What is known of the path while it is being searched.
+/// The state of a path MTU search.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Search {
-    /// The largest packet known to pass; what is being sent.
+    /// The largest size known to work, which is the current path MTU.
     low: u32,
-    /// The largest that may pass.
+    /// The largest size that may work.
     high: u32,
-    /// No probe before this.
+    /// The earliest time for the next probe.
     not_before: Instant,
-    /// The probe that is out.
+    /// The probe in flight.
     probe: Option<Probe>,
     /// `high` has not been tried yet.
     whole: bool,
@@ -49,7 +50,7 @@ struct Probe {
 }
 
 impl Search {
-    /// What to try next. First the upper end itself: as a rule it is the link's own size, and all is well again.
+    /// The size of the next probe. The upper bound is tried first, because the link's MTU usually works again.
     const fn candidate(&self) -> u32 {
         //= https://www.rfc-editor.org/rfc/rfc4821#section-7.2
         //# The largest size that passes is searched between the bounds, upwards from the one that works.
@@ -60,7 +61,7 @@ impl Search {
         self.low >= self.high || (!self.whole && self.high - self.low < CLOSE_ENOUGH)
     }
 
-    /// Packets of `size` don't pass.
+    /// Records that a probe of `size` bytes failed.
     fn failed(&mut self, size: u32) {
         self.high = self.high.min(size.saturating_sub(1)).max(self.low);
         self.whole = false;
@@ -69,7 +70,7 @@ impl Search {
 }
 
 impl Connection {
-    /// The least size of a path: below it a message is more likely an attack (Linux: `ip_rt_min_pmtu`; RFC 8200, 5).
+    /// The minimum path MTU. A smaller claim is probably an attack (Linux: `ip_rt_min_pmtu`; RFC 8200, 5).
     const fn least_mtu(&self) -> u32 {
         if self.tuple.remote.is_ipv4() { 552 } else { 1280 }
     }
@@ -78,7 +79,7 @@ impl Connection {
         u32::try_from(path_mtu(env.config, self.looped)).unwrap_or(65_535)
     }
 
-    /// ICMP says that a packet was too big (RFC 1191, RFC 8201).
+    /// Handles ICMP Fragmentation Needed or Packet Too Big (RFC 1191, RFC 8201).
     pub(crate) fn handle_packet_too_big(&mut self, env: &Env<'_>, mtu: usize, seq: u32) {
         let seq = self.snd.una().expand(seq);
         //= https://www.rfc-editor.org/rfc/rfc1191#section-3
@@ -93,7 +94,7 @@ impl Connection {
         //= https://www.rfc-editor.org/rfc/rfc8201#section-4
         //# The size never falls below 1280 bytes.
         let mtu = u32::try_from(mtu).unwrap_or(u32::MAX).max(self.least_mtu());
-        // A probe that was too big is what was looked for, and no reason to send anything else smaller.
+        // A probe that was too big only narrows the search; it doesn't lower the current path MTU.
         if let Some(search) = &mut self.size.search
             && let Some(probe) = search.probe
             && (probe.start..probe.end).contains(&seq)
@@ -116,7 +117,7 @@ impl Connection {
         self.size.raise_at = Some(env.now + AGE);
     }
 
-    /// Packets of the path's former size are gone: send what they carried again, smaller, at once.
+    /// Lowers the path MTU, and marks larger segments in flight as lost so that they are retransmitted at once.
     fn lower_path_mtu(&mut self, mtu: u32) {
         let before = self.mss();
         self.size.path_mtu = mtu;
@@ -125,21 +126,21 @@ impl Connection {
         self.snd.mark_lost(|chunk| chunk.len() > after);
     }
 
-    /// Full-sized packets vanish and no ICMP says why (RFC 4821, 7.7): fall back to a size that passes nearly anywhere, the
-    /// next time to the least, and search from there.
+    /// Handles the silent loss of full-sized packets (RFC 4821, 7.7): falls back to a size that works on nearly every
+    /// path, or to the minimum on the second call, and starts a search from there.
     pub(super) fn suspect_black_hole(&mut self, env: &Env<'_>) {
         /// Linux: `tcp_base_mss`, with headers; RFC 4821 (7.2).
         const BASE: u32 = 1024 + 40;
         let least = self.least_mtu();
         let fallback = if self.size.path_mtu > BASE.max(least) { BASE.max(least) } else { least };
-        // Not only full ones: what is sent again shares its packet with SACK blocks, and may be the rest of a chunk.
+        // Partial segments count too: a retransmission may carry SACK blocks, or be the remainder of a chunk.
         let headers = (self.size.path_mtu as usize).saturating_sub(self.mss());
         let large = self.snd.first_chunk().is_some_and(|chunk| chunk.len() + headers > fallback as usize);
         if self.looped || !large || self.size.path_mtu <= fallback {
             return;
         }
         let high = self.link_mtu(env);
-        // Each time longer: a path that swallows large packets only now and then isn't worth probing.
+        // Back off exponentially: a path that drops large packets intermittently isn't worth probing.
         let patience = FIRST_LOOK * (1 << self.size.black_holes.min(10));
         self.size.black_holes = self.size.black_holes.saturating_add(1);
         //= https://www.rfc-editor.org/rfc/rfc4821#section-7.7
@@ -151,7 +152,7 @@ impl Connection {
             Some(Search { low: fallback, high, not_before: env.now + patience, probe: None, whole: true });
     }
 
-    /// Looks after the search when an acknowledgment advanced.
+    /// Updates the search after SND.UNA has advanced.
     pub(super) fn update_path_mtu(&mut self, env: &Env<'_>) {
         if self.size.raise_at.is_some_and(|at| at <= env.now) {
             self.size.raise_at = None;
@@ -166,7 +167,8 @@ impl Connection {
         }
         let una = self.snd.una();
         let Some(search) = &mut self.size.search else { return };
-        // A probe that was sent again in pieces has been declared lost before.
+        // A probe that was retransmitted in smaller segments was cleared when it was marked lost, so this one arrived
+        // whole.
         if let Some(probe) = search.probe.filter(|probe| probe.end <= una) {
             search.probe = None;
             search.low = search.low.max(probe.size);
@@ -176,7 +178,7 @@ impl Connection {
         }
     }
 
-    /// Ends a search that has found what there is to find.
+    /// Ends the search if its bounds have converged.
     fn finish_search(&mut self, now: Instant) {
         if self.size.search.as_ref().is_some_and(Search::is_over) {
             self.size.search = None;
@@ -185,7 +187,7 @@ impl Connection {
         }
     }
 
-    /// Whether all that was just found lost is the probe, which says nothing about congestion. The search takes note.
+    /// Records the loss of a probe, if any. Returns true if only the probe was lost, which doesn't indicate congestion.
     pub(super) fn only_the_probe_is_lost(&mut self, now: Instant) -> bool {
         let Some(search) = &mut self.size.search else { return false };
         let Some(probe) = search.probe else { return false };
@@ -201,7 +203,7 @@ impl Connection {
         alone
     }
 
-    /// A time-out says nothing about the probe, but it will be sent again in pieces.
+    /// Forgets the probe after an RTO, which says nothing about its size. Its data is retransmitted in normal segments.
     pub(super) fn give_up_probe(&mut self) {
         if let Some(search) = &mut self.size.search {
             search.probe = None;
@@ -214,14 +216,14 @@ impl Connection {
         if search.probe.is_some() || search.not_before > env.now || search.is_over() {
             return None;
         }
-        // Without SACK a lost probe couldn't be told from other losses.
+        // Without SACK, a lost probe can't be distinguished from other losses.
         let quiet =
             self.agreed.sack && self.recovery.phase == Phase::Open && self.snd.sacked() == 0 && self.snd.lost() == 0;
         let size = search.candidate();
         let segment = self.segment_size();
         let options = self.mss_without_options().saturating_sub(segment);
         let headers = ip::header_len(self.tuple.remote) + 20 + options;
-        // What the peer takes counts options, too (RFC 6691).
+        // The peer's MSS includes TCP options (RFC 6691).
         let most = usize::from(self.size.peer).saturating_sub(options);
         let len = (size as usize).checked_sub(headers)?.min(most);
         //= https://www.rfc-editor.org/rfc/rfc4821#section-7.4
@@ -239,7 +241,7 @@ impl Connection {
         }
         self.snd.transmitted(env.now, len);
         self.note_usage();
-        // One segment, however long.
+        // Send the probe as a single segment, without GSO.
         Some(self.emit_stream(env, start, end, len, true))
     }
 }
@@ -248,7 +250,7 @@ impl Connection {
 mod tests {
     use super::*;
 
-    /// Finds what a path carries; returns that and the probes it took.
+    /// Simulates a search, and returns the MTU found and the number of probes.
     fn find(link: u32, path: u32, base: u32) -> (u32, usize) {
         let mut search = Search { low: base, high: link, not_before: Instant::ZERO, probe: None, whole: true };
         let mut probes = 0;

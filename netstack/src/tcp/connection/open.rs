@@ -1,4 +1,4 @@
-//! How a connection begins: what it starts with, and the sizes both sides agree on.
+//! Construction of a connection, and negotiation of its segment size.
 
 use super::super::half_open::HalfOpen;
 use super::super::seq::Seq;
@@ -14,7 +14,7 @@ use crate::tcp::send::Sender;
 use crate::tcp::timers::Timers;
 use crate::{State, ip};
 
-/// What a new connection gets from its stack.
+/// The parameters that the stack chooses for a new connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Beginning {
     pub(crate) tuple: Tuple,
@@ -24,7 +24,7 @@ pub(crate) struct Beginning {
     pub(crate) looped: bool,
 }
 
-/// Largest packet to a peer on the link, or to this host itself.
+/// The initial path MTU: that of the link, or of loopback.
 pub(crate) fn path_mtu(config: &crate::Config, looped: bool) -> usize {
     if looped { 65_535 } else { config.mtu.clamp(576, 65_535) }
 }
@@ -40,7 +40,7 @@ pub(crate) fn mss_of(mtu: usize, address: std::net::IpAddr) -> u16 {
     u16::try_from(mtu.saturating_sub(ip::header_len(address) + 20)).unwrap_or(u16::MAX).max(MSS_MIN)
 }
 
-/// The MSS this side tells a peer.
+/// The MSS to advertise to a peer.
 pub(crate) fn own_mss(env: &Env<'_>, tuple: &Tuple, looped: bool) -> u16 {
     let own = mss_of(path_mtu(env.config, looped), tuple.remote);
     match env.options.max_segment {
@@ -49,7 +49,7 @@ pub(crate) fn own_mss(env: &Env<'_>, tuple: &Tuple, looped: bool) -> u16 {
     }
 }
 
-/// The largest receive window worth asking for.
+/// The upper limit of the receive window.
 pub(crate) fn receive_limit(env: &Env<'_>) -> usize {
     let limit = env.options.receive_buffer.unwrap_or(env.config.receive_buffer);
     match env.options.window_clamp {
@@ -120,7 +120,7 @@ impl Connection {
         connection
     }
 
-    /// A half-open connection was confirmed: ESTABLISHED.
+    /// Creates a connection from a half-open one. It stays in SYN-RECEIVED until the final ACK is processed.
     pub(crate) fn accept(env: &Env<'_>, half: &HalfOpen, flow_label: u32, looped: bool) -> Self {
         let beginning =
             Beginning { tuple: half.tuple, iss: half.iss, timestamp_offset: half.timestamp_offset, flow_label, looped };
@@ -147,7 +147,7 @@ impl Connection {
         self.window.scale = snd_scale;
     }
 
-    /// The handshake is complete.
+    /// Enters ESTABLISHED.
     pub(super) fn establish(&mut self, env: &Env<'_>) {
         self.state = State::Established;
         self.snd.syn_acked();

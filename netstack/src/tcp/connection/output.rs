@@ -1,7 +1,7 @@
-//! What to send next.
+//! The choice of the next segment to send.
 //!
-//! [`Connection::poll_output`] is called until it returns nothing. It decides on one packet at a time, in this order:
-//! SYN, what is lost, probes, new data, FIN, and an acknowledgment if none of those carried it.
+//! The stack calls [`Connection::poll_output`] until it returns `None`. Each call yields one packet, in this order of
+//! priority: SYN, retransmissions, probes, new data, FIN, and a pure ACK if no other segment carried it.
 
 use std::time::Duration;
 
@@ -18,19 +18,20 @@ use crate::{State, ip};
 /// Longest time a corked partial segment waits (Linux: 200 ms).
 const CORK_MAX: Duration = Duration::from_millis(200);
 
-/// While a series of packets is taken in, this part of the window that is left is acknowledged without waiting for its end.
+/// During a batch of received packets, an ACK is sent early once the unacknowledged data reaches 1/N of the window
+/// left.
 const UNACKED_SHARE: usize = 4;
 
-/// A packet decided on: its header, and where its payload lies in the send buffer.
+/// A packet to send: its header, and the offset and length of its payload in the send buffer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Emission {
     pub(crate) header: Header,
     pub(crate) payload: (usize, usize),
-    /// Payload of each segment, if there are to be several.
+    /// The payload size of each segment, if this is a GSO packet.
     pub(crate) segment_size: Option<u16>,
     /// The two ECN bits of the IP header.
     pub(crate) ecn: u8,
-    /// For IPv4; grows by one for each segment.
+    /// The IPv4 Identification, which increases by one per segment.
     pub(crate) identification: u16,
 }
 
@@ -40,16 +41,16 @@ impl Connection {
         Receiver::scale_to_offer(receive_limit(env).max(env.config.receive_buffer))
     }
 
-    /// The window this side's SYN tells; it is never scaled.
+    /// The window to advertise in the SYN, which is never scaled.
     pub(super) fn syn_window(&self, env: &Env<'_>) -> usize {
         receive_limit(env).min(INITIAL_LIMIT).min(usize::from(u16::MAX))
     }
 
-    /// Whether to acknowledge data that came in order yet. `more` is when packets have arrived that aren't taken in.
+    /// Decides whether a deferred ACK of in-order data is now due. `more` means that received packets are still queued.
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.10.7.4
     //# For example, if the TCP endpoint is processing a series of queued segments, it MUST process them all before
     //# sending any ACK segments (MUST-59).
-    // All, unless there are so many that the peer runs out of window.
+    // The exception is a batch so long that the peer would run out of window.
     pub(crate) fn settle_acknowledgment(&mut self, more: bool) {
         let unacked = self.rcv.nxt().since(self.timestamps.last_ack_sent);
         if self.acking.soon && (!more || unacked >= self.rcv.window() / UNACKED_SHARE) {
@@ -79,8 +80,8 @@ impl Connection {
             .or_else(|| self.poll_acknowledgment(env))
     }
 
-    /// F-RTO, step 2b: new data leaves, and what is taken for lost waits for the next acknowledgment. Nothing if there is
-    /// no new data to send after all.
+    /// F-RTO, step 2b: sends new data, and defers retransmissions until the next ACK. Returns `None` if there is no new
+    /// data, in which case normal recovery continues.
     fn poll_instead_of_retransmission(&mut self, env: &Env<'_>) -> Option<Option<Emission>> {
         if let Some(fresh) = self.poll_new_data(env) {
             return Some(Some(fresh));
@@ -102,7 +103,7 @@ impl Connection {
         self.snd.syn_sent();
         self.timers.set(Timer::Retransmit, env.now + self.rtt.rto());
         let first = self.state == State::SynSent;
-        // RFC 3168 (6.1.1.1): a repeated SYN doesn't ask, since the question may be why it was lost.
+        // RFC 3168 (6.1.1.1): a retransmitted SYN doesn't request ECN, because the request may have caused the loss.
         //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.2
         //# A TCP endpoint SHOULD implement ECN as described in RFC 3168 (SHLD-8).
         //= https://www.rfc-editor.org/rfc/rfc3168#section-6.1.1.1
@@ -151,7 +152,7 @@ impl Connection {
         Emission { header, payload, segment_size, ecn, identification }
     }
 
-    /// The header of a segment that acknowledges; whatever acknowledgment is owed is paid by it.
+    /// Builds a header with the ACK flag, and clears any pending ACK.
     fn acknowledging_header(&mut self, env: &Env<'_>, seq: Seq, flags: Flags) -> Header {
         let window = self.rcv.advertise(usize::from(self.size.own));
         let most = if self.agreed.timestamps { 3 } else { 4 };
@@ -183,7 +184,7 @@ impl Connection {
         }
     }
 
-    /// Payload of one segment now, with what the SACK option takes away.
+    /// The payload size of a segment sent now, after subtracting the SACK option.
     pub(super) fn segment_size(&self) -> usize {
         let blocks = if self.agreed.sack && self.rcv.has_sack() {
             let most = if self.agreed.timestamps { 3 } else { 4 };
@@ -194,16 +195,16 @@ impl Connection {
         self.mss().saturating_sub(Header::options_len(false, blocks)).max(16)
     }
 
-    /// Most payload of one packet.
+    /// The maximum payload of one packet, which is several segments with TSO.
     fn packet_limit(&self, env: &Env<'_>, segment: usize) -> usize {
-        // A device that cuts packets would repeat the urgent pointer, which counts from each segment's own start.
+        // TSO would copy the urgent pointer to every segment, but it is relative to each segment's sequence number.
         if self.looped || !env.config.offload.tso || self.snd.is_urgent() {
             return segment;
         }
         let headers = ip::header_len(self.tuple.remote) + 60;
         let device = env.config.offload.max_size.min(65_535).saturating_sub(headers);
-        // Linux's TSO autosizing: about a millisecond's worth, more when the path is short, so that a slow path doesn't
-        // get bursts that stand in the way of others.
+        // Linux's TSO autosizing: about one millisecond of data, or more if the RTT is short. This keeps large bursts
+        // from delaying other flows on a slow path.
         let goal = match (self.rtt.smoothed(), self.rtt.minimum()) {
             (Some(smoothed), Some(minimum)) => {
                 let smoothed_us = smoothed.as_micros().max(1);
@@ -217,7 +218,7 @@ impl Connection {
         (limit / segment).max(1) * segment
     }
 
-    /// Wraps a stretch of the stream into a packet and does what sending it entails.
+    /// Builds the packet for `start..end` of the stream, and updates timers and statistics. `fresh` means new data.
     pub(super) fn emit_stream(&mut self, env: &Env<'_>, start: Seq, end: Seq, segment: usize, fresh: bool) -> Emission {
         let payload = self.snd.payload_span(start, end);
         let fin = self.snd.covers_fin(end);
@@ -254,7 +255,7 @@ impl Connection {
         self.last_data_sent = env.now;
         self.recovery.reduction.on_sent(end.since(start));
         self.timers.start(Timer::Retransmit, env.now + self.rtt.rto());
-        // RFC 3168 (6.1.5): what is sent again isn't marked, so that an old copy can't fake congestion.
+        // RFC 3168 (6.1.5): retransmissions aren't ECN-capable, so that an old duplicate can't signal congestion.
         //= https://www.rfc-editor.org/rfc/rfc3168#section-6.1.2
         //# New data leaves marked as ECN-capable.
         //= https://www.rfc-editor.org/rfc/rfc3168#section-6.1.5
@@ -290,7 +291,7 @@ impl Connection {
         let sent = self.snd.retransmit(env.now, index, len);
         if first {
             self.recovery.retransmitting_since = Some(env.now);
-            // RFC 6298 (5.1) with the repetition as the segment that is timed.
+            // RFC 6298 (5.1): time the retransmission rather than the original.
             self.timers.set(Timer::Retransmit, env.now + self.rtt.rto());
         }
         self.note_retransmission(env, &sent);
@@ -309,7 +310,7 @@ impl Connection {
     fn poll_probe(&mut self, env: &Env<'_>) -> Option<Emission> {
         match self.probing.due? {
             ProbeKind::Urgent => {
-                // Linux's `tcp_write_wakeup`: the first byte's position, so that the peer takes the pointer as new.
+                // Use SND.UNA, so that the peer treats the urgent pointer as new (Linux: `tcp_write_wakeup`).
                 self.probing.due = Some(ProbeKind::Empty);
                 let header = self.acknowledging_header(env, self.snd.una(), Flags::NONE);
                 self.statistics.segments_out += 1;
@@ -317,7 +318,7 @@ impl Connection {
             }
             ProbeKind::Empty => {
                 self.probing.due = None;
-                // RFC 9293 (3.8.4): a position already acknowledged, so that the peer must answer.
+                // RFC 9293 (3.8.4): use an already acknowledged sequence number, which forces the peer to send an ACK.
                 //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.4
                 //# An implementation SHOULD send a keep-alive segment with no data (SHLD-12); however, it MAY be
                 //# configurable to send a keep-alive segment containing one garbage octet (MAY-6), for compatibility
@@ -400,7 +401,7 @@ impl Connection {
         Some(emission)
     }
 
-    /// RFC 7661 in Linux's manner: how much of the window was used in the last round trip.
+    /// Tracks how much of cwnd was used in the last round trip (RFC 7661, as implemented by Linux).
     pub(super) fn note_usage(&mut self) {
         let pipe = self.snd.pipe();
         if self.snd.una() >= self.usage.until || pipe > self.usage.most {
@@ -410,7 +411,7 @@ impl Connection {
         }
     }
 
-    /// How many bytes of new data to send now; nothing if it is better to wait. Zero if only a FIN may leave.
+    /// The number of new bytes to send now: `None` to wait, or zero if only a FIN remains.
     fn new_data_len(&mut self, env: &Env<'_>, segment: usize) -> Option<usize> {
         let unsent = self.snd.unsent_payload();
         let outstanding = self.snd.outstanding();
@@ -423,7 +424,7 @@ impl Connection {
         //# (see Section 3.8.6.2.1) to become negative (MUST-34).
         let congestion = self.congestion.cwnd().saturating_sub(self.snd.pipe());
         if unsent == 0 {
-            // Only the FIN is left. It needs window, but no congestion window.
+            // Only the FIN is left. It needs room in the peer's window, but not in cwnd.
             if window == 0 {
                 self.wait_for_window(env);
                 return None;
@@ -459,8 +460,8 @@ impl Connection {
         (whole > 0).then_some(whole)
     }
 
-    /// A window permits less than is wanted: full segments only (RFC 9293, 3.8.6.2.1), and rather a large packet soon
-    /// than a small one now.
+    /// The length to send when a window allows less than `wanted`. Sends only full segments (RFC 9293, 3.8.6.2.1), and
+    /// may wait briefly in order to send a larger packet.
     fn limited_len(
         &mut self,
         env: &Env<'_>,
@@ -496,7 +497,7 @@ impl Connection {
         Some(whole)
     }
 
-    /// Nagle's algorithm in Minshall's variant, and the cork.
+    /// Whether `TCP_CORK` or Nagle's algorithm (in Minshall's variant) holds back a partial segment.
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.7.4
     //# A TCP implementation SHOULD implement the Nagle algorithm to coalesce short segments (SHLD-7).
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.9.1.2
@@ -521,7 +522,7 @@ impl Connection {
         !env.options.nodelay && outstanding > 0 && self.small_end > self.snd.una()
     }
 
-    /// Nothing can leave for want of window. If nothing is in flight, nobody else will say when it opens.
+    /// Starts the persist timer if nothing is in flight, because then no ACK will report that the window has opened.
     fn wait_for_window(&mut self, env: &Env<'_>) {
         if self.snd.outstanding() == 0 {
             //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.6.1

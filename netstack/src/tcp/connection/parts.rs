@@ -1,6 +1,6 @@
-//! What a connection consists of beside its two streams: small records, one idea each.
+//! The parts of a connection's state other than its sender and receiver.
 //!
-//! They are plain data, and their fields are the connection's own: [`super::Connection`] is what keeps them in step.
+//! They are plain data; [`super::Connection`] maintains their invariants.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,11 +8,11 @@ use super::super::seq::Seq;
 use super::mtu::Search;
 use crate::Instant;
 
-/// What the peer lets this side send.
+/// The window that the peer advertises.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct SendWindow {
     pub(super) size: usize,
-    /// The largest ever told (RFC 9293, 3.8.6.2.1).
+    /// The largest window ever advertised (RFC 9293, 3.8.6.2.1).
     pub(super) largest: usize,
     /// SND.WL1
     pub(super) updated_by_seq: Seq,
@@ -24,19 +24,19 @@ pub(super) struct SendWindow {
 /// Segment sizes, without options.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct SegmentSize {
-    /// What the peer takes.
+    /// The MSS that the peer advertised.
     pub(super) peer: u16,
-    /// What this side told the peer.
+    /// The MSS advertised to the peer.
     pub(super) own: u16,
-    /// Largest packet the path carries.
+    /// The current path MTU.
     pub(super) path_mtu: u32,
-    /// When to search for a larger one (RFC 1191, 6.3).
+    /// The time to start probing for a larger path MTU (RFC 1191, 6.3).
     pub(super) raise_at: Option<Instant>,
-    /// How often packets seemed to vanish for their size.
+    /// The number of suspected MTU black holes since the last completed search.
     pub(super) black_holes: u8,
     /// Largest segment seen from the peer.
     pub(super) received: u16,
-    /// The search for the path's largest packet.
+    /// The path MTU search in progress.
     pub(super) search: Option<Search>,
 }
 
@@ -51,18 +51,18 @@ pub(super) struct Timestamps {
     pub(super) last_ack_sent: Seq,
 }
 
-/// Which acknowledgment is owed.
+/// The state of ACK scheduling.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Acknowledging {
-    /// Send one now.
+    /// An ACK must be sent now.
     pub(super) now: bool,
-    /// Send one as soon as what has arrived is taken in, or so much of it that the peer may wait for window.
+    /// An ACK must be sent at the end of the current batch of packets, or earlier if the peer's window runs low.
     pub(super) soon: bool,
-    /// One is owed, soon.
+    /// An ACK is pending, but may be delayed.
     pub(super) owed: bool,
     /// Acknowledgments left to send without delay.
     pub(super) quick: u8,
-    /// The program answers what it gets, so acknowledgments ride on its data (Linux: pingpong mode).
+    /// The program replies quickly, so ACKs are delayed to piggyback on its data (Linux: pingpong mode).
     pub(super) interactive: bool,
     pub(super) last_challenge: Option<Instant>,
 }
@@ -70,9 +70,9 @@ pub(super) struct Acknowledging {
 /// Explicit congestion notification (RFC 3168).
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Ecn {
-    /// Tell the peer about congestion until it confirms.
+    /// Set ECE on outgoing segments until the peer sends CWR.
     pub(super) echo: bool,
-    /// Confirm with the next new data.
+    /// Set CWR on the next segment with new data.
     pub(super) confirm: bool,
 }
 
@@ -84,28 +84,28 @@ pub(super) struct Usage {
     pub(super) until: Seq,
 }
 
-/// Probing a peer that is silent or lets nothing be sent.
+/// The state of zero-window, keepalive and tail loss probes.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Probing {
-    /// Zero-window probes without an answer.
+    /// The number of unacknowledged zero-window probes.
     pub(super) window_probes: u8,
     /// When the window closed.
     pub(super) window_closed_at: Option<Instant>,
-    /// Keepalive probes without an answer.
+    /// The number of unacknowledged keepalive probes.
     pub(super) keepalives: u8,
-    /// A probe is to leave now.
+    /// The probe to send now.
     pub(super) due: Option<ProbeKind>,
-    /// The override of silly-window avoidance is due.
+    /// The persist timer has expired, so send a small segment despite silly window avoidance.
     pub(super) force: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum ProbeKind {
-    /// An old byte's position, without the byte: the peer must answer.
+    /// An empty segment with an old sequence number, which forces the peer to send an ACK.
     Empty,
     /// Tail loss probe.
     TailLoss,
-    /// The urgent pointer, for which a closed window is no obstacle, and then an empty probe.
+    /// A segment that announces the urgent pointer despite a zero window, followed by an `Empty` probe.
     Urgent,
 }
 
@@ -128,7 +128,7 @@ pub(super) struct Statistics {
 }
 
 impl Statistics {
-    /// Whether there is room to count on; for images.
+    /// Checks that the counters read from an image are far from overflowing.
     pub(super) fn is_consistent(&self) -> bool {
         let Statistics {
             bytes_acked,

@@ -1,4 +1,4 @@
-//! What the program does with its connection: send, receive, close, set options.
+//! The socket calls on a connection: send, receive, close and set options.
 
 use std::time::Duration;
 
@@ -8,18 +8,18 @@ use super::super::urgent::NoUrgent;
 use super::{Connection, DELAYED_ACK_MAX, KEEP_SMALL, QUICK_ACKS, receive_limit};
 use crate::State;
 
-/// Room for sending before the congestion window asks for more.
+/// The autotuned send buffer's initial limit, which applies until cwnd calls for more.
 const INITIAL_SEND_LIMIT: usize = 256 << 10;
-/// Most room given at once. The ring grows only so far beyond what is queued, and what goes round in less memory finds it in the
-/// processor's cache.
+/// The most send buffer space offered in one call. This keeps the ring close to the size of the queued data, and a
+/// smaller ring is more likely to stay in the CPU cache.
 const ROOM_AT_ONCE: usize = 256 << 10;
 
-/// A lower mark than this would have small segments wait for acknowledgments (Nagle). Linux as well looks at the mark only before each of
-/// its buffers, which take about as much.
+/// The minimum effective `TCP_NOTSENT_LOWAT`. A lower one would produce small segments that Nagle's algorithm delays.
+/// Linux behaves similarly, because it checks the limit only before allocating each skb of about this size.
 const LEAST_UNSENT: usize = 64 << 10;
 
 impl Connection {
-    /// Most that may be queued.
+    /// The current size limit of the send buffer.
     fn send_limit(&self, env: &Env<'_>) -> usize {
         match env.options.send_buffer {
             Some(limit) => limit.max(4096),
@@ -70,13 +70,13 @@ impl Connection {
         written
     }
 
-    /// Queues beyond the limit.
+    /// Queues `bytes` regardless of the send buffer's limit.
     pub(crate) fn send_over(&mut self, env: &Env<'_>, bytes: &[u8]) {
         self.snd.append(bytes);
         self.before_sending(env);
     }
 
-    /// RFC 5681 (4.1): after an idle time the window is no longer known to be right.
+    /// Decays cwnd after an idle period (RFC 5681, 4.1), and detects request-response traffic.
     fn before_sending(&mut self, env: &Env<'_>) {
         if self.snd.outstanding() == 0 && self.state != State::SynSent {
             let idle = env.now.since(self.last_data_sent);
@@ -86,7 +86,7 @@ impl Connection {
                 self.last_data_sent = env.now;
             }
         }
-        // Linux's `tcp_event_data_sent`: an answer follows soon after what it answers, acknowledged meanwhile or not.
+        // Sending soon after receiving indicates request-response traffic (Linux: `tcp_event_data_sent`).
         let received = self.statistics.data_segments_in > 0;
         if received && env.now.since(self.last_data_received) < DELAYED_ACK_MAX {
             self.acking.interactive = true;
@@ -104,10 +104,10 @@ impl Connection {
         taken
     }
 
-    /// `send(MSG_OOB)`: queues what there is room for; the last byte of it is the urgent one.
+    /// `send(MSG_OOB)`: queues as much as fits, and marks the last queued byte as urgent.
     pub(crate) fn send_urgent(&mut self, env: &Env<'_>, bytes: &[u8]) -> usize {
         let mut written = 0;
-        // The buffer makes room step by step.
+        // `send_with` offers the free space in several steps.
         while written < bytes.len() {
             let rest = &bytes[written..];
             let step = self.send_with(env, |[first, second]| {
@@ -133,12 +133,12 @@ impl Connection {
         self.rcv.take_urgent(peek)
     }
 
-    /// How much can be read before the urgent mark, and whether the byte before it can be taken.
+    /// The number of bytes before the urgent mark, and whether the urgent byte is available.
     pub(crate) fn urgent(&self) -> Option<(usize, bool)> {
         self.rcv.urgent()
     }
 
-    /// Throws away what is unread, across the urgent mark.
+    /// Discards all unread data, including data after the urgent mark.
     pub(super) fn discard_unread(&mut self, env: &Env<'_>) {
         while self.rcv.readable() > 0 {
             let unread = self.rcv.readable();
@@ -146,7 +146,8 @@ impl Connection {
         }
     }
 
-    /// Linux's `__tcp_cleanup_rbuf`: tell the peer when its window has at least doubled, or when all is read.
+    /// After a read, schedules a window update if the window can double, or a pending ACK if the buffer is now empty
+    /// (Linux: `__tcp_cleanup_rbuf`).
     pub(super) fn after_reading(&mut self, window_told: usize) {
         if self.rcv.finished() || !self.is_synchronized() {
             return;
@@ -161,7 +162,7 @@ impl Connection {
         }
     }
 
-    /// The program will send no more: FIN after what is queued.
+    /// `shutdown(SHUT_WR)`: queues a FIN after the buffered data.
     pub(crate) fn shutdown_write(&mut self) {
         match self.state {
             State::Established => self.state = State::FinWait1,
@@ -173,13 +174,13 @@ impl Connection {
         self.snd.queue_fin();
     }
 
-    /// The program will read no more.
+    /// `shutdown(SHUT_RD)`: discards unread and future data.
     pub(crate) fn shutdown_read(&mut self, env: &Env<'_>) {
         self.read_shut = true;
         self.discard_unread(env);
     }
 
-    /// The program has closed the socket.
+    /// `close(2)`: orphans the connection and queues a FIN.
     pub(crate) fn close(&mut self, env: &Env<'_>) {
         self.orphan = true;
         self.shutdown_write();
@@ -189,7 +190,7 @@ impl Connection {
         }
     }
 
-    /// An orphan waits for the peer's FIN only so long.
+    /// Limits how long an orphan waits for the peer's FIN (`TCP_LINGER2`).
     pub(super) fn start_fin_wait_2(&mut self, env: &Env<'_>) {
         if self.orphan {
             let patience = env.options.linger2.unwrap_or(Duration::ZERO);
@@ -197,7 +198,7 @@ impl Connection {
         }
     }
 
-    /// An option was set.
+    /// Applies a changed socket option.
     pub(crate) fn options_changed(&mut self, env: &Env<'_>, option: crate::TcpOption) {
         use crate::TcpOption;
         match option {

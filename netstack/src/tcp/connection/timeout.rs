@@ -1,4 +1,4 @@
-//! What a connection's timers do.
+//! The handlers of a connection's timers.
 
 use std::time::Duration;
 
@@ -9,17 +9,17 @@ use super::super::timers::Timer;
 use super::{Connection, ProbeKind, RELEASE_AFTER, Verdict};
 use crate::{Instant, SocketError, State};
 
-/// Time-outs after which a connection is given up, as Linux counts them (`tcp_retries2`).
+/// The retransmission limit, which Linux converts into a time limit (`tcp_retries2`).
 //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.3
 //# The value of R2 SHOULD correspond to at least 100 seconds (SHLD-11).
 const RETRIES_MAX: u32 = 15;
-/// The same for an orphan (`tcp_orphan_retries`).
+/// The retransmission limit of an orphan (`tcp_orphan_retries`).
 const ORPHAN_RETRIES_MAX: u32 = 8;
 
-/// Least time between two looks at a silent peer: the unit of the options that set it.
+/// The minimum keepalive interval, which is the unit of the keepalive socket options.
 const KEEPALIVE_LEAST: Duration = Duration::from_secs(1);
 
-/// How long `retries` time-outs take from a first RTO of 200 ms on (Linux: `tcp_model_timeout`).
+/// The total duration of `retries` retransmissions with an initial RTO of 200 ms (Linux: `tcp_model_timeout`).
 fn patience(retries: u32) -> Duration {
     // 2^9 times 200 ms is the last doubling below two minutes.
     const DOUBLINGS: u32 = 9;
@@ -28,8 +28,8 @@ fn patience(retries: u32) -> Duration {
 }
 
 impl Connection {
-    /// Does what is due. Fails with a verdict if that ends the connection. As with Linux, only a peer that leaves keepalive
-    /// probes unanswered is told.
+    /// Runs the expired timers, and returns a verdict as the error if the connection ends. As on Linux, only a
+    /// keepalive timeout sends an RST.
     pub(crate) fn handle_timeout(&mut self, env: &Env<'_>) -> Result<(), Verdict> {
         while let Some(timer) = self.timers.take_due(env.now) {
             match timer {
@@ -51,7 +51,7 @@ impl Connection {
                 Timer::Persist => self.on_persist_timeout(env)?,
                 Timer::DelayedAck => {
                     self.acking.now |= self.acking.owed;
-                    // The program didn't answer in time, so don't wait for it the next time.
+                    // The program sent no reply in time, so leave pingpong mode.
                     self.acking.interactive = false;
                 }
                 Timer::KeepAlive => self.on_keepalive_timeout(env)?,
@@ -86,20 +86,20 @@ impl Connection {
         //# The sender MAY also retransmit old data beyond SND.UNA+SND.WND (MAY-7), but SHOULD NOT time out the
         //# connection if data beyond the right window edge is not acknowledged (SHLD-17).
         if self.window.size == 0 {
-            // A peer that answers but has shut its window is alive (RFC 9293, 3.8.6.1).
+            // A peer that still sends ACKs with a zero window is alive (RFC 9293, 3.8.6.1).
             since = since.max(self.last_ack_received);
         }
         if self.recovery.timeouts > 0 && self.is_hopeless(env, since) {
             return Err(Verdict::Closed(Some(self.timeout_error())));
         }
         let mss = self.mss();
-        // RFC 2018 (8): a peer that reported the first segment and still doesn't acknowledge it has thrown it away.
+        // RFC 2018 (8): a peer that SACKed the first segment but doesn't ACK it has reneged.
         //= https://www.rfc-editor.org/rfc/rfc2018#section-8
         //# A time-out with the first segment reported clears all reports, since the receiver may have thrown data away.
         if self.snd.first_chunk().is_some_and(|chunk| chunk.sacked) {
             self.snd.renege();
         }
-        // RFC 5682 (3.1), step 1: not in the middle of another recovery, which has sent again more than the first segment.
+        // RFC 5682 (3.1), step 1: skip F-RTO during fast recovery, which has retransmitted more than the first segment.
         let questionable = matches!(self.recovery.phase, Phase::Open | Phase::Reducing) || self.recovery.timeouts > 0;
         self.recovery.frto = if questionable && self.agreed.sack { Frto::Repeated } else { Frto::Settled };
         if self.recovery.phase != Phase::Loss {
@@ -112,7 +112,7 @@ impl Connection {
         //= https://www.rfc-editor.org/rfc/rfc6298#section-5.4
         //# When it expires the earliest segment is sent again.
         self.mark_timed_out(env.now);
-        // RFC 5681 (3.1): one segment, beyond what is still believed to be on its way.
+        // RFC 5681 (3.1): allow one segment in addition to those still considered in flight.
         //= https://www.rfc-editor.org/rfc/rfc5681#section-3.1
         //# A loss lowers the threshold to half of what was in flight, a time-out the window to one segment.
         let window = self.snd.pipe() + mss;
@@ -121,7 +121,7 @@ impl Connection {
         self.recovery.timeouts = self.recovery.timeouts.saturating_add(1);
         //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.3
         //# The value of R1 SHOULD correspond to at least 3 retransmissions, at the current RTO (SHLD-10).
-        // The second time for a path that doesn't even carry the size of the first.
+        // The fallback at the fifth timeout is for paths that drop even the first fallback size.
         if matches!(self.recovery.timeouts, 3 | 5) {
             self.suspect_black_hole(env);
         }
@@ -142,7 +142,7 @@ impl Connection {
         self.recovery.phase = Phase::Loss;
     }
 
-    /// Everything that isn't known to have arrived is lost, but for what RACK says was sent only just now.
+    /// Marks all unSACKed data as lost after an RTO, except data that RACK considers too recently sent.
     fn mark_timed_out(&mut self, now: Instant) {
         let head = self.snd.una();
         let rack = &self.recovery.rack;
@@ -155,7 +155,7 @@ impl Connection {
         self.soft_error.unwrap_or(SocketError::TimedOut)
     }
 
-    /// Whether nothing has come back for so long that the connection is given up.
+    /// Whether retransmissions have gone unacknowledged for so long that the connection must be aborted.
     fn is_hopeless(&self, env: &Env<'_>, since: Instant) -> bool {
         //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.3
         //# The following procedure MUST be used to handle excessive retransmissions of data segments (MUST-20):
@@ -237,7 +237,7 @@ impl Connection {
             return Ok(());
         }
         let idle = env.now.since(self.last_received);
-        // While something is in flight or waits for a window, its own timers watch the peer.
+        // While data is in flight or waiting for window, the retransmission and persist timers detect a dead peer.
         //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.4
         //# Keep-alive packets MUST only be sent when no sent data is outstanding, and no data or acknowledgment packets
         //# have been received for the connection within an interval (MUST-26).
@@ -265,7 +265,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Gives the buffers of a connection back that holds nothing, before it has been idle for long.
+    /// Frees empty buffers without waiting for the release timer.
     pub(crate) fn release_idle(&mut self) {
         let sent = self.snd.release();
         if self.rcv.release() && sent {
@@ -273,7 +273,7 @@ impl Connection {
         }
     }
 
-    /// Idle buffers are given back.
+    /// Frees the empty buffers of a connection that has been idle for `RELEASE_AFTER`.
     fn on_release(&mut self, now: Instant) {
         let idle = now.since(self.last_data_sent.max(self.last_data_received)) >= RELEASE_AFTER;
         let mut done = false;
