@@ -1,11 +1,12 @@
-//! A hundred thousand idle connections in one stack: what each costs in memory, what they cost a timer's tick, and whether one
-//! more is served as quickly as in an empty stack.
+//! Measures a stack with 100,000 idle connections: the memory per connection, the cost of a timer tick, and the time to
+//! serve one more connection, compared with an empty stack.
 //!
-//! `make bench-idle`, or `cargo bench --package netstack --bench idle`. Fails if an idle connection takes 4 KiB or more. Memory is what
-//! the process allocated, the stack's tables included. The peers are raw packets, so that no other stack is measured along.
+//! Run it with `make bench-idle`. It fails if an idle connection uses 4 KiB or more. Memory is measured as the
+//! process's heap allocations, including the stack's tables. The peers are simulated with raw packets, so that no
+//! second stack affects the result.
 //!
-//! Seen on a virtual machine with two cores: 2,044 bytes each, a tick in 30 ns, one more connection served in 4.7 us (4.4 us in an
-//! empty stack).
+//! Typical results on a virtual machine with two cores: 2,044 bytes per connection, 30 ns per tick, and 4.7 us to serve
+//! one more connection (4.4 us in an empty stack).
 
 use std::alloc::System;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -19,9 +20,9 @@ use netstack::{Checksum, Config, Instant, Reuse, RxPacket, Secrets, SocketId, St
 static MEMORY: Cap<System> = Cap::new(System, usize::MAX);
 
 const IDLE: u32 = 100_000;
-/// What an idle connection may take, in bytes.
+/// The memory limit per idle connection, in bytes.
 const BAR: usize = 4096;
-/// Connections whose service is timed, and ticks.
+/// The number of samples per measurement.
 const SAMPLES: u32 = 20_000;
 
 const OWN: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
@@ -38,7 +39,7 @@ struct Host {
     listener: SocketId,
 }
 
-/// A peer and how far the two directions are.
+/// A simulated peer and its sequence numbers.
 #[derive(Clone, Copy)]
 struct Peer {
     address: Ipv4Addr,
@@ -48,7 +49,7 @@ struct Peer {
 }
 
 impl Peer {
-    /// Each has an address and port of its own.
+    /// Creates a peer with an address and port that are unique to `number`.
     fn new(number: u32) -> Peer {
         let address = Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 1, 0, 0)) + number / 50_000);
         // 10,000 to 59,999
@@ -85,7 +86,7 @@ impl Host {
         Host { stack, now, listener }
     }
 
-    /// Hands in a packet of the peer, and takes out the answers.
+    /// Injects a packet from `peer`, and consumes the stack's replies.
     fn send(&mut self, peer: &mut Peer, flags: u8, options: &[u8], payload: &[u8]) {
         let packet = peer.packet(flags, options, payload);
         self.stack.handle_packet(self.now, RxPacket { data: &packet, checksum: Checksum::Verified, gso_size: None });
@@ -106,7 +107,7 @@ impl Host {
         while self.stack.poll_changed().is_some() {}
     }
 
-    /// A connection that is accepted and has had a request and an answer.
+    /// Accepts a connection from `peer` and serves one request on it.
     fn serve(&mut self, peer: &mut Peer) -> SocketId {
         // MSS 1460, SACK permitted, timestamps left out, shift 7
         self.send(peer, SYN, &[2, 4, 5, 180, 1, 1, 4, 2, 1, 3, 3, 7], &[]);
@@ -143,7 +144,7 @@ impl Host {
         self.now = end;
     }
 
-    /// Nanoseconds in which one more connection is made, served and ended; sorted.
+    /// The sorted times to open, serve and close one more connection, in nanoseconds.
     fn time_service(&mut self, first: u32) -> Vec<u128> {
         let mut times: Vec<u128> = (first..first + SAMPLES)
             .map(|number| {
@@ -160,7 +161,7 @@ impl Host {
         times
     }
 
-    /// Nanoseconds of a tick with nothing due; sorted.
+    /// The sorted times of a tick in which no timer expires, in nanoseconds.
     fn time_ticks(&mut self) -> Vec<u128> {
         let mut times: Vec<u128> = (0..SAMPLES)
             .map(|_| {
@@ -208,7 +209,7 @@ fn main() -> ExitCode {
     print("one more connection served", &host.time_service(IDLE));
     print("a tick", &host.time_ticks());
 
-    // Each has a timer now, and one after the other comes.
+    // Give every connection a keepalive timer, with staggered deadlines.
     for &id in &idle {
         host.stack.tcp_set(host.now, id, TcpOption::KeepAlive(true)).expect("it is open");
         host.now += Duration::from_micros(10);

@@ -1,5 +1,4 @@
-//! A peer that sends anything, and a program that does anything: the stack must not panic, and its state must stay one
-//! that an image of it is accepted.
+//! Random segments and random socket calls. The stack must not panic, and its image must always pass validation.
 
 mod harness;
 
@@ -18,7 +17,7 @@ struct Chaos {
     now: Instant,
     random: Random,
     sockets: Vec<SocketId>,
-    /// What the stack last told: sequence and acknowledgment number.
+    /// The last sequence and acknowledgment numbers that the stack sent to each peer port.
     seen: [(u32, u32); 4],
 }
 
@@ -51,7 +50,7 @@ impl Chaos {
     fn segment(&mut self) -> Vec<u8> {
         let port = self.random.below(4) as usize;
         let (their_seq, their_ack) = self.seen[port];
-        // What they acknowledge is where we are.
+        // Choose numbers close to those that the stack expects.
         let (seq, ack) = (self.near(their_ack), self.near(their_seq));
         let flags = match self.random.below(12) {
             0 | 1 => 2,
@@ -243,7 +242,7 @@ impl Chaos {
     }
 }
 
-/// A decoder fed with a damaged image fails or yields a stack that works; it never panics.
+/// Thaws a corrupted image. It must either be rejected or yield a working stack, without a panic.
 fn go_on_from_damaged_image(seed: u64, damage: impl FnOnce(&mut [u8])) {
     let mut chaos = Chaos::new(seed);
     for _ in 0..100 {
@@ -282,13 +281,13 @@ proptest! {
 #[test]
 fn damage_that_would_show_only_later_is_refused_or_harmless() {
     let damages = [
-        // An empty send buffer that begins before what is acknowledged.
+        // An empty send buffer that starts before SND.UNA.
         (17_101_985_816_285_600_465, 2015, 0),
-        // A CUBIC whose window grows beyond all numbers.
+        // CUBIC state that makes cwnd overflow.
         (706, 5174, 88),
-        // The same of the window that an undo goes back to.
+        // The same overflow in the state saved for an undo.
         (4572, 15_959, 216),
-        // An accept queue with a connection that doesn't wait there.
+        // An accept queue that lists a connection that isn't waiting for this listener.
         (101_381, 225, 1),
     ];
     for (seed, at, value) in damages {

@@ -1,9 +1,9 @@
-//! Freeze and thaw at any point of anything: the thawed stack emits exactly the segments that the unfrozen one did.
+//! A stack that is frozen and thawed at any point must behave exactly like one that wasn't.
 //!
-//! A trace is everything that happened to one of the hosts of a simulated world (listeners with SYN queues and cookies,
-//! every state, loss, reordering, timers, both families, ECN) and what came of it. For each chosen cut the trace is played to a
-//! stack up to there; it is frozen, encoded, decoded and thawed; and the rest of the trace must bring forth the same
-//! packets, answers and notices, byte by byte. `CUTS=n` sets how many pairs of trace and cut are tried.
+//! A *trace* records all inputs and outputs of one host in a simulation (SYN queues and cookies, every state, loss,
+//! reordering, timers, IPv4 and IPv6, ECN). A *cut* is a point in a trace. For each chosen cut, the test replays the
+//! trace up to it, then freezes, encodes, decodes and thaws the stack. Replaying what follows must produce identical
+//! packets, call results and notifications. `CUTS=n` sets the number of cuts.
 
 mod harness;
 
@@ -12,14 +12,14 @@ use harness::actor::{Op, Trace, apply};
 use harness::world::{Plan, World};
 use netstack::{Config, Instant, Secrets, Stack, StackImage};
 
-/// Steps of the rest of a trace that are compared; time-outs of minutes lie within them.
+/// The number of steps compared after a cut, enough to include timeouts of several minutes.
 const REST_MAX: usize = 250;
 
 fn frozen(stack: &Stack, now: Instant) -> Vec<u8> {
     codec::to_vec(&stack.freeze(now)).expect("an image can be written")
 }
 
-/// Tries cuts of one trace, each with a chance of `density`. Returns how many were tried.
+/// Tests a cut after each step of `trace` with probability `density`. Returns the number of cuts.
 fn try_cuts(what: &str, trace: &Trace, fresh: Stack, density: f64, random: &mut Random) -> usize {
     let mut stack = fresh;
     let mut cuts = 0;
@@ -31,7 +31,7 @@ fn try_cuts(what: &str, trace: &Trace, fresh: Stack, density: f64, random: &mut 
         cuts += 1;
         let bytes = frozen(&stack, *now);
         let image: StackImage = codec::from_slice(&bytes).expect("an image can be read");
-        // The clock that it goes on by began with it.
+        // Thaw on a driver clock that has only just started.
         let began = *now;
         let booted = |now: &Instant| Instant::from_nanos(7) + now.since(began);
         let mut thawed =
@@ -55,7 +55,7 @@ fn try_cuts(what: &str, trace: &Trace, fresh: Stack, density: f64, random: &mut 
     cuts
 }
 
-/// Traces of both hosts of a world, with stacks as they were before anything happened.
+/// Simulates a world, and returns each host's trace together with its stack in the initial state.
 fn traces(seed: u64) -> Vec<(Trace, Stack)> {
     let mut plan = Plan::random(seed);
     plan.faults.moves = 0.0;
@@ -81,7 +81,7 @@ fn cut_anywhere() {
     while cuts < wanted {
         for (index, (trace, fresh)) in traces(seed).into_iter().enumerate() {
             steps += trace.len();
-            // Some forty cuts of each, wherever they fall.
+            // About 40 random cuts per trace.
             let density = (40.0 / trace.len().max(1) as f64).min(1.0);
             cuts += try_cuts(&format!("seed {seed}, host {index}"), &trace, fresh, density, &mut random);
         }

@@ -1,4 +1,4 @@
-//! What isn't TCP: packets for the driver, echo in fragments, errors within their limits, and all of it across a thaw.
+//! Non-TCP traffic: packets returned to the driver, fragments and ICMP rate limits, also across a freeze and thaw.
 
 mod harness;
 
@@ -18,7 +18,7 @@ fn stack(foreign: bool) -> Stack {
     Stack::new(Config { addresses, foreign, ..config(OWN[0]) }, Secrets([7; 32]), NOW)
 }
 
-/// An IP packet from a peer; `v6` says of which family.
+/// Builds an IPv4 or IPv6 packet from a peer.
 fn packet(v6: bool, protocol: u8, payload: &[u8]) -> Vec<u8> {
     let octets = |text: &str| match text.parse().unwrap() {
         IpAddr::V4(ip) => ip.octets().to_vec(),
@@ -61,7 +61,7 @@ fn echo(v6: bool, len: usize) -> Vec<u8> {
     packet(v6, if v6 { 58 } else { 1 }, &message)
 }
 
-/// The pieces of a packet, each with 1,000 bytes.
+/// Splits a packet into fragments of 1,000 bytes.
 fn cut(packet: &[u8]) -> Vec<Vec<u8>> {
     let v6 = packet[0] >> 4 == 6;
     let (header, payload) = packet.split_at(if v6 { 40 } else { 20 });
@@ -113,11 +113,11 @@ fn what_is_not_tcp_is_the_drivers() {
         let mut stack = stack(true);
         let datagram = packet(v6, UDP, &[0; 100]);
         assert_eq!(give(&mut stack, &datagram), Handled::Foreign);
-        // So is an answer to an echo request that wasn't the stack's, and a complaint about a datagram.
+        // Echo replies are returned to the driver too.
         let mut answer = echo(v6, 10);
         answer[if v6 { 40 } else { 20 }] = if v6 { 129 } else { 0 };
         assert_eq!(give(&mut stack, &answer), Handled::Foreign);
-        // But not what isn't for this host.
+        // A packet for another host is dropped.
         let mut stray = datagram.clone();
         let last = if v6 { 39 } else { 19 };
         stray[last] ^= 0x40;
@@ -126,7 +126,7 @@ fn what_is_not_tcp_is_the_drivers() {
     }
 }
 
-/// Also when the stack is frozen and thawed between any two pieces.
+/// The stack is frozen and thawed after every fragment.
 #[test]
 fn the_driver_gets_datagrams_whole() {
     for v6 in [false, true] {
@@ -145,7 +145,7 @@ fn the_driver_gets_datagrams_whole() {
     }
 }
 
-/// A request longer than a packet is answered in packets that fit the link.
+/// The reply to an echo request larger than the MTU is fragmented.
 #[test]
 fn long_echo_requests_are_answered_in_pieces() {
     for v6 in [false, true] {
@@ -156,7 +156,7 @@ fn long_echo_requests_are_answered_in_pieces() {
         }
         let mut answers = sent(&mut stack, NOW);
         assert!(answers.len() > 1 && answers.iter().all(|answer| answer.len() <= 1500));
-        // A stack with the peer's address puts them together.
+        // A stack with the peer's address reassembles the reply.
         let peer = PEERS[usize::from(v6)].parse().unwrap();
         let mut other =
             Stack::new(Config { addresses: vec![peer], foreign: true, ..config(PEERS[0]) }, Secrets([8; 32]), NOW);
@@ -171,7 +171,7 @@ fn long_echo_requests_are_answered_in_pieces() {
     }
 }
 
-/// RFC 1122 (4.1.3.1) and RFC 1812 (4.3.2.8): what nobody wants is refused, but not without end, and the limit moves along.
+/// RFC 1122 (4.1.3.1), RFC 1812 (4.3.2.8): Port Unreachable is rate-limited, and the limiter's state survives a thaw.
 #[test]
 fn refusals_are_limited() {
     for v6 in [false, true] {
@@ -192,7 +192,7 @@ fn refusals_are_limited() {
     }
 }
 
-/// RFC 792, RFC 8200 (4.5): who sent the start of a datagram learns that the rest never came.
+/// RFC 792, RFC 8200 (4.5): a reassembly timeout is reported to the sender if the first fragment arrived.
 #[test]
 fn what_stays_incomplete_is_told_to_its_sender() {
     for (v6, seconds, kind) in [(false, 30, [11, 1]), (true, 60, [3, 1])] {
@@ -212,7 +212,7 @@ fn what_stays_incomplete_is_told_to_its_sender() {
     }
 }
 
-/// A TCP segment may come in fragments as anything else: a SYN to a closed port is refused.
+/// A fragmented SYN to a closed port is reassembled and gets an RST.
 #[test]
 fn segments_may_come_in_pieces() {
     let mut stack = stack(true);

@@ -1,7 +1,7 @@
-//! Images made by earlier releases still thaw and go on.
+//! Images written by earlier releases still thaw and run.
 //!
-//! The files in `tests/images` are named after the format that wrote them and are never written anew; a new format adds files of
-//! its own (`NETSTACK_WRITE_IMAGES=v2 cargo test -p netstack --test golden write_images`).
+//! The files in `tests/images` are named after their format version and are never regenerated. For a new format, add
+//! files with `NETSTACK_WRITE_IMAGES=v2 cargo test -p netstack --test golden -- --ignored write_images`.
 
 mod harness;
 
@@ -16,7 +16,7 @@ fn directory() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/images")
 }
 
-/// What the images were taken of, as the zoo was then.
+/// The names and states of the zoo's sockets at the time when the images were written.
 const KEPT: [(&str, State); 17] = [
     ("listener", State::Listen),
     ("unread", State::Established),
@@ -50,7 +50,7 @@ fn the_zoo_has_every_state() {
     }
 }
 
-/// Writes the image of today's zoo, when asked to.
+/// Writes images of the current zoo, named after the version in `NETSTACK_WRITE_IMAGES`.
 #[test]
 fn write_images() {
     let Ok(version) = std::env::var("NETSTACK_WRITE_IMAGES") else {
@@ -88,7 +88,7 @@ fn images_of_every_format_thaw_and_go_on() {
         for (kept, state) in KEPT {
             assert!(states.contains(&state), "{name}: nothing is like \"{kept}\" ({state:?})");
         }
-        // Each speaks, repeats what is unacknowledged, and in the end gives up on a peer that never answers.
+        // Each connection sends an ACK, retransmits unacknowledged data, and finally times out because it has no peer.
         let mut now = now;
         let mut packets = 0;
         for _ in 0..3_000 {

@@ -1,6 +1,6 @@
-//! Peers that mean harm: whatever they send, memory stays bounded, nothing panics, and the connections of others are served on.
+//! Malicious peers: whatever they send, memory stays bounded, nothing panics, and other connections are still served.
 //!
-//! Memory is what this process has allocated, so the tests of this file take turns.
+//! Memory is measured for the whole process, so these tests run one at a time.
 
 mod harness;
 
@@ -20,7 +20,7 @@ static MEMORY: Cap<System> = Cap::new(System, usize::MAX);
 static TURN: Mutex<()> = Mutex::new(());
 
 fn turn() -> MutexGuard<'static, ()> {
-    // What another test left behind is dropped.
+    // Ignore poisoning by a test that failed.
     TURN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -31,12 +31,12 @@ fn grown(before: usize) -> usize {
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A stack with a listener and a connection of an honest peer.
+/// A stack with a listener, and a connection from a legitimate peer.
 struct Host {
     wire: Wire,
     listener: SocketId,
     honest: SocketId,
-    /// The honest peer's port, the stack's ISN, and how far both directions are.
+    /// The legitimate connection's peer port, the stack's ISN, and the positions in both directions.
     port: u16,
     iss: u32,
     received: i64,
@@ -60,7 +60,7 @@ impl Host {
         Family::BOTH.into_iter().map(move |family| Host::new(family, backlog))
     }
 
-    /// An address of nobody.
+    /// A random spoofed address.
     fn forged(&mut self) -> IpAddr {
         let bits = self.random.next();
         match self.wire.family {
@@ -69,7 +69,7 @@ impl Host {
         }
     }
 
-    /// A segment from a forged address and any port.
+    /// Builds a segment with a spoofed source address and random port and sequence numbers.
     fn forge(&mut self, mut segment: Raw) -> Vec<u8> {
         let source = self.forged();
         segment.seq = i64::from(self.random.next() as u32);
@@ -87,7 +87,7 @@ impl Host {
         self.wire.stack.handle_packet(self.wire.now, packet);
     }
 
-    /// What has to be sent, counted.
+    /// Discards the stack's pending packets and returns their number.
     fn drain(&mut self) -> usize {
         let mut count = 0;
         while self.wire.stack.poll_transmit(self.wire.now).is_some() {
@@ -96,7 +96,7 @@ impl Host {
         count
     }
 
-    /// The honest peer says something and is answered.
+    /// Asserts that the legitimate connection can still exchange a request and a response.
     fn assert_serves(&mut self) {
         self.drain();
         (self.wire.port, self.wire.iss) = (self.port, self.iss);
@@ -111,14 +111,14 @@ impl Host {
         self.wire.send(raw(ACK, self.received, self.sent));
     }
 
-    /// A new connection from port `port` with the peer's options; numbers of what follows count from its SYNs.
+    /// Opens a connection from `port` with the given TCP options. Later sequence numbers are relative to its ISNs.
     fn connect(&mut self, port: u16, options: &[u8]) -> SocketId {
         self.wire.port = port;
         open(&mut self.wire, self.listener, options).0
     }
 }
 
-/// A connection that is made and accepted, and the stack's ISN.
+/// Opens and accepts a connection, and returns its socket and the stack's ISN.
 fn open(wire: &mut Wire, listener: SocketId, options: &[u8]) -> (SocketId, u32) {
     wire.syn(options);
     wire.send(raw(ACK, 1, 1));
@@ -148,11 +148,11 @@ fn a_syn_flood_costs_a_backlog() {
         let (half_open, _) = host.wire.stack.connections_without_socket();
         assert_eq!(half_open, BACKLOG as usize);
         assert_eq!(answers, 40_000, "cookies are for everybody");
-        // One that means it comes through.
+        // A legitimate client can still connect.
         host.connect(7000, &MSS);
         host.assert_serves();
 
-        // Nobody takes the answers out: they wait only so long.
+        // The reply queue is bounded even if the driver doesn't drain it.
         for _ in 0..40_000 {
             let syn = host.forge(raw(SYN, 0, 0).options(&MSS));
             host.take_in(&syn);
@@ -161,7 +161,7 @@ fn a_syn_flood_costs_a_backlog() {
         assert!(host.drain() <= 4096);
         host.assert_serves();
 
-        // What half-open connections there were have an end.
+        // The half-open connections expire.
         host.wire.wait(200 * SECOND);
         assert_eq!(host.wire.stack.connections_without_socket(), (0, 0));
         host.assert_serves();
@@ -172,7 +172,7 @@ fn a_syn_flood_costs_a_backlog() {
 fn acknowledgments_of_nothing_leave_nothing() {
     let _turn = turn();
     for mut host in Host::both(4) {
-        // Cookies have been sent, so any ACK may bring one back.
+        // Overflow the SYN queue, so that the listener checks every stray ACK for a cookie.
         for _ in 0..10 {
             let syn = host.forge(raw(SYN, 0, 0).options(&MSS));
             host.take_in(&syn);
@@ -203,7 +203,7 @@ fn segments_beside_the_window_are_hardly_answered() {
         host.assert_serves();
         let before = MEMORY.allocated();
         type Forge = fn(&mut Random) -> Raw;
-        // Data is answered each time, as by Linux: a peer that sends data that isn't expected has to learn what is.
+        // As on Linux, every data segment gets an ACK, because its sender needs to learn the expected sequence number.
         let kinds: [(&str, usize, Forge); 6] = [
             ("RST in the window", 40, |random| raw(RST, 10_000 + random.below(50_000) as i64, 0)),
             ("RST anywhere", 0, |random| raw(RST, 1_000_000 + random.below(1 << 31) as i64, 0)),
@@ -233,7 +233,7 @@ fn segments_beside_the_window_are_hardly_answered() {
     }
 }
 
-/// Every other byte of a window: as many islands as there can be.
+/// Sends every other byte of a window, which creates the maximum number of out-of-order ranges.
 #[test]
 fn islands_in_the_window_are_bounded_and_joined() {
     const LEN: usize = 60_000;
@@ -260,7 +260,7 @@ fn islands_in_the_window_are_bounded_and_joined() {
     }
 }
 
-/// Overlapping segments that contradict each other: the stream has one content, and each byte of it was sent at that place.
+/// If overlapping segments have different content, each delivered byte must be one that was sent for its offset.
 #[test]
 fn contradictions_are_settled() {
     const LEN: usize = 20_000;
@@ -268,7 +268,7 @@ fn contradictions_are_settled() {
     for mut host in Host::both(4) {
         let id = host.connect(7000, &[MSS, SACK_PERMITTED].concat());
         let before = MEMORY.allocated();
-        // A byte says its place, and in the high bit which of two versions it is of.
+        // The low bits encode the byte's offset, and the high bit which of two versions it belongs to.
         let byte = |at: usize, version: u8| (at % 127) as u8 | version << 7;
         let mut received = Vec::new();
         for round in 0..4000 {
@@ -291,13 +291,13 @@ fn contradictions_are_settled() {
     }
 }
 
-/// CVE-2019-11477 to 11479: the smallest segments, and reports that split what is in flight at every other byte.
+/// CVE-2019-11477 to 11479: a minimal MSS, and SACK blocks that split the data in flight at every other byte.
 #[test]
 fn reports_that_split_everything_are_bounded() {
     const LEN: usize = 600_000;
     let _turn = turn();
     for mut host in Host::both(4) {
-        // An MSS of 8 counts as the least.
+        // An MSS of 8 is raised to the minimum.
         let options = [&[2, 4, 0, 8][..], &SACK_PERMITTED, &[1, 3, 3, 14]].concat();
         let id = host.connect(7000, &options);
         let iss = host.wire.iss;
@@ -311,7 +311,7 @@ fn reports_that_split_everything_are_bounded() {
             });
             written += step.unwrap_or(0);
         };
-        // What the stack has sent, as far as it got; takes out all there is.
+        // `send` drains the stack's output, and tracks the highest sequence number sent in `reached`.
         let mut reached = 1i64;
         let send = |host: &mut Host, reached: &mut i64| {
             let mut count = 0;
@@ -347,7 +347,7 @@ fn reports_that_split_everything_are_bounded() {
         assert!(grown(before) < 8 << 20, "{} bytes", grown(before));
         assert!(packets < 200_000, "{packets} packets");
         host.assert_serves();
-        // The peer comes to reason, and the stream goes on to its end.
+        // Once the peer behaves normally, the transfer completes.
         (host.wire.port, host.wire.iss) = (7000, iss);
         for _ in 0..5000 {
             write(&mut host);
@@ -361,7 +361,7 @@ fn reports_that_split_everything_are_bounded() {
     }
 }
 
-/// A peer whose window is a few bytes, and one that opens it byte by byte.
+/// A peer that keeps advertising a window of one byte.
 #[test]
 fn a_window_of_bytes_costs_the_peer_only() {
     let _turn = turn();
@@ -372,7 +372,7 @@ fn a_window_of_bytes_costs_the_peer_only() {
         let mut sent = host.wire.write(id, &[0x33; 20_000]);
         let mut acknowledged = 1;
         let mut packets = 0;
-        // A minute of it.
+        // Run for one minute.
         for _ in 0..600 {
             packets += sent.len();
             let reached = sent.iter().map(|seen| i64::from(seen.seq) + seen.payload as i64).max();
@@ -387,7 +387,7 @@ fn a_window_of_bytes_costs_the_peer_only() {
     }
 }
 
-/// Sockstress: the program has closed, and the peer says for ever that it has no room.
+/// Sockstress: the program has closed the socket, and the peer advertises a zero window forever.
 #[test]
 fn an_orphan_does_not_wait_for_ever() {
     let _turn = turn();
@@ -412,7 +412,7 @@ fn an_orphan_does_not_wait_for_ever() {
     }
 }
 
-/// A fragment of an IP packet from a forged or the honest peer's address.
+/// Builds an IP fragment from `source`.
 fn fragment(host: &mut Host, source: IpAddr, name: u32, offset: u16, more: bool, data: &[u8]) -> Vec<u8> {
     let own = host.wire.family.own();
     match host.wire.family {
@@ -450,7 +450,7 @@ fn fragments_that_never_become_whole_are_bounded() {
             }
         }
         assert!(grown(before) < 8 << 20, "{} bytes", grown(before));
-        // Tiny ones cost more than their bytes.
+        // Tiny fragments must be charged for their overhead too.
         for name in 0..20_000u32 {
             let source = host.forged();
             let packet = fragment(&mut host, source, name, 1, true, &[0x44; 8]);
@@ -471,14 +471,14 @@ fn fragments_that_overlap_or_reach_too_far_are_dropped() {
         host.assert_serves();
         let before = MEMORY.allocated();
         let peer = host.wire.family.peer();
-        // Teardrop: the second lies within the first. Its like: the same end twice, and a hole that two ends surround.
+        // Teardrop, where the second fragment lies within the first, and variants with conflicting last fragments.
         let patterns: [&[(u16, bool, usize)]; 5] = [
             &[(0, true, 64), (3, false, 8)],
             &[(0, true, 64), (8, false, 16), (9, false, 16)],
             &[(4, false, 8), (8, true, 8), (0, true, 32)],
-            // Ping of death: the last one ends beyond what a packet can be.
+            // Ping of death: the last fragment ends beyond the maximum packet size.
             &[(0, true, 1480), (8189, false, 1400)],
-            // RFC 1858: flags of TCP overwritten by a second fragment.
+            // RFC 1858: a second fragment overwrites the TCP flags.
             &[(0, true, 16), (1, false, 24)],
         ];
         for (round, pattern) in patterns.iter().cycle().take(5000).enumerate() {
@@ -495,7 +495,7 @@ fn fragments_that_overlap_or_reach_too_far_are_dropped() {
         assert!(grown(before) < 8 << 20, "{} bytes", grown(before));
         host.wire.wait(120 * SECOND);
         assert!(grown(before) < 256 << 10, "{} bytes are left", grown(before));
-        // A segment in honest pieces still arrives.
+        // A legitimately fragmented segment still arrives.
         (host.wire.port, host.wire.iss) = (host.port, host.iss);
         let whole = host.wire.bytes(&raw(ACK | PSH, host.received, host.sent).data(&[0x66; 100]));
         let segment = whole[host.wire.family.header()..].to_vec();

@@ -10,14 +10,14 @@ use netstack::{Instant, Reuse, Shutdown, SocketError, State, TcpOption};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// What both sides do in a scenario, as a function of what they see only, so that it is the same with and without moves.
+/// The request and the response of a scenario.
 struct Script {
     data: Vec<u8>,
     answer: Vec<u8>,
 }
 
-/// Runs a request and an answer over a connection that opens and closes. `moves` tells after which steps a side moves.
-/// Returns the capture without pure acknowledgments and the steps it took.
+/// Opens a connection, exchanges a request and a response, and closes it. `moves` selects the side to freeze and thaw
+/// after each step. Returns the capture without pure ACKs, and the number of steps.
 fn run(seed: u64, link: Link, script: &Script, mut moves: impl FnMut(usize) -> Option<Side>) -> (Vec<Seen>, usize) {
     let mut pair = Pair::new(seed, link);
     let listener = pair.listen(80, 4);
@@ -69,14 +69,14 @@ fn run(seed: u64, link: Link, script: &Script, mut moves: impl FnMut(usize) -> O
     assert!(over, "the connection didn't end (seed {seed})");
     assert_eq!(pair.a.sockets().count() + pair.b.sockets().count(), 0, "sockets are left (seed {seed})");
     let mut log = pair.log;
-    // Where packets are lost or doubled, a late ACK may find its connection gone and earn a reset, as anywhere.
+    // With loss, duplication or reordering, a late ACK may legitimately get an RST.
     let clean = link.loss == 0.0 && link.duplicate == 0.0 && link.reorder == 0.0;
     assert!(!clean || log.iter().all(|seen| seen.flags & RST == 0), "a reset (seed {seed}): {log:#?}");
     log.retain(|seen| seen.payload > 0 || seen.flags & (SYN | FIN) != 0);
     (log, steps)
 }
 
-/// The segments without what an extra acknowledgment may change.
+/// Reduces a capture to the fields that the extra ACK after a thaw can't affect.
 fn essence(log: &[Seen]) -> Vec<(Instant, Side, u32, u8, usize)> {
     log.iter().map(|seen| (seen.at, seen.from, seen.seq, seen.flags & (SYN | FIN | ACK), seen.payload)).collect()
 }
@@ -133,7 +133,7 @@ fn a_frozen_stack_thaws_to_the_same_image() {
         pair.step(limit);
         let image = pair.b.freeze(pair.now);
         let config = pair.b.config().clone();
-        // Freezing is looking: twice gives the same.
+        // Freezing has no side effects, so a second freeze gives the same image.
         let bytes = codec::to_vec(&image).expect("encodes");
         assert_eq!(bytes, codec::to_vec(&pair.b.freeze(pair.now)).expect("encodes"));
         let thawed = netstack::Stack::thaw(image, pair.now, config).expect("thaws");
@@ -173,7 +173,7 @@ fn thousands_that_have_nothing_to_say_do_not_say_it_first() {
     let now = pair.now;
     let servers: Vec<_> = std::iter::from_fn(|| pair.b.tcp_accept(now, listener)).collect();
     assert_eq!(servers.len(), MANY);
-    // One has something to say: what was written while nobody sent.
+    // One connection has queued data that it hasn't sent yet.
     let written = pair.b.tcp_send_with(now, servers[7], |[room, _]| {
         room[..3].fill(7);
         3
@@ -224,7 +224,7 @@ fn what_was_due_before_the_freeze_is_due_after_the_thaw() {
     pair.write(Side::A, client, &[1; 500]);
     pair.transmit();
     let due = pair.a.poll_timeout().expect("it waits for an acknowledgment");
-    // Nobody came to look between the deadline and the freeze.
+    // The timer expires before the freeze, but isn't handled.
     let image = pair.a.freeze(due + SECOND);
     let mut now = Instant::from_nanos(7);
     let mut thawed = netstack::Stack::thaw(image, now, pair.a.config().clone()).expect("thaws");
@@ -256,14 +256,14 @@ fn sockets_that_were_told_before_are_left_out_until_something_touches_them() {
     assert!(pair.b.precopy(listener).is_none(), "no connection");
     pair.write(Side::A, clients[0], b"asked");
     pair.run_for(SECOND);
-    // Its buffers would be given back after two seconds.
+    // The release timer would free this connection's buffers after two seconds.
     pair.write(Side::A, clients[5], &[7; 100_000]);
     pair.run_for(SECOND / 2);
     let read: usize =
         servers.iter().map(|&server| if server == servers[0] { 0 } else { pair.read(Side::B, server).len() }).sum();
     assert_eq!(read, 100_000);
     pair.run_for(SECOND / 4);
-    // The first holds what nobody has read. The times of the others pass meanwhile, which changes nothing of their images.
+    // The first socket has unread data, so it isn't copied. Time passing doesn't invalidate the other copies.
     let copies: Vec<_> = servers.iter().filter_map(|&server| pair.b.precopy(server)).collect();
     assert_eq!(copies.len(), 7);
     pair.write(Side::A, clients[3], b"asked as well");
@@ -293,7 +293,7 @@ fn sockets_that_were_told_before_are_left_out_until_something_touches_them() {
     assert_eq!(codec::to_vec(&image).expect("encodes"), whole);
 }
 
-/// What can't be thawed elsewhere doesn't come about: a connection from an address that isn't this host's.
+/// A connection from a non-local address would make the image impossible to thaw, so `connect` must refuse it.
 #[test]
 fn nobody_speaks_for_another_host() {
     let mut pair = Pair::new(7, Link::default());
@@ -301,7 +301,7 @@ fn nobody_speaks_for_another_host() {
     pair.a.tcp_set(pair.now, id, TcpOption::FreeBind(true)).expect("it can be set");
     let elsewhere = "192.0.2.7:4000".parse().expect("an address");
     pair.a.tcp_bind(id, elsewhere, Reuse::default()).expect("it may be bound there");
-    // As Linux has it.
+    // Linux returns the same error.
     let server = SocketAddr::new(pair.b.config().addresses[0], 80);
     assert_eq!(pair.a.tcp_connect(pair.now, id, server), Err(SocketError::NetworkUnreachable));
     let image = pair.a.freeze(pair.now);

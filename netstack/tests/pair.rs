@@ -1,4 +1,4 @@
-//! Two stacks against each other in virtual time: the whole life of connections, over good and bad links.
+//! Two stacks in virtual time: the whole life cycle of connections, over good and bad links.
 
 mod harness;
 
@@ -11,7 +11,7 @@ use netstack::{Config, Offload, Shutdown, SocketError, SocketId, State, TcpOptio
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// A pair over the family that the seed picks, for tests that are too long to run over both.
+/// A pair over IPv4 or IPv6, depending on the seed, for tests that are too slow to run over both.
 fn family(seed: u64, link: Link) -> Pair {
     let pick = usize::try_from(seed % 2).unwrap_or(0);
     Pair::both(seed, link).nth(pick).expect("there are two")
@@ -41,7 +41,7 @@ fn transfer(
     pair.now.since(start)
 }
 
-/// Closes both ends and sees that nothing is left but, for a while, one TIME-WAIT.
+/// Closes both ends and the listener, and asserts that no state remains after TIME-WAIT.
 fn close_all(pair: &mut Pair, client: SocketId, server: SocketId, listener: SocketId) {
     let now = pair.now;
     pair.a.tcp_close(now, client);
@@ -148,7 +148,7 @@ fn a_full_receiver_stops_the_sender_and_lets_it_go_on() {
         let (client, server, listener) = pair.establish();
         let data = stream(8 << 20, 3);
         let mut sent = 0;
-        // Nobody reads: both buffers fill.
+        // The receiver doesn't read, so both buffers fill.
         for _ in 0..100 {
             sent += pair.write(Side::A, client, &data[sent..]);
             pair.run_for(SECOND);
@@ -158,7 +158,7 @@ fn a_full_receiver_stops_the_sender_and_lets_it_go_on() {
         assert!(readable > 100_000, "{readable}");
         let probes = pair.log.iter().filter(|seen| seen.from == Side::A && seen.payload == 0).count();
         assert!((3..200).contains(&probes), "{probes} zero-window probes");
-        // Now it is read.
+        // The receiver starts reading.
         let mut received = 0;
         let done = pair.run_until(600 * SECOND, |pair| {
             sent += pair.write(Side::A, client, &data[sent..]);
@@ -174,14 +174,14 @@ fn a_full_receiver_stops_the_sender_and_lets_it_go_on() {
 
 #[test]
 fn the_backlog_bounds_what_waits() {
-    // With cookies, clients beyond the SYN queue would think themselves connected.
+    // Disable SYN cookies, with which the excess clients would consider themselves connected.
     for (a, b) in [("10.0.0.1", "10.0.0.2"), ("fd00::1", "fd00::2")] {
         let b = Config { syn_cookies: false, ..config(b) };
         let mut pair = Pair::with(7, Link::default(), config(a), b);
         let listener = pair.listen(80, 2);
         let clients: Vec<SocketId> = (0..6).map(|_| pair.connect(80)).collect();
         pair.run_for(Duration::from_millis(100));
-        // Linux: backlog + 1 wait, the others' SYNs or final ACKs are ignored.
+        // As on Linux, the queue holds backlog + 1 connections, and further SYNs and final ACKs are ignored.
         assert_eq!(pair.b.status(listener).acceptable, 2);
         pair.run_for(2 * SECOND);
         assert_eq!(pair.b.status(listener).acceptable, 3);
@@ -450,7 +450,7 @@ fn loopback_stays_inside() {
             received == data.len()
         });
         assert!(done, "{received}");
-        // Nobody on the port: refused.
+        // A connection to a closed port is refused.
         let now = pair.now;
         let lost = pair.a.tcp_open();
         pair.a.tcp_connect(now, lost, format!("{host}:81").parse().unwrap()).expect("can connect");

@@ -1,4 +1,4 @@
-//! How large packets may be: told by ICMP, found by probing, over both families.
+//! Path MTU discovery by ICMP and by probing, over IPv4 and IPv6.
 
 mod harness;
 
@@ -12,7 +12,7 @@ use netstack::SocketId;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Two stacks on a link of 1500 bytes over a path that silently drops what is larger than the cell says.
+/// Two stacks with an MTU of 1500, on a path that silently drops packets larger than the returned cell's value.
 fn pair(v6: bool) -> (Pair, Rc<Cell<usize>>) {
     let (a, b) = if v6 { ("fd00::1", "fd00::2") } else { ("10.0.0.1", "10.0.0.2") };
     let mut pair = Pair::with(11, Link { cut: true, ..Link::default() }, config(a), config(b));
@@ -63,11 +63,11 @@ fn a_black_hole_is_left_and_the_path_measured() {
         transfer(&mut pair, client, server, 3_000_000);
         let info = pair.a.tcp_info(pair.now, client);
         assert!((1384..=1400).contains(&info.pmtu), "v6 {v6}: {} of 1400", info.pmtu);
-        // It stays at what it found: nothing more is lost.
+        // The path MTU is stable now, so nothing more is lost.
         let lost = pair.a.tcp_info(pair.now, client).total_retrans;
         transfer(&mut pair, client, server, 3_000_000);
         assert_eq!(pair.a.tcp_info(pair.now, client).total_retrans, lost);
-        // After ten minutes it looks again.
+        // After ten minutes the stack probes again.
         widest.set(1500);
         pair.run_for(601 * SECOND);
         transfer(&mut pair, client, server, 1_000_000);
@@ -89,7 +89,7 @@ fn a_probe_that_is_lost_is_no_congestion() {
     widest.set(1400);
     transfer(&mut pair, client, server, 100_000);
     pair.run_for(2 * SECOND);
-    // Too little for a probe, enough to open the window.
+    // These transfers are too small to trigger a probe, but they grow cwnd.
     for _ in 0..30 {
         transfer(&mut pair, client, server, 4_000);
     }
@@ -97,7 +97,7 @@ fn a_probe_that_is_lost_is_no_congestion() {
     transfer(&mut pair, client, server, 3_000_000);
     let after = pair.a.tcp_info(pair.now, client);
     assert!(after.pmtu > before.pmtu && after.total_retrans > before.total_retrans, "{before:?}\n{after:?}");
-    // In bytes, since segments have grown; give or take what counting in segments hides.
+    // Compare in bytes, because the MSS has grown, and allow one segment for rounding.
     assert!((after.snd_ssthresh + 1) * after.snd_mss >= before.snd_ssthresh * before.snd_mss);
     assert!((after.snd_cwnd + 1) * after.snd_mss >= before.snd_cwnd * before.snd_mss);
 }

@@ -1,7 +1,7 @@
-//! Thousands of connections over bad links, each step judged by what must hold of every TCP (`harness/audit.rs`).
+//! Simulates thousands of connections over bad links, checking TCP's invariants at each step (`harness/audit.rs`).
 //!
-//! A failure prints the plan of its world; `SIMULATOR_SEED=n` runs that one alone, `SIMULATOR_WORLDS=n` (as `make soak`
-//! does) sets how many are run.
+//! A failure prints the simulation's plan. `SIMULATOR_SEED=n` replays one simulation, and `SIMULATOR_WORLDS=n` sets how
+//! many are run (`make soak` uses it).
 
 mod harness;
 
@@ -41,12 +41,12 @@ fn connections_over_bad_links() {
         None => 0..number("SIMULATOR_WORLDS").unwrap_or(150),
     };
     let tally = simulate(seeds, |_| {});
-    // Each that was broken off breaks for the other side too.
+    // Each abort also causes one failure on the other side.
     let broken = tally.gave_up.saturating_sub(tally.aborted);
     assert!(broken * 20 <= tally.connections.max(20), "too many connections broke: {tally:?}");
 }
 
-/// On a link without faults every connection is whole, whatever else happens.
+/// On a link without faults, connections fail only because a program aborted them.
 #[test]
 fn connections_over_a_good_link() {
     let tally = simulate(1_000_000..1_000_030, |plan| {

@@ -1,4 +1,4 @@
-//! Raw segments against one stack: what comes back, state by state, over both families.
+//! The stack's replies to raw segments in each state, over IPv4 and IPv6.
 
 mod harness;
 
@@ -52,12 +52,12 @@ fn half_open_connections() {
         let mut again = wire.wait(Duration::from_millis(500));
         assert_eq!(short(&wire.send(raw(ACK, 100_000, 1))), [(ACK, 1, 1, 0)], "outside the window");
         assert_eq!(wire.stack.connections_without_socket(), (1, 0));
-        // SYN-ACKs are repeated five times, then the entry goes.
+        // The SYN-ACK is retransmitted five times, and then the entry is dropped.
         again.extend(wire.wait(Duration::from_secs(61)));
         assert_eq!(again.iter().filter(|seen| seen.flags & SYN != 0).count(), 5);
         wire.wait(Duration::from_secs(10));
         assert_eq!(wire.stack.connections_without_socket(), (0, 0));
-        // And an exact reset ends one at once.
+        // An RST at exactly RCV.NXT drops the entry at once.
         wire.syn(&MSS);
         assert!(wire.send(raw(RST, 1, 0)).is_empty());
         assert_eq!(wire.stack.connections_without_socket(), (0, 0));
@@ -116,7 +116,7 @@ fn ecn_is_agreed_if_asked() {
         assert_eq!(wire.send(marked)[0].flags, ACK | ECE, "congestion is echoed");
         assert_eq!(wire.send(raw(ACK, 2, 1).data(b"y"))[0].flags, ACK | ECE, "until it is confirmed");
         assert_eq!(wire.send(raw(ACK | CWR, 3, 1).data(b"z"))[0].flags, ACK);
-        // And the other way: the echo halves the window once and is confirmed.
+        // In the other direction, ECE reduces the window once, and the stack responds with CWR.
         wire.write(id, &[1; 1000]);
         wire.send(raw(ACK | ECE, 4, 500));
         let seen = wire.write(id, &[1; 10]);
@@ -192,7 +192,7 @@ fn old_segments_are_told_by_their_timestamps() {
         wire.send(raw(ACK, 1, 1).data(b"new").ts(2000));
         assert_eq!(short(&wire.send(raw(ACK, 4, 1).data(b"old").ts(1500))), [(ACK, 1, 4, 0)]);
         assert_eq!(wire.stack.status(id).readable, 3);
-        // A reset isn't subject to it (RFC 7323, 5.2).
+        // An RST isn't subject to PAWS (RFC 7323, 5.2).
         wire.send(raw(RST, 4, 0).ts(1));
         assert_eq!(wire.state(id), State::Closed);
     }
@@ -354,11 +354,12 @@ fn this_side_closes_first() {
         assert_eq!(wire.stack.status(id).readable, 10);
         assert_eq!(short(&wire.send(raw(FIN | ACK, 11, 2))), [(ACK, 2, 12, 0)]);
         assert_eq!(wire.stack.connections_without_socket(), (0, 1));
-        // TIME-WAIT: the FIN again is acknowledged again, a reset ignored (RFC 1337).
+        // In TIME-WAIT a retransmitted FIN is acknowledged again, and an RST is ignored (RFC 1337).
         assert_eq!(short(&wire.send(raw(FIN | ACK, 11, 2))), [(ACK, 2, 12, 0)]);
         assert!(wire.send(raw(RST, 12, 0)).is_empty());
         assert_eq!(wire.stack.connections_without_socket(), (0, 1));
-        // A new SYN beyond what was used takes the place (RFC 9293, 3.6.1), with an ISN beyond it.
+        // A SYN with a higher sequence number reopens the connection (RFC 9293, 3.6.1), with an ISN above the old
+        // numbers.
         let mut options = MSS.to_vec();
         options.extend(SACK_PERMITTED);
         let seen = wire.send(raw(SYN, 1000, 0).options(&options));
@@ -379,10 +380,10 @@ fn a_fin_that_was_repeated_during_a_move_is_answered_once() {
         let config = wire.stack.config().clone();
         wire.stack = Stack::thaw(wire.stack.freeze(wire.now), wire.now, config).unwrap();
         wire.take();
-        // A peer that hears the first answer is gone, and would answer another with an RST.
+        // The first ACK closes the peer's connection, so a second one would provoke an RST.
         assert_eq!(short(&wire.send(raw(FIN | ACK, 1, 2))), [(ACK, 2, 2, 0)]);
         assert!(wire.send(raw(FIN | ACK, 1, 2)).is_empty());
-        // One that didn't hear it repeats its FIN later.
+        // A peer that missed the ACK retransmits its FIN later.
         wire.wait(Duration::from_secs(1));
         assert_eq!(short(&wire.send(raw(FIN | ACK, 1, 2))), [(ACK, 2, 2, 0)]);
     }
@@ -451,7 +452,7 @@ fn a_smaller_path_is_learned_from_icmp() {
         wire.send(raw(ACK, 1, 1).window(60_000));
         let seen = wire.write(id, &[1; 5000]);
         assert_eq!(seen.len(), 1);
-        // Next hop 1300 bytes, quoting the first segment: RFC 8201 has no smaller path than 1280.
+        // The next hop's MTU is 1300 bytes, which is above IPv6's minimum of 1280 (RFC 8201).
         let now = wire.now;
         let error = wire.too_big(1300, 1);
         wire.stack.handle_packet(now, RxPacket { data: &error, checksum: Checksum::Verify, gso_size: None });
@@ -488,7 +489,7 @@ fn a_flood_is_met_with_cookies() {
             wire.syn(&options);
         }
         assert_eq!(wire.stack.connections_without_socket(), (3, 0), "no more state than the backlog");
-        // One of the flood is a real client.
+        // A real client connects during the flood.
         wire.port = 5000;
         let answer = wire.syn(&options);
         if timestamps {
@@ -508,7 +509,7 @@ fn a_flood_is_met_with_cookies() {
         assert_eq!(info.snd_wscale, if timestamps { 9 } else { 0 });
         let mss = wire.family.mss();
         assert_eq!(info.snd_mss as usize, if timestamps { mss - 12 } else { mss });
-        // A guess isn't.
+        // A guessed cookie is rejected.
         wire.port = 5001;
         wire.iss = 12_345;
         assert_eq!(wire.send(raw(ACK, 1, 1).data(b"hello"))[0].flags, RST);

@@ -1,15 +1,15 @@
-//! Values of any type that can be deserialized, made up from bytes: where a type wants a number, a length or a variant, the
-//! next bytes decide. It makes seeds for decoders, and values that go through an encoder and back.
+//! Generates a value of any deserializable type from fuzzer input, whose bytes choose each number, length and variant.
+//! The values seed the decoders and exercise encoding round trips.
 
 use serde::de::value::{BytesDeserializer, StrDeserializer, U32Deserializer};
 use serde::de::{self, DeserializeOwned, DeserializeSeed, IntoDeserializer, Visitor};
 
 use crate::script::Script;
 
-/// Values within values.
+/// The maximum nesting depth of a value.
 const DEPTH_MAX: usize = 48;
 
-/// A value made up from `bytes`; `None` when the type refuses it (a number out of range, say).
+/// Generates a value from `bytes`. Returns `None` if the type rejects it, for example because a number is out of range.
 pub(crate) fn make<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     T::deserialize(&mut Maker { script: Script::new(bytes), depth: 0 }).ok()
 }
@@ -47,7 +47,7 @@ impl Maker<'_> {
     }
 }
 
-/// What belongs to a sequence, a map, a struct or a variant.
+/// Generates the elements of a sequence, map, struct or enum variant.
 struct Parts<'m, 'a> {
     maker: &'m mut Maker<'a>,
     left: usize,

@@ -1,4 +1,4 @@
-//! Frames of a move.
+//! The fuzz target for the frames of the migration protocol.
 
 use handoff::frame::{DecodeError, HEADER_LEN, Header, MAGIC, VERSION};
 use handoff::message::Message;
@@ -12,10 +12,10 @@ fn decode(bytes: &[u8]) -> Option<Result<Message<'_>, DecodeError>> {
     Some(header.open(rest.get(..header.payload_len())?))
 }
 
-/// Bytes as a peer might send them; and as the payload of a frame whose envelope is right.
+/// Decodes `data` as a frame, and again as the payload of a frame with a valid header.
 pub fn handoff(data: &[u8]) {
     if let Some(Err(error)) = decode(data) {
-        // What went wrong must be sayable.
+        // Formatting the error must not panic.
         let _ = error.to_string();
     }
     let Some((&kind, payload)) = data.split_first() else { return };

@@ -1,4 +1,4 @@
-//! Images: from bytes, and made up.
+//! The fuzz targets for stack and process images, which are either decoded from the input or generated from it.
 
 use std::net::IpAddr;
 
@@ -10,23 +10,23 @@ use crate::example;
 use crate::script::Script;
 use crate::traffic::Subject;
 
-/// Reads as a target does: images are packed, offers, layouts and previews plain.
+/// Decodes like a migration target: images are packed, while offers, layouts and previews are plain MessagePack.
 fn read<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     if codec::is_packed(bytes) { codec::from_slice(bytes).ok() } else { codec::plain::from_slice(bytes).ok() }
 }
 
-/// A value that was read, or made up, comes back the same in both encodings.
+/// Asserts that `value` round-trips through both encodings.
 fn comes_back<T: Serialize + DeserializeOwned>(value: &T) {
     let packed = codec::to_vec(value).expect("it can be written");
     let again: T = codec::from_slice(&packed).expect("it can be read");
     let plain = rmp_serde::to_vec_named(value).expect("it can be written");
-    // Maps with an order of their own aside, equal values are written equally; sizes are equal in any case.
+    // Compare lengths only, because hash maps may be encoded in any order.
     assert_eq!(rmp_serde::to_vec_named(&again).expect("it can be written").len(), plain.len());
     let again: T = codec::plain::from_slice(&plain).expect("it can be read");
     assert_eq!(codec::to_vec(&again).expect("it can be written").len(), packed.len());
 }
 
-/// First byte 0: the rest is an image; else it decides what is in one.
+/// If the first byte is 0, decodes the remaining bytes as an image. Otherwise generates an image from them.
 fn image<T: Serialize + DeserializeOwned>(data: &[u8]) -> Option<T> {
     let (&how, rest) = data.split_first()?;
     let value: T = if how == 0 { read(rest)? } else { example::make(rest)? };
@@ -43,9 +43,9 @@ fn run(image: StackImage, v6: bool, script: &[u8]) {
     subject.play(&mut Script::new(script));
 }
 
-/// A stack's image; if it is accepted, traffic follows.
+/// Thaws a fuzzed stack image and, if it is accepted, sends traffic to the stack.
 pub fn stack_image(data: &[u8]) {
-    // The script is short and comes last, so that bytes of an image keep their places.
+    // The traffic script is at the end, so that it doesn't shift the offsets of the image's bytes.
     let (bytes, script) = data.split_at(data.len().saturating_sub(24));
     let v6 = script.first().is_some_and(|byte| byte & 1 != 0);
     if let Some(image) = image::<StackImage>(bytes) {
@@ -55,7 +55,7 @@ pub fn stack_image(data: &[u8]) {
     }
 }
 
-/// What a process tree is made of.
+/// Fuzzes the decoders of the process tree's image, layout, offer and preview.
 pub fn checkpoint_image(data: &[u8]) {
     let Some((&kind, rest)) = data.split_first() else { return };
     match kind % 4 {

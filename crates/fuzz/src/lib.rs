@@ -1,8 +1,8 @@
-//! What is done with bytes from outside, for a fuzzer to look for panics and broken promises.
+//! Fuzz targets for the code that parses untrusted input.
 //!
-//! Each public function takes arbitrary bytes and panics if something is wrong. `.ci/libfuzzer` (a crate of its own, for
-//! nightly compilers) hands them to libFuzzer: `make fuzz`. `tests/corpus.rs` runs them on the kept corpus and on some
-//! thousand mutations of it with every `make test`.
+//! Each public function takes arbitrary bytes and panics if an invariant is violated. `make fuzz` runs them under
+//! libFuzzer, through the nightly-only crate `.ci/libfuzzer`. In `make test`, `tests/corpus.rs` runs them on the stored
+//! corpus and on a few thousand mutations of it.
 
 mod example;
 mod frames;
@@ -14,10 +14,10 @@ pub use frames::handoff;
 pub use images::{checkpoint_image, stack_image};
 pub use traffic::{fragments, options, packets};
 
-/// What is done with bytes.
+/// A fuzz target.
 pub type Target = fn(&[u8]);
 
-/// Every target by its name.
+/// All fuzz targets, with their names.
 pub const TARGETS: [(&str, Target); 6] = [
     ("packets", packets),
     ("options", options),

@@ -1,6 +1,6 @@
-//! Bytes as a source of decisions.
+//! A reader that interprets fuzzer input as a sequence of choices.
 
-/// Takes decisions from bytes; when they are used up, every decision is zero.
+/// A cursor over fuzzer input. It yields zeros once the input is exhausted.
 pub(crate) struct Script<'a> {
     bytes: &'a [u8],
 }

@@ -1,4 +1,4 @@
-//! Packets into a stack with a socket in every state.
+//! The fuzz targets that send packets to a stack with a socket in every state.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::LazyLock;
@@ -11,7 +11,7 @@ use netstack::{
 
 use crate::script::Script;
 
-/// A stack with sockets in every state, as netstack's tests keep it.
+/// netstack's golden images for IPv4 and IPv6, each a "zoo" with sockets in every state.
 static ZOOS: LazyLock<[StackImage; 2]> = LazyLock::new(|| {
     let read = |bytes| codec::from_slice(bytes).expect("an image that the tests read");
     [
@@ -20,36 +20,36 @@ static ZOOS: LazyLock<[StackImage; 2]> = LazyLock::new(|| {
     ]
 });
 
-/// Longest script, in commands.
+/// The maximum number of commands in a script.
 const COMMANDS_MAX: usize = 400;
-/// Moves in a script: each costs as much as many packets.
+/// The maximum number of freeze and thaw cycles in a script, because each is expensive.
 const MOVES_MAX: usize = 6;
-/// Most packets that one command can cause; the zoo has 30 KB to send.
+/// The maximum number of packets that one command may cause. The zoo has 30 KB to send.
 const PACKETS_MAX: usize = 20_000;
 
-/// A stack under test and what is known of its connections.
+/// The stack under test, and the fuzzer's view of its connections.
 pub(crate) struct Subject {
     stack: Stack,
     now: Instant,
     v6: bool,
     sockets: Vec<SocketId>,
     flows: Vec<Flow>,
-    /// Whether images are written and read again in moves, which costs as much as hundreds of packets. What it finds
-    /// `stack_image` finds as well.
+    /// Whether each freeze and thaw also encodes and decodes the image. That is expensive and `stack_image` covers it,
+    /// so few runs do it.
     writes: bool,
 }
 
-/// A connection as its peer knows it.
+/// The simulated peer's view of a connection.
 #[derive(Clone, Copy)]
 struct Flow {
     local_port: u16,
     remote_port: u16,
-    /// What the stack would take next, and what it sent last.
+    /// The stack's RCV.NXT and SND.NXT, as inferred from its last segment.
     expected: u32,
     sent: u32,
 }
 
-/// A segment to be made up.
+/// The fields of a segment to inject.
 struct Forged<'a> {
     seq: u32,
     ack: u32,
@@ -111,7 +111,7 @@ impl Subject {
         subject
     }
 
-    /// Takes out everything the stack has to say, and learns from it.
+    /// Collects all of the stack's output, validates it, and updates the flows' sequence numbers.
     fn drain(&mut self) {
         let mut count = 0;
         let header = if self.v6 { 40 } else { 20 };
@@ -180,7 +180,7 @@ impl Subject {
         packet
     }
 
-    /// A segment near what the stack expects, so that it gets past the first checks.
+    /// Injects a segment with numbers close to the expected ones, so that it passes the initial checks.
     fn segment(&mut self, script: &mut Script<'_>) {
         let flow = self.flows[usize::from(script.byte()) % self.flows.len()];
         let shape = script.byte();
@@ -311,7 +311,7 @@ impl Subject {
         self.drain();
     }
 
-    /// Freezes and thaws: what a stack says of itself it must believe.
+    /// Freezes and thaws the stack, which must accept its own image.
     fn move_on(&mut self) {
         let mut image = self.stack.freeze(self.now);
         if self.writes {
@@ -323,7 +323,7 @@ impl Subject {
         self.drain();
     }
 
-    /// Looks at everything.
+    /// Queries the status and `TCP_INFO` of every socket.
     fn look(&self) {
         for id in self.stack.sockets() {
             let status = self.stack.status(id);
@@ -362,7 +362,7 @@ impl Subject {
             }
         }
         self.look();
-        // Whatever came, time goes on.
+        // The timers must still work after any input.
         for _ in 0..4 {
             let Some(next) = self.stack.poll_timeout() else { break };
             self.wait(next.since(self.now));
@@ -370,7 +370,7 @@ impl Subject {
     }
 }
 
-/// A script of packets, waits and calls for a stack with a socket in every state.
+/// Runs a script of packets, delays and socket calls against a stack with a socket in every state.
 pub fn packets(data: &[u8]) {
     let mut script = Script::new(data);
     let mut subject = Subject::zoo(script.byte());
@@ -379,15 +379,15 @@ pub fn packets(data: &[u8]) {
     subject.look();
 }
 
-/// Options of TCP segments: the first 40 bytes in a SYN, the rest in the segments that follow.
+/// Fuzzes TCP options: after a byte of flags, 40 bytes go into a SYN and the remainder into the following segments.
 pub fn options(data: &[u8]) {
     let mut subject = handshake(data);
     subject.move_on();
     subject.look();
 }
 
-/// A connection to a listener whose peer's options are in `data`, with some data both ways; it is the last of the sockets if it
-/// came about.
+/// Connects to a listener with the TCP options in `data`, and exchanges some data. If the handshake succeeds, the
+/// connection is the subject's last socket.
 fn handshake(data: &[u8]) -> Subject {
     const OPTIONS_LEN: usize = 40;
     let mut script = Script::new(data);
@@ -401,7 +401,7 @@ fn handshake(data: &[u8]) -> Subject {
     stack.tcp_listen(now, listener, u32::from(flags >> 4)).expect("it is bound");
     let mut subject = Subject::new(stack, now, v6);
     let at = subject.flows.iter().position(|flow| flow.local_port == 80).expect("there is one");
-    // SYN, the handshake's ACK, then data; some out of order, so that there is something to report.
+    // SYN, the final ACK, then data, some of it out of order to provoke SACK blocks.
     let segments = [(2u8, 0), (16, 0)].into_iter().chain((0..6).map(|index| (24, index % 3 * 700)));
     for (index, (flags, ahead)) in segments.enumerate() {
         let mut options = script.take(OPTIONS_LEN).to_vec();
@@ -429,7 +429,7 @@ fn handshake(data: &[u8]) -> Subject {
     subject
 }
 
-/// Fragments, overlapping, out of order, of every protocol.
+/// Fuzzes IP reassembly with overlapping and out-of-order fragments of various protocols.
 pub fn fragments(data: &[u8]) {
     let mut script = Script::new(data);
     let mut subject = Subject::zoo(script.byte());
@@ -476,7 +476,7 @@ mod tests {
             let before = readable(&subject);
             let reached = (0..subject.flows.len()).filter(|&flow| {
                 let mut subject = Subject::zoo(v6);
-                // Next in order, an ACK of everything, a window, 100 bytes.
+                // An in-order segment of 100 bytes that acknowledges everything and opens the window.
                 let flow = u8::try_from(flow).expect("a few");
                 subject.segment(&mut Script::new(&[flow, 0x20, 0x10, 0xff, 0xff, 0, 100]));
                 readable(&subject) > before

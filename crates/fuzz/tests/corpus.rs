@@ -1,4 +1,4 @@
-//! Every target on every kept input, and on some thousand mutations of them that a seed decides.
+//! Runs every fuzz target on its stored corpus, and on a few thousand deterministic mutations of it.
 
 use std::path::PathBuf;
 
@@ -97,7 +97,7 @@ fn write_seeds() {
     }
 }
 
-/// What a SYN offers, then timestamps and SACK blocks, one more in each segment.
+/// TCP options for a SYN, followed by options with timestamps and an increasing number of SACK blocks.
 fn offers() -> Vec<u8> {
     const OPTIONS_LEN: usize = 40;
     let mut segments = vec![vec![2, 4, 5, 180, 4, 2, 8, 10, 0, 0, 0, 9, 0, 0, 0, 0, 1, 3, 3, 7]];

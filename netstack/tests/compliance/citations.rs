@@ -1,25 +1,25 @@
-//! Citations in the source: `//= URL#section-x`, then `//= type=test` beside a test, then the quote in lines of `//# `.
+//! Parses the citations in the source: `//= URL#section-x`, an optional `//= type=test`, and the quote in `//#` lines.
 //!
-//! The form is s2n-quic's, so that its tools can read it too.
+//! The format is s2n-quic's, so that its tool duvet can read it too.
 
 use std::path::{Path, PathBuf};
 
-/// Where a citation stands and what it says.
+/// A citation's location and content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Citation {
     /// File, relative to the crate.
     pub file: PathBuf,
     pub line: usize,
-    /// As in `rfc9293`.
+    /// The document's name, such as `rfc9293`.
     pub document: String,
     pub section: String,
     pub quote: String,
-    /// The test that shows the requirement is met, if the citation stands beside a test.
+    /// The name of the enclosing test, for a `type=test` citation.
     pub test: Option<String>,
 }
 
 impl Citation {
-    /// The place as an editor takes it, with the test's name.
+    /// The location as `file:line`, followed by the test's name.
     pub fn place(&self) -> String {
         let at = format!("{}:{}", self.file.display(), self.line);
         match &self.test {
@@ -29,7 +29,7 @@ impl Citation {
     }
 }
 
-/// All citations of the Rust files under `directories` of `root`, and what is wrong with some.
+/// Returns the citations in all Rust files under `directories` of `root`, and an error for each malformed one.
 pub fn collect(root: &Path, directories: &[&str]) -> (Vec<Citation>, Vec<String>) {
     let mut files = Vec::new();
     for directory in directories {
@@ -49,7 +49,7 @@ fn list(directory: &Path, files: &mut Vec<PathBuf>) {
     let Ok(entries) = std::fs::read_dir(directory) else { return };
     for path in entries.flatten().map(|entry| entry.path()) {
         if path.is_dir() {
-            // This tool's own examples are no citations.
+            // Skip this tool's own source, whose citations are only examples.
             if path.file_name().is_none_or(|name| name != "compliance") {
                 list(&path, files);
             }
@@ -102,8 +102,8 @@ pub fn read(file: &Path, text: &str, citations: &mut Vec<Citation>, faults: &mut
     }
 }
 
-/// The test that a citation ending before line `at` belongs to: the one that follows if attributes or other citations are
-/// all that lies between, else the function around it if that is a test.
+/// Finds the test that owns the citation ending before line `at`: the test that directly follows it, or else the
+/// enclosing function if that is a test.
 fn test_at(lines: &[&str], at: usize) -> Option<String> {
     let between = |line: &&&str| line.starts_with("//") || line.is_empty();
     let next = lines.iter().skip(at).find(|line| !between(line))?;

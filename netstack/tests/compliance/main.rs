@@ -1,8 +1,8 @@
-//! What is required of a TCP, where the stack meets it, and which test would fail if it didn't.
+//! Traces every RFC requirement to the code that implements it and the test that verifies it.
 //!
-//! `make compliance` prints the report. The requirements of RFC 9293 are the rows of its own appendix B, read from
-//! `specs/rfc9293.txt`; those of the other documents are listed in `specs/rfcN.toml`. Each needs a citation beside the code
-//! and one inside a test, or a recorded reason. What a citation quotes must be what the document (or the list) says.
+//! `make compliance` prints the report. The requirements of RFC 9293 are read from its appendix B in
+//! `specs/rfc9293.txt`; those of other RFCs are listed in `specs/rfcN.toml`. Each needs a citation in the code and one
+//! in a test, or a recorded exception. A citation's quote must match the RFC or the list.
 
 mod citations;
 mod specification;
@@ -14,14 +14,14 @@ use std::path::Path;
 use citations::Citation;
 use specification::{Document, Requirement};
 
-/// Where a requirement is met and shown.
+/// The citations of one requirement.
 #[derive(Default)]
 struct Cover<'a> {
     code: Vec<&'a Citation>,
     tests: Vec<&'a Citation>,
 }
 
-/// What is covered, as text, and what is missing.
+/// The coverage report, and the problems found.
 struct Report {
     text: String,
     faults: Vec<String>,
@@ -122,7 +122,7 @@ fn every_requirement_has_code_and_test_or_a_reason() {
     assert!(faults.is_empty(), "{} faults:\n{}", faults.len(), faults.join("\n"));
 }
 
-/// The report is worth nothing if a requirement could be lost on the way.
+/// Guards against the parser silently dropping a requirement.
 #[test]
 fn appendix_b_is_read_whole() {
     let mut faults = Vec::new();
@@ -133,6 +133,6 @@ fn appendix_b_is_read_whole() {
         rows.filter_map(|row| row.label.strip_prefix("MUST-").and_then(|number| number.parse().ok())).collect();
     musts.sort_unstable();
     musts.dedup();
-    // MUST-32 and its like are all there: 69 in all, none left out.
+    // RFC 9293 has the labels MUST-1 to MUST-69.
     assert_eq!(musts, (1..=69).collect::<Vec<u32>>());
 }

@@ -1,4 +1,4 @@
-//! The requirements: read from the RFC's own text where it is in `specs/`, else from a list there.
+//! Reads the requirements from the RFC texts and the TOML lists in `specs/`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,10 +10,10 @@ use serde::Deserialize;
 #[serde(deny_unknown_fields)]
 struct List {
     title: String,
-    /// Requirements in our own words, or in the document's where `specs/rfcN.txt` is there to check them against.
+    /// Paraphrased requirements, or verbatim ones if `specs/rfcN.txt` exists to check them against.
     #[serde(default)]
     requirement: Vec<Listed>,
-    /// Requirements of appendix B whose label the text doesn't carry where it makes them.
+    /// Requirements of appendix B whose label is missing from the RFC's body text.
     #[serde(default)]
     unlabelled: Vec<Unlabelled>,
     /// Requirements of appendix B that aren't met, or that can't be tested here.
@@ -27,7 +27,7 @@ struct Listed {
     section: String,
     level: String,
     text: String,
-    /// Why it isn't met, or isn't tested.
+    /// The reason why the requirement isn't met or isn't tested.
     reason: Option<String>,
 }
 
@@ -43,12 +43,12 @@ struct Unlabelled {
 #[serde(deny_unknown_fields)]
 struct Exception {
     id: String,
-    /// The row, if only one of several with this label is meant.
+    /// The appendix row, if several rows have this label and only one is meant.
     row: Option<String>,
     reason: String,
 }
 
-/// Something that must be shown.
+/// A requirement that needs citations or an exception.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Requirement {
     /// `MUST-3`, or the level for those without labels.
@@ -66,12 +66,12 @@ pub struct Document {
     pub name: String,
     pub title: String,
     pub requirements: Vec<Requirement>,
-    /// Text of each section, without blanks; none if the text isn't in the repository.
+    /// The text of each section without whitespace, or `None` if the RFC isn't in the repository.
     sections: Option<BTreeMap<String, String>>,
     unlabelled: Vec<Unlabelled>,
 }
 
-/// Without blanks, since RFCs break lines at hyphens and inside labels, and without the bars of boxed text.
+/// Removes whitespace, because RFCs break lines at hyphens and inside labels, and the bars of boxed text.
 fn squeeze(text: &str) -> String {
     text.chars().filter(|letter| !letter.is_whitespace() && *letter != '|').collect()
 }
@@ -120,7 +120,8 @@ impl Document {
         Document { name: name.into(), title: list.title, requirements, sections, unlabelled: list.unlabelled }
     }
 
-    /// The labels or texts of what a quote from `section` covers; an error if the document doesn't say that.
+    /// Returns the labels or texts of the requirements that a quote covers. Fails if `section` doesn't contain the
+    /// quote.
     pub fn covered(&self, section: &str, quote: &str) -> Result<Vec<String>, String> {
         let quote = squeeze(quote);
         if let Some(sections) = &self.sections {
@@ -141,7 +142,7 @@ impl Document {
     }
 }
 
-/// Each section's text without blanks, by its number.
+/// The text of each section without whitespace, by section number.
 fn sections(text: &str) -> BTreeMap<String, String> {
     let mut sections: BTreeMap<String, String> = BTreeMap::new();
     let mut current = String::new();
@@ -161,7 +162,7 @@ fn sections(text: &str) -> BTreeMap<String, String> {
     sections
 }
 
-/// The labels in a text without blanks: a word in capitals, a hyphen, a number.
+/// Finds labels such as `MUST-3` in text without whitespace.
 fn labels(text: &str) -> Vec<String> {
     let mut found = Vec::new();
     for kind in ["MUST-", "SHLD-", "MAY-", "REC-"] {
@@ -175,8 +176,7 @@ fn labels(text: &str) -> Vec<String> {
     found
 }
 
-/// The rows of RFC 9293's appendix B: a table of seven columns, in which rows are ruled off and cells may have several
-/// lines.
+/// Parses RFC 9293's appendix B: a table of seven columns, with rules between rows and cells of several lines.
 fn appendix(text: &str) -> Vec<Requirement> {
     let Some(start) = text.rfind("Appendix B.  TCP Requirement Summary") else {
         return Vec::new();

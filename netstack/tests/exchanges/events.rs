@@ -1,4 +1,4 @@
-//! What can happen to a connection: a segment of every kind, an error told by ICMP, a timer, a call.
+//! The events applied in each state: segments of every kind, ICMP errors, timeouts and socket calls.
 
 use std::time::Duration;
 
@@ -8,13 +8,13 @@ use crate::harness::wire::{Raw, raw};
 use crate::harness::{ACK, FIN, RST, SYN, Seen};
 use crate::states::Fixture;
 
-/// One event; `happen` makes it happen and returns what the stack sends.
+/// An event. `happen` applies it and returns the packets that the stack sends.
 pub struct Event {
     pub name: &'static str,
     pub happen: fn(&mut Fixture) -> Vec<Seen>,
 }
 
-/// An event that is a segment of the peer.
+/// An event in which the peer sends a segment.
 macro_rules! segment {
     ($name:literal, $make:expr) => {
         Event {
@@ -28,7 +28,7 @@ macro_rules! segment {
     };
 }
 
-/// An event that is a call of the program.
+/// An event in which the program makes a socket call.
 macro_rules! call {
     ($name:literal, $act:expr) => {
         Event {
@@ -45,7 +45,7 @@ macro_rules! call {
     };
 }
 
-/// More than any window here.
+/// An offset larger than any window in these tests.
 const FAR: i64 = 200_000;
 
 pub const EVENTS: &[Event] = &[
@@ -116,7 +116,7 @@ pub const EVENTS: &[Event] = &[
         name: "time: 20 minutes",
         happen: |at| {
             let seen = at.wire.wait(Duration::from_secs(1200));
-            // The last of many is as good as all.
+            // Keep only the last of the many retransmissions.
             seen.into_iter().rev().take(1).collect()
         },
     },

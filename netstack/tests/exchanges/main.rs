@@ -1,9 +1,9 @@
-//! What a stack answers to every event in every state: raw packets in, the whole output out.
+//! Snapshot tests of the stack's response to every event in every TCP state.
 //!
-//! For each state there is a table in `tables/`, one line per event: what happens, every packet that comes back (with all
-//! its fields), and how the connection stands afterwards. Every cell starts from a fresh connection brought into the state,
-//! and both families must give the same table. A difference fails; after a change on purpose,
-//! `UPDATE_TABLES=1 cargo test -p netstack --test exchanges` writes the tables anew, to be read before they are committed.
+//! `tables/` has one table per state and one line per event, giving the event, every packet sent in response, and the
+//! connection's status afterwards. Each line starts from a fresh connection, and IPv4 and IPv6 must give the same
+//! table. After an intended change, regenerate the tables with `UPDATE_TABLES=1 cargo test -p netstack --test
+//! exchanges` and review the diff.
 
 #[path = "../harness/mod.rs"]
 mod harness;
@@ -77,7 +77,7 @@ fn every_state_answers_every_event_as_written() {
     assert!(faults.is_empty(), "{faults}");
 }
 
-/// A stack that was moved just before an event answers it like one that stayed.
+/// A freeze and thaw just before an event doesn't change the response.
 #[test]
 fn a_move_changes_no_answer() {
     for (state, make) in STATES {

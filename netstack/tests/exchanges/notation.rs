@@ -1,4 +1,4 @@
-//! Packets as the tables write them: `SA 0+0 ack 1 win 65535 mss own,sack`.
+//! The tables' notation for packets, such as `SA 0+0 ack 1 win 65535 mss own,sack`.
 
 use std::fmt::Write;
 
@@ -19,7 +19,7 @@ fn packet(one: &Seen, family: Family) -> String {
         .filter(|(bit, _)| one.flags & bit != 0)
         .map(|(_, letter)| letter)
         .collect();
-    // A new connection's first number is nobody's to foretell.
+    // A new connection's ISN is unpredictable.
     match one.seq.cast_signed() {
         seq if one.flags & 2 != 0 && !(0..1 << 20).contains(&seq) => text += " isn",
         seq => {

@@ -1,4 +1,4 @@
-//! A fixture per state, each made from the one before it.
+//! A fixture for each TCP state, derived from the fixture of the preceding state.
 
 use std::time::Duration;
 
@@ -7,16 +7,16 @@ use netstack::{Shutdown, SocketId, Stack, State};
 use crate::harness::wire::{Family, MSS, SACK_PERMITTED, Wire, raw};
 use crate::harness::{ACK, FIN, SYN};
 
-/// A connection in some state; all numbers count from the SYNs.
+/// A connection in some state. Sequence numbers are relative to the ISNs.
 pub struct Fixture {
     pub wire: Wire,
-    /// The connection, if it is a socket.
+    /// The connection's socket, if it has one.
     pub socket: Option<SocketId>,
     pub listener: Option<SocketId>,
-    /// What the peer sends next, and what it has acknowledged.
+    /// The peer's next sequence number, and the stack's SND.UNA.
     pub seq: i64,
     pub una: i64,
-    /// What the stack sends next.
+    /// The stack's SND.NXT.
     pub nxt: i64,
 }
 
@@ -25,7 +25,7 @@ impl Fixture {
         Fixture { wire: Wire::new(family), socket: None, listener: None, seq: 1, una: 1, nxt: 1 }
     }
 
-    /// How things stand: the state, what can be read, the pending error.
+    /// Summarizes the state, the readable bytes and the pending error.
     pub fn stands(&self) -> String {
         let stack = &self.wire.stack;
         let (half_open, time_wait) = stack.connections_without_socket();
@@ -58,7 +58,7 @@ impl Fixture {
         text
     }
 
-    /// Freezes the stack and continues it from what an encoder made of the image. What it says of itself then is heard here.
+    /// Freezes, encodes, decodes and thaws the stack, and discards the ACKs that it sends on thaw.
     pub fn move_stack(&mut self) {
         let wire = &mut self.wire;
         let image = rmp_serde::to_vec_named(&wire.stack.freeze(wire.now)).expect("an image can be encoded");
@@ -113,7 +113,7 @@ fn syn_sent(family: Family) -> Fixture {
     fixture
 }
 
-/// A listener's, half open.
+/// A listener's half-open connection.
 fn syn_received(family: Family) -> Fixture {
     let mut fixture = listen(family);
     let options = [&MSS[..], &SACK_PERMITTED].concat();
@@ -149,7 +149,7 @@ fn established_in_flight(family: Family) -> Fixture {
     fixture
 }
 
-/// With timestamps agreed; the peer's stand still.
+/// With timestamps negotiated. The peer's timestamp is constant.
 fn established_timestamps(family: Family) -> Fixture {
     let mut fixture = listen(family);
     fixture.wire.timestamps = true;
@@ -216,7 +216,7 @@ fn time_wait(family: Family) -> Fixture {
 
 fn close_wait(family: Family) -> Fixture {
     let mut fixture = established(family);
-    // The acknowledgment waits for the program, which may answer with a close.
+    // The ACK of the FIN is delayed, in case the program closes too.
     assert!(fixture.wire.send(raw(FIN | ACK, 1, 1)).is_empty());
     assert_eq!(fixture.wire.wait(Duration::from_millis(40)).len(), 1);
     fixture.seq = 2;

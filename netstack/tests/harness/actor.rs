@@ -1,11 +1,11 @@
-//! A stack that is driven by data: what is done to it can be recorded and done again to another.
+//! A stack driven by operations that are data, so that they can be recorded and replayed on another stack.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
 
 use netstack::{Checksum, Instant, Reuse, RxPacket, Shutdown, SocketError, SocketId, Stack, Status, TcpOption};
 
-/// Something that happens to a stack.
+/// An input to a stack.
 #[derive(Clone, Debug)]
 pub enum Op {
     Packet {
@@ -25,11 +25,11 @@ pub enum Op {
     Close(SocketId),
     Abort(SocketId),
     Set(SocketId, TcpOption),
-    /// Nothing but a look: whether it has something to send all the same.
+    /// No input; only collects the stack's pending output.
     Look,
 }
 
-/// What a call gave back.
+/// The return value of a socket call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     Nothing,
@@ -39,14 +39,14 @@ pub enum Answer {
     Result(Result<(), SocketError>),
 }
 
-/// A packet that came out.
+/// A packet that the stack sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Packet {
     pub bytes: Vec<u8>,
     pub gso: Option<u16>,
 }
 
-/// All that came of an [`Op`].
+/// All outputs of an [`Op`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Done {
     pub answer: Answer,
@@ -54,10 +54,10 @@ pub struct Done {
     pub changed: Vec<(SocketId, Status)>,
 }
 
-/// More packets than these at once are a stack that doesn't stop.
+/// More packets than this from one operation indicate an endless loop.
 const PACKETS_MAX: usize = 200_000;
 
-/// Does it, and takes out everything that follows from it.
+/// Applies `op` and collects all resulting output.
 pub fn apply(stack: &mut Stack, now: Instant, op: &Op) -> Done {
     let answer = perform(stack, now, op);
     let mut packets = Vec::new();
@@ -119,7 +119,7 @@ fn perform(stack: &mut Stack, now: Instant, op: &Op) -> Answer {
     }
 }
 
-/// A trace: everything that happened to one stack, and what came of it.
+/// All inputs to one stack, with their outputs.
 pub type Trace = Vec<(Instant, Op, Done)>;
 
 /// A stack with its trace.

@@ -1,4 +1,4 @@
-//! What must hold of every segment that a TCP sends, judged by somebody who sees both ends of the wire.
+//! Checks TCP's invariants on every segment, as an observer that sees both ends of the link.
 //!
 //! Positions are counted from the initial sequence number: the SYN is 0, the first byte of data 1.
 
@@ -6,7 +6,7 @@ use std::collections::HashMap;
 
 use super::{ACK, FIN, RST, SYN, Side};
 
-/// A TCP segment as it lies in a packet.
+/// A parsed view of the TCP segment in a packet.
 pub struct View<'a> {
     pub ports: (u16, u16),
     pub seq: u32,
@@ -97,31 +97,31 @@ impl Ranges {
 #[derive(Clone, Debug, Default)]
 struct End {
     iss: Option<u32>,
-    /// End of what it has ever sent.
+    /// The highest position that this end has sent.
     sent: u64,
     fin_at: Option<u64>,
     scale: Option<u8>,
     mss: Option<usize>,
     timestamps: bool,
-    /// What has reached it of the other's sequence space.
+    /// The ranges of the other end's sequence space that have arrived.
     arrived: Ranges,
     arrived_fin: bool,
-    /// Right edge it has promised, and the highest acknowledgment it sent.
+    /// The right window edge that this end has advertised, and the highest ACK that it has sent.
     promised: u64,
     acked: u64,
-    /// Right edge that has reached it: what it may send up to.
+    /// The right window edge that this end has received, which limits what it may send.
     allowed: u64,
     timestamp: Option<u32>,
-    /// The other's timestamps that have reached it.
+    /// The newest timestamp received from the other end.
     seen_timestamp: Option<u32>,
     reset: bool,
 }
 
 impl End {
-    /// A number of this end's, as a position.
+    /// Converts one of this end's sequence numbers to a position.
     fn position(&self, wire: u32) -> Option<u64> {
         let distance = wire.wrapping_sub(self.iss?);
-        // No simulated stream is so long that it wraps; just below the ISS lie keepalive probes of an idle connection.
+        // No simulated stream is long enough to wrap. Keepalive probes may lie just below the ISS.
         Some(u64::from(distance))
     }
 }
@@ -129,18 +129,18 @@ impl End {
 /// One connection.
 struct Flow {
     ends: [End; 2],
-    /// What each end's program sends.
+    /// The data that each end's program sends.
     streams: [Vec<u8>; 2],
 }
 
-/// Sees every packet leave and arrive.
+/// Observes every packet when it is sent and when it arrives.
 #[derive(Default)]
 pub struct Audit {
     flows: HashMap<(u16, u16), Flow>,
     pub segments: u64,
 }
 
-/// Broken rules, in words.
+/// The result of a check, with a description of any violated rule.
 pub type Verdict = Result<(), String>;
 
 macro_rules! rule {
@@ -152,7 +152,7 @@ macro_rules! rule {
 }
 
 impl Audit {
-    /// A connection that A opens: its ports, and what A and B will send.
+    /// Registers a connection that A opens, with its ports and the data that A and B will send.
     pub fn expect(&mut self, port_a: u16, port_b: u16, streams: [Vec<u8>; 2]) {
         self.flows.insert((port_a, port_b), Flow { ends: [End::default(), End::default()], streams });
     }
@@ -162,7 +162,7 @@ impl Audit {
         self.flows.get(&ports).map_or(0, |flow| flow.ends[side as usize].sent)
     }
 
-    /// A packet leaves `from`. `mtu` is what its host may send at most on its link.
+    /// Checks a packet sent by `from`, whose link has the given `mtu`.
     pub fn leaves(&mut self, from: Side, packet: &[u8], gso: Option<u16>, mtu: usize) -> Verdict {
         let Some(view) = View::new(packet) else {
             return Ok(());
@@ -179,15 +179,15 @@ impl Audit {
             return Ok(());
         }
         if own.reset && from == Side::B {
-            // A late copy of the peer's data brought its cookie back: another connection with the same numbers.
+            // A delayed segment with a valid SYN cookie has created a new connection with the same numbers.
             self.flows.remove(&key);
             return Ok(());
         }
         check_size(own, other, packet, &view, gso, mtu)?;
         if view.has(SYN) {
             if own.iss.is_some_and(|iss| iss != view.seq) {
-                // A listener whose queue is full answers with cookies, and later perhaps not: which answer the peer
-                // takes can't be known here.
+                // A listener sends a cookie while its SYN queue is full, and may send a normal SYN-ACK later. The audit
+                // can't know which one the peer accepts.
                 rule!(from == Side::B && own.sent <= 1, "another ISS in a repeated SYN");
                 self.flows.remove(&key);
                 return Ok(());
@@ -207,7 +207,7 @@ impl Audit {
         Ok(())
     }
 
-    /// A packet reaches `to`, unharmed.
+    /// Records the arrival of an uncorrupted packet at `to`.
     pub fn arrives(&mut self, to: Side, packet: &[u8]) {
         let Some(view) = View::new(packet) else { return };
         let key = if to == Side::B { view.ports } else { (view.ports.1, view.ports.0) };
@@ -240,7 +240,7 @@ impl Audit {
     }
 }
 
-/// Nothing larger than the link carries or the peer takes.
+/// Checks that a packet fits the link's MTU and the peer's MSS.
 fn check_size(own: &End, other: &End, packet: &[u8], view: &View<'_>, gso: Option<u16>, mtu: usize) -> Verdict {
     let segment = gso.map_or(view.payload.len(), usize::from).min(view.payload.len());
     let wire = packet.len() - view.payload.len() + segment;
@@ -256,12 +256,12 @@ fn check_size(own: &End, other: &End, packet: &[u8], view: &View<'_>, gso: Optio
     Ok(())
 }
 
-/// In sequence, within the peer's window, and the right bytes however often they are sent.
+/// Checks that data is in sequence, within the peer's window, and equal to the bytes that the program wrote.
 fn check_data(own: &mut End, view: &View<'_>, stream: &[u8]) -> Verdict {
     let Some(start) = own.position(view.seq) else {
         return Err("a segment before the SYN".into());
     };
-    // A probe of an idle connection lies one below.
+    // A keepalive probe's sequence number is one too low.
     let start = if start == u64::from(u32::MAX) { 0 } else { start };
     rule!(start <= own.sent, "sequence {start}, but only {} was sent: a gap", own.sent);
     let end = start + view.payload.len() as u64;
@@ -280,7 +280,7 @@ fn check_data(own: &mut End, view: &View<'_>, stream: &[u8]) -> Verdict {
     Ok(())
 }
 
-/// RFC 7323: once agreed, on every segment; never back; the echo is a value that arrived.
+/// RFC 7323: checks that negotiated timestamps are on every segment, never decrease, and echo only received values.
 fn check_timestamps(own: &mut End, other: &End, view: &View<'_>) -> Verdict {
     let Some(body) = view.option(8) else {
         let agreed = own.timestamps && other.timestamps;
@@ -301,7 +301,7 @@ fn check_timestamps(own: &mut End, other: &End, view: &View<'_>) -> Verdict {
     Ok(())
 }
 
-/// Acknowledgments of what arrived only, a right edge that never moves left, and true SACK blocks.
+/// Checks that ACKs and SACK blocks cover only received data, and that the window's right edge never moves left.
 fn check_acknowledgment(own: &mut End, other: &End, view: &View<'_>) -> Verdict {
     let Some(ack) = other.position(view.ack) else {
         return Ok(());
@@ -312,7 +312,7 @@ fn check_acknowledgment(own: &mut End, other: &End, view: &View<'_>) -> Verdict 
     own.acked = ack;
     let scale = if view.has(SYN) { 0 } else { own.scale.filter(|_| other.scale.is_some()).unwrap_or(0) };
     let edge = ack + (u64::from(view.window) << scale);
-    // What is told in a SYN-ACK can't be scaled, so a rounding follows it.
+    // The SYN-ACK's window is unscaled, so later windows must be rounded up to reach the same edge.
     rule!(edge >= own.promised, "the right edge moves left from {} to {edge}", own.promised);
     own.promised = edge;
     let Some(blocks) = view.option(5) else {

@@ -1,6 +1,6 @@
 //! Two stacks on a simulated link in virtual time.
 //!
-//! Everything is decided by a seed; a failing test prints it. Time jumps to the next thing that happens.
+//! A seed determines all random choices, and a failing test prints it. Time jumps from one event to the next.
 #![allow(dead_code)]
 
 pub mod actor;
@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use netstack::{Checksum, Config, Instant, Offload, RxPacket, Secrets, SocketId, Stack, StackImage, State, Status};
 
-/// A small generator that is the same everywhere.
+/// A small deterministic random number generator.
 #[derive(Clone, Debug)]
 pub struct Random(u64);
 
@@ -41,7 +41,7 @@ impl Random {
     }
 }
 
-/// What the link does to packets.
+/// The properties of the simulated link.
 #[derive(Clone, Copy, Debug)]
 pub struct Link {
     pub delay: Duration,
@@ -49,11 +49,11 @@ pub struct Link {
     pub loss: f64,
     pub duplicate: f64,
     pub reorder: f64,
-    /// Bits per second; none is infinitely fast.
+    /// The rate in bits per second; `None` is unlimited.
     pub rate: Option<u64>,
-    /// Bytes that wait for a link with a rate before more are dropped.
+    /// The size of a rate-limited link's queue, in bytes.
     pub queue: usize,
-    /// Super-packets are cut into wire segments.
+    /// Whether GSO packets are segmented.
     pub cut: bool,
 }
 
@@ -72,7 +72,7 @@ impl Default for Link {
     }
 }
 
-/// Which of the two.
+/// One of the two stacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Side {
     A,
@@ -88,7 +88,7 @@ impl Side {
     }
 }
 
-/// A packet as a capture shows it.
+/// A captured packet.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Seen {
     pub at: Instant,
@@ -143,10 +143,10 @@ struct Flying {
     bytes: Vec<u8>,
 }
 
-/// Judges packets.
+/// A predicate on packets.
 pub type Judge = Box<dyn FnMut(&Seen) -> bool>;
 
-/// The pair.
+/// Two stacks and the link between them.
 pub struct Pair {
     pub a: Stack,
     pub b: Stack,
@@ -154,7 +154,7 @@ pub struct Pair {
     pub link: Link,
     pub random: Random,
     pub log: Vec<Seen>,
-    /// Packets for which this says so are dropped.
+    /// Selects packets to drop.
     pub drop: Option<Judge>,
     flying: BinaryHeap<Reverse<Flying>>,
     order: u64,
@@ -171,7 +171,7 @@ impl Pair {
         Pair::with(seed, link, config("10.0.0.1"), config("10.0.0.2"))
     }
 
-    /// One over IPv4 and one over IPv6.
+    /// One pair over IPv4 and one over IPv6.
     pub fn both(seed: u64, link: Link) -> impl Iterator<Item = Pair> {
         [("10.0.0.1", "10.0.0.2"), ("fd00::1", "fd00::2")]
             .into_iter()
@@ -203,7 +203,7 @@ impl Pair {
         }
     }
 
-    /// Both stacks send what they have.
+    /// Puts both stacks' pending packets on the link.
     pub fn transmit(&mut self) {
         for side in [Side::A, Side::B] {
             loop {
@@ -265,19 +265,19 @@ impl Pair {
         }
     }
 
-    /// Puts a packet on the wire towards a stack, to arrive now.
+    /// Delivers a packet to a stack immediately, bypassing the link.
     pub fn inject(&mut self, to: Side, bytes: Vec<u8>) {
         let now = self.now;
         self.stack(to).handle_packet(now, RxPacket { data: &bytes, checksum: Checksum::Verified, gso_size: None });
     }
 
-    /// When something happens next.
+    /// The time of the next arrival or timeout.
     pub fn next_event(&self) -> Option<Instant> {
         let arrival = self.flying.peek().map(|Reverse(flying)| flying.at);
         [arrival, self.a.poll_timeout(), self.b.poll_timeout()].into_iter().flatten().min()
     }
 
-    /// Lets one thing happen. Returns false if nothing is left to happen, or not before `limit`.
+    /// Runs the next event. Returns false if there is none until `limit`.
     pub fn step(&mut self, limit: Instant) -> bool {
         self.transmit();
         let Some(next) = self.next_event() else {
@@ -310,7 +310,7 @@ impl Pair {
         true
     }
 
-    /// Runs until `done` or `limit` from now; returns whether it was done.
+    /// Runs until `done` returns true or `limit` has elapsed. Returns the last result of `done`.
     pub fn run_until(&mut self, limit: Duration, mut done: impl FnMut(&mut Pair) -> bool) -> bool {
         let end = self.now + limit;
         loop {
@@ -356,7 +356,7 @@ impl Pair {
         id
     }
 
-    /// A connection: its ends at A and at B, and the listener.
+    /// Establishes a connection, and returns A's socket, B's socket and the listener.
     pub fn establish(&mut self) -> (SocketId, SocketId, SocketId) {
         let listener = self.listen(80, 16);
         let client = self.connect(80);
@@ -373,7 +373,7 @@ impl Pair {
         self.stack(side).status(id)
     }
 
-    /// Queues as much of `data` as there is room for. Returns how much.
+    /// Queues as much of `data` as fits, and returns the number of bytes.
     pub fn write(&mut self, side: Side, id: SocketId, data: &[u8]) -> usize {
         let now = self.now;
         let mut written = 0;
@@ -394,7 +394,7 @@ impl Pair {
         written
     }
 
-    /// Reads all there is.
+    /// Reads all available data.
     pub fn read(&mut self, side: Side, id: SocketId) -> Vec<u8> {
         let now = self.now;
         let mut bytes = Vec::new();
@@ -406,19 +406,18 @@ impl Pair {
         bytes
     }
 
-    /// Freezes a side and thaws it from what an encoder made of the image, in no time.
+    /// Freezes, encodes, decodes and thaws one side's stack, without advancing time.
     pub fn move_stack(&mut self, side: Side) {
         let now = self.now;
         let config = self.stack(side).config().clone();
         let image = self.stack(side).freeze(now);
         let bytes = codec::to_vec(&image).expect("an image can be encoded");
         let image: StackImage = codec::from_slice(&bytes).expect("an image can be decoded");
-        // Another machine: another clock.
         *self.stack(side) = Stack::thaw(image, now, config).expect("an image can be thawed");
     }
 }
 
-/// What a capture would show.
+/// Parses a packet into a capture record.
 pub fn describe(at: Instant, from: Side, bytes: &[u8]) -> Seen {
     let (header, protocol) = match bytes[0] >> 4 {
         4 => (20, bytes[9]),
@@ -459,7 +458,7 @@ pub fn describe(at: Instant, from: Side, bytes: &[u8]) -> Seen {
     }
 }
 
-/// Cuts a super-packet as a device would (its checksums are left partial).
+/// Segments a GSO packet as a device would, but leaves the checksums partial.
 pub fn cut(bytes: &[u8], size: usize) -> Vec<Vec<u8>> {
     let v4 = bytes[0] >> 4 == 4;
     let ip = if v4 { 20 } else { 40 };
@@ -488,7 +487,7 @@ pub fn cut(bytes: &[u8], size: usize) -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// A stream that shows where a byte is from.
+/// Generates test data in which each byte depends on its offset and on `salt`.
 pub fn stream(len: usize, salt: u64) -> Vec<u8> {
     (0..len as u64).map(|at| ((at + salt).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8).collect()
 }

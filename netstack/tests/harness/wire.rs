@@ -1,7 +1,7 @@
-//! A peer made of raw packets, over either family.
+//! A peer simulated with raw packets, over IPv4 or IPv6.
 //!
-//! Sequence and acknowledgment numbers count from the SYNs on both sides, so that what is written in a test, and what comes
-//! back, is the same whatever the initial numbers are. The peer's first number is just below a wrap.
+//! Sequence and acknowledgment numbers are relative to the ISNs, so tests don't depend on the actual values. The peer's
+//! ISN is just below the wraparound.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -76,12 +76,12 @@ pub struct Wire {
     pub timestamps: bool,
     pub ts_value: u32,
     pub ts_echo: u32,
-    /// Source and destination of the peer's packets, if not as usual.
+    /// Overrides for the source and destination addresses of the peer's packets.
     pub source: Option<IpAddr>,
     pub destination: Option<IpAddr>,
 }
 
-/// A segment to send; numbers count from the SYNs.
+/// A segment to send, with relative sequence numbers.
 #[derive(Clone, Default)]
 pub struct Raw {
     pub seq: i64,
@@ -157,7 +157,7 @@ pub fn pseudo(source: IpAddr, destination: IpAddr, protocol: u8, len: usize) -> 
     bytes
 }
 
-/// An IP header before `payload`.
+/// Builds an IP packet around `payload`.
 pub fn ip_packet(source: IpAddr, destination: IpAddr, protocol: u8, traffic_class: u8, payload: &[u8]) -> Vec<u8> {
     let mut packet = if source.is_ipv4() {
         let total = (20 + payload.len()) as u16;
@@ -186,7 +186,7 @@ impl Wire {
         Wire::with(family, Config::default())
     }
 
-    /// With a configuration whose addresses are the family's.
+    /// Like `new`, with `base` as the configuration except for its addresses.
     pub fn with(family: Family, base: Config) -> Wire {
         let now = Instant::from_millis(10_000);
         let config = Config { addresses: vec![family.own()], ..base };
@@ -245,19 +245,19 @@ impl Wire {
         ip_packet(source, destination, 6, if raw.ce { 3 } else { 0 }, &segment)
     }
 
-    /// Sends a segment and returns what comes back at once, with numbers that count from the SYNs.
+    /// Sends a segment and returns the immediate replies, with relative sequence numbers.
     pub fn send(&mut self, raw: Raw) -> Vec<Seen> {
         let bytes = self.bytes(&raw);
         self.send_bytes(&bytes, raw.gso)
     }
 
-    /// The same for a whole packet.
+    /// Sends an IP packet and returns the immediate replies.
     pub fn send_bytes(&mut self, bytes: &[u8], gso_size: Option<u16>) -> Vec<Seen> {
         self.stack.handle_packet(self.now, RxPacket { data: bytes, checksum: Checksum::Verify, gso_size });
         self.take()
     }
 
-    /// An ICMP message of IPv4 or IPv6 from the peer as a whole packet; `body` follows the checksum.
+    /// Builds an ICMP or ICMPv6 packet from the peer. `body` follows the checksum.
     fn icmp(&self, kind: u8, code: u8, body: &[u8]) -> Vec<u8> {
         let (source, destination) = (self.family.peer(), self.family.own());
         let mut message = vec![kind, code, 0, 0];
@@ -275,7 +275,7 @@ impl Wire {
         self.send_bytes(&packet, None)
     }
 
-    /// The start of a packet of the stack that carried `seq`, as an ICMP error quotes it.
+    /// The start of the stack's packet with sequence number `seq`, as an ICMP error quotes it.
     pub fn quote(&self, seq: u32) -> Vec<u8> {
         let mut segment = 80u16.to_be_bytes().to_vec();
         segment.extend(self.port.to_be_bytes());
@@ -291,7 +291,7 @@ impl Wire {
         self.icmp(kind, code, &body)
     }
 
-    /// ICMP: a packet with `seq` found nobody (a hard error: the port) or no way (soft: the host).
+    /// Sends Port Unreachable (if `hard`) or Host Unreachable for the segment with `seq`.
     pub fn send_unreachable(&mut self, hard: bool, seq: u32) -> Vec<Seen> {
         let (kind, code) = match (self.family, hard) {
             (Family::V4, true) => (3, 3),
@@ -303,7 +303,7 @@ impl Wire {
         self.send_icmp(kind, code, &body)
     }
 
-    /// What the stack sends now.
+    /// Collects the stack's pending packets.
     pub fn take(&mut self) -> Vec<Seen> {
         let mut seen = Vec::new();
         while let Some(packet) = self.stack.poll_transmit(self.now) {
@@ -317,7 +317,7 @@ impl Wire {
         seen
     }
 
-    /// Lets time pass and returns what the stack sends meanwhile.
+    /// Advances time, and returns the packets that the stack sends meanwhile.
     pub fn wait(&mut self, time: Duration) -> Vec<Seen> {
         let end = self.now + time;
         let mut seen = self.take();
@@ -352,7 +352,7 @@ impl Wire {
         self.established_with(&[&MSS[..], &SACK_PERMITTED].concat(), raw(ACK, 1, 1))
     }
 
-    /// A connection in ESTABLISHED whose SYN had these options, and whose handshake ended with this acknowledgment.
+    /// Establishes a connection with the given SYN options and final ACK.
     pub fn established_with(&mut self, options: &[u8], acknowledgment: Raw) -> SocketId {
         let listener = self.listen(5);
         self.syn(options);
@@ -377,7 +377,7 @@ impl Wire {
         self.stack.status(id).state
     }
 
-    /// Queues bytes and returns what leaves at once.
+    /// Queues bytes and returns the packets sent immediately.
     pub fn write(&mut self, id: SocketId, bytes: &[u8]) -> Vec<Seen> {
         let mut written = 0;
         while written < bytes.len() {
@@ -394,7 +394,7 @@ impl Wire {
         self.take()
     }
 
-    /// What one read gives.
+    /// Performs one read.
     pub fn read(&mut self, id: SocketId) -> Vec<u8> {
         let mut bytes = Vec::new();
         let _ = self.stack.tcp_recv_with(self.now, id, |[first, second]| {
@@ -406,12 +406,12 @@ impl Wire {
     }
 }
 
-/// Flags (without PSH), sequence and acknowledgment numbers, payload.
+/// Reduces packets to their flags (without PSH), sequence number, acknowledgment number and payload length.
 pub fn short(seen: &[Seen]) -> Vec<(u8, u32, u32, usize)> {
     seen.iter().map(|one| (one.flags & !PSH, one.seq, one.ack, one.payload)).collect()
 }
 
-/// A device that does nothing, so that checksums are the stack's.
+/// A configuration without offloads, so that the stack computes checksums and segments data itself.
 pub fn plain() -> Config {
     Config { offload: Offload::NONE, ..config("10.0.0.1") }
 }

@@ -1,4 +1,4 @@
-//! Two hosts with programs on a link with faults, in virtual time. A seed decides everything.
+//! A deterministic simulation of two hosts that run client and server programs over a faulty link, in virtual time.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
@@ -12,7 +12,7 @@ use super::actor::{Actor, Answer, Done, Op, Packet};
 use super::audit::{Audit, Verdict};
 use super::{Random, Side, cut, stream};
 
-/// What is wrong with the link. Chances are per packet.
+/// The link's faults, as probabilities per packet.
 #[derive(Clone, Debug, Default)]
 pub struct Faults {
     pub loss: f64,
@@ -20,11 +20,11 @@ pub struct Faults {
     pub reorder: f64,
     pub corrupt: f64,
     pub jitter: Duration,
-    /// Chance that a host moves (is frozen, encoded, thawed) after an event.
+    /// The probability that a host is frozen, encoded and thawed after an event.
     pub moves: f64,
 }
 
-/// A world to be.
+/// The parameters of a simulation.
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub seed: u64,
@@ -34,15 +34,15 @@ pub struct Plan {
     pub delay: Duration,
     /// Bits per second.
     pub rate: Option<u64>,
-    /// Bytes that wait for the link before more are lost.
+    /// The size of the link's queue, in bytes.
     pub queue: usize,
-    /// The link's MTU from a time on, and whether a router says so.
+    /// When the link's MTU changes, its new value, and whether a router reports it by ICMP.
     pub mtu_change: Option<(Duration, usize, bool)>,
     pub offload: Offload,
-    /// Super-packets are cut before they reach the other side.
+    /// Whether GSO packets are segmented before they reach the other host.
     pub cut: bool,
     pub ecn: bool,
-    /// Chance that a packet with ECT is marked.
+    /// The probability that an ECN-capable packet is marked CE.
     pub mark: f64,
     pub backlog: u32,
     pub bytes_max: u64,
@@ -50,7 +50,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// A world of moderate size with faults of every kind, now and then.
+    /// Generates a plan of moderate size with a random mix of faults.
     pub fn random(seed: u64) -> Plan {
         let mut random = Random::new(seed ^ 0x51ed_270b);
         let mut some = |most: f64| if random.chance(0.5) { most * (random.below(1000) as f64 / 1000.0) } else { 0.0 };
@@ -70,7 +70,7 @@ impl Plan {
             seed,
             v6,
             connections: 1 + random.below(6) as usize,
-            // Damage is told from checksums only.
+            // Corruption is detectable only if the stack verifies checksums.
             faults: Faults { corrupt: if offload == Offload::NONE { faults.corrupt } else { 0.0 }, ..faults },
             delay: Duration::from_micros(50 + random.below(60_000)),
             rate,
@@ -100,33 +100,33 @@ struct Flying {
     bytes: Rc<[u8]>,
 }
 
-/// What the program at one end of a connection does.
+/// The simulated program at one end of a connection.
 #[derive(Clone)]
 struct Program {
     side: Side,
     id: SocketId,
     ports: (u16, u16),
-    /// What it sends, and what it will have received.
+    /// The data to send, and the data expected from the peer.
     data: Rc<[u8]>,
     awaited: Rc<[u8]>,
     sent: usize,
     received: usize,
-    /// Most it writes and reads at a time.
+    /// The maximum size of one read or write.
     gulp: usize,
-    /// Time between reads; zero reads whatever is there.
+    /// The time between reads; zero reads as soon as data is available.
     pause: Duration,
     wake: Instant,
-    /// Gives up in the middle.
+    /// Aborts the connection after sending this many bytes.
     aborts_at: Option<usize>,
-    /// Closes only when the other has.
+    /// Delays its shutdown until it has received all of the peer's data.
     patient: bool,
-    /// It has just read something, and looks again.
+    /// The last read returned data, so the program must read again.
     again: bool,
     finished: bool,
     closed: bool,
 }
 
-/// How a world ended.
+/// The totals of a finished simulation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     pub connections: usize,
@@ -137,10 +137,10 @@ pub struct Tally {
     pub bytes: u64,
 }
 
-/// What a stack is made from.
+/// The arguments of `Stack::new`.
 pub type Beginning = (Config, Secrets, Instant);
 
-/// The world.
+/// A running simulation.
 pub struct World {
     pub plan: Plan,
     pub now: Instant,
@@ -155,18 +155,18 @@ pub struct World {
     busy_until: [Instant; 2],
     listener: SocketId,
     programs: Vec<Program>,
-    /// Connections still to be opened, and when.
+    /// The times at which the remaining connections are opened.
     openings: Vec<Instant>,
-    /// Servers' parts by the client's port.
+    /// The server programs that await a connection, by client port.
     servers: HashMap<u16, Program>,
     tally: Tally,
 }
 
 const PORT: u16 = 80;
 const SIDES: [Side; 2] = [Side::A, Side::B];
-/// Longest life of a world.
+/// The limit on simulated time.
 const END: Duration = Duration::from_secs(4 * 3600);
-/// Most that may happen in it.
+/// The limit on simulation steps.
 const STEPS_MAX: usize = 300_000;
 
 impl World {
@@ -216,12 +216,12 @@ impl World {
         world
     }
 
-    /// What each host's stack was made from.
+    /// The arguments that each host's stack was created with.
     pub fn beginnings(&self) -> Vec<Beginning> {
         self.beginnings.clone()
     }
 
-    /// Runs to the end. An error tells what rule was broken, and where.
+    /// Runs the simulation to its end. An error describes the violated rule and the plan.
     pub fn run(&mut self) -> Result<Tally, String> {
         self.run_inner().map_err(|what| format!("{what}\nat {:?}, {:#?}", self.now.since(self.start), self.plan))
     }
@@ -240,7 +240,7 @@ impl World {
         }
     }
 
-    /// Does something to a host, and sends what comes of it.
+    /// Applies `op` to a host, and sends the resulting packets.
     fn act(&mut self, side: Side, op: Op) -> Result<Answer, String> {
         let Done { answer, packets, changed: _ } = self.actors[side as usize].apply(self.now, op);
         for packet in packets {
@@ -301,7 +301,7 @@ impl World {
         }
         let mut intact = true;
         if self.random.chance(self.plan.faults.corrupt) {
-            // One bit, which every checksum notices; in an IPv6 header nothing would.
+            // Flip one bit, which any checksum detects. Skip the IPv6 header, which has no checksum.
             let first = if bytes[0] >> 4 == 4 { 0 } else { 40 };
             let at = first + self.random.below((bytes.len() - first) as u64) as usize;
             bytes[at] ^= 1 << self.random.below(8);
@@ -322,7 +322,7 @@ impl World {
         self.flying.push(Reverse(flying));
     }
 
-    /// Lets one thing happen. False when nothing is left to happen.
+    /// Runs the next event. Returns false if there is none.
     fn step(&mut self) -> Result<bool, String> {
         let arrival = self.flying.peek().map(|Reverse(flying)| flying.at);
         let timers = self.actors.each_ref().map(|actor| actor.stack.poll_timeout());
@@ -380,7 +380,7 @@ impl World {
         while let Answer::Socket(Some(id)) = self.act(Side::B, Op::Accept(self.listener))? {
             let remote = self.actors[1].stack.tcp_endpoints(id).1;
             let Some(mut server) = remote.and_then(|remote| self.servers.remove(&remote.port())) else {
-                // A segment that was late brought back a cookie for the second time.
+                // A delayed segment with a valid SYN cookie has recreated a closed connection.
                 if self.plan.connections <= self.plan.backlog as usize {
                     return Err(format!("a connection from {remote:?} that nobody opened"));
                 }
@@ -424,14 +424,14 @@ impl World {
         if random.chance(0.2) {
             options.push(TcpOption::ReceiveBuffer(2048 + random.below(60_000) as usize));
         }
-        // Otherwise one whose peer's reset is lost would wait for ever, as it should.
+        // Without keepalive, a program whose peer's RST was lost would correctly wait forever.
         let idle = if random.chance(0.1) { 2 } else { 50 };
         options.extend(keep_alive(idle));
         if random.chance(0.15) {
             options.push(TcpOption::Congestion(netstack::Congestion::Reno));
         }
         if random.chance(0.1) {
-            // A cookie has no room for less than these, here as with Linux.
+            // As on Linux, a SYN cookie can't encode a smaller MSS than these.
             let cookies = self.plan.connections > self.plan.backlog as usize;
             let least = if !cookies {
                 100
@@ -446,7 +446,7 @@ impl World {
             self.act(Side::A, Op::Set(id, option))?;
         }
         let remote = SocketAddr::new(self.actors[1].stack.config().addresses[0], PORT);
-        // The port is chosen in the call, and the SYN is out when it returns: expect both of it first.
+        // `connect` both chooses the port and sends the SYN, so register the flow before the audit sees the SYN.
         let done = self.actors[0].apply(self.now, Op::Connect(id, remote));
         let port = self.actors[0].stack.tcp_endpoints(id).0.ok_or("a connection without a port")?.port();
         self.audit.expect(port, PORT, streams.clone());
@@ -531,7 +531,7 @@ impl World {
             program.finished = true;
             let _ = self.act(side, Op::Shutdown(id, Shutdown::Write))?;
         }
-        // Two that wait for each other's end would wait for ever.
+        // Avoid a deadlock in which both programs wait for the other's FIN.
         if program.patient && program.sent == program.data.len() && program.received == program.awaited.len() {
             program.patient = false;
             program.wake = self.now + Duration::from_millis(1);
@@ -548,14 +548,14 @@ impl World {
         Ok(())
     }
 
-    /// The connection broke: allowed if one side broke it off, or if the link is bad enough.
+    /// Handles a failed connection, which is acceptable only after an abort, on a bad link, or with SYN cookies.
     fn give_up(&mut self, index: usize, why: &str) -> Verdict {
         let program = &self.programs[index];
         let (side, id, ports) = (program.side, program.id, program.ports);
         let aborted = self.tally.aborted > 0;
         let faults = &self.plan.faults;
         let bad = faults.loss + faults.corrupt > 0.04 || self.plan.mtu_change.is_some() || self.plan.rate.is_some();
-        // Segments that overtake the last one of a handshake with cookies are taken for forged ones.
+        // With SYN cookies, a segment that overtakes the handshake's final ACK is rejected as forged.
         let cookies = self.plan.connections > self.plan.backlog as usize;
         if !aborted && !bad && !cookies {
             return Err(format!("{side:?} {ports:?}: {why}, on a link that isn't so bad"));
@@ -566,7 +566,7 @@ impl World {
         Ok(())
     }
 
-    /// What `TCP_INFO` says must be possible.
+    /// Checks that the values of `TCP_INFO` are plausible.
     fn check_info(&self, side: Side, id: SocketId) -> Verdict {
         let stack = &self.actors[side as usize].stack;
         let Some(info) = Some(stack.tcp_info(self.now, id)) else {
@@ -585,7 +585,7 @@ impl World {
         rule(info.snd_mss >= 16 && info.snd_mss <= 65_535, format!("segments of {} bytes", info.snd_mss))
     }
 
-    /// Nothing is left of anything.
+    /// Checks that no socket, connection or program remains.
     fn check_end(&mut self) -> Verdict {
         self.act(Side::B, Op::Close(self.listener))?;
         while self.step()? {}
@@ -599,7 +599,7 @@ impl World {
                 return Err(format!("{side:?}: {rest:?} half open and in TIME-WAIT are left"));
             }
         }
-        // The server's part of a connection that the client gave up on may never have come to be.
+        // `servers` may be non-empty: a connection that the client aborted may never have been accepted.
         if self.programs.is_empty() { Ok(()) } else { Err(format!("programs wait for ever: {:?}", self.programs)) }
     }
 }
@@ -629,7 +629,7 @@ fn keep_alive(idle_s: u64) -> [TcpOption; 3] {
     [TcpOption::KeepAlive(true), TcpOption::KeepIdle(idle), TcpOption::KeepInterval(interval)]
 }
 
-/// Marks a packet: congestion experienced, if its sender can bear that.
+/// Marks a packet with CE if it is ECN-capable.
 fn mark(bytes: &mut [u8]) {
     if bytes[0] >> 4 == 4 {
         if bytes[1] & 3 != 0 {
@@ -648,7 +648,7 @@ fn mark(bytes: &mut [u8]) {
     }
 }
 
-/// What a router says to a packet that is too big for the next link (RFC 1191, RFC 4443).
+/// Builds a router's ICMP error for a packet that exceeds the next link's MTU (RFC 1191, RFC 4443).
 pub fn too_big(packet: &[u8], mtu: usize) -> Vec<u8> {
     let sum = |start: u32, bytes: &[u8]| {
         let words = bytes.chunks(2).map(|pair| u32::from(pair[0]) << 8 | u32::from(*pair.get(1).unwrap_or(&0)));

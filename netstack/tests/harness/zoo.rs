@@ -1,4 +1,4 @@
-//! A stack with a socket in every state that can be held still.
+//! The *zoo*: a stack with a socket in every state that a test can hold it in.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -12,19 +12,19 @@ use super::{Link, Pair, Side, stream};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// What lives in the zoo.
+/// The zoo and its peer.
 pub struct Zoo {
-    /// The zoo is side B.
+    /// Side B is the zoo.
     pub pair: Pair,
-    /// Every socket of B that a program holds, with a name.
+    /// B's sockets that the program has not closed, with their names.
     pub kept: Vec<(&'static str, SocketId)>,
     silent: Silent,
 }
 
-/// Ports of A whose packets get lost from now on.
+/// The ports of A whose packets are dropped.
 type Silent = Rc<RefCell<HashSet<u16>>>;
 
-/// Builds it for one address family.
+/// Builds the zoo for IPv4 or IPv6.
 pub fn zoo(v6: bool) -> Zoo {
     let (a, b) = if v6 { ("fd00::1", "fd00::2") } else { ("10.0.0.1", "10.0.0.2") };
     let make = |address: &str| Config { ecn: true, ..super::config(address) };
@@ -38,7 +38,7 @@ pub fn zoo(v6: bool) -> Zoo {
     zoo.closing_ones(listener);
     zoo.without_connection();
     zoo.listening_ones(v6);
-    // The next packet of each is still to come, some of them at once.
+    // Packets are deliberately left in flight or pending.
     zoo
 }
 
@@ -47,7 +47,7 @@ impl Zoo {
         self.kept.push((name, id));
     }
 
-    /// A connection from A to B's port 80: its two ends.
+    /// Connects A to port 80 of B, and returns both sockets.
     fn connection(&mut self, listener: SocketId) -> (SocketId, SocketId) {
         let client = self.pair.connect(80);
         assert!(self.pair.run_until(SECOND, |pair| pair.b.status(listener).acceptable > 0));
@@ -63,7 +63,7 @@ impl Zoo {
         }));
     }
 
-    /// From now on no packet of this connection gets through.
+    /// Drops all further packets of this connection.
     fn silence(&mut self, client: SocketId) {
         let port = self.pair.a.tcp_endpoints(client).0.expect("it is connected").port();
         self.silent.borrow_mut().insert(port);
@@ -99,7 +99,7 @@ impl Zoo {
         self.pair.run_for(3 * SECOND);
         self.keep("window closed", server);
 
-        // Holes on both sides: the first segment of several is lost.
+        // Create a gap in each direction by dropping the first of several segments.
         let (client, server) = self.connection(listener);
         for (side, id) in [(Side::A, client), (Side::B, server)] {
             let mut seen = 0;
@@ -162,7 +162,7 @@ impl Zoo {
         assert_eq!(self.pair.b.status(server).state, State::FinWait1);
         self.keep("fin-wait-1", server);
 
-        // Both at once: A's FIN comes, B's is lost.
+        // A simultaneous close in which A's FIN arrives and B's is lost.
         let (client, server) = self.connection(listener);
         let now = self.pair.now;
         self.pair.a.tcp_shutdown(now, client, Shutdown::Write).expect("it is open");

@@ -1,4 +1,4 @@
-//! When and what to acknowledge.
+//! The generation of ACKs, and ECN.
 
 use netstack::Config;
 
@@ -26,7 +26,7 @@ fn several_segments_are_acknowledged_together() {
     for mut wire in Wire::both() {
         let id = wire.established();
         assert_eq!(short(&wire.send(raw(ACK, 101, 1).data(&[2; 100]))), [(ACK, 1, 1, 0)], "out of order: at once");
-        // Several that arrive before the stack is asked to send.
+        // Several segments arrive before the driver polls for output.
         for at in [201, 301, 1] {
             let bytes = wire.bytes(&raw(ACK, at, 1).data(&[3; 100]));
             let packet = netstack::RxPacket { data: &bytes, checksum: netstack::Checksum::Verify, gso_size: None };
@@ -70,7 +70,7 @@ fn a_series_of_packets_is_acknowledged_at_its_end() {
             "{} for 200 segments: when much of the window is used",
             answers.len()
         );
-        // One that is held leaves after a move.
+        // A deferred ACK is sent after a thaw.
         send(&mut wire, 4);
         let image = wire.stack.freeze(wire.now);
         let config = wire.stack.config().clone();
@@ -94,7 +94,7 @@ fn acknowledgments_are_delayed_a_little() {
     for mut wire in Wire::both() {
         let id = wire.established();
         let mss = wire.family.mss();
-        // Those that are sent at once at the start; and so that it knows what a full segment is.
+        // Use up the initial quick ACKs, and let the stack learn the peer's segment size.
         let mut at = 1;
         while !wire.send(raw(ACK, at, 1).data(&vec![0; mss])).is_empty() {
             at += mss as i64;
@@ -138,7 +138,7 @@ fn congestion_is_told_both_ways() {
         let mss = wire.family.mss();
         let seen = wire.write(id, &vec![0; 2 * mss]);
         assert!(seen.iter().all(|one| one.ecn == 2), "new data is marked as able: {seen:?}");
-        // The echo reduces once and is confirmed with new data.
+        // ECE reduces the window once, and the next new data carries CWR.
         let before = wire.stack.tcp_info(wire.now, id).snd_cwnd;
         wire.send(raw(ACK | ECE, 1, 1 + mss as i64).window(60_000));
         wire.send(raw(ACK | ECE, 1, 1 + 2 * mss as i64).window(60_000));
@@ -147,7 +147,7 @@ fn congestion_is_told_both_ways() {
         let seen = wire.write(id, &vec![0; 2 * mss]);
         let told: Vec<_> = seen.iter().map(|one| one.flags & CWR).collect();
         assert_eq!(told, [CWR, 0]);
-        // A loss is confirmed too.
+        // A reduction after a loss sets CWR too.
         wire.send(raw(ACK, 1, 1 + 4 * mss as i64).window(60_000));
         wire.write(id, &vec![0; mss]);
         let again = wire.wait(2 * SECOND);

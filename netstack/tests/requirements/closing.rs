@@ -1,4 +1,4 @@
-//! Closing, and what is left of a connection.
+//! Closing a connection, and TIME-WAIT.
 
 use std::net::SocketAddr;
 
@@ -43,7 +43,7 @@ fn timestamps_shorten_time_wait() {
         wire.stack.tcp_close(wire.now, id);
         wire.take();
         wire.send(raw(FIN | ACK, 1, 2));
-        // Its sequence number says nothing, its timestamp everything.
+        // The SYN's sequence number is old, so only its timestamp can show that it is new.
         assert_eq!(wire.send(raw(SYN, -5000, 0).options(&MSS).ts(999))[0].flags, ACK, "an old one");
         let seen = wire.send(raw(SYN, -5000, 0).options(&MSS).ts(1001));
         assert_eq!(seen[0].flags, SYN | ACK);
@@ -56,7 +56,7 @@ fn a_port_in_time_wait_is_used_again_to_the_same_peer() {
     //= https://www.rfc-editor.org/rfc/rfc6191#section-2
     //= type=test
     //# An active opener takes a place in TIME-WAIT again once a timestamp can tell the two connections apart.
-    // No other port is left.
+    // Configure a single ephemeral port.
     for mut wire in both_with(&Config { ephemeral_ports: (80, 80), ..plain() }) {
         let connect = |wire: &mut Wire| {
             let id = wire.stack.tcp_open();
@@ -126,7 +126,7 @@ fn data_for_nobody_is_refused() {
         wire.take();
         assert_eq!(short(&wire.send(raw(ACK, 1, 2).data(b"late"))), [(RST, 2, 0, 0)]);
         assert!(wire.stack.sockets().all(|one| one != id));
-        // A reset may say why.
+        // An RST may carry an explanation as its payload.
         wire.port += 1;
         let listener = wire.stack.sockets().next().unwrap();
         wire.syn(&MSS);
@@ -140,7 +140,7 @@ fn data_for_nobody_is_refused() {
 
 #[test]
 fn a_late_acknowledgment_after_the_end_earns_a_reset() {
-    // As from Linux: the connection is gone, and its listener doesn't know the segment.
+    // As on Linux: the connection no longer exists, so the listener replies with an RST.
     for mut wire in Wire::both() {
         let id = wire.established();
         wire.send(raw(FIN | ACK, 1, 1));

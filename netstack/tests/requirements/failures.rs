@@ -1,4 +1,4 @@
-//! What fails, and how the program and the peer learn of it.
+//! ICMP errors, timeouts and keepalive, and how they are reported to the program and the peer.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ fn errors_of_icmp_are_remembered() {
         let id = wire.established();
         wire.write(id, &[0; 100]);
         let body = |wire: &Wire| [&[0; 4][..], &wire.quote(1)].concat();
-        // No route, time exceeded, a parameter problem: none ends a connection.
+        // Host Unreachable, Time Exceeded and Parameter Problem don't abort a connection.
         wire.send_unreachable(false, 1);
         let quote = body(&wire);
         let (exceeded, parameter) = wire.family.pick(((11, 0), (12, 0)), ((3, 0), (4, 0)));
@@ -36,7 +36,7 @@ fn errors_of_icmp_are_remembered() {
             wire.send_icmp(kind, code, &quote);
         }
         assert_eq!((wire.state(id), wire.stack.status(id).error), (State::Established, None));
-        // The one that came last is the reason if the connection fails.
+        // If the connection times out, it reports the last soft error.
         wire.send_unreachable(false, 1);
         wire.wait(Duration::from_secs(1100));
         assert_eq!((wire.state(id), wire.stack.status(id).error), (State::Closed, Some(SocketError::HostUnreachable)));
@@ -140,13 +140,13 @@ fn keepalive_is_for_who_asks() {
         let start = wire.now;
         let probes = wire.wait(Duration::from_secs(7199));
         assert!(probes.iter().all(|one| one.at.since(start) < SECOND), "nothing while it isn't idle for long enough");
-        // Eight in a row may be lost.
+        // Eight consecutive probes may be lost.
         let probes = wire.wait(Duration::from_secs(1 + 8 * 75));
         assert_eq!(short(&probes), vec![(ACK, 0, 2, 0); 9]);
         assert_eq!(wire.state(id), State::Established);
         wire.send(raw(ACK, 2, 1));
         assert!(wire.wait(Duration::from_secs(7199)).is_empty(), "the one answer counts");
-        // While something is in flight it is for the retransmission to find out.
+        // After a write and its ACK, a silent peer still causes a timeout.
         wire.write(id, b"y");
         wire.send(raw(ACK, 2, 2));
         wire.wait(Duration::from_secs(7200 + 9 * 75 + 10));

@@ -1,4 +1,4 @@
-//! What headers carry: options, checksums, addresses.
+//! Header fields: options, checksums and addresses.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -50,7 +50,7 @@ fn options_in_any_form_are_read() {
             wire.send(raw(ACK, 1, 1).window(60_000));
             let id = wire.stack.tcp_accept(wire.now, listener).unwrap();
             assert_eq!(wire.stack.tcp_info(wire.now, id).snd_mss as usize, mss, "{options:?}");
-            // And in a segment with data: options that mean nothing there change nothing.
+            // In a data segment, the same options are ignored.
             wire.send(raw(ACK, 1, 1).window(60_000).options(options).data(b"x"));
             let info = wire.stack.tcp_info(wire.now, id);
             assert_eq!((info.snd_mss as usize, wire.stack.status(id).readable), (mss, 1));
@@ -67,7 +67,7 @@ fn headers_are_padded_with_zeros() {
         wire.listen(5);
         wire.timestamps = true;
         let seen = wire.syn(&[2, 4, 5, 180, 4, 2, 1, 3, 3, 7]);
-        // Walk the options as a peer would: after an end of the list only zeros come.
+        // Parse the options as a peer would: only zeros may follow End of Option List.
         let mut rest = &seen.options[..];
         while let Some(&kind) = rest.first() {
             match kind {

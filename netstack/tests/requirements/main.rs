@@ -1,5 +1,5 @@
-//! Requirements of the documents that no other test shows: each test cites what it is there for. All run over both
-//! families.
+//! Tests for the RFC requirements that no other test covers. Each cites its requirements, and most run over both IPv4
+//! and IPv6.
 
 #[path = "../harness/mod.rs"]
 mod harness;
@@ -22,7 +22,7 @@ use netstack::Config;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A peer of each family, the stack with this configuration.
+/// One IPv4 and one IPv6 peer, each facing a stack with this configuration.
 fn both_with(config: &Config) -> impl Iterator<Item = Wire> + '_ {
     Family::BOTH.into_iter().map(|family| Wire::with(family, config.clone()))
 }

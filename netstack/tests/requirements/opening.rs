@@ -37,11 +37,11 @@ fn initial_numbers_follow_a_clock_and_a_secret() {
             wire.listen(5);
             wire.syn(&MSS).seq
         };
-        // The clock ticks at least every 4 us, and doesn't wrap within a segment's life.
+        // The ISN clock ticks at least every 4 us, and doesn't wrap within the maximum segment lifetime.
         let first = number(1, 5000, 0);
         let later = number(1, 5000, 1_000_000).wrapping_sub(first);
         assert!((250_000..1 << 28).contains(&later), "{later}");
-        // Another peer, another secret: nothing to be foretold.
+        // Another port or another secret gives an unrelated ISN.
         for other in [number(1, 5001, 0), number(2, 5000, 0)] {
             assert!(other.abs_diff(first) > 100_000, "{other} {first}");
         }
@@ -57,7 +57,7 @@ fn a_simultaneous_open_is_answered() {
         let (id, _) = wire.connect();
         assert_eq!(short(&wire.send(raw(SYN, 0, 0).options(&MSS))), [(SYN | ACK, 0, 1, 0)]);
         assert_eq!(wire.state(id), State::SynReceived);
-        // Half open, it is closed by the program: the FIN waits for the handshake, whose SYN-ACK is repeated.
+        // After a shutdown in SYN-RECEIVED, the FIN waits for the handshake, and the SYN-ACK is still retransmitted.
         wire.stack.tcp_shutdown(wire.now, id, Shutdown::Write).unwrap();
         assert_eq!(short(&wire.wait(SECOND + SECOND / 2)), [(SYN | ACK, 0, 1, 0)]);
         assert_eq!(short(&wire.send(raw(SYN | ACK, 0, 1).options(&MSS))), [(FIN | ACK, 1, 1, 0)]);
@@ -72,7 +72,7 @@ fn a_half_open_connection_knows_who_opened_it() {
     //# Note that a TCP implementation MUST keep track of whether a connection has reached SYN-RECEIVED state as the
     //# result of a passive OPEN or an active OPEN (MUST-11).
     for mut wire in Wire::both() {
-        // Actively: refused.
+        // After an active open, an RST means that the connection was refused.
         let (id, _) = wire.connect();
         wire.send(raw(SYN, 0, 0).options(&MSS));
         wire.send(raw(RST, 1, 0));
@@ -81,7 +81,7 @@ fn a_half_open_connection_knows_who_opened_it() {
             (State::Closed, Some(SocketError::ConnectionRefused))
         );
         wire.stack.tcp_close(wire.now, id);
-        // Passively: back to listening, and nobody is told.
+        // After a passive open, an RST drops the entry without notifying the program.
         let listener = wire.listen(5);
         wire.syn(&MSS);
         wire.send(raw(RST, 1, 0));
@@ -116,7 +116,7 @@ fn sockets_of_one_port_live_beside_each_other() {
         let listener = wire.stack.tcp_open();
         wire.stack.tcp_bind(listener, any, reuse).unwrap();
         wire.stack.tcp_listen(wire.now, listener, 5).unwrap();
-        // A second listener is an error, and harms nothing.
+        // A second listener fails without affecting the other sockets.
         let second = wire.stack.tcp_open();
         let refused = wire.stack.tcp_bind(second, any, reuse).and_then(|()| wire.stack.tcp_listen(wire.now, second, 5));
         assert_eq!(refused, Err(SocketError::AddressInUse));
@@ -167,7 +167,7 @@ fn local_addresses_are_chosen_or_given() {
             assert_eq!(source(&again), expected, "the same for every segment");
             wire.stack.tcp_abort(wire.now, id);
         }
-        // A listener on one address doesn't hear the others.
+        // A listener bound to one address doesn't accept connections to another.
         let id = wire.stack.tcp_open();
         wire.stack.tcp_bind(id, SocketAddr::new(second, 80), Reuse::default()).unwrap();
         wire.stack.tcp_listen(wire.now, id, 5).unwrap();

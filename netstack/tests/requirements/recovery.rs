@@ -1,4 +1,4 @@
-//! Loss: how it is found, what is sent again, how much may be in flight.
+//! Loss detection, retransmission and congestion control.
 
 use std::time::Duration;
 
@@ -133,7 +133,7 @@ fn a_report_that_is_taken_back_is_survived() {
         wire.write(id, &vec![0; 4 * mss as usize]);
         let all = sack(&wire, &[(1 + mss, 1 + 4 * mss)]);
         wire.send(raw(ACK, 1, 1).window(60_000).options(&all));
-        // The hole is filled and acknowledged, and what was reported before is not: it was thrown away.
+        // The peer acknowledges the hole but not the data that it SACKed earlier, so it has reneged.
         wire.send(raw(ACK, 1, 1 + mss).window(60_000));
         let mut again = starts(&wire.wait(10 * SECOND));
         again.dedup();
@@ -193,10 +193,10 @@ fn what_came_twice_is_reported_once() {
         };
         wire.send(raw(ACK, 1, 1).data(&[0; 100]));
         wire.send(raw(ACK, 201, 1).data(&[0; 100]));
-        // Below the acknowledgment.
+        // A duplicate below the cumulative ACK.
         let seen = wire.send(raw(ACK, 51, 1).data(&[0; 50]));
         assert_eq!(blocks(&seen[0]), [(51, 101), (201, 301)]);
-        // Inside what waits behind a gap, whole and in part.
+        // A complete and a partial duplicate of out-of-order data.
         let seen = wire.send(raw(ACK, 221, 1).data(&[0; 10]));
         assert_eq!(blocks(&seen[0]), [(221, 231), (201, 301)]);
         let seen = wire.send(raw(ACK, 281, 1).data(&[0; 50]));
@@ -221,7 +221,7 @@ fn duplicates_that_are_reported_undo_a_reduction() {
         let again = wire.send(raw(ACK, 1, 1).window(60_000).options(&blocks));
         assert_eq!(starts(&again)[0], 1);
         assert_eq!(wire.stack.tcp_info(wire.now, id).ca_state, 3);
-        // It was only late: everything is acknowledged, and the repetition reported as a duplicate.
+        // The segment was only delayed: the peer acknowledges everything and D-SACKs the retransmission.
         let duplicate = sack(&wire, &[(1, 1 + mss)]);
         wire.send(raw(ACK, 1, 1 + 10 * mss).window(60_000).options(&duplicate));
         let after = wire.stack.tcp_info(wire.now, id);
@@ -268,7 +268,7 @@ fn the_tail_is_probed_before_the_clock_runs_out() {
         assert_eq!(starts(&probe), [31 + 2 * mss], "the last segment, after two round trips");
         assert!(probe[0].at.since(start) >= info.rtt * 2);
         assert!(wire.stack.tcp_info(wire.now, id).ca_state == 0);
-        // The probe repaired it: one reduction, although no loss was ever seen.
+        // The probe repaired a loss, so the window is reduced once although no loss was detected otherwise.
         let before = wire.stack.tcp_info(wire.now, id).snd_cwnd;
         wire.send(raw(ACK, 1, 31 + 3 * mss).window(60_000));
         wire.write(id, &vec![0; mss as usize]);
@@ -322,7 +322,7 @@ fn the_window_grows_as_it_should() {
         wire.send(raw(ACK, 1, 1 + 10 * mss).window(60_000).options(&blocks));
         let info = wire.stack.tcp_info(wire.now, id);
         assert_eq!((info.ca_state, info.snd_ssthresh), (3, 10));
-        // A time-out leaves one segment.
+        // An RTO reduces cwnd to one segment.
         wire.wait(10 * SECOND);
         let info = wire.stack.tcp_info(wire.now, id);
         assert_eq!((info.ca_state, info.snd_cwnd <= 2), (4, true), "{info:?}");
@@ -341,14 +341,14 @@ fn a_time_out_that_came_too_early_is_undone() {
         let mss = wire.family.mss() as i64;
         wire.write(id, &vec![0; 20 * mss as usize]);
         let before = wire.stack.tcp_info(wire.now, id).snd_cwnd;
-        // The path stalls. A probe of the tail goes out, then the first segment again.
+        // The path stalls. The stack sends a tail loss probe, and then retransmits the first segment.
         let again = wire.wait(SECOND / 2 + SECOND / 4);
         assert!(again.iter().any(|one| one.seq == 1), "{again:?}");
         assert_eq!(wire.stack.tcp_info(wire.now, id).ca_state, 4);
-        // The first acknowledgment may be of either copy: so new data goes out, and nothing again.
+        // The first ACK may be for either copy, so the stack sends new data rather than retransmissions.
         let seen = wire.send(raw(ACK, 1, 1 + mss).window(60_000));
         assert!(!seen.is_empty() && starts(&seen).iter().all(|&start| start > 10 * mss), "{seen:?}");
-        // The next is of what was never sent again: nothing was lost.
+        // The next ACK covers data that was never retransmitted, so nothing was lost.
         wire.send(raw(ACK, 1, 1 + 2 * mss).window(60_000));
         let info = wire.stack.tcp_info(wire.now, id);
         assert_eq!((info.ca_state, info.lost), (0, 0));
@@ -369,7 +369,7 @@ fn a_time_out_for_a_reason_is_not() {
         wire.wait(SECOND / 2 + SECOND / 4);
         let seen = wire.send(raw(ACK, 1, 1 + mss).window(60_000));
         let (from, to) = (i64::from(seen[0].seq), i64::from(seen[0].seq) + seen[0].payload as i64);
-        // What was just sent arrives, while what is before it is still missing: it was lost.
+        // The new data arrives while earlier data is still missing, so the loss was real.
         let blocks = sack(&wire, &[(from, to)]);
         let seen = wire.send(raw(ACK, 1, 1 + mss).window(60_000).options(&blocks));
         assert_eq!(starts(&seen)[0], 1 + mss, "repaired from the hole on");

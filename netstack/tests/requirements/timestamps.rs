@@ -8,7 +8,7 @@ use crate::harness::wire::{MSS, SACK_PERMITTED, Wire, plain, raw, short};
 use crate::harness::{ACK, RST, SYN, Seen};
 use crate::{SECOND, both_with};
 
-/// Value and echo of a packet's timestamps.
+/// A packet's TSval and TSecr.
 fn stamps(seen: &Seen) -> Option<(u32, u32)> {
     let at = seen.options.windows(2).position(|pair| pair == [8, 10])?;
     let word = |at: usize| u32::from_be_bytes(seen.options[at..at + 4].try_into().expect("four bytes"));
@@ -55,7 +55,7 @@ fn every_segment_has_them_once_agreed() {
         seen.extend(wire.take());
         seen.extend(wire.wait(3 * SECOND));
         assert!(seen.len() > 6 && seen.iter().all(|one| stamps(one).is_some()), "{seen:?}");
-        // And a peer that didn't offer them gets none.
+        // A peer that didn't offer timestamps gets none.
         wire.timestamps = false;
         wire.port += 1;
         assert!(stamps(&wire.syn(&MSS)).is_none());
@@ -133,7 +133,7 @@ fn a_repeated_segment_without_them_is_no_measure() {
         assert!(!wire.wait(SECOND).is_empty());
         wire.send(raw(ACK, 1, 5));
         assert_eq!(wire.stack.tcp_info(wire.now, id).rtt, before);
-        // One that was sent once is.
+        // A segment that wasn't retransmitted provides an RTT sample.
         wire.write(id, b"kept");
         wire.wait(Duration::from_millis(100));
         wire.send(raw(ACK, 1, 9));
@@ -153,7 +153,7 @@ fn scaling_is_for_both_or_none() {
     //= type=test
     //# A shift above 14 counts as 14.
     for mut wire in Wire::both() {
-        // An active opener: the window in the SYN-ACK isn't scaled, those after it are.
+        // In an active open, the SYN-ACK's window isn't scaled, but later windows are.
         let (id, syn) = wire.connect();
         assert!(syn.options.windows(2).any(|pair| pair == [3, 3]), "offered");
         wire.send(raw(SYN | ACK, 0, 1).options(&[2, 4, 5, 180, 1, 3, 3, 7]).window(1000));
@@ -162,7 +162,7 @@ fn scaling_is_for_both_or_none() {
         assert_eq!(wire.stack.tcp_info(wire.now, id).snd_wnd, 1001 << 7);
         wire.stack.tcp_abort(wire.now, id);
         wire.take();
-        // A shift beyond 14 counts as 14; no offer, no scaling.
+        // A shift above 14 is treated as 14, and without the option there is no scaling.
         let listener = wire.listen(5);
         for (options, shift) in [(&[2, 4, 5, 180, 1, 3, 3, 200][..], 14), (&[2, 4, 5, 180][..], 0)] {
             wire.port += 1;

@@ -21,14 +21,14 @@ fn urgent_data_is_sent() {
         let id = wire.established();
         open_window(&mut wire, 1);
         let mss = wire.family.mss();
-        // Whatever its length: the pointer counts to the octet behind it from every segment before it.
+        // Every segment before the mark has a pointer to the byte after the urgent data.
         let len = 3 * mss + 10;
         assert_eq!(wire.stack.tcp_send_urgent(wire.now, id, &vec![b'u'; len]), Ok(len));
         let seen = wire.take();
         let pointers: Vec<_> =
             seen.iter().map(|one| (one.flags & URG, usize::from(one.urgent), one.seq as usize)).collect();
         assert_eq!(pointers, (0..4).map(|i| (URG, len - i * mss, 1 + i * mss)).collect::<Vec<_>>());
-        // What follows the mark doesn't.
+        // Segments after the mark have no urgent pointer.
         let seen = wire.send(raw(ACK, 11, 1).data(b"?"));
         assert_eq!((seen[0].flags & URG, seen[0].urgent), (0, 0));
         wire.send(raw(ACK, 1, len as i64 + 1).window(60_000));
@@ -94,7 +94,7 @@ fn urgent_data_is_received_out_of_band() {
         let id = wire.established();
         while wire.stack.poll_changed().is_some() {}
         assert_eq!(wire.stack.tcp_recv_urgent(id, false), Err(SocketError::InvalidArgument));
-        // Only the pointer: the byte before it comes later.
+        // The urgent pointer arrives before the urgent byte.
         wire.send(raw(ACK, 1, 1).data(b"ab").urgent(5));
         assert_eq!(wire.stack.poll_changed(), Some(id), "the program is told");
         let urgent = wire.stack.status(id).urgent.unwrap();
@@ -106,13 +106,13 @@ fn urgent_data_is_received_out_of_band() {
         assert_eq!(wire.stack.tcp_recv_urgent(id, true), Ok(Some(b'!')), "a look");
         assert_eq!(wire.stack.tcp_recv_urgent(id, false), Ok(Some(b'!')));
         assert_eq!(wire.stack.tcp_recv_urgent(id, false), Err(SocketError::InvalidArgument), "taken");
-        // A read ends at the mark; the byte isn't in the stream.
+        // A read stops at the mark, and the urgent byte isn't in the stream.
         assert_eq!(wire.read(id), b"abcd");
         assert_eq!(wire.stack.status(id).urgent.map(|urgent| urgent.ahead), Some(0), "at the mark");
         assert_eq!(wire.stack.status(id).readable, 2);
         assert_eq!(wire.read(id), b"ef");
         assert_eq!(wire.stack.status(id).urgent, None);
-        // A pointer that goes back, or to what was read, is no news.
+        // A repeated urgent pointer doesn't notify the program again.
         wire.send(raw(ACK, 8, 1).data(b"g!").urgent(2));
         while wire.stack.poll_changed().is_some() {}
         wire.send(raw(ACK, 8, 1).data(b"g!").urgent(2));
@@ -137,7 +137,7 @@ fn urgent_data_moves_on_and_stays_inline_if_asked() {
         let id = wire.established();
         wire.send(raw(ACK, 1, 1).data(b"a!").urgent(2));
         assert_eq!(wire.read(id), b"a");
-        // A newer mark, before the older was read past: the older byte is gone.
+        // A new mark arrives before the program has read past the old one, so the old urgent byte is dropped.
         wire.send(raw(ACK, 3, 1).data(b"b?c").urgent(2));
         let urgent = wire.stack.status(id).urgent.unwrap();
         assert_eq!((urgent.ahead, urgent.available), (1, true));

@@ -1,4 +1,4 @@
-//! Segments and windows: how much leaves at once, and what a peer's window allows.
+//! Segment sizes, the send window and the receive window.
 
 use std::time::Duration;
 
@@ -156,7 +156,7 @@ fn a_window_that_shrinks_is_borne() {
         let mss = wire.family.mss() as u32;
         assert_eq!(wire.write(id, &[1; 6000]).len(), 5);
         assert!(wire.send(raw(ACK, 1, 1).window(60_000)).is_empty());
-        // The newest segment counts, so that this is no old one overtaken.
+        // Shrink the window in a segment with new data, so that the update isn't dismissed as reordered.
         wire.send(raw(ACK, 1, 1).window(1000).data(b"x"));
         wire.send(raw(ACK, 2, 1).window(1000));
         assert_eq!(wire.stack.tcp_info(wire.now, id).snd_wnd, 1000);
@@ -165,7 +165,7 @@ fn a_window_that_shrinks_is_borne() {
         assert!(!again.is_empty() && again.iter().any(|one| (one.seq, one.payload) == (1, mss as usize)));
         assert!(again.iter().all(|one| one.seq < 6001), "nothing new: {again:?}");
         assert_eq!(wire.state(id), State::Established);
-        // And it goes on when the window is back.
+        // Sending resumes when the window reopens.
         let seen = wire.send(raw(ACK, 2, 6001).window(60_000));
         assert_eq!(seen.iter().map(|one| one.payload).sum::<usize>(), 6000);
     }
@@ -199,7 +199,7 @@ fn a_closed_window_is_probed_for_ever() {
             for probe in wire.wait(SECOND / 10) {
                 assert_eq!((probe.flags, probe.seq, probe.payload), (ACK, 0, 0));
                 times.push(wire.now.since(start));
-                // The peer answers.
+                // The peer acknowledges the probe.
                 wire.send(raw(ACK, 1, 1).window(0));
             }
         }
@@ -257,7 +257,7 @@ fn small_window_updates_are_held_back() {
                 break;
             }
         }
-        // One byte read opens nothing.
+        // Reading one byte doesn't open the window.
         wire.stack.tcp_recv_with(wire.now, id, |_| 1).unwrap();
         assert!(wire.take().is_empty());
         let seen = wire.send(raw(ACK, seq - 1, 1));
