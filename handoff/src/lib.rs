@@ -28,12 +28,12 @@ pub mod message;
 pub mod source;
 pub mod target;
 
+mod common;
 mod error;
 mod kind;
-mod phase;
 
+pub use common::{Limits, Ownership, Timer};
 pub use frame::{DecodeError, Header, authentic_pages_prefix, encode, encode_payload, pages_prefix};
 pub use message::{Message, SectionKind};
-pub use phase::{Limits, Ownership, Timer};
 pub use source::Source;
 pub use target::Target;

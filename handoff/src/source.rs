@@ -1,7 +1,7 @@
 //! The state machine of the source, the node that the job is leaving.
 
+use crate::common::{Ownership, Timer};
 use crate::message::{Claim, Committed, Hello, Message, PROTOCOL_MAX, PROTOCOL_MIN, ResidualEnd, Round, SectionKind};
-use crate::phase::{Ownership, Timer};
 
 /// The source's phases, in the order in which a migration goes through them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -1,7 +1,7 @@
 //! The state machine of the target, the node that receives the job.
 
+use crate::common::{Ownership, Timer};
 use crate::message::{Claim, Committed, Hello, Message, Reason, Round};
-use crate::phase::{Ownership, Timer};
 
 /// The target's phases, in the order in which a migration goes through them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

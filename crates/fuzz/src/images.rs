@@ -6,7 +6,7 @@ use netstack::{Config, Instant, Offload, Stack, StackImage};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::example;
+use crate::generate;
 use crate::script::Script;
 use crate::traffic::Subject;
 
@@ -29,7 +29,7 @@ fn comes_back<T: Serialize + DeserializeOwned>(value: &T) {
 /// If the first byte is 0, decodes the remaining bytes as an image. Otherwise generates an image from them.
 fn image<T: Serialize + DeserializeOwned>(data: &[u8]) -> Option<T> {
     let (&how, rest) = data.split_first()?;
-    let value: T = if how == 0 { read(rest)? } else { example::make(rest)? };
+    let value: T = if how == 0 { read(rest)? } else { generate::make(rest)? };
     comes_back(&value);
     Some(value)
 }

@@ -4,8 +4,8 @@
 //! libFuzzer, through the nightly-only crate `.ci/libfuzzer`. In `make test`, `tests/corpus.rs` runs them on the stored
 //! corpus and on a few thousand mutations of it.
 
-mod example;
 mod frames;
+mod generate;
 mod images;
 mod script;
 mod traffic;

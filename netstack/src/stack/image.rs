@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::clock::Clock;
-use super::limit::Limiter;
+use super::rate_limit::Limiter;
 use super::reply::Replies;
 use super::slab::{Rest, Slab};
 use super::socket::{Kind, Socket};

@@ -8,16 +8,16 @@
 //! * [`precopied`]: pre-copy of idle sockets;
 //! * [`socket`], [`ports`], [`clock`], [`rate_limit`], [`slab`], [`timer_queue`]: data structures.
 
+mod calls;
 mod clock;
 mod image;
-mod limit;
 mod ports;
 mod precopied;
+mod rate_limit;
 mod receive;
 mod reply;
 pub(crate) mod slab;
 mod socket;
-mod sockets;
 pub(crate) mod timer_queue;
 mod transmit;
 
@@ -31,8 +31,8 @@ pub use self::precopied::ToldSockets;
 pub use self::precopied::{PrecopiedSockets, SocketCopy};
 
 use self::clock::Clock;
-use self::limit::Limiter;
 use self::ports::Ports;
+use self::rate_limit::Limiter;
 use self::reply::Replies;
 use self::slab::Slab;
 use self::socket::{Kind, Socket};

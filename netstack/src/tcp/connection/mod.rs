@@ -16,13 +16,13 @@
 //! A connection is plain data and contains all of its state, so it is frozen by serializing it.
 
 mod acknowledge;
+mod calls;
 mod input;
-mod look;
+mod inspect;
 mod mtu;
 mod open;
 mod output;
 mod parts;
-mod program;
 mod timeout;
 
 use std::time::Duration;
@@ -30,7 +30,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::input::Verdict;
-pub(crate) use self::look::AfterThaw;
+pub(crate) use self::inspect::AfterThaw;
 pub(crate) use self::open::{Beginning, mss_of, own_mss, path_mtu, receive_limit};
 pub(crate) use self::output::Emission;
 use self::parts::{Acknowledging, Ecn, ProbeKind, Probing, SegmentSize, SendWindow, Statistics, Timestamps, Usage};
