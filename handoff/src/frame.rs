@@ -111,8 +111,8 @@ pub fn encode_payload(kind: Kind, payload: &[u8], out: &mut Vec<u8>) {
 /// # Panics
 /// Panics if the payload would be larger than [`MAX_PAYLOAD`].
 pub fn pages_prefix(process: u32, address: u64, data: &[u8]) -> [u8; HEADER_LEN + PAGES_PREFIX] {
-    let place = place(process, address);
-    pages_frame(header(Kind::Pages, &[&place, data]), place)
+    let location = location(process, address);
+    pages_frame(header(Kind::Pages, &[&location, data]), location)
 }
 
 /// Like [`pages_prefix`], but without a checksum. The receiver must use [`Header::open_authentic`].
@@ -120,20 +120,20 @@ pub fn pages_prefix(process: u32, address: u64, data: &[u8]) -> [u8; HEADER_LEN 
 /// # Panics
 /// Panics if the payload would be larger than [`MAX_PAYLOAD`].
 pub fn authentic_pages_prefix(process: u32, address: u64, data: &[u8]) -> [u8; HEADER_LEN + PAGES_PREFIX] {
-    pages_frame(header_with(Kind::Pages, PAGES_PREFIX + data.len(), |_| 0), place(process, address))
+    pages_frame(header_with(Kind::Pages, PAGES_PREFIX + data.len(), |_| 0), location(process, address))
 }
 
-fn place(process: u32, address: u64) -> [u8; PAGES_PREFIX] {
-    let mut place = [0; PAGES_PREFIX];
-    place[..4].copy_from_slice(&process.to_be_bytes());
-    place[4..].copy_from_slice(&address.to_be_bytes());
-    place
+fn location(process: u32, address: u64) -> [u8; PAGES_PREFIX] {
+    let mut location = [0; PAGES_PREFIX];
+    location[..4].copy_from_slice(&process.to_be_bytes());
+    location[4..].copy_from_slice(&address.to_be_bytes());
+    location
 }
 
-fn pages_frame(header: [u8; HEADER_LEN], place: [u8; PAGES_PREFIX]) -> [u8; HEADER_LEN + PAGES_PREFIX] {
+fn pages_frame(header: [u8; HEADER_LEN], location: [u8; PAGES_PREFIX]) -> [u8; HEADER_LEN + PAGES_PREFIX] {
     let mut out = [0; HEADER_LEN + PAGES_PREFIX];
     out[..HEADER_LEN].copy_from_slice(&header);
-    out[HEADER_LEN..].copy_from_slice(&place);
+    out[HEADER_LEN..].copy_from_slice(&location);
     out
 }
 

@@ -172,13 +172,13 @@ impl Source {
         match event {
             Event::Start => self.handle_start(),
             Event::Message(message) => self.handle_message(message),
-            Event::Disconnected(reason) | Event::Cancel(reason) => self.give_up(reason),
+            Event::Disconnected(reason) | Event::Cancel(reason) => self.fail(reason),
             Event::Timeout(Timer::Retry) if self.phase == Phase::Fencing => vec![Action::Fence],
             Event::Timeout(timer) => self.handle_timeout(timer),
             Event::RoundCopied { again } => self.handle_round_copied(again),
             Event::Frozen => self.handle_frozen(),
             Event::ResidualSent { sections } => self.handle_residual_sent(sections),
-            Event::Fenced(answer) => self.handle_fenced(answer),
+            Event::Fenced(result) => self.handle_fenced(result),
         }
     }
 
@@ -208,7 +208,7 @@ impl Source {
             }
             // The target may already own the job, so only a fence can take it back.
             (Message::Refuse(refusal), Phase::Committing) => {
-                self.give_up(format!("the target can't start it: {}", refusal.reason))
+                self.fail(format!("the target can't start it: {}", refusal.reason))
             }
             (Message::Prepared, Phase::Committing) => vec![Action::Arm(Timer::Commit)],
             (Message::Prepared, Phase::Fencing) => Vec::new(),
@@ -217,20 +217,20 @@ impl Source {
             }
             (Message::Abort(_), Phase::Fencing) => self.handle_promise(),
             (Message::Abort(abort), _) => self.abort(format!("the target gave up: {}", abort.reason), false),
-            (message, phase) => self.give_up(format!("the target said {:?} in phase {phase:?}", message.kind())),
+            (message, phase) => self.fail(format!("the target said {:?} in phase {phase:?}", message.kind())),
         }
     }
 
     fn handle_hello(&mut self, hello: &Hello) -> Vec<Action> {
         let Some(protocol) = hello.common_protocol() else {
-            return self.give_up(format!(
+            return self.fail(format!(
                 "{} speaks the move protocol {} to {}, this node {} to {}: run releases that share one",
                 hello.node, hello.protocol_min, hello.protocol_max, PROTOCOL_MIN, PROTOCOL_MAX
             ));
         };
         self.protocol = protocol;
         if hello.node != self.claim.target {
-            return self.give_up(format!("reached node {} instead of {}", hello.node, self.claim.target));
+            return self.fail(format!("reached node {} instead of {}", hello.node, self.claim.target));
         }
         self.phase = Phase::Offered;
         vec![Action::SendOffer, Action::Arm(Timer::Offer)]
@@ -278,11 +278,11 @@ impl Source {
             // Only the fence uses the retry timer; in other phases the event is stale.
             Timer::Retry => return Vec::new(),
         };
-        self.give_up(format!("timed out waiting for {waited_for}"))
+        self.fail(format!("timed out waiting for {waited_for}"))
     }
 
     /// Aborts the migration, by way of a fence if the target may already have requested ownership.
-    fn give_up(&mut self, reason: String) -> Vec<Action> {
+    fn fail(&mut self, reason: String) -> Vec<Action> {
         match self.phase {
             Phase::Committing => {
                 self.phase = Phase::Fencing;
@@ -295,15 +295,15 @@ impl Source {
         }
     }
 
-    fn abort(&mut self, reason: String, tell: bool) -> Vec<Action> {
+    fn abort(&mut self, reason: String, notify_peer: bool) -> Vec<Action> {
         let epoch = self.claim.epoch;
-        self.aborted(reason, epoch, tell)
+        self.aborted(reason, epoch, notify_peer)
     }
 
-    fn aborted(&mut self, reason: String, epoch: u64, tell: bool) -> Vec<Action> {
+    fn aborted(&mut self, reason: String, epoch: u64, notify_peer: bool) -> Vec<Action> {
         self.phase = Phase::Done;
         let mut actions = vec![Action::Resume];
-        if tell {
+        if notify_peer {
             actions.push(Action::Send(Message::abort(reason.clone())));
         }
         actions.push(Action::Finish(Outcome::Aborted { reason, epoch }));
@@ -332,11 +332,11 @@ impl Source {
         if std::mem::replace(&mut self.promised, true) { Vec::new() } else { vec![Action::Resume] }
     }
 
-    fn handle_fenced(&mut self, answer: Ownership) -> Vec<Action> {
+    fn handle_fenced(&mut self, result: Ownership) -> Vec<Action> {
         if self.phase != Phase::Fencing {
             return Vec::new();
         }
-        match answer.judged_by(&self.claim.source, self.claim.epoch) {
+        match result.as_seen_by(&self.claim.source, self.claim.epoch) {
             Ownership::Won { epoch } => self.fenced(epoch),
             // Neither side has a request that may have been applied, so the record is unchanged.
             Ownership::Unasked if self.promised && !self.asked => self.fenced(self.claim.epoch),

@@ -141,10 +141,10 @@ impl Target {
             Event::Timeout(timer) => self.handle_timeout(timer),
             Event::Judged(verdict) => self.handle_judged(verdict),
             Event::Prepared => self.handle_prepared(),
-            Event::Transferred(answer) => self.handle_transferred(answer),
+            Event::Transferred(result) => self.handle_transferred(result),
             Event::Running { at_ns, steps } => self.handle_running(at_ns, steps),
             Event::Unstarted(reason) => self.refuse(reason),
-            Event::Failed(reason) => self.give_up(reason),
+            Event::Failed(reason) => self.fail(reason),
         }
     }
 
@@ -170,7 +170,7 @@ impl Target {
             // The source sends `Abort` only when it is certain to keep the job. So it is safe to discard the job even
             // while an ownership request is pending: that request can only fail.
             (Message::Abort(abort), _) => self.end(format!("the source gave up: {}", abort.reason), false),
-            (message, phase) => self.give_up(format!("the source said {:?} in phase {phase:?}", message.kind())),
+            (message, phase) => self.fail(format!("the source said {:?} in phase {phase:?}", message.kind())),
         }
     }
 
@@ -236,12 +236,12 @@ impl Target {
         vec![Action::Send(Message::Prepared), Action::Transfer]
     }
 
-    fn handle_transferred(&mut self, answer: Ownership) -> Vec<Action> {
+    fn handle_transferred(&mut self, result: Ownership) -> Vec<Action> {
         if self.phase != Phase::Committing {
             return Vec::new();
         }
         // `epoch` is the claim's plus one.
-        match answer.judged_by(&self.node, self.epoch - 1) {
+        match result.as_seen_by(&self.node, self.epoch - 1) {
             Ownership::Won { epoch } => {
                 self.phase = Phase::Done;
                 self.epoch = epoch;
@@ -293,21 +293,21 @@ impl Target {
             Timer::Precopy => "memory from the source",
             Timer::Residual | Timer::Commit => "the residual from the source",
         };
-        self.give_up(format!("timed out waiting for {waited_for}"))
+        self.fail(format!("timed out waiting for {waited_for}"))
     }
 
     /// Aborts, unless ownership has been requested: then only the response or the source's `Abort` ends the migration.
-    fn give_up(&mut self, reason: String) -> Vec<Action> {
+    fn fail(&mut self, reason: String) -> Vec<Action> {
         match self.phase {
             Phase::Committing => Vec::new(),
             _ => self.end(reason, true),
         }
     }
 
-    fn end(&mut self, reason: String, tell: bool) -> Vec<Action> {
+    fn end(&mut self, reason: String, notify_peer: bool) -> Vec<Action> {
         self.phase = Phase::Done;
         let mut actions = vec![Action::Discard];
-        if tell {
+        if notify_peer {
             actions.push(Action::Send(Message::abort(reason.clone())));
         }
         actions.push(Action::Finish(Outcome::Aborted { reason }));

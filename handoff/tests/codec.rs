@@ -47,14 +47,14 @@ fn owned() -> impl Strategy<Value = Message<'static>> {
 
 proptest! {
     #[test]
-    fn control_messages_come_back(message in owned()) {
+    fn control_messages_round_trip(message in owned()) {
         let mut bytes = Vec::new();
         encode(&message, &mut bytes);
         prop_assert_eq!(decode(&bytes).expect("whole").expect("valid"), message);
     }
 
     #[test]
-    fn bulk_comes_back(process: u32, address: u64, data in proptest::collection::vec(any::<u8>(), 0..5000),
+    fn bulk_messages_round_trip(process: u32, address: u64, data in proptest::collection::vec(any::<u8>(), 0..5000),
                        kind in section()) {
         for message in [Message::Pages { process, address, data: &data }, Message::Layout(&data),
                         Message::Section { kind, data: &data }] {
@@ -68,7 +68,7 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_byte_is_noticed(message in owned(), at: prop::sample::Index, flip in 1_u8..) {
+    fn a_corrupted_byte_is_detected(message in owned(), at: prop::sample::Index, flip in 1_u8..) {
         let mut bytes = Vec::new();
         encode(&message, &mut bytes);
         let at = at.index(bytes.len());
@@ -80,13 +80,13 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_survived(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let _ = decode(&bytes);
     }
 
     /// Uses a valid header and checksum, so that random input reaches the payload decoders.
     #[test]
-    fn any_payload_of_any_kind_is_survived(kind in 0_u16..20, payload in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_payloads_do_not_panic(kind in 0_u16..20, payload in proptest::collection::vec(any::<u8>(), 0..200)) {
         let mut bytes = b"MIGD\x00\x01".to_vec();
         bytes.extend_from_slice(&kind.to_be_bytes());
         bytes.extend_from_slice(&u32::try_from(payload.len()).expect("small").to_be_bytes());

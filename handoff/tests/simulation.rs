@@ -16,7 +16,7 @@ const SOURCE: &str = "A";
 const TARGET: &str = "B";
 const EPOCH: u64 = 7;
 /// The store's content when it has no record of the job.
-const NOBODY: (&str, u64) = ("nobody", 0);
+const NO_RECORD: (&str, u64) = ("none", 0);
 /// A successful migration takes about 60 steps. Even with all faults it must finish well within this limit.
 const STEP_LIMIT: usize = 20_000;
 
@@ -54,10 +54,10 @@ enum Job {
     Frozen,
 }
 
-/// A compare-and-swap in flight to the store. `answered` is set if its sender has already seen a timeout.
+/// A compare-and-swap in flight to the store. `timed_out` is set if its sender has already seen a timeout.
 struct Request {
-    asker: Side,
-    answered: bool,
+    requester: Side,
+    timed_out: bool,
     /// The source has the target's promise.
     promised: bool,
     /// The request was sent before the target promised not to run the job.
@@ -106,14 +106,14 @@ struct Faults {
     unstartable: bool,
     /// In one of this many steps the store is restored from a backup, in which the source owns the job or the job is
     /// missing. The nodes can reach each other in these runs; otherwise they couldn't determine where the job runs.
-    put_back: usize,
+    restore_backup: usize,
     /// A deliberate bug that the invariant checks must detect.
-    mistake: Option<Mistake>,
+    bug: Option<Bug>,
 }
 
 /// Bugs that a driver or a daemon could have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Mistake {
+enum Bug {
     /// The target runs the job after losing the swap.
     TakesLostForWon,
     /// The source resumes the job while the fence's result is unknown.
@@ -121,7 +121,7 @@ enum Mistake {
     /// The source discards the job while the fence's result is unknown.
     TakesUnknownForLost,
     /// All responses of the store are lost.
-    NeverAnswers,
+    NeverResponds,
     /// The source's daemon keeps the job with neither the store's confirmation nor the target's promise.
     NeedsNoPromise,
 }
@@ -132,9 +132,9 @@ struct World {
     target: Target,
     nodes: [Node; 2],
     connected: bool,
-    directory: (&'static str, u64),
+    store: (&'static str, u64),
     requests: VecDeque<Request>,
-    answers: Vec<(Side, Ownership)>,
+    responses: Vec<(Side, Ownership)>,
     residual_received: bool,
     target_ran: bool,
     /// The target won the job but failed before its first instruction.
@@ -159,9 +159,9 @@ impl World {
             target: Target::new(TARGET),
             nodes: [Node::new(Job::Running), Node::new(Job::Absent)],
             connected: true,
-            directory: (SOURCE, EPOCH),
+            store: (SOURCE, EPOCH),
             requests: VecDeque::new(),
-            answers: Vec::new(),
+            responses: Vec::new(),
             residual_received: false,
             target_ran: false,
             unstarted: false,
@@ -177,13 +177,13 @@ impl World {
         &mut self.nodes[side as usize]
     }
 
-    fn tell_source(&mut self, event: source::Event<'_>) {
+    fn notify_source(&mut self, event: source::Event<'_>) {
         for action in self.source.handle_event(event) {
             self.do_source(action);
         }
     }
 
-    fn tell_target(&mut self, event: target::Event<'_>) {
+    fn notify_target(&mut self, event: target::Event<'_>) {
         for action in self.target.handle_event(event) {
             self.do_target(action);
         }
@@ -214,7 +214,7 @@ impl World {
             Action::SendResidual => self.node(Side::Source).work = Some(Work::Residual),
             Action::Fence => {
                 let promised = self.source.has_promise();
-                self.requests.push_back(Request { asker: Side::Source, answered: false, promised, in_time: true });
+                self.requests.push_back(Request { requester: Side::Source, timed_out: false, promised, in_time: true });
             }
             Action::Resume => {
                 assert_ne!(self.nodes[0].job, Job::Absent, "resumed what was discarded");
@@ -240,7 +240,7 @@ impl World {
             }
             Action::Transfer => {
                 let in_time = !self.withdrawn;
-                self.requests.push_back(Request { asker: Side::Target, answered: false, promised: false, in_time })
+                self.requests.push_back(Request { requester: Side::Target, timed_out: false, promised: false, in_time })
             }
             Action::Run { epoch } => {
                 assert_eq!(epoch, EPOCH + 1);
@@ -281,33 +281,33 @@ impl World {
         node.timer = None;
         node.inbox.clear();
         self.close();
-        self.answers.retain(|(asker, _)| *asker != side);
+        self.responses.retain(|(requester, _)| *requester != side);
     }
 
     fn check(&self) {
         let running = self.nodes.iter().filter(|node| node.job == Job::Running).count();
         assert!(running <= 1, "two sides run the job");
         if self.nodes[1].job == Job::Running && !self.is_behind() {
-            assert_eq!(self.directory, (TARGET, EPOCH + 1), "the target runs what it does not own");
+            assert_eq!(self.store, (TARGET, EPOCH + 1), "the target runs what it does not own");
         }
         // After the target's promise the source resumes the job before the store is updated.
         if self.nodes[0].job == Job::Running && !self.is_behind() && !self.source.has_promise() && !self.decided {
-            assert_eq!(self.directory.0, SOURCE, "the source runs what it does not own");
+            assert_eq!(self.store.0, SOURCE, "the source runs what it does not own");
         }
     }
 
     /// Whether the store may have been rolled back to a backup, so that the nodes have to repair its record.
     fn is_behind(&self) -> bool {
-        self.faults.put_back > 0 && self.directory.1 <= EPOCH
+        self.faults.restore_backup > 0 && self.store.1 <= EPOCH
     }
 
     /// Models the daemons repairing the store's record of a job that they run.
     fn restore_records(&mut self) {
         if self.is_behind() && self.nodes[1].job == Job::Running {
-            self.directory = (TARGET, EPOCH + 1);
+            self.store = (TARGET, EPOCH + 1);
         }
         if self.decided && self.nodes[0].job == Job::Running {
-            self.directory = (SOURCE, EPOCH + 2);
+            self.store = (SOURCE, EPOCH + 2);
         }
     }
 
@@ -329,23 +329,23 @@ impl World {
                     node.inbox.truncate(keep);
                 }
             }
-            if self.faults.put_back > 0 && self.random.chance(self.faults.put_back) {
-                self.directory = if self.random.chance(2) { (SOURCE, EPOCH) } else { NOBODY };
+            if self.faults.restore_backup > 0 && self.random.chance(self.faults.restore_backup) {
+                self.store = if self.random.chance(2) { (SOURCE, EPOCH) } else { NO_RECORD };
                 // Restoring a backup restarts the store, which loses the requests in flight.
-                for request in self.requests.drain(..).filter(|request| !request.answered) {
-                    if self.nodes[request.asker as usize].alive {
-                        self.answers.push((request.asker, Ownership::Unknown));
+                for request in self.requests.drain(..).filter(|request| !request.timed_out) {
+                    if self.nodes[request.requester as usize].alive {
+                        self.responses.push((request.requester, Ownership::Unknown));
                     }
                 }
             }
-            if self.faults.put_back > 0 && self.random.chance(20) {
+            if self.faults.restore_backup > 0 && self.random.chance(20) {
                 self.restore_records();
             }
             if self.faults.cancel > 0 && self.nodes[0].alive && self.random.chance(self.faults.cancel) {
-                self.tell_source(source::Event::Cancel("the user changed their mind".into()));
+                self.notify_source(source::Event::Cancel("the user changed their mind".into()));
             }
             if self.faults.fail > 0 && self.nodes[1].alive && self.random.chance(self.faults.fail) {
-                self.tell_target(target::Event::Failed("no memory".into()));
+                self.notify_target(target::Event::Failed("no memory".into()));
             }
         }
         let mut choices: Vec<usize> = Vec::new();
@@ -357,7 +357,7 @@ impl World {
             }
         }
         choices.extend((!self.requests.is_empty()).then_some(4));
-        choices.extend((!self.answers.is_empty()).then_some(5));
+        choices.extend((!self.responses.is_empty()).then_some(5));
         let timers: Vec<usize> =
             (0..2).filter(|&side| self.nodes[side].alive && self.nodes[side].timer.is_some()).map(|s| 6 + s).collect();
         // Timers fire only when nothing else can happen, unless the run simulates slow peers.
@@ -372,15 +372,15 @@ impl World {
             1 => self.work_target(),
             2 => self.deliver(Side::Source),
             3 => self.deliver(Side::Target),
-            4 => self.serve_directory(faulty),
-            5 => self.deliver_answer(),
+            4 => self.serve_store(faulty),
+            5 => self.deliver_response(),
             6 => {
                 let timer = self.nodes[0].timer.take().expect("armed");
-                self.tell_source(source::Event::Timeout(timer));
+                self.notify_source(source::Event::Timeout(timer));
             }
             _ => {
                 let timer = self.nodes[1].timer.take().expect("armed");
-                self.tell_target(target::Event::Timeout(timer));
+                self.notify_target(target::Event::Timeout(timer));
             }
         }
         true
@@ -393,16 +393,16 @@ impl World {
                     self.send(Side::Source, &Message::Layout(b"layout"));
                 }
                 self.send(Side::Source, &Message::Pages { process: 0, address: 4096, data: &[0; 64] });
-                self.tell_source(source::Event::RoundCopied { again: number < 3 });
+                self.notify_source(source::Event::RoundCopied { again: number < 3 });
             }
             Work::Freeze => {
                 self.node(Side::Source).job = Job::Frozen;
-                self.tell_source(source::Event::Frozen);
+                self.notify_source(source::Event::Frozen);
             }
             Work::Residual => {
                 let kind = handoff::SectionKind::Tree;
                 self.send(Side::Source, &Message::Section { kind, data: b"tree" });
-                self.tell_source(source::Event::ResidualSent { sections: vec![(kind, 4)] });
+                self.notify_source(source::Event::ResidualSent { sections: vec![(kind, 4)] });
             }
             work => panic!("{work:?} at the source"),
         }
@@ -415,18 +415,18 @@ impl World {
                 if verdict.is_ok() {
                     self.node(Side::Target).job = Job::Frozen;
                 }
-                self.tell_target(target::Event::Judged(verdict));
+                self.notify_target(target::Event::Judged(verdict));
             }
-            Work::Prepare => self.tell_target(target::Event::Prepared),
+            Work::Prepare => self.notify_target(target::Event::Prepared),
             Work::Run if self.faults.unstartable || self.withdrawn => {
                 self.unstarted = true;
-                self.tell_target(target::Event::Unstarted("no memory".into()));
+                self.notify_target(target::Event::Unstarted("no memory".into()));
             }
             Work::Run => {
                 self.node(Side::Target).job = Job::Running;
                 self.target_ran = true;
                 self.check();
-                self.tell_target(target::Event::Running { at_ns: 1, steps: Vec::new() });
+                self.notify_target(target::Event::Running { at_ns: 1, steps: Vec::new() });
             }
             work => panic!("{work:?} at the target"),
         }
@@ -436,67 +436,74 @@ impl World {
         let Some(bytes) = self.node(side).inbox.pop_front() else {
             self.node(side).hangup = false;
             match side {
-                Side::Source => self.tell_source(source::Event::Disconnected("cut".into())),
-                Side::Target => self.tell_target(target::Event::Disconnected("cut".into())),
+                Side::Source => self.notify_source(source::Event::Disconnected("cut".into())),
+                Side::Target => self.notify_target(target::Event::Disconnected("cut".into())),
             }
             return;
         };
         let (header, payload) = bytes.split_first_chunk::<HEADER_LEN>().expect("a whole frame");
         let message = Header::decode(header).and_then(|header| header.open(payload)).expect("our own frame");
         match side {
-            Side::Source => self.tell_source(source::Event::Message(&message)),
-            Side::Target => self.tell_target(target::Event::Message(&message)),
+            Side::Source => self.notify_source(source::Event::Message(&message)),
+            Side::Target => self.notify_target(target::Event::Message(&message)),
         }
     }
 
-    fn serve_directory(&mut self, faulty: bool) {
+    fn serve_store(&mut self, faulty: bool) {
         // The requester's daemon is down, so the request is never sent.
         let daemon_down = faulty && self.faults.unknown > 0 && self.random.chance(3 * self.faults.unknown);
         let index = self.random.below(self.requests.len());
-        if daemon_down && !self.requests[index].answered {
-            let asker = self.requests.remove(index).expect("in range").asker;
-            if self.nodes[asker as usize].alive {
-                self.answers.push((asker, Ownership::Unasked));
+        if daemon_down && !self.requests[index].timed_out {
+            let requester = self.requests.remove(index).expect("in range").requester;
+            if self.nodes[requester as usize].alive {
+                self.responses.push((requester, Ownership::Unasked));
             }
             return;
         }
         let unreachable = faulty && self.faults.unknown > 0 && self.random.chance(self.faults.unknown);
-        if unreachable && !self.requests[index].answered {
+        if unreachable && !self.requests[index].timed_out {
             // The requester times out while the request is still in flight.
-            self.requests[index].answered = true;
-            let asker = self.requests[index].asker;
-            if self.nodes[asker as usize].alive {
-                let answer =
-                    if asker == Side::Source { self.do_without(Ownership::Unknown) } else { Ownership::Unknown };
-                self.answers.push((asker, answer));
+            self.requests[index].timed_out = true;
+            let requester = self.requests[index].requester;
+            if self.nodes[requester as usize].alive {
+                let response = if requester == Side::Source {
+                    self.decide_without_store(Ownership::Unknown)
+                } else {
+                    Ownership::Unknown
+                };
+                self.responses.push((requester, response));
             }
             return;
         }
         let request = self.requests.remove(index).expect("in range");
         // The target's daemon sends no request after its promise, but an earlier request may still be in flight.
         let is_held_back = self.withdrawn && !(request.in_time && self.random.chance(2));
-        let answer = if self.faults.full {
-            if request.asker == Side::Source { self.do_without(Ownership::Unasked) } else { Ownership::Unasked }
-        } else if request.asker == Side::Source {
+        let response = if self.faults.full {
+            if request.requester == Side::Source {
+                self.decide_without_store(Ownership::Unasked)
+            } else {
+                Ownership::Unasked
+            }
+        } else if request.requester == Side::Source {
             self.fence(faulty, request.promised)
         } else if is_held_back {
             Ownership::Lost { owner: SOURCE.into(), epoch: EPOCH }
-        } else if self.directory == (SOURCE, EPOCH) {
-            self.directory = (TARGET, EPOCH + 1);
+        } else if self.store == (SOURCE, EPOCH) {
+            self.store = (TARGET, EPOCH + 1);
             Ownership::Won { epoch: EPOCH + 1 }
         } else {
-            Ownership::Lost { owner: self.directory.0.into(), epoch: self.directory.1 }
+            Ownership::Lost { owner: self.store.0.into(), epoch: self.store.1 }
         };
-        if !request.answered && self.nodes[request.asker as usize].alive {
-            self.answers.push((request.asker, answer));
+        if !request.timed_out && self.nodes[request.requester as usize].alive {
+            self.responses.push((request.requester, response));
         }
     }
 
-    /// Models the source's daemon when the store fails with `answer`: the target's promise suffices to keep the job.
-    fn do_without(&mut self, answer: Ownership) -> Ownership {
+    /// Models the source's daemon when the store fails with `response`: the target's promise suffices to keep the job.
+    fn decide_without_store(&mut self, response: Ownership) -> Ownership {
         let is_heard = self.nodes[1].alive && !self.random.chance(3);
         let has_promise = match self.nodes[1].job {
-            _ if self.faults.mistake == Some(Mistake::NeedsNoPromise) => true,
+            _ if self.faults.bug == Some(Bug::NeedsNoPromise) => true,
             _ if !is_heard => false,
             Job::Running => return Ownership::Lost { owner: TARGET.into(), epoch: EPOCH + 1 },
             Job::Frozen => {
@@ -506,7 +513,7 @@ impl World {
             Job::Absent => self.withdrawn || self.unstarted,
         };
         if !has_promise {
-            return answer;
+            return response;
         }
         self.decided = true;
         Ownership::Won { epoch: EPOCH + 2 }
@@ -514,7 +521,7 @@ impl World {
 
     /// Models the source's daemon during a fence: it requests a promise from the target, then the swap from the store.
     fn fence(&mut self, faulty: bool, promised: bool) -> Ownership {
-        let is_heard = self.faults.put_back > 0 || !faulty || !self.random.chance(3);
+        let is_heard = self.faults.restore_backup > 0 || !faulty || !self.random.chance(3);
         let target = &self.nodes[1];
         if target.alive && is_heard {
             match target.job {
@@ -523,16 +530,16 @@ impl World {
                 Job::Absent => {}
             }
         }
-        match self.directory {
-            (SOURCE, EPOCH) | NOBODY => {
-                self.directory = (SOURCE, EPOCH + 1);
+        match self.store {
+            (SOURCE, EPOCH) | NO_RECORD => {
+                self.store = (SOURCE, EPOCH + 1);
                 Ownership::Won { epoch: EPOCH + 1 }
             }
             (SOURCE, epoch) => Ownership::Won { epoch },
             _ if promised
                 || self.nodes[1].alive && self.nodes[1].job == Job::Absent && (self.unstarted || self.withdrawn) =>
             {
-                self.directory = (SOURCE, EPOCH + 2);
+                self.store = (SOURCE, EPOCH + 2);
                 Ownership::Won { epoch: EPOCH + 2 }
             }
             _ if self.nodes[1].alive && self.nodes[1].job == Job::Frozen => Ownership::Unknown,
@@ -540,29 +547,29 @@ impl World {
         }
     }
 
-    fn deliver_answer(&mut self) {
-        let index = self.random.below(self.answers.len());
-        let (asker, answer) = self.answers.swap_remove(index);
+    fn deliver_response(&mut self) {
+        let index = self.random.below(self.responses.len());
+        let (requester, response) = self.responses.swap_remove(index);
         let won = Ownership::Won { epoch: EPOCH + 1 };
-        let answer = match (self.faults.mistake, asker, answer) {
-            (Some(Mistake::TakesLostForWon), Side::Target, Ownership::Lost { .. }) => won,
-            (Some(Mistake::TakesUnknownForWon), Side::Source, Ownership::Unknown) => won,
-            (Some(Mistake::TakesUnknownForLost), Side::Source, Ownership::Unknown) => {
+        let response = match (self.faults.bug, requester, response) {
+            (Some(Bug::TakesLostForWon), Side::Target, Ownership::Lost { .. }) => won,
+            (Some(Bug::TakesUnknownForWon), Side::Source, Ownership::Unknown) => won,
+            (Some(Bug::TakesUnknownForLost), Side::Source, Ownership::Unknown) => {
                 Ownership::Lost { owner: TARGET.into(), epoch: EPOCH + 1 }
             }
-            (Some(Mistake::NeverAnswers), _, _) => Ownership::Unknown,
-            (_, _, answer) => answer,
+            (Some(Bug::NeverResponds), _, _) => Ownership::Unknown,
+            (_, _, response) => response,
         };
-        match (asker, answer) {
-            (Side::Source, answer) => self.tell_source(source::Event::Fenced(answer)),
-            (Side::Target, answer) => self.tell_target(target::Event::Transferred(answer)),
+        match (requester, response) {
+            (Side::Source, response) => self.notify_source(source::Event::Fenced(response)),
+            (Side::Target, response) => self.notify_target(target::Event::Transferred(response)),
         }
     }
 
     /// Runs the simulation to its end. Faults stop after 300 steps.
     fn run(mut self) -> World {
-        self.tell_source(source::Event::Start);
-        self.tell_target(target::Event::Start);
+        self.notify_source(source::Event::Start);
+        self.notify_target(target::Event::Start);
         while self.step(self.steps < 300) {
             assert!(self.steps < STEP_LIMIT, "the move never ends: {:?} {:?}", self.source, self.target);
         }
@@ -584,7 +591,7 @@ impl World {
             assert!(!node.alive || node.finished, "the {side} never finished: {:?} {:?}", self.source, self.target);
             assert_ne!(node.job, Job::Frozen, "the {side} is left frozen");
         }
-        if self.directory.0 == SOURCE {
+        if self.store.0 == SOURCE {
             assert_eq!(source.alive, source.job == Job::Running, "a source that survives and owns the job runs it");
             assert_eq!(target.job, Job::Absent, "nothing is left at the target");
         } else {
@@ -597,14 +604,14 @@ impl World {
             && !self.unstarted
             && !self.withdrawn
             && self.residual_received
-            && self.directory.0 == TARGET
+            && self.store.0 == TARGET
         {
             assert_eq!(target.job, Job::Running);
         }
     }
 }
 
-fn calm() -> Faults {
+fn no_faults() -> Faults {
     Faults {
         cut: 0,
         crash: None,
@@ -614,8 +621,8 @@ fn calm() -> Faults {
         early_timeouts: false,
         full: false,
         unstartable: false,
-        put_back: 0,
-        mistake: None,
+        restore_backup: 0,
+        bug: None,
     }
 }
 
@@ -633,25 +640,25 @@ fn sweep(seeds: std::ops::Range<u64>, make: impl Fn(u64) -> Faults) {
 #[test]
 fn without_faults_the_job_moves_or_is_refused() {
     for seed in 0..500 {
-        let world = World::new(seed, calm()).run();
+        let world = World::new(seed, no_faults()).run();
         let expected = if world.refuse { SOURCE } else { TARGET };
-        assert_eq!(world.directory.0, expected, "seed {seed}");
+        assert_eq!(world.store.0, expected, "seed {seed}");
     }
 }
 
 #[test]
 fn a_cut_connection_leaves_one_owner() {
-    sweep(0..6_000, |_| Faults { cut: 25, ..calm() });
+    sweep(0..6_000, |_| Faults { cut: 25, ..no_faults() });
 }
 
 #[test]
-fn a_directory_that_does_not_answer_only_delays() {
-    sweep(0..4_000, |_| Faults { unknown: 2, ..calm() });
+fn store_timeouts_only_delay_the_migration() {
+    sweep(0..4_000, |_| Faults { unknown: 2, ..no_faults() });
 }
 
 #[test]
-fn a_directory_without_space_leaves_the_job_running() {
-    sweep(0..2_000, |_| Faults { full: true, early_timeouts: true, ..calm() });
+fn a_full_store_leaves_the_job_running() {
+    sweep(0..2_000, |_| Faults { full: true, early_timeouts: true, ..no_faults() });
 }
 
 /// `make soak` simulates a million migrations; `SIMULATED_FIRST=SEED SIMULATED_MOVES=1` replays one.
@@ -672,43 +679,43 @@ fn every_fault_at_once_leaves_one_owner() {
         },
         full: false,
         unstartable: seed % 5 == 0,
-        put_back: if seed % 7 == 0 { 30 } else { 0 },
-        mistake: None,
+        restore_backup: if seed % 7 == 0 { 30 } else { 0 },
+        bug: None,
     });
 }
 
 #[test]
-fn each_mistake_is_noticed() {
-    use Mistake::{NeedsNoPromise, NeverAnswers, TakesLostForWon, TakesUnknownForLost, TakesUnknownForWon};
-    for mistake in [TakesLostForWon, TakesUnknownForWon, TakesUnknownForLost, NeverAnswers, NeedsNoPromise] {
+fn the_checks_detect_each_injected_bug() {
+    use Bug::{NeedsNoPromise, NeverResponds, TakesLostForWon, TakesUnknownForLost, TakesUnknownForWon};
+    for bug in [TakesLostForWon, TakesUnknownForWon, TakesUnknownForLost, NeverResponds, NeedsNoPromise] {
         let faults = |seed: u64| Faults {
             cut: 40,
             unknown: 2,
             early_timeouts: seed.is_multiple_of(2),
-            mistake: Some(mistake),
-            ..calm()
+            bug: Some(bug),
+            ..no_faults()
         };
         let notices = |seed| std::panic::catch_unwind(|| World::new(seed, faults(seed)).run()).is_err();
-        assert!((0..3_000).any(notices), "{mistake:?} passes");
+        assert!((0..3_000).any(notices), "{bug:?} passes");
     }
 }
 
 #[test]
-fn a_job_that_its_target_can_not_start_comes_back() {
+fn a_job_that_fails_to_start_on_the_target_resumes_on_the_source() {
     for seed in 0..2_000 {
-        let world = World::new(seed, Faults { unstartable: true, cut: 60 * (seed as usize % 2), ..calm() }).run();
-        assert_eq!((world.directory.0, world.nodes[0].job), (SOURCE, Job::Running), "seed {seed}");
+        let world = World::new(seed, Faults { unstartable: true, cut: 60 * (seed as usize % 2), ..no_faults() }).run();
+        assert_eq!((world.store.0, world.nodes[0].job), (SOURCE, Job::Running), "seed {seed}");
     }
 }
 
 #[test]
 fn a_crash_at_every_step_leaves_one_owner() {
     for seed in 0..40 {
-        let length = World::new(seed, calm()).run().steps;
+        let length = World::new(seed, no_faults()).run().steps;
         for at in 1..=length {
             for side in [Side::Source, Side::Target] {
                 for unknown in [0, 2] {
-                    let faults = Faults { crash: Some((side, at)), unknown, ..calm() };
+                    let faults = Faults { crash: Some((side, at)), unknown, ..no_faults() };
                     let result =
                         std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| World::new(seed, faults).run()));
                     assert!(result.is_ok(), "seed {seed}: {side:?} crashed at step {at}, unknown {unknown}");

@@ -21,7 +21,7 @@ static MEMORY: Cap<System> = Cap::new(System, usize::MAX);
 
 const IDLE: u32 = 100_000;
 /// The memory limit per idle connection, in bytes.
-const BAR: usize = 4096;
+const BYTES_MAX: usize = 4096;
 /// The number of samples per measurement.
 const SAMPLES: u32 = 20_000;
 
@@ -205,7 +205,7 @@ fn main() -> ExitCode {
     let each = (MEMORY.allocated() - before - size_of_val(idle.as_slice())) / idle.len();
     let established = idle.iter().filter(|&&id| host.stack.status(id).state == State::Established).count();
     assert_eq!(established, idle.len(), "all are established");
-    println!("{IDLE} idle connections: {each} bytes each (at most {BAR})");
+    println!("{IDLE} idle connections: {each} bytes each (at most {BYTES_MAX})");
     print("one more connection served", &host.time_service(IDLE));
     print("a tick", &host.time_ticks());
 
@@ -229,8 +229,8 @@ fn main() -> ExitCode {
     print("a tick in which one keepalive probe is due", &probes);
     print("one more connection served, with keepalive on all", &host.time_service(IDLE + SAMPLES));
 
-    if each >= BAR {
-        eprintln!("an idle connection takes {each} bytes, {BAR} or more");
+    if each >= BYTES_MAX {
+        eprintln!("an idle connection takes {each} bytes, {BYTES_MAX} or more");
         return ExitCode::FAILURE;
     }
     ExitCode::SUCCESS

@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn echo_comes_back_both_ways() {
+    fn echo_requests_get_replies_in_both_families() {
         for (local, remote, kind) in [("10.0.0.1", "10.0.0.2", 8u8), ("fd00::1", "fd00::2", 128)] {
             let (local, remote): (IpAddr, IpAddr) = (local.parse().unwrap(), remote.parse().unwrap());
             let request = packet(remote, local, vec![kind, 0, 0, 0, 1, 2, 3, 4, b'h', b'i', b'!'], 0);

@@ -58,12 +58,12 @@ pub(crate) fn parse(data: &[u8], verify: bool) -> Option<Datagram<'_>> {
 /// Whether `data` is exactly one valid IP packet, without trailing bytes.
 pub(crate) fn is_whole(data: &[u8]) -> bool {
     let word = |at: usize| data.get(at..at + 2).map(|bytes| usize::from(u16::from_be_bytes([bytes[0], bytes[1]])));
-    let told = match data.first().map(|first| first >> 4) {
+    let header_total = match data.first().map(|first| first >> 4) {
         Some(4) => word(2),
         Some(6) => word(4).map(|len| HEADER_LEN_V6 + len),
         _ => None,
     };
-    told == Some(data.len()) && parse(data, false).is_some()
+    header_total == Some(data.len()) && parse(data, false).is_some()
 }
 
 fn parse_v4(data: &[u8], verify: bool) -> Option<Datagram<'_>> {
@@ -156,7 +156,7 @@ fn parse_v6(data: &[u8]) -> Option<Datagram<'_>> {
 
 /// Turns the first fragment's headers (`header_len` bytes), followed by the reassembled payload, into a valid
 /// unfragmented packet. Returns false if the packet is too long.
-pub(crate) fn make_whole(
+pub(crate) fn finish_reassembly(
     packet: &mut [u8],
     header_len: usize,
     next_at: usize,

@@ -243,7 +243,7 @@ impl Chaos {
 }
 
 /// Thaws a corrupted image. It must either be rejected or yield a working stack, without a panic.
-fn go_on_from_damaged_image(seed: u64, damage: impl FnOnce(&mut [u8])) {
+fn run_corrupted_image(seed: u64, damage: impl FnOnce(&mut [u8])) {
     let mut chaos = Chaos::new(seed);
     for _ in 0..100 {
         chaos.step();
@@ -265,7 +265,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn anything_may_come(seed in any::<u64>()) {
+    fn random_segments_and_calls_do_not_panic(seed in any::<u64>()) {
         let mut chaos = Chaos::new(seed);
         for _ in 0..400 {
             chaos.step();
@@ -273,13 +273,13 @@ proptest! {
     }
 
     #[test]
-    fn damaged_images_are_refused_or_harmless(seed in any::<u64>(), at in any::<prop::sample::Index>(), value in any::<u8>()) {
-        go_on_from_damaged_image(seed, |bytes| *at.get_mut(bytes) = value);
+    fn corrupted_images_are_rejected_or_harmless(seed in any::<u64>(), at in any::<prop::sample::Index>(), value in any::<u8>()) {
+        run_corrupted_image(seed, |bytes| *at.get_mut(bytes) = value);
     }
 }
 
 #[test]
-fn damage_that_would_show_only_later_is_refused_or_harmless() {
+fn known_latent_corruptions_are_rejected_or_harmless() {
     let damages = [
         // An empty send buffer that starts before SND.UNA.
         (17_101_985_816_285_600_465, 2015, 0),
@@ -291,6 +291,6 @@ fn damage_that_would_show_only_later_is_refused_or_harmless() {
         (101_381, 225, 1),
     ];
     for (seed, at, value) in damages {
-        go_on_from_damaged_image(seed, |bytes| bytes[at] = value);
+        run_corrupted_image(seed, |bytes| bytes[at] = value);
     }
 }

@@ -62,17 +62,17 @@ fn traces(seed: u64) -> Vec<(Trace, Stack)> {
     plan.record = true;
     plan.bytes_max = plan.bytes_max.min(20_000);
     let mut world = World::new(plan);
-    let beginnings = world.beginnings();
+    let stack_args = world.stack_args();
     if let Err(what) = world.run() {
         panic!("seed {seed}: {what}");
     }
     let traces = world.actors.into_iter().filter_map(|actor| actor.trace);
     let fresh = |(config, secrets, now): (Config, Secrets, Instant)| Stack::new(config, secrets, now);
-    traces.zip(beginnings).map(|(trace, beginning)| (trace, fresh(beginning))).collect()
+    traces.zip(stack_args).map(|(trace, beginning)| (trace, fresh(beginning))).collect()
 }
 
 #[test]
-fn cut_anywhere() {
+fn a_thawed_stack_replays_any_trace_identically() {
     let wanted = std::env::var("CUTS").ok().and_then(|text| text.parse().ok()).unwrap_or(1_500);
     let mut random = Random::new(77);
     let mut cuts = 0;

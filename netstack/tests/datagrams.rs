@@ -108,15 +108,15 @@ fn thawed(stack: &Stack) -> Stack {
 }
 
 #[test]
-fn what_is_not_tcp_is_the_drivers() {
+fn non_tcp_packets_are_returned_to_the_driver() {
     for v6 in [false, true] {
         let mut stack = stack(true);
         let datagram = packet(v6, UDP, &[0; 100]);
         assert_eq!(give(&mut stack, &datagram), Handled::Foreign);
         // Echo replies are returned to the driver too.
-        let mut answer = echo(v6, 10);
-        answer[if v6 { 40 } else { 20 }] = if v6 { 129 } else { 0 };
-        assert_eq!(give(&mut stack, &answer), Handled::Foreign);
+        let mut reply = echo(v6, 10);
+        reply[if v6 { 40 } else { 20 }] = if v6 { 129 } else { 0 };
+        assert_eq!(give(&mut stack, &reply), Handled::Foreign);
         // A packet for another host is dropped.
         let mut stray = datagram.clone();
         let last = if v6 { 39 } else { 19 };
@@ -128,7 +128,7 @@ fn what_is_not_tcp_is_the_drivers() {
 
 /// The stack is frozen and thawed after every fragment.
 #[test]
-fn the_driver_gets_datagrams_whole() {
+fn the_driver_gets_reassembled_datagrams() {
     for v6 in [false, true] {
         let mut stack = stack(true);
         let datagram = packet(v6, UDP, &vec![3; 5000]);
@@ -147,22 +147,22 @@ fn the_driver_gets_datagrams_whole() {
 
 /// The reply to an echo request larger than the MTU is fragmented.
 #[test]
-fn long_echo_requests_are_answered_in_pieces() {
+fn long_echo_replies_are_fragmented() {
     for v6 in [false, true] {
         let mut stack = stack(false);
         let request = echo(v6, 4000);
         for piece in cut(&request) {
             give(&mut stack, &piece);
         }
-        let mut answers = sent(&mut stack, NOW);
-        assert!(answers.len() > 1 && answers.iter().all(|answer| answer.len() <= 1500));
+        let mut replies = sent(&mut stack, NOW);
+        assert!(replies.len() > 1 && replies.iter().all(|reply| reply.len() <= 1500));
         // A stack with the peer's address reassembles the reply.
         let peer = PEERS[usize::from(v6)].parse().unwrap();
         let mut other =
             Stack::new(Config { addresses: vec![peer], foreign: true, ..config(PEERS[0]) }, Secrets([8; 32]), NOW);
-        answers.reverse();
-        for answer in answers {
-            assert_eq!(give(&mut other, &answer), Handled::Taken);
+        replies.reverse();
+        for reply in replies {
+            assert_eq!(give(&mut other, &reply), Handled::Taken);
         }
         let whole = other.poll_foreign().expect("the whole answer");
         let start = if v6 { 40 } else { 20 };
@@ -173,7 +173,7 @@ fn long_echo_requests_are_answered_in_pieces() {
 
 /// RFC 1122 (4.1.3.1), RFC 1812 (4.3.2.8): Port Unreachable is rate-limited, and the limiter's state survives a thaw.
 #[test]
-fn refusals_are_limited() {
+fn icmp_errors_are_rate_limited() {
     for v6 in [false, true] {
         let mut stack = stack(false);
         let datagram = packet(v6, UDP, &[0; 100]);
@@ -194,7 +194,7 @@ fn refusals_are_limited() {
 
 /// RFC 792, RFC 8200 (4.5): a reassembly timeout is reported to the sender if the first fragment arrived.
 #[test]
-fn what_stays_incomplete_is_told_to_its_sender() {
+fn a_reassembly_timeout_sends_time_exceeded() {
     for (v6, seconds, kind) in [(false, 30, [11, 1]), (true, 60, [3, 1])] {
         let mut stack = stack(true);
         let pieces = cut(&packet(v6, UDP, &vec![3; 5000]));
@@ -214,7 +214,7 @@ fn what_stays_incomplete_is_told_to_its_sender() {
 
 /// A fragmented SYN to a closed port is reassembled and gets an RST.
 #[test]
-fn segments_may_come_in_pieces() {
+fn fragmented_segments_are_reassembled() {
     let mut stack = stack(true);
     let mut segment = vec![0u8; 1200];
     segment[..4].copy_from_slice(&[0x10, 0, 0, 80]);
@@ -226,7 +226,7 @@ fn segments_may_come_in_pieces() {
     for piece in cut(&packet(false, 6, &segment)) {
         assert_eq!(give(&mut stack, &piece), Handled::Taken);
     }
-    let answers = sent(&mut stack, NOW);
-    assert_eq!(answers.len(), 1);
-    assert_eq!((answers[0][9], answers[0][20 + 13] & 4), (6, 4), "a reset");
+    let replies = sent(&mut stack, NOW);
+    assert_eq!(replies.len(), 1);
+    assert_eq!((replies[0][9], replies[0][20 + 13] & 4), (6, 4), "a reset");
 }

@@ -13,7 +13,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// The request and the response of a scenario.
 struct Script {
     data: Vec<u8>,
-    answer: Vec<u8>,
+    response: Vec<u8>,
 }
 
 /// Opens a connection, exchanges a request and a response, and closes it. `moves` selects the side to freeze and thaw
@@ -23,8 +23,8 @@ fn run(seed: u64, link: Link, script: &Script, mut moves: impl FnMut(usize) -> O
     let listener = pair.listen(80, 4);
     let client = pair.connect(80);
     let mut server = None;
-    let (mut sent, mut answered) = (0, 0);
-    let (mut asked, mut heard) = (Vec::new(), Vec::new());
+    let (mut sent, mut responded) = (0, 0);
+    let (mut received_by_b, mut received_by_a) = (Vec::new(), Vec::new());
     let mut closed = [false, false];
     let limit = pair.now + Duration::from_secs(7200);
     let mut steps = 0;
@@ -42,17 +42,17 @@ fn run(seed: u64, link: Link, script: &Script, mut moves: impl FnMut(usize) -> O
             closed[0] = true;
             pair.a.tcp_shutdown(now, client, Shutdown::Write).expect("connected");
         }
-        heard.extend(pair.read(Side::A, client));
+        received_by_a.extend(pair.read(Side::A, client));
         if server.is_none() {
             server = pair.b.tcp_accept(now, listener);
         }
         if let Some(server) = server {
-            asked.extend(pair.read(Side::B, server));
+            received_by_b.extend(pair.read(Side::B, server));
             if pair.b.status(server).peer_closed && pair.b.status(server).readable == 0 {
-                if answered < script.answer.len() {
-                    answered += pair.write(Side::B, server, &script.answer[answered..]);
+                if responded < script.response.len() {
+                    responded += pair.write(Side::B, server, &script.response[responded..]);
                 }
-                if answered == script.answer.len() && !closed[1] {
+                if responded == script.response.len() && !closed[1] {
                     closed[1] = true;
                     pair.b.tcp_close(now, server);
                 }
@@ -64,8 +64,8 @@ fn run(seed: u64, link: Link, script: &Script, mut moves: impl FnMut(usize) -> O
             pair.b.tcp_close(now, listener);
         }
     }
-    assert_eq!(asked, script.data, "what B heard (seed {seed})");
-    assert_eq!(heard, script.answer, "what A heard (seed {seed})");
+    assert_eq!(received_by_b, script.data, "what B heard (seed {seed})");
+    assert_eq!(received_by_a, script.response, "what A heard (seed {seed})");
     assert!(over, "the connection didn't end (seed {seed})");
     assert_eq!(pair.a.sockets().count() + pair.b.sockets().count(), 0, "sockets are left (seed {seed})");
     let mut log = pair.log;
@@ -82,8 +82,8 @@ fn essence(log: &[Seen]) -> Vec<(Instant, Side, u32, u8, usize)> {
 }
 
 #[test]
-fn at_every_cut_of_a_clean_trace_the_same_segments_follow() {
-    let script = Script { data: stream(200_000, 1), answer: stream(150_000, 2) };
+fn a_thaw_at_any_step_on_a_clean_link_changes_no_segment() {
+    let script = Script { data: stream(200_000, 1), response: stream(150_000, 2) };
     let link = Link { cut: true, ..Link::default() };
     let (expected, steps) = run(1, link, &script, |_| None);
     for cut in 1..=steps {
@@ -95,9 +95,9 @@ fn at_every_cut_of_a_clean_trace_the_same_segments_follow() {
 }
 
 #[test]
-fn at_every_cut_of_a_bad_trace_the_stream_is_whole() {
+fn a_thaw_on_a_lossy_link_keeps_the_stream_intact() {
     for seed in 0..6 {
-        let script = Script { data: stream(60_000, seed), answer: stream(40_000, seed + 1) };
+        let script = Script { data: stream(60_000, seed), response: stream(40_000, seed + 1) };
         let link = Link {
             loss: 0.05,
             duplicate: 0.02,
@@ -114,8 +114,8 @@ fn at_every_cut_of_a_bad_trace_the_stream_is_whole() {
 }
 
 #[test]
-fn moving_all_the_time_harms_nothing() {
-    let script = Script { data: stream(300_000, 5), answer: stream(300_000, 6) };
+fn a_thaw_after_every_step_keeps_the_stream_intact() {
+    let script = Script { data: stream(300_000, 5), response: stream(300_000, 6) };
     run(9, Link { loss: 0.02, cut: true, ..Link::default() }, &script, |step| {
         Some(if step % 2 == 0 { Side::A } else { Side::B })
     });
@@ -144,7 +144,7 @@ fn a_frozen_stack_thaws_to_the_same_image() {
 }
 
 #[test]
-fn everything_is_said_at_once_after_a_thaw() {
+fn a_busy_connection_sends_an_ack_right_after_a_thaw() {
     let mut pair = Pair::new(4, Link::default());
     let (client, server, _) = pair.establish();
     pair.write(Side::A, client, &[1; 5000]);
@@ -159,7 +159,7 @@ fn everything_is_said_at_once_after_a_thaw() {
 }
 
 #[test]
-fn thousands_that_have_nothing_to_say_do_not_say_it_first() {
+fn acks_of_idle_connections_are_paced_after_a_thaw() {
     const MANY: usize = 300;
     let mut pair = Pair::new(4, Link::default());
     let listener = pair.listen(80, 512);
@@ -191,7 +191,7 @@ fn thousands_that_have_nothing_to_say_do_not_say_it_first() {
 }
 
 #[test]
-fn the_clock_of_the_target_may_say_anything() {
+fn timestamps_continue_on_a_different_driver_clock() {
     let mut pair = Pair::new(5, Link::default());
     let (client, server, _) = pair.establish();
     pair.write(Side::A, client, &[1; 5000]);
@@ -218,7 +218,7 @@ fn the_clock_of_the_target_may_say_anything() {
 }
 
 #[test]
-fn what_was_due_before_the_freeze_is_due_after_the_thaw() {
+fn a_timer_that_expired_before_the_freeze_fires_after_the_thaw() {
     let mut pair = Pair::new(5, Link::default());
     let (client, ..) = pair.establish();
     pair.write(Side::A, client, &[1; 500]);
@@ -245,7 +245,7 @@ fn timestamp(options: &[u8]) -> Option<u32> {
 }
 
 #[test]
-fn sockets_that_were_told_before_are_left_out_until_something_touches_them() {
+fn precopied_sockets_are_omitted_until_they_change() {
     let mut pair = Pair::new(4, Link::default());
     let listener = pair.listen(80, 16);
     let clients: Vec<_> = (0..8).map(|_| pair.connect(80)).collect();
@@ -295,7 +295,7 @@ fn sockets_that_were_told_before_are_left_out_until_something_touches_them() {
 
 /// A connection from a non-local address would make the image impossible to thaw, so `connect` must refuse it.
 #[test]
-fn nobody_speaks_for_another_host() {
+fn connect_from_a_non_local_address_fails() {
     let mut pair = Pair::new(7, Link::default());
     let id = pair.a.tcp_open();
     pair.a.tcp_set(pair.now, id, TcpOption::FreeBind(true)).expect("it can be set");

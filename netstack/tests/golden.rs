@@ -66,7 +66,7 @@ fn write_images() {
 }
 
 #[test]
-fn images_of_every_format_thaw_and_go_on() {
+fn images_of_every_format_thaw_and_run() {
     let mut count = 0;
     for entry in std::fs::read_dir(directory()).expect("the images are there") {
         let path = entry.expect("it can be read").path();

@@ -82,7 +82,7 @@ impl Host {
         bytes
     }
 
-    fn take_in(&mut self, packet: &[u8]) {
+    fn inject(&mut self, packet: &[u8]) {
         let packet = RxPacket { data: packet, checksum: Checksum::Verify, gso_size: None };
         self.wire.stack.handle_packet(self.wire.now, packet);
     }
@@ -126,19 +126,19 @@ fn open(wire: &mut Wire, listener: SocketId, options: &[u8]) -> (SocketId, u32) 
 }
 
 #[test]
-fn a_syn_flood_costs_a_backlog() {
+fn a_syn_flood_keeps_no_more_state_than_the_backlog() {
     const BACKLOG: u32 = 64;
     let _turn = turn();
     for mut host in Host::both(BACKLOG) {
         host.assert_serves();
         let before = MEMORY.allocated();
-        let mut answers = 0;
+        let mut replies = 0;
         for count in 0..40_000 {
             let syn = host.forge(raw(SYN, 0, 0).options(&MSS));
-            host.take_in(&syn);
+            host.inject(&syn);
             host.wire.now += Duration::from_micros(3);
             if count % 50 == 49 {
-                answers += host.drain();
+                replies += host.drain();
             }
             if count % 1000 == 999 {
                 host.assert_serves();
@@ -147,7 +147,7 @@ fn a_syn_flood_costs_a_backlog() {
         }
         let (half_open, _) = host.wire.stack.connections_without_socket();
         assert_eq!(half_open, BACKLOG as usize);
-        assert_eq!(answers, 40_000, "cookies are for everybody");
+        assert_eq!(replies, 40_000, "cookies are for everybody");
         // A legitimate client can still connect.
         host.connect(7000, &MSS);
         host.assert_serves();
@@ -155,7 +155,7 @@ fn a_syn_flood_costs_a_backlog() {
         // The reply queue is bounded even if the driver doesn't drain it.
         for _ in 0..40_000 {
             let syn = host.forge(raw(SYN, 0, 0).options(&MSS));
-            host.take_in(&syn);
+            host.inject(&syn);
         }
         assert!(grown(before) < 1 << 20, "{} bytes", grown(before));
         assert!(host.drain() <= 4096);
@@ -169,20 +169,20 @@ fn a_syn_flood_costs_a_backlog() {
 }
 
 #[test]
-fn acknowledgments_of_nothing_leave_nothing() {
+fn an_ack_flood_creates_no_state() {
     let _turn = turn();
     for mut host in Host::both(4) {
         // Overflow the SYN queue, so that the listener checks every stray ACK for a cookie.
         for _ in 0..10 {
             let syn = host.forge(raw(SYN, 0, 0).options(&MSS));
-            host.take_in(&syn);
+            host.inject(&syn);
         }
         host.assert_serves();
         let before = MEMORY.allocated();
         let sockets = host.wire.stack.sockets().count();
         for count in 0..40_000 {
             let ack = host.forge(raw(ACK, 0, 0).data(if count % 2 == 0 { b"" } else { b"x" }));
-            host.take_in(&ack);
+            host.inject(&ack);
             if count % 100 == 99 {
                 assert_eq!(host.drain(), 100, "each is refused");
             }
@@ -197,7 +197,7 @@ fn acknowledgments_of_nothing_leave_nothing() {
 }
 
 #[test]
-fn segments_beside_the_window_are_hardly_answered() {
+fn challenge_acks_are_rate_limited() {
     let _turn = turn();
     for mut host in Host::both(4) {
         host.assert_serves();
@@ -212,21 +212,21 @@ fn segments_beside_the_window_are_hardly_answered() {
             ("SYN", 40, |random| raw(SYN, random.below(60_000) as i64, 0)),
             ("ACK of the unsent", 40, |random| raw(ACK, 5, 100_000 + random.below(1 << 20) as i64)),
         ];
-        for (name, answers_max, forge) in kinds {
-            let mut answers = 0;
+        for (name, replies_max, forge) in kinds {
+            let mut replies = 0;
             for count in 0..10_000 {
                 let segment = forge(&mut host.random);
                 (host.wire.port, host.wire.iss) = (host.port, host.iss);
                 let bytes = host.wire.bytes(&segment);
-                host.take_in(&bytes);
+                host.inject(&bytes);
                 // Two seconds in all.
                 host.wire.now += Duration::from_micros(200);
-                answers += host.drain();
+                replies += host.drain();
                 if count % 1000 == 999 {
                     host.assert_serves();
                 }
             }
-            assert!(answers <= answers_max, "{name}: {answers} answers to 10,000 in 2 s");
+            assert!(replies <= replies_max, "{name}: {replies} answers to 10,000 in 2 s");
             assert_eq!(host.wire.state(host.honest), State::Established, "{name}");
         }
         assert!(grown(before) < 16 << 10, "{} bytes", grown(before));
@@ -235,7 +235,7 @@ fn segments_beside_the_window_are_hardly_answered() {
 
 /// Sends every other byte of a window, which creates the maximum number of out-of-order ranges.
 #[test]
-fn islands_in_the_window_are_bounded_and_joined() {
+fn out_of_order_ranges_are_bounded_and_merged() {
     const LEN: usize = 60_000;
     let _turn = turn();
     for mut host in Host::both(4) {
@@ -244,7 +244,7 @@ fn islands_in_the_window_are_bounded_and_joined() {
         let byte = |at: usize| (at % 251) as u8;
         for at in (1..LEN).step_by(2).rev() {
             let bytes = host.wire.bytes(&raw(ACK, 1 + at as i64, 1).data(&[byte(at)]));
-            host.take_in(&bytes);
+            host.inject(&bytes);
             host.drain();
         }
         assert!(grown(before) < 512 << 10, "{} bytes", grown(before));
@@ -262,7 +262,7 @@ fn islands_in_the_window_are_bounded_and_joined() {
 
 /// If overlapping segments have different content, each delivered byte must be one that was sent for its offset.
 #[test]
-fn contradictions_are_settled() {
+fn conflicting_overlaps_yield_one_consistent_stream() {
     const LEN: usize = 20_000;
     let _turn = turn();
     for mut host in Host::both(4) {
@@ -293,7 +293,7 @@ fn contradictions_are_settled() {
 
 /// CVE-2019-11477 to 11479: a minimal MSS, and SACK blocks that split the data in flight at every other byte.
 #[test]
-fn reports_that_split_everything_are_bounded() {
+fn sack_scoreboard_fragmentation_is_bounded() {
     const LEN: usize = 600_000;
     let _turn = turn();
     for mut host in Host::both(4) {
@@ -333,7 +333,7 @@ fn reports_that_split_everything_are_bounded() {
             write(&mut host);
             host.wire.now += Duration::from_millis(1);
             let bytes = host.wire.bytes(&raw(ACK, 1, acknowledged).window(u16::MAX));
-            host.take_in(&bytes);
+            host.inject(&bytes);
             packets += send(&mut host, &mut reached);
             assert!(packets < 20_000, "the window does not open");
         }
@@ -341,7 +341,7 @@ fn reports_that_split_everything_are_bounded() {
             let left = iss.wrapping_add(acknowledged as u32 + 1 + index * 2 % 60_000);
             let block = [&[1, 1, 5, 10][..], &left.to_be_bytes(), &left.wrapping_add(1).to_be_bytes()].concat();
             let bytes = host.wire.bytes(&raw(ACK, 1, acknowledged).window(u16::MAX).options(&block));
-            host.take_in(&bytes);
+            host.inject(&bytes);
             packets += send(&mut host, &mut reached);
         }
         assert!(grown(before) < 8 << 20, "{} bytes", grown(before));
@@ -353,7 +353,7 @@ fn reports_that_split_everything_are_bounded() {
             write(&mut host);
             send(&mut host, &mut reached);
             let bytes = host.wire.bytes(&raw(ACK, 1, reached).window(u16::MAX));
-            host.take_in(&bytes);
+            host.inject(&bytes);
             host.wire.now += Duration::from_millis(10);
             host.wire.stack.handle_timeout(host.wire.now);
         }
@@ -363,7 +363,7 @@ fn reports_that_split_everything_are_bounded() {
 
 /// A peer that keeps advertising a window of one byte.
 #[test]
-fn a_window_of_bytes_costs_the_peer_only() {
+fn a_tiny_window_causes_bounded_work() {
     let _turn = turn();
     for mut host in Host::both(4) {
         let id = host.connect(7000, &MSS);
@@ -389,7 +389,7 @@ fn a_window_of_bytes_costs_the_peer_only() {
 
 /// Sockstress: the program has closed the socket, and the peer advertises a zero window forever.
 #[test]
-fn an_orphan_does_not_wait_for_ever() {
+fn an_orphan_facing_a_zero_window_times_out() {
     let _turn = turn();
     for mut host in Host::both(4) {
         let sockets = host.wire.stack.sockets().count();
@@ -436,7 +436,7 @@ fn fragment(host: &mut Host, source: IpAddr, name: u32, offset: u16, more: bool,
 }
 
 #[test]
-fn fragments_that_never_become_whole_are_bounded() {
+fn incomplete_datagrams_use_bounded_memory() {
     let _turn = turn();
     for mut host in Host::both(4) {
         host.assert_serves();
@@ -444,7 +444,7 @@ fn fragments_that_never_become_whole_are_bounded() {
         for name in 0..20_000u32 {
             let source = host.forged();
             let packet = fragment(&mut host, source, name, 1 + (name % 100) as u16, true, &[0x44; 1400]);
-            host.take_in(&packet);
+            host.inject(&packet);
             if name % 1000 == 999 {
                 host.assert_serves();
             }
@@ -454,7 +454,7 @@ fn fragments_that_never_become_whole_are_bounded() {
         for name in 0..20_000u32 {
             let source = host.forged();
             let packet = fragment(&mut host, source, name, 1, true, &[0x44; 8]);
-            host.take_in(&packet);
+            host.inject(&packet);
         }
         assert!(grown(before) < 8 << 20, "{} bytes", grown(before));
         host.assert_serves();
@@ -485,7 +485,7 @@ fn fragments_that_overlap_or_reach_too_far_are_dropped() {
             for &(offset, more, len) in *pattern {
                 let data = vec![0x55; len];
                 let packet = fragment(&mut host, peer, round as u32, offset, more, &data);
-                host.take_in(&packet);
+                host.inject(&packet);
             }
             if round % 500 == 499 {
                 host.drain();
@@ -501,7 +501,7 @@ fn fragments_that_overlap_or_reach_too_far_are_dropped() {
         let segment = whole[host.wire.family.header()..].to_vec();
         for (offset, more, range) in [(8, false, 64..segment.len()), (0, true, 0..64)] {
             let packet = fragment(&mut host, peer, 99_999, offset, more, &segment[range]);
-            host.take_in(&packet);
+            host.inject(&packet);
         }
         assert_eq!(host.wire.read(host.honest), [0x66; 100]);
         host.received += 100;

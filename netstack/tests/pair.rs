@@ -58,7 +58,7 @@ fn close_all(pair: &mut Pair, client: SocketId, server: SocketId, listener: Sock
 }
 
 #[test]
-fn a_connection_lives_and_dies() {
+fn a_connection_opens_transfers_and_closes() {
     for mut pair in Pair::both(1, Link::default()) {
         let (client, server, listener) = pair.establish();
         let (local, remote) = pair.a.tcp_endpoints(client);
@@ -98,7 +98,7 @@ fn bulk_fills_the_pipe() {
 }
 
 #[test]
-fn super_packets_carry_a_bulk_stream() {
+fn a_bulk_stream_uses_gso_packets() {
     for mut pair in Pair::both(4, Link { delay: Duration::from_micros(20), ..Link::default() }) {
         let (client, server, _) = pair.establish();
         transfer(&mut pair, Side::A, client, server, &stream(32 << 20, 0), 60 * SECOND);
@@ -129,7 +129,7 @@ fn lossy_links_deliver_everything_once() {
 }
 
 #[test]
-fn one_percent_loss_is_survived_at_speed() {
+fn throughput_stays_high_with_light_loss() {
     let link = Link { rate: Some(100_000_000), loss: 0.001, cut: true, ..Link::default() };
     let mut pair = Pair::new(5, link);
     let (client, server, _) = pair.establish();
@@ -140,7 +140,7 @@ fn one_percent_loss_is_survived_at_speed() {
 }
 
 #[test]
-fn a_full_receiver_stops_the_sender_and_lets_it_go_on() {
+fn a_full_receive_buffer_blocks_the_sender_until_it_is_read() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.6.1
     //= type=test
     //# A TCP implementation MAY keep its offered receive window closed indefinitely (MAY-8).
@@ -173,7 +173,7 @@ fn a_full_receiver_stops_the_sender_and_lets_it_go_on() {
 }
 
 #[test]
-fn the_backlog_bounds_what_waits() {
+fn the_backlog_limits_the_accept_queue() {
     // Disable SYN cookies, with which the excess clients would consider themselves connected.
     for (a, b) in [("10.0.0.1", "10.0.0.2"), ("fd00::1", "fd00::2")] {
         let b = Config { syn_cookies: false, ..config(b) };
@@ -203,7 +203,7 @@ fn the_backlog_bounds_what_waits() {
 }
 
 #[test]
-fn nobody_listens() {
+fn connect_to_a_closed_port_is_refused() {
     for mut pair in Pair::both(8, Link::default()) {
         let client = pair.connect(81);
         pair.run_for(SECOND);
@@ -215,7 +215,7 @@ fn nobody_listens() {
 }
 
 #[test]
-fn nobody_is_there() {
+fn connect_to_a_silent_host_times_out() {
     for mut pair in Pair::both(9, Link { loss: 1.0, ..Link::default() }) {
         let client = pair.connect(80);
         pair.run_for(300 * SECOND);
@@ -228,7 +228,7 @@ fn nobody_is_there() {
 }
 
 #[test]
-fn reset_keeps_what_was_received() {
+fn received_data_stays_readable_after_a_reset() {
     for mut pair in Pair::both(10, Link::default()) {
         let (client, server, _) = pair.establish();
         pair.write(Side::A, client, b"last words");
@@ -246,7 +246,7 @@ fn reset_keeps_what_was_received() {
 }
 
 #[test]
-fn half_closed_either_way() {
+fn a_half_closed_connection_still_receives() {
     for mut pair in Pair::both(11, Link::default()) {
         let (client, server, _) = pair.establish();
         let now = pair.now;
@@ -368,7 +368,7 @@ fn user_timeout_ends_a_stalled_connection() {
 }
 
 #[test]
-fn a_dead_peer_is_given_up_after_fifteen_minutes() {
+fn a_dead_peer_times_out_after_fifteen_minutes() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.3
     //= type=test
     //# The following procedure MUST be used to handle excessive retransmissions of data segments (MUST-20):
@@ -425,7 +425,7 @@ fn nagle_cork_and_nodelay() {
 }
 
 #[test]
-fn loopback_stays_inside() {
+fn loopback_packets_never_reach_the_link() {
     let both =
         Config { addresses: vec!["10.0.0.1".parse().unwrap(), "fd00::1".parse().unwrap()], ..config("10.0.0.1") };
     let mut pair = Pair::with(20, Link::default(), both, config("10.0.0.2"));
@@ -461,7 +461,7 @@ fn loopback_stays_inside() {
 }
 
 #[test]
-fn ports_are_given_as_linux_does() {
+fn bind_conflicts_match_linux() {
     //= https://www.rfc-editor.org/rfc/rfc6056#section-3.3.3
     //= type=test
     //# Ephemeral ports are chosen by a keyed hash of the peer and a counter.
@@ -505,7 +505,7 @@ fn idle_connections_hold_no_buffers() {
 }
 
 #[test]
-fn an_outage_leaves_no_trace() {
+fn a_connection_recovers_fully_from_an_outage() {
     for mut pair in Pair::both(23, Link::default()) {
         let (client, server, _) = pair.establish();
         transfer(&mut pair, Side::A, client, server, &stream(1 << 20, 0), 60 * SECOND);

@@ -36,7 +36,7 @@ fn transfer(pair: &mut Pair, sender: SocketId, receiver: SocketId, len: usize) {
 }
 
 #[test]
-fn a_black_hole_is_left_and_the_path_measured() {
+fn probing_finds_the_path_mtu_after_a_black_hole() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.3
     //= type=test
     //# The value of R1 SHOULD correspond to at least 3 retransmissions, at the current RTO (SHLD-10).
@@ -76,7 +76,7 @@ fn a_black_hole_is_left_and_the_path_measured() {
 }
 
 #[test]
-fn a_probe_that_is_lost_is_no_congestion() {
+fn a_lost_probe_does_not_reduce_cwnd() {
     //= https://www.rfc-editor.org/rfc/rfc4821#section-7.5
     //= type=test
     //# The loss of a probe alone is no sign of congestion.
@@ -103,7 +103,7 @@ fn a_probe_that_is_lost_is_no_congestion() {
 }
 
 #[test]
-fn an_outage_leaves_the_size_as_it_was() {
+fn the_path_mtu_is_restored_after_an_outage() {
     let (mut pair, widest) = pair(false);
     let (client, server, _) = pair.establish();
     transfer(&mut pair, client, server, 100_000);
@@ -123,7 +123,7 @@ fn an_outage_leaves_the_size_as_it_was() {
 }
 
 #[test]
-fn what_icmp_claims_is_checked() {
+fn packet_too_big_messages_are_validated() {
     //= https://www.rfc-editor.org/rfc/rfc1191#section-3
     //= type=test
     //# What an ICMP message claims is checked against what is in flight, and never raises the size.

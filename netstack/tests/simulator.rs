@@ -22,11 +22,11 @@ fn simulate(seeds: impl Iterator<Item = u64>, change: impl Fn(&mut Plan)) -> Tal
             Ok(Err(what)) => panic!("seed {seed}: {what}"),
             Err(_) => panic!("seed {seed} panicked, see above"),
         };
-        assert!(tally.whole + tally.aborted + tally.gave_up >= tally.connections, "seed {seed}: {tally:?}");
+        assert!(tally.whole + tally.aborted + tally.failed >= tally.connections, "seed {seed}: {tally:?}");
         all.connections += tally.connections;
         all.whole += tally.whole;
         all.aborted += tally.aborted;
-        all.gave_up += tally.gave_up;
+        all.failed += tally.failed;
         all.segments += tally.segments;
         all.bytes += tally.bytes;
     }
@@ -42,7 +42,7 @@ fn connections_over_bad_links() {
     };
     let tally = simulate(seeds, |_| {});
     // Each abort also causes one failure on the other side.
-    let broken = tally.gave_up.saturating_sub(tally.aborted);
+    let broken = tally.failed.saturating_sub(tally.aborted);
     assert!(broken * 20 <= tally.connections.max(20), "too many connections broke: {tally:?}");
 }
 
@@ -54,5 +54,5 @@ fn connections_over_a_good_link() {
         plan.mtu_change = None;
         plan.rate = None;
     });
-    assert!(tally.gave_up <= 2 * tally.aborted, "{tally:?}");
+    assert!(tally.failed <= 2 * tally.aborted, "{tally:?}");
 }

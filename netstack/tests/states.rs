@@ -9,7 +9,7 @@ use harness::{ACK, FIN, RST, SYN};
 use netstack::{Checksum, RxPacket, Shutdown, SocketError, Stack, State};
 
 #[test]
-fn listen_answers_what_it_should() {
+fn a_listener_accepts_only_plain_syns() {
     for mut wire in Wire::both() {
         wire.listen(5);
         assert_eq!(short(&wire.send(raw(ACK, 5, 77))), [(RST, 77, 0, 0)], "an ACK out of the blue");
@@ -97,7 +97,7 @@ fn syn_ack_mirrors_the_options() {
 }
 
 #[test]
-fn ecn_is_agreed_if_asked() {
+fn ecn_is_negotiated_on_request() {
     //= https://www.rfc-editor.org/rfc/rfc3168#section-6.1.1
     //= type=test
     //# An opener asks by ECE and CWR; the peer agrees by ECE alone, and only if it was asked.
@@ -160,7 +160,7 @@ fn syns_of_an_established_connection_are_challenged() {
 }
 
 #[test]
-fn acknowledgments_must_make_sense() {
+fn segments_with_unacceptable_acks_are_dropped() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.10.7.4
     //= type=test
     //# RFC 5961 [9], Section 5 describes a potential blind data injection attack, and mitigation that implementations
@@ -179,7 +179,7 @@ fn acknowledgments_must_make_sense() {
 }
 
 #[test]
-fn old_segments_are_told_by_their_timestamps() {
+fn paws_rejects_old_segments() {
     //= https://www.rfc-editor.org/rfc/rfc7323#section-5.3
     //= type=test
     //# A segment with a timestamp older than TS.Recent is acknowledged and dropped.
@@ -271,7 +271,7 @@ fn the_window_closes_and_opens() {
 }
 
 #[test]
-fn an_initial_retransmission_is_by_the_clock_and_backs_off() {
+fn the_rto_backs_off_exponentially() {
     //= https://www.rfc-editor.org/rfc/rfc6298#section-5.4
     //= type=test
     //# When it expires the earliest segment is sent again.
@@ -293,7 +293,7 @@ fn an_initial_retransmission_is_by_the_clock_and_backs_off() {
 }
 
 #[test]
-fn three_reports_beyond_a_hole_bring_a_retransmission() {
+fn three_sacked_segments_trigger_fast_retransmit() {
     //= https://www.rfc-editor.org/rfc/rfc8985#section-9.2
     //= type=test
     //# MUST NOT be used with RACK-TLP
@@ -370,7 +370,7 @@ fn this_side_closes_first() {
 }
 
 #[test]
-fn a_fin_that_was_repeated_during_a_move_is_answered_once() {
+fn a_fin_retransmitted_during_a_pause_is_acknowledged_once() {
     for mut wire in Wire::both() {
         let id = wire.established();
         wire.stack.tcp_shutdown(wire.now, id, Shutdown::Write).unwrap();
@@ -403,7 +403,7 @@ fn both_close_at_once() {
 }
 
 #[test]
-fn keepalive_probes_are_answered() {
+fn keepalive_probes_are_acknowledged() {
     for mut wire in Wire::both() {
         wire.established();
         assert_eq!(short(&wire.send(raw(ACK, 0, 1))), [(ACK, 1, 1, 0)], "Linux's, without a byte");
@@ -468,7 +468,7 @@ fn a_smaller_path_is_learned_from_icmp() {
 }
 
 #[test]
-fn a_flood_is_met_with_cookies() {
+fn a_syn_flood_triggers_syn_cookies() {
     //= https://www.rfc-editor.org/rfc/rfc4987#section-3.3
     //= type=test
     //# The half-open connections of a listener are bounded.
@@ -491,10 +491,10 @@ fn a_flood_is_met_with_cookies() {
         assert_eq!(wire.stack.connections_without_socket(), (3, 0), "no more state than the backlog");
         // A real client connects during the flood.
         wire.port = 5000;
-        let answer = wire.syn(&options);
+        let reply = wire.syn(&options);
         if timestamps {
-            let at = answer.options.windows(2).position(|pair| pair == [8, 10]).expect("timestamps");
-            let value: [u8; 4] = answer.options[at + 2..at + 6].try_into().unwrap();
+            let at = reply.options.windows(2).position(|pair| pair == [8, 10]).expect("timestamps");
+            let value: [u8; 4] = reply.options[at + 2..at + 6].try_into().unwrap();
             let mut ack = raw(ACK, 1, 1).data(b"hello");
             wire.timestamps = false;
             ack.options = [&[1, 1, 8, 10][..], &1001u32.to_be_bytes(), &value].concat();

@@ -11,17 +11,17 @@ const DEPTH_MAX: usize = 48;
 
 /// Generates a value from `bytes`. Returns `None` if the type rejects it, for example because a number is out of range.
 pub(crate) fn make<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    T::deserialize(&mut Maker { script: Script::new(bytes), depth: 0 }).ok()
+    T::deserialize(&mut Generator { script: Script::new(bytes), depth: 0 }).ok()
 }
 
-struct Maker<'a> {
+struct Generator<'a> {
     script: Script<'a>,
     depth: usize,
 }
 
 type Error = de::value::Error;
 
-impl Maker<'_> {
+impl Generator<'_> {
     fn count(&mut self) -> usize {
         if self.depth > DEPTH_MAX / 2 || self.script.is_empty() { 0 } else { usize::from(self.script.byte() % 5) }
     }
@@ -49,7 +49,7 @@ impl Maker<'_> {
 
 /// Generates the elements of a sequence, map, struct or enum variant.
 struct Parts<'m, 'a> {
-    maker: &'m mut Maker<'a>,
+    generator: &'m mut Generator<'a>,
     left: usize,
     fields: Option<&'static [&'static str]>,
 }
@@ -60,7 +60,7 @@ impl<'de> de::SeqAccess<'de> for Parts<'_, '_> {
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Error> {
         let Some(left) = self.left.checked_sub(1) else { return Ok(None) };
         self.left = left;
-        self.maker.deeper(|maker| seed.deserialize(maker)).map(Some)
+        self.generator.deeper(|generator| seed.deserialize(generator)).map(Some)
     }
 }
 
@@ -72,12 +72,12 @@ impl<'de> de::MapAccess<'de> for Parts<'_, '_> {
         self.left = left;
         match self.fields.and_then(|fields| fields.get(fields.len() - 1 - left)) {
             Some(&name) => seed.deserialize(StrDeserializer::<Error>::new(name)).map(Some),
-            None => self.maker.deeper(|maker| seed.deserialize(maker)).map(Some),
+            None => self.generator.deeper(|generator| seed.deserialize(generator)).map(Some),
         }
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
-        self.maker.deeper(|maker| seed.deserialize(maker))
+        self.generator.deeper(|generator| seed.deserialize(generator))
     }
 }
 
@@ -86,7 +86,7 @@ impl<'de> de::EnumAccess<'de> for Parts<'_, '_> {
     type Variant = Self;
 
     fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Self), Error> {
-        let number = u32::from(self.maker.script.byte()) % u32::try_from(self.left.max(1)).unwrap_or(1);
+        let number = u32::from(self.generator.script.byte()) % u32::try_from(self.left.max(1)).unwrap_or(1);
         let deserializer: U32Deserializer<Error> = number.into_deserializer();
         Ok((seed.deserialize(deserializer)?, self))
     }
@@ -100,15 +100,15 @@ impl<'de> de::VariantAccess<'de> for Parts<'_, '_> {
     }
 
     fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, Error> {
-        self.maker.deeper(|maker| seed.deserialize(maker))
+        self.generator.deeper(|generator| seed.deserialize(generator))
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_seq(Parts { maker: self.maker, left: len, fields: None })
+        visitor.visit_seq(Parts { generator: self.generator, left: len, fields: None })
     }
 
     fn struct_variant<V: Visitor<'de>>(self, fields: &'static [&'static str], visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_map(Parts { maker: self.maker, left: fields.len(), fields: Some(fields) })
+        visitor.visit_map(Parts { generator: self.generator, left: fields.len(), fields: Some(fields) })
     }
 }
 
@@ -120,7 +120,7 @@ macro_rules! numbers {
     };
 }
 
-impl<'de> de::Deserializer<'de> for &mut Maker<'_> {
+impl<'de> de::Deserializer<'de> for &mut Generator<'_> {
     type Error = Error;
 
     fn is_human_readable(&self) -> bool {
@@ -165,7 +165,7 @@ impl<'de> de::Deserializer<'de> for &mut Maker<'_> {
         if self.script.is_empty() || self.depth > DEPTH_MAX / 2 || self.script.byte() & 1 == 0 {
             return visitor.visit_none();
         }
-        self.deeper(|maker| visitor.visit_some(maker))
+        self.deeper(|generator| visitor.visit_some(generator))
     }
 
     fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -177,16 +177,16 @@ impl<'de> de::Deserializer<'de> for &mut Maker<'_> {
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, _name: &'static str, visitor: V) -> Result<V::Value, Error> {
-        self.deeper(|maker| visitor.visit_newtype_struct(maker))
+        self.deeper(|generator| visitor.visit_newtype_struct(generator))
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let left = self.count();
-        visitor.visit_seq(Parts { maker: self, left, fields: None })
+        visitor.visit_seq(Parts { generator: self, left, fields: None })
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_seq(Parts { maker: self, left: len, fields: None })
+        visitor.visit_seq(Parts { generator: self, left: len, fields: None })
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
@@ -200,7 +200,7 @@ impl<'de> de::Deserializer<'de> for &mut Maker<'_> {
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let left = self.count();
-        visitor.visit_map(Parts { maker: self, left, fields: None })
+        visitor.visit_map(Parts { generator: self, left, fields: None })
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -209,7 +209,7 @@ impl<'de> de::Deserializer<'de> for &mut Maker<'_> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        visitor.visit_map(Parts { maker: self, left: fields.len(), fields: Some(fields) })
+        visitor.visit_map(Parts { generator: self, left: fields.len(), fields: Some(fields) })
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -218,7 +218,7 @@ impl<'de> de::Deserializer<'de> for &mut Maker<'_> {
         variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        visitor.visit_enum(Parts { maker: self, left: variants.len(), fields: None })
+        visitor.visit_enum(Parts { generator: self, left: variants.len(), fields: None })
     }
 
     fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {

@@ -16,7 +16,7 @@ fn read<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 }
 
 /// Asserts that `value` round-trips through both encodings.
-fn comes_back<T: Serialize + DeserializeOwned>(value: &T) {
+fn assert_round_trip<T: Serialize + DeserializeOwned>(value: &T) {
     let packed = codec::to_vec(value).expect("it can be written");
     let again: T = codec::from_slice(&packed).expect("it can be read");
     let plain = rmp_serde::to_vec_named(value).expect("it can be written");
@@ -30,7 +30,7 @@ fn comes_back<T: Serialize + DeserializeOwned>(value: &T) {
 fn image<T: Serialize + DeserializeOwned>(data: &[u8]) -> Option<T> {
     let (&how, rest) = data.split_first()?;
     let value: T = if how == 0 { read(rest)? } else { generate::make(rest)? };
-    comes_back(&value);
+    assert_round_trip(&value);
     Some(value)
 }
 

@@ -120,11 +120,11 @@ impl Subject {
             count += 1;
             assert!(count < PACKETS_MAX, "it never stops sending");
             assert!(bytes.len() <= 65_575, "a packet of {} bytes", bytes.len());
-            let told = match bytes[0] >> 4 {
+            let header_total = match bytes[0] >> 4 {
                 4 => usize::from(u16::from_be_bytes([bytes[2], bytes[3]])),
                 _ => 40 + usize::from(u16::from_be_bytes([bytes[4], bytes[5]])),
             };
-            assert_eq!(told, bytes.len(), "the length in the header");
+            assert_eq!(header_total, bytes.len(), "the length in the header");
             let is_tcp = if bytes[0] >> 4 == 4 { bytes[9] == 6 } else { bytes[6] == 6 };
             if !is_tcp || (bytes[0] >> 4 == 6) != self.v6 {
                 continue;
@@ -146,7 +146,7 @@ impl Subject {
         while self.stack.poll_foreign().is_some() {}
     }
 
-    fn take_in(&mut self, packet: &[u8], gso_size: Option<u16>) {
+    fn inject(&mut self, packet: &[u8], gso_size: Option<u16>) {
         self.stack.handle_packet(self.now, RxPacket { data: packet, checksum: Checksum::Verified, gso_size });
         self.drain();
     }
@@ -223,7 +223,7 @@ impl Subject {
         tcp.resize(20 + padded, 0);
         tcp.resize(20 + padded + len, 0x5a);
         let packet = self.ip(6, &tcp, traffic_class);
-        self.take_in(&packet, gso_size);
+        self.inject(&packet, gso_size);
     }
 
     fn fragment(&mut self, script: &mut Script<'_>) {
@@ -249,7 +249,7 @@ impl Subject {
             packet[6..8].copy_from_slice(&(offset | u16::from(more) << 13).to_be_bytes());
             packet
         };
-        self.take_in(&packet, None);
+        self.inject(&packet, None);
     }
 
     fn program(&mut self, script: &mut Script<'_>) {
@@ -312,7 +312,7 @@ impl Subject {
     }
 
     /// Freezes and thaws the stack, which must accept its own image.
-    fn move_on(&mut self) {
+    fn freeze_and_thaw(&mut self) {
         let mut image = self.stack.freeze(self.now);
         if self.writes {
             let bytes = codec::to_vec(&image).expect("an image can be written");
@@ -324,7 +324,7 @@ impl Subject {
     }
 
     /// Queries the status and `TCP_INFO` of every socket.
-    fn look(&self) {
+    fn query_sockets(&self) {
         for id in self.stack.sockets() {
             let status = self.stack.status(id);
             assert!(status.state != State::Closed || status.unsent == 0, "{status:?}");
@@ -344,24 +344,24 @@ impl Subject {
                 8 => {
                     let len = usize::from(script.byte());
                     let packet = script.take(len);
-                    self.take_in(packet, None);
+                    self.inject(packet, None);
                 }
                 9 => {
                     let protocol = script.byte();
                     let len = usize::from(script.byte());
                     let packet = self.ip(protocol, script.take(len), 0);
-                    self.take_in(&packet, None);
+                    self.inject(&packet, None);
                 }
                 10 | 11 => self.wait(Duration::from_millis(u64::from(script.half()))),
                 12..=14 => self.program(script),
                 _ if moves < MOVES_MAX => {
                     moves += 1;
-                    self.move_on();
+                    self.freeze_and_thaw();
                 }
                 _ => {}
             }
         }
-        self.look();
+        self.query_sockets();
         // The timers must still work after any input.
         for _ in 0..4 {
             let Some(next) = self.stack.poll_timeout() else { break };
@@ -375,15 +375,15 @@ pub fn packets(data: &[u8]) {
     let mut script = Script::new(data);
     let mut subject = Subject::zoo(script.byte());
     subject.play(&mut script);
-    subject.move_on();
-    subject.look();
+    subject.freeze_and_thaw();
+    subject.query_sockets();
 }
 
 /// Fuzzes TCP options: after a byte of flags, 40 bytes go into a SYN and the remainder into the following segments.
 pub fn options(data: &[u8]) {
     let mut subject = handshake(data);
-    subject.move_on();
-    subject.look();
+    subject.freeze_and_thaw();
+    subject.query_sockets();
 }
 
 /// Connects to a listener with the TCP options in `data`, and exchanges some data. If the handshake succeeds, the
@@ -442,9 +442,9 @@ pub fn fragments(data: &[u8]) {
         }
         subject.fragment(&mut script);
     }
-    subject.move_on();
+    subject.freeze_and_thaw();
     subject.wait(Duration::from_secs(120));
-    subject.look();
+    subject.query_sockets();
 }
 
 #[cfg(test)]

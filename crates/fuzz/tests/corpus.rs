@@ -50,7 +50,7 @@ fn mutate(random: &mut Random, input: &[u8], other: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn the_corpus_and_its_neighbours_find_nothing() {
+fn the_corpus_and_its_mutations_cause_no_panic() {
     for (name, target) in fuzz::TARGETS {
         let corpus = corpus(name);
         assert!(!corpus.is_empty(), "{name} has no corpus");

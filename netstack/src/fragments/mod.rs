@@ -35,7 +35,7 @@ const PAYLOAD_MAX: usize = 65_535;
 
 /// Identifies the datagram that a fragment belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-struct Name {
+struct DatagramId {
     source: IpAddr,
     destination: IpAddr,
     /// `None` for IPv6, where the protocol is not part of the key (RFC 8200, 4.5).
@@ -46,7 +46,7 @@ struct Name {
 /// An incomplete datagram.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Partial {
-    name: Name,
+    name: DatagramId,
     expires_at: Instant,
     /// The headers and first payload bytes of the fragment at offset 0; empty until that fragment arrives.
     #[serde(with = "serde_bytes")]
@@ -90,7 +90,7 @@ pub(crate) enum Added {
 #[derive(Debug, Default)]
 pub(crate) struct Fragments {
     partial: Slab<Partial>,
-    by_name: BTreeMap<Name, u32>,
+    by_id: BTreeMap<DatagramId, u32>,
     timers: TimerQueue,
     memory: usize,
     memory_of: HashMap<IpAddr, usize>,
@@ -101,7 +101,7 @@ impl Fragments {
     pub(crate) fn thaw(partial: Slab<Partial>) -> Fragments {
         let mut fragments = Fragments::default();
         for (index, datagram) in partial.iter() {
-            fragments.by_name.insert(datagram.name, index);
+            fragments.by_id.insert(datagram.name, index);
             fragments.timers.at_latest(index, datagram.expires_at);
             fragments.memory += datagram.memory();
             *fragments.memory_of.entry(datagram.name.source).or_default() += datagram.memory();
@@ -131,9 +131,9 @@ impl Fragments {
     fn remove(&mut self, index: u32) -> Option<Partial> {
         self.timers.remove(index);
         let partial = self.partial.remove(index)?;
-        self.by_name.remove(&partial.name);
+        self.by_id.remove(&partial.name);
         self.release(partial.name.source, partial.memory());
-        if self.by_name.is_empty() {
+        if self.by_id.is_empty() {
             // Free the memory that the tables may have grown to during a flood.
             *self = Fragments::default();
         }
@@ -180,19 +180,19 @@ impl Fragments {
         if data.is_empty() || counted > PAYLOAD_MAX || fragment.header_len > HEADER_MAX {
             return Added::Pending;
         }
-        let name = Name {
+        let name = DatagramId {
             source: datagram.source,
             destination: datagram.destination,
             protocol: (!v6).then_some(datagram.protocol),
             identification: fragment.identification,
         };
-        let known = self.by_name.get(&name).copied();
+        let known = self.by_id.get(&name).copied();
         let placed = known.and_then(|index| self.partial.get(index)).map(|partial| partial.place(fragment, end));
         let at = match placed {
             None => 0,
-            Some(Place::At(at)) => at,
-            Some(Place::Repeated) => return Added::Pending,
-            Some(Place::Conflict) => {
+            Some(Position::At(at)) => at,
+            Some(Position::Repeated) => return Added::Pending,
+            Some(Position::Conflict) => {
                 known.and_then(|index| self.remove(index));
                 return Added::Pending;
             }
@@ -226,7 +226,7 @@ impl Fragments {
         }
     }
 
-    fn begin(&mut self, now: Instant, name: Name) -> u32 {
+    fn begin(&mut self, now: Instant, name: DatagramId) -> u32 {
         let expires_at = now + if name.source.is_ipv6() { LIFETIME_V6 } else { LIFETIME_V4 };
         let index = self.partial.insert(|_, _| Partial {
             name,
@@ -239,14 +239,14 @@ impl Fragments {
             pieces: Vec::new(),
             marks: 0,
         });
-        self.by_name.insert(name, index);
+        self.by_id.insert(name, index);
         self.timers.at_latest(index, expires_at);
         index
     }
 }
 
 /// The position of a new fragment among the stored ones.
-enum Place {
+enum Position {
     At(usize),
     /// The fragment is a duplicate.
     Repeated,
@@ -260,12 +260,12 @@ impl Partial {
         pieces + OVERHEAD_OF_DATAGRAM
     }
 
-    fn place(&self, fragment: &Fragment, end: usize) -> Place {
+    fn place(&self, fragment: &Fragment, end: usize) -> Position {
         let start = fragment.offset;
         let at = self.pieces.partition_point(|piece| piece.offset <= start);
         let before = at.checked_sub(1).map(|before| &self.pieces[before]);
         if before.is_some_and(|piece| end <= piece.end()) {
-            return Place::Repeated;
+            return Position::Repeated;
         }
         let beyond = match (self.total, fragment.more) {
             (Some(total), true) => end > total,
@@ -275,7 +275,7 @@ impl Partial {
         };
         let overlaps = before.is_some_and(|piece| piece.end() > start)
             || self.pieces.get(at).is_some_and(|piece| piece.offset < end);
-        if beyond || overlaps { Place::Conflict } else { Place::At(at) }
+        if beyond || overlaps { Position::Conflict } else { Position::At(at) }
     }
 
     fn is_whole(&self) -> bool {
@@ -297,7 +297,7 @@ impl Partial {
             packet.extend_from_slice(&piece.data);
         }
         let mark = (self.marks & CE != 0).then_some(ip::ECN_CE);
-        ip::make_whole(&mut packet, self.header_len, self.next_at, self.next, mark).then_some(packet)
+        ip::finish_reassembly(&mut packet, self.header_len, self.next_at, self.next, mark).then_some(packet)
     }
 
     /// Checks the invariants of a datagram read from an image.

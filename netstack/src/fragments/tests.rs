@@ -38,13 +38,13 @@ fn content(packet: &[u8]) -> (IpAddr, IpAddr, u8, Vec<u8>) {
 
 fn assert_empty(fragments: &Fragments) {
     assert_eq!((fragments.partial.len(), fragments.memory, fragments.next_timeout()), (0, 0, None));
-    assert!(fragments.memory_of.is_empty() && fragments.by_name.is_empty());
+    assert!(fragments.memory_of.is_empty() && fragments.by_id.is_empty());
 }
 
 proptest! {
     /// Reassembly works in any order, with a duplicate fragment, and with a freeze and thaw after each fragment.
     #[test]
-    fn what_was_cut_becomes_whole(
+    fn fragments_reassemble_in_any_order(
         v6 in any::<bool>(),
         len in 1usize..20_000,
         mtu in 300usize..1500,
@@ -72,7 +72,7 @@ proptest! {
 
     /// Arbitrary fragments cause no panic, and the memory accounting stays exact.
     #[test]
-    fn anything_may_come(pieces in proptest::collection::vec((0u16..400, 0usize..400, any::<bool>(), 0u32..3, any::<bool>()), 1..200)) {
+    fn arbitrary_fragments_keep_memory_accounting_exact(pieces in proptest::collection::vec((0u16..400, 0usize..400, any::<bool>(), 0u32..3, any::<bool>()), 1..200)) {
         let mut fragments = Fragments::default();
         for (at, len, more, identification, v6) in pieces {
             let header = packet(v6, 0);
@@ -91,7 +91,7 @@ proptest! {
 
 /// RFC 5722: an overlap discards the datagram, so that later fragments can't complete it.
 #[test]
-fn overlap_takes_the_datagram_along() {
+fn an_overlap_discards_the_datagram() {
     for v6 in [false, true] {
         let original = packet(v6, 3000);
         let header = packet(v6, 0);
@@ -108,7 +108,7 @@ fn overlap_takes_the_datagram_along() {
 }
 
 #[test]
-fn a_second_end_is_a_contradiction() {
+fn conflicting_lengths_discard_the_datagram() {
     let header = packet(false, 0);
     let mut fragments = Fragments::default();
     add(&mut fragments, NOW, &ip::write_fragment(&header, &[1; 64], 5, 640, false));
@@ -121,7 +121,7 @@ fn a_second_end_is_a_contradiction() {
 }
 
 #[test]
-fn the_incomplete_ends_and_its_start_is_quoted() {
+fn an_incomplete_datagram_expires_and_returns_its_first_fragment() {
     for (v6, lifetime) in [(false, LIFETIME_V4), (true, LIFETIME_V6)] {
         let pieces = split(&packet(v6, 3000), 1300, 5);
         let mut fragments = Fragments::default();
@@ -165,7 +165,7 @@ fn a_flood_leaves_room_for_others() {
 }
 
 #[test]
-fn ipv6_mistakes_are_told() {
+fn malformed_ipv6_fragments_are_reported() {
     let header = packet(true, 0);
     let mut fragments = Fragments::default();
     let odd = ip::write_fragment(&header, &[1; 63], 5, 0, true);
@@ -177,7 +177,7 @@ fn ipv6_mistakes_are_told() {
 
 /// RFC 3168 (5.3)
 #[test]
-fn congestion_marks_are_joined() {
+fn ecn_marks_are_combined() {
     for (marks, expected) in [([2, 3], Some(3)), ([2, 2], Some(2)), ([0, 0], Some(0)), ([0, 3], None)] {
         let mut header = packet(true, 0);
         let mut fragments = Fragments::default();

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use super::ports::Claim;
 use super::socket::{Kind, Socket};
 use super::{Flow, Stack};
-use crate::tcp::connection::{Beginning, Connection};
+use crate::tcp::connection::{Connection, Parameters};
 use crate::tcp::listener::Listener;
 use crate::tcp::urgent::NoUrgent;
 use crate::tcp::{Env, Tuple};
@@ -195,8 +195,8 @@ impl Stack {
             Some(bound) => bound.port(),
             None => self.choose_port(&tuple)?,
         };
-        let isn = self.make_way(now, &tuple)?;
-        let beginning = Beginning {
+        let isn = self.reclaim_tuple(now, &tuple)?;
+        let parameters = Parameters {
             tuple,
             iss: isn.unwrap_or_else(|| self.keys.initial_sequence(&tuple, now)),
             timestamp_offset: self.keys.timestamp_offset(&tuple),
@@ -206,7 +206,7 @@ impl Stack {
         let slot = id.index();
         let socket = self.sockets.get_mut(slot).ok_or(SocketError::NoSuchSocket)?;
         let env = Env { now, config: &self.config, options: &socket.options };
-        socket.kind = Kind::Connection(Box::new(Connection::connect(&env, beginning)));
+        socket.kind = Kind::Connection(Box::new(Connection::connect(&env, parameters)));
         socket.error = None;
         socket.counted = bound.is_none();
         if socket.counted {
@@ -290,7 +290,7 @@ impl Stack {
     }
 
     /// Checks that `tuple` is free, or frees it from TIME-WAIT and returns an ISN above the old connection's numbers.
-    fn make_way(&mut self, now: Instant, tuple: &Tuple) -> Result<Option<u32>> {
+    fn reclaim_tuple(&mut self, now: Instant, tuple: &Tuple) -> Result<Option<u32>> {
         match self.flows.get(tuple).copied() {
             None => Ok(None),
             Some(Flow::TimeWait(index)) => {
@@ -398,7 +398,7 @@ impl Stack {
         if !socket.connection().is_some_and(Connection::can_send) {
             return Err(Self::unusable(socket));
         }
-        self.with_connection(now, id.index(), |connection, env| connection.send_over(env, data));
+        self.with_connection(now, id.index(), |connection, env| connection.send_unbounded(env, data));
         self.touch(id.index());
         Ok(())
     }
@@ -568,7 +568,7 @@ mod tests {
     use super::ephemeral;
 
     #[test]
-    fn every_ephemeral_port_comes_once_and_the_own_parity_first() {
+    fn each_ephemeral_port_is_tried_once_with_the_preferred_parity_first() {
         for (first, last) in [(32_768, 60_999), (1000, 1000), (7, 12)] {
             for for_connect in [true, false] {
                 let ports: Vec<u16> = ephemeral((first, last), 123_456_789, for_connect).collect();

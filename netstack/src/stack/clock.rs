@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn goes_on_where_it_was() {
+    fn resumes_at_the_time_of_the_freeze() {
         let mut clock = Clock::new(Instant::from_millis(5));
         let before = clock.enter(Instant::from_millis(1005));
         let mut thawed = Clock::resume(before, Instant::from_nanos(3));
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_due_before_a_thaw_is_due_at_once() {
+    fn deadlines_before_a_thaw_expire_at_once() {
         let mut clock = Clock::new(Instant::from_millis(5));
         let [due, frozen] = [1005, 1006].map(|at| clock.enter(Instant::from_millis(at)));
         let thawed = Clock::resume(frozen, Instant::from_nanos(3));

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::clock::Clock;
 use super::rate_limit::Limiter;
 use super::reply::Replies;
-use super::slab::{Rest, Slab};
+use super::slab::{PartialSlab, Slab};
 use super::socket::{Kind, Socket};
 use super::{Flow, Stack};
 use crate::fragments::{Fragments, Partial};
@@ -31,12 +31,12 @@ use crate::{Config, Instant, State};
 const VERSION: u32 = 1;
 
 /// A connection that has been idle for this long sends no ACK after a thaw.
-const SILENT: Duration = Duration::from_secs(60);
+const THAW_ACK_IDLE_MAX: Duration = Duration::from_secs(60);
 /// After a thaw, idle connections send their ACKs in paced batches of this size. Batches grow if there would be more
 /// than `THAW_ACK_BATCHES_MAX`, because an ACK must not be delayed by 500 ms or more (RFC 9293, MUST-40).
-const SPEAK_AT_A_TIME: usize = 64;
-const SPEAK_STEP: Duration = Duration::from_micros(2500);
-const SPEAK_STEPS: usize = 160;
+const THAW_ACK_BATCH: usize = 64;
+const THAW_ACK_INTERVAL: Duration = Duration::from_micros(2500);
+const THAW_ACK_BATCHES_MAX: usize = 160;
 
 /// A frozen stack with all its sockets. Created by [`Stack::freeze`] and consumed by [`Stack::thaw`].
 ///
@@ -61,7 +61,7 @@ pub struct StackImage {
     /// Reassembled non-TCP packets that the driver hasn't fetched yet.
     foreign: VecDeque<serde_bytes::ByteBuf>,
     /// Replaces `sockets` in an image that omits the pre-copied ones.
-    pub(super) rest: Option<Rest<Socket>>,
+    pub(super) rest: Option<PartialSlab<Socket>>,
 }
 
 /// Why an image can't be thawed.
@@ -105,7 +105,7 @@ impl Stack {
         self.image(now, Slab::default(), Some(self.sockets.rest()))
     }
 
-    fn image(&self, now: Instant, copied: Slab<Socket>, rest: Option<Rest<Socket>>) -> StackImage {
+    fn image(&self, now: Instant, copied: Slab<Socket>, rest: Option<PartialSlab<Socket>>) -> StackImage {
         let Stack {
             config: _,
             keys,
@@ -129,7 +129,7 @@ impl Stack {
             looped,
             scratch: _,
             default_options: _,
-            moved_at: _,
+            thawed_at: _,
         } = self;
         StackImage {
             version: VERSION,
@@ -153,8 +153,8 @@ impl Stack {
     pub fn thaw(image: StackImage, now: Instant, config: Config) -> Result<Stack, ImageError> {
         let frozen_at = image.frozen_at;
         let mut stack = Stack::thaw_silently(image, now, config)?;
-        stack.speak(frozen_at);
-        stack.moved_at = Some(frozen_at);
+        stack.ack_after_thaw(frozen_at);
+        stack.thawed_at = Some(frozen_at);
         Ok(stack)
     }
 
@@ -233,7 +233,7 @@ impl Stack {
     ///
     /// Recently active idle connections send an ACK too, because their peers' segments may have been lost in the pause.
     /// Those ACKs are paced, most recently active first, so that thousands of them don't delay the busy connections.
-    fn speak(&mut self, now: Instant) {
+    fn ack_after_thaw(&mut self, now: Instant) {
         let slots: Vec<u32> = self.sockets.iter().map(|(slot, _)| slot).collect();
         let mut idle = Vec::new();
         for slot in slots {
@@ -245,20 +245,20 @@ impl Stack {
                 }
             }
         }
-        idle.retain(|(latest, _)| now.since(*latest) < SILENT);
+        idle.retain(|(latest, _)| now.since(*latest) < THAW_ACK_IDLE_MAX);
         idle.sort_unstable_by_key(|&(latest, slot)| (std::cmp::Reverse(latest), slot));
-        let at_a_time = idle.len().div_ceil(SPEAK_STEPS).max(SPEAK_AT_A_TIME);
+        let batch_len = idle.len().div_ceil(THAW_ACK_BATCHES_MAX).max(THAW_ACK_BATCH);
         let mut at = now;
-        for some in idle.chunks(at_a_time) {
+        for some in idle.chunks(batch_len) {
             for &(_, slot) in some {
-                self.with_connection(now, slot, |connection, _| connection.speak_at(now, at));
+                self.with_connection(now, slot, |connection, _| connection.schedule_ack(now, at));
                 if at == now {
                     self.touch(slot);
                 } else {
                     self.watch_timers(slot);
                 }
             }
-            at += SPEAK_STEP;
+            at += THAW_ACK_INTERVAL;
         }
     }
 }

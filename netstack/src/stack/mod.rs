@@ -55,7 +55,7 @@ enum Flow {
 }
 
 /// The time after a thaw during which segments sent in the pause may still arrive.
-const AFTER_MOVE: std::time::Duration = std::time::Duration::from_millis(500);
+const AFTER_THAW: std::time::Duration = std::time::Duration::from_millis(500);
 
 /// The TCP/IP stack of one host. See the [crate documentation](crate) for how to drive it.
 pub struct Stack {
@@ -90,7 +90,7 @@ pub struct Stack {
     scratch: Scratch,
     default_options: TcpOptions,
     /// The time of the last [`Stack::thaw`], on the stack's clock.
-    moved_at: Option<Instant>,
+    thawed_at: Option<Instant>,
 }
 
 impl Stack {
@@ -124,7 +124,7 @@ impl Stack {
             looped: VecDeque::new(),
             scratch: Scratch::default(),
             default_options: TcpOptions::default(),
-            moved_at: None,
+            thawed_at: None,
         }
     }
 
@@ -295,8 +295,9 @@ impl Stack {
             return;
         }
         let header = connection.reset_header(now);
-        let looks = reply::Looks { ttl: options.ttl, traffic_class: options.tos, flow_label: connection.flow_label() };
-        self.replies.push_segment(&connection.tuple, &header, &looks, connection.looped);
+        let ip_fields =
+            reply::IpFields { ttl: options.ttl, traffic_class: options.tos, flow_label: connection.flow_label() };
+        self.replies.push_segment(&connection.tuple, &header, &ip_fields, connection.looped);
     }
 
     /// Closes the connection in `slot`. The socket and its unread data remain.
@@ -347,13 +348,14 @@ impl Stack {
         let mut entry = connection.to_time_wait(now, options.reuse_address);
         // The peer may have retransmitted its FIN during the pause, and all copies arrive now. The first ACK closes
         // the peer's connection, and a second would provoke an RST, so start the ACK rate limit.
-        if self.moved_at.is_some_and(|at| now.since(at) < AFTER_MOVE) {
+        if self.thawed_at.is_some_and(|at| now.since(at) < AFTER_THAW) {
             entry.acked_at = Some(now);
         }
-        let looks = reply::Looks { ttl: options.ttl, traffic_class: options.tos, flow_label: connection.flow_label() };
+        let ip_fields =
+            reply::IpFields { ttl: options.ttl, traffic_class: options.tos, flow_label: connection.flow_label() };
         let (tuple, looped) = (connection.tuple, connection.looped);
-        if connection.owes_acknowledgment() {
-            self.replies.push_segment(&tuple, &entry.ack(now), &looks, looped);
+        if connection.is_ack_pending() {
+            self.replies.push_segment(&tuple, &entry.ack(now), &ip_fields, looped);
         }
         self.end_connection(slot);
         while self.time_wait.len() >= self.config.time_wait_limit.max(1) {
@@ -421,21 +423,19 @@ impl Stack {
         let Some(entry) = self.half_open.get(index) else {
             return;
         };
-        let looks = self.looks_of(entry.listener, &entry.tuple);
+        let ip_fields = self.ip_fields(entry.listener, &entry.tuple);
         let looped = self.is_looped(entry.tuple.remote);
         let header = entry.syn_ack(now);
         let deadline = entry.deadline();
-        self.replies.push_segment(&entry.tuple, &header, &looks, looped);
+        self.replies.push_segment(&entry.tuple, &header, &ip_fields, looped);
         self.half_open_timers.remove(index);
         self.half_open_timers.at_latest(index, deadline);
     }
 
-    fn looks_of(&self, slot: u32, tuple: &Tuple) -> reply::Looks {
+    fn ip_fields(&self, slot: u32, tuple: &Tuple) -> reply::IpFields {
         let flow_label = self.keys.flow_label(tuple);
-        self.sockets.get(slot).map_or(reply::Looks { flow_label, ..reply::Looks::default() }, |socket| reply::Looks {
-            ttl: socket.options.ttl,
-            traffic_class: socket.options.tos,
-            flow_label,
+        self.sockets.get(slot).map_or(reply::IpFields { flow_label, ..reply::IpFields::default() }, |socket| {
+            reply::IpFields { ttl: socket.options.ttl, traffic_class: socket.options.tos, flow_label }
         })
     }
 }

@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use crate::Instant;
 
 /// The global limit, as interval and burst size (`icmp_msgs_per_sec`, `icmp_msgs_burst`).
-const ALL: (Duration, u32) = (Duration::from_millis(1), 50);
+const GLOBAL: (Duration, u32) = (Duration::from_millis(1), 50);
 /// The limit per destination, as interval and burst size (`icmp_ratelimit`, `XRLIM_BURST_FACTOR`).
-const ONE: (Duration, u32) = (Duration::from_secs(1), 6);
+const PER_HOST: (Duration, u32) = (Duration::from_secs(1), 6);
 /// The number of destinations tracked. An evicted one gets a new burst, still subject to the global limit.
 const HOSTS_MAX: usize = 256;
 
@@ -50,7 +50,7 @@ impl Limiter {
             self.hosts.push_back((host, Bucket::default()));
             self.hosts.len() - 1
         });
-        self.hosts[at].1.take(now, ONE) && self.all.take(now, ALL)
+        self.hosts[at].1.take(now, PER_HOST) && self.all.take(now, GLOBAL)
     }
 }
 
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn many_hosts_share_an_allowance_and_little_memory() {
+    fn many_hosts_share_the_global_limit_in_bounded_memory() {
         let mut limiter = Limiter::default();
         let now = Instant::from_millis(1 << 30);
         let hosts = (0..1000u32).map(|host| IpAddr::from(host.to_be_bytes()));

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::reply::{Looks, reset_for};
+use super::reply::{IpFields, reset_for};
 use super::socket::{Kind, Socket};
 use super::{Flow, Stack};
 use crate::fragments::Added;
@@ -231,7 +231,7 @@ impl Stack {
             Some(Flow::Socket(slot)) => self.segment_for_socket(now, slot, &tuple, &segment, deliver),
             Some(Flow::HalfOpen(index)) => self.segment_for_half_open(now, index, arrival, &tuple, &segment),
             Some(Flow::TimeWait(index)) => self.segment_for_time_wait(now, index, arrival, &tuple, &segment),
-            None => self.segment_for_nobody(now, arrival, &tuple, &segment),
+            None => self.segment_without_flow(now, arrival, &tuple, &segment),
         }
     }
 
@@ -267,8 +267,8 @@ impl Stack {
     /// Replies to `segment` with an RST.
     fn reject(&mut self, tuple: &Tuple, segment: &Segment<'_>, looped: bool) {
         if let Some(header) = reset_for(tuple, segment) {
-            let looks = Looks { flow_label: self.keys.flow_label(tuple), ..Looks::default() };
-            self.replies.push_segment(tuple, &header, &looks, looped);
+            let ip_fields = IpFields { flow_label: self.keys.flow_label(tuple), ..IpFields::default() };
+            self.replies.push_segment(tuple, &header, &ip_fields, looped);
         }
     }
 
@@ -283,15 +283,15 @@ impl Stack {
         let Some(entry) = self.time_wait.get_mut(index) else {
             return;
         };
-        match entry.judge(now, segment) {
+        match entry.classify(now, segment) {
             time_wait::Disposition::Drop => {}
             time_wait::Disposition::Acknowledge { restart } => {
                 if restart {
                     entry.ends_at = now + time_wait::DURATION;
                 }
                 let header = entry.ack(now);
-                let looks = Looks { flow_label: self.keys.flow_label(tuple), ..Looks::default() };
-                self.replies.push_segment(tuple, &header, &looks, arrival.looped);
+                let ip_fields = IpFields { flow_label: self.keys.flow_label(tuple), ..IpFields::default() };
+                self.replies.push_segment(tuple, &header, &ip_fields, arrival.looped);
             }
             time_wait::Disposition::Reopen => {
                 let isn = entry.successor_isn();
@@ -304,7 +304,7 @@ impl Stack {
         }
     }
 
-    fn segment_for_nobody(&mut self, now: Instant, arrival: &Arrival<'_>, tuple: &Tuple, segment: &Segment<'_>) {
+    fn segment_without_flow(&mut self, now: Instant, arrival: &Arrival<'_>, tuple: &Tuple, segment: &Segment<'_>) {
         // RFC 9293 (3.10.7.1), (3.10.7.2)
         let is_syn = segment.has(Flags::SYN) && !segment.has(Flags::ACK) && !segment.has(Flags::RST);
         match self.listener_for(tuple) {
@@ -395,8 +395,8 @@ impl Stack {
             if let Some((value, _)) = &mut header.timestamps {
                 *value = cookie::encode_options(*value, entry.agreed, entry.snd_scale);
             }
-            let looks = self.looks_of(listener, tuple);
-            return self.replies.push_segment(tuple, &header, &looks, arrival.looped);
+            let ip_fields = self.ip_fields(listener, tuple);
+            return self.replies.push_segment(tuple, &header, &ip_fields, arrival.looped);
         }
         queue.half_open += 1;
         let index = self.half_open.insert(|_, _| entry);
@@ -446,9 +446,9 @@ impl Stack {
         let Some(entry) = self.half_open.get_mut(index) else {
             return;
         };
-        let disposition = entry.judge(now, segment);
-        let answers = matches!(disposition, half_open::Disposition::SendSynAck | half_open::Disposition::SendAck);
-        if answers && !entry.may_answer(now, segment) {
+        let disposition = entry.classify(now, segment);
+        let replies = matches!(disposition, half_open::Disposition::SendSynAck | half_open::Disposition::SendAck);
+        if replies && !entry.may_reply(now, segment) {
             return;
         }
         match disposition {
@@ -460,14 +460,14 @@ impl Stack {
                         entry.timestamp_recent_at = now;
                     }
                     let header = entry.syn_ack(now);
-                    let looks = self.looks_of_half_open(index);
-                    self.replies.push_segment(tuple, &header, &looks, arrival.looped);
+                    let ip_fields = self.half_open_ip_fields(index);
+                    self.replies.push_segment(tuple, &header, &ip_fields, arrival.looped);
                 }
             }
             half_open::Disposition::SendAck => {
                 let header = entry.ack(now);
-                let looks = self.looks_of_half_open(index);
-                self.replies.push_segment(tuple, &header, &looks, arrival.looped);
+                let ip_fields = self.half_open_ip_fields(index);
+                self.replies.push_segment(tuple, &header, &ip_fields, arrival.looped);
             }
             half_open::Disposition::Reject => self.reject(tuple, segment, arrival.looped),
             half_open::Disposition::Remove => {
@@ -477,8 +477,8 @@ impl Stack {
         }
     }
 
-    fn looks_of_half_open(&self, index: u32) -> Looks {
-        self.half_open.get(index).map_or(Looks::default(), |entry| self.looks_of(entry.listener, &entry.tuple))
+    fn half_open_ip_fields(&self, index: u32) -> IpFields {
+        self.half_open.get(index).map_or(IpFields::default(), |entry| self.ip_fields(entry.listener, &entry.tuple))
     }
 
     /// Handles the final ACK of a handshake: creates the connection and adds it to the accept queue.

@@ -54,7 +54,7 @@ impl Replies {
     }
 
     /// Queues a TCP segment without payload.
-    pub(crate) fn push_segment(&mut self, tuple: &Tuple, header: &segment::Header, options: &Looks, looped: bool) {
+    pub(crate) fn push_segment(&mut self, tuple: &Tuple, header: &segment::Header, options: &IpFields, looped: bool) {
         let ip_header = ip::Header {
             source: tuple.local,
             destination: tuple.remote,
@@ -78,15 +78,15 @@ impl Replies {
 
 /// The per-socket fields of a reply's IP header.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Looks {
+pub(crate) struct IpFields {
     pub(crate) ttl: u8,
     pub(crate) traffic_class: u8,
     pub(crate) flow_label: u32,
 }
 
-impl Default for Looks {
+impl Default for IpFields {
     fn default() -> Self {
-        Looks { ttl: 64, traffic_class: 0, flow_label: 0 }
+        IpFields { ttl: 64, traffic_class: 0, flow_label: 0 }
     }
 }
 

@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 /// A vector of reusable slots. Each reuse increments the slot's generation, so that stale IDs don't match.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Slab<T> {
-    places: Vec<Place<T>>,
+    places: Vec<Slot<T>>,
     free: Vec<u32>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Place<T> {
+struct Slot<T> {
     generation: u32,
     value: Option<T>,
     /// The value has not been borrowed mutably since [`Slab::mark_precopied`].
@@ -22,30 +22,30 @@ struct Place<T> {
 
 /// A slab without its pre-copied values.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Rest<T> {
+pub(crate) struct PartialSlab<T> {
     /// The total number of slots.
     places: u32,
     /// The indices of the omitted slots.
     #[serde(rename = "told")]
     precopied: Vec<u32>,
     /// All other slots, with their indices.
-    others: Vec<(u32, Place<T>)>,
+    others: Vec<(u32, Slot<T>)>,
     free: Vec<u32>,
 }
 
 /// Pre-copied values, mostly stored at their final index: moving thousands in the pause would take milliseconds.
 #[derive(Clone, Debug)]
 pub(crate) struct Copies<T> {
-    places: Vec<Place<T>>,
+    places: Vec<Slot<T>>,
     /// Values with implausibly large indices. The peer supplies the index, so it must not determine an allocation's
     /// size.
-    far: BTreeMap<u32, Place<T>>,
+    far: BTreeMap<u32, Slot<T>>,
     added: usize,
 }
 
-impl<T> Place<T> {
-    fn empty() -> Place<T> {
-        Place { generation: 0, value: None, precopied: false }
+impl<T> Slot<T> {
+    fn empty() -> Slot<T> {
+        Slot { generation: 0, value: None, precopied: false }
     }
 }
 
@@ -61,13 +61,13 @@ impl<T> Copies<T> {
         /// The number of empty slots allowed, in addition to one per value.
         const SLACK: usize = 1024;
         self.added += 1;
-        let place = Place { generation, value: Some(value), precopied: false };
+        let place = Slot { generation, value: Some(value), precopied: false };
         if index as usize > 2 * self.added + SLACK {
             self.far.insert(index, place);
             return;
         }
         self.far.remove(&index);
-        self.places.resize_with(self.places.len().max(index as usize + 1), Place::empty);
+        self.places.resize_with(self.places.len().max(index as usize + 1), Slot::empty);
         self.places[index as usize] = place;
     }
 }
@@ -82,7 +82,7 @@ impl<T> Slab<T> {
     /// Stores `make(index, generation)` in a free slot and returns the index.
     pub(crate) fn insert(&mut self, make: impl FnOnce(u32, u32) -> T) -> u32 {
         let index = self.free.pop().unwrap_or_else(|| {
-            self.places.push(Place::empty());
+            self.places.push(Slot::empty());
             u32::try_from(self.places.len() - 1).expect("fewer sockets than 2^32")
         });
         let place = &mut self.places[index as usize];
@@ -126,12 +126,12 @@ impl<T> Slab<T> {
     }
 
     /// Clones the slab without its pre-copied values.
-    pub(crate) fn rest(&self) -> Rest<T>
+    pub(crate) fn rest(&self) -> PartialSlab<T>
     where
         T: Clone,
     {
         let (precopied, others): (Vec<_>, Vec<_>) = (0..).zip(&self.places).partition(|(_, place)| place.precopied);
-        Rest {
+        PartialSlab {
             places: u32::try_from(self.places.len()).unwrap_or(u32::MAX),
             precopied: precopied.into_iter().map(|(index, _)| index).collect(),
             others: others.into_iter().map(|(index, place)| (index, place.clone())).collect(),
@@ -141,8 +141,8 @@ impl<T> Slab<T> {
 
     /// Rebuilds a slab from `rest` and the copies that it refers to. Fails with the index of a missing or duplicate
     /// slot.
-    pub(crate) fn complete(rest: Rest<T>, copies: Copies<T>) -> Result<Slab<T>, u32> {
-        let Rest { places: count, precopied, others, free } = rest;
+    pub(crate) fn complete(rest: PartialSlab<T>, copies: Copies<T>) -> Result<Slab<T>, u32> {
+        let PartialSlab { places: count, precopied, others, free } = rest;
         if precopied.len() + others.len() != count as usize {
             return Err(count);
         }
@@ -150,7 +150,7 @@ impl<T> Slab<T> {
         let mut set =
             |index: u32| is_set.get_mut(index as usize).is_some_and(|is_set| !std::mem::replace(is_set, true));
         let Copies { mut places, far, added: _ } = copies;
-        places.resize_with(count as usize, Place::empty);
+        places.resize_with(count as usize, Slot::empty);
         for (index, place) in far.into_iter().filter(|(index, _)| *index < count) {
             places[index as usize] = place;
         }
@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_copy_of_each_place_completes_a_slab_in_whatever_order_they_came() {
+    fn the_latest_copy_of_each_slot_completes_a_slab() {
         let mut slab = Slab::default();
         for value in 0..5000u32 {
             slab.insert(|_, _| value);

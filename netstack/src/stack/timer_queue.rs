@@ -44,16 +44,16 @@ impl TimerQueue {
         self.heap.first().copied()
     }
 
-    /// Removes and returns the first key that is due. `really` supplies a key's current deadline: a postponed key is
+    /// Removes and returns the first key that is due. `current_deadline` supplies a key's deadline: a postponed key is
     /// requeued, so that the order doesn't depend on old deadlines, and a key without a deadline is dropped.
-    pub(crate) fn take_due(&mut self, now: Instant, really: impl Fn(u32) -> Option<Instant>) -> Option<u32> {
+    pub(crate) fn take_due(&mut self, now: Instant, current_deadline: impl Fn(u32) -> Option<Instant>) -> Option<u32> {
         loop {
             let &(noted, key) = self.heap.first()?;
             if noted > now {
                 return None;
             }
             self.remove(key);
-            match really(key) {
+            match current_deadline(key) {
                 Some(deadline) if deadline > noted => self.at_latest(key, deadline),
                 Some(_) => return Some(key),
                 None => {}
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_due_comes_in_order_of_its_last_deadline() {
+    fn keys_expire_in_order_of_their_current_deadlines() {
         let deadlines = [30, 20, 10].map(Instant::from_nanos);
         let mut queue = TimerQueue::default();
         for (key, noted) in [(0, 5), (1, 20), (2, 1)] {

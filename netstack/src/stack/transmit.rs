@@ -106,9 +106,9 @@ impl Stack {
                 continue;
             };
             let env = Env { now, config: &self.config, options };
-            connection.settle_acknowledgment(self.more_queued);
+            connection.update_deferred_ack(self.more_queued);
             let Some(emission) = connection.poll_output(&env) else {
-                if connection.owes_acknowledgment() {
+                if connection.is_ack_pending() {
                     self.held.push(slot);
                 }
                 self.watch_timers(slot);

@@ -12,7 +12,7 @@ use crate::Instant;
 use crate::hash::Keys;
 
 /// The number of ticks for which a cookie is valid, including the current one.
-const TICKS_GOOD: u32 = 2;
+const TICKS_VALID: u32 = 2;
 /// Mask of the timestamp bits that carry options.
 const OPTION_MASK: u32 = 0x3f;
 /// The value of the scale bits that means no window scaling.
@@ -44,7 +44,7 @@ pub(crate) fn make(keys: &Keys, tuple: &Tuple, irs: u32, mss: u16, now: Instant)
 /// The MSS that the cookie `iss` carries, if it is genuine and fresh.
 pub(crate) fn check(keys: &Keys, tuple: &Tuple, irs: u32, iss: u32, now: Instant) -> Option<u16> {
     let made_at = iss >> 24;
-    if tick(now).wrapping_sub(made_at) & 0xff >= TICKS_GOOD {
+    if tick(now).wrapping_sub(made_at) & 0xff >= TICKS_VALID {
         return None;
     }
     let index = iss.wrapping_sub(keys.cookie(tuple, irs, made_at)) & HASH_MASK;
@@ -80,14 +80,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn good_for_a_while_and_for_one_connection(irs in any::<u32>(), mss in 500u16..2000, at in 0u64..1 << 40, other in any::<u32>()) {
+        fn a_cookie_expires_and_is_valid_for_one_connection(irs in any::<u32>(), mss in 500u16..2000, at in 0u64..1 << 40, other in any::<u32>()) {
             let keys = Keys::new(&Secrets([1; 32]));
             let now = Instant::from_millis(at);
             let iss = make(&keys, &tuple(5), irs, mss, now);
-            let told = check(&keys, &tuple(5), irs, iss, now);
-            prop_assert!(told.is_some_and(|told| told <= mss.max(536)));
+            let decoded = check(&keys, &tuple(5), irs, iss, now);
+            prop_assert!(decoded.is_some_and(|decoded| decoded <= mss.max(536)));
             let later = Instant::from_millis(at + 64_000);
-            prop_assert_eq!(check(&keys, &tuple(5), irs, iss, later), told);
+            prop_assert_eq!(check(&keys, &tuple(5), irs, iss, later), decoded);
             prop_assert_eq!(check(&keys, &tuple(5), irs, iss, Instant::from_millis(at + 128_000)), None);
             prop_assert_eq!(check(&keys, &tuple(6), irs, iss, now), None);
             if other != iss {
@@ -97,7 +97,7 @@ mod tests {
         }
 
         #[test]
-        fn options_come_back(value in any::<u32>(), sack: bool, scaling: bool, ecn: bool, scale in 0u8..=14) {
+        fn options_round_trip(value in any::<u32>(), sack: bool, scaling: bool, ecn: bool, scale in 0u8..=14) {
             let agreed = Agreed { timestamps: true, sack, scaling, ecn };
             let scale = if scaling { scale } else { 0 };
             let encoded = encode_options(value, agreed, scale);

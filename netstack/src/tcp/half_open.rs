@@ -19,7 +19,7 @@ use crate::Instant;
 pub(crate) const RETRIES_MAX: u8 = 5;
 
 /// The minimum interval between replies to unacceptable segments (Linux: `tcp_invalid_ratelimit`).
-const ANSWER_INTERVAL: Duration = Duration::from_millis(500);
+const REPLY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Converts a `TCP_DEFER_ACCEPT` duration into a number of SYN-ACK timeouts (Linux: `secs_to_retrans`).
 fn deferred_timeouts(defer: Duration) -> u8 {
@@ -229,11 +229,11 @@ impl HalfOpen {
 
     /// Applies the rate limit for replies to unacceptable segments. Data segments are exempt: they can't cause an ACK
     /// loop.
-    pub(crate) fn may_answer(&mut self, now: Instant, segment: &Segment<'_>) -> bool {
+    pub(crate) fn may_reply(&mut self, now: Instant, segment: &Segment<'_>) -> bool {
         if segment.len() > 0 && !segment.has(Flags::SYN) {
             return true;
         }
-        let may = self.answered_at.is_none_or(|at| now.since(at) >= ANSWER_INTERVAL);
+        let may = self.answered_at.is_none_or(|at| now.since(at) >= REPLY_INTERVAL);
         if may {
             self.answered_at = Some(now);
         }
@@ -254,7 +254,7 @@ impl HalfOpen {
     }
 
     /// RFC 9293 (3.10.7.4) for SYN-RECEIVED, with RFC 5961 and PAWS.
-    pub(crate) fn judge(&self, now: Instant, segment: &Segment<'_>) -> Disposition {
+    pub(crate) fn classify(&self, now: Instant, segment: &Segment<'_>) -> Disposition {
         let expected = self.irs.wrapping_add(1);
         let stale = self.agreed.timestamps
             && segment.options.timestamps.is_some_and(|(value, _)| wire_before(value, self.timestamp_recent))
@@ -296,7 +296,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deferring_is_counted_in_time_outs() {
+    fn defer_accept_is_converted_to_syn_ack_timeouts() {
         let counts = [0, 1, 2, 3, 5, 7, 8].map(|seconds| deferred_timeouts(Duration::from_secs(seconds)));
         assert_eq!(counts, [0, 1, 2, 2, 3, 3, 4]);
     }

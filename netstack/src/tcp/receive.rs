@@ -278,9 +278,9 @@ impl Receiver {
     }
 
     /// Looks for the urgent byte in a segment's payload.
-    pub(crate) fn look_for_urgent(&mut self, seq: Seq, payload: &[u8]) {
+    pub(crate) fn capture_urgent_byte(&mut self, seq: Seq, payload: &[u8]) {
         if let Some(urgent) = &mut self.urgent {
-            urgent.look_into(seq, payload);
+            urgent.capture_byte(seq, payload);
         }
     }
 
@@ -519,13 +519,13 @@ impl Receiver {
         let worthwhile = segment.min(self.limit / 2).max(unit);
         let window = if possible >= current + worthwhile { (possible & !(unit - 1)).max(current) } else { current };
         // Round up, so that scaling doesn't shrink the window already advertised.
-        let told = window.div_ceil(unit).min(usize::from(u16::MAX));
-        self.edge = self.edge.max(self.nxt + (told << self.scale));
-        u16::try_from(told).unwrap_or(u16::MAX)
+        let advertised = window.div_ceil(unit).min(usize::from(u16::MAX));
+        self.edge = self.edge.max(self.nxt + (advertised << self.scale));
+        u16::try_from(advertised).unwrap_or(u16::MAX)
     }
 
     /// The advertised window as a scaled header field, rounded up so that the window doesn't shrink.
-    pub(crate) fn window_told(&self) -> u16 {
+    pub(crate) fn advertised_window(&self) -> u16 {
         u16::try_from(self.window().div_ceil(1 << self.scale)).unwrap_or(u16::MAX)
     }
 
@@ -640,8 +640,8 @@ mod tests {
             for (arrive, read) in steps {
                 let bytes = vec![1; arrive];
                 receiver.insert(Instant::ZERO, receiver.nxt(), &bytes, false, &mut |_| 0);
-                let told = usize::from(receiver.advertise(1460)) << scale;
-                let told_edge = receiver.nxt() + told;
+                let advertised = usize::from(receiver.advertise(1460)) << scale;
+                let told_edge = receiver.nxt() + advertised;
                 prop_assert!(told_edge >= edge, "{told_edge:?} < {edge:?}");
                 edge = told_edge;
                 receiver.consume(Instant::ZERO, read.min(receiver.readable()), None);
@@ -668,7 +668,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fin_alone_freshens_its_block() {
+    fn a_bare_fin_moves_its_sack_block_to_the_front() {
         let mut receiver = receiver(1);
         let nxt = receiver.nxt();
         for (start, len, fin) in [(40, 10, false), (20, 10, false), (50, 0, true)] {

@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn duplicates_widen_the_window_up_to_a_round_trip() {
+    fn dsacks_widen_the_reordering_window_up_to_srtt() {
         //= https://www.rfc-editor.org/rfc/rfc8985#section-3.3.2
         //= type=test
         //# The RACK reordering window SHOULD adaptively increase

@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn later_samples_move_it_slowly() {
+    fn later_samples_are_smoothed() {
         //= https://www.rfc-editor.org/rfc/rfc6298#section-2.3
         //= type=test
         //# Later ones move RTTVAR by a quarter and SRTT by an eighth.

@@ -316,7 +316,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(
+        fn headers_round_trip(
             seq in any::<u32>(), ack in any::<u32>(), flags in any::<u8>(), window in any::<u16>(), urgent in any::<u16>(),
             mss in any::<Option<u16>>(), scale in proptest::option::of(0u8..15), permitted in any::<bool>(),
             timestamps in any::<Option<(u32, u32)>>(), sack in blocks(), payload in proptest::collection::vec(any::<u8>(), 0..50),

@@ -365,10 +365,10 @@ impl Sender {
 
     /// Marks the chunks that satisfy `is_lost` as lost, skipping those that are SACKed or already await retransmission.
     /// Returns the number of bytes newly marked.
-    pub(crate) fn mark_lost(&mut self, mut judge: impl FnMut(&Chunk) -> bool) -> usize {
+    pub(crate) fn mark_lost(&mut self, mut is_lost: impl FnMut(&Chunk) -> bool) -> usize {
         let mut newly = 0;
         for chunk in &mut self.chunks {
-            if chunk.sacked || (chunk.lost && !chunk.retransmitted) || !judge(chunk) {
+            if chunk.sacked || (chunk.lost && !chunk.retransmitted) || !is_lost(chunk) {
                 continue;
             }
             let len = chunk.len();
@@ -503,8 +503,9 @@ impl Sender {
             _ => self.una == self.nxt || self.nxt == self.iss + 1,
         };
         // Evaluated only after the chunks are known to be adjacent, so that the sums can't overflow.
-        let sum =
-            |judge: fn(&Chunk) -> bool| self.chunks.iter().filter(|chunk| judge(chunk)).map(Chunk::len).sum::<usize>();
+        let sum = |marked: fn(&Chunk) -> bool| {
+            self.chunks.iter().filter(|chunk| marked(chunk)).map(Chunk::len).sum::<usize>()
+        };
         let counted = || {
             self.sacked == sum(|chunk| chunk.sacked)
                 && self.lost == sum(|chunk| chunk.lost)
@@ -532,7 +533,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_queued_begins_where_the_acknowledged_ends() {
+    fn the_send_buffer_must_start_at_snd_una() {
         let sender = Sender::new(Seq::initial(7));
         assert!(sender.is_consistent());
         assert!(!Sender { base: sender.base + 1, fin: true, ..sender }.is_consistent());

@@ -76,14 +76,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn expand_finds_what_was_written(base in any::<u32>(), travelled in 0u64..1 << 40, offset in -(1i64 << 31) + 1..1 << 31) {
-            let known = Seq(Seq::initial(base).0 + travelled);
+        fn expand_inverts_wire(base in any::<u32>(), distance in 0u64..1 << 40, offset in -(1i64 << 31) + 1..1 << 31) {
+            let known = Seq(Seq::initial(base).0 + distance);
             let other = Seq(known.0.wrapping_add_signed(offset));
             prop_assert_eq!(known.expand(other.wire()), other);
         }
 
         #[test]
-        fn before_agrees_with_the_line(a in any::<u32>(), ahead in 1u32..1 << 31) {
+        fn wire_before_handles_wraparound(a in any::<u32>(), ahead in 1u32..1 << 31) {
             prop_assert!(wire_before(a, a.wrapping_add(ahead)));
             prop_assert!(!wire_before(a.wrapping_add(ahead), a));
             prop_assert!(!wire_before(a, a));

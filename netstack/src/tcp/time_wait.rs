@@ -51,7 +51,7 @@ pub(crate) enum Disposition {
 
 impl TimeWait {
     /// RFC 9293 (3.10.7.4) for TIME-WAIT; RFC 1337: an RST doesn't end it.
-    pub(crate) fn judge(&mut self, now: Instant, segment: &Segment<'_>) -> Disposition {
+    pub(crate) fn classify(&mut self, now: Instant, segment: &Segment<'_>) -> Disposition {
         let value = segment.options.timestamps.map(|(value, _)| value).filter(|_| self.timestamps);
         let stale = value.is_some_and(|value| wire_before(value, self.timestamp_recent))
             && now.since(self.timestamp_recent_at) < TIMESTAMP_AGE_MAX;

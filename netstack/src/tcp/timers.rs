@@ -87,14 +87,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_timer_has_its_own_place() {
+    fn timers_are_listed_in_index_order() {
         for (index, timer) in ALL.into_iter().enumerate() {
             assert_eq!(timer as usize, index);
         }
     }
 
     #[test]
-    fn due_ones_come_out_once() {
+    fn expired_timers_fire_once() {
         let mut timers = Timers::default();
         timers.set(Timer::KeepAlive, Instant::from_millis(5));
         timers.set(Timer::Cork, Instant::from_millis(3));

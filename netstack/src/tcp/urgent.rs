@@ -39,7 +39,7 @@ pub(crate) enum NoUrgent {
 
 impl Urgent {
     /// Saves the urgent byte if this segment's payload contains it.
-    pub(crate) fn look_into(&mut self, seq: Seq, payload: &[u8]) {
+    pub(crate) fn capture_byte(&mut self, seq: Seq, payload: &[u8]) {
         if self.byte == UrgentByte::Awaited
             && self.at >= seq
             && let Some(&byte) = payload.get(self.at.since(seq))

@@ -124,7 +124,7 @@ fn every_requirement_has_code_and_test_or_a_reason() {
 
 /// Guards against the parser silently dropping a requirement.
 #[test]
-fn appendix_b_is_read_whole() {
+fn appendix_b_is_parsed_completely() {
     let mut faults = Vec::new();
     let specs = Path::new(env!("CARGO_MANIFEST_DIR")).join("specs");
     let document = Document::read(&specs, "rfc9293", &mut faults).expect("specs/rfc9293.toml can be read");

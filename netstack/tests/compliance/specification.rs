@@ -260,7 +260,7 @@ Appendix B.  TCP Requirement Summary
     }
 
     #[test]
-    fn exceptions_must_be_for_something() {
+    fn an_exception_for_an_unknown_requirement_is_an_error() {
         let list: List = toml::from_str("title = 't'\n[[exception]]\nid = 'MUST-9'\nreason = 'no'").unwrap();
         let mut faults = Vec::new();
         Document::new("rfc1", list, Some(TEXT), &mut faults);

@@ -28,7 +28,7 @@ fn table(state: &str, make: fn(Family) -> Fixture, family: Family, moved: bool) 
         }
         let seen = (event.happen)(&mut fixture);
         let output = if seen.is_empty() { "-".to_owned() } else { notation::packets(&seen, family) };
-        let _ = writeln!(text, "{:<44} | {output} | {}", event.name, fixture.stands());
+        let _ = writeln!(text, "{:<44} | {output} | {}", event.name, fixture.summary());
     }
     assert!(!text.is_empty(), "{state} has no events");
     text
@@ -51,7 +51,7 @@ fn difference(expected: &str, found: &str) -> String {
 }
 
 #[test]
-fn every_state_answers_every_event_as_written() {
+fn responses_match_the_tables() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.1
     //= type=test
     //# The sender MUST generate it (MUST-2) and the receiver MUST check it (MUST-3).
@@ -79,7 +79,7 @@ fn every_state_answers_every_event_as_written() {
 
 /// A freeze and thaw just before an event doesn't change the response.
 #[test]
-fn a_move_changes_no_answer() {
+fn a_thaw_changes_no_response() {
     for (state, make) in STATES {
         for family in Family::BOTH {
             let (stayed, moved) = (table(state, *make, family, false), table(state, *make, family, true));

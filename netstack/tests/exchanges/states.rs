@@ -26,7 +26,7 @@ impl Fixture {
     }
 
     /// Summarizes the state, the readable bytes and the pending error.
-    pub fn stands(&self) -> String {
+    pub fn summary(&self) -> String {
         let stack = &self.wire.stack;
         let (half_open, time_wait) = stack.connections_without_socket();
         let mut text = match self.socket {

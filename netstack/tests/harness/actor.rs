@@ -26,12 +26,12 @@ pub enum Op {
     Abort(SocketId),
     Set(SocketId, TcpOption),
     /// No input; only collects the stack's pending output.
-    Look,
+    Poll,
 }
 
 /// The return value of a socket call.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum Returned {
     Nothing,
     Socket(Option<SocketId>),
     Sent(Result<usize, SocketError>),
@@ -49,7 +49,7 @@ pub struct Packet {
 /// All outputs of an [`Op`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Done {
-    pub answer: Answer,
+    pub returned: Returned,
     pub packets: Vec<Packet>,
     pub changed: Vec<(SocketId, Status)>,
 }
@@ -59,7 +59,7 @@ const PACKETS_MAX: usize = 200_000;
 
 /// Applies `op` and collects all resulting output.
 pub fn apply(stack: &mut Stack, now: Instant, op: &Op) -> Done {
-    let answer = perform(stack, now, op);
+    let returned = perform(stack, now, op);
     let mut packets = Vec::new();
     while let Some(packet) = stack.poll_transmit(now) {
         packets.push(Packet { bytes: packet.to_vec(), gso: packet.gso.map(|gso| gso.size) });
@@ -69,26 +69,26 @@ pub fn apply(stack: &mut Stack, now: Instant, op: &Op) -> Done {
     while let Some(id) = stack.poll_changed() {
         changed.push((id, stack.status(id)));
     }
-    Done { answer, packets, changed }
+    Done { returned, packets, changed }
 }
 
-fn perform(stack: &mut Stack, now: Instant, op: &Op) -> Answer {
+fn perform(stack: &mut Stack, now: Instant, op: &Op) -> Returned {
     match op {
         Op::Packet { bytes, verify, gso } => {
             let checksum = if *verify { Checksum::Verify } else { Checksum::Verified };
             stack.handle_packet(now, RxPacket { data: bytes, checksum, gso_size: *gso });
-            Answer::Nothing
+            Returned::Nothing
         }
         Op::Timeout => {
             stack.handle_timeout(now);
-            Answer::Nothing
+            Returned::Nothing
         }
-        Op::Open => Answer::Socket(Some(stack.tcp_open())),
-        Op::Bind(id, address) => Answer::Result(stack.tcp_bind(*id, *address, Reuse { address: true, port: false })),
-        Op::Listen(id, backlog) => Answer::Result(stack.tcp_listen(now, *id, *backlog)),
-        Op::Connect(id, remote) => Answer::Result(stack.tcp_connect(now, *id, *remote)),
-        Op::Accept(id) => Answer::Socket(stack.tcp_accept(now, *id)),
-        Op::Send(id, data) => Answer::Sent(stack.tcp_send_with(now, *id, |[first, second]| {
+        Op::Open => Returned::Socket(Some(stack.tcp_open())),
+        Op::Bind(id, address) => Returned::Result(stack.tcp_bind(*id, *address, Reuse { address: true, port: false })),
+        Op::Listen(id, backlog) => Returned::Result(stack.tcp_listen(now, *id, *backlog)),
+        Op::Connect(id, remote) => Returned::Result(stack.tcp_connect(now, *id, *remote)),
+        Op::Accept(id) => Returned::Socket(stack.tcp_accept(now, *id)),
+        Op::Send(id, data) => Returned::Sent(stack.tcp_send_with(now, *id, |[first, second]| {
             let head = data.len().min(first.len());
             first[..head].copy_from_slice(&data[..head]);
             let tail = (data.len() - head).min(second.len());
@@ -103,19 +103,19 @@ fn perform(stack: &mut Stack, now: Instant, op: &Op) -> Answer {
                 bytes.extend_from_slice(&second[..second.len().min(*most - head)]);
                 bytes.len()
             });
-            Answer::Received(result.map(|_| bytes))
+            Returned::Received(result.map(|_| bytes))
         }
-        Op::Shutdown(id, how) => Answer::Result(stack.tcp_shutdown(now, *id, *how)),
+        Op::Shutdown(id, how) => Returned::Result(stack.tcp_shutdown(now, *id, *how)),
         Op::Close(id) => {
             stack.tcp_close(now, *id);
-            Answer::Nothing
+            Returned::Nothing
         }
         Op::Abort(id) => {
             stack.tcp_abort(now, *id);
-            Answer::Nothing
+            Returned::Nothing
         }
-        Op::Set(id, option) => Answer::Result(stack.tcp_set(now, *id, *option)),
-        Op::Look => Answer::Nothing,
+        Op::Set(id, option) => Returned::Result(stack.tcp_set(now, *id, *option)),
+        Op::Poll => Returned::Nothing,
     }
 }
 

@@ -144,7 +144,7 @@ struct Flying {
 }
 
 /// A predicate on packets.
-pub type Judge = Box<dyn FnMut(&Seen) -> bool>;
+pub type PacketFilter = Box<dyn FnMut(&Seen) -> bool>;
 
 /// Two stacks and the link between them.
 pub struct Pair {
@@ -155,7 +155,7 @@ pub struct Pair {
     pub random: Random,
     pub log: Vec<Seen>,
     /// Selects packets to drop.
-    pub drop: Option<Judge>,
+    pub drop: Option<PacketFilter>,
     flying: BinaryHeap<Reverse<Flying>>,
     order: u64,
     busy_until: [Instant; 2],

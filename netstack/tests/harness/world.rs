@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use netstack::{Config, Instant, Offload, Secrets, Shutdown, SocketId, Stack, StackImage, State, TcpOption};
 
-use super::actor::{Actor, Answer, Done, Op, Packet};
+use super::actor::{Actor, Done, Op, Packet, Returned};
 use super::audit::{Audit, Verdict};
 use super::{Random, Side, cut, stream};
 
@@ -112,7 +112,7 @@ struct Program {
     sent: usize,
     received: usize,
     /// The maximum size of one read or write.
-    gulp: usize,
+    chunk_len: usize,
     /// The time between reads; zero reads as soon as data is available.
     pause: Duration,
     wake: Instant,
@@ -132,20 +132,20 @@ pub struct Tally {
     pub connections: usize,
     pub whole: usize,
     pub aborted: usize,
-    pub gave_up: usize,
+    pub failed: usize,
     pub segments: u64,
     pub bytes: u64,
 }
 
 /// The arguments of `Stack::new`.
-pub type Beginning = (Config, Secrets, Instant);
+pub type StackArgs = (Config, Secrets, Instant);
 
 /// A running simulation.
 pub struct World {
     pub plan: Plan,
     pub now: Instant,
     pub actors: [Actor; 2],
-    beginnings: Vec<Beginning>,
+    stack_args: Vec<StackArgs>,
     start: Instant,
     steps: usize,
     random: Random,
@@ -174,7 +174,7 @@ impl World {
         let now = Instant::from_millis(1000);
         let mut random = Random::new(plan.seed);
         let addresses = if plan.v6 { ["fd00::1", "fd00::2"] } else { ["10.0.0.1", "10.0.0.2"] };
-        let mut beginnings = Vec::new();
+        let mut stack_args = Vec::new();
         let actors = [0, 1].map(|index| {
             let config = Config {
                 offload: plan.offload,
@@ -185,12 +185,12 @@ impl World {
             };
             let mut secret = [index as u8 + 1; 32];
             secret[..8].copy_from_slice(&random.next().to_be_bytes());
-            beginnings.push((config.clone(), Secrets(secret), now));
+            stack_args.push((config.clone(), Secrets(secret), now));
             Actor::new(Stack::new(config, Secrets(secret), now), plan.record)
         });
         let openings = (0..plan.connections).map(|_| now + Duration::from_micros(random.below(400_000))).collect();
         let mut world = World {
-            beginnings,
+            stack_args,
             start: now,
             steps: 0,
             now,
@@ -217,8 +217,8 @@ impl World {
     }
 
     /// The arguments that each host's stack was created with.
-    pub fn beginnings(&self) -> Vec<Beginning> {
-        self.beginnings.clone()
+    pub fn stack_args(&self) -> Vec<StackArgs> {
+        self.stack_args.clone()
     }
 
     /// Runs the simulation to its end. An error describes the violated rule and the plan.
@@ -235,18 +235,18 @@ impl World {
 
     fn open(&mut self, side: Side) -> SocketId {
         match self.act(side, Op::Open) {
-            Ok(Answer::Socket(Some(id))) => id,
+            Ok(Returned::Socket(Some(id))) => id,
             other => panic!("no socket: {other:?}"),
         }
     }
 
     /// Applies `op` to a host, and sends the resulting packets.
-    fn act(&mut self, side: Side, op: Op) -> Result<Answer, String> {
-        let Done { answer, packets, changed: _ } = self.actors[side as usize].apply(self.now, op);
+    fn act(&mut self, side: Side, op: Op) -> Result<Returned, String> {
+        let Done { returned, packets, changed: _ } = self.actors[side as usize].apply(self.now, op);
         for packet in packets {
             self.leave(side, packet)?;
         }
-        Ok(answer)
+        Ok(returned)
     }
 
     fn leave(&mut self, from: Side, packet: Packet) -> Verdict {
@@ -369,7 +369,7 @@ impl World {
         let image: StackImage = codec::from_slice(&image).map_err(|error| error.to_string())?;
         let config = stack.config().clone();
         *stack = Stack::thaw(image, self.now, config).map_err(|error| format!("{side:?} doesn't thaw: {error}"))?;
-        self.act(side, Op::Look).map(|_| ())
+        self.act(side, Op::Poll).map(|_| ())
     }
 
     fn run_programs(&mut self) -> Verdict {
@@ -377,7 +377,7 @@ impl World {
         for _ in due {
             self.open_connection()?;
         }
-        while let Answer::Socket(Some(id)) = self.act(Side::B, Op::Accept(self.listener))? {
+        while let Returned::Socket(Some(id)) = self.act(Side::B, Op::Accept(self.listener))? {
             let remote = self.actors[1].stack.tcp_endpoints(id).1;
             let Some(mut server) = remote.and_then(|remote| self.servers.remove(&remote.port())) else {
                 // A delayed segment with a valid SYN cookie has recreated a closed connection.
@@ -464,14 +464,14 @@ impl World {
     fn program(&mut self, side: Side, id: SocketId, ports: (u16, u16), data: Rc<[u8]>, awaited: Rc<[u8]>) -> Program {
         let random = &mut self.random;
         let most = if random.chance(0.5) { 50 } else { 6000 };
-        let gulp = random.below(most) as usize;
+        let chunk_len = random.below(most) as usize;
         Program {
             side,
             id,
             ports,
             sent: 0,
             received: 0,
-            gulp: if random.chance(0.5) { usize::MAX } else { 1 + (data.len() + awaited.len()) / 100 + gulp },
+            chunk_len: if random.chance(0.5) { usize::MAX } else { 1 + (data.len() + awaited.len()) / 100 + chunk_len },
             pause: if random.chance(0.3) { Duration::from_micros(random.below(300_000)) } else { Duration::ZERO },
             wake: self.now,
             aborts_at: random.chance(0.06).then(|| random.below(1 + data.len() as u64) as usize),
@@ -492,7 +492,7 @@ impl World {
         if let Some(error) = status.error
             && status.readable == 0
         {
-            return self.give_up(index, &format!("{error}"));
+            return self.handle_failure(index, &format!("{error}"));
         }
         if status.state == State::SynSent {
             return Ok(());
@@ -508,7 +508,7 @@ impl World {
             program.again = status.readable > 0;
         }
         if awake && program.again {
-            let Answer::Received(Ok(bytes)) = self.act(side, Op::Receive(id, program.gulp))? else {
+            let Returned::Received(Ok(bytes)) = self.act(side, Op::Receive(id, program.chunk_len))? else {
                 return Err(format!("{side:?} can't read the {} bytes it has", status.readable));
             };
             let expected = program.awaited.get(program.received..program.received + bytes.len());
@@ -519,9 +519,9 @@ impl World {
             self.tally.bytes += bytes.len() as u64;
         }
         if program.sent < program.data.len() {
-            let end = program.data.len().min(program.sent.saturating_add(program.gulp).min(program.sent + 65_536));
+            let end = program.data.len().min(program.sent.saturating_add(program.chunk_len).min(program.sent + 65_536));
             let piece: Rc<[u8]> = program.data[program.sent..end].into();
-            if let Answer::Sent(Ok(sent)) = self.act(side, Op::Send(id, piece))? {
+            if let Returned::Sent(Ok(sent)) = self.act(side, Op::Send(id, piece))? {
                 program.sent += sent;
             }
         }
@@ -549,7 +549,7 @@ impl World {
     }
 
     /// Handles a failed connection, which is acceptable only after an abort, on a bad link, or with SYN cookies.
-    fn give_up(&mut self, index: usize, why: &str) -> Verdict {
+    fn handle_failure(&mut self, index: usize, why: &str) -> Verdict {
         let program = &self.programs[index];
         let (side, id, ports) = (program.side, program.id, program.ports);
         let aborted = self.tally.aborted > 0;
@@ -562,7 +562,7 @@ impl World {
         }
         self.act(side, Op::Close(id))?;
         self.programs[index].closed = true;
-        self.tally.gave_up += 1;
+        self.tally.failed += 1;
         Ok(())
     }
 
@@ -606,11 +606,11 @@ impl World {
 
 impl std::fmt::Debug for Program {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Program { side, ports, data, awaited, sent, received, gulp, pause, finished, .. } = self;
+        let Program { side, ports, data, awaited, sent, received, chunk_len, pause, finished, .. } = self;
         let (all, whole) = (data.len(), awaited.len());
         write!(
             formatter,
-            "{side:?} {ports:?}: sent {sent} of {all}, received {received} of {whole}, {gulp} at a time every {pause:?}, \
+            "{side:?} {ports:?}: sent {sent} of {all}, received {received} of {whole}, {chunk_len} at a time every {pause:?}, \
              finished: {finished}"
         )
     }
@@ -618,7 +618,7 @@ impl std::fmt::Debug for Program {
 
 impl Program {
     fn waits(&self) -> bool {
-        let slow = !self.pause.is_zero() || self.gulp < usize::MAX;
+        let slow = !self.pause.is_zero() || self.chunk_len < usize::MAX;
         let more = self.received < self.awaited.len() || self.sent < self.data.len();
         !self.closed && (self.again || (slow && more))
     }

@@ -31,7 +31,7 @@ pub fn zoo(v6: bool) -> Zoo {
     let pair = Pair::with(7, Link { cut: true, ..Link::default() }, make(a), make(b));
     let silent = Silent::default();
     let mut zoo = Zoo { pair, kept: Vec::new(), silent };
-    zoo.hear_nothing_of_the_silent();
+    zoo.drop_silenced_ports();
     let listener = zoo.pair.listen(80, 64);
     zoo.keep("listener", listener);
     zoo.open_ones(listener);
@@ -55,7 +55,7 @@ impl Zoo {
         (client, self.pair.b.tcp_accept(now, listener).expect("one waits"))
     }
 
-    fn hear_nothing_of_the_silent(&mut self) {
+    fn drop_silenced_ports(&mut self) {
         let silent = Rc::clone(&self.silent);
         self.pair.drop = Some(Box::new(move |packet| {
             let silent = silent.borrow();
@@ -111,7 +111,7 @@ impl Zoo {
             self.pair.run_for(Duration::from_millis(11));
         }
         self.silence(client);
-        self.hear_nothing_of_the_silent();
+        self.drop_silenced_ports();
         self.keep("holes", server);
 
         let (client, server) = self.connection(listener);

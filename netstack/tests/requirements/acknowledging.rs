@@ -48,13 +48,13 @@ fn a_series_of_packets_is_acknowledged_at_its_end() {
         let mss = wire.family.mss();
         let mut at = 1u32;
         let mut send = |wire: &mut Wire, count: usize| {
-            let mut answers = Vec::new();
+            let mut replies = Vec::new();
             for _ in 0..count {
-                answers.extend(wire.send(raw(ACK, i64::from(at), 1).data(&vec![0; mss])));
+                replies.extend(wire.send(raw(ACK, i64::from(at), 1).data(&vec![0; mss])));
                 at += mss as u32;
                 wire.read(id);
             }
-            (at, answers)
+            (at, replies)
         };
         send(&mut wire, 20);
         wire.wait(SECOND / 10);
@@ -64,11 +64,11 @@ fn a_series_of_packets_is_acknowledged_at_its_end() {
         let end = send(&mut wire, 0).0;
         assert_eq!(short(&wire.take()), [(ACK, 1, end, 0)], "one for all");
         wire.stack.set_more_queued(true);
-        let answers = send(&mut wire, 200).1;
+        let replies = send(&mut wire, 200).1;
         assert!(
-            (1..=40).contains(&answers.len()),
+            (1..=40).contains(&replies.len()),
             "{} for 200 segments: when much of the window is used",
-            answers.len()
+            replies.len()
         );
         // A deferred ACK is sent after a thaw.
         send(&mut wire, 4);
@@ -81,7 +81,7 @@ fn a_series_of_packets_is_acknowledged_at_its_end() {
 }
 
 #[test]
-fn acknowledgments_are_delayed_a_little() {
+fn acks_are_delayed_by_less_than_500_ms() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.6.3
     //= type=test
     //# A TCP endpoint SHOULD implement a delayed ACK (SHLD-18), but an ACK should not be excessively delayed; in
@@ -111,7 +111,7 @@ fn acknowledgments_are_delayed_a_little() {
     }
 }
 #[test]
-fn congestion_is_told_both_ways() {
+fn ece_reduces_the_window_and_is_confirmed_by_cwr() {
     //= https://www.rfc-editor.org/rfc/rfc3168#section-6.1.2
     //= type=test
     //# New data leaves marked as ECN-capable.
@@ -162,7 +162,7 @@ fn congestion_is_told_both_ways() {
 }
 
 #[test]
-fn a_syn_that_asks_for_notification_in_vain_asks_no_more() {
+fn a_retransmitted_syn_does_not_request_ecn() {
     //= https://www.rfc-editor.org/rfc/rfc3168#section-6.1.1.1
     //= type=test
     //# A SYN that is repeated doesn't ask.

@@ -9,7 +9,7 @@ use crate::harness::{ACK, FIN, RST, SYN};
 use crate::{SECOND, both_with};
 
 #[test]
-fn time_wait_lasts_twice_a_segments_life() {
+fn time_wait_lasts_two_msl() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.6.1
     //= type=test
     //# When a connection is closed actively, it MUST linger in the TIME-WAIT state for a time 2xMSL (Maximum Segment
@@ -81,7 +81,7 @@ fn a_port_in_time_wait_is_used_again_to_the_same_peer() {
 }
 
 #[test]
-fn the_end_is_told_from_an_abort() {
+fn fin_and_rst_are_reported_differently() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.6
     //= type=test
     //# If the local TCP connection is closed by the remote side due to a FIN or RST received from the remote side, then
@@ -105,7 +105,7 @@ fn the_end_is_told_from_an_abort() {
 }
 
 #[test]
-fn data_for_nobody_is_refused() {
+fn data_for_a_closed_socket_gets_a_reset() {
     //= https://www.rfc-editor.org/rfc/rfc1122#section-4.2.2.13
     //= type=test
     //# Data that arrives for a socket that was closed is answered with an RST.
@@ -139,7 +139,7 @@ fn data_for_nobody_is_refused() {
 }
 
 #[test]
-fn a_late_acknowledgment_after_the_end_earns_a_reset() {
+fn a_late_ack_after_the_close_gets_a_reset() {
     // As on Linux: the connection no longer exists, so the listener replies with an RST.
     for mut wire in Wire::both() {
         let id = wire.established();

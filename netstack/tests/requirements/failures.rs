@@ -9,7 +9,7 @@ use crate::harness::wire::{Family, MSS, Wire, raw, short};
 use crate::harness::{ACK, RST};
 
 #[test]
-fn errors_of_icmp_are_remembered() {
+fn soft_icmp_errors_are_reported_on_timeout() {
     //= https://www.rfc-editor.org/rfc/rfc5927#section-5.2
     //= type=test
     //# Hard errors don't end a synchronized connection.
@@ -63,7 +63,7 @@ fn a_hard_error_refuses_a_connection() {
 }
 
 #[test]
-fn source_quench_is_silence() {
+fn source_quench_is_ignored() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.9.2.2
     //= type=test
     //# Source Quench TCP implementations MUST silently discard any received ICMP Source Quench messages (MUST-55).
@@ -78,7 +78,7 @@ fn source_quench_is_silence() {
 }
 
 #[test]
-fn retransmission_gives_up_when_the_program_said() {
+fn retransmission_stops_at_the_user_timeout() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.3
     //= type=test
     //# An application MUST (MUST-21) be able to set the value for R2 for a particular connection.
@@ -96,7 +96,7 @@ fn retransmission_gives_up_when_the_program_said() {
 }
 
 #[test]
-fn repeated_syns_give_up_like_repeated_data() {
+fn syn_retransmissions_back_off_and_time_out() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.3
     //= type=test
     //# SYN retransmissions MUST be handled in the general way just described for data retransmissions, including
@@ -112,7 +112,7 @@ fn repeated_syns_give_up_like_repeated_data() {
 }
 
 #[test]
-fn keepalive_is_for_who_asks() {
+fn keepalive_is_off_by_default_and_uses_linux_intervals() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.4
     //= type=test
     //# Implementers MAY include "keep-alives" in their TCP implementations (MAY-5), although this practice is not
@@ -155,7 +155,7 @@ fn keepalive_is_for_who_asks() {
 }
 
 #[test]
-fn keepalive_is_as_the_program_says() {
+fn keepalive_follows_the_socket_options() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.4
     //= type=test
     //# If keep-alives are included, the application MUST be able to turn them on or off for each TCP connection

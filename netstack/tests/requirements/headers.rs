@@ -81,7 +81,7 @@ fn headers_are_padded_with_zeros() {
 }
 
 #[test]
-fn checksums_are_made_and_checked() {
+fn checksums_are_generated_and_verified() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.1
     //= type=test
     //# The sender MUST generate it (MUST-2) and the receiver MUST check it (MUST-3).
@@ -104,7 +104,7 @@ fn checksums_are_made_and_checked() {
 }
 
 #[test]
-fn options_of_ip_are_ignored() {
+fn ip_options_are_ignored() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.9.2
     //= type=test
     //# When received options are passed up to TCP from the IP layer, a TCP implementation MUST ignore options that it
@@ -140,7 +140,7 @@ fn options_of_ip_are_ignored() {
 }
 
 #[test]
-fn addresses_that_are_nobodys_are_refused() {
+fn non_unicast_addresses_are_rejected() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.9.1.1
     //= type=test
     //# A TCP implementation MUST reject as an error a local OPEN call for an invalid remote IP address (e.g., a
@@ -176,7 +176,7 @@ fn addresses_that_are_nobodys_are_refused() {
     }
 }
 #[test]
-fn the_ip_header_is_the_programs() {
+fn tos_and_ttl_follow_the_socket_options() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.9.1.9
     //= type=test
     //# The application layer MUST be able to specify the Differentiated Services field for segments that are sent on a
@@ -212,7 +212,7 @@ fn the_ip_header_is_the_programs() {
 }
 
 #[test]
-fn packets_are_not_to_be_fragmented() {
+fn ipv4_packets_set_dont_fragment() {
     //= https://www.rfc-editor.org/rfc/rfc1191#section-3
     //= type=test
     //# Segments carry the don't-fragment bit.

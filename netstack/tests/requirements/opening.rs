@@ -49,7 +49,7 @@ fn initial_numbers_follow_a_clock_and_a_secret() {
 }
 
 #[test]
-fn a_simultaneous_open_is_answered() {
+fn a_simultaneous_open_completes() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.5
     //= type=test
     //# A TCP implementation MUST support simultaneous open attempts (MUST-10).
@@ -66,7 +66,7 @@ fn a_simultaneous_open_is_answered() {
 }
 
 #[test]
-fn a_half_open_connection_knows_who_opened_it() {
+fn a_reset_in_syn_received_distinguishes_active_from_passive_open() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.5
     //= type=test
     //# Note that a TCP implementation MUST keep track of whether a connection has reached SYN-RECEIVED state as the
@@ -95,7 +95,7 @@ fn a_half_open_connection_knows_who_opened_it() {
 }
 
 #[test]
-fn sockets_of_one_port_live_beside_each_other() {
+fn a_listener_can_share_a_port_with_a_connecting_socket() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.9.1.1
     //= type=test
     //# Every passive OPEN call either creates a new connection record in LISTEN state, or it returns an error; it MUST
@@ -128,7 +128,7 @@ fn sockets_of_one_port_live_beside_each_other() {
 }
 
 #[test]
-fn local_addresses_are_chosen_or_given() {
+fn the_local_address_is_the_bound_or_the_preferred_one() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.9.1.1
     //= type=test
     //# The optional "local IP address" parameter MUST be supported to allow the specification of the local IP address

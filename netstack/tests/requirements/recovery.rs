@@ -37,7 +37,7 @@ fn the_first_flight_is_ten_segments() {
 }
 
 #[test]
-fn a_lost_syn_starts_carefully() {
+fn a_lost_syn_gives_a_window_of_one_and_an_rto_of_3_s() {
     //= https://www.rfc-editor.org/rfc/rfc6298#section-5.7
     //= type=test
     //# If the SYN had to be repeated, data starts with a time-out of three seconds.
@@ -54,7 +54,7 @@ fn a_lost_syn_starts_carefully() {
 }
 
 #[test]
-fn new_data_follows_the_first_reports_of_a_hole() {
+fn limited_transmit_sends_new_data_on_the_first_sack() {
     //= https://www.rfc-editor.org/rfc/rfc5681#section-3.2
     //= type=test
     //# Each of the first two duplicates lets a new segment out and leaves the window as it is.
@@ -96,7 +96,7 @@ fn three_duplicates_repair_a_hole_without_sack() {
 }
 
 #[test]
-fn what_was_reported_is_not_sent_again() {
+fn sacked_data_is_not_retransmitted() {
     //= https://www.rfc-editor.org/rfc/rfc2018#section-5.1
     //= type=test
     //# What was reported isn't sent again.
@@ -122,7 +122,7 @@ fn what_was_reported_is_not_sent_again() {
 }
 
 #[test]
-fn a_report_that_is_taken_back_is_survived() {
+fn reneged_data_is_retransmitted() {
     //= https://www.rfc-editor.org/rfc/rfc2018#section-8
     //= type=test
     //# A time-out with the first segment reported clears all reports, since the receiver may have thrown data away.
@@ -144,7 +144,7 @@ fn a_report_that_is_taken_back_is_survived() {
 }
 
 #[test]
-fn the_freshest_blocks_are_reported_as_many_as_fit() {
+fn the_most_recent_sack_blocks_fill_the_option() {
     //= https://www.rfc-editor.org/rfc/rfc2018#section-3
     //= type=test
     //# As many blocks are sent as fit.
@@ -170,7 +170,7 @@ fn the_freshest_blocks_are_reported_as_many_as_fit() {
 }
 
 #[test]
-fn what_came_twice_is_reported_once() {
+fn a_duplicate_is_dsacked_once() {
     //= https://www.rfc-editor.org/rfc/rfc2883#section-4
     //= type=test
     //# The first block reports a duplicate, below the acknowledgment or inside the block that follows.
@@ -207,7 +207,7 @@ fn what_came_twice_is_reported_once() {
 }
 
 #[test]
-fn duplicates_that_are_reported_undo_a_reduction() {
+fn dsacks_undo_a_window_reduction() {
     //= https://www.rfc-editor.org/rfc/rfc2883#section-5
     //= type=test
     //# A sender that learns that every retransmission was a duplicate undoes its reduction.
@@ -230,7 +230,7 @@ fn duplicates_that_are_reported_undo_a_reduction() {
 }
 
 #[test]
-fn the_tail_is_probed_before_the_clock_runs_out() {
+fn a_tail_loss_probe_precedes_the_rto() {
     //= https://www.rfc-editor.org/rfc/rfc8985#section-7.3
     //= type=test
     //# When the PTO timer expires, the sender MUST check whether both of the following conditions are met before
@@ -278,7 +278,7 @@ fn the_tail_is_probed_before_the_clock_runs_out() {
 }
 
 #[test]
-fn a_pause_ages_the_window() {
+fn cwnd_restarts_after_an_idle_period() {
     //= https://www.rfc-editor.org/rfc/rfc5681#section-4.1
     //= type=test
     //# After an idle time the window restarts from no more than the initial one.
@@ -299,7 +299,7 @@ fn a_pause_ages_the_window() {
 }
 
 #[test]
-fn the_window_grows_as_it_should() {
+fn reno_follows_rfc_5681() {
     //= https://www.rfc-editor.org/rfc/rfc5681#section-3.1
     //= type=test
     //# In slow start the window grows by what was acknowledged.
@@ -330,7 +330,7 @@ fn the_window_grows_as_it_should() {
 }
 
 #[test]
-fn a_time_out_that_came_too_early_is_undone() {
+fn frto_undoes_a_spurious_timeout() {
     //= https://www.rfc-editor.org/rfc/rfc5682#section-3.1
     //= type=test
     //# After a time-out new data goes out first; an acknowledgment of what was sent only once shows that the time-out
@@ -357,7 +357,7 @@ fn a_time_out_that_came_too_early_is_undone() {
 }
 
 #[test]
-fn a_time_out_for_a_reason_is_not() {
+fn frto_does_not_undo_a_real_timeout() {
     //= https://www.rfc-editor.org/rfc/rfc5682#section-3.1
     //= type=test
     //# If what was sent after the time-out arrives while what is before it is missing, recovery goes on as usual.
@@ -378,7 +378,7 @@ fn a_time_out_for_a_reason_is_not() {
 }
 
 #[test]
-fn a_retransmission_by_mistake_is_known_by_its_echo() {
+fn eifel_detects_a_spurious_retransmission() {
     //= https://www.rfc-editor.org/rfc/rfc3522#section-3.2
     //= type=test
     //# An acknowledgment that echoes a timestamp from before the first retransmission shows that the retransmission was

@@ -19,14 +19,14 @@ fn stamps(seen: &Seen) -> Option<(u32, u32)> {
 fn established(wire: &mut Wire) -> netstack::SocketId {
     wire.timestamps = true;
     let listener = wire.listen(5);
-    let answer = wire.syn(&[&MSS[..], &SACK_PERMITTED].concat());
-    wire.ts_echo = stamps(&answer).expect("agreed").0;
+    let reply = wire.syn(&[&MSS[..], &SACK_PERMITTED].concat());
+    wire.ts_echo = stamps(&reply).expect("agreed").0;
     wire.send(raw(ACK, 1, 1).window(60_000));
     wire.stack.tcp_accept(wire.now, listener).expect("established")
 }
 
 #[test]
-fn an_echo_that_was_never_sent_opens_nothing() {
+fn a_syn_ack_with_a_bogus_timestamp_echo_is_rejected() {
     //= https://www.rfc-editor.org/rfc/rfc7323#section-4.1
     //= type=test
     //# A SYN-ACK that echoes a timestamp never sent doesn't open a connection.
@@ -43,7 +43,7 @@ fn an_echo_that_was_never_sent_opens_nothing() {
 }
 
 #[test]
-fn every_segment_has_them_once_agreed() {
+fn negotiated_timestamps_are_on_every_segment() {
     //= https://www.rfc-editor.org/rfc/rfc7323#section-3.2
     //= type=test
     //# Once both SYNs carried timestamps, every segment but an RST carries them.
@@ -63,7 +63,7 @@ fn every_segment_has_them_once_agreed() {
 }
 
 #[test]
-fn what_is_echoed_comes_from_the_left_edge() {
+fn only_in_order_segments_update_ts_recent() {
     //= https://www.rfc-editor.org/rfc/rfc7323#section-4.3
     //= type=test
     //# TS.Recent is taken only from a segment that reaches back to the last acknowledgment sent.
@@ -79,7 +79,7 @@ fn what_is_echoed_comes_from_the_left_edge() {
 }
 
 #[test]
-fn old_values_lose_their_meaning_after_24_days() {
+fn ts_recent_expires_after_24_days() {
     //= https://www.rfc-editor.org/rfc/rfc7323#section-5.5
     //= type=test
     //# After 24 days without a newer one TS.Recent means nothing.
@@ -97,7 +97,7 @@ fn old_values_lose_their_meaning_after_24_days() {
 }
 
 #[test]
-fn repeated_segments_are_measured_by_their_echo() {
+fn timestamps_give_rtt_samples_for_retransmissions() {
     //= https://www.rfc-editor.org/rfc/rfc7323#section-4.1
     //= type=test
     //# An acknowledgment that advances measures the round-trip time by the echo, also of repeated segments.
@@ -118,7 +118,7 @@ fn repeated_segments_are_measured_by_their_echo() {
 }
 
 #[test]
-fn a_repeated_segment_without_them_is_no_measure() {
+fn a_retransmission_without_timestamps_gives_no_rtt_sample() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.1
     //= type=test
     //# The RTO MUST be computed according to the algorithm in [10], including Karn's algorithm for taking RTT samples
@@ -142,7 +142,7 @@ fn a_repeated_segment_without_them_is_no_measure() {
 }
 
 #[test]
-fn scaling_is_for_both_or_none() {
+fn window_scaling_needs_the_option_in_both_syns() {
     //= https://www.rfc-editor.org/rfc/rfc7323#section-2.2
     //= type=test
     //# Windows are scaled only if both SYNs carried the option.
@@ -166,8 +166,8 @@ fn scaling_is_for_both_or_none() {
         let listener = wire.listen(5);
         for (options, shift) in [(&[2, 4, 5, 180, 1, 3, 3, 200][..], 14), (&[2, 4, 5, 180][..], 0)] {
             wire.port += 1;
-            let answer = wire.syn(options);
-            assert_eq!(answer.options.windows(2).any(|pair| pair == [3, 3]), shift > 0);
+            let reply = wire.syn(options);
+            assert_eq!(reply.options.windows(2).any(|pair| pair == [3, 3]), shift > 0);
             wire.send(raw(ACK, 1, 1).window(3));
             let id = wire.stack.tcp_accept(wire.now, listener).unwrap();
             assert_eq!(wire.stack.tcp_info(wire.now, id).snd_wnd, 3 << shift);
@@ -176,7 +176,7 @@ fn scaling_is_for_both_or_none() {
 }
 
 #[test]
-fn the_clocks_of_two_peers_cannot_be_compared() {
+fn each_peer_gets_its_own_timestamp_offset() {
     //= https://www.rfc-editor.org/rfc/rfc7323#section-5.4
     //= type=test
     //# The timestamp clock starts at a random offset for each pair of hosts.

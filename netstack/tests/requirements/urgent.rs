@@ -37,7 +37,7 @@ fn urgent_data_is_sent() {
 }
 
 #[test]
-fn a_pointer_too_far_for_its_field_says_what_it_can() {
+fn a_distant_urgent_pointer_saturates() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.5
     //= type=test
     //# A TCP implementation MUST support a sequence of urgent data of any length (MUST-31) [19].
@@ -123,7 +123,7 @@ fn urgent_data_is_received_out_of_band() {
 }
 
 #[test]
-fn urgent_data_moves_on_and_stays_inline_if_asked() {
+fn a_new_mark_replaces_the_old_and_oobinline_keeps_the_byte() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.5
     //= type=test
     //# A TCP implementation MUST (MUST-32) inform the application layer asynchronously whenever it receives an urgent
@@ -151,7 +151,7 @@ fn urgent_data_moves_on_and_stays_inline_if_asked() {
 }
 
 #[test]
-fn urgent_data_moves_with_the_stack() {
+fn urgent_data_survives_a_thaw() {
     for mut wire in Wire::both() {
         let id = wire.established();
         wire.send(raw(ACK, 1, 1).data(b"ab!cd").urgent(3));

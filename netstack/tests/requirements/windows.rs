@@ -9,7 +9,7 @@ use crate::harness::{ACK, RST};
 use crate::{SECOND, both_with, open_window};
 
 #[test]
-fn push_marks_the_end_of_what_is_queued() {
+fn psh_marks_the_last_queued_segment() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.9.1.2
     //= type=test
     //# The transmitter SHOULD collapse successive bits when it packetizes data, to send the largest possible segment
@@ -39,7 +39,7 @@ fn push_marks_the_end_of_what_is_queued() {
 }
 
 #[test]
-fn nothing_waits_for_ever() {
+fn cork_and_nagle_eventually_flush() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.9.1.2
     //= type=test
     //# (1) MUST NOT buffer data indefinitely (MUST-60), and (2) MUST set the PSH bit in the last buffered segment
@@ -60,7 +60,7 @@ fn nothing_waits_for_ever() {
 }
 
 #[test]
-fn segment_sizes_are_what_both_sides_said() {
+fn the_send_mss_is_limited_by_both_sides() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.1
     //= type=test
     //# A given TCP implementation can support any currently defined options, but the following options MUST be
@@ -91,8 +91,8 @@ fn segment_sizes_are_what_both_sides_said() {
     {
         for mut wire in both_with(&plain()) {
             let listener = wire.listen(5);
-            let answer = wire.syn(options);
-            assert_eq!(answer.options, [&[2, 4][..], &(wire.family.mss() as u16).to_be_bytes()].concat());
+            let reply = wire.syn(options);
+            assert_eq!(reply.options, [&[2, 4][..], &(wire.family.mss() as u16).to_be_bytes()].concat());
             wire.send(raw(ACK, 1, 1).window(60_000));
             let id = wire.stack.tcp_accept(wire.now, listener).unwrap();
             let seen = wire.write(id, &[0; 4000]);
@@ -103,7 +103,7 @@ fn segment_sizes_are_what_both_sides_said() {
 }
 
 #[test]
-fn the_advertised_segment_is_the_links() {
+fn the_advertised_mss_follows_the_mtu() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.7.3
     //= type=test
     //# As a result, when the effective MTU of an interface varies packet-to-packet, TCP implementations SHOULD use the
@@ -121,7 +121,7 @@ fn the_advertised_segment_is_the_links() {
     }
 }
 #[test]
-fn large_windows_are_large() {
+fn the_maximum_scaled_window_does_not_overflow() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.1
     //= type=test
     //# The window size MUST be treated as an unsigned number, or else large window sizes will appear like negative
@@ -137,7 +137,7 @@ fn large_windows_are_large() {
 }
 
 #[test]
-fn a_window_that_shrinks_is_borne() {
+fn a_shrinking_window_is_tolerated() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.6
     //= type=test
     //# However, a sending TCP peer MUST be robust against window shrinking, which may cause the "usable window" (see
@@ -172,7 +172,7 @@ fn a_window_that_shrinks_is_borne() {
 }
 
 #[test]
-fn a_closed_window_is_probed_for_ever() {
+fn a_zero_window_is_probed_indefinitely() {
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.6
     //= type=test
     //# If the window shrinks to zero, the TCP implementation MUST probe it in the standard way (described below)

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_false_alarm_goes_back() {
+    fn slow_start_resumes_after_a_spurious_rtt_increase() {
         //= https://www.rfc-editor.org/rfc/rfc9406#section-4.2
         //= type=test
         //# If the round-trip time falls again slow start resumes.
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn eight_samples_and_a_slower_pace_come_first() {
+    fn conservative_slow_start_begins_after_eight_samples() {
         //= https://www.rfc-editor.org/rfc/rfc9406#section-4.2
         //= type=test
         //# Only after eight samples in a round.

@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn cubic_returns_to_where_it_was_and_beyond() {
+    fn cubic_regains_and_exceeds_its_previous_window() {
         //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.2
         //= type=test
         //# An endpoint MAY implement such alternative algorithms provided that the algorithms are conformant with the
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flow_that_fell_back_leaves_room() {
+    fn fast_convergence_lowers_the_plateau() {
         //= https://www.rfc-editor.org/rfc/rfc9438#section-4.7
         //= type=test
         //# A flow that didn't get back to its former maximum leaves room by remembering less.
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn growth_is_reno_s_at_least_and_half_again_at_most() {
+    fn cubic_grows_at_least_like_reno_and_at_most_by_half() {
         //= https://www.rfc-editor.org/rfc/rfc9438#section-4.3
         //= type=test
         //# The window is at least what Reno's would be on average.

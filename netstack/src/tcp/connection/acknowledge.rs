@@ -205,7 +205,7 @@ impl Connection {
         let now = env.now;
         let mss = self.mss();
         self.try_undo(segment, report);
-        self.question_time_out(report, duplicate_ack);
+        self.process_frto(report, duplicate_ack);
         self.finish_probe(report, duplicate_ack);
         if self.recovery.phase != Phase::Open && self.snd.una() >= self.recovery.point {
             self.complete();
@@ -214,7 +214,7 @@ impl Connection {
             //= https://www.rfc-editor.org/rfc/rfc8985#section-9.2
             //# MUST NOT be used with RACK-TLP
             if self.agreed.sack { self.detect_loss(now) } else { self.count_duplicates(report, duplicate_ack) };
-        let newly_lost = if newly_lost > 0 && self.only_the_probe_is_lost(now) { 0 } else { newly_lost };
+        let newly_lost = if newly_lost > 0 && self.handle_lost_mtu_probe(now) { 0 } else { newly_lost };
         if newly_lost > 0 && matches!(self.recovery.phase, Phase::Open | Phase::Reducing) {
             self.enter_recovery();
         }
@@ -383,7 +383,7 @@ impl Connection {
     }
 
     /// F-RTO: detects a spurious retransmission timeout (RFC 5682, 3.1; Linux: `tcp_process_loss`).
-    fn question_time_out(&mut self, report: &Report, duplicate_ack: bool) {
+    fn process_frto(&mut self, report: &Report, duplicate_ack: bool) {
         if self.recovery.phase != Phase::Loss || self.recovery.frto == Frto::Settled {
             return;
         }

@@ -12,11 +12,11 @@ use crate::State;
 const INITIAL_SEND_LIMIT: usize = 256 << 10;
 /// The most send buffer space offered in one call. This keeps the ring close to the size of the queued data, and a
 /// smaller ring is more likely to stay in the CPU cache.
-const ROOM_AT_ONCE: usize = 256 << 10;
+const SEND_SPACE_PER_CALL: usize = 256 << 10;
 
 /// The minimum effective `TCP_NOTSENT_LOWAT`. A lower one would produce small segments that Nagle's algorithm delays.
 /// Linux behaves similarly, because it checks the limit only before allocating each skb of about this size.
-const LEAST_UNSENT: usize = 64 << 10;
+const NOTSENT_LOWAT_MIN: usize = 64 << 10;
 
 impl Connection {
     /// The current size limit of the send buffer.
@@ -40,7 +40,7 @@ impl Connection {
         let space = self.send_limit(env).saturating_sub(self.snd.queued());
         match env.options.notsent_lowat {
             0 | u32::MAX => space,
-            low => space.min((low as usize).max(LEAST_UNSENT).saturating_sub(self.snd.unsent_payload())),
+            low => space.min((low as usize).max(NOTSENT_LOWAT_MIN).saturating_sub(self.snd.unsent_payload())),
         }
     }
 
@@ -62,7 +62,7 @@ impl Connection {
 
     pub(crate) fn send_with(&mut self, env: &Env<'_>, fill: impl FnOnce([&mut [u8]; 2]) -> usize) -> usize {
         let space = self.send_space(env);
-        let room = self.snd.room(space.min(ROOM_AT_ONCE));
+        let room = self.snd.room(space.min(SEND_SPACE_PER_CALL));
         let available = room[0].len() + room[1].len();
         let written = fill(room).min(available);
         self.snd.commit(written);
@@ -71,7 +71,7 @@ impl Connection {
     }
 
     /// Queues `bytes` regardless of the send buffer's limit.
-    pub(crate) fn send_over(&mut self, env: &Env<'_>, bytes: &[u8]) {
+    pub(crate) fn send_unbounded(&mut self, env: &Env<'_>, bytes: &[u8]) {
         self.snd.append(bytes);
         self.before_sending(env);
     }
@@ -148,13 +148,13 @@ impl Connection {
 
     /// After a read, schedules a window update if the window can double, or a pending ACK if the buffer is now empty
     /// (Linux: `__tcp_cleanup_rbuf`).
-    pub(super) fn after_reading(&mut self, window_told: usize) {
+    pub(super) fn after_reading(&mut self, advertised_window: usize) {
         if self.rcv.finished() || !self.is_synchronized() {
             return;
         }
         let possible = self.rcv.window_to_offer();
         let segment = usize::from(self.size.own).min(self.rcv.limit() / 2);
-        if possible >= 2 * window_told && possible >= window_told + segment {
+        if possible >= 2 * advertised_window && possible >= advertised_window + segment {
             self.acking.now = true;
         }
         if self.acking.owed && !self.acking.interactive && self.rcv.readable() == 0 {
@@ -193,8 +193,8 @@ impl Connection {
     /// Limits how long an orphan waits for the peer's FIN (`TCP_LINGER2`).
     pub(super) fn start_fin_wait_2(&mut self, env: &Env<'_>) {
         if self.orphan {
-            let patience = env.options.linger2.unwrap_or(Duration::ZERO);
-            self.timers.set(Timer::FinWait2, env.now + patience);
+            let timeout = env.options.linger2.unwrap_or(Duration::ZERO);
+            self.timers.set(Timer::FinWait2, env.now + timeout);
         }
     }
 

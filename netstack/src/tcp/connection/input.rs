@@ -19,7 +19,7 @@ const CHALLENGE_INTERVAL: Duration = Duration::from_millis(500);
 const DELIVER_LEN: usize = 8 << 10;
 
 /// The delay before a SYN is retransmitted after an unacceptable ACK (Linux: `TCP_TIMEOUT_MIN`).
-const SYN_AGAIN: Duration = Duration::from_millis(2);
+const SYN_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// The effect of a segment or timer on its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +67,7 @@ impl Connection {
         if self.state == State::SynSent {
             return self.handle_in_syn_sent(env, segment, deliver);
         }
-        match self.judge(env, segment) {
+        match self.classify(env, segment) {
             Disposition::Drop => Verdict::Continue,
             Disposition::Acknowledge => {
                 let seq = self.rcv.nxt().expand(segment.seq);
@@ -106,7 +106,7 @@ impl Connection {
         }
     }
 
-    fn judge(&self, env: &Env<'_>, segment: &Segment<'_>) -> Disposition {
+    fn classify(&self, env: &Env<'_>, segment: &Segment<'_>) -> Disposition {
         let seq = self.rcv.nxt().expand(segment.seq);
         let end = seq + segment.len();
         let is_reset = segment.has(Flags::RST);
@@ -213,11 +213,11 @@ impl Connection {
     /// RFC 9293 (3.10.7.3)
     fn handle_in_syn_sent(&mut self, env: &Env<'_>, segment: &Segment<'_>, deliver: &mut Deliver<'_>) -> Verdict {
         let acceptable =
-            segment.has(Flags::ACK) && segment.ack == self.snd.iss().wire().wrapping_add(1) && !self.syn_due_first();
+            segment.has(Flags::ACK) && segment.ack == self.snd.iss().wire().wrapping_add(1) && !self.is_syn_unsent();
         if segment.has(Flags::ACK) && !acceptable {
             // As on Linux: the peer has an old connection with this 4-tuple. The RST clears it, so resend the SYN soon.
-            if self.syn_repeated == 0 && !self.syn_due_first() {
-                self.timers.set(Timer::Retransmit, env.now + SYN_AGAIN);
+            if self.syn_repeated == 0 && !self.is_syn_unsent() {
+                self.timers.set(Timer::Retransmit, env.now + SYN_RETRY_DELAY);
             }
             return if segment.has(Flags::RST) { Verdict::Continue } else { Verdict::Reject };
         }
@@ -286,7 +286,7 @@ impl Connection {
     }
 
     /// Whether the first SYN is still unsent, so that no ACK can be acceptable.
-    fn syn_due_first(&self) -> bool {
+    fn is_syn_unsent(&self) -> bool {
         self.snd.nxt() == self.snd.iss()
     }
 
@@ -341,7 +341,7 @@ impl Connection {
             if segment.has(Flags::URG) {
                 self.rcv.note_urgent(seq, segment.urgent);
             }
-            self.rcv.look_for_urgent(seq, segment.payload);
+            self.rcv.capture_urgent_byte(seq, segment.payload);
         }
         if segment.payload.is_empty() && !segment.has(Flags::FIN) {
             return Verdict::Continue;
@@ -404,7 +404,7 @@ impl Connection {
         let program_may_close = inserted.finished && self.state == State::Established;
         self.acking.interactive |= program_may_close;
         let unusual = inserted.out_of_order || (inserted.finished && !program_may_close);
-        self.owe_acknowledgment(env, segment, unusual, self.rcv.nxt() > before);
+        self.schedule_acknowledgment(env, segment, unusual, self.rcv.nxt() > before);
         self.last_data_received = env.now;
         if inserted.delivered > 0 {
             let window = self.rcv.window();
@@ -430,7 +430,7 @@ impl Connection {
 
     /// Schedules an ACK (RFC 5681, 4.2; RFC 9293, 3.8.6.3): immediate for every second full segment and for unusual
     /// input, delayed otherwise. A coalesced segment counts as the segments that it contains.
-    fn owe_acknowledgment(&mut self, env: &Env<'_>, segment: &Segment<'_>, unusual: bool, progressed: bool) {
+    fn schedule_acknowledgment(&mut self, env: &Env<'_>, segment: &Segment<'_>, unusual: bool, progressed: bool) {
         let full = usize::from(self.size.received);
         let seen = segment.segment_size.min(usize::from(self.size.own).max(full));
         if seen > full || env.now.since(self.last_data_received) > Duration::from_secs(1) {

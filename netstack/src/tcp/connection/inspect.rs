@@ -45,7 +45,7 @@ impl Connection {
             seq: self.snd.nxt().wire(),
             ack: self.rcv.nxt().wire(),
             flags: Flags::RST.with(Flags::ACK),
-            window: self.rcv.window_told(),
+            window: self.rcv.advertised_window(),
             timestamps: self
                 .agreed
                 .timestamps
@@ -60,7 +60,7 @@ impl Connection {
     }
 
     /// Whether an undelayed ACK is pending.
-    pub(crate) const fn owes_acknowledgment(&self) -> bool {
+    pub(crate) const fn is_ack_pending(&self) -> bool {
         self.acking.now || self.acking.soon
     }
 
@@ -98,7 +98,7 @@ impl Connection {
             tuple: self.tuple,
             snd_nxt: self.snd.nxt().wire(),
             rcv_nxt: self.rcv.nxt().wire(),
-            window: self.rcv.window_told(),
+            window: self.rcv.advertised_window(),
             rcv_wnd: u32::try_from(window).unwrap_or(u32::MAX),
             timestamps: self.agreed.timestamps,
             timestamp_offset: self.timestamps.offset,
@@ -142,7 +142,7 @@ impl Connection {
     }
 
     /// Schedules an ACK for `at` or earlier.
-    pub(crate) fn speak_at(&mut self, now: Instant, at: Instant) {
+    pub(crate) fn schedule_ack(&mut self, now: Instant, at: Instant) {
         if at <= now {
             self.acking.now = true;
             return;

@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::input::Verdict;
 pub(crate) use self::inspect::AfterThaw;
-pub(crate) use self::open::{Beginning, mss_of, own_mss, path_mtu, receive_limit};
+pub(crate) use self::open::{Parameters, mss_of, own_mss, path_mtu, receive_limit};
 pub(crate) use self::output::Emission;
 use self::parts::{Acknowledging, Ecn, ProbeKind, Probing, SegmentSize, SendWindow, Statistics, Timestamps, Usage};
 use super::congestion::Controller;

@@ -20,9 +20,9 @@ use crate::{Instant, ip};
 const AGE: Duration = Duration::from_secs(600);
 /// The delay before the first probe after a suspected black hole. It is short because the cause may have been an
 /// outage.
-const FIRST_LOOK: Duration = Duration::from_secs(1);
+const FIRST_PROBE_DELAY: Duration = Duration::from_secs(1);
 /// A search ends when its bounds are this close (Linux: `tcp_probe_threshold`).
-const CLOSE_ENOUGH: u32 = 8;
+const SEARCH_THRESHOLD: u32 = 8;
 /// The number of segments that must be ready to follow a probe, so that its loss is detected without an RTO.
 const FOLLOWERS: usize = 4;
 
@@ -58,7 +58,7 @@ impl Search {
     }
 
     const fn is_over(&self) -> bool {
-        self.low >= self.high || (!self.whole && self.high - self.low < CLOSE_ENOUGH)
+        self.low >= self.high || (!self.whole && self.high - self.low < SEARCH_THRESHOLD)
     }
 
     /// Records that a probe of `size` bytes failed.
@@ -71,7 +71,7 @@ impl Search {
 
 impl Connection {
     /// The minimum path MTU. A smaller claim is probably an attack (Linux: `ip_rt_min_pmtu`; RFC 8200, 5).
-    const fn least_mtu(&self) -> u32 {
+    const fn min_mtu(&self) -> u32 {
         if self.tuple.remote.is_ipv4() { 552 } else { 1280 }
     }
 
@@ -93,7 +93,7 @@ impl Connection {
         //# Sizes below a least one are not believed.
         //= https://www.rfc-editor.org/rfc/rfc8201#section-4
         //# The size never falls below 1280 bytes.
-        let mtu = u32::try_from(mtu).unwrap_or(u32::MAX).max(self.least_mtu());
+        let mtu = u32::try_from(mtu).unwrap_or(u32::MAX).max(self.min_mtu());
         // A probe that was too big only narrows the search; it doesn't lower the current path MTU.
         if let Some(search) = &mut self.size.search
             && let Some(probe) = search.probe
@@ -131,7 +131,7 @@ impl Connection {
     pub(super) fn suspect_black_hole(&mut self, env: &Env<'_>) {
         /// Linux: `tcp_base_mss`, with headers; RFC 4821 (7.2).
         const BASE: u32 = 1024 + 40;
-        let least = self.least_mtu();
+        let least = self.min_mtu();
         let fallback = if self.size.path_mtu > BASE.max(least) { BASE.max(least) } else { least };
         // Partial segments count too: a retransmission may carry SACK blocks, or be the remainder of a chunk.
         let headers = (self.size.path_mtu as usize).saturating_sub(self.mss());
@@ -141,15 +141,14 @@ impl Connection {
         }
         let high = self.link_mtu(env);
         // Back off exponentially: a path that drops large packets intermittently isn't worth probing.
-        let patience = FIRST_LOOK * (1 << self.size.black_holes.min(10));
+        let delay = FIRST_PROBE_DELAY * (1 << self.size.black_holes.min(10));
         self.size.black_holes = self.size.black_holes.saturating_add(1);
         //= https://www.rfc-editor.org/rfc/rfc4821#section-7.7
         //# Repeated loss of full-sized segments without an ICMP message lowers the size to one that passes nearly
         //# anywhere.
         self.lower_path_mtu(fallback);
         self.size.raise_at = None;
-        self.size.search =
-            Some(Search { low: fallback, high, not_before: env.now + patience, probe: None, whole: true });
+        self.size.search = Some(Search { low: fallback, high, not_before: env.now + delay, probe: None, whole: true });
     }
 
     /// Updates the search after SND.UNA has advanced.
@@ -188,7 +187,7 @@ impl Connection {
     }
 
     /// Records the loss of a probe, if any. Returns true if only the probe was lost, which doesn't indicate congestion.
-    pub(super) fn only_the_probe_is_lost(&mut self, now: Instant) -> bool {
+    pub(super) fn handle_lost_mtu_probe(&mut self, now: Instant) -> bool {
         let Some(search) = &mut self.size.search else { return false };
         let Some(probe) = search.probe else { return false };
         let lost = self.snd.lost_in(probe.start, probe.end);
@@ -204,7 +203,7 @@ impl Connection {
     }
 
     /// Forgets the probe after an RTO, which says nothing about its size. Its data is retransmitted in normal segments.
-    pub(super) fn give_up_probe(&mut self) {
+    pub(super) fn cancel_mtu_probe(&mut self) {
         if let Some(search) = &mut self.size.search {
             search.probe = None;
         }
@@ -273,12 +272,15 @@ mod tests {
         assert_eq!(find(1500, 1500, 1064), (1500, 1), "only an outage");
         for path in 1064..1500 {
             let (found, probes) = find(1500, path, 1064);
-            assert!(found <= path && path - found < 2 * CLOSE_ENOUGH, "{path}: {found}");
+            assert!(found <= path && path - found < 2 * SEARCH_THRESHOLD, "{path}: {found}");
             assert!(probes <= 8, "{path}: {probes} probes");
         }
         for path in [1280, 4352, 8940, 9000] {
             let (found, probes) = find(9000, path, 1280);
-            assert!(found <= path && path - found < 2 * CLOSE_ENOUGH && probes <= 12, "{path}: {found} in {probes}");
+            assert!(
+                found <= path && path - found < 2 * SEARCH_THRESHOLD && probes <= 12,
+                "{path}: {found} in {probes}"
+            );
         }
     }
 }

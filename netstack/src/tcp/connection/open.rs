@@ -16,7 +16,7 @@ use crate::{State, ip};
 
 /// The parameters that the stack chooses for a new connection.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Beginning {
+pub(crate) struct Parameters {
     pub(crate) tuple: Tuple,
     pub(crate) iss: u32,
     pub(crate) timestamp_offset: u32,
@@ -59,8 +59,8 @@ pub(crate) fn receive_limit(env: &Env<'_>) -> usize {
 }
 
 impl Connection {
-    fn new(env: &Env<'_>, beginning: Beginning, state: State) -> Self {
-        let Beginning { tuple, iss, timestamp_offset, flow_label, looped } = beginning;
+    fn new(env: &Env<'_>, parameters: Parameters, state: State) -> Self {
+        let Parameters { tuple, iss, timestamp_offset, flow_label, looped } = parameters;
         let now = env.now;
         let own = own_mss(env, &tuple, looped);
         let fixed = env.options.receive_buffer.map(|_| receive_limit(env));
@@ -114,17 +114,22 @@ impl Connection {
     }
 
     /// Opens a connection: SYN-SENT.
-    pub(crate) fn connect(env: &Env<'_>, beginning: Beginning) -> Self {
-        let mut connection = Connection::new(env, beginning, State::SynSent);
+    pub(crate) fn connect(env: &Env<'_>, parameters: Parameters) -> Self {
+        let mut connection = Connection::new(env, parameters, State::SynSent);
         connection.syn_due = true;
         connection
     }
 
     /// Creates a connection from a half-open one. It stays in SYN-RECEIVED until the final ACK is processed.
     pub(crate) fn accept(env: &Env<'_>, half: &HalfOpen, flow_label: u32, looped: bool) -> Self {
-        let beginning =
-            Beginning { tuple: half.tuple, iss: half.iss, timestamp_offset: half.timestamp_offset, flow_label, looped };
-        let mut connection = Connection::new(env, beginning, State::SynReceived);
+        let parameters = Parameters {
+            tuple: half.tuple,
+            iss: half.iss,
+            timestamp_offset: half.timestamp_offset,
+            flow_label,
+            looped,
+        };
+        let mut connection = Connection::new(env, parameters, State::SynReceived);
         connection.snd.syn_sent();
         connection.syn_repeated = half.timeouts;
         connection.syn_sent_at = half.sent_at;

@@ -51,7 +51,7 @@ impl Connection {
     //# For example, if the TCP endpoint is processing a series of queued segments, it MUST process them all before
     //# sending any ACK segments (MUST-59).
     // The exception is a batch so long that the peer would run out of window.
-    pub(crate) fn settle_acknowledgment(&mut self, more: bool) {
+    pub(crate) fn update_deferred_ack(&mut self, more: bool) {
         let unacked = self.rcv.nxt().since(self.timestamps.last_ack_sent);
         if self.acking.soon && (!more || unacked >= self.rcv.window() / UNACKED_SHARE) {
             self.acking.now = true;

@@ -17,10 +17,10 @@ const RETRIES_MAX: u32 = 15;
 const ORPHAN_RETRIES_MAX: u32 = 8;
 
 /// The minimum keepalive interval, which is the unit of the keepalive socket options.
-const KEEPALIVE_LEAST: Duration = Duration::from_secs(1);
+const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// The total duration of `retries` retransmissions with an initial RTO of 200 ms (Linux: `tcp_model_timeout`).
-fn patience(retries: u32) -> Duration {
+fn retry_timeout(retries: u32) -> Duration {
     // 2^9 times 200 ms is the last doubling below two minutes.
     const DOUBLINGS: u32 = 9;
     let doubled = RTO_MIN * ((2 << retries.min(DOUBLINGS)) - 1);
@@ -35,7 +35,7 @@ impl Connection {
             match timer {
                 Timer::Retransmit => self.on_retransmission_timeout(env)?,
                 Timer::Reorder => {
-                    let lost = self.detect_loss(env.now) > 0 && !self.only_the_probe_is_lost(env.now);
+                    let lost = self.detect_loss(env.now) > 0 && !self.handle_lost_mtu_probe(env.now);
                     if lost && matches!(self.recovery.phase, Phase::Open | Phase::Reducing) {
                         self.enter_recovery();
                         let mss = self.mss();
@@ -89,7 +89,7 @@ impl Connection {
             // A peer that still sends ACKs with a zero window is alive (RFC 9293, 3.8.6.1).
             since = since.max(self.last_ack_received);
         }
-        if self.recovery.timeouts > 0 && self.is_hopeless(env, since) {
+        if self.recovery.timeouts > 0 && self.has_timed_out(env, since) {
             return Err(Verdict::Closed(Some(self.timeout_error())));
         }
         let mss = self.mss();
@@ -100,15 +100,15 @@ impl Connection {
             self.snd.renege();
         }
         // RFC 5682 (3.1), step 1: skip F-RTO during fast recovery, which has retransmitted more than the first segment.
-        let questionable = matches!(self.recovery.phase, Phase::Open | Phase::Reducing) || self.recovery.timeouts > 0;
-        self.recovery.frto = if questionable && self.agreed.sack { Frto::Repeated } else { Frto::Settled };
+        let use_frto = matches!(self.recovery.phase, Phase::Open | Phase::Reducing) || self.recovery.timeouts > 0;
+        self.recovery.frto = if use_frto && self.agreed.sack { Frto::Repeated } else { Frto::Settled };
         if self.recovery.phase != Phase::Loss {
             self.enter_loss();
         }
         self.recovery.point = self.snd.nxt();
         self.recovery.probe = None;
         self.probing.due = None;
-        self.give_up_probe();
+        self.cancel_mtu_probe();
         //= https://www.rfc-editor.org/rfc/rfc6298#section-5.4
         //# When it expires the earliest segment is sent again.
         self.mark_timed_out(env.now);
@@ -156,7 +156,7 @@ impl Connection {
     }
 
     /// Whether retransmissions have gone unacknowledged for so long that the connection must be aborted.
-    fn is_hopeless(&self, env: &Env<'_>, since: Instant) -> bool {
+    fn has_timed_out(&self, env: &Env<'_>, since: Instant) -> bool {
         //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.3
         //# The following procedure MUST be used to handle excessive retransmissions of data segments (MUST-20):
         let waited = env.now.since(since);
@@ -168,7 +168,7 @@ impl Connection {
         if !user.is_zero() && !self.orphan {
             return waited >= user;
         }
-        waited >= patience(if self.orphan { ORPHAN_RETRIES_MAX } else { RETRIES_MAX })
+        waited >= retry_timeout(if self.orphan { ORPHAN_RETRIES_MAX } else { RETRIES_MAX })
     }
 
     fn on_syn_timeout(&mut self, env: &Env<'_>) -> Result<(), Verdict> {
@@ -199,12 +199,12 @@ impl Connection {
         let closed_at = *self.probing.window_closed_at.get_or_insert(env.now);
         let user = env.options.user_timeout;
         let silent = u32::from(self.probing.window_probes) >= RETRIES_MAX;
-        let impatient = if self.orphan {
-            env.now.since(closed_at) >= patience(ORPHAN_RETRIES_MAX)
+        let expired = if self.orphan {
+            env.now.since(closed_at) >= retry_timeout(ORPHAN_RETRIES_MAX)
         } else {
             !user.is_zero() && env.now.since(closed_at) >= user
         };
-        if silent || impatient {
+        if silent || expired {
             return Err(Verdict::Closed(Some(self.timeout_error())));
         }
         //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.6.1
@@ -244,11 +244,11 @@ impl Connection {
         let busy = self.snd.outstanding() > 0 || self.snd.unsent() > 0;
         if busy || (idle < options.keep_idle && self.probing.keepalives == 0) {
             let again = if busy { env.now + options.keep_idle } else { self.last_received + options.keep_idle };
-            self.timers.set(Timer::KeepAlive, again.max(env.now + KEEPALIVE_LEAST));
+            self.timers.set(Timer::KeepAlive, again.max(env.now + KEEPALIVE_INTERVAL_MIN));
             return Ok(());
         }
         let user = options.user_timeout;
-        let given_up = if user.is_zero() {
+        let timed_out = if user.is_zero() {
             //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.4
             //# Consequently, if a keep-alive mechanism is implemented it MUST NOT interpret failure to respond to any
             //# specific probe as a dead connection (MUST-29).
@@ -256,12 +256,12 @@ impl Connection {
         } else {
             idle >= user && self.probing.keepalives > 0
         };
-        if given_up {
+        if timed_out {
             return Err(Verdict::Abort(Some(self.timeout_error())));
         }
         self.probing.keepalives = self.probing.keepalives.saturating_add(1);
         self.probing.due = Some(ProbeKind::Empty);
-        self.timers.set(Timer::KeepAlive, env.now + options.keep_interval.max(KEEPALIVE_LEAST));
+        self.timers.set(Timer::KeepAlive, env.now + options.keep_interval.max(KEEPALIVE_INTERVAL_MIN));
         Ok(())
     }
 
@@ -293,9 +293,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patience_is_linuxs() {
+    fn retry_timeouts_match_linux() {
         // ip-sysctl: "the default of 15 yields a hypothetical timeout of 924.6 seconds"
-        assert_eq!(patience(RETRIES_MAX), Duration::from_millis(924_600));
-        assert_eq!(patience(ORPHAN_RETRIES_MAX), Duration::from_millis(102_200));
+        assert_eq!(retry_timeout(RETRIES_MAX), Duration::from_millis(924_600));
+        assert_eq!(retry_timeout(ORPHAN_RETRIES_MAX), Duration::from_millis(102_200));
     }
 }
