@@ -11,19 +11,19 @@ pub const MAX_PAYLOAD: usize = 64 << 20;
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
     /// The magic number is wrong: the stream carries another protocol, or the reader has lost the frame boundary.
-    #[error("not a migd frame (begins with {0:02x?})")]
+    #[error("not a migd frame: bad magic number {0:02x?}")]
     Magic([u8; 4]),
     /// The peer uses another version of the frame header.
-    #[error("frame version {0}, this migd speaks version {VERSION}: run the same release on both nodes")]
+    #[error("unsupported frame version {0} (expected {VERSION}): run the same migd release on both nodes")]
     Version(u16),
     /// The message kind is unknown to this release.
-    #[error("unknown kind of message {0}")]
+    #[error("unknown message kind {0}")]
     Kind(u16),
     /// The header's length exceeds [`MAX_PAYLOAD`].
-    #[error("frame of {0} bytes, the limit is {MAX_PAYLOAD}")]
+    #[error("frame of {0} bytes exceeds the limit of {MAX_PAYLOAD} bytes")]
     TooLarge(u32),
     /// The checksum doesn't match: the frame was corrupted.
-    #[error("checksum of a {kind:?} frame is {found:08x}, its header says {expected:08x}")]
+    #[error("checksum mismatch in {kind:?} frame: computed {found:08x}, expected {expected:08x}")]
     Checksum {
         /// The kind of frame.
         kind: Kind,
@@ -33,10 +33,10 @@ pub enum DecodeError {
         found: u32,
     },
     /// The payload's length is invalid for its kind, or differs from the length in the header.
-    #[error("a {0:?} frame of the wrong length")]
+    #[error("{0:?} frame has an invalid length")]
     Length(Kind),
     /// The payload is not a valid message of its kind.
-    #[error("a {kind:?} frame does not decode")]
+    #[error("cannot decode {kind:?} frame")]
     Payload {
         /// The kind of frame.
         kind: Kind,
@@ -45,6 +45,6 @@ pub enum DecodeError {
         source: rmp_serde::decode::Error,
     },
     /// The section kind is unknown to this release.
-    #[error("unknown section {0}")]
+    #[error("unknown image section {0}")]
     Section(u16),
 }

@@ -142,7 +142,7 @@ fn header(kind: Kind, payload: &[&[u8]]) -> [u8; HEADER_LEN] {
 }
 
 fn header_with(kind: Kind, length: usize, checksum: impl Fn(u32) -> u32) -> [u8; HEADER_LEN] {
-    assert!(length <= MAX_PAYLOAD, "a {kind:?} frame of {length} bytes");
+    assert!(length <= MAX_PAYLOAD, "{kind:?} frame of {length} bytes exceeds MAX_PAYLOAD");
     // Fits: MAX_PAYLOAD is far below 2^32.
     let length = length as u32;
     let mut out = [0; HEADER_LEN];

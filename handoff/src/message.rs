@@ -321,7 +321,7 @@ impl<'a> Message<'a> {
 }
 
 fn pack<T: Serialize>(value: &T, out: &mut Vec<u8>) {
-    rmp_serde::encode::write_named(out, value).expect("plain data into memory always encodes");
+    rmp_serde::encode::write_named(out, value).expect("encoding into a Vec cannot fail");
 }
 
 fn unpack<T: DeserializeOwned>(kind: Kind, payload: &[u8]) -> Result<T, DecodeError> {

@@ -208,7 +208,7 @@ impl Source {
             }
             // The target may already own the job, so only a fence can take it back.
             (Message::Refuse(refusal), Phase::Committing) => {
-                self.fail(format!("the target can't start it: {}", refusal.reason))
+                self.fail(format!("node {} cannot start the job: {}", self.claim.target, refusal.reason))
             }
             (Message::Prepared, Phase::Committing) => vec![Action::Arm(Timer::Commit)],
             (Message::Prepared, Phase::Fencing) => Vec::new(),
@@ -216,21 +216,27 @@ impl Source {
                 self.discarded(committed.epoch, Some(committed.clone()))
             }
             (Message::Abort(_), Phase::Fencing) => self.handle_promise(),
-            (Message::Abort(abort), _) => self.abort(format!("the target gave up: {}", abort.reason), false),
-            (message, phase) => self.fail(format!("the target said {:?} in phase {phase:?}", message.kind())),
+            (Message::Abort(abort), _) => {
+                self.abort(format!("node {} aborted the migration: {}", self.claim.target, abort.reason), false)
+            }
+            (message, phase) => self.fail(format!(
+                "unexpected {:?} message from node {} in phase {phase:?}",
+                message.kind(),
+                self.claim.target
+            )),
         }
     }
 
     fn handle_hello(&mut self, hello: &Hello) -> Vec<Action> {
         let Some(protocol) = hello.common_protocol() else {
             return self.fail(format!(
-                "{} speaks the move protocol {} to {}, this node {} to {}: run releases that share one",
-                hello.node, hello.protocol_min, hello.protocol_max, PROTOCOL_MIN, PROTOCOL_MAX
+                "node {} supports migration protocol versions {} to {}, but node {} supports {} to {}: upgrade the older node",
+                hello.node, hello.protocol_min, hello.protocol_max, self.claim.source, PROTOCOL_MIN, PROTOCOL_MAX
             ));
         };
         self.protocol = protocol;
         if hello.node != self.claim.target {
-            return self.fail(format!("reached node {} instead of {}", hello.node, self.claim.target));
+            return self.fail(format!("connected to node {} instead of node {}", hello.node, self.claim.target));
         }
         self.phase = Phase::Offered;
         vec![Action::SendOffer, Action::Arm(Timer::Offer)]
@@ -270,15 +276,15 @@ impl Source {
 
     fn handle_timeout(&mut self, timer: Timer) -> Vec<Action> {
         let waited_for = match timer {
-            Timer::Hello => "the target's greeting",
-            Timer::Offer => "the target's answer to the offer",
-            Timer::Precopy => "progress of the copy",
-            Timer::Residual => "progress of the residual",
-            Timer::Commit => "the target's commit",
+            Timer::Hello => "the handshake",
+            Timer::Offer => "the response to the offer",
+            Timer::Precopy => "progress of the pre-copy",
+            Timer::Residual => "progress of the final copy",
+            Timer::Commit => "the commit",
             // Only the fence uses the retry timer; in other phases the event is stale.
             Timer::Retry => return Vec::new(),
         };
-        self.fail(format!("timed out waiting for {waited_for}"))
+        self.fail(format!("timed out waiting for {waited_for} on node {}", self.claim.target))
     }
 
     /// Aborts the migration, by way of a fence if the target may already have requested ownership.

@@ -169,15 +169,19 @@ impl Target {
             }
             // The source sends `Abort` only when it is certain to keep the job. So it is safe to discard the job even
             // while an ownership request is pending: that request can only fail.
-            (Message::Abort(abort), _) => self.end(format!("the source gave up: {}", abort.reason), false),
-            (message, phase) => self.fail(format!("the source said {:?} in phase {phase:?}", message.kind())),
+            (Message::Abort(abort), _) => {
+                self.end(format!("the source node aborted the migration: {}", abort.reason), false)
+            }
+            (message, phase) => {
+                self.fail(format!("unexpected {:?} message from the source node in phase {phase:?}", message.kind()))
+            }
         }
     }
 
     fn handle_hello(&mut self, hello: &Hello) -> Vec<Action> {
         if hello.common_protocol().is_none() {
             return self.refuse(format!(
-                "node {} speaks the move protocol {} to {}, {} speaks {} to {}: run releases that share one",
+                "node {} supports migration protocol versions {} to {}, but node {} supports {} to {}: upgrade the older node",
                 hello.node,
                 hello.protocol_min,
                 hello.protocol_max,
@@ -192,13 +196,16 @@ impl Target {
 
     fn handle_offer(&mut self, claim: &Claim) -> Vec<Action> {
         if claim.target != self.node {
-            return self.refuse(format!("the offer is for node {}, this is {}", claim.target, self.node));
+            return self.refuse(format!(
+                "the migration is addressed to node {}, but reached node {}",
+                claim.target, self.node
+            ));
         }
         if claim.source == self.node {
-            return self.refuse("the job is on this node already".to_owned());
+            return self.refuse(format!("the job is already on node {}", self.node));
         }
         let Some(epoch) = claim.epoch.checked_add(1) else {
-            return self.refuse("the job's epoch is exhausted".to_owned());
+            return self.refuse("the job's epoch counter would overflow".to_owned());
         };
         self.epoch = epoch;
         self.claim = Some(claim.clone());
@@ -248,11 +255,16 @@ impl Target {
                 vec![Action::Run { epoch }]
             }
             Ownership::Lost { owner, epoch } => {
-                self.end(format!("the directory gives the job to {owner} with epoch {epoch}"), true)
+                self.end(format!("the cluster store lists {owner} as the job's owner (epoch {epoch})"), true)
             }
             // No request of the target can have been applied, so it may still abort.
-            Ownership::Unasked if !self.asked => self
-                .end("the directory did not take the change; the log of the target's daemon says why".to_owned(), true),
+            Ownership::Unasked if !self.asked => self.end(
+                format!(
+                    "the cluster store did not accept the change of owner; see the daemon log on node {}",
+                    self.node
+                ),
+                true,
+            ),
             Ownership::Unasked => vec![Action::Arm(Timer::Retry)],
             Ownership::Unknown => {
                 self.asked = true;
@@ -276,7 +288,7 @@ impl Target {
             // The image is complete, so continue. If the source has died, this is the job's only copy; otherwise
             // the cluster store decides which side runs it.
             Phase::Preparing | Phase::Committing => Vec::new(),
-            _ => self.end(format!("lost the connection to the source: {reason}"), false),
+            _ => self.end(format!("lost the connection to the source node: {reason}"), false),
         }
     }
 
@@ -288,10 +300,10 @@ impl Target {
                 return Vec::new();
             }
             Timer::Retry => return Vec::new(),
-            Timer::Hello => "the source's greeting",
-            Timer::Offer => "the offer",
-            Timer::Precopy => "memory from the source",
-            Timer::Residual | Timer::Commit => "the residual from the source",
+            Timer::Hello => "the source node's handshake",
+            Timer::Offer => "the source node's offer",
+            Timer::Precopy => "pre-copy data from the source node",
+            Timer::Residual | Timer::Commit => "the final copy from the source node",
         };
         self.fail(format!("timed out waiting for {waited_for}"))
     }

@@ -217,7 +217,7 @@ impl World {
                 self.requests.push_back(Request { requester: Side::Source, timed_out: false, promised, in_time: true });
             }
             Action::Resume => {
-                assert_ne!(self.nodes[0].job, Job::Absent, "resumed what was discarded");
+                assert_ne!(self.nodes[0].job, Job::Absent, "resumed a discarded job");
                 self.node(Side::Source).job = Job::Running;
                 self.node(Side::Source).work = None;
             }
@@ -233,7 +233,9 @@ impl World {
             Action::Send(message) => self.send(Side::Target, &message),
             Action::Arm(timer) => self.node(Side::Target).timer = Some(timer),
             Action::Judge => self.node(Side::Target).work = Some(Work::Judge),
-            Action::Apply => assert_eq!(self.nodes[1].job, Job::Frozen, "bulk for a job that is not being built"),
+            Action::Apply => {
+                assert_eq!(self.nodes[1].job, Job::Frozen, "bulk data arrived before the offer was accepted")
+            }
             Action::Prepare => {
                 self.residual_received = true;
                 self.node(Side::Target).work = Some(Work::Prepare);
@@ -288,11 +290,11 @@ impl World {
         let running = self.nodes.iter().filter(|node| node.job == Job::Running).count();
         assert!(running <= 1, "two sides run the job");
         if self.nodes[1].job == Job::Running && !self.is_behind() {
-            assert_eq!(self.store, (TARGET, EPOCH + 1), "the target runs what it does not own");
+            assert_eq!(self.store, (TARGET, EPOCH + 1), "the target runs a job that it does not own");
         }
         // After the target's promise the source resumes the job before the store is updated.
         if self.nodes[0].job == Job::Running && !self.is_behind() && !self.source.has_promise() && !self.decided {
-            assert_eq!(self.store.0, SOURCE, "the source runs what it does not own");
+            assert_eq!(self.store.0, SOURCE, "the source runs a job that it does not own");
         }
     }
 
@@ -571,7 +573,7 @@ impl World {
         self.notify_source(source::Event::Start);
         self.notify_target(target::Event::Start);
         while self.step(self.steps < 300) {
-            assert!(self.steps < STEP_LIMIT, "the move never ends: {:?} {:?}", self.source, self.target);
+            assert!(self.steps < STEP_LIMIT, "the migration never ends: {:?} {:?}", self.source, self.target);
         }
         self.restore_records();
         self.check_end();
@@ -696,7 +698,7 @@ fn the_checks_detect_each_injected_bug() {
             ..no_faults()
         };
         let notices = |seed| std::panic::catch_unwind(|| World::new(seed, faults(seed)).run()).is_err();
-        assert!((0..3_000).any(notices), "{bug:?} passes");
+        assert!((0..3_000).any(notices), "{bug:?} was not detected");
     }
 }
 

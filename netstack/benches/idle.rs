@@ -112,9 +112,9 @@ impl Host {
         // MSS 1460, SACK permitted, timestamps left out, shift 7
         self.send(peer, SYN, &[2, 4, 5, 180, 1, 1, 4, 2, 1, 3, 3, 7], &[]);
         self.send(peer, ACK, &[], &[]);
-        let id = self.stack.tcp_accept(self.now, self.listener).expect("it is established");
+        let id = self.stack.tcp_accept(self.now, self.listener).expect("the connection is established");
         self.send(peer, ACK | PSH, &[], &MESSAGE);
-        let read = self.stack.tcp_recv_with(self.now, id, |[first, _]| first.len()).expect("it can be read");
+        let read = self.stack.tcp_recv_with(self.now, id, |[first, _]| first.len()).expect("reading succeeds");
         assert_eq!(read, MESSAGE.len());
         let wrote = self.stack.tcp_send_with(self.now, id, |[room, _]| {
             room[..MESSAGE.len()].copy_from_slice(&MESSAGE);
@@ -188,8 +188,8 @@ fn main() -> ExitCode {
     let mut empty = Host::new();
     // Once to warm up.
     empty.time_service(0);
-    print("one connection served, nothing else there", &empty.time_service(SAMPLES));
-    print("a tick, nothing else there", &empty.time_ticks());
+    print("one connection served, empty stack", &empty.time_service(SAMPLES));
+    print("a tick, empty stack", &empty.time_ticks());
     drop(empty);
 
     let before = MEMORY.allocated();
@@ -211,7 +211,7 @@ fn main() -> ExitCode {
 
     // Give every connection a keepalive timer, with staggered deadlines.
     for &id in &idle {
-        host.stack.tcp_set(host.now, id, TcpOption::KeepAlive(true)).expect("it is open");
+        host.stack.tcp_set(host.now, id, TcpOption::KeepAlive(true)).expect("the socket is open");
         host.now += Duration::from_micros(10);
     }
     print("a tick, with keepalive on all", &host.time_ticks());

@@ -127,7 +127,7 @@ impl Chaos {
                 }
             }
             count += 1;
-            assert!(count < 10_000, "it never stops sending");
+            assert!(count < 10_000, "the stack sends packets endlessly");
         }
         while self.stack.poll_changed().is_some() {}
     }
@@ -150,7 +150,7 @@ impl Chaos {
                 self.now = now + Duration::from_millis(ms);
                 let now = self.now;
                 self.stack.handle_timeout(now);
-                assert!(self.stack.poll_timeout().is_none_or(|at| at > now), "a timer that is due stays due");
+                assert!(self.stack.poll_timeout().is_none_or(|at| at > now), "an expired timer was not cleared");
             }
             _ => self.program(now),
         }

@@ -24,7 +24,7 @@ fn try_cuts(what: &str, trace: &Trace, fresh: Stack, density: f64, random: &mut 
     let mut stack = fresh;
     let mut cuts = 0;
     for (at, (now, op, done)) in trace.iter().enumerate() {
-        assert_eq!(apply(&mut stack, *now, op), *done, "{what}: playing a trace again gives something else at {at}");
+        assert_eq!(apply(&mut stack, *now, op), *done, "{what}: replaying the trace diverges at step {at}");
         if !random.chance(density) {
             continue;
         }
@@ -40,10 +40,7 @@ fn try_cuts(what: &str, trace: &Trace, fresh: Stack, density: f64, random: &mut 
         for (later, (now, op, done)) in trace.iter().enumerate().skip(at + 1).take(REST_MAX) {
             if matches!(op, Op::Timeout) && !done.packets.is_empty() {
                 let is_due = thawed.poll_timeout().is_some_and(|due| due <= booted(now));
-                assert!(
-                    is_due,
-                    "{what}: cut after step {at}, at step {later}: the thawed stack doesn't know that it is due"
-                );
+                assert!(is_due, "{what}: cut after step {at}, at step {later}: the thawed stack has lost a timer");
             }
             let now_done = apply(&mut thawed, booted(now), op);
             assert!(

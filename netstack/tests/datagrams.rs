@@ -102,8 +102,8 @@ fn sent(stack: &mut Stack, now: Instant) -> Vec<Vec<u8>> {
 }
 
 fn thawed(stack: &Stack) -> Stack {
-    let image = rmp_serde::to_vec_named(&stack.freeze(NOW)).expect("it can be written");
-    let image = rmp_serde::from_slice(&image).expect("it can be read");
+    let image = rmp_serde::to_vec_named(&stack.freeze(NOW)).expect("writing succeeds");
+    let image = rmp_serde::from_slice(&image).expect("reading succeeds");
     Stack::thaw(image, NOW, stack.config().clone()).expect("it fits")
 }
 
@@ -164,7 +164,7 @@ fn long_echo_replies_are_fragmented() {
         for reply in replies {
             assert_eq!(give(&mut other, &reply), Handled::Taken);
         }
-        let whole = other.poll_foreign().expect("the whole answer");
+        let whole = other.poll_foreign().expect("the reassembled reply");
         let start = if v6 { 40 } else { 20 };
         assert_eq!(whole[start + 4..], request[start + 4..]);
         assert_eq!(whole[start], if v6 { 129 } else { 0 });
@@ -199,7 +199,7 @@ fn a_reassembly_timeout_sends_time_exceeded() {
         let mut stack = stack(true);
         let pieces = cut(&packet(v6, UDP, &vec![3; 5000]));
         give(&mut stack, &pieces[0]);
-        let due = stack.poll_timeout().expect("it won't be kept for ever");
+        let due = stack.poll_timeout().expect("the datagram expires");
         assert_eq!(due.since(NOW), Duration::from_secs(seconds));
         let mut stack = thawed(&stack);
         stack.handle_timeout(due);

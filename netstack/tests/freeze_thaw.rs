@@ -64,8 +64,8 @@ fn run(seed: u64, link: Link, script: &Script, mut moves: impl FnMut(usize) -> O
             pair.b.tcp_close(now, listener);
         }
     }
-    assert_eq!(received_by_b, script.data, "what B heard (seed {seed})");
-    assert_eq!(received_by_a, script.response, "what A heard (seed {seed})");
+    assert_eq!(received_by_b, script.data, "the data that B received (seed {seed})");
+    assert_eq!(received_by_a, script.response, "the data that A received (seed {seed})");
     assert!(over, "the connection didn't end (seed {seed})");
     assert_eq!(pair.a.sockets().count() + pair.b.sockets().count(), 0, "sockets are left (seed {seed})");
     let mut log = pair.log;
@@ -187,7 +187,7 @@ fn acks_of_idle_connections_are_paced_after_a_thaw() {
     assert!(pair.log.iter().any(|seen| seen.from == Side::B && seen.payload == 3));
     pair.run_for(Duration::from_millis(500));
     let spoken = pair.log.iter().filter(|seen| seen.from == Side::B).count();
-    assert!(spoken >= MANY, "{spoken}: each, and none later than an acknowledgment may be");
+    assert!(spoken >= MANY, "{spoken}: every connection must send its ACK within 500 ms");
 }
 
 #[test]
@@ -212,7 +212,7 @@ fn timestamps_continue_on_a_different_driver_clock() {
         }
     }
     assert_eq!(received, 5000);
-    let last = *before.iter().max().expect("timestamps were told");
+    let last = *before.iter().max().expect("timestamps were sent");
     assert!(told.iter().all(|&value| value.wrapping_sub(last) < 10_000), "timestamps went on: {last} then {told:?}");
     let _ = client;
 }
@@ -283,7 +283,7 @@ fn precopied_sockets_are_omitted_until_they_change() {
         told
     };
     assert!(image.clone().complete(gathered(&copies[..2])).is_err(), "some of it is missing");
-    image.complete(gathered(&copies)).expect("all were told");
+    image.complete(gathered(&copies)).expect("all omitted sockets were pre-copied");
     assert_eq!(codec::to_vec(&image).expect("encodes"), whole);
     netstack::Stack::thaw(image, pair.now, config).expect("thaws");
 
@@ -298,7 +298,7 @@ fn precopied_sockets_are_omitted_until_they_change() {
 fn connect_from_a_non_local_address_fails() {
     let mut pair = Pair::new(7, Link::default());
     let id = pair.a.tcp_open();
-    pair.a.tcp_set(pair.now, id, TcpOption::FreeBind(true)).expect("it can be set");
+    pair.a.tcp_set(pair.now, id, TcpOption::FreeBind(true)).expect("the option is valid");
     let elsewhere = "192.0.2.7:4000".parse().expect("an address");
     pair.a.tcp_bind(id, elsewhere, Reuse::default()).expect("it may be bound there");
     // Linux returns the same error.

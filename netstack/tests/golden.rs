@@ -61,7 +61,7 @@ fn write_images() {
         let image = zoo.pair.b.freeze(zoo.pair.now);
         let bytes = codec::to_vec(&image).expect("encodes");
         let family = if v6 { "ipv6" } else { "ipv4" };
-        std::fs::write(directory().join(format!("{version}-{family}.image")), bytes).expect("it can be written");
+        std::fs::write(directory().join(format!("{version}-{family}.image")), bytes).expect("writing succeeds");
     }
 }
 
@@ -69,13 +69,13 @@ fn write_images() {
 fn images_of_every_format_thaw_and_run() {
     let mut count = 0;
     for entry in std::fs::read_dir(directory()).expect("the images are there") {
-        let path = entry.expect("it can be read").path();
+        let path = entry.expect("reading succeeds").path();
         if path.extension().is_none_or(|extension| extension != "image") {
             continue;
         }
         count += 1;
         let name = path.display();
-        let bytes = std::fs::read(&path).expect("it can be read");
+        let bytes = std::fs::read(&path).expect("reading succeeds");
         let image: Result<StackImage, _> = codec::from_slice(&bytes);
         let image = image.unwrap_or_else(|error| panic!("{name}: {error}; a new field needs #[serde(default)]"));
         let (sockets, half_open, time_wait) = image.counts();

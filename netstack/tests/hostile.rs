@@ -122,7 +122,7 @@ impl Host {
 fn open(wire: &mut Wire, listener: SocketId, options: &[u8]) -> (SocketId, u32) {
     wire.syn(options);
     wire.send(raw(ACK, 1, 1));
-    (wire.stack.tcp_accept(wire.now, listener).expect("it is established"), wire.iss)
+    (wire.stack.tcp_accept(wire.now, listener).expect("the connection is established"), wire.iss)
 }
 
 #[test]
@@ -147,7 +147,7 @@ fn a_syn_flood_keeps_no_more_state_than_the_backlog() {
         }
         let (half_open, _) = host.wire.stack.connections_without_socket();
         assert_eq!(half_open, BACKLOG as usize);
-        assert_eq!(replies, 40_000, "cookies are for everybody");
+        assert_eq!(replies, 40_000, "every SYN gets a SYN-ACK");
         // A legitimate client can still connect.
         host.connect(7000, &MSS);
         host.assert_serves();
@@ -226,7 +226,7 @@ fn challenge_acks_are_rate_limited() {
                     host.assert_serves();
                 }
             }
-            assert!(replies <= replies_max, "{name}: {replies} answers to 10,000 in 2 s");
+            assert!(replies <= replies_max, "{name}: {replies} replies to 10,000 segments in 2 s");
             assert_eq!(host.wire.state(host.honest), State::Established, "{name}");
         }
         assert!(grown(before) < 16 << 10, "{} bytes", grown(before));
@@ -406,7 +406,7 @@ fn an_orphan_facing_a_zero_window_times_out() {
                 }
             }
             hours += 1;
-            assert!(hours < 3, "it waits for ever");
+            assert!(hours < 3, "the orphan never times out");
         }
         host.assert_serves();
     }

@@ -153,7 +153,7 @@ fn a_full_receive_buffer_blocks_the_sender_until_it_is_read() {
             sent += pair.write(Side::A, client, &data[sent..]);
             pair.run_for(SECOND);
         }
-        assert!(sent < data.len(), "the buffers are endless");
+        assert!(sent < data.len(), "the buffers are unbounded");
         let readable = pair.b.status(server).readable;
         assert!(readable > 100_000, "{readable}");
         let probes = pair.log.iter().filter(|seen| seen.from == Side::A && seen.payload == 0).count();
@@ -307,7 +307,7 @@ fn orphan_data_is_refused() {
         let now = pair.now;
         pair.a.tcp_close(now, client);
         pair.run_for(SECOND);
-        pair.write(Side::B, server, b"is anybody there?");
+        pair.write(Side::B, server, b"late data");
         pair.run_for(SECOND);
         let status = pair.b.status(server);
         assert_eq!((status.state, status.error), (State::Closed, Some(SocketError::BrokenPipe)));
@@ -342,7 +342,7 @@ fn keepalive_finds_a_dead_peer() {
             pair.a.tcp_set(now, client, option).expect("a socket");
         }
         pair.run_for(100 * SECOND);
-        assert_eq!(pair.a.status(client).state, State::Established, "the peer answers");
+        assert_eq!(pair.a.status(client).state, State::Established, "the peer acknowledges the probes");
         pair.link.loss = 1.0;
         pair.run_for(30 * SECOND);
         assert_eq!(pair.a.status(client).error, Some(SocketError::TimedOut));
@@ -359,7 +359,7 @@ fn user_timeout_ends_a_stalled_connection() {
         let now = pair.now;
         pair.a.tcp_set(now, client, TcpOption::UserTimeout(Duration::from_secs(5))).expect("a socket");
         pair.link.loss = 1.0;
-        pair.write(Side::A, client, b"anybody?");
+        pair.write(Side::A, client, b"probe me");
         pair.run_for(4 * SECOND);
         assert_eq!(pair.a.status(client).error, None);
         pair.run_for(8 * SECOND);
@@ -378,7 +378,7 @@ fn a_dead_peer_times_out_after_fifteen_minutes() {
     for mut pair in Pair::both(18, Link::default()) {
         let (client, _server, _) = pair.establish();
         pair.link.loss = 1.0;
-        pair.write(Side::A, client, b"anybody?");
+        pair.write(Side::A, client, b"probe me");
         pair.run_for(900 * SECOND);
         assert_eq!(pair.a.status(client).error, None);
         pair.run_for(300 * SECOND);
@@ -439,7 +439,7 @@ fn loopback_packets_never_reach_the_link() {
         pair.a.tcp_connect(now, client, remote).expect("can connect");
         pair.run_for(Duration::from_millis(10));
         let now = pair.now;
-        let server = pair.a.tcp_accept(now, listener).expect("one waits");
+        let server = pair.a.tcp_accept(now, listener).expect("a connection is queued");
         let data = stream(5 << 20, 4);
         let (mut sent, mut received) = (0, 0);
         let done = pair.run_until(60 * SECOND, |pair| {

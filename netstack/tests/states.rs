@@ -12,10 +12,10 @@ use netstack::{Checksum, RxPacket, Shutdown, SocketError, Stack, State};
 fn a_listener_accepts_only_plain_syns() {
     for mut wire in Wire::both() {
         wire.listen(5);
-        assert_eq!(short(&wire.send(raw(ACK, 5, 77))), [(RST, 77, 0, 0)], "an ACK out of the blue");
+        assert_eq!(short(&wire.send(raw(ACK, 5, 77))), [(RST, 77, 0, 0)], "an unsolicited ACK");
         assert!(wire.send(raw(RST, 5, 0)).is_empty());
         assert!(wire.send(raw(0, 5, 0).data(b"x")).is_empty(), "no SYN, no ACK");
-        assert!(wire.send(raw(SYN | FIN, 5, 0)).is_empty(), "a scanner's");
+        assert!(wire.send(raw(SYN | FIN, 5, 0)).is_empty(), "SYN with FIN");
         wire.syn(&MSS);
         assert_eq!(wire.stack.connections_without_socket(), (1, 0));
     }
@@ -46,7 +46,7 @@ fn half_open_connections() {
             wire.send(raw(RST, 900, 0)).iter().all(|seen| seen.flags == ACK),
             "in the window, not exact: challenge"
         );
-        assert!(wire.send(raw(SYN, 900, 0)).is_empty(), "one answer in half a second");
+        assert!(wire.send(raw(SYN, 900, 0)).is_empty(), "at most one reply per 500 ms");
         wire.wait(Duration::from_millis(500));
         assert_eq!(short(&wire.send(raw(SYN, 900, 0))), [(ACK, 1, 1, 0)], "a SYN in the window: challenge");
         let mut again = wire.wait(Duration::from_millis(500));
@@ -70,7 +70,7 @@ fn data_with_the_final_ack_is_taken() {
     for mut wire in Wire::both() {
         let listener = wire.listen(5);
         wire.syn(&MSS);
-        assert!(wire.send(raw(ACK | FIN, 1, 1).data(b"GET")).is_empty(), "the program may answer with a close");
+        assert!(wire.send(raw(ACK | FIN, 1, 1).data(b"GET")).is_empty(), "the ACK of a FIN is delayed");
         assert_eq!(short(&wire.wait(Duration::from_millis(40))), [(ACK, 1, 5, 0)]);
         let id = wire.stack.tcp_accept(wire.now, listener).expect("complete");
         let status = wire.stack.status(id);
@@ -322,7 +322,7 @@ fn three_sacked_segments_trigger_fast_retransmit() {
 fn the_peer_closes_first() {
     for mut wire in Wire::both() {
         let id = wire.established();
-        assert!(wire.send(raw(FIN | ACK, 1, 1)).is_empty(), "the program may answer with a close");
+        assert!(wire.send(raw(FIN | ACK, 1, 1)).is_empty(), "the ACK of a FIN is delayed");
         assert_eq!(short(&wire.wait(Duration::from_millis(40))), [(ACK, 1, 2, 0)]);
         assert_eq!(wire.state(id), State::CloseWait);
         assert_eq!(short(&wire.send(raw(FIN | ACK, 1, 1))), [(ACK, 1, 2, 0)], "the FIN again");

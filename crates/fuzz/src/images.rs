@@ -17,13 +17,13 @@ fn read<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 
 /// Asserts that `value` round-trips through both encodings.
 fn assert_round_trip<T: Serialize + DeserializeOwned>(value: &T) {
-    let packed = codec::to_vec(value).expect("it can be written");
-    let again: T = codec::from_slice(&packed).expect("it can be read");
-    let plain = rmp_serde::to_vec_named(value).expect("it can be written");
+    let packed = codec::to_vec(value).expect("writing succeeds");
+    let again: T = codec::from_slice(&packed).expect("reading succeeds");
+    let plain = rmp_serde::to_vec_named(value).expect("writing succeeds");
     // Compare lengths only, because hash maps may be encoded in any order.
-    assert_eq!(rmp_serde::to_vec_named(&again).expect("it can be written").len(), plain.len());
-    let again: T = codec::plain::from_slice(&plain).expect("it can be read");
-    assert_eq!(codec::to_vec(&again).expect("it can be written").len(), packed.len());
+    assert_eq!(rmp_serde::to_vec_named(&again).expect("writing succeeds").len(), plain.len());
+    let again: T = codec::plain::from_slice(&plain).expect("reading succeeds");
+    assert_eq!(codec::to_vec(&again).expect("writing succeeds").len(), packed.len());
 }
 
 /// If the first byte is 0, decodes the remaining bytes as an image. Otherwise generates an image from them.

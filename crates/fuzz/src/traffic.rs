@@ -118,7 +118,7 @@ impl Subject {
         while let Some(packet) = self.stack.poll_transmit(self.now) {
             let bytes = packet.to_vec();
             count += 1;
-            assert!(count < PACKETS_MAX, "it never stops sending");
+            assert!(count < PACKETS_MAX, "the stack sends packets endlessly");
             assert!(bytes.len() <= 65_575, "a packet of {} bytes", bytes.len());
             let header_total = match bytes[0] >> 4 {
                 4 => usize::from(u16::from_be_bytes([bytes[2], bytes[3]])),
@@ -155,7 +155,7 @@ impl Subject {
         self.now += time;
         self.stack.handle_timeout(self.now);
         self.drain();
-        assert!(self.stack.poll_timeout().is_none_or(|at| at > self.now), "a timer that is due stays due");
+        assert!(self.stack.poll_timeout().is_none_or(|at| at > self.now), "an expired timer was not cleared");
     }
 
     fn ip(&self, protocol: u8, payload: &[u8], traffic_class: u8) -> Vec<u8> {
@@ -400,7 +400,7 @@ fn handshake(data: &[u8]) -> Subject {
     stack.tcp_bind(listener, local, Reuse::default()).expect("the port is free");
     stack.tcp_listen(now, listener, u32::from(flags >> 4)).expect("it is bound");
     let mut subject = Subject::new(stack, now, v6);
-    let at = subject.flows.iter().position(|flow| flow.local_port == 80).expect("there is one");
+    let at = subject.flows.iter().position(|flow| flow.local_port == 80).expect("it exists");
     // SYN, the final ACK, then data, some of it out of order to provoke SACK blocks.
     let segments = [(2u8, 0), (16, 0)].into_iter().chain((0..6).map(|index| (24, index % 3 * 700)));
     for (index, (flags, ahead)) in segments.enumerate() {

@@ -9,10 +9,10 @@ fn corpus(target: &str) -> Vec<(PathBuf, Vec<u8>)> {
     let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("corpus").join(target);
     let mut paths: Vec<PathBuf> = std::fs::read_dir(&directory)
         .unwrap_or_else(|error| panic!("{}: {error}", directory.display()))
-        .map(|entry| entry.expect("it can be read").path())
+        .map(|entry| entry.expect("reading succeeds").path())
         .collect();
     paths.sort();
-    paths.into_iter().map(|path| (path.clone(), std::fs::read(&path).expect("it can be read"))).collect()
+    paths.into_iter().map(|path| (path.clone(), std::fs::read(&path).expect("reading succeeds"))).collect()
 }
 
 struct Random(u64);
@@ -83,10 +83,10 @@ fn write_seeds() {
             let len = 40 + 40 * usize::from(index);
             let mut bytes: Vec<u8> = (0..len).map(|_| random.below(256) as u8).collect();
             bytes[0] = index;
-            std::fs::write(directory.join(format!("seed-{index}")), bytes).expect("it can be written");
+            std::fs::write(directory.join(format!("seed-{index}")), bytes).expect("writing succeeds");
         }
         if name == "options" {
-            std::fs::write(directory.join("offers"), offers()).expect("it can be written");
+            std::fs::write(directory.join("offers"), offers()).expect("writing succeeds");
         }
         if name == "stack_image" {
             for family in ["ipv4", "ipv6"] {

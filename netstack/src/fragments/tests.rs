@@ -65,7 +65,7 @@ proptest! {
             prop_assert!(fragments.partial.iter().all(|(_, partial)| partial.is_consistent()));
             fragments = Fragments::thaw(fragments.freeze());
         }
-        let Added::Whole(whole) = add(&mut fragments, NOW, &last) else { panic!("not whole") };
+        let Added::Whole(whole) = add(&mut fragments, NOW, &last) else { panic!("not reassembled") };
         prop_assert_eq!(content(&whole), content(&original));
         assert_empty(&fragments);
     }
@@ -129,13 +129,13 @@ fn an_incomplete_datagram_expires_and_returns_its_first_fragment() {
         add(&mut fragments, NOW, &pieces[0]);
         assert_eq!(fragments.next_timeout(), Some(NOW + lifetime));
         assert_eq!(fragments.expire(NOW + lifetime - Duration::from_nanos(1)), None);
-        let (source, _, head) = fragments.expire(NOW + lifetime).expect("its time is over");
+        let (source, _, head) = fragments.expire(NOW + lifetime).expect("the datagram has expired");
         assert_eq!(source.is_ipv6(), v6);
         assert_eq!(head, pieces[0][..head.len()]);
         assert!(head.len() >= 20 + 8);
         assert_empty(&fragments);
         add(&mut fragments, NOW, &pieces[1]);
-        let (.., head) = fragments.expire(NOW + lifetime).expect("its time is over");
+        let (.., head) = fragments.expire(NOW + lifetime).expect("the datagram has expired");
         assert_eq!(head, [0u8; 0]);
     }
 }
@@ -212,7 +212,7 @@ fn ipv6_headers_in_front_are_kept() {
         packet
     };
     assert_eq!(add(&mut fragments, NOW, &piece(16, false)), Added::Pending);
-    let Added::Whole(packet) = add(&mut fragments, NOW, &piece(0, true)) else { panic!("not whole") };
+    let Added::Whole(packet) = add(&mut fragments, NOW, &piece(0, true)) else { panic!("not reassembled") };
     assert_eq!((packet[6], packet[40]), (60, protocol::UDP));
     assert_eq!(packet.len(), 40 + 8 + 32);
     assert_eq!(content(&packet).2, protocol::UDP);

@@ -69,7 +69,11 @@ mod tests {
         let mut thawed = Clock::resume(before, Instant::from_nanos(3));
         assert_eq!(thawed.enter(Instant::from_nanos(13)).as_nanos(), before.as_nanos() + 10);
         assert_eq!(thawed.leave(before), Instant::from_nanos(3));
-        assert_eq!(thawed.enter(Instant::from_nanos(4)).as_nanos(), before.as_nanos() + 10, "never back");
+        assert_eq!(
+            thawed.enter(Instant::from_nanos(4)).as_nanos(),
+            before.as_nanos() + 10,
+            "the clock must be monotonic"
+        );
     }
 
     #[test]

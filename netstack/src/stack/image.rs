@@ -68,7 +68,9 @@ pub struct StackImage {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ImageError {
     /// The image's format version is unknown to this release.
-    #[error("stack image has format {found}, this release reads format {known}: update the node that is behind")]
+    #[error(
+        "TCP stack image has format version {found}, but this release supports up to {known}: upgrade the older node"
+    )]
     Version {
         /// The image's format.
         found: u32,
@@ -76,10 +78,10 @@ pub enum ImageError {
         known: u32,
     },
     /// The image is inconsistent.
-    #[error("stack image is corrupt: {0}")]
+    #[error("TCP stack image is corrupt: {0}")]
     Corrupt(String),
     /// The new configuration doesn't fit the image.
-    #[error("stack image doesn't fit the configuration: {0}")]
+    #[error("TCP stack image does not match the configuration: {0}")]
     Mismatch(String),
 }
 
@@ -274,36 +276,35 @@ impl StackImage {
         }
         let corrupt = |what: String| Err(ImageError::Corrupt(what));
         if self.rest.is_some() {
-            return corrupt("the sockets are missing that were copied before".into());
+            return corrupt("the pre-copied sockets are missing".into());
         }
         if self.frozen_at > LATEST {
-            return corrupt("its clock is at the end of time".into());
+            return corrupt("the freeze time is out of range".into());
         }
         if !self.sockets.is_consistent()
             || !self.half_open.is_consistent()
             || !self.time_wait.is_consistent()
             || !self.fragments.is_consistent()
         {
-            return corrupt("free places don't match".into());
+            return corrupt("a free list is inconsistent".into());
         }
         let mut flows = HashSet::with_capacity_and_hasher(self.sockets.len(), self.keys.table);
         let mut claim = |tuple: &Tuple| -> Result<(), ImageError> {
             if !tuple.local.is_loopback() && !config.addresses.contains(&tuple.local) {
-                let text =
-                    format!("a connection of {} is in the image, which isn't an address of this host", tuple.local);
+                let text = format!("a connection uses the local address {}, which is not configured", tuple.local);
                 return Err(ImageError::Mismatch(text));
             }
             if !flows.insert(*tuple) {
-                return Err(ImageError::Corrupt(format!("two connections {tuple:?}")));
+                return Err(ImageError::Corrupt(format!("duplicate connection {tuple:?}")));
             }
             Ok(())
         };
         for (slot, socket) in self.sockets.iter() {
             if socket.id.index() != slot {
-                return corrupt(format!("socket {:?} is at place {slot}", socket.id));
+                return corrupt(format!("socket {:?} is in the wrong slot {slot}", socket.id));
             }
             if !socket.options.is_consistent() {
-                return corrupt(format!("socket {:?} has times without end among its options", socket.id));
+                return corrupt(format!("socket {:?} has a timeout option that is out of range", socket.id));
             }
             match &socket.kind {
                 Kind::Idle => {}
@@ -314,13 +315,13 @@ impl StackImage {
                         self.sockets.get(waiting).is_some_and(waits_here) && queued.insert(waiting)
                     };
                     if socket.bound.is_none() || !listener.queue.iter().all(waits_once) {
-                        return corrupt(format!("listener {:?} is not bound or has strangers in its queue", socket.id));
+                        return corrupt(format!("listener {:?} is unbound or has an invalid accept queue", socket.id));
                     }
                 }
                 Kind::Connection(connection) => {
                     if !connection.is_consistent() {
                         return corrupt(format!(
-                            "connection {:?} ({:?}) contradicts itself",
+                            "connection {:?} ({:?}) has inconsistent state",
                             socket.id, connection.state
                         ));
                     }
@@ -335,19 +336,19 @@ impl StackImage {
             ip::parse(packet, false).is_some_and(|datagram| own(datagram.source) && own(datagram.destination))
         };
         if !self.looped.iter().all(|packet| to_itself(packet)) || !self.replies.looped().all(to_itself) {
-            return corrupt("a packet of this host to itself has an address of another".into());
+            return corrupt("a loopback packet has a non-local address".into());
         }
         if !self.replies.is_consistent() || !self.foreign.iter().all(|packet| ip::is_whole(packet)) {
-            return corrupt("what waits to be sent or handed on is no packet".into());
+            return corrupt("a queued packet is malformed".into());
         }
         for (_, datagram) in self.fragments.iter() {
             if !datagram.is_consistent() || !config.addresses.contains(&datagram.destination()) {
-                return corrupt("the pieces of a datagram don't fit together".into());
+                return corrupt("the fragments of a datagram are inconsistent".into());
             }
         }
         for (_, entry) in self.half_open.iter() {
             if !entry.is_consistent() {
-                return Err(ImageError::Corrupt("a half-open connection contradicts itself".into()));
+                return Err(ImageError::Corrupt("a half-open connection has inconsistent state".into()));
             }
             claim(&entry.tuple)?;
         }

@@ -107,7 +107,7 @@ impl StackImage {
     /// Fails if an omitted socket is missing from `precopied`.
     pub fn complete(&mut self, precopied: PrecopiedSockets) -> Result<(), ImageError> {
         let Some(rest) = self.rest.take() else { return Ok(()) };
-        let incomplete = |slot| ImageError::Corrupt(format!("the socket at place {slot} was never copied"));
+        let incomplete = |slot| ImageError::Corrupt(format!("the pre-copied socket in slot {slot} is missing"));
         self.sockets = Slab::complete(rest, precopied.0).map_err(incomplete)?;
         Ok(())
     }

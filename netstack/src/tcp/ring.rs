@@ -150,7 +150,7 @@ impl<'de> Deserialize<'de> for Ring {
         let (len, bytes) = <(u64, serde_bytes::ByteBuf)>::deserialize(deserializer)?;
         let len = usize::try_from(len).unwrap_or(usize::MAX);
         if len > bytes.len() {
-            return Err(serde::de::Error::custom("ring claims more content than it has bytes"));
+            return Err(serde::de::Error::custom("ring buffer length exceeds its data"));
         }
         let mut ring = Ring::default();
         ring.write_at(0, &bytes);

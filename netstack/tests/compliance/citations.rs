@@ -88,7 +88,7 @@ pub fn read(file: &Path, text: &str, citations: &mut Vec<Citation>, faults: &mut
         }
         let test = if is_test { test_at(&lines, at) } else { None };
         if is_test && test.is_none() {
-            faults.push(fault("the citation says that it is a test's, but there is no test"));
+            faults.push(fault("the citation has type=test but is not in a test"));
             continue;
         }
         citations.push(Citation {

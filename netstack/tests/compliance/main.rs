@@ -57,7 +57,7 @@ fn judge(documents: &[Document], citations: &[Citation], mut faults: Vec<String>
             counts[usize::from(excepted)] += 1;
             describe(&mut body, requirement, cover);
             let missing = match (cover.code.is_empty(), cover.tests.is_empty()) {
-                (false, false) if excepted && requirement.section != "B" => "an exception that isn't needed any more",
+                (false, false) if excepted && requirement.section != "B" => "the exception is no longer needed",
                 _ if excepted => continue,
                 (false, false) => continue,
                 (true, true) => "neither code nor test",

@@ -101,7 +101,7 @@ impl Document {
             if let Some(sections) = &sections
                 && !sections.get(&section).is_some_and(|body| body.contains(&squeeze(&text)))
             {
-                faults.push(format!("{name}: section {section} doesn't say: {text}"));
+                faults.push(format!("{name}: section {section} does not contain: {text}"));
             }
             requirements.push(Requirement { label: level.clone(), section, text, level, reason });
         }
@@ -114,7 +114,7 @@ impl Document {
                 }
             }
             if !known || reason.trim().is_empty() {
-                faults.push(format!("{name}: an exception for {id} {row:?}, which isn't there, or without a reason"));
+                faults.push(format!("{name}: an exception for {id} {row:?}, which is unknown or has no reason"));
             }
         }
         Document { name: name.into(), title: list.title, requirements, sections, unlabelled: list.unlabelled }
@@ -127,7 +127,7 @@ impl Document {
         if let Some(sections) = &self.sections {
             let body = sections.get(section).ok_or_else(|| format!("{} has no section {section}", self.name))?;
             if !body.contains(&quote) {
-                return Err(format!("{}, section {section}, doesn't say that", self.name));
+                return Err(format!("{}, section {section}, does not contain the quote", self.name));
             }
         }
         let mut covered = labels(&quote);

@@ -133,7 +133,7 @@ fn syn_received_active(family: Family) -> Fixture {
 
 fn established(family: Family) -> Fixture {
     let mut fixture = syn_received(family);
-    let listener = fixture.listener.expect("there is one");
+    let listener = fixture.listener.expect("it exists");
     assert!(fixture.wire.send(raw(ACK, 1, 1)).is_empty());
     fixture.socket = fixture.wire.stack.tcp_accept(fixture.wire.now, listener);
     fixture.expect(State::Established);
@@ -143,7 +143,7 @@ fn established(family: Family) -> Fixture {
 /// With 500 bytes sent and not acknowledged.
 fn established_in_flight(family: Family) -> Fixture {
     let mut fixture = established(family);
-    let id = fixture.socket.expect("there is one");
+    let id = fixture.socket.expect("it exists");
     assert_eq!(fixture.wire.write(id, &[7; 500]).len(), 1);
     fixture.nxt = 501;
     fixture
@@ -156,7 +156,7 @@ fn established_timestamps(family: Family) -> Fixture {
     let options = [&MSS[..], &SACK_PERMITTED].concat();
     fixture.wire.syn(&options);
     assert!(fixture.wire.send(raw(ACK, 1, 1)).is_empty());
-    let listener = fixture.listener.expect("there is one");
+    let listener = fixture.listener.expect("it exists");
     fixture.socket = fixture.wire.stack.tcp_accept(fixture.wire.now, listener);
     fixture.expect(State::Established);
     fixture
@@ -165,7 +165,7 @@ fn established_timestamps(family: Family) -> Fixture {
 /// With 500 bytes queued that the peer has no room for.
 fn established_window_closed(family: Family) -> Fixture {
     let mut fixture = established(family);
-    let id = fixture.socket.expect("there is one");
+    let id = fixture.socket.expect("it exists");
     assert!(fixture.wire.send(raw(ACK, 1, 1).window(0)).is_empty());
     assert!(fixture.wire.write(id, &[7; 500]).is_empty());
     fixture
@@ -173,7 +173,7 @@ fn established_window_closed(family: Family) -> Fixture {
 
 fn fin_wait_1(family: Family) -> Fixture {
     let mut fixture = established(family);
-    let id = fixture.socket.expect("there is one");
+    let id = fixture.socket.expect("it exists");
     fixture.wire.stack.tcp_shutdown(fixture.wire.now, id, Shutdown::Write).expect("it is connected");
     assert_eq!(fixture.wire.take().len(), 1);
     fixture.nxt = 2;
@@ -192,7 +192,7 @@ fn fin_wait_2(family: Family) -> Fixture {
 /// The program has closed the socket.
 fn fin_wait_2_orphan(family: Family) -> Fixture {
     let mut fixture = fin_wait_2(family);
-    let id = fixture.socket.expect("there is one");
+    let id = fixture.socket.expect("it exists");
     fixture.wire.stack.tcp_close(fixture.wire.now, id);
     assert!(fixture.wire.take().is_empty());
     fixture
@@ -226,7 +226,7 @@ fn close_wait(family: Family) -> Fixture {
 
 fn last_ack(family: Family) -> Fixture {
     let mut fixture = close_wait(family);
-    let id = fixture.socket.expect("there is one");
+    let id = fixture.socket.expect("it exists");
     fixture.wire.stack.tcp_close(fixture.wire.now, id);
     assert_eq!(fixture.wire.take().len(), 1);
     fixture.nxt = 2;

@@ -63,7 +63,7 @@ pub fn apply(stack: &mut Stack, now: Instant, op: &Op) -> Done {
     let mut packets = Vec::new();
     while let Some(packet) = stack.poll_transmit(now) {
         packets.push(Packet { bytes: packet.to_vec(), gso: packet.gso.map(|gso| gso.size) });
-        assert!(packets.len() < PACKETS_MAX, "it never stops sending");
+        assert!(packets.len() < PACKETS_MAX, "the stack sends packets endlessly");
     }
     let mut changed = Vec::new();
     while let Some(id) = stack.poll_changed() {

@@ -365,7 +365,7 @@ impl Pair {
         });
         assert!(ready, "no connection came about: {:?} {:?}", self.a.status(client), self.b.status(listener));
         let now = self.now;
-        let server = self.b.tcp_accept(now, listener).expect("one waits");
+        let server = self.b.tcp_accept(now, listener).expect("a connection is queued");
         (client, server, listener)
     }
 

@@ -357,7 +357,7 @@ impl Wire {
         let listener = self.listen(5);
         self.syn(options);
         assert!(self.send(acknowledgment).is_empty());
-        self.stack.tcp_accept(self.now, listener).expect("it is established")
+        self.stack.tcp_accept(self.now, listener).expect("the connection is established")
     }
 
     /// A connection that the stack opens from port 80, in SYN-SENT. Returns its SYN too.

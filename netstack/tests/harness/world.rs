@@ -334,7 +334,7 @@ impl World {
         self.now = self.now.max(next);
         self.steps += 1;
         if self.now.since(self.start) > END || self.steps > STEPS_MAX {
-            return Err(format!("it never ends: {:?}", self.programs));
+            return Err(format!("the simulation never ends: {:?}", self.programs));
         }
         if arrival.is_some_and(|at| at <= self.now)
             && let Some(Reverse(flying)) = self.flying.pop()
@@ -351,7 +351,7 @@ impl World {
                 self.act(side, Op::Timeout)?;
                 let next = self.actors[side as usize].stack.poll_timeout();
                 if next.is_some_and(|at| at <= self.now) {
-                    return Err(format!("{side:?}: a timer that is due stays due"));
+                    return Err(format!("{side:?}: an expired timer was not cleared"));
                 }
             }
         }
@@ -382,7 +382,7 @@ impl World {
             let Some(mut server) = remote.and_then(|remote| self.servers.remove(&remote.port())) else {
                 // A delayed segment with a valid SYN cookie has recreated a closed connection.
                 if self.plan.connections <= self.plan.backlog as usize {
-                    return Err(format!("a connection from {remote:?} that nobody opened"));
+                    return Err(format!("a connection from {remote:?} that no client opened"));
                 }
                 self.act(Side::B, Op::Abort(id))?;
                 continue;
@@ -558,7 +558,7 @@ impl World {
         // With SYN cookies, a segment that overtakes the handshake's final ACK is rejected as forged.
         let cookies = self.plan.connections > self.plan.backlog as usize;
         if !aborted && !bad && !cookies {
-            return Err(format!("{side:?} {ports:?}: {why}, on a link that isn't so bad"));
+            return Err(format!("{side:?} {ports:?}: {why}, although the link is good"));
         }
         self.act(side, Op::Close(id))?;
         self.programs[index].closed = true;
@@ -600,7 +600,7 @@ impl World {
             }
         }
         // `servers` may be non-empty: a connection that the client aborted may never have been accepted.
-        if self.programs.is_empty() { Ok(()) } else { Err(format!("programs wait for ever: {:?}", self.programs)) }
+        if self.programs.is_empty() { Ok(()) } else { Err(format!("programs are stuck: {:?}", self.programs)) }
     }
 }
 

@@ -52,7 +52,7 @@ impl Zoo {
         let client = self.pair.connect(80);
         assert!(self.pair.run_until(SECOND, |pair| pair.b.status(listener).acceptable > 0));
         let now = self.pair.now;
-        (client, self.pair.b.tcp_accept(now, listener).expect("one waits"))
+        (client, self.pair.b.tcp_accept(now, listener).expect("a connection is queued"))
     }
 
     fn drop_silenced_ports(&mut self) {
@@ -82,20 +82,20 @@ impl Zoo {
         let (_, server) = self.connection(listener);
         let now = self.pair.now;
         for option in [TcpOption::Cork(true), TcpOption::KeepAlive(true), TcpOption::Tos(0x20), TcpOption::Ttl(33)] {
-            self.pair.b.tcp_set(now, server, option).expect("it can be set");
+            self.pair.b.tcp_set(now, server, option).expect("the option is valid");
         }
         self.pair.write(Side::B, server, &stream(100, 2));
         self.keep("corked", server);
 
         let (client, server) = self.connection(listener);
         let now = self.pair.now;
-        self.pair.a.tcp_set(now, client, TcpOption::ReceiveBuffer(4096)).expect("it can be set");
+        self.pair.a.tcp_set(now, client, TcpOption::ReceiveBuffer(4096)).expect("the option is valid");
         self.pair.write(Side::B, server, &stream(9_000, 3));
         self.pair.run_for(3 * SECOND);
         self.pair.read(Side::A, client);
         self.settle();
         let now = self.pair.now;
-        self.pair.a.tcp_set(now, client, TcpOption::ReceiveBuffer(2048)).expect("it can be set");
+        self.pair.a.tcp_set(now, client, TcpOption::ReceiveBuffer(2048)).expect("the option is valid");
         self.pair.run_for(3 * SECOND);
         self.keep("window closed", server);
 
@@ -121,30 +121,30 @@ impl Zoo {
 
         let (_, server) = self.connection(listener);
         let now = self.pair.now;
-        self.pair.b.tcp_shutdown(now, server, Shutdown::Read).expect("it is open");
+        self.pair.b.tcp_shutdown(now, server, Shutdown::Read).expect("the socket is open");
         self.keep("reads no more", server);
     }
 
     fn closing_ones(&mut self, listener: SocketId) {
         let (client, server) = self.connection(listener);
         let now = self.pair.now;
-        self.pair.a.tcp_shutdown(now, client, Shutdown::Write).expect("it is open");
+        self.pair.a.tcp_shutdown(now, client, Shutdown::Write).expect("the socket is open");
         self.settle();
         assert_eq!(self.pair.b.status(server).state, State::CloseWait);
         self.keep("close-wait", server);
 
         let (client, server) = self.connection(listener);
         let now = self.pair.now;
-        self.pair.a.tcp_shutdown(now, client, Shutdown::Write).expect("it is open");
+        self.pair.a.tcp_shutdown(now, client, Shutdown::Write).expect("the socket is open");
         self.settle();
         self.silence(client);
-        self.pair.b.tcp_shutdown(now, server, Shutdown::Write).expect("it is open");
+        self.pair.b.tcp_shutdown(now, server, Shutdown::Write).expect("the socket is open");
         assert_eq!(self.pair.b.status(server).state, State::LastAck);
         self.keep("last-ack", server);
 
         let (_, server) = self.connection(listener);
         let now = self.pair.now;
-        self.pair.b.tcp_shutdown(now, server, Shutdown::Write).expect("it is open");
+        self.pair.b.tcp_shutdown(now, server, Shutdown::Write).expect("the socket is open");
         self.settle();
         assert_eq!(self.pair.b.status(server).state, State::FinWait2);
         self.keep("fin-wait-2", server);
@@ -158,17 +158,17 @@ impl Zoo {
         let now = self.pair.now;
         self.silence(client);
         self.pair.write(Side::B, server, &stream(300, 6));
-        self.pair.b.tcp_shutdown(now, server, Shutdown::Write).expect("it is open");
+        self.pair.b.tcp_shutdown(now, server, Shutdown::Write).expect("the socket is open");
         assert_eq!(self.pair.b.status(server).state, State::FinWait1);
         self.keep("fin-wait-1", server);
 
         // A simultaneous close in which A's FIN arrives and B's is lost.
         let (client, server) = self.connection(listener);
         let now = self.pair.now;
-        self.pair.a.tcp_shutdown(now, client, Shutdown::Write).expect("it is open");
+        self.pair.a.tcp_shutdown(now, client, Shutdown::Write).expect("the socket is open");
         self.pair.transmit();
         self.silence(client);
-        self.pair.b.tcp_shutdown(now, server, Shutdown::Write).expect("it is open");
+        self.pair.b.tcp_shutdown(now, server, Shutdown::Write).expect("the socket is open");
         self.pair.run_for(Duration::from_millis(6));
         assert_eq!(self.pair.b.status(server).state, State::Closing);
         self.keep("closing", server);

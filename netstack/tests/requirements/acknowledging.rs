@@ -32,7 +32,7 @@ fn several_segments_are_acknowledged_together() {
             let packet = netstack::RxPacket { data: &bytes, checksum: netstack::Checksum::Verify, gso_size: None };
             wire.stack.handle_packet(wire.now, packet);
         }
-        assert_eq!(short(&wire.take()), [(ACK, 1, 401, 0)], "one for all");
+        assert_eq!(short(&wire.take()), [(ACK, 1, 401, 0)], "one cumulative ACK");
         assert_eq!(wire.stack.status(id).readable, 400);
     }
 }
@@ -62,7 +62,7 @@ fn a_series_of_packets_is_acknowledged_at_its_end() {
         assert!(send(&mut wire, 4).1.is_empty(), "more are waiting");
         wire.stack.set_more_queued(false);
         let end = send(&mut wire, 0).0;
-        assert_eq!(short(&wire.take()), [(ACK, 1, end, 0)], "one for all");
+        assert_eq!(short(&wire.take()), [(ACK, 1, end, 0)], "one cumulative ACK");
         wire.stack.set_more_queued(true);
         let replies = send(&mut wire, 200).1;
         assert!(

@@ -85,13 +85,13 @@ fn retransmission_stops_at_the_user_timeout() {
     for mut wire in Wire::both() {
         let id = wire.established();
         wire.stack.tcp_set(wire.now, id, TcpOption::UserTimeout(30 * SECOND)).unwrap();
-        wire.write(id, b"anybody?");
+        wire.write(id, b"probe me");
         let seen = wire.wait(29 * SECOND);
         assert!(seen.len() > 3 && seen.iter().all(|one| one.flags & RST == 0));
         assert_eq!(wire.state(id), State::Established);
         wire.wait(60 * SECOND);
         assert_eq!(wire.stack.status(id).error, Some(SocketError::TimedOut));
-        assert!(wire.take().is_empty(), "like Linux, without a word to the peer");
+        assert!(wire.take().is_empty(), "as on Linux, no RST is sent");
     }
 }
 
@@ -145,7 +145,7 @@ fn keepalive_is_off_by_default_and_uses_linux_intervals() {
         assert_eq!(short(&probes), vec![(ACK, 0, 2, 0); 9]);
         assert_eq!(wire.state(id), State::Established);
         wire.send(raw(ACK, 2, 1));
-        assert!(wire.wait(Duration::from_secs(7199)).is_empty(), "the one answer counts");
+        assert!(wire.wait(Duration::from_secs(7199)).is_empty(), "one ACK resets the keepalive timer");
         // After a write and its ACK, a silent peer still causes a timeout.
         wire.write(id, b"y");
         wire.send(raw(ACK, 2, 2));
@@ -173,7 +173,7 @@ fn keepalive_follows_the_socket_options() {
         let start = wire.now;
         let seen = wire.wait(60 * SECOND);
         let times: Vec<_> = seen.iter().map(|one| (one.flags, one.at.since(start).as_secs())).collect();
-        assert_eq!(times, [(ACK, 10), (ACK, 12), (ACK, 14), (RST | ACK, 16)], "the peer is told");
+        assert_eq!(times, [(ACK, 10), (ACK, 12), (ACK, 14), (RST | ACK, 16)], "the peer gets an RST");
         assert_eq!(wire.stack.status(id).error, Some(SocketError::TimedOut));
         let id = {
             wire.port += 1;

@@ -202,7 +202,7 @@ fn a_duplicate_is_dsacked_once() {
         let seen = wire.send(raw(ACK, 281, 1).data(&[0; 50]));
         assert_eq!(blocks(&seen[0]), [(281, 301), (201, 331)]);
         let seen = wire.send(raw(ACK, 401, 1).data(&[0; 10]));
-        assert_eq!(blocks(&seen[0]), [(401, 411), (201, 331)], "told once");
+        assert_eq!(blocks(&seen[0]), [(401, 411), (201, 331)], "a D-SACK is reported once");
     }
 }
 
@@ -420,7 +420,7 @@ fn the_retransmission_timer_runs_while_something_is_in_flight() {
         wire.wait(rto - Duration::from_millis(10));
         wire.send(raw(ACK, 1, 1 + mss).window(60_000));
         let rto = wire.stack.tcp_info(wire.now, id).rto;
-        assert!(wire.wait(rto - Duration::from_millis(10)).is_empty(), "it starts anew");
+        assert!(wire.wait(rto - Duration::from_millis(10)).is_empty(), "the ACK restarts the timer");
         assert_eq!(starts(&wire.wait(Duration::from_millis(20))), [1 + mss]);
         wire.send(raw(ACK, 1, 1 + 2 * mss).window(60_000));
         assert!(wire.wait(100 * SECOND).is_empty(), "it has stopped");

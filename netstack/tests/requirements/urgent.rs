@@ -96,14 +96,14 @@ fn urgent_data_is_received_out_of_band() {
         assert_eq!(wire.stack.tcp_recv_urgent(id, false), Err(SocketError::InvalidArgument));
         // The urgent pointer arrives before the urgent byte.
         wire.send(raw(ACK, 1, 1).data(b"ab").urgent(5));
-        assert_eq!(wire.stack.poll_changed(), Some(id), "the program is told");
+        assert_eq!(wire.stack.poll_changed(), Some(id), "the socket is reported as changed");
         let urgent = wire.stack.status(id).urgent.unwrap();
         assert_eq!((urgent.ahead, urgent.available), (4, false));
         assert_eq!(wire.stack.tcp_recv_urgent(id, false), Ok(None), "it has not come");
         wire.send(raw(ACK, 3, 1).data(b"cd!ef").urgent(3));
         assert_eq!(wire.stack.poll_changed(), Some(id));
         assert!(wire.stack.status(id).urgent.unwrap().available);
-        assert_eq!(wire.stack.tcp_recv_urgent(id, true), Ok(Some(b'!')), "a look");
+        assert_eq!(wire.stack.tcp_recv_urgent(id, true), Ok(Some(b'!')), "MSG_PEEK");
         assert_eq!(wire.stack.tcp_recv_urgent(id, false), Ok(Some(b'!')));
         assert_eq!(wire.stack.tcp_recv_urgent(id, false), Err(SocketError::InvalidArgument), "taken");
         // A read stops at the mark, and the urgent byte isn't in the stream.

@@ -207,7 +207,7 @@ fn a_zero_window_is_probed_indefinitely() {
         assert!(times[0] >= Duration::from_millis(200) && times[0] <= SECOND, "{:?} {rto:?}", times[0]);
         for (index, pair) in times.windows(2).enumerate().take(6) {
             let (gap, before) = (pair[1] - pair[0], if index == 0 { times[0] } else { pair[0] - times[index - 1] });
-            assert!(gap > before, "they come ever more rarely: {times:?}");
+            assert!(gap > before, "the probe interval grows: {times:?}");
         }
         assert_eq!(wire.state(id), State::Established);
         let seen = wire.send(raw(ACK, 1, 1).window(1000));
@@ -261,7 +261,7 @@ fn small_window_updates_are_held_back() {
         wire.stack.tcp_recv_with(wire.now, id, |_| 1).unwrap();
         assert!(wire.take().is_empty());
         let seen = wire.send(raw(ACK, seq - 1, 1));
-        assert_eq!(seen[0].window, 0, "nor does it show in an answer");
+        assert_eq!(seen[0].window, 0, "the next ACK still advertises a zero window");
         while !wire.read(id).is_empty() {}
         let seen = wire.take();
         assert!(seen[0].window >= 4000, "{seen:?}");
