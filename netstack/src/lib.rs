@@ -1,24 +1,28 @@
-//! TCP/IP as a pure state machine: packets, time and entropy go in, packets and socket changes come out.
+//! A TCP/IP stack without I/O, whose complete state can be serialized.
 //!
-//! The crate does no I/O and knows no process, descriptor, clock or thread. Every socket is plain data: a whole
-//! [`StackImage`] can be taken at any moment ([`Stack::freeze`]) and continued elsewhere ([`Stack::thaw`]).
+//! Packets, time and entropy go in; packets and socket events come out. The crate uses no file descriptors, clocks or
+//! threads. [`Stack::freeze`] captures all sockets in a [`StackImage`] at any moment, and [`Stack::thaw`] resumes them,
+//! possibly on another machine. `README.md` has a complete example.
 //!
 //! # Driving a stack
 //!
-//! One [`Stack`] serves one host. Its driver
+//! A [`Stack`] serves one host. The code that owns it, called its *driver*, must:
 //!
-//! 1. gives every packet that arrives to [`Stack::handle_packet`],
-//! 2. calls [`Stack::handle_timeout`] when [`Stack::poll_timeout`] has come,
-//! 3. passes on what is not for the stack ([`Handled::Foreign`], [`Stack::poll_foreign`]) if something beside it speaks other protocols,
-//! 4. after either of those, and after any socket call, calls [`Stack::poll_transmit`] until it returns `None`, sending each
-//!    packet, and [`Stack::poll_changed`] until it returns `None`, looking at each socket's [`Stack::status`].
+//! 1. pass every received packet to [`Stack::handle_packet`];
+//! 2. call [`Stack::handle_timeout`] at the time that [`Stack::poll_timeout`] returns;
+//! 3. after either of those, and after any socket call, send the packets from [`Stack::poll_transmit`] and check the
+//!    [`Stack::status`] of the sockets from [`Stack::poll_changed`], until both return `None`;
+//! 4. with [`Config::foreign`], forward non-TCP packets ([`Handled::Foreign`], [`Stack::poll_foreign`]).
 //!
-//! # Map
+//! # Modules
 //!
-//! * [`stack`](Stack): the host: demultiplexing, timers, control replies, loopback, images.
-//! * `tcp`: one connection: sequence space, buffers, loss recovery, congestion control, states.
-//! * `ip`, `icmp`, `fragments`: the layers below, parsed and emitted with smoltcp's wire types.
+//! * [`stack`]: the host: socket calls, demultiplexing, timers, loopback, freeze and thaw.
+//! * [`tcp`]: one connection: states, buffers, loss recovery and congestion control.
+//! * [`ip`], [`icmp`], [`fragments`]: the network layer, using smoltcp's wire types.
+//! * [`hash`]: the keyed hashes for sequence numbers, ports and SYN cookies.
 
+#[doc(hidden)]
+mod compat;
 mod config;
 mod fragments;
 mod hash;
@@ -37,7 +41,9 @@ pub use info::TcpInfo;
 pub use options::{Congestion, TcpOption, TcpOptions};
 pub use packet::{Checksum, Gso, Handled, PartialChecksum, RxPacket, TxPacket};
 pub use socket::{Reuse, Shutdown, SocketError, SocketId, State, Status, Urgent};
-#[allow(deprecated)]
-pub use stack::ToldSockets;
 pub use stack::{ImageError, PrecopiedSockets, SocketCopy, Stack, StackImage};
 pub use time::Instant;
+
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use compat::*;

@@ -392,7 +392,7 @@ impl Stack {
     }
 
     /// Queues `data` regardless of [`Status::send_space`], so that a driver can flush its own buffers before a freeze.
-    pub fn tcp_send_over(&mut self, now: Instant, id: SocketId, data: &[u8]) -> Result<()> {
+    pub fn tcp_send_unbounded(&mut self, now: Instant, id: SocketId, data: &[u8]) -> Result<()> {
         let now = self.clock.enter(now);
         let socket = self.socket(id).ok_or(SocketError::NoSuchSocket)?;
         if !socket.connection().is_some_and(Connection::can_send) {

@@ -26,8 +26,6 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 pub use self::image::{ImageError, StackImage};
-#[allow(deprecated)]
-pub use self::precopied::ToldSockets;
 pub use self::precopied::{PrecopiedSockets, SocketCopy};
 
 use self::clock::Clock;

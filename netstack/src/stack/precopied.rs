@@ -56,41 +56,11 @@ impl Stack {
     pub fn reset_precopied(&mut self) {
         self.sockets.reset_precopied();
     }
-
-    /// Former name of [`Stack::precopy`].
-    #[deprecated(note = "renamed to `precopy`")]
-    pub fn tell(&mut self, id: SocketId) -> Option<SocketCopy> {
-        self.precopy(id)
-    }
-
-    /// Former name of [`Stack::is_unchanged`].
-    #[deprecated(note = "renamed to `is_unchanged`")]
-    #[must_use]
-    pub fn is_as_told(&self, id: SocketId) -> bool {
-        self.is_unchanged(id)
-    }
-
-    /// Former name of [`Stack::reset_precopied`].
-    #[deprecated(note = "renamed to `reset_precopied`")]
-    pub fn forget_told(&mut self) {
-        self.reset_precopied();
-    }
-
-    /// Former name of [`Stack::freeze_changed`].
-    #[deprecated(note = "renamed to `freeze_changed`")]
-    #[must_use]
-    pub fn freeze_untold(&self, now: crate::Instant) -> StackImage {
-        self.freeze_changed(now)
-    }
 }
 
 /// The pre-copied sockets that a target has received, for [`StackImage::complete`].
 #[derive(Clone, Debug, Default)]
 pub struct PrecopiedSockets(Copies<Socket>);
-
-/// Former name of [`PrecopiedSockets`].
-#[deprecated(note = "renamed to `PrecopiedSockets`")]
-pub type ToldSockets = PrecopiedSockets;
 
 impl PrecopiedSockets {
     /// Adds a copy, replacing any earlier copy of a socket in the same slot.
