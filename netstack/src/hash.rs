@@ -215,3 +215,56 @@ impl Keys {
         self.random.of([self.drawn])
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The expected values are the output of earlier releases. They also depend on how `std` hashes an `IpAddr`.
+    #[test]
+    fn output_matches_earlier_releases() {
+        let expected: [(&str, &str, [u64; 7]); 2] = [
+            (
+                "10.0.0.1",
+                "192.0.2.7",
+                [
+                    4190079315,
+                    3025024918,
+                    596735,
+                    4230269550,
+                    9610722397734269296,
+                    14087951507388823562,
+                    13728592562807394418,
+                ],
+            ),
+            (
+                "fd00::1",
+                "2001:db8::7",
+                [
+                    3257799140,
+                    2433264128,
+                    212491,
+                    680754995,
+                    11185615774211318252,
+                    1547540778692011277,
+                    4278054864751034476,
+                ],
+            ),
+        ];
+        let mut keys = Keys::new(&Secrets(std::array::from_fn(|index| index as u8)));
+        for (local, remote, expected) in expected {
+            let (local, remote) = (local.parse().unwrap(), remote.parse().unwrap());
+            let tuple = Tuple { local, local_port: 443, remote, remote_port: 50_000 };
+            let output = [
+                keys.initial_sequence(&tuple, Instant::from_millis(1234)).into(),
+                keys.timestamp_offset(&tuple).into(),
+                keys.flow_label(&tuple).into(),
+                keys.cookie(&tuple, 0xdead_beef, 17).into(),
+                keys.spread(&tuple),
+                keys.port_offset(&tuple),
+                keys.random(),
+            ];
+            assert_eq!(output, expected, "{tuple:?}");
+        }
+    }
+}
