@@ -6,6 +6,7 @@
 use std::hash::{BuildHasher, Hasher};
 
 use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher24;
 
 use crate::tcp::Tuple;
 use crate::{Instant, Secrets};
@@ -14,112 +15,71 @@ use crate::{Instant, Secrets};
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Key(u64, u64);
 
-/// SipHash over whole words: `Tuple` and the other inputs are fed as words, never as byte strings of unknown length.
+/// SipHash-2-4 that zero-pads each write to whole 64-bit words. The padding determines the output, so it must stay.
 #[derive(Clone)]
-pub(crate) struct SipHasher {
-    v: [u64; 4],
-    words: u64,
-}
+pub(crate) struct WordHasher(SipHasher24);
 
-impl SipHasher {
-    const fn new(key: Key) -> Self {
-        SipHasher {
-            v: [
-                key.0 ^ 0x736f_6d65_7073_6575,
-                key.1 ^ 0x646f_7261_6e64_6f6d,
-                key.0 ^ 0x6c79_6765_6e65_7261,
-                key.1 ^ 0x7465_6462_7974_6573,
-            ],
-            words: 0,
-        }
-    }
-
-    const fn round(&mut self) {
-        let [mut v0, mut v1, mut v2, mut v3] = self.v;
-        v0 = v0.wrapping_add(v1);
-        v2 = v2.wrapping_add(v3);
-        v1 = v1.rotate_left(13) ^ v0;
-        v3 = v3.rotate_left(16) ^ v2;
-        v0 = v0.rotate_left(32);
-        v2 = v2.wrapping_add(v1);
-        v0 = v0.wrapping_add(v3);
-        v1 = v1.rotate_left(17) ^ v2;
-        v3 = v3.rotate_left(21) ^ v0;
-        v2 = v2.rotate_left(32);
-        self.v = [v0, v1, v2, v3];
-    }
-
-    const fn word(&mut self, word: u64) {
-        self.v[3] ^= word;
-        self.round();
-        self.round();
-        self.v[0] ^= word;
-        self.words = self.words.wrapping_add(1);
-    }
-}
-
-impl Hasher for SipHasher {
+impl Hasher for WordHasher {
+    #[inline]
     fn finish(&self) -> u64 {
-        let mut last = self.clone();
-        last.word(self.words << 59);
-        last.v[2] ^= 0xff;
-        for _ in 0..4 {
-            last.round();
-        }
-        last.v[0] ^ last.v[1] ^ last.v[2] ^ last.v[3]
+        self.0.finish()
     }
 
+    #[inline]
     fn write(&mut self, bytes: &[u8]) {
         for chunk in bytes.chunks(8) {
             let mut word = [0; 8];
             word[..chunk.len()].copy_from_slice(chunk);
-            self.word(u64::from_le_bytes(word));
+            self.write_u64(u64::from_le_bytes(word));
         }
     }
 
+    #[inline]
     fn write_u8(&mut self, value: u8) {
-        self.word(u64::from(value));
+        self.write_u64(value.into());
     }
 
+    #[inline]
     fn write_u16(&mut self, value: u16) {
-        self.word(u64::from(value));
+        self.write_u64(value.into());
     }
 
+    #[inline]
     fn write_u32(&mut self, value: u32) {
-        self.word(u64::from(value));
+        self.write_u64(value.into());
     }
 
+    #[inline]
     fn write_u64(&mut self, value: u64) {
-        self.word(value);
+        self.0.write_u64(value);
     }
 
+    #[inline]
     fn write_usize(&mut self, value: usize) {
-        self.word(value as u64);
+        self.write_u64(value as u64);
     }
 }
 
 impl BuildHasher for Key {
-    type Hasher = SipHasher;
+    type Hasher = WordHasher;
 
-    fn build_hasher(&self) -> SipHasher {
-        SipHasher::new(*self)
+    #[inline]
+    fn build_hasher(&self) -> WordHasher {
+        WordHasher(SipHasher24::new_with_keys(self.0, self.1))
     }
 }
 
 impl Key {
     fn of(self, parts: impl IntoIterator<Item = u64>) -> u64 {
-        let mut hasher = SipHasher::new(self);
+        let mut hasher = self.build_hasher();
         for part in parts {
-            hasher.word(part);
+            hasher.write_u64(part);
         }
         hasher.finish()
     }
 
     fn of_tuple(self, tuple: &Tuple, extra: u64) -> u64 {
-        let mut hasher = SipHasher::new(self);
-        std::hash::Hash::hash(tuple, &mut hasher);
-        hasher.word(extra);
-        hasher.finish()
+        self.hash_one((tuple, extra))
     }
 }
 
