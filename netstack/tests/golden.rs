@@ -52,10 +52,9 @@ fn the_zoo_has_every_state() {
 
 /// Writes images of the current zoo, named after the version in `NETSTACK_WRITE_IMAGES`.
 #[test]
+#[ignore = "generates the images of a new format"]
 fn write_images() {
-    let Ok(version) = std::env::var("NETSTACK_WRITE_IMAGES") else {
-        return;
-    };
+    let version = std::env::var("NETSTACK_WRITE_IMAGES").expect("NETSTACK_WRITE_IMAGES names the format, such as v2");
     for v6 in [false, true] {
         let zoo = zoo(v6);
         let image = zoo.pair.b.freeze(zoo.pair.now);

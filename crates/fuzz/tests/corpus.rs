@@ -68,12 +68,11 @@ fn the_corpus_and_its_mutations_cause_no_panic() {
     }
 }
 
-/// Makes the first inputs of a corpus, when asked to (`FUZZ_WRITE_SEEDS=1`): what a fuzzer would need long to come upon.
+/// Writes the corpus's seed inputs, which a fuzzer would take long to discover. Run it with
+/// `cargo test -p fuzz --test corpus -- --ignored write_seeds`.
 #[test]
+#[ignore = "generates the seeds of the corpus"]
 fn write_seeds() {
-    if std::env::var_os("FUZZ_WRITE_SEEDS").is_none() {
-        return;
-    }
     let images = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../netstack/tests/images");
     for (name, _) in fuzz::TARGETS {
         let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("corpus").join(name);
