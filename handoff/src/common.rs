@@ -90,7 +90,7 @@ pub enum Ownership {
 impl Ownership {
     /// Interprets the result for `node`, which requested `(before, _) -> (before + 1, node)`. A retry that finds its
     /// own earlier write in the record counts as won.
-    pub(crate) fn as_seen_by(self, node: &str, before: u64) -> Ownership {
+    pub(crate) fn interpreted_for(self, node: &str, before: u64) -> Ownership {
         match self {
             Ownership::Lost { owner, epoch } if owner == node && epoch == before + 1 => Ownership::Won { epoch },
             other => other,

@@ -342,7 +342,7 @@ impl Source {
         if self.phase != Phase::Fencing {
             return Vec::new();
         }
-        match result.as_seen_by(&self.claim.source, self.claim.epoch) {
+        match result.interpreted_for(&self.claim.source, self.claim.epoch) {
             Ownership::Won { epoch } => self.fenced(epoch),
             // Neither side has a request that may have been applied, so the record is unchanged.
             Ownership::Unasked if self.promised && !self.asked => self.fenced(self.claim.epoch),

@@ -248,7 +248,7 @@ impl Target {
             return Vec::new();
         }
         // `epoch` is the claim's plus one.
-        match result.as_seen_by(&self.node, self.epoch - 1) {
+        match result.interpreted_for(&self.node, self.epoch - 1) {
             Ownership::Won { epoch } => {
                 self.phase = Phase::Done;
                 self.epoch = epoch;
