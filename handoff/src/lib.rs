@@ -1,27 +1,28 @@
-//! The move of a job between two nodes as two state machines without I/O.
+//! The live migration protocol, as two state machines without I/O.
 //!
-//! [`Source`] and [`Target`] are told what happened ([`source::Event`], [`target::Event`]) and answer with what is to be
-//! done ([`source::Action`], [`target::Action`]). They know no clock, no descriptor and no directory: a time-out is an
-//! event, "transfer the ownership" is an action whose answer is an event. [`frame`] and [`message`] are what travels
-//! between them.
+//! A *driver* passes events ([`source::Event`], [`target::Event`]) to [`Source`] or [`Target`], and performs the
+//! actions that they return ([`source::Action`], [`target::Action`]). The state machines use no clock, socket or
+//! cluster store: a timeout is an event, and a request to the store is an action whose result is an event.
+//! [`message`] defines the messages and has a sequence diagram; [`frame`] defines their framing.
 //!
-//! # The rule that everything here serves
+//! # Ownership
 //!
-//! The ownership of a job changes by one compare-and-swap in the directory and by nothing else, and that swap is the
-//! point of no return.
+//! The cluster store records each job's owner and its *epoch*, a counter that every change of owner increments. The
+//! owner changes only by a compare-and-swap on that record, which is the migration's point of no return.
 //!
-//! * The **target** asks for the swap `(n, source) -> (n+1, target)` once it holds the whole image and has everything
-//!   prepared. It runs the job only after it was told that it won.
-//! * The **source** aborts freely until it begins to send [`message::ResidualEnd`]: without that frame the target never
-//!   asks. Afterwards the source aborts only by winning a swap of its own, `(n, source) -> (n+1, source)`, which makes
-//!   the target's impossible (the *fence*); when it loses the fence the job runs at the target and the source discards
-//!   it.
-//! * A target that won and can't run a single instruction of the job says so, and the source's fence takes the job back.
-//! * While an answer is unknown the job stays frozen on both sides, and both ask again. When the directory answers that it did nothing
-//!   (a full disk), the target gives up at once.
-//! * A [`Message::Abort`] is a promise: the target sends it only when it has not asked for the swap or has lost it, the
-//!   source only while it is free to abort or after it won the fence. Whoever receives one may act on it at once: a source in
-//!   the fence lets the job run on.
+//! * The **target** requests the swap `(n, source) -> (n+1, target)` once it has received and restored the whole image.
+//!   It runs the job only after the store has confirmed the swap.
+//! * The **source** may abort at any time until it starts sending [`message::ResidualEnd`], because the target doesn't
+//!   request the swap without that message. Afterwards it can abort only by winning a swap of its own,
+//!   `(n, source) -> (n+1, source)`, called the *fence*, which makes the target's swap fail. If the fence loses, the
+//!   job runs on the target and the source discards its copy.
+//! * A target that wins but fails before the job's first instruction reports this, and the source's fence takes the
+//!   job back.
+//! * While the result of a swap is unknown, the job stays frozen on both sides and the request is retried. If the store
+//!   reports that it didn't apply the swap (for example, because its disk is full), the target aborts at once.
+//! * A [`Message::Abort`] is a binding *promise*. The target sends it only if it hasn't requested the swap or has lost
+//!   it. The source sends it only while it may abort freely or after winning the fence. The receiver may therefore act
+//!   on it at once: a source that is waiting for its fence resumes the job.
 
 pub mod frame;
 pub mod message;
@@ -37,3 +38,8 @@ pub use frame::{DecodeError, Header, authentic_pages_prefix, encode, encode_payl
 pub use message::{Message, SectionKind};
 pub use source::Source;
 pub use target::Target;
+
+/// Runs the example in the README as a doctest.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -47,3 +47,8 @@ pub use time::Instant;
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use compat::*;
+
+/// Runs the example in the README as a doctest.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
