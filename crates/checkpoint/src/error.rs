@@ -1,4 +1,4 @@
-//! What can go wrong with a tree.
+//! The crate's error type.
 
 use std::fs;
 use std::io;
@@ -9,10 +9,10 @@ use crate::obstacles::blocker::{self, Blocker};
 use crate::obstacles::cause::Cause;
 use crate::obstacles::move_obstacle::MoveObstacle;
 
-/// The result of an operation on a tree.
+/// The result of an operation on a process tree.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// Why an operation on a tree failed.
+/// Why an operation on a process tree failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// [`Error::Blocked`] as text.
@@ -30,46 +30,46 @@ pub enum Error {
     /// A thread didn't stop in time.
     #[error("thread {thread} (process {process}) doesn't stop: it waits in the kernel in {place}; try again later")]
     Stuck {
-        /// Process, as the job numbers it.
+        /// The PID in the job.
         process: u32,
-        /// Thread, as the job numbers it.
+        /// The TID in the job.
         thread: u32,
-        /// The kernel function it waits in.
+        /// The kernel function in which the thread is blocked.
         place: String,
     },
     /// The program couldn't be started.
     #[error("can't run {program}: {obstacle}")]
     Program {
-        /// What was to be run.
+        /// The program's name or path.
         program: String,
-        /// Why not.
+        /// The reason.
         obstacle: Obstacle,
     },
-    /// The job's init didn't do its part.
+    /// A request to the job's init failed.
     #[error("the job's init: {0}")]
     Init(String),
-    /// The image contradicts itself or what was announced before it.
+    /// The image is inconsistent, or contradicts the offer or an earlier memory layout.
     #[error("the image is not usable: {0}")]
     Image(String),
-    /// The tree isn't there any more.
+    /// The job has exited.
     #[error("the job has ended")]
     Gone,
-    /// The kernel refused something about one process.
+    /// A system call concerning one process failed.
     #[error("process {process}: {what}: {source}")]
     Process {
-        /// Process, as the job numbers it.
+        /// The PID in the job.
         process: u32,
-        /// What was being done.
+        /// The operation that failed.
         what: String,
-        /// What the kernel said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The kernel refused something else.
+    /// Any other system call failed.
     #[error("{what}: {source}")]
     System {
-        /// What was being done.
+        /// The operation that failed.
         what: String,
-        /// What the kernel said.
+        /// The underlying error.
         source: io::Error,
     },
 }
@@ -81,33 +81,33 @@ fn list(reasons: &[MoveObstacle]) -> String {
 /// Why a program couldn't be started.
 #[derive(Debug, thiserror::Error)]
 pub enum Obstacle {
-    /// There is none.
+    /// The program doesn't exist.
     #[error("no such program")]
     Missing,
-    /// The working directory isn't one.
+    /// The working directory is inaccessible or isn't a directory.
     #[error("the working directory {} can't be used: {error}", .directory.display())]
     WorkingDirectory {
-        /// Which.
+        /// Its path.
         directory: PathBuf,
-        /// Why.
+        /// The underlying error.
         error: io::Error,
     },
-    /// It is a directory.
+    /// The program's path names a directory.
     #[error("it is a directory")]
     Directory,
-    /// It is there, and what is to run it is not.
+    /// The program exists, but its interpreter or dynamic linker doesn't.
     #[error("the interpreter is missing that its first line, or its ELF header, names")]
     Interpreter,
     /// The file may not be executed.
     #[error("not executable (permission denied)")]
     Denied,
-    /// What else execve(2) or an earlier step said.
+    /// Any other error from execve(2) or an earlier step.
     #[error("{0}")]
     Other(io::Error),
 }
 
 impl Obstacle {
-    /// What an error number of execve(2) means for this program in this directory. Looks at the files as they are now.
+    /// Interprets an error of execve(2) by examining the program and the working directory as they are now.
     pub(crate) fn of(error: io::Error, program: &Path, directory: &Path) -> Obstacle {
         match fs::metadata(directory) {
             Ok(found) if found.is_dir() => {}
@@ -117,7 +117,7 @@ impl Obstacle {
             }
             Err(error) => return Obstacle::WorkingDirectory { directory: directory.into(), error },
         }
-        // One without a slash was looked up in PATH.
+        // A name without a slash was looked up in PATH.
         let is_path = program.as_os_str().as_bytes().contains(&b'/');
         let found = fs::metadata(directory.join(program)).ok().filter(|_| is_path);
         match error.raw_os_error() {
@@ -140,7 +140,7 @@ impl Error {
         })
     }
 
-    /// A failure that belongs to no process.
+    /// A failure that isn't specific to one process.
     pub fn system(what: impl Into<String>, source: impl Into<io::Error>) -> Error {
         Error::unwrap_typed(source.into()).unwrap_or_else(|source| Error::System { what: what.into(), source })
     }

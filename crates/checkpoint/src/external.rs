@@ -1,8 +1,8 @@
-//! Descriptors whose other end the caller holds: sockets of the bridge and the job's standard streams.
+//! File descriptors whose peer the caller holds: bridged sockets and the job's standard streams.
 
 use serde::{Deserialize, Serialize};
 
-/// What sort of descriptor is asked about.
+/// The type of file that a descriptor refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum FdKind {
     /// A socket.
@@ -15,7 +15,7 @@ pub enum FdKind {
     Other,
 }
 
-/// The caller's name for a descriptor that it makes anew at the target.
+/// The caller's identifier for a file descriptor that the caller recreates on the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ExternalKey {
     /// The program's end of a socket.
@@ -24,12 +24,13 @@ pub enum ExternalKey {
     Stdio(u8),
 }
 
-/// Tells which descriptors are the caller's.
+/// Identifies the file descriptors that the caller restores.
 pub trait External {
-    /// The key of the object with this inode, or `None` when it is the job's own affair.
+    /// The key of the object with this inode, or `None` if this crate has to dump it.
     fn key(&self, kind: FdKind, inode: u64) -> Option<ExternalKey>;
 
-    /// How often the job has called landlock_restrict_self(2), if the caller sees that. Only then are its threads tried for rules.
+    /// The number of landlock_restrict_self(2) calls that the caller has observed in the job. Threads are probed for
+    /// Landlock rules only after this number has changed.
     fn landlock_calls(&self) -> u64 {
         0
     }

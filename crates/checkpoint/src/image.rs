@@ -1,4 +1,4 @@
-//! A process tree as data.
+//! The serialized form of a process tree.
 //!
 //! Nothing here refers to a live resource. Times are durations or readings of the job's own clocks, so that they keep
 //! their meaning on another machine.
@@ -21,18 +21,18 @@ use crate::sandbox::exit_status::ExitStatus;
 use crate::sysv::SystemV;
 use crate::terminals::Controlling;
 
-/// Version of [`TreeImage`]'s meaning; a higher one is refused.
+/// The highest version of [`TreeImage`] that can be restored.
 pub const VERSION: u32 = 7;
-/// The version of an offer whose files are copied until the restore. Earlier releases would map them too soon.
+/// The version of an offer whose files keep being copied until the restore. Earlier releases would map them too soon.
 pub(crate) const VERSION_COPIED_FILES: u32 = 7;
 /// The version of an offer or image with a connection to a logger, or with a tmpfs. Earlier releases would drop them.
 pub(crate) const VERSION_SEVENTH: u32 = 7;
 /// The highest version that the second release reads.
 pub(crate) const VERSION_SIXTH: u32 = 6;
-/// The version of an image that holds nothing which came with a later version: nodes of the first release read it.
+/// The version of an image that uses no later feature, which nodes of the first release can read.
 pub const VERSION_PLAIN: u32 = 5;
-/// The lowest version that is read. The first release gave an image a lower version than [`VERSION`] when it held less; all of them mean
-/// the same.
+/// The lowest version that can be restored. The first release wrote versions 1 to 5, depending on the features used;
+/// all of them are read the same way.
 pub const VERSION_FIRST: u32 = 1;
 /// A version that the first release gave to images.
 #[deprecated(note = "images have `VERSION`; those from `VERSION_FIRST` on are read")]
@@ -44,18 +44,18 @@ pub const VERSION_THIRD: u32 = 3;
 #[deprecated(note = "images have `VERSION`; those from `VERSION_FIRST` on are read")]
 pub const VERSION_SECOND: u32 = 2;
 
-/// A whole tree.
+/// The image of a job's process tree.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TreeImage {
     /// Between [`VERSION_FIRST`] and [`VERSION`].
     pub version: u32,
     /// The job's clocks when the dump was complete.
     pub clocks: Clocks,
-    /// The job's first process, whose end is what the job's exit status tells; 0 when it has ended while others go on.
+    /// The PID of the job's main process, which determines the job's exit status; 0 if it has exited while others run.
     pub root: u32,
-    /// How it ended, if it has.
+    /// The main process's exit status, if it has exited.
     pub root_exit: Option<ExitStatus>,
-    /// The number most recently given to a process, so that numbers aren't reused early.
+    /// The most recently allocated PID, so that PIDs aren't reused early.
     pub last_pid: u32,
     /// Address spaces at the freeze.
     pub layout: Layout,
@@ -65,63 +65,63 @@ pub struct TreeImage {
     pub descriptors: TreeDescriptors,
     /// System V IPC.
     pub system_v: SystemV,
-    /// What is in `/dev/shm`.
+    /// The files in `/dev/shm`.
     pub shm: Vec<tmpfs::Entry>,
-    /// System call filters that programs have set for themselves, each once.
+    /// The seccomp filters that the job's programs installed, without duplicates.
     pub filters: Vec<Filter>,
-    /// Programs that processes run and whose files have no name: see [`LiveProcess::program_content`].
+    /// The contents of executables that have no path, such as deleted ones: see [`LiveProcess::program_content`].
     #[serde(default)]
     pub programs: Vec<ContentImage>,
-    /// What the job calls its host.
+    /// The job's host and domain names.
     #[serde(default)]
     pub host: Option<HostNames>,
-    /// Settings of the job's namespaces (sysctl(8)) that aren't what they are at first: path below `/proc/sys`, and value.
+    /// Namespaced sysctls that differ from their defaults: path below `/proc/sys`, and value.
     #[serde(default)]
     pub settings: Vec<(String, ByteBuf)>,
-    /// Addresses, routes and rules of the job's network.
+    /// Addresses, routes and routing rules of the job's network namespace.
     #[serde(default)]
     pub network: Vec<Entry>,
-    /// Namespaces that programs have made for themselves.
+    /// UTS, IPC, cgroup and network namespaces that the job's programs created.
     #[serde(default)]
     pub namespaces: Vec<OwnNamespace>,
-    /// What is in file systems in memory that only [nested](crate::namespaces::nested) mount namespaces have.
+    /// The contents of tmpfs mounts that exist only in [nested](crate::namespaces::nested) mount namespaces.
     #[serde(default)]
     pub memory_files: Vec<MemoryFiles>,
-    /// What is in each [`crate::Mount::tmpfs`].
+    /// The contents of each [`crate::Mount::tmpfs`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tmpfs: Vec<tmpfs::TmpfsImage>,
 }
 
-/// The files of a file system in memory.
+/// The files of a tmpfs in a nested mount namespace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemoryFiles {
     /// `(major, minor)` of its device at the source.
     pub device: (u32, u32),
-    /// What is in it.
+    /// Its files and directories.
     pub entries: Vec<tmpfs::Entry>,
 }
 
-/// A namespace.
+/// A UTS, IPC, cgroup or network namespace that a program of the job created.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct OwnNamespace {
     /// Its inode at the source.
     pub inode: u64,
     /// `CLONE_NEW*`.
     pub kind: i32,
-    /// What it has.
+    /// Its state.
     pub content: NamespaceContent,
 }
 
-/// What a namespace has.
+/// The state of an [`OwnNamespace`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum NamespaceContent {
-    /// Nothing that can be said.
+    /// The namespace has no state to save.
     Nothing,
-    /// Names of the host.
+    /// A UTS namespace.
     Host(HostNames),
     /// System V IPC and POSIX message queues.
     Ipc(SystemV, Vec<MessageQueue>),
-    /// A network without connections.
+    /// A network namespace that has only a loopback interface.
     Network {
         /// Its loopback device is up.
         is_up: bool,
@@ -141,25 +141,25 @@ pub struct HostNames {
 }
 
 impl TreeImage {
-    /// As it travels, packed. Here rather than where it is sent, so that it is compiled once, and for speed.
+    /// Serializes the image in the packed format of [`codec`].
     ///
     /// # Errors
-    /// When it holds what an image can't.
+    /// A value can't be represented in that format.
     pub fn to_bytes(&self) -> std::result::Result<Vec<u8>, codec::Error> {
         codec::to_vec(self)
     }
 
-    /// Of [`TreeImage::to_bytes`].
+    /// Deserializes the output of [`TreeImage::to_bytes`].
     ///
     /// # Errors
-    /// When the bytes are none.
+    /// The bytes aren't a valid image.
     pub fn from_bytes(bytes: &[u8]) -> std::result::Result<Self, codec::Error> {
         codec::from_slice(bytes)
     }
 }
 
 impl TreeImage {
-    /// The lowest version that says all of it.
+    /// The lowest version that supports every feature used by this image.
     pub(crate) fn version_needed(&self) -> u32 {
         if !self.descriptors.loggers.is_empty() || !self.tmpfs.is_empty() {
             return VERSION_SEVENTH;
@@ -184,7 +184,7 @@ impl TreeImage {
         if needs_all { VERSION_SIXTH } else { VERSION_PLAIN }
     }
 
-    /// The job's first process, or how it ended.
+    /// The PID of the job's main process, or its exit status.
     pub(crate) fn first(&self) -> Result<Root> {
         if let Some(status) = self.root_exit {
             return Ok(Root::Ended(status));
@@ -198,7 +198,7 @@ impl TreeImage {
 /// One process.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ProcessImage {
-    /// Its number in the job.
+    /// Its PID in the job.
     pub process: u32,
     /// Its parent; 1 is init.
     pub parent: u32,
@@ -208,18 +208,18 @@ pub struct ProcessImage {
     pub session: u32,
     /// Its controlling terminal.
     pub terminal: Option<Controlling>,
-    /// Name of its first thread.
+    /// The name of its main thread.
     pub name: ByteBuf,
-    /// The signal its parent gets when it ends.
+    /// The signal that its parent receives when it exits.
     pub exit_signal: i32,
-    /// Running or ended.
+    /// Alive or zombie.
     pub state: ProcessState,
 }
 
 /// Whether a process still runs.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ProcessState {
-    /// Ended, with its wait status not yet collected.
+    /// The process has exited, and its parent hasn't reaped it.
     Zombie {
         /// As wait(2) reports it.
         status: i32,
@@ -228,10 +228,10 @@ pub enum ProcessState {
     Alive(Box<LiveProcess>),
 }
 
-/// What a living process has beyond its place in the tree.
+/// The state of a process that hasn't exited.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LiveProcess {
-    /// Addresses and vector the kernel keeps about the address space.
+    /// The kernel's record of segment boundaries and the auxiliary vector.
     pub memory: MemoryFields,
     /// Path of its program.
     pub program: String,
@@ -241,9 +241,9 @@ pub struct LiveProcess {
     pub root_directory: String,
     /// File mode creation mask.
     pub umask: u32,
-    /// What each signal does, from signal 1 on.
+    /// Signal dispositions, starting with signal 1.
     pub actions: Vec<SignalAction>,
-    /// Signals that wait for any of its threads.
+    /// Process-directed pending signals.
     pub pending: Vec<ByteBuf>,
     /// ITIMER_REAL, ITIMER_VIRTUAL, ITIMER_PROF.
     pub interval_timers: [IntervalTimer; 3],
@@ -253,7 +253,7 @@ pub struct LiveProcess {
     pub limits: Vec<(u64, u64)>,
     /// The signal that stopped it, when it is stopped.
     pub stopped_by: Option<i32>,
-    /// Its parent has been told of that (wait(2) with WUNTRACED).
+    /// Its parent has already collected the stop notification (wait(2) with WUNTRACED).
     pub stop_seen: bool,
     /// PR_SET_DUMPABLE.
     pub dumpable: u32,
@@ -263,46 +263,46 @@ pub struct LiveProcess {
     pub huge_pages_disabled: bool,
     /// PR_SET_MDWE.
     pub memory_deny_write_execute: u64,
-    /// The membarrier(2) commands that it has registered for, as `MEMBARRIER_CMD_GET_REGISTRATIONS` tells them.
+    /// Its membarrier(2) registrations, as reported by `MEMBARRIER_CMD_GET_REGISTRATIONS`.
     pub memory_barriers: u64,
     /// oom_score_adj.
     pub oom_score_adjust: i32,
     /// Coredump filter.
     pub coredump_filter: u32,
-    /// mlockall(MCL_FUTURE) default flags can't be read back; not part of an image.
+    /// The execution domain; see personality(2).
     pub personality: u32,
-    /// Its threads, first the one whose number is the process's.
+    /// Its threads, main thread first.
     pub threads: Vec<ThreadImage>,
-    /// The thread with the process's number has ended, and isn't among [`LiveProcess::threads`].
+    /// The main thread has exited, and isn't among [`LiveProcess::threads`].
     #[serde(default)]
     pub first_thread_ended: bool,
-    /// Its own segment descriptors (modify_ldt(2)), with their indexes.
+    /// Its LDT entries (modify_ldt(2)), with their indexes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub segments: Vec<(u32, u64)>,
-    /// Its working directory, when [`LiveProcess::directory`] can't say it.
+    /// Its working directory, if [`LiveProcess::directory`] can't represent it.
     #[serde(default)]
     pub working_directory: Option<WorkingDirectory>,
-    /// Index in [`TreeImage::programs`] of its program, when nothing is at [`LiveProcess::program`].
+    /// The index of its executable in [`TreeImage::programs`], if [`LiveProcess::program`] no longer names that file.
     #[serde(default)]
     pub program_content: Option<u32>,
-    /// [`LiveProcess::program`] is the job's path, and not one in the process's own mount namespace.
+    /// [`LiveProcess::program`] is a path in the job's mount namespace, not in the process's nested one.
     #[serde(default)]
     pub program_is_the_jobs: bool,
-    /// What mlockall(2) said of memory to come: MCL_FUTURE, and perhaps MCL_ONFAULT.
+    /// The mlockall(2) flags for future mappings: MCL_FUTURE, possibly with MCL_ONFAULT.
     #[serde(default)]
     pub locks_memory_to_come: i32,
-    /// Settings of prctl(2) that a process doesn't have at first: what sets each, with two arguments.
+    /// prctl(2) settings that differ from their defaults: the option that sets each, and two arguments.
     #[serde(default)]
     pub settings: Vec<(i32, u64, u64)>,
     /// Its memory protection keys (pkeys(7)): bit 1 is key 1.
     #[serde(default)]
     pub protection_keys: u16,
-    /// Namespaces that it is in and the job isn't: indexes of [`TreeImage::namespaces`].
+    /// Its namespaces that differ from the job's, as indexes into [`TreeImage::namespaces`].
     #[serde(default)]
     pub namespaces: Vec<u32>,
 }
 
-/// A working directory that isn't text, or isn't there.
+/// A working directory whose path isn't UTF-8, or that was removed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WorkingDirectory {
     /// This path.
@@ -311,7 +311,7 @@ pub enum WorkingDirectory {
     Removed(u32),
 }
 
-/// Where a thread is in the file system, if that isn't where its process is (`CLONE_FS`).
+/// The root directory, working directory and umask of a thread that has unshared them (`CLONE_FS`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ThreadPlaces {
     /// Root directory.
@@ -367,16 +367,16 @@ pub struct SignalAction {
 /// setitimer(2), in microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IntervalTimer {
-    /// Period; 0 is once.
+    /// The period; 0 for a one-shot timer.
     pub interval_us: u64,
-    /// Time left; 0 is off, or with a period one of ITIMER_REAL that has expired and whose signal nobody has taken.
+    /// The remaining time. 0 means disarmed or, with a period, an expired ITIMER_REAL whose signal is still pending.
     pub left_us: u64,
 }
 
 /// timer_create(2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PosixTimer {
-    /// The program's number for it.
+    /// The timer ID.
     pub id: i32,
     /// The clock.
     pub clock: i32,
@@ -388,28 +388,28 @@ pub struct PosixTimer {
     pub value: u64,
     /// The thread to notify, for SIGEV_THREAD_ID.
     pub thread: u32,
-    /// Period in nanoseconds; 0 is once.
+    /// The period in nanoseconds; 0 for a one-shot timer.
     pub interval_ns: u64,
-    /// Time left in nanoseconds; 0 is off.
+    /// The remaining time in nanoseconds; 0 if disarmed.
     pub left_ns: u64,
-    /// How often it has expired since its last signal was taken, when it rests until then.
+    /// Expirations since its last signal was delivered, if the kernel rearms the timer only on the next delivery.
     #[serde(default)]
     pub expired: u64,
 }
 
-/// A filter of system calls.
+/// A seccomp filter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Filter {
     /// Its code: the kernel's `struct sock_filter`, 8 bytes each.
     pub code: ByteBuf,
-    /// SECCOMP_FILTER_FLAG_* that stay with it.
+    /// The SECCOMP_FILTER_FLAG_* flags that the kernel stores with the filter.
     pub flags: u64,
 }
 
 /// One thread.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ThreadImage {
-    /// Its number in the job.
+    /// Its TID in the job.
     pub thread: u32,
     /// Its name.
     pub name: ByteBuf,
@@ -417,11 +417,11 @@ pub struct ThreadImage {
     pub registers: Vec<u64>,
     /// The XSAVE area in the standard format.
     pub xstate: ByteBuf,
-    /// The call to continue, for one that keeps its deadline in the kernel.
+    /// The interrupted system call, if the kernel keeps that call's deadline internally.
     pub interrupted: Option<InterruptedCall>,
     /// Blocked signals.
     pub blocked: u64,
-    /// Signals that wait for this thread.
+    /// Thread-directed pending signals.
     pub pending: Vec<ByteBuf>,
     /// sigaltstack: address, flags, size.
     pub alternate_stack: (u64, u32, u64),
@@ -429,9 +429,9 @@ pub struct ThreadImage {
     pub rseq: Option<Rseq>,
     /// Robust futex list: head and length.
     pub robust_list: (u64, u64),
-    /// Address cleared when the thread ends.
+    /// The address that the kernel clears when the thread exits (set_tid_address(2)).
     pub clear_child_tid: u64,
-    /// Identity and rights.
+    /// User IDs, group IDs and capabilities.
     pub credentials: Credentials,
     /// Scheduling.
     pub scheduling: Scheduling,
@@ -439,18 +439,18 @@ pub struct ThreadImage {
     pub parent_death_signal: i32,
     /// PR_SET_TIMERSLACK in nanoseconds.
     pub timer_slack_ns: u64,
-    /// Its own system call filters, oldest first: indexes of [`TreeImage::filters`].
+    /// The seccomp filters that the program installed, oldest first, as indexes into [`TreeImage::filters`].
     pub filters: Vec<u32>,
-    /// Where it is, when it left its process in that.
+    /// Its directories and umask, if it doesn't share them with the main thread.
     #[serde(default)]
     pub places: Option<ThreadPlaces>,
-    /// Its numbers in the PID namespaces below the job's, outermost first.
+    /// Its TIDs in the PID namespaces nested in the job's, outermost first.
     #[serde(default)]
     pub numbers: Vec<u32>,
-    /// Which of its system calls are turned into signals.
+    /// Its syscall user dispatch configuration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dispatch: Option<Dispatch>,
-    /// Its settings, when they aren't those of its process.
+    /// Its settings, if they differ from its process's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<ThreadSettings>,
 }
@@ -466,7 +466,7 @@ impl ThreadImage {
 /// A call that the kernel would continue with restart_syscall(2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InterruptedCall {
-    /// Its number.
+    /// The system call number.
     pub number: i64,
     /// Its arguments.
     pub arguments: [u64; 6],
@@ -485,7 +485,7 @@ pub struct Rseq {
     pub signature: u32,
 }
 
-/// Identity and rights of a thread.
+/// The user IDs, group IDs and capabilities of a thread.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credentials {
     /// Real, effective, saved, file system user.
@@ -511,7 +511,7 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Those that the kernel shows of a thread, with its secure bits, which it doesn't show.
+    /// Combines a thread's /proc status with its securebits, which /proc doesn't show.
     pub(crate) fn new(status: &Status, secure_bits: u32) -> Credentials {
         Credentials {
             uids: status.uids,
@@ -541,6 +541,6 @@ pub struct Scheduling {
     pub priority: u32,
     /// ioprio_get(2).
     pub io_priority: i32,
-    /// Processors it may run on, when not all of them.
+    /// Its CPU affinity; `None` if it may run on all CPUs.
     pub affinity: Option<Vec<u32>>,
 }

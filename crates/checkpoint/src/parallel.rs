@@ -1,15 +1,15 @@
-//! The same work for many processes, on several processors.
+//! Runs per-process work on several CPUs.
 //!
-//! While a job stands still, its processors are idle, and most of a freeze is questions to /proc that don't depend on each other.
+//! While a job is paused its CPUs are idle, and most of a dump consists of independent reads from /proc.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-/// A thread takes as long to start as so many items.
+/// Starting a thread takes about as long as processing this many items.
 const ITEMS_A_THREAD: usize = 12;
 const THREADS_MAX: usize = 4;
 
-/// What `work` returns for each item, in their order.
+/// Applies `work` to each item, and returns the results in the order of the items.
 pub(crate) fn map<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
     let results: Vec<Mutex<Option<R>>> = items.iter().map(|_| Mutex::new(None)).collect();
     for_each(items.len(), &|index| {
@@ -31,7 +31,7 @@ fn for_each(count: usize, work: &(dyn Fn(usize) + Sync)) {
     };
     std::thread::scope(|scope| {
         for _ in 1..processors.min(THREADS_MAX).min(count / ITEMS_A_THREAD) {
-            // Without it the others do its part.
+            // If spawning fails, the other threads do its share.
             let _ = std::thread::Builder::new().spawn_scoped(scope, take_turns);
         }
         take_turns();

@@ -1,11 +1,11 @@
 //! System V IPC: shared memory, semaphores and message queues of the job's IPC namespace.
 //!
-//! The content of attached shared memory travels with the memory of the processes ([`crate::memory::ObjectKind::SystemV`]), and its
-//! segment is made at the target when the first layout names it. Everything else is in [`SystemV`]: rights, segments that
-//! nobody has attached, the values of semaphores, messages. All keep their identifiers.
+//! Attached shared memory is transferred with the processes' memory ([`crate::memory::ObjectKind::SystemV`]), and the
+//! target creates its segment when a layout first names it. Everything else is in [`SystemV`]: permissions, unattached
+//! segments, semaphore values and messages. All objects keep their IDs.
 //!
-//! Left out, because the kernel tells nobody: what semaphores are to be given back when a process ends (`SEM_UNDO`), and which process
-//! used an object last, and when.
+//! Not migrated, because the kernel doesn't expose them: semaphore adjustments (`SEM_UNDO`), and the PID and time of an
+//! object's last use.
 
 use std::fs::File;
 use std::io;
@@ -21,10 +21,10 @@ use crate::files::sparse::{self, Pieces};
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
 
-/// The most of a segment that nobody has attached, in bytes: it is read while the job stands still, and is held in memory.
+/// The size limit for an unattached segment, which is read during the pause and held in memory.
 const UNATTACHED_BYTES: u64 = 64 << 20;
 
-/// What the kernel keeps for the job.
+/// The System V IPC objects of one IPC namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SystemV {
     /// Shared memory.
@@ -35,7 +35,7 @@ pub struct SystemV {
     pub queues: Vec<Queue>,
 }
 
-/// Identity and rights of an object.
+/// The ID, key and permissions of an IPC object.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rights {
     /// Its identifier.
@@ -53,18 +53,18 @@ pub struct Rights {
 /// A shared memory segment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Segment {
-    /// Its identity and rights.
+    /// Its ID, key and permissions.
     pub rights: Rights,
     /// Its size.
     pub bytes: u64,
-    /// Content, when nobody has it attached.
+    /// Its contents, if no process has it attached.
     pub content: Option<Pieces>,
 }
 
 /// A set of semaphores.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Semaphores {
-    /// Its identity and rights.
+    /// Its ID, key and permissions.
     pub rights: Rights,
     /// The value of each.
     pub values: Vec<u16>,
@@ -73,9 +73,9 @@ pub struct Semaphores {
 /// A message queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Queue {
-    /// Its identity and rights.
+    /// Its ID, key and permissions.
     pub rights: Rights,
-    /// How many bytes of messages it takes.
+    /// Its capacity in bytes (`msg_qbytes`).
     pub capacity: u64,
     /// Type and content of each message, the oldest first.
     pub messages: Vec<(i64, ByteBuf)>,
@@ -103,7 +103,7 @@ pub(crate) fn key(process: Pid, id: i32) -> io::Result<Option<i32>> {
     Ok(segments.iter().find(|segment| segment.id == id).map(|segment| segment.permissions.key))
 }
 
-/// Makes an empty segment in the IPC namespace of a process, and opens its memory.
+/// Creates an empty segment in the IPC namespace of a process, and opens its memory.
 pub(crate) fn make_segment(
     process: Pid,
     id: i32,
@@ -113,7 +113,7 @@ pub(crate) fn make_segment(
 ) -> io::Result<File> {
     let explained = |error: io::Error| io::Error::new(error.kind(), format!("System V shared memory {id}: {error}"));
     enter(process, || {
-        // Whatever has the key or the identifier here has lost them at the source.
+        // A segment that has this key or ID on the target is stale: the source has reused them.
         for other in sysv::segments()? {
             if other.id == id || (key != 0 && other.permissions.key == key) {
                 sysv::remove_segment(other.id)?;
@@ -129,7 +129,7 @@ pub(crate) fn make_segment(
     .map_err(explained)
 }
 
-/// What keeps the job here.
+/// Reports unattached segments that are too large to migrate.
 pub(crate) fn obstacles(init: Pid) -> Result<Vec<Blocker>> {
     let segments =
         enter(init, sysv::segments).map_err(|error| Error::system("listing System V shared memory", error))?;
@@ -141,7 +141,7 @@ pub(crate) fn obstacles(init: Pid) -> Result<Vec<Blocker>> {
     Ok(segments.iter().filter(is_large).map(reason).collect())
 }
 
-/// The job's objects. It stands still, and nothing is changed.
+/// Dumps the IPC objects of the frozen job without modifying them.
 pub(crate) fn dump(init: Pid) -> Result<SystemV> {
     enter(init, dump_here).map_err(|error| Error::system("reading System V IPC", error))
 }
@@ -173,7 +173,7 @@ fn dump_here() -> io::Result<SystemV> {
     })
 }
 
-/// Completes what [`make_segment`] began, when all that attach segments have done so, and makes the rest.
+/// Completes the segments from [`make_segment`] and creates the other objects. Call it after all segments are attached.
 pub(crate) fn restore(init: Pid, image: &SystemV) -> Result<()> {
     enter(init, || restore_here(image)).map_err(|error| Error::system("making System V IPC anew", error))
 }
@@ -182,7 +182,7 @@ fn restore_here(image: &SystemV) -> io::Result<()> {
     let SystemV { segments, semaphores, queues } = image;
     let mut there = sysv::segments()?;
     for other in &there {
-        // One that the source has no more. While it is attached to something that was already told to let it go, it is only marked.
+        // The segment no longer exists on the source. If a stub still has it attached, this only marks it for removal.
         if !segments.iter().any(|segment| segment.rights.id == other.id) {
             sysv::remove_segment(other.id)?;
         }
@@ -190,7 +190,7 @@ fn restore_here(image: &SystemV) -> io::Result<()> {
     there.retain(|other| segments.iter().any(|segment| segment.rights.id == other.id));
     for Segment { rights, bytes, content } in segments {
         if let Some(content) = content {
-            // What is there was attached before, and has old content.
+            // An existing segment was attached during pre-copy, and its contents are stale.
             if there.iter().any(|other| other.id == rights.id) {
                 sysv::remove_segment(rights.id)?;
             }

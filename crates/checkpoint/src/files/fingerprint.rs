@@ -1,6 +1,6 @@
-//! What tells files of the same name and size apart.
+//! Hashes that distinguish files of equal name and size.
 //!
-//! Programs and libraries have a build id, which is quick to find; of another file the content is read.
+//! Executables and libraries are identified by their build ID, which is quick to find. Other files are hashed.
 
 use std::fs::File;
 use std::io::Read;
@@ -14,17 +14,17 @@ use elf::note::Note;
 use sys::{fds, libc};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-/// Larger files are only sampled: reading them would delay each move.
+/// Larger files are only sampled, because reading them would delay every migration.
 const LARGEST: u64 = 64 << 20;
 
-/// The same number for the same content; 0 where that isn't known.
+/// A hash of the file's build ID or contents; 0 if the file is unreadable or too large.
 pub(crate) fn identify(path: &Path) -> u64 {
     let Some(file) = open(path) else { return 0 };
     let identity = build_id(&file).unwrap_or_else(|| hash(file));
     identity.unwrap_or(0)
 }
 
-/// Whether [`identify`] knows this file. Cheaper than that.
+/// Whether [`identify`] would return a hash, determined without reading the whole file.
 pub(crate) fn can_identify(path: &Path) -> bool {
     let is_small = path.metadata().is_ok_and(|file| file.is_file() && file.len() <= LARGEST);
     is_small || open(path).is_some_and(|file| build_id(&file).is_some())
@@ -47,10 +47,11 @@ pub(crate) fn sample(path: &Path) -> u64 {
     sampled().unwrap_or(0)
 }
 
-/// Opens a regular file. The path may lead to something else by now, and opening a FIFO or a device has effects.
+/// Opens a file only if it is regular. The path may have been replaced, and opening a FIFO or a device has side
+/// effects.
 fn open(path: &Path) -> Option<File> {
     let named = File::from(fds::open_at(None, path.as_os_str(), libc::O_PATH, 0).ok()?);
-    // O_NONBLOCK: the holder of a lease may be frozen.
+    // Without O_NONBLOCK the open would wait for a lease holder, which may be frozen.
     let reopen = || fds::reopen(named.as_fd(), libc::O_RDONLY | libc::O_NONBLOCK).ok();
     named.metadata().ok()?.is_file().then(reopen)?.map(File::from)
 }
@@ -104,7 +105,7 @@ mod tests {
         let file = File::open(&own).expect("this program");
         if let Some(id) = build_id(&file) {
             assert_eq!(id, Some(identify(&own)));
-            // What comes behind the sections, like a signature, doesn't matter.
+            // Data appended after the sections, such as a signature, doesn't change the result.
             let directory = tempfile::tempdir().expect("a directory");
             let copy = directory.path().join("copy");
             std::fs::copy(&own, &copy).expect("a copy");

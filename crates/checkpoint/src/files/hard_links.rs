@@ -1,7 +1,8 @@
-//! The remaining names of files that were unlinked from the path by which the job opened them.
+//! Finds another hard link to a file that was unlinked from the path by which the job opened it.
 //!
-//! The kernel doesn't record the names of an inode, so they are searched for: first near the old path, then in ever wider circles, up to a
-//! limit. Results are kept for the migration, so the pause pays one stat(2) for a file that was seen while the job ran.
+//! The kernel doesn't record the names of an inode, so the search starts in the old directory and widens to its
+//! ancestors, up to a limit. Results are cached for the migration, so a file that was found during pre-copy costs one
+//! stat(2) in the pause.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ffi::OsStr;
@@ -13,10 +14,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use sys::Pid;
 
-/// How the names of temporary hard links begin. They are never a file's remaining name.
+/// The name prefix of migd's temporary hard links, which the search ignores.
 pub(crate) const TEMPORARY_LINK: &str = ".migd-link-";
 
-/// Directory entries that a search reads at most: about a millisecond's worth in the pause, unless the alternative is to abort.
+/// Limits on the directory entries that a search reads. The one for the pause amounts to about a millisecond.
 const ENTRIES_IN_PAUSE: usize = 2_000;
 const ENTRIES_OPTIONAL: usize = 20_000;
 const ENTRIES_REQUIRED: usize = 200_000;
@@ -26,16 +27,16 @@ const DIRECTORY_COST: usize = 10;
 /// Device and inode.
 pub(crate) type Inode = (u64, u64);
 
-/// What depends on finding a name.
+/// How important it is to find a name, which sets the search limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Need {
     /// The file can be transferred without one.
     Optional,
-    /// The job can't move without one.
+    /// The job can't migrate without one.
     Required,
 }
 
-/// Finds remaining names among the mounts of a job's init. Clones share their results.
+/// Searches for hard links in the job's mount namespace. Clones share their cache.
 #[derive(Clone, Debug)]
 pub(crate) struct LinkFinder {
     init: Pid,
@@ -45,10 +46,12 @@ pub(crate) struct LinkFinder {
 #[derive(Debug, Default)]
 struct State {
     found: HashMap<Inode, PathBuf>,
-    /// The limit of the longest search that failed. Repeating it could change a decision that the offer was based on.
+    /// The highest limit with which a search failed. Repeating that search could change a decision that the offer was
+    /// based on.
     failed: HashMap<Inode, usize>,
-    /// Files in copied directories that weren't found while the job ran. A search can miss a file that is being renamed, and the target
-    /// gets all names there whatever the offer says, so the pause searches again.
+    /// Files in copied directories that weren't found while the job ran. A search can miss a file that is being
+    /// renamed, and the target receives all names in those directories regardless of the offer, so the search is
+    /// repeated in the pause.
     missed: HashSet<Inode>,
     copied: Vec<PathBuf>,
     is_paused: bool,
@@ -67,7 +70,7 @@ impl LinkFinder {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Shortens later searches.
+    /// Notes that the job is paused, which lowers the limit for later searches.
     pub fn pause(&self) {
         self.state().is_paused = true;
     }
@@ -76,7 +79,7 @@ impl LinkFinder {
         self.state().is_paused
     }
 
-    /// Lets the searches that have failed while the job ran be made again.
+    /// Allows the searches in copied directories that failed while the job ran to be repeated.
     pub fn forget_misses(&self) {
         self.state().missed.clear();
     }
@@ -85,12 +88,12 @@ impl LinkFinder {
         self.state().copied = copied.to_vec();
     }
 
-    /// Whether the target has its own copy of this path, so that a temporary hard link wouldn't show there.
+    /// Whether the target has its own copy of this path, in which a temporary hard link wouldn't appear.
     pub fn is_copied(&self, path: &Path) -> bool {
         self.state().copied.iter().any(|copied| path.starts_with(copied))
     }
 
-    /// A name of the file that was at `old`.
+    /// Finds a current name of the file that was unlinked from `old`.
     pub fn find(&self, file: Inode, old: &Path, need: Need) -> Option<PathBuf> {
         let is_copied = self.is_copied(old);
         let mut state = self.state();
@@ -122,7 +125,7 @@ impl LinkFinder {
     }
 }
 
-/// How we reach an absolute path below the root directory of a process.
+/// Prefixes an absolute path with `/proc/PID/root`, to resolve it as that process would.
 pub(crate) fn below_root(process: Pid, path: &Path) -> PathBuf {
     let full = [format!("/proc/{process}/root").as_bytes(), path.as_os_str().as_bytes()].concat();
     PathBuf::from(OsStr::from_bytes(&full))
@@ -149,7 +152,7 @@ fn search(init: Pid, file: Inode, old: &Path, mut entries_left: usize) -> Option
             let full = below_root(init, &directory);
             let Ok(metadata) = fs::symlink_metadata(&full) else { continue };
             if metadata.dev() != device {
-                // Hard links don't leave their file system.
+                // Hard links can't cross file systems.
                 if directory == top {
                     return None;
                 }

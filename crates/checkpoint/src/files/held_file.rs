@@ -1,4 +1,4 @@
-//! The files that a job reaches by a path in its node's file systems, and how it uses them.
+//! The files that a job accesses by path on its node's file systems, and how it uses them.
 
 use std::path::PathBuf;
 
@@ -15,7 +15,7 @@ pub struct HeldFile {
 }
 
 impl HeldFile {
-    /// An entry.
+    /// Creates an entry.
     pub fn new(path: impl Into<PathBuf>, usage: Usage) -> HeldFile {
         HeldFile { path: path.into(), usage }
     }
@@ -35,14 +35,16 @@ pub enum Usage {
         /// It is the standard output or standard error of some process.
         is_stdio: bool,
     },
-    /// A program, or in a private mapping. If the target's file differs, [`crate::Source::send_paths`] transfers the mapped content.
+    /// An executable, or a privately mapped file. If the target's file differs, [`crate::Source::send_paths`] transfers
+    /// the mapped content.
     Mapped {
-        /// The offer identifies its content, so that the target asks for it if its own file differs. Otherwise the caller has to compare
-        /// the files.
+        /// The offer has a hash of its content, so that the target can request the file if its own differs. Otherwise
+        /// the caller has to compare the files.
         is_identified: bool,
     },
-    /// In a shared mapping that can never be written through. The caller compares the files. If they differ,
-    /// [`crate::Source::send_paths`] gives the job a private copy of the content, in which it no longer sees writes to the file.
+    /// In a shared mapping that can never become writable. The caller compares the files. If they differ,
+    /// [`crate::Source::send_paths`] gives the job a private copy of the content, in which it no longer sees writes to
+    /// the file.
     MappedShared,
     /// The working directory or root directory of a thread.
     WorkingDirectory,
@@ -66,7 +68,7 @@ pub enum Usage {
 }
 
 impl Usage {
-    /// One entry for both, if they differ in their flags only.
+    /// Combines two usages that differ at most in their flags.
     pub(crate) fn merge(self, other: Usage) -> Option<Usage> {
         match (self, other) {
             (Usage::Append { .. }, Usage::Append { .. }) | (Usage::Directory { .. }, Usage::Directory { .. }) => {

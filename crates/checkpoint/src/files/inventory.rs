@@ -1,7 +1,7 @@
 //! Lists the [`HeldFile`]s of a job: from /proc while it runs, and from its image in the pause.
 //!
-//! Invariant: for a job that hasn't changed, both lists are equal. Of descriptors in flight, the list of a running job has only those in
-//! the first message of each queue.
+//! Invariant: both lists are equal for a job that hasn't changed. The exception is file descriptors in flight on Unix
+//! sockets: for a running job, only those in the first message of each queue are listed.
 
 use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
@@ -28,10 +28,10 @@ use crate::namespaces::nested::{self, Namespaces};
 use crate::process::dump;
 use crate::sandbox::Inside;
 
-/// How often a running job is inspected before one of its copied files counts as having no reachable name.
+/// How often a running job is scanned before an unlinked file in a copied tree counts as having no remaining name.
 const LOOKS_FOR_NAME: usize = 3;
 
-/// A private mapping or a program, until it is known whether the offer identifies it.
+/// The provisional usage of a private mapping or executable, until it is known whether the offer has a hash of it.
 const MAPPED: Usage = Usage::Mapped { is_identified: false };
 
 /// The files of a running job.
@@ -42,11 +42,11 @@ pub(crate) struct Inventory {
     pub mapped: HashSet<(MappedFile, PathBuf)>,
     /// The paths of programs.
     pub programs: HashSet<PathBuf>,
-    /// Open files that still have a name, but are transferred by content because it wasn't found.
+    /// Unlinked open files whose remaining hard link wasn't found, so that their contents are transferred.
     pub by_content: HashSet<Inode>,
 }
 
-/// Looks at a running job. Files that it closes meanwhile may be missing.
+/// Scans a running job. Files that it closes meanwhile may be missing.
 pub(crate) fn of_running(
     inside: &Inside,
     processes: &[TrackedProcess],
@@ -163,7 +163,7 @@ fn mapping_usage(is_shared: bool, is_writable: bool) -> Usage {
 struct Mounts {
     node: NodePaths,
     namespaces: Namespaces,
-    /// File systems in memory whose content is in the image.
+    /// The devices of tmpfs mounts whose contents are in the image.
     memory_devices: HashSet<u64>,
 }
 
@@ -201,7 +201,7 @@ impl<'a> List<'a> {
         self.namespaces.member(process).map_or(0, |member| member.mounts)
     }
 
-    /// The job's path for one of a process; `None` if only the mounts of that process have it.
+    /// Translates a path from a process's mount namespace to the job's; `None` if the job's doesn't contain the file.
     fn translate(&mut self, process: u32, path: &[u8]) -> Option<PathBuf> {
         if self.mounts_of(process) == 0 {
             return Some(OsStr::from_bytes(path).into());
@@ -220,7 +220,7 @@ impl<'a> List<'a> {
         }
     }
 
-    /// The restore falls back to the directories above one that was removed.
+    /// Adds a directory or, if it was removed, its nearest existing ancestor, which the restore falls back to.
     fn add_parent(&mut self, directory: &Path) {
         self.add(existing_directory(self.init, directory), Usage::Parent);
     }
@@ -286,7 +286,7 @@ impl<'a> List<'a> {
         let directory = match &live.working_directory {
             None => Some(live.directory.as_bytes()),
             Some(WorkingDirectory::Path(path)) => Some(path.as_slice()),
-            // It is among the removed nodes of the descriptors.
+            // The removed directory is listed with the file descriptors.
             Some(WorkingDirectory::Removed(_)) => None,
         };
         let threads = live.threads.iter().filter_map(|thread| thread.places.as_ref());

@@ -1,6 +1,6 @@
-//! Large files that only the job has and no process maps: deleted ones, memfds, those in its own tmpfs.
+//! Finds large unmapped files that only the job can access: deleted files, memfds, and files in its own tmpfs mounts.
 //!
-//! Small ones are a part of the image. These travel as shared memory does, in rounds while the job runs.
+//! Small files of these kinds are part of the image. Large ones are pre-copied in rounds, like shared memory.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, File, Metadata};
@@ -19,7 +19,7 @@ use crate::files::tmpfs;
 use crate::files::tmpfs::mounted::OwnTmpfs;
 use crate::memory::{ObjectKind, TrackedProcess};
 
-/// One of them.
+/// A file to pre-copy.
 pub(crate) struct LargeFile {
     pub kind: ObjectKind,
     pub file: File,
@@ -27,14 +27,15 @@ pub(crate) struct LargeFile {
     pub memory_bytes: u64,
 }
 
-/// Those of a running job. What goes away meanwhile is left out. The files `by_content` count as deleted.
+/// Lists the large files of a running job, omitting any that disappear meanwhile. The files in `by_content` count as
+/// deleted.
 pub(crate) fn find(tmpfs: &[OwnTmpfs], processes: &[TrackedProcess], by_content: &HashSet<Inode>) -> Vec<LargeFile> {
     let is_in_tmpfs = |file: &Metadata| tmpfs.iter().any(|own| own.device == file.dev());
     let is_nameless = |file: &Metadata| file.nlink() == 0 || by_content.contains(&(file.dev(), file.ino()));
     let is_one = |file: &Metadata| is_large(file) && (is_nameless(file) || is_in_tmpfs(file));
     let mut found = BTreeMap::new();
     let mut add = |path: &Path, flags: i32| -> io::Result<()> {
-        // The path may lead elsewhere by now, and to open a device or a FIFO has effects.
+        // Open with O_PATH first: the path may now name a device or a FIFO, and opening those has side effects.
         let named = File::from(fds::open_at(None, path.as_os_str(), libc::O_PATH | flags, 0)?);
         let metadata = named.metadata()?;
         if is_one(&metadata) {

@@ -1,4 +1,4 @@
-//! Which paths of a job lie in file systems of its node, rather than in the kernel's or in a tmpfs that migrates with the job.
+//! Distinguishes paths on the node's file systems from those on virtual file systems and on the job's own tmpfs mounts.
 
 use std::collections::HashSet;
 use std::io;
@@ -9,7 +9,7 @@ use sys::{Pid, libc};
 
 use crate::namespaces::nested::mountinfo::{self, Line};
 
-/// File systems whose content the kernel generates. Those below `/proc` and `/sys` are known by their path.
+/// Virtual file system types. Mounts below `/proc` and `/sys` are recognized by their path instead.
 const GENERATED: [&str; 7] = ["proc", "sysfs", "cgroup", "cgroup2", "devpts", "mqueue", "nsfs"];
 
 /// The mounts of a job's init.

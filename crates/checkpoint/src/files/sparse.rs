@@ -1,4 +1,4 @@
-//! The content of files, without their holes.
+//! Reads and writes file contents, skipping holes.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -10,18 +10,18 @@ use sys::memfd;
 /// How much is read at once.
 const PIECE_BYTES: u64 = 1 << 20;
 
-/// Content by offset; what isn't there is zeros.
+/// A file's data extents, each with its offset. Everything else is a hole.
 pub type Pieces = Vec<(u64, ByteBuf)>;
 
-/// A file with more data than this travels in rounds: see [`crate::files::large`].
+/// A file with more data than this is pre-copied in rounds: see [`crate::files::large`].
 pub(crate) const LARGE_BYTES: u64 = 4 << 20;
 
-/// Whether it is such a file.
+/// Whether this is a regular file with more than [`LARGE_BYTES`] of data.
 pub(crate) fn is_large(file: &Metadata) -> bool {
     file.is_file() && file.blocks() * 512 > LARGE_BYTES
 }
 
-/// Reads the first `length` bytes of a file. Moves the offset of the open file, so it must be one that nobody else uses.
+/// Reads the first `length` bytes of a file. This changes the file offset, so the open file must not be shared.
 pub(crate) fn read(file: &File, length: u64) -> io::Result<Pieces> {
     let mut pieces = Vec::new();
     let mut at = 0;
@@ -35,7 +35,7 @@ pub(crate) fn read(file: &File, length: u64) -> io::Result<Pieces> {
     Ok(pieces)
 }
 
-/// Writes them into an empty file of the right length.
+/// Writes the extents into an empty file that already has its final length.
 pub(crate) fn write(file: &File, pieces: &Pieces) -> io::Result<()> {
     pieces.iter().try_for_each(|(offset, piece)| file.write_all_at(piece, *offset))
 }

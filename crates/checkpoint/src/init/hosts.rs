@@ -1,8 +1,8 @@
 //! The job's own `/etc/hosts`.
 //!
-//! A job has a host name of its own, which nobody else knows. Programs look up the name of the host that they are on, and wait for a name
-//! server or fail if it can't be found. So the job sees the machine's file with one line more for each of its addresses. Both are the
-//! same at every machine, so the file is made anew there and isn't part of an image.
+//! A job has its own host name, which DNS doesn't know. Programs often resolve their host name, and hang or fail if
+//! they can't. So the job sees the node's file plus one line for each of its addresses. The name and the addresses are
+//! the same on every node, so the target regenerates the file, and it isn't part of an image.
 
 use std::fs;
 use std::io::{self, Write};
@@ -14,8 +14,8 @@ use sys::namespaces;
 
 const PLACE: &str = "/etc/hosts";
 
-/// Puts it over the machine's, in this mount namespace only. `room` is a directory that something will be mounted on afterwards. Does
-/// nothing where there is no such file.
+/// Mounts the job's file over the node's, in the current mount namespace. `scratch` is a directory that can serve as a
+/// temporary mount point. Does nothing if the node has no `/etc/hosts`.
 pub(super) fn mount(name: &str, addresses: &[IpAddr], room: &Path) -> io::Result<()> {
     if name.is_empty() || addresses.is_empty() || !room.is_dir() {
         return Ok(());
@@ -31,7 +31,7 @@ pub(super) fn mount(name: &str, addresses: &[IpAddr], room: &Path) -> io::Result
     for address in addresses {
         text.extend_from_slice(format!("{address}\t{name}\n").as_bytes());
     }
-    // The file needs a file system: one that nobody else sees, and that lasts as long as the file is mounted.
+    // The file lives on a private tmpfs, which its bind mount keeps alive after the tmpfs is detached.
     namespaces::mount_memory(room)?;
     let file = room.join("hosts");
     let written = fs::OpenOptions::new().write(true).create_new(true).mode(0o644).open(&file);

@@ -1,9 +1,10 @@
 //! PID 1 of a job.
 //!
-//! `/proc/self/exe init` runs twice. The first process makes the namespaces, starts the second as its sibling and ends:
-//! clock offsets can be set only from outside of a time namespace that nobody is in yet, and PID 1 shall be the child of
-//! the sandbox's owner. The second is PID 1: it mounts `/proc`, installs the system call filter, and then starts programs
-//! and collects the dead until its owner is gone.
+//! `/proc/self/exe init` runs twice. The first process, the *launcher*, creates the namespaces, starts the second as
+//! its sibling and exits. It is needed because clock offsets can be set only before any process enters a time
+//! namespace, and PID 1 has to be a child of the process that created the sandbox (the *owner*). The second process is
+//! PID 1: it mounts `/proc`, installs the seccomp filter, and then starts programs and reaps children until the owner
+//! exits.
 //!
 //! Standard input is the socket for requests, standard output the one for events. Init is never part of an image.
 
@@ -30,7 +31,8 @@ use crate::files::tmpfs;
 use crate::sandbox::exit_status::ExitStatus;
 use crate::terminals;
 
-/// What `/proc/self/exe init` does. Must be called before the process has a second thread. Returns when the sandbox is over.
+/// The entry point for `/proc/self/exe init`. Must be called while the process is single-threaded. Returns when the
+/// sandbox is closed.
 pub fn main() -> ExitCode {
     if std::process::id() != 1
         && let Err(error) = process::close_inherited()
@@ -45,7 +47,7 @@ pub fn main() -> ExitCode {
                 let errno = source.raw_os_error();
                 let what = if errno.is_some() { what.clone() } else { format!("{what}: {source}") };
                 let reply = Reply::Failed { what, errno };
-                // The owner may be gone already; then there is nobody to tell.
+                // Sending fails if the owner has already exited.
                 let _ = send(&channels.requests, &reply);
             }
             result
@@ -61,7 +63,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Writes into the shim's log. The disk may be full, which is no reason to fail.
+/// Writes to the shim's log, ignoring errors such as a full disk.
 fn say(text: &str) {
     let _ = writeln!(std::io::stderr(), "init: {text}");
 }
@@ -90,7 +92,7 @@ impl Channels {
     }
 }
 
-/// The first process: makes the namespaces and starts PID 1 in them.
+/// The launcher: creates the namespaces and starts PID 1 in them.
 fn prepare(channels: &Channels) -> Result<(), Failure> {
     let setup: Setup = receive(&channels.requests).map_err(during("reading the setup"))?;
     let owner = process::pidfd_open(process::parent()).map_err(during("opening the owner"))?;
@@ -125,7 +127,7 @@ fn run(channels: &Channels) -> Result<(), Failure> {
         namespaces::hide(place).map_err(during(&format!("hiding {}", place.display())))?;
     }
     if let Err(error) = hosts::mount(&begin.hostname, &begin.addresses, Path::new(tmpfs::PLACE)) {
-        // The job does without, as programs do on many machines.
+        // Not fatal: many hosts lack such an entry too.
         say(&format!("the job's name is not in its /etc/hosts: {error}"));
     }
     if Path::new(tmpfs::PLACE).is_dir() {
@@ -135,18 +137,18 @@ fn run(channels: &Channels) -> Result<(), Failure> {
     if queues.is_dir()
         && let Err(error) = namespaces::mount_virtual("mqueue", queues, "")
     {
-        // The job has its own queues all the same; they can't be listed there.
+        // Not fatal: the job's queues work, but can't be listed.
         say(&format!("the job's message queues are not in /dev/mqueue: {error}"));
     }
     if let Err(error) = terminals::mount() {
-        // Without, the job has the machine's, with which it can't move.
+        // Not fatal: the job uses the node's /dev/pts, but can't migrate while it has a terminal open.
         say(&format!("the job has no terminals of its own: {error}"));
     }
     let mount_points = job_mounts.attach()?;
     if !begin.hostname.is_empty() {
         namespaces::set_hostname(&begin.hostname).map_err(during("setting the host name"))?;
     }
-    // Programs are looked for and run from where they say, not from where the owner happened to be.
+    // Programs must not depend on the owner's working directory.
     std::env::set_current_dir("/").map_err(during("changing to /"))?;
     let ended = process::child_signals().map_err(during("opening a signalfd"))?;
     let epoll = Epoll::new().map_err(during("opening an epoll"))?;
@@ -154,7 +156,8 @@ fn run(channels: &Channels) -> Result<(), Failure> {
     epoll.add(ended.as_fd(), ENDED, Interest::IN).map_err(during("watching children"))?;
 
     let listener = match &begin.filter {
-        // From here on calls that the filter hands over wait for a supervisor: none may be made.
+        // From now on init must avoid the system calls that the filter intercepts: they would block without a
+        // supervisor.
         Some(filter) => Some(filter.install().map_err(during("installing the system call filter"))?),
         None => None,
     };
@@ -171,12 +174,12 @@ const EVERYBODY: Pid = Pid::from_raw(-1);
 
 struct Init<'a> {
     channels: &'a Channels,
-    /// The owner's process, from which standard streams are fetched.
+    /// A pidfd for the owner, from which the standard streams are fetched.
     owner: OwnedFd,
     ended: File,
-    /// Kept until the owner has fetched it, which it has when it makes its first request.
+    /// Kept until the owner's first request, by which time the owner has fetched it.
     listener: Option<Listener>,
-    /// `None` while there is no job, and when nothing of it is left.
+    /// `None` before a job is started, and after all its processes have exited.
     root: Option<Root>,
 }
 
@@ -185,16 +188,16 @@ impl Init<'_> {
         let mut events = Events::with_capacity(2);
         loop {
             epoll.wait(&mut events, None).map_err(during("waiting"))?;
-            // Requests first: one of them may say whose end is to be told of.
+            // Requests come first: one of them may identify the main process, whose exit has to be reported.
             if events.iter().any(|event| event.token == REQUESTS) && !self.handle_request()? {
-                // The owner is gone. With PID 1 the kernel ends everything in the namespace.
+                // The owner has exited. When PID 1 exits, the kernel kills every process in the namespace.
                 return Ok(());
             }
             self.collect()?;
         }
     }
 
-    /// Handles one request; false when there will be no more.
+    /// Handles one request. Returns false if the owner has closed the socket.
     fn handle_request(&mut self) -> Result<bool, Failure> {
         let request: Request = match receive(&self.channels.requests) {
             Ok(request) => request,
@@ -220,7 +223,7 @@ impl Init<'_> {
                 Reply::Adopted
             }
             Request::Root => {
-                // Who asks knows that it has ended, and wants to know how.
+                // The owner asks only after the main process has exited, so reap it to learn its status.
                 self.collect()?;
                 Reply::Root(self.root)
             }
@@ -233,7 +236,7 @@ impl Init<'_> {
         Ok(true)
     }
 
-    /// Collects everything that has ended.
+    /// Reaps all exited children.
     fn collect(&mut self) -> Result<(), Failure> {
         let mut discarded = [0; 4096];
         while (&self.ended).read(&mut discarded).is_ok_and(|length| length > 0) {}
@@ -243,7 +246,7 @@ impl Init<'_> {
                     let status = status
                         .signal()
                         .map_or_else(|| ExitStatus::Code(status.code().unwrap_or_default()), ExitStatus::Signal);
-                    // Its number may be given to another.
+                    // Forget the PID, which may be reused.
                     self.root = Some(Root::Ended(status));
                     Notice::RootExited { status }
                 }

@@ -1,8 +1,8 @@
-//! Makes the mounts that a job is given.
+//! Creates the mounts that a job is configured with.
 //!
-//! There are two steps. [`Detached::open`] turns every source into a detached mount while init still sees what the node sees.
-//! [`Detached::attach`] then looks at nothing but those descriptors and the job's own view. So sources may be hidden or covered in
-//! between, and that is also the place to change to a root file system of the job's own.
+//! There are two steps. [`Detached::open`] turns every source into a detached mount while init still has the node's
+//! view of the file system. [`Detached::attach`] then uses only those descriptors and the job's view. Sources may
+//! therefore be hidden or covered in between, which is also the point at which to switch to another root file system.
 
 use std::collections::HashMap;
 use std::fs::{self, DirBuilder, File, Permissions};
@@ -19,7 +19,7 @@ use super::{Failure, during};
 use crate::files::tmpfs;
 use crate::sandbox::mount::{Mount, MountSource, TMPFS_RESERVED_INODES, TMPFS_SOURCE};
 
-/// As the daemon mounts a volume. They matter only for the first mount of a device.
+/// The options with which the daemon mounts a volume. Only the first mount of a device applies them.
 const EXT4_OPTIONS: &[u8] = b"discard,noinit_itable";
 /// Mounts of the sandbox itself, which a job's mount may not cover.
 const RESERVED: [&str; 3] = ["/proc", tmpfs::PLACE, "/dev/pts"];
@@ -38,7 +38,8 @@ struct Access {
 impl Access {
     const PLAIN: Access = Access { owner: (0, 0), mode: 0o755 };
     const TEMPORARY: Access = Access { owner: (0, 0), mode: 0o1777 };
-    /// Of a directory that was created only to mount a tmpfs on. It stays on the node, and must count as missing for the next job.
+    /// Marks a directory that was created only as a tmpfs mount point. It remains on the node, and must count as
+    /// missing for the next job.
     const MOUNT_POINT: Access = Access { owner: (0, 0), mode: 0o1755 };
 
     fn of(path: &Path) -> Option<Access> {
@@ -62,7 +63,7 @@ struct Pending {
     hidden: Vec<PathBuf>,
 }
 
-/// A job's mounts, and all else that is needed of the node's view.
+/// A job's detached mounts, and the other information needed from the node's view of the file system.
 pub(super) struct Detached {
     pending: Vec<Pending>,
     /// Binds that would keep [`NODE_SERVICES`] visible in a tmpfs.
@@ -74,14 +75,14 @@ pub(super) struct Detached {
 }
 
 impl Detached {
-    /// Opens the sources. `hidden` are the directories that the job may not see, also not within a bind.
+    /// Opens the sources. The `hidden` directories are hidden from the job even within a bind.
     pub fn open(mounts: &[Mount], hidden: &[PathBuf]) -> Result<Detached, Failure> {
         let open = |mount: &Mount| Pending::open(mount.clone(), hidden).map_err(during(&describe(mount)));
         let pending = mounts.iter().map(open).collect::<Result<_, _>>()?;
         let has_tmpfs = mounts.iter().any(|mount| mount.source == MountSource::Tmpfs);
         let names = NODE_SERVICES.iter().filter(|_| has_tmpfs).flat_map(|path| link_chain(Path::new(path)));
         let names: Vec<PathBuf> = names.collect();
-        // Directories first: they also show the service's other sockets, and a file or socket that it creates again.
+        // Directories are preferred: they also expose the service's other sockets, and files that it recreates.
         let shown = names.iter().filter_map(|name| name.parent()).chain(names.iter().map(PathBuf::as_path));
         let services =
             shown.filter_map(|path| Pending::open(Mount::bind(path, path).read_only(), hidden).ok()).collect();
@@ -90,15 +91,15 @@ impl Detached {
         Ok(Detached { pending, services, covered, tmpfs: Vec::new() })
     }
 
-    /// Attaches them, outer targets before inner ones. Returns where they are, without symbolic links.
+    /// Attaches the mounts, outer targets first. Returns the mount points with symbolic links resolved.
     pub fn attach(mut self) -> Result<Vec<PathBuf>, Failure> {
         let mut attached: Vec<(PathBuf, MountSource)> = Vec::new();
-        // Every mount may change where the links in the other targets lead.
+        // Each mount may change how symbolic links in the remaining targets resolve.
         while let Some((index, place)) = self.outermost() {
             let next = self.pending.remove(index);
             let source = &next.mount.source;
             let other = attached.iter().find(|(taken, _)| *taken == place).map(|(_, source)| source);
-            // The job has a tmpfs there already: /var/tmp may be a link to /tmp.
+            // The job already has a tmpfs at this path; /var/tmp may be a link to /tmp, for example.
             if *source == MountSource::Tmpfs && (other == Some(source) || place == Path::new(tmpfs::PLACE)) {
                 continue;
             }
@@ -136,7 +137,7 @@ impl Detached {
         self.create_mount_point(pending, place)?;
         let point = fds::open_at(None, place.as_os_str(), libc::O_PATH, 0)?;
         mounts::attach(pending.tree.as_fd(), point.as_fd(), b"")?;
-        // Otherwise the node's later mounts would appear in it, which the target of a migration doesn't have.
+        // Otherwise the node's later mounts would propagate into it, and a migration target wouldn't have them.
         mounts::set_propagation(pending.tree.as_fd(), Propagation::Private, true)?;
         for hidden in &pending.hidden {
             namespaces::hide(&place.join(hidden))?;
@@ -218,13 +219,13 @@ impl Pending {
     }
 }
 
-/// A path, and every name that it leads to as a symbolic link.
+/// A path, followed by each successive target if it is a symbolic link.
 fn link_chain(path: &Path) -> Vec<PathBuf> {
     let next = |link: &PathBuf| Some(link.parent()?.join(fs::read_link(link).ok()?));
     std::iter::successors(Some(path.to_owned()), next).take(LINKS_MAX).collect()
 }
 
-/// Where a path leads, or will lead once its missing directories are created.
+/// Resolves symbolic links in a path whose last components may not exist yet.
 fn resolve(path: &Path) -> PathBuf {
     let mut resolved = PathBuf::from("/");
     let mut rest = path.to_owned();

@@ -1,7 +1,7 @@
-//! What a sandbox and its init say to each other.
+//! The messages between a sandbox's owner and its init.
 //!
-//! Messages are a length and msgpack, over stream sockets and with plain reads and writes only: the filter on init may
-//! hand calls that carry addresses or descriptors to a supervisor that doesn't run yet.
+//! A message is a length followed by MessagePack, on a stream socket. Only read(2) and write(2) are used, because
+//! init's seccomp filter may pass socket calls to a supervisor that isn't running yet.
 
 use std::io::{self, Read, Write};
 use std::net::IpAddr;
@@ -15,16 +15,16 @@ use crate::preflight::offer::ClockOffsets;
 use crate::sandbox::exit_status::ExitStatus;
 use crate::sandbox::mount::Mount;
 
-/// A message can't be longer: arguments and environment of a program are limited by the kernel to less.
+/// The maximum message size. It exceeds the kernel's limit on a program's arguments and environment.
 const MAX_BYTES: usize = 16 << 20;
 
-/// For the process that makes the namespaces.
+/// The configuration for the launcher, which creates the namespaces.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Setup {
     pub clock_offsets: Option<ClockOffsets>,
 }
 
-/// For PID 1, first.
+/// The first message to PID 1.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Begin {
     pub hostname: String,
@@ -34,25 +34,25 @@ pub(crate) struct Begin {
     pub filter: Option<sys::seccomp::Program>,
 }
 
-/// For PID 1, afterwards.
+/// All later messages to PID 1.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// Start the job's first process.
+    /// Start the job's main process.
     Spawn(Spawn),
-    /// The job is there already, restored, with its processes standing still.
+    /// Take over a restored job whose processes are still stopped.
     Adopt(Root),
-    /// Tell what became of the first process.
+    /// Report the state of the main process.
     Root,
     /// Kill all processes of the job.
     Kill,
 }
 
-/// The job's first process.
+/// The state of the job's main process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Root {
-    /// It is a child of init.
+    /// It runs with this PID, as a child of init.
     Runs(i32),
-    /// It has ended; others may go on.
+    /// It has exited; other processes may still run.
     Ended(ExitStatus),
 }
 
@@ -62,18 +62,18 @@ pub(crate) struct Spawn {
     pub env: Vec<(serde_bytes::ByteBuf, serde_bytes::ByteBuf)>,
     pub cwd: serde_bytes::ByteBuf,
     pub identity: Identity,
-    /// Numbers of descriptors of the sandbox's owner.
+    /// File descriptor numbers in the sandbox's owner.
     pub stdio: [i32; 3],
 }
 
-/// From the process that makes the namespaces, from PID 1 when it is set up, and in answer to each request.
+/// Sent by the launcher, by PID 1 after its setup, and in response to each request.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Reply {
-    /// PID 1 was started, with this number outside.
+    /// PID 1 was started, and has this host PID.
     Started {
         pid: i32,
     },
-    /// PID 1 is ready; there, the listener of its filter and the descriptor for the owner's process have these numbers.
+    /// PID 1 is ready. `listener` and `owner` are its fd numbers for the seccomp listener and the owner's pidfd.
     Ready {
         listener: Option<i32>,
         owner: i32,
@@ -81,12 +81,12 @@ pub(crate) enum Reply {
         #[serde(default)]
         mount_points: Vec<PathBuf>,
     },
-    /// A program runs, with this number inside.
+    /// The program was started, and has this PID in the job.
     Spawned {
         pid: i32,
     },
     Adopted,
-    /// What became of the first process; `None` when there is no job, or nothing of it is left.
+    /// The state of the main process; `None` if no job was started or all its processes have exited.
     Root(Option<Root>),
     Killed,
     /// Something failed.
@@ -96,14 +96,14 @@ pub(crate) enum Reply {
     },
 }
 
-/// Unasked, on the socket for events.
+/// An unsolicited message on the event socket.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum Notice {
     RootExited { status: ExitStatus },
     JobEmpty,
 }
 
-/// Sends a message with one write, so that messages of two processes on one socket don't mix.
+/// Sends a message with one write, so that messages from two processes on one socket don't interleave.
 pub(crate) fn send<T: Serialize>(mut to: impl Write, message: &T) -> io::Result<()> {
     let mut bytes = vec![0; 4];
     rmp_serde::encode::write_named(&mut bytes, message).map_err(io::Error::other)?;

@@ -1,8 +1,9 @@
-//! What a program has changed of its namespaces as a whole: what they call the host, their settings (sysctl(8)), and the addresses, routes
-//! and rules of their network.
+//! Namespace-wide state that programs can change: host and domain names, sysctls, and IP addresses, routes and routing
+//! rules.
 //!
-//! A new namespace has the settings that its kernel gives, or the machine. Only what differs from those of a new one at the source travels.
-//! Of addresses, routes and rules all travel, and the target changes those that differ from what each job has at first.
+//! Only sysctls that differ from those of a new namespace on the source are migrated, so the target's defaults apply to
+//! the rest. Addresses, routes and rules are dumped completely, and the target applies the differences from a new
+//! job's.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -20,25 +21,26 @@ use crate::error::{Error, Result};
 use crate::image::HostNames;
 
 const ROOT: &str = "/proc/sys";
-/// Directories whose files, but not whose directories, are settings of a namespace.
+/// Directories whose files are namespaced sysctls. Their subdirectories aren't included.
 const DIRECTORIES: [&str; 5] = ["net/core", "net/ipv4", "net/ipv6", "net/unix", "fs/mqueue"];
-/// Files in directories with settings of the machine.
+/// The namespaced sysctls in `kernel/`, whose other files are node-wide.
 const FILES: [&str; 8] = ["msgmax", "msgmnb", "msgmni", "sem", "shmall", "shmmax", "shmmni", "shm_rmid_forced"];
-/// The namespaces that they belong to.
+/// The namespace types that these sysctls belong to.
 const KINDS: i32 = libc::CLONE_NEWNET | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS;
-/// The key is a secret of each machine; forwarding is set with others, which it resets, by whoever makes a job's network.
+/// Not migrated: the Fast Open key is a per-node secret, and `ip_forward` resets other sysctls and is set when a job's
+/// network is created.
 const LEFT_OUT: [&str; 2] = ["tcp_fastopen_key", "ip_forward"];
 
-/// The names of a job's namespaces, their changed settings, and what was added to their network.
+/// A job's host names, changed sysctls, and addresses, routes and rules.
 pub(crate) type Changes = (HostNames, Vec<(String, ByteBuf)>, Vec<Entry>);
 
-/// A job's settings, opened before the freeze: that takes several times as long as reading them.
+/// A job's sysctl files. They are opened before the freeze, because opening takes several times as long as reading.
 #[derive(Debug, Default)]
 pub(crate) struct Settings(Vec<Setting>);
 
 #[derive(Debug)]
 struct Setting {
-    /// From `/proc/sys`.
+    /// Relative to `/proc/sys`.
     path: String,
     file: File,
     /// Its value in a new namespace on this machine.
@@ -46,7 +48,7 @@ struct Setting {
 }
 
 impl Settings {
-    /// Opens those of a job, which takes some milliseconds.
+    /// Opens a job's sysctl files, which takes a few milliseconds.
     pub fn open(init: Pid) -> Result<Settings> {
         let pristine = own_thread::run("new namespace", || {
             namespaces::unshare(Namespaces::NETWORK | Namespaces::IPC)?;
@@ -58,7 +60,7 @@ impl Settings {
         opened.map(Settings).map_err(|error| Error::system("opening the settings of its namespaces", error))
     }
 
-    /// The names and changed settings of a job's namespaces, and what its network has.
+    /// Dumps the job's current settings.
     pub fn changes(&self, init: Pid) -> Result<Changes> {
         let changed = |setting: &Setting| {
             let value = value(&setting.file).ok().filter(|value| *value != setting.pristine)?;
@@ -69,7 +71,7 @@ impl Settings {
     }
 }
 
-/// Reads a setting in one call: of numbers the kernel gives a second call nothing.
+/// Reads a sysctl with a single read, because numeric sysctls return nothing at a nonzero offset.
 fn value(file: &File) -> io::Result<Vec<u8>> {
     let mut value = vec![0; 128];
     loop {
@@ -82,7 +84,7 @@ fn value(file: &File) -> io::Result<Vec<u8>> {
     }
 }
 
-/// The names in the namespace of the calling thread.
+/// The host and domain names of the calling thread's UTS namespace.
 pub(crate) fn names() -> io::Result<HostNames> {
     let name = |file: &str| -> io::Result<ByteBuf> {
         let mut name = fs::read(Path::new(ROOT).join("kernel").join(file))?;
@@ -107,7 +109,7 @@ fn read_all() -> io::Result<BTreeMap<String, Vec<u8>>> {
         }
     }
     let read = |path: PathBuf| {
-        // Some can only be written.
+        // Some sysctls are write-only.
         let value = value(&File::open(&path).ok()?).ok()?;
         Some((path.strip_prefix(root).ok()?.to_str()?.to_owned(), value))
     };
@@ -137,7 +139,7 @@ pub(crate) fn restore(init: Pid, host: Option<&HostNames>, settings: &[(String, 
                 && File::open(&file).and_then(|file| self::value(&file)).is_ok_and(|now| now != value.as_slice())
                 && let Err(error) = fs::write(&file, value)
             {
-                // Another kernel may allow less.
+                // The target's kernel may have a lower limit.
                 tracing::warn!(%error, path, "a setting of the job's namespaces can't be what it was");
             }
         }
@@ -146,7 +148,7 @@ pub(crate) fn restore(init: Pid, host: Option<&HostNames>, settings: &[(String, 
     restored.map_err(|error| Error::system("setting up its namespaces", error))
 }
 
-/// Makes the addresses, routes and rules in the network of a process what they were. An image of an earlier release has none.
+/// Restores the addresses, routes and rules in a process's network namespace. Images of earlier releases have none.
 pub(crate) fn restore_network(process: Pid, wanted: &[Entry]) -> Result<()> {
     if wanted.is_empty() {
         return Ok(());
@@ -159,7 +161,8 @@ pub(crate) fn restore_network(process: Pid, wanted: &[Entry]) -> Result<()> {
                 tracing::warn!(%error, ?entry, "an address, route or rule of the job can't be what it was");
             }
         };
-        // The kernel makes and removes routes with addresses, and new addresses may need room that others leave.
+        // Remove first, since old entries may conflict with new ones, and again afterwards, since adding an address
+        // adds routes.
         for entry in there.iter().filter(|entry| !wanted.contains(entry)) {
             note(netlink.remove_entry(entry), entry);
         }

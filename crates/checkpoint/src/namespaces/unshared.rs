@@ -1,8 +1,9 @@
-//! Namespaces that programs of the job have made for themselves: of host names, System V IPC and message queues, control groups, and networks
-//! that have nothing but their loopback device.
+//! UTS, IPC and cgroup namespaces that the job's programs created, and network namespaces with only a loopback
+//! interface.
 //!
-//! At the target the first process of each makes it, and the others join that. Those of processes in [`crate::namespaces::nested`] namespaces are there
-//! already, because a user namespace may own them.
+//! On the target, the first member of each namespace creates it and the others join it. The namespaces of processes
+//! that are also in [nested](crate::namespaces::nested) namespaces exist earlier, because a nested user namespace may
+//! own them.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -28,13 +29,13 @@ use crate::sysv;
 
 /// The namespaces that were found in the processes of a frozen job.
 pub(crate) struct Found {
-    /// Those of the job itself, in the order of [`KINDS`].
+    /// The inodes of the job's own namespaces, in the order of [`KINDS`].
     jobs: [u64; KINDS.len()],
     pub all: Vec<OwnNamespace>,
 }
 
 impl Found {
-    /// None so far.
+    /// Creates an empty list for the job with this init.
     pub fn new(init: Pid) -> io::Result<Found> {
         let mut jobs = [0; KINDS.len()];
         for (inode, (name, _)) in jobs.iter_mut().zip(KINDS) {
@@ -44,10 +45,10 @@ impl Found {
     }
 }
 
-/// The namespaces that a thread can leave on its own. At the target all threads have those of their process.
+/// The namespace types that a single thread can leave. The restore puts all threads into their process's namespaces.
 const OF_A_THREAD: [&str; 5] = ["net", "mnt", "uts", "ipc", "cgroup"];
 
-/// Those of the first thread of a process.
+/// The [`PER_THREAD`] namespaces of a process's main thread.
 pub(crate) struct ThreadNamespaces([Option<u64>; OF_A_THREAD.len()]);
 
 impl ThreadNamespaces {
@@ -55,7 +56,7 @@ impl ThreadNamespaces {
         ThreadNamespaces(OF_A_THREAD.map(|name| namespace(first, name).ok()))
     }
 
-    /// Why another thread keeps the process here. One that has ended doesn't.
+    /// Reports a thread that is in a different namespace. A thread that has exited is no obstacle.
     pub fn obstacle(&self, thread: Pid) -> Option<Cause> {
         let differs = |(name, first): &(&str, Option<u64>)| {
             first.is_some_and(|first| namespace(thread, name).is_ok_and(|own| own != first))
@@ -65,7 +66,7 @@ impl ThreadNamespaces {
     }
 }
 
-/// Why a namespace of a process can't be made anew. `name` is one of [`KINDS`].
+/// Why a process's namespace can't be recreated, if it can't. `name` is one of [`KINDS`].
 pub(crate) fn obstacle(inside: &Inside, process: u32, name: &str) -> Option<Cause> {
     let pid = inside.pids.outside(process).ok()?;
     if namespace(pid, name).ok()? == namespace(inside.init, name).ok()? {
@@ -82,7 +83,7 @@ pub(crate) fn obstacle(inside: &Inside, process: u32, name: &str) -> Option<Caus
     }
 }
 
-/// The namespaces of a frozen process that aren't the job's, as indexes of those found, to which new ones are added.
+/// Dumps the namespaces of a frozen process that differ from the job's into `found`, and returns their indexes.
 pub(crate) fn dump(pid: Pid, living: u32, found: &mut Found) -> Result<Vec<u32>> {
     let failed = |error| Error::process(living, "reading its namespaces", error);
     let mut indexes = Vec::new();

@@ -29,14 +29,14 @@ impl Blocker {
     }
 }
 
-/// The place and the cause, without a remedy.
+/// Formats the process, the resource and the cause, without a remedy.
 impl fmt::Display for Blocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "process {}: {}: {}", self.pid, self.what, self.cause)
     }
 }
 
-/// The untyped form has the advice in its text. Daemons of earlier releases recognize a transient cause by "try again".
+/// The text includes the remedy. Daemons of earlier releases recognize a transient cause by "try again".
 impl From<&Blocker> for MoveObstacle {
     fn from(Blocker { pid, what, cause }: &Blocker) -> MoveObstacle {
         let why = match cause.remedy() {
@@ -48,7 +48,7 @@ impl From<&Blocker> for MoveObstacle {
     }
 }
 
-/// The untyped form of each blocker.
+/// Converts blockers to their text form.
 pub(crate) fn untyped(blockers: &[Blocker]) -> Vec<MoveObstacle> {
     blockers.iter().map(MoveObstacle::from).collect()
 }

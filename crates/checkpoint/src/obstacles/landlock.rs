@@ -1,6 +1,8 @@
-//! Finds threads that Landlock confines. The kernel tells nobody their rules, so a move would set them free.
+//! Detects threads confined by Landlock. The kernel doesn't expose their rules, so a migration would remove the
+//! confinement.
 //!
-//! It doesn't even tell that there are any. But a thread can have only so many rule sets: a copy of it tries how many it can add.
+//! The kernel doesn't even report whether a thread is confined. But a thread can have at most 16 rulesets, so a
+//! temporary clone of it tests how many more it can add.
 
 use std::io;
 
@@ -19,7 +21,7 @@ use crate::process::stubs::BIRTH;
 const RULE_SETS_MAX: usize = 16;
 const LANDLOCK_ACCESS_FS_EXECUTE: u64 = 1;
 
-/// The processes among these that have such a thread.
+/// Reports each process that has a confined thread.
 pub(crate) fn obstacles<'a>(processes: impl Iterator<Item = &'a mut Frozen>) -> Result<Vec<Blocker>> {
     let mut obstacles = Vec::new();
     for frozen in processes {
@@ -37,14 +39,14 @@ pub(crate) fn obstacles<'a>(processes: impl Iterator<Item = &'a mut Frozen>) -> 
 
 fn is_confined(thread: &mut Stopped, region: Region) -> io::Result<bool> {
     let mut tape = Tape::new();
-    // With descriptors of its own, which end with it.
+    // No CLONE_FILES: the clone's file descriptors are closed when it exits.
     tape.require(libc::SYS_clone, &[(libc::CLONE_VM | libc::CLONE_SIGHAND | libc::CLONE_THREAD).into()]);
     tape.run(thread, region)?;
     let born = thread.take_children().pop().ok_or(io::ErrorKind::NotFound)?;
     let mut copy = Seized::born(born).wait_stop(BIRTH)?.ok_or(io::ErrorKind::NotFound)?;
 
     let mut tape = Tape::new();
-    // Room for the rule set, in a table that may be full.
+    // Free an fd for the ruleset, in case the table is full.
     tape.syscall(libc::SYS_close, &[0.into()]);
     tape.require(libc::SYS_prctl, &[libc::PR_SET_NO_NEW_PRIVS.into(), 1.into()]);
     let handled = tape.data(&LANDLOCK_ACCESS_FS_EXECUTE.to_ne_bytes());

@@ -1,4 +1,4 @@
-//! What the job has mounted itself. A move can't take that along.
+//! Detects file systems that the job mounted itself, which can't be migrated.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -10,20 +10,20 @@ use sys::Pid;
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
 
-/// What a sandbox gets of its own after it was made.
+/// Mount points that init sets up after the sandbox was created.
 const OURS: [&str; 6] = ["/proc", "/dev/shm", "/dev/pts", "/dev/ptmx", "/dev/mqueue", "/etc/hosts"];
-/// An option of the mounts that hide directories from a job.
+/// The mount option that identifies the tmpfs mounts which hide directories from a job.
 const HIDING: &str = "size=4k";
 
-/// The mounts with which a sandbox began: the machine's at that time, and its own.
+/// The mounts that a sandbox had at creation: the node's at that time, and its own.
 #[derive(Debug, Clone)]
 pub(crate) struct FirstMounts {
     all: Arc<[Mount]>,
-    /// Where the job's [`crate::Mount`]s are.
+    /// The mount points of the job's [`crate::Mount`]s.
     given: Arc<[PathBuf]>,
 }
 
-/// A mount by what it shows and where.
+/// The fields of a mountinfo line that identify a mount.
 #[derive(Debug)]
 struct Mount {
     id: String,
@@ -45,20 +45,21 @@ impl Mount {
 }
 
 impl FirstMounts {
-    /// Those of a sandbox in which nothing runs yet.
+    /// Records the mounts of a sandbox in which no program runs yet.
     pub fn of(init: Pid, given: Vec<PathBuf>) -> FirstMounts {
         FirstMounts { all: mounts(&init.to_string()).into(), given: given.into() }
     }
 
-    /// Where the mounts are that the job was given.
+    /// The mount points of the job's [`crate::Mount`]s.
     pub fn given(&self) -> &[PathBuf] {
         &self.given
     }
 
-    /// The mounts that the job has made, as opposed to later ones of the node, and the given ones that it has lost.
+    /// Reports mounts that the job created, and configured mounts that it lost. Mounts propagated from the node are
+    /// ignored.
     pub fn obstacles(&self, init: Pid) -> Vec<Blocker> {
         let now = mounts(&init.to_string());
-        // Read after the job's, so that none is missing that has just come from there.
+        // Read after the job's table, so that it includes every mount that has just propagated into the job.
         let machines = mounts("thread-self");
         let is_known = |mount: &Mount| self.all.iter().chain(&machines).any(|known| known.is_same(mount));
         let is_ours = |mount: &Mount| mount.is_hiding || OURS.contains(&mount.place.as_str());
@@ -82,7 +83,7 @@ fn mounts(process: &str) -> Vec<Mount> {
     text.lines().filter_map(mount).collect()
 }
 
-/// Spaces and the like are octal numbers behind a backslash.
+/// Decodes the octal escapes, such as `\040`, in a mountinfo field.
 pub(crate) fn unescape(word: &[u8]) -> Vec<u8> {
     let mut text = Vec::with_capacity(word.len());
     let mut at = 0;

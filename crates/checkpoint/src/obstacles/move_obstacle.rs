@@ -1,20 +1,20 @@
-//! Why a tree can't move, said before anything is frozen.
+//! An obstacle to migration, as text.
 
 use serde::{Deserialize, Serialize};
 
-/// One thing of one process that can't be moved.
+/// A resource of a process that can't be migrated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveObstacle {
-    /// The process, as the job numbers it.
+    /// The PID in the job.
     pub pid: u32,
-    /// The thing: "fd 7", "mapping 7f00-7f01 /dev/fuse", "process".
+    /// The resource: "fd 7", "mapping 7f00-7f01 /dev/fuse", "process".
     pub what: String,
-    /// What about it can't move.
+    /// Why it can't be migrated.
     pub why: String,
 }
 
 impl MoveObstacle {
-    /// An obstacle.
+    /// Creates an obstacle.
     pub fn new(pid: u32, what: impl Into<String>, why: impl Into<String>) -> MoveObstacle {
         MoveObstacle { pid, what: what.into(), why: why.into() }
     }

@@ -1,4 +1,4 @@
-//! What a program has added to a network namespace and a move can't take along: devices and firewall rules.
+//! Detects network interfaces and firewall rules that a program added to a network namespace. Neither can be migrated.
 
 use std::io;
 
@@ -9,10 +9,10 @@ use sys::{Pid, libc, own_thread};
 use crate::descriptors::namespace::enter_kinds;
 use crate::obstacles::cause::Cause;
 
-/// The devices that a job is given on each node.
+/// The interfaces that every node creates for a job.
 pub(crate) const DEVICES_OF_A_JOB: [&str; 2] = ["lo", "eth0"];
 
-/// Each such thing in the network of a process. The target will have the devices `given`.
+/// Lists the obstacles in the network namespace of a process, ignoring the `given` interfaces.
 pub(crate) fn find(pid: Pid, given: &[&str]) -> io::Result<Vec<Cause>> {
     let (mut devices, tables) = enter_kinds(pid, libc::CLONE_NEWNET, || {
         // A kernel may have no nftables.
@@ -21,7 +21,7 @@ pub(crate) fn find(pid: Pid, given: &[&str]) -> io::Result<Vec<Cause>> {
     })?;
     devices.retain(|device| !given.contains(&device.name.as_str()));
     if !devices.is_empty() {
-        // Modules for tunnels put a device into every namespace: sit0, tunl0, gre0.
+        // Tunnel modules add a fallback interface to every namespace: sit0, tunl0, gre0.
         let everywhere = own_thread::run("new namespace", || {
             namespaces::unshare(Namespaces::NETWORK)?;
             Netlink::open()?.links()

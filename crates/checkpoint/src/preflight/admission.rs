@@ -1,7 +1,8 @@
-//! The target's checks of an offer. They change nothing, so a dry run makes the same ones.
+//! The target's checks of an offer. They have no side effects, so a dry run performs the same checks.
 //!
-//! Files that the caller has settled aren't in the offer. For the others there is no proof of shared storage, so a written file is accepted
-//! unless its identity or its times show that it is another one.
+//! Files that the caller handles ([`crate::Source::settle_files`]) aren't in the offer. For the others, shared storage
+//! can't be proven, so a file that the job writes to is accepted unless its identity or timestamps show that it is a
+//! different file.
 
 use std::collections::HashSet;
 use std::ffi::OsStr;
@@ -26,7 +27,7 @@ use crate::process::restore::TIMER_IDS_MAX;
 use crate::process::vdso;
 use crate::sandbox::{Inside, Sandbox};
 
-/// How far the clocks of two machines may be apart.
+/// The tolerated clock skew between two nodes.
 const CLOCKS_APART_NS: i64 = 2_000_000_000;
 
 impl Offer {
@@ -41,7 +42,7 @@ impl Offer {
     }
 }
 
-/// Refuses an offer, or says what the target needs for its mapped files.
+/// Rejects an offer, or returns the target's plan for the mapped files.
 pub(crate) fn check(inside: &Inside, offer: &Offer) -> Result<MappedFiles> {
     let Verdict { mismatches, mapped } = judge(offer, inside.init, inside.chooses_timer_ids);
     let Some(first) = mismatches.first() else { return Ok(mapped) };
@@ -53,7 +54,7 @@ pub(crate) fn check(inside: &Inside, offer: &Offer) -> Result<MappedFiles> {
     }))
 }
 
-/// Where the content of mapped files comes from, if not simply from their paths.
+/// Mapped files that the target can't simply open by path.
 #[derive(Debug, Default)]
 pub(crate) struct MappedFiles {
     /// The source has to send these.
@@ -63,7 +64,8 @@ pub(crate) struct MappedFiles {
 }
 
 impl MappedFiles {
-    /// Leads shared mappings to the files that are in place rather than to their recorded copies, so that they see later writes.
+    /// Points shared mappings at files that still exist instead of the checkpoint's copies, so that the job sees later
+    /// writes.
     pub fn prefer_files(&self, layout: &mut Layout) {
         if self.in_place.is_empty() {
             return;
@@ -180,14 +182,14 @@ struct Comparison<'a> {
     stopped_ns: Option<i64>,
 }
 
-/// What identities tell about two files.
+/// The result of comparing the identities of two files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Relation {
-    /// One kernel has both as the same inode.
+    /// Both are the same inode in the same running kernel.
     Same,
     /// Inode number and creation time agree, as they do on shared storage, but also on cloned disks.
     Matching,
-    /// They differ, which some network file systems do for one file.
+    /// The identities differ, but some network file systems report different ones for the same file.
     Differing,
     /// They can't be the same file.
     Separate,
@@ -254,7 +256,7 @@ impl Comparison<'_> {
         }
     }
 
-    /// Whether the target's file has the job's writes, as far as that can be told.
+    /// Whether the target's file appears to contain the job's writes.
     fn is_current(&self, found: &Metadata, relation: Relation) -> bool {
         let offered_ns = self.file.modified_ns;
         match relation {
@@ -271,7 +273,7 @@ impl Comparison<'_> {
         }
     }
 
-    /// A checkpoint's offer is older than its image.
+    /// Whether the file was modified between a checkpoint's offer and its dump.
     fn changed_before_checkpoint(&self, found: &Metadata, relation: Relation) -> bool {
         let modified = modified_ns(found);
         matches!(relation, Relation::Same | Relation::Matching)

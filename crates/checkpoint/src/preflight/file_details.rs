@@ -1,4 +1,5 @@
-//! What an offer says about files beyond [`crate::Offer::files`] and [`crate::Offer::written`], which older releases read.
+//! File information that extends [`crate::Offer::files`] and [`crate::Offer::written`]. Older releases read only those
+//! two lists.
 
 use std::collections::BTreeMap;
 use std::fs::{File, Metadata};
@@ -18,9 +19,9 @@ use crate::memory::MappedFile;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FileDetails {
-    /// Identifies the source's running kernel, in which device numbers have a meaning.
+    /// The source's boot ID. Device numbers are comparable only within one boot.
     pub(crate) boot_id: Option<String>,
-    /// For paths in the offer's own lists.
+    /// The identities of the files in [`crate::Offer::files`] and [`crate::Offer::written`].
     pub(crate) identities: BTreeMap<String, Identity>,
     /// Files that those lists can't describe, by their role or because their path isn't UTF-8.
     pub(crate) others: Vec<OfferedFile>,
@@ -30,11 +31,12 @@ pub struct FileDetails {
     pub(crate) settled: Option<Settled>,
 }
 
-/// How much of the files in read-only shared mappings a checkpoint holds. This is meant for the system's caches, not for a job's data.
+/// The total size of files in read-only shared mappings that a checkpoint stores. This is meant for system caches, not
+/// for a job's data.
 const RECORDED_SHARED_BYTES: u64 = 64 << 20;
 
 impl FileDetails {
-    /// The files in read-only shared mappings whose content is in a checkpoint: the smallest.
+    /// The files in read-only shared mappings that a checkpoint stores: the smallest ones that fit the limit.
     pub(crate) fn recorded_shared(&self) -> Vec<&OfferedFile> {
         let mut shared: Vec<_> = self.others.iter().filter(|file| file.role == Role::MappedShared).collect();
         sys::sort::by_key(&mut shared, |file| file.size);
@@ -47,12 +49,13 @@ impl FileDetails {
     }
 }
 
-/// What the target may rely on during pre-copy.
+/// Tells the target which files it may map during pre-copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Settled {
     /// Files and trees that are final only at the restore.
     pub copied: Vec<ByteBuf>,
-    /// The files that can be mapped earlier. Those that the job maps after the offer aren't known to be at the target.
+    /// The files that can be mapped before the restore. Files that the job maps after the offer may not be on the
+    /// target yet.
     pub stable: Vec<MappedFile>,
 }
 
@@ -68,14 +71,14 @@ pub(crate) struct OfferedFile {
     pub identity: Option<Identity>,
 }
 
-/// Decides what the target checks.
+/// How the job uses a file, which determines the target's check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Role {
     /// The content must be equal.
     Read,
     /// The content is transferred if it differs.
     Mapped,
-    /// The same, unless it is the same file.
+    /// The content is transferred if it differs, unless both nodes see the same file.
     MappedShared,
     /// It must be the same file.
     Written,
@@ -85,7 +88,7 @@ pub(crate) enum Role {
     HardLink,
 }
 
-/// Tells a file from others with the same path.
+/// Distinguishes a file from others with the same path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
     pub inode: u64,
@@ -107,7 +110,7 @@ pub(crate) enum Storage {
 }
 
 impl Storage {
-    /// By `f_type` of statfs(2).
+    /// Classifies a file system by the `f_type` of statfs(2).
     fn of(magic: i64) -> Storage {
         // ext4, XFS, Btrfs, F2FS, ZFS, tmpfs, ramfs.
         const LOCAL: [i64; 7] = [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010, 0x2fc1_2fc1, 0x0102_1994, 0x8584_58f6];
@@ -147,12 +150,12 @@ pub(crate) fn examine(path: &Path) -> io::Result<(Metadata, Identity)> {
     Ok((metadata, identity))
 }
 
-/// Nanoseconds since 1970.
+/// The modification time, in nanoseconds since the epoch.
 pub(crate) fn modified_ns(file: &Metadata) -> i64 {
     file.mtime().saturating_mul(1_000_000_000).saturating_add(file.mtime_nsec())
 }
 
-/// A number that the kernel draws when it boots.
+/// The random ID that the kernel generates at boot.
 pub(crate) fn boot_id() -> Option<String> {
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok().map(|id| id.trim().to_owned())
 }

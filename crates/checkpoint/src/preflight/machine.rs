@@ -1,4 +1,4 @@
-//! What of a machine its jobs depend on, and so has to be alike on both sides of a move.
+//! The CPU and kernel properties that must be compatible between source and target.
 
 use std::time::Duration;
 
@@ -7,24 +7,24 @@ use sys::proc::{Place, Proc, Stat};
 
 use crate::process::vdso;
 
-/// A machine, as far as the programs that run on it have taken it up.
+/// The properties of a node that running programs depend on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
     /// Release of its kernel, for messages.
     pub kernel: String,
     /// Hash of its kernel's vdso.
     pub vdso: u64,
-    /// Instruction set extensions of its processor.
+    /// The instruction set extensions of its CPU.
     pub cpu_features: Vec<String>,
-    /// Further ones, which /proc/cpuinfo doesn't name.
+    /// Extensions that /proc/cpuinfo doesn't list.
     #[serde(default)]
     pub hidden_cpu_features: Vec<String>,
-    /// Register state that its processor saves.
+    /// The XSAVE components that its CPU saves (XCR0).
     pub xstate_features: u64,
 }
 
 impl Machine {
-    /// This machine.
+    /// The properties of the local node.
     pub fn own() -> Machine {
         Machine {
             kernel: sys::process::kernel_release(),
@@ -35,15 +35,14 @@ impl Machine {
         }
     }
 
-    /// Leaves only those extensions of the processor that programs may use, by name, and only this register state (as in
-    /// XCR0).
+    /// Keeps only the CPU features that `may_use` accepts, and the XSAVE components in this XCR0 mask.
     pub fn limit(&mut self, may_use: impl Fn(&str) -> bool, xstate_features: u64) {
         self.cpu_features.retain(|feature| may_use(feature));
         self.hidden_cpu_features.retain(|feature| may_use(feature));
         self.xstate_features &= xstate_features;
     }
 
-    /// Why this machine's processor can't continue programs of another machine's.
+    /// Explains why this CPU can't continue programs that started on `source`; `None` if it can.
     pub fn lacks(&self, source: &Machine) -> Option<String> {
         let missing = self.missing_features(source);
         if !missing.is_empty() {
@@ -66,25 +65,25 @@ impl Machine {
     }
 }
 
-/// x87 and SSE state: processors without XSAVE save these in another way.
+/// x87 and SSE state, which CPUs without XSAVE save with FXSAVE.
 const SAVED_EVERYWHERE: u64 = 0b11;
 
-/// Components of the register state that the C library saves when it binds a function late: AVX, MPX and AVX-512.
+/// The XSAVE components that glibc saves during lazy symbol binding: AVX, MPX and AVX-512.
 pub(crate) const SAVED_BY_GLIBC: u64 = 0b1110_1100;
 
-/// Whether a process uses AVX-512, as far as the kernel has noticed when it took the processor from its first thread.
+/// Whether the kernel has seen AVX-512 state in use at a context switch of the process's main thread.
 pub(crate) fn uses_avx512(proc: &Proc, process: u32, stat: &Stat) -> bool {
-    /// What happened up to then may have been before its program was executed.
+    /// Use within this time after the fork may have preceded the execve(2), and is ignored.
     const START: Duration = Duration::from_secs(1);
     let status = proc.read_text(Place::Process(process), "arch_status").unwrap_or_default();
     let elapsed = status.lines().find_map(|line| line.strip_prefix("AVX512_elapsed_ms:")?.trim().parse().ok());
-    // -1 for never.
+    // The kernel reports -1 for "never", which fails to parse.
     let Some(elapsed) = elapsed.map(Duration::from_millis) else { return false };
     let now = Duration::from_nanos(sys::process::clock_ns(sys::libc::CLOCK_BOOTTIME).unsigned_abs());
     now.saturating_sub(stat.started()).saturating_sub(START) > elapsed
 }
 
-/// Extensions that programs find out about and use; other words of /proc/cpuinfo concern the kernel.
+/// Extensions that programs detect and use. The other flags in /proc/cpuinfo concern only the kernel.
 const FEATURES: &[&str] = &[
     "abm",
     "adx",

@@ -1,4 +1,4 @@
-//! Why a target can't take an offered job.
+//! Reasons for which a target rejects an offer.
 
 use std::fmt;
 
@@ -52,19 +52,19 @@ pub enum Mismatch {
     MissingProgram {
         /// Its path.
         path: String,
-        /// Why it can't be reached.
+        /// The error from accessing it.
         error: String,
     },
     /// A file that the job has open or mapped is missing.
     MissingFile {
         /// Its path.
         path: String,
-        /// Why it can't be reached.
+        /// The error from accessing it.
         error: String,
         /// The job writes to it.
         is_written: bool,
     },
-    /// A file that the job reads has another size.
+    /// A file that the job reads has a different size.
     FileSize {
         /// Its path.
         path: String,
@@ -73,12 +73,12 @@ pub enum Mismatch {
         /// Its size at the target.
         target_bytes: u64,
     },
-    /// A file that the job reads has other content.
+    /// A file that the job reads has different contents.
     FileContent {
         /// Its path.
         path: String,
     },
-    /// Another file is at the path of one that the job writes to.
+    /// The path of a file that the job writes to refers to a different file on the target.
     OtherFile {
         /// The path.
         path: String,
@@ -116,7 +116,7 @@ impl Mismatch {
         }
     }
 
-    /// What the user can do about it.
+    /// The action that resolves the mismatch, if there is one.
     pub fn remedy(&self) -> Option<String> {
         Some(match self {
             Mismatch::ImageVersion { .. } => "upgrade migd on the target".into(),

@@ -1,4 +1,4 @@
-//! What a source tells a target before anything is copied, so that a refusal costs nothing.
+//! The description of a job that the source sends before copying anything, so that the target can reject it cheaply.
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
@@ -7,7 +7,7 @@ use sys::process::XstateComponent;
 pub use crate::preflight::file_details::FileDetails;
 use crate::preflight::machine::Machine;
 
-/// Readings of the job's clocks, nanoseconds, as the job sees them.
+/// Clock readings inside the job's time namespace, in nanoseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Clocks {
     /// CLOCK_MONOTONIC.
@@ -18,10 +18,10 @@ pub struct Clocks {
     pub realtime_ns: i64,
 }
 
-/// One process, for people to read.
+/// A summary of one process, for display.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessSummary {
-    /// As the job numbers it.
+    /// Its PID in the job.
     pub process: u32,
     /// Its parent.
     pub parent: u32,
@@ -35,17 +35,17 @@ pub struct ProcessSummary {
     pub memory_bytes: u64,
 }
 
-/// What the job needs from a machine.
+/// A job's requirements on a target.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
     /// The kernel's release, for messages.
     pub kernel: String,
-    /// Instruction set extensions that the source's processor has.
+    /// The instruction set extensions of the source's CPU.
     pub cpu_features: Vec<String>,
-    /// Further ones, which /proc/cpuinfo doesn't name.
+    /// Extensions that /proc/cpuinfo doesn't list.
     #[serde(default)]
     pub hidden_cpu_features: Vec<String>,
-    /// State components that the processor saves (XCR0).
+    /// The XSAVE components that the CPU saves (XCR0).
     pub xstate_features: u64,
     /// Size of a page in bytes.
     pub page_bytes: u64,
@@ -53,41 +53,43 @@ pub struct Offer {
     pub vdso: u64,
     /// The processes.
     pub processes: Vec<ProcessSummary>,
-    /// Memory in use by all of them, in bytes.
+    /// The memory in use by all processes, in bytes.
     pub memory_bytes: u64,
     /// Files that must be the same at the target.
     pub files: Vec<RequiredFile>,
     /// Files that the job writes to.
     #[serde(default)]
     pub written: Vec<WrittenFile>,
-    /// The job's clocks when the offer was made; a target's sandbox is given offsets that continue them.
+    /// The job's clocks at the time of the offer. The target derives its sandbox's [`ClockOffsets`] from them.
     pub clocks: Clocks,
-    /// One more than the highest number of a timer (timer_create(2)) in any process; 0 without timers.
+    /// The highest POSIX timer ID in any process, plus one; 0 if there are no timers.
     #[serde(default)]
     pub timer_ids: u32,
-    /// The vdso itself, for a target that has another. Programs that came from such a machine have kept theirs; then [`Offer::vdso`] is 0,
-    /// because only a target that reads this field can take them.
+    /// The source's vDSO, for a target whose vDSO differs. If a process still uses the vDSO proxy of an earlier
+    /// migration, [`Offer::vdso`] is 0, so that only a target that reads this field accepts the job.
     #[serde(default, with = "serde_bytes")]
     pub vdso_image: Vec<u8>,
-    /// The processes' programs: each must be there, if only in another version.
+    /// The processes' executables. Each must exist on the target, though its version may differ.
     #[serde(default)]
     pub programs: Vec<String>,
-    /// Where the parts of the register state lie in [`crate::image::ThreadImage::xstate`].
+    /// The offsets of the XSAVE components in [`crate::image::ThreadImage::xstate`].
     #[serde(default)]
     pub xstate_components: Vec<XstateComponent>,
-    /// Whether the programs' C library saves registers with XSAVE, into room measured on the source's processor.
+    /// Whether the C library saves registers with XSAVE, into a buffer sized for the source's CPU.
     #[serde(default)]
     pub has_fixed_xsave_room: bool,
-    /// Processes that have used AVX-512 lately.
+    /// Processes that have recently used AVX-512.
     #[serde(default)]
     pub avx512_users: Vec<u32>,
-    /// Whether the source sends files of `/dev/shm` before the freeze, if the target asks: see [`crate::Source::early_files`].
+    /// Whether the source can pre-copy tmpfs files on request: see [`crate::Source::early_files`].
     #[serde(default)]
     pub has_early_files: bool,
-    /// Whether the source sends memory that processes share since a fork once, if the target asks: see [`crate::Source::share_memory`].
+    /// Whether the source can send copy-on-write pages shared since a fork only once: see
+    /// [`crate::Source::share_memory`].
     #[serde(default)]
     pub shares_memory: bool,
-    /// The version of the image that will come ([`crate::image::VERSION`]); 0 from the first release, whose images every release reads.
+    /// The version of the upcoming image ([`crate::image::VERSION`]). The first release sends 0; every release reads
+    /// its images.
     #[serde(default)]
     pub image_version: u32,
     /// More about the job's files.
@@ -99,7 +101,7 @@ pub struct Offer {
 }
 
 impl Offer {
-    /// The machine that the job is offered from.
+    /// The properties of the source node.
     pub(crate) fn machine(&self) -> Machine {
         Machine {
             kernel: self.kernel.clone(),
@@ -118,14 +120,14 @@ impl Offer {
         private.chain(shared.map(|file| String::from_utf8_lossy(&file.path).into_owned())).collect()
     }
 
-    /// Marks the offer as that of a checkpoint whose job stopped at this time, in nanoseconds since 1970.
+    /// Marks this as the offer of a checkpoint whose job stopped at this time, in nanoseconds since the epoch.
     pub fn set_stopped(&mut self, stopped_ns: i64) {
         self.file_details.stopped_ns = Some(stopped_ns);
         self.written.iter_mut().for_each(|file| file.stopped_ns = Some(stopped_ns));
     }
 
-    /// Takes back what the programs were told not to use: extensions of the processor, by name, and register state (as in XCR0).
-    /// AVX-512 stays while a process uses it nevertheless.
+    /// Restricts the required CPU features and XSAVE components (an XCR0 mask) to the job's CPU baseline. AVX-512
+    /// remains required if a process uses it despite the baseline.
     pub fn limit_processor(&mut self, may_use: impl Fn(&str) -> bool, xstate_features: u64) {
         let uses_avx512 = !self.avx512_users.is_empty();
         let mut machine = self.machine();
@@ -139,20 +141,20 @@ impl Offer {
         self.has_fixed_xsave_room = false;
     }
 
-    /// Of what `rmp_serde::to_vec_named` made of it. Here rather than where it arrives, so that it is compiled once, and for speed.
+    /// Deserializes an offer that was written with `rmp_serde::to_vec_named`.
     ///
     /// # Errors
-    /// When the bytes are none.
+    /// The bytes aren't a valid offer.
     pub fn from_bytes(bytes: &[u8]) -> std::result::Result<Self, codec::Error> {
         codec::plain::from_slice(bytes)
     }
 }
 
-/// A tmpfs whose content comes with the job.
+/// A tmpfs whose contents migrate with the job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct OfferedTmpfs {
-    /// Where it is mounted in the job.
+    /// Its mount point in the job.
     pub place: ByteBuf,
     /// `(major, minor)` of its device at the source.
     pub device: (u32, u32),
@@ -167,17 +169,17 @@ pub struct RequiredFile {
     pub path: String,
     /// Size in bytes.
     pub size: u64,
-    /// Time of the last change, nanoseconds since 1970.
+    /// The modification time, in nanoseconds since the epoch.
     pub modified_ns: i64,
-    /// The same number for the same content; 0 where only the size is known.
+    /// A hash of the contents; 0 if only the size is known.
     #[serde(default)]
     pub content: u64,
-    /// Only mapped, so that its pages can travel with the job if the target hasn't the same file.
+    /// The file is only memory-mapped, so its pages can be transferred if the target lacks an identical file.
     #[serde(default)]
     pub can_travel: bool,
 }
 
-/// A file that the job writes to, so that its size and its content say nothing.
+/// A file that the job writes to, and that therefore can't be identified by its size or contents.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct WrittenFile {
     /// Path in the job's mount namespace.
@@ -186,16 +188,17 @@ pub struct WrittenFile {
     pub inode: u64,
     /// Size in bytes.
     pub size: u64,
-    /// Time of the last change, nanoseconds since 1970.
+    /// The modification time, in nanoseconds since the epoch.
     pub modified_ns: i64,
     /// The job only appends to it, as to a log, and never sees what others write.
     pub is_log: bool,
-    /// When the job stopped, if it did so long ago: nobody may have written to the file since. Nanoseconds since 1970.
+    /// For a checkpoint, the time at which the job stopped, in nanoseconds since the epoch. The file must be unmodified
+    /// since.
     #[serde(default)]
     pub stopped_ns: Option<i64>,
 }
 
-/// What is added to this machine's clocks inside the job.
+/// The offsets of the job's time namespace from the node's clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockOffsets {
     /// Added to CLOCK_MONOTONIC, in nanoseconds.
@@ -205,10 +208,9 @@ pub struct ClockOffsets {
 }
 
 impl ClockOffsets {
-    /// Offsets with which the job's clocks, read just now at another machine, continue here.
+    /// Computes offsets with which the job's clocks continue from readings just taken on another node.
     ///
-    /// Add to the readings the time they may have been under way: a clock that runs ahead is harmless, one that steps
-    /// back is not.
+    /// The caller should add the possible transfer delay to the readings: a clock may jump forward, but never back.
     pub fn continuing(clocks: Clocks) -> ClockOffsets {
         ClockOffsets {
             monotonic_ns: clocks.monotonic_ns - sys::process::clock_ns(sys::libc::CLOCK_MONOTONIC),

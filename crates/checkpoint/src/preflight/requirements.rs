@@ -1,4 +1,4 @@
-//! Turns the files that a job holds into the requirements of its offer.
+//! Derives the file requirements of an offer from the files that the job uses.
 
 use std::collections::HashSet;
 use std::os::unix::ffi::OsStrExt;
@@ -24,7 +24,7 @@ pub(crate) struct Requirements {
 }
 
 impl Requirements {
-    /// For those of a job's files that the target has to check. Files that disappear meanwhile are left out.
+    /// Describes the files for which `is_checked` holds. Files that disappear meanwhile are left out.
     pub fn of(init: Pid, held: &[HeldFile], is_checked: impl Fn(&HeldFile) -> bool) -> Requirements {
         let is_written = |file: &&HeldFile| matches!(file.usage, Usage::Write | Usage::Append { .. });
         let written: HashSet<&Path> = held.iter().filter(is_written).map(|file| file.path.as_path()).collect();
@@ -41,7 +41,7 @@ impl Requirements {
                     Role::Written
                 }
                 Usage::Read => Role::Read,
-                // A target asks for files by UTF-8 paths.
+                // The target can request only files with UTF-8 paths.
                 Usage::Mapped { .. } | Usage::MappedShared if file.path.to_str().is_none() => Role::Read,
                 Usage::Mapped { .. } => Role::Mapped,
                 Usage::MappedShared => Role::MappedShared,

@@ -1,4 +1,4 @@
-//! What a running tree is made of: reasons to stay, and what a target must have.
+//! Inspects a running job on the source, to find obstacles and to build the offer.
 
 use std::cell::OnceCell;
 use std::cmp::Ordering;
@@ -32,7 +32,7 @@ use crate::sysv;
 use crate::terminals;
 
 impl Inside {
-    /// The processes that have an address space of their own, parents first.
+    /// Lists the live processes that have their own address space, parents first.
     pub fn living(&self) -> Result<Vec<TrackedProcess>> {
         let look = |&process: &u32| {
             let stat = self.proc.stat(Place::Process(process)).ok()?;
@@ -50,7 +50,8 @@ impl Inside {
 }
 
 impl Inside {
-    /// A thread in which all of a process shows: its first, or another when that has ended. `None` for a process that has ended.
+    /// The thread whose /proc entries represent the process: the main thread, or another one if that has exited. `None`
+    /// for a zombie.
     pub fn living_thread(&self, process: u32, stat: &Stat) -> Option<u32> {
         if !stat.is_zombie() {
             return Some(process);
@@ -67,7 +68,7 @@ fn share_memory(one: Pid, other: Pid) -> bool {
     matches!(fds::kcmp(Compare::Memory, (one, 0), (other, 0)), Ok(Ordering::Equal))
 }
 
-/// Sorts so that every parent comes before its children. `numbers` gives an item's own number and its parent's.
+/// Sorts parents before their children. `numbers` returns an item's PID and its parent's.
 pub(crate) fn sort_by_descent<T>(items: &mut Vec<T>, numbers: impl Fn(&T) -> (u32, u32)) {
     let mut rest: Vec<T> = std::mem::take(items);
     let all: HashSet<u32> = rest.iter().map(|item| numbers(item).0).collect();
@@ -86,13 +87,13 @@ pub(crate) fn sort_by_descent<T>(items: &mut Vec<T>, numbers: impl Fn(&T) -> (u3
         }
         rest = later;
         if rest.len() == before {
-            // A circle, which a kernel has not; keep the order rather than loop.
+            // A cycle can't occur in a real process tree; keep the order rather than loop forever.
             items.append(&mut rest);
         }
     }
 }
 
-/// Everything that keeps the processes here.
+/// Finds all obstacles to migrating these processes.
 pub(crate) fn blockers(
     inside: &Inside,
     processes: &[TrackedProcess],
@@ -107,7 +108,7 @@ pub(crate) fn blockers(
         judge_place(&stat, &mut obstacle);
         match inside.living_thread(process, &stat) {
             Some(thread) if thread != process => {
-                // Without a pidfd of a single thread nobody reaches the descriptors of such a process.
+                // The file descriptors of such a process are accessible only through a thread pidfd.
                 let is_reached = inside.pids.outside(thread).and_then(sys::process::pidfd_open_thread).is_ok();
                 match inside.proc.status(Place::Process(thread)) {
                     Ok(status) if is_reached => judge_process(inside, thread, &status, &mut obstacle),
@@ -121,10 +122,10 @@ pub(crate) fn blockers(
     judge_sharing(inside, processes, &mut reasons);
     reasons.extend(Lineage::read(inside, processes)?.blockers());
     for process in processes {
-        // A process that ends meanwhile keeps nobody.
+        // Errors are ignored: a process that exits during the scan is no obstacle.
         if let Some(why) = judge_mappings(process.pid) {
             reasons.push(Blocker::new(process.process, "process", why));
-            // So many take seconds to look at.
+            // Examining that many mappings would take seconds.
             continue;
         }
         reasons.extend(memory::blockers(process.process, process.pid).unwrap_or_default());
@@ -143,7 +144,7 @@ pub(crate) fn blockers(
     Ok(reasons)
 }
 
-/// What of nested namespaces can't be made anew.
+/// Reports state of nested namespaces that can't be restored.
 fn judge_nested(inside: &Inside, processes: &[TrackedProcess]) -> Result<Vec<Blocker>> {
     let failed = |error| Error::system("looking at the namespaces of its programs", error);
     let found = Look::default().look(inside).map_err(failed)?;
@@ -163,14 +164,14 @@ fn judge_nested(inside: &Inside, processes: &[TrackedProcess]) -> Result<Vec<Blo
         };
         mapped.get_or_init(mappings).contains(&(device, inode))
     };
-    // What goes away while it is looked at keeps nobody.
+    // Errors are ignored: a file that disappears during the scan is no obstacle.
     reasons.extend(nested::files::obstacles(&found, &pid_of, &is_mapped).unwrap_or_default());
     Ok(reasons)
 }
 
-/// A process needs room for the pages in which we run calls.
+/// Checks that `vm.max_map_count` leaves room for the pages that injected syscalls run in.
 fn judge_mappings(pid: Pid) -> Option<Cause> {
-    /// Those pages, and what they part.
+    /// Those pages, plus the mappings that they may split.
     const OURS: usize = 4;
     let most: usize = std::fs::read_to_string("/proc/sys/vm/max_map_count").ok()?.trim().parse().ok()?;
     let count = vm::maps(pid).ok()?.len();
@@ -251,13 +252,14 @@ fn judge_process(inside: &Inside, process: u32, status: &Status, obstacle: &mut 
     }
 }
 
-/// What processes share without being threads of one: at the target each would have its own of it.
+/// Reports resources shared between separate processes, which the restore would unshare.
 fn judge_sharing(inside: &Inside, processes: &[TrackedProcess], reasons: &mut Vec<Blocker>) {
     let mut shares = |process: u32, resource: SharedResource, with: u32| {
         reasons.push(Blocker::process(process, Cause::SharedWithProcess { resource, with }));
     };
     for process in inside.processes().unwrap_or_default() {
-        // Those that aren't among the living borrow their parent's memory. It waits for their end only if it is in vfork.
+        // A live process that isn't in `processes` shares its parent's memory. That is temporary only if the parent is
+        // in vfork.
         let Ok(stat) = inside.proc.stat(Place::Process(process)) else { continue };
         if stat.is_zombie() || processes.iter().any(|known| known.process == process) {
             continue;
@@ -281,7 +283,7 @@ fn judge_sharing(inside: &Inside, processes: &[TrackedProcess], reasons: &mut Ve
     }
 }
 
-/// What a target must have, apart from files and clocks.
+/// Builds the offer, except for its files and clocks.
 pub(crate) fn offer(inside: &Inside, processes: &[TrackedProcess]) -> Result<Offer> {
     let mut summaries = Vec::new();
     let mut timer_ids = 0;
@@ -289,7 +291,7 @@ pub(crate) fn offer(inside: &Inside, processes: &[TrackedProcess]) -> Result<Off
     let mut has_stand_in = false;
     for process in processes {
         let here = Place::Process(inside.pids.inside(process.pid).unwrap_or(process.process));
-        // One that ends meanwhile isn't part of the offer.
+        // A process that exits meanwhile is left out.
         let (Ok(stat), Ok(status)) = (inside.proc.stat(here), inside.proc.status(here)) else { continue };
         summaries.push(ProcessSummary {
             process: process.process,

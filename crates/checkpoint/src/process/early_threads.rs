@@ -1,8 +1,9 @@
-//! Threads that the target makes before the freeze.
+//! Creates threads on the target during pre-copy.
 //!
-//! To make a thread with a certain number, and to give it a user and rights, takes longer than all else that a thread needs. So the source
-//! says while the job runs which threads there are, and the target makes them at once. In the freeze those that are no longer there, or
-//! are others by then, end, and missing ones are made. A preview is a guess: nothing may depend on it but time.
+//! Creating a thread with a given TID and setting its credentials is the slowest part of restoring it. So the source
+//! lists the threads while the job runs, and the target creates them right away. During the pause, threads that have
+//! since exited or changed are terminated, and missing ones are created. A preview is only a prediction: it may affect
+//! timing, never correctness.
 
 use std::collections::HashSet;
 use std::os::fd::RawFd;
@@ -23,35 +24,35 @@ use crate::process::restore;
 use crate::process::stubs::{EarlyThreads, Stub, Stubs};
 use crate::sandbox::Inside;
 
-/// A larger table grows in the freeze.
+/// The largest fd table that is preallocated. A larger one grows during the pause.
 const DESCRIPTORS_MAX: RawFd = 1 << 20;
 
-/// The threads of a running process, but for its first.
+/// The threads of a running process, except its main thread.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct ThreadsPreview {
-    /// Their numbers.
+    /// Their TIDs.
     numbers: Vec<u32>,
-    /// What the first thread has, and as a rule all others.
+    /// The main thread's credentials, which the others usually share.
     credentials: Credentials,
-    /// How many descriptors its table has room for.
+    /// The capacity of the process's fd table.
     #[serde(default)]
     descriptors: RawFd,
 }
 
-/// The threads of these processes, of those that have more than one.
+/// Lists the threads of each multithreaded process.
 pub(crate) fn preview(inside: &Inside, processes: &[TrackedProcess]) -> Vec<Preview> {
     let Ok(inherited) = inside.proc.status(Place::Process(1)).map(|init| init.seccomp_filters) else {
         return Vec::new();
     };
     let threads = |process: &TrackedProcess| {
-        // It may have ended.
+        // The process may have exited.
         let mut numbers = inside.proc.threads(process.process).ok()?;
         numbers.retain(|number| *number != process.process);
         if numbers.is_empty() {
             return None;
         }
         let status = inside.proc.status(Place::Process(process.process)).ok()?;
-        // Filters of its own must be there before its threads are.
+        // A process with its own seccomp filters is skipped: they have to be installed before its threads exist.
         let credentials = Credentials::new(&status, 0);
         let descriptors = descriptors::table_size(process.pid).unwrap_or_default();
         (status.seccomp_filters == inherited).then_some(ThreadsPreview { numbers, credentials, descriptors })
@@ -63,7 +64,7 @@ pub(crate) fn preview(inside: &Inside, processes: &[TrackedProcess]) -> Vec<Prev
     processes.iter().filter_map(preview).collect()
 }
 
-/// Makes threads of a stub that has none yet. `owner` is the number of a descriptor that it has.
+/// Creates the threads of a stub that is still single-threaded. `owner` is any open fd in the stub.
 pub(crate) fn make(stub: &mut Stub, preview: &[u8], pids: &PidNamespace, owner: RawFd) -> Result<()> {
     let preview: ThreadsPreview = codec::from_slice(preview).map_err(|error| Error::Image(error.to_string()))?;
     if !stub.threads.is_empty() {
@@ -72,7 +73,7 @@ pub(crate) fn make(stub: &mut Stub, preview: &[u8], pids: &PidNamespace, owner: 
     if let Err(error) = make_room(stub, preview.descriptors, owner) {
         tracing::debug!(process = stub.process, %error, "its table of descriptors grows in the freeze");
     }
-    // Some numbers may be taken still by what the source has no longer.
+    // Some TIDs may still be in use by stubs of processes that have exited on the source.
     let numbers: Vec<Vec<u32>> = preview.numbers.iter().map(|number| vec![*number]).collect();
     if let Err(error) = stub.make_threads(&numbers, pids) {
         tracing::debug!(process = stub.process, %error, "threads are made in the freeze");
@@ -90,7 +91,7 @@ pub(crate) fn make(stub: &mut Stub, preview: &[u8], pids: &PidNamespace, owner: 
     Ok(())
 }
 
-/// Makes the table of a stub large enough for so many descriptors. Once there are threads, the kernel waits for a grace period with it.
+/// Grows a stub's fd table to this capacity. In a multithreaded process, growing it would wait for an RCU grace period.
 fn make_room(stub: &mut Stub, descriptors: RawFd, owner: RawFd) -> Result<()> {
     let failed = |error| Error::process(stub.process, "raising its limit of descriptors", error);
     let (_, most) = sys::process::limit(stub.pid, libc::RLIMIT_NOFILE).map_err(failed)?;
@@ -103,7 +104,7 @@ fn make_room(stub: &mut Stub, descriptors: RawFd, owner: RawFd) -> Result<()> {
     stub.run(&tape, "making room for descriptors").map(drop)
 }
 
-/// Ends the threads of all stubs that aren't as the image has them.
+/// Terminates the pre-created threads that don't match the image.
 pub(crate) fn keep_fitting(stubs: &mut Stubs, image: &TreeImage) -> Result<()> {
     for process in &image.processes {
         let ProcessState::Alive(live) = &process.state else { continue };
@@ -123,8 +124,8 @@ pub(crate) fn keep_fitting(stubs: &mut Stubs, image: &TreeImage) -> Result<()> {
     Ok(())
 }
 
-/// Whether threads of a process have anything from the one that made them which the stub has only in the freeze, or which can only be set
-/// while there is one thread.
+/// Whether the process has state that threads inherit at creation but that the stub gets only during the pause, or that
+/// can be set only while it is single-threaded.
 fn has_inherited(live: &LiveProcess) -> bool {
     !live.namespaces.is_empty() || !live.settings.is_empty() || live.personality != 0 || live.memory_barriers != 0
 }

@@ -9,7 +9,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-/// A process with its place among others.
+/// A process's PID, parent and session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Born {
     pub process: u32,
@@ -17,22 +17,22 @@ pub(crate) struct Born {
     pub session: u32,
 }
 
-/// One thing to do.
+/// One step of a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Make the process, in this session. If that has the process's own number, the process leads it.
+    /// Create the process in this session. If the session ID equals its PID, it leads the session.
     Make(Born),
-    /// Have the process, which is there, make a session of its own.
+    /// Have an existing process call setsid(2).
     Lead(u32),
 }
 
-/// The steps for these processes, of which parents come before their children. `session_of` is the session of a process that exists
-/// already. The plan includes [`unreachable`] processes, whose step may fail.
+/// Plans the creation of these processes, which must be sorted parents first. `session_of` returns the session of a
+/// process that already exists. The plan includes [`unreachable()`] processes, whose step may fail.
 pub(crate) fn plan(wanted: &[Born], session_of: impl Fn(u32) -> Option<u32>) -> Vec<Step> {
     Planner::run(wanted, session_of).steps
 }
 
-/// The processes that neither route leads into their session.
+/// The processes whose session can't be reproduced by either route.
 pub(crate) fn unreachable(wanted: &[Born]) -> Vec<Born> {
     Planner::run(wanted, |_| None).unreachable
 }
@@ -63,7 +63,8 @@ impl Tree {
         Tree(known)
     }
 
-    /// From the parent up to init. Bounded, because a layout comes from another node.
+    /// Iterates from the parent up to init. The length is bounded, because a layout from another node could contain a
+    /// cycle.
     fn ancestors(&self, process: u32) -> impl Iterator<Item = u32> {
         let parent = |process: &u32| self.0.get(process).map(|born| born.parent);
         std::iter::successors(parent(&process), parent).take(self.0.len())
@@ -226,7 +227,7 @@ mod tests {
         Born { process, parent, session }
     }
 
-    /// Carries a plan out as a kernel would; returns who couldn't get into their session at their birth.
+    /// Simulates a plan. Returns the processes that couldn't inherit their session from their parent.
     fn carry_out(wanted: &[(u32, u32, u32)], there: &[(u32, u32)]) -> Vec<u32> {
         let wanted: Vec<Born> = wanted.iter().copied().map(born).collect();
         let mut sessions: HashMap<u32, u32> = there.iter().copied().collect();
@@ -260,7 +261,7 @@ mod tests {
     #[test]
     fn children_of_the_time_before_the_session_come_first() {
         assert_eq!(carry_out(&[(2, 1, 2), (3, 2, 3), (4, 3, 2), (5, 3, 3)], &[]), []);
-        // Three generations, each of which left the session of its child.
+        // Three generations, each of which called setsid(2) after forking its child.
         assert_eq!(carry_out(&[(2, 1, 2), (3, 2, 3), (4, 3, 4), (5, 4, 2), (6, 4, 4), (7, 3, 2)], &[]), []);
     }
 

@@ -1,10 +1,10 @@
-//! Stopping every thread of a tree, or of one process.
+//! Stops every thread of a job, or of one process.
 //!
-//! Threads and processes appear while others are being stopped. What a traced thread makes is traced from its birth, and
-//! the lists are read again until nothing is new, so when this is done nothing runs. A thread that waits in the kernel
-//! without heeding signals (a parent in vfork, a slow disk) can't be stopped: everything is let go, so that whatever it waits
-//! for can happen, and stopped again once it has. When that takes too long the error says who waits for what; the thread itself is
-//! let go by [`sys::ptrace::release_late`].
+//! Threads and processes can appear while others are being stopped. Children of a traced thread are traced from their
+//! creation, and the lists are reread until they are stable, so on return no thread is running. A thread in
+//! uninterruptible sleep (a parent in vfork, slow disk I/O) can't be stopped. All threads are then resumed so that its
+//! wait can finish, and the freeze is retried. After a timeout the error names the thread and its wait channel, and
+//! [`sys::ptrace::release_late`] detaches from that thread later.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,32 +19,32 @@ use crate::error::{Error, Result};
 use crate::process::state::partial_syscalls;
 use crate::sandbox::Inside;
 
-/// A process none of whose threads runs.
+/// A process whose threads are all stopped.
 #[derive(Debug)]
 pub(crate) struct Frozen {
-    /// As the job numbers it.
+    /// Its PID in the job.
     pub process: u32,
-    /// As we number it.
+    /// Its host PID.
     pub pid: Pid,
-    /// Its threads by the job's numbers. The first is the one with the process's number.
+    /// Its threads, by TID in the job.
     pub threads: BTreeMap<u32, Stopped>,
 }
 
 impl Frozen {
-    /// The thread that has the process's number, or any when that one has ended.
+    /// The thread with the lowest TID, which is normally the main thread.
     pub fn leader(&mut self) -> Result<&mut Stopped> {
         self.threads.values_mut().next().ok_or(Error::Gone)
     }
 }
 
-/// A round of stopping that doesn't get on for so long is broken off.
+/// An attempt is abandoned if no further thread stops for this long.
 const ROUND: Duration = Duration::from_millis(60);
-/// How long to try in all.
+/// The limit for all attempts together.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// How long everything runs between two looks at the threads that couldn't be stopped.
+/// How long the job runs between two checks of the threads that couldn't be stopped.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Stops the given processes, or all of the sandbox.
+/// Stops the process `only`, or all processes of the job.
 pub(crate) fn stop(inside: &Inside, only: Option<u32>) -> Result<Vec<Frozen>> {
     let start = Instant::now();
     loop {
@@ -64,7 +64,8 @@ pub(crate) fn stop(inside: &Inside, only: Option<u32>) -> Result<Vec<Frozen>> {
 }
 
 fn try_stop(inside: &Inside, only: Option<u32>) -> Result<Vec<Frozen>> {
-    // Declared in this order so that on an early return those that stand still go first: the others may wait for them.
+    // Declared in this order so that an early return resumes the stopped threads first: the others may be waiting for
+    // them.
     let mut running: Vec<Seized> = Vec::new();
     let mut stopped: Vec<Stopped> = Vec::new();
     let mut known: NumberSet<Pid> = NumberSet::default();
@@ -75,14 +76,15 @@ fn try_stop(inside: &Inside, only: Option<u32>) -> Result<Vec<Frozen>> {
             listed = list(inside, only)?;
         }
     }
-    // What a single process has made meanwhile stands still too.
+    // Children that the process forked meanwhile are stopped too.
     if only.is_some() {
         listed = list(inside, None)?;
     }
     collect(inside, &listed, stopped)
 }
 
-/// Whether just the listed threads stand still, and there are no others. To count thousands is quicker than to list them again.
+/// Whether all listed threads are stopped and no others exist. Counting thousands of threads is faster than listing
+/// them again.
 fn is_complete(inside: &Inside, only: Option<u32>, listed: &[Listed], stopped: &[Stopped]) -> bool {
     let stopped: NumberSet<Pid> = stopped.iter().map(Stopped::thread).collect();
     let is_whole = |(process, threads): &Listed| {
@@ -93,10 +95,10 @@ fn is_complete(inside: &Inside, only: Option<u32>, listed: &[Listed], stopped: &
     listed.iter().all(is_whole) && (only.is_some() || inside.processes().is_ok_and(|now| now.into_iter().eq(numbers)))
 }
 
-/// A process with its threads, each by the job's number and by ours.
+/// A process's PID, and its threads as (TID in the job, host TID).
 type Listed = (u32, Vec<(u32, Pid)>);
 
-/// The threads of one process, or of all. Those that end meanwhile are left out.
+/// Lists the threads of one process, or of all. Threads that exit meanwhile are left out.
 fn list(inside: &Inside, only: Option<u32>) -> Result<Vec<Listed>> {
     let processes = match only {
         Some(process) => vec![process],
@@ -109,7 +111,7 @@ fn list(inside: &Inside, only: Option<u32>) -> Result<Vec<Listed>> {
     Ok(processes.into_iter().map(threads).collect())
 }
 
-/// Traces what isn't traced yet, and asks it to stop. Says whether there was anything.
+/// Seizes and interrupts the threads that aren't traced yet. Returns whether there were any.
 fn seize_new(
     inside: &Inside,
     listed: &[Listed],
@@ -132,7 +134,7 @@ fn seize_new(
             }
         }
     }
-    // Until here the job runs.
+    // The downtime begins here: seizing doesn't stop a thread.
     running[before..]
         .iter()
         .try_for_each(Seized::interrupt)
@@ -145,7 +147,7 @@ fn has_ended(inside: &Inside, process: u32, thread: u32, error: &io::Error) -> b
         || inside.proc.stat(Place::Thread(process, thread)).map_or(true, |stat| stat.is_zombie())
 }
 
-/// Waits until all that are traced stand still or have ended.
+/// Waits until all traced threads have stopped or exited.
 fn wait_all(
     inside: &Inside,
     running: &mut Vec<Seized>,
@@ -176,7 +178,7 @@ fn wait_all(
             progress = Instant::now();
         } else if progress.elapsed() > ROUND {
             let error = stuck(inside, &running[0]);
-            // Those that stand still must go first: the others may wait for them.
+            // Resume the stopped threads first: the others may be waiting for them.
             stopped.clear();
             return Err(error);
         } else {
@@ -196,11 +198,11 @@ fn stuck(inside: &Inside, seized: &Seized) -> Error {
     Error::Stuck { process, thread, place }
 }
 
-/// Sorts threads into their processes.
+/// Groups stopped threads by process.
 fn collect(inside: &Inside, listed: &[Listed], stopped: Vec<Stopped>) -> Result<Vec<Frozen>> {
     let mut by_thread: NumberMap<Pid, Stopped> = stopped.into_iter().map(|thread| (thread.thread(), thread)).collect();
     let now_ns = inside.clocks().monotonic_ns;
-    // Every thread has those of init; asked for once, if at all.
+    // The number of seccomp filters that every thread inherits from init, read at most once.
     let mut known = None;
     let mut filters = || match known {
         Some(count) => Ok(count),
@@ -225,11 +227,10 @@ fn collect(inside: &Inside, listed: &[Listed], stopped: Vec<Stopped>) -> Result<
         if threads.is_empty() {
             continue;
         }
-        // The one with the process's number comes first even when numbers have wrapped around.
         let pid = inside.pids.outside(process).map_err(|error| Error::process(process, "finding it", error))?;
         for (number, thread) in &mut threads {
             if let Err(error) = partial_syscalls::finish_later(pid, thread) {
-                // Then its call ends early, as if a signal had interrupted it.
+                // The call then returns a short count, as if a signal had interrupted it.
                 tracing::debug!(process, thread = number, %error, "a call that was interrupted half-way isn't finished");
             }
         }

@@ -19,7 +19,7 @@ pub(crate) struct Lineage {
 }
 
 impl Lineage {
-    /// Adds the zombies to the living processes, of which parents come first.
+    /// Reads the zombies and adds them to the live processes, which must be sorted parents first.
     pub fn read(inside: &Inside, living: &[TrackedProcess]) -> Result<Lineage> {
         let known: HashSet<u32> = living.iter().map(|process| process.process).collect();
         let zombie = |process: u32| {
@@ -38,7 +38,7 @@ impl Lineage {
 
     /// The processes whose session the target can't recreate.
     pub fn blockers(&self) -> Vec<Blocker> {
-        // Session 0 is outside the job, which is a cause of its own.
+        // Session 0 is outside the job, which is reported separately.
         let unreachable = fork_order::unreachable(&self.all).into_iter().filter(|born| born.session != 0);
         unreachable
             .map(|born| Blocker::process(born.process, Cause::SessionUnreachable { session: born.session }))

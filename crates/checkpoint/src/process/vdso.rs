@@ -1,11 +1,11 @@
-//! The functions that a kernel maps into every program (vdso(7)), when a program goes on under another kernel.
+//! Lets a program keep using vdso(7) functions after it has migrated to another kernel.
 //!
-//! A program has kept the addresses of these functions since its start: they tell the time without a system call. Another kernel has other
-//! code, which reads other data, and on another processor even the same kernel has. So where a program knows the functions there is a
-//! *stand-in* at the target: the vdso it was started with, as ordinary memory, each of whose functions jumps to that of the kernel below
-//! it, or makes the system call if this kernel has no such function. The kernel's own vdso lies elsewhere, known to stand-ins alone.
+//! A program caches the addresses of vDSO functions at startup. Another kernel has different vDSO code that reads
+//! different data, and so does the same kernel on another CPU. The target therefore maps a *proxy* at the old address:
+//! a copy of the original vDSO in ordinary memory, in which each function jumps to the running kernel's, or makes the
+//! system call if that kernel has no such function. The real vDSO is mapped elsewhere, and only the proxy refers to it.
 //!
-//! A stand-in travels like any memory, and is led to the next kernel's functions after each move.
+//! A proxy migrates like any other memory, and is redirected to the new kernel's vDSO after each migration.
 
 use std::sync::OnceLock;
 
@@ -15,24 +15,24 @@ use sys::Pid;
 use sys::libc;
 use sys::vm::{self, Mapping, Remote};
 
-/// Stands in the padding of the ELF header of a stand-in, with its length in pages behind it.
+/// Identifies a proxy. It is stored in the padding of the ELF header, followed by the proxy's length in pages.
 const MARK: &[u8] = b"migd";
 const MARK_AT: usize = 9;
 const PAGE: usize = 4096;
-/// No vdso has been longer than four pages.
+/// An upper bound; no known vDSO exceeds four pages.
 const LONGEST: usize = 16 * PAGE;
 
-/// Where a process has functions of a kernel.
+/// The address ranges of a process's vDSO and vDSO proxy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct VdsoRanges {
     /// The mapping `[vdso]`: first byte, and one past the last.
     pub kernels: Option<(u64, u64)>,
-    /// What the program uses in its place.
+    /// The proxy, if an earlier migration installed one.
     pub stand_in: Option<(u64, u64)>,
 }
 
 impl VdsoRanges {
-    /// Looks for it among the process's mappings. `before` is what was found in the same program earlier.
+    /// Finds the ranges among a process's mappings. `before` is an earlier result for the same program, and saves work.
     pub fn find(pid: Pid, mappings: &[Mapping], before: VdsoRanges) -> VdsoRanges {
         let kernels = mappings.iter().find(|mapping| mapping.name == b"[vdso]");
         let kernels = kernels.map(|mapping| (mapping.start, mapping.end));
@@ -55,7 +55,7 @@ fn stand_in_at(pid: Pid, address: u64) -> Option<(u64, u64)> {
     Some((address, address + u64::from(pages) * PAGE as u64))
 }
 
-/// A stand-in as the process has it, to be led to this kernel's functions.
+/// Reads the proxy at this address of a process, if there is one.
 pub(crate) fn read_stand_in(pid: Pid, address: u64) -> Option<Vec<u8>> {
     let (start, end) = stand_in_at(pid, address)?;
     read(pid, start, usize::try_from(end - start).ok().filter(|length| *length <= LONGEST)?)
@@ -67,7 +67,7 @@ fn read(pid: Pid, address: u64, length: usize) -> Option<Vec<u8>> {
     (read == length).then_some(bytes)
 }
 
-/// This kernel's vdso; empty if this process has none.
+/// The running kernel's vDSO; empty if this process has none.
 pub(crate) fn own() -> &'static [u8] {
     static OWN: OnceLock<Vec<u8>> = OnceLock::new();
     OWN.get_or_init(|| {
@@ -78,13 +78,13 @@ pub(crate) fn own() -> &'static [u8] {
     })
 }
 
-/// What tells one vdso from another.
+/// A hash that identifies a vDSO.
 pub(crate) fn hash(vdso: &[u8]) -> u64 {
     // FNV-1a
     vdso.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
 }
 
-/// Makes a stand-in of another kernel's vdso. `None` if it is none.
+/// Creates a proxy from another kernel's vDSO. Returns `None` if the bytes aren't a vDSO.
 pub(crate) fn stand_in_for(vdso: &[u8]) -> Option<Vec<u8>> {
     let pages = u8::try_from(vdso.len() / PAGE).ok()?;
     if functions(vdso).is_empty() || !vdso.len().is_multiple_of(PAGE) || vdso.len() > LONGEST {
@@ -96,7 +96,7 @@ pub(crate) fn stand_in_for(vdso: &[u8]) -> Option<Vec<u8>> {
     Some(stand_in)
 }
 
-/// Leads a stand-in's functions to those of this kernel, whose vdso is at the address.
+/// Patches a proxy's functions to jump into the running kernel's vDSO, which is mapped at `kernel_vdso`.
 pub(crate) fn lead(stand_in: &mut [u8], kernels: u64) {
     let own = functions(own());
     for function in functions(stand_in) {
@@ -112,12 +112,12 @@ pub(crate) fn lead(stand_in: &mut [u8], kernels: u64) {
     }
 }
 
-/// `movabs rax, address; jmp rax`: no function has an argument there.
+/// `movabs rax, address; jmp rax`. No vDSO function takes an argument in rax.
 fn jump(address: u64) -> Vec<u8> {
     [&[0x48, 0xb8][..], &address.to_le_bytes(), &[0xff, 0xe0]].concat()
 }
 
-/// The function as a system call, which has the same arguments; ENOSYS for one without.
+/// Machine code that makes the equivalent system call, or returns ENOSYS if there is none.
 fn system_call(function: &str) -> Vec<u8> {
     let number = match function {
         "clock_gettime" => libc::SYS_clock_gettime,
@@ -136,7 +136,7 @@ fn system_call(function: &str) -> Vec<u8> {
 
 #[derive(Debug)]
 struct Function {
-    /// Without the prefix that one of its two names has.
+    /// Without the `__vdso_` prefix.
     name: String,
     offset: usize,
     length: usize,
@@ -181,7 +181,7 @@ mod tests {
             let code = &stand_in[function.offset..][..12];
             assert_eq!(code, jump(0x7000_0000_0000 + function.offset as u64), "{}", function.name);
         }
-        // And again, after the next move.
+        // Redirect again, as after a second migration.
         lead(&mut stand_in, 0x1000);
         let time = functions(&stand_in).into_iter().find(|function| function.name == "time").expect("time");
         assert_eq!(stand_in[time.offset..][..12], jump(0x1000 + time.offset as u64));

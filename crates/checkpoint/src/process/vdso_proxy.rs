@@ -1,4 +1,5 @@
-//! The target's side of [`crate::process::vdso`]: where programs expect another kernel's functions, they get stand-ins.
+//! Installs [vDSO proxies](crate::process::vdso) on the target, at the addresses where programs expect the source
+//! kernel's vDSO.
 
 use std::collections::HashMap;
 
@@ -10,12 +11,12 @@ use crate::preflight::offer::Offer;
 use crate::process::stubs::{Stubs, has_vdso};
 use crate::process::vdso;
 
-/// The stand-ins of a tree under construction.
+/// The vDSO proxies of a job that is being restored.
 #[derive(Debug, Default)]
 pub(crate) struct StandIns {
-    /// One for the vdso of the source, if its processes can't have ours instead.
+    /// A proxy for the source's vDSO; `None` if the target's vDSO is identical.
     other: Option<Vec<u8>>,
-    /// Where each process has the source's vdso.
+    /// The address of the source's vDSO in each process.
     places: HashMap<u32, u64>,
 }
 
@@ -25,7 +26,7 @@ impl StandIns {
         StandIns { other, places: HashMap::new() }
     }
 
-    /// Makes ordinary memory of the source's vdso. The data behind it is of no use here.
+    /// Replaces the source's vDSO in a layout by anonymous memory, and drops its data pages (vvar).
     pub fn replace_in(&mut self, layout: &mut Layout) -> Result<()> {
         let Some(other) = &self.other else { return Ok(()) };
         for process in &mut layout.processes {
@@ -47,7 +48,8 @@ impl StandIns {
         Ok(())
     }
 
-    /// Leads the stand-ins of a process to this kernel's functions, once all its memory is there.
+    /// Writes a process's proxy, pointing it at the target kernel's vDSO. Call it after all of the process's memory has
+    /// arrived.
     pub fn lead(&self, image: &ProcessImage, live: &LiveProcess, stubs: &mut Stubs, filler: &mut Filler) -> Result<()> {
         let process = image.process;
         let stub = stubs.get(process)?;
@@ -64,7 +66,7 @@ impl StandIns {
         };
         let inside = address..address + stand_in.len() as u64;
         if live.threads.iter().any(|thread| thread.instruction().is_some_and(|at| inside.contains(&at))) {
-            // The source lets them come out, unless that takes long.
+            // The source single-steps threads out of the vDSO, but only for a limited number of steps.
             return Err(Error::rejected(process, Cause::InsideVdso));
         }
         vdso::lead(&mut stand_in, kernels);
@@ -73,14 +75,14 @@ impl StandIns {
     }
 }
 
-/// Whether a program has the functions of a kernel where it knows them, or has unmapped them. Those of a kernel behind a stand-in aren't in the
-/// layout.
+/// Whether the process still has a vDSO or a proxy mapped, as opposed to having unmapped it. The real vDSO behind a
+/// proxy isn't in the layout.
 pub(crate) fn knows_vdso(layout: &ProcessLayout, live: &LiveProcess) -> bool {
     let known = auxiliary(&live.memory.auxv, sys::libc::AT_SYSINFO_EHDR);
     has_vdso(layout) || known.is_some_and(|address| layout.area_at(address).is_some())
 }
 
-/// A word of the auxiliary vector (getauxval(3)).
+/// Looks up an entry of the auxiliary vector (getauxval(3)).
 fn auxiliary(vector: &[u8], wanted: u64) -> Option<u64> {
     let word = |bytes: &[u8]| bytes.try_into().map(u64::from_ne_bytes).ok();
     vector.chunks_exact(16).find(|pair| word(&pair[..8]) == Some(wanted)).and_then(|pair| word(&pair[8..]))

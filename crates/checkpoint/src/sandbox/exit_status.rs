@@ -1,8 +1,8 @@
-//! How processes end.
+//! The exit status of a process.
 
 use serde::{Deserialize, Serialize};
 
-/// How a process ended.
+/// How a process terminated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ExitStatus {
     /// It exited with this code.

@@ -1,4 +1,4 @@
-//! The namespaces a job lives in.
+//! The namespaces that a job runs in, and the caller's interface to their [init](crate::init).
 
 pub(crate) mod exit_status;
 pub(crate) mod mount;
@@ -31,45 +31,45 @@ use crate::process::state::timed_syscalls::Calls;
 pub use crate::sandbox::exit_status::ExitStatus;
 use crate::sandbox::mount::Mount;
 
-/// How long the end of a sandbox is waited for. What takes longer is held by the kernel (a file server that doesn't answer) and runs no
-/// more all the same.
+/// How long to wait for a killed sandbox to exit. A process that takes longer is blocked in the kernel, for example on
+/// an unresponsive file server, and will execute no more user code.
 const ENDING: Duration = Duration::from_secs(3);
 
-/// Init's number in the job.
+/// Init's PID in the job.
 pub(crate) const INIT: u32 = 1;
 
-/// What a sandbox is made with.
+/// The configuration of a sandbox.
 #[derive(Clone, Debug, Default)]
 pub struct SandboxSpec {
     /// The job's host name.
     pub hostname: String,
-    /// What that name means inside the job.
+    /// The addresses that the host name resolves to inside the job.
     pub addresses: Vec<IpAddr>,
     /// Directories that appear empty inside.
     pub hidden: Vec<PathBuf>,
-    /// System call filter for everything in the sandbox, installed with a listener.
+    /// A seccomp filter for all processes in the sandbox, installed with a notification listener.
     pub filter: Option<sys::seccomp::Program>,
     /// Offsets of its clocks; `None` leaves it in the caller's time namespace.
     pub clock_offsets: Option<ClockOffsets>,
 }
 
-/// What happened in a sandbox.
+/// An event that a sandbox's init reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The job's first process ended.
+    /// The job's main process exited.
     RootExited {
-        /// How.
+        /// Its exit status.
         status: ExitStatus,
     },
-    /// Nothing of the job is left.
+    /// All of the job's processes have exited.
     JobEmpty,
-    /// Init itself is gone, and with it everything in the sandbox.
+    /// Init has exited, which kills every process in the sandbox.
     Gone,
 }
 
-/// Namespaces (PID, mount with a /proc of their own, network, UTS, IPC, time) with our init in them.
+/// A set of namespaces (PID, mount with a private /proc, network, UTS, IPC, time) with migd's init as PID 1.
 ///
-/// Dropping it kills everything inside. A [`crate::Source`] or [`crate::Target`] on it must be gone first.
+/// Dropping it kills every process inside. Drop any [`crate::Source`] or [`crate::Target`] of this sandbox first.
 #[derive(Debug)]
 pub struct Sandbox {
     listener: Option<OwnedFd>,
@@ -81,38 +81,38 @@ pub struct Sandbox {
     over: bool,
 }
 
-/// What a sandbox and a tree in it both need.
+/// The connection to init, which a [`Sandbox`] shares with its source or target.
 #[derive(Debug)]
 pub(crate) struct Control {
     requests: File,
-    /// The job's first process.
+    /// The host PID and a pidfd of the job's main process.
     root: Mutex<Option<(Pid, OwnedFd)>>,
     inside: Inside,
 }
 
-/// Ways to see what is inside a sandbox. They work on when the job unmounts its /proc.
+/// Handles for inspecting a sandbox from outside. They keep working if the job unmounts its /proc.
 #[derive(Debug, Clone)]
 pub(crate) struct Inside {
-    /// The job's own /proc: its numbers are the job's.
+    /// The job's /proc, which shows the job's PIDs.
     pub proc: Arc<Proc>,
-    /// Translates numbers.
+    /// Translates between job PIDs and host PIDs.
     pub pids: Arc<PidNamespace>,
-    /// Init, as the caller numbers it.
+    /// Init's host PID.
     pub init: Pid,
-    /// Number of init's descriptor for our process, which every stub inherits.
+    /// The fd number, in init and in every stub, of a pidfd for the calling process.
     pub owner: i32,
-    /// What its threads' calls are known to wait for.
+    /// The known deadlines of its threads' interrupted system calls.
     pub calls: Calls,
-    /// What the clocks are off by, inside.
+    /// The offsets of its time namespace.
     pub clock_offsets: ClockOffsets,
-    /// Whether a process can choose the numbers of its timers.
+    /// Whether the kernel lets a process choose its POSIX timer IDs.
     pub chooses_timer_ids: bool,
-    /// The mounts that are not the job's doing.
+    /// The mounts that the job didn't create.
     pub first_mounts: FirstMounts,
 }
 
 impl Inside {
-    /// Everything in the sandbox but init, ascending; ended ones that nobody has collected are there too.
+    /// The PIDs of all processes except init, including zombies, in ascending order.
     pub fn processes(&self) -> Result<Vec<u32>> {
         let mut processes = self.proc.processes().map_err(|error| Error::system("listing the job", error))?;
         processes.retain(|process| *process != 1);
@@ -121,7 +121,7 @@ impl Inside {
 
     /// The process that a thread belongs to.
     pub fn process_of(&self, thread: u32) -> Option<u32> {
-        // A thread's directory is there too, though it isn't listed.
+        // /proc/TID exists for every thread, though it isn't listed.
         let text = self.proc.read_text(Place::Process(thread), "status").ok()?;
         text.lines().find_map(|line| line.strip_prefix("Tgid:")?.trim().parse().ok())
     }
@@ -138,7 +138,7 @@ impl Inside {
 }
 
 impl Sandbox {
-    /// Makes the namespaces and starts init in them.
+    /// Creates the namespaces and starts init in them.
     ///
     /// The calling program must call [`crate::init::main`] first thing when its first argument is `init`.
     pub fn create(spec: SandboxSpec) -> Result<Sandbox> {
@@ -147,16 +147,17 @@ impl Sandbox {
 
     /// [`Sandbox::create`] with mounts that only the job has. Their order doesn't matter: outer targets are mounted before inner ones.
     ///
-    /// Hidden directories stay hidden within a bind. Where a tmpfs covers what `/etc/resolv.conf` or `/dev/log` lead to, or journald's
-    /// sockets, the node's are bound into it read-only.
+    /// Hidden directories stay hidden within a bind. If a tmpfs covers journald's sockets or the files that
+    /// `/etc/resolv.conf` and `/dev/log` link to, the node's are bind-mounted into it read-only.
     ///
     /// # Errors
-    /// [`Error::Init`] names a mount that can't be made, such as one that would cover `/proc` or `/dev`, or the second on one target.
+    /// [`Error::Init`] names a mount that failed, such as one that would cover `/proc` or `/dev`, or a second one on
+    /// the same target.
     pub fn create_with_mounts(spec: SandboxSpec, mounts: &[Mount]) -> Result<Sandbox> {
         Sandbox::create_with(spec, mounts, PidNamespace::of, sys::process::can_choose_timer_ids())
     }
 
-    /// [`Sandbox::create`] as on Linux 6.7, without what later kernels can do. It is there for tests of that.
+    /// [`Sandbox::create`] restricted to the kernel features of Linux 6.7, for testing the fallbacks.
     #[doc(hidden)]
     pub fn create_as_on_linux_6_7(spec: SandboxSpec) -> Result<Sandbox> {
         Sandbox::create_with(spec, &[], PidNamespace::by_proc, false)
@@ -222,12 +223,12 @@ impl Sandbox {
         Ok(sandbox)
     }
 
-    /// The listener of the system call filter; `None` the second time or when there is no filter.
+    /// Takes the seccomp notification listener. Returns `None` if it was already taken or there is no filter.
     pub fn take_listener(&mut self) -> Option<OwnedFd> {
         self.listener.take()
     }
 
-    /// Init's number, as the caller sees it.
+    /// Init's PID in the caller's namespace.
     pub fn init_pid(&self) -> Pid {
         self.init
     }
@@ -242,22 +243,21 @@ impl Sandbox {
         self.net.as_fd()
     }
 
-    /// Number of the job's first process as the caller sees it: started by [`Sandbox::spawn`] or restored. `None` when it has
-    /// ended; others of the job may go on.
+    /// The PID, in the caller's namespace, of the job's main process: the one that [`Sandbox::spawn`] started. `None`
+    /// once it has exited, even if other processes of the job still run.
     pub fn root_pid(&self) -> Option<Pid> {
         self.control.living_root()
     }
 
-    /// Sends a signal to the job's first process.
+    /// Sends a signal to the job's main process.
     pub fn signal_root(&self, signal: i32) -> Result<()> {
         let root = self.control.root();
         let (_, handle) = root.as_ref().ok_or(Error::Gone)?;
         sys::process::pidfd_send_signal(handle.as_fd(), signal).map_err(signal_error)
     }
 
-    /// Sends a signal to the job: to its first process, or when that has ended to those that nobody of the job is the parent
-    /// of, which is what became of a program that made itself a daemon. They pass it on as they see fit. Nobody can pass a
-    /// SIGKILL on, so that goes to all.
+    /// Sends a signal to the job's main process or, if that has exited, to all children of init, which covers programs
+    /// that daemonize. SIGKILL can't be forwarded by its recipient, so it is sent to every process.
     pub fn signal(&self, signal: i32) -> Result<()> {
         if signal == sys::libc::SIGKILL {
             return self.kill();
@@ -278,7 +278,7 @@ impl Sandbox {
             }
             let Ok(pid) = inside.pids.outside(process) else { continue };
             match sys::process::kill(pid, signal).map_err(signal_error) {
-                // It has just ended.
+                // The process has just exited.
                 Err(Error::Gone) => {}
                 other => result = other,
             }
@@ -286,9 +286,9 @@ impl Sandbox {
         result
     }
 
-    /// Kills all processes of the job; init stays, and tells.
+    /// Kills all processes of the job. Init survives and reports their exit.
     fn kill(&self) -> Result<()> {
-        // By init, since its kill(2) of everybody spares none that is being made.
+        // Init calls kill(-1), which can't miss a process that is being forked.
         match self.control.ask(&Request::Kill)? {
             Reply::Killed => Ok(()),
             Reply::Failed { errno: Some(sys::libc::ESRCH), .. } => Err(Error::Gone),
@@ -296,12 +296,12 @@ impl Sandbox {
         }
     }
 
-    /// Starts a program as the job's first process, as root. Returns its number as the caller sees it.
+    /// Starts a program as root, as the job's main process. Returns its PID in the caller's namespace.
     pub fn spawn(&mut self, launch: Launch) -> Result<Pid> {
         self.spawn_as(launch, Identity::default())
     }
 
-    /// [`Sandbox::spawn`] as somebody else.
+    /// [`Sandbox::spawn`] with the given user and privileges.
     pub fn spawn_as(&mut self, launch: Launch, identity: Identity) -> Result<Pid> {
         let bytes = |text: OsString| serde_bytes::ByteBuf::from(text.into_vec());
         let program = PathBuf::from(launch.argv.first().cloned().unwrap_or_default());
@@ -317,7 +317,7 @@ impl Sandbox {
             Reply::Spawned { pid } => self.control.know_root(pid),
             Reply::Failed { errno: Some(errno), .. } => {
                 let error = || io::Error::from_raw_os_error(errno);
-                // The paths mean what they do among the job's mounts.
+                // The paths have to be resolved in the job's mount namespace.
                 let explain = || Ok(Obstacle::of(error(), &program, &directory));
                 let explained = enter_namespace(self.init_handle.as_fd(), sys::libc::CLONE_NEWNS, explain);
                 let obstacle = explained.unwrap_or_else(|_| Obstacle::Other(error()));
@@ -335,17 +335,17 @@ impl Sandbox {
         Arc::clone(&self.control)
     }
 
-    /// Readable when [`Sandbox::next_event`] has something.
+    /// A file descriptor that is readable when [`Sandbox::next_event`] has an event.
     pub fn events(&self) -> BorrowedFd<'_> {
         self.events.as_fd()
     }
 
-    /// What happened, if anything did. Never blocks.
+    /// Returns the next event, if there is one. Never blocks.
     pub fn next_event(&mut self) -> Result<Option<Event>> {
         if self.over {
             return Ok(None);
         }
-        // Each notice is one write on init's side, so when its first byte is there, all of it is.
+        // Init sends each notice with one write, so a partial notice is never read.
         match receive(&self.events) {
             Ok(Notice::RootExited { status }) => Ok(Some(Event::RootExited { status })),
             Ok(Notice::JobEmpty) => Ok(Some(Event::JobEmpty)),
@@ -358,7 +358,7 @@ impl Sandbox {
         }
     }
 
-    /// Kills init and with it everything in the sandbox, and waits until it is gone or held by nothing but the kernel.
+    /// Kills init and thereby every process in the sandbox, and waits up to 3 seconds for them to exit.
     pub fn destroy(self) {}
 }
 
@@ -370,21 +370,21 @@ fn signal_error(error: io::Error) -> Error {
 }
 
 impl Control {
-    /// The job's first process, unless it has ended and init has collected it.
+    /// The host PID of the job's main process, unless init has reaped it.
     pub(crate) fn living_root(&self) -> Option<Pid> {
         let root = self.root();
         let (pid, handle) = root.as_ref()?;
-        // The number may be another's by now, which the handle never is.
+        // Check through the pidfd, because the PID may have been reused.
         sys::process::pidfd_send_signal(handle.as_fd(), 0).is_ok().then_some(*pid)
     }
 
     fn root(&self) -> MutexGuard<'_, Option<(Pid, OwnedFd)>> {
-        // Nothing that holds it can fail half-way.
+        // Poisoning is harmless: no holder of the lock leaves partial state.
         self.root.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Tells init, which need not run yet, that a restored job is there. Its processes stand still: the end of the first
-    /// may be the first thing that init sees. To be followed by [`Control::adopted`].
+    /// Announces a restored job to init, which may still be stopped. Call this before resuming the job, because its
+    /// main process may exit immediately, and call [`Control::adopted`] afterwards.
     pub(crate) fn adopt(&self, root: Root) -> Result<()> {
         if let Root::Runs(root) = root {
             self.know_root(root)?;
@@ -392,7 +392,7 @@ impl Control {
         send(&self.requests, &Request::Adopt(root)).map_err(|_| Error::Gone)
     }
 
-    /// Hears that init knows the restored job.
+    /// Waits for init to acknowledge [`Control::adopt`].
     pub(crate) fn adopted(&self) -> Result<()> {
         match receive(&self.requests).map_err(|_| Error::Gone)? {
             Reply::Adopted => Ok(()),
@@ -400,7 +400,7 @@ impl Control {
         }
     }
 
-    /// The job's first process by the job's number, or how it ended.
+    /// The main process's PID in the job, or its exit status.
     pub(crate) fn first(&self) -> Result<Root> {
         if let Some(root) = self.living_root().and_then(|root| self.inside.pids.inside(root).ok())
             && let Ok(root) = i32::try_from(root)
@@ -409,7 +409,7 @@ impl Control {
         }
         match self.ask(&Request::Root)? {
             Reply::Root(Some(root)) => Ok(root),
-            // Nothing is left.
+            // All processes have exited.
             Reply::Root(None) => Err(Error::Gone),
             other => Err(unexpected(&other)),
         }
@@ -430,7 +430,7 @@ impl Control {
                 *self.root() = Some((pid, handle));
                 Ok(pid)
             }
-            // It has ended already, and init has collected it.
+            // The process has already exited, and init has reaped it.
             Err(error) if error.raw_os_error() == Some(sys::libc::ESRCH) => Ok(Pid::from_raw(0)),
             Err(error) => Err(Error::system("finding the job's first process", error)),
         }
@@ -439,13 +439,13 @@ impl Control {
 
 impl Drop for Sandbox {
     fn drop(&mut self) {
-        // Init may be gone already; either way it is a child that wants collecting, and the kernel lets PID 1 end only
-        // after everything else in its namespace.
+        // Init has to be reaped even if it has already exited. The kernel lets PID 1 exit only after all other
+        // processes in its namespace.
         let _ = sys::process::pidfd_send_signal(self.init_handle.as_fd(), sys::libc::SIGKILL);
         let init = self.init;
         let start = Instant::now();
         loop {
-            // What is traced still ends only when its tracer takes notice.
+            // A killed tracee isn't released until its tracer waits for it.
             sys::ptrace::release_late();
             match sys::process::reap_if_ended(init) {
                 Ok(None) if start.elapsed() < ENDING => std::thread::sleep(Duration::from_millis(1)),
@@ -458,12 +458,12 @@ impl Drop for Sandbox {
             }
         }
         tracing::warn!(init = init.as_raw(), "the kernel doesn't let a killed process of the job end yet");
-        // Without the thread init stays a zombie until our own end.
+        // If the thread can't be spawned, init remains a zombie until this process exits.
         let _ = std::thread::Builder::new().name("reaper".into()).spawn(move || sys::process::reap(init));
     }
 }
 
-/// PID 1, and numbers of descriptors there.
+/// Init's host PID, and the fd numbers and mount points that it reported.
 struct Begun {
     init: Pid,
     listener: Option<i32>,
@@ -471,7 +471,7 @@ struct Begun {
     mount_points: Vec<PathBuf>,
 }
 
-/// Hands the settings to both halves of init.
+/// Sends the configuration to init's launcher and to init, and waits until init is ready.
 fn begin(requests: &File, spec: SandboxSpec, mounts: Vec<Mount>) -> Result<Begun> {
     let lost = |error: io::Error| Error::Init(format!("it ended before it was set up ({error})"));
     send(requests, &Setup { clock_offsets: spec.clock_offsets }).map_err(lost)?;
@@ -492,7 +492,7 @@ fn begin(requests: &File, spec: SandboxSpec, mounts: Vec<Mount>) -> Result<Begun
             Err(error) => break lost(error),
         }
     };
-    // Init may fail before its first half has reported it, and is our child all the same.
+    // Init may fail before the launcher has reported its PID, and still has to be reaped.
     if init.is_none()
         && let Ok(Reply::Started { pid }) = receive(requests)
     {

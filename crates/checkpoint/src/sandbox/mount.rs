@@ -1,16 +1,16 @@
-//! The mounts that a job is given, as data. Init makes them; they are no part of an image.
+//! The mounts that a job is configured with. Init creates them; they aren't part of an image.
 
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-/// The source that `mountinfo` shows for a job's tmpfs. It tells these from the tmpfs that the job inherits from its node.
+/// The mount source of a job's tmpfs in `mountinfo`, which distinguishes it from a tmpfs inherited from the node.
 pub(crate) const TMPFS_SOURCE: &str = "migd-tmpfs";
 
-/// The inode numbers of a tmpfs up to this one are for init's mount points, of which two nodes may need different numbers.
+/// Inode numbers of a tmpfs up to this one are reserved for init's mount points, whose count may differ between nodes.
 pub(crate) const TMPFS_RESERVED_INODES: u64 = 64;
 
-/// A file system that only one job has at a path: see [`crate::Sandbox::create_with_mounts`].
+/// A mount that only one job sees: see [`crate::Sandbox::create_with_mounts`].
 ///
 /// The target is an absolute path as the job sees it, and is created if it is missing. A source is a path as the node sees it, before
 /// anything is hidden or covered. Both sides of a migration need the same targets; their sources may differ.
@@ -22,7 +22,7 @@ pub struct Mount {
     pub(crate) is_read_only: bool,
 }
 
-/// What a [`Mount`] shows.
+/// The file system behind a [`Mount`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum MountSource {
     Tmpfs,
@@ -47,13 +47,13 @@ impl Mount {
         Mount { source: MountSource::Ext4(device.into()), target: target.into(), is_read_only: false }
     }
 
-    /// Makes the mount read-only, with the mounts that a bind brings along. The file system itself stays writable for others.
+    /// Makes the mount read-only, including the submounts of a bind. Other mounts of the file system stay writable.
     #[must_use]
     pub fn read_only(self) -> Mount {
         Mount { is_read_only: true, ..self }
     }
 
-    /// Where the job sees it.
+    /// The mount point in the job.
     pub fn target(&self) -> &Path {
         &self.target
     }

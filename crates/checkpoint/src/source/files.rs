@@ -1,4 +1,4 @@
-//! The job's files at the source: the inventory, and what the caller has arranged for them.
+//! The job's files on the source: their inventory, and which of them the caller handles.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -26,14 +26,14 @@ use crate::sandbox::INIT;
 
 type IsSettled = Box<dyn Fn(&Path) -> bool + Send>;
 
-/// What a source knows about the job's files.
+/// The source's state concerning the job's files.
 pub(super) struct Files {
     pub names: LinkFinder,
     is_settled: Option<IsSettled>,
     copied: Vec<PathBuf>,
     /// Mapped files whose content is transferred.
     sent: HashSet<PathBuf>,
-    /// The rest is as of the offer, so that the pause need not look again.
+    /// This field and the following ones are cached from the offer, to save time in the pause.
     mapped: HashSet<(MappedFile, PathBuf)>,
     identified: HashSet<PathBuf>,
     node: Option<NodePaths>,
@@ -68,7 +68,7 @@ impl Files {
 
     fn is_checked(&self, file: &HeldFile) -> bool {
         match file.usage {
-            // Only the target can tell whether it needs the content.
+            // Only the target can decide whether it needs the contents.
             Usage::Mapped { is_identified: true } => !self.is_copied(&file.path),
             _ => !self.is_settled(&file.path),
         }
@@ -76,8 +76,9 @@ impl Files {
 }
 
 impl Source {
-    /// Everything that a restore of the running job would reach by a path in the node's file systems, sorted by path. `/proc`, `/sys`,
-    /// devices and the job's own tmpfs mounts are left out.
+    /// Lists, sorted by path, every file on the node's file systems that a restore of the running job would access by
+    /// path.
+    /// `/proc`, `/sys`, devices and the job's own tmpfs mounts are left out.
     ///
     /// # Errors
     /// /proc can't be read.
@@ -85,7 +86,8 @@ impl Source {
         Ok(inventory::of_running(&self.inside, &self.inside.living()?, &self.files.names, Scope::All)?.files)
     }
 
-    /// The same for the frozen job, from the image that [`Source::dump_rest`] has returned. It makes no system call for an ordinary file.
+    /// Like [`Source::held_files`], but from the image that [`Source::dump_rest`] returned. Ordinary files cost no
+    /// system call.
     ///
     /// # Errors
     /// The job's mounts can't be read.
@@ -103,7 +105,8 @@ impl Source {
         Ok(inventory::of_image(self.inside.init, &pids, image, node, &self.files.identified))
     }
 
-    /// Names the paths that the caller has taken care of, so that the target doesn't check them. To be called before [`Source::offer`].
+    /// Marks the paths that the caller handles as *settled*, so that the target doesn't check them. Call it before
+    /// [`Source::offer`].
     ///
     /// A settled file that is mapped at the time of the offer must be final at the target from then on, unless it is
     /// [copied](Source::mark_copied). Files that the job maps later are opened by [`crate::Target::restore`], and not before.
@@ -111,26 +114,27 @@ impl Source {
         self.files.is_settled = Some(Box::new(is_settled));
     }
 
-    /// Names files and trees, as the job's init sees them and without symbolic links, that the caller copies to the target. They count as
-    /// settled, and the caller may change them at the target until it calls [`crate::Target::restore`]: by then it must have closed them.
-    /// Only the top directory of a tree must stay. To be called before [`Source::offer`].
+    /// Names files and trees that the caller copies to the target, as paths in the job without symbolic links. They
+    /// count as settled. The caller may modify them on the target until it calls [`crate::Target::restore`], and must
+    /// have closed them by then. It must not replace the top directory of a tree. Call this before [`Source::offer`].
     pub fn mark_copied(&mut self, paths: impl IntoIterator<Item = PathBuf>) {
         self.files.copied.extend(paths);
         self.files.names.set_copied(&self.files.copied);
     }
 
-    /// Transfers the content of mapped files that a target asks for: see [`crate::Target::wanted_files`] and [`Source::send_paths`].
+    /// Transfers the contents of the mapped files that the target requests: see [`crate::Target::wanted_files`] and
+    /// [`Source::send_paths`].
     pub fn send_files(&mut self, paths: impl IntoIterator<Item = String>) {
         self.send_paths(paths.into_iter().map(PathBuf::from));
     }
 
-    /// Transfers the content of these files wherever they are [`Usage::Mapped`] or [`Usage::MappedShared`], in addition to those named
-    /// earlier. The job then maps a private copy. To be called before the first round; if that is before [`Source::offer`], the target
-    /// also checks that settled programs among them exist in some version.
+    /// Adds these paths to the files whose contents are transferred where they are [`Usage::Mapped`] or
+    /// [`Usage::MappedShared`]. The job then maps a private copy. Call this before the first round. If it is called
+    /// before [`Source::offer`], the target also checks that settled executables among the paths exist in some version.
     pub fn send_paths(&mut self, paths: impl IntoIterator<Item = PathBuf>) {
         let Files { sent, mapped, .. } = &mut self.files;
         sent.extend(paths);
-        // Processes in nested mount namespaces know them by other names.
+        // Processes in nested mount namespaces use different paths for the same files.
         let names = mapped.iter().filter(|(_, path)| sent.contains(path)).map(|(file, _)| file.path.clone());
         let paths = sent.iter().map(|path| path.as_os_str().as_bytes().to_vec());
         self.tracker.send_names(paths.chain(names).collect());
@@ -140,7 +144,7 @@ impl Source {
         NodePaths::read(self.inside.init).map_err(|error| Error::system("reading the job's mounts", error))
     }
 
-    /// Mappings that can't move because no name of their file was found.
+    /// Reports mappings of unlinked files whose remaining hard link wasn't found.
     pub(super) fn unreachable_mappings(&self, processes: &[TrackedProcess]) -> Result<Vec<Blocker>> {
         let found = inventory::unreachable_mappings(&self.inside, processes, &self.files.names)?;
         let obstacle = |(process, mapping): (u32, FileMapping)| {

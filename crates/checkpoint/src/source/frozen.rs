@@ -1,4 +1,4 @@
-//! The frozen processes of a source, and the tapes that they run.
+//! The source's frozen processes, and syscall injection into them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,7 +14,7 @@ use crate::process::dump::{Answered, Asked, Facts};
 use crate::process::freeze::Frozen;
 use crate::process::state::robust_futexes;
 
-/// A frozen process, with the region that has to go before it runs on.
+/// A frozen process and its injection region, which must be unmapped before the process resumes.
 #[derive(Debug)]
 pub(super) struct Held {
     pub frozen: Frozen,
@@ -22,7 +22,7 @@ pub(super) struct Held {
 }
 
 impl Held {
-    /// See [`robust`]. It can only fail for threads that have been killed already.
+    /// See [`robust_futexes`]. This can fail only for threads that were already killed.
     pub(super) fn forget_robust(&mut self) {
         let Some(region) = self.region else { return };
         for (number, thread) in &mut self.frozen.threads {
@@ -39,13 +39,13 @@ impl Drop for Held {
             && let Ok(leader) = self.frozen.leader()
             && let Err(error) = region.remove(leader)
         {
-            // Only a process that has been killed can't do it.
+            // This fails only if the process was killed.
             tracing::debug!(process = self.frozen.process, %error, "a region stays behind");
         }
     }
 }
 
-/// Runs tapes for the dump of descriptors.
+/// Injects syscalls into frozen processes, by PID.
 pub(super) struct SourceTapes<'a, 'b>(pub &'a mut BTreeMap<u32, &'b mut Held>);
 
 impl Tapes for SourceTapes<'_, '_> {
@@ -69,13 +69,13 @@ impl Tapes for SourceTapes<'_, '_> {
         results.map(|(result, (process, _))| result.map_err(|error| Error::process(*process, what, error))).collect()
     }
 
-    /// A process at the source can't fetch descriptors of ours.
+    /// Passing file descriptors to a process isn't supported on the source.
     fn import(&mut self, _: u32, _: BorrowedFd<'_>) -> io::Result<RawFd> {
         Err(io::ErrorKind::Unsupported.into())
     }
 }
 
-/// Asks all processes for what only they know.
+/// Queries all processes in parallel for the state that only injected syscalls can read.
 pub(super) fn ask(
     all: &mut BTreeMap<u32, &mut Held>,
     facts: &Receiver<(u32, Result<Facts>)>,

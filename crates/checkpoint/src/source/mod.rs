@@ -1,4 +1,4 @@
-//! A running tree that is to move: pre-copy, freeze, dump.
+//! The source side of a migration: pre-copy, freeze, dump, then resume or discard.
 
 mod files;
 mod frozen;
@@ -55,55 +55,57 @@ use userfaultfd::inject;
 const LOOKS: u32 = 4;
 const BETWEEN_LOOKS: Duration = Duration::from_millis(5);
 
-/// How long to look for a calm moment to freeze the tree in, and how long it runs after each stop that wasn't one.
+/// How long the freeze is retried while the job has transient state. Between attempts the job runs for the following
+/// delays.
 const FOR_CALM: Duration = Duration::from_millis(300);
 const PAUSES: [Duration; 3] = [Duration::from_millis(1), Duration::from_millis(2), Duration::from_millis(4)];
 const LONGEST_PAUSE: Duration = Duration::from_millis(8);
 
-/// How many instructions a thread may need to come out of a function of the kernel. Telling the time takes some 50; each costs about 3 us.
+/// The limit for single-stepping a thread out of the vDSO. Reading the clock takes about 50 steps of 3 µs each.
 const STEPS_OUT: u32 = 2000;
 
-/// A running tree that is to move.
+/// A running process tree that is being migrated.
 ///
-/// The order of calls is: `blockers`, `offer`, then with pre-copy `copy_round` as often as it pays,
-/// then `freeze`, `dump`, and at last `resume` or `discard`. Dropping it at any moment is `resume`.
+/// Call [`blockers`](Self::blockers), [`offer`](Self::offer), [`copy_round`](Self::copy_round) for each pre-copy round,
+/// [`freeze`](Self::freeze), [`dump_memory`](Self::dump_memory), [`dump_rest`](Self::dump_rest), and finally
+/// [`resume`](Self::resume) or [`discard`](Self::discard). Dropping a `Source` at any point resumes the job.
 ///
-/// After an [`Error::Stuck`] a thread may still be held by the kernel. It runs on when [`sys::ptrace::release_late`] is called after it
-/// came out.
+/// After an [`Error::Stuck`], a thread may still be attached and blocked in the kernel. Once its system call has
+/// returned, [`sys::ptrace::release_late`] resumes it.
 #[derive(Debug)]
 pub struct Source {
     inside: Inside,
     control: Arc<Control>,
-    // Declared before the tracker: the tree runs on before the protection of its memory is lifted.
+    // Dropped before the tracker, so that the job resumes without waiting for write protection to be removed.
     frozen: Vec<Held>,
     tracker: Tracker,
-    /// File locks that the frozen tree has let go of.
+    /// File locks that the frozen job has released for the target.
     locks: Vec<descriptors::HeldLock>,
-    /// Connections that were taken out of the queues of its listeners.
+    /// Pending connections that were removed from the job's accept queues.
     unaccepted: Taken,
     connections: descriptors::NodeConnections,
-    /// The epoll instances that the job had when it was last looked at.
+    /// The job's epoll instances as of the last scan.
     epolls: Vec<descriptors::EpollInfo>,
     /// `/dev/shm` and each other tmpfs of the job's.
     tmpfs: Vec<tmpfs::mounted::OwnTmpfs>,
-    /// Files in them that the target has.
+    /// The tmpfs files that were pre-copied.
     early_files: tmpfs::early::Sent,
-    /// How to find a calm moment, as of the last round.
+    /// The check for transient state, prepared in the last round.
     calm: Option<Calm>,
     /// The settings of the job's namespaces.
     settings: Arc<Settings>,
     queue_directory: Option<QueueDirectory>,
-    /// [`External::landlock_calls`] when no thread was confined.
+    /// The value of [`External::landlock_calls`] when a probe last found no confined thread.
     landlock_calls: u64,
     /// Nested namespaces.
     look: Look,
-    /// Timers of the frozen tree whose signals were taken, by process, with the clocks of that moment.
+    /// By PID, the timers whose signals the dump dequeued. An abort rearms them relative to `clocks`.
     timers: Vec<(u32, Vec<PosixTimer>)>,
     clocks: Clocks,
-    /// Names that files of the frozen tree were given for its copy.
+    /// Temporary hard links that the dump created for the target.
     names: Vec<PathBuf>,
     files: Files,
-    // ptrace belongs to a thread, so a source does too.
+    // A ptrace tracer is a thread, so a `Source` must not be `Send`.
     thread_bound: PhantomData<*const ()>,
 }
 
@@ -111,7 +113,7 @@ fn calm_failed(error: io::Error) -> Error {
     Error::system("asking about unix sockets", error)
 }
 
-/// What is known of the memory of a tree that was dumped, see [`Source::dump_memory`].
+/// The result of [`Source::dump_memory`], to be passed to [`Source::dump_rest`].
 #[derive(Debug)]
 pub struct DumpedMemory {
     layout: Layout,
@@ -126,7 +128,7 @@ impl Drop for Source {
 }
 
 impl Source {
-    /// Takes hold of the tree in a sandbox; stops nothing.
+    /// Attaches to the process tree in a sandbox without stopping it.
     pub fn attach(sandbox: &Sandbox) -> Result<Source> {
         let inside = sandbox.inside().clone();
         let stopped = inside.clone();
@@ -161,11 +163,12 @@ impl Source {
         })
     }
 
-    /// Hands the job's connections to these Unix servers outside it over as closed: at the target it reads what was queued and then the end
-    /// of the stream, and writing fails. An abort leaves them intact. To be called before [`Source::blockers`].
+    /// Migrates the job's connections to these external Unix servers as closed: on the target, the job reads the queued
+    /// data and then EOF, and writes fail. An abort leaves the connections intact. Call this before
+    /// [`Source::blockers`].
     ///
-    /// A path is one by which the job reaches the server, or the one that the server has bound. `@name` is an abstract name, and `all`
-    /// means every server. Connections to syslog and journald are made again in any case.
+    /// A path is either the one that the job connects to or the one that the server bound. `@name` is an abstract name,
+    /// and `all` means every server. Connections to syslog and journald are always reestablished.
     pub fn close_connections_to(&mut self, paths: &[PathBuf]) {
         self.connections.closed.extend_from_slice(paths);
     }
@@ -184,10 +187,10 @@ impl Source {
         Ok(blocker::untyped(&self.blockers(external)?))
     }
 
-    /// What keeps the tree here. Only one that has used Landlock is stopped for a moment.
+    /// Finds the obstacles to migrating the job. Only a job that has used Landlock is briefly stopped for this.
     ///
-    /// What the tree opens and closes while it is looked at may seem to lead out of it: only what is seen each time counts. The dump
-    /// looks once more, when all stands still.
+    /// A file descriptor that is opened or closed during a scan can look like a connection out of the job, so an
+    /// obstacle is reported only if repeated scans agree. The dump checks again while the job is frozen.
     pub fn blockers(&mut self, external: &dyn External) -> Result<Vec<Blocker>> {
         let look = || {
             let processes = self.inside.living()?;
@@ -206,7 +209,7 @@ impl Source {
                     reasons.retain(|reason| again.contains(reason));
                     Ok(reasons)
                 }
-                // A number may mean another file by the time that it is asked about.
+                // A scan can fail because the job reused an fd number meanwhile.
                 (Ok(reasons), Err(_)) => Ok(reasons),
                 (Err(_), again) => again,
             };
@@ -215,7 +218,7 @@ impl Source {
         if reasons.is_empty() { self.confined(external) } else { Ok(reasons) }
     }
 
-    /// See [`landlock`].
+    /// Probes for [`landlock`] rules if the job may have added any since the last probe.
     fn confined(&mut self, external: &dyn External) -> Result<Vec<Blocker>> {
         let calls = external.landlock_calls();
         let confined = if calls == self.landlock_calls {
@@ -231,14 +234,14 @@ impl Source {
         Ok(confined)
     }
 
-    /// What the tree needs of a target.
+    /// Builds the job's requirements on a target.
     pub fn offer(&mut self) -> Result<Offer> {
         let processes = self.inside.living()?;
         if processes.is_empty() {
             return Err(Error::Gone);
         }
         self.settings = Arc::new(Settings::open(self.inside.init)?);
-        // If that fails, the dump tries again and says why.
+        // On failure the dump retries and reports the error.
         self.queue_directory = QueueDirectory::open(self.inside.init).ok();
         let mut offer = survey::offer(&self.inside, &processes)?;
         let by_content = self.offer_files(&mut offer, &processes)?.by_content;
@@ -250,18 +253,19 @@ impl Source {
         if self.connections.has_logger() || !offer.tmpfs.is_empty() {
             offer.image_version = offer.image_version.max(VERSION_SEVENTH);
         }
-        // Last, because reading files takes time, by which the target's clocks would lag.
+        // Read last: the target's clocks would otherwise lag by the time spent reading files.
         offer.clocks = self.inside.clocks();
         Ok(offer)
     }
 
-    /// Sends memory that processes share since a fork once. To be called before the first round, and only if the target asks for it.
+    /// Sends copy-on-write pages shared since a fork only once. Call it before the first round, and only if the target
+    /// requests it.
     pub fn share_memory(&mut self) {
         self.tracker.copy_parents();
     }
 
-    /// Sends what was written to since the last round (the first: everything), while the tree runs on. Each process stops for a
-    /// moment at its first round, from which on its writes are tracked.
+    /// Runs one pre-copy round: sends the pages dirtied since the last round, or all pages in the first. Each process
+    /// is briefly stopped in its first round to start dirty page tracking.
     pub fn copy_round(&mut self, sink: &mut dyn MemorySink) -> Result<RoundStats> {
         let processes = self.inside.living()?;
         if processes.is_empty() {
@@ -291,7 +295,7 @@ impl Source {
         Calm::new(self.inside.init).map_err(calm_failed)
     }
 
-    /// Which of the caller's sockets the running tree has open, in parts of at most `most`, and its threads, for
+    /// Describes the running job's external sockets, in parts of at most `most`, and its threads, for
     /// [`crate::Target::place_early`].
     pub fn preview(&mut self, external: &dyn External, most: usize) -> Result<Vec<Preview>> {
         let living = self.inside.living()?;
@@ -304,16 +308,16 @@ impl Source {
         Ok(parts)
     }
 
-    /// Sends what is in the job's own tmpfs and not mapped, in messages for [`crate::Target::take_early_files`], while the tree runs on. To be
-    /// called once at most, and only if the target asks for it.
+    /// Pre-copies the unmapped files of the job's tmpfs mounts, as messages for [`crate::Target::take_early_files`].
+    /// Call it at most once, and only if the target requests it.
     pub fn early_files(&mut self, send: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> Result<()> {
         self.early_files
             .send(&self.tmpfs, &self.inside.living()?, self.tracker.objects(), send)
             .map_err(|error| Error::system("sending files in memory while the job runs", error))
     }
 
-    /// Stops every thread, at a moment when nothing is on its way that can't be looked at: until it finds one it stops the tree and lets it
-    /// run in turn, for [`FOR_CALM`] at most. The dump then tells what there is.
+    /// Stops every thread. If the job has transient state that can't be dumped, it is resumed briefly and frozen again,
+    /// for at most 300 ms. The dump reports any such state that remains.
     pub fn freeze(&mut self) -> Result<()> {
         if !self.frozen.is_empty() {
             return Ok(());
@@ -340,7 +344,7 @@ impl Source {
         Ok(())
     }
 
-    /// The first half of a dump: memory. The sink is not needed after it.
+    /// The first half of a dump: sends the remaining dirty pages. The sink isn't needed afterwards.
     pub fn dump_memory(&mut self, sink: &mut dyn MemorySink) -> Result<DumpedMemory> {
         if self.frozen.is_empty() {
             self.freeze()?;
@@ -352,7 +356,7 @@ impl Source {
         let namespaces =
             self.look.look(&self.inside).map_err(|error| Error::system("looking at its namespaces", error))?;
         self.tracker.know_memory_devices(nested::scan::memory_devices(&namespaces));
-        // Memory first: the pages that tapes run in aren't the job's.
+        // Memory is dumped before the injection regions are mapped, since those aren't part of the job.
         let mut sink = WithBirths { sink, inside: &self.inside, zombies, look: Box::new(|| Ok(namespaces.clone())) };
         let finished = self.tracker.finish(&living, &mut sink);
         drop(sink);
@@ -361,7 +365,7 @@ impl Source {
         Ok(DumpedMemory { layout, living, reader })
     }
 
-    /// Lets threads come out of functions of the kernel, which the target may have elsewhere.
+    /// Single-steps threads out of the vDSO, whose code may differ on the target.
     fn leave_vdso(&mut self) -> Result<()> {
         for held in &mut self.frozen {
             let Frozen { process, pid, threads } = &mut held.frozen;
@@ -378,7 +382,7 @@ impl Source {
         Ok(())
     }
 
-    /// The second half: all else.
+    /// The second half of a dump: everything except memory.
     pub fn dump_rest(&mut self, external: &dyn External, memory: DumpedMemory) -> Result<TreeImage> {
         let DumpedMemory { layout, living, reader } = memory;
         let confined = self.confined(external)?;
@@ -390,12 +394,12 @@ impl Source {
         Ok(image)
     }
 
-    /// Gives each frozen process a region to run tapes in.
+    /// Maps a region for injected syscalls into each frozen process.
     fn install_regions(&mut self) -> Result<()> {
         let mut lacking: Vec<&mut Held> = self.frozen.iter_mut().filter(|held| held.region.is_none()).collect();
         let mut leaders = lacking.iter_mut().map(|held| held.frozen.leader()).collect::<Result<Vec<_>>>()?;
         let regions = Region::install_each(&mut leaders, REGION_AT);
-        // Each one that is there must be known, to be removed again.
+        // Record every region that was mapped even after an error, so that it gets unmapped.
         let mut outcome = Ok(());
         for (held, region) in lacking.into_iter().zip(regions) {
             match region {
@@ -465,14 +469,14 @@ impl Source {
             let image = match by_number.get_mut(&process) {
                 Some(held) => {
                     let region = held.region.ok_or(Error::Gone)?;
-                    // A process that was killed meanwhile is in no list any more.
+                    // The entry is missing if the process was killed meanwhile.
                     let answered = answered.remove(&process).ok_or(Error::Gone)?;
                     dump::process(&mut context, &mut held.frozen, region, answered)?
                 }
                 None => {
                     let stat = match self.inside.proc.stat(Place::Process(process)) {
                         Ok(stat) => stat,
-                        // Init isn't frozen, and has just collected it.
+                        // Init isn't frozen, and has just reaped this zombie.
                         Err(error) if has_gone(&error) => continue,
                         Err(error) => return Err(Error::process(process, "reading its stat", error)),
                     };
@@ -497,20 +501,21 @@ impl Source {
         ask_parents(&mut images, &layout.namespaces, &mut SourceTapes(&mut by_number))?;
         check_terminals(&images, &descriptors)?;
         survey::sort_by_descent(&mut images, |image| (image.process, image.parent));
-        // Asked last: what hasn't been collected by now is in the list for sure.
+        // Queried last: a main process that init hasn't reaped by now is certain to be in `images`.
         let (root, root_exit) = match self.control.first()? {
             Root::Runs(root) => (u32::try_from(root).map_err(|_| Error::Gone)?, None),
             Root::Ended(status) => (0, Some(status)),
         };
         self.unaccepted.take(&mut descriptors, &job)?;
-        // Source and target can't both have them, and the target takes them before the source hears of that.
+        // Release file locks now: the target acquires them before the source learns of the commit.
         self.locks = descriptors::held_locks(&descriptors);
         for lock in &self.locks {
             if let Err(error) = lock.release(&mut SourceTapes(&mut by_number)) {
                 tracing::error!(%error, ?lock, "the job does not let go of a file lock");
             }
         }
-        // Read last: time that is counted twice makes a timer late, which is allowed, and never early.
+        // The clocks are read last: time that is counted twice makes a timer fire late, which is allowed, but never
+        // early.
         let mut image = TreeImage {
             version: VERSION,
             clocks: self.inside.clocks(),
@@ -536,7 +541,7 @@ impl Source {
         Ok(image)
     }
 
-    /// Has the tree take again what it let go of for its copy, and takes back what was made for that.
+    /// Reverts the dump's side effects: temporary links, dequeued connections, timers and file locks.
     fn undo_dump(&mut self) {
         if let Err(error) = descriptors::remove_names(self.inside.init, &std::mem::take(&mut self.names)) {
             tracing::warn!(%error, "a name that was made for a move stays behind");
@@ -558,7 +563,7 @@ impl Source {
         }
     }
 
-    /// Lets the tree run on as if nothing had been.
+    /// Resumes the job on the source, with the dump's side effects reverted.
     pub fn resume(mut self) -> Result<()> {
         self.undo_dump();
         for mut held in std::mem::take(&mut self.frozen) {
@@ -575,14 +580,14 @@ impl Source {
         Ok(())
     }
 
-    /// Kills the tree without a trace, after it runs elsewhere.
+    /// Kills the source's copy of the job after the migration was committed.
     pub fn discard(mut self) {
         self.locks.clear();
         self.unaccepted = Taken::default();
         self.timers.clear();
         self.names.clear();
         let mut frozen = std::mem::take(&mut self.frozen);
-        // The first process of a PID namespace ends after all others there.
+        // The init of a PID namespace can't exit before the namespace's other processes are reaped.
         let depth = |held: &Held| {
             let status = self.inside.proc.status(Place::Process(held.frozen.process));
             let numbers = status.map(|status| status.numbers).unwrap_or_default();
@@ -591,12 +596,12 @@ impl Source {
         frozen.sort_by_cached_key(depth);
         for held in &mut frozen {
             held.forget_robust();
-            // It can only be that it is dead already.
+            // This fails only if the process is already dead.
             let _ = sys::process::kill(held.frozen.pid, libc::SIGKILL);
         }
         for mut held in frozen {
             held.region = None;
-            // The first thread can be collected only after the others.
+            // The main thread can be reaped only after the others.
             let process = held.frozen.process;
             let first = held.frozen.threads.remove(&process);
             for (_, thread) in std::mem::take(&mut held.frozen.threads) {
@@ -609,7 +614,7 @@ impl Source {
     }
 }
 
-/// Adds to each layout what its processes can only be born with: their namespaces, and the signal of their end.
+/// Adds to each layout the attributes that can be set only by clone(2): namespaces and exit signals.
 struct WithBirths<'a> {
     sink: &'a mut dyn MemorySink,
     inside: &'a Inside,
@@ -635,11 +640,11 @@ impl MemorySink for WithBirths<'_> {
     }
 }
 
-/// Notes of which processes that are stopped their parents have been told.
+/// Records, for each stopped process, whether its parent has collected the stop notification.
 fn ask_parents(images: &mut [ProcessImage], nested: &Namespaces, tapes: &mut SourceTapes<'_, '_>) -> Result<()> {
     for image in images {
         let ProcessState::Alive(live) = &mut image.state else { continue };
-        // That of a process which has no parent in the job nobody wants to know.
+        // The notification matters only if the parent is a process of the job.
         if live.stopped_by.is_none() || !tapes.0.contains_key(&image.parent) {
             continue;
         }
@@ -651,7 +656,7 @@ fn ask_parents(images: &mut [ProcessImage], nested: &Namespaces, tapes: &mut Sou
         let asked = tape.syscall(libc::SYS_waitid, &asked);
         let failed = |error| Error::process(image.parent, "asking for a child that is stopped", error);
         let results = tapes.run(image.parent, &tape).map_err(failed)?;
-        // siginfo_t: si_pid stays 0 when there is nothing to tell.
+        // siginfo_t: si_pid stays 0 if no notification is pending.
         live.stop_seen = results.get(asked).is_ok() && results.word(told.plus(16)) & 0xffff_ffff == 0;
     }
     Ok(())
@@ -672,7 +677,7 @@ fn check_terminals(processes: &[ProcessImage], descriptors: &TreeDescriptors) ->
     if reasons.is_empty() { Ok(()) } else { Err(Error::Blocked(reasons)) }
 }
 
-/// Whether the process whose file was read isn't there any more.
+/// Whether an error from reading /proc means that the process no longer exists.
 fn has_gone(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESRCH))
 }

@@ -1,4 +1,4 @@
-//! A userfaultfd of another process's memory. Only the process itself can make one.
+//! Obtains a userfaultfd for another process's memory, which only that process can create.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -12,12 +12,12 @@ use crate::memory::{REGION_AT, TrackedProcess};
 use crate::process::freeze;
 use crate::sandbox::Inside;
 
-/// Makes a userfaultfd in a process and fetches it, with the process standing still meanwhile. `None` when the process has no room
-/// for another descriptor.
+/// Briefly stops a process, has it create a userfaultfd, and duplicates that. Returns `None` if the process's fd table
+/// is full or the kernel lacks userfaultfd.
 pub(super) fn inject(inside: &Inside, process: TrackedProcess) -> Result<Option<OwnedFd>> {
     let number = process.process;
     let failed = |what: &'static str| move |error: io::Error| Error::process(number, what, error);
-    // Everything that was stopped on the way is let go at the end.
+    // Dropping `all` resumes every process that was stopped.
     let mut all = freeze::stop(inside, Some(number))?;
     let frozen = all.iter_mut().find(|frozen| frozen.process == number).ok_or(Error::Gone)?;
     let leader = frozen.leader()?;
@@ -38,8 +38,8 @@ pub(super) fn inject(inside: &Inside, process: TrackedProcess) -> Result<Option<
     made.map_err(failed("making a userfaultfd in it"))
 }
 
-/// Has a process make a userfaultfd; its number there. A process may have all the descriptors that its soft limit allows, which it
-/// can raise for a moment.
+/// Has a process create a userfaultfd, and returns its fd number in that process. If the process is at its soft
+/// RLIMIT_NOFILE, the limit is raised temporarily.
 fn userfaultfd(leader: &mut Stopped, region: Region) -> io::Result<i32> {
     let mut tape = Tape::new();
     let limits = tape.room(16);

@@ -1,4 +1,4 @@
-//! A tree built anew from what a source sent.
+//! The target side of a migration: creates stub processes, fills their memory, restores them and resumes them.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::OsStr;
@@ -42,44 +42,45 @@ use crate::sandbox::{Control, Sandbox};
 use crate::sysv;
 use crate::terminals::Terminals;
 
-/// A tree under construction.
+/// A process tree that is being restored.
 ///
-/// While the job runs at the source, [`Target::layout`] and [`Target::pages`] build and fill its address spaces in the
-/// order in which the source's [`crate::MemorySink`] was called. [`Target::restore`] adds the rest, and [`Target::run`]
-/// lets it go. Dropping it before kills what was built; the sandbox is empty again.
+/// While the job still runs on the source, [`Target::layout`] and [`Target::pages`] build and fill its address spaces.
+/// They must be called in the order in which the source called its [`crate::MemorySink`]. [`Target::restore`] restores
+/// all other state, and [`Target::run`] resumes the job. Dropping a `Target` before that kills its processes and leaves
+/// the sandbox empty.
 #[derive(Debug)]
 pub struct Target {
     control: Arc<Control>,
     stubs: Stubs,
     filler: Filler,
-    /// Namespaces of programs of the job's.
+    /// The nested namespaces created so far.
     nested: Made,
-    /// Session of each process that the offer knew.
+    /// The session of each process in the offer or in a layout.
     sessions: HashMap<u32, u32>,
-    /// The signal with which each process of a layout was made to end.
+    /// The exit signal that each stub was created with.
     exit_signals: HashMap<u32, i32>,
-    /// Descriptors that were put into stubs before the freeze.
+    /// File descriptors that were installed in stubs during pre-copy.
     early: Early,
     /// `/dev/shm` and each other tmpfs of the job's.
     tmpfs: tmpfs::restore::Arriving,
-    /// The stubs that were made for [`Layout::zombies`].
+    /// The stubs that were created for [`Layout::zombies`].
     zombies: HashSet<u32>,
     expects_early_files: bool,
     expects_shared_memory: bool,
-    /// Terminals; taken by the restore.
+    /// `None` once [`Target::restore`] has consumed it.
     terminals: Option<Terminals>,
     mapped_files: MappedFiles,
     /// Files and trees that change until the restore.
     copied: Vec<PathBuf>,
     stand_ins: StandIns,
-    /// Where the source's processor has the parts of the register state.
+    /// The XSAVE layout of the source's CPU.
     xstate_components: Vec<XstateComponent>,
     ready: Option<Ready>,
-    // ptrace belongs to a thread, so a target does too.
+    // A ptrace tracer is a thread, so a `Target` must not be `Send`.
     thread_bound: PhantomData<*const ()>,
 }
 
-/// A tree that is complete.
+/// The state that [`Target::restore`] leaves for [`Target::complete`].
 #[derive(Debug)]
 struct Ready {
     image: TreeImage,
@@ -92,7 +93,7 @@ fn memory_error(what: &'static str) -> impl Fn(io::Error) -> Error {
 }
 
 impl Target {
-    /// Checks whether this machine can take the tree, and prepares to build it in an empty sandbox.
+    /// Checks the offer against this node, and prepares to restore the job into an empty sandbox.
     pub fn create(sandbox: &mut Sandbox, offer: &Offer) -> Result<Target> {
         let inside = sandbox.inside().clone();
         let mapped_files = admission::check(&inside, offer)?;
@@ -129,17 +130,17 @@ impl Target {
         })
     }
 
-    /// Files that this machine hasn't as the source has them: the source must be told to send them ([`crate::Source::send_files`]) before
-    /// its first round.
+    /// Mapped files that are missing or different on the target. Pass them to [`crate::Source::send_files`] before the
+    /// first round.
     pub fn wanted_files(&self) -> &[String] {
         &self.mapped_files.wanted
     }
 
-    /// Makes the address spaces as they are at the source now.
+    /// Updates the stubs and their mappings to match the source's current memory layout.
     pub fn layout(&mut self, mut layout: Layout) -> Result<()> {
         self.stand_ins.replace_in(&mut layout)?;
         self.mapped_files.prefer_files(&mut layout);
-        // Only processes of earlier layouts; placeholders for the leaders of sessions stay.
+        // Kill only processes of earlier layouts; placeholders for session leaders stay.
         let is_gone = |process: &u32| match self.zombies.contains(process) {
             true => layout.zombies.iter().all(|zombie| zombie.process != *process),
             false => self.sessions.contains_key(process) && layout.process(*process).is_none(),
@@ -170,7 +171,8 @@ impl Target {
         Ok(())
     }
 
-    /// Makes nested namespaces, and puts processes into their mounts. What has been done for an earlier layout stays.
+    /// Creates nested namespaces and moves stubs into their mount namespaces. Work done for an earlier layout is
+    /// reused.
     fn make_namespaces(&mut self, namespaces: &Namespaces) -> Result<()> {
         let stubs = &self.stubs;
         self.nested
@@ -192,24 +194,25 @@ impl Target {
         Ok(())
     }
 
-    /// Makes the processes that are new, and the sessions that those make which are there.
+    /// Creates stubs for new processes, and new sessions for existing stubs.
     fn make_processes(&mut self, layout: &Layout) -> Result<()> {
         let mut wanted: Vec<Born> = Vec::with_capacity(layout.processes.len());
         for next in &layout.processes {
             let session = match next.session {
-                // From a source that doesn't tell: as it was, or as its parent's, or the image will say otherwise.
+                // Older sources don't report sessions. Assume the last known one or the parent's; the image corrects a
+                // wrong guess.
                 0 => {
                     let known = self.sessions.get(&next.process).or_else(|| self.sessions.get(&next.parent));
                     known.copied().unwrap_or(next.process)
                 }
-                // It may have made one since the offer.
+                // The process may have called setsid(2) since the offer.
                 told => told,
             };
             self.sessions.insert(next.process, session);
             wanted.push(Born { process: next.process, parent: next.parent, session });
         }
         for &Zombie { process, parent, session, .. } in &layout.zombies {
-            // The PID of a leader whose session exists already can't be had any more.
+            // A PID can't be allocated while an existing session uses it as its ID.
             let is_taken = self.stubs.contains(process) || self.stubs.member_of(process).is_some();
             if !is_taken && layout.process(process).is_none() && (parent == INIT || layout.process(parent).is_some()) {
                 self.zombies.insert(process);
@@ -238,7 +241,7 @@ impl Target {
                     process
                 }
             };
-            // Before it has children, which are born with its terminal.
+            // Set the controlling terminal before forking children, which inherit it.
             if let Some(&number) = terminals.get(&process) {
                 self.control(process, number)?;
             }
@@ -248,7 +251,7 @@ impl Target {
                 return Err(Error::Image(format!("process {} was made before its parent had memory", next.process)));
             }
         }
-        // Who has been there before may have got one since.
+        // Existing stubs may have acquired a controlling terminal since the last layout.
         for (&process, &number) in &terminals {
             self.control(process, number)?;
         }
@@ -265,7 +268,7 @@ impl Target {
         }
     }
 
-    /// Has a process, if it is there already, make a session of its own, unless it has.
+    /// Makes a stub a session leader, if it exists and isn't one yet.
     fn lead_session(&mut self, process: u32) -> Result<()> {
         if !self.stubs.contains(process) {
             return Ok(());
@@ -281,13 +284,14 @@ impl Target {
         Ok(())
     }
 
-    /// Fills in memory.
+    /// Writes pages into a stub's memory.
     pub fn pages(&mut self, process: u32, address: u64, data: &[u8]) -> Result<()> {
         self.filler.pages(process, address, data).map_err(memory_error("filling in the job's memory"))
     }
 
-    /// Puts the caller's descriptors for a preview's slots, in that order, where the preview saw them, and makes the epoll instances
-    /// that watch them. The descriptors must be non-blocking. What can't go there is left out: see [`Target::early_keys`].
+    /// Installs the caller's file descriptors, one per slot of the preview, at the fd numbers in the preview, and
+    /// creates the epoll instances that watch them. They must be non-blocking. Descriptors that can't be installed are
+    /// skipped: see [`Target::early_keys`].
     pub fn place_early(&mut self, preview: &Preview, descriptors: &[OwnedFd]) -> Result<()> {
         let process = preview.process;
         if !self.stubs.contains(process) {
@@ -302,32 +306,33 @@ impl Target {
             .map_err(|error| Error::process(process, "placing descriptors in it", error))
     }
 
-    /// Whether the source sends memory that processes share since a fork once, if it is asked to.
+    /// Whether the source supports [`crate::Source::share_memory`].
     pub fn expects_shared_memory(&self) -> bool {
         self.expects_shared_memory
     }
 
-    /// Whether the source sends files of `/dev/shm` before the freeze, if it is asked to.
+    /// Whether the source supports [`crate::Source::early_files`].
     pub fn expects_early_files(&self) -> bool {
         self.expects_early_files
     }
 
-    /// Makes files in memory that the source has sent before the freeze.
+    /// Creates the tmpfs files in a message from [`crate::Source::early_files`].
     pub fn take_early_files(&mut self, message: &[u8]) -> Result<()> {
         self.tmpfs.take_early(message, |(device, inode)| self.filler.object(device, inode).is_some())
     }
 
-    /// What is placed already and need not be given to [`Target::restore`].
+    /// The file descriptors that are already installed, and that [`Target::restore`] therefore won't request.
     pub fn early_keys(&self) -> HashSet<ExternalKey> {
         self.early.slots.values().copied().collect()
     }
 
-    /// Of what was placed early, keeps only the sockets that the caller still has in mind.
+    /// Discards the descriptors from [`Target::place_early`] for which `is_kept` is false.
     pub fn keep_early(&mut self, is_kept: impl Fn(ExternalKey) -> bool) {
         self.early.slots.retain(|_, key| is_kept(*key));
     }
 
-    /// Everything else; after it the tree is complete and stands still. The job's files must be final by now.
+    /// Restores all state other than memory contents, and leaves the processes stopped. The job's files must be final
+    /// by now.
     pub fn restore(
         &mut self,
         mut image: TreeImage,
@@ -341,13 +346,13 @@ impl Target {
         }
         let first = image.first()?;
         early_threads::keep_fitting(&mut self.stubs, &image)?;
-        // Nested mounts may be made of what is in there.
+        // The tmpfs files come first, because nested namespaces may bind-mount them.
         self.tmpfs.restore(&image.shm, &image.tmpfs)?;
         self.stubs.expect(&image.layout.namespaces);
         self.make_namespaces(&image.layout.namespaces)?;
         self.filler.map_deferred(&mut self.stubs).map_err(memory_error("mapping the job's files"))?;
         for (process, live) in alive(&image) {
-            // A new program or a new parent makes it SIGCHLD.
+            // execve(2) and reparenting reset the exit signal to SIGCHLD.
             let made = self.exit_signals.get(&process.process);
             if made.is_some_and(|made| ![libc::SIGCHLD, process.exit_signal].contains(made)) {
                 return Err(Error::rejected(
@@ -373,7 +378,7 @@ impl Target {
         self.set_sessions_and_groups(&image)?;
 
         let descriptors = std::mem::take(&mut image.descriptors);
-        // Those that have exited as well: another process may have a pidfd of them.
+        // Zombies are included: another process may hold a pidfd for one.
         let listed = self.listed(&image)?;
         let job = descriptors::Job { init: self.stubs.inside.init, processes: &listed };
         let loggers = descriptors::reconnect_loggers(&descriptors, &job, &mut self.stubs)?;
@@ -419,7 +424,7 @@ impl Target {
         numbers.map(|process| Ok(descriptors::Process { process, pid: self.stubs.get(process)?.pid })).collect()
     }
 
-    /// Processes that ended before the dump have to be there for their parents, and for sessions and groups.
+    /// Creates stubs for zombies, and placeholders for exited processes whose PIDs are still referenced.
     fn make_ended(&mut self, image: &TreeImage) -> Result<()> {
         for process in &image.processes {
             if self.stubs.contains(process.process) {
@@ -428,7 +433,7 @@ impl Target {
             if matches!(process.state, ProcessState::Alive(_)) {
                 return Err(Error::Image(format!("process {} has no memory", process.process)));
             }
-            // It led a session when its stub was killed, and the session keeps its PID in use.
+            // The process led a session when its stub was killed, and that session keeps its PID in use.
             if self.stubs.member_of(process.process).is_some() {
                 return Err(Error::rejected(
                     process.process,
@@ -437,7 +442,7 @@ impl Target {
             }
             self.stubs.create(process.process, process.parent, process.session, process.exit_signal)?;
         }
-        // A browser's sandbox has the directory in /proc of somebody who has ended as its root, which nobody can use.
+        // Browser sandboxes chroot into the /proc directory of a process that then exits, to get an empty root.
         for process in &image.processes {
             let ProcessState::Alive(live) = &process.state else { continue };
             for path in [&live.root_directory, &live.directory] {
@@ -450,10 +455,10 @@ impl Target {
                 }
             }
         }
-        // A group outlives its leader; it is made anew by somebody with the leader's number. That of a session's leader, in
-        // which everybody is born, need not be.
+        // A process group outlives its leader, so a placeholder with the leader's PID recreates it. A session leader's
+        // group needs no placeholder, because the session's members inherit it.
         for process in &image.processes {
-            // A terminal's foreground may have ended as a whole.
+            // All processes of a terminal's foreground group may have exited.
             let foreground = process.terminal.map_or(0, |terminal| terminal.foreground);
             if foreground > 1 && !self.stubs.contains(foreground) && self.stubs.member_of(foreground).is_none() {
                 self.stubs.create(foreground, 1, process.session, 0)?;
@@ -479,7 +484,7 @@ impl Target {
             }
             self.lead_session(process.process)?;
         }
-        // Leaders first: a group has to be there to be joined.
+        // Leaders come first: a group must exist before it can be joined.
         let foreground = |process: &ProcessImage| process.terminal.map_or(0, |terminal| terminal.foreground);
         let is_leader = |number: &u32| {
             let mut processes = image.processes.iter();
@@ -513,15 +518,15 @@ impl Target {
     fn group_of(&mut self, process: u32) -> Result<u32> {
         let outside = sys::process::group(self.stubs.get(process)?.pid);
         let inside = &self.stubs.inside;
-        // Only /proc knows the number of a group whose leader has gone.
+        // Only /proc can translate the ID of a group whose leader has exited.
         let group = outside.and_then(|group| inside.pids.inside(group));
         let group = group.or_else(|_| inside.proc.stat(Place::Process(process)).map(|stat| stat.group));
         group.map_err(|error| Error::process(process, "reading its stat", error))
     }
 
-    /// Ends what had ended, and what was made for sessions and groups only.
+    /// Turns the stubs of zombies into zombies, and kills the placeholders.
     fn end_ended(&mut self, image: &TreeImage) -> Result<()> {
-        // Children first, or they would be handed to another parent.
+        // Children exit first, or they would be reparented.
         for process in image.processes.iter().rev() {
             if let ProcessState::Zombie { status } = process.state
                 && let Some(stub) = self.stubs.remove(process.process)
@@ -537,7 +542,7 @@ impl Target {
         Ok(())
     }
 
-    /// The same for nested PID namespaces, as far as living processes tell.
+    /// Sets `ns_last_pid` of each nested PID namespace to the highest ID in use there.
     fn set_last_numbers(&self, image: &TreeImage) {
         let mut last: HashMap<u64, u32> = HashMap::new();
         for member in &image.layout.namespaces.members {
@@ -552,7 +557,7 @@ impl Target {
                 last.entry(level.namespace).and_modify(|last| *last = highest.max(*last)).or_insert(highest);
             }
         }
-        // Those further out come later: each new number takes one of all that are around.
+        // Outer namespaces come last: allocating a PID in an inner one also allocates one in each ancestor.
         let depth = |namespace: u64| {
             let levels = image.layout.namespaces.members.iter().map(|member| &member.levels);
             levels.filter_map(|levels| levels.iter().position(|level| level.namespace == namespace)).next()
@@ -561,14 +566,14 @@ impl Target {
         sys::sort::by_key(&mut last, |(namespace, _)| std::cmp::Reverse(depth(*namespace)));
         for (namespace, number) in last {
             let said = self.stubs.pid_namespace(namespace);
-            // In one whose first process has ended there will be nobody.
+            // This fails if the namespace's init has exited, but then no further PID can be allocated.
             if let Err(error) = said.and_then(|namespace| sys::aside::set_last_pid(namespace.as_fd(), number)) {
                 tracing::debug!(%error, "a PID namespace counts from another number on");
             }
         }
     }
 
-    /// The next number given to a process is the one that would have been next at the source.
+    /// Sets `ns_last_pid`, so that PID allocation continues where it stopped on the source.
     fn set_last_pid(&mut self, last: u32) -> Result<()> {
         let mut tape = Tape::new();
         let path = tape.string(b"/proc/sys/kernel/ns_last_pid");
@@ -581,18 +586,20 @@ impl Target {
         self.stubs.run_on_init(&tape)
     }
 
-    /// Lets the tree run. From here on its instructions execute.
+    /// Calls [`Target::complete`] and resumes the job.
     pub fn run(self) -> Result<()> {
         self.complete()?.run()
     }
 
-    /// Does the last work on the tree. Whatever fails here leaves nothing, and no instruction of the tree has run.
+    /// Performs the last steps of the restore. On failure the processes are killed before any of the job's code has
+    /// run.
     pub fn complete(mut self) -> Result<CompleteTree> {
         let Some(Ready { image, first, mut restorer }) = self.ready.take() else {
             return Err(Error::Image("it wasn't restored".into()));
         };
         let socket_names = restorer.finish_revocably(&mut self.stubs)?;
-        // Children first: that they stop may be what their parents have been told before. Those in between go together.
+        // Children come first, because a parent has to consume a stopped child's notification. Processes between two
+        // stopped ones form a batch.
         let mut living: Vec<_> = alive(&image).collect();
         living.reverse();
         for some in living.split_inclusive(|(_, live)| live.stopped_by.is_some()) {
@@ -603,28 +610,29 @@ impl Target {
     }
 }
 
-/// A tree that only has to be let go. Dropping it kills it.
+/// A fully restored process tree that is ready to resume. Dropping it kills the processes.
 #[derive(Debug)]
 pub struct CompleteTree {
     target: Target,
     image: TreeImage,
-    /// The source needs them again if the tree never runs.
+    /// Unix socket paths taken over from the source, which needs them back if the job never runs on the target.
     socket_names: Scratches,
 }
 
 impl CompleteTree {
-    /// Lets the tree run. From here on its instructions execute.
+    /// Resumes the job.
     pub fn run(self) -> Result<()> {
         let CompleteTree { mut target, image, mut socket_names } = self;
         socket_names.keep();
-        // A thread that waits for a futex has nothing to do until another wakes it, and there may be thousands.
+        // Threads in a futex wait are resumed last: they are idle until woken, and there may be thousands.
         let (mut first, mut waiting) = (Vec::new(), Vec::new());
         let waits = |thread: &mut Stopped| thread.registers().is_ok_and(|all| all.call() == Some(libc::SYS_futex));
         for (process, _) in alive(&image) {
             let Some(Stub { process, mut leader, threads, .. }) = target.stubs.remove(process.process) else {
                 continue;
             };
-            // The leader goes before or after all others: if they end their process, it can only be collected last.
+            // The main thread is resumed before or after all others: if they exit the process, it can only be reaped
+            // last.
             let at = if waits(&mut leader) { threads.len() } else { 0 };
             let mut threads = Vec::from_iter(threads.into_values());
             threads.insert(at, leader);
@@ -633,7 +641,7 @@ impl CompleteTree {
             }
         }
         for (process, thread) in first.into_iter().chain(waiting) {
-            // Others of the job run already: what they did may have been to end this one.
+            // ESRCH is ignored: a thread that was already resumed may have killed this one.
             if let Err(error) = thread.release()
                 && error.raw_os_error() != Some(libc::ESRCH)
             {
@@ -646,7 +654,7 @@ impl CompleteTree {
 }
 
 impl Target {
-    /// Makes processes ready to run, or stops them again.
+    /// Prepares processes to resume, and stops those again that a signal had stopped on the source.
     fn complete_processes(&mut self, image: &TreeImage, processes: &[(&ProcessImage, &LiveProcess)]) -> Result<()> {
         let numbered: Vec<_> = processes.iter().map(|(process, live)| (process.process, *live)).collect();
         restore::start_clocks(&mut self.stubs, &numbered, image.clocks)?;
@@ -672,7 +680,7 @@ impl Target {
         Ok(())
     }
 
-    /// Stops a process, of which its parent, which stands still, isn't told.
+    /// Stops a process and consumes the notification in its parent, which had already collected it on the source.
     fn stop_unnoticed(&mut self, image: &ProcessImage) -> Result<()> {
         let number = self.stubs.number_for(image.parent, image.process);
         let stub = self.stubs.get(image.process)?;
@@ -685,7 +693,7 @@ impl Target {
             let mut tape = Tape::new();
             let options = libc::WSTOPPED | libc::WNOHANG;
             tape.syscall(libc::SYS_waitid, &[libc::P_PID.into(), number.into(), 0.into(), options.into(), 0.into()]);
-            // The SIGCHLD goes with those that the restore has left.
+            // The SIGCHLD is discarded with the other signals that the restore caused.
             self.stubs.get(image.parent)?.run(&tape, "collecting the stop of a child")?;
         }
         Ok(())

@@ -1,11 +1,12 @@
-//! What waits in a terminal.
+//! Dumps and restores the data queued in a pseudo-terminal.
 //!
-//! The kernel shows it to nobody but who reads it. So while everybody stands still it is read, and put back at once; at the target
-//! it is put into the new terminal in the same way. The modes are others meanwhile, under which what goes in stays what it is.
+//! The kernel offers no way to peek at this data. So while the job is frozen it is read and immediately written back,
+//! and the target writes it into the new terminal in the same way. Meanwhile the terminal is set to modes that don't
+//! alter the data.
 //!
-//! In canonical mode lines that are complete are read one by one, since only that tells where they end: a line may be ended by an end of
-//! file, which isn't among its bytes. The line that is being typed is read after the mode was left, and typed again after that was
-//! entered.
+//! In canonical mode, complete lines are read one at a time, because only that reveals their boundaries: a line may end
+//! with an EOF character, which isn't among its bytes. The incomplete line is read after leaving canonical mode, and
+//! retyped after entering it again.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -20,30 +21,33 @@ use super::{Line, QueuedData, Stop};
 const START: u8 = 0x11;
 const STOP: u8 = 0x13;
 const END_OF_FILE: u8 = 0x04;
-/// So many bytes that were read of a terminal's input find room in it again.
+/// The capacity of the line discipline's input buffer.
 const CAPACITY: usize = 4095;
-/// What an end that isn't read has no room for, the kernel keeps in blocks, each for at most twice as many bytes (`TTY_BUFFER_PAGE`).
+/// The kernel queues data that the reader has no room for in flip buffers ("blocks"), which hold up to twice this size
+/// (`TTY_BUFFER_PAGE`).
 const BLOCK: usize = 1792;
-/// The same for the smallest blocks. Once made, they are had again however much is kept.
+/// The corresponding size for the smallest blocks. The kernel reuses freed ones regardless of the memory limit.
 const SMALL_BLOCK: usize = 256;
-/// New blocks are made until there are some for twice as many bytes (`tty_buffer_set_limit` for pseudo-terminals).
+/// The memory limit of a pseudo-terminal (`tty_buffer_set_limit`). Blocks are allocated until they hold twice as many
+/// bytes.
 const LIMIT: usize = 8192;
-/// So many bytes are put into small blocks at first, for the last large one to be made when the limit is just reached.
+/// The bytes written to small blocks first, so that the last large block is allocated just as the limit is reached.
 const FIRST: usize = 2 * (LIMIT % BLOCK);
-/// What all small blocks hold that were ever made, beside the first.
+/// The capacity of all small blocks that can be allocated, minus [`FIRST`].
 const SMALL_BLOCKS: usize = 2 * (LIMIT + SMALL_BLOCK) - FIRST;
-/// How long to wait for the kernel to pass on what was written, and how long between two looks. A thread of the kernel does it, which on
-/// a busy machine waits for a processor for a good part of a second; nothing tells when it is done, and there always is room in the end.
+/// The timeout and polling interval when waiting for the kernel to deliver written data. A kernel worker does that, and
+/// on a busy node it can be delayed by most of a second. There is no completion signal, but space always becomes
+/// available.
 const PATIENCE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// Both ends of a terminal of which nobody else makes use now.
+/// Both ends of a pseudo-terminal that no running process is using.
 pub(crate) struct PtyPair<'a> {
     /// The master, not in packet mode.
     pub master: BorrowedFd<'a>,
-    /// An open slave that doesn't wait.
+    /// A non-blocking slave.
     pub slave: BorrowedFd<'a>,
-    /// The modes it is to have afterwards.
+    /// The modes to leave the terminal in.
     pub modes: Modes,
 }
 
@@ -60,14 +64,14 @@ fn is_readable(fd: BorrowedFd<'_>) -> io::Result<bool> {
 }
 
 impl PtyPair<'_> {
-    /// Nothing that goes in is changed or has an effect, and all can be read at once.
+    /// Raw modes, in which no input is translated or interpreted.
     fn plain(&self) -> Modes {
         let mut characters = [0; 19];
         characters[libc::VMIN] = 1;
         Modes { input: 0, output: 0, local: self.modes.local & libc::EXTPROC, characters, ..self.modes }
     }
 
-    /// The same but for lines, which end as they would.
+    /// Like [`Self::plain`], but canonical and with the terminal's line delimiters.
     fn by_lines(&self) -> Modes {
         let mut modes = Modes { local: libc::ICANON, ..self.plain() };
         for character in [libc::VEOL, libc::VEOL2] {
@@ -76,14 +80,14 @@ impl PtyPair<'_> {
         modes
     }
 
-    /// The terminal's own modes with one more character.
+    /// The terminal's own modes, with IXON and this flow control character.
     fn with_flow(&self, character: usize, byte: u8) -> Modes {
         let mut modes = Modes { input: self.modes.input | libc::IXON, ..self.modes };
         modes.characters[character] = byte;
         modes
     }
 
-    /// Takes all out and adds it to what is known. What is known is right also when this fails.
+    /// Drains the terminal into `waiting`. Even after an error, `waiting` holds everything that was removed.
     pub fn take(&self, waiting: &mut QueuedData) -> io::Result<()> {
         self.take_output(waiting)?;
         if !is_writable(self.slave)? {
@@ -95,7 +99,7 @@ impl PtyPair<'_> {
             tty::set_output_stopped(self.master, false)?;
             waiting.master_stopped = true;
         }
-        // Echoes of what was typed found room now.
+        // Pending echoes have been flushed to the output meanwhile.
         self.take_output(waiting)
     }
 
@@ -108,7 +112,7 @@ impl PtyPair<'_> {
         Ok(())
     }
 
-    /// Lets stopped output go on, and notes what it was stopped by.
+    /// Restarts stopped output, and records how it was stopped.
     fn start(&self, waiting: &mut QueuedData) -> io::Result<()> {
         tty::set_modes(self.slave, &self.with_flow(libc::VSTART, START))?;
         tty::type_byte(self.slave, START)?;
@@ -133,7 +137,7 @@ impl PtyPair<'_> {
             }
         }
         tty::set_modes(self.slave, &self.plain())?;
-        // What is there by now went through the terminal's modes; what comes after it had no room and did not.
+        // The bytes that are readable now were processed by the line discipline; later ones were still in flip buffers.
         let mut seen = fds::bytes_waiting(self.slave)?;
         loop {
             let length = match fds::read(self.slave, &mut buffer) {
@@ -148,7 +152,7 @@ impl PtyPair<'_> {
         }
     }
 
-    /// Puts all in, and gives the terminal its modes.
+    /// Queues the data in the terminal, and restores its modes.
     pub fn put(&self, waiting: &QueuedData) -> io::Result<()> {
         tty::set_modes(self.slave, &self.plain())?;
         write_all(self.slave, self.master, &waiting.output, CAPACITY)?;
@@ -174,7 +178,7 @@ impl PtyPair<'_> {
         Ok(())
     }
 
-    /// Types all input. Returns what can only be written to the master, when the terminal has its own modes again.
+    /// Injects the input. Returns the excess, which has to be written to the master after the modes are restored.
     fn put_input(&self, waiting: &QueuedData) -> io::Result<Vec<u8>> {
         let mut room = CAPACITY;
         let mut late = Vec::new();
@@ -204,8 +208,8 @@ impl PtyPair<'_> {
     }
 }
 
-/// Writes to one end while nobody reads the other, which takes so many bytes at once. The rest is kept between them, where as much has
-/// room as any writer had found there.
+/// Writes to one end while the other isn't being read. The other end accepts `taken` bytes. The rest stays in flip
+/// buffers, which are filled so that they hold as much as any write pattern could have queued.
 fn write_all(to: BorrowedFd<'_>, other: BorrowedFd<'_>, data: &[u8], taken: usize) -> io::Result<()> {
     let (taken, mut kept) = data.split_at(taken.min(data.len()));
     if kept.len() > LIMIT {
@@ -223,9 +227,9 @@ fn write_all(to: BorrowedFd<'_>, other: BorrowedFd<'_>, data: &[u8], taken: usiz
     write_pieces(to, kept, SMALL_BLOCK)
 }
 
-/// Has the kernel make as many small blocks as it ever does, and leave none half full.
+/// Makes the kernel allocate the maximum number of small blocks, all of them empty.
 fn make_small_blocks(to: BorrowedFd<'_>, other: BorrowedFd<'_>, is_empty: bool) -> io::Result<()> {
-    // What is in use at first may be large.
+    // Two passes, because the block in use at the start may be a large one.
     for _ in 0..2 {
         while write_piece(to, &[0; SMALL_BLOCK])? > 0 {}
         tty::discard_output(to)?;
@@ -236,11 +240,11 @@ fn make_small_blocks(to: BorrowedFd<'_>, other: BorrowedFd<'_>, is_empty: bool) 
     Ok(())
 }
 
-/// Writes all in pieces of this size, each for a block or the half of one.
+/// Writes all data in pieces of this size, each of which fills a block or half of one.
 fn write_pieces(to: BorrowedFd<'_>, mut data: &[u8], size: usize) -> io::Result<()> {
     while !data.is_empty() {
         let mut written = 0;
-        // The kernel may yet have to let go of a block whose content was passed on.
+        // The kernel may not have freed a delivered block yet.
         until(data.len(), || {
             written = write_piece(to, &data[..data.len().min(size)])?;
             Ok(written > 0)
@@ -250,7 +254,7 @@ fn write_pieces(to: BorrowedFd<'_>, mut data: &[u8], size: usize) -> io::Result<
     Ok(())
 }
 
-/// Writes what has room. Returns how much that was.
+/// Writes without blocking, and returns the number of bytes written.
 fn write_piece(to: BorrowedFd<'_>, piece: &[u8]) -> io::Result<usize> {
     match fds::write(to, piece) {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(0),
@@ -258,7 +262,7 @@ fn write_piece(to: BorrowedFd<'_>, piece: &[u8]) -> io::Result<usize> {
     }
 }
 
-/// Gives the kernel time until this holds. So many bytes wait for it.
+/// Polls until `holds` is true. `length` is the number of unwritten bytes, for the error message.
 fn until(length: usize, mut holds: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
     let begun = Instant::now();
     while !holds()? {

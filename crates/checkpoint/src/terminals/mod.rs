@@ -1,16 +1,16 @@
-//! Pseudo-terminals, and whom they control.
+//! Pseudo-terminals and controlling terminals.
 //!
-//! A job has a `/dev/pts` of its own, so that its terminals have the same numbers wherever it is. Both ends of one are in the job: a
-//! server of terminals (sshd, tmux) has the master, programs have the slave. One that was hung up, since its master is closed, is made
-//! and hung up again.
+//! A job has its own `/dev/pts`, so that its terminals keep their numbers on every node. Both ends of a terminal are in
+//! the job: a server such as sshd or tmux holds the master, and programs hold the slave. A terminal whose master was
+//! closed is recreated and hung up again.
 //!
-//! | module | what |
+//! | module | content |
 //! | --- | --- |
-//! | `content` | what waits in a terminal: taken out and put back, for the kernel has no way to look at it |
-//! | `restore` | terminals made anew, as controlling ones too |
+//! | `content` | dumps and restores queued data |
+//! | `restore` | recreates terminals, including controlling ones |
 //!
-//! Left behind: the column that the kernel believes the cursor is in (for erasing a tab while a line is edited), whether a ^V has just
-//! been typed, and echoes that wait behind a full master.
+//! Not migrated: the kernel's cursor column (used to erase a tab during line editing), a pending literal-next character
+//! (^V), and echoes that are queued behind a full master.
 
 pub(crate) mod content;
 mod restore;
@@ -31,11 +31,9 @@ use sys::{Pid, fds, libc, namespaces, tty};
 
 pub(crate) use restore::Terminals;
 
-/// Where they are.
 const PLACE: &str = "/dev/pts";
-/// What makes one.
 const MAKER: &str = "/dev/ptmx";
-/// Its own node for that.
+/// The multiplexer node of the job's devpts instance.
 const OWN_MAKER: &str = "/dev/pts/ptmx";
 /// Major device number of slaves; the minor one is the terminal's number.
 const SLAVES: u32 = 136;
@@ -43,45 +41,45 @@ const SLAVES: u32 = 136;
 /// A pseudo-terminal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TerminalImage {
-    /// Its number; `None` when nobody can tell any more.
+    /// Its number; `None` if that can no longer be determined.
     pub number: Option<u32>,
     /// `None` when it was hung up.
     pub live: Option<LiveTerminal>,
 }
 
-/// One that works.
+/// A terminal that hasn't been hung up.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LiveTerminal {
-    /// The session that it controls, as the job numbers it.
+    /// The job's ID of the session that it is the controlling terminal of.
     pub session: Option<u32>,
-    /// Modes.
+    /// Its termios settings.
     pub modes: Modes,
-    /// Size.
+    /// Its window size.
     pub window: Window,
-    /// The slave can't be opened.
+    /// The slave is locked (TIOCSPTLCK).
     pub locked: bool,
     /// The master is in packet mode.
     pub packet: bool,
-    /// It can't be opened once more.
+    /// It is in exclusive mode (TIOCEXCL).
     pub exclusive: bool,
     /// Permissions of the slave.
     pub mode: u32,
     /// Owner and group of the slave.
     pub owner: (u32, u32),
-    /// What waits in it.
+    /// Its queued input and output.
     pub waiting: QueuedData,
 }
 
-/// What waits in a terminal.
+/// The unread input and output of a terminal.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueuedData {
-    /// Lines that a reader of the slave gets one by one (canonical mode).
+    /// The complete input lines, in canonical mode.
     pub lines: Vec<Line>,
-    /// What comes after: the line that is being typed, or in other modes all that can be read.
+    /// In canonical mode the incomplete input line; otherwise all readable input.
     pub rest: ByteBuf,
-    /// What was written to the master and found no room behind that.
+    /// Input that was written to the master, but that the line discipline had no room for yet.
     pub unseen: ByteBuf,
-    /// What a reader of the master gets.
+    /// Output that hasn't been read from the master.
     pub output: ByteBuf,
     /// The slave's output was stopped.
     pub stopped: Option<Stop>,
@@ -89,21 +87,21 @@ pub struct QueuedData {
     pub master_stopped: bool,
 }
 
-/// A line.
+/// A complete input line.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Line {
-    /// What is read of it, with what ended it unless that was an end of file.
+    /// Its bytes, including the delimiter unless that was EOF.
     pub data: ByteBuf,
     /// It was ended by an end of file (^D).
     pub ended: bool,
 }
 
-/// What stopped a terminal's output.
+/// How a terminal's output was stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stop {
-    /// The character for that (^S).
+    /// By the STOP character (^S).
     Character,
-    /// tcflow(3).
+    /// By tcflow(3).
     Call,
 }
 
@@ -155,7 +153,7 @@ pub(crate) fn device(init: Pid) -> Option<u64> {
     (nodes != Some(own)).then_some(own)
 }
 
-/// Gives the calling process's mount namespace terminals of its own. Does nothing on a machine without any.
+/// Mounts a private `/dev/pts` in the caller's mount namespace. Does nothing if the node has no such directory.
 pub(crate) fn mount() -> io::Result<()> {
     let place = Path::new(PLACE);
     if !place.is_dir() {
@@ -163,13 +161,13 @@ pub(crate) fn mount() -> io::Result<()> {
     }
     namespaces::mount_terminals(place)?;
     match Path::new(MAKER).symlink_metadata() {
-        // A link leads to the new one already.
+        // A symbolic link already resolves to the new instance.
         Ok(metadata) if !metadata.is_symlink() => namespaces::mount_over(Path::new(OWN_MAKER), Path::new(MAKER)),
         _ => Ok(()),
     }
 }
 
-/// Flags for opening an end without more effect than that.
+/// The flags for opening a terminal without side effects.
 fn quiet(flags: i32) -> i32 {
     flags & (libc::O_ACCMODE | libc::O_NONBLOCK) | libc::O_NOCTTY
 }

@@ -1,8 +1,9 @@
-//! Terminals made anew.
+//! Recreates pseudo-terminals on the target.
 //!
-//! A fresh `/dev/pts` gives numbers from 0 on, so those that the image leaves out are made too, and closed at the end. Only the leader of a
-//! session can take a controlling terminal, and those who are born afterwards have it with it: so terminals of sessions are made as soon as
-//! a layout tells of them, and get all else in the freeze.
+//! A new `/dev/pts` allocates numbers from 0, so terminals are also created for gaps in the numbering, and closed at
+//! the end. Only a session leader can acquire a controlling terminal, and only children forked afterwards inherit it.
+//! Controlling terminals are therefore created as soon as a layout names them, and the rest of their state is restored
+//! during the pause.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
@@ -23,13 +24,13 @@ use crate::obstacles::cause::{Cause, ProcessAttribute};
 use crate::process::stubs::Stubs;
 use crate::sandbox::INIT;
 
-/// The terminals of a tree under construction.
+/// The terminals of a job that is being restored.
 #[derive(Debug)]
 pub(crate) struct Terminals {
     init: Pid,
     /// Masters, by number.
     masters: BTreeMap<u32, OwnedFd>,
-    /// What controls each session, by its leader.
+    /// The number of each session's controlling terminal, by the leader's PID.
     controlling: BTreeMap<u32, u32>,
 }
 
@@ -45,12 +46,12 @@ impl Terminals {
         Terminals { init, masters: BTreeMap::new(), controlling: BTreeMap::new() }
     }
 
-    /// A process is gone.
+    /// Forgets a stub that was killed.
     pub fn forget(&mut self, process: u32) {
         self.controlling.remove(&process);
     }
 
-    /// Makes terminals until there is this one, or one more without a number.
+    /// Creates terminals until the one with this number exists; for `None`, creates one with any number.
     fn make(&mut self, number: Option<u32>) -> Result<u32> {
         if let Some(number) = number.filter(|number| self.masters.contains_key(number)) {
             return Ok(number);
@@ -89,13 +90,13 @@ impl Terminals {
         let number = self.make(Some(number))?;
         let slave = tty::open_slave(self.master(number)?.as_fd(), libc::O_RDWR | libc::O_NOCTTY);
         let slave = slave.map_err(failed("opening a terminal"))?;
-        // The second argument only matters to root: never to take it from another session.
+        // The argument 0 means: never steal the terminal from another session.
         ask(leader, stubs, &slave, &[libc::TIOCSCTTY.into(), 0.into()], "taking its controlling terminal")?;
         self.controlling.insert(leader, number);
         Ok(())
     }
 
-    /// Makes all terminals what they were, and opens their ends.
+    /// Restores all terminals, and opens their ends.
     pub fn restore(
         mut self,
         processes: &[ProcessImage],
@@ -104,7 +105,7 @@ impl Terminals {
     ) -> Result<Opened> {
         let images = &descriptors.terminals;
         let mut numbers = vec![0; images.len()];
-        // Those that may have any number come after those that may not.
+        // Terminals with a fixed number come first.
         let (fixed, any): (Vec<usize>, Vec<usize>) =
             (0..images.len()).partition(|&index| images[index].number.is_some());
         for index in fixed.into_iter().chain(any) {
@@ -141,7 +142,7 @@ impl Terminals {
         Ok(opened)
     }
 
-    /// Gives a terminal its modes and what waits in it. Returns a slave of ours.
+    /// Restores a terminal's modes and queued data. Returns a descriptor for its slave.
     fn settle(&self, image: &TerminalImage, number: u32) -> Result<OwnedFd> {
         let master = self.master(number)?.as_fd();
         let slave = tty::open_slave(master, libc::O_RDWR | libc::O_NOCTTY | libc::O_NONBLOCK);
@@ -154,7 +155,7 @@ impl Terminals {
         Ok(slave)
     }
 
-    /// Opens an end, or takes one that is open.
+    /// Opens or duplicates one end of a terminal.
     fn open(
         &self,
         file: &OpenFile,
@@ -174,7 +175,8 @@ impl Terminals {
                     is_alive && process.terminal.is_some_and(|terminal| terminal.number == number)
                 };
                 let Some(process) = processes.iter().find(has_it) else {
-                    // Hung up, or nobody's: it can't be told from the terminal itself but by its name.
+                    // The terminal was hung up or controls no process. Opening the slave differs from /dev/tty only in
+                    // the name.
                     return tty::open_slave(master.as_fd(), quiet(file.flags)).map_err(failed("opening a terminal"));
                 };
                 return open_controlling(process.process, file.flags, stubs);
@@ -184,7 +186,7 @@ impl Terminals {
     }
 
     fn set_foreground(&self, leader: u32, number: u32, group: u32, stubs: &mut Stubs) -> Result<()> {
-        // One without members may have given its number to somebody else.
+        // A process group without members no longer exists, and its ID may have been reused.
         let is_there = stubs.inside.proc.stat(Place::Process(group)).is_ok_and(|stat| stat.group == group)
             || stubs
                 .numbers()
@@ -205,7 +207,7 @@ impl Terminals {
     }
 }
 
-/// Has a process make a call on a terminal.
+/// Has a stub call ioctl(2) on a terminal.
 fn ask(
     process: u32,
     stubs: &mut Stubs,
@@ -222,7 +224,8 @@ fn ask(
     Ok(())
 }
 
-/// Whether a process has the terminal that it had. One that gave up its session's does so again.
+/// Checks a stub's controlling terminal against the image. A process that had detached from its session's terminal
+/// detaches again.
 fn check(image: &ProcessImage, stubs: &mut Stubs) -> Result<()> {
     let process = image.process;
     let stat = stubs.inside.proc.stat(Place::Process(process));
@@ -256,7 +259,7 @@ fn open_controlling(process: u32, flags: i32, stubs: &mut Stubs) -> Result<Owned
     Ok(fetched)
 }
 
-/// What would be in the way before.
+/// Applies the permissions, locks and packet mode, which would have obstructed the earlier steps.
 fn finish(live: &LiveTerminal, master: &OwnedFd, slave: &OwnedFd) -> std::io::Result<()> {
     let slave = slave.as_fd();
     fds::set_owner(slave, live.owner.0, live.owner.1)?;

@@ -1,4 +1,4 @@
-//! The job's file systems in memory at the source.
+//! Checks, offers and dumps the job's tmpfs mounts on the source.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -25,20 +25,21 @@ use crate::preflight::offer::{Offer, OfferedTmpfs};
 use crate::sandbox::INIT;
 use crate::sandbox::mount::TMPFS_RESERVED_INODES;
 
-/// Mode of `/dev/shm` itself.
+/// The default mode of `/dev/shm`.
 const SHM_MODE: u32 = 0o1777;
-/// The most in small files of `/dev/shm` that no process maps, in bytes: they are read in the pause, and may be held in memory.
+/// The limit on the total size of small unmapped files in `/dev/shm`, which are read during the pause and may be held
+/// in memory.
 const SHM_UNMAPPED_BYTES: u64 = 64 << 20;
-/// The same for all other tmpfs together.
+/// The corresponding limit for all other tmpfs mounts together.
 const UNMAPPED_BYTES: u64 = 256 << 20;
-/// So many inode numbers of a tmpfs are in an offer.
+/// The maximum number of inode numbers per tmpfs in an offer.
 const OFFERED_INODES: usize = 16 << 10;
 
 fn unreadable(own: &OwnTmpfs) -> impl Fn(io::Error) -> Error {
     move |error| Error::system(format!("reading {}", own.place.display()), error)
 }
 
-/// What keeps the job here.
+/// Reports tmpfs contents that can't be migrated.
 pub(crate) fn obstacles(init: Pid, processes: &[TrackedProcess]) -> Result<Vec<Blocker>> {
     let (shm, given): (Vec<_>, Vec<_>) = OwnTmpfs::all(init)?.into_iter().partition(OwnTmpfs::is_shm);
     let mut reasons = Vec::new();
@@ -77,7 +78,7 @@ pub(crate) fn obstacles(init: Pid, processes: &[TrackedProcess]) -> Result<Vec<B
     Ok(reasons)
 }
 
-/// Adds each tmpfs that the job was given, and the memory that its small files take.
+/// Adds each configured tmpfs to the offer, and the memory that its small files use.
 pub(crate) fn offer(systems: &[OwnTmpfs], offer: &mut Offer) -> Result<()> {
     for own in systems.iter().filter(|own| !own.is_shm()) {
         let mut inodes = BTreeSet::new();
@@ -97,7 +98,7 @@ pub(crate) fn offer(systems: &[OwnTmpfs], offer: &mut Offer) -> Result<()> {
     Ok(())
 }
 
-/// What is in `/dev/shm`, and in each other tmpfs. The job is paused.
+/// Dumps `/dev/shm` and the other tmpfs mounts of a frozen job.
 pub(crate) fn dump(systems: &[OwnTmpfs], layout: &Layout, sent: &Sent) -> Result<(Vec<Entry>, Vec<TmpfsImage>)> {
     let mut known = layout.objects.iter().map(|object| (object.device, object.inode)).collect();
     let (mut shm, mut given) = (Vec::new(), Vec::new());
@@ -114,14 +115,14 @@ pub(crate) fn dump(systems: &[OwnTmpfs], layout: &Layout, sent: &Sent) -> Result
 fn entries(own: &OwnTmpfs, known: &mut HashSet<Identity>, sent: &Sent) -> io::Result<Vec<Entry>> {
     let details = |full: &Path, metadata: &Metadata| (!own.is_shm()).then(|| details(full, metadata)).transpose();
     let mut entries = Vec::new();
-    // With a slash at its end, the path isn't that of the link in /proc.
+    // The trailing slash makes system calls follow the magic link in /proc.
     let top = own.top.join("");
     let metadata = fs::metadata(&top)?;
     if !own.is_shm() || (metadata.mode() & 0o7777, metadata.uid(), metadata.gid()) != (SHM_MODE, 0, 0) {
         entries.push(Entry { details: details(&top, &metadata)?, ..entry(Path::new(""), &metadata, What::Directory) });
     }
     walk(&top, Path::new(""), &mut |path, full, metadata| {
-        // In /dev/shm only a bound socket gets its file, by the bind.
+        // Sockets in /dev/shm are skipped: bind(2) recreates the file of a bound socket.
         if !(own.is_shm() && metadata.file_type().is_socket()) {
             let entry = read(path, full, metadata, known, &|file, size, content| sent.has(file, size, content))?;
             entries.push(Entry { details: details(full, metadata)?, ..entry });

@@ -1,7 +1,7 @@
-//! Files in memory that no process maps, sent while the job still runs.
+//! Pre-copy of unmapped tmpfs files.
 //!
-//! Their times don't tell whether they have changed since: tmpfs doesn't note what is written through a mapping. So the dump, which reads
-//! them in any case, compares their content.
+//! Timestamps can't show whether a file has changed since, because tmpfs doesn't update them for writes through a
+//! mapping. The dump, which reads the files anyway, compares their contents instead.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{File, Metadata};
@@ -22,7 +22,7 @@ use crate::memory::TrackedProcess;
 /// How much content goes into a message, unless a single file has more.
 const MESSAGE_BYTES: usize = 1 << 20;
 
-/// A file that the target can make before the freeze.
+/// A pre-copied file.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct EarlyFile {
     pub device: (u32, u32),
@@ -31,7 +31,7 @@ pub(super) struct EarlyFile {
     pub content: Pieces,
 }
 
-/// What the target has: a hash of each file's size and content.
+/// A hash of the size and contents of each file that was pre-copied.
 #[derive(Debug, Default)]
 pub(crate) struct Sent(HashMap<Identity, u128>);
 
@@ -41,12 +41,14 @@ impl Sent {
         self.0.get(&file).is_some_and(|sent| *sent == hash(size, content))
     }
 
-    /// Takes note of files that the target has overwritten since, because they were mapped for a while.
+    /// Forgets files that were mapped at some point, because the target has overwritten its pre-copied version of
+    /// those.
     pub fn forget(&mut self, files: &HashSet<Identity>) {
         self.0.retain(|file, _| !files.contains(file));
     }
 
-    /// Sends the files of a running job in messages for [`crate::Target::take_early_files`], but for those that are `skipped`.
+    /// Sends the files of a running job, except the `skipped` ones, in messages for
+    /// [`crate::Target::take_early_files`].
     pub fn send(
         &mut self,
         systems: &[OwnTmpfs],
@@ -54,7 +56,7 @@ impl Sent {
         mut skipped: HashSet<Identity>,
         send: &mut dyn FnMut(&[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
-        // What is mapped travels with the memory.
+        // Mapped files are transferred with the memory.
         for process in processes {
             let maps = vm::maps(process.pid).unwrap_or_default();
             skipped.extend(maps.iter().map(|mapping| (mapping.device, mapping.inode)));
@@ -90,7 +92,7 @@ impl Sent {
 
 /// `None` if the job has removed, replaced or shortened the file meanwhile.
 fn read_running(path: &Path, listed: &Metadata) -> io::Result<Option<Pieces>> {
-    // To open a FIFO in its place would block.
+    // Open with O_PATH first: the file may have been replaced by a FIFO, whose open would block.
     let named = match fds::open_at(None, path.as_os_str(), libc::O_PATH | libc::O_NOFOLLOW, 0) {
         Err(error) if has_gone(&error) => return Ok(None),
         other => File::from(other?),

@@ -1,8 +1,9 @@
-//! The job's own file systems in memory: `/dev/shm`, where shm_open(3) and sem_open(3) keep their files, and each [`crate::Mount::tmpfs`].
+//! The job's own tmpfs mounts: `/dev/shm`, where shm_open(3) and sem_open(3) keep their files, and each
+//! [`crate::Mount::tmpfs`].
 //!
-//! The content of files that are mapped or large is transferred with the memory of the processes ([`crate::memory::ObjectKind::Shm`]),
-//! that of the others [`early`], both into [`provisional`] files. The [`Entry`]s have everything else: names, permissions, and content
-//! that has changed since.
+//! Mapped and large files are transferred with the processes' memory ([`crate::memory::ObjectKind::Shm`]), and the
+//! others are pre-copied by the module `early`. Both arrive in nameless files (`provisional`). The [`Entry`]s hold
+//! everything else: names, permissions, and contents that changed after pre-copy.
 
 pub(crate) mod dump;
 pub(crate) mod early;
@@ -25,7 +26,6 @@ use crate::files::sparse::{self, Pieces};
 use crate::namespaces::nested::mountinfo::{self, Line};
 use crate::sandbox::mount::TMPFS_SOURCE;
 
-/// Where `/dev/shm` is.
 pub(crate) const PLACE: &str = "/dev/shm";
 
 /// Device and inode at the source.
@@ -41,50 +41,50 @@ pub struct TmpfsImage {
     pub entries: Vec<Entry>,
 }
 
-/// Something in a file system in memory.
+/// A file, directory or other node in a tmpfs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Its path, from the root of the file system; empty for that itself.
+    /// Its path relative to the root of the file system; empty for the root.
     pub path: ByteBuf,
     /// Mode, without the type.
     pub mode: u32,
     /// Owner and group.
     pub owner: (u32, u32),
-    /// Time of the last change, nanoseconds since 1970.
+    /// The modification time, in nanoseconds since the epoch.
     pub modified_ns: i64,
-    /// What it is.
+    /// Its type and contents.
     pub what: What,
     /// Only in a [`TmpfsImage`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub details: Option<Details>,
 }
 
-/// More about an [`Entry`].
+/// The metadata of an [`Entry`] that isn't kept for `/dev/shm`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Details {
     /// Inode at the source. Entries with the same one are hard links.
     pub inode: u64,
-    /// Time of the last access, nanoseconds since 1970.
+    /// The access time, in nanoseconds since the epoch.
     pub accessed_ns: i64,
     /// Extended attributes, among them ACLs.
     pub attributes: Vec<(ByteBuf, ByteBuf)>,
 }
 
-/// What an [`Entry`] is.
+/// The type and contents of an [`Entry`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum What {
-    /// A directory, before what is in it.
+    /// A directory. Its entry precedes those of its contents.
     Directory,
-    /// A symbolic link to this.
+    /// A symbolic link, with its target.
     Link(ByteBuf),
     /// A named pipe.
     Fifo,
-    /// A device node, in other file systems than `/dev/shm`: whether it is one of characters, and its number.
+    /// A device node (never in `/dev/shm`): whether it is a character device, and its device number.
     Device(bool, (u32, u32)),
-    /// The name of a Unix socket that nobody listens to, there as well.
+    /// The file of a Unix socket (never in `/dev/shm`).
     Socket,
-    /// A file. Several entries with the same device and inode are names of one.
+    /// A regular file. Entries with the same device and inode are hard links.
     File {
         /// `(major, minor)` of its device at the source.
         device: (u32, u32),
@@ -92,12 +92,12 @@ pub enum What {
         inode: u64,
         /// Size in bytes.
         size: u64,
-        /// `None` when it travels with the memory or was sent before, or when an earlier entry has it.
+        /// `None` if the contents are transferred with the memory, were pre-copied, or are in an earlier entry.
         content: Option<Pieces>,
     },
 }
 
-/// The directory of the job whose init this is, as we can reach it.
+/// The path of a job's `/dev/shm` from outside the job.
 pub(crate) fn directory(init: Pid) -> PathBuf {
     PathBuf::from(format!("/proc/{init}/root{PLACE}"))
 }
@@ -115,7 +115,7 @@ pub fn devices(init: Pid) -> Vec<u64> {
     device(init).into_iter().chain(given.map(|mount| libc::makedev(mount.device.0, mount.device.1))).collect()
 }
 
-/// None for an init that has exited.
+/// The job's mount table; empty if init has exited.
 fn mounts_of(init: Pid) -> Vec<Line> {
     mountinfo::parse(&fs::read(format!("/proc/{init}/mountinfo")).unwrap_or_default())
 }
@@ -124,12 +124,12 @@ fn is_given(mount: &Line) -> bool {
     mount.kind == "tmpfs" && mount.source == TMPFS_SOURCE.as_bytes() && mount.root == b"/"
 }
 
-/// Whether a running job has removed or replaced what a path led to.
+/// Whether an error means that the running job has removed or replaced a path.
 fn has_gone(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
-/// Calls `visit` for everything below a directory, with the path from there; directories come before what is in them.
+/// Calls `visit` with the relative path, full path and metadata of everything below a directory, in pre-order.
 pub(crate) fn walk(
     top: &Path,
     below: &Path,
@@ -160,7 +160,8 @@ pub(crate) fn identity(metadata: &Metadata) -> Identity {
     (fds::device_numbers(metadata.dev()), metadata.ino())
 }
 
-/// What is somewhere. `known` are files whose content travels otherwise, to which this one is added. The target has content that `was_sent`.
+/// Dumps one entry. Contents are omitted for files in `known`, to which this file is added, and if `was_sent` says that
+/// the target has them.
 pub(crate) fn read(
     path: &Path,
     full: &Path,

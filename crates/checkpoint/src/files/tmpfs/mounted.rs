@@ -1,4 +1,4 @@
-//! The file systems in memory that a job's init has mounted, and how they are reached from outside the job.
+//! Access, from outside the job, to the tmpfs mounts that its init created.
 
 use std::ffi::OsStr;
 use std::io;
@@ -17,19 +17,20 @@ use crate::namespaces::nested::mountinfo::{Line, below};
 /// `/dev/shm`, or a [`crate::Mount::tmpfs`].
 #[derive(Debug)]
 pub(crate) struct OwnTmpfs {
-    /// Where the job has it.
+    /// Its mount point in the job.
     pub place: PathBuf,
     pub device: u64,
-    /// Its root, by the job's own mount: a file that is opened there has the job's path in `/proc/PID/maps`.
+    /// A path to its root through the job's mount. A file opened below it appears with the job's path in
+    /// `/proc/PID/maps`.
     pub mounted: PathBuf,
-    /// Its root, without the mounts inside it, and without any effect on times of access.
+    /// A path to its root that hides submounts and doesn't update access times.
     pub top: PathBuf,
-    /// The mount that `top` leads to.
+    /// The detached mount that `top` refers to.
     _bare: Option<OwnedFd>,
 }
 
 impl OwnTmpfs {
-    /// All of a job's, `/dev/shm` first.
+    /// Opens all tmpfs mounts of a job, `/dev/shm` first.
     pub fn all(init: Pid) -> Result<Vec<OwnTmpfs>> {
         let mounts = mounts_of(init);
         let is_inside = |mount: &Line| below(&mount.place, PLACE.as_bytes()).is_some_and(|rest| !rest.is_empty());
@@ -43,7 +44,7 @@ impl OwnTmpfs {
         opened.map_err(|error| Error::system("opening the job's file systems in memory", error))
     }
 
-    /// `None` if the job has covered it, which is an obstacle of its own.
+    /// Returns `None` if the job has mounted something over it, which is reported as an obstacle elsewhere.
     fn open(init: Pid, place: &Path, device: u64, needs_copy: bool) -> io::Result<Option<OwnTmpfs>> {
         let mounted = PathBuf::from(format!("/proc/{init}/root")).join(place.strip_prefix("/").unwrap_or(place));
         let mut own = OwnTmpfs { place: place.to_owned(), device, top: mounted.clone(), mounted, _bare: None };
@@ -64,7 +65,7 @@ impl OwnTmpfs {
         Ok(Some(OwnTmpfs { _bare: Some(bare), ..own }))
     }
 
-    /// Every release has `/dev/shm`, and reads its image.
+    /// Whether this is `/dev/shm`, whose image format has to stay readable by every release.
     pub fn is_shm(&self) -> bool {
         self.place == Path::new(PLACE)
     }

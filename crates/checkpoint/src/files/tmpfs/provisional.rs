@@ -1,7 +1,8 @@
-//! Regular files that the target makes before it knows their names.
+//! Regular files that the target creates before it knows their names.
 //!
-//! Each is in the root of its tmpfs, named after its inode at the source. A tmpfs numbers its inodes in the order of their creation, so
-//! with that order a file keeps its number. SQLite, for one, refuses to write to a database whose number has changed.
+//! Each is in the root of its tmpfs, named after its inode number on the source. A tmpfs allocates inode numbers
+//! sequentially, so creating the files in order preserves their numbers. SQLite, for example, refuses to write to a
+//! database whose inode number has changed.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -15,16 +16,16 @@ use sys::libc;
 use crate::sandbox::mount::TMPFS_RESERVED_INODES;
 
 const PREFIX: &str = ".migd-inode-";
-/// Higher inode numbers aren't kept: each one below costs about 2 us, before the pause.
+/// Higher inode numbers aren't preserved, because skipping each unused number costs about 2 µs during pre-copy.
 const INODE_MAX: u64 = 1 << 18;
-/// How many numbers may be passed for a file that is newer than the offer, which may be in the pause.
+/// How many inode numbers may be skipped for a file created after the offer. This can happen during the pause.
 pub(super) const GAP_MAX: u64 = 256;
 
 fn path(top: &Path, inode: u64) -> PathBuf {
     top.join(format!("{PREFIX}{inode}"))
 }
 
-/// Makes an empty file, unless there is one. Returns the number that a new one has got.
+/// Creates an empty file and returns its inode number; `None` if the file exists.
 fn create(path: &Path) -> io::Result<Option<u64>> {
     match nodes::make_node(path.as_os_str(), libc::S_IFREG, (0, 0)) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(None),
@@ -39,7 +40,7 @@ pub(crate) fn skip_to(top: &Path, inode: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes the files of an offer in a new tmpfs. The numbers ascend.
+/// Creates the files listed in an offer in a new tmpfs. `inodes` must be ascending.
 pub(super) fn reserve(top: &Path, inodes: &[u64]) -> io::Result<()> {
     let mut last = TMPFS_RESERVED_INODES;
     for &inode in inodes.iter().take_while(|inode| **inode <= INODE_MAX) {
@@ -51,7 +52,8 @@ pub(super) fn reserve(top: &Path, inodes: &[u64]) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes the file for an inode of the source, unless it is there. The numbers on the way get files too, since theirs may yet come.
+/// Creates the file for a source inode, unless it exists. Skipped numbers get spare files, since those inodes may still
+/// arrive.
 pub(super) fn number(top: &Path, inode: u64) -> io::Result<()> {
     let wanted = path(top, inode);
     while let Some(made) = create(&wanted)?
@@ -64,7 +66,7 @@ pub(super) fn number(top: &Path, inode: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// The file for an inode of the source, empty.
+/// Opens and truncates the file for a source inode.
 pub(crate) fn open(top: &Path, inode: u64, keeps_number: bool) -> io::Result<File> {
     if keeps_number {
         number(top, inode)?;
@@ -72,7 +74,7 @@ pub(crate) fn open(top: &Path, inode: u64, keeps_number: bool) -> io::Result<Fil
     File::options().read(true).write(true).create(true).truncate(true).open(path(top, inode))
 }
 
-/// All of them, by their inodes at the source.
+/// Lists all provisional files, by their inode numbers on the source.
 pub(super) fn list(top: &Path) -> io::Result<HashMap<u64, PathBuf>> {
     let mut found = HashMap::new();
     for entry in fs::read_dir(top)? {

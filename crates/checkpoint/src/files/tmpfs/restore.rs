@@ -1,4 +1,4 @@
-//! The job's file systems in memory at the target.
+//! Restores the job's tmpfs mounts on the target.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ffi::OsStr;
@@ -23,11 +23,11 @@ use crate::preflight::offer::OfferedTmpfs;
 use crate::sandbox::INIT;
 use crate::sandbox::mount::TMPFS_RESERVED_INODES;
 
-/// The file systems of the target's sandbox that receive the source's.
+/// The tmpfs mounts of the target's sandbox.
 #[derive(Debug)]
 pub(crate) struct Arriving {
     shm: Option<OwnTmpfs>,
-    /// Each with its device at the source.
+    /// The configured mounts, each with its device on the source.
     given: Vec<((u32, u32), OwnTmpfs)>,
 }
 
@@ -36,7 +36,7 @@ fn failed(own: &OwnTmpfs) -> impl Fn(io::Error) -> Error {
 }
 
 impl Arriving {
-    /// Refuses a sandbox that lacks a tmpfs of the offer.
+    /// Opens the mounts and reserves inode numbers. Fails if the sandbox lacks a tmpfs of the offer.
     pub fn new(init: Pid, offered: &[OfferedTmpfs]) -> Result<Arriving> {
         let mut all = OwnTmpfs::all(init)?;
         let mut take = |place: &Path| all.iter().position(|own| own.place == place).map(|index| all.remove(index));
@@ -56,7 +56,7 @@ impl Arriving {
         self.given.iter().map(|(_, own)| own)
     }
 
-    /// The roots of those, by their devices at the source.
+    /// Opens the root of each [given](Self::given) tmpfs, by its device on the source.
     pub fn roots(&self) -> Result<Vec<((u32, u32), OwnedFd)>> {
         let root = |own: &OwnTmpfs| fds::open_at(None, own.mounted.as_os_str(), libc::O_PATH, 0).map_err(failed(own));
         self.given.iter().map(|(device, own)| Ok((*device, root(own)?))).collect()
@@ -66,7 +66,8 @@ impl Arriving {
         self.given.iter().find(|(of, _)| *of == device).map(|(_, own)| own)
     }
 
-    /// Makes the files of an [early](super::early) message, except those that `is_filled` with the memory.
+    /// Creates the files of a [pre-copy message](super::early), except those that `is_filled` reports as transferred
+    /// with the memory.
     pub fn take_early(&self, message: &[u8], is_filled: impl Fn(Identity) -> bool) -> Result<()> {
         let files: Vec<EarlyFile> = codec::from_slice(message).map_err(|error| Error::Image(error.to_string()))?;
         for EarlyFile { device, inode, size, content } in files {
@@ -79,7 +80,7 @@ impl Arriving {
         Ok(())
     }
 
-    /// Names the files that are there, and makes the rest.
+    /// Renames the provisional files into place, and creates all other entries.
     pub fn restore(&self, shm: &[Entry], given: &[TmpfsImage]) -> Result<()> {
         self.each(shm, given, |own, entries| {
             if !own.is_shm() {
@@ -111,7 +112,7 @@ fn no_such_tmpfs() -> Error {
     Error::Image("it has files of a tmpfs that the sandbox doesn't have".into())
 }
 
-/// Gives the first files that are newer than the offer their numbers, before other nodes take them.
+/// Reserves inode numbers for the first files created since the offer, before directories and links can take them.
 fn number_new_files(top: &Path, entries: &[Entry]) -> io::Result<()> {
     let made = provisional::list(top)?;
     let inode = |entry: &Entry| if let What::File { inode, .. } = entry.what { Some(inode) } else { None };
@@ -121,7 +122,7 @@ fn number_new_files(top: &Path, entries: &[Entry]) -> io::Result<()> {
     new.range(..=last).try_for_each(|inode| provisional::number(top, *inode))
 }
 
-/// Makes entries below a directory, and removes the provisional files of those that are gone. Mount points may be there already.
+/// Creates entries below `top`, and removes provisional files that no entry refers to. Mount points may already exist.
 pub(crate) fn restore_here(top: &Path, entries: &[Entry]) -> io::Result<()> {
     let mut made = provisional::list(top)?;
     let mut directories: HashSet<&Path> = HashSet::from([Path::new("")]);
@@ -130,7 +131,7 @@ pub(crate) fn restore_here(top: &Path, entries: &[Entry]) -> io::Result<()> {
         let path = Path::new(OsStr::from_bytes(&entry.path));
         let full = top.join(path);
         let is_below = path.components().all(|part| matches!(part, Component::Normal(_)));
-        // Below a directory that was made here, so that no link leads elsewhere.
+        // The parent must be a directory from this image, so that no symbolic link can lead out of the tree.
         if !is_below || path.parent().is_some_and(|parent| !directories.contains(parent)) {
             return Err(invalid(path, "isn't in a directory of the image"));
         }
@@ -181,11 +182,12 @@ pub(crate) fn restore_here(top: &Path, entries: &[Entry]) -> io::Result<()> {
     made.into_values().try_for_each(fs::remove_file)
 }
 
-/// The last step for entries that [`restore_here`] has accepted: new files change a directory's time and inherit its default ACL.
+/// Sets times and extended attributes after [`restore_here`]. This comes last because new files change a directory's
+/// time and inherit its default ACL.
 pub(crate) fn finish_here(top: &Path, entries: &[Entry]) -> io::Result<()> {
     for entry in entries {
         match finish(top.join(OsStr::from_bytes(&entry.path)).as_os_str(), entry) {
-            // A temporary hard link has been removed again.
+            // The entry was a temporary hard link, which has been removed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             other => other?,
         }
@@ -195,7 +197,7 @@ pub(crate) fn finish_here(top: &Path, entries: &[Entry]) -> io::Result<()> {
 
 fn finish(path: &OsStr, entry: &Entry) -> io::Result<()> {
     for (name, value) in entry.details.iter().flat_map(|details| &details.attributes) {
-        // The labels of a security module belong to a node.
+        // Security labels are node-specific, so failing to set one is ignored.
         let is_label = name.starts_with(b"security.") && name.as_slice() != b"security.capability";
         nodes::set_attribute_at(path, name, value).or_else(|error| if is_label { Ok(()) } else { Err(error) })?;
     }
@@ -230,7 +232,7 @@ mod tests {
     fn entries_get_what_was_made_for_them() {
         let place = tempfile::tempdir().unwrap();
         let top = place.path();
-        // One that has changed since, one that is the same, and one that is gone.
+        // Inode 7 has changed since pre-copy, 8 is unchanged, and 20 was deleted.
         for inode in [7, 8, 20] {
             provisional::open(top, inode, false).unwrap().write_all(b"early").unwrap();
         }

@@ -1,6 +1,6 @@
-//! What is in file systems in memory that only nested mount namespaces have.
+//! The contents of tmpfs mounts that exist only in nested mount namespaces.
 //!
-//! The content of files that are mapped travels with the memory of the processes, as in `/dev/shm`.
+//! Mapped files are transferred with the processes' memory, as for `/dev/shm`.
 
 use std::collections::HashSet;
 use std::fs;
@@ -23,14 +23,14 @@ use crate::memory::Layout;
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
 
-/// The most that nobody has mapped, in bytes: it is read while the job stands still.
+/// The limit on the total size of unmapped files, which are read during the pause.
 const UNMAPPED_BYTES: u64 = 64 << 20;
 
-/// The directory of one file system that a mount shows.
+/// A subtree of a file system that is visible through some mount.
 struct Part {
     /// Its path in the file system.
     path: PathBuf,
-    /// A mount of it with nothing mounted in it.
+    /// A detached mount of it, without submounts.
     mount: OwnedFd,
     is_file: bool,
 }
@@ -41,7 +41,7 @@ impl Part {
     }
 }
 
-/// All parts of a file system that can be seen, none within another. `pid_of` gives our number for a process.
+/// The visible subtrees of a file system, none of them inside another. `pid_of` translates a job PID to a host PID.
 fn parts(found: &Namespaces, system: &FileSystem, pid_of: &dyn Fn(u32) -> Option<Pid>) -> io::Result<Vec<Part>> {
     let mut shown = Vec::new();
     for namespace in &found.mounts {
@@ -66,12 +66,12 @@ fn parts(found: &Namespaces, system: &FileSystem, pid_of: &dyn Fn(u32) -> Option
             let place = mount.place.strip_prefix(b"/").unwrap_or(&mount.place);
             let top = root()?;
             let copied = match mounts::copy(top.as_fd(), place, false) {
-                // With what is locked to it.
+                // Locked submounts require a recursive clone.
                 Err(error) if error.raw_os_error() == Some(libc::EINVAL) => mounts::copy(top.as_fd(), place, true),
                 other => other,
             }?;
             let status = fds::status(copied.as_fd())?;
-            // Something else may cover it, and then nobody sees it.
+            // If another mount covers it, it is invisible and is skipped.
             Ok((fds::device_numbers(status.device) == system.device).then_some(copied))
         })?;
         if let Some(copied) = copied {
@@ -82,7 +82,7 @@ fn parts(found: &Namespaces, system: &FileSystem, pid_of: &dyn Fn(u32) -> Option
     Ok(parts)
 }
 
-/// What keeps the job here.
+/// Reports unmapped files that exceed [`UNMAPPED_BYTES`] in total.
 pub(crate) fn obstacles(
     found: &Namespaces,
     pid_of: &dyn Fn(u32) -> Option<Pid>,
@@ -104,7 +104,7 @@ pub(crate) fn obstacles(
     Ok(if bytes > UNMAPPED_BYTES { vec![Blocker::process(process, cause)] } else { Vec::new() })
 }
 
-/// What there is. The job stands still.
+/// Dumps the files of a frozen job's nested tmpfs mounts.
 pub(crate) fn dump(
     found: &Namespaces,
     layout: &Layout,
@@ -120,7 +120,7 @@ pub(crate) fn dump(
             let around = path.ancestors().skip(1).filter(|around| !around.as_os_str().is_empty());
             for around in around.collect::<Vec<_>>().into_iter().rev() {
                 if !entries.iter().any(|entry| Path::new(os(&entry.path)) == around) {
-                    // What it is like nobody can see.
+                    // This directory isn't visible through any mount, so it gets default metadata.
                     let entry = tmpfs::entry(around, &metadata, What::Directory);
                     entries.push(Entry { mode: 0o755, owner: (0, 0), ..entry });
                 }
@@ -139,7 +139,7 @@ pub(crate) fn dump(
     Ok(all)
 }
 
-/// Makes it anew.
+/// Restores the output of [`dump`].
 pub(crate) fn restore(made: &Made, namespaces: &Namespaces, files: &[MemoryFiles]) -> io::Result<()> {
     for MemoryFiles { device, entries } in files {
         let Some(system) = made.system(*device) else {

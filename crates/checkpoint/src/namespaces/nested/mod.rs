@@ -1,21 +1,21 @@
-//! Namespaces of mounts, process numbers and users that programs of the job have made for themselves: sandboxes, containers, browsers.
+//! Mount, PID and user namespaces that the job's programs created, as sandboxes, container runtimes and browsers do.
 //!
-//! A process can't change its numbers, and what it maps is found through its mounts. So these namespaces, other than those in
-//! [`crate::namespaces::unshared`], are made while the job runs at the source: each layout of the memory tells of them.
+//! A process can't change its PIDs, and its mapped files are resolved through its mounts. So unlike the namespaces in
+//! `unshared`, these are created during pre-copy, and every memory layout describes them.
 //!
-//! | module | what |
+//! | module | content |
 //! | --- | --- |
-//! | `table` | a table of mounts, and how to make one from another |
-//! | `look` | what there is at the source, and what can't move |
-//! | `make` | the namespaces made anew |
-//! | `tree` | the mounts of one |
-//! | `paths` | the paths of the job that they depend on |
-//! | `files` | file systems in memory that only they have |
+//! | `scan` | finds the namespaces and their obstacles on the source |
+//! | `mountinfo` | parses mount tables, and describes a nested one relative to the job's |
+//! | `restore` | recreates the namespaces on the target |
+//! | `mount_tree` | builds the mounts of one namespace |
+//! | `paths` | the job's paths that the mounts depend on |
+//! | `files` | tmpfs mounts that exist only in these namespaces |
 //!
-//! Process numbers are the job's everywhere else; [`Member`] has those that programs see.
+//! All other code uses PIDs of the job's namespace; [`Member`] has the PIDs that programs see.
 //!
-//! Left out: who owns a PID namespace. It is the job's user namespace afterwards, because only processes there can choose the numbers that
-//! others have in the job.
+//! The owner of a PID namespace isn't preserved. After a migration it is the job's user namespace, because only its
+//! processes can choose PIDs in the job's namespace.
 
 pub(crate) mod files;
 mod mount_tree;
@@ -28,31 +28,32 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use sys::mounts::Attributes;
 
-/// Such namespaces, and who is in them. A namespace is named by its inode at the source; 0 is the job's.
+/// A job's nested namespaces and their processes. A namespace is identified by its inode on the source; 0 is the job's
+/// own.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Namespaces {
-    /// Processes that are in any of them.
+    /// The processes that are in at least one nested namespace.
     pub members: Vec<Member>,
     /// User namespaces, parents before their children.
     pub users: Vec<UserNamespace>,
-    /// UTS, IPC and network namespaces, which are filled later.
+    /// The UTS, IPC and network namespaces of these processes. Their state is restored from the image.
     pub others: Vec<OtherNamespace>,
     /// Mount namespaces.
     pub mounts: Vec<MountNamespace>,
-    /// File systems that the job hasn't mounted elsewhere.
+    /// File systems that are mounted only in nested namespaces.
     pub file_systems: Vec<FileSystem>,
 }
 
-/// A process, ended or not, in such namespaces.
+/// A process in nested namespaces, which may have exited.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its number in the job.
+    /// Its PID in the job.
     pub process: u32,
-    /// The PID namespaces below the job's that it is in, outermost first, each with its number there.
+    /// The nested PID namespaces that it is in, outermost first, with its PID in each.
     pub levels: Vec<Level>,
     /// The PID namespace of its children, when that isn't its own; 0 for a new one.
     pub children: Option<u64>,
-    /// Its process group as the job numbers it, when the group can't be seen from its PID namespace.
+    /// The job's ID of its process group, if that group isn't visible in its PID namespace.
     pub outer_group: Option<u32>,
     /// Its mount namespace.
     pub mounts: u64,
@@ -65,7 +66,7 @@ pub struct Member {
 pub struct Level {
     /// The namespace.
     pub namespace: u64,
-    /// The process's number.
+    /// The process's PID in it.
     pub number: u32,
 }
 
@@ -74,19 +75,19 @@ pub struct Level {
 pub struct UserNamespace {
     /// Its inode.
     pub inode: u64,
-    /// The one that it was made in.
+    /// Its parent namespace.
     pub parent: u64,
-    /// The user whose it is, as the parent numbers him.
+    /// The owner's UID in the parent namespace.
     pub owner: u32,
     /// `uid_map`.
     pub user_map: String,
     /// `gid_map`.
     pub group_map: String,
-    /// Nobody in it may change his groups.
+    /// setgroups(2) is denied in it.
     pub denies_setgroups: bool,
 }
 
-/// A namespace of another kind.
+/// A UTS, IPC or network namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OtherNamespace {
     /// Its inode.
@@ -104,39 +105,39 @@ pub struct MountNamespace {
     pub inode: u64,
     /// The user namespace that owns it.
     pub owner: u64,
-    /// Its mounts in the order in which they can be made, the root's first.
+    /// Its mounts in an order in which they can be created, starting with the root.
     pub mounts: Vec<Mount>,
 }
 
 /// A mount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mount {
-    /// Where it is, from the root of the namespace.
+    /// Its mount point, relative to the root of the namespace.
     pub place: ByteBuf,
-    /// What it shows.
+    /// The tree that is mounted.
     pub shows: Shown,
     /// Its attributes.
     pub attributes: Attributes,
-    /// How it shares what is mounted below it.
+    /// Its propagation type.
     pub sharing: Sharing,
     /// It isn't a directory.
     pub is_file: bool,
 }
 
-/// What a mount shows.
+/// The tree that a [`Mount`] makes visible.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Shown {
-    /// What has come along with the mount around it; only the attributes differ.
+    /// A submount that an enclosing recursive bind already includes; only its attributes differ.
     SameAsAround,
-    /// What the job has at a path.
+    /// A bind mount of a path in the job's mount namespace.
     Job {
         /// The path.
         path: ByteBuf,
-        /// With what is mounted below it.
+        /// The bind is recursive.
         with_all_below: bool,
-        /// Of that, what isn't there: places in this namespace.
+        /// The submounts to remove from a recursive bind, as mount points in the nested namespace.
         without: Vec<ByteBuf>,
-        /// Attributes that it has got, and all below it.
+        /// The attributes that were added to the mount and all its submounts.
         added: Attributes,
     },
     /// One of [`Namespaces::file_systems`].
@@ -148,14 +149,14 @@ pub enum Shown {
     },
 }
 
-/// The propagation of a mount: numbers of peer groups at the source, 0 for none.
+/// The propagation of a mount, as peer group IDs on the source; 0 means none.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sharing {
-    /// The group that it is in.
+    /// Its own peer group.
     pub shared: u32,
-    /// The group that it receives from.
+    /// The peer group that it is a slave of.
     pub master: u32,
-    /// It can't be bound.
+    /// It is unbindable.
     pub unbindable: bool,
 }
 
@@ -164,30 +165,31 @@ pub struct Sharing {
 pub struct FileSystem {
     /// `(major, minor)` at the source.
     pub device: (u32, u32),
-    /// Its kind, as mount(2) knows it.
+    /// Its type, as passed to mount(2).
     pub kind: String,
-    /// What it was said to be mounted from.
+    /// The `source` argument of mount(2).
     pub source: ByteBuf,
     /// Its options.
     pub options: ByteBuf,
-    /// The namespace that it shows, for those that show one: of processes (proc), of IPC (mqueue), or a network (sysfs).
+    /// The namespace that it displays: a PID namespace for proc, an IPC namespace for mqueue, a network namespace for
+    /// sysfs.
     pub namespace: u64,
 }
 
 impl Namespaces {
-    /// Whether there are any.
+    /// Whether no process is in a nested namespace.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
 
-    /// What is said of a process.
+    /// The entry for a process, if it is in a nested namespace.
     #[must_use]
     pub fn member(&self, process: u32) -> Option<&Member> {
         self.members.iter().find(|member| member.process == process)
     }
 
-    /// The number that a process, thread or group of the job has for another process; `None` when that one can't see it.
+    /// Translates a job PID into the PID namespace of `observer`; `None` if the process isn't visible there.
     #[must_use]
     pub fn number_for(&self, observer: u32, process: u32) -> Option<u32> {
         let Some(Level { namespace, .. }) = self.member(observer).and_then(|member| member.levels.last()) else {
@@ -207,7 +209,7 @@ impl Member {
 }
 
 impl UserNamespace {
-    /// What this namespace calls a user, or with its other map a group, of its parent's.
+    /// Translates a parent namespace's ID through a `uid_map` or `gid_map`.
     fn inner(map: &str, outer: u32) -> Option<u32> {
         map.lines().find_map(|line| {
             let mut numbers = line.split_whitespace().map(str::parse::<u32>);
@@ -219,13 +221,13 @@ impl UserNamespace {
 }
 
 impl Namespaces {
-    /// What a user namespace calls a user of the job's; `None` when it has no number for him.
+    /// Translates a UID of the job into a nested user namespace; `None` if it is unmapped there.
     #[must_use]
     pub fn user_in(&self, namespace: u64, user: u32) -> Option<u32> {
         self.translate(namespace, user, |namespace| &namespace.user_map)
     }
 
-    /// The same for a group.
+    /// Like [`Namespaces::user_in`], for a GID.
     #[must_use]
     pub fn group_in(&self, namespace: u64, group: u32) -> Option<u32> {
         self.translate(namespace, group, |namespace| &namespace.group_map)
@@ -236,7 +238,7 @@ impl Namespaces {
             return Some(number);
         }
         let namespace = self.users.iter().find(|known| known.inode == namespace)?;
-        // Parents come before their children, so this ends.
+        // Parents precede their children, so the recursion terminates.
         if namespace.parent == namespace.inode {
             return None;
         }

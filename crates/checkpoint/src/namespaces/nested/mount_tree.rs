@@ -1,4 +1,4 @@
-//! The mounts of a namespace, made of those that it has from the job.
+//! Builds the mount tree of a nested namespace from its copy of the job's mounts.
 
 use std::collections::HashMap;
 use std::ffi::CString;
@@ -13,12 +13,12 @@ use super::scan::os;
 use super::{Mount, Sharing, Shown};
 use crate::descriptors::namespace::enter_namespace;
 
-/// Gives a namespace, which has a copy of the job's mounts, these. `own` has what shows file systems that only it has, by the index of the
-/// mount.
+/// Changes the mounts of a namespace from a copy of the job's to `wanted`. For each index of `wanted`, `own` holds a
+/// detached mount if the file system exists only in nested namespaces.
 pub(super) fn build(namespace: BorrowedFd<'_>, wanted: &[Mount], mut own: Vec<Option<OwnedFd>>) -> io::Result<()> {
     enter_namespace(namespace, libc::CLONE_NEWNS, || {
         let old = root()?;
-        // All of them first: a mount may cover what a later one is a copy of.
+        // Clone all sources first: attaching one mount may cover the source of a later one.
         for (index, (mount, own)) in wanted.iter().zip(&mut own).enumerate() {
             if own.is_none() {
                 *own = copy(mount, index == 0, old.as_fd()).map_err(|error| describe(mount, &error))?;
@@ -43,7 +43,7 @@ fn describe(mount: &Mount, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("mounting {}: {error}", String::from_utf8_lossy(&mount.place)))
 }
 
-/// Copies what a mount shows of the job's, unless that is there already.
+/// Clones the job's tree that a mount is a bind of. Returns `None` if no clone is needed.
 fn copy(mount: &Mount, is_root: bool, old: BorrowedFd<'_>) -> io::Result<Option<OwnedFd>> {
     let Shown::Job { path, with_all_below, .. } = &mount.shows else { return Ok(None) };
     let path = path.strip_prefix(b"/").unwrap_or(path);
@@ -51,14 +51,15 @@ fn copy(mount: &Mount, is_root: bool, old: BorrowedFd<'_>) -> io::Result<Option<
         return Ok(None);
     }
     match mounts::copy(old, path, *with_all_below) {
-        // Something is locked to it, and there was nothing at the source.
+        // The target has locked submounts that the source didn't have, so the clone must be recursive.
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => mounts::copy(old, path, true),
         other => other,
     }
     .map(Some)
 }
 
-/// Mounts what was made for a mount. Returns it if it is to be the root. `before` are those that are there.
+/// Attaches a detached mount, and returns it if it is the new root. `before` lists the mounts that are already
+/// attached.
 fn place(
     mount: &Mount,
     made: Option<OwnedFd>,
@@ -71,7 +72,7 @@ fn place(
     let at = mount.place.strip_prefix(b"/").unwrap_or(&mount.place);
     let (all_below, without, added) = match &mount.shows {
         Shown::SameAsAround => {
-            // What this node has mounted may be something else.
+            // The target may not have this mount.
             if let Ok(there) = fds::open_at(Some(top), os(at), libc::O_PATH | libc::O_NOFOLLOW, 0) {
                 ignore_locked(mounts::set_attributes(there.as_fd(), mount.attributes))?;
             }
@@ -94,7 +95,7 @@ fn place(
     share(mounted, mount.sharing, all_below, groups)?;
     for gone in without {
         let Some(path) = below(gone, &mount.place) else { continue };
-        // This node may have nothing there.
+        // The target may not have this submount.
         if let Err(error) = mounts::detach(mounted, path.strip_prefix(b"/").unwrap_or(path)) {
             tracing::debug!(%error, path = %String::from_utf8_lossy(gone), "a mount of this node stays visible in a sandbox");
         }
@@ -102,7 +103,7 @@ fn place(
     Ok(made.filter(|_| is_root))
 }
 
-/// Whoever has less rights than the owner of a mount can't change some attributes, and neither can we in his name: they are as they were.
+/// Ignores the failure to change attributes that are locked for a less privileged namespace; see mount_namespaces(7).
 fn ignore_locked(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if matches!(error.raw_os_error(), Some(libc::EPERM | libc::EINVAL)) => {
@@ -126,12 +127,12 @@ fn share(
         (Sharing { unbindable: true, .. }, _) => set(Propagation::Unbindable),
         (Sharing { shared: 0, master: 0, .. }, _) => set(Propagation::Private),
         (Sharing { shared: 0, .. }, None) => {
-            // It receives what the node mounts, as it did at the source, if the job does here.
+            // As a clone of the job's mount, it receives the node's mount events if the job does.
             Ok(())
         }
         (_, Some(other)) => {
             mounts::set_propagation(mount, Propagation::Private, false)?;
-            // Only mounts of one file system can be peers: others are on their own.
+            // Only mounts of the same file system can be peers; otherwise the mount gets its own peer group.
             if mounts::share_as(other, mount).is_err() {
                 return set(Propagation::Shared);
             }
@@ -145,16 +146,16 @@ fn share(
     }
 }
 
-/// Whether the place of a mount is in a file system that we have made, so that it may have to be made as well.
+/// Whether the mount point is in a newly created file system, and may therefore have to be created too.
 fn is_ours(mount: &Mount, before: &[Mount]) -> bool {
     let around = before.iter().filter(|other| below(&mount.place, &other.place).is_some());
     let around = around.filter(|other| !matches!(other.shows, Shown::SameAsAround));
-    // Of those at one place the last covers the others.
+    // The last of several mounts on one mount point covers the others.
     let around = around.enumerate().max_by_key(|(index, other)| (other.place.len(), *index));
     around.is_some_and(|(_, other)| matches!(other.shows, Shown::Own { .. }))
 }
 
-/// Makes the directory or file that something is to be mounted on, with all directories around it, if it isn't there.
+/// Creates a mount point and its parent directories, if they are missing.
 pub(super) fn make_place(top: BorrowedFd<'_>, path: &[u8], is_file: bool) -> io::Result<()> {
     let is_there = |path: &[u8]| {
         let path = CString::new(path).map_err(io::Error::other)?;

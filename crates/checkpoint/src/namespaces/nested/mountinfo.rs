@@ -1,7 +1,8 @@
-//! A table of mounts (`/proc/PID/mountinfo`), and how to make one from another.
+//! Parses mount tables (`/proc/PID/mountinfo`), and plans how to derive a nested table from the job's.
 //!
-//! At the target the job has what that node has mounted, which may be something else than at the source. So a mount that shows what the job
-//! has elsewhere is made of that, with all that is mounted below it there; only the differences are told.
+//! The job inherits each node's mounts, which may differ between source and target. So a nested mount of a tree that
+//! the job also has is restored as a bind mount of the job's path, including the target's submounts, and only the
+//! differences are recorded.
 
 use std::collections::{HashMap, HashSet};
 
@@ -11,24 +12,24 @@ use sys::mounts::Attributes;
 use super::{Mount, Sharing, Shown};
 use crate::obstacles::mounts::unescape;
 
-/// A line.
+/// One line of mountinfo.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Line {
     pub id: u32,
     pub parent: u32,
     pub device: (u32, u32),
-    /// The path in the file system that it shows.
+    /// The directory of the file system that forms the root of the mount.
     pub root: Vec<u8>,
     pub place: Vec<u8>,
     pub attributes: Attributes,
     pub sharing: Sharing,
     pub kind: String,
     pub source: Vec<u8>,
-    /// Those of the file system.
+    /// The superblock options.
     pub options: Vec<u8>,
 }
 
-/// The lines of a table.
+/// Parses a mount table, skipping malformed lines.
 pub(crate) fn parse(text: &[u8]) -> Vec<Line> {
     text.split(|byte| *byte == b'\n').filter_map(line).collect()
 }
@@ -81,7 +82,7 @@ fn attributes(options: &[u8]) -> Attributes {
     attributes
 }
 
-/// What follows a directory in a path that is in it: nothing, or something that begins with a slash.
+/// The part of `path` after `directory`, which is empty or starts with a slash; `None` if `path` isn't in `directory`.
 pub(crate) fn below<'a>(path: &'a [u8], directory: &[u8]) -> Option<&'a [u8]> {
     if path == directory {
         return Some(b"");
@@ -90,7 +91,7 @@ pub(crate) fn below<'a>(path: &'a [u8], directory: &[u8]) -> Option<&'a [u8]> {
     rest.starts_with(b"/").then_some(rest)
 }
 
-/// A path in a directory; `rest` is as of [`below`].
+/// The inverse of [`below`].
 pub(crate) fn join(directory: &[u8], rest: &[u8]) -> Vec<u8> {
     match (directory.strip_suffix(b"/").unwrap_or(directory), rest) {
         (b"", b"") => b"/".to_vec(),
@@ -103,11 +104,11 @@ fn root(lines: &[Line]) -> Option<&Line> {
     lines.iter().find(|line| line.place == b"/" && !ids.contains(&line.parent))
 }
 
-/// The mount in which a path ends.
+/// The mount that contains a path.
 pub(crate) fn mount_at<'a>(lines: &'a [Line], path: &[u8]) -> Option<&'a Line> {
     let mut at = root(lines)?;
     loop {
-        // The first that the way leads into.
+        // Path resolution enters the child mount with the shortest matching mount point.
         let next = lines.iter().filter(|line| line.parent == at.id && line.id != at.id);
         let next = next.filter(|line| below(path, &line.place).is_some()).min_by_key(|line| line.place.len());
         match next {
@@ -117,7 +118,7 @@ pub(crate) fn mount_at<'a>(lines: &'a [Line], path: &[u8]) -> Option<&'a Line> {
     }
 }
 
-/// Parents before their children, and what was mounted first before what may cover it.
+/// Sorts parents before their children, and a covered mount before the one that covers it.
 fn in_order(lines: &[Line]) -> Vec<&Line> {
     let mut ordered = Vec::with_capacity(lines.len());
     let mut next: Vec<&Line> = root(lines).into_iter().collect();
@@ -125,18 +126,19 @@ fn in_order(lines: &[Line]) -> Vec<&Line> {
         ordered.push(line);
         let mut children: Vec<&Line> =
             lines.iter().rev().filter(|child| child.parent == line.id && child.id != line.id).collect();
-        // What is within the place of another of the same parent was there before that covered it.
+        // A mount below a sibling's mount point must have existed before the sibling covered it.
         sys::sort::by_key(&mut children, |child| child.place.len());
         next.extend(children);
     }
     ordered
 }
 
-/// The file at a path of the job's that a mount shows, if the job can reach it.
+/// The path at which the job sees the root of this mount, if it can.
 fn path_in_job(job: &[Line], line: &Line) -> Option<Vec<u8>> {
     let shows = |mount: &&Line| mount.device == line.device && below(&line.root, &mount.root).is_some();
     let path = |mount: &Line| Some(join(&mount.place, below(&line.root, &mount.root)?));
-    // A bind mount comes before the mount that it is a part of: a file in a volume has the volume's path on every node.
+    // Prefer a bind mount to the mount that contains its source: a file in a volume has the volume's path on every
+    // node.
     let mut showing: Vec<&Line> = job.iter().filter(shows).collect();
     sys::sort::by_key(&mut showing, |mount| std::cmp::Reverse(mount.root.len()));
     showing.into_iter().find_map(|mount| {
@@ -145,7 +147,7 @@ fn path_in_job(job: &[Line], line: &Line) -> Option<Vec<u8>> {
     })
 }
 
-/// What is at a path of one table, as a path of another.
+/// Translates a path from the mount table `own` to the table `other`.
 pub(crate) fn path_elsewhere(own: &[Line], other: &[Line], path: &[u8]) -> Option<Vec<u8>> {
     let mount = mount_at(own, path)?;
     let root = join(&mount.root, below(path, &mount.place)?);
@@ -158,10 +160,11 @@ pub(crate) fn path_elsewhere(own: &[Line], other: &[Line], path: &[u8]) -> Optio
     path_in_job(other, &Line { root, ..mount.clone() })
 }
 
-/// How to make the mounts `own` where the job has `job`. What only `own` has is [`Shown::Own`].
+/// Plans how to build the table `own` from the job's. File systems that the job lacks become [`Shown::Own`].
 pub(crate) fn plan(job: &[Line], own: &[Line]) -> Vec<Mount> {
     let mut mounts: Vec<Mount> = Vec::new();
-    // By the number of a mount: the path of the job's that it shows, and the mount of `mounts` that brings it.
+    // By mount ID: the job's path that the mount shows, and the index in `mounts` of the recursive bind that includes
+    // it.
     let mut shown: HashMap<u32, (Vec<u8>, usize)> = HashMap::new();
     let mut brought: HashSet<(usize, u32)> = HashSet::new();
     for line in in_order(own) {
@@ -221,7 +224,8 @@ pub(crate) fn plan(job: &[Line], own: &[Line]) -> Vec<Mount> {
     mounts
 }
 
-/// What is mounted below a path of the job's: whether any of it is there (`is_there`), and the mounts around all else that isn't.
+/// Examines the job's submounts below a path. Returns whether any satisfies `is_there`, and the topmost ones that
+/// don't.
 fn mounted_below<'a>(job: &'a [Line], path: &[u8], is_there: impl Fn(u32) -> bool) -> (bool, Vec<&'a Line>) {
     let (mut present, mut missing) = (false, Vec::new());
     let mut next: Vec<&Line> = mount_at(job, path).into_iter().collect();
@@ -245,7 +249,7 @@ fn mounted_below<'a>(job: &'a [Line], path: &[u8], is_there: impl Fn(u32) -> boo
 mod tests {
     use super::*;
 
-    /// A job's mounts, as those of a machine with one disk.
+    /// A job's mount table on a node with one disk.
     const JOB: &str = "\
 83 82 254:0 / / rw,relatime - ext4 /dev/vda rw
 85 83 0:21 / /proc rw,relatime - proc proc rw
@@ -275,7 +279,7 @@ mod tests {
         mounts.iter().map(describe).collect()
     }
 
-    /// The job's own table with other numbers, as unshare(CLONE_NEWNS) makes it.
+    /// The job's table with different mount IDs, as after unshare(CLONE_NEWNS).
     fn copied() -> String {
         let lines = JOB.lines().map(|line| {
             let (id, rest) = line.split_once(' ').expect("an id");
@@ -328,7 +332,7 @@ mod tests {
 
     #[test]
     fn what_is_hidden_in_the_job_is_not_reached() {
-        // The machine's own /dev/shm, below the job's.
+        // The node's /dev/shm, which the job's own covers.
         let own = "10 9 0:24 / / rw,relatime - tmpfs tmpfs rw\n";
         assert_eq!(planned(own), ["/: own 24 /"]);
         assert_eq!(mount_at(&parse(JOB.as_bytes()), b"/dev/shm/x").map(|mount| mount.id), Some(102));

@@ -15,7 +15,7 @@ pub(crate) fn in_job(namespace: &MountNamespace) -> Vec<(PathBuf, bool)> {
         if let Shown::Job { path, .. } = &mount.shows {
             paths.push((path.to_vec(), mount.is_file));
         }
-        // Of mounts at one place the last covers the others, and `max_by_key` returns the last.
+        // The last of several mounts on one mount point covers the others, and `max_by_key` returns the last.
         let around = made[..index].iter().filter_map(|around| Some((around, below(&mount.place, &around.place)?)));
         if let Some((around, rest)) = around.max_by_key(|(around, _)| around.place.len())
             && let Shown::Job { path, .. } = &around.shows
@@ -26,10 +26,11 @@ pub(crate) fn in_job(namespace: &MountNamespace) -> Vec<(PathBuf, bool)> {
     paths.into_iter().map(|(path, is_file)| (OsString::from_vec(path).into(), is_file)).collect()
 }
 
-/// Splits off the mount namespaces that depend on a path which the last round of the file copy may still create or replace: a mount holds on
-/// to the inode that it was made with. Returns the others, and the processes that have to wait in the job's mount namespace.
+/// Removes the mount namespaces that depend on a path which the file copy may still create or replace, because a mount
+/// pins the inode that it was created with. Returns the remaining namespaces, and the processes that have to wait in
+/// the job's mount namespace.
 pub(crate) fn without_copied(all: &Namespaces, copied: &[PathBuf]) -> (Namespaces, Vec<u32>) {
-    // The top directory of a copied tree stays.
+    // The top directory of a copied tree is never replaced.
     let may_change =
         |(path, is_file): &(PathBuf, bool)| copied.iter().any(|top| path.starts_with(top) && (*is_file || path != top));
     let mut early = all.clone();

@@ -1,4 +1,4 @@
-//! Nested namespaces made anew, with their mounts. Processes join them: see [`crate::process::stubs`].
+//! Recreates nested namespaces and their mounts. [`crate::process::stubs`] moves processes into them.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -14,16 +14,16 @@ use super::scan::is_in_memory;
 use super::{FileSystem, Mount, MountNamespace, Namespaces, Shown};
 use crate::descriptors::namespace::enter_namespace;
 
-/// What was made, by inodes at the source.
+/// The namespaces and file systems created on the target, by their inodes and devices on the source.
 #[derive(Debug, Default)]
 pub(crate) struct Made {
     users: HashMap<u64, OwnedFd>,
     others: HashMap<u64, OwnedFd>,
     mounts: HashMap<u64, MadeMounts>,
-    /// A mount namespace of ours, in which each file system is mounted once, with nothing below it.
+    /// A helper mount namespace that holds one mount of each created file system, without submounts.
     store: Option<OwnedFd>,
     systems: HashMap<(u32, u32), OwnedFd>,
-    /// How many mount namespaces there have been.
+    /// The number of mount namespaces created so far.
     count: u32,
 }
 
@@ -31,7 +31,7 @@ pub(crate) struct Made {
 struct MadeMounts {
     of: MountNamespace,
     file: OwnedFd,
-    /// Another number each time that it is made.
+    /// A serial number, which changes when the namespace is recreated.
     number: u32,
 }
 
@@ -40,7 +40,7 @@ struct MadeMounts {
 pub(crate) struct Mounts<'a> {
     /// The namespace.
     pub file: BorrowedFd<'a>,
-    /// What tells it from others, and from what was made before in its place.
+    /// A serial number that distinguishes it from other namespaces, including earlier versions of itself.
     pub number: u32,
 }
 
@@ -49,7 +49,8 @@ fn during(what: String) -> impl FnOnce(io::Error) -> io::Error {
 }
 
 impl Made {
-    /// Makes what is new, and the mount namespaces anew whose mounts have changed. `processes` gives PID namespaces, which are there.
+    /// Creates new namespaces, and recreates mount namespaces whose mounts have changed. `processes` opens an existing
+    /// PID namespace by its inode.
     pub fn make(
         &mut self,
         wanted: &Namespaces,
@@ -66,7 +67,7 @@ impl Made {
                 groups: user.group_map.clone(),
                 denies_setgroups: user.denies_setgroups,
             };
-            // Which group makes it leaves no trace, but the parent must know it.
+            // The creator's GID isn't recorded, but it has to be mapped in the parent namespace.
             let group = match user.parent {
                 0 => 0,
                 parent => {
@@ -111,7 +112,7 @@ impl Made {
         Ok(())
     }
 
-    /// A mount of one of our file systems that can be mounted elsewhere.
+    /// Clones a detached mount from one of the created file systems.
     fn copy_of(&self, mount: &Mount) -> io::Result<Option<OwnedFd>> {
         let Shown::Own { device, root } = &mount.shows else { return Ok(None) };
         let (Some(system), Some(store)) = (self.systems.get(device), &self.store) else {
@@ -132,7 +133,7 @@ impl Made {
         init: Pid,
         processes: &dyn Fn(u64) -> Option<OwnedFd>,
     ) -> io::Result<OwnedFd> {
-        // One that can't be written to gets its files first.
+        // A read-only tmpfs is mounted writable until its files are restored.
         let options: Vec<&[u8]> =
             system.options.split(|byte| *byte == b',').filter(|option| *option != b"ro").collect();
         let options = if is_in_memory(system) { options.join(&b',') } else { system.options.to_vec() };
@@ -167,22 +168,22 @@ impl Made {
         Ok(made)
     }
 
-    /// A mount namespace that was made.
+    /// A created mount namespace, by its inode on the source.
     pub fn mounts(&self, inode: u64) -> Option<Mounts<'_>> {
         self.mounts.get(&inode).map(|made| Mounts { file: made.file.as_fd(), number: made.number })
     }
 
-    /// A user namespace that was made.
+    /// A created user namespace, by its inode on the source.
     pub fn users(&self, inode: u64) -> Option<BorrowedFd<'_>> {
         self.users.get(&inode).map(AsFd::as_fd)
     }
 
-    /// A namespace of another kind that was made.
+    /// A created UTS, IPC or network namespace, by its inode on the source.
     pub fn other(&self, inode: u64) -> Option<BorrowedFd<'_>> {
         self.others.get(&inode).map(AsFd::as_fd)
     }
 
-    /// The root of a file system that was made, without what is mounted in it.
+    /// The root of a created file system, without submounts.
     pub fn system(&self, device: (u32, u32)) -> Option<BorrowedFd<'_>> {
         self.systems.get(&device).map(AsFd::as_fd)
     }

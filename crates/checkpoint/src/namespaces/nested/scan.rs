@@ -1,4 +1,4 @@
-//! What there is at the source of nested namespaces.
+//! Finds a job's nested namespaces on the source.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::{CString, OsStr};
@@ -19,7 +19,7 @@ use crate::obstacles::cause::Cause;
 use crate::parallel;
 use crate::sandbox::{INIT, Inside};
 
-/// File systems that can be made anew: their content is the kernel's, or travels.
+/// File system types that can be recreated, because their contents are virtual or are migrated.
 const CAN_BE_MADE: [&str; 17] = [
     "tmpfs",
     "ramfs",
@@ -39,10 +39,10 @@ const CAN_BE_MADE: [&str; 17] = [
     "efivarfs",
     "binfmt_misc",
 ];
-/// Those whose content travels.
+/// File system types whose contents are migrated.
 const IN_MEMORY: [&str; 2] = ["tmpfs", "ramfs"];
 
-/// Looks at nested namespaces, and remembers what can't change of them.
+/// Scans nested namespaces, and caches their immutable properties between scans.
 #[derive(Debug, Default)]
 pub(crate) struct Look {
     users: HashMap<u64, UserNamespace>,
@@ -74,17 +74,17 @@ impl Jobs {
     }
 }
 
-/// What isn't the job's.
+/// Returns a namespace's inode, or 0 if it is the job's own or unknown.
 fn own(found: Option<u64>, jobs: Option<u64>) -> u64 {
     found.filter(|_| found != jobs).unwrap_or(0)
 }
 
 impl Look {
-    /// Everything there is now. Processes that end meanwhile may be missing.
+    /// Describes all current nested namespaces. Processes that exit meanwhile may be missing.
     pub fn look(&mut self, inside: &Inside) -> io::Result<Namespaces> {
         let jobs = Jobs::of(inside);
         let mut found = Namespaces::default();
-        // The chain of PID namespaces below the job's that leads to each.
+        // For each nested PID namespace, the chain of namespaces from below the job's down to it.
         let mut chains: HashMap<u64, Vec<u64>> = HashMap::new();
         let all = inside.processes().map_err(io::Error::other)?;
         let inodes = parallel::map(&all, |&process| {
@@ -92,7 +92,7 @@ impl Look {
         });
         for (&process, [mounts, of_children, processes, users]) in all.iter().zip(inodes) {
             let users = own(users, jobs.users);
-            // One that has ended has only numbers.
+            // A zombie has PIDs, but no mount namespace and no namespace for children.
             let children = mounts.filter(|_| of_children != processes).map(|_| own(of_children, jobs.processes));
             let (mounts, processes) = (own(mounts, jobs.mounts), own(processes, jobs.processes));
             if (mounts, processes, users) == (0, 0, 0) && children.is_none() {
@@ -110,7 +110,7 @@ impl Look {
                 let inner = chain.iter().zip(numbers.iter().skip(1)).filter(|(_, number)| **number != 0);
                 inner.map(|(&namespace, &number)| Level { namespace, number }).collect()
             };
-            // Groups and sessions outlive their leaders, whose numbers must be known all the same.
+            // Process groups and sessions outlive their leaders, whose PIDs are still needed.
             for numbers in [&status.group_numbers, &status.session_numbers] {
                 if let Some(&leader) = numbers.first()
                     && numbers.last() != Some(&0)
@@ -128,7 +128,7 @@ impl Look {
         self.look_at_users(inside, &jobs, &mut found)?;
         look_at_others(inside, &mut found);
         look_at_mounts(inside, &mut found)?;
-        // Somebody who has ended meanwhile is in no namespace that could be looked at.
+        // Drop processes that exited before their namespaces could be read.
         let Namespaces { members, users, mounts, .. } = &mut found;
         members.retain(|member| {
             (member.users == 0 || users.iter().any(|known| known.inode == member.users))
@@ -164,7 +164,7 @@ impl Look {
                         UserNamespace { inode, parent, owner, user_map: users, group_map: groups, denies_setgroups }
                     }
                 };
-                // Each map is written once, some time after the namespace was made.
+                // The maps are written once, but only some time after the namespace is created.
                 if !known.user_map.is_empty() && !known.group_map.is_empty() {
                     self.users.insert(inode, known.clone());
                 }
@@ -175,7 +175,7 @@ impl Look {
     }
 }
 
-/// The processes in each namespace of a kind that isn't the job's, the oldest first.
+/// Groups processes by their nested namespace of one type, in PID order.
 fn by_namespace(found: &Namespaces, namespace_of: impl Fn(&Member) -> u64) -> BTreeMap<u64, Vec<u32>> {
     let mut namespaces: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
     for member in found.members.iter().filter(|member| namespace_of(member) != 0) {
@@ -184,7 +184,8 @@ fn by_namespace(found: &Namespaces, namespace_of: impl Fn(&Member) -> u64) -> BT
     namespaces
 }
 
-/// Opens the namespace of the first of these processes that is still there: a server's children may end at any moment.
+/// Opens the namespace through the first of these processes that still exists; a server's children may exit at any
+/// time.
 fn open_any(inside: &Inside, processes: &[u32], name: &str) -> Option<(u32, OwnedFd)> {
     processes.iter().find_map(|&process| Some((process, open(inside, process, name).ok()?)))
 }
@@ -276,7 +277,7 @@ fn add_file_system(
     let member = |name| super::scan::own(inode(inside, process, name), inode(inside, INIT, name));
     let namespace = match line.kind.as_str() {
         "proc" => {
-            // Its first process is that of the namespace.
+            // PID 1 of this /proc identifies its PID namespace.
             let mut whole = own.iter().filter(|line| line.device == device && line.root == b"/");
             let first = whole.find_map(|line| status_in(root, &mountinfo::join(&line.place, b"/1/ns/pid")).ok());
             let inode = first.map_or(0, |first| first.inode);
@@ -296,7 +297,7 @@ fn add_file_system(
     });
 }
 
-/// What keeps processes in such namespaces here.
+/// Reports nested mounts of file systems that can't be recreated.
 pub(crate) fn obstacles(found: &Namespaces) -> Vec<Blocker> {
     let mut reasons = Vec::new();
     for namespace in &found.mounts {
@@ -323,18 +324,18 @@ fn own_mounts(namespace: &MountNamespace) -> impl Iterator<Item = (&Mount, (u32,
     })
 }
 
-/// Finds what the job calls the files of processes with mounts of their own.
+/// Translates paths from nested mount namespaces to the job's.
 #[derive(Debug, Default)]
 pub(crate) struct JobPaths {
     job: Option<Vec<Line>>,
     /// Tables of mounts by namespace.
     own: HashMap<u64, Vec<Line>>,
-    /// The process that was asked for last, with its namespace: 0 for the job's.
+    /// The most recently queried process and its mount namespace; 0 is the job's.
     last: Option<(Pid, u64)>,
 }
 
 impl JobPaths {
-    /// The job's path of a file that a process has at this one; `None` for what only its own mounts have.
+    /// Translates a path of `process`; `None` if the file is visible only in that process's mount namespace.
     pub fn of(&mut self, init: Pid, process: Pid, path: &[u8]) -> Option<Vec<u8>> {
         let own = match self.last {
             Some((last, own)) if last == process => own,
@@ -359,22 +360,21 @@ impl JobPaths {
     }
 }
 
-/// The file systems in memory that only such namespaces have.
+/// The tmpfs and ramfs file systems that exist only in nested namespaces.
 pub(crate) fn in_memory(found: &Namespaces) -> impl Iterator<Item = &FileSystem> {
     found.file_systems.iter().filter(|system| is_in_memory(system))
 }
 
-/// Whether the content of a file system travels.
+/// Whether a file system's contents are migrated.
 pub(super) fn is_in_memory(system: &FileSystem) -> bool {
     IN_MEMORY.contains(&system.kind.as_str())
 }
 
-/// The devices of file systems in memory that only such namespaces have.
+/// The device numbers of the [`in_memory`] file systems.
 pub(crate) fn memory_devices(found: &Namespaces) -> HashSet<u64> {
     in_memory(found).map(|system| libc::makedev(system.device.0, system.device.1)).collect()
 }
 
-/// A path as the kernel takes it.
 pub(super) fn os(path: &[u8]) -> &OsStr {
     OsStr::from_bytes(path)
 }

@@ -8,7 +8,7 @@ enum Advice {
     Retry,
     /// Take this action first.
     Remedy(String),
-    /// Nothing, short of restarting the job on the other node.
+    /// The job can't migrate; it has to be restarted on the target.
     Restart,
 }
 
@@ -204,7 +204,7 @@ impl Cause {
     }
 }
 
-/// One word of a shell command. The job chooses these names, and root pastes the command.
+/// Quotes one word for the shell. The job controls these names, and root pastes the resulting command.
 fn quoted(word: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-:@+,".contains(c);
     if !word.is_empty() && word.chars().all(is_plain) {

@@ -281,13 +281,13 @@ pub enum UnsupportedMemory {
     Aio,
     /// A ring of io_uring(7).
     IoUring,
-    /// The page in which the kernel executes probed instructions.
+    /// The page in which the kernel executes instructions displaced by a uprobe.
     Uprobe,
     /// The memory of any other kernel object.
     KernelObject,
     /// A file on a mounted hugetlbfs, or a private mapping of a memfd in huge pages.
     HugetlbFile,
-    /// A writable shared mapping of a file whose remaining name is unknown.
+    /// A writable shared mapping of an unlinked file whose remaining hard link wasn't found.
     NameNotFound,
 }
 

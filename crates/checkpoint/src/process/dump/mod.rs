@@ -1,6 +1,7 @@
-//! A frozen process as an image.
+//! Dumps a frozen process.
 //!
-//! What /proc and ptrace tell is read from outside; the rest each thread is asked for with one tape.
+//! State that /proc and ptrace expose is read from outside. The rest is queried with one batch of injected syscalls per
+//! thread.
 
 mod query;
 mod reader;
@@ -36,10 +37,10 @@ use thread::Shown;
 
 /// Signals are numbered from 1 to this.
 pub(crate) const SIGNALS: usize = 64;
-/// Bytes of the kernel's `struct sigaction` and of its signal set.
+/// The size of the kernel's `struct sigaction`.
 pub(crate) const ACTION_BYTES: usize = 32;
 
-/// An ended process.
+/// The image of a zombie.
 pub(crate) fn zombie(process: u32, stat: &Stat) -> ProcessImage {
     place(process, stat, ProcessState::Zombie { status: stat.exit_status })
 }
@@ -57,26 +58,27 @@ fn place(process: u32, stat: &Stat, state: ProcessState) -> ProcessImage {
     }
 }
 
-/// The path of a program, of which the kernel says when it was replaced since the process has started: then the new one stands for it.
+/// Strips " (deleted)" from an executable's path. If the file was replaced after the process started, the new file is
+/// used as its executable.
 pub(crate) fn program(link: &str) -> &str {
     link.strip_suffix(" (deleted)").unwrap_or(link)
 }
 
-/// What the images of all processes of a tree refer to.
+/// Tables shared by the images of all processes of a job.
 pub(crate) struct Context<'a> {
     pub inside: &'a Inside,
     pub filters: Filters,
-    /// Nodes that were removed from the file system.
+    /// Files and directories that were removed.
     pub removed: &'a mut Vec<RemovedImage>,
-    /// Programs whose files have no name.
+    /// The contents of executables that have no path.
     pub programs: Vec<ContentImage>,
-    /// Namespaces that programs have made for themselves.
+    /// Namespaces that the job's programs created.
     pub namespaces: Found,
 }
 
-/// What /proc tells of a process that stands still. That doesn't concern its tracer, so another thread reads it meanwhile.
+/// The /proc state of a frozen process. It needs no ptrace, so a background thread reads it.
 pub(crate) struct Facts {
-    /// Any of its threads: what a process is shows in each of them. The first may have ended.
+    /// A live thread, through which process-wide state is read. The main thread may have exited.
     living: u32,
     stat: Stat,
     status: Status,
@@ -89,12 +91,12 @@ pub(crate) struct Facts {
     oom_score_adjust: i64,
     coredump_filter: i64,
     personality: i64,
-    /// What each of its threads shows, in the order of their numbers.
+    /// The state of each thread, in TID order.
     threads: mpsc::Receiver<io::Result<Shown>>,
 }
 
 impl Facts {
-    /// Reads them. `living` is one of its threads; what comes of `threads` may come later.
+    /// Reads the state through the thread `living`. Items may arrive on `threads` later.
     pub fn read(
         inside: &Inside,
         number: u32,
@@ -127,7 +129,7 @@ impl Facts {
     }
 }
 
-/// A process that stands still, with a region to run tapes in.
+/// Dumps a frozen process that has an injection region.
 pub(crate) fn process(
     context: &mut Context<'_>,
     frozen: &mut Frozen,
@@ -144,7 +146,7 @@ pub(crate) fn process(
     let text = |path: &Path| path.to_string_lossy().into_owned();
 
     let mut threads = thread::threads(inside, frozen, region, leader, &mut context.filters, &facts.threads)?;
-    // The first is the one that has the process's number.
+    // The main thread comes first.
     sys::sort::by_key(&mut threads, |thread| (thread.thread != number, thread.thread));
 
     let segments = if answer.has_segments { ldt::read(frozen.leader()?, region) } else { Ok(Vec::new()) };
@@ -183,7 +185,7 @@ pub(crate) fn process(
         posix_timers: answer.posix_timers,
         limits: facts.limits,
         stopped_by,
-        // Only its parent knows.
+        // Filled in later by querying the parent.
         stop_seen: false,
         dumpable: answer.dumpable,
         subreaper: answer.subreaper,
@@ -206,20 +208,20 @@ pub(crate) fn process(
     };
     let mut image = place(number, &stat, ProcessState::Alive(Box::new(live)));
     if first_thread_ended {
-        // A thread has none of its own.
+        // `stat` is another thread's, which has neither the process's exit signal nor its name.
         let own = inside.proc.stat(Place::Process(number)).map_err(failed("reading its stat"))?;
         (image.exit_signal, image.name) = (own.exit_signal, ByteBuf::from(own.comm));
     }
     Ok(image)
 }
 
-/// A working directory that its path doesn't lead to.
+/// Dumps a working directory that was removed or whose path isn't UTF-8.
 fn working_directory(context: &mut Context<'_>, here: Place, path: &Path) -> io::Result<Option<WorkingDirectory>> {
     let bytes = path.as_os_str().as_bytes();
     if bytes.ends_with(DELETED) {
         let cwd = context.inside.proc.path(here, "cwd");
         let directory = fds::open_at(None, cwd.as_os_str(), libc::O_PATH | libc::O_DIRECTORY, 0)?;
-        // One may really be called so.
+        // A directory's real name may end in " (deleted)".
         if fds::status(directory.as_fd())?.links == 0 {
             return descriptors::add_removed(context.removed, &directory, bytes)
                 .map(WorkingDirectory::Removed)
@@ -229,7 +231,8 @@ fn working_directory(context: &mut Context<'_>, here: Place, path: &Path) -> io:
     Ok(path.to_str().is_none().then(|| WorkingDirectory::Path(ByteBuf::from(bytes))))
 }
 
-/// Whether a process has other mounts than the job, and its program isn't among them but the job's: it was started before it made them.
+/// Whether the executable's path is valid in the job's mount namespace but not in the process's own, as after execve(2)
+/// followed by unshare(2).
 pub(crate) fn is_the_jobs(inside: &Inside, here: Place, exe: &Path) -> bool {
     let mounts = |place: Place| inside.proc.link(place, "ns/mnt").ok();
     if mounts(here) == mounts(Place::Process(INIT)) {
@@ -243,8 +246,8 @@ pub(crate) fn is_the_jobs(inside: &Inside, here: Place, exe: &Path) -> bool {
         && identity(inside.proc.path(Place::Process(INIT), &path)) == own
 }
 
-/// Whether nothing is at the path of a program, in words of the kernel's. If something is, that stands for it: see [`program`]. A process with
-/// other mounts than the job may see another file there, or none. An image can't name a program whose path isn't UTF-8.
+/// Whether the executable can't be restored by path: it was deleted and not [replaced](program), it is missing from the
+/// process's mount namespace, or its path isn't UTF-8.
 pub(crate) fn is_without_file(inside: &Inside, here: Place, exe: &Path) -> bool {
     let Some(path) = exe.to_str() else { return true };
     let there = std::fs::metadata(inside.proc.path(here, &format!("root{}", program(path))));
@@ -253,7 +256,7 @@ pub(crate) fn is_without_file(inside: &Inside, here: Place, exe: &Path) -> bool 
             && inside.proc.link(here, "ns/mnt").ok() != inside.proc.link(Place::Process(INIT), "ns/mnt").ok()
 }
 
-/// The program of a process, as an index of those that travel, if the target can't have it by its path.
+/// If the target can't open the executable by path, adds its contents to `context.programs` and returns the index.
 fn program_content(context: &mut Context<'_>, here: Place, exe: &Path) -> io::Result<Option<u32>> {
     if !is_without_file(context.inside, here, exe) {
         return Ok(None);
@@ -272,7 +275,8 @@ fn program_content(context: &mut Context<'_>, here: Place, exe: &Path) -> io::Re
     u32::try_from(index).map(Some).map_err(io::Error::other)
 }
 
-/// What mlockall(2) said of memory to come. The kernel tells nobody, but our own pages came after it.
+/// The mlockall(2) flags for future mappings. The kernel doesn't expose them, but they apply to the newly mapped
+/// injection region.
 fn locks_memory_to_come(pid: sys::Pid, status: &Status, region: Region) -> io::Result<i32> {
     if status.locked == 0 {
         return Ok(0);

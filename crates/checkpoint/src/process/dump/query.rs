@@ -1,4 +1,5 @@
-//! What only a frozen process itself knows. All processes of a job are asked at the same time, each with one tape.
+//! Queries the state that only a process itself can read. All processes are queried in parallel, each with one batch of
+//! injected syscalls.
 
 use serde_bytes::ByteBuf;
 use sys::libc;
@@ -14,19 +15,19 @@ use crate::process::freeze::Frozen;
 use crate::process::state::ldt;
 use crate::process::state::posix_timers;
 
-/// A process whose tape is yet to run.
+/// A process's query before its syscalls have run.
 pub(crate) struct Asked {
     facts: Facts,
     pending: Vec<ByteBuf>,
-    /// Timers whose signals were taken, with how often they have expired.
+    /// The timers whose signals were dequeued, with their expiration counts.
     expired: Vec<(i32, u64)>,
-    /// The first thread's registers, if the tape tries protection keys: each key is allowed in one of them.
+    /// The main thread's saved XSAVE area if the query probes protection keys, because pkey_alloc(2) modifies PKRU.
     xstate: Option<Vec<u8>>,
     process: Question,
     leader: thread::Question,
 }
 
-/// A process whose tape has run.
+/// The results of a process's query.
 pub(crate) struct Answered {
     pub(super) facts: Facts,
     pub(super) pending: Vec<ByteBuf>,
@@ -36,14 +37,14 @@ pub(crate) struct Answered {
 }
 
 impl Asked {
-    /// Also returns the tape, for the process's first thread.
+    /// Prepares the query, and returns it with the syscalls to inject into the main thread.
     pub fn new(frozen: &mut Frozen, region: Region, facts: Facts) -> Result<(Asked, Tape)> {
         let number = frozen.process;
         let failed = |what: &'static str| move |error: std::io::Error| Error::process(number, what, error);
         let leader = frozen.leader()?;
         let pending = leader.pending_signals(true).map_err(failed("reading its pending signals"))?;
         let mut pending: Vec<ByteBuf> = pending.into_iter().map(|info| ByteBuf::from(info.to_vec())).collect();
-        // One without a period has its signal and is done.
+        // An expired one-shot timer needs no special handling: its pending signal is its whole state.
         let periodic = periodic_timers(leader, region, &facts.timers, &pending)
             .map_err(|error| Error::process(number, "asking for its timers", error))?;
         let expired = posix_timers::take_expired(leader, region, &mut pending, |timer| periodic.contains(&timer))
@@ -56,7 +57,7 @@ impl Asked {
         Ok((asked, tape))
     }
 
-    /// Takes the results of the tape, and undoes what that has changed.
+    /// Parses the results of the injected syscalls, and reverts their side effects.
     pub fn answer(self, frozen: &mut Frozen, results: Results) -> Result<Answered> {
         let Asked { facts, pending, expired, xstate, process, leader } = self;
         let number = frozen.process;
@@ -78,13 +79,13 @@ impl Asked {
 }
 
 impl Answered {
-    /// The timers whose signals were taken: they must be set again if the process runs on here.
+    /// The timers whose signals were dequeued. They have to be rearmed if the migration is aborted.
     pub fn expired_timers(&self) -> Vec<PosixTimer> {
         self.process.posix_timers.iter().filter(|timer| timer.expired > 0).copied().collect()
     }
 }
 
-/// The timers with a period, if a signal of any timer waits.
+/// Lists the periodic timers, unless the process has no pending signals.
 fn periodic_timers(
     leader: &mut Stopped,
     region: Region,
@@ -108,7 +109,7 @@ fn periodic_timers(
     Ok(timers.iter().zip(rooms).filter(|(_, room)| has_period(*room)).map(|(timer, _)| timer.id).collect())
 }
 
-/// What only the process itself knows, on a tape.
+/// Injected syscalls that read process-wide state.
 struct Question {
     actions: Vec<Address>,
     interval_timers: [Address; 3],
@@ -121,7 +122,8 @@ struct Question {
     barriers: Slot,
     merges: Slot,
     segments: Slot,
-    /// Memory protection keys that it hasn't: the kernel tells nobody which a process has, but gives it those that are left.
+    /// Allocates every free protection key. The kernel doesn't list a process's keys, so they are inferred from the
+    /// free ones.
     left_keys: Vec<Slot>,
 }
 
@@ -232,7 +234,7 @@ impl Question {
             memory_barriers: value(self.barriers),
             settings: Vec::from_iter((results.raw(self.merges) == 1).then_some((PR_SET_MEMORY_MERGE, 1, 0))),
             protection_keys: self.protection_keys(results),
-            // Its errors are numbers of 32 bits.
+            // modify_ldt(2) returns errors as 32-bit values.
             has_segments: i32::try_from(results.raw(self.segments)).is_ok_and(|bytes| bytes > 0),
         }
     }

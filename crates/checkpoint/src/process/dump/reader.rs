@@ -1,4 +1,4 @@
-//! Reads what frozen processes and threads show to others than their tracer, while that goes on with the dump.
+//! Reads process and thread state that needs no ptrace, on background threads, while the tracer continues the dump.
 
 use std::io;
 use std::sync::mpsc::{self, Receiver};
@@ -12,10 +12,11 @@ use crate::namespaces::unshared::ThreadNamespaces;
 use crate::process::freeze::Frozen;
 use crate::sandbox::Inside;
 
-/// The namespaces of more threads than this are compared only before the freeze: it takes as long as all else that is read of them.
+/// For a process with more threads than this, thread namespaces are compared only before the freeze, because doing so
+/// doubles the time per thread.
 const THREADS_COMPARED: usize = 256;
 
-/// Each process with one of its threads, and what all of them show.
+/// For each process: its PID, a live thread, and a channel with the state of all its threads.
 #[derive(Debug)]
 pub(crate) struct Reader {
     inside: Inside,
@@ -23,7 +24,7 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    /// Begins with the threads, of which there may be thousands.
+    /// Starts reading thread state. It comes first because there may be thousands of threads.
     pub fn start<'a>(inside: &Inside, frozen: impl Iterator<Item = &'a Frozen>) -> Reader {
         let (mut processes, mut all) = (Vec::new(), Vec::new());
         for frozen in frozen {
@@ -39,7 +40,7 @@ impl Reader {
                 let namespaces = (2..=THREADS_COMPARED).contains(&threads.len()).then(|| ThreadNamespaces::of(first));
                 for (number, tid) in threads {
                     let namespaces = namespaces.as_ref().filter(|_| tid != first);
-                    // Nobody wants the rest when the dump has failed.
+                    // The receiver is dropped if the dump has failed.
                     if sender
                         .send(Shown::read(&theirs, Place::Thread(process, number), tid, first, namespaces))
                         .is_err()
@@ -52,7 +53,8 @@ impl Reader {
         Reader { inside: inside.clone(), processes }
     }
 
-    /// Goes on with the processes, in their order. They must have their regions: those show whether memory to come is locked.
+    /// Starts reading process state, in order. The injection regions must be mapped by now: their flags reveal
+    /// `MCL_FUTURE`.
     pub fn facts(self) -> Receiver<(u32, Result<Facts>)> {
         let (sender, receiver) = mpsc::channel();
         std::thread::spawn(move || {

@@ -1,4 +1,4 @@
-//! A frozen thread as an image.
+//! Dumps frozen threads.
 
 use std::cmp::Ordering;
 use std::io;
@@ -27,7 +27,7 @@ const PR_GET_TID_ADDRESS: i32 = 40;
 /// Bytes that the kernel writes for a thread's name.
 const NAME_BYTES: usize = 16;
 
-/// The threads of a process that stands still. `leader` is what its first thread has answered already.
+/// Dumps all threads of a frozen process. `leader` holds the results of the main thread's query, which has already run.
 pub(super) fn threads(
     inside: &Inside,
     frozen: &mut Frozen,
@@ -68,7 +68,7 @@ pub(super) fn threads(
     Ok(images)
 }
 
-/// What only the thread itself knows, on a tape.
+/// Injected syscalls that read the state which only the thread itself can access.
 pub(super) struct Question {
     stack: Address,
     tid_address: Address,
@@ -107,7 +107,7 @@ impl Question {
     }
 }
 
-/// What a thread shows to others than its tracer.
+/// Thread state that can be read without ptrace.
 pub(crate) struct Shown {
     status: Status,
     attributes: SchedulingAttributes,
@@ -119,8 +119,9 @@ pub(crate) struct Shown {
 }
 
 impl Shown {
-    /// Reads it. `tid` is the thread's number for us, `first` that of the thread whose place in the file system is the process's.
-    /// `namespaces` are that one's, if the thread's are to be compared with them.
+    /// Reads the state of the thread with host TID `tid`. `first` is the thread that defines the process's directories
+    /// and umask. If `namespaces` is given, it holds the namespaces of `first`, and the thread's are compared with
+    /// them.
     pub fn read(
         inside: &Inside,
         here: Place,
@@ -190,7 +191,7 @@ fn thread(
     })
 }
 
-/// Where a thread is in the file system that has left the others in that (`unshare(CLONE_FS)`).
+/// Reads the directories of a thread that has called `unshare(CLONE_FS)`.
 fn places(inside: &Inside, here: Place, umask: u32) -> io::Result<ThreadPlaces> {
     let link = |file| inside.proc.link(here, file).map(|path| ByteBuf::from(path.into_os_string().into_vec()));
     Ok(ThreadPlaces { root: link("root")?, directory: link("cwd")?, umask })

@@ -1,8 +1,8 @@
-//! A stub becomes the process of an image.
+//! Restores a process into its stub.
 //!
-//! Order matters. The program and directories come while everything may still be opened; threads are made while the stub
-//! may still choose their numbers; then each thread takes on its own identity and gives rights up; what those steps reset
-//! (dumpable, death signals) follows; clocks start to run at the very last.
+//! The order matters. The executable and directories are set while the stub may still open anything, and threads are
+//! created while it may still choose their TIDs. Then each thread sets its credentials, which drops privileges. State
+//! that a credential change resets (dumpable, parent death signals) follows, and timers are started last.
 
 mod thread;
 
@@ -40,11 +40,11 @@ pub(crate) use thread::{set_identity, set_same_users};
 const PR_SET_MM_MAP: i32 = 14;
 const PR_SET_MDWE: i32 = 65;
 const PR_TIMER_CREATE_RESTORE_IDS: i32 = 77;
-/// How many timer numbers can be passed over on a kernel that lets nobody choose them. Each takes some 2 us of the
-/// freeze.
+/// The number of timer IDs that may be skipped on a kernel without PR_TIMER_CREATE_RESTORE_IDS. Each adds about 2 µs of
+/// downtime.
 pub(crate) const TIMER_IDS_MAX: u32 = 1 << 16;
 
-/// Everything but what must wait until the processes are about to run.
+/// Restores all process state except the part that [`start_clocks`] handles.
 pub(crate) fn processes(stubs: &mut Stubs, tree: &TreeImage, xstate: &[XstateComponent], nested: &Made) -> Result<()> {
     let settings: Vec<_> = alive(tree).map(|(image, live)| (image.process, settings(live))).collect();
     stubs.run_each(&settings, "setting its signal handlers")?;
@@ -77,7 +77,7 @@ pub(crate) fn processes(stubs: &mut Stubs, tree: &TreeImage, xstate: &[XstateCom
     Ok(())
 }
 
-/// The processes of an image that haven't ended.
+/// The processes of an image that aren't zombies.
 pub(crate) fn alive(image: &TreeImage) -> impl Iterator<Item = (&ProcessImage, &LiveProcess)> {
     image.processes.iter().filter_map(|process| match &process.state {
         ProcessState::Alive(live) => Some((process, &**live)),
@@ -85,7 +85,7 @@ pub(crate) fn alive(image: &TreeImage) -> impl Iterator<Item = (&ProcessImage, &
     })
 }
 
-/// Filters, namespaces and threads of a process. Returns what [`thread::set_up`] leaves to do.
+/// Restores a process's seccomp filters, namespaces and threads. Returns the result of [`thread::set_up`].
 fn process<'a>(
     stubs: &mut Stubs,
     image: &ProcessImage,
@@ -97,7 +97,7 @@ fn process<'a>(
     let filters = tree.filters.as_slice();
     let inside = stubs.inside.clone();
     let stub = stubs.get(image.process)?;
-    // What is installed now, all threads to come have from the first.
+    // Filters installed now are inherited by all threads created later.
     let common = seccomp::common(&live.threads);
     if let Some(first) = live.threads.first() {
         for tape in seccomp::install(filters, &first.filters[..common])? {
@@ -107,7 +107,7 @@ fn process<'a>(
     let member = tree.layout.namespaces.member(image.process);
     let users = member.map_or(0, |member| member.users);
     let children = member.and_then(|member| member.children);
-    // A thread can't begin in another PID namespace than its process; and who is in a user namespace can't enter the job's.
+    // Threads can't be created once this namespace is set, and it can't be set from inside a nested user namespace.
     let is_alone = live.threads.len() < 2;
     if let Some(children) = children.filter(|children| is_alone && *children != 0) {
         enter_for_children(stubs, image.process, children)?;
@@ -134,7 +134,7 @@ fn process<'a>(
     thread::set_up(stub, live, &thread::Identity { users, namespaces: &tree.layout.namespaces }, loader)
 }
 
-/// What all stubs have from init, of the settings that are made through /proc.
+/// The /proc settings that all stubs inherit from init.
 struct Inherited {
     oom_score_adjust: Option<i32>,
     coredump_filter: Option<u32>,
@@ -149,7 +149,7 @@ impl Inherited {
         }
     }
 
-    /// Sets those that a process has otherwise.
+    /// Writes the settings in which a process differs from init.
     fn replace(&self, inside: &Inside, process: u32, live: &LiveProcess) -> Result<()> {
         let write = |file: &str, content: String| {
             let written = inside.proc.write(Place::Process(process), file, content.as_bytes());
@@ -165,8 +165,8 @@ impl Inherited {
     }
 }
 
-/// Raises the hard limits to those that the process had: some depend on how much memory a node has, and a process that has given up its
-/// rights can only lower them. Returns the limits that it can have here.
+/// Raises the stub's hard limits to the image's while it is still privileged; some defaults depend on a node's memory.
+/// Returns the limits that the process can have on this node.
 fn make_room(stub: &Stub, live: &LiveProcess) -> io::Result<Vec<(u64, u64)>> {
     let mut limits = live.limits.clone();
     for (resource, (soft, hard)) in (0u32..).zip(&mut limits) {
@@ -181,8 +181,8 @@ fn make_room(stub: &Stub, live: &LiveProcess) -> io::Result<Vec<(u64, u64)>> {
     Ok(limits)
 }
 
-/// Last, for they might stand in the way of all the rest. The process lowers them itself: it may have another user or group by now, and
-/// then only it can without a capability.
+/// Appends the syscalls that set resource limits. They come last, because low limits could make other steps fail. The
+/// process sets them itself: after its UID or GID has changed, another process would need CAP_SYS_RESOURCE.
 fn set_limits(tape: &mut Tape, limits: &[(u64, u64)]) {
     for (resource, &(soft, hard)) in (0u32..).zip(limits) {
         let limit = tape.data(&[soft.to_ne_bytes(), hard.to_ne_bytes()].concat());
@@ -190,8 +190,8 @@ fn set_limits(tape: &mut Tape, limits: &[(u64, u64)]) {
     }
 }
 
-/// The processes' programs and where they are, as long as everything can be opened. `removed` are the nodes that were removed from the file
-/// system.
+/// Sets each process's executable, root and working directory, while the stubs may still open anything. `removed` holds
+/// the recreated deleted files and directories.
 pub(crate) fn programs_and_directories(stubs: &mut Stubs, image: &TreeImage, removed: &[OwnedFd]) -> Result<()> {
     let programs = if image.programs.is_empty() {
         Vec::new()
@@ -241,7 +241,7 @@ fn open_program(live: &LiveProcess) -> Tape {
     tape
 }
 
-/// Sets a process's program and directories; closes the descriptors.
+/// The syscalls that set a process's executable and directories, and then close the given descriptors.
 fn set_program(live: &LiveProcess, program: RawFd, directory: Option<RawFd>) -> Tape {
     let mut tape = Tape::new();
     let auxv = tape.data(&live.memory.auxv);
@@ -273,7 +273,7 @@ fn set_program(live: &LiveProcess, program: RawFd, directory: Option<RawFd>) -> 
     tape
 }
 
-/// A path as somebody sees it who has this root directory.
+/// Converts a path to the form seen by a process with this root directory.
 fn inside_root<'a>(path: &'a [u8], root: &[u8]) -> &'a [u8] {
     match path.strip_prefix(root.strip_suffix(b"/").unwrap_or(root)) {
         Some([]) => b"/",
@@ -282,7 +282,7 @@ fn inside_root<'a>(path: &'a [u8], root: &[u8]) -> &'a [u8] {
     }
 }
 
-/// `struct prctl_mm_map`, with the auxiliary vector's address left open.
+/// Encodes `struct prctl_mm_map`, with a null pointer for the auxiliary vector.
 fn mm_map(memory: &MemoryFields, program: u32) -> Vec<u8> {
     let MemoryFields {
         start_code,
@@ -318,7 +318,7 @@ fn mm_map(memory: &MemoryFields, program: u32) -> Vec<u8> {
     bytes
 }
 
-/// Signal handlers, and the other settings of a process as a whole.
+/// The syscalls that restore signal handlers and other process-wide settings.
 fn settings(live: &LiveProcess) -> Tape {
     let mut tape = Tape::new();
     tape.require(libc::SYS_umask, &[live.umask.into()]);
@@ -347,27 +347,27 @@ fn settings(live: &LiveProcess) -> Tape {
             tape.syscall(libc::SYS_pkey_free, &[u64::from(key).into()]);
         }
     }
-    // While it has one thread: with more the kernel waits until every processor has switched.
+    // Register while single-threaded: with more threads the kernel waits for an RCU grace period.
     for command in (0..64).map(|bit| 1u64 << bit).filter(|command| live.memory_barriers & command != 0) {
         tape.require(libc::SYS_membarrier, &[command.into(), 0.into(), 0.into()]);
     }
     tape
 }
 
-/// The numbers of each thread but the first, in the job and in the PID namespaces below it.
+/// For each thread except the main thread, its TIDs in the job's and in nested PID namespaces.
 fn thread_numbers(process: u32, live: &LiveProcess) -> Vec<Vec<u32>> {
     let others = live.threads.iter().filter(|thread| thread.thread != process);
     others.map(|thread| std::iter::once(thread.thread).chain(thread.numbers.iter().copied()).collect()).collect()
 }
 
-/// All threads but the first, and those that were made early.
+/// Creates the threads that weren't pre-created.
 fn make_missing_threads(stub: &mut Stub, live: &LiveProcess, inside: &Inside) -> Result<()> {
     let mut numbers = thread_numbers(stub.process, live);
     numbers.retain(|numbers| numbers.first().is_some_and(|number| !stub.threads.contains_key(number)));
     stub.make_threads(&numbers, &inside.pids)
 }
 
-/// Puts a process that has the program's descriptors already into a namespace.
+/// Has a stub call setns(2) after its fd table was restored.
 fn join_late(stubs: &mut Stubs, process: u32, namespace: BorrowedFd<'_>, kind: i32, what: &'static str) -> Result<()> {
     let pid = stubs.get(process)?.pid;
     let number =
@@ -378,7 +378,8 @@ fn join_late(stubs: &mut Stubs, process: u32, namespace: BorrowedFd<'_>, kind: i
     stubs.get(process)?.run(&tape, what).map(drop)
 }
 
-/// Puts a process that has one thread into its user namespace, with its users and groups, which may have no number there.
+/// Moves a single-threaded stub into its user namespace. Its IDs are set first, because they may be unmapped in that
+/// namespace.
 fn enter_users(stubs: &mut Stubs, process: u32, live: &LiveProcess, users: Option<BorrowedFd<'_>>) -> Result<()> {
     let users = users.ok_or_else(|| Error::Image(format!("process {process} is in a user namespace without a map")))?;
     if let Some(first) = live.threads.first() {
@@ -389,7 +390,7 @@ fn enter_users(stubs: &mut Stubs, process: u32, live: &LiveProcess, users: Optio
     join_late(stubs, process, users, libc::CLONE_NEWUSER, "joining its user namespace")
 }
 
-/// Has the children to come of a process begin in another PID namespace than its own; 0 is a new one.
+/// Sets the PID namespace for a process's future children; 0 creates a new one.
 fn enter_for_children(stubs: &mut Stubs, process: u32, namespace: u64) -> Result<()> {
     if namespace == 0 {
         let mut tape = Tape::new();
@@ -402,7 +403,8 @@ fn enter_for_children(stubs: &mut Stubs, process: u32, namespace: u64) -> Result
     join_late(stubs, process, namespace.as_fd(), libc::CLONE_NEWPID, "entering a PID namespace for its children")
 }
 
-/// The threads of a process that is in a user namespace: it may not choose numbers, so each namespace is told which comes next.
+/// Creates the threads of a process in a nested user namespace. It may not use `set_tid`, so TIDs are chosen through
+/// `ns_last_pid`.
 fn make_threads_one_by_one(stubs: &mut Stubs, process: u32, live: &LiveProcess) -> Result<()> {
     let failed = |error| Error::process(process, "choosing the number of a thread", error);
     let pids = stubs.inside.pids.clone();
@@ -414,7 +416,7 @@ fn make_threads_one_by_one(stubs: &mut Stubs, process: u32, live: &LiveProcess) 
     let follows = |one: &Vec<u32>, next: &Vec<u32>| one.iter().zip(next).all(|(one, next)| one + 1 == *next);
     for group in numbers.chunk_by(follows) {
         let Some(first) = group.first() else { continue };
-        // The innermost first: whoever says it to one takes a number of those around it.
+        // Innermost first: the helper that writes `ns_last_pid` consumes a PID in each outer namespace.
         for (space, number) in spaces.iter().zip(first).rev() {
             sys::aside::set_last_pid(space.as_fd(), number.saturating_sub(1)).map_err(failed)?;
         }
@@ -427,9 +429,9 @@ fn make_threads_one_by_one(stubs: &mut Stubs, process: u32, live: &LiveProcess) 
     }
 }
 
-/// What changes of identity reset.
+/// Appends the syscalls for state that a credential change resets.
 fn set_after_identity(tape: &mut Tape, live: &LiveProcess) {
-    // 2 is set by the kernel only; 0 is what is meant for a program.
+    // Only the kernel can set 2 (SUID_DUMP_ROOT); 0 is the closest value.
     let dumpable = u32::from(live.dumpable == 1);
     tape.require(libc::SYS_prctl, &[libc::PR_SET_DUMPABLE.into(), dumpable.into(), 0.into(), 0.into(), 0.into()]);
     if live.memory_deny_write_execute != 0 {
@@ -438,7 +440,7 @@ fn set_after_identity(tape: &mut Tape, live: &LiveProcess) {
     }
 }
 
-/// Whether the kernel can make timers whose numbers are below `timer_ids`.
+/// Checks that the kernel can create timers with all IDs below `timer_ids`.
 fn check_timer_ids(inside: &Inside, timer_ids: u32) -> Result<()> {
     if inside.chooses_timer_ids || timer_ids <= TIMER_IDS_MAX {
         return Ok(());
@@ -449,9 +451,10 @@ fn check_timer_ids(inside: &Inside, timer_ids: u32) -> Result<()> {
     ))
 }
 
-/// Returns the numbers of the timers with the places where the kernel writes which it gave.
+/// Appends the syscalls that create POSIX timers. Returns each wanted ID with the address at which the kernel stores
+/// the actual one.
 fn create_timers(tape: &mut Tape, live: &LiveProcess, inside: &Inside) -> Result<Vec<(i32, Address)>> {
-    // The kernel counts on from the last, so that must be the highest.
+    // The kernel allocates IDs after the last one, so the highest has to come last.
     let mut timers: Vec<&PosixTimer> = live.posix_timers.iter().collect();
     sys::sort::by_key(&mut timers, |timer| timer.id);
     let Some(last) = timers.last() else { return Ok(Vec::new()) };
@@ -467,8 +470,8 @@ fn create_timers(tape: &mut Tape, live: &LiveProcess, inside: &Inside) -> Result
     let mut next = 0;
     for timer in timers {
         if !inside.chooses_timer_ids {
-            // Numbers count up from 0 in each process. A timer whose number can't be written to the program uses it up and is
-            // gone at once.
+            // IDs count up from 0 in each process. A timer_create(2) that fails with EFAULT consumes an ID without
+            // leaving a timer.
             for _ in next..timer.id {
                 tape.syscall(libc::SYS_timer_create, &[libc::CLOCK_MONOTONIC.into(), 0.into(), u64::MAX.into()]);
             }
@@ -491,7 +494,7 @@ fn create_timers(tape: &mut Tape, live: &LiveProcess, inside: &Inside) -> Result
     Ok(created)
 }
 
-/// What must wait until these processes are about to run: pending signals, running timers.
+/// Queues pending signals and starts timers, which has to wait until the processes are about to resume.
 pub(crate) fn start_clocks(stubs: &mut Stubs, processes: &[(u32, &LiveProcess)], frozen_at: Clocks) -> Result<()> {
     let now = stubs.inside.clocks();
     let mut tapes = Vec::with_capacity(processes.len());
@@ -517,11 +520,11 @@ pub(crate) fn start_clocks(stubs: &mut Stubs, processes: &[(u32, &LiveProcess)],
     Ok(())
 }
 
-/// For the process that has this number for itself.
+/// The process-wide syscalls of [`start_clocks`]. `number` is the process's PID in its own namespace.
 fn signals_and_timers(number: u32, live: &LiveProcess, frozen_at: Clocks, now: Clocks) -> Tape {
     let mut tape = Tape::new();
-    // Children that were made and ended during the restore have left a SIGCHLD, which isn't the program's; what was done to
-    // terminals, and leaders of sessions that have gone meanwhile, have left others.
+    // Discard the signals that the restore itself caused: SIGCHLD from temporary children, and the others from
+    // terminal setup and exiting session leaders.
     let left = [libc::SIGCHLD, libc::SIGHUP, libc::SIGCONT, libc::SIGWINCH];
     let set = left.iter().fold(0u64, |set, signal| set | 1 << (signal - 1));
     let set = tape.data(&set.to_ne_bytes());
@@ -535,7 +538,8 @@ fn signals_and_timers(number: u32, live: &LiveProcess, frozen_at: Clocks, now: C
     for (which, timer) in (0i32..).zip(&live.interval_timers) {
         let is_wall = which == libc::ITIMER_REAL;
         let (expired, left_us) = match timer.left_us {
-            // It has expired, and would be started again when its signal is taken. That is at most a period away; nothing tells how much less.
+            // The timer has expired, and restarts when its signal is delivered. Its phase is unknown, so use a full
+            // period.
             0 if is_wall => (0, timer.interval_us),
             left_us if is_wall => descriptors::advance(left_us, timer.interval_us, passed_us),
             left_us => (0, left_us),
@@ -558,7 +562,7 @@ fn signals_and_timers(number: u32, live: &LiveProcess, frozen_at: Clocks, now: C
     tape
 }
 
-/// The signal of an interval timer, as the kernel sends it.
+/// The `siginfo_t` that the kernel sends for ITIMER_REAL.
 fn alarm() -> ByteBuf {
     const SI_KERNEL: i32 = 0x80;
     let mut info = [libc::SIGALRM, 0, SI_KERNEL].map(i32::to_ne_bytes).concat();
@@ -566,10 +570,10 @@ fn alarm() -> ByteBuf {
     ByteBuf::from(info)
 }
 
-/// Queues pending signals again. The kernel lets only the thread itself queue one with an origin that isn't the queueing
-/// program, so those of a process go on the tape of its first thread and those of a thread on its own.
+/// Appends the syscalls that requeue pending signals. A thread may forge a `siginfo_t` only for itself, so the main
+/// thread queues process-directed signals and each thread queues its own.
 ///
-/// Past the commit a signal that is lost is better than a job that is: the calls may fail.
+/// Failures are ignored: after the commit, losing a signal is better than losing the job.
 fn queue(tape: &mut Tape, process: u32, thread: Option<u32>, pending: &[ByteBuf]) {
     for info in pending {
         let Some(signal) = info.get(..4).and_then(|bytes| bytes.try_into().ok()).map(i32::from_ne_bytes) else {
@@ -586,7 +590,7 @@ fn queue(tape: &mut Tape, process: u32, thread: Option<u32>, pending: &[ByteBuf]
     }
 }
 
-/// Ends a stub as the image's process had ended.
+/// Makes a stub exit with this name and wait status.
 pub(crate) fn end(mut stub: Stub, name: &[u8], status: i32) -> Result<()> {
     let process = stub.process;
     let mut tape = Tape::new();
@@ -606,7 +610,7 @@ pub(crate) fn end(mut stub: Stub, name: &[u8], status: i32) -> Result<()> {
     stub.run(&tape, "preparing its end")?;
     let mut tape = Tape::new();
     tape.syscall(libc::SYS_exit_group, &[(status >> 8 & 0xff).into()]);
-    // The run can't come to its end, since the process has come to its own.
+    // This always fails, because the process exits before the batch completes.
     let _ = tape.run(&mut stub.leader, stub.region);
     stub.leader.forget();
     Ok(())

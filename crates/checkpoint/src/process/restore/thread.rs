@@ -1,4 +1,4 @@
-//! A stub's thread becomes the thread of an image.
+//! Restores threads.
 
 use std::cell::OnceCell;
 
@@ -19,8 +19,9 @@ use crate::process::state::xstate;
 use crate::process::stubs::Stub;
 use crate::sandbox::Inside;
 
-/// Sets up all threads but the first, which are all there. Returns the image of the first, unless that has ended, and the tape with which it takes on its settings
-/// and identity; after that it needs its registers.
+/// Restores all threads except the main thread; they must already exist. Returns the main thread's image, unless it has
+/// exited, and the syscalls that restore its settings and credentials. The caller runs those and then loads its
+/// registers.
 pub(super) fn set_up<'a>(
     stub: &mut Stub,
     live: &'a LiveProcess,
@@ -53,13 +54,13 @@ pub(super) fn set_up<'a>(
     Ok((first, first.map(|first| settings(leader, first)).transpose()?.unwrap_or_default()))
 }
 
-/// Gives threads their registers.
+/// Loads the registers of threads.
 pub(super) struct Loader<'a> {
     pub inside: &'a Inside,
     pub frozen_at: Clocks,
-    /// Where the source's processor has the parts of the register state.
+    /// The XSAVE layout of the source's CPU.
     pub components: &'a [XstateComponent],
-    /// A state of this machine: all have the same form.
+    /// An XSAVE area read on this node, cached as a template for the local layout.
     pub here: OnceCell<Vec<u8>>,
 }
 
@@ -86,7 +87,7 @@ impl Loader<'_> {
                     self.inside.calls.continue_call(stopped, region, image.thread, call, &mut registers, times);
                 continued.map_err(failed("continuing a call"))?;
             }
-            // A call whose deadline is lost: all that can be said of it is that it was interrupted.
+            // The call's deadline wasn't recorded, so it fails with EINTR.
             None if registers.result() == restart::BLOCK => {
                 timed_syscalls::finish_with(&mut registers, -i64::from(libc::EINTR))
             }
@@ -101,14 +102,14 @@ impl Loader<'_> {
     }
 }
 
-/// The user namespace that a process is in, and what it calls users.
+/// A process's user namespace, and the ID maps.
 pub(super) struct Identity<'a> {
     /// 0 for the job's.
     pub users: u64,
     pub namespaces: &'a Namespaces,
 }
 
-/// What a thread has to set by itself. One that was made early has its identity.
+/// The syscalls with which a thread restores its own state. A pre-created thread already has its credentials.
 fn own_settings(image: &ThreadImage, identity: &Identity<'_>, live: &LiveProcess, is_early: bool) -> Tape {
     let mut tape = Tape::new();
     set_own(&mut tape, image);
@@ -123,10 +124,10 @@ fn own_settings(image: &ThreadImage, identity: &Identity<'_>, live: &LiveProcess
     let has_them = *users != 0 && live.threads.first().map(users_of) == Some(users_of(image));
     let set_users = |tape: &mut Tape, credentials: &Credentials| {
         if has_them {
-            // Since before it was in its user namespace.
+            // The IDs were set before the process entered its user namespace.
             return;
         }
-        // What has no number there can't be set.
+        // An unmapped ID can't be set; -1 leaves it unchanged.
         let user = |user: u32| namespaces.user_in(*users, user).unwrap_or(u32::MAX);
         let group = |group: u32| namespaces.group_in(*users, group).unwrap_or(u32::MAX);
         set_user_numbers(
@@ -146,7 +147,7 @@ fn own_settings(image: &ThreadImage, identity: &Identity<'_>, live: &LiveProcess
     tape
 }
 
-/// Has a thread leave the others in where they are in the file system. `root` is the root directory that they have.
+/// Gives a thread its own directories and umask. `root` is the root directory of its process.
 pub(super) fn set_places(stub: &mut Stub, thread: u32, places: &ThreadPlaces, root: &[u8]) -> Result<()> {
     let mut tape = Tape::new();
     tape.require(libc::SYS_unshare, &[libc::CLONE_FS.into()]);
@@ -161,7 +162,7 @@ pub(super) fn set_places(stub: &mut Stub, thread: u32, places: &ThreadPlaces, ro
     Ok(())
 }
 
-/// What the kernel keeps of a thread at the thread's own word.
+/// Appends the syscalls for state that a thread registers with the kernel itself.
 fn set_own(tape: &mut Tape, image: &ThreadImage) {
     tape.require(libc::SYS_set_tid_address, &[image.clear_child_tid.into()]);
     let (head, length) = image.robust_list;
@@ -172,7 +173,7 @@ fn set_own(tape: &mut Tape, image: &ThreadImage) {
         let arguments = [rseq.address.into(), rseq.size.into(), 0.into(), rseq.signature.into()];
         tape.require(libc::SYS_rseq, &arguments);
     }
-    // Whether the thread is on that stack now is no setting.
+    // SS_ONSTACK is a status flag, and can't be set.
     const SS_ONSTACK: u32 = 1;
     let (address, flags, size) = image.alternate_stack;
     let flags = u64::from(flags & !SS_ONSTACK);
@@ -183,10 +184,11 @@ fn set_own(tape: &mut Tape, image: &ThreadImage) {
     tape.require(libc::SYS_prctl, &[libc::PR_SET_TIMERSLACK.into(), image.timer_slack_ns.into()]);
 }
 
-/// Users, groups and capabilities. The raw calls concern one thread only.
+/// Appends the syscalls that set user IDs, group IDs and capabilities. As raw syscalls they affect only the calling
+/// thread.
 ///
-/// Each step takes rights that a later one no longer leaves: a capability can become inheritable only while it is in the
-/// bounding set, and ambient only before the secure bits may forbid that.
+/// The order matters, because each step needs privileges that a later one drops: a capability can become inheritable
+/// only while it is in the bounding set, and ambient only before the securebits forbid that.
 pub(crate) fn set_identity(
     tape: &mut Tape,
     credentials: &Credentials,
@@ -207,9 +209,9 @@ pub(crate) fn set_identity(
     let prctl = |tape: &mut Tape, what: i32, value: u64| {
         tape.require(libc::SYS_prctl, &[what.into(), value.into(), 0.into(), 0.into(), 0.into()]);
     };
-    // Capabilities are set one by one here, so changes of user must leave them alone.
+    // Capabilities are set explicitly, so UID changes must not adjust them.
     prctl(tape, libc::PR_SET_SECUREBITS, NO_SETUID_FIXUP);
-    // CAP_SETGID, CAP_SETUID and CAP_SETPCAP are for the steps that follow.
+    // The following steps need CAP_SETGID, CAP_SETUID and CAP_SETPCAP.
     let meanwhile = permitted | 1 << 6 | 1 << 7 | 1 << 8;
     set_capabilities(tape, meanwhile, meanwhile, *inheritable);
     for capability in (0..64u64).filter(|capability| ambient >> capability & 1 == 1) {
@@ -218,7 +220,7 @@ pub(crate) fn set_identity(
         tape.require(libc::SYS_prctl, &arguments);
     }
     for capability in (0..64u64).filter(|capability| bounding >> capability & 1 == 0) {
-        // Fails for those that this kernel doesn't know.
+        // This fails for capabilities that the kernel doesn't know.
         let arguments = [libc::PR_CAPBSET_DROP.into(), capability.into(), 0.into(), 0.into(), 0.into()];
         tape.syscall(libc::SYS_prctl, &arguments);
     }
@@ -230,15 +232,15 @@ pub(crate) fn set_identity(
     }
 }
 
-/// The users and groups that are in the credentials.
+/// Appends the syscalls that set user and group IDs without namespace translation.
 pub(crate) fn set_same_users(tape: &mut Tape, credentials: &Credentials) {
     set_user_numbers(tape, credentials.uids, credentials.gids, &credentials.groups);
 }
 
-/// Has setuid(2) and its like leave capabilities alone.
+/// SECBIT_NO_SETUID_FIXUP: setuid(2) and related calls don't adjust capabilities.
 const NO_SETUID_FIXUP: u64 = 1 << 2;
 
-/// Gives a process its users and groups, and leaves its rights.
+/// Appends the syscalls that set user and group IDs while keeping all capabilities.
 pub(super) fn set_users(tape: &mut Tape, credentials: &Credentials) {
     let arguments = [libc::PR_SET_SECUREBITS.into(), NO_SETUID_FIXUP.into(), 0.into(), 0.into(), 0.into()];
     tape.require(libc::SYS_prctl, &arguments);
@@ -281,7 +283,7 @@ fn set_scheduling(thread: sys::Pid, scheduling: &Scheduling) -> std::io::Result<
     if let Some(processors) = affinity
         && let Err(error) = sys::process::set_affinity(thread, processors)
     {
-        // This machine may have fewer processors; then all of them are as good.
+        // The target may have fewer CPUs; the thread then runs on any of them.
         tracing::debug!(thread = thread.as_raw(), %error, "a thread isn't bound to processors that aren't here");
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! The segments that a process has described for itself (modify_ldt(2)), as Wine and emulators do.
+//! A process's local descriptor table (modify_ldt(2)), which Wine and some emulators use.
 
 use sys::libc;
 use sys::ptrace::Stopped;
@@ -26,7 +26,7 @@ pub(crate) fn read(thread: &mut Stopped, region: Region) -> Result<Vec<(u32, u64
     Ok((0..).zip(descriptors).filter(|(_, descriptor)| *descriptor != 0).collect())
 }
 
-/// Adds the calls that make them.
+/// Appends the syscalls that install these descriptors.
 pub(crate) fn write(tape: &mut Tape, descriptors: &[(u32, u64)]) {
     for &(index, descriptor) in descriptors {
         // Intel's Software Developer's Manual, volume 3, 3.4.5.

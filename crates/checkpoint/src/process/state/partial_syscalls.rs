@@ -1,16 +1,17 @@
-//! Calls that were interrupted half-way.
+//! Completes system calls that the freeze interrupted after a partial transfer.
 //!
-//! A blocking write(2) returns when all is written, and a recv(2) with `MSG_WAITALL` when all has come, unless a signal handler runs
-//! meanwhile: programs rely on that. A thread that is stopped in such a call, however, has it end with what was done so far, and no
-//! restart makes it whole, since what was done is done. So the thread is sent through a few instructions of ours, which make the
-//! call again for the rest, add up what both have done, and go on where the program made the call:
+//! Programs rely on a blocking write(2), or a recv(2) with `MSG_WAITALL`, to transfer everything unless a signal
+//! handler runs. A ptrace stop, however, makes such a call return a short count, and restarting it would repeat the
+//! transferred part. So the thread is redirected to a trampoline that repeats the call for the remainder, adds the two
+//! results, and jumps back to the program:
 //!
 //! ```text
-//! | code page, r-x: a row of equal slots | data pages, rw-: what each slot is to do |
+//! | code page, r-x: an array of equal slots | data pages, rw-: the parameters of each slot |
 //! ```
 //!
-//! From then on that is part of the program: it moves along and may be stopped again, also in a slot, whose rest is then another
-//! slot's. A slot is free again when its thread has left it; the pages stay, and are found again by their code.
+//! The trampoline pages become part of the process and migrate with it. A thread that is stopped again inside a slot
+//! continues in another slot. A slot is free once its thread has left it. The pages are never unmapped, and are
+//! recognized by their code.
 
 use std::collections::VecDeque;
 use std::io;
@@ -32,7 +33,7 @@ const SLOTS: u64 = 16;
 const CODE_BYTES: u64 = 64;
 const DATA_BYTES: u64 = 512;
 const DATA_PAGES: u64 = SLOTS * DATA_BYTES / PAGE;
-/// Where in a slot's data is what.
+/// Offsets within a slot's data.
 const DONE: u64 = 0;
 const SECOND: u64 = 8;
 const THIRD: u64 = 16;
@@ -40,23 +41,24 @@ const BACK: u64 = 24;
 const BUSY: u64 = 32;
 const MESSAGE: u64 = 48;
 const PARTS: u64 = 112;
-/// How many parts of a message a slot has room for.
+/// The number of iovecs that fit into a slot.
 const MOST_PARTS: usize = ((DATA_BYTES - PARTS) / PART_BYTES) as usize;
 /// struct iovec, struct msghdr.
 const PART_BYTES: u64 = 16;
 const MESSAGE_BYTES: usize = 56;
 
-/// What is left to do of a call.
+/// The remainder of a partial call.
 #[derive(Debug)]
 struct Rest {
     number: i64,
-    /// The second and third argument of the call for the rest, unless it has parts.
+    /// The second and third argument of the repeated call, unless it uses iovecs.
     arguments: [u64; 2],
-    /// What is left of the parts of its data, as address and length.
+    /// The remaining iovecs, as (address, length).
     parts: Option<Vec<(u64, u64)>>,
 }
 
-/// Has a thread that was stopped half-way through a call finish it when it runs again. `pid` is its process.
+/// If a thread was stopped after a partial transfer, arranges for it to finish the call when it resumes. `pid` is its
+/// process.
 pub(crate) fn finish_later(pid: Pid, stopped: &mut Stopped) -> io::Result<()> {
     let mut registers = stopped.registers()?;
     let Some(rest) = rest_of(pid, &registers)? else { return Ok(()) };
@@ -79,7 +81,7 @@ pub(crate) fn finish_later(pid: Pid, stopped: &mut Stopped) -> io::Result<()> {
         if rest.number == libc::SYS_writev {
             (second, third) = (list, count);
         } else {
-            // struct msghdr: its third and fourth word. The peer's name and the control messages went with the first part.
+            // Set msg_iov and msg_iovlen. The peer's address and the control messages were sent with the first part.
             put(MESSAGE + 16, list);
             put(MESSAGE + 24, count);
             (second, third) = (slot.data + MESSAGE, registers.get(Register::Rdx));
@@ -94,7 +96,7 @@ pub(crate) fn finish_later(pid: Pid, stopped: &mut Stopped) -> io::Result<()> {
     stopped.set_state(registers, mask)
 }
 
-/// What a thread has left to do of a call that ended too early.
+/// The remainder of the thread's system call, if that returned a short count.
 fn rest_of(pid: Pid, registers: &Registers) -> io::Result<Option<Rest>> {
     let (Some(number), Ok(done @ 1..)) = (registers.call(), u64::try_from(registers.result())) else { return Ok(None) };
     let [descriptor, second, third, fourth, ..] = registers.call_arguments();
@@ -110,7 +112,7 @@ fn rest_of(pid: Pid, registers: &Registers) -> io::Result<Option<Rest>> {
             let mut header = [0; MESSAGE_BYTES];
             read(pid, second, &mut header)?;
             let word = |index: usize| u64::from_ne_bytes(std::array::from_fn(|byte| header[index * 8 + byte]));
-            // Who asks for control messages gets what came with them in one piece.
+            // A caller that receives control messages needs them together with their data, so the short count stands.
             if number == libc::SYS_recvmsg && word(5) != 0 {
                 return Ok(None);
             }
@@ -129,7 +131,7 @@ fn rest_of(pid: Pid, registers: &Registers) -> io::Result<Option<Rest>> {
     Ok(is_blocking_stream(pid, flags(descriptor))?.then_some(rest))
 }
 
-/// What is left of the parts of a message when so many bytes of it are done; `None` when nothing is, or too many parts.
+/// The iovecs that remain after `done` bytes; `None` if there are none or too many for a slot.
 fn parts_left(pid: Pid, list: u64, count: u64, done: u64) -> io::Result<Option<Vec<(u64, u64)>>> {
     let Some(count) = usize::try_from(count).ok().filter(|count| *count <= libc::UIO_MAXIOV as usize) else {
         return Ok(None);
@@ -150,7 +152,7 @@ fn parts_left(pid: Pid, list: u64, count: u64, done: u64) -> io::Result<Option<V
     Ok((1..=MOST_PARTS).contains(&parts.len()).then(|| parts.into()))
 }
 
-/// Whether a descriptor is a pipe, a terminal or a stream socket on which calls wait.
+/// Whether a file descriptor is a blocking pipe, terminal or stream socket.
 fn is_blocking_stream(pid: Pid, descriptor: i32) -> io::Result<bool> {
     let file = process::fetch_descriptor(pid, descriptor)?;
     if fds::status_flags(file.as_fd())? & libc::O_NONBLOCK != 0 {
@@ -175,7 +177,7 @@ fn slots(code: u64) -> impl Iterator<Item = Slot> {
     (0..SLOTS).map(move |index| Slot { code: code + index * CODE_BYTES, data: code + PAGE + index * DATA_BYTES })
 }
 
-/// A slot that no thread is in, in pages that are there or in new ones; `None` when the process can't have any.
+/// Finds a free slot, mapping new trampoline pages if necessary.
 fn free_slot(pid: Pid, stopped: &mut Stopped) -> io::Result<Option<Slot>> {
     let page = code_page();
     for mapping in vm::maps(pid)? {
@@ -196,7 +198,7 @@ fn free_slot(pid: Pid, stopped: &mut Stopped) -> io::Result<Option<Slot>> {
     Ok(slots(install(pid, stopped, &page)?).next())
 }
 
-/// Maps pages with the code; returns where.
+/// Maps the trampoline pages, and returns their address.
 fn install(pid: Pid, stopped: &mut Stopped, page: &[u8]) -> io::Result<u64> {
     let region = Region::install(stopped, REGION_AT, true)?;
     let made = (|| {
@@ -227,10 +229,10 @@ fn code_page() -> Vec<u8> {
     page
 }
 
-/// The code of a slot. The kernel's calls leave all registers but rax, rcx and r11 as they were, and so does this.
+/// The machine code of a slot. Like a system call, it preserves all registers except rax, rcx and r11.
 fn slot_code(code: u64, data: u64) -> [u8; CODE_BYTES as usize] {
     let mut bytes: Vec<u8> = Vec::new();
-    // An instruction that ends in the distance from its end to a word of the data, and what comes after the distance.
+    // Emits an instruction with a RIP-relative reference to a word of the slot's data, followed by the bytes `after`.
     let with_word = |bytes: &mut Vec<u8>, instruction: &[u8], word: u64, after: &[u8]| {
         bytes.extend_from_slice(instruction);
         let end = code + bytes.len() as u64 + 4 + after.len() as u64;
@@ -247,7 +249,7 @@ fn slot_code(code: u64, data: u64) -> [u8; CODE_BYTES as usize] {
     with_word(&mut bytes, &[0x48, 0x8b, 0x35], SECOND, &[]); // 2: mov rsi, [second]
     with_word(&mut bytes, &[0x48, 0x8b, 0x15], THIRD, &[]); // mov rdx, [third]
     with_word(&mut bytes, &[0x48, 0x8b, 0x0d], BACK, &[]); // mov rcx, [back]
-    // From here on nothing of the data is needed.
+    // The slot's data isn't read after this point.
     with_word(&mut bytes, &[0xc6, 0x05], BUSY, &[0]); // mov byte [busy], 0
     bytes.extend_from_slice(&[0xff, 0xe1]); // jmp rcx
     bytes.resize(CODE_BYTES as usize, 0xcc);

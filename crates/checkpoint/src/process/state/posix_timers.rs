@@ -1,9 +1,9 @@
-//! Timers of timer_create(2).
+//! POSIX timers: see timer_create(2).
 //!
-//! Once a periodic timer has expired it rests until its signal is taken; the expiries from then to now are its *overruns*. The kernel tells
-//! them only to whoever takes the signal. So a dump takes the signals of such timers, and each timer is set to the time of its first expiry
-//! that nobody has heard of: then the kernel sends the signal again, and counts from there. That happens at the target, and at the source if the
-//! move is given up.
+//! The kernel rearms an expired periodic timer only when its signal is dequeued, and reports the overruns only in that
+//! signal. So the dump dequeues the signals of such timers, and each timer is later set to its first undelivered
+//! expiration. The kernel then sends the signal again and counts overruns from that time. This happens on the target,
+//! or on the source if the migration is aborted.
 
 use serde_bytes::ByteBuf;
 use sys::libc;
@@ -16,7 +16,7 @@ use crate::preflight::offer::Clocks;
 /// Bytes of the kernel's signal set.
 pub(crate) const SIGNAL_SET_BYTES: usize = 8;
 const SECOND_NS: i64 = 1_000_000_000;
-/// Where `siginfo_t` has the code, and for a timer its number and its overruns.
+/// The offsets of `si_code`, `si_timerid` and `si_overrun` in `siginfo_t`.
 const CODE_AT: usize = 8;
 const TIMER_AT: usize = 16;
 const OVERRUNS_AT: usize = 20;
@@ -30,8 +30,7 @@ fn timer_of(info: &[u8]) -> Option<i32> {
     (word(info, CODE_AT) == libc::SI_TIMER).then(|| word(info, TIMER_AT))
 }
 
-/// Takes the signals of expired timers from those that wait for a process, and returns how often each timer has expired. `is_periodic` says
-/// whether a timer rests until its signal is taken.
+/// Dequeues the pending signals of periodic timers, and returns each timer's ID and expiration count.
 pub(crate) fn take_expired(
     leader: &mut Stopped,
     region: Region,
@@ -45,7 +44,7 @@ pub(crate) fn take_expired(
     if signals.is_empty() {
         return Ok(Vec::new());
     }
-    // All with the same number, since they come in their order.
+    // Signals with the same number are dequeued in order, so all of them have to be dequeued.
     let (taken, left): (Vec<ByteBuf>, Vec<ByteBuf>) =
         std::mem::take(pending).into_iter().partition(|info| signals.contains(&word(info, 0)));
     *pending = left;
@@ -73,27 +72,27 @@ pub(crate) fn take_expired(
     Ok(expired)
 }
 
-/// Sets timers to go on as they were when the clocks of the process were `then`.
+/// Appends the syscalls that rearm timers which were dumped when the job's clocks read `then`.
 pub(crate) fn arm<'a>(tape: &mut Tape, timers: impl IntoIterator<Item = &'a PosixTimer>, then: Clocks, now: Clocks) {
     for timer in timers {
         let (left, interval) = (ns(timer.left_ns), ns(timer.interval_ns));
         let next = |clock: i64| clock.saturating_add(left).saturating_sub(ns(timer.expired).saturating_mul(interval));
         let (flags, value) = match timer.clock {
             _ if timer.left_ns == 0 && timer.expired == 0 => continue,
-            // A point in time that has passed is one that the kernel counts from.
+            // If the absolute time has passed, the kernel counts overruns from it.
             libc::CLOCK_MONOTONIC => (libc::TIMER_ABSTIME, next(then.monotonic_ns)),
             libc::CLOCK_BOOTTIME | libc::CLOCK_BOOTTIME_ALARM => (libc::TIMER_ABSTIME, next(then.boottime_ns)),
             libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_ALARM | libc::CLOCK_TAI => {
                 let passed = now.monotonic_ns.saturating_sub(then.monotonic_ns);
                 if timer.expired == 0 && passed < left {
-                    // What is left of a time doesn't depend on whether somebody sets the clock.
+                    // A relative timeout is unaffected by changes to the system clock.
                     (0, left - passed)
                 } else {
                     let leap = sys::process::clock_ns(timer.clock).saturating_sub(now.realtime_ns);
                     (libc::TIMER_ABSTIME, next(now.realtime_ns.saturating_add(leap).saturating_sub(passed)))
                 }
             }
-            // Time of processors stands still with the process.
+            // CPU-time clocks don't advance while the process is stopped.
             _ => (0, left),
         };
         let value = value.max(1);

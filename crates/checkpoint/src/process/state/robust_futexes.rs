@@ -1,8 +1,8 @@
-//! The robust mutexes of a copy that ends.
+//! Keeps robust mutexes intact when one of a job's two copies is killed.
 //!
-//! A thread that ends leaves word in each robust futex that it holds (`FUTEX_OWNER_DIED`, get_robust_list(2)). That is for whoever else maps
-//! the file that it is in. But if one of a job's two copies is killed, nobody has ended: the mutex belongs to the thread of the other
-//! copy, which may map the same file.
+//! When a thread exits, the kernel marks each robust futex that it holds with `FUTEX_OWNER_DIED` (get_robust_list(2)),
+//! for other processes that map the same file. That is wrong when one copy of a job is killed: the mutex is still held
+//! by the thread in the other copy, which may map the same file.
 
 use std::io;
 
@@ -10,13 +10,13 @@ use sys::libc;
 use sys::ptrace::Stopped;
 use sys::tape::{Region, Tape};
 
-/// Bytes of a `struct robust_list_head`: the first entry, an offset, and the entry that is being taken or given back.
+/// The size of `struct robust_list_head`: `list`, `futex_offset` and `list_op_pending`.
 const HEAD_BYTES: usize = 24;
 
-/// Has a thread that is to be killed forget its list, if anything is in it.
+/// Clears the robust list of a thread that is about to be killed, unless the list is empty.
 ///
 /// # Errors
-/// `ESRCH` when the thread has ended, and those of running a tape.
+/// `ESRCH` if the thread has exited, or an error from injecting syscalls.
 pub(crate) fn forget(thread: &mut Stopped, region: Region) -> io::Result<()> {
     let (head, _) = sys::process::robust_list(thread.thread())?;
     if head == 0 || is_empty(thread, head) {
@@ -28,7 +28,7 @@ pub(crate) fn forget(thread: &mut Stopped, region: Region) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether the list of this head leads nowhere but back to it. One that can't be read means nothing to the kernel either.
+/// Whether the list is empty. An unreadable list counts as empty, since the kernel ignores it too.
 fn is_empty(thread: &Stopped, head: u64) -> bool {
     let mut bytes = [0; HEAD_BYTES];
     if sys::seccomp::read_memory(thread.thread().as_raw(), head, &mut bytes).is_err() {

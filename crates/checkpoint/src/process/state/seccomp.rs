@@ -1,9 +1,9 @@
-//! System call filters that programs of the job have set for themselves (seccomp(2)).
+//! The seccomp(2) filters that the job's programs installed.
 //!
-//! A thread has a chain of them, of which the oldest are the sandbox's own: every thread has those by inheritance, here and at the
-//! target. The others travel as code and are installed again, oldest first, by the thread itself while it may still do all; they don't
-//! judge what it does on our behalf, since a tracer's tapes run with filters suspended. What threads of one process have in common
-//! is installed before they are made, so that it is one chain at the target as well (SECCOMP_FILTER_FLAG_TSYNC asks for that).
+//! The oldest filters in a thread's chain are the sandbox's, which every thread inherits on both nodes. The others are
+//! dumped as BPF code, and each thread reinstalls them, oldest first, before it drops its privileges. They don't affect
+//! injected syscalls, which run with seccomp suspended. Filters common to all threads of a process are installed before
+//! the threads are created, so that they share one chain again, as SECCOMP_FILTER_FLAG_TSYNC requires.
 
 use std::io;
 
@@ -17,21 +17,22 @@ use crate::error::{Error, Result};
 pub use crate::image::Filter;
 use crate::image::ThreadImage;
 
-/// The filters of a tree, each once.
+/// The seccomp filters of a job, without duplicates.
 #[derive(Debug)]
 pub(crate) struct Filters {
-    /// How many every thread has from the sandbox.
+    /// The number of filters that every thread inherits from the sandbox.
     inherited: usize,
     pub found: Vec<Filter>,
 }
 
 impl Filters {
-    /// None yet; `inherited` is how many the sandbox's init has.
+    /// Creates an empty table. `inherited` is the number of filters that the sandbox's init has.
     pub fn new(inherited: u32) -> Filters {
         Filters { inherited: inherited as usize, found: Vec::new() }
     }
 
-    /// A thread's own filters, oldest first, as indexes of [`Filters::found`]. `count` is how many it has in all.
+    /// Dumps a thread's own filters, oldest first, and returns their indexes in [`Filters::found`]. `count` includes
+    /// the inherited ones.
     pub fn of(&mut self, thread: &Stopped, count: u32) -> io::Result<Vec<u32>> {
         let mut own = Vec::new();
         for number in self.inherited..count as usize {
@@ -56,7 +57,8 @@ pub(crate) fn common(threads: &[ThreadImage]) -> usize {
     others.iter().map(alike).min().unwrap_or(first.filters.len())
 }
 
-/// Tapes that install these of the tree's filters on the thread that runs them, each with one: they may be large.
+/// Builds the syscalls that install the filters with these indexes, in one batch per filter because filters can be
+/// large.
 pub(crate) fn install(all: &[Filter], own: &[u32]) -> Result<Vec<Tape>> {
     own.iter()
         .map(|&index| {

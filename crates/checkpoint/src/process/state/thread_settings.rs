@@ -1,4 +1,5 @@
-//! What prctl(2) and personality(2) set for one thread and those that it makes later. As a rule all threads of a process have the same.
+//! Per-thread settings from prctl(2) and personality(2), which new threads inherit. Usually all threads of a process
+//! have the same.
 
 use serde::{Deserialize, Serialize};
 use sys::libc;
@@ -6,13 +7,13 @@ use sys::tape::{Address, Results, Slot, Tape};
 
 const PR_SET_IO_FLUSHER: i32 = 57;
 const PR_GET_IO_FLUSHER: i32 = 58;
-/// Speculative store bypass, indirect branches, flushes of the first cache.
+/// PR_SPEC_STORE_BYPASS, PR_SPEC_INDIRECT_BRANCH and PR_SPEC_L1D_FLUSH.
 const SPECULATIONS: [u64; 3] = [0, 1, 2];
 const SPECULATION_ENABLED: u64 = 1 << 1;
-/// The argument with which personality(2) only tells.
+/// The argument with which personality(2) returns the current value without changing it.
 const ASKS: u32 = u32::MAX;
 
-/// A call of prctl(2).
+/// A prctl(2) option and two arguments.
 pub(crate) type Setting = (i32, u64, u64);
 
 /// The settings of a thread.
@@ -20,11 +21,11 @@ pub(crate) type Setting = (i32, u64, u64);
 pub struct ThreadSettings {
     /// personality(2).
     pub personality: u32,
-    /// Those that aren't what they are at first, as the prctl(2) that sets each.
+    /// The settings that differ from their defaults, each as the prctl(2) option and arguments that set it.
     pub changed: Vec<(i32, u64, u64)>,
 }
 
-/// The calls that tell them.
+/// Injected syscalls that read the settings.
 pub(crate) struct Question {
     personality: Slot,
     time_stamps: Address,
@@ -55,14 +56,14 @@ impl Question {
         if results.word(self.time_stamps) & 0xffff_ffff == libc::PR_TSC_SIGSEGV as u64 {
             changed.push((libc::PR_SET_TSC, libc::PR_TSC_SIGSEGV as u64, 0));
         }
-        // Early, late; at first it is as the machine has it.
+        // 0 is PR_MCE_KILL_LATE and 1 is PR_MCE_KILL_EARLY; any other value is the system default.
         if let Ok(kill @ (0 | 1)) = results.get(self.memory_errors) {
             changed.push((libc::PR_MCE_KILL, libc::PR_MCE_KILL_SET as u64, kill));
         }
         const CAN_BE_SET: u64 = 1;
         for (which, slot) in SPECULATIONS.into_iter().zip(self.speculation) {
             let state = results.get(slot).unwrap_or_default();
-            // Disabled for good, until the next program, for now.
+            // PR_SPEC_FORCE_DISABLE, PR_SPEC_DISABLE_NOEXEC, PR_SPEC_DISABLE.
             let disabled = [1 << 3, 1 << 4, 1 << 2].into_iter().find(|bit| state & bit != 0);
             if let Some(disabled) = disabled.filter(|_| state & CAN_BE_SET != 0) {
                 changed.push((libc::PR_SET_SPECULATION_CTRL, which, disabled));
@@ -76,7 +77,8 @@ impl Question {
     }
 }
 
-/// Adds the calls that make settings. They may fail: another processor or kernel may not have what was switched off.
+/// Appends the syscalls that apply these settings. Failures of prctl(2) are ignored: the target may lack a feature that
+/// was disabled.
 pub(crate) fn change(tape: &mut Tape, personality: u32, changed: &[Setting]) {
     tape.require(libc::SYS_personality, &[personality.into()]);
     for &setting in changed {
@@ -84,7 +86,7 @@ pub(crate) fn change(tape: &mut Tape, personality: u32, changed: &[Setting]) {
     }
 }
 
-/// The same for a thread that was made with the settings of another.
+/// Like [`change`], for a thread that inherited other settings from its creator.
 pub(crate) fn replace(tape: &mut Tape, inherited: &[Setting], own: &ThreadSettings) {
     let undo = |&(what, first, _): &Setting| match what {
         libc::PR_SET_TSC => Some((what, libc::PR_TSC_ENABLE as u64, 0)),

@@ -1,15 +1,15 @@
-//! System calls whose deadline only the kernel knows.
+//! Preserves the timeouts of interrupted system calls.
 //!
-//! nanosleep, poll and futex waits that are interrupted without a handler go on by restart_syscall(2), which finds what to
-//! do and until when in the kernel's memory of the thread. Nobody else can read that memory, and after the first restart
-//! not even the call's number shows. So whenever a thread is stopped in such a call for the first time, the call and its
-//! deadline are noted, and at the target each thread makes the call again with the time that is left.
+//! If nanosleep, poll or a futex wait is interrupted without a signal handler, it continues through restart_syscall(2).
+//! The call and its deadline are then in the thread's restart block, which user space can't read, and after the first
+//! restart even the syscall number is lost. So the call and its deadline are recorded when a thread is first stopped in
+//! it, and on the target the thread repeats the call with the remaining time.
 //!
-//! nanosleep writes the time left to the program's memory if it was given an address for it. For the others the time
-//! between the call and the first stop isn't known, and counts again: too late is allowed, too early isn't.
+//! nanosleep reports the remaining time if the program passed a buffer for it. For other calls, the time
+//! between the call and the first stop is unknown and is waited again: a timeout may expire late, but never early.
 //!
-//! A program with a system call filter of its own may have forbidden restart_syscall, which it never makes itself, and be killed for
-//! it. So there the call is made again as it was, and its time begins anew.
+//! A program's own seccomp filter may kill it for restart_syscall, which it never calls itself. In such a program the
+//! original call is restarted with its full timeout.
 
 use std::collections::HashMap;
 use std::io;
@@ -24,7 +24,7 @@ use crate::image::InterruptedCall;
 
 const SECOND_NS: u64 = 1_000_000_000;
 
-/// What is known of the calls that a job's threads are in.
+/// The interrupted calls of a job's threads, by TID.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Calls(Arc<Mutex<HashMap<u32, Known>>>);
 
@@ -32,18 +32,19 @@ pub(crate) struct Calls(Arc<Mutex<HashMap<u32, Known>>>);
 struct Known {
     number: i64,
     arguments: [u64; 6],
-    /// By the job's CLOCK_MONOTONIC.
+    /// On the job's CLOCK_MONOTONIC.
     deadline_ns: Option<i64>,
-    /// Where the call was made: the same place with the same stack is the same call.
+    /// The instruction and stack pointers, which identify the call.
     place: (u64, u64),
-    /// The time-out that we gave it, by which a call that is made anew is told from another at the same place.
+    /// The timeout argument that [`shorten`] substituted, which distinguishes a restarted call from a new one at the
+    /// same place.
     given: Option<u64>,
 }
 
 /// Bytes of a `syscall` instruction.
 const CALL_BYTES: u64 = 2;
 
-/// Whether the thread stands right before the instruction that makes the kernel continue this call.
+/// Whether the thread was stopped just before the `syscall` instruction that restarts this call.
 fn is_about_to_continue(registers: &Registers, call: &Known) -> bool {
     let (rip, rsp) = place(registers);
     registers.result() == libc::SYS_restart_syscall && (rip.wrapping_add(CALL_BYTES), rsp) == call.place
@@ -55,12 +56,12 @@ fn place(registers: &Registers) -> (u64, u64) {
 
 impl Calls {
     fn known(&self) -> MutexGuard<'_, HashMap<u32, Known>> {
-        // Nothing that holds it can fail half-way.
+        // Poisoning is harmless: no holder of the lock leaves partial state.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes what a thread that was just stopped was doing. `now_ns` is the job's CLOCK_MONOTONIC; `filters` tells how many system
-    /// call filters each thread has that are not its own; it is asked when that matters.
+    /// Records the call that a thread was just stopped in. `now_ns` is the job's CLOCK_MONOTONIC. `filters` is called,
+    /// only if needed, for the number of seccomp filters inherited from the sandbox.
     pub fn note(
         &self,
         thread: u32,
@@ -78,7 +79,7 @@ impl Calls {
             return stopped.set_state(registers, mask);
         }
         if known.get(&thread).is_some_and(|call| is_about_to_continue(&registers, call)) {
-            // The same as a step earlier, when the kernel hadn't decided yet to restart it.
+            // Rewind to the state before the kernel prepared the restart.
             registers.set(Register::Rip, registers.get(Register::Rip) + CALL_BYTES);
             registers.set(Register::Rax, restart::BLOCK.cast_unsigned());
             registers.set(Register::OrigRax, libc::SYS_restart_syscall.cast_unsigned());
@@ -99,7 +100,7 @@ impl Calls {
         }
         let place = place(&registers);
         match registers.call() {
-            // Somebody else (a stop signal) may have stopped it in another call before we came.
+            // A stop signal may have interrupted another call since the record was made.
             Some(libc::SYS_restart_syscall) => {
                 let is_other = known.get(&thread).is_some_and(|call| call.place != place);
                 let _ = is_other.then(|| known.remove(&thread));
@@ -115,7 +116,7 @@ impl Calls {
         Ok(())
     }
 
-    /// The call that a stopped thread is in, if it is one of these.
+    /// The recorded call of a stopped thread, if the kernel would continue it with restart_syscall(2).
     pub fn interrupted(&self, thread: u32, registers: &Registers, now_ns: i64) -> Option<InterruptedCall> {
         if registers.result() != restart::BLOCK {
             return None;
@@ -126,8 +127,8 @@ impl Calls {
         Some(InterruptedCall { number, arguments, left_ns })
     }
 
-    /// Makes the kernel remember the call as it did at the source, so that it goes on with the time that was left. Sets
-    /// the registers to what the thread has to go on with. `passed_ns` is the time since the image was made.
+    /// Recreates the thread's restart block by entering and interrupting the call with the remaining time, and updates
+    /// `registers` accordingly. `passed_ns` is the time since the dump.
     pub fn continue_call(
         &self,
         stopped: &mut Stopped,
@@ -152,7 +153,7 @@ impl Calls {
                 }
                 None
             }
-            // Without its time-out the call would never end.
+            // Repeating the call without its timeout could block forever.
             _ => {
                 finish_with(registers, -i64::from(libc::EINTR));
                 return Ok(());
@@ -166,15 +167,16 @@ impl Calls {
                     Known { number, arguments: call.arguments, deadline_ns, place: place(registers), given: None };
                 self.known().insert(thread, known);
             }
-            // It had something to report at once.
+            // The call completed immediately.
             result => finish_with(registers, result),
         }
         Ok(())
     }
 }
 
-/// Which argument is the time-out of a call that the kernel makes anew as it was when it is interrupted, and whether that is the address of a
-/// `struct timespec`, or else milliseconds.
+/// For a call that is restarted with unchanged arguments, returns the index of its timeout argument and whether that
+/// points to a
+/// `struct timespec` rather than being milliseconds.
 fn repeated_timeout(number: i64) -> Option<(usize, bool)> {
     match number {
         libc::SYS_epoll_wait | libc::SYS_epoll_pwait => Some((3, false)),
@@ -184,8 +186,8 @@ fn repeated_timeout(number: i64) -> Option<(usize, bool)> {
     }
 }
 
-/// Gives such a call the time that is left. The first time that it is seen, nobody knows when it began, and it gets all of it: too late is allowed,
-/// too early isn't.
+/// Replaces the timeout of a [`repeated_timeout`] call by the remaining time. At the first stop the call's start is
+/// unknown, so it keeps its full timeout: expiring late is allowed, expiring early isn't.
 fn shorten(
     stopped: &Stopped,
     mut registers: Registers,
@@ -194,7 +196,7 @@ fn shorten(
     before: Option<&Known>,
     now_ns: i64,
 ) -> Option<(Known, Registers)> {
-    /// Below what a function may use of the stack without saying so (the red zone), with room for a `struct timespec`.
+    /// An offset below the stack's red zone, with space for a `struct timespec`.
     const BELOW_STACK: u64 = 128 + 64;
     const MILLISECOND_NS: u64 = 1_000_000;
     let (number, arguments, place) = (registers.call()?, registers.call_arguments(), place(&registers));
@@ -206,7 +208,7 @@ fn shorten(
             let timeout = if is_pointer {
                 duration_at(stopped, asked)?
             } else {
-                // An int; a negative one means no time-out.
+                // The argument is an int; a negative value means no timeout.
                 u64::try_from(u32::try_from(asked & 0xffff_ffff).ok()?.cast_signed()).ok()? * MILLISECOND_NS
             };
             now_ns.saturating_add(i64::try_from(timeout).ok()?)
@@ -219,7 +221,7 @@ fn shorten(
         vm::Memory::open(stopped.thread()).ok()?.write(address, &time).ok()?;
         address
     } else {
-        // Never what the program itself would ask for at first.
+        // The value must differ from the program's, so that the restarted call can be recognized.
         let milliseconds = left.div_ceil(MILLISECOND_NS);
         if milliseconds == asked { milliseconds + 1 } else { milliseconds }
     };
@@ -228,13 +230,13 @@ fn shorten(
     Some((Known { number, arguments, deadline_ns: Some(deadline_ns), place, given: Some(given) }, registers))
 }
 
-/// Ends a thread's call with a result.
+/// Makes a thread's interrupted call return this result.
 pub(crate) fn finish_with(registers: &mut Registers, result: i64) {
     registers.set(Register::Rax, result.cast_unsigned());
     registers.set(Register::OrigRax, u64::MAX);
 }
 
-/// Which argument points to the time-out.
+/// The index of the argument that points to the timeout.
 fn timeout_argument(number: i64) -> Option<usize> {
     match number {
         libc::SYS_nanosleep => Some(0),
@@ -244,7 +246,7 @@ fn timeout_argument(number: i64) -> Option<usize> {
     }
 }
 
-/// The clock of a time-out that is a point in time. (Of nanosleep's, the kernel restarts only relative ones so.)
+/// The clock of an absolute timeout; `None` for a relative one. Only relative sleeps use restart_syscall(2).
 fn end_clock(number: i64, arguments: &[u64; 6]) -> Option<libc::clockid_t> {
     const FUTEX_COMMANDS: u64 = 0x7f;
     const FUTEX_WAIT: u64 = 0;
@@ -259,12 +261,12 @@ fn end_clock(number: i64, arguments: &[u64; 6]) -> Option<libc::clockid_t> {
     }
 }
 
-/// Readings of clocks as the job sees them, of which only the monotonic one differs from ours.
+/// Reads clocks as the job sees them. Of those needed here, only CLOCK_MONOTONIC differs from the node's.
 fn read_clock(monotonic_ns: i64) -> impl Fn(libc::clockid_t) -> i64 {
     move |clock| if clock == libc::CLOCK_MONOTONIC { monotonic_ns } else { sys::process::clock_ns(clock) }
 }
 
-/// A `struct timespec` of the program's, in nanoseconds.
+/// Reads a `struct timespec` from the thread's memory, in nanoseconds.
 fn duration_at(stopped: &Stopped, address: u64) -> Option<u64> {
     let mut bytes = [0; 16];
     let remote = [Remote { address, length: 16 }];
@@ -285,7 +287,7 @@ fn time_left(stopped: &Stopped, number: i64, arguments: &[u64; 6], now_ns: i64) 
             let begin = end_clock(number, arguments).map(read_clock(now_ns)).unwrap_or_default();
             duration(arguments[3]).map(|end| end.saturating_sub(u64::try_from(begin).unwrap_or_default()))
         }
-        // The argument is an int; a negative one means no time-out.
+        // The argument is an int; a negative value means no timeout.
         libc::SYS_poll => {
             let milliseconds = u32::try_from(arguments[2] & 0xffff_ffff).ok()?.cast_signed();
             u64::try_from(milliseconds).ok().map(|milliseconds| milliseconds * 1_000_000)

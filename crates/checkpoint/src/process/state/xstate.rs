@@ -1,7 +1,7 @@
-//! Vector and floating-point registers between processors that save them differently.
+//! Converts vector and floating-point register state between CPUs with different XSAVE layouts.
 //!
-//! The kernel takes a thread's state only in exactly the size that this machine's processor has, and the same registers may lie elsewhere in
-//! it (AMD's and Intel's protection keys do).
+//! The kernel accepts a thread's XSAVE area only in exactly the local CPU's size, and a component's offset can differ
+//! between CPUs, as that of PKRU does between AMD and Intel.
 
 use std::borrow::Cow;
 
@@ -13,18 +13,18 @@ use crate::sandbox::INIT;
 
 /// The header's bitmap of components that aren't in their initial state.
 const IN_USE_AT: usize = 512;
-/// x87 and SSE state with the header, which are the same everywhere.
+/// The size of the x87 and SSE state plus the XSAVE header, which have the same layout on every CPU.
 const COMMON: usize = 576;
 
-/// Protection keys: which of them a thread may use.
+/// The component that holds a thread's protection key permissions.
 const PKRU: u32 = 9;
-/// Linux gives every thread this: access by key 0 alone. No memory of a job has another key unless the program asked for one.
+/// Linux's initial PKRU value, which allows only key 0. No memory has another key unless the program allocated one.
 const PKRU_AT_START: [u8; 4] = 0x5555_5554_u32.to_le_bytes();
 
-/// Puts a state from the source into the form that the kernel gave `here`, a thread's state on this machine.
+/// Converts an XSAVE area from the source to the local layout. `local` is any XSAVE area read on this node.
 pub(crate) fn translate<'a>(state: &'a [u8], source: &[XstateComponent], here: &[u8]) -> Result<Cow<'a, [u8]>> {
     let own = sys::process::xstate_components();
-    // A source that doesn't say where they lie has the same processor, as far as it knows.
+    // Older sources don't send their layout, and assume that it is the same.
     let source = if source.is_empty() { &own } else { source };
     if state.len() == here.len() && source == own {
         return Ok(Cow::Borrowed(state));
@@ -54,8 +54,7 @@ pub(crate) fn translate<'a>(state: &'a [u8], source: &[XstateComponent], here: &
     Ok(Cow::Owned(here))
 }
 
-/// Whether these registers are as a thread gets them. Some processors, emulated ones for instance, say of all registers that they are in
-/// use.
+/// Whether a component is in its initial state. Some CPUs, including emulated ones, mark all components as in use.
 fn is_initial(number: u32, registers: &[u8]) -> bool {
     if number == PKRU { registers.starts_with(&PKRU_AT_START) } else { registers.iter().all(|byte| *byte == 0) }
 }
@@ -113,7 +112,7 @@ mod tests {
         let source = [XstateComponent { number: PKRU, offset: 1024, size: 8 }];
         let mut sent = state(1032, 1 << PKRU | 1);
         sent[1024..1028].copy_from_slice(&PKRU_AT_START);
-        // Too short for any such register.
+        // Too short to hold PKRU.
         let here = [0; COMMON];
         let translated = translate(&sent, &source, &here).expect("no key is in use");
         assert_eq!(translated[IN_USE_AT], 1);

@@ -1,9 +1,9 @@
-//! Processes under construction.
+//! Stubs: empty processes on the target, into which images are restored.
 //!
-//! A stub is a child of init or of another stub, made with the number it must have, with nothing mapped but the region
-//! that tapes run in and nothing open but a descriptor for our own process, from which it fetches descriptors of ours.
-//! All stubs are traced and stand still. Their session is decided at birth: a process is in the session of whoever made it
-//! unless it makes its own, so each is made by somebody who is in the right one.
+//! A stub is a child of init or of another stub, created with the PID that it has to have. Its only mapping is the
+//! region for injected syscalls, and its only open file is a pidfd for the calling process, through which it fetches
+//! file descriptors. All stubs are traced and stopped. A process inherits its creator's session and can leave it only
+//! for a new one, so each stub is forked by a process in the right session.
 
 mod stub;
 
@@ -31,60 +31,60 @@ use crate::namespaces::nested::{Level, Namespaces};
 use crate::obstacles::cause::{Cause, ProcessAttribute};
 use crate::sandbox::{INIT, Inside};
 
-/// The number of the first process of a PID namespace, whose end is the end of all others there.
+/// The PID of a PID namespace's init, whose exit kills all other processes in that namespace.
 pub(crate) const FIRST: u32 = 1;
-/// How long a new process may take to come to its first stop.
+/// How long a new process may take to reach its first ptrace stop.
 pub(crate) const BIRTH: Duration = Duration::from_secs(5);
 const ARCH_MAP_VDSO_64: i32 = 0x2003;
 
-/// A process under construction.
+/// A process that is being restored.
 #[derive(Debug)]
 pub(crate) struct Stub {
     pub process: u32,
-    /// The process whose child it is, or will be.
+    /// Its parent, or the process that will adopt it.
     parent: u32,
     pub pid: Pid,
     pub session: u32,
-    /// It began with its parent's memory.
+    /// It inherited its parent's memory.
     pub is_copy: bool,
     pub leader: Stopped,
     pub region: Region,
-    /// The other threads, by the job's numbers.
+    /// The other threads, by TID in the job.
     pub threads: BTreeMap<u32, Stopped>,
-    /// Those of them that were made before the freeze.
+    /// The threads that were created during pre-copy.
     pub early_threads: EarlyThreads,
-    /// Where the kernel's own areas are now, the vdso last.
+    /// The current address ranges of vvar and vDSO, the vDSO last.
     kernel: Vec<(u64, u64)>,
-    /// The PID namespaces below the job's that it is in, with its numbers there.
+    /// The nested PID namespaces that it is in, with its PID in each.
     pub levels: Vec<Level>,
     /// The mount namespace that it is in ([`Mounts::number`]); 0 for the job's.
     mounts: u32,
 }
 
-/// Threads of a stub that were made before the freeze.
+/// The threads of a stub that were created during pre-copy.
 #[derive(Debug, Default)]
 pub(crate) struct EarlyThreads {
-    /// Those that have their credentials already.
+    /// The TIDs of the threads whose credentials are already set.
     pub numbers: HashSet<u32>,
     pub credentials: Credentials,
 }
 
 impl EarlyThreads {
-    /// Whether a thread has its credentials.
+    /// Whether a thread's credentials are already set.
     pub fn contains(&self, thread: u32) -> bool {
         self.numbers.contains(&thread)
     }
 }
 
-/// All of them, and init, which makes the first.
+/// All stubs of a job, and the stopped init that forks the topmost ones.
 #[derive(Debug)]
 pub(crate) struct Stubs {
     pub inside: Inside,
     init: Option<(Stopped, Region)>,
     stubs: BTreeMap<u32, Stub>,
-    /// Which processes are to be in nested namespaces.
+    /// The nested namespaces that processes have to be created in.
     nested: Namespaces,
-    /// PID namespaces that have a process, by their inodes at the source.
+    /// The nested PID namespaces created so far, by their inodes on the source.
     pid_namespaces: HashMap<u64, OwnedFd>,
 }
 
@@ -93,7 +93,7 @@ fn step(process: u32, what: &'static str) -> impl Fn(io::Error) -> Error {
 }
 
 impl Stubs {
-    /// Stops init and prepares it to make processes.
+    /// Stops init and prepares it to fork stubs.
     pub fn new(inside: Inside) -> Result<Stubs> {
         let failed = |error| Error::system("stopping init", error);
         let seized = Seized::new(inside.init).map_err(failed)?;
@@ -114,14 +114,14 @@ impl Stubs {
         self.nested.member(process).is_some()
     }
 
-    /// Says in which nested namespaces processes are to be made.
+    /// Sets the nested namespaces that later stubs are created in.
     pub fn expect(&mut self, nested: &Namespaces) {
         if self.nested != *nested {
             self.nested = nested.clone();
         }
     }
 
-    /// A PID namespace that was made.
+    /// Opens a PID namespace by its inode on the source; 0 is the job's.
     pub fn pid_namespace(&self, inode: u64) -> io::Result<OwnedFd> {
         match self.pid_namespaces.get(&inode) {
             Some(namespace) => namespace.try_clone(),
@@ -130,7 +130,7 @@ impl Stubs {
         }
     }
 
-    /// The number that a process has for another one, or for init; 0 when that can't see it.
+    /// The PID of `process` in the PID namespace of `observer`; 0 if it isn't visible there.
     pub fn number_for(&self, observer: u32, process: u32) -> u32 {
         let levels = |process: u32| self.stubs.get(&process).map(|stub| stub.levels.as_slice()).unwrap_or_default();
         let Some(Level { namespace, .. }) = levels(observer).last() else { return process };
@@ -138,13 +138,14 @@ impl Stubs {
         seen.map_or(0, |level| level.number)
     }
 
-    /// Puts a process into the job's mount namespace, or another. Its root and working directory are the root directory afterwards.
+    /// Moves a stub into a nested mount namespace, or into the job's for `None`. This resets its root and working
+    /// directory.
     pub fn join_mounts(&mut self, process: u32, mounts: Option<Mounts<'_>>) -> Result<()> {
         let number = mounts.map_or(0, |mounts| mounts.number);
         if self.get(process)?.mounts == number {
             return Ok(());
         }
-        // Only a process with one thread can.
+        // Only a single-threaded process can change its mount namespace.
         self.get(process)?.end_threads(|_| false)?;
         let failed = |error| Error::process(process, "joining a mount namespace", error);
         let jobs = File::open(format!("/proc/{}/ns/mnt", self.inside.init)).map_err(failed)?;
@@ -154,7 +155,7 @@ impl Stubs {
         Ok(())
     }
 
-    /// Puts a process, or for PID namespaces its children to come, into a namespace.
+    /// Has a stub call setns(2). For a PID namespace this affects only its future children.
     pub fn join(&mut self, process: u32, namespace: BorrowedFd<'_>, kind: i32, what: &'static str) -> Result<()> {
         let mut tape = Tape::new();
         let arguments = [self.inside.owner.into(), namespace.as_raw_fd().into(), 0.into()];
@@ -175,7 +176,7 @@ impl Stubs {
         self.stubs.contains_key(&process)
     }
 
-    /// All processes, in an order in which they can be killed: the first process of a PID namespace ends after all others there.
+    /// All PIDs, in an order in which the stubs can be killed: the init of a PID namespace follows its other processes.
     pub fn numbers(&self) -> Vec<u32> {
         let mut numbers: Vec<u32> = self.stubs.keys().copied().collect();
         sys::sort::by_key(&mut numbers, |number| self.stubs.get(number).map_or(0, Stub::depth_as_first));
@@ -186,13 +187,13 @@ impl Stubs {
         self.stubs.remove(&process)
     }
 
-    /// Makes a process with this number, parent and session, without memory. A parent must be there already.
+    /// Creates a stub without memory, with this PID, parent and session. The parent must exist.
     pub fn create(&mut self, process: u32, parent: u32, session: u32, exit_signal: i32) -> Result<()> {
         if session == process || self.session_of(parent) == Some(session) {
             return self.create_by(parent, process, parent, session, exit_signal, false);
         }
-        // Somebody born in a session in which its parent isn't: its real parent has ended. A member of the session takes that part,
-        // and leaves its child to its own forebear by ending.
+        // The process is in another session than its parent, so it was adopted. A member of the session forks it
+        // through a helper, whose exit reparents it.
         let member = match self.member_below(parent, session) {
             Some(member) => member,
             None if self.contains(session) || self.member_of(session).is_some() => {
@@ -214,7 +215,8 @@ impl Stubs {
         self.adopt_orphans(parent, false)
     }
 
-    /// As [`Stubs::create`]; the process keeps the memory that it has from its parent, in whose session it is unless it leads one.
+    /// Like [`Stubs::create`], but the stub inherits its parent's memory. It must be in its parent's session or lead
+    /// its own.
     pub fn create_copy(&mut self, process: u32, parent: u32, session: u32, exit_signal: i32) -> Result<()> {
         if session != process && self.session_of(parent) != Some(session) {
             return Err(Error::Image(format!("process {process} has its parent's memory and not its session")));
@@ -222,7 +224,7 @@ impl Stubs {
         self.create_by(parent, process, parent, session, exit_signal, true)
     }
 
-    /// Makes a process by a certain one, whose session it is in unless it leads one.
+    /// Has `creator` fork a stub, which inherits the creator's session unless it leads its own.
     fn create_by(
         &mut self,
         creator: u32,
@@ -259,7 +261,7 @@ impl Stubs {
         Ok(())
     }
 
-    /// Whether the orphans among the descendants of a process become its children, or those of one above it, which is in the end init.
+    /// Sets whether a process is a child subreaper, which adopts its orphaned descendants.
     fn adopt_orphans(&mut self, process: u32, adopts: bool) -> Result<()> {
         if process == INIT {
             return Ok(());
@@ -270,12 +272,12 @@ impl Stubs {
         Ok(())
     }
 
-    /// A number for a process that is there for a moment only.
+    /// Finds a free PID for a temporary process.
     pub fn unused(&self) -> u32 {
         (2..30_000).rev().find(|number| self.is_free(*number)).unwrap_or(30_000)
     }
 
-    /// This number if a process or thread can get it, or else an unused one.
+    /// Returns this PID if it is free, and otherwise another free one.
     pub fn free_or_unused(&self, number: u32) -> u32 {
         if number > INIT && self.is_free(number) { number } else { self.unused() }
     }
@@ -285,12 +287,12 @@ impl Stubs {
         !self.contains(number) && !self.is_nested(number) && !self.stubs.values().any(uses_it)
     }
 
-    /// Any process of a session. As long as there is one, the number of a leader that has gone can't be given to another.
+    /// Finds any member of a session. While one exists, the exited leader's PID can't be reused.
     pub fn member_of(&self, session: u32) -> Option<u32> {
         self.stubs.values().find(|stub| stub.session == session).map(|stub| stub.process)
     }
 
-    /// A process of a session that descends from this one.
+    /// Finds a member of a session among the descendants of `ancestor`.
     fn member_below(&self, forebear: u32, session: u32) -> Option<u32> {
         let descends = |stub: &&Stub| {
             let mut parent = stub.parent;
@@ -305,7 +307,7 @@ impl Stubs {
         self.stubs.values().filter(|stub| stub.session == session).find(descends).map(|stub| stub.process)
     }
 
-    /// The session of a process, if it is there.
+    /// The session of a stub, if the stub exists.
     pub fn session_of(&self, process: u32) -> Option<u32> {
         self.stubs.get(&process).map(|stub| stub.session)
     }
@@ -316,7 +318,7 @@ impl Stubs {
             .ok_or_else(|| Error::Image(format!("process {process}, a parent, isn't there")))
     }
 
-    /// The PID namespaces that a process is to be in. One that the image doesn't have is born where its creator is.
+    /// The nested PID namespaces of a new stub. A placeholder or helper is created in its creator's namespaces.
     fn levels_of(&self, process: u32, creator: u32) -> Vec<Level> {
         if let Some(member) = self.nested.member(process) {
             return member.levels.clone();
@@ -332,7 +334,8 @@ impl Stubs {
         around.iter().map(|level| unused(level.namespace)).collect()
     }
 
-    /// Puts a process into a group that its children to come can't see, for they are born into it.
+    /// Moves a stub into a process group that its next child can only inherit, because the child's PID namespace can't
+    /// see that group.
     fn enter_group(&mut self, process: u32, group: u32) -> Result<()> {
         let stat = |process: u32| self.inside.proc.stat(Place::Process(process));
         let is_in = |process: u32| stat(process).is_ok_and(|stat| stat.group == group);
@@ -346,7 +349,7 @@ impl Stubs {
         }
         let number = if group == process { 0 } else { self.number_for(process, group) };
         let mut tape = Tape::new();
-        // If it can't be, the group is found to be another in the end.
+        // A failure is detected later, when the groups are compared with the image.
         tape.syscall(libc::SYS_setpgid, &[0.into(), number.into()]);
         self.get(process)?.run(&tape, "entering a group")?;
         Ok(())
@@ -385,7 +388,7 @@ impl Stubs {
 
     fn clone_from(&mut self, creator: u32, arguments: CloneArguments, numbers: &[u32]) -> Result<Stopped> {
         let process = numbers.first().copied().unwrap_or_default();
-        // A thread that was made early may have ended at the source, and its number be another's.
+        // A pre-created thread may have exited on the source, and its TID may have been reused for this process.
         let of = |stub: &mut Stub| stub.threads.remove(&process).map(|thread| (thread, stub.region));
         if let Some((thread, region)) = self.stubs.values_mut().find_map(of) {
             thread.end(region).map_err(step(process, "ending a thread that has its number"))?;
@@ -402,7 +405,7 @@ impl Stubs {
         Seized::born(child).wait_stop(BIRTH).map_err(step(process, "waiting for the new process"))?.ok_or(Error::Gone)
     }
 
-    /// Kills a process under construction.
+    /// Kills and reaps a stub.
     pub fn kill(&mut self, process: u32) {
         let parent = self.inside.proc.stat(Place::Process(process)).map(|stat| stat.parent).unwrap_or(INIT);
         let number = self.number_for(parent, process);
@@ -411,7 +414,7 @@ impl Stubs {
         self.reap(parent, number);
     }
 
-    /// Kills processes. Their orphans go to the parents that `parents` has for them, as (process, parent).
+    /// Kills stubs, and has their orphans adopted according to `parents`, a list of (process, parent).
     pub fn kill_all(&mut self, processes: &[u32], parents: &[(u32, u32)]) -> Result<()> {
         let has_changed =
             |(process, parent): &&(u32, u32)| self.stubs.get(process).is_some_and(|stub| stub.parent != *parent);
@@ -434,7 +437,8 @@ impl Stubs {
         Ok(self.get(process)?.parent == parent)
     }
 
-    /// Has a parent reap its child, which it knows by `number`. Init is stopped, and the number may be needed again.
+    /// Has a parent reap the child that it sees as PID `number`. Init is stopped and won't do so, and the PID may be
+    /// needed again.
     pub fn reap(&mut self, parent: u32, number: u32) {
         let mut tape = Tape::new();
         let options = libc::WNOHANG | libc::__WALL;
@@ -445,11 +449,11 @@ impl Stubs {
         }
     }
 
-    /// Makes room for the areas of a layout: what is ours moves out of the way.
+    /// Unmaps the stub's vDSO and relocates its injection region if they conflict with the layout's mappings.
     pub fn make_room(&mut self, next: &ProcessLayout) -> Result<()> {
         let stub = self.get(next.process)?;
         let wanted = kernel_areas(next);
-        // Where the layout has none, ours may be anywhere.
+        // If the layout has no vDSO, the stub's may stay wherever it doesn't overlap.
         let is_in_the_way = match wanted.as_slice() {
             [] => stub.kernel.iter().any(|span| next.areas.iter().any(|area| overlaps(*span, (area.start, area.end)))),
             wanted => stub.kernel != wanted,
@@ -464,7 +468,7 @@ impl Stubs {
         stub.leave(&next.areas)
     }
 
-    /// Puts the kernel's areas where the layout has them.
+    /// Maps vvar and vDSO at the layout's addresses.
     pub fn place_kernel_areas(&mut self, next: &ProcessLayout) -> Result<()> {
         let stub = self.get(next.process)?;
         let wanted = kernel_areas(next);
@@ -490,7 +494,7 @@ impl Stubs {
         Ok(())
     }
 
-    /// Takes the regions out of these processes, and leaves their first threads ready to run.
+    /// Unmaps the injection regions of these stubs, and leaves their main threads ready to resume.
     pub fn remove_regions(&mut self, processes: &[u32]) -> Result<()> {
         let meant: NumberSet<u32> = processes.iter().copied().collect();
         let mut stubs: Vec<&mut Stub> = self.stubs.values_mut().filter(|stub| meant.contains(&stub.process)).collect();
@@ -500,14 +504,14 @@ impl Stubs {
         removed.try_for_each(|(removed, stub)| removed.map_err(step(stub.process, "taking our pages away")))
     }
 
-    /// Runs a tape in init.
+    /// Injects syscalls into init.
     pub fn run_on_init(&mut self, tape: &Tape) -> Result<()> {
         let (init, region) = self.init.as_mut().ok_or(Error::Gone)?;
         tape.run(init, *region).map_err(|error| Error::process(INIT, "running calls", error))?;
         Ok(())
     }
 
-    /// Lets init go on.
+    /// Resumes init.
     pub fn release_init(&mut self) -> Result<()> {
         let Some((mut init, region)) = self.init.take() else { return Ok(()) };
         let failed = |error| Error::system("letting init run on", error);
@@ -529,20 +533,20 @@ impl Drop for Stubs {
     }
 }
 
-/// Adds a clone3 whose child gets these numbers, that in the job first, that in the innermost PID namespace last.
+/// Appends a clone3(2) whose child gets these PIDs, ordered from the job's PID namespace to the innermost one.
 pub(crate) fn clone(tape: &mut Tape, arguments: CloneArguments, numbers: &[u32]) -> Slot {
     const SET_TID_AT: usize = 64;
     let tid = tape.data(&numbers.iter().rev().flat_map(|number| number.to_ne_bytes()).collect::<Vec<_>>());
     let bytes = CloneArguments { set_tid_size: numbers.len() as u64, ..arguments }.bytes();
     let place = tape.data(&bytes);
-    // Without numbers the kernel chooses.
+    // Without `set_tid` the kernel allocates the PID.
     if !numbers.is_empty() {
         tape.link(place.plus(SET_TID_AT), tid);
     }
     tape.require(libc::SYS_clone3, &[place.into(), bytes.len().into()])
 }
 
-/// Whether a process has a vdso, as all have that don't unmap it.
+/// Whether the layout has a vDSO, which is true unless the program unmapped it.
 pub(crate) fn has_vdso(layout: &ProcessLayout) -> bool {
     layout.areas.iter().any(|area| matches!(area.backing, Backing::Kernel(KernelArea::Vdso)))
 }
@@ -551,7 +555,7 @@ fn overlaps(one: (u64, u64), other: (u64, u64)) -> bool {
     one.0 < other.1 && other.0 < one.1
 }
 
-/// Where a process has the vdso and its data; nothing if the program has unmapped the vdso.
+/// The address ranges of vvar and vDSO; empty if the program unmapped the vDSO.
 fn kernel_areas(layout: &ProcessLayout) -> Vec<(u64, u64)> {
     if !has_vdso(layout) {
         return Vec::new();

@@ -1,4 +1,4 @@
-//! What one process under construction does: its tapes, its threads, and room in its memory.
+//! Operations on one stub: syscall injection, threads and address space.
 
 use std::io;
 use std::os::fd::RawFd;
@@ -17,22 +17,23 @@ use crate::memory::{Area, REGION_AT};
 use crate::obstacles::cause::Cause;
 use crate::process::state::robust_futexes;
 
-/// One past the last address of a program.
+/// The end of the user address space.
 const ADDRESSES_END: u64 = 0x7fff_ffff_f000;
 
 impl Stub {
-    /// The number that it has for itself.
+    /// Its PID in its own PID namespace.
     pub fn own_number(&self) -> u32 {
         self.levels.last().map_or(self.process, |level| level.number)
     }
 
-    /// 0 unless it is the first process of a PID namespace; the outermost of those have the highest number.
+    /// A sort key for killing stubs: 0, except for the init of a nested PID namespace, where outer namespaces rank
+    /// higher.
     pub(super) fn depth_as_first(&self) -> usize {
         let is_first = self.levels.last().is_some_and(|level| level.number == FIRST);
         if is_first { usize::MAX - self.levels.len() } else { 0 }
     }
 
-    /// Runs a tape on the first thread.
+    /// Injects syscalls into the main thread.
     pub fn run(&mut self, tape: &Tape, what: &'static str) -> Result<Results> {
         if tape.is_empty() {
             return Ok(Results::default());
@@ -40,13 +41,13 @@ impl Stub {
         tape.run(&mut self.leader, self.region).map_err(|error| Error::process(self.process, what, error))
     }
 
-    /// Runs a tape on one of its threads.
+    /// Injects syscalls into one of its threads.
     pub fn run_on(&mut self, thread: u32, tape: &Tape, what: &'static str) -> Result<Results> {
         let stopped = self.threads.get_mut(&thread).unwrap_or(&mut self.leader);
         tape.run(stopped, self.region).map_err(|error| Error::process(self.process, what, error))
     }
 
-    /// Ends its threads but the first and some others.
+    /// Terminates all threads except the main thread and those for which `is_kept` holds.
     pub fn end_threads(&mut self, is_kept: impl Fn(u32) -> bool) -> Result<()> {
         let ended: Vec<u32> = self.threads.keys().copied().filter(|thread| !is_kept(*thread)).collect();
         for number in ended {
@@ -58,7 +59,8 @@ impl Stub {
         Ok(())
     }
 
-    /// Makes threads in one go, with these numbers, that in the job first; without any, the kernel chooses.
+    /// Creates threads in one batch. Each entry lists a thread's TIDs from the job's namespace inwards; if it is empty,
+    /// the kernel allocates them.
     pub fn make_threads(&mut self, numbers: &[Vec<u32>], pids: &PidNamespace) -> Result<()> {
         const SHARED: i32 = libc::CLONE_VM
             | libc::CLONE_FS
@@ -85,7 +87,7 @@ impl Stub {
         made.map(drop)
     }
 
-    /// Ends its first thread, which then waits for the end of the others. From here on another one is the stub's.
+    /// Makes the main thread exit and become a zombie. Another thread takes its place as `leader`.
     pub fn end_first_thread(&mut self, proc: &Proc) -> Result<()> {
         let process = self.process;
         let Some((_, next)) = self.threads.pop_first() else {
@@ -93,7 +95,7 @@ impl Stub {
         };
         let first = std::mem::replace(&mut self.leader, next);
         first.end_alone(self.region).map_err(step(process, "ending its first thread"))?;
-        // Its last instruction is in the region, which goes next.
+        // Wait for the exit, because the thread is executing in the injection region, which is unmapped next.
         let start = Instant::now();
         while !proc.stat(Place::Process(process)).is_ok_and(|stat| stat.is_zombie()) {
             if start.elapsed() > BIRTH {
@@ -118,12 +120,12 @@ impl Stub {
         Ok(())
     }
 
-    /// Where it has this kernel's vdso.
+    /// The address of the target kernel's vDSO in the stub.
     pub fn own_vdso(&self) -> Option<u64> {
         self.kernel.last().map(|(start, _)| *start)
     }
 
-    /// An address for this kernel's vdso and its data where the process has nothing.
+    /// Finds a free address range for the target kernel's vvar and vDSO.
     pub(super) fn room_for_vdso(&self, areas: &[Area]) -> Result<u64> {
         const ROOM: u64 = 1 << 20;
         const STEP: u64 = 16 << 20;
@@ -134,11 +136,11 @@ impl Stub {
         places.find(is_free).ok_or_else(|| Error::rejected(self.process, Cause::AddressSpaceFull))
     }
 
-    /// Takes leave of everything inherited, but perhaps memory.
+    /// Discards the state inherited from the creator, including its memory unless `keeps_memory` is set.
     pub(super) fn empty(&mut self, owner: RawFd, lead_session: bool, keeps_memory: bool) -> Result<()> {
         let process = self.process;
         let mut tape = Tape::new();
-        // The kernel would write to the area of the program whose copy this is.
+        // The kernel would otherwise keep writing to the inherited rseq area.
         if let Some(rseq) = self.leader.rseq().map_err(step(process, "reading restartable sequences"))? {
             const UNREGISTER: i32 = 1;
             let arguments = [rseq.address.into(), rseq.size.into(), UNREGISTER.into(), rseq.signature.into()];
@@ -162,7 +164,7 @@ impl Stub {
         Ok(())
     }
 
-    /// Moves the region out of the way of areas.
+    /// Relocates the injection region if it overlaps one of these mappings.
     pub(super) fn leave(&mut self, areas: &[Area]) -> Result<()> {
         let length = self.region.length;
         let free = |start: u64| !areas.iter().any(|area| area.start < start + length && start < area.end);
@@ -189,7 +191,7 @@ impl Stub {
                 tracing::debug!(process = self.process, %error, "its robust mutexes lose their owner");
             }
         }
-        // It can't be gone: it is ours and stands still.
+        // This can't fail: the stub is traced and stopped.
         let _ = sys::process::kill(self.pid, libc::SIGKILL);
         for (_, thread) in self.threads {
             thread.bury();
