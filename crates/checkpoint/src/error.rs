@@ -16,19 +16,21 @@ pub type Result<T> = std::result::Result<T, Error>;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// [`Error::Blocked`] as text.
-    #[error("the job stays here: {}", list(.0))]
+    #[error("the job can't be migrated: {}", list(.0))]
     Stays(Vec<MoveObstacle>),
     /// [`Error::Rejected`] as text.
-    #[error("this machine can't take the job: {0}")]
+    #[error("the target can't restore the job: {0}")]
     Refused(String),
     /// The source found state that can't be migrated. The job can resume.
-    #[error("the job stays here: {}", list(&blocker::untyped(.0)))]
+    #[error("the job can't be migrated: {}", list(&blocker::untyped(.0)))]
     Blocked(Vec<Blocker>),
     /// The target can't restore the job.
-    #[error("this machine can't take the job: {}", list(&blocker::untyped(.0)))]
+    #[error("the target can't restore the job: {}", list(&blocker::untyped(.0)))]
     Rejected(Vec<Blocker>),
     /// A thread didn't stop in time.
-    #[error("thread {thread} (process {process}) doesn't stop: it waits in the kernel in {place}; try again later")]
+    #[error(
+        "thread {thread} of process {process} can't be stopped: it is blocked in the kernel in {place}; try again later"
+    )]
     Stuck {
         /// The PID in the job.
         process: u32,
@@ -49,10 +51,10 @@ pub enum Error {
     #[error("the job's init: {0}")]
     Init(String),
     /// The image is inconsistent, or contradicts the offer or an earlier memory layout.
-    #[error("the image is not usable: {0}")]
+    #[error("invalid image: {0}")]
     Image(String),
     /// The job has exited.
-    #[error("the job has ended")]
+    #[error("the job has exited")]
     Gone,
     /// A system call concerning one process failed.
     #[error("process {process}: {what}: {source}")]
@@ -96,7 +98,7 @@ pub enum Obstacle {
     #[error("it is a directory")]
     Directory,
     /// The program exists, but its interpreter or dynamic linker doesn't.
-    #[error("the interpreter is missing that its first line, or its ELF header, names")]
+    #[error("the interpreter named in its #! line or ELF header is missing")]
     Interpreter,
     /// The file may not be executed.
     #[error("not executable (permission denied)")]

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
-use sys::netlink::Entry;
+use sys::net::netlink::Entry;
 use sys::proc::Status;
 use sys::ptrace::{Dispatch, Register, Registers};
 
@@ -21,6 +21,10 @@ use crate::sandbox::exit_status::ExitStatus;
 use crate::sysv::SystemV;
 use crate::terminals::Controlling;
 
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::compat::renamed::{ThreadPlaces, VERSION_FOURTH, VERSION_SECOND, VERSION_THIRD};
+
 /// The highest version of [`TreeImage`] that can be restored.
 pub const VERSION: u32 = 7;
 /// The version of an offer whose files keep being copied until the restore. Earlier releases would map them too soon.
@@ -34,15 +38,6 @@ pub const VERSION_PLAIN: u32 = 5;
 /// The lowest version that can be restored. The first release wrote versions 1 to 5, depending on the features used;
 /// all of them are read the same way.
 pub const VERSION_FIRST: u32 = 1;
-/// A version that the first release gave to images.
-#[deprecated(note = "images have `VERSION`; those from `VERSION_FIRST` on are read")]
-pub const VERSION_FOURTH: u32 = 4;
-/// A version that the first release gave to images.
-#[deprecated(note = "images have `VERSION`; those from `VERSION_FIRST` on are read")]
-pub const VERSION_THIRD: u32 = 3;
-/// A version that the first release gave to images.
-#[deprecated(note = "images have `VERSION`; those from `VERSION_FIRST` on are read")]
-pub const VERSION_SECOND: u32 = 2;
 
 /// The image of a job's process tree.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -191,7 +186,7 @@ impl TreeImage {
         }
         let known = self.processes.iter().any(|process| process.process == self.root);
         let root = i32::try_from(self.root).ok().filter(|_| known);
-        root.map(Root::Runs).ok_or_else(|| Error::Image(format!("its first process, {}, isn't in it", self.root)))
+        root.map(Root::Runs).ok_or_else(|| Error::Image(format!("the main process {} is missing", self.root)))
     }
 }
 
@@ -313,7 +308,7 @@ pub enum WorkingDirectory {
 
 /// The root directory, working directory and umask of a thread that has unshared them (`CLONE_FS`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ThreadPlaces {
+pub struct ThreadFsContext {
     /// Root directory.
     pub root: ByteBuf,
     /// Working directory.
@@ -443,7 +438,7 @@ pub struct ThreadImage {
     pub filters: Vec<u32>,
     /// Its directories and umask, if it doesn't share them with the main thread.
     #[serde(default)]
-    pub places: Option<ThreadPlaces>,
+    pub places: Option<ThreadFsContext>,
     /// Its TIDs in the PID namespaces nested in the job's, outermost first.
     #[serde(default)]
     pub numbers: Vec<u32>,

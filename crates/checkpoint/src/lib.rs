@@ -60,6 +60,6 @@ pub use preflight::offer::Offer;
 pub use sandbox::mount::Mount;
 pub use sandbox::{ClockOffsets, Event, ExitStatus, Sandbox, SandboxSpec};
 pub use source::Source;
-pub use sys::clone::Launch;
-pub use sys::identity::Identity;
+pub use sys::process::clone::Launch;
+pub use sys::process::identity::Identity;
 pub use target::Target;

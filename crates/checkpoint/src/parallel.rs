@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 /// Starting a thread takes about as long as processing this many items.
-const ITEMS_A_THREAD: usize = 12;
+const ITEMS_PER_THREAD: usize = 12;
 const THREADS_MAX: usize = 4;
 
 /// Applies `work` to each item, and returns the results in the order of the items.
@@ -20,21 +20,20 @@ pub(crate) fn map<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) 
 }
 
 fn for_each(count: usize, work: &(dyn Fn(usize) + Sync)) {
-    static PROCESSORS: OnceLock<usize> = OnceLock::new();
-    let processors =
-        *PROCESSORS.get_or_init(|| sys::process::affinity(sys::process::MYSELF).map_or(1, |all| all.len()));
+    static CPUS: OnceLock<usize> = OnceLock::new();
+    let cpus = *CPUS.get_or_init(|| sys::process::affinity(sys::process::CALLER).map_or(1, |all| all.len()));
     let next = AtomicUsize::new(0);
-    let take_turns = || {
+    let worker = || {
         std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed))
             .take_while(|index| *index < count)
             .for_each(work);
     };
     std::thread::scope(|scope| {
-        for _ in 1..processors.min(THREADS_MAX).min(count / ITEMS_A_THREAD) {
+        for _ in 1..cpus.min(THREADS_MAX).min(count / ITEMS_PER_THREAD) {
             // If spawning fails, the other threads do its share.
-            let _ = std::thread::Builder::new().spawn_scoped(scope, take_turns);
+            let _ = std::thread::Builder::new().spawn_scoped(scope, worker);
         }
-        take_turns();
+        worker();
     });
 }
 

@@ -12,7 +12,7 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
-use sys::sysv::{self, Permissions};
+use sys::ipc::sysv::{self, Permissions};
 use sys::{Pid, libc};
 
 use crate::descriptors::namespace::visit;
@@ -20,6 +20,10 @@ use crate::error::{Error, Result};
 use crate::files::sparse::{self, Pieces};
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
+
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::compat::renamed::Rights;
 
 /// The size limit for an unattached segment, which is read during the pause and held in memory.
 const UNATTACHED_BYTES: u64 = 64 << 20;
@@ -37,7 +41,7 @@ pub struct SystemV {
 
 /// The ID, key and permissions of an IPC object.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rights {
+pub struct IpcPermissions {
     /// Its identifier.
     pub id: i32,
     /// Its key; 0 when it has none.
@@ -54,7 +58,7 @@ pub struct Rights {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Segment {
     /// Its ID, key and permissions.
-    pub rights: Rights,
+    pub rights: IpcPermissions,
     /// Its size.
     pub bytes: u64,
     /// Its contents, if no process has it attached.
@@ -65,7 +69,7 @@ pub struct Segment {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Semaphores {
     /// Its ID, key and permissions.
-    pub rights: Rights,
+    pub rights: IpcPermissions,
     /// The value of each.
     pub values: Vec<u16>,
 }
@@ -74,21 +78,21 @@ pub struct Semaphores {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Queue {
     /// Its ID, key and permissions.
-    pub rights: Rights,
+    pub rights: IpcPermissions,
     /// Its capacity in bytes (`msg_qbytes`).
     pub capacity: u64,
     /// Type and content of each message, the oldest first.
     pub messages: Vec<(i64, ByteBuf)>,
 }
 
-impl Rights {
-    fn new(id: i32, permissions: Permissions) -> Rights {
+impl IpcPermissions {
+    fn new(id: i32, permissions: Permissions) -> IpcPermissions {
         let Permissions { key, uid, gid, mode } = permissions;
-        Rights { id, key, uid, gid, mode }
+        IpcPermissions { id, key, uid, gid, mode }
     }
 
     fn permissions(self) -> Permissions {
-        let Rights { id: _, key, uid, gid, mode } = self;
+        let IpcPermissions { id: _, key, uid, gid, mode } = self;
         Permissions { key, uid, gid, mode }
     }
 }
@@ -143,25 +147,25 @@ pub(crate) fn obstacles(init: Pid) -> Result<Vec<Blocker>> {
 
 /// Dumps the IPC objects of the frozen job without modifying them.
 pub(crate) fn dump(init: Pid) -> Result<SystemV> {
-    enter(init, dump_here).map_err(|error| Error::system("reading System V IPC", error))
+    enter(init, dump_current_namespace).map_err(|error| Error::system("reading System V IPC", error))
 }
 
-fn dump_here() -> io::Result<SystemV> {
+fn dump_current_namespace() -> io::Result<SystemV> {
     let segment = |segment: sysv::Segment| {
         let content = if segment.attached == 0 {
             Some(sparse::read(&sysv::open_segment(segment.id, segment.bytes)?, segment.bytes)?)
         } else {
             None
         };
-        Ok(Segment { rights: Rights::new(segment.id, segment.permissions), bytes: segment.bytes, content })
+        Ok(Segment { rights: IpcPermissions::new(segment.id, segment.permissions), bytes: segment.bytes, content })
     };
     let semaphores = |set: sysv::SemaphoreSet| {
-        Ok(Semaphores { rights: Rights::new(set.id, set.permissions), values: sysv::semaphore_values(&set)? })
+        Ok(Semaphores { rights: IpcPermissions::new(set.id, set.permissions), values: sysv::semaphore_values(&set)? })
     };
     let queue = |queue: sysv::Queue| {
         let messages = sysv::messages(&queue)?.into_iter().map(|(kind, content)| (kind, ByteBuf::from(content)));
         Ok(Queue {
-            rights: Rights::new(queue.id, queue.permissions),
+            rights: IpcPermissions::new(queue.id, queue.permissions),
             capacity: sysv::queue_capacity(queue.id)?,
             messages: messages.collect(),
         })
@@ -175,23 +179,23 @@ fn dump_here() -> io::Result<SystemV> {
 
 /// Completes the segments from [`make_segment`] and creates the other objects. Call it after all segments are attached.
 pub(crate) fn restore(init: Pid, image: &SystemV) -> Result<()> {
-    enter(init, || restore_here(image)).map_err(|error| Error::system("making System V IPC anew", error))
+    enter(init, || restore_in_current_namespace(image)).map_err(|error| Error::system("restoring System V IPC", error))
 }
 
-fn restore_here(image: &SystemV) -> io::Result<()> {
+fn restore_in_current_namespace(image: &SystemV) -> io::Result<()> {
     let SystemV { segments, semaphores, queues } = image;
-    let mut there = sysv::segments()?;
-    for other in &there {
+    let mut existing = sysv::segments()?;
+    for other in &existing {
         // The segment no longer exists on the source. If a stub still has it attached, this only marks it for removal.
         if !segments.iter().any(|segment| segment.rights.id == other.id) {
             sysv::remove_segment(other.id)?;
         }
     }
-    there.retain(|other| segments.iter().any(|segment| segment.rights.id == other.id));
+    existing.retain(|other| segments.iter().any(|segment| segment.rights.id == other.id));
     for Segment { rights, bytes, content } in segments {
         if let Some(content) = content {
             // An existing segment was attached during pre-copy, and its contents are stale.
-            if there.iter().any(|other| other.id == rights.id) {
+            if existing.iter().any(|other| other.id == rights.id) {
                 sysv::remove_segment(rights.id)?;
             }
             sysv::make_segment(rights.id, rights.permissions(), *bytes)?;

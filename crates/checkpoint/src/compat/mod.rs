@@ -14,6 +14,36 @@ pub type StayReason = crate::MoveObstacle;
 pub(crate) mod renamed {
     #[deprecated(note = "renamed to `QueuedData`")]
     pub type Waiting = crate::terminals::QueuedData;
+    #[deprecated(note = "renamed to `ThreadFsContext`")]
+    pub type ThreadPlaces = crate::image::ThreadFsContext;
+    #[deprecated(note = "renamed to `IpcPermissions`")]
+    pub type Rights = crate::sysv::IpcPermissions;
+
+    /// A version that the first release gave to images.
+    #[deprecated(note = "images have `VERSION`; those from `VERSION_FIRST` on are read")]
+    pub const VERSION_FOURTH: u32 = 4;
+    /// A version that the first release gave to images.
+    #[deprecated(note = "images have `VERSION`; those from `VERSION_FIRST` on are read")]
+    pub const VERSION_THIRD: u32 = 3;
+    /// A version that the first release gave to images.
+    #[deprecated(note = "images have `VERSION`; those from `VERSION_FIRST` on are read")]
+    pub const VERSION_SECOND: u32 = 2;
+}
+
+#[doc(hidden)]
+impl crate::Source {
+    #[deprecated(note = "renamed to `obstacles`")]
+    pub fn stay_reasons(&mut self, external: &dyn crate::External) -> crate::Result<Vec<crate::MoveObstacle>> {
+        self.obstacles(external)
+    }
+}
+
+#[doc(hidden)]
+impl crate::Offer {
+    #[deprecated(note = "renamed to `limit_cpu`")]
+    pub fn limit_processor(&mut self, may_use: impl Fn(&str) -> bool, xstate_features: u64) {
+        self.limit_cpu(may_use, xstate_features);
+    }
 }
 
 #[deprecated(note = "moved to `obstacles::move_obstacle`")]
@@ -38,6 +68,7 @@ pub mod move_obstacle {
 
 #[deprecated(note = "moved to `namespaces::nested`")]
 pub mod nested {
+    pub use crate::namespaces::nested::MountOrigin as Shown;
     pub use crate::namespaces::nested::*;
 }
 
@@ -48,6 +79,7 @@ pub mod offer {
 
 #[deprecated(note = "moved to `files::tmpfs`")]
 pub mod shm {
+    pub use crate::files::tmpfs::EntryKind as What;
     pub use crate::files::tmpfs::*;
 }
 

@@ -11,7 +11,7 @@ use std::path::Path;
 use elf::ElfStream;
 use elf::endian::AnyEndian;
 use elf::note::Note;
-use sys::{fds, libc};
+use sys::{fd, libc};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 /// Larger files are only sampled, because reading them would delay every migration.
@@ -50,9 +50,9 @@ pub(crate) fn sample(path: &Path) -> u64 {
 /// Opens a file only if it is regular. The path may have been replaced, and opening a FIFO or a device has side
 /// effects.
 fn open(path: &Path) -> Option<File> {
-    let named = File::from(fds::open_at(None, path.as_os_str(), libc::O_PATH, 0).ok()?);
+    let named = File::from(fd::open_at(None, path.as_os_str(), libc::O_PATH, 0).ok()?);
     // Without O_NONBLOCK the open would wait for a lease holder, which may be frozen.
-    let reopen = || fds::reopen(named.as_fd(), libc::O_RDONLY | libc::O_NONBLOCK).ok();
+    let reopen = || fd::reopen(named.as_fd(), libc::O_RDONLY | libc::O_NONBLOCK).ok();
     named.metadata().ok()?.is_file().then(reopen)?.map(File::from)
 }
 
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn content_decides() {
+    fn the_hash_depends_only_on_the_contents() {
         let directory = tempfile::tempdir().expect("a directory");
         let write = |name: &str, content: &[u8]| {
             let path = directory.path().join(name);
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_are_known_by_their_build_id() {
+    fn executables_are_identified_by_their_build_id() {
         let own = std::env::current_exe().expect("this program");
         let file = File::open(&own).expect("this program");
         if let Some(id) = build_id(&file) {

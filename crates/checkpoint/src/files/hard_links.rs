@@ -208,7 +208,7 @@ mod tests {
         let names = LinkFinder::of(Pid::this());
         names.set_copied(&[top.path().to_owned()]);
         assert_eq!(names.find(file, &old, Need::Required), None);
-        sys::fds::nodes::link(nameless.as_fd(), new.as_os_str()).unwrap();
+        sys::fs::inodes::link(nameless.as_fd(), new.as_os_str()).unwrap();
         names.pause();
         assert_eq!(names.find(file, &old, Need::Required), Some(new));
     }

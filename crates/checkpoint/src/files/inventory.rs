@@ -10,7 +10,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use sys::Pid;
-use sys::proc::Place;
+use sys::proc::Task;
 
 use crate::descriptors::held::{self, Scope};
 use crate::descriptors::image::Origin;
@@ -23,13 +23,13 @@ use crate::files::node_paths::NodePaths;
 use crate::files::tmpfs;
 use crate::image::{LiveProcess, ProcessState, TreeImage, WorkingDirectory};
 use crate::memory::{self, Backing, FileMapping, MappedFile, TrackedProcess};
-use crate::namespaces::nested::scan::{self, JobPaths, Look};
+use crate::namespaces::nested::scan::{self, JobPaths, Scanner};
 use crate::namespaces::nested::{self, Namespaces};
 use crate::process::dump;
-use crate::sandbox::Inside;
+use crate::sandbox::SandboxView;
 
 /// How often a running job is scanned before an unlinked file in a copied tree counts as having no remaining name.
-const LOOKS_FOR_NAME: usize = 3;
+const NAME_SEARCH_ATTEMPTS: usize = 3;
 
 /// The provisional usage of a private mapping or executable, until it is known whether the offer has a hash of it.
 const MAPPED: Usage = Usage::Mapped { is_identified: false };
@@ -48,25 +48,25 @@ pub(crate) struct Inventory {
 
 /// Scans a running job. Files that it closes meanwhile may be missing.
 pub(crate) fn of_running(
-    inside: &Inside,
+    inside: &SandboxView,
     processes: &[TrackedProcess],
     names: &LinkFinder,
     scope: Scope,
 ) -> Result<Inventory> {
     let is_nameless = |file: &HeldFile| file.usage == Usage::HardLink && names.is_copied(&file.path);
     // The search for a file's remaining name races with the job's renames and unlinks, so a miss counts only if it repeats.
-    for _ in 1..LOOKS_FOR_NAME {
-        let inventory = look_at_running(inside, processes, names, scope)?;
+    for _ in 1..NAME_SEARCH_ATTEMPTS {
+        let inventory = scan_running(inside, processes, names, scope)?;
         if !inventory.files.iter().any(is_nameless) {
             return Ok(inventory);
         }
         names.forget_misses();
     }
-    look_at_running(inside, processes, names, scope)
+    scan_running(inside, processes, names, scope)
 }
 
-fn look_at_running(
-    inside: &Inside,
+fn scan_running(
+    inside: &SandboxView,
     processes: &[TrackedProcess],
     names: &LinkFinder,
     scope: Scope,
@@ -139,7 +139,7 @@ pub(crate) fn of_image(
 /// Writable shared mappings of files whose remaining name wasn't found, each with its process. Transferring their content would silently
 /// detach them from that name.
 pub(crate) fn unreachable_mappings(
-    inside: &Inside,
+    inside: &SandboxView,
     processes: &[TrackedProcess],
     names: &LinkFinder,
 ) -> Result<Vec<(u32, FileMapping)>> {
@@ -168,10 +168,10 @@ struct Mounts {
 }
 
 impl Mounts {
-    fn read(inside: &Inside) -> Result<Mounts> {
+    fn read(inside: &SandboxView) -> Result<Mounts> {
         let failed = |error| Error::system("reading the job's mounts", error);
         let node = NodePaths::read(inside.init).map_err(failed)?;
-        let namespaces = Look::default().look(inside).map_err(failed)?;
+        let namespaces = Scanner::default().scan(inside).map_err(failed)?;
         let mut memory_devices = scan::memory_devices(&namespaces);
         memory_devices.extend(node.own_devices.iter().copied().chain(tmpfs::device(inside.init)));
         Ok(Mounts { node, namespaces, memory_devices })
@@ -240,13 +240,13 @@ impl<'a> List<'a> {
     }
 
     /// Returns the program's path, unless its content is in the image.
-    fn add_running_program(&mut self, inside: &Inside, process: &TrackedProcess) -> Option<PathBuf> {
-        let here = Place::Process(inside.pids.inside(process.pid).unwrap_or(process.process));
-        let link = inside.proc.link(here, "exe").ok()?;
+    fn add_running_program(&mut self, inside: &SandboxView, process: &TrackedProcess) -> Option<PathBuf> {
+        let task = Task::Process(inside.pids.inside(process.pid).unwrap_or(process.process));
+        let link = inside.proc.link(task, "exe").ok()?;
         let bytes = link.as_os_str().as_bytes();
-        let path = if dump::is_the_jobs(inside, here, &link) {
+        let path = if dump::is_in_job_namespace(inside, task, &link) {
             link.clone()
-        } else if dump::is_without_file(inside, here, &link) {
+        } else if dump::lacks_path(inside, task, &link) {
             if !bytes.starts_with(b"/memfd:") {
                 self.add_parent_of(&link);
             }
@@ -258,10 +258,10 @@ impl<'a> List<'a> {
         Some(path)
     }
 
-    fn add_running_directories(&mut self, inside: &Inside, process: u32) {
+    fn add_running_directories(&mut self, inside: &SandboxView, process: u32) {
         let mut seen = HashSet::new();
         for thread in inside.proc.threads(process).unwrap_or_default() {
-            let place = Place::Thread(process, thread);
+            let place = Task::Thread(process, thread);
             for name in ["cwd", "root"] {
                 let Some(link) = inside.proc.link(place, name).ok().filter(|link| seen.insert(link.clone())) else {
                     continue;

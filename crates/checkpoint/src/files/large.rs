@@ -10,7 +10,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use sys::{fds, libc, vm};
+use sys::memory::vm;
+use sys::{fd, libc};
 
 use crate::descriptors::DELETED;
 use crate::files::hard_links::Inode;
@@ -32,16 +33,16 @@ pub(crate) struct LargeFile {
 pub(crate) fn find(tmpfs: &[OwnTmpfs], processes: &[TrackedProcess], by_content: &HashSet<Inode>) -> Vec<LargeFile> {
     let is_in_tmpfs = |file: &Metadata| tmpfs.iter().any(|own| own.device == file.dev());
     let is_nameless = |file: &Metadata| file.nlink() == 0 || by_content.contains(&(file.dev(), file.ino()));
-    let is_one = |file: &Metadata| is_large(file) && (is_nameless(file) || is_in_tmpfs(file));
+    let qualifies = |file: &Metadata| is_large(file) && (is_nameless(file) || is_in_tmpfs(file));
     let mut found = BTreeMap::new();
     let mut add = |path: &Path, flags: i32| -> io::Result<()> {
         // Open with O_PATH first: the path may now name a device or a FIFO, and opening those has side effects.
-        let named = File::from(fds::open_at(None, path.as_os_str(), libc::O_PATH | flags, 0)?);
+        let named = File::from(fd::open_at(None, path.as_os_str(), libc::O_PATH | flags, 0)?);
         let metadata = named.metadata()?;
-        if is_one(&metadata) {
+        if qualifies(&metadata) {
             let kind = if is_in_tmpfs(&metadata) { ObjectKind::Shm } else { nameless(&named)? };
             let memory_bytes = if matches!(kind, ObjectKind::Deleted(_)) { 0 } else { metadata.blocks() * 512 };
-            let file = fds::reopen(named.as_fd(), libc::O_RDONLY)?.into();
+            let file = fd::reopen(named.as_fd(), libc::O_RDONLY)?.into();
             found.insert(tmpfs::identity(&metadata), LargeFile { kind, file, memory_bytes });
         }
         Ok(())
@@ -69,7 +70,7 @@ pub(crate) fn find(tmpfs: &[OwnTmpfs], processes: &[TrackedProcess], by_content:
 }
 
 fn nameless(file: &File) -> io::Result<ObjectKind> {
-    let link = fds::link_of(file.as_fd())?;
+    let link = fd::link_of(file.as_fd())?;
     let path = link.as_bytes().strip_suffix(DELETED).unwrap_or(link.as_bytes());
     Ok(match path.strip_prefix(b"/memfd:") {
         Some(name) => ObjectKind::Memfd(name.to_vec()),

@@ -35,7 +35,7 @@ impl NodePaths {
         let is_nodes = |line: &Line| !is_own(line) && !GENERATED.contains(&line.kind.as_str());
         let visible = |line: &Line| (line.place.clone(), mountinfo::mount_at(job, &line.place).is_none_or(is_nodes));
         let mut mounts: Vec<_> = job.iter().map(visible).collect();
-        sys::sort::by_key(&mut mounts, |(place, _)| std::cmp::Reverse(place.len()));
+        mounts.sort_by_key(|(place, _)| std::cmp::Reverse(place.len()));
         let own = job.iter().filter(|line| is_own(line));
         NodePaths { mounts, own_devices: own.map(|line| libc::makedev(line.device.0, line.device.1)).collect() }
     }

@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
 use serde_bytes::ByteBuf;
-use sys::memfd;
+use sys::memory::memfd;
 
 /// How much is read at once.
 const PIECE_BYTES: u64 = 1 << 20;

@@ -12,15 +12,15 @@ use std::path::Path;
 
 use sys::namespaces;
 
-const PLACE: &str = "/etc/hosts";
+const PATH: &str = "/etc/hosts";
 
 /// Mounts the job's file over the node's, in the current mount namespace. `scratch` is a directory that can serve as a
 /// temporary mount point. Does nothing if the node has no `/etc/hosts`.
-pub(super) fn mount(name: &str, addresses: &[IpAddr], room: &Path) -> io::Result<()> {
-    if name.is_empty() || addresses.is_empty() || !room.is_dir() {
+pub(super) fn mount(name: &str, addresses: &[IpAddr], scratch: &Path) -> io::Result<()> {
+    if name.is_empty() || addresses.is_empty() || !scratch.is_dir() {
         return Ok(());
     }
-    let mut text = match fs::read(PLACE) {
+    let mut text = match fs::read(PATH) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
@@ -32,12 +32,12 @@ pub(super) fn mount(name: &str, addresses: &[IpAddr], room: &Path) -> io::Result
         text.extend_from_slice(format!("{address}\t{name}\n").as_bytes());
     }
     // The file lives on a private tmpfs, which its bind mount keeps alive after the tmpfs is detached.
-    namespaces::mount_memory(room)?;
-    let file = room.join("hosts");
+    namespaces::mount_tmpfs(scratch)?;
+    let file = scratch.join("hosts");
     let written = fs::OpenOptions::new().write(true).create_new(true).mode(0o644).open(&file);
     let mounted = written
         .and_then(|mut file| file.write_all(&text))
-        .and_then(|()| namespaces::mount_over(&file, Path::new(PLACE)));
-    namespaces::detach(room)?;
+        .and_then(|()| namespaces::bind_mount(&file, Path::new(PATH)));
+    namespaces::detach(scratch)?;
     mounted
 }

@@ -21,10 +21,10 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use sys::Pid;
-use sys::epoll::{Epoll, Events, Interest};
+use sys::fd::epoll::{Epoll, Events, Interest};
 use sys::namespaces::{self, Namespaces};
 use sys::process;
-use sys::seccomp::Listener;
+use sys::process::seccomp::Listener;
 
 use self::protocol::{Begin, Notice, Reply, Request, Root, Setup, Spawn, receive, send};
 use crate::files::tmpfs;
@@ -37,12 +37,12 @@ pub fn main() -> ExitCode {
     if std::process::id() != 1
         && let Err(error) = process::close_inherited()
     {
-        say(&format!("closing inherited descriptors: {error}"));
+        log(&format!("closing inherited descriptors: {error}"));
         return ExitCode::FAILURE;
     }
     let result = match Channels::take() {
         Ok(channels) => {
-            let result = if std::process::id() == 1 { run(&channels) } else { prepare(&channels) };
+            let result = if std::process::id() == 1 { run(&channels) } else { launch(&channels) };
             if let Err(Failure { what, source }) = &result {
                 let errno = source.raw_os_error();
                 let what = if errno.is_some() { what.clone() } else { format!("{what}: {source}") };
@@ -57,14 +57,14 @@ pub fn main() -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(Failure { what, source }) => {
-            say(&format!("{what}: {source}"));
+            log(&format!("{what}: {source}"));
             ExitCode::FAILURE
         }
     }
 }
 
 /// Writes to the shim's log, ignoring errors such as a full disk.
-fn say(text: &str) {
+fn log(text: &str) {
     let _ = writeln!(std::io::stderr(), "init: {text}");
 }
 
@@ -93,21 +93,21 @@ impl Channels {
 }
 
 /// The launcher: creates the namespaces and starts PID 1 in them.
-fn prepare(channels: &Channels) -> Result<(), Failure> {
+fn launch(channels: &Channels) -> Result<(), Failure> {
     let setup: Setup = receive(&channels.requests).map_err(during("reading the setup"))?;
-    let owner = process::pidfd_open(process::parent()).map_err(during("opening the owner"))?;
+    let owner = process::pidfd_open(process::parent()).map_err(during("opening a pidfd for the owner"))?;
     let mut kinds = Namespaces::MOUNT | Namespaces::NETWORK | Namespaces::HOSTNAME | Namespaces::IPC | Namespaces::PID;
     if setup.clock_offsets.is_some() {
         kinds |= Namespaces::TIME;
     }
-    namespaces::unshare(kinds).map_err(during("making namespaces"))?;
+    namespaces::unshare(kinds).map_err(during("creating namespaces"))?;
     if let Some(offsets) = setup.clock_offsets {
         namespaces::set_clock_offsets(offsets.monotonic_ns, offsets.boottime_ns)
             .map_err(during("setting the clock offsets"))?;
     }
-    process::keep_on_exec(owner.as_fd()).map_err(during("handing the owner on"))?;
+    process::keep_on_exec(owner.as_fd()).map_err(during("passing the owner's pidfd to PID 1"))?;
     let arguments = ["init".to_owned(), "init".to_owned(), owner.as_raw_fd().to_string()];
-    let pid = sys::clone::start_sibling("/proc/self/exe", &arguments).map_err(during("starting PID 1"))?;
+    let pid = sys::process::clone::start_sibling("/proc/self/exe", &arguments).map_err(during("starting PID 1"))?;
     send(&channels.requests, &Reply::Started { pid: pid.as_raw() }).map_err(during("reporting PID 1"))
 }
 
@@ -118,9 +118,9 @@ fn run(channels: &Channels) -> Result<(), Failure> {
         .nth(2)
         .and_then(|number| number.parse().ok())
         .ok_or_else(|| Failure { what: "finding the owner".into(), source: io::ErrorKind::InvalidInput.into() })?;
-    let owner = process::take_inherited(owner).map_err(during("taking over the owner"))?;
+    let owner = process::take_inherited(owner).map_err(during("inheriting the owner's pidfd"))?;
 
-    namespaces::detach_mounts().map_err(during("detaching mounts"))?;
+    namespaces::make_mounts_slave().map_err(during("detaching mounts"))?;
     let job_mounts = mounts::Detached::open(&begin.mounts, &begin.hidden)?;
     namespaces::mount_virtual("proc", Path::new("/proc"), "").map_err(during("mounting /proc"))?;
     for place in &begin.hidden {
@@ -128,21 +128,21 @@ fn run(channels: &Channels) -> Result<(), Failure> {
     }
     if let Err(error) = hosts::mount(&begin.hostname, &begin.addresses, Path::new(tmpfs::PLACE)) {
         // Not fatal: many hosts lack such an entry too.
-        say(&format!("the job's name is not in its /etc/hosts: {error}"));
+        log(&format!("failed to add the job's host name to its /etc/hosts: {error}"));
     }
     if Path::new(tmpfs::PLACE).is_dir() {
-        namespaces::mount_memory(Path::new(tmpfs::PLACE)).map_err(during("mounting /dev/shm"))?;
+        namespaces::mount_tmpfs(Path::new(tmpfs::PLACE)).map_err(during("mounting /dev/shm"))?;
     }
     let queues = Path::new("/dev/mqueue");
     if queues.is_dir()
         && let Err(error) = namespaces::mount_virtual("mqueue", queues, "")
     {
         // Not fatal: the job's queues work, but can't be listed.
-        say(&format!("the job's message queues are not in /dev/mqueue: {error}"));
+        log(&format!("failed to mount /dev/mqueue: {error}"));
     }
     if let Err(error) = terminals::mount() {
         // Not fatal: the job uses the node's /dev/pts, but can't migrate while it has a terminal open.
-        say(&format!("the job has no terminals of its own: {error}"));
+        log(&format!("failed to mount a private /dev/pts: {error}"));
     }
     let mount_points = job_mounts.attach()?;
     if !begin.hostname.is_empty() {
@@ -150,33 +150,33 @@ fn run(channels: &Channels) -> Result<(), Failure> {
     }
     // Programs must not depend on the owner's working directory.
     std::env::set_current_dir("/").map_err(during("changing to /"))?;
-    let ended = process::child_signals().map_err(during("opening a signalfd"))?;
+    let child_exits = process::child_signals().map_err(during("opening a signalfd"))?;
     let epoll = Epoll::new().map_err(during("opening an epoll"))?;
     epoll.add(channels.requests.as_fd(), REQUESTS, Interest::IN).map_err(during("watching requests"))?;
-    epoll.add(ended.as_fd(), ENDED, Interest::IN).map_err(during("watching children"))?;
+    epoll.add(child_exits.as_fd(), CHILD_EXITS, Interest::IN).map_err(during("watching children"))?;
 
     let listener = match &begin.filter {
         // From now on init must avoid the system calls that the filter intercepts: they would block without a
         // supervisor.
-        Some(filter) => Some(filter.install().map_err(during("installing the system call filter"))?),
+        Some(filter) => Some(filter.install().map_err(during("installing the seccomp filter"))?),
         None => None,
     };
     let number = listener.as_ref().map(|listener| listener.as_fd().as_raw_fd());
     send(&channels.requests, &Reply::Ready { listener: number, owner: owner.as_raw_fd(), mount_points })
         .map_err(during("reporting ready"))?;
-    Init { channels, owner, ended: ended.into(), listener, root: None }.serve(&epoll)
+    Init { channels, owner, child_exits: child_exits.into(), listener, root: None }.serve(&epoll)
 }
 
 const REQUESTS: u64 = 0;
-const ENDED: u64 = 1;
+const CHILD_EXITS: u64 = 1;
 /// For kill(2): every process of the namespace but init.
-const EVERYBODY: Pid = Pid::from_raw(-1);
+const ALL_PROCESSES: Pid = Pid::from_raw(-1);
 
 struct Init<'a> {
     channels: &'a Channels,
     /// A pidfd for the owner, from which the standard streams are fetched.
     owner: OwnedFd,
-    ended: File,
+    child_exits: File,
     /// Kept until the owner's first request, by which time the owner has fetched it.
     listener: Option<Listener>,
     /// `None` before a job is started, and after all its processes have exited.
@@ -193,7 +193,7 @@ impl Init<'_> {
                 // The owner has exited. When PID 1 exits, the kernel kills every process in the namespace.
                 return Ok(());
             }
-            self.collect()?;
+            self.reap_children()?;
         }
     }
 
@@ -224,22 +224,22 @@ impl Init<'_> {
             }
             Request::Root => {
                 // The owner asks only after the main process has exited, so reap it to learn its status.
-                self.collect()?;
+                self.reap_children()?;
                 Reply::Root(self.root)
             }
-            Request::Kill => match process::kill(EVERYBODY, sys::libc::SIGKILL) {
+            Request::Kill => match process::kill(ALL_PROCESSES, sys::libc::SIGKILL) {
                 Ok(()) => Reply::Killed,
                 Err(source) => Reply::Failed { what: "killing the job".into(), errno: source.raw_os_error() },
             },
         };
-        send(&self.channels.requests, &reply).map_err(during("answering"))?;
+        send(&self.channels.requests, &reply).map_err(during("sending a response"))?;
         Ok(true)
     }
 
     /// Reaps all exited children.
-    fn collect(&mut self) -> Result<(), Failure> {
+    fn reap_children(&mut self) -> Result<(), Failure> {
         let mut discarded = [0; 4096];
-        while (&self.ended).read(&mut discarded).is_ok_and(|length| length > 0) {}
+        while (&self.child_exits).read(&mut discarded).is_ok_and(|length| length > 0) {}
         loop {
             let notice = match process::reap_any() {
                 Ok(Some((pid, status))) if self.root == Some(Root::Runs(pid.as_raw())) => {
@@ -258,7 +258,7 @@ impl Init<'_> {
                     }
                     return Ok(());
                 }
-                Err(source) => return Err(Failure { what: "collecting children".into(), source }),
+                Err(source) => return Err(Failure { what: "reaping children".into(), source }),
             };
             self.notify(notice)?;
         }
@@ -273,7 +273,7 @@ fn start(owner: BorrowedFd<'_>, spawn: Spawn) -> io::Result<Pid> {
     let stdio = spawn.stdio;
     let [input, output, error] = stdio.map(|number| process::pidfd_getfd(owner, number));
     let text = |bytes: serde_bytes::ByteBuf| OsString::from_vec(bytes.into_vec());
-    sys::clone::Launch {
+    sys::process::clone::Launch {
         argv: spawn.argv.into_iter().map(text).collect(),
         env: spawn.env.into_iter().map(|(name, value)| (text(name), text(value))).collect(),
         cwd: text(spawn.cwd).into(),

@@ -12,8 +12,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Component, Path, PathBuf};
 
-use sys::mounts::{self, Attributes, Propagation};
-use sys::{fds, libc, namespaces};
+use sys::namespaces::mounts::{self, Attributes, Propagation};
+use sys::{fd, libc, namespaces};
 
 use super::{Failure, during};
 use crate::files::tmpfs;
@@ -135,7 +135,7 @@ impl Detached {
     fn attach_one(&mut self, pending: &Pending, place: &Path) -> io::Result<()> {
         let covered = Access::of(place).or_else(|| self.covered.get(place).copied());
         self.create_mount_point(pending, place)?;
-        let point = fds::open_at(None, place.as_os_str(), libc::O_PATH, 0)?;
+        let point = fd::open_at(None, place.as_os_str(), libc::O_PATH, 0)?;
         mounts::attach(pending.tree.as_fd(), point.as_fd(), b"")?;
         // Otherwise the node's later mounts would propagate into it, and a migration target wouldn't have them.
         mounts::set_propagation(pending.tree.as_fd(), Propagation::Private, true)?;
@@ -211,10 +211,10 @@ impl Pending {
                 hidden_inside.extend(hidden.iter().filter_map(|hidden| inside(hidden.canonicalize().ok()?)));
                 // A source that is a hidden directory itself was chosen on purpose.
                 hidden_inside.retain(|hidden| !hidden.as_os_str().is_empty());
-                mounts::copy(fds::open_at(None, source.as_os_str(), libc::O_PATH, 0)?.as_fd(), b"", true)?
+                mounts::copy(fd::open_at(None, source.as_os_str(), libc::O_PATH, 0)?.as_fd(), b"", true)?
             }
         };
-        let is_directory = fds::status(tree.as_fd())?.file_type() == libc::S_IFDIR;
+        let is_directory = fd::status(tree.as_fd())?.file_type() == libc::S_IFDIR;
         Ok(Pending { mount, tree, is_directory, hidden: hidden_inside })
     }
 }

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use sys::identity::Identity;
+use sys::process::identity::Identity;
 
 use crate::preflight::offer::ClockOffsets;
 use crate::sandbox::exit_status::ExitStatus;
@@ -31,7 +31,7 @@ pub(crate) struct Begin {
     pub addresses: Vec<IpAddr>,
     pub hidden: Vec<PathBuf>,
     pub mounts: Vec<Mount>,
-    pub filter: Option<sys::seccomp::Program>,
+    pub filter: Option<sys::process::seccomp::Program>,
 }
 
 /// All later messages to PID 1.
@@ -118,9 +118,9 @@ pub(crate) fn receive<T: DeserializeOwned>(mut from: impl Read) -> io::Result<T>
     from.read_exact(&mut length)?;
     let length = u32::from_le_bytes(length) as usize;
     if length > MAX_BYTES {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "a message of init's is too long"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "a message to or from init is too long"));
     }
     let mut bytes = vec![0; length];
     from.read_exact(&mut bytes)?;
-    codec::plain::from_slice(&bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+    rmp_serde::from_slice(&bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 
 use serde_bytes::ByteBuf;
 use sys::namespaces::{self, Namespaces};
-use sys::netlink::{Entry, Netlink};
-use sys::{Pid, libc, own_thread};
+use sys::net::netlink::{Entry, Netlink};
+use sys::{Pid, helper_thread, libc};
 
 use crate::descriptors::namespace::visit;
 use crate::error::{Error, Result};
@@ -29,7 +29,7 @@ const FILES: [&str; 8] = ["msgmax", "msgmnb", "msgmni", "sem", "shmall", "shmmax
 const KINDS: i32 = libc::CLONE_NEWNET | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS;
 /// Not migrated: the Fast Open key is a per-node secret, and `ip_forward` resets other sysctls and is set when a job's
 /// network is created.
-const LEFT_OUT: [&str; 2] = ["tcp_fastopen_key", "ip_forward"];
+const EXCLUDED: [&str; 2] = ["tcp_fastopen_key", "ip_forward"];
 
 /// A job's host names, changed sysctls, and addresses, routes and rules.
 pub(crate) type Changes = (HostNames, Vec<(String, ByteBuf)>, Vec<Entry>);
@@ -50,14 +50,14 @@ struct Setting {
 impl Settings {
     /// Opens a job's sysctl files, which takes a few milliseconds.
     pub fn open(init: Pid) -> Result<Settings> {
-        let pristine = own_thread::run("new namespace", || {
+        let pristine = helper_thread::run("new namespace", || {
             namespaces::unshare(Namespaces::NETWORK | Namespaces::IPC)?;
             read_all()
         });
         let pristine = pristine.map_err(|error| Error::system("reading the settings of a new namespace", error))?;
         let open = |(path, pristine)| Ok(Setting { file: File::open(Path::new(ROOT).join(&path))?, path, pristine });
         let opened = visit(init, KINDS, || pristine.into_iter().map(open).collect());
-        opened.map(Settings).map_err(|error| Error::system("opening the settings of its namespaces", error))
+        opened.map(Settings).map_err(|error| Error::system("opening the job's sysctls", error))
     }
 
     /// Dumps the job's current settings.
@@ -67,7 +67,7 @@ impl Settings {
             Some((setting.path.clone(), ByteBuf::from(value)))
         };
         let read = || Ok((names()?, self.0.iter().filter_map(changed).collect(), Netlink::open()?.entries()?));
-        visit(init, KINDS, read).map_err(|error| Error::system("reading the settings of its namespaces", error))
+        visit(init, KINDS, read).map_err(|error| Error::system("reading the job's sysctls", error))
     }
 }
 
@@ -103,7 +103,7 @@ fn read_all() -> io::Result<BTreeMap<String, Vec<u8>>> {
         let Ok(entries) = fs::read_dir(root.join(directory)) else { continue };
         for entry in entries {
             let entry = entry?;
-            if entry.file_type()?.is_file() && !LEFT_OUT.iter().any(|left_out| entry.file_name() == *left_out) {
+            if entry.file_type()?.is_file() && !EXCLUDED.iter().any(|left_out| entry.file_name() == *left_out) {
                 paths.push(entry.path());
             }
         }
@@ -123,12 +123,12 @@ pub(crate) fn restore(init: Pid, host: Option<&HostNames>, settings: &[(String, 
     }
     let restored = visit(init, KINDS, || {
         if let Some(wanted) = host
-            && let Ok(there) = names()
+            && let Ok(current) = names()
         {
-            if there.host != wanted.host {
+            if current.host != wanted.host {
                 namespaces::set_hostname(&String::from_utf8_lossy(&wanted.host))?;
             }
-            if there.domain != wanted.domain {
+            if current.domain != wanted.domain {
                 fs::write(Path::new(ROOT).join("kernel/domainname"), &wanted.domain)?;
             }
         }
@@ -140,12 +140,12 @@ pub(crate) fn restore(init: Pid, host: Option<&HostNames>, settings: &[(String, 
                 && let Err(error) = fs::write(&file, value)
             {
                 // The target's kernel may have a lower limit.
-                tracing::warn!(%error, path, "a setting of the job's namespaces can't be what it was");
+                tracing::warn!(%error, path, "failed to restore a sysctl of the job");
             }
         }
         Ok(())
     });
-    restored.map_err(|error| Error::system("setting up its namespaces", error))
+    restored.map_err(|error| Error::system("restoring the job's namespace settings", error))
 }
 
 /// Restores the addresses, routes and rules in a process's network namespace. Images of earlier releases have none.
@@ -155,18 +155,18 @@ pub(crate) fn restore_network(process: Pid, wanted: &[Entry]) -> Result<()> {
     }
     let restored = visit(process, libc::CLONE_NEWNET, || {
         let mut netlink = Netlink::open()?;
-        let there = netlink.entries()?;
+        let current = netlink.entries()?;
         let note = |result: io::Result<()>, entry: &Entry| {
             if let Err(error) = result {
-                tracing::warn!(%error, ?entry, "an address, route or rule of the job can't be what it was");
+                tracing::warn!(%error, ?entry, "failed to restore an address, route or rule of the job");
             }
         };
         // Remove first, since old entries may conflict with new ones, and again afterwards, since adding an address
         // adds routes.
-        for entry in there.iter().filter(|entry| !wanted.contains(entry)) {
+        for entry in current.iter().filter(|entry| !wanted.contains(entry)) {
             note(netlink.remove_entry(entry), entry);
         }
-        let missing: Vec<&Entry> = wanted.iter().filter(|entry| !there.contains(entry)).collect();
+        let missing: Vec<&Entry> = wanted.iter().filter(|entry| !current.contains(entry)).collect();
         for entry in &missing {
             note(netlink.add_entry(entry), entry);
         }
@@ -177,9 +177,9 @@ pub(crate) fn restore_network(process: Pid, wanted: &[Entry]) -> Result<()> {
             note(netlink.remove_entry(entry), entry);
         }
         if let Err(error) = netlink.wait_for_addresses() {
-            tracing::warn!(%error, "an IPv6 address of the job doesn't receive yet");
+            tracing::warn!(%error, "an IPv6 address of the job isn't ready yet");
         }
         Ok(())
     });
-    restored.map_err(|error| Error::system("setting up its network", error))
+    restored.map_err(|error| Error::system("restoring the job's addresses and routes", error))
 }

@@ -10,50 +10,51 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
-use sys::netlink::Netlink;
+use sys::inject::SyscallBatch;
+use sys::memory::vm;
+use sys::net::netlink::Netlink;
 use sys::proc::namespace;
-use sys::tape::Tape;
-use sys::{Pid, libc, vm};
+use sys::{Pid, libc};
 
 use crate::descriptors;
 use crate::descriptors::namespace::{KINDS, enter_kinds};
 use crate::error::{Error, Result};
 use crate::image::{NamespaceContent, OwnNamespace, ProcessState, TreeImage};
-use crate::namespaces::nested::restore::Made;
+use crate::namespaces::nested::restore::CreatedNamespaces;
 use crate::namespaces::settings;
 use crate::obstacles::cause::Cause;
 use crate::obstacles::network;
 use crate::process::stubs::Stubs;
-use crate::sandbox::Inside;
+use crate::sandbox::SandboxView;
 use crate::sysv;
 
 /// The namespaces that were found in the processes of a frozen job.
-pub(crate) struct Found {
+pub(crate) struct DumpedNamespaces {
     /// The inodes of the job's own namespaces, in the order of [`KINDS`].
     jobs: [u64; KINDS.len()],
     pub all: Vec<OwnNamespace>,
 }
 
-impl Found {
+impl DumpedNamespaces {
     /// Creates an empty list for the job with this init.
-    pub fn new(init: Pid) -> io::Result<Found> {
+    pub fn new(init: Pid) -> io::Result<DumpedNamespaces> {
         let mut jobs = [0; KINDS.len()];
         for (inode, (name, _)) in jobs.iter_mut().zip(KINDS) {
             *inode = namespace(init, name)?;
         }
-        Ok(Found { jobs, all: Vec::new() })
+        Ok(DumpedNamespaces { jobs, all: Vec::new() })
     }
 }
 
 /// The namespace types that a single thread can leave. The restore puts all threads into their process's namespaces.
-const OF_A_THREAD: [&str; 5] = ["net", "mnt", "uts", "ipc", "cgroup"];
+const PER_THREAD: [&str; 5] = ["net", "mnt", "uts", "ipc", "cgroup"];
 
 /// The [`PER_THREAD`] namespaces of a process's main thread.
-pub(crate) struct ThreadNamespaces([Option<u64>; OF_A_THREAD.len()]);
+pub(crate) struct ThreadNamespaces([Option<u64>; PER_THREAD.len()]);
 
 impl ThreadNamespaces {
     pub fn of(first: Pid) -> ThreadNamespaces {
-        ThreadNamespaces(OF_A_THREAD.map(|name| namespace(first, name).ok()))
+        ThreadNamespaces(PER_THREAD.map(|name| namespace(first, name).ok()))
     }
 
     /// Reports a thread that is in a different namespace. A thread that has exited is no obstacle.
@@ -61,13 +62,13 @@ impl ThreadNamespaces {
         let differs = |(name, first): &(&str, Option<u64>)| {
             first.is_some_and(|first| namespace(thread, name).is_ok_and(|own| own != first))
         };
-        let (name, _) = OF_A_THREAD.into_iter().zip(self.0).find(differs)?;
+        let (name, _) = PER_THREAD.into_iter().zip(self.0).find(differs)?;
         Some(Cause::ThreadNamespace { kind: name })
     }
 }
 
 /// Why a process's namespace can't be recreated, if it can't. `name` is one of [`KINDS`].
-pub(crate) fn obstacle(inside: &Inside, process: u32, name: &str) -> Option<Cause> {
+pub(crate) fn obstacle(inside: &SandboxView, process: u32, name: &str) -> Option<Cause> {
     let pid = inside.pids.outside(process).ok()?;
     if namespace(pid, name).ok()? == namespace(inside.init, name).ok()? {
         return None;
@@ -84,10 +85,10 @@ pub(crate) fn obstacle(inside: &Inside, process: u32, name: &str) -> Option<Caus
 }
 
 /// Dumps the namespaces of a frozen process that differ from the job's into `found`, and returns their indexes.
-pub(crate) fn dump(pid: Pid, living: u32, found: &mut Found) -> Result<Vec<u32>> {
+pub(crate) fn dump(pid: Pid, living: u32, found: &mut DumpedNamespaces) -> Result<Vec<u32>> {
     let failed = |error| Error::process(living, "reading its namespaces", error);
     let mut indexes = Vec::new();
-    let Found { jobs, all: known } = found;
+    let DumpedNamespaces { jobs, all: known } = found;
     for ((name, kind), jobs) in KINDS.into_iter().zip(jobs) {
         let inode = namespace(pid, name).map_err(failed)?;
         if inode == *jobs {
@@ -106,7 +107,7 @@ pub(crate) fn dump(pid: Pid, living: u32, found: &mut Found) -> Result<Vec<u32>>
 }
 
 fn content(pid: Pid, kind: i32) -> Result<NamespaceContent> {
-    let failed = |error| Error::system("reading a namespace of the job's", error);
+    let failed = |error| Error::system("reading a namespace", error);
     Ok(match kind {
         libc::CLONE_NEWUTS => NamespaceContent::Host(enter_kinds(pid, kind, settings::names).map_err(failed)?),
         libc::CLONE_NEWIPC => {
@@ -114,11 +115,11 @@ fn content(pid: Pid, kind: i32) -> Result<NamespaceContent> {
             NamespaceContent::Ipc(sysv::dump(pid)?, descriptors::named_queues(&job).map_err(failed)?)
         }
         libc::CLONE_NEWNET => {
-            let look = || {
+            let read = || {
                 let mut netlink = Netlink::open()?;
                 Ok((netlink.links()?, netlink.entries()?))
             };
-            let (links, entries) = enter_kinds(pid, kind, look).map_err(failed)?;
+            let (links, entries) = enter_kinds(pid, kind, read).map_err(failed)?;
             NamespaceContent::Network { is_up: links.iter().any(|link| link.up), entries }
         }
         _ => NamespaceContent::Nothing,
@@ -126,7 +127,11 @@ fn content(pid: Pid, kind: i32) -> Result<NamespaceContent> {
 }
 
 /// Puts the stubs into their namespaces, and returns a descriptor of each, by its inode at the source.
-pub(crate) fn restore(stubs: &mut Stubs, image: &TreeImage, nested: &Made) -> Result<HashMap<u64, OwnedFd>> {
+pub(crate) fn restore(
+    stubs: &mut Stubs,
+    image: &TreeImage,
+    nested: &CreatedNamespaces,
+) -> Result<HashMap<u64, OwnedFd>> {
     let mut made = HashMap::new();
     for (index, namespace) in (0u32..).zip(&image.namespaces) {
         let mut members = image.processes.iter().filter_map(|process| match &process.state {
@@ -134,18 +139,18 @@ pub(crate) fn restore(stubs: &mut Stubs, image: &TreeImage, nested: &Made) -> Re
             _ => None,
         });
         let Some(first) = members.next() else { continue };
-        if let Some(there) = nested.other(namespace.inode) {
-            stubs.join(first, there, namespace.kind, "joining a namespace")?;
+        if let Some(existing) = nested.other(namespace.inode) {
+            stubs.join(first, existing, namespace.kind, "joining a namespace")?;
         } else {
-            let mut tape = Tape::new();
-            tape.require(libc::SYS_unshare, &[namespace.kind.into()]);
-            stubs.get(first)?.run(&tape, "making a namespace")?;
+            let mut batch = SyscallBatch::new();
+            batch.require(libc::SYS_unshare, &[namespace.kind.into()]);
+            stubs.get(first)?.run(&batch, "creating a namespace")?;
         }
         let pid = stubs.get(first)?.pid;
         fill(pid, &namespace.content)?;
         let failed = |error| Error::process(first, "joining a namespace", error);
         let name = KINDS.iter().find(|(_, kind)| *kind == namespace.kind).map(|(name, _)| name);
-        let name = name.ok_or_else(|| Error::Image("it has a namespace of a kind that can't be made".into()))?;
+        let name = name.ok_or_else(|| Error::Image("it has a namespace of an unknown type".into()))?;
         let file = OwnedFd::from(File::open(format!("/proc/{pid}/ns/{name}")).map_err(failed)?);
         for member in members {
             stubs.join(member, file.as_fd(), namespace.kind, "joining a namespace")?;
@@ -162,7 +167,7 @@ fn fill(pid: Pid, content: &NamespaceContent) -> Result<()> {
         NamespaceContent::Ipc(system_v, queues) => {
             sysv::restore(pid, system_v)?;
             let made = descriptors::make_queues(queues, pid);
-            made.map(drop).map_err(|error| Error::system("making the message queues of a namespace", error))
+            made.map(drop).map_err(|error| Error::system("creating the message queues of a namespace", error))
         }
         NamespaceContent::Network { is_up: true, entries } => {
             let set_up = || {
@@ -171,7 +176,7 @@ fn fill(pid: Pid, content: &NamespaceContent) -> Result<()> {
                 netlink.set_up(loopback, None, None)
             };
             enter_kinds(pid, libc::CLONE_NEWNET, set_up)
-                .map_err(|error| Error::system("setting up a network of the job's own", error))?;
+                .map_err(|error| Error::system("setting up a nested network namespace", error))?;
             settings::restore_network(pid, entries)
         }
     }

@@ -6,16 +6,16 @@
 
 use std::io;
 
+use sys::inject::{Region, SyscallBatch};
 use sys::libc;
 use sys::ptrace::{Seized, Stopped};
-use sys::tape::{Region, Tape};
 
 use crate::error::{Error, Result};
 use crate::memory::REGION_AT;
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
 use crate::process::freeze::Frozen;
-use crate::process::stubs::BIRTH;
+use crate::process::stubs::FIRST_STOP_TIMEOUT;
 
 /// See landlock_restrict_self(2).
 const RULE_SETS_MAX: usize = 16;
@@ -26,7 +26,7 @@ pub(crate) fn obstacles<'a>(processes: impl Iterator<Item = &'a mut Frozen>) -> 
     let mut obstacles = Vec::new();
     for frozen in processes {
         let process = frozen.process;
-        let failed = |error| Error::process(process, "finding out whether Landlock confines it", error);
+        let failed = |error| Error::process(process, "checking for Landlock rules", error);
         let region = Region::install(frozen.leader()?, REGION_AT, true).map_err(failed)?;
         let any = frozen.threads.values_mut().try_fold(false, |any, thread| Ok(any || is_confined(thread, region)?));
         region.remove(frozen.leader()?).map_err(failed)?;
@@ -38,22 +38,22 @@ pub(crate) fn obstacles<'a>(processes: impl Iterator<Item = &'a mut Frozen>) -> 
 }
 
 fn is_confined(thread: &mut Stopped, region: Region) -> io::Result<bool> {
-    let mut tape = Tape::new();
+    let mut batch = SyscallBatch::new();
     // No CLONE_FILES: the clone's file descriptors are closed when it exits.
-    tape.require(libc::SYS_clone, &[(libc::CLONE_VM | libc::CLONE_SIGHAND | libc::CLONE_THREAD).into()]);
-    tape.run(thread, region)?;
+    batch.require(libc::SYS_clone, &[(libc::CLONE_VM | libc::CLONE_SIGHAND | libc::CLONE_THREAD).into()]);
+    batch.run(thread, region)?;
     let born = thread.take_children().pop().ok_or(io::ErrorKind::NotFound)?;
-    let mut copy = Seized::born(born).wait_stop(BIRTH)?.ok_or(io::ErrorKind::NotFound)?;
+    let mut copy = Seized::auto_attached(born).wait_stop(FIRST_STOP_TIMEOUT)?.ok_or(io::ErrorKind::NotFound)?;
 
-    let mut tape = Tape::new();
+    let mut batch = SyscallBatch::new();
     // Free an fd for the ruleset, in case the table is full.
-    tape.syscall(libc::SYS_close, &[0.into()]);
-    tape.require(libc::SYS_prctl, &[libc::PR_SET_NO_NEW_PRIVS.into(), 1.into()]);
-    let handled = tape.data(&LANDLOCK_ACCESS_FS_EXECUTE.to_ne_bytes());
-    let rules = tape.syscall(libc::SYS_landlock_create_ruleset, &[handled.into(), 8.into()]);
-    let added = [(); RULE_SETS_MAX].map(|()| tape.syscall(libc::SYS_landlock_restrict_self, &[rules.into()]));
-    let results = tape.run(&mut copy, region);
-    copy.end(region)?;
+    batch.syscall(libc::SYS_close, &[0.into()]);
+    batch.require(libc::SYS_prctl, &[libc::PR_SET_NO_NEW_PRIVS.into(), 1.into()]);
+    let handled = batch.data(&LANDLOCK_ACCESS_FS_EXECUTE.to_ne_bytes());
+    let rules = batch.syscall(libc::SYS_landlock_create_ruleset, &[handled.into(), 8.into()]);
+    let added = [(); RULE_SETS_MAX].map(|()| batch.syscall(libc::SYS_landlock_restrict_self, &[rules.into()]));
+    let results = batch.run(&mut copy, region);
+    copy.exit_and_reap(region)?;
     let results = results?;
     match results.get(rules) {
         Err(error) if matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EOPNOTSUPP)) => Ok(false),

@@ -11,13 +11,13 @@ use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
 
 /// Mount points that init sets up after the sandbox was created.
-const OURS: [&str; 6] = ["/proc", "/dev/shm", "/dev/pts", "/dev/ptmx", "/dev/mqueue", "/etc/hosts"];
+const INIT_MOUNTS: [&str; 6] = ["/proc", "/dev/shm", "/dev/pts", "/dev/ptmx", "/dev/mqueue", "/etc/hosts"];
 /// The mount option that identifies the tmpfs mounts which hide directories from a job.
-const HIDING: &str = "size=4k";
+const HIDING_OPTION: &str = "size=4k";
 
 /// The mounts that a sandbox had at creation: the node's at that time, and its own.
 #[derive(Debug, Clone)]
-pub(crate) struct FirstMounts {
+pub(crate) struct InitialMounts {
     all: Arc<[Mount]>,
     /// The mount points of the job's [`crate::Mount`]s.
     given: Arc<[PathBuf]>,
@@ -44,10 +44,10 @@ impl Mount {
     }
 }
 
-impl FirstMounts {
+impl InitialMounts {
     /// Records the mounts of a sandbox in which no program runs yet.
-    pub fn of(init: Pid, given: Vec<PathBuf>) -> FirstMounts {
-        FirstMounts { all: mounts(&init.to_string()).into(), given: given.into() }
+    pub fn of(init: Pid, given: Vec<PathBuf>) -> InitialMounts {
+        InitialMounts { all: mounts(&init.to_string()).into(), given: given.into() }
     }
 
     /// The mount points of the job's [`crate::Mount`]s.
@@ -60,9 +60,9 @@ impl FirstMounts {
     pub fn obstacles(&self, init: Pid) -> Vec<Blocker> {
         let now = mounts(&init.to_string());
         // Read after the job's table, so that it includes every mount that has just propagated into the job.
-        let machines = mounts("thread-self");
-        let is_known = |mount: &Mount| self.all.iter().chain(&machines).any(|known| known.is_same(mount));
-        let is_ours = |mount: &Mount| mount.is_hiding || OURS.contains(&mount.place.as_str());
+        let node_mounts = mounts("thread-self");
+        let is_known = |mount: &Mount| self.all.iter().chain(&node_mounts).any(|known| known.is_same(mount));
+        let is_ours = |mount: &Mount| mount.is_hiding || INIT_MOUNTS.contains(&mount.place.as_str());
         let blocker = |path: &PathBuf, cause| Blocker::new(1, format!("mount {}", path.display()), cause);
         let made = now.iter().filter(|mount| !is_known(mount) && !is_ours(mount)).map(Mount::path);
         let made = made.map(|path| blocker(&path, Cause::MountedByJob { path: path.clone(), host_pid: init.as_raw() }));
@@ -78,7 +78,7 @@ fn mounts(process: &str) -> Vec<Mount> {
     let mount = |line: &str| {
         let words: Vec<&str> = line.split(' ').collect();
         let [id, device, root, place] = [0, 2, 3, 4].map(|index| words.get(index).map(|word| (*word).to_owned()));
-        Some(Mount { id: id?, device: device?, root: root?, place: place?, is_hiding: line.contains(HIDING) })
+        Some(Mount { id: id?, device: device?, root: root?, place: place?, is_hiding: line.contains(HIDING_OPTION) })
     };
     text.lines().filter_map(mount).collect()
 }
@@ -90,8 +90,8 @@ pub(crate) fn unescape(word: &[u8]) -> Vec<u8> {
     while let Some(&byte) = word.get(at) {
         let digits = word.get(at + 1..at + 4).filter(|_| byte == b'\\').and_then(|d| std::str::from_utf8(d).ok());
         match digits.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
-            Some(meant) => {
-                text.push(meant);
+            Some(decoded) => {
+                text.push(decoded);
                 at += 4;
             }
             None => {

@@ -3,14 +3,14 @@
 use std::io;
 
 use sys::namespaces::{self, Namespaces};
-use sys::netlink::{Netfilter, Netlink};
-use sys::{Pid, libc, own_thread};
+use sys::net::netlink::{Netfilter, Netlink};
+use sys::{Pid, helper_thread, libc};
 
 use crate::descriptors::namespace::enter_kinds;
 use crate::obstacles::cause::Cause;
 
 /// The interfaces that every node creates for a job.
-pub(crate) const DEVICES_OF_A_JOB: [&str; 2] = ["lo", "eth0"];
+pub(crate) const JOB_INTERFACES: [&str; 2] = ["lo", "eth0"];
 
 /// Lists the obstacles in the network namespace of a process, ignoring the `given` interfaces.
 pub(crate) fn find(pid: Pid, given: &[&str]) -> io::Result<Vec<Cause>> {
@@ -22,7 +22,7 @@ pub(crate) fn find(pid: Pid, given: &[&str]) -> io::Result<Vec<Cause>> {
     devices.retain(|device| !given.contains(&device.name.as_str()));
     if !devices.is_empty() {
         // Tunnel modules add a fallback interface to every namespace: sit0, tunl0, gre0.
-        let everywhere = own_thread::run("new namespace", || {
+        let everywhere = helper_thread::run("new namespace", || {
             namespaces::unshare(Namespaces::NETWORK)?;
             Netlink::open()?.links()
         })?;

@@ -25,26 +25,26 @@ use crate::preflight::mismatch::Mismatch;
 use crate::preflight::offer::Offer;
 use crate::process::restore::TIMER_IDS_MAX;
 use crate::process::vdso;
-use crate::sandbox::{Inside, Sandbox};
+use crate::sandbox::{Sandbox, SandboxView};
 
 /// The tolerated clock skew between two nodes.
-const CLOCKS_APART_NS: i64 = 2_000_000_000;
+const CLOCK_SKEW_NS: i64 = 2_000_000_000;
 
 impl Offer {
     /// Why [`crate::Target::create`] would refuse this offer on this machine, in a sandbox that sees the caller's files.
     pub fn mismatches(&self) -> Vec<Mismatch> {
-        judge(self, Pid::this(), sys::process::can_choose_timer_ids()).mismatches
+        evaluate(self, Pid::this(), sys::process::can_choose_timer_ids()).mismatches
     }
 
     /// Why [`crate::Target::create`] refuses this offer in this sandbox.
     pub fn mismatches_in(&self, sandbox: &Sandbox) -> Vec<Mismatch> {
-        judge(self, sandbox.inside().init, sandbox.inside().chooses_timer_ids).mismatches
+        evaluate(self, sandbox.inside().init, sandbox.inside().chooses_timer_ids).mismatches
     }
 }
 
 /// Rejects an offer, or returns the target's plan for the mapped files.
-pub(crate) fn check(inside: &Inside, offer: &Offer) -> Result<MappedFiles> {
-    let Verdict { mismatches, mapped } = judge(offer, inside.init, inside.chooses_timer_ids);
+pub(crate) fn check(inside: &SandboxView, offer: &Offer) -> Result<MappedFiles> {
+    let Verdict { mismatches, mapped } = evaluate(offer, inside.init, inside.chooses_timer_ids);
     let Some(first) = mismatches.first() else { return Ok(mapped) };
     Err(Error::Refused(match (first, first.remedy()) {
         // This error is about the local machine, and callers of earlier releases know it by these words.
@@ -93,13 +93,14 @@ struct Verdict {
 }
 
 /// Paths are resolved from the root directory of `root`.
-fn judge(offer: &Offer, root: Pid, chooses_timer_ids: bool) -> Verdict {
+fn evaluate(offer: &Offer, root: Pid, chooses_timer_ids: bool) -> Verdict {
     // The rest of a newer offer may mean something else.
     if offer.image_version > VERSION {
         let mismatch = Mismatch::ImageVersion { offered: offer.image_version, readable: VERSION };
         return Verdict { mismatches: vec![mismatch], mapped: MappedFiles::default() };
     }
-    let mut verdict = Verdict { mismatches: judge_machine(offer, chooses_timer_ids), mapped: MappedFiles::default() };
+    let mut verdict =
+        Verdict { mismatches: machine_mismatches(offer, chooses_timer_ids), mapped: MappedFiles::default() };
     for program in &offer.programs {
         if let Err(error) = std::fs::metadata(below_root(root, Path::new(program))) {
             verdict.mismatches.push(Mismatch::MissingProgram { path: program.clone(), error: error.to_string() });
@@ -127,7 +128,7 @@ fn judge(offer: &Offer, root: Pid, chooses_timer_ids: bool) -> Verdict {
     verdict
 }
 
-fn judge_machine(offer: &Offer, chooses_timer_ids: bool) -> Vec<Mismatch> {
+fn machine_mismatches(offer: &Offer, chooses_timer_ids: bool) -> Vec<Mismatch> {
     let (own, source) = (Machine::own(), offer.machine());
     let mut mismatches = Vec::new();
     let (features, state) = (own.missing_features(&source), own.missing_state(&source));
@@ -144,7 +145,7 @@ fn judge_machine(offer: &Offer, chooses_timer_ids: bool) -> Vec<Mismatch> {
         mismatches.push(Mismatch::PageSize { page_bytes: offer.page_bytes });
     }
     // A source of the first release doesn't send its vdso.
-    if offer.vdso != own.vdso && vdso::stand_in_for(&offer.vdso_image).is_none() {
+    if offer.vdso != own.vdso && vdso::proxy_for(&offer.vdso_image).is_none() {
         mismatches.push(Mismatch::Vdso { source_kernel: source.kernel, target_kernel: own.kernel.clone() });
     }
     if !chooses_timer_ids && offer.timer_ids > TIMER_IDS_MAX {
@@ -217,7 +218,7 @@ impl Comparison<'_> {
             Role::Written
                 if self
                     .stopped_ns
-                    .is_some_and(|stopped| modified_ns(&found) > stopped.saturating_add(CLOCKS_APART_NS)) =>
+                    .is_some_and(|stopped| modified_ns(&found) > stopped.saturating_add(CLOCK_SKEW_NS)) =>
             {
                 Some(Mismatch::ModifiedSinceCheckpoint { path })
             }
@@ -242,8 +243,8 @@ impl Comparison<'_> {
 
     fn relation(&self, target: &Identity) -> Relation {
         let Some(source) = &self.file.identity else { return Relation::Differing };
-        let is_born_apart = source.born_ns.zip(target.born_ns).is_some_and(|(one, other)| one != other);
-        let is_matching = source.inode == target.inode && !is_born_apart;
+        let birth_times_differ = source.born_ns.zip(target.born_ns).is_some_and(|(one, other)| one != other);
+        let is_matching = source.inode == target.inode && !birth_times_differ;
         if is_matching && self.is_same_kernel && source.device == target.device {
             Relation::Same
         } else if self.stopped_ns.is_none() && [source.storage, target.storage] == [Storage::Local; 2] {
@@ -324,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn an_offer_of_an_older_release_is_judged_by_its_times() {
+    fn an_offer_of_an_older_release_is_checked_by_timestamps() {
         for is_checkpoint in [false, true] {
             let with_time = |later_ns: i64| {
                 accepts(false, is_checkpoint, |file, identity| {

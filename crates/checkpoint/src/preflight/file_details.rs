@@ -11,7 +11,7 @@ use std::time::UNIX_EPOCH;
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
-use sys::{fds, libc};
+use sys::{fd, libc};
 
 use crate::memory::MappedFile;
 
@@ -39,7 +39,7 @@ impl FileDetails {
     /// The files in read-only shared mappings that a checkpoint stores: the smallest ones that fit the limit.
     pub(crate) fn recorded_shared(&self) -> Vec<&OfferedFile> {
         let mut shared: Vec<_> = self.others.iter().filter(|file| file.role == Role::MappedShared).collect();
-        sys::sort::by_key(&mut shared, |file| file.size);
+        shared.sort_by_key(|file| file.size);
         let mut bytes = 0u64;
         shared.retain(|file| {
             bytes = bytes.saturating_add(file.size);
@@ -136,12 +136,12 @@ impl Storage {
 
 /// The status and identity of the file at a path.
 pub(crate) fn examine(path: &Path) -> io::Result<(Metadata, Identity)> {
-    let file = File::from(fds::open_at(None, path.as_os_str(), libc::O_PATH, 0)?);
-    let storage = Storage::of(fds::file_system(file.as_fd())?);
+    let file = File::from(fd::open_at(None, path.as_os_str(), libc::O_PATH, 0)?);
+    let storage = Storage::of(fd::file_system(file.as_fd())?);
     let mut metadata = file.metadata()?;
     // NFS answers from its attribute cache unless the file was just opened.
     if storage == Storage::Network && metadata.is_file() {
-        let opened = fds::reopen(file.as_fd(), libc::O_RDONLY | libc::O_NONBLOCK);
+        let opened = fd::reopen(file.as_fd(), libc::O_RDONLY | libc::O_NONBLOCK);
         metadata = opened.and_then(|file| File::from(file).metadata()).unwrap_or(metadata);
     }
     let born = metadata.created().ok().and_then(|born| born.duration_since(UNIX_EPOCH).ok());

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use sys::proc::{Place, Proc, Stat};
+use sys::proc::{Proc, Stat, Task};
 
 use crate::process::vdso;
 
@@ -46,10 +46,10 @@ impl Machine {
     pub fn lacks(&self, source: &Machine) -> Option<String> {
         let missing = self.missing_features(source);
         if !missing.is_empty() {
-            return Some(format!("its processor lacks {}", missing.join(", ")));
+            return Some(format!("its CPU lacks {}", missing.join(", ")));
         }
         let lacking = self.missing_state(source);
-        (lacking != 0).then(|| format!("its processor doesn't save the register state {lacking:#x}"))
+        (lacking != 0).then(|| format!("its CPU doesn't save the register state {lacking:#x}"))
     }
 
     /// Extensions of the source's CPU that this one lacks.
@@ -75,7 +75,7 @@ pub(crate) const SAVED_BY_GLIBC: u64 = 0b1110_1100;
 pub(crate) fn uses_avx512(proc: &Proc, process: u32, stat: &Stat) -> bool {
     /// Use within this time after the fork may have preceded the execve(2), and is ignored.
     const START: Duration = Duration::from_secs(1);
-    let status = proc.read_text(Place::Process(process), "arch_status").unwrap_or_default();
+    let status = proc.read_text(Task::Process(process), "arch_status").unwrap_or_default();
     let elapsed = status.lines().find_map(|line| line.strip_prefix("AVX512_elapsed_ms:")?.trim().parse().ok());
     // The kernel reports -1 for "never", which fails to parse.
     let Some(elapsed) = elapsed.map(Duration::from_millis) else { return false };
@@ -177,11 +177,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_processor_without_xsave_takes_what_uses_sse_alone() {
+    fn a_cpu_without_xsave_accepts_a_job_that_uses_only_sse() {
         let machine = |xstate_features| Machine { xstate_features, cpu_features: Vec::new(), ..Machine::own() };
         assert_eq!(machine(0).lacks(&machine(0b11)), None);
         assert_eq!(machine(0b11).lacks(&machine(0)), None);
-        let refused = machine(0).lacks(&machine(0b111)).expect("AVX state has no place there");
+        let refused = machine(0).lacks(&machine(0b111)).expect("AVX state needs XSAVE");
         assert!(refused.ends_with("0x4"), "{refused}");
     }
 }

@@ -135,9 +135,9 @@ impl Mismatch {
                 format!("replace {path} on the target with the source's file")
             }
             Mismatch::OtherFile { path } => format!(
-                "move {path} away on the target, then add --ship to migd move, or --volume DIR to copy a whole directory"
+                "rename or remove {path} on the target, then add --ship to migd move, or --volume DIR to copy a whole directory"
             ),
-            Mismatch::ModifiedSinceCheckpoint { .. } => "put it back as it was, with its modification time".into(),
+            Mismatch::ModifiedSinceCheckpoint { .. } => "restore the file's contents and modification time from the time of the checkpoint".into(),
             Mismatch::HardLink { .. } => "have the program reopen the file by its current name, or restart it".into(),
         })
     }
@@ -153,16 +153,18 @@ impl fmt::Display for Mismatch {
                 )
             }
             Mismatch::CpuFeatures { missing } => write!(f, "the CPU lacks {}", missing.join(", ")),
-            Mismatch::RegisterState { missing } => write!(f, "the CPU lacks the register state {missing:#x}"),
+            Mismatch::RegisterState { missing } => {
+                write!(f, "the CPU lacks the register state {missing:#x} (XSAVE components)")
+            }
             Mismatch::XsaveSize => {
                 f.write_str("the CPU has more registers than the job's C library has reserved space for")
             }
             Mismatch::PageSize { page_bytes } => write!(f, "the job's page size of {page_bytes} bytes isn't supported"),
             Mismatch::Vdso { source_kernel, target_kernel } => {
-                write!(f, "kernel {target_kernel} has another vdso than the job's kernel {source_kernel}")
+                write!(f, "kernel {target_kernel} has a different vdso from the job's kernel {source_kernel}")
             }
             Mismatch::TimerId { id, kernel } => {
-                write!(f, "kernel {kernel} can't make a timer with the number {id}, which the job has")
+                write!(f, "kernel {kernel} can't recreate the job's POSIX timer with ID {id}")
             }
             Mismatch::MissingProgram { path, error } => write!(f, "the job's program {path} is missing: {error}"),
             Mismatch::MissingFile { path, error, is_written } => {
@@ -172,13 +174,13 @@ impl fmt::Display for Mismatch {
             Mismatch::FileSize { path, source_bytes, target_bytes } => {
                 write!(f, "{path} has {target_bytes} bytes, but the file that the job reads has {source_bytes}")
             }
-            Mismatch::FileContent { path } => write!(f, "{path} has other content than the file that the job reads"),
-            Mismatch::OtherFile { path } => write!(f, "{path} is another file than the one that the job writes to"),
-            Mismatch::ModifiedSinceCheckpoint { path } => write!(f, "{path} was written to since the job stopped"),
+            Mismatch::FileContent { path } => write!(f, "{path} differs in content from the file that the job reads"),
+            Mismatch::OtherFile { path } => write!(f, "{path} is not the same file as the one that the job writes to"),
+            Mismatch::ModifiedSinceCheckpoint { path } => write!(f, "{path} was modified after the checkpoint"),
             Mismatch::HardLink { directory } => write!(
                 f,
                 "{directory} isn't on shared storage, and the job writes to a file that was unlinked from it and has \
-                 another name, which wasn't found"
+                 another hard link, which wasn't found"
             ),
         }
     }

@@ -128,7 +128,7 @@ impl Offer {
 
     /// Restricts the required CPU features and XSAVE components (an XCR0 mask) to the job's CPU baseline. AVX-512
     /// remains required if a process uses it despite the baseline.
-    pub fn limit_processor(&mut self, may_use: impl Fn(&str) -> bool, xstate_features: u64) {
+    pub fn limit_cpu(&mut self, may_use: impl Fn(&str) -> bool, xstate_features: u64) {
         let uses_avx512 = !self.avx512_users.is_empty();
         let mut machine = self.machine();
         machine.limit(

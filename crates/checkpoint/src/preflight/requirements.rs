@@ -7,7 +7,7 @@ use std::path::Path;
 
 use serde_bytes::ByteBuf;
 use sys::Pid;
-use sys::leases::WriteLeases;
+use sys::fs::leases::WriteLeases;
 
 use crate::files::fingerprint;
 use crate::files::hard_links::below_root;

@@ -5,9 +5,9 @@ use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
 use std::os::unix::ffi::OsStrExt;
 
-use sys::fds::{self, Compare};
-use sys::proc::{Place, Stat, Status};
-use sys::vm;
+use sys::fd::{self, Compare};
+use sys::memory::vm;
+use sys::proc::{Stat, Status, Task};
 use sys::{Pid, libc};
 
 use crate::descriptors;
@@ -17,25 +17,25 @@ use crate::files::tmpfs;
 use crate::image::VERSION_SIXTH;
 use crate::memory::{self, TrackedProcess};
 use crate::namespaces::nested;
-use crate::namespaces::nested::scan::Look;
+use crate::namespaces::nested::scan::Scanner;
 use crate::namespaces::unshared::{self, ThreadNamespaces};
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::{Cause, SharedResource};
-use crate::obstacles::network::{self, DEVICES_OF_A_JOB};
+use crate::obstacles::network::{self, JOB_INTERFACES};
 use crate::parallel;
 use crate::preflight::machine::{self, Machine};
 use crate::preflight::offer::{Clocks, FileDetails, Offer, ProcessSummary};
 use crate::process::lineage::Lineage;
 use crate::process::vdso::{self, VdsoRanges};
-use crate::sandbox::{INIT, Inside};
+use crate::sandbox::{INIT, SandboxView};
 use crate::sysv;
 use crate::terminals;
 
-impl Inside {
+impl SandboxView {
     /// Lists the live processes that have their own address space, parents first.
     pub fn living(&self) -> Result<Vec<TrackedProcess>> {
         let look = |&process: &u32| {
-            let stat = self.proc.stat(Place::Process(process)).ok()?;
+            let stat = self.proc.stat(Task::Process(process)).ok()?;
             let pid = self.pids.outside(self.living_thread(process, &stat)?).ok()?;
             let terminal = terminals::number(&stat);
             Some(TrackedProcess { process, parent: stat.parent, session: stat.session, terminal, pid })
@@ -44,12 +44,12 @@ impl Inside {
         // A child of vfork borrows its parent's memory until it executes a program.
         let pids: HashMap<u32, Pid> = living.iter().map(|p| (p.process, p.pid)).collect();
         living.retain(|process| pids.get(&process.parent).is_none_or(|parent| !share_memory(*parent, process.pid)));
-        sort_by_descent(&mut living, |process| (process.process, process.parent));
+        sort_parents_first(&mut living, |process| (process.process, process.parent));
         Ok(living)
     }
 }
 
-impl Inside {
+impl SandboxView {
     /// The thread whose /proc entries represent the process: the main thread, or another one if that has exited. `None`
     /// for a zombie.
     pub fn living_thread(&self, process: u32, stat: &Stat) -> Option<u32> {
@@ -59,17 +59,17 @@ impl Inside {
         if stat.threads < 2 {
             return None;
         }
-        let runs = |thread: &u32| self.proc.stat(Place::Thread(process, *thread)).is_ok_and(|stat| !stat.is_zombie());
+        let runs = |thread: &u32| self.proc.stat(Task::Thread(process, *thread)).is_ok_and(|stat| !stat.is_zombie());
         self.proc.threads(process).ok()?.into_iter().find(runs)
     }
 }
 
 fn share_memory(one: Pid, other: Pid) -> bool {
-    matches!(fds::kcmp(Compare::Memory, (one, 0), (other, 0)), Ok(Ordering::Equal))
+    matches!(fd::kcmp(Compare::Memory, (one, 0), (other, 0)), Ok(Ordering::Equal))
 }
 
 /// Sorts parents before their children. `numbers` returns an item's PID and its parent's.
-pub(crate) fn sort_by_descent<T>(items: &mut Vec<T>, numbers: impl Fn(&T) -> (u32, u32)) {
+pub(crate) fn sort_parents_first<T>(items: &mut Vec<T>, numbers: impl Fn(&T) -> (u32, u32)) {
     let mut rest: Vec<T> = std::mem::take(items);
     let all: HashSet<u32> = rest.iter().map(|item| numbers(item).0).collect();
     let mut placed: HashSet<u32> = HashSet::new();
@@ -95,46 +95,46 @@ pub(crate) fn sort_by_descent<T>(items: &mut Vec<T>, numbers: impl Fn(&T) -> (u3
 
 /// Finds all obstacles to migrating these processes.
 pub(crate) fn blockers(
-    inside: &Inside,
+    inside: &SandboxView,
     processes: &[TrackedProcess],
     external: &dyn External,
     connections: &descriptors::NodeConnections,
 ) -> Result<Vec<Blocker>> {
     let mut reasons = Vec::new();
     for process in inside.processes()? {
-        let here = Place::Process(process);
-        let (Ok(stat), Ok(status)) = (inside.proc.stat(here), inside.proc.status(here)) else { continue };
+        let task = Task::Process(process);
+        let (Ok(stat), Ok(status)) = (inside.proc.stat(task), inside.proc.status(task)) else { continue };
         let mut obstacle = |what: &str, cause: Cause| reasons.push(Blocker::new(process, what, cause));
-        judge_place(&stat, &mut obstacle);
+        check_ancestry(&stat, &mut obstacle);
         match inside.living_thread(process, &stat) {
             Some(thread) if thread != process => {
                 // The file descriptors of such a process are accessible only through a thread pidfd.
                 let is_reached = inside.pids.outside(thread).and_then(sys::process::pidfd_open_thread).is_ok();
-                match inside.proc.status(Place::Process(thread)) {
-                    Ok(status) if is_reached => judge_process(inside, thread, &status, &mut obstacle),
+                match inside.proc.status(Task::Process(thread)) {
+                    Ok(status) if is_reached => check_process(inside, thread, &status, &mut obstacle),
                     _ => obstacle("process", Cause::MainThreadExited),
                 }
             }
-            Some(_) => judge_process(inside, process, &status, &mut obstacle),
+            Some(_) => check_process(inside, process, &status, &mut obstacle),
             None => {}
         }
     }
-    judge_sharing(inside, processes, &mut reasons);
+    check_sharing(inside, processes, &mut reasons);
     reasons.extend(Lineage::read(inside, processes)?.blockers());
     for process in processes {
         // Errors are ignored: a process that exits during the scan is no obstacle.
-        if let Some(why) = judge_mappings(process.pid) {
+        if let Some(why) = check_mapping_count(process.pid) {
             reasons.push(Blocker::new(process.process, "process", why));
             // Examining that many mappings would take seconds.
             continue;
         }
         reasons.extend(memory::blockers(process.process, process.pid).unwrap_or_default());
     }
-    reasons.extend(inside.first_mounts.obstacles(inside.init));
-    let added = network::find(inside.init, &DEVICES_OF_A_JOB)
-        .map_err(|error| Error::system("looking at its network", error))?;
+    reasons.extend(inside.initial_mounts.obstacles(inside.init));
+    let added = network::find(inside.init, &JOB_INTERFACES)
+        .map_err(|error| Error::system("inspecting the job's network", error))?;
     reasons.extend(added.into_iter().map(|cause| Blocker::new(INIT, "network", cause)));
-    reasons.extend(judge_nested(inside, processes)?);
+    reasons.extend(check_nested(inside, processes)?);
     reasons.extend(sysv::obstacles(inside.init)?);
     reasons.extend(tmpfs::dump::obstacles(inside.init, processes)?);
     let listed: Vec<descriptors::Process> =
@@ -145,9 +145,9 @@ pub(crate) fn blockers(
 }
 
 /// Reports state of nested namespaces that can't be restored.
-fn judge_nested(inside: &Inside, processes: &[TrackedProcess]) -> Result<Vec<Blocker>> {
-    let failed = |error| Error::system("looking at the namespaces of its programs", error);
-    let found = Look::default().look(inside).map_err(failed)?;
+fn check_nested(inside: &SandboxView, processes: &[TrackedProcess]) -> Result<Vec<Blocker>> {
+    let failed = |error| Error::system("inspecting nested namespaces", error);
+    let found = Scanner::default().scan(inside).map_err(failed)?;
     let mut reasons = nested::scan::obstacles(&found);
     for member in found.members.iter().filter(|member| member.users != 0 && member.children.is_some_and(|own| own != 0))
     {
@@ -170,15 +170,15 @@ fn judge_nested(inside: &Inside, processes: &[TrackedProcess]) -> Result<Vec<Blo
 }
 
 /// Checks that `vm.max_map_count` leaves room for the pages that injected syscalls run in.
-fn judge_mappings(pid: Pid) -> Option<Cause> {
+fn check_mapping_count(pid: Pid) -> Option<Cause> {
     /// Those pages, plus the mappings that they may split.
-    const OURS: usize = 4;
-    let most: usize = std::fs::read_to_string("/proc/sys/vm/max_map_count").ok()?.trim().parse().ok()?;
+    const RESERVED: usize = 4;
+    let limit: usize = std::fs::read_to_string("/proc/sys/vm/max_map_count").ok()?.trim().parse().ok()?;
     let count = vm::maps(pid).ok()?.len();
-    (count + OURS > most).then_some(Cause::TooManyMappings { count, limit: most })
+    (count + RESERVED > limit).then_some(Cause::TooManyMappings { count, limit })
 }
 
-fn judge_place(stat: &Stat, obstacle: &mut impl FnMut(&str, Cause)) {
+fn check_ancestry(stat: &Stat, obstacle: &mut impl FnMut(&str, Cause)) {
     if stat.parent == 0 {
         obstacle("process", Cause::ParentOutside);
     }
@@ -187,7 +187,7 @@ fn judge_place(stat: &Stat, obstacle: &mut impl FnMut(&str, Cause)) {
     }
 }
 
-fn judge_process(inside: &Inside, process: u32, status: &Status, obstacle: &mut impl FnMut(&str, Cause)) {
+fn check_process(inside: &SandboxView, process: u32, status: &Status, obstacle: &mut impl FnMut(&str, Cause)) {
     if status.tracer != 0 {
         obstacle("process", Cause::Traced { tracer: status.tracer });
     }
@@ -200,14 +200,14 @@ fn judge_process(inside: &Inside, process: u32, status: &Status, obstacle: &mut 
     if !status.thread_features.is_empty() {
         obstacle("process", Cause::ThreadFeatures { features: status.thread_features.clone() });
     }
-    let here = Place::Process(process);
+    let task = Task::Process(process);
     let mut threads = inside.proc.threads(process).unwrap_or_default();
-    threads.retain(|thread| inside.proc.stat(Place::Thread(process, *thread)).is_ok_and(|stat| !stat.is_zombie()));
+    threads.retain(|thread| inside.proc.stat(Task::Thread(process, *thread)).is_ok_and(|stat| !stat.is_zombie()));
     let pids: Vec<Pid> = threads.into_iter().filter_map(|thread| inside.pids.outside(thread).ok()).collect();
     if let [first, others @ ..] = pids.as_slice()
         && others
             .iter()
-            .any(|other| matches!(fds::kcmp(Compare::Table, (*first, 0), (*other, 0)), Ok(order) if order.is_ne()))
+            .any(|other| matches!(fd::kcmp(Compare::Table, (*first, 0), (*other, 0)), Ok(order) if order.is_ne()))
     {
         obstacle("process", Cause::ThreadDescriptorTable);
     }
@@ -219,7 +219,7 @@ fn judge_process(inside: &Inside, process: u32, status: &Status, obstacle: &mut 
             obstacle("process", why);
         }
     }
-    if inside.proc.link(here, "cwd").is_err_and(|error| error.raw_os_error() == Some(sys::libc::ENAMETOOLONG)) {
+    if inside.proc.link(task, "cwd").is_err_and(|error| error.raw_os_error() == Some(sys::libc::ENAMETOOLONG)) {
         obstacle("working directory", Cause::WorkingDirectoryTooLong);
     }
     for (name, _) in descriptors::namespace::KINDS {
@@ -227,19 +227,19 @@ fn judge_process(inside: &Inside, process: u32, status: &Status, obstacle: &mut 
             obstacle("process", why);
         }
     }
-    let clocks = |process: u32| inside.proc.link(Place::Process(process), "ns/time");
+    let clocks = |process: u32| inside.proc.link(Task::Process(process), "ns/time");
     if let (Ok(own), Ok(init)) = (clocks(process), clocks(INIT))
         && own != init
     {
         obstacle("process", Cause::TimeNamespace);
     }
-    if let Ok(root) = inside.proc.link(here, "root")
+    if let Ok(root) = inside.proc.link(task, "root")
         && root.as_os_str().as_bytes().ends_with(b" (deleted)")
     {
         obstacle("root directory", Cause::RootRemoved { path: root });
     }
     let mut header = [0; 5];
-    let class = std::fs::File::open(inside.proc.path(here, "exe"))
+    let class = std::fs::File::open(inside.proc.path(task, "exe"))
         .and_then(|file| std::os::unix::fs::FileExt::read_exact_at(&file, &mut header, 0).map(|()| header[4]));
     if class.is_ok_and(|class| class == 1) {
         obstacle("process", Cause::Program32Bit);
@@ -253,19 +253,19 @@ fn judge_process(inside: &Inside, process: u32, status: &Status, obstacle: &mut 
 }
 
 /// Reports resources shared between separate processes, which the restore would unshare.
-fn judge_sharing(inside: &Inside, processes: &[TrackedProcess], reasons: &mut Vec<Blocker>) {
+fn check_sharing(inside: &SandboxView, processes: &[TrackedProcess], reasons: &mut Vec<Blocker>) {
     let mut shares = |process: u32, resource: SharedResource, with: u32| {
         reasons.push(Blocker::process(process, Cause::SharedWithProcess { resource, with }));
     };
     for process in inside.processes().unwrap_or_default() {
         // A live process that isn't in `processes` shares its parent's memory. That is temporary only if the parent is
         // in vfork.
-        let Ok(stat) = inside.proc.stat(Place::Process(process)) else { continue };
+        let Ok(stat) = inside.proc.stat(Task::Process(process)) else { continue };
         if stat.is_zombie() || processes.iter().any(|known| known.process == process) {
             continue;
         }
         let threads = inside.proc.threads(stat.parent).unwrap_or_default();
-        let state = |thread: u32| inside.proc.stat(Place::Thread(stat.parent, thread)).map(|stat| stat.state);
+        let state = |thread: u32| inside.proc.stat(Task::Thread(stat.parent, thread)).map(|stat| stat.state);
         if !threads.into_iter().any(|thread| state(thread).is_ok_and(|state| state == b'D')) {
             shares(process, SharedResource::Memory, stat.parent);
         }
@@ -284,15 +284,15 @@ fn judge_sharing(inside: &Inside, processes: &[TrackedProcess], reasons: &mut Ve
 }
 
 /// Builds the offer, except for its files and clocks.
-pub(crate) fn offer(inside: &Inside, processes: &[TrackedProcess]) -> Result<Offer> {
+pub(crate) fn offer(inside: &SandboxView, processes: &[TrackedProcess]) -> Result<Offer> {
     let mut summaries = Vec::new();
     let mut timer_ids = 0;
     let mut avx512_users = Vec::new();
-    let mut has_stand_in = false;
+    let mut has_proxy = false;
     for process in processes {
-        let here = Place::Process(inside.pids.inside(process.pid).unwrap_or(process.process));
+        let task = Task::Process(inside.pids.inside(process.pid).unwrap_or(process.process));
         // A process that exits meanwhile is left out.
-        let (Ok(stat), Ok(status)) = (inside.proc.stat(here), inside.proc.status(here)) else { continue };
+        let (Ok(stat), Ok(status)) = (inside.proc.stat(task), inside.proc.status(task)) else { continue };
         summaries.push(ProcessSummary {
             process: process.process,
             parent: stat.parent,
@@ -308,7 +308,7 @@ pub(crate) fn offer(inside: &Inside, processes: &[TrackedProcess]) -> Result<Off
             timer_ids = timer_ids.max(timer.id.unsigned_abs().saturating_add(1));
         }
         let mappings = vm::maps(process.pid).unwrap_or_default();
-        has_stand_in |= VdsoRanges::find(process.pid, &mappings, VdsoRanges::default()).stand_in.is_some();
+        has_proxy |= VdsoRanges::find(process.pid, &mappings, VdsoRanges::default()).stand_in.is_some();
     }
     let page = 4096;
     debug_assert_eq!(libc::_SC_PAGESIZE, 30);
@@ -326,7 +326,7 @@ pub(crate) fn offer(inside: &Inside, processes: &[TrackedProcess]) -> Result<Off
         hidden_cpu_features,
         xstate_features,
         page_bytes: page,
-        vdso: if has_stand_in { 0 } else { vdso },
+        vdso: if has_proxy { 0 } else { vdso },
         memory_bytes: summaries.iter().map(|summary| summary.memory_bytes).sum(),
         processes: summaries,
         files: Vec::new(),

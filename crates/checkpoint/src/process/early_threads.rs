@@ -10,11 +10,11 @@ use std::os::fd::RawFd;
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
+use sys::inject::{self, SyscallBatch};
 use sys::libc;
-use sys::proc::Place;
+use sys::proc::Task;
 use sys::process::PidNamespace;
 use sys::ptrace::Stopped;
-use sys::tape::{self, Tape};
 
 use crate::descriptors::{self, Preview};
 use crate::error::{Error, Result};
@@ -22,7 +22,7 @@ use crate::image::{Credentials, LiveProcess, ProcessState, TreeImage};
 use crate::memory::TrackedProcess;
 use crate::process::restore;
 use crate::process::stubs::{EarlyThreads, Stub, Stubs};
-use crate::sandbox::Inside;
+use crate::sandbox::SandboxView;
 
 /// The largest fd table that is preallocated. A larger one grows during the pause.
 const DESCRIPTORS_MAX: RawFd = 1 << 20;
@@ -40,8 +40,8 @@ struct ThreadsPreview {
 }
 
 /// Lists the threads of each multithreaded process.
-pub(crate) fn preview(inside: &Inside, processes: &[TrackedProcess]) -> Vec<Preview> {
-    let Ok(inherited) = inside.proc.status(Place::Process(1)).map(|init| init.seccomp_filters) else {
+pub(crate) fn preview(inside: &SandboxView, processes: &[TrackedProcess]) -> Vec<Preview> {
+    let Ok(inherited) = inside.proc.status(Task::Process(1)).map(|init| init.seccomp_filters) else {
         return Vec::new();
     };
     let threads = |process: &TrackedProcess| {
@@ -51,7 +51,7 @@ pub(crate) fn preview(inside: &Inside, processes: &[TrackedProcess]) -> Vec<Prev
         if numbers.is_empty() {
             return None;
         }
-        let status = inside.proc.status(Place::Process(process.process)).ok()?;
+        let status = inside.proc.status(Task::Process(process.process)).ok()?;
         // A process with its own seccomp filters is skipped: they have to be installed before its threads exist.
         let credentials = Credentials::new(&status, 0);
         let descriptors = descriptors::table_size(process.pid).unwrap_or_default();
@@ -70,20 +70,20 @@ pub(crate) fn make(stub: &mut Stub, preview: &[u8], pids: &PidNamespace, owner: 
     if !stub.threads.is_empty() {
         return Ok(());
     }
-    if let Err(error) = make_room(stub, preview.descriptors, owner) {
-        tracing::debug!(process = stub.process, %error, "its table of descriptors grows in the freeze");
+    if let Err(error) = grow_fd_table(stub, preview.descriptors, owner) {
+        tracing::debug!(process = stub.process, %error, "failed to preallocate the fd table");
     }
     // Some TIDs may still be in use by stubs of processes that have exited on the source.
     let numbers: Vec<Vec<u32>> = preview.numbers.iter().map(|number| vec![*number]).collect();
     if let Err(error) = stub.make_threads(&numbers, pids) {
-        tracing::debug!(process = stub.process, %error, "threads are made in the freeze");
+        tracing::debug!(process = stub.process, %error, "failed to create threads during pre-copy");
     }
-    let mut identity = Tape::new();
+    let mut identity = SyscallBatch::new();
     restore::set_identity(&mut identity, &preview.credentials, restore::set_same_users);
-    let mut all: Vec<(&mut Stopped, Tape)> =
+    let mut all: Vec<(&mut Stopped, SyscallBatch)> =
         stub.threads.values_mut().map(|thread| (thread, identity.clone())).collect();
-    if let Err(error) = tape::run_together(&mut all, stub.region) {
-        tracing::debug!(process = stub.process, %error, "threads are made in the freeze");
+    if let Err(error) = inject::run_in_threads(&mut all, stub.region) {
+        tracing::debug!(process = stub.process, %error, "failed to create threads during pre-copy");
         return stub.end_threads(|_| false);
     }
     let numbers = stub.threads.keys().copied().collect();
@@ -92,20 +92,20 @@ pub(crate) fn make(stub: &mut Stub, preview: &[u8], pids: &PidNamespace, owner: 
 }
 
 /// Grows a stub's fd table to this capacity. In a multithreaded process, growing it would wait for an RCU grace period.
-fn make_room(stub: &mut Stub, descriptors: RawFd, owner: RawFd) -> Result<()> {
-    let failed = |error| Error::process(stub.process, "raising its limit of descriptors", error);
-    let (_, most) = sys::process::limit(stub.pid, libc::RLIMIT_NOFILE).map_err(failed)?;
-    sys::process::set_limit(stub.pid, libc::RLIMIT_NOFILE, most, most).map_err(failed)?;
-    let mut tape = Tape::new();
+fn grow_fd_table(stub: &mut Stub, descriptors: RawFd, owner: RawFd) -> Result<()> {
+    let failed = |error| Error::process(stub.process, "raising RLIMIT_NOFILE", error);
+    let (_, hard_limit) = sys::process::limit(stub.pid, libc::RLIMIT_NOFILE).map_err(failed)?;
+    sys::process::set_limit(stub.pid, libc::RLIMIT_NOFILE, hard_limit, hard_limit).map_err(failed)?;
+    let mut batch = SyscallBatch::new();
     let last = descriptors.clamp(1, DESCRIPTORS_MAX) - 1;
     let arguments = [owner.into(), libc::F_DUPFD_CLOEXEC.into(), last.into()];
-    let duplicate = tape.require(libc::SYS_fcntl, &arguments);
-    tape.require(libc::SYS_close, &[duplicate.into()]);
-    stub.run(&tape, "making room for descriptors").map(drop)
+    let duplicate = batch.require(libc::SYS_fcntl, &arguments);
+    batch.require(libc::SYS_close, &[duplicate.into()]);
+    stub.run(&batch, "growing the fd table").map(drop)
 }
 
 /// Terminates the pre-created threads that don't match the image.
-pub(crate) fn keep_fitting(stubs: &mut Stubs, image: &TreeImage) -> Result<()> {
+pub(crate) fn discard_mismatched(stubs: &mut Stubs, image: &TreeImage) -> Result<()> {
     for process in &image.processes {
         let ProcessState::Alive(live) = &process.state else { continue };
         if !stubs.contains(process.process) {
@@ -117,20 +117,20 @@ pub(crate) fn keep_fitting(stubs: &mut Stubs, image: &TreeImage) -> Result<()> {
         }
         let early = std::mem::take(&mut stub.early_threads);
         let is_nested = image.layout.namespaces.member(process.process).is_some();
-        let fitting = if is_nested || has_inherited(live) { HashSet::new() } else { fitting(live, &early) };
-        stub.end_threads(|thread| fitting.contains(&thread))?;
-        stub.early_threads = EarlyThreads { numbers: fitting, ..early };
+        let matching = if is_nested || has_inherited_state(live) { HashSet::new() } else { matching(live, &early) };
+        stub.end_threads(|thread| matching.contains(&thread))?;
+        stub.early_threads = EarlyThreads { numbers: matching, ..early };
     }
     Ok(())
 }
 
 /// Whether the process has state that threads inherit at creation but that the stub gets only during the pause, or that
 /// can be set only while it is single-threaded.
-fn has_inherited(live: &LiveProcess) -> bool {
+fn has_inherited_state(live: &LiveProcess) -> bool {
     !live.namespaces.is_empty() || !live.settings.is_empty() || live.personality != 0 || live.memory_barriers != 0
 }
 
-fn fitting(live: &LiveProcess, early: &EarlyThreads) -> HashSet<u32> {
+fn matching(live: &LiveProcess, early: &EarlyThreads) -> HashSet<u32> {
     let fits = live.threads.iter().filter(|thread| {
         early.contains(thread.thread)
             && thread.credentials == early.credentials

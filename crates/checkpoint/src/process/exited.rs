@@ -9,7 +9,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
-use sys::{fds, libc};
+use sys::{fd, libc};
 
 use crate::descriptors::image::{ExitedPidfd, ExitedProcFile, Kind};
 use crate::descriptors::{self, TreeDescriptors};
@@ -95,7 +95,7 @@ fn open_proc_files(
     };
     let open = |&(index, flags, path): &Wanted<'_>| {
         let path = [directory.as_bytes(), path].concat();
-        let file = fds::open_at(None, OsStr::from_bytes(&path), descriptors::open_flags(flags), 0)?;
+        let file = fd::open_at(None, OsStr::from_bytes(&path), descriptors::open_flags(flags), 0)?;
         Ok((index, file))
     };
     let opened = descriptors::namespace::enter(stubs.inside.init, || files.iter().map(open).collect());

@@ -11,7 +11,7 @@ use std::collections::{HashMap, HashSet};
 
 /// A process's PID, parent and session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Born {
+pub(crate) struct TreeEntry {
     pub process: u32,
     pub parent: u32,
     pub session: u32,
@@ -21,44 +21,44 @@ pub(crate) struct Born {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     /// Create the process in this session. If the session ID equals its PID, it leads the session.
-    Make(Born),
+    Create(TreeEntry),
     /// Have an existing process call setsid(2).
-    Lead(u32),
+    Setsid(u32),
 }
 
 /// Plans the creation of these processes, which must be sorted parents first. `session_of` returns the session of a
 /// process that already exists. The plan includes [`unreachable()`] processes, whose step may fail.
-pub(crate) fn plan(wanted: &[Born], session_of: impl Fn(u32) -> Option<u32>) -> Vec<Step> {
+pub(crate) fn plan(wanted: &[TreeEntry], session_of: impl Fn(u32) -> Option<u32>) -> Vec<Step> {
     Planner::run(wanted, session_of).steps
 }
 
 /// The processes whose session can't be reproduced by either route.
-pub(crate) fn unreachable(wanted: &[Born]) -> Vec<Born> {
+pub(crate) fn unreachable(wanted: &[TreeEntry]) -> Vec<TreeEntry> {
     Planner::run(wanted, |_| None).unreachable
 }
 
 /// The processes that have to be in one plan: those in another session than their parent's, the leaders of these sessions, and the
 /// ancestors of both.
-pub(crate) fn interdependent(all: &[Born]) -> HashSet<u32> {
+pub(crate) fn interdependent(all: &[TreeEntry]) -> HashSet<u32> {
     let tree = Tree::of(all);
-    let strays = all.iter().filter(|born| tree.is_stray(born));
-    let named = strays.flat_map(|born| [born.process, born.session]).filter(|process| tree.0.contains_key(process));
+    let strays = all.iter().filter(|entry| tree.is_stray(entry));
+    let named = strays.flat_map(|entry| [entry.process, entry.session]).filter(|process| tree.0.contains_key(process));
     named.flat_map(|process| tree.ancestors(process).chain([process])).collect()
 }
 
-struct Tree(HashMap<u32, Born>);
+struct Tree(HashMap<u32, TreeEntry>);
 
 impl Tree {
-    fn of(all: &[Born]) -> Tree {
-        let mut known: HashMap<u32, Born> = HashMap::new();
-        for born in all {
+    fn of(all: &[TreeEntry]) -> Tree {
+        let mut known: HashMap<u32, TreeEntry> = HashMap::new();
+        for entry in all {
             // The parent was read before its setsid(2), and the child after it.
-            if born.session == born.parent
-                && let Some(parent) = known.get_mut(&born.parent)
+            if entry.session == entry.parent
+                && let Some(parent) = known.get_mut(&entry.parent)
             {
                 parent.session = parent.process;
             }
-            known.insert(born.process, *born);
+            known.insert(entry.process, *entry);
         }
         Tree(known)
     }
@@ -66,7 +66,7 @@ impl Tree {
     /// Iterates from the parent up to init. The length is bounded, because a layout from another node could contain a
     /// cycle.
     fn ancestors(&self, process: u32) -> impl Iterator<Item = u32> {
-        let parent = |process: &u32| self.0.get(process).map(|born| born.parent);
+        let parent = |process: &u32| self.0.get(process).map(|entry| entry.parent);
         std::iter::successors(parent(&process), parent).take(self.0.len())
     }
 
@@ -75,8 +75,8 @@ impl Tree {
     }
 
     /// Whether a process is in neither its own session nor its parent's.
-    fn is_stray(&self, born: &Born) -> bool {
-        born.session != born.process && self.0.get(&born.parent).is_none_or(|parent| parent.session != born.session)
+    fn is_stray(&self, entry: &TreeEntry) -> bool {
+        entry.session != entry.process && self.0.get(&entry.parent).is_none_or(|parent| parent.session != entry.session)
     }
 }
 
@@ -84,7 +84,7 @@ struct Planner {
     tree: Tree,
     children: HashMap<u32, Vec<u32>>,
     /// The session in which a process has to start. A leader without an entry can start in any.
-    births: HashMap<u32, u32>,
+    initial_sessions: HashMap<u32, u32>,
     /// For each session without a leader, the process to create first: the placeholder becomes its sibling.
     anchors: HashMap<u32, u32>,
     /// The session of each process that exists after the steps so far.
@@ -93,15 +93,15 @@ struct Planner {
     members: HashMap<u32, Vec<u32>>,
     visited: HashSet<u32>,
     steps: Vec<Step>,
-    unreachable: Vec<Born>,
+    unreachable: Vec<TreeEntry>,
 }
 
 impl Planner {
-    fn run(wanted: &[Born], session_of: impl Fn(u32) -> Option<u32>) -> Planner {
+    fn run(wanted: &[TreeEntry], session_of: impl Fn(u32) -> Option<u32>) -> Planner {
         let mut planner = Planner {
             tree: Tree::of(wanted),
             children: HashMap::new(),
-            births: HashMap::new(),
+            initial_sessions: HashMap::new(),
             anchors: HashMap::new(),
             sessions: HashMap::new(),
             members: HashMap::new(),
@@ -109,56 +109,56 @@ impl Planner {
             steps: Vec::new(),
             unreachable: Vec::new(),
         };
-        let mut pending: Vec<Born> = wanted.iter().map(|born| planner.tree.0[&born.process]).collect();
-        for born in &pending {
-            planner.children.entry(born.parent).or_default().push(born.process);
-            if born.session != born.process {
-                planner.births.insert(born.process, born.session);
+        let mut pending: Vec<TreeEntry> = wanted.iter().map(|entry| planner.tree.0[&entry.process]).collect();
+        for entry in &pending {
+            planner.children.entry(entry.parent).or_default().push(entry.process);
+            if entry.session != entry.process {
+                planner.initial_sessions.insert(entry.process, entry.session);
             }
-            if let Some(session) = session_of(born.process) {
-                planner.enter(born.process, session);
+            if let Some(session) = session_of(entry.process) {
+                planner.enter(entry.process, session);
             }
         }
         planner.choose_routes(&pending);
         while let Some(&first) = pending.first() {
             let before = planner.visited.len();
-            for born in &pending {
-                if planner.is_ready(born) {
-                    planner.visit(born.process);
+            for entry in &pending {
+                if planner.is_ready(entry) {
+                    planner.visit(entry.process);
                 }
             }
             if planner.visited.len() == before {
                 planner.unreachable.push(first);
                 planner.visit(first.process);
             }
-            pending.retain(|born| !planner.visited.contains(&born.process));
+            pending.retain(|entry| !planner.visited.contains(&entry.process));
         }
         planner
     }
 
-    /// Fills in `births` of leaders, and `anchors`.
-    fn choose_routes(&mut self, all: &[Born]) {
+    /// Fills in `initial_sessions` of leaders, and `anchors`.
+    fn choose_routes(&mut self, all: &[TreeEntry]) {
         let tree = &self.tree;
-        let is_new_stray = |born: &&Born| tree.is_stray(born) && !self.sessions.contains_key(&born.process);
-        let strays: Vec<&Born> = all.iter().filter(is_new_stray).collect();
+        let is_new_stray = |entry: &&TreeEntry| tree.is_stray(entry) && !self.sessions.contains_key(&entry.process);
+        let strays: Vec<&TreeEntry> = all.iter().filter(is_new_stray).collect();
         // A leader can start in one session only. Sessions with a leader come first, since a placeholder can be put anywhere.
-        let (led, leaderless): (Vec<&Born>, Vec<&Born>) =
-            strays.iter().partition(|born| tree.0.contains_key(&born.session));
-        for &&Born { process, session, .. } in led.iter().chain(&leaderless) {
+        let (led, leaderless): (Vec<&TreeEntry>, Vec<&TreeEntry>) =
+            strays.iter().partition(|entry| tree.0.contains_key(&entry.session));
+        for &&TreeEntry { process, session, .. } in led.iter().chain(&leaderless) {
             let can_adopt = |parent: u32| match tree.0.get(&session) {
                 Some(leader) => tree.is_below(leader.process, parent),
-                None => leaderless.iter().all(|born| born.session != session || tree.is_below(born.process, parent)),
+                None => leaderless.iter().all(|entry| entry.session != session || tree.is_below(entry.process, parent)),
             };
             let mut top = process;
             let is_inherited = loop {
                 let Some(parent) = tree.0.get(&tree.0[&top].parent) else { break false };
-                if parent.session == session || self.births.get(&parent.process) == Some(&session) {
+                if parent.session == session || self.initial_sessions.get(&parent.process) == Some(&session) {
                     break true;
                 }
-                if self.births.contains_key(&parent.process) || can_adopt(parent.process) {
+                if self.initial_sessions.contains_key(&parent.process) || can_adopt(parent.process) {
                     break false;
                 }
-                self.births.insert(parent.process, session);
+                self.initial_sessions.insert(parent.process, session);
                 top = parent.process;
             };
             if !is_inherited && !tree.0.contains_key(&session) {
@@ -171,18 +171,18 @@ impl Planner {
         }
     }
 
-    fn is_ready(&self, born: &Born) -> bool {
-        if self.tree.0.contains_key(&born.parent) && !self.visited.contains(&born.parent) {
+    fn is_ready(&self, entry: &TreeEntry) -> bool {
+        if self.tree.0.contains_key(&entry.parent) && !self.visited.contains(&entry.parent) {
             return false;
         }
-        let Some(birth) = self.births.get(&born.process) else { return true };
+        let Some(initial) = self.initial_sessions.get(&entry.process) else { return true };
         let can_create =
-            |member: &u32| self.sessions.get(member) == Some(birth) && self.tree.is_below(*member, born.parent);
-        self.sessions.contains_key(&born.process)
-            || self.sessions.get(&born.parent) == Some(birth)
-            || self.anchors.get(birth) == Some(&born.process)
-            || self.has_placeholder_below(*birth, born.parent)
-            || self.members.get(birth).is_some_and(|members| members.iter().any(can_create))
+            |member: &u32| self.sessions.get(member) == Some(initial) && self.tree.is_below(*member, entry.parent);
+        self.sessions.contains_key(&entry.process)
+            || self.sessions.get(&entry.parent) == Some(initial)
+            || self.anchors.get(initial) == Some(&entry.process)
+            || self.has_placeholder_below(*initial, entry.parent)
+            || self.members.get(initial).is_some_and(|members| members.iter().any(can_create))
     }
 
     fn has_placeholder_below(&self, session: u32, ancestor: u32) -> bool {
@@ -195,20 +195,20 @@ impl Planner {
         if !self.visited.insert(process) {
             return;
         }
-        let born = self.tree.0[&process];
+        let entry = self.tree.0[&process];
         if !self.sessions.contains_key(&process) {
-            let session = self.births.get(&process).copied().unwrap_or(process);
-            self.steps.push(Step::Make(Born { session, ..born }));
+            let session = self.initial_sessions.get(&process).copied().unwrap_or(process);
+            self.steps.push(Step::Create(TreeEntry { session, ..entry }));
             self.enter(process, session);
         }
         let session = self.sessions[&process];
-        if born.session == process && session != process {
+        if entry.session == process && session != process {
             for child in self.children.remove(&process).unwrap_or_default() {
-                if self.births.get(&child) == Some(&session) {
+                if self.initial_sessions.get(&child) == Some(&session) {
                     self.visit(child);
                 }
             }
-            self.steps.push(Step::Lead(process));
+            self.steps.push(Step::Setsid(process));
             self.enter(process, process);
         }
     }
@@ -223,75 +223,75 @@ impl Planner {
 mod tests {
     use super::*;
 
-    fn born((process, parent, session): (u32, u32, u32)) -> Born {
-        Born { process, parent, session }
+    fn entry((process, parent, session): (u32, u32, u32)) -> TreeEntry {
+        TreeEntry { process, parent, session }
     }
 
     /// Simulates a plan. Returns the processes that couldn't inherit their session from their parent.
-    fn carry_out(wanted: &[(u32, u32, u32)], there: &[(u32, u32)]) -> Vec<u32> {
-        let wanted: Vec<Born> = wanted.iter().copied().map(born).collect();
-        let mut sessions: HashMap<u32, u32> = there.iter().copied().collect();
+    fn simulate(wanted: &[(u32, u32, u32)], existing: &[(u32, u32)]) -> Vec<u32> {
+        let wanted: Vec<TreeEntry> = wanted.iter().copied().map(entry).collect();
+        let mut sessions: HashMap<u32, u32> = existing.iter().copied().collect();
         let steps = plan(&wanted, |process| sessions.get(&process).copied());
-        let mut astray = Vec::new();
+        let mut adopted = Vec::new();
         for step in steps {
             match step {
-                Step::Make(Born { process, parent, session }) => {
+                Step::Create(TreeEntry { process, parent, session }) => {
                     assert!(parent == 1 || sessions.contains_key(&parent), "{process} before its parent");
                     if session != process && sessions.get(&parent) != Some(&session) {
-                        astray.push(process);
+                        adopted.push(process);
                     }
                     assert_eq!(sessions.insert(process, session), None);
                 }
-                Step::Lead(process) => {
+                Step::Setsid(process) => {
                     sessions.insert(process, process);
                 }
             }
         }
-        for Born { process, session, .. } in wanted {
+        for TreeEntry { process, session, .. } in wanted {
             assert_eq!(sessions.get(&process), Some(&session), "{process}");
         }
-        astray
+        adopted
     }
 
     #[test]
-    fn plain_trees_are_made_as_they_are() {
-        assert_eq!(carry_out(&[(2, 1, 2), (3, 2, 2), (4, 3, 2), (5, 2, 5), (6, 5, 5)], &[]), []);
+    fn plain_trees_need_no_adoption() {
+        assert_eq!(simulate(&[(2, 1, 2), (3, 2, 2), (4, 3, 2), (5, 2, 5), (6, 5, 5)], &[]), []);
     }
 
     #[test]
-    fn children_of_the_time_before_the_session_come_first() {
-        assert_eq!(carry_out(&[(2, 1, 2), (3, 2, 3), (4, 3, 2), (5, 3, 3)], &[]), []);
+    fn children_forked_before_setsid_are_created_first() {
+        assert_eq!(simulate(&[(2, 1, 2), (3, 2, 3), (4, 3, 2), (5, 3, 3)], &[]), []);
         // Three generations, each of which called setsid(2) after forking its child.
-        assert_eq!(carry_out(&[(2, 1, 2), (3, 2, 3), (4, 3, 4), (5, 4, 2), (6, 4, 4), (7, 3, 2)], &[]), []);
+        assert_eq!(simulate(&[(2, 1, 2), (3, 2, 3), (4, 3, 4), (5, 4, 2), (6, 4, 4), (7, 3, 2)], &[]), []);
     }
 
     #[test]
-    fn what_is_there_already_is_taken_into_account() {
-        assert_eq!(carry_out(&[(2, 1, 2), (3, 2, 3), (4, 3, 2)], &[(2, 2), (3, 2)]), []);
-        assert_eq!(carry_out(&[(2, 1, 2), (3, 2, 3), (4, 3, 3)], &[(2, 2), (3, 3)]), []);
+    fn existing_processes_are_taken_into_account() {
+        assert_eq!(simulate(&[(2, 1, 2), (3, 2, 3), (4, 3, 2)], &[(2, 2), (3, 2)]), []);
+        assert_eq!(simulate(&[(2, 1, 2), (3, 2, 3), (4, 3, 3)], &[(2, 2), (3, 3)]), []);
     }
 
     #[test]
-    fn orphans_are_left_to_others() {
-        assert_eq!(carry_out(&[(2, 1, 2), (4, 1, 3), (5, 4, 3)], &[]), [4]);
-        assert_eq!(carry_out(&[(2, 1, 2), (5, 2, 9)], &[]), [5]);
+    fn orphans_need_adoption() {
+        assert_eq!(simulate(&[(2, 1, 2), (4, 1, 3), (5, 4, 3)], &[]), [4]);
+        assert_eq!(simulate(&[(2, 1, 2), (5, 2, 9)], &[]), [5]);
     }
 
     #[test]
     fn an_adopted_process_comes_after_the_leader_of_its_session() {
-        let steps = plan(&[(2, 1, 2), (3, 2, 9), (9, 2, 9)].map(born), |_| None);
-        assert_eq!(steps, [(2, 1, 2), (9, 2, 9), (3, 2, 9)].map(born).map(Step::Make));
+        let steps = plan(&[(2, 1, 2), (3, 2, 9), (9, 2, 9)].map(entry), |_| None);
+        assert_eq!(steps, [(2, 1, 2), (9, 2, 9), (3, 2, 9)].map(entry).map(Step::Create));
     }
 
     #[test]
     fn a_placeholder_goes_below_the_deepest_parent_that_adopts() {
-        let wanted = [(2, 1, 2), (4, 1, 9), (3, 2, 2), (5, 3, 9)].map(born);
-        assert_eq!(plan(&wanted, |_| None), [0, 2, 3, 1].map(|index| Step::Make(wanted[index])));
+        let wanted = [(2, 1, 2), (4, 1, 9), (3, 2, 2), (5, 3, 9)].map(entry);
+        assert_eq!(plan(&wanted, |_| None), [0, 2, 3, 1].map(|index| Step::Create(wanted[index])));
         assert_eq!(unreachable(&wanted), []);
     }
 
     #[test]
     fn a_session_whose_leader_left_the_adopting_parent_is_unreachable() {
-        assert_eq!(unreachable(&[(2, 1, 2), (9, 1, 9), (3, 2, 2), (4, 3, 9)].map(born)), [born((4, 3, 9))]);
+        assert_eq!(unreachable(&[(2, 1, 2), (9, 1, 9), (3, 2, 2), (4, 3, 9)].map(entry)), [entry((4, 3, 9))]);
     }
 }

@@ -4,20 +4,20 @@
 //! creation, and the lists are reread until they are stable, so on return no thread is running. A thread in
 //! uninterruptible sleep (a parent in vfork, slow disk I/O) can't be stopped. All threads are then resumed so that its
 //! wait can finish, and the freeze is retried. After a timeout the error names the thread and its wait channel, and
-//! [`sys::ptrace::release_late`] detaches from that thread later.
+//! [`sys::ptrace::detach_pending`] detaches from that thread later.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::time::{Duration, Instant};
 
+use rustc_hash::{FxHashMap, FxHashSet};
 use sys::Pid;
-use sys::numbers::{NumberMap, NumberSet};
-use sys::proc::Place;
-use sys::ptrace::{Progress, Seized, Stopped, pause, release_late};
+use sys::proc::Task;
+use sys::ptrace::{Progress, Seized, Stopped, back_off, detach_pending};
 
 use crate::error::{Error, Result};
 use crate::process::state::partial_syscalls;
-use crate::sandbox::Inside;
+use crate::sandbox::SandboxView;
 
 /// A process whose threads are all stopped.
 #[derive(Debug)]
@@ -38,14 +38,14 @@ impl Frozen {
 }
 
 /// An attempt is abandoned if no further thread stops for this long.
-const ROUND: Duration = Duration::from_millis(60);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(60);
 /// The limit for all attempts together.
-const PATIENCE: Duration = Duration::from_secs(3);
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the job runs between two checks of the threads that couldn't be stopped.
-const PAUSE: Duration = Duration::from_millis(5);
+const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// Stops the process `only`, or all processes of the job.
-pub(crate) fn stop(inside: &Inside, only: Option<u32>) -> Result<Vec<Frozen>> {
+pub(crate) fn stop(inside: &SandboxView, only: Option<u32>) -> Result<Vec<Frozen>> {
     let start = Instant::now();
     loop {
         let stuck = match try_stop(inside, only) {
@@ -54,21 +54,21 @@ pub(crate) fn stop(inside: &Inside, only: Option<u32>) -> Result<Vec<Frozen>> {
         };
         let mut is_late = true;
         while is_late {
-            std::thread::sleep(PAUSE);
-            is_late = release_late();
-            if start.elapsed() > PATIENCE {
+            std::thread::sleep(RETRY_DELAY);
+            is_late = detach_pending();
+            if start.elapsed() > FREEZE_TIMEOUT {
                 return Err(stuck);
             }
         }
     }
 }
 
-fn try_stop(inside: &Inside, only: Option<u32>) -> Result<Vec<Frozen>> {
+fn try_stop(inside: &SandboxView, only: Option<u32>) -> Result<Vec<Frozen>> {
     // Declared in this order so that an early return resumes the stopped threads first: the others may be waiting for
     // them.
     let mut running: Vec<Seized> = Vec::new();
     let mut stopped: Vec<Stopped> = Vec::new();
-    let mut known: NumberSet<Pid> = NumberSet::default();
+    let mut known: FxHashSet<Pid> = FxHashSet::default();
     let mut listed = list(inside, only)?;
     while seize_new(inside, &listed, &mut known, &mut running)? {
         wait_all(inside, &mut running, &mut stopped, &mut known)?;
@@ -85,8 +85,8 @@ fn try_stop(inside: &Inside, only: Option<u32>) -> Result<Vec<Frozen>> {
 
 /// Whether all listed threads are stopped and no others exist. Counting thousands of threads is faster than listing
 /// them again.
-fn is_complete(inside: &Inside, only: Option<u32>, listed: &[Listed], stopped: &[Stopped]) -> bool {
-    let stopped: NumberSet<Pid> = stopped.iter().map(Stopped::thread).collect();
+fn is_complete(inside: &SandboxView, only: Option<u32>, listed: &[Listed], stopped: &[Stopped]) -> bool {
+    let stopped: FxHashSet<Pid> = stopped.iter().map(Stopped::thread).collect();
     let is_whole = |(process, threads): &Listed| {
         threads.iter().all(|(_, tid)| stopped.contains(tid))
             && inside.proc.thread_count(*process).is_ok_and(|count| count == threads.len())
@@ -99,7 +99,7 @@ fn is_complete(inside: &Inside, only: Option<u32>, listed: &[Listed], stopped: &
 type Listed = (u32, Vec<(u32, Pid)>);
 
 /// Lists the threads of one process, or of all. Threads that exit meanwhile are left out.
-fn list(inside: &Inside, only: Option<u32>) -> Result<Vec<Listed>> {
+fn list(inside: &SandboxView, only: Option<u32>) -> Result<Vec<Listed>> {
     let processes = match only {
         Some(process) => vec![process],
         None => inside.processes()?,
@@ -113,9 +113,9 @@ fn list(inside: &Inside, only: Option<u32>) -> Result<Vec<Listed>> {
 
 /// Seizes and interrupts the threads that aren't traced yet. Returns whether there were any.
 fn seize_new(
-    inside: &Inside,
+    inside: &SandboxView,
     listed: &[Listed],
-    known: &mut NumberSet<Pid>,
+    known: &mut FxHashSet<Pid>,
     running: &mut Vec<Seized>,
 ) -> Result<bool> {
     let before = running.len();
@@ -129,7 +129,7 @@ fn seize_new(
                     known.insert(tid);
                     running.push(seized);
                 }
-                Err(error) if has_ended(inside, process, thread, &error) => {}
+                Err(error) if has_exited(inside, process, thread, &error) => {}
                 Err(error) => return Err(Error::process(process, "tracing a thread", error)),
             }
         }
@@ -142,17 +142,17 @@ fn seize_new(
     Ok(running.len() > before)
 }
 
-fn has_ended(inside: &Inside, process: u32, thread: u32, error: &io::Error) -> bool {
+fn has_exited(inside: &SandboxView, process: u32, thread: u32, error: &io::Error) -> bool {
     error.raw_os_error() == Some(sys::libc::ESRCH)
-        || inside.proc.stat(Place::Thread(process, thread)).map_or(true, |stat| stat.is_zombie())
+        || inside.proc.stat(Task::Thread(process, thread)).map_or(true, |stat| stat.is_zombie())
 }
 
 /// Waits until all traced threads have stopped or exited.
 fn wait_all(
-    inside: &Inside,
+    inside: &SandboxView,
     running: &mut Vec<Seized>,
     stopped: &mut Vec<Stopped>,
-    known: &mut NumberSet<Pid>,
+    known: &mut FxHashSet<Pid>,
 ) -> Result<()> {
     let mut progress = Instant::now();
     while !running.is_empty() {
@@ -170,44 +170,44 @@ fn wait_all(
             }
             for child in born.into_iter().chain(born_later) {
                 if known.insert(child) {
-                    running.push(Seized::born(child));
+                    running.push(Seized::auto_attached(child));
                 }
             }
         }
         if running.len() < before {
             progress = Instant::now();
-        } else if progress.elapsed() > ROUND {
+        } else if progress.elapsed() > ATTEMPT_TIMEOUT {
             let error = stuck(inside, &running[0]);
             // Resume the stopped threads first: the others may be waiting for them.
             stopped.clear();
             return Err(error);
         } else {
-            pause(progress.elapsed());
+            back_off(progress.elapsed());
         }
     }
     Ok(())
 }
 
-fn stuck(inside: &Inside, seized: &Seized) -> Error {
+fn stuck(inside: &SandboxView, seized: &Seized) -> Error {
     let thread = inside.pids.inside(seized.thread()).unwrap_or_default();
     let process = inside.process_of(thread).unwrap_or(thread);
-    let mut place = inside.proc.read_text(Place::Thread(process, thread), "wchan").unwrap_or_default();
+    let mut place = inside.proc.read_text(Task::Thread(process, thread), "wchan").unwrap_or_default();
     if place == "kernel_clone" {
-        place += " (vfork: until its child executes a program or ends)";
+        place += " (vfork: until its child executes a program or exits)";
     }
     Error::Stuck { process, thread, place }
 }
 
 /// Groups stopped threads by process.
-fn collect(inside: &Inside, listed: &[Listed], stopped: Vec<Stopped>) -> Result<Vec<Frozen>> {
-    let mut by_thread: NumberMap<Pid, Stopped> = stopped.into_iter().map(|thread| (thread.thread(), thread)).collect();
+fn collect(inside: &SandboxView, listed: &[Listed], stopped: Vec<Stopped>) -> Result<Vec<Frozen>> {
+    let mut by_thread: FxHashMap<Pid, Stopped> = stopped.into_iter().map(|thread| (thread.thread(), thread)).collect();
     let now_ns = inside.clocks().monotonic_ns;
     // The number of seccomp filters that every thread inherits from init, read at most once.
     let mut known = None;
     let mut filters = || match known {
         Some(count) => Ok(count),
         None => {
-            let count = inside.proc.status(Place::Process(1))?.seccomp_filters as usize;
+            let count = inside.proc.status(Task::Process(1))?.seccomp_filters as usize;
             known = Some(count);
             Ok(count)
         }
@@ -227,11 +227,12 @@ fn collect(inside: &Inside, listed: &[Listed], stopped: Vec<Stopped>) -> Result<
         if threads.is_empty() {
             continue;
         }
-        let pid = inside.pids.outside(process).map_err(|error| Error::process(process, "finding it", error))?;
+        let pid =
+            inside.pids.outside(process).map_err(|error| Error::process(process, "translating its PID", error))?;
         for (number, thread) in &mut threads {
             if let Err(error) = partial_syscalls::finish_later(pid, thread) {
                 // The call then returns a short count, as if a signal had interrupted it.
-                tracing::debug!(process, thread = number, %error, "a call that was interrupted half-way isn't finished");
+                tracing::debug!(process, thread = number, %error, "failed to arrange the completion of a partial system call");
             }
         }
         all.push(Frozen { process, pid, threads });

@@ -2,37 +2,41 @@
 
 use std::collections::HashSet;
 
-use sys::proc::Place;
+use sys::proc::Task;
 
 use crate::error::Result;
 use crate::memory::{TrackedProcess, Zombie};
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
-use crate::process::fork_order::{self, Born};
-use crate::sandbox::Inside;
+use crate::process::fork_order::{self, TreeEntry};
+use crate::sandbox::SandboxView;
 
 /// The process tree at one moment.
 pub(crate) struct Lineage {
     /// Parents first.
-    all: Vec<Born>,
+    all: Vec<TreeEntry>,
     zombies: Vec<Zombie>,
 }
 
 impl Lineage {
     /// Reads the zombies and adds them to the live processes, which must be sorted parents first.
-    pub fn read(inside: &Inside, living: &[TrackedProcess]) -> Result<Lineage> {
+    pub fn read(inside: &SandboxView, living: &[TrackedProcess]) -> Result<Lineage> {
         let known: HashSet<u32> = living.iter().map(|process| process.process).collect();
         let zombie = |process: u32| {
-            let stat = inside.proc.stat(Place::Process(process)).ok()?;
+            let stat = inside.proc.stat(Task::Process(process)).ok()?;
             // A process that is being reaped reports session 0.
             let zombie = Zombie { process, parent: stat.parent, session: stat.session, exit_signal: stat.exit_signal };
             (stat.is_zombie() && stat.parent != 0 && stat.session != 0).then_some(zombie)
         };
         let others = inside.processes()?.into_iter().filter(|process| !known.contains(process));
         let zombies: Vec<Zombie> = others.filter_map(zombie).collect();
-        let alive =
-            living.iter().map(|&TrackedProcess { process, parent, session, .. }| Born { process, parent, session });
-        let exited = zombies.iter().map(|&Zombie { process, parent, session, .. }| Born { process, parent, session });
+        let alive = living.iter().map(|&TrackedProcess { process, parent, session, .. }| TreeEntry {
+            process,
+            parent,
+            session,
+        });
+        let exited =
+            zombies.iter().map(|&Zombie { process, parent, session, .. }| TreeEntry { process, parent, session });
         Ok(Lineage { all: alive.chain(exited).collect(), zombies })
     }
 

@@ -13,14 +13,14 @@ use elf::ElfBytes;
 use elf::endian::LittleEndian;
 use sys::Pid;
 use sys::libc;
-use sys::vm::{self, Mapping, Remote};
+use sys::memory::vm::{self, Mapping, Remote};
 
 /// Identifies a proxy. It is stored in the padding of the ELF header, followed by the proxy's length in pages.
 const MARK: &[u8] = b"migd";
 const MARK_AT: usize = 9;
 const PAGE: usize = 4096;
 /// An upper bound; no known vDSO exceeds four pages.
-const LONGEST: usize = 16 * PAGE;
+const VDSO_BYTES_MAX: usize = 16 * PAGE;
 
 /// The address ranges of a process's vDSO and vDSO proxy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,7 +40,7 @@ impl VdsoRanges {
             return before;
         }
         let known = sys::proc::vdso_address(pid).filter(|address| kernels.is_some_and(|(start, _)| start != *address));
-        VdsoRanges { kernels, stand_in: known.and_then(|address| stand_in_at(pid, address)) }
+        VdsoRanges { kernels, stand_in: known.and_then(|address| proxy_at(pid, address)) }
     }
 
     pub fn contains(&self, address: u64) -> bool {
@@ -48,7 +48,7 @@ impl VdsoRanges {
     }
 }
 
-fn stand_in_at(pid: Pid, address: u64) -> Option<(u64, u64)> {
+fn proxy_at(pid: Pid, address: u64) -> Option<(u64, u64)> {
     let header = read(pid, address, elf::abi::EI_NIDENT)?;
     let marked = header.starts_with(&elf::abi::ELFMAGIC) && header[MARK_AT..].starts_with(MARK);
     let pages = header.get(MARK_AT + MARK.len()).copied().filter(|_| marked)?;
@@ -56,9 +56,9 @@ fn stand_in_at(pid: Pid, address: u64) -> Option<(u64, u64)> {
 }
 
 /// Reads the proxy at this address of a process, if there is one.
-pub(crate) fn read_stand_in(pid: Pid, address: u64) -> Option<Vec<u8>> {
-    let (start, end) = stand_in_at(pid, address)?;
-    read(pid, start, usize::try_from(end - start).ok().filter(|length| *length <= LONGEST)?)
+pub(crate) fn read_proxy(pid: Pid, address: u64) -> Option<Vec<u8>> {
+    let (start, end) = proxy_at(pid, address)?;
+    read(pid, start, usize::try_from(end - start).ok().filter(|length| *length <= VDSO_BYTES_MAX)?)
 }
 
 fn read(pid: Pid, address: u64, length: usize) -> Option<Vec<u8>> {
@@ -85,26 +85,26 @@ pub(crate) fn hash(vdso: &[u8]) -> u64 {
 }
 
 /// Creates a proxy from another kernel's vDSO. Returns `None` if the bytes aren't a vDSO.
-pub(crate) fn stand_in_for(vdso: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn proxy_for(vdso: &[u8]) -> Option<Vec<u8>> {
     let pages = u8::try_from(vdso.len() / PAGE).ok()?;
-    if functions(vdso).is_empty() || !vdso.len().is_multiple_of(PAGE) || vdso.len() > LONGEST {
+    if functions(vdso).is_empty() || !vdso.len().is_multiple_of(PAGE) || vdso.len() > VDSO_BYTES_MAX {
         return None;
     }
-    let mut stand_in = vdso.to_vec();
-    stand_in[MARK_AT..MARK_AT + MARK.len()].copy_from_slice(MARK);
-    stand_in[MARK_AT + MARK.len()] = pages;
-    Some(stand_in)
+    let mut proxy = vdso.to_vec();
+    proxy[MARK_AT..MARK_AT + MARK.len()].copy_from_slice(MARK);
+    proxy[MARK_AT + MARK.len()] = pages;
+    Some(proxy)
 }
 
 /// Patches a proxy's functions to jump into the running kernel's vDSO, which is mapped at `kernel_vdso`.
-pub(crate) fn lead(stand_in: &mut [u8], kernels: u64) {
+pub(crate) fn redirect(proxy: &mut [u8], kernel_vdso: u64) {
     let own = functions(own());
-    for function in functions(stand_in) {
+    for function in functions(proxy) {
         let code = match own.iter().find(|own| own.name == function.name) {
-            Some(own) => jump(kernels + own.offset as u64),
+            Some(own) => jump(kernel_vdso + own.offset as u64),
             None => system_call(&function.name),
         };
-        if let Some(place) = stand_in.get_mut(function.offset..function.offset + code.len())
+        if let Some(place) = proxy.get_mut(function.offset..function.offset + code.len())
             && code.len() <= function.length
         {
             place.copy_from_slice(&code);
@@ -174,23 +174,23 @@ mod tests {
     }
 
     #[test]
-    fn every_function_of_a_stand_in_leads_to_the_kernels() {
-        let mut stand_in = stand_in_for(own()).expect("a vdso");
-        lead(&mut stand_in, 0x7000_0000_0000);
+    fn every_proxy_function_jumps_to_the_kernels() {
+        let mut proxy = proxy_for(own()).expect("a vdso");
+        redirect(&mut proxy, 0x7000_0000_0000);
         for function in functions(own()) {
-            let code = &stand_in[function.offset..][..12];
+            let code = &proxy[function.offset..][..12];
             assert_eq!(code, jump(0x7000_0000_0000 + function.offset as u64), "{}", function.name);
         }
         // Redirect again, as after a second migration.
-        lead(&mut stand_in, 0x1000);
-        let time = functions(&stand_in).into_iter().find(|function| function.name == "time").expect("time");
-        assert_eq!(stand_in[time.offset..][..12], jump(0x1000 + time.offset as u64));
+        redirect(&mut proxy, 0x1000);
+        let time = functions(&proxy).into_iter().find(|function| function.name == "time").expect("time");
+        assert_eq!(proxy[time.offset..][..12], jump(0x1000 + time.offset as u64));
     }
 
     #[test]
-    fn what_is_no_vdso_gets_no_stand_in() {
-        assert_eq!(stand_in_for(&[]), None);
-        assert_eq!(stand_in_for(&[0x7f; 2 * PAGE]), None);
-        assert_eq!(stand_in_for(&own()[..PAGE]), None);
+    fn an_invalid_vdso_gets_no_proxy() {
+        assert_eq!(proxy_for(&[]), None);
+        assert_eq!(proxy_for(&[0x7f; 2 * PAGE]), None);
+        assert_eq!(proxy_for(&own()[..PAGE]), None);
     }
 }

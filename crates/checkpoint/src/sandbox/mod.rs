@@ -16,24 +16,24 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use sys::Pid;
-use sys::clone::Launch;
-use sys::identity::Identity;
-use sys::proc::{Place, Proc};
+use sys::proc::{Proc, Task};
 use sys::process::PidNamespace;
+use sys::process::clone::Launch;
+use sys::process::identity::Identity;
 
 use crate::descriptors::namespace::enter_namespace;
 use crate::error::{Error, Obstacle, Result};
 use crate::init::protocol::{Begin, Notice, Reply, Request, Root, Setup, Spawn, receive, send};
-use crate::obstacles::mounts::FirstMounts;
+use crate::obstacles::mounts::InitialMounts;
 pub use crate::preflight::offer::ClockOffsets;
 use crate::preflight::offer::Clocks;
-use crate::process::state::timed_syscalls::Calls;
+use crate::process::state::timed_syscalls::InterruptedCalls;
 pub use crate::sandbox::exit_status::ExitStatus;
 use crate::sandbox::mount::Mount;
 
 /// How long to wait for a killed sandbox to exit. A process that takes longer is blocked in the kernel, for example on
 /// an unresponsive file server, and will execute no more user code.
-const ENDING: Duration = Duration::from_secs(3);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Init's PID in the job.
 pub(crate) const INIT: u32 = 1;
@@ -48,7 +48,7 @@ pub struct SandboxSpec {
     /// Directories that appear empty inside.
     pub hidden: Vec<PathBuf>,
     /// A seccomp filter for all processes in the sandbox, installed with a notification listener.
-    pub filter: Option<sys::seccomp::Program>,
+    pub filter: Option<sys::process::seccomp::Program>,
     /// Offsets of its clocks; `None` leaves it in the caller's time namespace.
     pub clock_offsets: Option<ClockOffsets>,
 }
@@ -76,9 +76,9 @@ pub struct Sandbox {
     net: OwnedFd,
     events: UnixStream,
     init: Pid,
-    init_handle: OwnedFd,
+    init_pidfd: OwnedFd,
     control: Arc<Control>,
-    over: bool,
+    init_exited: bool,
 }
 
 /// The connection to init, which a [`Sandbox`] shares with its source or target.
@@ -87,12 +87,12 @@ pub(crate) struct Control {
     requests: File,
     /// The host PID and a pidfd of the job's main process.
     root: Mutex<Option<(Pid, OwnedFd)>>,
-    inside: Inside,
+    inside: SandboxView,
 }
 
 /// Handles for inspecting a sandbox from outside. They keep working if the job unmounts its /proc.
 #[derive(Debug, Clone)]
-pub(crate) struct Inside {
+pub(crate) struct SandboxView {
     /// The job's /proc, which shows the job's PIDs.
     pub proc: Arc<Proc>,
     /// Translates between job PIDs and host PIDs.
@@ -102,16 +102,16 @@ pub(crate) struct Inside {
     /// The fd number, in init and in every stub, of a pidfd for the calling process.
     pub owner: i32,
     /// The known deadlines of its threads' interrupted system calls.
-    pub calls: Calls,
+    pub calls: InterruptedCalls,
     /// The offsets of its time namespace.
     pub clock_offsets: ClockOffsets,
     /// Whether the kernel lets a process choose its POSIX timer IDs.
     pub chooses_timer_ids: bool,
     /// The mounts that the job didn't create.
-    pub first_mounts: FirstMounts,
+    pub initial_mounts: InitialMounts,
 }
 
-impl Inside {
+impl SandboxView {
     /// The PIDs of all processes except init, including zombies, in ascending order.
     pub fn processes(&self) -> Result<Vec<u32>> {
         let mut processes = self.proc.processes().map_err(|error| Error::system("listing the job", error))?;
@@ -122,7 +122,7 @@ impl Inside {
     /// The process that a thread belongs to.
     pub fn process_of(&self, thread: u32) -> Option<u32> {
         // /proc/TID exists for every thread, though it isn't listed.
-        let text = self.proc.read_text(Place::Process(thread), "status").ok()?;
+        let text = self.proc.read_text(Task::Process(thread), "status").ok()?;
         text.lines().find_map(|line| line.strip_prefix("Tgid:")?.trim().parse().ok())
     }
 
@@ -160,7 +160,7 @@ impl Sandbox {
     /// [`Sandbox::create`] restricted to the kernel features of Linux 6.7, for testing the fallbacks.
     #[doc(hidden)]
     pub fn create_as_on_linux_6_7(spec: SandboxSpec) -> Result<Sandbox> {
-        Sandbox::create_with(spec, &[], PidNamespace::by_proc, false)
+        Sandbox::create_with(spec, &[], PidNamespace::using_procfs, false)
     }
 
     fn create_with(
@@ -169,55 +169,55 @@ impl Sandbox {
         pids_of: fn(Pid) -> io::Result<PidNamespace>,
         chooses_timer_ids: bool,
     ) -> Result<Sandbox> {
-        let pair = || UnixStream::pair().map_err(|error| Error::system("making a socket for init", error));
+        let pair = || UnixStream::pair().map_err(|error| Error::system("creating a socket for init", error));
         let (requests, init_requests) = pair()?;
         let (events, init_events) = pair()?;
         events.set_nonblocking(true).map_err(|error| Error::system("preparing a socket for init", error))?;
         let requests = File::from(OwnedFd::from(requests));
-        let mut preparer = Command::new("/proc/self/exe")
+        let mut launcher = Command::new("/proc/self/exe")
             .arg("init")
             .stdin(OwnedFd::from(init_requests))
             .stdout(OwnedFd::from(init_events))
             .spawn()
             .map_err(|error| Error::system("starting init", error))?;
 
-        let begun = begin(&requests, spec.clone(), mounts.to_vec());
-        let ended = preparer.wait().map_err(|error| Error::system("waiting for init's first half", error))?;
-        let Begun { init, listener, owner, mount_points } = begun?;
+        let started = configure_init(&requests, spec.clone(), mounts.to_vec());
+        let ended = launcher.wait().map_err(|error| Error::system("waiting for init's launcher", error))?;
+        let StartedInit { init, listener, owner, mount_points } = started?;
         if !ended.success() {
-            return Err(Error::Init(format!("its first half ended with {ended}")));
+            return Err(Error::Init(format!("its launcher failed with {ended}")));
         }
         let open = |place: &str| {
             File::open(format!("/proc/{init}/{place}"))
                 .map(OwnedFd::from)
                 .map_err(|error| Error::system(format!("opening {place} of init"), error))
         };
-        let init_handle = sys::process::pidfd_open(init).map_err(|error| Error::system("opening init", error))?;
+        let init_pidfd = sys::process::pidfd_open(init).map_err(|error| Error::system("opening init", error))?;
         let mut sandbox = Sandbox {
             listener: None,
             net: open("ns/net")?,
             events,
             init,
-            init_handle,
+            init_pidfd,
             control: Arc::new(Control {
                 requests,
                 root: Mutex::new(None),
-                inside: Inside {
+                inside: SandboxView {
                     proc: Arc::new(Proc::new(open("root/proc")?)),
                     pids: Arc::new(pids_of(init).map_err(|error| Error::system("opening the PID namespace", error))?),
                     init,
                     owner,
-                    calls: Calls::default(),
+                    calls: InterruptedCalls::default(),
                     clock_offsets: spec.clock_offsets.unwrap_or_default(),
                     chooses_timer_ids,
-                    first_mounts: FirstMounts::of(init, mount_points),
+                    initial_mounts: InitialMounts::of(init, mount_points),
                 },
             }),
-            over: false,
+            init_exited: false,
         };
         if let Some(number) = listener {
-            let listener = sys::process::pidfd_getfd(sandbox.init_handle.as_fd(), number)
-                .map_err(|error| Error::system("fetching the listener of the system call filter", error))?;
+            let listener = sys::process::pidfd_getfd(sandbox.init_pidfd.as_fd(), number)
+                .map_err(|error| Error::system("fetching the seccomp listener", error))?;
             sandbox.listener = Some(listener);
         }
         Ok(sandbox)
@@ -235,7 +235,7 @@ impl Sandbox {
 
     /// Where the mounts of [`Sandbox::create_with_mounts`] are in the job, with symbolic links resolved; outer ones first.
     pub fn mount_points(&self) -> &[PathBuf] {
-        self.inside().first_mounts.given()
+        self.inside().initial_mounts.given()
     }
 
     /// The job's network namespace.
@@ -272,7 +272,7 @@ impl Sandbox {
         let inside = self.inside();
         let mut result = Err(Error::Gone);
         for process in inside.processes()? {
-            let Ok(stat) = inside.proc.stat(Place::Process(process)) else { continue };
+            let Ok(stat) = inside.proc.stat(Task::Process(process)) else { continue };
             if stat.parent != INIT || stat.is_zombie() {
                 continue;
             }
@@ -289,7 +289,7 @@ impl Sandbox {
     /// Kills all processes of the job. Init survives and reports their exit.
     fn kill(&self) -> Result<()> {
         // Init calls kill(-1), which can't miss a process that is being forked.
-        match self.control.ask(&Request::Kill)? {
+        match self.control.request(&Request::Kill)? {
             Reply::Killed => Ok(()),
             Reply::Failed { errno: Some(sys::libc::ESRCH), .. } => Err(Error::Gone),
             other => Err(unexpected(&other)),
@@ -313,13 +313,13 @@ impl Sandbox {
             identity,
             stdio: launch.stdio.each_ref().map(AsRawFd::as_raw_fd),
         });
-        match self.control.ask(&request)? {
-            Reply::Spawned { pid } => self.control.know_root(pid),
+        match self.control.request(&request)? {
+            Reply::Spawned { pid } => self.control.record_root(pid),
             Reply::Failed { errno: Some(errno), .. } => {
                 let error = || io::Error::from_raw_os_error(errno);
                 // The paths have to be resolved in the job's mount namespace.
                 let explain = || Ok(Obstacle::of(error(), &program, &directory));
-                let explained = enter_namespace(self.init_handle.as_fd(), sys::libc::CLONE_NEWNS, explain);
+                let explained = enter_namespace(self.init_pidfd.as_fd(), sys::libc::CLONE_NEWNS, explain);
                 let obstacle = explained.unwrap_or_else(|_| Obstacle::Other(error()));
                 Err(Error::Program { program: program.display().to_string(), obstacle })
             }
@@ -327,7 +327,7 @@ impl Sandbox {
         }
     }
 
-    pub(crate) fn inside(&self) -> &Inside {
+    pub(crate) fn inside(&self) -> &SandboxView {
         &self.control.inside
     }
 
@@ -342,7 +342,7 @@ impl Sandbox {
 
     /// Returns the next event, if there is one. Never blocks.
     pub fn next_event(&mut self) -> Result<Option<Event>> {
-        if self.over {
+        if self.init_exited {
             return Ok(None);
         }
         // Init sends each notice with one write, so a partial notice is never read.
@@ -351,10 +351,10 @@ impl Sandbox {
             Ok(Notice::JobEmpty) => Ok(Some(Event::JobEmpty)),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
             Err(error) if matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) => {
-                self.over = true;
+                self.init_exited = true;
                 Ok(Some(Event::Gone))
             }
-            Err(error) => Err(Error::system("reading an event of init's", error)),
+            Err(error) => Err(Error::system("reading an event from init", error)),
         }
     }
 
@@ -387,7 +387,7 @@ impl Control {
     /// main process may exit immediately, and call [`Control::adopted`] afterwards.
     pub(crate) fn adopt(&self, root: Root) -> Result<()> {
         if let Root::Runs(root) = root {
-            self.know_root(root)?;
+            self.record_root(root)?;
         }
         send(&self.requests, &Request::Adopt(root)).map_err(|_| Error::Gone)
     }
@@ -407,7 +407,7 @@ impl Control {
         {
             return Ok(Root::Runs(root));
         }
-        match self.ask(&Request::Root)? {
+        match self.request(&Request::Root)? {
             Reply::Root(Some(root)) => Ok(root),
             // All processes have exited.
             Reply::Root(None) => Err(Error::Gone),
@@ -415,12 +415,12 @@ impl Control {
         }
     }
 
-    fn ask(&self, request: &Request) -> Result<Reply> {
+    fn request(&self, request: &Request) -> Result<Reply> {
         send(&self.requests, request).map_err(|_| Error::Gone)?;
         receive(&self.requests).map_err(|_| Error::Gone)
     }
 
-    fn know_root(&self, inside: i32) -> Result<Pid> {
+    fn record_root(&self, inside: i32) -> Result<Pid> {
         let known = u32::try_from(inside)
             .map_err(io::Error::other)
             .and_then(|inside| self.inside.pids.outside(inside))
@@ -432,7 +432,7 @@ impl Control {
             }
             // The process has already exited, and init has reaped it.
             Err(error) if error.raw_os_error() == Some(sys::libc::ESRCH) => Ok(Pid::from_raw(0)),
-            Err(error) => Err(Error::system("finding the job's first process", error)),
+            Err(error) => Err(Error::system("finding the job's main process", error)),
         }
     }
 }
@@ -441,30 +441,30 @@ impl Drop for Sandbox {
     fn drop(&mut self) {
         // Init has to be reaped even if it has already exited. The kernel lets PID 1 exit only after all other
         // processes in its namespace.
-        let _ = sys::process::pidfd_send_signal(self.init_handle.as_fd(), sys::libc::SIGKILL);
+        let _ = sys::process::pidfd_send_signal(self.init_pidfd.as_fd(), sys::libc::SIGKILL);
         let init = self.init;
         let start = Instant::now();
         loop {
             // A killed tracee isn't released until its tracer waits for it.
-            sys::ptrace::release_late();
+            sys::ptrace::detach_pending();
             match sys::process::reap_if_ended(init) {
-                Ok(None) if start.elapsed() < ENDING => std::thread::sleep(Duration::from_millis(1)),
+                Ok(None) if start.elapsed() < EXIT_TIMEOUT => std::thread::sleep(Duration::from_millis(1)),
                 Ok(None) => break,
                 Ok(Some(_)) => return,
                 Err(error) => {
-                    tracing::warn!(init = init.as_raw(), %error, "can't wait for the end of a job's init");
+                    tracing::warn!(init = init.as_raw(), %error, "failed to wait for the job's init");
                     return;
                 }
             }
         }
-        tracing::warn!(init = init.as_raw(), "the kernel doesn't let a killed process of the job end yet");
+        tracing::warn!(init = init.as_raw(), "a killed process of the job is still blocked in the kernel");
         // If the thread can't be spawned, init remains a zombie until this process exits.
         let _ = std::thread::Builder::new().name("reaper".into()).spawn(move || sys::process::reap(init));
     }
 }
 
 /// Init's host PID, and the fd numbers and mount points that it reported.
-struct Begun {
+struct StartedInit {
     init: Pid,
     listener: Option<i32>,
     owner: i32,
@@ -472,8 +472,8 @@ struct Begun {
 }
 
 /// Sends the configuration to init's launcher and to init, and waits until init is ready.
-fn begin(requests: &File, spec: SandboxSpec, mounts: Vec<Mount>) -> Result<Begun> {
-    let lost = |error: io::Error| Error::Init(format!("it ended before it was set up ({error})"));
+fn configure_init(requests: &File, spec: SandboxSpec, mounts: Vec<Mount>) -> Result<StartedInit> {
+    let lost = |error: io::Error| Error::Init(format!("it exited during setup ({error})"));
     send(requests, &Setup { clock_offsets: spec.clock_offsets }).map_err(lost)?;
     let SandboxSpec { hostname, addresses, hidden, filter, clock_offsets: _ } = spec;
     send(requests, &Begin { hostname, addresses, hidden, mounts, filter }).map_err(lost)?;
@@ -483,7 +483,7 @@ fn begin(requests: &File, spec: SandboxSpec, mounts: Vec<Mount>) -> Result<Begun
         if let Some(init) = init
             && let Some((listener, owner, mount_points)) = ready.take()
         {
-            return Ok(Begun { init, listener, owner, mount_points });
+            return Ok(StartedInit { init, listener, owner, mount_points });
         }
         match receive(requests) {
             Ok(Reply::Started { pid }) => init = Some(Pid::from_raw(pid)),
@@ -511,6 +511,6 @@ fn unexpected(reply: &Reply) -> Error {
             Error::Init(format!("{what}: {}", io::Error::from_raw_os_error(*errno)))
         }
         Reply::Failed { what, errno: None } => Error::Init(what.clone()),
-        other => Error::Init(format!("it answered {other:?}")),
+        other => Error::Init(format!("unexpected response {other:?}")),
     }
 }

@@ -5,67 +5,67 @@ use std::io;
 use std::os::fd::{BorrowedFd, RawFd};
 use std::sync::mpsc::Receiver;
 
+use sys::inject::{Region, Results, SyscallBatch};
 use sys::libc;
-use sys::tape::{Region, Results, Tape};
 
 use crate::descriptors::Tapes;
 use crate::error::{Error, Result};
-use crate::process::dump::{Answered, Asked, Facts};
+use crate::process::dump::{PendingQuery, ProcessInfo, QueryResults};
 use crate::process::freeze::Frozen;
 use crate::process::state::robust_futexes;
 
 /// A frozen process and its injection region, which must be unmapped before the process resumes.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct FrozenWithRegion {
     pub frozen: Frozen,
     pub region: Option<Region>,
 }
 
-impl Held {
+impl FrozenWithRegion {
     /// See [`robust_futexes`]. This can fail only for threads that were already killed.
     pub(super) fn forget_robust(&mut self) {
         let Some(region) = self.region else { return };
         for (number, thread) in &mut self.frozen.threads {
             if let Err(error) = robust_futexes::forget(thread, region) {
-                tracing::debug!(thread = number, %error, "its robust mutexes lose their owner");
+                tracing::debug!(thread = number, %error, "failed to clear the robust futex list");
             }
         }
     }
 }
 
-impl Drop for Held {
+impl Drop for FrozenWithRegion {
     fn drop(&mut self) {
         if let Some(region) = self.region.take()
             && let Ok(leader) = self.frozen.leader()
             && let Err(error) = region.remove(leader)
         {
             // This fails only if the process was killed.
-            tracing::debug!(process = self.frozen.process, %error, "a region stays behind");
+            tracing::debug!(process = self.frozen.process, %error, "failed to unmap the pages for injected syscalls");
         }
     }
 }
 
 /// Injects syscalls into frozen processes, by PID.
-pub(super) struct SourceTapes<'a, 'b>(pub &'a mut BTreeMap<u32, &'b mut Held>);
+pub(super) struct SourceInjector<'a, 'b>(pub &'a mut BTreeMap<u32, &'b mut FrozenWithRegion>);
 
-impl Tapes for SourceTapes<'_, '_> {
-    fn run(&mut self, process: u32, tape: &Tape) -> io::Result<Results> {
+impl Tapes for SourceInjector<'_, '_> {
+    fn run(&mut self, process: u32, batch: &SyscallBatch) -> io::Result<Results> {
         let gone = || io::Error::from_raw_os_error(libc::ESRCH);
         let held = self.0.get_mut(&process).ok_or_else(gone)?;
         let region = held.region.ok_or_else(gone)?;
-        Ok(tape.run(held.frozen.leader().map_err(io::Error::other)?, region)?)
+        Ok(batch.run(held.frozen.leader().map_err(io::Error::other)?, region)?)
     }
 
-    fn run_each(&mut self, tapes: &[(u32, Tape)], what: &'static str) -> Result<Vec<Results>> {
-        let mut all: BTreeMap<u32, &mut Held> =
+    fn run_each(&mut self, batches: &[(u32, SyscallBatch)], what: &'static str) -> Result<Vec<Results>> {
+        let mut all: BTreeMap<u32, &mut FrozenWithRegion> =
             self.0.iter_mut().map(|(process, held)| (*process, &mut **held)).collect();
-        let mut runs = Vec::with_capacity(tapes.len());
-        for (process, tape) in tapes {
+        let mut runs = Vec::with_capacity(batches.len());
+        for (process, batch) in batches {
             let held = all.remove(process).ok_or(Error::Gone)?;
             let region = held.region.ok_or(Error::Gone)?;
-            runs.push((held.frozen.leader()?, region, tape));
+            runs.push((held.frozen.leader()?, region, batch));
         }
-        let results = sys::tape::run_each(&mut runs).into_iter().zip(tapes);
+        let results = sys::inject::run_in_processes(&mut runs).into_iter().zip(batches);
         results.map(|(result, (process, _))| result.map_err(|error| Error::process(*process, what, error))).collect()
     }
 
@@ -76,19 +76,19 @@ impl Tapes for SourceTapes<'_, '_> {
 }
 
 /// Queries all processes in parallel for the state that only injected syscalls can read.
-pub(super) fn ask(
-    all: &mut BTreeMap<u32, &mut Held>,
-    facts: &Receiver<(u32, Result<Facts>)>,
-) -> Result<BTreeMap<u32, Answered>> {
-    let (mut asked, mut tapes) = (Vec::with_capacity(all.len()), Vec::with_capacity(all.len()));
+pub(super) fn query_all(
+    all: &mut BTreeMap<u32, &mut FrozenWithRegion>,
+    facts: &Receiver<(u32, Result<ProcessInfo>)>,
+) -> Result<BTreeMap<u32, QueryResults>> {
+    let (mut asked, mut batches) = (Vec::with_capacity(all.len()), Vec::with_capacity(all.len()));
     for (process, facts) in facts {
         let held = all.get_mut(&process).ok_or(Error::Gone)?;
-        let (questions, tape) = Asked::new(&mut held.frozen, held.region.ok_or(Error::Gone)?, facts?)?;
+        let (questions, batch) = PendingQuery::new(&mut held.frozen, held.region.ok_or(Error::Gone)?, facts?)?;
         asked.push((process, questions));
-        tapes.push((process, tape));
+        batches.push((process, batch));
     }
-    let results = SourceTapes(all).run_each(&tapes, "asking it")?;
-    let answer = |((process, asked), results): ((u32, Asked), Results)| {
+    let results = SourceInjector(all).run_each(&batches, "querying its state")?;
+    let answer = |((process, asked), results): ((u32, PendingQuery), Results)| {
         Ok((process, asked.answer(&mut all.get_mut(&process).ok_or(Error::Gone)?.frozen, results)?))
     };
     asked.into_iter().zip(results).map(answer).collect()

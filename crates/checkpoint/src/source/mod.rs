@@ -11,9 +11,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use sys::inject::{Region, SyscallBatch};
 use sys::libc;
-use sys::proc::Place;
-use sys::tape::{Region, Tape};
+use sys::proc::Task;
 
 use crate::descriptors::calm::Calm;
 use crate::descriptors::unaccepted::Taken;
@@ -27,7 +27,7 @@ use crate::init::protocol::Root;
 use crate::memory::{
     Layout, MemoryChunk, MemorySink, REGION_AT, RoundStats, StopProcess, TrackedProcess, Tracker, Zombie,
 };
-use crate::namespaces::nested::scan::Look;
+use crate::namespaces::nested::scan::Scanner;
 use crate::namespaces::nested::{self, Namespaces};
 use crate::namespaces::settings::Settings;
 use crate::namespaces::unshared;
@@ -43,26 +43,27 @@ use crate::process::freeze::{self, Frozen};
 use crate::process::lineage::Lineage;
 use crate::process::state::posix_timers;
 use crate::process::state::seccomp::Filters;
-use crate::process::stubs::FIRST;
+use crate::process::stubs::NAMESPACE_INIT;
 use crate::process::vdso::VdsoRanges;
-use crate::sandbox::{Control, Inside, Sandbox};
+use crate::sandbox::{Control, Sandbox, SandboxView};
 use crate::sysv;
 use files::Files;
-use frozen::{Held, SourceTapes, ask};
+use frozen::{FrozenWithRegion, SourceInjector, query_all};
 use userfaultfd::inject;
 
 /// Scans that must agree before an obstacle is reported.
-const LOOKS: u32 = 4;
-const BETWEEN_LOOKS: Duration = Duration::from_millis(5);
+const SCANS: u32 = 4;
+const SCAN_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How long the freeze is retried while the job has transient state. Between attempts the job runs for the following
 /// delays.
-const FOR_CALM: Duration = Duration::from_millis(300);
-const PAUSES: [Duration; 3] = [Duration::from_millis(1), Duration::from_millis(2), Duration::from_millis(4)];
-const LONGEST_PAUSE: Duration = Duration::from_millis(8);
+const FREEZE_RETRY_TIMEOUT: Duration = Duration::from_millis(300);
+const FREEZE_RETRY_DELAYS: [Duration; 3] =
+    [Duration::from_millis(1), Duration::from_millis(2), Duration::from_millis(4)];
+const FREEZE_RETRY_DELAY_MAX: Duration = Duration::from_millis(8);
 
 /// The limit for single-stepping a thread out of the vDSO. Reading the clock takes about 50 steps of 3 µs each.
-const STEPS_OUT: u32 = 2000;
+const VDSO_STEPS_MAX: u32 = 2000;
 
 /// A running process tree that is being migrated.
 ///
@@ -71,13 +72,13 @@ const STEPS_OUT: u32 = 2000;
 /// [`resume`](Self::resume) or [`discard`](Self::discard). Dropping a `Source` at any point resumes the job.
 ///
 /// After an [`Error::Stuck`], a thread may still be attached and blocked in the kernel. Once its system call has
-/// returned, [`sys::ptrace::release_late`] resumes it.
+/// returned, [`sys::ptrace::detach_pending`] resumes it.
 #[derive(Debug)]
 pub struct Source {
-    inside: Inside,
+    inside: SandboxView,
     control: Arc<Control>,
     // Dropped before the tracker, so that the job resumes without waiting for write protection to be removed.
-    frozen: Vec<Held>,
+    frozen: Vec<FrozenWithRegion>,
     tracker: Tracker,
     /// File locks that the frozen job has released for the target.
     locks: Vec<descriptors::HeldLock>,
@@ -98,7 +99,7 @@ pub struct Source {
     /// The value of [`External::landlock_calls`] when a probe last found no confined thread.
     landlock_calls: u64,
     /// Nested namespaces.
-    look: Look,
+    scanner: Scanner,
     /// By PID, the timers whose signals the dump dequeued. An abort rearms them relative to `clocks`.
     timers: Vec<(u32, Vec<PosixTimer>)>,
     clocks: Clocks,
@@ -109,8 +110,8 @@ pub struct Source {
     thread_bound: PhantomData<*const ()>,
 }
 
-fn calm_failed(error: io::Error) -> Error {
-    Error::system("asking about unix sockets", error)
+fn socket_query_failed(error: io::Error) -> Error {
+    Error::system("querying unix sockets", error)
 }
 
 /// The result of [`Source::dump_memory`], to be passed to [`Source::dump_rest`].
@@ -154,7 +155,7 @@ impl Source {
             settings: Arc::default(),
             queue_directory: None,
             landlock_calls: 0,
-            look: Look::default(),
+            scanner: Scanner::default(),
             timers: Vec::new(),
             clocks: Clocks::default(),
             names: Vec::new(),
@@ -173,15 +174,6 @@ impl Source {
         self.connections.closed.extend_from_slice(paths);
     }
 
-    /// Former name of [`Source::obstacles`].
-    ///
-    /// # Errors
-    /// As there.
-    #[deprecated(note = "renamed to `obstacles`")]
-    pub fn stay_reasons(&mut self, external: &dyn External) -> Result<Vec<MoveObstacle>> {
-        self.obstacles(external)
-    }
-
     /// [`Source::blockers`] as text.
     pub fn obstacles(&mut self, external: &dyn External) -> Result<Vec<MoveObstacle>> {
         Ok(blocker::untyped(&self.blockers(external)?))
@@ -192,19 +184,19 @@ impl Source {
     /// A file descriptor that is opened or closed during a scan can look like a connection out of the job, so an
     /// obstacle is reported only if repeated scans agree. The dump checks again while the job is frozen.
     pub fn blockers(&mut self, external: &dyn External) -> Result<Vec<Blocker>> {
-        let look = || {
+        let scan = || {
             let processes = self.inside.living()?;
             let blockers = survey::blockers(&self.inside, &processes, external, &self.connections)?;
             // Mappings of kernel objects have no reachable name either.
             if blockers.is_empty() { self.unreachable_mappings(&processes) } else { Ok(blockers) }
         };
-        let mut seen = look();
-        for _ in 1..LOOKS {
+        let mut seen = scan();
+        for _ in 1..SCANS {
             if seen.as_ref().is_ok_and(Vec::is_empty) {
                 break;
             }
-            std::thread::sleep(BETWEEN_LOOKS);
-            seen = match (seen, look()) {
+            std::thread::sleep(SCAN_INTERVAL);
+            seen = match (seen, scan()) {
                 (Ok(mut reasons), Ok(again)) => {
                     reasons.retain(|reason| again.contains(reason));
                     Ok(reasons)
@@ -247,7 +239,7 @@ impl Source {
         let by_content = self.offer_files(&mut offer, &processes)?.by_content;
         for LargeFile { kind, file, memory_bytes } in large::find(&self.tmpfs, &processes, &by_content) {
             offer.memory_bytes += memory_bytes;
-            self.tracker.keep(kind, file).map_err(|error| Error::system("looking at a large file", error))?;
+            self.tracker.keep(kind, file).map_err(|error| Error::system("inspecting a large file", error))?;
         }
         tmpfs::dump::offer(&self.tmpfs, &mut offer)?;
         if self.connections.has_logger() || !offer.tmpfs.is_empty() {
@@ -271,13 +263,14 @@ impl Source {
         if processes.is_empty() {
             return Err(Error::Gone);
         }
-        self.calm = Some(self.look_for_calm()?);
+        self.calm = Some(self.pending_accept_check()?);
         let zombies = self.note_lineage(&processes)?;
         let inside = &self.inside;
-        let namespaces = self.look.look(inside).map_err(|error| Error::system("looking at its namespaces", error))?;
+        let namespaces =
+            self.scanner.scan(inside).map_err(|error| Error::system("inspecting nested namespaces", error))?;
         self.tracker.know_memory_devices(nested::scan::memory_devices(&namespaces));
-        let look = &mut self.look;
-        let sink = &mut WithBirths { sink, inside, zombies, look: Box::new(|| look.look(inside)) };
+        let scanner = &mut self.scanner;
+        let sink = &mut WithCloneAttributes { sink, inside, zombies, scan: Box::new(|| scanner.scan(inside)) };
         let mut inject = |process: TrackedProcess| inject(inside, process).map_err(io::Error::other);
         self.tracker
             .round(&processes, &mut inject, sink)
@@ -291,8 +284,8 @@ impl Source {
         Ok(zombies)
     }
 
-    fn look_for_calm(&self) -> Result<Calm> {
-        Calm::new(self.inside.init).map_err(calm_failed)
+    fn pending_accept_check(&self) -> Result<Calm> {
+        Calm::new(self.inside.init).map_err(socket_query_failed)
     }
 
     /// Describes the running job's external sockets, in parts of at most `most`, and its threads, for
@@ -313,7 +306,7 @@ impl Source {
     pub fn early_files(&mut self, send: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> Result<()> {
         self.early_files
             .send(&self.tmpfs, &self.inside.living()?, self.tracker.objects(), send)
-            .map_err(|error| Error::system("sending files in memory while the job runs", error))
+            .map_err(|error| Error::system("pre-copying tmpfs files", error))
     }
 
     /// Stops every thread. If the job has transient state that can't be dumped, it is resumed briefly and frozen again,
@@ -324,23 +317,23 @@ impl Source {
         }
         let calm = match self.calm.take() {
             Some(calm) => calm,
-            None => self.look_for_calm()?,
+            None => self.pending_accept_check()?,
         };
         let start = Instant::now();
-        let mut pauses = PAUSES.into_iter();
+        let mut delays = FREEZE_RETRY_DELAYS.into_iter();
         let frozen = loop {
             let frozen = freeze::stop(&self.inside, None)?;
             if frozen.is_empty() {
                 return Err(Error::Gone);
             }
-            if start.elapsed() > FOR_CALM || calm.is_calm().map_err(calm_failed)? {
+            if start.elapsed() > FREEZE_RETRY_TIMEOUT || calm.is_calm().map_err(socket_query_failed)? {
                 break frozen;
             }
             drop(frozen);
-            std::thread::sleep(pauses.next().unwrap_or(LONGEST_PAUSE));
+            std::thread::sleep(delays.next().unwrap_or(FREEZE_RETRY_DELAY_MAX));
         };
         self.files.names.pause();
-        self.frozen = frozen.into_iter().map(|frozen| Held { frozen, region: None }).collect();
+        self.frozen = frozen.into_iter().map(|frozen| FrozenWithRegion { frozen, region: None }).collect();
         Ok(())
     }
 
@@ -354,13 +347,14 @@ impl Source {
         let living = self.inside.living()?;
         let zombies = self.note_lineage(&living)?;
         let namespaces =
-            self.look.look(&self.inside).map_err(|error| Error::system("looking at its namespaces", error))?;
+            self.scanner.scan(&self.inside).map_err(|error| Error::system("inspecting nested namespaces", error))?;
         self.tracker.know_memory_devices(nested::scan::memory_devices(&namespaces));
         // Memory is dumped before the injection regions are mapped, since those aren't part of the job.
-        let mut sink = WithBirths { sink, inside: &self.inside, zombies, look: Box::new(|| Ok(namespaces.clone())) };
+        let mut sink =
+            WithCloneAttributes { sink, inside: &self.inside, zombies, scan: Box::new(|| Ok(namespaces.clone())) };
         let finished = self.tracker.finish(&living, &mut sink);
         drop(sink);
-        let (mut layout, _) = finished.map_err(|error| Error::system("copying the rest of the memory", error))?;
+        let (mut layout, _) = finished.map_err(|error| Error::system("copying the remaining dirty pages", error))?;
         layout.namespaces = namespaces;
         Ok(DumpedMemory { layout, living, reader })
     }
@@ -371,12 +365,12 @@ impl Source {
             let Frozen { process, pid, threads } = &mut held.frozen;
             let code = match self.tracker.code(*process) {
                 Some(code) => code,
-                None => VdsoRanges::find(*pid, &sys::vm::maps(*pid).unwrap_or_default(), VdsoRanges::default()),
+                None => VdsoRanges::find(*pid, &sys::memory::vm::maps(*pid).unwrap_or_default(), VdsoRanges::default()),
             };
             for thread in threads.values_mut() {
-                thread.step_out_of(|address| code.contains(address), STEPS_OUT).map_err(|error| {
-                    Error::process(*process, "letting it come out of a function of the kernel", error)
-                })?;
+                thread
+                    .step_out_of(|address| code.contains(address), VDSO_STEPS_MAX)
+                    .map_err(|error| Error::process(*process, "stepping it out of the vDSO", error))?;
             }
         }
         Ok(())
@@ -396,16 +390,17 @@ impl Source {
 
     /// Maps a region for injected syscalls into each frozen process.
     fn install_regions(&mut self) -> Result<()> {
-        let mut lacking: Vec<&mut Held> = self.frozen.iter_mut().filter(|held| held.region.is_none()).collect();
-        let mut leaders = lacking.iter_mut().map(|held| held.frozen.leader()).collect::<Result<Vec<_>>>()?;
+        let mut without_region: Vec<&mut FrozenWithRegion> =
+            self.frozen.iter_mut().filter(|held| held.region.is_none()).collect();
+        let mut leaders = without_region.iter_mut().map(|held| held.frozen.leader()).collect::<Result<Vec<_>>>()?;
         let regions = Region::install_each(&mut leaders, REGION_AT);
         // Record every region that was mapped even after an error, so that it gets unmapped.
         let mut outcome = Ok(());
-        for (held, region) in lacking.into_iter().zip(regions) {
+        for (held, region) in without_region.into_iter().zip(regions) {
             match region {
                 Ok(region) => held.region = Some(region),
                 Err(error) => {
-                    outcome = Err(Error::process(held.frozen.process, "mapping pages to run calls in", error))
+                    outcome = Err(Error::process(held.frozen.process, "mapping pages for injected syscalls", error))
                 }
             }
         }
@@ -420,26 +415,26 @@ impl Source {
         reader: Reader,
     ) -> Result<TreeImage> {
         self.install_regions()?;
-        let mut by_number: BTreeMap<_, _> = self.frozen.iter_mut().map(|held| (held.frozen.process, held)).collect();
+        let mut by_pid: BTreeMap<_, _> = self.frozen.iter_mut().map(|held| (held.frozen.process, held)).collect();
         let facts = reader.facts();
         let processes: Vec<descriptors::Process> =
             living.iter().map(|p| descriptors::Process { process: p.process, pid: p.pid }).collect();
         let job = descriptors::Job { init: self.inside.init, processes: &processes };
         let (settings, init) = (Arc::clone(&self.settings), self.inside.init);
         let settings = std::thread::spawn(move || settings.changes(init));
-        let tapes = &mut SourceTapes(&mut by_number);
+        let batches = &mut SourceInjector(&mut by_pid);
         let known = descriptors::Known {
             queues: self.queue_directory.as_ref(),
             names: self.files.names.clone(),
             connections: Some(&self.connections),
         };
-        let mut descriptors = descriptors::dump_for(&job, external, layout, &mut self.epolls, tapes, known, true)?;
+        let mut descriptors = descriptors::dump_for(&job, external, layout, &mut self.epolls, batches, known, true)?;
         descriptors::tell_timers(&mut descriptors, self.inside.clock_offsets.monotonic_ns);
 
         self.names = descriptors::names_for_the_move(&descriptors);
         let (host, settings, network) = match settings.join() {
             Ok(settings) => settings?,
-            Err(_) => return Err(Error::Image("a thread that read settings ended early".into())),
+            Err(_) => return Err(Error::Image("the thread that reads namespace settings panicked".into())),
         };
         let system_v = sysv::dump(self.inside.init)?;
         self.early_files.forget(&self.tracker.objects());
@@ -448,25 +443,25 @@ impl Source {
             processes.iter().find(|candidate| candidate.process == process).map(|candidate| candidate.pid)
         };
         let memory_files = nested::files::dump(&layout.namespaces, layout, &pid_of)
-            .map_err(|error| Error::system("reading files in memory", error))?;
-        let init = self.inside.proc.status(Place::Process(1));
+            .map_err(|error| Error::system("reading tmpfs files", error))?;
+        let init = self.inside.proc.status(Task::Process(1));
         let init = init.map_err(|error| Error::system("reading the status of a job's init", error))?;
         let mut context = dump::Context {
             inside: &self.inside,
             filters: Filters::new(init.seccomp_filters),
             removed: &mut descriptors.removed,
             programs: Vec::new(),
-            namespaces: unshared::Found::new(self.inside.init)
+            namespaces: unshared::DumpedNamespaces::new(self.inside.init)
                 .map_err(|error| Error::system("reading the job's namespaces", error))?,
         };
-        let mut answered = ask(&mut by_number, &facts)?;
+        let mut answered = query_all(&mut by_pid, &facts)?;
         self.clocks = self.inside.clocks();
         let expired = answered.iter().map(|(process, answered)| (*process, answered.expired_timers()));
         self.timers.extend(expired.filter(|(_, timers)| !timers.is_empty()));
         let mut images = Vec::new();
         let mut last_pid = 1;
         for process in self.inside.processes()? {
-            let image = match by_number.get_mut(&process) {
+            let image = match by_pid.get_mut(&process) {
                 Some(held) => {
                     let region = held.region.ok_or(Error::Gone)?;
                     // The entry is missing if the process was killed meanwhile.
@@ -474,7 +469,7 @@ impl Source {
                     dump::process(&mut context, &mut held.frozen, region, answered)?
                 }
                 None => {
-                    let stat = match self.inside.proc.stat(Place::Process(process)) {
+                    let stat = match self.inside.proc.stat(Task::Process(process)) {
                         Ok(stat) => stat,
                         // Init isn't frozen, and has just reaped this zombie.
                         Err(error) if has_gone(&error) => continue,
@@ -495,12 +490,12 @@ impl Source {
         let dump::Context {
             filters: Filters { found: filters, .. },
             programs,
-            namespaces: unshared::Found { all: namespaces, .. },
+            namespaces: unshared::DumpedNamespaces { all: namespaces, .. },
             ..
         } = context;
-        ask_parents(&mut images, &layout.namespaces, &mut SourceTapes(&mut by_number))?;
+        record_stop_notifications(&mut images, &layout.namespaces, &mut SourceInjector(&mut by_pid))?;
         check_terminals(&images, &descriptors)?;
-        survey::sort_by_descent(&mut images, |image| (image.process, image.parent));
+        survey::sort_parents_first(&mut images, |image| (image.process, image.parent));
         // Queried last: a main process that init hasn't reaped by now is certain to be in `images`.
         let (root, root_exit) = match self.control.first()? {
             Root::Runs(root) => (u32::try_from(root).map_err(|_| Error::Gone)?, None),
@@ -510,8 +505,8 @@ impl Source {
         // Release file locks now: the target acquires them before the source learns of the commit.
         self.locks = descriptors::held_locks(&descriptors);
         for lock in &self.locks {
-            if let Err(error) = lock.release(&mut SourceTapes(&mut by_number)) {
-                tracing::error!(%error, ?lock, "the job does not let go of a file lock");
+            if let Err(error) = lock.release(&mut SourceInjector(&mut by_pid)) {
+                tracing::error!(%error, ?lock, "failed to release a file lock of the job");
             }
         }
         // The clocks are read last: time that is counted twice makes a timer fire late, which is allowed, but never
@@ -544,21 +539,21 @@ impl Source {
     /// Reverts the dump's side effects: temporary links, dequeued connections, timers and file locks.
     fn undo_dump(&mut self) {
         if let Err(error) = descriptors::remove_names(self.inside.init, &std::mem::take(&mut self.names)) {
-            tracing::warn!(%error, "a name that was made for a move stays behind");
+            tracing::warn!(%error, "failed to remove a temporary hard link");
         }
         let locks = std::mem::take(&mut self.locks);
-        let mut by_number = self.frozen.iter_mut().map(|held| (held.frozen.process, held)).collect();
-        std::mem::take(&mut self.unaccepted).put_back(&mut SourceTapes(&mut by_number));
+        let mut by_pid = self.frozen.iter_mut().map(|held| (held.frozen.process, held)).collect();
+        std::mem::take(&mut self.unaccepted).put_back(&mut SourceInjector(&mut by_pid));
         for (process, timers) in std::mem::take(&mut self.timers) {
-            let mut tape = Tape::new();
-            posix_timers::arm(&mut tape, &timers, self.clocks, self.inside.clocks());
-            if let Err(error) = SourceTapes(&mut by_number).run(process, &tape) {
-                tracing::error!(process, %error, "timers of the job don't go on");
+            let mut batch = SyscallBatch::new();
+            posix_timers::arm(&mut batch, &timers, self.clocks, self.inside.clocks());
+            if let Err(error) = SourceInjector(&mut by_pid).run(process, &batch) {
+                tracing::error!(process, %error, "failed to rearm the job's timers");
             }
         }
         for lock in locks {
-            if let Err(error) = lock.take(&mut SourceTapes(&mut by_number)) {
-                tracing::error!(%error, ?lock, "the job has lost a file lock: somebody took it while the job was to move");
+            if let Err(error) = lock.take(&mut SourceInjector(&mut by_pid)) {
+                tracing::error!(%error, ?lock, "the job has lost a file lock: another process acquired it during the aborted migration");
             }
         }
     }
@@ -571,10 +566,10 @@ impl Source {
             if let Some(region) = held.region.take() {
                 region
                     .remove(held.frozen.leader()?)
-                    .map_err(|error| Error::process(process, "taking our pages away", error))?;
+                    .map_err(|error| Error::process(process, "unmapping the pages for injected syscalls", error))?;
             }
             for (_, thread) in std::mem::take(&mut held.frozen.threads) {
-                thread.release().map_err(|error| Error::process(process, "letting a thread run on", error))?;
+                thread.release().map_err(|error| Error::process(process, "resuming a thread", error))?;
             }
         }
         Ok(())
@@ -588,10 +583,10 @@ impl Source {
         self.names.clear();
         let mut frozen = std::mem::take(&mut self.frozen);
         // The init of a PID namespace can't exit before the namespace's other processes are reaped.
-        let depth = |held: &Held| {
-            let status = self.inside.proc.status(Place::Process(held.frozen.process));
+        let depth = |held: &FrozenWithRegion| {
+            let status = self.inside.proc.status(Task::Process(held.frozen.process));
             let numbers = status.map(|status| status.numbers).unwrap_or_default();
-            if numbers.len() > 1 && numbers.last() == Some(&FIRST) { usize::MAX - numbers.len() } else { 0 }
+            if numbers.len() > 1 && numbers.last() == Some(&NAMESPACE_INIT) { usize::MAX - numbers.len() } else { 0 }
         };
         frozen.sort_by_cached_key(depth);
         for held in &mut frozen {
@@ -605,27 +600,27 @@ impl Source {
             let process = held.frozen.process;
             let first = held.frozen.threads.remove(&process);
             for (_, thread) in std::mem::take(&mut held.frozen.threads) {
-                thread.bury();
+                thread.reap();
             }
             if let Some(first) = first {
-                first.bury();
+                first.reap();
             }
         }
     }
 }
 
 /// Adds to each layout the attributes that can be set only by clone(2): namespaces and exit signals.
-struct WithBirths<'a> {
+struct WithCloneAttributes<'a> {
     sink: &'a mut dyn MemorySink,
-    inside: &'a Inside,
+    inside: &'a SandboxView,
     zombies: Vec<Zombie>,
-    look: Box<dyn FnMut() -> io::Result<Namespaces> + 'a>,
+    scan: Box<dyn FnMut() -> io::Result<Namespaces> + 'a>,
 }
 
-impl MemorySink for WithBirths<'_> {
+impl MemorySink for WithCloneAttributes<'_> {
     fn layout(&mut self, layout: Layout) -> io::Result<()> {
-        let namespaces = (self.look)()?;
-        let exit_signal = |process| Some((process, self.inside.proc.stat(Place::Process(process)).ok()?.exit_signal));
+        let namespaces = (self.scan)()?;
+        let exit_signal = |process| Some((process, self.inside.proc.stat(Task::Process(process)).ok()?.exit_signal));
         let all = layout.processes.iter().filter_map(|next| exit_signal(next.process));
         let exit_signals = all.filter(|(_, signal)| *signal >= 0 && *signal != libc::SIGCHLD).collect();
         self.sink.layout(Layout { namespaces, exit_signals, zombies: self.zombies.clone(), ..layout })
@@ -641,23 +636,27 @@ impl MemorySink for WithBirths<'_> {
 }
 
 /// Records, for each stopped process, whether its parent has collected the stop notification.
-fn ask_parents(images: &mut [ProcessImage], nested: &Namespaces, tapes: &mut SourceTapes<'_, '_>) -> Result<()> {
+fn record_stop_notifications(
+    images: &mut [ProcessImage],
+    nested: &Namespaces,
+    batches: &mut SourceInjector<'_, '_>,
+) -> Result<()> {
     for image in images {
         let ProcessState::Alive(live) = &mut image.state else { continue };
         // The notification matters only if the parent is a process of the job.
-        if live.stopped_by.is_none() || !tapes.0.contains_key(&image.parent) {
+        if live.stopped_by.is_none() || !batches.0.contains_key(&image.parent) {
             continue;
         }
-        let mut tape = Tape::new();
-        let told = tape.room(128);
+        let mut batch = SyscallBatch::new();
+        let info = batch.reserve(128);
         let options = libc::WSTOPPED | libc::WNOHANG | libc::WNOWAIT;
         let number = nested.number_for(image.parent, image.process).unwrap_or(0);
-        let asked = [libc::P_PID.into(), number.into(), told.into(), options.into(), 0.into()];
-        let asked = tape.syscall(libc::SYS_waitid, &asked);
-        let failed = |error| Error::process(image.parent, "asking for a child that is stopped", error);
-        let results = tapes.run(image.parent, &tape).map_err(failed)?;
+        let wait = [libc::P_PID.into(), number.into(), info.into(), options.into(), 0.into()];
+        let wait = batch.syscall(libc::SYS_waitid, &wait);
+        let failed = |error| Error::process(image.parent, "querying a stopped child", error);
+        let results = batches.run(image.parent, &batch).map_err(failed)?;
         // siginfo_t: si_pid stays 0 if no notification is pending.
-        live.stop_seen = results.get(asked).is_ok() && results.word(told.plus(16)) & 0xffff_ffff == 0;
+        live.stop_seen = results.get(wait).is_ok() && results.word(info.plus(16)) & 0xffff_ffff == 0;
     }
     Ok(())
 }
@@ -671,9 +670,9 @@ fn check_terminals(processes: &[ProcessImage], descriptors: &TreeDescriptors) ->
         })
     };
     let alive = processes.iter().filter(|process| matches!(process.state, ProcessState::Alive(_)));
-    let astray = alive.filter(|process| process.terminal.is_some_and(|terminal| !is_own(process, terminal.number)));
+    let foreign = alive.filter(|process| process.terminal.is_some_and(|terminal| !is_own(process, terminal.number)));
     let reasons: Vec<Blocker> =
-        astray.map(|process| Blocker::process(process.process, Cause::ForeignControllingTerminal)).collect();
+        foreign.map(|process| Blocker::process(process.process, Cause::ForeignControllingTerminal)).collect();
     if reasons.is_empty() { Ok(()) } else { Err(Error::Blocked(reasons)) }
 }
 

@@ -9,15 +9,15 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use sys::inject::SyscallBatch;
 use sys::libc;
-use sys::proc::Place;
+use sys::proc::Task;
 use sys::process::XstateComponent;
 use sys::ptrace::Stopped;
-use sys::tape::Tape;
 
 use crate::obstacles::cause::{Cause, ProcessAttribute};
 use crate::preflight::admission::{self, MappedFiles};
-use crate::process::fork_order::{self, Born, Step};
+use crate::process::fork_order::{self, Step, TreeEntry};
 
 use crate::descriptors::{self, Early, Preview, Restorer, Scratches};
 use crate::error::{Error, Result};
@@ -27,7 +27,7 @@ use crate::image::{LiveProcess, ProcessImage, ProcessState, TreeImage, VERSION, 
 use crate::init::protocol::Root;
 use crate::memory::Zombie;
 use crate::memory::{Filler, Layout, ProcessLayout};
-use crate::namespaces::nested::restore::Made;
+use crate::namespaces::nested::restore::CreatedNamespaces;
 use crate::namespaces::nested::{self, Namespaces};
 use crate::namespaces::settings;
 use crate::namespaces::unshared;
@@ -36,7 +36,7 @@ use crate::process::early_threads;
 use crate::process::exited;
 use crate::process::restore::{self, alive};
 use crate::process::stubs::{Stub, Stubs};
-use crate::process::vdso_proxy::{self, StandIns};
+use crate::process::vdso_proxy::{self, VdsoProxies};
 use crate::sandbox::INIT;
 use crate::sandbox::{Control, Sandbox};
 use crate::sysv;
@@ -54,7 +54,7 @@ pub struct Target {
     stubs: Stubs,
     filler: Filler,
     /// The nested namespaces created so far.
-    nested: Made,
+    nested: CreatedNamespaces,
     /// The session of each process in the offer or in a layout.
     sessions: HashMap<u32, u32>,
     /// The exit signal that each stub was created with.
@@ -62,7 +62,7 @@ pub struct Target {
     /// File descriptors that were installed in stubs during pre-copy.
     early: Early,
     /// `/dev/shm` and each other tmpfs of the job's.
-    tmpfs: tmpfs::restore::Arriving,
+    tmpfs: tmpfs::restore::TargetTmpfs,
     /// The stubs that were created for [`Layout::zombies`].
     zombies: HashSet<u32>,
     expects_early_files: bool,
@@ -72,7 +72,7 @@ pub struct Target {
     mapped_files: MappedFiles,
     /// Files and trees that change until the restore.
     copied: Vec<PathBuf>,
-    stand_ins: StandIns,
+    vdso_proxies: VdsoProxies,
     /// The XSAVE layout of the source's CPU.
     xstate_components: Vec<XstateComponent>,
     ready: Option<Ready>,
@@ -98,10 +98,10 @@ impl Target {
         let inside = sandbox.inside().clone();
         let mapped_files = admission::check(&inside, offer)?;
         if !inside.processes()?.is_empty() {
-            return Err(Error::Refused("its sandbox isn't empty".into()));
+            return Err(Error::Refused("the sandbox isn't empty".into()));
         }
         let mut filler = Filler::in_namespace_of(inside.init);
-        let tmpfs = tmpfs::restore::Arriving::new(inside.init, &offer.tmpfs)?;
+        let tmpfs = tmpfs::restore::TargetTmpfs::new(inside.init, &offer.tmpfs)?;
         tmpfs.roots()?.into_iter().for_each(|(device, root)| filler.know_memory_system(device, root));
         let mut copied: Vec<PathBuf> = tmpfs.given().map(|own| own.place.clone()).collect();
         if let Some(settled) = &offer.file_details.settled {
@@ -114,7 +114,7 @@ impl Target {
             copied,
             terminals: Some(Terminals::of(inside.init)),
             stubs: Stubs::new(inside)?,
-            nested: Made::default(),
+            nested: CreatedNamespaces::default(),
             sessions: offer.processes.iter().map(|summary| (summary.process, summary.session)).collect(),
             exit_signals: HashMap::new(),
             zombies: HashSet::new(),
@@ -123,7 +123,7 @@ impl Target {
             expects_early_files: offer.has_early_files,
             expects_shared_memory: offer.shares_memory,
             mapped_files,
-            stand_ins: StandIns::new(offer),
+            vdso_proxies: VdsoProxies::new(offer),
             xstate_components: offer.xstate_components.clone(),
             ready: None,
             thread_bound: PhantomData,
@@ -138,7 +138,7 @@ impl Target {
 
     /// Updates the stubs and their mappings to match the source's current memory layout.
     pub fn layout(&mut self, mut layout: Layout) -> Result<()> {
-        self.stand_ins.replace_in(&mut layout)?;
+        self.vdso_proxies.replace_in(&mut layout)?;
         self.mapped_files.prefer_files(&mut layout);
         // Kill only processes of earlier layouts; placeholders for session leaders stay.
         let is_gone = |process: &u32| match self.zombies.contains(process) {
@@ -156,9 +156,9 @@ impl Target {
             }
         }
         self.stubs.expect(&layout.namespaces);
-        self.make_processes(&layout)?;
+        self.create_processes(&layout)?;
         let (early, waiting) = nested::paths::without_copied(&layout.namespaces, &self.copied);
-        self.make_namespaces(&early)?;
+        self.create_namespaces(&early)?;
         self.filler.defer_processes(waiting);
         for next in &layout.processes {
             self.stubs.make_room(next)?;
@@ -173,21 +173,21 @@ impl Target {
 
     /// Creates nested namespaces and moves stubs into their mount namespaces. Work done for an earlier layout is
     /// reused.
-    fn make_namespaces(&mut self, namespaces: &Namespaces) -> Result<()> {
+    fn create_namespaces(&mut self, namespaces: &Namespaces) -> Result<()> {
         let stubs = &self.stubs;
         self.nested
             .make(namespaces, stubs.inside.init, &|inode| stubs.pid_namespace(inode).ok())
-            .map_err(|error| Error::system("making the namespaces of its programs", error))?;
+            .map_err(|error| Error::system("creating nested namespaces", error))?;
         for system in nested::scan::in_memory(namespaces) {
             if let Some(root) = self.nested.system(system.device) {
-                let root = root.try_clone_to_owned().map_err(memory_error("opening a file system in memory"))?;
+                let root = root.try_clone_to_owned().map_err(memory_error("opening a tmpfs"))?;
                 self.filler.know_memory_system(system.device, root);
             }
         }
         for process in self.stubs.numbers() {
             let mounts = namespaces.member(process).map_or(0, |member| member.mounts);
             if mounts != 0 && self.nested.mounts(mounts).is_none() {
-                return Err(Error::Image(format!("process {process} is in a mount namespace that isn't in it")));
+                return Err(Error::Image(format!("process {process} is in an unknown mount namespace")));
             }
             self.stubs.join_mounts(process, self.nested.mounts(mounts))?;
         }
@@ -195,8 +195,8 @@ impl Target {
     }
 
     /// Creates stubs for new processes, and new sessions for existing stubs.
-    fn make_processes(&mut self, layout: &Layout) -> Result<()> {
-        let mut wanted: Vec<Born> = Vec::with_capacity(layout.processes.len());
+    fn create_processes(&mut self, layout: &Layout) -> Result<()> {
+        let mut wanted: Vec<TreeEntry> = Vec::with_capacity(layout.processes.len());
         for next in &layout.processes {
             let session = match next.session {
                 // Older sources don't report sessions. Assume the last known one or the parent's; the image corrects a
@@ -206,17 +206,17 @@ impl Target {
                     known.copied().unwrap_or(next.process)
                 }
                 // The process may have called setsid(2) since the offer.
-                told => told,
+                reported => reported,
             };
             self.sessions.insert(next.process, session);
-            wanted.push(Born { process: next.process, parent: next.parent, session });
+            wanted.push(TreeEntry { process: next.process, parent: next.parent, session });
         }
         for &Zombie { process, parent, session, .. } in &layout.zombies {
             // A PID can't be allocated while an existing session uses it as its ID.
             let is_taken = self.stubs.contains(process) || self.stubs.member_of(process).is_some();
             if !is_taken && layout.process(process).is_none() && (parent == INIT || layout.process(parent).is_some()) {
                 self.zombies.insert(process);
-                wanted.push(Born { process, parent, session });
+                wanted.push(TreeEntry { process, parent, session });
             }
         }
         let of_zombies = layout.zombies.iter().map(|zombie| (zombie.process, zombie.exit_signal));
@@ -226,7 +226,7 @@ impl Target {
             layout.processes.iter().filter_map(|process| Some((process.process, process.terminal?))).collect();
         for step in steps {
             let process = match step {
-                Step::Make(Born { process, parent, session }) => {
+                Step::Create(TreeEntry { process, parent, session }) => {
                     let exit_signal = exit_signals.get(&process).copied().unwrap_or(libc::SIGCHLD);
                     self.exit_signals.insert(process, exit_signal);
                     if layout.process(process).is_some_and(|next| next.begins_as_parent) {
@@ -236,30 +236,30 @@ impl Target {
                     }
                     process
                 }
-                Step::Lead(process) => {
+                Step::Setsid(process) => {
                     self.lead_session(process)?;
                     process
                 }
             };
             // Set the controlling terminal before forking children, which inherit it.
             if let Some(&number) = terminals.get(&process) {
-                self.control(process, number)?;
+                self.set_controlling_terminal(process, number)?;
             }
         }
         for next in layout.processes.iter().filter(|next| next.begins_as_parent) {
             if !self.stubs.get(next.process)?.is_copy {
-                return Err(Error::Image(format!("process {} was made before its parent had memory", next.process)));
+                return Err(Error::Image(format!("process {} was created before its parent had memory", next.process)));
             }
         }
         // Existing stubs may have acquired a controlling terminal since the last layout.
         for (&process, &number) in &terminals {
-            self.control(process, number)?;
+            self.set_controlling_terminal(process, number)?;
         }
         Ok(())
     }
 
     /// Gives a process its controlling terminal, if it leads a session.
-    fn control(&mut self, process: u32, number: u32) -> Result<()> {
+    fn set_controlling_terminal(&mut self, process: u32, number: u32) -> Result<()> {
         match &mut self.terminals {
             Some(terminals) if self.stubs.session_of(process) == Some(process) => {
                 terminals.control(process, number, &mut self.stubs)
@@ -275,9 +275,9 @@ impl Target {
         }
         let stub = self.stubs.get(process)?;
         if stub.session != process {
-            let mut tape = Tape::new();
-            tape.require(libc::SYS_setsid, &[]);
-            stub.run(&tape, "making its session")?;
+            let mut batch = SyscallBatch::new();
+            batch.require(libc::SYS_setsid, &[]);
+            stub.run(&batch, "creating its session")?;
             stub.session = process;
             self.sessions.entry(process).and_modify(|session| *session = process);
         }
@@ -286,7 +286,7 @@ impl Target {
 
     /// Writes pages into a stub's memory.
     pub fn pages(&mut self, process: u32, address: u64, data: &[u8]) -> Result<()> {
-        self.filler.pages(process, address, data).map_err(memory_error("filling in the job's memory"))
+        self.filler.pages(process, address, data).map_err(memory_error("writing the job's memory"))
     }
 
     /// Installs the caller's file descriptors, one per slot of the preview, at the fd numbers in the preview, and
@@ -303,7 +303,7 @@ impl Target {
         }
         let us = (self.stubs.get(process)?.pid, self.stubs.inside.owner);
         descriptors::place_early(&mut self.early, preview, descriptors, us, &mut self.stubs)
-            .map_err(|error| Error::process(process, "placing descriptors in it", error))
+            .map_err(|error| Error::process(process, "installing file descriptors", error))
     }
 
     /// Whether the source supports [`crate::Source::share_memory`].
@@ -345,11 +345,11 @@ impl Target {
             )));
         }
         let first = image.first()?;
-        early_threads::keep_fitting(&mut self.stubs, &image)?;
+        early_threads::discard_mismatched(&mut self.stubs, &image)?;
         // The tmpfs files come first, because nested namespaces may bind-mount them.
         self.tmpfs.restore(&image.shm, &image.tmpfs)?;
         self.stubs.expect(&image.layout.namespaces);
-        self.make_namespaces(&image.layout.namespaces)?;
+        self.create_namespaces(&image.layout.namespaces)?;
         self.filler.map_deferred(&mut self.stubs).map_err(memory_error("mapping the job's files"))?;
         for (process, live) in alive(&image) {
             // execve(2) and reparenting reset the exit signal to SIGCHLD.
@@ -366,15 +366,15 @@ impl Target {
                     Cause::ChangedDuringCopy { attribute: ProcessAttribute::Parent },
                 ));
             }
-            self.stand_ins.lead(process, live, &mut self.stubs, &mut self.filler)?;
+            self.vdso_proxies.install(process, live, &mut self.stubs, &mut self.filler)?;
         }
         self.filler.finish(&mut self.stubs).map_err(memory_error("finishing the job's memory"))?;
         settings::restore(self.stubs.inside.init, image.host.as_ref(), &image.settings)?;
         settings::restore_network(self.stubs.inside.init, &image.network)?;
         sysv::restore(self.stubs.inside.init, &image.system_v)?;
         nested::files::restore(&self.nested, &image.layout.namespaces, &image.memory_files)
-            .map_err(|error| Error::system("making files in memory", error))?;
-        self.make_ended(&image)?;
+            .map_err(|error| Error::system("restoring tmpfs files", error))?;
+        self.create_exited(&image)?;
         self.set_sessions_and_groups(&image)?;
 
         let descriptors = std::mem::take(&mut image.descriptors);
@@ -387,7 +387,7 @@ impl Target {
         restore::programs_and_directories(&mut self.stubs, &image, &removed)?;
         let mut opened = match self.terminals.take() {
             Some(terminals) => terminals.restore(&image.processes, &descriptors, &mut self.stubs)?,
-            None => return Err(Error::Image("it was restored before".into())),
+            None => return Err(Error::Image("it was already restored".into())),
         };
 
         opened.extend(exited::open(&descriptors, &image.processes, &mut self.stubs)?);
@@ -412,8 +412,8 @@ impl Target {
             inner.unwrap_or(thread)
         };
         restorer.open_threads(&mut self.stubs, number_for)?;
-        self.end_ended(&image)?;
-        self.set_last_numbers(&image);
+        self.exit_zombies_and_placeholders(&image)?;
+        self.set_nested_last_pids(&image);
         self.set_last_pid(image.last_pid)?;
         self.ready = Some(Ready { image, first, restorer });
         Ok(())
@@ -425,7 +425,7 @@ impl Target {
     }
 
     /// Creates stubs for zombies, and placeholders for exited processes whose PIDs are still referenced.
-    fn make_ended(&mut self, image: &TreeImage) -> Result<()> {
+    fn create_exited(&mut self, image: &TreeImage) -> Result<()> {
         for process in &image.processes {
             if self.stubs.contains(process.process) {
                 continue;
@@ -493,25 +493,25 @@ impl Target {
         };
         let leaders = self.stubs.numbers().into_iter().filter(is_leader);
         for leader in leaders.collect::<Vec<_>>() {
-            self.join(leader, leader)?;
+            self.join_group(leader, leader)?;
         }
         for process in &image.processes {
-            self.join(process.process, process.group)?;
+            self.join_group(process.process, process.group)?;
         }
         Ok(())
     }
 
-    fn join(&mut self, process: u32, group: u32) -> Result<()> {
+    fn join_group(&mut self, process: u32, group: u32) -> Result<()> {
         let number = self.stubs.number_for(process, group);
         if self.group_of(process)? == group {
             return Ok(());
         }
-        let mut tape = Tape::new();
+        let mut batch = SyscallBatch::new();
         if number == 0 {
             return Err(Error::rejected(process, Cause::ChangedDuringCopy { attribute: ProcessAttribute::Group }));
         }
-        tape.require(libc::SYS_setpgid, &[0.into(), number.into()]);
-        self.stubs.get(process)?.run(&tape, "joining its process group")?;
+        batch.require(libc::SYS_setpgid, &[0.into(), number.into()]);
+        self.stubs.get(process)?.run(&batch, "joining its process group")?;
         Ok(())
     }
 
@@ -520,12 +520,12 @@ impl Target {
         let inside = &self.stubs.inside;
         // Only /proc can translate the ID of a group whose leader has exited.
         let group = outside.and_then(|group| inside.pids.inside(group));
-        let group = group.or_else(|_| inside.proc.stat(Place::Process(process)).map(|stat| stat.group));
+        let group = group.or_else(|_| inside.proc.stat(Task::Process(process)).map(|stat| stat.group));
         group.map_err(|error| Error::process(process, "reading its stat", error))
     }
 
     /// Turns the stubs of zombies into zombies, and kills the placeholders.
-    fn end_ended(&mut self, image: &TreeImage) -> Result<()> {
+    fn exit_zombies_and_placeholders(&mut self, image: &TreeImage) -> Result<()> {
         // Children exit first, or they would be reparented.
         for process in image.processes.iter().rev() {
             if let ProcessState::Zombie { status } = process.state
@@ -543,7 +543,7 @@ impl Target {
     }
 
     /// Sets `ns_last_pid` of each nested PID namespace to the highest ID in use there.
-    fn set_last_numbers(&self, image: &TreeImage) {
+    fn set_nested_last_pids(&self, image: &TreeImage) {
         let mut last: HashMap<u64, u32> = HashMap::new();
         for member in &image.layout.namespaces.members {
             let process = image.processes.iter().find(|process| process.process == member.process);
@@ -563,27 +563,29 @@ impl Target {
             levels.filter_map(|levels| levels.iter().position(|level| level.namespace == namespace)).next()
         };
         let mut last: Vec<(u64, u32)> = last.into_iter().collect();
-        sys::sort::by_key(&mut last, |(namespace, _)| std::cmp::Reverse(depth(*namespace)));
+        last.sort_by_key(|(namespace, _)| std::cmp::Reverse(depth(*namespace)));
         for (namespace, number) in last {
-            let said = self.stubs.pid_namespace(namespace);
+            let opened = self.stubs.pid_namespace(namespace);
             // This fails if the namespace's init has exited, but then no further PID can be allocated.
-            if let Err(error) = said.and_then(|namespace| sys::aside::set_last_pid(namespace.as_fd(), number)) {
-                tracing::debug!(%error, "a PID namespace counts from another number on");
+            if let Err(error) =
+                opened.and_then(|namespace| sys::namespaces::helper_process::set_last_pid(namespace.as_fd(), number))
+            {
+                tracing::debug!(%error, "failed to set ns_last_pid of a nested PID namespace");
             }
         }
     }
 
     /// Sets `ns_last_pid`, so that PID allocation continues where it stopped on the source.
     fn set_last_pid(&mut self, last: u32) -> Result<()> {
-        let mut tape = Tape::new();
-        let path = tape.string(b"/proc/sys/kernel/ns_last_pid");
+        let mut batch = SyscallBatch::new();
+        let path = batch.string(b"/proc/sys/kernel/ns_last_pid");
         let flags = libc::O_WRONLY | libc::O_CLOEXEC;
-        let file = tape.syscall(libc::SYS_openat, &[libc::AT_FDCWD.into(), path.into(), flags.into()]);
+        let file = batch.syscall(libc::SYS_openat, &[libc::AT_FDCWD.into(), path.into(), flags.into()]);
         let text = last.to_string();
-        let place = tape.data(text.as_bytes());
-        tape.syscall(libc::SYS_write, &[file.into(), place.into(), text.len().into()]);
-        tape.syscall(libc::SYS_close, &[file.into()]);
-        self.stubs.run_on_init(&tape)
+        let place = batch.data(text.as_bytes());
+        batch.syscall(libc::SYS_write, &[file.into(), place.into(), text.len().into()]);
+        batch.syscall(libc::SYS_close, &[file.into()]);
+        self.stubs.run_on_init(&batch)
     }
 
     /// Calls [`Target::complete`] and resumes the job.
@@ -645,7 +647,7 @@ impl CompleteTree {
             if let Err(error) = thread.release()
                 && error.raw_os_error() != Some(libc::ESRCH)
             {
-                return Err(Error::process(process, "letting it run", error));
+                return Err(Error::process(process, "resuming it", error));
             }
         }
         target.stubs.release_init()?;
@@ -661,17 +663,17 @@ impl Target {
         let inside = self.stubs.inside.clone();
         for &(process, live) in &numbered {
             let stub = self.stubs.get(process)?;
-            if image.layout.process(process).is_some_and(|layout| !vdso_proxy::knows_vdso(layout, live)) {
+            if image.layout.process(process).is_some_and(|layout| !vdso_proxy::uses_vdso(layout, live)) {
                 stub.remove_kernel_areas()?;
             }
             if live.first_thread_ended {
-                stub.end_first_thread(&inside.proc)?;
+                stub.exit_main_thread(&inside.proc)?;
             }
         }
         self.stubs.remove_regions(&Vec::from_iter(numbered.iter().map(|(process, _)| *process)))?;
         for &(process, live) in processes {
             match live.stopped_by {
-                Some(_) if live.stop_seen => self.stop_unnoticed(process)?,
+                Some(_) if live.stop_seen => self.stop_without_notification(process)?,
                 Some(signal) => sys::process::kill(self.stubs.get(process.process)?.pid, signal)
                     .map_err(|error| Error::process(process.process, "stopping it again", error))?,
                 None => {}
@@ -681,20 +683,20 @@ impl Target {
     }
 
     /// Stops a process and consumes the notification in its parent, which had already collected it on the source.
-    fn stop_unnoticed(&mut self, image: &ProcessImage) -> Result<()> {
+    fn stop_without_notification(&mut self, image: &ProcessImage) -> Result<()> {
         let number = self.stubs.number_for(image.parent, image.process);
         let stub = self.stubs.get(image.process)?;
         let failed = |error| Error::process(image.process, "stopping it again", error);
         let mut threads: Vec<_> = std::iter::once(&mut stub.leader).chain(stub.threads.values_mut()).collect();
         threads.iter_mut().try_for_each(|thread| thread.settle()).map_err(failed)?;
         sys::process::kill(stub.pid, libc::SIGSTOP).map_err(failed)?;
-        threads.iter_mut().try_for_each(|thread| thread.stop_with_process()).map_err(failed)?;
+        threads.iter_mut().try_for_each(|thread| thread.enter_group_stop()).map_err(failed)?;
         if self.stubs.contains(image.parent) {
-            let mut tape = Tape::new();
+            let mut batch = SyscallBatch::new();
             let options = libc::WSTOPPED | libc::WNOHANG;
-            tape.syscall(libc::SYS_waitid, &[libc::P_PID.into(), number.into(), 0.into(), options.into(), 0.into()]);
+            batch.syscall(libc::SYS_waitid, &[libc::P_PID.into(), number.into(), 0.into(), options.into(), 0.into()]);
             // The SIGCHLD is discarded with the other signals that the restore caused.
-            self.stubs.get(image.parent)?.run(&tape, "collecting the stop of a child")?;
+            self.stubs.get(image.parent)?.run(&batch, "collecting the stop of a child")?;
         }
         Ok(())
     }

@@ -13,8 +13,9 @@ use std::os::fd::BorrowedFd;
 use std::time::{Duration, Instant};
 
 use serde_bytes::ByteBuf;
-use sys::tty::Modes;
-use sys::{fds, libc, tty};
+use sys::fd::tty::Modes;
+use sys::fd::{self, tty};
+use sys::libc;
 
 use super::{Line, QueuedData, Stop};
 
@@ -32,14 +33,14 @@ const SMALL_BLOCK: usize = 256;
 /// bytes.
 const LIMIT: usize = 8192;
 /// The bytes written to small blocks first, so that the last large block is allocated just as the limit is reached.
-const FIRST: usize = 2 * (LIMIT % BLOCK);
-/// The capacity of all small blocks that can be allocated, minus [`FIRST`].
-const SMALL_BLOCKS: usize = 2 * (LIMIT + SMALL_BLOCK) - FIRST;
+const INITIAL_BYTES: usize = 2 * (LIMIT % BLOCK);
+/// The capacity of all small blocks that can be allocated, minus [`INITIAL_BYTES`].
+const SMALL_BLOCKS: usize = 2 * (LIMIT + SMALL_BLOCK) - INITIAL_BYTES;
 /// The timeout and polling interval when waiting for the kernel to deliver written data. A kernel worker does that, and
 /// on a busy node it can be delayed by most of a second. There is no completion signal, but space always becomes
 /// available.
-const PATIENCE: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(1);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Both ends of a pseudo-terminal that no running process is using.
 pub(crate) struct PtyPair<'a> {
@@ -56,11 +57,11 @@ fn is_canonical(modes: &Modes) -> bool {
 }
 
 fn is_writable(fd: BorrowedFd<'_>) -> io::Result<bool> {
-    Ok(fds::readiness(fd, libc::POLLOUT)? & libc::POLLOUT != 0)
+    Ok(fd::readiness(fd, libc::POLLOUT)? & libc::POLLOUT != 0)
 }
 
 fn is_readable(fd: BorrowedFd<'_>) -> io::Result<bool> {
-    Ok(fds::readiness(fd, libc::POLLIN)? & libc::POLLIN != 0)
+    Ok(fd::readiness(fd, libc::POLLIN)? & libc::POLLIN != 0)
 }
 
 impl PtyPair<'_> {
@@ -87,99 +88,99 @@ impl PtyPair<'_> {
         modes
     }
 
-    /// Drains the terminal into `waiting`. Even after an error, `waiting` holds everything that was removed.
-    pub fn take(&self, waiting: &mut QueuedData) -> io::Result<()> {
-        self.take_output(waiting)?;
+    /// Drains the terminal into `queued`. Even after an error, `queued` holds everything that was removed.
+    pub fn take(&self, queued: &mut QueuedData) -> io::Result<()> {
+        self.take_output(queued)?;
         if !is_writable(self.slave)? {
-            self.start(waiting)?;
-            self.take_output(waiting)?;
+            self.start(queued)?;
+            self.take_output(queued)?;
         }
-        self.take_input(waiting)?;
+        self.take_input(queued)?;
         if !is_writable(self.master)? {
             tty::set_output_stopped(self.master, false)?;
-            waiting.master_stopped = true;
+            queued.master_stopped = true;
         }
         // Pending echoes have been flushed to the output meanwhile.
-        self.take_output(waiting)
+        self.take_output(queued)
     }
 
-    fn take_output(&self, waiting: &mut QueuedData) -> io::Result<()> {
+    fn take_output(&self, queued: &mut QueuedData) -> io::Result<()> {
         let mut buffer = vec![0; 1 << 16];
         while is_readable(self.master)? {
-            let length = fds::read(self.master, &mut buffer)?;
-            waiting.output.extend_from_slice(&buffer[..length]);
+            let length = fd::read(self.master, &mut buffer)?;
+            queued.output.extend_from_slice(&buffer[..length]);
         }
         Ok(())
     }
 
     /// Restarts stopped output, and records how it was stopped.
-    fn start(&self, waiting: &mut QueuedData) -> io::Result<()> {
+    fn start(&self, queued: &mut QueuedData) -> io::Result<()> {
         tty::set_modes(self.slave, &self.with_flow(libc::VSTART, START))?;
         tty::type_byte(self.slave, START)?;
         if is_writable(self.slave)? {
-            waiting.stopped = Some(Stop::Character);
+            queued.stopped = Some(Stop::Character);
         } else {
             tty::set_output_stopped(self.slave, false)?;
-            waiting.stopped = Some(Stop::Call);
+            queued.stopped = Some(Stop::Call);
         }
         tty::set_modes(self.slave, &self.modes)
     }
 
-    fn take_input(&self, waiting: &mut QueuedData) -> io::Result<()> {
+    fn take_input(&self, queued: &mut QueuedData) -> io::Result<()> {
         let mut buffer = vec![0; 1 << 16];
         if is_canonical(&self.modes) {
             let ends = [b'\n', self.modes.characters[libc::VEOL], self.modes.characters[libc::VEOL2]];
             while is_readable(self.slave)? {
-                let length = fds::read(self.slave, &mut buffer)?;
+                let length = fd::read(self.slave, &mut buffer)?;
                 let data = &buffer[..length];
                 let ended = data.last().is_none_or(|last| *last == 0 || !ends.contains(last));
-                waiting.lines.push(Line { data: ByteBuf::from(data), ended });
+                queued.lines.push(Line { data: ByteBuf::from(data), ended });
             }
         }
         tty::set_modes(self.slave, &self.plain())?;
         // The bytes that are readable now were processed by the line discipline; later ones were still in flip buffers.
-        let mut seen = fds::bytes_waiting(self.slave)?;
+        let mut seen = fd::bytes_waiting(self.slave)?;
         loop {
-            let length = match fds::read(self.slave, &mut buffer) {
+            let length = match fd::read(self.slave, &mut buffer) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
                 Ok(0) => return Ok(()),
                 other => other?,
             };
             let (known, new) = buffer[..length].split_at(seen.min(length));
-            waiting.rest.extend_from_slice(known);
-            waiting.unseen.extend_from_slice(new);
+            queued.rest.extend_from_slice(known);
+            queued.unseen.extend_from_slice(new);
             seen -= known.len();
         }
     }
 
     /// Queues the data in the terminal, and restores its modes.
-    pub fn put(&self, waiting: &QueuedData) -> io::Result<()> {
+    pub fn put(&self, queued: &QueuedData) -> io::Result<()> {
         tty::set_modes(self.slave, &self.plain())?;
-        write_all(self.slave, self.master, &waiting.output, CAPACITY)?;
-        let late = self.put_input(waiting)?;
-        if waiting.stopped == Some(Stop::Character) {
+        write_all(self.slave, self.master, &queued.output, CAPACITY)?;
+        let late = self.put_input(queued)?;
+        if queued.stopped == Some(Stop::Character) {
             tty::set_modes(self.slave, &self.with_flow(libc::VSTOP, STOP))?;
             tty::type_byte(self.slave, STOP)?;
         }
         tty::set_modes(self.slave, &self.modes)?;
         if !late.is_empty() {
-            let flags = fds::status_flags(self.master)?;
-            fds::set_status_flags(self.master, flags | libc::O_NONBLOCK)?;
+            let flags = fd::status_flags(self.master)?;
+            fd::set_status_flags(self.master, flags | libc::O_NONBLOCK)?;
             let written = write_all(self.master, self.slave, &late, 0);
-            fds::set_status_flags(self.master, flags)?;
+            fd::set_status_flags(self.master, flags)?;
             written?;
         }
-        if waiting.stopped == Some(Stop::Call) {
+        if queued.stopped == Some(Stop::Call) {
             tty::set_output_stopped(self.slave, true)?;
         }
-        if waiting.master_stopped {
+        if queued.master_stopped {
             tty::set_output_stopped(self.master, true)?;
         }
         Ok(())
     }
 
     /// Injects the input. Returns the excess, which has to be written to the master after the modes are restored.
-    fn put_input(&self, waiting: &QueuedData) -> io::Result<Vec<u8>> {
+    fn put_input(&self, queued: &QueuedData) -> io::Result<Vec<u8>> {
         let mut room = CAPACITY;
         let mut late = Vec::new();
         let mut put = |data: &[u8], room: &mut usize| -> io::Result<()> {
@@ -193,7 +194,7 @@ impl PtyPair<'_> {
             tty::set_modes(self.slave, &lines)?;
             let mut ending = lines;
             ending.characters[libc::VEOF] = END_OF_FILE;
-            for line in &waiting.lines {
+            for line in &queued.lines {
                 put(&line.data, &mut room)?;
                 if line.ended {
                     tty::set_modes(self.slave, &ending)?;
@@ -202,8 +203,8 @@ impl PtyPair<'_> {
                 }
             }
         }
-        put(&waiting.rest, &mut room)?;
-        late.extend_from_slice(&waiting.unseen);
+        put(&queued.rest, &mut room)?;
+        late.extend_from_slice(&queued.unseen);
         Ok(late)
     }
 }
@@ -216,9 +217,9 @@ fn write_all(to: BorrowedFd<'_>, other: BorrowedFd<'_>, data: &[u8], taken: usiz
         make_small_blocks(to, other, !taken.is_empty())?;
     }
     write_pieces(to, taken, SMALL_BLOCK)?;
-    until(taken.len(), || Ok(fds::bytes_waiting(other)? >= taken.len()))?;
+    poll_until(taken.len(), || Ok(fd::bytes_waiting(other)? >= taken.len()))?;
     if kept.len() > SMALL_BLOCKS {
-        let (first, rest) = kept.split_at(FIRST);
+        let (first, rest) = kept.split_at(INITIAL_BYTES);
         let (large, rest) = rest.split_at(rest.len().saturating_sub(SMALL_BLOCKS).next_multiple_of(BLOCK));
         write_pieces(to, first, SMALL_BLOCK)?;
         write_pieces(to, large, BLOCK)?;
@@ -245,7 +246,7 @@ fn write_pieces(to: BorrowedFd<'_>, mut data: &[u8], size: usize) -> io::Result<
     while !data.is_empty() {
         let mut written = 0;
         // The kernel may not have freed a delivered block yet.
-        until(data.len(), || {
+        poll_until(data.len(), || {
             written = write_piece(to, &data[..data.len().min(size)])?;
             Ok(written > 0)
         })?;
@@ -256,20 +257,20 @@ fn write_pieces(to: BorrowedFd<'_>, mut data: &[u8], size: usize) -> io::Result<
 
 /// Writes without blocking, and returns the number of bytes written.
 fn write_piece(to: BorrowedFd<'_>, piece: &[u8]) -> io::Result<usize> {
-    match fds::write(to, piece) {
+    match fd::write(to, piece) {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(0),
         written => written,
     }
 }
 
 /// Polls until `holds` is true. `length` is the number of unwritten bytes, for the error message.
-fn until(length: usize, mut holds: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
-    let begun = Instant::now();
+fn poll_until(length: usize, mut holds: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
+    let start = Instant::now();
     while !holds()? {
-        if begun.elapsed() > PATIENCE {
-            return Err(io::Error::other(format!("{length} bytes that waited in a terminal have no room in it")));
+        if start.elapsed() > DELIVERY_TIMEOUT {
+            return Err(io::Error::other(format!("{length} queued bytes don't fit into the terminal")));
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }

@@ -25,18 +25,19 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
+use sys::fd::tty::{Modes, Window};
+use sys::fd::{self, tty};
 use sys::proc::Stat;
-use sys::tty::{Modes, Window};
-use sys::{Pid, fds, libc, namespaces, tty};
+use sys::{Pid, libc, namespaces};
 
 pub(crate) use restore::Terminals;
 
 const PLACE: &str = "/dev/pts";
-const MAKER: &str = "/dev/ptmx";
+const PTMX: &str = "/dev/ptmx";
 /// The multiplexer node of the job's devpts instance.
-const OWN_MAKER: &str = "/dev/pts/ptmx";
+const INSTANCE_PTMX: &str = "/dev/pts/ptmx";
 /// Major device number of slaves; the minor one is the terminal's number.
-const SLAVES: u32 = 136;
+const SLAVE_MAJOR: u32 = 136;
 
 /// A pseudo-terminal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -127,8 +128,8 @@ pub enum TerminalEnd {
 
 /// Number of a process's controlling terminal, when that is a pseudo-terminal.
 pub(crate) fn number(stat: &Stat) -> Option<u32> {
-    let (major, minor) = fds::device_numbers(tty::decode_device(stat.terminal));
-    (major == SLAVES).then_some(minor)
+    let (major, minor) = fd::device_numbers(tty::decode_device(stat.terminal));
+    (major == SLAVE_MAJOR).then_some(minor)
 }
 
 /// A process's controlling terminal, when that is a pseudo-terminal.
@@ -138,10 +139,10 @@ pub(crate) fn controlling(stat: &Stat) -> Option<Controlling> {
 
 /// Which end of a terminal has this device number, if it is of a pseudo-terminal.
 pub(crate) fn end(device: u64) -> Option<TerminalEnd> {
-    match fds::device_numbers(device) {
+    match fd::device_numbers(device) {
         (5, 0) => Some(TerminalEnd::Controlling),
         (5, 2) => Some(TerminalEnd::Master),
-        (SLAVES, _) => Some(TerminalEnd::Slave),
+        (SLAVE_MAJOR, _) => Some(TerminalEnd::Slave),
         _ => None,
     }
 }
@@ -159,15 +160,15 @@ pub(crate) fn mount() -> io::Result<()> {
     if !place.is_dir() {
         return Ok(());
     }
-    namespaces::mount_terminals(place)?;
-    match Path::new(MAKER).symlink_metadata() {
+    namespaces::mount_devpts(place)?;
+    match Path::new(PTMX).symlink_metadata() {
         // A symbolic link already resolves to the new instance.
-        Ok(metadata) if !metadata.is_symlink() => namespaces::mount_over(Path::new(OWN_MAKER), Path::new(MAKER)),
+        Ok(metadata) if !metadata.is_symlink() => namespaces::bind_mount(Path::new(INSTANCE_PTMX), Path::new(PTMX)),
         _ => Ok(()),
     }
 }
 
 /// The flags for opening a terminal without side effects.
-fn quiet(flags: i32) -> i32 {
+fn open_flags(flags: i32) -> i32 {
     flags & (libc::O_ACCMODE | libc::O_NONBLOCK) | libc::O_NOCTTY
 }

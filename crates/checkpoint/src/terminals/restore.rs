@@ -9,12 +9,13 @@ use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
 use std::os::fd::{AsFd, OwnedFd};
 
-use sys::proc::Place;
-use sys::tape::Tape;
-use sys::{Pid, fds, libc, tty};
+use sys::fd::{self, tty};
+use sys::inject::SyscallBatch;
+use sys::proc::Task;
+use sys::{Pid, libc};
 
 use super::content::PtyPair;
-use super::{LiveTerminal, MAKER, TerminalEnd, TerminalImage, quiet};
+use super::{LiveTerminal, PTMX, TerminalEnd, TerminalImage, open_flags};
 use crate::descriptors::Tapes;
 use crate::descriptors::image::{Kind, OpenFile, TerminalFile, TreeDescriptors};
 use crate::descriptors::namespace::enter_kinds;
@@ -60,7 +61,7 @@ impl Terminals {
             let mut made = Vec::new();
             loop {
                 let flags = libc::O_RDWR | libc::O_NOCTTY | libc::O_NONBLOCK;
-                let master = fds::open_at(None, OsStr::new(MAKER), flags, 0)?;
+                let master = fd::open_at(None, OsStr::new(PTMX), flags, 0)?;
                 let index = tty::index(master.as_fd())?;
                 tty::set_locked(master.as_fd(), false)?;
                 made.push((index, master));
@@ -69,7 +70,7 @@ impl Terminals {
                 }
             }
         });
-        self.masters.extend(made.map_err(failed("making a terminal"))?);
+        self.masters.extend(made.map_err(failed("creating a terminal"))?);
         let last = self.masters.last_key_value().map_or(0, |(index, _)| *index);
         match number {
             None => Ok(last),
@@ -79,7 +80,7 @@ impl Terminals {
     }
 
     fn master(&self, number: u32) -> Result<&OwnedFd> {
-        self.masters.get(&number).ok_or_else(|| Error::Image(format!("terminal {number} isn't in it")))
+        self.masters.get(&number).ok_or_else(|| Error::Image(format!("terminal {number} is missing")))
     }
 
     /// Gives the leader of a session its controlling terminal.
@@ -91,7 +92,13 @@ impl Terminals {
         let slave = tty::open_slave(self.master(number)?.as_fd(), libc::O_RDWR | libc::O_NOCTTY);
         let slave = slave.map_err(failed("opening a terminal"))?;
         // The argument 0 means: never steal the terminal from another session.
-        ask(leader, stubs, &slave, &[libc::TIOCSCTTY.into(), 0.into()], "taking its controlling terminal")?;
+        ioctl_in_stub(
+            leader,
+            stubs,
+            &slave,
+            &[libc::TIOCSCTTY.into(), 0.into()],
+            "acquiring its controlling terminal",
+        )?;
         self.controlling.insert(leader, number);
         Ok(())
     }
@@ -113,7 +120,7 @@ impl Terminals {
         }
         let mut slaves = Vec::with_capacity(images.len());
         for (image, number) in images.iter().zip(&numbers) {
-            slaves.push(self.settle(image, *number)?);
+            slaves.push(self.restore_contents(image, *number)?);
         }
         for process in processes.iter().filter(|process| process.process == process.session) {
             if let Some(terminal) = process.terminal {
@@ -143,14 +150,14 @@ impl Terminals {
     }
 
     /// Restores a terminal's modes and queued data. Returns a descriptor for its slave.
-    fn settle(&self, image: &TerminalImage, number: u32) -> Result<OwnedFd> {
+    fn restore_contents(&self, image: &TerminalImage, number: u32) -> Result<OwnedFd> {
         let master = self.master(number)?.as_fd();
         let slave = tty::open_slave(master, libc::O_RDWR | libc::O_NOCTTY | libc::O_NONBLOCK);
         let slave = slave.map_err(failed("opening a terminal"))?;
         if let Some(live) = &image.live {
             let pair = PtyPair { master, slave: slave.as_fd(), modes: live.modes };
             let filled = tty::set_window(master, &live.window).and_then(|()| pair.put(&live.waiting));
-            filled.map_err(failed("filling a terminal"))?;
+            filled.map_err(failed("restoring a terminal's queued data"))?;
         }
         Ok(slave)
     }
@@ -168,7 +175,7 @@ impl Terminals {
         let master = self.master(number)?;
         let opened = match end.end {
             TerminalEnd::Master => master.try_clone(),
-            TerminalEnd::Slave => tty::open_slave(master.as_fd(), quiet(file.flags)),
+            TerminalEnd::Slave => tty::open_slave(master.as_fd(), open_flags(file.flags)),
             TerminalEnd::Controlling => {
                 let has_it = |process: &&ProcessImage| {
                     let is_alive = matches!(process.state, ProcessState::Alive(_));
@@ -177,7 +184,8 @@ impl Terminals {
                 let Some(process) = processes.iter().find(has_it) else {
                     // The terminal was hung up or controls no process. Opening the slave differs from /dev/tty only in
                     // the name.
-                    return tty::open_slave(master.as_fd(), quiet(file.flags)).map_err(failed("opening a terminal"));
+                    return tty::open_slave(master.as_fd(), open_flags(file.flags))
+                        .map_err(failed("opening a terminal"));
                 };
                 return open_controlling(process.process, file.flags, stubs);
             }
@@ -187,39 +195,39 @@ impl Terminals {
 
     fn set_foreground(&self, leader: u32, number: u32, group: u32, stubs: &mut Stubs) -> Result<()> {
         // A process group without members no longer exists, and its ID may have been reused.
-        let is_there = stubs.inside.proc.stat(Place::Process(group)).is_ok_and(|stat| stat.group == group)
+        let group_exists = stubs.inside.proc.stat(Task::Process(group)).is_ok_and(|stat| stat.group == group)
             || stubs
                 .numbers()
                 .into_iter()
-                .any(|process| stubs.inside.proc.stat(Place::Process(process)).is_ok_and(|stat| stat.group == group));
-        if !is_there {
+                .any(|process| stubs.inside.proc.stat(Task::Process(process)).is_ok_and(|stat| stat.group == group));
+        if !group_exists {
             return Ok(());
         }
         let slave = tty::open_slave(self.master(number)?.as_fd(), libc::O_RDWR | libc::O_NOCTTY);
         let slave = slave.map_err(failed("opening a terminal"))?;
-        let mut tape = Tape::new();
-        let group = tape.data(&stubs.number_for(leader, group).to_ne_bytes());
+        let mut batch = SyscallBatch::new();
+        let group = batch.data(&stubs.number_for(leader, group).to_ne_bytes());
         let descriptor = Tapes::import(stubs, leader, slave.as_fd()).map_err(failed("opening a terminal"))?;
-        tape.require(libc::SYS_ioctl, &[descriptor.into(), libc::TIOCSPGRP.into(), group.into()]);
-        tape.require(libc::SYS_close, &[descriptor.into()]);
-        stubs.get(leader)?.run(&tape, "setting the foreground of its terminal")?;
+        batch.require(libc::SYS_ioctl, &[descriptor.into(), libc::TIOCSPGRP.into(), group.into()]);
+        batch.require(libc::SYS_close, &[descriptor.into()]);
+        stubs.get(leader)?.run(&batch, "setting its terminal's foreground process group")?;
         Ok(())
     }
 }
 
 /// Has a stub call ioctl(2) on a terminal.
-fn ask(
+fn ioctl_in_stub(
     process: u32,
     stubs: &mut Stubs,
     slave: &OwnedFd,
-    call: &[sys::tape::Argument; 2],
+    call: &[sys::inject::Argument; 2],
     what: &'static str,
 ) -> Result<()> {
     let descriptor = Tapes::import(stubs, process, slave.as_fd()).map_err(failed("opening a terminal"))?;
-    let mut tape = Tape::new();
-    let done = tape.syscall(libc::SYS_ioctl, &[descriptor.into(), call[0], call[1]]);
-    tape.require(libc::SYS_close, &[descriptor.into()]);
-    let results = stubs.get(process)?.run(&tape, what)?;
+    let mut batch = SyscallBatch::new();
+    let done = batch.syscall(libc::SYS_ioctl, &[descriptor.into(), call[0], call[1]]);
+    batch.require(libc::SYS_close, &[descriptor.into()]);
+    let results = stubs.get(process)?.run(&batch, what)?;
     results.get(done).map_err(|error| Error::process(process, what, error))?;
     Ok(())
 }
@@ -228,7 +236,7 @@ fn ask(
 /// detaches again.
 fn check(image: &ProcessImage, stubs: &mut Stubs) -> Result<()> {
     let process = image.process;
-    let stat = stubs.inside.proc.stat(Place::Process(process));
+    let stat = stubs.inside.proc.stat(Task::Process(process));
     let stat = stat.map_err(|error| Error::process(process, "reading its stat", error))?;
     let has = super::number(&stat);
     let wanted = image.terminal.map(|terminal| terminal.number);
@@ -237,33 +245,39 @@ fn check(image: &ProcessImage, stubs: &mut Stubs) -> Result<()> {
     }
     if wanted.is_none() && process != image.session {
         let opened = open_controlling(process, libc::O_RDWR, stubs)?;
-        return ask(process, stubs, &opened, &[libc::TIOCNOTTY.into(), 0.into()], "giving up its terminal");
+        return ioctl_in_stub(
+            process,
+            stubs,
+            &opened,
+            &[libc::TIOCNOTTY.into(), 0.into()],
+            "detaching from its terminal",
+        );
     }
     Err(Error::rejected(process, Cause::ChangedDuringCopy { attribute: ProcessAttribute::ControllingTerminal }))
 }
 
 /// Has a process open its controlling terminal.
 fn open_controlling(process: u32, flags: i32, stubs: &mut Stubs) -> Result<OwnedFd> {
-    let mut tape = Tape::new();
-    let path = tape.string(b"/dev/tty");
-    let flags = quiet(flags) | libc::O_CLOEXEC;
-    let opened = tape.require(libc::SYS_openat, &[libc::AT_FDCWD.into(), path.into(), flags.into()]);
+    let mut batch = SyscallBatch::new();
+    let path = batch.string(b"/dev/tty");
+    let flags = open_flags(flags) | libc::O_CLOEXEC;
+    let opened = batch.require(libc::SYS_openat, &[libc::AT_FDCWD.into(), path.into(), flags.into()]);
     let stub = stubs.get(process)?;
-    let number = i32::try_from(stub.run(&tape, "opening its terminal")?.raw(opened)).unwrap_or(-1);
+    let number = i32::try_from(stub.run(&batch, "opening its terminal")?.raw(opened)).unwrap_or(-1);
     let fetched = sys::process::pidfd_open(stub.pid)
         .and_then(|process| sys::process::pidfd_getfd(process.as_fd(), number))
         .map_err(|error| Error::process(process, "opening its terminal", error))?;
-    let mut tape = Tape::new();
-    tape.require(libc::SYS_close, &[number.into()]);
-    stub.run(&tape, "opening its terminal")?;
+    let mut batch = SyscallBatch::new();
+    batch.require(libc::SYS_close, &[number.into()]);
+    stub.run(&batch, "opening its terminal")?;
     Ok(fetched)
 }
 
 /// Applies the permissions, locks and packet mode, which would have obstructed the earlier steps.
 fn finish(live: &LiveTerminal, master: &OwnedFd, slave: &OwnedFd) -> std::io::Result<()> {
     let slave = slave.as_fd();
-    fds::set_owner(slave, live.owner.0, live.owner.1)?;
-    fds::set_mode(slave, live.mode)?;
+    fd::set_owner(slave, live.owner.0, live.owner.1)?;
+    fd::set_mode(slave, live.mode)?;
     if live.exclusive {
         tty::set_exclusive(slave)?;
     }

@@ -206,7 +206,7 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
         match entry.metadata()?.mode() & sys::libc::S_IFMT {
             sys::libc::S_IFDIR => fs::create_dir(&to).and_then(|()| copy(&from, &to))?,
             sys::libc::S_IFREG => drop(fs::copy(from, to)?),
-            sys::libc::S_IFIFO => sys::fds::make_fifo(&to)?,
+            sys::libc::S_IFIFO => sys::fd::make_fifo(&to)?,
             _ => {}
         }
     }

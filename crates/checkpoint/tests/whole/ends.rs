@@ -161,7 +161,7 @@ fn stopped() -> Outcome {
     job.sandbox.signal_root(sys::libc::SIGSTOP)?;
     let state = |job: &Job| -> Option<u8> {
         let pid = job.sandbox.root_pid()?.as_raw().unsigned_abs();
-        Some(sys::proc::Proc::own().stat(sys::proc::Place::Process(pid)).ok()?.state)
+        Some(sys::proc::Proc::own().stat(sys::proc::Task::Process(pid)).ok()?.state)
     };
     let wait_stopped = |job: &Job| {
         let start = Instant::now();
@@ -233,7 +233,7 @@ fn late() -> Outcome {
     let mut job = start_late()?;
     job.input.write_all(b"x")?;
     let deadline = Instant::now() + Duration::from_secs(10);
-    while sys::ptrace::release_late() {
+    while sys::ptrace::detach_pending() {
         ensure!(Instant::now() < deadline, "it isn't let go");
         std::thread::sleep(Duration::from_millis(1));
     }

@@ -105,7 +105,7 @@ fn services() -> Outcome {
     sandbox.spawn(launch)?;
     let seen = read_all(output)?;
     ensure!(seen == "old\n", "{seen}");
-    ensure!(sys::fds::bytes_waiting(logger.as_fd())? > 0, "nothing was logged");
+    ensure!(sys::fd::bytes_waiting(logger.as_fd())? > 0, "nothing was logged");
     Ok(())
 }
 

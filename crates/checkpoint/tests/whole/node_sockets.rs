@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use checkpoint::Mount;
 use libtest_mimic::Trial;
-use sys::fds::sockets;
+use sys::socket;
 
 use crate::ensure;
 use crate::node::{Fallible, ask, expect, migrate, on_own_node, prepare, python, shell};
@@ -60,7 +60,7 @@ fn accept(listener: &UnixListener) -> Fallible<UnixStream> {
 }
 
 fn received(mut stream: &UnixStream) -> Fallible<String> {
-    let mut text = vec![0; sys::fds::bytes_waiting(stream.as_fd())?];
+    let mut text = vec![0; sys::fd::bytes_waiting(stream.as_fd())?];
     stream.read_exact(&mut text)?;
     Ok(String::from_utf8(text)?)
 }
@@ -106,7 +106,7 @@ log.send(b'app\\n\\n3\\n0\\n0\\n0\\n0\\none\\n')";
     let refused = prepare(&job, &on("b"), &[]).err().ok_or("its header is unknown")?;
     ensure!(refused.downcast_ref().is_some_and(checkpoint::Error::is_transient), "{refused}");
     let first = accept(&a)?;
-    let status = sys::fds::status(first.as_fd())?;
+    let status = sys::fd::status(first.as_fd())?;
     let saved = "PRIORITY=3\nLEVEL_PREFIX=0\nIDENTIFIER=app\n";
     fs::write(format!("{JOURNAL}/streams/{}:{}", status.device, status.inode), saved)?;
     migrate(&mut job, &on("b"), &[])?;
@@ -114,7 +114,7 @@ log.send(b'app\\n\\n3\\n0\\n0\\n0\\n0\\none\\n')";
     let second = accept(&b)?;
     let texts = [received(&first)?, received(&second)?];
     ensure!(texts == ["one", "two"].map(|line| format!("app\n\n3\n0\n0\n0\n0\n{line}\n")), "{texts:?}");
-    let (pid, uid, gid) = sockets::peer_credentials(second.as_fd())?;
+    let (pid, uid, gid) = socket::peer_credentials(second.as_fd())?;
     let name = fs::read_to_string(format!("/proc/{pid}/comm"))?;
     ensure!((name.trim(), uid, gid) == ("python3", 66, 77), "the sender is {name} as {uid}:{gid}");
     Ok(())

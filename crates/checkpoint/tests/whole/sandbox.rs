@@ -139,7 +139,7 @@ fn numbers() -> Outcome {
     let mut job = Job::start_in(Sandbox::create_as_on_linux_6_7, &["python3", "-S", "-c", FAMILY])?;
     ensure!(job.line()? == "ready", "it doesn't start");
     let init = job.sandbox.init_pid();
-    let ways = [PidNamespace::of(init)?, PidNamespace::by_proc(init)?];
+    let ways = [PidNamespace::of(init)?, PidNamespace::using_procfs(init)?];
     let proc = Proc::new(std::fs::File::open(format!("/proc/{init}/root/proc"))?.into());
     let mut threads = Vec::new();
     for process in proc.processes()? {

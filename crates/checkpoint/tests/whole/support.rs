@@ -75,7 +75,7 @@ pub fn wait_event(sandbox: &mut Sandbox, wanted: impl Fn(&Event) -> bool) -> Res
     let deadline = Instant::now() + Duration::from_secs(30);
     while Instant::now() < deadline {
         // Nobody hears of the end of a process that is traced still.
-        sys::ptrace::release_late();
+        sys::ptrace::detach_pending();
         match sandbox.next_event().map_err(|error| error.to_string())? {
             Some(event) if wanted(&event) => return Ok(event),
             Some(_) => {}

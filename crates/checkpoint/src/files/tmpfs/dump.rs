@@ -9,13 +9,15 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
 use serde_bytes::ByteBuf;
-use sys::fds::{self, nodes};
-use sys::leases::WriteLeases;
-use sys::{Pid, vm};
+use sys::Pid;
+use sys::fd;
+use sys::fs::inodes;
+use sys::fs::leases::WriteLeases;
+use sys::memory::vm;
 
 use super::early::Sent;
 use super::mounted::OwnTmpfs;
-use super::{Details, Entry, Identity, TmpfsImage, What, entry, identity, read, walk};
+use super::{Details, Entry, EntryKind, Identity, TmpfsImage, entry, identity, read, walk};
 use crate::error::{Error, Result};
 use crate::files::sparse;
 use crate::memory::{Layout, TrackedProcess};
@@ -47,7 +49,7 @@ pub(crate) fn obstacles(init: Pid, processes: &[TrackedProcess]) -> Result<Vec<B
     for (systems, limit_bytes) in [(shm, SHM_UNMAPPED_BYTES), (given, UNMAPPED_BYTES)] {
         let mut files = HashMap::new();
         for own in &systems {
-            let looked = walk(&own.top, Path::new(""), &mut |path, _, metadata| {
+            let walked = walk(&own.top, Path::new(""), &mut |path, _, metadata| {
                 let kind = metadata.file_type();
                 if own.is_shm() && (kind.is_char_device() || kind.is_block_device()) {
                     reasons.push(Blocker::new(INIT, own.place.join(path).to_string_lossy(), Cause::ShmDeviceNode));
@@ -58,7 +60,7 @@ pub(crate) fn obstacles(init: Pid, processes: &[TrackedProcess]) -> Result<Vec<B
                 }
                 Ok(())
             });
-            looked.map_err(unreadable(own))?;
+            walked.map_err(unreadable(own))?;
         }
         let is_large = |files: &HashMap<_, u64>| files.values().sum::<u64>() > limit_bytes;
         if is_large(&files) {
@@ -82,16 +84,16 @@ pub(crate) fn obstacles(init: Pid, processes: &[TrackedProcess]) -> Result<Vec<B
 pub(crate) fn offer(systems: &[OwnTmpfs], offer: &mut Offer) -> Result<()> {
     for own in systems.iter().filter(|own| !own.is_shm()) {
         let mut inodes = BTreeSet::new();
-        let looked = walk(&own.top, Path::new(""), &mut |_, _, metadata| {
+        let walked = walk(&own.top, Path::new(""), &mut |_, _, metadata| {
             if metadata.is_file() && inodes.insert(metadata.ino()) && !sparse::is_large(metadata) {
                 offer.memory_bytes += metadata.blocks() * 512;
             }
             Ok(())
         });
-        looked.map_err(unreadable(own))?;
+        walked.map_err(unreadable(own))?;
         offer.tmpfs.push(OfferedTmpfs {
             place: ByteBuf::from(own.place.as_os_str().as_bytes()),
-            device: fds::device_numbers(own.device),
+            device: fd::device_numbers(own.device),
             inodes: inodes.range(TMPFS_RESERVED_INODES + 1..).take(OFFERED_INODES).copied().collect(),
         });
     }
@@ -106,7 +108,7 @@ pub(crate) fn dump(systems: &[OwnTmpfs], layout: &Layout, sent: &Sent) -> Result
         let entries = entries(own, &mut known, sent).map_err(unreadable(own))?;
         match own.is_shm() {
             true => shm = entries,
-            false => given.push(TmpfsImage { device: fds::device_numbers(own.device), entries }),
+            false => given.push(TmpfsImage { device: fd::device_numbers(own.device), entries }),
         }
     }
     Ok((shm, given))
@@ -119,7 +121,10 @@ fn entries(own: &OwnTmpfs, known: &mut HashSet<Identity>, sent: &Sent) -> io::Re
     let top = own.top.join("");
     let metadata = fs::metadata(&top)?;
     if !own.is_shm() || (metadata.mode() & 0o7777, metadata.uid(), metadata.gid()) != (SHM_MODE, 0, 0) {
-        entries.push(Entry { details: details(&top, &metadata)?, ..entry(Path::new(""), &metadata, What::Directory) });
+        entries.push(Entry {
+            details: details(&top, &metadata)?,
+            ..entry(Path::new(""), &metadata, EntryKind::Directory)
+        });
     }
     walk(&top, Path::new(""), &mut |path, full, metadata| {
         // Sockets in /dev/shm are skipped: bind(2) recreates the file of a bound socket.
@@ -133,7 +138,7 @@ fn entries(own: &OwnTmpfs, known: &mut HashSet<Identity>, sent: &Sent) -> io::Re
 }
 
 fn details(full: &Path, metadata: &Metadata) -> io::Result<Details> {
-    let attributes = nodes::attributes_at(full.as_os_str())?;
+    let attributes = inodes::attributes_at(full.as_os_str())?;
     Ok(Details {
         inode: metadata.ino(),
         accessed_ns: metadata.atime().saturating_mul(1_000_000_000).saturating_add(metadata.atime_nsec()),

@@ -11,7 +11,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use sys::{fds, libc, vm};
+use sys::memory::vm;
+use sys::{fd, libc};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::mounted::OwnTmpfs;
@@ -62,7 +63,7 @@ impl Sent {
             skipped.extend(maps.iter().map(|mapping| (mapping.device, mapping.inode)));
         }
         let (mut files, mut bytes) = (Vec::new(), 0);
-        let mut give =
+        let mut flush =
             |files: &mut Vec<EarlyFile>| send(&codec::to_vec(&std::mem::take(files)).map_err(io::Error::other)?);
         let mut add = |full: &Path, metadata: &Metadata| {
             if !metadata.is_file() || metadata.len() == 0 || !skipped.insert(identity(metadata)) {
@@ -75,7 +76,7 @@ impl Sent {
             files.push(EarlyFile { device, inode, size, content });
             if bytes >= MESSAGE_BYTES {
                 bytes = 0;
-                give(&mut files)?;
+                flush(&mut files)?;
             }
             Ok(())
         };
@@ -86,21 +87,21 @@ impl Sent {
                 false => Ok(()),
             })?;
         }
-        if files.is_empty() { Ok(()) } else { give(&mut files) }
+        if files.is_empty() { Ok(()) } else { flush(&mut files) }
     }
 }
 
 /// `None` if the job has removed, replaced or shortened the file meanwhile.
 fn read_running(path: &Path, listed: &Metadata) -> io::Result<Option<Pieces>> {
     // Open with O_PATH first: the file may have been replaced by a FIFO, whose open would block.
-    let named = match fds::open_at(None, path.as_os_str(), libc::O_PATH | libc::O_NOFOLLOW, 0) {
+    let named = match fd::open_at(None, path.as_os_str(), libc::O_PATH | libc::O_NOFOLLOW, 0) {
         Err(error) if has_gone(&error) => return Ok(None),
         other => File::from(other?),
     };
     if identity(&named.metadata()?) != identity(listed) {
         return Ok(None);
     }
-    match sparse::read(&fds::reopen(named.as_fd(), libc::O_RDONLY)?.into(), listed.len()) {
+    match sparse::read(&fd::reopen(named.as_fd(), libc::O_RDONLY)?.into(), listed.len()) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
         other => other.map(Some),
     }

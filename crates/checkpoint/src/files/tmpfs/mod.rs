@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
-use sys::{Pid, fds, libc};
+use sys::{Pid, fd, libc};
 
 use crate::files::sparse::{self, Pieces};
 use crate::namespaces::nested::mountinfo::{self, Line};
@@ -53,7 +53,7 @@ pub struct Entry {
     /// The modification time, in nanoseconds since the epoch.
     pub modified_ns: i64,
     /// Its type and contents.
-    pub what: What,
+    pub what: EntryKind,
     /// Only in a [`TmpfsImage`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub details: Option<Details>,
@@ -73,7 +73,7 @@ pub struct Details {
 
 /// The type and contents of an [`Entry`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum What {
+pub enum EntryKind {
     /// A directory. Its entry precedes those of its contents.
     Directory,
     /// A symbolic link, with its target.
@@ -140,7 +140,7 @@ pub(crate) fn walk(
         Err(error) if has_gone(&error) && !below.as_os_str().is_empty() => return Ok(()),
         other => other?,
     };
-    sys::sort::by(&mut names, Ord::cmp);
+    names.sort();
     for name in names {
         let path = below.join(name);
         let full = top.join(&path);
@@ -157,7 +157,7 @@ pub(crate) fn walk(
 }
 
 pub(crate) fn identity(metadata: &Metadata) -> Identity {
-    (fds::device_numbers(metadata.dev()), metadata.ino())
+    (fd::device_numbers(metadata.dev()), metadata.ino())
 }
 
 /// Dumps one entry. Contents are omitted for files in `known`, to which this file is added, and if `was_sent` says that
@@ -171,11 +171,11 @@ pub(crate) fn read(
 ) -> io::Result<Entry> {
     let kind = metadata.file_type();
     let what = if kind.is_dir() {
-        What::Directory
+        EntryKind::Directory
     } else if kind.is_symlink() {
-        What::Link(ByteBuf::from(fs::read_link(full)?.into_os_string().into_vec()))
+        EntryKind::Link(ByteBuf::from(fs::read_link(full)?.into_os_string().into_vec()))
     } else if kind.is_fifo() {
-        What::Fifo
+        EntryKind::Fifo
     } else if kind.is_file() {
         let (device, inode) = identity(metadata);
         let size = metadata.len();
@@ -184,16 +184,16 @@ pub(crate) fn read(
             false => None,
         };
         let content = content.filter(|content| !was_sent((device, inode), size, content));
-        What::File { device, inode, size, content }
+        EntryKind::File { device, inode, size, content }
     } else if kind.is_socket() {
-        What::Socket
+        EntryKind::Socket
     } else {
-        What::Device(kind.is_char_device(), fds::device_numbers(metadata.rdev()))
+        EntryKind::Device(kind.is_char_device(), fd::device_numbers(metadata.rdev()))
     };
     Ok(entry(path, metadata, what))
 }
 
-pub(crate) fn entry(path: &Path, metadata: &Metadata, what: What) -> Entry {
+pub(crate) fn entry(path: &Path, metadata: &Metadata, what: EntryKind) -> Entry {
     Entry {
         path: ByteBuf::from(path.as_os_str().as_bytes()),
         mode: metadata.mode() & 0o7777,

@@ -6,8 +6,8 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use sys::mounts::{self, Attributes};
-use sys::{Pid, fds, libc};
+use sys::namespaces::mounts::{self, Attributes};
+use sys::{Pid, fd, libc};
 
 use super::{PLACE, device, is_given, mounts_of};
 use crate::descriptors::namespace::enter_kinds;
@@ -41,7 +41,7 @@ impl OwnTmpfs {
             OwnTmpfs::open(init, Path::new(OsStr::from_bytes(&mount.place)), device, true)
         });
         let opened = shm.into_iter().chain(given).filter_map(io::Result::transpose).collect::<io::Result<_>>();
-        opened.map_err(|error| Error::system("opening the job's file systems in memory", error))
+        opened.map_err(|error| Error::system("opening the job's tmpfs mounts", error))
     }
 
     /// Returns `None` if the job has mounted something over it, which is reported as an obstacle elsewhere.
@@ -52,8 +52,8 @@ impl OwnTmpfs {
             return Ok(Some(own));
         }
         let bare =
-            enter_kinds(init, libc::CLONE_NEWNS, || match fds::open_at(None, place.as_os_str(), libc::O_PATH, 0) {
-                Ok(root) if fds::status(root.as_fd())?.device == device => {
+            enter_kinds(init, libc::CLONE_NEWNS, || match fd::open_at(None, place.as_os_str(), libc::O_PATH, 0) {
+                Ok(root) if fd::status(root.as_fd())?.device == device => {
                     mounts::copy(root.as_fd(), b"", false).map(Some)
                 }
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

@@ -10,7 +10,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use sys::fds::{self, nodes};
+use sys::fd;
+use sys::fs::inodes;
 use sys::libc;
 
 use crate::sandbox::mount::TMPFS_RESERVED_INODES;
@@ -27,7 +28,7 @@ fn path(top: &Path, inode: u64) -> PathBuf {
 
 /// Creates an empty file and returns its inode number; `None` if the file exists.
 fn create(path: &Path) -> io::Result<Option<u64>> {
-    match nodes::make_node(path.as_os_str(), libc::S_IFREG, (0, 0)) {
+    match inodes::make_node(path.as_os_str(), libc::S_IFREG, (0, 0)) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(None),
         made => made.and_then(|()| fs::metadata(path)).map(|made| Some(made.ino())),
     }
@@ -35,7 +36,7 @@ fn create(path: &Path) -> io::Result<Option<u64>> {
 
 /// Uses up the inode numbers of a tmpfs up to this one.
 pub(crate) fn skip_to(top: &Path, inode: u64) -> io::Result<()> {
-    let unnamed = || fds::open_at(None, top.as_os_str(), libc::O_TMPFILE | libc::O_WRONLY, 0).map(File::from);
+    let unnamed = || fd::open_at(None, top.as_os_str(), libc::O_TMPFILE | libc::O_WRONLY, 0).map(File::from);
     while unnamed()?.metadata()?.ino() < inode {}
     Ok(())
 }

@@ -9,12 +9,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{PermissionsExt, lchown, symlink};
 use std::path::{Component, Path, PathBuf};
 
-use sys::fds::{self, nodes};
+use sys::fd;
+use sys::fs::inodes;
 use sys::{Pid, libc};
 
 use super::early::EarlyFile;
 use super::mounted::OwnTmpfs;
-use super::{Entry, Identity, PLACE, TmpfsImage, What, provisional};
+use super::{Entry, EntryKind, Identity, PLACE, TmpfsImage, provisional};
 use crate::error::{Error, Result};
 use crate::files::sparse;
 use crate::obstacles::blocker::Blocker;
@@ -25,7 +26,7 @@ use crate::sandbox::mount::TMPFS_RESERVED_INODES;
 
 /// The tmpfs mounts of the target's sandbox.
 #[derive(Debug)]
-pub(crate) struct Arriving {
+pub(crate) struct TargetTmpfs {
     shm: Option<OwnTmpfs>,
     /// The configured mounts, each with its device on the source.
     given: Vec<((u32, u32), OwnTmpfs)>,
@@ -35,20 +36,20 @@ fn failed(own: &OwnTmpfs) -> impl Fn(io::Error) -> Error {
     move |error| Error::system(format!("restoring {}", own.place.display()), error)
 }
 
-impl Arriving {
+impl TargetTmpfs {
     /// Opens the mounts and reserves inode numbers. Fails if the sandbox lacks a tmpfs of the offer.
-    pub fn new(init: Pid, offered: &[OfferedTmpfs]) -> Result<Arriving> {
+    pub fn new(init: Pid, offered: &[OfferedTmpfs]) -> Result<TargetTmpfs> {
         let mut all = OwnTmpfs::all(init)?;
         let mut take = |place: &Path| all.iter().position(|own| own.place == place).map(|index| all.remove(index));
-        let mut arriving = Arriving { shm: take(Path::new(PLACE)), given: Vec::new() };
+        let mut target = TargetTmpfs { shm: take(Path::new(PLACE)), given: Vec::new() };
         for tmpfs in offered {
             let place = Path::new(OsStr::from_bytes(&tmpfs.place));
             let missing = || Blocker::new(INIT, format!("mount {}", place.display()), Cause::TmpfsMissing);
             let own = take(place).ok_or_else(|| Error::Rejected(vec![missing()]))?;
             provisional::reserve(&own.top, &tmpfs.inodes).map_err(failed(&own))?;
-            arriving.given.push((tmpfs.device, own));
+            target.given.push((tmpfs.device, own));
         }
-        Ok(arriving)
+        Ok(target)
     }
 
     /// Each tmpfs other than `/dev/shm`.
@@ -58,7 +59,7 @@ impl Arriving {
 
     /// Opens the root of each [given](Self::given) tmpfs, by its device on the source.
     pub fn roots(&self) -> Result<Vec<((u32, u32), OwnedFd)>> {
-        let root = |own: &OwnTmpfs| fds::open_at(None, own.mounted.as_os_str(), libc::O_PATH, 0).map_err(failed(own));
+        let root = |own: &OwnTmpfs| fd::open_at(None, own.mounted.as_os_str(), libc::O_PATH, 0).map_err(failed(own));
         self.given.iter().map(|(device, own)| Ok((*device, root(own)?))).collect()
     }
 
@@ -72,7 +73,7 @@ impl Arriving {
         let files: Vec<EarlyFile> = codec::from_slice(message).map_err(|error| Error::Image(error.to_string()))?;
         for EarlyFile { device, inode, size, content } in files {
             let own = self.of_device(device).or(self.shm.as_ref()).ok_or_else(no_such_tmpfs)?;
-            let write = |file: File| fds::set_size(file.as_fd(), size).and_then(|()| sparse::write(&file, &content));
+            let write = |file: File| fd::set_size(file.as_fd(), size).and_then(|()| sparse::write(&file, &content));
             if !is_filled((device, inode)) {
                 provisional::open(&own.top, inode, !own.is_shm()).and_then(write).map_err(failed(own))?;
             }
@@ -86,13 +87,13 @@ impl Arriving {
             if !own.is_shm() {
                 number_new_files(&own.top, entries)?;
             }
-            restore_here(&own.top, entries)
+            restore_entries(&own.top, entries)
         })
     }
 
     /// Sets times and extended attributes. Nothing may be created in these file systems afterwards.
     pub fn finish(&self, shm: &[Entry], given: &[TmpfsImage]) -> Result<()> {
-        self.each(shm, given, |own, entries| finish_here(&own.top, entries))
+        self.each(shm, given, |own, entries| finish_entries(&own.top, entries))
     }
 
     fn each(&self, shm: &[Entry], given: &[TmpfsImage], work: fn(&OwnTmpfs, &[Entry]) -> io::Result<()>) -> Result<()> {
@@ -115,7 +116,7 @@ fn no_such_tmpfs() -> Error {
 /// Reserves inode numbers for the first files created since the offer, before directories and links can take them.
 fn number_new_files(top: &Path, entries: &[Entry]) -> io::Result<()> {
     let made = provisional::list(top)?;
-    let inode = |entry: &Entry| if let What::File { inode, .. } = entry.what { Some(inode) } else { None };
+    let inode = |entry: &Entry| if let EntryKind::File { inode, .. } = entry.what { Some(inode) } else { None };
     let is_new = |inode: &u64| *inode > TMPFS_RESERVED_INODES && !made.contains_key(inode);
     let new: BTreeSet<u64> = entries.iter().filter_map(inode).filter(is_new).collect();
     let last = new.first().map_or(0, |first| first.saturating_add(provisional::GAP_MAX));
@@ -123,7 +124,7 @@ fn number_new_files(top: &Path, entries: &[Entry]) -> io::Result<()> {
 }
 
 /// Creates entries below `top`, and removes provisional files that no entry refers to. Mount points may already exist.
-pub(crate) fn restore_here(top: &Path, entries: &[Entry]) -> io::Result<()> {
+pub(crate) fn restore_entries(top: &Path, entries: &[Entry]) -> io::Result<()> {
     let mut made = provisional::list(top)?;
     let mut directories: HashSet<&Path> = HashSet::from([Path::new("")]);
     let mut named: HashMap<u64, PathBuf> = HashMap::new();
@@ -136,45 +137,45 @@ pub(crate) fn restore_here(top: &Path, entries: &[Entry]) -> io::Result<()> {
             return Err(invalid(path, "isn't in a directory of the image"));
         }
         let inode = match entry.what {
-            What::Directory => None,
-            What::File { inode, .. } => Some(inode),
+            EntryKind::Directory => None,
+            EntryKind::File { inode, .. } => Some(inode),
             _ => entry.details.as_ref().map(|details| details.inode),
         };
         if let Some(other) = inode.and_then(|inode| named.get(&inode)) {
             fs::hard_link(other, &full)?;
             continue;
         }
-        let is_there = |is_kind: fn(&Metadata) -> bool| full.symlink_metadata().is_ok_and(|found| is_kind(&found));
+        let exists_as = |is_kind: fn(&Metadata) -> bool| full.symlink_metadata().is_ok_and(|found| is_kind(&found));
         match &entry.what {
-            What::Directory => {
-                if directories.insert(path) && !is_there(Metadata::is_dir) {
+            EntryKind::Directory => {
+                if directories.insert(path) && !exists_as(Metadata::is_dir) {
                     fs::create_dir(&full)?;
                 }
             }
-            What::Link(target) => symlink(OsStr::from_bytes(target), &full)?,
-            What::Fifo => fds::make_fifo(&full)?,
-            What::Socket => nodes::make_node(full.as_os_str(), libc::S_IFSOCK, (0, 0))?,
-            What::Device(is_character, number) => {
+            EntryKind::Link(target) => symlink(OsStr::from_bytes(target), &full)?,
+            EntryKind::Fifo => fd::make_fifo(&full)?,
+            EntryKind::Socket => inodes::make_node(full.as_os_str(), libc::S_IFSOCK, (0, 0))?,
+            EntryKind::Device(is_character, number) => {
                 let kind = if *is_character { libc::S_IFCHR } else { libc::S_IFBLK };
-                nodes::make_node(full.as_os_str(), kind, *number)?;
+                inodes::make_node(full.as_os_str(), kind, *number)?;
             }
-            What::File { inode, size, content: None, .. } => {
+            EntryKind::File { inode, size, content: None, .. } => {
                 let file = made.remove(inode).filter(|file| fs::metadata(file).is_ok_and(|file| file.len() == *size));
                 fs::rename(file.ok_or_else(|| invalid(path, "has content that isn't in the image"))?, &full)?;
             }
-            What::File { inode, size, content: Some(content), .. } => {
-                let mut exists = is_there(Metadata::is_file);
+            EntryKind::File { inode, size, content: Some(content), .. } => {
+                let mut exists = exists_as(Metadata::is_file);
                 if !exists && let Some(file) = made.remove(inode) {
                     fs::rename(file, &full)?;
                     exists = true;
                 }
                 let file = File::options().write(true).create_new(!exists).truncate(true).open(&full)?;
-                fds::set_size(file.as_fd(), *size)?;
+                fd::set_size(file.as_fd(), *size)?;
                 sparse::write(&file, content)?;
             }
         }
         lchown(&full, Some(entry.owner.0), Some(entry.owner.1))?;
-        if !matches!(entry.what, What::Link(_)) {
+        if !matches!(entry.what, EntryKind::Link(_)) {
             fs::set_permissions(&full, Permissions::from_mode(entry.mode & 0o7777))?;
         }
         named.extend(inode.map(|inode| (inode, full)));
@@ -182,9 +183,9 @@ pub(crate) fn restore_here(top: &Path, entries: &[Entry]) -> io::Result<()> {
     made.into_values().try_for_each(fs::remove_file)
 }
 
-/// Sets times and extended attributes after [`restore_here`]. This comes last because new files change a directory's
+/// Sets times and extended attributes after [`restore_entries`]. This comes last because new files change a directory's
 /// time and inherit its default ACL.
-pub(crate) fn finish_here(top: &Path, entries: &[Entry]) -> io::Result<()> {
+pub(crate) fn finish_entries(top: &Path, entries: &[Entry]) -> io::Result<()> {
     for entry in entries {
         match finish(top.join(OsStr::from_bytes(&entry.path)).as_os_str(), entry) {
             // The entry was a temporary hard link, which has been removed.
@@ -199,9 +200,9 @@ fn finish(path: &OsStr, entry: &Entry) -> io::Result<()> {
     for (name, value) in entry.details.iter().flat_map(|details| &details.attributes) {
         // Security labels are node-specific, so failing to set one is ignored.
         let is_label = name.starts_with(b"security.") && name.as_slice() != b"security.capability";
-        nodes::set_attribute_at(path, name, value).or_else(|error| if is_label { Ok(()) } else { Err(error) })?;
+        inodes::set_attribute_at(path, name, value).or_else(|error| if is_label { Ok(()) } else { Err(error) })?;
     }
-    nodes::set_times_at(path, entry.details.as_ref().map(|details| details.accessed_ns), entry.modified_ns)
+    inodes::set_times_at(path, entry.details.as_ref().map(|details| details.accessed_ns), entry.modified_ns)
 }
 
 fn invalid(path: &Path, why: &str) -> io::Error {
@@ -220,16 +221,16 @@ mod tests {
     fn file(path: &str, inode: u64, content: Option<&str>) -> Entry {
         let size = content.map_or("early".len(), str::len) as u64;
         let content = content.map(|content| vec![(0, ByteBuf::from(content))]);
-        let what = What::File { device: (0, 9), inode, size, content };
+        let what = EntryKind::File { device: (0, 9), inode, size, content };
         Entry { path: ByteBuf::from(path), mode: 0o640, owner: (0, 0), modified_ns: 1_000_000_007, what, details: None }
     }
 
-    fn other(path: &str, what: What) -> Entry {
+    fn other(path: &str, what: EntryKind) -> Entry {
         Entry { what, ..file(path, 0, None) }
     }
 
     #[test]
-    fn entries_get_what_was_made_for_them() {
+    fn entries_reuse_their_provisional_files() {
         let place = tempfile::tempdir().unwrap();
         let top = place.path();
         // Inode 7 has changed since pre-copy, 8 is unchanged, and 20 was deleted.
@@ -237,15 +238,15 @@ mod tests {
             provisional::open(top, inode, false).unwrap().write_all(b"early").unwrap();
         }
         let entries = [
-            other("queue", What::Directory),
+            other("queue", EntryKind::Directory),
             file("queue/one", 7, Some("new")),
             file("two", 8, None),
             file("zwei", 8, None),
             file("uno", 7, None),
-            other("link", What::Link(ByteBuf::from("two"))),
-            other("pipe", What::Fifo),
+            other("link", EntryKind::Link(ByteBuf::from("two"))),
+            other("pipe", EntryKind::Fifo),
         ];
-        restore_here(top, &entries).and_then(|()| finish_here(top, &entries)).unwrap();
+        restore_entries(top, &entries).and_then(|()| finish_entries(top, &entries)).unwrap();
         let content = |name: &str| fs::read_to_string(top.join(name)).unwrap();
         assert_eq!(["queue/one", "uno"].map(content), ["new"; 2]);
         assert_eq!(["two", "zwei", "link"].map(content), ["early"; 3]);
@@ -256,19 +257,19 @@ mod tests {
     }
 
     #[test]
-    fn an_image_reaches_nothing_else() {
+    fn an_image_cannot_escape_the_tmpfs() {
         let place = tempfile::tempdir().unwrap();
         let elsewhere = tempfile::tempdir().unwrap();
-        let leads_out = other("out", What::Link(ByteBuf::from(elsewhere.path().as_os_str().as_bytes())));
+        let leads_out = other("out", EntryKind::Link(ByteBuf::from(elsewhere.path().as_os_str().as_bytes())));
         for path in ["/etc/x", "../x", "a/../../x", "none/x", "out/x"] {
             let top = place.path().join(path.replace('/', "-"));
             fs::create_dir(&top).unwrap();
-            let refused = restore_here(&top, &[leads_out.clone(), file(path, 1, Some("x"))]);
+            let refused = restore_entries(&top, &[leads_out.clone(), file(path, 1, Some("x"))]);
             assert_eq!(refused.unwrap_err().kind(), io::ErrorKind::InvalidData, "{path}");
         }
-        assert!(restore_here(place.path(), &[file("x", 1, None)]).is_err(), "no content");
-        let as_directory = [leads_out, other("out", What::Directory), file("out/x", 1, Some("x"))];
-        assert!(restore_here(place.path(), &as_directory).is_err(), "a link is no mount point");
+        assert!(restore_entries(place.path(), &[file("x", 1, None)]).is_err(), "no content");
+        let as_directory = [leads_out, other("out", EntryKind::Directory), file("out/x", 1, Some("x"))];
+        assert!(restore_entries(place.path(), &as_directory).is_err(), "a link is no mount point");
         assert_eq!(fs::read_dir(elsewhere.path()).unwrap().count(), 0);
     }
 }

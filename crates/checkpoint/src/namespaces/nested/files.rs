@@ -9,15 +9,16 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use sys::{Pid, fds, libc, mounts};
+use sys::namespaces::mounts;
+use sys::{Pid, fd, libc};
 
 use super::mount_tree::root;
 use super::mountinfo::below;
-use super::restore::Made;
+use super::restore::CreatedNamespaces;
 use super::scan::{in_memory, os};
-use super::{FileSystem, Namespaces, Shown};
+use super::{FileSystem, MountOrigin, Namespaces};
 use crate::descriptors::namespace::enter_kinds;
-use crate::files::tmpfs::{self, Entry, What};
+use crate::files::tmpfs::{self, Entry, EntryKind};
 use crate::image::MemoryFiles;
 use crate::memory::Layout;
 use crate::obstacles::blocker::Blocker;
@@ -48,7 +49,7 @@ fn parts(found: &Namespaces, system: &FileSystem, pid_of: &dyn Fn(u32) -> Option
         let mut members = found.members.iter().filter(|member| member.mounts == namespace.inode);
         let Some(pid) = members.find_map(|member| pid_of(member.process)) else { continue };
         for mount in &namespace.mounts {
-            if let Shown::Own { device, root } = &mount.shows
+            if let MountOrigin::Own { device, root } = &mount.shows
                 && *device == system.device
             {
                 shown.push((root.as_slice(), pid, mount));
@@ -57,9 +58,9 @@ fn parts(found: &Namespaces, system: &FileSystem, pid_of: &dyn Fn(u32) -> Option
     }
     let mut parts: Vec<Part> = Vec::new();
     let mut seen = HashSet::new();
-    sys::sort::by_key(&mut shown, |(path, ..)| path.len());
+    shown.sort_by_key(|(path, ..)| path.len());
     for (path, pid, mount) in shown {
-        if seen.iter().any(|around: &Vec<u8>| below(path, around).is_some()) {
+        if seen.iter().any(|ancestor: &Vec<u8>| below(path, ancestor).is_some()) {
             continue;
         }
         let copied = enter_kinds(pid, libc::CLONE_NEWNS, || {
@@ -70,9 +71,9 @@ fn parts(found: &Namespaces, system: &FileSystem, pid_of: &dyn Fn(u32) -> Option
                 Err(error) if error.raw_os_error() == Some(libc::EINVAL) => mounts::copy(top.as_fd(), place, true),
                 other => other,
             }?;
-            let status = fds::status(copied.as_fd())?;
+            let status = fd::status(copied.as_fd())?;
             // If another mount covers it, it is invisible and is skipped.
-            Ok((fds::device_numbers(status.device) == system.device).then_some(copied))
+            Ok((fd::device_numbers(status.device) == system.device).then_some(copied))
         })?;
         if let Some(copied) = copied {
             seen.insert(path.to_vec());
@@ -117,11 +118,11 @@ pub(crate) fn dump(
         for part in parts(found, system, pid_of)? {
             let path = part.path.strip_prefix("/").unwrap_or(&part.path);
             let metadata = fs::metadata(part.top())?;
-            let around = path.ancestors().skip(1).filter(|around| !around.as_os_str().is_empty());
-            for around in around.collect::<Vec<_>>().into_iter().rev() {
-                if !entries.iter().any(|entry| Path::new(os(&entry.path)) == around) {
+            let ancestor = path.ancestors().skip(1).filter(|ancestor| !ancestor.as_os_str().is_empty());
+            for ancestor in ancestor.collect::<Vec<_>>().into_iter().rev() {
+                if !entries.iter().any(|entry| Path::new(os(&entry.path)) == ancestor) {
                     // This directory isn't visible through any mount, so it gets default metadata.
-                    let entry = tmpfs::entry(around, &metadata, What::Directory);
+                    let entry = tmpfs::entry(ancestor, &metadata, EntryKind::Directory);
                     entries.push(Entry { mode: 0o755, owner: (0, 0), ..entry });
                 }
             }
@@ -140,14 +141,14 @@ pub(crate) fn dump(
 }
 
 /// Restores the output of [`dump`].
-pub(crate) fn restore(made: &Made, namespaces: &Namespaces, files: &[MemoryFiles]) -> io::Result<()> {
+pub(crate) fn restore(made: &CreatedNamespaces, namespaces: &Namespaces, files: &[MemoryFiles]) -> io::Result<()> {
     for MemoryFiles { device, entries } in files {
         let Some(system) = made.system(*device) else {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "files of a file system that nobody told of"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "the image has files of an unknown file system"));
         };
         let top = PathBuf::from(format!("/proc/self/fd/{}", system.as_raw_fd()));
-        tmpfs::restore::restore_here(&top, entries)?;
-        tmpfs::restore::finish_here(&top, entries)?;
+        tmpfs::restore::restore_entries(&top, entries)?;
+        tmpfs::restore::finish_entries(&top, entries)?;
         let known = namespaces.file_systems.iter().find(|known| known.device == *device);
         if known.is_some_and(|known| known.options.split(|byte| *byte == b',').any(|option| option == b"ro")) {
             mounts::make_read_only(system)?;

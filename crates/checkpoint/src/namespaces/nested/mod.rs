@@ -26,7 +26,7 @@ pub(crate) mod scan;
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
-use sys::mounts::Attributes;
+use sys::namespaces::mounts::Attributes;
 
 /// A job's nested namespaces and their processes. A namespace is identified by its inode on the source; 0 is the job's
 /// own.
@@ -115,7 +115,7 @@ pub struct Mount {
     /// Its mount point, relative to the root of the namespace.
     pub place: ByteBuf,
     /// The tree that is mounted.
-    pub shows: Shown,
+    pub shows: MountOrigin,
     /// Its attributes.
     pub attributes: Attributes,
     /// Its propagation type.
@@ -126,7 +126,7 @@ pub struct Mount {
 
 /// The tree that a [`Mount`] makes visible.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Shown {
+pub enum MountOrigin {
     /// A submount that an enclosing recursive bind already includes; only its attributes differ.
     SameAsAround,
     /// A bind mount of a path in the job's mount namespace.
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn each_sees_the_numbers_of_its_namespace() {
+    fn pids_are_translated_into_the_observers_namespace() {
         let members = vec![member(5, &[(70, 1)]), member(6, &[(70, 2)]), member(9, &[(70, 3), (71, 1)])];
         let namespaces = Namespaces { members, ..Namespaces::default() };
         let seen = [(2, 9), (5, 6), (6, 9), (9, 9), (9, 5), (5, 2)];

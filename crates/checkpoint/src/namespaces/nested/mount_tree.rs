@@ -5,12 +5,12 @@ use std::ffi::CString;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-use sys::mounts::{self, Propagation};
-use sys::{fds, libc};
+use sys::namespaces::mounts::{self, Propagation};
+use sys::{fd, libc};
 
 use super::mountinfo::below;
 use super::scan::os;
-use super::{Mount, Sharing, Shown};
+use super::{Mount, MountOrigin, Sharing};
 use crate::descriptors::namespace::enter_namespace;
 
 /// Changes the mounts of a namespace from a copy of the job's to `wanted`. For each index of `wanted`, `own` holds a
@@ -33,7 +33,7 @@ pub(super) fn build(namespace: BorrowedFd<'_>, wanted: &[Mount], mut own: Vec<Op
             new = new.or(done.map_err(|error| describe(mount, &error))?);
         }
         match new {
-            Some(new) => mounts::become_root(new.as_fd(), old.as_fd()),
+            Some(new) => mounts::pivot_root(new.as_fd(), old.as_fd()),
             None => Ok(()),
         }
     })
@@ -45,7 +45,7 @@ fn describe(mount: &Mount, error: &io::Error) -> io::Error {
 
 /// Clones the job's tree that a mount is a bind of. Returns `None` if no clone is needed.
 fn copy(mount: &Mount, is_root: bool, old: BorrowedFd<'_>) -> io::Result<Option<OwnedFd>> {
-    let Shown::Job { path, with_all_below, .. } = &mount.shows else { return Ok(None) };
+    let MountOrigin::Job { path, with_all_below, .. } = &mount.shows else { return Ok(None) };
     let path = path.strip_prefix(b"/").unwrap_or(path);
     if is_root && path.is_empty() && *with_all_below {
         return Ok(None);
@@ -71,20 +71,20 @@ fn place(
 ) -> io::Result<Option<OwnedFd>> {
     let at = mount.place.strip_prefix(b"/").unwrap_or(&mount.place);
     let (all_below, without, added) = match &mount.shows {
-        Shown::SameAsAround => {
+        MountOrigin::SameAsAround => {
             // The target may not have this mount.
-            if let Ok(there) = fds::open_at(Some(top), os(at), libc::O_PATH | libc::O_NOFOLLOW, 0) {
-                ignore_locked(mounts::set_attributes(there.as_fd(), mount.attributes))?;
+            if let Ok(existing) = fd::open_at(Some(top), os(at), libc::O_PATH | libc::O_NOFOLLOW, 0) {
+                ignore_locked(mounts::set_attributes(existing.as_fd(), mount.attributes))?;
             }
             return Ok(None);
         }
-        Shown::Own { .. } => (false, [].as_slice(), mounts::Attributes::empty()),
-        Shown::Job { with_all_below, without, added, .. } => (*with_all_below, without.as_slice(), *added),
+        MountOrigin::Own { .. } => (false, [].as_slice(), mounts::Attributes::empty()),
+        MountOrigin::Job { with_all_below, without, added, .. } => (*with_all_below, without.as_slice(), *added),
     };
     let mounted = made.as_ref().map_or(old, AsFd::as_fd);
     if let Some(made) = &made {
-        if !is_root && is_ours(mount, before) {
-            make_place(top, at, mount.is_file)?;
+        if !is_root && is_in_new_file_system(mount, before) {
+            create_mount_point(top, at, mount.is_file)?;
         }
         mounts::attach(made.as_fd(), top, if is_root { b"" } else { at })?;
     }
@@ -107,7 +107,7 @@ fn place(
 fn ignore_locked(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if matches!(error.raw_os_error(), Some(libc::EPERM | libc::EINVAL)) => {
-            tracing::debug!(%error, "attributes of a mount stay as they are");
+            tracing::debug!(%error, "the attributes of a mount are locked");
             Ok(())
         }
         other => other,
@@ -133,7 +133,7 @@ fn share(
         (_, Some(other)) => {
             mounts::set_propagation(mount, Propagation::Private, false)?;
             // Only mounts of the same file system can be peers; otherwise the mount gets its own peer group.
-            if mounts::share_as(other, mount).is_err() {
+            if mounts::join_peer_group(other, mount).is_err() {
                 return set(Propagation::Shared);
             }
             if sharing.shared == 0 { mounts::set_propagation(mount, Propagation::Slave, false) } else { Ok(()) }
@@ -147,19 +147,19 @@ fn share(
 }
 
 /// Whether the mount point is in a newly created file system, and may therefore have to be created too.
-fn is_ours(mount: &Mount, before: &[Mount]) -> bool {
-    let around = before.iter().filter(|other| below(&mount.place, &other.place).is_some());
-    let around = around.filter(|other| !matches!(other.shows, Shown::SameAsAround));
+fn is_in_new_file_system(mount: &Mount, before: &[Mount]) -> bool {
+    let enclosing = before.iter().filter(|other| below(&mount.place, &other.place).is_some());
+    let enclosing = enclosing.filter(|other| !matches!(other.shows, MountOrigin::SameAsAround));
     // The last of several mounts on one mount point covers the others.
-    let around = around.enumerate().max_by_key(|(index, other)| (other.place.len(), *index));
-    around.is_some_and(|(_, other)| matches!(other.shows, Shown::Own { .. }))
+    let enclosing = enclosing.enumerate().max_by_key(|(index, other)| (other.place.len(), *index));
+    enclosing.is_some_and(|(_, other)| matches!(other.shows, MountOrigin::Own { .. }))
 }
 
 /// Creates a mount point and its parent directories, if they are missing.
-pub(super) fn make_place(top: BorrowedFd<'_>, path: &[u8], is_file: bool) -> io::Result<()> {
-    let is_there = |path: &[u8]| {
+pub(super) fn create_mount_point(top: BorrowedFd<'_>, path: &[u8], is_file: bool) -> io::Result<()> {
+    let exists = |path: &[u8]| {
         let path = CString::new(path).map_err(io::Error::other)?;
-        match fds::status_at(top, &path, true) {
+        match fd::status_at(top, &path, true) {
             Ok(_) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(error) => Err(error),
@@ -171,14 +171,14 @@ pub(super) fn make_place(top: BorrowedFd<'_>, path: &[u8], is_file: bool) -> io:
     let ends = path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(at, _)| at).chain([path.len()]);
     for end in ends {
         let part = &path[..end];
-        if is_there(part)? {
+        if exists(part)? {
             continue;
         }
         if is_file && end == path.len() {
             let flags = libc::O_CREAT | libc::O_EXCL | libc::O_WRONLY;
-            drop(fds::open_at(Some(top), os(part), flags, 0o644)?);
+            drop(fd::open_at(Some(top), os(part), flags, 0o644)?);
         } else {
-            fds::make_directory_at(top, os(part), 0o755)?;
+            fd::make_directory_at(top, os(part), 0o755)?;
         }
     }
     Ok(())
@@ -186,5 +186,5 @@ pub(super) fn make_place(top: BorrowedFd<'_>, path: &[u8], is_file: bool) -> io:
 
 /// The root directory of the calling thread.
 pub(super) fn root() -> io::Result<OwnedFd> {
-    fds::open_at(None, os(b"/"), libc::O_PATH | libc::O_DIRECTORY, 0)
+    fd::open_at(None, os(b"/"), libc::O_PATH | libc::O_DIRECTORY, 0)
 }

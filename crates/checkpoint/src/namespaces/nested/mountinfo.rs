@@ -7,9 +7,9 @@
 use std::collections::{HashMap, HashSet};
 
 use serde_bytes::ByteBuf;
-use sys::mounts::Attributes;
+use sys::namespaces::mounts::Attributes;
 
-use super::{Mount, Sharing, Shown};
+use super::{Mount, MountOrigin, Sharing};
 use crate::obstacles::mounts::unescape;
 
 /// One line of mountinfo.
@@ -127,7 +127,7 @@ fn in_order(lines: &[Line]) -> Vec<&Line> {
         let mut children: Vec<&Line> =
             lines.iter().rev().filter(|child| child.parent == line.id && child.id != line.id).collect();
         // A mount below a sibling's mount point must have existed before the sibling covered it.
-        sys::sort::by_key(&mut children, |child| child.place.len());
+        children.sort_by_key(|child| child.place.len());
         next.extend(children);
     }
     ordered
@@ -140,7 +140,7 @@ fn path_in_job(job: &[Line], line: &Line) -> Option<Vec<u8>> {
     // Prefer a bind mount to the mount that contains its source: a file in a volume has the volume's path on every
     // node.
     let mut showing: Vec<&Line> = job.iter().filter(shows).collect();
-    sys::sort::by_key(&mut showing, |mount| std::cmp::Reverse(mount.root.len()));
+    showing.sort_by_key(|mount| std::cmp::Reverse(mount.root.len()));
     showing.into_iter().find_map(|mount| {
         let path = path(mount)?;
         mount_at(job, &path).is_some_and(|found| found.id == mount.id).then_some(path)
@@ -148,7 +148,7 @@ fn path_in_job(job: &[Line], line: &Line) -> Option<Vec<u8>> {
 }
 
 /// Translates a path from the mount table `own` to the table `other`.
-pub(crate) fn path_elsewhere(own: &[Line], other: &[Line], path: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn translate_path(own: &[Line], other: &[Line], path: &[u8]) -> Option<Vec<u8>> {
     let mount = mount_at(own, path)?;
     let root = join(&mount.root, below(path, &mount.place)?);
     let shows_the_same = |same: &Line| {
@@ -160,13 +160,13 @@ pub(crate) fn path_elsewhere(own: &[Line], other: &[Line], path: &[u8]) -> Optio
     path_in_job(other, &Line { root, ..mount.clone() })
 }
 
-/// Plans how to build the table `own` from the job's. File systems that the job lacks become [`Shown::Own`].
+/// Plans how to build the table `own` from the job's. File systems that the job lacks become [`MountOrigin::Own`].
 pub(crate) fn plan(job: &[Line], own: &[Line]) -> Vec<Mount> {
     let mut mounts: Vec<Mount> = Vec::new();
     // By mount ID: the job's path that the mount shows, and the index in `mounts` of the recursive bind that includes
     // it.
     let mut shown: HashMap<u32, (Vec<u8>, usize)> = HashMap::new();
-    let mut brought: HashSet<(usize, u32)> = HashSet::new();
+    let mut included: HashSet<(usize, u32)> = HashSet::new();
     for line in in_order(own) {
         let mount = |shows| Mount {
             place: ByteBuf::from(line.place.clone()),
@@ -175,27 +175,27 @@ pub(crate) fn plan(job: &[Line], own: &[Line]) -> Vec<Mount> {
             sharing: line.sharing,
             is_file: false,
         };
-        let around = own.iter().find(|around| around.id == line.parent);
-        let expected = around.and_then(|around| {
-            let (path, by) = shown.get(&around.id)?;
-            Some((join(path, below(&line.place, &around.place)?), *by))
+        let enclosing = own.iter().find(|enclosing| enclosing.id == line.parent);
+        let expected = enclosing.and_then(|enclosing| {
+            let (path, by) = shown.get(&enclosing.id)?;
+            Some((join(path, below(&line.place, &enclosing.place)?), *by))
         });
         if let Some((path, by)) = expected {
             let is_it = |mount: &&Line| {
                 mount.place == path
                     && (mount.device, &mount.root) == (line.device, &line.root)
-                    && !brought.contains(&(by, mount.id))
+                    && !included.contains(&(by, mount.id))
             };
             if let Some(same) = job.iter().find(is_it) {
-                brought.insert((by, same.id));
+                included.insert((by, same.id));
                 let added = match &mounts[by].shows {
-                    Shown::Job { added, .. } => *added,
+                    MountOrigin::Job { added, .. } => *added,
                     _ => Attributes::empty(),
                 };
                 shown.insert(line.id, (path, by));
                 let is_seen = mount_at(own, &line.place).is_some_and(|seen| seen.id == line.id);
                 if same.attributes | added != line.attributes && is_seen {
-                    mounts.push(mount(Shown::SameAsAround));
+                    mounts.push(mount(MountOrigin::SameAsAround));
                 }
                 continue;
             }
@@ -206,14 +206,14 @@ pub(crate) fn plan(job: &[Line], own: &[Line]) -> Vec<Mount> {
             let added = line.attributes - before - times;
             shown.insert(line.id, (path.clone(), mounts.len()));
             let (path, without) = (ByteBuf::from(path), Vec::new());
-            mounts.push(mount(Shown::Job { path, with_all_below: true, without, added }));
+            mounts.push(mount(MountOrigin::Job { path, with_all_below: true, without, added }));
         } else if line.kind != "nsfs" {
-            mounts.push(mount(Shown::Own { device: line.device, root: ByteBuf::from(line.root.clone()) }));
+            mounts.push(mount(MountOrigin::Own { device: line.device, root: ByteBuf::from(line.root.clone()) }));
         }
     }
     for (index, mount) in mounts.iter_mut().enumerate() {
-        if let Shown::Job { path, with_all_below, without, .. } = &mut mount.shows {
-            let (present, missing) = mounted_below(job, path, |id| brought.contains(&(index, id)));
+        if let MountOrigin::Job { path, with_all_below, without, .. } = &mut mount.shows {
+            let (present, missing) = mounted_below(job, path, |id| included.contains(&(index, id)));
             *with_all_below = present || missing.is_empty();
             if present {
                 let place = |gone: &Line| Some(ByteBuf::from(join(&mount.place, below(&gone.place, path)?)));
@@ -224,15 +224,15 @@ pub(crate) fn plan(job: &[Line], own: &[Line]) -> Vec<Mount> {
     mounts
 }
 
-/// Examines the job's submounts below a path. Returns whether any satisfies `is_there`, and the topmost ones that
+/// Examines the job's submounts below a path. Returns whether any satisfies `is_present`, and the topmost ones that
 /// don't.
-fn mounted_below<'a>(job: &'a [Line], path: &[u8], is_there: impl Fn(u32) -> bool) -> (bool, Vec<&'a Line>) {
+fn mounted_below<'a>(job: &'a [Line], path: &[u8], is_present: impl Fn(u32) -> bool) -> (bool, Vec<&'a Line>) {
     let (mut present, mut missing) = (false, Vec::new());
     let mut next: Vec<&Line> = mount_at(job, path).into_iter().collect();
     let top = next.first().map(|line| line.id);
     while let Some(line) = next.pop() {
         if Some(line.id) != top {
-            if !is_there(line.id) {
+            if !is_present(line.id) {
                 missing.push(line);
                 continue;
             }
@@ -267,12 +267,12 @@ mod tests {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let describe = |mount: &Mount| {
             let shows = match &mount.shows {
-                Shown::SameAsAround => "same".to_owned(),
-                Shown::Job { path, with_all_below, without, added } => {
+                MountOrigin::SameAsAround => "same".to_owned(),
+                MountOrigin::Job { path, with_all_below, without, added } => {
                     let without: Vec<String> = without.iter().map(|place| text(place)).collect();
                     format!("job {} {with_all_below} {without:?} {:x}", text(path), added.bits())
                 }
-                Shown::Own { device, root } => format!("own {} {}", device.1, text(root)),
+                MountOrigin::Own { device, root } => format!("own {} {}", device.1, text(root)),
             };
             format!("{}: {shows}", text(&mount.place))
         };
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_of_the_jobs_mounts_is_told_by_its_differences() {
+    fn a_copy_of_the_jobs_mounts_is_described_by_its_differences() {
         assert_eq!(planned(&copied()), ["/: job / true [] 0"]);
         let with_more = copied() + "250 183 0:47 / /mnt rw,relatime - tmpfs tmpfs rw\n";
         assert_eq!(planned(&with_more), ["/: job / true [] 0", "/mnt: own 47 /"]);
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn the_mounts_of_a_sandbox_are_made_of_the_jobs() {
+    fn a_nested_sandbox_is_built_from_binds_of_the_jobs_mounts() {
         let own = "\
 255 222 0:66 /newroot / rw,nosuid,nodev,relatime - tmpfs tmpfs rw,uid=65534
 256 255 254:0 /usr /usr ro,nosuid,nodev,relatime - ext4 /dev/vda rw
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_hidden_in_the_job_is_not_reached() {
+    fn a_covered_mount_of_the_job_is_not_a_bind_source() {
         // The node's /dev/shm, which the job's own covers.
         let own = "10 9 0:24 / / rw,relatime - tmpfs tmpfs rw\n";
         assert_eq!(planned(own), ["/: own 24 /"]);

@@ -5,20 +5,21 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
 use super::mountinfo::{below, join};
-use super::{MountNamespace, Namespaces, Shown};
+use super::{MountNamespace, MountOrigin, Namespaces};
 
 /// The sources of its bind mounts, and its mount points that lie in the job's file systems; each with whether it is a file.
 pub(crate) fn in_job(namespace: &MountNamespace) -> Vec<(PathBuf, bool)> {
-    let made: Vec<_> = namespace.mounts.iter().filter(|mount| mount.shows != Shown::SameAsAround).collect();
+    let made: Vec<_> = namespace.mounts.iter().filter(|mount| mount.shows != MountOrigin::SameAsAround).collect();
     let mut paths = Vec::new();
     for (index, mount) in made.iter().enumerate() {
-        if let Shown::Job { path, .. } = &mount.shows {
+        if let MountOrigin::Job { path, .. } = &mount.shows {
             paths.push((path.to_vec(), mount.is_file));
         }
         // The last of several mounts on one mount point covers the others, and `max_by_key` returns the last.
-        let around = made[..index].iter().filter_map(|around| Some((around, below(&mount.place, &around.place)?)));
-        if let Some((around, rest)) = around.max_by_key(|(around, _)| around.place.len())
-            && let Shown::Job { path, .. } = &around.shows
+        let enclosing =
+            made[..index].iter().filter_map(|enclosing| Some((enclosing, below(&mount.place, &enclosing.place)?)));
+        if let Some((enclosing, rest)) = enclosing.max_by_key(|(enclosing, _)| enclosing.place.len())
+            && let MountOrigin::Job { path, .. } = &enclosing.shows
         {
             paths.push((join(path, rest), mount.is_file));
         }

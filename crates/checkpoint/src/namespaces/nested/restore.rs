@@ -5,21 +5,21 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-use sys::aside::{self, UserMaps};
-use sys::mounts::{self, Propagation};
+use sys::namespaces::helper_process::{self, UserMaps};
+use sys::namespaces::mounts::{self, Propagation};
 use sys::{Pid, libc};
 
 use super::mount_tree::{self, root};
 use super::scan::is_in_memory;
-use super::{FileSystem, Mount, MountNamespace, Namespaces, Shown};
+use super::{FileSystem, Mount, MountNamespace, MountOrigin, Namespaces};
 use crate::descriptors::namespace::enter_namespace;
 
 /// The namespaces and file systems created on the target, by their inodes and devices on the source.
 #[derive(Debug, Default)]
-pub(crate) struct Made {
+pub(crate) struct CreatedNamespaces {
     users: HashMap<u64, OwnedFd>,
     others: HashMap<u64, OwnedFd>,
-    mounts: HashMap<u64, MadeMounts>,
+    mounts: HashMap<u64, CreatedMounts>,
     /// A helper mount namespace that holds one mount of each created file system, without submounts.
     store: Option<OwnedFd>,
     systems: HashMap<(u32, u32), OwnedFd>,
@@ -28,7 +28,7 @@ pub(crate) struct Made {
 }
 
 #[derive(Debug)]
-struct MadeMounts {
+struct CreatedMounts {
     of: MountNamespace,
     file: OwnedFd,
     /// A serial number, which changes when the namespace is recreated.
@@ -48,7 +48,7 @@ fn during(what: String) -> impl FnOnce(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{what}: {error}"))
 }
 
-impl Made {
+impl CreatedNamespaces {
     /// Creates new namespaces, and recreates mount namespaces whose mounts have changed. `processes` opens an existing
     /// PID namespace by its inode.
     pub fn make(
@@ -75,19 +75,20 @@ impl Made {
                     map.and_then(|map| map.split_whitespace().next()?.parse().ok()).unwrap_or(0)
                 }
             };
-            let made = aside::make_user_namespace(parent, (user.owner, group), &maps);
-            self.users.insert(user.inode, made.map_err(during("making a user namespace".into()))?);
+            let made = helper_process::make_user_namespace(parent, (user.owner, group), &maps);
+            self.users.insert(user.inode, made.map_err(during("creating a user namespace".into()))?);
         }
         for other in &wanted.others {
             if !self.others.contains_key(&other.inode) {
-                let made = aside::make_namespace(other.kind, self.users.get(&other.owner).map(AsFd::as_fd), None);
-                self.others.insert(other.inode, made.map_err(during("making a namespace".into()))?);
+                let made =
+                    helper_process::make_namespace(other.kind, self.users.get(&other.owner).map(AsFd::as_fd), None);
+                self.others.insert(other.inode, made.map_err(during("creating a namespace".into()))?);
             }
         }
         for system in &wanted.file_systems {
             if !self.systems.contains_key(&system.device) {
                 let made = self.make_system(system, init, processes);
-                let made = made.map_err(during(format!("making a {} file system", system.kind)))?;
+                let made = made.map_err(during(format!("creating a {} file system", system.kind)))?;
                 self.systems.insert(system.device, made);
             }
         }
@@ -102,25 +103,25 @@ impl Made {
     fn make_mounts(&mut self, namespace: &MountNamespace, init: Pid) -> io::Result<()> {
         let jobs = File::open(format!("/proc/{init}/ns/mnt"))?;
         let owner = self.users.get(&namespace.owner).map(AsFd::as_fd);
-        let file = aside::make_namespace(libc::CLONE_NEWNS, owner, Some(jobs.as_fd()))
-            .map_err(during("making a mount namespace".into()))?;
+        let file = helper_process::make_namespace(libc::CLONE_NEWNS, owner, Some(jobs.as_fd()))
+            .map_err(during("creating a mount namespace".into()))?;
         let own = namespace.mounts.iter().map(|mount| self.copy_of(mount)).collect::<io::Result<_>>()?;
         mount_tree::build(file.as_fd(), &namespace.mounts, own)?;
         self.count += 1;
-        let made = MadeMounts { of: namespace.clone(), file, number: self.count };
+        let made = CreatedMounts { of: namespace.clone(), file, number: self.count };
         self.mounts.insert(namespace.inode, made);
         Ok(())
     }
 
     /// Clones a detached mount from one of the created file systems.
     fn copy_of(&self, mount: &Mount) -> io::Result<Option<OwnedFd>> {
-        let Shown::Own { device, root } = &mount.shows else { return Ok(None) };
+        let MountOrigin::Own { device, root } = &mount.shows else { return Ok(None) };
         let (Some(system), Some(store)) = (self.systems.get(device), &self.store) else {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "a mount of a file system that nobody told of"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "a mount refers to an unknown file system"));
         };
         let path = root.strip_prefix(b"/").unwrap_or(root);
         enter_namespace(store.as_fd(), libc::CLONE_NEWNS, || {
-            mount_tree::make_place(system.as_fd(), path, mount.is_file)?;
+            mount_tree::create_mount_point(system.as_fd(), path, mount.is_file)?;
             mounts::copy(system.as_fd(), path, false)
         })
         .map(Some)
@@ -142,9 +143,9 @@ impl Made {
             "proc" => {
                 let namespace = match system.namespace {
                     0 => File::open(format!("/proc/{init}/ns/pid"))?.into(),
-                    inode => processes(inode).ok_or_else(|| io::Error::other("nobody is in its PID namespace"))?,
+                    inode => processes(inode).ok_or_else(|| io::Error::other("its PID namespace has no process"))?,
                 };
-                aside::run_among(namespace.as_fd(), make)
+                helper_process::run_in_pid_namespace(namespace.as_fd(), make)
             }
             "sysfs" | "mqueue" => {
                 let (name, kind) =
@@ -156,7 +157,7 @@ impl Made {
             _ => make(),
         }?;
         if self.store.is_none() {
-            let store = aside::make_namespace(libc::CLONE_NEWNS, None, None)?;
+            let store = helper_process::make_namespace(libc::CLONE_NEWNS, None, None)?;
             enter_namespace(store.as_fd(), libc::CLONE_NEWNS, || {
                 mounts::set_propagation(root()?.as_fd(), Propagation::Private, true)
             })?;

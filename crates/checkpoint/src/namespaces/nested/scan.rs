@@ -8,19 +8,20 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 
 use serde_bytes::ByteBuf;
-use sys::aside::{self, UserMaps};
-use sys::proc::Place;
-use sys::{Pid, fds, libc, mounts};
+use sys::namespaces::helper_process::{self, UserMaps};
+use sys::namespaces::mounts;
+use sys::proc::Task;
+use sys::{Pid, fd, libc};
 
 use super::mountinfo::{self, Line};
-use super::{FileSystem, Level, Member, Mount, MountNamespace, Namespaces, OtherNamespace, Shown, UserNamespace};
+use super::{FileSystem, Level, Member, Mount, MountNamespace, MountOrigin, Namespaces, OtherNamespace, UserNamespace};
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
 use crate::parallel;
-use crate::sandbox::{INIT, Inside};
+use crate::sandbox::{INIT, SandboxView};
 
 /// File system types that can be recreated, because their contents are virtual or are migrated.
-const CAN_BE_MADE: [&str; 17] = [
+const RECREATABLE: [&str; 17] = [
     "tmpfs",
     "ramfs",
     "proc",
@@ -44,33 +45,33 @@ const IN_MEMORY: [&str; 2] = ["tmpfs", "ramfs"];
 
 /// Scans nested namespaces, and caches their immutable properties between scans.
 #[derive(Debug, Default)]
-pub(crate) struct Look {
+pub(crate) struct Scanner {
     users: HashMap<u64, UserNamespace>,
 }
 
-fn inode(inside: &Inside, process: u32, name: &str) -> Option<u64> {
-    inside.proc.namespace(Place::Process(process), name).ok()
+fn inode(inside: &SandboxView, process: u32, name: &str) -> Option<u64> {
+    inside.proc.namespace(Task::Process(process), name).ok()
 }
 
-fn open(inside: &Inside, process: u32, name: &str) -> io::Result<OwnedFd> {
-    File::open(inside.proc.path(Place::Process(process), &format!("ns/{name}"))).map(OwnedFd::from)
+fn open(inside: &SandboxView, process: u32, name: &str) -> io::Result<OwnedFd> {
+    File::open(inside.proc.path(Task::Process(process), &format!("ns/{name}"))).map(OwnedFd::from)
 }
 
 fn inode_of(file: &OwnedFd) -> io::Result<u64> {
-    fds::status(file.as_fd()).map(|status| status.inode)
+    fd::status(file.as_fd()).map(|status| status.inode)
 }
 
 /// The job's own namespaces.
-struct Jobs {
+struct JobNamespaces {
     mounts: Option<u64>,
     processes: Option<u64>,
     users: Option<u64>,
 }
 
-impl Jobs {
-    fn of(inside: &Inside) -> Jobs {
+impl JobNamespaces {
+    fn of(inside: &SandboxView) -> JobNamespaces {
         let inode = |name| inode(inside, INIT, name);
-        Jobs { mounts: inode("mnt"), processes: inode("pid"), users: inode("user") }
+        JobNamespaces { mounts: inode("mnt"), processes: inode("pid"), users: inode("user") }
     }
 }
 
@@ -79,10 +80,10 @@ fn own(found: Option<u64>, jobs: Option<u64>) -> u64 {
     found.filter(|_| found != jobs).unwrap_or(0)
 }
 
-impl Look {
+impl Scanner {
     /// Describes all current nested namespaces. Processes that exit meanwhile may be missing.
-    pub fn look(&mut self, inside: &Inside) -> io::Result<Namespaces> {
-        let jobs = Jobs::of(inside);
+    pub fn scan(&mut self, inside: &SandboxView) -> io::Result<Namespaces> {
+        let jobs = JobNamespaces::of(inside);
         let mut found = Namespaces::default();
         // For each nested PID namespace, the chain of namespaces from below the job's down to it.
         let mut chains: HashMap<u64, Vec<u64>> = HashMap::new();
@@ -98,7 +99,7 @@ impl Look {
             if (mounts, processes, users) == (0, 0, 0) && children.is_none() {
                 continue;
             }
-            let Ok(status) = inside.proc.status(Place::Process(process)) else { continue };
+            let Ok(status) = inside.proc.status(Task::Process(process)) else { continue };
             if processes != 0 && !chains.contains_key(&processes) {
                 match chain(inside, process, jobs.processes) {
                     Ok(chain) => drop(chains.insert(processes, chain)),
@@ -125,9 +126,9 @@ impl Look {
             let levels = levels(&status.numbers);
             found.members.push(Member { process, levels, children, outer_group, mounts, users });
         }
-        self.look_at_users(inside, &jobs, &mut found)?;
-        look_at_others(inside, &mut found);
-        look_at_mounts(inside, &mut found)?;
+        self.scan_user_namespaces(inside, &jobs, &mut found)?;
+        scan_other_namespaces(inside, &mut found);
+        scan_mount_namespaces(inside, &mut found)?;
         // Drop processes that exited before their namespaces could be read.
         let Namespaces { members, users, mounts, .. } = &mut found;
         members.retain(|member| {
@@ -137,7 +138,12 @@ impl Look {
         Ok(found)
     }
 
-    fn look_at_users(&mut self, inside: &Inside, jobs: &Jobs, found: &mut Namespaces) -> io::Result<()> {
+    fn scan_user_namespaces(
+        &mut self,
+        inside: &SandboxView,
+        jobs: &JobNamespaces,
+        found: &mut Namespaces,
+    ) -> io::Result<()> {
         for processes in by_namespace(found, |member| member.users).into_values() {
             let Some((_, mut namespace)) = open_any(inside, &processes, "user") else { continue };
             let mut chain = Vec::new();
@@ -146,7 +152,7 @@ impl Look {
                 if Some(inode) == jobs.users || found.users.iter().any(|known| known.inode == inode) {
                     break;
                 }
-                let parent = aside::owner(namespace.as_fd(), true)?;
+                let parent = helper_process::owner(namespace.as_fd(), true)?;
                 let parent_inode = parent.as_ref().map(inode_of).transpose()?;
                 chain.push((namespace, inode, own(parent_inode, jobs.users)));
                 match parent {
@@ -158,8 +164,9 @@ impl Look {
                 let known = match self.users.get(&inode) {
                     Some(known) => known.clone(),
                     None => {
-                        let UserMaps { users, groups, denies_setgroups } = aside::user_maps(namespace.as_fd())?;
-                        let owner = aside::owning_user(namespace.as_fd())?;
+                        let UserMaps { users, groups, denies_setgroups } =
+                            helper_process::user_maps(namespace.as_fd())?;
+                        let owner = helper_process::owner_uid(namespace.as_fd())?;
                         let owner = found.user_in(parent, owner).unwrap_or(0);
                         UserNamespace { inode, parent, owner, user_map: users, group_map: groups, denies_setgroups }
                     }
@@ -186,12 +193,12 @@ fn by_namespace(found: &Namespaces, namespace_of: impl Fn(&Member) -> u64) -> BT
 
 /// Opens the namespace through the first of these processes that still exists; a server's children may exit at any
 /// time.
-fn open_any(inside: &Inside, processes: &[u32], name: &str) -> Option<(u32, OwnedFd)> {
+fn open_any(inside: &SandboxView, processes: &[u32], name: &str) -> Option<(u32, OwnedFd)> {
     processes.iter().find_map(|&process| Some((process, open(inside, process, name).ok()?)))
 }
 
 /// The PID namespaces from below the job's to a process's own.
-fn chain(inside: &Inside, process: u32, jobs: Option<u64>) -> io::Result<Vec<u64>> {
+fn chain(inside: &SandboxView, process: u32, jobs: Option<u64>) -> io::Result<Vec<u64>> {
     let mut namespace = open(inside, process, "pid")?;
     let mut chain = Vec::new();
     loop {
@@ -200,7 +207,7 @@ fn chain(inside: &Inside, process: u32, jobs: Option<u64>) -> io::Result<Vec<u64
             break;
         }
         chain.push(inode);
-        match aside::owner(namespace.as_fd(), true)? {
+        match helper_process::owner(namespace.as_fd(), true)? {
             Some(parent) => namespace = parent,
             None => break,
         }
@@ -209,7 +216,7 @@ fn chain(inside: &Inside, process: u32, jobs: Option<u64>) -> io::Result<Vec<u64
     Ok(chain)
 }
 
-fn look_at_others(inside: &Inside, found: &mut Namespaces) {
+fn scan_other_namespaces(inside: &SandboxView, found: &mut Namespaces) {
     for (name, kind) in [("uts", libc::CLONE_NEWUTS), ("ipc", libc::CLONE_NEWIPC), ("net", libc::CLONE_NEWNET)] {
         let jobs = inode(inside, INIT, name);
         for member in &found.members {
@@ -217,7 +224,7 @@ fn look_at_others(inside: &Inside, found: &mut Namespaces) {
             if inode == 0 || found.others.iter().any(|known| known.inode == inode) {
                 continue;
             }
-            let owner = open(inside, member.process, name).and_then(|file| aside::owner(file.as_fd(), false));
+            let owner = open(inside, member.process, name).and_then(|file| helper_process::owner(file.as_fd(), false));
             let owner = owner.ok().flatten().and_then(|owner| inode_of(&owner).ok()).unwrap_or(0);
             let owner = if found.users.iter().any(|user| user.inode == owner) { owner } else { 0 };
             found.others.push(OtherNamespace { inode, kind, owner });
@@ -230,7 +237,7 @@ fn jobs_mounts(init: Pid) -> io::Result<Vec<Line>> {
     Ok(mountinfo::parse(&std::fs::read(format!("/proc/{init}/mountinfo"))?))
 }
 
-fn look_at_mounts(inside: &Inside, found: &mut Namespaces) -> io::Result<()> {
+fn scan_mount_namespaces(inside: &SandboxView, found: &mut Namespaces) -> io::Result<()> {
     let namespaces = by_namespace(found, |member| member.mounts);
     if namespaces.is_empty() {
         return Ok(());
@@ -238,16 +245,16 @@ fn look_at_mounts(inside: &Inside, found: &mut Namespaces) -> io::Result<()> {
     let job = jobs_mounts(inside.init)?;
     for (inode, processes) in namespaces {
         let Some((process, namespace)) = open_any(inside, &processes, "mnt") else { continue };
-        let owner = aside::owner(namespace.as_fd(), false)?.as_ref().map(inode_of).transpose()?.unwrap_or(0);
+        let owner = helper_process::owner(namespace.as_fd(), false)?.as_ref().map(inode_of).transpose()?.unwrap_or(0);
         let owner = if found.users.iter().any(|user| user.inode == owner) { owner } else { 0 };
-        let (text, root) = mounts::table_of(namespace.as_fd())?;
+        let (text, root) = mounts::mountinfo(namespace.as_fd())?;
         let own = mountinfo::parse(&text);
         let mut mounts = mountinfo::plan(&job, &own);
         for mount in &mut mounts {
             mount.is_file = status_in(&root, &mount.place).is_ok_and(|status| status.file_type() != libc::S_IFDIR);
         }
         for mount in &mounts {
-            if let Shown::Own { device, .. } = &mount.shows {
+            if let MountOrigin::Own { device, .. } = &mount.shows {
                 add_file_system(inside, process, *device, &own, &root, found);
             }
         }
@@ -256,14 +263,14 @@ fn look_at_mounts(inside: &Inside, found: &mut Namespaces) -> io::Result<()> {
     Ok(())
 }
 
-fn status_in(root: &OwnedFd, place: &[u8]) -> io::Result<fds::Status> {
+fn status_in(root: &OwnedFd, place: &[u8]) -> io::Result<fd::Status> {
     let place = place.strip_prefix(b"/").unwrap_or(place);
     let place = CString::new(if place.is_empty() { b"." } else { place }).map_err(io::Error::other)?;
-    fds::status_at(root.as_fd(), &place, true)
+    fd::status_at(root.as_fd(), &place, true)
 }
 
 fn add_file_system(
-    inside: &Inside,
+    inside: &SandboxView,
     process: u32,
     device: (u32, u32),
     own: &[Line],
@@ -305,7 +312,7 @@ pub(crate) fn obstacles(found: &Namespaces) -> Vec<Blocker> {
         let process = process.map_or(INIT, |member| member.process);
         for (mount, device) in own_mounts(namespace) {
             let Some(system) = found.file_systems.iter().find(|system| system.device == device) else { continue };
-            if CAN_BE_MADE.contains(&system.kind.as_str()) {
+            if RECREATABLE.contains(&system.kind.as_str()) {
                 continue;
             }
             let place = String::from_utf8_lossy(&mount.place);
@@ -319,7 +326,7 @@ pub(crate) fn obstacles(found: &Namespaces) -> Vec<Blocker> {
 
 fn own_mounts(namespace: &MountNamespace) -> impl Iterator<Item = (&Mount, (u32, u32))> {
     namespace.mounts.iter().filter_map(|mount| match &mount.shows {
-        Shown::Own { device, .. } => Some((mount, *device)),
+        MountOrigin::Own { device, .. } => Some((mount, *device)),
         _ => None,
     })
 }
@@ -354,9 +361,9 @@ impl JobPaths {
         }
         if let std::collections::hash_map::Entry::Vacant(vacant) = self.own.entry(own) {
             let namespace = File::open(format!("/proc/{process}/ns/mnt")).ok()?;
-            vacant.insert(mountinfo::parse(&mounts::table_of(namespace.as_fd()).ok()?.0));
+            vacant.insert(mountinfo::parse(&mounts::mountinfo(namespace.as_fd()).ok()?.0));
         }
-        mountinfo::path_elsewhere(self.own.get(&own)?, self.job.as_ref()?, path)
+        mountinfo::translate_path(self.own.get(&own)?, self.job.as_ref()?, path)
     }
 }
 
@@ -384,7 +391,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn file_systems_that_belong_to_a_machine_are_named() {
+    fn a_private_disk_mount_is_reported() {
         let system = |number, kind: &str| FileSystem {
             device: (0, number),
             kind: kind.into(),
@@ -394,7 +401,7 @@ mod tests {
         };
         let mount = |place: &str, number| Mount {
             place: ByteBuf::from(place),
-            shows: Shown::Own { device: (0, number), root: ByteBuf::from("/") },
+            shows: MountOrigin::Own { device: (0, number), root: ByteBuf::from("/") },
             attributes: mounts::Attributes::empty(),
             sharing: super::super::Sharing::default(),
             is_file: false,

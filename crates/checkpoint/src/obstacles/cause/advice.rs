@@ -55,8 +55,12 @@ impl Cause {
             Cause::AddressMasking => ("address_masking", Restart),
             Cause::ThreadFeatures { .. } => ("thread_features", Restart),
             Cause::Program32Bit => ("program_32_bit", Restart),
-            Cause::DeadlineScheduling => ("deadline_scheduling", remedy("change its scheduling policy with chrt")),
-            Cause::Landlock => ("landlock", remedy("wait until the process exits, or start it without that sandbox")),
+            Cause::DeadlineScheduling => {
+                ("deadline_scheduling", remedy("change the process's scheduling policy with chrt"))
+            }
+            Cause::Landlock => {
+                ("landlock", remedy("wait until the process exits, or restart it with Landlock disabled"))
+            }
             Cause::ThreadDescriptorTable => ("thread_descriptor_table", Restart),
             Cause::SharedWithProcess { .. } => ("shared_with_process", Restart),
             Cause::WorkingDirectoryTooLong => {
@@ -89,9 +93,10 @@ impl Cause {
             Cause::PrivateMount { .. } => {
                 ("private_mount", remedy("mount the file system on both nodes before the job starts"))
             }
-            Cause::PrivateTmpfsTooLarge { .. } => {
-                ("private_tmpfs_too_large", remedy("remove files there, or have the program use a directory on disk"))
-            }
+            Cause::PrivateTmpfsTooLarge { .. } => (
+                "private_tmpfs_too_large",
+                remedy("remove files from those mounts, or have the program use a directory on disk"),
+            ),
 
             Cause::Memory(kind) => match kind {
                 UnsupportedMemory::Device => ("device_memory", Restart),
@@ -115,7 +120,7 @@ impl Cause {
             Cause::ShmDeviceNode => ("shm_device_node", remedy("remove it from the job's /dev/shm")),
             Cause::ShmTooLarge { .. } => ("shm_too_large", remedy("remove some files from the job's /dev/shm")),
             Cause::TmpfsTooLarge { .. } => {
-                ("tmpfs_too_large", remedy("remove some files there, or give the job a volume for them"))
+                ("tmpfs_too_large", remedy("remove some files from that tmpfs, or give the job a volume for them"))
             }
 
             Cause::TmpfsWriteLease => ("tmpfs_write_lease", remedy("have the program release the lease")),
@@ -195,7 +200,9 @@ impl Cause {
             Cause::AddressSpaceFull => ("address_space_full", Restart),
             Cause::TimerId { .. } => ("timer_id", remedy("choose a target with Linux 6.15 or later")),
             Cause::TerminalNumberTaken { .. } => ("terminal_number_taken", Retry),
-            Cause::TmpfsMissing => ("tmpfs_missing", remedy("make the path lead to the same place on both nodes")),
+            Cause::TmpfsMissing => {
+                ("tmpfs_missing", remedy("make the path resolve to the same directory on both nodes"))
+            }
             Cause::SocketPathTaken { .. } => (
                 "socket_path_taken",
                 remedy("stop that program or remove its file on the target, or choose another target"),

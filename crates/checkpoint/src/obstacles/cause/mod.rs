@@ -16,7 +16,7 @@ use std::path::PathBuf;
 #[expect(missing_docs, reason = "the message of each variant documents it and its fields")]
 pub enum Cause {
     // Processes and threads.
-    #[error("its parent is outside the job")]
+    #[error("its parent process is outside the job")]
     ParentOutside,
     #[error("its session or process group is outside the job")]
     SessionOutside,
@@ -26,19 +26,19 @@ pub enum Cause {
     SessionUnreachable { session: u32 },
     #[error("its main thread has exited while other threads run, which requires Linux 6.9 or later to migrate")]
     MainThreadExited,
-    #[error("process {tracer} traces it (a debugger or strace)")]
+    #[error("it is being traced by process {tracer} (a debugger or strace)")]
     Traced { tracer: u32 },
-    #[error("it is in strict seccomp mode")]
+    #[error("it is in strict seccomp mode, which can't be migrated")]
     StrictSeccomp,
-    #[error("it uses linear address masking")]
+    #[error("it uses Linear Address Masking (LAM), which can't be migrated")]
     AddressMasking,
-    #[error("it uses the CPU feature {features}")]
+    #[error("it uses the CPU feature {features}, which can't be migrated")]
     ThreadFeatures { features: String },
-    #[error("it is a 32-bit program")]
+    #[error("it is a 32-bit program; only 64-bit programs can be migrated")]
     Program32Bit,
-    #[error("it uses deadline scheduling")]
+    #[error("it uses deadline scheduling (SCHED_DEADLINE), which can't be migrated")]
     DeadlineScheduling,
-    #[error("Landlock confines it, and the kernel doesn't expose the rules")]
+    #[error("it is confined by Landlock, and the kernel doesn't expose the rules")]
     Landlock,
     #[error("one of its threads has its own descriptor table (unshare with CLONE_FILES)")]
     ThreadDescriptorTable,
@@ -48,7 +48,7 @@ pub enum Cause {
     WorkingDirectoryTooLong,
     #[error("{path} was removed")]
     RootRemoved { path: PathBuf },
-    #[error("it has a controlling terminal that isn't the job's own")]
+    #[error("it has a controlling terminal from outside the job")]
     ForeignControllingTerminal,
     #[error("thread {thread} can't be stopped: it is blocked in the kernel in {function}")]
     ThreadBlocked { thread: u32, function: String },
@@ -58,13 +58,13 @@ pub enum Cause {
     InsideVdso,
 
     // Namespaces and mounts.
-    #[error("it is in a time namespace of its own")]
+    #[error("it is in a nested time namespace, which can't be migrated")]
     TimeNamespace,
-    #[error("one of its threads is in another {kind} namespace than its main thread")]
+    #[error("one of its threads is in a different {kind} namespace from its main thread")]
     ThreadNamespace { kind: &'static str },
-    #[error("it has several threads, and its children start in another PID namespace")]
+    #[error("it is multithreaded and has unshared the PID namespace for its children")]
     ThreadsWithPidNamespace,
-    #[error("it has attached System V shared memory of its own IPC namespace")]
+    #[error("it has System V shared memory attached in a nested IPC namespace")]
     SegmentInOwnNamespace,
     #[error("the job has added the network interface {name}, which can't be migrated")]
     NetworkInterface { name: String, host_pid: i32 },
@@ -76,43 +76,43 @@ pub enum Cause {
     MountLost,
     #[error("the {kind} file system ({device}) is mounted only in the process's own mount namespace")]
     PrivateMount { kind: String, device: String },
-    #[error("its own tmpfs mounts hold {} MB that no process maps; the limit is {} MB", .bytes >> 20, .limit_bytes >> 20)]
+    #[error("its private tmpfs mounts hold {} MB in files that aren't memory-mapped; the limit is {} MB", .bytes >> 20, .limit_bytes >> 20)]
     PrivateTmpfsTooLarge { bytes: u64, limit_bytes: u64 },
 
     // Memory.
     #[error("{}", .0.message())]
     Memory(UnsupportedMemory),
-    #[error("it has {count} mappings, too close to the node's limit of {limit}")]
+    #[error("it has {count} memory mappings, too close to the node's limit of {limit}")]
     TooManyMappings { count: usize, limit: usize },
     #[error("no process has it attached, and an unattached segment of this size can't be migrated")]
     UnattachedSegment { id: i32, host_pid: i32 },
     #[error("a device node in /dev/shm can't be migrated")]
     ShmDeviceNode,
-    #[error("more than {} MB are in files of up to {} MB that no process has mapped", .limit_bytes >> 20, .file_bytes >> 20)]
+    #[error("more than {} MB are in small files (up to {} MB each) that aren't memory-mapped", .limit_bytes >> 20, .file_bytes >> 20)]
     ShmTooLarge { limit_bytes: u64, file_bytes: u64 },
-    #[error("more than {} MB are in files of up to {} MB that no process has mapped", .limit_bytes >> 20, .file_bytes >> 20)]
+    #[error("more than {} MB are in small files (up to {} MB each) that aren't memory-mapped", .limit_bytes >> 20, .file_bytes >> 20)]
     TmpfsTooLarge { limit_bytes: u64, file_bytes: u64 },
 
     // Files.
-    #[error("the file is in memory and has a write lease (F_SETLEASE), which copying it would break")]
+    #[error("the file is on a tmpfs and has a write lease (F_SETLEASE), which copying it would break")]
     TmpfsWriteLease,
     #[error("the program is in the middle of reading the directory {path}")]
     TmpfsDirectoryHalfRead { path: PathBuf },
     #[error("{path} no longer exists under this path")]
     PathGone { path: PathBuf },
-    #[error("its path {path} now leads to another file")]
+    #[error("its path {path} now refers to a different file")]
     PathReplaced { path: PathBuf },
-    #[error("{path} has only another hard link left, and a temporary link can't be created: {error}")]
+    #[error("{path} was unlinked but has another hard link, and a temporary link can't be created: {error}")]
     LinkFailed { path: PathBuf, error: String },
-    #[error("it was unlinked from {directory}, which isn't shared storage, and its remaining name wasn't found")]
+    #[error("it was unlinked from {directory}, which isn't shared storage, and its remaining hard link wasn't found")]
     NameNotFound { directory: PathBuf },
     #[error("{path} was deleted or has grown since the migration began")]
     DeletedDuringCopy { path: PathBuf },
-    #[error("device {path} belongs to the node")]
+    #[error("device {path} belongs to the node and can't be migrated")]
     Device { path: PathBuf },
-    #[error("disk {path} belongs to the node")]
+    #[error("disk {path} belongs to the node and can't be migrated")]
     Disk { path: PathBuf },
-    #[error("FIFO {path} has a lock")]
+    #[error("FIFO {path} has a file lock, which can't be migrated")]
     LockedFifo { path: PathBuf },
     #[error("{name} whose reading end is outside the job")]
     PipeReaderOutside { name: String },
@@ -128,7 +128,7 @@ pub enum Cause {
     DescriptorChanged,
     #[error("pidfd of process {host_pid}, which is outside the job")]
     PidfdOutside { host_pid: i32 },
-    #[error("namespace {name}, which has no process of the job")]
+    #[error("namespace {name}, which no process of the job is in")]
     UnusedNamespace { name: String },
     #[error("inotify instance with {bytes} bytes of unread events")]
     InotifyEventsUnread { bytes: usize },
@@ -141,7 +141,7 @@ pub enum Cause {
     DescriptorInFlight { name: String },
     #[error("pidfd of a single thread that an epoll instance watches")]
     ThreadPidfdWatched,
-    #[error("inotify watch on a file system ({file_system}) that can't find a file by its handle")]
+    #[error("inotify watch on a file system ({file_system}) that doesn't support open_by_handle_at")]
     InotifyWatchUnresolvable { file_system: String },
     #[error("message queue {name} has a notification that starts a thread (mq_notify with SIGEV_THREAD)")]
     QueueThreadNotification { name: String },
@@ -149,13 +149,13 @@ pub enum Cause {
     QueueNotificationPending { name: String },
 
     // Terminals.
-    #[error("terminal {path}, which isn't the job's own")]
+    #[error("terminal {path}, which is outside the job")]
     ForeignTerminal { path: PathBuf },
     #[error("terminal {path}, whose master is open only for reading or only for writing")]
     TerminalMasterOneWay { path: PathBuf },
-    #[error("terminal {number}, which nobody has opened yet")]
+    #[error("terminal {number}, whose slave hasn't been opened yet")]
     TerminalUnopened { number: u32 },
-    #[error("terminal {number}, on which a status change (TIOCPKT) waits to be read")]
+    #[error("terminal {number}, which has an unread status change (TIOCPKT)")]
     TerminalStatusUnread { number: u32 },
     #[error("terminal {number}, whose line discipline isn't N_TTY")]
     TerminalLineDiscipline { number: u32 },
@@ -178,7 +178,7 @@ pub enum Cause {
     UnixSocketInherited,
     #[error("kernel TCP socket, which was created outside the job")]
     KernelTcpSocket,
-    #[error("socket in a network namespace that has no process of the job")]
+    #[error("socket in a network namespace that no process of the job is in")]
     SocketInUnusedNetwork,
     #[error("socket with an eBPF filter, which belongs to the node's kernel")]
     EbpfSocketFilter,
@@ -186,9 +186,9 @@ pub enum Cause {
     NetlinkResponseUnread,
     #[error("UDP socket with a partial datagram (MSG_MORE, UDP_CORK) that can't be read (bpf: {error})")]
     CorkedDatagram { error: String },
-    #[error("packet socket with a ring that the kernel doesn't describe without the module af_packet_diag")]
+    #[error("packet socket with a ring buffer, which can't be inspected without the kernel module af_packet_diag")]
     PacketDiagMissing,
-    #[error("packet socket with a ring for sending, whose position the kernel doesn't expose")]
+    #[error("packet socket with a transmit ring (PACKET_TX_RING), whose position the kernel doesn't expose")]
     PacketTransmitRing,
     #[error("packet socket with a ring that is only partly mapped")]
     PacketRingPartlyMapped,
@@ -200,13 +200,13 @@ pub enum Cause {
     RegistersMissing { component: u32 },
     #[error("the target's kernel lays out the vDSO differently")]
     VdsoLayout,
-    #[error("its address space has no room for the pages that restoring it requires")]
+    #[error("its address space has no free range for the temporary pages that the restore needs")]
     AddressSpaceFull,
-    #[error("the target's kernel ({kernel}) can't make a timer with the number {id}, which the job has")]
+    #[error("the target's kernel ({kernel}) can't recreate the job's POSIX timer with ID {id}")]
     TimerId { id: u32, kernel: String },
     #[error("terminal {number} already exists in the job's /dev/pts on the target")]
     TerminalNumberTaken { number: u32 },
-    #[error("another program's file or socket has the path {path} of the job's unix socket on the target")]
+    #[error("the path {path} of the job's unix socket is taken on the target by another program's file or socket")]
     SocketPathTaken { path: PathBuf },
     #[error("the job has a tmpfs at this path, but not on the target, where the path may lead through a symbolic link")]
     TmpfsMissing,
@@ -295,16 +295,14 @@ impl UnsupportedMemory {
     pub(crate) fn message(self) -> &'static str {
         match self {
             UnsupportedMemory::Device => "device memory belongs to the node",
-            UnsupportedMemory::Userfaultfd => "the program handles its page faults (userfaultfd)",
+            UnsupportedMemory::Userfaultfd => "the program handles its own page faults (userfaultfd)",
             UnsupportedMemory::ShadowStack => "shadow stacks can't be restored",
             UnsupportedMemory::Secret => "secret memory (memfd_secret) can't be read from outside the process",
             UnsupportedMemory::Aio => "asynchronous I/O (io_setup) keeps requests in the kernel that can't be migrated",
             UnsupportedMemory::IoUring => "io_uring keeps requests in the kernel that can't be migrated",
             UnsupportedMemory::Uprobe => "a uprobe is set in the program",
             UnsupportedMemory::KernelObject => "memory of a kernel object that can't be restored",
-            UnsupportedMemory::NameNotFound => {
-                "the mapped file has another name than the mapping's, which wasn't found"
-            }
+            UnsupportedMemory::NameNotFound => "the mapped file was unlinked, and its remaining hard link wasn't found",
             UnsupportedMemory::HugetlbFile => "mappings of hugetlbfs files can't be migrated",
         }
     }

@@ -16,24 +16,24 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
 use serde_bytes::ByteBuf;
-use sys::proc::{Place, Stat, Status, Timer};
-use sys::tape::Region;
-use sys::{fds, libc};
+use sys::inject::Region;
+use sys::proc::{Stat, Status, Task, Timer};
+use sys::{fd, libc};
 
 use crate::descriptors::image::{ContentImage, RemovedImage};
 use crate::descriptors::{self, DELETED};
 use crate::error::{Error, Result};
 use crate::image::{LiveProcess, MemoryFields, ProcessImage, ProcessState, WorkingDirectory};
-use crate::namespaces::unshared::{self, Found};
+use crate::namespaces::unshared::{self, DumpedNamespaces};
 use crate::process::freeze::Frozen;
 use crate::process::state::ldt;
 pub(crate) use crate::process::state::posix_timers::SIGNAL_SET_BYTES;
 use crate::process::state::seccomp::Filters;
-use crate::sandbox::{INIT, Inside};
+use crate::sandbox::{INIT, SandboxView};
 use crate::terminals;
-pub(crate) use query::{Answered, Asked};
+pub(crate) use query::{PendingQuery, QueryResults};
 pub(crate) use reader::Reader;
-use thread::Shown;
+use thread::ThreadInfo;
 
 /// Signals are numbered from 1 to this.
 pub(crate) const SIGNALS: usize = 64;
@@ -66,18 +66,18 @@ pub(crate) fn program(link: &str) -> &str {
 
 /// Tables shared by the images of all processes of a job.
 pub(crate) struct Context<'a> {
-    pub inside: &'a Inside,
+    pub inside: &'a SandboxView,
     pub filters: Filters,
     /// Files and directories that were removed.
     pub removed: &'a mut Vec<RemovedImage>,
     /// The contents of executables that have no path.
     pub programs: Vec<ContentImage>,
     /// Namespaces that the job's programs created.
-    pub namespaces: Found,
+    pub namespaces: DumpedNamespaces,
 }
 
 /// The /proc state of a frozen process. It needs no ptrace, so a background thread reads it.
-pub(crate) struct Facts {
+pub(crate) struct ProcessInfo {
     /// A live thread, through which process-wide state is read. The main thread may have exited.
     living: u32,
     stat: Stat,
@@ -92,35 +92,35 @@ pub(crate) struct Facts {
     coredump_filter: i64,
     personality: i64,
     /// The state of each thread, in TID order.
-    threads: mpsc::Receiver<io::Result<Shown>>,
+    threads: mpsc::Receiver<io::Result<ThreadInfo>>,
 }
 
-impl Facts {
+impl ProcessInfo {
     /// Reads the state through the thread `living`. Items may arrive on `threads` later.
     pub fn read(
-        inside: &Inside,
+        inside: &SandboxView,
         number: u32,
         living: u32,
-        threads: mpsc::Receiver<io::Result<Shown>>,
-    ) -> Result<Facts> {
+        threads: mpsc::Receiver<io::Result<ThreadInfo>>,
+    ) -> Result<ProcessInfo> {
         let failed = |what: &'static str| move |error: std::io::Error| Error::process(number, what, error);
-        let here = Place::Process(living);
-        let link = |file: &'static str| inside.proc.link(here, file).map_err(failed("reading a link of it"));
+        let task = Task::Process(living);
+        let link = |file: &'static str| inside.proc.link(task, file).map_err(failed("reading a link in /proc"));
         let number_in = |file: &'static str, radix: u32| -> Result<i64> {
-            let text = inside.proc.read_text(here, file).map_err(failed("reading a setting of it"))?;
+            let text = inside.proc.read_text(task, file).map_err(failed("reading a setting in /proc"))?;
             i64::from_str_radix(text.trim(), radix)
                 .map_err(|_| Error::Image(format!("process {number}: {file} is {text:?}")))
         };
-        Ok(Facts {
+        Ok(ProcessInfo {
             living,
-            stat: inside.proc.stat(here).map_err(failed("reading its stat"))?,
-            status: inside.proc.status(here).map_err(failed("reading its status"))?,
+            stat: inside.proc.stat(task).map_err(failed("reading its stat"))?,
+            status: inside.proc.status(task).map_err(failed("reading its status"))?,
             timers: inside.proc.timers(living).map_err(failed("reading its timers"))?,
             directory: link("cwd")?,
             program: link("exe")?,
             root: link("root")?,
             limits: inside.proc.limits(living).map_err(failed("reading its limits"))?,
-            auxv: inside.proc.read(here, "auxv").map_err(failed("reading its auxiliary vector"))?,
+            auxv: inside.proc.read(task, "auxv").map_err(failed("reading its auxiliary vector"))?,
             oom_score_adjust: number_in("oom_score_adj", 10)?,
             coredump_filter: number_in("coredump_filter", 16)?,
             personality: number_in("personality", 16)?,
@@ -134,32 +134,32 @@ pub(crate) fn process(
     context: &mut Context<'_>,
     frozen: &mut Frozen,
     region: Region,
-    answered: Answered,
+    answered: QueryResults,
 ) -> Result<ProcessImage> {
     let inside = context.inside;
     let number = frozen.process;
     let failed = |what: &'static str| move |error: std::io::Error| Error::process(number, what, error);
-    let Answered { facts, pending, stopped_by, process: answer, leader } = answered;
-    let Facts { living, stat, status, .. } = facts;
-    let here = Place::Process(living);
+    let QueryResults { facts, pending, stopped_by, process: answer, leader } = answered;
+    let ProcessInfo { living, stat, status, .. } = facts;
+    let task = Task::Process(living);
     let first_thread_ended = living != number && !frozen.threads.contains_key(&number);
     let text = |path: &Path| path.to_string_lossy().into_owned();
 
     let mut threads = thread::threads(inside, frozen, region, leader, &mut context.filters, &facts.threads)?;
     // The main thread comes first.
-    sys::sort::by_key(&mut threads, |thread| (thread.thread != number, thread.thread));
+    threads.sort_by_key(|thread| (thread.thread != number, thread.thread));
 
     let segments = if answer.has_segments { ldt::read(frozen.leader()?, region) } else { Ok(Vec::new()) };
-    let segments = segments.map_err(|error| Error::process(number, "reading its segments", error))?;
+    let segments = segments.map_err(|error| Error::process(number, "reading its LDT", error))?;
     let working_directory =
-        working_directory(context, here, &facts.directory).map_err(failed("opening its directory"))?;
-    let program_is_the_jobs = is_the_jobs(inside, here, &facts.program);
+        working_directory(context, task, &facts.directory).map_err(failed("opening its working directory"))?;
+    let program_is_the_jobs = is_in_job_namespace(inside, task, &facts.program);
     let program_content = if program_is_the_jobs {
         None
     } else {
-        program_content(context, here, &facts.program).map_err(failed("reading its program"))?
+        program_content(context, task, &facts.program).map_err(failed("reading its program"))?
     };
-    let pid = inside.pids.outside(living).map_err(failed("finding it"))?;
+    let pid = inside.pids.outside(living).map_err(failed("translating its PID"))?;
     let live = LiveProcess {
         memory: MemoryFields {
             start_code: stat.start_code,
@@ -201,7 +201,7 @@ pub(crate) fn process(
         working_directory,
         program_content,
         program_is_the_jobs,
-        locks_memory_to_come: locks_memory_to_come(pid, &status, region).map_err(failed("reading its memory"))?,
+        locks_memory_to_come: future_mlock_flags(pid, &status, region).map_err(failed("reading its memory"))?,
         settings: answer.settings,
         protection_keys: answer.protection_keys,
         namespaces: unshared::dump(pid, living, &mut context.namespaces)?,
@@ -209,20 +209,20 @@ pub(crate) fn process(
     let mut image = place(number, &stat, ProcessState::Alive(Box::new(live)));
     if first_thread_ended {
         // `stat` is another thread's, which has neither the process's exit signal nor its name.
-        let own = inside.proc.stat(Place::Process(number)).map_err(failed("reading its stat"))?;
+        let own = inside.proc.stat(Task::Process(number)).map_err(failed("reading its stat"))?;
         (image.exit_signal, image.name) = (own.exit_signal, ByteBuf::from(own.comm));
     }
     Ok(image)
 }
 
 /// Dumps a working directory that was removed or whose path isn't UTF-8.
-fn working_directory(context: &mut Context<'_>, here: Place, path: &Path) -> io::Result<Option<WorkingDirectory>> {
+fn working_directory(context: &mut Context<'_>, task: Task, path: &Path) -> io::Result<Option<WorkingDirectory>> {
     let bytes = path.as_os_str().as_bytes();
     if bytes.ends_with(DELETED) {
-        let cwd = context.inside.proc.path(here, "cwd");
-        let directory = fds::open_at(None, cwd.as_os_str(), libc::O_PATH | libc::O_DIRECTORY, 0)?;
+        let cwd = context.inside.proc.path(task, "cwd");
+        let directory = fd::open_at(None, cwd.as_os_str(), libc::O_PATH | libc::O_DIRECTORY, 0)?;
         // A directory's real name may end in " (deleted)".
-        if fds::status(directory.as_fd())?.links == 0 {
+        if fd::status(directory.as_fd())?.links == 0 {
             return descriptors::add_removed(context.removed, &directory, bytes)
                 .map(WorkingDirectory::Removed)
                 .map(Some);
@@ -233,37 +233,37 @@ fn working_directory(context: &mut Context<'_>, here: Place, path: &Path) -> io:
 
 /// Whether the executable's path is valid in the job's mount namespace but not in the process's own, as after execve(2)
 /// followed by unshare(2).
-pub(crate) fn is_the_jobs(inside: &Inside, here: Place, exe: &Path) -> bool {
-    let mounts = |place: Place| inside.proc.link(place, "ns/mnt").ok();
-    if mounts(here) == mounts(Place::Process(INIT)) {
+pub(crate) fn is_in_job_namespace(inside: &SandboxView, task: Task, exe: &Path) -> bool {
+    let mounts = |place: Task| inside.proc.link(place, "ns/mnt").ok();
+    if mounts(task) == mounts(Task::Process(INIT)) {
         return false;
     }
     let identity = |path: std::path::PathBuf| std::fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
     let path = format!("root{}", exe.to_string_lossy());
-    let own = identity(inside.proc.path(here, "exe"));
+    let own = identity(inside.proc.path(task, "exe"));
     own.is_some()
-        && identity(inside.proc.path(here, &path)) != own
-        && identity(inside.proc.path(Place::Process(INIT), &path)) == own
+        && identity(inside.proc.path(task, &path)) != own
+        && identity(inside.proc.path(Task::Process(INIT), &path)) == own
 }
 
 /// Whether the executable can't be restored by path: it was deleted and not [replaced](program), it is missing from the
 /// process's mount namespace, or its path isn't UTF-8.
-pub(crate) fn is_without_file(inside: &Inside, here: Place, exe: &Path) -> bool {
+pub(crate) fn lacks_path(inside: &SandboxView, task: Task, exe: &Path) -> bool {
     let Some(path) = exe.to_str() else { return true };
-    let there = std::fs::metadata(inside.proc.path(here, &format!("root{}", program(path))));
-    path.ends_with(" (deleted)") && there.is_err()
-        || there.is_err()
-            && inside.proc.link(here, "ns/mnt").ok() != inside.proc.link(Place::Process(INIT), "ns/mnt").ok()
+    let found = std::fs::metadata(inside.proc.path(task, &format!("root{}", program(path))));
+    path.ends_with(" (deleted)") && found.is_err()
+        || found.is_err()
+            && inside.proc.link(task, "ns/mnt").ok() != inside.proc.link(Task::Process(INIT), "ns/mnt").ok()
 }
 
 /// If the target can't open the executable by path, adds its contents to `context.programs` and returns the index.
-fn program_content(context: &mut Context<'_>, here: Place, exe: &Path) -> io::Result<Option<u32>> {
-    if !is_without_file(context.inside, here, exe) {
+fn program_content(context: &mut Context<'_>, task: Task, exe: &Path) -> io::Result<Option<u32>> {
+    if !lacks_path(context.inside, task, exe) {
         return Ok(None);
     }
-    let file = File::open(context.inside.proc.path(here, "exe"))?;
+    let file = File::open(context.inside.proc.path(task, "exe"))?;
     let (metadata, programs) = (file.metadata()?, &mut context.programs);
-    let identity = (fds::device_numbers(metadata.dev()), metadata.ino());
+    let identity = (fd::device_numbers(metadata.dev()), metadata.ino());
     let known = programs.iter().position(|known| (known.device, known.inode) == identity);
     let index = match known {
         Some(known) => known,
@@ -277,11 +277,11 @@ fn program_content(context: &mut Context<'_>, here: Place, exe: &Path) -> io::Re
 
 /// The mlockall(2) flags for future mappings. The kernel doesn't expose them, but they apply to the newly mapped
 /// injection region.
-fn locks_memory_to_come(pid: sys::Pid, status: &Status, region: Region) -> io::Result<i32> {
+fn future_mlock_flags(pid: sys::Pid, status: &Status, region: Region) -> io::Result<i32> {
     if status.locked == 0 {
         return Ok(0);
     }
-    let mappings = sys::vm::detailed_maps(pid)?;
+    let mappings = sys::memory::vm::detailed_maps(pid)?;
     let has = |flag: &[u8; 2]| mappings.iter().any(|own| own.mapping.end == region.end() && own.has(flag));
     Ok(match (has(b"lo"), has(b"lf")) {
         (false, _) => 0,

@@ -2,12 +2,12 @@
 //! injected syscalls.
 
 use serde_bytes::ByteBuf;
+use sys::inject::{self, Address, Region, Results, Slot, SyscallBatch};
 use sys::libc;
 use sys::proc::Timer;
 use sys::ptrace::{Cause, Stopped};
-use sys::tape::{self, Address, Region, Results, Slot, Tape};
 
-use super::{ACTION_BYTES, Facts, SIGNAL_SET_BYTES, SIGNALS, thread};
+use super::{ACTION_BYTES, ProcessInfo, SIGNAL_SET_BYTES, SIGNALS, thread};
 use crate::error::{Error, Result};
 use crate::image::{IntervalTimer, PosixTimer, SignalAction};
 use crate::memory::KEYS;
@@ -16,29 +16,29 @@ use crate::process::state::ldt;
 use crate::process::state::posix_timers;
 
 /// A process's query before its syscalls have run.
-pub(crate) struct Asked {
-    facts: Facts,
+pub(crate) struct PendingQuery {
+    facts: ProcessInfo,
     pending: Vec<ByteBuf>,
     /// The timers whose signals were dequeued, with their expiration counts.
     expired: Vec<(i32, u64)>,
     /// The main thread's saved XSAVE area if the query probes protection keys, because pkey_alloc(2) modifies PKRU.
     xstate: Option<Vec<u8>>,
-    process: Question,
-    leader: thread::Question,
+    process: Query,
+    leader: thread::Query,
 }
 
 /// The results of a process's query.
-pub(crate) struct Answered {
-    pub(super) facts: Facts,
+pub(crate) struct QueryResults {
+    pub(super) facts: ProcessInfo,
     pub(super) pending: Vec<ByteBuf>,
     pub(super) stopped_by: Option<i32>,
-    pub(super) process: Answer,
-    pub(super) leader: (thread::Question, Results),
+    pub(super) process: InjectedState,
+    pub(super) leader: (thread::Query, Results),
 }
 
-impl Asked {
+impl PendingQuery {
     /// Prepares the query, and returns it with the syscalls to inject into the main thread.
-    pub fn new(frozen: &mut Frozen, region: Region, facts: Facts) -> Result<(Asked, Tape)> {
+    pub fn new(frozen: &mut Frozen, region: Region, facts: ProcessInfo) -> Result<(PendingQuery, SyscallBatch)> {
         let number = frozen.process;
         let failed = |what: &'static str| move |error: std::io::Error| Error::process(number, what, error);
         let leader = frozen.leader()?;
@@ -46,20 +46,20 @@ impl Asked {
         let mut pending: Vec<ByteBuf> = pending.into_iter().map(|info| ByteBuf::from(info.to_vec())).collect();
         // An expired one-shot timer needs no special handling: its pending signal is its whole state.
         let periodic = periodic_timers(leader, region, &facts.timers, &pending)
-            .map_err(|error| Error::process(number, "asking for its timers", error))?;
+            .map_err(|error| Error::process(number, "querying its timers", error))?;
         let expired = posix_timers::take_expired(leader, region, &mut pending, |timer| periodic.contains(&timer))
-            .map_err(|error| Error::process(number, "taking the signals of its timers", error))?;
-        let mut tape = Tape::new();
-        let process = Question::ask(&mut tape, &facts.timers);
-        let xstate = (!process.left_keys.is_empty()).then(|| leader.xstate());
+            .map_err(|error| Error::process(number, "dequeuing its timer signals", error))?;
+        let mut batch = SyscallBatch::new();
+        let process = Query::ask(&mut batch, &facts.timers);
+        let xstate = (!process.free_keys.is_empty()).then(|| leader.xstate());
         let xstate = xstate.transpose().map_err(failed("reading its registers"))?;
-        let asked = Asked { facts, pending, expired, xstate, process, leader: thread::Question::ask(&mut tape) };
-        Ok((asked, tape))
+        let asked = PendingQuery { facts, pending, expired, xstate, process, leader: thread::Query::ask(&mut batch) };
+        Ok((asked, batch))
     }
 
     /// Parses the results of the injected syscalls, and reverts their side effects.
-    pub fn answer(self, frozen: &mut Frozen, results: Results) -> Result<Answered> {
-        let Asked { facts, pending, expired, xstate, process, leader } = self;
+    pub fn answer(self, frozen: &mut Frozen, results: Results) -> Result<QueryResults> {
+        let PendingQuery { facts, pending, expired, xstate, process, leader } = self;
         let number = frozen.process;
         let thread = frozen.leader()?;
         if let Some(xstate) = xstate {
@@ -74,11 +74,11 @@ impl Asked {
         for (id, times) in expired {
             process.posix_timers.iter_mut().filter(|timer| timer.id == id).for_each(|timer| timer.expired = times);
         }
-        Ok(Answered { facts, pending, stopped_by, process, leader: (leader, results) })
+        Ok(QueryResults { facts, pending, stopped_by, process, leader: (leader, results) })
     }
 }
 
-impl Answered {
+impl QueryResults {
     /// The timers whose signals were dequeued. They have to be rearmed if the migration is aborted.
     pub fn expired_timers(&self) -> Vec<PosixTimer> {
         self.process.posix_timers.iter().filter(|timer| timer.expired > 0).copied().collect()
@@ -91,26 +91,26 @@ fn periodic_timers(
     region: Region,
     timers: &[Timer],
     pending: &[ByteBuf],
-) -> std::result::Result<Vec<i32>, tape::Error> {
+) -> std::result::Result<Vec<i32>, inject::Error> {
     if timers.is_empty() || pending.is_empty() {
         return Ok(Vec::new());
     }
-    let mut tape = Tape::new();
+    let mut batch = SyscallBatch::new();
     let rooms: Vec<Address> = timers
         .iter()
         .map(|timer| {
-            let room = tape.room(32);
-            tape.syscall(libc::SYS_timer_gettime, &[timer.id.into(), room.into()]);
+            let room = batch.reserve(32);
+            batch.syscall(libc::SYS_timer_gettime, &[timer.id.into(), room.into()]);
             room
         })
         .collect();
-    let results = tape.run(leader, region)?;
+    let results = batch.run(leader, region)?;
     let has_period = |room: Address| results.word(room) != 0 || results.word(room.plus(8)) != 0;
     Ok(timers.iter().zip(rooms).filter(|(_, room)| has_period(*room)).map(|(timer, _)| timer.id).collect())
 }
 
 /// Injected syscalls that read process-wide state.
-struct Question {
+struct Query {
     actions: Vec<Address>,
     interval_timers: [Address; 3],
     posix_timers: Vec<Address>,
@@ -124,10 +124,10 @@ struct Question {
     segments: Slot,
     /// Allocates every free protection key. The kernel doesn't list a process's keys, so they are inferred from the
     /// free ones.
-    left_keys: Vec<Slot>,
+    free_keys: Vec<Slot>,
 }
 
-pub(super) struct Answer {
+pub(super) struct InjectedState {
     pub actions: Vec<SignalAction>,
     pub interval_timers: [IntervalTimer; 3],
     pub posix_timers: Vec<PosixTimer>,
@@ -147,58 +147,58 @@ const PR_GET_MEMORY_MERGE: i32 = 68;
 const PR_GET_MDWE: i32 = 66;
 const MEMBARRIER_CMD_GET_REGISTRATIONS: i32 = 1 << 9;
 
-impl Question {
-    fn ask(tape: &mut Tape, timers: &[Timer]) -> Question {
+impl Query {
+    fn ask(batch: &mut SyscallBatch, timers: &[Timer]) -> Query {
         let actions = (1..=SIGNALS)
             .map(|signal| {
-                let room = tape.room(ACTION_BYTES);
+                let room = batch.reserve(ACTION_BYTES);
                 let set = SIGNAL_SET_BYTES;
-                tape.require(libc::SYS_rt_sigaction, &[signal.into(), 0.into(), room.into(), set.into()]);
+                batch.require(libc::SYS_rt_sigaction, &[signal.into(), 0.into(), room.into(), set.into()]);
                 room
             })
             .collect();
         let interval_timers = [libc::ITIMER_REAL, libc::ITIMER_VIRTUAL, libc::ITIMER_PROF].map(|which| {
-            let room = tape.room(32);
-            tape.require(libc::SYS_getitimer, &[which.into(), room.into()]);
+            let room = batch.reserve(32);
+            batch.require(libc::SYS_getitimer, &[which.into(), room.into()]);
             room
         });
         let posix_timers = timers
             .iter()
             .map(|timer| {
-                let room = tape.room(32);
-                tape.require(libc::SYS_timer_gettime, &[timer.id.into(), room.into()]);
+                let room = batch.reserve(32);
+                batch.require(libc::SYS_timer_gettime, &[timer.id.into(), room.into()]);
                 room
             })
             .collect();
-        let merges = tape.syscall(libc::SYS_prctl, &[PR_GET_MEMORY_MERGE.into()]);
+        let merges = batch.syscall(libc::SYS_prctl, &[PR_GET_MEMORY_MERGE.into()]);
         const PKRU: u32 = 9;
         let keys = if sys::process::xstate_features() >> PKRU & 1 == 0 { 0 } else { KEYS };
-        let left_keys: Vec<Slot> =
-            (0..keys).map(|_| tape.syscall(libc::SYS_pkey_alloc, &[0.into(), 0.into()])).collect();
-        for key in &left_keys {
-            tape.syscall(libc::SYS_pkey_free, &[(*key).into()]);
+        let free_keys: Vec<Slot> =
+            (0..keys).map(|_| batch.syscall(libc::SYS_pkey_alloc, &[0.into(), 0.into()])).collect();
+        for key in &free_keys {
+            batch.syscall(libc::SYS_pkey_free, &[(*key).into()]);
         }
-        let subreaper = tape.room(8);
-        tape.require(libc::SYS_prctl, &[libc::PR_GET_CHILD_SUBREAPER.into(), subreaper.into()]);
-        Question {
+        let subreaper = batch.reserve(8);
+        batch.require(libc::SYS_prctl, &[libc::PR_GET_CHILD_SUBREAPER.into(), subreaper.into()]);
+        Query {
             actions,
             merges,
-            segments: ldt::probe(tape),
-            left_keys,
+            segments: ldt::probe(batch),
+            free_keys,
             interval_timers,
             posix_timers,
-            brk: tape.require(libc::SYS_brk, &[0.into()]),
-            dumpable: tape.require(libc::SYS_prctl, &[libc::PR_GET_DUMPABLE.into()]),
+            brk: batch.require(libc::SYS_brk, &[0.into()]),
+            dumpable: batch.require(libc::SYS_prctl, &[libc::PR_GET_DUMPABLE.into()]),
             subreaper,
-            huge_pages: tape.require(libc::SYS_prctl, &[libc::PR_GET_THP_DISABLE.into()]),
-            deny: tape.syscall(libc::SYS_prctl, &[PR_GET_MDWE.into()]),
+            huge_pages: batch.require(libc::SYS_prctl, &[libc::PR_GET_THP_DISABLE.into()]),
+            deny: batch.syscall(libc::SYS_prctl, &[PR_GET_MDWE.into()]),
             // Fails in a kernel that was built without membarrier(2).
-            barriers: tape
+            barriers: batch
                 .syscall(libc::SYS_membarrier, &[MEMBARRIER_CMD_GET_REGISTRATIONS.into(), 0.into(), 0.into()]),
         }
     }
 
-    fn answer(&self, results: &Results, timers: &[Timer]) -> Answer {
+    fn answer(&self, results: &Results, timers: &[Timer]) -> InjectedState {
         let word = |address: Address, index: usize| results.word(address.plus(index * 8));
         let value = |slot: Slot| results.get(slot).unwrap_or_default();
         let actions = self.actions.iter().map(|&at| SignalAction {
@@ -222,7 +222,7 @@ impl Question {
             left_ns: word(at, 2) * 1_000_000_000 + word(at, 3),
             expired: 0,
         });
-        Answer {
+        InjectedState {
             actions: actions.collect(),
             interval_timers,
             posix_timers: posix_timers.collect(),
@@ -240,11 +240,11 @@ impl Question {
     }
 
     fn protection_keys(&self, results: &Results) -> u16 {
-        if self.left_keys.is_empty() {
+        if self.free_keys.is_empty() {
             return 0;
         }
         let all = (1..=KEYS).fold(0u16, |keys, key| keys | 1 << key);
-        let left = self.left_keys.iter().filter_map(|key| u32::try_from(results.get(*key).ok()?).ok());
+        let left = self.free_keys.iter().filter_map(|key| u32::try_from(results.get(*key).ok()?).ok());
         left.fold(all, |keys, key| keys & !1u16.checked_shl(key).unwrap_or(0))
     }
 }

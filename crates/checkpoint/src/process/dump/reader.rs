@@ -3,14 +3,14 @@
 use std::io;
 use std::sync::mpsc::{self, Receiver};
 
-use sys::proc::Place;
+use sys::proc::Task;
 
-use super::Facts;
-use super::thread::Shown;
+use super::ProcessInfo;
+use super::thread::ThreadInfo;
 use crate::error::Result;
 use crate::namespaces::unshared::ThreadNamespaces;
 use crate::process::freeze::Frozen;
-use crate::sandbox::Inside;
+use crate::sandbox::SandboxView;
 
 /// For a process with more threads than this, thread namespaces are compared only before the freeze, because doing so
 /// doubles the time per thread.
@@ -19,13 +19,13 @@ const THREADS_COMPARED: usize = 256;
 /// For each process: its PID, a live thread, and a channel with the state of all its threads.
 #[derive(Debug)]
 pub(crate) struct Reader {
-    inside: Inside,
-    processes: Vec<(u32, u32, Receiver<io::Result<Shown>>)>,
+    inside: SandboxView,
+    processes: Vec<(u32, u32, Receiver<io::Result<ThreadInfo>>)>,
 }
 
 impl Reader {
     /// Starts reading thread state. It comes first because there may be thousands of threads.
-    pub fn start<'a>(inside: &Inside, frozen: impl Iterator<Item = &'a Frozen>) -> Reader {
+    pub fn start<'a>(inside: &SandboxView, frozen: impl Iterator<Item = &'a Frozen>) -> Reader {
         let (mut processes, mut all) = (Vec::new(), Vec::new());
         for frozen in frozen {
             let (sender, receiver) = mpsc::channel();
@@ -42,7 +42,7 @@ impl Reader {
                     let namespaces = namespaces.as_ref().filter(|_| tid != first);
                     // The receiver is dropped if the dump has failed.
                     if sender
-                        .send(Shown::read(&theirs, Place::Thread(process, number), tid, first, namespaces))
+                        .send(ThreadInfo::read(&theirs, Task::Thread(process, number), tid, first, namespaces))
                         .is_err()
                     {
                         return;
@@ -55,11 +55,11 @@ impl Reader {
 
     /// Starts reading process state, in order. The injection regions must be mapped by now: their flags reveal
     /// `MCL_FUTURE`.
-    pub fn facts(self) -> Receiver<(u32, Result<Facts>)> {
+    pub fn facts(self) -> Receiver<(u32, Result<ProcessInfo>)> {
         let (sender, receiver) = mpsc::channel();
         std::thread::spawn(move || {
             for (process, living, threads) in self.processes {
-                if sender.send((process, Facts::read(&self.inside, process, living, threads))).is_err() {
+                if sender.send((process, ProcessInfo::read(&self.inside, process, living, threads))).is_err() {
                     return;
                 }
             }

@@ -6,22 +6,22 @@ use std::os::unix::ffi::OsStringExt;
 use std::sync::mpsc;
 
 use serde_bytes::ByteBuf;
-use sys::fds::{self, Compare};
-use sys::proc::{Place, Status};
+use sys::fd::{self, Compare};
+use sys::inject::{self, Address, Region, Results, Slot, SyscallBatch};
+use sys::proc::{Status, Task};
 use sys::process::SchedulingAttributes;
 use sys::ptrace::Stopped;
-use sys::tape::{self, Address, Region, Results, Slot, Tape};
 use sys::{Pid, libc};
 
 use crate::error::{Error, Result};
-use crate::image::{Credentials, Rseq, Scheduling, ThreadImage, ThreadPlaces};
+use crate::image::{Credentials, Rseq, Scheduling, ThreadFsContext, ThreadImage};
 use crate::namespaces::unshared::ThreadNamespaces;
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
 use crate::process::freeze::Frozen;
 use crate::process::state::seccomp::Filters;
 use crate::process::state::thread_settings::{self, ThreadSettings};
-use crate::sandbox::Inside;
+use crate::sandbox::SandboxView;
 
 const PR_GET_TID_ADDRESS: i32 = 40;
 /// Bytes that the kernel writes for a thread's name.
@@ -29,27 +29,27 @@ const NAME_BYTES: usize = 16;
 
 /// Dumps all threads of a frozen process. `leader` holds the results of the main thread's query, which has already run.
 pub(super) fn threads(
-    inside: &Inside,
+    inside: &SandboxView,
     frozen: &mut Frozen,
     region: Region,
-    leader: (Question, Results),
+    leader: (Query, Results),
     filters: &mut Filters,
-    shown: &mpsc::Receiver<io::Result<Shown>>,
+    info: &mpsc::Receiver<io::Result<ThreadInfo>>,
 ) -> Result<Vec<ThreadImage>> {
     let process = frozen.process;
     let now_ns = inside.clocks().monotonic_ns;
-    let mut tape = Tape::new();
-    let question = Question::ask(&mut tape);
-    let processors = sys::process::affinity(sys::process::MYSELF).unwrap_or_default();
+    let mut batch = SyscallBatch::new();
+    let query = Query::ask(&mut batch);
+    let cpus = sys::process::affinity(sys::process::CALLER).unwrap_or_default();
     let mut images = Vec::with_capacity(frozen.threads.len());
     let common = leader.0.settings(&leader.1);
-    let mut add = |number: u32, stopped: &mut Stopped, answer: (&Question, &Results)| {
+    let mut add = |number: u32, stopped: &mut Stopped, answer: (&Query, &Results)| {
         let failed = |error| Error::process(process, "reading a thread", error);
-        let shown = shown.recv().map_err(|_| Error::Gone)?.map_err(failed)?;
-        if let Some(cause) = shown.obstacle.clone() {
+        let info = info.recv().map_err(|_| Error::Gone)?.map_err(failed)?;
+        if let Some(cause) = info.obstacle.clone() {
             return Err(Error::Blocked(vec![Blocker::process(process, cause)]));
         }
-        let image = thread(inside, number, stopped, answer, (shown, filters), (now_ns, &processors)).map_err(failed)?;
+        let image = thread(inside, number, stopped, answer, (info, filters), (now_ns, &cpus)).map_err(failed)?;
         let settings = Some(answer.0.settings(answer.1)).filter(|own| *own != common);
         images.push(ThreadImage { settings, ..image });
         Ok(())
@@ -57,48 +57,48 @@ pub(super) fn threads(
     let mut threads = Vec::from_iter(&mut frozen.threads);
     let ((number, first), others) = threads.split_first_mut().ok_or(Error::Gone)?;
     add(**number, first, (&leader.0, &leader.1))?;
-    for some in others.chunks_mut(tape::THREADS_AT_ONCE) {
-        let mut asked: Vec<_> = some.iter_mut().map(|(_, stopped)| (&mut **stopped, tape.clone())).collect();
-        let results = tape::run_together(&mut asked, region);
-        let results = results.map_err(|error| Error::process(process, "asking its threads", error))?;
+    for some in others.chunks_mut(inject::THREADS_AT_ONCE) {
+        let mut asked: Vec<_> = some.iter_mut().map(|(_, stopped)| (&mut **stopped, batch.clone())).collect();
+        let results = inject::run_in_threads(&mut asked, region);
+        let results = results.map_err(|error| Error::process(process, "querying its threads", error))?;
         for ((number, stopped), results) in some.iter_mut().zip(&results) {
-            add(**number, stopped, (&question, results))?;
+            add(**number, stopped, (&query, results))?;
         }
     }
     Ok(images)
 }
 
 /// Injected syscalls that read the state which only the thread itself can access.
-pub(super) struct Question {
+pub(super) struct Query {
     stack: Address,
     tid_address: Address,
     death_signal: Address,
     slack: Slot,
     secure_bits: Slot,
     name: Address,
-    settings: thread_settings::Question,
+    settings: thread_settings::Query,
 }
 
-impl Question {
-    pub fn ask(tape: &mut Tape) -> Question {
-        let stack = tape.room(24);
-        tape.require(libc::SYS_sigaltstack, &[0.into(), stack.into()]);
-        let tid_address = tape.room(8);
-        tape.require(libc::SYS_prctl, &[PR_GET_TID_ADDRESS.into(), tid_address.into()]);
-        let death_signal = tape.room(8);
-        tape.require(libc::SYS_prctl, &[libc::PR_GET_PDEATHSIG.into(), death_signal.into()]);
-        let name = tape.room(NAME_BYTES);
-        tape.require(libc::SYS_prctl, &[libc::PR_GET_NAME.into(), name.into()]);
-        let slack = tape.require(libc::SYS_prctl, &[libc::PR_GET_TIMERSLACK.into()]);
-        let secure_bits = tape.require(libc::SYS_prctl, &[libc::PR_GET_SECUREBITS.into()]);
-        Question {
+impl Query {
+    pub fn ask(batch: &mut SyscallBatch) -> Query {
+        let stack = batch.reserve(24);
+        batch.require(libc::SYS_sigaltstack, &[0.into(), stack.into()]);
+        let tid_address = batch.reserve(8);
+        batch.require(libc::SYS_prctl, &[PR_GET_TID_ADDRESS.into(), tid_address.into()]);
+        let death_signal = batch.reserve(8);
+        batch.require(libc::SYS_prctl, &[libc::PR_GET_PDEATHSIG.into(), death_signal.into()]);
+        let name = batch.reserve(NAME_BYTES);
+        batch.require(libc::SYS_prctl, &[libc::PR_GET_NAME.into(), name.into()]);
+        let slack = batch.require(libc::SYS_prctl, &[libc::PR_GET_TIMERSLACK.into()]);
+        let secure_bits = batch.require(libc::SYS_prctl, &[libc::PR_GET_SECUREBITS.into()]);
+        Query {
             stack,
             tid_address,
             death_signal,
             slack,
             secure_bits,
             name,
-            settings: thread_settings::Question::ask(tape),
+            settings: thread_settings::Query::ask(batch),
         }
     }
 
@@ -108,31 +108,32 @@ impl Question {
 }
 
 /// Thread state that can be read without ptrace.
-pub(crate) struct Shown {
+pub(crate) struct ThreadInfo {
     status: Status,
     attributes: SchedulingAttributes,
     affinity: Vec<u32>,
     io_priority: i32,
     robust_list: (u64, u64),
-    places: Option<ThreadPlaces>,
+    places: Option<ThreadFsContext>,
     obstacle: Option<Cause>,
 }
 
-impl Shown {
+impl ThreadInfo {
     /// Reads the state of the thread with host TID `tid`. `first` is the thread that defines the process's directories
     /// and umask. If `namespaces` is given, it holds the namespaces of `first`, and the thread's are compared with
     /// them.
     pub fn read(
-        inside: &Inside,
-        here: Place,
+        inside: &SandboxView,
+        task: Task,
         tid: Pid,
         first: Pid,
         namespaces: Option<&ThreadNamespaces>,
-    ) -> io::Result<Shown> {
-        let status = inside.proc.status(here)?;
-        let is_apart = tid != first && fds::kcmp(Compare::Directories, (first, 0), (tid, 0))? != Ordering::Equal;
-        Ok(Shown {
-            places: is_apart.then(|| places(inside, here, status.umask)).transpose()?,
+    ) -> io::Result<ThreadInfo> {
+        let status = inside.proc.status(task)?;
+        let has_own_fs_context =
+            tid != first && fd::kcmp(Compare::Directories, (first, 0), (tid, 0))? != Ordering::Equal;
+        Ok(ThreadInfo {
+            places: has_own_fs_context.then(|| places(inside, task, status.umask)).transpose()?,
             obstacle: namespaces.and_then(|namespaces| namespaces.obstacle(tid)),
             status,
             attributes: sys::process::scheduling(tid)?,
@@ -144,17 +145,17 @@ impl Shown {
 }
 
 fn thread(
-    inside: &Inside,
+    inside: &SandboxView,
     number: u32,
     stopped: &mut Stopped,
-    (question, results): (&Question, &Results),
-    (shown, filters): (Shown, &mut Filters),
-    (now_ns, own_processors): (i64, &[u32]),
+    (query, results): (&Query, &Results),
+    (info, filters): (ThreadInfo, &mut Filters),
+    (now_ns, own_cpus): (i64, &[u32]),
 ) -> io::Result<ThreadImage> {
     let low = |word: u64| u32::try_from(word & 0xffff_ffff).unwrap_or_default();
-    let name = results.data(question.name, NAME_BYTES).split(|byte| *byte == 0).next().unwrap_or_default();
-    let Question { stack, .. } = *question;
-    let Shown { status, attributes, affinity, io_priority, robust_list, places, obstacle: _ } = shown;
+    let name = results.data(query.name, NAME_BYTES).split(|byte| *byte == 0).next().unwrap_or_default();
+    let Query { stack, .. } = *query;
+    let ThreadInfo { status, attributes, affinity, io_priority, robust_list, places, obstacle: _ } = info;
     let registers = stopped.registers()?;
     Ok(ThreadImage {
         thread: number,
@@ -171,18 +172,18 @@ fn thread(
             signature: rseq.signature,
         }),
         robust_list,
-        clear_child_tid: results.word(question.tid_address),
-        credentials: Credentials::new(&status, low(results.get(question.secure_bits).unwrap_or_default())),
+        clear_child_tid: results.word(query.tid_address),
+        credentials: Credentials::new(&status, low(results.get(query.secure_bits).unwrap_or_default())),
         scheduling: Scheduling {
             policy: attributes.policy,
             flags: attributes.flags,
             nice: attributes.nice,
             priority: attributes.priority,
             io_priority,
-            affinity: (affinity != own_processors).then_some(affinity),
+            affinity: (affinity != own_cpus).then_some(affinity),
         },
-        parent_death_signal: low(results.word(question.death_signal)).cast_signed(),
-        timer_slack_ns: results.get(question.slack).unwrap_or_default(),
+        parent_death_signal: low(results.word(query.death_signal)).cast_signed(),
+        timer_slack_ns: results.get(query.slack).unwrap_or_default(),
         filters: filters.of(stopped, status.seccomp_filters)?,
         places,
         settings: None,
@@ -192,7 +193,7 @@ fn thread(
 }
 
 /// Reads the directories of a thread that has called `unshare(CLONE_FS)`.
-fn places(inside: &Inside, here: Place, umask: u32) -> io::Result<ThreadPlaces> {
-    let link = |file| inside.proc.link(here, file).map(|path| ByteBuf::from(path.into_os_string().into_vec()));
-    Ok(ThreadPlaces { root: link("root")?, directory: link("cwd")?, umask })
+fn places(inside: &SandboxView, task: Task, umask: u32) -> io::Result<ThreadFsContext> {
+    let link = |file| inside.proc.link(task, file).map(|path| ByteBuf::from(path.into_os_string().into_vec()));
+    Ok(ThreadFsContext { root: link("root")?, directory: link("cwd")?, umask })
 }

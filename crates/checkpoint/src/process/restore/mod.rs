@@ -11,10 +11,10 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
 
 use serde_bytes::ByteBuf;
-use sys::proc::Place;
+use sys::inject::{Address, SyscallBatch};
+use sys::proc::Task;
 use sys::process::XstateComponent;
-use sys::tape::{Address, Tape};
-use sys::{fds, libc};
+use sys::{fd, libc};
 
 use crate::descriptors::namespace::enter_kinds;
 use crate::descriptors::{self, Tapes};
@@ -24,7 +24,7 @@ use crate::image::{
     WorkingDirectory,
 };
 use crate::memory::KEYS;
-use crate::namespaces::nested::restore::Made;
+use crate::namespaces::nested::restore::CreatedNamespaces;
 use crate::obstacles::cause::{Cause, ProcessAttribute};
 use crate::preflight::offer::Clocks;
 use crate::process::dump::SIGNAL_SET_BYTES;
@@ -33,7 +33,7 @@ use crate::process::state::posix_timers;
 use crate::process::state::seccomp;
 use crate::process::state::thread_settings;
 use crate::process::stubs::{Stub, Stubs};
-use crate::sandbox::{INIT, Inside};
+use crate::sandbox::{INIT, SandboxView};
 
 pub(crate) use thread::{set_identity, set_same_users};
 
@@ -45,25 +45,31 @@ const PR_TIMER_CREATE_RESTORE_IDS: i32 = 77;
 pub(crate) const TIMER_IDS_MAX: u32 = 1 << 16;
 
 /// Restores all process state except the part that [`start_clocks`] handles.
-pub(crate) fn processes(stubs: &mut Stubs, tree: &TreeImage, xstate: &[XstateComponent], nested: &Made) -> Result<()> {
+pub(crate) fn processes(
+    stubs: &mut Stubs,
+    tree: &TreeImage,
+    xstate: &[XstateComponent],
+    nested: &CreatedNamespaces,
+) -> Result<()> {
     let settings: Vec<_> = alive(tree).map(|(image, live)| (image.process, settings(live))).collect();
     stubs.run_each(&settings, "setting its signal handlers")?;
     let inherited = Inherited::read(&stubs.inside);
     let inside = stubs.inside.clone();
-    let loader = thread::Loader { inside: &inside, frozen_at: tree.clocks, components: xstate, here: OnceCell::new() };
+    let loader =
+        thread::Loader { inside: &inside, frozen_at: tree.clocks, components: xstate, local_xstate: OnceCell::new() };
     let (mut last, mut timers, mut leaders) = (Vec::new(), Vec::new(), Vec::new());
     for (image, live) in alive(tree) {
-        let limits = make_room(stubs.get(image.process)?, live)
+        let limits = raise_hard_limits(stubs.get(image.process)?, live)
             .map_err(|error| Error::process(image.process, "reading the limits of this node", error))?;
-        let (leader, mut tape) = process(stubs, image, live, tree, nested, &loader)?;
+        let (leader, mut batch) = process(stubs, image, live, tree, nested, &loader)?;
         leaders.extend(leader.map(|leader| (image.process, leader)));
         inherited.replace(&stubs.inside, image.process, live)?;
-        set_after_identity(&mut tape, live);
-        timers.push(create_timers(&mut tape, live, &stubs.inside)?);
-        set_limits(&mut tape, &limits);
-        last.push((image.process, tape));
+        set_after_identity(&mut batch, live);
+        timers.push(create_timers(&mut batch, live, &stubs.inside)?);
+        set_limits(&mut batch, &limits);
+        last.push((image.process, batch));
     }
-    let results = stubs.run_each(&last, "setting its identity, timers and limits")?;
+    let results = stubs.run_each(&last, "setting its credentials, timers and limits")?;
     for (((process, _), timers), results) in last.iter().zip(timers).zip(results) {
         if let Some((id, _)) = timers.iter().find(|(id, place)| results.data(*place, 4) != id.to_ne_bytes()) {
             let cause = Cause::TimerId { id: id.unsigned_abs(), kernel: sys::process::kernel_release() };
@@ -91,44 +97,44 @@ fn process<'a>(
     image: &ProcessImage,
     live: &'a LiveProcess,
     tree: &TreeImage,
-    nested: &Made,
+    nested: &CreatedNamespaces,
     loader: &thread::Loader<'_>,
-) -> Result<(Option<&'a ThreadImage>, Tape)> {
+) -> Result<(Option<&'a ThreadImage>, SyscallBatch)> {
     let filters = tree.filters.as_slice();
     let inside = stubs.inside.clone();
     let stub = stubs.get(image.process)?;
     // Filters installed now are inherited by all threads created later.
     let common = seccomp::common(&live.threads);
     if let Some(first) = live.threads.first() {
-        for tape in seccomp::install(filters, &first.filters[..common])? {
-            stub.run(&tape, "installing its system call filters")?;
+        for batch in seccomp::install(filters, &first.filters[..common])? {
+            stub.run(&batch, "installing its seccomp filters")?;
         }
     }
     let member = tree.layout.namespaces.member(image.process);
     let users = member.map_or(0, |member| member.users);
     let children = member.and_then(|member| member.children);
     // Threads can't be created once this namespace is set, and it can't be set from inside a nested user namespace.
-    let is_alone = live.threads.len() < 2;
-    if let Some(children) = children.filter(|children| is_alone && *children != 0) {
+    let is_single_threaded = live.threads.len() < 2;
+    if let Some(children) = children.filter(|children| is_single_threaded && *children != 0) {
         enter_for_children(stubs, image.process, children)?;
     }
     let stub = stubs.get(image.process)?;
     if users == 0 {
         make_missing_threads(stub, live, &inside)?;
     } else {
-        enter_users(stubs, image.process, live, nested.users(users))?;
+        enter_user_namespace(stubs, image.process, live, nested.users(users))?;
         make_threads_one_by_one(stubs, image.process, live)?;
     }
-    if let Some(children) = children.filter(|children| !is_alone || *children == 0) {
+    if let Some(children) = children.filter(|children| !is_single_threaded || *children == 0) {
         enter_for_children(stubs, image.process, children)?;
     }
     let stub = stubs.get(image.process)?;
     for thread in &live.threads {
-        for tape in seccomp::install(filters, &thread.filters[common..])? {
-            stub.run_on(thread.thread, &tape, "installing a thread's system call filters")?;
+        for batch in seccomp::install(filters, &thread.filters[common..])? {
+            stub.run_on(thread.thread, &batch, "installing a thread's seccomp filters")?;
         }
         if let Some(places) = &thread.places {
-            thread::set_places(stub, thread.thread, places, live.root_directory.as_bytes())?;
+            thread::set_fs_context(stub, thread.thread, places, live.root_directory.as_bytes())?;
         }
     }
     thread::set_up(stub, live, &thread::Identity { users, namespaces: &tree.layout.namespaces }, loader)
@@ -141,8 +147,8 @@ struct Inherited {
 }
 
 impl Inherited {
-    fn read(inside: &Inside) -> Inherited {
-        let read = |file| inside.proc.read_text(Place::Process(INIT), file).unwrap_or_default();
+    fn read(inside: &SandboxView) -> Inherited {
+        let read = |file| inside.proc.read_text(Task::Process(INIT), file).unwrap_or_default();
         Inherited {
             oom_score_adjust: read("oom_score_adj").trim().parse().ok(),
             coredump_filter: u32::from_str_radix(read("coredump_filter").trim(), 16).ok(),
@@ -150,9 +156,9 @@ impl Inherited {
     }
 
     /// Writes the settings in which a process differs from init.
-    fn replace(&self, inside: &Inside, process: u32, live: &LiveProcess) -> Result<()> {
+    fn replace(&self, inside: &SandboxView, process: u32, live: &LiveProcess) -> Result<()> {
         let write = |file: &str, content: String| {
-            let written = inside.proc.write(Place::Process(process), file, content.as_bytes());
+            let written = inside.proc.write(Task::Process(process), file, content.as_bytes());
             written.map_err(|error| Error::process(process, format!("setting its {file}"), error))
         };
         if self.oom_score_adjust != Some(live.oom_score_adjust) {
@@ -167,15 +173,15 @@ impl Inherited {
 
 /// Raises the stub's hard limits to the image's while it is still privileged; some defaults depend on a node's memory.
 /// Returns the limits that the process can have on this node.
-fn make_room(stub: &Stub, live: &LiveProcess) -> io::Result<Vec<(u64, u64)>> {
+fn raise_hard_limits(stub: &Stub, live: &LiveProcess) -> io::Result<Vec<(u64, u64)>> {
     let mut limits = live.limits.clone();
     for (resource, (soft, hard)) in (0u32..).zip(&mut limits) {
-        let (now, most) = sys::process::limit(stub.pid, resource)?;
-        if *hard > most
+        let (now, node_limit) = sys::process::limit(stub.pid, resource)?;
+        if *hard > node_limit
             && let Err(error) = sys::process::set_limit(stub.pid, resource, now, *hard)
         {
-            tracing::warn!(process = stub.process, resource, wanted = *hard, most, %error, "a limit is lower on this node");
-            (*soft, *hard) = ((*soft).min(most), most);
+            tracing::warn!(process = stub.process, resource, wanted = *hard, node_limit, %error, "a resource limit is lower on this node");
+            (*soft, *hard) = ((*soft).min(node_limit), node_limit);
         }
     }
     Ok(limits)
@@ -183,10 +189,10 @@ fn make_room(stub: &Stub, live: &LiveProcess) -> io::Result<Vec<(u64, u64)>> {
 
 /// Appends the syscalls that set resource limits. They come last, because low limits could make other steps fail. The
 /// process sets them itself: after its UID or GID has changed, another process would need CAP_SYS_RESOURCE.
-fn set_limits(tape: &mut Tape, limits: &[(u64, u64)]) {
+fn set_limits(batch: &mut SyscallBatch, limits: &[(u64, u64)]) {
     for (resource, &(soft, hard)) in (0u32..).zip(limits) {
-        let limit = tape.data(&[soft.to_ne_bytes(), hard.to_ne_bytes()].concat());
-        tape.require(libc::SYS_prlimit64, &[0.into(), resource.into(), limit.into(), 0.into()]);
+        let limit = batch.data(&[soft.to_ne_bytes(), hard.to_ne_bytes()].concat());
+        batch.require(libc::SYS_prlimit64, &[0.into(), resource.into(), limit.into(), 0.into()]);
     }
 }
 
@@ -202,10 +208,10 @@ pub(crate) fn programs_and_directories(stubs: &mut Stubs, image: &TreeImage, rem
     for (process, live) in alive(image) {
         let mut import = |from: &[OwnedFd], index: u32| {
             let missing =
-                || Error::Image(format!("process {} has a program or directory that isn't in it", process.process));
+                || Error::Image(format!("process {} refers to a missing executable or directory", process.process));
             let descriptor = from.get(index as usize).ok_or_else(missing)?;
             Tapes::import(stubs, process.process, descriptor.as_fd())
-                .map_err(|error| Error::process(process.process, "handing it its program or directory", error))
+                .map_err(|error| Error::process(process.process, "passing it its executable or directory", error))
         };
         let program = live.program_content.map(|index| import(&programs, index)).transpose()?;
         let directory = match &live.working_directory {
@@ -214,63 +220,63 @@ pub(crate) fn programs_and_directories(stubs: &mut Stubs, image: &TreeImage, rem
         };
         let program = match program {
             None if live.program_is_the_jobs => {
-                let open = || fds::open_at(None, live.program.as_ref(), libc::O_RDONLY, 0);
+                let open = || fd::open_at(None, live.program.as_ref(), libc::O_RDONLY, 0);
                 let opened = enter_kinds(stubs.inside.init, libc::CLONE_NEWNS, open)
                     .and_then(|program| Tapes::import(stubs, process.process, program.as_fd()));
                 Some(opened.map_err(|error| Error::process(process.process, "opening its program", error))?)
             }
             other => other,
         };
-        openings.push((process.process, if program.is_none() { open_program(live) } else { Tape::new() }));
+        openings.push((process.process, if program.is_none() { open_program(live) } else { SyscallBatch::new() }));
         places.push((program, directory));
     }
     let opened = stubs.run_each(&openings, "opening its program")?;
-    let mut tapes = Vec::new();
+    let mut batches = Vec::new();
     for (((process, live), (imported, directory)), opened) in alive(image).zip(places).zip(opened) {
         let program = imported.or_else(|| RawFd::try_from(*opened.values().first()?).ok()).ok_or(Error::Gone)?;
-        tapes.push((process.process, set_program(live, program, directory)));
+        batches.push((process.process, set_program(live, program, directory)));
     }
-    stubs.run_each(&tapes, "setting its program and directories").map(drop)
+    stubs.run_each(&batches, "setting its program and directories").map(drop)
 }
 
-fn open_program(live: &LiveProcess) -> Tape {
-    let mut tape = Tape::new();
-    let path = tape.string(live.program.as_bytes());
+fn open_program(live: &LiveProcess) -> SyscallBatch {
+    let mut batch = SyscallBatch::new();
+    let path = batch.string(live.program.as_bytes());
     let flags = libc::O_RDONLY | libc::O_CLOEXEC;
-    tape.require(libc::SYS_openat, &[libc::AT_FDCWD.into(), path.into(), flags.into()]);
-    tape
+    batch.require(libc::SYS_openat, &[libc::AT_FDCWD.into(), path.into(), flags.into()]);
+    batch
 }
 
 /// The syscalls that set a process's executable and directories, and then close the given descriptors.
-fn set_program(live: &LiveProcess, program: RawFd, directory: Option<RawFd>) -> Tape {
-    let mut tape = Tape::new();
-    let auxv = tape.data(&live.memory.auxv);
+fn set_program(live: &LiveProcess, program: RawFd, directory: Option<RawFd>) -> SyscallBatch {
+    let mut batch = SyscallBatch::new();
+    let auxv = batch.data(&live.memory.auxv);
     let map = mm_map(&live.memory, u32::try_from(program).unwrap_or(u32::MAX));
-    let place = tape.data(&map);
+    let place = batch.data(&map);
     const AUXV_AT: usize = 11 * 8;
-    tape.link(place.plus(AUXV_AT), auxv);
+    batch.link(place.plus(AUXV_AT), auxv);
     let arguments = [libc::PR_SET_MM.into(), PR_SET_MM_MAP.into(), place.into(), map.len().into(), 0.into()];
-    tape.require(libc::SYS_prctl, &arguments);
-    tape.require(libc::SYS_close, &[program.into()]);
+    batch.require(libc::SYS_prctl, &arguments);
+    batch.require(libc::SYS_close, &[program.into()]);
     if live.root_directory != "/" {
-        let root = tape.string(live.root_directory.as_bytes());
-        tape.require(libc::SYS_chroot, &[root.into()]);
+        let root = batch.string(live.root_directory.as_bytes());
+        batch.require(libc::SYS_chroot, &[root.into()]);
     }
     match directory {
         Some(directory) => {
-            tape.require(libc::SYS_fchdir, &[directory.into()]);
-            tape.require(libc::SYS_close, &[directory.into()]);
+            batch.require(libc::SYS_fchdir, &[directory.into()]);
+            batch.require(libc::SYS_close, &[directory.into()]);
         }
         None => {
             let path = match &live.working_directory {
                 Some(WorkingDirectory::Path(path)) => path.as_slice(),
                 _ => live.directory.as_bytes(),
             };
-            let path = tape.string(inside_root(path, live.root_directory.as_bytes()));
-            tape.require(libc::SYS_chdir, &[path.into()]);
+            let path = batch.string(inside_root(path, live.root_directory.as_bytes()));
+            batch.require(libc::SYS_chdir, &[path.into()]);
         }
     }
-    tape
+    batch
 }
 
 /// Converts a path to the form seen by a process with this root directory.
@@ -319,39 +325,39 @@ fn mm_map(memory: &MemoryFields, program: u32) -> Vec<u8> {
 }
 
 /// The syscalls that restore signal handlers and other process-wide settings.
-fn settings(live: &LiveProcess) -> Tape {
-    let mut tape = Tape::new();
-    tape.require(libc::SYS_umask, &[live.umask.into()]);
+fn settings(live: &LiveProcess) -> SyscallBatch {
+    let mut batch = SyscallBatch::new();
+    batch.require(libc::SYS_umask, &[live.umask.into()]);
     for (signal, action) in (1i32..).zip(&live.actions) {
         if signal == libc::SIGKILL || signal == libc::SIGSTOP {
             continue;
         }
         let SignalAction { handler, flags, restorer, mask } = action;
         let bytes: Vec<u8> = [handler, flags, restorer, mask].into_iter().flat_map(|word| word.to_ne_bytes()).collect();
-        let place = tape.data(&bytes);
+        let place = batch.data(&bytes);
         let set = SIGNAL_SET_BYTES;
-        tape.require(libc::SYS_rt_sigaction, &[signal.into(), place.into(), 0.into(), set.into()]);
+        batch.require(libc::SYS_rt_sigaction, &[signal.into(), place.into(), 0.into(), set.into()]);
     }
-    let prctl = |tape: &mut Tape, what: i32, value: u64| {
-        tape.require(libc::SYS_prctl, &[what.into(), value.into(), 0.into(), 0.into(), 0.into()]);
+    let prctl = |batch: &mut SyscallBatch, what: i32, value: u64| {
+        batch.require(libc::SYS_prctl, &[what.into(), value.into(), 0.into(), 0.into(), 0.into()]);
     };
-    prctl(&mut tape, libc::PR_SET_CHILD_SUBREAPER, live.subreaper.into());
-    prctl(&mut tape, libc::PR_SET_THP_DISABLE, live.huge_pages_disabled.into());
-    thread_settings::change(&mut tape, live.personality, &live.settings);
-    ldt::write(&mut tape, &live.segments);
+    prctl(&mut batch, libc::PR_SET_CHILD_SUBREAPER, live.subreaper.into());
+    prctl(&mut batch, libc::PR_SET_THP_DISABLE, live.huge_pages_disabled.into());
+    thread_settings::change(&mut batch, live.personality, &live.settings);
+    ldt::write(&mut batch, &live.segments);
     if live.protection_keys != 0 {
         for _ in 0..KEYS {
-            tape.syscall(libc::SYS_pkey_alloc, &[0.into(), 0.into()]);
+            batch.syscall(libc::SYS_pkey_alloc, &[0.into(), 0.into()]);
         }
         for key in (1..=KEYS).filter(|key| live.protection_keys >> key & 1 == 0) {
-            tape.syscall(libc::SYS_pkey_free, &[u64::from(key).into()]);
+            batch.syscall(libc::SYS_pkey_free, &[u64::from(key).into()]);
         }
     }
     // Register while single-threaded: with more threads the kernel waits for an RCU grace period.
     for command in (0..64).map(|bit| 1u64 << bit).filter(|command| live.memory_barriers & command != 0) {
-        tape.require(libc::SYS_membarrier, &[command.into(), 0.into(), 0.into()]);
+        batch.require(libc::SYS_membarrier, &[command.into(), 0.into(), 0.into()]);
     }
-    tape
+    batch
 }
 
 /// For each thread except the main thread, its TIDs in the job's and in nested PID namespaces.
@@ -361,7 +367,7 @@ fn thread_numbers(process: u32, live: &LiveProcess) -> Vec<Vec<u32>> {
 }
 
 /// Creates the threads that weren't pre-created.
-fn make_missing_threads(stub: &mut Stub, live: &LiveProcess, inside: &Inside) -> Result<()> {
+fn make_missing_threads(stub: &mut Stub, live: &LiveProcess, inside: &SandboxView) -> Result<()> {
     let mut numbers = thread_numbers(stub.process, live);
     numbers.retain(|numbers| numbers.first().is_some_and(|number| !stub.threads.contains_key(number)));
     stub.make_threads(&numbers, &inside.pids)
@@ -372,20 +378,25 @@ fn join_late(stubs: &mut Stubs, process: u32, namespace: BorrowedFd<'_>, kind: i
     let pid = stubs.get(process)?.pid;
     let number =
         descriptors::hand_over(process, pid, namespace, stubs).map_err(|error| Error::process(process, what, error))?;
-    let mut tape = Tape::new();
-    tape.require(libc::SYS_setns, &[number.into(), kind.into()]);
-    tape.require(libc::SYS_close, &[number.into()]);
-    stubs.get(process)?.run(&tape, what).map(drop)
+    let mut batch = SyscallBatch::new();
+    batch.require(libc::SYS_setns, &[number.into(), kind.into()]);
+    batch.require(libc::SYS_close, &[number.into()]);
+    stubs.get(process)?.run(&batch, what).map(drop)
 }
 
 /// Moves a single-threaded stub into its user namespace. Its IDs are set first, because they may be unmapped in that
 /// namespace.
-fn enter_users(stubs: &mut Stubs, process: u32, live: &LiveProcess, users: Option<BorrowedFd<'_>>) -> Result<()> {
+fn enter_user_namespace(
+    stubs: &mut Stubs,
+    process: u32,
+    live: &LiveProcess,
+    users: Option<BorrowedFd<'_>>,
+) -> Result<()> {
     let users = users.ok_or_else(|| Error::Image(format!("process {process} is in a user namespace without a map")))?;
     if let Some(first) = live.threads.first() {
-        let mut tape = Tape::new();
-        thread::set_users(&mut tape, &first.credentials);
-        stubs.get(process)?.run(&tape, "setting its users")?;
+        let mut batch = SyscallBatch::new();
+        thread::set_users(&mut batch, &first.credentials);
+        stubs.get(process)?.run(&batch, "setting its user and group IDs")?;
     }
     join_late(stubs, process, users, libc::CLONE_NEWUSER, "joining its user namespace")
 }
@@ -393,9 +404,9 @@ fn enter_users(stubs: &mut Stubs, process: u32, live: &LiveProcess, users: Optio
 /// Sets the PID namespace for a process's future children; 0 creates a new one.
 fn enter_for_children(stubs: &mut Stubs, process: u32, namespace: u64) -> Result<()> {
     if namespace == 0 {
-        let mut tape = Tape::new();
-        tape.require(libc::SYS_unshare, &[libc::CLONE_NEWPID.into()]);
-        stubs.get(process)?.run(&tape, "making a PID namespace for its children")?;
+        let mut batch = SyscallBatch::new();
+        batch.require(libc::SYS_unshare, &[libc::CLONE_NEWPID.into()]);
+        stubs.get(process)?.run(&batch, "creating a PID namespace for its children")?;
         return Ok(());
     }
     let failed = |error| Error::process(process, "finding the PID namespace of its children", error);
@@ -406,19 +417,20 @@ fn enter_for_children(stubs: &mut Stubs, process: u32, namespace: u64) -> Result
 /// Creates the threads of a process in a nested user namespace. It may not use `set_tid`, so TIDs are chosen through
 /// `ns_last_pid`.
 fn make_threads_one_by_one(stubs: &mut Stubs, process: u32, live: &LiveProcess) -> Result<()> {
-    let failed = |error| Error::process(process, "choosing the number of a thread", error);
+    let failed = |error| Error::process(process, "choosing a thread ID", error);
     let pids = stubs.inside.pids.clone();
-    let mut spaces = vec![stubs.pid_namespace(0).map_err(failed)?];
+    let mut namespaces = vec![stubs.pid_namespace(0).map_err(failed)?];
     for level in stubs.get(process)?.levels.clone() {
-        spaces.push(stubs.pid_namespace(level.namespace).map_err(failed)?);
+        namespaces.push(stubs.pid_namespace(level.namespace).map_err(failed)?);
     }
     let numbers = thread_numbers(process, live);
     let follows = |one: &Vec<u32>, next: &Vec<u32>| one.iter().zip(next).all(|(one, next)| one + 1 == *next);
     for group in numbers.chunk_by(follows) {
         let Some(first) = group.first() else { continue };
         // Innermost first: the helper that writes `ns_last_pid` consumes a PID in each outer namespace.
-        for (space, number) in spaces.iter().zip(first).rev() {
-            sys::aside::set_last_pid(space.as_fd(), number.saturating_sub(1)).map_err(failed)?;
+        for (namespace, number) in namespaces.iter().zip(first).rev() {
+            sys::namespaces::helper_process::set_last_pid(namespace.as_fd(), number.saturating_sub(1))
+                .map_err(failed)?;
         }
         stubs.get(process)?.make_threads(&vec![Vec::new(); group.len()], &pids)?;
     }
@@ -430,18 +442,18 @@ fn make_threads_one_by_one(stubs: &mut Stubs, process: u32, live: &LiveProcess) 
 }
 
 /// Appends the syscalls for state that a credential change resets.
-fn set_after_identity(tape: &mut Tape, live: &LiveProcess) {
+fn set_after_identity(batch: &mut SyscallBatch, live: &LiveProcess) {
     // Only the kernel can set 2 (SUID_DUMP_ROOT); 0 is the closest value.
     let dumpable = u32::from(live.dumpable == 1);
-    tape.require(libc::SYS_prctl, &[libc::PR_SET_DUMPABLE.into(), dumpable.into(), 0.into(), 0.into(), 0.into()]);
+    batch.require(libc::SYS_prctl, &[libc::PR_SET_DUMPABLE.into(), dumpable.into(), 0.into(), 0.into(), 0.into()]);
     if live.memory_deny_write_execute != 0 {
         let value = live.memory_deny_write_execute;
-        tape.require(libc::SYS_prctl, &[PR_SET_MDWE.into(), value.into(), 0.into(), 0.into(), 0.into()]);
+        batch.require(libc::SYS_prctl, &[PR_SET_MDWE.into(), value.into(), 0.into(), 0.into(), 0.into()]);
     }
 }
 
 /// Checks that the kernel can create timers with all IDs below `timer_ids`.
-fn check_timer_ids(inside: &Inside, timer_ids: u32) -> Result<()> {
+fn check_timer_ids(inside: &SandboxView, timer_ids: u32) -> Result<()> {
     if inside.chooses_timer_ids || timer_ids <= TIMER_IDS_MAX {
         return Ok(());
     }
@@ -453,19 +465,19 @@ fn check_timer_ids(inside: &Inside, timer_ids: u32) -> Result<()> {
 
 /// Appends the syscalls that create POSIX timers. Returns each wanted ID with the address at which the kernel stores
 /// the actual one.
-fn create_timers(tape: &mut Tape, live: &LiveProcess, inside: &Inside) -> Result<Vec<(i32, Address)>> {
+fn create_timers(batch: &mut SyscallBatch, live: &LiveProcess, inside: &SandboxView) -> Result<Vec<(i32, Address)>> {
     // The kernel allocates IDs after the last one, so the highest has to come last.
     let mut timers: Vec<&PosixTimer> = live.posix_timers.iter().collect();
-    sys::sort::by_key(&mut timers, |timer| timer.id);
+    timers.sort_by_key(|timer| timer.id);
     let Some(last) = timers.last() else { return Ok(Vec::new()) };
     check_timer_ids(inside, last.id.unsigned_abs().saturating_add(1))?;
-    let restoring = |tape: &mut Tape, on: u64| {
+    let restoring = |batch: &mut SyscallBatch, on: u64| {
         if inside.chooses_timer_ids {
             let arguments = [PR_TIMER_CREATE_RESTORE_IDS.into(), on.into(), 0.into(), 0.into(), 0.into()];
-            tape.require(libc::SYS_prctl, &arguments);
+            batch.require(libc::SYS_prctl, &arguments);
         }
     };
-    restoring(tape, 1);
+    restoring(batch, 1);
     let mut created = Vec::new();
     let mut next = 0;
     for timer in timers {
@@ -473,7 +485,7 @@ fn create_timers(tape: &mut Tape, live: &LiveProcess, inside: &Inside) -> Result
             // IDs count up from 0 in each process. A timer_create(2) that fails with EFAULT consumes an ID without
             // leaving a timer.
             for _ in next..timer.id {
-                tape.syscall(libc::SYS_timer_create, &[libc::CLOCK_MONOTONIC.into(), 0.into(), u64::MAX.into()]);
+                batch.syscall(libc::SYS_timer_create, &[libc::CLOCK_MONOTONIC.into(), 0.into(), u64::MAX.into()]);
             }
             next = timer.id.saturating_add(1);
         }
@@ -485,54 +497,54 @@ fn create_timers(tape: &mut Tape, live: &LiveProcess, inside: &Inside) -> Result
         let number = thread.and_then(|thread| thread.numbers.last()).copied().unwrap_or(timer.thread);
         event.extend_from_slice(&number.to_ne_bytes());
         event.resize(64, 0);
-        let event = tape.data(&event);
-        let id = tape.data(&timer.id.to_ne_bytes());
-        tape.require(libc::SYS_timer_create, &[timer.clock.into(), event.into(), id.into()]);
+        let event = batch.data(&event);
+        let id = batch.data(&timer.id.to_ne_bytes());
+        batch.require(libc::SYS_timer_create, &[timer.clock.into(), event.into(), id.into()]);
         created.push((timer.id, id));
     }
-    restoring(tape, 0);
+    restoring(batch, 0);
     Ok(created)
 }
 
 /// Queues pending signals and starts timers, which has to wait until the processes are about to resume.
 pub(crate) fn start_clocks(stubs: &mut Stubs, processes: &[(u32, &LiveProcess)], frozen_at: Clocks) -> Result<()> {
     let now = stubs.inside.clocks();
-    let mut tapes = Vec::with_capacity(processes.len());
+    let mut batches = Vec::with_capacity(processes.len());
     for &(process, live) in processes {
         let stub = stubs.get(process)?;
         let waiting = live.pending.iter().chain(live.threads.iter().flat_map(|thread| &thread.pending));
         let waiting: Vec<&[u8]> = waiting.map(|info| info.as_slice()).collect();
         for thread in std::iter::once(&mut stub.leader).chain(stub.threads.values_mut()) {
-            thread.keep_waiting(&waiting).map_err(|error| Error::process(process, "queueing its signals", error))?;
+            thread.keep_pending(&waiting).map_err(|error| Error::process(process, "queueing its signals", error))?;
         }
-        tapes.push((process, signals_and_timers(stub.own_number(), live, frozen_at, now)));
+        batches.push((process, signals_and_timers(stub.innermost_pid(), live, frozen_at, now)));
     }
-    stubs.run_each(&tapes, "starting its timers")?;
+    stubs.run_each(&batches, "starting its timers")?;
     for &(process, live) in processes {
         let stub = stubs.get(process)?;
         for thread in live.threads.iter().filter(|thread| !thread.pending.is_empty()) {
-            let mut tape = Tape::new();
+            let mut batch = SyscallBatch::new();
             let number = thread.numbers.last().copied().unwrap_or(thread.thread);
-            queue(&mut tape, stub.own_number(), Some(number), &thread.pending);
-            stub.run_on(thread.thread, &tape, "queueing a thread's signals")?;
+            queue(&mut batch, stub.innermost_pid(), Some(number), &thread.pending);
+            stub.run_on(thread.thread, &batch, "queueing a thread's signals")?;
         }
     }
     Ok(())
 }
 
 /// The process-wide syscalls of [`start_clocks`]. `number` is the process's PID in its own namespace.
-fn signals_and_timers(number: u32, live: &LiveProcess, frozen_at: Clocks, now: Clocks) -> Tape {
-    let mut tape = Tape::new();
+fn signals_and_timers(number: u32, live: &LiveProcess, frozen_at: Clocks, now: Clocks) -> SyscallBatch {
+    let mut batch = SyscallBatch::new();
     // Discard the signals that the restore itself caused: SIGCHLD from temporary children, and the others from
     // terminal setup and exiting session leaders.
     let left = [libc::SIGCHLD, libc::SIGHUP, libc::SIGCONT, libc::SIGWINCH];
     let set = left.iter().fold(0u64, |set, signal| set | 1 << (signal - 1));
-    let set = tape.data(&set.to_ne_bytes());
-    let at_once = tape.data(&[0; 16]);
+    let set = batch.data(&set.to_ne_bytes());
+    let no_timeout = batch.data(&[0; 16]);
     for _ in left {
-        tape.syscall(libc::SYS_rt_sigtimedwait, &[set.into(), 0.into(), at_once.into(), SIGNAL_SET_BYTES.into()]);
+        batch.syscall(libc::SYS_rt_sigtimedwait, &[set.into(), 0.into(), no_timeout.into(), SIGNAL_SET_BYTES.into()]);
     }
-    queue(&mut tape, number, None, &live.pending);
+    queue(&mut batch, number, None, &live.pending);
 
     let passed_us = u64::try_from(now.monotonic_ns - frozen_at.monotonic_ns).unwrap_or_default() / 1000;
     for (which, timer) in (0i32..).zip(&live.interval_timers) {
@@ -545,21 +557,21 @@ fn signals_and_timers(number: u32, live: &LiveProcess, frozen_at: Clocks, now: C
             left_us => (0, left_us),
         };
         if expired > 0 {
-            queue(&mut tape, number, None, &[alarm()]);
+            queue(&mut batch, number, None, &[alarm()]);
         }
         if left_us == 0 {
             continue;
         }
         let value =
             [timer.interval_us / 1_000_000, timer.interval_us % 1_000_000, left_us / 1_000_000, left_us % 1_000_000];
-        let value = tape.data(&value.map(u64::to_ne_bytes).concat());
-        tape.syscall(libc::SYS_setitimer, &[which.into(), value.into(), 0.into()]);
+        let value = batch.data(&value.map(u64::to_ne_bytes).concat());
+        batch.syscall(libc::SYS_setitimer, &[which.into(), value.into(), 0.into()]);
     }
-    posix_timers::arm(&mut tape, &live.posix_timers, frozen_at, now);
+    posix_timers::arm(&mut batch, &live.posix_timers, frozen_at, now);
     if live.locks_memory_to_come != 0 {
-        tape.syscall(libc::SYS_mlockall, &[live.locks_memory_to_come.into()]);
+        batch.syscall(libc::SYS_mlockall, &[live.locks_memory_to_come.into()]);
     }
-    tape
+    batch
 }
 
 /// The `siginfo_t` that the kernel sends for ITIMER_REAL.
@@ -574,17 +586,17 @@ fn alarm() -> ByteBuf {
 /// thread queues process-directed signals and each thread queues its own.
 ///
 /// Failures are ignored: after the commit, losing a signal is better than losing the job.
-fn queue(tape: &mut Tape, process: u32, thread: Option<u32>, pending: &[ByteBuf]) {
+fn queue(batch: &mut SyscallBatch, process: u32, thread: Option<u32>, pending: &[ByteBuf]) {
     for info in pending {
         let Some(signal) = info.get(..4).and_then(|bytes| bytes.try_into().ok()).map(i32::from_ne_bytes) else {
             continue;
         };
-        let info = tape.data(info);
+        let info = batch.data(info);
         match thread {
-            None => tape.syscall(libc::SYS_rt_sigqueueinfo, &[process.into(), signal.into(), info.into()]),
+            None => batch.syscall(libc::SYS_rt_sigqueueinfo, &[process.into(), signal.into(), info.into()]),
             Some(thread) => {
                 let arguments = [process.into(), thread.into(), signal.into(), info.into()];
-                tape.syscall(libc::SYS_rt_tgsigqueueinfo, &arguments)
+                batch.syscall(libc::SYS_rt_tgsigqueueinfo, &arguments)
             }
         };
     }
@@ -593,25 +605,25 @@ fn queue(tape: &mut Tape, process: u32, thread: Option<u32>, pending: &[ByteBuf]
 /// Makes a stub exit with this name and wait status.
 pub(crate) fn end(mut stub: Stub, name: &[u8], status: i32) -> Result<()> {
     let process = stub.process;
-    let mut tape = Tape::new();
-    let name = tape.string(name);
-    tape.require(libc::SYS_prctl, &[libc::PR_SET_NAME.into(), name.into()]);
-    let no_core = tape.data(&[0; 16]);
-    tape.require(libc::SYS_setrlimit, &[libc::RLIMIT_CORE.into(), no_core.into()]);
+    let mut batch = SyscallBatch::new();
+    let name = batch.string(name);
+    batch.require(libc::SYS_prctl, &[libc::PR_SET_NAME.into(), name.into()]);
+    let no_core = batch.data(&[0; 16]);
+    batch.require(libc::SYS_setrlimit, &[libc::RLIMIT_CORE.into(), no_core.into()]);
     let signal = status & 0x7f;
     if signal != 0 {
-        let default = tape.data(&[0; 32]);
+        let default = batch.data(&[0; 32]);
         // Fails for SIGKILL and SIGSTOP, whose action is the default anyway.
         let set = SIGNAL_SET_BYTES;
-        tape.syscall(libc::SYS_rt_sigaction, &[signal.into(), default.into(), 0.into(), set.into()]);
-        stub.run(&tape, "preparing its end")?;
-        return stub.leader.die_of(signal).map_err(|error| Error::process(process, "ending it", error));
+        batch.syscall(libc::SYS_rt_sigaction, &[signal.into(), default.into(), 0.into(), set.into()]);
+        stub.run(&batch, "preparing its exit")?;
+        return stub.leader.kill_with(signal).map_err(|error| Error::process(process, "terminating it", error));
     }
-    stub.run(&tape, "preparing its end")?;
-    let mut tape = Tape::new();
-    tape.syscall(libc::SYS_exit_group, &[(status >> 8 & 0xff).into()]);
+    stub.run(&batch, "preparing its exit")?;
+    let mut batch = SyscallBatch::new();
+    batch.syscall(libc::SYS_exit_group, &[(status >> 8 & 0xff).into()]);
     // This always fails, because the process exits before the batch completes.
-    let _ = tape.run(&mut stub.leader, stub.region);
+    let _ = batch.run(&mut stub.leader, stub.region);
     stub.leader.forget();
     Ok(())
 }

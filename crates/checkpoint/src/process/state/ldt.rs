@@ -1,8 +1,8 @@
 //! A process's local descriptor table (modify_ldt(2)), which Wine and some emulators use.
 
+use sys::inject::{self, Region, Slot, SyscallBatch};
 use sys::libc;
 use sys::ptrace::Stopped;
-use sys::tape::{self, Region, Slot, Tape};
 
 const READ: i32 = 0;
 const WRITE: i32 = 0x11;
@@ -11,23 +11,23 @@ const DESCRIPTOR: usize = 8;
 const TABLE: usize = 8192 * DESCRIPTOR;
 
 /// Adds a call that returns more than 0 if the process has a table.
-pub(crate) fn probe(tape: &mut Tape) -> Slot {
-    let room = tape.room(DESCRIPTOR);
-    tape.syscall(libc::SYS_modify_ldt, &[READ.into(), room.into(), DESCRIPTOR.into()])
+pub(crate) fn probe(batch: &mut SyscallBatch) -> Slot {
+    let room = batch.reserve(DESCRIPTOR);
+    batch.syscall(libc::SYS_modify_ldt, &[READ.into(), room.into(), DESCRIPTOR.into()])
 }
 
 /// The descriptors that are in use, with their indexes.
-pub(crate) fn read(thread: &mut Stopped, region: Region) -> Result<Vec<(u32, u64)>, tape::Error> {
-    let mut tape = Tape::new();
-    let room = tape.room(TABLE);
-    tape.require(libc::SYS_modify_ldt, &[READ.into(), room.into(), TABLE.into()]);
-    let results = tape.run(thread, region)?;
+pub(crate) fn read(thread: &mut Stopped, region: Region) -> Result<Vec<(u32, u64)>, inject::Error> {
+    let mut batch = SyscallBatch::new();
+    let room = batch.reserve(TABLE);
+    batch.require(libc::SYS_modify_ldt, &[READ.into(), room.into(), TABLE.into()]);
+    let results = batch.run(thread, region)?;
     let descriptors = (0..TABLE).step_by(DESCRIPTOR).map(|at| results.word(room.plus(at)));
     Ok((0..).zip(descriptors).filter(|(_, descriptor)| *descriptor != 0).collect())
 }
 
 /// Appends the syscalls that install these descriptors.
-pub(crate) fn write(tape: &mut Tape, descriptors: &[(u32, u64)]) {
+pub(crate) fn write(batch: &mut SyscallBatch, descriptors: &[(u32, u64)]) {
     for &(index, descriptor) in descriptors {
         // Intel's Software Developer's Manual, volume 3, 3.4.5.
         let bits = |first: u32, count: u32| (descriptor >> first & ((1 << count) - 1)) as u32;
@@ -40,7 +40,7 @@ pub(crate) fn write(tape: &mut Tape, descriptors: &[(u32, u64)]) {
             | (bits(47, 1) ^ 1) << 5
             | bits(52, 1) << 6;
         let wanted = [index, base, limit, flags].map(u32::to_ne_bytes).concat();
-        let place = tape.data(&wanted);
-        tape.require(libc::SYS_modify_ldt, &[WRITE.into(), place.into(), wanted.len().into()]);
+        let place = batch.data(&wanted);
+        batch.require(libc::SYS_modify_ldt, &[WRITE.into(), place.into(), wanted.len().into()]);
     }
 }

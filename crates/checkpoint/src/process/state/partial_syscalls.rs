@@ -17,12 +17,12 @@ use std::collections::VecDeque;
 use std::io;
 use std::os::fd::AsFd;
 
-use sys::fds::{self, sockets};
+use sys::inject::{Region, SyscallBatch};
+use sys::memory::vm::{self, Remote};
 use sys::process;
 use sys::ptrace::{Register, Registers, Stopped};
-use sys::tape::{Region, Tape};
-use sys::vm::{self, Remote};
 use sys::{Pid, libc};
+use sys::{fd, socket};
 
 use crate::memory::REGION_AT;
 use crate::terminals;
@@ -37,31 +37,31 @@ const DATA_PAGES: u64 = SLOTS * DATA_BYTES / PAGE;
 const DONE: u64 = 0;
 const SECOND: u64 = 8;
 const THIRD: u64 = 16;
-const BACK: u64 = 24;
+const RETURN_ADDRESS: u64 = 24;
 const BUSY: u64 = 32;
 const MESSAGE: u64 = 48;
-const PARTS: u64 = 112;
+const IOVECS: u64 = 112;
 /// The number of iovecs that fit into a slot.
-const MOST_PARTS: usize = ((DATA_BYTES - PARTS) / PART_BYTES) as usize;
+const IOVECS_MAX: usize = ((DATA_BYTES - IOVECS) / IOVEC_BYTES) as usize;
 /// struct iovec, struct msghdr.
-const PART_BYTES: u64 = 16;
+const IOVEC_BYTES: u64 = 16;
 const MESSAGE_BYTES: usize = 56;
 
 /// The remainder of a partial call.
 #[derive(Debug)]
-struct Rest {
+struct Remainder {
     number: i64,
     /// The second and third argument of the repeated call, unless it uses iovecs.
     arguments: [u64; 2],
     /// The remaining iovecs, as (address, length).
-    parts: Option<Vec<(u64, u64)>>,
+    iovecs: Option<Vec<(u64, u64)>>,
 }
 
 /// If a thread was stopped after a partial transfer, arranges for it to finish the call when it resumes. `pid` is its
 /// process.
 pub(crate) fn finish_later(pid: Pid, stopped: &mut Stopped) -> io::Result<()> {
     let mut registers = stopped.registers()?;
-    let Some(rest) = rest_of(pid, &registers)? else { return Ok(()) };
+    let Some(rest) = remainder_of(pid, &registers)? else { return Ok(()) };
     let mask = stopped.signal_mask()?;
     let Some(slot) = free_slot(pid, stopped)? else { return Ok(()) };
     let mut data = vec![0; DATA_BYTES as usize];
@@ -69,15 +69,15 @@ pub(crate) fn finish_later(pid: Pid, stopped: &mut Stopped) -> io::Result<()> {
     put(DONE, registers.result().cast_unsigned());
     put(SECOND, registers.get(Register::Rsi));
     put(THIRD, registers.get(Register::Rdx));
-    put(BACK, registers.get(Register::Rip));
+    put(RETURN_ADDRESS, registers.get(Register::Rip));
     put(BUSY, 1);
     let [mut second, mut third] = rest.arguments;
-    if let Some(parts) = &rest.parts {
-        for (index, (address, length)) in (0..).zip(parts) {
-            put(PARTS + index * PART_BYTES, *address);
-            put(PARTS + index * PART_BYTES + 8, *length);
+    if let Some(iovecs) = &rest.iovecs {
+        for (index, (address, length)) in (0..).zip(iovecs) {
+            put(IOVECS + index * IOVEC_BYTES, *address);
+            put(IOVECS + index * IOVEC_BYTES + 8, *length);
         }
-        let (list, count) = (slot.data + PARTS, parts.len() as u64);
+        let (list, count) = (slot.data + IOVECS, iovecs.len() as u64);
         if rest.number == libc::SYS_writev {
             (second, third) = (list, count);
         } else {
@@ -97,13 +97,14 @@ pub(crate) fn finish_later(pid: Pid, stopped: &mut Stopped) -> io::Result<()> {
 }
 
 /// The remainder of the thread's system call, if that returned a short count.
-fn rest_of(pid: Pid, registers: &Registers) -> io::Result<Option<Rest>> {
+fn remainder_of(pid: Pid, registers: &Registers) -> io::Result<Option<Remainder>> {
     let (Some(number), Ok(done @ 1..)) = (registers.call(), u64::try_from(registers.result())) else { return Ok(None) };
     let [descriptor, second, third, fourth, ..] = registers.call_arguments();
     let flags = |word: u64| (word & 0xffff_ffff) as i32;
-    const OTHERWISE: i32 = libc::MSG_DONTWAIT | libc::MSG_OOB | libc::MSG_PEEK | libc::MSG_TRUNC | libc::MSG_ERRQUEUE;
-    let waits = |flags: i32, receives: bool| flags & OTHERWISE == 0 && (!receives || flags & libc::MSG_WAITALL != 0);
-    let parts = match number {
+    const MAY_BE_SHORT: i32 =
+        libc::MSG_DONTWAIT | libc::MSG_OOB | libc::MSG_PEEK | libc::MSG_TRUNC | libc::MSG_ERRQUEUE;
+    let waits = |flags: i32, receives: bool| flags & MAY_BE_SHORT == 0 && (!receives || flags & libc::MSG_WAITALL != 0);
+    let iovecs = match number {
         libc::SYS_write => None,
         libc::SYS_sendto if waits(flags(fourth), false) => None,
         libc::SYS_recvfrom if waits(flags(fourth), true) => None,
@@ -120,49 +121,49 @@ fn rest_of(pid: Pid, registers: &Registers) -> io::Result<Option<Rest>> {
         }
         _ => return Ok(None),
     };
-    let rest = match parts {
-        None if done < third => Rest { number, arguments: [second + done, third - done], parts: None },
+    let rest = match iovecs {
+        None if done < third => Remainder { number, arguments: [second + done, third - done], iovecs: None },
         None => return Ok(None),
         Some((list, count)) => {
-            let Some(parts) = parts_left(pid, list, count, done)? else { return Ok(None) };
-            Rest { number, arguments: [0; 2], parts: Some(parts) }
+            let Some(iovecs) = iovecs_left(pid, list, count, done)? else { return Ok(None) };
+            Remainder { number, arguments: [0; 2], iovecs: Some(iovecs) }
         }
     };
     Ok(is_blocking_stream(pid, flags(descriptor))?.then_some(rest))
 }
 
 /// The iovecs that remain after `done` bytes; `None` if there are none or too many for a slot.
-fn parts_left(pid: Pid, list: u64, count: u64, done: u64) -> io::Result<Option<Vec<(u64, u64)>>> {
+fn iovecs_left(pid: Pid, list: u64, count: u64, done: u64) -> io::Result<Option<Vec<(u64, u64)>>> {
     let Some(count) = usize::try_from(count).ok().filter(|count| *count <= libc::UIO_MAXIOV as usize) else {
         return Ok(None);
     };
-    let mut bytes = vec![0; count * PART_BYTES as usize];
+    let mut bytes = vec![0; count * IOVEC_BYTES as usize];
     read(pid, list, &mut bytes)?;
     let words = bytes.chunks_exact(8).map(|word| u64::from_ne_bytes(std::array::from_fn(|byte| word[byte])));
     let words: Vec<u64> = words.collect();
-    let mut parts: VecDeque<(u64, u64)> = words.chunks_exact(2).map(|part| (part[0], part[1])).collect();
+    let mut iovecs: VecDeque<(u64, u64)> = words.chunks_exact(2).map(|part| (part[0], part[1])).collect();
     let mut done = done;
-    while let Some((address, length)) = parts.pop_front() {
+    while let Some((address, length)) = iovecs.pop_front() {
         if done < length {
-            parts.push_front((address + done, length - done));
+            iovecs.push_front((address + done, length - done));
             break;
         }
         done -= length;
     }
-    Ok((1..=MOST_PARTS).contains(&parts.len()).then(|| parts.into()))
+    Ok((1..=IOVECS_MAX).contains(&iovecs.len()).then(|| iovecs.into()))
 }
 
 /// Whether a file descriptor is a blocking pipe, terminal or stream socket.
 fn is_blocking_stream(pid: Pid, descriptor: i32) -> io::Result<bool> {
     let file = process::fetch_descriptor(pid, descriptor)?;
-    if fds::status_flags(file.as_fd())? & libc::O_NONBLOCK != 0 {
+    if fd::status_flags(file.as_fd())? & libc::O_NONBLOCK != 0 {
         return Ok(false);
     }
-    let status = fds::status(file.as_fd())?;
+    let status = fd::status(file.as_fd())?;
     Ok(match status.file_type() {
         libc::S_IFIFO => true,
         libc::S_IFCHR => terminals::end(status.special).is_some(),
-        libc::S_IFSOCK => sockets::int_option(file.as_fd(), libc::SOL_SOCKET, libc::SO_TYPE)? == libc::SOCK_STREAM,
+        libc::S_IFSOCK => socket::int_option(file.as_fd(), libc::SOL_SOCKET, libc::SO_TYPE)? == libc::SOCK_STREAM,
         _ => false,
     })
 }
@@ -202,18 +203,18 @@ fn free_slot(pid: Pid, stopped: &mut Stopped) -> io::Result<Option<Slot>> {
 fn install(pid: Pid, stopped: &mut Stopped, page: &[u8]) -> io::Result<u64> {
     let region = Region::install(stopped, REGION_AT, true)?;
     let made = (|| {
-        let mut tape = Tape::new();
+        let mut batch = SyscallBatch::new();
         let protection = libc::PROT_READ | libc::PROT_WRITE;
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
         let length = (1 + DATA_PAGES) * PAGE;
         let arguments = [0.into(), length.into(), protection.into(), flags.into(), (-1).into(), 0.into()];
-        let mapped = tape.require(libc::SYS_mmap, &arguments);
-        let start = tape.run(stopped, region)?.get(mapped)?;
+        let mapped = batch.require(libc::SYS_mmap, &arguments);
+        let start = batch.run(stopped, region)?.get(mapped)?;
         write(pid, start, page)?;
-        let mut tape = Tape::new();
+        let mut batch = SyscallBatch::new();
         let protection = libc::PROT_READ | libc::PROT_EXEC;
-        tape.require(libc::SYS_mprotect, &[start.into(), PAGE.into(), protection.into()]);
-        tape.run(stopped, region)?;
+        batch.require(libc::SYS_mprotect, &[start.into(), PAGE.into(), protection.into()]);
+        batch.run(stopped, region)?;
         Ok(start)
     })();
     region.remove(stopped)?;
@@ -248,7 +249,7 @@ fn slot_code(code: u64, data: u64) -> [u8; CODE_BYTES as usize] {
     with_word(&mut bytes, &[0x48, 0x8b, 0x05], DONE, &[]); // 1: mov rax, [done]
     with_word(&mut bytes, &[0x48, 0x8b, 0x35], SECOND, &[]); // 2: mov rsi, [second]
     with_word(&mut bytes, &[0x48, 0x8b, 0x15], THIRD, &[]); // mov rdx, [third]
-    with_word(&mut bytes, &[0x48, 0x8b, 0x0d], BACK, &[]); // mov rcx, [back]
+    with_word(&mut bytes, &[0x48, 0x8b, 0x0d], RETURN_ADDRESS, &[]); // mov rcx, [back]
     // The slot's data isn't read after this point.
     with_word(&mut bytes, &[0xc6, 0x05], BUSY, &[0]); // mov byte [busy], 0
     bytes.extend_from_slice(&[0xff, 0xe1]); // jmp rcx

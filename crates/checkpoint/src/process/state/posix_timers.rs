@@ -6,9 +6,9 @@
 //! or on the source if the migration is aborted.
 
 use serde_bytes::ByteBuf;
+use sys::inject::{self, Region, SyscallBatch};
 use sys::libc;
 use sys::ptrace::Stopped;
-use sys::tape::{self, Region, Tape};
 
 use crate::image::PosixTimer;
 use crate::preflight::offer::Clocks;
@@ -36,9 +36,10 @@ pub(crate) fn take_expired(
     region: Region,
     pending: &mut Vec<ByteBuf>,
     is_periodic: impl Fn(i32) -> bool,
-) -> Result<Vec<(i32, u64)>, tape::Error> {
-    let rests = |info: &ByteBuf| timer_of(info).is_some_and(&is_periodic);
-    let mut signals: Vec<i32> = pending.iter().filter(|info| rests(info)).map(|info| word(info, 0)).collect();
+) -> Result<Vec<(i32, u64)>, inject::Error> {
+    let is_periodic_signal = |info: &ByteBuf| timer_of(info).is_some_and(&is_periodic);
+    let mut signals: Vec<i32> =
+        pending.iter().filter(|info| is_periodic_signal(info)).map(|info| word(info, 0)).collect();
     signals.sort_unstable();
     signals.dedup();
     if signals.is_empty() {
@@ -48,16 +49,16 @@ pub(crate) fn take_expired(
     let (taken, left): (Vec<ByteBuf>, Vec<ByteBuf>) =
         std::mem::take(pending).into_iter().partition(|info| signals.contains(&word(info, 0)));
     *pending = left;
-    let mut tape = Tape::new();
-    let at_once = tape.data(&[0; 16]);
+    let mut batch = SyscallBatch::new();
+    let no_timeout = batch.data(&[0; 16]);
     let mut rooms = Vec::with_capacity(taken.len());
     for info in &taken {
-        let set = tape.data(&(1u64 << (word(info, 0) - 1)).to_ne_bytes());
-        let room = tape.room(128);
-        let arguments = [set.into(), room.into(), at_once.into(), SIGNAL_SET_BYTES.into()];
-        rooms.push((tape.syscall(libc::SYS_rt_sigtimedwait, &arguments), room));
+        let set = batch.data(&(1u64 << (word(info, 0) - 1)).to_ne_bytes());
+        let room = batch.reserve(128);
+        let arguments = [set.into(), room.into(), no_timeout.into(), SIGNAL_SET_BYTES.into()];
+        rooms.push((batch.syscall(libc::SYS_rt_sigtimedwait, &arguments), room));
     }
-    let results = tape.run(leader, region)?;
+    let results = batch.run(leader, region)?;
     let mut expired = Vec::new();
     for (slot, room) in rooms {
         if results.get(slot).is_err() {
@@ -73,7 +74,12 @@ pub(crate) fn take_expired(
 }
 
 /// Appends the syscalls that rearm timers which were dumped when the job's clocks read `then`.
-pub(crate) fn arm<'a>(tape: &mut Tape, timers: impl IntoIterator<Item = &'a PosixTimer>, then: Clocks, now: Clocks) {
+pub(crate) fn arm<'a>(
+    batch: &mut SyscallBatch,
+    timers: impl IntoIterator<Item = &'a PosixTimer>,
+    then: Clocks,
+    now: Clocks,
+) {
     for timer in timers {
         let (left, interval) = (ns(timer.left_ns), ns(timer.interval_ns));
         let next = |clock: i64| clock.saturating_add(left).saturating_sub(ns(timer.expired).saturating_mul(interval));
@@ -97,8 +103,8 @@ pub(crate) fn arm<'a>(tape: &mut Tape, timers: impl IntoIterator<Item = &'a Posi
         };
         let value = value.max(1);
         let value = [interval / SECOND_NS, interval % SECOND_NS, value / SECOND_NS, value % SECOND_NS];
-        let value = tape.data(&value.map(i64::to_ne_bytes).concat());
-        tape.syscall(libc::SYS_timer_settime, &[timer.id.into(), flags.into(), value.into(), 0.into()]);
+        let value = batch.data(&value.map(i64::to_ne_bytes).concat());
+        batch.syscall(libc::SYS_timer_settime, &[timer.id.into(), flags.into(), value.into(), 0.into()]);
     }
 }
 

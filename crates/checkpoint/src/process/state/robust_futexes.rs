@@ -6,9 +6,9 @@
 
 use std::io;
 
+use sys::inject::{Region, SyscallBatch};
 use sys::libc;
 use sys::ptrace::Stopped;
-use sys::tape::{Region, Tape};
 
 /// The size of `struct robust_list_head`: `list`, `futex_offset` and `list_op_pending`.
 const HEAD_BYTES: usize = 24;
@@ -22,16 +22,16 @@ pub(crate) fn forget(thread: &mut Stopped, region: Region) -> io::Result<()> {
     if head == 0 || is_empty(thread, head) {
         return Ok(());
     }
-    let mut tape = Tape::new();
-    tape.require(libc::SYS_set_robust_list, &[0.into(), HEAD_BYTES.into()]);
-    tape.run(thread, region)?;
+    let mut batch = SyscallBatch::new();
+    batch.require(libc::SYS_set_robust_list, &[0.into(), HEAD_BYTES.into()]);
+    batch.run(thread, region)?;
     Ok(())
 }
 
 /// Whether the list is empty. An unreadable list counts as empty, since the kernel ignores it too.
 fn is_empty(thread: &Stopped, head: u64) -> bool {
     let mut bytes = [0; HEAD_BYTES];
-    if sys::seccomp::read_memory(thread.thread().as_raw(), head, &mut bytes).is_err() {
+    if sys::process::seccomp::read_memory(thread.thread().as_raw(), head, &mut bytes).is_err() {
         return true;
     }
     let word = |at: usize| bytes[at..at + 8].try_into().map(u64::from_ne_bytes).unwrap_or_default();

@@ -8,10 +8,10 @@
 use std::io;
 
 use serde_bytes::ByteBuf;
+use sys::inject::SyscallBatch;
 use sys::libc;
+use sys::process::seccomp::Instruction;
 use sys::ptrace::Stopped;
-use sys::seccomp::Instruction;
-use sys::tape::Tape;
 
 use crate::error::{Error, Result};
 pub use crate::image::Filter;
@@ -59,20 +59,20 @@ pub(crate) fn common(threads: &[ThreadImage]) -> usize {
 
 /// Builds the syscalls that install the filters with these indexes, in one batch per filter because filters can be
 /// large.
-pub(crate) fn install(all: &[Filter], own: &[u32]) -> Result<Vec<Tape>> {
+pub(crate) fn install(all: &[Filter], own: &[u32]) -> Result<Vec<SyscallBatch>> {
     own.iter()
         .map(|&index| {
-            let missing = || Error::Image(format!("it has no system call filter {index}"));
+            let missing = || Error::Image(format!("seccomp filter {index} is missing"));
             let Filter { code, flags } = all.get(index as usize).ok_or_else(missing)?;
-            let mut tape = Tape::new();
+            let mut batch = SyscallBatch::new();
             let length = u16::try_from(code.len() / Instruction::BYTES).map_err(|_| missing())?;
-            let code = tape.data(code);
+            let code = batch.data(code);
             // struct sock_fprog: length, padding, address.
-            let program = tape.data(&[u64::from(length).to_ne_bytes(), [0; 8]].concat());
-            tape.link(program.plus(8), code);
+            let program = batch.data(&[u64::from(length).to_ne_bytes(), [0; 8]].concat());
+            batch.link(program.plus(8), code);
             let mode = libc::SECCOMP_SET_MODE_FILTER;
-            tape.require(libc::SYS_seccomp, &[mode.into(), (*flags).into(), program.into()]);
-            Ok(tape)
+            batch.require(libc::SYS_seccomp, &[mode.into(), (*flags).into(), program.into()]);
+            Ok(batch)
         })
         .collect()
 }

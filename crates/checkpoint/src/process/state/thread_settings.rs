@@ -2,8 +2,8 @@
 //! have the same.
 
 use serde::{Deserialize, Serialize};
+use sys::inject::{Address, Results, Slot, SyscallBatch};
 use sys::libc;
-use sys::tape::{Address, Results, Slot, Tape};
 
 const PR_SET_IO_FLUSHER: i32 = 57;
 const PR_GET_IO_FLUSHER: i32 = 58;
@@ -11,7 +11,7 @@ const PR_GET_IO_FLUSHER: i32 = 58;
 const SPECULATIONS: [u64; 3] = [0, 1, 2];
 const SPECULATION_ENABLED: u64 = 1 << 1;
 /// The argument with which personality(2) returns the current value without changing it.
-const ASKS: u32 = u32::MAX;
+const PERSONALITY_QUERY: u32 = u32::MAX;
 
 /// A prctl(2) option and two arguments.
 pub(crate) type Setting = (i32, u64, u64);
@@ -26,7 +26,7 @@ pub struct ThreadSettings {
 }
 
 /// Injected syscalls that read the settings.
-pub(crate) struct Question {
+pub(crate) struct Query {
     personality: Slot,
     time_stamps: Address,
     memory_errors: Slot,
@@ -34,20 +34,20 @@ pub(crate) struct Question {
     flushes: Slot,
 }
 
-fn prctl(tape: &mut Tape, (what, first, second): Setting) -> Slot {
-    tape.syscall(libc::SYS_prctl, &[what.into(), first.into(), second.into(), 0.into(), 0.into()])
+fn prctl(batch: &mut SyscallBatch, (what, first, second): Setting) -> Slot {
+    batch.syscall(libc::SYS_prctl, &[what.into(), first.into(), second.into(), 0.into(), 0.into()])
 }
 
-impl Question {
-    pub fn ask(tape: &mut Tape) -> Question {
-        let time_stamps = tape.room(8);
-        tape.syscall(libc::SYS_prctl, &[libc::PR_GET_TSC.into(), time_stamps.into()]);
-        Question {
+impl Query {
+    pub fn ask(batch: &mut SyscallBatch) -> Query {
+        let time_stamps = batch.reserve(8);
+        batch.syscall(libc::SYS_prctl, &[libc::PR_GET_TSC.into(), time_stamps.into()]);
+        Query {
             time_stamps,
-            personality: tape.require(libc::SYS_personality, &[ASKS.into()]),
-            speculation: SPECULATIONS.map(|which| prctl(tape, (libc::PR_GET_SPECULATION_CTRL, which, 0))),
-            memory_errors: prctl(tape, (libc::PR_MCE_KILL_GET, 0, 0)),
-            flushes: prctl(tape, (PR_GET_IO_FLUSHER, 0, 0)),
+            personality: batch.require(libc::SYS_personality, &[PERSONALITY_QUERY.into()]),
+            speculation: SPECULATIONS.map(|which| prctl(batch, (libc::PR_GET_SPECULATION_CTRL, which, 0))),
+            memory_errors: prctl(batch, (libc::PR_MCE_KILL_GET, 0, 0)),
+            flushes: prctl(batch, (PR_GET_IO_FLUSHER, 0, 0)),
         }
     }
 
@@ -79,15 +79,15 @@ impl Question {
 
 /// Appends the syscalls that apply these settings. Failures of prctl(2) are ignored: the target may lack a feature that
 /// was disabled.
-pub(crate) fn change(tape: &mut Tape, personality: u32, changed: &[Setting]) {
-    tape.require(libc::SYS_personality, &[personality.into()]);
+pub(crate) fn change(batch: &mut SyscallBatch, personality: u32, changed: &[Setting]) {
+    batch.require(libc::SYS_personality, &[personality.into()]);
     for &setting in changed {
-        prctl(tape, setting);
+        prctl(batch, setting);
     }
 }
 
 /// Like [`change`], for a thread that inherited other settings from its creator.
-pub(crate) fn replace(tape: &mut Tape, inherited: &[Setting], own: &ThreadSettings) {
+pub(crate) fn replace(batch: &mut SyscallBatch, inherited: &[Setting], own: &ThreadSettings) {
     let undo = |&(what, first, _): &Setting| match what {
         libc::PR_SET_TSC => Some((what, libc::PR_TSC_ENABLE as u64, 0)),
         libc::PR_MCE_KILL => Some((what, libc::PR_MCE_KILL_CLEAR as u64, 0)),
@@ -96,5 +96,5 @@ pub(crate) fn replace(tape: &mut Tape, inherited: &[Setting], own: &ThreadSettin
         _ => None,
     };
     let calls: Vec<Setting> = inherited.iter().filter_map(undo).chain(own.changed.iter().copied()).collect();
-    change(tape, own.personality, &calls);
+    change(batch, own.personality, &calls);
 }

@@ -15,10 +15,10 @@ use std::collections::HashMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use sys::inject::Region;
 use sys::libc;
+use sys::memory::vm::{self, Remote};
 use sys::ptrace::{Register, Registers, Stopped, restart};
-use sys::tape::Region;
-use sys::vm::{self, Remote};
 
 use crate::image::InterruptedCall;
 
@@ -26,10 +26,10 @@ const SECOND_NS: u64 = 1_000_000_000;
 
 /// The interrupted calls of a job's threads, by TID.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Calls(Arc<Mutex<HashMap<u32, Known>>>);
+pub(crate) struct InterruptedCalls(Arc<Mutex<HashMap<u32, RecordedCall>>>);
 
 #[derive(Clone, Copy, Debug)]
-struct Known {
+struct RecordedCall {
     number: i64,
     arguments: [u64; 6],
     /// On the job's CLOCK_MONOTONIC.
@@ -38,14 +38,14 @@ struct Known {
     place: (u64, u64),
     /// The timeout argument that [`shorten`] substituted, which distinguishes a restarted call from a new one at the
     /// same place.
-    given: Option<u64>,
+    substituted: Option<u64>,
 }
 
 /// Bytes of a `syscall` instruction.
 const CALL_BYTES: u64 = 2;
 
 /// Whether the thread was stopped just before the `syscall` instruction that restarts this call.
-fn is_about_to_continue(registers: &Registers, call: &Known) -> bool {
+fn is_about_to_continue(registers: &Registers, call: &RecordedCall) -> bool {
     let (rip, rsp) = place(registers);
     registers.result() == libc::SYS_restart_syscall && (rip.wrapping_add(CALL_BYTES), rsp) == call.place
 }
@@ -54,8 +54,8 @@ fn place(registers: &Registers) -> (u64, u64) {
     (registers.get(Register::Rip), registers.get(Register::Rsp))
 }
 
-impl Calls {
-    fn known(&self) -> MutexGuard<'_, HashMap<u32, Known>> {
+impl InterruptedCalls {
+    fn known(&self) -> MutexGuard<'_, HashMap<u32, RecordedCall>> {
         // Poisoning is harmless: no holder of the lock leaves partial state.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -109,7 +109,7 @@ impl Calls {
                 let arguments = registers.call_arguments();
                 let left = time_left(stopped, number, &arguments, now_ns);
                 let deadline_ns = left.map(|left| now_ns.saturating_add(i64::try_from(left).unwrap_or(i64::MAX)));
-                known.insert(thread, Known { number, arguments, deadline_ns, place, given: None });
+                known.insert(thread, RecordedCall { number, arguments, deadline_ns, place, substituted: None });
             }
             None => {}
         }
@@ -122,7 +122,7 @@ impl Calls {
             return None;
         }
         let known = self.known();
-        let Known { number, arguments, deadline_ns, .. } = *known.get(&thread)?;
+        let RecordedCall { number, arguments, deadline_ns, .. } = *known.get(&thread)?;
         let left_ns = deadline_ns.map(|deadline| u64::try_from(deadline.saturating_sub(now_ns)).unwrap_or_default());
         Some(InterruptedCall { number, arguments, left_ns })
     }
@@ -159,12 +159,17 @@ impl Calls {
                 return Ok(());
             }
         };
-        match sys::tape::enter_call(stopped, region, number, arguments, pointed)? {
+        match sys::inject::enter_call(stopped, region, number, arguments, pointed)? {
             restart::BLOCK => {
                 registers.set(Register::Rax, restart::BLOCK.cast_unsigned());
                 let deadline_ns = left_ns.map(|left| now_ns.saturating_add(i64::try_from(left).unwrap_or(i64::MAX)));
-                let known =
-                    Known { number, arguments: call.arguments, deadline_ns, place: place(registers), given: None };
+                let known = RecordedCall {
+                    number,
+                    arguments: call.arguments,
+                    deadline_ns,
+                    place: place(registers),
+                    substituted: None,
+                };
                 self.known().insert(thread, known);
             }
             // The call completed immediately.
@@ -193,29 +198,30 @@ fn shorten(
     mut registers: Registers,
     index: usize,
     is_pointer: bool,
-    before: Option<&Known>,
+    before: Option<&RecordedCall>,
     now_ns: i64,
-) -> Option<(Known, Registers)> {
+) -> Option<(RecordedCall, Registers)> {
     /// An offset below the stack's red zone, with space for a `struct timespec`.
     const BELOW_STACK: u64 = 128 + 64;
     const MILLISECOND_NS: u64 = 1_000_000;
     let (number, arguments, place) = (registers.call()?, registers.call_arguments(), place(&registers));
-    let asked = arguments[index];
-    let is_same = |known: &&Known| known.given == Some(asked) && (known.number, known.place) == (number, place);
+    let requested = arguments[index];
+    let is_same =
+        |known: &&RecordedCall| known.substituted == Some(requested) && (known.number, known.place) == (number, place);
     let deadline_ns = match before.filter(is_same).and_then(|known| known.deadline_ns) {
         Some(deadline) if deadline > now_ns => deadline,
         _ => {
             let timeout = if is_pointer {
-                duration_at(stopped, asked)?
+                duration_at(stopped, requested)?
             } else {
                 // The argument is an int; a negative value means no timeout.
-                u64::try_from(u32::try_from(asked & 0xffff_ffff).ok()?.cast_signed()).ok()? * MILLISECOND_NS
+                u64::try_from(u32::try_from(requested & 0xffff_ffff).ok()?.cast_signed()).ok()? * MILLISECOND_NS
             };
             now_ns.saturating_add(i64::try_from(timeout).ok()?)
         }
     };
     let left = u64::try_from(deadline_ns - now_ns).ok()?;
-    let given = if is_pointer {
+    let substituted = if is_pointer {
         let address = (registers.get(Register::Rsp) - BELOW_STACK) & !15;
         let time = [left / SECOND_NS, left % SECOND_NS].map(u64::to_ne_bytes).concat();
         vm::Memory::open(stopped.thread()).ok()?.write(address, &time).ok()?;
@@ -223,11 +229,14 @@ fn shorten(
     } else {
         // The value must differ from the program's, so that the restarted call can be recognized.
         let milliseconds = left.div_ceil(MILLISECOND_NS);
-        if milliseconds == asked { milliseconds + 1 } else { milliseconds }
+        if milliseconds == requested { milliseconds + 1 } else { milliseconds }
     };
     let register = if index == 2 { Register::Rdx } else { Register::R10 };
-    registers.set(register, given);
-    Some((Known { number, arguments, deadline_ns: Some(deadline_ns), place, given: Some(given) }, registers))
+    registers.set(register, substituted);
+    Some((
+        RecordedCall { number, arguments, deadline_ns: Some(deadline_ns), place, substituted: Some(substituted) },
+        registers,
+    ))
 }
 
 /// Makes a thread's interrupted call return this result.

@@ -22,18 +22,18 @@ const PKRU: u32 = 9;
 const PKRU_AT_START: [u8; 4] = 0x5555_5554_u32.to_le_bytes();
 
 /// Converts an XSAVE area from the source to the local layout. `local` is any XSAVE area read on this node.
-pub(crate) fn translate<'a>(state: &'a [u8], source: &[XstateComponent], here: &[u8]) -> Result<Cow<'a, [u8]>> {
+pub(crate) fn translate<'a>(state: &'a [u8], source: &[XstateComponent], local: &[u8]) -> Result<Cow<'a, [u8]>> {
     let own = sys::process::xstate_components();
     // Older sources don't send their layout, and assume that it is the same.
     let source = if source.is_empty() { &own } else { source };
-    if state.len() == here.len() && source == own {
+    if state.len() == local.len() && source == own {
         return Ok(Cow::Borrowed(state));
     }
-    if state.len() < COMMON || here.len() < COMMON {
-        return Err(Error::Image(format!("{} bytes are no register state", state.len())));
+    if state.len() < COMMON || local.len() < COMMON {
+        return Err(Error::Image(format!("{} bytes are too few for an XSAVE area", state.len())));
     }
-    let mut here = vec![0; here.len()];
-    here[..COMMON].copy_from_slice(&state[..COMMON]);
+    let mut local = vec![0; local.len()];
+    local[..COMMON].copy_from_slice(&state[..COMMON]);
     let in_use = u64::from_le_bytes(std::array::from_fn(|index| state[IN_USE_AT + index]));
     let mut kept = in_use;
     for number in (2..64).filter(|number| in_use >> number & 1 == 1) {
@@ -41,7 +41,7 @@ pub(crate) fn translate<'a>(state: &'a [u8], source: &[XstateComponent], here: &
         let range =
             |component: XstateComponent| component.offset as usize..(component.offset + component.size) as usize;
         let (from, to) = (find(source).map(range), find(&own).map(range));
-        let (from, to) = (from.and_then(|from| state.get(from)), to.and_then(|to| here.get_mut(to)));
+        let (from, to) = (from.and_then(|from| state.get(from)), to.and_then(|to| local.get_mut(to)));
         match (from, to) {
             (Some(from), Some(to)) if from.len() == to.len() => to.copy_from_slice(from),
             (Some(from), None) if is_initial(number, from) => kept &= !(1 << number),
@@ -50,8 +50,8 @@ pub(crate) fn translate<'a>(state: &'a [u8], source: &[XstateComponent], here: &
             }
         }
     }
-    here[IN_USE_AT..IN_USE_AT + 8].copy_from_slice(&kept.to_le_bytes());
-    Ok(Cow::Owned(here))
+    local[IN_USE_AT..IN_USE_AT + 8].copy_from_slice(&kept.to_le_bytes());
+    Ok(Cow::Owned(local))
 }
 
 /// Whether a component is in its initial state. Some CPUs, including emulated ones, mark all components as in use.
@@ -73,14 +73,14 @@ mod tests {
     }
 
     #[test]
-    fn registers_come_to_the_place_where_this_processor_has_them() {
+    fn components_move_to_their_local_offsets() {
         let own = sys::process::xstate_components();
-        let Some(avx) = own.iter().find(|component| component.number == AVX) else { return };
+        let avx = own.iter().find(|component| component.number == AVX).expect("this test needs a CPU with AVX");
         let elsewhere = [XstateComponent { number: AVX, offset: 1024, size: avx.size }];
         let mut sent = state(4096, 1 << AVX);
         sent[1024..1024 + avx.size as usize].fill(9);
-        let here = [0xff; 3000];
-        let translated = translate(&sent, &elsewhere, &here).expect("it fits");
+        let local = [0xff; 3000];
+        let translated = translate(&sent, &elsewhere, &local).expect("it fits");
         assert_eq!(translated.len(), 3000);
         assert_eq!(translated[0], 7);
         assert!(translated[avx.offset as usize..][..avx.size as usize].iter().all(|byte| *byte == 9));
@@ -88,17 +88,17 @@ mod tests {
     }
 
     #[test]
-    fn registers_in_use_that_are_not_here_are_named() {
+    fn a_missing_component_in_use_is_reported() {
         let unknown = [XstateComponent { number: 60, offset: 1024, size: 64 }];
         let mut sent = state(4096, 1 << 60);
         sent[1024] = 1;
-        let refused = translate(&sent, &unknown, &[0; 2000]).expect_err("no processor has it");
+        let refused = translate(&sent, &unknown, &[0; 2000]).expect_err("no CPU has it");
         assert!(refused.to_string().contains("component 60"), "{refused}");
         translate(&state(4096, 0), &unknown, &[0; 2000]).expect("unused registers don't matter");
     }
 
     #[test]
-    fn registers_that_nobody_has_written_need_no_place() {
+    fn missing_components_in_initial_state_are_dropped() {
         let unknown = [60, 61].map(|number| XstateComponent { number, offset: 1024 + 64 * (number - 60), size: 64 });
         let mut sent = state(4096, 1 << 60 | 1 << 61 | 1);
         let translated = translate(&sent, &unknown, &[0; COMMON]).expect("they are all zero");
@@ -108,21 +108,21 @@ mod tests {
     }
 
     #[test]
-    fn protection_keys_that_nobody_uses_need_no_register() {
+    fn an_initial_pkru_is_dropped() {
         let source = [XstateComponent { number: PKRU, offset: 1024, size: 8 }];
         let mut sent = state(1032, 1 << PKRU | 1);
         sent[1024..1028].copy_from_slice(&PKRU_AT_START);
         // Too short to hold PKRU.
-        let here = [0; COMMON];
-        let translated = translate(&sent, &source, &here).expect("no key is in use");
+        let local = [0; COMMON];
+        let translated = translate(&sent, &source, &local).expect("no key is in use");
         assert_eq!(translated[IN_USE_AT], 1);
         assert_eq!(translated[IN_USE_AT + 1], 0);
         sent[1024] = 0;
-        assert!(translate(&sent, &source, &here).is_err(), "a key that is in use is lost");
+        assert!(translate(&sent, &source, &local).is_err(), "a key that is in use is lost");
     }
 
     #[test]
-    fn a_short_state_is_no_state() {
+    fn a_truncated_area_is_rejected() {
         assert!(translate(&[0; 100], &[], &[0; 2000]).is_err());
     }
 }

@@ -13,13 +13,13 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::time::Duration;
 
+use rustc_hash::FxHashSet;
 use sys::Pid;
-use sys::clone::CloneArguments;
+use sys::inject::{Region, Results, Slot, SyscallBatch};
 use sys::libc;
-use sys::numbers::NumberSet;
-use sys::proc::Place;
+use sys::proc::Task;
+use sys::process::clone::CloneArguments;
 use sys::ptrace::{Seized, Stopped};
-use sys::tape::{Region, Results, Slot, Tape};
 
 use crate::descriptors::Tapes;
 use crate::error::{Error, Result};
@@ -29,12 +29,12 @@ use crate::memory::{self, Area, Argument, Backing, Batch, KernelArea, ProcessLay
 use crate::namespaces::nested::restore::Mounts;
 use crate::namespaces::nested::{Level, Namespaces};
 use crate::obstacles::cause::{Cause, ProcessAttribute};
-use crate::sandbox::{INIT, Inside};
+use crate::sandbox::{INIT, SandboxView};
 
 /// The PID of a PID namespace's init, whose exit kills all other processes in that namespace.
-pub(crate) const FIRST: u32 = 1;
+pub(crate) const NAMESPACE_INIT: u32 = 1;
 /// How long a new process may take to reach its first ptrace stop.
-pub(crate) const BIRTH: Duration = Duration::from_secs(5);
+pub(crate) const FIRST_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 const ARCH_MAP_VDSO_64: i32 = 0x2003;
 
 /// A process that is being restored.
@@ -79,7 +79,7 @@ impl EarlyThreads {
 /// All stubs of a job, and the stopped init that forks the topmost ones.
 #[derive(Debug)]
 pub(crate) struct Stubs {
-    pub inside: Inside,
+    pub inside: SandboxView,
     init: Option<(Stopped, Region)>,
     stubs: BTreeMap<u32, Stub>,
     /// The nested namespaces that processes have to be created in.
@@ -94,11 +94,11 @@ fn step(process: u32, what: &'static str) -> impl Fn(io::Error) -> Error {
 
 impl Stubs {
     /// Stops init and prepares it to fork stubs.
-    pub fn new(inside: Inside) -> Result<Stubs> {
+    pub fn new(inside: SandboxView) -> Result<Stubs> {
         let failed = |error| Error::system("stopping init", error);
         let seized = Seized::new(inside.init).map_err(failed)?;
         seized.interrupt().map_err(failed)?;
-        let mut init = seized.wait_stop(BIRTH).map_err(failed)?.ok_or(Error::Gone)?;
+        let mut init = seized.wait_stop(FIRST_STOP_TIMEOUT).map_err(failed)?.ok_or(Error::Gone)?;
         let region = Region::install(&mut init, REGION_AT, false).map_err(failed)?;
         Ok(Stubs {
             inside,
@@ -126,7 +126,7 @@ impl Stubs {
         match self.pid_namespaces.get(&inode) {
             Some(namespace) => namespace.try_clone(),
             None if inode == 0 => File::open(format!("/proc/{}/ns/pid", self.inside.init)).map(OwnedFd::from),
-            None => Err(io::Error::new(io::ErrorKind::NotFound, "a PID namespace without a process")),
+            None => Err(io::Error::new(io::ErrorKind::NotFound, "the PID namespace has no process")),
         }
     }
 
@@ -157,19 +157,19 @@ impl Stubs {
 
     /// Has a stub call setns(2). For a PID namespace this affects only its future children.
     pub fn join(&mut self, process: u32, namespace: BorrowedFd<'_>, kind: i32, what: &'static str) -> Result<()> {
-        let mut tape = Tape::new();
+        let mut batch = SyscallBatch::new();
         let arguments = [self.inside.owner.into(), namespace.as_raw_fd().into(), 0.into()];
-        let fetched = tape.require(libc::SYS_pidfd_getfd, &arguments);
-        tape.require(libc::SYS_setns, &[fetched.into(), kind.into()]);
-        tape.require(libc::SYS_close, &[fetched.into()]);
+        let fetched = batch.require(libc::SYS_pidfd_getfd, &arguments);
+        batch.require(libc::SYS_setns, &[fetched.into(), kind.into()]);
+        batch.require(libc::SYS_close, &[fetched.into()]);
         match process {
-            INIT => self.run_on_init(&tape),
-            _ => self.get(process)?.run(&tape, what).map(drop),
+            INIT => self.run_on_init(&batch),
+            _ => self.get(process)?.run(&batch, what).map(drop),
         }
     }
 
     pub fn get(&mut self, process: u32) -> Result<&mut Stub> {
-        self.stubs.get_mut(&process).ok_or_else(|| Error::Image(format!("process {process} was never announced")))
+        self.stubs.get_mut(&process).ok_or_else(|| Error::Image(format!("process {process} is in no memory layout")))
     }
 
     pub fn contains(&self, process: u32) -> bool {
@@ -179,7 +179,7 @@ impl Stubs {
     /// All PIDs, in an order in which the stubs can be killed: the init of a PID namespace follows its other processes.
     pub fn numbers(&self) -> Vec<u32> {
         let mut numbers: Vec<u32> = self.stubs.keys().copied().collect();
-        sys::sort::by_key(&mut numbers, |number| self.stubs.get(number).map_or(0, Stub::depth_as_first));
+        numbers.sort_by_key(|number| self.stubs.get(number).map_or(0, Stub::kill_rank));
         numbers
     }
 
@@ -210,16 +210,18 @@ impl Stubs {
         let helper = self.unused();
         self.create_by(member, helper, member, session, 0, false)?;
         self.create_by(helper, process, parent, session, exit_signal, false)?;
-        self.adopt_orphans(parent, true)?;
+        self.set_subreaper(parent, true)?;
         self.kill(helper);
-        self.adopt_orphans(parent, false)
+        self.set_subreaper(parent, false)
     }
 
     /// Like [`Stubs::create`], but the stub inherits its parent's memory. It must be in its parent's session or lead
     /// its own.
     pub fn create_copy(&mut self, process: u32, parent: u32, session: u32, exit_signal: i32) -> Result<()> {
         if session != process && self.session_of(parent) != Some(session) {
-            return Err(Error::Image(format!("process {process} has its parent's memory and not its session")));
+            return Err(Error::Image(format!(
+                "process {process} inherits its parent's memory but is in another session"
+            )));
         }
         self.create_by(parent, process, parent, session, exit_signal, true)
     }
@@ -256,19 +258,19 @@ impl Stubs {
                 .map(|stub| stub.kernel.clone())
                 .unwrap_or_default(),
         };
-        stub.empty(self.inside.owner, session == process, keeps_memory)?;
+        stub.drop_inherited_state(self.inside.owner, session == process, keeps_memory)?;
         self.stubs.insert(process, stub);
         Ok(())
     }
 
     /// Sets whether a process is a child subreaper, which adopts its orphaned descendants.
-    fn adopt_orphans(&mut self, process: u32, adopts: bool) -> Result<()> {
+    fn set_subreaper(&mut self, process: u32, adopts: bool) -> Result<()> {
         if process == INIT {
             return Ok(());
         }
-        let mut tape = Tape::new();
-        tape.require(libc::SYS_prctl, &[libc::PR_SET_CHILD_SUBREAPER.into(), u64::from(adopts).into()]);
-        self.get(process)?.run(&tape, "adopting a process")?;
+        let mut batch = SyscallBatch::new();
+        batch.require(libc::SYS_prctl, &[libc::PR_SET_CHILD_SUBREAPER.into(), u64::from(adopts).into()]);
+        self.get(process)?.run(&batch, "adopting a process")?;
         Ok(())
     }
 
@@ -293,16 +295,16 @@ impl Stubs {
     }
 
     /// Finds a member of a session among the descendants of `ancestor`.
-    fn member_below(&self, forebear: u32, session: u32) -> Option<u32> {
+    fn member_below(&self, ancestor: u32, session: u32) -> Option<u32> {
         let descends = |stub: &&Stub| {
             let mut parent = stub.parent;
-            while parent != forebear && parent != INIT {
+            while parent != ancestor && parent != INIT {
                 match self.stubs.get(&parent) {
                     Some(stub) => parent = stub.parent,
                     None => break,
                 }
             }
-            parent == forebear
+            parent == ancestor
         };
         self.stubs.values().filter(|stub| stub.session == session).find(descends).map(|stub| stub.process)
     }
@@ -315,7 +317,7 @@ impl Stubs {
     fn region_of(&self, process: u32) -> Result<Region> {
         let init = self.init.as_ref().filter(|_| process == INIT).map(|(_, region)| *region);
         init.or_else(|| self.stubs.get(&process).map(|stub| stub.region))
-            .ok_or_else(|| Error::Image(format!("process {process}, a parent, isn't there")))
+            .ok_or_else(|| Error::Image(format!("parent process {process} is missing")))
     }
 
     /// The nested PID namespaces of a new stub. A placeholder or helper is created in its creator's namespaces.
@@ -323,7 +325,7 @@ impl Stubs {
         if let Some(member) = self.nested.member(process) {
             return member.levels.clone();
         }
-        let around = self.stubs.get(&creator).map(|stub| stub.levels.as_slice()).unwrap_or_default();
+        let inherited = self.stubs.get(&creator).map(|stub| stub.levels.as_slice()).unwrap_or_default();
         let known = self.nested.members.iter().map(|member| member.levels.as_slice());
         let taken: Vec<Level> =
             known.chain(self.stubs.values().map(|stub| stub.levels.as_slice())).flatten().copied().collect();
@@ -331,42 +333,42 @@ impl Stubs {
             let is_free = |number: &u32| !taken.contains(&Level { namespace, number: *number });
             Level { namespace, number: (2..30_000).rev().find(is_free).unwrap_or(30_000) }
         };
-        around.iter().map(|level| unused(level.namespace)).collect()
+        inherited.iter().map(|level| unused(level.namespace)).collect()
     }
 
     /// Moves a stub into a process group that its next child can only inherit, because the child's PID namespace can't
     /// see that group.
     fn enter_group(&mut self, process: u32, group: u32) -> Result<()> {
-        let stat = |process: u32| self.inside.proc.stat(Place::Process(process));
+        let stat = |process: u32| self.inside.proc.stat(Task::Process(process));
         let is_in = |process: u32| stat(process).is_ok_and(|stat| stat.group == group);
         if process == INIT || is_in(process) {
             return Ok(());
         }
         if group != process && self.contains(group) && !is_in(group) {
-            let mut tape = Tape::new();
-            tape.syscall(libc::SYS_setpgid, &[0.into(), 0.into()]);
-            self.get(group)?.run(&tape, "making its group")?;
+            let mut batch = SyscallBatch::new();
+            batch.syscall(libc::SYS_setpgid, &[0.into(), 0.into()]);
+            self.get(group)?.run(&batch, "creating its process group")?;
         }
         let number = if group == process { 0 } else { self.number_for(process, group) };
-        let mut tape = Tape::new();
+        let mut batch = SyscallBatch::new();
         // A failure is detected later, when the groups are compared with the image.
-        tape.syscall(libc::SYS_setpgid, &[0.into(), number.into()]);
-        self.get(process)?.run(&tape, "entering a group")?;
+        batch.syscall(libc::SYS_setpgid, &[0.into(), number.into()]);
+        self.get(process)?.run(&batch, "joining a process group")?;
         Ok(())
     }
 
     fn fork(&mut self, process: u32, creator: u32, exit_signal: u64, levels: &[Level]) -> Result<Stopped> {
         let namespace_of = |levels: &[Level]| levels.last().map_or(0, |level| level.namespace);
-        let here = self.stubs.get(&creator).map_or(0, |creator| namespace_of(&creator.levels));
-        let there = namespace_of(levels);
-        let is_new = there != here && !self.pid_namespaces.contains_key(&there);
-        let failed = |error| Error::process(process, "making its PID namespace", error);
-        if there != here {
+        let current = self.stubs.get(&creator).map_or(0, |creator| namespace_of(&creator.levels));
+        let wanted = namespace_of(levels);
+        let is_new = wanted != current && !self.pid_namespaces.contains_key(&wanted);
+        let failed = |error| Error::process(process, "creating its PID namespace", error);
+        if wanted != current {
             if let Some(group) = self.nested.member(process).and_then(|member| member.outer_group) {
                 self.enter_group(creator, group)?;
             }
             if !is_new {
-                let namespace = self.pid_namespace(there).map_err(failed)?;
+                let namespace = self.pid_namespace(wanted).map_err(failed)?;
                 self.join(creator, namespace.as_fd(), libc::CLONE_NEWPID, "entering a PID namespace")?;
             }
         }
@@ -374,14 +376,14 @@ impl Stubs {
         let numbers: Vec<u32> = std::iter::once(process).chain(levels.iter().map(|level| level.number)).collect();
         let child =
             self.clone_from(creator, CloneArguments { exit_signal, flags, ..CloneArguments::default() }, &numbers);
-        if there != here && !is_new {
-            let namespace = self.pid_namespace(here).map_err(failed)?;
+        if wanted != current && !is_new {
+            let namespace = self.pid_namespace(current).map_err(failed)?;
             self.join(creator, namespace.as_fd(), libc::CLONE_NEWPID, "leaving a PID namespace")?;
         }
         let child = child?;
         if is_new {
             let namespace = File::open(format!("/proc/{}/ns/pid", child.thread())).map_err(failed)?;
-            self.pid_namespaces.insert(there, namespace.into());
+            self.pid_namespaces.insert(wanted, namespace.into());
         }
         Ok(child)
     }
@@ -391,23 +393,26 @@ impl Stubs {
         // A pre-created thread may have exited on the source, and its TID may have been reused for this process.
         let of = |stub: &mut Stub| stub.threads.remove(&process).map(|thread| (thread, stub.region));
         if let Some((thread, region)) = self.stubs.values_mut().find_map(of) {
-            thread.end(region).map_err(step(process, "ending a thread that has its number"))?;
+            thread.exit_and_reap(region).map_err(step(process, "terminating a thread that uses its PID"))?;
         }
         let region = self.region_of(creator)?;
         let thread = match (&mut self.init, creator) {
             (Some((init, _)), INIT) => init,
             _ => &mut self.get(creator)?.leader,
         };
-        let mut tape = Tape::new();
-        clone(&mut tape, arguments, numbers);
-        tape.run(thread, region).map_err(|error| Error::process(process, "making the process", error))?;
+        let mut batch = SyscallBatch::new();
+        clone(&mut batch, arguments, numbers);
+        batch.run(thread, region).map_err(|error| Error::process(process, "creating the process", error))?;
         let child = thread.take_children().pop().ok_or(Error::Gone)?;
-        Seized::born(child).wait_stop(BIRTH).map_err(step(process, "waiting for the new process"))?.ok_or(Error::Gone)
+        Seized::auto_attached(child)
+            .wait_stop(FIRST_STOP_TIMEOUT)
+            .map_err(step(process, "waiting for the new process"))?
+            .ok_or(Error::Gone)
     }
 
     /// Kills and reaps a stub.
     pub fn kill(&mut self, process: u32) {
-        let parent = self.inside.proc.stat(Place::Process(process)).map(|stat| stat.parent).unwrap_or(INIT);
+        let parent = self.inside.proc.stat(Task::Process(process)).map(|stat| stat.parent).unwrap_or(INIT);
         let number = self.number_for(parent, process);
         let Some(stub) = self.stubs.remove(&process) else { return };
         stub.kill();
@@ -421,17 +426,17 @@ impl Stubs {
         let orphans: Vec<(u32, u32)> = parents.iter().filter(has_changed).copied().collect();
         let is_staying = |parent: &u32| self.contains(*parent) && !processes.contains(parent);
         let reapers: HashSet<u32> = orphans.iter().map(|(_, parent)| *parent).filter(is_staying).collect();
-        reapers.iter().try_for_each(|reaper| self.adopt_orphans(*reaper, true))?;
+        reapers.iter().try_for_each(|reaper| self.set_subreaper(*reaper, true))?;
         for process in processes {
             self.kill(*process);
         }
-        reapers.iter().try_for_each(|reaper| self.adopt_orphans(*reaper, false))
+        reapers.iter().try_for_each(|reaper| self.set_subreaper(*reaper, false))
     }
 
     /// Whether a process has this parent.
     pub fn has_parent(&mut self, process: u32, parent: u32) -> Result<bool> {
         if self.get(process)?.parent != parent {
-            let stat = self.inside.proc.stat(Place::Process(process)).map_err(step(process, "reading its stat"))?;
+            let stat = self.inside.proc.stat(Task::Process(process)).map_err(step(process, "reading its stat"))?;
             self.get(process)?.parent = stat.parent;
         }
         Ok(self.get(process)?.parent == parent)
@@ -440,12 +445,12 @@ impl Stubs {
     /// Has a parent reap the child that it sees as PID `number`. Init is stopped and won't do so, and the PID may be
     /// needed again.
     pub fn reap(&mut self, parent: u32, number: u32) {
-        let mut tape = Tape::new();
+        let mut batch = SyscallBatch::new();
         let options = libc::WNOHANG | libc::__WALL;
-        tape.syscall(libc::SYS_wait4, &[number.into(), 0.into(), options.into()]);
+        batch.syscall(libc::SYS_wait4, &[number.into(), 0.into(), options.into()]);
         match self.stubs.get_mut(&parent) {
-            Some(parent) => drop(tape.run(&mut parent.leader, parent.region)),
-            None => drop(self.run_on_init(&tape)),
+            Some(parent) => drop(batch.run(&mut parent.leader, parent.region)),
+            None => drop(self.run_on_init(&batch)),
         }
     }
 
@@ -454,18 +459,18 @@ impl Stubs {
         let stub = self.get(next.process)?;
         let wanted = kernel_areas(next);
         // If the layout has no vDSO, the stub's may stay wherever it doesn't overlap.
-        let is_in_the_way = match wanted.as_slice() {
+        let conflicts = match wanted.as_slice() {
             [] => stub.kernel.iter().any(|span| next.areas.iter().any(|area| overlaps(*span, (area.start, area.end)))),
             wanted => stub.kernel != wanted,
         };
-        if is_in_the_way {
-            let mut tape = Tape::new();
+        if conflicts {
+            let mut batch = SyscallBatch::new();
             for (start, end) in std::mem::take(&mut stub.kernel) {
-                tape.require(libc::SYS_munmap, &[start.into(), (end - start).into()]);
+                batch.require(libc::SYS_munmap, &[start.into(), (end - start).into()]);
             }
-            stub.run(&tape, "moving the vdso")?;
+            stub.run(&batch, "moving the vdso")?;
         }
-        stub.leave(&next.areas)
+        stub.relocate_region(&next.areas)
     }
 
     /// Maps vvar and vDSO at the layout's addresses.
@@ -478,10 +483,10 @@ impl Stubs {
             Some((start, _)) => *start,
             None => stub.room_for_vdso(&next.areas)?,
         };
-        let mut tape = Tape::new();
-        tape.require(libc::SYS_arch_prctl, &[ARCH_MAP_VDSO_64.into(), start.into()]);
-        stub.run(&tape, "mapping the vdso")?;
-        let placed: Vec<(u64, u64)> = sys::vm::maps(stub.pid)
+        let mut batch = SyscallBatch::new();
+        batch.require(libc::SYS_arch_prctl, &[ARCH_MAP_VDSO_64.into(), start.into()]);
+        stub.run(&batch, "mapping the vdso")?;
+        let placed: Vec<(u64, u64)> = sys::memory::vm::maps(stub.pid)
             .map_err(step(next.process, "reading its mappings"))?
             .into_iter()
             .filter(|map| [b"[vdso]".as_slice(), b"[vvar]", b"[vvar_vclock]"].contains(&map.name.as_slice()))
@@ -496,25 +501,28 @@ impl Stubs {
 
     /// Unmaps the injection regions of these stubs, and leaves their main threads ready to resume.
     pub fn remove_regions(&mut self, processes: &[u32]) -> Result<()> {
-        let meant: NumberSet<u32> = processes.iter().copied().collect();
-        let mut stubs: Vec<&mut Stub> = self.stubs.values_mut().filter(|stub| meant.contains(&stub.process)).collect();
+        let selected: FxHashSet<u32> = processes.iter().copied().collect();
+        let mut stubs: Vec<&mut Stub> =
+            self.stubs.values_mut().filter(|stub| selected.contains(&stub.process)).collect();
         let regions: Vec<Region> = stubs.iter().map(|stub| stub.region).collect();
         let mut leaders: Vec<&mut Stopped> = stubs.iter_mut().map(|stub| &mut stub.leader).collect();
         let mut removed = Region::remove_each(&mut leaders, &regions).into_iter().zip(&stubs);
-        removed.try_for_each(|(removed, stub)| removed.map_err(step(stub.process, "taking our pages away")))
+        removed.try_for_each(|(removed, stub)| {
+            removed.map_err(step(stub.process, "unmapping the pages for injected syscalls"))
+        })
     }
 
     /// Injects syscalls into init.
-    pub fn run_on_init(&mut self, tape: &Tape) -> Result<()> {
+    pub fn run_on_init(&mut self, batch: &SyscallBatch) -> Result<()> {
         let (init, region) = self.init.as_mut().ok_or(Error::Gone)?;
-        tape.run(init, *region).map_err(|error| Error::process(INIT, "running calls", error))?;
+        batch.run(init, *region).map_err(|error| Error::process(INIT, "injecting syscalls", error))?;
         Ok(())
     }
 
     /// Resumes init.
     pub fn release_init(&mut self) -> Result<()> {
         let Some((mut init, region)) = self.init.take() else { return Ok(()) };
-        let failed = |error| Error::system("letting init run on", error);
+        let failed = |error| Error::system("resuming init", error);
         region.remove(&mut init).map_err(failed)?;
         init.release().map_err(failed)
     }
@@ -528,22 +536,22 @@ impl Drop for Stubs {
             }
         }
         if let Err(error) = self.release_init() {
-            tracing::warn!(%error, "init of a sandbox doesn't go on");
+            tracing::warn!(%error, "failed to resume the sandbox's init");
         }
     }
 }
 
 /// Appends a clone3(2) whose child gets these PIDs, ordered from the job's PID namespace to the innermost one.
-pub(crate) fn clone(tape: &mut Tape, arguments: CloneArguments, numbers: &[u32]) -> Slot {
+pub(crate) fn clone(batch: &mut SyscallBatch, arguments: CloneArguments, numbers: &[u32]) -> Slot {
     const SET_TID_AT: usize = 64;
-    let tid = tape.data(&numbers.iter().rev().flat_map(|number| number.to_ne_bytes()).collect::<Vec<_>>());
+    let tid = batch.data(&numbers.iter().rev().flat_map(|number| number.to_ne_bytes()).collect::<Vec<_>>());
     let bytes = CloneArguments { set_tid_size: numbers.len() as u64, ..arguments }.bytes();
-    let place = tape.data(&bytes);
+    let place = batch.data(&bytes);
     // Without `set_tid` the kernel allocates the PID.
     if !numbers.is_empty() {
-        tape.link(place.plus(SET_TID_AT), tid);
+        batch.link(place.plus(SET_TID_AT), tid);
     }
-    tape.require(libc::SYS_clone3, &[place.into(), bytes.len().into()])
+    batch.require(libc::SYS_clone3, &[place.into(), bytes.len().into()])
 }
 
 /// Whether the layout has a vDSO, which is true unless the program unmapped it.
@@ -571,12 +579,12 @@ impl memory::Stubs for Stubs {
         self.stubs.get(&process).map(|stub| stub.pid)
     }
 
-    fn run(&mut self, process: u32, batch: &Batch) -> io::Result<Vec<i64>> {
-        let mut tape = Tape::new();
-        let data = tape.data(&batch.data);
-        let mut slots: Vec<Slot> = Vec::with_capacity(batch.calls.len());
-        for call in &batch.calls {
-            let mut arguments = [sys::tape::Argument::Value(0); 6];
+    fn run(&mut self, process: u32, request: &Batch) -> io::Result<Vec<i64>> {
+        let mut batch = SyscallBatch::new();
+        let data = batch.data(&request.data);
+        let mut slots: Vec<Slot> = Vec::with_capacity(request.calls.len());
+        for call in &request.calls {
+            let mut arguments = [sys::inject::Argument::Value(0); 6];
             for (place, argument) in arguments.iter_mut().zip(call.arguments) {
                 *place = match argument {
                     Argument::Value(value) => value.into(),
@@ -584,9 +592,9 @@ impl memory::Stubs for Stubs {
                     Argument::Result(index) => slots.get(index).copied().ok_or(io::ErrorKind::InvalidInput)?.into(),
                 };
             }
-            slots.push(tape.syscall(call.number, &arguments));
+            slots.push(batch.syscall(call.number, &arguments));
         }
-        Ok(Tapes::run(self, process, &tape)?.values().to_vec())
+        Ok(Tapes::run(self, process, &batch)?.values().to_vec())
     }
 
     fn import(&mut self, process: u32, descriptor: BorrowedFd<'_>) -> io::Result<u64> {
@@ -596,28 +604,28 @@ impl memory::Stubs for Stubs {
 }
 
 impl Tapes for Stubs {
-    fn run(&mut self, process: u32, tape: &Tape) -> io::Result<Results> {
+    fn run(&mut self, process: u32, batch: &SyscallBatch) -> io::Result<Results> {
         let stub = self.stubs.get_mut(&process).ok_or_else(|| io::Error::from_raw_os_error(libc::ESRCH))?;
-        Ok(tape.run(&mut stub.leader, stub.region)?)
+        Ok(batch.run(&mut stub.leader, stub.region)?)
     }
 
-    fn run_each(&mut self, tapes: &[(u32, Tape)], what: &'static str) -> Result<Vec<Results>> {
+    fn run_each(&mut self, batches: &[(u32, SyscallBatch)], what: &'static str) -> Result<Vec<Results>> {
         let mut stubs: HashMap<u32, &mut Stub> = self.stubs.values_mut().map(|stub| (stub.process, stub)).collect();
-        let mut runs = Vec::with_capacity(tapes.len());
-        for (process, tape) in tapes {
-            let missing = || Error::Image(format!("process {process} was never announced, or is there twice"));
+        let mut runs = Vec::with_capacity(batches.len());
+        for (process, batch) in batches {
+            let missing = || Error::Image(format!("process {process} is in no memory layout, or is listed twice"));
             let stub = stubs.remove(process).ok_or_else(missing)?;
-            runs.push((&mut stub.leader, stub.region, tape));
+            runs.push((&mut stub.leader, stub.region, batch));
         }
-        let results = sys::tape::run_each(&mut runs).into_iter().zip(tapes);
+        let results = sys::inject::run_in_processes(&mut runs).into_iter().zip(batches);
         results.map(|(result, (process, _))| result.map_err(|error| Error::process(*process, what, error))).collect()
     }
 
     fn import(&mut self, process: u32, descriptor: BorrowedFd<'_>) -> io::Result<RawFd> {
-        let mut tape = Tape::new();
+        let mut batch = SyscallBatch::new();
         let arguments = [self.inside.owner.into(), descriptor.as_raw_fd().into(), 0.into()];
-        let fetched = tape.require(libc::SYS_pidfd_getfd, &arguments);
-        let results = Tapes::run(self, process, &tape)?;
+        let fetched = batch.require(libc::SYS_pidfd_getfd, &arguments);
+        let results = Tapes::run(self, process, &batch)?;
         RawFd::try_from(results.get(fetched)?).map_err(io::Error::other)
     }
 }

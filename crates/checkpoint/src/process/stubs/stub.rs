@@ -4,14 +4,14 @@ use std::io;
 use std::os::fd::RawFd;
 use std::time::{Duration, Instant};
 
-use sys::clone::CloneArguments;
+use sys::inject::{Results, SyscallBatch};
 use sys::libc;
-use sys::proc::{Place, Proc};
+use sys::proc::{Proc, Task};
 use sys::process::PidNamespace;
+use sys::process::clone::CloneArguments;
 use sys::ptrace::Seized;
-use sys::tape::{Results, Tape};
 
-use super::{BIRTH, FIRST, Stub, clone, overlaps, step};
+use super::{FIRST_STOP_TIMEOUT, NAMESPACE_INIT, Stub, clone, overlaps, step};
 use crate::error::{Error, Result};
 use crate::memory::{Area, REGION_AT};
 use crate::obstacles::cause::Cause;
@@ -22,29 +22,29 @@ const ADDRESSES_END: u64 = 0x7fff_ffff_f000;
 
 impl Stub {
     /// Its PID in its own PID namespace.
-    pub fn own_number(&self) -> u32 {
+    pub fn innermost_pid(&self) -> u32 {
         self.levels.last().map_or(self.process, |level| level.number)
     }
 
     /// A sort key for killing stubs: 0, except for the init of a nested PID namespace, where outer namespaces rank
     /// higher.
-    pub(super) fn depth_as_first(&self) -> usize {
-        let is_first = self.levels.last().is_some_and(|level| level.number == FIRST);
+    pub(super) fn kill_rank(&self) -> usize {
+        let is_first = self.levels.last().is_some_and(|level| level.number == NAMESPACE_INIT);
         if is_first { usize::MAX - self.levels.len() } else { 0 }
     }
 
     /// Injects syscalls into the main thread.
-    pub fn run(&mut self, tape: &Tape, what: &'static str) -> Result<Results> {
-        if tape.is_empty() {
+    pub fn run(&mut self, batch: &SyscallBatch, what: &'static str) -> Result<Results> {
+        if batch.is_empty() {
             return Ok(Results::default());
         }
-        tape.run(&mut self.leader, self.region).map_err(|error| Error::process(self.process, what, error))
+        batch.run(&mut self.leader, self.region).map_err(|error| Error::process(self.process, what, error))
     }
 
     /// Injects syscalls into one of its threads.
-    pub fn run_on(&mut self, thread: u32, tape: &Tape, what: &'static str) -> Result<Results> {
+    pub fn run_on(&mut self, thread: u32, batch: &SyscallBatch, what: &'static str) -> Result<Results> {
         let stopped = self.threads.get_mut(&thread).unwrap_or(&mut self.leader);
-        tape.run(stopped, self.region).map_err(|error| Error::process(self.process, what, error))
+        batch.run(stopped, self.region).map_err(|error| Error::process(self.process, what, error))
     }
 
     /// Terminates all threads except the main thread and those for which `is_kept` holds.
@@ -53,7 +53,7 @@ impl Stub {
         for number in ended {
             self.early_threads.numbers.remove(&number);
             if let Some(thread) = self.threads.remove(&number) {
-                thread.end(self.region).map_err(step(self.process, "ending a thread that was made early"))?;
+                thread.exit_and_reap(self.region).map_err(step(self.process, "terminating a pre-created thread"))?;
             }
         }
         Ok(())
@@ -72,36 +72,37 @@ impl Stub {
             return Ok(());
         }
         let process = self.process;
-        let mut tape = Tape::new();
+        let mut batch = SyscallBatch::new();
         for numbers in numbers {
             let flags = u64::from(SHARED.unsigned_abs());
-            clone(&mut tape, CloneArguments { flags, ..CloneArguments::default() }, numbers);
+            clone(&mut batch, CloneArguments { flags, ..CloneArguments::default() }, numbers);
         }
-        let made = self.run(&tape, "making its threads");
+        let made = self.run(&batch, "creating its threads");
         for tid in self.leader.take_children() {
             let failed = |error| Error::process(process, "waiting for a new thread", error);
             let number = pids.inside(tid).map_err(failed)?;
-            let thread = Seized::born(tid).wait_stop(BIRTH).map_err(failed)?.ok_or(Error::Gone)?;
+            let thread =
+                Seized::auto_attached(tid).wait_stop(FIRST_STOP_TIMEOUT).map_err(failed)?.ok_or(Error::Gone)?;
             self.threads.insert(number, thread);
         }
         made.map(drop)
     }
 
     /// Makes the main thread exit and become a zombie. Another thread takes its place as `leader`.
-    pub fn end_first_thread(&mut self, proc: &Proc) -> Result<()> {
+    pub fn exit_main_thread(&mut self, proc: &Proc) -> Result<()> {
         let process = self.process;
         let Some((_, next)) = self.threads.pop_first() else {
-            return Err(Error::Image(format!("process {process} has no thread but one that has ended")));
+            return Err(Error::Image(format!("process {process} has no live thread")));
         };
         let first = std::mem::replace(&mut self.leader, next);
-        first.end_alone(self.region).map_err(step(process, "ending its first thread"))?;
+        first.exit_and_detach(self.region).map_err(step(process, "terminating its main thread"))?;
         // Wait for the exit, because the thread is executing in the injection region, which is unmapped next.
         let start = Instant::now();
-        while !proc.stat(Place::Process(process)).is_ok_and(|stat| stat.is_zombie()) {
-            if start.elapsed() > BIRTH {
+        while !proc.stat(Task::Process(process)).is_ok_and(|stat| stat.is_zombie()) {
+            if start.elapsed() > FIRST_STOP_TIMEOUT {
                 return Err(Error::process(
                     process,
-                    "ending its first thread",
+                    "terminating its main thread",
                     io::Error::from(io::ErrorKind::TimedOut),
                 ));
             }
@@ -112,11 +113,11 @@ impl Stub {
 
     /// Unmaps the vdso and its data.
     pub fn remove_kernel_areas(&mut self) -> Result<()> {
-        let mut tape = Tape::new();
+        let mut batch = SyscallBatch::new();
         for (start, end) in std::mem::take(&mut self.kernel) {
-            tape.require(libc::SYS_munmap, &[start.into(), (end - start).into()]);
+            batch.require(libc::SYS_munmap, &[start.into(), (end - start).into()]);
         }
-        self.run(&tape, "unmapping the vdso")?;
+        self.run(&batch, "unmapping the vdso")?;
         Ok(())
     }
 
@@ -137,35 +138,35 @@ impl Stub {
     }
 
     /// Discards the state inherited from the creator, including its memory unless `keeps_memory` is set.
-    pub(super) fn empty(&mut self, owner: RawFd, lead_session: bool, keeps_memory: bool) -> Result<()> {
+    pub(super) fn drop_inherited_state(&mut self, owner: RawFd, lead_session: bool, keeps_memory: bool) -> Result<()> {
         let process = self.process;
-        let mut tape = Tape::new();
+        let mut batch = SyscallBatch::new();
         // The kernel would otherwise keep writing to the inherited rseq area.
         if let Some(rseq) = self.leader.rseq().map_err(step(process, "reading restartable sequences"))? {
             const UNREGISTER: i32 = 1;
             let arguments = [rseq.address.into(), rseq.size.into(), UNREGISTER.into(), rseq.signature.into()];
-            tape.require(libc::SYS_rseq, &arguments);
+            batch.require(libc::SYS_rseq, &arguments);
         }
-        tape.require(libc::SYS_set_robust_list, &[0.into(), 24.into()]);
-        tape.require(libc::SYS_set_tid_address, &[0.into()]);
+        batch.require(libc::SYS_set_robust_list, &[0.into(), 24.into()]);
+        batch.require(libc::SYS_set_tid_address, &[0.into()]);
         if lead_session {
-            tape.require(libc::SYS_setsid, &[]);
+            batch.require(libc::SYS_setsid, &[]);
         }
         if owner > 0 {
-            tape.require(libc::SYS_close_range, &[0.into(), (owner - 1).into()]);
+            batch.require(libc::SYS_close_range, &[0.into(), (owner - 1).into()]);
         }
-        tape.require(libc::SYS_close_range, &[(owner + 1).into(), u32::MAX.into()]);
+        batch.require(libc::SYS_close_range, &[(owner + 1).into(), u32::MAX.into()]);
         if !keeps_memory {
-            tape.require(libc::SYS_munmap, &[0.into(), self.region.start.into()]);
+            batch.require(libc::SYS_munmap, &[0.into(), self.region.start.into()]);
             let end = self.region.end();
-            tape.require(libc::SYS_munmap, &[end.into(), (ADDRESSES_END - end).into()]);
+            batch.require(libc::SYS_munmap, &[end.into(), (ADDRESSES_END - end).into()]);
         }
-        self.run(&tape, "emptying a new process")?;
+        self.run(&batch, "clearing a new process")?;
         Ok(())
     }
 
     /// Relocates the injection region if it overlaps one of these mappings.
-    pub(super) fn leave(&mut self, areas: &[Area]) -> Result<()> {
+    pub(super) fn relocate_region(&mut self, areas: &[Area]) -> Result<()> {
         let length = self.region.length;
         let free = |start: u64| !areas.iter().any(|area| area.start < start + length && start < area.end);
         if free(self.region.start) {
@@ -179,7 +180,9 @@ impl Stub {
                     return Ok(());
                 }
                 Err(error) if error.raw_os_error() == Some(libc::EEXIST) => {}
-                Err(error) => return Err(Error::process(self.process, "moving our pages out of the way", error)),
+                Err(error) => {
+                    return Err(Error::process(self.process, "relocating the pages for injected syscalls", error));
+                }
             }
         }
         Err(Error::rejected(self.process, Cause::AddressSpaceFull))
@@ -188,14 +191,14 @@ impl Stub {
     pub(super) fn kill(mut self) {
         for thread in std::iter::once(&mut self.leader).chain(self.threads.values_mut()) {
             if let Err(error) = robust_futexes::forget(thread, self.region) {
-                tracing::debug!(process = self.process, %error, "its robust mutexes lose their owner");
+                tracing::debug!(process = self.process, %error, "failed to clear the robust futex list");
             }
         }
         // This can't fail: the stub is traced and stopped.
         let _ = sys::process::kill(self.pid, libc::SIGKILL);
         for (_, thread) in self.threads {
-            thread.bury();
+            thread.reap();
         }
-        self.leader.bury();
+        self.leader.reap();
     }
 }
