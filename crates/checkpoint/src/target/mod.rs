@@ -1,31 +1,31 @@
 //! The target side of a migration: creates stub processes, fills their memory, restores them and resumes them.
+//!
+//! `tree` recreates the relations between processes, and `resume` starts the restored job.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+mod resume;
+mod tree;
+
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::io;
 use std::marker::PhantomData;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use sys::inject::SyscallBatch;
 use sys::libc;
-use sys::proc::Task;
 use sys::process::XstateComponent;
-use sys::ptrace::Stopped;
 
 use crate::obstacles::cause::{Cause, ProcessAttribute};
 use crate::preflight::admission::{self, MappedFiles};
-use crate::process::fork_order::{self, Step, TreeEntry};
 
-use crate::descriptors::{self, Early, Preview, Restorer, Scratches};
+use crate::descriptors::{self, Early, Preview, Restorer};
 use crate::error::{Error, Result};
 use crate::external::ExternalKey;
 use crate::files::tmpfs;
-use crate::image::{LiveProcess, ProcessImage, ProcessState, TreeImage, VERSION, VERSION_FIRST};
+use crate::image::{TreeImage, VERSION, VERSION_FIRST};
 use crate::init::protocol::Root;
-use crate::memory::Zombie;
 use crate::memory::{Filler, Layout, ProcessLayout};
 use crate::namespaces::nested::restore::CreatedNamespaces;
 use crate::namespaces::nested::{self, Namespaces};
@@ -35,12 +35,13 @@ use crate::preflight::offer::Offer;
 use crate::process::early_threads;
 use crate::process::exited;
 use crate::process::restore::{self, alive};
-use crate::process::stubs::{Stub, Stubs};
-use crate::process::vdso_proxy::{self, VdsoProxies};
-use crate::sandbox::INIT;
+use crate::process::stubs::Stubs;
+use crate::process::vdso_proxy::VdsoProxies;
 use crate::sandbox::{Control, Sandbox};
 use crate::sysv;
 use crate::terminals::Terminals;
+
+pub use resume::CompleteTree;
 
 /// A process tree that is being restored.
 ///
@@ -194,96 +195,6 @@ impl Target {
         Ok(())
     }
 
-    /// Creates stubs for new processes, and new sessions for existing stubs.
-    fn create_processes(&mut self, layout: &Layout) -> Result<()> {
-        let mut wanted: Vec<TreeEntry> = Vec::with_capacity(layout.processes.len());
-        for next in &layout.processes {
-            let session = match next.session {
-                // Older sources don't report sessions. Assume the last known one or the parent's; the image corrects a
-                // wrong guess.
-                0 => {
-                    let known = self.sessions.get(&next.process).or_else(|| self.sessions.get(&next.parent));
-                    known.copied().unwrap_or(next.process)
-                }
-                // The process may have called setsid(2) since the offer.
-                reported => reported,
-            };
-            self.sessions.insert(next.process, session);
-            wanted.push(TreeEntry { process: next.process, parent: next.parent, session });
-        }
-        for &Zombie { process, parent, session, .. } in &layout.zombies {
-            // A PID can't be allocated while an existing session uses it as its ID.
-            let is_taken = self.stubs.contains(process) || self.stubs.member_of(process).is_some();
-            if !is_taken && layout.process(process).is_none() && (parent == INIT || layout.process(parent).is_some()) {
-                self.zombies.insert(process);
-                wanted.push(TreeEntry { process, parent, session });
-            }
-        }
-        let of_zombies = layout.zombies.iter().map(|zombie| (zombie.process, zombie.exit_signal));
-        let exit_signals: HashMap<u32, i32> = of_zombies.chain(layout.exit_signals.iter().copied()).collect();
-        let steps = fork_order::plan(&wanted, |process| self.stubs.session_of(process));
-        let terminals: BTreeMap<u32, u32> =
-            layout.processes.iter().filter_map(|process| Some((process.process, process.terminal?))).collect();
-        for step in steps {
-            let process = match step {
-                Step::Create(TreeEntry { process, parent, session }) => {
-                    let exit_signal = exit_signals.get(&process).copied().unwrap_or(libc::SIGCHLD);
-                    self.exit_signals.insert(process, exit_signal);
-                    if layout.process(process).is_some_and(|next| next.begins_as_parent) {
-                        self.stubs.create_copy(process, parent, session, exit_signal)?;
-                    } else {
-                        self.stubs.create(process, parent, session, exit_signal)?;
-                    }
-                    process
-                }
-                Step::Setsid(process) => {
-                    self.lead_session(process)?;
-                    process
-                }
-            };
-            // Set the controlling terminal before forking children, which inherit it.
-            if let Some(&number) = terminals.get(&process) {
-                self.set_controlling_terminal(process, number)?;
-            }
-        }
-        for next in layout.processes.iter().filter(|next| next.begins_as_parent) {
-            if !self.stubs.get(next.process)?.is_copy {
-                return Err(Error::Image(format!("process {} was created before its parent had memory", next.process)));
-            }
-        }
-        // Existing stubs may have acquired a controlling terminal since the last layout.
-        for (&process, &number) in &terminals {
-            self.set_controlling_terminal(process, number)?;
-        }
-        Ok(())
-    }
-
-    /// Gives a process its controlling terminal, if it leads a session.
-    fn set_controlling_terminal(&mut self, process: u32, number: u32) -> Result<()> {
-        match &mut self.terminals {
-            Some(terminals) if self.stubs.session_of(process) == Some(process) => {
-                terminals.control(process, number, &mut self.stubs)
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Makes a stub a session leader, if it exists and isn't one yet.
-    fn lead_session(&mut self, process: u32) -> Result<()> {
-        if !self.stubs.contains(process) {
-            return Ok(());
-        }
-        let stub = self.stubs.get(process)?;
-        if stub.session != process {
-            let mut batch = SyscallBatch::new();
-            batch.require(libc::SYS_setsid, &[]);
-            stub.run(&batch, "creating its session")?;
-            stub.session = process;
-            self.sessions.entry(process).and_modify(|session| *session = process);
-        }
-        Ok(())
-    }
-
     /// Writes pages into a stub's memory.
     pub fn pages(&mut self, process: u32, address: u64, data: &[u8]) -> Result<()> {
         self.filler.pages(process, address, data).map_err(memory_error("writing the job's memory"))
@@ -422,282 +333,5 @@ impl Target {
     fn listed(&mut self, image: &TreeImage) -> Result<Vec<descriptors::Process>> {
         let numbers = image.processes.iter().map(|process| process.process);
         numbers.map(|process| Ok(descriptors::Process { process, pid: self.stubs.get(process)?.pid })).collect()
-    }
-
-    /// Creates stubs for zombies, and placeholders for exited processes whose PIDs are still referenced.
-    fn create_exited(&mut self, image: &TreeImage) -> Result<()> {
-        for process in &image.processes {
-            if self.stubs.contains(process.process) {
-                continue;
-            }
-            if matches!(process.state, ProcessState::Alive(_)) {
-                return Err(Error::Image(format!("process {} has no memory", process.process)));
-            }
-            // The process led a session when its stub was killed, and that session keeps its PID in use.
-            if self.stubs.member_of(process.process).is_some() {
-                return Err(Error::rejected(
-                    process.process,
-                    Cause::ChangedDuringCopy { attribute: ProcessAttribute::Session },
-                ));
-            }
-            self.stubs.create(process.process, process.parent, process.session, process.exit_signal)?;
-        }
-        // Browser sandboxes chroot into the /proc directory of a process that then exits, to get an empty root.
-        for process in &image.processes {
-            let ProcessState::Alive(live) = &process.state else { continue };
-            for path in [&live.root_directory, &live.directory] {
-                let number = path.strip_prefix("/proc/").and_then(|rest| rest.split('/').next()?.parse().ok());
-                if let Some(number) = number
-                    && number > 1
-                    && !self.stubs.contains(number)
-                {
-                    self.stubs.create(number, 1, number, 0)?;
-                }
-            }
-        }
-        // A process group outlives its leader, so a placeholder with the leader's PID recreates it. A session leader's
-        // group needs no placeholder, because the session's members inherit it.
-        for process in &image.processes {
-            // All processes of a terminal's foreground group may have exited.
-            let foreground = process.terminal.map_or(0, |terminal| terminal.foreground);
-            if foreground > 1 && !self.stubs.contains(foreground) && self.stubs.member_of(foreground).is_none() {
-                self.stubs.create(foreground, 1, process.session, 0)?;
-            }
-            if !self.stubs.contains(process.group) && self.stubs.member_of(process.group).is_none() {
-                self.stubs.create(process.group, 1, process.session, 0)?;
-            }
-        }
-        Ok(())
-    }
-
-    fn set_sessions_and_groups(&mut self, image: &TreeImage) -> Result<()> {
-        for process in &image.processes {
-            let stub = self.stubs.get(process.process)?;
-            if stub.session == process.session {
-                continue;
-            }
-            if process.session != process.process {
-                return Err(Error::rejected(
-                    process.process,
-                    Cause::ChangedDuringCopy { attribute: ProcessAttribute::Session },
-                ));
-            }
-            self.lead_session(process.process)?;
-        }
-        // Leaders come first: a group must exist before it can be joined.
-        let foreground = |process: &ProcessImage| process.terminal.map_or(0, |terminal| terminal.foreground);
-        let is_leader = |number: &u32| {
-            let mut processes = image.processes.iter();
-            let is_made = !processes.clone().any(|process| process.process == *number);
-            processes.any(|process| process.group == *number || is_made && foreground(process) == *number)
-        };
-        let leaders = self.stubs.numbers().into_iter().filter(is_leader);
-        for leader in leaders.collect::<Vec<_>>() {
-            self.join_group(leader, leader)?;
-        }
-        for process in &image.processes {
-            self.join_group(process.process, process.group)?;
-        }
-        Ok(())
-    }
-
-    fn join_group(&mut self, process: u32, group: u32) -> Result<()> {
-        let number = self.stubs.number_for(process, group);
-        if self.group_of(process)? == group {
-            return Ok(());
-        }
-        let mut batch = SyscallBatch::new();
-        if number == 0 {
-            return Err(Error::rejected(process, Cause::ChangedDuringCopy { attribute: ProcessAttribute::Group }));
-        }
-        batch.require(libc::SYS_setpgid, &[0.into(), number.into()]);
-        self.stubs.get(process)?.run(&batch, "joining its process group")?;
-        Ok(())
-    }
-
-    fn group_of(&mut self, process: u32) -> Result<u32> {
-        let outside = sys::process::group(self.stubs.get(process)?.pid);
-        let inside = &self.stubs.inside;
-        // Only /proc can translate the ID of a group whose leader has exited.
-        let group = outside.and_then(|group| inside.pids.inside(group));
-        let group = group.or_else(|_| inside.proc.stat(Task::Process(process)).map(|stat| stat.group));
-        group.map_err(|error| Error::process(process, "reading its stat", error))
-    }
-
-    /// Turns the stubs of zombies into zombies, and kills the placeholders.
-    fn exit_zombies_and_placeholders(&mut self, image: &TreeImage) -> Result<()> {
-        // Children exit first, or they would be reparented.
-        for process in image.processes.iter().rev() {
-            if let ProcessState::Zombie { status } = process.state
-                && let Some(stub) = self.stubs.remove(process.process)
-            {
-                restore::end(stub, &process.name, status)?;
-            }
-        }
-        for process in self.stubs.numbers() {
-            if !image.processes.iter().any(|wanted| wanted.process == process) {
-                self.stubs.kill(process);
-            }
-        }
-        Ok(())
-    }
-
-    /// Sets `ns_last_pid` of each nested PID namespace to the highest ID in use there.
-    fn set_nested_last_pids(&self, image: &TreeImage) {
-        let mut last: HashMap<u64, u32> = HashMap::new();
-        for member in &image.layout.namespaces.members {
-            let process = image.processes.iter().find(|process| process.process == member.process);
-            let threads = process.map_or([].as_slice(), |process| match &process.state {
-                ProcessState::Alive(live) => live.threads.as_slice(),
-                ProcessState::Zombie { .. } => &[],
-            });
-            for (index, level) in member.levels.iter().enumerate() {
-                let numbers = threads.iter().filter_map(|thread| thread.numbers.get(index).copied());
-                let highest = numbers.fold(level.number, u32::max);
-                last.entry(level.namespace).and_modify(|last| *last = highest.max(*last)).or_insert(highest);
-            }
-        }
-        // Outer namespaces come last: allocating a PID in an inner one also allocates one in each ancestor.
-        let depth = |namespace: u64| {
-            let levels = image.layout.namespaces.members.iter().map(|member| &member.levels);
-            levels.filter_map(|levels| levels.iter().position(|level| level.namespace == namespace)).next()
-        };
-        let mut last: Vec<(u64, u32)> = last.into_iter().collect();
-        last.sort_by_key(|(namespace, _)| std::cmp::Reverse(depth(*namespace)));
-        for (namespace, number) in last {
-            let opened = self.stubs.pid_namespace(namespace);
-            // This fails if the namespace's init has exited, but then no further PID can be allocated.
-            if let Err(error) =
-                opened.and_then(|namespace| sys::namespaces::helper_process::set_last_pid(namespace.as_fd(), number))
-            {
-                tracing::debug!(%error, "failed to set ns_last_pid of a nested PID namespace");
-            }
-        }
-    }
-
-    /// Sets `ns_last_pid`, so that PID allocation continues where it stopped on the source.
-    fn set_last_pid(&mut self, last: u32) -> Result<()> {
-        let mut batch = SyscallBatch::new();
-        let path = batch.string(b"/proc/sys/kernel/ns_last_pid");
-        let flags = libc::O_WRONLY | libc::O_CLOEXEC;
-        let file = batch.syscall(libc::SYS_openat, &[libc::AT_FDCWD.into(), path.into(), flags.into()]);
-        let text = last.to_string();
-        let place = batch.data(text.as_bytes());
-        batch.syscall(libc::SYS_write, &[file.into(), place.into(), text.len().into()]);
-        batch.syscall(libc::SYS_close, &[file.into()]);
-        self.stubs.run_on_init(&batch)
-    }
-
-    /// Calls [`Target::complete`] and resumes the job.
-    pub fn run(self) -> Result<()> {
-        self.complete()?.run()
-    }
-
-    /// Performs the last steps of the restore. On failure the processes are killed before any of the job's code has
-    /// run.
-    pub fn complete(mut self) -> Result<CompleteTree> {
-        let Some(Ready { image, first, mut restorer }) = self.ready.take() else {
-            return Err(Error::Image("it wasn't restored".into()));
-        };
-        let socket_names = restorer.finish_revocably(&mut self.stubs)?;
-        // Children come first, because a parent has to consume a stopped child's notification. Processes between two
-        // stopped ones form a batch.
-        let mut living: Vec<_> = alive(&image).collect();
-        living.reverse();
-        for some in living.split_inclusive(|(_, live)| live.stopped_by.is_some()) {
-            self.complete_processes(&image, some)?;
-        }
-        self.control.adopt(first)?;
-        Ok(CompleteTree { target: self, image, socket_names })
-    }
-}
-
-/// A fully restored process tree that is ready to resume. Dropping it kills the processes.
-#[derive(Debug)]
-pub struct CompleteTree {
-    target: Target,
-    image: TreeImage,
-    /// Unix socket paths taken over from the source, which needs them back if the job never runs on the target.
-    socket_names: Scratches,
-}
-
-impl CompleteTree {
-    /// Resumes the job.
-    pub fn run(self) -> Result<()> {
-        let CompleteTree { mut target, image, mut socket_names } = self;
-        socket_names.keep();
-        // Threads in a futex wait are resumed last: they are idle until woken, and there may be thousands.
-        let (mut first, mut waiting) = (Vec::new(), Vec::new());
-        let waits = |thread: &mut Stopped| thread.registers().is_ok_and(|all| all.call() == Some(libc::SYS_futex));
-        for (process, _) in alive(&image) {
-            let Some(Stub { process, mut leader, threads, .. }) = target.stubs.remove(process.process) else {
-                continue;
-            };
-            // The main thread is resumed before or after all others: if they exit the process, it can only be reaped
-            // last.
-            let at = if waits(&mut leader) { threads.len() } else { 0 };
-            let mut threads = Vec::from_iter(threads.into_values());
-            threads.insert(at, leader);
-            for mut thread in threads {
-                if waits(&mut thread) { &mut waiting } else { &mut first }.push((process, thread));
-            }
-        }
-        for (process, thread) in first.into_iter().chain(waiting) {
-            // ESRCH is ignored: a thread that was already resumed may have killed this one.
-            if let Err(error) = thread.release()
-                && error.raw_os_error() != Some(libc::ESRCH)
-            {
-                return Err(Error::process(process, "resuming it", error));
-            }
-        }
-        target.stubs.release_init()?;
-        target.control.adopted()
-    }
-}
-
-impl Target {
-    /// Prepares processes to resume, and stops those again that a signal had stopped on the source.
-    fn complete_processes(&mut self, image: &TreeImage, processes: &[(&ProcessImage, &LiveProcess)]) -> Result<()> {
-        let numbered: Vec<_> = processes.iter().map(|(process, live)| (process.process, *live)).collect();
-        restore::start_clocks(&mut self.stubs, &numbered, image.clocks)?;
-        let inside = self.stubs.inside.clone();
-        for &(process, live) in &numbered {
-            let stub = self.stubs.get(process)?;
-            if image.layout.process(process).is_some_and(|layout| !vdso_proxy::uses_vdso(layout, live)) {
-                stub.remove_kernel_areas()?;
-            }
-            if live.first_thread_ended {
-                stub.exit_main_thread(&inside.proc)?;
-            }
-        }
-        self.stubs.remove_regions(&Vec::from_iter(numbered.iter().map(|(process, _)| *process)))?;
-        for &(process, live) in processes {
-            match live.stopped_by {
-                Some(_) if live.stop_seen => self.stop_without_notification(process)?,
-                Some(signal) => sys::process::kill(self.stubs.get(process.process)?.pid, signal)
-                    .map_err(|error| Error::process(process.process, "stopping it again", error))?,
-                None => {}
-            }
-        }
-        Ok(())
-    }
-
-    /// Stops a process and consumes the notification in its parent, which had already collected it on the source.
-    fn stop_without_notification(&mut self, image: &ProcessImage) -> Result<()> {
-        let number = self.stubs.number_for(image.parent, image.process);
-        let stub = self.stubs.get(image.process)?;
-        let failed = |error| Error::process(image.process, "stopping it again", error);
-        let mut threads: Vec<_> = std::iter::once(&mut stub.leader).chain(stub.threads.values_mut()).collect();
-        threads.iter_mut().try_for_each(|thread| thread.settle()).map_err(failed)?;
-        sys::process::kill(stub.pid, libc::SIGSTOP).map_err(failed)?;
-        threads.iter_mut().try_for_each(|thread| thread.enter_group_stop()).map_err(failed)?;
-        if self.stubs.contains(image.parent) {
-            let mut batch = SyscallBatch::new();
-            let options = libc::WSTOPPED | libc::WNOHANG;
-            batch.syscall(libc::SYS_waitid, &[libc::P_PID.into(), number.into(), 0.into(), options.into(), 0.into()]);
-            // The SIGCHLD is discarded with the other signals that the restore caused.
-            self.stubs.get(image.parent)?.run(&batch, "collecting the stop of a child")?;
-        }
-        Ok(())
     }
 }

@@ -1,0 +1,310 @@
+//! Dumps a frozen job, and reverts the dump's side effects if the migration is aborted.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use sys::inject::{Region, SyscallBatch};
+use sys::libc;
+use sys::proc::Task;
+
+use super::frozen::{FrozenWithRegion, SourceInjector, query_all};
+use super::{Source, WithCloneAttributes};
+use crate::descriptors::{self, Tapes, TreeDescriptors};
+use crate::error::{Error, Result};
+use crate::external::External;
+use crate::files::tmpfs;
+use crate::image::{ProcessImage, ProcessState, TreeImage, VERSION};
+use crate::init::protocol::Root;
+use crate::memory::{Layout, MemorySink, REGION_AT, TrackedProcess};
+use crate::namespaces::nested::{self, Namespaces};
+use crate::namespaces::unshared;
+use crate::obstacles::blocker::Blocker;
+use crate::obstacles::cause::Cause;
+use crate::preflight::survey;
+use crate::process::dump::{self, Reader};
+use crate::process::freeze::Frozen;
+use crate::process::state::posix_timers;
+use crate::process::state::seccomp::Filters;
+use crate::process::vdso::VdsoRanges;
+use crate::sysv;
+
+/// The limit for single-stepping a thread out of the vDSO. Reading the clock takes about 50 steps of 3 µs each.
+const VDSO_STEPS_MAX: u32 = 2000;
+
+/// The result of [`Source::dump_memory`], to be passed to [`Source::dump_rest`].
+#[derive(Debug)]
+pub struct DumpedMemory {
+    layout: Layout,
+    living: Vec<TrackedProcess>,
+    reader: Reader,
+}
+
+impl Source {
+    /// The first half of a dump: sends the remaining dirty pages. The sink isn't needed afterwards.
+    pub fn dump_memory(&mut self, sink: &mut dyn MemorySink) -> Result<DumpedMemory> {
+        if self.frozen.is_empty() {
+            self.freeze()?;
+        }
+        let reader = Reader::start(&self.inside, self.frozen.iter().map(|held| &held.frozen));
+        self.leave_vdso()?;
+        let living = self.inside.living()?;
+        let zombies = self.note_lineage(&living)?;
+        let namespaces =
+            self.scanner.scan(&self.inside).map_err(|error| Error::system("inspecting nested namespaces", error))?;
+        self.tracker.know_memory_devices(nested::scan::memory_devices(&namespaces));
+        // Memory is dumped before the injection regions are mapped, since those aren't part of the job.
+        let mut sink =
+            WithCloneAttributes { sink, inside: &self.inside, zombies, scan: Box::new(|| Ok(namespaces.clone())) };
+        let finished = self.tracker.finish(&living, &mut sink);
+        drop(sink);
+        let (mut layout, _) = finished.map_err(|error| Error::system("copying the remaining dirty pages", error))?;
+        layout.namespaces = namespaces;
+        Ok(DumpedMemory { layout, living, reader })
+    }
+
+    /// Single-steps threads out of the vDSO, whose code may differ on the target.
+    fn leave_vdso(&mut self) -> Result<()> {
+        for held in &mut self.frozen {
+            let Frozen { process, pid, threads } = &mut held.frozen;
+            let code = match self.tracker.code(*process) {
+                Some(code) => code,
+                None => VdsoRanges::find(*pid, &sys::memory::vm::maps(*pid).unwrap_or_default(), VdsoRanges::default()),
+            };
+            for thread in threads.values_mut() {
+                thread
+                    .step_out_of(|address| code.contains(address), VDSO_STEPS_MAX)
+                    .map_err(|error| Error::process(*process, "stepping it out of the vDSO", error))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The second half of a dump: everything except memory.
+    pub fn dump_rest(&mut self, external: &dyn External, memory: DumpedMemory) -> Result<TreeImage> {
+        let DumpedMemory { layout, living, reader } = memory;
+        let confined = self.confined(external)?;
+        if !confined.is_empty() {
+            return Err(Error::Blocked(confined));
+        }
+        let mut image = self.dump_processes(external, &living, &layout, reader)?;
+        image.layout = layout;
+        Ok(image)
+    }
+
+    /// Maps a region for injected syscalls into each frozen process.
+    fn install_regions(&mut self) -> Result<()> {
+        let mut without_region: Vec<&mut FrozenWithRegion> =
+            self.frozen.iter_mut().filter(|held| held.region.is_none()).collect();
+        let mut leaders = without_region.iter_mut().map(|held| held.frozen.leader()).collect::<Result<Vec<_>>>()?;
+        let regions = Region::install_each(&mut leaders, REGION_AT);
+        // Record every region that was mapped even after an error, so that it gets unmapped.
+        let mut outcome = Ok(());
+        for (held, region) in without_region.into_iter().zip(regions) {
+            match region {
+                Ok(region) => held.region = Some(region),
+                Err(error) => {
+                    outcome = Err(Error::process(held.frozen.process, "mapping pages for injected syscalls", error))
+                }
+            }
+        }
+        outcome
+    }
+
+    fn dump_processes(
+        &mut self,
+        external: &dyn External,
+        living: &[TrackedProcess],
+        layout: &Layout,
+        reader: Reader,
+    ) -> Result<TreeImage> {
+        self.install_regions()?;
+        let mut by_pid: BTreeMap<_, _> = self.frozen.iter_mut().map(|held| (held.frozen.process, held)).collect();
+        let facts = reader.facts();
+        let processes: Vec<descriptors::Process> =
+            living.iter().map(|p| descriptors::Process { process: p.process, pid: p.pid }).collect();
+        let job = descriptors::Job { init: self.inside.init, processes: &processes };
+        let (settings, init) = (Arc::clone(&self.settings), self.inside.init);
+        let settings = std::thread::spawn(move || settings.changes(init));
+        let batches = &mut SourceInjector(&mut by_pid);
+        let known = descriptors::Known {
+            queues: self.queue_directory.as_ref(),
+            names: self.files.names.clone(),
+            connections: Some(&self.connections),
+        };
+        let mut descriptors = descriptors::dump_for(&job, external, layout, &mut self.epolls, batches, known, true)?;
+        descriptors::tell_timers(&mut descriptors, self.inside.clock_offsets.monotonic_ns);
+
+        self.names = descriptors::names_for_the_move(&descriptors);
+        let (host, settings, network) = match settings.join() {
+            Ok(settings) => settings?,
+            Err(_) => return Err(Error::Image("the thread that reads namespace settings panicked".into())),
+        };
+        let system_v = sysv::dump(self.inside.init)?;
+        self.early_files.forget(&self.tracker.objects());
+        let (shm, tmpfs) = tmpfs::dump::dump(&self.tmpfs, layout, &self.early_files)?;
+        let pid_of = |process: u32| {
+            processes.iter().find(|candidate| candidate.process == process).map(|candidate| candidate.pid)
+        };
+        let memory_files = nested::files::dump(&layout.namespaces, layout, &pid_of)
+            .map_err(|error| Error::system("reading tmpfs files", error))?;
+        let init = self.inside.proc.status(Task::Process(1));
+        let init = init.map_err(|error| Error::system("reading the status of a job's init", error))?;
+        let mut context = dump::Context {
+            inside: &self.inside,
+            filters: Filters::new(init.seccomp_filters),
+            removed: &mut descriptors.removed,
+            programs: Vec::new(),
+            namespaces: unshared::DumpedNamespaces::new(self.inside.init)
+                .map_err(|error| Error::system("reading the job's namespaces", error))?,
+        };
+        let mut answered = query_all(&mut by_pid, &facts)?;
+        self.clocks = self.inside.clocks();
+        let expired = answered.iter().map(|(process, answered)| (*process, answered.expired_timers()));
+        self.timers.extend(expired.filter(|(_, timers)| !timers.is_empty()));
+        let mut images = Vec::new();
+        let mut last_pid = 1;
+        for process in self.inside.processes()? {
+            let image = match by_pid.get_mut(&process) {
+                Some(held) => {
+                    let region = held.region.ok_or(Error::Gone)?;
+                    // The entry is missing if the process was killed meanwhile.
+                    let answered = answered.remove(&process).ok_or(Error::Gone)?;
+                    dump::process(&mut context, &mut held.frozen, region, answered)?
+                }
+                None => {
+                    let stat = match self.inside.proc.stat(Task::Process(process)) {
+                        Ok(stat) => stat,
+                        // Init isn't frozen, and has just reaped this zombie.
+                        Err(error) if has_gone(&error) => continue,
+                        Err(error) => return Err(Error::process(process, "reading its stat", error)),
+                    };
+                    if !stat.is_zombie() {
+                        return Err(Error::Image(format!("process {process} appeared during the freeze")));
+                    }
+                    dump::zombie(process, &stat)
+                }
+            };
+            if let ProcessState::Alive(live) = &image.state {
+                last_pid = live.threads.iter().map(|thread| thread.thread).fold(last_pid, u32::max);
+            }
+            last_pid = last_pid.max(process);
+            images.push(image);
+        }
+        let dump::Context {
+            filters: Filters { found: filters, .. },
+            programs,
+            namespaces: unshared::DumpedNamespaces { all: namespaces, .. },
+            ..
+        } = context;
+        record_stop_notifications(&mut images, &layout.namespaces, &mut SourceInjector(&mut by_pid))?;
+        check_terminals(&images, &descriptors)?;
+        survey::sort_parents_first(&mut images, |image| (image.process, image.parent));
+        // Queried last: a main process that init hasn't reaped by now is certain to be in `images`.
+        let (root, root_exit) = match self.control.first()? {
+            Root::Runs(root) => (u32::try_from(root).map_err(|_| Error::Gone)?, None),
+            Root::Ended(status) => (0, Some(status)),
+        };
+        self.unaccepted.take(&mut descriptors, &job)?;
+        // Release file locks now: the target acquires them before the source learns of the commit.
+        self.locks = descriptors::held_locks(&descriptors);
+        for lock in &self.locks {
+            if let Err(error) = lock.release(&mut SourceInjector(&mut by_pid)) {
+                tracing::error!(%error, ?lock, "failed to release a file lock of the job");
+            }
+        }
+        // The clocks are read last: time that is counted twice makes a timer fire late, which is allowed, but never
+        // early.
+        let mut image = TreeImage {
+            version: VERSION,
+            clocks: self.inside.clocks(),
+            root,
+            root_exit,
+            last_pid,
+            layout: Layout::default(),
+            processes: images,
+            descriptors,
+            system_v,
+            shm,
+            filters,
+            programs,
+            host: Some(host),
+            settings,
+            network,
+            namespaces,
+            memory_files,
+            tmpfs,
+        };
+        self.clocks = image.clocks;
+        image.version = image.version_needed();
+        Ok(image)
+    }
+
+    /// Reverts the dump's side effects: temporary links, dequeued connections, timers and file locks.
+    pub(super) fn undo_dump(&mut self) {
+        if let Err(error) = descriptors::remove_names(self.inside.init, &std::mem::take(&mut self.names)) {
+            tracing::warn!(%error, "failed to remove a temporary hard link");
+        }
+        let locks = std::mem::take(&mut self.locks);
+        let mut by_pid = self.frozen.iter_mut().map(|held| (held.frozen.process, held)).collect();
+        std::mem::take(&mut self.unaccepted).put_back(&mut SourceInjector(&mut by_pid));
+        for (process, timers) in std::mem::take(&mut self.timers) {
+            let mut batch = SyscallBatch::new();
+            posix_timers::arm(&mut batch, &timers, self.clocks, self.inside.clocks());
+            if let Err(error) = SourceInjector(&mut by_pid).run(process, &batch) {
+                tracing::error!(process, %error, "failed to rearm the job's timers");
+            }
+        }
+        for lock in locks {
+            if let Err(error) = lock.take(&mut SourceInjector(&mut by_pid)) {
+                tracing::error!(%error, ?lock, "the job has lost a file lock: another process acquired it during the aborted migration");
+            }
+        }
+    }
+}
+
+/// Records, for each stopped process, whether its parent has collected the stop notification.
+fn record_stop_notifications(
+    images: &mut [ProcessImage],
+    nested: &Namespaces,
+    batches: &mut SourceInjector<'_, '_>,
+) -> Result<()> {
+    for image in images {
+        let ProcessState::Alive(live) = &mut image.state else { continue };
+        // The notification matters only if the parent is a process of the job.
+        if live.stopped_by.is_none() || !batches.0.contains_key(&image.parent) {
+            continue;
+        }
+        let mut batch = SyscallBatch::new();
+        let info = batch.reserve(128);
+        let options = libc::WSTOPPED | libc::WNOHANG | libc::WNOWAIT;
+        let number = nested.number_for(image.parent, image.process).unwrap_or(0);
+        let wait = [libc::P_PID.into(), number.into(), info.into(), options.into(), 0.into()];
+        let wait = batch.syscall(libc::SYS_waitid, &wait);
+        let failed = |error| Error::process(image.parent, "querying a stopped child", error);
+        let results = batches.run(image.parent, &batch).map_err(failed)?;
+        // siginfo_t: si_pid stays 0 if no notification is pending.
+        live.stop_seen = results.get(wait).is_ok() && results.word(info.plus(16)) & 0xffff_ffff == 0;
+    }
+    Ok(())
+}
+
+/// Every controlling terminal must be one of the job's.
+fn check_terminals(processes: &[ProcessImage], descriptors: &TreeDescriptors) -> Result<()> {
+    let is_own = |process: &ProcessImage, number: u32| {
+        descriptors.terminals.iter().any(|terminal| {
+            let session = terminal.live.as_ref().and_then(|live| live.session);
+            terminal.number == Some(number) && session == Some(process.session)
+        })
+    };
+    let alive = processes.iter().filter(|process| matches!(process.state, ProcessState::Alive(_)));
+    let foreign = alive.filter(|process| process.terminal.is_some_and(|terminal| !is_own(process, terminal.number)));
+    let reasons: Vec<Blocker> =
+        foreign.map(|process| Blocker::process(process.process, Cause::ForeignControllingTerminal)).collect();
+    if reasons.is_empty() { Ok(()) } else { Err(Error::Blocked(reasons)) }
+}
+
+/// Whether an error from reading /proc means that the process no longer exists.
+fn has_gone(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESRCH))
+}

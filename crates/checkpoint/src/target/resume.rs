@@ -1,0 +1,126 @@
+//! The last steps of a restore: starts timers, removes the injection regions and resumes the job.
+
+use sys::inject::SyscallBatch;
+use sys::libc;
+use sys::ptrace::Stopped;
+
+use super::{Ready, Target};
+use crate::descriptors::Scratches;
+use crate::error::{Error, Result};
+use crate::image::{LiveProcess, ProcessImage, TreeImage};
+use crate::process::restore::{self, alive};
+use crate::process::stubs::Stub;
+use crate::process::vdso_proxy;
+
+/// A fully restored process tree that is ready to resume. Dropping it kills the processes.
+#[derive(Debug)]
+pub struct CompleteTree {
+    target: Target,
+    image: TreeImage,
+    /// Unix socket paths taken over from the source, which needs them back if the job never runs on the target.
+    socket_names: Scratches,
+}
+
+impl CompleteTree {
+    /// Resumes the job.
+    pub fn run(self) -> Result<()> {
+        let CompleteTree { mut target, image, mut socket_names } = self;
+        socket_names.keep();
+        // Threads in a futex wait are resumed last: they are idle until woken, and there may be thousands.
+        let (mut first, mut waiting) = (Vec::new(), Vec::new());
+        let waits = |thread: &mut Stopped| thread.registers().is_ok_and(|all| all.call() == Some(libc::SYS_futex));
+        for (process, _) in alive(&image) {
+            let Some(Stub { process, mut leader, threads, .. }) = target.stubs.remove(process.process) else {
+                continue;
+            };
+            // The main thread is resumed before or after all others: if they exit the process, it can only be reaped
+            // last.
+            let at = if waits(&mut leader) { threads.len() } else { 0 };
+            let mut threads = Vec::from_iter(threads.into_values());
+            threads.insert(at, leader);
+            for mut thread in threads {
+                if waits(&mut thread) { &mut waiting } else { &mut first }.push((process, thread));
+            }
+        }
+        for (process, thread) in first.into_iter().chain(waiting) {
+            // ESRCH is ignored: a thread that was already resumed may have killed this one.
+            if let Err(error) = thread.release()
+                && error.raw_os_error() != Some(libc::ESRCH)
+            {
+                return Err(Error::process(process, "resuming it", error));
+            }
+        }
+        target.stubs.release_init()?;
+        target.control.adopted()
+    }
+}
+
+impl Target {
+    /// Calls [`Target::complete`] and resumes the job.
+    pub fn run(self) -> Result<()> {
+        self.complete()?.run()
+    }
+
+    /// Performs the last steps of the restore. On failure the processes are killed before any of the job's code has
+    /// run.
+    pub fn complete(mut self) -> Result<CompleteTree> {
+        let Some(Ready { image, first, mut restorer }) = self.ready.take() else {
+            return Err(Error::Image("it wasn't restored".into()));
+        };
+        let socket_names = restorer.finish_revocably(&mut self.stubs)?;
+        // Children come first, because a parent has to consume a stopped child's notification. Processes between two
+        // stopped ones form a batch.
+        let mut living: Vec<_> = alive(&image).collect();
+        living.reverse();
+        for some in living.split_inclusive(|(_, live)| live.stopped_by.is_some()) {
+            self.complete_processes(&image, some)?;
+        }
+        self.control.adopt(first)?;
+        Ok(CompleteTree { target: self, image, socket_names })
+    }
+
+    /// Prepares processes to resume, and stops those again that a signal had stopped on the source.
+    fn complete_processes(&mut self, image: &TreeImage, processes: &[(&ProcessImage, &LiveProcess)]) -> Result<()> {
+        let numbered: Vec<_> = processes.iter().map(|(process, live)| (process.process, *live)).collect();
+        restore::start_clocks(&mut self.stubs, &numbered, image.clocks)?;
+        let inside = self.stubs.inside.clone();
+        for &(process, live) in &numbered {
+            let stub = self.stubs.get(process)?;
+            if image.layout.process(process).is_some_and(|layout| !vdso_proxy::uses_vdso(layout, live)) {
+                stub.remove_kernel_areas()?;
+            }
+            if live.first_thread_ended {
+                stub.exit_main_thread(&inside.proc)?;
+            }
+        }
+        self.stubs.remove_regions(&Vec::from_iter(numbered.iter().map(|(process, _)| *process)))?;
+        for &(process, live) in processes {
+            match live.stopped_by {
+                Some(_) if live.stop_seen => self.stop_without_notification(process)?,
+                Some(signal) => sys::process::kill(self.stubs.get(process.process)?.pid, signal)
+                    .map_err(|error| Error::process(process.process, "stopping it again", error))?,
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops a process and consumes the notification in its parent, which had already collected it on the source.
+    fn stop_without_notification(&mut self, image: &ProcessImage) -> Result<()> {
+        let number = self.stubs.number_for(image.parent, image.process);
+        let stub = self.stubs.get(image.process)?;
+        let failed = |error| Error::process(image.process, "stopping it again", error);
+        let mut threads: Vec<_> = std::iter::once(&mut stub.leader).chain(stub.threads.values_mut()).collect();
+        threads.iter_mut().try_for_each(|thread| thread.settle()).map_err(failed)?;
+        sys::process::kill(stub.pid, libc::SIGSTOP).map_err(failed)?;
+        threads.iter_mut().try_for_each(|thread| thread.enter_group_stop()).map_err(failed)?;
+        if self.stubs.contains(image.parent) {
+            let mut batch = SyscallBatch::new();
+            let options = libc::WSTOPPED | libc::WNOHANG;
+            batch.syscall(libc::SYS_waitid, &[libc::P_PID.into(), number.into(), 0.into(), options.into(), 0.into()]);
+            // The SIGCHLD is discarded with the other signals that the restore caused.
+            self.stubs.get(image.parent)?.run(&batch, "collecting the stop of a child")?;
+        }
+        Ok(())
+    }
+}
