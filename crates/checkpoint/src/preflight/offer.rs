@@ -146,7 +146,10 @@ impl Offer {
     /// # Errors
     /// The bytes aren't a valid offer.
     pub fn from_bytes(bytes: &[u8]) -> std::result::Result<Self, codec::Error> {
-        codec::plain::from_slice(bytes)
+        let mut deserializer = rmp_serde::Deserializer::from_read_ref(bytes);
+        // Unknown fields are skipped recursively, so a peer must not control the depth.
+        deserializer.set_max_depth(96);
+        Offer::deserialize(&mut deserializer).map_err(serde::de::Error::custom)
     }
 }
 
