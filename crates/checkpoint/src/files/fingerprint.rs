@@ -103,15 +103,14 @@ mod tests {
     fn executables_are_identified_by_their_build_id() {
         let own = std::env::current_exe().expect("this program");
         let file = File::open(&own).expect("this program");
-        if let Some(id) = build_id(&file) {
-            assert_eq!(id, Some(identify(&own)));
-            // Data appended after the sections, such as a signature, doesn't change the result.
-            let directory = tempfile::tempdir().expect("a directory");
-            let copy = directory.path().join("copy");
-            std::fs::copy(&own, &copy).expect("a copy");
-            let mut copied = File::options().append(true).open(&copy).expect("the copy");
-            std::io::Write::write_all(&mut copied, b"more").expect("more");
-            assert_eq!(id, Some(identify(&copy)));
-        }
+        let id = build_id(&file).expect("the test binary has a build ID");
+        assert_eq!(id, Some(identify(&own)));
+        // Data appended after the sections, such as a signature, doesn't change the result.
+        let directory = tempfile::tempdir().expect("a directory");
+        let copy = directory.path().join("copy");
+        std::fs::copy(&own, &copy).expect("a copy");
+        let mut copied = File::options().append(true).open(&copy).expect("the copy");
+        std::io::Write::write_all(&mut copied, b"more").expect("more");
+        assert_eq!(id, Some(identify(&copy)));
     }
 }

@@ -1,4 +1,4 @@
-//! Open files of trees that hop from sandbox to sandbox.
+//! Open files survive migrations.
 
 use std::io::{BufRead, BufReader, Read};
 use std::os::unix::net::UnixStream;
@@ -12,9 +12,9 @@ use crate::support::{Job, Outcome, Precopy, trial};
 
 pub fn trials() -> Vec<Trial> {
     vec![
-        trial("files::one_of_every_kind_moves_twice", everything),
-        trial("files::a_stream_that_was_opened_again_is_two_after_moves", opened_again),
-        trial("files::a_unix_socket_that_was_linked_into_place_is_there_after_moves", linked),
+        trial("files::every_kind_of_descriptor_survives_two_migrations", everything),
+        trial("files::reopened_standard_streams_stay_separate", opened_again),
+        trial("files::a_unix_socket_that_was_linked_into_place_keeps_its_path", linked),
         trial("files::redis_and_its_client_move_with_their_unix_socket", redis),
     ]
 }
@@ -27,8 +27,8 @@ fn everything() -> Outcome {
     let mut line = String::new();
     BufReader::new(job.output.get_ref().try_clone()?).read_line(&mut line)?;
     ensure!(line == "ready\n", "it says {line:?}");
-    job.hop(Precopy::None)?;
-    job.hop(Precopy::Rounds(1))?;
+    job.migrate(Precopy::None)?;
+    job.migrate(Precopy::Rounds(1))?;
     job.sandbox.signal_root(sys::libc::SIGUSR1)?;
     let verdict = directory.path().join("verdict");
     let deadline = Instant::now() + Duration::from_secs(30);
@@ -40,7 +40,7 @@ fn everything() -> Outcome {
     Ok(())
 }
 
-/// Opens its standard streams once more, as programs do that are told to log to /dev/stdout, and one of them the other way round.
+/// Reopens its standard streams, as programs do that log to /dev/stdout; one of them with a different access mode.
 const OPENED_AGAIN: &str = "
 import fcntl, os, sys
 again = os.open('/dev/stdout', os.O_WRONLY | os.O_NONBLOCK)
@@ -58,9 +58,9 @@ while True:
 
 fn opened_again() -> Outcome {
     let mut job = Job::start(&["python3", "-S", "-c", OPENED_AGAIN])?;
-    ensure!(job.line()? == "ready", "it doesn't start");
+    ensure!(job.line()? == "ready", "it didn't start");
     for precopy in [Precopy::None, Precopy::Rounds(1), Precopy::None] {
-        job.hop(precopy)?;
+        job.migrate(precopy)?;
         job.say("word")?;
         let line = job.line()?;
         ensure!(line == "word again fine", "{line}");
@@ -68,7 +68,7 @@ fn opened_again() -> Outcome {
     Ok(())
 }
 
-/// Lets its socket appear in one step, as supervisord does.
+/// Creates its socket atomically with link(2), as supervisord does.
 const LINKED: &str = "
 import os, socket, sys
 server = socket.socket(socket.AF_UNIX)
@@ -86,12 +86,12 @@ while True:
 fn linked() -> Outcome {
     let directory = tempfile::tempdir()?;
     let mut job = Job::start(&["python3", "-S", "-c", LINKED, &directory.path().to_string_lossy()])?;
-    ensure!(job.line()? == "ready", "it doesn't start");
+    ensure!(job.line()? == "ready", "it didn't start");
     for precopy in [Precopy::None, Precopy::Rounds(1), Precopy::None] {
         let mut greeting = String::new();
         UnixStream::connect(directory.path().join("sock"))?.read_to_string(&mut greeting)?;
         ensure!(greeting == "sock.new", "{greeting}");
-        job.hop(precopy)?;
+        job.migrate(precopy)?;
     }
     let names = std::fs::read_dir(directory.path())?.map(|entry| Ok(entry?.file_name()));
     let names = names.collect::<std::io::Result<Vec<_>>>()?;
@@ -99,7 +99,7 @@ fn linked() -> Outcome {
     Ok(())
 }
 
-/// Starts a redis that listens on a Unix socket only, and counts in it over that socket.
+/// Starts a redis that listens only on a Unix socket, and increments a counter through it.
 const CLIENT: &str = "
 import socket, subprocess, sys, time
 path = sys.argv[1] + '/redis.sock'
@@ -145,7 +145,7 @@ fn redis() -> Outcome {
     };
     read_on(5)?;
     for precopy in [Precopy::None, Precopy::Rounds(2), Precopy::Rounds(1), Precopy::None] {
-        job.hop(precopy)?;
+        job.migrate(precopy)?;
         read_on(20)?;
     }
     Ok(())

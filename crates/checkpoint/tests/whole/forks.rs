@@ -1,4 +1,4 @@
-//! Memory that processes share since a fork.
+//! Copy-on-write memory that processes share since a fork.
 
 use libtest_mimic::Trial;
 
@@ -9,12 +9,12 @@ pub fn trials() -> Vec<Trial> {
     vec![
         trial("forks::memory_shared_since_a_fork_stays_shared", || shared(Precopy::Rounds(2))),
         trial("forks::memory_shared_since_a_fork_stays_shared_without_precopy", || shared(Precopy::None)),
-        trial("forks::a_move_in_vain_leaves_memory_shared", in_vain),
+        trial("forks::an_aborted_migration_leaves_memory_shared", aborted),
     ]
 }
 
-/// A parent with 64 MB and workers that write a part of it, each another. Each line of input makes one more, and has all of them say what
-/// they have; the parent writes between. What each page must hold is known.
+/// A parent with 64 MB, and workers that each write a different part of it. The input "fork" adds a worker, and the
+/// parent writes before and after; any other line makes all processes verify their pages and report their total PSS.
 const WORKERS: &str = r#"
 import ctypes, mmap, os, struct, sys
 PAGE, PAGES = 4096, 16384
@@ -87,10 +87,10 @@ fn megabytes(line: &str) -> Result<u32, String> {
 fn shared(precopy: Precopy) -> Outcome {
     let mut job = Job::start(&["python3", "-c", WORKERS])?;
     let before = megabytes(&job.line()?)?;
-    for hop in 1..=3 {
+    for migration in 1..=3 {
         let (mut input, output) = (job.input.try_clone()?, job.output.get_ref().try_clone()?);
         let mut forks = 0;
-        let result = job.hop_while(precopy, |moment, _| {
+        let result = job.migrate_while(precopy, |moment, _| {
             // Once before the second round, and once between the last round and the freeze.
             if moment == Moment::Round {
                 std::io::Write::write_all(&mut input, b"fork\n")?;
@@ -104,19 +104,19 @@ fn shared(precopy: Precopy) -> Outcome {
         job.say("ask")?;
         let line = job.line()?;
         let after = megabytes(&line)?;
-        println!("hop {hop}: {line}, was {before} MB; {result:?}");
-        let expected = 8 + hop * forks;
-        ensure!(line.starts_with(&format!("{expected} workers")), "hop {hop}: {line}, not {expected}");
-        // A worker has some pages of its own, and an interpreter's heap.
-        ensure!(after < before + 8 * hop * forks.max(1), "hop {hop}: {after} MB, {before} MB before");
+        println!("migration {migration}: {line}, was {before} MB; {result:?}");
+        let expected = 8 + migration * forks;
+        ensure!(line.starts_with(&format!("{expected} workers")), "migration {migration}: {line}, not {expected}");
+        // Each worker has some private pages and an interpreter heap.
+        ensure!(after < before + 8 * migration * forks.max(1), "migration {migration}: {after} MB, {before} MB before");
     }
     Ok(())
 }
 
-fn in_vain() -> Outcome {
+fn aborted() -> Outcome {
     let mut job = Job::start(&["python3", "-c", WORKERS])?;
     let before = megabytes(&job.line()?)?;
-    job.hop_in_vain(Precopy::Rounds(2))?;
+    job.migrate_and_abort(Precopy::Rounds(2))?;
     job.say("ask")?;
     let after = megabytes(&job.line()?)?;
     ensure!(after < before + 8, "{after} MB, {before} MB before");

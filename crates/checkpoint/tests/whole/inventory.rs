@@ -1,4 +1,4 @@
-//! The files that a job holds, and the target's checks of those that nobody has settled.
+//! The inventory of a job's files, and the target's checks of files that the caller hasn't settled.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -20,7 +20,7 @@ pub fn trials() -> Vec<Trial> {
         trial("inventory::the_running_job_and_its_image_list_the_same_files", everything),
         trial("inventory::paths_are_translated_from_a_chroot_and_a_mount_namespace", translated),
         trial("inventory::files_that_differ_at_the_target_are_refused_unless_settled", mismatches),
-        trial("inventory::an_offer_has_the_clocks_of_its_end", clocks),
+        trial("inventory::an_offer_reads_the_clocks_last", clocks),
         trial("inventory::an_offer_breaks_no_lease", lease),
         trial("inventory::a_watch_on_a_file_system_without_handles_is_refused", proc_watch),
         trial("inventory::a_checkpoint_notices_a_file_that_was_changed_since", checkpointed),
@@ -157,7 +157,7 @@ keep += [open('large')]
 ";
 
 fn codes(disks: &Disks, offer: &Offer) -> Result<Vec<&'static str>, Box<dyn std::error::Error>> {
-    // As it arrives.
+    // Serialize and parse the offer, as the transport does.
     let offer = Offer::from_bytes(&rmp_serde::to_vec_named(offer)?)?;
     Ok(offer.mismatches_in(&disks.target_sandbox(&offer)?).iter().map(Mismatch::code).collect())
 }
@@ -167,7 +167,7 @@ fn mismatches() -> Outcome {
     let offer = disks.attach()?.offer()?;
     let found = codes(&disks, &offer)?;
     ensure!(found == ["missing_file"; 6], "{found:?}");
-    // The mount point is empty for us.
+    // Outside a sandbox, the mount point is empty.
     ensure!(offer.mismatches().len() == 6, "{:?}", offer.mismatches());
 
     disks.copy()?;
@@ -179,7 +179,7 @@ fn mismatches() -> Outcome {
     let found = codes(&disks, &offer)?;
     ensure!(found == ["file_content", "file_content", "other_file", "other_file", "other_file"], "{found:?}");
     let refused = disks.begin(|_| ()).err().ok_or("the offer was accepted")?.to_string();
-    ensure!(refused.contains("/large has other content"), "{refused}");
+    ensure!(refused.contains("/large differs in content"), "{refused}");
 
     let (mut source, data) = (disks.attach()?, disks.data.clone());
     source.settle_files(move |path| path.starts_with(&data));
@@ -235,7 +235,7 @@ fn checkpointed() -> Outcome {
 }
 
 fn name_not_found() -> Outcome {
-    // A search stays on one file system, and the job sees nothing of this one but the data directory.
+    // The search stays on one file system, of which the job sees only the data directory.
     let memory = tempfile::tempdir_in("/dev/shm")?;
     let mut disks = Disks::start_on(memory.path(), "file = os.open(write('file', b'old'), os.O_RDWR)")?;
     let hidden = memory.path().join("hidden");
@@ -245,7 +245,7 @@ fn name_not_found() -> Outcome {
     let held = disks.attach()?.held_files()?;
     expect_entries(&disks, &held, &[(b"", Usage::WorkingDirectory), (b"", Usage::HardLink)])?;
     let refused = disks.begin_copying().err().ok_or("a copy was accepted")?.to_string();
-    ensure!(refused.contains("remaining name wasn't found"), "{refused}");
+    ensure!(refused.contains("remaining hard link wasn't found"), "{refused}");
     let found = codes(&disks, &disks.attach()?.offer()?)?;
     ensure!(found == ["hard_link"], "{found:?}");
 
@@ -257,10 +257,10 @@ fn name_not_found() -> Outcome {
     ensure!(fs::read(&hidden)? == b"new", "the write is lost");
 
     disks.execute("memory = mapped(f'/proc/self/fd/{file}', RW, SHARED)")?;
-    let obstacles = disks.job.reasons()?;
+    let obstacles = disks.job.obstacles()?;
     ensure!(obstacles.len() == 1 && obstacles[0].why.contains("wasn't found"), "{obstacles:?}");
 
-    // One that is only read is transferred by content, however large.
+    // A file that is open read-only is transferred by content, regardless of its size.
     disks.execute("unmap(memory)\nreader = os.open(f'/proc/self/fd/{file}', os.O_RDONLY)\nos.close(file)")?;
     fs::File::options().write(true).open(&hidden)?.write_all_at(&vec![1; 5 << 20], 3)?;
     disks.target = memory.path().join("other");

@@ -1,4 +1,4 @@
-//! Processes that have no room left within their limits hop from sandbox to sandbox.
+//! Processes that have reached their resource limits can migrate.
 
 use libtest_mimic::Trial;
 
@@ -45,14 +45,14 @@ for line in sys.stdin:
 
 fn descriptors() -> Outcome {
     let mut job = Job::start(&["python3", "-S", "-c", FULL])?;
-    ensure!(job.line()? == "ready", "it doesn't start");
+    ensure!(job.line()? == "ready", "it didn't start");
     let mut sum = 0;
     for (turn, precopy) in [Precopy::Rounds(1), Precopy::None, Precopy::Rounds(2)].into_iter().enumerate() {
-        job.hop(precopy)?;
+        job.migrate(precopy)?;
         job.say("on")?;
         sum += 4096 * (turn + 1);
         let line = job.line()?;
-        ensure!(line == format!("({sum}, (50, 60)) ({sum}, (40, 40))"), "after hop {turn}: {line}");
+        ensure!(line == format!("({sum}, (50, 60)) ({sum}, (40, 40))"), "after migration {turn}: {line}");
     }
     Ok(())
 }

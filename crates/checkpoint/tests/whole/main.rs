@@ -1,21 +1,21 @@
-//! Whole processes: started, dumped, restored. Needs root.
+//! Tests that start, dump and restore real processes. They need root.
 
-mod copied;
+mod copied_files;
+mod credentials;
 mod disks;
-mod ends;
+mod exits;
 mod files;
-mod filters;
 mod forks;
-mod identity;
 mod inventory;
 mod limits;
 mod mounts;
-mod moves;
 mod node;
 mod node_sockets;
 mod overlay;
-mod partial;
+mod partial_syscalls;
+mod processes;
 mod sandbox;
+mod seccomp;
 mod servers;
 mod sessions;
 mod shared;
@@ -34,7 +34,7 @@ fn main() -> ExitCode {
         return checkpoint::init::main();
     }
     let mut arguments = Arguments::from_args();
-    // Every trial has processes of its own; on a small machine more at once only makes timing worse.
+    // Every test runs several processes, so more parallelism only distorts timing on a small machine.
     arguments.test_threads.get_or_insert(2);
     let all = [
         sandbox::trials(),
@@ -42,22 +42,22 @@ fn main() -> ExitCode {
         node_sockets::trials(),
         socket_names::trials(),
         tmpfs::trials(),
-        moves::trials(),
+        processes::trials(),
         servers::trials(),
         shared::trials(),
-        ends::trials(),
+        exits::trials(),
         files::trials(),
         inventory::trials(),
-        copied::trials(),
-        filters::trials(),
+        copied_files::trials(),
+        seccomp::trials(),
         forks::trials(),
-        identity::trials(),
+        credentials::trials(),
         limits::trials(),
         overlay::trials(),
         timers::trials(),
         sessions::trials(),
         terminals::trials(),
-        partial::trials(),
+        partial_syscalls::trials(),
     ];
     let trials: Vec<Trial> = all.into_iter().flatten().collect();
     libtest_mimic::run(&arguments, trials).exit_code()

@@ -1,4 +1,4 @@
-//! The mounts that a job is given.
+//! The mounts that a job is configured with.
 
 use std::fs::{self, Permissions};
 use std::os::fd::AsFd;
@@ -16,11 +16,11 @@ use crate::support::{Outcome, command, read_all, trial};
 pub fn trials() -> Vec<Trial> {
     vec![
         trial("mounts::sources_are_the_nodes_and_inner_targets_come_last", || on_own_node(order)),
-        trial("mounts::a_tmpfs_has_owner_and_mode_of_what_it_covers", || on_own_node(owner_and_mode)),
+        trial("mounts::a_tmpfs_has_the_owner_and_mode_of_the_covered_directory", || on_own_node(owner_and_mode)),
         trial("mounts::a_bind_is_recursive_and_shows_nothing_hidden", || on_own_node(binds)),
         trial("mounts::ext4_shares_its_superblock", || on_own_node(ext4)),
         trial("mounts::dns_and_syslog_work_with_a_tmpfs_on_run", || on_own_node(services)),
-        trial("mounts::a_mount_that_cannot_be_made_is_named", || on_own_node(refusals)),
+        trial("mounts::the_error_names_the_mount_that_failed", || on_own_node(refusals)),
         trial("mounts::only_changes_by_the_job_are_obstacles", || on_own_node(obstacles)),
     ]
 }
@@ -113,7 +113,7 @@ fn obstacles() -> Outcome {
     shell("mount --make-rshared /; mkdir -p /srv/a/late")?;
     let mut job = python(&[Mount::bind("/srv/a", "/run/a"), Mount::tmpfs("/run/t")], "")?;
     shell("mv /srv/a /srv/renamed; mount -t tmpfs late /srv/renamed/late")?;
-    ensure!(job.reasons()?.is_empty(), "{:?}", job.reasons()?);
+    ensure!(job.obstacles()?.is_empty(), "{:?}", job.obstacles()?);
     expect(&mut job, "os.system('mount -t tmpfs own /run/a/late && umount /run/t')", "0")?;
     let blockers = Source::attach(&job.sandbox)?.blockers(&job.streams)?;
     let found: Vec<_> = blockers.iter().map(|blocker| (blocker.what.as_str(), blocker.cause.code())).collect();
@@ -129,7 +129,8 @@ fn refusals() -> Outcome {
         (vec![Mount::bind("/srv", "/dev")], "would cover the job's own /dev/shm"),
         (vec![Mount::tmpfs("/run"), Mount::bind("/srv", "/var/run")], "another mount on /run"),
     ] {
-        let error = Sandbox::create_with_mounts(SandboxSpec::default(), &mounts).err().ok_or("it was made")?;
+        let error =
+            Sandbox::create_with_mounts(SandboxSpec::default(), &mounts).err().ok_or("the sandbox was created")?;
         ensure!(error.to_string().contains(words), "{error}");
     }
     Ok(())

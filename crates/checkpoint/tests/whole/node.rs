@@ -1,4 +1,4 @@
-//! A node whose system directories a trial may change, and migrations that stop before the commit.
+//! A simulated node whose system directories a test may change, and migrations that stop before the commit.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -42,7 +42,7 @@ pub fn sandbox(mounts: &[Mount]) -> Fallible<Sandbox> {
     Ok(Sandbox::create_with_mounts(spec, mounts)?)
 }
 
-/// Starts a Python program that runs `setup`, and then prints the value of each expression that it is [asked](ask) for.
+/// Starts a Python program that runs `setup`, and then prints the value of each expression sent with [`ask`].
 pub fn python(mounts: &[Mount], setup: &str) -> Fallible<Job> {
     let program = format!(
         "import errno, os, select, socket, sys
@@ -78,7 +78,7 @@ pub fn expect(job: &mut Job, expression: &str, value: &str) -> Outcome {
     Ok(())
 }
 
-/// A migration whose target is restored. Dropping it is an abort.
+/// A migration that is restored on the target but not committed. Dropping it aborts.
 pub struct Prepared {
     pub target: Target,
     pub source: Source,

@@ -28,7 +28,7 @@ pub fn trials() -> Vec<Trial> {
 
 const JOURNAL: &str = "/run/systemd/journal";
 
-/// Binds a socket in [`JOURNAL`], which then becomes that directory of the jobs of one node.
+/// Binds a socket in [`JOURNAL`], and moves it to the directory that this node's jobs see there.
 fn bind_on<T>(node: &str, name: &str, bind: fn(String) -> std::io::Result<T>) -> Fallible<T> {
     fs::create_dir_all(JOURNAL)?;
     fs::create_dir_all(format!("/run/{node}"))?;
@@ -140,7 +140,7 @@ fn no_logger() -> Outcome {
 
 fn other_paths() -> Outcome {
     shell("mkdir -p /run/a /run/b /srv/a/dev /srv/b/dev /srv/jail; ln -s /run/systemd/journal/any /dev/log")?;
-    // None is bound by a path that the job knows.
+    // None of them is bound to a path that the job uses.
     let loggers = ["/run/a/any", "/run/b/any", "/srv/a/dev/log", "/srv/b/dev/log"].map(UnixDatagram::bind);
     let mounts = |node: &str| [on(node)[0].clone(), Mount::bind(format!("/srv/{node}"), "/srv/jail")];
     let setup = "logs = [socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) for _ in range(2)]

@@ -1,4 +1,4 @@
-//! inotify watches on overlayfs, where a file handle doesn't lead back to its file.
+//! inotify watches on overlayfs, whose file handles can't be opened with open_by_handle_at(2).
 
 use std::fs;
 use std::path::PathBuf;
@@ -44,15 +44,15 @@ fn watches() -> Outcome {
     let script = "mount -t tmpfs tmpfs $0 && cd $0 && mkdir lower upper work top && touch lower/old && \
                   mount -t overlay -o lowerdir=$0/lower,upperdir=$0/upper,workdir=$0/work overlay top";
     let _mounted = Mounted(directory.path().to_owned());
-    if !Command::new("sh").args(["-c", script]).arg(directory.path()).status()?.success() {
-        eprintln!("no overlay can be mounted here: not tested");
-        return Ok(());
-    }
+    ensure!(
+        Command::new("sh").args(["-c", script]).arg(directory.path()).status()?.success(),
+        "failed to mount an overlay"
+    );
     let top = fs::canonicalize(directory.path().join("top"))?;
     let mut job = Job::start(&["python3", "-S", "-c", WATCHER, &top.to_string_lossy()])?;
-    ensure!(job.line()? == "ready", "it doesn't start");
+    ensure!(job.line()? == "ready", "it didn't start");
     for name in ["first", "second"] {
-        job.hop(Precopy::Rounds(1))?;
+        job.migrate(Precopy::Rounds(1))?;
         job.say(name)?;
         let watches = job.line()?;
         ensure!(watches == "1 2", "the events came from the watches {watches}");

@@ -12,12 +12,12 @@ pub fn trials() -> Vec<Trial> {
     vec![
         trial("sandbox::runs_a_program_in_its_namespaces", runs_a_program),
         trial("sandbox::starts_a_program_with_no_signal_blocked_or_ignored", signals),
-        trial("sandbox::knows_its_own_name", own_name),
-        trial("sandbox::reports_a_program_that_is_not_there", missing_program),
-        trial("sandbox::reaps_orphans_and_reports_the_end", reaps_orphans),
+        trial("sandbox::resolves_its_own_host_name", own_name),
+        trial("sandbox::reports_a_missing_program", missing_program),
+        trial("sandbox::reaps_orphans_and_reports_the_exit", reaps_orphans),
         trial("sandbox::shifts_the_clocks", shifts_clocks),
         trial("sandbox::destroy_leaves_no_process", destroy),
-        trial("sandbox::numbers_of_processes_are_known_on_every_kernel", numbers),
+        trial("sandbox::pids_are_translated_on_every_kernel", numbers),
     ]
 }
 
@@ -27,7 +27,7 @@ fn runs_a_program() -> Outcome {
     let (spec, output) = command(&["sh", "-c", script])?;
     sandbox.spawn(spec)?;
     let event = wait_event(&mut sandbox, |event| matches!(event, Event::RootExited { .. }))?;
-    ensure!(event == Event::RootExited { status: ExitStatus::Code(3) }, "ended with {event:?}");
+    ensure!(event == Event::RootExited { status: ExitStatus::Code(3) }, "exited with {event:?}");
     let text = read_all(output)?;
     ensure!(text.starts_with("job-7\n"), "{text}");
     ensure!(text.lines().nth(1).is_some_and(|line| line.trim().starts_with("1 ")), "{text}");
@@ -37,7 +37,7 @@ fn runs_a_program() -> Outcome {
 
 fn signals() -> Outcome {
     let mut sandbox = Sandbox::create(SandboxSpec::default())?;
-    // A program that asks the kernel itself: a shell or an interpreter sets some of them.
+    // Use grep, because a shell or an interpreter changes some signal dispositions.
     let (spec, output) = command(&["grep", "-E", "^Sig(Blk|Ign)", "/proc/self/status"])?;
     sandbox.spawn(spec)?;
     let text = read_all(output)?;
@@ -75,7 +75,7 @@ fn missing_program() -> Outcome {
         let error = sandbox.spawn(checkpoint::Launch { cwd: cwd.into(), ..spec }).err().ok_or("it started")?;
         ensure!(error.to_string().contains(word), "{error}");
     }
-    // The sandbox is still good.
+    // The sandbox is still usable.
     let (spec, output) = command(&["echo", "fine"])?;
     sandbox.spawn(spec)?;
     ensure!(read_all(output)? == "fine\n", "no output");
@@ -116,13 +116,13 @@ fn destroy() -> Outcome {
     let (spec, output) = command(&["sh", "-c", "sleep 1000 & sleep 1000 & echo up; wait"])?;
     let root = sandbox.spawn(spec)?;
     sandbox.destroy();
-    ensure!(sys::process::kill(root, 0).is_err(), "the job's first process is still there");
-    // The end of the output comes only when nobody holds the pipe any more.
+    ensure!(sys::process::kill(root, 0).is_err(), "the job's main process still exists");
+    // EOF arrives only after every process has closed the pipe.
     read_all(output)?;
     Ok(())
 }
 
-/// Has a thread, a child that has ended, and one with a PID namespace of its own, which the first line ends.
+/// Has a thread, a zombie child, and a child with its own PID namespace, which the first input line kills.
 const FAMILY: &str = r#"
 import os, subprocess, sys, threading, time
 threading.Thread(target=time.sleep, args=(1000,), daemon=True).start()
@@ -137,9 +137,9 @@ for line in sys.stdin:
 
 fn numbers() -> Outcome {
     let mut job = Job::start_in(Sandbox::create_as_on_linux_6_7, &["python3", "-S", "-c", FAMILY])?;
-    ensure!(job.line()? == "ready", "it doesn't start");
+    ensure!(job.line()? == "ready", "it didn't start");
     let init = job.sandbox.init_pid();
-    let ways = [PidNamespace::of(init)?, PidNamespace::using_procfs(init)?];
+    let translators = [PidNamespace::of(init)?, PidNamespace::using_procfs(init)?];
     let proc = Proc::new(std::fs::File::open(format!("/proc/{init}/root/proc"))?.into());
     let mut threads = Vec::new();
     for process in proc.processes()? {
@@ -147,22 +147,22 @@ fn numbers() -> Outcome {
     }
     ensure!(threads.len() == 6, "{threads:?}");
     for thread in threads {
-        let [one, other] = ways.each_ref().map(|way| way.outside(thread));
+        let [one, other] = translators.each_ref().map(|translator| translator.outside(thread));
         let (one, other) = (one?, other?);
         ensure!(one == other, "{thread} is {one} or {other}");
-        for way in &ways {
-            ensure!(way.inside(one)? == thread, "{one} isn't {thread} by {way:?}");
+        for translator in &translators {
+            ensure!(translator.inside(one)? == thread, "{one} isn't {thread} by {translator:?}");
         }
     }
-    for way in &ways {
-        let errors = [way.outside(30_000).err(), way.inside(sys::Pid::this()).err()];
+    for translator in &translators {
+        let errors = [translator.outside(30_000).err(), translator.inside(sys::Pid::this()).err()];
         let errors = errors.map(|error| error.and_then(|error| error.raw_os_error()));
-        ensure!(errors == [Some(sys::libc::ESRCH); 2], "{errors:?} by {way:?}");
+        ensure!(errors == [Some(sys::libc::ESRCH); 2], "{errors:?} by {translator:?}");
     }
     job.say("on")?;
     let before = job.line()?;
     for precopy in [Precopy::None, Precopy::Rounds(2)] {
-        job.hop(precopy)?;
+        job.migrate(precopy)?;
         job.say("on")?;
         let after = job.line()?;
         ensure!(after == before, "{after} instead of {before}");

@@ -1,4 +1,4 @@
-//! Servers as they come, moved several times while somebody asks them.
+//! Unmodified servers, migrated several times between requests.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -9,7 +9,7 @@ use checkpoint::{Event, ExitStatus};
 use libtest_mimic::Trial;
 
 use crate::ensure;
-use crate::support::{Hop, Job, Outcome, Precopy, trial, wait_event};
+use crate::support::{Job, Outcome, Precopy, Timings, trial, wait_event};
 
 pub fn trials() -> Vec<Trial> {
     vec![
@@ -52,21 +52,21 @@ fn redis() -> Outcome {
     ask(&["debug", "populate", &size, "key", "100"])?;
     let digest = ask(&["debug", "digest"])?;
     for round in 1..=20 {
-        let hop = hop_when_alone(&mut job, Precopy::Rounds(2))?;
-        println!("redis hop {round}: {hop:?}");
-        ensure!(ask(&["incr", "hops"])? == round.to_string(), "a hop was lost");
+        let timings = migrate_when_idle(&mut job, Precopy::Rounds(2))?;
+        println!("redis migration {round}: {timings:?}");
+        ensure!(ask(&["incr", "migrations"])? == round.to_string(), "a migration was lost");
         ask(&["del", "other"])?;
     }
-    ask(&["del", "hops"])?;
+    ask(&["del", "migrations"])?;
     ensure!(ask(&["debug", "digest"])? == digest, "the data changed");
     Ok(())
 }
 
-/// The end of the last question's connection, which reaches out of the job, may not have come to the server's notice yet.
-fn hop_when_alone(job: &mut Job, precopy: Precopy) -> Result<Hop, Box<dyn std::error::Error>> {
+/// Migrates, retrying while the server hasn't yet closed the last client's connection, which is an obstacle.
+fn migrate_when_idle(job: &mut Job, precopy: Precopy) -> Result<Timings, Box<dyn std::error::Error>> {
     let start = Instant::now();
     loop {
-        match job.hop(precopy) {
+        match job.migrate(precopy) {
             Err(error) if error.to_string().contains("unix socket") && start.elapsed() < Duration::from_secs(60) => {
                 std::thread::sleep(Duration::from_millis(5));
             }
@@ -75,16 +75,16 @@ fn hop_when_alone(job: &mut Job, precopy: Precopy) -> Result<Hop, Box<dyn std::e
     }
 }
 
-/// Hops a server, asking it something over its Unix socket before and after each hop.
-fn serve(job: &mut Job, hops: u32, ask: impl Fn() -> Result<(), Box<dyn std::error::Error>>) -> Outcome {
+/// Migrates a server repeatedly, with a request over its Unix socket before and after each migration.
+fn serve(job: &mut Job, migrations: u32, ask: impl Fn() -> Result<(), Box<dyn std::error::Error>>) -> Outcome {
     let start = Instant::now();
     while let Err(error) = ask() {
         ensure!(start.elapsed() < Duration::from_secs(30), "it doesn't answer: {error}");
         std::thread::sleep(Duration::from_millis(20));
     }
-    for hop in 1..=hops {
-        hop_when_alone(job, Precopy::Rounds(hop % 3))?;
-        ask().map_err(|error| format!("after hop {hop}: {error}"))?;
+    for migration in 1..=migrations {
+        migrate_when_idle(job, Precopy::Rounds(migration % 3))?;
+        ask().map_err(|error| format!("after migration {migration}: {error}"))?;
     }
     Ok(())
 }
@@ -126,7 +126,7 @@ fn nginx() -> Outcome {
     serve(&mut job, 5, || exchange(&socket, "GET / HTTP/1.0\r\n\r\n", "worker "))?;
     job.sandbox.signal_root(sys::libc::SIGQUIT)?;
     let event = wait_event(&mut job.sandbox, |event| matches!(event, Event::RootExited { .. }))?;
-    ensure!(event == Event::RootExited { status: ExitStatus::Code(0) }, "ended with {event:?}");
+    ensure!(event == Event::RootExited { status: ExitStatus::Code(0) }, "exited with {event:?}");
     Ok(())
 }
 
@@ -174,20 +174,17 @@ fn go() -> Outcome {
         .env("CGO_ENABLED", "0")
         .env("HOME", scratch.path())
         .status();
-    if !built.is_ok_and(|status| status.success()) {
-        println!("no go compiler: skipped");
-        return Ok(());
-    }
+    ensure!(built.is_ok_and(|status| status.success()), "go build failed; this test needs the Go compiler");
     let mut job = Job::start(&[program.to_str().ok_or("a path that isn't UTF-8")?])?;
     let mut expected = 1;
-    for hop in 0..10 {
+    for migration in 0..10 {
         for _ in 0..10 {
             let line = job.line()?;
             ensure!(line.starts_with(&format!("{expected} ")), "line {expected} is {line:?}");
             expected += 1;
         }
-        job.hop(Precopy::Rounds(hop % 3))?;
+        job.migrate(Precopy::Rounds(migration % 3))?;
     }
-    ensure!(job.line()?.starts_with(&format!("{expected} ")), "it doesn't go on");
+    ensure!(job.line()?.starts_with(&format!("{expected} ")), "it didn't resume");
     Ok(())
 }

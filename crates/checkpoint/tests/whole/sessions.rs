@@ -1,4 +1,4 @@
-//! Processes that make sessions of their own while the job's memory is copied.
+//! Sessions and parents that change during pre-copy.
 
 use std::io::{BufRead, BufReader, Write};
 
@@ -9,12 +9,12 @@ use crate::support::{Job, Moment, Outcome, Precopy, trial};
 
 pub fn trials() -> Vec<Trial> {
     vec![
-        trial("sessions::those_made_during_the_copy_move", made_meanwhile),
-        trial("sessions::an_orphan_of_the_copy_goes_to_its_subreaper", orphaned_meanwhile),
+        trial("sessions::sessions_created_during_pre_copy_migrate", made_meanwhile),
+        trial("sessions::a_process_orphaned_during_pre_copy_goes_to_its_subreaper", orphaned_meanwhile),
     ]
 }
 
-/// For each line: a child that is there already makes a session and a child in it, and a new child does the same.
+/// For each input line, an existing child and a new child each call setsid(2) and fork.
 const SERVER: &str = r#"
 import os, signal, sys
 def serve(telling):
@@ -23,7 +23,7 @@ def serve(telling):
     if inner == 0:
         telling.write("made\n")
         telling.flush()
-        # Says on a signal whose session it is in, and its parent.
+        # On a signal, prints whether its parent leads its session.
         while True:
             signal.sigwait([signal.SIGUSR1])
             os.write(1, f"{os.getsid(0) == os.getppid()}\n".encode())
@@ -53,12 +53,12 @@ for line in sys.stdin:
 
 fn made_meanwhile() -> Outcome {
     let mut job = Job::start(&["python3", "-S", "-c", SERVER])?;
-    ensure!(job.line()? == "ready", "it doesn't start");
+    ensure!(job.line()? == "ready", "it didn't start");
     let mut input = job.input.try_clone()?;
     let mut output = BufReader::new(job.output.get_ref().try_clone()?);
     let mut turn = 0;
-    // After the first round, which the second one sees, and after that, which only the freeze sees.
-    job.hop_while(Precopy::Rounds(2), |moment, _| {
+    // The second round sees the first change; only the final dump sees the second.
+    job.migrate_while(Precopy::Rounds(2), |moment, _| {
         if moment == Moment::Round {
             writeln!(input, "{turn}")?;
             turn += 1;
@@ -68,7 +68,7 @@ fn made_meanwhile() -> Outcome {
         }
         Ok(())
     })?;
-    job.hop(Precopy::None)?;
+    job.migrate(Precopy::None)?;
     job.say("ask")?;
     for _ in 0..4 {
         let line = job.line()?;
@@ -99,10 +99,10 @@ for line in sys.stdin:
 
 fn orphaned_meanwhile() -> Outcome {
     let mut job = Job::start(&["python3", "-S", "-c", SUBREAPER])?;
-    ensure!(job.line()? == "ready", "it doesn't start");
+    ensure!(job.line()? == "ready", "it didn't start");
     let mut input = job.input.try_clone()?;
     let mut output = BufReader::new(job.output.get_ref().try_clone()?);
-    job.hop_while(Precopy::Rounds(1), |moment, _| {
+    job.migrate_while(Precopy::Rounds(1), |moment, _| {
         if moment == Moment::Round {
             writeln!(input)?;
             output.read_line(&mut String::new())?;

@@ -1,4 +1,4 @@
-//! What processes of a job share beside memory and descriptors: System V IPC, `/dev/shm`, file locks.
+//! State shared between a job's processes: System V IPC, `/dev/shm`, file locks.
 
 use std::io::{Read, Write};
 
@@ -9,16 +9,16 @@ use crate::support::{Job, Moment, Outcome, Precopy, trial};
 
 pub fn trials() -> Vec<Trial> {
     vec![
-        trial("shared::system_v_ipc_goes_along", system_v),
-        trial("shared::files_in_dev_shm_go_along", shm),
-        trial("shared::much_that_nobody_maps_keeps_the_job", hoard),
-        trial("shared::file_locks_are_held_by_one_at_a_time", file_locks),
-        trial("shared::what_a_server_has_yet_to_accept_is_waited_for", unaccepted),
+        trial("shared::system_v_ipc_migrates", system_v),
+        trial("shared::files_in_dev_shm_migrate", shm),
+        trial("shared::too_much_unmapped_data_in_dev_shm_is_an_obstacle", too_much_unmapped),
+        trial("shared::file_locks_survive_aborts_and_migrations", file_locks),
+        trial("shared::the_freeze_waits_for_a_pending_accept", unaccepted),
         trial("shared::robust_mutexes_in_files_stay_with_their_owner", robust_mutexes),
     ]
 }
 
-/// Prints what it finds after each line of input, having been told to change it.
+/// For each input line, prints the state of its IPC objects and then modifies them.
 const SYSTEM_V: &str = r#"
 import ctypes, os, struct, sys, threading
 libc = ctypes.CDLL(None, use_errno=True)
@@ -30,7 +30,7 @@ def good(result):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return result
 CREATE, REMOVE, STAT = 0o1000, 0, 2
-for other in range(int(sys.argv[1])):  # So that numbers aren't the first ones.
+for other in range(int(sys.argv[1])):  # Use up the first IDs.
     good(libc.shmctl(good(libc.shmget(0, 4096, 0o600)), REMOVE, None))
 kept = good(libc.shmget(0x1234, 10000, CREATE | 0o640))
 address = good(libc.shmat(kept, None, 0))
@@ -49,7 +49,7 @@ for kind, text in ((5, b"five"), (3, b"three")):
     good(libc.msgsnd(queue, struct.pack("l", kind) + text, len(text), 0))
 child = os.fork()
 if child == 0:
-    # Waits until the second semaphore is raised, across hops, and tells in shared memory.
+    # Waits until the second semaphore is raised, across migrations, and reports that in shared memory.
     good(libc.semop(sems, struct.pack("Hhh", 1, -1, 0), 1))
     ctypes.memmove(address + 9990, b"child", 5)
     os._exit(0)
@@ -82,7 +82,7 @@ for turn in (line.strip() for line in sys.stdin):
 fn system_v() -> Outcome {
     for (precopy, others) in [(Precopy::None, "3"), (Precopy::Rounds(2), "3"), (Precopy::Rounds(1), "0")] {
         let mut job = Job::start(&["python3", "-c", SYSTEM_V, others])?;
-        ensure!(job.line()? == "ready", "it doesn't start");
+        ensure!(job.line()? == "ready", "it didn't start");
         let zeros = r"b'\x00\x00\x00\x00\x00\x00\x00\x00'";
         let expected = [
             format!("[True, True, b'idle', {zeros}, {zeros}, 3, b'five']"),
@@ -90,20 +90,21 @@ fn system_v() -> Outcome {
             r"[True, True, b'idle', b'turn 1\x00\x00', b'gone 1\x00\x00', 3, None]".to_owned(),
         ];
         for (turn, expected) in expected.iter().enumerate() {
-            job.hop(precopy)?;
+            job.migrate(precopy)?;
             job.say(&turn.to_string())?;
             let line = job.line()?;
-            ensure!(line == *expected, "after hop {turn}: {line}");
+            ensure!(line == *expected, "after migration {turn}: {line}");
         }
         let child = job.line()?;
         ensure!(child == "b'child'", "the child that waited for a semaphore wrote {child}");
-        let rights = job.line()?;
-        ensure!(rights == "['1600', '600', '640']", "rights: {rights}");
+        let permissions = job.line()?;
+        ensure!(permissions == "['1600', '600', '640']", "permissions: {permissions}");
     }
     Ok(())
 }
 
-/// Files in /dev/shm: mapped, mapped for oneself, mapped without a name, open, and there only; POSIX semaphores and shared memory.
+/// Files in /dev/shm (mapped shared, mapped private, mapped and deleted, open, unused), POSIX semaphores and POSIX
+/// shared memory.
 const SHM: &str = r#"
 import mmap, multiprocessing, os, stat, sys
 from multiprocessing import shared_memory
@@ -160,9 +161,9 @@ fn shm() -> Outcome {
     for precopy in [Precopy::None, Precopy::Rounds(2)] {
         let mut job = Job::start(&["python3", "-c", SHM])?;
         let line = job.line()?;
-        ensure!(line == "ready []", "it sees what isn't its own: {line}");
+        ensure!(line == "ready []", "/dev/shm isn't empty at the start: {line}");
         for turn in 1..4 {
-            job.hop(precopy)?;
+            job.migrate(precopy)?;
             job.say("go")?;
             let (name, new) = if turn == 1 { ("nameless", "") } else { ("NAMELESS", "'new', ") };
             let turns: String = (1..=turn).map(|turn| format!("{turn} ")).collect();
@@ -173,19 +174,19 @@ fn shm() -> Outcome {
             let line = job.line()?;
             ensure!(
                 line == expected,
-                "after hop {turn}:
+                "after migration {turn}:
 {line}
 {expected}"
             );
             let line = job.line()?;
-            ensure!(line == format!("child {turn}"), "after hop {turn}: {line}");
+            ensure!(line == format!("child {turn}"), "after migration {turn}: {line}");
         }
     }
     Ok(())
 }
 
-/// Small files in /dev/shm that nobody maps are a part of the image, so there must not be many.
-const HOARD: &str = r#"
+/// Small unmapped files in /dev/shm are part of the image, so their total size is limited.
+const UNMAPPED: &str = r#"
 import mmap, sys
 files = [open(f"/dev/shm/hoard{number}", "w+b", buffering=0) for number in range(35)]
 for file in files:
@@ -198,23 +199,23 @@ sys.stdin.readline()
 print(memory[-1][-5:], flush=True)
 "#;
 
-fn hoard() -> Outcome {
-    let mut job = Job::start(&["python3", "-c", HOARD])?;
-    ensure!(job.line()? == "ready", "it doesn't start");
-    let reasons = job.reasons()?;
-    ensure!(reasons.len() == 1 && reasons[0].what == "/dev/shm", "{reasons:?}");
+fn too_much_unmapped() -> Outcome {
+    let mut job = Job::start(&["python3", "-c", UNMAPPED])?;
+    ensure!(job.line()? == "ready", "it didn't start");
+    let obstacles = job.obstacles()?;
+    ensure!(obstacles.len() == 1 && obstacles[0].what == "/dev/shm", "{obstacles:?}");
     job.say("")?;
-    ensure!(job.line()? == "mapped", "it doesn't go on");
-    let reasons = job.reasons()?;
-    ensure!(reasons.is_empty(), "{reasons:?}");
-    job.hop(Precopy::Rounds(1))?;
+    ensure!(job.line()? == "mapped", "it didn't resume");
+    let obstacles = job.obstacles()?;
+    ensure!(obstacles.is_empty(), "{obstacles:?}");
+    job.migrate(Precopy::Rounds(1))?;
     job.say("")?;
     let line = job.line()?;
     ensure!(line == "b'xxxxx'", "{line}");
     Ok(())
 }
 
-/// A child looks whether others hold what its parent has locked: by flock(2), by fcntl(2), and for an open file description.
+/// A child checks that its parent still holds a flock(2) lock, a POSIX lock and an OFD lock.
 const LOCKS: &str = r#"
 import fcntl, os, struct, sys
 paths = [os.path.join(sys.argv[1], name) for name in ("whole", "range", "description")]
@@ -252,22 +253,23 @@ fn file_locks() -> Outcome {
     let scratch = tempfile::tempdir()?;
     let directory = scratch.path().to_str().ok_or("a path that isn't UTF-8")?;
     let mut job = Job::start(&["python3", "-c", LOCKS, directory])?;
-    ensure!(job.line()? == "ready", "it doesn't start");
-    for hop in 0..4 {
-        match hop {
+    ensure!(job.line()? == "ready", "it didn't start");
+    for migration in 0..4 {
+        match migration {
             0 => {}
-            1 => job.hop_in_vain(Precopy::None)?,
-            2 => drop(job.hop(Precopy::None)?),
-            _ => drop(job.hop(Precopy::Rounds(2))?),
+            1 => job.migrate_and_abort(Precopy::None)?,
+            2 => drop(job.migrate(Precopy::None)?),
+            _ => drop(job.migrate(Precopy::Rounds(2))?),
         }
         job.say("look")?;
         let line = job.line()?;
-        ensure!(line == "[True, True, True]", "after hop {hop}: {line}");
+        ensure!(line == "[True, True, True]", "after migration {migration}: {line}");
     }
     Ok(())
 }
 
-/// Two threads hold a mutex each in a mapped file. A child looks whether they are held still, then they are given back and taken again.
+/// Two threads each hold a mutex in a mapped file. A child checks that both are still held, and then they are unlocked
+/// and relocked.
 const ROBUST: &str = r#"
 import ctypes, mmap, os, sys, threading
 libc = ctypes.CDLL(None)
@@ -318,23 +320,23 @@ fn robust_mutexes() -> Outcome {
     let scratch = tempfile::tempdir()?;
     let path = scratch.path().join("mutexes");
     let mut job = Job::start(&["python3", "-c", ROBUST, path.to_str().ok_or("a path that isn't UTF-8")?])?;
-    ensure!(job.line()? == "ready", "it doesn't start");
-    for hop in 0..4 {
-        match hop {
+    ensure!(job.line()? == "ready", "it didn't start");
+    for migration in 0..4 {
+        match migration {
             0 => {}
-            1 => job.hop_in_vain(Precopy::None)?,
-            2 => drop(job.hop(Precopy::None)?),
-            _ => drop(job.hop(Precopy::Rounds(2))?),
+            1 => job.migrate_and_abort(Precopy::None)?,
+            2 => drop(job.migrate(Precopy::None)?),
+            _ => drop(job.migrate(Precopy::Rounds(2))?),
         }
         job.say("look")?;
         let line = job.line()?;
         const BUSY: i32 = sys::libc::EBUSY;
-        ensure!(line == format!("[{BUSY}, {BUSY}] [0, 0, 0, 0]"), "after hop {hop}: {line}");
+        ensure!(line == format!("[{BUSY}, {BUSY}] [0, 0, 0, 0]"), "after migration {migration}: {line}");
     }
     Ok(())
 }
 
-/// A client sends to a server that accepts it 60 ms later, and answers.
+/// A client sends data to a server that accepts the connection 60 ms later and echoes it.
 const UNACCEPTED: &str = r#"
 import os, socket, sys, threading, time
 path = os.path.join(sys.argv[1], "socket")
@@ -364,13 +366,13 @@ fn unaccepted() -> Outcome {
     let scratch = tempfile::tempdir()?;
     let mut job =
         Job::start(&["python3", "-c", UNACCEPTED, scratch.path().to_str().ok_or("a path that isn't UTF-8")?])?;
-    ensure!(job.line()? == "ready", "it doesn't start");
-    for hop in 0..3 {
+    ensure!(job.line()? == "ready", "it didn't start");
+    for migration in 0..3 {
         let mut input = job.input.try_clone()?;
         let mut output = job.output.get_ref().try_clone()?;
-        job.hop_while(Precopy::Rounds(1), |moment, _| {
+        job.migrate_while(Precopy::Rounds(1), |moment, _| {
             if moment == Moment::Round {
-                writeln!(input, "hop {hop}")?;
+                writeln!(input, "ping {migration}")?;
                 let mut line = [0; 5];
                 output.read_exact(&mut line)?;
                 ensure!(line == *b"sent\n", "it said {line:?}");
@@ -378,7 +380,7 @@ fn unaccepted() -> Outcome {
             Ok(())
         })?;
         let line = job.line()?;
-        ensure!(line == format!("hop {hop}"), "{line} after hop {hop}");
+        ensure!(line == format!("ping {migration}"), "{line} after migration {migration}");
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The names of an arriving job's Unix sockets in the file system.
+//! The file system paths of a job's Unix sockets on the target.
 
 use std::fs;
 use std::os::unix::net::{UnixDatagram, UnixListener, UnixStream};
@@ -14,12 +14,12 @@ pub fn trials() -> Vec<Trial> {
     vec![
         trial("socket_names::another_programs_file_or_socket_stays", || on_own_node(taken)),
         trial("socket_names::a_name_that_is_taken_after_the_restore_stays", || on_own_node(taken_late)),
-        trial("socket_names::on_shared_storage_an_abort_gives_them_back", || on_own_node(shared)),
+        trial("socket_names::on_shared_storage_an_abort_restores_the_sources_paths", || on_own_node(shared)),
         trial("socket_names::an_image_of_an_earlier_release_replaces_only_its_own", || on_own_node(earlier_release)),
     ]
 }
 
-/// The second has a path that only the kernel can shorten.
+/// The second socket's path contains `..`, which only the kernel can resolve.
 const SERVER: &str = "os.makedirs('/run/app/bin', exist_ok=True)
 servers = [socket.socket(socket.AF_UNIX) for _ in range(2)]
 for server, path in zip(servers, ['/run/app/one', '/run/app/bin/../two']):

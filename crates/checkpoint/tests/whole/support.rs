@@ -1,4 +1,4 @@
-//! What the trials share.
+//! Helpers for all tests.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -29,7 +29,7 @@ macro_rules! ensure {
     };
 }
 
-/// Counts lines in a program of several threads.
+/// A multithreaded program that prints numbered lines.
 pub const COUNTER: &str = "
 import threading, time, sys, os
 lock = threading.Lock()
@@ -70,11 +70,11 @@ pub fn command(argv: &[&str]) -> io::Result<(Launch, File)> {
     Ok((spec, File::from(OwnedFd::from(reader))))
 }
 
-/// Waits for an event that is wanted; others are passed over.
+/// Waits for a matching event, and discards others.
 pub fn wait_event(sandbox: &mut Sandbox, wanted: impl Fn(&Event) -> bool) -> Result<Event, String> {
     let deadline = Instant::now() + Duration::from_secs(30);
     while Instant::now() < deadline {
-        // Nobody hears of the end of a process that is traced still.
+        // The exit of a traced process isn't reported until its tracer has waited for it.
         sys::ptrace::detach_pending();
         match sandbox.next_event().map_err(|error| error.to_string())? {
             Some(event) if wanted(&event) => return Ok(event),
@@ -82,10 +82,10 @@ pub fn wait_event(sandbox: &mut Sandbox, wanted: impl Fn(&Event) -> bool) -> Res
             None => std::thread::sleep(Duration::from_millis(2)),
         }
     }
-    Err("the event didn't come".into())
+    Err("timed out waiting for the event".into())
 }
 
-/// All output until everybody who could write has gone.
+/// Reads all output until EOF.
 pub fn read_all(mut output: File) -> io::Result<String> {
     let mut text = String::new();
     output.read_to_string(&mut text)?;
@@ -95,9 +95,9 @@ pub fn read_all(mut output: File) -> io::Result<String> {
 /// How to copy memory ahead of the freeze.
 #[derive(Clone, Copy, Debug)]
 pub enum Precopy {
-    /// Everything in the freeze.
+    /// Copy all memory during the pause.
     None,
-    /// So many rounds while the job runs.
+    /// Run this many pre-copy rounds.
     Rounds(u32),
 }
 
@@ -106,11 +106,11 @@ pub struct Job {
     pub sandbox: Sandbox,
     pub output: BufReader<File>,
     pub input: File,
-    /// What the next hops make their sandboxes with.
+    /// Creates the target sandboxes of later migrations.
     pub create: Create,
-    /// Whether the next hops lead to machines that have another vdso.
+    /// Whether later migrations simulate a target with a different vDSO.
     pub to_other_kernel: bool,
-    /// Whether they have other versions of the programs and libraries.
+    /// Whether they simulate a target with different versions of the executables and libraries.
     pub to_other_files: bool,
     pub streams: Streams,
 }
@@ -118,7 +118,7 @@ pub struct Job {
 /// [`Sandbox::create`], or as on an older kernel.
 pub type Create = fn(SandboxSpec) -> checkpoint::Result<Sandbox>;
 
-/// Our ends of the job's standard streams, with which they are known and made again.
+/// The job's standard streams, which identify them in a dump and recreate them on the target.
 pub struct Streams {
     input: File,
     output: File,
@@ -147,7 +147,7 @@ impl Streams {
     }
 }
 
-/// Hands what a source sends straight to a target.
+/// Passes a source's output directly to a target.
 pub struct Wire<'a>(pub &'a mut Target);
 
 impl MemorySink for Wire<'_> {
@@ -160,19 +160,19 @@ impl MemorySink for Wire<'_> {
     }
 }
 
-/// Where on its way a hop is.
+/// A point during a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Moment {
     /// A round of pre-copy is done.
     Round,
-    /// The job stands still.
+    /// The job is frozen.
     Frozen,
 }
 
-/// How long a hop stopped the job.
+/// The durations of the phases of a migration's pause.
 #[derive(Clone, Copy, Debug)]
 #[allow(dead_code, reason = "it is printed")]
-pub struct Hop {
+pub struct Timings {
     pub freeze: Duration,
     pub dump: Duration,
     pub restore: Duration,
@@ -215,20 +215,20 @@ impl Job {
         self.input.write_all(format!("{line}\n").as_bytes())
     }
 
-    /// What keeps it here.
-    pub fn reasons(&self) -> Result<Vec<checkpoint::MoveObstacle>, Box<dyn std::error::Error>> {
+    /// The job's obstacles to migration.
+    pub fn obstacles(&self) -> Result<Vec<checkpoint::MoveObstacle>, Box<dyn std::error::Error>> {
         Ok(Source::attach(&self.sandbox)?.obstacles(&self.streams)?)
     }
 
-    /// Everything up to the commit, and then the source goes on after all.
-    pub fn hop_in_vain(&mut self, precopy: Precopy) -> Result<(), Box<dyn std::error::Error>> {
+    /// Runs a migration up to the commit, and then aborts it.
+    pub fn migrate_and_abort(&mut self, precopy: Precopy) -> Result<(), Box<dyn std::error::Error>> {
         let mut source = Source::attach(&self.sandbox)?;
         let offer = source.offer()?;
         let spec = SandboxSpec { clock_offsets: Some(ClockOffsets::default()), ..Default::default() };
         let mut next = (self.create)(spec)?;
-        // From a later release, which this one can't read: it says so before anything is sent.
+        // An offer with a newer image version is rejected before anything is sent.
         let later = Offer { image_version: checkpoint::image::VERSION + 1, ..offer.clone() };
-        let refused = Target::create(&mut next, &later).err().ok_or("it was taken")?.to_string();
+        let refused = Target::create(&mut next, &later).err().ok_or("the offer was accepted")?.to_string();
         assert!(refused.contains("upgrade migd here"), "{refused}");
         let mut target = Target::create(&mut next, &offer)?;
         source.share_memory();
@@ -248,24 +248,24 @@ impl Job {
     }
 
     /// Moves the job into a new sandbox; the old one is gone afterwards.
-    pub fn hop(&mut self, precopy: Precopy) -> Result<Hop, Box<dyn std::error::Error>> {
-        self.hop_while(precopy, |_, _| Ok(()))
+    pub fn migrate(&mut self, precopy: Precopy) -> Result<Timings, Box<dyn std::error::Error>> {
+        self.migrate_while(precopy, |_, _| Ok(()))
     }
 
-    /// The same, with something that happens on the way, after each round and when all stands still.
-    pub fn hop_while(
+    /// Like [`Job::migrate`], and calls `hook` after each round and after the freeze.
+    pub fn migrate_while(
         &mut self,
         precopy: Precopy,
-        mut happens: impl FnMut(Moment, &Sandbox) -> Outcome,
-    ) -> Result<Hop, Box<dyn std::error::Error>> {
-        let reasons = self.reasons()?;
+        mut hook: impl FnMut(Moment, &Sandbox) -> Outcome,
+    ) -> Result<Timings, Box<dyn std::error::Error>> {
+        let obstacles = self.obstacles()?;
         let mut source = Source::attach(&self.sandbox)?;
-        if !reasons.is_empty() {
-            return Err(checkpoint::Error::Stays(reasons).into());
+        if !obstacles.is_empty() {
+            return Err(checkpoint::Error::Stays(obstacles).into());
         }
         let mut offer = source.offer()?;
         if self.to_other_kernel {
-            // In the padding of its ELF header: another one, but with the same code.
+            // Change the padding of the ELF header, which gives a different vDSO with the same code.
             offer.vdso_image[15] ^= 1;
         }
         if self.to_other_files {
@@ -287,24 +287,24 @@ impl Job {
                     }
                     source.early_files(&mut |message| target.take_early_files(message).map_err(io::Error::other))?;
                 }
-                happens(Moment::Round, &self.sandbox)?;
+                hook(Moment::Round, &self.sandbox)?;
             }
         }
         let start = Instant::now();
         source.freeze()?;
         let freeze = start.elapsed();
-        happens(Moment::Frozen, &self.sandbox)?;
+        hook(Moment::Frozen, &self.sandbox)?;
         let memory = source.dump_memory(&mut Wire(&mut target))?;
         let image = source.dump_rest(&self.streams, memory)?;
         let dump = start.elapsed() - freeze;
         let streams = &self.streams;
         target.restore(image, &mut |key| streams.open(key))?;
         let restore = start.elapsed() - freeze - dump;
-        // The source hears that the job runs elsewhere only when it does.
+        // As in a real migration, the source's copy is discarded only after the target runs.
         target.run()?;
         let run = start.elapsed() - freeze - dump - restore;
         source.discard();
         self.sandbox = next;
-        Ok(Hop { freeze, dump, restore, run })
+        Ok(Timings { freeze, dump, restore, run })
     }
 }

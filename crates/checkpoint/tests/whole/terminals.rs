@@ -1,4 +1,4 @@
-//! Pseudo-terminals whose both ends are in the job.
+//! Pseudo-terminals with both ends in the job.
 
 use std::error::Error;
 use std::io::{BufRead, BufReader, Write};
@@ -10,16 +10,16 @@ use crate::support::{Job, Moment, Outcome, Precopy, trial};
 
 pub fn trials() -> Vec<Trial> {
     vec![
-        trial("terminals::a_shell_goes_on_with_its_jobs", shell),
-        trial("terminals::what_waits_in_them_stays_what_it_is", content),
+        trial("terminals::a_shell_keeps_its_job_control", shell),
+        trial("terminals::queued_data_is_preserved", content),
         trial("terminals::keep_their_numbers_and_settings", settings),
         trial("terminals::a_write_that_waits_for_a_reader_is_finished", writer),
-        trial("terminals::sessions_that_come_during_the_copy_have_theirs", sessions),
-        trial("terminals::what_cannot_move_is_said", obstacles),
+        trial("terminals::sessions_created_during_pre_copy_keep_their_terminals", sessions),
+        trial("terminals::obstacles_are_reported", obstacles),
     ]
 }
 
-/// Evaluates or executes each line, and prints what came of it.
+/// Evaluates or executes each input line, and prints the result.
 const SERVER: &str = r#"
 import errno, fcntl, os, pty, select, signal, struct, sys, termios, time, tty
 GPTLCK, GEXCL, GPKT = 0x80045439, 0x80045440, 0x80045438
@@ -95,7 +95,7 @@ fn start() -> Result<Job, Box<dyn Error>> {
     Job::start(&["python3", "-S", "-c", SERVER])
 }
 
-/// Has the server do something.
+/// Has the job execute these lines.
 fn run(job: &mut Job, lines: &[&str]) -> Outcome {
     for line in lines {
         job.say(line)?;
@@ -105,17 +105,17 @@ fn run(job: &mut Job, lines: &[&str]) -> Outcome {
     Ok(())
 }
 
-/// Has the server tell something.
-fn expect(job: &mut Job, question: &str, wanted: &str) -> Outcome {
-    job.say(question)?;
+/// Has the job evaluate an expression, and compares the result.
+fn expect(job: &mut Job, expression: &str, wanted: &str) -> Outcome {
+    job.say(expression)?;
     let answer = job.line()?;
-    ensure!(answer == wanted, "{question}: {answer}, not {wanted}");
+    ensure!(answer == wanted, "{expression}: {answer}, not {wanted}");
     Ok(())
 }
 
-fn both_ways(job: &mut Job) -> Outcome {
-    job.hop_in_vain(Precopy::None)?;
-    job.hop(Precopy::Rounds(1))?;
+fn abort_then_migrate(job: &mut Job) -> Outcome {
+    job.migrate_and_abort(Precopy::None)?;
+    job.migrate(Precopy::Rounds(1))?;
     Ok(())
 }
 
@@ -135,18 +135,18 @@ fn shell() -> Outcome {
             "say(b'one\\n', b'one\\r\\none\\r\\n')",
         ],
     )?;
-    both_ways(&mut job)?;
+    abort_then_migrate(&mut job)?;
     expect(&mut job, "say(b'two\\n', b'two\\r\\ntwo\\r\\n')", r"b'two\r\ntwo\r\n'")?;
-    // Stopped, moved, and taken up again.
+    // Suspend the foreground job, migrate, and resume it.
     run(&mut job, &["say(b'\\x1a')", "fields(pid)[2] == str(pid) or 1/0"])?;
-    both_ways(&mut job)?;
+    abort_then_migrate(&mut job)?;
     expect(&mut job, "say(b'tty\\n')", r"b'tty\r\n/dev/pts/0\r\n$ '")?;
     expect(&mut job, "say(b'stty size\\n')", r"b'stty size\r\n33 77\r\n$ '")?;
     expect(&mut job, "say(b'fg\\n', b'cat\\r\\n')", r"b'fg\r\ncat\r\n'")?;
     expect(&mut job, "say(b'three\\n', b'three\\r\\nthree\\r\\n')", r"b'three\r\nthree\r\n'")?;
-    both_ways(&mut job)?;
+    abort_then_migrate(&mut job)?;
     expect(&mut job, "say(b'\\x03')", r"b'^C\r\n$ '")?;
-    // Size and hang-up come when they happen, and only then.
+    // SIGWINCH and SIGHUP arrive for real events, and not because of a migration.
     run(&mut job, &["set_size(shell, 44, 88)", "b'resized' in say(b'\\n') or 1/0"])?;
     run(&mut job, &["say(b'trap - HUP\\n')", "os.close(shell)"])?;
     expect(&mut job, "os.waitpid(pid, 0)[1]", "1")?;
@@ -157,43 +157,43 @@ fn content() -> Outcome {
     let mut job = start()?;
     run(&mut job, &["m, s = pty.openpty()", "modes = termios.tcgetattr(s)", "modes[3] &= ~termios.ECHO"])?;
     run(&mut job, &["termios.tcsetattr(s, termios.TCSANOW, modes)"])?;
-    // Lines, ends of file, a line half typed; and output with a carriage return that was added.
+    // Complete lines, EOFs, an incomplete line, and output with an added carriage return.
     run(&mut job, &[r"os.write(m, b'one\ntwo\x04\x04\nthre')", r"os.write(s, b'answer\n')"])?;
-    both_ways(&mut job)?;
+    abort_then_migrate(&mut job)?;
     run(&mut job, &[r"os.write(m, b'E\x7fe\n')"])?;
     for wanted in [r"b'one\n'", "b'two'", "b''", r"b'\n'", r"b'three\n'"] {
         expect(&mut job, "os.read(s, 100)", wanted)?;
     }
     expect(&mut job, "now(s), now(m)", r"(b'', b'answer\r\n')")?;
 
-    // Everything that a byte can be, as if typed one by one, in raw mode; and more of it than a terminal takes.
+    // Every byte value in raw mode, and then more data than a terminal accepts.
     run(&mut job, &["tty.setraw(s)", "every = bytes(range(256))", "os.write(m, every)", "os.write(s, every)"])?;
-    both_ways(&mut job)?;
+    abort_then_migrate(&mut job)?;
     expect(&mut job, "now(s) == every, now(m) == every", "(True, True)")?;
     for end in ["m", "s"] {
         let other = if end == "m" { "s" } else { "m" };
         run(&mut job, &[&format!("os.set_blocking({end}, False); sent = b''; text = every * 3 + bytes(39)")])?;
         let fill = format!("sent += fill({end}, text)");
         run(&mut job, &[&fill, "len(sent) > 8000 or 1/0"])?;
-        both_ways(&mut job)?;
+        abort_then_migrate(&mut job)?;
         expect(&mut job, &format!("until({other}, sent) == sent"), "True")?;
-        // As full as writes of any size make it. For that the kernel must have made many blocks before.
+        // The maximum that any write pattern can queue, which requires the kernel to have allocated many blocks before.
         run(&mut job, &[&format!("sent = fill({end}, every)"), &format!("until({other}, sent)")])?;
         run(&mut job, &[&format!("sent = fill_up({end}, {other})"), "len(sent) > 38000 or 1/0"])?;
-        both_ways(&mut job)?;
+        abort_then_migrate(&mut job)?;
         expect(&mut job, &format!("until({other}, sent) == sent"), "True")?;
         run(&mut job, &[&format!("os.set_blocking({end}, True)")])?;
     }
 
-    // Output that was stopped by a character goes on by one.
+    // Output stopped by ^S restarts on ^Q.
     run(&mut job, &["termios.tcsetattr(s, termios.TCSANOW, modes)", r"os.write(m, b'\x13')"])?;
     run(&mut job, &["wait_for(lambda: not select.select([], [s], [], 0)[1])"])?;
-    both_ways(&mut job)?;
+    abort_then_migrate(&mut job)?;
     expect(&mut job, "select.select([], [s], [], 0)[1]", "[]")?;
     run(&mut job, &[r"os.write(m, b'\x11')", r"os.write(s, b'on\n')"])?;
     expect(&mut job, r"until(m, b'\n')", r"b'on\r\n'")?;
     run(&mut job, &["termios.tcflow(s, termios.TCOOFF)"])?;
-    both_ways(&mut job)?;
+    abort_then_migrate(&mut job)?;
     run(&mut job, &[r"os.write(m, b'\x11')"])?;
     expect(&mut job, "select.select([], [s], [], 0.1)[1]", "[]")?;
     run(&mut job, &["termios.tcflow(s, termios.TCOON)", r"os.write(s, b'on\n')"])?;
@@ -207,7 +207,7 @@ fn settings() -> Outcome {
         &mut job,
         &[
             "pairs = [pty.openpty() for _ in range(5)]",
-            // One that is gone, one that is hung up, one whose slave is closed.
+            // One terminal is closed, one is hung up, and one has no open slave.
             "list(map(os.close, pairs[1]))",
             "os.close(pairs[2][0])",
             "os.close(pairs[3][1])",
@@ -225,7 +225,7 @@ fn settings() -> Outcome {
         ],
     )?;
     for _ in 0..2 {
-        both_ways(&mut job)?;
+        abort_then_migrate(&mut job)?;
         let names = "[os.ttyname(s) for s in (pairs[0][1], s)]";
         expect(&mut job, names, "['/dev/pts/0', '/dev/pts/4']")?;
         expect(&mut job, "sorted(os.listdir('/dev/pts'))", "['0', '3', '4', 'ptmx']")?;
@@ -245,7 +245,7 @@ fn settings() -> Outcome {
     Ok(())
 }
 
-/// A session with a terminal of its own, whose leader has threads and a child.
+/// A session with its own terminal, whose leader has threads and a child.
 const MEMBER: &str = r#"
 import os, threading, time
 def turn():
@@ -264,9 +264,9 @@ fn writer() -> Outcome {
     run(&mut job, &["pid, m = start('sh', '-c', 'stty raw; printf .; exec head -c 300000 /dev/zero')"])?;
     run(&mut job, &["os.read(m, 1) == b'.' or 1 / 0", "seen = b''"])?;
     for _ in 0..3 {
-        // It waits for room.
+        // Wait until the writer blocks.
         run(&mut job, &["wait_for(lambda: open(f'/proc/{pid}/syscall').read().startswith('1 '))"])?;
-        both_ways(&mut job)?;
+        abort_then_migrate(&mut job)?;
         run(&mut job, &["seen += os.read(m, 40000)"])?;
     }
     run(&mut job, &["while isinstance(more := failure(os.read, m, 65536), bytes): seen += more"])?;
@@ -279,7 +279,7 @@ fn sessions() -> Outcome {
     run(&mut job, &[&format!("member = {MEMBER:?}"), "first = pty.openpty()", "new = []"])?;
     let mut input = job.input.try_clone()?;
     let mut output = BufReader::new(job.output.get_ref().try_clone()?);
-    job.hop_while(Precopy::Rounds(2), |moment, _| {
+    job.migrate_while(Precopy::Rounds(2), |moment, _| {
         if moment == Moment::Round {
             for line in ["new.append(start('python3', '-S', '-c', member))", "os.write(new[-1][1], b'x\\n')"] {
                 writeln!(input, "{line}")?;
@@ -294,16 +294,16 @@ fn sessions() -> Outcome {
     })?;
     for number in 0..2 {
         let (pid, master) = (format!("new[{number}][0]"), format!("new[{number}][1]"));
-        // What is stopped stays so, and its parent is told just once.
-        for told in [true, false] {
+        // A stopped process stays stopped, and its parent is notified exactly once.
+        for collected in [true, false] {
             run(&mut job, &[&format!("os.kill({pid}, signal.SIGSTOP)")])?;
             let status = format!("os.waitid(os.P_PID, {pid}, os.WSTOPPED | os.WEXITED | WHEN) and 'stopped'");
-            let when = if told { "0" } else { "os.WNOWAIT" };
+            let when = if collected { "0" } else { "os.WNOWAIT" };
             expect(&mut job, &status.replace("WHEN", when), "'stopped'")?;
-            both_ways(&mut job)?;
-            let again = if told { "None" } else { "'stopped'" };
-            // A stop that the parent hasn't been told of begins anew when it runs.
-            let when = if told { "os.WNOHANG" } else { "0" };
+            abort_then_migrate(&mut job)?;
+            let again = if collected { "None" } else { "'stopped'" };
+            // A stop that the parent hasn't collected is repeated when the process resumes.
+            let when = if collected { "os.WNOHANG" } else { "0" };
             expect(&mut job, &status.replace("WHEN", when), again)?;
             let state = format!("open(f'/proc/{{{pid}}}/stat').read().rsplit(')', 1)[1].split()[0]");
             expect(&mut job, &state, "'T'")?;
@@ -315,7 +315,7 @@ fn sessions() -> Outcome {
         let fields = format!("fields({pid}) == [str({pid}), '{}', str({pid})]", (136 << 8) + device);
         expect(&mut job, &fields, "True")?;
     }
-    // Who leads a session loses its terminal with the master, as ever.
+    // Closing the master still sends SIGHUP to the session leader.
     run(&mut job, &["os.close(new[0][1])"])?;
     expect(&mut job, "os.waitpid(new[0][0], 0)[1]", "1")?;
     Ok(())
@@ -323,19 +323,19 @@ fn sessions() -> Outcome {
 
 fn obstacles() -> Outcome {
     let mut job = start()?;
-    let reasons = |job: &Job| -> Result<String, Box<dyn Error>> {
-        Ok(job.reasons()?.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))
+    let obstacles = |job: &Job| -> Result<String, Box<dyn Error>> {
+        Ok(job.obstacles()?.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))
     };
     run(&mut job, &["m = os.open('/dev/ptmx', os.O_RDWR | os.O_NOCTTY)"])?;
-    let error = job.hop(Precopy::None).err().ok_or("it moved")?.to_string();
-    ensure!(error.contains("terminal 0, which nobody has opened yet; try again"), "{error}");
+    let error = job.migrate(Precopy::None).err().ok_or("it moved")?.to_string();
+    ensure!(error.contains("terminal 0, whose slave hasn't been opened yet; try again"), "{error}");
     run(&mut job, &["fcntl.ioctl(m, 0x40045431, bytes(4))", "s = os.open('/dev/pts/0', os.O_RDWR | os.O_NOCTTY)"])?;
-    ensure!(reasons(&job)?.is_empty(), "{}", reasons(&job)?);
-    // A change of state that waits to be read.
+    ensure!(obstacles(&job)?.is_empty(), "{}", obstacles(&job)?);
+    // An unread status change in packet mode.
     run(&mut job, &["fcntl.ioctl(m, termios.TIOCPKT, struct.pack('i', 1))", "termios.tcflush(s, termios.TCIFLUSH)"])?;
-    let error = job.hop(Precopy::None).err().ok_or("it moved")?.to_string();
-    ensure!(error.contains("(TIOCPKT) waits to be read; try again"), "{error}");
+    let error = job.migrate(Precopy::None).err().ok_or("it moved")?.to_string();
+    ensure!(error.contains("unread status change (TIOCPKT); try again"), "{error}");
     expect(&mut job, "os.read(m, 1)", r"b'\x01'")?;
-    both_ways(&mut job)?;
+    abort_then_migrate(&mut job)?;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Timers go on from sandbox to sandbox.
+//! Timers survive migrations.
 
 use checkpoint::Sandbox;
 use libtest_mimic::Trial;
@@ -8,14 +8,14 @@ use crate::support::{Job, Moment, Outcome, Precopy, trial};
 
 pub fn trials() -> Vec<Trial> {
     vec![
-        trial("timers::periodic_timers_that_nobody_has_read_go_on", unread),
-        trial("timers::an_alarm_that_came_due_in_the_freeze_goes_on", due),
-        trial("timers::timers_keep_their_numbers_on_every_kernel", numbers),
-        trial("timers::a_number_out_of_reach_is_refused_before_the_freeze", out_of_reach),
+        trial("timers::unread_periodic_timerfds_keep_running", unread),
+        trial("timers::an_alarm_that_expires_in_the_pause_keeps_running", due),
+        trial("timers::timers_keep_their_ids_on_every_kernel", numbers),
+        trial("timers::an_unreachable_timer_id_is_refused_before_the_freeze", out_of_reach),
     ]
 }
 
-/// Has periodic timers that have expired 40 times or more and weren't read, whenever it is ready.
+/// Whenever it prints "ready", its periodic timerfds have at least 40 unread expirations.
 const UNREAD: &str = r#"
 import ctypes, os, select, struct, sys, time
 libc = ctypes.CDLL(None, use_errno=True)
@@ -40,21 +40,21 @@ for line in sys.stdin:
 
 fn unread() -> Outcome {
     let mut job = Job::start(&["python3", "-S", "-c", UNREAD])?;
-    ensure!(job.line()? == "ready", "it doesn't start");
+    ensure!(job.line()? == "ready", "it didn't start");
     std::thread::sleep(std::time::Duration::from_millis(200));
     for precopy in [Precopy::None, Precopy::Rounds(1), Precopy::None] {
-        job.hop(precopy)?;
+        job.migrate(precopy)?;
         job.say("on")?;
         let line = job.line()?;
-        ensure!(line == "[True, True, True]", "expiries before the hop are lost: {line}");
+        ensure!(line == "[True, True, True]", "expiries before the migration are lost: {line}");
         let line = job.line()?;
         ensure!(line == "[True, True, True]", "a timer doesn't expire any more: {line}");
-        ensure!(job.line()? == "ready", "it doesn't go on");
+        ensure!(job.line()? == "ready", "it didn't resume");
     }
     Ok(())
 }
 
-/// Has an alarm every few milliseconds. For each line it waits for some more.
+/// Receives SIGALRM every 5 ms, and waits for three of them per input line.
 const ALARMED: &str = r#"
 import signal, sys, time
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGALRM])
@@ -67,10 +67,10 @@ for line in sys.stdin:
 
 fn due() -> Outcome {
     let mut job = Job::start(&["python3", "-S", "-c", ALARMED])?;
-    ensure!(job.line()? == "ready", "it doesn't start");
+    ensure!(job.line()? == "ready", "it didn't start");
     for precopy in [Precopy::None, Precopy::Rounds(1)] {
-        job.hop_in_vain(precopy)?;
-        job.hop_while(precopy, |moment, _| {
+        job.migrate_and_abort(precopy)?;
+        job.migrate_while(precopy, |moment, _| {
             if moment == Moment::Frozen {
                 std::thread::sleep(std::time::Duration::from_millis(20));
             }
@@ -83,8 +83,8 @@ fn due() -> Outcome {
     Ok(())
 }
 
-/// Makes timers until there is one with each number that it is given, and keeps only those. For each line it says what they are, whether
-/// each still signals, and which number a new one gets.
+/// Creates POSIX timers with the IDs in its arguments. For each input line, prints whether
+/// all of them still signal, the ID that a new timer gets, and the list of timers.
 const NUMBERED: &str = r#"
 import ctypes, signal, struct, sys
 libc = ctypes.CDLL(None, use_errno=True)
@@ -116,14 +116,14 @@ for line in sys.stdin:
 
 fn numbers() -> Outcome {
     let mut job = Job::start(&["python3", "-S", "-c", NUMBERED, "0", "3", "4", "9000"])?;
-    ensure!(job.line()? == "ready", "it doesn't start");
+    ensure!(job.line()? == "ready", "it didn't start");
     job.say("on")?;
     let before = job.line()?;
     ensure!(before.starts_with("True 1 ['ID:', '9000',"), "{before}");
     for create in [Sandbox::create, Sandbox::create_as_on_linux_6_7, Sandbox::create_as_on_linux_6_7, Sandbox::create] {
         job.create = create;
-        job.hop_in_vain(Precopy::None)?;
-        job.hop(Precopy::Rounds(1))?;
+        job.migrate_and_abort(Precopy::None)?;
+        job.migrate(Precopy::Rounds(1))?;
         job.say("on")?;
         let after = job.line()?;
         ensure!(after == before, "{after} instead of {before}");
@@ -133,9 +133,10 @@ fn numbers() -> Outcome {
 
 fn out_of_reach() -> Outcome {
     let mut job = Job::start(&["python3", "-S", "-c", NUMBERED, "65536"])?;
-    ensure!(job.line()? == "ready", "it doesn't start");
+    ensure!(job.line()? == "ready", "it didn't start");
     job.create = Sandbox::create_as_on_linux_6_7;
-    let refused = job.hop_while(Precopy::None, |_, _| Err("it was frozen".into())).err().ok_or("it moved")?.to_string();
-    ensure!(refused.contains("can't make a timer with the number 65536"), "{refused}");
+    let refused =
+        job.migrate_while(Precopy::None, |_, _| Err("it was frozen".into())).err().ok_or("it moved")?.to_string();
+    ensure!(refused.contains("POSIX timer with ID 65536"), "{refused}");
     Ok(())
 }

@@ -12,10 +12,10 @@ use crate::support::{Job, Moment, Outcome, Precopy, Wire, trial};
 
 pub fn trials() -> Vec<Trial> {
     vec![
-        trial("tmpfs::everything_that_programs_do_there", || on_own_node(everything)),
+        trial("tmpfs::files_mappings_and_sockets_are_preserved", || on_own_node(everything)),
         trial("tmpfs::bulk_content_is_sent_before_the_pause", || on_own_node(bulk)),
         trial("tmpfs::files_change_during_the_migration", || on_own_node(changes)),
-        trial("tmpfs::mounts_in_it_are_each_nodes_own", || on_own_node(inner_mounts)),
+        trial("tmpfs::submounts_are_not_copied", || on_own_node(inner_mounts)),
         trial("tmpfs::a_nested_namespace_mounts_parts_of_it", || on_own_node(nested)),
         trial("tmpfs::refusals_come_before_the_pause", || on_own_node(refusals)),
         trial("tmpfs::a_jvm_with_default_options", || on_own_node(jvm)),
@@ -43,18 +43,18 @@ fn everything() -> Outcome {
     let paths = offer.files.iter().map(|file| &file.path).chain(offer.written.iter().map(|file| &file.path));
     let own: Vec<_> = paths.chain(&offer.programs).filter(|path| path.contains("/tmp/")).collect();
     ensure!(own.is_empty() && offer.image_version >= 7, "version {} asks for {own:?}", offer.image_version);
-    let ways: [fn(&mut Job) -> Outcome; 3] = [
-        |job| job.hop_in_vain(Precopy::Rounds(1)),
+    let scenarios: [fn(&mut Job) -> Outcome; 3] = [
+        |job| job.migrate_and_abort(Precopy::Rounds(1)),
         |job| migrate(job, &private(), &[]),
-        |job| job.hop(Precopy::Rounds(2)).map(drop),
+        |job| job.migrate(Precopy::Rounds(2)).map(drop),
     ];
-    for (index, way) in ways.into_iter().enumerate() {
+    for (index, scenario) in scenarios.into_iter().enumerate() {
         let before = ask(&mut job, "state()")?;
         ensure!(before.contains("/tmp/dir/server"), "{before}");
-        way(&mut job)?;
+        scenario(&mut job)?;
         let after = ask(&mut job, "state()")?;
         let differing = before.split(" | ").zip(after.split(" | ")).find(|(before, after)| before != after);
-        ensure!(before == after, "way {index}: {differing:?}");
+        ensure!(before == after, "scenario {index}: {differing:?}");
         expect(&mut job, "use()", "[]")?;
     }
     Ok(())
@@ -118,13 +118,13 @@ def settle():
 fn changes() -> Outcome {
     let mut job = start(CHURN)?;
     for _ in 0..4 {
-        job.hop(Precopy::Rounds(3))?;
+        job.migrate(Precopy::Rounds(3))?;
         expect(&mut job, "settle()", "(True, [])")?;
     }
-    // A file that is newer than the offer keeps its number too.
+    // A file created after the offer keeps its inode number too.
     let mut job = start("")?;
     let mut inodes = Vec::new();
-    job.hop_while(Precopy::Rounds(1), |moment, sandbox| {
+    job.migrate_while(Precopy::Rounds(1), |moment, sandbox| {
         let name = if moment == Moment::Round { "z" } else { "a" };
         let script =
             format!("cd /proc/{}/root/tmp; mkdir {name}.d; echo x > {name}; stat -c %i {name}", sandbox.init_pid());
@@ -154,7 +154,7 @@ assert ctypes.CDLL(None).unshare(0x20000) == 0
 os.system('cd /tmp; mkdir from to own; echo x > from/f; mount --bind from to; mount -t tmpfs own own; echo y > own/f')
 held = open('/tmp/to/f')",
     )?;
-    job.hop(Precopy::Rounds(2))?;
+    job.migrate(Precopy::Rounds(2))?;
     let check = "held.read() + open('/tmp/own/f').read() == 'x\\ny\\n', os.path.samefile('/tmp/from/f', '/tmp/to/f')";
     expect(&mut job, check, "(True, True)")
 }
@@ -181,18 +181,13 @@ fn refusals() -> Outcome {
     Ok(())
 }
 
-fn is_installed(program: &str) -> bool {
-    let found = shell(&format!("ls {program}")).is_ok();
-    if !found {
-        eprintln!("skipped: {program} isn't installed");
-    }
-    found
+fn require(program: &str) -> Outcome {
+    ensure!(shell(&format!("ls {program}")).is_ok(), "this test needs {program}");
+    Ok(())
 }
 
 fn jvm() -> Outcome {
-    if !is_installed("/usr/bin/javac") {
-        return Ok(());
-    }
+    require("/usr/bin/javac")?;
     let program = r#"import java.nio.file.*;
 public class Main { public static void main(String[] arguments) throws Exception {
     Path counters = Path.of("/tmp/hsperfdata_root/" + ProcessHandle.current().pid());
@@ -205,15 +200,13 @@ public class Main { public static void main(String[] arguments) throws Exception
 }}"#;
     fs::write("/srv/Main.java", program)?;
     let mut job = Job::start_in(create, &["java", "/srv/Main.java"])?;
-    ensure!(job.line()? == "counted", "it doesn't start");
-    job.hop(Precopy::Rounds(2))?;
+    ensure!(job.line()? == "counted", "it didn't start");
+    job.migrate(Precopy::Rounds(2))?;
     expect(&mut job, "", "counted")
 }
 
 fn postgresql() -> Outcome {
-    if !is_installed("/usr/lib/postgresql/*/bin/postgres") {
-        return Ok(());
-    }
+    require("/usr/lib/postgresql/*/bin/postgres")?;
     shell("install -d -o postgres -g postgres -m 2775 /run/postgresql; install -d -o postgres -m 700 /srv/db")?;
     let script = r#"PATH=$PATH:$(ls -d /usr/lib/postgresql/*/bin | tail -n 1)
 initdb -A trust -N --no-locale /srv/db > /dev/null && pg_ctl -s -D /srv/db -l /srv/db/log -o "-h ''" start < /dev/null && echo ready
@@ -225,7 +218,7 @@ while read query; do psql -XAtc "$query"; done"#;
     let first = job.line()?;
     ensure!(first == "ready", "{first}");
     for precopy in [Precopy::Rounds(2), Precopy::None] {
-        job.hop(precopy)?;
+        job.migrate(precopy)?;
         expect(&mut job, "select pg_read_file('/run/postgresql/.s.PGSQL.5432.lock') like '%/srv/db%'", "t")?;
     }
     ensure!(fs::read_dir("/run/postgresql")?.count() == 0, "the node has its files");

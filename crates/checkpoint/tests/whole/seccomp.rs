@@ -1,4 +1,4 @@
-//! Programs that have given up system calls hop from sandbox to sandbox.
+//! Seccomp filters survive migrations.
 
 use libtest_mimic::Trial;
 
@@ -7,13 +7,13 @@ use crate::support::{Job, Outcome, Precopy, trial};
 
 pub fn trials() -> Vec<Trial> {
     vec![
-        trial("filters::what_a_program_has_forbidden_itself_stays_forbidden", forbidden),
-        trial("filters::one_that_forbids_to_continue_a_call_is_not_asked_to", sleeper),
+        trial("seccomp::denied_syscalls_stay_denied", forbidden),
+        trial("seccomp::a_sleep_survives_a_filter_that_denies_restart_syscall", sleeper),
     ]
 }
 
-/// Has filters in two threads and in a child without rights, each a different number of them, and tells what they forbid. A
-/// filter answers a call that is forbidden with an error number of its own.
+/// Installs different numbers of filters in two threads and an unprivileged child, and prints which calls are denied.
+/// Each filter returns its own errno.
 const FILTERED: &str = r#"
 import ctypes, os, struct, sys, threading
 libc = ctypes.CDLL(None, use_errno=True)
@@ -77,7 +77,7 @@ for line in sys.stdin:
 
 fn forbidden() -> Outcome {
     let mut job = Job::start(&["python3", "-S", "-c", FILTERED])?;
-    ensure!(job.line()? == "ready", "it doesn't start");
+    ensure!(job.line()? == "ready", "it didn't start");
     let root = r"'0\t0\t0\t0'";
     let user = r"'1000\t1000\t1000\t1000'";
     let child = |fourth: i32, filters: usize| {
@@ -85,7 +85,7 @@ fn forbidden() -> Outcome {
         format!("child {one} ({})", one.replacen("] [", "], [", 1))
     };
     for (precopy, word) in [(Precopy::None, "more"), (Precopy::Rounds(2), "more"), (Precopy::Rounds(1), "last")] {
-        job.hop(precopy)?;
+        job.migrate(precopy)?;
         job.say(word)?;
         let lines = [job.line()?, job.line()?, job.line()?];
         let of_child = if word == "last" { child(74, 3) } else { child(0, 2) };
@@ -99,7 +99,8 @@ fn forbidden() -> Outcome {
     Ok(())
 }
 
-/// Sleeps for each line, and tells what its filter would: it answers restart_syscall(2) with an error number of its own.
+/// Sleeps once for each input line and prints the result. Its filter makes restart_syscall(2) fail with a distinctive
+/// errno.
 const SLEEPER: &str = r#"
 import ctypes, struct, sys, time
 libc = ctypes.CDLL(None, use_errno=True)
@@ -123,9 +124,9 @@ fn sleeper() -> Outcome {
     let mut job = Job::start(&["python3", "-S", "-c", SLEEPER])?;
     for how in ["poll", "sleep"] {
         job.say(how)?;
-        ensure!(job.line()? == "sleeps", "it doesn't start");
-        job.hop_in_vain(Precopy::Rounds(1))?;
-        job.hop(Precopy::Rounds(1))?;
+        ensure!(job.line()? == "sleeps", "it didn't start");
+        job.migrate_and_abort(Precopy::Rounds(1))?;
+        job.migrate(Precopy::Rounds(1))?;
         let line = job.line()?;
         ensure!(line == "0 0 True", "{how}: {line}");
     }

@@ -1,4 +1,4 @@
-//! Jobs whose files are copied, and so change at the target until the restore.
+//! Jobs whose files are copied by the caller, and therefore change on the target until the restore.
 
 use std::fs;
 
@@ -11,18 +11,18 @@ use crate::support::{Outcome, trial};
 
 pub fn trials() -> Vec<Trial> {
     vec![
-        trial("copied::mappings_lead_to_the_files_of_the_last_round", mappings),
-        trial("copied::private_pages_of_a_truncated_file_are_dropped", truncated),
-        trial("copied::a_forked_child_keeps_its_private_pages", forked),
-        trial("copied::a_file_that_is_first_mapped_during_pre_copy_may_come_last", late),
-        trial("copied::a_program_and_its_library_live_in_the_copied_directory", program),
-        trial("copied::a_job_that_creates_maps_renames_and_unlinks_never_aborts", churn),
-        trial("copied::a_bind_mount_shows_the_file_of_the_last_round", bind_mount),
-        trial("copied::an_unlinked_file_is_restored_by_its_remaining_name", remaining_name),
-        trial("copied::a_mapped_file_that_differs_keeps_its_content", differing),
-        trial("copied::a_checkpoint_uses_its_copy_of_a_shared_mapping_only_if_the_file_is_gone", recorded),
-        trial("copied::a_late_shared_mapping_of_a_large_process_can_still_become_writable", late_writable),
-        trial("copied::a_directory_stays_at_its_end_on_another_file_system", directory_end),
+        trial("copied_files::mappings_refer_to_the_files_of_the_last_round", mappings),
+        trial("copied_files::private_pages_of_a_truncated_file_are_dropped", truncated),
+        trial("copied_files::a_forked_child_keeps_its_private_pages", forked),
+        trial("copied_files::a_file_that_is_first_mapped_during_pre_copy_may_be_copied_last", late),
+        trial("copied_files::a_program_and_its_library_live_in_the_copied_directory", program),
+        trial("copied_files::a_job_that_creates_maps_renames_and_unlinks_never_aborts", churn),
+        trial("copied_files::a_bind_mount_shows_the_file_of_the_last_round", bind_mount),
+        trial("copied_files::an_unlinked_file_is_restored_by_its_remaining_name", remaining_name),
+        trial("copied_files::a_mapped_file_that_differs_keeps_its_content", differing),
+        trial("copied_files::a_checkpoint_uses_its_copy_of_a_shared_mapping_only_if_the_file_is_gone", recorded),
+        trial("copied_files::a_late_shared_mapping_of_a_large_process_can_still_become_writable", late_writable),
+        trial("copied_files::a_directory_stays_at_its_end_on_another_file_system", directory_end),
     ]
 }
 
@@ -88,7 +88,7 @@ fn forked() -> Outcome {
     disks.expect("os.write(ask, b'?') and os.read(answer, 3), private[0:4097:4096]", "(b'cpp', b'pm')")
 }
 
-/// The caller learns of such a file from the image, and only then copies it.
+/// The caller learns of a file that is first mapped during pre-copy from the image, and only then copies it.
 fn late() -> Outcome {
     let mut disks = Disks::start("pass")?;
     fs::write(disks.target.join("outdated"), "old")?;
@@ -225,7 +225,7 @@ fn differing() -> Outcome {
     let mut disks = Disks::start(DIFFERING)?;
     let held = disks.attach()?.held_files()?;
     let large = held.iter().find(|file| file.usage == Usage::Mapped { is_identified: false }).ok_or("no large file")?;
-    // The target itself asks for the cache.
+    // The target requests the cache file because its own differs.
     fs::write(disks.target.join("cache"), "new")?;
     let settled = large.path.clone();
     let mut migration = disks.begin(|source| {
@@ -255,7 +255,7 @@ fn recorded() -> Outcome {
     disks.expect("stays[:], goes[:]", "(b'new', b'old')")
 }
 
-/// In the pause, smaps isn't read of a process of this size.
+/// For a process of this size, smaps isn't read during the pause.
 fn late_writable() -> Outcome {
     let mut disks = Disks::start("ballast = mmap.mmap(-1, 130 << 20, PRIVATE | mmap.MAP_POPULATE)")?;
     let mut migration = disks.begin_copying()?;

@@ -1,4 +1,4 @@
-//! Users, groups and capabilities: given at the start, and the same after a hop.
+//! User IDs, group IDs and capabilities, at startup and after a migration.
 
 use checkpoint::{Identity, Sandbox, SandboxSpec};
 use libtest_mimic::Trial;
@@ -8,8 +8,8 @@ use crate::support::{Job, Outcome, Precopy, command, read_all, trial};
 
 pub fn trials() -> Vec<Trial> {
     vec![
-        trial("identity::a_program_starts_as_whom_it_is_told", starts),
-        trial("identity::threads_keep_all_their_rights_and_no_more", moves),
+        trial("credentials::a_program_starts_with_the_given_credentials", starts),
+        trial("credentials::threads_keep_exactly_their_credentials", moves),
         trial("sandbox::hides_directories", hides),
     ]
 }
@@ -52,8 +52,8 @@ fn starts() -> Outcome {
     Ok(())
 }
 
-/// Two threads with rights that are hard to get: each has an inheritable capability that is no longer in its bounding set,
-/// and an ambient one that may not be raised any more.
+/// Two threads with credentials that are hard to restore: each has an inheritable capability that is no longer in its
+/// bounding set, and an ambient one that can no longer be raised.
 const ODD: &str = r#"
 import ctypes, struct, sys, threading
 libc = ctypes.CDLL(None, use_errno=True)
@@ -110,9 +110,9 @@ for line in sys.stdin:
 fn moves() -> Outcome {
     let mut job = Job::start(&["python3", "-S", "-c", ODD])?;
     let line = job.line()?;
-    ensure!(line == "ready 1003", "it doesn't start: {line} {}", job.line()?);
+    ensure!(line == "ready 1003", "it didn't start: {line} {}", job.line()?);
     for precopy in [Precopy::None, Precopy::Rounds(1)] {
-        job.hop(precopy)?;
+        job.migrate(precopy)?;
         job.say("on")?;
         let line = job.line()?;
         ensure!(line == "True True", "{line}");
@@ -131,6 +131,6 @@ fn hides() -> Outcome {
     sandbox.spawn(launch)?;
     let text = read_all(output)?;
     ensure!(text == "denied\n", "{text}");
-    ensure!(std::fs::read_to_string(file)? == "word", "it is hidden from the machine, too");
+    ensure!(std::fs::read_to_string(file)? == "word", "it is hidden on the node too");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Jobs that end, stop, or go on without their first process, on their way or after it; and a move that is given up.
+//! Jobs that exit, are stopped or outlive their main process around a migration, and aborted migrations.
 
 use std::io::Write;
 use std::time::{Duration, Instant};
@@ -11,18 +11,18 @@ use crate::support::{COUNTER, Job, Moment, Outcome, Precopy, trial, wait_event};
 
 pub fn trials() -> Vec<Trial> {
     vec![
-        trial("ends::daemon_goes_on_without_its_first_process", daemon),
-        trial("ends::kill_ends_all_of_a_job", killed),
-        trial("ends::stopped_job_stays_stopped", stopped),
-        trial("ends::abort_leaves_the_job_running", abort),
-        trial("ends::abort_leaves_a_thread_running_that_could_not_be_stopped", late),
-        trial("ends::kill_ends_a_job_with_a_thread_that_could_not_be_stopped", late_killed),
-        trial("ends::a_thread_that_runs_first_may_end_its_process", first_thread_ends),
+        trial("exits::a_daemon_migrates_after_its_main_process_has_exited", daemon),
+        trial("exits::sigkill_kills_every_process", killed),
+        trial("exits::stopped_job_stays_stopped", stopped),
+        trial("exits::abort_leaves_the_job_running", abort),
+        trial("exits::abort_leaves_a_thread_running_that_could_not_be_stopped", unstoppable),
+        trial("exits::sigkill_kills_a_job_with_a_thread_that_could_not_be_stopped", unstoppable_killed),
+        trial("exits::the_first_resumed_thread_may_exit_its_process", first_thread_exits),
     ]
 }
 
-/// Processes of several threads, each of which ends its process when a file is there.
-const ENDERS: &str = r#"
+/// Multithreaded processes in which every thread exits the process once a file exists.
+const EXITERS: &str = r#"
 import os, sys, threading, time
 def end():
     while not os.path.exists(sys.argv[1]):
@@ -38,24 +38,24 @@ print(*(os.waitstatus_to_exitcode(os.wait()[1]) for _ in range(6)), flush=True)
 sys.stdin.readline()
 "#;
 
-/// The file appears while all stand still: whichever thread is let run first ends those of its process that aren't yet.
-fn first_thread_ends() -> Outcome {
+/// The file is created during the pause, so the first thread to resume kills the threads that are still stopped.
+fn first_thread_exits() -> Outcome {
     let directory = tempfile::tempdir()?;
     let flag = directory.path().join("flag");
-    let mut job = Job::start(&["python3", "-S", "-c", ENDERS, &flag.to_string_lossy()])?;
-    ensure!(job.line()? == "ready", "it doesn't start");
-    job.hop_while(Precopy::None, |moment, _| match moment {
+    let mut job = Job::start(&["python3", "-S", "-c", EXITERS, &flag.to_string_lossy()])?;
+    ensure!(job.line()? == "ready", "it didn't start");
+    job.migrate_while(Precopy::None, |moment, _| match moment {
         Moment::Frozen => Ok(std::fs::write(&flag, "")?),
         Moment::Round => Ok(()),
     })?;
     let line = job.line()?;
     ensure!(line == "3 3 3 3 3 3", "{line}");
-    job.hop(Precopy::None)?;
+    job.migrate(Precopy::None)?;
     job.say("end")?;
     Ok(())
 }
 
-/// The first process starts another, in its own session, in a new one, or in one whose leader ends, and ends when it is told to.
+/// The main process forks a child (in the same session, a new one, or one whose leader exits) and exits on SIGUSR1.
 const DAEMON: &str = r#"
 import os, select, signal, sys
 signal.signal(signal.SIGUSR1, lambda number, frame: os._exit(3))
@@ -79,7 +79,7 @@ while True:
     print(line.strip(), os.getpid(), os.getpgid(0), os.getsid(0), flush=True)
 "#;
 
-/// When the first process ends.
+/// When the main process exits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End {
     Before,
@@ -90,40 +90,40 @@ fn daemon() -> Outcome {
     let ends = [End::Before, End::During(Moment::Round), End::During(Moment::Frozen)];
     for kind in ["background", "session", "daemon"] {
         for end in ends {
-            without_first_process(kind, end).map_err(|error| format!("{kind}, {end:?}: {error}"))?;
+            without_main_process(kind, end).map_err(|error| format!("{kind}, {end:?}: {error}"))?;
         }
     }
     Ok(())
 }
 
-fn without_first_process(kind: &str, end: End) -> Outcome {
+fn without_main_process(kind: &str, end: End) -> Outcome {
     let root_exit = Event::RootExited { status: ExitStatus::Code(3) };
     let mut job = Job::start(&["python3", "-c", DAEMON, kind])?;
     job.say("at")?;
     let before = job.line()?;
-    ensure!(before.starts_with("at "), "before the first hop: {before}");
+    ensure!(before.starts_with("at "), "before the first migration: {before}");
     if end == End::Before {
-        end_root(&job.sandbox)?;
+        exit_main_process(&job.sandbox)?;
         wait_event(&mut job.sandbox, |event| *event == root_exit)?;
-        job.hop_in_vain(Precopy::Rounds(1))?;
+        job.migrate_and_abort(Precopy::Rounds(1))?;
     }
-    job.hop_while(Precopy::Rounds(2), |moment, sandbox| match end {
-        End::During(when) if when == moment && moment == Moment::Round => end_root(sandbox),
-        // It finds the signal when it runs again.
+    job.migrate_while(Precopy::Rounds(2), |moment, sandbox| match end {
+        End::During(when) if when == moment && moment == Moment::Round => exit_main_process(sandbox),
+        // The signal is delivered when the process resumes.
         End::During(when) if when == moment => Ok(sandbox.signal_root(sys::libc::SIGUSR1)?),
         _ => Ok(()),
     })?;
     for precopy in [Precopy::None, Precopy::Rounds(2)] {
-        // How the first process ended is known everywhere.
+        // Every new sandbox reports the main process's exit status.
         wait_event(&mut job.sandbox, |event| *event == root_exit)?;
-        ensure!(job.sandbox.root_pid().is_none(), "a first process came from nowhere");
+        ensure!(job.sandbox.root_pid().is_none(), "the job has a main process again");
         job.say("at")?;
         let line = job.line()?;
-        ensure!(line == before, "{line} after a hop, {before} before");
-        job.hop(precopy)?;
+        ensure!(line == before, "{line} after a migration, {before} before");
+        job.migrate(precopy)?;
     }
     wait_event(&mut job.sandbox, |event| *event == root_exit)?;
-    // There is nobody else to ask.
+    // Without a main process, the signal goes to init's children.
     job.sandbox.signal(sys::libc::SIGTERM)?;
     let line = job.line()?;
     ensure!(line == "term", "after the signal: {line}");
@@ -132,13 +132,13 @@ fn without_first_process(kind: &str, end: End) -> Outcome {
     Ok(())
 }
 
-/// Has the first process end, and waits until it has.
-fn end_root(sandbox: &Sandbox) -> Outcome {
+/// Makes the main process exit, and waits for that.
+fn exit_main_process(sandbox: &Sandbox) -> Outcome {
     let deadline = Instant::now() + Duration::from_secs(30);
-    // There is none any more when another round has seen to it.
+    // It may already have exited in an earlier round.
     let Ok(()) = sandbox.signal_root(sys::libc::SIGUSR1) else { return Ok(()) };
     while sandbox.root_pid().is_some() {
-        ensure!(Instant::now() < deadline, "the first process doesn't end");
+        ensure!(Instant::now() < deadline, "the main process doesn't exit");
         std::thread::sleep(Duration::from_millis(1));
     }
     Ok(())
@@ -146,8 +146,8 @@ fn end_root(sandbox: &Sandbox) -> Outcome {
 
 fn killed() -> Outcome {
     let mut job = Job::start(&["sh", "-c", "sh -c 'sleep 1000; true' & echo up; sleep 1000; true"])?;
-    ensure!(job.line()? == "up", "it doesn't start");
-    job.hop(Precopy::None)?;
+    ensure!(job.line()? == "up", "it didn't start");
+    job.migrate(Precopy::None)?;
     job.sandbox.signal(sys::libc::SIGKILL)?;
     let status = ExitStatus::Signal(sys::libc::SIGKILL);
     wait_event(&mut job.sandbox, |event| *event == Event::RootExited { status })?;
@@ -157,7 +157,7 @@ fn killed() -> Outcome {
 
 fn stopped() -> Outcome {
     let mut job = Job::start(&["sh", "-c", "echo ready; read line; echo got $line; read line"])?;
-    ensure!(job.line()? == "ready", "it doesn't start");
+    ensure!(job.line()? == "ready", "it didn't start");
     job.sandbox.signal_root(sys::libc::SIGSTOP)?;
     let state = |job: &Job| -> Option<u8> {
         let pid = job.sandbox.root_pid()?.as_raw().unsigned_abs();
@@ -171,11 +171,11 @@ fn stopped() -> Outcome {
         state(job)
     };
     ensure!(wait_stopped(&job) == Some(b'T'), "it doesn't stop");
-    job.hop(Precopy::None)?;
+    job.migrate(Precopy::None)?;
     job.say("word")?;
     ensure!(wait_stopped(&job) == Some(b'T'), "it isn't stopped any more: {:?}", state(&job));
     job.sandbox.signal_root(sys::libc::SIGCONT)?;
-    ensure!(job.line()? == "got word", "it doesn't go on");
+    ensure!(job.line()? == "got word", "it didn't resume");
     Ok(())
 }
 
@@ -188,12 +188,12 @@ fn abort() -> Outcome {
             ensure!(line.starts_with(&format!("{expected} ")), "line {expected} is {line:?}");
             expected += 1;
         }
-        job.hop_in_vain(precopy)?;
+        job.migrate_and_abort(precopy)?;
     }
-    // Nothing of ours is left in it.
+    // The abort leaves no injection region and no tracer behind.
     let root = job.sandbox.root_pid().ok_or("it has no root")?;
     let maps = std::fs::read_to_string(format!("/proc/{root}/maps"))?;
-    ensure!(!maps.starts_with("00100000-"), "pages of ours are left:\n{maps}");
+    ensure!(!maps.starts_with("00100000-"), "the injection region is still mapped:\n{maps}");
     let status = std::fs::read_to_string(format!("/proc/{root}/status"))?;
     ensure!(status.contains("TracerPid:\t0\n"), "it is still traced");
     for _ in 0..5 {
@@ -201,15 +201,15 @@ fn abort() -> Outcome {
         ensure!(line.starts_with(&format!("{expected} ")), "line {expected} is {line:?}");
         expected += 1;
     }
-    job.hop(Precopy::Rounds(2))?;
-    ensure!(job.line()?.starts_with(&format!("{expected} ")), "it doesn't go on");
+    job.migrate(Precopy::Rounds(2))?;
+    ensure!(job.line()?.starts_with(&format!("{expected} ")), "it didn't resume");
     Ok(())
 }
 
-/// Waits in vfork until its child has read a line.
+/// Blocks in vfork until its child has read a byte.
 const VFORK: &str = r#"
 import ctypes, os
-# clone(2) with CLONE_VFORK: the parent waits until the child ends or executes a program.
+# clone(2) with CLONE_VFORK: the parent waits until the child exits or executes a program.
 if ctypes.PyDLL(None).syscall(56, 0x4000 | 17, 0, 0, 0, 0) == 0:
     os.write(1, b"waiting\n")
     os.read(0, 1)
@@ -218,37 +218,37 @@ os.write(1, b"runs on\n")
 os.read(0, 1)
 "#;
 
-/// A job that can't be stopped, after two attempts to move it.
-fn start_late() -> Result<Job, Box<dyn std::error::Error>> {
+/// Starts a job that can't be stopped, and makes two failing attempts to migrate it.
+fn start_unstoppable() -> Result<Job, Box<dyn std::error::Error>> {
     let mut job = Job::start(&["python3", "-S", "-c", VFORK])?;
-    ensure!(job.line()? == "waiting", "it doesn't start");
+    ensure!(job.line()? == "waiting", "it didn't start");
     for precopy in [Precopy::Rounds(1), Precopy::None] {
-        let Err(error) = job.hop_in_vain(precopy) else { return Err("it was stopped".into()) };
+        let Err(error) = job.migrate_and_abort(precopy) else { return Err("it was stopped".into()) };
         ensure!(error.to_string().contains("vfork"), "with {precopy:?}: {error}");
     }
     Ok(job)
 }
 
-fn late() -> Outcome {
-    let mut job = start_late()?;
+fn unstoppable() -> Outcome {
+    let mut job = start_unstoppable()?;
     job.input.write_all(b"x")?;
     let deadline = Instant::now() + Duration::from_secs(10);
     while sys::ptrace::detach_pending() {
-        ensure!(Instant::now() < deadline, "it isn't let go");
+        ensure!(Instant::now() < deadline, "it is still traced");
         std::thread::sleep(Duration::from_millis(1));
     }
-    ensure!(job.line()? == "runs on", "it doesn't run on");
-    job.hop(Precopy::Rounds(1))?;
+    ensure!(job.line()? == "runs on", "it didn't resume");
+    job.migrate(Precopy::Rounds(1))?;
     job.input.write_all(b"x")?;
     wait_event(&mut job.sandbox, |event| *event == Event::JobEmpty)?;
     Ok(())
 }
 
-fn late_killed() -> Outcome {
-    let mut job = start_late()?;
+fn unstoppable_killed() -> Outcome {
+    let mut job = start_unstoppable()?;
     job.sandbox.signal(sys::libc::SIGKILL)?;
     wait_event(&mut job.sandbox, |event| *event == Event::JobEmpty)?;
-    // And without a word, as a sandbox ends that is dropped.
-    drop(start_late()?);
+    // Dropping the sandbox of such a job doesn't hang either.
+    drop(start_unstoppable()?);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Calls that transfer all or wait, stopped half-way by a hop.
+//! Blocking system calls that a migration interrupts after a partial transfer.
 
 use libtest_mimic::Trial;
 
@@ -7,15 +7,16 @@ use crate::support::{Job, Outcome, Precopy, trial};
 
 pub fn trials() -> Vec<Trial> {
     vec![
-        trial("partial::calls_that_transfer_all_do_so_over_hops", || whole(false)),
-        trial("partial::calls_that_transfer_all_do_so_after_a_hop_in_vain", || whole(true)),
+        trial("partial_syscalls::blocking_transfers_complete_across_migrations", || whole(false)),
+        trial("partial_syscalls::blocking_transfers_complete_after_an_abort", || whole(true)),
     ]
 }
 
-/// Threads that write or receive more than fits, each with one call. For each line the other ends take or give a third.
+/// Threads that each write or receive more than the buffers hold, in one call. For each input line, their peers
+/// transfer another tenth.
 const TRANSFERS: &str = r#"
 import ctypes, hashlib, os, signal, socket, sys, threading, time
-signal.alarm(60)  # A call that ends too early has its other end wait for good.
+signal.alarm(60)  # After a short transfer, the peer would block forever.
 libc = ctypes.CDLL(None, use_errno=True)
 SIZE = 3 << 20
 data = hashlib.shake_128(b"data").digest(SIZE)
@@ -51,7 +52,7 @@ class Transfer:
         self.result, self.taken = None, b""
         self.thread = threading.Thread(target=self.run)
         self.thread.start()
-        self.step(1000)  # Now it is in the midst of it.
+        self.step(1000)  # The call is now partly done.
         if not self.receives:
             return
         while libc.ioctl(self.own, 0x541B, ctypes.byref(left := ctypes.c_int())) == 0 and left.value:
@@ -89,21 +90,21 @@ for line in sys.stdin:
 print([transfer.end() for transfer in transfers], flush=True)
 "#;
 
-fn whole(in_vain: bool) -> Outcome {
+fn whole(aborts: bool) -> Outcome {
     let mut job = Job::start(&["python3", "-S", "-c", TRANSFERS])?;
-    ensure!(job.line()? == "ready", "it doesn't start");
+    ensure!(job.line()? == "ready", "it didn't start");
     for (word, precopy) in [("on", Precopy::Rounds(1)), ("on", Precopy::None), ("end", Precopy::Rounds(2))] {
-        if in_vain {
-            job.hop_in_vain(precopy)?;
+        if aborts {
+            job.migrate_and_abort(precopy)?;
         } else {
-            job.hop(precopy)?;
+            job.migrate(precopy)?;
         }
         job.say(word)?;
         let line = job.line()?;
-        ensure!(line == "[]", "calls have ended too early with {line}");
+        ensure!(line == "[]", "calls returned early with {line}");
     }
     let line = job.line()?;
     let expected = format!("[{}]", ["True"; 8].join(", "));
-    ensure!(line == expected, "what was transferred is not all, or not right: {line}");
+    ensure!(line == expected, "the data is incomplete or corrupt: {line}");
     Ok(())
 }

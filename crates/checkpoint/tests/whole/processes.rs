@@ -1,4 +1,4 @@
-//! Trees dumped in one sandbox and restored in another.
+//! Process and thread state survives migrations between sandboxes.
 
 use checkpoint::{Event, ExitStatus};
 use libtest_mimic::Trial;
@@ -8,31 +8,31 @@ use crate::support::{COUNTER, Job, Outcome, Precopy, trial, wait_event};
 
 pub fn trials() -> Vec<Trial> {
     vec![
-        trial("moves::sleep_goes_on_and_exits", sleep),
-        trial("moves::counter_in_threads_goes_on", threads),
-        trial("moves::threads_that_come_and_go_do_so_over_moves", churn),
-        trial("moves::python_threads_twenty_times_with_precopy", python_twenty),
-        trial("moves::everything_the_kernel_keeps_is_the_same", || keeper(Precopy::None)),
-        trial("moves::everything_the_kernel_keeps_is_the_same_with_precopy", || keeper(Precopy::Rounds(2))),
-        trial("moves::clocks_go_on_under_other_kernels", other_kernels),
-        trial("moves::programs_go_on_where_other_versions_are_installed", other_versions),
-        trial("moves::a_program_that_was_replaced_moves", replaced_program),
-        trial("moves::memory_barriers_stay_registered", barriers),
-        trial("moves::signal_stack_that_disarms_itself_does_so_still", disarming),
-        trial("moves::memory_that_may_not_become_executable_moves", denied),
-        trial("moves::tree_with_sessions_groups_and_zombies", tree),
-        trial("moves::blocking_calls_end_as_they_would", blocking),
+        trial("processes::a_sleeping_child_can_be_killed_and_reaped", sleep),
+        trial("processes::threads_keep_counting", threads),
+        trial("processes::thread_churn_continues", churn),
+        trial("processes::python_threads_twenty_times_with_precopy", python_twenty),
+        trial("processes::kernel_state_is_preserved", || kernel_state(Precopy::None)),
+        trial("processes::kernel_state_is_preserved_with_precopy", || kernel_state(Precopy::Rounds(2))),
+        trial("processes::clocks_work_under_a_different_vdso", other_kernels),
+        trial("processes::programs_keep_their_libraries_if_the_targets_differ", other_versions),
+        trial("processes::a_program_that_was_replaced_moves", replaced_program),
+        trial("processes::memory_barriers_stay_registered", barriers),
+        trial("processes::ss_autodisarm_is_preserved", disarming),
+        trial("processes::memory_deny_write_execute_is_preserved", denied),
+        trial("processes::tree_with_sessions_groups_and_zombies", tree),
+        trial("processes::blocking_calls_keep_their_results_and_timeouts", blocking),
     ]
 }
 
 fn sleep() -> Outcome {
-    // Ends the sleeper when it is told to, and as that one does.
+    // On input, the shell kills the sleeper and exits with its status.
     let mut job = Job::start(&["sh", "-c", "sleep 1000 & echo up; read line; kill $!; wait $!; exit $?"])?;
-    ensure!(job.line()? == "up", "it doesn't start");
-    job.hop(Precopy::None)?;
+    ensure!(job.line()? == "up", "it didn't start");
+    job.migrate(Precopy::None)?;
     job.say("go")?;
     let event = wait_event(&mut job.sandbox, |event| matches!(event, Event::RootExited { .. }))?;
-    ensure!(event == Event::RootExited { status: ExitStatus::Code(128 + sys::libc::SIGTERM) }, "ended with {event:?}");
+    ensure!(event == Event::RootExited { status: ExitStatus::Code(128 + sys::libc::SIGTERM) }, "exited with {event:?}");
     Ok(())
 }
 
@@ -48,7 +48,7 @@ fn threads() -> Outcome {
             ensure!(words[2] == 5, "threads: {line:?}");
             expected += 1;
         }
-        job.hop(precopy)?;
+        job.migrate(precopy)?;
     }
     for _ in 0..10 {
         let line = job.line()?;
@@ -58,7 +58,7 @@ fn threads() -> Outcome {
     Ok(())
 }
 
-/// Threads that end all the time, while others begin: those that a target makes early are others by the freeze.
+/// Constantly creates and joins threads, so that those pre-created on the target are gone by the freeze.
 const CHURN: &str = "
 import threading, time
 rounds = [0] * 3
@@ -75,7 +75,7 @@ while True:
     time.sleep(0.01)
     now = list(rounds)
     if all(one < other for one, other in zip(last, now)):
-        print('all go on', flush=True)
+        print('all progress', flush=True)
         last, since = now, time.time()
     elif time.time() > since + 10:
         print(last, now, flush=True)
@@ -86,12 +86,12 @@ fn churn() -> Outcome {
     for _ in 0..6 {
         for _ in 0..3 {
             let line = job.line()?;
-            ensure!(line == "all go on", "a thread stands still: {line}");
+            ensure!(line == "all progress", "a thread is stuck: {line}");
         }
-        job.hop(Precopy::Rounds(2))?;
+        job.migrate(Precopy::Rounds(2))?;
     }
     let line = job.line()?;
-    ensure!(line == "all go on", "a thread stands still: {line}");
+    ensure!(line == "all progress", "a thread is stuck: {line}");
     Ok(())
 }
 
@@ -104,13 +104,14 @@ fn python_twenty() -> Outcome {
             ensure!(line.starts_with(&format!("{expected} ")), "line {expected} is {line:?}");
             expected += 1;
         }
-        let hop = job.hop(Precopy::Rounds(2))?;
-        println!("python hop {round}: {hop:?}");
+        let timings = job.migrate(Precopy::Rounds(2))?;
+        println!("python migration {round}: {timings:?}");
     }
     Ok(())
 }
 
-/// Reads the clock all the time, in several threads, and says how often after each line that it reads.
+/// Several threads read the clocks constantly. For each input line, prints whether all progressed and whether the vDSO
+/// is at its original address.
 const CLOCKS: &str = "
 import threading, time, sys, os
 counts = [0] * 3
@@ -144,22 +145,22 @@ for line in sys.stdin:
 
 fn other_kernels() -> Outcome {
     let mut job = Job::start(&["python3", "-c", CLOCKS])?;
-    let looks = |job: &mut Job, precopy, expected: &str| -> Outcome {
-        job.hop(precopy)?;
+    let check = |job: &mut Job, precopy, expected: &str| -> Outcome {
+        job.migrate(precopy)?;
         job.say("")?;
         let line = job.line()?;
         ensure!(line == expected, "it says {line:?}, not {expected:?}");
         Ok(())
     };
-    looks(&mut job, Precopy::Rounds(2), "True True")?;
+    check(&mut job, Precopy::Rounds(2), "True True")?;
     for index in 0..12 {
         job.to_other_kernel = index % 3 != 1;
-        looks(&mut job, if index % 2 == 0 { Precopy::Rounds(2) } else { Precopy::None }, "True False")?;
+        check(&mut job, if index % 2 == 0 { Precopy::Rounds(2) } else { Precopy::None }, "True False")?;
     }
     Ok(())
 }
 
-/// Says, for each line that it reads, how many mappings it has of files on disk that are libraries.
+/// For each input line, prints its number of file-backed library mappings.
 const LIBRARIES: &str = "
 import sys, zlib
 for line in sys.stdin:
@@ -175,15 +176,15 @@ fn other_versions() -> Outcome {
     };
     let before = mapped(&mut job)?;
     ensure!(before > 3, "it has no libraries");
-    job.hop(Precopy::Rounds(1))?;
-    ensure!(mapped(&mut job)? == before, "the same libraries are not those of the target");
+    job.migrate(Precopy::Rounds(1))?;
+    ensure!(mapped(&mut job)? == before, "identical libraries weren't mapped from the target's files");
     job.to_other_files = true;
-    job.hop(Precopy::Rounds(2))?;
-    ensure!(mapped(&mut job)? == 0, "it has the target's libraries, which are others");
+    job.migrate(Precopy::Rounds(2))?;
+    ensure!(mapped(&mut job)? == 0, "it has the target's libraries, which differ");
     job.to_other_files = false;
     for precopy in [Precopy::None, Precopy::Rounds(2)] {
-        job.hop(precopy)?;
-        ensure!(mapped(&mut job)? == 0, "it has the target's libraries, which are others");
+        job.migrate(precopy)?;
+        ensure!(mapped(&mut job)? == 0, "it has the target's libraries, which differ");
     }
     Ok(())
 }
@@ -194,21 +195,21 @@ fn replaced_program() -> Outcome {
     std::fs::copy("/bin/cat", &program)?;
     let mut job = Job::start(&[&program.to_string_lossy()])?;
     job.say("before")?;
-    ensure!(job.line()? == "before", "it doesn't start");
-    // As a package manager does it: the new version takes the old one's place.
+    ensure!(job.line()? == "before", "it didn't start");
+    // Replace the file by a rename, as a package manager does.
     let new = directory.path().join("new");
     std::fs::copy("/bin/sleep", &new)?;
     std::fs::rename(&new, &program)?;
     for precopy in [Precopy::None, Precopy::Rounds(1)] {
-        job.hop(precopy)?;
+        job.migrate(precopy)?;
         job.say("after")?;
-        ensure!(job.line()? == "after", "it doesn't go on");
+        ensure!(job.line()? == "after", "it didn't resume");
     }
     Ok(())
 }
 
-/// What one process has of everything the kernel keeps for it; it says so before and after a hop.
-const KEEPER: &str = r#"
+/// Sets many kinds of kernel state, and compares them before and after a migration.
+const KERNEL_STATE: &str = r#"
 import ctypes, os, resource, signal, sys, time, threading
 libc = ctypes.CDLL(None, use_errno=True)
 got = []
@@ -276,10 +277,10 @@ other.join()
 print([int(number) for number in got], other_got[0].si_signo if other_got[0] else None, flush=True)
 "#;
 
-fn keeper(precopy: Precopy) -> Outcome {
-    let mut job = Job::start(&["python3", "-c", KEEPER])?;
-    ensure!(job.line()? == "ready", "it doesn't start");
-    job.hop(precopy)?;
+fn kernel_state(precopy: Precopy) -> Outcome {
+    let mut job = Job::start(&["python3", "-c", KERNEL_STATE])?;
+    ensure!(job.line()? == "ready", "it didn't start");
+    job.migrate(precopy)?;
     job.say("go")?;
     let mut lines = Vec::new();
     for _ in 0..4 {
@@ -287,12 +288,12 @@ fn keeper(precopy: Precopy) -> Outcome {
     }
     ensure!(lines == ["same", "still in the pipe", "True", "[10, 14, 37] 38"], "{lines:?}");
     let event = wait_event(&mut job.sandbox, |event| matches!(event, Event::RootExited { .. }))?;
-    ensure!(event == Event::RootExited { status: ExitStatus::Code(0) }, "ended with {event:?}");
+    ensure!(event == Event::RootExited { status: ExitStatus::Code(0) }, "exited with {event:?}");
     Ok(())
 }
 
-/// Says for each line which memory barriers (expedited, of the core, of restartable sequences) it may make, and so does its child,
-/// which has registered for the first only.
+/// For each input line, prints which membarrier(2) commands (expedited, sync-core, rseq) work in it and in its child,
+/// which has registered only for the first.
 const BARRIERS: &str = r#"
 import ctypes, os, sys, threading
 libc = ctypes.CDLL(None, use_errno=True)
@@ -318,9 +319,9 @@ for line in sys.stdin:
 
 fn barriers() -> Outcome {
     let mut job = Job::start(&["python3", "-S", "-c", BARRIERS])?;
-    ensure!(job.line()? == "ready", "it doesn't start");
+    ensure!(job.line()? == "ready", "it didn't start");
     for precopy in [Precopy::None, Precopy::Rounds(1)] {
-        job.hop(precopy)?;
+        job.migrate(precopy)?;
         job.say("on")?;
         let line = job.line()?;
         ensure!(line == format!("[0, 0, 0] [0, {0}, {0}] {1}", sys::libc::EPERM, 0b1_0101_0100), "{line}");
@@ -328,7 +329,7 @@ fn barriers() -> Outcome {
     Ok(())
 }
 
-/// Has a signal stack with SS_AUTODISARM, whose flags it says for each line.
+/// Has a signal stack with SS_AUTODISARM, and prints its flags for each input line.
 const DISARMING: &str = r#"
 import ctypes, sys
 libc = ctypes.CDLL(None)
@@ -345,9 +346,9 @@ for line in sys.stdin:
 
 fn disarming() -> Outcome {
     let mut job = Job::start(&["python3", "-S", "-c", DISARMING])?;
-    ensure!(job.line()? == "ready", "it doesn't start");
+    ensure!(job.line()? == "ready", "it didn't start");
     for precopy in [Precopy::None, Precopy::Rounds(1)] {
-        job.hop(precopy)?;
+        job.migrate(precopy)?;
         job.say("on")?;
         let line = job.line()?;
         ensure!(line == "True 0x80000000 65536", "{line}");
@@ -355,8 +356,7 @@ fn disarming() -> Outcome {
     Ok(())
 }
 
-/// Says for each line, for itself and for a child, whether memory that was writable may become executable (PR_SET_MDWE), and changes
-/// its memory.
+/// For each input line, it and its child modify their memory and print whether PR_SET_MDWE denies making it executable.
 const DENIED: &str = r#"
 import ctypes, mmap, os, sys
 libc = ctypes.CDLL(None, use_errno=True)
@@ -385,9 +385,9 @@ for line in sys.stdin:
 
 fn denied() -> Outcome {
     let mut job = Job::start(&["python3", "-S", "-c", DENIED])?;
-    ensure!(job.line()? == "ready", "it doesn't start");
+    ensure!(job.line()? == "ready", "it didn't start");
     for (turn, precopy) in (1..).zip([Precopy::Rounds(1), Precopy::None, Precopy::Rounds(2)]) {
-        job.hop(precopy)?;
+        job.migrate(precopy)?;
         job.say("on")?;
         let (line, denied) = (job.line()?, sys::libc::EACCES);
         ensure!(line == format!("1 {denied} {turn} 1 {denied} {turn}"), "{line}");
@@ -462,12 +462,12 @@ except ChildProcessError:
 fn tree() -> Outcome {
     for precopy in [Precopy::None, Precopy::Rounds(2)] {
         let mut job = Job::start(&["python3", "-c", TREE])?;
-        ensure!(job.line()? == "ready", "it doesn't start");
-        job.hop(precopy)?;
-        job.hop(precopy)?;
+        ensure!(job.line()? == "ready", "it didn't start");
+        job.migrate(precopy)?;
+        job.migrate(precopy)?;
         job.say("go")?;
         let facts = job.line()?;
-        ensure!(facts.starts_with("True "), "the orphan's numbers changed: {facts}");
+        ensure!(facts.starts_with("True "), "the orphan's IDs changed: {facts}");
         let mut lines = Vec::new();
         for _ in 0..4 {
             lines.push(job.line()?);
@@ -478,7 +478,7 @@ fn tree() -> Outcome {
     Ok(())
 }
 
-/// Each call waits in a thread of its own while the job hops.
+/// Each system call blocks in its own thread during the migration.
 const BLOCKING: &str = r#"
 import ctypes, os, select, signal, sys, threading, time
 libc = ctypes.CDLL(None, use_errno=True)
@@ -533,9 +533,9 @@ print("end", flush=True)
 
 fn blocking() -> Outcome {
     let mut job = Job::start(&["python3", "-c", BLOCKING])?;
-    ensure!(job.line()? == "ready", "it doesn't start");
-    job.hop(Precopy::Rounds(1))?;
-    job.hop(Precopy::None)?;
+    ensure!(job.line()? == "ready", "it didn't start");
+    job.migrate(Precopy::Rounds(1))?;
+    job.migrate(Precopy::None)?;
     job.say("go")?;
     let mut lines = Vec::new();
     loop {
