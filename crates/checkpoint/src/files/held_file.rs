@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// A path that the target must have, and what the job does with it. A path that is used in several ways has an entry for each.
+/// A path that the target must have, and what the job does with it. A path that is used in several ways has an entry
+/// for each.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[non_exhaustive]
 pub struct HeldFile {
@@ -25,10 +26,11 @@ impl HeldFile {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Usage {
-    /// Open read-only or with `O_PATH`, or part of a bind mount in a nested mount namespace. With `O_PATH` it may also be a symbolic link,
-    /// a FIFO or a socket.
+    /// Open read-only or with `O_PATH`, or part of a bind mount in a nested mount namespace. With `O_PATH` it may also
+    /// be a symbolic link, a FIFO or a socket.
     Read,
-    /// Open for writing, or in a shared mapping that is writable or can be made so. The descriptor of a mapping may be closed.
+    /// Open for writing, or in a shared mapping that is writable or can be made so. The descriptor of a mapping may be
+    /// closed.
     Write,
     /// Open with `O_WRONLY | O_APPEND`, so the job never sees its content through this descriptor.
     Append {
@@ -50,8 +52,8 @@ pub enum Usage {
     WorkingDirectory,
     /// An open directory, or part of a bind mount in a nested mount namespace.
     Directory {
-        /// Its offset is neither at the start nor at the end. Such an offset is only valid in the same file system, or in one that orders
-        /// entries identically.
+        /// Its offset is neither at the start nor at the end. Such an offset is only valid in the same file system, or
+        /// in one that orders entries identically.
         is_half_read: bool,
     },
     /// A file or directory with an inotify watch.
@@ -62,8 +64,8 @@ pub enum Usage {
     Socket,
     /// A directory in which the restore recreates a deleted file or node.
     Parent,
-    /// A directory in which the dump creates a temporary hard link, so it must be on shared storage. The job writes to a file that was
-    /// unlinked from it, and whose remaining name wasn't found.
+    /// A directory in which the dump creates a temporary hard link, so it must be on shared storage. The job writes to
+    /// a file that was unlinked from it, and whose remaining name wasn't found.
     HardLink,
 }
 

@@ -54,7 +54,8 @@ pub(crate) fn of_running(
     scope: Scope,
 ) -> Result<Inventory> {
     let is_nameless = |file: &HeldFile| file.usage == Usage::HardLink && names.is_copied(&file.path);
-    // The search for a file's remaining name races with the job's renames and unlinks, so a miss counts only if it repeats.
+    // The search for a file's remaining name races with the job's renames and unlinks, so a miss counts only if it
+    // repeats.
     for _ in 1..NAME_SEARCH_ATTEMPTS {
         let inventory = scan_running(inside, processes, names, scope)?;
         if !inventory.files.iter().any(is_nameless) {
@@ -136,8 +137,8 @@ pub(crate) fn of_image(
     list.finish(|path| identified.contains(path))
 }
 
-/// Writable shared mappings of files whose remaining name wasn't found, each with its process. Transferring their content would silently
-/// detach them from that name.
+/// Writable shared mappings of files whose remaining name wasn't found, each with its process. Transferring their
+/// content would silently detach them from that name.
 pub(crate) fn unreachable_mappings(
     inside: &SandboxView,
     processes: &[TrackedProcess],

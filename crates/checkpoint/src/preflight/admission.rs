@@ -31,7 +31,8 @@ use crate::sandbox::{Sandbox, SandboxView};
 const CLOCK_SKEW_NS: i64 = 2_000_000_000;
 
 impl Offer {
-    /// Why [`crate::Target::create`] would refuse this offer on this machine, in a sandbox that sees the caller's files.
+    /// Why [`crate::Target::create`] would refuse this offer on this machine, in a sandbox that sees the caller's
+    /// files.
     pub fn mismatches(&self) -> Vec<Mismatch> {
         evaluate(self, Pid::this(), sys::process::can_choose_timer_ids()).mismatches
     }

@@ -112,8 +112,8 @@ impl Offer {
         }
     }
 
-    /// The mapped files whose content a checkpoint should hold, to be given to [`crate::Source::send_files`]: they may have been replaced
-    /// by the time of the restore.
+    /// The mapped files whose content a checkpoint should hold, to be given to [`crate::Source::send_files`]: they may
+    /// have been replaced by the time of the restore.
     pub fn files_to_record(&self) -> Vec<String> {
         let private = self.files.iter().filter(|file| file.can_travel).map(|file| file.path.clone());
         let shared = self.file_details.recorded_shared().into_iter();

@@ -171,7 +171,7 @@ fn check_nested(inside: &SandboxView, processes: &[TrackedProcess]) -> Result<Ve
 
 /// Checks that `vm.max_map_count` leaves room for the pages that injected syscalls run in.
 fn check_mapping_count(pid: Pid) -> Option<Cause> {
-    /// Those pages, plus the mappings that they may split.
+    /// The injection region, plus the mappings that they may split.
     const RESERVED: usize = 4;
     let limit: usize = std::fs::read_to_string("/proc/sys/vm/max_map_count").ok()?.trim().parse().ok()?;
     let count = vm::maps(pid).ok()?.len();

@@ -1,11 +1,12 @@
 //! The order in which processes are created, so that each ends up with its parent and in its session.
 //!
-//! A process starts in the session of its creator, and can leave that only for a session of its own. So a process whose parent is in
-//! another session got there by one of two routes, and the plan repeats it:
+//! A process starts in the session of its creator, and can leave that only for a session of its own. So a process whose
+//! parent is in another session got there by one of two routes, and the plan repeats it:
 //!
-//! - It was *adopted*: a member of the session below the parent created it, through a process that has exited. If the session's leader
-//!   has exited too, [`crate::process::stubs`] creates a placeholder for it below the parent.
-//! - The parent created it before calling setsid(2). The parent then has to start in that session too, and so on upwards.
+//! - It was *adopted*: a member of the session below the parent created it, through a process that has exited. If the
+//!   session's leader has exited too, [`crate::process::stubs`] creates a placeholder for it below the parent.
+//! - The parent created it before calling setsid(2). The parent then has to start in that session too, and so on
+//!   upwards.
 
 use std::collections::{HashMap, HashSet};
 
@@ -37,8 +38,8 @@ pub(crate) fn unreachable(wanted: &[TreeEntry]) -> Vec<TreeEntry> {
     Planner::run(wanted, |_| None).unreachable
 }
 
-/// The processes that have to be in one plan: those in another session than their parent's, the leaders of these sessions, and the
-/// ancestors of both.
+/// The processes that have to be in one plan: those in another session than their parent's, the leaders of these
+/// sessions, and the ancestors of both.
 pub(crate) fn interdependent(all: &[TreeEntry]) -> HashSet<u32> {
     let tree = Tree::of(all);
     let strays = all.iter().filter(|entry| tree.is_stray(entry));
@@ -141,7 +142,8 @@ impl Planner {
         let tree = &self.tree;
         let is_new_stray = |entry: &&TreeEntry| tree.is_stray(entry) && !self.sessions.contains_key(&entry.process);
         let strays: Vec<&TreeEntry> = all.iter().filter(is_new_stray).collect();
-        // A leader can start in one session only. Sessions with a leader come first, since a placeholder can be put anywhere.
+        // A leader can start in one session only. Sessions with a leader come first, since a placeholder can be put
+        // anywhere.
         let (led, leaderless): (Vec<&TreeEntry>, Vec<&TreeEntry>) =
             strays.iter().partition(|entry| tree.0.contains_key(&entry.session));
         for &&TreeEntry { process, session, .. } in led.iter().chain(&leaderless) {
@@ -190,7 +192,8 @@ impl Planner {
         anchor.is_some_and(|anchor| self.tree.is_below(*anchor, ancestor))
     }
 
-    /// Creates a process. If it has to start in another session, also creates its children of that session, and has it leave.
+    /// Creates a process. If it has to start in another session, also creates its children of that session, and has it
+    /// leave.
     fn visit(&mut self, process: u32) {
         if !self.visited.insert(process) {
             return;

@@ -1,4 +1,5 @@
-//! Parents and sessions of a running job's processes, including its zombies, as [`crate::process::fork_order`] needs them.
+//! Parents and sessions of a running job's processes, including its zombies, as [`crate::process::fork_order`] needs
+//! them.
 
 use std::collections::HashSet;
 

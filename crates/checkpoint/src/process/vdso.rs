@@ -26,7 +26,7 @@ const VDSO_BYTES_MAX: usize = 16 * PAGE;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct VdsoRanges {
     /// The mapping `[vdso]`: first byte, and one past the last.
-    pub kernels: Option<(u64, u64)>,
+    pub vdso: Option<(u64, u64)>,
     /// The proxy, if an earlier migration installed one.
     pub stand_in: Option<(u64, u64)>,
 }
@@ -34,17 +34,17 @@ pub(crate) struct VdsoRanges {
 impl VdsoRanges {
     /// Finds the ranges among a process's mappings. `before` is an earlier result for the same program, and saves work.
     pub fn find(pid: Pid, mappings: &[Mapping], before: VdsoRanges) -> VdsoRanges {
-        let kernels = mappings.iter().find(|mapping| mapping.name == b"[vdso]");
-        let kernels = kernels.map(|mapping| (mapping.start, mapping.end));
-        if kernels == before.kernels {
+        let vdso = mappings.iter().find(|mapping| mapping.name == b"[vdso]");
+        let vdso = vdso.map(|mapping| (mapping.start, mapping.end));
+        if vdso == before.vdso {
             return before;
         }
-        let known = sys::proc::vdso_address(pid).filter(|address| kernels.is_some_and(|(start, _)| start != *address));
-        VdsoRanges { kernels, stand_in: known.and_then(|address| proxy_at(pid, address)) }
+        let known = sys::proc::vdso_address(pid).filter(|address| vdso.is_some_and(|(start, _)| start != *address));
+        VdsoRanges { vdso, stand_in: known.and_then(|address| proxy_at(pid, address)) }
     }
 
     pub fn contains(&self, address: u64) -> bool {
-        [self.kernels, self.stand_in].into_iter().flatten().any(|(start, end)| (start..end).contains(&address))
+        [self.vdso, self.stand_in].into_iter().flatten().any(|(start, end)| (start..end).contains(&address))
     }
 }
 

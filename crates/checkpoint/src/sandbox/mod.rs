@@ -145,7 +145,8 @@ impl Sandbox {
         Sandbox::create_with_mounts(spec, &[])
     }
 
-    /// [`Sandbox::create`] with mounts that only the job has. Their order doesn't matter: outer targets are mounted before inner ones.
+    /// [`Sandbox::create`] with mounts that only the job has. Their order doesn't matter: outer targets are mounted
+    /// before inner ones.
     ///
     /// Hidden directories stay hidden within a bind. If a tmpfs covers journald's sockets or the files that
     /// `/etc/resolv.conf` and `/dev/log` link to, the node's are bind-mounted into it read-only.
@@ -233,7 +234,8 @@ impl Sandbox {
         self.init
     }
 
-    /// Where the mounts of [`Sandbox::create_with_mounts`] are in the job, with symbolic links resolved; outer ones first.
+    /// Where the mounts of [`Sandbox::create_with_mounts`] are in the job, with symbolic links resolved; outer ones
+    /// first.
     pub fn mount_points(&self) -> &[PathBuf] {
         self.inside().initial_mounts.given()
     }

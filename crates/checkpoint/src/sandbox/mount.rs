@@ -12,8 +12,9 @@ pub(crate) const TMPFS_RESERVED_INODES: u64 = 64;
 
 /// A mount that only one job sees: see [`crate::Sandbox::create_with_mounts`].
 ///
-/// The target is an absolute path as the job sees it, and is created if it is missing. A source is a path as the node sees it, before
-/// anything is hidden or covered. Both sides of a migration need the same targets; their sources may differ.
+/// The target is an absolute path as the job sees it, and is created if it is missing. A source is a path as the node
+/// sees it, before anything is hidden or covered. Both sides of a migration need the same targets; their sources may
+/// differ.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Mount {
@@ -31,8 +32,8 @@ pub(crate) enum MountSource {
 }
 
 impl Mount {
-    /// An empty tmpfs, whose content migrates with the job. Its root gets the owner and mode of the directory that it covers, or root and
-    /// 1777 if there was none.
+    /// An empty tmpfs, whose content migrates with the job. Its root gets the owner and mode of the directory that it
+    /// covers, or root and 1777 if there was none.
     pub fn tmpfs(target: impl Into<PathBuf>) -> Mount {
         Mount { source: MountSource::Tmpfs, target: target.into(), is_read_only: false }
     }
@@ -42,7 +43,8 @@ impl Mount {
         Mount { source: MountSource::Bind(source.into()), target: target.into(), is_read_only: false }
     }
 
-    /// The ext4 file system on a block device. If the device is mounted read-write elsewhere, both mounts share its superblock.
+    /// The ext4 file system on a block device. If the device is mounted read-write elsewhere, both mounts share its
+    /// superblock.
     pub fn ext4(device: impl Into<PathBuf>, target: impl Into<PathBuf>) -> Mount {
         Mount { source: MountSource::Ext4(device.into()), target: target.into(), is_read_only: false }
     }

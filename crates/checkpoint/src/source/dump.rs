@@ -158,9 +158,9 @@ impl Source {
             namespaces: unshared::DumpedNamespaces::new(self.inside.init)
                 .map_err(|error| Error::system("reading the job's namespaces", error))?,
         };
-        let mut answered = query_all(&mut by_pid, &facts)?;
+        let mut queried = query_all(&mut by_pid, &facts)?;
         self.clocks = self.inside.clocks();
-        let expired = answered.iter().map(|(process, answered)| (*process, answered.expired_timers()));
+        let expired = queried.iter().map(|(process, queried)| (*process, queried.expired_timers()));
         self.timers.extend(expired.filter(|(_, timers)| !timers.is_empty()));
         let mut images = Vec::new();
         let mut last_pid = 1;
@@ -169,8 +169,8 @@ impl Source {
                 Some(held) => {
                     let region = held.region.ok_or(Error::Gone)?;
                     // The entry is missing if the process was killed meanwhile.
-                    let answered = answered.remove(&process).ok_or(Error::Gone)?;
-                    dump::process(&mut context, &mut held.frozen, region, answered)?
+                    let queried = queried.remove(&process).ok_or(Error::Gone)?;
+                    dump::process(&mut context, &mut held.frozen, region, queried)?
                 }
                 None => {
                     let stat = match self.inside.proc.stat(Task::Process(process)) {

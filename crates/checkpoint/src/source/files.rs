@@ -109,7 +109,8 @@ impl Source {
     /// [`Source::offer`].
     ///
     /// A settled file that is mapped at the time of the offer must be final at the target from then on, unless it is
-    /// [copied](Source::mark_copied). Files that the job maps later are opened by [`crate::Target::restore`], and not before.
+    /// [copied](Source::mark_copied). Files that the job maps later are opened by [`crate::Target::restore`], and not
+    /// before.
     pub fn settle_files(&mut self, is_settled: impl Fn(&Path) -> bool + Send + 'static) {
         self.files.is_settled = Some(Box::new(is_settled));
     }

@@ -80,16 +80,16 @@ pub(super) fn query_all(
     all: &mut BTreeMap<u32, &mut FrozenWithRegion>,
     facts: &Receiver<(u32, Result<ProcessInfo>)>,
 ) -> Result<BTreeMap<u32, QueryResults>> {
-    let (mut asked, mut batches) = (Vec::with_capacity(all.len()), Vec::with_capacity(all.len()));
+    let (mut queries, mut batches) = (Vec::with_capacity(all.len()), Vec::with_capacity(all.len()));
     for (process, facts) in facts {
         let held = all.get_mut(&process).ok_or(Error::Gone)?;
-        let (questions, batch) = PendingQuery::new(&mut held.frozen, held.region.ok_or(Error::Gone)?, facts?)?;
-        asked.push((process, questions));
+        let (query, batch) = PendingQuery::new(&mut held.frozen, held.region.ok_or(Error::Gone)?, facts?)?;
+        queries.push((process, query));
         batches.push((process, batch));
     }
     let results = SourceInjector(all).run_each(&batches, "querying its state")?;
-    let answer = |((process, asked), results): ((u32, PendingQuery), Results)| {
-        Ok((process, asked.answer(&mut all.get_mut(&process).ok_or(Error::Gone)?.frozen, results)?))
+    let parse = |((process, query), results): ((u32, PendingQuery), Results)| {
+        Ok((process, query.parse(&mut all.get_mut(&process).ok_or(Error::Gone)?.frozen, results)?))
     };
-    asked.into_iter().zip(results).map(answer).collect()
+    queries.into_iter().zip(results).map(parse).collect()
 }

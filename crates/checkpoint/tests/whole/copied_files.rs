@@ -73,19 +73,19 @@ fn truncated() -> Outcome {
 const FORKED: &str = "
 private = mapped(write('private', b'a' * (4 << 20)), RW, PRIVATE)
 ctypes.memset(private, ord('p'), len(private))
-(asked, ask), (answer, answers) = os.pipe(), os.pipe()
+(asked, ask), (response, responses) = os.pipe(), os.pipe()
 if os.fork() == 0:
     private[0] = b'c'
-    while os.write(answers, private[0] + private[4096] + private[-1]):
+    while os.write(responses, private[0] + private[4096] + private[-1]):
         os.read(asked, 1)
-os.read(answer, 3)
+os.read(response, 3)
 private[4096] = b'm'
 ";
 
 fn forked() -> Outcome {
     let mut disks = Disks::start(FORKED)?;
     disks.migrate()?;
-    disks.expect("os.write(ask, b'?') and os.read(answer, 3), private[0:4097:4096]", "(b'cpp', b'pm')")
+    disks.expect("os.write(ask, b'?') and os.read(response, 3), private[0:4097:4096]", "(b'cpp', b'pm')")
 }
 
 /// The caller learns of a file that is first mapped during pre-copy from the image, and only then copies it.
@@ -114,7 +114,8 @@ echo(b'started')
 
 fn program() -> Outcome {
     let mut disks = Disks::start(PROGRAM)?;
-    // The first target has neither file during pre-copy, and the second has copies that the last round opens for writing.
+    // The first target has neither file during pre-copy, and the second has copies that the last round opens for
+    // writing.
     for _ in 0..2 {
         disks.migrate()?;
         disks.expect("echo(b'alive'), os.path.samefile(f'/proc/{cat.pid}/exe', 'cat')", "(b'alive', True)")?;
@@ -123,7 +124,8 @@ fn program() -> Outcome {
     Ok(())
 }
 
-/// Each segment is written through a shared mapping, renamed, checked against its file, and unlinked while it is still mapped.
+/// Each segment is written through a shared mapping, renamed, checked against its file, and unlinked while it is still
+/// mapped.
 const CHURN: &str = "
 count, failure = 0, None
 def churn():

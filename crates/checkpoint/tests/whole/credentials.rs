@@ -84,7 +84,7 @@ def state():
     status = open("/proc/thread-self/status").read().split("\n")
     names = ("Uid", "Gid", "Groups", "CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb", "NoNewPrivs")
     return [line for line in status if line.split(":")[0] in names] + [prctl(27)]
-become_other, asked, answered = threading.Event(), threading.Event(), threading.Event()
+become_other, asked, responded = threading.Event(), threading.Event(), threading.Event()
 def other():
     global same
     become(2000)
@@ -94,7 +94,7 @@ def other():
         asked.wait()
         asked.clear()
         same = state() == before or (before, state())
-        answered.set()
+        responded.set()
 threading.Thread(target=other, daemon=True).start()
 become_other.wait()
 become(1000)
@@ -102,8 +102,8 @@ before = state()
 print("ready", before[0].split()[1], flush=True)
 for line in sys.stdin:
     asked.set()
-    answered.wait()
-    answered.clear()
+    responded.wait()
+    responded.clear()
     print(state() == before or (before, state()), same, flush=True)
 "#;
 

@@ -56,7 +56,7 @@ pub struct Disks {
     pub data: PathBuf,
     /// The directory of the job's node.
     pub source: PathBuf,
-    /// That of the other node.
+    /// The directory of the other node.
     pub target: PathBuf,
     _top: TempDir,
 }
@@ -79,7 +79,7 @@ impl Disks {
         Disks::start_at(None, setup)
     }
 
-    /// The same, with the nodes' directories in this one.
+    /// Like [`Disks::start`], with both nodes' directories inside `disk`.
     pub fn start_on(disk: &Path, setup: &str) -> Result<Disks, Box<dyn Error>> {
         Disks::start_at(Some(disk), setup)
     }
@@ -148,7 +148,8 @@ impl Disks {
         copy(&self.source, &self.target)
     }
 
-    /// Freezes the job and completes the migration. `last_round` runs between the dump and the restore. Returns the image's files.
+    /// Freezes the job and completes the migration. `last_round` runs between the dump and the restore. Returns the
+    /// image's files.
     pub fn finish(
         &mut self,
         mut migration: Migration,

@@ -116,8 +116,8 @@ stream = client.makefile('rwb')
 for count in range(1, 1 << 30):
     stream.write(b'INCR counter\\r\\n')
     stream.flush()
-    answer = stream.readline()
-    assert answer == b':%d\\r\\n' % count, answer
+    response = stream.readline()
+    assert response == b':%d\\r\\n' % count, response
     if count % 50 == 0:
         assert server.poll() is None
         fresh = socket.socket(socket.AF_UNIX)

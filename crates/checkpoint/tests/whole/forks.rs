@@ -40,10 +40,10 @@ for page in range(PAGES): write(page, 1)
 for page in range(512): write(page, 7, private); write(page, 7, wiped)
 workers = []
 def work(number, depth=1):
-    asks, answers = os.pipe(), os.pipe()
+    asks, responses = os.pipe(), os.pipe()
     if os.fork():
-        os.close(asks[0]); os.close(answers[1])
-        workers.append((asks[1], answers[0]))
+        os.close(asks[0]); os.close(responses[1])
+        workers.append((asks[1], responses[0]))
         return
     mine = []
     for page in range(number * 100, number * 100 + 50): write(page, 100 + number)
@@ -54,13 +54,13 @@ def work(number, depth=1):
         turn += 1
         write(8000 + number, turn)
         has_all = check()
-        os.write(answers[1], ("%s %s %d\n" % (has_all, zero, pss())).encode())
+        os.write(responses[1], ("%s %s %d\n" % (has_all, zero, pss())).encode())
     os._exit(0)
 def ask():
     total, faults = pss(), []
-    for asks, answers in workers:
+    for asks, responses in workers:
         os.write(asks, b"?")
-        state, zero, own = os.read(answers, 100).decode().rsplit(" ", 2)
+        state, zero, own = os.read(responses, 100).decode().rsplit(" ", 2)
         total += int(own)
         if state != "fine" or zero != "True": faults.append((state, zero))
     own = check()
@@ -94,9 +94,9 @@ fn shared(precopy: Precopy) -> Outcome {
             // Once before the second round, and once between the last round and the freeze.
             if moment == Moment::Round {
                 std::io::Write::write_all(&mut input, b"fork\n")?;
-                let mut answer = [0; 7];
-                std::io::Read::read_exact(&mut &output, &mut answer)?;
-                ensure!(&answer == b"forked\n", "{answer:?}");
+                let mut response = [0; 7];
+                std::io::Read::read_exact(&mut &output, &mut response)?;
+                ensure!(&response == b"forked\n", "{response:?}");
                 forks += 1;
             }
             Ok(())

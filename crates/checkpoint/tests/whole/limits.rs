@@ -9,8 +9,8 @@ pub fn trials() -> Vec<Trial> {
     vec![trial("limits::a_process_with_all_its_descriptors_open_moves", descriptors)]
 }
 
-/// The first process has as many descriptors as its soft limit allows; its child, as many as its hard limit does. Both go on
-/// changing their memory.
+/// The first process has as many descriptors as its soft limit allows; its child, as many as its hard limit does. Both
+/// go on changing their memory.
 const FULL: &str = r#"
 import os, resource, sys
 asked, telling = os.pipe(), os.pipe()

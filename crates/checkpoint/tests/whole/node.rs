@@ -11,7 +11,8 @@ use crate::support::{Job, Outcome, Wire};
 
 pub type Fallible<T> = Result<T, Box<dyn std::error::Error>>;
 
-/// Runs a trial in a thread with a mount namespace of its own, in which /run, /srv and /var/tmp are empty and /dev and /etc can be changed.
+/// Runs a trial in a thread with a mount namespace of its own, in which /run, /srv and /var/tmp are empty and /dev and
+/// /etc can be changed.
 pub fn on_own_node(run: impl FnOnce() -> Outcome + Send) -> Outcome {
     let inside = || -> Outcome {
         namespaces::unshare(Namespaces::MOUNT)?;

@@ -365,7 +365,7 @@ page = mmap.mmap(-1, 4096)
 address = ctypes.addressof(ctypes.c_char.from_buffer(page))
 asked, telling = os.pipe(), os.pipe()
 child = os.fork()
-def answer(turn):
+def response(turn):
     page[0] = turn
     denied = libc.mprotect(ctypes.c_void_p(address), 4096, 5) and ctypes.get_errno()
     return f"{libc.prctl(66, 0, 0, 0, 0)} {denied} {page[0]}"
@@ -374,13 +374,13 @@ if child == 0:
     os.close(asked[1])
     while os.read(asked[0], 1):
         turn += 1
-        os.write(telling[1], answer(turn).encode())
+        os.write(telling[1], response(turn).encode())
     os._exit(0)
 print("ready", flush=True)
 for line in sys.stdin:
     turn += 1
     os.write(asked[1], b"x")
-    print(answer(turn), os.read(telling[0], 100).decode(), flush=True)
+    print(response(turn), os.read(telling[0], 100).decode(), flush=True)
 "#;
 
 fn denied() -> Outcome {
@@ -438,13 +438,13 @@ stream = os.fdopen(facts[0])
 orphan = int(stream.readline())
 before = stream.readline()
 time.sleep(0.1)
-answers = os.fdopen(replies[0])
+responses = os.fdopen(replies[0])
 print("ready", flush=True)
 sys.stdin.readline()
 os.kill(orphan, signal.SIGUSR1)
 print(before == stream.readline(), before.strip(), flush=True)
 os.write(requests[1], b"abc")
-seen = sorted(answers.readline().split()[0] for _ in range(3))
+seen = sorted(responses.readline().split()[0] for _ in range(3))
 print(seen, flush=True)
 print(os.waitstatus_to_exitcode(os.waitpid(exited, 0)[1]), os.waitstatus_to_exitcode(os.waitpid(killed, 0)[1]), flush=True)
 print(os.getsid(daemon) == daemon, os.getpgid(workers[0]) == os.getpgrp(), flush=True)

@@ -47,11 +47,11 @@ class Worker:
         while True:
             self.told.release()
             self.ask.acquire()
-            self.answer = errors(), status()
+            self.response = errors(), status()
     def tell(self):
         self.ask.release()
         self.told.acquire()
-        return self.answer
+        return self.response
 forbid(GETPGID, 70)
 worker = Worker((GETPRIORITY, 71), (GETPRIORITY, 72))
 asked, telling = os.pipe(), os.pipe()

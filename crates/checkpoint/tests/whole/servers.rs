@@ -45,7 +45,7 @@ fn redis() -> Outcome {
     };
     let start = Instant::now();
     while ask(&["ping"])? != "PONG" {
-        ensure!(start.elapsed() < Duration::from_secs(30), "redis doesn't answer");
+        ensure!(start.elapsed() < Duration::from_secs(30), "redis doesn't respond");
         std::thread::sleep(Duration::from_millis(20));
     }
     let size = std::env::var("CHECKPOINT_REDIS_KEYS").unwrap_or_else(|_| "200000".into());
@@ -79,7 +79,7 @@ fn migrate_when_idle(job: &mut Job, precopy: Precopy) -> Result<Timings, Box<dyn
 fn serve(job: &mut Job, migrations: u32, ask: impl Fn() -> Result<(), Box<dyn std::error::Error>>) -> Outcome {
     let start = Instant::now();
     while let Err(error) = ask() {
-        ensure!(start.elapsed() < Duration::from_secs(30), "it doesn't answer: {error}");
+        ensure!(start.elapsed() < Duration::from_secs(30), "it doesn't respond: {error}");
         std::thread::sleep(Duration::from_millis(20));
     }
     for migration in 1..=migrations {
@@ -93,12 +93,12 @@ fn exchange(socket: &Path, request: &str, wanted: &str) -> Result<(), Box<dyn st
     let mut stream = UnixStream::connect(socket)?;
     stream.set_read_timeout(Some(Duration::from_secs(30)))?;
     stream.write_all(request.as_bytes())?;
-    let mut answer = Vec::new();
-    while !String::from_utf8_lossy(&answer).contains(wanted) {
+    let mut response = Vec::new();
+    while !String::from_utf8_lossy(&response).contains(wanted) {
         let mut some = [0; 4096];
         let count = stream.read(&mut some)?;
-        ensure!(count > 0, "it answered {}", String::from_utf8_lossy(&answer));
-        answer.extend_from_slice(&some[..count]);
+        ensure!(count > 0, "it responded {}", String::from_utf8_lossy(&response));
+        response.extend_from_slice(&some[..count]);
     }
     Ok(())
 }

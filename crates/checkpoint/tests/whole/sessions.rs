@@ -77,7 +77,8 @@ fn made_meanwhile() -> Outcome {
     Ok(())
 }
 
-/// A subreaper with a grandchild. The first line makes the child exit; each line prints whether the grandchild is adopted.
+/// A subreaper with a grandchild. The first line makes the child exit; each line prints whether the grandchild is
+/// adopted.
 const SUBREAPER: &str = r#"
 import ctypes, os, signal, sys
 ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)

@@ -99,8 +99,8 @@ fn start() -> Result<Job, Box<dyn Error>> {
 fn run(job: &mut Job, lines: &[&str]) -> Outcome {
     for line in lines {
         job.say(line)?;
-        let answer = job.line()?;
-        ensure!(!answer.contains("Error"), "{line}: {answer}");
+        let response = job.line()?;
+        ensure!(!response.contains("Error"), "{line}: {response}");
     }
     Ok(())
 }
@@ -108,8 +108,8 @@ fn run(job: &mut Job, lines: &[&str]) -> Outcome {
 /// Has the job evaluate an expression, and compares the result.
 fn expect(job: &mut Job, expression: &str, wanted: &str) -> Outcome {
     job.say(expression)?;
-    let answer = job.line()?;
-    ensure!(answer == wanted, "{expression}: {answer}, not {wanted}");
+    let response = job.line()?;
+    ensure!(response == wanted, "{expression}: {response}, not {wanted}");
     Ok(())
 }
 
@@ -158,13 +158,13 @@ fn content() -> Outcome {
     run(&mut job, &["m, s = pty.openpty()", "modes = termios.tcgetattr(s)", "modes[3] &= ~termios.ECHO"])?;
     run(&mut job, &["termios.tcsetattr(s, termios.TCSANOW, modes)"])?;
     // Complete lines, EOFs, an incomplete line, and output with an added carriage return.
-    run(&mut job, &[r"os.write(m, b'one\ntwo\x04\x04\nthre')", r"os.write(s, b'answer\n')"])?;
+    run(&mut job, &[r"os.write(m, b'one\ntwo\x04\x04\nthre')", r"os.write(s, b'response\n')"])?;
     abort_then_migrate(&mut job)?;
     run(&mut job, &[r"os.write(m, b'E\x7fe\n')"])?;
     for wanted in [r"b'one\n'", "b'two'", "b''", r"b'\n'", r"b'three\n'"] {
         expect(&mut job, "os.read(s, 100)", wanted)?;
     }
-    expect(&mut job, "now(s), now(m)", r"(b'', b'answer\r\n')")?;
+    expect(&mut job, "now(s), now(m)", r"(b'', b'response\r\n')")?;
 
     // Every byte value in raw mode, and then more data than a terminal accepts.
     run(&mut job, &["tty.setraw(s)", "every = bytes(range(256))", "os.write(m, every)", "os.write(s, every)"])?;

@@ -83,8 +83,8 @@ fn due() -> Outcome {
     Ok(())
 }
 
-/// Creates POSIX timers with the IDs in its arguments. For each input line, prints whether
-/// all of them still signal, the ID that a new timer gets, and the list of timers.
+/// Creates POSIX timers with the IDs in its arguments. For each input line, prints whether all of them still signal,
+/// the ID that a new timer gets, and the list of timers.
 const NUMBERED: &str = r#"
 import ctypes, signal, struct, sys
 libc = ctypes.CDLL(None, use_errno=True)

@@ -109,7 +109,8 @@ pub(crate) fn device(init: Pid) -> Option<u64> {
     (nodes != Some(own)).then_some(own)
 }
 
-/// The devices (`st_dev`) of the file systems whose content migrates with the job: its `/dev/shm`, and each [`crate::Mount::tmpfs`].
+/// The devices (`st_dev`) of the file systems whose content migrates with the job: its `/dev/shm`, and each
+/// [`crate::Mount::tmpfs`].
 pub fn devices(init: Pid) -> Vec<u64> {
     let given = mounts_of(init).into_iter().filter(is_given);
     device(init).into_iter().chain(given.map(|mount| libc::makedev(mount.device.0, mount.device.1))).collect()

@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use super::mountinfo::{below, join};
 use super::{MountNamespace, MountOrigin, Namespaces};
 
-/// The sources of its bind mounts, and its mount points that lie in the job's file systems; each with whether it is a file.
+/// The sources of its bind mounts, and its mount points that lie in the job's file systems; each with whether it is a
+/// file.
 pub(crate) fn in_job(namespace: &MountNamespace) -> Vec<(PathBuf, bool)> {
     let made: Vec<_> = namespace.mounts.iter().filter(|mount| mount.shows != MountOrigin::SameAsAround).collect();
     let mut paths = Vec::new();

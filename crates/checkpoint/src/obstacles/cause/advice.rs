@@ -1,8 +1,8 @@
-//! The stable code of each cause, and what a user can do about it.
+//! The stable code of each cause, and its remedy.
 
 use super::{Cause, UnixAddress, UnsupportedMemory};
 
-/// What a user can do about a cause.
+/// The action that a user can take about a cause.
 enum Advice {
     /// Repeat the command.
     Retry,
@@ -23,7 +23,8 @@ impl Cause {
         matches!(self.advice().1, Advice::Retry)
     }
 
-    /// The action that removes the cause. `None` for a transient cause, and if the job can only be restarted on the other node.
+    /// The action that removes the cause. `None` for a transient cause, and if the job can only be restarted on the
+    /// other node.
     pub fn remedy(&self) -> Option<String> {
         match self.advice().1 {
             Advice::Remedy(remedy) => Some(remedy),

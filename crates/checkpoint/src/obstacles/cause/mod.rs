@@ -1,7 +1,7 @@
 //! The causes that prevent a migration, with their data.
 //!
-//! A new cause needs a variant here and an arm in [`advice`]. Its message states the cause alone: callers add the job, the node and
-//! the remedy.
+//! A new cause needs a variant here and an arm in [`advice`]. Its message states the cause alone: callers add the job,
+//! the node and the remedy.
 
 mod advice;
 

@@ -134,12 +134,12 @@ pub(crate) fn process(
     context: &mut Context<'_>,
     frozen: &mut Frozen,
     region: Region,
-    answered: QueryResults,
+    queried: QueryResults,
 ) -> Result<ProcessImage> {
     let inside = context.inside;
     let number = frozen.process;
     let failed = |what: &'static str| move |error: std::io::Error| Error::process(number, what, error);
-    let QueryResults { facts, pending, stopped_by, process: answer, leader } = answered;
+    let QueryResults { facts, pending, stopped_by, process: injected, leader } = queried;
     let ProcessInfo { living, stat, status, .. } = facts;
     let task = Task::Process(living);
     let first_thread_ended = living != number && !frozen.threads.contains_key(&number);
@@ -149,7 +149,7 @@ pub(crate) fn process(
     // The main thread comes first.
     threads.sort_by_key(|thread| (thread.thread != number, thread.thread));
 
-    let segments = if answer.has_segments { ldt::read(frozen.leader()?, region) } else { Ok(Vec::new()) };
+    let segments = if injected.has_segments { ldt::read(frozen.leader()?, region) } else { Ok(Vec::new()) };
     let segments = segments.map_err(|error| Error::process(number, "reading its LDT", error))?;
     let working_directory =
         working_directory(context, task, &facts.directory).map_err(failed("opening its working directory"))?;
@@ -167,7 +167,7 @@ pub(crate) fn process(
             start_data: stat.start_data,
             end_data: stat.end_data,
             start_brk: stat.start_brk,
-            brk: answer.brk,
+            brk: injected.brk,
             start_stack: stat.start_stack,
             arg_start: stat.arg_start,
             arg_end: stat.arg_end,
@@ -179,19 +179,19 @@ pub(crate) fn process(
         directory: text(&facts.directory),
         root_directory: text(&facts.root),
         umask: status.umask,
-        actions: answer.actions,
+        actions: injected.actions,
         pending,
-        interval_timers: answer.interval_timers,
-        posix_timers: answer.posix_timers,
+        interval_timers: injected.interval_timers,
+        posix_timers: injected.posix_timers,
         limits: facts.limits,
         stopped_by,
         // Filled in later by querying the parent.
         stop_seen: false,
-        dumpable: answer.dumpable,
-        subreaper: answer.subreaper,
-        huge_pages_disabled: answer.huge_pages_disabled,
-        memory_deny_write_execute: answer.memory_deny_write_execute,
-        memory_barriers: answer.memory_barriers,
+        dumpable: injected.dumpable,
+        subreaper: injected.subreaper,
+        huge_pages_disabled: injected.huge_pages_disabled,
+        memory_deny_write_execute: injected.memory_deny_write_execute,
+        memory_barriers: injected.memory_barriers,
         oom_score_adjust: i32::try_from(facts.oom_score_adjust).unwrap_or_default(),
         coredump_filter: u32::try_from(facts.coredump_filter).unwrap_or_default(),
         personality: u32::try_from(facts.personality).unwrap_or_default(),
@@ -202,8 +202,8 @@ pub(crate) fn process(
         program_content,
         program_is_the_jobs,
         locks_memory_to_come: future_mlock_flags(pid, &status, region).map_err(failed("reading its memory"))?,
-        settings: answer.settings,
-        protection_keys: answer.protection_keys,
+        settings: injected.settings,
+        protection_keys: injected.protection_keys,
         namespaces: unshared::dump(pid, living, &mut context.namespaces)?,
     };
     let mut image = place(number, &stat, ProcessState::Alive(Box::new(live)));

@@ -50,15 +50,16 @@ impl PendingQuery {
         let expired = posix_timers::take_expired(leader, region, &mut pending, |timer| periodic.contains(&timer))
             .map_err(|error| Error::process(number, "dequeuing its timer signals", error))?;
         let mut batch = SyscallBatch::new();
-        let process = Query::ask(&mut batch, &facts.timers);
+        let process = Query::append(&mut batch, &facts.timers);
         let xstate = (!process.free_keys.is_empty()).then(|| leader.xstate());
         let xstate = xstate.transpose().map_err(failed("reading its registers"))?;
-        let asked = PendingQuery { facts, pending, expired, xstate, process, leader: thread::Query::ask(&mut batch) };
-        Ok((asked, batch))
+        let pending_query =
+            PendingQuery { facts, pending, expired, xstate, process, leader: thread::Query::append(&mut batch) };
+        Ok((pending_query, batch))
     }
 
     /// Parses the results of the injected syscalls, and reverts their side effects.
-    pub fn answer(self, frozen: &mut Frozen, results: Results) -> Result<QueryResults> {
+    pub fn parse(self, frozen: &mut Frozen, results: Results) -> Result<QueryResults> {
         let PendingQuery { facts, pending, expired, xstate, process, leader } = self;
         let number = frozen.process;
         let thread = frozen.leader()?;
@@ -69,7 +70,7 @@ impl PendingQuery {
             Cause::Group(signal) => Some(signal),
             Cause::Interrupted => None,
         };
-        let mut process = process.answer(&results, &facts.timers);
+        let mut process = process.parse(&results, &facts.timers);
         process.settings.extend(leader.settings(&results).changed);
         for (id, times) in expired {
             process.posix_timers.iter_mut().filter(|timer| timer.id == id).for_each(|timer| timer.expired = times);
@@ -148,7 +149,7 @@ const PR_GET_MDWE: i32 = 66;
 const MEMBARRIER_CMD_GET_REGISTRATIONS: i32 = 1 << 9;
 
 impl Query {
-    fn ask(batch: &mut SyscallBatch, timers: &[Timer]) -> Query {
+    fn append(batch: &mut SyscallBatch, timers: &[Timer]) -> Query {
         let actions = (1..=SIGNALS)
             .map(|signal| {
                 let room = batch.reserve(ACTION_BYTES);
@@ -198,7 +199,7 @@ impl Query {
         }
     }
 
-    fn answer(&self, results: &Results, timers: &[Timer]) -> InjectedState {
+    fn parse(&self, results: &Results, timers: &[Timer]) -> InjectedState {
         let word = |address: Address, index: usize| results.word(address.plus(index * 8));
         let value = |slot: Slot| results.get(slot).unwrap_or_default();
         let actions = self.actions.iter().map(|&at| SignalAction {

@@ -39,18 +39,18 @@ pub(super) fn threads(
     let process = frozen.process;
     let now_ns = inside.clocks().monotonic_ns;
     let mut batch = SyscallBatch::new();
-    let query = Query::ask(&mut batch);
+    let query = Query::append(&mut batch);
     let cpus = sys::process::affinity(sys::process::CALLER).unwrap_or_default();
     let mut images = Vec::with_capacity(frozen.threads.len());
     let common = leader.0.settings(&leader.1);
-    let mut add = |number: u32, stopped: &mut Stopped, answer: (&Query, &Results)| {
+    let mut add = |number: u32, stopped: &mut Stopped, result: (&Query, &Results)| {
         let failed = |error| Error::process(process, "reading a thread", error);
         let info = info.recv().map_err(|_| Error::Gone)?.map_err(failed)?;
         if let Some(cause) = info.obstacle.clone() {
             return Err(Error::Blocked(vec![Blocker::process(process, cause)]));
         }
-        let image = thread(inside, number, stopped, answer, (info, filters), (now_ns, &cpus)).map_err(failed)?;
-        let settings = Some(answer.0.settings(answer.1)).filter(|own| *own != common);
+        let image = thread(inside, number, stopped, result, (info, filters), (now_ns, &cpus)).map_err(failed)?;
+        let settings = Some(result.0.settings(result.1)).filter(|own| *own != common);
         images.push(ThreadImage { settings, ..image });
         Ok(())
     };
@@ -58,8 +58,8 @@ pub(super) fn threads(
     let ((number, first), others) = threads.split_first_mut().ok_or(Error::Gone)?;
     add(**number, first, (&leader.0, &leader.1))?;
     for some in others.chunks_mut(inject::THREADS_AT_ONCE) {
-        let mut asked: Vec<_> = some.iter_mut().map(|(_, stopped)| (&mut **stopped, batch.clone())).collect();
-        let results = inject::run_in_threads(&mut asked, region);
+        let mut runs: Vec<_> = some.iter_mut().map(|(_, stopped)| (&mut **stopped, batch.clone())).collect();
+        let results = inject::run_in_threads(&mut runs, region);
         let results = results.map_err(|error| Error::process(process, "querying its threads", error))?;
         for ((number, stopped), results) in some.iter_mut().zip(&results) {
             add(**number, stopped, (&query, results))?;
@@ -80,7 +80,7 @@ pub(super) struct Query {
 }
 
 impl Query {
-    pub fn ask(batch: &mut SyscallBatch) -> Query {
+    pub fn append(batch: &mut SyscallBatch) -> Query {
         let stack = batch.reserve(24);
         batch.require(libc::SYS_sigaltstack, &[0.into(), stack.into()]);
         let tid_address = batch.reserve(8);
@@ -98,12 +98,12 @@ impl Query {
             slack,
             secure_bits,
             name,
-            settings: thread_settings::Query::ask(batch),
+            settings: thread_settings::Query::append(batch),
         }
     }
 
     pub fn settings(&self, results: &Results) -> ThreadSettings {
-        self.settings.answer(results)
+        self.settings.parse(results)
     }
 }
 

@@ -39,7 +39,7 @@ fn prctl(batch: &mut SyscallBatch, (what, first, second): Setting) -> Slot {
 }
 
 impl Query {
-    pub fn ask(batch: &mut SyscallBatch) -> Query {
+    pub fn append(batch: &mut SyscallBatch) -> Query {
         let time_stamps = batch.reserve(8);
         batch.syscall(libc::SYS_prctl, &[libc::PR_GET_TSC.into(), time_stamps.into()]);
         Query {
@@ -51,7 +51,7 @@ impl Query {
         }
     }
 
-    pub fn answer(&self, results: &Results) -> ThreadSettings {
+    pub fn parse(&self, results: &Results) -> ThreadSettings {
         let mut changed = Vec::new();
         if results.word(self.time_stamps) & 0xffff_ffff == libc::PR_TSC_SIGSEGV as u64 {
             changed.push((libc::PR_SET_TSC, libc::PR_TSC_SIGSEGV as u64, 0));

@@ -180,8 +180,7 @@ impl InterruptedCalls {
 }
 
 /// For a call that is restarted with unchanged arguments, returns the index of its timeout argument and whether that
-/// points to a
-/// `struct timespec` rather than being milliseconds.
+/// points to a `struct timespec` rather than being milliseconds.
 fn repeated_timeout(number: i64) -> Option<(usize, bool)> {
     match number {
         libc::SYS_epoll_wait | libc::SYS_epoll_pwait => Some((3, false)),
