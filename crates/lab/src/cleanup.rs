@@ -86,7 +86,7 @@ pub fn down(lab: &str) -> anyhow::Result<Leftovers> {
     if let Some(disk_set) = &disk_set {
         note(&mut leftovers, disk_set.delete(), || "disk images".to_owned());
     }
-    note(&mut leftovers, super::groups::remove(&names), || "control groups".to_owned());
+    note(&mut leftovers, super::cgroups::remove(&names), || "control groups".to_owned());
     let removed = match fs::remove_dir_all(names.root()) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,

@@ -10,12 +10,12 @@
 
 pub mod bench;
 mod boot;
+mod cgroups;
 mod cleanup;
 mod commands;
 pub mod demo;
 mod disks;
 mod etcd;
-mod groups;
 mod jobs;
 mod layout;
 mod link;

@@ -12,7 +12,7 @@ use sys::netns::NetNamespace;
 
 use super::boot::Booted;
 use super::layout::{Layout, Member};
-use super::{Lab, ask, groups, network, processes};
+use super::{Lab, ask, cgroups, network, processes};
 use api::lab_paths::Names;
 use api::{DaemonRequest, DaemonStatus, NodeList};
 
@@ -46,7 +46,7 @@ impl Daemon {
         let log = state.join("daemon.log");
         let output = File::options().create(true).append(true).open(&log);
         let output = output.with_context(|| format!("can't write {}", log.display()))?;
-        let mut command = match groups::make(names, &member.name) {
+        let mut command = match cgroups::make(names, &member.name) {
             None => Command::new(binary),
             // A process is in its group before it looks there.
             Some(group) => {

@@ -4,7 +4,7 @@ use anyhow::{Context, bail};
 use sys::netns::NetNamespace;
 
 use super::processes::Belonging;
-use super::{Lab, boot, disks, groups, lock, network, nodes};
+use super::{Lab, boot, cgroups, disks, lock, network, nodes};
 
 impl Lab {
     /// Cuts a node's power and boots it again. Returns when its daemon responds and is in contact with the other daemons that run.
@@ -31,7 +31,7 @@ impl Lab {
         if let Some(mut service) = self.log_services.remove(node) {
             service.wait()?;
         }
-        groups::remove_node(&self.names, node).context("can't remove the node's cgroups")?;
+        cgroups::remove_node(&self.names, node).context("can't remove the node's cgroups")?;
         disks::detach_loop_devices(&self.names.state(node), device.as_slice());
         if let Some(disks) = &self.disks {
             disks.unmount(&self.names, node)?;

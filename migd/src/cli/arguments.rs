@@ -100,7 +100,7 @@ pub enum Command {
     /// List the nodes of the cluster
     Nodes(NodesArgs),
     /// Forget a node that is gone for good
-    Node(super::forget::NodeArgs),
+    Node(super::node::NodeArgs),
     /// Manage volumes and their copies
     Volume(super::volumes::VolumeArgs),
     /// Manage the cluster's addresses

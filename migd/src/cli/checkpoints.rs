@@ -16,7 +16,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::Target;
 use super::arguments::{CheckpointArgs, RestoreArgs};
 use super::failure;
-use super::moving::{show_refusal, time};
+use super::migrate::{show_refusal, time};
 use super::output::size;
 use api::stdout::{print, print_json};
 use api::{

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::Target;
 use super::arguments::{DrainArgs, UndrainArgs};
 use super::failure;
-use super::moving::time;
+use super::migrate::time;
 use super::output::harmless;
 use api::stdout::{print, print_json};
 use api::{

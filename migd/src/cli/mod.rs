@@ -4,7 +4,6 @@
 
 mod addr;
 mod arguments;
-mod backup;
 mod checkpoints;
 mod cluster;
 mod doctor;
@@ -12,15 +11,12 @@ mod drain;
 mod duration;
 mod failure;
 mod foreground;
-mod forget;
 mod jobs;
 mod listing;
-mod members;
-mod membership;
-mod moving;
+mod migrate;
+mod node;
 mod output;
 mod pcap;
-mod service;
 mod sockets;
 mod storage;
 mod table;
@@ -112,11 +108,11 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Inspect(args) => block_on(jobs::inspect(&target, args)),
         Command::Kill(args) => block_on(jobs::kill(&target, args)),
         Command::Rm(args) => block_on(jobs::rm(&target, args)),
-        Command::Node(args) => block_on(forget::node(&target, args)),
+        Command::Node(args) => block_on(node::node(&target, args)),
         Command::Volume(args) => block_on(volumes::volume(&target, args)),
         Command::Addr(args) => block_on(addr::addr(&target, args)),
         Command::Cluster(args) => block_on(cluster::cluster(&target, args)),
-        Command::Move(args) => block_on(moving::move_job(&target, args)),
+        Command::Move(args) => block_on(migrate::move_job(&target, args)),
         Command::Checkpoint(args) => block_on(checkpoints::checkpoint(&target, args)),
         Command::Restore(args) => block_on(checkpoints::restore(&target, args)),
         Command::Drain(args) => block_on(drain::drain(&target, args)),

@@ -22,10 +22,10 @@ use sys::netlink::{Hop, Netlink, Route};
 use sys::netns::NetNamespace;
 use sys::packet::PacketSocket;
 
-use super::figures::{Spread, rounded};
-use super::site::Killed;
 use super::stack::Stack;
+use super::statistics::{Spread, rounded};
 use super::stream::{Bulk, Direction};
+use super::testbed::Killed;
 use crate::demo::Interrupt;
 use crate::{Lab, Spec, own_name, remove_abandoned};
 

@@ -11,7 +11,7 @@ use lab_servers::echo;
 use lab_servers::peer::ECHO;
 use sys::netns::NetNamespace;
 
-use super::figures::quantile;
+use super::statistics::quantile;
 use super::stream::connect;
 use crate::demo::clients::Operation;
 

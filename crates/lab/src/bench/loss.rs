@@ -14,9 +14,9 @@ use anyhow::Context;
 use serde::Serialize;
 use sys::netns::NetNamespace;
 
-use super::figures::{Spread, rounded};
-use super::site::Killed;
+use super::statistics::{Spread, rounded};
 use super::stream::{Bulk, Direction};
+use super::testbed::Killed;
 use crate::demo::Interrupt;
 use crate::{BadLink, BothWays, Bursts, Faults, Lab, Rate, Spec, own_name, remove_abandoned};
 

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use serde::{Deserialize, Serialize};
 
-use super::site::Site;
+use super::testbed::Site;
 
 /// A machine and the versions of what ran on it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -13,7 +13,7 @@ use super::compare::{self, Compare};
 use super::downtime::{self, Downtime, Engine};
 use super::output::Results;
 use super::report;
-use super::site::Site;
+use super::testbed::Site;
 use super::timeline::{self, Timeline};
 
 const TITLE: &str = "Results";

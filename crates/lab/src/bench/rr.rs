@@ -7,11 +7,11 @@ use std::time::Duration;
 use anyhow::Context;
 use serde::Serialize;
 
-use super::figures::Spread;
 use super::latency::{Exchange, Latency};
 use super::programs::Program;
-use super::site::Site;
 use super::stack::Stack;
+use super::statistics::Spread;
+use super::testbed::Site;
 use super::tools::{redis_benchmark, wrk_connects};
 
 /// Requests of each kind in a run of redis-benchmark.

@@ -7,11 +7,11 @@ use std::time::Duration;
 use anyhow::Context;
 use serde::Serialize;
 
-use super::figures::Spread;
 use super::programs::Program;
-use super::site::Site;
 use super::stack::Stack;
+use super::statistics::Spread;
 use super::stream::{Bulk, Direction};
+use super::testbed::Site;
 
 /// How long streams run before each measurement, so that windows and buffers have grown.
 const WARM_UP: Duration = Duration::from_millis(300);

@@ -8,9 +8,9 @@ use super::{Collected, Test};
 use crate::bench::cpu;
 use crate::bench::latency::Exchange;
 use crate::bench::programs::Program;
-use crate::bench::site::{HOME, Server, Site};
 use crate::bench::stack::Stack;
 use crate::bench::stream::{Bulk, Direction};
+use crate::bench::testbed::{HOME, Server, Site};
 use crate::bench::tools::{redis_benchmark, wrk_connects};
 use crate::demo::wire::Watch;
 

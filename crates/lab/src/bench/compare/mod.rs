@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 pub(super) use report::Compare;
 
 use super::output::Output;
-use super::site::Site;
 use super::stack::Stack;
+use super::testbed::Site;
 use measure::{Effort, Figure, measure};
 
 /// Arguments of `migd bench compare`.

@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use super::measure::{Cost, Figure};
 use super::{Collected, STACKS, TESTS, Test};
-use crate::bench::figures::{Spread, rounded};
 use crate::bench::machine::Machine;
 use crate::bench::output::{Results, csv_line};
 use crate::bench::report::Section;
-use crate::bench::site::Site;
 use crate::bench::stack::Stack;
+use crate::bench::statistics::{Spread, rounded};
+use crate::bench::testbed::Site;
 
 /// What `--json` prints.
 #[derive(Debug, Clone, Serialize, Deserialize)]

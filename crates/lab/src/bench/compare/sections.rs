@@ -3,9 +3,9 @@
 use super::report::{Compare, Run, Unavailable};
 use super::{STACKS, TESTS, Test};
 use crate::bench::chart::{Bar, Chart, Panel, colour, figure, panels};
-use crate::bench::figures::Spread;
 use crate::bench::report::{Section, Table};
 use crate::bench::stack::Stack;
+use crate::bench::statistics::Spread;
 
 /// The tests of bulk streams, in the order of the panels.
 const BULK: [(Test, u32); 4] =

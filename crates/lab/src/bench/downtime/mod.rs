@@ -19,16 +19,16 @@ use anyhow::Context;
 use serde::{Deserialize, Serialize};
 
 use super::chart::colour;
-use super::figures::{Spread, rounded};
 use super::latency::Exchange;
 use super::machine::Machine;
 use super::output::Output;
 use super::pauses::{Watch, within};
 use super::programs::Program;
 use super::resident::Size;
-use super::site::{Movement, Site};
 use super::stack::Stack;
+use super::statistics::{Spread, rounded};
 use super::stream::connect;
+use super::testbed::{Movement, Site};
 use crate::demo::longest_operation;
 
 /// How long an exchange that began during a move may still take after the move's end.

@@ -4,10 +4,10 @@ use std::fmt::Write as _;
 
 use super::{Downtime, Engine, Run};
 use crate::bench::chart::{Axis, Chart, Lines, Point, Series, Style, figure};
-use crate::bench::figures::Spread;
 use crate::bench::machine::Machine;
 use crate::bench::output::{Results, csv_line};
 use crate::bench::report::{Section, Table};
+use crate::bench::statistics::Spread;
 
 impl Results for Downtime {
     fn sections(&self) -> Vec<Section> {

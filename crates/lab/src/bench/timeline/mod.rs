@@ -10,14 +10,14 @@ use anyhow::Context;
 use serde::{Deserialize, Serialize};
 
 use super::downtime::Engine;
-use super::figures::{quantile, rounded};
 use super::latency::Exchange;
 use super::machine::Machine;
 use super::output::Output;
 use super::programs::Program;
 use super::resident::Size;
-use super::site::Site;
+use super::statistics::{quantile, rounded};
 use super::stream::{Bulk, Direction};
+use super::testbed::Site;
 
 /// Length of a step.
 const STEP: Duration = Duration::from_millis(10);

@@ -11,7 +11,7 @@ use anyhow::{Context, bail};
 use identity::token::Token;
 use ipnet::IpNet;
 
-use super::members;
+use super::membership;
 use super::service::{UNIT, is_served, systemctl};
 use api::stdout::print;
 use api::{Client, DaemonRequest, DaemonStatus, MembershipRequest, NewToken, StatePaths};
@@ -80,7 +80,7 @@ pub async fn init(args: InitArgs) -> anyhow::Result<ExitCode> {
     print(&format!(
         "{}\nto add machines within the next hour, run there: {}\n",
         in_words(&status),
-        members::command(&token)
+        membership::command(&token)
     ))?;
     Ok(ExitCode::SUCCESS)
 }

@@ -1,13 +1,18 @@
 //! `migd cluster`: its commands.
 
+mod backup;
+mod membership;
+mod service;
+mod setup;
+
 use std::process::ExitCode;
 
 use clap::Subcommand;
 
-use super::Target;
-use super::backup::{self, BackupArgs, RestoreArgs};
-use super::members::{self, ExpelArgs, SecureArgs, TokenArgs};
-use super::membership::{self, InitArgs, JoinArgs, RetireArgs};
+use self::backup::{BackupArgs, RestoreArgs};
+use self::membership::{ExpelArgs, SecureArgs, TokenArgs};
+use self::setup::{InitArgs, JoinArgs, RetireArgs};
+use crate::cli::Target;
 use api::stdout::{print, print_json};
 use api::{DaemonRequest, Migrated};
 
@@ -70,14 +75,14 @@ enum ClusterCommand {
 /// `migd cluster`.
 pub async fn cluster(target: &Target, args: ClusterArgs) -> anyhow::Result<ExitCode> {
     match args.command {
-        ClusterCommand::Init(args) => membership::init(args).await,
-        ClusterCommand::Join(args) => membership::join(args).await,
-        ClusterCommand::Token(args) => members::token(target, args).await,
-        ClusterCommand::Expel(args) => members::expel(target, args).await,
-        ClusterCommand::Secure(args) => members::secure(target, args).await,
+        ClusterCommand::Init(args) => setup::init(args).await,
+        ClusterCommand::Join(args) => setup::join(args).await,
+        ClusterCommand::Token(args) => membership::token(target, args).await,
+        ClusterCommand::Expel(args) => membership::expel(target, args).await,
+        ClusterCommand::Secure(args) => membership::secure(target, args).await,
         ClusterCommand::Backup(args) => backup::backup(target, args).await,
         ClusterCommand::Restore(args) => backup::restore(args).await,
-        ClusterCommand::Retire(args) => membership::retire(args),
+        ClusterCommand::Retire(args) => setup::retire(args),
         ClusterCommand::MigrateDirectory { to, json } => migrate_directory(target, &to, json).await,
     }
 }

@@ -8,8 +8,8 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 
-use super::Target;
 use super::service;
+use crate::cli::Target;
 use api::stdout::print;
 use api::{Backup, DaemonRequest};
 use daemon::configuration::{self, Configuration};

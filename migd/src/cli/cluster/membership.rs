@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use clap::Subcommand;
 
-use super::Target;
-use super::duration::{self, age};
-use super::table::print_table;
+use crate::cli::Target;
+use crate::cli::duration::{self, age};
+use crate::cli::table::print_table;
 use api::stdout::{print, print_json};
 use api::{DaemonRequest, Expelled, MembershipRequest, NewToken, Secured, TokenView, unix_ms};
 use daemon::PEER_PORT;
