@@ -1,4 +1,4 @@
-//! The client of a server that echoes. Its own time is a part of each that it measures.
+//! The client of an echo server. It is in this optimized crate because its own overhead is part of each measurement.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -11,7 +11,7 @@ pub fn once(mut socket: &TcpStream) -> io::Result<()> {
     socket.read_exact(&mut byte)
 }
 
-/// The nanoseconds of each exchange in an interval, ascending.
+/// Measures round trips for `interval`, after `warm_up`. Returns their durations in nanoseconds, sorted.
 pub fn measure(socket: &TcpStream, warm_up: Duration, interval: Duration) -> io::Result<Vec<u32>> {
     let begin = Instant::now() + warm_up;
     let mut times_ns = Vec::new();

@@ -1,7 +1,7 @@
 //! Booting a node that has its own disk, and entering it afterwards.
 //!
-//! The node's log service keeps its mount namespace alive, so the node's files stay as they are while its daemon is restarted. The
-//! service's PID is in the lab's directory.
+//! The node's log service keeps its mount namespace alive, so the node's files stay as they are while its daemon is
+//! restarted. The service's PID is in the lab's directory.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
@@ -37,13 +37,13 @@ impl Booted {
         (marker == node).then_some(Booted { pid, mounts, network })
     }
 
-    /// The path under which the machine sees the node's root directory.
+    /// The host path of the node's root directory.
     pub(super) fn root(&self) -> PathBuf {
         format!("/proc/{}/root", self.pid).into()
     }
 
-    /// Moves the calling thread into the node's namespaces. It keeps its working directory if the node has that path, and is in
-    /// the root directory otherwise.
+    /// Moves the calling thread into the node's namespaces. The working directory is kept if it exists on the node, and
+    /// is `/` otherwise.
     pub(super) fn enter(&self) -> io::Result<()> {
         let directory = std::env::current_dir();
         self.network.enter()?;
@@ -84,7 +84,7 @@ pub(super) fn boot(
     Ok(service)
 }
 
-/// Fails within a node of the lab that has its own disk: from there the machine's mounts can't be changed.
+/// Fails if called inside a node that has its own disk, because the host's mounts can't be changed from there.
 pub(super) fn require_outside(names: &Names, command: &str) -> anyhow::Result<()> {
     if let Ok(node) = fs::read_to_string(namespace::marker(names)) {
         bail!("`migd lab {command}` can't run inside node {node}; run it outside `migd lab exec`");

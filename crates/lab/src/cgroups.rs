@@ -1,6 +1,7 @@
-//! Control groups for a lab's daemons, each delegated as systemd does for a service, so that jobs can have limits.
+//! The cgroups of a lab's daemons. Each is delegated as systemd would for a service, so that jobs can have resource
+//! limits.
 //!
-//! A lab does without where control groups of version 2 are missing or can't be changed: then `migd run` refuses limits.
+//! If cgroup v2 is missing or read-only, the lab runs without cgroups and `migd run` rejects limits.
 
 use std::fs;
 use std::io;
@@ -9,28 +10,28 @@ use std::time::{Duration, Instant};
 
 use api::lab_paths::Names;
 
-/// The controllers that limits of jobs need.
+/// The controllers that resource limits need.
 const CONTROLLERS: [&str; 3] = ["memory", "cpu", "pids"];
-/// How long the kernel may take to let go of killed processes.
-const EMPTY: Duration = Duration::from_secs(5);
+/// How long killed processes may take to leave their cgroup.
+const EMPTY_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(10);
 
-/// The groups of a lab.
+/// The lab's top-level cgroup.
 fn root(names: &Names) -> Option<PathBuf> {
     let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
     let mount = mounts.lines().find(|line| line.contains(" - cgroup2 "))?;
     Some(Path::new(mount.split(' ').nth(4)?).join(format!("migd-{}", names.lab())))
 }
 
-/// Makes the group for a node's daemon, and returns the file that takes the daemon's process.
-pub(super) fn make(names: &Names, node: &str) -> Option<PathBuf> {
+/// Creates the cgroup of a node's daemon, and returns the path of its `cgroup.procs`.
+pub(super) fn create(names: &Names, node: &str) -> Option<PathBuf> {
     let make = |root: &Path| {
         let group = root.join(node);
         let daemon = group.join("daemon");
         fs::create_dir_all(&daemon)?;
         for parent in root.parent().into_iter().chain([root]) {
             for controller in CONTROLLERS {
-                // Fails for those that the kernel has elsewhere.
+                // Fails for controllers that are bound to a cgroup v1 hierarchy.
                 let _ = fs::write(parent.join("cgroup.subtree_control"), format!("+{controller}"));
             }
         }
@@ -40,18 +41,18 @@ pub(super) fn make(names: &Names, node: &str) -> Option<PathBuf> {
     make(&root(names)?).ok()
 }
 
-/// Removes the groups of a lab whose processes have been killed.
+/// Removes the cgroups of a lab whose processes have been killed.
 pub(super) fn remove(names: &Names) -> io::Result<()> {
     root(names).map_or(Ok(()), |root| remove_when_empty(&root))
 }
 
-/// Removes the groups of a node whose processes have been killed.
+/// Removes the cgroups of a node whose processes have been killed.
 pub(super) fn remove_node(names: &Names, node: &str) -> io::Result<()> {
     root(names).map_or(Ok(()), |root| remove_when_empty(&root.join(node)))
 }
 
 fn remove_when_empty(group: &Path) -> io::Result<()> {
-    let deadline = Instant::now() + EMPTY;
+    let deadline = Instant::now() + EMPTY_TIMEOUT;
     loop {
         match remove_below(group) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

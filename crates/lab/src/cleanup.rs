@@ -1,4 +1,4 @@
-//! Taking a lab down, whatever state it is in.
+//! Removes a lab, even one that is incomplete or has crashed.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -13,13 +13,13 @@ use sys::netns::{NetNamespace, named_with_prefix, remove_named};
 
 use super::disks::{self, DiskSet};
 use super::mount_table::mounts_below;
-use super::processes::Belonging;
+use super::processes::ProcessSelector;
 use api::lab_paths::Names;
 
-/// What could not be removed. Empty when all went well.
+/// The parts of a lab that could not be removed.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Leftovers {
-    /// Processes that did not end.
+    /// Processes that did not exit.
     pub processes: Vec<u32>,
     /// Namespaces, mounts and files, with the reason.
     pub others: Vec<String>,
@@ -40,7 +40,7 @@ impl fmt::Display for Leftovers {
         }
         f.write_str("left behind:")?;
         for pid in &self.processes {
-            write!(f, " process {pid} does not end;")?;
+            write!(f, " process {pid} did not exit;")?;
         }
         for other in &self.others {
             write!(f, " {other};")?;
@@ -49,11 +49,11 @@ impl fmt::Display for Leftovers {
     }
 }
 
-/// Ends the lab's processes and removes its namespaces (with their devices and routes), mounts, disks and files. A missing or
-/// incomplete lab is no error.
+/// Kills the lab's processes and removes its namespaces (with their interfaces and routes), mounts, disks and files. A
+/// missing or incomplete lab is not an error.
 ///
 /// # Errors
-/// When the parts of the lab can't even be listed.
+/// When the parts of the lab can't be listed.
 pub fn down(lab: &str) -> anyhow::Result<Leftovers> {
     let names = Names::new(lab)?;
     super::boot::require_outside(&names, "down")?;
@@ -74,42 +74,42 @@ pub fn down(lab: &str) -> anyhow::Result<Leftovers> {
     // A disk that is about to be deleted need not be synced. If this fails, the unmount only takes longer.
     let nodes = ('A'..='Z').map(String::from);
     let devices: Vec<u64> = nodes.filter_map(|node| disks::cut_power(&names, &node).ok()?).collect();
-    leftovers.processes.extend(Belonging::to_lab(lab, ids).end());
+    leftovers.processes.extend(ProcessSelector::for_lab(lab, ids).kill_all());
     disks::detach_loop_devices(&names.root(), &devices);
     for name in &namespaces {
-        note(&mut leftovers, remove_named(name), || format!("namespace {name}"));
+        record_failure(&mut leftovers, remove_named(name), || format!("namespace {name}"));
     }
     for path in mounts_below(&names.root()).context("can't read the mounts of this process")? {
         let unmounted = umount2(&path, MntFlags::MNT_DETACH).map_err(io::Error::from);
-        note(&mut leftovers, unmounted, || format!("mount {}", path.display()));
+        record_failure(&mut leftovers, unmounted, || format!("mount {}", path.display()));
     }
     if let Some(disk_set) = &disk_set {
-        note(&mut leftovers, disk_set.delete(), || "disk images".to_owned());
+        record_failure(&mut leftovers, disk_set.delete(), || "disk images".to_owned());
     }
-    note(&mut leftovers, super::cgroups::remove(&names), || "control groups".to_owned());
+    record_failure(&mut leftovers, super::cgroups::remove(&names), || "cgroups".to_owned());
     let removed = match fs::remove_dir_all(names.root()) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     };
-    note(&mut leftovers, removed, || format!("directory {}", names.root().display()));
+    record_failure(&mut leftovers, removed, || format!("directory {}", names.root().display()));
     for device in disk_set.iter().flat_map(DiskSet::wait_for_release) {
         leftovers.others.push(format!("{}: a process outside the lab has a node's file open", device.display()));
     }
-    // Removed while the lock is held: a process that has opened the file meanwhile then gets a lock that nobody else
-    // sees, but finds the lab gone as well.
+    // Remove the lock file while it is held. A process that has already opened it gets a lock on the unlinked file, but
+    // then finds that the lab is gone.
     let _ = fs::remove_file(names.lock());
     drop(lock);
     Ok(leftovers)
 }
 
-/// A name for a lab that belongs to this process and ends with it. The name begins with `purpose`.
+/// Returns a unique name for a temporary lab of this process. It consists of `purpose`, the PID and a counter.
 #[must_use]
-pub fn own_name(purpose: &str) -> String {
+pub fn unique_name(purpose: &str) -> String {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     format!("{purpose}{}x{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// Takes down the labs named by [`own_name`] whose processes are gone (killed before they could clean up).
+/// Removes the labs named by [`unique_name`] whose process was killed before it could clean up.
 pub fn remove_abandoned(purpose: &str) {
     let Ok(entries) = fs::read_dir("/run") else { return };
     for entry in entries.flatten() {
@@ -117,13 +117,13 @@ pub fn remove_abandoned(purpose: &str) {
         let lab = name.to_str().and_then(|name| name.strip_prefix("migd-"));
         let Some(lab) = lab else { continue };
         if abandoned_by(lab, purpose).is_some_and(|pid| !Path::new("/proc").join(pid.to_string()).exists()) {
-            // The next run tries again. The present one uses a lab of another name.
+            // On failure, the next run tries again. This run uses a different name.
             let _ = down(lab);
         }
     }
 }
 
-/// The process that a lab belonged to, if [`own_name`] made the lab's name for this purpose.
+/// The PID in a lab name that [`unique_name`] generated for this purpose.
 fn abandoned_by(lab: &str, purpose: &str) -> Option<u32> {
     let (pid, number) = lab.strip_prefix(purpose)?.split_once('x')?;
     number.parse::<u32>().ok()?;
@@ -137,7 +137,7 @@ pub(super) fn namespaces(names: &Names) -> anyhow::Result<Vec<String>> {
     Ok(found)
 }
 
-fn note(leftovers: &mut Leftovers, result: io::Result<()>, what: impl FnOnce() -> String) {
+fn record_failure(leftovers: &mut Leftovers, result: io::Result<()>, what: impl FnOnce() -> String) {
     if let Err(error) = result {
         leftovers.others.push(format!("{}: {error}", what()));
     }
@@ -148,18 +148,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_labs_of_a_purpose_and_a_process_are_taken_for_abandoned() {
+    fn only_generated_names_yield_an_owner_pid() {
         assert_eq!(abandoned_by("demo12x3", "demo"), Some(12));
         for other in ["demo", "demo12", "demox3", "demo12x", "demo12x3y", "lab", "demolition1x1"] {
             assert_eq!(abandoned_by(other, "demo"), None, "{other}");
         }
-        let name = own_name("demo");
+        let name = unique_name("demo");
         assert_eq!(abandoned_by(&name, "demo"), Some(std::process::id()));
-        assert_ne!(name, own_name("demo"));
+        assert_ne!(name, unique_name("demo"));
     }
 
     #[test]
-    fn taking_down_what_is_not_there_is_no_error() {
+    fn removing_a_missing_lab_succeeds() {
         let lab = format!("none{}", std::process::id());
         assert_eq!(down(&lab).expect("goes well"), Leftovers::default());
         assert!(!Names::new(&lab).expect("a name").lock().exists());

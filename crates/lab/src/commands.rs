@@ -1,4 +1,4 @@
-//! `migd lab`: the commands.
+//! The subcommands of `migd lab`.
 
 use std::io::Write;
 use std::os::unix::process::CommandExt;
@@ -11,110 +11,108 @@ use serde::Serialize;
 
 use super::disks::{Disks, Storage, namespace};
 use super::layout::{Kind, Member};
-use super::{Lab, Spec, ask, down, syslog};
+use super::{Lab, Spec, down, send_request, syslog};
 use api::lab_paths::Names;
 use api::{DaemonRequest, DaemonStatus};
 
 /// Arguments of `migd lab`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-A lab is a cluster on this machine: nodes A, B... with a daemon each, clients client1..., and a switch, each a network \
-namespace of its own. Try:
+A lab is a cluster on one machine. Its nodes (A, B, ...), clients (client1, ...) and switch are network namespaces \
+named migd-LAB-MEMBER, which also work with `ip netns exec`. Each node runs a daemon, whose state and log are in \
+/run/migd-LAB/NODE. Select a node with --node NODE, or with --node LAB/NODE outside the default lab.
 
+Example:
   migd lab up
   migd --node A run -d --name web -- python3 -m http.server 80
   migd --node A ps
-  migd lab exec client1 -- curl http://10.77.0.1/      (the address that ps shows)
+  migd lab exec client1 -- curl http://10.77.0.1/    # the address that ps shows
   migd --node A move web B
   migd lab down
 
-With --disks separate or cloned, each node has its own /tmp, /run, /var, /srv and /dev/log, like a freshly installed machine \
-with this machine's packages. `migd lab exec NODE` sees them, and the node's log messages are in its /var/log/syslog. The migd \
-binary and a Git checkout around it or around the working directory stay visible on all nodes. The sparse disk images are in \
-$TMPDIR.
-
-The namespaces are called migd-LAB-MEMBER (ip netns exec works, too), the state of a node is in /run/migd-LAB/NODE with \
-its daemon's log. Nodes of a lab other than the default one are addressed as --node LAB/NODE.")]
+With --disks separate or cloned, each node has its own /tmp, /run, /var, /srv and /dev/log, like a fresh installation \
+with the host's packages, and logs to its own /var/log/syslog. The migd binary stays visible on all nodes, as does a \
+Git checkout that contains it or the working directory. The sparse disk images are in $TMPDIR.")]
 pub struct Args {
     #[command(subcommand)]
     command: LabCommand,
-    /// Name of the lab; several can be up side by side (letters and digits)
+    /// Name of the lab (letters and digits); several labs can run at once
     #[arg(long = "lab", global = true, value_name = "NAME", default_value = Names::DEFAULT)]
     lab: String,
 }
 
 #[derive(Debug, Subcommand)]
 enum LabCommand {
-    /// Make a lab: namespaces, links and a daemon in each node
+    /// Create a lab and start a daemon on each node
     Up {
-        /// How many nodes (A, B...)
-        #[arg(long, default_value_t = 2)]
+        /// Number of nodes (A, B, ...)
+        #[arg(long, value_name = "N", default_value_t = 2)]
         nodes: usize,
-        /// How many clients (client1, client2...)
-        #[arg(long, default_value_t = 1)]
+        /// Number of clients (client1, client2, ...)
+        #[arg(long, value_name = "N", default_value_t = 1)]
         clients: usize,
-        /// IPv4 prefix out of which jobs get their addresses
+        /// IPv4 prefix for the addresses of jobs
         #[arg(long, value_name = "PREFIX", default_value = "10.77.0.0/16")]
         prefix: String,
-        /// Where the cluster's directory is: a file that node A serves, or an etcd of three members (Debian's etcd-server)
-        #[arg(long, value_name = "ENGINE", default_value = "embedded")]
-        directory: Engine,
-        /// Let the nodes speak in clear, without certificates
-        #[arg(long)]
-        plain: bool,
-        /// How many subnets, with a router between; nodes and clients take turns among them
-        #[arg(long, default_value_t = 1)]
+        /// Backend of the cluster store
+        #[arg(long, alias = "directory", value_name = "BACKEND", default_value = "embedded")]
+        store: StoreBackend,
+        /// Run the nodes without certificates and encryption
+        #[arg(long, alias = "plain")]
+        unencrypted: bool,
+        /// Number of subnets, connected by a router; nodes and clients are assigned to them round-robin
+        #[arg(long, value_name = "N", default_value_t = 1)]
         subnets: usize,
-        /// Which files the nodes have
+        /// Storage of the nodes
         #[arg(long, value_name = "KIND", default_value = "shared")]
         disks: Disks,
-        /// Keep this file or directory of the machine visible on all nodes, as shared storage (repeatable)
+        /// Make this host file or directory visible on all nodes, as shared storage (repeatable)
         #[arg(long, value_name = "PATH")]
         share: Vec<PathBuf>,
     },
-    /// Run a command in a node or a client, with its network and files
+    /// Run a command inside a node or client, with its network and files
     Exec {
-        /// The node or client
+        /// Name of the node or client
         #[arg(value_name = "NODE|CLIENT")]
         place: String,
-        /// The command and its arguments
+        /// Command to run, followed by its arguments
         #[arg(required = true, last = true, value_name = "CMD")]
         command: Vec<String>,
     },
-    /// Cut a node's power and boot it again: its processes are killed, /run is emptied, and unsynced data is lost
+    /// Simulate a power failure and reboot of a node: kills its processes, empties /run and discards unsynced data
     Reboot {
-        /// The node
+        /// Node to reboot
         node: String,
     },
     /// Serve a node's /dev/log and journald's sockets
     #[command(hide = true)]
     Syslog,
-    /// Show what the lab is made of and whether its daemons answer
+    /// Show the lab's members and the state of its daemons
     Status {
-        /// Print JSON
+        /// Print as JSON
         #[arg(long)]
         json: bool,
     },
-    /// Take the lab down: its processes, namespaces, disks and files, even after a crash
+    /// Remove the lab with its processes, namespaces, disks and files, even after a crash
     Down,
 }
 
-/// The engine of a lab's directory.
+/// The backend of a lab's cluster store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Engine {
-    /// A file that node A serves.
+pub enum StoreBackend {
+    /// A database file on node A
     Embedded,
-    /// An etcd of three members.
+    /// A three-member etcd cluster (needs Debian's etcd-server)
     Etcd,
 }
 
-impl Engine {
+impl StoreBackend {
     /// The number of etcd members, for [`Spec::etcd`].
     #[must_use]
     pub fn members(self) -> usize {
         match self {
-            Engine::Embedded => 0,
-            Engine::Etcd => 3,
+            StoreBackend::Embedded => 0,
+            StoreBackend::Etcd => 3,
         }
     }
 }
@@ -125,10 +123,10 @@ impl Engine {
 /// Any failure, to be shown to the user.
 pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     match args.command {
-        LabCommand::Up { nodes, clients, prefix, directory, plain, subnets, disks, share } => {
-            let etcd = directory.members();
+        LabCommand::Up { nodes, clients, prefix, store, unencrypted, subnets, disks, share } => {
+            let etcd = store.members();
             up(
-                &Spec { nodes, clients, prefix, etcd, plain, subnets, ..Spec::new(args.lab)? },
+                &Spec { nodes, clients, prefix, etcd, plain: unencrypted, subnets, ..Spec::new(args.lab)? },
                 Storage { shared: share, ..Storage::new(disks) },
             )
         }
@@ -181,8 +179,8 @@ fn exec(lab: &str, place: &str, command: &[String]) -> anyhow::Result<ExitCode> 
 fn status(lab: &str, json: bool) -> anyhow::Result<ExitCode> {
     let status = describe(&Lab::open(lab)?);
     print(&status, json)?;
-    let well = status.nodes.iter().all(|node| node.daemon.is_some());
-    Ok(if well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let healthy = status.nodes.iter().all(|node| node.daemon.is_some());
+    Ok(if healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn take_down(lab: &str) -> anyhow::Result<ExitCode> {
@@ -193,7 +191,7 @@ fn take_down(lab: &str) -> anyhow::Result<ExitCode> {
     bail!("lab {lab}: {leftovers}");
 }
 
-/// What `migd lab status --json` prints.
+/// The output of `migd lab status --json`.
 #[derive(Debug, Serialize)]
 struct Status {
     lab: String,
@@ -215,7 +213,7 @@ struct NodeStatus {
     #[serde(flatten)]
     member: Member,
     state: PathBuf,
-    /// The daemon's status; null if the daemon does not answer.
+    /// The daemon's status; null if the daemon does not respond.
     daemon: Option<DaemonStatus>,
 }
 
@@ -223,7 +221,7 @@ fn describe(lab: &Lab) -> Status {
     let (layout, names) = (lab.layout(), lab.names());
     let node = |member: &Member| {
         let state = names.state(&member.name);
-        let daemon = ask(&state.join("control.sock"), &DaemonRequest::Status).ok();
+        let daemon = send_request(&state.join("control.sock"), &DaemonRequest::Status).ok();
         NodeStatus { member: member.clone(), state, daemon }
     };
     Status {
@@ -246,7 +244,7 @@ fn print(status: &Status, json: bool) -> anyhow::Result<()> {
         writeln!(out, "{}", serde_json::to_string_pretty(status)?)?;
         return Ok(());
     }
-    writeln!(out, "lab {}: jobs get addresses of {} and {}", status.lab, status.prefix, status.prefix6)?;
+    writeln!(out, "lab {}: jobs get addresses from {} and {}", status.lab, status.prefix, status.prefix6)?;
     writeln!(out, "{:<9} {:<7} {:<12} {:<12} {:<24} DAEMON", "NAME", "KIND", "ADDRESS", "IPV6", "NAMESPACE")?;
     let line = |out: &mut std::io::StdoutLock<'_>, member: &Member, daemon: &str| {
         let Member { name, kind, namespace, address, address6 } = member;
@@ -256,7 +254,7 @@ fn print(status: &Status, json: bool) -> anyhow::Result<()> {
     for node in &status.nodes {
         let daemon = match &node.daemon {
             Some(daemon) => format!("running (pid {})", daemon.pid),
-            None => format!("does not answer; see {}", node.state.join("daemon.log").display()),
+            None => format!("not responding; see {}", node.state.join("daemon.log").display()),
         };
         line(&mut out, &node.member, &daemon)?;
     }

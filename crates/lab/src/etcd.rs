@@ -1,5 +1,5 @@
-//! The etcd that has a lab's directory, if no node serves it: members of Debian's etcd-server, each in a namespace of
-//! its own on the switch, with its data in the lab's directory.
+//! The etcd cluster that holds a lab's cluster store. Each member runs Debian's etcd-server in its own network
+//! namespace, with its data in the lab's directory.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -18,10 +18,10 @@ use super::processes::MARK;
 use api::lab_paths::Names;
 
 const PEER_PORT: u16 = 2380;
-/// How long members may take to be ready: an election takes a second or two, more on a busy machine.
-const READY: Duration = Duration::from_secs(60);
-/// How long one member may take to answer a request.
-const ANSWER: Duration = Duration::from_secs(5);
+/// Startup timeout of the members. An election takes a second or two, more on a busy machine.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout of one health check.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(20);
 
 /// A member that this process started.
@@ -34,7 +34,7 @@ pub(super) struct Process {
 impl Process {
     /// Kills the process (SIGKILL) and reaps it.
     pub(super) fn kill(mut self) {
-        // Both fail only when the process ended by itself.
+        // Both fail only if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -42,7 +42,7 @@ impl Process {
 
 fn start(names: &Names, layout: &Layout, member: &Member) -> anyhow::Result<Process> {
     let state = names.state(&member.name);
-    std::fs::create_dir_all(&state).with_context(|| format!("can't make {}", state.display()))?;
+    std::fs::create_dir_all(&state).with_context(|| format!("can't create {}", state.display()))?;
     let log = state.join("etcd.log");
     let output = File::options().create(true).append(true).open(&log);
     let output = output.with_context(|| format!("can't write {}", log.display()))?;
@@ -67,19 +67,19 @@ fn start(names: &Names, layout: &Layout, member: &Member) -> anyhow::Result<Proc
     Ok(Process { name: member.name.clone(), child })
 }
 
-/// Whether a member answers and has a leader.
+/// Whether a member responds and has a leader.
 fn is_healthy(member: &Member) -> bool {
     let address = SocketAddr::from((member.address, ETCD_CLIENT_PORT));
-    let ask = || {
+    let check = || {
         let namespace = NetNamespace::open_named(&member.namespace)?;
-        let mut stream = namespace.run(|| TcpStream::connect_timeout(&address, ANSWER))?;
-        stream.set_read_timeout(Some(ANSWER))?;
+        let mut stream = namespace.run(|| TcpStream::connect_timeout(&address, REQUEST_TIMEOUT))?;
+        stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
         stream.write_all(b"GET /health HTTP/1.0\r\n\r\n")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        Ok::<_, std::io::Error>(answer.contains("\"health\":\"true\""))
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        Ok::<_, std::io::Error>(response.contains("\"health\":\"true\""))
     };
-    ask().unwrap_or(false)
+    check().unwrap_or(false)
 }
 
 impl Lab {
@@ -88,7 +88,7 @@ impl Lab {
         self.etcd.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts all members and waits until they answer.
+    /// Starts all members and waits until they are healthy.
     pub(super) fn start_etcd(&self) -> anyhow::Result<()> {
         for member in &self.layout.etcd {
             let process = start(&self.names, &self.layout, member)?;
@@ -101,7 +101,7 @@ impl Lab {
     }
 
     fn wait_for_member(&self, member: &Member) -> anyhow::Result<()> {
-        let deadline = Instant::now() + READY;
+        let deadline = Instant::now() + STARTUP_TIMEOUT;
         while !is_healthy(member) {
             let ended = {
                 let mut processes = self.etcd_processes();
@@ -125,16 +125,17 @@ impl Lab {
         let process = {
             let mut processes = self.etcd_processes();
             let position = processes.iter().position(|process| process.name == member);
-            processes.swap_remove(position.with_context(|| format!("no etcd member {member} was started here"))?)
+            processes
+                .swap_remove(position.with_context(|| format!("no etcd member {member} was started by this process"))?)
         };
         process.kill();
         Ok(())
     }
 
-    /// Starts a member again and waits until it answers.
+    /// Restarts a member and waits until it is healthy.
     ///
     /// # Errors
-    /// When the member does not answer.
+    /// When the member does not become healthy.
     pub fn restart_etcd(&self, member: &str) -> anyhow::Result<()> {
         let member = self.layout.etcd.iter().find(|known| known.name == member);
         let member = member.context("the lab has no such etcd member")?;

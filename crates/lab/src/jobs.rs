@@ -1,29 +1,29 @@
-//! Starting and moving jobs in a lab, from outside any async runtime.
+//! Blocking functions that start and migrate jobs in a lab.
 
 use std::time::Instant;
 
 use anyhow::{Context, bail};
 
-use super::{Lab, ask};
+use super::{Lab, send_request};
 use api::{
     Client, DaemonRequest, Isolation, JobList, JobView, MoveEvent, MoveOutcome, MoveSummary, RunRequest, SocketPlace,
 };
 
-/// A completed move, with the times just before its request and just after its answer.
+/// A completed migration.
 #[derive(Debug, Clone)]
 pub struct Moved {
     /// The shims' measurements.
     pub summary: MoveSummary,
     /// Just before the request.
     pub began: Instant,
-    /// Just after the answer.
+    /// Just after the response.
     pub ended: Instant,
 }
 
 /// Checks that a program is installed.
 ///
 /// # Errors
-/// When the program isn't; the message says what to install.
+/// When it is not; the message names the package to install.
 pub fn require(program: &str, package: &str) -> anyhow::Result<()> {
     let installed = std::env::var_os("PATH")
         .is_some_and(|path| std::env::split_paths(&path).any(|directory| directory.join(program).is_file()));
@@ -52,19 +52,20 @@ impl Lab {
             restart: false,
             in_place_of: None,
         };
-        ask(&self.control(node), &DaemonRequest::Run(request))
+        send_request(&self.control(node), &DaemonRequest::Run(request))
             .with_context(|| format!("can't run {} on node {node}", argv.first().unwrap_or(&"nothing")))
     }
 
-    /// Moves a job through the daemon of `from`, and returns when the move is done or was given up.
+    /// Migrates a job through the daemon of `from`, and returns when the migration has completed, been refused or been
+    /// aborted.
     ///
     /// # Errors
-    /// When the daemon could not carry out the move, or the outcome is not known.
+    /// When the daemon reports an error, or the outcome is unknown.
     pub fn try_move(&self, job: &str, from: &str, to: &str) -> anyhow::Result<MoveOutcome> {
         self.try_move_with(job, from, to, SocketPlace::Along)
     }
 
-    /// As [`Lab::try_move`], with the choice of where the job's sockets will be.
+    /// As [`Lab::try_move`], with a choice of migrated or home-routed sockets.
     ///
     /// # Errors
     /// As [`Lab::try_move`].
@@ -79,13 +80,13 @@ impl Lab {
                     Some(MoveEvent::Done(outcome)) => return Ok(outcome),
                     Some(MoveEvent::Failed(error)) => return Err(error.into()),
                     Some(MoveEvent::Progress { .. }) => {}
-                    None => bail!("the daemon of node {from} ended the connection before the move of {job} was done"),
+                    None => bail!("the daemon of node {from} disconnected during the migration of {job}"),
                 }
             }
         })
     }
 
-    /// Moves a job. A move that was refused or given up is an error here.
+    /// Migrates a job. A refused or aborted migration is an error.
     ///
     /// # Errors
     /// As [`Lab::try_move`], and when the job did not move.
@@ -93,7 +94,7 @@ impl Lab {
         self.move_job_with(job, from, to, SocketPlace::Along)
     }
 
-    /// As [`Lab::move_job`], with the choice of where the job's sockets will be.
+    /// As [`Lab::move_job`], with a choice of migrated or home-routed sockets.
     ///
     /// # Errors
     /// As [`Lab::move_job`].
@@ -101,11 +102,13 @@ impl Lab {
         let began = Instant::now();
         let outcome = self.try_move_with(job, from, to, sockets);
         let ended = Instant::now();
-        match outcome.with_context(|| format!("the move of {job} from {from} to {to} failed"))? {
+        match outcome.with_context(|| format!("the migration of {job} from {from} to {to} failed"))? {
             MoveOutcome::Moved(summary) => Ok(Moved { summary, began, ended }),
-            MoveOutcome::Refused { reasons } => bail!("the move of {job} to {to} was refused: {}", reasons.join("; ")),
+            MoveOutcome::Refused { reasons } => {
+                bail!("the migration of {job} to {to} was refused: {}", reasons.join("; "))
+            }
             MoveOutcome::Aborted { phase, reason } => {
-                bail!("the move of {job} to {to} was given up in phase {phase}: {reason}")
+                bail!("the migration of {job} to {to} was aborted in phase {phase}: {reason}")
             }
         }
     }
@@ -116,7 +119,7 @@ impl Lab {
     /// The daemon's error.
     pub fn kill(&self, node: &str, job: &str) -> anyhow::Result<()> {
         let request = DaemonRequest::Kill { job: job.to_owned(), signal: nix::sys::signal::Signal::SIGKILL as i32 };
-        ask(&self.control(node), &request).with_context(|| format!("can't kill {job}"))
+        send_request(&self.control(node), &request).with_context(|| format!("can't kill {job}"))
     }
 
     /// The jobs that a node's daemon lists.
@@ -124,6 +127,6 @@ impl Lab {
     /// # Errors
     /// The daemon's error.
     pub fn jobs(&self, node: &str) -> anyhow::Result<Vec<JobView>> {
-        Ok(ask::<JobList>(&self.control(node), &DaemonRequest::Jobs { all: true })?.jobs)
+        Ok(send_request::<JobList>(&self.control(node), &DaemonRequest::Jobs { all: true })?.jobs)
     }
 }

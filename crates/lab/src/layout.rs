@@ -11,15 +11,15 @@ use serde::{Deserialize, Serialize};
 
 /// Port on which the lab's daemons listen for each other.
 const PEER_PORT: u16 = 7700;
-/// Most nodes of a lab: their names are the letters, and addresses up to .99 are theirs.
+/// Maximum number of nodes. They are named by letters and have host parts up to .99.
 const NODES_MAX: usize = 26;
-/// Most clients of a lab: addresses from .101 on are theirs.
+/// Maximum number of clients. Their host parts start at .101.
 const CLIENTS_MAX: usize = 100;
-/// Most members of a lab's etcd: addresses from .241 on are theirs.
+/// Maximum number of etcd members. Their host parts start at .241.
 const ETCD_MAX: usize = 7;
-/// Most subnets of a lab.
+/// Maximum number of subnets.
 const SUBNETS_MAX: usize = 100;
-/// The router's number in each subnet.
+/// The router's host part in each subnet.
 const ROUTER: u8 = 254;
 
 /// Port on which a member of the lab's etcd serves clients.
@@ -31,9 +31,9 @@ pub(super) const ETCD_CLIENT_PORT: u16 = 2379;
 pub enum Kind {
     /// Runs a daemon.
     Node,
-    /// Runs nothing by itself.
+    /// Runs only what is started in it, for example with `migd lab exec`.
     Client,
-    /// Runs a member of an etcd.
+    /// Runs an etcd member.
     Etcd,
     /// Forwards between subnets.
     Router,
@@ -50,7 +50,7 @@ impl fmt::Display for Kind {
     }
 }
 
-/// A node, a client or a member of the etcd.
+/// A network namespace on the lab's switch: a node, client, etcd member or router.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// Its name in the lab; also that of its port on the switch.
@@ -70,19 +70,20 @@ pub struct Member {
 pub struct Layout {
     /// The lab's name.
     pub lab: String,
-    /// Prefix out of which jobs get their addresses.
+    /// IPv4 prefix for the addresses of jobs.
     pub prefix: String,
-    /// IPv6 prefix out of which jobs get their addresses.
+    /// IPv6 prefix for the addresses of jobs.
     pub prefix6: Ipv6Net,
     /// The namespace with the bridge.
     pub switch: String,
-    /// The nodes; the first serves the directory.
+    /// The nodes. The first hosts the embedded store.
     pub nodes: Vec<Member>,
     /// The clients.
     pub clients: Vec<Member>,
-    /// Members of the etcd that the directory is in; none when the first node serves it.
+    /// The etcd members; empty with the embedded store.
     pub etcd: Vec<Member>,
-    /// The router, if the lab has several subnets. The address is that in the first one, where the router expects jobs.
+    /// The router, if the lab has several subnets. This is its address in the first subnet, on which the jobs' prefixes
+    /// are on-link.
     #[serde(default)]
     pub router: Option<Member>,
 }
@@ -101,9 +102,9 @@ impl Layout {
     /// Length of the prefix of an IPv6 subnet.
     pub const SUBNET6_LENGTH: u8 = 64;
 
-    /// The place of the directory in the form that daemons expect; none when the first node serves it.
+    /// The etcd URL for `migd daemon --store`; `None` with the embedded store.
     #[must_use]
-    pub fn directory(&self) -> Option<String> {
+    pub fn store_url(&self) -> Option<String> {
         let endpoint = |member: &Member| format!("http://{}:{ETCD_CLIENT_PORT}", member.address);
         let endpoints: Vec<_> = self.etcd.iter().map(endpoint).collect();
         (!endpoints.is_empty()).then(|| format!("etcd:{}", endpoints.join(",")))
@@ -146,7 +147,7 @@ impl Layout {
         })
     }
 
-    /// Distributes nodes and clients among so many subnets, the first of each to the first, with a router between.
+    /// Assigns nodes and clients to `subnets` subnets round-robin, and adds a router.
     ///
     /// # Errors
     /// When there are too many subnets, or one of them overlaps the prefix.
@@ -190,13 +191,13 @@ impl Layout {
         (host(subnet, ROUTER), host6(subnet, ROUTER))
     }
 
-    /// Puts the directory into an etcd of `members` members.
+    /// Puts the cluster store into an etcd cluster with `members` members.
     ///
     /// # Errors
     /// When there are too many members.
     pub fn with_etcd(mut self, names: &Names, members: usize) -> anyhow::Result<Layout> {
         if members > ETCD_MAX {
-            bail!("an etcd of a lab has at most {ETCD_MAX} members, not {members}");
+            bail!("a lab has at most {ETCD_MAX} etcd members, not {members}");
         }
         let member = |(n, number): (usize, u8)| {
             let name = format!("etcd{n}");
@@ -238,7 +239,7 @@ impl Layout {
     /// When the file can't be written.
     pub fn save(&self, names: &Names) -> anyhow::Result<()> {
         let path = names.layout();
-        let text = serde_json::to_vec_pretty(self).context("a layout is plain data")?;
+        let text = serde_json::to_vec_pretty(self).context("can't serialize the layout")?;
         std::fs::write(&path, text).with_context(|| format!("can't write {}", path.display()))
     }
 
@@ -250,9 +251,9 @@ impl Layout {
         let path = names.layout();
         let lab = names.lab();
         let text = read_layout(&path)
-            .with_context(|| format!("no lab called {lab} is up; make one with: migd lab up --lab {lab}"))?;
+            .with_context(|| format!("lab {lab} is not up; create it with: migd lab up --lab {lab}"))?;
         serde_json::from_slice(&text)
-            .with_context(|| format!("{} is damaged; take the lab down: migd lab down --lab {lab}", path.display()))
+            .with_context(|| format!("{} is damaged; remove the lab: migd lab down --lab {lab}", path.display()))
     }
 }
 
@@ -275,10 +276,10 @@ fn parse_prefix(text: &str) -> anyhow::Result<(Ipv4Addr, u8)> {
         let length = length.parse::<u8>().ok().filter(|length| (1..=32).contains(length))?;
         Some((address.parse::<Ipv4Addr>().ok()?, length))
     });
-    let (address, length) = parsed.with_context(|| format!("{text:?} is no IPv4 prefix such as 10.77.0.0/16"))?;
+    let (address, length) = parsed.with_context(|| format!("{text:?} is not an IPv4 prefix such as 10.77.0.0/16"))?;
     let network = address.to_bits() & mask(length);
     if network != address.to_bits() {
-        bail!("{text} has bits set outside its length; did you mean {}/{length}?", Ipv4Addr::from_bits(network));
+        bail!("{text} has host bits set; did you mean {}/{length}?", Ipv4Addr::from_bits(network));
     }
     Ok((address, length))
 }
@@ -306,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn members_take_turns_among_subnets() {
+    fn members_are_assigned_to_subnets_round_robin() {
         let names = Names::new("lab").expect("a name");
         let layout = Layout::plan(&names, 3, 2, "10.77.0.0/16").and_then(|layout| layout.with_subnets(&names, 2));
         let layout = layout.expect("a plan");
@@ -323,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn plans_that_can_not_work_are_refused() {
+    fn invalid_plans_are_rejected() {
         let names = Names::new("lab").expect("a name");
         for (nodes, clients, prefix) in [
             (0, 1, "10.77.0.0/16"),

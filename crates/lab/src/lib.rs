@@ -1,18 +1,20 @@
-//! A cluster of network namespaces on one machine, for trying things out and for every test.
+//! A cluster of network namespaces on one machine, for experiments, tests and benchmarks.
 //!
-//! A lab is a switch, nodes and clients. Each is a named network namespace (`ip netns exec` works on them too), each
-//! node runs a daemon of its own in its namespace with a state directory of its own. Nothing of a lab is in the
-//! namespace of the machine itself, so several labs live side by side and none disturbs the machine's network.
-//! The nodes use the machine's files, or have disks of their own ([`Disks`], [`Lab::up_with`]).
+//! A lab consists of a switch, nodes and clients. Each is a named network namespace, so `ip netns exec` works on it.
+//! Each node runs its own daemon with its own state directory. A lab does not touch the host's network namespace, so
+//! several labs can run at once. The nodes share the host's files or have their own disks ([`Disks`],
+//! [`Lab::up_with`]).
 //!
-//! [`Lab`] is the lab as a value: the demo, the benchmarks and the whole-system tests bring one up with [`Lab::up`] and
-//! take it down when it is dropped. `migd lab up` leaves it standing ([`Lab::keep`]) until `migd lab down`.
+//! [`Lab::up`] creates a lab, and dropping the [`Lab`] removes it. `migd lab up` calls [`Lab::keep`], so its lab
+//! remains until `migd lab down`. [`demo`] and [`bench`](mod@bench) implement `migd demo` and `migd bench`.
 
 pub mod bench;
 mod boot;
 mod cgroups;
 mod cleanup;
 mod commands;
+#[doc(hidden)]
+mod compat;
 pub mod demo;
 mod disks;
 mod etcd;
@@ -41,44 +43,47 @@ use boot::Booted;
 use disks::DiskSet;
 
 pub use api::lab_paths::{Names, state_directory};
-pub use cleanup::{Leftovers, down, own_name, remove_abandoned};
-pub use commands::{Args, Engine, main};
+pub use cleanup::{Leftovers, down, remove_abandoned, unique_name};
+pub use commands::{Args, StoreBackend, main};
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use compat::*;
 pub use disks::{Disks, Storage};
 pub use jobs::{Moved, require};
 pub use layout::{Kind, Layout, Member};
-pub use link::{BadLink, BothWays, Bursts, Faults, Rate};
+pub use link::{Bursts, DuplexFaults, EmulatedLink, Faults, Rate};
 
 /// A link in the lab's directory to the `migd` that its nodes run.
 const BINARY_LINK: &str = "migd";
 
-/// How to make a lab.
+/// The parameters of a new lab.
 #[derive(Debug, Clone)]
 pub struct Spec {
     /// Its name; the default one is [`Names::DEFAULT`].
     pub name: String,
-    /// How many nodes, called `A`, `B`...
+    /// Number of nodes, named `A`, `B`, ...
     pub nodes: usize,
-    /// How many clients, called `client1`, `client2`...
+    /// Number of clients, named `client1`, `client2`, ...
     pub clients: usize,
-    /// Prefix out of which jobs get their addresses.
+    /// IPv4 prefix for the addresses of jobs.
     pub prefix: String,
-    /// Members of the etcd that the directory is in; 0 for the embedded one, served by the first node.
+    /// Number of etcd members for the cluster store; 0 for the embedded store on the first node.
     pub etcd: usize,
-    /// Whether the nodes speak in clear. Otherwise each has a certificate.
+    /// Whether the links between nodes are unencrypted. Otherwise each node gets a certificate.
     pub plain: bool,
-    /// How many subnets, with a router between. Nodes and clients take turns among them.
+    /// Number of subnets, connected by a router. Nodes and clients are assigned to them round-robin.
     pub subnets: usize,
     /// The `migd` to run as daemon.
     pub binary: PathBuf,
 }
 
 impl Spec {
-    /// A lab of two nodes and one client that runs this very program.
+    /// A lab with two nodes and one client that runs the current executable.
     ///
     /// # Errors
-    /// When the path of this program can't be found out.
+    /// When the path of the current executable is unknown.
     pub fn new(name: impl Into<String>) -> anyhow::Result<Spec> {
-        let binary = std::env::current_exe().context("the path of this program")?;
+        let binary = std::env::current_exe().context("can't find the current executable")?;
         Ok(Spec {
             name: name.into(),
             nodes: 2,
@@ -103,21 +108,22 @@ pub struct Lab {
     /// The log services that this process started, by node.
     log_services: BTreeMap<String, Child>,
     etcd: Mutex<Vec<etcd::Process>>,
-    authority: Option<Authority>,
+    ca: Option<Authority>,
     binary: PathBuf,
     kept: bool,
 }
 
 impl Lab {
-    /// Makes namespaces and links, starts the daemons, and returns when they all know each other.
+    /// Creates the namespaces and links, starts the daemons, and returns when all nodes see each other.
     ///
     /// # Errors
-    /// The failure, with the end of the daemon's log if a daemon failed; nothing of the lab is left then.
+    /// When any step fails; the partial lab is removed. If a daemon failed, the error includes the end of its log.
     pub fn up(spec: &Spec) -> anyhow::Result<Lab> {
         Lab::up_with(spec, &Storage::default())
     }
 
-    /// As [`Lab::up`], with the choice of the nodes' disks. Their images are in the directory for temporary files (`TMPDIR`).
+    /// As [`Lab::up`], with the choice of the nodes' disks. Their images are in the directory for temporary files
+    /// (`TMPDIR`).
     ///
     /// # Errors
     /// As [`Lab::up`].
@@ -126,7 +132,7 @@ impl Lab {
         let layout = Layout::plan(&names, spec.nodes, spec.clients, &spec.prefix)?
             .with_etcd(&names, spec.etcd)?
             .with_subnets(&names, spec.subnets)?;
-        let authority = (!spec.plain).then(|| Authority::create(&layout.lab)).transpose()?;
+        let ca = (!spec.plain).then(|| Authority::create(&layout.lab)).transpose()?;
         // A node with its own disk may lack the links that lead to the binary. A bare name is looked up in PATH.
         let has_directory = spec.binary.components().nth(1).is_some();
         let binary = if storage.disks != Disks::Shared && has_directory {
@@ -138,14 +144,11 @@ impl Lab {
         let lock = lock(&names)?;
         if let Err(error) = std::fs::create_dir(names.root()) {
             if error.kind() != io::ErrorKind::AlreadyExists {
-                return Err(error).with_context(|| format!("can't make {}", names.root().display()));
+                return Err(error).with_context(|| format!("can't create {}", names.root().display()));
             }
-            bail!(
-                "a lab called {name} is up already; take it down first: migd lab down --lab {name}",
-                name = spec.name
-            );
+            bail!("lab {name} is already up; remove it first: migd lab down --lab {name}", name = spec.name);
         }
-        // From here on a failure takes the lab down, because it drops `lab`, which needs the lock for that.
+        // From here on, a failure drops `lab`, which removes it. That takes the lock, so it must be released first.
         let mut lab = Lab {
             layout,
             names,
@@ -153,7 +156,7 @@ impl Lab {
             disks,
             log_services: BTreeMap::new(),
             etcd: Mutex::default(),
-            authority,
+            ca,
             binary,
             kept: false,
         };
@@ -162,7 +165,7 @@ impl Lab {
         built.map(|()| lab)
     }
 
-    /// A lab that another process brought up, and that stays up.
+    /// Opens a lab that another process created. Dropping the result leaves the lab up.
     fn open(name: &str) -> anyhow::Result<Lab> {
         let names = Names::new(name)?;
         let layout = Layout::load(&names)?;
@@ -175,7 +178,7 @@ impl Lab {
             daemons: Vec::new(),
             log_services: BTreeMap::new(),
             etcd: Mutex::default(),
-            authority: None,
+            ca: None,
             binary,
             kept: true,
         })
@@ -195,7 +198,7 @@ impl Lab {
         }
         nodes::wait_until_all_known(self)?;
         if self.disks.is_some() {
-            // What a node was installed with survives its first power cut.
+            // Sync the initial files, so that they survive the node's first power cut.
             for node in &self.layout.nodes {
                 disks::sync(&self.names, &node.name).with_context(|| format!("can't sync node {}", node.name))?;
             }
@@ -208,7 +211,7 @@ impl Lab {
         self.kept = true;
     }
 
-    /// What the lab is made of.
+    /// The lab's members and addresses.
     #[must_use]
     pub fn layout(&self) -> &Layout {
         &self.layout
@@ -240,8 +243,8 @@ impl Lab {
         self.disks.as_ref().map_or(Disks::Shared, |disks| disks.storage.disks)
     }
 
-    /// The path under which this process sees a node's root directory, until the node reboots. An absolute symbolic link below it
-    /// leads out of the node.
+    /// The path under which this process sees a node's root directory, until the node reboots. An absolute symbolic
+    /// link below it leads out of the node.
     ///
     /// # Errors
     /// When the lab has no such node, or all its processes were killed.
@@ -288,17 +291,17 @@ impl Lab {
         index.with_context(|| format!("lab {} has no node {node}", self.layout.lab))
     }
 
-    /// Replaces the link between a client and the switch by a bad one, for as long as the returned value lives; after
-    /// that the client is cut off. With the same seed, the same packets have the same fate.
+    /// Replaces the link between a client and the switch with an emulated one that applies `faults`. Dropping the
+    /// result disconnects the client. The same seed gives the same faults for the same packets.
     ///
     /// # Errors
     /// When there is no such client, or the kernel refuses a device.
-    pub fn degrade(&self, client: &str, faults: BothWays, seed: u64) -> anyhow::Result<BadLink> {
+    pub fn degrade(&self, client: &str, faults: DuplexFaults, seed: u64) -> anyhow::Result<EmulatedLink> {
         let member = self.layout.member(client).filter(|member| member.kind == Kind::Client);
         let member = member.with_context(|| format!("the lab has no client {client}"))?;
         let (near, far) = network::replace_uplink(&self.names, &self.layout, member)
-            .with_context(|| format!("can't put another link before {client}"))?;
-        BadLink::start(near, far, faults, seed).context("can't start an emulated link")
+            .with_context(|| format!("can't replace the link of {client}"))?;
+        EmulatedLink::start(near, far, faults, seed).context("can't start an emulated link")
     }
 
     /// Kills a node's daemon (SIGKILL) and waits until it is gone.
@@ -307,12 +310,12 @@ impl Lab {
     /// When this value did not start the daemon.
     pub fn kill_daemon(&mut self, node: &str) -> anyhow::Result<()> {
         let position = self.daemons.iter().position(|daemon| daemon.node == node);
-        let position = position.with_context(|| format!("no daemon of node {node} was started here"))?;
+        let position = position.with_context(|| format!("no daemon of node {node} was started by this process"))?;
         self.daemons.swap_remove(position).kill();
         Ok(())
     }
 
-    /// Starts the daemon of a node again and waits until it answers.
+    /// Restarts a node's daemon and waits until it responds.
     ///
     /// # Errors
     /// When the daemon does not start, with the end of its log.
@@ -320,19 +323,19 @@ impl Lab {
         self.start_daemon_of(self.index_of(node)?)
     }
 
-    /// The authority of the lab's nodes, unless they speak in clear.
+    /// The lab's CA; `None` if its links are unencrypted.
     #[must_use]
     pub fn authority(&self) -> Option<&Authority> {
-        self.authority.as_ref()
+        self.ca.as_ref()
     }
 
     fn start_daemon_of(&mut self, index: usize) -> anyhow::Result<()> {
         let node = &self.layout.nodes[index].name;
         let identity = self.names.state(node).join("identity");
-        if let Some(authority) = self.authority.as_ref().filter(|_| !identity.exists()) {
-            authority.issue(node)?.save(&identity)?;
+        if let Some(ca) = self.ca.as_ref().filter(|_| !identity.exists()) {
+            ca.issue(node)?.save(&identity)?;
             if index == 0 {
-                authority.save(&identity)?;
+                ca.save(&identity)?;
             }
         }
         if let Some(disks) = self.disks.as_ref().filter(|_| Booted::find(&self.names, node).is_none()) {
@@ -344,8 +347,8 @@ impl Lab {
         let booted = self.booted(node)?;
         let daemon = nodes::Daemon::start(&self.binary, &self.names, &self.layout, index, booted.as_ref())?;
         self.daemons.push(daemon);
-        let daemon = self.daemons.last_mut().expect("it was just put there");
-        nodes::wait_until_it_answers(daemon, &self.names)
+        let daemon = self.daemons.last_mut().expect("just pushed");
+        nodes::wait_until_ready(daemon, &self.names)
     }
 }
 
@@ -369,11 +372,11 @@ impl Drop for Lab {
     }
 }
 
-/// Sends one request to the daemon at `control`, from outside any async runtime.
+/// Sends one request to the daemon at `control` and blocks for the response. Must not be called in an async runtime.
 ///
 /// # Errors
 /// As [`Client::ask`].
-pub fn ask<R: serde::de::DeserializeOwned>(control: &Path, request: &DaemonRequest) -> anyhow::Result<R> {
+pub fn send_request<R: serde::de::DeserializeOwned>(control: &Path, request: &DaemonRequest) -> anyhow::Result<R> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     Ok(runtime.block_on(Client::new(control).ask(request))?)
 }
@@ -385,9 +388,9 @@ fn kill(mut child: Child) {
     let _ = child.wait();
 }
 
-/// Keeps `up`, `reboot` and `down` of one lab from running at the same time.
+/// Serializes `up`, `reboot` and `down` of one lab.
 fn lock(names: &Names) -> anyhow::Result<Flock<std::fs::File>> {
     let path = names.lock();
-    let file = std::fs::File::create(&path).with_context(|| format!("can't make {}", path.display()))?;
+    let file = std::fs::File::create(&path).with_context(|| format!("can't create {}", path.display()))?;
     Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, error)| error).context("can't lock the lab")
 }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// What is mounted at or below `root`, the innermost first.
+/// The mount points at or below `root`, innermost first.
 pub(super) fn mounts_below(root: &Path) -> io::Result<Vec<PathBuf>> {
     let table = fs::read("/proc/thread-self/mountinfo")?;
     let table = String::from_utf8_lossy(&table);

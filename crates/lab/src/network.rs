@@ -1,4 +1,4 @@
-//! The lab's namespaces, links, addresses and settings of the kernel.
+//! The lab's network namespaces, links, addresses and sysctls.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::{fs, io};
@@ -12,12 +12,11 @@ use super::layout::{Kind, Layout, Member};
 use api::lab_paths::Names;
 
 const UPLINK: &str = "eth0";
-/// Packets that can wait for the emulated link to read them: a whole window, because the emulation must not lose
-/// packets here.
+/// Queue length of the TAP devices. It holds a whole TCP window, so that only the emulation drops packets.
 const TAP_QUEUE_PACKETS: u32 = 10_000;
 
-/// Settings of a node, as a machine that forwards for its jobs needs them. `send_redirects` is off because a node that
-/// relays a stray packet to the job's new node on the same link would otherwise make the sender change its route.
+/// The sysctls that a node needs to forward packets for its jobs. `send_redirects` is off because forwarding a stray
+/// packet to the job's new node on the same link would otherwise change the sender's route.
 const NODE_SETTINGS: [(&str, &str); 6] = [
     ("ipv4/ip_forward", "1"),
     ("ipv4/conf/all/send_redirects", "0"),
@@ -27,7 +26,7 @@ const NODE_SETTINGS: [(&str, &str); 6] = [
     ("ipv6/conf/all/forwarding", "1"),
 ];
 
-/// Settings of a node's uplink. Without a delay of zero the kernel waits up to 0.8 s before it answers for a proxy entry.
+/// The sysctls of a node's uplink. By default, the kernel delays proxy ARP and NDP replies by up to 0.8 s.
 const UPLINK_SETTINGS: [(&str, &str); 5] = [
     ("ipv4/conf/eth0/send_redirects", "0"),
     ("ipv4/conf/eth0/rp_filter", "0"),
@@ -36,15 +35,15 @@ const UPLINK_SETTINGS: [(&str, &str); 5] = [
     ("ipv6/conf/eth0/proxy_ndp", "1"),
 ];
 
-/// Makes all of the lab's namespaces and connects them.
+/// Creates and connects all of the lab's namespaces.
 pub(super) fn build(layout: &Layout) -> anyhow::Result<()> {
     let switch = NetNamespace::create_named(&layout.switch)
-        .with_context(|| format!("can't make the namespace {} (this needs root)", layout.switch))?;
+        .with_context(|| format!("can't create the namespace {} (this needs root)", layout.switch))?;
     for subnet in 0..layout.subnets() {
-        switch.run(|| make_bridge(subnet)).context("can't make the switch")?;
+        switch.run(|| create_bridge(subnet)).context("can't create the switch")?;
     }
     if let Some(router) = &layout.router {
-        make_router(router, layout, &switch).context("can't make the router")?;
+        create_router(router, layout, &switch).context("can't create the router")?;
     }
     for member in layout.members().filter(|member| member.kind != Kind::Router) {
         add_member(&switch, layout, member, None)?;
@@ -52,7 +51,8 @@ pub(super) fn build(layout: &Layout) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Takes a member's port out of its bridge, so that nothing it sends arrives. Returns the hardware address of its uplink.
+/// Takes a member's port out of its bridge, so that nothing it sends arrives. Returns the hardware address of its
+/// uplink.
 pub(super) fn disconnect(layout: &Layout, member: &Member) -> io::Result<Option<[u8; 6]>> {
     let uplink = uplink_of(member);
     with_port(layout, member, |netlink, port| netlink.set_master(port, 0))?;
@@ -93,7 +93,7 @@ fn add_member(
     ethernet: Option<[u8; 6]>,
 ) -> anyhow::Result<()> {
     let namespace = NetNamespace::create_named(&member.namespace)
-        .with_context(|| format!("can't make the namespace {}", member.namespace))?;
+        .with_context(|| format!("can't create the namespace {}", member.namespace))?;
     switch
         .run(|| plug_in(&member.name, member.subnet(), UPLINK, &namespace))
         .with_context(|| format!("can't join {} to the switch", member.name))?;
@@ -113,15 +113,16 @@ fn bridge_of(subnet: u8) -> String {
     format!("br{subnet}")
 }
 
-/// Makes a subnet's bridge. Runs inside the switch.
-fn make_bridge(subnet: u8) -> io::Result<()> {
+/// Creates a subnet's bridge. Runs in the switch's namespace.
+fn create_bridge(subnet: u8) -> io::Result<()> {
     let mut netlink = Netlink::open()?;
     netlink.add_bridge(&bridge_of(subnet))?;
     let bridge = netlink.link(&bridge_of(subnet))?.index;
     netlink.set_up(bridge, None, None)
 }
 
-/// Makes a port on a subnet's bridge whose other end is the device `uplink` in `namespace`. Runs inside the switch.
+/// Creates a veth pair between a subnet's bridge and the interface `uplink` in `namespace`. Runs in the switch's
+/// namespace.
 fn plug_in(port: &str, subnet: u8, uplink: &str, namespace: &NetNamespace) -> io::Result<()> {
     let mut netlink = Netlink::open()?;
     netlink.add_veth(port, uplink, namespace.as_fd())?;
@@ -131,9 +132,9 @@ fn plug_in(port: &str, subnet: u8, uplink: &str, namespace: &NetNamespace) -> io
     netlink.set_up(port, None, None)
 }
 
-/// Makes the router with a device in each subnet: `eth0` in the first, where it expects the jobs, `eth1`... It forwards no
-/// packet that comes from another subnet than the one of its sender.
-fn make_router(router: &Member, layout: &Layout, switch: &NetNamespace) -> anyhow::Result<()> {
+/// Creates the router, with interface `ethN` in subnet N and strict reverse path filtering. The jobs' prefixes are
+/// on-link on `eth0`.
+fn create_router(router: &Member, layout: &Layout, switch: &NetNamespace) -> anyhow::Result<()> {
     let namespace = NetNamespace::create_named(&router.namespace)?;
     for subnet in 0..layout.subnets() {
         let device = format!("eth{subnet}");
@@ -149,14 +150,14 @@ fn make_router(router: &Member, layout: &Layout, switch: &NetNamespace) -> anyho
             if fs::exists("/proc/sys/net/ipv6")? {
                 netlink.add_address(link, address6.into(), Layout::SUBNET6_LENGTH)?;
             }
-            if subnet == 0 { expect_jobs(&mut netlink, link, layout) } else { Ok(()) }
+            if subnet == 0 { route_jobs_on_link(&mut netlink, link, layout) } else { Ok(()) }
         })?;
     }
     Ok(())
 }
 
-/// Makes the prefixes of jobs on-link: their addresses are resolved on the wire, as a machine in the jobs' subnet does.
-fn expect_jobs(netlink: &mut Netlink, device: u32, layout: &Layout) -> io::Result<()> {
+/// Makes the jobs' prefixes on-link, so that their addresses are resolved by ARP and NDP.
+fn route_jobs_on_link(netlink: &mut Netlink, device: u32, layout: &Layout) -> io::Result<()> {
     let (destination, prefix_length) = layout.parsed_prefix().map_err(io::Error::other)?;
     let route = Route { destination: destination.into(), prefix_length, metric: 0 };
     netlink.replace_route(route, Hop::Device(device))?;
@@ -204,7 +205,7 @@ fn configure(member: &Member, layout: &Layout) -> io::Result<()> {
         set_all(&UPLINK_SETTINGS)?;
     }
     let uplink = netlink.link(UPLINK)?.index;
-    // Makes the addresses that the kernel itself creates usable at once, too.
+    // Without duplicate address detection, link-local addresses are usable immediately too.
     set_all(&[("ipv6/conf/eth0/accept_dad", "0")])?;
     netlink.add_address(uplink, member.address.into(), Layout::SUBNET_LENGTH)?;
     netlink.set_up(uplink, None, None)?;
@@ -213,7 +214,7 @@ fn configure(member: &Member, layout: &Layout) -> io::Result<()> {
         netlink.add_address(uplink, member.address6.into(), Layout::SUBNET6_LENGTH)?;
     }
     if member.kind == Kind::Client {
-        expect_jobs(&mut netlink, uplink, layout)?;
+        route_jobs_on_link(&mut netlink, uplink, layout)?;
     }
     if layout.router.is_some() {
         let (gateway, gateway6) = Layout::gateway(member.subnet());
@@ -226,7 +227,7 @@ fn configure(member: &Member, layout: &Layout) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes settings of the calling thread's network namespace. A kernel without IPv6 lacks those of IPv6.
+/// Sets sysctls in the calling thread's network namespace. IPv6 sysctls are skipped on a kernel without IPv6.
 fn set_all(settings: &[(&str, &str)]) -> io::Result<()> {
     for (name, value) in settings {
         let path = format!("/proc/sys/net/{name}");

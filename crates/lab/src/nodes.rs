@@ -1,4 +1,4 @@
-//! The daemons of a lab's nodes: starting them and waiting for them.
+//! Starts the daemons of a lab's nodes and waits for them.
 
 use std::fs::File;
 use std::os::unix::fs::DirBuilderExt;
@@ -12,14 +12,14 @@ use sys::netns::NetNamespace;
 
 use super::boot::Booted;
 use super::layout::{Layout, Member};
-use super::{Lab, ask, cgroups, network, processes};
+use super::{Lab, cgroups, network, processes, send_request};
 use api::lab_paths::Names;
 use api::{DaemonRequest, DaemonStatus, NodeList};
 
-/// How long daemons may take to be ready. They need some tens of milliseconds; a busy machine may need more.
-const READY: Duration = Duration::from_secs(30);
+/// Startup timeout of a daemon. It normally needs tens of milliseconds.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(10);
-/// How much of a daemon's log an error shows.
+/// Number of log lines included in an error.
 const LOG_LINES: usize = 20;
 
 /// A daemon that this process started.
@@ -31,7 +31,9 @@ pub(super) struct Daemon {
 }
 
 impl Daemon {
-    /// Starts the daemon of the node with this index. The first node makes the cluster, and the others join it there.
+    /// Starts the daemon of the node with this index. The first node creates the cluster, and the others join it.
+    ///
+    /// `binary` may be an earlier release, so only options that every release knows are passed.
     pub(super) fn start(
         binary: &Path,
         names: &Names,
@@ -42,13 +44,13 @@ impl Daemon {
         let member = &layout.nodes[index];
         let state = names.state(&member.name);
         let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&state);
-        made.with_context(|| format!("can't make {}", state.display()))?;
+        made.with_context(|| format!("can't create {}", state.display()))?;
         let log = state.join("daemon.log");
         let output = File::options().create(true).append(true).open(&log);
         let output = output.with_context(|| format!("can't write {}", log.display()))?;
-        let mut command = match cgroups::make(names, &member.name) {
+        let mut command = match cgroups::create(names, &member.name) {
             None => Command::new(binary),
-            // A process is in its group before it looks there.
+            // The daemon inspects its cgroup at startup, so the shell joins the cgroup before exec.
             Some(group) => {
                 let mut command = Command::new("sh");
                 command.args(["-c", "echo 0 > \"$0\" && exec \"$@\""]).arg(group).arg(binary);
@@ -66,8 +68,8 @@ impl Daemon {
                 .arg("--prefix")
                 .arg(layout.prefix6.to_string()),
         };
-        if let Some(place) = layout.directory() {
-            command.arg("--directory").arg(place);
+        if let Some(url) = layout.store_url() {
+            command.arg("--directory").arg(url);
         }
         processes::mark(&mut command, names, &member.name);
         command.env_remove("MIGD_SOCKET").current_dir("/").process_group(0);
@@ -85,7 +87,7 @@ impl Daemon {
 
     /// Kills the process (SIGKILL) and reaps it.
     pub(super) fn kill(mut self) {
-        // Both fail only when the process ended by itself.
+        // Both fail only if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -100,20 +102,20 @@ impl Daemon {
 }
 
 /// Waits until a daemon serves its control socket.
-pub(super) fn wait_until_it_answers(daemon: &mut Daemon, names: &Names) -> anyhow::Result<()> {
+pub(super) fn wait_until_ready(daemon: &mut Daemon, names: &Names) -> anyhow::Result<()> {
     let control = names.state(&daemon.node).join("control.sock");
-    let deadline = Instant::now() + READY;
+    let deadline = Instant::now() + STARTUP_TIMEOUT;
     loop {
-        if let Ok(status) = ask::<DaemonStatus>(&control, &DaemonRequest::Status)
+        if let Ok(status) = send_request::<DaemonStatus>(&control, &DaemonRequest::Status)
             && status.pid == daemon.pid()
         {
             return Ok(());
         }
         if let Some(status) = daemon.child.try_wait()? {
-            return Err(daemon.failure(&format!("ended ({status})")));
+            return Err(daemon.failure(&format!("exited ({status})")));
         }
         if Instant::now() > deadline {
-            return Err(daemon.failure(&format!("does not answer within {} s", READY.as_secs())));
+            return Err(daemon.failure(&format!("did not respond within {} s", STARTUP_TIMEOUT.as_secs())));
         }
         std::thread::sleep(POLL);
     }
@@ -125,20 +127,21 @@ pub(super) fn wait_until_all_known(lab: &Lab) -> anyhow::Result<()> {
     all.iter().try_for_each(|node| wait_until_it_sees(lab, node, &all))
 }
 
-/// Waits until a node and the others list each other as alive. If another node is down or cut off, the cluster may be unable to
-/// work, and there is nothing to wait for.
+/// Waits until a node and the others list each other as alive. If another node is down or cut off, the cluster may be
+/// unable to work, and there is nothing to wait for.
 pub(super) fn wait_until_known(lab: &Lab, node: &str) -> anyhow::Result<()> {
     let mut others = lab.layout.nodes.iter().filter(|other| other.name != node);
     let is_up = |other: &Member| {
-        network::is_connected(other) && ask::<DaemonStatus>(&lab.control(&other.name), &DaemonRequest::Status).is_ok()
+        network::is_connected(other)
+            && send_request::<DaemonStatus>(&lab.control(&other.name), &DaemonRequest::Status).is_ok()
     };
     if others.all(is_up) { wait_until_all_known(lab) } else { Ok(()) }
 }
 
 fn wait_until_it_sees(lab: &Lab, node: &str, others: &[&str]) -> anyhow::Result<()> {
-    let deadline = Instant::now() + READY;
+    let deadline = Instant::now() + STARTUP_TIMEOUT;
     loop {
-        let list = ask::<NodeList>(&lab.control(node), &DaemonRequest::Nodes);
+        let list = send_request::<NodeList>(&lab.control(node), &DaemonRequest::Nodes);
         let known = |list: &NodeList| {
             others.iter().all(|other| list.nodes.iter().any(|seen| seen.name == *other && seen.alive))
         };
@@ -146,7 +149,7 @@ fn wait_until_it_sees(lab: &Lab, node: &str, others: &[&str]) -> anyhow::Result<
             return Ok(());
         }
         if Instant::now() > deadline {
-            bail!("node {node} does not see all the others alive within {} s: {list:?}", READY.as_secs());
+            bail!("node {node} did not see all other nodes as up within {} s: {list:?}", STARTUP_TIMEOUT.as_secs());
         }
         std::thread::sleep(POLL);
     }

@@ -1,9 +1,9 @@
-//! Which processes belong to a lab, and ending just those.
+//! Finds and kills the processes of a lab.
 //!
-//! A process is the lab's when its network namespace is one of the lab's (daemons, shims, and what `lab exec` ran),
-//! when it carries the mark that daemons hand down, or when one of its ancestors is the lab's (jobs have namespaces of
-//! their own). Processes are ended through a pidfd. Once it is open the process is checked again, so that another
-//! process that got the number meanwhile is not hit.
+//! A process belongs to the lab if it is in one of the lab's network namespaces (daemons, shims, commands of `lab
+//! exec`), if it inherited the lab's marker variable, or if an ancestor belongs to the lab (jobs have their own
+//! namespaces). Processes are killed through a pidfd and checked again after it is opened, which guards against PID
+//! reuse.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -14,13 +14,13 @@ use api::lab_paths::Names;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use sys::netns::{NamespaceId, of_process};
 
-/// Environment variable by which `lab down` finds what a daemon started, wherever it is: its value is the lab's name.
+/// Environment variable with the lab's name, by which `lab down` finds all descendants of the daemons.
 pub(super) const MARK: &str = "MIGD_LAB";
 /// The same for `lab reboot`: its value is `LAB/NODE`.
 const NODE_MARK: &str = "MIGD_LAB_NODE";
 
-/// How long killed processes may take to be gone. The kernel ends a large job in well under a second.
-const GONE: Duration = Duration::from_secs(10);
+/// How long killed processes may take to exit. Even a large job takes well under a second.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(5);
 
 /// Marks a process, and those that it starts, as belonging to a node.
@@ -28,20 +28,23 @@ pub(super) fn mark(command: &mut Command, names: &Names, node: &str) {
     command.env(MARK, names.lab()).env(NODE_MARK, format!("{}/{node}", names.lab()));
 }
 
-/// What identifies the processes of a lab, or of one of its nodes.
-pub(super) struct Belonging {
-    /// An entry of the environment.
+/// Selects the processes of a lab or of one of its nodes.
+pub(super) struct ProcessSelector {
+    /// The marker variable as `NAME=VALUE`.
     mark: String,
     namespaces: BTreeSet<NamespaceId>,
 }
 
-impl Belonging {
-    pub(super) fn to_lab(lab: &str, namespaces: BTreeSet<NamespaceId>) -> Belonging {
-        Belonging { mark: format!("{MARK}={lab}"), namespaces }
+impl ProcessSelector {
+    pub(super) fn for_lab(lab: &str, namespaces: BTreeSet<NamespaceId>) -> ProcessSelector {
+        ProcessSelector { mark: format!("{MARK}={lab}"), namespaces }
     }
 
-    pub(super) fn to_node(names: &Names, node: &str, namespace: Option<NamespaceId>) -> Belonging {
-        Belonging { mark: format!("{NODE_MARK}={}/{node}", names.lab()), namespaces: namespace.into_iter().collect() }
+    pub(super) fn for_node(names: &Names, node: &str, namespace: Option<NamespaceId>) -> ProcessSelector {
+        ProcessSelector {
+            mark: format!("{NODE_MARK}={}/{node}", names.lab()),
+            namespaces: namespace.into_iter().collect(),
+        }
     }
 
     /// The lab's processes, without the calling one and its ancestors, so that a caller inside the lab survives taking
@@ -49,7 +52,7 @@ impl Belonging {
     pub(super) fn find(&self) -> BTreeSet<u32> {
         let parents = parents();
         let mut found: BTreeSet<u32> = parents.keys().copied().filter(|&pid| self.is_direct(pid)).collect();
-        // A child's number may be lower than its parent's, so repeat until nothing is added.
+        // A child's PID may be lower than its parent's, so repeat until nothing is added.
         loop {
             let more: Vec<u32> = parents
                 .iter()
@@ -78,9 +81,9 @@ impl Belonging {
             .is_ok_and(|environment| environment.split(|&byte| byte == 0).any(|entry| entry == self.mark.as_bytes()))
     }
 
-    /// Kills the lab's processes until none is left; returns those that did not end.
-    pub(super) fn end(&self) -> BTreeSet<u32> {
-        let deadline = Instant::now() + GONE;
+    /// Kills the selected processes until none is left. Returns those that did not exit in time.
+    pub(super) fn kill_all(&self) -> BTreeSet<u32> {
+        let deadline = Instant::now() + EXIT_TIMEOUT;
         loop {
             let found = self.find();
             if found.is_empty() || Instant::now() > deadline {
@@ -103,7 +106,7 @@ impl Belonging {
     }
 }
 
-/// Every process that is not a zombie, with its parent. A zombie has ended and waits only for its parent.
+/// Maps the PID of every process except zombies to its parent's PID.
 fn parents() -> BTreeMap<u32, u32> {
     let Ok(entries) = fs::read_dir("/proc") else { return BTreeMap::new() };
     let pids = entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
@@ -111,8 +114,8 @@ fn parents() -> BTreeMap<u32, u32> {
         .collect()
 }
 
-/// The parent's number in a `/proc/PID/stat` line, unless the line is a zombie's. The command's name stands in
-/// parentheses and may contain anything, so parsing begins after the last closing parenthesis.
+/// The parent PID in a `/proc/PID/stat` line, or `None` for a zombie. The command name is in parentheses and may
+/// contain anything, so parsing starts after the last closing parenthesis.
 fn parent_of_living(stat: &str) -> Option<u32> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_ascii_whitespace();
@@ -128,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stat_lines_are_read_past_any_name() {
+    fn stat_lines_parse_with_any_command_name() {
         assert_eq!(parent_of_living("12 (redis) S 7 1 1 0"), Some(7));
         assert_eq!(parent_of_living("12 (a) R 1) (b) S 7 1 1 0"), Some(7));
         assert_eq!(parent_of_living("12 (redis) Z 7 1 1 0"), None);
@@ -136,9 +139,9 @@ mod tests {
     }
 
     #[test]
-    fn marked_processes_and_their_children_are_found_and_ended() {
+    fn marked_processes_and_their_children_are_found_and_killed() {
         let lab = format!("unit{}", std::process::id());
-        let belonging = Belonging::to_lab(&lab, BTreeSet::new());
+        let selector = ProcessSelector::for_lab(&lab, BTreeSet::new());
         // The shell's child loses the mark, so only its parent identifies it.
         let mut shell = std::process::Command::new("sh")
             .args(["-c", "env -u MIGD_LAB sleep 100 & wait"])
@@ -146,16 +149,16 @@ mod tests {
             .spawn()
             .expect("sh starts");
         let deadline = Instant::now() + Duration::from_secs(5);
-        while belonging.find().len() < 2 && Instant::now() < deadline {
+        while selector.find().len() < 2 && Instant::now() < deadline {
             std::thread::sleep(POLL);
         }
-        let found = belonging.find();
+        let found = selector.find();
         // The shell stays a zombie of ours until it is reaped, and must not count as left over.
-        let left = belonging.end();
+        let left = selector.kill_all();
         shell.wait().expect("it was ours");
         assert_eq!(found.len(), 2);
         assert!(found.contains(&shell.id()));
         assert_eq!(left, BTreeSet::new());
-        assert_eq!(belonging.find(), BTreeSet::new());
+        assert_eq!(selector.find(), BTreeSet::new());
     }
 }

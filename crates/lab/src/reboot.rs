@@ -3,14 +3,16 @@
 use anyhow::{Context, bail};
 use sys::netns::NetNamespace;
 
-use super::processes::Belonging;
+use super::processes::ProcessSelector;
 use super::{Lab, boot, cgroups, disks, lock, network, nodes};
 
 impl Lab {
-    /// Cuts a node's power and boots it again. Returns when its daemon responds and is in contact with the other daemons that run.
+    /// Cuts a node's power and boots it again. Returns when its daemon responds and is in contact with the other
+    /// daemons that run.
     ///
-    /// The node's processes are killed without a packet leaving the node, and its network configuration is reset. If the node has its
-    /// own disk, /run is emptied and data that was not synced is lost. With shared disks no file changes.
+    /// The node's processes are killed without a packet leaving the node, and its network configuration is reset. If
+    /// the node has its own disk, /run is emptied and data that was not synced is lost. With shared disks no file
+    /// changes.
     ///
     /// # Errors
     /// When the lab has no such node, or the node doesn't boot. The call can then be repeated.
@@ -23,7 +25,7 @@ impl Lab {
         // Before the kill, because a process that exits may unmount a file system and so sync it.
         let device = disks::cut_power(&self.names, node).context("can't stop the node's disk")?;
         let network = NetNamespace::open_named(&member.namespace).and_then(|network| network.id());
-        let left = Belonging::to_node(&self.names, node, network.ok()).end();
+        let left = ProcessSelector::for_node(&self.names, node, network.ok()).kill_all();
         if !left.is_empty() {
             bail!("processes of node {node} don't exit: {left:?}");
         }

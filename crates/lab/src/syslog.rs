@@ -1,5 +1,5 @@
-//! The log service of a node that has its own disk: it serves /dev/log and journald's sockets, and appends each message as a line to
-//! /var/log/syslog.
+//! The log service of a node that has its own disk: it serves /dev/log and journald's sockets, and appends each message
+//! as a line to /var/log/syslog.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, IoSliceMut, Read, Seek, Write};

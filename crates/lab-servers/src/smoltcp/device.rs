@@ -1,4 +1,4 @@
-//! A TUN device as smoltcp needs it, with one buffer each way that is used again and again.
+//! A TUN device for smoltcp, with one reusable buffer per direction.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -7,7 +7,6 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use smoltcp::phy::{self, DeviceCapabilities, Medium};
 use smoltcp::time::Instant;
 
-/// The device.
 #[derive(Debug)]
 pub(super) struct Device {
     tun: File,
@@ -34,8 +33,8 @@ impl phy::Device for Device {
     type TxToken<'a> = Outgoing<'a>;
 
     fn receive(&mut self, _: Instant) -> Option<(Incoming<'_>, Outgoing<'_>)> {
-        // `WouldBlock` says that no packet waits. Any other error means that the device is going away, and the process
-        // with it.
+        // `WouldBlock` means that no packet is queued. Any other error means that the device is being removed, and the
+        // process is about to be killed.
         let length = self.tun.read(&mut self.incoming).ok()?;
         let outgoing = Outgoing { tun: &mut self.tun, buffer: &mut self.outgoing };
         Some((Incoming(&self.incoming[..length]), outgoing))
@@ -53,7 +52,7 @@ impl phy::Device for Device {
     }
 }
 
-/// A packet that came.
+/// A received packet.
 #[derive(Debug)]
 pub(super) struct Incoming<'a>(&'a [u8]);
 
@@ -63,7 +62,7 @@ impl phy::RxToken for Incoming<'_> {
     }
 }
 
-/// Room for a packet to send.
+/// The buffer for a packet to send.
 #[derive(Debug)]
 pub(super) struct Outgoing<'a> {
     tun: &'a mut File,
@@ -77,7 +76,7 @@ impl phy::TxToken for Outgoing<'_> {
         }
         let packet = &mut self.buffer[..length];
         let result = work(packet);
-        // A packet that the kernel does not take is lost, as on any link; TCP sends it again.
+        // A packet that the kernel rejects is lost, as on any link; TCP retransmits it.
         let _ = self.tun.write(packet);
         result
     }

@@ -1,10 +1,9 @@
-//! smoltcp's own TCP as a contender: a server on its sockets over a TUN device, started by the benchmarks.
+//! A benchmark baseline: a server on smoltcp's TCP over a TUN device.
 //!
-//! Measures in favour of smoltcp: buffers of 4 MiB each way for streams, no congestion control (the lab loses nothing),
-//! the largest assembler it offers, no allocation per packet (its own `TunTapInterface` makes a vector for each),
-//! packets received and sent in batches, received bytes read in place, an optimised build. What smoltcp lacks is
-//! offloads: each packet through the TUN is at most as long as the link's MTU, and smoltcp computes the checksums
-//! itself.
+//! The setup favors smoltcp: 4 MiB buffers per direction for streams, no congestion control (the lab has no loss), the
+//! largest reassembly buffer, no allocation per packet (unlike smoltcp's `TunTapInterface`), batched I/O, reads in
+//! place, and an optimized build. smoltcp has no offloads, so each packet is at most one MTU long and checksums are
+//! computed in software.
 
 mod device;
 mod server;
@@ -19,22 +18,22 @@ use device::Device;
 
 /// Name of the TUN device.
 const DEVICE: &str = "smoltcp0";
-/// The uplink on which the node answers for the address.
+/// The interface on which the node does proxy ARP for the server's address.
 const UPLINK: &str = "eth0";
-/// Packets that can wait in the TUN; as many as with migd's.
+/// Length of the TUN device's queue; the same as for a job.
 const QUEUE_PACKETS: u32 = 5000;
 
-/// Serves on `address` until it is killed: the peer's protocol on its port, and HTTP on the web server's.
+/// Serves the protocol of [`crate::peer`] and HTTP on `address` until it is killed.
 ///
 /// # Errors
-/// When its device can't be made or fails.
+/// When the TUN device can't be created or fails.
 pub fn main(address: Ipv4Addr) -> anyhow::Result<ExitCode> {
-    let device = make_device(address).with_context(|| format!("can't make a TUN device for {address}"))?;
+    let device = create_device(address).with_context(|| format!("can't create a TUN device for {address}"))?;
     server::serve(device, address)?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn make_device(address: Ipv4Addr) -> std::io::Result<Device> {
+fn create_device(address: Ipv4Addr) -> std::io::Result<Device> {
     let mut netlink = Netlink::open()?;
     let uplink = netlink.link(UPLINK)?;
     let tun = sys::tun::create_plain(DEVICE)?;

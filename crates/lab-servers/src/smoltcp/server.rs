@@ -1,5 +1,5 @@
-//! The server on smoltcp's sockets: the same protocol as the peer of the other stacks ([`super::super::peer`]), and an
-//! HTTP server of one fixed answer in the place of nginx.
+//! The servers on smoltcp's sockets: the protocol of [`crate::peer`], and an HTTP server with a fixed response in place
+//! of nginx.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -13,41 +13,41 @@ use smoltcp::time::Instant as Time;
 use smoltcp::wire::{HardwareAddress, IpCidr};
 
 use super::device::Device;
-use crate::peer::{CHUNK, ECHO, SEND, TELL};
+use crate::peer::{CHUNK, ECHO, REPORT_INTERVAL, SEND};
 use crate::{HTTP_PORT, PEER_PORT};
 
-/// Sockets for streams and exchanges, and the size of their buffers each way.
+/// Number of sockets for the peer protocol, and their buffer size per direction.
 const STREAMS: usize = 16;
 const STREAM_BUFFER: usize = 4 << 20;
-/// Sockets for HTTP (smoltcp has no accept queue: each connection under way needs a listening socket of its own; wrk
-/// keeps 16 open), and the size of their buffers.
+/// Number of sockets for HTTP, and their buffer size. smoltcp has no accept queue, so each concurrent connection needs
+/// its own listening socket; wrk opens 16.
 const REQUESTS: usize = 32;
 const REQUEST_BUFFER: usize = 4096;
-/// Packets received before the sockets are served, and rounds of sending before packets are received again.
+/// Maximum number of receive or send steps before the loop switches to its next stage.
 const BATCH: usize = 64;
 /// Longest sleep.
 const SLEEP: Duration = Duration::from_secs(1);
 
-const ANSWER: &[u8] = b"HTTP/1.1 200 OK\r\nServer: smoltcp\r\nContent-Type: text/plain\r\nContent-Length: 3\r\n\
+const RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nServer: smoltcp\r\nContent-Type: text/plain\r\nContent-Length: 3\r\n\
     Connection: close\r\n\r\nok\n";
 
-/// What the client of a socket has requested.
+/// The mode that the client has selected.
 #[derive(Debug)]
-enum Wish {
+enum Mode {
     /// Nothing yet.
     None,
     Send,
     Receive {
         received: u64,
-        told: Instant,
+        reported: Instant,
     },
     Echo,
 }
 
-/// A socket and what is done on it.
+/// The protocol that a socket serves.
 #[derive(Debug)]
 enum Service {
-    Peer(Wish),
+    Peer(Mode),
     Http,
 }
 
@@ -63,7 +63,7 @@ pub(super) fn serve(mut device: Device, address: Ipv4Addr) -> io::Result<()> {
     let mut sockets = SocketSet::new(Vec::new());
     let mut services: Vec<(SocketHandle, Service)> = Vec::new();
     for _ in 0..STREAMS {
-        services.push((sockets.add(socket(STREAM_BUFFER)), Service::Peer(Wish::None)));
+        services.push((sockets.add(socket(STREAM_BUFFER)), Service::Peer(Mode::None)));
     }
     for _ in 0..REQUESTS {
         services.push((sockets.add(socket(REQUEST_BUFFER)), Service::Http));
@@ -107,8 +107,8 @@ impl Service {
     fn advance(&mut self, socket: &mut Socket<'_>, chunk: &[u8]) {
         match socket.state() {
             State::Closed => self.listen_again(socket),
-            // The last acknowledgement went out in the batch before. smoltcp would keep the socket for ten seconds, and
-            // there are no spare ones; the clients' sequence numbers and timestamps keep old segments apart.
+            // The last ACK was sent in the previous batch. smoltcp would stay in TIME-WAIT for ten seconds, and there
+            // are no spare sockets; the clients' sequence numbers and timestamps protect against old segments.
             State::TimeWait => {
                 socket.abort();
                 self.listen_again(socket);
@@ -120,8 +120,8 @@ impl Service {
 
     fn listen_again(&mut self, socket: &mut Socket<'_>) {
         let port = match self {
-            Service::Peer(wish) => {
-                *wish = Wish::None;
+            Service::Peer(mode) => {
+                *mode = Mode::None;
                 PEER_PORT
             }
             Service::Http => HTTP_PORT,
@@ -130,43 +130,43 @@ impl Service {
         let _ = socket.listen(port);
     }
 
-    /// An error here means that the connection is ending, which its state shows the next time.
+    /// Errors are ignored: they mean that the connection is closing, which the next call sees in its state.
     fn work(&mut self, socket: &mut Socket<'_>, chunk: &[u8]) {
         match self {
             Service::Http => {
-                // A request of wrk is one segment, so its first bytes mean that all of it is there.
+                // A request from wrk fits in one segment, so it is complete as soon as any of it is readable.
                 if socket.can_recv() && socket.recv(|bytes| (bytes.len(), ())).is_ok() {
-                    let _ = socket.send_slice(ANSWER);
+                    let _ = socket.send_slice(RESPONSE);
                     socket.close();
                 }
             }
-            Service::Peer(Wish::None) => {
+            Service::Peer(Mode::None) => {
                 if !socket.can_recv() {
                     return;
                 }
-                let mut wish = [0];
-                if socket.recv_slice(&mut wish) == Ok(1) {
-                    let asked = match wish[0] {
-                        SEND => Wish::Send,
-                        ECHO => Wish::Echo,
-                        _ => Wish::Receive { received: 0, told: Instant::now() },
+                let mut mode = [0];
+                if socket.recv_slice(&mut mode) == Ok(1) {
+                    let selected = match mode[0] {
+                        SEND => Mode::Send,
+                        ECHO => Mode::Echo,
+                        _ => Mode::Receive { received: 0, reported: Instant::now() },
                     };
-                    *self = Service::Peer(asked);
+                    *self = Service::Peer(selected);
                     self.work(socket, chunk);
                 }
             }
-            Service::Peer(Wish::Send) => while socket.can_send() && socket.send_slice(chunk).is_ok() {},
-            Service::Peer(Wish::Receive { received, told }) => {
+            Service::Peer(Mode::Send) => while socket.can_send() && socket.send_slice(chunk).is_ok() {},
+            Service::Peer(Mode::Receive { received, reported }) => {
                 while socket.can_recv() {
                     let Ok(count) = socket.recv(|bytes| (bytes.len(), bytes.len())) else { break };
                     *received += count as u64;
                 }
-                if told.elapsed() >= TELL {
-                    *told = Instant::now();
+                if reported.elapsed() >= REPORT_INTERVAL {
+                    *reported = Instant::now();
                     let _ = socket.send_slice(&received.to_be_bytes());
                 }
             }
-            Service::Peer(Wish::Echo) => {
+            Service::Peer(Mode::Echo) => {
                 while socket.can_recv() && socket.can_send() {
                     let room = socket.send_capacity() - socket.send_queue();
                     let taken = socket.recv(|bytes| {

@@ -1,14 +1,14 @@
-//! Processor time spent: by the whole machine, and by what runs on one node of the lab.
+//! CPU time used by the whole machine and by the processes of one lab node.
 
 use std::fs;
 
 use sys::netns::{NamespaceId, of_process};
 
-/// Ticks a second in `/proc/stat` (USER_HZ, fixed on x86-64).
+/// Ticks per second in `/proc/stat` (`USER_HZ`, fixed on x86-64).
 const TICKS: f64 = 100.0;
 
-/// Seconds for which the machine's processors have been busy since its start: user, system, interrupts and softirqs, in
-/// steps of a hundredth. Meaningful only if the machine does nothing else.
+/// Busy time of all CPUs since boot (user, system, irq and softirq), in seconds with a resolution of 10 ms. Meaningful
+/// only on an otherwise idle machine.
 pub(super) fn machine_s() -> f64 {
     busy_s(&fs::read_to_string("/proc/stat").unwrap_or_default())
 }
@@ -20,9 +20,8 @@ fn busy_s(stat: &str) -> f64 {
     [0, 1, 2, 5, 6].iter().filter_map(|&at| fields.get(at)).sum::<f64>() / TICKS
 }
 
-/// Seconds that the processes in a network namespace have run since they were started. On a node of the lab these are
-/// its daemon, its shims and plain servers; jobs have namespaces of their own. Softirq work counts for the process that
-/// it interrupted.
+/// CPU time of the processes in a network namespace, in seconds. On a lab node these are the daemon, the shims and
+/// plain servers; jobs have their own namespaces. Softirq time is charged to the interrupted process.
 pub(super) fn processes_s(namespace: NamespaceId) -> f64 {
     let Ok(entries) = fs::read_dir("/proc") else { return 0.0 };
     let pids = entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
@@ -30,7 +29,7 @@ pub(super) fn processes_s(namespace: NamespaceId) -> f64 {
     ours.map(process_s).sum()
 }
 
-/// From the scheduler's statistics of each thread, whose first number is nanoseconds on a processor.
+/// Sums the first field of each thread's `schedstat`, which is its CPU time in nanoseconds.
 fn process_s(pid: u32) -> f64 {
     let Ok(tasks) = fs::read_dir(format!("/proc/{pid}/task")) else { return 0.0 };
     let texts = tasks.flatten().filter_map(|task| fs::read_to_string(task.path().join("schedstat")).ok());
@@ -42,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn busy_time_leaves_idling_out() {
+    fn busy_time_excludes_idle_time() {
         let stat = "cpu  100 20 300 4000 50 6 70 8 0 0\ncpu0 1 2 3 4 5 6 7 8 0 0\n";
         assert!((busy_s(stat) - 4.96).abs() < 1e-9);
         assert_eq!(busy_s(""), 0.0);

@@ -1,10 +1,9 @@
 //! `migd bench flood`: how floods of forged segments affect running transfers and new connections.
 //!
-//! A second client sends as fast as it can, through a raw socket: SYNs to the server's port or ACKs of connections that
-//! never existed, from addresses that nobody has, or resets and data with wrong sequence numbers in the name of a
-//! running stream. Meanwhile the first client's bulk stream is measured and compared with its rate before the flood,
-//! and new connections are made again and again. The flood takes processor time from the stream however the server
-//! answers, so a plain process, whose TCP is the kernel's, is measured in the same way.
+//! A second lab client floods the server through a packet socket: SYNs or stray ACKs from unused addresses, or RSTs and
+//! data with random sequence numbers that spoof a running stream. The first client measures that stream's throughput
+//! before and during the flood, and keeps opening new connections. A flood takes CPU time from the stream on any stack,
+//! so kernel TCP is measured the same way.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
@@ -25,9 +24,9 @@ use sys::packet::PacketSocket;
 use super::stack::Stack;
 use super::statistics::{Spread, rounded};
 use super::stream::{Bulk, Direction};
-use super::testbed::Killed;
+use super::testbed::KillOnDrop;
 use crate::demo::Interrupt;
-use crate::{Lab, Spec, own_name, remove_abandoned};
+use crate::{Lab, Spec, remove_abandoned, unique_name};
 
 const NAME: &str = "bench";
 const NODE: &str = "A";
@@ -35,8 +34,7 @@ const PORT: u16 = 5301;
 const CLIENT: &str = "client1";
 const ATTACKER: &str = "client2";
 const UPLINK: &str = "eth0";
-/// RFC 2544's addresses for benchmarks, which nobody has. Packets to them end on the node, in a device that nobody
-/// reads.
+/// The spoofed source prefix, reserved for benchmarks by RFC 2544. The node routes it to a blackhole device.
 const FORGED: [u8; 2] = [198, 18];
 const FORGED_PREFIX: u8 = 15;
 const SINK: &str = "sink";
@@ -46,16 +44,16 @@ const WARM_UP: Duration = Duration::from_millis(400);
 /// Arguments of `migd bench flood`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Print JSON
+    /// Print as JSON
     #[arg(long)]
     json: bool,
-    /// How often each flood is measured
+    /// Number of measurements per flood
     #[arg(long, value_name = "N", default_value_t = 3)]
     rounds: u32,
-    /// How long each measurement takes, in milliseconds
+    /// Duration of each measurement in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 1500)]
     interval_ms: u64,
-    /// Threads that send forged segments
+    /// Number of threads that send forged segments
     #[arg(long, value_name = "N", default_value_t = 1)]
     senders: usize,
     /// Measure only these floods
@@ -66,13 +64,13 @@ pub(super) struct Args {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 enum Flood {
-    /// SYNs from addresses that nobody has.
+    /// SYNs from unused addresses
     Syn,
-    /// ACKs of connections that nobody has.
+    /// ACKs for connections that do not exist
     Ack,
-    /// Resets with wrong numbers in the name of a running stream.
+    /// RSTs with random sequence numbers that spoof a running stream
     Rst,
-    /// Data with wrong numbers in the name of a running stream.
+    /// Data with random sequence numbers that spoofs a running stream
     Data,
 }
 
@@ -97,7 +95,7 @@ impl Flood {
     }
 }
 
-/// What `--json` prints.
+/// The output of `--json`.
 #[derive(Debug, Serialize)]
 struct Report {
     senders: usize,
@@ -112,10 +110,10 @@ struct Run {
     /// The stream's rate just before the flood.
     quiet_gbit_s: Spread,
     flooded_gbit_s: Spread,
-    /// Median, over the rounds, of the share of the rate that is left during the flood.
+    /// The fraction of the throughput that remains during the flood; median over all rounds.
     kept: f64,
     forged_per_s: f64,
-    /// Connections made, used and closed during the flood, and those that failed.
+    /// Numbers of short connections that succeeded and failed during the flood.
     served: u64,
     failed: u64,
     /// Peak resident memory of the shim before and during the flood, in MiB; none for the kernel's TCP.
@@ -188,10 +186,10 @@ impl Run {
         let direction = format!("{direction:?}").to_lowercase();
         let memory =
             shim_mib.map_or(String::new(), |[before, during]| format!("; shim {before:.1} MiB, then {during:.1}"));
-        // A reader that has closed the output is no error.
+        // Ignore write errors, such as a closed pipe.
         let _ = writeln!(
             std::io::stdout().lock(),
-            "{}, {flood} flood, {forged_per_s} a second: {direction} {:.2} Gbit/s of {:.2} without it ({kept:.2}); {served} new \
+            "{}, {flood} flood, {forged_per_s} packets/s: {direction} {:.2} Gbit/s of {:.2} without it ({kept:.2}); {served} new \
              connections served, {failed} failed{memory}",
             stack.name(),
             flooded_gbit_s.median,
@@ -204,7 +202,7 @@ impl Run {
 struct Target {
     stack: Stack,
     address: SocketAddr,
-    /// The process id of the shim whose memory is measured.
+    /// PID of the shim whose memory is measured.
     shim: Option<u32>,
 }
 
@@ -217,8 +215,8 @@ struct Bench<'a> {
     ethernet: [[u8; 6]; 2],
     /// Index of the attacker's uplink.
     uplink: u32,
-    // Dropped before the lab: no process outlives it, and no device either.
-    _plain: Killed,
+    // Declared before the lab, so that they are dropped first.
+    _plain: KillOnDrop,
     _sink: OwnedFd,
     _lab: Lab,
     interrupt: Interrupt,
@@ -228,15 +226,15 @@ impl<'a> Bench<'a> {
     fn new(args: &'a Args) -> anyhow::Result<Bench<'a>> {
         let interrupt = Interrupt::watch()?;
         remove_abandoned(NAME);
-        let lab = Lab::up(&Spec { nodes: 1, clients: 2, ..Spec::new(own_name(NAME))? })?;
+        let lab = Lab::up(&Spec { nodes: 1, clients: 2, ..Spec::new(unique_name(NAME))? })?;
         let node = lab.namespace(NODE)?;
-        let sink = node.run(make_sink).context("can't route the forged addresses away")?;
+        let sink = node.run(create_sink).context("can't route the spoofed addresses to a blackhole")?;
 
         let program = std::env::current_exe()?.display().to_string();
         let argv = [program.as_str(), "bench", "peer", "--port", &PORT.to_string()];
         let mut command = Command::new(argv[0]);
         command.args(&argv[1..]).stdin(Stdio::null()).stdout(Stdio::null());
-        let plain = Killed(node.run(|| command.spawn())?);
+        let plain = KillOnDrop(node.run(|| command.spawn())?);
         let host = lab.layout().member(NODE).context("the lab has no node A")?.address;
         let job = lab.run(NODE, "peer", &argv)?;
         let shim = job.pid.and_then(|pid| u32::try_from(pid).ok()).and_then(shim_of);
@@ -272,14 +270,14 @@ impl<'a> Bench<'a> {
         let quiet = stream.measure(interval)?;
         let before = target.shim.map(resident);
         let storm = self.storm(flood, stream.local_address()?, target.address)?;
-        let visitor = Visitor::start(&self.client, target.address)?;
+        let prober = Prober::start(&self.client, target.address)?;
         self.interrupt.sleep(WARM_UP)?;
         let (began, sent) = (Instant::now(), storm.sent());
         let flooded = stream.measure(interval).context("during the flood")?;
         // Exact below 2^53.
         let forged_per_s = (storm.sent() - sent) as f64 / began.elapsed().as_secs_f64();
         let during = target.shim.map(resident);
-        let (served, failed) = visitor.end();
+        let (served, failed) = prober.stop();
         drop(storm);
         self.interrupt.check()?;
         let shim = before.zip(during).map(|(before, during)| [before, during]);
@@ -289,7 +287,7 @@ impl<'a> Bench<'a> {
     /// Starts a flood of `server`; `victim` is the client's end of the running stream.
     fn storm(&self, flood: Flood, victim: SocketAddr, server: SocketAddr) -> anyhow::Result<Storm> {
         let (IpAddr::V4(to), IpAddr::V4(client)) = (server.ip(), victim.ip()) else {
-            anyhow::bail!("the lab's addresses are IPv4's")
+            anyhow::bail!("the lab's addresses must be IPv4")
         };
         let shared = Arc::new(Sending::default());
         let mut storm = Storm { shared: Arc::clone(&shared), threads: Vec::new() };
@@ -311,8 +309,8 @@ impl<'a> Bench<'a> {
     }
 }
 
-/// Routes the forged addresses into a device that nobody reads, so that the node really sends its answers.
-fn make_sink() -> std::io::Result<OwnedFd> {
+/// Routes the spoofed prefix to a TUN device that is never read, so that the node does send its replies.
+fn create_sink() -> std::io::Result<OwnedFd> {
     /// Length of the device's queue, in packets; the device drops the rest.
     const QUEUE: u32 = 1;
     let device = sys::tun::create_plain(SINK)?;
@@ -324,7 +322,7 @@ fn make_sink() -> std::io::Result<OwnedFd> {
     Ok(device)
 }
 
-/// The shim above a job's first process.
+/// Finds the shim among the ancestors of a job's main process.
 fn shim_of(mut pid: u32) -> Option<u32> {
     // The job's init is between the shim and this process.
     for _ in 0..3 {
@@ -374,7 +372,7 @@ impl Drop for Storm {
     }
 }
 
-/// Makes forged segments, one after the other in the same buffer.
+/// Generates forged segments in a reused buffer.
 struct Forger {
     flood: Flood,
     victim: (Ipv4Addr, u16),
@@ -440,7 +438,7 @@ impl Forger {
     }
 }
 
-/// RFC 1071, of an even number of bytes.
+/// The Internet checksum (RFC 1071) of an even number of bytes.
 fn checksum(start: u32, bytes: &[u8]) -> u16 {
     let words = bytes.chunks_exact(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]])));
     let mut sum = start + words.sum::<u32>();
@@ -450,38 +448,38 @@ fn checksum(start: u32, bytes: &[u8]) -> u16 {
     !u16::try_from(sum).unwrap_or(0)
 }
 
-/// Connects, has a few bytes echoed, and hangs up, again and again.
-struct Visitor {
-    shared: Arc<Visits>,
+/// A client that repeatedly connects, exchanges a few bytes and disconnects.
+struct Prober {
+    shared: Arc<ProbeCounts>,
     thread: JoinHandle<()>,
 }
 
 #[derive(Debug, Default)]
-struct Visits {
+struct ProbeCounts {
     stop: AtomicBool,
     served: AtomicU64,
     failed: AtomicU64,
 }
 
-impl Visitor {
-    fn start(namespace: &NetNamespace, server: SocketAddr) -> std::io::Result<Visitor> {
-        let shared = Arc::new(Visits::default());
-        let visits = Arc::clone(&shared);
-        // The thread that enters the namespace ends with `run`; the one it starts stays there.
+impl Prober {
+    fn start(namespace: &NetNamespace, server: SocketAddr) -> std::io::Result<Prober> {
+        let shared = Arc::new(ProbeCounts::default());
+        let counts = Arc::clone(&shared);
+        // The thread of `run` is temporary, but the thread that it spawns inherits the namespace.
         let thread = namespace.run(|| {
             Ok(std::thread::spawn(move || {
-                while !visits.stop.load(Ordering::Relaxed) {
-                    let count = if visit(server).is_ok() { &visits.served } else { &visits.failed };
+                while !counts.stop.load(Ordering::Relaxed) {
+                    let count = if probe(server).is_ok() { &counts.served } else { &counts.failed };
                     count.fetch_add(1, Ordering::Relaxed);
                     std::thread::sleep(Duration::from_millis(5));
                 }
             }))
         })?;
-        Ok(Visitor { shared, thread })
+        Ok(Prober { shared, thread })
     }
 
     /// Stops; returns how many connections were served and how many failed.
-    fn end(self) -> (u64, u64) {
+    fn stop(self) -> (u64, u64) {
         self.shared.stop.store(true, Ordering::Relaxed);
         // The thread can't panic.
         let _ = self.thread.join();
@@ -489,15 +487,15 @@ impl Visitor {
     }
 }
 
-fn visit(server: SocketAddr) -> std::io::Result<()> {
+fn probe(server: SocketAddr) -> std::io::Result<()> {
     /// Long enough for a SYN to be sent three times.
-    const PATIENCE: Duration = Duration::from_secs(8);
-    let mut socket = TcpStream::connect_timeout(&server, PATIENCE)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    const TIMEOUT: Duration = Duration::from_secs(8);
+    let mut socket = TcpStream::connect_timeout(&server, TIMEOUT)?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
     socket.write_all(&[ECHO, 1, 2, 3])?;
-    let mut answer = [0; 3];
-    socket.read_exact(&mut answer)?;
-    if answer == [1, 2, 3] { Ok(()) } else { Err(std::io::ErrorKind::InvalidData.into()) }
+    let mut reply = [0; 3];
+    socket.read_exact(&mut reply)?;
+    if reply == [1, 2, 3] { Ok(()) } else { Err(std::io::ErrorKind::InvalidData.into()) }
 }
 
 #[cfg(test)]
@@ -505,7 +503,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forged_segments_have_right_checksums() {
+    fn forged_segments_have_valid_checksums() {
         let addresses = ((Ipv4Addr::new(10, 99, 0, 101), 40_000), (Ipv4Addr::new(10, 77, 0, 1), 5301));
         for flood in FLOODS {
             let mut forger = Forger::new(flood, addresses.0, addresses.1, [[2; 6], [4; 6]]);

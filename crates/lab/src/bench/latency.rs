@@ -1,4 +1,4 @@
-//! Request and response over one connection: a byte to the peer and a byte back, as netperf's TCP_RR does it.
+//! Round-trip latency on one connection: one byte in each direction, like netperf's TCP_RR.
 
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
@@ -18,7 +18,7 @@ use crate::demo::clients::Operation;
 /// How long bytes are exchanged before each measurement.
 const WARM_UP: Duration = Duration::from_millis(200);
 
-/// Times of exchanges, in microseconds.
+/// Round-trip times in microseconds.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Latency {
     pub(super) median_us: f64,
@@ -36,7 +36,7 @@ impl Exchange {
     pub(super) fn open(namespace: &NetNamespace, server: SocketAddr) -> std::io::Result<Exchange> {
         let mut socket = namespace.run(|| connect(server))?;
         socket.set_nodelay(true)?;
-        // A peer that falls silent causes an error, not a hang.
+        // Fail instead of hanging if the peer stops responding.
         socket.set_read_timeout(Some(Duration::from_secs(10)))?;
         socket.write_all(&[ECHO])?;
         Ok(Exchange { socket })
@@ -49,8 +49,8 @@ impl Exchange {
         Ok(Exchange { socket })
     }
 
-    /// Exchanges bytes without pause on a thread of its own, and records the time of each exchange.
-    pub(super) fn record(mut self) -> Recording {
+    /// Runs round trips back to back on a new thread, and records their times.
+    pub(super) fn record(mut self) -> Sampler {
         let stop = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
@@ -62,10 +62,10 @@ impl Exchange {
             }
             Ok(operations)
         });
-        Recording { stop, thread }
+        Sampler { stop, thread }
     }
 
-    /// Exchanges bytes for some time, and returns how long the exchanges took.
+    /// Measures round trips for `interval`.
     pub(super) fn measure(&mut self, interval: Duration) -> std::io::Result<Latency> {
         let times_ns = echo::measure(&self.socket, WARM_UP, interval)?;
         let us = |share| f64::from(quantile(&times_ns, share)) / 1000.0;
@@ -78,15 +78,15 @@ impl Exchange {
     }
 }
 
-/// Exchanges that continue until they are stopped.
+/// A running series of round trips.
 #[derive(Debug)]
-pub(super) struct Recording {
+pub(super) struct Sampler {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<std::io::Result<Vec<Operation>>>,
 }
 
-impl Recording {
-    /// Stops, and returns the exchanges.
+impl Sampler {
+    /// Stops, and returns the round trips.
     ///
     /// # Errors
     /// When the connection broke meanwhile.

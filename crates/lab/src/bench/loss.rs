@@ -1,9 +1,8 @@
-//! `migd bench loss`: the goodput of one bulk stream over bad links, with the kernel's TCP (CUBIC) and with migd's.
+//! `migd bench loss`: the goodput of a bulk stream over lossy links, with kernel TCP (CUBIC) and with migd.
 //!
-//! The receiver is a kernel behind an emulated link. The sender is the same program, once as a plain process of a node,
-//! once as a job on that node. Streams of both run at the same time over the same link, in pairs that share nothing but
-//! its faults: without a bottleneck no stream takes room from another, so each is a bulk stream alone on the link, and
-//! other load on the machine affects both alike. On a link with a bottleneck they take turns.
+//! The receiver uses kernel TCP behind an emulated link. The sender is the same program, run both as a plain process
+//! and as a job on one node. Without a bottleneck, streams don't compete, so those of both stacks run concurrently and
+//! see the same background load. With a bottleneck they run in turn.
 
 use std::io::Write;
 use std::net::{IpAddr, SocketAddr};
@@ -16,9 +15,9 @@ use sys::netns::NetNamespace;
 
 use super::statistics::{Spread, rounded};
 use super::stream::{Bulk, Direction};
-use super::testbed::Killed;
+use super::testbed::KillOnDrop;
 use crate::demo::Interrupt;
-use crate::{BadLink, BothWays, Bursts, Faults, Lab, Rate, Spec, own_name, remove_abandoned};
+use crate::{Bursts, DuplexFaults, EmulatedLink, Faults, Lab, Rate, Spec, remove_abandoned, unique_name};
 
 const NAME: &str = "bench";
 const PORT: u16 = 5301;
@@ -27,28 +26,28 @@ const CLIENT: &str = "client1";
 /// Arguments of `migd bench loss`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Print JSON
+    /// Print as JSON
     #[arg(long)]
     json: bool,
-    /// How often each link is measured
+    /// Number of measurements per link
     #[arg(long, value_name = "N", default_value_t = 5)]
     rounds: u32,
-    /// How long each measurement takes, in milliseconds
+    /// Duration of each measurement in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 8000)]
     interval_ms: u64,
-    /// How long a stream runs before each measurement, so that slow start is over, in milliseconds
+    /// Warm-up before each measurement in milliseconds, to get past slow start
     #[arg(long, value_name = "MS", default_value_t = 2000)]
     warm_up_ms: u64,
-    /// Delay of the link in each direction, in milliseconds
+    /// One-way delay of the link in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 20)]
     delay_ms: u64,
-    /// Number of parallel streams of each stack, each alone on its link
+    /// Number of concurrent streams per stack, on links without a bottleneck
     #[arg(long, value_name = "N", default_value_t = 6)]
     pairs: usize,
-    /// Measure only links whose name contains this
+    /// Measure only links whose name contains this text
     #[arg(long, value_name = "TEXT")]
     link: Option<String>,
-    /// Seed of the links' random faults
+    /// Random seed for loss and reordering
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
 }
@@ -85,13 +84,13 @@ fn links(delay: Duration) -> Vec<Link> {
         link("no loss, 50 Mbit/s", Faults { rate: Some(rate), ..base }),
         link("loss 1%", Faults { loss: 0.01, ..base }),
         link("loss 3%", Faults { loss: 0.03, ..base }),
-        // A quarter of a percent of packets begins a run of four on average.
+        // 0.25% of the packets start a burst, which is four packets long on average.
         link("bursts 1%", Faults { bursts: Some(Bursts { begin: 0.0025, end: 0.25 }), ..base }),
         link("loss 1%, reordering 2%", Faults { loss: 0.01, reorder: 0.02, reorder_by: delay / 4, ..base }),
     ]
 }
 
-/// What `--json` prints.
+/// The output of `--json`.
 #[derive(Debug, Serialize)]
 struct Report {
     delay_ms: u64,
@@ -125,7 +124,7 @@ struct Goodput {
 }
 
 impl Goodput {
-    /// Needs at least one value.
+    /// Panics if `figures` is empty.
     fn of(figures: &[f64]) -> Goodput {
         // Counts are small enough to be exact.
         let mean = figures.iter().sum::<f64>() / figures.len() as f64;
@@ -137,7 +136,7 @@ pub(super) fn main(args: &Args) -> anyhow::Result<ExitCode> {
     anyhow::ensure!(args.rounds > 0 && args.pairs > 0, "at least one round and one pair are needed");
     let wanted = |link: &Link| args.link.as_deref().is_none_or(|text| link.name.contains(text));
     let links: Vec<Link> = links(Duration::from_millis(args.delay_ms)).into_iter().filter(wanted).collect();
-    anyhow::ensure!(!links.is_empty(), "no link is called like {:?}", args.link.as_deref().unwrap_or_default());
+    anyhow::ensure!(!links.is_empty(), "no link name contains {:?}", args.link.as_deref().unwrap_or_default());
     let interrupt = Interrupt::watch()?;
     remove_abandoned(NAME);
     let bench = Bench::new(args, interrupt)?;
@@ -166,9 +165,9 @@ pub(super) fn main(args: &Args) -> anyhow::Result<ExitCode> {
 /// The lab, with both senders running.
 struct Bench<'a> {
     args: &'a Args,
-    // Dropped in this order: no stream outlives its sender, and no device the lab.
-    _kernel_peer: Killed,
-    link: BadLink,
+    // Fields are dropped in this order, so the lab goes last.
+    _kernel_peer: KillOnDrop,
+    link: EmulatedLink,
     client: NetNamespace,
     senders: [SocketAddr; 2],
     _lab: Lab,
@@ -177,8 +176,8 @@ struct Bench<'a> {
 
 impl<'a> Bench<'a> {
     fn new(args: &'a Args, interrupt: Interrupt) -> anyhow::Result<Bench<'a>> {
-        let lab = Lab::up(&Spec { nodes: 1, ..Spec::new(own_name(NAME))? })?;
-        let link = lab.degrade(CLIENT, BothWays::default(), args.seed)?;
+        let lab = Lab::up(&Spec { nodes: 1, ..Spec::new(unique_name(NAME))? })?;
+        let link = lab.degrade(CLIENT, DuplexFaults::default(), args.seed)?;
         let node = lab.layout().member("A").context("the lab has no node A")?.address;
         let program = std::env::current_exe()?;
         let port = PORT.to_string();
@@ -186,8 +185,8 @@ impl<'a> Bench<'a> {
         let arguments = ["bench", "peer", "--port", &port, "--congestion", "cubic"];
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null());
         let namespace = lab.namespace("A")?;
-        namespace.run(forget_paths).context("can't set up the kernel's TCP")?;
-        let peer = Killed(namespace.run(|| command.spawn())?);
+        namespace.run(disable_metrics_cache).context("can't set up the kernel's TCP")?;
+        let peer = KillOnDrop(namespace.run(|| command.spawn())?);
         let program = program.display().to_string();
         let job = lab.run("A", "peer", &[&[program.as_str()], arguments.as_slice()].concat())?;
         let senders = [IpAddr::V4(node), IpAddr::V4(job.address)].map(|address| SocketAddr::new(address, PORT));
@@ -196,7 +195,7 @@ impl<'a> Bench<'a> {
 
     /// Measures the kernel's streams and migd's.
     fn round(&self, link: &Link, round: u32) -> anyhow::Result<[Vec<f64>; 2]> {
-        self.link.set(BothWays::alike(link.faults));
+        self.link.set(DuplexFaults::symmetric(link.faults));
         if link.has_bottleneck() {
             // The two stacks alternate in going first.
             let first = (round % 2) as usize;
@@ -232,8 +231,8 @@ impl<'a> Bench<'a> {
     }
 }
 
-/// Keeps new connections from using what the kernel learned from earlier ones.
-fn forget_paths() -> std::io::Result<()> {
+/// Disables the kernel's TCP metrics cache, so that connections don't influence later ones.
+fn disable_metrics_cache() -> std::io::Result<()> {
     std::fs::write("/proc/sys/net/ipv4/tcp_no_metrics_save", "1")
 }
 
@@ -252,7 +251,7 @@ impl Report {
 
     fn print(&self) {
         let mut out = std::io::stdout().lock();
-        // A reader that has closed the output is no error.
+        // Ignore write errors, such as a closed pipe.
         let _ = writeln!(
             out,
             "\n{:<26} {:<8} {:>8} {:>8} {:>8} {:>8}  Mbit/s",
@@ -273,7 +272,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_links_of_the_bar_are_there() {
+    fn links_include_one_and_three_percent_loss() {
         let links = links(Duration::from_millis(20));
         for loss in [0.01, 0.03] {
             let plain = Faults { delay: Duration::from_millis(20), loss, ..Faults::default() };

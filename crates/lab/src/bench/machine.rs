@@ -6,21 +6,21 @@ use std::process::{Command, Stdio};
 
 use serde::{Deserialize, Serialize};
 
-use super::testbed::Site;
+use super::testbed::Testbed;
 
 /// A machine and the versions of what ran on it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Machine {
-    /// Name of the processor.
+    /// CPU model.
     pub(super) cpu: String,
-    /// Processors.
+    /// Number of CPUs.
     pub(super) cpus: usize,
     pub(super) memory_mb: u64,
-    /// Release of the kernel.
+    /// Kernel release.
     pub(super) kernel: String,
-    /// The kernel's congestion control for its own TCP.
+    /// The kernel's default congestion control algorithm.
     pub(super) congestion_control: String,
-    /// Version of each program taking part.
+    /// Version of each program involved.
     pub(super) versions: BTreeMap<String, String>,
     /// Date of the measurement, UTC.
     pub(super) date: String,
@@ -28,18 +28,18 @@ pub(super) struct Machine {
 
 impl Machine {
     /// Describes this machine.
-    pub(super) fn look(site: &Site) -> Machine {
+    pub(super) fn detect(testbed: &Testbed) -> Machine {
         let mut versions = BTreeMap::new();
         let mut add = |name: &str, version: Option<String>| {
             versions.insert(name.to_owned(), version.unwrap_or_else(|| "?".to_owned()));
         };
         add("migd", Some(env!("CARGO_PKG_VERSION").to_owned()));
         add("smoltcp", Some("0.14".to_owned()));
-        add("redis-server", said(&["redis-server", "--version"], "v="));
-        add("redis-benchmark", said(&["redis-benchmark", "--version"], "redis-benchmark "));
-        add("nginx", said(&["nginx", "-v"], "nginx/"));
-        add("wrk", said(&["wrk", "--version"], "wrk "));
-        if let Some(version) = site.criu_version() {
+        add("redis-server", word_after(&["redis-server", "--version"], "v="));
+        add("redis-benchmark", word_after(&["redis-benchmark", "--version"], "redis-benchmark "));
+        add("nginx", word_after(&["nginx", "-v"], "nginx/"));
+        add("wrk", word_after(&["wrk", "--version"], "wrk "));
+        if let Some(version) = testbed.criu_version() {
             add("criu", Some(version.to_owned()));
         }
         let congestion_control = fs::read_to_string("/proc/sys/net/ipv4/tcp_congestion_control").unwrap_or_default();
@@ -52,7 +52,7 @@ impl Machine {
             kernel: sys::process::kernel_release(),
             congestion_control: congestion_control.trim().to_owned(),
             versions,
-            date: said(&["date", "-u", "+at %Y-%m-%d.%H:%MZ"], "at ")
+            date: word_after(&["date", "-u", "+at %Y-%m-%d.%H:%MZ"], "at ")
                 .map_or_else(String::new, |date| date.replace('.', " ")),
         }
     }
@@ -74,7 +74,7 @@ impl Machine {
 }
 
 /// The word after `mark` in the output of a command.
-fn said(command: &[&str], mark: &str) -> Option<String> {
+fn word_after(command: &[&str], mark: &str) -> Option<String> {
     let output = Command::new(command[0]).args(&command[1..]).stdin(Stdio::null()).output().ok()?;
     let text = [output.stdout, output.stderr].concat();
     let text = String::from_utf8_lossy(&text);
@@ -82,7 +82,7 @@ fn said(command: &[&str], mark: &str) -> Option<String> {
     Some(rest.split_ascii_whitespace().next()?.to_owned())
 }
 
-/// What stands after the colon in the first line that begins with `key`.
+/// The value after the colon in the first line that starts with `key`.
 fn value_of(path: &str, key: &str) -> Option<String> {
     let text = fs::read_to_string(path).ok()?;
     let line = text.lines().find(|line| line.starts_with(key))?;

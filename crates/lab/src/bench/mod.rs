@@ -1,5 +1,12 @@
-//! Benchmarks. Each makes a lab of its own, measures all that it compares in the same run, in turn within each round,
-//! so that other load on the machine affects all alike, and takes the lab down.
+//! `migd bench`. Each benchmark creates a temporary lab and alternates between the compared stacks within each round,
+//! so that background load affects all of them alike.
+//!
+//! | modules | purpose |
+//! | --- | --- |
+//! | `compare`, `downtime`, `flood`, `loss`, `results`, `rr`, `throughput`, `timeline` | one subcommand each |
+//! | `testbed`, `stack`, `programs`, `resident`, `criu` | the lab and the servers in it |
+//! | `latency`, `stream`, `tools`, `cpu`, `pauses`, `machine` | clients and measurement |
+//! | `statistics`, `output`, `report`, `chart` | results |
 
 mod chart;
 mod compare;
@@ -39,63 +46,62 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum BenchCommand {
-    /// Bulk streams in each direction: kernel TCP, migd, migd after a move of the running streams, smoltcp's TCP over TUN
+    /// Measure bulk throughput of kernel TCP, smoltcp, and migd before and after a migration
     Throughput {
-        /// Print JSON
+        /// Print as JSON
         #[arg(long)]
         json: bool,
-        /// How often each combination is measured
+        /// Number of measurements per combination
         #[arg(long, value_name = "N", default_value_t = 5)]
         rounds: u32,
-        /// Numbers of parallel streams, measured one after the other
+        /// Numbers of parallel streams to measure
         #[arg(long, value_name = "N,N", value_delimiter = ',', default_values_t = [1, 8], value_parser = clap::value_parser!(u32).range(1..=16))]
         streams: Vec<u32>,
-        /// How long each measurement takes, in milliseconds
+        /// Duration of each measurement in milliseconds
         #[arg(long, value_name = "MS", default_value_t = 1000)]
         interval_ms: u64,
-        /// Measure also streams that pass between the nodes, because the job's sockets stayed at home: encrypted and in
-        /// clear
-        #[arg(long)]
-        with_plain: bool,
+        /// Also measure home-routed sockets, over encrypted and unencrypted links
+        #[arg(long, alias = "with-plain")]
+        with_unencrypted: bool,
     },
-    /// Request and response over one connection, redis-benchmark, and new connections: kernel TCP and migd
+    /// Measure round-trip latency, redis-benchmark and connection rate of kernel TCP and migd
     Rr {
-        /// Print JSON
+        /// Print as JSON
         #[arg(long)]
         json: bool,
-        /// How often each combination is measured
+        /// Number of measurements per combination
         #[arg(long, value_name = "N", default_value_t = 7)]
         rounds: u32,
-        /// How long requests and responses over one connection are measured each time, in milliseconds
+        /// Duration of each latency measurement in milliseconds
         #[arg(long, value_name = "MS", default_value_t = 1000)]
         interval_ms: u64,
     },
-    /// One bulk stream over links with loss and delay: the kernel's TCP and migd
+    /// Measure goodput of kernel TCP and migd over links with loss and delay
     Loss(loss::Args),
-    /// Running transfers and new connections during floods of forged segments: the kernel's TCP and migd
+    /// Measure throughput and new connections of kernel TCP and migd under floods of forged segments
     Flood(flood::Args),
-    /// All stacks compared: kernel TCP, a job before and after a move, home-routed, smoltcp, CRIU
+    /// Compare all stacks: kernel TCP, migd before and after a migration, home-routed sockets, smoltcp and CRIU
     Compare(compare::Args),
-    /// How long a client waits during a move, against memory, dirty rate and connections: migd and CRIU
+    /// Measure the client stall of migd and CRIU by memory size, dirty rate and number of connections
     Downtime(downtime::Args),
-    /// What clients see during a move: throughput in steps of 10 ms, and every request's latency
+    /// Record request latency and throughput over the course of a migration
     Timeline(timeline::Args),
-    /// Compare, downtime and timeline in one run, as a page with pictures
+    /// Run compare, downtime and timeline, and write a report with charts
     Results(results::Args),
-    /// The far end of a measured stream (started by the benchmarks)
+    /// Run the server for throughput and latency measurements (started by the benchmarks)
     #[command(hide = true)]
     Peer {
         /// Port to listen on
         #[arg(long)]
         port: u16,
-        /// Congestion control to use
+        /// Congestion control algorithm
         #[arg(long)]
         congestion: Option<String>,
     },
-    /// A server that keeps writing to a part of its memory (started by the benchmarks)
+    /// Run an echo server that keeps dirtying its memory (started by the benchmarks)
     #[command(hide = true)]
     Resident(resident::Args),
-    /// A server on smoltcp's own sockets over a TUN device (started by the benchmarks)
+    /// Run a server on smoltcp over a TUN device (started by the benchmarks)
     #[command(hide = true)]
     Smoltcp {
         /// The server's address
@@ -110,8 +116,8 @@ enum BenchCommand {
 /// Any failure, to be shown to the user.
 pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     match args.command {
-        BenchCommand::Throughput { json, rounds, streams, interval_ms, with_plain } => {
-            throughput::main(json, rounds, &streams, Duration::from_millis(interval_ms), with_plain)
+        BenchCommand::Throughput { json, rounds, streams, interval_ms, with_unencrypted } => {
+            throughput::main(json, rounds, &streams, Duration::from_millis(interval_ms), with_unencrypted)
         }
         BenchCommand::Rr { json, rounds, interval_ms } => rr::main(json, rounds, Duration::from_millis(interval_ms)),
         BenchCommand::Compare(args) => compare::main(&args),

@@ -1,4 +1,4 @@
-//! Where results go: a table, JSON or CSV on standard output, and a report with pictures in a directory.
+//! Prints results as a table, JSON or CSV, and optionally writes a report with charts.
 
 use std::path::PathBuf;
 
@@ -10,13 +10,13 @@ use super::report::{self, Section};
 /// How results are printed and saved.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(super) struct Output {
-    /// Print JSON
+    /// Print as JSON
     #[arg(long, conflicts_with = "csv")]
     json: bool,
-    /// Print comma-separated values
+    /// Print as CSV
     #[arg(long)]
     csv: bool,
-    /// Also write a report (report.html, and each chart as SVG and PNG) into this directory
+    /// Also write report.html and its charts (SVG and PNG) to this directory
     #[arg(long, value_name = "DIR")]
     report: Option<PathBuf>,
 }
@@ -27,18 +27,18 @@ pub(super) trait Results: Serialize {
     fn text(&self) -> String;
     /// Comma-separated values, with a header line.
     fn csv(&self) -> String;
-    /// The parts of a report.
+    /// The sections of a report.
     fn sections(&self) -> Vec<Section>;
     /// The machine on which the results were measured.
     fn machine(&self) -> &Machine;
 }
 
 impl Output {
-    /// Prints the results, and writes the report if there is to be one.
-    pub(super) fn give(&self, results: &impl Results) -> anyhow::Result<()> {
+    /// Prints the results, and writes the report if one was requested.
+    pub(super) fn emit(&self, results: &impl Results) -> anyhow::Result<()> {
         use std::io::Write;
         if let Some(directory) = &self.report {
-            report::write(directory, "migd: measured", &results.machine().line(), &results.sections())?;
+            report::write(directory, "migd benchmark results", &results.machine().line(), &results.sections())?;
             eprintln!("wrote {}", directory.join("report.html").display());
         }
         let text = if self.json {
@@ -48,13 +48,13 @@ impl Output {
         } else {
             results.text()
         };
-        // A reader that has closed the output is no error.
+        // Ignore write errors, such as a closed pipe.
         let _ = std::io::stdout().write_all(text.as_bytes());
         Ok(())
     }
 }
 
-/// Fields of a line; those with commas or quotation marks in them are quoted (RFC 4180).
+/// Formats a CSV line, quoting fields as in RFC 4180.
 pub(super) fn csv_line(fields: &[String]) -> String {
     let quoted = |field: &String| {
         if field.contains([',', '"', '\n']) { format!("\"{}\"", field.replace('"', "\"\"")) } else { field.clone() }

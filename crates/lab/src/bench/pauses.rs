@@ -1,8 +1,7 @@
-//! Detects pauses of the whole machine: what stops a virtual machine also stops the clients in it, and looks like a
-//! wait for the server.
+//! Detects pauses of the whole machine. When a hypervisor deschedules a virtual machine, clients in it see what looks
+//! like a server stall.
 //!
-//! A real-time thread on each processor notes when it ran late. When all of them were late at once, the machine was
-//! stopped.
+//! A real-time thread on each CPU records when it woke up late. If all were late at once, the machine was paused.
 
 use std::io;
 use std::ops::Range;
@@ -14,8 +13,8 @@ use std::time::{Duration, Instant};
 use sys::process::{MYSELF, SchedulingAttributes};
 
 /// How often each thread should run.
-const BEAT: Duration = Duration::from_millis(1);
-/// A thread that runs this much after its last turn is late.
+const TICK: Duration = Duration::from_millis(1);
+/// A thread is late if this much time passes between two wake-ups.
 const LATE: Duration = Duration::from_millis(3);
 /// The lowest real-time priority.
 const PRIORITY: u32 = 1;
@@ -29,19 +28,19 @@ pub(super) struct Watch {
 impl Watch {
     pub(super) fn start() -> io::Result<Watch> {
         let stop = Arc::new(AtomicBool::new(false));
-        let processors = sys::process::affinity(MYSELF)?;
-        let spawn = |processor: u32| {
+        let cpus = sys::process::affinity(MYSELF)?;
+        let spawn = |cpu: u32| {
             let stop = Arc::clone(&stop);
-            std::thread::spawn(move || late_on(processor, &stop))
+            std::thread::spawn(move || late_on(cpu, &stop))
         };
-        let threads = processors.into_iter().map(spawn).collect();
+        let threads = cpus.into_iter().map(spawn).collect();
         Ok(Watch { stop, threads })
     }
 
     /// Stops, and returns the pauses in order.
     ///
     /// # Errors
-    /// When a thread did not get its processor or its priority, without which nothing is known.
+    /// When a thread could not set its CPU affinity or real-time priority.
     pub(super) fn stop(mut self) -> io::Result<Vec<Range<Instant>>> {
         self.stop.store(true, Ordering::Relaxed);
         let late = std::mem::take(&mut self.threads).into_iter().map(|thread| match thread.join() {
@@ -49,7 +48,7 @@ impl Watch {
             Err(panic) => std::panic::resume_unwind(panic),
         });
         let late: Vec<Vec<_>> = late.collect::<io::Result<_>>()?;
-        Ok(late.into_iter().reduce(|one, other| common(&one, &other)).unwrap_or_default())
+        Ok(late.into_iter().reduce(|one, other| intersection(&one, &other)).unwrap_or_default())
     }
 }
 
@@ -59,19 +58,19 @@ impl Drop for Watch {
     }
 }
 
-/// The times at which the calling thread should have run on a processor and didn't.
-fn late_on(processor: u32, stop: &AtomicBool) -> io::Result<Vec<Range<Instant>>> {
-    sys::process::set_affinity(MYSELF, &[processor])?;
+/// Pins the calling thread to `cpu`, and returns the intervals in which it should have run but didn't.
+fn late_on(cpu: u32, stop: &AtomicBool) -> io::Result<Vec<Range<Instant>>> {
+    sys::process::set_affinity(MYSELF, &[cpu])?;
     let policy = u32::try_from(nix::libc::SCHED_FIFO).unwrap_or_default();
     let first = SchedulingAttributes { policy, priority: PRIORITY, ..SchedulingAttributes::default() };
     sys::process::set_scheduling(MYSELF, &first)?;
     let mut late = Vec::new();
     let mut last = Instant::now();
     while !stop.load(Ordering::Relaxed) {
-        std::thread::sleep(BEAT);
+        std::thread::sleep(TICK);
         let now = Instant::now();
         if now - last >= LATE {
-            late.push(last + BEAT..now);
+            late.push(last + TICK..now);
         }
         last = now;
     }
@@ -79,7 +78,7 @@ fn late_on(processor: u32, stop: &AtomicBool) -> io::Result<Vec<Range<Instant>>>
 }
 
 /// The intersection of two lists of ranges, each in order and without overlaps.
-fn common(one: &[Range<Instant>], other: &[Range<Instant>]) -> Vec<Range<Instant>> {
+fn intersection(one: &[Range<Instant>], other: &[Range<Instant>]) -> Vec<Range<Instant>> {
     let (mut one, mut other) = (one.iter().peekable(), other.iter().peekable());
     let mut both = Vec::new();
     while let (Some(a), Some(b)) = (one.peek(), other.peek()) {
@@ -93,9 +92,9 @@ fn common(one: &[Range<Instant>], other: &[Range<Instant>]) -> Vec<Range<Instant
     both
 }
 
-/// How long the machine was stopped within `span`.
+/// The total duration of the pauses within `span`.
 pub(super) fn within(pauses: &[Range<Instant>], span: Range<Instant>) -> Duration {
-    common(pauses, &[span]).iter().map(|pause| pause.end - pause.start).sum()
+    intersection(pauses, &[span]).iter().map(|pause| pause.end - pause.start).sum()
 }
 
 #[cfg(test)]
@@ -103,15 +102,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pause_is_where_all_were_late() {
+    fn pauses_are_the_intersection_of_late_intervals() {
         let zero = Instant::now();
         let at = |ms| zero + Duration::from_millis(ms);
         let range = |(from, to)| at(from)..at(to);
         let one = [(0, 5), (10, 20), (30, 40)].map(range);
         let other = [(4, 12), (15, 32), (50, 60)].map(range);
-        let both = common(&one, &other);
+        let both = intersection(&one, &other);
         assert_eq!(both, [(4, 5), (10, 12), (15, 20), (30, 32)].map(range));
-        assert_eq!(common(&other, &one), both);
+        assert_eq!(intersection(&other, &one), both);
         assert_eq!(within(&both, range((11, 31))), Duration::from_millis(1 + 5 + 1));
         assert_eq!(within(&both, range((5, 10))), Duration::ZERO);
     }

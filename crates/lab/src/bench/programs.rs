@@ -12,11 +12,11 @@ use crate::require;
 pub(super) enum Program {
     /// `migd bench peer`: streams and echoes.
     Peer,
-    /// `migd bench resident`: memory, of which some is written each second, and an echo.
+    /// `migd bench resident`: an echo server with a given memory size and dirty rate.
     Resident(Size),
     /// The distribution's redis-server, nearly empty, without persistence.
     Redis,
-    /// The distribution's nginx, one process, a fixed answer of some bytes.
+    /// The distribution's nginx, as a single process with a short fixed response.
     Nginx,
 }
 
@@ -39,11 +39,11 @@ impl Program {
         let words = |words: &[&str]| words.iter().map(|&word| word.to_owned()).collect();
         Ok(match self {
             Program::Peer => {
-                let own = std::env::current_exe().context("the path of this program")?.display().to_string();
+                let own = std::env::current_exe().context("can't find the current executable")?.display().to_string();
                 words(&[&own, "bench", "peer", "--port", &port])
             }
             Program::Resident(size) => {
-                let own = std::env::current_exe().context("the path of this program")?.display().to_string();
+                let own = std::env::current_exe().context("can't find the current executable")?.display().to_string();
                 [words(&[&own, "bench", "resident", "--port", &port]), size.arguments()].concat()
             }
             Program::Redis => {
@@ -59,7 +59,8 @@ impl Program {
     }
 }
 
-/// An nginx that keeps its files in `files` and answers every request with three bytes; returns the file's path.
+/// Writes an nginx configuration that keeps all files in `files` and returns three bytes for every request. Returns its
+/// path.
 fn nginx_configuration(files: &Path, port: u16) -> anyhow::Result<String> {
     let root = files.display().to_string();
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]

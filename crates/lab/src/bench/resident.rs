@@ -1,4 +1,4 @@
-//! The server whose move is timed: it has a given amount of memory, writes a given part of it each second, and echoes
+//! The server for downtime measurements: it allocates a given amount of memory, dirties it at a given rate, and echoes
 //! on any number of connections. Nothing in it is specific to migd.
 
 use std::io;
@@ -12,9 +12,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 const PAGE: usize = 4096;
-/// Time between two portions of writing.
+/// Interval between two batches of writes.
 const STEP: Duration = Duration::from_millis(5);
-/// Of each further thread, in bytes.
+/// Stack size of each additional thread, in bytes.
 const STACK: usize = 64 << 10;
 /// Connections that may wait to be accepted.
 const BACKLOG: u32 = 4096;
@@ -29,28 +29,28 @@ pub(super) struct Args {
     size: Size,
 }
 
-/// What makes a server slow to move, besides its connections.
+/// The properties of the server, other than connections, that affect its downtime.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, clap::Args)]
 pub(super) struct Size {
-    /// Memory beside the program's own, in MB
+    /// Memory to allocate, in MB
     #[arg(long)]
     pub resident_mb: u32,
-    /// How much of that memory is written each second, in MB
+    /// Dirty rate in MB/s
     #[arg(long)]
     pub dirty_mb_s: u32,
-    /// Further threads, which wait
+    /// Number of additional idle threads
     #[arg(long, default_value_t = 0)]
     pub threads: u32,
-    /// Further mappings, of a page each
+    /// Number of additional one-page mappings
     #[arg(long, default_value_t = 0)]
     pub mappings: u32,
-    /// Further processes of the same program, each on a port of its own
+    /// Number of additional server processes, each on its own port
     #[arg(long, default_value_t = 0)]
     pub processes: u32,
 }
 
 impl Size {
-    /// The arguments that say so.
+    /// The corresponding command-line arguments.
     pub fn arguments(self) -> Vec<String> {
         let Size { resident_mb, dirty_mb_s, threads, mappings, processes } = self;
         let all = [
@@ -72,21 +72,21 @@ pub(super) fn main(args: &Args) -> anyhow::Result<ExitCode> {
     if size.dirty_mb_s > 0 && !memory.is_empty() {
         std::thread::spawn(move || dirty(memory, size.dirty_mb_s as usize));
     } else {
-        // The memory stays until the process ends.
+        // Keep the memory until the process exits.
         std::mem::forget(memory);
     }
-    std::mem::forget(mapped(size.mappings as usize).context("can't make the mappings")?);
+    std::mem::forget(mapped(size.mappings as usize).context("can't create the mappings")?);
     for _ in 0..size.threads {
         let waits = || loop {
             std::thread::park();
         };
-        std::thread::Builder::new().stack_size(STACK).spawn(waits).context("can't make the threads")?;
+        std::thread::Builder::new().stack_size(STACK).spawn(waits).context("can't create the threads")?;
     }
     for _ in 0..size.processes {
-        let own = std::env::current_exe().context("the path of this program")?;
+        let own = std::env::current_exe().context("can't find the current executable")?;
         let mut command = std::process::Command::new(own);
         command.args(["bench", "resident", "--port", "0"]).args(Size { resident_mb: 1, ..Size::default() }.arguments());
-        // They end with the job.
+        // They are killed with the job.
         drop(command.spawn().context("can't start the processes")?);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -94,7 +94,7 @@ pub(super) fn main(args: &Args) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// So many mappings: pages side by side, of which every other has another property.
+/// Creates `count` adjacent one-page mappings. Their flags alternate, so that the kernel can't merge them.
 fn mapped(count: usize) -> io::Result<Option<Pages>> {
     if count == 0 {
         return Ok(None);
@@ -107,7 +107,7 @@ fn mapped(count: usize) -> io::Result<Option<Pages>> {
     Ok(Some(pages))
 }
 
-/// Gives every page a content of its own, so that no page equals another or a page of zeros.
+/// Fills memory with pseudorandom data, so that no page is zero or equal to another.
 fn filled(mut memory: Vec<u8>) -> Vec<u8> {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     for word in memory.chunks_exact_mut(8) {
@@ -119,8 +119,7 @@ fn filled(mut memory: Vec<u8>) -> Vec<u8> {
     memory
 }
 
-/// Writes a word into page after page, round and round. Each step writes its portion of a second's share, by the clock,
-/// so that a pause is not made up for.
+/// Dirties the pages round-robin at `mb_s`. The size of a batch is capped, so time lost in a pause is not made up.
 fn dirty(mut memory: Vec<u8>, mb_s: usize) {
     let pages = memory.len() / PAGE;
     let pages_s = (mb_s << 20) / PAGE;
@@ -147,7 +146,7 @@ async fn serve(port: u16) -> io::Result<()> {
     let listener: TcpListener = socket.listen(BACKLOG)?;
     loop {
         let (stream, _) = listener.accept().await?;
-        // A client that hangs up is how every connection ends.
+        // Every connection ends when its client disconnects.
         tokio::spawn(async move { drop(echo(stream).await) });
     }
 }

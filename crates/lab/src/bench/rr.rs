@@ -1,4 +1,4 @@
-//! `migd bench rr`: request and response, many small requests, new connections; kernel TCP and migd in turn.
+//! `migd bench rr`: round-trip latency, request rate and connection rate of kernel TCP and migd.
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -11,7 +11,7 @@ use super::latency::{Exchange, Latency};
 use super::programs::Program;
 use super::stack::Stack;
 use super::statistics::Spread;
-use super::testbed::Site;
+use super::testbed::Testbed;
 use super::tools::{redis_benchmark, wrk_connects};
 
 /// Requests of each kind in a run of redis-benchmark.
@@ -19,7 +19,7 @@ const REQUESTS: u32 = 50_000;
 /// How long wrk runs.
 const CONNECT_SECONDS: u64 = 1;
 
-/// What is measured.
+/// A workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 enum Test {
@@ -28,14 +28,14 @@ enum Test {
     Connect,
 }
 
-/// What `--json` prints.
+/// The output of `--json`.
 #[derive(Debug, Serialize)]
 struct Report {
     runs: Vec<Run>,
 }
 
-/// The results of a test on a stack: `median_us` and `p99_us` of `rr`, `per_s` of the others, with the lowest and the
-/// highest of the rounds.
+/// The results of a test on a stack: `median_us` and `p99_us` for `rr`, `per_s` for the others, and the range over all
+/// rounds.
 #[derive(Debug, Serialize)]
 struct Run {
     stack: Stack,
@@ -54,7 +54,7 @@ struct Run {
     errors: u64,
 }
 
-#[allow(clippy::trivially_copy_pass_by_ref)] // serde wants it so
+#[allow(clippy::trivially_copy_pass_by_ref)] // serde passes a reference
 fn is_zero(count: &u64) -> bool {
     *count == 0
 }
@@ -71,12 +71,12 @@ struct Series {
 
 pub(super) fn main(json: bool, rounds: u32, interval: Duration) -> anyhow::Result<ExitCode> {
     anyhow::ensure!(rounds > 0, "at least one round is needed");
-    let site = Site::make()?;
+    let testbed = Testbed::create()?;
     let mut kernel = Series::default();
     let mut migd = Series::default();
     for round in 1..=rounds {
         for (stack, series) in [(Stack::Kernel, &mut kernel), (Stack::Migd, &mut migd)] {
-            series.add(&site, stack, round, interval).with_context(|| format!("{}, round {round}", stack.name()))?;
+            series.add(&testbed, stack, round, interval).with_context(|| format!("{}, round {round}", stack.name()))?;
             if !json {
                 eprintln!("round {round}, {}: {}", stack.name(), series.latest());
             }
@@ -92,29 +92,29 @@ pub(super) fn main(json: bool, rounds: u32, interval: Duration) -> anyhow::Resul
 }
 
 impl Series {
-    /// One round: each test with a server started for it.
-    fn add(&mut self, site: &Site, stack: Stack, round: u32, interval: Duration) -> anyhow::Result<()> {
-        let client = site.client()?;
-        let server = site.start(stack, &format!("rr-{round}"), Program::Peer)?;
+    /// Runs one round, with a new server for each test.
+    fn add(&mut self, testbed: &Testbed, stack: Stack, round: u32, interval: Duration) -> anyhow::Result<()> {
+        let client = testbed.client()?;
+        let server = testbed.start(stack, &format!("rr-{round}"), Program::Peer)?;
         let Latency { median_us, p99_us } = Exchange::open(&client, server.address())?.measure(interval)?;
         self.median_us.push(median_us);
         self.p99_us.push(p99_us);
         drop(server);
-        site.check()?;
+        testbed.check()?;
 
-        let server = site.start(stack, &format!("redis-{round}"), Program::Redis)?;
-        site.wait_until_it_serves(server.address())?;
+        let server = testbed.start(stack, &format!("redis-{round}"), Program::Redis)?;
+        testbed.wait_until_listening(server.address())?;
         self.redis_per_s.push(redis_benchmark(&client, server.address(), REQUESTS)?);
         drop(server);
-        site.check()?;
+        testbed.check()?;
 
-        let server = site.start(stack, &format!("nginx-{round}"), Program::Nginx)?;
-        site.wait_until_it_serves(server.address())?;
+        let server = testbed.start(stack, &format!("nginx-{round}"), Program::Nginx)?;
+        testbed.wait_until_listening(server.address())?;
         let connects = wrk_connects(&client, server.address(), CONNECT_SECONDS)?;
         self.connects_per_s.push(connects.per_s);
         self.connect_errors += connects.errors;
         drop(server);
-        site.check()
+        testbed.check()
     }
 
     fn latest(&self) -> String {
@@ -146,7 +146,7 @@ impl Series {
 
 impl Report {
     fn print(&self) {
-        // A reader that has closed the output is no error.
+        // Ignore write errors, such as a closed pipe.
         let _ = self.write(&mut std::io::stdout().lock());
     }
 
@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_data_form_is_the_promised_one() {
+    fn json_format_is_stable() {
         let series = Series {
             median_us: vec![20.0],
             p99_us: vec![30.0],

@@ -2,17 +2,17 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The TCP implementation that serves, and whether the server has moved.
+/// The server's TCP implementation, and whether the server has migrated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Stack {
     /// A plain process on the node: the kernel's TCP.
     Kernel,
-    /// A job that never moved.
+    /// A job before any migration.
     Migd,
-    /// A job after a move.
+    /// A job after a migration.
     MigdMoved,
-    /// A job after a move that left its sockets at home.
+    /// A job after a migration with `--sockets home`.
     HomeRouted,
     /// smoltcp's own TCP over a TUN device.
     Smoltcp,
@@ -21,7 +21,7 @@ pub(super) enum Stack {
 }
 
 impl Stack {
-    /// Whether a move defines the stack.
+    /// Whether the server is migrated before it is measured.
     pub(super) fn is_moved(self) -> bool {
         matches!(self, Stack::MigdMoved | Stack::HomeRouted | Stack::Criu)
     }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The statistics of a value over the rounds, in the unit of the measurement.
+/// The median and range of a value over all rounds.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(super) struct Spread {
     pub(super) median: f64,
@@ -11,7 +11,7 @@ pub(super) struct Spread {
 }
 
 impl Spread {
-    /// Needs at least one value.
+    /// Panics if `figures` is empty.
     pub(super) fn of(mut figures: Vec<f64>) -> Spread {
         figures.sort_by(f64::total_cmp);
         let middle = figures.len() / 2;
@@ -21,12 +21,12 @@ impl Spread {
     }
 }
 
-/// Rounds to three digits after the point: more would be noise.
+/// Rounds to three decimals.
 pub(super) fn rounded(figure: f64) -> f64 {
     (figure * 1000.0).round() / 1000.0
 }
 
-/// The value below which `share` (0 to 1) of the sorted values lie (nearest rank). Zero if there are none.
+/// The nearest-rank quantile `share` (0 to 1) of sorted values, or zero if there are none.
 pub(super) fn quantile(sorted: &[u32], share: f64) -> u32 {
     // Counts of samples are far below 2^52, and the rank is within the slice.
     #[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation, clippy::cast_sign_loss)]
@@ -39,14 +39,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spreads_are_of_the_sorted_figures() {
+    fn spread_has_median_min_and_max() {
         assert_eq!(Spread::of(vec![3.0, 1.0, 2.0]), Spread { median: 2.0, min: 1.0, max: 3.0 });
         assert_eq!(Spread::of(vec![4.0, 1.0, 2.0, 3.0]), Spread { median: 2.5, min: 1.0, max: 4.0 });
         assert_eq!(Spread::of(vec![1.23456]), Spread { median: 1.235, min: 1.235, max: 1.235 });
     }
 
     #[test]
-    fn quantiles_are_of_the_nearest_rank() {
+    fn quantiles_use_the_nearest_rank() {
         let sorted: Vec<u32> = (1..=100).collect();
         assert_eq!([0.0, 0.5, 0.99, 1.0].map(|share| quantile(&sorted, share)), [1, 50, 99, 100]);
         assert_eq!(quantile(&[7], 0.99), 7);

@@ -1,4 +1,4 @@
-//! The clients' ends of measured streams, in the client's namespace.
+//! The client side of bulk streams, which runs in the client's namespace.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use lab_servers::peer::{CHUNK, RECEIVE, RECEIVE_CLOSELY, SEND};
+use lab_servers::peer::{CHUNK, RECEIVE, RECEIVE_FINE_GRAINED, SEND};
 use sys::netns::NetNamespace;
 
 /// The direction of the bytes, as seen from the server.
@@ -42,16 +42,16 @@ impl Bulk {
         (0..streams).map(start).collect::<io::Result<_>>().map(Bulk)
     }
 
-    /// As [`Bulk::start`], with one stream whose rate can be measured in steps of a few milliseconds.
-    pub(super) fn start_closely(
+    /// As [`Bulk::start`], with one stream whose throughput can be sampled every few milliseconds.
+    pub(super) fn start_fine_grained(
         namespace: &NetNamespace,
         server: SocketAddr,
         direction: Direction,
     ) -> io::Result<Bulk> {
-        Stream::start(namespace, server, direction, RECEIVE_CLOSELY).map(|stream| Bulk(vec![stream]))
+        Stream::start(namespace, server, direction, RECEIVE_FINE_GRAINED).map(|stream| Bulk(vec![stream]))
     }
 
-    /// The total rate over the coming `interval`, in Gbit/s, by the timestamps of the samples.
+    /// Measures the total throughput over the next `interval`, in Gbit/s, using the timestamps of the samples.
     ///
     /// # Errors
     /// When a stream broke or no byte arrived.
@@ -69,19 +69,19 @@ impl Bulk {
             if seconds > 0.0 { bits / seconds / 1e9 } else { 0.0 }
         };
         let total = before.iter().zip(&after).map(rate).sum();
-        anyhow::ensure!(total > 0.0, "nothing came in {interval:?}");
+        anyhow::ensure!(total > 0.0, "no data arrived in {interval:?}");
         Ok(total)
     }
 
-    /// Waits until bytes arrive, which may take some time after a move.
+    /// Waits until data arrives, which may take a while after a migration.
     ///
     /// # Errors
     /// When no byte arrives for a long time.
-    pub(super) fn wait_until_it_flows(&self) -> anyhow::Result<()> {
+    pub(super) fn wait_for_data(&self) -> anyhow::Result<()> {
         let before = self.bytes();
         let deadline = Instant::now() + Duration::from_secs(20);
         while self.bytes() == before {
-            anyhow::ensure!(Instant::now() < deadline, "nothing came for 20 s");
+            anyhow::ensure!(Instant::now() < deadline, "no data arrived for 20 s");
             std::thread::sleep(Duration::from_millis(1));
         }
         Ok(())
@@ -111,7 +111,7 @@ struct Stream {
 }
 
 impl Stream {
-    /// Connects and starts the stream; `receive` is the byte that asks the peer to receive.
+    /// Connects and starts the stream. `receive` is the peer's mode byte for [`Direction::Receive`].
     fn start(namespace: &NetNamespace, server: SocketAddr, direction: Direction, receive: u8) -> io::Result<Stream> {
         let mut socket = namespace.run(|| connect(server))?;
         let latest = Arc::new(Mutex::new(Sample { time: Instant::now(), bytes: 0 }));
@@ -130,7 +130,7 @@ impl Stream {
                             return Err(io::ErrorKind::UnexpectedEof.into());
                         }
                         bytes += count as u64;
-                        note(&seen, bytes);
+                        update(&seen, bytes);
                     }
                 }));
             }
@@ -145,9 +145,9 @@ impl Stream {
                 }));
                 threads.push(std::thread::spawn(move || {
                     loop {
-                        let mut told = [0; 8];
-                        reader.read_exact(&mut told)?;
-                        note(&seen, u64::from_be_bytes(told));
+                        let mut report = [0; 8];
+                        reader.read_exact(&mut report)?;
+                        update(&seen, u64::from_be_bytes(report));
                     }
                 }));
             }
@@ -174,18 +174,18 @@ impl Drop for Stream {
     }
 }
 
-fn note(latest: &Mutex<Sample>, bytes: u64) {
+fn update(latest: &Mutex<Sample>, bytes: u64) {
     *latest.lock().unwrap_or_else(PoisonError::into_inner) = Sample { time: Instant::now(), bytes };
 }
 
-/// Connects; tries again while the server does not listen yet.
+/// Connects, retrying until the server listens.
 pub(super) fn connect(server: SocketAddr) -> io::Result<TcpStream> {
     connect_within(server, Duration::from_secs(10))
 }
 
-/// Connects; tries again, for at most `patience`, while the server does not listen yet.
-pub(super) fn connect_within(server: SocketAddr, patience: Duration) -> io::Result<TcpStream> {
-    let deadline = Instant::now() + patience;
+/// Connects, retrying for at most `timeout` until the server listens.
+pub(super) fn connect_within(server: SocketAddr, timeout: Duration) -> io::Result<TcpStream> {
+    let deadline = Instant::now() + timeout;
     loop {
         match TcpStream::connect_timeout(&server, Duration::from_secs(3)) {
             Err(_) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(10)),

@@ -11,13 +11,13 @@ use super::programs::Program;
 use super::stack::Stack;
 use super::statistics::Spread;
 use super::stream::{Bulk, Direction};
-use super::testbed::Site;
+use super::testbed::Testbed;
 
 /// How long streams run before each measurement, so that windows and buffers have grown.
 const WARM_UP: Duration = Duration::from_millis(300);
 const STACKS: [Stack; 4] = [Stack::Kernel, Stack::Migd, Stack::MigdMoved, Stack::Smoltcp];
 
-/// What `--json` prints.
+/// The output of `--json`.
 #[derive(Debug, Serialize)]
 struct Report {
     runs: Vec<Run>,
@@ -26,7 +26,7 @@ struct Report {
 #[derive(Debug, Serialize)]
 struct Run {
     stack: Stack,
-    /// Whether the nodes speak in clear.
+    /// Whether the links between nodes are unencrypted.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     plain: bool,
     direction: Direction,
@@ -48,17 +48,18 @@ pub(super) fn main(
     rounds: u32,
     streams: &[u32],
     interval: Duration,
-    with_plain: bool,
+    with_unencrypted: bool,
 ) -> anyhow::Result<ExitCode> {
     anyhow::ensure!(rounds > 0 && !streams.is_empty(), "at least one round of one stream is needed");
-    let bench = Bench { site: Site::make()?, interval };
-    let plain =
-        with_plain.then(|| Ok::<_, anyhow::Error>(Bench { site: Site::make_plain()?, interval })).transpose()?;
+    let bench = Bench { testbed: Testbed::create()?, interval };
+    let plain = with_unencrypted
+        .then(|| Ok::<_, anyhow::Error>(Bench { testbed: Testbed::create_unencrypted()?, interval }))
+        .transpose()?;
     let combinations: Vec<_> = streams.iter().flat_map(|&n| [(n, Direction::Send), (n, Direction::Receive)]).collect();
     let mut all: Vec<Series> = Vec::new();
     for &(streams, direction) in &combinations {
         all.extend(STACKS.map(|stack| Series { stack, plain: false, direction, streams, gbit_s: Vec::new() }));
-        if with_plain {
+        if with_unencrypted {
             let routed = |plain| Series { stack: Stack::HomeRouted, plain, direction, streams, gbit_s: Vec::new() };
             all.extend([false, true].map(routed));
         }
@@ -70,17 +71,17 @@ pub(super) fn main(
                 Some(plain) => vec![bench.routed(direction, streams, round)?, plain.routed(direction, streams, round)?],
                 None => Vec::new(),
             };
-            let of_these = all.iter_mut().filter(|series| (series.streams, series.direction) == (streams, direction));
-            for (series, figure) in of_these.zip([kernel, before, after, smoltcp].into_iter().chain(routed.clone())) {
+            let matching = all.iter_mut().filter(|series| (series.streams, series.direction) == (streams, direction));
+            for (series, figure) in matching.zip([kernel, before, after, smoltcp].into_iter().chain(routed.clone())) {
                 series.gbit_s.push(figure);
             }
             if !json {
                 eprintln!(
-                    "round {round}, {direction:?}, {streams} at once: kernel {kernel:.2}, migd {before:.2}, \
-                     after the move {after:.2}, smoltcp {smoltcp:.2} Gbit/s",
+                    "round {round}, {direction:?}, {streams} streams: kernel {kernel:.2}, migd {before:.2}, \
+                     after the migration {after:.2}, smoltcp {smoltcp:.2} Gbit/s",
                 );
                 if let [encrypted, clear] = routed[..] {
-                    eprintln!("  through the job's home: encrypted {encrypted:.2}, in clear {clear:.2} Gbit/s");
+                    eprintln!("  home-routed: encrypted {encrypted:.2}, unencrypted {clear:.2} Gbit/s");
                 }
             }
         }
@@ -102,49 +103,49 @@ pub(super) fn main(
 }
 
 struct Bench {
-    site: Site,
+    testbed: Testbed,
     interval: Duration,
 }
 
 impl Bench {
     /// Measures each stack once, in the order of [`STACKS`].
     fn round(&self, direction: Direction, streams: u32, round: u32) -> anyhow::Result<[f64; 4]> {
-        let kernel = self.resting(Stack::Kernel, direction, streams).context("kernel TCP")?;
-        let (before, after) = self.moving(direction, streams, round).context("migd")?;
-        let smoltcp = self.resting(Stack::Smoltcp, direction, streams).context("smoltcp")?;
+        let kernel = self.stationary(Stack::Kernel, direction, streams).context("kernel TCP")?;
+        let (before, after) = self.migrating(direction, streams, round).context("migd")?;
+        let smoltcp = self.stationary(Stack::Smoltcp, direction, streams).context("smoltcp")?;
         Ok([kernel, before, after, smoltcp])
     }
 
-    /// Measures the peer on a stack that doesn't move.
-    fn resting(&self, stack: Stack, direction: Direction, streams: u32) -> anyhow::Result<f64> {
-        let server = self.site.start(stack, "", Program::Peer)?;
-        self.measure(&Bulk::start(&self.site.client()?, server.address(), direction, streams)?)
+    /// Measures the peer on a stack without migration.
+    fn stationary(&self, stack: Stack, direction: Direction, streams: u32) -> anyhow::Result<f64> {
+        let server = self.testbed.start(stack, "", Program::Peer)?;
+        self.measure(&Bulk::start(&self.testbed.client()?, server.address(), direction, streams)?)
     }
 
-    /// Measures the peer as a job, before and after a move that the streams survive.
-    fn moving(&self, direction: Direction, streams: u32, round: u32) -> anyhow::Result<(f64, f64)> {
+    /// Measures the peer as a job, with the same streams before and after a migration.
+    fn migrating(&self, direction: Direction, streams: u32, round: u32) -> anyhow::Result<(f64, f64)> {
         let name = format!("peer-{direction:?}-{streams}-{round}").to_lowercase();
-        let mut server = self.site.start(Stack::Migd, &name, Program::Peer)?;
-        let bulk = Bulk::start(&self.site.client()?, server.address(), direction, streams)?;
+        let mut server = self.testbed.start(Stack::Migd, &name, Program::Peer)?;
+        let bulk = Bulk::start(&self.testbed.client()?, server.address(), direction, streams)?;
         let before = self.measure(&bulk)?;
-        server.move_away()?;
+        server.migrate()?;
         let after = self.measure(&bulk)?;
         Ok((before, after))
     }
 
-    /// Measures the peer after a move that left its sockets at home, so that its streams pass between the nodes.
+    /// Measures the peer with home-routed sockets, whose data is relayed between the nodes.
     fn routed(&self, direction: Direction, streams: u32, round: u32) -> anyhow::Result<f64> {
         let name = format!("routed-{direction:?}-{streams}-{round}").to_lowercase();
-        let mut server = self.site.start(Stack::HomeRouted, &name, Program::Peer)?;
-        let bulk = Bulk::start(&self.site.client()?, server.address(), direction, streams)?;
-        server.move_away()?;
+        let mut server = self.testbed.start(Stack::HomeRouted, &name, Program::Peer)?;
+        let bulk = Bulk::start(&self.testbed.client()?, server.address(), direction, streams)?;
+        server.migrate()?;
         self.measure(&bulk)
     }
 
     fn measure(&self, bulk: &Bulk) -> anyhow::Result<f64> {
-        self.site.sleep(WARM_UP)?;
+        self.testbed.sleep(WARM_UP)?;
         let figure = bulk.measure(self.interval);
-        self.site.check()?;
+        self.testbed.check()?;
         figure
     }
 }
@@ -152,7 +153,7 @@ impl Bench {
 impl Report {
     fn print(&self) {
         let mut out = std::io::stdout().lock();
-        // A reader that has closed the output is no error.
+        // Ignore write errors, such as a closed pipe.
         let _ = writeln!(
             out,
             "\n{:<18} {:<9} {:>7} {:>8} {:>8} {:>8}  Gbit/s",
@@ -171,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_data_form_is_the_promised_one() {
+    fn json_format_is_stable() {
         let gbit_s = Spread { median: 1.0, min: 1.0, max: 1.0 };
         let run = Run { stack: Stack::MigdMoved, plain: false, direction: Direction::Receive, streams: 1, gbit_s };
         let text = serde_json::to_string(&Report { runs: vec![run] }).expect("plain data");

@@ -12,10 +12,10 @@ use crate::require;
 
 /// Connections of redis-benchmark (its own default).
 pub(super) const REDIS_CLIENTS: u32 = 50;
-/// Connections that wrk keeps opening at a time.
+/// Number of concurrent connections of wrk.
 pub(super) const WRK_CONNECTIONS: u32 = 16;
-/// How long a tool may take beyond its set duration: a tool that hangs must not hang the benchmark.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long a tool may run beyond its configured duration before it is killed.
+const TOOL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// `redis-benchmark` with 50 connections and no pipelining: SETs, then GETs, `requests` of each. Returns requests per
 /// second over both.
@@ -24,11 +24,11 @@ pub(super) fn redis_benchmark(client: &NetNamespace, server: SocketAddr, request
     let mut command = Command::new("redis-benchmark");
     command.args(["-h", &server.ip().to_string(), "-p", &server.port().to_string(), "-t", "set,get", "--csv"]);
     command.args(["-c", &REDIS_CLIENTS.to_string(), "-n", &requests.to_string()]);
-    let text = output(client, command, PATIENCE)?;
-    per_second(&text).with_context(|| format!("redis-benchmark said: {text}"))
+    let text = output(client, command, TOOL_TIMEOUT)?;
+    per_second(&text).with_context(|| format!("redis-benchmark printed: {text}"))
 }
 
-/// The rate over equally many of all commands: the harmonic mean of their rates.
+/// The combined rate of SET and GET, which have equal counts: the harmonic mean of their rates.
 fn per_second(csv: &str) -> anyhow::Result<f64> {
     let mut seconds = 0.0;
     let mut commands = 0_u32;
@@ -37,7 +37,7 @@ fn per_second(csv: &str) -> anyhow::Result<f64> {
         if !matches!(fields.next(), Some("SET" | "GET")) {
             continue;
         }
-        let rate: f64 = fields.next().context("a line without a rate")?.parse().context("a rate that is no number")?;
+        let rate: f64 = fields.next().context("a line without a rate")?.parse().context("the rate is not a number")?;
         anyhow::ensure!(rate > 0.0, "a rate of zero");
         seconds += 1.0 / rate;
         commands += 1;
@@ -49,7 +49,7 @@ fn per_second(csv: &str) -> anyhow::Result<f64> {
 /// The results of wrk.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Connects {
-    /// Connections per second, each with one request and its answer.
+    /// Connections per second, each with one request and response.
     pub(super) per_s: f64,
     /// Connections that failed.
     pub(super) errors: u64,
@@ -61,8 +61,8 @@ pub(super) fn wrk_connects(client: &NetNamespace, server: SocketAddr, seconds: u
     let mut command = Command::new("wrk");
     command.args(["-t", "1", "-c", &WRK_CONNECTIONS.to_string(), "-d", &format!("{seconds}s")]);
     command.args(["-H", "Connection: close", &format!("http://{server}/")]);
-    let text = output(client, command, PATIENCE + Duration::from_secs(seconds))?;
-    connects(&text).with_context(|| format!("wrk said: {text}"))
+    let text = output(client, command, TOOL_TIMEOUT + Duration::from_secs(seconds))?;
+    connects(&text).with_context(|| format!("wrk printed: {text}"))
 }
 
 fn connects(text: &str) -> anyhow::Result<Connects> {
@@ -70,7 +70,7 @@ fn connects(text: &str) -> anyhow::Result<Connects> {
     let mut errors = 0;
     for line in text.lines().map(str::trim) {
         if let Some(rate) = line.strip_prefix("Requests/sec:") {
-            per_s = Some(rate.trim().parse().context("a rate that is no number")?);
+            per_s = Some(rate.trim().parse().context("the rate is not a number")?);
         } else if line.starts_with("Socket errors:") || line.starts_with("Non-2xx") {
             let numbers = line.split(|letter: char| !letter.is_ascii_digit());
             // "Non-2xx or 3xx responses" has the numbers 2 and 3 in it, so only the last number is the count.
@@ -84,8 +84,8 @@ fn connects(text: &str) -> anyhow::Result<Connects> {
 /// Runs a command inside a namespace and returns what it printed.
 ///
 /// # Errors
-/// When it fails or takes longer than `patience`.
-pub(super) fn output(namespace: &NetNamespace, mut command: Command, patience: Duration) -> anyhow::Result<String> {
+/// When it fails or exceeds `timeout`.
+pub(super) fn output(namespace: &NetNamespace, mut command: Command, timeout: Duration) -> anyhow::Result<String> {
     let name = command.get_program().display().to_string();
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let child = namespace.run(|| command.spawn()).with_context(|| format!("can't start {name}"))?;
@@ -93,18 +93,18 @@ pub(super) fn output(namespace: &NetNamespace, mut command: Command, patience: D
     let (sender, ended) = std::sync::mpsc::channel();
     let waiting = std::thread::spawn(move || {
         let output = child.wait_with_output();
-        // The receiver is gone if the tool was given up.
+        // The receiver is gone after a timeout.
         let _ = sender.send(());
         output
     });
     let began = Instant::now();
-    let in_time = ended.recv_timeout(patience).is_ok();
+    let in_time = ended.recv_timeout(timeout).is_ok();
     if !in_time {
         kill(pid);
     }
     let output = waiting.join().map_err(|_| io::Error::other("the waiting thread panicked"))??;
     if !in_time {
-        bail!("{name} did not end within {:.0} s", began.elapsed().as_secs_f64());
+        bail!("{name} did not exit within {:.0} s", began.elapsed().as_secs_f64());
     }
     if !output.status.success() {
         bail!("{name} failed ({}): {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
@@ -112,10 +112,10 @@ pub(super) fn output(namespace: &NetNamespace, mut command: Command, patience: D
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Kills a child that is not reaped yet, so that the number is still its own.
+/// Kills a child that has not been reaped, so that its PID can't have been reused.
 fn kill(pid: u32) {
     if let Ok(pid) = i32::try_from(pid) {
-        // Fails only when the child just ended.
+        // Fails only if the child has just exited.
         let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL);
     }
 }
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_of_redis_benchmark_are_put_together_by_time() {
+    fn redis_benchmark_rates_are_combined_by_harmonic_mean() {
         let csv = "\"test\",\"rps\",\"avg_latency_ms\"\n\"SET\",\"50000.00\",\"0.5\"\n\"GET\",\"100000.00\",\"0.5\"\n";
         let rate = per_second(csv).expect("both are there");
         assert!((rate - 66_666.67).abs() < 0.1, "{rate}");

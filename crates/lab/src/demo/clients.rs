@@ -1,5 +1,5 @@
-//! The demonstration's clients: threads in the client's namespace with plain sockets of the kernel, which know nothing
-//! of migd. Each runs until it is stopped, and then returns what it saw.
+//! The demo's clients: threads in the client's namespace that use ordinary kernel sockets and know nothing of migd.
+//! Each runs until it is stopped, and then returns its observations.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,17 +13,17 @@ use sys::netns::NetNamespace;
 
 use super::redis::{Connection, Reply};
 
-/// Key that the counting client adds to.
+/// Key that the counting client increments.
 pub const COUNTER: &str = "demo:counter";
 /// Key of the value that is downloaded.
 pub const VALUE: &str = "demo:value";
 /// Channel that the idle subscriber listens on.
 pub const CHANNEL: &str = "demo:channel";
-/// Size of one request for a part of the value, in bytes. Redis copies a whole reply before it serves anybody else: a
-/// GET of 64 MB at once stalls every other client for some 45 ms without any move (measured, kernel TCP), which would
-/// hide the effect of the move. In parts of 1 MiB the same bytes flow at the full rate, and others wait 5 ms at most.
+/// Bytes of the value that one request fetches. Redis copies a whole reply before it serves another client, so a single
+/// 64 MB GET would stall the others for about 45 ms and hide the effect of the migration. With 1 MiB parts, throughput
+/// is the same and other clients stall for at most 5 ms.
 pub const PART: usize = 1 << 20;
-/// Requests for parts that are under way at a time, so that the connection never idles.
+/// Number of pipelined requests, so that the connection is never idle.
 const PARTS_AHEAD: usize = 2;
 
 /// One operation of the counting client.
@@ -42,40 +42,40 @@ impl Operation {
     }
 }
 
-/// What the counting client saw.
+/// The observations of the counting client.
 #[derive(Debug, Default)]
 pub struct Counted {
     /// Every acknowledged operation, in order.
     pub operations: Vec<Operation>,
     /// Replies that were not one more than the reply before.
     pub wrong_replies: u64,
-    /// What broke the connection, if anything did.
+    /// The error that broke the connection, if any.
     pub broken: Option<String>,
 }
 
-/// What the downloading client saw.
+/// The observations of the downloading client.
 #[derive(Debug, Default)]
 pub struct Downloaded {
     /// When each part had arrived, and its size.
     pub parts: Vec<(Instant, usize)>,
     /// Downloads of the whole value.
     pub downloads: u64,
-    /// Downloads whose hash was not the value's.
+    /// Downloads with a wrong hash.
     pub hash_mismatches: u64,
-    /// What broke the connection, if anything did.
+    /// The error that broke the connection, if any.
     pub broken: Option<String>,
 }
 
-/// What the subscriber saw.
+/// The observations of the subscriber.
 #[derive(Debug, Default)]
 pub struct Subscribed {
     /// The messages, in order.
     pub messages: Vec<Vec<u8>>,
-    /// What broke the connection, if anything did.
+    /// The error that broke the connection, if any.
     pub broken: Option<String>,
 }
 
-/// A client at work.
+/// A running client.
 #[derive(Debug)]
 pub struct Client<T> {
     stop: Arc<AtomicBool>,
@@ -97,7 +97,7 @@ impl<T: Default + Send + 'static> Client<T> {
         Client { stop, thread }
     }
 
-    /// Stops the client after its present operation, and returns what it saw.
+    /// Stops the client after its current operation, and returns its observations.
     ///
     /// # Panics
     /// When the client panicked.
@@ -106,7 +106,7 @@ impl<T: Default + Send + 'static> Client<T> {
         self.finish()
     }
 
-    /// Waits until the client ends by itself.
+    /// Waits until the client finishes.
     ///
     /// # Panics
     /// When the client panicked.
@@ -117,14 +117,14 @@ impl<T: Default + Send + 'static> Client<T> {
         }
     }
 
-    /// Whether the client ended by itself, for instance because its connection broke.
+    /// Whether the client has finished, for example because its connection broke.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         self.thread.is_finished()
     }
 }
 
-/// Starts the client that does INCR without pause over one connection.
+/// Starts a client that sends INCR back to back on one connection.
 #[must_use]
 pub fn count(namespace: NetNamespace, server: SocketAddr) -> Client<Counted> {
     let work = move |stop: &AtomicBool| {
@@ -146,7 +146,7 @@ pub fn count(namespace: NetNamespace, server: SocketAddr) -> Client<Counted> {
     Client::start(namespace, work, |error| Counted { broken: Some(error.to_string()), ..Counted::default() })
 }
 
-/// Starts the client that downloads the value again and again and checks its hash.
+/// Starts a client that repeatedly downloads the value and checks its hash.
 #[must_use]
 pub fn download(namespace: NetNamespace, server: SocketAddr, size: usize, hash: [u8; 32]) -> Client<Downloaded> {
     let work = move |stop: &AtomicBool| {
@@ -167,14 +167,14 @@ pub fn download(namespace: NetNamespace, server: SocketAddr, size: usize, hash: 
 
 fn download_once(connection: &mut Connection, size: usize, seen: &mut Downloaded) -> io::Result<[u8; 32]> {
     let mut hasher = digest::Context::new(&SHA256);
-    let mut asked = 0;
+    let mut requested = 0;
     let mut received = 0;
     while received < size {
-        while asked < size && asked < received + PARTS_AHEAD * PART {
-            let last = (asked + PART).min(size) - 1;
-            let (from, to) = (asked.to_string(), last.to_string());
+        while requested < size && requested < received + PARTS_AHEAD * PART {
+            let last = (requested + PART).min(size) - 1;
+            let (from, to) = (requested.to_string(), last.to_string());
             connection.send(&super::redis::encode(&[b"GETRANGE", VALUE.as_bytes(), from.as_bytes(), to.as_bytes()]))?;
-            asked = last + 1;
+            requested = last + 1;
         }
         let length = connection.bulk(|bytes| hasher.update(bytes))?;
         if length == 0 {
@@ -194,9 +194,9 @@ pub fn subscribe(namespace: NetNamespace, server: SocketAddr, messages: usize) -
     let mut connection = namespace.run(|| Connection::open(server))?;
     match connection.command(&[b"SUBSCRIBE", CHANNEL.as_bytes()])? {
         Reply::Array(_) => {}
-        other => return Err(io::Error::other(format!("SUBSCRIBE was answered by {other:?}"))),
+        other => return Err(io::Error::other(format!("unexpected reply to SUBSCRIBE: {other:?}"))),
     }
-    // The subscriber waits as long as the demonstration takes; only the flag below ends it.
+    // The short timeout only lets the loop check the stop flag.
     connection.socket().set_read_timeout(Some(std::time::Duration::from_millis(200)))?;
     let work = move |stop: &AtomicBool| {
         let mut seen = Subscribed::default();
@@ -207,7 +207,7 @@ pub fn subscribe(namespace: NetNamespace, server: SocketAddr, messages: usize) -
                     other => seen.broken = Some(format!("a message without content: {other:?}")),
                 },
                 Ok(other) => seen.broken = Some(format!("{other:?} instead of a message")),
-                // Nothing came yet. A message is a few bytes that arrive at once, so none is cut in two by this.
+                // A message is a few bytes in one segment, so a timeout never splits one.
                 Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
                     if stop.load(Ordering::Relaxed) {
                         break;

@@ -1,5 +1,5 @@
-//! The demonstration: the distribution's redis-server moves between two nodes of a lab while clients that know nothing
-//! of migd keep talking to it. At the end they report what they saw. Every figure is measured in that run.
+//! `migd demo`: migrates the distribution's redis-server between two lab nodes while ordinary clients keep using it,
+//! and reports what they observed.
 
 pub mod clients;
 pub mod redis;
@@ -12,35 +12,34 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::Context;
 
-pub(crate) use report::longest_operation;
 pub use report::{MoveReport, Report};
+pub(crate) use report::{format_bytes, longest_operation};
 
 /// Arguments of `migd demo`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Fill redis with this many megabytes before it moves
+    /// Fill Redis with this many megabytes before migrating it
     #[arg(long, value_name = "N", default_value_t = 0)]
     dataset_mb: usize,
-    /// The engine of the cluster's directory; with an etcd, one of its three members is killed and started again
-    /// meanwhile
-    #[arg(long, value_name = "ENGINE", default_value = "embedded")]
-    directory: crate::Engine,
-    /// Print the result as JSON, and nothing else
+    /// Backend of the cluster store; with etcd, one member is killed and restarted during the demo
+    #[arg(long, alias = "directory", value_name = "BACKEND", default_value = "embedded")]
+    store: crate::StoreBackend,
+    /// Print only the result, as JSON
     #[arg(long)]
     json: bool,
 }
 
-/// Runs `migd demo`: status 0 only when no connection broke, the counter is exact, all hashes match, the idle subscriber
-/// got its message, and no traffic crossed an old node.
+/// Runs `migd demo`. The exit status is 0 only if no connection broke, the counter is exact, all hashes match, the idle
+/// subscriber got its message, and no traffic passed through a former node.
 ///
 /// # Errors
-/// What kept the demonstration from running.
+/// When the demo could not run.
 pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     if args.dataset_mb > 0 {
         refuse_too_large(args.dataset_mb)?;
     }
     let interrupt = Interrupt::watch()?;
-    let settings = script::Settings { dataset_mb: args.dataset_mb, quiet: args.json, directory: args.directory };
+    let settings = script::Settings { dataset_mb: args.dataset_mb, quiet: args.json, store: args.store };
     let report = script::run(&settings, &interrupt)?;
     if args.json {
         api::stdout::print_json(&report)?;
@@ -50,7 +49,7 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     Ok(if report.ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Refuses a data set that the machine can't hold: while redis moves, its memory exists twice.
+/// Rejects a data set that doesn't fit in memory twice, as it must during a migration.
 fn refuse_too_large(dataset_mb: usize) -> anyhow::Result<()> {
     let text = std::fs::read_to_string("/proc/meminfo").context("can't read how much memory the machine has")?;
     let available =
@@ -58,15 +57,14 @@ fn refuse_too_large(dataset_mb: usize) -> anyhow::Result<()> {
     let available_mb = available.unwrap_or(0usize) >> 10;
     if dataset_mb.checked_mul(2).is_none_or(|twice| twice > available_mb) {
         anyhow::bail!(
-            "{dataset_mb} MB don't fit: while redis moves, its memory exists twice, and this machine has {available_mb} MB free; \
-             take less with --dataset-mb"
+            "{dataset_mb} MB is too large: a migration needs twice that, and this machine has {available_mb} MB \
+             available; use a smaller --dataset-mb"
         );
     }
     Ok(())
 }
 
-/// Turns Ctrl-C, SIGTERM and the closing of the terminal into a flag, so that the lab is taken down before the program
-/// ends.
+/// Turns SIGINT, SIGTERM, SIGHUP and SIGQUIT into a flag, so that the lab is removed before the program exits.
 pub(crate) struct Interrupt {
     flag: std::sync::Arc<AtomicBool>,
 }
@@ -98,7 +96,7 @@ impl Interrupt {
         Ok(Interrupt { flag })
     }
 
-    /// Fails once a signal came.
+    /// Fails if a signal has arrived.
     pub(crate) fn check(&self) -> anyhow::Result<()> {
         if self.flag.load(Ordering::Relaxed) {
             anyhow::bail!("interrupted");

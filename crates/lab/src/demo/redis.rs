@@ -1,14 +1,14 @@
-//! A redis client for the demonstration and the tests, with only what they need: blocking, one connection, RESP 2.
+//! A minimal blocking Redis client (RESP2) for the demo and the tests.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-/// How long a reply may take. No move comes near this; a connection that waits longer counts as broken.
-const REPLY: Duration = Duration::from_secs(30);
+/// Reply timeout, far above any downtime. A connection that exceeds it counts as broken.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Largest bulk string that a server may announce.
 const BULK_MAX: usize = 512 << 20;
-/// Most elements of an array that a server may announce.
+/// Largest array length that a server may announce.
 const ARRAY_MAX: usize = 1 << 20;
 
 /// A reply of the server.
@@ -40,8 +40,8 @@ impl Connection {
     pub fn open(server: SocketAddr) -> io::Result<Connection> {
         let stream = TcpStream::connect_timeout(&server, Duration::from_secs(3))?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(REPLY))?;
-        stream.set_write_timeout(Some(REPLY))?;
+        stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
+        stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
         Ok(Connection { stream: BufReader::with_capacity(256 << 10, stream) })
     }
 
@@ -71,7 +71,7 @@ impl Connection {
         }
     }
 
-    /// Sends bytes that were made with [`encode`]. The replies must be read later.
+    /// Sends commands encoded by [`encode`]. The caller must read the replies.
     ///
     /// # Errors
     /// As write(2).
@@ -88,7 +88,7 @@ impl Connection {
         Ok(match kind {
             b'+' => Reply::Simple(text),
             b'-' => Reply::Error(text),
-            b':' => Reply::Integer(text.parse().map_err(|_| nonsense("no number"))?),
+            b':' => Reply::Integer(text.parse().map_err(|_| protocol_error("an invalid integer"))?),
             b'$' if text == "-1" => Reply::Bulk(None),
             b'$' => {
                 let mut bytes = vec![0; length(&text, BULK_MAX)?];
@@ -101,18 +101,18 @@ impl Connection {
                 let count = length(&text, ARRAY_MAX)?;
                 Reply::Array((0..count).map(|_| self.reply()).collect::<io::Result<_>>()?)
             }
-            _ => return Err(nonsense("a reply of an unknown kind")),
+            _ => return Err(protocol_error("a reply of an unknown kind")),
         })
     }
 
     /// Reads a bulk string piece by piece, without keeping it; returns its length.
     ///
     /// # Errors
-    /// As [`Connection::reply`], and when the reply is no bulk string.
+    /// As [`Connection::reply`], and when the reply is not a bulk string.
     pub fn bulk(&mut self, mut each: impl FnMut(&[u8])) -> io::Result<usize> {
         let (kind, text) = self.line()?;
         if kind != b'$' {
-            return Err(nonsense(&format!("{}{text} instead of a string", char::from(kind))));
+            return Err(protocol_error(&format!("{}{text} instead of a string", char::from(kind))));
         }
         let total = length(&text, BULK_MAX)?;
         let mut left = total;
@@ -137,15 +137,15 @@ impl Connection {
         if line.is_empty() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let text = line.strip_suffix(b"\r\n").ok_or_else(|| nonsense("a line that does not end"))?;
-        let (&kind, rest) = text.split_first().ok_or_else(|| nonsense("an empty line"))?;
+        let text = line.strip_suffix(b"\r\n").ok_or_else(|| protocol_error("an unterminated line"))?;
+        let (&kind, rest) = text.split_first().ok_or_else(|| protocol_error("an empty line"))?;
         Ok((kind, String::from_utf8_lossy(rest).into_owned()))
     }
 
     fn end_of_line(&mut self) -> io::Result<()> {
         let mut end = [0; 2];
         self.stream.read_exact(&mut end)?;
-        if &end == b"\r\n" { Ok(()) } else { Err(nonsense("a string that does not end where it should")) }
+        if &end == b"\r\n" { Ok(()) } else { Err(protocol_error("an unterminated string")) }
     }
 }
 
@@ -162,15 +162,15 @@ pub fn encode(parts: &[&[u8]]) -> Vec<u8> {
 }
 
 fn length(text: &str, most: usize) -> io::Result<usize> {
-    text.parse().ok().filter(|&length| length <= most).ok_or_else(|| nonsense(&format!("a length of {text}")))
+    text.parse().ok().filter(|&length| length <= most).ok_or_else(|| protocol_error(&format!("a length of {text}")))
 }
 
-fn nonsense(what: &str) -> io::Error {
+fn protocol_error(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the server sent {what}"))
 }
 
 fn unexpected(reply: &Reply) -> io::Error {
-    nonsense(&format!("{reply:?}"))
+    protocol_error(&format!("{reply:?}"))
 }
 
 #[cfg(test)]
@@ -178,18 +178,18 @@ mod tests {
     use super::*;
     use std::net::TcpListener;
 
-    /// A connection to a server that says `words` and hangs up.
-    fn server_that_says(words: &'static [u8]) -> Connection {
+    /// Connects to a server that sends `bytes` and disconnects.
+    fn server_that_sends(bytes: &'static [u8]) -> Connection {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let server = listener.local_addr().expect("has an address");
-        std::thread::spawn(move || listener.accept().and_then(|(mut stream, _)| stream.write_all(words)));
+        std::thread::spawn(move || listener.accept().and_then(|(mut stream, _)| stream.write_all(bytes)));
         Connection::open(server).expect("connects")
     }
 
     #[test]
     fn every_kind_of_reply_is_read() {
         let mut connection =
-            server_that_says(b"+OK\r\n-ERR no\r\n:-7\r\n$3\r\na\r\n\r\n$-1\r\n*2\r\n:1\r\n$0\r\n\r\n$4\r\nabcd\r\n");
+            server_that_sends(b"+OK\r\n-ERR no\r\n:-7\r\n$3\r\na\r\n\r\n$-1\r\n*2\r\n:1\r\n$0\r\n\r\n$4\r\nabcd\r\n");
         let mut next = || connection.reply().expect("a reply");
         assert_eq!(next(), Reply::Simple("OK".into()));
         assert_eq!(next(), Reply::Error("ERR no".into()));
@@ -204,9 +204,9 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_an_error() {
-        for words in [&b"?\r\n"[..], b":x\r\n", b"$99999999999\r\n", b"$1\r\nabc", b"\r\n", b"+OK", b"*9999999\r\n"] {
-            assert!(server_that_says(words).reply().is_err(), "{words:?}");
+    fn malformed_replies_are_errors() {
+        for bytes in [&b"?\r\n"[..], b":x\r\n", b"$99999999999\r\n", b"$1\r\nabc", b"\r\n", b"+OK", b"*9999999\r\n"] {
+            assert!(server_that_sends(bytes).reply().is_err(), "{bytes:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The results of the demonstration, as data and as text.
+//! The results of the demo, as data and as text.
 
 use std::io::Write;
 use std::time::{Duration, Instant};
@@ -9,15 +9,15 @@ use super::clients::{Counted, Downloaded, Operation};
 use crate::Moved;
 use api::MovePhase;
 
-/// The time that one line of the timeline stands for.
+/// The interval covered by one line of the timeline.
 const SLOT: Duration = Duration::from_millis(250);
 /// Width of the bar that shows operations per second.
 const BAR: usize = 30;
 
-/// The result of a demonstration.
+/// The result of the demo.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Report {
-    /// The moves in order.
+    /// The migrations, in order.
     pub moves: Vec<MoveReport>,
     /// Client connections that broke.
     pub connections_broken: u64,
@@ -31,16 +31,15 @@ pub struct Report {
     pub hash_mismatches: u64,
     /// Whether the idle subscriber got the message published at the end.
     pub message_received: bool,
-    /// Bytes from or to the job's address on the links of nodes that the job had left, counted from 200 ms after each
-    /// move.
+    /// Bytes from or to the job's address on the links of its former nodes, counted from 200 ms after each migration.
     pub bytes_via_old_node: u64,
-    /// The longest operation while nothing moved, for comparison.
+    /// The longest operation outside any migration, for comparison.
     pub undisturbed_stall_ms: f64,
     /// Whether the demonstration succeeded.
     pub ok: bool,
 }
 
-/// One move.
+/// One migration.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct MoveReport {
     /// Source node.
@@ -49,26 +48,26 @@ pub struct MoveReport {
     pub to: String,
     /// From the last instruction on the source to the first on the target.
     pub downtime_ms: f64,
-    /// The longest operation of the client around the move.
+    /// The client's longest operation during the migration.
     pub client_stall_ms: f64,
-    /// From the request to the end of the move.
+    /// From the request to the end of the migration.
     pub total_ms: f64,
     /// Bytes sent while the job ran.
     pub precopy_bytes: u64,
-    /// Bytes sent while the job was frozen.
+    /// Bytes sent while the job was paused.
     pub freeze_bytes: u64,
-    /// Bytes through the old node from 200 ms after the move on.
+    /// Bytes through the source node, counted from 200 ms after the migration.
     pub bytes_via_old_node: u64,
-    /// The phases of the move.
+    /// The phases of the migration.
     pub phases: Vec<PhaseReport>,
 }
 
-/// One part of a move.
+/// One phase of a migration.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct PhaseReport {
     /// Its name.
     pub name: String,
-    /// Its length.
+    /// Its duration in milliseconds.
     pub ms: f64,
     /// Bytes sent in it.
     pub bytes: u64,
@@ -115,14 +114,14 @@ pub(crate) fn longest_operation(operations: &[Operation], from: Instant, to: Ins
 }
 
 pub(super) fn milliseconds(duration: Duration) -> f64 {
-    // Three digits after the point: more would be noise.
+    // Round to three decimals.
     (duration.as_secs_f64() * 1e6).round() / 1e3
 }
 
 impl Report {
-    /// Prints the moves and the verdict.
+    /// Prints the migrations and the results of the checks.
     pub fn print_verdict(&self) {
-        // A reader that has closed the output is no error.
+        // Ignore write errors, such as a closed pipe.
         let _ = self.write_verdict(&mut std::io::stdout().lock());
     }
 
@@ -130,40 +129,40 @@ impl Report {
         for (number, one) in (1..).zip(&self.moves) {
             writeln!(
                 out,
-                "\nmove {number}, {} -> {}: clients waited {:.1} ms at most, the server was frozen for {:.1} ms, {:.0} ms in all; \
-                 {} through {} from 200 ms after it on",
+                "\nmigration {number}, {} -> {}: client stall {:.1} ms, downtime {:.1} ms, total {:.0} ms; \
+                 {} through {} after the first 200 ms",
                 one.from,
                 one.to,
                 one.client_stall_ms,
                 one.downtime_ms,
                 one.total_ms,
-                bytes(one.bytes_via_old_node),
+                format_bytes(one.bytes_via_old_node),
                 one.from
             )?;
             for phase in &one.phases {
-                writeln!(out, "    {:<12} {:>9.2} ms {:>12}", phase.name, phase.ms, bytes(phase.bytes))?;
+                writeln!(out, "    {:<12} {:>9.2} ms {:>12}", phase.name, phase.ms, format_bytes(phase.bytes))?;
             }
         }
-        let verdict = |well: bool| if well { "ok  " } else { "FAIL" };
+        let verdict = |ok: bool| if ok { "ok  " } else { "FAIL" };
         let Report { connections_broken, ops, downloads, hash_mismatches, .. } = self;
         writeln!(out)?;
         writeln!(out, "{} connections broken: {connections_broken}", verdict(*connections_broken == 0))?;
         let exact = if self.counter_exact { "exact" } else { "NOT exact" };
         writeln!(out, "{} counter after {ops} acknowledged INCRs: {exact}", verdict(self.counter_exact))?;
-        let hashes_well = *hash_mismatches == 0 && *downloads > 0;
-        writeln!(out, "{} {downloads} downloads, {hash_mismatches} with a wrong SHA-256", verdict(hashes_well))?;
+        let hashes_ok = *hash_mismatches == 0 && *downloads > 0;
+        writeln!(out, "{} {downloads} downloads, {hash_mismatches} with a wrong SHA-256", verdict(hashes_ok))?;
         let received = if self.message_received { "got" } else { "did NOT get" };
         writeln!(out, "{} the idle subscriber {received} its message", verdict(self.message_received))?;
-        let via = bytes(self.bytes_via_old_node);
-        writeln!(out, "{} through nodes that the server had left: {via}", verdict(self.bytes_via_old_node == 0))?;
+        let via = format_bytes(self.bytes_via_old_node);
+        writeln!(out, "{} traffic through the server's former nodes: {via}", verdict(self.bytes_via_old_node == 0))?;
         let quiet = self.undisturbed_stall_ms;
-        writeln!(out, "     (longest operation while nothing moved: {quiet:.1} ms)")?;
-        writeln!(out, "\n{}", if self.ok { "The demonstration succeeded." } else { "The demonstration FAILED." })
+        writeln!(out, "     (longest operation outside the migrations: {quiet:.1} ms)")?;
+        writeln!(out, "\n{}", if self.ok { "The demo succeeded." } else { "The demo FAILED." })
     }
 }
 
-/// A count of bytes for people.
-fn bytes(count: u64) -> String {
+/// Formats a byte count in decimal units.
+pub(crate) fn format_bytes(count: u64) -> String {
     // Shown with one digit; the loss does not matter.
     #[allow(clippy::cast_precision_loss)]
     let value = count as f64;
@@ -175,9 +174,9 @@ fn bytes(count: u64) -> String {
     }
 }
 
-/// Prints what the clients saw, a line for each quarter of a second, with the moves marked.
+/// Prints what the clients observed, one line per 250 ms, and marks the migrations.
 pub(super) fn print_timeline(counted: &Counted, downloaded: &Downloaded, moves: &[Moved]) {
-    // A reader that has closed the output is no error.
+    // Ignore write errors, such as a closed pipe.
     let _ = write_timeline(&mut std::io::stdout().lock(), counted, downloaded, moves);
 }
 
@@ -220,7 +219,7 @@ fn write_timeline(
     Ok(())
 }
 
-/// What happened in the time of one line.
+/// The activity in one line of the timeline.
 struct Slot {
     begin: Instant,
     operations: usize,
@@ -255,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_operation_counts_when_it_reaches_into_the_window() {
+    fn operations_that_overlap_the_window_count() {
         let origin = Instant::now();
         let at = |ms| origin + Duration::from_millis(ms);
         let all = operations(origin, &[(0, 90), (90, 91), (91, 120), (120, 121), (121, 190), (200, 500)]);
@@ -266,11 +265,11 @@ mod tests {
     }
 
     #[test]
-    fn counts_of_bytes_read_well() {
-        assert_eq!(bytes(999), "999 B");
-        assert_eq!(bytes(1_500), "1.5 kB");
-        assert_eq!(bytes(2_000_000), "2.0 MB");
-        assert_eq!(bytes(1_234_000_000), "1.23 GB");
+    fn byte_counts_use_decimal_units() {
+        assert_eq!(format_bytes(999), "999 B");
+        assert_eq!(format_bytes(1_500), "1.5 kB");
+        assert_eq!(format_bytes(2_000_000), "2.0 MB");
+        assert_eq!(format_bytes(1_234_000_000), "1.23 GB");
     }
 
     #[test]

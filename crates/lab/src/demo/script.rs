@@ -1,4 +1,4 @@
-//! The demonstration step by step.
+//! The steps of the demo.
 
 use std::io::Write;
 use std::net::{IpAddr, SocketAddr};
@@ -14,54 +14,54 @@ use super::clients::{CHANNEL, COUNTER, Client, VALUE, count, download, subscribe
 use super::redis::{Connection, Reply, encode};
 use super::report::{MoveReport, Report, longest, milliseconds, print_timeline};
 use super::wire::{Passed, Watch};
-use crate::{Engine, Lab, Moved, Spec, own_name, remove_abandoned, require};
+use crate::{Lab, Moved, Spec, StoreBackend, remove_abandoned, require, unique_name};
 
 /// Size of the value that is downloaded.
 const VALUE_SIZE: usize = 64 << 20;
-/// What the lab and the job are called.
+/// Names of the lab and the job.
 const NAME: &str = "demo";
 const JOB: &str = "redis";
 const PORT: u16 = 6379;
 /// The nodes that the server visits.
 const ROUTE: [&str; 4] = ["A", "B", "A", "B"];
-/// How long redis may take until it serves.
-const SERVING: Duration = Duration::from_secs(20);
-/// Undisturbed work before the first move and after each move's settling.
-const CALM: Duration = Duration::from_millis(1500);
-/// How soon after a move the old node must be out of the path. The client's longest wait is searched until then.
+/// Startup timeout of redis-server.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
+/// Undisturbed time before the first migration and after each one.
+const STEADY_TIME: Duration = Duration::from_millis(1500);
+/// The source must be out of the data path this soon after a migration. Client stalls are measured until then.
 const SETTLE: Duration = Duration::from_millis(200);
 /// Size of the entries of the data set.
 const ENTRY: usize = 4096;
-/// Entries sent before their answers are read.
+/// Number of SET commands per pipelined batch.
 const ENTRIES_AHEAD: usize = 256;
 const MESSAGE: &[u8] = b"still there";
 
 pub(super) struct Settings {
     pub(super) dataset_mb: usize,
     pub(super) quiet: bool,
-    pub(super) directory: Engine,
+    pub(super) store: StoreBackend,
 }
 
 impl Settings {
     fn say(&self, what: &str) {
         if !self.quiet {
-            // A reader that has closed the output is no error.
+            // Ignore write errors, such as a closed pipe.
             let _ = writeln!(std::io::stdout(), "{what}");
         }
     }
 }
 
-/// Runs the demonstration in a lab of its own, which is gone when this returns.
+/// Runs the demo in a temporary lab.
 pub(super) fn run(settings: &Settings, interrupt: &Interrupt) -> anyhow::Result<Report> {
     remove_abandoned(NAME);
-    settings.say("making a lab: nodes A and B, a client, a switch");
-    let spec = Spec { etcd: settings.directory.members(), ..Spec::new(own_name(NAME))? };
+    settings.say("creating a lab: nodes A and B, a client and a switch");
+    let spec = Spec { etcd: settings.store.members(), ..Spec::new(unique_name(NAME))? };
     let lab = Lab::up(&spec)?;
     let address = start_redis(&lab)?;
     let server = SocketAddr::new(IpAddr::V4(address), PORT);
     let client = || lab.namespace("client1");
-    let mut control = wait_until_it_serves(&client()?, server, interrupt)?;
-    settings.say(&format!("redis-server runs on node A at {server}"));
+    let mut control = wait_until_listening(&client()?, server, interrupt)?;
+    settings.say(&format!("redis-server is running on node A at {server}"));
 
     let value = random_bytes(VALUE_SIZE, 1);
     let hash: [u8; 32] = digest(&SHA256, &value).as_ref().try_into()?;
@@ -69,17 +69,17 @@ pub(super) fn run(settings: &Settings, interrupt: &Interrupt) -> anyhow::Result<
     drop(value);
     fill(&mut control, settings, interrupt)?;
 
-    settings.say("clients: one counts, one downloads 64 MB again and again, one is subscribed and idle");
+    settings.say("clients: one increments a counter, one repeatedly downloads 64 MB, one is an idle subscriber");
     let subscriber = subscribe(client()?, server, 1).context("the subscriber can't subscribe")?;
     let counter = count(client()?, server);
     let downloader = download(client()?, server, VALUE_SIZE, hash);
-    interrupt.sleep(CALM)?;
+    interrupt.sleep(STEADY_TIME)?;
 
     let mut moves = Vec::new();
     let mut counts = Vec::new();
     for (number, hop) in ROUTE.windows(2).enumerate() {
         let [from, to] = hop else { continue };
-        // The directory loses a member during one move, and gets it back during the next.
+        // The store loses an etcd member during one migration and regains it during the next.
         let moved = std::thread::scope(|scope| {
             let member = scope.spawn(|| disturb(settings, &lab, number));
             let moved = lab.move_job(JOB, from, to);
@@ -87,15 +87,15 @@ pub(super) fn run(settings: &Settings, interrupt: &Interrupt) -> anyhow::Result<
             disturbed.and(moved)
         })?;
         settings.say(&format!(
-            "moved from {from} to {to}: the server was frozen for {:.1} ms, {:.0} ms in all",
+            "migrated from {from} to {to}: downtime {:.1} ms, total {:.0} ms",
             milliseconds(Duration::from_micros(moved.summary.downtime_us)),
             milliseconds(Duration::from_micros(moved.summary.total_us)),
         ));
         interrupt.sleep(SETTLE)?;
         let watch = Watch::start(&lab.namespace(from)?, Sieve::Host(address));
-        let watch = watch.with_context(|| format!("can't watch the link of node {from}"))?;
-        interrupt.sleep(CALM)?;
-        counts.push(watch.stop().with_context(|| format!("can't watch the link of node {from}"))?);
+        let watch = watch.with_context(|| format!("can't capture on the link of node {from}"))?;
+        interrupt.sleep(STEADY_TIME)?;
+        counts.push(watch.stop().with_context(|| format!("can't capture on the link of node {from}"))?);
         moves.push(moved);
     }
 
@@ -140,7 +140,7 @@ pub(super) fn run(settings: &Settings, interrupt: &Interrupt) -> anyhow::Result<
     Ok(report)
 }
 
-/// Kills a member of the directory's etcd, or starts it again, during the move of this number.
+/// Kills an etcd member during migration 1 and restarts it during migration 2, counting from 0.
 fn disturb(settings: &Settings, lab: &Lab, number: usize) -> anyhow::Result<()> {
     let Some(member) = lab.layout().etcd.first() else { return Ok(()) };
     match number {
@@ -150,7 +150,7 @@ fn disturb(settings: &Settings, lab: &Lab, number: usize) -> anyhow::Result<()> 
         }
         2 => {
             lab.restart_etcd(&member.name)?;
-            settings.say(&format!("started the etcd member {} again", member.name));
+            settings.say(&format!("restarted the etcd member {}", member.name));
         }
         _ => {}
     }
@@ -164,12 +164,12 @@ fn start_redis(lab: &Lab) -> anyhow::Result<std::net::Ipv4Addr> {
     Ok(lab.run("A", JOB, &command)?.address)
 }
 
-fn wait_until_it_serves(
+fn wait_until_listening(
     client: &NetNamespace,
     server: SocketAddr,
     interrupt: &Interrupt,
 ) -> anyhow::Result<Connection> {
-    let deadline = Instant::now() + SERVING;
+    let deadline = Instant::now() + STARTUP_TIMEOUT;
     loop {
         let tried = client.run(|| {
             let mut connection = Connection::open(server)?;
@@ -177,16 +177,18 @@ fn wait_until_it_serves(
         });
         match tried {
             Ok((connection, Reply::Simple(text))) if text == "PONG" => return Ok(connection),
-            Ok((_, other)) => bail!("redis answered PING by {other:?}"),
+            Ok((_, other)) => bail!("unexpected reply to PING: {other:?}"),
             Err(error) if Instant::now() > deadline => {
-                return Err(error).with_context(|| format!("redis does not serve {server} within {SERVING:?}"));
+                return Err(error).with_context(|| {
+                    format!("redis did not accept connections at {server} within {STARTUP_TIMEOUT:?}")
+                });
             }
             Err(_) => interrupt.sleep(Duration::from_millis(20))?,
         }
     }
 }
 
-/// Writes entries of random content until the data set has the size that was asked for.
+/// Writes random entries until the data set has the requested size.
 fn fill(control: &mut Connection, settings: &Settings, interrupt: &Interrupt) -> anyhow::Result<()> {
     let entries = settings.dataset_mb * (1 << 20) / ENTRY;
     if entries == 0 {
@@ -198,7 +200,7 @@ fn fill(control: &mut Connection, settings: &Settings, interrupt: &Interrupt) ->
     let mut waiting = 0;
     for number in 0..entries {
         let key = format!("demo:entry:{number}");
-        // Each entry is another window of the same random bytes: neighbours differ, and entries are cheap to make.
+        // Each entry is a different window into the same random bytes, which is cheap to generate.
         batch.extend(encode(&[b"SET", key.as_bytes(), &random[number % ENTRY..][..ENTRY]]));
         waiting += 1;
         if waiting == ENTRIES_AHEAD || number + 1 == entries {
@@ -216,7 +218,7 @@ fn fill(control: &mut Connection, settings: &Settings, interrupt: &Interrupt) ->
 fn expect_ok(reply: &Reply) -> anyhow::Result<()> {
     match reply {
         Reply::Simple(text) if text == "OK" => Ok(()),
-        other => bail!("redis answered SET by {other:?}"),
+        other => bail!("unexpected reply to SET: {other:?}"),
     }
 }
 
@@ -226,7 +228,7 @@ fn count_agrees(control: &mut Connection, acknowledged: usize) -> anyhow::Result
     Ok(reply == Reply::Bulk(Some(acknowledged.to_string().into_bytes())))
 }
 
-/// Waits for the subscriber's message, which is under way.
+/// Waits up to five seconds for a client to finish, then stops it.
 fn wait_for<T: Default + Send + 'static>(client: Client<T>) -> T {
     let deadline = Instant::now() + Duration::from_secs(5);
     while !client.has_ended() && Instant::now() < deadline {
@@ -235,17 +237,17 @@ fn wait_for<T: Default + Send + 'static>(client: Client<T>) -> T {
     client.stop()
 }
 
-/// The longest operation before, between and after the moves, while nothing moved.
+/// The longest operation outside any migration.
 fn undisturbed(operations: &[super::clients::Operation], moves: &[Moved]) -> Duration {
     let (Some(first), Some(last)) = (operations.first(), operations.last()) else { return Duration::ZERO };
-    // An operation that reaches into a move counts as part of the move.
+    // An operation close to a migration is attributed to it.
     let margin = Duration::from_millis(100);
     let begins = std::iter::once(first.began).chain(moves.iter().map(|one| one.ended + SETTLE + margin));
     let ends = moves.iter().map(|one| one.began - margin).chain(std::iter::once(last.ended));
     begins.zip(ends).map(|(from, to)| longest(operations, from, to)).max().unwrap_or_default()
 }
 
-/// Bytes that don't compress and don't repeat (xorshift64*); the same for the same seed.
+/// Deterministic incompressible bytes (xorshift64*).
 fn random_bytes(count: usize, seed: u64) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut bytes = Vec::with_capacity(count + 8);

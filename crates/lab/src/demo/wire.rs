@@ -10,7 +10,7 @@ use sys::capture::{Capture, Sieve};
 use sys::netlink::Netlink;
 use sys::netns::NetNamespace;
 
-/// How often the frames that wait are read.
+/// Interval at which queued frames are read.
 const POLL: Duration = Duration::from_millis(2);
 /// How many bytes of a frame are read.
 const HEAD: usize = 96;
@@ -26,11 +26,11 @@ pub struct Passed {
     pub bytes: u64,
     /// The first bytes of the first few frames.
     pub samples: Vec<Vec<u8>>,
-    /// Frames that were not counted because too many came at once.
+    /// Frames that the capture dropped because its buffer was full.
     pub lost: u32,
 }
 
-/// A count that continues until it is stopped.
+/// A running traffic counter.
 #[derive(Debug)]
 pub struct Watch {
     stop: Arc<AtomicBool>,
@@ -41,7 +41,7 @@ impl Watch {
     /// Starts counting on the uplink (`eth0`) of a namespace; all traffic after the return is counted.
     ///
     /// # Errors
-    /// When there is no such device or no privilege.
+    /// When the interface does not exist or the capture is not permitted.
     pub fn start(namespace: &NetNamespace, sieve: Sieve) -> io::Result<Watch> {
         let capture = namespace.run(|| Capture::open(Netlink::open()?.link("eth0")?.index, sieve))?;
         let stop = Arc::new(AtomicBool::new(false));
@@ -49,7 +49,7 @@ impl Watch {
         let thread = std::thread::spawn(move || {
             let mut passed = Passed::default();
             loop {
-                // Read before the queue is emptied, so that what came before the stop is counted.
+                // Read the flag before draining the queue, so that all frames before the stop are counted.
                 let last = flag.load(Ordering::Acquire);
                 let mut head = [0; HEAD];
                 while let Some(length) = capture.next(&mut head)? {

@@ -16,7 +16,8 @@ const SIZE_BYTES: u64 = 32 << 30;
 /// A new sparse file reads as zeros, so neither inode tables nor the journal need to be written.
 const FORMAT_OPTIONS: &str = "-q -F -t ext4 -b 4096 -m 0 -J size=128 -O sparse_super2,^resize_inode \
                               -E num_backup_sb=0,lazy_itable_init=1,lazy_journal_init=1,nodiscard";
-/// The machine's page cache stands for the medium: it survives a node's power cut, so flushes need not reach the machine's disk.
+/// The host's page cache plays the storage medium. It survives a node's power cut, so flushes need not reach the host's
+/// disk.
 const MOUNT_OPTIONS: &[u8] = b"nobarrier,noinit_itable,no_prefetch_block_bitmaps";
 
 /// Creates an image with an empty file system.
@@ -47,7 +48,7 @@ pub(super) fn copy(source: &Path, target: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// Returns a mount of an image that is attached nowhere yet. Its loop device is released with the last mount.
+/// Returns a detached mount of an image. Its loop device is released with the last mount.
 pub(super) fn mount(image: &Path) -> anyhow::Result<OwnedFd> {
     let file = File::options().read(true).write(true).open(image)?;
     let device = LoopDevice::attach(file.as_fd()).context("can't get a loop device")?;

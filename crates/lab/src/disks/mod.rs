@@ -1,7 +1,7 @@
 //! The nodes' disks.
 //!
-//! A node with its own disk has one ext4 file system in a sparse image, which holds its /tmp, /var, /srv and its state directory.
-//! The machine has these mounts, all below the lab's directory:
+//! A node with its own disk has one ext4 file system in a sparse image, which holds its /tmp, /var, /srv and its state
+//! directory. The host has these mounts, all below the lab's directory:
 //!
 //! | mount point | content |
 //! | --- | --- |
@@ -9,8 +9,8 @@
 //! | `/run/migd-LAB/disks/NODE` | the node's file system |
 //! | `/run/migd-LAB/NODE` | its directory `state` |
 //!
-//! Every mount namespace that is created on the machine gets copies of these mounts, which would keep the disks in use. Removing a
-//! mount point detaches its mounts in all namespaces, so each unmount here is followed by that.
+//! Every new mount namespace on the host gets copies of these mounts, which would keep the disks in use. Removing a
+//! mount point detaches its mounts in all namespaces, so each unmount is followed by an rmdir.
 
 mod image;
 pub(super) mod namespace;
@@ -33,21 +33,21 @@ use seed::Seed;
 
 /// How long the kernel may take to release a disk after its last process was killed.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a reboot waits for that before it fences the old device, which is safe at any time but logs I/O errors.
+/// How long a reboot waits for the release before it fences the old device, which is always safe but logs I/O errors.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(2);
 const NONE: Option<&str> = None;
 
-/// Which files the nodes of a lab have.
+/// The kind of storage that lab nodes have.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Disks {
-    /// Each node has its own /tmp, /run, /var, /srv and /dev/log, on a disk that was formatted for it
+    /// Each node has its own /tmp, /run, /var, /srv and /dev/log, on a newly formatted disk
     Separate,
-    /// The same, but the disks are copies of one image, with equal inode numbers, times and UUID
+    /// Like `separate`, but all disks are clones of one image, with identical inode numbers, timestamps and UUID
     Cloned,
-    /// All nodes use this machine's files
+    /// All nodes use the host's files
     #[default]
     Shared,
 }
@@ -58,8 +58,8 @@ pub enum Disks {
 pub struct Storage {
     /// The kind of the disks.
     pub disks: Disks,
-    /// Files and directories of this machine that all nodes see under the same path, as if they were on a file server. The `migd`
-    /// binary is always among them. Only paths below /tmp, /run, /var and /srv need to be listed.
+    /// Files and directories of this machine that all nodes see under the same path, as if they were on a file server.
+    /// The `migd` binary is always among them. Only paths below /tmp, /run, /var and /srv need to be listed.
     pub shared: Vec<PathBuf>,
     /// Directories that each node has, empty, on its own disk.
     pub directories: Vec<PathBuf>,
@@ -89,7 +89,7 @@ impl From<Disks> for Storage {
 /// The disks of a lab whose nodes have their own.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct DiskSet {
-    /// With canonical paths, of which none is within a shared one.
+    /// Its paths are canonical, and none is inside a shared path.
     pub(super) storage: Storage,
     /// The directory of the images. It is not in the lab's directory, because /run is usually in memory.
     images: PathBuf,
@@ -123,7 +123,7 @@ impl DiskSet {
 
     /// Creates, fills and mounts the disks.
     pub(super) fn create(&self, names: &Names, nodes: &[&str]) -> anyhow::Result<()> {
-        // The record comes first, so that `lab down` finds the images whenever this process is killed.
+        // Write the record first, so that `lab down` finds the images even if this process is killed.
         let draft = record(names).with_extension("new");
         fs::write(&draft, serde_json::to_vec_pretty(self)?)?;
         fs::rename(draft, record(names))?;
@@ -196,7 +196,8 @@ impl DiskSet {
         unless_missing(fs::remove_dir_all(&self.images))
     }
 
-    /// Waits until the kernel has released the disks, whose mount points have been removed. Returns the loop devices that remain.
+    /// Waits until the kernel has released the disks, whose mount points have been removed. Returns the loop devices
+    /// that remain.
     pub(super) fn wait_for_release(&self) -> Vec<PathBuf> {
         wait_for_release(&self.images, RELEASE_TIMEOUT).into_iter().map(|busy| busy.device).collect()
     }
@@ -211,14 +212,15 @@ pub(super) fn sync(names: &Names, node: &str) -> io::Result<()> {
     Ok(rustix::fs::syncfs(File::open(mount_point(names, node))?)?)
 }
 
-/// Stops a node's file system and discards what was not synced. Returns its device number, or `None` if the node has no disk mounted.
+/// Stops a node's file system and discards what was not synced. Returns its device number, or `None` if the node has no
+/// disk mounted.
 pub(super) fn cut_power(names: &Names, node: &str) -> io::Result<Option<u64>> {
     let top = match File::open(mount_point(names, node)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         opened => opened?,
     };
     let device = top.metadata()?.dev();
-    // Without this check, a bare mount point would stop the machine's own file system.
+    // Without this check, a bare mount point would stop the host's own file system.
     if device == fs::metadata(names.root())?.dev() {
         return Ok(None);
     }
@@ -226,7 +228,8 @@ pub(super) fn cut_power(names: &Names, node: &str) -> io::Result<Option<u64>> {
     Ok(Some(device))
 }
 
-/// Detaches the loop devices that killed processes have left on files below `directory` or on one of the file systems `devices`.
+/// Detaches the loop devices that killed processes have left on files below `directory` or on one of the file systems
+/// `devices`.
 pub(super) fn detach_loop_devices(directory: &Path, devices: &[u64]) {
     for attached in sys::disks::attached().into_iter().filter(|attached| !attached.autoclear) {
         // Errors mean that the device has been detached meanwhile.

@@ -1,7 +1,7 @@
 //! The mount namespace of a node that has its own disk.
 //!
-//! It is a copy of the machine's, with other mounts at /tmp, /run, /var, /srv and /dev. Mounts propagate from the machine into the
-//! node and, as under systemd, from the node into its jobs, but never back.
+//! It is a copy of the machine's, with other mounts at /tmp, /run, /var, /srv and /dev. Mounts propagate from the
+//! machine into the node and, as under systemd, from the node into its jobs, but never back.
 
 use std::fs::{self, File};
 use std::io;
@@ -33,7 +33,7 @@ pub(crate) fn marker(names: &Names) -> PathBuf {
     names.root().with_extension("node")
 }
 
-/// The canonical forms of those paths that need a mount to be seen in a node.
+/// Canonicalizes the paths, and keeps those that need a mount to be visible in a node.
 pub(super) fn paths_to_share(paths: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
     let mut shared = Vec::new();
     for path in paths {
@@ -48,8 +48,8 @@ pub(super) fn paths_to_share(paths: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> 
     Ok(shared)
 }
 
-/// Moves the calling thread into a new mount namespace with the files of a node that has just booted. `networks` names the lab's
-/// network namespaces.
+/// Moves the calling thread into a new mount namespace with the files of a node that has just booted. `networks` names
+/// the lab's network namespaces.
 pub(crate) fn create(names: &Names, node: &str, storage: &Storage, networks: &[&str]) -> anyhow::Result<()> {
     namespaces::unshare(Namespaces::MOUNT).context("can't create a mount namespace")?;
     namespaces::detach_mounts()?;
@@ -58,12 +58,12 @@ pub(crate) fn create(names: &Names, node: &str, storage: &Storage, networks: &[&
     let mut kept = vec![names.root()];
     kept.extend(networks.iter().map(|name| sys::netns::named_path(name)));
     kept.extend(storage.shared.iter().cloned());
-    // What has been deleted since the lab was created is missing in the node as well.
+    // Skip paths that have been deleted since the lab was created.
     kept.retain(|path| path.exists());
     let kept: Vec<_> = kept.iter().map(|path| Kept::of(path)).collect::<anyhow::Result<_>>()?;
     let directories: Vec<_> = storage.directories.iter().flat_map(|path| directories_to(path)).collect();
     for own in OWN {
-        // Covered mounts would stay in use. Those that can't be unmounted have gone already.
+        // Mounts hidden by the new ones would stay in use. An unmount fails only if the mount is already gone.
         for path in mounts_below(Path::new(own))? {
             let _ = umount2(&path, MntFlags::MNT_DETACH);
         }
@@ -119,7 +119,7 @@ fn directories_to(path: &Path) -> Vec<(PathBuf, fs::Metadata)> {
     directories
 }
 
-/// Creates the missing ones of these directories, with the owner and mode that they have on the machine.
+/// Creates the directories that are missing, with the owner and mode that they have on the host.
 fn create_directories(directories: &[(PathBuf, fs::Metadata)]) -> io::Result<()> {
     for (path, metadata) in directories.iter().filter(|(path, _)| !path.exists()) {
         fs::create_dir(path)?;
@@ -129,8 +129,8 @@ fn create_directories(directories: &[(PathBuf, fs::Metadata)]) -> io::Result<()>
     Ok(())
 }
 
-/// Gives the node its own /dev/log. The kernel has one devtmpfs only, and a copy of it would lack the loop devices that are created
-/// later, so /dev is an overlay.
+/// Gives the node its own /dev/log. The kernel has one devtmpfs only, and a copy of it would lack the loop devices that
+/// are created later, so /dev is an overlay.
 fn mount_devices() -> anyhow::Result<()> {
     let mut inner = mounts_below(Path::new("/dev"))?;
     inner.retain(|path| path != Path::new("/dev"));
@@ -154,7 +154,7 @@ fn fill_run() -> io::Result<()> {
     fs::set_permissions("/run/lock", fs::Permissions::from_mode(0o1777))?;
     let mut tmpfiles = Command::new("systemd-tmpfiles");
     tmpfiles.args(["--create", "--prefix=/run"]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    // As at a boot, an entry that fails doesn't stop the rest. Without systemd, init scripts create their own directories.
+    // As at boot, failing entries are ignored. Without systemd, init scripts create their own directories.
     match tmpfiles.status() {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),

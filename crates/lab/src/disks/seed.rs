@@ -1,8 +1,8 @@
 //! The content of a new disk: that of a freshly installed machine with this machine's packages.
 //!
-//! /tmp and /srv are empty. /var is copied in *units*, which are the directories in /var/lib, /var/spool and the like, and the
-//! other directories in /var. A unit is copied whole or left empty, because part of a database is worse than none. The limits keep a
-//! lab quick on a machine with a large /var.
+//! /tmp and /srv are empty. /var is copied in *units*, which are the directories in /var/lib, /var/spool and the like,
+//! and the other directories in /var. A unit is copied whole or left empty, because part of a database is worse than
+//! none. The limits keep a lab quick on a machine with a large /var.
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
@@ -12,13 +12,13 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps};
 
-/// The most that one unit may have. A new PostgreSQL cluster has 40 MB in 1,000 files.
+/// Size limit of one unit. A new PostgreSQL cluster has 40 MB in 1,000 files.
 const UNIT_MAX: Size = Size { bytes: 100 << 20, entries: 3000 };
-/// The most that all units together may have. Smaller units come first.
+/// Size limit of all units together. Smaller units are copied first.
 const TOTAL_MAX: Size = Size { bytes: 200 << 20, entries: 8000 };
 /// Directories whose subdirectories are units.
 const PARENTS: [&str; 4] = ["cache", "lib", "log", "spool"];
-/// Of these only the subdirectories are copied.
+/// Directories that are copied without their files.
 const WITHOUT_FILES: [&str; 2] = ["cache", "log"];
 /// These stay empty: they hold the package manager's data, or what this machine has collected since it was installed.
 const EMPTY: [&str; 15] = [
@@ -41,7 +41,7 @@ const EMPTY: [&str; 15] = [
 /// Runs of zeros of this length become holes. Most of a new write-ahead log is zeros.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// What is copied from a /var, parents before their children.
+/// The entries to copy from /var, parents before their children.
 pub(super) struct Seed {
     source: PathBuf,
     entries: Vec<Entry>,
@@ -131,7 +131,7 @@ impl Seed {
         Ok(())
     }
 
-    /// Everything below a unit's top directory, unless that is too much or the unit has other file systems in it.
+    /// Lists a unit's entries, unless it exceeds the size limit or spans several file systems.
     fn unit(&self, top: &Entry) -> Option<(Size, Vec<Entry>)> {
         let (mut size, mut entries) = (Size::default(), Vec::new());
         let mut directories = vec![top.path.clone()];
@@ -153,7 +153,7 @@ impl Seed {
         let has_files = !WITHOUT_FILES.iter().any(|name| directory.starts_with(name));
         let listed = fs::read_dir(self.source.join(directory)).into_iter().flatten().flatten();
         let directory = directory.to_owned();
-        // More than fit into a unit, so that a directory that is too large is noticed.
+        // Read more entries than a unit may have, so that an oversized directory is detected.
         listed.take(UNIT_MAX.entries * 2).filter_map(move |found| {
             let (path, kind) = (directory.join(found.file_name()), found.file_type().ok()?);
             let is_runtime = kind.is_socket() || path.extension().is_some_and(|extension| extension == "pid");

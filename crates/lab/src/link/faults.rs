@@ -1,50 +1,50 @@
-//! What a bad link does to packets, as a function of a seed and of the packets: no descriptors, no clocks.
+//! The fault model of an emulated link. It is a pure function of a seed and the packets, without I/O or clocks.
 
 use std::time::Duration;
 
 use serde::Serialize;
 
-/// What one direction of a link does to packets. The default does nothing.
+/// The impairments of one direction of a link. The default has none. Probabilities range from 0 to 1.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(default)]
 pub struct Faults {
-    /// How long a packet is under way.
+    /// One-way delay.
     pub delay: Duration,
-    /// Longest additional delay, at random. Packets keep their order nevertheless.
+    /// Maximum additional random delay. It does not reorder packets.
     pub jitter: Duration,
-    /// Share of packets lost, each independently of the others; 0 to 1, as all shares.
+    /// Probability that a packet is lost, independently of other packets.
     pub loss: f64,
-    /// Losses in runs.
+    /// Burst loss.
     pub bursts: Option<Bursts>,
-    /// Share of packets that are held back by `reorder_by`, so that others overtake them.
+    /// Probability that a packet is delayed by `reorder_by`, so that others overtake it.
     pub reorder: f64,
-    /// How long these packets are held back.
+    /// Additional delay of reordered packets.
     pub reorder_by: Duration,
-    /// Share of packets that arrive twice.
+    /// Probability that a packet is duplicated.
     pub duplicate: f64,
-    /// Share of packets of which one bit is flipped.
+    /// Probability that one bit of a packet is flipped.
     pub corrupt: f64,
-    /// The bottleneck, with a queue in front.
+    /// A bandwidth limit with a drop-tail queue.
     pub rate: Option<Rate>,
-    /// Longest packet carried, in bytes from the IP header on; a longer one is dropped without an answer.
+    /// Maximum IP packet length. Longer packets are dropped without an ICMP error.
     pub mtu: Option<usize>,
 }
 
-/// Loss in runs, after Gilbert: while the link is bad, everything is lost.
+/// Burst loss in the Gilbert model: all packets are lost while the link is in the bad state.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Bursts {
-    /// Probability that a packet begins a bad time.
+    /// Per-packet probability of entering the bad state.
     pub begin: f64,
-    /// Probability that a packet in a bad time is the last of it.
+    /// Per-packet probability of leaving the bad state.
     pub end: f64,
 }
 
 /// A bottleneck.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Rate {
-    /// Bits a second, counted from the IP header on.
+    /// Bandwidth, excluding link-layer headers.
     pub bits_per_second: u64,
-    /// Bytes that may wait in the queue; more are dropped.
+    /// Queue size in bytes; excess packets are dropped.
     pub queue: usize,
 }
 
@@ -65,7 +65,7 @@ impl Default for Faults {
     }
 }
 
-/// What happens to one packet.
+/// The faults applied to one packet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Fate {
     /// When the packet arrives, and when its duplicate does.
@@ -80,9 +80,9 @@ pub(super) struct Channel {
     faults: Faults,
     random: Random,
     bad: bool,
-    /// When the bottleneck has sent all that waits.
+    /// When the bottleneck's queue will be empty.
     free_at: Duration,
-    /// The next packet arrives no earlier than this, so that only packets held back are overtaken.
+    /// The earliest arrival time of the next packet, so that jitter does not reorder packets.
     latest: Duration,
 }
 
@@ -148,7 +148,7 @@ impl Channel {
     }
 }
 
-/// SplitMix64 (Steele, Lea, Flood 2014): one seed, the same numbers everywhere.
+/// SplitMix64 (Steele, Lea, Flood 2014), which gives the same sequence for a seed on every platform.
 #[derive(Clone, Debug)]
 struct Random(u64);
 
@@ -165,14 +165,14 @@ impl Random {
         word ^ (word >> 31)
     }
 
-    /// A random number from 0 up to, not including, 1.
+    /// A uniform random number in `[0, 1)`.
     fn share(&mut self) -> f64 {
         // 53 bits are what an f64 holds exactly.
         (self.next() >> 11) as f64 / (1u64 << 53) as f64
     }
 
-    /// True with this probability. A probability of 0 draws no random number, so that a fault that is off changes no
-    /// other.
+    /// Returns true with probability `chance`. A probability of 0 draws no number, so a disabled fault does not affect
+    /// the others.
     fn happens(&mut self, chance: f64) -> bool {
         chance > 0.0 && self.share() < chance
     }
@@ -193,12 +193,12 @@ mod tests {
         (0..packets).map(|index| channel.enter(MS * index, 1000)).collect()
     }
 
-    fn share(fates: &[Fate], judge: impl Fn(&Fate) -> bool) -> f64 {
-        fates.iter().filter(|fate| judge(fate)).count() as f64 / fates.len() as f64
+    fn share(fates: &[Fate], matches: impl Fn(&Fate) -> bool) -> f64 {
+        fates.iter().filter(|fate| matches(fate)).count() as f64 / fates.len() as f64
     }
 
     #[test]
-    fn nothing_happens_by_default_and_a_seed_repeats_itself() {
+    fn default_has_no_faults_and_seeds_are_reproducible() {
         for (index, fate) in (0..).zip(run(Faults::default(), 100)) {
             assert_eq!(fate, Fate { arrivals: [Some(MS * index), None], flipped: None });
         }
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn shares_are_met() {
+    fn fault_rates_match_their_probabilities() {
         let faults = Faults { loss: 0.03, duplicate: 0.1, corrupt: 0.2, ..Faults::default() };
         let fates = run(faults, 100_000);
         assert!((share(&fates, |fate| fate.arrivals[0].is_none()) - 0.03).abs() < 0.003);
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn bursts_lose_runs() {
+    fn bursts_have_the_expected_length() {
         let faults = Faults { bursts: Some(Bursts { begin: 0.005, end: 0.25 }), ..Faults::default() };
         let fates = run(faults, 200_000);
         let lost: Vec<bool> = fates.iter().map(|fate| fate.arrivals[0].is_none()).collect();
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bottleneck_spaces_and_drops() {
+    fn bottleneck_paces_and_drops_packets() {
         // 1000 bytes take a millisecond; 10 fit into the queue beyond the one that is leaving.
         let rate = Rate { bits_per_second: 8_000_000, queue: 10_000 };
         let mut channel = Channel::new(Faults { rate: Some(rate), ..Faults::default() }, 1);
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn long_packets_vanish() {
+    fn packets_above_the_mtu_are_dropped() {
         let mut channel = Channel::new(Faults { mtu: Some(1280), ..Faults::default() }, 1);
         assert!(channel.enter(Duration::ZERO, 1280).arrivals[0].is_some());
         assert!(channel.enter(Duration::ZERO, 1281).arrivals[0].is_none());

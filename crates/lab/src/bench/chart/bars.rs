@@ -3,7 +3,7 @@
 use super::svg::{Anchor, Svg};
 use super::{GRID, INK, MUTED, figure};
 
-/// A bar, with the lowest and the highest value of its rounds.
+/// A bar, with the minimum and maximum over all rounds.
 #[derive(Debug, Clone)]
 pub(in crate::bench) struct Bar {
     pub(in crate::bench) label: String,
@@ -13,11 +13,11 @@ pub(in crate::bench) struct Bar {
     pub(in crate::bench) max: f64,
 }
 
-/// Bars in one unit.
+/// A group of bars with a common unit.
 #[derive(Debug, Clone)]
 pub(in crate::bench) struct Panel {
     pub(in crate::bench) title: String,
-    /// The unit, and whether more or less is better.
+    /// The unit, and whether higher or lower is better.
     pub(in crate::bench) subtitle: String,
     pub(in crate::bench) bars: Vec<Bar>,
     /// Text under the bars, for instance about missing ones.

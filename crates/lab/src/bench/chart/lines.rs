@@ -1,10 +1,9 @@
-//! Charts of lines over a linear or logarithmic axis, with the lowest and the highest value of the rounds at each
-//! point.
+//! Line and scatter charts on linear or logarithmic axes, with error bars for the range over all rounds.
 
 use super::svg::{Anchor, Svg};
 use super::{GRID, INK, MUTED, figure};
 
-/// A point, with the lowest and the highest value of its rounds.
+/// A point, with the minimum and maximum over all rounds.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::bench) struct Point {
     pub(in crate::bench) x: f64,
@@ -23,11 +22,11 @@ impl Point {
 /// How the points of a series are drawn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::bench) enum Style {
-    /// Joined points with their values beside them.
+    /// A line with markers, error bars and value labels.
     Marked,
     /// Only the line.
     Line,
-    /// Only dots.
+    /// Request latencies as dots. The highest is enlarged and labelled with its value in milliseconds.
     Dots,
 }
 
@@ -140,7 +139,7 @@ impl Lines {
         }
         svg.line((LEFT, bottom), (WIDTH - RIGHT, bottom), MUTED, 1.0);
         svg.text(((LEFT + WIDTH - RIGHT) / 2.0, HEIGHT - 14.0), Anchor::Middle, 12.0, INK, &self.x.name);
-        svg.upright((20.0, (TOP + bottom) / 2.0), 12.0, INK, &self.y.name);
+        svg.vertical_text((20.0, (TOP + bottom) / 2.0), 12.0, INK, &self.y.name);
     }
 
     fn all(&self, of: impl Fn(&Point) -> [f64; 2]) -> Vec<f64> {
@@ -174,7 +173,17 @@ fn draw(svg: &mut Svg, series: &Series, x: &Scale, y: &Scale, index: usize) {
     }
     match series.style {
         Style::Line => {}
-        Style::Dots => series.points.iter().for_each(|point| svg.circle(at(point), 1.3, series.colour)),
+        Style::Dots => {
+            series.points.iter().for_each(|point| svg.circle(at(point), 1.3, series.colour));
+            if let Some(peak) = series.points.iter().max_by(|one, other| one.y.total_cmp(&other.y)) {
+                let (px, py) = at(peak);
+                let label = format!("slowest request: {} ms", figure(peak.y));
+                let fits_right = px + 10.0 + 7.6 * label.len() as f64 <= WIDTH;
+                let (offset, anchor) = if fits_right { (10.0, Anchor::Start) } else { (-10.0, Anchor::End) };
+                svg.circle((px, py), 4.5, series.colour);
+                svg.bold((px + offset, py + 4.0), anchor, 12.0, series.colour, &label);
+            }
+        }
         Style::Marked => {
             for point in &series.points {
                 let (px, py) = at(point);

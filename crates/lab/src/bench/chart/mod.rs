@@ -1,4 +1,4 @@
-//! Charts as SVG, and as PNG made from the SVG.
+//! Charts as SVG, and their conversion to PNG.
 
 mod bars;
 mod lines;
@@ -7,10 +7,11 @@ mod svg;
 
 pub(super) use bars::{Bar, Panel, panels};
 pub(super) use lines::{Axis, Lines, Point, Series, Style};
-pub(super) use png::Painter;
+pub(super) use png::PngConverter;
 pub(super) use svg::escape;
 
 use super::stack::Stack;
+use super::statistics::Spread;
 
 const INK: &str = "#1f2933";
 const MUTED: &str = "#66727f";
@@ -25,7 +26,7 @@ pub(super) struct Chart {
     pub(super) svg: String,
 }
 
-/// A stack's colour, the same in all charts; the colour-blind can distinguish them too (Okabe and Ito).
+/// A stack's color in all charts, from the colorblind-safe Okabe-Ito palette.
 pub(super) fn colour(stack: Stack) -> &'static str {
     match stack {
         Stack::Kernel => "#7a8490",
@@ -37,7 +38,7 @@ pub(super) fn colour(stack: Stack) -> &'static str {
     }
 }
 
-/// Formats a value with as many digits as are significant.
+/// Formats a value with about three significant digits.
 pub(super) fn figure(value: f64) -> String {
     match value.abs() {
         magnitude if magnitude >= 10_000.0 => {
@@ -48,8 +49,13 @@ pub(super) fn figure(value: f64) -> String {
         magnitude if magnitude >= 100.0 || magnitude == magnitude.trunc() => format!("{value:.0}"),
         magnitude if magnitude >= 10.0 => format!("{value:.1}"),
         magnitude if magnitude >= 0.1 => format!("{value:.2}").trim_end_matches('0').trim_end_matches('.').to_owned(),
-        _ => format!("{value:.3}"),
+        _ => format!("{value:.3}").trim_end_matches('0').trim_end_matches('.').to_owned(),
     }
+}
+
+/// Formats a median with its range, such as `8.1 (6.5–8.84)`.
+pub(super) fn with_range(Spread { median, min, max }: Spread) -> String {
+    format!("{} ({}–{})", figure(median), figure(min), figure(max))
 }
 
 #[cfg(test)]
@@ -57,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_have_the_digits_that_matter() {
+    fn values_are_rounded_to_significant_digits() {
         let figures = [0.0, 0.0123, 0.5, 1.234, 12.34, 123.4, 1234.0, 12_345.6, 100.0, 10.0];
         let expected = ["0", "0.012", "0.5", "1.23", "12.3", "123", "1234", "12,346", "100", "10"];
         assert_eq!(figures.map(figure), expected);

@@ -1,41 +1,41 @@
-//! Converts SVG to PNG with `rsvg-convert` of librsvg: drawing text takes more code than all of migd has, and only
-//! those who regenerate the results need it.
+//! Converts SVG to PNG with librsvg's `rsvg-convert`, so that migd need not link a font renderer.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
 
 use anyhow::Context;
 
-/// PNG pixels per SVG pixel: sharp on screens of any density.
+/// PNG pixels per SVG pixel, for high-density screens.
 const SCALE: &str = "2";
 const PROGRAM: &str = "rsvg-convert";
 
-/// Draws pictures with the system's fonts.
-pub(in crate::bench) struct Painter(());
+/// Renders charts with the system's fonts.
+pub(in crate::bench) struct PngConverter(());
 
-impl Painter {
+impl PngConverter {
     /// Checks that the program is installed.
     ///
     /// # Errors
     /// When it is not installed.
-    pub(in crate::bench) fn new() -> anyhow::Result<Painter> {
+    pub(in crate::bench) fn new() -> anyhow::Result<PngConverter> {
         let version = Command::new(PROGRAM).arg("--version").stdout(Stdio::null()).status();
-        version
-            .with_context(|| format!("{PROGRAM} is not there; install it (Debian: apt-get install librsvg2-bin)"))?;
-        Ok(Painter(()))
+        version.with_context(|| {
+            format!("{PROGRAM} is not installed; install it (Debian: apt-get install librsvg2-bin)")
+        })?;
+        Ok(PngConverter(()))
     }
 
-    /// Converts one picture.
+    /// Converts one chart.
     pub(in crate::bench) fn png(&self, svg: &str) -> anyhow::Result<Vec<u8>> {
         let mut command = Command::new(PROGRAM);
         command.args(["--format=png", "--zoom", SCALE]).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().with_context(|| format!("can't start {PROGRAM}"))?;
-        let mut input = child.stdin.take().context("it was asked for a pipe")?;
-        // The program writes the picture only after reading the whole text, so neither side blocks the other.
+        let mut input = child.stdin.take().context("standard input is not a pipe")?;
+        // rsvg-convert reads all input before it writes, so this can't deadlock.
         let written = input.write_all(svg.as_bytes());
         drop(input);
         let output = child.wait_with_output()?;
-        anyhow::ensure!(output.status.success(), "{PROGRAM} refuses a chart: {}", output.status);
+        anyhow::ensure!(output.status.success(), "{PROGRAM} failed on a chart: {}", output.status);
         written?;
         Ok(output.stdout)
     }

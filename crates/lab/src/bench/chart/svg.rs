@@ -1,11 +1,11 @@
-//! Writes as much SVG as charts need. Every style is an attribute, so a picture depends on nothing else.
+//! A minimal SVG writer. All styles are attributes, so the image is self-contained.
 
 use std::fmt::Write as _;
 
-/// Fonts in order of preference; the first is what a PNG is drawn with on Debian.
+/// Fonts in order of preference; rsvg-convert uses the first on Debian.
 pub(in crate::bench) const FONTS: &str = "DejaVu Sans, Verdana, Helvetica, sans-serif";
 
-/// A picture being drawn. Coordinates are in pixels from the upper left corner.
+/// An image being drawn. Coordinates are in pixels from the top left corner.
 #[derive(Debug, Clone)]
 pub(super) struct Svg {
     width: f64,
@@ -22,7 +22,7 @@ pub(super) enum Anchor {
 }
 
 impl Svg {
-    /// An empty picture with a white ground.
+    /// An empty image with an opaque white background, so that it is also readable on dark pages.
     pub(super) fn new(width: f64, height: f64) -> Svg {
         let mut svg = Svg { width, height, body: String::new() };
         svg.rect(0.0, 0.0, width, height, "#ffffff");
@@ -65,8 +65,8 @@ impl Svg {
         self.styled(at, anchor, size, colour, r#" font-weight="bold""#, text);
     }
 
-    /// Draws text that reads upwards.
-    pub(super) fn upright(&mut self, at: (f64, f64), size: f64, colour: &str, text: &str) {
+    /// Draws text rotated by 90 degrees counterclockwise.
+    pub(super) fn vertical_text(&mut self, at: (f64, f64), size: f64, colour: &str, text: &str) {
         let turn = format!(r#" transform="rotate(-90 {:.1} {:.1})""#, at.0, at.1);
         self.styled(at, Anchor::Middle, size, colour, &turn, text);
     }
@@ -85,7 +85,7 @@ impl Svg {
         );
     }
 
-    /// The whole picture.
+    /// Returns the SVG document.
     pub(super) fn finish(self) -> String {
         let Svg { width, height, body } = self;
         format!(

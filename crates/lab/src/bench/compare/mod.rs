@@ -1,9 +1,8 @@
-//! `migd bench compare`: what does it gain to hand the sockets off instead of routing them through the home node, and
-//! what does it cost compared with a kernel socket that never moves?
+//! `migd bench compare`: throughput, latency and CPU cost of migrated sockets, compared with home-routed sockets,
+//! kernel TCP, smoltcp and CRIU.
 //!
-//! Each round runs every test, and each test runs on all stacks one right after the other, beginning with another stack
-//! in each round. Every measurement starts the server anew; where a move defines the stack, connections are opened
-//! before the move and survive it.
+//! Each round runs every test on all stacks back to back, starting with a different stack each round. Every measurement
+//! restarts the server. For stacks that include a migration, long-lived connections are opened before it.
 
 mod measure;
 mod report;
@@ -16,26 +15,26 @@ pub(super) use report::Compare;
 
 use super::output::Output;
 use super::stack::Stack;
-use super::testbed::Site;
+use super::testbed::Testbed;
 use measure::{Effort, Figure, measure};
 
 /// Arguments of `migd bench compare`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Largest number of rounds
+    /// Maximum number of rounds
     #[arg(long, value_name = "N", default_value_t = 9)]
     rounds: u32,
-    /// Start no more rounds after about this many minutes
+    /// Time budget in minutes; no round starts that would exceed it
     #[arg(long, value_name = "N", default_value_t = 20.0)]
     minutes: f64,
-    /// One short round: under two minutes
+    /// Run one short round (under two minutes)
     #[arg(long)]
     quick: bool,
     #[command(flatten)]
     output: Output,
 }
 
-/// What is measured.
+/// A workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Test {
@@ -86,7 +85,7 @@ pub(super) const TESTS: [(Test, u32); 7] = [
 #[derive(Debug, Default)]
 pub(super) struct Collected {
     figures: Vec<(Stack, Test, u32, Figure)>,
-    /// What could not be measured, and why; each entry once.
+    /// Measurements that are not possible, with the reason; without duplicates.
     missing: Vec<(Stack, Option<Test>, String)>,
     /// Measurements that failed.
     failed: Vec<String>,
@@ -94,22 +93,22 @@ pub(super) struct Collected {
 
 /// Runs the benchmark.
 pub(super) fn main(args: &Args) -> anyhow::Result<ExitCode> {
-    let site = Site::make()?;
-    let compare = run(&site, args.rounds, Duration::from_secs_f64(args.minutes.max(0.0) * 60.0), args.quick)?;
-    drop(site);
-    args.output.give(&compare)?;
+    let testbed = Testbed::create()?;
+    let compare = run(&testbed, args.rounds, Duration::from_secs_f64(args.minutes.max(0.0) * 60.0), args.quick)?;
+    drop(testbed);
+    args.output.emit(&compare)?;
     Ok(if compare.failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Runs rounds until there are enough or the time is over; at least one.
-pub(super) fn run(site: &Site, rounds: u32, time: Duration, quick: bool) -> anyhow::Result<Compare> {
+/// Runs at least one round, and more until `rounds` or `time` is reached.
+pub(super) fn run(testbed: &Testbed, rounds: u32, time: Duration, quick: bool) -> anyhow::Result<Compare> {
     anyhow::ensure!(rounds > 0, "at least one round is needed");
     let rounds = if quick { 1 } else { rounds };
     let effort = if quick { Effort::QUICK } else { Effort::FULL };
     let mut collected = Collected::default();
     let mut stacks = Vec::new();
     for stack in STACKS {
-        match site.unavailable(stack) {
+        match testbed.unavailable(stack) {
             None => stacks.push(stack),
             Some(reason) => {
                 eprintln!("{}: not available: {reason}", stack.name());
@@ -120,7 +119,7 @@ pub(super) fn run(site: &Site, rounds: u32, time: Duration, quick: bool) -> anyh
     let began = Instant::now();
     for round in 1..=rounds {
         for (test, streams) in TESTS {
-            measure(site, &stacks, test, streams, round, &effort, &mut collected)?;
+            measure(testbed, &stacks, test, streams, round, &effort, &mut collected)?;
             let latest = collected.latest(test, streams, &stacks);
             eprintln!("round {round} of {rounds}, {} x{streams}: {latest} {}", test.name(), test.unit());
         }
@@ -128,11 +127,11 @@ pub(super) fn run(site: &Site, rounds: u32, time: Duration, quick: bool) -> anyh
         // Another round of the same length must fit.
         let spent = began.elapsed();
         if spent + spent / round > time && round < rounds {
-            eprintln!("{round} rounds took {:.0} s: no time for another", spent.as_secs_f64());
+            eprintln!("{round} rounds took {:.0} s: the time budget allows no more", spent.as_secs_f64());
             break;
         }
     }
-    Ok(Compare::new(site, collected, began.elapsed()))
+    Ok(Compare::new(testbed, collected, began.elapsed()))
 }
 
 impl Collected {
@@ -157,8 +156,8 @@ impl Collected {
     /// The last result of each stack, in the order of the tables.
     fn latest(&self, test: Test, streams: u32, stacks: &[Stack]) -> String {
         let last = |stack: &Stack| {
-            let of_these = |entry: &&(Stack, Test, u32, Figure)| (entry.0, entry.1, entry.2) == (*stack, test, streams);
-            self.figures.iter().rev().find(of_these).map(|entry| format!("{} {:.2}", stack.name(), entry.3.value))
+            let matching = |entry: &&(Stack, Test, u32, Figure)| (entry.0, entry.1, entry.2) == (*stack, test, streams);
+            self.figures.iter().rev().find(matching).map(|entry| format!("{} {:.2}", stack.name(), entry.3.value))
         };
         STACKS.iter().filter(|stack| stacks.contains(stack)).filter_map(last).collect::<Vec<_>>().join(", ")
     }

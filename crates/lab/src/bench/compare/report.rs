@@ -1,4 +1,4 @@
-//! The comparison's results, and their output.
+//! The results of `migd bench compare`, and their text and CSV formats.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -13,19 +13,19 @@ use crate::bench::output::{Results, csv_line};
 use crate::bench::report::Section;
 use crate::bench::stack::Stack;
 use crate::bench::statistics::{Spread, rounded};
-use crate::bench::testbed::Site;
+use crate::bench::testbed::Testbed;
 
-/// What `--json` prints.
+/// The output of `--json`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(in crate::bench) struct Compare {
     pub(in crate::bench) runs: Vec<Run>,
-    /// Bytes on the home node's uplink, both ways, while bulk streams were measured, over all rounds.
+    /// Bytes on the source node's uplink in both directions during the bulk measurements of all rounds.
     pub(in crate::bench) home_bytes: BTreeMap<String, u64>,
     /// Bytes that these streams delivered.
     pub(in crate::bench) delivered_bytes: BTreeMap<String, u64>,
-    /// Processor time that the home node's processes used meanwhile, in seconds per gigabyte delivered.
+    /// CPU time of the source node's processes during them, in seconds per gigabyte delivered.
     pub(in crate::bench) home_cpu_s_per_gb: BTreeMap<String, f64>,
-    /// What could not be measured, and why.
+    /// Measurements that are not possible, with the reason.
     pub(in crate::bench) unavailable: Vec<Unavailable>,
     /// Measurements that failed, and why.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -43,12 +43,12 @@ pub(in crate::bench) struct Run {
     pub(in crate::bench) unit: String,
     #[serde(flatten)]
     pub(in crate::bench) spread: Spread,
-    /// How often the test was measured: once a round, or twice.
+    /// Number of measurements: one or two per round.
     pub(in crate::bench) rounds: usize,
     /// For `rr`: the median of the rounds' 99th percentiles.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(in crate::bench) p99: Option<f64>,
-    /// For streams: processor time of the whole machine (both ends, the switch, softirqs) in seconds per gigabyte
+    /// For streams: CPU time of the whole machine (both endpoints, the switch, softirqs) in seconds per gigabyte
     /// delivered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(in crate::bench) cpu_s_per_gb: Option<Spread>,
@@ -67,17 +67,17 @@ pub(in crate::bench) struct Unavailable {
 }
 
 impl Compare {
-    pub(super) fn new(site: &Site, collected: Collected, took: Duration) -> Compare {
+    pub(super) fn new(testbed: &Testbed, collected: Collected, took: Duration) -> Compare {
         let Collected { figures, missing, failed } = collected;
         let mut runs = Vec::new();
         for (test, streams) in TESTS {
             for stack in STACKS {
-                let of_these: Vec<Figure> = figures
+                let matching: Vec<Figure> = figures
                     .iter()
                     .filter(|entry| (entry.0, entry.1, entry.2) == (stack, test, streams))
                     .map(|entry| entry.3)
                     .collect();
-                runs.extend(Run::of(stack, test, streams, &of_these));
+                runs.extend(Run::of(stack, test, streams, &matching));
             }
         }
         let mut compare = Compare {
@@ -88,7 +88,7 @@ impl Compare {
             unavailable: missing.into_iter().map(|(stack, test, reason)| Unavailable { stack, test, reason }).collect(),
             failed,
             seconds: rounded(took.as_secs_f64()),
-            machine: Machine::look(site),
+            machine: Machine::detect(testbed),
         };
         for stack in [Stack::MigdMoved, Stack::HomeRouted] {
             let costs: Vec<Cost> =
@@ -182,7 +182,7 @@ impl Results for Compare {
             let cpu = self.home_cpu_s_per_gb.get(stack).copied().unwrap_or_default();
             let _ = writeln!(
                 out,
-                "{stack}: {bytes} bytes on the home node's link for {delivered} delivered; {cpu} CPU s/GB of its processes"
+                "{stack}: {bytes} bytes on the source node's link for {delivered} delivered; its processes used {cpu} CPU s/GB"
             );
         }
         for Unavailable { stack, test, reason } in &self.unavailable {
@@ -193,7 +193,7 @@ impl Results for Compare {
             let _ = writeln!(out, "FAILED: {failure}");
         }
         let most = self.runs.iter().map(|run| run.rounds).max().unwrap_or(0);
-        let _ = writeln!(out, "up to {most} measurements of each in {:.0} s on {}", self.seconds, self.machine.line());
+        let _ = writeln!(out, "up to {most} samples per test in {:.0} s on {}", self.seconds, self.machine.line());
         out
     }
 

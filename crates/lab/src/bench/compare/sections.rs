@@ -1,11 +1,12 @@
-//! The comparison's part of a report.
+//! The report section of `migd bench compare`.
 
 use super::report::{Compare, Run, Unavailable};
 use super::{STACKS, TESTS, Test};
-use crate::bench::chart::{Bar, Chart, Panel, colour, figure, panels};
+use crate::bench::chart::{Bar, Chart, Panel, colour, figure, panels, with_range};
 use crate::bench::report::{Section, Table};
 use crate::bench::stack::Stack;
 use crate::bench::statistics::Spread;
+use crate::demo::format_bytes;
 
 /// The tests of bulk streams, in the order of the panels.
 const BULK: [(Test, u32); 4] =
@@ -26,20 +27,18 @@ impl Compare {
             svg: panels(title, of),
         };
         Section {
-            title: "Handing the sockets off, routing them home, or never moving".to_owned(),
-            intro: "The same programs on every stack, in one lab of network namespaces, in rounds that go over all stacks one right \
-                    after the other. migd: a job before any move. migd-moved: after a direct move that the connections lived \
-                    through. home-routed: after a move that left the sockets on the first node. smoltcp: its own TCP over a \
-                    TUN device. criu: a plain process after dump and restore, which is the kernel's TCP on the other node. \
-                    Bulk streams of migd are measured before and after the move of the same job, two jobs a round. \
-                    Whiskers are the lowest and the highest measurement."
+            title: "Throughput and latency".to_owned(),
+            intro: "The same unmodified programs run on each stack: `kernel` is a plain process; `migd` is a job \
+                before a migration and `migd-moved` after one; `home-routed` is a job after `migd move --sockets \
+                home`; `smoltcp` is another user-space TCP over a TUN device; `criu` is kernel TCP after a dump and \
+                restore. Sending and receiving are from the server's point of view."
                 .to_owned(),
             charts: vec![
-                chart("throughput", "Bulk streams in both directions.", "Bulk throughput", &throughput),
-                chart("requests", "Requests, responses and new connections.", "Requests and connections", &requests),
-                chart("cost", "What a delivered gigabyte costs the whole machine.", "Processor time of a gigabyte", &cost),
+                chart("throughput", "Bulk throughput by stack.", "Bulk throughput", &throughput),
+                chart("requests", "Latency, request rate and connection rate.", "Requests and connections", &requests),
+                chart("cost", "CPU time of the whole machine per gigabyte.", "CPU time per gigabyte", &cost),
             ],
-            tables: vec![self.table(), self.home_table()],
+            tables: vec![self.table(), self.cost_table(), self.source_table()],
             notes: self.notes(),
         }
     }
@@ -54,7 +53,7 @@ impl Compare {
 
     fn panel(&self, test: Test, streams: u32) -> Option<Panel> {
         let bars = self.bars(test, streams, |run| Some(run.spread));
-        let better = if test == Test::Rr { "less is better" } else { "more is better" };
+        let better = if test == Test::Rr { "lower is better" } else { "higher is better" };
         let unit = if test == Test::Rr { "microseconds, median" } else { test.unit() };
         let subtitle = format!("{unit}; {better}");
         (!bars.is_empty()).then(|| Panel { title: title(test, streams), subtitle, bars, note: self.missing(test) })
@@ -64,8 +63,8 @@ impl Compare {
         let single = |value: f64| Spread { median: value, min: value, max: value };
         let bars = self.bars(Test::Rr, 1, |run| run.p99.map(single));
         (!bars.is_empty()).then(|| Panel {
-            title: "Request and response, the slowest hundredth".to_owned(),
-            subtitle: "microseconds, 99th percentile; less is better".to_owned(),
+            title: "Round trip, 99th percentile".to_owned(),
+            subtitle: "microseconds; lower is better".to_owned(),
             bars,
             note: self.missing(Test::Rr),
         })
@@ -75,15 +74,15 @@ impl Compare {
         let bars = self.bars(test, streams, |run| run.cpu_s_per_gb);
         (!bars.is_empty()).then(|| Panel {
             title: title(test, streams),
-            subtitle: "processor seconds a gigabyte; less is better".to_owned(),
+            subtitle: "CPU seconds per gigabyte; lower is better".to_owned(),
             bars,
             note: self.missing(test),
         })
     }
 
     fn missing(&self, test: Test) -> String {
-        let of_this = |one: &&Unavailable| one.test.is_none_or(|which| which == test);
-        let mut names: Vec<_> = self.unavailable.iter().filter(of_this).map(|one| one.stack).collect();
+        let applies = |one: &&Unavailable| one.test.is_none_or(|which| which == test);
+        let mut names: Vec<_> = self.unavailable.iter().filter(applies).map(|one| one.stack).collect();
         names.retain(|&stack| !self.runs.iter().any(|run| (run.stack, run.test) == (stack, test)));
         names.sort();
         names.dedup();
@@ -91,41 +90,39 @@ impl Compare {
         if names.is_empty() { String::new() } else { format!("not available: {}", names.join(", ")) }
     }
 
-    fn table(&self) -> Table {
-        let row = |run: &Run| {
-            let Spread { median, min, max } = run.spread;
-            let kernel = self.run(Stack::Kernel, run.test, run.streams).map(|kernel| kernel.spread.median);
-            let optional = |value: Option<f64>| value.map_or(String::new(), figure);
-            vec![
-                title(run.test, run.streams),
-                run.stack.name().to_owned(),
-                run.unit.clone(),
-                figure(median),
-                format!("{} to {}", figure(min), figure(max)),
-                optional(kernel.map(|kernel| median / kernel)),
-                optional(run.p99),
-                optional(run.cpu_s_per_gb.map(|cost| cost.median)),
-                run.rounds.to_string(),
-            ]
-        };
-        let header = ["test", "stack", "unit", "median", "spread", "of the kernel's", "p99, us", "CPU s/GB", "times"];
-        Table {
-            title: "All figures".to_owned(),
-            header: header.map(str::to_owned).into(),
-            rows: self.runs.iter().map(row).collect(),
-            words: 3,
-        }
+    /// A table row: `label`, then one cell per stack.
+    fn row(&self, label: String, test: Test, streams: u32, cell: impl Fn(&Run) -> Option<String>) -> Vec<String> {
+        let cells = STACKS.map(|stack| self.run(stack, test, streams).and_then(&cell).unwrap_or_else(|| "-".into()));
+        std::iter::once(label).chain(cells).collect()
     }
 
-    fn home_table(&self) -> Table {
+    fn table(&self) -> Table {
+        let mut rows = Vec::new();
+        for (test, streams) in TESTS {
+            let label = format!("{}, {}", title(test, streams), test.unit());
+            rows.push(self.row(label, test, streams, |run| Some(with_range(run.spread))));
+            if test == Test::Rr {
+                rows.push(self.row("Round trip, p99, us".to_owned(), test, streams, |run| run.p99.map(figure)));
+            }
+        }
+        table_by_stack("Median (range)", rows)
+    }
+
+    fn cost_table(&self) -> Table {
+        let cost = |run: &Run| run.cpu_s_per_gb.map(|cost| figure(cost.median));
+        let rows = BULK.map(|(test, streams)| self.row(title(test, streams), test, streams, cost));
+        table_by_stack("CPU seconds per GB delivered (median; whole machine, including the client)", rows.into())
+    }
+
+    fn source_table(&self) -> Table {
         let row = |(stack, bytes): (&String, &u64)| {
             let delivered = self.delivered_bytes.get(stack).copied().unwrap_or_default();
             let cpu = self.home_cpu_s_per_gb.get(stack).copied().unwrap_or_default();
-            vec![stack.clone(), delivered.to_string(), bytes.to_string(), figure(cpu)]
+            vec![stack.clone(), format_bytes(delivered), format_bytes(*bytes), figure(cpu)]
         };
-        let header = ["stack", "bytes delivered", "bytes on the home node's link", "its processes' CPU s/GB"];
+        let header = ["Stack", "Delivered", "Traffic on the source's link", "CPU seconds per GB on the source"];
         Table {
-            title: "What the home node still has to do after the move (bulk streams, all rounds)".to_owned(),
+            title: "Load on the source node after the migration (all bulk streams)".to_owned(),
             header: header.map(str::to_owned).into(),
             rows: self.home_bytes.iter().map(row).collect(),
             words: 1,
@@ -134,20 +131,12 @@ impl Compare {
 
     fn notes(&self) -> Vec<String> {
         let mut notes = vec![
-            "CPU s/GB is the busy time of all processors of the machine (user, system, interrupts, softirqs in /proc/stat), so both \
-             ends, the switch and the client are in it, for each delivered gigabyte."
+            "Lab links are memory copies without a bandwidth limit, so relaying shows up mainly as CPU time."
                 .to_owned(),
-            "Bytes on the home node's link: after a direct move the frames that carry the job's address (captured); home-routed, \
-             all that the link's counters count, both ways."
-                .to_owned(),
-            "smoltcp serves the same protocol by its own sockets (4 MiB buffers, batches, no congestion control, no allocation per \
-             packet). It knows no segmentation offload, so that each of its packets is of the link's 1500 bytes; its \
-             connections per second are those of a fixed HTTP answer in the place of nginx."
-                .to_owned(),
-            "criu: images in memory seen by both nodes, the address moved by the benchmark, no packet filter while it is between."
+            "smoltcp has 4 MiB buffers, no congestion control and no segmentation offload. It serves a fixed HTTP \
+             response in place of nginx."
                 .to_owned(),
         ];
-        notes.extend(self.note_on_relaying());
         for Unavailable { stack, test, reason } in &self.unavailable {
             let test = test.map_or(String::new(), |test| format!(", {}", test.name()));
             notes.push(format!("Not available: {}{test}: {reason}.", stack.name()));
@@ -155,38 +144,20 @@ impl Compare {
         notes.extend(self.failed.iter().map(|failure| format!("Failed: {failure}.")));
         notes
     }
+}
 
-    /// Explains what relaying costs here.
-    fn note_on_relaying(&self) -> Option<String> {
-        let ratios = |(test, streams): (Test, u32)| {
-            let moved = self.run(Stack::MigdMoved, test, streams)?;
-            let relayed = self.run(Stack::HomeRouted, test, streams)?;
-            let cost = relayed.cpu_s_per_gb?.median / moved.cpu_s_per_gb?.median;
-            let (rate, cost) = (figure(moved.spread.median / relayed.spread.median), figure(cost));
-            Some(format!(
-                "{}: {rate} times the rate, and relaying takes {cost} times the processor time",
-                title(test, streams).to_lowercase()
-            ))
-        };
-        let ratios: Vec<_> = BULK.into_iter().filter_map(ratios).collect();
-        (!ratios.is_empty()).then(|| {
-            format!(
-                "A direct move against home-routed. {}. All nodes share one machine's processors, and the additional \
-                 link that relayed bytes cross is a copy in its memory, without a limit of its own: the cost of relaying \
-                 shows mostly as processor time.",
-                ratios.join("; ")
-            )
-        })
-    }
+fn table_by_stack(title: &str, rows: Vec<Vec<String>>) -> Table {
+    let header = std::iter::once("Test").chain(STACKS.map(Stack::name)).map(str::to_owned).collect();
+    Table { title: title.to_owned(), header, rows, words: 1 }
 }
 
 fn title(test: Test, streams: u32) -> String {
     match test {
         Test::BulkSend => format!("Sending, {}", counted(streams, "stream")),
         Test::BulkReceive => format!("Receiving, {}", counted(streams, "stream")),
-        Test::Rr => "Request and response, one connection".to_owned(),
+        Test::Rr => "Round trip, 1 byte".to_owned(),
         Test::RedisBenchmark => format!("redis-benchmark, {}", counted(streams, "connection")),
-        Test::Connect => format!("New connections (wrk, {streams} at a time)"),
+        Test::Connect => format!("wrk to nginx, {streams} concurrent"),
     }
 }
 

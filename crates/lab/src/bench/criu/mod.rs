@@ -1,13 +1,16 @@
-//! CRIU as a contender: the same server as a plain process, dumped on one node and restored on the other with
-//! `--tcp-established`.
+//! A benchmark baseline: the server runs as a plain process, which CRIU dumps on one node and restores on the other
+//! with `--tcp-established`.
 //!
-//! CRIU leaves to its user what migd does itself: moving the address, announcing it to the network, and transporting
-//! the image. Each is done here in the way that costs CRIU least. The image lies in memory (`/dev/shm`) that both nodes
-//! see, so nothing is transported. The address is removed from the first node before the dump, and its packets are
-//! routed to a device that nobody reads, so that no packet filter is needed (`--network-lock skip`; CRIU's own lock by
-//! iptables costs about a millisecond a connection). The second node gets the address before the restore, and announces
-//! it right after. There is no pre-copy: it needs the soft-dirty bits, and many kernels are built without them (this
-//! one among them, if `criu check --feature mem_dirty_track` says so).
+//! CRIU leaves moving the address, announcing it and transferring the image to its user. Each is done here in the way
+//! that is cheapest for CRIU:
+//!
+//! - The image is in `/dev/shm`, which both nodes share, so nothing is transferred.
+//! - Before the dump, the address is removed from the source and routed to a blackhole device. That allows
+//!   `--network-lock skip`; CRIU's iptables lock costs about a millisecond per connection.
+//! - The target gets the address before the restore and announces it right after.
+//!
+//! There is no pre-copy: it needs soft-dirty tracking, which many kernels lack (`criu check --feature
+//! mem_dirty_track`).
 
 mod mounts;
 mod stats;
@@ -31,16 +34,16 @@ use sys::packet::PacketSocket;
 use mounts::Mounts;
 use sys::neighbours::gratuitous_arp;
 
-/// Environment variable with the program to use instead of the `criu` on the path.
+/// Environment variable that overrides the `criu` in `PATH`.
 const VARIABLE: &str = "MIGD_CRIU";
 const UPLINK: &str = "eth0";
-/// A device whose packets nobody reads.
-const NOWHERE: &str = "nowhere0";
-/// Last bytes of the servers' addresses on the lab's subnet, used one after the other. There are more of them than
-/// servers start in the minutes for which an address must not be used again.
+/// A TUN device that is never read.
+const BLACKHOLE: &str = "blackhole0";
+/// Host parts of the servers' addresses on the lab's subnet, used in rotation. The range is large enough that an
+/// address is not reused while old connections linger (see [`address`]).
 const HOSTS: RangeInclusive<u8> = 150..=249;
 /// How long a dump or restore may take.
-const PATIENCE: Duration = Duration::from_secs(120);
+const CRIU_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A CRIU that works on this machine.
 #[derive(Debug, Clone)]
@@ -51,19 +54,22 @@ pub(super) struct Criu {
 }
 
 impl Criu {
-    /// Looks for CRIU and checks that it works here. The error is the reason why not, for people.
+    /// Finds CRIU and runs `criu check`. The error is a message for the user.
     pub(super) fn find() -> Result<Criu, String> {
         let program = std::env::var_os(VARIABLE).map_or_else(|| PathBuf::from("criu"), PathBuf::from);
-        let said = |arguments: &[&str]| {
+        let output_of = |arguments: &[&str]| {
             let output = Command::new(&program).args(arguments).stdin(Stdio::null()).output().map_err(|error| {
-                format!("can't run {}: {error} (`make criu` builds one; {VARIABLE} names it)", program.display())
+                format!(
+                    "can't run {}: {error} (`make criu` builds one; {VARIABLE} overrides its path)",
+                    program.display()
+                )
             })?;
             let text = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
             Ok::<_, String>((output.status.success(), text))
         };
-        let (_, version) = said(&["--version"])?;
+        let (_, version) = output_of(&["--version"])?;
         let version = version.lines().find_map(|line| line.strip_prefix("Version: ")).unwrap_or("?").trim().to_owned();
-        let (works, text) = said(&["check"])?;
+        let (works, text) = output_of(&["check"])?;
         if !works {
             let reason = text.lines().rev().find(|line| line.contains("Error")).unwrap_or("no reason given");
             return Err(format!("CRIU {version} does not work on this kernel: {}", reason.trim()));
@@ -72,43 +78,48 @@ impl Criu {
     }
 }
 
-/// The source and the target of a move.
+/// The network namespaces of the source and the target.
 #[derive(Debug)]
-pub(super) struct Ends {
+pub(super) struct Endpoints {
     pub(super) source: NetNamespace,
     pub(super) target: NetNamespace,
 }
 
-/// A server that CRIU moves. Dropping this value ends the server and removes its images.
+/// A server that CRIU migrates. Dropping it kills the server and removes its images.
 #[derive(Debug)]
-pub(super) struct Ward {
+pub(super) struct CriuServer {
     criu: Criu,
-    ends: Ends,
+    ends: Endpoints,
     mounts: Mounts,
     address: Ipv4Addr,
     prefix_length: u8,
     images: PathBuf,
     pid: u32,
-    /// The server's process, until the dump ends it.
+    /// The server's process, until the dump kills it.
     child: Option<Child>,
 }
 
-/// A move by CRIU, with the times between its steps.
+/// The timings of a migration by CRIU.
 #[derive(Debug, Clone)]
-pub(super) struct CriuMove {
+pub(super) struct CriuMigration {
     /// Just before the first step.
     pub(super) began: Instant,
     /// When the address was announced on the target.
     pub(super) ended: Instant,
-    /// Names and lengths of the phases, in milliseconds: by the clock, and, marked as such, from CRIU's own statistics.
+    /// Phase names and durations in milliseconds. Names that start with "criu" come from CRIU's own statistics.
     pub(super) phases: Vec<(String, f64)>,
 }
 
-impl Ward {
-    /// Starts the program on the source, which gets one more address for it.
-    pub(super) fn start(criu: &Criu, ends: Ends, address: Ipv4Addr, argv: &[String]) -> anyhow::Result<Ward> {
-        sys::process::bequeath_nothing().context("can't keep descriptors from the server")?;
-        let mounts = Mounts::new().context("can't make a mount namespace")?;
+impl CriuServer {
+    /// Adds `address` to the source and starts the program there.
+    pub(super) fn start(
+        criu: &Criu,
+        ends: Endpoints,
+        address: Ipv4Addr,
+        argv: &[String],
+    ) -> anyhow::Result<CriuServer> {
+        sys::process::bequeath_nothing().context("can't set close-on-exec on inherited file descriptors")?;
+        let mounts = Mounts::new().context("can't create a mount namespace")?;
         let images = PathBuf::from(format!("/dev/shm/migd-bench-{}", std::process::id()));
         let prefix_length = crate::Layout::SUBNET_LENGTH;
         ends.source.run(|| {
@@ -117,9 +128,9 @@ impl Ward {
             netlink.delete_route(Route::host(address.into(), 0))?;
             netlink.add_address(uplink, address.into(), prefix_length)
         })?;
-        ends.target.run(|| without(address, prefix_length))?;
+        ends.target.run(|| remove_address(address, prefix_length))?;
         ends.source.run(|| announce(address))?;
-        // In a session of its own: CRIU requires that of the tree that it dumps.
+        // CRIU requires the root of the dumped tree to be a session leader.
         let mut command = Command::new("setsid");
         command.args(argv).current_dir("/");
         let child = mounts.run(&ends.source, || {
@@ -127,7 +138,7 @@ impl Ward {
             command.stdin(null()?).stdout(null()?).stderr(null()?).spawn()
         });
         let child = child.with_context(|| format!("can't start {}", argv[0]))?;
-        Ok(Ward {
+        Ok(CriuServer {
             criu: criu.clone(),
             ends,
             mounts,
@@ -139,32 +150,32 @@ impl Ward {
         })
     }
 
-    /// Moves the server.
+    /// Migrates the server to the target.
     ///
     /// # Errors
-    /// CRIU's own error.
-    pub(super) fn move_away(&mut self) -> anyhow::Result<CriuMove> {
-        ensure!(self.child.is_some(), "the server was moved already");
-        // Removes what an earlier server left.
+    /// When the dump or the restore fails, with the error from CRIU's log.
+    pub(super) fn migrate(&mut self) -> anyhow::Result<CriuMigration> {
+        ensure!(self.child.is_some(), "the server was already migrated");
+        // Remove the images of an earlier server.
         let _ = std::fs::remove_dir_all(&self.images);
-        std::fs::create_dir(&self.images).with_context(|| format!("can't make {}", self.images.display()))?;
+        std::fs::create_dir(&self.images).with_context(|| format!("can't create {}", self.images.display()))?;
         let (address, prefix_length) = (self.address, self.prefix_length);
         let began = Instant::now();
         // As long as this device exists, packets for the address are routed to it.
-        let nowhere = self.ends.source.run(|| {
-            let nowhere = sys::tun::create_plain(NOWHERE)?;
+        let blackhole = self.ends.source.run(|| {
+            let blackhole = sys::tun::create_plain(BLACKHOLE)?;
             let mut netlink = Netlink::open()?;
-            let index = netlink.link(NOWHERE)?.index;
+            let index = netlink.link(BLACKHOLE)?.index;
             netlink.set_up(index, None, None)?;
             netlink.replace_route(Route::host(address.into(), 0), Hop::Device(index))?;
-            without(address, prefix_length)?;
-            Ok(nowhere)
+            remove_address(address, prefix_length)?;
+            Ok(blackhole)
         })?;
         let locked = Instant::now();
         self.dump()?;
         let dump_done = Instant::now();
         self.ends.target.run(|| {
-            // The neighbours must not learn of the address before its connections are there.
+            // Don't reply to ARP for the address until its connections are restored.
             std::fs::write("/proc/sys/net/ipv4/conf/eth0/arp_ignore", "8")?;
             let mut netlink = Netlink::open()?;
             let uplink = netlink.link(UPLINK)?.index;
@@ -178,7 +189,7 @@ impl Ward {
         })?;
         let ended = Instant::now();
         restored?;
-        drop(nowhere);
+        drop(blackhole);
         let ms = |from: Instant, to: Instant| (to - from).as_secs_f64() * 1e3;
         let mut phases = vec![
             ("lock".to_owned(), ms(began, locked)),
@@ -187,15 +198,15 @@ impl Ward {
             ("announce".to_owned(), ms(restore_done, ended)),
         ];
         phases.extend(stats::read(&self.images));
-        Ok(CriuMove { began, ended, phases })
+        Ok(CriuMigration { began, ended, phases })
     }
 
-    /// Dumps the server, which ends it, and reaps all its processes: their numbers must be free for the restore.
+    /// Dumps the server, which kills it, and reaps all its processes, because the restore needs their PIDs.
     fn dump(&mut self) -> anyhow::Result<()> {
-        // Init would take its time with the children.
+        // Reap the orphans in this process; init may be slow to do it.
         set_child_subreaper(Some(getpid())).context("can't adopt the server's children")?;
         let dumped = self.run(&self.ends.source, "dump", &["-t", &self.pid.to_string()]);
-        // After a failure the server continues, and ends with this value.
+        // After a failed dump the server keeps running until `self` is dropped.
         if dumped.is_ok()
             && let Some(child) = self.child.take()
         {
@@ -211,16 +222,16 @@ impl Ward {
         command.args(["--network-lock", "skip", "-v1", "-o"]).arg(format!("{verb}.log"));
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let mut running = self.mounts.run(namespace, || command.spawn()).context("can't start criu")?;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + CRIU_TIMEOUT;
         let status = loop {
             if let Some(status) = running.try_wait()? {
                 break status;
             }
             if Instant::now() > deadline {
-                // Fails only when it just ended.
+                // Fails only if CRIU has just exited.
                 let _ = running.kill();
                 let _ = running.wait();
-                bail!("criu {verb} did not end within {} s", PATIENCE.as_secs());
+                bail!("criu {verb} did not exit within {} s", CRIU_TIMEOUT.as_secs());
             }
             // Short compared with what is measured.
             std::thread::sleep(Duration::from_micros(200));
@@ -239,27 +250,26 @@ impl Ward {
     }
 }
 
-impl Drop for Ward {
+impl Drop for CriuServer {
     fn drop(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // Both fail only when the process ended by itself.
+            // Both fail only if the process has already exited.
             let _ = child.kill();
             let _ = child.wait();
         } else {
-            end(self.pid, &self.images);
+            kill_restored(self.pid, &self.images);
         }
         let (address, prefix_length) = (self.address, self.prefix_length);
         for namespace in [&self.ends.source, &self.ends.target] {
-            // The lab goes soon anyway, and with it what could not be removed.
-            let _ = namespace.run(|| without(address, prefix_length));
+            // Errors don't matter: the lab is about to be removed.
+            let _ = namespace.run(|| remove_address(address, prefix_length));
         }
         let _ = std::fs::remove_dir_all(&self.images);
     }
 }
 
-/// Ends a restored process, which has no parent here that could reap it. Does nothing unless the images hold a process
-/// with this number.
-fn end(pid: u32, images: &Path) {
+/// Kills a restored process, which is not a child of this one. Does nothing unless the images contain this PID.
+fn kill_restored(pid: u32, images: &Path) {
     if !images.join(format!("core-{pid}.img")).exists() {
         return;
     }
@@ -274,16 +284,16 @@ fn end(pid: u32, images: &Path) {
 }
 
 /// Removes the address from the uplink of the calling thread's namespace.
-fn without(address: Ipv4Addr, prefix_length: u8) -> io::Result<()> {
+fn remove_address(address: Ipv4Addr, prefix_length: u8) -> io::Result<()> {
     let mut netlink = Netlink::open()?;
     let uplink = netlink.link(UPLINK)?.index;
     netlink.delete_address(uplink, address.into(), prefix_length)
 }
 
-/// Announces to the neighbours of the calling thread's namespace that the address is here.
+/// Sends gratuitous ARP for the address from the calling thread's namespace.
 fn announce(address: Ipv4Addr) -> io::Result<()> {
     let uplink = Netlink::open()?.link(UPLINK)?;
-    let Some(mac) = uplink.ethernet else { return Err(io::Error::other("the uplink is no Ethernet")) };
+    let Some(mac) = uplink.ethernet else { return Err(io::Error::other("the uplink is not an Ethernet interface")) };
     let packets = PacketSocket::open()?;
     for operation in [1, 2] {
         packets.send(uplink.index, &gratuitous_arp(mac, address, operation))?;
@@ -291,9 +301,9 @@ fn announce(address: Ipv4Addr) -> io::Result<()> {
     Ok(())
 }
 
-/// An address for a server that CRIU moves: on the lab's subnet, used by no member, and a different one each time. When
-/// a server is killed, its open connections stay in its node's kernel for minutes, because the source address of their
-/// last segments is gone. A later connection with the same addresses and ports could not be restored beside them.
+/// Returns a different unused address on the lab's subnet for each server. The connections of a killed server linger in
+/// its node's kernel for minutes, because their source address is gone, and would block the restore of a connection
+/// with the same 4-tuple.
 pub(super) fn address(node: Ipv4Addr) -> Ipv4Addr {
     static STARTED: AtomicU8 = AtomicU8::new(0);
     let [a, b, c, _] = node.octets();

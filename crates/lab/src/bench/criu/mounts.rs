@@ -1,5 +1,5 @@
-//! A mount namespace that shares nothing: CRIU refuses trees with mounts that it can't explain, such as those of named
-//! network namespaces.
+//! A mount namespace with private propagation. CRIU refuses to dump a process whose shared mounts it can't resolve,
+//! such as those of named network namespaces.
 
 use std::fs::File;
 use std::io;
@@ -22,7 +22,7 @@ impl Mounts {
         })
     }
 
-    /// Runs `work` on a thread of its own, in this mount namespace and the given network namespace.
+    /// Runs `work` on a new thread in this mount namespace and the given network namespace.
     pub(super) fn run<T: Send>(
         &self,
         network: &NetNamespace,
@@ -30,7 +30,7 @@ impl Mounts {
     ) -> io::Result<T> {
         on_own_thread(|| {
             network.enter()?;
-            // A thread that shares its working directory with others can't change its mounts.
+            // setns(2) into a mount namespace fails while the thread shares its `fs_struct`.
             unshare(CloneFlags::CLONE_FS)?;
             setns(&self.0, CloneFlags::CLONE_NEWNS)?;
             work()

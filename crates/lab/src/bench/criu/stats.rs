@@ -1,62 +1,52 @@
-//! CRIU's own statistics of a dump and a restore: `stats-dump` and `stats-restore`, two magic numbers, a length and one
-//! protocol buffer (CRIU's `images/stats.proto`), of which only a few integers are wanted.
+//! Reads CRIU's timing statistics from `stats-dump` and `stats-restore`. The messages are the needed subset of CRIU's
+//! `images/stats.proto`; all times in them are microseconds.
 
 use std::path::Path;
 
-/// Parts of a dump by their field number: the time to stop the processes, and the time for which they were stopped.
-const DUMP: [(u64, &str); 3] = [(1, "criu freezing"), (2, "criu frozen"), (3, "criu memory dump")];
-const RESTORE: [(u64, &str); 1] = [(4, "criu restore")];
+use prost::Message;
 
-/// Reads the times, in milliseconds. Empty when the files are missing or not understood.
+/// Two magic numbers and a length precede the message.
+const HEADER_BYTES: usize = 12;
+
+#[derive(Message)]
+struct StatsEntry {
+    #[prost(message, optional, tag = "1")]
+    dump: Option<DumpStats>,
+    #[prost(message, optional, tag = "2")]
+    restore: Option<RestoreStats>,
+}
+
+#[derive(Message)]
+struct DumpStats {
+    /// The time taken to stop the processes.
+    #[prost(uint32, tag = "1")]
+    freezing_time: u32,
+    /// The time for which they were stopped.
+    #[prost(uint32, tag = "2")]
+    frozen_time: u32,
+    #[prost(uint32, tag = "3")]
+    memdump_time: u32,
+}
+
+#[derive(Message)]
+struct RestoreStats {
+    #[prost(uint32, tag = "4")]
+    restore_time: u32,
+}
+
+/// Returns named durations in milliseconds. Missing and malformed files are skipped.
 pub(super) fn read(images: &Path) -> Vec<(String, f64)> {
-    let mut found = Vec::new();
-    for (file, field, wanted) in [("stats-dump", 1, &DUMP[..]), ("stats-restore", 2, &RESTORE[..])] {
-        let bytes = std::fs::read(images.join(file)).unwrap_or_default();
-        let entry = bytes.get(12..).and_then(|message| submessage(message, field)).unwrap_or_default();
-        for (number, value) in integers(entry) {
-            if let Some((_, name)) = wanted.iter().find(|(wanted, _)| *wanted == number) {
-                // Microseconds, far below 2^52.
-                #[allow(clippy::cast_precision_loss)]
-                found.push(((*name).to_owned(), value as f64 / 1e3));
-            }
-        }
+    let entry = |file| StatsEntry::decode(std::fs::read(images.join(file)).ok()?.get(HEADER_BYTES..)?).ok();
+    let mut times_us = Vec::new();
+    if let Some(dump) = entry("stats-dump").and_then(|entry| entry.dump) {
+        times_us.push(("criu freezing", dump.freezing_time));
+        times_us.push(("criu frozen", dump.frozen_time));
+        times_us.push(("criu memory dump", dump.memdump_time));
     }
-    found
-}
-
-/// The bytes of the field with this number, when it is the first and has a length (wire type 2).
-fn submessage(message: &[u8], field: u64) -> Option<&[u8]> {
-    let (tag, rest) = varint(message)?;
-    let (length, rest) = varint(rest)?;
-    if tag != field << 3 | 2 {
-        return None;
+    if let Some(restore) = entry("stats-restore").and_then(|entry| entry.restore) {
+        times_us.push(("criu restore", restore.restore_time));
     }
-    rest.get(..usize::try_from(length).ok()?)
-}
-
-/// The integer fields (wire type 0) before the first field of another type.
-fn integers(mut message: &[u8]) -> Vec<(u64, u64)> {
-    let mut found = Vec::new();
-    while let Some((tag, rest)) = varint(message) {
-        if tag & 7 != 0 {
-            break;
-        }
-        let Some((value, rest)) = varint(rest) else { break };
-        found.push((tag >> 3, value));
-        message = rest;
-    }
-    found
-}
-
-fn varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
-    let mut value = 0;
-    for (index, byte) in bytes.iter().enumerate().take(9) {
-        value |= u64::from(byte & 0x7f) << (7 * index);
-        if byte & 0x80 == 0 {
-            return Some((value, &bytes[index + 1..]));
-        }
-    }
-    None
+    times_us.into_iter().map(|(name, us)| (name.to_owned(), f64::from(us) / 1e3)).collect()
 }
 
 #[cfg(test)]
@@ -79,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_gives_nothing() {
+    fn missing_and_malformed_files_are_skipped() {
         let directory = tempfile::tempdir().expect("a directory");
         assert_eq!(read(directory.path()), []);
         std::fs::write(directory.path().join("stats-dump"), [0xff; 40]).expect("written");

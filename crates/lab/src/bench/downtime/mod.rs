@@ -1,8 +1,8 @@
-//! `migd bench downtime`: how long a client waits during a move, depending on the server's memory, how fast that is
-//! written, and the number of connections. migd and CRIU move the same server in turn.
+//! `migd bench downtime`: the client stall during a migration by migd and by CRIU, as a function of the server's
+//! memory, dirty rate and connections.
 //!
-//! One client exchanges a byte without pause over one of the connections; its wait is the longest exchange that
-//! overlaps the move. After the move every other connection must still echo.
+//! One client exchanges single bytes back to back on one connection; its stall is the longest round trip that overlaps
+//! the migration. Afterwards every other connection must still echo.
 
 mod show;
 
@@ -28,51 +28,52 @@ use super::resident::Size;
 use super::stack::Stack;
 use super::statistics::{Spread, rounded};
 use super::stream::connect;
-use super::testbed::{Movement, Site};
+use super::testbed::{Migration, Testbed};
 use crate::demo::longest_operation;
 
-/// How long an exchange that began during a move may still take after the move's end.
+/// How long after a migration round trips still count towards its stall.
 const SETTLE: Duration = Duration::from_millis(300);
-/// Phases of a move in which the server runs.
-const BEFORE: [&str; 3] = ["connect", "offer", "precopy"];
+/// The phases of a migration that precede the pause.
+const PHASES_BEFORE_PAUSE: [&str; 3] = ["connect", "offer", "precopy"];
 /// Number of threads that open connections.
 const OPENERS: u32 = 8;
 
 /// Arguments of `migd bench downtime`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Largest number of rounds
+    /// Maximum number of rounds
     #[arg(long, value_name = "N", default_value_t = 5)]
     rounds: u32,
-    /// Start no more rounds after about this many minutes
+    /// Time budget in minutes; no round starts that would exceed it
     #[arg(long, value_name = "N", default_value_t = 20.0)]
     minutes: f64,
-    /// Few points, one round: under two minutes
+    /// Run one round of a few workloads (under two minutes)
     #[arg(long)]
     quick: bool,
-    /// Measure only these points: memory in MB, MB/s written, connections; and further threads=N, mappings=N or processes=N
+    /// Measure only this workload: memory in MB, dirty rate in MB/s, connections, and optionally threads=N, mappings=N
+    /// or processes=N (repeatable)
     #[arg(long = "point", value_name = "MB,MB/S,N", value_parser = parse_point)]
     points: Vec<Point>,
-    /// Leave CRIU out
+    /// Skip CRIU
     #[arg(long)]
     without_criu: bool,
-    /// Measure migd also between nodes that speak in clear
-    #[arg(long)]
-    with_plain: bool,
-    /// Measure also this other migd program, between nodes that speak in clear
+    /// Also measure migd between nodes with unencrypted links
+    #[arg(long, alias = "with-plain")]
+    with_unencrypted: bool,
+    /// Also measure this other migd binary, with unencrypted links
     #[arg(long, value_name = "PATH")]
     with_release: Option<PathBuf>,
     #[command(flatten)]
     output: Output,
 }
 
-/// What moves the server.
+/// The tool that migrates the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Engine {
     Migd,
     Criu,
-    /// migd between nodes that speak in clear.
+    /// migd with unencrypted links.
     #[serde(rename = "migd-plain")]
     MigdPlain,
     /// Another release of migd.
@@ -92,7 +93,17 @@ impl Engine {
         }
     }
 
-    /// The colour of the engine's stack; of migd's two the darker one, as only one is needed here.
+    /// The engine's name in prose and table headers.
+    pub(super) fn label(self) -> &'static str {
+        if self == Engine::Criu { "CRIU" } else { self.name() }
+    }
+
+    /// The engine's name in chart legends, which must state CRIU's conditions.
+    pub(super) fn legend(self) -> &'static str {
+        if self == Engine::Criu { "CRIU (dump and restore, no pre-copy)" } else { self.name() }
+    }
+
+    /// The engine's color in charts.
     pub(super) fn colour(self) -> &'static str {
         colour(match self {
             Engine::Migd | Engine::MigdPlain | Engine::MigdOther => Stack::Migd,
@@ -108,7 +119,7 @@ impl Engine {
     }
 }
 
-/// A server to be moved.
+/// A workload: the server to migrate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Point {
     size: Size,
@@ -120,7 +131,7 @@ const fn point(resident_mb: u32, dirty_mb_s: u32, connections: u32) -> Point {
 }
 
 fn parse_point(text: &str) -> Result<Point, String> {
-    let wanted = || "three numbers are wanted: memory in MB, MB/s written, connections (at least one)".to_owned();
+    let wanted = || "expected three numbers: memory in MB, dirty rate in MB/s, connections (at least one)".to_owned();
     let words: Vec<&str> = text.split(',').map(str::trim).collect();
     let (first, rest) = words.split_at_checked(3).ok_or_else(wanted)?;
     let numbers: Vec<u32> = first.iter().filter_map(|number| number.parse().ok()).collect();
@@ -130,18 +141,18 @@ fn parse_point(text: &str) -> Result<Point, String> {
     };
     for word in rest {
         let (name, count) = word.split_once('=').unwrap_or((word, ""));
-        let count = count.parse().map_err(|_| format!("{word:?} is not like threads=2000"))?;
+        let count = count.parse().map_err(|_| format!("expected NAME=N, such as threads=2000, instead of {word:?}"))?;
         match name {
             "threads" => point.size.threads = count,
             "mappings" => point.size.mappings = count,
             "processes" => point.size.processes = count,
-            _ => return Err(format!("{name:?} is none of threads, mappings and processes")),
+            _ => return Err(format!("expected threads, mappings or processes instead of {name:?}")),
         }
     }
     Ok(point)
 }
 
-/// Memory in MB, MB/s written, connections.
+/// The workloads of a full run: memory in MB, dirty rate in MB/s, connections.
 const FULL: [Point; 15] = [
     point(1, 0, 1),
     point(64, 0, 1),
@@ -164,19 +175,19 @@ const QUICK: [Point; 4] = [point(1, 0, 1), point(256, 0, 1), point(256, 100, 1),
 impl fmt::Display for Point {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Point { size: Size { resident_mb, dirty_mb_s, threads, mappings, processes }, connections } = self;
-        write!(f, "{resident_mb} MB, {dirty_mb_s} MB/s written, {connections} connections")?;
+        write!(f, "{resident_mb} MB, {dirty_mb_s} MB/s dirtied, {connections} connections")?;
         let further = [(threads, "threads"), (mappings, "mappings"), (processes, "processes")];
         further.iter().filter(|(count, _)| **count > 0).try_for_each(|(count, name)| write!(f, ", {count} {name}"))
     }
 }
 
-/// What `--json` prints.
+/// The output of `--json`.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Downtime {
     pub(super) runs: Vec<Run>,
-    /// What could not be measured, and why.
+    /// Measurements that are not possible, with the reason.
     pub(super) unavailable: Vec<String>,
-    /// Moves that failed, and why.
+    /// Migrations that failed, with the reason.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) failed: Vec<String>,
     pub(super) seconds: f64,
@@ -190,34 +201,36 @@ pub(super) struct Run {
     pub(super) resident_mb: u32,
     pub(super) dirty_mb_s: u32,
     pub(super) connections: u32,
-    /// Further threads, mappings and processes.
+    /// Additional threads, mappings and processes.
     #[serde(skip_serializing_if = "is_zero")]
     pub(super) threads: u32,
     #[serde(skip_serializing_if = "is_zero")]
     pub(super) mappings: u32,
     #[serde(skip_serializing_if = "is_zero")]
     pub(super) processes: u32,
-    /// The longest wait of the client.
+    /// The client stall.
     pub(super) stall_ms: Spread,
-    /// The medians of the phases. CRIU's own statistics, from inside its `dump` and `restore`, begin with "criu".
+    /// Median duration of each phase. Names that start with "target" overlap the source's phases, and those with "criu"
+    /// are CRIU's own statistics. "first byte" is the remainder of the stall, and "machine stopped" is the part of the
+    /// stall in which the hypervisor ran no CPU of this machine.
     #[serde(serialize_with = "as_map")]
     pub(super) phases_ms: Vec<(String, f64)>,
-    /// From the request to the end of the move.
+    /// From the request to the end of the migration.
     pub(super) total_ms: Spread,
-    /// How fast memory was copied while the server ran, in MB/s; nothing for CRIU.
+    /// Pre-copy throughput in MB/s; `None` for CRIU.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) precopy_mb_s: Option<Spread>,
     pub(super) rounds: usize,
 }
 
 impl Run {
-    /// Whether the server has but memory and connections.
+    /// Whether the server has no additional threads, mappings or processes.
     fn is_simple(&self) -> bool {
         self.threads + self.mappings + self.processes == 0
     }
 }
 
-/// One move.
+/// The timings of one migration.
 struct Timed {
     stall_ms: f64,
     total_ms: f64,
@@ -228,21 +241,21 @@ struct Timed {
 pub(super) fn main(args: &Args) -> anyhow::Result<ExitCode> {
     let points = if args.points.is_empty() { points(args.quick) } else { &args.points };
     let rounds = if args.quick { 1 } else { args.rounds };
-    let mut own_sites = BTreeMap::new();
-    if args.with_plain {
-        own_sites.insert(Engine::MigdPlain, Site::make_plain()?);
+    let mut own_testbeds = BTreeMap::new();
+    if args.with_unencrypted {
+        own_testbeds.insert(Engine::MigdPlain, Testbed::create_unencrypted()?);
     }
     if let Some(program) = &args.with_release {
-        own_sites.insert(Engine::MigdOther, Site::make_of_release(program)?);
+        own_testbeds.insert(Engine::MigdOther, Testbed::create_with_binary(program)?);
     }
     let mut engines = vec![Engine::Migd];
-    engines.extend(own_sites.keys());
+    engines.extend(own_testbeds.keys());
     engines.extend((!args.without_criu).then_some(Engine::Criu));
-    let site = Site::make()?;
+    let testbed = Testbed::create()?;
     let time = Duration::from_secs_f64(args.minutes.max(0.0) * 60.0);
-    let downtime = run(&site, &own_sites, &engines, points, 1..=rounds, time)?;
-    drop((site, own_sites));
-    args.output.give(&downtime)?;
+    let downtime = run(&testbed, &own_testbeds, &engines, points, 1..=rounds, time)?;
+    drop((testbed, own_testbeds));
+    args.output.emit(&downtime)?;
     Ok(if downtime.failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -251,10 +264,11 @@ pub(super) fn points(quick: bool) -> &'static [Point] {
     if quick { &QUICK } else { &FULL }
 }
 
-/// Runs rounds until there are enough or the time is over, but not fewer than the minimum. Some engines have sites of their own.
+/// Runs the minimum of `rounds`, and more until their maximum or `time` is reached. Engines in `own_testbeds` use those
+/// labs instead of `testbed`.
 pub(super) fn run(
-    site: &Site,
-    own_sites: &BTreeMap<Engine, Site>,
+    testbed: &Testbed,
+    own_testbeds: &BTreeMap<Engine, Testbed>,
     engines: &[Engine],
     points: &[Point],
     rounds: RangeInclusive<u32>,
@@ -265,13 +279,13 @@ pub(super) fn run(
     let mut unavailable = Vec::new();
     let mut usable = Vec::new();
     for &engine in engines {
-        match site.unavailable(engine.stack()) {
+        match testbed.unavailable(engine.stack()) {
             None => usable.push(engine),
             Some(reason) => unavailable.push(format!("{}: {reason}", engine.name())),
         }
     }
     if let Err(error) = Watch::start().and_then(Watch::stop) {
-        unavailable.push(format!("how long the machine was stopped: no real-time priority: {error}"));
+        unavailable.push(format!("detection of hypervisor pauses, which needs real-time priority: {error}"));
     }
     let mut failed = Vec::new();
     let mut timed: BTreeMap<(Point, Engine), Vec<Timed>> = BTreeMap::new();
@@ -280,14 +294,14 @@ pub(super) fn run(
         for &point in points {
             for &engine in &usable {
                 let what = format!("{}: {point}", engine.name());
-                let site = own_sites.get(&engine).unwrap_or(site);
-                match once(site, engine, point, round) {
+                let testbed = own_testbeds.get(&engine).unwrap_or(testbed);
+                match once(testbed, engine, point, round) {
                     Ok(one) => {
                         eprintln!("round {round} of {rounds}, {what}: {:.1} ms", one.stall_ms);
                         timed.entry((point, engine)).or_default().push(one);
                     }
                     Err(error) => {
-                        site.check()?;
+                        testbed.check()?;
                         // One failure must not discard the other results. It is shown, and the exit status reports it.
                         let failure = format!("{what}: {error:#}");
                         eprintln!("{failure}");
@@ -296,13 +310,13 @@ pub(super) fn run(
                         }
                     }
                 }
-                site.check()?;
+                testbed.check()?;
             }
         }
         // Another round of the same length must fit.
         let spent = began.elapsed();
         if spent + spent / round > time && (least..rounds).contains(&round) {
-            eprintln!("{round} rounds took {:.0} s: no time for another", spent.as_secs_f64());
+            eprintln!("{round} rounds took {:.0} s: the time budget allows no more", spent.as_secs_f64());
             break;
         }
     }
@@ -312,37 +326,37 @@ pub(super) fn run(
         runs.extend(usable.iter().filter_map(of));
     }
     let seconds = rounded(began.elapsed().as_secs_f64());
-    Ok(Downtime { runs, unavailable, failed, seconds, machine: Machine::look(site) })
+    Ok(Downtime { runs, unavailable, failed, seconds, machine: Machine::detect(testbed) })
 }
 
-fn once(site: &Site, engine: Engine, point: Point, round: u32) -> anyhow::Result<Timed> {
+fn once(testbed: &Testbed, engine: Engine, point: Point, round: u32) -> anyhow::Result<Timed> {
     let Point { size, connections } = point;
     let name =
         format!("resident-{}-{round}", size.arguments().into_iter().skip(1).step_by(2).collect::<Vec<_>>().join("-"));
-    let mut server = site.start(engine.stack(), &format!("{name}-{connections}"), Program::Resident(size))?;
+    let mut server = testbed.start(engine.stack(), &format!("{name}-{connections}"), Program::Resident(size))?;
     // The server listens once its memory is filled.
-    site.wait_until_it_serves(server.address())?;
-    let mut idle = open(site, server.address(), connections - 1).context("can't open the connections")?;
-    let socket = site.client()?.run(|| connect(server.address()))?;
-    let recording = Exchange::over(socket)?.record();
+    testbed.wait_until_listening(server.address())?;
+    let mut idle = open(testbed, server.address(), connections - 1).context("can't open the connections")?;
+    let socket = testbed.client()?.run(|| connect(server.address()))?;
+    let sampler = Exchange::over(socket)?.record();
     let watch = Watch::start();
-    site.sleep(Duration::from_millis(300))?;
-    let moved = server.move_away();
-    site.sleep(SETTLE)?;
-    let operations = recording.stop().context("the client's connection broke");
+    testbed.sleep(Duration::from_millis(300))?;
+    let moved = server.migrate();
+    testbed.sleep(SETTLE)?;
+    let operations = sampler.stop().context("the client's connection broke");
     let pauses = watch.and_then(Watch::stop);
     let moved = moved?;
     let operations = operations?;
     for socket in &mut idle {
-        echoes(socket).context("an idle connection broke over the move")?;
+        echoes(socket).context("an idle connection broke during the migration")?;
     }
-    let Movement { began, ended, stood_ms, mut phases } = moved;
+    let Migration { began, ended, downtime_ms, mut phases } = moved;
     let stall = longest_operation(&operations, began, ended + SETTLE).context("the client exchanged nothing")?;
     let stall_ms = stall.duration().as_secs_f64() * 1e3;
     let precopy_ms = phases.iter().find(|(name, _)| name == "precopy").map(|(_, ms)| *ms);
-    // Phases before the freeze are no part of the wait.
-    phases.retain(|(name, _)| !BEFORE.contains(&name.as_str()));
-    phases.push(("first byte".to_owned(), (stall_ms - stood_ms).max(0.0)));
+    // Phases before the pause don't contribute to the stall.
+    phases.retain(|(name, _)| !PHASES_BEFORE_PAUSE.contains(&name.as_str()));
+    phases.push(("first byte".to_owned(), (stall_ms - downtime_ms).max(0.0)));
     if let Ok(pauses) = pauses {
         phases.push(("machine stopped".to_owned(), within(&pauses, stall.began..stall.ended).as_secs_f64() * 1e3));
     }
@@ -350,8 +364,8 @@ fn once(site: &Site, engine: Engine, point: Point, round: u32) -> anyhow::Result
 }
 
 /// Opens connections, and has each echo once. Uses several threads, because a single one would wait for each handshake.
-fn open(site: &Site, server: SocketAddr, count: u32) -> anyhow::Result<Vec<TcpStream>> {
-    let client = site.client()?;
+fn open(testbed: &Testbed, server: SocketAddr, count: u32) -> anyhow::Result<Vec<TcpStream>> {
+    let client = testbed.client()?;
     let share = |opener: u32| (0..count).skip(opener as usize).step_by(OPENERS as usize).count();
     let opened: Vec<std::io::Result<Vec<TcpStream>>> = std::thread::scope(|scope| {
         let openers: Vec<_> = (0..OPENERS)
@@ -430,7 +444,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_data_form_is_the_promised_one() {
+    fn json_format_is_stable() {
         let timed = Timed { stall_ms: 12.5, total_ms: 80.0, precopy_ms: None, phases: vec![("freeze".into(), 2.0)] };
         let run = Run::of(Engine::Migd, point(1, 0, 1), &[timed]);
         let expected = r#"{"engine":"migd","resident_mb":1,"dirty_mb_s":0,"connections":1,"#.to_owned()

@@ -1,13 +1,22 @@
-//! Output of the downtimes.
+//! The text, CSV and report formats of `migd bench downtime`.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use super::{Downtime, Engine, Run};
-use crate::bench::chart::{Axis, Chart, Lines, Point, Series, Style, figure};
+use crate::bench::chart::{Axis, Chart, Lines, Point, Series, Style, figure, with_range};
 use crate::bench::machine::Machine;
 use crate::bench::output::{Results, csv_line};
 use crate::bench::report::{Section, Table};
 use crate::bench::statistics::Spread;
+
+const CRIU_CONDITIONS: [&str; 3] = [
+    "CRIU runs without pre-copy, so its stall includes copying all memory. Its `pre-dump` would shorten the stall of \
+     large servers, but needs soft-dirty tracking, which the kernel of the published results lacks.",
+    "Packets are dropped while CRIU works, so its stall includes the client's retransmission backoff (200 ms or more). \
+     migd queues them.",
+    "CRIU's image stays in shared memory. migd sends every byte over an encrypted TCP connection.",
+];
 
 impl Results for Downtime {
     fn sections(&self) -> Vec<Section> {
@@ -22,12 +31,12 @@ impl Results for Downtime {
         let mut out = String::new();
         let _ = writeln!(
             out,
-            "\n{:<10} {:>9} {:>10} {:>12} {:>10} {:>10} {:>10}  STALL, ms; parts",
-            "ENGINE", "MEMORY MB", "WRITE MB/S", "CONNECTIONS", "MEDIAN", "MIN", "MAX"
+            "\n{:<10} {:>9} {:>10} {:>12} {:>10} {:>10} {:>10}  STALL, ms; phases",
+            "ENGINE", "MEMORY MB", "DIRTY MB/S", "CONNECTIONS", "MEDIAN", "MIN", "MAX"
         );
         for run in &self.runs {
             let Spread { median, min, max } = run.stall_ms;
-            let mut parts = run.parts(|ms| format!("{ms:.1}"));
+            let mut parts = run.details();
             parts.extend(run.precopy_mb_s.as_ref().map(|rate| format!("pre-copy {:.0} MB/s", rate.median)));
             let _ = writeln!(
                 out,
@@ -74,49 +83,62 @@ impl Results for Downtime {
 }
 
 impl Run {
-    /// What further makes the server slow to move, and the parts of the wait.
-    fn parts(&self, show: impl Fn(f64) -> String) -> Vec<String> {
-        let further = [("threads", self.threads), ("mappings", self.mappings), ("processes", self.processes)];
-        let further = further.iter().filter(|(_, count)| *count > 0).map(|(name, count)| format!("{count} {name}"));
-        let parts = self.phases_ms.iter().filter(|(_, ms)| *ms >= 0.05);
-        further.chain(parts.map(|(name, ms)| format!("{name} {}", show(*ms)))).collect()
+    /// The workload's additional threads, mappings and processes, such as "2000 threads".
+    fn extras(&self) -> impl Iterator<Item = String> {
+        let extras = [("threads", self.threads), ("mappings", self.mappings), ("processes", self.processes)];
+        extras.into_iter().filter(|(_, count)| *count > 0).map(|(name, count)| format!("{count} {name}"))
+    }
+
+    /// The workload's extras, followed by the phases of the stall.
+    fn details(&self) -> Vec<String> {
+        let phases = self.phases_ms.iter().filter(|(_, ms)| *ms >= 0.05);
+        self.extras().chain(phases.map(|(name, ms)| format!("{name} {ms:.1}"))).collect()
+    }
+
+    /// Describes the workload, such as "64 MB, dirtying 100 MB/s".
+    fn workload(&self) -> String {
+        let mut parts = vec![format!("{} MB", self.resident_mb)];
+        parts.extend((self.dirty_mb_s > 0).then(|| format!("dirtying {} MB/s", self.dirty_mb_s)));
+        parts.extend((self.connections > 1).then(|| format!("{} connections", self.connections)));
+        parts.extend(self.extras());
+        parts.join(", ")
     }
 }
 
 impl Downtime {
     fn section(&self) -> Section {
         let idle = |run: &Run| run.is_simple() && run.dirty_mb_s == 0 && run.connections == 1;
-        let crowd = |run: &Run| run.is_simple() && run.resident_mb == 1 && run.dirty_mb_s == 0;
+        let many_connections = |run: &Run| run.is_simple() && run.resident_mb == 1 && run.dirty_mb_s == 0;
         let memory = self.runs.iter().filter(|run| run.dirty_mb_s > 0).map(|run| run.resident_mb).max().unwrap_or(0);
         let written = |run: &Run| run.resident_mb == memory && run.connections == 1;
         let charts = [
             self.chart(
                 "downtime-memory",
-                "How long a client waits over a move, against the server's memory at rest",
-                ("memory of the server, MB", true),
+                "Client stall by memory size (idle server)",
+                ("server memory, MB", true),
                 idle,
                 |run| run.resident_mb,
             ),
             self.chart(
                 "downtime-written",
-                &format!("How long a client waits over a move of {memory} MB, against how fast it is written"),
-                ("memory written, MB/s", false),
+                &format!("Client stall by dirty rate ({memory} MB server)"),
+                ("dirty rate, MB/s", false),
                 written,
                 |run| run.dirty_mb_s,
             ),
             self.chart(
                 "downtime-connections",
-                "How long a client waits over a move, against established connections",
+                "Client stall by number of connections",
                 ("connections", true),
-                crowd,
+                many_connections,
                 |run| run.connections,
             ),
         ];
         Section {
-            title: "How long a move is felt".to_owned(),
-            intro: "A server with so much memory, of which it writes so much each second, and so many connections moves while a client \
-                    exchanges a byte without pause over one of them. The stall is that client's longest exchange. Afterwards \
-                    every other connection must still echo. The same server is moved by migd and by CRIU in turn."
+            title: "Client stall".to_owned(),
+            intro: "A client exchanges single bytes with an echo server back to back while the server migrates. The \
+                client stall is its longest round trip. Afterwards, every connection must still work. Unless noted, \
+                the server has one connection and does not write to its memory."
                 .to_owned(),
             charts: charts.into_iter().flatten().collect(),
             tables: vec![self.table()],
@@ -136,14 +158,14 @@ impl Downtime {
         ticks.sort_by(f64::total_cmp);
         ticks.dedup();
         let series = Engine::ALL.into_iter().map(|engine| {
-            let of_this = self.runs.iter().filter(|run| run.engine == engine && wanted(run));
+            let runs = self.runs.iter().filter(|run| run.engine == engine && wanted(run));
             let point = |run: &Run| {
                 let Spread { median, min, max } = run.stall_ms;
                 Point { x: f64::from(x(run)), y: median, min, max }
             };
-            let mut points: Vec<Point> = of_this.map(point).collect();
+            let mut points: Vec<Point> = runs.map(point).collect();
             points.sort_by(|one, other| one.x.total_cmp(&other.x));
-            Series { name: engine.name().to_owned(), colour: engine.colour(), style: Style::Marked, points }
+            Series { name: engine.legend().to_owned(), colour: engine.colour(), style: Style::Marked, points }
         });
         let series: Vec<Series> = series.filter(|series| !series.points.is_empty()).collect();
         // A single point makes no line.
@@ -153,58 +175,42 @@ impl Downtime {
         let lines = Lines {
             title: title.to_owned(),
             x: Axis { name: axis.to_owned(), logarithmic, ticks },
-            y: Axis { name: "longest wait, ms".to_owned(), logarithmic: true, ticks: Vec::new() },
+            y: Axis { name: "client stall, ms (log scale)".to_owned(), logarithmic: true, ticks: Vec::new() },
             series,
             shade: None,
         };
-        Some(Chart { name, caption: format!("{title}. The axis of the wait is logarithmic."), svg: lines.draw() })
+        Some(Chart { name, caption: format!("{title}."), svg: lines.draw() })
     }
 
+    /// One row per workload, with the stall and the total time of each engine.
     fn table(&self) -> Table {
-        let row = |run: &Run| {
-            let Spread { median, min, max } = run.stall_ms;
-            vec![
-                run.engine.name().to_owned(),
-                run.parts(figure).join(", "),
-                run.resident_mb.to_string(),
-                run.dirty_mb_s.to_string(),
-                run.connections.to_string(),
-                figure(median),
-                format!("{} to {}", figure(min), figure(max)),
-                figure(run.total_ms.median),
-                run.rounds.to_string(),
-            ]
+        let engines: BTreeSet<Engine> = self.runs.iter().map(|run| run.engine).collect();
+        let mut header = vec!["Server".to_owned()];
+        header.extend(engines.iter().map(|engine| format!("{} stall", engine.label())));
+        header.extend(engines.iter().map(|engine| format!("{} total", engine.label())));
+        let row = |runs: &[Run]| {
+            let cell = |engine: &Engine, show: fn(&Run) -> String| {
+                runs.iter().find(|run| run.engine == *engine).map_or_else(|| "-".to_owned(), show)
+            };
+            let mut row = vec![runs[0].workload()];
+            row.extend(engines.iter().map(|engine| cell(engine, |run| with_range(run.stall_ms))));
+            row.extend(engines.iter().map(|engine| cell(engine, |run| figure(run.total_ms.median))));
+            row
         };
-        let header = [
-            "engine",
-            "parts, ms (medians)",
-            "memory, MB",
-            "written, MB/s",
-            "connections",
-            "stall, ms",
-            "spread",
-            "whole move, ms",
-            "rounds",
-        ];
+        let rounds = self.runs.iter().map(|run| run.rounds).max().unwrap_or(0);
         Table {
-            title: "All moves".to_owned(),
-            header: header.map(str::to_owned).into(),
-            rows: self.runs.iter().map(row).collect(),
-            words: 2,
+            title: format!("Client stall and total migration time in ms: median (range) of {rounds} migrations"),
+            header,
+            rows: self.runs.chunk_by(|one, other| one.workload() == other.workload()).map(row).collect(),
+            words: 1,
         }
     }
 
     fn notes(&self) -> Vec<String> {
-        let mut notes = vec![
-            "Parts that begin with \"target\" are what the target did meanwhile, with the sockets while the source dumped; \
-             those that begin with \"criu\" are CRIU's own statistics, from inside its dump and restore. \"first byte\" is \
-             the rest of the client's wait. \"machine stopped\" is how long, during \
-             that wait, the host of the virtual machine ran none of its processors."
-                .to_owned(),
-            "CRIU's image is written to memory that both nodes see, so nothing is transported; migd sends every byte over a TCP \
-             connection between the nodes. CRIU copies nothing beforehand: the kernel lacks soft-dirty tracking."
-                .to_owned(),
-        ];
+        let mut notes = Vec::new();
+        if self.runs.iter().any(|run| run.engine == Engine::Criu) {
+            notes.extend(CRIU_CONDITIONS.map(str::to_owned));
+        }
         notes.extend(self.unavailable.iter().map(|reason| format!("Not available: {reason}.")));
         notes.extend(self.failed.iter().map(|failure| format!("Failed: {failure}.")));
         notes

@@ -1,4 +1,4 @@
-//! One page of HTML with its style and its pictures inside.
+//! A self-contained HTML report.
 
 use std::fmt::Write as _;
 
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_needs_nothing_from_outside() {
+    fn page_is_escaped_and_self_contained() {
         let table = Table {
             title: "a & b".into(),
             header: vec!["stack".into(), "median".into()],

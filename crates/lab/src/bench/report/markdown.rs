@@ -1,15 +1,15 @@
-//! A page of Markdown with the pictures in a folder beside it.
+//! A short Markdown report.
 
 use std::fmt::Write as _;
 
 use super::{Section, Table};
 
-/// The whole page.
+/// Renders the page. It shows only the first chart of each section, from the directory `pictures`.
 pub(super) fn page(title: &str, head: &str, pictures: &str, sections: &[Section]) -> String {
     let mut out = format!("# {title}\n\n{head}\n");
     for section in sections {
         let _ = write!(out, "\n## {}\n\n{}\n", section.title, section.intro);
-        for chart in &section.charts {
+        if let Some(chart) = section.charts.first() {
             let _ = write!(out, "\n![{}]({pictures}/{}.svg)\n", chart.caption, chart.name);
         }
         section.tables.iter().for_each(|one| table(&mut out, one));
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_are_those_of_markdown() {
+    fn tables_are_aligned_and_escaped() {
         let table = Table {
             title: "T".into(),
             header: vec!["a".into(), "b".into()],

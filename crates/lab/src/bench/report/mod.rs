@@ -1,4 +1,4 @@
-//! Reports: what results look like outside of a terminal, as one HTML page without outside assets, as Markdown, and as pictures.
+//! Benchmark reports as HTML and Markdown, with their charts.
 
 mod html;
 mod markdown;
@@ -7,28 +7,29 @@ use std::path::Path;
 
 use anyhow::Context;
 
-use super::chart::{Chart, Painter};
+use super::chart::{Chart, PngConverter};
 pub(super) use html::page;
 
 /// A part of a report.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Section {
     pub(super) title: String,
-    /// What was done, in plain sentences.
+    /// The method, in a few sentences.
     pub(super) intro: String,
+    /// The most important chart comes first.
     pub(super) charts: Vec<Chart>,
     pub(super) tables: Vec<Table>,
     /// Remarks on the results.
     pub(super) notes: Vec<String>,
 }
 
-/// A table. All but the first columns hold figures.
+/// A table with text columns on the left and numeric columns on the right.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Table {
     pub(super) title: String,
     pub(super) header: Vec<String>,
     pub(super) rows: Vec<Vec<String>>,
-    /// Number of columns on the left that hold words.
+    /// Number of text columns.
     pub(super) words: usize,
 }
 
@@ -38,7 +39,7 @@ pub(super) fn write(directory: &Path, title: &str, machine: &str, sections: &[Se
     save(&directory.join("report.html"), page(title, machine, sections).as_bytes())
 }
 
-/// Writes a Markdown page beside a folder of pictures.
+/// Writes a Markdown page, and all charts into the directory `pictures_in` beside it.
 pub(super) fn write_markdown(
     page: &Path,
     pictures_in: &str,
@@ -52,15 +53,15 @@ pub(super) fn write_markdown(
 }
 
 fn pictures(directory: &Path, sections: &[Section]) -> anyhow::Result<()> {
-    std::fs::create_dir_all(directory).with_context(|| format!("can't make {}", directory.display()))?;
-    let painter = Painter::new();
-    if let Err(error) = &painter {
-        eprintln!("migd: the pictures are written as SVG only: {error:#}");
+    std::fs::create_dir_all(directory).with_context(|| format!("can't create {}", directory.display()))?;
+    let converter = PngConverter::new();
+    if let Err(error) = &converter {
+        eprintln!("migd: writing the charts as SVG only: {error:#}");
     }
     for chart in sections.iter().flat_map(|section| &section.charts) {
         save(&directory.join(format!("{}.svg", chart.name)), chart.svg.as_bytes())?;
-        if let Ok(painter) = &painter {
-            save(&directory.join(format!("{}.png", chart.name)), &painter.png(&chart.svg)?)?;
+        if let Ok(converter) = &converter {
+            save(&directory.join(format!("{}.png", chart.name)), &converter.png(&chart.svg)?)?;
         }
     }
     Ok(())

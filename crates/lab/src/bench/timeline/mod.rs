@@ -1,5 +1,5 @@
-//! `migd bench timeline`: what clients see during a move: the throughput of a bulk stream in steps of 10 ms, and the
-//! latency of every single request over one connection; with migd and with CRIU.
+//! `migd bench timeline`: records what clients see during a migration by migd and by CRIU: the latency of every request
+//! on one connection, and the throughput of a bulk stream in 10 ms intervals.
 
 mod show;
 
@@ -17,9 +17,9 @@ use super::programs::Program;
 use super::resident::Size;
 use super::statistics::{quantile, rounded};
 use super::stream::{Bulk, Direction};
-use super::testbed::Site;
+use super::testbed::Testbed;
 
-/// Length of a step.
+/// The sampling interval for throughput.
 const STEP: Duration = Duration::from_millis(10);
 /// How long a stream runs before anything is recorded.
 const WARM_UP: Duration = Duration::from_millis(500);
@@ -27,33 +27,33 @@ const WARM_UP: Duration = Duration::from_millis(500);
 /// Arguments of `migd bench timeline`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// How long to record before the move and after it, in milliseconds
+    /// Time to record before and after the migration, in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 700)]
     margin_ms: u64,
-    /// Memory of the server
+    /// Memory size of the server in MB
     #[arg(long, value_name = "MB", default_value_t = 64)]
     resident_mb: u32,
-    /// Leave CRIU out
+    /// Skip CRIU
     #[arg(long)]
     without_criu: bool,
     #[command(flatten)]
     output: Output,
 }
 
-/// What `--json` prints. Times are in milliseconds since the recording began.
+/// The output of `--json`. Times are in milliseconds since the start of the timeline.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Timeline {
     pub(super) bulk: Vec<BulkLine>,
     pub(super) rr: Vec<RequestLine>,
-    /// What could not be recorded, and why.
+    /// Timelines that are not possible, with the reason.
     pub(super) unavailable: Vec<String>,
-    /// Recordings that failed, and why.
+    /// Timelines that failed, with the reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) failed: Vec<String>,
     pub(super) machine: Machine,
 }
 
-/// A bulk stream during a move.
+/// The throughput of a bulk stream during a migration.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct BulkLine {
     pub(super) engine: Engine,
@@ -61,41 +61,46 @@ pub(super) struct BulkLine {
     pub(super) step_ms: u64,
     /// The rate in each step.
     pub(super) gbit_s: Vec<f64>,
-    /// When the move was requested, and when it ended.
+    /// Start and end of the migration.
     pub(super) move_ms: [f64; 2],
 }
 
-/// Requests during a move.
+/// Request latencies during a migration.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct RequestLine {
     pub(super) engine: Engine,
     /// Memory of the server.
     pub(super) resident_mb: u32,
-    /// When each request was made, and how long its answer took, in microseconds.
+    /// The start time of each request in milliseconds, and its latency in microseconds.
     pub(super) requests: Vec<(f64, f64)>,
-    /// When the move was requested, and when it ended.
+    /// Start and end of the migration.
     pub(super) move_ms: [f64; 2],
 }
 
 pub(super) fn main(args: &Args) -> anyhow::Result<ExitCode> {
     let engines: &[Engine] = if args.without_criu { &[Engine::Migd] } else { &Engine::ALL };
-    let site = Site::make()?;
-    let timeline = run(&site, engines, Duration::from_millis(args.margin_ms), args.resident_mb)?;
-    drop(site);
-    args.output.give(&timeline)?;
+    let testbed = Testbed::create()?;
+    let timeline = run(&testbed, engines, Duration::from_millis(args.margin_ms), args.resident_mb)?;
+    drop(testbed);
+    args.output.emit(&timeline)?;
     Ok(if timeline.failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-pub(super) fn run(site: &Site, engines: &[Engine], margin: Duration, resident_mb: u32) -> anyhow::Result<Timeline> {
+pub(super) fn run(
+    testbed: &Testbed,
+    engines: &[Engine],
+    margin: Duration,
+    resident_mb: u32,
+) -> anyhow::Result<Timeline> {
     let mut timeline =
-        Timeline { bulk: vec![], rr: vec![], unavailable: vec![], failed: vec![], machine: Machine::look(site) };
+        Timeline { bulk: vec![], rr: vec![], unavailable: vec![], failed: vec![], machine: Machine::detect(testbed) };
     for &engine in engines {
-        if let Some(reason) = site.unavailable(engine.stack()) {
+        if let Some(reason) = testbed.unavailable(engine.stack()) {
             timeline.unavailable.push(format!("{}: {reason}", engine.name()));
             continue;
         }
-        let recorded = record(site, engine, margin, resident_mb, &mut timeline);
-        site.check()?;
+        let recorded = record(testbed, engine, margin, resident_mb, &mut timeline);
+        testbed.check()?;
         // One failure must not discard the other results. It is shown, and the exit status reports it.
         if let Err(error) = recorded {
             let failure = format!("a timeline of {}: {error:#}", engine.name());
@@ -107,31 +112,31 @@ pub(super) fn run(site: &Site, engines: &[Engine], margin: Duration, resident_mb
 }
 
 fn record(
-    site: &Site,
+    testbed: &Testbed,
     engine: Engine,
     margin: Duration,
     resident_mb: u32,
     timeline: &mut Timeline,
 ) -> anyhow::Result<()> {
-    eprintln!("{}: requests over a move", engine.name());
-    timeline.rr.push(requests(site, engine, margin, resident_mb)?);
+    eprintln!("{}: request latency during a migration", engine.name());
+    timeline.rr.push(requests(testbed, engine, margin, resident_mb)?);
     for direction in [Direction::Send, Direction::Receive] {
-        eprintln!("{}: a bulk stream over a move, {direction:?}", engine.name());
-        timeline.bulk.push(bulk(site, engine, direction, margin)?);
+        eprintln!("{}: bulk throughput during a migration, {direction:?}", engine.name());
+        timeline.bulk.push(bulk(testbed, engine, direction, margin)?);
     }
     Ok(())
 }
 
-fn requests(site: &Site, engine: Engine, margin: Duration, resident_mb: u32) -> anyhow::Result<RequestLine> {
+fn requests(testbed: &Testbed, engine: Engine, margin: Duration, resident_mb: u32) -> anyhow::Result<RequestLine> {
     let program = Program::Resident(Size { resident_mb, ..Size::default() });
-    let mut server = site.start(engine.stack(), "timeline-rr", program)?;
-    site.wait_until_it_serves(server.address())?;
-    let socket = site.client()?.run(|| super::stream::connect(server.address()))?;
-    let recording = Exchange::over(socket)?.record();
-    site.sleep(WARM_UP + margin)?;
-    let moved = server.move_away()?;
-    site.sleep(margin)?;
-    let operations = recording.stop().context("the client's connection broke")?;
+    let mut server = testbed.start(engine.stack(), "timeline-rr", program)?;
+    testbed.wait_until_listening(server.address())?;
+    let socket = testbed.client()?.run(|| super::stream::connect(server.address()))?;
+    let sampler = Exchange::over(socket)?.record();
+    testbed.sleep(WARM_UP + margin)?;
+    let moved = server.migrate()?;
+    testbed.sleep(margin)?;
+    let operations = sampler.stop().context("the client's connection broke")?;
     let origin = moved.began - margin;
     let requests = operations
         .iter()
@@ -145,17 +150,17 @@ fn requests(site: &Site, engine: Engine, margin: Duration, resident_mb: u32) -> 
     Ok(RequestLine { engine, resident_mb, requests, move_ms })
 }
 
-fn bulk(site: &Site, engine: Engine, direction: Direction, margin: Duration) -> anyhow::Result<BulkLine> {
+fn bulk(testbed: &Testbed, engine: Engine, direction: Direction, margin: Duration) -> anyhow::Result<BulkLine> {
     let name = format!("timeline-{direction:?}").to_lowercase();
-    let mut server = site.start(engine.stack(), &name, Program::Peer)?;
-    let bulk = Bulk::start_closely(&site.client()?, server.address(), direction)?;
-    site.sleep(WARM_UP)?;
+    let mut server = testbed.start(engine.stack(), &name, Program::Peer)?;
+    let bulk = Bulk::start_fine_grained(&testbed.client()?, server.address(), direction)?;
+    testbed.sleep(WARM_UP)?;
     let origin = Instant::now();
     let done = std::sync::atomic::AtomicBool::new(false);
     let (moved, gbit_s) = std::thread::scope(|scope| {
         let sampler = scope.spawn(|| sample(&bulk, origin, &done));
-        let moved = site.sleep(margin).and_then(|()| server.move_away());
-        let slept = site.sleep(margin);
+        let moved = testbed.sleep(margin).and_then(|()| server.migrate());
+        let slept = testbed.sleep(margin);
         done.store(true, std::sync::atomic::Ordering::Relaxed);
         let gbit_s = sampler.join().unwrap_or_default();
         slept.and(moved).map(|moved| (moved, gbit_s))
@@ -188,20 +193,20 @@ fn ms(duration: Duration) -> f64 {
 }
 
 impl RequestLine {
-    /// The median of the latencies outside of the move, and the longest latency of all, in microseconds.
+    /// The median latency before the migration and the maximum latency overall, in microseconds.
     pub(super) fn summary(&self) -> (f64, f64) {
-        let calm = self.requests.iter().filter(|(at, _)| *at < self.move_ms[0]);
+        let before = self.requests.iter().filter(|(at, _)| *at < self.move_ms[0]);
         // Microseconds, far below 2^32.
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
-        let mut calm: Vec<u32> = calm.map(|(_, us)| (us * 1000.0) as u32).collect();
-        calm.sort_unstable();
+        let mut before: Vec<u32> = before.map(|(_, us)| (us * 1000.0) as u32).collect();
+        before.sort_unstable();
         let longest = self.requests.iter().map(|(_, us)| *us).fold(0.0, f64::max);
-        (f64::from(quantile(&calm, 0.5)) / 1000.0, longest)
+        (f64::from(quantile(&before, 0.5)) / 1000.0, longest)
     }
 }
 
 impl BulkLine {
-    /// Total time of the steps since the move's beginning in which nothing arrived, in milliseconds.
+    /// The total length of the intervals without data since the migration started, in milliseconds.
     pub(super) fn silent_ms(&self) -> u64 {
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
         let first = (self.move_ms[0] / self.step_ms as f64) as usize;

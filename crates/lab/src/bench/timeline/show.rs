@@ -1,17 +1,17 @@
-//! Output of the timelines.
+//! The text, CSV and report formats of `migd bench timeline`.
 
 use std::fmt::Write as _;
 
-use super::{BulkLine, RequestLine, Timeline};
-use crate::bench::chart::{Axis, Chart, Lines, Point, Series, Style, figure};
+use super::{BulkLine, Engine, RequestLine, Timeline};
+use crate::bench::chart::{Axis, Chart, Lines, Point, Series, Style};
 use crate::bench::machine::Machine;
 use crate::bench::output::{Results, csv_line};
-use crate::bench::report::{Section, Table};
+use crate::bench::report::Section;
 use crate::bench::stream::Direction;
 
 /// Width of the bars on a terminal.
 const BAR: usize = 50;
-/// Length in milliseconds of the spans of which only the longest request is drawn: a picture has no room for each.
+/// The latency chart shows only the slowest request of each interval of this length.
 const BUCKET_MS: f64 = 2.0;
 
 impl Results for Timeline {
@@ -29,7 +29,7 @@ impl Results for Timeline {
             let (median, longest) = line.summary();
             let _ = writeln!(
                 out,
-                "\n{}: {} requests, median {median:.1} us before the move; the longest took {:.1} ms; the move took {:.0} ms",
+                "\n{}: {} requests, median {median:.1} us before the migration, slowest {:.1} ms; the migration took {:.0} ms",
                 line.engine.name(),
                 line.requests.len(),
                 longest / 1e3,
@@ -40,7 +40,7 @@ impl Results for Timeline {
             let direction = format!("{:?}", line.direction).to_lowercase();
             let _ = writeln!(
                 out,
-                "\n{}, bulk {direction}: nothing arrived in steps of {} ms together",
+                "\n{}, bulk {direction}: no data for {} ms in total",
                 line.engine.name(),
                 line.silent_ms()
             );
@@ -48,7 +48,7 @@ impl Results for Timeline {
             for (index, rate) in line.gbit_s.iter().enumerate() {
                 let at = index as u64 * line.step_ms;
                 let during = line.move_ms[0] <= (at + line.step_ms) as f64 && at as f64 <= line.move_ms[1];
-                // Nothing happens long before or after the move.
+                // Show only the intervals close to the migration.
                 if !(line.move_ms[0] - 100.0..line.move_ms[1] + 100.0).contains(&(at as f64)) {
                     continue;
                 }
@@ -97,63 +97,35 @@ impl Results for Timeline {
 
 impl Timeline {
     fn section(&self) -> Section {
-        let memory = self.rr.first().map_or(0, |line| line.resident_mb);
         let mut charts = Vec::new();
-        if !self.rr.is_empty() {
-            let series: Vec<Series> = self.rr.iter().map(requests_of).collect();
-            let title = format!("Latency over the move of a server of {memory} MB");
-            charts.push(chart("timeline-requests", &title, "longest request, ms", true, series, self.shade()));
+        if let Some(first) = self.rr.first() {
+            let title =
+                format!("Request latency on one TCP connection while a {} MB server migrates", first.resident_mb);
+            let unit = format!("slowest request per {BUCKET_MS} ms, in ms (log scale)");
+            let series = self.rr.iter().map(requests_of).collect();
+            let migd = self.rr.iter().find(|line| line.engine == Engine::Migd);
+            charts.push(chart("timeline-requests", &title, &unit, true, series, migd.map(|line| line.move_ms)));
         }
         for (name, direction, verb) in
-            [("timeline-send", Direction::Send, "sends"), ("timeline-receive", Direction::Receive, "receives")]
+            [("timeline-send", Direction::Send, "sending"), ("timeline-receive", Direction::Receive, "receiving")]
         {
-            let lines = self.bulk.iter().filter(|line| line.direction == direction);
-            let series: Vec<Series> = lines.map(rates_of).collect();
+            let mut lines = self.bulk.iter().filter(|line| line.direction == direction);
+            let series: Vec<Series> = lines.clone().map(rates_of).collect();
             if !series.is_empty() {
-                let title = format!("Throughput over the move of a server that {verb}, in steps of 10 ms");
-                charts.push(chart(name, &title, "Gbit/s", false, series, self.shade()));
+                let title = format!("Throughput while a {verb} server migrates, in 10 ms intervals");
+                let migd = lines.find(|line| line.engine == Engine::Migd);
+                charts.push(chart(name, &title, "Gbit/s", false, series, migd.map(|line| line.move_ms)));
             }
         }
+        let unavailable = self.unavailable.iter().map(|reason| format!("Not available: {reason}."));
         Section {
-            title: "What clients see while it happens".to_owned(),
-            intro:
-                "One recording of each, with the request to move at zero; single steps depend on the machine's mood."
-                    .to_owned(),
+            title: "Timeline of a migration".to_owned(),
+            intro: "Each series is a single migration, so it is an example and not a statistic. migd copies memory \
+                while the server keeps running (pre-copy), then pauses it briefly to switch nodes."
+                .to_owned(),
             charts,
-            tables: vec![self.table()],
-            notes: self
-                .unavailable
-                .iter()
-                .map(|reason| format!("Not available: {reason}."))
-                .chain(self.failed.iter().map(|failure| format!("Failed: {failure}.")))
-                .collect(),
-        }
-    }
-
-    /// The span of migd's own move, from its request to its end.
-    fn shade(&self) -> Option<(f64, f64, String)> {
-        let line = self.rr.iter().find(|line| line.engine == super::Engine::Migd)?;
-        Some((0.0, line.move_ms[1] - line.move_ms[0], "migd: the whole move".to_owned()))
-    }
-
-    fn table(&self) -> Table {
-        let request = |line: &RequestLine| {
-            let (median, longest) = line.summary();
-            let move_ms = line.move_ms[1] - line.move_ms[0];
-            let what = format!("request and response, {} MB", line.resident_mb);
-            let seen = format!("median {} us before; longest {} ms", figure(median), figure(longest / 1e3));
-            vec![what, line.engine.name().to_owned(), seen, figure(move_ms)]
-        };
-        let bulk = |line: &BulkLine| {
-            let what = format!("bulk, {}", format!("{:?}", line.direction).to_lowercase());
-            let seen = format!("nothing arrived for {} ms in all", line.silent_ms());
-            vec![what, line.engine.name().to_owned(), seen, figure(line.move_ms[1] - line.move_ms[0])]
-        };
-        Table {
-            title: "The recordings".to_owned(),
-            header: ["what", "engine", "seen", "whole move, ms"].map(str::to_owned).into(),
-            rows: self.rr.iter().map(request).chain(self.bulk.iter().map(bulk)).collect(),
-            words: 3,
+            tables: Vec::new(),
+            notes: unavailable.chain(self.failed.iter().map(|failure| format!("Failed: {failure}."))).collect(),
         }
     }
 }
@@ -164,11 +136,14 @@ fn chart(
     unit: &str,
     logarithmic: bool,
     series: Vec<Series>,
-    shade: Option<(f64, f64, String)>,
+    migd_move_ms: Option<[f64; 2]>,
 ) -> Chart {
+    let shade = migd_move_ms.map(|[start, end]| {
+        (0.0, end - start, format!("migd's migration, {:.0} ms: pre-copy, then a short pause", end - start))
+    });
     let lines = Lines {
         title: title.to_owned(),
-        x: Axis { name: "milliseconds since the request to move".to_owned(), logarithmic: false, ticks: Vec::new() },
+        x: Axis { name: "time since the migration started, ms".to_owned(), logarithmic: false, ticks: Vec::new() },
         y: Axis { name: unit.to_owned(), logarithmic, ticks: Vec::new() },
         series,
         shade,
@@ -176,28 +151,39 @@ fn chart(
     Chart { name, caption: format!("{title}."), svg: lines.draw() }
 }
 
-/// The longest request of each span, drawn at the span's middle; a request counts where it began.
+/// One point per bucket: the slowest request that started in it, drawn at the bucket's middle.
 fn requests_of(line: &RequestLine) -> Series {
     let mut points: Vec<Point> = Vec::new();
     let mut bucket = f64::NEG_INFINITY;
     for &(at, us) in &line.requests {
         let number = (at / BUCKET_MS).floor();
         match points.last_mut() {
-            Some(last) if number <= bucket => last.y = last.y.max(us / 1e3),
+            Some(last) if number <= bucket => *last = Point::single(last.x, last.y.max(us / 1e3)),
             _ => {
                 points.push(Point::single((number + 0.5) * BUCKET_MS - line.move_ms[0], us / 1e3));
                 bucket = number;
             }
         }
     }
-    let (name, colour) = (line.engine.name().to_owned(), line.engine.colour());
-    Series { name, colour, style: Style::Dots, points }
+    Series { name: line.engine.legend().to_owned(), colour: line.engine.colour(), style: Style::Dots, points }
 }
 
 fn rates_of(line: &BulkLine) -> Series {
     // A step's rate is drawn at the step's middle.
     let at = |index: usize| (index as f64 + 0.5) * line.step_ms as f64 - line.move_ms[0];
     let points = line.gbit_s.iter().enumerate().map(|(index, rate)| Point::single(at(index), *rate)).collect();
-    let (name, colour) = (line.engine.name().to_owned(), line.engine.colour());
-    Series { name, colour, style: Style::Line, points }
+    Series { name: line.engine.legend().to_owned(), colour: line.engine.colour(), style: Style::Line, points }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slowest_request_of_a_bucket_extends_the_axis() {
+        let requests = vec![(0.1, 50.0), (0.2, 14_000.0)];
+        let line = RequestLine { engine: Engine::Migd, resident_mb: 1, requests, move_ms: [0.0, 20.0] };
+        let [point] = requests_of(&line).points[..] else { panic!("one bucket") };
+        assert_eq!((point.y, point.max), (14.0, 14.0));
+    }
 }

@@ -1,0 +1,45 @@
+//! Names of earlier releases.
+
+#![allow(missing_docs)]
+
+use std::path::Path;
+
+use api::DaemonRequest;
+
+pub use crate::commands::StoreBackend as Engine;
+use crate::layout::Layout;
+use crate::link::{DuplexFaults, EmulatedLink, Faults};
+
+#[deprecated(note = "renamed to `EmulatedLink`")]
+pub type BadLink = EmulatedLink;
+#[deprecated(note = "renamed to `DuplexFaults`")]
+pub type BothWays = DuplexFaults;
+
+#[deprecated(note = "renamed to `send_request`")]
+pub fn ask<R: serde::de::DeserializeOwned>(control: &Path, request: &DaemonRequest) -> anyhow::Result<R> {
+    crate::send_request(control, request)
+}
+
+#[deprecated(note = "renamed to `unique_name`")]
+#[must_use]
+pub fn own_name(purpose: &str) -> String {
+    crate::unique_name(purpose)
+}
+
+#[doc(hidden)]
+impl DuplexFaults {
+    #[deprecated(note = "renamed to `symmetric`")]
+    #[must_use]
+    pub const fn alike(faults: Faults) -> DuplexFaults {
+        DuplexFaults::symmetric(faults)
+    }
+}
+
+#[doc(hidden)]
+impl Layout {
+    #[deprecated(note = "renamed to `store_url`")]
+    #[must_use]
+    pub fn directory(&self) -> Option<String> {
+        self.store_url()
+    }
+}
