@@ -1,19 +1,12 @@
-//! migd moves running, unmodified Linux servers from one machine to another in the middle of their TCP connections.
+//! migd live-migrates unmodified Linux servers between machines without dropping their TCP connections.
 //!
-//! This crate is the command line. What it starts and asks is in others: [`daemon`], one per node, and [`shim`], one per
-//! job. The re-exports below keep the paths valid under which they were once modules of this crate.
+//! This crate is the command line, [`cli`]. The same binary also runs the [`daemon`] (one per node) and the [`shim`]
+//! (one per job), which are separate crates.
 
 pub mod cli;
+#[doc(hidden)]
+mod compat;
 
-pub use daemon::doctor;
-pub use lab::{bench, demo};
-
-/// [`netplane`] under its former name.
-pub mod net {
-    pub use netplane::*;
-    pub use netplane::{
-        HomeConnection as Guest, PeerNode as Visitor, Precopied as Told, RemoteStackImage as AwayImage,
-    };
-    pub use node_net::{bypass, links, node_settings, tunnel};
-}
-pub use {api, daemon, lab, shim};
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use compat::*;

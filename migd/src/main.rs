@@ -1,4 +1,4 @@
-//! The one binary.
+//! The `migd` binary: command line, daemon, shim and init.
 
 fn main() -> std::process::ExitCode {
     migd::cli::main()

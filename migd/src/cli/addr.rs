@@ -1,4 +1,4 @@
-//! `migd addr`: the cluster's addresses.
+//! `migd addr`: manages the IP addresses of jobs.
 
 use std::net::IpAddr;
 use std::process::ExitCode;
@@ -15,11 +15,12 @@ use api::{AddressList, AddressRequest, BlockList, BlockView, CheckReport, Daemon
 /// Arguments of `migd addr`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Each job has one IPv4 and one IPv6 address from the cluster's prefixes. Each node leases blocks of addresses and assigns them to \
-its jobs; a freed address rests for five minutes before it is reused.
+Each job gets one IPv4 and one IPv6 address from the cluster's prefixes. Nodes lease blocks of addresses and assign \
+them to their jobs. A released address is quarantined for five minutes before it is reused.
 
-  migd addr reserve web                 reserve a pair of addresses under a name...
-  migd run -d --address web nginx       ...and start a job with them, on any node, any number of times")]
+Example:
+  migd addr reserve web
+  migd run -d --address web nginx")]
 pub struct AddrArgs {
     #[command(subcommand)]
     command: AddrCommand,
@@ -30,38 +31,37 @@ pub struct AddrArgs {
 
 #[derive(Debug, Subcommand)]
 enum AddrCommand {
-    /// List the prefixes and every address that is in use, reserved or resting
+    /// List the prefixes and all addresses that are in use, reserved or quarantined
     Ls,
-    /// List the blocks that nodes lease, and how full they are
+    /// List the address blocks leased by nodes, and their usage
     Blocks,
     /// Reserve addresses under a name, for `migd run --address NAME`
     Reserve {
-        /// The name
+        /// Name of the reservation
         name: String,
-        /// Addresses to reserve, at most one of IPv4 and one of IPv6 [default: any]
+        /// Addresses to reserve, at most one IPv4 and one IPv6 [default: any free addresses]
         addresses: Vec<IpAddr>,
     },
-    /// Release a reservation or a block's lease, or forget a node that will never return
+    /// Release a reservation, a leased block, or all blocks of a lost node
     Release {
-        /// Name of a reservation, or a block
+        /// Reservation name, or block in CIDR notation
         #[arg(value_name = "NAME|BLOCK", required_unless_present = "holder", conflicts_with = "holder")]
         what: Option<String>,
-        /// Forget this node and free all its blocks
+        /// Remove this node from the cluster and release all its blocks
         #[arg(long, value_name = "NODE")]
         holder: Option<String>,
-        /// Confirm that nothing of that node runs any more; this also removes the records of its jobs
+        /// With --holder: confirm that the node is permanently down, and delete its job records too
         #[arg(long, requires = "holder")]
         gone: bool,
     },
-    /// Add a prefix; a prefix that contains existing ones replaces them
+    /// Add an address prefix; it replaces any existing prefixes that it contains
     Add {
-        /// Such as 10.78.0.0/16 or fd78::/64
+        /// Prefix in CIDR notation, such as 10.78.0.0/16 or fd78::/64
         prefix: IpNet,
     },
-    /// Check that each address belongs to one job and lies in its block, and that nothing is leaked; exit status 1 if
-    /// not
+    /// Check for duplicate, misplaced and leaked addresses; exit with status 1 if any are found
     Check {
-        /// Repair leaks: release what is held for jobs that don't exist
+        /// Release addresses that are held for jobs that no longer exist
         #[arg(long)]
         repair: bool,
     },
@@ -70,34 +70,38 @@ enum AddrCommand {
 /// `migd addr`.
 pub async fn addr(target: &Target, args: AddrArgs) -> anyhow::Result<ExitCode> {
     let client = target.client()?;
-    let ask = |request| DaemonRequest::Addresses(request);
+    let wrap = |request| DaemonRequest::Addresses(request);
     let json = args.json;
     match args.command {
         AddrCommand::Ls => {
-            let list: AddressList = client.ask(&ask(AddressRequest::List)).await?;
+            let list: AddressList = client.ask(&wrap(AddressRequest::List)).await?;
             if json { print_json(&list)? } else { print_list(&list)? }
         }
         AddrCommand::Blocks => {
-            let list: BlockList = client.ask(&ask(AddressRequest::Blocks)).await?;
+            let list: BlockList = client.ask(&wrap(AddressRequest::Blocks)).await?;
             if json { print_json(&list)? } else { print_blocks(&list)? }
         }
         AddrCommand::Reserve { name, addresses } => {
-            let view: ReservationView = client.ask(&ask(AddressRequest::Reserve { name, addresses })).await?;
-            if json { print_json(&view)? } else { print(&format!("{}: {}\n", view.name, words(&view.addresses)))? }
+            let view: ReservationView = client.ask(&wrap(AddressRequest::Reserve { name, addresses })).await?;
+            if json {
+                print_json(&view)?
+            } else {
+                print(&format!("{}: {}\n", view.name, comma_separated(&view.addresses)))?
+            }
         }
         AddrCommand::Release { what: _, holder: Some(node), gone } => {
             let request = AddressRequest::ForgetNode { node: node.clone(), gone };
-            let forgotten: cluster_addr::cluster::Forgotten = client.ask(&ask(request)).await?;
+            let forgotten: cluster_addr::cluster::Forgotten = client.ask(&wrap(request)).await?;
             if json {
                 print_json(&forgotten)?;
             } else {
                 let (blocks, jobs) = (forgotten.blocks.len(), forgotten.jobs.len());
-                print(&format!("node {node} is forgotten: {blocks} blocks are free, {jobs} job records removed\n"))?;
+                print(&format!("removed node {node}: {blocks} blocks released, {jobs} job records deleted\n"))?;
             }
         }
         AddrCommand::Release { what: Some(what), .. } => match what.parse::<IpNet>() {
             Ok(block) => {
-                let view: BlockView = client.ask(&ask(AddressRequest::ReleaseBlock { block })).await?;
+                let view: BlockView = client.ask(&wrap(AddressRequest::ReleaseBlock { block })).await?;
                 if json {
                     print_json(&view)?
                 } else {
@@ -105,34 +109,35 @@ pub async fn addr(target: &Target, args: AddrArgs) -> anyhow::Result<ExitCode> {
                 }
             }
             Err(_) => {
-                let view: ReservationView = client.ask(&ask(AddressRequest::ReleaseReservation { name: what })).await?;
+                let view: ReservationView =
+                    client.ask(&wrap(AddressRequest::ReleaseReservation { name: what })).await?;
                 if json {
                     print_json(&view)?
                 } else {
-                    print(&format!("{} is free: {}\n", view.name, words(&view.addresses)))?
+                    print(&format!("{} is free: {}\n", view.name, comma_separated(&view.addresses)))?
                 }
             }
         },
-        AddrCommand::Release { .. } => bail!("name a reservation, a block or --holder NODE to release"),
+        AddrCommand::Release { .. } => bail!("specify a reservation, a block or --holder NODE to release"),
         AddrCommand::Add { prefix } => {
-            let prefixes: Vec<PrefixView> = client.ask(&ask(AddressRequest::AddPrefix { net: prefix })).await?;
+            let prefixes: Vec<PrefixView> = client.ask(&wrap(AddressRequest::AddPrefix { net: prefix })).await?;
             if json { print_json(&prefixes)? } else { print_prefixes(&prefixes)? }
         }
         AddrCommand::Check { repair } => {
-            let report: CheckReport = client.ask(&ask(AddressRequest::Check { repair })).await?;
-            let wrong = report.findings.iter().any(|finding| !finding.repaired);
+            let report: CheckReport = client.ask(&wrap(AddressRequest::Check { repair })).await?;
+            let has_problems = report.findings.iter().any(|finding| !finding.repaired);
             if json {
                 print_json(&report)?
             } else {
                 print_report(&report)?
             }
-            return Ok(if wrong { ExitCode::FAILURE } else { ExitCode::SUCCESS });
+            return Ok(if has_problems { ExitCode::FAILURE } else { ExitCode::SUCCESS });
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn words(addresses: &[IpAddr]) -> String {
+fn comma_separated(addresses: &[IpAddr]) -> String {
     addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
@@ -148,7 +153,7 @@ fn print_prefixes(prefixes: &[PrefixView]) -> std::io::Result<()> {
             prefix.leased_blocks.to_string(),
         ]
     };
-    let header = ["PREFIX", "ADDRESSES", "HELD", "RESERVED", "RESTING", "BLOCKS"].map(str::to_owned);
+    let header = ["PREFIX", "ADDRESSES", "IN-USE", "RESERVED", "QUARANTINED", "BLOCKS"].map(str::to_owned);
     print_table(header, prefixes.iter().map(row))
 }
 
@@ -159,7 +164,8 @@ fn print_list(list: &AddressList) -> std::io::Result<()> {
     let row = |used: &cluster_addr::cluster::UsedAddress| {
         [
             used.address.to_string(),
-            used.state.clone(),
+            // JSON keeps the released name of this state.
+            if used.state == "resting" { "quarantined".to_owned() } else { used.state.clone() },
             or_dash(&used.name),
             or_dash(&used.node),
             or_dash(&used.reservation),
@@ -173,11 +179,11 @@ fn print_list(list: &AddressList) -> std::io::Result<()> {
 
 fn print_blocks(list: &BlockList) -> std::io::Result<()> {
     let row = |block: &BlockView| {
-        let node = if block.alive { block.node.clone() } else { format!("{} (silent)", block.node) };
+        let node = if block.alive { block.node.clone() } else { format!("{} (down)", block.node) };
         let [held, resting, free] = [block.held, block.resting, block.free].map(|count| count.to_string());
         [block.net.to_string(), node, held, resting, free]
     };
-    print_table(["BLOCK", "NODE", "HELD", "RESTING", "FREE"].map(str::to_owned), list.blocks.iter().map(row))
+    print_table(["BLOCK", "NODE", "IN-USE", "QUARANTINED", "FREE"].map(str::to_owned), list.blocks.iter().map(row))
 }
 
 fn print_report(report: &CheckReport) -> std::io::Result<()> {

@@ -1,4 +1,4 @@
-//! The command tree.
+//! The top-level commands and their options. Doc comments on commands and options are the help text.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,172 +8,144 @@ use clap::{Parser, Subcommand};
 use daemon::parse_size;
 use nix::sys::signal::Signal;
 
+use super::help::{CHECKPOINT_HELP, DOCTOR_HELP, DRAIN_HELP, KILL_HELP, MOVE_HELP, PCAP_HELP, RESTORE_HELP, RUN_HELP};
 use super::storage::{MigrationArgs, StaleArgs, StorageArgs};
 
-/// Move running Linux servers between machines without dropping a connection
+/// Live-migrate unmodified Linux servers between machines without dropping a connection
 #[derive(Debug, Parser)]
 #[command(name = "migd", version, disable_help_subcommand = true)]
 pub struct Arguments {
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
 
-    /// Which daemon to ask.
+    /// Global options.
     #[command(flatten)]
     pub target: Target,
 }
 
-/// Which daemon to ask.
+/// The global options, which select the daemon to connect to.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct Target {
-    /// Control socket of the daemon to ask [default: /run/migd/control.sock]
-    #[arg(long, global = true, value_name = "PATH", env = "MIGD_SOCKET", help_heading = "Which daemon")]
+    /// Control socket of the daemon [default: /run/migd/control.sock]
+    #[arg(long, global = true, value_name = "PATH", env = "MIGD_SOCKET", help_heading = "Global options")]
     pub socket: Option<PathBuf>,
-    /// Ask the daemon of this lab node; `run` and `restore` also accept a node of the cluster, and start the job there
-    #[arg(long, global = true, value_name = "NAME", help_heading = "Which daemon")]
+    /// Connect to the daemon of this lab node. For `run` and `restore`, also any cluster node on which to start the job
+    #[arg(long, global = true, value_name = "NAME", help_heading = "Global options")]
     pub node: Option<String>,
 }
 
 /// The commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run this node's daemon
+    /// Run the node daemon
     Daemon(daemon::Args),
-    /// Start a program as a job
+    /// Run a program as a job that can be migrated
     Run(RunArgs),
-    /// List the jobs of the cluster
+    /// List jobs
     Ps(PsArgs),
-    /// Show a job's details
+    /// Show detailed information about a job
     Inspect(InspectArgs),
-    /// Record a job's packets, wherever it runs
-    #[command(
-        after_help = "The file is pcapng, for tcpdump and Wireshark. Recording continues while and after the job moves; each \
-        node's packets are in a section of their own. Packets above the MTU are segmented later or were merged by the kernel; outgoing \
-        packets may have checksums that are filled in later. Packets that the reader is too slow for are dropped and counted in the file. \
-        A job can have eight recordings at a time."
-    )]
+    /// Capture a job's network packets
+    #[command(after_help = PCAP_HELP)]
     Pcap(PcapArgs),
-    /// Print a job's output, wherever it ran
+    /// Print a job's output
     Logs(LogsArgs),
-    /// Send a signal to a job
-    #[command(
-        after_help = "The signal goes to the job's first process. If that has ended and others still run, as after a \
-        program has daemonized itself, the signal goes to the processes that it orphaned. KILL goes to all processes of the job."
-    )]
+    /// Send a signal to one or more jobs
+    #[command(after_help = KILL_HELP)]
     Kill(KillArgs),
-    /// Remove ended jobs and their logs
+    /// Remove exited or checkpointed jobs and their logs
     Rm(RmArgs),
-    /// Move a job to another node
-    #[command(
-        after_help = "The job's volumes and temporary files are copied with it. The options under Files stay with the job for later \
-        migrations. Exit status: 0 moved (with --dry-run: it would), 1 error, 3 refused before anything was changed, 4 aborted during the \
-        move; after 3 and 4 the job is still running where it was. Ctrl-C ends only the command (130), not the move."
-    )]
+    /// Live-migrate a job to another node
+    #[command(after_help = MOVE_HELP)]
     Move(MoveArgs),
-    /// Put a job into a file, with its memory and its connections
-    #[command(
-        after_help = "The job ends once the file is on the disk, and keeps its name and address until it is restored (`migd restore`) \
-        or given up (`migd rm`). Its clients wait meanwhile: those that are still there when it is restored go on as if nothing had \
-        happened. The file can be read by its owner alone, since it has all of the job's memory. Exit status: 0 done, 1 error, 3 refused \
-        before anything was changed, 4 given up; after 1, 3 and 4 the job is still running and there is no new file."
-    )]
+    /// Save a job to a file, including its memory and connections
+    #[command(after_help = CHECKPOINT_HELP)]
     Checkpoint(CheckpointArgs),
-    /// Let a job run again that is in a file
-    #[command(
-        after_help = "The job gets its name and its address again, on any node. While it runs somewhere, it is not restored a second \
-        time. The file stays as it is. Exit status: 0 the job runs, 1 error, 3 refused before anything was made, 4 given up."
-    )]
+    /// Restore a job from a checkpoint file
+    #[command(after_help = RESTORE_HELP)]
     Restore(RestoreArgs),
-    /// Move all jobs of a node to the other nodes, and keep it empty
-    #[command(
-        after_help = "If some jobs can't move, the command names them and moves none, unless --keep-going is given. The \
-        node takes no jobs until `migd undrain NODE`, also after restarts. Run the command again to continue after Ctrl-C or a \
-        time limit, on any node. Exit status: 0 the node is empty, 1 error, 3 refused because some jobs can't move (with \
-        --dry-run: some couldn't), 4 jobs are left, 124 time limit reached, 130 Ctrl-C."
-    )]
+    /// Migrate all jobs off a node and stop placing jobs on it
+    #[command(after_help = DRAIN_HELP)]
     Drain(DrainArgs),
-    /// Let a drained node take jobs again
+    /// Allow a drained node to accept jobs again
     Undrain(UndrainArgs),
-    /// Find out what is wrong with a node, and how to mend it
-    #[command(after_help = "Works without a daemon as well. Exit status: 0 all is well, 1 error, 3 faults were found.")]
+    /// Check a node for problems and suggest fixes
+    #[command(after_help = DOCTOR_HELP)]
     Doctor(DoctorArgs),
-    /// List the nodes of the cluster
+    /// List nodes (same as `migd node ls`)
     Nodes(NodesArgs),
-    /// Forget a node that is gone for good
+    /// Manage nodes
     Node(super::node::NodeArgs),
-    /// Manage volumes and their copies
+    /// Manage volumes
     Volume(super::volumes::VolumeArgs),
-    /// Manage the cluster's addresses
+    /// Manage the IP addresses of jobs
     Addr(super::addr::AddrArgs),
-    /// Make or join a cluster, and manage who belongs to it
+    /// Create, join and manage a cluster
     Cluster(super::cluster::ClusterArgs),
-    /// Create, use and remove a test cluster of network namespaces on this machine
+    /// Manage a test cluster of network namespaces on this machine
     Lab(lab::Args),
-    /// Demonstrate how a server moves under load
+    /// Migrate a Redis server under load in a temporary lab
     Demo(lab::demo::Args),
-    /// Run benchmarks
+    /// Run benchmarks in a temporary lab
     Bench(lab::bench::Args),
-    /// Run one job (started by the daemon)
+    /// Supervise one job (started by the daemon)
     #[command(hide = true)]
     Shim(shim::Args),
 }
 
 /// Arguments of `migd run`.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "In the foreground (without -d) migd prints the job's output, forwards signals to the job and exits \
-    with its status, also while and after it moves. Exit status: the job's, 128+N if signal N killed it; 125 if migd failed, \
-    126 if the program can't be executed, 127 if it doesn't exist."
-)]
+#[command(after_help = RUN_HELP)]
 pub struct RunArgs {
-    /// Run in the background: print the job's id and return as soon as the program runs
+    /// Run the job in the background and print its ID
     #[arg(short, long)]
     pub detach: bool,
-    /// The job's name, unique in the cluster [default: made from the program's name]
+    /// Name of the job, unique in the cluster [default: derived from the program name]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// Set an environment variable of the job, on top of the current environment; without a value, to that of the
-    /// current environment. Can be repeated
+    /// Set an environment variable; NAME alone passes its current value. The job also inherits the current environment
+    /// (repeatable)
     #[arg(short, long = "env", value_name = "NAME[=VALUE]", value_parser = parse_variable)]
     pub env: Vec<(String, Option<String>)>,
-    /// Read environment variables from a file, with NAME[=VALUE] in each line; can be repeated
+    /// Read environment variables from a file, one `NAME[=VALUE]` per line (repeatable)
     #[arg(long, value_name = "FILE")]
     pub env_file: Vec<PathBuf>,
-    /// The job's address: the name of a reservation (`migd addr reserve`) or an address of the cluster [default: any]
+    /// IP address of the job, or the name of a reservation from `migd addr reserve` [default: any free address]
     #[arg(long, value_name = "NAME|IP")]
     pub address: Option<String>,
-    /// Start the job anew on another node should its own be lost (`migd node forget`), under its name and at its address. The
-    /// cluster's directory then has the job's arguments and environment
+    /// Restart the job on another node, with the same name and address, if its node is removed with `migd node forget`.
+    /// Saves the job's arguments and environment in the cluster store
     #[arg(long)]
     pub restart: bool,
-    /// The job's working directory [default: the current one]
+    /// Working directory of the job [default: the current directory]
     #[arg(short, long, value_name = "DIR")]
     pub workdir: Option<PathBuf>,
-    /// Run as this user and group, given by names or numbers, with the user's other groups and HOME [default: root]
+    /// User and group to run as, by name or ID; also sets supplementary groups and HOME [default: root]
     #[arg(short, long, value_name = "USER[:GROUP]", help_heading = "Isolation")]
     pub user: Option<String>,
-    /// Take a capability such as NET_RAW from the job, or ALL; can be repeated
+    /// Drop a Linux capability such as NET_RAW, or ALL (repeatable)
     #[arg(long, value_name = "CAP", help_heading = "Isolation")]
     pub cap_drop: Vec<Capabilities>,
-    /// Leave or give a capability to the job, also as another user than root; can be repeated
+    /// Add a Linux capability, also for a non-root user (repeatable)
     #[arg(long, value_name = "CAP", help_heading = "Isolation")]
     pub cap_add: Vec<Capabilities>,
-    /// Let no program give the job more rights than it has, as sudo does
+    /// Set no_new_privs, so that setuid programs such as sudo cannot raise privileges
     #[arg(long, help_heading = "Isolation")]
     pub no_new_privileges: bool,
-    /// Let the job's multicast and broadcast reach the networks of its node, and theirs the job
+    /// Pass multicast and broadcast traffic between the job and its node's networks
     #[arg(long, help_heading = "Isolation")]
     pub multicast: bool,
-    /// Most memory of the job, such as 512M or 2G; the kernel ends the job's largest process when that is used up
+    /// Memory limit, such as 512m or 2g; at the limit, the OOM killer kills the job's largest process
     #[arg(short, long, value_name = "SIZE", value_parser = parse_memory, help_heading = "Isolation")]
     pub memory: Option<u64>,
-    /// Most processor time of the job, in processors, such as 0.5 or 2
+    /// CPU limit as a number of CPUs, such as 0.5 or 2
     #[arg(long, value_name = "N", value_parser = parse_cpus, help_heading = "Isolation")]
     pub cpus: Option<u64>,
-    /// Most processes and threads of the job
+    /// Maximum number of processes and threads
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=4_194_304), help_heading = "Isolation")]
     pub pids: Option<u64>,
-    /// The program and its arguments
+    /// Program to run, followed by its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "PROGRAM")]
     pub argv: Vec<String>,
     /// Volumes and private directories.
@@ -184,13 +156,13 @@ pub struct RunArgs {
 /// Arguments of `migd ps`.
 #[derive(Debug, clap::Args)]
 pub struct PsArgs {
-    /// Include ended jobs
+    /// Include exited jobs
     #[arg(short, long)]
     pub all: bool,
-    /// Print only the ids
+    /// Print only job IDs
     #[arg(short, long, conflicts_with = "json")]
     pub quiet: bool,
-    /// Print as JSON: an array of jobs
+    /// Print as JSON
     #[arg(long)]
     pub json: bool,
 }
@@ -198,10 +170,10 @@ pub struct PsArgs {
 /// Arguments of `migd inspect`.
 #[derive(Debug, clap::Args)]
 pub struct InspectArgs {
-    /// Name, id or unique beginning of an id
+    /// Job name, ID or unique ID prefix
     #[arg(value_name = "JOB")]
     pub job: String,
-    /// Show each socket with its queues and the state of its connection, as `ss -tiem` does
+    /// List the job's sockets with their queues and TCP state, like `ss -tiem`
     #[arg(short, long)]
     pub sockets: bool,
     /// Print as JSON
@@ -212,16 +184,16 @@ pub struct InspectArgs {
 /// Arguments of `migd pcap`.
 #[derive(Debug, clap::Args)]
 pub struct PcapArgs {
-    /// The output file; `-` is standard output
+    /// Write the packets to this file, or to standard output with `-`
     #[arg(short, long, value_name = "FILE")]
     pub write: PathBuf,
-    /// Keep only the first bytes of each packet
+    /// Maximum number of bytes to capture per packet
     #[arg(short, long, value_name = "BYTES", default_value_t = 262_144, value_parser = clap::value_parser!(u32).range(20..))]
     pub snap_length: u32,
-    /// Stop after N packets [default: when the job ends, or at Ctrl-C]
+    /// Stop after N packets [default: when the job exits, or on Ctrl-C]
     #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub count: Option<u64>,
-    /// Name, id or unique beginning of an id
+    /// Job name, ID or unique ID prefix
     #[arg(value_name = "JOB")]
     pub job: String,
 }
@@ -229,13 +201,13 @@ pub struct PcapArgs {
 /// Arguments of `migd logs`.
 #[derive(Debug, clap::Args)]
 pub struct LogsArgs {
-    /// Print new output until the job ends
+    /// Follow the output until the job exits
     #[arg(short, long)]
     pub follow: bool,
-    /// Only the last N lines
+    /// Print only the last N lines
     #[arg(short = 'n', long, value_name = "N")]
     pub tail: Option<u64>,
-    /// Name, id or unique beginning of an id
+    /// Job name, ID or unique ID prefix
     #[arg(value_name = "JOB")]
     pub job: String,
 }
@@ -243,10 +215,10 @@ pub struct LogsArgs {
 /// Arguments of `migd kill`.
 #[derive(Debug, clap::Args)]
 pub struct KillArgs {
-    /// Name or number of the signal
+    /// Signal to send, by name or number
     #[arg(short, long, value_name = "SIGNAL", default_value = "TERM", value_parser = parse_signal)]
     pub signal: i32,
-    /// Names, ids or unique beginnings of ids
+    /// Job names, IDs or unique ID prefixes
     #[arg(required = true, value_name = "JOB")]
     pub jobs: Vec<String>,
 }
@@ -254,7 +226,7 @@ pub struct KillArgs {
 /// Arguments of `migd rm`.
 #[derive(Debug, clap::Args)]
 pub struct RmArgs {
-    /// Names, ids or unique beginnings of ids
+    /// Job names, IDs or unique ID prefixes
     #[arg(required = true, value_name = "JOB")]
     pub jobs: Vec<String>,
 }
@@ -262,34 +234,34 @@ pub struct RmArgs {
 /// Arguments of `migd move`.
 #[derive(Debug, clap::Args)]
 pub struct MoveArgs {
-    /// Name, id or unique beginning of an id
+    /// Job name, ID or unique ID prefix
     #[arg(value_name = "JOB")]
     pub job: String,
-    /// The target node
-    // Not `node`: that would be the global option.
+    /// Target node
+    // The ID `node` is taken by the global option.
     #[arg(value_name = "NODE", id = "to", required_unless_present = "resolve")]
     pub to: Option<String>,
-    /// End a move that stands still because the directory doesn't answer: the job runs on where it was, unless it runs at
-    /// its target already
+    /// Resolve a migration that is stuck because the cluster store is unreachable. The job resumes on the source,
+    /// unless it is already running on the target
     #[arg(long, conflicts_with_all = ["to", "ship", "close_socket"])]
     pub resolve: bool,
-    /// With --resolve: the target, if it is off for good and can't be asked
+    /// With --resolve: confirm that this target node is permanently down, so that its response is not required
     #[arg(long, value_name = "NODE", requires = "resolve")]
     pub gone: Option<String>,
-    /// Whether the job's sockets and address move with it, or stay at home: the node where they are now, which relays
-    /// every byte
-    #[arg(long, value_name = "PLACE", value_enum, default_value_t)]
+    /// Migrate the job's sockets and IP address with it (`along`), or leave them on their current node, which then
+    /// relays all traffic (`home`)
+    #[arg(long, value_name = "MODE", value_enum, default_value_t, hide_possible_values = true)]
     pub sockets: SocketPlace,
-    /// Make this directory of the job's node a volume of the job, which follows it from now on; can be repeated
+    /// Turn a directory on the source node into a volume that is copied in this and later migrations (repeatable)
     #[arg(short, long, value_name = "DIR", conflicts_with = "resolve", help_heading = "Files")]
     pub volume: Vec<PathBuf>,
-    /// Further options that stay with the job.
+    /// File options that also apply to the job's later migrations.
     #[command(flatten)]
     pub files: MigrationArgs,
-    /// Only ask the job and the target whether the migration would be refused
+    /// Check whether the job can migrate to the target, without migrating it
     #[arg(long, conflicts_with = "resolve")]
     pub dry_run: bool,
-    /// Print the outcome as JSON
+    /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
 }
@@ -297,16 +269,16 @@ pub struct MoveArgs {
 /// Arguments of `migd checkpoint`.
 #[derive(Debug, clap::Args)]
 pub struct CheckpointArgs {
-    /// The file to write; one that is there is replaced once the new one is complete
+    /// Checkpoint file to write; an existing file is replaced atomically
     #[arg(short, long, value_name = "FILE")]
     pub output: PathBuf,
-    /// Let the job run on afterwards
+    /// Keep the job running after the checkpoint
     #[arg(long)]
     pub leave_running: bool,
-    /// Name, id or unique beginning of an id
+    /// Job name, ID or unique ID prefix
     #[arg(value_name = "JOB")]
     pub job: String,
-    /// Print the outcome as JSON
+    /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
 }
@@ -314,13 +286,13 @@ pub struct CheckpointArgs {
 /// Arguments of `migd restore`.
 #[derive(Debug, clap::Args)]
 pub struct RestoreArgs {
-    /// A file that `migd checkpoint` has written
+    /// Checkpoint file written by `migd checkpoint`
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
-    /// Whether a stale copy of a volume will do.
+    /// The `--allow-stale` option.
     #[command(flatten)]
     pub stale: StaleArgs,
-    /// Print the outcome as JSON
+    /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
 }
@@ -328,30 +300,29 @@ pub struct RestoreArgs {
 /// Arguments of `migd drain`.
 #[derive(Debug, clap::Args)]
 pub struct DrainArgs {
-    /// The node to empty
-    // Not `node`: that would be the global option.
+    /// Node to drain
+    // The ID `node` is taken by the global option.
     #[arg(value_name = "NODE", id = "to_empty", required_unless_present = "shutdown", conflicts_with = "shutdown")]
     pub to_empty: Option<String>,
-    /// How many jobs move at the same time
+    /// Number of concurrent migrations
     #[arg(short, long, value_name = "N", default_value_t = 2, value_parser = parse_parallel)]
     pub parallel: usize,
-    /// Move the jobs that can move, even if others can't
+    /// Migrate the jobs that can be migrated, even if others cannot
     #[arg(short, long)]
     pub keep_going: bool,
-    /// Stop after this time, for example 90s or 5m; moves that have begun go on [default: no limit]
-    #[arg(short, long, value_name = "TIME", value_parser = super::duration::parse)]
+    /// Stop after this duration, such as 90s or 1h30m; migrations in progress continue [default: no limit]
+    #[arg(short, long, value_name = "DURATION", value_parser = super::duration::parse)]
     pub timeout: Option<Duration>,
-    /// Only show where each job would go, and what can't move
+    /// Show the target of each job and the jobs that cannot migrate, without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// For a service that stops at shutdown: empty the node that is asked, as far as possible, until its machine has
-    /// been started anew
+    /// Drain the local node until its next boot; implies --keep-going. Meant for use at system shutdown
     #[arg(long)]
     pub shutdown: bool,
-    /// Options for each job.
+    /// File options that apply to every job.
     #[command(flatten)]
     pub files: MigrationArgs,
-    /// Print the outcome as JSON
+    /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
 }
@@ -359,7 +330,7 @@ pub struct DrainArgs {
 /// Arguments of `migd undrain`.
 #[derive(Debug, clap::Args)]
 pub struct UndrainArgs {
-    /// The node to use again
+    /// Drained node
     #[arg(value_name = "NODE", id = "to_use")]
     pub to_use: String,
 }
@@ -367,7 +338,7 @@ pub struct UndrainArgs {
 /// Arguments of `migd doctor`.
 #[derive(Debug, clap::Args)]
 pub struct DoctorArgs {
-    /// The node to examine [default: this one]
+    /// Node to check [default: the local node]
     #[arg(value_name = "NODE", id = "patient")]
     pub patient: Option<String>,
     /// Print as JSON
@@ -378,7 +349,7 @@ pub struct DoctorArgs {
 /// Arguments of `migd nodes`.
 #[derive(Debug, clap::Args)]
 pub struct NodesArgs {
-    /// Print as JSON: an array of nodes
+    /// Print as JSON
     #[arg(long)]
     pub json: bool,
 }
@@ -386,47 +357,47 @@ pub struct NodesArgs {
 fn parse_parallel(text: &str) -> Result<usize, String> {
     match text.parse() {
         Ok(number) if (1..=64).contains(&number) => Ok(number),
-        _ => Err("use a number from 1 to 64".to_owned()),
+        _ => Err("expected a number from 1 to 64".to_owned()),
     }
 }
 
-/// `NAME=VALUE` or `NAME`. An error doesn't repeat the text, which may be a secret.
+/// Parses `NAME=VALUE` or `NAME`. The error does not quote the input, which may be a secret.
 pub(super) fn parse_variable(text: &str) -> Result<(String, Option<String>), String> {
     let (name, value) = text.split_once('=').map_or((text, None), |(name, value)| (name, Some(value)));
     if name.is_empty() || name.contains(char::is_whitespace) {
-        return Err("a variable is NAME=VALUE or NAME".to_owned());
+        return Err("expected NAME=VALUE or NAME".to_owned());
     }
     Ok((name.to_owned(), value.map(str::to_owned)))
 }
 
-/// Less than this no program can start with.
+/// The smallest memory limit with which a program can start.
 const MEMORY_MIN: u64 = 6 << 20;
 
 fn parse_memory(text: &str) -> Result<u64, String> {
     match parse_size(text) {
-        Ok(bytes) if bytes < MEMORY_MIN => Err("a job needs at least 6M".to_owned()),
+        Ok(bytes) if bytes < MEMORY_MIN => Err("the memory limit must be at least 6M".to_owned()),
         other => other,
     }
 }
 
-/// Processors in thousandths.
+/// Parses a number of CPUs into thousandths of a CPU.
 fn parse_cpus(text: &str) -> Result<u64, String> {
     let number = text.parse::<f64>().ok().filter(|number| (0.01..=8192.0).contains(number));
     number
         .map(|number| (number * 1000.0).round() as u64)
-        .ok_or_else(|| "use a number of processors, such as 0.5 or 2".to_owned())
+        .ok_or_else(|| "expected a number of CPUs, such as 0.5 or 2".to_owned())
 }
 
-/// A signal's number, or its name with or without SIG.
+/// Parses a signal number, or a signal name with or without `SIG`.
 fn parse_signal(text: &str) -> Result<i32, String> {
     // Real-time signals have numbers only.
     const LAST: i32 = 64;
     if let Ok(number) = text.parse::<i32>() {
-        return if (0..=LAST).contains(&number) { Ok(number) } else { Err(format!("there is no signal {number}")) };
+        return if (0..=LAST).contains(&number) { Ok(number) } else { Err(format!("unknown signal {number}")) };
     }
     let name = text.to_ascii_uppercase();
     let name = if name.starts_with("SIG") { name } else { format!("SIG{name}") };
-    name.parse::<Signal>().map(|signal| signal as i32).map_err(|_| format!("there is no signal {text:?}"))
+    name.parse::<Signal>().map(|signal| signal as i32).map_err(|_| format!("unknown signal {text:?}"))
 }
 
 #[cfg(test)]
@@ -439,12 +410,12 @@ mod tests {
     }
 
     #[test]
-    fn the_tree_is_sound() {
+    fn command_definitions_are_consistent() {
         Arguments::command().debug_assert();
     }
 
     #[test]
-    fn what_follows_the_program_is_the_programs() {
+    fn options_after_the_program_are_passed_to_it() {
         for line in ["migd run -d --name web -- prog -d --name x", "migd run -d --name web prog -d --name x"] {
             let Command::Run(run) = parse(line).unwrap().command else { panic!("{line} is a run") };
             assert_eq!(run.argv, ["prog", "-d", "--name", "x"]);
@@ -455,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn what_precedes_the_program_is_for_migd() {
+    fn unknown_options_before_the_program_are_rejected() {
         for (line, option) in [
             ("migd run --device /x -- id", "--device"),
             ("migd run -d -x id", "-x"),
@@ -470,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_and_its_target_are_not_the_global_option() {
+    fn target_node_does_not_clash_with_the_global_option() {
         let arguments = parse("migd move web B --node A").unwrap();
         assert_eq!(arguments.target.node.as_deref(), Some("A"));
         let Command::Move(args) = arguments.command else { panic!("a move") };
@@ -478,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_names_its_node_or_is_one_at_shutdown() {
+    fn drain_requires_either_a_node_or_shutdown() {
         let drain = |line| match parse(line).map(|arguments| (arguments.command, arguments.target.node)) {
             Ok((Command::Drain(args), node)) => Ok((args, node)),
             Ok(_) => panic!("{line} is a drain"),
@@ -496,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn the_daemon_needs_to_know_its_cluster() {
+    fn daemon_requires_either_create_or_join() {
         assert!(parse("migd daemon --listen 10.0.0.1:7070").is_err());
         assert!(parse("migd daemon --listen 10.0.0.1:7070 --create --join 10.0.0.2:7070").is_err());
         assert!(parse("migd daemon --listen 0.0.0.0:7070 --create").is_err(), "others can't reach 0.0.0.0");
@@ -504,6 +475,27 @@ mod tests {
             panic!("a daemon")
         };
         assert_eq!(args.listen, "10.0.0.1:7070".parse().unwrap());
+    }
+
+    #[test]
+    fn old_spellings_parse_like_the_new_ones() {
+        let url = "etcd:http://192.0.2.1:2379";
+        for (command, old, new, value) in [
+            ("cluster", "migrate-directory", "migrate-store", url),
+            ("cluster init", "--directory", "--store", url),
+            ("cluster token", "--valid", "--ttl", "30m"),
+            ("cluster secure", "--without-absent", "--skip-unreachable", ""),
+            ("lab up", "--directory", "--store", "etcd"),
+            ("lab up", "--plain", "--unencrypted", ""),
+            ("demo", "--directory", "--store", "etcd"),
+            ("bench throughput", "--with-plain", "--with-unencrypted", ""),
+            ("bench downtime", "--with-plain", "--with-unencrypted", ""),
+        ] {
+            let parsed = |word| format!("{:?}", parse(format!("migd {command} {word} {value}").trim_end()).unwrap());
+            assert_eq!(parsed(old), parsed(new));
+            let help = parse(&format!("migd {command} --help")).unwrap_err().to_string();
+            assert!(help.contains(new) && !help.contains(old), "{help}");
+        }
     }
 
     #[test]
@@ -525,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_job_may_use_has_units() {
+    fn resource_limits_and_capabilities_are_parsed() {
         assert_eq!(parse_memory("512M"), Ok(512 << 20));
         assert!(parse_memory("4096").is_err());
         assert_eq!((parse_cpus("0.5"), parse_cpus("2")), (Ok(500), Ok(2000)));

@@ -24,9 +24,9 @@ use api::{
     MigrationEvent, MigrationOutcome, RestoreBegun, RestoreRequest, RestoreSummary, StorageSnapshot,
 };
 
-/// What the file says for the daemon that is to restore it.
+/// Metadata in a checkpoint file for the daemon that restores it.
 #[derive(Debug, Serialize, Deserialize)]
-struct About {
+struct Metadata {
     cluster: String,
     record: JobRecord,
     /// Missing in version 1 of the file.
@@ -45,11 +45,11 @@ pub async fn checkpoint(target: &Target, args: CheckpointArgs) -> anyhow::Result
     let (begun, mut connection) = client.open::<CheckpointBegun>(&DaemonRequest::Checkpoint { job: args.job }).await?;
     let CheckpointBegun { job, record, cluster, key } = begun;
     let recorded = match connection.take_descriptor() {
-        // The move has ended before it began, and the events say why.
-        None => Err("it has not begun".to_owned()),
+        // The checkpoint failed before it started; the events give the reason.
+        None => Err("it did not start".to_owned()),
         Some(socket) => {
             let stop = socket.try_clone()?;
-            let about = serde_json::to_vec(&About { cluster, record, storage: None })?;
+            let about = serde_json::to_vec(&Metadata { cluster, record, storage: None })?;
             let (id, control, leave_running) = (job.id.clone(), client.path().to_owned(), args.leave_running);
             let stream = LinkEnd::new(socket, key);
             let mut recorder = tokio::task::spawn_blocking(move || {
@@ -59,9 +59,9 @@ pub async fn checkpoint(target: &Target, args: CheckpointArgs) -> anyhow::Result
             loop {
                 tokio::select! {
                     recorded = &mut recorder => break recorded?,
-                    // The job runs on, unless the file has it already.
-                    _ = interrupt.recv() => end(&stop)?,
-                    _ = terminate.recv() => end(&stop)?,
+                    // The job keeps running, unless the checkpoint is already committed.
+                    _ = interrupt.recv() => abort(&stop)?,
+                    _ = terminate.recv() => abort(&stop)?,
                 }
             }
         }
@@ -87,19 +87,19 @@ pub async fn checkpoint(target: &Target, args: CheckpointArgs) -> anyhow::Result
             Ok(ExitCode::SUCCESS)
         }
         (Err(_), Ok(refusal @ MigrationOutcome::Refused { .. })) => {
-            show_refusal(&format!("job {} can't be put into a file", job.name), &refusal);
+            show_refusal(&format!("job {} can't be checkpointed", job.name), &refusal);
             Ok(ExitCode::from(failure::REFUSED))
         }
         (Err(reason), Ok(_)) => {
-            eprintln!("migd: the checkpoint of job {} was given up: {reason}", job.name);
-            eprintln!("migd: the job is still running on node {}, and there is no new file", job.node);
+            eprintln!("migd: the checkpoint of job {} was aborted: {reason}", job.name);
+            eprintln!("migd: the job is still running on node {}, and no file was written", job.node);
             Ok(ExitCode::from(failure::ABORTED))
         }
         (Err(_), Err(error)) => Err(error.into()),
     }
 }
 
-/// Adds the state of the job's files, which its daemon has recorded in the pause. Called on a thread that may block.
+/// Adds the state of the job's files, which its daemon recorded during the pause. Must run on a thread that may block.
 fn add_storage(control: &Path, job: &str, about: &[u8]) -> std::io::Result<Vec<u8>> {
     let (client, request) = (Client::new(control), DaemonRequest::CheckpointStorage { job: job.to_owned() });
     let storage = match tokio::runtime::Handle::current().block_on(client.ask(&request)) {
@@ -107,18 +107,18 @@ fn add_storage(control: &Path, job: &str, about: &[u8]) -> std::io::Result<Vec<u
         Err(ClientError::Api(error)) if error.kind == ErrorKind::Invalid => None,
         storage => storage.map_err(std::io::Error::other)?,
     };
-    Ok(serde_json::to_vec(&About { storage, ..api::json::from_slice(about)? })?)
+    Ok(serde_json::to_vec(&Metadata { storage, ..serde_json::from_slice(about)? })?)
 }
 
-/// Has the other side give the move up.
-fn end(socket: &OwnedFd) -> std::io::Result<()> {
+/// Shuts down the connection, which makes the shim abort the checkpoint.
+fn abort(socket: &OwnedFd) -> std::io::Result<()> {
     std::net::TcpStream::from(socket.try_clone()?).shutdown(Shutdown::Both).or_else(|error| match error.kind() {
         std::io::ErrorKind::NotConnected => Ok(()),
         _ => Err(error),
     })
 }
 
-/// How the move into the file ended for the job's node.
+/// Waits for the result that the job's node reports.
 async fn outcome(connection: &mut Connection) -> Result<MigrationOutcome, ApiError> {
     loop {
         match connection.receive::<MigrationEvent>().await {
@@ -139,12 +139,12 @@ fn elapsed_us(start: Instant) -> u64 {
 
 fn describe(summary: &CheckpointSummary) -> String {
     let CheckpointSummary { name, node, file, bytes, downtime_us, total_us, .. } = summary;
-    let head = format!("{name} is in {file} ({}, {})", size(*bytes), time(*total_us));
+    let head = format!("checkpointed {name} to {file} ({}, {})", size(*bytes), time(*total_us));
     match downtime_us {
         Some(downtime_us) => {
-            format!("{head}; it stood still for {} and is still running on node {node}\n", time(*downtime_us))
+            format!("{head}; it was paused for {} and is still running on node {node}\n", time(*downtime_us))
         }
-        None => format!("{head}; to let it run again: migd restore {file}\n"),
+        None => format!("{head}; to restore it: migd restore {file}\n"),
     }
 }
 
@@ -154,7 +154,7 @@ pub async fn restore(target: &Target, args: RestoreArgs) -> anyhow::Result<ExitC
     let (client, node) = target.client_for_run();
     let path = args.file.clone();
     let read = tokio::task::spawn_blocking(move || read(&path)).await?;
-    let (file, About { cluster, record, storage }, spec) = match read {
+    let (file, Metadata { cluster, record, storage }, spec) = match read {
         Ok(read) => read,
         Err(FileError::Unreadable(error)) => {
             return Err(error).with_context(|| format!("can't read {}", args.file.display()));
@@ -179,7 +179,7 @@ pub async fn restore(target: &Target, args: RestoreArgs) -> anyhow::Result<ExitC
         begun => begun?,
     };
     let RestoreBegun { record, node, is_new, key } = begun;
-    let socket = connection.take_descriptor().context("the daemon has sent no connection to the job's shim")?;
+    let socket = connection.take_descriptor().context("the daemon did not pass a connection to the job's shim")?;
     let stream = LinkEnd::new(socket, key);
     let (job, to, control) = (record.clone(), node.clone(), client.path().to_owned());
     let played =
@@ -191,15 +191,16 @@ pub async fn restore(target: &Target, args: RestoreArgs) -> anyhow::Result<ExitC
             if args.json {
                 print_json(&summary)?;
             } else {
-                print(&format!("{} runs on node {} again, after {}\n", summary.name, summary.node, time(total_us)))?;
+                print(&format!("restored {} on node {} in {}\n", summary.name, summary.node, time(total_us)))?;
             }
             return Ok(ExitCode::SUCCESS);
         }
         Played::Unheard { .. } => {
-            let message = format!("node {node} has got job {} and doesn't say whether the job runs", record.name);
+            let message = format!("node {node} received job {} but has not confirmed that it is running", record.name);
             return Err(ApiError::new(ErrorKind::Unavailable, message)
                 .hint(format!(
-                    "`migd ps` shows it; if node {node} is off for good, run migd node forget {node} and restore the file again"
+                    "check with `migd ps`; if node {node} is permanently down, run `migd node forget {node}` and \
+                     restore the file again"
                 ))
                 .into());
         }
@@ -207,26 +208,29 @@ pub async fn restore(target: &Target, args: RestoreArgs) -> anyhow::Result<ExitC
         Played::Aborted { reason } => (failure::ABORTED, reason),
     };
     if is_new {
-        give_up(&client, &record).await;
+        release_claim(&client, &record).await;
     }
     eprintln!("migd: job {} was not restored on node {node}: {reason}", record.name);
     eprintln!("migd: the file is unchanged, and can still be restored");
     Ok(ExitCode::from(status))
 }
 
-fn read(path: &Path) -> Result<(Reader, About, JobSpec), FileError> {
+fn read(path: &Path) -> Result<(Reader, Metadata, JobSpec), FileError> {
     let mut file = Reader::open(path)?;
     file.verify()?;
     let damaged = |what: &str| FileError::Damaged { at: 0, what: what.to_owned() };
-    let about = api::json::from_slice(&file.description().about).map_err(|_| damaged("the job's record"))?;
-    let spec = api::json::from_slice(&file.spec()?).map_err(|_| damaged("the job's specification"))?;
+    let about = serde_json::from_slice(&file.description().about).map_err(|_| damaged("the job's record"))?;
+    let spec = serde_json::from_slice(&file.spec()?).map_err(|_| damaged("the job's specification"))?;
     Ok((file, about, spec))
 }
 
-/// Gives up the name and the addresses of a job that had none before.
-async fn give_up(client: &Client, record: &JobRecord) {
+/// Releases the name and addresses that a failed restore has claimed.
+async fn release_claim(client: &Client, record: &JobRecord) {
     let request = DaemonRequest::GiveUpRestore { job: record.id.to_string() };
     if let Err(error) = client.ask::<()>(&request).await {
-        eprintln!("migd: warning: its name and address stay reserved ({error}); to free them: migd rm {}", record.name);
+        eprintln!(
+            "migd: warning: the job's name and address remain reserved ({error}); to release them: migd rm {}",
+            record.name
+        );
     }
 }

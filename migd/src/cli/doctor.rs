@@ -14,7 +14,9 @@ pub async fn doctor(target: &Target, args: DoctorArgs) -> anyhow::Result<ExitCod
     let request = DaemonRequest::Doctor { node: args.patient.clone() };
     let report = match target.client()?.ask::<DoctorReport>(&request).await {
         Ok(report) => report,
-        Err(error @ ClientError::NotRunning { .. }) => DoctorReport { node: None, findings: alone(error) },
+        Err(error @ ClientError::NotRunning { .. }) => {
+            DoctorReport { node: None, findings: check_without_daemon(error) }
+        }
         Err(error) => return Err(error.into()),
     };
     if args.json {
@@ -25,9 +27,9 @@ pub async fn doctor(target: &Target, args: DoctorArgs) -> anyhow::Result<ExitCod
     Ok(if report.findings.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(failure::FAULTY) })
 }
 
-/// What can be found out without a daemon. First comes that there is none.
-fn alone(error: ClientError) -> Vec<Finding> {
-    let what = format!("no daemon answers this command ({error})");
+/// Runs the checks that need no daemon. The first finding is that the daemon is unreachable.
+fn check_without_daemon(error: ClientError) -> Vec<Finding> {
+    let what = format!("the daemon is not responding ({error})");
     let error = anyhow::Error::from(error);
     let remedy = failure::hint(&error).unwrap_or_default();
     let first = Finding::new(
@@ -35,8 +37,8 @@ fn alone(error: ClientError) -> Vec<Finding> {
             Some(source) => what.replacen(')', &format!(": {source})"), 1),
             None => what,
         },
-        "jobs that run go on, but none can be started, moved or listed here",
-        format!("{remedy}; `systemctl status migd` and `journalctl -u migd -n 20` show why a service ended"),
+        "running jobs are not affected, but jobs can't be started, migrated or listed on this machine",
+        format!("{remedy}; `systemctl status migd` and `journalctl -u migd -n 20` show why the service stopped"),
     );
     let mut findings = vec![first.preventing(Prevented::Run)];
     findings.extend(doctor::examine(&Machine::own(None).with_unit()));
@@ -46,15 +48,15 @@ fn alone(error: ClientError) -> Vec<Finding> {
 fn describe(report: &DoctorReport) -> String {
     let name = report.node.as_ref().map_or_else(|| "this machine".to_owned(), |node| format!("node {node}"));
     let mut text = match report.findings.len() {
-        0 => return format!("{name} is well\n"),
-        1 => format!("{name}: 1 fault\n"),
-        count => format!("{name}: {count} faults\n"),
+        0 => return format!("{name}: no problems found\n"),
+        1 => format!("{name}: 1 problem\n"),
+        count => format!("{name}: {count} problems\n"),
     };
     for Finding { what, why, remedy, prevents } in &report.findings {
         let prevented = match prevents {
             Some(Prevented::Daemon) => " [the daemon can't start]",
-            Some(Prevented::Run) => " [no job can start or arrive]",
-            Some(Prevented::Move) => " [no job can move away]",
+            Some(Prevented::Run) => " [jobs can't start on or migrate to this node]",
+            Some(Prevented::Move) => " [jobs can't migrate off this node]",
             None => "",
         };
         text += &format!("\n{what}{prevented}\n  {why}\n  remedy: {remedy}\n");
@@ -67,11 +69,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_is_short_when_all_is_well() {
+    fn report_lists_problems_with_their_remedies() {
         let mut report = DoctorReport { node: Some("A".into()), findings: Vec::new() };
-        assert_eq!(describe(&report), "node A is well\n");
-        report.findings.push(Finding::new("it rains", "you get wet", "umbrella").preventing(Prevented::Move));
-        let text = "node A: 1 fault\n\nit rains [no job can move away]\n  you get wet\n  remedy: umbrella\n";
+        assert_eq!(describe(&report), "node A: no problems found\n");
+        report.findings.push(Finding::new("disk full", "writes fail", "free some space").preventing(Prevented::Move));
+        let text = "node A: 1 problem\n\ndisk full [jobs can't migrate off this node]\n  writes fail\n  remedy: free some space\n";
         assert_eq!(describe(&report), text);
     }
 }

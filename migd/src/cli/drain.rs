@@ -8,13 +8,13 @@ use super::Target;
 use super::arguments::{DrainArgs, UndrainArgs};
 use super::failure;
 use super::migrate::time;
-use super::output::harmless;
+use super::output::sanitize;
 use api::stdout::{print, print_json};
 use api::{
     ApiError, DaemonRequest, DrainEvent, DrainJob, DrainOutcome, DrainReport, DrainRequest, DrainState, ErrorKind,
 };
 
-/// How much longer than the time limit the daemon may take to say that the limit was reached.
+/// How long after `--timeout` the command waits for the daemon to report the timeout.
 const GRACE: Duration = Duration::from_secs(5);
 
 /// `migd drain`.
@@ -29,13 +29,13 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
     };
     let client = target.client()?;
     let mut interrupt = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::interrupt())?;
-    let too_late = async {
+    let deadline = async {
         match args.timeout {
             Some(limit) => tokio::time::sleep(limit + GRACE).await,
             None => std::future::pending().await,
         }
     };
-    tokio::pin!(too_late);
+    tokio::pin!(deadline);
     let options = args.files.to_options(&[])?;
     let request = if options.are_basic() {
         DaemonRequest::Drain(request)
@@ -44,19 +44,19 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
     };
     let (mut report, mut connection) = tokio::select! {
         opened = client.open::<DrainReport>(&request) => opened?,
-        () = &mut too_late => {
-            eprintln!("migd: the daemon did not answer within the time limit; `migd nodes` shows whether the node is drained");
+        () = &mut deadline => {
+            eprintln!("migd: the daemon did not respond before the timeout; `migd nodes` shows whether the node is drained");
             return Ok(ExitCode::from(failure::TIMED_OUT));
         }
         _ = interrupt.recv() => {
-            eprintln!("migd: interrupted before any job was moved; `migd nodes` shows whether the node is drained");
+            eprintln!("migd: interrupted before any job was migrated; `migd nodes` shows whether the node is drained");
             return Ok(ExitCode::from(failure::INTERRUPTED));
         }
     };
     for note in &report.notes {
         eprintln!("migd: note: {note}");
     }
-    let mut list = List::new(!args.json, &report);
+    let mut list = ProgressTable::new(!args.json, &report);
     list.begin(&report)?;
     while report.outcome.is_none() {
         let event = tokio::select! {
@@ -66,7 +66,7 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
                 interrupted(&report);
                 return Ok(ExitCode::from(failure::INTERRUPTED));
             }
-            () = &mut too_late => Some(DrainEvent::Done(DrainOutcome::TimedOut)),
+            () = &mut deadline => Some(DrainEvent::Done(DrainOutcome::TimedOut)),
         };
         match event {
             Some(DrainEvent::Job(job)) => {
@@ -76,7 +76,7 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
             None => {
                 list.end()?;
                 let message = format!("lost the connection to the daemon while node {} was being drained", report.node);
-                let hint = format!("moves that had begun go on; continue with: migd drain {}", report.node);
+                let hint = format!("migrations in progress continue; continue with: migd drain {}", report.node);
                 return Err(ApiError::new(ErrorKind::Unavailable, message).hint(hint).into());
             }
         }
@@ -86,11 +86,11 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
         print_json(&report)?;
     }
     let outcome = report.outcome.unwrap_or(DrainOutcome::Remaining);
-    conclude(&report, outcome, &args)?;
-    let is_stuck = report.jobs.iter().any(|job| job.state == DrainState::Stays);
+    print_outcome(&report, outcome, &args)?;
+    let is_blocked = report.jobs.iter().any(|job| job.state == DrainState::Stays);
     Ok(match outcome {
         DrainOutcome::Empty => ExitCode::SUCCESS,
-        DrainOutcome::Planned if !is_stuck => ExitCode::SUCCESS,
+        DrainOutcome::Planned if !is_blocked => ExitCode::SUCCESS,
         DrainOutcome::Planned | DrainOutcome::Refused => ExitCode::from(failure::REFUSED),
         DrainOutcome::Remaining | DrainOutcome::Undrained => ExitCode::from(failure::REMAINING),
         DrainOutcome::TimedOut => ExitCode::from(failure::TIMED_OUT),
@@ -102,7 +102,7 @@ pub async fn undrain(target: &Target, args: UndrainArgs) -> anyhow::Result<ExitC
     let node = args.to_use.clone();
     let was_drained: bool = target.client()?.ask(&DaemonRequest::Undrain { node: Some(node.clone()) }).await?;
     print(&match was_drained {
-        true => format!("node {node} takes jobs again\n"),
+        true => format!("node {node} accepts jobs again\n"),
         false => format!("node {node} was not drained\n"),
     })?;
     Ok(ExitCode::SUCCESS)
@@ -120,75 +120,72 @@ fn interrupted(report: &DrainReport) {
     let node = &report.node;
     let [moved, moving] = [DrainState::Moved, DrainState::Moving].map(|state| jobs(count(report, state)));
     let left = jobs(count(report, DrainState::Waiting) + count(report, DrainState::Stays));
-    eprintln!("migd: interrupted: {moved} moved, {moving} on the way (which goes on), {left} left on node {node}");
-    eprintln!(
-        "migd: the node takes no new jobs; continue with `migd drain {node}`, or undo with `migd undrain {node}`"
-    );
+    eprintln!("migd: interrupted: {moved} migrated, {moving} still migrating, {left} left on node {node}");
+    eprintln!("migd: node {node} accepts no new jobs; continue with `migd drain {node}` or run `migd undrain {node}`");
 }
 
-/// Says how it ended, and what the operator can do now.
-fn conclude(report: &DrainReport, outcome: DrainOutcome, args: &DrainArgs) -> std::io::Result<()> {
+/// Prints the outcome and the operator's next step.
+fn print_outcome(report: &DrainReport, outcome: DrainOutcome, args: &DrainArgs) -> std::io::Result<()> {
     let node = &report.node;
-    let stuck: Vec<&DrainJob> = report.jobs.iter().filter(|job| job.state == DrainState::Stays).collect();
-    // Jobs that the same thing keeps are named together.
-    for (at, first) in stuck.iter().enumerate() {
-        let is_alike = |job: &&&DrainJob| job.obstacles == first.obstacles;
-        if stuck[..at].iter().any(|job| is_alike(&job)) {
+    let blocked: Vec<&DrainJob> = report.jobs.iter().filter(|job| job.state == DrainState::Stays).collect();
+    // Jobs with the same obstacles are listed together.
+    for (at, first) in blocked.iter().enumerate() {
+        let has_same_obstacles = |job: &&&DrainJob| job.obstacles == first.obstacles;
+        if blocked[..at].iter().any(|job| has_same_obstacles(&job)) {
             continue;
         }
-        let names: Vec<_> = stuck.iter().filter(is_alike).map(|job| harmless(&job.name)).collect();
+        let names: Vec<_> = blocked.iter().filter(has_same_obstacles).map(|job| sanitize(&job.name)).collect();
         let noun = if names.len() == 1 { "job" } else { "jobs" };
-        eprintln!("migd: {noun} {} can't leave node {node}:", names.join(", "));
+        eprintln!("migd: {noun} {} can't migrate from node {node}:", names.join(", "));
         for obstacle in &first.obstacles {
-            eprintln!("  {}\n    remedy: {}", harmless(&obstacle.what), obstacle.remedy);
+            eprintln!("  {}\n    remedy: {}", sanitize(&obstacle.what), obstacle.remedy);
         }
     }
-    let left = count(report, DrainState::Waiting) + count(report, DrainState::Moving) + stuck.len();
+    let left = count(report, DrainState::Waiting) + count(report, DrainState::Moving) + blocked.len();
     match outcome {
         DrainOutcome::Empty if args.json => {}
         DrainOutcome::Empty if args.shutdown => {
-            print(&format!("node {node} is empty and takes no jobs until its next boot\n"))?
+            print(&format!("node {node} is empty and accepts no jobs until its next boot\n"))?
         }
-        DrainOutcome::Empty => print(&format!("node {node} is empty and takes no jobs until: migd undrain {node}\n"))?,
+        DrainOutcome::Empty => {
+            print(&format!("node {node} is empty and accepts no jobs until you run: migd undrain {node}\n"))?
+        }
         DrainOutcome::Refused => {
-            eprintln!("migd: nothing was moved, and the node was left as it was");
-            if stuck.len() < report.jobs.len() {
-                eprintln!("migd: to move the others: migd drain --keep-going {node}");
+            eprintln!("migd: no job was migrated, and node {node} is unchanged");
+            if blocked.len() < report.jobs.len() {
+                eprintln!("migd: to migrate the other jobs: migd drain --keep-going {node}");
             }
         }
         DrainOutcome::Planned => {}
         DrainOutcome::Remaining => {
             eprintln!(
-                "migd: {} left on node {node}, which takes no new ones; after the remedy: migd drain {node}",
+                "migd: {} left on node {node}, which accepts no new jobs; fix the obstacles, then run: migd drain {node}",
                 jobs(left)
             );
         }
         DrainOutcome::TimedOut => {
             let moving = jobs(count(report, DrainState::Moving));
-            eprintln!(
-                "migd: time limit reached with {} left on node {node} ({moving} on the way, which goes on)",
-                jobs(left)
-            );
-            eprintln!("migd: the node takes no new jobs; continue with: migd drain {node}");
+            eprintln!("migd: timed out with {} left on node {node} ({moving} still migrating)", jobs(left));
+            eprintln!("migd: node {node} accepts no new jobs; continue with: migd drain {node}");
         }
         DrainOutcome::Undrained => {
-            eprintln!("migd: stopped with {} left, because node {node} was undrained meanwhile", jobs(left));
+            eprintln!("migd: stopped with {} left, because node {node} was undrained", jobs(left));
         }
     }
     Ok(())
 }
 
-/// The list of jobs. In a terminal, jobs that are moving are at its end and change in place; the others stand above.
-/// Elsewhere each job has one line when it has left.
-struct List {
+/// The progress table. On a terminal, migrating jobs are redrawn in place below the finished ones. Otherwise each job
+/// gets one line when it finishes.
+struct ProgressTable {
     visible: bool,
     terminal: bool,
     widths: [usize; 3],
-    /// Lines at the end that will be written anew.
+    /// Number of trailing lines that the next redraw replaces.
     live: usize,
 }
 
-impl List {
+impl ProgressTable {
     fn new(visible: bool, report: &DrainReport) -> Self {
         let longest = |part: fn(&DrainJob) -> usize, least| report.jobs.iter().map(part).max().unwrap_or(0).max(least);
         let widths = [
@@ -211,19 +208,19 @@ impl List {
             (DrainState::Waiting, None) => "can move".into(),
             (DrainState::Moving, None) => "moving".into(),
             (DrainState::Moved, _) => "moved".into(),
-            (DrainState::Ended, _) => "ended".into(),
-            (DrainState::Stays, _) => "stays".into(),
+            (DrainState::Ended, _) => "exited".into(),
+            (DrainState::Stays, _) => "blocked".into(),
         };
         let pause = job.downtime_us.map(time).unwrap_or_default();
         let target = if job.state == DrainState::Stays { "-" } else { job.to.as_deref().unwrap_or("-") };
-        self.row([&harmless(&job.name), target, &state, &pause])
+        self.row([&sanitize(&job.name), target, &state, &pause])
     }
 
     fn begin(&mut self, report: &DrainReport) -> std::io::Result<()> {
         if !self.visible || report.jobs.is_empty() {
             return Ok(());
         }
-        let mut text = self.row(["JOB", "TARGET", "STATE", "PAUSE"]);
+        let mut text = self.row(["JOB", "TARGET", "STATE", "DOWNTIME"]);
         let is_final = report.outcome.is_some();
         for job in report.jobs.iter().filter(|job| is_final || job.state == DrainState::Stays) {
             text += &self.describe(job);
@@ -232,7 +229,7 @@ impl List {
         if is_final { Ok(()) } else { self.redraw(report, "") }
     }
 
-    /// Takes up a job's new state.
+    /// Records and displays a job's new state.
     fn show(&mut self, report: &mut DrainReport, job: DrainJob) -> std::io::Result<()> {
         let is_over = !matches!(job.state, DrainState::Waiting | DrainState::Moving);
         let line = if is_over { self.describe(&job) } else { String::new() };
@@ -243,13 +240,13 @@ impl List {
         if !self.visible { Ok(()) } else { self.redraw(report, &line) }
     }
 
-    /// Writes lines that stay, and below them those of the jobs that are moving.
+    /// Prints the permanent lines `lasting`, followed by the lines of the migrating jobs.
     fn redraw(&mut self, report: &DrainReport, lasting: &str) -> std::io::Result<()> {
         if !self.terminal {
             return print(lasting);
         }
-        // A line longer than the terminal is cut, since it would take two.
-        let mut text = format!("{}{lasting}\x1b[?7l", self.erasing());
+        // Turn off line wrapping, so that each job takes exactly one line.
+        let mut text = format!("{}{lasting}\x1b[?7l", self.erase_sequence());
         for job in report.jobs.iter().filter(|job| job.state == DrainState::Moving) {
             text += &self.describe(job);
             self.live += 1;
@@ -262,14 +259,14 @@ impl List {
         print(&(text + "\x1b[?7h"))
     }
 
-    /// What removes the lines that are to be written anew.
-    fn erasing(&mut self) -> String {
+    /// Returns the escape sequence that erases the lines to be redrawn.
+    fn erase_sequence(&mut self) -> String {
         let lines = std::mem::take(&mut self.live);
         if lines == 0 { String::new() } else { format!("\x1b[{lines}A\x1b[J") }
     }
 
     fn end(&mut self) -> std::io::Result<()> {
-        let text = self.erasing();
+        let text = self.erase_sequence();
         if text.is_empty() { Ok(()) } else { print(&text) }
     }
 }

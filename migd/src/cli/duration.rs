@@ -1,24 +1,27 @@
-//! Durations, as people write and read them.
+//! Parses and formats durations.
 
 use std::time::Duration;
 
-/// A number with `s`, `m` or `h`; seconds without one.
+/// The longest accepted duration. The limit keeps deadline arithmetic from overflowing.
+const MAX: Duration = Duration::from_hours(u32::MAX as u64);
+
+/// Parses a duration of at least one second, such as `90s`, `1h30m` or `7d`. A bare number means seconds.
 ///
 /// # Errors
-/// When the text is something else.
+/// When the text is not such a duration.
 pub fn parse(text: &str) -> Result<Duration, String> {
-    let (number, seconds) = match text.as_bytes().last() {
-        Some(b's') => (&text[..text.len() - 1], 1),
-        Some(b'm') => (&text[..text.len() - 1], 60),
-        Some(b'h') => (&text[..text.len() - 1], 3600),
-        _ => (text, 1),
+    let unsigned = text.strip_prefix('+').unwrap_or(text);
+    let parsed = match unsigned.parse::<u64>() {
+        Ok(seconds) => Some(Duration::from_secs(seconds)),
+        // humantime reads `5M` as five months, which is almost certainly a typo for minutes.
+        Err(_) if unsigned.contains('M') => None,
+        Err(_) => humantime::parse_duration(unsigned).ok(),
     };
-    let number = number.parse::<u32>().ok().filter(|number| *number > 0);
-    let number = number.ok_or_else(|| format!("{text:?} is no time; use for example 90s, 5m or 1h"))?;
-    Ok(Duration::from_secs(u64::from(number) * seconds))
+    let parsed = parsed.filter(|duration| (Duration::from_secs(1)..=MAX).contains(duration));
+    parsed.ok_or_else(|| "expected a duration of at least one second, such as 90s, 1h30m or 7d".to_owned())
 }
 
-/// A duration in one unit.
+/// Formats milliseconds in a single unit, rounded down.
 pub fn age(ms: u64) -> String {
     const MINUTE: u64 = 60;
     const HOUR: u64 = 60 * MINUTE;
@@ -34,6 +37,18 @@ pub fn age(ms: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn durations_take_units_or_bare_seconds() {
+        let valid = [("90", 90), ("+90", 90), ("90s", 90), ("+05m", 300), ("1h30m", 5400), ("7d", 604_800)];
+        for (text, seconds) in valid {
+            assert_eq!(parse(text), Ok(Duration::from_secs(seconds)), "{text}");
+        }
+        assert_eq!(parse("4294967295h"), Ok(MAX));
+        for invalid in ["", "0", "0s", "-1", "5x", "5M", "500ms", "m", "18446744073709551615"] {
+            assert!(parse(invalid).is_err(), "{invalid}");
+        }
+    }
 
     #[test]
     fn ages_have_one_unit() {

@@ -6,29 +6,29 @@ use api::{ApiError, ClientError, ErrorKind};
 
 /// Exit status of a failed command.
 pub const GENERAL: u8 = 1;
-/// Exit status of `migd run` when migd itself failed, as of env(1) and timeout(1).
+/// Exit status of `migd run` when migd itself failed, as in env(1) and timeout(1).
 pub const RUN: u8 = 125;
 /// Exit status of `migd run` when the program can't be executed.
 const NOT_EXECUTABLE: u8 = 126;
 /// Exit status of `migd run` when there is no such program.
 const NO_SUCH_PROGRAM: u8 = 127;
-/// Exit status of a daemon whose configuration is wrong, as of sysexits(3). Another attempt would end in the same way.
+/// Exit status of a daemon with an invalid configuration (`EX_CONFIG` in sysexits(3)). A restart would not help.
 pub const CONFIGURATION: u8 = 78;
-/// Exit status of a move that was refused.
+/// Exit status when an operation was refused before anything changed.
 pub const REFUSED: u8 = 3;
-/// Exit status of a move that was aborted.
+/// Exit status when a migration, checkpoint or restore was aborted.
 pub const ABORTED: u8 = 4;
-/// Exit status of an examination that found faults.
+/// Exit status of `migd doctor` when it found problems.
 pub const FAULTY: u8 = 3;
 /// Exit status of a drain that left jobs on the node.
 pub const REMAINING: u8 = 4;
-/// Exit status of a command that reached its time limit, as of timeout(1).
+/// Exit status after a timeout, as in timeout(1).
 pub const TIMED_OUT: u8 = 124;
 
-/// Exit status of a command that Ctrl-C ended, as in shells.
+/// Exit status after Ctrl-C, as in shells.
 pub const INTERRUPTED: u8 = 130;
 
-/// Prints an error and what to do about it.
+/// Prints an error and its hint.
 pub fn show(error: &anyhow::Error) {
     eprintln!("migd: {error:#}");
     if let Some(hint) = hint(error) {
@@ -53,7 +53,7 @@ fn api_error(error: &anyhow::Error) -> Option<&ApiError> {
     }
 }
 
-/// What the user can do about an error.
+/// Returns the suggested remedy for an error, if there is one.
 pub fn hint(error: &anyhow::Error) -> Option<String> {
     if let Some(ClientError::NotRunning { path, source }) = error.downcast_ref::<ClientError>() {
         return Some(match source.kind() {
@@ -61,10 +61,11 @@ pub fn hint(error: &anyhow::Error) -> Option<String> {
             _ if path.starts_with(api::LAB_STATE) => {
                 "is the lab up? `migd lab status` shows its state, `migd lab up` starts it".into()
             }
-            _ => "is the daemon running? `migd cluster init` (the first node) and `migd cluster join HOST` start it as a \
-                  service, `systemctl status migd` shows how it is; ask another daemon with --socket PATH or, in the lab, \
-                  --node NAME"
-                .into(),
+            _ => {
+                "is the daemon running? Check with `systemctl status migd`. To set up a node, run `migd cluster init` \
+                  or `migd cluster join HOST`. To use another daemon, pass --socket PATH or, in a lab, --node NAME"
+                    .into()
+            }
         });
     }
     api_error(error)?.hint.clone()

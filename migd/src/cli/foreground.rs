@@ -1,7 +1,6 @@
-//! `run` and `logs`: print a job's output as if the program ran here, wherever it runs.
+//! `migd run` and `migd logs`: stream a job's output from whichever node it runs on.
 //!
-//! The daemon's stream continues when the job moves. After a restart of the daemon, the command attaches again at the
-//! offset that it has reached.
+//! The stream continues across migrations. After a daemon restart, the command reattaches at its last offset.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Read, Write};
@@ -21,18 +20,18 @@ use api::{
     JobView, Limits, Output, Receiver, RunRequest, Sender, Stream,
 };
 
-/// How long to wait for a daemon that is down; the job runs on meanwhile.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Pause between attempts to connect to the daemon.
-const RETRY: Duration = Duration::from_millis(100);
+/// How long to wait for a daemon that is down. The job keeps running meanwhile.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval between attempts to connect to the daemon.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Bytes of standard input that may be sent before the job's shim has accepted them.
 const WINDOW: u64 = 256 << 10;
-/// Most bytes of standard input in one read.
-const PIECE: usize = 32 << 10;
+/// Maximum size of one read from standard input.
+const CHUNK_BYTES: usize = 32 << 10;
 /// Variables that configure migd itself and are not passed to the job.
 const OWN_VARIABLES: [&str; 3] = ["MIGD_SOCKET", "MIGD_LOG", "MIGD_LAB"];
-/// Variables that describe the account of a user. The job's node sets them for another user.
-const OF_THE_ACCOUNT: [&str; 4] = ["HOME", "USER", "LOGNAME", "SHELL"];
+/// Variables that describe the user account. With `--user`, the job's node sets them.
+const ACCOUNT_VARIABLES: [&str; 4] = ["HOME", "USER", "LOGNAME", "SHELL"];
 
 /// `migd run`.
 pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
@@ -66,20 +65,20 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
     let job: JobView = client.ask(&request).await?;
     if args.detach {
         let print_failed =
-            || format!("job {} ({}) runs in the background, but its id can't be printed", job.name, job.id);
+            || format!("job {} ({}) runs in the background, but its ID can't be printed", job.name, job.id);
         print(&format!("{}\n", job.id)).with_context(print_failed)?;
         return Ok(ExitCode::SUCCESS);
     }
     let mut session = Session::new(client, job);
-    let exit = session.attend().await?;
+    let exit = session.run().await?;
     if exit == Exit::Lost {
         eprintln!("migd: job {} was lost: its shim on node {} died", session.job.name, session.node);
     }
     Ok(ExitCode::from(exit.shell_status()))
 }
 
-/// The job's environment: this process's, then what the files say, then the options. What describes the account of this
-/// process is not inherited by the job of `another_user`.
+/// Builds the job's environment from this process's, then the files, then the options; later values win. With
+/// `another_user`, the account variables are not inherited.
 fn environment(
     files: &[PathBuf],
     options: Vec<(String, Option<String>)>,
@@ -91,12 +90,13 @@ fn environment(
         let (Ok(key), Ok(value)) = text else {
             let key = key.to_string_lossy();
             anyhow::bail!(
-                "the variable {key} of the environment is not UTF-8; unset it for the job: env -u {key} migd run ..."
+                "the environment variable {key} is not UTF-8; unset it for the job: env -u {key} migd run ..."
             );
         };
         own.insert(key, value);
     }
-    let is_inherited = |key: &str| !(OWN_VARIABLES.contains(&key) || (another_user && OF_THE_ACCOUNT.contains(&key)));
+    let is_inherited =
+        |key: &str| !(OWN_VARIABLES.contains(&key) || (another_user && ACCOUNT_VARIABLES.contains(&key)));
     let mut variables: BTreeMap<_, _> =
         own.iter().filter(|(key, _)| is_inherited(key)).map(|(key, value)| (key.clone(), value.clone())).collect();
     let mut settings = Vec::new();
@@ -105,7 +105,7 @@ fn environment(
     }
     settings.extend(options);
     for (key, value) in settings {
-        // As with docker, a variable that isn't set here isn't set there.
+        // As in Docker, a NAME without a value is skipped if it is unset in this process.
         if let Some(value) = value.or_else(|| own.get(&key).cloned()) {
             variables.insert(key, value);
         }
@@ -113,7 +113,7 @@ fn environment(
     Ok(variables.into_iter().collect())
 }
 
-/// Reads a file of `--env-file`: a variable in each line, no quotes, and `#` before comments.
+/// Reads an `--env-file`: one variable per line, no quoting, and comment lines that start with `#`.
 fn read_variables(path: &Path) -> anyhow::Result<Vec<(String, Option<String>)>> {
     let text = std::fs::read_to_string(path).with_context(|| format!("can't read --env-file {}", path.display()))?;
     let lines =
@@ -145,20 +145,20 @@ struct Session {
     sink: Sink,
 }
 
-/// Standard input: what was read, and how much of it the job's shim has accepted.
+/// Tracks how much of standard input the job's shim has accepted.
 #[derive(Debug, Default)]
 struct Input {
     /// Bytes read.
     read: u64,
     /// Bytes that the job's shim has accepted.
     accepted: u64,
-    /// What was read but not accepted yet, by offset; sent again after a reconnect.
+    /// Unacknowledged chunks with their offsets, resent after a reconnect.
     pending: VecDeque<(u64, Vec<u8>)>,
     eof: bool,
 }
 
 /// How a connection to the daemon ended.
-enum Ending {
+enum Disconnect {
     Exited(Exit),
     /// The connection broke; the daemon may be restarting.
     Broken(io::Error),
@@ -170,14 +170,14 @@ impl Session {
         Self { client, job, node, next: 0, input: Input::default(), sink: Sink::default() }
     }
 
-    async fn attend(&mut self) -> anyhow::Result<Exit> {
+    async fn run(&mut self) -> anyhow::Result<Exit> {
         let mut signals = forwarded_signals()?;
         let mut stdin = read_stdin();
         loop {
             let (receiver, sender) = self.connect(&mut signals).await?.split();
-            match self.attend_connection(receiver, sender, &mut signals, &mut stdin).await? {
-                Ending::Exited(exit) => return Ok(exit),
-                Ending::Broken(error) => {
+            match self.relay(receiver, sender, &mut signals, &mut stdin).await? {
+                Disconnect::Exited(exit) => return Ok(exit),
+                Disconnect::Broken(error) => {
                     eprintln!(
                         "migd: lost the connection to the daemon ({error}); job {} is still running; reconnecting",
                         self.job.name
@@ -197,7 +197,7 @@ impl Session {
             Err(_) => {}
         }
         tokio::select! {
-            opened = open_patiently(&self.client, &request) => Ok(opened?),
+            opened = open_with_retry(&self.client, &request) => Ok(opened?),
             Some(signal) = signals.recv() => {
                 let name = &self.job.name;
                 anyhow::bail!("can't forward signal {signal}, because the daemon is down; job {name} is still running");
@@ -205,15 +205,15 @@ impl Session {
         }
     }
 
-    async fn attend_connection(
+    async fn relay(
         &mut self,
         mut receiver: Receiver,
         mut sender: Sender,
         signals: &mut mpsc::Receiver<i32>,
         stdin: &mut mpsc::Receiver<Option<Vec<u8>>>,
-    ) -> anyhow::Result<Ending> {
-        // Sending must not block receiving: a job may read its input only after its output was read. The window bounds
-        // what waits in the channel.
+    ) -> anyhow::Result<Disconnect> {
+        // Sending must not block receiving: a job may read its input only after its output has been read. `WINDOW`
+        // bounds the data in the channel.
         let (outbox, mut messages) = mpsc::unbounded_channel::<AttachInput>();
         let sending = tokio::spawn(async move {
             while let Some(message) = messages.recv().await {
@@ -224,20 +224,20 @@ impl Session {
             }
         });
         let _sending = AbortOnDrop(sending);
-        for message in self.input.pending.iter().map(piece).chain(self.input.eof.then_some(AttachInput::StdinEof)) {
+        for message in self.input.pending.iter().map(chunk).chain(self.input.eof.then_some(AttachInput::StdinEof)) {
             let _ = outbox.send(message);
         }
         loop {
             let may_read = !self.input.eof && self.input.read - self.input.accepted < WINDOW;
             let message = tokio::select! {
                 event = receiver.receive::<AttachEvent>() => match event {
-                    Ok(Some(event)) => match self.take(event).await? {
-                        Taken::Exited(exit) => return Ok(Ending::Exited(exit)),
-                        Taken::Reply(message) => Some(message),
-                        Taken::Nothing => None,
+                    Ok(Some(event)) => match self.handle_event(event).await? {
+                        Action::Exited(exit) => return Ok(Disconnect::Exited(exit)),
+                        Action::Reply(message) => Some(message),
+                        Action::Nothing => None,
                     },
-                    Ok(None) => return Ok(Ending::Broken(io::ErrorKind::UnexpectedEof.into())),
-                    Err(error) => return Ok(Ending::Broken(error)),
+                    Ok(None) => return Ok(Disconnect::Broken(io::ErrorKind::UnexpectedEof.into())),
+                    Err(error) => return Ok(Disconnect::Broken(error)),
                 },
                 Some(signal) = signals.recv() => Some(AttachInput::Signal { signal }),
                 bytes = stdin.recv(), if may_read => Some(self.input.take(bytes.flatten())),
@@ -248,7 +248,7 @@ impl Session {
         }
     }
 
-    async fn take(&mut self, event: AttachEvent) -> anyhow::Result<Taken> {
+    async fn handle_event(&mut self, event: AttachEvent) -> anyhow::Result<Action> {
         match event {
             AttachEvent::Output(output) => {
                 self.next = output.offset + output.bytes.len() as u64;
@@ -257,24 +257,28 @@ impl Session {
                     let name = &self.job.name;
                     ApiError::new(ErrorKind::Internal, format!("can't print the output of job {name}: {error}")).hint(
                         format!(
-                            "the job is still running: `migd logs {name}` shows its output, `migd kill {name}` ends it"
+                            "the job is still running: `migd logs {name}` shows its output, `migd kill {name}` stops it"
                         ),
                     )
                 };
                 let gone = self.sink.write(&output).map_err(print_failed)?;
-                Ok(if gone { Taken::Reply(AttachInput::Signal { signal: nix::libc::SIGPIPE }) } else { Taken::Nothing })
+                Ok(if gone {
+                    Action::Reply(AttachInput::Signal { signal: nix::libc::SIGPIPE })
+                } else {
+                    Action::Nothing
+                })
             }
             AttachEvent::Accepted { bytes } => {
                 self.input.accept(bytes);
-                Ok(Taken::Nothing)
+                Ok(Action::Nothing)
             }
             AttachEvent::Moved { node } => {
                 self.node = node;
-                Ok(Taken::Nothing)
+                Ok(Action::Nothing)
             }
-            AttachEvent::Exited(exit) => Ok(Taken::Exited(exit)),
+            AttachEvent::Exited(exit) => Ok(Action::Exited(exit)),
             AttachEvent::Failed(error) => Err(ClientError::from(error).into()),
-            AttachEvent::CaughtUp => Ok(Taken::Nothing),
+            AttachEvent::CaughtUp => Ok(Action::Nothing),
         }
     }
 }
@@ -288,18 +292,18 @@ impl Drop for AbortOnDrop {
     }
 }
 
-enum Taken {
+enum Action {
     Nothing,
     Reply(AttachInput),
     Exited(Exit),
 }
 
-fn piece((offset, bytes): &(u64, Vec<u8>)) -> AttachInput {
+fn chunk((offset, bytes): &(u64, Vec<u8>)) -> AttachInput {
     AttachInput::Stdin { offset: *offset, bytes: bytes.clone() }
 }
 
 impl Input {
-    /// Records what was read; `None` is the end of the input.
+    /// Records a chunk of input and returns the message for it. `None` means end of file.
     fn take(&mut self, bytes: Option<Vec<u8>>) -> AttachInput {
         let Some(bytes) = bytes else {
             self.eof = true;
@@ -307,7 +311,7 @@ impl Input {
         };
         let entry = (self.read, bytes);
         self.read += entry.1.len() as u64;
-        let message = piece(&entry);
+        let message = chunk(&entry);
         self.pending.push_back(entry);
         message
     }
@@ -319,7 +323,7 @@ impl Input {
     }
 }
 
-/// Signals that are forwarded to the job: those that a terminal or a supervisor sends to end or reload a program.
+/// Returns the signals to forward to the job: those that a terminal or supervisor sends to stop or reload a program.
 fn forwarded_signals() -> anyhow::Result<mpsc::Receiver<i32>> {
     let (sender, receiver) = mpsc::channel(16);
     let kinds = [
@@ -344,19 +348,19 @@ fn forwarded_signals() -> anyhow::Result<mpsc::Receiver<i32>> {
     Ok(receiver)
 }
 
-/// Reads standard input in a thread of its own, because a read can't be interrupted and must not delay the end of the
-/// process. `None` is the end of the input.
+/// Reads standard input on a separate thread, because a blocking read can't be interrupted and must not delay exit.
+/// `None` means end of file.
 fn read_stdin() -> mpsc::Receiver<Option<Vec<u8>>> {
     let (sender, receiver) = mpsc::channel(1);
     std::thread::spawn(move || {
-        let mut buffer = vec![0; PIECE];
+        let mut buffer = vec![0; CHUNK_BYTES];
         loop {
-            let piece = match io::stdin().lock().read(&mut buffer) {
+            let chunk = match io::stdin().lock().read(&mut buffer) {
                 Ok(0) | Err(_) => None,
                 Ok(count) => Some(buffer[..count].to_vec()),
             };
-            let last = piece.is_none();
-            if sender.blocking_send(piece).is_err() || last {
+            let last = chunk.is_none();
+            if sender.blocking_send(chunk).is_err() || last {
                 return;
             }
         }
@@ -420,7 +424,7 @@ pub async fn logs(target: &Target, args: LogsArgs) -> anyhow::Result<ExitCode> {
             Ok(None) if follow => {
                 eprintln!("migd: lost the connection to the daemon; reconnecting");
                 let again = DaemonRequest::Attach { job: job.id.clone(), from_offset: next, input: false };
-                connection = open_patiently(&client, &again).await?;
+                connection = open_with_retry(&client, &again).await?;
             }
             Ok(None) => return Err(client.broken(io::ErrorKind::UnexpectedEof.into()).into()),
             Err(error) => return Err(client.broken(error).into()),
@@ -428,15 +432,15 @@ pub async fn logs(target: &Target, args: LogsArgs) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// Opens a stream at a daemon that may be restarting.
-pub(super) async fn open_patiently(client: &Client, request: &DaemonRequest) -> Result<Connection, ClientError> {
+/// Opens a stream, retrying while the daemon restarts.
+pub(super) async fn open_with_retry(client: &Client, request: &DaemonRequest) -> Result<Connection, ClientError> {
     let began = Instant::now();
     loop {
         match client.open::<JobView>(request).await {
             Ok((_, connection)) => return Ok(connection),
             Err(error @ ClientError::Api(_)) => return Err(error),
-            Err(error) if began.elapsed() > PATIENCE => return Err(error),
-            Err(_) => tokio::time::sleep(RETRY).await,
+            Err(error) if began.elapsed() > RECONNECT_TIMEOUT => return Err(error),
+            Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
         }
     }
 }
@@ -446,7 +450,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn input_is_kept_until_it_is_in_safety() {
+    fn input_is_kept_until_the_shim_accepts_it() {
         let mut input = Input::default();
         input.take(Some(b"abc".to_vec()));
         let message = input.take(Some(b"de".to_vec()));

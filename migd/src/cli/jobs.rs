@@ -1,4 +1,4 @@
-//! `inspect`, `kill` and `rm`.
+//! `migd inspect`, `migd kill` and `migd rm`.
 
 use std::fmt::Write;
 use std::process::ExitCode;
@@ -10,7 +10,7 @@ use super::arguments::{InspectArgs, KillArgs, RmArgs};
 use super::duration::age;
 use super::failure;
 use super::listing::state;
-use super::output::harmless;
+use super::output::sanitize;
 use api::stdout::{print, print_json};
 use api::{Capabilities, Client, DaemonRequest, JobInspection, JobState, JobStorage, Limits, Mount, Source, unix_ms};
 
@@ -34,7 +34,7 @@ fn describe(inspection: &JobInspection) -> String {
     };
     line("name", &job.name);
     line("id", &job.id);
-    line("command", &harmless(&job.argv.join(" ")));
+    line("command", &sanitize(&job.argv.join(" ")));
     line("node", &job.node);
     line("address", &job.address.to_string());
     if let Some(address) = job.address6 {
@@ -42,17 +42,19 @@ fn describe(inspection: &JobInspection) -> String {
     }
     line("state", &state(job, now));
     if let Some(release) = &job.shim_release {
-        line("shim", &format!("of release {release}; to renew it: migd move {} {}", job.name, job.node));
+        line("shim", &format!("release {release}; to upgrade it: migd move {} {}", job.name, job.node));
     }
     line("epoch", &job.epoch.to_string());
     line("started", &format!("{} ago", age(now.saturating_sub(job.created_ms))));
     match job.pid {
         Some(pid) => line("pid", &pid.to_string()),
-        None if job.state == JobState::Running => line("pid", "none: its first process has ended, others run on"),
+        None if job.state == JobState::Running => {
+            line("pid", "none (the main process has exited; other processes are still running)")
+        }
         None => {}
     }
     if let Some(spec) = spec {
-        line("workdir", &harmless(&spec.cwd));
+        line("workdir", &sanitize(&spec.cwd));
         line("user", spec.user.as_ref().map_or("root", |user| &user.name));
         let isolation = &spec.isolation;
         for (key, set) in [("cap_drop", isolation.cap_drop), ("cap_add", isolation.cap_add)] {
@@ -61,7 +63,7 @@ fn describe(inspection: &JobInspection) -> String {
             }
         }
         if isolation.multicast {
-            line("multicast", "reaches the node's networks");
+            line("multicast", "enabled");
         }
         if isolation.limits != Limits::default() {
             line("limits", &isolation.limits.to_string());
@@ -71,7 +73,7 @@ fn describe(inspection: &JobInspection) -> String {
         // The typed obstacles repeat `stay_reasons`.
         let [_, storage] =
             ["obstacles", "storage"].map(|key| detail.as_object_mut().and_then(|detail| detail.remove(key)));
-        let storage: JobStorage = storage.and_then(|storage| api::json::from_value(&storage).ok()).unwrap_or_default();
+        let storage: JobStorage = storage.and_then(|storage| serde_json::from_value(storage).ok()).unwrap_or_default();
         for Mount { source, target, read_only, .. } in &storage.mounts {
             let (key, name) = match source {
                 Source::Volume(volume) if volume.name() != target => ("volume", format!("{}:{target}", volume.name())),
@@ -79,18 +81,18 @@ fn describe(inspection: &JobInspection) -> String {
                 Source::Tmpfs => ("tmpfs", target.clone()),
                 _ => ("private", target.clone()),
             };
-            line(key, &harmless(&format!("{name}{}", if *read_only { ":ro" } else { "" })));
+            line(key, &sanitize(&format!("{name}{}", if *read_only { ":ro" } else { "" })));
         }
         if storage.ship {
-            line("ship", "its open files are copied by a migration");
+            line("ship", "migrations copy the job's open files");
         }
-        storage.close_sockets.iter().for_each(|socket| line("closes", &harmless(socket)));
+        storage.close_sockets.iter().for_each(|socket| line("closes", &sanitize(socket)));
         outline(&mut text, &detail, 0);
     }
     text
 }
 
-/// Formats JSON for people: one line for each plain value and for each object that fits into a line.
+/// Formats JSON as an indented outline, with one line per scalar and per object in an array.
 fn outline(text: &mut String, value: &Value, depth: usize) {
     let indent = "  ".repeat(depth);
     match value {
@@ -148,7 +150,7 @@ pub async fn rm(target: &Target, args: RmArgs) -> anyhow::Result<ExitCode> {
     each(&target.client()?, args.jobs, |job| DaemonRequest::Remove { job }).await
 }
 
-/// Sends one request for each job; continues after a failure, which shows in the exit status.
+/// Sends one request per job. A failure sets the exit status but does not stop the remaining requests.
 async fn each(
     client: &Client,
     jobs: Vec<String>,

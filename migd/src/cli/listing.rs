@@ -1,4 +1,4 @@
-//! `ps` and `nodes`.
+//! `migd ps` and `migd nodes`.
 
 use std::io;
 use std::process::ExitCode;
@@ -8,11 +8,11 @@ use api::stdout::{print, print_json};
 use super::Target;
 use super::arguments::{NodesArgs, PsArgs};
 use super::duration::age;
-use super::output::{harmless, warn};
+use super::output::{sanitize, warn};
 use super::table::print_table;
 use api::{DaemonRequest, JobList, JobState, JobView, NodeList, NodeView, NodeWay, unix_ms};
 
-/// Most characters of a command in a table.
+/// Maximum width of the COMMAND column, in characters.
 const COMMAND_MAX: usize = 60;
 
 /// `migd ps`.
@@ -35,7 +35,7 @@ fn row(job: &JobView, now: u64) -> [String; 7] {
     [
         job.name.clone(),
         job.id.chars().take(12).collect(),
-        place(job),
+        location(job),
         job.address.to_string(),
         state(job, now),
         format!("{} ago", age(now.saturating_sub(job.created_ms))),
@@ -43,8 +43,8 @@ fn row(job: &JobView, now: u64) -> [String; 7] {
     ]
 }
 
-/// Where a job is, and where its sockets are if that is another node.
-pub fn place(job: &JobView) -> String {
+/// The job's node, followed by its home node if its sockets are home-routed.
+pub fn location(job: &JobView) -> String {
     match &job.home {
         None => job.node.clone(),
         Some(home) if home.lost.is_some() => format!("{} (home {} lost)", job.node, home.node),
@@ -52,7 +52,7 @@ pub fn place(job: &JobView) -> String {
     }
 }
 
-/// A job's state in words.
+/// The job's state as shown in tables.
 pub fn state(job: &JobView, now: u64) -> String {
     match (job.state, &job.moving_to, job.exit) {
         (JobState::Starting, ..) => "starting".into(),
@@ -64,7 +64,7 @@ pub fn state(job: &JobView, now: u64) -> String {
         (JobState::Moving, Some(to), _) => format!("moving to {to}"),
         (JobState::Moving, None, _) => "moving".into(),
         (JobState::Unreachable, ..) => "unreachable".into(),
-        (JobState::InFile, ..) => "in a file".into(),
+        (JobState::InFile, ..) => "checkpointed".into(),
         (JobState::Exited, _, exit) => {
             let mut exit = exit.map_or_else(|| "exited".into(), |exit| exit.to_string());
             if job.out_of_memory {
@@ -79,7 +79,7 @@ pub fn state(job: &JobView, now: u64) -> String {
 }
 
 fn command(argv: &[String]) -> String {
-    let text = harmless(&argv.join(" "));
+    let text = sanitize(&argv.join(" "));
     match text.char_indices().nth(COMMAND_MAX) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text,
@@ -110,24 +110,24 @@ pub async fn nodes(target: &Target, args: NodesArgs) -> anyhow::Result<ExitCode>
             node.peer.to_string(),
             state,
             node.jobs.to_string(),
-            way(node),
-            if node.directory { "directory".into() } else { "-".into() },
+            route(node),
+            if node.directory { "store".into() } else { "-".into() },
             node.version.clone().unwrap_or_else(|| "-".into()),
         ]
     };
-    let header = ["NAME", "ADDRESS", "STATE", "JOBS", "WAY", "ROLE", "VERSION"].map(str::to_owned);
+    let header = ["NAME", "ADDRESS", "STATE", "JOBS", "ROUTE", "ROLE", "VERSION"].map(str::to_owned);
     print_table(header, list.nodes.iter().map(row))?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// The way to a node, with its MTU.
-fn way(node: &NodeView) -> String {
-    let way = match node.way {
+/// The route to a node (direct link or tunnel), with its MTU.
+fn route(node: &NodeView) -> String {
+    let route = match node.way {
         None => return "-".into(),
         Some(NodeWay::Link) => "link",
         Some(NodeWay::Tunnel) => "tunnel",
     };
-    node.mtu.map_or_else(|| way.to_owned(), |mtu| format!("{way}, MTU {mtu}"))
+    node.mtu.map_or_else(|| route.to_owned(), |mtu| format!("{route}, MTU {mtu}"))
 }
 
 fn print_lines(lines: impl Iterator<Item = String>) -> io::Result<()> {
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_are_cut_and_harmless() {
+    fn commands_are_truncated_and_sanitized() {
         assert_eq!(command(&["a\x1b[1m".into(), "b".into()]), "a?[1m b");
         assert_eq!(command(&["é".repeat(100)]).chars().count(), COMMAND_MAX + 1);
     }

@@ -8,14 +8,14 @@ use std::time::Duration;
 use super::Target;
 use super::arguments::MoveArgs;
 use super::failure;
-use super::output::{harmless, size};
+use super::output::{sanitize, size};
 use api::stdout::{print, print_json};
 use api::{
     ApiError, Client, DaemonRequest, ErrorKind, JobView, MigrationCheck, MigrationEvent, MigrationOptions,
     MigrationOutcome, MoveSummary, Obstacle, ResolvedMove,
 };
 
-/// Most obstacles that are printed.
+/// Maximum number of obstacles to print.
 const SHOWN_MAX: usize = 20;
 
 /// `migd move`.
@@ -27,7 +27,7 @@ pub async fn move_job(target: &Target, args: MoveArgs) -> anyhow::Result<ExitCod
     if args.dry_run {
         return dry_run(&client, &DaemonRequest::CheckMigration { job: args.job, node: to, options }, args.json).await;
     }
-    // Daemons of earlier releases know the first two.
+    // Use the oldest request that can express the options: daemons of earlier releases know only the first two.
     let request = if options.are_basic() {
         DaemonRequest::Move { job: args.job, node: to, sockets: args.sockets }
     } else if options == MigrationOptions::shipping(options.volumes.clone()) {
@@ -43,7 +43,7 @@ pub async fn move_job(target: &Target, args: MoveArgs) -> anyhow::Result<ExitCod
             event = connection.receive::<MigrationEvent>() => event.unwrap_or(None),
             _ = interrupt.recv() => {
                 progress.clear();
-                eprintln!("migd: job {} is still moving; `migd ps` shows where it runs", job.name);
+                eprintln!("migd: job {} is still migrating; `migd ps` shows where it runs", job.name);
                 return Ok(ExitCode::from(failure::INTERRUPTED));
             }
         };
@@ -60,8 +60,8 @@ pub async fn move_job(target: &Target, args: MoveArgs) -> anyhow::Result<ExitCod
             }
             _ => {
                 progress.clear();
-                let message = format!("lost the connection to the daemon while job {} was moving", job.name);
-                let hint = "the move completes or aborts without the daemon; `migd ps` shows where the job runs";
+                let message = format!("lost the connection to the daemon while job {} was migrating", job.name);
+                let hint = "the migration completes or aborts without the daemon; `migd ps` shows where the job runs";
                 return Err(ApiError::new(ErrorKind::Unavailable, message).hint(hint).into());
             }
         }
@@ -79,14 +79,14 @@ pub async fn move_job(target: &Target, args: MoveArgs) -> anyhow::Result<ExitCod
         }
         MigrationOutcome::Aborted { phase, reason, obstacles } => {
             let cause = obstacles.first().map_or(reason, |first| &first.message);
-            eprintln!("migd: the move of job {} was aborted in phase {phase}: {cause}", job.name);
+            eprintln!("migd: the migration of job {} was aborted in phase {phase}: {cause}", job.name);
             show_remedy(obstacles.first());
             show_obstacles(obstacles.get(1..).unwrap_or_default());
             eprintln!("migd: the job is still running on node {}{}", job.node, retry_advice(obstacles));
             Ok(ExitCode::from(failure::ABORTED))
         }
         refusal => {
-            show_refusal(&format!("job {} can't move from node {}", job.name, job.node), refusal);
+            show_refusal(&format!("job {} can't migrate from node {}", job.name, job.node), refusal);
             Ok(ExitCode::from(failure::REFUSED))
         }
     }
@@ -101,7 +101,7 @@ async fn dry_run(client: &Client, request: &DaemonRequest, json: bool) -> anyhow
         print_json(&check)?;
     } else if obstacles.is_empty() {
         print(&format!(
-            "{job} can move from {from} to {to}, with {} of memory and {} of new files\n",
+            "{job} can migrate from {from} to {to}, with {} of memory and {} of new files\n",
             size(*memory_bytes),
             size(*disk_bytes)
         ))?;
@@ -109,7 +109,7 @@ async fn dry_run(client: &Client, request: &DaemonRequest, json: bool) -> anyhow
     if obstacles.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
-    show_refusal(&format!("job {job} can't move from node {from}"), &MigrationOutcome::refused(obstacles.clone()));
+    show_refusal(&format!("job {job} can't migrate from node {from}"), &MigrationOutcome::refused(obstacles.clone()));
     Ok(ExitCode::from(failure::REFUSED))
 }
 
@@ -128,14 +128,14 @@ pub fn show_refusal(headline: &str, refusal: &MigrationOutcome) {
     }
 }
 
-/// The end of a sentence that recommends another attempt, if one can help.
+/// A message suffix that recommends a retry if all obstacles are transient.
 fn retry_advice(obstacles: &[Obstacle]) -> &'static str {
     if api::are_transient(obstacles) { "; trying again is safe" } else { "" }
 }
 
 fn show_obstacles(obstacles: &[Obstacle]) {
     for obstacle in obstacles.iter().take(SHOWN_MAX) {
-        eprintln!("  {}", harmless(&obstacle.message));
+        eprintln!("  {}", sanitize(&obstacle.message));
         show_remedy(Some(obstacle));
     }
     if obstacles.len() > SHOWN_MAX {
@@ -145,22 +145,22 @@ fn show_obstacles(obstacles: &[Obstacle]) {
 
 fn show_remedy(obstacle: Option<&Obstacle>) {
     if let Some(remedy) = obstacle.and_then(|obstacle| obstacle.remedy.as_ref()) {
-        eprintln!("    remedy: {}", harmless(remedy));
+        eprintln!("    remedy: {}", sanitize(remedy));
     }
 }
 
 fn show_notes(notes: &[String]) {
-    notes.iter().for_each(|note| eprintln!("migd: note: {}", harmless(note)));
+    notes.iter().for_each(|note| eprintln!("migd: note: {}", sanitize(note)));
 }
 
-/// Ends a move that can't end by itself.
+/// `migd move --resolve`.
 async fn resolve(client: &Client, args: MoveArgs) -> anyhow::Result<ExitCode> {
     let request = DaemonRequest::ResolveMove { job: args.job, gone: args.gone };
     let resolved: ResolvedMove = client.ask(&request).await?;
     if args.json {
         print_json(&resolved)?;
     } else {
-        print(&format!("{} runs on node {}\n", resolved.name, resolved.node))?;
+        print(&format!("{} is running on node {}\n", resolved.name, resolved.node))?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -168,7 +168,7 @@ async fn resolve(client: &Client, args: MoveArgs) -> anyhow::Result<ExitCode> {
 fn describe(name: &str, summary: &MoveSummary) -> String {
     let MoveSummary { from, to, epoch: _, downtime_us, total_us, precopy_bytes, freeze_bytes, phases } = summary;
     let mut text = format!(
-        "{name}: {from} -> {to} in {}, stood still for {}; {} sent before, {} meanwhile\n",
+        "{name}: {from} -> {to} in {}, downtime {}; {} pre-copied, {} copied while paused\n",
         time(*total_us),
         time(*downtime_us),
         size(*precopy_bytes),
@@ -182,7 +182,7 @@ fn describe(name: &str, summary: &MoveSummary) -> String {
     text
 }
 
-/// A duration in microseconds, for people.
+/// Formats microseconds as milliseconds or seconds.
 pub fn time(us: u64) -> String {
     let time = Duration::from_micros(us);
     if us < 10_000_000 { format!("{:.1} ms", time.as_secs_f64() * 1e3) } else { format!("{:.1} s", time.as_secs_f64()) }
@@ -224,7 +224,7 @@ impl Progress {
 
     fn line(&self, text: &str) {
         let mut out = std::io::stderr().lock();
-        // The command continues without its terminal.
+        // Progress is optional, so write errors are ignored.
         let _ = write!(out, "\r\x1b[K{text}");
         let _ = out.flush();
     }
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_summary_names_what_matters() {
+    fn summary_shows_downtime_bytes_and_phases() {
         let summary = MoveSummary {
             from: "A".into(),
             to: "B".into(),
@@ -258,7 +258,7 @@ mod tests {
         };
         assert_eq!(
             describe("web", &summary),
-            "web: A -> B in 80.0 ms, stood still for 12.3 ms; 5.0 MB sent before, 300.0 KB meanwhile\n  \
+            "web: A -> B in 80.0 ms, downtime 12.3 ms; 5.0 MB pre-copied, 300.0 KB copied while paused\n  \
              freeze           2.0 ms\n"
         );
     }

@@ -1,6 +1,9 @@
 //! The command line.
 //!
-//! Standard output carries only the result of the command; migd's own messages go to standard error.
+//! Standard output carries only the result of a command; migd's own messages go to standard error.
+//!
+//! `arguments` and `help` define the top-level commands, and [`main`] dispatches each to its module. `duration`,
+//! `failure`, `output`, `storage`, `table` and `target` are shared by the commands.
 
 mod addr;
 mod arguments;
@@ -11,6 +14,7 @@ mod drain;
 mod duration;
 mod failure;
 mod foreground;
+mod help;
 mod jobs;
 mod listing;
 mod migrate;
@@ -24,7 +28,6 @@ mod target;
 mod volumes;
 
 use std::ffi::{OsStr, OsString};
-use std::pin::Pin;
 use std::process::ExitCode;
 
 use clap::Parser;
@@ -34,7 +37,7 @@ use daemon::configuration;
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
-    // `migd init`, process 1 of a job, comes before anything else, since it must stay small and have one thread.
+    // `migd init` is PID 1 of a job. It is dispatched first because it must stay small and single-threaded.
     if std::env::args_os().nth(1).as_deref() == Some(OsStr::new("init")) {
         return checkpoint::init::main();
     }
@@ -74,7 +77,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Where in a command line the command stands, even if the line is invalid otherwise.
+/// Returns the index of the subcommand, even if the rest of the command line is invalid.
 fn command_at(line: &[OsString]) -> Option<usize> {
     let mut at = 1;
     loop {
@@ -104,7 +107,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Ps(args) => block_on(listing::ps(&target, args)),
         Command::Nodes(args) => block_on(listing::nodes(&target, args)),
         Command::Inspect(args) if args.sockets => block_on(sockets::list(&target, args)),
-        Command::Pcap(args) => block_on(pcap::record(&target, args)),
+        Command::Pcap(args) => block_on(pcap::capture(&target, args)),
         Command::Inspect(args) => block_on(jobs::inspect(&target, args)),
         Command::Kill(args) => block_on(jobs::kill(&target, args)),
         Command::Rm(args) => block_on(jobs::rm(&target, args)),
@@ -122,8 +125,6 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
 }
 
 fn block_on(future: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::Result<ExitCode> {
-    // One type for all commands, so that the runtime's part is compiled once.
-    let future: Pin<Box<dyn Future<Output = _>>> = Box::pin(future);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(future)
 }
@@ -133,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_is_found_whatever_else_is_wrong() {
+    fn subcommand_is_found_in_invalid_command_lines() {
         let command = |line: &str| {
             let line: Vec<_> = line.split(' ').map(OsString::from).collect();
             command_at(&line).and_then(|at| line[at].clone().into_string().ok())

@@ -1,11 +1,12 @@
-//! `migd node forget`.
+//! `migd node`: lists nodes and removes lost ones.
 
 use std::process::ExitCode;
 
 use clap::Subcommand;
 
-use super::Target;
+use super::arguments::NodesArgs;
 use super::table::print_table;
+use super::{Target, listing};
 use api::stdout::{print, print_json};
 use api::{AddressRequest, ApiError, DaemonRequest, ErrorKind, ForgottenNode, JobList, JobView, NodeList};
 
@@ -18,15 +19,17 @@ pub struct NodeArgs {
 
 #[derive(Debug, Subcommand)]
 enum NodeCommand {
-    /// Forget a node whose machine is gone for good, and name the jobs that are lost with it
+    /// List nodes
+    Ls(NodesArgs),
+    /// Remove a permanently lost node from the cluster, and list its jobs
     #[command(
-        after_help = "Its name and the addresses of its jobs are free afterwards. Jobs that were run with --restart start anew on \
-        other nodes; `migd ps -a` lists the others as lost. A node that still answers is refused: \
-        `migd drain NODE` moves its jobs away, and `migd cluster expel NODE` sends it away."
+        after_help = "Releases the node's name and the addresses of its jobs. Jobs started with --restart are restarted \
+        on other nodes; `migd ps -a` lists the others as lost. A node that still responds cannot be removed: migrate \
+        its jobs with `migd drain NODE`, then run `migd cluster expel NODE`."
     )]
     Forget {
-        /// The node
-        // Not `node`: that would be the global option.
+        /// Lost node
+        // The ID `node` is taken by the global option.
         #[arg(value_name = "NODE", id = "to_forget")]
         to_forget: String,
         /// Print as JSON
@@ -37,14 +40,20 @@ enum NodeCommand {
 
 /// `migd node`.
 pub async fn node(target: &Target, args: NodeArgs) -> anyhow::Result<ExitCode> {
-    let NodeCommand::Forget { to_forget: name, json } = args.command;
+    let (name, json) = match args.command {
+        NodeCommand::Ls(args) => return listing::nodes(target, args).await,
+        NodeCommand::Forget { to_forget, json } => (to_forget, json),
+    };
     let client = target.client()?;
     let NodeList { nodes, .. } = client.ask(&DaemonRequest::Nodes).await?;
     if nodes.iter().any(|node| node.name == name && node.alive) {
-        let remedy = format!("to empty it: migd drain {name}; to send it away: migd cluster expel {name}");
-        return Err(ApiError::new(ErrorKind::Conflict, format!("node {name} answers, so it is not gone"))
-            .hint(remedy)
-            .into());
+        let remedy = format!("to migrate its jobs: migd drain {name}; to disconnect it: migd cluster expel {name}");
+        return Err(ApiError::new(
+            ErrorKind::Conflict,
+            format!("node {name} still responds, so it can't be removed as lost"),
+        )
+        .hint(remedy)
+        .into());
     }
     let JobList { mut jobs, .. } = client.ask(&DaemonRequest::Jobs { all: false }).await?;
     jobs.retain(|job| job.node == name);
@@ -59,23 +68,23 @@ pub async fn node(target: &Target, args: NodeArgs) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     if jobs.is_empty() {
-        print(&format!("node {name} is forgotten; it had no jobs\n"))?;
+        print(&format!("removed node {name}; it had no jobs\n"))?;
         return Ok(ExitCode::SUCCESS);
     }
-    print(&format!("node {name} is forgotten. Its jobs:\n"))?;
+    print(&format!("removed node {name}. Its jobs:\n"))?;
     let outcome = |job: &JobView| {
         let again = restarted.iter().find(|other| other.name == job.name);
         let waits = waiting.iter().any(|other| other.name == job.name);
         match (again, waits) {
-            (Some(again), _) => format!("started anew on {}", again.node),
-            (None, true) => "to start anew".to_owned(),
+            (Some(again), _) => format!("restarted on {}", again.node),
+            (None, true) => "restart pending".to_owned(),
             (None, false) => "lost".to_owned(),
         }
     };
     let row = |job: &JobView| [job.name.clone(), outcome(job), job.address.to_string(), job.argv.join(" ")];
     print_table(["NAME", "STATE", "ADDRESS", "COMMAND"].map(str::to_owned), jobs.iter().map(row))?;
     for job in waiting {
-        eprintln!("migd: job {} can't start anew yet, and is tried again: {}", job.name, job.reason);
+        eprintln!("migd: job {} can't be restarted yet and will be retried: {}", job.name, job.reason);
     }
     Ok(ExitCode::SUCCESS)
 }

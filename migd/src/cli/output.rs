@@ -1,18 +1,18 @@
-//! Helpers for what the commands print.
+//! Output helpers shared by the commands.
 
-/// A user's text without control characters, which a terminal would interpret.
-pub fn harmless(text: &str) -> String {
+/// Replaces control characters in untrusted text, which a terminal would interpret.
+pub fn sanitize(text: &str) -> String {
     text.replace(char::is_control, "?")
 }
 
-/// Prints what a listing lacks.
+/// Prints the warnings that come with an incomplete listing.
 pub fn warn(warnings: &[String]) {
     for warning in warnings {
         eprintln!("migd: warning: {warning}");
     }
 }
 
-/// A number of bytes, for people.
+/// Formats a byte count in decimal units.
 pub fn size(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KB", "MB", "GB", "TB"];
     // Exact enough to be shown with one decimal.

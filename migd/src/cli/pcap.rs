@@ -1,4 +1,4 @@
-//! `migd pcap`: writes a job's packets to a file, wherever the job runs.
+//! `migd pcap`: writes a job's packets to a pcapng file, following the job across migrations.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -9,19 +9,19 @@ use anyhow::Context;
 
 use super::Target;
 use super::arguments::PcapArgs;
-use super::foreground::open_patiently;
+use super::foreground::open_with_retry;
 use api::{CaptureEvent, ClientError, DaemonRequest, JobView};
 use netplane::{ENHANCED_PACKET, packet_block_header};
 
 /// `migd pcap`.
-pub async fn record(target: &Target, args: PcapArgs) -> anyhow::Result<ExitCode> {
+pub async fn capture(target: &Target, args: PcapArgs) -> anyhow::Result<ExitCode> {
     let client = target.client()?;
     let PcapArgs { write, snap_length, count, job } = args;
-    let number = number()?;
+    let number = random_id()?;
     let request = |job| DaemonRequest::Capture { job, number, snap_length };
     let (job, mut connection) = client.open::<JobView>(&request(job)).await?;
     let mut output = Output::create(&write, count)?;
-    eprintln!("migd: recording the packets of job {} on node {}; Ctrl-C ends the recording", job.name, job.node);
+    eprintln!("migd: capturing the packets of job {} on node {}; press Ctrl-C to stop", job.name, job.node);
     let mut interrupt = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::interrupt())?;
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     loop {
@@ -36,20 +36,20 @@ pub async fn record(target: &Target, args: PcapArgs) -> anyhow::Result<ExitCode>
                     break;
                 }
             }
-            Ok(Some(CaptureEvent::Moved { node })) => eprintln!("migd: job {} runs on node {node} now", job.name),
+            Ok(Some(CaptureEvent::Moved { node })) => eprintln!("migd: job {} migrated to node {node}", job.name),
             Ok(Some(CaptureEvent::Ended)) => break,
             Ok(Some(CaptureEvent::Failed(error))) => return Err(ClientError::from(error).into()),
             Ok(None) | Err(_) => {
                 eprintln!("migd: lost the connection to the daemon; reconnecting");
-                connection = open_patiently(&client, &request(job.id.clone())).await?;
+                connection = open_with_retry(&client, &request(job.id.clone())).await?;
             }
         }
     }
-    eprintln!("migd: {} packets recorded, {} dropped", output.packets, output.dropped);
+    eprintln!("migd: {} packets captured, {} dropped", output.packets, output.dropped);
     Ok(ExitCode::SUCCESS)
 }
 
-fn number() -> io::Result<u64> {
+fn random_id() -> io::Result<u64> {
     use std::io::Read;
     let mut bytes = [0; 8];
     File::open("/dev/urandom")?.read_exact(&mut bytes)?;
@@ -63,20 +63,20 @@ struct Output {
     packets: u64,
     /// Packets that the job's node dropped because this command read too slowly.
     dropped: u64,
-    most: Option<u64>,
+    limit: Option<u64>,
 }
 
 impl Output {
-    fn create(path: &Path, most: Option<u64>) -> anyhow::Result<Output> {
+    fn create(path: &Path, limit: Option<u64>) -> anyhow::Result<Output> {
         let file: Box<dyn Write> = if path == Path::new("-") {
             Box::new(io::stdout())
         } else {
             Box::new(File::create(path).with_context(|| format!("can't create {}", path.display()))?)
         };
-        Ok(Output { file, packets: 0, dropped: 0, most })
+        Ok(Output { file, packets: 0, dropped: 0, limit })
     }
 
-    /// Writes whole blocks; `true` when the recording is complete.
+    /// Writes whole pcapng blocks. Returns `true` when the capture is complete.
     fn write(&mut self, blocks: &[u8]) -> io::Result<bool> {
         let mut end = 0;
         while let Some((kind, length)) = packet_block_header(&blocks[end..]) {
@@ -86,7 +86,7 @@ impl Output {
                 self.packets += 1;
                 self.dropped += dropped(block);
             }
-            if self.most == Some(self.packets) {
+            if self.limit == Some(self.packets) {
                 break;
             }
         }
@@ -94,12 +94,12 @@ impl Output {
             // The reader of standard output has closed it.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(true),
             Err(error) => Err(error),
-            Ok(()) => Ok(self.most == Some(self.packets)),
+            Ok(()) => Ok(self.limit == Some(self.packets)),
         }
     }
 }
 
-/// The number in a packet block's option `epb_dropcount`.
+/// The value of a packet block's `epb_dropcount` option.
 fn dropped(block: &[u8]) -> u64 {
     const OPTION: u16 = 4;
     let word = |at: usize| block.get(at..at + 4).and_then(|bytes| bytes.try_into().ok()).map(u32::from_ne_bytes);

@@ -1,4 +1,4 @@
-//! `inspect --sockets`, in the manner of `ss -tiem`.
+//! `migd inspect --sockets`, formatted like `ss -tiem`.
 
 use std::fmt::Write;
 use std::net::SocketAddr;
@@ -12,10 +12,9 @@ use api::{DaemonRequest, JobAnswer, ShimRequest, SocketListing};
 
 /// `migd inspect --sockets`.
 pub async fn list(target: &Target, args: InspectArgs) -> anyhow::Result<ExitCode> {
-    let question = serde_json::to_value(ShimRequest::Sockets)?;
-    let answer = target.client()?.ask(&DaemonRequest::Ask { job: args.job, question }).await?;
-    let JobAnswer { job, node, answer } = answer;
-    let listing = SocketListing { job, node, sockets: api::json::from_value(&answer)? };
+    let request = DaemonRequest::Ask { job: args.job, question: serde_json::to_value(ShimRequest::Sockets)? };
+    let JobAnswer { job, node, answer } = target.client()?.ask(&request).await?;
+    let listing = SocketListing { job, node, sockets: serde_json::from_value(answer)? };
     if args.json {
         print_json(&listing)?;
     } else {

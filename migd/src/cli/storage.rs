@@ -6,20 +6,20 @@ use std::time::Duration;
 use api::{MigrationOptions, Mount, StorageRequest, Wanted};
 
 const HEADING: &str = "Files";
-/// What `--private-tmp` stands for, as in systemd.
+/// The directories of `--private-tmp`, as in systemd's `PrivateTmp=`.
 const TMP: [&str; 2] = ["/tmp", "/var/tmp"];
 
 /// Options of `migd run`.
 #[derive(Debug, clap::Args)]
 pub struct StorageArgs {
-    /// Give the job a volume, which follows it on every migration: a directory of the node (DIR, or DIR:PATH to mount it elsewhere), or a
-    /// volume that migd manages (NAME:PATH). Append :ro for read-only, :nocopy to leave a new managed volume empty. Can be repeated
+    /// Mount a volume that migrates with the job: a node directory (DIR or DIR:PATH) or a managed volume (NAME:PATH).
+    /// Append :ro for read-only, or :nocopy to leave a new managed volume empty (repeatable)
     #[arg(short, long, value_name = "DIR|NAME:PATH", value_parser = parse_volume, help_heading = HEADING)]
     volume: Vec<Mount<Wanted>>,
-    /// Mount an empty tmpfs that only the job sees and that migrates with it; can be repeated
+    /// Mount a private tmpfs that migrates with the job (repeatable)
     #[arg(long, value_name = "DIR", value_parser = parse_target, help_heading = HEADING)]
     tmpfs: Vec<String>,
-    /// Give the job its own /tmp and /var/tmp
+    /// Give the job a private /tmp and /var/tmp
     #[arg(long, help_heading = HEADING)]
     private_tmp: bool,
     #[command(flatten)]
@@ -31,25 +31,27 @@ pub struct StorageArgs {
 /// The option that allows a stale copy.
 #[derive(Debug, clap::Args)]
 pub struct StaleArgs {
-    /// If the current copy of a volume can't be had, use a stale copy of at most this age, such as 10m or 2h. All later changes are lost
+    /// If a volume's current copy is unavailable, use a stale copy up to this old, such as 10m or 2h. All newer changes
+    /// are lost
     #[arg(long, value_name = "AGE", value_parser = super::duration::parse, help_heading = HEADING)]
     allow_stale: Option<Duration>,
 }
 
-/// Options that stay with a job for all its later migrations.
+/// Options that also apply to all later migrations of the job.
 #[derive(Debug, clap::Args)]
 pub struct MigrationArgs {
-    /// Copy the job's open files to the target of a migration. Other data at their paths is never overwritten
+    /// Copy the job's open files to the target node in a migration. Unrelated files at the same paths are never
+    /// overwritten
     #[arg(long, help_heading = HEADING)]
     ship: bool,
-    /// Let a migration close the job's connections to this Unix socket of the node, as if its service had restarted: a path, @NAME or
-    /// `all`. Can be repeated
+    /// Allow migrations to close the job's connections to this Unix socket on the node, as if its server had restarted:
+    /// a path, @NAME or `all` (repeatable)
     #[arg(long, value_name = "SOCKET", help_heading = HEADING)]
     close_socket: Vec<String>,
 }
 
 impl StorageArgs {
-    /// The request that the options make.
+    /// Converts the options to a request for the daemon.
     pub fn into_request(self) -> StorageRequest {
         let mut request = StorageRequest::default();
         let private = TMP.iter().filter(|_| self.private_tmp).map(|&directory| directory.to_owned());
@@ -69,7 +71,7 @@ impl StaleArgs {
 }
 
 impl MigrationArgs {
-    /// The options of a migration that makes these directories volumes.
+    /// Converts the options for a migration that turns the directories `volumes` into volumes.
     ///
     /// # Errors
     /// When a path is empty or not UTF-8.
@@ -82,18 +84,18 @@ impl MigrationArgs {
     }
 }
 
-/// `DIR`, `DIR:PATH` or `NAME:PATH`, then options. As in Docker, a directory begins with `/` or `.`.
+/// Parses `DIR`, `DIR:PATH` or `NAME:PATH`, followed by options. As in Docker, a directory begins with `/` or `.`.
 fn parse_volume(text: &str) -> Result<Mount<Wanted>, String> {
     let (source, target, options) = match text.split(':').collect::<Vec<_>>()[..] {
         [source] => (source, None, ""),
         [source, options @ ("ro" | "rw")] => (source, None, options),
         [source, target] => (source, Some(target), ""),
         [source, target, options] => (source, Some(target), options),
-        _ => return Err("use DIR, DIR:PATH or NAME:PATH".to_owned()),
+        _ => return Err("expected DIR, DIR:PATH or NAME:PATH".to_owned()),
     };
     let options: Vec<&str> = options.split(',').filter(|option| !option.is_empty()).collect();
     if let Some(unknown) = options.iter().find(|option| !["ro", "rw", "nocopy"].contains(option)) {
-        return Err(format!("{unknown:?} is no option of a volume; there are ro, rw and nocopy"));
+        return Err(format!("unknown volume option {unknown:?}; expected ro, rw or nocopy"));
     }
     let target = target.map(parse_target).transpose()?;
     let mut mount = match (source.starts_with(['/', '.']), target) {
@@ -127,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn volumes_are_written_as_for_docker() {
+    fn volume_syntax_matches_docker() {
         let parsed = |text| parse_volume(text).map(|mount| (mount.source, mount.target, mount.read_only));
         let directory = || Wanted::Directory("/srv/db".into());
         assert_eq!(parsed("/srv/db"), Ok((directory(), "/srv/db".into(), false)));

@@ -1,4 +1,4 @@
-//! Which daemon is asked.
+//! Selects the daemon to connect to.
 
 use anyhow::bail;
 
@@ -6,7 +6,7 @@ use super::Target;
 use api::{Client, DEFAULT_STATE, StatePaths};
 
 impl Target {
-    /// The daemon to ask.
+    /// Returns a client for the selected daemon.
     ///
     /// # Errors
     /// When the lab has no such node.
@@ -15,7 +15,7 @@ impl Target {
             (Some(name), _) => match lab_node(name) {
                 Some(client) => Ok(client),
                 None => bail!(
-                    "there is no node {name} in the lab (no {}); `migd lab status` shows its nodes",
+                    "the lab has no node {name} ({} does not exist); `migd lab status` lists its nodes",
                     StatePaths::of_lab_node(name).control().display()
                 ),
             },
@@ -24,7 +24,7 @@ impl Target {
         }
     }
 
-    /// The daemon that is asked to start a job, and the node where the job is to run if that is another.
+    /// Returns a client for starting a job, and the cluster node to start it on if `--node` is not a lab node.
     pub fn client_for_run(&self) -> (Client, Option<String>) {
         if let Some(client) = self.node.as_deref().and_then(lab_node) {
             return (client, None);

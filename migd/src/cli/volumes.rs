@@ -7,7 +7,7 @@ use api::stdout::{print, print_json};
 use api::{Client, CopyStatus, CopyView, DaemonRequest, VolumeList, VolumeRequest, VolumeView, unix_ms};
 
 use super::duration::age;
-use super::output::{harmless, size, warn};
+use super::output::{sanitize, size, warn};
 use super::table::print_table;
 use super::{Target, failure};
 
@@ -20,54 +20,54 @@ pub struct VolumeArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum VolumeCommand {
-    /// List the volumes, with the node of the current copy and the stale copies
+    /// List volumes and the nodes that hold their current and stale copies
     #[command(visible_alias = "list")]
     Ls {
-        /// Print only the names
+        /// Print only volume names
         #[arg(short, long, conflicts_with = "json")]
         quiet: bool,
-        /// Print as JSON: an array of volumes
+        /// Print as JSON
         #[arg(long)]
         json: bool,
     },
-    /// Create a managed volume on this node
+    /// Create a managed volume on the local node
     Create {
-        /// Its name, unique in the cluster
+        /// Volume name, unique in the cluster
         name: String,
-        /// The size of its file system, such as 20G; it takes disk space only as it fills [default: the size of the node's disk]
+        /// File system size, such as 20g; disk space is allocated on demand [default: the size of the node's disk]
         #[arg(long, value_name = "SIZE", value_parser = daemon::parse_size)]
         size: Option<u64>,
         /// Print as JSON
         #[arg(long)]
         json: bool,
     },
-    /// Show a volume and its copies
+    /// Show detailed information about a volume and its copies
     Inspect {
-        /// Name, path, or the beginning of an id
+        /// Volume name, path or ID prefix
         volume: String,
         /// Print as JSON
         #[arg(long)]
         json: bool,
     },
-    /// Remove volumes that no job uses
+    /// Remove one or more unused volumes
     #[command(
         visible_alias = "remove",
-        after_help = "A managed volume is deleted on all nodes. A directory stops being a volume: its current copy stays as an ordinary \
-        directory, and its stale copies are emptied."
+        after_help = "A managed volume is deleted on all nodes. For a directory volume, the current copy remains as an \
+        ordinary directory, and the stale copies are emptied."
     )]
     Rm {
-        /// Names, paths, or the beginnings of ids
+        /// Volume names, paths or ID prefixes
         #[arg(required = true, value_name = "VOLUME")]
         volumes: Vec<String>,
     },
     /// Delete stale and partial copies on all nodes; current copies are never deleted
     Prune {
-        /// Only of this volume: its name, path, or the beginning of its id
+        /// Volume to prune, by name, path or ID prefix [default: all volumes]
         volume: Option<String>,
-        /// Also delete copies of managed volumes that have changes which the current copy lacks
+        /// Also delete copies of managed volumes that contain changes missing from the current copy
         #[arg(long)]
         diverged: bool,
-        /// Print as JSON: an array of volumes with the deleted copies
+        /// Print the deleted copies as JSON
         #[arg(long)]
         json: bool,
     },
@@ -78,11 +78,11 @@ pub async fn volume(target: &Target, args: VolumeArgs) -> anyhow::Result<ExitCod
     let client = target.client()?;
     match args.command {
         VolumeCommand::Ls { quiet, json } => {
-            let volumes = ask(&client, VolumeRequest::List { volume: None }).await?;
+            let volumes = send(&client, VolumeRequest::List { volume: None }).await?;
             match (json, quiet) {
                 (true, _) => print_json(&volumes)?,
                 (_, true) => {
-                    print(&volumes.iter().map(|volume| format!("{}\n", harmless(&volume.name))).collect::<String>())?
+                    print(&volumes.iter().map(|volume| format!("{}\n", sanitize(&volume.name))).collect::<String>())?
                 }
                 _ => print_table(
                     ["NAME", "ID", "KIND", "NODE", "JOB", "OTHER COPIES"].map(str::to_owned),
@@ -91,19 +91,19 @@ pub async fn volume(target: &Target, args: VolumeArgs) -> anyhow::Result<ExitCod
             }
         }
         VolumeCommand::Create { name, size, json } => {
-            for volume in ask(&client, VolumeRequest::Create { name, size_bytes: size }).await? {
+            for volume in send(&client, VolumeRequest::Create { name, size_bytes: size }).await? {
                 if json { print_json(&volume)? } else { print(&format!("{}\n", volume.name))? }
             }
         }
         VolumeCommand::Inspect { volume, json } => {
-            for volume in ask(&client, VolumeRequest::List { volume: Some(volume) }).await? {
+            for volume in send(&client, VolumeRequest::List { volume: Some(volume) }).await? {
                 if json { print_json(&volume)? } else { print(&describe(&volume))? }
             }
         }
         VolumeCommand::Rm { volumes } => {
             let mut code = ExitCode::SUCCESS;
             for volume in volumes {
-                if let Err(error) = ask(&client, VolumeRequest::Remove { volume }).await {
+                if let Err(error) = send(&client, VolumeRequest::Remove { volume }).await {
                     failure::show(&error);
                     code = ExitCode::from(failure::GENERAL);
                 }
@@ -111,11 +111,11 @@ pub async fn volume(target: &Target, args: VolumeArgs) -> anyhow::Result<ExitCod
             return Ok(code);
         }
         VolumeCommand::Prune { volume, diverged, json } => {
-            let mut volumes = ask(&client, VolumeRequest::Prune { volume, diverged }).await?;
+            let mut volumes = send(&client, VolumeRequest::Prune { volume, diverged }).await?;
             volumes.retain(|volume| !volume.copies.is_empty());
             let lines = volumes.iter().flat_map(|volume| {
                 volume.copies.iter().map(|copy| {
-                    format!("deleted the {} copy of {} on node {}\n", copy.state, harmless(&volume.name), copy.node)
+                    format!("deleted the {} copy of {} on node {}\n", copy.state, sanitize(&volume.name), copy.node)
                 })
             });
             if json { print_json(&volumes)? } else { print(&lines.collect::<String>())? }
@@ -124,7 +124,7 @@ pub async fn volume(target: &Target, args: VolumeArgs) -> anyhow::Result<ExitCod
     Ok(ExitCode::SUCCESS)
 }
 
-async fn ask(client: &Client, request: VolumeRequest) -> anyhow::Result<Vec<VolumeView>> {
+async fn send(client: &Client, request: VolumeRequest) -> anyhow::Result<Vec<VolumeView>> {
     let list: VolumeList = client.ask(&DaemonRequest::Volumes(request)).await?;
     warn(&list.warnings);
     Ok(list.volumes)
@@ -134,7 +134,7 @@ fn row(volume: &VolumeView) -> [String; 6] {
     let others = volume.copies.iter().filter(|copy| copy.state != CopyStatus::Current);
     let others: Vec<_> = others.map(|copy| format!("{} ({})", copy.node, state(copy))).collect();
     [
-        harmless(&volume.name),
+        sanitize(&volume.name),
         volume.id.chars().take(12).collect(),
         kind(volume).to_owned(),
         volume.node.clone(),
@@ -146,7 +146,7 @@ fn row(volume: &VolumeView) -> [String; 6] {
 fn describe(volume: &VolumeView) -> String {
     let mut text = String::new();
     let mut line = |key: &str, value: &str| {
-        let _ = writeln!(text, "{key:<10} {}", harmless(value));
+        let _ = writeln!(text, "{key:<10} {}", sanitize(value));
     };
     line("name", &volume.name);
     line("id", &volume.id);

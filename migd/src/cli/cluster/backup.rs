@@ -17,7 +17,7 @@ use daemon::configuration::{self, Configuration};
 /// Arguments of `migd cluster backup`.
 #[derive(Debug, clap::Args)]
 pub struct BackupArgs {
-    /// The file to write; `-` is standard output
+    /// Backup file to write, or `-` for standard output
     #[arg(value_name = "FILE")]
     file: PathBuf,
 }
@@ -25,14 +25,14 @@ pub struct BackupArgs {
 /// Arguments of `migd cluster restore`.
 #[derive(Debug, clap::Args)]
 pub struct RestoreArgs {
-    /// A file that `migd cluster backup` has written; `-` is standard input
+    /// File written by `migd cluster backup`, or `-` for standard input
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// State directory of a daemon that is no service and is stopped; start it with --create afterwards [default: that of the service,
-    /// which is stopped and started]
+    /// State directory of a stopped daemon that systemd does not manage; start it with --create afterwards [default:
+    /// the state directory of the migd service, which is stopped and restarted]
     #[arg(long, value_name = "DIR")]
     state: Option<PathBuf>,
-    /// The service's configuration
+    /// Configuration file of the migd service
     #[arg(long, value_name = "FILE", default_value = configuration::FILE, conflicts_with = "state")]
     config: PathBuf,
 }
@@ -46,25 +46,25 @@ pub async fn backup(target: &Target, args: BackupArgs) -> anyhow::Result<ExitCod
     } else {
         write(&args.file, &text).with_context(|| format!("can't write {}", args.file.display()))?;
         print(&format!(
-            "{} records of cluster {} are in {}\n",
+            "saved {} records of cluster {} to {}\n",
             backup.records.len(),
             backup.cluster,
             args.file.display()
         ))?;
     }
     if backup.is_outdated {
-        eprintln!("migd: warning: most nodes with the directory don't answer, so the newest changes may be missing");
+        eprintln!("migd: warning: the cluster store has no quorum, so the latest changes may be missing");
     }
     if backup.authority.is_none() {
         eprintln!(
-            "migd: warning: this node doesn't have the key of the cluster's authority, so no machine could join after a restoration from \
-             this copy alone; `migd nodes` shows the nodes with the directory, which have it"
+            "migd: warning: the backup lacks the CA key, so no node could join a cluster restored from it; \
+             take the backup on a node that `migd nodes` lists with the role `store`"
         );
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes a file that only its owner can read, all of it or nothing.
+/// Writes a file atomically, with mode 0600.
 fn write(path: &Path, text: &[u8]) -> io::Result<()> {
     let mut name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_owned();
     name.push(".new");
@@ -81,8 +81,8 @@ pub async fn restore(args: RestoreArgs) -> anyhow::Result<ExitCode> {
     let text =
         if args.file == Path::new("-") { io::read_to_string(io::stdin()) } else { fs::read_to_string(&args.file) };
     let backup: Backup = serde_json::from_str(&text.with_context(|| format!("can't read {from}"))?)
-        .with_context(|| format!("{from} is no copy that `migd cluster backup` has made"))?;
-    let is_service = args.state.is_none() && service::is_served(&args.config);
+        .with_context(|| format!("{from} is not a backup written by `migd cluster backup`"))?;
+    let is_service = args.state.is_none() && service::is_systemd_managed(&args.config);
     let state = match args.state {
         Some(state) => state,
         None => Configuration::read(&args.config, Vec::new())?.state(),
@@ -92,12 +92,12 @@ pub async fn restore(args: RestoreArgs) -> anyhow::Result<ExitCode> {
     }
     let restored = daemon::restore(&state, &backup).await;
     if is_service {
-        // Also after a failure: nothing was changed then.
+        // Also after a failure, which leaves the state unchanged.
         service::systemctl(&["start", service::UNIT])?;
     }
     restored?;
     let next =
-        if is_service { "the other nodes find it here by themselves" } else { "now start the daemon with --create" };
-    print(&format!("this node has the directory of cluster {} as it was; {next}\n", backup.cluster))?;
+        if is_service { "the other nodes will find it automatically" } else { "now start the daemon with --create" };
+    print(&format!("restored the store of cluster {}; {next}\n", backup.cluster))?;
     Ok(ExitCode::SUCCESS)
 }

@@ -1,4 +1,4 @@
-//! `migd cluster token`, `expel` and `secure`: who belongs to the cluster.
+//! `migd cluster token`, `expel` and `secure`: control which nodes belong to the cluster.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -17,10 +17,10 @@ use daemon::PEER_PORT;
 pub struct TokenArgs {
     #[command(subcommand)]
     command: Option<TokenCommand>,
-    /// How long the command works, for example 30m or 24h
-    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = duration::parse)]
-    valid: Duration,
-    /// For a machine that takes the place of this node, which is off for ever. Works once
+    /// Lifetime of the token, such as 30m or 7d
+    #[arg(long, alias = "valid", value_name = "DURATION", default_value = "1h", value_parser = duration::parse)]
+    ttl: Duration,
+    /// Create a single-use token for a machine that replaces this lost node and takes its name
     #[arg(long, value_name = "NODE")]
     replace: Option<String>,
     /// Print as JSON
@@ -30,15 +30,15 @@ pub struct TokenArgs {
 
 #[derive(Debug, Subcommand)]
 enum TokenCommand {
-    /// List the tokens that let machines in now
+    /// List valid join tokens
     Ls {
         /// Print as JSON
         #[arg(long)]
         json: bool,
     },
-    /// End a token before its time
+    /// Revoke a join token
     Rm {
-        /// The token's id, as listed
+        /// Token ID from `migd cluster token ls`
         #[arg(value_name = "ID")]
         id: String,
     },
@@ -47,8 +47,8 @@ enum TokenCommand {
 /// Arguments of `migd cluster expel`.
 #[derive(Debug, clap::Args)]
 pub struct ExpelArgs {
-    /// The node
-    // Not `node`: that would be the global option.
+    /// Node to expel
+    // The ID `node` is taken by the global option.
     #[arg(value_name = "NODE", id = "to_expel")]
     to_expel: String,
     /// Print as JSON
@@ -59,9 +59,9 @@ pub struct ExpelArgs {
 /// Arguments of `migd cluster secure`.
 #[derive(Debug, clap::Args)]
 pub struct SecureArgs {
-    /// Go on without nodes that don't answer; they need a token to come back
-    #[arg(long)]
-    without_absent: bool,
+    /// Proceed without unreachable nodes; they will need a join token to rejoin
+    #[arg(long, alias = "without-absent")]
+    skip_unreachable: bool,
     /// Print as JSON
     #[arg(long)]
     json: bool,
@@ -72,7 +72,7 @@ pub async fn token(target: &Target, args: TokenArgs) -> anyhow::Result<ExitCode>
     let client = target.client()?;
     match args.command {
         None => {
-            let request = MembershipRequest::MakeToken { valid_s: args.valid.as_secs(), replaces: args.replace };
+            let request = MembershipRequest::MakeToken { valid_s: args.ttl.as_secs(), replaces: args.replace };
             let token: NewToken = client.ask(&DaemonRequest::Membership(request)).await?;
             if args.json { print_json(&token)? } else { print(&format!("{}\n", command(&token)))? }
         }
@@ -87,7 +87,7 @@ pub async fn token(target: &Target, args: TokenArgs) -> anyhow::Result<ExitCode>
     Ok(ExitCode::SUCCESS)
 }
 
-/// The command by which a machine joins.
+/// The command line with which a machine joins.
 pub fn command(token: &NewToken) -> String {
     let NewToken { token, peer, .. } = token;
     match peer.port() {
@@ -108,7 +108,7 @@ fn list(tokens: &[TokenView]) -> std::io::Result<()> {
             joined,
         ]
     };
-    print_table(["ID", "MADE", "ENDS", "REPLACES", "JOINED"].map(str::to_owned), tokens.iter().map(row))
+    print_table(["ID", "CREATED", "EXPIRES", "REPLACES", "JOINED"].map(str::to_owned), tokens.iter().map(row))
 }
 
 /// `migd cluster expel`.
@@ -123,29 +123,29 @@ pub async fn expel(target: &Target, args: ExpelArgs) -> anyhow::Result<ExitCode>
     let jobs = if jobs.is_empty() {
         "It had no jobs.".to_owned()
     } else {
-        format!("Its jobs go on running there, and keep their names and addresses: {}.", jobs.join(", "))
+        format!("Its jobs keep running on it and keep their names and addresses: {}.", jobs.join(", "))
     };
     print(&format!(
-        "node {node} is expelled: the others have ended its connections, and accept none. {jobs}\n\
-         when that machine is off or wiped, free what it had: migd node forget {node}\n"
+        "expelled node {node}: the other nodes have disconnected it and reject its certificate. {jobs}\n\
+         once that machine is off or wiped, release its name and addresses: migd node forget {node}\n"
     ))?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// `migd cluster secure`.
 pub async fn secure(target: &Target, args: SecureArgs) -> anyhow::Result<ExitCode> {
-    let request = MembershipRequest::Secure { without_absent: args.without_absent };
+    let request = MembershipRequest::Secure { without_absent: args.skip_unreachable };
     let secured: Secured = target.client()?.ask(&DaemonRequest::Membership(request)).await?;
     if args.json {
         print_json(&secured)?;
         return Ok(ExitCode::SUCCESS);
     }
     let Secured { nodes, absent } = secured;
-    let mut words = format!("the cluster is secured: only its nodes talk to each other ({})\n", nodes.join(", "));
+    let mut text =
+        format!("the cluster is secured: only nodes with a certificate can connect ({})\n", nodes.join(", "));
     for node in absent {
-        words +=
-            &format!("node {node} has no certificate; to let it in again, run: migd cluster token --replace {node}\n");
+        text += &format!("node {node} has no certificate; to readmit it, run: migd cluster token --replace {node}\n");
     }
-    print(&words)?;
+    print(&text)?;
     Ok(ExitCode::SUCCESS)
 }

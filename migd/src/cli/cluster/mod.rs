@@ -1,4 +1,4 @@
-//! `migd cluster`: its commands.
+//! `migd cluster`: creates, joins and manages a cluster.
 
 mod backup;
 mod membership;
@@ -25,46 +25,50 @@ pub struct ClusterArgs {
 
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
-    /// Make a cluster whose first node is this machine, and start its service
+    /// Create a cluster with this machine as its first node, and start the migd service
     Init(InitArgs),
-    /// Make this machine a node of an existing cluster, and start its service
+    /// Join an existing cluster, and start the migd service
     Join(JoinArgs),
-    /// Print the command that lets another machine join
+    /// Create a join token and print the join command for new nodes
     #[command(
         args_conflicts_with_subcommands = true,
-        after_help = "The command works on several machines, until its time is over. Run this on the node that made the \
-        cluster: it has the key of the cluster's authority."
+        after_help = "Any number of machines can join with the token until it expires. Run this command on a node that \
+        has the CA key, such as the node that created the cluster."
     )]
     Token(TokenArgs),
-    /// Send a node away: from now on the others have nothing to do with it
-    #[command(after_help = "Its jobs go on running on it, out of reach: `migd drain NODE` moves them away before.")]
-    Expel(ExpelArgs),
-    /// Give each node of a cluster that takes anybody a certificate, and then refuse all others, while all jobs run
-    Secure(SecureArgs),
-    /// Write a copy of the cluster's directory, and of the key that lets machines in, to a file
+    /// Revoke a node's certificate and disconnect it from the cluster
     #[command(
-        after_help = "Whoever has the file can let machines into the cluster: only its owner can read it. It may be made at any time, and \
-        on any node that `migd nodes` shows with the directory."
+        after_help = "Jobs on the node keep running, but the cluster can no longer manage them. To migrate them first, \
+        run `migd drain NODE`."
+    )]
+    Expel(ExpelArgs),
+    /// Issue certificates to all nodes of an unsecured cluster and require them from then on; jobs keep running
+    Secure(SecureArgs),
+    /// Back up the cluster store and the CA key to a file
+    #[command(
+        after_help = "The CA key can admit machines to the cluster, so the file is created with mode 0600. A backup can \
+        be taken at any time, on any node that `migd nodes` lists with the role `store`."
     )]
     Backup(BackupArgs),
-    /// Make this node serve the cluster's directory, from a copy, when the nodes that had it are gone
+    /// Restore the cluster store on this node from a backup, after the store nodes were lost
     #[command(
-        after_help = "All jobs go on running. The other nodes find the directory here, and record what they run, so the copy need not be \
-        new. Until then, for some seconds, no job can be started or moved. The nodes that had the directory before must be off, or give it up \
-        when they come back."
+        after_help = "Jobs keep running. The other nodes find the restored store and register their jobs again, so the \
+        backup need not be recent. For those few seconds, no job can be started or migrated. The former store nodes \
+        must be down; if they return, they discard their store."
     )]
     Restore(RestoreArgs),
-    /// Remove the routes that a stopped daemon has left (run before the package is removed)
+    /// Remove the routes left by a stopped daemon (run before the package is removed)
     #[command(hide = true)]
     Retire(RetireArgs),
-    /// Move the cluster's directory from the node that serves it to an etcd, while all jobs run
+    /// Migrate the embedded cluster store to an external etcd cluster
     #[command(
-        after_help = "For a moment no job can be started or moved; running jobs are not affected. All nodes switch to \
-        the etcd by themselves. If anything fails, the directory stays where it is."
+        alias = "migrate-directory",
+        after_help = "Running jobs are not affected, but for a moment no job can be started or migrated. All nodes \
+        switch to etcd automatically. If the command fails, the embedded store remains in use."
     )]
-    MigrateDirectory {
-        /// The etcd to move to: `etcd:http://HOST:PORT[,http://HOST:PORT...][/KEYS]`
-        #[arg(value_name = "PLACE")]
+    MigrateStore {
+        /// Endpoints of the etcd cluster: `etcd:http://HOST:PORT[,http://HOST:PORT...][/KEY_PREFIX]`
+        #[arg(value_name = "URL")]
         to: cluster_addr::etcd::Place,
         /// Print as JSON
         #[arg(long)]
@@ -83,18 +87,18 @@ pub async fn cluster(target: &Target, args: ClusterArgs) -> anyhow::Result<ExitC
         ClusterCommand::Backup(args) => backup::backup(target, args).await,
         ClusterCommand::Restore(args) => backup::restore(args).await,
         ClusterCommand::Retire(args) => setup::retire(args),
-        ClusterCommand::MigrateDirectory { to, json } => migrate_directory(target, &to, json).await,
+        ClusterCommand::MigrateStore { to, json } => migrate_store(target, &to, json).await,
     }
 }
 
-async fn migrate_directory(target: &Target, to: &cluster_addr::etcd::Place, json: bool) -> anyhow::Result<ExitCode> {
+async fn migrate_store(target: &Target, to: &cluster_addr::etcd::Place, json: bool) -> anyhow::Result<ExitCode> {
     let request = DaemonRequest::MigrateDirectory { to: to.to_string() };
     let migrated: Migrated = target.client()?.ask(&request).await?;
     if json {
         print_json(&migrated)?;
     } else {
         let Migrated { to, records, held_ms } = migrated;
-        print(&format!("the directory is now in {to}: {records} records, changes blocked for {held_ms} ms\n"))?;
+        print(&format!("migrated the cluster store to {to}: {records} records, writes blocked for {held_ms} ms\n"))?;
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -1,4 +1,4 @@
-//! The service of the package, as systemd runs it.
+//! The systemd service that the package installs.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -10,8 +10,8 @@ use daemon::configuration;
 /// The service's name.
 pub const UNIT: &str = "migd.service";
 
-/// Whether the package's service runs the daemon with this configuration. See sd_booted(3).
-pub fn is_served(file: &Path) -> bool {
+/// Whether systemd is running (see sd_booted(3)) and `file` is the service's configuration file.
+pub fn is_systemd_managed(file: &Path) -> bool {
     Path::new("/run/systemd/system").is_dir() && file == Path::new(configuration::FILE)
 }
 
@@ -20,10 +20,10 @@ pub fn is_served(file: &Path) -> bool {
 /// # Errors
 /// When it fails.
 pub fn systemctl(arguments: &[&str]) -> anyhow::Result<()> {
-    let words = || format!("systemctl {}", arguments.join(" "));
-    let status = Command::new("systemctl").args(arguments).stdin(Stdio::null()).status().with_context(words)?;
+    let command_line = || format!("systemctl {}", arguments.join(" "));
+    let status = Command::new("systemctl").args(arguments).stdin(Stdio::null()).status().with_context(command_line)?;
     if !status.success() {
-        bail!("{} failed", words());
+        bail!("{} failed", command_line());
     }
     Ok(())
 }

@@ -1,0 +1,75 @@
+//! The text that follows the options in the help of top-level commands. Indented lines are preformatted.
+
+pub const RUN_HELP: &str = "\
+Without -d, migd prints the job's output, forwards input and signals to it, and exits with its status, also across \
+migrations.
+
+Exit status:
+  the job's status, or 128+N if signal N killed it
+  125  migd failed
+  126  the program is not executable
+  127  the program was not found";
+
+pub const PCAP_HELP: &str = "\
+Writes pcapng for tcpdump and Wireshark. The capture continues across migrations, with one section per node. Packets \
+can exceed the MTU (segmentation and receive offload), and outgoing checksums can be incomplete (checksum offload). If \
+the output is read too slowly, packets are dropped and counted in the file. A job can have eight captures at a time.";
+
+pub const KILL_HELP: &str = "\
+The signal is sent to the job's main process. If that process has exited, for example because the program daemonized, \
+the signal is sent to its orphaned children. KILL is sent to all processes of the job.";
+
+pub const MOVE_HELP: &str = "\
+The job's volumes and temporary files are copied with it. --volume, --ship and --close-socket also apply to the job's \
+later migrations.
+
+Exit status:
+  0    migrated (with --dry-run: the job can migrate)
+  1    error
+  3    refused; the job is still running on the source
+  4    aborted and rolled back; the job is still running on the source
+  130  interrupted by Ctrl-C; the migration continues";
+
+pub const CHECKPOINT_HELP: &str = "\
+The job stops once the file is on disk. Its name and address remain reserved until `migd restore` or `migd rm`. \
+Connections resume after a restore if their clients have not timed out. The file contains all of the job's memory, so \
+only its owner can read it.
+
+Exit status:
+  0  checkpointed
+  1  error
+  3  refused
+  4  aborted
+
+After 1, 3 and 4, the job is still running and no file was written.";
+
+pub const RESTORE_HELP: &str = "\
+The job gets its name and address back, on any node. A job that is already running cannot be restored. The file is not \
+modified.
+
+Exit status:
+  0  restored
+  1  error
+  3  refused
+  4  aborted";
+
+pub const DRAIN_HELP: &str = "\
+If any job cannot migrate, the command lists those jobs and migrates none, unless --keep-going is given. The node \
+accepts no jobs until `migd undrain NODE`, even after a reboot. To continue after Ctrl-C or a timeout, run the command \
+again on any node.
+
+Exit status:
+  0    the node is empty (with --dry-run: all jobs can migrate)
+  1    error
+  3    refused, because some jobs cannot migrate
+  4    jobs remain on the node
+  124  timed out
+  130  interrupted by Ctrl-C";
+
+pub const DOCTOR_HELP: &str = "\
+Also works if the daemon is not running.
+
+Exit status:
+  0  no problems found
+  1  error
+  3  problems found";
