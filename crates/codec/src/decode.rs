@@ -1,4 +1,4 @@
-//! Reading.
+//! The deserializer for packed images.
 
 use std::cell::Cell;
 
@@ -8,12 +8,12 @@ use serde::de::{self, DeserializeSeed, Visitor};
 use crate::failure::Failure;
 use crate::{Error, HEADER_LEN, MAGIC, marker};
 
-/// Structs of the standard library, whose readers in `serde` know their fields by name only. Derived ones know the positions as well.
+/// Standard library structs whose `serde` visitors accept fields only by name. Derived visitors also accept indices.
 const HAND_WRITTEN: [&str; 6] = ["Duration", "SystemTime", "Range", "RangeFrom", "RangeInclusive", "RangeTo"];
-/// Values within values.
+/// Maximum nesting depth.
 pub(crate) const DEPTH_MAX: usize = 96;
 
-/// A list of fields, and what was found out about a type that was read from it.
+/// A list of field names, with a cache of the last comparison against a Rust type.
 struct Shape<'de> {
     fields: Vec<&'de str>,
     /// Address of the field list of the last type that was compared, and whether it has exactly these fields.
@@ -24,7 +24,7 @@ impl Shape<'_> {
     fn is_exactly(&self, wanted: &'static [&'static str]) -> bool {
         let address = wanted.as_ptr().addr();
         let (last, same) = self.compared.get();
-        // An empty list has no address of its own.
+        // Empty slices may share an address, so they can't use the cache.
         if last == address && !wanted.is_empty() {
             return same;
         }
@@ -34,7 +34,7 @@ impl Shape<'_> {
     }
 }
 
-/// What an image holds once.
+/// An image split into its body and its name tables.
 pub(crate) struct Tables<'de> {
     body: &'de [u8],
     shapes: Vec<Shape<'de>>,
@@ -50,7 +50,7 @@ impl<'de> Tables<'de> {
         let (body, tables) = rest.split_at_checked(len).ok_or(Error::Truncated)?;
         let mut input = Input { bytes: tables };
         if input.array()? != 2 {
-            return Err(Error::Table("tables").into());
+            return Err(Error::Table("invalid name tables").into());
         }
         let texts = |input: &mut Input<'de>| (0..input.array()?).map(|_| input.text()).collect::<Result<Vec<_>, _>>();
         let mut shapes = Vec::new();
@@ -112,7 +112,7 @@ impl<'de> Input<'de> {
             marker::ARRAY32 => self.len32()?,
             found => return Err(Error::Kind { expected: "a sequence", found }.into()),
         };
-        // Each entry takes a byte at least.
+        // Each entry needs at least one byte.
         if len > self.bytes.len() { Err(Error::Truncated.into()) } else { Ok(len) }
     }
 
@@ -132,7 +132,7 @@ impl<'de> Input<'de> {
             marker::STR8 => self.len8()?,
             marker::STR16 => self.len16()?,
             marker::STR32 => self.len32()?,
-            found => return Err(Error::Kind { expected: "a text", found }.into()),
+            found => return Err(Error::Kind { expected: "a string", found }.into()),
         };
         Ok(std::str::from_utf8(self.take(len)?).map_err(|_| Error::Utf8)?)
     }
@@ -166,15 +166,15 @@ impl<'de> Input<'de> {
         })
     }
 
-    /// A number that refers to a table.
+    /// Reads an index into a name table.
     fn reference(&mut self) -> Result<usize, Failure> {
         match self.number()? {
-            Number::Unsigned(number) => usize::try_from(number).map_err(|_| Error::Table("a number").into()),
-            _ => Err(Error::Table("a number").into()),
+            Number::Unsigned(number) => usize::try_from(number).map_err(|_| Error::Table("invalid table index").into()),
+            _ => Err(Error::Table("invalid table index").into()),
         }
     }
 
-    /// Passes over one value, however deep, in constant stack.
+    /// Skips one value of any depth, without recursion.
     fn skip(&mut self) -> Result<(), Failure> {
         let mut left: usize = 1;
         while left > 0 {
@@ -224,11 +224,11 @@ enum Number {
     Float(f64),
 }
 
-/// Reads values.
+/// Deserializes the body of an image.
 pub(crate) struct Decoder<'t, 'de> {
     tables: &'t Tables<'de>,
     input: Input<'de>,
-    /// The field whose name is read next, if the input doesn't hold it.
+    /// The next struct field to report. Field names come from the shape table, not from the body.
     field: Option<Field<'de>>,
     depth: usize,
 }
@@ -245,7 +245,7 @@ impl<'t, 'de> Decoder<'t, 'de> {
         }
     }
 
-    /// Begins a value within a value. An error ends all reading, so nothing counts back then.
+    /// Enters a nested value. An error aborts decoding, so error paths need not call `leave`.
     fn enter(&mut self) -> Result<(), Failure> {
         self.depth += 1;
         if self.depth > DEPTH_MAX { Err(Error::Depth.into()) } else { Ok(()) }
@@ -284,13 +284,13 @@ impl<'t, 'de> Decoder<'t, 'de> {
         Ok(value)
     }
 
-    /// Where the names of a struct's fields are.
+    /// Reads a struct's header and decides whether its fields are matched by index or by name.
     fn fields(&mut self, name: &str, fields: &'static [&'static str]) -> Result<Keys<'t, 'de>, Failure> {
         let len = self.input.array()?;
         let tables = self.tables;
-        let shape = tables.shapes.get(self.input.reference()?).ok_or(Error::Table("a shape"))?;
+        let shape = tables.shapes.get(self.input.reference()?).ok_or(Error::Table("unknown shape"))?;
         if len != shape.fields.len() + 1 {
-            return Err(Error::Table("a shape of another length").into());
+            return Err(Error::Table("a struct's length differs from its shape's").into());
         }
         Ok(if shape.is_exactly(fields) && !HAND_WRITTEN.contains(&name) {
             Keys::Position { next: 0, end: fields.len() as u64 }
@@ -301,14 +301,14 @@ impl<'t, 'de> Decoder<'t, 'de> {
 
     fn variant(&mut self) -> Result<&'de str, Failure> {
         let number = self.input.reference()?;
-        Ok(self.tables.variants.get(number).copied().ok_or(Error::Table("a variant"))?)
+        Ok(self.tables.variants.get(number).copied().ok_or(Error::Table("unknown enum variant"))?)
     }
 
-    /// The name of a variant, and in what form its content follows.
+    /// Reads an enum's header: the variant's name and the number of values that follow.
     fn enumeration(&mut self) -> Result<(&'de str, Content), Failure> {
         match self.input.peek()? {
             0x90..=0x9f | marker::ARRAY16 | marker::ARRAY32 => {
-                let values = self.input.array()?.checked_sub(1).ok_or(Error::Table("a variant"))?;
+                let values = self.input.array()?.checked_sub(1).ok_or(Error::Table("unknown enum variant"))?;
                 Ok((self.variant()?, Content::Values(values)))
             }
             _ => Ok((self.variant()?, Content::Nothing)),
@@ -326,7 +326,7 @@ impl Sequence<'_, '_, '_> {
         self.decoder.leave();
         match self.left {
             0 => Ok(()),
-            _ => Err(Error::Table("a sequence longer than what reads it").into()),
+            _ => Err(Error::Table("a sequence has too many elements").into()),
         }
     }
 }
@@ -347,23 +347,23 @@ impl<'de> de::SeqAccess<'de> for &mut Sequence<'_, '_, 'de> {
     }
 }
 
-/// A map, or a struct whose fields are matched by name. One type for both, since all that reads a struct is compiled for each.
+/// Access to the entries of a map or the fields of a struct.
 struct Map<'a, 't, 'de> {
     decoder: &'a mut Decoder<'t, 'de>,
     keys: Keys<'t, 'de>,
 }
 
-/// Where the keys of a map are.
+/// The source of a map's keys.
 enum Keys<'t, 'de> {
-    /// Before their values.
+    /// The input has each key before its value.
     Read { left: usize },
-    /// In a shape.
+    /// Field names from the shape table.
     Shape(std::slice::Iter<'t, &'de str>),
-    /// The fields' positions, which are compared faster than names.
+    /// Field indices, which are faster to match than names.
     Position { next: u64, end: u64 },
 }
 
-/// A field of a struct whose name is not in the input.
+/// The identifier of a struct field.
 enum Field<'de> {
     Name(&'de str),
     Position(u64),
@@ -378,7 +378,7 @@ impl<'de> Map<'_, '_, 'de> {
         }
     }
 
-    /// Puts the next key where it is read from; `false` if there is none.
+    /// Prepares the decoder to read the next key. Returns `false` at the end.
     #[inline]
     fn advance(&mut self) -> bool {
         let field = match &mut self.keys {
@@ -402,7 +402,7 @@ impl<'de> Map<'_, '_, 'de> {
         self.decoder.leave();
         match self.left() {
             0 => Ok(()),
-            _ => Err(Error::Table("a map longer than what reads it").into()),
+            _ => Err(Error::Table("a map has too many entries").into()),
         }
     }
 }
@@ -417,7 +417,7 @@ impl<'de> de::MapAccess<'de> for &mut Map<'_, '_, 'de> {
         let key = seed.deserialize(&mut *self.decoder)?;
         match self.decoder.field {
             None => Ok(Some(key)),
-            Some(_) => Err(Error::Table("a field whose name is read as something else").into()),
+            Some(_) => Err(Error::Table("a struct is read as another type").into()),
         }
     }
 
@@ -430,18 +430,18 @@ impl<'de> de::MapAccess<'de> for &mut Map<'_, '_, 'de> {
     }
 }
 
-/// A variant and what belongs to it.
+/// Access to an enum variant and its content.
 struct Enum<'a, 't, 'de> {
     decoder: &'a mut Decoder<'t, 'de>,
     variant: &'de str,
     content: Content,
 }
 
-/// What follows the name of a variant.
+/// The content of an enum variant.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Content {
     Nothing,
-    /// So many values, in an image.
+    /// This many values follow.
     Values(usize),
 }
 
@@ -459,7 +459,9 @@ impl Content {
     fn one(self) -> Result<(), Failure> {
         match self {
             Content::Values(1) => Ok(()),
-            Content::Nothing | Content::Values(_) => Err(Error::Table("a variant with other content").into()),
+            Content::Nothing | Content::Values(_) => {
+                Err(Error::Table("an enum variant has the wrong number of values").into())
+            }
         }
     }
 }
@@ -470,7 +472,7 @@ impl<'de> de::VariantAccess<'de> for Enum<'_, '_, 'de> {
     fn unit_variant(self) -> Result<(), Failure> {
         match self.content {
             Content::Nothing => Ok(()),
-            _ => Err(Error::Table("a variant with content where none belongs").into()),
+            _ => Err(Error::Table("a unit variant has content").into()),
         }
     }
 
@@ -485,7 +487,7 @@ impl<'de> de::VariantAccess<'de> for Enum<'_, '_, 'de> {
     fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Failure> {
         match self.content {
             Content::Values(values) if values == len => self.decoder.sequence(len, visitor),
-            _ => Err(Error::Table("a variant with other content").into()),
+            _ => Err(Error::Table("an enum variant has the wrong number of values").into()),
         }
     }
 
@@ -503,8 +505,8 @@ impl<'de> de::Deserializer<'de> for &mut Decoder<'_, 'de> {
         false
     }
 
-    /// For types that take what there is, such as `serde_bytes`. Structs and enums need `deserialize_struct` and
-    /// `deserialize_enum`, since nothing marks them.
+    /// Supports self-describing types such as `serde_bytes`. Structs and enums look like arrays and integers, so they
+    /// need `deserialize_struct` and `deserialize_enum`.
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         match self.input.peek()? {
             marker::NIL => self.deserialize_unit(visitor),
@@ -599,7 +601,7 @@ impl<'de> de::Deserializer<'de> for &mut Decoder<'_, 'de> {
     fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Failure> {
         match self.input.byte()? {
             marker::NIL => visitor.visit_unit(),
-            found => Err(Error::Kind { expected: "nothing", found }.into()),
+            found => Err(Error::Kind { expected: "nil", found }.into()),
         }
     }
 

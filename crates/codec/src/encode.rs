@@ -1,20 +1,20 @@
-//! Writing.
+//! The serializer for packed images.
 
 use serde::ser::{self, Serialize};
 
 use crate::failure::Failure;
 use crate::{Error, HEADER_LEN, MAGIC, marker};
 
-/// Places where a shape is looked for first, by its first field's name and number of fields.
-const GUESSES: usize = 256;
+/// Slots in the shape cache, which is indexed by a hash of a struct's name and field count.
+const SHAPE_CACHE_SLOTS: usize = 256;
 
-/// Collects an image.
+/// Builds an image.
 pub(crate) struct Encoder {
     out: Vec<u8>,
     shapes: Vec<Vec<&'static str>>,
     variants: Vec<&'static str>,
-    /// Where a struct of a name is likely to find its shape; only a guess, every field is compared.
-    guesses: Box<[u16; GUESSES]>,
+    /// The shape cache. An entry is only a hint: every field name is still compared.
+    shape_cache: Box<[u16; SHAPE_CACHE_SLOTS]>,
 }
 
 impl Encoder {
@@ -22,10 +22,10 @@ impl Encoder {
         let mut out = Vec::with_capacity(4096);
         out.extend_from_slice(&MAGIC);
         out.extend_from_slice(&[0; 8]);
-        Encoder { out, shapes: Vec::new(), variants: Vec::new(), guesses: Box::new([0; GUESSES]) }
+        Encoder { out, shapes: Vec::new(), variants: Vec::new(), shape_cache: Box::new([0; SHAPE_CACHE_SLOTS]) }
     }
 
-    /// The image: header, body, tables.
+    /// Returns the image: header, body and tables.
     pub(crate) fn finish(mut self) -> Vec<u8> {
         let body = (self.out.len() - HEADER_LEN) as u64;
         self.out[MAGIC.len()..HEADER_LEN].copy_from_slice(&body.to_be_bytes());
@@ -92,7 +92,7 @@ impl Encoder {
     }
 
     fn variant(&mut self, name: &'static str) {
-        // Few, and nearly always the same pointers.
+        // A linear search is enough: there are few variants, and the pointers nearly always match.
         let known = self.variants.iter().position(|&known| std::ptr::eq(known, name) || known == name);
         let number = known.unwrap_or_else(|| {
             self.variants.push(name);
@@ -112,17 +112,17 @@ impl Encoder {
             (None, Kind::Array) => self.put(marker::ARRAY32, &[0; 4]),
             (None, Kind::Map) => self.put(marker::MAP32, &[0; 4]),
         }
-        Ok(Counted { encoder: self, told: len, count: 0, at })
+        Ok(Counted { encoder: self, declared_len: len, count: 0, at })
     }
 
     fn structure(&mut self, name: &'static str, len: usize) -> Structure<'_> {
         self.array(len + 1);
         let at = self.out.len();
-        // The number of the shape, known when all fields are.
+        // Placeholder for the shape index, which is known only after the last field.
         self.out.push(0);
-        let slot = (name.as_ptr().addr() >> 2 ^ len) % GUESSES;
-        let guess = usize::from(self.guesses[slot]);
-        Structure { encoder: self, at, slot, candidate: guess, index: 0, fields: Vec::new(), told: len }
+        let slot = (name.as_ptr().addr() >> 2 ^ len) % SHAPE_CACHE_SLOTS;
+        let guess = usize::from(self.shape_cache[slot]);
+        Structure { encoder: self, at, slot, candidate: guess, index: 0, fields: Vec::new(), declared_len: len }
     }
 }
 
@@ -135,16 +135,16 @@ enum Kind {
 /// A sequence or map being written.
 pub(crate) struct Counted<'a> {
     encoder: &'a mut Encoder,
-    told: Option<usize>,
+    declared_len: Option<usize>,
     count: usize,
     at: usize,
 }
 
 impl Counted<'_> {
     fn finish(self) -> Result<(), Failure> {
-        match self.told {
-            Some(told) if told == self.count => Ok(()),
-            Some(_) => Err(Error::Custom("a collection that has another length than it told".into()).into()),
+        match self.declared_len {
+            Some(declared_len) if declared_len == self.count => Ok(()),
+            Some(_) => Err(Error::Custom("a collection's length differs from its declared length".into()).into()),
             None => {
                 let count = u32::try_from(self.count)
                     .map_err(|_| Error::Unsupported("a collection of more than 2^32 entries"))?;
@@ -165,12 +165,12 @@ pub(crate) struct Structure<'a> {
     encoder: &'a mut Encoder,
     at: usize,
     slot: usize,
-    /// The shape it seems to have.
+    /// The shape that the cache predicts.
     candidate: usize,
     index: usize,
-    /// Its fields, once it is seen not to have the shape it seemed to have.
+    /// The field names, collected only after a mismatch with `candidate`.
     fields: Vec<&'static str>,
-    told: usize,
+    declared_len: usize,
 }
 
 impl Structure<'_> {
@@ -179,7 +179,7 @@ impl Structure<'_> {
         value.serialize(&mut *self.encoder)
     }
 
-    /// Notes the name of the next field.
+    /// Records the name of the next field.
     fn name(&mut self, name: &'static str) {
         if self.fields.is_empty() {
             let shape = self.encoder.shapes.get(self.candidate).map_or(&[][..], Vec::as_slice);
@@ -195,9 +195,9 @@ impl Structure<'_> {
     }
 
     fn finish(self) -> Result<(), Failure> {
-        let Structure { encoder, at, slot, candidate, index, mut fields, told } = self;
-        if index != told {
-            return Err(Error::Custom("a struct that has another number of fields than it told".into()).into());
+        let Structure { encoder, at, slot, candidate, index, mut fields, declared_len } = self;
+        if index != declared_len {
+            return Err(Error::Custom("a struct's field count differs from its declared length".into()).into());
         }
         let known = encoder.shapes.get(candidate);
         let number = if fields.is_empty() && known.is_some_and(|shape| shape.len() == index) {
@@ -213,11 +213,11 @@ impl Structure<'_> {
             })
         };
         let number = u16::try_from(number).map_err(|_| Error::Unsupported("more than 65,536 kinds of structs"))?;
-        encoder.guesses[slot] = number;
+        encoder.shape_cache[slot] = number;
         if let [0, low @ 0..=marker::FIXINT_MAX] = number.to_be_bytes() {
             encoder.out[at] = low;
         } else {
-            // Seldom: an image rarely has so many kinds of structs.
+            // Rare: the shape index doesn't fit into the one-byte placeholder.
             let [high, low] = number.to_be_bytes();
             encoder.out.splice(at..=at, [marker::U16, high, low]);
         }
@@ -296,7 +296,7 @@ impl<'a> ser::Serializer for &'a mut Encoder {
 
     fn serialize_str(self, value: &str) -> Result<(), Failure> {
         if u32::try_from(value.len()).is_err() {
-            return Err(Error::Unsupported("a text of more than 2^32 bytes").into());
+            return Err(Error::Unsupported("a string of more than 2^32 bytes").into());
         }
         self.text(value);
         Ok(())
@@ -371,7 +371,7 @@ impl<'a> ser::Serializer for &'a mut Encoder {
         let at = self.out.len();
         self.array(len + 1);
         self.variant(variant);
-        Ok(Counted { encoder: self, told: Some(len), count: 0, at })
+        Ok(Counted { encoder: self, declared_len: Some(len), count: 0, at })
     }
 
     fn serialize_map(self, len: Option<usize>) -> Result<Counted<'a>, Failure> {

@@ -1,4 +1,4 @@
-//! The error that readers and writers of types pass on.
+//! The internal error type of the serializer and the deserializer.
 
 use std::fmt::Display;
 
@@ -6,7 +6,7 @@ use serde::de::{self, Expected, Unexpected};
 
 use crate::Error;
 
-/// An [`Error`] in one word. Derived code hands its error on at each field, for each of hundreds of types: a word stays in a register.
+/// A boxed [`Error`]. Derived code returns a `Result` for every field, and a pointer-sized error fits into a register.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub(crate) struct Failure(Box<Error>);
@@ -33,7 +33,7 @@ impl serde::ser::Error for Failure {
     }
 }
 
-/// The provided methods would be compiled into each of their callers.
+/// Overrides the default methods so that their formatting code isn't inlined into every caller.
 impl de::Error for Failure {
     fn custom<T: Display>(message: T) -> Failure {
         Error::custom(message).into()

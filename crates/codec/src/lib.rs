@@ -1,9 +1,8 @@
-//! How images are written: MessagePack in which every struct's field names stand once rather than in each instance.
+//! The packed image format: MessagePack that stores each struct's field names once instead of in every instance.
 //!
-//! An image of ten thousand connections is ten thousand times the same hundred and fifty field names. With the names in
-//! every instance it takes four times the bytes, and the time to write and compare them is spent while a job stands
-//! still. Without names at all it could not be read by a release that knows a field more or less. So names are kept, in a
-//! table: *shapes* (lists of field names) and names of enum variants.
+//! An image of 10,000 connections would repeat the same 150 field names 10,000 times. That quadruples its size, and
+//! writing and comparing the names adds to the downtime. Without names, a release that has added or removed a field
+//! could not read the image. So the names are stored in two tables: *shapes* (lists of field names) and enum variants.
 //!
 //! ```text
 //! | c1 'M' 'I' | format (1) | length of the body, u64 big-endian | body | tables |
@@ -11,19 +10,16 @@
 //!
 //! Body and tables are MessagePack. The tables are `[[[field, ..], ..], [variant, ..]]`. In the body
 //!
-//! * a struct is an array: the number of its shape, then its fields in the order of that shape;
-//! * an enum variant without content is its number in the table of variants; with content it is an array of that number
-//!   and the content;
-//! * all else is as MessagePack has it.
+//! * a struct is an array: the index of its shape, then its fields in the order of that shape;
+//! * a unit variant is its index in the variant table; any other variant is an array of that index and the content;
+//! * everything else is standard MessagePack.
 //!
-//! The first byte, `c1`, begins no MessagePack value: [`is_packed`] tells such an image from one that was written in plain
-//! MessagePack.
+//! MessagePack never uses the marker `c1`, so [`is_packed`] can distinguish an image from plain MessagePack.
 //!
-//! A reader whose struct has exactly the fields of the shape takes them by position, without looking at a name; otherwise
-//! they are matched by name: fields it doesn't know are skipped, fields that are missing take their `#[serde(default)]`.
+//! If the reader's struct has exactly the fields of the shape, they are matched by position. Otherwise they are matched
+//! by name: unknown fields are skipped, and missing fields get their `#[serde(default)]`.
 //!
-//! Left out, since no image holds them: 128-bit integers, and types that must be told apart by what the input looks like
-//! (`untagged` and internally tagged enums).
+//! Not supported, because no image needs them: 128-bit integers, and untagged or internally tagged enums.
 
 #[doc(hidden)]
 mod compat;
@@ -40,45 +36,45 @@ use serde::{Deserialize, Serialize};
 pub use compat::*;
 pub use unknown_fields::keep_unknown_fields;
 
-/// First bytes of a packed image, the last being the number of the format.
+/// The first bytes of a packed image. The last one is the format version.
 const MAGIC: [u8; 4] = [marker::NEVER, b'M', b'I', 1];
 /// Bytes before the body.
 const HEADER_LEN: usize = MAGIC.len() + 8;
 
-/// Why bytes are no image, or a value can't be made one.
+/// An error in encoding or decoding an image.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The bytes don't begin as an image does, or have a format this release doesn't know.
-    #[error("not a packed image of a format this release reads")]
+    /// The magic number is wrong, or the format version is unknown.
+    #[error("not a packed image, or an unsupported format version")]
     Magic,
-    /// The bytes end too early.
+    /// The input is truncated.
     #[error("the image ends in the middle of a value")]
     Truncated,
-    /// There is more than the image.
-    #[error("{0} bytes too many after the image")]
+    /// This many bytes follow the image.
+    #[error("{0} trailing bytes after the image")]
     Trailing(usize),
-    /// A value of another kind was expected.
+    /// A value has the wrong type.
     #[error("expected {expected}, found a value that begins with {found:#04x}")]
     Kind {
-        /// What the reader wanted.
+        /// The expected type.
         expected: &'static str,
-        /// First byte of what is there.
+        /// The MessagePack marker that was found.
         found: u8,
     },
-    /// A number that stands for a shape or a variant has no entry in its table, or the lengths don't fit.
-    #[error("the image refers to {0} that it doesn't hold")]
+    /// A shape or variant index is out of range, or a length doesn't match.
+    #[error("malformed image: {0}")]
     Table(&'static str),
-    /// Values within values within values.
+    /// The nesting limit is exceeded.
     #[error("values are nested too deeply")]
     Depth,
-    /// Text that is not UTF-8.
-    #[error("text is not UTF-8")]
+    /// A string is not valid UTF-8.
+    #[error("a string is not valid UTF-8")]
     Utf8,
-    /// What the type itself has to say.
+    /// An error from a `Serialize` or `Deserialize` implementation.
     #[error("{0}")]
     Custom(String),
-    /// A type that images can't hold.
-    #[error("{0} can't be written")]
+    /// The format doesn't support this type.
+    #[error("the image format doesn't support {0}")]
     Unsupported(&'static str),
 }
 
@@ -94,7 +90,7 @@ impl serde::de::Error for Error {
     }
 }
 
-/// Whether `bytes` begin as a packed image of any format does.
+/// Whether `bytes` start with the magic number of a packed image, of any format version.
 #[must_use]
 pub fn is_packed(bytes: &[u8]) -> bool {
     bytes.starts_with(&MAGIC[..3])
@@ -103,17 +99,17 @@ pub fn is_packed(bytes: &[u8]) -> bool {
 /// Writes `value` as an image.
 ///
 /// # Errors
-/// When the type can't be held by an image, or refuses to be serialized.
+/// The format doesn't support the type, or its `Serialize` implementation fails.
 pub fn to_vec<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, Error> {
     let mut encoder = encode::Encoder::new();
     value.serialize(&mut encoder)?;
     Ok(encoder.finish())
 }
 
-/// Reads a value from an image. What the value borrows, it borrows from `bytes`.
+/// Reads a value from an image. The value may borrow from `bytes`.
 ///
 /// # Errors
-/// When `bytes` are not one whole image, or not one of this type.
+/// `bytes` are not exactly one image of this type.
 pub fn from_slice<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, Error> {
     let tables = decode::Tables::read(bytes)?;
     let mut decoder = decode::Decoder::new(&tables);

@@ -5,7 +5,7 @@ pub(crate) const FIXMAP: u8 = 0x80;
 pub(crate) const FIXARRAY: u8 = 0x90;
 pub(crate) const FIXSTR: u8 = 0xa0;
 pub(crate) const NIL: u8 = 0xc0;
-/// Begins no value.
+/// The marker that MessagePack never uses.
 pub(crate) const NEVER: u8 = 0xc1;
 pub(crate) const FALSE: u8 = 0xc2;
 pub(crate) const TRUE: u8 = 0xc3;

@@ -1,4 +1,4 @@
-//! Fields of a record that the program doesn't know, because a later release has written them.
+//! Preserves the fields that a later release has added to a record when this release rewrites the record.
 
 use serde::Deserialize;
 use serde::de::value::Error as Probed;
@@ -6,10 +6,10 @@ use serde::de::{Deserializer, Error as _, Visitor};
 
 use crate::{Error, decode, marker};
 
-/// Adds to `record`, a `T` in plain MessagePack, those fields of its former value that `T` doesn't have.
+/// Copies the fields of `former` that `T` doesn't declare into `record`. Both are plain MessagePack maps.
 ///
 /// # Errors
-/// When one of the two is not a map of fields.
+/// An argument is not a map with string keys.
 pub fn keep_unknown_fields<'de, T: Deserialize<'de>>(record: Vec<u8>, former: &[u8]) -> Result<Vec<u8>, Error> {
     let known = fields_of::<T>();
     let mut kept = decode::entries(former)?;
@@ -30,15 +30,15 @@ pub fn keep_unknown_fields<'de, T: Deserialize<'de>>(record: Vec<u8>, former: &[
     Ok(bytes)
 }
 
-/// The names of a struct's fields; none for another type.
+/// The field names of `T`; empty if it is not a struct.
 fn fields_of<'de, T: Deserialize<'de>>() -> &'static [&'static str] {
     let mut fields: &'static [&'static str] = &[];
-    // The probe has no value to give.
+    // The probe always fails after recording the names.
     let _ = T::deserialize(Probe(&mut fields));
     fields
 }
 
-/// Takes down which fields a struct asks for.
+/// A deserializer that only records the field names that a struct requests.
 struct Probe<'a>(&'a mut &'static [&'static str]);
 
 impl<'de> Deserializer<'de> for Probe<'_> {
@@ -51,11 +51,11 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         _: V,
     ) -> Result<V::Value, Probed> {
         *self.0 = fields;
-        self.deserialize_any(serde::de::IgnoredAny).and(Err(Probed::custom("only asked")))
+        self.deserialize_any(serde::de::IgnoredAny).and(Err(Probed::custom("probe only")))
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Probed> {
-        Err(Probed::custom("only asked"))
+        Err(Probed::custom("probe only"))
     }
 
     serde::forward_to_deserialize_any! {
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_of_a_later_release_stay_and_own_ones_can_go() {
+    fn unknown_fields_are_kept_and_known_fields_can_be_removed() {
         let colours = vec![(7, Some("red".to_owned())), (900_u16 as u8, None)];
         let later = Later { name: "a".into(), mark: Some(1), colours: colours.clone() };
         let former = rmp_serde::to_vec_named(&later).unwrap();

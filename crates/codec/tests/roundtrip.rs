@@ -1,4 +1,4 @@
-//! Values come back; readers and writers may differ by fields; no bytes make the reader panic.
+//! Round trips, compatibility between struct versions, and robustness against arbitrary input.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -98,7 +98,7 @@ fn everything() -> impl Strategy<Value = Everything> {
     })
 }
 
-fn back<T: Serialize + DeserializeOwned>(value: &T) -> T {
+fn round_trip<T: Serialize + DeserializeOwned>(value: &T) -> T {
     from_slice(&to_vec(value).expect("encodes")).expect("decodes")
 }
 
@@ -106,13 +106,13 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn values_come_back(value in everything()) {
-        prop_assert_eq!(back(&value), value);
+    fn values_round_trip(value in everything()) {
+        prop_assert_eq!(round_trip(&value), value);
     }
 
     #[test]
     #[allow(deprecated)]
-    fn plain_message_pack_comes_back(value in everything()) {
+    fn plain_message_pack_round_trips(value in everything()) {
         let bytes = rmp_serde::to_vec_named(&value).expect("encodes");
         prop_assert_eq!(&codec::plain::from_slice::<Everything>(&bytes).expect("decodes"), &value);
         let mut readable = Vec::new();
@@ -124,7 +124,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_images_are_refused_or_read(
+    fn damaged_images_do_not_panic(
         value in everything(), at in any::<prop::sample::Index>(), byte: u8, cut in any::<prop::sample::Index>()
     ) {
         let mut bytes = to_vec(&Everything { bytes: vec![7; 20], ..value }).expect("encodes");
@@ -135,7 +135,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_survived(body in proptest::collection::vec(any::<u8>(), 0..200), len in 0..200u64) {
+    fn arbitrary_bytes_do_not_panic(body in proptest::collection::vec(any::<u8>(), 0..200), len in 0..200u64) {
         let mut bytes = b"\xc1MI\x01".to_vec();
         bytes.extend_from_slice(&len.to_be_bytes());
         bytes.extend_from_slice(&body);
@@ -146,7 +146,7 @@ proptest! {
 }
 
 #[test]
-fn names_stand_once() {
+fn field_names_are_stored_once() {
     let value = vec![Inner { number: 5, signed: -5, maybe: None, float: 0.0 }; 1000];
     let bytes = to_vec(&value).expect("encodes");
     let named = bytes.windows(6).filter(|window| window == b"number").count();
@@ -156,7 +156,7 @@ fn names_stand_once() {
 }
 
 #[test]
-fn a_reader_may_know_more_or_less() {
+fn a_reader_may_have_more_or_fewer_fields() {
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Newer {
         float: f64,
@@ -188,9 +188,9 @@ fn a_reader_may_know_more_or_less() {
     assert_eq!(from_slice::<Vec<Older>>(&bytes).expect("decodes"), [older]);
 }
 
-/// Structs of one name with other fields each time have a shape each, and more than 128 of them are numbered in two bytes.
+/// Each combination of skipped fields gets its own shape. Shape indices above 127 need more than one byte.
 #[test]
-fn shapes_are_told_apart() {
+fn each_field_combination_gets_its_own_shape() {
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Sparse {
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -218,7 +218,7 @@ fn shapes_are_told_apart() {
     };
     let value: Vec<Sparse> =
         (0..=255).map(|bits| sparse(bits, vec![sparse(!bits, vec![]), sparse(bits, vec![])])).collect();
-    assert_eq!(back(&value), value);
+    assert_eq!(round_trip(&value), value);
 }
 
 #[test]
@@ -234,7 +234,7 @@ fn depth_is_limited() {
         inside: Vec<Nest>,
     }
     assert!(from_slice::<Nest>(&bytes).is_err());
-    // What nobody reads may be as deep as it likes.
-    from_slice::<serde::de::IgnoredAny>(&bytes).expect("it is passed over");
+    // The depth limit doesn't apply to skipped values.
+    from_slice::<serde::de::IgnoredAny>(&bytes).expect("the value is skipped");
     assert_eq!(from_slice::<Vec<u8>>(b"").expect_err("no image"), Error::Magic);
 }
