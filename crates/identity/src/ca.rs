@@ -1,7 +1,7 @@
-//! The cluster's authority: the key that says who belongs to the cluster.
+//! The cluster's certificate ca (CA), which issues node certificates.
 //!
-//! It is a file of the state directory, [`FILE`], on the node that made the cluster. Only a node that has this file can
-//! let others in. It is all that has to be backed up, and any node that gets a copy can do the same.
+//! The CA is one file, [`FILE`], in the state directory of the node that created the cluster. Only a node with this
+//! file can admit other nodes. A copy of the file is a complete backup of the CA, and works on any node.
 
 use std::io;
 use std::path::Path;
@@ -17,37 +17,36 @@ use webpki::EndEntityCert;
 
 use crate::credentials::{Credentials, CredentialsError, Fingerprint, Subject, write_private};
 
-/// The file with the authority's key and certificate, in the folder `identity` of a state directory.
+/// The file with the CA's key and certificate, in the `identity` subdirectory of a state directory.
 pub const FILE: &str = "authority.pem";
-/// The file with a key that has no certificate yet.
+/// The file with a node key that has no certificate yet.
 const KEY_FILE: &str = "key.pem";
-/// How long a node's certificate is valid. A node renews it when a third of this time has passed, so the authority may
-/// be away for the other two.
+/// How long a node's certificate is valid. A node renews it after a third of this time, so the CA may be unreachable
+/// for the remaining two thirds.
 pub const CERTIFICATE_LIFETIME: Duration = Duration::from_hours(24 * 365);
-/// How long the authority's own certificate is valid.
-const AUTHORITY_VALID: Duration = Duration::from_hours(24 * 365 * 30);
-/// The kind of all keys. Signing with the default of rcgen, the curve P-384, takes many times as long.
-const KEYS: &SignatureAlgorithm = &rcgen::PKCS_ECDSA_P256_SHA256;
-/// How far the clocks of nodes may be apart.
-const CLOCKS: Duration = Duration::from_hours(24);
-/// What the names of authorities begin with; the cluster's id follows.
+const CA_LIFETIME: Duration = Duration::from_hours(24 * 365 * 30);
+/// The algorithm of all keys. Signing with rcgen's default curve, P-384, is many times slower.
+const KEY_ALGORITHM: &SignatureAlgorithm = &rcgen::PKCS_ECDSA_P256_SHA256;
+/// The clock skew between nodes that certificates tolerate.
+const MAX_CLOCK_SKEW: Duration = Duration::from_hours(24);
+/// Prefix of the CA's common name; the cluster ID follows.
 const NAME: &str = "migd cluster ";
 
-/// Why the authority can't be used.
+/// An error in a CA operation.
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {
     /// The file can't be read or written, or is damaged.
     #[error(transparent)]
     File(#[from] CredentialsError),
-    /// The system gave no random numbers, or a name or a key can't stand in a certificate.
-    #[error("can't make a certificate: {0}")]
+    /// The random number generator failed, or a name or key can't be encoded in a certificate.
+    #[error("can't create a certificate: {0}")]
     Certificate(#[from] rcgen::Error),
-    /// Nodes have keys of one kind.
-    #[error("the public key isn't one of the curve P-256")]
+    /// The node's public key is not a P-256 key.
+    #[error("the public key is not a P-256 key")]
     Key,
 }
 
-/// The cluster's authority, with its key.
+/// The cluster's CA, including its private key.
 pub struct CertificateAuthority {
     cluster: String,
     certificate: CertificateDer<'static>,
@@ -60,7 +59,7 @@ impl std::fmt::Debug for CertificateAuthority {
     }
 }
 
-/// The key of a node that has no certificate for it yet.
+/// A node's key pair, for which a certificate is to be requested.
 pub struct NodeKey(KeyPair);
 
 impl std::fmt::Debug for NodeKey {
@@ -70,16 +69,16 @@ impl std::fmt::Debug for NodeKey {
 }
 
 impl NodeKey {
-    /// Makes a key.
+    /// Generates a key.
     ///
     /// # Errors
-    /// When the system gives no random numbers.
+    /// The random number generator failed.
     pub fn generate() -> Result<NodeKey, CaError> {
-        Ok(NodeKey(KeyPair::generate_for(KEYS)?))
+        Ok(NodeKey(KeyPair::generate_for(KEY_ALGORITHM)?))
     }
 
-    /// The key in this folder, or a new one that is kept there. So a machine whose request was granted, and that didn't get
-    /// the answer, asks again with the key that has its name.
+    /// Loads the key from `folder`, or generates one and saves it there. A machine that missed the response to a
+    /// granted join request thus retries with the key that its name is already bound to.
     ///
     /// # Errors
     /// When the file can't be read or written.
@@ -93,50 +92,50 @@ impl NodeKey {
         Ok(key)
     }
 
-    /// Removes the key in this folder, when it has a certificate, with which it is stored again.
+    /// Removes the key file from `folder`. Call this once the key has been saved together with its certificate.
     pub fn remove(folder: &Path) {
-        // What is left does no harm: the next to join from here uses it.
+        // A leftover file is harmless: the next join from this state directory reuses the key.
         let _ = std::fs::remove_file(folder.join(KEY_FILE));
     }
 
-    /// That of these credentials, for another certificate.
+    /// The key of existing credentials, for renewing their certificate.
     ///
     /// # Errors
-    /// When it is of a kind that authorities don't certify.
+    /// The key's algorithm is not supported.
     pub fn of(credentials: &Credentials) -> Result<NodeKey, CaError> {
         Ok(NodeKey(KeyPair::try_from(credentials.private_key())?))
     }
 
-    /// The public half: a SubjectPublicKeyInfo in DER.
+    /// The public key, as a SubjectPublicKeyInfo in DER.
     #[must_use]
     pub fn public(&self) -> Vec<u8> {
         self.0.subject_public_key_info()
     }
 
-    /// That of the public half.
+    /// The fingerprint of the public key.
     #[must_use]
     pub fn fingerprint(&self) -> Fingerprint {
         Fingerprint::of(&self.public())
     }
 
-    /// The credentials of the node, with what the authority has made for this key.
+    /// Combines the key with the certificate that the CA has issued for it.
     ///
     /// # Errors
     /// When the certificate is for another key.
     pub fn into_credentials(
         self,
         certificate: CertificateDer<'static>,
-        authority: CertificateDer<'static>,
+        ca: CertificateDer<'static>,
     ) -> Result<Credentials, CredentialsError> {
-        Credentials::new(certificate, PrivatePkcs8KeyDer::from(self.0.serialize_der()), authority)
+        Credentials::new(certificate, PrivatePkcs8KeyDer::from(self.0.serialize_der()), ca)
     }
 }
 
-/// A point of the curve P-256, as a node sends it.
+/// A node's public key: an uncompressed P-256 point.
 struct NodePublicKey(Vec<u8>);
 
 impl NodePublicKey {
-    /// From a SubjectPublicKeyInfo in DER, which ends with the point.
+    /// Parses a SubjectPublicKeyInfo in DER, whose last 65 bytes are the point.
     fn from_der(der: &[u8]) -> Option<Self> {
         let key = Self(der.last_chunk::<65>()?.to_vec());
         (key.subject_public_key_info() == der).then_some(key)
@@ -149,23 +148,23 @@ impl PublicKeyData for NodePublicKey {
     }
 
     fn algorithm(&self) -> &'static SignatureAlgorithm {
-        KEYS
+        KEY_ALGORITHM
     }
 }
 
 impl CertificateAuthority {
-    /// Makes the authority of a cluster.
+    /// Creates a CA for a cluster.
     ///
     /// # Errors
     /// [`CaError::Certificate`].
     pub fn create(cluster: &str) -> Result<CertificateAuthority, CaError> {
-        let key = KeyPair::generate_for(KEYS)?;
-        let params = own_parameters(cluster);
+        let key = KeyPair::generate_for(KEY_ALGORITHM)?;
+        let params = ca_parameters(cluster);
         let certificate = params.self_signed(&key)?.der().clone();
         Ok(CertificateAuthority { cluster: cluster.to_owned(), certificate, issuer: Issuer::new(params, key) })
     }
 
-    /// Reads the authority from the folder `identity` of a state directory; `None` if it isn't there.
+    /// Loads the CA from the `identity` subdirectory of a state directory; `None` if the file doesn't exist.
     ///
     /// # Errors
     /// When the file can't be read, or is damaged.
@@ -177,15 +176,15 @@ impl CertificateAuthority {
             Err(source) => return Err(CredentialsError::File { path: path.display().to_string(), source }.into()),
         };
         match parse(&text) {
-            Ok(authority) => Ok(Some(authority)),
+            Ok(ca) => Ok(Some(ca)),
             Err(reason) => {
-                let reason = format!("the authority's file is damaged ({reason}); restore a copy of it");
+                let reason = format!("the CA file is damaged ({reason}); restore it from a backup");
                 Err(CredentialsError::Content { path: path.display().to_string(), reason }.into())
             }
         }
     }
 
-    /// Writes the file into this folder, which only its owner can read.
+    /// Saves the CA in `folder`, readable only by the file's owner.
     ///
     /// # Errors
     /// [`CaError::File`].
@@ -196,27 +195,27 @@ impl CertificateAuthority {
         Ok(write_private(folder, FILE, text.as_bytes())?)
     }
 
-    /// The cluster's id.
+    /// The cluster ID.
     #[must_use]
     pub fn cluster(&self) -> &str {
         &self.cluster
     }
 
-    /// The certificate by which nodes know the authority.
+    /// The CA certificate.
     #[must_use]
     pub fn certificate(&self) -> &CertificateDer<'static> {
         &self.certificate
     }
 
-    /// Signs a message, so that nodes know that it comes from somebody with this key ([`verify_signature`]).
+    /// Signs a message with the CA key. Nodes check it with [`verify_signature`].
     ///
     /// # Errors
-    /// When the system gives no random numbers.
+    /// The random number generator failed.
     pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, CaError> {
         Ok(self.issuer.key().sign(message)?)
     }
 
-    /// Makes the credentials of a node, with a key that nobody else has seen: for the node that has the authority's.
+    /// Generates a key and issues its certificate. Used for the node that holds the CA itself.
     ///
     /// # Errors
     /// [`CaError::Certificate`].
@@ -234,8 +233,8 @@ impl CertificateAuthority {
         Ok(key.into_credentials(certificate, self.certificate.clone())?)
     }
 
-    /// Makes a certificate for a node with this public key (a SubjectPublicKeyInfo in DER). It is of no use without the
-    /// key's other half, so it can be given to anybody.
+    /// Issues a node certificate for a public key (a SubjectPublicKeyInfo in DER). The certificate is useless without
+    /// the private key, so it need not be kept secret.
     ///
     /// # Errors
     /// [`CaError::Certificate`].
@@ -261,31 +260,31 @@ impl CertificateAuthority {
     }
 }
 
-/// Whether the authority with this certificate has signed the message.
-pub fn verify_signature(authority: &CertificateDer<'_>, message: &[u8], signature: &[u8]) -> bool {
-    let certificate = EndEntityCert::try_from(authority);
+/// Whether the CA with this certificate has signed the message.
+pub fn verify_signature(ca: &CertificateDer<'_>, message: &[u8], signature: &[u8]) -> bool {
+    let certificate = EndEntityCert::try_from(ca);
     certificate.is_ok_and(|it| it.verify_signature(webpki::ring::ECDSA_P256_SHA256, message, signature).is_ok())
 }
 
-/// Reads the text of the file.
+/// Parses the content of [`FILE`].
 fn parse(text: &str) -> Result<CertificateAuthority, String> {
-    let words = |error: &dyn std::fmt::Display| error.to_string();
-    let key = KeyPair::from_pem(text).map_err(|error| words(&error))?;
-    let certificate = CertificateDer::from_pem_slice(text.as_bytes()).map_err(|error| words(&error))?;
-    let parsed = EndEntityCert::try_from(&certificate).map_err(|error| words(&error))?;
+    let describe = |error: &dyn std::fmt::Display| error.to_string();
+    let key = KeyPair::from_pem(text).map_err(|error| describe(&error))?;
+    let certificate = CertificateDer::from_pem_slice(text.as_bytes()).map_err(|error| describe(&error))?;
+    let parsed = EndEntityCert::try_from(&certificate).map_err(|error| describe(&error))?;
     if parsed.subject_public_key_info().as_ref() != key.subject_public_key_info() {
-        return Err("the key is another than the certificate's".into());
+        return Err("the key doesn't match the certificate".into());
     }
-    // The subject is this name alone, which ends it.
+    // The common name is the subject's only attribute, so it extends to the end of the encoding.
     let subject = String::from_utf8_lossy(parsed.subject());
     let (_, cluster) = subject.split_once(NAME).ok_or("the certificate names no cluster")?;
-    let issuer = Issuer::new(own_parameters(cluster), key);
+    let issuer = Issuer::new(ca_parameters(cluster), key);
     Ok(CertificateAuthority { cluster: cluster.to_owned(), issuer, certificate: certificate.clone() })
 }
 
-/// What the authority's own certificate says.
-fn own_parameters(cluster: &str) -> CertificateParams {
-    let mut params = parameters(&format!("{NAME}{cluster}"), SystemTime::now() + AUTHORITY_VALID);
+/// The parameters of the CA certificate.
+fn ca_parameters(cluster: &str) -> CertificateParams {
+    let mut params = parameters(&format!("{NAME}{cluster}"), SystemTime::now() + CA_LIFETIME);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     params
@@ -295,7 +294,7 @@ fn parameters(name: &str, not_after: SystemTime) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
-    params.not_before = (SystemTime::now().min(not_after) - CLOCKS).into();
+    params.not_before = (SystemTime::now().min(not_after) - MAX_CLOCK_SKEW).into();
     params.not_after = not_after.into();
     params
 }
@@ -305,35 +304,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_names_one_node_and_fits_one_key() {
-        let authority = CertificateAuthority::create("c1").unwrap();
-        let credentials = authority.issue("Node_1.x").unwrap();
+    fn a_certificate_names_one_node_and_matches_one_key() {
+        let ca = CertificateAuthority::create("c1").unwrap();
+        let credentials = ca.issue("Node_1.x").unwrap();
         assert_eq!((credentials.cluster(), credentials.node()), ("c1", "Node_1.x"));
         let other = NodeKey::generate().unwrap();
-        assert!(other.into_credentials(credentials.certificate().clone(), authority.certificate().clone()).is_err());
-        assert!(authority.certify("a", b"no key").is_err());
+        assert!(other.into_credentials(credentials.certificate().clone(), ca.certificate().clone()).is_err());
+        assert!(ca.certify("a", b"no key").is_err());
     }
 
     #[test]
-    fn a_signature_is_one_authoritys_and_one_messages() {
-        let (authority, other) =
-            (CertificateAuthority::create("c1").unwrap(), CertificateAuthority::create("c1").unwrap());
-        let signature = authority.sign(b"true").unwrap();
-        assert!(verify_signature(authority.certificate(), b"true", &signature));
-        assert!(!verify_signature(authority.certificate(), b"false", &signature));
+    fn a_signature_is_valid_for_one_ca_and_one_message() {
+        let (ca, other) = (CertificateAuthority::create("c1").unwrap(), CertificateAuthority::create("c1").unwrap());
+        let signature = ca.sign(b"true").unwrap();
+        assert!(verify_signature(ca.certificate(), b"true", &signature));
+        assert!(!verify_signature(ca.certificate(), b"false", &signature));
         assert!(!verify_signature(other.certificate(), b"true", &signature));
-        assert!(!verify_signature(authority.certificate(), b"true", b""));
+        assert!(!verify_signature(ca.certificate(), b"true", b""));
     }
 
     #[test]
-    fn the_authority_is_one_file() {
+    fn the_ca_is_saved_and_loaded_as_one_file() {
         let folder = tempfile::tempdir().unwrap();
         assert!(CertificateAuthority::load(folder.path()).unwrap().is_none());
-        let authority = CertificateAuthority::create("c1").unwrap();
-        authority.save(folder.path()).unwrap();
+        let ca = CertificateAuthority::create("c1").unwrap();
+        ca.save(folder.path()).unwrap();
         let again = CertificateAuthority::load(folder.path()).unwrap().unwrap();
-        assert_eq!((again.cluster(), again.certificate()), ("c1", authority.certificate()));
-        assert_eq!(again.issue("a").unwrap().ca_fingerprint(), Fingerprint::of(authority.certificate()));
+        assert_eq!((again.cluster(), again.certificate()), ("c1", ca.certificate()));
+        assert_eq!(again.issue("a").unwrap().ca_fingerprint(), Fingerprint::of(ca.certificate()));
 
         let file = folder.path().join(FILE);
         let whole = std::fs::read_to_string(&file).unwrap();

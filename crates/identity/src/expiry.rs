@@ -1,4 +1,4 @@
-//! When a certificate expires: the one field that rustls doesn't hand out.
+//! Reads a certificate's expiry time, which rustls doesn't expose.
 
 use std::time::SystemTime;
 
@@ -29,7 +29,7 @@ pub fn expiry(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
 fn validity(fields: &mut BERReaderSeq<'_, '_>) -> ASN1Result<SystemTime> {
     fields.next().read_der()?;
     let expiry = fields.next();
-    // Years from 2050 have the other form.
+    // Dates from 2050 on are encoded as GeneralizedTime.
     Ok(match expiry.lookahead_tag()? {
         TAG_UTCTIME => (*expiry.read_utctime()?.datetime()).into(),
         _ => (*expiry.read_generalized_time()?.datetime()).into(),
@@ -49,12 +49,12 @@ mod tests {
     use crate::ca::CertificateAuthority;
 
     #[test]
-    fn both_forms_of_time_are_read_and_nothing_else() {
-        let authority = CertificateAuthority::create("c").unwrap();
+    fn utc_time_and_generalized_time_are_parsed() {
+        let ca = CertificateAuthority::create("c").unwrap();
         for year in [2030, 2070] {
             let time = SystemTime::UNIX_EPOCH + Duration::from_hours(24 * 365 * (year - 1970));
             let key = crate::ca::NodeKey::generate().unwrap();
-            let certificate = authority.certify_until("a", &key.public(), time).unwrap();
+            let certificate = ca.certify_until("a", &key.public(), time).unwrap();
             assert_eq!(expiry(&certificate), Some(time));
             for end in 0..certificate.len() {
                 assert_eq!(expiry(&certificate[..end].into()), None);

@@ -1,4 +1,4 @@
-//! The tokens that an authority has given out: a file beside the authority's, with nothing in it that lets anybody in.
+//! The join tokens that a CA has issued. Their file holds only public keys, so reading it doesn't allow joining.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,75 +12,75 @@ use crate::token::{Token, Verifier};
 #[doc(hidden)]
 pub use crate::compat::in_issued_tokens::*;
 
-/// The file's name, in the folder `identity` of a state directory.
+/// The file's name, in the `identity` subdirectory of a state directory.
 pub const FILE: &str = "tokens.json";
-/// How long a token is remembered after its end, so that its late use gets a fitting answer.
-const REMEMBERED_MS: u64 = 7 * 24 * 3_600_000;
+/// How long an expired token stays on record, so that using it is reported as "expired" rather than "unknown".
+const RETENTION_MS: u64 = 7 * 24 * 3_600_000;
 
-/// A token as its authority knows it. Times are milliseconds since 1970.
+/// The CA's record of a join token. Times are milliseconds since the Unix epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IssuedToken {
-    /// By which people name it.
+    /// The token's public ID.
     pub id: String,
     verifier: Verifier,
-    /// When it was made.
+    /// When the token was issued.
     pub created_ms: u64,
-    /// When it ends, or ended because it was withdrawn or used up.
+    /// When the token expires, or when it was revoked.
     pub expires_ms: u64,
-    /// The node in whose place it lets a machine in. Such a token works once.
+    /// The existing node whose name the joining machine takes over. Such a token is single-use.
     pub replaces: Option<String>,
-    /// Why it ended before its time.
+    /// Why the token became invalid before its expiry.
     pub ended: Option<EndReason>,
-    /// The nodes that joined with it.
+    /// The nodes that have joined with the token.
     pub joined: Vec<String>,
 }
 
-/// Why a token ended before its time.
+/// Why a token became invalid before its expiry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EndReason {
-    /// An operator withdrew it.
+    /// An operator revoked the token.
     Withdrawn,
-    /// It works once, and was used.
+    /// The token was single-use and has been used.
     Used,
 }
 
-/// Why a token lets nobody in.
+/// Why a join token is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidToken {
-    /// This authority has not made it, or long ago.
-    #[error("this token is not known here")]
+    /// This CA never issued the token, or has already dropped its record.
+    #[error("the join token is unknown")]
     Unknown,
-    /// Its time is over.
-    #[error("this token has expired")]
+    /// The token has expired.
+    #[error("the join token has expired")]
     Expired,
-    /// An operator withdrew it.
-    #[error("this token was withdrawn")]
+    /// An operator revoked the token.
+    #[error("the join token was revoked")]
     Withdrawn,
-    /// It works once.
-    #[error("this token was used already, and works once")]
+    /// The token was single-use and has been used.
+    #[error("the join token is single-use and was already used")]
     Used,
 }
 
-/// All tokens of an authority.
+/// All join tokens of a CA.
 #[derive(Debug)]
 pub struct IssuedTokens {
-    /// Where the file is, if they are in one.
+    /// The directory of [`FILE`]; `None` if the tokens are only kept in memory.
     folder: Option<PathBuf>,
     all: Vec<IssuedToken>,
 }
 
 impl IssuedTokens {
-    /// Reads the file in this folder; without it there are no tokens.
+    /// Loads the tokens from `folder`. A missing file means that there are none.
     ///
     /// # Errors
-    /// When it can't be read, or is damaged.
+    /// The file can't be read, or is damaged.
     pub fn load(folder: &Path) -> Result<IssuedTokens, CredentialsError> {
         let path = || folder.join(FILE).display().to_string();
         let all = match std::fs::read(folder.join(FILE)) {
             Ok(text) => serde_json::from_slice(&text).map_err(|error| CredentialsError::Content {
                 path: path(),
-                reason: format!("{error}; without this file, machines need new tokens"),
+                reason: format!("{error}; if you delete this file, existing join tokens become invalid"),
             })?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(source) => return Err(CredentialsError::File { path: path(), source }),
@@ -88,33 +88,33 @@ impl IssuedTokens {
         Ok(IssuedTokens { folder: Some(folder.to_owned()), all })
     }
 
-    /// Reads what [`IssuedTokens::to_text`] has written. Changes stay in memory.
+    /// Parses the output of [`IssuedTokens::to_text`]. Later changes are not saved to a file.
     ///
     /// # Errors
-    /// When it is damaged.
+    /// The JSON is invalid.
     pub fn from_text(text: &[u8]) -> Result<IssuedTokens, serde_json::Error> {
         Ok(IssuedTokens { folder: None, all: serde_json::from_slice(text)? })
     }
 
-    /// The tokens as text.
+    /// Serializes the tokens as JSON.
     #[must_use]
     pub fn to_text(&self) -> Vec<u8> {
         serde_json::to_vec_pretty(&self.all).expect("tokens are plain data")
     }
 
-    /// Makes a token out of 32 random bytes.
+    /// Issues a token derived from 32 random bytes.
     ///
     /// # Errors
     /// When the file can't be written.
     pub fn issue(
         &mut self,
         seed: [u8; 32],
-        authority: Fingerprint,
+        ca: Fingerprint,
         valid: Duration,
         replaces: Option<String>,
         now_ms: u64,
     ) -> Result<(Token, IssuedToken), CredentialsError> {
-        let token = Token::new(seed, authority);
+        let token = Token::new(seed, ca);
         let valid_ms = u64::try_from(valid.as_millis()).unwrap_or(u64::MAX);
         let issued = IssuedToken {
             id: token.id(),
@@ -125,18 +125,18 @@ impl IssuedTokens {
             ended: None,
             joined: Vec::new(),
         };
-        self.all.retain(|old| old.expires_ms.saturating_add(REMEMBERED_MS) > now_ms);
+        self.all.retain(|old| old.expires_ms.saturating_add(RETENTION_MS) > now_ms);
         self.all.push(issued.clone());
         self.save()?;
         Ok((token, issued))
     }
 
-    /// Those that let machines in now.
+    /// The tokens that are valid at `now_ms`.
     pub fn valid(&self, now_ms: u64) -> impl Iterator<Item = &IssuedToken> {
         self.all.iter().filter(move |token| token.ended.is_none() && token.expires_ms > now_ms)
     }
 
-    /// Ends a token. Returns whether it was valid.
+    /// Revokes a token. Returns whether it was valid.
     ///
     /// # Errors
     /// When the file can't be written.
@@ -151,7 +151,7 @@ impl IssuedTokens {
         Ok(is_valid)
     }
 
-    /// The token with which a machine of this name and key proved that it may join.
+    /// Verifies a joining machine's proof for this node name and key, and returns the token that it used.
     ///
     /// # Errors
     /// [`InvalidToken`].
@@ -205,61 +205,61 @@ mod tests {
     const HOUR: Duration = Duration::from_hours(1);
     const HOUR_MS: u64 = 3_600_000;
 
-    struct Scene {
+    struct Fixture {
         folder: tempfile::TempDir,
         tokens: IssuedTokens,
         key: Fingerprint,
     }
 
-    impl Scene {
-        fn new() -> Scene {
+    impl Fixture {
+        fn new() -> Fixture {
             let folder = tempfile::tempdir().unwrap();
-            Scene { tokens: IssuedTokens::load(folder.path()).unwrap(), folder, key: Fingerprint::of(b"key of b") }
+            Fixture { tokens: IssuedTokens::load(folder.path()).unwrap(), folder, key: Fingerprint::of(b"key of b") }
         }
 
         fn issue(&mut self, seed: u8, replaces: Option<&str>) -> Token {
-            let authority = Fingerprint::of(b"authority");
-            self.tokens.issue([seed; 32], authority, HOUR, replaces.map(Into::into), 0).unwrap().0
+            let ca = Fingerprint::of(b"ca");
+            self.tokens.issue([seed; 32], ca, HOUR, replaces.map(Into::into), 0).unwrap().0
         }
 
         fn check(&self, token: &Token, now_ms: u64) -> Result<(), InvalidToken> {
-            // As the authority's daemon finds them after a restart.
+            // Reload from disk, as the daemon does after a restart.
             let tokens = IssuedTokens::load(self.folder.path()).unwrap();
             tokens.check(&token.id(), &token.prove("b", &self.key), "b", &self.key, now_ms).map(drop)
         }
     }
 
     #[test]
-    fn a_token_lets_machines_in_until_it_ends() {
-        let mut scene = Scene::new();
-        let (token, other) = (scene.issue(1, None), scene.issue(2, None));
-        assert_eq!(scene.check(&token, HOUR_MS - 1), Ok(()));
-        assert_eq!(scene.check(&token, HOUR_MS), Err(InvalidToken::Expired));
-        scene.tokens.record_join(&token.id(), "b").unwrap();
-        assert_eq!(scene.check(&token, 0), Ok(()), "it is for several machines");
-        assert!(scene.tokens.revoke(&token.id(), 5).unwrap());
-        assert!(!scene.tokens.revoke(&token.id(), 5).unwrap(), "only once");
-        assert_eq!(scene.check(&token, 6), Err(InvalidToken::Withdrawn));
-        assert_eq!(scene.tokens.valid(6).map(|token| &token.id).collect::<Vec<_>>(), [&other.id()]);
-        assert_eq!(scene.check(&Token::new([9; 32], other.ca_fingerprint()), 0), Err(InvalidToken::Unknown));
+    fn a_token_is_valid_until_it_expires_or_is_revoked() {
+        let mut fixture = Fixture::new();
+        let (token, other) = (fixture.issue(1, None), fixture.issue(2, None));
+        assert_eq!(fixture.check(&token, HOUR_MS - 1), Ok(()));
+        assert_eq!(fixture.check(&token, HOUR_MS), Err(InvalidToken::Expired));
+        fixture.tokens.record_join(&token.id(), "b").unwrap();
+        assert_eq!(fixture.check(&token, 0), Ok(()), "it is for several machines");
+        assert!(fixture.tokens.revoke(&token.id(), 5).unwrap());
+        assert!(!fixture.tokens.revoke(&token.id(), 5).unwrap(), "only once");
+        assert_eq!(fixture.check(&token, 6), Err(InvalidToken::Withdrawn));
+        assert_eq!(fixture.tokens.valid(6).map(|token| &token.id).collect::<Vec<_>>(), [&other.id()]);
+        assert_eq!(fixture.check(&Token::new([9; 32], other.ca_fingerprint()), 0), Err(InvalidToken::Unknown));
     }
 
     #[test]
     fn a_token_that_replaces_a_node_works_once() {
-        let mut scene = Scene::new();
-        let token = scene.issue(1, Some("b"));
-        assert_eq!(scene.check(&token, 0), Ok(()));
-        scene.tokens.record_join(&token.id(), "b").unwrap();
-        assert_eq!(scene.check(&token, 0), Err(InvalidToken::Used));
+        let mut fixture = Fixture::new();
+        let token = fixture.issue(1, Some("b"));
+        assert_eq!(fixture.check(&token, 0), Ok(()));
+        fixture.tokens.record_join(&token.id(), "b").unwrap();
+        assert_eq!(fixture.check(&token, 0), Err(InvalidToken::Used));
     }
 
     #[test]
-    fn the_file_lets_nobody_in() {
-        let mut scene = Scene::new();
-        let token = scene.issue(1, None);
-        let text = std::fs::read_to_string(scene.folder.path().join(FILE)).unwrap();
+    fn the_token_file_contains_no_secret() {
+        let mut fixture = Fixture::new();
+        let token = fixture.issue(1, None);
+        let text = std::fs::read_to_string(fixture.folder.path().join(FILE)).unwrap();
         assert!(text.contains(&token.id()) && !text.contains(&token.to_string()[..40]), "{text}");
-        std::fs::write(scene.folder.path().join(FILE), "[{").unwrap();
-        assert!(IssuedTokens::load(scene.folder.path()).unwrap_err().to_string().contains("new tokens"));
+        std::fs::write(fixture.folder.path().join(FILE), "[{").unwrap();
+        assert!(IssuedTokens::load(fixture.folder.path()).unwrap_err().to_string().contains("new tokens"));
     }
 }

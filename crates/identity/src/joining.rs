@@ -1,7 +1,6 @@
-//! The connection of a machine that has no certificate yet.
+//! The TLS client configuration of a joining machine, which has no certificate yet.
 //!
-//! The machine knows nothing of the cluster but the fingerprint of its authority, from its token. The other side shows
-//! the authority's certificate behind its own.
+//! The machine knows only the CA fingerprint from its join token. The server sends the CA certificate after its own.
 
 use std::sync::Arc;
 
@@ -13,30 +12,30 @@ use crate::credentials::Fingerprint;
 use crate::provider::provider;
 use crate::verifier::{PeerVerifier, Verifier};
 
-/// For a connection to any node of the cluster with this authority.
+/// The configuration for connecting to any node of the cluster whose CA has this fingerprint.
 #[must_use]
-pub fn client_config(authority: Fingerprint) -> Arc<ClientConfig> {
+pub fn client_config(ca: Fingerprint) -> Arc<ClientConfig> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("the provider has TLS 1.3")
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Verifier(AnyNode(authority))))
+        .with_custom_certificate_verifier(Arc::new(Verifier(ClusterVerifier(ca))))
         .with_no_client_auth();
     config.resumption = rustls::client::Resumption::disabled();
     config.enable_sni = false;
     Arc::new(config)
 }
 
-/// Why a machine doesn't go on: the node isn't one of the cluster that the token is for.
+/// The server doesn't belong to the cluster that issued the join token.
 #[derive(Debug, thiserror::Error)]
-#[error("this is another cluster than the one that the token is for")]
+#[error("the join token is for a different cluster")]
 pub struct OtherCluster;
 
-/// Accepts the nodes of the cluster with this authority.
+/// Accepts any node certified by the CA with this fingerprint.
 #[derive(Debug)]
-struct AnyNode(Fingerprint);
+struct ClusterVerifier(Fingerprint);
 
-impl PeerVerifier for AnyNode {
+impl PeerVerifier for ClusterVerifier {
     fn verify_certificate(
         &self,
         certificate: &CertificateDer<'_>,
@@ -45,8 +44,8 @@ impl PeerVerifier for AnyNode {
         usage: KeyUsage,
     ) -> Result<(), Error> {
         let other_cluster = || CertificateError::Other(OtherError(Arc::new(OtherCluster)));
-        let authority = others.iter().find(|other| Fingerprint::of(other) == self.0).ok_or_else(other_cluster)?;
-        let anchor = webpki::anchor_from_trusted_cert(authority).map_err(|_| CertificateError::BadEncoding)?;
+        let ca = others.iter().find(|other| Fingerprint::of(other) == self.0).ok_or_else(other_cluster)?;
+        let anchor = webpki::anchor_from_trusted_cert(ca).map_err(|_| CertificateError::BadEncoding)?;
         let parsed = EndEntityCert::try_from(certificate).map_err(|_| CertificateError::BadEncoding)?;
         parsed
             .verify_for_usage(provider().signature_verification_algorithms.all, &[anchor], &[], now, usage, None, None)
@@ -62,9 +61,9 @@ mod tests {
     use rustls::pki_types::ServerName;
     use rustls::{ClientConnection, ServerConnection};
 
-    /// What the new machine says to a node of `authority`, knowing the fingerprint of `expected`.
-    fn greet(authority: &CertificateAuthority, expected: &CertificateAuthority) -> Result<(), Error> {
-        let node = authority.issue("a").unwrap();
+    /// Connects to a node of `ca` as a joining machine that expects the CA `expected`.
+    fn handshake(ca: &CertificateAuthority, expected: &CertificateAuthority) -> Result<(), Error> {
+        let node = ca.issue("a").unwrap();
         let config = client_config(Fingerprint::of(expected.certificate()));
         let address = ServerName::from(std::net::IpAddr::from([127, 0, 0, 1]));
         let mut client = ClientConnection::new(config, address).unwrap();
@@ -84,10 +83,10 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_talks_to_the_cluster_of_its_token_alone() {
+    fn a_joining_machine_accepts_only_the_cluster_of_its_token() {
         let (ours, other) = (CertificateAuthority::create("c1").unwrap(), CertificateAuthority::create("c1").unwrap());
-        assert_eq!(greet(&ours, &ours), Ok(()));
-        let refusal = crate::credentials::describe_handshake_error(&greet(&other, &ours).unwrap_err());
+        assert_eq!(handshake(&ours, &ours), Ok(()));
+        let refusal = crate::credentials::describe_handshake_error(&handshake(&other, &ours).unwrap_err());
         assert!(refusal.contains("another cluster"), "{refusal}");
     }
 }

@@ -1,11 +1,11 @@
-//! Who a node is, and how the nodes of a cluster know each other.
+//! Node identities: certificates, mutual TLS and join tokens.
 //!
-//! Each cluster has an authority. It gives each node a certificate that names the cluster and the node
-//! ([`credentials`]), with which the daemons open TLS 1.3 connections to each other. Connections that the daemons leave to
-//! the shims get keys of their own ([`link`]).
+//! Each cluster has a [`ca`]. It issues each node a certificate that names the cluster and the node ([`credentials`]).
+//! The daemons use these for TLS 1.3 connections to each other. Connections that they pass to shims get their own keys
+//! ([`link`]).
 //!
 //! A machine joins with a [`token`]. It connects without a certificate ([`joining`]) and sends a [`request`], which the
-//! node with the [`ca`]'s key compares with the [`issued_tokens`].
+//! node that holds the CA key checks against the [`issued_tokens`].
 
 pub mod ca;
 pub mod credentials;

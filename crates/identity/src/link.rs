@@ -1,10 +1,9 @@
-//! The connection between two shims: encrypted when their daemons' connection was.
+//! A link: the connection between two shims. It is encrypted if their daemons' connection was.
 //!
-//! A connection that the daemons opened ends up with the shims: it carries a job's memory, or the bytes of its sockets.
-//! A shim must not have its node's key, because it runs next to the job. So the daemons derive a [`LinkKey`] from their
-//! session, which both know and nobody else, without sending a byte (RFC 8446, section 7.5). With it the shims make a
-//! TLS 1.3 session of their own on the same socket: each side proves that it has the key, a raw public key (RFC 7250),
-//! and the traffic's secrets are new.
+//! The daemons open a connection and pass it to the shims, which use it for a job's memory or socket data. A shim runs
+//! next to the job, so it must not get the node's key. Instead, both daemons export the same secret [`LinkKey`] from
+//! their TLS session (RFC 8446, section 7.5), which needs no message. The shims then run their own TLS 1.3 handshake on
+//! the same socket: each authenticates with that key as a raw public key (RFC 7250), and the traffic secrets are fresh.
 
 use std::fmt;
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
@@ -31,17 +30,17 @@ use crate::verifier::{PeerVerifier, Verifier};
 #[doc(hidden)]
 pub use crate::compat::in_link::*;
 
-/// The exporter's label.
+/// The label for the TLS key exporter.
 const LABEL: &[u8] = b"EXPORTER-migd-link";
-/// What precedes the 32 bytes of an Ed25519 key in PKCS #8 (RFC 8410, section 7).
+/// The PKCS #8 header that precedes the 32 bytes of an Ed25519 key (RFC 8410, section 7).
 const PKCS8_HEAD: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
-/// Bytes of records that are read in one call.
+/// Size of the receive buffer for TLS records.
 const READ_BYTES: usize = 256 << 10;
-/// Bytes that are encrypted and written in one call. Above 128 KiB glibc would give the records' memory back to the
-/// kernel after each call and get it again for the next, which takes longer than the encryption.
+/// Bytes encrypted and written per call. Above 128 KiB, glibc would return the records' memory to the kernel after each
+/// call and map it again for the next, which costs more than the encryption.
 const WRITE_BYTES: usize = 64 << 10;
 
-/// What the two ends of a link have in common: an Ed25519 key for this one connection.
+/// The secret that both ends of a link share: an Ed25519 key used for this connection only.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkKey([u8; 32]);
 
@@ -52,10 +51,10 @@ impl fmt::Debug for LinkKey {
 }
 
 impl LinkKey {
-    /// Derives the key from a session of two daemons. Both get the same.
+    /// Exports the key from the TLS session between two daemons. Both sides get the same key.
     ///
     /// # Errors
-    /// Before the end of the handshake.
+    /// The handshake is not complete.
     pub fn derive<T>(session: &ConnectionCommon<T>) -> Result<Self, Error> {
         session.export_keying_material([0; 32], LABEL, None).map(Self)
     }
@@ -63,12 +62,12 @@ impl LinkKey {
     fn certified(&self) -> (Arc<CertifiedKey>, PublicKey) {
         let pkcs8 = PrivatePkcs8KeyDer::from([&PKCS8_HEAD[..], &self.0].concat());
         let key = provider().key_provider.load_private_key(pkcs8.into()).expect("any 32 bytes are an Ed25519 key");
-        let public = key.public_key().expect("ring derives it").into_owned();
-        let shown = CertificateDer::from(public.as_ref().to_vec());
-        (Arc::new(CertifiedKey::new(vec![shown], key)), PublicKey(public))
+        let public = key.public_key().expect("the provider derives the public key").into_owned();
+        let presented = CertificateDer::from(public.as_ref().to_vec());
+        (Arc::new(CertifiedKey::new(vec![presented], key)), PublicKey(public))
     }
 
-    /// For the side that opened the connection.
+    /// The TLS configuration for the side that opened the connection.
     pub fn client_config(&self) -> Arc<ClientConfig> {
         let (own, public) = self.certified();
         let mut config = ClientConfig::builder_with_provider(fast_provider())
@@ -82,7 +81,7 @@ impl LinkKey {
         Arc::new(config)
     }
 
-    /// For the side that accepted the connection.
+    /// The TLS configuration for the side that accepted the connection.
     pub fn server_config(&self) -> Arc<ServerConfig> {
         let (own, public) = self.certified();
         let mut config = ServerConfig::builder_with_provider(fast_provider())
@@ -95,7 +94,7 @@ impl LinkKey {
     }
 }
 
-/// The name that a client has to give, though the server is known by its key.
+/// A dummy server name. rustls requires one, although the server is identified by its key.
 pub fn placeholder_server_name() -> ServerName<'static> {
     std::net::IpAddr::from(Ipv4Addr::UNSPECIFIED).into()
 }
@@ -108,14 +107,14 @@ fn server(key: &LinkKey) -> Connection {
     ServerConnection::new(key.server_config()).expect("the configuration is complete").into()
 }
 
-/// With AES-128 alone: it is as good here as AES-256, and a third faster where the whole memory of a job passes.
+/// Offers only AES-128-GCM, which is strong enough and a third faster than AES-256 when copying a job's memory.
 fn fast_provider() -> Arc<CryptoProvider> {
     let mut provider = CryptoProvider::clone(&provider());
     provider.cipher_suites.retain(|suite| suite.suite() == CipherSuite::TLS13_AES_128_GCM_SHA256);
     Arc::new(provider)
 }
 
-/// Accepts the other side if it has this key.
+/// Accepts a peer that holds this key.
 #[derive(Debug)]
 struct PublicKey(SubjectPublicKeyInfoDer<'static>);
 
@@ -124,12 +123,12 @@ impl PeerVerifier for PublicKey {
 
     fn verify_certificate(
         &self,
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         _: &[CertificateDer<'_>],
         _: UnixTime,
         _: KeyUsage,
     ) -> Result<(), Error> {
-        if shown.as_ref() == self.0.as_ref() { Ok(()) } else { Err(CertificateError::UnknownIssuer.into()) }
+        if presented.as_ref() == self.0.as_ref() { Ok(()) } else { Err(CertificateError::UnknownIssuer.into()) }
     }
 
     fn verify(
@@ -155,48 +154,48 @@ pub struct LinkEnd {
 }
 
 impl From<OwnedFd> for LinkEnd {
-    /// In clear.
+    /// Wraps an unencrypted connection.
     fn from(fd: OwnedFd) -> Self {
         Self { fd, key: None }
     }
 }
 
 impl LinkEnd {
-    /// Encrypted with this key, if there is one.
+    /// Wraps a connection, which is encrypted if there is a key.
     pub fn new(fd: OwnedFd, key: Option<LinkKey>) -> Self {
         Self { fd, key }
     }
 
-    /// Takes the connection up on the side that opened it.
+    /// Creates the link on the side that opened the connection.
     pub fn client<S: From<OwnedFd> + Read + Write>(self) -> Link<S> {
         Link::client(self.fd.into(), self.key.as_ref())
     }
 
-    /// Takes the connection up on the side that accepted it.
+    /// Creates the link on the side that accepted the connection.
     pub fn server<S: From<OwnedFd> + Read + Write>(self) -> Link<S> {
         Link::server(self.fd.into(), self.key.as_ref())
     }
 }
 
-/// One end of a link, over a stream that blocks or doesn't.
+/// One end of a link, over a blocking or non-blocking stream.
 ///
-/// Reads and writes behave as the stream's, with one difference: what [`Write::write`] took may still wait in memory,
-/// and [`Write::flush`] says whether it does. The handshake is made by the first reads and writes.
+/// Reads and writes behave like the stream's, except that data accepted by [`Write::write`] may still be buffered until
+/// [`Write::flush`] succeeds. The first reads and writes perform the handshake.
 #[derive(Debug)]
 pub enum Link<S> {
-    /// In clear, in a cluster without credentials.
+    /// Unencrypted, in a cluster without certificates.
     Plain(S),
     /// Encrypted.
     Encrypted(Box<Encrypted<S>>),
 }
 
 impl<S: Read + Write> Link<S> {
-    /// For the side that opened the connection.
+    /// Creates the link on the side that opened the connection.
     pub fn client(stream: S, key: Option<&LinkKey>) -> Self {
         Self::new(stream, key.map(client))
     }
 
-    /// For the side that accepted the connection.
+    /// Creates the link on the side that accepted the connection.
     pub fn server(stream: S, key: Option<&LinkKey>) -> Self {
         Self::new(stream, key.map(server))
     }
@@ -207,7 +206,7 @@ impl<S: Read + Write> Link<S> {
         Self::Encrypted(Box::new(Encrypted { session, stream, records: Vec::new(), start: 0, end: 0 }))
     }
 
-    /// Whether the stream is to become writable for this end to continue. `more` says that there is more to write.
+    /// Whether the caller should poll the stream for writability. `more` says that the caller has data to write.
     pub fn wants_write(&self, more: bool) -> bool {
         match self {
             Self::Plain(_) => more,
@@ -215,7 +214,7 @@ impl<S: Read + Write> Link<S> {
         }
     }
 
-    /// The stream below.
+    /// The underlying stream.
     pub fn get_ref(&self) -> &S {
         match self {
             Self::Plain(stream) => stream,
@@ -225,7 +224,7 @@ impl<S: Read + Write> Link<S> {
 }
 
 impl<S: From<OwnedFd>> From<OwnedFd> for Link<S> {
-    /// In clear.
+    /// Wraps an unencrypted connection.
     fn from(fd: OwnedFd) -> Self {
         Self::Plain(fd.into())
     }
@@ -265,7 +264,7 @@ impl<S: Read + Write> Write for Link<S> {
 pub struct Encrypted<S> {
     session: Connection,
     stream: S,
-    /// What was read and not yet decrypted is at `start..end`.
+    /// Receive buffer. The bytes at `start..end` are not yet decrypted.
     records: Vec<u8>,
     start: usize,
     end: usize,
@@ -281,11 +280,11 @@ impl<S: Read + Write> Encrypted<S> {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 Err(error) => return Err(error),
             }
-            // A session gives one record at a time. What is here already needs no call of its own.
+            // The session yields one record at a time. Drain the receive buffer, but don't block for more.
             if filled == buffer.len() || (filled > 0 && self.start == self.end) {
                 return Ok(filled);
             }
-            // The frames inside have lengths, so an end without a TLS alert can't pass for a whole message.
+            // Frames carry their length, so an EOF without close_notify can't truncate a message unnoticed.
             if !self.receive()? {
                 return Ok(filled);
             }
@@ -306,7 +305,7 @@ impl<S: Read + Write> Encrypted<S> {
         }
     }
 
-    /// Writes the records that wait.
+    /// Writes the buffered TLS records.
     fn send(&mut self) -> io::Result<()> {
         while self.session.wants_write() {
             match self.session.write_tls(&mut self.stream) {
@@ -318,12 +317,12 @@ impl<S: Read + Write> Encrypted<S> {
         Ok(())
     }
 
-    /// Decrypts what was read, or reads more; false at the end of the stream.
+    /// Decrypts buffered input, reading more first if there is none. Returns `false` at EOF.
     fn receive(&mut self) -> io::Result<bool> {
         if self.start == self.end {
-            // Both sides would wait for ever if neither read before it has written.
+            // Flush first, or both sides could block reading while their output is still buffered.
             match self.send() {
-                // What the other side sent before it closed can still be read, and may say why it did.
+                // Keep reading: the peer may have sent a reason before it closed the connection.
                 Err(error) if matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) => {}
                 Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(error),
                 _ => {}
@@ -336,7 +335,7 @@ impl<S: Read + Write> Encrypted<S> {
         }
         self.start += self.session.read_tls(&mut &self.records[self.start..self.end])?;
         if let Err(error) = self.session.process_new_packets() {
-            // The other side gets an alert that says why, if it can.
+            // Try to send the TLS alert that tells the peer the reason.
             let _ = self.send();
             return Err(io::Error::new(ErrorKind::InvalidData, error));
         }
@@ -370,15 +369,15 @@ mod tests {
         });
         client.write_all(&sent).unwrap();
         client.flush().unwrap();
-        let mut answer = [0; 6];
-        client.read_exact(&mut answer).unwrap();
-        assert_eq!(&answer, b"thanks");
+        let mut response = [0; 6];
+        client.read_exact(&mut response).unwrap();
+        assert_eq!(&response, b"thanks");
         echo.join().unwrap();
-        assert_eq!(client.read(&mut answer).unwrap(), 0, "the end shows as an end");
+        assert_eq!(client.read(&mut response).unwrap(), 0, "the reader sees EOF");
     }
 
     #[test]
-    fn a_stream_that_does_not_block_is_driven_by_calls_from_both_sides() {
+    fn a_link_works_over_a_non_blocking_stream() {
         let (mut client, mut server) = ends([1; 32], [1; 32]);
         client.get_ref().set_nonblocking(true).unwrap();
         server.get_ref().set_nonblocking(true).unwrap();

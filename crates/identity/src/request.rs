@@ -1,6 +1,6 @@
-//! What a machine asks the authority, to become a node or to renew its certificate.
+//! The request that a machine sends to the CA to join the cluster or to renew its certificate.
 //!
-//! The request needs no secrecy, and no proof that the machine has the key: a certificate is of no use to others.
+//! The request needs neither secrecy nor proof of possession: a certificate is useless without its private key.
 
 use std::net::SocketAddr;
 
@@ -19,11 +19,11 @@ pub struct CertificateRequest {
     /// The node's public key: a SubjectPublicKeyInfo in DER.
     #[serde(with = "serde_bytes")]
     pub key: Vec<u8>,
-    /// For a key that the cluster doesn't know yet.
+    /// Required if the cluster doesn't know the key yet.
     pub token: Option<TokenProof>,
 }
 
-/// Shows that a machine knows a token.
+/// Proof that a machine knows a join token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenProof {
     /// The token's [`Token::id`].
@@ -33,29 +33,29 @@ pub struct TokenProof {
     pub proof: Vec<u8>,
 }
 
-/// The answer to a [`CertificateRequest`].
+/// The response to a [`CertificateRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Admission {
-    /// The machine belongs to the cluster.
+    /// The machine is admitted to the cluster.
     Granted(Granted),
-    /// The node that was asked can't decide, because it doesn't have the authority's key. These have it.
+    /// The responding node doesn't hold the CA key. The nodes at these addresses do.
     Elsewhere(Vec<SocketAddr>),
 }
 
-/// A certificate, in DER, with that of its authority.
+/// An issued certificate and the CA certificate, in DER.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Granted {
-    /// The node's.
+    /// The node's certificate.
     #[serde(with = "serde_bytes")]
     pub certificate: Vec<u8>,
-    /// The authority's.
+    /// The CA certificate.
     #[serde(with = "serde_bytes")]
     pub authority: Vec<u8>,
 }
 
 impl CertificateRequest {
-    /// For a node with this name and key; with a token, if the cluster doesn't know them.
+    /// Builds the request for a node name and key. A token is required if the cluster doesn't know them yet.
     #[must_use]
     pub fn new(node: &str, key: &NodeKey, token: Option<&Token>) -> CertificateRequest {
         let proof = |token: &Token| TokenProof { id: token.id(), proof: token.prove(node, &key.fingerprint()) };

@@ -1,9 +1,8 @@
-//! Tokens: the text that lets a machine into a cluster.
+//! Join tokens: the secret strings that admit a machine to a cluster.
 //!
-//! A token has two parts. One is the [`Fingerprint`] of the cluster's authority, by which the new machine makes sure that
-//! it talks to the right cluster, before it says anything. The other is a key. The machine signs its name and its own key
-//! with it, and the authority checks that with the public half, which is all that it keeps. So the token itself is never
-//! sent, and neither a node in between nor the authority's files let anybody else in.
+//! A token has two parts. The [`Fingerprint`] of the CA lets the joining machine authenticate the cluster before it
+//! sends anything. An Ed25519 private key lets it sign its node name and node key; the CA stores only the public key.
+//! The token itself is never sent, so neither an intermediate node nor a reader of the CA's token file can reuse it.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,20 +15,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::credentials::Fingerprint;
 
-/// What each token begins with.
 const PREFIX: &str = "migd1-";
-/// Bytes at a token's end that show typing errors.
-const CHECK: usize = 2;
-/// Bytes of a token, before they are written as text.
-const BYTES: usize = 32 + 32 + CHECK;
-/// Letters of a token: each three bytes are four.
-const LETTERS: usize = PREFIX.len() + BYTES / 3 * 4;
+/// Length of the trailing checksum, which detects typing errors.
+const CHECKSUM_LEN: usize = 2;
+/// Length of a token before Base64 encoding.
+const BYTES: usize = 32 + 32 + CHECKSUM_LEN;
+/// Length of a token in characters.
+const TEXT_LEN: usize = PREFIX.len() + BYTES / 3 * 4;
 
-/// A token. It lets in whoever knows it, so `Debug` shows only its id.
+/// A join token. It is a secret, so `Debug` shows only its ID.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
     seed: [u8; 32],
-    authority: Fingerprint,
+    ca: Fingerprint,
 }
 
 impl fmt::Debug for Token {
@@ -38,50 +36,50 @@ impl fmt::Debug for Token {
     }
 }
 
-/// Why a text is no token.
+/// Why a string is not a valid join token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadToken {
-    /// It is something else.
-    #[error("this is no token of migd, which begins with {PREFIX}")]
+    /// The prefix is missing.
+    #[error("not a migd join token: it must begin with {PREFIX}")]
     Other,
-    /// It lacks its end.
-    #[error("the token is cut off: it has {0} letters instead of {LETTERS}; copy the whole line")]
+    /// The string is too short; it has this many characters.
+    #[error("the token is cut off: it has {0} characters instead of {TEXT_LEN}; copy the whole line")]
     Cut(usize),
-    /// More stands behind it, such as the same token again.
-    #[error("the token is too long: it has {0} letters instead of {LETTERS}; was it pasted twice?")]
+    /// The string is too long, for example because the token was pasted twice.
+    #[error("the token is too long: it has {0} characters instead of {TEXT_LEN}; was it pasted twice?")]
     Long(usize),
-    /// Some letter is wrong.
-    #[error("the token has a wrong letter; copy it again")]
+    /// The encoding or the checksum is wrong.
+    #[error("the token has a wrong character; copy it again")]
     Mistyped,
 }
 
 impl Token {
     /// Makes a token from 32 random bytes.
     #[must_use]
-    pub fn new(seed: [u8; 32], authority: Fingerprint) -> Token {
-        Token { seed, authority }
+    pub fn new(seed: [u8; 32], ca: Fingerprint) -> Token {
+        Token { seed, ca }
     }
 
-    /// The authority of the cluster to which the token belongs.
+    /// The fingerprint of the CA that issued the token.
     #[must_use]
     pub fn ca_fingerprint(&self) -> Fingerprint {
-        self.authority
+        self.ca
     }
 
-    /// By which people and the authority name the token: eight digits that let nobody in.
+    /// The token's public ID: eight hexadecimal digits that reveal nothing secret.
     #[must_use]
     pub fn id(&self) -> String {
         self.verifier().0[..4].iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// What the authority keeps of the token.
+    /// The token's public key, which the CA stores.
     #[must_use]
     pub fn verifier(&self) -> Verifier {
         let public = self.key().public_key().as_ref().try_into();
         Verifier(public.expect("public keys of Ed25519 have 32 bytes"))
     }
 
-    /// Proves that this machine knows the token, for one name and one key alone.
+    /// Proves knowledge of the token. The proof is valid only for this node name and key.
     #[must_use]
     pub fn prove(&self, node: &str, key: &Fingerprint) -> Vec<u8> {
         self.key().sign(&statement(node, key)).as_ref().to_vec()
@@ -92,12 +90,12 @@ impl Token {
     }
 }
 
-/// What is signed with a token.
+/// The message that a proof signs. Its text is part of the protocol.
 fn statement(node: &str, key: &Fingerprint) -> Vec<u8> {
     [&b"migd: let in "[..], key.as_bytes(), node.as_bytes()].concat()
 }
 
-/// The public half of a token. It lets nobody in.
+/// The public key of a join token. It can verify proofs but not create them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Verifier([u8; 32]);
 
@@ -111,8 +109,8 @@ impl Verifier {
 
 impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let body = [self.seed, *self.authority.as_bytes()].concat();
-        let check = &sha256(&body)[..CHECK];
+        let body = [self.seed, *self.ca.as_bytes()].concat();
+        let check = &sha256(&body)[..CHECKSUM_LEN];
         write!(f, "{PREFIX}{}", BASE64.encode([&body, check].concat()))
     }
 }
@@ -124,18 +122,18 @@ impl FromStr for Token {
         let text = text.trim();
         let letters = text.strip_prefix(PREFIX).ok_or(BadToken::Other)?;
         match text.chars().count() {
-            length if length < LETTERS => return Err(BadToken::Cut(length)),
-            length if length > LETTERS => return Err(BadToken::Long(length)),
+            length if length < TEXT_LEN => return Err(BadToken::Cut(length)),
+            length if length > TEXT_LEN => return Err(BadToken::Long(length)),
             _ => {}
         }
         let bytes = BASE64.decode(letters).map_err(|_| BadToken::Mistyped)?;
         let (body, check) = bytes.split_at_checked(64).ok_or(BadToken::Mistyped)?;
-        if sha256(body)[..CHECK] != *check {
+        if sha256(body)[..CHECKSUM_LEN] != *check {
             return Err(BadToken::Mistyped);
         }
-        let (seed, authority) = body.split_at(32);
+        let (seed, ca) = body.split_at(32);
         let half = |bytes: &[u8]| bytes.try_into().map_err(|_| BadToken::Mistyped);
-        Ok(Token { seed: half(seed)?, authority: Fingerprint::from(half(authority)?) })
+        Ok(Token { seed: half(seed)?, ca: Fingerprint::from(half(ca)?) })
     }
 }
 
@@ -152,21 +150,21 @@ mod tests {
     }
 
     #[test]
-    fn a_token_survives_its_text() {
+    fn a_token_round_trips_through_text() {
         let token = Token::new([250; 32], ours());
         let text = token.to_string();
-        assert_eq!(text.len(), LETTERS);
+        assert_eq!(text.len(), TEXT_LEN);
         assert!(text.parse() == Ok(token.clone()));
         assert!(format!(" {text}\n").parse() == Ok(token), "as it comes out of a file");
     }
 
     #[test]
-    fn damaged_tokens_say_what_is_wrong() {
+    fn malformed_tokens_get_specific_errors() {
         let wrong = |text: &str| text.parse::<Token>().expect_err("it is damaged");
         let text = Token::new([3; 32], ours()).to_string();
         assert_eq!(wrong("hunter2"), BadToken::Other);
         assert_eq!(wrong(&text[..70]), BadToken::Cut(70));
-        assert_eq!(wrong(&text.repeat(2)), BadToken::Long(2 * LETTERS));
+        assert_eq!(wrong(&text.repeat(2)), BadToken::Long(2 * TEXT_LEN));
         for at in PREFIX.len()..text.len() {
             let mut mistyped = text.clone().into_bytes();
             mistyped[at] = if mistyped[at] == b'x' { b'y' } else { b'x' };
@@ -176,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proof_holds_for_one_token_one_name_and_one_key() {
+    fn a_proof_is_valid_for_one_token_name_and_key() {
         let (token, other) = (Token::new([3; 32], ours()), Token::new([4; 32], ours()));
         let proof = token.prove("b", &Fingerprint::from([1; 32]));
         assert!(token.verifier().accepts(&proof, "b", &Fingerprint::from([1; 32])));

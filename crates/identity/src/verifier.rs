@@ -1,6 +1,6 @@
-//! What both sides of a connection ask about the other's certificate.
+//! Verification of the peer's certificate, shared by client and server.
 //!
-//! rustls has a trait for each side. They ask the same, so one [`PeerVerifier`] answers both.
+//! rustls has one trait for each side. Both sides make the same checks, so one [`PeerVerifier`] serves both.
 
 use std::fmt::Debug;
 
@@ -13,39 +13,39 @@ use webpki::KeyUsage;
 
 use crate::provider::provider;
 
-/// Decides whether the other side is who it should be.
+/// Authenticates the peer of a TLS connection.
 pub(crate) trait PeerVerifier: Debug + Send + Sync + 'static {
-    /// Whether a client must show a certificate.
+    /// Whether a client must present a certificate.
     const CLIENT_AUTH_MANDATORY: bool = true;
     /// Whether certificates are bare public keys (RFC 7250).
     const RAW_KEYS: bool = false;
 
-    /// Checks a certificate; `others` came with it.
+    /// Verifies the peer's certificate; `others` is the rest of its chain.
     fn verify_certificate(
         &self,
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
         now: UnixTime,
         usage: KeyUsage,
     ) -> Result<(), Error>;
 
-    /// Checks that the other side has the certificate's key.
+    /// Verifies the handshake signature, which proves that the peer holds the certificate's key.
     fn verify(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, shown, signature, &provider().signature_verification_algorithms)
+        verify_tls13_signature(message, presented, signature, &provider().signature_verification_algorithms)
     }
 
-    /// The signatures that [`PeerVerifier::verify`] can check.
+    /// The signature schemes that [`PeerVerifier::verify`] supports.
     fn schemes(&self) -> Vec<SignatureScheme> {
         provider().signature_verification_algorithms.supported_schemes()
     }
 }
 
-/// A judge as rustls wants it, on either side.
+/// Adapts a [`PeerVerifier`] to the client and server traits of rustls.
 #[derive(Debug)]
 pub(crate) struct Verifier<J>(pub J);
 
@@ -56,13 +56,15 @@ fn only_tls13<T>() -> Result<T, Error> {
 impl<J: PeerVerifier> ServerCertVerifier for Verifier<J> {
     fn verify_server_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
         _: &ServerName<'_>,
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.0.verify_certificate(shown, others, now, KeyUsage::server_auth()).map(|()| ServerCertVerified::assertion())
+        self.0
+            .verify_certificate(presented, others, now, KeyUsage::server_auth())
+            .map(|()| ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -77,10 +79,10 @@ impl<J: PeerVerifier> ServerCertVerifier for Verifier<J> {
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify(message, shown, signature)
+        self.0.verify(message, presented, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -103,11 +105,13 @@ impl<J: PeerVerifier> ClientCertVerifier for Verifier<J> {
 
     fn verify_client_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.0.verify_certificate(shown, others, now, KeyUsage::client_auth()).map(|()| ClientCertVerified::assertion())
+        self.0
+            .verify_certificate(presented, others, now, KeyUsage::client_auth())
+            .map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -122,10 +126,10 @@ impl<J: PeerVerifier> ClientCertVerifier for Verifier<J> {
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify(message, shown, signature)
+        self.0.verify(message, presented, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -1,11 +1,11 @@
-//! A node's certificate and key, with the certificate of its cluster's authority.
+//! A node's certificate and key, and the cluster's CA certificate.
 //!
-//! A certificate names its node by one URI, `migd://CLUSTER/NODE`, and nothing else. Both sides of a connection check
-//! the other's in the same way: it is the authority's, in date, for this cluster, and its key isn't that of an expelled
-//! node. Who connects to a certain node also checks the name.
+//! A certificate identifies its node by a single URI, `migd://CLUSTER/NODE`. Client and server verify each other in the
+//! same way: the certificate must be issued by the CA, unexpired and for this cluster, and its key must not belong to
+//! an expelled node. A client that connects to a specific node also checks the node's name.
 //!
-//! There is no TLS 1.2, and no resumption: a resumed session would skip the check for expelled nodes. Without tickets
-//! the server also sends nothing on its own, so that a connection can be handed on after an answer.
+//! TLS 1.2 and session resumption are disabled: a resumed session would skip the check for expelled nodes. Without
+//! session tickets the server sends no unsolicited data, so a socket can be passed to a shim after a response.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -31,39 +31,39 @@ use crate::verifier::{PeerVerifier, Verifier};
 #[doc(hidden)]
 pub use crate::compat::in_credentials::*;
 
-/// The file with a node's key, its certificate and the authority's, in this order. One file, so that it is replaced as
-/// a whole.
+/// Holds the node's key, its certificate and the CA certificate, in this order. A single file can be replaced
+/// atomically.
 const FILE: &str = "node.pem";
 const KEY: &str = "PRIVATE KEY";
 const CERTIFICATE: &str = "CERTIFICATE";
-/// What begins the URI that names a node.
+/// Prefix of the URI that identifies a node.
 const SCHEME: &str = "migd://";
 
-/// Why credentials are of no use.
+/// An error in loading, saving or assembling credentials.
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
     /// The file can't be read or written.
     #[error("{path}: {source}")]
     File {
-        /// The file or folder.
+        /// The file or directory.
         path: String,
-        /// What failed.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
-    /// The file doesn't have what it should.
+    /// The file's content is invalid.
     #[error("{path}: {reason}")]
     Content {
         /// The file.
         path: String,
-        /// What is wrong.
+        /// A description of the defect.
         reason: String,
     },
-    /// A certificate isn't one of a node.
+    /// The certificate is not a node certificate.
     #[error("{0}")]
     Certificate(#[from] SubjectError),
-    /// The key isn't the certificate's, or of a kind that isn't supported.
-    #[error("the key doesn't fit the certificate: {0}")]
+    /// The key doesn't match the certificate, or its algorithm is not supported.
+    #[error("the key doesn't match the certificate: {0}")]
     Key(#[source] Error),
 }
 
@@ -73,13 +73,13 @@ pub enum CredentialsError {
 pub struct Fingerprint([u8; 32]);
 
 impl Fingerprint {
-    /// Of a certificate or a public key in DER.
+    /// Hashes a certificate or a public key in DER.
     pub fn of(der: &[u8]) -> Self {
         let digest = ring::digest::digest(&ring::digest::SHA256, der);
         Self(digest.as_ref().try_into().expect("SHA-256 has 32 bytes"))
     }
 
-    /// Its bytes.
+    /// The raw hash.
     pub fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -106,11 +106,11 @@ impl fmt::Debug for Fingerprint {
 impl FromStr for Fingerprint {
     type Err = String;
 
-    /// 64 hexadecimal digits; colons, as openssl prints them, don't matter.
+    /// Parses 64 hexadecimal digits. Colons, as printed by openssl, are ignored.
     fn from_str(text: &str) -> Result<Self, String> {
         let digits: Option<Vec<u8>> =
             text.chars().filter(|c| *c != ':').map(|c| c.to_digit(16).and_then(|d| u8::try_from(d).ok())).collect();
-        let bad = || format!("{text:?} is no fingerprint: 64 hexadecimal digits");
+        let bad = || format!("{text:?} is not a fingerprint: expected 64 hexadecimal digits");
         let digits = digits.filter(|digits| digits.len() == 64).ok_or_else(bad)?;
         let mut bytes = [0; 32];
         bytes.iter_mut().zip(digits.chunks(2)).for_each(|(byte, pair)| *byte = pair[0] << 4 | pair[1]);
@@ -132,24 +132,24 @@ impl TryFrom<String> for Fingerprint {
     }
 }
 
-/// Whom a certificate is for.
+/// The node that a certificate identifies.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subject {
-    /// The cluster's id.
+    /// The cluster ID.
     pub cluster: String,
     /// The node's name.
     pub node: String,
-    /// The fingerprint of the node's public key. It stays when the certificate is renewed.
+    /// The fingerprint of the node's public key. Renewing the certificate doesn't change it.
     pub key: Fingerprint,
 }
 
-/// Why a certificate isn't one of a node.
+/// Why a certificate is not a valid node certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SubjectError {
-    /// It isn't a certificate.
+    /// The certificate can't be parsed.
     #[error("the certificate is damaged")]
     Damaged,
-    /// It names no node, or several.
+    /// The certificate names no node, or several.
     #[error("the certificate doesn't name exactly one node")]
     Name,
 }
@@ -160,7 +160,7 @@ impl Subject {
         format!("{SCHEME}{cluster}/{node}")
     }
 
-    /// What a certificate says. This doesn't check whose certificate it is.
+    /// Extracts the subject from a certificate, without verifying the certificate.
     ///
     /// # Errors
     /// See [`SubjectError`].
@@ -181,7 +181,7 @@ impl Subject {
     }
 }
 
-/// The keys of expelled nodes. Its clones are the same list, so that it can be replaced while connections are made.
+/// The keys of expelled nodes. Clones share one list, so an update also applies to existing TLS configurations.
 #[derive(Debug, Clone)]
 pub struct Expelled(Arc<watch::Sender<HashSet<Fingerprint>>>);
 
@@ -204,65 +204,65 @@ impl Expelled {
 
     /// Waits until the node with this key is expelled.
     pub async fn wait_for(&self, key: &Fingerprint) {
-        // The sender lives as long as `self`, so the only way out is the key.
+        // This can't fail, because `self` keeps the sender alive.
         let _ = self.0.subscribe().wait_for(|keys| keys.contains(key)).await;
     }
 }
 
-/// A node's certificate, its key and the authority's certificate.
+/// A node's certificate and key, and the CA certificate.
 #[derive(Debug)]
 pub struct Credentials {
     subject: Subject,
     not_after: SystemTime,
     certificate: CertificateDer<'static>,
     key: PrivatePkcs8KeyDer<'static>,
-    authority: CertificateDer<'static>,
+    ca: CertificateDer<'static>,
     expelled: Expelled,
     server: Arc<ServerConfig>,
 }
 
 impl Credentials {
-    /// From a certificate, its key (PKCS #8) and the authority's certificate.
+    /// Assembles credentials from a certificate, its key (PKCS #8) and the CA certificate.
     ///
     /// # Errors
-    /// When they don't belong together.
+    /// The certificate is not a node certificate, or the key doesn't match it.
     pub fn new(
         certificate: CertificateDer<'static>,
         key: PrivatePkcs8KeyDer<'static>,
-        authority: CertificateDer<'static>,
+        ca: CertificateDer<'static>,
     ) -> Result<Self, CredentialsError> {
-        Self::with_expelled(certificate, key, authority, Expelled::default())
+        Self::with_expelled(certificate, key, ca, Expelled::default())
     }
 
     fn with_expelled(
         certificate: CertificateDer<'static>,
         key: PrivatePkcs8KeyDer<'static>,
-        authority: CertificateDer<'static>,
+        ca: CertificateDer<'static>,
         expelled: Expelled,
     ) -> Result<Self, CredentialsError> {
         let subject = Subject::of(&certificate)?;
         let not_after = expiry(&certificate).ok_or(SubjectError::Damaged)?;
-        let verifier = Member::new(&authority, &subject.cluster, None, &expelled);
+        let verifier = MemberVerifier::new(&ca, &subject.cluster, None, &expelled);
         let mut server = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("the provider has TLS 1.3")
             .with_client_cert_verifier(Arc::new(Verifier(verifier)))
-            // With the authority's certificate, so that a node that joins can compare its fingerprint.
-            .with_single_cert(vec![certificate.clone(), authority.clone()], PrivateKeyDer::Pkcs8(key.clone_key()))
+            // Send the CA certificate too, so that a joining node can check its fingerprint.
+            .with_single_cert(vec![certificate.clone(), ca.clone()], PrivateKeyDer::Pkcs8(key.clone_key()))
             .map_err(CredentialsError::Key)?;
         server.send_tls13_tickets = 0;
-        Ok(Self { subject, not_after, certificate, key, authority, expelled, server: Arc::new(server) })
+        Ok(Self { subject, not_after, certificate, key, ca, expelled, server: Arc::new(server) })
     }
 
-    /// The same with another list of expelled nodes, as after a renewal.
+    /// Makes these credentials use an existing list of expelled nodes, for example after a renewal.
     ///
     /// # Errors
-    /// None that [`Credentials::new`] hasn't found.
+    /// As [`Credentials::new`], which has already made the same checks.
     pub fn with_expelled_keys(self, expelled: Expelled) -> Result<Self, CredentialsError> {
-        Self::with_expelled(self.certificate, self.key, self.authority, expelled)
+        Self::with_expelled(self.certificate, self.key, self.ca, expelled)
     }
 
-    /// Reads them from the folder `identity` of a state directory. `None` when there are none.
+    /// Loads credentials from the `identity` subdirectory of a state directory; `None` if there are none.
     ///
     /// # Errors
     /// See [`CredentialsError`].
@@ -276,18 +276,16 @@ impl Credentials {
         };
         let blocks = pem::parse_many(text).map_err(|error| content(error.to_string()))?;
         match &blocks[..] {
-            [key, node, authority]
-                if key.tag() == KEY && [node, authority].iter().all(|block| block.tag() == CERTIFICATE) =>
-            {
+            [key, node, ca] if key.tag() == KEY && [node, ca].iter().all(|block| block.tag() == CERTIFICATE) => {
                 let certificate = |block: &pem::Pem| CertificateDer::from(block.contents().to_vec());
                 let key = PrivatePkcs8KeyDer::from(key.contents().to_vec());
-                Self::new(certificate(node), key, certificate(authority)).map(Some)
+                Self::new(certificate(node), key, certificate(ca)).map(Some)
             }
-            _ => Err(content("a key, the node's certificate and the authority's are expected".into())),
+            _ => Err(content("expected a private key, the node's certificate and the CA certificate".into())),
         }
     }
 
-    /// Writes them into this folder, which only its owner can read. Earlier ones are replaced as a whole.
+    /// Saves the credentials in `folder`, readable only by the file's owner. Existing ones are replaced atomically.
     ///
     /// # Errors
     /// [`CredentialsError::File`].
@@ -295,7 +293,7 @@ impl Credentials {
         let blocks = [
             (KEY, self.key.secret_pkcs8_der()),
             (CERTIFICATE, self.certificate.as_ref()),
-            (CERTIFICATE, self.authority.as_ref()),
+            (CERTIFICATE, self.ca.as_ref()),
         ];
         let blocks = blocks.map(|(tag, der)| pem::Pem::new(tag, der));
         let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
@@ -307,7 +305,7 @@ impl Credentials {
         &self.subject.node
     }
 
-    /// The cluster's id.
+    /// The cluster ID.
     pub fn cluster(&self) -> &str {
         &self.subject.cluster
     }
@@ -317,9 +315,9 @@ impl Credentials {
         self.subject.key
     }
 
-    /// The fingerprint of the authority's certificate.
+    /// The fingerprint of the CA certificate.
     pub fn ca_fingerprint(&self) -> Fingerprint {
-        Fingerprint::of(&self.authority)
+        Fingerprint::of(&self.ca)
     }
 
     /// When the certificate expires.
@@ -327,7 +325,7 @@ impl Credentials {
         self.not_after
     }
 
-    /// The list of expelled nodes, which every connection looks at.
+    /// The list of expelled nodes, which every handshake checks.
     pub fn expelled(&self) -> &Expelled {
         &self.expelled
     }
@@ -337,9 +335,9 @@ impl Credentials {
         &self.certificate
     }
 
-    /// The authority's certificate, in DER.
+    /// The CA certificate, in DER.
     pub fn ca_certificate(&self) -> &CertificateDer<'static> {
-        &self.authority
+        &self.ca
     }
 
     /// The node's private key, in PKCS #8.
@@ -347,15 +345,15 @@ impl Credentials {
         &self.key
     }
 
-    /// For connections from other nodes. A client without a certificate gets in too: it may only ask to join. So ask
-    /// [`peer`] who it is.
+    /// The TLS configuration for incoming connections. It also accepts clients without a certificate, which may only
+    /// request to join, so the caller must check [`peer`].
     pub fn server_config(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.server)
     }
 
-    /// For connections to other nodes: to this one, or to any.
+    /// The TLS configuration for connecting to `expected_node`, or to any node of the cluster if that is `None`.
     pub fn client_config(&self, expected_node: Option<&str>) -> Arc<ClientConfig> {
-        let verifier = Member::new(&self.authority, &self.subject.cluster, expected_node, &self.expelled);
+        let verifier = MemberVerifier::new(&self.ca, &self.subject.cluster, expected_node, &self.expelled);
         let mut config = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("the provider has TLS 1.3")
@@ -364,19 +362,19 @@ impl Credentials {
             .with_client_auth_cert(vec![self.certificate.clone()], PrivateKeyDer::Pkcs8(self.key.clone_key()))
             .expect("the server's configuration has taken the same key");
         config.resumption = rustls::client::Resumption::disabled();
-        // Nodes are known by their certificates, not by names in the DNS.
+        // Nodes are identified by their certificates, not by DNS names.
         config.enable_sni = false;
         Arc::new(config)
     }
 }
 
-/// The node at the other side of a connection, after the handshake; `None` if it has shown no certificate.
+/// The peer's identity after the handshake; `None` if it presented no certificate.
 pub fn peer(connection: &rustls::CommonState) -> Option<Subject> {
     let certificate = connection.peer_certificates()?.first()?;
     Some(Subject::of(certificate).expect("the handshake has checked it"))
 }
 
-/// Replaces a file that only its owner can read, in a folder that only its owner can open.
+/// Atomically writes a file with mode 0600, and creates or sets its directory to mode 0700.
 ///
 /// # Errors
 /// [`CredentialsError::File`].
@@ -399,38 +397,38 @@ pub fn write_private(folder: &Path, name: &str, content: &[u8]) -> Result<(), Cr
     write().map_err(|source| CredentialsError::File { path: path.display().to_string(), source })
 }
 
-/// Checks the other side's certificate, whichever side that is.
+/// Verifies that the peer, client or server, is a member of the cluster.
 #[derive(Debug)]
-struct Member {
-    authority: CertificateDer<'static>,
+struct MemberVerifier {
+    ca: CertificateDer<'static>,
     cluster: String,
     node: Option<String>,
     expelled: Expelled,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-/// Why a handshake failed, in words for people.
+/// Describes a handshake failure for an error message.
 pub fn describe_handshake_error(error: &Error) -> String {
     use rustls::AlertDescription as Alert;
     match error {
         Error::InvalidCertificate(CertificateError::Other(reason)) => reason.0.to_string(),
         Error::AlertReceived(
             Alert::BadCertificate | Alert::CertificateUnknown | Alert::CertificateExpired | Alert::UnknownCA,
-        ) => "it refuses this node's certificate; its log says why".into(),
+        ) => "the peer rejected the local node's certificate; see the peer's log for the reason".into(),
         other => other.to_string(),
     }
 }
 
 /// Why a certificate isn't accepted.
 #[derive(Debug, thiserror::Error)]
-enum Refusal {
+enum Rejection {
     #[error(transparent)]
     Subject(#[from] SubjectError),
-    #[error("the certificate of node {node} is not from the authority of this cluster: {reason}")]
-    Stranger { node: String, reason: webpki::Error },
-    #[error("the certificate of node {0} has expired; is the time right on both machines?")]
+    #[error("the certificate of node {node} was not issued by this cluster's CA: {reason}")]
+    Untrusted { node: String, reason: webpki::Error },
+    #[error("the certificate of node {0} has expired; check the clocks of both machines")]
     Expired(String),
-    #[error("the certificate is for cluster {theirs}, this node belongs to cluster {own}")]
+    #[error("the certificate is for cluster {theirs}, not for cluster {own}")]
     OtherCluster { theirs: String, own: String },
     #[error("the certificate is for node {theirs}, not for node {expected}")]
     OtherNode { theirs: String, expected: String },
@@ -438,16 +436,16 @@ enum Refusal {
     Expelled(String),
 }
 
-impl From<Refusal> for Error {
-    fn from(refusal: Refusal) -> Self {
+impl From<Rejection> for Error {
+    fn from(refusal: Rejection) -> Self {
         CertificateError::Other(OtherError(Arc::new(refusal))).into()
     }
 }
 
-impl Member {
-    fn new(authority: &CertificateDer<'static>, cluster: &str, node: Option<&str>, expelled: &Expelled) -> Self {
+impl MemberVerifier {
+    fn new(ca: &CertificateDer<'static>, cluster: &str, node: Option<&str>, expelled: &Expelled) -> Self {
         Self {
-            authority: authority.clone(),
+            ca: ca.clone(),
             cluster: cluster.to_owned(),
             node: node.map(Into::into),
             expelled: expelled.clone(),
@@ -456,8 +454,8 @@ impl Member {
     }
 }
 
-impl PeerVerifier for Member {
-    /// A node without a certificate may ask to join.
+impl PeerVerifier for MemberVerifier {
+    /// A machine without a certificate may request to join.
     const CLIENT_AUTH_MANDATORY: bool = false;
 
     fn verify_certificate(
@@ -467,24 +465,24 @@ impl PeerVerifier for Member {
         now: UnixTime,
         usage: KeyUsage,
     ) -> Result<(), Error> {
-        let anchors = [webpki::anchor_from_trusted_cert(&self.authority).map_err(|_| CertificateError::UnknownIssuer)?];
+        let anchors = [webpki::anchor_from_trusted_cert(&self.ca).map_err(|_| CertificateError::UnknownIssuer)?];
         let parsed = EndEntityCert::try_from(certificate).map_err(|_| CertificateError::BadEncoding)?;
-        let subject = Subject::of(certificate).map_err(Refusal::from)?;
+        let subject = Subject::of(certificate).map_err(Rejection::from)?;
         let verified = parsed.verify_for_usage(self.algorithms.all, &anchors, &[], now, usage, None, None);
         match verified {
             Ok(_) => {}
-            Err(webpki::Error::CertExpired { .. }) => return Err(Refusal::Expired(subject.node).into()),
-            Err(reason) => return Err(Refusal::Stranger { node: subject.node, reason }.into()),
+            Err(webpki::Error::CertExpired { .. }) => return Err(Rejection::Expired(subject.node).into()),
+            Err(reason) => return Err(Rejection::Untrusted { node: subject.node, reason }.into()),
         }
         if subject.cluster != self.cluster {
-            return Err(Refusal::OtherCluster { theirs: subject.cluster, own: self.cluster.clone() }.into());
+            return Err(Rejection::OtherCluster { theirs: subject.cluster, own: self.cluster.clone() }.into());
         }
         if self.expelled.contains(&subject.key) {
-            return Err(Refusal::Expelled(subject.node).into());
+            return Err(Rejection::Expelled(subject.node).into());
         }
         match &self.node {
             Some(expected) if *expected != subject.node => {
-                Err(Refusal::OtherNode { theirs: subject.node, expected: expected.clone() }.into())
+                Err(Rejection::OtherNode { theirs: subject.node, expected: expected.clone() }.into())
             }
             _ => Ok(()),
         }

@@ -7,11 +7,11 @@ use rustls::{ClientConnection, ServerConnection};
 use super::*;
 use crate::ca::CertificateAuthority;
 
-fn authority() -> CertificateAuthority {
+fn ca() -> CertificateAuthority {
     CertificateAuthority::create("c1").unwrap()
 }
 
-/// A handshake in memory: whom the server sees, or the first error.
+/// Runs a handshake in memory. Returns the client's identity as the server sees it, or the first error.
 fn handshake(server: &Credentials, client: Arc<ClientConfig>) -> Result<Option<Subject>, Error> {
     let mut client = ClientConnection::new(client, ServerName::from(std::net::IpAddr::from([127, 0, 0, 1])))?;
     let mut server = ServerConnection::new(server.server_config())?;
@@ -38,26 +38,26 @@ fn handshake(server: &Credentials, client: Arc<ClientConfig>) -> Result<Option<S
 }
 
 #[test]
-fn nodes_of_one_cluster_know_each_other() {
-    let authority = authority();
-    let (a, b) = (authority.issue("A").unwrap(), authority.issue("B").unwrap());
+fn nodes_of_one_cluster_authenticate_each_other() {
+    let ca = ca();
+    let (a, b) = (ca.issue("A").unwrap(), ca.issue("B").unwrap());
     let seen = handshake(&a, b.client_config(Some("A"))).unwrap().unwrap();
     assert_eq!((seen.cluster.as_str(), seen.node.as_str(), seen.key), ("c1", "B", b.key()));
     assert!(handshake(&a, b.client_config(None)).is_ok());
 }
 
 #[test]
-fn everybody_else_is_refused() {
-    let authority = authority();
-    let (a, b) = (authority.issue("A").unwrap(), authority.issue("B").unwrap());
+fn foreign_expired_and_expelled_certificates_are_rejected() {
+    let ca = ca();
+    let (a, b) = (ca.issue("A").unwrap(), ca.issue("B").unwrap());
     let refused = |server: &Credentials, client: &Credentials, node: Option<&str>| {
         describe_handshake_error(&handshake(server, client.client_config(node)).unwrap_err())
     };
     let named = refused(&a, &b, Some("C"));
     assert!(named.contains("for node A, not for node C"), "{named}");
-    let stranger = self::authority().issue("B").unwrap();
-    assert!(handshake(&a, stranger.client_config(None)).is_err(), "another authority");
-    let expired = authority.issue_until("B", SystemTime::now() - Duration::from_secs(60)).unwrap();
+    let stranger = self::ca().issue("B").unwrap();
+    assert!(handshake(&a, stranger.client_config(None)).is_err(), "another CA");
+    let expired = ca.issue_until("B", SystemTime::now() - Duration::from_secs(60)).unwrap();
     let late = refused(&a, &expired, None);
     assert!(late.contains("node B has expired"), "{late}");
     a.expelled().replace([b.key()].into());
@@ -68,13 +68,13 @@ fn everybody_else_is_refused() {
 }
 
 #[test]
-fn credentials_survive_a_restart_and_nobody_else_reads_them() {
+fn credentials_are_saved_with_owner_only_permissions() {
     let state = tempfile::tempdir().unwrap();
     let folder = state.path().join("identity");
     assert!(Credentials::load(&folder).unwrap().is_none());
-    let authority = authority();
+    let ca = ca();
     for node in ["A", "A2"] {
-        let made = authority.issue(node).unwrap();
+        let made = ca.issue(node).unwrap();
         made.save(&folder).unwrap();
         let read = Credentials::load(&folder).unwrap().unwrap();
         assert_eq!((read.node(), read.cluster(), read.key()), (node, "c1", made.key()));
@@ -87,7 +87,7 @@ fn credentials_survive_a_restart_and_nobody_else_reads_them() {
 }
 
 #[test]
-fn a_fingerprint_reads_as_it_is_written() {
+fn a_fingerprint_round_trips_through_text() {
     let fingerprint = Fingerprint::of(b"x");
     assert_eq!(fingerprint.to_string().parse(), Ok(fingerprint));
     assert!("ab".parse::<Fingerprint>().is_err() && "é".repeat(32).parse::<Fingerprint>().is_err());
