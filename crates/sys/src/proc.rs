@@ -1,7 +1,7 @@
-//! Reads what /proc shows of processes and threads (proc(5)).
+//! Parsers for the process and thread files in /proc (proc(5)).
 //!
-//! Everything is read through a [`Proc`]: a directory descriptor of a proc mount. The PID namespace of that mount
-//! decides which numbers the processes have.
+//! Files are read through a [`Proc`], a directory descriptor of a proc mount. PIDs are those of that mount's PID
+//! namespace.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -20,16 +20,16 @@ pub use crate::compat::in_proc::*;
 #[derive(Debug)]
 pub struct Proc {
     root: PathBuf,
-    /// The path above goes through it.
+    /// Keeps the descriptor open that `root` refers to.
     directory: Option<OwnedFd>,
 }
 
-/// A process or one of its threads, as a place in a [`Proc`].
+/// Identifies the directory of a process or a thread in a [`Proc`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Task {
     /// A process.
     Process(u32),
-    /// A thread: process, thread.
+    /// A thread: PID and TID.
     Thread(u32, u32),
 }
 
@@ -49,11 +49,11 @@ pub(crate) fn read_file(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 fn read_all(mut file: File) -> io::Result<Vec<u8>> {
-    /// More than most files have. Of longer ones the kernel returns at most a page at a time.
-    const ROOM: usize = 8 << 10;
-    let (mut content, mut length) = (vec![0; ROOM], 0);
+    /// The initial buffer size, which is enough for most files. The kernel returns at most a page per read.
+    const INITIAL_BYTES: usize = 8 << 10;
+    let (mut content, mut length) = (vec![0; INITIAL_BYTES], 0);
     loop {
-        if content.len() - length < ROOM / 2 {
+        if content.len() - length < INITIAL_BYTES / 2 {
             content.resize(2 * content.len(), 0);
         }
         match file.read(&mut content[length..]) {
@@ -68,7 +68,7 @@ fn read_all(mut file: File) -> io::Result<Vec<u8>> {
 }
 
 fn malformed(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("/proc/PID/{what} is not as expected"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("/proc/PID/{what} has an unexpected format"))
 }
 
 impl Proc {
@@ -83,40 +83,40 @@ impl Proc {
     }
 
     /// Path of a file of a process or thread, valid only in this process.
-    pub fn path(&self, place: Task, file: &str) -> PathBuf {
-        self.root.join(place.path(file))
+    pub fn path(&self, task: Task, file: &str) -> PathBuf {
+        self.root.join(task.path(file))
     }
 
     /// Content of a file.
-    pub fn read(&self, place: Task, file: &str) -> io::Result<Vec<u8>> {
-        let Some(directory) = &self.directory else { return read_file(&self.path(place, file)) };
-        read_all(crate::fd::open_at(Some(directory.as_fd()), place.path(file).as_ref(), libc::O_RDONLY, 0)?.into())
+    pub fn read(&self, task: Task, file: &str) -> io::Result<Vec<u8>> {
+        let Some(directory) = &self.directory else { return read_file(&self.path(task, file)) };
+        read_all(crate::fd::open_at(Some(directory.as_fd()), task.path(file).as_ref(), libc::O_RDONLY, 0)?.into())
     }
 
     /// Content of a file that is text.
-    pub fn read_text(&self, place: Task, file: &str) -> io::Result<String> {
-        let text = String::from_utf8(self.read(place, file)?);
+    pub fn read_text(&self, task: Task, file: &str) -> io::Result<String> {
+        let text = String::from_utf8(self.read(task, file)?);
         Ok(text.unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
     }
 
     /// Where a link points.
-    pub fn link(&self, place: Task, file: &str) -> io::Result<PathBuf> {
-        let Some(directory) = &self.directory else { return std::fs::read_link(self.path(place, file)) };
-        let target = nix::fcntl::readlinkat(directory, place.path(file).as_str())?;
+    pub fn link(&self, task: Task, file: &str) -> io::Result<PathBuf> {
+        let Some(directory) = &self.directory else { return std::fs::read_link(self.path(task, file)) };
+        let target = nix::fcntl::readlinkat(directory, task.path(file).as_str())?;
         Ok(target.into())
     }
 
-    /// The inode of a namespace that a process is in, by its name in `ns/`. The link tells that in half the time of stat(2), which has
-    /// to make the inode.
-    pub fn namespace(&self, place: Task, name: &str) -> io::Result<u64> {
-        let link = self.link(place, &format!("ns/{name}"))?;
+    /// The inode number of a task's namespace, by its name in `ns/`. Reading the link takes half the time of stat(2),
+    /// which has to instantiate the inode.
+    pub fn namespace(&self, task: Task, name: &str) -> io::Result<u64> {
+        let link = self.link(task, &format!("ns/{name}"))?;
         let inode = link.to_str().and_then(|link| link.split_once('[')?.1.strip_suffix(']')?.parse().ok());
         inode.ok_or_else(|| malformed("ns"))
     }
 
     /// Writes a file.
-    pub fn write(&self, place: Task, file: &str, content: &[u8]) -> io::Result<()> {
-        std::fs::write(self.path(place, file), content)
+    pub fn write(&self, task: Task, file: &str, content: &[u8]) -> io::Result<()> {
+        std::fs::write(self.path(task, file), content)
     }
 
     /// All processes, ascending.
@@ -131,25 +131,25 @@ impl Proc {
 
     /// How many threads [`Proc::threads`] would list.
     pub fn thread_count(&self, process: u32) -> io::Result<usize> {
-        // The directory has a link for each, and two as every directory.
+        // The link count of `task` is the number of threads plus 2.
         let links = std::fs::metadata(self.path(Task::Process(process), "task"))?.nlink();
         usize::try_from(links.saturating_sub(2)).map_err(io::Error::other)
     }
 
-    /// The directory of a process's control group (version 2) among its mounts.
+    /// The path of a process's cgroup v2 directory in its own mount namespace.
     pub fn cgroup_path(&self, process: u32) -> Option<PathBuf> {
         let read = |file| self.read_text(Task::Process(process), file).ok();
         cgroup_directory(&read("cgroup")?, &read("mountinfo")?)
     }
 
     /// `stat`.
-    pub fn stat(&self, place: Task) -> io::Result<Stat> {
-        Stat::parse(&self.read(place, "stat")?).ok_or_else(|| malformed("stat"))
+    pub fn stat(&self, task: Task) -> io::Result<Stat> {
+        Stat::parse(&self.read(task, "stat")?).ok_or_else(|| malformed("stat"))
     }
 
     /// `status`.
-    pub fn status(&self, place: Task) -> io::Result<Status> {
-        Status::parse(&self.read_text(place, "status")?).ok_or_else(|| malformed("status"))
+    pub fn status(&self, task: Task) -> io::Result<Status> {
+        Status::parse(&self.read_text(task, "status")?).ok_or_else(|| malformed("status"))
     }
 
     /// `timers`.
@@ -199,7 +199,7 @@ pub struct Stat {
     pub terminal: i32,
     /// Foreground process group of the terminal; -1 without one.
     pub foreground: i32,
-    /// Time of the start, in clock ticks since boot.
+    /// Start time, in clock ticks since boot.
     pub start_time: u64,
     pub threads: u32,
     pub start_code: u64,
@@ -218,9 +218,9 @@ pub struct Stat {
 }
 
 impl Stat {
-    /// Time of the start, since boot.
+    /// Start time, since boot.
     pub fn started(&self) -> Duration {
-        /// Of a clock tick, which the kernel has shown to programs as 10 ms for ever (USER_HZ).
+        /// The length of a clock tick: USER_HZ is always 100.
         const TICK_MS: u64 = 10;
         Duration::from_millis(self.start_time.saturating_mul(TICK_MS))
     }
@@ -237,7 +237,7 @@ impl Stat {
         fn number<T: std::str::FromStr>(field: Option<&str>) -> Option<T> {
             field?.parse().ok()
         }
-        // A process number is 0 for a process outside the mount's PID namespace, and never negative.
+        // A PID is never negative, and is 0 for a process outside the mount's PID namespace.
         Some(Stat {
             comm,
             state: *field(3)?.as_bytes().first()?,
@@ -263,7 +263,7 @@ impl Stat {
         })
     }
 
-    /// Whether the process has ended and waits for its parent to reap it.
+    /// Whether the process has exited and is not yet reaped.
     pub fn is_zombie(&self) -> bool {
         matches!(self.state, b'Z' | b'X')
     }
@@ -293,16 +293,16 @@ pub struct Status {
     pub resident: u64,
     /// Memory that stays resident (mlock(2)), in bytes.
     pub locked: u64,
-    /// Which bits of an address the processor looks at.
+    /// The address bits that the CPU uses; the others are tag bits (Linear Address Masking).
     pub untag_mask: u64,
     /// Hardware features in use for threads ("shstk").
     pub thread_features: String,
     pub voluntary_switches: u64,
-    /// Its numbers in its PID namespaces, from that of the mount inwards.
+    /// `NSpid`: the PID in each nested PID namespace, from the mount's namespace inwards.
     pub numbers: Vec<u32>,
-    /// Those of its process group; 0 where the group can't be seen.
+    /// `NSpgid`: the process group ID in each namespace; 0 where the group is not visible.
     pub group_numbers: Vec<u32>,
-    /// Those of its session.
+    /// `NSsid`: the session ID in each namespace.
     pub session_numbers: Vec<u32>,
 }
 
@@ -315,11 +315,11 @@ impl Status {
             numbers.try_into().ok()
         };
         let list = |value: &str| value.split_ascii_whitespace().map(|n| n.parse().ok()).collect::<Option<Vec<u32>>>();
-        // Byte by byte: lines are too short for the searches of `str`, and a freeze reads sixty for each thread.
+        // Scan bytewise: on such short lines `str` searches are slower, and the pause reads 60 lines per thread.
         let mut rest = text;
-        while let Some((key, after)) = cut(rest, b':') {
+        while let Some((key, after)) = split_at_byte(rest, b':') {
             let value;
-            (value, rest) = cut(after, b'\n').unwrap_or((after, ""));
+            (value, rest) = split_at_byte(after, b'\n').unwrap_or((after, ""));
             let value = value.trim_ascii();
             match key {
                 "NSpid" => status.numbers = list(value)?,
@@ -352,8 +352,8 @@ impl Status {
     }
 }
 
-/// What is before and after the first such ASCII character.
-fn cut(text: &str, mark: u8) -> Option<(&str, &str)> {
+/// Splits `text` at the first occurrence of the ASCII character `mark`.
+fn split_at_byte(text: &str, mark: u8) -> Option<(&str, &str)> {
     let at = text.bytes().position(|byte| byte == mark)?;
     Some((&text[..at], &text[at + 1..]))
 }
@@ -361,7 +361,7 @@ fn cut(text: &str, mark: u8) -> Option<(&str, &str)> {
 /// A timer of `/proc/PID/timers` (proc_pid_timers(5)).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Timer {
-    /// The timer's number in the program.
+    /// The timer ID.
     pub id: i32,
     /// Signal number.
     pub signal: i32,
@@ -412,7 +412,7 @@ fn parse_timers(text: &str) -> Option<Vec<Timer>> {
     Some(timers)
 }
 
-/// Memory that new processes can have without others being swapped out, in bytes.
+/// `MemAvailable` of /proc/meminfo, in bytes.
 pub fn available_memory() -> u64 {
     let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"));
@@ -420,7 +420,7 @@ pub fn available_memory() -> u64 {
     kilobytes.unwrap_or(0) * 1024
 }
 
-/// The address of its vdso that a process got at its start (getauxval(3), AT_SYSINFO_EHDR).
+/// The address that a process's vDSO had at exec (AT_SYSINFO_EHDR, getauxval(3)).
 pub fn vdso_address(pid: Pid) -> Option<u64> {
     let text = read_file(format!("/proc/{pid}/auxv").as_ref()).ok()?;
     let words = text.chunks_exact(8).filter_map(|word| Some(u64::from_ne_bytes(word.try_into().ok()?)));
@@ -428,7 +428,7 @@ pub fn vdso_address(pid: Pid) -> Option<u64> {
     words.chunks_exact(2).find(|pair| pair[0] == libc::AT_SYSINFO_EHDR).map(|pair| pair[1])
 }
 
-/// The directory of a control group (version 2), from what a process has in its files `cgroup` and `mountinfo`.
+/// The path of a process's cgroup v2 directory, given the content of its `cgroup` and `mountinfo` files.
 pub fn cgroup_directory(own: &str, mounts: &str) -> Option<PathBuf> {
     let path = own.lines().find_map(|line| line.strip_prefix("0::"))?;
     let mount = mounts.lines().find_map(|line| {
@@ -441,7 +441,7 @@ pub fn cgroup_directory(own: &str, mounts: &str) -> Option<PathBuf> {
     Some(Path::new(point).join(below))
 }
 
-/// [`Proc::namespace`] of a process as the caller numbers it.
+/// [`Proc::namespace`] for a PID in the caller's namespace.
 pub fn namespace(pid: Pid, name: &str) -> io::Result<u64> {
     Proc::own().namespace(Task::Process(pid.as_raw().unsigned_abs()), name)
 }
@@ -451,7 +451,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_and_counts_say_what_the_files_do() {
+    fn namespace_and_thread_count_agree_with_the_slow_lookups() {
         let mut child = std::process::Command::new("sleep").arg("1000").spawn().unwrap();
         let proc = Proc::new(File::open("/proc").unwrap().into());
         let (count, inode) = (proc.thread_count(child.id()), proc.namespace(Task::Process(child.id()), "net"));
@@ -472,27 +472,31 @@ mod tests {
     }
 
     #[test]
-    fn limits_are_those_the_kernel_says() {
+    fn limits_agree_with_prlimit() {
         let own = std::process::id();
         let limits = Proc::own().limits(own).expect("they can be read");
         assert!(limits.len() >= 16);
         let pid = crate::Pid::from_raw(own.cast_signed());
         for (resource, limit) in (0..).zip(&limits) {
-            assert_eq!(*limit, crate::process::limit(pid, resource).expect("one's own are no secret"), "{resource}");
+            assert_eq!(
+                *limit,
+                crate::process::limit(pid, resource).expect("a process can read its own limits"),
+                "{resource}"
+            );
         }
     }
 
     #[test]
     fn own_files_can_be_read() {
         let proc = Proc::own();
-        let place = Task::Process(std::process::id());
-        assert!(!proc.stat(place).expect("it is there").is_zombie());
-        assert!(proc.status(place).expect("it is there").bounding != 0);
+        let task = Task::Process(std::process::id());
+        assert!(!proc.stat(task).expect("it is there").is_zombie());
+        assert!(proc.status(task).expect("it is there").bounding != 0);
         assert!(proc.threads(std::process::id()).expect("it is there").contains(&std::process::id()));
     }
 
     #[test]
-    fn timers_are_understood() {
+    fn timers_are_parsed() {
         let text = "ID: 3\nsignal: 34/0000000000001234\nnotify: signal/tid.77\nClockID: 1\n\
                     ID: 4\nsignal: 14/0000000000000000\nnotify: none/pid.70\nClockID: 0\n";
         let timers = parse_timers(text).expect("it is well-formed");

@@ -10,22 +10,22 @@ use crate::errno::{check, owned};
 use crate::{fd, helper_thread};
 
 bitflags! {
-    /// What to wait for, or what has happened.
+    /// A mask of epoll events, requested or reported.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Interest: u32 {
-        /// Something can be read.
+        /// Readable.
         const IN = libc::EPOLLIN as u32;
-        /// Something can be written.
+        /// Writable.
         const OUT = libc::EPOLLOUT as u32;
-        /// The peer shut its writing half.
+        /// The peer has shut down its writing side.
         const READ_HANG_UP = libc::EPOLLRDHUP as u32;
-        /// Both halves are shut, or the peer is gone.
+        /// Both directions are shut down, or the peer has closed.
         const HANG_UP = libc::EPOLLHUP as u32;
         /// An error is pending.
         const ERROR = libc::EPOLLERR as u32;
-        /// Report changes instead of states.
+        /// Edge-triggered.
         const EDGE = libc::EPOLLET as u32;
-        /// Report one event and no more.
+        /// Disable the watch after one event.
         const ONCE = libc::EPOLLONESHOT as u32;
     }
 }
@@ -35,18 +35,18 @@ bitflags! {
 pub struct Event {
     /// The token that the descriptor was added with.
     pub token: u64,
-    /// What has happened.
+    /// The events that occurred.
     pub ready: Interest,
 }
 
-/// Room for the events of one wait.
+/// The buffer that [`Epoll::wait`] fills.
 pub struct Events {
     raw: Vec<libc::epoll_event>,
     count: usize,
 }
 
 impl Events {
-    /// Room for that many events.
+    /// A buffer for up to `capacity` events.
     pub fn with_capacity(capacity: usize) -> Events {
         Events { raw: vec![libc::epoll_event { events: 0, u64: 0 }; capacity.max(1)], count: 0 }
     }
@@ -80,17 +80,17 @@ impl Epoll {
         fd::events::epoll().map(Epoll)
     }
 
-    /// Watches a descriptor. Closing its last duplicate ends the watch.
+    /// Watches a descriptor. Closing its last duplicate removes the watch.
     pub fn add(&self, fd: BorrowedFd<'_>, token: u64, interest: Interest) -> io::Result<()> {
         self.control(libc::EPOLL_CTL_ADD, fd, token, interest)
     }
 
-    /// Changes which events are waited for. An event that holds already is reported again, even if edge-triggered.
+    /// Changes a watch. A condition that is already true is reported again, even if the watch is edge-triggered.
     pub fn modify(&self, fd: BorrowedFd<'_>, token: u64, interest: Interest) -> io::Result<()> {
         self.control(libc::EPOLL_CTL_MOD, fd, token, interest)
     }
 
-    /// Ends the watch of a descriptor.
+    /// Removes the watch of a descriptor.
     pub fn remove(&self, fd: BorrowedFd<'_>) -> io::Result<()> {
         self.control(libc::EPOLL_CTL_DEL, fd, 0, Interest::empty())
     }
@@ -102,7 +102,8 @@ impl Epoll {
         check(result).map(drop)
     }
 
-    /// Waits for events, at most for `timeout` (`None`: for ever). A signal ends the wait without events.
+    /// Waits for events, for at most `timeout` (`None`: indefinitely). Returns without events if a signal interrupts
+    /// it.
     #[inline]
     pub fn wait(&self, events: &mut Events, timeout: Option<Duration>) -> io::Result<()> {
         let timespec = timeout.map(|timeout| libc::timespec {
@@ -112,8 +113,8 @@ impl Epoll {
         let pointer = timespec.as_ref().map_or(std::ptr::null(), std::ptr::from_ref);
         let capacity = i32::try_from(events.raw.len()).unwrap_or(i32::MAX);
         events.count = 0;
-        // SAFETY: the buffer has room for `capacity` events, and `pointer` is null or points to a live timespec. The
-        // glibc wrapper of epoll_pwait2 is younger than the call itself.
+        // SAFETY: the buffer has room for `capacity` events, and `pointer` is null or points to a live timespec. This
+        // is a raw system call because older glibc versions have no wrapper for it.
         let count = unsafe {
             libc::syscall(
                 libc::SYS_epoll_pwait2,
@@ -138,11 +139,10 @@ impl Epoll {
     }
 }
 
-/// Makes an epoll instance of another process watch `new` instead of `former`, with these events and data, under the
-/// descriptor `number` that the file has in that process.
+/// Makes another process's epoll instance watch `new` instead of `former`. `number` is the file's fd in that process.
 ///
-/// An epoll instance identifies what it watches by file and descriptor number, and that number may belong to another
-/// file in this process. So the change is made in a thread with a descriptor table of its own.
+/// epoll identifies a watch by file and fd number, and this process may use that number for another file. So the change
+/// is made in a thread with an unshared fd table.
 pub fn replace_watch(
     instance: BorrowedFd<'_>,
     number: RawFd,
@@ -155,16 +155,16 @@ pub fn replace_watch(
         let [instance, former, new] = [instance, former, new].map(|fd| duplicate_above(fd, number));
         let (instance, former, new) = (Epoll(instance?), former?, new?);
         let place = |fd: &OwnedFd| {
-            // SAFETY: dup3 takes integers. What had the number in this thread's table isn't used in it.
+            // SAFETY: dup3 takes integers. This thread's table is unshared, and the fd that is replaced isn't used.
             let placed = check(unsafe { libc::dup3(fd.as_raw_fd(), number, libc::O_CLOEXEC) });
-            // SAFETY: the number stands for a descriptor from here on, to the end of the thread and its table.
+            // SAFETY: the fd stays open until the thread exits and its table is freed.
             placed.map(|_| unsafe { BorrowedFd::borrow_raw(number) })
         };
-        // The program may have ended the watch itself meanwhile.
+        // The program may already have removed the watch.
         drop(instance.remove(place(&former)?));
         instance.add(place(&new)?, data, Interest::from_bits_retain(events))
     };
-    helper_thread::run("own table", replace)
+    helper_thread::run("epoll watch", replace)
 }
 
 fn duplicate_above(fd: BorrowedFd<'_>, number: RawFd) -> io::Result<OwnedFd> {
@@ -192,14 +192,14 @@ impl EventFd {
     /// Makes the counter readable.
     pub fn signal(&self) {
         let one = 1u64;
-        // SAFETY: writes the eight bytes of `one`. A full counter is readable already, so a failure loses nothing.
+        // SAFETY: writes the eight bytes of `one`. It fails only on a full counter, which is already readable.
         unsafe { libc::write(self.0.as_raw_fd(), (&raw const one).cast(), 8) };
     }
 
     /// Sets the counter back to zero.
     pub fn clear(&self) {
         let mut value = 0u64;
-        // SAFETY: reads at most eight bytes into `value`. An empty counter is clear already.
+        // SAFETY: reads at most eight bytes into `value`. It fails only if the counter is already zero.
         unsafe { libc::read(self.0.as_raw_fd(), (&raw mut value).cast(), 8) };
     }
 }

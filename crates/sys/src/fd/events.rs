@@ -34,25 +34,25 @@ fn time_spec(time: Duration) -> io::Result<libc::timespec> {
 /// `timerfd_settime(2)`: `flags` are `TFD_TIMER_*`; a `first` of zero disarms the timer.
 pub fn set_timer(fd: BorrowedFd<'_>, flags: i32, first: Duration, interval: Duration) -> io::Result<()> {
     let value = libc::itimerspec { it_interval: time_spec(interval)?, it_value: time_spec(first)? };
-    // SAFETY: the kernel reads a struct itimerspec at the address of one; null is allowed for the old value.
+    // SAFETY: the kernel reads a struct itimerspec, and the pointer refers to one; null is allowed for the old value.
     let result = unsafe { libc::timerfd_settime(fd.as_raw_fd(), flags, &raw const value, std::ptr::null_mut()) };
     check(result).map(drop)
 }
 
-/// Calls `timerfd_gettime(2)` for its side effect: the kernel lets an expired periodic timer rest until somebody reads
-/// it. This call counts the expiries since then and starts the timer again.
+/// Calls `timerfd_gettime(2)` for its side effect. The kernel doesn't rearm an expired periodic timer until it is read;
+/// this call counts the missed expirations and rearms it.
 pub fn count_expiries(fd: BorrowedFd<'_>) -> io::Result<()> {
     let zero = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     let mut value = libc::itimerspec { it_interval: zero, it_value: zero };
-    // SAFETY: the kernel writes a struct itimerspec to the address of one.
+    // SAFETY: the kernel writes a struct itimerspec, and the pointer refers to one.
     check(unsafe { libc::timerfd_gettime(fd.as_raw_fd(), &raw mut value) }).map(drop)
 }
 
-/// `TFD_IOC_SET_TICKS`: sets the number of expiries not read yet. The kernel refuses 0.
+/// `TFD_IOC_SET_TICKS`: sets the number of unread expirations. The kernel rejects 0.
 pub fn set_timer_ticks(fd: BorrowedFd<'_>, ticks: u64) -> io::Result<()> {
     // _IOW('T', 0, __u64)
     const TFD_IOC_SET_TICKS: libc::c_ulong = 0x4008_5400;
-    // SAFETY: the kernel reads a u64 at the address of one.
+    // SAFETY: the kernel reads a u64, and the pointer refers to one.
     check(unsafe { libc::ioctl(fd.as_raw_fd(), TFD_IOC_SET_TICKS, &raw const ticks) }).map(drop)
 }
 
@@ -68,7 +68,7 @@ pub fn epoll() -> io::Result<OwnedFd> {
     owned(unsafe { libc::epoll_create1(libc::EPOLL_CLOEXEC) })
 }
 
-/// The bytes of a `struct epoll_event`, for a call that another process makes.
+/// Encodes a `struct epoll_event` for an injected system call.
 pub fn epoll_event_bytes(events: u32, data: u64) -> [u8; 12] {
     let mut bytes = [0; 12];
     bytes[..4].copy_from_slice(&events.to_ne_bytes());
@@ -82,20 +82,20 @@ pub fn inotify() -> io::Result<OwnedFd> {
     owned(unsafe { libc::inotify_init1(libc::IN_CLOEXEC) })
 }
 
-/// `inotify_add_watch(2)`, which returns `number` as the watch descriptor.
+/// `inotify_add_watch(2)`, forcing the new watch descriptor to be `number`.
 pub fn inotify_watch(fd: BorrowedFd<'_>, path: &OsStr, mask: u32, number: i32) -> io::Result<()> {
     // _IOW('I', 0, __s32)
     const INOTIFY_IOC_SETNEXTWD: libc::c_ulong = 0x4004_4900;
     let path = c_string(path)?;
     // SAFETY: this ioctl takes its argument by value.
     check(unsafe { libc::ioctl(fd.as_raw_fd(), INOTIFY_IOC_SETNEXTWD, number) })?;
-    // SAFETY: the path ends in a zero byte.
+    // SAFETY: the path is NUL-terminated.
     let given = check(unsafe { libc::inotify_add_watch(fd.as_raw_fd(), path.as_ptr(), mask) })?;
     if given == i64::from(number) { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::EEXIST)) }
 }
 
-/// The handle by which inotify and fanotify identify a file: `name_to_handle_at(2)` with `AT_HANDLE_FID` (Linux 6.5). A symbolic link
-/// isn't followed.
+/// The handle by which inotify and fanotify identify a file: `name_to_handle_at(2)` with `AT_HANDLE_FID` (Linux 6.5). A
+/// symbolic link isn't followed.
 pub fn file_identifier(path: &OsStr) -> io::Result<Vec<u8>> {
     const AT_HANDLE_FID: i32 = 0x200;
     /// `struct file_handle` with `MAX_HANDLE_SZ` bytes.
@@ -107,7 +107,7 @@ pub fn file_identifier(path: &OsStr) -> io::Result<Vec<u8>> {
     }
     let path = c_string(path)?;
     let (mut handle, mut mount) = (Handle { length: 128, kind: 0, bytes: [0; 128] }, 0i32);
-    // SAFETY: the path ends in a zero byte; the kernel writes a handle of at most `length` bytes, and one int.
+    // SAFETY: the path is NUL-terminated; the kernel writes a handle of at most `length` bytes, and one int.
     check(unsafe {
         libc::syscall(
             libc::SYS_name_to_handle_at,

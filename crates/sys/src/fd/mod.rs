@@ -1,15 +1,12 @@
-//! Descriptors of this and of other processes: identity, flags, content, and how to make every kind.
+//! File descriptors: kcmp, fcntl, stat, files and pipes.
 //!
-//! | module | what |
+//! | module | subject |
 //! | --- | --- |
-//! | this one | kcmp, fcntl, files, pipes |
-//! | [`events`] | eventfd, timerfd, signalfd, epoll, inotify |
-//! | [`sockets`] | sockets with raw addresses and options, descriptors in messages, peeking |
-//! | [`nodes`] | directories, devices, links, times, extended attributes |
-//! | [`diag`] | Unix sockets as the kernel lists them (`sock_diag(7)`) |
+//! | [`events`] | creating and restoring eventfd, timerfd, signalfd, epoll and inotify descriptors |
+//! | [`epoll`] | epoll and eventfd for migd's own event loops |
+//! | [`tty`] | pseudo-terminals |
 //!
-//! Raw addresses, masks and numbers are passed on as the kernel has them, because a dump and its restore must not
-//! interpret more than necessary.
+//! Flags and masks keep the kernel's representation, because dump and restore should interpret as little as possible.
 
 pub mod epoll;
 pub mod events;
@@ -30,7 +27,7 @@ pub(crate) fn c_string(text: &OsStr) -> io::Result<CString> {
     CString::new(text.as_bytes()).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))
 }
 
-/// What `kcmp(2)` compares.
+/// The kind of kernel object that `kcmp(2)` compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compare {
     /// Open file descriptions: the indexes are descriptor numbers.
@@ -53,7 +50,7 @@ fn kcmp_order(result: i64) -> io::Result<Ordering> {
     }
 }
 
-/// `kcmp(2)`: the order of two kernel objects, stable until the machine is started again.
+/// `kcmp(2)`: orders two kernel objects. The order is stable until the next reboot.
 pub fn kcmp(what: Compare, one: (Pid, RawFd), other: (Pid, RawFd)) -> io::Result<Ordering> {
     // From linux/kcmp.h.
     let kind = match what {
@@ -66,8 +63,8 @@ pub fn kcmp(what: Compare, one: (Pid, RawFd), other: (Pid, RawFd)) -> io::Result
     kcmp_order(unsafe { libc::syscall(libc::SYS_kcmp, one.0.as_raw(), other.0.as_raw(), kind, one.1, other.1) })
 }
 
-/// Whether `file` (a process and its descriptor) is what an epoll instance watches as number `target`. Several open
-/// files can be watched under one number; the first `skip` of them are passed over.
+/// Whether an epoll instance watches `file` (a PID and an fd) under the fd number `target`. Several files can be
+/// watched under one number; the first `skip` of them are skipped.
 pub fn kcmp_epoll_target(file: (Pid, RawFd), epoll: (Pid, RawFd), target: RawFd, skip: u32) -> io::Result<bool> {
     const KCMP_EPOLL_TFD: i32 = 7;
     let number = |fd: RawFd| u32::try_from(fd).map_err(|_| io::Error::from_raw_os_error(libc::EBADF));
@@ -93,10 +90,10 @@ fn fcntl(fd: BorrowedFd<'_>, command: i32, argument: i32) -> io::Result<i32> {
     check(result).map(|_| result)
 }
 
-/// Makes the table of our descriptors large enough for so many, or for as many as we may have. It duplicates `any` for that, for a moment.
+/// Grows this process's fd table to `descriptors` entries, or to RLIMIT_NOFILE, by briefly duplicating `any`.
 ///
-/// Otherwise the kernel doubles it when it is full, and if there are threads, that takes tens of milliseconds: the one that needs a descriptor
-/// waits until no other processor can be reading the old table.
+/// Otherwise the kernel doubles the table when it is full. In a multithreaded process this blocks the thread that needs
+/// the new fd for an RCU grace period: tens of milliseconds.
 ///
 /// # Errors
 /// As dup(2).
@@ -122,7 +119,7 @@ pub fn set_close_on_exec(fd: BorrowedFd<'_>, on: bool) -> io::Result<()> {
     fcntl(fd, libc::F_SETFD, if on { libc::FD_CLOEXEC } else { 0 }).map(drop)
 }
 
-/// `F_GETSIG`: the signal sent for I/O; 0 is SIGIO without information.
+/// `F_GETSIG`: the signal sent when I/O is possible; 0 means SIGIO without siginfo.
 pub fn io_signal(fd: BorrowedFd<'_>) -> io::Result<i32> {
     // F_GETSIG; libc doesn't have it for every target.
     fcntl(fd, 11, 0)
@@ -133,7 +130,7 @@ pub fn set_io_signal(fd: BorrowedFd<'_>, signal: i32) -> io::Result<()> {
     fcntl(fd, 10, signal).map(drop)
 }
 
-/// Who receives the signals of a descriptor (`F_GETOWN_EX`).
+/// The recipient of a descriptor's I/O signals (`F_GETOWN_EX`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
     /// One thread.
@@ -188,7 +185,7 @@ pub fn set_pipe_capacity(fd: BorrowedFd<'_>, bytes: usize) -> io::Result<()> {
     fcntl(fd, libc::F_SETPIPE_SZ, bytes).map(drop)
 }
 
-/// `flock(2)` without waiting: shared, exclusive.
+/// Takes a shared or exclusive `flock(2)` lock without blocking.
 pub fn flock(fd: BorrowedFd<'_>, exclusive: bool) -> io::Result<()> {
     let operation = if exclusive { libc::LOCK_EX } else { libc::LOCK_SH } | libc::LOCK_NB;
     // SAFETY: flock takes two integers.
@@ -205,12 +202,12 @@ pub(crate) fn lock_record(write: bool, start: i64, length: i64) -> libc::flock {
     }
 }
 
-/// The bytes of a `struct flock` that locks a range, for a call that another process makes.
+/// Encodes a `struct flock` that locks a range, for an injected system call.
 pub fn lock_record_bytes(write: bool, start: i64, length: i64) -> [u8; size_of::<libc::flock>()] {
     record_bytes(lock_record(write, start, length))
 }
 
-/// The bytes of a `struct flock` that unlocks a range.
+/// Encodes a `struct flock` that unlocks a range.
 pub fn unlock_record_bytes(start: i64, length: i64) -> [u8; size_of::<libc::flock>()] {
     record_bytes(libc::flock { l_type: libc::F_UNLCK as libc::c_short, ..lock_record(false, start, length) })
 }
@@ -240,13 +237,13 @@ pub struct Status {
     pub uid: u32,
     /// Group.
     pub gid: u32,
-    /// For devices: their number.
+    /// The device number of a device file (`st_rdev`).
     pub special: u64,
     /// Size in bytes.
     pub size: u64,
-    /// Bytes that it takes: holes take none.
+    /// Allocated bytes, which exclude holes.
     pub allocated: u64,
-    /// Last change of the content, nanoseconds since 1970.
+    /// Modification time in nanoseconds since the Unix epoch.
     pub modified_ns: i64,
 }
 
@@ -272,10 +269,10 @@ impl Status {
     }
 }
 
-/// Bytes of a `struct stat`.
+/// Size of a `struct stat`.
 pub const STATUS_BYTES: usize = size_of::<libc::stat>();
 
-/// Mode and inode from a `struct stat` that another process's fstat(2) filled; zeros when the bytes are cut off.
+/// Extracts mode and inode from a `struct stat` filled by an injected fstat(2); zeros if `bytes` is too short.
 pub fn mode_and_inode(bytes: &[u8]) -> (u32, u64) {
     let part = |at: usize| bytes.get(at..);
     let inode = part(std::mem::offset_of!(libc::stat, st_ino)).and_then(|rest| rest.first_chunk::<8>());
@@ -290,9 +287,9 @@ pub fn status(fd: BorrowedFd<'_>) -> io::Result<Status> {
 
 pub(crate) fn raw_status(fd: BorrowedFd<'_>) -> io::Result<libc::stat> {
     let mut raw = MaybeUninit::<libc::stat>::zeroed();
-    // SAFETY: the kernel fills a struct stat at the address of one.
+    // SAFETY: the kernel fills a struct stat, and the pointer refers to one.
     check(unsafe { libc::fstat(fd.as_raw_fd(), raw.as_mut_ptr()) })?;
-    // SAFETY: it is initialised, by zeros at first and by the kernel now.
+    // SAFETY: the struct was zeroed and then filled by the kernel.
     Ok(unsafe { raw.assume_init() })
 }
 
@@ -300,15 +297,15 @@ pub(crate) fn raw_status(fd: BorrowedFd<'_>) -> io::Result<libc::stat> {
 pub fn status_at(directory: BorrowedFd<'_>, name: &CStr, follow: bool) -> io::Result<Status> {
     let mut raw = MaybeUninit::<libc::stat>::zeroed();
     let flags = if follow { 0 } else { libc::AT_SYMLINK_NOFOLLOW } | libc::AT_EMPTY_PATH;
-    // SAFETY: the name ends in a zero byte; the kernel fills a struct stat at the address of one.
+    // SAFETY: the name is NUL-terminated; the kernel fills a struct stat, and the pointer refers to one.
     check(unsafe { libc::fstatat(directory.as_raw_fd(), name.as_ptr(), raw.as_mut_ptr(), flags) })?;
-    // SAFETY: it is initialised, by zeros at first and by the kernel now.
+    // SAFETY: the struct was zeroed and then filled by the kernel.
     Ok(Status::from_raw(unsafe { raw.assume_init_ref() }))
 }
 
-/// `readlinkat(2)` into a buffer; the bytes of the link.
+/// `readlinkat(2)`: returns the part of `buffer` that holds the link's target.
 pub fn read_link_at<'b>(directory: BorrowedFd<'_>, name: &CStr, buffer: &'b mut [u8]) -> io::Result<&'b [u8]> {
-    // SAFETY: the name ends in a zero byte; the kernel writes at most the buffer's length into it.
+    // SAFETY: the name is NUL-terminated; the kernel writes at most the buffer's length into it.
     let result =
         unsafe { libc::readlinkat(directory.as_raw_fd(), name.as_ptr(), buffer.as_mut_ptr().cast(), buffer.len()) };
     let length = counted(result)?;
@@ -318,9 +315,9 @@ pub fn read_link_at<'b>(directory: BorrowedFd<'_>, name: &CStr, buffer: &'b mut 
 /// The type of the file system that a file is on (`f_type` of statfs(2)).
 pub fn file_system(fd: BorrowedFd<'_>) -> io::Result<i64> {
     let mut raw = MaybeUninit::<libc::statfs>::zeroed();
-    // SAFETY: the kernel fills a struct statfs at the address of one.
+    // SAFETY: the kernel fills a struct statfs, and the pointer refers to one.
     check(unsafe { libc::fstatfs(fd.as_raw_fd(), raw.as_mut_ptr()) })?;
-    // SAFETY: it is initialised, by zeros at first and by the kernel now.
+    // SAFETY: the struct was zeroed and then filled by the kernel.
     Ok(unsafe { raw.assume_init_ref() }.f_type)
 }
 
@@ -348,7 +345,7 @@ pub fn device_numbers(device: u64) -> (u32, u32) {
     (libc::major(device), libc::minor(device))
 }
 
-/// Where a descriptor of ours points to, as /proc shows it.
+/// The target of `/proc/self/fd/FD`.
 pub fn link_of(fd: BorrowedFd<'_>) -> io::Result<OsString> {
     std::fs::read_link(format!("/proc/self/fd/{}", fd.as_raw_fd())).map(|path| path.into_os_string())
 }
@@ -357,11 +354,11 @@ pub fn link_of(fd: BorrowedFd<'_>) -> io::Result<OsString> {
 pub fn open_at(directory: Option<BorrowedFd<'_>>, path: &OsStr, flags: i32, mode: u32) -> io::Result<OwnedFd> {
     let path = c_string(path)?;
     let directory = directory.map_or(libc::AT_FDCWD, |fd| fd.as_raw_fd());
-    // SAFETY: the path ends in a zero byte.
+    // SAFETY: the path is NUL-terminated.
     owned(unsafe { libc::openat(directory, path.as_ptr(), flags | libc::O_CLOEXEC, mode) })
 }
 
-/// Opens the file behind a descriptor of ours again, with a new open file description.
+/// Reopens a descriptor's file, which creates a new open file description.
 pub fn reopen(fd: BorrowedFd<'_>, flags: i32) -> io::Result<OwnedFd> {
     open_at(None, OsStr::new(&format!("/proc/self/fd/{}", fd.as_raw_fd())), flags, 0)
 }
@@ -369,11 +366,11 @@ pub fn reopen(fd: BorrowedFd<'_>, flags: i32) -> io::Result<OwnedFd> {
 /// `renameat(2)` inside one directory.
 pub fn rename_at(directory: BorrowedFd<'_>, from: &OsStr, to: &OsStr) -> io::Result<()> {
     let (from, to, directory) = (c_string(from)?, c_string(to)?, directory.as_raw_fd());
-    // SAFETY: both paths end in a zero byte.
+    // SAFETY: both paths are NUL-terminated.
     check(unsafe { libc::renameat(directory, from.as_ptr(), directory, to.as_ptr()) }).map(drop)
 }
 
-/// `mkfifo(3)`: a named pipe, for its owner only.
+/// `mkfifo(3)` with mode 0600.
 pub fn make_fifo(path: &Path) -> io::Result<()> {
     nix::unistd::mkfifo(path, nix::sys::stat::Mode::S_IRUSR | nix::sys::stat::Mode::S_IWUSR)?;
     Ok(())
@@ -383,14 +380,14 @@ pub fn make_fifo(path: &Path) -> io::Result<()> {
 pub fn remove_at(directory: BorrowedFd<'_>, path: &OsStr, is_directory: bool) -> io::Result<()> {
     let path = c_string(path)?;
     let flags = if is_directory { libc::AT_REMOVEDIR } else { 0 };
-    // SAFETY: the path ends in a zero byte.
+    // SAFETY: the path is NUL-terminated.
     check(unsafe { libc::unlinkat(directory.as_raw_fd(), path.as_ptr(), flags) }).map(drop)
 }
 
 /// `mkdirat(2)`.
 pub fn make_directory_at(directory: BorrowedFd<'_>, path: &OsStr, mode: u32) -> io::Result<()> {
     let path = c_string(path)?;
-    // SAFETY: the path ends in a zero byte.
+    // SAFETY: the path is NUL-terminated.
     check(unsafe { libc::mkdirat(directory.as_raw_fd(), path.as_ptr(), mode) }).map(drop)
 }
 
@@ -398,19 +395,19 @@ pub fn make_directory_at(directory: BorrowedFd<'_>, path: &OsStr, mode: u32) -> 
 pub fn set_owner_and_mode(node: BorrowedFd<'_>, owner: Option<(u32, u32)>, mode: u32) -> io::Result<()> {
     let number = node.as_raw_fd();
     if let Some((uid, gid)) = owner {
-        // SAFETY: the path is a literal that ends in a zero byte; an empty one means the descriptor.
+        // SAFETY: the path is a NUL-terminated literal; an empty path refers to the fd itself.
         check(unsafe { libc::fchownat(number, c"".as_ptr(), uid, gid, libc::AT_EMPTY_PATH) })?;
     }
     // fchmodat2(2), which takes AT_EMPTY_PATH; libc doesn't have its number on every target.
     const SYS_FCHMODAT2: libc::c_long = 452;
-    // SAFETY: the path is a literal that ends in a zero byte; an empty one means the descriptor.
+    // SAFETY: the path is a NUL-terminated literal; an empty path refers to the fd itself.
     let result = unsafe { libc::syscall(SYS_FCHMODAT2, number, c"".as_ptr(), mode & 0o7777, libc::AT_EMPTY_PATH) };
     check(result).map(drop)
 }
 
-/// Whether the caller can make files in a directory.
+/// Whether the caller may create files in a directory.
 pub fn is_writable(path: &CStr) -> bool {
-    // SAFETY: the path ends in a zero byte.
+    // SAFETY: the path is NUL-terminated.
     unsafe { libc::access(path.as_ptr(), libc::W_OK | libc::X_OK) == 0 }
 }
 
@@ -428,8 +425,7 @@ pub fn pipe(flags: i32) -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((owned(ends[0])?, owned(ends[1])?))
 }
 
-/// `tee(2)`: copies up to `length` bytes from one pipe to another. The first pipe keeps them, and the call doesn't
-/// wait.
+/// `tee(2)`: copies up to `length` bytes from one pipe to another, without consuming them or blocking.
 pub fn tee(from: BorrowedFd<'_>, to: BorrowedFd<'_>, length: usize) -> io::Result<usize> {
     // SAFETY: tee takes integers only.
     let result = unsafe { libc::tee(from.as_raw_fd(), to.as_raw_fd(), length, libc::SPLICE_F_NONBLOCK) };
@@ -439,7 +435,7 @@ pub fn tee(from: BorrowedFd<'_>, to: BorrowedFd<'_>, length: usize) -> io::Resul
 /// `FIONREAD`: bytes that can be read.
 pub fn bytes_waiting(fd: BorrowedFd<'_>) -> io::Result<usize> {
     let mut count: libc::c_int = 0;
-    // SAFETY: FIONREAD writes an int at the address of one.
+    // SAFETY: FIONREAD writes an int, and the pointer refers to one.
     check(unsafe { libc::ioctl(fd.as_raw_fd(), libc::FIONREAD, &raw mut count) })?;
     Ok(usize::try_from(count).unwrap_or(0))
 }
@@ -458,10 +454,10 @@ pub fn write(fd: BorrowedFd<'_>, data: &[u8]) -> io::Result<usize> {
     counted(result)
 }
 
-/// The events that hold for a descriptor right now (`poll(2)` without waiting).
+/// A descriptor's current events (`poll(2)` with a zero timeout).
 pub fn readiness(fd: BorrowedFd<'_>, events: i16) -> io::Result<i16> {
     let mut entry = libc::pollfd { fd: fd.as_raw_fd(), events, revents: 0 };
-    // SAFETY: one pollfd at the address of one.
+    // SAFETY: the pointer refers to one valid pollfd, and the count is 1.
     check(unsafe { libc::poll(&raw mut entry, 1, 0) })?;
     Ok(entry.revents)
 }
@@ -474,7 +470,7 @@ pub fn read_directory(directory: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Resul
     Ok(usize::try_from(check(result)?).unwrap_or(0))
 }
 
-/// The entries of a directory that are numbers, unsorted: descriptors in /proc/PID/fd, threads in /proc/PID/task.
+/// The numeric names in a directory such as /proc/PID/fd or /proc/PID/task, unsorted.
 pub fn numeric_entries(directory: BorrowedFd<'_>) -> io::Result<Vec<RawFd>> {
     let mut numbers = Vec::new();
     let mut buffer = vec![0u8; 1 << 16];
@@ -502,8 +498,7 @@ pub fn numeric_entries(directory: BorrowedFd<'_>) -> io::Result<Vec<RawFd>> {
     }
 }
 
-/// Changes the effective user and group of the calling thread alone. The real and saved ones stay, so that the thread
-/// can change back.
+/// Sets the effective UID and GID of the calling thread only. The real and saved IDs stay, so it can switch back.
 pub fn set_thread_identity(uid: u32, gid: u32) -> io::Result<()> {
     let keep = u32::MAX;
     if uid == 0 {
@@ -517,7 +512,7 @@ pub fn set_thread_identity(uid: u32, gid: u32) -> io::Result<()> {
     check(unsafe { libc::syscall(libc::SYS_setresuid, keep, uid, keep) }).map(drop)
 }
 
-/// Gives a thread root's rights to files back after [`set_thread_identity`] (setfsuid(2)).
+/// Restores root's file access permissions after [`set_thread_identity`] (setfsuid(2)).
 pub fn set_fsuid_root() {
     // SAFETY: setfsuid takes an integer, and changes this thread only.
     unsafe { libc::setfsuid(0) };

@@ -7,7 +7,7 @@ use super::*;
 use crate::socket::{self, diag};
 
 #[test]
-fn a_peek_leaves_a_stream_as_it_was() {
+fn peeking_does_not_consume_a_stream() {
     let (one, other) = socket::socket_pair(libc::SOCK_STREAM).unwrap();
     write(one.as_fd(), b"hello ").unwrap();
     write(one.as_fd(), b"world").unwrap();
@@ -21,7 +21,7 @@ fn a_peek_leaves_a_stream_as_it_was() {
 }
 
 #[test]
-fn a_peek_keeps_datagrams_apart_and_sees_descriptors() {
+fn peeking_keeps_datagram_boundaries_and_reports_descriptors() {
     for kind in [libc::SOCK_DGRAM, libc::SOCK_SEQPACKET] {
         let (one, other) = socket::socket_pair(kind).unwrap();
         write(one.as_fd(), b"first").unwrap();
@@ -30,13 +30,13 @@ fn a_peek_keeps_datagrams_apart_and_sees_descriptors() {
         let queue = socket::peek_queue(other.as_fd(), false).unwrap();
         let sizes: Vec<_> = queue.iter().map(|message| message.data.len()).collect();
         assert_eq!(sizes, [5, 100_000, 1]);
-        let rights: Vec<_> = queue.iter().map(|message| message.carries_descriptors).collect();
-        assert_eq!(rights, [false, false, true]);
+        let has_descriptors: Vec<_> = queue.iter().map(|message| message.carries_descriptors).collect();
+        assert_eq!(has_descriptors, [false, false, true]);
     }
 }
 
 #[test]
-fn a_peek_ends_at_a_shut_socket() {
+fn peeking_terminates_on_a_shut_down_socket() {
     for (kind, stream) in [(libc::SOCK_STREAM, true), (libc::SOCK_SEQPACKET, false)] {
         let (one, other) = socket::socket_pair(kind).unwrap();
         write(one.as_fd(), b"last").unwrap();
@@ -48,7 +48,7 @@ fn a_peek_ends_at_a_shut_socket() {
 }
 
 #[test]
-fn sock_diag_knows_the_peer() {
+fn sock_diag_reports_the_peer() {
     let (one, other) = socket::socket_pair(libc::SOCK_STREAM).unwrap();
     let inodes = [status(one.as_fd()).unwrap().inode, status(other.as_fd()).unwrap().inode];
     let known = diag::unix_sockets(&diag::open().unwrap()).unwrap();
@@ -57,7 +57,7 @@ fn sock_diag_knows_the_peer() {
 }
 
 #[test]
-fn kcmp_tells_a_duplicate_from_another_file() {
+fn kcmp_distinguishes_a_duplicate_from_another_file() {
     let (one, other) = pipe(0).unwrap();
     let copy = one.try_clone().unwrap();
     let own = Pid::this();
@@ -84,7 +84,7 @@ fn descriptors_pass_in_bulk() {
 }
 
 #[test]
-fn a_directory_lists_its_numbers() {
+fn numeric_directory_entries_are_listed() {
     let fd = open_at(None, OsStr::new("/proc/self/fd"), libc::O_RDONLY | libc::O_DIRECTORY, 0).unwrap();
     let numbers = numeric_entries(fd.as_fd()).unwrap();
     assert!(numbers.contains(&fd.as_raw_fd()));
@@ -92,7 +92,7 @@ fn a_directory_lists_its_numbers() {
 }
 
 #[test]
-fn there_is_room_for_more_descriptors() {
+fn the_fd_table_can_be_grown() {
     let file = std::fs::File::open("/dev/null").unwrap();
     grow_table(file.as_fd(), 600).unwrap();
     let status = std::fs::read_to_string("/proc/self/status").unwrap();

@@ -1,4 +1,4 @@
-//! Pseudo-terminals: what ioctl_tty(2) reads and sets.
+//! Pseudo-terminal state (ioctl_tty(2)).
 //!
 //! Calls on a master that concern modes, sizes, sessions or groups apply to its slave.
 
@@ -18,7 +18,7 @@ const TIOCGPTLCK: libc::c_ulong = 0x8004_5439;
 const TIOCGEXCL: libc::c_ulong = 0x8004_5440;
 const TIOCGPTPEER: libc::c_ulong = 0x5441;
 
-/// The line discipline of terminals.
+/// The default line discipline.
 pub const N_TTY: i32 = 0;
 
 /// The kernel's `struct termios2`.
@@ -57,106 +57,106 @@ pub struct Window {
     pub height: u16,
 }
 
-/// Makes an ioctl whose argument is an integer or is ignored.
+/// Runs an ioctl whose argument is an integer or is ignored.
 fn command(tty: BorrowedFd<'_>, number: libc::c_ulong, argument: libc::c_int) -> io::Result<i64> {
-    // SAFETY: the callers below pass numbers of calls whose argument is an integer or is ignored.
+    // SAFETY: the callers below pass only ioctls whose argument is an integer or is ignored.
     check(unsafe { libc::ioctl(tty.as_raw_fd(), number, argument) })
 }
 
-/// Makes an ioctl that writes an integer.
-fn ask(tty: BorrowedFd<'_>, number: libc::c_ulong) -> io::Result<i32> {
+/// Runs an ioctl that returns an integer through a pointer.
+fn get_int(tty: BorrowedFd<'_>, number: libc::c_ulong) -> io::Result<i32> {
     let mut value: libc::c_int = 0;
-    // SAFETY: the callers below pass numbers of calls that write an int, to the address of one.
+    // SAFETY: the callers below pass only ioctls that write an int, and the pointer refers to one.
     check(unsafe { libc::ioctl(tty.as_raw_fd(), number, &raw mut value) })?;
     Ok(value)
 }
 
-/// Makes an ioctl that reads an integer.
-fn tell(tty: BorrowedFd<'_>, number: libc::c_ulong, value: libc::c_int) -> io::Result<()> {
-    // SAFETY: the callers below pass numbers of calls that read an int, from the address of one.
+/// Runs an ioctl that takes a pointer to an integer.
+fn set_int(tty: BorrowedFd<'_>, number: libc::c_ulong, value: libc::c_int) -> io::Result<()> {
+    // SAFETY: the callers below pass only ioctls that read an int, and the pointer refers to one.
     check(unsafe { libc::ioctl(tty.as_raw_fd(), number, &raw const value) }).map(drop)
 }
 
 /// The terminal's modes. EIO when the terminal was hung up.
 pub fn modes(tty: BorrowedFd<'_>) -> io::Result<Modes> {
     let mut modes = Modes::default();
-    // SAFETY: the kernel writes a struct termios2 to the address of one.
+    // SAFETY: the kernel writes a struct termios2, and the pointer refers to one.
     check(unsafe { libc::ioctl(tty.as_raw_fd(), libc::TCGETS2, &raw mut modes) })?;
     Ok(modes)
 }
 
-/// Sets the terminal's modes at once.
+/// Sets the terminal's modes immediately, without draining its output.
 pub fn set_modes(tty: BorrowedFd<'_>, modes: &Modes) -> io::Result<()> {
-    // SAFETY: the kernel reads a struct termios2 from the address of one.
+    // SAFETY: the kernel reads a struct termios2, and the pointer refers to one.
     check(unsafe { libc::ioctl(tty.as_raw_fd(), libc::TCSETS2, std::ptr::from_ref(modes)) }).map(drop)
 }
 
 /// The terminal's size.
 pub fn window(tty: BorrowedFd<'_>) -> io::Result<Window> {
     let mut window = Window::default();
-    // SAFETY: the kernel writes a struct winsize to the address of one.
+    // SAFETY: the kernel writes a struct winsize, and the pointer refers to one.
     check(unsafe { libc::ioctl(tty.as_raw_fd(), libc::TIOCGWINSZ, &raw mut window) })?;
     Ok(window)
 }
 
 /// Sets the terminal's size. If it changes, the foreground process group gets a SIGWINCH.
 pub fn set_window(tty: BorrowedFd<'_>, window: &Window) -> io::Result<()> {
-    // SAFETY: the kernel reads a struct winsize from the address of one.
+    // SAFETY: the kernel reads a struct winsize, and the pointer refers to one.
     check(unsafe { libc::ioctl(tty.as_raw_fd(), libc::TIOCSWINSZ, std::ptr::from_ref(window)) }).map(drop)
 }
 
 /// Number of the pseudo-terminal of a master.
 pub fn index(master: BorrowedFd<'_>) -> io::Result<u32> {
-    ask(master, TIOCGPTN).map(i32::cast_unsigned)
+    get_int(master, TIOCGPTN).map(i32::cast_unsigned)
 }
 
-/// Device number of the terminal behind a descriptor, which for `/dev/tty` isn't that of the file.
+/// The device number of the underlying terminal. For `/dev/tty` it differs from the file's own device number.
 pub fn device(tty: BorrowedFd<'_>) -> io::Result<u64> {
-    Ok(decode_device(ask(tty, TIOCGDEV)?))
+    Ok(decode_device(get_int(tty, TIOCGDEV)?))
 }
 
-/// Decodes a device number from the 32 bits in which the kernel shows it, also in `/proc/PID/stat`.
+/// Decodes the kernel's 32-bit device number encoding, which `/proc/PID/stat` also uses.
 pub fn decode_device(number: i32) -> u64 {
     let number = number.cast_unsigned();
     libc::makedev(number >> 8 & 0xfff, number & 0xff | number >> 12 & 0xf_ff00)
 }
 
-/// The session that the terminal controls, as the caller numbers it. ENOTTY when there is none.
+/// The ID of the terminal's session, in the caller's PID namespace. ENOTTY if it is not a controlling terminal.
 pub fn session(master: BorrowedFd<'_>) -> io::Result<i32> {
-    ask(master, libc::TIOCGSID)
+    get_int(master, libc::TIOCGSID)
 }
 
 /// Number of the line discipline.
 pub fn line_discipline(tty: BorrowedFd<'_>) -> io::Result<i32> {
-    ask(tty, libc::TIOCGETD)
+    get_int(tty, libc::TIOCGETD)
 }
 
 /// Whether the slave of a master is locked, so that it can't be opened yet.
 pub fn is_locked(master: BorrowedFd<'_>) -> io::Result<bool> {
-    Ok(ask(master, TIOCGPTLCK)? != 0)
+    Ok(get_int(master, TIOCGPTLCK)? != 0)
 }
 
 /// Locks or unlocks the slave of a master.
 pub fn set_locked(master: BorrowedFd<'_>, locked: bool) -> io::Result<()> {
-    tell(master, TIOCSPTLCK, locked.into())
+    set_int(master, TIOCSPTLCK, locked.into())
 }
 
 /// Whether a master is in packet mode.
 pub fn is_packet(master: BorrowedFd<'_>) -> io::Result<bool> {
-    Ok(ask(master, TIOCGPKT)? != 0)
+    Ok(get_int(master, TIOCGPKT)? != 0)
 }
 
 /// Sets packet mode.
 pub fn set_packet(master: BorrowedFd<'_>, packet: bool) -> io::Result<()> {
-    tell(master, libc::TIOCPKT, packet.into())
+    set_int(master, libc::TIOCPKT, packet.into())
 }
 
-/// Whether nobody but root can open the terminal again (TIOCEXCL).
+/// Whether the terminal is in exclusive mode, in which only root can open it (TIOCEXCL).
 pub fn is_exclusive(tty: BorrowedFd<'_>) -> io::Result<bool> {
-    Ok(ask(tty, TIOCGEXCL)? != 0)
+    Ok(get_int(tty, TIOCGEXCL)? != 0)
 }
 
-/// Keeps everybody but root from opening the terminal again (TIOCEXCL).
+/// Puts the terminal into exclusive mode, in which only root can open it (TIOCEXCL).
 pub fn set_exclusive(tty: BorrowedFd<'_>) -> io::Result<()> {
     command(tty, libc::TIOCEXCL, 0).map(drop)
 }
@@ -169,7 +169,7 @@ pub fn open_slave(master: BorrowedFd<'_>, flags: i32) -> io::Result<OwnedFd> {
 /// Puts a byte into the terminal's input as if it were typed. All effects, such as echo and signals, have happened on
 /// return.
 pub fn type_byte(tty: BorrowedFd<'_>, byte: u8) -> io::Result<()> {
-    // SAFETY: the kernel reads one byte from the address of one.
+    // SAFETY: the kernel reads one byte, and the pointer refers to one.
     check(unsafe { libc::ioctl(tty.as_raw_fd(), TIOCSTI, &raw const byte) }).map(drop)
 }
 
@@ -178,12 +178,12 @@ pub fn set_output_stopped(tty: BorrowedFd<'_>, stopped: bool) -> io::Result<()> 
     command(tty, libc::TCXONC, if stopped { libc::TCOOFF } else { libc::TCOON }).map(drop)
 }
 
-/// Discards what was typed and not read.
+/// Discards unread input.
 pub fn discard_input(tty: BorrowedFd<'_>) -> io::Result<()> {
     command(tty, libc::TCFLSH, libc::TCIFLUSH).map(drop)
 }
 
-/// Discards what was written and has not reached the other end.
+/// Discards output that has not been transmitted.
 pub fn discard_output(tty: BorrowedFd<'_>) -> io::Result<()> {
     command(tty, libc::TCFLSH, libc::TCOFLUSH).map(drop)
 }
@@ -197,7 +197,7 @@ mod tests {
     use crate::fd;
 
     #[test]
-    fn a_pseudo_terminal_tells_what_it_is() {
+    fn pseudo_terminal_state_is_read_and_set() {
         let flags = libc::O_RDWR | libc::O_NOCTTY;
         let held = fd::open_at(None, OsStr::new("/dev/ptmx"), flags, 0).unwrap();
         let master = held.as_fd();
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn device_numbers_are_understood() {
+    fn device_numbers_are_decoded() {
         assert_eq!(decode_device(0x8807), libc::makedev(136, 7));
         assert_eq!(decode_device(0x0010_8834), libc::makedev(136, 0x134));
     }

@@ -37,8 +37,8 @@ struct Map {
     extents: [Extent; BATCH],
 }
 
-/// The byte ranges that fallocate(2) has reserved and that nothing was written to, also beyond the end of the file. Empty where the file
-/// system doesn't report extents.
+/// The byte ranges that fallocate(2) has reserved and that are still unwritten, including those beyond the end of the
+/// file. Empty if the file system doesn't report extents.
 ///
 /// # Errors
 /// As ioctl_fiemap(2).
@@ -48,7 +48,7 @@ pub fn preallocated(file: BorrowedFd<'_>) -> io::Result<Vec<Range<u64>>> {
     loop {
         let extents = [Extent::default(); BATCH];
         let mut map = Map { start, length: u64::MAX, flags: 0, mapped: 0, count: BATCH as u32, reserved: 0, extents };
-        // SAFETY: the kernel writes the head of `map` and at most `count` extents behind it.
+        // SAFETY: the kernel writes the header of `map` and at most `count` extents after it.
         match check(unsafe { libc::ioctl(file.as_raw_fd(), FS_IOC_FIEMAP, &raw mut map) }) {
             Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOTTY)) => return Ok(ranges),
             result => result?,
@@ -75,8 +75,8 @@ pub fn start_writeback(file: BorrowedFd<'_>) -> io::Result<()> {
     sync_range(file, libc::SYNC_FILE_RANGE_WRITE)
 }
 
-/// Writes a file's dirty pages and waits for them, without a journal commit or a cache flush. This write-protects the pages in all
-/// mappings.
+/// Writes a file's dirty pages and waits for them, without a journal commit or a cache flush. This write-protects the
+/// pages in all mappings.
 ///
 /// # Errors
 /// As sync_file_range(2).

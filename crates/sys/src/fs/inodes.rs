@@ -1,4 +1,4 @@
-//! What the file system knows of a file besides its content: how nodes of all kinds are made, times, extended attributes.
+//! Creating directories, device nodes and links; timestamps and extended attributes.
 
 use std::ffi::{CStr, OsStr};
 use std::io;
@@ -13,21 +13,21 @@ const ATTRIBUTE_BYTES: usize = 64 << 10;
 /// `mkdir(2)`.
 pub fn make_directory(path: &OsStr) -> io::Result<()> {
     let path = c_string(path)?;
-    // SAFETY: the path ends in a zero byte.
+    // SAFETY: the path is NUL-terminated.
     check(unsafe { libc::mkdir(path.as_ptr(), 0o700) }).map(drop)
 }
 
-/// `mknod(2)`: `kind` is one of S_IFREG, S_IFCHR, S_IFIFO, S_IFSOCK; `device` matters to S_IFCHR alone.
+/// `mknod(2)`: `kind` is S_IFREG, S_IFCHR, S_IFIFO or S_IFSOCK. The device number is used only for S_IFCHR.
 pub fn make_node(path: &OsStr, kind: u32, (major, minor): (u32, u32)) -> io::Result<()> {
     let path = c_string(path)?;
-    // SAFETY: the path ends in a zero byte.
+    // SAFETY: the path is NUL-terminated.
     check(unsafe { libc::mknod(path.as_ptr(), kind | 0o600, libc::makedev(major, minor)) }).map(drop)
 }
 
-/// Gives an open file one more name (`linkat(2)` with AT_EMPTY_PATH).
+/// Creates a hard link to an open file (`linkat(2)` with AT_EMPTY_PATH).
 pub fn link(file: BorrowedFd<'_>, path: &OsStr) -> io::Result<()> {
     let path = c_string(path)?;
-    // SAFETY: both paths end in a zero byte; an empty one means the descriptor.
+    // SAFETY: both paths are NUL-terminated; an empty path refers to the fd itself.
     let result =
         unsafe { libc::linkat(file.as_raw_fd(), c"".as_ptr(), libc::AT_FDCWD, path.as_ptr(), libc::AT_EMPTY_PATH) };
     check(result).map(drop)
@@ -37,7 +37,7 @@ pub fn link(file: BorrowedFd<'_>, path: &OsStr) -> io::Result<()> {
 pub fn rename_no_replace(directory: BorrowedFd<'_>, from: &OsStr, to: &OsStr) -> io::Result<()> {
     let (from, to, directory) = (c_string(from)?, c_string(to)?, directory.as_raw_fd());
     let flags = libc::RENAME_NOREPLACE;
-    // SAFETY: both paths end in a zero byte.
+    // SAFETY: both paths are NUL-terminated.
     check(unsafe { libc::syscall(libc::SYS_renameat2, directory, from.as_ptr(), directory, to.as_ptr(), flags) })
         .map(drop)
 }
@@ -50,18 +50,18 @@ pub fn link_target(link: BorrowedFd<'_>) -> io::Result<Vec<u8>> {
     Ok(buffer)
 }
 
-/// Last read and last change of the content of a file, nanoseconds since 1970.
+/// A file's timestamps, in nanoseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Times {
-    /// Last read.
+    /// Access time.
     pub accessed_ns: i64,
-    /// Last change.
+    /// Modification time.
     pub modified_ns: i64,
 }
 
 const SECOND_NS: i64 = 1_000_000_000;
 
-/// The times of a file.
+/// A file's access and modification times.
 pub fn times(fd: BorrowedFd<'_>) -> io::Result<Times> {
     let raw = fd::raw_status(fd)?;
     let time = |seconds: i64, rest: i64| seconds.saturating_mul(SECOND_NS).saturating_add(rest);
@@ -75,7 +75,7 @@ fn timespec(ns: i64) -> libc::timespec {
 /// `futimens(2)`.
 pub fn set_times(fd: BorrowedFd<'_>, times: Times) -> io::Result<()> {
     let both = [timespec(times.accessed_ns), timespec(times.modified_ns)];
-    // SAFETY: the kernel reads two timespecs at the address of two.
+    // SAFETY: the kernel reads two timespecs, and the array has two.
     check(unsafe { libc::futimens(fd.as_raw_fd(), both.as_ptr()) }).map(drop)
 }
 
@@ -85,7 +85,7 @@ pub fn attributes(fd: BorrowedFd<'_>) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
     // SAFETY: the kernel writes at most the buffer's length into it.
     let list = |into: &mut [u8]| counted(unsafe { libc::flistxattr(fd, into.as_mut_ptr().cast(), into.len()) });
     read_attributes(list, |name, into| {
-        // SAFETY: the name ends in a zero byte; the kernel writes at most the buffer's length into it.
+        // SAFETY: the name is NUL-terminated; the kernel writes at most the buffer's length into it.
         counted(unsafe { libc::fgetxattr(fd, name.as_ptr(), into.as_mut_ptr().cast(), into.len()) })
     })
 }
@@ -94,7 +94,7 @@ fn read_attributes(
     list: impl Fn(&mut [u8]) -> io::Result<usize>,
     get: impl Fn(&CStr, &mut [u8]) -> io::Result<usize>,
 ) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
-    // Most files have none, which takes no buffer to find out.
+    // Most files have no attributes, so query the size before allocating a buffer.
     match list(&mut []) {
         Err(error) if error.raw_os_error() != Some(libc::EOPNOTSUPP) => return Err(error),
         Ok(0) | Err(_) => return Ok(Vec::new()),
@@ -106,7 +106,7 @@ fn read_attributes(
     for name in names[..length].split_inclusive(|byte| *byte == 0) {
         let Ok(name) = CStr::from_bytes_with_nul(name) else { continue };
         let mut value = vec![0u8; ATTRIBUTE_BYTES];
-        // Some are listed and can't be read, by anybody.
+        // Some attributes are listed but not readable, even by root.
         let Ok(length) = get(name, &mut value) else { continue };
         value.truncate(length);
         found.push((name.to_bytes().to_vec(), value));
@@ -117,28 +117,28 @@ fn read_attributes(
 /// `fsetxattr(2)`.
 pub fn set_attribute(fd: BorrowedFd<'_>, name: &[u8], value: &[u8]) -> io::Result<()> {
     let name = std::ffi::CString::new(name).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))?;
-    // SAFETY: the name ends in a zero byte; the kernel reads as many bytes as the slice has.
+    // SAFETY: the name is NUL-terminated; the kernel reads as many bytes as the slice has.
     let result = unsafe { libc::fsetxattr(fd.as_raw_fd(), name.as_ptr(), value.as_ptr().cast(), value.len(), 0) };
     check(result).map(drop)
 }
 
-/// `utimensat(2)`, of a symbolic link itself. The time of access stays if none is given.
+/// `utimensat(2)` without following a symbolic link. `None` leaves the access time unchanged.
 pub fn set_times_at(path: &OsStr, accessed_ns: Option<i64>, modified_ns: i64) -> io::Result<()> {
     let path = c_string(path)?;
     let both =
         [accessed_ns.map_or(libc::timespec { tv_sec: 0, tv_nsec: libc::UTIME_OMIT }, timespec), timespec(modified_ns)];
-    // SAFETY: the path ends in a zero byte; the kernel reads two timespecs at the address of two.
+    // SAFETY: the path is NUL-terminated; the kernel reads two timespecs, and the array has two.
     check(unsafe { libc::utimensat(libc::AT_FDCWD, path.as_ptr(), both.as_ptr(), libc::AT_SYMLINK_NOFOLLOW) }).map(drop)
 }
 
-/// [`attributes`] by a path, of a symbolic link itself.
+/// Like [`attributes`], for a path. A symbolic link is not followed.
 pub fn attributes_at(path: &OsStr) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
     let path = c_string(path)?;
-    // SAFETY: the path ends in a zero byte; the kernel writes at most the buffer's length into it.
+    // SAFETY: the path is NUL-terminated; the kernel writes at most the buffer's length into it.
     let list =
         |into: &mut [u8]| counted(unsafe { libc::llistxattr(path.as_ptr(), into.as_mut_ptr().cast(), into.len()) });
     read_attributes(list, |name, into| {
-        // SAFETY: path and name end in a zero byte; the kernel writes at most the buffer's length into it.
+        // SAFETY: path and name are NUL-terminated; the kernel writes at most the buffer's length into it.
         counted(unsafe { libc::lgetxattr(path.as_ptr(), name.as_ptr(), into.as_mut_ptr().cast(), into.len()) })
     })
 }
@@ -146,7 +146,7 @@ pub fn attributes_at(path: &OsStr) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
 /// `lsetxattr(2)`.
 pub fn set_attribute_at(path: &OsStr, name: &[u8], value: &[u8]) -> io::Result<()> {
     let (path, name) = (c_string(path)?, std::ffi::CString::new(name)?);
-    // SAFETY: path and name end in a zero byte; the kernel reads as many bytes as the slice has.
+    // SAFETY: path and name are NUL-terminated; the kernel reads as many bytes as the slice has.
     check(unsafe { libc::lsetxattr(path.as_ptr(), name.as_ptr(), value.as_ptr().cast(), value.len(), 0) }).map(drop)
 }
 

@@ -12,12 +12,13 @@ impl WriteLeases {
         Self::parse(&std::fs::read_to_string("/proc/locks").unwrap_or_default())
     }
 
-    /// Whether the file with this `st_dev` and `st_ino` has one.
+    /// Whether the file with this `st_dev` and `st_ino` has a write lease.
     pub fn contains(&self, device: u64, inode: u64) -> bool {
         self.0.contains(&(device, inode))
     }
 
-    /// The same on any device, because `/proc/locks` and stat(2) disagree on the devices of Btrfs.
+    /// Whether this inode number has a write lease on any device. On Btrfs, `/proc/locks` and stat(2) report different
+    /// device numbers.
     pub fn may_contain(&self, inode: u64) -> bool {
         self.0.iter().any(|&(_, leased)| leased == inode)
     }

@@ -1,4 +1,4 @@
-//! Disk images as block devices (loop(4)), and a power cut for the file system on one.
+//! Loop devices for disk images (loop(4)), and forced shutdown of the ext4 file system on one.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -17,7 +17,7 @@ const LOOP_CTL_ADD: libc::Ioctl = 0x4c80;
 const LOOP_CTL_GET_FREE: libc::Ioctl = 0x4c82;
 const LO_FLAGS_AUTOCLEAR: u32 = 4;
 const LO_FLAGS_DIRECT_IO: u32 = 16;
-/// How often another process may take the free device first.
+/// How often to retry when another process takes the free device first.
 const ATTACH_ATTEMPTS: usize = 1000;
 
 /// `struct loop_info64`.
@@ -72,19 +72,20 @@ pub struct Attached {
 }
 
 impl LoopDevice {
-    /// Attaches an image to a free device, which is detached once this value is dropped and nothing else uses the device.
+    /// Attaches an image to a free device, which is detached once this value is dropped and nothing else uses the
+    /// device.
     ///
     /// # Errors
-    /// The kernel's.
+    /// As the ioctls of loop(4).
     pub fn attach(image: BorrowedFd<'_>) -> io::Result<LoopDevice> {
         LoopDevice::attach_with(&Config::of(image, 0, 0), None)
     }
 
-    /// As [`LoopDevice::attach`], to the device with the `preferred` number if that is free. The device uses direct I/O where the image's
-    /// file system supports it, so that data isn't cached twice.
+    /// As [`LoopDevice::attach`], to the device with the `preferred` number if that is free. The device uses direct I/O
+    /// where the image's file system supports it, so that data isn't cached twice.
     ///
     /// # Errors
-    /// The kernel's.
+    /// As the ioctls of loop(4).
     pub fn attach_direct(image: BorrowedFd<'_>, preferred: u32, block_size: u32) -> io::Result<LoopDevice> {
         LoopDevice::attach_with(&Config::of(image, LO_FLAGS_DIRECT_IO, block_size), Some(preferred))
     }
@@ -123,7 +124,7 @@ impl LoopDevice {
         for found in attached().iter().filter(|found| found.backing_file.file_name() == Some(name)) {
             match LoopDevice::open(&found.device).and_then(|device| Ok((device.backing_inode()?, device))) {
                 Ok((backing, device)) if backing == inode => return Ok(Some(device)),
-                // Otherwise it has been detached since.
+                // ENXIO and ENOENT mean that the device was detached after it was listed.
                 Err(error) if !matches!(error.raw_os_error(), Some(libc::ENXIO | libc::ENOENT)) => return Err(error),
                 _ => {}
             }
@@ -148,7 +149,7 @@ impl LoopDevice {
     /// `st_dev` and `st_ino` of the backing file.
     ///
     /// # Errors
-    /// `ENXIO` when there is none.
+    /// `ENXIO` when the device has no backing file.
     pub fn backing_inode(&self) -> io::Result<(u64, u64)> {
         self.info().map(|info| (info.device, info.inode))
     }
@@ -156,13 +157,14 @@ impl LoopDevice {
     /// Detaches the backing file as soon as nothing else uses the device.
     ///
     /// # Errors
-    /// `ENXIO` when there is none.
+    /// `ENXIO` when the device has no backing file.
     pub fn detach(self) -> io::Result<()> {
         // SAFETY: this request takes no argument.
         check(unsafe { libc::ioctl(self.file.as_raw_fd(), LOOP_CLR_FD) }).map(drop)
     }
 
-    /// Shrinks the device to its first sector, so that a file system that is still mounted can no longer change the image.
+    /// Shrinks the device to its first sector, so that a file system that is still mounted can no longer change the
+    /// image.
     ///
     /// # Errors
     /// `ENXIO` when the device has no backing file.
@@ -194,11 +196,11 @@ pub fn attached() -> Vec<Attached> {
     fs::read_dir("/sys/block").into_iter().flatten().flatten().filter_map(describe).collect()
 }
 
-/// Stops the ext4 file system that `file` is on without writing its journal or any data. All later I/O fails, and the next mount
-/// finds what it would find after a power cut.
+/// Shuts down the ext4 file system that contains `file`, without flushing its journal or data. All later I/O fails, and
+/// the next mount recovers as after a power failure.
 ///
 /// # Errors
-/// The kernel's.
+/// As the `EXT4_IOC_SHUTDOWN` ioctl.
 pub fn shut_down_without_sync(file: BorrowedFd<'_>) -> io::Result<()> {
     // linux/ext4.h
     const EXT4_IOC_SHUTDOWN: libc::Ioctl = 0x8004_587d;

@@ -1,17 +1,17 @@
-//! System calls that another process makes on our behalf.
+//! System call injection: a stopped thread of another process executes system calls for its tracer.
 //!
-//! Much of a process can be read or changed only by the process itself. A [`SyscallBatch`] is a list of system calls with their
-//! data; a stopped thread of the process makes all of them in one run, in a small [`Region`] mapped into its address
-//! space:
+//! Much of a process's state can be read or changed only by the process itself. A [`SyscallBatch`] is a list of system
+//! calls with their data. A stopped thread executes all of them in one run, using a small [`Region`] mapped into its
+//! address space:
 //!
 //! ```text
 //! | code page, r-x | data pages, rw-: calls with arguments and results, then the data they point to |
 //! ```
 //!
-//! Arguments may be plain numbers, addresses of the tape's data, or results of earlier calls. When a call made with
-//! [`SyscallBatch::require`] fails, the run ends and reports the call and its error; for a call made with [`SyscallBatch::syscall`] it
-//! only stores the result. At the end the thread sends itself a signal, which the tracer suppresses: unlike a
-//! breakpoint, this leaves the program's own handlers alone.
+//! An argument is an integer, an address in the batch's data, or the result of an earlier call. If a call added with
+//! [`SyscallBatch::require`] fails, the run aborts with that error; a call added with [`SyscallBatch::syscall`] only
+//! stores its result. At the end the thread sends itself a signal, which the tracer suppresses. Unlike a breakpoint,
+//! this doesn't affect the program's signal handlers.
 
 mod parallel;
 mod region;
@@ -29,20 +29,20 @@ pub use region::Region;
 
 /// Bytes in a page.
 const PAGE: u64 = 4096;
-/// Bytes of an entry: number, six arguments, flags, result.
+/// Size of an entry: system call number, six arguments, flags, result.
 const ENTRY: usize = 72;
 const FLAGS_AT: usize = 56;
 const RESULT_AT: usize = 64;
-/// Flag of an entry: the run ends when the call fails. Each lower bit says that an argument is the address of its
-/// value.
+/// Entry flag: abort the run if the call fails. Each of the six lower bits marks an argument as indirect: the entry
+/// holds the address of its value.
 const REQUIRED: u64 = 1 << 6;
 /// An entry's result before the call is made. No system call returns this value.
 const NOT_RUN: i64 = i64::MIN;
 
 global_asm!(
-    ".pushsection .rodata.migd_tape,\"a\",@progbits",
-    ".globl migd_tape_begin",
-    "migd_tape_begin:",
+    ".pushsection .rodata.migd_inject,\"a\",@progbits",
+    ".globl migd_inject_begin",
+    "migd_inject_begin:",
     // rbx: the next entry, r12: one past the last, r15: the signal that ends the run. No stack is used.
     "2:",
     "cmp rbx, r12",
@@ -79,8 +79,8 @@ global_asm!(
     "jz 3f",
     "mov r9, [r9]",
     "3:",
-    ".globl migd_tape_call",
-    "migd_tape_call:",
+    ".globl migd_inject_call",
+    "migd_inject_call:",
     "syscall",
     "mov [rbx + 64], rax",
     "test r13b, 64",
@@ -105,27 +105,27 @@ global_asm!(
     "8:",
     "pause",
     "jmp 8b",
-    ".globl migd_tape_end",
-    "migd_tape_end:",
+    ".globl migd_inject_end",
+    "migd_inject_end:",
     ".popsection",
 );
 
 unsafe extern "C" {
-    static migd_tape_begin: u8;
-    static migd_tape_call: u8;
-    static migd_tape_end: u8;
+    static migd_inject_begin: u8;
+    static migd_inject_call: u8;
+    static migd_inject_end: u8;
 }
 
-/// The machine code of a run.
+/// The machine code that executes a batch.
 fn code() -> &'static [u8] {
-    let (begin, end) = ((&raw const migd_tape_begin), (&raw const migd_tape_end));
+    let (begin, end) = ((&raw const migd_inject_begin), (&raw const migd_inject_end));
     // SAFETY: both symbols delimit one read-only block of the assembly above.
     unsafe { std::slice::from_raw_parts(begin, end.addr() - begin.addr()) }
 }
 
 /// Offset of the `syscall` instruction in the code.
 fn call_offset() -> u64 {
-    ((&raw const migd_tape_call).addr() - (&raw const migd_tape_begin).addr()) as u64
+    ((&raw const migd_inject_call).addr() - (&raw const migd_inject_begin).addr()) as u64
 }
 
 fn succeed(result: i64) -> io::Result<u64> {
@@ -135,16 +135,16 @@ fn succeed(result: i64) -> io::Result<u64> {
     }
 }
 
-/// A call on a tape, and later its result.
+/// Identifies a call in a batch, and later its result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Slot(usize);
 
-/// A place in a tape's data.
+/// An offset into a batch's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Address(usize);
 
 impl Address {
-    /// The place this many bytes further on.
+    /// This offset plus `bytes`.
     #[must_use]
     pub fn plus(self, bytes: usize) -> Address {
         Address(self.0 + bytes)
@@ -154,9 +154,9 @@ impl Address {
 /// An argument of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Argument {
-    /// A number or an address of the process's own.
+    /// An integer, or an address in the traced process.
     Value(u64),
-    /// The address of a place in the tape's data.
+    /// A pointer into the batch's data.
     Data(Address),
     /// The result of an earlier call.
     Result(Slot),
@@ -204,27 +204,27 @@ impl From<Slot> for Argument {
     }
 }
 
-/// Why a run failed.
+/// Why a batch failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A required call failed. The calls after it weren't made.
-    #[error("system call {number} (call {} of the tape): {source}", .slot.0)]
+    #[error("system call {number} (call {} of the injected batch): {source}", .slot.0)]
     Call {
-        /// The call on the tape.
+        /// The call that failed.
         slot: Slot,
         /// The number of the system call.
         number: i64,
         /// The error of the call.
         source: io::Error,
     },
-    /// A link of the tape lies beyond its data.
-    #[error("a tape has a link beyond its {0} bytes of data")]
+    /// A pointer added with [`SyscallBatch::link`] lies outside the data, which has this length.
+    #[error("a system call batch has a pointer outside its {0} bytes of data")]
     TooLong(usize),
     /// A call refers to the result of a later call.
-    #[error("call {} of a tape uses a result that isn't there yet", .0.0)]
+    #[error("call {} of a system call batch uses the result of a later call", .0.0)]
     Order(Slot),
-    /// The thread can't run the tape.
-    #[error("running a tape: {0}")]
+    /// The thread can't run the batch.
+    #[error("injecting system calls: {0}")]
     Thread(#[source] io::Error),
 }
 
@@ -232,7 +232,7 @@ impl From<Error> for io::Error {
     fn from(error: Error) -> io::Error {
         match &error {
             Error::Call { source, .. } | Error::Thread(source) => match source.raw_os_error() {
-                // Keeps the error number, by which callers tell errors apart.
+                // Preserve errno, because callers match on it.
                 Some(errno) => io::Error::from_raw_os_error(errno),
                 None => io::Error::new(source.kind(), error),
             },
@@ -246,7 +246,7 @@ impl From<Error> for io::Error {
 pub struct SyscallBatch {
     calls: Vec<Call>,
     data: Vec<u8>,
-    /// (place, address): the word at the place is set to the address.
+    /// Pointers within `data`, as (location of the pointer, its target).
     links: Vec<(Address, Address)>,
 }
 
@@ -258,7 +258,7 @@ struct Call {
 }
 
 impl SyscallBatch {
-    /// An empty tape.
+    /// An empty batch.
     pub fn new() -> SyscallBatch {
         SyscallBatch::default()
     }
@@ -268,12 +268,12 @@ impl SyscallBatch {
         self.calls.is_empty()
     }
 
-    /// Adds a call that may fail. Arguments not given are 0.
+    /// Adds a call that may fail. Omitted arguments are 0.
     pub fn syscall(&mut self, number: i64, arguments: &[Argument]) -> Slot {
         self.add(number, arguments, false)
     }
 
-    /// Adds a call that ends the run when it fails.
+    /// Adds a call whose failure aborts the batch.
     pub fn require(&mut self, number: i64, arguments: &[Argument]) -> Slot {
         self.add(number, arguments, true)
     }
@@ -302,19 +302,19 @@ impl SyscallBatch {
         address
     }
 
-    /// Adds room for data that a call writes.
+    /// Reserves a zeroed buffer for a call's output.
     pub fn reserve(&mut self, bytes: usize) -> Address {
         let at = self.data.len().next_multiple_of(16);
         self.data.resize(at + bytes, 0);
         Address(at)
     }
 
-    /// Makes the word at a place of the data hold the address of another place.
+    /// Stores a pointer to `to` in the data word at `place`.
     pub fn link(&mut self, place: Address, to: Address) {
         self.links.push((place, to));
     }
 
-    /// The data as it is at an address.
+    /// A copy of the data with its pointers relocated for the address `base`.
     fn linked(&self, base: u64) -> Result<Vec<u8>, Error> {
         let mut data = self.data.clone();
         for &(place, to) in &self.links {
@@ -325,13 +325,13 @@ impl SyscallBatch {
         Ok(data)
     }
 
-    /// Runs the tape on a thread of the process that has the region.
+    /// Runs the batch on a thread of the process in which `region` is mapped.
     pub fn run(&self, thread: &mut Stopped, region: Region) -> Result<Results, Error> {
         parallel::Run::start(self, thread, region)?.finish(self, thread, region)
     }
 
-    /// The data stays in the region, and the calls pass through what is left of it. Data that would leave little get a mapping of their own
-    /// for this run.
+    /// Runs a batch that is too large for the region. The data stays at the region's end, and the calls use the rest in
+    /// chunks. If less than a page would remain, the data gets a temporary mapping.
     fn run_in_parts(&self, thread: &mut Stopped, region: Region) -> Result<Results, Error> {
         let data_at = region.capacity().saturating_sub(self.data.len()) & !15;
         if data_at >= PAGE as usize {
@@ -346,20 +346,20 @@ impl SyscallBatch {
         results
     }
 
-    /// Runs `batch` calls at a time.
+    /// Copies the data to `base` and runs the calls in chunks of `chunk_len`.
     fn run_with_data_at(
         &self,
         thread: &mut Stopped,
         region: Region,
         base: u64,
-        batch: usize,
+        chunk_len: usize,
     ) -> Result<Results, Error> {
         let mut data = self.linked(base)?;
         let pid = thread.thread();
         write(pid, base, &data).map_err(Error::Thread)?;
 
         let mut values: Vec<i64> = Vec::with_capacity(self.calls.len());
-        for calls in self.calls.chunks(batch) {
+        for calls in self.calls.chunks(chunk_len) {
             let first = values.len();
             let bytes = encode(calls, &values, base, region.data())?;
             write(pid, region.data(), &bytes).map_err(Error::Thread)?;
@@ -416,7 +416,7 @@ fn start_registers(thread: &mut Stopped, region: Region, entries: u64, calls: us
     registers.set(Register::R15, thread.end_signal()?.unsigned_abs().into());
     // Keeps the kernel from restarting a system call when the thread continues.
     registers.set(Register::OrigRax, u64::MAX);
-    // A program that single-steps itself must not single-step the tape.
+    // Clear the trap flag, in case the program single-steps itself.
     const TRAP_FLAG: u64 = 1 << 8;
     registers.set(Register::Eflags, registers.get(Register::Eflags) & !TRAP_FLAG);
     Ok(registers)
@@ -439,7 +439,7 @@ fn read(pid: Pid, address: u64, bytes: &mut [u8]) -> io::Result<()> {
     if read == length { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::EFAULT)) }
 }
 
-/// The results of a run.
+/// The results of a batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Results {
     values: Vec<i64>,
@@ -447,12 +447,12 @@ pub struct Results {
 }
 
 impl Results {
-    /// What a call returned: a value, or its error.
+    /// A call's return value or error.
     pub fn get(&self, slot: Slot) -> io::Result<u64> {
         succeed(self.values.get(slot.0).copied().unwrap_or(-i64::from(libc::ENOSYS)))
     }
 
-    /// What a call returned, errors as negative numbers.
+    /// A call's raw return value, which is a negative errno on failure.
     pub fn raw(&self, slot: Slot) -> i64 {
         self.values.get(slot.0).copied().unwrap_or(-i64::from(libc::ENOSYS))
     }
@@ -462,19 +462,19 @@ impl Results {
         &self.values
     }
 
-    /// The tape's data after the run.
+    /// Part of the batch's data after the run.
     pub fn data(&self, address: Address, bytes: usize) -> &[u8] {
         self.data.get(address.0..address.0 + bytes).unwrap_or_default()
     }
 
-    /// The word at a place of the data after the run.
+    /// The 64-bit word at `address` after the run.
     pub fn word(&self, address: Address) -> u64 {
         self.data(address, 8).try_into().map(u64::from_ne_bytes).unwrap_or_default()
     }
 }
 
-/// Lets a thread enter a system call that blocks, and interrupts it there. One argument may point to data. The kernel
-/// then remembers how to continue the call, exactly as if the program had made it.
+/// Makes a thread enter a blocking system call and interrupts it there. The kernel then holds the call's restart state,
+/// exactly as if the program had made the call. `pointed` gives the index and data of one pointer argument.
 ///
 /// Returns the call's result: [`crate::ptrace::restart::BLOCK`] when the call was interrupted in this way, and its real
 /// result when it didn't block.

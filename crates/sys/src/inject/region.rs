@@ -1,4 +1,4 @@
-//! The pages of a process in which its threads run tapes.
+//! The scratch mapping in which a traced process runs injected system calls.
 
 use std::io;
 use std::sync::OnceLock;
@@ -9,23 +9,23 @@ use crate::memory::vm::{self, Memory};
 use crate::ptrace::{Call, Stopped};
 use crate::{proc, process};
 
-/// Pages mapped into a process for running tapes.
+/// Pages mapped into a process for running a [`SyscallBatch`](super::SyscallBatch).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Region {
     /// First byte: the code page. The data pages follow.
     pub start: u64,
-    /// Bytes, the code page included.
+    /// Length in bytes, including the code page.
     pub length: u64,
 }
 
 impl Region {
-    /// Bytes in a region of the usual size.
+    /// The default length of a region.
     pub const LENGTH: u64 = 64 * PAGE;
 
     /// Maps a region into the process of a stopped thread, with the `syscall` instruction of the process's vdso.
     ///
-    /// The region begins at `at` if nothing is mapped there; otherwise the kernel chooses the address. If `hidden`,
-    /// fork doesn't copy the pages. Limits of the process that leave no room for them are lifted for that moment.
+    /// The region starts at `at` if that range is free; otherwise the kernel chooses the address. If `hidden`, fork
+    /// doesn't copy it. If the process's rlimits leave no room, they are raised for the duration of this call.
     pub fn install(thread: &mut Stopped, at: u64, hidden: bool) -> io::Result<Region> {
         let mut refusal = match Region::map(thread, at, hidden) {
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOMEM | libc::EAGAIN)) => error,
@@ -38,10 +38,11 @@ impl Region {
             let Some(wanted) = soft.checked_add(2 * Region::LENGTH) else { continue };
             match process::set_limit(pid, resource, wanted, hard.max(wanted)) {
                 Ok(()) => lifted.push((resource, soft, hard)),
-                // Most processes have a hard limit of locked memory, which few reach.
+                // Most processes have a hard RLIMIT_MEMLOCK but few reach it, so it is unlikely to be the cause.
                 Err(_) if resource == libc::RLIMIT_MEMLOCK => {}
                 Err(_) => {
-                    refusal = io::Error::other("it is at its hard limit of memory; give the daemon CAP_SYS_RESOURCE")
+                    refusal =
+                        io::Error::other("the process is at its hard memory limit; give the daemon CAP_SYS_RESOURCE")
                 }
             }
         }
@@ -73,9 +74,9 @@ impl Region {
         result.map(|()| region)
     }
 
-    /// [`Region::install`] in several processes at once, none of whose threads runs until its region is removed.
+    /// [`Region::install`] for several processes in parallel. None of them may resume before its region is removed.
     ///
-    /// Where it is allowed, a region is one mapping that is writable and executable, which takes one call instead of two.
+    /// Where permitted, a region is a single writable and executable mapping, which saves one system call.
     pub fn install_each(threads: &mut [&mut Stopped], at: u64) -> Vec<io::Result<Region>> {
         let protection = (libc::PROT_READ | libc::PROT_WRITE | libc::PROT_EXEC) as u64;
         let flags = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE) as u64;
@@ -98,8 +99,8 @@ impl Region {
     }
 
     fn prepare(self, thread: &mut Stopped, instruction: u64, hidden: bool) -> io::Result<()> {
-        // The page is executable from the start and written past its protection, because PR_SET_MDWE forbids making a
-        // writable page executable.
+        // PR_SET_MDWE forbids making a writable page executable, so map the page executable and write the code through
+        // /proc/PID/mem.
         let executable = (libc::PROT_READ | libc::PROT_EXEC) as u64;
         let flags = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED) as u64;
         let arguments = [self.start, PAGE, executable, flags, u64::MAX, 0];
@@ -126,7 +127,7 @@ impl Region {
         Ok(moved)
     }
 
-    /// Unmaps the region. The thread can't run tapes in it any more.
+    /// Unmaps the region.
     pub fn remove(self, thread: &mut Stopped) -> io::Result<()> {
         // This uses the `syscall` instruction in the region itself, because the thread never returns to it.
         let instruction = self.call();
@@ -134,7 +135,8 @@ impl Region {
         thread.call_at(instruction, libc::SYS_munmap, arguments).and_then(succeed).map(drop)
     }
 
-    /// [`Region::remove`] and [`Stopped::settle`] in several processes at once; each thread has the region at its index.
+    /// [`Region::remove`] and [`Stopped::settle`] for several processes in parallel. `regions[i]` belongs to
+    /// `threads[i]`.
     pub fn remove_each(threads: &mut [&mut Stopped], regions: &[Region]) -> Vec<io::Result<()>> {
         let call = |index: usize, _: &Stopped| {
             let region = regions.get(index).ok_or(io::ErrorKind::InvalidInput)?;
@@ -144,7 +146,7 @@ impl Region {
         Stopped::call_each(threads, &call).into_iter().map(|result| succeed(result?).map(drop)).collect()
     }
 
-    /// Address of a `syscall` instruction in it.
+    /// The address of a `syscall` instruction in the region.
     pub(crate) fn call(self) -> u64 {
         self.start + call_offset()
     }
@@ -176,7 +178,7 @@ impl Stopped {
     }
 }
 
-/// The instruction.
+/// The encoding of the x86-64 `syscall` instruction.
 const SYSCALL: [u8; 2] = [0x0f, 0x05];
 
 /// Address of a `syscall` instruction in a process's vdso.
@@ -206,18 +208,18 @@ fn vdso_call(pid: Pid) -> io::Result<u64> {
     };
     offset
         .map(|offset| start + offset)
-        .ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, "the kernel's vdso makes no system call"))
+        .ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, "the kernel's vDSO contains no syscall instruction"))
 }
 
 /// Address of a `syscall` instruction in the code of a process that has unmapped its vdso.
 fn any_call(pid: Pid, mappings: &[vm::Mapping]) -> io::Result<u64> {
-    /// Read at once, with one byte of the next part: an instruction may lie across.
+    /// Bytes per read. Reads overlap by one byte, because the instruction may span two of them.
     const PART: u64 = 1 << 20;
     for code in mappings.iter().filter(|mapping| mapping.execute && mapping.name != b"[vsyscall]") {
         let mut at = code.start;
         while at < code.end {
             let mut part = vec![0; usize::try_from((code.end - at).min(PART + 1)).unwrap_or_default()];
-            // What can't be read can't be executed either.
+            // Unreadable code can't be executed either.
             if read(pid, at, &mut part).is_err() {
                 break;
             }
@@ -227,5 +229,5 @@ fn any_call(pid: Pid, mappings: &[vm::Mapping]) -> io::Result<u64> {
             at += PART;
         }
     }
-    Err(io::Error::new(io::ErrorKind::Unsupported, "no code of the process makes a system call"))
+    Err(io::Error::new(io::ErrorKind::Unsupported, "the process's code contains no syscall instruction"))
 }

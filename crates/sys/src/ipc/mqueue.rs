@@ -1,4 +1,5 @@
-//! POSIX message queues (mq_overview(7)) of the calling thread's IPC namespace, by the system calls: their names have no slash.
+//! POSIX message queues (mq_overview(7)) of the calling thread's IPC namespace. These are raw system calls, so queue
+//! names have no leading slash.
 
 use std::ffi::CStr;
 use std::io;
@@ -8,47 +9,47 @@ use crate::errno::{check, owned};
 use crate::fd;
 use crate::namespaces::mount_detached;
 
-/// The file system that queues are in, as statfs(2) names it.
+/// The `f_type` of the mqueue file system (statfs(2)).
 pub const MAGIC: i64 = 0x1980_0202;
 
-/// What a queue is made with, and holds.
+/// A queue's limits and current length (`struct mq_attr`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Attributes {
-    /// The most messages that it takes.
+    /// Maximum number of messages.
     pub messages_max: i64,
-    /// The most bytes of a message.
+    /// Maximum size of a message in bytes.
     pub message_bytes: i64,
-    /// How many messages wait in it.
+    /// Number of queued messages.
     pub waiting: i64,
 }
 
 impl Attributes {
-    /// `struct mq_attr`: flags, maxmsg, msgsize, curmsgs, and room for later.
+    /// `struct mq_attr`: flags, maxmsg, msgsize, curmsgs, and padding.
     fn words(self) -> [i64; 8] {
         [0, self.messages_max, self.message_bytes, self.waiting, 0, 0, 0, 0]
     }
 }
 
-/// The directory of all queues, mounted nowhere.
+/// A detached mount of the mqueue file system, which lists all queues.
 pub fn directory() -> io::Result<OwnedFd> {
     mount_detached(c"mqueue")
 }
 
-/// Makes a queue that isn't there, for reading and writing.
+/// Creates a new queue and opens it for reading and writing.
 pub fn create(name: &CStr, mode: u32, attributes: Attributes) -> io::Result<OwnedFd> {
     let words = attributes.words();
     let flags = libc::O_CREAT | libc::O_EXCL | libc::O_RDWR | libc::O_NONBLOCK | libc::O_CLOEXEC;
-    // SAFETY: the name ends in a zero byte; the kernel reads a struct mq_attr, which is eight words.
+    // SAFETY: the name is NUL-terminated; the kernel reads a struct mq_attr, which is eight words.
     owned(unsafe { libc::syscall(libc::SYS_mq_open, name.as_ptr(), flags, mode, words.as_ptr()) })
 }
 
 /// Removes the name of a queue.
 pub fn unlink(name: &CStr) -> io::Result<()> {
-    // SAFETY: the name ends in a zero byte.
+    // SAFETY: the name is NUL-terminated.
     check(unsafe { libc::syscall(libc::SYS_mq_unlink, name.as_ptr()) }).map(drop)
 }
 
-/// What a queue was made with, and holds.
+/// A queue's limits and current length.
 pub fn attributes(queue: BorrowedFd<'_>) -> io::Result<Attributes> {
     let mut words = Attributes::default().words();
     let none = std::ptr::null::<i64>();
@@ -58,12 +59,12 @@ pub fn attributes(queue: BorrowedFd<'_>) -> io::Result<Attributes> {
     Ok(Attributes { messages_max, message_bytes, waiting })
 }
 
-/// Takes the first message: its priority and content. `None` when the queue, which must not block, is empty.
+/// Receives the first message and its priority; `None` if the queue is empty. The descriptor must be non-blocking.
 pub fn receive(queue: BorrowedFd<'_>, message_bytes: usize) -> io::Result<Option<(u32, Vec<u8>)>> {
     let mut content = vec![0u8; message_bytes];
     let mut priority = 0u32;
     let none = std::ptr::null::<libc::timespec>();
-    // SAFETY: the kernel writes at most the buffer's length into it, and a priority to the address of one.
+    // SAFETY: the kernel writes at most the buffer's length into it, and one u32 to `priority`.
     let received = check(unsafe {
         libc::syscall(
             libc::SYS_mq_timedreceive,
@@ -84,7 +85,7 @@ pub fn receive(queue: BorrowedFd<'_>, message_bytes: usize) -> io::Result<Option
     }
 }
 
-/// Adds a message behind those of its priority, without waiting.
+/// Queues a message after others of the same priority, without blocking.
 pub fn send(queue: BorrowedFd<'_>, priority: u32, content: &[u8]) -> io::Result<()> {
     let none = std::ptr::null::<libc::timespec>();
     // SAFETY: the kernel reads as many bytes as the slice has.
@@ -94,7 +95,7 @@ pub fn send(queue: BorrowedFd<'_>, priority: u32, content: &[u8]) -> io::Result<
     check(sent).map(drop)
 }
 
-/// Who is to be told of the next message (mq_notify(3)): how, by which signal, and the process by the caller's numbers.
+/// The queue's mq_notify(3) registration: notification method, signal, and PID in the caller's namespace.
 pub fn notification(queue: BorrowedFd<'_>) -> io::Result<Option<(i32, i32, i32)>> {
     // "QSIZE:0          NOTIFY:0     SIGNO:10    NOTIFY_PID:1234"
     let file = fd::reopen(queue, libc::O_RDONLY | libc::O_NONBLOCK)?;

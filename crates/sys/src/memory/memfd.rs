@@ -1,4 +1,4 @@
-//! Memory files: creation, seals, holes.
+//! memfds: creation, seals and holes.
 
 use std::ffi::CStr;
 use std::fs::File;
@@ -16,7 +16,7 @@ pub fn create(name: &CStr) -> io::Result<File> {
     owned(unsafe { libc::memfd_create(name.as_ptr(), libc::MFD_CLOEXEC | libc::MFD_ALLOW_SEALING) }).map(File::from)
 }
 
-/// As [`create`], in huge pages of this many bytes.
+/// Like [`create`], backed by huge pages of `page_size` bytes.
 ///
 /// # Errors
 /// As memfd_create(2): `ENODEV` or `EINVAL` if the kernel has no such pages.
@@ -50,15 +50,15 @@ impl SharedMapping {
         Ok(SharedMapping { address: start.expose_provenance(), bytes })
     }
 
-    /// Its length.
+    /// The mapping's length.
     pub fn bytes(&self) -> u64 {
         self.bytes as u64
     }
 
-    /// Writes at an offset. The kernel copies, so a page that can't be allocated is an error and not a SIGBUS.
+    /// Writes at an offset. The kernel does the copy, so a failed page allocation gives an error instead of SIGBUS.
     ///
     /// # Errors
-    /// `EFAULT` beyond the end of the mapping, or for such a page.
+    /// `EFAULT` beyond the end of the mapping, or if a page can't be allocated.
     pub fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let fits = offset.checked_add(data.len() as u64).is_some_and(|end| end <= self.bytes());
         let write = || {
@@ -75,7 +75,7 @@ impl Drop for SharedMapping {
     }
 }
 
-/// The seals (`F_SEAL_*`) of a memory file; none for a file that has no seals at all.
+/// The seals (`F_SEAL_*`) of a file; 0 if it doesn't support sealing.
 ///
 /// # Errors
 /// As fcntl(2), except for `EINVAL`.
@@ -111,7 +111,7 @@ pub fn next_data(file: impl AsFd, offset: u64) -> io::Result<Option<(u64, u64)>>
 
 fn seek(fd: libc::c_int, offset: u64, whence: libc::c_int) -> io::Result<Option<u64>> {
     let offset = i64::try_from(offset).map_err(|_| io::Error::from_raw_os_error(libc::EOVERFLOW))?;
-    // SAFETY: lseek takes numbers only.
+    // SAFETY: lseek takes integers only.
     let result = unsafe { libc::lseek(fd, offset, whence) };
     match u64::try_from(result) {
         Ok(position) => Ok(Some(position)),
@@ -130,7 +130,7 @@ pub fn punch_hole(file: impl AsFd, start: u64, end: u64) -> io::Result<()> {
     let overflow = |_| io::Error::from_raw_os_error(libc::EOVERFLOW);
     let (offset, length) = (i64::try_from(start).map_err(overflow)?, i64::try_from(end - start).map_err(overflow)?);
     let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
-    // SAFETY: fallocate takes numbers only.
+    // SAFETY: fallocate takes integers only.
     let result = unsafe { libc::fallocate(file.as_fd().as_raw_fd(), mode, offset, length) };
     check(result).map(drop)
 }

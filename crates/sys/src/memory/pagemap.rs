@@ -1,8 +1,9 @@
-//! `PAGEMAP_SCAN` on `/proc/PID/pagemap`: which pages a process has, and which of them were written since they were
-//! write-protected.
+//! `PAGEMAP_SCAN` on `/proc/PID/pagemap`: finds a process's populated pages and its dirty pages, those written since
+//! they were write-protected.
 //!
-//! Before Linux 6.7 the same is read from the file's entries, and "written" is what the kernel calls soft-dirty
-//! (Documentation/admin-guide/mm/soft-dirty.rst): written since [`Pagemap::clear_soft_dirty`], which concerns a whole process.
+//! Before Linux 6.7 the file's entries are read instead, and dirty means soft-dirty
+//! (Documentation/admin-guide/mm/soft-dirty.rst): written since [`Pagemap::clear_soft_dirty`], which applies to the
+//! whole process.
 
 use std::fs::File;
 use std::io;
@@ -26,7 +27,7 @@ bitflags::bitflags! {
         const PRESENT = 1 << 3;
         /// Swapped out (or a marker: write-protected while absent, guard, poison).
         const SWAPPED = 1 << 4;
-        /// The shared page of zeros.
+        /// The shared zero page.
         const ZERO = 1 << 5;
         /// A guard page made with `MADV_GUARD_INSTALL` (Linux 6.15).
         const GUARD = 1 << 8;
@@ -58,8 +59,8 @@ impl Region {
     }
 }
 
-/// Which pages a scan reports. A page matches when, after flipping the categories in `inverted`, it has all of `all_of` and
-/// at least one of `any_of` (if there are any).
+/// Which pages a scan reports. A page matches when, after flipping the categories in `inverted`, it has all of `all_of`
+/// and at least one of `any_of` (if there are any).
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Query {
     /// Categories whose meaning is flipped before the match.
@@ -100,8 +101,7 @@ const PAGEMAP_SCAN: u64 = (3 << 30) | ((size_of::<Argument>() as u64) << 16) | (
 /// Regions fetched by one system call.
 const BATCH_REGIONS: usize = 1024;
 
-/// The page table of one process. After an execve, a value opened before still shows that of the old program, which is
-/// empty.
+/// The page table of one process. It stays bound to one address space, so it appears empty after an execve.
 #[derive(Debug)]
 pub struct Pagemap {
     pid: Pid,
@@ -130,12 +130,12 @@ impl Pagemap {
         self.scan(4096, 4096, &query, |_| ()).is_ok()
     }
 
-    /// Walks `start..end` and calls `visit` for each matching run, in ascending order. Adjacent runs of equal categories may be
-    /// reported separately.
+    /// Walks `start..end` and calls `visit` for each matching run, in ascending order. Adjacent runs of equal
+    /// categories may be reported separately.
     ///
     /// # Errors
-    /// `EPERM` when `require_tracked` is set and a mapping isn't tracked (the runs below it were visited, and protected if
-    /// asked for); `ESRCH` when the address space is gone; `EINVAL` for a category the kernel doesn't know.
+    /// `EPERM` when `require_tracked` is set and a mapping isn't tracked (the runs below it were visited, and protected
+    /// if asked for); `ESRCH` when the address space is gone; `EINVAL` for a category the kernel doesn't know.
     pub fn scan(&mut self, start: u64, end: u64, query: &Query, mut visit: impl FnMut(Region)) -> io::Result<()> {
         if !has_scan() {
             return self.read_entries(start, end, query, visit);
@@ -158,8 +158,9 @@ impl Pagemap {
                 category_anyof_mask: query.any_of.bits(),
                 return_mask: query.report.bits(),
             };
-            // SAFETY: PAGEMAP_SCAN reads and writes one `struct pm_scan_arg`, which `Argument` mirrors, and writes at most
-            // `vec_len` regions into our buffer, which outlives the call. It changes no content of the scanned memory.
+            // SAFETY: PAGEMAP_SCAN reads and writes one `struct pm_scan_arg`, which `Argument` mirrors, and writes at
+            // most `vec_len` regions into our buffer, which outlives the call. It changes no content of the scanned
+            // memory.
             let count = unsafe { libc::ioctl(self.file.as_raw_fd(), PAGEMAP_SCAN, &raw mut argument) };
             let error = io::Error::last_os_error();
             let Ok(count) = usize::try_from(count) else {
@@ -168,7 +169,8 @@ impl Pagemap {
                 }
                 return Err(error);
             };
-            // After more than 512 runs the kernel may say where it last emptied its own buffer, and not where it ended.
+            // After more than 512 runs, `walk_end` may be where the kernel last flushed its buffer, not where it
+            // stopped.
             let mut reached = argument.walk_end;
             for region in self.buffer.iter().take(count) {
                 reached = reached.max(region.end);
@@ -183,19 +185,19 @@ impl Pagemap {
 }
 
 impl Pagemap {
-    /// What the file says of each page from `start` on, as many as there is room for. Fewer than that, or none, at the end of the
-    /// address space.
+    /// Reads the entries of the pages from `start` on, as many as fit into `buffer`. Returns fewer, or none, at the end
+    /// of the address space.
     ///
     /// # Errors
     /// The error of read(2).
-    pub fn entries<'a>(&self, start: u64, room: &'a mut [u8]) -> io::Result<impl Iterator<Item = Entry> + use<'a>> {
-        let read = self.file.read_at(room, start / PAGE as u64 * Entry::BYTES as u64)?;
-        let (entries, _) = room[..read].as_chunks::<{ Entry::BYTES }>();
+    pub fn entries<'a>(&self, start: u64, buffer: &'a mut [u8]) -> io::Result<impl Iterator<Item = Entry> + use<'a>> {
+        let read = self.file.read_at(buffer, start / PAGE as u64 * Entry::BYTES as u64)?;
+        let (entries, _) = buffer[..read].as_chunks::<{ Entry::BYTES }>();
         Ok(entries.iter().map(|bytes| Entry(u64::from_ne_bytes(*bytes))))
     }
 
-    /// Makes no page count as written, on a kernel without `PAGEMAP_SCAN`. The process must stand still from the last scan on, or what it writes in
-    /// between is forgotten.
+    /// Clears all soft-dirty bits, for kernels without `PAGEMAP_SCAN`. The process must stay stopped between the last
+    /// scan and this call, or writes in between are lost.
     ///
     /// # Errors
     /// The error of writing to `/proc/PID/clear_refs`.
@@ -203,25 +205,25 @@ impl Pagemap {
         std::fs::write(format!("/proc/{}/clear_refs", self.pid), "4")
     }
 
-    /// [`Pagemap::scan`] on a kernel that has none.
+    /// Emulates [`Pagemap::scan`] on a kernel without `PAGEMAP_SCAN`.
     fn read_entries(&self, start: u64, end: u64, query: &Query, mut visit: impl FnMut(Region)) -> io::Result<()> {
         let used = query.inverted | query.all_of | query.any_of | query.report;
         if query.protect || used.contains(Category::GUARD) {
             return Err(io::Error::from_raw_os_error(libc::EINVAL));
         }
         const BATCH: usize = 64 << 10;
-        let mut room = vec![0; BATCH];
+        let mut buffer = vec![0; BATCH];
         let mut at = start;
         let mut run: Option<Region> = None;
         while at < end {
             let wanted =
                 usize::try_from((end - at) / PAGE as u64).unwrap_or(usize::MAX).saturating_mul(Entry::BYTES).min(BATCH);
             let before = at;
-            for entry in self.entries(at, &mut room[..wanted])? {
+            for entry in self.entries(at, &mut buffer[..wanted])? {
                 let categories = entry.categories();
-                let judged = categories ^ query.inverted;
+                let effective = categories ^ query.inverted;
                 let matches =
-                    judged.contains(query.all_of) && (query.any_of.is_empty() || judged.intersects(query.any_of));
+                    effective.contains(query.all_of) && (query.any_of.is_empty() || effective.intersects(query.any_of));
                 let reported = (categories & query.report).bits();
                 match &mut run {
                     Some(run) if matches && run.end == at && run.categories == reported => run.end += PAGE as u64,
@@ -243,16 +245,16 @@ impl Pagemap {
     }
 }
 
-/// What `/proc/PID/pagemap` says of one page (Documentation/admin-guide/mm/pagemap.rst).
+/// The entry of one page in `/proc/PID/pagemap` (Documentation/admin-guide/mm/pagemap.rst).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Entry(u64);
 
 impl Entry {
-    /// Its size in the file.
+    /// Size of an entry in the file.
     pub const BYTES: usize = 8;
 
-    /// Where a page of the process's own is in the machine's memory: two processes with the same number share it. `None` if it is a file's or
-    /// isn't there, or if we may not know.
+    /// The page frame number (PFN) of a private page; processes with the same PFN share the page. `None` if the page is
+    /// file-backed or not present, or if the caller may not see PFNs.
     #[must_use]
     pub fn private_pfn(self) -> Option<u64> {
         const NUMBER: u64 = (1 << 55) - 1;
@@ -260,20 +262,21 @@ impl Entry {
         Some(self.0 & NUMBER).filter(|number| is_own && *number != 0)
     }
 
-    /// Whether it is a page of the process's own that others may still have as well, since a fork.
+    /// Whether this is a private page that may still be shared copy-on-write after a fork.
     #[must_use]
     pub fn is_shared(self) -> bool {
         let is_exclusive = self.0 >> 56 & 1 == 1;
         self.private_pfn().is_some() && !is_exclusive
     }
 
-    /// Whether it was written since it was protected, or since [`Pagemap::clear_soft_dirty`] on a kernel without `PAGEMAP_SCAN`.
+    /// Whether the page is dirty: written since it was write-protected or, on a kernel without `PAGEMAP_SCAN`, since
+    /// [`Pagemap::clear_soft_dirty`].
     #[must_use]
     pub fn is_written(self) -> bool {
         if has_scan() { self.0 >> 57 & 1 == 0 } else { self.categories().contains(Category::WRITTEN) }
     }
 
-    /// As a scan has them, but that the page of zeros looks like any other.
+    /// The categories that a scan would report, except that the zero page can't be recognised.
     fn categories(self) -> Category {
         const BITS: [(u32, Category); 4] =
             [(55, Category::WRITTEN), (61, Category::FILE), (62, Category::SWAPPED), (63, Category::PRESENT)];
@@ -286,13 +289,13 @@ fn has_scan() -> bool {
     static KNOWN: OnceLock<bool> = OnceLock::new();
     *KNOWN.get_or_init(|| {
         let Ok(file) = File::open("/proc/self/pagemap") else { return true };
-        // SAFETY: without an argument PAGEMAP_SCAN fails: with EFAULT, or with ENOTTY where there is none.
+        // SAFETY: with a null argument the ioctl only fails: with EFAULT, or with ENOTTY if it is unsupported.
         let result = unsafe { libc::ioctl(file.as_raw_fd(), PAGEMAP_SCAN, std::ptr::null_mut::<Argument>()) };
         result >= 0 || io::Error::last_os_error().raw_os_error() != Some(libc::ENOTTY)
     })
 }
 
-/// Whether the kernel marks pages that are written as soft-dirty. Those of some distributions and clouds are built without.
+/// Whether the kernel tracks soft-dirty pages. Some distribution and cloud kernels are built without this.
 pub fn has_soft_dirty() -> bool {
     static KNOWN: OnceLock<bool> = OnceLock::new();
     *KNOWN.get_or_init(|| {
@@ -305,9 +308,9 @@ pub fn has_soft_dirty() -> bool {
     })
 }
 
-/// Whether a scan for [`Category::WRITTEN`] alone also reports pages of private anonymous memory that were protected
-/// and then dropped (`MADV_DONTNEED`). The kernel does such a scan in a tenth of the time, but misses pages whose page
-/// table itself is gone. Tested once, on memory of our own.
+/// Whether a scan for [`Category::WRITTEN`] alone also reports private anonymous pages that were write-protected and
+/// then dropped (`MADV_DONTNEED`). Such a scan is ten times faster, but misses pages whose page table has been freed.
+/// Probed once, on this process's memory.
 pub fn written_scan_reports_absent_pages() -> bool {
     static KNOWN: OnceLock<bool> = OnceLock::new();
     *KNOWN.get_or_init(|| try_absent_pages().unwrap_or(false))
@@ -341,7 +344,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_say_what_a_scan_says() {
+    fn pagemap_entries_agree_with_a_scan() {
         const PAGES: usize = 40;
         let mut scratch = Pages::new(PAGES).expect("memory");
         scratch.bytes_mut(0..7).fill(1);
@@ -379,10 +382,8 @@ mod tests {
     }
 
     #[test]
-    fn this_kernel_is_understood() {
-        // If the test itself isn't permitted, the answer is no.
-        if uffd::create().is_ok_and(|fd| WriteTracker::new(fd).is_ok_and(|tracker| tracker.protects())) {
-            assert!(written_scan_reports_absent_pages());
-        }
+    fn dropped_pages_are_reported_wherever_write_protection_works() {
+        let protects = uffd::create().is_ok_and(|fd| WriteTracker::new(fd).is_ok_and(|tracker| tracker.protects()));
+        assert_eq!(written_scan_reports_absent_pages(), protects);
     }
 }

@@ -1,8 +1,8 @@
 //! userfaultfd(2) used from outside the process that owns it, for write tracking only.
 //!
-//! The descriptor is created *inside* the tracked process (it belongs to that process's address space for ever) and fetched
-//! with `pidfd_getfd`; every ioctl here then acts on the other process's memory. With `WP_ASYNC` the kernel resolves each
-//! write fault by itself, so nobody has to read the descriptor and a dead tracker never blocks the tracked process.
+//! The descriptor is created *inside* the tracked process, because it is permanently bound to its creator's address
+//! space, and is fetched with `pidfd_getfd`. Every ioctl here then acts on that process's memory. With `WP_ASYNC` the
+//! kernel resolves write faults automatically, so the descriptor need not be read, and a dead tracker blocks nothing.
 //!
 //! The registrations live as long as the open *file*, so the process can close its own descriptor at once.
 
@@ -64,8 +64,8 @@ impl WriteTracker {
     /// Wraps a fresh userfaultfd (made with [`CREATE_FLAGS`], no `UFFDIO_API` yet) and switches asynchronous write
     /// protection on.
     ///
-    /// Before Linux 6.7 the kernel has no `WP_ASYNC`. The tracker then only knows whether the address space is still there; see
-    /// [`WriteTracker::protects`].
+    /// Before Linux 6.7 there is no `WP_ASYNC`. The tracker can then only detect whether the address space still
+    /// exists; see [`WriteTracker::protects`].
     ///
     /// # Errors
     /// The descriptor isn't a fresh userfaultfd.
@@ -91,13 +91,14 @@ impl WriteTracker {
     /// Registers every mapping in `start..end` for write tracking. Pages that were never protected count as written.
     ///
     /// # Errors
-    /// `ENOMEM` when the address space is gone (the process exited or called execve), `EBUSY` when another userfaultfd has
-    /// a mapping in the range, `EPERM` for a mapping that can never be written, `EINVAL` when nothing is mapped there.
+    /// `ENOMEM` when the address space is gone (the process exited or called execve), `EBUSY` when another userfaultfd
+    /// has a mapping in the range, `EPERM` for a mapping that can never be written, `EINVAL` when nothing is mapped
+    /// there.
     pub fn register(&self, start: u64, end: u64) -> io::Result<()> {
         let mut argument =
             RegisterArgument { range: Range { start, len: end - start }, mode: REGISTER_MODE_WP, ioctls: 0 };
-        // SAFETY: UFFDIO_REGISTER reads and writes one `struct uffdio_register`, which `RegisterArgument` mirrors; it changes
-        // no content of the tracked memory.
+        // SAFETY: UFFDIO_REGISTER reads and writes one `struct uffdio_register`, which `RegisterArgument` mirrors; it
+        // changes no content of the tracked memory.
         let result = unsafe { libc::ioctl(self.fd.as_raw_fd(), UFFDIO_REGISTER, &raw mut argument) };
         check(result).map(drop)
     }
@@ -107,8 +108,8 @@ impl WriteTracker {
     /// # Errors
     /// Any other error of the ioctl.
     pub fn is_alive(&self) -> io::Result<bool> {
-        // The kernel looks for the address space before it looks for mappings, and nothing is mapped in the last page of
-        // user space (if something is, it loses its tracking, which the next scan notices).
+        // The kernel looks for the address space before it looks for mappings, and nothing is mapped in the last page
+        // of user space (if something is, it loses its tracking, which the next scan notices).
         match self.unregister(LAST_PAGE, LAST_PAGE + 4096) {
             Ok(()) => Ok(true),
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(true),
@@ -117,13 +118,14 @@ impl WriteTracker {
         }
     }
 
-    /// Ends the tracking of every mapping in `start..end` and clears their protection.
+    /// Stops tracking every mapping in `start..end` and clears their write protection.
     ///
     /// # Errors
     /// As for [`WriteTracker::register`].
     pub fn unregister(&self, start: u64, end: u64) -> io::Result<()> {
         let mut argument = Range { start, len: end - start };
-        // SAFETY: UFFDIO_UNREGISTER reads one `struct uffdio_range`, which `Range` mirrors; it changes no content of memory.
+        // SAFETY: UFFDIO_UNREGISTER reads one `struct uffdio_range`, which `Range` mirrors; it changes no content of
+        // memory.
         let result = unsafe { libc::ioctl(self.fd.as_raw_fd(), UFFDIO_UNREGISTER, &raw mut argument) };
         check(result).map(drop)
     }

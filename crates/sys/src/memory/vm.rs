@@ -12,7 +12,7 @@ use crate::proc;
 /// The most segments that one `process_vm_readv` or `process_vm_writev` accepts on each side.
 pub const MAX_SEGMENTS: usize = 1024;
 
-/// A run of bytes in the other process.
+/// A byte range in another process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Remote {
     /// Address of the first byte.
@@ -27,7 +27,7 @@ impl Remote {
     }
 }
 
-/// Reads the runs, one after the other, into `local`, with one system call (so at most [`MAX_SEGMENTS`] runs).
+/// Reads up to [`MAX_SEGMENTS`] ranges consecutively into `local`, with one system call.
 ///
 /// Returns the number of bytes read. If there are fewer than requested (even none), the next page is not mapped or not
 /// readable *by the process itself*: [`Memory`] reads protected pages too.
@@ -37,8 +37,8 @@ impl Remote {
 pub fn read_vectored(pid: Pid, local: &mut [u8], remote: &[Remote]) -> io::Result<usize> {
     let local = [libc::iovec { iov_base: local.as_mut_ptr().cast(), iov_len: local.len() }];
     let remote: Vec<libc::iovec> = remote.iter().take(MAX_SEGMENTS).map(|run| run.iovec()).collect();
-    // SAFETY: the local segment is an exclusively borrowed slice; remote addresses belong to the other process and are checked
-    // by the kernel.
+    // SAFETY: the local segment is an exclusively borrowed slice; remote addresses belong to the other process and are
+    // checked by the kernel.
     let result = unsafe {
         libc::process_vm_readv(pid.as_raw(), local.as_ptr(), 1, remote.as_ptr(), remote.len() as libc::c_ulong, 0)
     };
@@ -48,8 +48,7 @@ pub fn read_vectored(pid: Pid, local: &mut [u8], remote: &[Remote]) -> io::Resul
 /// Writes the slices to their addresses with one system call (so at most [`MAX_SEGMENTS`] of them).
 ///
 /// Returns the number of bytes written. If there are fewer than given (even none), the next page is not mapped or not
-/// writable by the process itself. This overwrites the memory of whichever process has the number, so the caller must
-/// be sure of it.
+/// writable by the process itself. The caller must make sure that the PID has not been reused.
 ///
 /// # Errors
 /// As [`read_vectored`].
@@ -60,8 +59,8 @@ pub fn write_vectored<'a>(pid: Pid, runs: impl Iterator<Item = (u64, &'a [u8])>)
         local.push(libc::iovec { iov_base: data.as_ptr().cast_mut().cast(), iov_len: data.len() });
         remote.push(Remote { address, length: data.len() }.iovec());
     }
-    // SAFETY: the local segments are borrowed slices that are only read; remote addresses belong to the other process and are
-    // checked by the kernel.
+    // SAFETY: the local segments are borrowed slices that are only read; remote addresses belong to the other process
+    // and are checked by the kernel.
     let result = unsafe {
         libc::process_vm_writev(
             pid.as_raw(),
@@ -89,7 +88,7 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// Opens the memory of the program that the process runs now. After an execve this value has no memory.
+    /// Opens the process's current address space. After an execve the file no longer refers to any memory.
     ///
     /// # Errors
     /// The error of open(2).
@@ -114,7 +113,7 @@ impl Memory {
     }
 }
 
-/// Whether the kernel has memory that it may drop (MAP_DROPPABLE, Linux 6.11).
+/// Whether the kernel supports MAP_DROPPABLE (Linux 6.11).
 pub fn has_droppable_memory() -> bool {
     const MAP_DROPPABLE: libc::c_int = 0x08;
     static KNOWN: OnceLock<bool> = OnceLock::new();
@@ -163,12 +162,12 @@ pub struct Mapping {
     pub name: Vec<u8>,
 }
 
-/// What `/proc/PID/smaps` shows beyond `maps`.
+/// One mapping in `/proc/PID/smaps`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DetailedMapping {
     /// The line of `maps`.
     pub mapping: Mapping,
-    /// Page size in bytes; for hugetlb more than the system's.
+    /// Page size in bytes; larger than the base page size for hugetlb mappings.
     pub page_size: u64,
     /// Memory protection key; 0 is none.
     pub protection_key: u32,
@@ -187,12 +186,12 @@ impl DetailedMapping {
 /// Reads `/proc/PID/maps`.
 ///
 /// # Errors
-/// The error of open(2) or read(2); `InvalidData` for a line that can't be understood.
+/// The error of open(2) or read(2); `InvalidData` for a malformed line.
 pub fn maps(pid: Pid) -> io::Result<Vec<Mapping>> {
     parse_maps(&maps_text(pid)?)
 }
 
-/// `/proc/PID/maps` as it is: to compare it with an earlier one takes less time than to understand it.
+/// The unparsed content of `/proc/PID/maps`. Comparing it with an earlier copy is faster than parsing it.
 ///
 /// # Errors
 /// The error of open(2) or read(2).
@@ -200,10 +199,10 @@ pub fn maps_text(pid: Pid) -> io::Result<Vec<u8>> {
     proc::read_file(format!("/proc/{pid}/maps").as_ref())
 }
 
-/// Understands what [`maps_text`] has read.
+/// Parses the result of [`maps_text`].
 ///
 /// # Errors
-/// `InvalidData` for a line that can't be understood.
+/// `InvalidData` for a malformed line.
 pub fn parse_maps(text: &[u8]) -> io::Result<Vec<Mapping>> {
     text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).map(parse_mapping).collect()
 }
@@ -334,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_an_error() {
+    fn a_malformed_line_is_an_error() {
         for line in [&b""[..], b"1000", b"1000-2000 rw", b"x-y rw-p 0 0:0 0", b"1000-2000 rw-p 0 0:0"] {
             assert!(parse_mapping(line).is_err(), "{line:?}");
         }

@@ -1,8 +1,8 @@
-//! Lends memory to a socket: the socket queues the pages themselves, and nothing is copied until the peer reads them.
+//! Zero-copy sends: the socket queues references to the sender's pages, and data is copied only when the peer reads.
 //!
-//! vmsplice(2) puts references to pages into a pipe, and splice(2) moves them into the socket, which queues them
-//! uncopied since Linux 6.5 (`MSG_SPLICE_PAGES`). The lender must not write to the pages before the peer has read them,
-//! or the peer reads the new content. [`crate::socket::send_memory`] says how much is unread at most.
+//! vmsplice(2) puts page references into a pipe, and splice(2) moves them into the socket, which queues them without
+//! copying since Linux 6.5 (`MSG_SPLICE_PAGES`). The sender must not modify the pages until the peer has read them, or
+//! the peer reads the new content. [`crate::socket::send_memory`] gives an upper bound of the unread data.
 
 use std::cell::Cell;
 use std::io;
@@ -16,15 +16,15 @@ use crate::fd;
 /// Size of a page, in bytes.
 pub const PAGE: usize = 4096;
 
-/// Page-aligned anonymous memory, zero at first. A fork doesn't inherit it: afterwards the next write to each page
-/// would copy the page.
+/// Page-aligned anonymous memory, initially zero. It is marked `MADV_DONTFORK`, because a fork would make the next
+/// write to each page a copy-on-write fault.
 #[derive(Debug)]
 pub struct Pages {
     start: NonNull<u8>,
     len: usize,
 }
 
-// SAFETY: it owns its mapping, like a boxed slice does its bytes.
+// SAFETY: the value owns its mapping exclusively, like a boxed slice.
 unsafe impl Send for Pages {}
 
 impl Pages {
@@ -47,20 +47,20 @@ impl Pages {
         let (offset, len) = self.place(&pages);
         // SAFETY: `place` has checked that the range is within the mapping.
         let start = unsafe { self.start.add(offset) };
-        // SAFETY: initialised memory (zero pages at least) that nobody writes to while `self` is borrowed.
+        // SAFETY: the memory is initialised, and can't be written while `self` is borrowed.
         unsafe { std::slice::from_raw_parts(start.as_ptr(), len) }
     }
 
-    /// The bytes of these pages, to be written.
+    /// The bytes of these pages, mutably.
     pub fn bytes_mut(&mut self, pages: Range<usize>) -> &mut [u8] {
         let (offset, len) = self.place(&pages);
         // SAFETY: `place` has checked that the range is within the mapping.
         let start = unsafe { self.start.add(offset) };
-        // SAFETY: initialised memory that only `self` refers to. The kernel may read what is lent, at any time.
+        // SAFETY: the memory is initialised, and only `self` refers to it. The kernel only reads queued pages.
         unsafe { std::slice::from_raw_parts_mut(start.as_ptr(), len) }
     }
 
-    /// Replaces the pages in this range by new pages of zeros. Whoever has borrowed the old ones keeps them.
+    /// Replaces these pages with fresh zero pages (`MADV_DONTNEED`). Sockets that have queued the old pages keep them.
     pub fn discard(&mut self, pages: Range<usize>) -> io::Result<()> {
         self.advise(pages, libc::MADV_DONTNEED)
     }
@@ -74,7 +74,7 @@ impl Pages {
         let (offset, len) = self.place(&pages);
         // SAFETY: `place` has checked that the range is within the mapping.
         let start = unsafe { self.start.add(offset) };
-        // SAFETY: what `renew` discards is bytes, which are valid whatever they are, and no reference to them is alive.
+        // SAFETY: `discard` only changes bytes, for which any value is valid, and no reference to them is alive.
         check(unsafe { libc::madvise(start.as_ptr().cast(), len, advice) }).map(drop)
     }
 
@@ -86,7 +86,7 @@ impl Pages {
 
 impl Drop for Pages {
     fn drop(&mut self) {
-        // SAFETY: nothing refers to the mapping any more; pages that are lent live on until they are read.
+        // SAFETY: no reference into the mapping remains. Pages queued in a socket live on until they are read.
         unsafe { libc::munmap(self.start.as_ptr().cast(), self.len) };
     }
 }
@@ -96,27 +96,26 @@ impl Drop for Pages {
 pub struct SplicePipe {
     read: OwnedFd,
     write: OwnedFd,
-    /// Swallows the bytes that a socket has no room for.
+    /// `/dev/null`, to drain the bytes that a socket has no room for.
     null: OwnedFd,
     /// Whether bytes were left in the pipe, which the next socket would receive.
-    blocked: Cell<bool>,
+    poisoned: Cell<bool>,
 }
 
 impl SplicePipe {
-    /// A pipe for up to `pages` pages a call, or fewer when the system limits pipes (`pipe-user-pages-soft` of
-    /// pipe(7)).
+    /// Creates a pipe for up to `pages` pages per call, or fewer if `pipe-user-pages-soft` (pipe(7)) limits its size.
     pub fn new(pages: usize) -> io::Result<SplicePipe> {
         let (read, write) = fd::pipe(libc::O_NONBLOCK)?;
         drop(fd::set_pipe_capacity(write.as_fd(), pages * PAGE));
         let null = std::fs::OpenOptions::new().write(true).open("/dev/null")?;
-        Ok(SplicePipe { read, write, null: null.into(), blocked: Cell::new(false) })
+        Ok(SplicePipe { read, write, null: null.into(), poisoned: Cell::new(false) })
     }
 
     /// Queues the pages that hold `bytes` in `socket`, which must be non-blocking. Returns how many of the bytes the
     /// socket accepted.
     ///
-    /// Fails with EIO on a pipe that [is blocked](SplicePipe::is_poisoned). When the peer is gone, this raises SIGPIPE,
-    /// which the caller must ignore (as every Rust program does).
+    /// Fails with EIO if the pipe [is poisoned](SplicePipe::is_poisoned). If the peer has closed, this raises SIGPIPE,
+    /// which the caller must ignore (as Rust programs do by default).
     pub fn send(&self, socket: BorrowedFd<'_>, bytes: &[u8]) -> io::Result<usize> {
         if self.is_poisoned() {
             return Err(io::Error::from_raw_os_error(libc::EIO));
@@ -142,7 +141,7 @@ impl SplicePipe {
             match self.splice(self.null.as_fd(), left) {
                 Ok(count @ 1..) => left = left.saturating_sub(count),
                 _ => {
-                    self.blocked.set(true);
+                    self.poisoned.set(true);
                     break;
                 }
             }
@@ -152,7 +151,7 @@ impl SplicePipe {
 
     /// Whether the pipe is unusable, because bytes were left in it.
     pub fn is_poisoned(&self) -> bool {
-        self.blocked.get()
+        self.poisoned.get()
     }
 
     fn splice(&self, to: BorrowedFd<'_>, len: usize) -> io::Result<usize> {
@@ -176,15 +175,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_after_lending_is_read_and_renewing_parts_from_it() {
+    fn queued_pages_show_later_writes_until_they_are_discarded() {
         let (ours, theirs) = unix::pair(true).expect("pair");
-        let lane = SplicePipe::new(32).expect("lane");
+        let pipe = SplicePipe::new(32).expect("pipe");
         let mut pages = Pages::new(2).expect("pages");
         pages.bytes_mut(0..2).fill(b'a');
-        assert_eq!(lane.send(ours.as_fd(), pages.bytes(0..2)).expect("lend"), 2 * PAGE);
+        assert_eq!(pipe.send(ours.as_fd(), pages.bytes(0..2)).expect("send"), 2 * PAGE);
         // The pages were not copied.
         pages.bytes_mut(0..1)[0] = b'b';
-        pages.discard(1..2).expect("renew");
+        pages.discard(1..2).expect("discard");
         assert_eq!(pages.bytes(1..2)[0], 0);
         pages.bytes_mut(1..2).fill(b'c');
         let mut buffer = [0; 2 * PAGE];
@@ -193,13 +192,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unread_is_never_more_than_the_kernel_counts() {
+    fn send_memory_is_an_upper_bound_of_unread_data() {
         let (ours, theirs) = unix::pair(true).expect("pair");
-        let lane = SplicePipe::new(32).expect("lane");
+        let pipe = SplicePipe::new(32).expect("pipe");
         let pages = Pages::new(17).expect("pages");
         let unread = || crate::socket::send_memory(ours.as_fd()).expect("SIOCOUTQ");
         let bytes = &pages.bytes(0..17)[100..100 + 65_483];
-        assert_eq!(lane.send(ours.as_fd(), bytes).expect("lend"), bytes.len());
+        assert_eq!(pipe.send(ours.as_fd(), bytes).expect("send"), bytes.len());
         assert!(unread() >= bytes.len());
         let mut buffer = vec![0; bytes.len() - 1];
         assert_eq!(receive(theirs.as_fd(), &mut buffer).expect("all but a byte"), buffer.len());
@@ -209,13 +208,13 @@ mod tests {
     }
 
     #[test]
-    fn a_full_socket_takes_a_part_and_a_closed_one_nothing() {
+    fn a_full_socket_accepts_a_part_and_a_closed_one_fails() {
         let (ours, theirs) = unix::pair(true).expect("pair");
-        let lane = SplicePipe::new(32).expect("lane");
+        let pipe = SplicePipe::new(32).expect("pipe");
         let pages = Pages::new(16).expect("pages");
         let mut sent = 0;
         let full = loop {
-            match lane.send(ours.as_fd(), pages.bytes(0..16)) {
+            match pipe.send(ours.as_fd(), pages.bytes(0..16)) {
                 Ok(count) => sent += count,
                 Err(error) => break error,
             }
@@ -228,7 +227,7 @@ mod tests {
         }
         assert_eq!(read, sent);
         drop(theirs);
-        let closed = lane.send(ours.as_fd(), pages.bytes(0..16)).expect_err("nobody is there");
+        let closed = pipe.send(ours.as_fd(), pages.bytes(0..16)).expect_err("the peer has closed");
         assert_eq!(closed.raw_os_error(), Some(libc::EPIPE));
     }
 }

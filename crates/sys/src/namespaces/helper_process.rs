@@ -1,7 +1,7 @@
-//! Work in a process of its own that has our memory and our descriptors.
+//! Namespace operations that run in a short-lived helper process, which shares the caller's memory and fd table.
 //!
-//! Some namespaces can be entered only by a process with a single thread (user namespaces), or by one that is born in them (PID namespaces).
-//! Such a process costs some 50 us, since nothing of ours is copied for it: the calling thread waits until it has ended.
+//! Only a single-threaded process can enter a user namespace, and only a new process can enter a PID namespace. A
+//! helper costs about 50 us, because nothing is copied for it. The calling thread blocks until it exits.
 
 use std::ffi::c_void;
 use std::fs::File;
@@ -21,7 +21,7 @@ struct Work<'a> {
 }
 
 extern "C" fn begin(work: *mut c_void) -> libc::c_int {
-    // SAFETY: `run` passes a pointer to its own `Work`, and waits for our end before it touches that again.
+    // SAFETY: `run` passes a pointer to its `Work`, and doesn't touch that until this process has exited.
     let work = unsafe { &mut *work.cast::<Work<'_>>() };
     if let Some(function) = work.function.take() {
         function();
@@ -29,19 +29,20 @@ extern "C" fn begin(work: *mut c_void) -> libc::c_int {
     0
 }
 
-/// Runs something in such a process: descriptors that it opens are ours, and its identity, namespaces, root and working directory are
-/// its own. It must change its identity by system calls only, not by functions of the C library, which change all threads.
+/// Runs `work` in a helper process. Descriptors that it opens belong to the caller too; its credentials, namespaces,
+/// root and working directory are separate. It must change credentials with raw system calls, because the C library's
+/// wrappers apply to all threads.
 ///
 /// # Errors
-/// Those of `work`; the kernel's when there can't be another process.
+/// The error of `work`, or of clone(2).
 pub fn run<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let mut work = Some(work);
-    let mut result = Err(io::Error::other("a process beside ours ended early"));
+    let mut result = Err(io::Error::other("the helper process exited prematurely"));
     let mut function = || {
         if let Some(work) = work.take() {
-            // A panic must not unwind into the kernel's hands.
+            // A panic must not unwind out of the clone(2) entry point.
             let done = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
-            result = done.unwrap_or_else(|_| Err(io::Error::other("a process beside ours panicked")));
+            result = done.unwrap_or_else(|_| Err(io::Error::other("the helper process panicked")));
         }
     };
     let mut passed = Work { function: Some(&mut function) };
@@ -49,12 +50,12 @@ pub fn run<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let top = stack.as_mut_ptr_range().end.cast::<c_void>();
     let dumpable = is_dumpable();
     let flags = libc::CLONE_VM | libc::CLONE_VFORK | libc::CLONE_FILES;
-    // SAFETY: the stack and what is passed outlive the new process, because CLONE_VFORK has the calling thread, whose thread-local memory it
-    // uses, wait for its end. It shares no signal handlers, and ends by returning.
+    // SAFETY: CLONE_VFORK suspends the calling thread until the child exits, so the stack, the argument and the
+    // thread-local storage that the child uses stay valid. It shares no signal handlers, and exits by returning.
     let process = check(unsafe { libc::clone(begin, top, flags, (&raw mut passed).cast()) })?;
     let process = libc::pid_t::try_from(process).map_err(io::Error::other)?;
     crate::process::reap(Pid::from_raw(process))?;
-    // A change of identity is noted in the memory that it shares with us.
+    // A credential change in the helper resets the dumpable flag of the shared address space.
     set_dumpable(dumpable)?;
     result
 }
@@ -65,7 +66,7 @@ fn is_dumpable() -> libc::c_int {
 }
 
 fn set_dumpable(dumpable: libc::c_int) -> io::Result<()> {
-    // 2 can't be set, and is what the kernel gives by itself.
+    // The value 2 can't be set with prctl; only the kernel assigns it.
     if dumpable == is_dumpable() || dumpable > 1 {
         return Ok(());
     }
@@ -73,21 +74,21 @@ fn set_dumpable(dumpable: libc::c_int) -> io::Result<()> {
     check(unsafe { libc::prctl(libc::PR_SET_DUMPABLE, libc::c_long::from(dumpable)) }).map(drop)
 }
 
-/// Runs something as [`run`] does, born in this PID namespace.
+/// Like [`run`], with the helper process created in the PID namespace `processes`.
 ///
 /// # Errors
-/// As there; `ENOMEM` when the first process of the namespace has ended.
+/// As [`run`]; `ENOMEM` if the namespace's init has exited.
 pub fn run_in_pid_namespace<T: Send>(
     processes: BorrowedFd<'_>,
     work: impl FnOnce() -> io::Result<T> + Send,
 ) -> io::Result<T> {
-    helper_thread::run("among others", || {
+    helper_thread::run("pid namespace", || {
         enter_namespaces(processes, libc::CLONE_NEWPID)?;
         run(work)
     })
 }
 
-/// Has the next process of a PID namespace get the number after this one, unless that is taken.
+/// Sets `ns_last_pid`, so that the next process in the PID namespace gets `last + 1` if that is free.
 ///
 /// # Errors
 /// As [`run_in_pid_namespace`].
@@ -95,13 +96,14 @@ pub fn set_last_pid(processes: BorrowedFd<'_>, last: u32) -> io::Result<()> {
     run_in_pid_namespace(processes, || std::fs::write("/proc/sys/kernel/ns_last_pid", last.to_string()))
 }
 
-/// Makes a namespace of this kind (`CLONE_NEW*`) whose owner is a user namespace; a mount namespace begins with the mounts of another.
+/// Creates a namespace of this kind (`CLONE_NEW*`), owned by the user namespace `owner`. A mount namespace starts as a
+/// copy of `mounts`.
 ///
 /// # Errors
-/// The kernel's.
+/// As setns(2) and unshare(2).
 pub fn make_namespace(kind: i32, owner: Option<BorrowedFd<'_>>, mounts: Option<BorrowedFd<'_>>) -> io::Result<OwnedFd> {
     run(|| {
-        // /proc may be another where we go.
+        // Open this first: the other mount namespace may have a different /proc.
         let own = File::open("/proc/self/ns")?;
         if let Some(mounts) = mounts {
             enter_namespaces(mounts, libc::CLONE_NEWNS)?;
@@ -124,25 +126,25 @@ fn open_own(directory: &File, kind: i32) -> io::Result<OwnedFd> {
         libc::CLONE_NEWCGROUP => c"cgroup",
         _ => return Err(io::ErrorKind::InvalidInput.into()),
     };
-    // SAFETY: the name ends in a zero byte.
+    // SAFETY: the name is NUL-terminated.
     owned(unsafe { libc::openat(directory.as_raw_fd(), name.as_ptr(), libc::O_RDONLY | libc::O_CLOEXEC) })
 }
 
-/// What a user namespace maps, in the words of `/proc/PID/uid_map` and its like; outer numbers are those of its parent.
+/// The ID mappings of a user namespace, in the format of `/proc/PID/uid_map`. Outside IDs refer to its parent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UserMaps {
     /// `uid_map`.
     pub users: String,
     /// `gid_map`.
     pub groups: String,
-    /// `setgroups` says "deny".
+    /// Whether `setgroups` contains "deny".
     pub denies_setgroups: bool,
 }
 
 /// Reads the maps of a user namespace.
 ///
 /// # Errors
-/// The kernel's.
+/// As setns(2) and read(2).
 pub fn user_maps(namespace: BorrowedFd<'_>) -> io::Result<UserMaps> {
     run(|| {
         enter_namespaces(namespace, libc::CLONE_NEWUSER)?;
@@ -155,10 +157,10 @@ pub fn user_maps(namespace: BorrowedFd<'_>) -> io::Result<UserMaps> {
     })
 }
 
-/// Makes a user namespace in another, or in the caller's. The owner's user and group are numbers in that one.
+/// Creates a user namespace below `parent`, or below the caller's. Its owner's UID and GID are IDs in the parent.
 ///
 /// # Errors
-/// The kernel's.
+/// As setns(2) and unshare(2), and the errors of writing the maps (user_namespaces(7)).
 pub fn make_user_namespace(
     parent: Option<BorrowedFd<'_>>,
     (user, group): (u32, u32),
@@ -180,16 +182,16 @@ pub fn make_user_namespace(
                 unshare_kinds(libc::CLONE_NEWUSER)?;
                 let namespace = open_own(&own, libc::CLONE_NEWUSER)?;
                 let _ = made.send(process);
-                // Its maps can be written only as long as somebody is in it.
+                // The maps can be written only while a process is in the namespace.
                 let _ = is_written.recv();
                 Ok(namespace)
             })
         })?;
-        let ended = |_| io::Error::other("a thread that makes a namespace ended early");
+        let ended = |_| io::Error::other("the thread that creates the user namespace panicked");
         let written = match is_made.recv() {
             Ok(process) => {
                 let done = run(|| {
-                    // Only who is in the parent may write any map.
+                    // Only a process in the parent namespace may write arbitrary maps.
                     enter()?;
                     let write = |name: &str, text: &str| match text {
                         "" => Ok(()),
@@ -204,7 +206,7 @@ pub fn make_user_namespace(
                 let _ = written.send(());
                 done
             }
-            // Then the maker says why.
+            // The creating thread has failed; joining it returns the error.
             Err(_) => Ok(()),
         };
         let namespace = maker.join().map_err(ended)??;
@@ -212,10 +214,11 @@ pub fn make_user_namespace(
     })
 }
 
-/// The user namespace that owns a namespace, or for a user namespace its parent; `None` when that can't be seen from here.
+/// The user namespace that owns a namespace or, for a user namespace, its parent. `None` if that is outside the
+/// caller's user namespace.
 ///
 /// # Errors
-/// The kernel's.
+/// As ioctl_nsfs(2).
 pub fn owner(namespace: BorrowedFd<'_>, is_user: bool) -> io::Result<Option<OwnedFd>> {
     // linux/nsfs.h
     const NS_GET_USERNS: libc::c_ulong = 0xb701;
@@ -229,10 +232,10 @@ pub fn owner(namespace: BorrowedFd<'_>, is_user: bool) -> io::Result<Option<Owne
     }
 }
 
-/// The user whose a user namespace is, as the caller's numbers him.
+/// The UID that owns a user namespace, as seen from the caller's user namespace.
 ///
 /// # Errors
-/// The kernel's.
+/// As ioctl_nsfs(2).
 pub fn owner_uid(namespace: BorrowedFd<'_>) -> io::Result<u32> {
     // linux/nsfs.h
     const NS_GET_OWNER_UID: libc::c_ulong = 0xb704;
@@ -254,10 +257,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_opened_aside_is_ours_and_the_directory_is_not() {
+    fn the_helper_shares_descriptors_but_not_the_working_directory() {
         let before = std::env::current_dir().expect("there is one");
         let file = run(|| {
-            // SAFETY: the path is a literal that ends in a zero byte.
+            // SAFETY: the path is a NUL-terminated literal.
             check(unsafe { libc::chdir(c"/proc".as_ptr()) })?;
             File::open("self/stat")
         });

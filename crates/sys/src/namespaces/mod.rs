@@ -1,4 +1,7 @@
-//! Namespaces, the mounts inside them, and a thread's root and working directory.
+//! Namespaces, the standard mounts inside them, and a thread's root and working directory.
+//!
+//! [`mounts`] wraps the fd-based mount API, [`netns`] manages named network namespaces, and [`helper_process`] handles
+//! the namespaces that a thread can't enter.
 
 pub mod helper_process;
 pub mod mounts;
@@ -29,37 +32,37 @@ bitflags::bitflags! {
         const HOSTNAME = libc::CLONE_NEWUTS;
         /// System V IPC and POSIX message queues.
         const IPC = libc::CLONE_NEWIPC;
-        /// Process numbers, of future children.
+        /// PIDs; applies to future children.
         const PID = libc::CLONE_NEWPID;
-        /// Clocks, of future children.
+        /// Clock offsets; applies to future children.
         const TIME = 0x80;
     }
 }
 
-/// Moves the calling process into new namespaces (for [`Namespaces::PID`] and [`Namespaces::TIME`]: its future children).
+/// Moves the calling process into new namespaces (for [`Namespaces::PID`] and [`Namespaces::TIME`]: its future
+/// children).
 pub fn unshare(namespaces: Namespaces) -> io::Result<()> {
     // SAFETY: unshare takes one integer; none of these flags affects memory.
     check(unsafe { libc::unshare(namespaces.bits()) }).map(drop)
 }
 
-/// [`unshare`] by `CLONE_NEW*` bits.
+/// Like [`unshare`], with raw `CLONE_NEW*` flags.
 pub(crate) fn unshare_kinds(kinds: i32) -> io::Result<()> {
     // SAFETY: unshare takes one integer; flags of namespaces affect no memory.
     check(unsafe { libc::unshare(kinds) }).map(drop)
 }
 
-/// `chroot(2)` and `chdir("/")` for the calling thread alone, which must have a file system state of its own
-/// ([`unshare_fs`]).
+/// `chroot(2)` and `chdir("/")` for the calling thread only, which must have called [`unshare_fs`].
 pub fn change_root(directory: BorrowedFd<'_>) -> io::Result<()> {
     // SAFETY: fchdir takes one integer.
     check(unsafe { libc::fchdir(directory.as_raw_fd()) })?;
-    // SAFETY: the path is a literal that ends in a zero byte.
+    // SAFETY: the path is a NUL-terminated literal.
     check(unsafe { libc::chroot(c".".as_ptr()) })?;
-    // SAFETY: the path is a literal that ends in a zero byte.
+    // SAFETY: the path is a NUL-terminated literal.
     check(unsafe { libc::chdir(c"/".as_ptr()) }).map(drop)
 }
 
-/// `unshare(CLONE_FS)`: from here on root, working directory and umask are the calling thread's own.
+/// `unshare(CLONE_FS)`: gives the calling thread its own root, working directory and umask.
 pub fn unshare_fs() -> io::Result<()> {
     // SAFETY: unshare takes one integer; CLONE_FS touches no memory.
     check(unsafe { libc::unshare(libc::CLONE_FS) }).map(drop)
@@ -81,7 +84,7 @@ pub fn set_clock_offsets(monotonic_ns: i64, boottime_ns: i64) -> io::Result<()> 
     fs::write("/proc/self/timens_offsets", line("monotonic", monotonic_ns) + &line("boottime", boottime_ns))
 }
 
-/// Hides changes to the mounts of this namespace from other namespaces (`MS_SLAVE`); their changes still show here.
+/// Makes all mounts `MS_SLAVE`: mount events propagate into this namespace, but not out of it.
 pub fn make_mounts_slave() -> io::Result<()> {
     const NOTHING: Option<&str> = None;
     nix::mount::mount(NOTHING, "/", NOTHING, MsFlags::MS_REC | MsFlags::MS_SLAVE, NOTHING)?;
@@ -89,64 +92,65 @@ pub fn make_mounts_slave() -> io::Result<()> {
 }
 
 /// Mounts a file system that needs no device.
-pub fn mount_virtual(kind: &str, place: &Path, options: &str) -> io::Result<()> {
+pub fn mount_virtual(kind: &str, mount_point: &Path, options: &str) -> io::Result<()> {
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-    nix::mount::mount(Some(kind), place, Some(kind), flags, Some(options))?;
+    nix::mount::mount(Some(kind), mount_point, Some(kind), flags, Some(options))?;
     Ok(())
 }
 
-/// Mounts an empty tmpfs that everybody may write to.
-pub fn mount_tmpfs(place: &Path) -> io::Result<()> {
+/// Mounts an empty, world-writable tmpfs.
+pub fn mount_tmpfs(mount_point: &Path) -> io::Result<()> {
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    nix::mount::mount(Some("tmpfs"), place, Some("tmpfs"), flags, Some("mode=1777"))?;
+    nix::mount::mount(Some("tmpfs"), mount_point, Some("tmpfs"), flags, Some("mode=1777"))?;
     Ok(())
 }
 
-/// Makes a directory appear empty, for good: nobody can write there. Nothing happens if there is none.
-pub fn hide(place: &Path) -> io::Result<()> {
-    if !place.is_dir() {
+/// Hides a directory's content under an empty, read-only tmpfs. Does nothing if the directory doesn't exist.
+pub fn hide(mount_point: &Path) -> io::Result<()> {
+    if !mount_point.is_dir() {
         return Ok(());
     }
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC | MsFlags::MS_RDONLY;
-    nix::mount::mount(Some("tmpfs"), place, Some("tmpfs"), flags, Some("size=4k,mode=0555"))?;
+    nix::mount::mount(Some("tmpfs"), mount_point, Some("tmpfs"), flags, Some("size=4k,mode=0555"))?;
     Ok(())
 }
 
-/// Mounts a devpts for the namespace. Everybody may make terminals; each belongs to its user, and the terminals' group
-/// may write to it.
-pub fn mount_devpts(place: &Path) -> io::Result<()> {
+/// Mounts a new devpts instance. Any user may create terminals; each belongs to its creator and is writable by the
+/// group `tty`.
+pub fn mount_devpts(mount_point: &Path) -> io::Result<()> {
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
     // The group "tty" has number 5 on all usual systems, and grantpt(3) expects it.
     let options = "newinstance,ptmxmode=0666,mode=0620,gid=5";
-    nix::mount::mount(Some("devpts"), place, Some("devpts"), flags, Some(options))?;
+    nix::mount::mount(Some("devpts"), mount_point, Some("devpts"), flags, Some(options))?;
     Ok(())
 }
 
 /// Bind-mounts a file over another.
-pub fn bind_mount(file: &Path, place: &Path) -> io::Result<()> {
+pub fn bind_mount(file: &Path, mount_point: &Path) -> io::Result<()> {
     const NOTHING: Option<&str> = None;
-    nix::mount::mount(Some(file), place, NOTHING, MsFlags::MS_BIND, NOTHING)?;
+    nix::mount::mount(Some(file), mount_point, NOTHING, MsFlags::MS_BIND, NOTHING)?;
     Ok(())
 }
 
-/// Unmounts the newest mount at `place`; processes that use it keep it (`MNT_DETACH`).
-pub fn detach(place: &Path) -> io::Result<()> {
-    nix::mount::umount2(place, nix::mount::MntFlags::MNT_DETACH)?;
+/// Lazily unmounts the topmost mount at `mount_point` (`MNT_DETACH`); processes that use it keep it.
+pub fn detach(mount_point: &Path) -> io::Result<()> {
+    nix::mount::umount2(mount_point, nix::mount::MntFlags::MNT_DETACH)?;
     Ok(())
 }
 
-/// The root of this namespace's cgroups (version 2), whether or not they are mounted anywhere.
+/// A detached mount of this cgroup namespace's cgroup v2 root.
 pub(crate) fn root_cgroup() -> io::Result<OwnedFd> {
     mount_detached(c"cgroup2")
 }
 
-/// The root of a file system that needs no device, mounted nowhere: it goes with the descriptor. `ENODEV` when the kernel hasn't this kind.
+/// Creates a detached mount of a virtual file system, which lives as long as the descriptor. `ENODEV` if the kernel
+/// lacks this type.
 pub fn mount_detached(kind: &CStr) -> io::Result<OwnedFd> {
     // linux/mount.h
     const FSOPEN_CLOEXEC: libc::c_int = 1;
     const FSCONFIG_CMD_CREATE: libc::c_int = 6;
     const FSMOUNT_CLOEXEC: libc::c_int = 1;
-    // SAFETY: the name ends in a zero byte.
+    // SAFETY: the name is NUL-terminated.
     let context = owned(unsafe { libc::syscall(libc::SYS_fsopen, kind.as_ptr(), FSOPEN_CLOEXEC) })?;
     let none = std::ptr::null::<libc::c_char>();
     // SAFETY: this command takes neither key nor value.

@@ -1,5 +1,5 @@
-//! Mounts by descriptor: file systems that are mounted nowhere yet, copies of mounts, and what joins them (open_tree(2), move_mount(2),
-//! fsopen(2), mount_setattr(2)).
+//! The fd-based mount API: open_tree(2), move_mount(2), fsopen(2) and mount_setattr(2). A *detached* mount is one that
+//! exists only as a descriptor and is not yet attached to a mount point.
 
 use std::ffi::{CStr, CString};
 use std::io::{self, Read};
@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 use crate::errno::{check, owned};
 
 bitflags! {
-    /// Attributes of a mount (linux/mount.h). Those of times of access are a number: neither is "relatime".
+    /// Mount attributes (`MOUNT_ATTR_*` in linux/mount.h). Without `NO_ATIME` or `STRICT_ATIME`, a mount is `relatime`.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
     pub struct Attributes: u64 {
-        /// Nothing can be written through it.
+        /// The mount is read-only.
         const READ_ONLY = 0x1;
         /// Set-user-id bits have no effect.
         const NO_SUID = 0x2;
@@ -22,30 +22,30 @@ bitflags! {
         const NO_DEVICES = 0x4;
         /// Programs can't be executed.
         const NO_EXEC = 0x8;
-        /// Times of access aren't noted.
+        /// Access times are never updated.
         const NO_ATIME = 0x10;
-        /// All of them are.
+        /// Access times are always updated.
         const STRICT_ATIME = 0x20;
-        /// Those of directories aren't noted.
+        /// Access times of directories are not updated.
         const NO_DIRECTORY_ATIME = 0x80;
         /// Symbolic links aren't followed.
         const NO_SYMLINK_FOLLOW = 0x20_0000;
     }
 }
 
-/// The bits that are one number.
+/// `MOUNT_ATTR__ATIME`: the bits that together select the access time mode.
 const ATIME_BITS: u64 = 0x70;
 
-/// How a mount shares what is mounted below it.
+/// A mount's propagation type (mount_namespaces(7)).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Propagation {
-    /// With nobody.
+    /// Mount events neither enter nor leave.
     Private,
-    /// With its peers.
+    /// Mount events are shared with the peer group.
     Shared,
-    /// It only receives.
+    /// Mount events are received from the master, but not sent.
     Slave,
-    /// With nobody, and it can't be bound.
+    /// Private, and can't be bind-mounted.
     Unbindable,
 }
 
@@ -53,45 +53,45 @@ fn path_of(path: &[u8]) -> io::Result<CString> {
     CString::new(path).map_err(|_| io::ErrorKind::InvalidInput.into())
 }
 
-/// Copies the mount that a path leads to, from there on, perhaps with all below; the copy is mounted nowhere. An empty path is the
-/// directory's own. The mount must be in the calling thread's mount namespace.
+/// Creates a detached bind mount of `path`, including its submounts if `recursive`. An empty path means `directory`
+/// itself. The source must be in the calling thread's mount namespace.
 ///
 /// # Errors
-/// The kernel's; `EINVAL` for a mount elsewhere, and one without what is below when that is locked.
-pub fn copy(directory: BorrowedFd<'_>, path: &[u8], with_all_below: bool) -> io::Result<OwnedFd> {
+/// As open_tree(2); `EINVAL` for a mount in another namespace, or for a non-recursive copy with locked submounts.
+pub fn copy(directory: BorrowedFd<'_>, path: &[u8], recursive: bool) -> io::Result<OwnedFd> {
     const OPEN_TREE_CLONE: libc::c_int = 1;
     const AT_RECURSIVE: libc::c_int = 0x8000;
     let path = path_of(path)?;
     let mut flags = OPEN_TREE_CLONE | libc::O_CLOEXEC | libc::AT_EMPTY_PATH | libc::AT_SYMLINK_NOFOLLOW;
-    if with_all_below {
+    if recursive {
         flags |= AT_RECURSIVE;
     }
-    // SAFETY: the path ends in a zero byte.
+    // SAFETY: the path is NUL-terminated.
     owned(unsafe { libc::syscall(libc::SYS_open_tree, directory.as_raw_fd(), path.as_ptr(), flags) })
 }
 
-/// Mounts a copy or a new file system at a path, over whatever is mounted there.
+/// Attaches a detached mount at a path, on top of any existing mount.
 ///
 /// # Errors
-/// The kernel's.
+/// As move_mount(2).
 pub fn attach(mount: BorrowedFd<'_>, directory: BorrowedFd<'_>, path: &[u8]) -> io::Result<()> {
     const MOVE_MOUNT_F_EMPTY_PATH: libc::c_uint = 0x4;
     const MOVE_MOUNT_T_EMPTY_PATH: libc::c_uint = 0x40;
     let path = path_of(path)?;
     let flags = MOVE_MOUNT_F_EMPTY_PATH | MOVE_MOUNT_T_EMPTY_PATH;
     let (from, to) = (mount.as_raw_fd(), directory.as_raw_fd());
-    // SAFETY: both paths end in a zero byte.
+    // SAFETY: both paths are NUL-terminated.
     check(unsafe { libc::syscall(libc::SYS_move_mount, from, c"".as_ptr(), to, path.as_ptr(), flags) }).map(drop)
 }
 
-/// Has a private mount share with whom another shares: both are of one file system.
+/// Adds a private mount to the peer group of `other` (`MOVE_MOUNT_SET_GROUP`). Both must be of the same file system.
 ///
 /// # Errors
-/// The kernel's.
+/// As move_mount(2).
 pub fn join_peer_group(other: BorrowedFd<'_>, mount: BorrowedFd<'_>) -> io::Result<()> {
     const FLAGS: libc::c_uint = 0x4 | 0x40 | 0x100;
     let (from, to) = (other.as_raw_fd(), mount.as_raw_fd());
-    // SAFETY: both paths end in a zero byte.
+    // SAFETY: both paths are NUL-terminated.
     check(unsafe { libc::syscall(libc::SYS_move_mount, from, c"".as_ptr(), to, c"".as_ptr(), FLAGS) }).map(drop)
 }
 
@@ -104,25 +104,25 @@ struct Change {
     user_namespace: u64,
 }
 
-fn change(mount: BorrowedFd<'_>, change: &Change, with_all_below: bool) -> io::Result<()> {
+fn change(mount: BorrowedFd<'_>, change: &Change, recursive: bool) -> io::Result<()> {
     const AT_RECURSIVE: libc::c_int = 0x8000;
-    let flags = libc::AT_EMPTY_PATH | if with_all_below { AT_RECURSIVE } else { 0 };
+    let flags = libc::AT_EMPTY_PATH | if recursive { AT_RECURSIVE } else { 0 };
     let (fd, length) = (mount.as_raw_fd(), size_of::<Change>());
     let change: *const Change = change;
-    // SAFETY: the kernel reads `length` bytes, which is the structure's size; the path ends in a zero byte.
+    // SAFETY: the kernel reads `length` bytes, which is the structure's size; the path is NUL-terminated.
     check(unsafe { libc::syscall(libc::SYS_mount_setattr, fd, c"".as_ptr(), flags, change, length) }).map(drop)
 }
 
-/// Gives a mount these attributes and no others.
+/// Sets exactly these attributes on a mount.
 ///
 /// # Errors
-/// The kernel's; `EPERM` for what is locked.
+/// As mount_setattr(2); `EPERM` for a locked attribute.
 pub fn set_attributes(mount: BorrowedFd<'_>, attributes: Attributes) -> io::Result<()> {
     let clear = Attributes::all().bits() & !attributes.bits() | ATIME_BITS;
     change(mount, &Change { set: attributes.bits(), clear, propagation: 0, user_namespace: 0 }, false)
 }
 
-/// Adds attributes to a mount and to all below it.
+/// Adds attributes to a mount and its submounts.
 ///
 /// # Errors
 /// As [`set_attributes`].
@@ -131,37 +131,37 @@ pub fn add_attributes(mount: BorrowedFd<'_>, attributes: Attributes) -> io::Resu
     change(mount, &Change { set: attributes.bits(), clear, propagation: 0, user_namespace: 0 }, true)
 }
 
-/// Says how a mount, perhaps with all below it, shares what is mounted below it.
+/// Sets the propagation type of a mount, and of its submounts if `recursive`.
 ///
 /// # Errors
-/// The kernel's.
-pub fn set_propagation(mount: BorrowedFd<'_>, propagation: Propagation, with_all_below: bool) -> io::Result<()> {
+/// As mount_setattr(2).
+pub fn set_propagation(mount: BorrowedFd<'_>, propagation: Propagation, recursive: bool) -> io::Result<()> {
     let propagation = match propagation {
         Propagation::Private => libc::MS_PRIVATE,
         Propagation::Shared => libc::MS_SHARED,
         Propagation::Slave => libc::MS_SLAVE,
         Propagation::Unbindable => libc::MS_UNBINDABLE,
     };
-    change(mount, &Change { set: 0, clear: 0, propagation, user_namespace: 0 }, with_all_below)
+    change(mount, &Change { set: 0, clear: 0, propagation, user_namespace: 0 }, recursive)
 }
 
-/// Makes a file system that needs no device, with options as /proc/mounts shows them; it is mounted nowhere. Options that the kernel
-/// shows and doesn't take are left out.
+/// Creates a detached mount of a new virtual file system. `options` has the format of /proc/mounts; those that the
+/// kernel displays but doesn't accept are skipped.
 ///
 /// # Errors
-/// The kernel's; `ENODEV` when it hasn't this kind.
+/// As fsopen(2) and fsconfig(2); `ENODEV` if the kernel lacks this file system type.
 pub fn make(kind: &str, source: &[u8], options: &[u8]) -> io::Result<OwnedFd> {
     // linux/mount.h
     const FSCONFIG_SET_FLAG: libc::c_int = 0;
     const FSCONFIG_SET_STRING: libc::c_int = 1;
     const FSCONFIG_CMD_CREATE: libc::c_int = 6;
     let kind = path_of(kind.as_bytes())?;
-    // SAFETY: the name ends in a zero byte.
+    // SAFETY: the name is NUL-terminated.
     let context = owned(unsafe { libc::syscall(libc::SYS_fsopen, kind.as_ptr(), 1) })?;
     let configure = |command: libc::c_int, key: Option<&CStr>, value: Option<&CStr>| {
         let key = key.map_or(std::ptr::null(), CStr::as_ptr);
         let value = value.map_or(std::ptr::null(), CStr::as_ptr);
-        // SAFETY: key and value are null or end in a zero byte, as the command wants it.
+        // SAFETY: key and value are null or NUL-terminated, as the command requires.
         check(unsafe { libc::syscall(libc::SYS_fsconfig, context.as_raw_fd(), command, key, value, 0) }).map(drop)
     };
     configure(FSCONFIG_SET_STRING, Some(c"source"), Some(&path_of(source)?))?;
@@ -180,58 +180,59 @@ pub fn make(kind: &str, source: &[u8], options: &[u8]) -> io::Result<OwnedFd> {
     owned(unsafe { libc::syscall(libc::SYS_fsmount, context.as_raw_fd(), 1, 0) })
 }
 
-/// Makes a whole file system read-only, wherever it is mounted.
+/// Makes a file system's superblock read-only, which affects all its mounts.
 ///
 /// # Errors
-/// The kernel's.
+/// As fspick(2) and fsconfig(2).
 pub fn make_read_only(mount: BorrowedFd<'_>) -> io::Result<()> {
     // linux/mount.h: FSPICK_CLOEXEC and FSPICK_EMPTY_PATH
     const FLAGS: libc::c_uint = 0x1 | 0x8;
     const FSCONFIG_SET_FLAG: libc::c_int = 0;
     const FSCONFIG_CMD_RECONFIGURE: libc::c_int = 7;
-    // SAFETY: the path ends in a zero byte.
+    // SAFETY: the path is NUL-terminated.
     let context = owned(unsafe { libc::syscall(libc::SYS_fspick, mount.as_raw_fd(), c"".as_ptr(), FLAGS) })?;
     let (number, none) = (context.as_raw_fd(), std::ptr::null::<libc::c_char>());
-    // SAFETY: the key ends in a zero byte, and a flag has no value.
+    // SAFETY: the key is NUL-terminated, and a flag has no value.
     check(unsafe { libc::syscall(libc::SYS_fsconfig, number, FSCONFIG_SET_FLAG, c"ro".as_ptr(), none, 0) })?;
     // SAFETY: this command takes neither key nor value.
     check(unsafe { libc::syscall(libc::SYS_fsconfig, number, FSCONFIG_CMD_RECONFIGURE, none, none, 0) }).map(drop)
 }
 
-/// Makes a mount, which is mounted over the root directory, the root of the calling thread's mount namespace, and unmounts the old one.
-/// `old` is that one's root directory.
+/// Makes `mount` the root of the calling thread's mount namespace, and unmounts the old root, whose directory is `old`.
+/// `mount` must already be attached on top of the old root.
 ///
 /// # Errors
-/// The kernel's.
+/// As pivot_root(2) and umount2(2).
 pub fn pivot_root(mount: BorrowedFd<'_>, old: BorrowedFd<'_>) -> io::Result<()> {
     // SAFETY: fchdir takes one integer.
     check(unsafe { libc::fchdir(mount.as_raw_fd()) })?;
-    // SAFETY: both paths end in a zero byte.
+    // SAFETY: both paths are NUL-terminated.
     check(unsafe { libc::syscall(libc::SYS_pivot_root, c".".as_ptr(), c".".as_ptr()) })?;
     // SAFETY: fchdir takes one integer.
     check(unsafe { libc::fchdir(old.as_raw_fd()) })?;
-    // SAFETY: the path ends in a zero byte.
+    // SAFETY: the path is NUL-terminated.
     check(unsafe { libc::umount2(c".".as_ptr(), libc::MNT_DETACH) })?;
-    // SAFETY: the path ends in a zero byte.
+    // SAFETY: the path is NUL-terminated.
     check(unsafe { libc::chdir(c"/".as_ptr()) }).map(drop)
 }
 
-/// Unmounts the newest mount at a path; who uses it keeps it. The directory becomes the calling thread's working directory.
+/// Lazily unmounts the topmost mount at a path (`MNT_DETACH`). Changes the calling thread's working directory to
+/// `directory`.
 ///
 /// # Errors
-/// The kernel's; `EINVAL` when nothing is mounted there.
+/// As umount2(2); `EINVAL` if the path is not a mount point.
 pub fn detach(directory: BorrowedFd<'_>, path: &[u8]) -> io::Result<()> {
     let path = path_of(if path.is_empty() { b"." } else { path })?;
     // SAFETY: fchdir takes one integer.
     check(unsafe { libc::fchdir(directory.as_raw_fd()) })?;
-    // SAFETY: the path ends in a zero byte.
+    // SAFETY: the path is NUL-terminated.
     check(unsafe { libc::umount2(path.as_ptr(), libc::MNT_DETACH | libc::UMOUNT_NOFOLLOW) }).map(drop)
 }
 
-/// The table of mounts (`mountinfo`) of a mount namespace, all of it, and its root directory (O_PATH).
+/// The complete `mountinfo` of a mount namespace, and an O_PATH descriptor of its root directory.
 ///
 /// # Errors
-/// The kernel's.
+/// As setns(2) and open(2).
 pub fn mountinfo(namespace: BorrowedFd<'_>) -> io::Result<(Vec<u8>, OwnedFd)> {
     crate::namespaces::helper_process::run(|| {
         let own = crate::fd::open_at(None, "/proc/self".as_ref(), libc::O_PATH | libc::O_DIRECTORY, 0)?;

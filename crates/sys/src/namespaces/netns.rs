@@ -1,4 +1,4 @@
-//! Named network namespaces, kept as files under `/run/netns` as `ip netns` keeps them.
+//! Named network namespaces, stored as files under `/run/netns` like those of `ip netns`.
 //!
 //! A namespace lives as long as its file, a descriptor or a process refers to it. Threads of one process may be in
 //! different namespaces, so work inside a namespace is done on a thread of its own ([`NetNamespace::run`]).
@@ -91,7 +91,7 @@ impl NetNamespace {
         Ok(NamespaceId { device: metadata.dev(), inode: metadata.ino() })
     }
 
-    /// Moves the calling thread, and what it starts from now on, into the namespace.
+    /// Moves the calling thread into the namespace. Threads and processes that it starts later inherit it.
     ///
     /// # Errors
     /// As setns(2).
@@ -99,10 +99,10 @@ impl NetNamespace {
         enter(self.as_fd())
     }
 
-    /// Runs `work` inside the namespace, on a thread made for it; the caller's thread stays where it is.
+    /// Runs `work` inside the namespace on a helper thread. The caller's namespace doesn't change.
     ///
     /// # Errors
-    /// When the namespace can't be entered, or what `work` returned.
+    /// The error of setns(2) or of `work`.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         helper_thread::run("netns", || {
             self.enter()?;
@@ -126,14 +126,14 @@ impl AsFd for NetNamespace {
 /// The network namespace a process is in.
 ///
 /// # Errors
-/// `NotFound` when the process is gone (or a zombie, which is in none).
+/// `NotFound` if the process doesn't exist or is a zombie.
 pub fn of_process(pid: u32) -> io::Result<NamespaceId> {
     let metadata = fs::metadata(format!("/proc/{pid}/ns/net"))?;
     Ok(NamespaceId { device: metadata.dev(), inode: metadata.ino() })
 }
 
-/// Moves the calling thread, and what it starts from now on, into a network namespace. The sockets it makes then belong
-/// there.
+/// Moves the calling thread into a network namespace. Sockets, threads and processes that it creates later belong to
+/// that namespace.
 ///
 /// # Errors
 /// As setns(2).
@@ -141,13 +141,13 @@ pub fn enter(namespace: BorrowedFd<'_>) -> io::Result<()> {
     namespaces::enter_namespaces(namespace, libc::CLONE_NEWNET)
 }
 
-/// Removes the name of a namespace; a missing name is no error. The namespace itself ends with its last process.
+/// Removes a namespace's name; a missing name is not an error. The namespace lives until its last user is gone.
 ///
 /// # Errors
 /// As umount(2) and unlink(2).
 pub fn remove_named(name: &str) -> io::Result<()> {
     let path = named_path(name);
-    // The file may carry several mounts; EINVAL says that none is left.
+    // The file may have stacked mounts; EINVAL means that none is left.
     loop {
         match umount2(&path, MntFlags::MNT_DETACH) {
             Ok(()) => {}
@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_named_namespace_is_another_one_and_leaves_nothing_behind() {
+    fn a_named_namespace_is_created_and_removed() {
         let name = format!("migd-unit-{}", std::process::id());
         let namespace = match NetNamespace::create_named(&name) {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return,

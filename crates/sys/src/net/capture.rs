@@ -1,7 +1,7 @@
 //! Captures the frames on a network device. The kernel filters them, so that unwanted frames are never copied.
 //!
-//! See packet(7) and linux/filter.h. A capture sees frames in both directions as they pass the device. A super-frame
-//! that is cut into packets later counts once, with its whole length.
+//! See packet(7) and linux/filter.h. A capture sees frames in both directions. A GSO frame that is segmented later
+//! counts once, with its full length.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -18,9 +18,9 @@ pub enum CaptureFilter {
     Refusals,
 }
 
-/// Classic BPF, as `struct sock_filter`.
+/// A classic BPF instruction (`struct sock_filter`).
 #[derive(Debug, Clone, Copy)]
-struct Step {
+struct Instruction {
     code: u32,
     jump_true: u8,
     jump_false: u8,
@@ -48,9 +48,9 @@ const ICMP_UNREACHABLE: u32 = 3;
 const EVERYTHING: u32 = u32::MAX;
 
 impl CaptureFilter {
-    fn program(self) -> Vec<Step> {
-        let step = |code, value| Step { code, jump_true: 0, jump_false: 0, value };
-        let jump = |code, value, jump_true, jump_false| Step { code, jump_true, jump_false, value };
+    fn program(self) -> Vec<Instruction> {
+        let step = |code, value| Instruction { code, jump_true: 0, jump_false: 0, value };
+        let jump = |code, value, jump_true, jump_false| Instruction { code, jump_true, jump_false, value };
         match self {
             CaptureFilter::Host(address) => vec![
                 step(LOAD_HALF, ETHERTYPE),
@@ -91,18 +91,18 @@ impl Capture {
     ///
     /// # Errors
     /// As socket(2) and bind(2); EPERM without CAP_NET_RAW.
-    pub fn open(link: u32, sieve: CaptureFilter) -> io::Result<Capture> {
+    pub fn open(link: u32, filter: CaptureFilter) -> io::Result<Capture> {
         let kind = libc::SOCK_RAW | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
         // Protocol 0 receives nothing until bind(2) names a protocol, so no frame arrives before the filter is set.
         // SAFETY: no pointer is passed.
         let capture = Capture(owned(unsafe { libc::socket(libc::AF_PACKET, kind, 0) })?);
-        capture.attach(&sieve.program())?;
+        capture.attach(&filter.program())?;
         capture.bind(link)?;
         Ok(capture)
     }
 
-    fn attach(&self, steps: &[Step]) -> io::Result<()> {
-        let encode = |step: &Step| libc::sock_filter {
+    fn attach(&self, steps: &[Instruction]) -> io::Result<()> {
+        let encode = |step: &Instruction| libc::sock_filter {
             // BPF_ operation codes have sixteen bits.
             code: step.code as u16,
             jt: step.jump_true,
@@ -110,14 +110,14 @@ impl Capture {
             k: step.value,
         };
         let mut program: Vec<libc::sock_filter> = steps.iter().map(encode).collect();
-        // The programs above have some ten steps.
+        // The programs above have at most 14 instructions.
         let filter = libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
         self.set_option(libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &filter)
     }
 
     fn set_option<T>(&self, level: i32, name: i32, value: &T) -> io::Result<()> {
         let length = size_of::<T>() as libc::socklen_t;
-        // SAFETY: `value` is readable for its size, and what it may point to outlives the call, which copies it.
+        // SAFETY: `value` is readable for its size, and any memory that it points to outlives the call.
         let result = unsafe { libc::setsockopt(self.0.as_raw_fd(), level, name, (&raw const *value).cast(), length) };
         check(result).map(drop)
     }
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_told_from_others() {
+    fn the_host_filter_matches_only_its_address() {
         in_new_namespace(|link| {
             let capture = Capture::open(link, CaptureFilter::Host(Ipv4Addr::new(127, 0, 0, 2))).unwrap();
             let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_are_seen_and_nothing_else() {
+    fn the_refusal_filter_matches_only_rst_and_unreachable() {
         in_new_namespace(|link| {
             let capture = Capture::open(link, CaptureFilter::Refusals).unwrap();
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -233,7 +233,7 @@ mod tests {
             drop(client);
             assert_eq!(count(&capture), 0);
             assert!(TcpStream::connect("127.0.0.1:9").is_err());
-            // Seen on its way out of `lo` and on its way in.
+            // On `lo` each packet is captured twice: when sent and when received.
             assert_eq!(count(&capture), 2);
             let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
             socket.send_to(&[0], "127.0.0.1:9").unwrap();

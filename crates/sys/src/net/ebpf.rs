@@ -1,9 +1,8 @@
-//! Small programs that the kernel runs on packets (extended BPF), and memory shared with them (bpf(2), linux/bpf.h).
+//! An eBPF assembler for packet programs, and an array map shared with them (bpf(2), linux/bpf.h).
 //!
-//! [`Assembler`] writes what a packet filter needs: loads from the packet, arithmetic, forward jumps, the clock, and
-//! access to the words of a [`SharedWords`]. For programs that send packets elsewhere it has the program's stack and
-//! calls of the kernel's functions ([`Helper`]). Nothing here checks whether a program is safe: the kernel's verifier
-//! refuses a program that reads where it must not.
+//! [`Assembler`] emits what a packet filter needs: packet loads, arithmetic, forward jumps, the clock, and access to
+//! [`SharedWords`]. For programs that redirect packets it also supports the stack and calls of a [`Helper`]. It doesn't
+//! check programs for safety: the kernel's verifier does.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -23,7 +22,7 @@ const BPF_PROG_TYPE_SCHED_CLS: u32 = 3;
 const BPF_PROG_TYPE_CGROUP_SKB: u32 = 8;
 const BPF_CGROUP_INET_INGRESS: u32 = 0;
 const BPF_CGROUP_INET_EGRESS: u32 = 1;
-/// In the source register of a 64-bit load: makes the load yield the address of a map's value (`BPF_PSEUDO_MAP_VALUE`).
+/// `BPF_PSEUDO_MAP_VALUE`: as the source register of a 64-bit load, it loads the address of a map's value.
 const PSEUDO_MAP_VALUE: u8 = 2;
 const KTIME_GET_NS: i32 = 5;
 const SKB_LOAD_BYTES: i32 = 26;
@@ -66,7 +65,7 @@ fn bpf<T>(command: libc::c_int, attributes: &T) -> io::Result<OwnedFd> {
     owned(unsafe { libc::syscall(libc::SYS_bpf, command, &raw const *attributes, size_of::<T>()) })
 }
 
-/// 64-bit words that programs and this process share, zero at first.
+/// An array of 64-bit words, initially zero, that eBPF programs and this process share through an mmapped map.
 #[derive(Debug)]
 pub struct SharedWords {
     map: OwnedFd,
@@ -78,7 +77,7 @@ pub struct SharedWords {
 unsafe impl Send for SharedWords {}
 
 impl SharedWords {
-    /// Makes `count` words: at most 524,287, which all kernels allow (4 MiB).
+    /// Creates `count` words. All kernels allow up to 524,287 (4 MiB).
     ///
     /// # Errors
     /// As bpf(2) and mmap(2); EPERM without CAP_BPF.
@@ -112,7 +111,7 @@ impl Drop for SharedWords {
     }
 }
 
-/// A register of the BPF machine. Loads from the packet and the clock overwrite `R0` to `R5`.
+/// An eBPF register. Packet loads and helper calls clobber `R0` to `R5`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 #[allow(missing_docs)]
@@ -123,12 +122,12 @@ pub enum Register {
     R3,
     R4,
     R5,
-    /// Must hold the packet while the program loads from it.
+    /// Must hold the packet context (`struct __sk_buff`) for packet loads.
     R6,
     R7,
     R8,
     R9,
-    /// The end of the program's stack; read-only.
+    /// The frame pointer; read-only.
     R10,
 }
 
@@ -137,7 +136,7 @@ pub enum Register {
 pub enum Operand {
     /// The content of a register.
     Register(Register),
-    /// A number, sign-extended to 64 bits.
+    /// An immediate value, sign-extended to 64 bits.
     Value(i32),
 }
 
@@ -192,7 +191,7 @@ pub enum Size {
     Byte = 0x10,
 }
 
-/// What the kernel records of a packet beside its bytes, by the offset in `struct __sk_buff`.
+/// A field of `struct __sk_buff`. The discriminant is its offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(i16)]
 pub enum SkbField {
@@ -202,15 +201,15 @@ pub enum SkbField {
     PktType = 4,
     /// `ETH_P_*` (linux/if_ether.h), in network byte order.
     Protocol = 16,
-    /// Whether the network card has taken a VLAN's tag off the packet, which the device still has to look at.
+    /// Whether a VLAN tag was stripped from the packet and is still waiting to be processed.
     VlanPresent = 20,
     /// Index of the interface that received the packet; 0 for a packet that is being sent.
     IngressIfindex = 36,
-    /// Data bytes of each segment into which the packet is to be cut; 0 if it stays whole.
+    /// Payload bytes per GSO segment; 0 if the packet won't be segmented.
     GsoSize = 176,
 }
 
-/// The size of an access to memory, in the machine's byte order.
+/// The size of a memory access, in host byte order.
 #[derive(Clone, Copy, Debug)]
 #[repr(u8)]
 #[allow(missing_docs)]
@@ -221,8 +220,8 @@ pub enum Width {
     Double = 0x18,
 }
 
-/// A function of the kernel for programs of the traffic control hook, by its number in linux/bpf.h, which describes its
-/// arguments (`R1` to `R5`) and its result (`R0`).
+/// A BPF helper for tc programs. The discriminant is its ID; bpf-helpers(7) describes its arguments (`R1` to `R5`) and
+/// its result (`R0`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(i32)]
 pub enum Helper {
@@ -249,12 +248,12 @@ pub enum Helper {
 #[must_use]
 pub struct Jump(usize);
 
-/// Writes a program.
+/// Builds an eBPF program.
 #[derive(Debug, Default)]
 pub struct Assembler(Vec<u64>);
 
 impl Assembler {
-    /// A program that begins by saving the packet in `R6`, where loads from the packet expect it.
+    /// Starts a program that first saves the packet context in `R6`, where packet loads expect it.
     pub fn new() -> Assembler {
         let mut assembler = Assembler::default();
         assembler.apply(Arithmetic::Set, Register::R6, Register::R1);
@@ -302,32 +301,32 @@ impl Assembler {
         self.set_wide(to, PSEUDO_MAP_VALUE, words.map.as_raw_fd().cast_unsigned(), offset);
     }
 
-    /// Loads into `to` the word `index` words behind the address in `base`.
+    /// `to = base[index]`, for 64-bit words.
     pub fn load(&mut self, to: Register, base: Register, index: i16) {
         self.push(0x79, to as u8, base as u8, index * WORD_LEN as i16, 0);
     }
 
-    /// Stores `from` in the word `index` words behind the address in `base`.
+    /// `base[index] = from`, for 64-bit words.
     pub fn store(&mut self, base: Register, index: i16, from: Register) {
         self.push(0x7b, base as u8, from as u8, index * WORD_LEN as i16, 0);
     }
 
-    /// Adds `from` to the word `index` words behind the address in `base`, atomically.
+    /// Atomic `base[index] += from`, for 64-bit words.
     pub fn add_to(&mut self, base: Register, index: i16, from: Register) {
         self.push(0xdb, base as u8, from as u8, index * WORD_LEN as i16, 0x00);
     }
 
-    /// Sets the bits of `from` in the word `index` words behind the address in `base`, atomically.
+    /// Atomic `base[index] |= from`, for 64-bit words.
     pub fn or_to(&mut self, base: Register, index: i16, from: Register) {
         self.push(0xdb, base as u8, from as u8, index * WORD_LEN as i16, 0x40);
     }
 
-    /// Loads into `to` what is `offset` bytes behind the address in `base`; higher bits become 0.
+    /// Loads the value at `base + offset` (in bytes) into `to`, zero-extended.
     pub fn load_memory(&mut self, width: Width, to: Register, base: Register, offset: i16) {
         self.push(0x61 | width as u8, to as u8, base as u8, offset, 0);
     }
 
-    /// Stores the low bits of a register or a number `offset` bytes behind the address in `base`.
+    /// Stores the low bits of `operand` at `base + offset` (in bytes).
     pub fn store_memory(&mut self, width: Width, base: Register, offset: i16, operand: impl Into<Operand>) {
         match operand.into() {
             Operand::Register(from) => self.push(0x63 | width as u8, base as u8, from as u8, offset, 0),
@@ -335,13 +334,13 @@ impl Assembler {
         }
     }
 
-    /// Calls a function of the kernel, which overwrites `R0` to `R5`.
-    pub fn call(&mut self, function: Helper) {
-        self.push(0x85, 0, 0, 0, function as i32);
+    /// Calls a BPF helper, which clobbers `R0` to `R5`.
+    pub fn call(&mut self, helper: Helper) {
+        self.push(0x85, 0, 0, 0, helper as i32);
     }
 
-    /// Loads a part of the packet into `R0`: at `offset`, plus the value of `base` if there is one. If the packet ends
-    /// before that, the program ends with 0.
+    /// Loads packet data at `offset`, plus the value of `base` if given, into `R0`. If the packet is too short, the
+    /// program exits with 0.
     pub fn load_packet(&mut self, size: Size, base: Option<Register>, offset: i32) {
         match base {
             None => self.push(0x20 | size as u8, 0, 0, 0, offset),
@@ -349,14 +348,14 @@ impl Assembler {
         }
     }
 
-    /// Loads a property of the packet into `to`. Needs the packet in `R6`.
-    pub fn load_field(&mut self, to: Register, property: SkbField) {
-        self.push(0x61, to as u8, Register::R6 as u8, property as i16, 0);
+    /// Loads a field of `struct __sk_buff` into `to`. Needs the packet context in `R6`.
+    pub fn load_field(&mut self, to: Register, field: SkbField) {
+        self.push(0x61, to as u8, Register::R6 as u8, field as i16, 0);
     }
 
-    /// Copies `R4` bytes of the packet, from `offset` on, to the address in `R3`; the verifier must know `R4` to be at
-    /// least 1. `R0` becomes 0 if the packet has that many bytes. For programs of sockets, which can't
-    /// [load](Assembler::load_packet).
+    /// Calls `bpf_skb_load_bytes`: copies `R4` bytes of the packet, from `offset` on, to the address in `R3`. The
+    /// verifier must know that `R4` is at least 1. `R0` becomes 0 on success. For cgroup programs, which can't use
+    /// [`Assembler::load_packet`].
     pub fn copy_packet(&mut self, offset: i32) {
         self.apply(Arithmetic::Set, Register::R1, Register::R6);
         self.apply(Arithmetic::Set, Register::R2, offset);
@@ -374,19 +373,19 @@ impl Assembler {
         self.push(0x85, 0, 0, 0, KTIME_GET_NS);
     }
 
-    /// If the condition holds, jumps to where the result is passed to [`Assembler::patch_jumps`].
+    /// Emits a conditional jump. Set its target with [`Assembler::patch_jumps`].
     pub fn jump_if(&mut self, condition: Condition, left: Register, right: impl Into<Operand>) -> Jump {
         self.push_with(condition as u8, left, right.into());
         Jump(self.0.len() - 1)
     }
 
-    /// Jumps to where the result is passed to [`Assembler::patch_jumps`].
+    /// Emits an unconditional jump. Set its target with [`Assembler::patch_jumps`].
     pub fn jump(&mut self) -> Jump {
         self.push(0x05, 0, 0, 0, 0);
         Jump(self.0.len() - 1)
     }
 
-    /// Makes this place the target of the jumps.
+    /// Makes the next instruction the target of these jumps.
     pub fn patch_jumps(&mut self, jumps: impl IntoIterator<Item = Jump>) {
         for Jump(at) in jumps {
             // Programs have far fewer than 32,768 instructions.
@@ -395,43 +394,41 @@ impl Assembler {
         }
     }
 
-    /// Ends the program with the result `value`.
+    /// Emits an exit with the result `value`.
     pub fn finish(&mut self, value: i32) {
         self.apply(Arithmetic::Set, Register::R0, value);
         self.push(0x95, 0, 0, 0, 0);
     }
 
-    /// Ends the program with the result in `R0`.
+    /// Emits an exit with the result in `R0`.
     pub fn finish_with_result(&mut self) {
         self.push(0x95, 0, 0, 0, 0);
     }
 
-    /// Loads the program into the kernel as a classifier of the traffic control hook, whose result is a `TC_ACT_*` of
-    /// linux/pkt_cls.h.
+    /// Loads the program as a tc classifier, which returns a `TC_ACT_*` of linux/pkt_cls.h.
     ///
-    /// Some functions of the kernel, such as [`Helper::FibLookup`], are for programs whose licence agrees with the
-    /// GPL. So the kernel is told the MIT licence, by the one name for it that it knows.
+    /// Some helpers, such as [`Helper::FibLookup`], require a GPL-compatible licence. The program therefore declares
+    /// "Dual MIT/GPL", the only spelling of MIT that the kernel recognises.
     ///
     /// # Errors
-    /// As [`Assembler::load_filter`], also without CAP_NET_ADMIN.
+    /// As [`Assembler::load_filter`]; also EPERM without CAP_NET_ADMIN.
     pub fn load_classifier(&self) -> io::Result<Classifier> {
         self.load_as(BPF_PROG_TYPE_SCHED_CLS).map(Classifier)
     }
 
-    /// Loads the program into the kernel as a filter, whose result says how many bytes of a packet are let through.
+    /// Loads the program as a socket filter, which returns the number of bytes of the packet to keep.
     ///
     /// # Errors
-    /// As bpf(2); EPERM without CAP_BPF. The message says what the verifier objects to.
+    /// As bpf(2); EPERM without CAP_BPF. The message includes the end of the verifier's log.
     pub fn load_filter(&self) -> io::Result<Filter> {
         self.load_as(BPF_PROG_TYPE_SOCKET_FILTER).map(Filter)
     }
 
-    /// Makes the kernel run the program on each IP packet that a socket of this machine (or of this cgroup namespace)
-    /// sends or is about to receive, until the returned value is dropped. The program returns 1 to let the packet pass
-    /// and 0 to drop it.
+    /// Attaches the program to the root cgroup until the returned value is dropped. It runs on every IP packet that a
+    /// socket in this cgroup namespace sends or is about to receive, and returns 1 to pass the packet or 0 to drop it.
     ///
     /// # Errors
-    /// As bpf(2); EPERM without CAP_BPF and CAP_NET_ADMIN. ENODEV if the kernel has no cgroups of version 2.
+    /// As bpf(2); EPERM without CAP_BPF and CAP_NET_ADMIN; ENODEV if the kernel lacks cgroup v2.
     pub fn attach_to_sockets(&self) -> io::Result<Attached> {
         let program = self.load_as(BPF_PROG_TYPE_CGROUP_SKB)?;
         let root = namespaces::root_cgroup()?;
@@ -472,7 +469,7 @@ impl Assembler {
     }
 }
 
-/// A loaded filter on packets.
+/// A loaded socket filter.
 #[derive(Debug)]
 pub struct Filter(OwnedFd);
 

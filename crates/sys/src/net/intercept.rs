@@ -1,9 +1,8 @@
-//! Captures the packets that a UDP socket sends, before they go anywhere.
+//! Captures the packet that a UDP socket sends, and prevents its delivery.
 //!
-//! The kernel runs a program ([`crate::net::ebpf`]) on the packets of all sockets. The program keeps the packets of this
-//! socket, before they are cut to the size of an interface or sent to one. The kernel has by then copied a multicast or
-//! broadcast packet for the sender's own host, so the program also drops that copy when a socket is about to receive
-//! it.
+//! A cgroup program ([`crate::net::ebpf`]) sees the packets of all sockets. It copies and drops this socket's packets
+//! before they are fragmented or reach an interface. By then the kernel has already looped back a copy of a multicast
+//! or broadcast packet, so the program also drops that copy on ingress.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -15,13 +14,13 @@ use crate::net::ebpf::Register::{R0, R1, R3, R4, R7, R8, R10};
 use crate::net::ebpf::{Assembler, Condition, SharedWords, SkbField};
 use crate::socket;
 
-/// More bytes than any packet has. A power of two.
+/// A power of two larger than any packet.
 const PACKET_MAX: usize = 1 << 17;
 // Indexes into the shared words.
 const LENGTH: i16 = 0;
 const SEGMENT_SIZE: i16 = 1;
 const PACKET: usize = 2;
-/// `PACKET_LOOPBACK` (linux/if_packet.h): a copy for the sender's own host.
+/// `PACKET_LOOPBACK` (linux/if_packet.h): the looped-back copy of a multicast or broadcast packet.
 const OWN_COPY: i32 = 5;
 /// Offset of the UDP header in an IPv4 packet without options.
 const UDP_OFFSET: i32 = 20;
@@ -34,12 +33,12 @@ const DROP: i32 = 0;
 pub struct Intercepted {
     /// The packet from its IP header on.
     pub packet: Vec<u8>,
-    /// Data bytes of each datagram into which the packet is to be cut (`UDP_SEGMENT`); 0 if it stays whole.
+    /// Payload bytes per datagram if the packet is to be segmented (`UDP_SEGMENT`); otherwise 0.
     pub segment_size: u16,
 }
 
-/// Calls `send`, which makes a UDP socket send a packet, and returns this packet, which nobody receives. `None` if
-/// nothing was sent. Nobody else may use the socket in the meantime.
+/// Calls `send`, which makes a UDP socket send a packet, and returns that packet instead of delivering it. `None` if
+/// nothing was sent. The socket must not be used concurrently.
 ///
 /// # Errors
 /// As [`Assembler::attach_to_sockets`], before `send` is called; then the error of `send`.
@@ -119,16 +118,16 @@ mod tests {
 
     use super::*;
 
-    /// Needs root, as most tests here do.
+    /// Needs root.
     #[test]
-    fn what_is_sent_meanwhile_reaches_nobody() {
+    fn an_intercepted_packet_is_not_delivered() {
         let [receiver, sender, other] = [0; 3].map(|_| UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a socket"));
         let to = receiver.local_addr().expect("an address");
         let caught = intercept(sender.as_fd(), || {
             sender.send_to(b"caught", to).expect_err("it is dropped");
             other.send_to(b"of another", to).map(drop)
         });
-        let caught = caught.expect("the kernel lets us").expect("something was sent");
+        let caught = caught.expect("interception is permitted").expect("something was sent");
         assert_eq!((caught.packet.len(), &caught.packet[28..], caught.segment_size), (34, &b"caught"[..], 0));
         sender.send_to(b"later", to).expect("it is sent");
         let mut buffer = [0; 16];
@@ -136,6 +135,6 @@ mod tests {
             let length = receiver.recv(&mut buffer).expect("a datagram");
             assert_eq!(&buffer[..length], expected);
         }
-        assert_eq!(intercept(sender.as_fd(), || Ok(())).expect("the kernel lets us"), None);
+        assert_eq!(intercept(sender.as_fd(), || Ok(())).expect("interception is permitted"), None);
     }
 }

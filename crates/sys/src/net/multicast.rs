@@ -1,4 +1,5 @@
-//! Multicast and broadcast packets on a network device, for a namespace that has no device there.
+//! Sends and receives multicast and broadcast packets on a host interface, on behalf of a namespace that has no
+//! interface on that network.
 
 use std::io;
 use std::net::IpAddr;
@@ -9,14 +10,14 @@ use crate::socket;
 
 /// `SKF_AD_OFF + SKF_AD_PROTOCOL` (linux/filter.h)
 const PROTOCOL: u32 = 0xffff_f000;
-/// Operations of classic BPF (linux/bpf_common.h): loads of a half word and of a byte, two jumps, and the end.
+/// Classic BPF opcodes (linux/bpf_common.h).
 const LOAD_HALF: u16 = 0x28;
 const LOAD_BYTE: u16 = 0x30;
 const JUMP_EQUAL: u16 = 0x15;
 const JUMP_AT_LEAST: u16 = 0x35;
 const RETURN: u16 = 0x06;
 
-/// Accepts IP packets to a group or to everybody, by the first byte of their destination.
+/// Accepts multicast and broadcast IP packets, judged by the first byte of the destination address.
 const FILTER: [(u16, u8, u8, u32); 9] = [
     (LOAD_HALF, 0, 0, PROTOCOL),
     (JUMP_EQUAL, 0, 2, libc::ETH_P_IP as u32),
@@ -29,7 +30,7 @@ const FILTER: [(u16, u8, u8, u32); 9] = [
     (RETURN, 0, 0, 0),
 ];
 
-/// Sends and receives such packets.
+/// A packet socket for the multicast and broadcast IP packets of one interface.
 #[derive(Debug)]
 pub struct MulticastSocket {
     socket: OwnedFd,
@@ -37,7 +38,8 @@ pub struct MulticastSocket {
 }
 
 impl MulticastSocket {
-    /// Opens the device with index `link` in the calling thread's network namespace. It receives all groups from then on.
+    /// Opens a socket on the interface with index `link` in the calling thread's network namespace, and enables
+    /// all-multicast mode.
     ///
     /// # Errors
     /// As socket(2) and bind(2); EPERM without CAP_NET_RAW.
@@ -46,7 +48,7 @@ impl MulticastSocket {
         const ADD_MEMBERSHIP: (i32, i32) = (263, 1);
         const ALL_GROUPS: u16 = 2;
         let link = i32::try_from(link).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))?;
-        // The kernel makes and removes the frames' headers. Protocol 0 receives nothing until the socket is bound.
+        // With SOCK_DGRAM the kernel adds and strips Ethernet headers. Protocol 0 receives nothing until bind(2).
         let socket = socket::socket(libc::AF_PACKET, libc::SOCK_DGRAM | libc::SOCK_NONBLOCK, 0)?;
         let program: Vec<u8> = FILTER.iter().flat_map(instruction).collect();
         socket::set_filter(socket.as_fd(), &program)?;
@@ -59,7 +61,7 @@ impl MulticastSocket {
         Ok(MulticastSocket { socket, link })
     }
 
-    /// Sends a packet to the group or to everybody on the device's network.
+    /// Sends an IP packet to a multicast group or as a broadcast.
     ///
     /// # Errors
     /// As sendto(2); ENETDOWN when the device is down.
@@ -100,7 +102,7 @@ fn address(link: i32, protocol: u16, hardware: &[u8]) -> Vec<u8> {
     address
 }
 
-/// The hardware address of a group (RFC 1112, 6.4; RFC 2464, 7), or of everybody.
+/// The MAC address of a multicast group (RFC 1112, 6.4; RFC 2464, 7), or the broadcast address.
 fn hardware(destination: IpAddr) -> [u8; 6] {
     match destination {
         IpAddr::V4(group) if group.is_multicast() => {

@@ -1,4 +1,5 @@
-//! Frames that announce which Ethernet address an IP address has now, to be sent by a [`crate::net::packet::PacketSocket`].
+//! Gratuitous ARP and unsolicited neighbour advertisements, to be sent with a
+//! [`PacketSocket`](super::packet::PacketSocket).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -7,11 +8,11 @@ const ETHERTYPE_IPV6: [u8; 2] = [0x86, 0xdd];
 const ARP_REQUEST: u8 = 1;
 const ARP_REPLY: u8 = 2;
 
-/// The frames that announce where an address is now.
+/// The frames that announce that `address` now has this MAC address.
 #[must_use]
 pub fn announcements(mac: [u8; 6], address: IpAddr) -> Vec<Vec<u8>> {
     match address {
-        // Some systems heed requests only, some replies only (RFC 5227, section 3).
+        // Some systems honour only requests, others only replies (RFC 5227, section 3).
         IpAddr::V4(address) => {
             [ARP_REQUEST, ARP_REPLY].map(|operation| gratuitous_arp(mac, address, operation).to_vec()).into()
         }
@@ -19,7 +20,7 @@ pub fn announcements(mac: [u8; 6], address: IpAddr) -> Vec<Vec<u8>> {
     }
 }
 
-/// RFC 4861 sections 4.4 and 7.2.6: a neighbour advertisement to all nodes, not solicited, to override what they have cached.
+/// An unsolicited neighbour advertisement to all nodes, with the Override flag (RFC 4861, 4.4 and 7.2.6).
 fn unsolicited_advertisement(mac: [u8; 6], address: Ipv6Addr) -> [u8; 86] {
     /// ff02::1, and the Ethernet address of that group (RFC 2464 section 7).
     const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
@@ -46,7 +47,7 @@ fn unsolicited_advertisement(mac: [u8; 6], address: Ipv6Addr) -> [u8; 86] {
     // The option's length is in units of 8 bytes.
     frame[78..80].copy_from_slice(&[TARGET_LINK_ADDRESS, 1]);
     frame[80..86].copy_from_slice(&mac);
-    // RFC 4443 section 2.3: over a pseudo-header of both addresses, length and next header, and the message.
+    // The checksum covers a pseudo-header (addresses, length, next header) and the message (RFC 4443, 2.3).
     let mut sum: u32 = u32::from(LENGTH) + u32::from(NEXT_HEADER_ICMPV6);
     for pair in frame[22..].chunks_exact(2) {
         sum += u32::from(u16::from_be_bytes([pair[0], pair[1]]));
@@ -59,7 +60,7 @@ fn unsolicited_advertisement(mac: [u8; 6], address: Ipv6Addr) -> [u8; 86] {
     frame
 }
 
-/// RFC 5227: the sender's and the target's protocol address are both the address announced.
+/// A gratuitous ARP frame: `address` is both the sender's and the target's protocol address (RFC 5227).
 #[must_use]
 pub fn gratuitous_arp(mac: [u8; 6], address: Ipv4Addr, operation: u8) -> [u8; 42] {
     let mut frame = [0; 42];
@@ -92,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unsolicited_advertisement_overrides_and_adds_up() {
+    fn an_unsolicited_advertisement_has_the_override_flag_and_a_valid_checksum() {
         let address = "fd77::5".parse::<Ipv6Addr>().unwrap();
         let mac = [2, 0, 0, 0, 0, 9];
         let frame = unsolicited_advertisement(mac, address);

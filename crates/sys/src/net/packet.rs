@@ -1,5 +1,5 @@
-//! Sends raw frames out of a network device, for what the kernel doesn't send by itself: gratuitous ARP and neighbour
-//! advertisements; and exchanges frames of a protocol that the kernel doesn't know.
+//! Packet sockets: for sending gratuitous ARP and neighbour advertisements, for exchanging frames with a custom
+//! EtherType, and for mapping a socket's ring.
 //!
 //! See packet(7). A [`PacketSocket`] receives nothing (protocol 0), so it costs nothing while it is open.
 
@@ -43,25 +43,25 @@ impl PacketSocket {
     }
 }
 
-/// The frames of one protocol on one device.
+/// A packet socket for one EtherType on one device.
 #[derive(Debug)]
 pub struct FrameSocket(OwnedFd);
 
 impl FrameSocket {
-    /// Opens a socket for the frames with this EtherType on the device with index `link`. [`FrameSocket::receive`] waits
-    /// for at most `patience`.
+    /// Opens a socket for the frames with this EtherType on the device with index `link`. [`FrameSocket::receive`]
+    /// waits for at most `timeout`.
     ///
     /// # Errors
     /// As socket(2) and bind(2); EPERM without CAP_NET_RAW.
-    pub fn open(link: u32, ethertype: u16, patience: Duration) -> io::Result<FrameSocket> {
+    pub fn open(link: u32, ethertype: u16, timeout: Duration) -> io::Result<FrameSocket> {
         // SAFETY: no pointer is passed.
         let socket = owned(unsafe { libc::socket(libc::AF_PACKET, libc::SOCK_RAW | libc::SOCK_CLOEXEC, 0) })?;
         setsockopt(
             &socket,
             ReceiveTimeout,
             &TimeVal::from(libc::timeval {
-                tv_sec: patience.as_secs().cast_signed(),
-                tv_usec: patience.subsec_micros().into(),
+                tv_sec: timeout.as_secs().cast_signed(),
+                tv_usec: timeout.subsec_micros().into(),
             }),
         )?;
         let address = address_of(link, ethertype)?;
@@ -80,10 +80,10 @@ impl FrameSocket {
         counted(unsafe { libc::send(self.0.as_raw_fd(), frame.as_ptr().cast(), frame.len(), 0) }).map(drop)
     }
 
-    /// Receives a frame, and cuts what doesn't fit into `buffer`.
+    /// Receives a frame, truncated to the size of `buffer`.
     ///
     /// # Errors
-    /// As recv(2); EAGAIN when none comes in time, ENETDOWN when the device is gone.
+    /// As recv(2); EAGAIN on timeout, ENETDOWN if the device was removed.
     pub fn receive<'b>(&self, buffer: &'b mut [u8]) -> io::Result<&'b [u8]> {
         // SAFETY: the buffer is writable for the length given and outlives the call.
         let count = counted(unsafe { libc::recv(self.0.as_raw_fd(), buffer.as_mut_ptr().cast(), buffer.len(), 0) })?;
@@ -91,7 +91,7 @@ impl FrameSocket {
     }
 }
 
-/// The ring of a packet socket, mapped.
+/// The mapped ring of a packet socket (`PACKET_MMAP`).
 #[derive(Debug)]
 pub struct RingMemory {
     start: *mut libc::c_void,
@@ -99,20 +99,21 @@ pub struct RingMemory {
 }
 
 impl RingMemory {
-    /// Maps it.
+    /// Maps the socket's ring, which must be `bytes` long.
     ///
     /// # Errors
     /// As mmap(2); EINVAL when the ring has another size.
     pub fn map(socket: BorrowedFd<'_>, bytes: usize) -> io::Result<RingMemory> {
-        let rights = libc::PROT_READ | libc::PROT_WRITE;
+        let protection = libc::PROT_READ | libc::PROT_WRITE;
         // SAFETY: a new mapping at an address of the kernel's choice.
-        let start = unsafe { libc::mmap(std::ptr::null_mut(), bytes, rights, libc::MAP_SHARED, socket.as_raw_fd(), 0) };
+        let start =
+            unsafe { libc::mmap(std::ptr::null_mut(), bytes, protection, libc::MAP_SHARED, socket.as_raw_fd(), 0) };
         if start == libc::MAP_FAILED { Err(io::Error::last_os_error()) } else { Ok(RingMemory { start, bytes }) }
     }
 
-    /// Its words, which the kernel writes as well.
+    /// The ring's memory, which the kernel writes concurrently.
     pub fn words(&self) -> &[AtomicU32] {
-        // SAFETY: the mapping is so long, aligned to a page, and lives as long as `self`; all access is atomic.
+        // SAFETY: the mapping has this length, is page-aligned, and lives as long as `self`; all access is atomic.
         unsafe { std::slice::from_raw_parts(self.start.cast(), self.bytes / 4) }
     }
 }

@@ -1,5 +1,5 @@
-//! Large receive offload: a network card that merges received segments in a way that can't be undone, so that the
-//! packets can only end on this machine. The kernel switches it off on devices that forward (linux/ethtool.h).
+//! Large receive offload (LRO, linux/ethtool.h). The network interface merges received segments irreversibly, so they
+//! can't be forwarded. The kernel therefore disables LRO on devices that forward.
 
 use std::io;
 use std::net::UdpSocket;
@@ -20,20 +20,20 @@ struct Value {
     data: u32,
 }
 
-/// Switches the device's large receive offload on or off. `false` if it was so before.
+/// Enables or disables LRO on a device. Returns whether the setting changed.
 ///
 /// # Errors
-/// As ioctl(2); EOPNOTSUPP from a device that can't do it.
+/// As ioctl(2); EOPNOTSUPP if the device doesn't support LRO.
 pub fn set(device: &str, on: bool) -> io::Result<bool> {
-    let flags = ask(device, ETHTOOL_GFLAGS, 0)?;
+    let flags = ethtool(device, ETHTOOL_GFLAGS, 0)?;
     let wanted = if on { flags | ETH_FLAG_LRO } else { flags & !ETH_FLAG_LRO };
     if wanted != flags {
-        ask(device, ETHTOOL_SFLAGS, wanted)?;
+        ethtool(device, ETHTOOL_SFLAGS, wanted)?;
     }
     Ok(wanted != flags)
 }
 
-fn ask(device: &str, command: u32, data: u32) -> io::Result<u32> {
+fn ethtool(device: &str, command: u32, data: u32) -> io::Result<u32> {
     // Any socket will do.
     let socket = UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0))?;
     let mut value = Value { command, data };
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_device_without_it_has_it_off() {
+    fn lro_is_off_on_a_device_that_lacks_it() {
         assert!(!set("lo", false).unwrap());
         assert_eq!(set("nosuch", false).unwrap_err().raw_os_error(), Some(libc::ENODEV));
     }

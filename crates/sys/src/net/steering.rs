@@ -1,5 +1,5 @@
-//! Receive packet steering: which processors process the packets that a device has received
-//! (Documentation/networking/scaling.rst of the kernel). Packets written to a TUN device count as received by it.
+//! Receive packet steering (RPS), which selects the CPUs that process a device's received packets
+//! (Documentation/networking/scaling.rst). Packets written to a TUN device count as received by it.
 
 use std::fs::{self, File};
 use std::io;
@@ -9,16 +9,16 @@ use std::path::Path;
 use crate::namespaces::{self, Namespaces};
 use crate::net::tun::Tun;
 
-/// The steering of one device.
+/// The RPS setting of one device.
 #[derive(Debug)]
 pub struct Steering {
     file: File,
-    /// All processors, in the format of the file.
+    /// The mask of all online CPUs, in the format of `rps_cpus`.
     all: String,
 }
 
 impl Steering {
-    /// The steering of a TUN device with one queue.
+    /// Opens the RPS setting of a single-queue TUN device.
     ///
     /// # Errors
     /// `/sys` can't be mounted for the device's network namespace (this needs `CAP_SYS_ADMIN`), or the kernel has no
@@ -27,8 +27,8 @@ impl Steering {
         let name = tun.name()?;
         let all = mask(&fs::read_to_string("/sys/devices/system/cpu/online")?)?;
         let file = tun.namespace()?.run(|| {
-            // A mount of /sys shows the network namespace of the thread that made it. This mount ends with its thread
-            // and the file.
+            // A sysfs mount shows the network namespace of the thread that mounted it. This mount disappears once the
+            // thread has exited and the file is closed.
             namespaces::unshare_fs()?;
             namespaces::unshare(Namespaces::MOUNT)?;
             namespaces::make_mounts_slave()?;
@@ -38,24 +38,24 @@ impl Steering {
         Ok(Steering { file, all })
     }
 
-    /// Spreads packets over all processors, each flow to one, or leaves them on the processor that wrote them.
+    /// If `spread`, distributes flows over all CPUs. Otherwise packets stay on the CPU that wrote them.
     pub fn set(&self, spread: bool) -> io::Result<()> {
         let text = if spread { self.all.as_bytes() } else { b"0" };
         self.file.write_all_at(text, 0)
     }
 }
 
-/// A list of processors like `0-3,5` as a mask in words of 32 bits.
+/// Converts a CPU list such as `0-3,5` into a mask of comma-separated 32-bit words.
 fn mask(list: &str) -> io::Result<String> {
-    let invalid = || io::Error::new(io::ErrorKind::InvalidData, format!("{list:?} is no list of processors"));
+    let invalid = || io::Error::new(io::ErrorKind::InvalidData, format!("{list:?} is not a CPU list"));
     let mut words = vec![0u32];
     for range in list.trim().split(',') {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         let (first, last): (usize, usize) =
             first.parse().ok().zip(last.parse().ok()).filter(|&(_, last)| last < 1 << 16).ok_or_else(invalid)?;
-        for processor in first..=last {
-            words.resize(words.len().max(processor / 32 + 1), 0);
-            words[processor / 32] |= 1 << (processor % 32);
+        for cpu in first..=last {
+            words.resize(words.len().max(cpu / 32 + 1), 0);
+            words[cpu / 32] |= 1 << (cpu % 32);
         }
     }
     let words: Vec<String> = words.iter().rev().map(|word| format!("{word:08x}")).collect();
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_takes_it() {
+    fn the_kernel_accepts_the_mask() {
         let thread = std::thread::spawn(|| {
             namespaces::unshare(Namespaces::NETWORK).expect("these tests need root");
             let tun = Tun::create("steered").unwrap();
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn processors_become_bits() {
+    fn a_cpu_list_becomes_a_mask() {
         assert_eq!(mask("0-1\n").unwrap(), "00000003");
         assert_eq!(mask("0,2-4,33").unwrap(), "00000002,0000001d");
         for bad in ["", "x", "1-", "0-99999999"] {

@@ -4,9 +4,8 @@
 //! hides packets behind its own segmentation code and wants to configure the interface, which the shim does itself over
 //! netlink. Three ioctls, a `read` and a `writev` are all that is needed.
 //!
-//! With a virtio-net header before each packet, the kernel and we exchange segments of up to 64 KiB, and a checksum is
-//! computed only where a packet needs it (Documentation/networking/tuntap.rst, `struct virtio_net_hdr` of
-//! linux/virtio_net.h).
+//! With a virtio-net header before each packet, a read or write can carry up to 64 KiB, and checksums are computed only
+//! where needed (Documentation/networking/tuntap.rst, `struct virtio_net_hdr` in linux/virtio_net.h).
 
 use std::ffi::CStr;
 use std::io::{self, IoSlice};
@@ -42,10 +41,10 @@ const GSO_TCPV4: u8 = 1;
 const GSO_TCPV6: u8 = 4;
 const GSO_ECN: u8 = 0x80;
 
-/// What is known about the checksum of a packet.
+/// The checksum state of a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Checksum {
-    /// The packet carries a full checksum, which nobody has verified.
+    /// The packet has a complete checksum that has not been verified.
     Full,
     /// The transport checksum still has to be filled in, from `start` to the end of the packet, at `start + offset`.
     Partial {
@@ -58,7 +57,7 @@ pub enum Checksum {
     Verified,
 }
 
-/// A packet that stands for several segments of a TCP stream.
+/// The GSO parameters of a packet that holds several TCP segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Segmentation {
     /// Payload bytes of each segment.
@@ -71,12 +70,12 @@ pub struct Segmentation {
     pub ecn: bool,
 }
 
-/// The header before a packet, in the machine's byte order as TUN has it.
+/// The virtio-net header before a packet. TUN encodes it in host byte order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// What is known about the checksum.
+    /// The checksum state.
     pub checksum: Checksum,
-    /// How to cut the packet into segments, if it has to be cut.
+    /// The GSO parameters, if the packet is to be segmented.
     pub segmentation: Option<Segmentation>,
 }
 
@@ -148,7 +147,7 @@ impl AsFd for Tun {
 }
 
 impl Tun {
-    /// Makes the device in the calling thread's network namespace. The caller must bring it up.
+    /// Creates the device in the calling thread's network namespace. The caller must bring it up.
     pub fn create(name: &str) -> io::Result<Tun> {
         let fd = open_device(name, IFF_TUN | IFF_NO_PI | IFF_VNET_HDR)?;
         let length = i32::try_from(HEADER_LEN).expect("ten fits");
@@ -165,7 +164,7 @@ impl Tun {
         Ok(rustix::io::read(&self.0, buffer)?)
     }
 
-    /// Makes `filter` decide which packets can be received; `None` lets all through. The filter stays with the device.
+    /// Sets the eBPF filter for packets read from the device; `None` removes it. It stays attached to the device.
     ///
     /// # Errors
     /// EINVAL from kernels before Linux 4.16.
@@ -200,8 +199,8 @@ impl Tun {
     }
 }
 
-/// Makes a TUN device without virtio-net header and offloads in the calling thread's network namespace, non-blocking: each read
-/// and write is one IP packet of at most the device's MTU. It lives as long as the descriptor.
+/// Creates a TUN device without virtio-net header and offloads in the calling thread's network namespace, non-blocking:
+/// each read and write is one IP packet of at most the device's MTU. It lives as long as the descriptor.
 pub fn create_plain(name: &str) -> io::Result<OwnedFd> {
     open_device(name, IFF_TUN | IFF_NO_PI)
 }
@@ -217,8 +216,8 @@ pub const ETHERNET_LEN: usize = 14;
 /// A TAP device with the virtio-net header and offloads for datagrams, non-blocking. It lives as long as its
 /// descriptor. When its queue is full, frames that the kernel sends through the device are dropped.
 ///
-/// The caller handles the raw bytes of the [`Header`]: packets from here usually go into a [`Tun`] with only the
-/// header's positions changed ([`shift`]).
+/// The caller handles the raw bytes of the [`Header`], because these packets usually go into a [`Tun`] with only the
+/// header's offsets adjusted ([`shift`]).
 #[derive(Debug)]
 pub struct Tap(OwnedFd);
 
@@ -241,8 +240,8 @@ impl AsFd for Tap {
 }
 
 impl Tap {
-    /// Makes the device in the calling thread's network namespace, with this hardware address. The caller must bring it
-    /// up.
+    /// Creates the device in the calling thread's network namespace, with this hardware address. The caller must bring
+    /// it up.
     pub fn create(name: &str, hardware_address: [u8; 6]) -> io::Result<Tap> {
         let fd = open_device(name, IFF_TAP | IFF_NO_PI | IFF_VNET_HDR)?;
         let length = i32::try_from(HEADER_LEN).expect("ten fits");
@@ -288,8 +287,8 @@ fn hardware(address: [u8; 6]) -> libc::sockaddr {
     libc::sockaddr { sa_family: libc::ARPHRD_ETHER, sa_data: data }
 }
 
-/// Changes the positions in the raw bytes of a [`Header`] for a packet that has gained `by` bytes at its start, or lost
-/// them. The other fields stay, even kinds of segmentation that [`Header::decode`] doesn't know.
+/// Adjusts the offsets in an encoded [`Header`] after `by` bytes were prepended to the packet (removed, if negative).
+/// Other fields are preserved, including GSO types that [`Header::decode`] doesn't know.
 pub fn shift(header: &mut [u8; HEADER_LEN], by: isize) {
     let (flags, kind) = (header[0], header[1]);
     let mut move_word = |at: usize| {
@@ -343,7 +342,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn positions_move_and_nothing_else() {
+    fn shift_changes_only_the_offsets() {
         let header = Header {
             checksum: Checksum::Partial { start: 34, offset: 6 },
             segmentation: Some(Segmentation { size: 1448, header_len: 42, v6: false, ecn: false }),

@@ -24,7 +24,7 @@ pub struct CloneArguments {
     pub child_tid: u64,
     /// Address of the parent's tid word.
     pub parent_tid: u64,
-    /// Signal that the parent gets when the child ends.
+    /// The signal that the parent gets when the child exits.
     pub exit_signal: u64,
     /// Lowest byte of the stack.
     pub stack: u64,
@@ -32,7 +32,7 @@ pub struct CloneArguments {
     pub stack_size: u64,
     /// Thread-local storage.
     pub tls: u64,
-    /// Address of an array of numbers for the new thread, innermost namespace first.
+    /// Address of an array of TIDs for the new thread, innermost PID namespace first.
     pub set_tid: u64,
     /// Length of that array.
     pub set_tid_size: u64,
@@ -67,7 +67,7 @@ impl CloneArguments {
 /// Starts a program as a sibling of the caller (its parent is the caller's parent), in the namespaces that the caller's
 /// children get. The new process inherits everything else, also the descriptors that survive an exec.
 ///
-/// A failed exec shows as exit code 127 at the parent. The caller must have one thread only.
+/// If the exec fails, the process exits with code 127. The caller must be single-threaded.
 pub fn start_sibling(program: &str, arguments: &[String]) -> io::Result<Pid> {
     let program = CString::new(program)?;
     let arguments = arguments.iter().map(|a| CString::new(a.as_bytes())).collect::<Result<Vec<_>, _>>()?;
@@ -105,8 +105,7 @@ impl Launch {
         self.start_as(Identity::default())
     }
 
-    /// [`Launch::start`] as somebody else. The program is found and its working directory entered with the caller's
-    /// rights.
+    /// Like [`Launch::start`], with other credentials. The working directory is entered with the caller's privileges.
     pub fn start_as(self, identity: Identity) -> io::Result<Pid> {
         let mut argv = self.argv.iter();
         let program = argv.next().ok_or_else(|| io::Error::from_raw_os_error(libc::EINVAL))?;
@@ -121,7 +120,7 @@ impl Launch {
         // SAFETY: the function makes system calls only; it allocates nothing and takes no lock.
         unsafe { command.pre_exec(move || become_leader(&identity)) };
         let child = command.spawn().map_err(|error| {
-            // execvp(3) says EACCES also of a program that is nowhere, if the user may not enter a directory of PATH.
+            // execvp(3) also reports EACCES for a missing program if a directory in PATH is not searchable.
             let is_searched = error.raw_os_error() == Some(libc::EACCES) && !program.as_bytes().contains(&b'/');
             let has_it = |directory| self.cwd.join(directory).join(program).exists();
             let is_nowhere = is_searched && path.is_some_and(|path| !std::env::split_paths(&path).any(has_it));

@@ -1,4 +1,4 @@
-//! As whom a program runs: users, groups and capabilities.
+//! Process credentials: user, groups and capabilities.
 
 use std::io;
 
@@ -9,43 +9,42 @@ use crate::errno::check;
 /// `_LINUX_CAPABILITY_VERSION_3` of capset(2).
 const CAPABILITY_VERSION: u32 = 0x2008_0522;
 
-/// As whom a program is started.
+/// The credentials with which a program is started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// Its user, in all three meanings.
+    /// The real, effective and saved UID.
     pub uid: u32,
-    /// Its group, in all three meanings.
+    /// The real, effective and saved GID.
     pub gid: u32,
     /// Its supplementary groups.
     pub groups: Vec<u32>,
-    /// The capabilities that the program and its children can ever have (the bounding set), one bit each. Root has all
-    /// of them.
+    /// The capability bounding set, as a bit mask. A program that runs as root gets all of these.
     pub bounding: u64,
-    /// Of these, the ones that a program of another user than root has from its start.
+    /// The ambient capabilities of a non-root program. Only those in `bounding` take effect.
     pub ambient: u64,
-    /// Whether no program may give it more rights than it has (`PR_SET_NO_NEW_PRIVS`).
+    /// Whether to set no_new_privs, so that setuid programs can't raise privileges.
     pub no_new_privileges: bool,
 }
 
 impl Default for Identity {
-    /// Root with all capabilities of the caller, in no other group.
+    /// Root with all of the caller's capabilities and no supplementary groups.
     fn default() -> Self {
         Identity { uid: 0, gid: 0, groups: Vec::new(), bounding: u64::MAX, ambient: 0, no_new_privileges: false }
     }
 }
 
 impl Identity {
-    /// Takes on this identity, for good once a program is executed. For a process with one thread between fork and
-    /// exec: allocates nothing and takes no lock.
+    /// Switches to these credentials; the next exec makes this irreversible. Meant for a single-threaded process
+    /// between fork and exec: it doesn't allocate or lock.
     pub(crate) fn assume(&self) -> io::Result<()> {
         let Identity { uid, gid, ref groups, bounding, ambient, no_new_privileges } = *self;
         for capability in (0..64u64).filter(|capability| bounding >> capability & 1 == 0) {
-            // Fails for those that this kernel doesn't know.
+            // This fails for capabilities that the kernel doesn't know.
             let _ = prctl(libc::PR_CAPBSET_DROP, capability, 0);
         }
         // SAFETY: the pointer and the count describe the vector, which the kernel only reads.
         check(unsafe { libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) })?;
-        // SAFETY: setresgid takes three integers. The raw call concerns the calling thread only, which is alone.
+        // SAFETY: setresgid takes three integers. The raw call affects the calling thread, which is the only one.
         check(unsafe { libc::syscall(libc::SYS_setresgid, gid, gid, gid) })?;
         let granted = if uid == 0 { 0 } else { ambient & bounding };
         if granted != 0 {

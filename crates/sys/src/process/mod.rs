@@ -1,5 +1,6 @@
-//! Operations on processes other than tracing: pidfds, signals, waiting, clocks, scheduling, and what system calls
-//! report about a process.
+//! Process operations other than tracing: pidfds, signals, waiting, clocks, scheduling, limits and CPU features.
+//!
+//! [`clone`] starts processes, [`identity`] sets their credentials, and [`seccomp`] filters their system calls.
 
 pub mod clone;
 pub mod identity;
@@ -17,10 +18,10 @@ use crate::errno::{check, owned};
 #[doc(hidden)]
 pub use crate::compat::in_process::*;
 
-/// Reading of a clock in nanoseconds; 0 for a clock that doesn't exist.
+/// Reads a clock, in nanoseconds; 0 if the clock doesn't exist.
 pub fn clock_ns(clock: libc::clockid_t) -> i64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the pointer is to a timespec of ours that outlives the call.
+    // SAFETY: the pointer is to a local timespec that outlives the call.
     let result = unsafe { libc::clock_gettime(clock, &raw mut time) };
     if result != 0 {
         return 0;
@@ -28,21 +29,21 @@ pub fn clock_ns(clock: libc::clockid_t) -> i64 {
     time.tv_sec.saturating_mul(1_000_000_000).saturating_add(time.tv_nsec)
 }
 
-/// Opens a pidfd, a descriptor that stands for a process (pidfd_open(2)); close-on-exec.
+/// Opens a pidfd for a process (pidfd_open(2)); close-on-exec.
 pub fn pidfd_open(pid: Pid) -> io::Result<OwnedFd> {
-    // SAFETY: pidfd_open takes two integers and touches no memory of ours.
+    // SAFETY: pidfd_open takes two integers and accesses no memory.
     owned(unsafe { libc::syscall(libc::SYS_pidfd_open, pid.as_raw(), 0) })
 }
 
-/// Duplicates a descriptor of a process, of which `thread` is any thread that runs (pidfd_getfd(2)). For another than the first one this
-/// needs Linux 6.9.
+/// Duplicates a descriptor of the process that `thread` belongs to (pidfd_getfd(2)). For a thread other than the main
+/// thread this needs Linux 6.9.
 pub fn fetch_descriptor(thread: Pid, number: RawFd) -> io::Result<OwnedFd> {
     let process = match pidfd_open(thread) {
         Err(error) if matches!(error.raw_os_error(), Some(libc::EINVAL | libc::ENOENT)) => pidfd_open_thread(thread),
         other => other,
     }?;
     match pidfd_getfd(process.as_fd(), number) {
-        // The first thread has ended, and its descriptors with it, while others have them.
+        // The main thread has exited and lost its fd table, but the other threads still have it.
         Err(error) if error.raw_os_error() == Some(libc::EBADF) => {
             pidfd_getfd(pidfd_open_thread(thread)?.as_fd(), number).map_err(|_| error)
         }
@@ -50,7 +51,7 @@ pub fn fetch_descriptor(thread: Pid, number: RawFd) -> io::Result<OwnedFd> {
     }
 }
 
-/// The group of a process (getpgid(2)).
+/// A process's process group ID (getpgid(2)).
 pub fn group(process: Pid) -> io::Result<Pid> {
     Ok(nix::unistd::getpgid(Some(process))?)
 }
@@ -58,7 +59,7 @@ pub fn group(process: Pid) -> io::Result<Pid> {
 /// Opens a pidfd for one thread (`PIDFD_THREAD`, Linux 6.9; `EINVAL` before); close-on-exec.
 pub fn pidfd_open_thread(thread: Pid) -> io::Result<OwnedFd> {
     // PIDFD_THREAD has the value of O_EXCL.
-    // SAFETY: pidfd_open takes two integers and touches no memory of ours.
+    // SAFETY: pidfd_open takes two integers and accesses no memory.
     owned(unsafe { libc::syscall(libc::SYS_pidfd_open, thread.as_raw(), libc::O_EXCL) })
 }
 
@@ -83,14 +84,14 @@ pub fn pidfd_exit_status(pidfd: BorrowedFd<'_>) -> Option<i32> {
 /// close-on-exec.
 #[inline]
 pub fn pidfd_getfd(process: BorrowedFd<'_>, number: RawFd) -> io::Result<OwnedFd> {
-    // SAFETY: pidfd_getfd takes three integers and touches no memory of ours.
+    // SAFETY: pidfd_getfd takes three integers and accesses no memory.
     owned(unsafe { libc::syscall(libc::SYS_pidfd_getfd, process.as_raw_fd(), number, 0) })
 }
 
-/// Sends a signal to the process behind a pidfd, so never to another process with the same number.
+/// Sends a signal through a pidfd, which is safe against PID reuse.
 pub fn pidfd_send_signal(process: BorrowedFd<'_>, signal: i32) -> io::Result<()> {
     let info: *const libc::siginfo_t = std::ptr::null();
-    // SAFETY: a null siginfo asks for the same as kill(2); no memory is touched.
+    // SAFETY: with a null siginfo this behaves like kill(2); no memory is touched.
     check(unsafe { libc::syscall(libc::SYS_pidfd_send_signal, process.as_raw_fd(), signal, info, 0) }).map(drop)
 }
 
@@ -111,13 +112,13 @@ pub fn parent() -> Pid {
     Pid::parent()
 }
 
-/// Ends the calling process at once, without running destructors or exit handlers (_exit(2)).
+/// Terminates the calling process immediately, without destructors or exit handlers (_exit(2)).
 pub fn exit_now(code: i32) -> ! {
     // SAFETY: _exit doesn't return and runs no code of this process.
     unsafe { libc::_exit(code) }
 }
 
-/// How a child ended.
+/// A child's status from wait(2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WaitStatus(pub i32);
 
@@ -133,12 +134,12 @@ impl WaitStatus {
     }
 }
 
-/// Reaps any child that has ended; `None` when none has. `ECHILD` when there are no children.
+/// Reaps any child that has exited; `None` if none has. `ECHILD` if there are no children.
 pub fn reap_any() -> io::Result<Option<(Pid, WaitStatus)>> {
     wait(-1, libc::WNOHANG)
 }
 
-/// Waits for a child to end, and reaps it.
+/// Waits for a child to exit, and reaps it.
 pub fn reap(pid: Pid) -> io::Result<WaitStatus> {
     loop {
         if let Some((_, status)) = wait(pid.as_raw(), 0)? {
@@ -147,8 +148,7 @@ pub fn reap(pid: Pid) -> io::Result<WaitStatus> {
     }
 }
 
-/// Reaps this child, or thread that the caller traces, if it has ended. `ECHILD` when it is neither of the two any
-/// more.
+/// Reaps a child or a traced thread if it has exited. `ECHILD` if it is no longer a child or tracee.
 pub fn reap_if_ended(pid: Pid) -> io::Result<Option<WaitStatus>> {
     Ok(wait(pid.as_raw(), libc::WNOHANG)?.map(|(_, status)| status))
 }
@@ -156,7 +156,7 @@ pub fn reap_if_ended(pid: Pid) -> io::Result<Option<WaitStatus>> {
 fn wait(pid: libc::pid_t, options: libc::c_int) -> io::Result<Option<(Pid, WaitStatus)>> {
     loop {
         let mut status = 0;
-        // SAFETY: the status pointer is to an int of ours that outlives the call.
+        // SAFETY: the status pointer is to a local int that outlives the call.
         let result = unsafe { libc::waitpid(pid, &raw mut status, options | libc::__WALL) };
         match result {
             -1 => {
@@ -166,7 +166,7 @@ fn wait(pid: libc::pid_t, options: libc::c_int) -> io::Result<Option<(Pid, WaitS
                 }
             }
             0 => return Ok(None),
-            // Stops of a traced child concern its tracer; only ends count here.
+            // Ignore ptrace stops; only termination counts here.
             pid if libc::WIFEXITED(status) || libc::WIFSIGNALED(status) => {
                 return Ok(Some((Pid::from_raw(pid), WaitStatus(status))));
             }
@@ -184,9 +184,9 @@ pub fn child_signals() -> io::Result<OwnedFd> {
     let mut set = unsafe { set.assume_init() };
     // SAFETY: the set is initialised and ours.
     check(unsafe { libc::sigaddset(&raw mut set, libc::SIGCHLD) })?;
-    // SAFETY: blocking a signal touches only the calling thread's mask; the old mask isn't asked for.
+    // SAFETY: blocking a signal touches only the calling thread's mask; the old mask isn't requested.
     check(unsafe { libc::sigprocmask(libc::SIG_BLOCK, &raw const set, std::ptr::null_mut()) })?;
-    // SAFETY: the set is initialised; -1 asks for a new descriptor.
+    // SAFETY: the set is initialised; -1 requests a new descriptor.
     owned(unsafe { libc::signalfd(-1, &raw const set, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK) })
 }
 
@@ -199,13 +199,13 @@ pub(crate) fn reset_signals() -> io::Result<()> {
     let default = [0u64; 4];
     for signal in (1..=SIGNALS).filter(|signal| ![libc::SIGKILL, libc::SIGSTOP].contains(signal)) {
         let old: *mut [u64; 4] = std::ptr::null_mut();
-        // SAFETY: the kernel reads its struct sigaction from an array of that size; the old one isn't asked for. The raw call
-        // is right here: glibc refuses to set those signals that it uses itself, which nobody does between fork and exec.
+        // SAFETY: the array has the size of the kernel's struct sigaction, and a null old action is allowed. The raw
+        // call also resets the signals that glibc reserves, which are unused between fork and exec.
         check(unsafe { libc::syscall(libc::SYS_rt_sigaction, signal, &raw const default, old, SET_BYTES) })?;
     }
     let none = 0u64;
     let old: *mut u64 = std::ptr::null_mut();
-    // SAFETY: the kernel reads a set of eight bytes; the old one isn't asked for.
+    // SAFETY: the kernel reads a set of eight bytes; the old one isn't requested.
     check(unsafe { libc::syscall(libc::SYS_rt_sigprocmask, libc::SIG_SETMASK, &raw const none, old, SET_BYTES) })
         .map(drop)
 }
@@ -214,7 +214,7 @@ pub(crate) fn reset_signals() -> io::Result<()> {
 pub fn robust_list(thread: Pid) -> io::Result<(u64, u64)> {
     let mut head = 0u64;
     let mut length = 0u64;
-    // SAFETY: both pointers are to words of ours that outlive the call.
+    // SAFETY: both pointers are to local words that outlive the call.
     check(unsafe { libc::syscall(libc::SYS_get_robust_list, thread.as_raw(), &raw mut head, &raw mut length) })?;
     Ok((head, length))
 }
@@ -253,7 +253,7 @@ pub fn scheduling(thread: Pid) -> io::Result<SchedulingAttributes> {
 /// Sets how a thread is scheduled (sched_setattr(2)).
 pub fn set_scheduling(thread: Pid, attributes: &SchedulingAttributes) -> io::Result<()> {
     let attributes = SchedulingAttributes { size: 48, ..*attributes };
-    // SAFETY: the kernel reads as many bytes as the structure says, all of which are there.
+    // SAFETY: the kernel reads `size` bytes, which is the size of the structure.
     check(unsafe { libc::syscall(libc::SYS_sched_setattr, thread.as_raw(), &raw const attributes, 0) }).map(drop)
 }
 
@@ -264,15 +264,15 @@ pub fn set_io_priority(thread: Pid, priority: i32) -> io::Result<()> {
     check(unsafe { libc::syscall(libc::SYS_ioprio_set, IOPRIO_WHO_PROCESS, thread.as_raw(), priority) }).map(drop)
 }
 
-/// The calling thread, for the calls that expect a thread's number.
+/// PID 0, which system calls interpret as the calling thread or process.
 pub const CALLER: Pid = Pid::from_raw(0);
 
-/// Sets the processors a thread may run on (sched_setaffinity(2)).
-pub fn set_affinity(thread: Pid, processors: &[u32]) -> io::Result<()> {
+/// Sets the CPUs that a thread may run on (sched_setaffinity(2)).
+pub fn set_affinity(thread: Pid, cpus: &[u32]) -> io::Result<()> {
     let mut mask = [0u8; 1024];
-    for processor in processors {
-        if let Some(byte) = mask.get_mut(*processor as usize / 8) {
-            *byte |= 1 << (processor % 8);
+    for cpu in cpus {
+        if let Some(byte) = mask.get_mut(*cpu as usize / 8) {
+            *byte |= 1 << (cpu % 8);
         }
     }
     // SAFETY: the kernel reads the given number of bytes from the array.
@@ -287,7 +287,7 @@ pub fn io_priority(thread: Pid) -> io::Result<i32> {
     Ok(i32::try_from(value).unwrap_or_default())
 }
 
-/// The processors a thread may run on, in ascending order (sched_getaffinity(2)).
+/// The CPUs that a thread may run on, in ascending order (sched_getaffinity(2)).
 pub fn affinity(thread: Pid) -> io::Result<Vec<u32>> {
     let mut mask = [0u8; 1024];
     // SAFETY: the kernel writes at most the given number of bytes into the array.
@@ -295,25 +295,25 @@ pub fn affinity(thread: Pid) -> io::Result<Vec<u32>> {
         check(unsafe { libc::syscall(libc::SYS_sched_getaffinity, thread.as_raw(), mask.len(), mask.as_mut_ptr()) })?;
     let mask = mask.get(..usize::try_from(written).unwrap_or_default()).unwrap_or(&mask);
     let bytes = (0u32..).zip(mask).filter(|(_, bits)| **bits != 0);
-    let processors =
+    let cpus =
         bytes.flat_map(|(byte, bits)| (0..8).filter(move |bit| bits >> bit & 1 == 1).map(move |bit| byte * 8 + bit));
-    Ok(processors.collect())
+    Ok(cpus.collect())
 }
 
-/// The soft and hard limit of a process (prlimit(2)); number 0 is the caller.
+/// The soft and hard limit of a process (prlimit(2)); PID 0 is the caller.
 pub fn limit(pid: Pid, resource: u32) -> io::Result<(u64, u64)> {
     let mut old = libc::rlimit64 { rlim_cur: 0, rlim_max: 0 };
     let new: *const libc::rlimit64 = std::ptr::null();
-    // SAFETY: nothing is set, and the result goes to a structure of ours that outlives the call.
+    // SAFETY: nothing is set, and the result goes to a local structure that outlives the call.
     check(unsafe { libc::syscall(libc::SYS_prlimit64, pid.as_raw(), resource, new, &raw mut old) })?;
     Ok((old.rlim_cur, old.rlim_max))
 }
 
-/// Sets the soft and hard limit of a process (prlimit(2)); number 0 is the caller.
+/// Sets the soft and hard limit of a process (prlimit(2)); PID 0 is the caller.
 pub fn set_limit(pid: Pid, resource: u32, soft: u64, hard: u64) -> io::Result<()> {
     let new = libc::rlimit64 { rlim_cur: soft, rlim_max: hard };
     let old: *mut libc::rlimit64 = std::ptr::null_mut();
-    // SAFETY: the new limits are read from a structure of ours that outlives the call; the old aren't asked for.
+    // SAFETY: the new limits are read from a local structure that outlives the call; the old aren't requested.
     check(unsafe { libc::syscall(libc::SYS_prlimit64, pid.as_raw(), resource, &raw const new, old) }).map(drop)
 }
 
@@ -324,31 +324,30 @@ pub fn raise_descriptor_limit() -> io::Result<u64> {
     Ok(hard)
 }
 
-/// Lets a descriptor survive the next exec.
+/// Clears a descriptor's close-on-exec flag.
 pub fn keep_on_exec(fd: BorrowedFd<'_>) -> io::Result<()> {
     // SAFETY: F_SETFD takes an integer.
     check(unsafe { libc::fcntl(fd.as_raw_fd(), libc::F_SETFD, 0) }).map(drop)
 }
 
-/// Takes ownership of a descriptor inherited over an exec, whose number the executing program has passed on. The
-/// descriptor gets another number, and the old one is free afterwards.
+/// Takes ownership of a descriptor that was inherited across exec. It is moved to a new number, and `number` is closed.
 pub fn take_inherited(number: RawFd) -> io::Result<OwnedFd> {
     if number <= libc::STDERR_FILENO {
         return Err(io::Error::from_raw_os_error(libc::EBADF));
     }
     // SAFETY: F_DUPFD_CLOEXEC takes an integer; a number that isn't open is an error.
     let duplicate = owned(unsafe { libc::fcntl(number, libc::F_DUPFD_CLOEXEC, 3) })?;
-    // SAFETY: nothing in this program owns the number: it came from before the exec.
+    // SAFETY: no object in this program owns the fd, because it was inherited across exec.
     check(unsafe { libc::close(number) })?;
     Ok(duplicate)
 }
 
-/// A PID namespace, for translating the numbers of processes and threads.
+/// A PID namespace, for translating PIDs and TIDs.
 #[derive(Debug)]
 pub struct PidNamespace {
     namespace: OwnedFd,
-    /// For a kernel that doesn't translate.
-    numbers: Option<pid_translation::Numbers>,
+    /// The fallback for kernels without the translation ioctls.
+    numbers: Option<pid_translation::Translator>,
 }
 
 /// `NS_GET_PID_FROM_PIDNS` (linux/nsfs.h): `_IOR(0xb7, 6, int)`.
@@ -366,14 +365,14 @@ impl PidNamespace {
         }
     }
 
-    /// The same for a kernel before Linux 6.11, which doesn't translate: /proc is read instead, which takes longer.
+    /// Like [`PidNamespace::of`], but always translates through /proc. This is slower, and works before Linux 6.11.
     pub fn using_procfs(pid: Pid) -> io::Result<PidNamespace> {
         let namespace = open_pid_namespace(pid)?;
-        let numbers = pid_translation::Numbers::of(namespace.as_fd())?;
+        let numbers = pid_translation::Translator::of(namespace.as_fd())?;
         Ok(PidNamespace { namespace, numbers: Some(numbers) })
     }
 
-    /// Translates a number of this namespace into the caller's; `ESRCH` when nothing has it.
+    /// Translates a PID of this namespace into the caller's; `ESRCH` if it is unused.
     pub fn outside(&self, inside: u32) -> io::Result<Pid> {
         match &self.numbers {
             Some(numbers) => numbers.outside(inside),
@@ -384,7 +383,7 @@ impl PidNamespace {
         }
     }
 
-    /// Translates the caller's number of a process or thread into this namespace's; `ESRCH` when nothing there has it.
+    /// Translates the caller's PID or TID into this namespace's; `ESRCH` if the task is not in this namespace.
     pub fn inside(&self, outside: Pid) -> io::Result<u32> {
         match &self.numbers {
             Some(numbers) => numbers.inside(outside),
@@ -397,8 +396,8 @@ fn open_pid_namespace(pid: Pid) -> io::Result<OwnedFd> {
     Ok(std::fs::File::open(format!("/proc/{pid}/ns/pid"))?.into())
 }
 
-/// Whether the kernel has the two requests (Linux 6.11). It is asked once, for the caller's own number: of a process
-/// that is gone, some kernels say the same as of a request that they don't know.
+/// Whether the kernel has the PID translation ioctls (Linux 6.11). Probed once with the caller's own PID, because some
+/// kernels return ENOTTY both for an unused PID and for an unknown ioctl.
 fn kernel_translates() -> bool {
     static TRANSLATES: OnceLock<bool> = OnceLock::new();
     *TRANSLATES.get_or_init(|| {
@@ -413,37 +412,36 @@ fn translate(namespace: BorrowedFd<'_>, request: libc::c_ulong, number: u32) -> 
     // SAFETY: the argument of these requests is an integer, not a pointer.
     let result = check(unsafe { libc::ioctl(namespace.as_raw_fd(), request, libc::c_ulong::from(number)) });
     let result = result.map_err(|error| match error.raw_os_error() {
-        // Of some kernels from 6.12 to 6.18, when nothing has the number.
+        // Some kernels from 6.12 to 6.18 return ENOTTY for an unused PID.
         Some(libc::ENOTTY) => io::Error::from_raw_os_error(libc::ESRCH),
         _ => error,
     })?;
     u32::try_from(result).map_err(|_| io::Error::from_raw_os_error(libc::ERANGE))
 }
 
-/// Whether a process can choose the numbers of its timers (`PR_TIMER_CREATE_RESTORE_IDS`, Linux 6.15).
+/// Whether a process can choose its POSIX timer IDs (`PR_TIMER_CREATE_RESTORE_IDS`, Linux 6.15).
 pub fn can_choose_timer_ids() -> bool {
     const PR_TIMER_CREATE_RESTORE_IDS: libc::c_int = 77;
     const GET: libc::c_ulong = 2;
     let none: libc::c_ulong = 0;
-    // SAFETY: this only asks whether it is switched on; the arguments are integers.
+    // SAFETY: this only queries the setting; the arguments are integers.
     check(unsafe { libc::prctl(PR_TIMER_CREATE_RESTORE_IDS, GET, none, none, none) }).is_ok()
 }
 
-/// State components that the processor saves for programs (XCR0); 0 without XSAVE.
+/// The XSAVE state components that are enabled for user space (XCR0); 0 without XSAVE.
 pub fn xstate_features() -> u64 {
     if !std::arch::is_x86_feature_detected!("xsave") {
         return 0;
     }
     let (low, high): (u32, u32);
-    // SAFETY: the processor has XSAVE and the kernel uses it, or the feature wouldn't be reported; XGETBV of register 0
-    // then only reads.
+    // SAFETY: the feature is reported only if the CPU has XSAVE and the kernel has enabled it. XGETBV only reads.
     unsafe {
         std::arch::asm!("xgetbv", in("ecx") 0, out("eax") low, out("edx") high, options(nomem, nostack, preserves_flags));
     }
     u64::from(high) << 32 | u64::from(low)
 }
 
-/// Instruction set extensions of the processor that programs may use and that /proc/cpuinfo doesn't name.
+/// The CPU's instruction set extensions that programs can use but that /proc/cpuinfo doesn't list.
 pub fn hidden_cpu_features() -> Vec<&'static str> {
     /// CPUID leaf 7, subleaf 1: register (EAX or EDX), bit, name.
     const FEATURES: [(bool, u32, &str); 15] = [
@@ -483,9 +481,9 @@ pub struct XstateComponent {
     pub size: u32,
 }
 
-/// The components that the processor saves for programs, but for x87 and SSE, whose places are fixed.
+/// The enabled XSAVE components, except x87 and SSE, whose offsets are fixed.
 pub fn xstate_components() -> Vec<XstateComponent> {
-    // In a virtual machine each CPUID is a call to the hypervisor.
+    // Cached, because each CPUID traps to the hypervisor in a virtual machine.
     static KNOWN: OnceLock<Vec<XstateComponent>> = OnceLock::new();
     let features = xstate_features();
     let present = (2..63).filter(|number| features >> number & 1 == 1);
@@ -501,7 +499,7 @@ pub fn kernel_release() -> String {
     std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim().to_owned()
 }
 
-/// Closes every descriptor but standard input, output and error in programs that this process starts from now on.
+/// Sets close-on-exec on every descriptor except standard input, output and error.
 pub fn close_all_on_exec() -> io::Result<()> {
     let first: libc::c_uint = 3;
     // SAFETY: this changes only what happens at an execve; no descriptor is closed in this process.
@@ -509,11 +507,10 @@ pub fn close_all_on_exec() -> io::Result<()> {
         .map(drop)
 }
 
-/// Closes every descriptor but standard input, output and error: this program may have inherited them by mistake. Call
-/// this before opening anything.
+/// Closes all inherited descriptors except standard input, output and error. Call this before opening anything.
 pub fn close_inherited() -> io::Result<()> {
     let first: libc::c_uint = 3;
-    // SAFETY: the caller has opened nothing yet, so nobody owns one of these numbers.
+    // SAFETY: the caller has opened nothing yet, so no object owns any of these descriptors.
     check(unsafe { libc::syscall(libc::SYS_close_range, first, libc::c_uint::MAX, 0) }).map(drop)
 }
 
@@ -522,9 +519,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_that_is_gone_is_told_from_a_missing_request() {
+    fn enotty_is_reported_as_a_missing_process() {
         let own = open_pid_namespace(Pid::this()).expect("it is there");
-        // Where some kernels say ENOTTY of a number that nobody has, every kernel does of a request that there isn't.
+        // An unknown ioctl yields ENOTTY on every kernel, which simulates the affected kernels' error for an unused
+        // PID.
         const NO_REQUEST: libc::c_ulong = 0x8004_b77f;
         let error = translate(own.as_fd(), NO_REQUEST, 1).expect_err("there is no such request");
         assert_eq!(error.raw_os_error(), Some(libc::ESRCH));

@@ -1,8 +1,7 @@
-//! Numbers of another PID namespace on kernels that don't translate them (before Linux 6.11).
+//! Translates PIDs between namespaces through /proc, for kernels without the ioctls for it (before Linux 6.11).
 //!
-//! `NSpid` in /proc/PID/status has a thread's number in each namespace from the reader's down to the thread's own. So one
-//! read leads from the caller's number to the other namespace's. The way back is a search through all processes, whose
-//! result is kept.
+//! `NSpid` in /proc/PID/status lists a thread's ID in each namespace from the reader's down to the thread's own. So one
+//! read translates the caller's PID into the namespace's. The reverse needs a scan of all processes, which is cached.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -15,53 +14,53 @@ use crate::Pid;
 use crate::errno::owned;
 use crate::proc::{Proc, Task};
 
-/// The numbers of one namespace.
+/// Translates between one PID namespace and the caller's.
 #[derive(Debug)]
-pub(super) struct Numbers {
-    /// Inode of the namespace. It stays the namespace's own as long as somebody holds that open.
+pub(super) struct Translator {
+    /// The namespace's inode number, which is not reused while the namespace is held open.
     namespace: u64,
-    /// Inode of the caller's.
+    /// The inode number of the caller's PID namespace.
     own: u64,
-    /// The caller's numbers by the namespace's, as of the last search.
+    /// The result of the last scan: maps the namespace's PIDs to the caller's.
     found: Mutex<HashMap<u32, Pid>>,
 }
 
-impl Numbers {
-    pub fn of(namespace: BorrowedFd<'_>) -> io::Result<Numbers> {
+impl Translator {
+    pub fn of(namespace: BorrowedFd<'_>) -> io::Result<Translator> {
         let namespace = File::from(namespace.try_clone_to_owned()?).metadata()?.ino();
-        Ok(Numbers { namespace, own: std::fs::metadata("/proc/self/ns/pid")?.ino(), found: Mutex::default() })
+        Ok(Translator { namespace, own: std::fs::metadata("/proc/self/ns/pid")?.ino(), found: Mutex::default() })
     }
 
-    /// Translates a number of the namespace into the caller's; `ESRCH` when nothing has it.
+    /// Translates a PID of the namespace into the caller's; `ESRCH` if it is unused.
     pub fn outside(&self, inside: u32) -> io::Result<Pid> {
-        // What is in it is right or shows that it isn't.
+        // Poisoning is harmless, because every entry is validated before use.
         let mut found = self.found.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(&pid) = found.get(&inside)
-            // Either number may be another thread's by now.
+            // Either PID may have been reused since the scan.
             && self.inside(pid).is_ok_and(|number| number == inside)
         {
             return Ok(pid);
         }
         *found = self.search()?;
-        found.get(&inside).copied().ok_or_else(nobody)
+        found.get(&inside).copied().ok_or_else(no_such_process)
     }
 
-    /// Translates the caller's number into the namespace's; `ESRCH` when nothing there has it.
+    /// Translates the caller's PID into the namespace's; `ESRCH` if the thread is not in the namespace.
     pub fn inside(&self, outside: Pid) -> io::Result<u32> {
         let number = outside.as_raw().unsigned_abs();
         self.depth(number).and_then(|depth| number_at(number, depth)).map_err(|error| match error.raw_os_error() {
-            // The second is what the kernel says at the caller's own namespace, above which nothing can be seen.
-            Some(libc::ENOENT | libc::EPERM) => nobody(),
+            // NS_GET_PARENT returns EPERM once the walk has reached the caller's own namespace.
+            Some(libc::ENOENT | libc::EPERM) => no_such_process(),
             _ => error,
         })
     }
 
-    /// Every thread in the namespace and in those below it.
+    /// Scans for all threads in the namespace and its descendants.
     fn search(&self) -> io::Result<HashMap<u32, Pid>> {
         let proc = Proc::own();
         let mut found = HashMap::new();
         for process in proc.processes()? {
-            // What ends meanwhile has no number.
+            // Skip processes that are outside the namespace or have exited.
             let Ok(depth) = self.depth(process) else { continue };
             for thread in proc.threads(process).unwrap_or_default() {
                 if let Ok(number) = number_at(thread, depth) {
@@ -72,7 +71,7 @@ impl Numbers {
         Ok(found)
     }
 
-    /// How many levels below this namespace a thread's own is; `ESRCH` when it isn't below it.
+    /// How many levels the thread's PID namespace is below this one; `ESRCH` if it is not a descendant.
     fn depth(&self, thread: u32) -> io::Result<usize> {
         /// `MAX_PID_NS_LEVEL` of the kernel.
         const LEVELS: usize = 32;
@@ -81,9 +80,9 @@ impl Numbers {
         if inode == self.namespace {
             return Ok(0);
         }
-        // Most of a machine's processes are there.
+        // Fast path: most processes are in the caller's namespace.
         if inode == self.own {
-            return Err(nobody());
+            return Err(no_such_process());
         }
         let mut namespace = File::open(path)?;
         for depth in 1..=LEVELS {
@@ -92,22 +91,22 @@ impl Numbers {
                 return Ok(depth);
             }
         }
-        Err(nobody())
+        Err(no_such_process())
     }
 }
 
-fn nobody() -> io::Error {
+fn no_such_process() -> io::Error {
     io::Error::from_raw_os_error(libc::ESRCH)
 }
 
-/// A thread's number so many levels above its own namespace.
+/// A thread's ID in the namespace `depth` levels above its own.
 fn number_at(thread: u32, depth: usize) -> io::Result<u32> {
     let status = Proc::own().read_text(Task::Process(thread), "status")?;
     let numbers = status.lines().find_map(|line| line.strip_prefix("NSpid:")).unwrap_or_default();
-    numbers.split_whitespace().rev().nth(depth).and_then(|number| number.parse().ok()).ok_or_else(nobody)
+    numbers.split_whitespace().rev().nth(depth).and_then(|number| number.parse().ok()).ok_or_else(no_such_process)
 }
 
-/// The PID namespace in which another one was made.
+/// The parent of a PID namespace.
 fn parent(namespace: &File) -> io::Result<File> {
     /// `NS_GET_PARENT` (linux/nsfs.h): `_IO(0xb7, 2)`.
     const NS_GET_PARENT: libc::c_ulong = 0xb702;
@@ -121,16 +120,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_numbers_stay_as_they_are() {
+    fn pids_in_the_own_namespace_translate_to_themselves() {
         let own = Pid::this();
-        for way in [PidNamespace::of(own), PidNamespace::using_procfs(own)] {
-            let way = way.expect("it can be opened");
+        for namespace in [PidNamespace::of(own), PidNamespace::using_procfs(own)] {
+            let namespace = namespace.expect("it can be opened");
             let number = own.as_raw().unsigned_abs();
-            assert_eq!(way.outside(number).expect("it is there"), own);
-            assert_eq!(way.inside(own).expect("it is there"), number);
-            // More than any number.
-            let gone = way.outside(1 << 30).expect_err("nobody has it");
-            assert_eq!(gone.raw_os_error(), Some(libc::ESRCH), "{way:?}");
+            assert_eq!(namespace.outside(number).expect("it is there"), own);
+            assert_eq!(namespace.inside(own).expect("it is there"), number);
+            // Larger than any PID.
+            let gone = namespace.outside(1 << 30).expect_err("the PID is unused");
+            assert_eq!(gone.raw_os_error(), Some(libc::ESRCH), "{namespace:?}");
         }
     }
 }

@@ -1,9 +1,8 @@
 //! Seccomp filters and their user notifications (seccomp(2), seccomp_unotify(2)).
 //!
-//! [`Program`] is a classic BPF filter, built from blocks by [`Assembler`]. [`Program::install`] puts it on the calling
-//! thread and returns the [`Listener`], from which a supervisor receives the calls that the filter passes to it. What a
-//! supervisor reads from the memory of the calling thread is reliable only if [`Listener::is_valid`] still holds after
-//! the read.
+//! [`Program`] is a classic BPF filter, built by [`Assembler`]. [`Program::install`] installs it on the calling thread
+//! and returns the [`Listener`] from which a supervisor receives the trapped calls. Data that the supervisor reads from
+//! the trapped thread's memory is reliable only if [`Listener::is_valid`] is still true after the read.
 
 use std::io;
 use std::mem::{offset_of, size_of};
@@ -49,7 +48,7 @@ impl Instruction {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Program(Vec<Instruction>);
 
-/// What a filter decides about a call.
+/// A filter's verdict on a system call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// The kernel runs the call.
@@ -101,8 +100,8 @@ impl Assembler {
     fn guard(&mut self, test: u16, values: &[u32], block: impl FnOnce(&mut Assembler)) {
         let mut inner = Assembler::new();
         block(&mut inner);
-        // One comparison a value: a match jumps over the remaining comparisons and the jump around the block. The jump
-        // itself has a 32-bit distance, so a block may be of any length.
+        // Emit one comparison per value. A match skips the remaining comparisons and the jump over the block. That jump
+        // has a 32-bit offset, so the block may have any length.
         let count = values.len();
         for (index, &value) in values.iter().enumerate() {
             let to_block = u8::try_from(count - index).expect("a condition lists fewer than 256 values");
@@ -117,7 +116,7 @@ impl Assembler {
         self.push(RETURN, 0, 0, action.value());
     }
 
-    /// The block applies to calls of these architectures.
+    /// The block applies to calls of this architecture.
     pub fn if_arch(&mut self, arch: u32, block: impl FnOnce(&mut Assembler)) {
         self.push(LOAD_WORD, 0, 0, offset_of!(libc::seccomp_data, arch) as u32);
         self.guard(JUMP_EQUAL, &[arch], block);
@@ -168,11 +167,10 @@ impl Program {
         &self.0
     }
 
-    /// Installs the filter for good on the calling thread, and on everything that the thread forks and executes from
-    /// now on.
+    /// Installs the filter permanently on the calling thread. Its future children and programs inherit it.
     ///
-    /// Sets no-new-privs only when the caller lacks `CAP_SYS_ADMIN`, without which seccomp(2) demands it. Otherwise
-    /// set-user-ID programs keep working.
+    /// Sets no_new_privs only if seccomp(2) requires it, because the caller lacks `CAP_SYS_ADMIN`. Otherwise setuid
+    /// programs keep working.
     pub fn install(&self) -> io::Result<Listener> {
         let filter: Vec<libc::sock_filter> = self
             .0
@@ -246,8 +244,7 @@ fn set_no_new_privs() -> io::Result<()> {
     check(result).map(drop)
 }
 
-/// A call that the filter passed on. The calling thread waits until the supervisor answers, or until a signal cancels
-/// the call.
+/// A trapped system call. Its thread blocks until the supervisor responds, or until a signal cancels the call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Notification {
     /// Identifies this call of this thread; becomes invalid when the call is cancelled.
@@ -260,7 +257,7 @@ pub struct Notification {
     pub args: [u64; 6],
 }
 
-/// Receives notifications and answers them.
+/// Receives notifications and responds to them.
 #[derive(Debug)]
 pub struct Listener(OwnedFd);
 
@@ -309,7 +306,7 @@ impl Listener {
         }))
     }
 
-    /// Whether the call still waits for its answer.
+    /// Whether the call is still waiting for its response.
     #[inline]
     pub fn is_valid(&self, id: u64) -> bool {
         // SAFETY: the kernel reads eight bytes.
@@ -317,7 +314,7 @@ impl Listener {
         result == 0
     }
 
-    /// Ends the call with a result. `NotFound`: the call was cancelled before.
+    /// Completes the call with a result. `NotFound` if the call was already cancelled.
     #[inline]
     pub fn respond(&self, id: u64, result: Result<i64, i32>) -> io::Result<()> {
         let (val, error) = match result {
@@ -327,7 +324,7 @@ impl Listener {
         self.send(libc::seccomp_notif_resp { id, val, error, flags: 0 })
     }
 
-    /// Lets the kernel execute the call after all.
+    /// Lets the kernel execute the call (`SECCOMP_USER_NOTIF_FLAG_CONTINUE`).
     pub fn proceed(&self, id: u64) -> io::Result<()> {
         let flags = libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32;
         self.send(libc::seccomp_notif_resp { id, val: 0, error: 0, flags })
@@ -340,13 +337,14 @@ impl Listener {
         check(result).map(drop)
     }
 
-    /// Puts a descriptor into the caller's table and ends the call with its number, in one step; returns the number.
+    /// Atomically installs a descriptor in the trapped thread's fd table and completes the call with its number, which
+    /// is also returned.
     #[inline]
     pub fn respond_with_descriptor(&self, id: u64, fd: BorrowedFd<'_>, close_on_exec: bool) -> io::Result<RawFd> {
         self.add(id, fd, libc::SECCOMP_ADDFD_FLAG_SEND as u32, 0, close_on_exec)
     }
 
-    /// Replaces the descriptor with this number in the caller's table. The call keeps waiting for its answer.
+    /// Replaces the descriptor `number` in the trapped thread's fd table. The call keeps waiting for its response.
     pub fn replace_descriptor(
         &self,
         id: u64,
@@ -371,8 +369,7 @@ impl Listener {
         check(result).map(|_| result)
     }
 
-    /// Makes the kernel wake the other side on the waker's own CPU, which shortens the exchange of a call and its
-    /// answer.
+    /// Makes the kernel wake the supervisor and the trapped thread on the waker's CPU, which shortens the round trip.
     pub fn set_synchronous_wake_up(&self, on: bool) -> io::Result<()> {
         let flags = if on { SYNC_WAKE_UP } else { 0 };
         // SAFETY: the request takes an integer.
@@ -381,7 +378,7 @@ impl Listener {
     }
 }
 
-/// Reads memory of another thread's process; all of `buffer` or an error.
+/// Fills `buffer` from another thread's memory. A partial read is an error.
 #[inline]
 pub fn read_memory(thread: i32, address: u64, buffer: &mut [u8]) -> io::Result<()> {
     if buffer.is_empty() {
@@ -394,12 +391,12 @@ pub fn read_memory(thread: i32, address: u64, buffer: &mut [u8]) -> io::Result<(
     complete(count, buffer.len())
 }
 
-/// Writes memory of another thread's process; all of `data` or an error.
+/// Writes `data` to another thread's memory. A partial write is an error.
 pub fn write_memory(thread: i32, address: u64, data: &[u8]) -> io::Result<()> {
     write_memory_at(thread, [(address, data)])
 }
 
-/// Writes several places of another thread's memory with one system call; all of them or an error.
+/// Writes several ranges of another thread's memory with one system call. A partial write is an error.
 pub fn write_memory_at<const N: usize>(thread: i32, places: [(u64, &[u8]); N]) -> io::Result<()> {
     let local = places.map(|(_, data)| libc::iovec { iov_base: data.as_ptr().cast_mut().cast(), iov_len: data.len() });
     let remote = places.map(|(address, data)| libc::iovec {

@@ -1,5 +1,5 @@
-//! Syscall user dispatch (`PR_SET_SYSCALL_USER_DISPATCH`): a thread has its system calls turned into SIGSYS, as Wine does. That must not
-//! happen to those that it makes for us. Linux lets a tracer read and change it since 6.4.
+//! Syscall user dispatch (`PR_SET_SYSCALL_USER_DISPATCH`), with which programs such as Wine turn their system calls
+//! into SIGSYS. It must be off during injected calls. A tracer can get and set it since Linux 6.4.
 
 use std::io;
 
@@ -11,22 +11,22 @@ use crate::Pid;
 const PTRACE_SET_SYSCALL_USER_DISPATCH_CONFIG: u32 = 0x4210;
 const PTRACE_GET_SYSCALL_USER_DISPATCH_CONFIG: u32 = 0x4211;
 const OFF: u64 = 0;
-/// Calls from outside a range of addresses are dispatched.
+/// Mode: calls from outside the address range are dispatched.
 const EXCLUSIVE: u64 = 1;
-/// Those from inside.
+/// Mode: calls from inside the address range are dispatched.
 const INCLUSIVE: u64 = 2;
 
-/// Which calls of a thread are dispatched.
+/// A thread's syscall user dispatch configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dispatch {
-    /// Address of the byte with which the program switches it on and off.
+    /// Address of the byte with which the program enables and disables dispatch.
     selector: u64,
-    /// The addresses whose calls are spared. The range may wrap around.
+    /// Start of the address range whose calls are exempt. The range may wrap around.
     start: u64,
     length: u64,
 }
 
-/// `None` also on a kernel that doesn't tell.
+/// `None` if dispatch is off, or if the kernel can't report it.
 pub(super) fn get(thread: Pid) -> Option<Dispatch> {
     let mut config = [OFF; 4];
     request(PTRACE_GET_SYSCALL_USER_DISPATCH_CONFIG, thread, size_of_val(&config), (&raw mut config).addr()).ok()?;

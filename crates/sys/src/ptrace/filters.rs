@@ -1,4 +1,4 @@
-//! Reading the system call filters that a traced thread has.
+//! Reads the seccomp filters of a traced thread.
 
 use std::io;
 
@@ -9,7 +9,7 @@ const PTRACE_SECCOMP_GET_FILTER: u32 = 0x420c;
 const PTRACE_SECCOMP_GET_METADATA: u32 = 0x420d;
 
 impl Stopped {
-    /// Whether the thread has a filter with this number. The oldest filter is number 0.
+    /// Whether the thread has a seccomp filter with this index. The oldest filter has index 0.
     pub fn has_filter(&self, number: usize) -> io::Result<bool> {
         match request(PTRACE_SECCOMP_GET_FILTER, self.thread, number, 0) {
             // The thread has fewer filters, or none.
@@ -18,8 +18,8 @@ impl Stopped {
         }
     }
 
-    /// The thread's filter with this number, and its SECCOMP_FILTER_FLAG_*. The oldest filter is number 0; `None` past
-    /// the newest.
+    /// The seccomp filter with this index, and its SECCOMP_FILTER_FLAG_* bits. The oldest filter has index 0; `None` if
+    /// the index is out of range.
     pub fn filter(&self, number: usize) -> io::Result<Option<(Program, u64)>> {
         let length = match request(PTRACE_SECCOMP_GET_FILTER, self.thread, number, 0) {
             Ok(length) => usize::try_from(length).map_err(io::Error::other)?,

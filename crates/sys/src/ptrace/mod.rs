@@ -1,16 +1,14 @@
-//! Tracing threads (ptrace(2); threads are seized, never attached).
+//! Tracing threads with ptrace(2), always through PTRACE_SEIZE.
 //!
-//! A thread goes through two types. [`Seized`] is traced and running; [`Seized::interrupt`] and [`Seized::poll_stop`]
-//! turn it into a [`Stopped`], on which everything else works. Dropping either value lets the thread continue with the
-//! registers and the signal mask that it had when it stopped.
+//! A tracee has one of two types. A [`Seized`] is running; [`Seized::interrupt`] and [`Seized::poll_stop`] turn it into
+//! a [`Stopped`], which supports all other operations. Dropping either value detaches the thread, which continues with
+//! the registers and the signal mask that it had when it stopped.
 //!
-//! The kernel detaches only a thread that is stopped. A thread that ignores signals while it waits in the kernel (a
-//! parent in vfork, a file server that doesn't answer) may stop long after its value was dropped; [`detach_pending`]
-//! detaches it then.
+//! The kernel can detach only a stopped thread. A thread in an uninterruptible wait (in vfork, or for an unresponsive
+//! file server) may stop long after its value was dropped; [`detach_pending`] detaches it then.
 //!
-//! Only the thread that seized a tracee can use ptrace on it: on any other thread all of this fails with `ESRCH`. When
-//! the tracing thread ends without detaching its tracees, the kernel kills those that have run code for us, and lets
-//! the others continue.
+//! Only the thread that seized a tracee can use ptrace on it; other threads get `ESRCH`. If the tracer exits without
+//! detaching, the kernel kills the tracees that were prepared for injected code, and lets the others continue.
 
 mod dispatch;
 mod filters;
@@ -38,14 +36,14 @@ const PTRACE_EVENT_STOP: i32 = 128;
 /// Trace new threads and processes as well.
 const FOLLOW: i32 = libc::PTRACE_O_TRACECLONE | libc::PTRACE_O_TRACEFORK | libc::PTRACE_O_TRACEVFORK;
 
-/// Makes a ptrace request whose arguments are integers, or addresses of memory of ours that outlives the call.
+/// Makes a ptrace request. Each argument is an integer or the address of local memory that outlives the call.
 fn request(request: u32, thread: Pid, address: usize, data: usize) -> io::Result<i64> {
-    // SAFETY: callers in this module pass, where the kernel takes a pointer, one to memory of ours that is valid for the
-    // size they state; what it does to the tracee's memory is the tracee's affair.
+    // SAFETY: wherever the kernel expects a pointer, the callers in this module pass one to local memory that is valid
+    // for the stated size. Changes to the tracee's memory don't affect this process.
     check(unsafe { libc::ptrace(request, thread.as_raw(), address as *mut c_void, data as *mut c_void) })
 }
 
-/// What waitpid(2) reported of a tracee.
+/// A tracee's state as reported by waitpid(2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Report {
     Stopped { signal: i32, event: i32 },
@@ -55,7 +53,7 @@ enum Report {
 fn wait(thread: Pid, options: libc::c_int) -> io::Result<Option<Report>> {
     loop {
         let mut status = 0;
-        // SAFETY: the status pointer is to an int of ours that outlives the call.
+        // SAFETY: the status pointer is to a local int that outlives the call.
         let result = unsafe { libc::waitpid(thread.as_raw(), &raw mut status, options | libc::__WALL) };
         if result == 0 {
             return Ok(None);
@@ -64,7 +62,7 @@ fn wait(thread: Pid, options: libc::c_int) -> io::Result<Option<Report>> {
             let error = io::Error::last_os_error();
             match error.raw_os_error() {
                 Some(libc::EINTR) => continue,
-                // The kernel itself reaps the threads of a process that executed a program or ended.
+                // The kernel has already reaped the thread, because its process called execve or exited.
                 Some(libc::ECHILD) => return Ok(Some(Report::Ended)),
                 _ => return Err(error),
             }
@@ -81,9 +79,9 @@ fn wait(thread: Pid, options: libc::c_int) -> io::Result<Option<Report>> {
 /// Why a thread is stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// We interrupted the thread, or it is new.
+    /// The tracer interrupted the thread, or the thread was just created.
     Interrupted,
-    /// This signal has stopped the whole process, which stays stopped when the thread is detached.
+    /// A group-stop by this signal. The process stays stopped when the thread is detached.
     Group(i32),
 }
 

@@ -74,8 +74,8 @@ impl Registers {
     }
 }
 
-/// System calls that fail with EINTR when anything interrupts them, even if no handler runs (signal(7)): those with a
-/// time-out that the kernel doesn't remember.
+/// System calls that fail with EINTR on any interruption, even if no handler runs (signal(7)), because the kernel
+/// doesn't save their remaining timeout.
 const INTERRUPTIBLE: [i64; 20] = [
     libc::SYS_read,
     libc::SYS_write,
@@ -101,17 +101,17 @@ const INTERRUPTIBLE: [i64; 20] = [
 
 /// The kernel's own error numbers for interrupted calls (linux/errno.h), which programs never see.
 pub mod restart {
-    /// Restart unless a handler runs; then EINTR.
+    /// `ERESTARTNOHAND`: restart the call, or fail with EINTR if a signal handler runs.
     pub const NO_HANDLER: i64 = -514;
-    /// Continue with restart_syscall(2), for which the kernel remembers the deadline.
+    /// `ERESTART_RESTARTBLOCK`: continue with restart_syscall(2), for which the kernel has saved the deadline.
     pub const BLOCK: i64 = -516;
-    /// All results that make the kernel do something about the call before the program sees one.
+    /// The range of all `ERESTART*` values.
     pub(crate) const ALL: std::ops::RangeInclusive<i64> = -516..=-512;
 }
 
 impl Registers {
-    /// Whether a call has failed with EINTR only because we stopped the thread. If so, makes the kernel restart the
-    /// call, unless a handler is to run.
+    /// If the ptrace stop made a call fail with EINTR, makes the kernel restart it unless a signal handler runs.
+    /// Returns whether it changed the result.
     pub(super) fn hide_interruption(&mut self) -> bool {
         let interrupted = self.result() == -i64::from(libc::EINTR)
             && self.call().is_some_and(|number| INTERRUPTIBLE.contains(&number));
@@ -128,7 +128,7 @@ pub(super) fn raw_registers(thread: Pid) -> io::Result<Registers> {
     let mut vector = libc::iovec { iov_base: registers.as_mut_ptr().cast(), iov_len: size };
     request(libc::PTRACE_GETREGSET, thread, NT_PRSTATUS, (&raw mut vector).addr())?;
     if vector.iov_len != size {
-        // Only a 32-bit program has the short form.
+        // The kernel returns a shorter register set only for a 32-bit program.
         return Err(io::Error::new(io::ErrorKind::Unsupported, "the thread runs 32-bit code"));
     }
     Ok(Registers(registers))

@@ -7,37 +7,37 @@ use std::time::{Duration, Instant};
 use super::{Cause, FOLLOW, PTRACE_EVENT_STOP, Report, Stopped, event_message, request, resume, wait};
 use crate::Pid;
 
-/// What [`Seized::poll_stop`] found.
+/// The result of [`Seized::poll_stop`].
 #[derive(Debug)]
-#[allow(clippy::large_enum_variant, reason = "it is taken apart where it is returned")]
+#[allow(clippy::large_enum_variant, reason = "callers destructure it immediately")]
 pub enum Progress {
     /// The thread is still running.
     Running(Seized),
     /// The thread is stopped.
     Stopped(Stopped),
-    /// The thread has ended.
+    /// The thread has exited.
     Ended,
 }
 
-/// How long after seizing a thread a drop still waits for it to stop. Only threads that ignore signals take longer.
-const STOPPING: Duration = Duration::from_millis(50);
+/// How long after seizing a thread a drop still waits for it to stop. Only uninterruptible waits take longer.
+const STOP_TIMEOUT: Duration = Duration::from_millis(50);
 
 thread_local! {
     /// Tracees of this thread that were dropped and haven't stopped yet.
-    static LATE: RefCell<Vec<Pid>> = const { RefCell::new(Vec::new()) };
+    static PENDING_DETACH: RefCell<Vec<Pid>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Detaches the threads that hadn't stopped when they were dropped, and have stopped since. Returns whether there are
-/// others, for which this must be called again. Until then such a thread stops as soon as it leaves the kernel, and its
-/// end stays unreported.
+/// Detaches tracees that were dropped while running and have stopped since. Returns whether others remain, in which
+/// case it must be called again. Until then, such a tracee stays stopped once it leaves the kernel, and its exit is not
+/// reported to its parent.
 pub fn detach_pending() -> bool {
-    for thread in LATE.take() {
+    for thread in PENDING_DETACH.take() {
         // Dropping the stopped thread detaches it.
         if let Ok(Progress::Running(seized)) = Seized::auto_attached(thread).poll_stop() {
-            seized.leave();
+            seized.defer_detach();
         }
     }
-    LATE.with_borrow(|late| !late.is_empty())
+    PENDING_DETACH.with_borrow(|late| !late.is_empty())
 }
 
 /// A thread that is traced and running.
@@ -50,19 +50,19 @@ pub struct Seized {
 }
 
 impl Seized {
-    /// Starts to trace a running thread without stopping it. `ESRCH`: the thread has ended. `EPERM`: it is ending, or
-    /// is traced already.
+    /// Starts tracing a thread without stopping it. `ESRCH`: the thread has exited. `EPERM`: it is exiting or already
+    /// traced.
     pub fn new(thread: Pid) -> io::Result<Seized> {
-        let late = LATE.with_borrow(|late| late.iter().position(|other| *other == thread));
+        let late = PENDING_DETACH.with_borrow(|late| late.iter().position(|other| *other == thread));
         match late {
             // The thread is still traced.
-            Some(index) => drop(LATE.with_borrow_mut(|late| late.swap_remove(index))),
+            Some(index) => drop(PENDING_DETACH.with_borrow_mut(|late| late.swap_remove(index))),
             None => drop(request(libc::PTRACE_SEIZE, thread, 0, FOLLOW as usize)?),
         }
         Ok(Seized::auto_attached(thread))
     }
 
-    /// A thread or process that a tracee has made. It is traced from the start and stops by itself.
+    /// Wraps a thread or process that a tracee has created. The kernel attaches and stops it automatically.
     pub fn auto_attached(thread: Pid) -> Seized {
         Seized { thread, children: Vec::new(), ended: false, since: Instant::now() }
     }
@@ -72,22 +72,22 @@ impl Seized {
         self.thread
     }
 
-    /// Threads and processes that this thread has made since the last call. They are traced as well: pass them to
+    /// The threads and processes that this thread has created since the last call. They are traced too: pass them to
     /// [`Seized::auto_attached`].
     pub fn take_children(&mut self) -> Vec<Pid> {
         std::mem::take(&mut self.children)
     }
 
-    /// Asks the thread to stop.
+    /// Requests a stop (PTRACE_INTERRUPT).
     pub fn interrupt(&self) -> io::Result<()> {
         match request(libc::PTRACE_INTERRUPT, self.thread, 0, 0) {
-            // The thread has ended, which waiting for it will report.
+            // The thread has exited; the next wait reports that.
             Err(error) if error.raw_os_error() == Some(libc::ESRCH) => Ok(()),
             result => result.map(drop),
         }
     }
 
-    /// Checks whether the thread has stopped. Signals and events that come first take their course.
+    /// Checks whether the thread has stopped. Signals that arrive first are delivered, and new children are recorded.
     pub fn poll_stop(mut self) -> io::Result<Progress> {
         loop {
             match wait(self.thread, libc::WNOHANG)? {
@@ -107,7 +107,7 @@ impl Seized {
                     return Ok(Progress::Stopped(Stopped::new(self.thread, cause, children)));
                 }
                 Some(Report::Stopped { signal, event }) => {
-                    // Any stop clears a pending interrupt, so ask again before the thread continues.
+                    // Any stop clears a pending interrupt, so interrupt again before resuming the thread.
                     let signal = if event == 0 { signal } else { 0 };
                     if matches!(event, libc::PTRACE_EVENT_FORK | libc::PTRACE_EVENT_VFORK | libc::PTRACE_EVENT_CLONE) {
                         self.children.push(event_message(self.thread)?);
@@ -119,9 +119,8 @@ impl Seized {
         }
     }
 
-    /// Waits at most for `patience` until the thread stops. `None` when it has ended; `TimedOut` when it is still
-    /// running.
-    pub fn wait_stop(mut self, patience: Duration) -> io::Result<Option<Stopped>> {
+    /// Waits up to `timeout` for the thread to stop. `None` if it has exited; `TimedOut` if it is still running.
+    pub fn wait_stop(mut self, timeout: Duration) -> io::Result<Option<Stopped>> {
         let start = Instant::now();
         loop {
             self = match self.poll_stop()? {
@@ -130,7 +129,7 @@ impl Seized {
                 Progress::Running(seized) => seized,
             };
             let waited = start.elapsed();
-            if waited > patience {
+            if waited > timeout {
                 return Err(io::ErrorKind::TimedOut.into());
             }
             back_off(waited);
@@ -138,7 +137,7 @@ impl Seized {
     }
 }
 
-/// Yields the processor during the first millisecond of a wait, and sleeps briefly after that.
+/// Backs off in a polling loop: yields the CPU during the first millisecond, and sleeps briefly after that.
 pub fn back_off(waited: Duration) {
     if waited < Duration::from_millis(1) {
         std::thread::yield_now();
@@ -148,10 +147,10 @@ pub fn back_off(waited: Duration) {
 }
 
 impl Seized {
-    /// Leaves the thread to [`detach_pending`].
-    pub(super) fn leave(mut self) {
+    /// Queues the thread for [`detach_pending`].
+    pub(super) fn defer_detach(mut self) {
         self.ended = true;
-        LATE.with_borrow_mut(|late| late.push(self.thread));
+        PENDING_DETACH.with_borrow_mut(|late| late.push(self.thread));
     }
 }
 
@@ -177,8 +176,8 @@ impl Drop for Seized {
                 drop(Seized::auto_attached(child));
             }
             let waited = running.since.elapsed();
-            if waited > STOPPING {
-                return running.leave();
+            if waited > STOP_TIMEOUT {
+                return running.defer_detach();
             }
             back_off(waited);
             seized = running;

@@ -1,5 +1,4 @@
-//! The Unix sockets of a network namespace and who is connected to whom, which UDP sockets are shut, and the rings of packet sockets, as
-//! the kernel lists them (`sock_diag(7)`).
+//! Socket state from `sock_diag(7)`: Unix sockets and their peers, UDP shutdown state, and packet socket rings.
 
 use std::collections::HashMap;
 use std::io;
@@ -40,7 +39,7 @@ pub enum Name {
     Abstract(Vec<u8>),
 }
 
-/// Opens a netlink socket for these requests. The answers describe the network namespace of the calling thread.
+/// Opens a sock_diag socket for the calling thread's network namespace.
 pub fn open() -> io::Result<OwnedFd> {
     const NETLINK_SOCK_DIAG: i32 = 4;
     socket::socket(libc::AF_NETLINK, libc::SOCK_RAW, NETLINK_SOCK_DIAG)
@@ -59,39 +58,40 @@ pub fn unix_listeners(diag: &OwnedFd) -> io::Result<HashMap<u64, UnixSocket>> {
 
 /// The Unix socket with this inode, if it is in the namespace.
 pub fn unix_socket(diag: &OwnedFd, inode: u64) -> io::Result<Option<UnixSocket>> {
-    let Some(answer) = ask_for_one(diag, inode)? else { return Ok(None) };
-    parse(&answer).map(Some).ok_or_else(|| io::Error::from_raw_os_error(libc::EBADMSG))
+    let Some(response) = query_one(diag, inode)? else { return Ok(None) };
+    parse(&response).map(Some).ok_or_else(|| io::Error::from_raw_os_error(libc::EBADMSG))
 }
 
-/// Device and inode (its low 32 bits) of the file that the Unix socket with this inode is bound to, if it is in the namespace.
+/// Device and inode (its low 32 bits) of the file that the Unix socket with this inode is bound to, if it is in the
+/// namespace.
 pub fn bound_file(diag: &OwnedFd, inode: u64) -> io::Result<Option<(u64, u64)>> {
     const UNIX_DIAG_VFS: u16 = 1;
-    let answer = ask_for_one(diag, inode)?.unwrap_or_default();
-    let file = attributes(answer.get(16..).unwrap_or_default()).find(|(kind, _)| *kind == UNIX_DIAG_VFS);
-    // The kernel's own encoding of a device has 20 bits of minor.
+    let response = query_one(diag, inode)?.unwrap_or_default();
+    let file = attributes(response.get(16..).unwrap_or_default()).find(|(kind, _)| *kind == UNIX_DIAG_VFS);
+    // The kernel's internal device number has 20 minor bits.
     let device = |device: u32| libc::makedev(device >> 20, device & 0xf_ffff);
     Ok(file.map(|(_, body)| (device(word(body, 4)), u64::from(word(body, 0)))))
 }
 
-/// `struct unix_diag_msg` and its attributes.
-fn ask_for_one(diag: &OwnedFd, inode: u64) -> io::Result<Option<Vec<u8>>> {
+/// Queries one socket. Returns its `struct unix_diag_msg` and attributes.
+fn query_one(diag: &OwnedFd, inode: u64) -> io::Result<Option<Vec<u8>>> {
     let Ok(inode) = u32::try_from(inode) else { return Ok(None) };
     if inode == 0 {
         return Ok(None);
     }
-    ask(diag, 0, u32::MAX, inode)?;
+    send_request(diag, 0, u32::MAX, inode)?;
     let mut buffer = vec![0u8; 64 << 10];
     let length = fd::read(diag.as_fd(), &mut buffer)?;
     match message(&buffer[..length])? {
-        (Answer::Socket, size) => Ok(Some(buffer[16..size].to_vec())),
-        (Answer::Failed(libc::ENOENT), _) => Ok(None),
-        (Answer::Failed(code), _) => Err(io::Error::from_raw_os_error(code)),
-        (Answer::Done, _) => Err(io::Error::from_raw_os_error(libc::EBADMSG)),
+        (Response::Socket, size) => Ok(Some(buffer[16..size].to_vec())),
+        (Response::Failed(libc::ENOENT), _) => Ok(None),
+        (Response::Failed(code), _) => Err(io::Error::from_raw_os_error(code)),
+        (Response::Done, _) => Err(io::Error::from_raw_os_error(libc::EBADMSG)),
     }
 }
 
-/// Which directions of the namespace's UDP sockets are shut, of those that have any: RCV_SHUTDOWN (1), SEND_SHUTDOWN (2), by inode. Empty on a
-/// kernel that can't tell.
+/// The shutdown flags, RCV_SHUTDOWN (1) and SEND_SHUTDOWN (2), of each UDP socket that has any, by inode. Empty if the
+/// kernel lacks UDP sock_diag.
 pub fn udp_shutdowns(diag: &OwnedFd) -> io::Result<HashMap<u64, u8>> {
     /// Bytes of `struct inet_diag_req_v2` with its header, and of `struct inet_diag_msg`.
     const REQUEST: u32 = 72;
@@ -102,18 +102,18 @@ pub fn udp_shutdowns(diag: &OwnedFd) -> io::Result<HashMap<u64, u8>> {
     for family in [libc::AF_INET, libc::AF_INET6] {
         let mut request = header(REQUEST, NLM_F_DUMP);
         request.extend([family as u8, libc::IPPROTO_UDP as u8, 0, 0]);
-        // Every state; no socket in particular.
+        // Match all states, and leave the socket ID zero.
         request.extend(u32::MAX.to_ne_bytes());
         request.resize(REQUEST as usize, 0);
         fd::write(diag.as_fd(), &request)?;
-        let answered = each_answer(diag, |message| {
+        let result = each_response(diag, |message| {
             let rest = message.get(MESSAGE..).unwrap_or_default();
             let shutdown = attributes(rest).find(|(kind, _)| *kind == INET_DIAG_SHUTDOWN);
             if let Some(shutdown @ 1..) = shutdown.and_then(|(_, body)| body.first().copied()) {
                 shutdowns.insert(u64::from(word(message, INODE_AT)), shutdown);
             }
         });
-        match answered {
+        match result {
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::EINVAL)) => {}
             other => other?,
         }
@@ -124,7 +124,8 @@ pub fn udp_shutdowns(diag: &OwnedFd) -> io::Result<HashMap<u64, u8>> {
 /// `struct tpacket_req3`
 pub type RingRequest = [u32; 7];
 
-/// The rings through which the packet socket with this inode receives and sends. None on a kernel that can't tell.
+/// The RX and TX ring settings of the packet socket with this inode. `None` if it has no such ring, or if the kernel
+/// lacks packet sock_diag.
 pub fn packet_rings(diag: &OwnedFd, inode: u64) -> io::Result<(Option<RingRequest>, Option<RingRequest>)> {
     /// Bytes of `struct packet_diag_req` with its header, and of `struct packet_diag_msg`.
     const REQUEST: u32 = 36;
@@ -138,7 +139,7 @@ pub fn packet_rings(diag: &OwnedFd, inode: u64) -> io::Result<(Option<RingReques
     request.resize(REQUEST as usize, 0);
     fd::write(diag.as_fd(), &request)?;
     let mut rings = (None, None);
-    let answered = each_answer(diag, |message| {
+    let result = each_response(diag, |message| {
         let ring = |wanted| {
             let (_, body) = attributes(message.get(MESSAGE..)?).find(|(kind, _)| *kind == wanted)?;
             Some(std::array::from_fn(|index| word(body, index * 4)))
@@ -147,7 +148,7 @@ pub fn packet_rings(diag: &OwnedFd, inode: u64) -> io::Result<(Option<RingReques
             rings = (ring(PACKET_DIAG_RX_RING), ring(PACKET_DIAG_TX_RING));
         }
     });
-    match answered {
+    match result {
         Err(error) if error.raw_os_error() != Some(libc::ENOENT) => Err(error),
         _ => Ok(rings),
     }
@@ -155,7 +156,7 @@ pub fn packet_rings(diag: &OwnedFd, inode: u64) -> io::Result<(Option<RingReques
 
 const NLM_F_DUMP: u16 = 0x300;
 
-/// `struct nlmsghdr` of a request with so many bytes in all.
+/// The `struct nlmsghdr` of a request whose total size is `length`.
 fn header(length: u32, flags: u16) -> Vec<u8> {
     const SOCK_DIAG_BY_FAMILY: u16 = 20;
     const NLM_F_REQUEST: u16 = 1;
@@ -179,7 +180,7 @@ fn attributes(mut rest: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
 }
 
 /// Requests all sockets in certain states, or the one with this inode.
-fn ask(diag: &OwnedFd, flags: u16, states: u32, inode: u32) -> io::Result<()> {
+fn send_request(diag: &OwnedFd, flags: u16, states: u32, inode: u32) -> io::Result<()> {
     // struct unix_diag_req follows the header.
     // NAME | VFS | PEER | ICONS | RQLEN
     const SHOW: u32 = 1 | 2 | 4 | 8 | 16;
@@ -194,9 +195,9 @@ fn ask(diag: &OwnedFd, flags: u16, states: u32, inode: u32) -> io::Result<()> {
 }
 
 fn dump(diag: &OwnedFd, states: u32) -> io::Result<HashMap<u64, UnixSocket>> {
-    ask(diag, NLM_F_DUMP, states, 0)?;
+    send_request(diag, NLM_F_DUMP, states, 0)?;
     let mut sockets = HashMap::new();
-    each_answer(diag, |message| {
+    each_response(diag, |message| {
         if let Some(socket) = parse(message) {
             sockets.insert(socket.inode, socket);
         }
@@ -204,18 +205,18 @@ fn dump(diag: &OwnedFd, states: u32) -> io::Result<HashMap<u64, UnixSocket>> {
     Ok(sockets)
 }
 
-/// Reads the answers to a request for many sockets.
-fn each_answer(diag: &OwnedFd, mut take: impl FnMut(&[u8])) -> io::Result<()> {
+/// Calls `take` for each message of a dump.
+fn each_response(diag: &OwnedFd, mut take: impl FnMut(&[u8])) -> io::Result<()> {
     let mut buffer = vec![0u8; 64 << 10];
     loop {
         let length = fd::read(diag.as_fd(), &mut buffer)?;
         let mut rest = &buffer[..length];
         while rest.len() >= 16 {
-            let (answer, size) = message(rest)?;
-            match answer {
-                Answer::Done => return Ok(()),
-                Answer::Failed(code) => return Err(io::Error::from_raw_os_error(code)),
-                Answer::Socket => take(&rest[16..size]),
+            let (response, size) = message(rest)?;
+            match response {
+                Response::Done => return Ok(()),
+                Response::Failed(code) => return Err(io::Error::from_raw_os_error(code)),
+                Response::Socket => take(&rest[16..size]),
             }
             rest = rest.get(size.next_multiple_of(4)..).unwrap_or(&[]);
         }
@@ -226,7 +227,7 @@ fn each_answer(diag: &OwnedFd, mut take: impl FnMut(&[u8])) -> io::Result<()> {
 }
 
 /// A netlink message, decoded.
-enum Answer {
+enum Response {
     Done,
     /// An errno.
     Failed(i32),
@@ -234,7 +235,7 @@ enum Answer {
 }
 
 /// Decodes the first message, and returns its size in bytes too.
-fn message(bytes: &[u8]) -> io::Result<(Answer, usize)> {
+fn message(bytes: &[u8]) -> io::Result<(Response, usize)> {
     let malformed = || io::Error::from_raw_os_error(libc::EBADMSG);
     if bytes.len() < 16 {
         return Err(malformed());
@@ -243,15 +244,15 @@ fn message(bytes: &[u8]) -> io::Result<(Answer, usize)> {
     if size < 16 || size > bytes.len() {
         return Err(malformed());
     }
-    let answer = match i32::from(u16::from_ne_bytes([bytes[4], bytes[5]])) {
-        libc::NLMSG_DONE => Answer::Done,
+    let response = match i32::from(u16::from_ne_bytes([bytes[4], bytes[5]])) {
+        libc::NLMSG_DONE => Response::Done,
         libc::NLMSG_ERROR => {
             let code = if size >= 20 { word(bytes, 16) } else { 0 };
-            Answer::Failed(-i32::from_ne_bytes(code.to_ne_bytes()))
+            Response::Failed(-i32::from_ne_bytes(code.to_ne_bytes()))
         }
-        _ => Answer::Socket,
+        _ => Response::Socket,
     };
-    Ok((answer, size))
+    Ok((response, size))
 }
 
 fn word(bytes: &[u8], at: usize) -> u32 {
@@ -299,16 +300,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_socket_is_found_like_all() {
+    fn a_single_query_agrees_with_the_dump() {
         let diag = open().expect("a netlink socket");
         let (one, other) = crate::socket::unix::pair(false).expect("a pair");
         let inode = crate::socket::unix::inode(one.as_fd()).expect("it has one");
         let peer = crate::socket::unix::inode(other.as_fd()).expect("it has one");
-        let found = unix_socket(&diag, inode).expect("the kernel answers").expect("it is there");
+        let found = unix_socket(&diag, inode).expect("sock_diag responds").expect("it is there");
         assert_eq!(found.peer, Some(peer));
-        assert_eq!(unix_sockets(&diag).expect("the kernel answers").get(&inode), Some(&found));
-        assert!(!unix_listeners(&diag).expect("the kernel answers").contains_key(&inode));
+        assert_eq!(unix_sockets(&diag).expect("sock_diag responds").get(&inode), Some(&found));
+        assert!(!unix_listeners(&diag).expect("sock_diag responds").contains_key(&inode));
         drop((one, other));
-        assert_eq!(unix_socket(&diag, inode).expect("the kernel answers"), None);
+        assert_eq!(unix_socket(&diag, inode).expect("sock_diag responds"), None);
     }
 }

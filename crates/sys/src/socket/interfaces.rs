@@ -1,11 +1,11 @@
-//! The interfaces that sockets are for, by name and number.
+//! Looks up interface names and indices in a socket's network namespace.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
 use crate::errno::{check, owned};
 
-/// `struct ifreq` (netdevice(7)), as far as a name and an index go.
+/// `struct ifreq` (netdevice(7)) with only the name and index fields.
 #[repr(C)]
 struct InterfaceRequest {
     name: [u8; libc::IFNAMSIZ],

@@ -1,4 +1,6 @@
-//! Sockets with raw addresses and raw option values, descriptors in messages, and reading a queue without emptying it.
+//! Socket calls with raw addresses and option values, descriptor passing, and peeking at receive queues.
+//!
+//! [`unix`] has non-blocking I/O on socket pairs; [`diag`], [`interfaces`] and [`multicast_groups`] query socket state.
 //!
 //! Addresses are the bytes of a `struct sockaddr`, with exactly the length that the kernel reports: with another length
 //! an abstract or unnamed Unix address means something else.
@@ -93,19 +95,21 @@ pub fn option(fd: BorrowedFd<'_>, level: i32, name: i32) -> io::Result<Vec<u8>> 
     Ok(buffer[..(length as usize).min(buffer.len())].to_vec())
 }
 
-/// Where `struct tcp_info` of linux/tcp.h has the times since the last data and the last acknowledgement came, in milliseconds.
-const LAST_HEARD: [usize; 2] = [52, 56];
+/// Offsets of `tcpi_last_data_recv` and `tcpi_last_ack_recv` (milliseconds) in `struct tcp_info`.
+const LAST_RECEIVED_OFFSETS: [usize; 2] = [52, 56];
 
-/// How long the machine at the other end of a TCP connection has been silent. The kernel of a living one answers probes (SO_KEEPALIVE), however busy
-/// or patient its program is. TCP_USER_TIMEOUT would also end the connection of a program that reads nothing for a while.
+/// The time since a TCP peer last sent data or an ACK. With SO_KEEPALIVE this detects a dead host, because a live
+/// kernel acknowledges probes even if its program is busy. TCP_USER_TIMEOUT would also abort the connection of a
+/// program that merely stops reading.
 pub fn peer_idle_time(fd: BorrowedFd<'_>) -> io::Result<Duration> {
     let info = option(fd, libc::IPPROTO_TCP, libc::TCP_INFO)?;
-    let times =
-        LAST_HEARD.iter().filter_map(|at| info.get(*at..)?.first_chunk().map(|bytes| u32::from_ne_bytes(*bytes)));
+    let times = LAST_RECEIVED_OFFSETS
+        .iter()
+        .filter_map(|at| info.get(*at..)?.first_chunk().map(|bytes| u32::from_ne_bytes(*bytes)));
     Ok(Duration::from_millis(times.min().unwrap_or(0).into()))
 }
 
-/// An option that is an int.
+/// `getsockopt(2)` of an option that is an int.
 pub fn int_option(fd: BorrowedFd<'_>, level: i32, name: i32) -> io::Result<i32> {
     let bytes = option(fd, level, name)?;
     bytes.try_into().map(i32::from_ne_bytes).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))
@@ -126,7 +130,7 @@ pub fn set_int_option(fd: BorrowedFd<'_>, level: i32, name: i32, value: i32) -> 
 /// Bytes of a `struct sock_filter`.
 const INSTRUCTION_BYTES: usize = 8;
 
-/// The filter that a program has attached (SO_ATTACH_FILTER), as instructions. `EACCES` for one that was attached as an eBPF program.
+/// The socket's classic BPF filter (SO_ATTACH_FILTER), as encoded instructions. `EACCES` if the filter is eBPF.
 pub fn filter(fd: BorrowedFd<'_>) -> io::Result<Option<Vec<u8>>> {
     // The kernel counts instructions here, not bytes.
     let get = |buffer: *mut libc::c_void, mut count: libc::socklen_t| {
@@ -145,7 +149,7 @@ pub fn filter(fd: BorrowedFd<'_>) -> io::Result<Option<Vec<u8>>> {
     Ok(Some(code))
 }
 
-/// Attaches a filter.
+/// Attaches a classic BPF filter.
 pub fn set_filter(fd: BorrowedFd<'_>, code: &[u8]) -> io::Result<()> {
     let length =
         u16::try_from(code.len() / INSTRUCTION_BYTES).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))?;
@@ -163,7 +167,7 @@ pub fn set_filter(fd: BorrowedFd<'_>, code: &[u8]) -> io::Result<()> {
     check(result).map(drop)
 }
 
-/// SO_PEERCRED: process, user, group.
+/// SO_PEERCRED: PID, UID and GID.
 pub fn peer_credentials(fd: BorrowedFd<'_>) -> io::Result<(i32, u32, u32)> {
     let bytes = option(fd, libc::SOL_SOCKET, libc::SO_PEERCRED)?;
     let word = |at: usize| -> io::Result<[u8; 4]> {
@@ -185,12 +189,11 @@ pub fn bound_file(fd: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     Ok(file)
 }
 
-/// `SIOCOUTQ`: memory, in bytes, of data that was sent and that the peer hasn't received. For a UDP socket: of
-/// datagrams that haven't left the machine, including one that [`begin_datagram`] began. This counts the kernel's
-/// buffers, so only zero is exact.
+/// `SIOCOUTQ`: the memory used by sent data that the peer hasn't read. For a UDP socket, this is the datagrams not yet
+/// transmitted, including one corked by [`begin_datagram`]. It includes buffer overhead, so only zero is exact.
 pub fn send_memory(fd: BorrowedFd<'_>) -> io::Result<usize> {
     let mut count: libc::c_int = 0;
-    // SAFETY: TIOCOUTQ writes an int at the address of one.
+    // SAFETY: TIOCOUTQ writes an int, and the pointer refers to one.
     check(unsafe { libc::ioctl(fd.as_raw_fd(), libc::TIOCOUTQ, &raw mut count) })?;
     Ok(usize::try_from(count).unwrap_or(0))
 }
@@ -198,7 +201,7 @@ pub fn send_memory(fd: BorrowedFd<'_>) -> io::Result<usize> {
 #[repr(C, align(8))]
 struct Control([u8; 2048]);
 
-/// Sends data with descriptors (at most [`SCM_MAX_FD`]) without waiting.
+/// Sends data with descriptors (at most [`SCM_MAX_FD`]) without blocking.
 pub fn send_with_descriptors(fd: BorrowedFd<'_>, data: &[u8], descriptors: &[RawFd]) -> io::Result<usize> {
     if descriptors.len() > SCM_MAX_FD {
         return Err(io::Error::from_raw_os_error(libc::EINVAL));
@@ -224,13 +227,13 @@ fn control_message(control: &mut [u8; 2048], kind: i32, values: &[i32]) -> usize
     length.next_multiple_of(8)
 }
 
-/// Bytes of the control message that carries `count` descriptors, for which the receiver must provide room.
+/// The buffer size needed to receive a control message with `count` descriptors.
 pub fn rights_message_bytes(count: usize) -> usize {
     (16 + count * 4).next_multiple_of(8)
 }
 
-/// Sends one message without waiting. An empty `address` means the connected peer. `credentials` (process, user, group)
-/// are sent instead of the caller's own.
+/// Sends one message without blocking. An empty `address` means the connected peer. `credentials` (PID, UID, GID)
+/// replace the caller's own.
 pub fn send_as(
     fd: BorrowedFd<'_>,
     data: &[u8],
@@ -263,7 +266,7 @@ pub fn send_as_with_descriptors(
     send_message(fd, data, address, &bytes, 0)
 }
 
-/// Begins a datagram whose other data follow later (MSG_MORE). `control` has level, type and bytes of each control
+/// Sends the first part of a corked datagram (MSG_MORE). `control` holds the level, type and data of each control
 /// message.
 pub fn begin_datagram(
     fd: BorrowedFd<'_>,
@@ -347,20 +350,20 @@ pub struct Peeked {
     pub data: Vec<u8>,
     /// The sender's address; empty when it has none.
     pub sender: Vec<u8>,
-    /// The sender's process, user and group, when the socket requests them (SO_PASSCRED).
+    /// The sender's PID, UID and GID, if the socket has SO_PASSCRED.
     pub credentials: Option<(i32, u32, u32)>,
     /// Whether descriptors came with the message.
     pub carries_descriptors: bool,
 }
 
-/// SO_PEEK_OFF when every peek shows the first message. From an offset the kernel passes over empty messages at which anybody has peeked
-/// before, so the first is read in this way.
+/// The SO_PEEK_OFF value that disables the offset. The first message is read this way, because with an offset the
+/// kernel skips empty messages that were already peeked at.
 const NO_OFFSET: i32 = -1;
 
 /// Reads a socket's whole queue without removing anything.
 ///
-/// The offset for peeking (SO_PEEK_OFF) belongs to the socket and is restored afterwards, so nobody else may use the
-/// socket in the meantime. Data of stream sockets come in pieces of any size.
+/// This temporarily changes SO_PEEK_OFF, so the socket must not be used concurrently. Stream data is returned in chunks
+/// of arbitrary size.
 pub fn peek_queue(fd: BorrowedFd<'_>, stream: bool) -> io::Result<Vec<Peeked>> {
     Ok(peek_messages(fd, stream)?.into_iter().map(|(peeked, _)| peeked).collect())
 }
@@ -374,13 +377,14 @@ pub fn peek_messages(fd: BorrowedFd<'_>, stream: bool) -> io::Result<Vec<(Peeked
     result
 }
 
-/// Duplicates of the descriptors that a Unix socket has next, and whether there may be more behind. Safe while others use the socket.
+/// Duplicates the descriptors in a Unix socket's next message, and returns whether more messages may follow. Safe while
+/// the socket is in use.
 pub fn peek_descriptors(fd: BorrowedFd<'_>) -> io::Result<(Vec<OwnedFd>, bool)> {
-    // An error would be taken away.
+    // Don't peek if an error is pending, because that would clear it.
     if fd::readiness(fd, libc::POLLIN)? & (libc::POLLIN | libc::POLLERR) != libc::POLLIN {
         return Ok((Vec::new(), false));
     }
-    // Where the program itself peeks from a position, ours would move that.
+    // If the program uses SO_PEEK_OFF, this peek would advance its offset.
     if int_option(fd, libc::SOL_SOCKET, libc::SO_PEEK_OFF)? >= 0 {
         return Ok((Vec::new(), false));
     }
@@ -392,7 +396,7 @@ pub fn peek_descriptors(fd: BorrowedFd<'_>) -> io::Result<(Vec<OwnedFd>, bool)> 
         other => other?,
     };
     let descriptors = descriptors_in(&control.0[..control_length]);
-    // Of datagrams the kernel counts only the next.
+    // For datagram sockets, FIONREAD counts only the next datagram.
     let is_datagram = int_option(fd, libc::SOL_SOCKET, libc::SO_TYPE)? == libc::SOCK_DGRAM;
     let has_more = !descriptors.is_empty() && (is_datagram || fd::bytes_waiting(fd)? > length);
     Ok((descriptors, has_more))
@@ -404,7 +408,7 @@ fn descriptors_in(control: &[u8]) -> Vec<OwnedFd> {
     each_control(control, |level, kind, body| {
         if (level, kind) == (libc::SOL_SOCKET, libc::SCM_RIGHTS) {
             let numbers = body.chunks_exact(4).map(|word| i32::from_ne_bytes([word[0], word[1], word[2], word[3]]));
-            // The kernel has made them for us.
+            // recvmsg has installed these descriptors in this process, so take ownership.
             descriptors.extend(numbers.filter_map(|number| owned(number).ok()));
         }
     });
@@ -422,13 +426,13 @@ pub struct PeekedDatagram {
     pub control: Vec<(i32, i32, Vec<u8>)>,
 }
 
-/// Reads the queue of an IP datagram socket without removing anything. As with [`peek_queue`], nobody else may use the
-/// socket in the meantime.
+/// Reads the queue of an IP datagram socket without removing anything. As with [`peek_queue`], the socket must not be
+/// used concurrently.
 ///
-/// A pending error of the socket is cleared, as by any receive. An empty datagram behind the first is skipped if it was peeked at
-/// before, because the kernel marks it as seen.
+/// Like any receive, this clears a pending socket error. An empty datagram after the first one is skipped if it was
+/// already peeked at, because the kernel marks it as seen.
 pub fn peek_datagrams(fd: BorrowedFd<'_>) -> io::Result<Vec<PeekedDatagram>> {
-    // Ping sockets have no such offset, and show their first datagram only.
+    // Ping sockets don't support SO_PEEK_OFF, so only their first datagram can be read.
     let before = match int_option(fd, libc::SOL_SOCKET, libc::SO_PEEK_OFF) {
         Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => None,
         before => Some(before?),
@@ -446,14 +450,16 @@ pub fn peek_datagrams(fd: BorrowedFd<'_>) -> io::Result<Vec<PeekedDatagram>> {
         let flags = libc::MSG_PEEK | libc::MSG_DONTWAIT;
         match receive_message(fd, &mut buffer, &mut name, &mut control.0, flags) {
             Ok((length, name_length, control_length, _)) => {
-                let mut told = Vec::new();
-                each_control(&control.0[..control_length], |level, kind, body| told.push((level, kind, body.to_vec())));
+                let mut messages = Vec::new();
+                each_control(&control.0[..control_length], |level, kind, body| {
+                    messages.push((level, kind, body.to_vec()))
+                });
                 let sender = name[..name_length].to_vec();
                 // A socket that is shut down for reading keeps returning 0 bytes without a sender.
                 if length == 0 && sender.is_empty() {
                     break Ok(queue);
                 }
-                queue.push(PeekedDatagram { data: buffer[..length].to_vec(), sender, control: told });
+                queue.push(PeekedDatagram { data: buffer[..length].to_vec(), sender, control: messages });
                 if before.is_none() {
                     break Ok(queue);
                 }
@@ -474,7 +480,7 @@ pub fn peek_datagrams(fd: BorrowedFd<'_>) -> io::Result<Vec<PeekedDatagram>> {
     result
 }
 
-/// More pending errors than a datagram socket can have.
+/// An upper bound for the number of pending errors on a datagram socket.
 const ERRORS_MAX: usize = 8;
 
 /// Bytes of memory used by the socket's receive queue (SO_MEMINFO).
@@ -488,7 +494,7 @@ pub fn receive_memory(fd: BorrowedFd<'_>) -> io::Result<usize> {
 
 fn peek_from_position(fd: BorrowedFd<'_>, stream: bool) -> io::Result<Vec<(Peeked, Vec<OwnedFd>)>> {
     let mut queue = Vec::new();
-    // More than the largest datagram that a socket with the greatest send buffer can have sent grows the buffer below.
+    // The buffer grows below if a datagram is larger.
     let mut buffer = vec![0u8; 256 << 10];
     let mut name = [0u8; 128];
     let mut control = Control([0; 2048]);
@@ -500,7 +506,7 @@ fn peek_from_position(fd: BorrowedFd<'_>, stream: bool) -> io::Result<Vec<(Peeke
         if ready & libc::POLLIN == 0 {
             return Ok(queue);
         }
-        // An error comes after everything else, and is taken away by whoever sees it.
+        // A pending error is reported after all data, and reading it would clear it.
         if ready & libc::POLLERR != 0 && seen_bytes >= fd::bytes_waiting(fd)? {
             return Ok(queue);
         }
@@ -531,7 +537,7 @@ fn peek_from_position(fd: BorrowedFd<'_>, stream: bool) -> io::Result<Vec<(Peeke
             set_int_option(fd, libc::SOL_SOCKET, libc::SO_PEEK_OFF, length.try_into().map_err(io::Error::other)?)?;
         }
         if received & libc::MSG_CTRUNC != 0 {
-            return Err(io::Error::other("a message in a socket has more descriptors than can be taken"));
+            return Err(io::Error::other("a queued socket message has too many file descriptors to receive"));
         }
         seen_bytes += length;
         let peeked = Peeked {
@@ -545,7 +551,7 @@ fn peek_from_position(fd: BorrowedFd<'_>, stream: bool) -> io::Result<Vec<(Peeke
     }
 }
 
-/// Whether nothing but the end of file follows so many bytes of messages. Only SOCK_SEQPACKET has one.
+/// Whether only EOF follows the first `seen_bytes`. Among message sockets, only SOCK_SEQPACKET has an EOF.
 fn is_at_end(fd: BorrowedFd<'_>, seen_bytes: usize) -> io::Result<bool> {
     Ok(int_option(fd, libc::SOL_SOCKET, libc::SO_TYPE)? == libc::SOCK_SEQPACKET
         && fd::readiness(fd, libc::POLLRDHUP)? & (libc::POLLRDHUP | libc::POLLHUP) != 0

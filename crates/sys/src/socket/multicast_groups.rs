@@ -1,4 +1,4 @@
-//! Memberships of a socket in multicast groups, by the interface that they are for (ip(7), MCAST_JOIN_GROUP).
+//! A socket's multicast group memberships, per interface (ip(7), MCAST_JOIN_GROUP).
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -6,12 +6,12 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use crate::errno::check;
 
-/// From whom a member takes packets.
+/// The source filter of a multicast membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sources {
-    /// `true`: from all but these; `false`: from these alone.
+    /// Whether `addresses` are blocked (`MCAST_EXCLUDE`), or are the only ones allowed (`MCAST_INCLUDE`).
     pub exclude: bool,
-    /// The senders.
+    /// The source addresses.
     pub addresses: Vec<IpAddr>,
 }
 
@@ -20,22 +20,22 @@ const JOIN_GROUP: i32 = 42;
 const SOURCE_FILTER: i32 = 48;
 const EXCLUDE: u32 = 0;
 const INCLUDE: u32 = 1;
-/// `struct group_filter`: where the group, the mode, the number of sources and the sources begin; `struct sockaddr_storage`.
+/// Field offsets in `struct group_filter`, followed by the size of `struct sockaddr_storage`.
 const GROUP: usize = 8;
 const MODE: usize = 136;
 const COUNT: usize = 140;
 const LIST: usize = 144;
 const STORAGE: usize = 128;
-/// Sources that are asked for at most.
+/// The maximum number of sources that [`membership`] reads.
 const SOURCES_MAX: usize = 64;
 
-/// The sources that the socket takes packets to this group from; `None`: it is no member on this interface.
+/// The socket's source filter for a group; `None` if it has not joined the group on this interface.
 pub fn membership(fd: BorrowedFd<'_>, interface: i32, group: IpAddr) -> io::Result<Option<Sources>> {
     let mut buffer = encode(interface, group, &Sources { exclude: true, addresses: Vec::new() });
     buffer.resize(LIST + SOURCES_MAX * STORAGE, 0);
     buffer[COUNT..LIST].copy_from_slice(&(SOURCES_MAX as u32).to_ne_bytes());
     let mut length = buffer.len() as libc::socklen_t;
-    // SAFETY: the kernel reads the head of the buffer and writes at most `length` bytes, which it has.
+    // SAFETY: the kernel reads the buffer's header and writes at most `length` bytes, which is the buffer's size.
     let result = unsafe {
         let value = buffer.as_mut_ptr().cast();
         libc::getsockopt(fd.as_raw_fd(), level(group), SOURCE_FILTER, value, &raw mut length)
@@ -53,7 +53,7 @@ pub fn membership(fd: BorrowedFd<'_>, interface: i32, group: IpAddr) -> io::Resu
 /// Makes the socket a member of the group on this interface.
 pub fn join(fd: BorrowedFd<'_>, interface: i32, group: IpAddr, sources: &Sources) -> io::Result<()> {
     let filter = encode(interface, group, sources);
-    // struct group_req is the beginning of it.
+    // `struct group_req` is a prefix of `struct group_filter`.
     crate::socket::set_option(fd, level(group), JOIN_GROUP, &filter[..MODE])?;
     if sources.exclude && sources.addresses.is_empty() {
         return Ok(());
@@ -109,9 +109,9 @@ mod tests {
         let socket = socket::socket(libc::AF_INET, libc::SOCK_DGRAM, 0).expect("a socket");
         let lo = interfaces::interface_index(socket.as_fd(), b"lo").expect("every namespace has it");
         let group = "239.1.2.3".parse().expect("a group");
-        assert_eq!(membership(socket.as_fd(), lo, group).expect("an answer"), None);
+        assert_eq!(membership(socket.as_fd(), lo, group).expect("getsockopt succeeds"), None);
         let sources = Sources { exclude: false, addresses: vec!["127.0.0.9".parse().expect("an address")] };
         join(socket.as_fd(), lo, group, &sources).expect("join");
-        assert_eq!(membership(socket.as_fd(), lo, group).expect("an answer"), Some(sources));
+        assert_eq!(membership(socket.as_fd(), lo, group).expect("getsockopt succeeds"), Some(sources));
     }
 }

@@ -1,4 +1,4 @@
-//! Connected Unix-domain sockets that carry the bytes of other sockets. No call here waits or raises a signal.
+//! I/O on the Unix socket pairs that stand in for a job's TCP sockets. No call here blocks or raises a signal.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
@@ -13,28 +13,28 @@ use crate::fd;
 use crate::socket::{self, int_option, set_int_option};
 
 bitflags! {
-    /// Modes of a receive.
+    /// Flags for [`receive`].
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Receive: i32 {
-        /// Leave the bytes where they are.
+        /// Leave the data in the queue.
         const PEEK = libc::MSG_PEEK;
         /// Receive the urgent byte and nothing else.
         const URGENT = libc::MSG_OOB;
     }
 }
 
-/// Which half of a connection to shut.
+/// The direction to shut down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Half {
-    /// Nothing more is read.
+    /// `SHUT_RD`.
     Read,
-    /// Nothing more is written: the peer reads an end of file.
+    /// `SHUT_WR`: the peer reads EOF.
     Write,
-    /// Both.
+    /// `SHUT_RDWR`.
     Both,
 }
 
-/// The `struct sockaddr_un` of a path, as long as the path makes it.
+/// Encodes a path as a `struct sockaddr_un` of minimal length.
 pub fn address(path: &[u8]) -> Vec<u8> {
     [&(libc::AF_UNIX as libc::sa_family_t).to_ne_bytes(), path].concat()
 }
@@ -51,18 +51,18 @@ pub fn set_nonblocking(fd: BorrowedFd<'_>) -> io::Result<()> {
     check(unsafe { libc::ioctl(fd.as_raw_fd(), libc::FIONBIO, &raw mut on) }).map(drop)
 }
 
-/// Sends without waiting and without SIGPIPE; returns the number of bytes accepted.
+/// Sends without blocking and without SIGPIPE; returns the number of bytes accepted.
 #[inline]
 pub fn send(fd: BorrowedFd<'_>, slices: &[IoSlice<'_>]) -> io::Result<usize> {
     let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
     Ok(match slices {
-        // As a rule there is one, and then the kernel has no list to copy.
+        // Usually there is one slice; send(2) then saves the kernel from copying an iovec array.
         [only, rest @ ..] if rest.iter().all(|slice| slice.is_empty()) => net::send(fd, only, flags)?,
         _ => net::sendmsg(fd, slices, &mut Default::default(), flags)?,
     })
 }
 
-/// Receives without waiting; 0 is the end of file. Descriptors that came with the bytes are dropped.
+/// Receives without blocking; 0 is the end of file. Descriptors that came with the bytes are dropped.
 #[inline]
 pub fn receive(fd: BorrowedFd<'_>, slices: &mut [IoSliceMut<'_>], mode: Receive) -> io::Result<usize> {
     let flags = RecvFlags::DONTWAIT | RecvFlags::from_bits_retain(mode.bits().cast_unsigned());
@@ -72,7 +72,7 @@ pub fn receive(fd: BorrowedFd<'_>, slices: &mut [IoSliceMut<'_>], mode: Receive)
     })
 }
 
-/// Shuts a half of the connection.
+/// `shutdown(2)`.
 pub fn shutdown(fd: BorrowedFd<'_>, half: Half) -> io::Result<()> {
     let how = match half {
         Half::Read => libc::SHUT_RD,
@@ -97,7 +97,7 @@ fn shows(fd: BorrowedFd<'_>, event: libc::c_short) -> bool {
     fd::readiness(fd, event).is_ok_and(|shown| shown & event != 0)
 }
 
-/// Sends one byte as urgent, without waiting.
+/// Sends one byte as urgent, without blocking.
 pub fn send_urgent(fd: BorrowedFd<'_>, byte: u8) -> io::Result<()> {
     let flags = libc::MSG_OOB | libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
     // SAFETY: the kernel reads one byte.
@@ -117,18 +117,18 @@ pub fn receive_urgent_at_mark(fd: BorrowedFd<'_>) -> Option<u8> {
     }
 }
 
-/// Whether reading has come to the urgent mark (`SIOCATMARK`).
+/// Whether the read position is at the urgent mark (`SIOCATMARK`).
 fn is_at_mark(fd: BorrowedFd<'_>) -> bool {
     /// asm-generic/sockios.h
     const SIOCATMARK: libc::c_ulong = 0x8905;
-    let mut answer = 0i32;
+    let mut at_mark = 0i32;
     // SAFETY: the kernel writes one int.
-    let result = unsafe { libc::ioctl(fd.as_raw_fd(), SIOCATMARK, &raw mut answer) };
-    result == 0 && answer != 0
+    let result = unsafe { libc::ioctl(fd.as_raw_fd(), SIOCATMARK, &raw mut at_mark) };
+    result == 0 && at_mark != 0
 }
 
-/// Copies all bytes that can be read, which must be exactly as many as `bytes` has room for, and returns the position
-/// of the urgent one. Everything stays in the socket.
+/// Copies all queued bytes without consuming them, and returns the position of the urgent byte. `bytes` must have
+/// exactly the queue's length.
 pub fn peek_across_mark(fd: BorrowedFd<'_>, bytes: &mut [u8]) -> io::Result<Option<usize>> {
     let urgent = has_urgent(fd);
     let in_line = int_option(fd, libc::SOL_SOCKET, libc::SO_OOBINLINE)?;
@@ -155,7 +155,7 @@ pub fn peek_across_mark(fd: BorrowedFd<'_>, bytes: &mut [u8]) -> io::Result<Opti
     looked.map(|()| mark)
 }
 
-/// Sets how many bytes a socket may have sent that its peer hasn't read. The kernel doubles the value for its
+/// Sets the send buffer, which limits the data that the peer hasn't read yet. The kernel doubles the value for its
 /// bookkeeping. A privileged caller may exceed `net.core.wmem_max`.
 pub fn set_send_buffer(fd: BorrowedFd<'_>, bytes: usize) -> io::Result<()> {
     let value = i32::try_from(bytes).unwrap_or(i32::MAX);
@@ -167,7 +167,7 @@ pub fn set_send_buffer(fd: BorrowedFd<'_>, bytes: usize) -> io::Result<()> {
     }
 }
 
-/// Which of a socket's two time-outs.
+/// Selects the receive or the send timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Timeout {
     /// `SO_RCVTIMEO`.
@@ -185,7 +185,7 @@ impl Timeout {
     }
 }
 
-/// How long a socket's calls wait; `None` is for ever.
+/// A socket's timeout; `None` if it has none.
 pub fn timeout(fd: BorrowedFd<'_>, which: Timeout) -> io::Result<Option<Duration>> {
     let mut value = libc::timeval { tv_sec: 0, tv_usec: 0 };
     let mut length = libc::socklen_t::try_from(size_of::<libc::timeval>()).expect("sixteen fits");
@@ -198,7 +198,7 @@ pub fn timeout(fd: BorrowedFd<'_>, which: Timeout) -> io::Result<Option<Duration
     Ok((seconds != 0 || micros != 0).then(|| Duration::from_secs(seconds) + Duration::from_micros(micros)))
 }
 
-/// Sets how long a socket's calls wait; `None` is for ever.
+/// Sets a socket's timeout; `None` disables it.
 pub fn set_timeout(fd: BorrowedFd<'_>, which: Timeout, timeout: Option<Duration>) -> io::Result<()> {
     let timeout = timeout.unwrap_or_default();
     let value = libc::timeval {
@@ -213,7 +213,7 @@ pub fn set_timeout(fd: BorrowedFd<'_>, which: Timeout, timeout: Option<Duration>
     .map(drop)
 }
 
-/// The inode number, by which every duplicate of a socket is recognised.
+/// A socket's inode number, which identifies it across duplicated descriptors.
 #[inline]
 pub fn inode(fd: BorrowedFd<'_>) -> io::Result<u64> {
     let status = rustix::fs::fstat(fd)?;
@@ -224,7 +224,7 @@ pub fn inode(fd: BorrowedFd<'_>) -> io::Result<u64> {
     }
 }
 
-/// Whether calls on the descriptor return instead of waiting (`O_NONBLOCK`).
+/// Whether the descriptor has `O_NONBLOCK`.
 pub fn is_nonblocking(fd: BorrowedFd<'_>) -> io::Result<bool> {
     Ok(fd::status_flags(fd)? & libc::O_NONBLOCK != 0)
 }

@@ -1,17 +1,17 @@
-//! Programs at the ingress hook of traffic control (tc-bpf(8), linux/pkt_cls.h): a device runs them on each packet that
-//! it receives, before the network stack sees the packet.
+//! eBPF classifiers at the tc ingress hook (tc-bpf(8), linux/pkt_cls.h), which see each received packet before the
+//! network stack does.
 //!
-//! The programs of a device run by their priority, lower numbers first, until one decides. A program stays attached when
-//! the process that attached it has ended, and goes with its device.
+//! A device's classifiers run in order of priority, lowest first, until one returns a verdict. A classifier outlives
+//! the process that attached it, and is removed with its device.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 
 use super::messages::{Attributes, Request, encode_attribute, terminated, word};
-use super::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, Netlink, absent_is_fine};
+use super::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, Netlink, ignore_absent};
 use crate::net::ebpf::Classifier;
 
-// linux/pkt_sched.h: the queueing discipline that has the hooks, and its hook for received packets.
+// linux/pkt_sched.h: the clsact qdisc and its ingress hook.
 const TC_H_CLSACT: u32 = 0xffff_fff1;
 const CLSACT_HANDLE: u32 = 0xffff_0000;
 const INGRESS: u32 = 0xffff_fff2;
@@ -24,7 +24,7 @@ const TCA_BPF_FLAGS: u16 = 8;
 const TCA_BPF_FLAG_ACT_DIRECT: u32 = 1;
 /// `ETH_P_ALL`, in network byte order.
 const ALL_PROTOCOLS: u32 = 0x0300;
-/// One program for each priority.
+/// The filter handle. It is constant because each priority has only one program.
 const HANDLE: u32 = 1;
 
 /// `struct tcmsg`
@@ -41,10 +41,10 @@ fn info(priority: u16) -> u32 {
 }
 
 impl Netlink {
-    /// Gives the device the hooks of traffic control. `false` if it has them already.
+    /// Adds the clsact qdisc, which provides the tc hooks, to a device. Returns `false` if it already exists.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn add_clsact(&mut self, device: u32) -> io::Result<bool> {
         let body = message(device, CLSACT_HANDLE, TC_H_CLSACT, 0);
         let mut request = Request::new(libc::RTM_NEWQDISC, NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL, &body);
@@ -55,20 +55,20 @@ impl Netlink {
         }
     }
 
-    /// Removes the hooks, and all programs there. Missing ones are no error.
+    /// Removes the clsact qdisc with all its programs. A missing qdisc is not an error.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn remove_clsact(&mut self, device: u32) -> io::Result<()> {
         let body = message(device, CLSACT_HANDLE, TC_H_CLSACT, 0);
-        unknown_is_fine(self.exchange(Request::new(libc::RTM_DELQDISC, NLM_F_ACK, &body), |_, _| {}))
+        ignore_missing_filter(self.exchange(Request::new(libc::RTM_DELQDISC, NLM_F_ACK, &body), |_, _| {}))
     }
 
-    /// Runs the program on each packet that the device receives, in place of the one that has this priority, if there is
-    /// one: no packet goes without. The device must have [hooks](Netlink::add_clsact).
+    /// Attaches a program to the device's ingress hook, atomically replacing any with this priority. The device must
+    /// have the [clsact qdisc](Netlink::add_clsact).
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn attach_classifier(
         &mut self,
         device: u32,
@@ -87,14 +87,14 @@ impl Netlink {
         self.exchange(request, |_, _| {})
     }
 
-    /// The names of the programs that the device runs on received packets, with their priorities.
+    /// The priorities and names of the device's ingress programs.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn classifiers(&mut self, device: u32) -> io::Result<Vec<(u16, String)>> {
         let mut found = Vec::new();
         let request = Request::new(libc::RTM_GETTFILTER, NLM_F_DUMP, &message(device, 0, INGRESS, 0));
-        unknown_is_fine(self.exchange(request, |kind, body| {
+        ignore_missing_filter(self.exchange(request, |kind, body| {
             if kind == libc::RTM_NEWTFILTER {
                 found.extend(parse(body));
             }
@@ -102,21 +102,21 @@ impl Netlink {
         Ok(found)
     }
 
-    /// Ends [`Netlink::attach_classifier`]; a missing program is no error.
+    /// Detaches the ingress program with this priority; a missing program is not an error.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn detach_classifier(&mut self, device: u32, priority: u16) -> io::Result<()> {
         let body = message(device, HANDLE, INGRESS, info(priority));
         let mut request = Request::new(libc::RTM_DELTFILTER, NLM_F_ACK, &body);
         request.attribute(TCA_KIND, b"bpf\0");
-        unknown_is_fine(self.exchange(request, |_, _| {}))
+        ignore_missing_filter(self.exchange(request, |_, _| {}))
     }
 }
 
-/// The kernel says EINVAL of what a device without hooks, or without any program of this priority, lacks.
-fn unknown_is_fine(result: io::Result<()>) -> io::Result<()> {
-    match absent_is_fine(result) {
+/// Also ignores EINVAL, which the kernel returns if the device has no clsact qdisc or no filter of this priority.
+fn ignore_missing_filter(result: io::Result<()>) -> io::Result<()> {
+    match ignore_absent(result) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(()),
         other => other,
     }

@@ -1,4 +1,4 @@
-//! The bytes of rtnetlink: messages, and the attributes in them.
+//! Encoding and parsing of netlink messages and attributes.
 
 use std::net::IpAddr;
 
@@ -8,7 +8,7 @@ const NLM_F_REQUEST: u16 = 0x1;
 const NTF_PROXY: u8 = 0x08;
 const NUD_PERMANENT: u16 = 0x80;
 const NDA_DST: u16 = 1;
-/// linux/rtnetlink.h: a next hop of the other version of the Internet Protocol.
+/// linux/rtnetlink.h: a next hop of the other address family.
 pub(super) const RTA_VIA: u16 = 18;
 /// Length of `struct nlmsghdr`.
 const HEADER: usize = 16;
@@ -18,7 +18,7 @@ pub(super) struct MessageHeader {
     pub(super) sequence: u32,
 }
 
-/// The first message, its body, and what follows it.
+/// Splits off the first message: its header, its body, and the remaining bytes.
 pub(super) fn split_message(bytes: &[u8]) -> Option<(MessageHeader, &[u8], &[u8])> {
     let length = usize::try_from(word(bytes, 0)?).ok()?;
     let body = bytes.get(HEADER..length)?;
@@ -56,8 +56,8 @@ pub(super) fn parse_link(body: &[u8]) -> Option<Link> {
     Some(Link { index, name: name?, ethernet, up, mtu, counters })
 }
 
-/// A device's index, the bridge or other device that it belongs to, and its kind; a hardware device has none.
-pub(super) fn parse_place(body: &[u8]) -> Option<(u32, Option<u32>, String)> {
+/// Parses a link's index, master device and kind. The kind is empty for a physical device.
+pub(super) fn parse_master_and_kind(body: &[u8]) -> Option<(u32, Option<u32>, String)> {
     let mut owner = None;
     let mut found = String::new();
     for (kind, value) in Attributes(body.get(16..)?) {
@@ -72,7 +72,7 @@ pub(super) fn parse_place(body: &[u8]) -> Option<(u32, Option<u32>, String)> {
     Some((word(body, 4)?, owner, found))
 }
 
-/// The index of a device and the network of an address of it. Link-local ones are left out.
+/// Parses an address message into interface index and prefix; `None` for link scope.
 pub(super) fn parse_network(body: &[u8]) -> Option<(u32, (IpAddr, u8))> {
     let (_, value) = Attributes(body.get(8..)?).find(|(kind, _)| *kind == libc::IFA_ADDRESS)?;
     let address = match <[u8; 4]>::try_from(value) {
@@ -180,9 +180,9 @@ pub(super) fn route_request(kind: u16, flags: u16, route: Route, hop: Option<Hop
     request
 }
 
-/// Says in a request for a new route to `destination` where the route leads.
+/// Adds the next hop to a request for a route to `destination`.
 pub(super) fn add_hop(request: &mut Request, destination: IpAddr, hop: Hop) {
-    /// linux/rtnetlink.h: the neighbour is on the device whatever the device's networks are.
+    /// linux/rtnetlink.h: treat the gateway as directly reachable, whatever the device's prefixes are.
     const RTNH_F_ONLINK: u32 = 4;
     match hop {
         Hop::Device(index) => request.attribute(libc::RTA_OIF, &index.to_ne_bytes()),
@@ -235,10 +235,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cut_message_is_no_message() {
+    fn a_truncated_message_is_rejected() {
         assert!(split_message(&[0; 15]).is_none());
         assert!(split_message(&[255; 64]).is_none());
-        // A message that claims to be shorter than its header would keep the parser in place for ever.
+        // A length shorter than the header would make the parser loop forever.
         assert!(split_message(&[4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]).is_none());
         assert_eq!(Attributes(&[2, 0, 1, 0]).count(), 0);
     }

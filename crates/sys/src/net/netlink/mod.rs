@@ -1,8 +1,10 @@
 //! Links, addresses, routes and proxy neighbours over rtnetlink.
 //!
-//! A socket stays in the network namespace that its thread was in when it was opened. The kernel acknowledges each
-//! request, so each method returns when the kernel has carried out or refused the request.
-//! See rtnetlink(7) and linux/rtnetlink.h.
+//! A socket belongs to the network namespace in which it was opened. Requests are synchronous: each method waits for
+//! the kernel's acknowledgement. See rtnetlink(7) and linux/rtnetlink.h.
+//!
+//! Submodules add tc classifiers, policy routing, forwarding filters, VXLAN, netfilter, change notifications, and
+//! copying a namespace's addresses, routes and rules.
 
 mod classifiers;
 mod forwarding_filter;
@@ -25,8 +27,8 @@ use nix::sys::time::{TimeVal, TimeValLike};
 use serde::{Deserialize, Serialize};
 
 use messages::{
-    Attributes, Request, add_hop, encode_attribute, family, new_link, octets, parse_link, parse_network, parse_place,
-    proxy_request, route_request, split_message, terminated, word,
+    Attributes, Request, add_hop, encode_attribute, family, new_link, octets, parse_link, parse_master_and_kind,
+    parse_network, proxy_request, route_request, split_message, terminated, word,
 };
 
 pub use forwarding_filter::ForwardingFilter;
@@ -48,8 +50,8 @@ const NLMSG_DONE: u16 = 3;
 const IFA_F_NODAD: u8 = 0x02;
 /// linux/veth.h
 const VETH_INFO_PEER: u16 = 1;
-/// How long to wait for the kernel's answer, in seconds. Normally it comes at once.
-const ANSWER_S: i64 = 5;
+/// The receive timeout in seconds. The kernel normally responds immediately.
+const RESPONSE_TIMEOUT_S: i64 = 5;
 
 /// A network device.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,9 +64,9 @@ pub struct Link {
     pub ethernet: Option<[u8; 6]>,
     /// Whether it is up.
     pub up: bool,
-    /// The longest packet that the device carries, in bytes.
+    /// Its MTU in bytes.
     pub mtu: u32,
-    /// Traffic since the device was made.
+    /// Its traffic counters.
     pub counters: Counters,
 }
 
@@ -81,25 +83,25 @@ pub struct Counters {
     pub sent_bytes: u64,
 }
 
-/// Where a route leads.
+/// A route's next hop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Hop {
     /// Out of the device with this index.
     Device(u32),
-    /// To this neighbour.
+    /// Via this gateway.
     Gateway(IpAddr),
-    /// To this neighbour on the device, though the device has no network with its address.
+    /// Via a gateway on the device, even if no prefix of the device contains it (`onlink`).
     Neighbour {
         /// The device's index.
         device: u32,
-        /// The neighbour's address; one of IPv6 can be the next hop of IPv4 packets, too.
+        /// The gateway's address. An IPv6 gateway can also serve an IPv4 route.
         address: IpAddr,
     },
-    /// Nowhere: the kernel drops the packets and says nothing to their senders.
+    /// A blackhole route: packets are dropped silently.
     Nowhere,
 }
 
-/// A network: an address in it, and the length of its prefix in bits.
+/// An IP prefix: an address and the prefix length in bits.
 pub type Network = (IpAddr, u8);
 
 /// A route to `destination/prefix_length`; two routes to the same destination with different metrics exist side by side
@@ -115,7 +117,7 @@ pub struct Route {
 }
 
 impl Route {
-    /// The route to `address` alone.
+    /// A host route to `address`.
     pub fn host(address: IpAddr, metric: u32) -> Route {
         Route { destination: address, prefix_length: if address.is_ipv4() { 32 } else { 128 }, metric }
     }
@@ -140,14 +142,14 @@ impl Netlink {
     fn open_protocol(protocol: SockProtocol) -> io::Result<Netlink> {
         let fd = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
         bind(fd.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
-        setsockopt(&fd, ReceiveTimeout, &TimeVal::seconds(ANSWER_S))?;
+        setsockopt(&fd, ReceiveTimeout, &TimeVal::seconds(RESPONSE_TIMEOUT_S))?;
         Ok(Netlink { fd, sequence: 0 })
     }
 
     /// Every device of the namespace.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn links(&mut self) -> io::Result<Vec<Link>> {
         let mut links = Vec::new();
         let request = Request::new(libc::RTM_GETLINK, NLM_F_DUMP, &[0; 16]);
@@ -168,7 +170,7 @@ impl Netlink {
         found.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("no network device {name}")))
     }
 
-    /// Makes a bridge.
+    /// Creates a bridge.
     ///
     /// # Errors
     /// [`io::ErrorKind::AlreadyExists`] when the name is taken; otherwise the kernel's error.
@@ -177,7 +179,7 @@ impl Netlink {
         self.exchange(new_link(name, &kind), |_, _| {})
     }
 
-    /// Makes a veth pair: `name` in this namespace, `peer_name` in `peer_namespace`.
+    /// Creates a veth pair: `name` in this namespace, `peer_name` in `peer_namespace`.
     ///
     /// # Errors
     /// [`io::ErrorKind::AlreadyExists`] when a name is taken; otherwise the kernel's error.
@@ -190,10 +192,10 @@ impl Netlink {
         self.exchange(new_link(name, &info), |_, _| {})
     }
 
-    /// Removes a device; of a veth pair both ends go.
+    /// Deletes a device. For a veth device this also deletes its peer.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn delete_link(&mut self, index: u32) -> io::Result<()> {
         let mut body = [0; 16];
         body[4..8].copy_from_slice(&index.to_ne_bytes());
@@ -203,7 +205,7 @@ impl Netlink {
     /// Makes the device a port of a bridge.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn set_master(&mut self, index: u32, bridge: u32) -> io::Result<()> {
         let mut body = [0; 16];
         body[4..8].copy_from_slice(&index.to_ne_bytes());
@@ -215,7 +217,7 @@ impl Netlink {
     /// Brings the device up; also sets its MTU in bytes and the length of its transmit queue in packets, if given.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn set_up(&mut self, index: u32, mtu: Option<u32>, queue_packets: Option<u32>) -> io::Result<()> {
         let up = (libc::IFF_UP as u32).to_ne_bytes();
         let mut body = [0; 16];
@@ -235,7 +237,7 @@ impl Netlink {
     /// Sets the hardware address of an Ethernet device.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn set_ethernet(&mut self, index: u32, address: [u8; 6]) -> io::Result<()> {
         let mut body = [0; 16];
         body[4..8].copy_from_slice(&index.to_ne_bytes());
@@ -244,11 +246,10 @@ impl Netlink {
         self.exchange(request, |_, _| {})
     }
 
-    /// Turns off neighbour resolution on the device (IFF_NOARP): what the kernel sends through it goes to whoever has
-    /// the other end.
+    /// Disables ARP and neighbour discovery on the device (IFF_NOARP), as for a point-to-point link.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn set_noarp(&mut self, index: u32) -> io::Result<()> {
         let flag = (libc::IFF_NOARP as u32).to_ne_bytes();
         let mut body = [0; 16];
@@ -258,19 +259,19 @@ impl Netlink {
         self.exchange(Request::new(libc::RTM_NEWLINK, NLM_F_ACK, &body), |_, _| {})
     }
 
-    /// Adds an address to the device; an address that is there already is no error. An IPv6 address gets no duplicate
-    /// address detection (RFC 4862 section 5.4), so the caller must know that it is unique; see also
+    /// Adds an address to the device; an address that is there already is not an error. An IPv6 address gets no
+    /// duplicate address detection (RFC 4862 section 5.4), so the caller must know that it is unique; see also
     /// [`Netlink::wait_for_addresses`].
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn add_address(&mut self, index: u32, address: IpAddr, prefix_length: u8) -> io::Result<()> {
         let mut body = [0; 8];
         body[0] = family(address);
         body[1] = prefix_length;
         match address {
             IpAddr::V6(_) => body[2] = IFA_F_NODAD,
-            // So no program gets it as the source of packets that leave the link.
+            // Link scope keeps the kernel from choosing it as the source address for off-link packets.
             IpAddr::V4(address) if address.is_link_local() => body[3] = libc::RT_SCOPE_LINK,
             IpAddr::V4(_) => {}
         }
@@ -282,15 +283,15 @@ impl Netlink {
         self.exchange(request, |_, _| {})
     }
 
-    /// The networks of bridges that join only containers and virtual machines of this host, whose addresses mean
-    /// nothing elsewhere.
+    /// The prefixes of bridges whose ports are only veth and TUN/TAP devices. These serve local containers and virtual
+    /// machines, so their addresses are meaningless on other hosts.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn host_only_networks(&mut self) -> io::Result<Vec<Network>> {
         let (mut inner, mut joined_outside) = (Vec::new(), Vec::new());
         self.exchange(Request::new(libc::RTM_GETLINK, NLM_F_DUMP, &[0; 16]), |_, body| {
-            let Some((index, bridge, kind)) = parse_place(body) else { return };
+            let Some((index, bridge, kind)) = parse_master_and_kind(body) else { return };
             match (kind.as_str(), bridge) {
                 ("bridge", None) => inner.push(index),
                 ("veth" | "tun", Some(_)) => {}
@@ -303,10 +304,10 @@ impl Netlink {
         Ok(networks.map(|(_, network)| network).collect())
     }
 
-    /// The networks of all devices, each with the device's index. Link-local ones are left out.
+    /// The interface index and prefix of every address, except those with link scope.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn networks(&mut self) -> io::Result<Vec<(u32, Network)>> {
         let mut networks = Vec::new();
         self.exchange(Request::new(libc::RTM_GETADDR, NLM_F_DUMP, &[0; 8]), |_, body| {
@@ -318,7 +319,7 @@ impl Netlink {
     /// The index of the device that has this address.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn device_of(&mut self, address: IpAddr) -> io::Result<Option<u32>> {
         let mut device = None;
         let mut body = [0; 8];
@@ -334,10 +335,10 @@ impl Netlink {
         Ok(device)
     }
 
-    /// Removes an address from the device; an address that isn't there is no error.
+    /// Removes an address from the device; a missing address is not an error.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn delete_address(&mut self, index: u32, address: IpAddr, prefix_length: u8) -> io::Result<()> {
         let mut body = [0; 8];
         body[0] = family(address);
@@ -351,20 +352,20 @@ impl Netlink {
         }
     }
 
-    /// Adds a route, or replaces the one with the same destination and metric in one step.
+    /// Adds a route, or atomically replaces the one with the same destination and metric.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn replace_route(&mut self, route: Route, hop: Hop) -> io::Result<()> {
         let mut request = route_request(libc::RTM_NEWROUTE, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE, route, Some(hop));
         add_hop(&mut request, route.destination, hop);
         self.exchange(request, |_, _| {})
     }
 
-    /// Adds a route. `false` if there is one with the same destination and metric, which stays.
+    /// Adds a route. Returns `false`, and changes nothing, if one with the same destination and metric exists.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn add_route(&mut self, route: Route, hop: Hop) -> io::Result<bool> {
         let flags = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
         let mut request = route_request(libc::RTM_NEWROUTE, flags, route, Some(hop));
@@ -375,32 +376,31 @@ impl Netlink {
         }
     }
 
-    /// Removes a route; a missing route is no error.
+    /// Removes a route; a missing route is not an error.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn delete_route(&mut self, route: Route) -> io::Result<()> {
         let request = route_request(libc::RTM_DELROUTE, NLM_F_ACK, route, None);
-        absent_is_fine(self.exchange(request, |_, _| {}))
+        ignore_absent(self.exchange(request, |_, _| {}))
     }
 
-    /// Makes the kernel answer for `address` when a neighbour on the device asks for it (proxy ARP, or its IPv6
-    /// counterpart).
+    /// Adds a proxy ARP or proxy NDP entry for `address` on the device.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn add_proxy(&mut self, index: u32, address: IpAddr) -> io::Result<()> {
         let request = proxy_request(libc::RTM_NEWNEIGH, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE, index, address);
         self.exchange(request, |_, _| {})
     }
 
-    /// Ends [`Netlink::add_proxy`]; a missing entry is no error.
+    /// Removes a proxy entry; a missing entry is not an error.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn delete_proxy(&mut self, index: u32, address: IpAddr) -> io::Result<()> {
         let request = proxy_request(libc::RTM_DELNEIGH, NLM_F_ACK, index, address);
-        absent_is_fine(self.exchange(request, |_, _| {}))
+        ignore_absent(self.exchange(request, |_, _| {}))
     }
 
     /// Sends one request and reads until its acknowledgement or the end of its dump.
@@ -417,7 +417,7 @@ impl Netlink {
             let mut rest = &buffer[..count];
             while let Some((header, body, next)) = split_message(rest) {
                 rest = next;
-                // This answers an earlier request that timed out.
+                // A late response to an earlier request that timed out.
                 if header.sequence != self.sequence {
                     continue;
                 }
@@ -434,7 +434,7 @@ impl Netlink {
     }
 }
 
-fn absent_is_fine(result: io::Result<()>) -> io::Result<()> {
+fn ignore_absent(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if matches!(error.raw_os_error(), Some(libc::ESRCH | libc::ENOENT | libc::ENODEV)) => Ok(()),
         other => other,
@@ -445,7 +445,7 @@ fn absent_is_fine(result: io::Result<()>) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Runs `test` in a network namespace of its own, which ends with the thread.
+    /// Runs `test` in a temporary network namespace.
     fn in_new_namespace(test: impl FnOnce() + Send) {
         std::thread::scope(|scope| {
             let thread = scope.spawn(|| {
@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_find_their_device_under_another_number() {
+    fn entries_follow_their_device_to_another_interface_index() {
         let make = || {
             ip("link add eth0 type veth peer name end");
             ip("link set eth0 up");
@@ -496,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_a_namespace_can_be_put_into_another() {
+    fn entries_can_be_copied_to_another_namespace() {
         let lists = || ["-o addr", "route show table all", "-6 route show table all", "rule", "-6 rule"].map(ip);
         let (mut entries, mut listed) = (Vec::new(), Default::default());
         in_new_namespace(|| {
@@ -534,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_was_waited_for_receives() {
+    fn an_address_receives_packets_after_wait_for_addresses() {
         in_new_namespace(|| {
             let mut netlink = Netlink::open().unwrap();
             let lo = netlink.link("lo").unwrap().index;
@@ -556,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn routes_of_two_metrics_live_side_by_side() {
+    fn routes_with_different_metrics_coexist() {
         in_new_namespace(|| {
             let mut netlink = Netlink::open().unwrap();
             let lo = netlink.link("lo").unwrap();
@@ -612,7 +612,7 @@ mod tests {
                 assert_eq!(eth0.counters, Counters::default());
                 here.set_up(eth0.index, None, None).unwrap();
                 here.add_address(eth0.index, "10.99.0.1".parse().unwrap(), 24).unwrap();
-                // No host answers, but the kernel sends the request for the neighbour's address and counts it.
+                // No host responds, but the kernel still sends and counts the ARP request.
                 let probe = std::net::UdpSocket::bind("10.99.0.1:0").unwrap();
                 probe.send_to(&[0], "10.99.0.2:9").unwrap();
                 let sent = here.link("eth0").unwrap().counters;
@@ -622,7 +622,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_kernel_refuses_is_an_error() {
+    fn kernel_errors_are_returned() {
         in_new_namespace(|| {
             let mut netlink = Netlink::open().unwrap();
             let gateway = Hop::Gateway("192.0.2.1".parse().unwrap());

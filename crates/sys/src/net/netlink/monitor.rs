@@ -1,4 +1,4 @@
-//! What others do to devices, addresses, routes and settings, as the kernel reports it.
+//! rtnetlink notifications about changes to devices, addresses, routes and settings.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -7,15 +7,15 @@ use nix::sys::socket::{AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProto
 
 use super::messages::{Attributes, parse_link, split_message, word};
 
-/// linux/rtnetlink.h: links, programs, addresses, routes, rules and settings (NETCONF), of IPv4 and IPv6.
+/// The multicast groups for links, tc, addresses, routes, rules and netconf, of IPv4 and IPv6 (linux/rtnetlink.h).
 const GROUPS: u32 = 1 | 1 << 3 | 1 << 4 | 1 << 6 | 1 << 7 | 1 << 8 | 1 << 10 | 1 << 18 | 1 << 23 | 1 << 24;
 const RTM_NEWNETCONF: u16 = 80;
 
-/// A change that can undo what was set up before.
+/// A change that may have undone network configuration that the caller depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Notice {
-    /// A device was made or changed, or is gone. A device that goes down loses its routes and proxy entries without
-    /// further notice.
+    /// A device was created, changed or deleted. A device that goes down loses its routes and proxy entries without
+    /// further notifications.
     Device {
         /// Its name.
         name: String,
@@ -27,13 +27,13 @@ pub enum Notice {
         /// The route's metric.
         metric: u32,
     },
-    /// A rule that chooses a routing table was removed.
+    /// A routing rule was removed.
     RuleRemoved,
-    /// A program or the hooks for programs were removed from a device.
+    /// A tc filter or a qdisc was removed.
     ProgramRemoved,
     /// A device's settings were changed, such as `forwarding`.
     Settings,
-    /// There were more changes than the kernel keeps for this process.
+    /// The socket's buffer overflowed, and notifications were lost.
     Lost,
 }
 
@@ -52,7 +52,7 @@ impl Monitor {
         Ok(Monitor(fd))
     }
 
-    /// Waits for the next changes; they may be none that matter.
+    /// Blocks until notifications arrive. The result is empty if none of them is relevant.
     ///
     /// # Errors
     /// As recv(2).

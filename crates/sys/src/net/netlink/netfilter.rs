@@ -1,5 +1,5 @@
-//! Firewall and connection tracking (nfnetlink: linux/netfilter/nf_tables.h and linux/netfilter/nfnetlink_conntrack.h): which
-//! tables there are, under which address clients behind this machine appear elsewhere, and which connections must be forgotten.
+//! nftables and conntrack over nfnetlink: listing tables, installing SNAT rules, and deleting conntrack entries. See
+//! linux/netfilter/nf_tables.h and linux/netfilter/nfnetlink_conntrack.h.
 
 use std::io;
 use std::net::IpAddr;
@@ -8,7 +8,7 @@ use std::os::fd::AsRawFd;
 use nix::sys::socket::{MsgFlags, SockProtocol, recv, send};
 
 use super::messages::{Attributes, Request, encode_attribute, octets, split_message, terminated, word};
-use super::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLMSG_ERROR, Netlink, Network, absent_is_fine};
+use super::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLMSG_ERROR, Netlink, Network, ignore_absent};
 
 // linux/netfilter/nfnetlink.h
 const CONNTRACK: u16 = 1 << 8;
@@ -18,7 +18,7 @@ const BATCH_END: u16 = 0x11;
 const NLA_F_NESTED: u16 = 0x8000;
 const NLM_F_APPEND: u16 = 0x800;
 
-// linux/netfilter/nf_tables.h: messages, then attributes by what they belong to.
+// linux/netfilter/nf_tables.h: message types, then attribute types.
 const NEW_TABLE: u16 = TABLES;
 const GET_TABLE: u16 = TABLES | 1;
 const DELETE_TABLE: u16 = TABLES | 2;
@@ -42,7 +42,7 @@ const EXPRESSION_NAME: u16 = 1;
 const EXPRESSION_DATA: u16 = 2;
 const DATA_VALUE: u16 = 1;
 const NF_INET_POST_ROUTING: u32 = 4;
-/// Before `srcnat` (100), at which others' rules are: the first one that applies decides.
+/// The chain's priority. The first matching NAT rule wins, so it precedes `srcnat` (100), which other software uses.
 const PRIORITY: u32 = 90;
 const REGISTER: u32 = 1;
 
@@ -55,14 +55,14 @@ const CTA_TUPLE_IP: u16 = 1;
 /// `IPS_SRC_NAT | IPS_DST_NAT`
 const TRANSLATED: u32 = 1 << 4 | 1 << 5;
 
-/// Packets that come from one network and go to another leave under another source address.
+/// An SNAT rule for packets from one network to another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SourceNat {
-    /// Where the packets come from.
+    /// The source network.
     pub from: Network,
-    /// Where they go.
+    /// The destination network.
     pub to: Network,
-    /// Their source address from then on.
+    /// The new source address.
     pub address: IpAddr,
 }
 
@@ -79,11 +79,11 @@ impl Netfilter {
         Netlink::open_protocol(SockProtocol::NetlinkNetFilter).map(Netfilter)
     }
 
-    /// Makes the table `name`, for IPv4 and IPv6, have these rules and nothing else, in one step. Without rules there is
-    /// no table.
+    /// Replaces the IPv4 and IPv6 tables called `name` with these rules, each atomically. A table that would be empty
+    /// is deleted.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn set_source_nat(&mut self, name: &str, rules: &[SourceNat]) -> io::Result<()> {
         let table = encode_attribute(TABLE_NAME, &terminated(name));
         for family in [libc::AF_INET as u8, libc::AF_INET6 as u8] {
@@ -92,7 +92,7 @@ impl Netfilter {
                 request.0.extend_from_slice(content);
                 request
             };
-            // Made first, so that there is one to delete.
+            // Create the table first, so that deleting it can't fail.
             let mut batch = vec![message(NEW_TABLE, NLM_F_CREATE, &table), message(DELETE_TABLE, 0, &table)];
             let mut own = rules.iter().filter(|rule| super::family(rule.address) == family).peekable();
             if own.peek().is_some() {
@@ -108,7 +108,7 @@ impl Netfilter {
     /// Whether there is a table `name` for the family of `address`.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn has_table(&mut self, name: &str, address: IpAddr) -> io::Result<bool> {
         let mut request = Request::new(GET_TABLE, NLM_F_ACK, &[super::family(address), 0, 0, 0]);
         request.attribute(TABLE_NAME, &terminated(name));
@@ -118,10 +118,10 @@ impl Netfilter {
         }
     }
 
-    /// The tables that have a rule, or a chain whose policy is to drop, as nft(8) names them: "inet filter".
+    /// The tables that have a rule or a chain with a drop policy, named as in nft(8), for example "inet filter".
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn tables_in_effect(&mut self) -> io::Result<Vec<String>> {
         let mut tables = Vec::new();
         for (kind, table) in [(GET_RULE, RULE_TABLE), (GET_CHAIN, CHAIN_TABLE)] {
@@ -141,7 +141,7 @@ impl Netfilter {
         Ok(tables)
     }
 
-    /// Carries out all requests or none.
+    /// Sends the requests as one atomic nftables batch.
     fn transact(&mut self, requests: Vec<Request>) -> io::Result<()> {
         let mark = |kind| Request::new(kind, 0, &[0, 0, 0, (TABLES >> 8) as u8]);
         let mut unanswered = requests.len();
@@ -167,11 +167,11 @@ impl Netfilter {
         result
     }
 
-    /// Makes connection tracking forget the connections of these addresses, and returns how many there were. Those whose
-    /// addresses it translates stay, because nobody else knows their other end.
+    /// Deletes the conntrack entries of these addresses, and returns their number. NATed entries are kept, because only
+    /// conntrack knows their mapping.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn delete_conntrack_entries(&mut self, addresses: &[IpAddr]) -> io::Result<usize> {
         let mut found = Vec::new();
         for family in [libc::AF_INET as u8, libc::AF_INET6 as u8] {
@@ -181,7 +181,7 @@ impl Netfilter {
         for (family, tuple) in &found {
             let mut request = Request::new(DELETE_CONNECTION, NLM_F_ACK, &[*family, 0, 0, 0]);
             request.attribute(CTA_TUPLE_ORIG | NLA_F_NESTED, tuple);
-            absent_is_fine(self.0.exchange(request, |_, _| {}))?;
+            ignore_absent(self.0.exchange(request, |_, _| {}))?;
         }
         Ok(found.len())
     }
@@ -198,7 +198,7 @@ fn family_name(family: u8) -> &'static str {
     }
 }
 
-/// Family and tuple of a connection, if it is one of these addresses' and isn't translated.
+/// The family and original tuple of a conntrack entry, if it involves one of these addresses and is not NATed.
 fn connection_of(body: &[u8], addresses: &[IpAddr]) -> Option<(u8, Vec<u8>)> {
     let find = |attributes, wanted| {
         Attributes(attributes).find(|(kind, _)| kind & !NLA_F_NESTED == wanted).map(|(_, value)| value)
@@ -242,7 +242,7 @@ fn rule(name: &str, rule: &SourceNat) -> Vec<u8> {
     [text(RULE_TABLE, name), text(RULE_CHAIN, name), nested(RULE_EXPRESSIONS, &expressions)].concat()
 }
 
-/// Goes on if the address at `offset` of the IP header is in the network.
+/// Expressions that match if the address at `offset` in the IP header is in the network.
 fn matches(offset: u32, (address, length): Network) -> Vec<Vec<u8>> {
     const NETWORK_HEADER: u32 = 1;
     let address = octets(address);
@@ -250,7 +250,7 @@ fn matches(offset: u32, (address, length): Network) -> Vec<Vec<u8>> {
     let mask: Vec<u8> = (0..address.len())
         .map(|at| {
             let bits = usize::from(length).saturating_sub(at * 8).min(8);
-            // A shift by all eight bits isn't defined for a byte.
+            // Shift a u16, because shifting a u8 by eight bits overflows.
             (0xff00_u16 >> bits) as u8
         })
         .collect();
@@ -259,7 +259,7 @@ fn matches(offset: u32, (address, length): Network) -> Vec<Vec<u8>> {
     vec![
         // Register, base, offset, length.
         expression("payload", &[number(1, REGISTER), number(2, NETWORK_HEADER), number(3, offset), number(4, len)]),
-        // From and to a register, length, mask, and what to flip.
+        // Source register, destination register, length, mask, XOR value.
         expression(
             "bitwise",
             &[
@@ -270,7 +270,7 @@ fn matches(offset: u32, (address, length): Network) -> Vec<Vec<u8>> {
                 value(5, &vec![0; address.len()]),
             ],
         ),
-        // Register, whether it is equal (0), to what.
+        // Register, operator (0: equal), value.
         expression("cmp", &[number(1, REGISTER), number(2, 0), value(3, &masked)]),
     ]
 }
@@ -287,7 +287,7 @@ mod tests {
 
     use super::*;
 
-    /// The kernel makes the route of a new IPv6 address a moment after the address.
+    /// Retries, because the kernel adds the local route of a new IPv6 address asynchronously.
     fn connect(listener: &TcpListener) -> TcpStream {
         let begun = Instant::now();
         loop {
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_are_translated_and_forgotten() {
+    fn snat_applies_and_conntrack_entries_are_deleted() {
         let inside = std::thread::spawn(|| {
             nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("these tests need root");
             let mut netlink = Netlink::open().unwrap();

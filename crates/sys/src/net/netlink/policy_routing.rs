@@ -1,14 +1,14 @@
-//! Sends packets from some addresses another way than the main routing table says (ip-rule(8), linux/fib_rules.h).
+//! Source-based policy routing (ip-rule(8), linux/fib_rules.h).
 //!
-//! Exceptions are rules, too. Routes of the type `throw` would be fewer, but programs that ask for IPv6 routes
-//! (`bpf_fib_lookup`) take them for the end of the search.
+//! Exceptions are rules too. `throw` routes would need fewer entries, but for IPv6 `bpf_fib_lookup` treats them as the
+//! end of the lookup.
 
 use std::io;
 
 use serde::{Deserialize, Serialize};
 
 use super::messages::{Request, add_hop, family, octets};
-use super::{Hop, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Netlink, Network, absent_is_fine};
+use super::{Hop, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Netlink, Network, ignore_absent};
 
 // linux/fib_rules.h
 const FRA_DST: u16 = 1;
@@ -17,62 +17,61 @@ const FRA_PRIORITY: u16 = 6;
 const FRA_TABLE: u16 = 15;
 const FR_ACT_TO_TBL: u8 = 1;
 
-/// Another way for what comes from some networks. Each version of the Internet Protocol that has a hop has a detour.
+/// Routes packets from certain networks via a different next hop. Applies to each address family that has a hop.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyRoute {
-    /// The networks whose packets take it.
+    /// The source networks.
     pub from: Vec<Network>,
-    /// Where they go as the main table says.
+    /// Destinations that still use the main routing table.
     pub except: Vec<Network>,
-    /// Who gets all others: the IPv4 and the IPv6 packets.
+    /// The IPv4 and the IPv6 next hop for all other destinations.
     pub hops: [Option<Hop>; 2],
-    /// The routing table that is used for this alone.
+    /// A routing table that is reserved for this policy.
     pub table: u32,
-    /// Where its rules stand among all that choose a routing table: here, and those for the exceptions just before. Also
-    /// the metric of its routes.
+    /// The priority of the rules, and the metric of the routes. The rules for exceptions get `priority - 1`.
     pub priority: u32,
 }
 
-/// Packets from a network, to all others or to one.
+/// A rule's source network and optional destination network.
 type Selector = (Network, Option<Network>);
 
 impl Netlink {
-    /// Makes a detour, or changes `former` into it without a gap.
+    /// Installs a policy. With `former`, replaces that policy without interrupting traffic.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
-    pub fn set_policy_route(&mut self, detour: &PolicyRoute, former: Option<&PolicyRoute>) -> io::Result<()> {
-        // In this order: no packet goes astray meanwhile.
-        for (network, hop) in detour.routes() {
-            self.exchange(detour.route(libc::RTM_NEWROUTE, network, Some(hop)), |_, _| {})?;
+    /// The kernel's netlink error.
+    pub fn set_policy_route(&mut self, policy: &PolicyRoute, former: Option<&PolicyRoute>) -> io::Result<()> {
+        // Add the routes before the rules that select them, so that no packet is misrouted.
+        for (network, hop) in policy.routes() {
+            self.exchange(policy.route(libc::RTM_NEWROUTE, network, Some(hop)), |_, _| {})?;
         }
-        for selector in detour.selectors() {
-            match self.exchange(detour.rule(libc::RTM_NEWRULE, selector), |_, _| {}) {
+        for selector in policy.selectors() {
+            match self.exchange(policy.rule(libc::RTM_NEWRULE, selector), |_, _| {}) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 other => other?,
             }
         }
-        former.map_or(Ok(()), |former| self.delete_all_but(former, Some(detour)))
+        former.map_or(Ok(()), |former| self.delete_all_but(former, Some(policy)))
     }
 
-    /// Ends [`Netlink::set_policy_route`]; missing routes and rules are no error.
+    /// Removes a policy; missing routes and rules are not an error.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
-    pub fn delete_policy_route(&mut self, detour: &PolicyRoute) -> io::Result<()> {
-        self.delete_all_but(detour, None)
+    /// The kernel's netlink error.
+    pub fn delete_policy_route(&mut self, policy: &PolicyRoute) -> io::Result<()> {
+        self.delete_all_but(policy, None)
     }
 
     fn delete_all_but(&mut self, former: &PolicyRoute, kept: Option<&PolicyRoute>) -> io::Result<()> {
-        // The last first: packets without a detour go as the main table says.
+        // Delete in reverse order, so that exceptions keep using the main table throughout.
         for selector in former.selectors().into_iter().rev() {
             if !kept.is_some_and(|kept| kept.selectors().contains(&selector)) {
-                absent_is_fine(self.exchange(former.rule(libc::RTM_DELRULE, selector), |_, _| {}))?;
+                ignore_absent(self.exchange(former.rule(libc::RTM_DELRULE, selector), |_, _| {}))?;
             }
         }
         for (network, _) in former.routes() {
             if !kept.is_some_and(|kept| kept.routes().any(|(other, _)| other == network)) {
-                absent_is_fine(self.exchange(former.route(libc::RTM_DELROUTE, network, None), |_, _| {}))?;
+                ignore_absent(self.exchange(former.route(libc::RTM_DELROUTE, network, None), |_, _| {}))?;
             }
         }
         Ok(())
@@ -80,7 +79,7 @@ impl Netlink {
 }
 
 impl PolicyRoute {
-    /// What the rules select: first the exceptions, then the rest.
+    /// The rules' selectors: first the exceptions, then the source networks.
     fn selectors(&self) -> Vec<Selector> {
         let has_hop = |(address, _): &&Network| self.hops[usize::from(address.is_ipv6())].is_some();
         let from: Vec<_> = self.from.iter().filter(has_hop).copied().collect();
@@ -89,7 +88,7 @@ impl PolicyRoute {
         from.iter().copied().flat_map(to).chain(from.iter().map(|from| (*from, None))).collect()
     }
 
-    /// The table's routes: to all addresses of a version.
+    /// The table's routes: one default route per address family.
     fn routes(&self) -> impl Iterator<Item = (Network, Hop)> {
         let everywhere: [Network; 2] = [([0; 4].into(), 0), ([0; 16].into(), 0)];
         everywhere.into_iter().zip(self.hops).filter_map(|(network, hop)| Some((network, hop?)))

@@ -1,5 +1,5 @@
-//! The addresses, routes and rules of a network namespace, as they can be copied to another: whole messages of rtnetlink, without what the
-//! kernel counts or finds out by itself.
+//! Copies the addresses, routes and rules of a network namespace to another, as raw rtnetlink messages without counters
+//! and other kernel-generated state.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::messages::{Attributes, Request, word};
-use super::{IFA_F_NODAD, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, Netlink, absent_is_fine};
+use super::{IFA_F_NODAD, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, Netlink, ignore_absent};
 
 // linux/if_addr.h
-/// Flags that whoever adds an address chooses: `home`, `mngtmpaddr`, `noprefixroute` and `autojoin` of ip-address(8).
+/// User-settable address flags: `home`, `mngtmpaddr`, `noprefixroute` and `autojoin` of ip-address(8).
 const IFA_F_CHOSEN: u32 = 0x10 | 0x100 | 0x200 | 0x400;
 const IFA_FLAGS: u16 = 8;
 const IFA_RT_PRIORITY: u16 = 9;
@@ -19,38 +19,38 @@ const FOREVER: u32 = u32::MAX;
 const RTA_NH_ID: u16 = 30;
 const RTNH_F_ONLINK: u32 = 4;
 const RTM_F_CLONED: u32 = 0x200;
-/// How long the kernel may take until an IPv6 address is usable.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// How long to wait for an IPv6 address to become usable.
+const ADDRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What an entry is.
+/// The kind of an [`Entry`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Table {
     /// An address of a device.
     Addresses,
-    /// A route to a network that is on a device.
+    /// A route to a directly connected network.
     Links,
-    /// A route over a neighbour.
+    /// A route via a gateway.
     Routes,
-    /// A rule that chooses a routing table.
+    /// A routing rule.
     Rules,
 }
 
 /// An address, a route or a rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// What it is.
+    /// The kind of entry.
     pub table: Table,
-    /// Its device. Other namespaces may number theirs otherwise.
+    /// The name of its device, because interface indices differ between namespaces.
     #[serde(default)]
     pub device: Option<String>,
-    /// The message that adds it, without its header and the device's number.
+    /// The rtnetlink message that adds the entry, without its header and with the interface index zeroed.
     #[serde(with = "serde_bytes")]
     pub message: Vec<u8>,
 }
 
 impl Entry {
-    /// Where its message has the number of a device.
-    fn place_of_device(&self) -> Option<usize> {
+    /// The offset of the interface index in `message`.
+    fn ifindex_offset(&self) -> Option<usize> {
         let place = match self.table {
             Table::Addresses => 4,
             Table::Rules => return None,
@@ -71,11 +71,11 @@ impl Entry {
 }
 
 impl Netlink {
-    /// All entries of the namespace but those that the kernel makes for each address (in the routing table "local"), in an order in which
-    /// they can be added.
+    /// All entries of the namespace, in an order in which they can be added. Omits the "local" routing table, which the
+    /// kernel maintains.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn entries(&mut self) -> io::Result<Vec<Entry>> {
         let mut entries = Vec::new();
         let mut dump = |kind: u16, family: i32, length: usize, parse: fn(&[u8]) -> Option<Entry>| {
@@ -96,7 +96,7 @@ impl Netlink {
         entries.sort_by_key(|entry| entry.table);
         let links = self.links()?;
         for entry in &mut entries {
-            let Some(place) = entry.place_of_device() else { continue };
+            let Some(place) = entry.ifindex_offset() else { continue };
             let number = word(&entry.message, place);
             entry.device = links.iter().find(|link| Some(link.index) == number).map(|link| link.name.clone());
             entry.message[place..place + 4].fill(0);
@@ -104,19 +104,19 @@ impl Netlink {
         Ok(entries)
     }
 
-    /// The message of an entry for the devices of this namespace.
+    /// The entry's message with the interface index that its device has in this namespace.
     fn message(&mut self, entry: &Entry) -> io::Result<Vec<u8>> {
         let mut message = entry.message.clone();
-        if let (Some(device), Some(place)) = (&entry.device, entry.place_of_device()) {
+        if let (Some(device), Some(place)) = (&entry.device, entry.ifindex_offset()) {
             message[place..place + 4].copy_from_slice(&self.link(device)?.index.to_ne_bytes());
         }
         Ok(message)
     }
 
-    /// Adds an entry; one that is there is no error.
+    /// Adds an entry; an existing one is not an error.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn add_entry(&mut self, entry: &Entry) -> io::Result<()> {
         let kind = match entry.table {
             Table::Addresses => libc::RTM_NEWADDR,
@@ -130,10 +130,10 @@ impl Netlink {
         }
     }
 
-    /// Removes an entry; one that isn't there is no error.
+    /// Removes an entry; a missing one is not an error.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn remove_entry(&mut self, entry: &Entry) -> io::Result<()> {
         let kind = match entry.table {
             Table::Addresses => libc::RTM_DELADDR,
@@ -143,17 +143,17 @@ impl Netlink {
         let request = Request::new(kind, NLM_F_ACK, &self.message(entry)?);
         match self.exchange(request, |_, _| {}) {
             Err(error) if error.raw_os_error() == Some(libc::EADDRNOTAVAIL) => Ok(()),
-            other => absent_is_fine(other),
+            other => ignore_absent(other),
         }
     }
 
-    /// Waits until all IPv6 addresses receive packets. The kernel adds an address's local route a little after the address, even without
-    /// duplicate address detection, and no flag of the address shows that.
+    /// Waits until all IPv6 addresses can receive packets. The kernel adds an address's local route asynchronously,
+    /// even without duplicate address detection, and no address flag shows when it has.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request; `TimedOut`.
+    /// The kernel's netlink error; `TimedOut`.
     pub fn wait_for_addresses(&mut self) -> io::Result<()> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + ADDRESS_TIMEOUT;
         let mut waiting = self.ipv6_attributes(libc::RTM_GETADDR, 8, |_, attributes| {
             // With a peer, IFA_ADDRESS is the peer's.
             attribute(attributes, libc::IFA_LOCAL).or_else(|| attribute(attributes, libc::IFA_ADDRESS))
@@ -162,7 +162,7 @@ impl Netlink {
             let routed = self.ipv6_attributes(libc::RTM_GETROUTE, 12, |head, attributes| {
                 attribute(attributes, libc::RTA_DST).filter(|_| head[7] == libc::RTN_LOCAL)
             })?;
-            // A group that is joined this way (`autojoin`) has no route of its own.
+            // A multicast address added with `autojoin` gets no local route.
             waiting.retain(|address| address.first() != Some(&0xff) && !routed.contains(address));
             if waiting.is_empty() {
                 return Ok(());
@@ -174,7 +174,7 @@ impl Netlink {
         }
     }
 
-    /// What `pick` finds in the messages of a dump, whose heads have this length.
+    /// Dumps IPv6 objects and collects the values that `pick` extracts. `length` is the size of the fixed header.
     fn ipv6_attributes(
         &mut self,
         kind: u16,
@@ -185,7 +185,7 @@ impl Netlink {
         body[0] = libc::AF_INET6 as u8;
         let mut found = Vec::new();
         self.exchange(Request::new(kind, NLM_F_DUMP, &body), |_, message| {
-            // A kernel without IPv6 answers with all its families.
+            // A kernel without IPv6 dumps all other families instead.
             let parts = message.split_at_checked(length).filter(|(head, _)| head[0] == body[0]);
             found.extend(parts.and_then(|(head, attributes)| pick(head, attributes)));
         })?;
@@ -197,7 +197,7 @@ fn attribute(attributes: &[u8], wanted: u16) -> Option<Vec<u8>> {
     Attributes(attributes).find(|(kind, _)| *kind == wanted).map(|(_, value)| value.to_vec())
 }
 
-/// A message with these attributes of another alone.
+/// Builds a message from `head` and only the `wanted` attributes.
 fn with(head: &[u8], attributes: &[u8], wanted: &[u16]) -> Request {
     let mut message = Request(head.to_vec());
     for (kind, value) in Attributes(attributes).filter(|(kind, _)| wanted.contains(kind)) {
@@ -218,7 +218,7 @@ fn address(body: &[u8]) -> Option<Entry> {
     if chosen != 0 {
         message.attribute(IFA_FLAGS, &(chosen | u32::from(head[2])).to_ne_bytes());
     }
-    // How long it is preferred and valid, in seconds, and when it was made and changed.
+    // `struct ifa_cacheinfo`: keep the preferred and valid lifetimes, and zero the two timestamps.
     if let Some((kind, times)) = Attributes(attributes).find(|(kind, _)| *kind == libc::IFA_CACHEINFO)
         && (word(times, 0)?, word(times, 4)?) != (FOREVER, FOREVER)
     {

@@ -1,13 +1,12 @@
-//! VXLAN devices (RFC 7348, linux/if_link.h): Ethernet frames between machines, each in a UDP datagram.
+//! VXLAN devices (RFC 7348, linux/if_link.h), with their forwarding database (FDB) and neighbour entries.
 //!
-//! The devices made here learn nothing and send nothing to all: a frame goes where the table of remotes says, and a
-//! packet to the neighbour that was set.
+//! These devices neither learn nor flood: they use only static FDB and neighbour entries.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use super::messages::{Attributes, RTA_VIA, Request, encode_attribute, family, new_link, octets, word};
-use super::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REPLACE, Netlink, absent_is_fine};
+use super::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REPLACE, Netlink, ignore_absent};
 
 // linux/if_link.h
 const IFLA_VXLAN_ID: u16 = 1;
@@ -28,22 +27,22 @@ const AF_BRIDGE: u8 = 7;
 /// A VXLAN device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Vxlan {
-    /// The network's number, of 24 bits. Devices receive nothing of other networks.
+    /// The 24-bit VXLAN network identifier (VNI).
     pub id: u32,
-    /// The machine's address, from which datagrams are sent, and the port at which they are received.
+    /// The source address of outgoing datagrams, and the UDP port to listen on.
     pub local: SocketAddr,
     /// The device's hardware address.
     pub ethernet: [u8; 6],
-    /// The longest packet, in bytes. Datagrams that are too long for their way are sent in fragments over IPv4.
+    /// The device's MTU. Over IPv4, datagrams that exceed the path MTU are fragmented.
     pub mtu: u32,
 }
 
 impl Netlink {
-    /// Makes a VXLAN device.
+    /// Creates a VXLAN device.
     ///
     /// # Errors
-    /// [`io::ErrorKind::AlreadyExists`] when the name or the combination of port and number is taken; EOPNOTSUPP when
-    /// the kernel has no VXLAN.
+    /// [`io::ErrorKind::AlreadyExists`] if the name, or the pair of port and VNI, is taken; EOPNOTSUPP if the kernel
+    /// lacks VXLAN.
     pub fn add_vxlan(&mut self, name: &str, vxlan: &Vxlan) -> io::Result<()> {
         let ip = vxlan.local.ip();
         let mut data = encode_attribute(IFLA_VXLAN_ID, &vxlan.id.to_ne_bytes());
@@ -61,7 +60,7 @@ impl Netlink {
     /// Sends frames for a hardware address to the machine at `remote`.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn set_fdb_entry(&mut self, device: u32, ethernet: [u8; 6], remote: SocketAddr) -> io::Result<()> {
         let flags = NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
         let body = neighbour(AF_BRIDGE, device, NUD_NOARP | NUD_PERMANENT, NTF_SELF);
@@ -72,21 +71,21 @@ impl Netlink {
         self.exchange(request, |_, _| {})
     }
 
-    /// Ends [`Netlink::set_fdb_entry`]; a missing entry is no error.
+    /// Removes the FDB entry of a hardware address; a missing entry is not an error.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn delete_fdb_entry(&mut self, device: u32, ethernet: [u8; 6]) -> io::Result<()> {
         let body = neighbour(AF_BRIDGE, device, 0, NTF_SELF);
         let mut request = Request::new(libc::RTM_DELNEIGH, NLM_F_ACK, &body);
         request.attribute(NDA_LLADDR, &ethernet);
-        absent_is_fine(self.exchange(request, |_, _| {}))
+        ignore_absent(self.exchange(request, |_, _| {}))
     }
 
-    /// Sets a neighbour's hardware address for good, so that nobody asks for it.
+    /// Adds a permanent neighbour entry, so that the address needs no ARP or neighbour discovery.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn set_neighbour(&mut self, device: u32, address: IpAddr, ethernet: [u8; 6]) -> io::Result<()> {
         let flags = NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
         let mut request =
@@ -96,21 +95,21 @@ impl Netlink {
         self.exchange(request, |_, _| {})
     }
 
-    /// Ends [`Netlink::set_neighbour`]; a missing neighbour is no error.
+    /// Removes a neighbour entry; a missing entry is not an error.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn delete_neighbour(&mut self, device: u32, address: IpAddr) -> io::Result<()> {
         let body = neighbour(family(address), device, 0, 0);
         let mut request = Request::new(libc::RTM_DELNEIGH, NLM_F_ACK, &body);
         request.attribute(NDA_DST, &octets(address));
-        absent_is_fine(self.exchange(request, |_, _| {}))
+        ignore_absent(self.exchange(request, |_, _| {}))
     }
 
-    /// The neighbours of a device that were [set](Netlink::set_neighbour), with their hardware addresses.
+    /// The permanent neighbour entries of a device: IP and hardware address.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request.
+    /// The kernel's netlink error.
     pub fn neighbours(&mut self, device: u32) -> io::Result<Vec<(IpAddr, [u8; 6])>> {
         let mut found = Vec::new();
         let request = Request::new(libc::RTM_GETNEIGH, NLM_F_DUMP, &neighbour(0, device, 0, 0));
@@ -118,10 +117,10 @@ impl Netlink {
         Ok(found)
     }
 
-    /// Whether an address is on a network of this machine, so that packets to it pass no router.
+    /// Whether the route to an address has no gateway.
     ///
     /// # Errors
-    /// The error with which the kernel refuses the request; ENETUNREACH or EHOSTUNREACH without a route.
+    /// The kernel's netlink error; ENETUNREACH or EHOSTUNREACH without a route.
     pub fn is_on_link(&mut self, address: IpAddr) -> io::Result<bool> {
         // `struct rtmsg`
         let mut body = [0; 12];

@@ -1,4 +1,4 @@
-//! A traced thread that is stopped: its state, and what it does for us before it continues.
+//! A stopped tracee: reading and setting its state, and restoring that state when it is detached.
 
 mod run;
 
@@ -25,16 +25,16 @@ const NT_X86_XSTATE: usize = 0x202;
 /// The state in the format of FXSAVE, which is also how the XSAVE format begins.
 const NT_PRFPREG: usize = 2;
 const FXSAVE_BYTES: usize = 512;
-/// With the header of the XSAVE format.
+/// The FXSAVE area plus the XSAVE header.
 const XSAVE_BYTES: usize = 576;
 const SUSPEND_SECCOMP: i32 = 1 << 21;
-/// A thread ends a run by sending itself the first of these that doesn't wait for it already; all others stay blocked. Nothing uses SIGSTKFLT,
-/// and the last two are the C library's own.
+/// A thread marks the end of a batch by sending itself the first of these signals that isn't already pending. All
+/// others stay blocked. Programs don't use SIGSTKFLT, and the C library reserves the last two.
 const END_SIGNALS: [i32; 5] = [libc::SIGSTKFLT, libc::SIGVTALRM, libc::SIGXFSZ, 32, 33];
-/// Those that the kernel forces on a thread whose instruction has failed, blocked or not.
+/// Synchronous fault signals, which the kernel delivers even if they are blocked.
 const FAULTS: [i32; 5] = [libc::SIGSEGV, libc::SIGBUS, libc::SIGILL, libc::SIGFPE, libc::SIGSYS];
-/// How long to wait for the end of a killed thread.
-const COLLECTING: Duration = Duration::from_millis(200);
+/// How long to wait for a killed thread to exit.
+const REAP_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A thread's registration for restartable sequences (rseq(2)).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,10 +56,10 @@ pub struct Stopped {
     cause: Cause,
     saved: Option<Saved>,
     children: Vec<Pid>,
-    /// Signals that can't be blocked and came while the thread ran for us; delivered when it is detached.
+    /// Unblockable signals that arrived while injected code ran. They are sent again on detach.
     deferred: Vec<i32>,
-    /// The thread has ended, or is detached elsewhere.
-    over: bool,
+    /// The thread has exited or is already detached.
+    finished: bool,
     /// The thread is at a stop from which the kernel wouldn't restart an interrupted system call.
     unsettled: bool,
 }
@@ -76,7 +76,7 @@ struct Saved {
 
 impl Stopped {
     pub(super) fn new(thread: Pid, cause: Cause, children: Vec<Pid>) -> Stopped {
-        Stopped { thread, cause, saved: None, children, deferred: Vec::new(), over: false, unsettled: false }
+        Stopped { thread, cause, saved: None, children, deferred: Vec::new(), finished: false, unsettled: false }
     }
 
     /// The thread.
@@ -89,7 +89,7 @@ impl Stopped {
         self.cause
     }
 
-    /// Threads and processes that this thread has made since the last call. They are traced as well: pass them to
+    /// The threads and processes that this thread has created since the last call. They are traced too: pass them to
     /// [`Seized::auto_attached`].
     pub fn take_children(&mut self) -> Vec<Pid> {
         std::mem::take(&mut self.children)
@@ -117,12 +117,12 @@ impl Stopped {
         Ok(())
     }
 
-    /// Which system calls of the thread are turned into signals once it continues.
+    /// The syscall user dispatch configuration with which the thread will continue.
     pub fn dispatch(&mut self) -> io::Result<Option<Dispatch>> {
         Ok(self.save()?.dispatch)
     }
 
-    /// Replaces that. Fails now if the kernel won't take it.
+    /// Sets the syscall user dispatch configuration to apply on detach. Fails immediately if the kernel rejects it.
     pub fn set_dispatch(&mut self, wanted: Dispatch) -> io::Result<()> {
         let saved = self.save()?;
         dispatch::set(self.thread, Some(wanted))?;
@@ -130,7 +130,8 @@ impl Stopped {
         dispatch::set(self.thread, None)
     }
 
-    /// Keeps these signals, each a `siginfo_t`, from being taken while the thread runs for us. They wait for it or its process, or are about to.
+    /// Prevents injected code from consuming these signals, each a `siginfo_t` that is or will be pending, by choosing
+    /// another end signal if necessary.
     pub fn keep_pending(&mut self, signals: &[&[u8]]) -> io::Result<()> {
         let saved = self.save()?;
         let is_free = |signal: &i32| !signals.iter().any(|info| info.starts_with(&signal.to_ne_bytes()));
@@ -138,7 +139,11 @@ impl Stopped {
             return Ok(());
         }
         let end_signal = END_SIGNALS.into_iter().find(is_free);
-        let end_signal = end_signal.ok_or_else(|| io::Error::other("every signal is waiting for it; try again"))?;
+        let end_signal = end_signal.ok_or_else(|| {
+            io::Error::other(
+                "all signals that migd uses for injected system calls are pending for the thread; try again",
+            )
+        })?;
         self.saved = Some(Saved { end_signal, ..saved });
         self.set_mask(!bit(end_signal))
     }
@@ -148,7 +153,7 @@ impl Stopped {
         Ok(self.save()?.end_signal)
     }
 
-    /// All signals that wait for the thread or its process.
+    /// All signals that are pending for the thread or its process.
     fn all_pending_signals(&self) -> io::Result<Vec<[u8; 128]>> {
         Ok([self.pending_signals(false)?, self.pending_signals(true)?].concat())
     }
@@ -157,8 +162,8 @@ impl Stopped {
         request(PTRACE_SETSIGMASK, self.thread, 8, (&raw const mask).addr()).map(drop)
     }
 
-    /// Saves the state with which the thread must continue, and prepares it to run for us: signals blocked, system call
-    /// filters and dispatch off.
+    /// Saves the state with which the thread must continue, and prepares it for injected code: blocks signals, and
+    /// suspends seccomp and syscall user dispatch.
     fn save(&mut self) -> io::Result<Saved> {
         if let Some(saved) = self.saved {
             return Ok(saved);
@@ -169,8 +174,8 @@ impl Stopped {
         let rseq = self.rseq()?;
         self.leave_critical_section(rseq, &mut registers);
         registers.hide_interruption();
-        // Set only now, because a running thread must not bypass its filter. A thread that runs our code must not
-        // outlive us.
+        // Suspend seccomp only now, because the program itself must not bypass its filter. EXITKILL keeps a thread with
+        // injected state from outliving the tracer.
         let options = FOLLOW | libc::PTRACE_O_EXITKILL | SUSPEND_SECCOMP;
         request(libc::PTRACE_SETOPTIONS, self.thread, 0, options as usize)?;
         let saved = Saved { registers, mask, rseq, dispatch: dispatch::get(self.thread), end_signal: END_SIGNALS[0] };
@@ -179,7 +184,7 @@ impl Stopped {
         if saved.dispatch.is_some() {
             dispatch::set(self.thread, None)?;
         }
-        // Otherwise it would have been delivered.
+        // The end signal can be pending only if it was blocked or the process is in a group-stop.
         if mask & bit(saved.end_signal) != 0 || self.cause != Cause::Interrupted {
             self.keep_pending(&Vec::from_iter(self.all_pending_signals()?.iter().map(|info| info.as_slice())))?;
         }
@@ -214,7 +219,7 @@ impl Stopped {
     /// The thread's vector and floating-point state in the standard XSAVE format.
     pub fn xstate(&self) -> io::Result<Vec<u8>> {
         match self.register_set(NT_X86_XSTATE) {
-            // A processor without XSAVE has x87 and SSE alone.
+            // A CPU without XSAVE has only x87 and SSE state.
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => {
                 let mut state = self.register_set(NT_PRFPREG)?;
                 state.resize(XSAVE_BYTES, 0);
@@ -229,11 +234,11 @@ impl Stopped {
         let mut buffer = [0u8; 16 << 10];
         let mut vector = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
         request(libc::PTRACE_GETREGSET, self.thread, kind, (&raw mut vector).addr())?;
-        // No larger than need be: there may be thousands.
+        // Copy only the used part, because a job may have thousands of threads.
         Ok(buffer[..vector.iov_len.min(buffer.len())].to_vec())
     }
 
-    /// Sets the vector and floating-point state at once.
+    /// Sets the vector and floating-point state immediately, not on detach.
     pub fn set_xstate(&self, state: &[u8]) -> io::Result<()> {
         match self.set_register_set(NT_X86_XSTATE, state) {
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => {
@@ -293,16 +298,16 @@ impl Stopped {
     fn wait_report(&mut self) -> io::Result<(i32, i32)> {
         match wait(self.thread, 0)? {
             None | Some(Report::Ended) => {
-                self.over = true;
+                self.finished = true;
                 Err(io::Error::from_raw_os_error(libc::ESRCH))
             }
             Some(Report::Stopped { signal, event }) => {
                 if matches!(event, libc::PTRACE_EVENT_FORK | libc::PTRACE_EVENT_VFORK | libc::PTRACE_EVENT_CLONE) {
                     self.children.push(event_message(self.thread)?);
                 } else if event == 0 && FAULTS.contains(&signal) {
-                    // To go on would fail in the same way, for ever.
+                    // Resuming would repeat the fault forever.
                     return Err(io::Error::other(format!(
-                        "the thread gets signal {signal} when it runs a call of migd's"
+                        "the thread got signal {signal} during an injected system call"
                     )));
                 } else if event == 0 && signal != libc::SIGTRAP {
                     self.deferred.push(signal);
@@ -312,8 +317,8 @@ impl Stopped {
         }
     }
 
-    /// Moves the thread from any stop to one on the way out of the kernel, from which an interrupted system call is
-    /// restarted according to the registers.
+    /// Moves the thread from any ptrace stop to a PTRACE_EVENT_STOP on its return to user space. From there the kernel
+    /// restarts an interrupted system call according to the registers.
     pub fn settle(&mut self) -> io::Result<()> {
         self.save()?;
         self.continue_interrupted()?;
@@ -334,9 +339,8 @@ impl Stopped {
         Ok(())
     }
 
-    /// Moves the thread into the stop that a SIGSTOP for its process begins; the thread stays stopped when it is
-    /// detached. Call this for each thread of the process after sending the signal. Before the signal,
-    /// [settle](Stopped::settle) each thread.
+    /// Moves the thread into the group-stop of a SIGSTOP, so that it stays stopped when it is detached. First
+    /// [settle](Stopped::settle) all threads of the process, then send the signal, then call this for each.
     pub fn enter_group_stop(&mut self) -> io::Result<()> {
         resume(libc::PTRACE_CONT, self.thread, 0)?;
         loop {
@@ -355,31 +359,31 @@ impl Stopped {
                     resume(libc::PTRACE_CONT, self.thread, 0)?;
                 }
                 None | Some(Report::Ended) => {
-                    self.over = true;
+                    self.finished = true;
                     return Err(io::Error::from_raw_os_error(libc::ESRCH));
                 }
             }
         }
     }
 
-    /// Detaches the thread, which continues. `ESRCH`: the thread was killed, for instance by another thread that ended
-    /// the process.
+    /// Detaches the thread, which continues. `ESRCH`: the thread was killed, for example because another thread called
+    /// exit_group(2).
     pub fn release(mut self) -> io::Result<()> {
-        self.let_go()
+        self.detach()
     }
 
-    fn let_go(&mut self) -> io::Result<()> {
+    fn detach(&mut self) -> io::Result<()> {
         for child in self.take_children() {
             drop(Seized::auto_attached(child));
         }
-        if std::mem::replace(&mut self.over, true) {
+        if std::mem::replace(&mut self.finished, true) {
             return Ok(());
         }
         // Detach even if this fails, so that the thread isn't left stopped.
-        let restored = self.put_back();
+        let restored = self.restore_state();
         match request(libc::PTRACE_DETACH, self.thread, 0, 0) {
             Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {
-                self.collect();
+                self.reap_killed();
                 Err(error)
             }
             Err(error) => Err(error),
@@ -387,21 +391,21 @@ impl Stopped {
         }
     }
 
-    /// Reaps the thread, whose parent learns of its end only after its tracer. The kernel reports the main thread of a
-    /// process only after all other traced threads, so this doesn't wait long.
-    fn collect(&self) {
+    /// Reaps a killed thread, because its parent is notified only after its tracer. The wait is bounded, because the
+    /// kernel reports a main thread only after all other traced threads.
+    fn reap_killed(&self) {
         let start = Instant::now();
         while matches!(crate::process::reap_if_ended(self.thread), Ok(None)) {
-            if start.elapsed() > COLLECTING {
-                return Seized::auto_attached(self.thread).leave();
+            if start.elapsed() > REAP_TIMEOUT {
+                return Seized::auto_attached(self.thread).defer_detach();
             }
             std::thread::sleep(Duration::from_micros(200));
         }
-        // The end of the process may have waited for this thread alone.
+        // The main thread's exit may have become reportable now that this thread is reaped.
         detach_pending();
     }
 
-    fn put_back(&mut self) -> io::Result<()> {
+    fn restore_state(&mut self) -> io::Result<()> {
         if self.unsettled {
             self.settle()?;
         }
@@ -422,11 +426,11 @@ impl Stopped {
         Ok(())
     }
 
-    /// Lets the thread die of a signal that has its default action. The last thing it ran for us must be a tape.
+    /// Kills the thread with a signal whose action is the default. Its last injected code must have been a batch.
     pub fn kill_with(mut self, signal: i32) -> io::Result<()> {
-        self.over = true;
+        self.finished = true;
         self.set_mask(0)?;
-        // At a stop for the delivery of a signal, the tracer decides which signal it is.
+        // In a signal-delivery stop, the tracer chooses the signal to deliver.
         request(libc::PTRACE_CONT, self.thread, 0, signal.unsigned_abs() as usize)?;
         loop {
             match wait(self.thread, 0)? {
@@ -436,20 +440,20 @@ impl Stopped {
         }
     }
 
-    /// Lets the thread end, and nothing else of its process. If that is its first thread, the process is a zombie whose other threads run.
+    /// Makes the thread call exit(2) through the `syscall` instruction at this address, and detaches it.
     pub(crate) fn exit_and_detach_at(mut self, instruction: u64) -> io::Result<()> {
         let Saved { mut registers, .. } = self.save()?;
         registers.set(Register::Rip, instruction);
         registers.set(Register::Rax, libc::SYS_exit.cast_unsigned());
         registers.set(Register::OrigRax, u64::MAX);
         registers.set(Register::Rdi, 0);
-        // Nobody may stop it on its way out.
+        // Block all signals, so that no handler runs before the exit.
         self.set_state(registers, u64::MAX)?;
         self.deferred.clear();
         self.release()
     }
 
-    /// Ends a thread that isn't the first of its process, and waits until it is gone.
+    /// Makes the thread call exit(2) through the `syscall` instruction at this address, and reaps it.
     pub(crate) fn exit_and_reap_at(mut self, instruction: u64) -> io::Result<()> {
         let mut registers = self.save()?.registers;
         registers.set(Register::Rip, instruction);
@@ -461,20 +465,20 @@ impl Stopped {
         while let Some(Report::Stopped { .. }) = wait(self.thread, 0)? {
             resume(libc::PTRACE_CONT, self.thread, 0)?;
         }
-        self.over = true;
+        self.finished = true;
         Ok(())
     }
 
-    /// Discards a thread that has ended by itself.
+    /// Drops the value of a thread that has already exited, without detaching it.
     pub fn forget(mut self) {
-        self.over = true;
+        self.finished = true;
     }
 
     /// Waits until a killed thread is gone, and reaps it.
     pub fn reap(mut self) {
-        self.over = true;
+        self.finished = true;
         while let Ok(Some(Report::Stopped { .. })) = wait(self.thread, 0) {
-            // Only SIGKILL is pending, and it ends any stop that comes before it.
+            // SIGKILL is pending, so resume the thread from any earlier stop.
             if resume(libc::PTRACE_CONT, self.thread, 0).is_err() {
                 std::thread::yield_now();
             }
@@ -485,7 +489,7 @@ impl Stopped {
 impl Drop for Stopped {
     fn drop(&mut self) {
         // The thread may have been killed in the meantime; then there is nothing to detach.
-        let _ = self.let_go();
+        let _ = self.detach();
     }
 }
 

@@ -1,4 +1,4 @@
-//! What a stopped thread executes for us: tapes, single calls, single instructions.
+//! Makes a stopped thread execute injected code: batches, single system calls, and single steps.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -14,13 +14,13 @@ pub(crate) struct Call {
     pub instruction: u64,
     pub number: i64,
     pub arguments: [u64; 6],
-    /// The thread is [settled](Stopped::settle) afterwards. Only for a call that no signal interrupts.
+    /// Whether to [settle](Stopped::settle) the thread afterwards. Only for calls that a signal can't interrupt.
     pub settles: bool,
 }
 
 impl Stopped {
-    /// Runs the thread from the given registers until it stops for the delivery of its [end signal](Stopped::end_signal), and returns its registers
-    /// then. `ESRCH` when the thread has ended.
+    /// Runs the thread from these registers until it stops for its [end signal](Stopped::end_signal), and returns its
+    /// registers. `ESRCH` if the thread has exited.
     pub(crate) fn run(&mut self, registers: &Registers) -> io::Result<Registers> {
         self.start(registers)?;
         self.wait_until_done()?;
@@ -40,35 +40,35 @@ impl Stopped {
         while self.wait_report()? != (end_signal, 0) {
             resume(libc::PTRACE_CONT, self.thread, 0)?;
         }
-        // It is ours, and not to be delivered later.
+        // `wait_report` has deferred the end signal, which must not reach the program.
         self.deferred.pop();
         self.unsettled = false;
         Ok(())
     }
 
-    /// Lets the thread continue, instruction by instruction, until the next one isn't among those named, but `most` steps at most. A thread
-    /// that is to continue an interrupted system call stays there.
-    pub fn step_out_of(&mut self, is_among: impl Fn(u64) -> bool, most: u32) -> io::Result<()> {
+    /// Single-steps the thread while `contains` is true for its instruction pointer, for at most `max_steps` steps. A
+    /// thread in an interrupted system call is not stepped.
+    pub fn step_out_of(&mut self, contains: impl Fn(u64) -> bool, max_steps: u32) -> io::Result<()> {
         let mut saved = self.save()?;
         let is_interrupted = saved.registers.call().is_some() && restart::ALL.contains(&saved.registers.result());
-        if !is_among(saved.registers.get(Register::Rip)) || is_interrupted {
+        if !contains(saved.registers.get(Register::Rip)) || is_interrupted {
             return Ok(());
         }
-        // Each step ends with a SIGTRAP: one that waits would be taken for that, and if it were blocked, the kernel would reset the
-        // program's handler.
+        // Each step raises SIGTRAP. A pending SIGTRAP would be mistaken for a step, and if SIGTRAP stayed blocked, the
+        // kernel would reset the program's handler.
         if self.all_pending_signals()?.iter().any(|info| info.starts_with(&libc::SIGTRAP.to_ne_bytes())) {
             return Ok(());
         }
         self.set_mask(!bit(libc::SIGTRAP))?;
         set_raw_registers(self.thread, &saved.registers)?;
-        for _ in 0..most {
+        for _ in 0..max_steps {
             resume(libc::PTRACE_SINGLESTEP, self.thread, 0)?;
             while self.wait_report()? != (libc::SIGTRAP, 0) {
                 resume(libc::PTRACE_SINGLESTEP, self.thread, 0)?;
             }
             saved.registers = raw_registers(self.thread)?;
             self.saved = Some(saved);
-            if !is_among(saved.registers.get(Register::Rip)) {
+            if !contains(saved.registers.get(Register::Rip)) {
                 break;
             }
         }
@@ -76,7 +76,7 @@ impl Stopped {
         self.set_mask(!bit(saved.end_signal))
     }
 
-    /// Makes the thread execute one system call, with the `syscall` instruction at an address of its own.
+    /// Makes the thread execute one system call, using the `syscall` instruction at this address.
     pub(crate) fn call_at(&mut self, instruction: u64, number: i64, arguments: [u64; 6]) -> io::Result<i64> {
         let call = Call { instruction, number, arguments, settles: false };
         self.begin_call(&call)?;
@@ -84,7 +84,7 @@ impl Stopped {
         self.end_call(&call)
     }
 
-    /// Makes each thread execute the call that is named for it and its index. While one works, the next is started.
+    /// Makes each thread execute the system call that `call` returns for it. The threads run in parallel.
     pub(crate) fn call_each(
         threads: &mut [&mut Stopped],
         call: &dyn Fn(usize, &Stopped) -> io::Result<Call>,
@@ -135,19 +135,19 @@ impl Stopped {
         Ok(())
     }
 
-    /// Lets the thread enter a system call that blocks, and interrupts it there: the kernel then remembers how to
-    /// continue the call. Returns the registers, in which the call's result is -516 if it was interrupted so.
-    pub(crate) fn start_and_interrupt(&mut self, registers: &Registers, patience: Duration) -> io::Result<Registers> {
+    /// Makes the thread enter a blocking system call and interrupts it there, so that the kernel saves its restart
+    /// state. Returns the registers, whose result is ERESTART_RESTARTBLOCK if that worked.
+    pub(crate) fn start_and_interrupt(&mut self, registers: &Registers, timeout: Duration) -> io::Result<Registers> {
         self.save()?;
         set_raw_registers(self.thread, registers)?;
         resume(libc::PTRACE_SYSCALL, self.thread, 0)?;
-        // First the stop at the call's entry: an interrupt after that finds the thread in the call.
+        // Wait for the syscall-entry stop first, so that the interrupt arrives inside the call.
         self.wait_for_call_stop()?;
         self.continue_interrupted()?;
         let start = Instant::now();
         loop {
             match wait(self.thread, libc::WNOHANG)? {
-                None if start.elapsed() > patience => return Err(io::ErrorKind::TimedOut.into()),
+                None if start.elapsed() > timeout => return Err(io::ErrorKind::TimedOut.into()),
                 None => back_off(start.elapsed()),
                 Some(Report::Stopped { event: PTRACE_EVENT_STOP, .. }) => return raw_registers(self.thread),
                 Some(Report::Stopped { signal, event }) => {
@@ -157,7 +157,7 @@ impl Stopped {
                     self.continue_interrupted()?;
                 }
                 Some(Report::Ended) => {
-                    self.over = true;
+                    self.finished = true;
                     return Err(io::Error::from_raw_os_error(libc::ESRCH));
                 }
             }
