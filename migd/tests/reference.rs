@@ -17,8 +17,11 @@ const CONFIGURATION_INTRO: &str = "\
 The migd service reads `/etc/migd/migd.toml`. Apply changes with `systemctl restart migd`; jobs keep running.
 
 Each key is also an option of `migd daemon`, and the command line takes precedence. `migd daemon --config FILE` reads
-another file. Without `--config`, no file is read and nothing is detected, so `--listen` and either `--create` or
-`--join` are required.";
+another file. Without `--config`, no file is read, and `--listen` and either `--create` or `--join` are required. The
+service always uses `--config`.";
+
+/// In the daemon's help, introduces a default that replaces clap's when a configuration file is used.
+const CONFIG_DEFAULT: &str = " With --config the default is ";
 
 #[test]
 fn command_reference_is_up_to_date() {
@@ -51,8 +54,12 @@ fn configuration_reference_is_up_to_date() {
             ArgAction::Append => (" (list)", "none"),
             _ => ("", "none"),
         };
-        let (description, default) = describe(option);
-        let default = default.unwrap_or_else(|| unset.to_owned());
+        let (mut description, default) = describe(option);
+        let mut default = default.unwrap_or_else(|| unset.to_owned());
+        if let Some((text, value)) = description.split_once(CONFIG_DEFAULT) {
+            default = format!("`{}`; without --config: {default}", value.trim_end_matches('.'));
+            description = text.to_owned();
+        }
         page += &row(&[&format!("`{key}`{kind}"), &synopsis(option), &default, &description]);
     }
     check("configuration.md", &page);

@@ -101,10 +101,10 @@ impl Timeline {
         if let Some(first) = self.rr.first() {
             let title =
                 format!("Request latency on one TCP connection while a {} MB server migrates", first.resident_mb);
-            let unit = format!("slowest request per {BUCKET_MS} ms, in ms (log scale)");
+            let unit = "request latency, ms (log scale)";
             let series = self.rr.iter().map(requests_of).collect();
             let migd = self.rr.iter().find(|line| line.engine == Engine::Migd);
-            charts.push(chart("timeline-requests", &title, &unit, true, series, migd.map(|line| line.move_ms)));
+            charts.push(chart("timeline-requests", &title, unit, true, series, migd.map(|line| line.move_ms)));
         }
         for (name, direction, verb) in
             [("timeline-send", Direction::Send, "sending"), ("timeline-receive", Direction::Receive, "receiving")]
@@ -120,7 +120,8 @@ impl Timeline {
         let unavailable = self.unavailable.iter().map(|reason| format!("Not available: {reason}."));
         Section {
             title: "Timeline of a migration".to_owned(),
-            intro: "Each series is a single migration, so it is an example and not a statistic. migd copies memory \
+            intro: "Each series is a single migration, so it is an example and not a statistic. Each dot is the \
+                slowest request of a 2 ms interval. migd copies memory \
                 while the server keeps running (pre-copy), then pauses it briefly to switch nodes."
                 .to_owned(),
             charts,
