@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, bail};
-use api::lab_paths::Names;
-use sys::netns::NetNamespace;
+use host::lab_paths::LabNames;
+use sys::namespaces::netns::NetNamespace;
 
 use super::disks::{Storage, namespace};
 use super::layout::{Kind, Layout, Member};
@@ -28,7 +28,7 @@ pub(super) struct Booted {
 
 impl Booted {
     /// Finds a node's namespaces. `None` if the node's processes have been killed, or if it has no disk of its own.
-    pub(super) fn find(names: &Names, node: &str) -> Option<Booted> {
+    pub(super) fn find(names: &LabNames, node: &str) -> Option<Booted> {
         let pid = fs::read_to_string(pid_file(names, node)).ok()?.parse().ok()?;
         let mounts = File::open(format!("/proc/{pid}/ns/mnt")).ok()?;
         let network = NetNamespace::open(format!("/proc/{pid}/ns/net").as_ref()).ok()?;
@@ -47,7 +47,7 @@ impl Booted {
     pub(super) fn enter(&self) -> io::Result<()> {
         let directory = std::env::current_dir();
         self.network.enter()?;
-        sys::namespaces::leave_shared_directory()?;
+        sys::namespaces::unshare_fs()?;
         sys::namespaces::enter_namespaces(self.mounts.as_fd(), libc::CLONE_NEWNS)?;
         let _ = directory.and_then(std::env::set_current_dir);
         Ok(())
@@ -57,7 +57,7 @@ impl Booted {
 /// Creates the mount namespace of a node whose disk is mounted, and returns the log service once that is ready.
 pub(super) fn boot(
     binary: &Path,
-    names: &Names,
+    names: &LabNames,
     layout: &Layout,
     storage: &Storage,
     node: &Member,
@@ -85,13 +85,13 @@ pub(super) fn boot(
 }
 
 /// Fails if called inside a node that has its own disk, because the host's mounts can't be changed from there.
-pub(super) fn require_outside(names: &Names, command: &str) -> anyhow::Result<()> {
+pub(super) fn require_outside(names: &LabNames, command: &str) -> anyhow::Result<()> {
     if let Ok(node) = fs::read_to_string(namespace::marker(names)) {
         bail!("`migd lab {command}` can't run inside node {node}; run it outside `migd lab exec`");
     }
     Ok(())
 }
 
-fn pid_file(names: &Names, node: &str) -> PathBuf {
+fn pid_file(names: &LabNames, node: &str) -> PathBuf {
     names.root().join(format!("{node}.pid"))
 }

@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use api::lab_paths::Names;
+use host::lab_paths::LabNames;
 
 /// The controllers that resource limits need.
 const CONTROLLERS: [&str; 3] = ["memory", "cpu", "pids"];
@@ -17,14 +17,14 @@ const EMPTY_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(10);
 
 /// The lab's top-level cgroup.
-fn root(names: &Names) -> Option<PathBuf> {
+fn root(names: &LabNames) -> Option<PathBuf> {
     let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
     let mount = mounts.lines().find(|line| line.contains(" - cgroup2 "))?;
     Some(Path::new(mount.split(' ').nth(4)?).join(format!("migd-{}", names.lab())))
 }
 
 /// Creates the cgroup of a node's daemon, and returns the path of its `cgroup.procs`.
-pub(super) fn create(names: &Names, node: &str) -> Option<PathBuf> {
+pub(super) fn create(names: &LabNames, node: &str) -> Option<PathBuf> {
     let make = |root: &Path| {
         let group = root.join(node);
         let daemon = group.join("daemon");
@@ -42,12 +42,12 @@ pub(super) fn create(names: &Names, node: &str) -> Option<PathBuf> {
 }
 
 /// Removes the cgroups of a lab whose processes have been killed.
-pub(super) fn remove(names: &Names) -> io::Result<()> {
+pub(super) fn remove(names: &LabNames) -> io::Result<()> {
     root(names).map_or(Ok(()), |root| remove_when_empty(&root))
 }
 
 /// Removes the cgroups of a node whose processes have been killed.
-pub(super) fn remove_node(names: &Names, node: &str) -> io::Result<()> {
+pub(super) fn remove_node(names: &LabNames, node: &str) -> io::Result<()> {
     root(names).map_or(Ok(()), |root| remove_when_empty(&root.join(node)))
 }
 

@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::Context;
 use nix::mount::{MntFlags, umount2};
-use sys::netns::{NetNamespace, named_with_prefix, remove_named};
+use sys::namespaces::netns::{NetNamespace, named_with_prefix, remove_named};
 
 use super::disks::{self, DiskSet};
 use super::mount_table::mounts_below;
 use super::processes::ProcessSelector;
-use api::lab_paths::Names;
+use host::lab_paths::LabNames;
 
 /// The parts of a lab that could not be removed.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -55,7 +55,7 @@ impl fmt::Display for Leftovers {
 /// # Errors
 /// When the parts of the lab can't be listed.
 pub fn down(lab: &str) -> anyhow::Result<Leftovers> {
-    let names = Names::new(lab)?;
+    let names = LabNames::new(lab)?;
     super::boot::require_outside(&names, "down")?;
     let lock = super::lock(&names)?;
     let namespaces = namespaces(&names)?;
@@ -131,7 +131,7 @@ fn abandoned_by(lab: &str, purpose: &str) -> Option<u32> {
 }
 
 /// The lab's namespaces, found by their names.
-pub(super) fn namespaces(names: &Names) -> anyhow::Result<Vec<String>> {
+pub(super) fn namespaces(names: &LabNames) -> anyhow::Result<Vec<String>> {
     let mut found = named_with_prefix(&names.namespace("")).context("can't list the named namespaces")?;
     found.retain(|name| names.owns_namespace(name));
     Ok(found)
@@ -162,6 +162,6 @@ mod tests {
     fn removing_a_missing_lab_succeeds() {
         let lab = format!("none{}", std::process::id());
         assert_eq!(down(&lab).expect("goes well"), Leftovers::default());
-        assert!(!Names::new(&lab).expect("a name").lock().exists());
+        assert!(!LabNames::new(&lab).expect("a name").lock().exists());
     }
 }

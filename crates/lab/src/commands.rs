@@ -12,8 +12,8 @@ use serde::Serialize;
 use super::disks::{Disks, Storage, namespace};
 use super::layout::{Kind, Member};
 use super::{Lab, Spec, down, send_request, syslog};
-use api::lab_paths::Names;
 use api::{DaemonRequest, DaemonStatus};
+use host::lab_paths::LabNames;
 
 /// Arguments of `migd lab`.
 #[derive(Debug, clap::Args)]
@@ -37,7 +37,7 @@ pub struct Args {
     #[command(subcommand)]
     command: LabCommand,
     /// Name of the lab (letters and digits); several labs can run at once
-    #[arg(long = "lab", global = true, value_name = "NAME", default_value = Names::DEFAULT)]
+    #[arg(long = "lab", global = true, value_name = "NAME", default_value = LabNames::DEFAULT)]
     lab: String,
 }
 

@@ -5,6 +5,7 @@
 use std::path::Path;
 
 use api::DaemonRequest;
+pub use host::lab_paths::LabNames as Names;
 
 pub use crate::commands::StoreBackend as Engine;
 use crate::layout::Layout;

@@ -10,12 +10,12 @@ use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use sys::netns::NetNamespace;
+use sys::namespaces::netns::NetNamespace;
 
 use super::Lab;
 use super::layout::{ETCD_CLIENT_PORT, Layout, Member};
 use super::processes::MARK;
-use api::lab_paths::Names;
+use host::lab_paths::LabNames;
 
 const PEER_PORT: u16 = 2380;
 /// Startup timeout of the members. An election takes a second or two, more on a busy machine.
@@ -40,7 +40,7 @@ impl Process {
     }
 }
 
-fn start(names: &Names, layout: &Layout, member: &Member) -> anyhow::Result<Process> {
+fn start(names: &LabNames, layout: &Layout, member: &Member) -> anyhow::Result<Process> {
     let state = names.state(&member.name);
     std::fs::create_dir_all(&state).with_context(|| format!("can't create {}", state.display()))?;
     let log = state.join("etcd.log");

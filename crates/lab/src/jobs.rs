@@ -6,7 +6,8 @@ use anyhow::{Context, bail};
 
 use super::{Lab, send_request};
 use api::{
-    Client, DaemonRequest, Isolation, JobList, JobView, MoveEvent, MoveOutcome, MoveSummary, RunRequest, SocketPlace,
+    Client, DaemonRequest, Isolation, JobList, JobView, MoveEvent, MoveOutcome, MoveSummary, RunRequest,
+    SocketPlacement,
 };
 
 /// A completed migration.
@@ -62,14 +63,20 @@ impl Lab {
     /// # Errors
     /// When the daemon reports an error, or the outcome is unknown.
     pub fn try_move(&self, job: &str, from: &str, to: &str) -> anyhow::Result<MoveOutcome> {
-        self.try_move_with(job, from, to, SocketPlace::Along)
+        self.try_move_with(job, from, to, SocketPlacement::Along)
     }
 
     /// As [`Lab::try_move`], with a choice of migrated or home-routed sockets.
     ///
     /// # Errors
     /// As [`Lab::try_move`].
-    pub fn try_move_with(&self, job: &str, from: &str, to: &str, sockets: SocketPlace) -> anyhow::Result<MoveOutcome> {
+    pub fn try_move_with(
+        &self,
+        job: &str,
+        from: &str,
+        to: &str,
+        sockets: SocketPlacement,
+    ) -> anyhow::Result<MoveOutcome> {
         let client = Client::new(self.control(from));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
@@ -91,14 +98,14 @@ impl Lab {
     /// # Errors
     /// As [`Lab::try_move`], and when the job did not move.
     pub fn move_job(&self, job: &str, from: &str, to: &str) -> anyhow::Result<Moved> {
-        self.move_job_with(job, from, to, SocketPlace::Along)
+        self.move_job_with(job, from, to, SocketPlacement::Along)
     }
 
     /// As [`Lab::move_job`], with a choice of migrated or home-routed sockets.
     ///
     /// # Errors
     /// As [`Lab::move_job`].
-    pub fn move_job_with(&self, job: &str, from: &str, to: &str, sockets: SocketPlace) -> anyhow::Result<Moved> {
+    pub fn move_job_with(&self, job: &str, from: &str, to: &str, sockets: SocketPlacement) -> anyhow::Result<Moved> {
         let began = Instant::now();
         let outcome = self.try_move_with(job, from, to, sockets);
         let ended = Instant::now();

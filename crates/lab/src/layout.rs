@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
 use anyhow::{Context, bail};
-use api::lab_paths::Names;
+use host::lab_paths::LabNames;
 use ipnet::Ipv6Net;
 use serde::{Deserialize, Serialize};
 
@@ -114,7 +114,7 @@ impl Layout {
     ///
     /// # Errors
     /// When the lab would be too large, or the prefix is invalid.
-    pub fn plan(names: &Names, nodes: usize, clients: usize, prefix: &str) -> anyhow::Result<Layout> {
+    pub fn plan(names: &LabNames, nodes: usize, clients: usize, prefix: &str) -> anyhow::Result<Layout> {
         if nodes == 0 || nodes > NODES_MAX {
             bail!("a lab has 1 to {NODES_MAX} nodes, not {nodes}");
         }
@@ -139,7 +139,7 @@ impl Layout {
             lab: names.lab().to_owned(),
             prefix: prefix.to_owned(),
             prefix6: Ipv6Net::new_assert(Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, 0), 64),
-            switch: names.namespace(Names::SWITCH),
+            switch: names.namespace(LabNames::SWITCH),
             nodes: nodes.collect(),
             clients: clients.collect(),
             etcd: Vec::new(),
@@ -151,7 +151,7 @@ impl Layout {
     ///
     /// # Errors
     /// When there are too many subnets, or one of them overlaps the prefix.
-    pub fn with_subnets(mut self, names: &Names, subnets: usize) -> anyhow::Result<Layout> {
+    pub fn with_subnets(mut self, names: &LabNames, subnets: usize) -> anyhow::Result<Layout> {
         if subnets == 0 || subnets > SUBNETS_MAX {
             bail!("a lab has 1 to {SUBNETS_MAX} subnets, not {subnets}");
         }
@@ -170,8 +170,8 @@ impl Layout {
             }
         }
         self.router = Some(Member {
-            namespace: names.namespace(Names::ROUTER),
-            name: Names::ROUTER.to_owned(),
+            namespace: names.namespace(LabNames::ROUTER),
+            name: LabNames::ROUTER.to_owned(),
             kind: Kind::Router,
             address: Layout::gateway(0).0,
             address6: Layout::gateway(0).1,
@@ -195,7 +195,7 @@ impl Layout {
     ///
     /// # Errors
     /// When there are too many members.
-    pub fn with_etcd(mut self, names: &Names, members: usize) -> anyhow::Result<Layout> {
+    pub fn with_etcd(mut self, names: &LabNames, members: usize) -> anyhow::Result<Layout> {
         if members > ETCD_MAX {
             bail!("a lab has at most {ETCD_MAX} etcd members, not {members}");
         }
@@ -237,7 +237,7 @@ impl Layout {
     ///
     /// # Errors
     /// When the file can't be written.
-    pub fn save(&self, names: &Names) -> anyhow::Result<()> {
+    pub fn save(&self, names: &LabNames) -> anyhow::Result<()> {
         let path = names.layout();
         let text = serde_json::to_vec_pretty(self).context("can't serialize the layout")?;
         std::fs::write(&path, text).with_context(|| format!("can't write {}", path.display()))
@@ -247,7 +247,7 @@ impl Layout {
     ///
     /// # Errors
     /// When the lab is not up, or its file is damaged.
-    pub fn load(names: &Names) -> anyhow::Result<Layout> {
+    pub fn load(names: &LabNames) -> anyhow::Result<Layout> {
         let path = names.layout();
         let lab = names.lab();
         let text = read_layout(&path)
@@ -298,7 +298,7 @@ mod tests {
 
     #[test]
     fn members_are_named_and_numbered() {
-        let names = Names::new("lab").expect("a name");
+        let names = LabNames::new("lab").expect("a name");
         let layout = Layout::plan(&names, 2, 1, "10.77.0.0/16").expect("a plan");
         let seen: Vec<_> = layout.members().map(|member| format!("{} {}", member.namespace, member.address)).collect();
         assert_eq!(seen, ["migd-lab-A 10.99.0.1", "migd-lab-B 10.99.0.2", "migd-lab-client1 10.99.0.101"]);
@@ -308,7 +308,7 @@ mod tests {
 
     #[test]
     fn members_are_assigned_to_subnets_round_robin() {
-        let names = Names::new("lab").expect("a name");
+        let names = LabNames::new("lab").expect("a name");
         let layout = Layout::plan(&names, 3, 2, "10.77.0.0/16").and_then(|layout| layout.with_subnets(&names, 2));
         let layout = layout.expect("a plan");
         let seen: Vec<_> = layout.members().map(|member| format!("{} {}", member.name, member.address)).collect();
@@ -325,7 +325,7 @@ mod tests {
 
     #[test]
     fn invalid_plans_are_rejected() {
-        let names = Names::new("lab").expect("a name");
+        let names = LabNames::new("lab").expect("a name");
         for (nodes, clients, prefix) in [
             (0, 1, "10.77.0.0/16"),
             (27, 1, "10.77.0.0/16"),
@@ -344,7 +344,7 @@ mod tests {
 
     #[test]
     fn labs_do_not_take_each_others_namespaces() {
-        let names = Names::new("lab").expect("a name");
+        let names = LabNames::new("lab").expect("a name");
         for own in ["migd-lab-A", "migd-lab-switch", "migd-lab-client12"] {
             assert!(names.owns_namespace(own), "{own}");
         }
@@ -353,7 +353,7 @@ mod tests {
             assert!(!names.owns_namespace(foreign), "{foreign}");
         }
         for wrong in ["", "a-b", "a/b", "..", "a lab", "morethantwentyletterslong"] {
-            assert!(Names::new(wrong).is_err(), "{wrong}");
+            assert!(LabNames::new(wrong).is_err(), "{wrong}");
         }
     }
 }

@@ -36,19 +36,19 @@ use std::sync::Mutex;
 
 use anyhow::{Context, bail};
 use api::{Client, DaemonRequest};
-use identity::authority::Authority;
+use identity::ca::CertificateAuthority;
 use nix::fcntl::{Flock, FlockArg};
 
 use boot::Booted;
 use disks::DiskSet;
 
-pub use api::lab_paths::{Names, state_directory};
 pub use cleanup::{Leftovers, down, remove_abandoned, unique_name};
 pub use commands::{Args, StoreBackend, main};
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use compat::*;
 pub use disks::{Disks, Storage};
+pub use host::lab_paths::{LabNames, state_directory};
 pub use jobs::{Moved, require};
 pub use layout::{Kind, Layout, Member};
 pub use link::{Bursts, DuplexFaults, EmulatedLink, Faults, Rate};
@@ -59,7 +59,7 @@ const BINARY_LINK: &str = "migd";
 /// The parameters of a new lab.
 #[derive(Debug, Clone)]
 pub struct Spec {
-    /// Its name; the default one is [`Names::DEFAULT`].
+    /// Its name; the default one is [`LabNames::DEFAULT`].
     pub name: String,
     /// Number of nodes, named `A`, `B`, ...
     pub nodes: usize,
@@ -101,14 +101,14 @@ impl Spec {
 #[derive(Debug)]
 pub struct Lab {
     layout: Layout,
-    names: Names,
+    names: LabNames,
     daemons: Vec<nodes::Daemon>,
     /// `None` for shared disks.
     disks: Option<DiskSet>,
     /// The log services that this process started, by node.
     log_services: BTreeMap<String, Child>,
     etcd: Mutex<Vec<etcd::Process>>,
-    ca: Option<Authority>,
+    ca: Option<CertificateAuthority>,
     binary: PathBuf,
     kept: bool,
 }
@@ -128,11 +128,11 @@ impl Lab {
     /// # Errors
     /// As [`Lab::up`].
     pub fn up_with(spec: &Spec, storage: &Storage) -> anyhow::Result<Lab> {
-        let names = Names::new(&spec.name)?;
+        let names = LabNames::new(&spec.name)?;
         let layout = Layout::plan(&names, spec.nodes, spec.clients, &spec.prefix)?
             .with_etcd(&names, spec.etcd)?
             .with_subnets(&names, spec.subnets)?;
-        let ca = (!spec.plain).then(|| Authority::create(&layout.lab)).transpose()?;
+        let ca = (!spec.plain).then(|| CertificateAuthority::create(&layout.lab)).transpose()?;
         // A node with its own disk may lack the links that lead to the binary. A bare name is looked up in PATH.
         let has_directory = spec.binary.components().nth(1).is_some();
         let binary = if storage.disks != Disks::Shared && has_directory {
@@ -167,7 +167,7 @@ impl Lab {
 
     /// Opens a lab that another process created. Dropping the result leaves the lab up.
     fn open(name: &str) -> anyhow::Result<Lab> {
-        let names = Names::new(name)?;
+        let names = LabNames::new(name)?;
         let layout = Layout::load(&names)?;
         // A lab of an earlier release has no such link.
         let binary = std::fs::read_link(names.root().join(BINARY_LINK)).or_else(|_| std::env::current_exe())?;
@@ -219,7 +219,7 @@ impl Lab {
 
     /// The names of the lab's parts.
     #[must_use]
-    pub fn names(&self) -> &Names {
+    pub fn names(&self) -> &LabNames {
         &self.names
     }
 
@@ -233,8 +233,8 @@ impl Lab {
     ///
     /// # Errors
     /// `NotFound` when there is none of this name.
-    pub fn namespace(&self, member: &str) -> io::Result<sys::netns::NetNamespace> {
-        sys::netns::NetNamespace::open_named(&self.names.namespace(member))
+    pub fn namespace(&self, member: &str) -> io::Result<sys::namespaces::netns::NetNamespace> {
+        sys::namespaces::netns::NetNamespace::open_named(&self.names.namespace(member))
     }
 
     /// The kind of the nodes' disks.
@@ -258,7 +258,7 @@ impl Lab {
     /// # Errors
     /// When the member can't be entered, or the error of `work`.
     pub fn inside<T: Send>(&self, member: &str, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
-        sys::own_thread::run("lab", || {
+        sys::helper_thread::run("lab", || {
             self.enter(member).map_err(|error| io::Error::other(format!("{error:#}")))?;
             work()
         })
@@ -325,7 +325,7 @@ impl Lab {
 
     /// The lab's CA; `None` if its links are unencrypted.
     #[must_use]
-    pub fn authority(&self) -> Option<&Authority> {
+    pub fn authority(&self) -> Option<&CertificateAuthority> {
         self.ca.as_ref()
     }
 
@@ -375,10 +375,10 @@ impl Drop for Lab {
 /// Sends one request to the daemon at `control` and blocks for the response. Must not be called in an async runtime.
 ///
 /// # Errors
-/// As [`Client::ask`].
+/// As [`Client::request`].
 pub fn send_request<R: serde::de::DeserializeOwned>(control: &Path, request: &DaemonRequest) -> anyhow::Result<R> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    Ok(runtime.block_on(Client::new(control).ask(request))?)
+    Ok(runtime.block_on(Client::new(control).request(request))?)
 }
 
 /// Kills a process (SIGKILL) and reaps it.
@@ -389,7 +389,7 @@ fn kill(mut child: Child) {
 }
 
 /// Serializes `up`, `reboot` and `down` of one lab.
-fn lock(names: &Names) -> anyhow::Result<Flock<std::fs::File>> {
+fn lock(names: &LabNames) -> anyhow::Result<Flock<std::fs::File>> {
     let path = names.lock();
     let file = std::fs::File::create(&path).with_context(|| format!("can't create {}", path.display()))?;
     Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, error)| error).context("can't lock the lab")

@@ -4,12 +4,12 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::{fs, io};
 
 use anyhow::Context;
-use sys::netlink::{Hop, Link, Netlink, Route};
-use sys::netns::{NetNamespace, remove_named};
-use sys::tun::create_plain_tap;
+use sys::namespaces::netns::{NetNamespace, remove_named};
+use sys::net::netlink::{Hop, Link, Netlink, Route};
+use sys::net::tun::create_plain_tap;
 
 use super::layout::{Kind, Layout, Member};
-use api::lab_paths::Names;
+use host::lab_paths::LabNames;
 
 const UPLINK: &str = "eth0";
 /// Queue length of the TAP devices. It holds a whole TCP window, so that only the emulation drops packets.
@@ -169,7 +169,7 @@ fn route_jobs_on_link(netlink: &mut Netlink, device: u32, layout: &Layout) -> io
 }
 
 /// Replaces a member's uplink and its port on the switch by TAP devices. Returns the member's device and the switch's.
-pub(super) fn replace_uplink(names: &Names, layout: &Layout, member: &Member) -> anyhow::Result<(OwnedFd, OwnedFd)> {
+pub(super) fn replace_uplink(names: &LabNames, layout: &Layout, member: &Member) -> anyhow::Result<(OwnedFd, OwnedFd)> {
     let switch = NetNamespace::open_named(&layout.switch)?;
     let far = switch.run(|| {
         let mut netlink = Netlink::open()?;

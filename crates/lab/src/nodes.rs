@@ -8,13 +8,13 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use sys::netns::NetNamespace;
+use sys::namespaces::netns::NetNamespace;
 
 use super::boot::Booted;
 use super::layout::{Layout, Member};
 use super::{Lab, cgroups, network, processes, send_request};
-use api::lab_paths::Names;
 use api::{DaemonRequest, DaemonStatus, NodeList};
+use host::lab_paths::LabNames;
 
 /// Startup timeout of a daemon. It normally needs tens of milliseconds.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -36,7 +36,7 @@ impl Daemon {
     /// `binary` may be an earlier release, so only options that every release knows are passed.
     pub(super) fn start(
         binary: &Path,
-        names: &Names,
+        names: &LabNames,
         layout: &Layout,
         index: usize,
         booted: Option<&Booted>,
@@ -102,7 +102,7 @@ impl Daemon {
 }
 
 /// Waits until a daemon serves its control socket.
-pub(super) fn wait_until_ready(daemon: &mut Daemon, names: &Names) -> anyhow::Result<()> {
+pub(super) fn wait_until_ready(daemon: &mut Daemon, names: &LabNames) -> anyhow::Result<()> {
     let control = names.state(&daemon.node).join("control.sock");
     let deadline = Instant::now() + STARTUP_TIMEOUT;
     loop {

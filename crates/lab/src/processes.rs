@@ -10,9 +10,9 @@ use std::fs;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use api::lab_paths::Names;
+use host::lab_paths::LabNames;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
-use sys::netns::{NamespaceId, of_process};
+use sys::namespaces::netns::{NamespaceId, of_process};
 
 /// Environment variable with the lab's name, by which `lab down` finds all descendants of the daemons.
 pub(super) const MARK: &str = "MIGD_LAB";
@@ -24,7 +24,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(5);
 
 /// Marks a process, and those that it starts, as belonging to a node.
-pub(super) fn mark(command: &mut Command, names: &Names, node: &str) {
+pub(super) fn mark(command: &mut Command, names: &LabNames, node: &str) {
     command.env(MARK, names.lab()).env(NODE_MARK, format!("{}/{node}", names.lab()));
 }
 
@@ -40,7 +40,7 @@ impl ProcessSelector {
         ProcessSelector { mark: format!("{MARK}={lab}"), namespaces }
     }
 
-    pub(super) fn for_node(names: &Names, node: &str, namespace: Option<NamespaceId>) -> ProcessSelector {
+    pub(super) fn for_node(names: &LabNames, node: &str, namespace: Option<NamespaceId>) -> ProcessSelector {
         ProcessSelector {
             mark: format!("{NODE_MARK}={}/{node}", names.lab()),
             namespaces: namespace.into_iter().collect(),

@@ -1,7 +1,7 @@
 //! A power cut of one node, and its next boot.
 
 use anyhow::{Context, bail};
-use sys::netns::NetNamespace;
+use sys::namespaces::netns::NetNamespace;
 
 use super::processes::ProcessSelector;
 use super::{Lab, boot, cgroups, disks, lock, network, nodes};

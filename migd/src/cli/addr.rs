@@ -9,8 +9,8 @@ use ipnet::IpNet;
 
 use super::Target;
 use super::table::print_table;
-use api::stdout::{print, print_json};
 use api::{AddressList, AddressRequest, BlockList, BlockView, CheckReport, DaemonRequest, PrefixView, ReservationView};
+use host::stdout::{print, print_json};
 
 /// Arguments of `migd addr`.
 #[derive(Debug, clap::Args)]
@@ -74,15 +74,15 @@ pub async fn addr(target: &Target, args: AddrArgs) -> anyhow::Result<ExitCode> {
     let json = args.json;
     match args.command {
         AddrCommand::Ls => {
-            let list: AddressList = client.ask(&wrap(AddressRequest::List)).await?;
+            let list: AddressList = client.request(&wrap(AddressRequest::List)).await?;
             if json { print_json(&list)? } else { print_list(&list)? }
         }
         AddrCommand::Blocks => {
-            let list: BlockList = client.ask(&wrap(AddressRequest::Blocks)).await?;
+            let list: BlockList = client.request(&wrap(AddressRequest::Blocks)).await?;
             if json { print_json(&list)? } else { print_blocks(&list)? }
         }
         AddrCommand::Reserve { name, addresses } => {
-            let view: ReservationView = client.ask(&wrap(AddressRequest::Reserve { name, addresses })).await?;
+            let view: ReservationView = client.request(&wrap(AddressRequest::Reserve { name, addresses })).await?;
             if json {
                 print_json(&view)?
             } else {
@@ -91,7 +91,7 @@ pub async fn addr(target: &Target, args: AddrArgs) -> anyhow::Result<ExitCode> {
         }
         AddrCommand::Release { what: _, holder: Some(node), gone } => {
             let request = AddressRequest::ForgetNode { node: node.clone(), gone };
-            let forgotten: cluster_addr::cluster::Forgotten = client.ask(&wrap(request)).await?;
+            let forgotten: cluster_addr::cluster::NodeRemoval = client.request(&wrap(request)).await?;
             if json {
                 print_json(&forgotten)?;
             } else {
@@ -101,7 +101,7 @@ pub async fn addr(target: &Target, args: AddrArgs) -> anyhow::Result<ExitCode> {
         }
         AddrCommand::Release { what: Some(what), .. } => match what.parse::<IpNet>() {
             Ok(block) => {
-                let view: BlockView = client.ask(&wrap(AddressRequest::ReleaseBlock { block })).await?;
+                let view: BlockView = client.request(&wrap(AddressRequest::ReleaseBlock { block })).await?;
                 if json {
                     print_json(&view)?
                 } else {
@@ -110,7 +110,7 @@ pub async fn addr(target: &Target, args: AddrArgs) -> anyhow::Result<ExitCode> {
             }
             Err(_) => {
                 let view: ReservationView =
-                    client.ask(&wrap(AddressRequest::ReleaseReservation { name: what })).await?;
+                    client.request(&wrap(AddressRequest::ReleaseReservation { name: what })).await?;
                 if json {
                     print_json(&view)?
                 } else {
@@ -120,11 +120,11 @@ pub async fn addr(target: &Target, args: AddrArgs) -> anyhow::Result<ExitCode> {
         },
         AddrCommand::Release { .. } => bail!("specify a reservation, a block or --holder NODE to release"),
         AddrCommand::Add { prefix } => {
-            let prefixes: Vec<PrefixView> = client.ask(&wrap(AddressRequest::AddPrefix { net: prefix })).await?;
+            let prefixes: Vec<PrefixView> = client.request(&wrap(AddressRequest::AddPrefix { net: prefix })).await?;
             if json { print_json(&prefixes)? } else { print_prefixes(&prefixes)? }
         }
         AddrCommand::Check { repair } => {
-            let report: CheckReport = client.ask(&wrap(AddressRequest::Check { repair })).await?;
+            let report: CheckReport = client.request(&wrap(AddressRequest::Check { repair })).await?;
             let has_problems = report.findings.iter().any(|finding| !finding.repaired);
             if json {
                 print_json(&report)?

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use api::{Capabilities, SocketPlace};
+use api::{Capabilities, SocketPlacement};
 use clap::{Parser, Subcommand};
-use daemon::parse_size;
+use host::units::parse_size;
 use nix::sys::signal::Signal;
 
 use super::help::{CHECKPOINT_HELP, DOCTOR_HELP, DRAIN_HELP, KILL_HELP, MOVE_HELP, PCAP_HELP, RESTORE_HELP, RUN_HELP};
@@ -251,7 +251,7 @@ pub struct MoveArgs {
     /// Migrate the job's sockets and IP address with it (`along`), or leave them on their current node, which then
     /// relays all traffic (`home`)
     #[arg(long, value_name = "MODE", value_enum, default_value_t, hide_possible_values = true)]
-    pub sockets: SocketPlace,
+    pub sockets: SocketPlacement,
     /// Turn a directory on the source node into a volume that is copied in this and later migrations (repeatable)
     #[arg(short, long, value_name = "DIR", conflicts_with = "resolve", help_heading = "Files")]
     pub volume: Vec<PathBuf>,

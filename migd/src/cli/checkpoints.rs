@@ -18,11 +18,11 @@ use super::arguments::{CheckpointArgs, RestoreArgs};
 use super::failure;
 use super::migrate::{show_refusal, time};
 use super::output::size;
-use api::stdout::{print, print_json};
 use api::{
     ApiError, CheckpointBegun, CheckpointSummary, Client, ClientError, Connection, DaemonRequest, ErrorKind, JobSpec,
     MigrationEvent, MigrationOutcome, RestoreBegun, RestoreRequest, RestoreSummary, StorageSnapshot,
 };
+use host::stdout::{print, print_json};
 
 /// Metadata in a checkpoint file for the daemon that restores it.
 #[derive(Debug, Serialize, Deserialize)]
@@ -102,7 +102,7 @@ pub async fn checkpoint(target: &Target, args: CheckpointArgs) -> anyhow::Result
 /// Adds the state of the job's files, which its daemon recorded during the pause. Must run on a thread that may block.
 fn add_storage(control: &Path, job: &str, about: &[u8]) -> std::io::Result<Vec<u8>> {
     let (client, request) = (Client::new(control), DaemonRequest::CheckpointStorage { job: job.to_owned() });
-    let storage = match tokio::runtime::Handle::current().block_on(client.ask(&request)) {
+    let storage = match tokio::runtime::Handle::current().block_on(client.request(&request)) {
         // A daemon of an earlier release doesn't know the request.
         Err(ClientError::Api(error)) if error.kind == ErrorKind::Invalid => None,
         storage => storage.map_err(std::io::Error::other)?,
@@ -227,7 +227,7 @@ fn read(path: &Path) -> Result<(Reader, Metadata, JobSpec), FileError> {
 /// Releases the name and addresses that a failed restore has claimed.
 async fn release_claim(client: &Client, record: &JobRecord) {
     let request = DaemonRequest::GiveUpRestore { job: record.id.to_string() };
-    if let Err(error) = client.ask::<()>(&request).await {
+    if let Err(error) = client.request::<()>(&request).await {
         eprintln!(
             "migd: warning: the job's name and address remain reserved ({error}); to release them: migd rm {}",
             record.name

@@ -5,14 +5,14 @@ use std::process::ExitCode;
 use super::Target;
 use super::arguments::DoctorArgs;
 use super::failure;
-use api::stdout::{print, print_json};
 use api::{ClientError, DaemonRequest, DoctorReport, Finding, Prevented};
 use daemon::doctor::{self, Machine};
+use host::stdout::{print, print_json};
 
 /// `migd doctor`.
 pub async fn doctor(target: &Target, args: DoctorArgs) -> anyhow::Result<ExitCode> {
     let request = DaemonRequest::Doctor { node: args.patient.clone() };
-    let report = match target.client()?.ask::<DoctorReport>(&request).await {
+    let report = match target.client()?.request::<DoctorReport>(&request).await {
         Ok(report) => report,
         Err(error @ ClientError::NotRunning { .. }) => {
             DoctorReport { node: None, findings: check_without_daemon(error) }

@@ -9,10 +9,10 @@ use super::arguments::{DrainArgs, UndrainArgs};
 use super::failure;
 use super::migrate::time;
 use super::output::sanitize;
-use api::stdout::{print, print_json};
 use api::{
     ApiError, DaemonRequest, DrainEvent, DrainJob, DrainOutcome, DrainReport, DrainRequest, DrainState, ErrorKind,
 };
+use host::stdout::{print, print_json};
 
 /// How long after `--timeout` the command waits for the daemon to report the timeout.
 const GRACE: Duration = Duration::from_secs(5);
@@ -100,7 +100,7 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
 /// `migd undrain`.
 pub async fn undrain(target: &Target, args: UndrainArgs) -> anyhow::Result<ExitCode> {
     let node = args.to_use.clone();
-    let was_drained: bool = target.client()?.ask(&DaemonRequest::Undrain { node: Some(node.clone()) }).await?;
+    let was_drained: bool = target.client()?.request(&DaemonRequest::Undrain { node: Some(node.clone()) }).await?;
     print(&match was_drained {
         true => format!("node {node} accepts jobs again\n"),
         false => format!("node {node} was not drained\n"),

@@ -58,7 +58,7 @@ pub fn hint(error: &anyhow::Error) -> Option<String> {
     if let Some(ClientError::NotRunning { path, source }) = error.downcast_ref::<ClientError>() {
         return Some(match source.kind() {
             std::io::ErrorKind::PermissionDenied => "only root may connect; run the command with sudo".into(),
-            _ if path.starts_with(api::LAB_STATE) => {
+            _ if path.starts_with(host::paths::LAB_STATE) => {
                 "is the lab up? `migd lab status` shows its state, `migd lab up` starts it".into()
             }
             _ => {

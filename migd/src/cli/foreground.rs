@@ -14,11 +14,11 @@ use tokio::sync::mpsc;
 
 use super::Target;
 use super::arguments::{LogsArgs, RunArgs, parse_variable};
-use api::stdout::{print, unwritable};
 use api::{
     ApiError, AttachEvent, AttachInput, Client, ClientError, Connection, DaemonRequest, ErrorKind, Exit, Isolation,
     JobView, Limits, Output, Receiver, RunRequest, Sender, Stream,
 };
+use host::stdout::{print, write_error};
 
 /// How long to wait for a daemon that is down. The job keeps running meanwhile.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -62,7 +62,7 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
         true => DaemonRequest::RunRestricted(request),
         false => DaemonRequest::Run(request),
     };
-    let job: JobView = client.ask(&request).await?;
+    let job: JobView = client.request(&request).await?;
     if args.detach {
         let print_failed =
             || format!("job {} ({}) runs in the background, but its ID can't be printed", job.name, job.id);
@@ -392,7 +392,7 @@ impl Sink {
             }
             Err(error) => {
                 let what = if output.stream == Stream::Out { "standard output" } else { "standard error" };
-                Err(unwritable(what, &error))
+                Err(write_error(what, &error))
             }
         }
     }

@@ -11,12 +11,12 @@ use super::duration::age;
 use super::failure;
 use super::listing::state;
 use super::output::sanitize;
-use api::stdout::{print, print_json};
 use api::{Capabilities, Client, DaemonRequest, JobInspection, JobState, JobStorage, Limits, Mount, Source, unix_ms};
+use host::stdout::{print, print_json};
 
 /// `migd inspect`.
 pub async fn inspect(target: &Target, args: InspectArgs) -> anyhow::Result<ExitCode> {
-    let inspection: JobInspection = target.client()?.ask(&DaemonRequest::Inspect { job: args.job }).await?;
+    let inspection: JobInspection = target.client()?.request(&DaemonRequest::Inspect { job: args.job }).await?;
     if args.json {
         print_json(&inspection)?;
     } else {
@@ -158,7 +158,7 @@ async fn each(
 ) -> anyhow::Result<ExitCode> {
     let mut code = ExitCode::SUCCESS;
     for job in jobs {
-        if let Err(error) = client.ask::<()>(&request(job)).await {
+        if let Err(error) = client.request::<()>(&request(job)).await {
             failure::show(&error.into());
             code = ExitCode::from(failure::GENERAL);
         }

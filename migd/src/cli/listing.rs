@@ -3,21 +3,21 @@
 use std::io;
 use std::process::ExitCode;
 
-use api::stdout::{print, print_json};
+use host::stdout::{print, print_json};
 
 use super::Target;
 use super::arguments::{NodesArgs, PsArgs};
 use super::duration::age;
 use super::output::{sanitize, warn};
 use super::table::print_table;
-use api::{DaemonRequest, JobList, JobState, JobView, NodeList, NodeView, NodeWay, unix_ms};
+use api::{DaemonRequest, JobList, JobState, JobView, NodeList, NodeRoute, NodeView, unix_ms};
 
 /// Maximum width of the COMMAND column, in characters.
 const COMMAND_MAX: usize = 60;
 
 /// `migd ps`.
 pub async fn ps(target: &Target, args: PsArgs) -> anyhow::Result<ExitCode> {
-    let list: JobList = target.client()?.ask(&DaemonRequest::Jobs { all: args.all }).await?;
+    let list: JobList = target.client()?.request(&DaemonRequest::Jobs { all: args.all }).await?;
     warn(&list.warnings);
     if args.json {
         print_json(&list.jobs)?;
@@ -88,7 +88,7 @@ fn command(argv: &[String]) -> String {
 
 /// `migd nodes`.
 pub async fn nodes(target: &Target, args: NodesArgs) -> anyhow::Result<ExitCode> {
-    let list: NodeList = target.client()?.ask(&DaemonRequest::Nodes).await?;
+    let list: NodeList = target.client()?.request(&DaemonRequest::Nodes).await?;
     warn(&list.warnings);
     if args.json {
         print_json(&list.nodes)?;
@@ -124,8 +124,8 @@ pub async fn nodes(target: &Target, args: NodesArgs) -> anyhow::Result<ExitCode>
 fn route(node: &NodeView) -> String {
     let route = match node.way {
         None => return "-".into(),
-        Some(NodeWay::Link) => "link",
-        Some(NodeWay::Tunnel) => "tunnel",
+        Some(NodeRoute::Link) => "link",
+        Some(NodeRoute::Tunnel) => "tunnel",
     };
     node.mtu.map_or_else(|| route.to_owned(), |mtu| format!("{route}, MTU {mtu}"))
 }

@@ -9,11 +9,11 @@ use super::Target;
 use super::arguments::MoveArgs;
 use super::failure;
 use super::output::{sanitize, size};
-use api::stdout::{print, print_json};
 use api::{
     ApiError, Client, DaemonRequest, ErrorKind, JobView, MigrationCheck, MigrationEvent, MigrationOptions,
     MigrationOutcome, MoveSummary, Obstacle, ResolvedMove,
 };
+use host::stdout::{print, print_json};
 
 /// Maximum number of obstacles to print.
 const SHOWN_MAX: usize = 20;
@@ -94,7 +94,7 @@ pub async fn move_job(target: &Target, args: MoveArgs) -> anyhow::Result<ExitCod
 
 /// `migd move --dry-run`.
 async fn dry_run(client: &Client, request: &DaemonRequest, json: bool) -> anyhow::Result<ExitCode> {
-    let check: MigrationCheck = client.ask(request).await?;
+    let check: MigrationCheck = client.request(request).await?;
     let MigrationCheck { job, from, to, obstacles, memory_bytes, disk_bytes, notes, .. } = &check;
     show_notes(notes);
     if json {
@@ -156,7 +156,7 @@ fn show_notes(notes: &[String]) {
 /// `migd move --resolve`.
 async fn resolve(client: &Client, args: MoveArgs) -> anyhow::Result<ExitCode> {
     let request = DaemonRequest::ResolveMove { job: args.job, gone: args.gone };
-    let resolved: ResolvedMove = client.ask(&request).await?;
+    let resolved: ResolvedMove = client.request(&request).await?;
     if args.json {
         print_json(&resolved)?;
     } else {

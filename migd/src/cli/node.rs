@@ -7,8 +7,8 @@ use clap::Subcommand;
 use super::arguments::NodesArgs;
 use super::table::print_table;
 use super::{Target, listing};
-use api::stdout::{print, print_json};
 use api::{AddressRequest, ApiError, DaemonRequest, ErrorKind, ForgottenNode, JobList, JobView, NodeList};
+use host::stdout::{print, print_json};
 
 /// Arguments of `migd node`.
 #[derive(Debug, clap::Args)]
@@ -45,7 +45,7 @@ pub async fn node(target: &Target, args: NodeArgs) -> anyhow::Result<ExitCode> {
         NodeCommand::Forget { to_forget, json } => (to_forget, json),
     };
     let client = target.client()?;
-    let NodeList { nodes, .. } = client.ask(&DaemonRequest::Nodes).await?;
+    let NodeList { nodes, .. } = client.request(&DaemonRequest::Nodes).await?;
     if nodes.iter().any(|node| node.name == name && node.alive) {
         let remedy = format!("to migrate its jobs: migd drain {name}; to disconnect it: migd cluster expel {name}");
         return Err(ApiError::new(
@@ -55,10 +55,10 @@ pub async fn node(target: &Target, args: NodeArgs) -> anyhow::Result<ExitCode> {
         .hint(remedy)
         .into());
     }
-    let JobList { mut jobs, .. } = client.ask(&DaemonRequest::Jobs { all: false }).await?;
+    let JobList { mut jobs, .. } = client.request(&DaemonRequest::Jobs { all: false }).await?;
     jobs.retain(|job| job.node == name);
     let request = AddressRequest::ForgetNode { node: name.clone(), gone: true };
-    let ForgottenNode { forgotten, restarted, waiting } = client.ask(&DaemonRequest::Addresses(request)).await?;
+    let ForgottenNode { forgotten, restarted, waiting } = client.request(&DaemonRequest::Addresses(request)).await?;
     jobs.retain(|job| forgotten.jobs.contains(&job.name));
     if json {
         let blocks = forgotten.blocks;

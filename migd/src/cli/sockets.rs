@@ -7,13 +7,13 @@ use std::process::ExitCode;
 use super::Target;
 use super::arguments::InspectArgs;
 use api::sockets::{SocketDescription, TcpDetail};
-use api::stdout::{print, print_json};
-use api::{DaemonRequest, JobAnswer, ShimRequest, SocketListing};
+use api::{DaemonRequest, JobResponse, ShimRequest, SocketListing};
+use host::stdout::{print, print_json};
 
 /// `migd inspect --sockets`.
 pub async fn list(target: &Target, args: InspectArgs) -> anyhow::Result<ExitCode> {
     let request = DaemonRequest::Ask { job: args.job, question: serde_json::to_value(ShimRequest::Sockets)? };
-    let JobAnswer { job, node, answer } = target.client()?.ask(&request).await?;
+    let JobResponse { job, node, answer } = target.client()?.request(&request).await?;
     let listing = SocketListing { job, node, sockets: serde_json::from_value(answer)? };
     if args.json {
         print_json(&listing)?;

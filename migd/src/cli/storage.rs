@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use api::{MigrationOptions, Mount, StorageRequest, Wanted};
+use api::{MigrationOptions, Mount, RequestedSource, StorageRequest};
 
 const HEADING: &str = "Files";
 /// The directories of `--private-tmp`, as in systemd's `PrivateTmp=`.
@@ -15,7 +15,7 @@ pub struct StorageArgs {
     /// Mount a volume that migrates with the job: a node directory (DIR or DIR:PATH) or a managed volume (NAME:PATH).
     /// Append :ro for read-only, or :nocopy to leave a new managed volume empty (repeatable)
     #[arg(short, long, value_name = "DIR|NAME:PATH", value_parser = parse_volume, help_heading = HEADING)]
-    volume: Vec<Mount<Wanted>>,
+    volume: Vec<Mount<RequestedSource>>,
     /// Mount a private tmpfs that migrates with the job (repeatable)
     #[arg(long, value_name = "DIR", value_parser = parse_target, help_heading = HEADING)]
     tmpfs: Vec<String>,
@@ -56,7 +56,9 @@ impl StorageArgs {
         let mut request = StorageRequest::default();
         let private = TMP.iter().filter(|_| self.private_tmp).map(|&directory| directory.to_owned());
         request.mounts = self.volume;
-        request.mounts.extend(self.tmpfs.into_iter().chain(private).map(|target| Mount::new(Wanted::Tmpfs, target)));
+        request
+            .mounts
+            .extend(self.tmpfs.into_iter().chain(private).map(|target| Mount::new(RequestedSource::Tmpfs, target)));
         (request.ship, request.close_sockets) = (self.migration.ship, self.migration.close_socket);
         request.allow_stale_ms = self.stale.allowed_ms();
         request
@@ -85,7 +87,7 @@ impl MigrationArgs {
 }
 
 /// Parses `DIR`, `DIR:PATH` or `NAME:PATH`, followed by options. As in Docker, a directory begins with `/` or `.`.
-fn parse_volume(text: &str) -> Result<Mount<Wanted>, String> {
+fn parse_volume(text: &str) -> Result<Mount<RequestedSource>, String> {
     let (source, target, options) = match text.split(':').collect::<Vec<_>>()[..] {
         [source] => (source, None, ""),
         [source, options @ ("ro" | "rw")] => (source, None, options),
@@ -101,11 +103,12 @@ fn parse_volume(text: &str) -> Result<Mount<Wanted>, String> {
     let mut mount = match (source.starts_with(['/', '.']), target) {
         (true, target) => {
             let path = absolute(Path::new(source))?;
-            Mount::new(Wanted::Directory(path.clone()), target.unwrap_or(path))
+            Mount::new(RequestedSource::Directory(path.clone()), target.unwrap_or(path))
         }
-        (false, Some(target)) => {
-            Mount::new(Wanted::Managed { name: source.to_owned(), no_copy: options.contains(&"nocopy") }, target)
-        }
+        (false, Some(target)) => Mount::new(
+            RequestedSource::Managed { name: source.to_owned(), no_copy: options.contains(&"nocopy") },
+            target,
+        ),
         (false, None) => return Err(format!("use {source}:PATH for a managed volume, or ./{source} for a directory")),
     };
     mount.read_only = options.contains(&"ro");
@@ -131,13 +134,13 @@ mod tests {
     #[test]
     fn volume_syntax_matches_docker() {
         let parsed = |text| parse_volume(text).map(|mount| (mount.source, mount.target, mount.read_only));
-        let directory = || Wanted::Directory("/srv/db".into());
+        let directory = || RequestedSource::Directory("/srv/db".into());
         assert_eq!(parsed("/srv/db"), Ok((directory(), "/srv/db".into(), false)));
         assert_eq!(parsed("/srv/db:ro"), Ok((directory(), "/srv/db".into(), true)));
         assert_eq!(parsed("/srv/db:/data"), Ok((directory(), "/data".into(), false)));
         assert_eq!(
             parsed("db:/data:ro,nocopy"),
-            Ok((Wanted::Managed { name: "db".into(), no_copy: true }, "/data".into(), true))
+            Ok((RequestedSource::Managed { name: "db".into(), no_copy: true }, "/data".into(), true))
         );
         for bad in ["", "db", "db:data", "db:/data:z", "db:/a:/b:ro", "/srv/db:"] {
             assert!(parse_volume(bad).is_err(), "{bad}");

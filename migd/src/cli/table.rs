@@ -2,7 +2,7 @@
 
 use std::io;
 
-use api::stdout::print;
+use host::stdout::print;
 
 /// Prints rows under a header, in columns.
 ///

@@ -3,7 +3,8 @@
 use anyhow::bail;
 
 use super::Target;
-use api::{Client, DEFAULT_STATE, StatePaths};
+use api::Client;
+use host::paths::{DEFAULT_STATE, StatePaths};
 
 impl Target {
     /// Returns a client for the selected daemon.

@@ -3,8 +3,8 @@
 use std::fmt::Write;
 use std::process::ExitCode;
 
-use api::stdout::{print, print_json};
 use api::{Client, CopyStatus, CopyView, DaemonRequest, VolumeList, VolumeRequest, VolumeView, unix_ms};
+use host::stdout::{print, print_json};
 
 use super::duration::age;
 use super::output::{sanitize, size, warn};
@@ -35,7 +35,7 @@ enum VolumeCommand {
         /// Volume name, unique in the cluster
         name: String,
         /// File system size, such as 20g; disk space is allocated on demand [default: the size of the node's disk]
-        #[arg(long, value_name = "SIZE", value_parser = daemon::parse_size)]
+        #[arg(long, value_name = "SIZE", value_parser = host::units::parse_size)]
         size: Option<u64>,
         /// Print as JSON
         #[arg(long)]
@@ -125,7 +125,7 @@ pub async fn volume(target: &Target, args: VolumeArgs) -> anyhow::Result<ExitCod
 }
 
 async fn send(client: &Client, request: VolumeRequest) -> anyhow::Result<Vec<VolumeView>> {
-    let list: VolumeList = client.ask(&DaemonRequest::Volumes(request)).await?;
+    let list: VolumeList = client.request(&DaemonRequest::Volumes(request)).await?;
     warn(&list.warnings);
     Ok(list.volumes)
 }

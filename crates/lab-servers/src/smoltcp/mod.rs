@@ -12,7 +12,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::process::ExitCode;
 
 use anyhow::Context;
-use sys::netlink::{Hop, Netlink, Route};
+use sys::net::netlink::{Hop, Netlink, Route};
 
 use device::Device;
 
@@ -36,7 +36,7 @@ pub fn main(address: Ipv4Addr) -> anyhow::Result<ExitCode> {
 fn create_device(address: Ipv4Addr) -> std::io::Result<Device> {
     let mut netlink = Netlink::open()?;
     let uplink = netlink.link(UPLINK)?;
-    let tun = sys::tun::create_plain(DEVICE)?;
+    let tun = sys::net::tun::create_plain(DEVICE)?;
     let index = netlink.link(DEVICE)?.index;
     netlink.set_up(index, Some(uplink.mtu), Some(QUEUE_PACKETS))?;
     let address = IpAddr::V4(address);

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use sys::netns::{NamespaceId, of_process};
+use sys::namespaces::netns::{NamespaceId, of_process};
 
 /// Ticks per second in `/proc/stat` (`USER_HZ`, fixed on x86-64).
 const TICKS: f64 = 100.0;
@@ -49,7 +49,9 @@ mod tests {
 
     #[test]
     fn a_running_process_has_spent_time() {
-        let own = sys::netns::NetNamespace::current().and_then(|namespace| namespace.id()).expect("/proc is there");
+        let own = sys::namespaces::netns::NetNamespace::current()
+            .and_then(|namespace| namespace.id())
+            .expect("/proc is there");
         assert!(processes_s(own) > 0.0);
     }
 }

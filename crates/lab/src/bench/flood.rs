@@ -17,9 +17,9 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use lab_servers::peer::ECHO;
 use serde::Serialize;
-use sys::netlink::{Hop, Netlink, Route};
-use sys::netns::NetNamespace;
-use sys::packet::PacketSocket;
+use sys::namespaces::netns::NetNamespace;
+use sys::net::netlink::{Hop, Netlink, Route};
+use sys::net::packet::PacketSocket;
 
 use super::stack::Stack;
 use super::statistics::{Spread, rounded};
@@ -153,7 +153,7 @@ pub(super) fn main(args: &Args) -> anyhow::Result<ExitCode> {
         }
     }
     if args.json {
-        api::stdout::print_json(&Report { senders: args.senders, runs })?;
+        host::stdout::print_json(&Report { senders: args.senders, runs })?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -313,7 +313,7 @@ impl<'a> Bench<'a> {
 fn create_sink() -> std::io::Result<OwnedFd> {
     /// Length of the device's queue, in packets; the device drops the rest.
     const QUEUE: u32 = 1;
-    let device = sys::tun::create_plain(SINK)?;
+    let device = sys::net::tun::create_plain(SINK)?;
     let mut netlink = Netlink::open()?;
     let index = netlink.link(SINK)?.index;
     netlink.set_up(index, None, Some(QUEUE))?;

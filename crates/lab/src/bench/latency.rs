@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use lab_servers::echo;
 use lab_servers::peer::ECHO;
-use sys::netns::NetNamespace;
+use sys::namespaces::netns::NetNamespace;
 
 use super::statistics::quantile;
 use super::stream::connect;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use serde::Serialize;
-use sys::netns::NetNamespace;
+use sys::namespaces::netns::NetNamespace;
 
 use super::statistics::{Spread, rounded};
 use super::stream::{Bulk, Direction};
@@ -155,7 +155,7 @@ pub(super) fn main(args: &Args) -> anyhow::Result<ExitCode> {
     }
     let report = Report::of(args, &links, &figures);
     if args.json {
-        api::stdout::print_json(&report)?;
+        host::stdout::print_json(&report)?;
     } else {
         report.print();
     }

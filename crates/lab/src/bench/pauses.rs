@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use sys::process::{MYSELF, SchedulingAttributes};
+use sys::process::{CALLER, SchedulingAttributes};
 
 /// How often each thread should run.
 const TICK: Duration = Duration::from_millis(1);
@@ -28,7 +28,7 @@ pub(super) struct Watch {
 impl Watch {
     pub(super) fn start() -> io::Result<Watch> {
         let stop = Arc::new(AtomicBool::new(false));
-        let cpus = sys::process::affinity(MYSELF)?;
+        let cpus = sys::process::affinity(CALLER)?;
         let spawn = |cpu: u32| {
             let stop = Arc::clone(&stop);
             std::thread::spawn(move || late_on(cpu, &stop))
@@ -60,10 +60,10 @@ impl Drop for Watch {
 
 /// Pins the calling thread to `cpu`, and returns the intervals in which it should have run but didn't.
 fn late_on(cpu: u32, stop: &AtomicBool) -> io::Result<Vec<Range<Instant>>> {
-    sys::process::set_affinity(MYSELF, &[cpu])?;
+    sys::process::set_affinity(CALLER, &[cpu])?;
     let policy = u32::try_from(nix::libc::SCHED_FIFO).unwrap_or_default();
     let first = SchedulingAttributes { policy, priority: PRIORITY, ..SchedulingAttributes::default() };
-    sys::process::set_scheduling(MYSELF, &first)?;
+    sys::process::set_scheduling(CALLER, &first)?;
     let mut late = Vec::new();
     let mut last = Instant::now();
     while !stop.load(Ordering::Relaxed) {

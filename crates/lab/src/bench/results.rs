@@ -68,7 +68,7 @@ pub(super) fn main(args: &Args) -> anyhow::Result<ExitCode> {
         time.saturating_sub(began.elapsed()),
     )?;
     drop(testbed);
-    api::stdout::print(&format!("{}\n{}\n{}\n", compare.text(), downtime.text(), timeline.text()))?;
+    host::stdout::print(&format!("{}\n{}\n{}\n", compare.text(), downtime.text(), timeline.text()))?;
     write(&args.out, &compare, &downtime, &timeline)?;
     eprintln!("wrote {}", args.out.join("results.md").display());
     let failed = [&timeline.failed, &compare.failed, &downtime.failed];

@@ -84,7 +84,7 @@ pub(super) fn main(json: bool, rounds: u32, interval: Duration) -> anyhow::Resul
     }
     let report = Report { runs: kernel.runs(Stack::Kernel).into_iter().chain(migd.runs(Stack::Migd)).collect() };
     if json {
-        api::stdout::print_json(&report)?;
+        host::stdout::print_json(&report)?;
     } else {
         report.print();
     }

@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use lab_servers::peer::{CHUNK, RECEIVE, RECEIVE_FINE_GRAINED, SEND};
-use sys::netns::NetNamespace;
+use sys::namespaces::netns::NetNamespace;
 
 /// The direction of the bytes, as seen from the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

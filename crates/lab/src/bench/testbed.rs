@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use sys::netns::NetNamespace;
+use sys::namespaces::netns::NetNamespace;
 use tempfile::TempDir;
 
 use super::criu::{Criu, CriuMigration, CriuServer, Endpoints};
@@ -16,7 +16,7 @@ use super::stack::Stack;
 use super::stream::connect_within;
 use crate::demo::Interrupt;
 use crate::{Lab, Moved, Spec, remove_abandoned, unique_name};
-use api::{MovePhase, SocketPlace};
+use api::{MovePhase, SocketPlacement};
 
 /// Prefix of the names of benchmark labs; the PID follows.
 const NAME: &str = "bench";
@@ -206,7 +206,7 @@ impl Server<'_> {
         match &mut self.process {
             Process::Plain { .. } => bail!("a plain process can't be migrated"),
             Process::Job { lab, name, node, home_routed } => {
-                let sockets = if *home_routed { SocketPlace::Home } else { SocketPlace::Along };
+                let sockets = if *home_routed { SocketPlacement::Home } else { SocketPlacement::Along };
                 let Moved { summary, began, ended } = lab.move_job_with(name, node, TARGET, sockets)?;
                 *node = TARGET;
                 let phase = |phase: MovePhase| (phase.name, milliseconds(phase.duration_us));

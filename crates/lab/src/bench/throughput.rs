@@ -95,7 +95,7 @@ pub(super) fn main(
     };
     let report = Report { runs: all.into_iter().map(run).collect() };
     if json {
-        api::stdout::print_json(&report)?;
+        host::stdout::print_json(&report)?;
     } else {
         report.print();
     }

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use sys::netns::NetNamespace;
+use sys::namespaces::netns::NetNamespace;
 
 use crate::require;
 

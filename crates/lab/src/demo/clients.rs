@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use ring::digest::{self, SHA256};
-use sys::netns::NetNamespace;
+use sys::namespaces::netns::NetNamespace;
 
 use super::redis::{Connection, Reply};
 

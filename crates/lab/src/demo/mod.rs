@@ -42,7 +42,7 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     let settings = script::Settings { dataset_mb: args.dataset_mb, quiet: args.json, store: args.store };
     let report = script::run(&settings, &interrupt)?;
     if args.json {
-        api::stdout::print_json(&report)?;
+        host::stdout::print_json(&report)?;
     } else {
         report.print_verdict();
     }

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use ring::digest::{SHA256, digest};
-use sys::capture::Sieve;
-use sys::netns::NetNamespace;
+use sys::namespaces::netns::NetNamespace;
+use sys::net::capture::CaptureFilter;
 
 use super::Interrupt;
 use super::clients::{CHANNEL, COUNTER, Client, VALUE, count, download, subscribe};
@@ -92,7 +92,7 @@ pub(super) fn run(settings: &Settings, interrupt: &Interrupt) -> anyhow::Result<
             milliseconds(Duration::from_micros(moved.summary.total_us)),
         ));
         interrupt.sleep(SETTLE)?;
-        let watch = Watch::start(&lab.namespace(from)?, Sieve::Host(address));
+        let watch = Watch::start(&lab.namespace(from)?, CaptureFilter::Host(address));
         let watch = watch.with_context(|| format!("can't capture on the link of node {from}"))?;
         interrupt.sleep(STEADY_TIME)?;
         counts.push(watch.stop().with_context(|| format!("can't capture on the link of node {from}"))?);

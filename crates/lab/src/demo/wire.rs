@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use sys::capture::{Capture, Sieve};
-use sys::netlink::Netlink;
-use sys::netns::NetNamespace;
+use sys::namespaces::netns::NetNamespace;
+use sys::net::capture::{Capture, CaptureFilter};
+use sys::net::netlink::Netlink;
 
 /// Interval at which queued frames are read.
 const POLL: Duration = Duration::from_millis(2);
@@ -42,7 +42,7 @@ impl Watch {
     ///
     /// # Errors
     /// When the interface does not exist or the capture is not permitted.
-    pub fn start(namespace: &NetNamespace, sieve: Sieve) -> io::Result<Watch> {
+    pub fn start(namespace: &NetNamespace, sieve: CaptureFilter) -> io::Result<Watch> {
         let capture = namespace.run(|| Capture::open(Netlink::open()?.link("eth0")?.index, sieve))?;
         let stop = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&stop);

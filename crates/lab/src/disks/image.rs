@@ -9,7 +9,7 @@ use std::process::Command;
 
 use anyhow::{Context, bail};
 use rustix::fs::{SeekFrom, seek};
-use sys::disks::LoopDevice;
+use sys::fs::loop_device::LoopDevice;
 
 /// The size of a disk. An image takes only the space of what was written to it.
 const SIZE_BYTES: u64 = 32 << 30;
@@ -52,7 +52,7 @@ pub(super) fn copy(source: &Path, target: &Path) -> anyhow::Result<()> {
 pub(super) fn mount(image: &Path) -> anyhow::Result<OwnedFd> {
     let file = File::options().read(true).write(true).open(image)?;
     let device = LoopDevice::attach(file.as_fd()).context("can't get a loop device")?;
-    sys::mounts::make("ext4", device.path().as_os_str().as_bytes(), MOUNT_OPTIONS)
+    sys::namespaces::mounts::make("ext4", device.path().as_os_str().as_bytes(), MOUNT_OPTIONS)
         .with_context(|| format!("can't mount {}", image.display()))
 }
 

@@ -24,10 +24,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use api::lab_paths::Names;
+use host::lab_paths::LabNames;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use serde::{Deserialize, Serialize};
-use sys::disks::{Attached, LoopDevice};
+use sys::fs::loop_device::{Attached, LoopDevice};
 
 use seed::Seed;
 
@@ -97,7 +97,7 @@ pub(super) struct DiskSet {
 
 impl DiskSet {
     /// Checks the paths and chooses a directory for the images. `None` for shared disks.
-    pub(super) fn plan(names: &Names, storage: &Storage, binary: &Path) -> anyhow::Result<Option<DiskSet>> {
+    pub(super) fn plan(names: &LabNames, storage: &Storage, binary: &Path) -> anyhow::Result<Option<DiskSet>> {
         if storage.disks == Disks::Shared {
             return Ok(None);
         }
@@ -113,7 +113,7 @@ impl DiskSet {
     }
 
     /// The disks of a lab that is up. `None` for shared disks.
-    pub(super) fn load(names: &Names) -> anyhow::Result<Option<DiskSet>> {
+    pub(super) fn load(names: &LabNames) -> anyhow::Result<Option<DiskSet>> {
         let path = record(names);
         match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -122,7 +122,7 @@ impl DiskSet {
     }
 
     /// Creates, fills and mounts the disks.
-    pub(super) fn create(&self, names: &Names, nodes: &[&str]) -> anyhow::Result<()> {
+    pub(super) fn create(&self, names: &LabNames, nodes: &[&str]) -> anyhow::Result<()> {
         // Write the record first, so that `lab down` finds the images even if this process is killed.
         let draft = record(names).with_extension("new");
         fs::write(&draft, serde_json::to_vec_pretty(self)?)?;
@@ -143,7 +143,7 @@ impl DiskSet {
             image::format(&template)?;
             let disk = image::mount(&template)?;
             seed.install(&image::path_of(&disk))?;
-            sys::mounts::make_read_only(disk.as_fd()).context("can't finish the image for cloning")?;
+            sys::namespaces::mounts::make_read_only(disk.as_fd()).context("can't finish the image for cloning")?;
         }
         let create = |node: &str| {
             let is_clone = self.storage.disks == Disks::Cloned;
@@ -162,18 +162,18 @@ impl DiskSet {
     }
 
     /// Mounts a node's disk and its state directory on the machine.
-    pub(super) fn mount(&self, names: &Names, node: &str) -> anyhow::Result<()> {
+    pub(super) fn mount(&self, names: &LabNames, node: &str) -> anyhow::Result<()> {
         let (disk, top, state) = (image::mount(&self.image(node))?, mount_point(names, node), names.state(node));
         for directory in [&top, &state] {
             fs::create_dir(directory).with_context(|| format!("can't create {}", directory.display()))?;
         }
-        sys::mounts::attach(disk.as_fd(), File::open(&top)?.as_fd(), b"")?;
+        sys::namespaces::mounts::attach(disk.as_fd(), File::open(&top)?.as_fd(), b"")?;
         fs::DirBuilder::new().recursive(true).mode(0o700).create(top.join("state"))?;
         bind(&top.join("state"), &state)
     }
 
     /// Unmounts a node's disk after a power cut, so that it can be mounted again.
-    pub(super) fn unmount(&self, names: &Names, node: &str) -> anyhow::Result<()> {
+    pub(super) fn unmount(&self, names: &LabNames, node: &str) -> anyhow::Result<()> {
         for path in [names.state(node), mount_point(names, node)] {
             while umount2(&path, MntFlags::MNT_DETACH).is_ok() {}
             unless_missing(fs::remove_dir(&path)).with_context(|| format!("can't remove {}", path.display()))?;
@@ -208,13 +208,13 @@ impl DiskSet {
 }
 
 /// Writes everything on a node's disk to its image.
-pub(super) fn sync(names: &Names, node: &str) -> io::Result<()> {
+pub(super) fn sync(names: &LabNames, node: &str) -> io::Result<()> {
     Ok(rustix::fs::syncfs(File::open(mount_point(names, node))?)?)
 }
 
 /// Stops a node's file system and discards what was not synced. Returns its device number, or `None` if the node has no
 /// disk mounted.
-pub(super) fn cut_power(names: &Names, node: &str) -> io::Result<Option<u64>> {
+pub(super) fn cut_power(names: &LabNames, node: &str) -> io::Result<Option<u64>> {
     let top = match File::open(mount_point(names, node)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         opened => opened?,
@@ -224,14 +224,14 @@ pub(super) fn cut_power(names: &Names, node: &str) -> io::Result<Option<u64>> {
     if device == fs::metadata(names.root())?.dev() {
         return Ok(None);
     }
-    sys::disks::shut_down_without_sync(top.as_fd())?;
+    sys::fs::loop_device::shut_down_without_sync(top.as_fd())?;
     Ok(Some(device))
 }
 
 /// Detaches the loop devices that killed processes have left on files below `directory` or on one of the file systems
 /// `devices`.
 pub(super) fn detach_loop_devices(directory: &Path, devices: &[u64]) {
-    for attached in sys::disks::attached().into_iter().filter(|attached| !attached.autoclear) {
+    for attached in sys::fs::loop_device::attached().into_iter().filter(|attached| !attached.autoclear) {
         // Errors mean that the device has been detached meanwhile.
         let Ok(device) = LoopDevice::open(&attached.device) else { continue };
         let Ok(backing) = device.backing_inode() else { continue };
@@ -247,7 +247,7 @@ pub(super) fn detach_loop_devices(directory: &Path, devices: &[u64]) {
 fn wait_for_release(path: &Path, timeout: Duration) -> Vec<Attached> {
     let deadline = Instant::now() + timeout;
     loop {
-        let mut busy = sys::disks::attached();
+        let mut busy = sys::fs::loop_device::attached();
         busy.retain(|attached| attached.backing_file.starts_with(path));
         if busy.is_empty() || Instant::now() > deadline {
             return busy;
@@ -256,11 +256,11 @@ fn wait_for_release(path: &Path, timeout: Duration) -> Vec<Attached> {
     }
 }
 
-fn record(names: &Names) -> PathBuf {
+fn record(names: &LabNames) -> PathBuf {
     names.root().join("disks.json")
 }
 
-fn mount_point(names: &Names, node: &str) -> PathBuf {
+fn mount_point(names: &LabNames, node: &str) -> PathBuf {
     names.root().join("disks").join(node)
 }
 

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, bail};
-use api::lab_paths::Names;
+use host::lab_paths::LabNames;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use sys::namespaces::{self, Namespaces};
 
@@ -29,7 +29,7 @@ pub(crate) fn is_private(path: &Path) -> bool {
 }
 
 /// A file that exists only within the lab's nodes, and has the node's name in it.
-pub(crate) fn marker(names: &Names) -> PathBuf {
+pub(crate) fn marker(names: &LabNames) -> PathBuf {
     names.root().with_extension("node")
 }
 
@@ -50,13 +50,13 @@ pub(super) fn paths_to_share(paths: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> 
 
 /// Moves the calling thread into a new mount namespace with the files of a node that has just booted. `networks` names
 /// the lab's network namespaces.
-pub(crate) fn create(names: &Names, node: &str, storage: &Storage, networks: &[&str]) -> anyhow::Result<()> {
+pub(crate) fn create(names: &LabNames, node: &str, storage: &Storage, networks: &[&str]) -> anyhow::Result<()> {
     namespaces::unshare(Namespaces::MOUNT).context("can't create a mount namespace")?;
-    namespaces::detach_mounts()?;
+    namespaces::make_mounts_slave()?;
     // The thread has its own umask now.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     let mut kept = vec![names.root()];
-    kept.extend(networks.iter().map(|name| sys::netns::named_path(name)));
+    kept.extend(networks.iter().map(|name| sys::namespaces::netns::named_path(name)));
     kept.extend(storage.shared.iter().cloned());
     // Skip paths that have been deleted since the lab was created.
     kept.retain(|path| path.exists());
@@ -94,7 +94,7 @@ struct Kept {
 
 impl Kept {
     fn of(path: &Path) -> anyhow::Result<Kept> {
-        let tree = sys::mounts::copy(File::open("/")?.as_fd(), path.as_os_str().as_bytes(), true);
+        let tree = sys::namespaces::mounts::copy(File::open("/")?.as_fd(), path.as_os_str().as_bytes(), true);
         let tree = tree.with_context(|| format!("can't share {}", path.display()))?;
         Ok(Kept { path: path.to_owned(), tree, directories: directories_to(path), is_directory: path.is_dir() })
     }
@@ -105,7 +105,11 @@ impl Kept {
             if !self.is_directory && !self.path.exists() {
                 File::create_new(&self.path)?;
             }
-            sys::mounts::attach(self.tree.as_fd(), File::open("/")?.as_fd(), self.path.as_os_str().as_bytes())
+            sys::namespaces::mounts::attach(
+                self.tree.as_fd(),
+                File::open("/")?.as_fd(),
+                self.path.as_os_str().as_bytes(),
+            )
         };
         attach().with_context(|| format!("can't mount {}", self.path.display()))
     }

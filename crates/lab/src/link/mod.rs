@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use sys::epoll::{Epoll, EventFd, Events, Interest};
+use sys::fd::epoll::{Epoll, EventFd, Events, Interest};
 
 use self::faults::Channel;
 pub use self::faults::{Bursts, Faults, Rate};

@@ -10,9 +10,9 @@ use anyhow::Context;
 
 use super::service;
 use crate::cli::Target;
-use api::stdout::print;
 use api::{Backup, DaemonRequest};
 use daemon::configuration::{self, Configuration};
+use host::stdout::print;
 
 /// Arguments of `migd cluster backup`.
 #[derive(Debug, clap::Args)]
@@ -39,7 +39,7 @@ pub struct RestoreArgs {
 
 /// `migd cluster backup`.
 pub async fn backup(target: &Target, args: BackupArgs) -> anyhow::Result<ExitCode> {
-    let backup: Backup = target.client()?.ask(&DaemonRequest::Backup).await?;
+    let backup: Backup = target.client()?.request(&DaemonRequest::Backup).await?;
     let text = serde_json::to_vec(&backup)?;
     if args.file == Path::new("-") {
         io::stdout().write_all(&text)?;

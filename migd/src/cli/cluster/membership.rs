@@ -8,9 +8,9 @@ use clap::Subcommand;
 use crate::cli::Target;
 use crate::cli::duration::{self, age};
 use crate::cli::table::print_table;
-use api::stdout::{print, print_json};
 use api::{DaemonRequest, Expelled, MembershipRequest, NewToken, Secured, TokenView, unix_ms};
 use daemon::PEER_PORT;
+use host::stdout::{print, print_json};
 
 /// Arguments of `migd cluster token`.
 #[derive(Debug, clap::Args)]
@@ -73,15 +73,15 @@ pub async fn token(target: &Target, args: TokenArgs) -> anyhow::Result<ExitCode>
     match args.command {
         None => {
             let request = MembershipRequest::MakeToken { valid_s: args.ttl.as_secs(), replaces: args.replace };
-            let token: NewToken = client.ask(&DaemonRequest::Membership(request)).await?;
+            let token: NewToken = client.request(&DaemonRequest::Membership(request)).await?;
             if args.json { print_json(&token)? } else { print(&format!("{}\n", command(&token)))? }
         }
         Some(TokenCommand::Ls { json }) => {
-            let tokens: Vec<TokenView> = client.ask(&DaemonRequest::Membership(MembershipRequest::Tokens)).await?;
+            let tokens: Vec<TokenView> = client.request(&DaemonRequest::Membership(MembershipRequest::Tokens)).await?;
             if json { print_json(&tokens)? } else { list(&tokens)? }
         }
         Some(TokenCommand::Rm { id }) => {
-            client.ask::<()>(&DaemonRequest::Membership(MembershipRequest::WithdrawToken { id })).await?;
+            client.request::<()>(&DaemonRequest::Membership(MembershipRequest::WithdrawToken { id })).await?;
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -114,7 +114,7 @@ fn list(tokens: &[TokenView]) -> std::io::Result<()> {
 /// `migd cluster expel`.
 pub async fn expel(target: &Target, args: ExpelArgs) -> anyhow::Result<ExitCode> {
     let request = MembershipRequest::Expel { node: args.to_expel };
-    let expelled: Expelled = target.client()?.ask(&DaemonRequest::Membership(request)).await?;
+    let expelled: Expelled = target.client()?.request(&DaemonRequest::Membership(request)).await?;
     if args.json {
         print_json(&expelled)?;
         return Ok(ExitCode::SUCCESS);
@@ -135,7 +135,7 @@ pub async fn expel(target: &Target, args: ExpelArgs) -> anyhow::Result<ExitCode>
 /// `migd cluster secure`.
 pub async fn secure(target: &Target, args: SecureArgs) -> anyhow::Result<ExitCode> {
     let request = MembershipRequest::Secure { without_absent: args.skip_unreachable };
-    let secured: Secured = target.client()?.ask(&DaemonRequest::Membership(request)).await?;
+    let secured: Secured = target.client()?.request(&DaemonRequest::Membership(request)).await?;
     if args.json {
         print_json(&secured)?;
         return Ok(ExitCode::SUCCESS);

@@ -8,13 +8,14 @@ mod setup;
 use std::process::ExitCode;
 
 use clap::Subcommand;
+use cluster_addr::store::etcd::EtcdLocation;
 
 use self::backup::{BackupArgs, RestoreArgs};
 use self::membership::{ExpelArgs, SecureArgs, TokenArgs};
 use self::setup::{InitArgs, JoinArgs, RetireArgs};
 use crate::cli::Target;
-use api::stdout::{print, print_json};
-use api::{DaemonRequest, Migrated};
+use api::{DaemonRequest, StoreMigrationReport};
+use host::stdout::{print, print_json};
 
 /// Arguments of `migd cluster`.
 #[derive(Debug, clap::Args)]
@@ -67,9 +68,9 @@ enum ClusterCommand {
         switch to etcd automatically. If the command fails, the embedded store remains in use."
     )]
     MigrateStore {
-        /// Endpoints of the etcd cluster: `etcd:http://HOST:PORT[,http://HOST:PORT...][/KEY_PREFIX]`
+        /// Endpoints of the etcd cluster: `etcd:http://HOST:PORT[,http://HOST:PORT...][/KEY-PREFIX]`
         #[arg(value_name = "URL")]
-        to: cluster_addr::etcd::Place,
+        to: EtcdLocation,
         /// Print as JSON
         #[arg(long)]
         json: bool,
@@ -91,13 +92,13 @@ pub async fn cluster(target: &Target, args: ClusterArgs) -> anyhow::Result<ExitC
     }
 }
 
-async fn migrate_store(target: &Target, to: &cluster_addr::etcd::Place, json: bool) -> anyhow::Result<ExitCode> {
+async fn migrate_store(target: &Target, to: &EtcdLocation, json: bool) -> anyhow::Result<ExitCode> {
     let request = DaemonRequest::MigrateDirectory { to: to.to_string() };
-    let migrated: Migrated = target.client()?.ask(&request).await?;
+    let migrated: StoreMigrationReport = target.client()?.request(&request).await?;
     if json {
         print_json(&migrated)?;
     } else {
-        let Migrated { to, records, held_ms } = migrated;
+        let StoreMigrationReport { to, records, held_ms } = migrated;
         print(&format!("migrated the cluster store to {to}: {records} records, writes blocked for {held_ms} ms\n"))?;
     }
     Ok(ExitCode::SUCCESS)

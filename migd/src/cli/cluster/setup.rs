@@ -8,15 +8,17 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use cluster_addr::store::etcd::EtcdLocation;
 use identity::token::Token;
 use ipnet::IpNet;
 
 use super::membership;
 use super::service::{UNIT, is_systemd_managed, systemctl};
-use api::stdout::print;
-use api::{Client, DaemonRequest, DaemonStatus, MembershipRequest, NewToken, StatePaths};
+use api::{Client, DaemonRequest, DaemonStatus, MembershipRequest, NewToken};
 use daemon::configuration::{self, Configuration};
-use daemon::{self, CHOICE, PEER_PORT};
+use daemon::{self, BOOTSTRAP_FILE, PEER_PORT};
+use host::paths::StatePaths;
+use host::stdout::print;
 
 /// Lifetime of the join token that `migd cluster init` prints.
 const TOKEN_TTL: Duration = Duration::from_hours(1);
@@ -30,10 +32,10 @@ pub struct InitArgs {
     /// /64]
     #[arg(long = "prefix", value_name = "PREFIX")]
     prefixes: Vec<IpNet>,
-    /// Keep the cluster store in an external etcd cluster: `etcd:http://HOST:PORT[,http://HOST:PORT...][/KEY_PREFIX]`
+    /// Keep the cluster store in an external etcd cluster: `etcd:http://HOST:PORT[,http://HOST:PORT...][/KEY-PREFIX]`
     /// [default: the embedded store]
     #[arg(long, alias = "directory", value_name = "URL")]
-    store: Option<cluster_addr::etcd::Place>,
+    store: Option<EtcdLocation>,
     #[command(flatten)]
     service: ServiceArgs,
 }
@@ -77,7 +79,7 @@ pub async fn init(args: InitArgs) -> anyhow::Result<ExitCode> {
     lines.extend(args.store.map(|url| format!("directory = \"{url}\"")));
     let Some(status) = service.start(&lines).await? else { return Ok(ExitCode::SUCCESS) };
     let request = MembershipRequest::MakeToken { valid_s: TOKEN_TTL.as_secs(), replaces: None };
-    let token: NewToken = service.client().ask(&DaemonRequest::Membership(request)).await?;
+    let token: NewToken = service.client().request(&DaemonRequest::Membership(request)).await?;
     print(&format!(
         "{}\nto add another machine within the next hour, run there: {}\n",
         describe(&status),
@@ -99,7 +101,7 @@ pub async fn join(args: JoinArgs) -> anyhow::Result<ExitCode> {
     let (name, state) = (service.configuration.name(), service.configuration.state());
     match &args.token {
         Some(token) => daemon::join_with_token(through, &name, token, &state).await?,
-        None => daemon::greet(through, &name, &state).await?,
+        None => daemon::check_admission(through, &name, &state).await?,
     }
     if let Some(status) = service.start(&[format!("join = \"{through}\"")]).await? {
         print(&format!("{}\n", describe(&status)))?;
@@ -111,7 +113,7 @@ pub async fn join(args: JoinArgs) -> anyhow::Result<ExitCode> {
 /// a node.
 async fn rejoin(args: &JoinArgs, token: &Token) -> anyhow::Result<Option<String>> {
     let configuration = Configuration::read(&args.service.config, Vec::new())?;
-    let Some((state, _)) = configuration.remembered()? else { return Ok(None) };
+    let Some((state, _)) = configuration.cluster_file()? else { return Ok(None) };
     if daemon::has_certificate(&state)? {
         return Ok(None);
     }
@@ -126,17 +128,17 @@ async fn rejoin(args: &JoinArgs, token: &Token) -> anyhow::Result<Option<String>
 /// `migd cluster retire`.
 pub fn retire(args: RetireArgs) -> anyhow::Result<ExitCode> {
     let configuration = Configuration::read(&args.service.config, Vec::new())?;
-    if let Some((state, remembered)) = configuration.remembered()? {
-        if StatePaths::new(&state).directory().exists() && remembered.etcd.is_none() {
+    if let Some((state, cluster_file)) = configuration.cluster_file()? {
+        if StatePaths::new(&state).store_file().exists() && cluster_file.etcd.is_none() {
             eprintln!(
                 "Node {} hosts the store of cluster {}: the other nodes can't start or migrate jobs until migd is \
                  reinstalled on it. If {} is deleted, the cluster is lost.",
                 configuration.name(),
-                remembered.cluster,
+                cluster_file.cluster,
                 state.display()
             );
         }
-        daemon::retire(&remembered).context("can't remove the routes to other nodes' jobs")?;
+        daemon::remove_routes(&cluster_file).context("can't remove the routes to other nodes' jobs")?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -176,28 +178,28 @@ impl Service {
     /// Runs all checks that are possible before anything is changed.
     fn new(args: &ServiceArgs) -> anyhow::Result<Service> {
         let configuration = Configuration::read(&args.config, Vec::new())?;
-        if let Some((directory, remembered)) = configuration.remembered()? {
+        if let Some((directory, cluster_file)) = configuration.cluster_file()? {
             bail!(
                 "this machine is already in cluster {} (see {}); start its daemon with `systemctl enable --now migd`",
-                remembered.cluster,
+                cluster_file.cluster,
                 directory.display()
             );
         }
-        if configuration.chooses() {
+        if configuration.selects_cluster() {
             bail!(
                 "{} already sets `create` or `join`; start the daemon with `systemctl enable --now migd`",
                 args.config.display()
             );
         }
-        configuration.place()?;
+        configuration.listen_and_uplinks()?;
         Ok(Service { configuration, file: args.config.clone() })
     }
 
     /// Saves the create or join options and starts the service. Returns `None` if systemd does not manage the daemon,
     /// which the user must then start.
-    async fn start(&self, choice: &[String]) -> anyhow::Result<Option<DaemonStatus>> {
+    async fn start(&self, options: &[String]) -> anyhow::Result<Option<DaemonStatus>> {
         let state = self.configuration.state();
-        configuration::choose(&state, choice)?;
+        configuration::write_bootstrap_file(&state, options)?;
         if !is_systemd_managed(&self.file) {
             print(&format!("the cluster settings are saved; now run: migd daemon --config {}\n", self.file.display()))?;
             return Ok(None);
@@ -208,10 +210,10 @@ impl Service {
             // Best effort: the original error is reported in any case.
             let _ = Command::new("journalctl").args(log).stdout(std::io::stderr()).status();
             let _ = systemctl(&["disable", "--quiet", "--now", UNIT]);
-            let _ = std::fs::remove_file(state.join(CHOICE));
+            let _ = std::fs::remove_file(state.join(BOOTSTRAP_FILE));
             return Err(error.context("the daemon did not start, and nothing was changed"));
         }
-        Ok(Some(self.client().ask(&DaemonRequest::Status).await?))
+        Ok(Some(self.client().request(&DaemonRequest::Status).await?))
     }
 
     fn client(&self) -> Client {

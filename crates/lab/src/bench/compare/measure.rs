@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sys::capture::Sieve;
+use sys::net::capture::CaptureFilter;
 
 use super::{Collected, Test};
 use crate::bench::cpu;
@@ -189,7 +189,7 @@ fn bulk_figure(
     // After a normal migration no packet of the job should reach the source, so a capture there costs nothing. With
     // home-routed sockets it would disturb the measurement, and the interface counters are enough.
     let watch = (stack == Stack::MigdMoved).then(|| match server.address().ip() {
-        std::net::IpAddr::V4(address) => Watch::start(&home, Sieve::Host(address)).map(Some),
+        std::net::IpAddr::V4(address) => Watch::start(&home, CaptureFilter::Host(address)).map(Some),
         std::net::IpAddr::V6(_) => Ok(None),
     });
     let watch = watch.transpose()?.flatten();
@@ -212,7 +212,7 @@ fn bulk_figure(
 /// Bytes that the source node's uplink has carried so far, in both directions.
 fn uplink_bytes(testbed: &Testbed) -> std::io::Result<u64> {
     testbed.node(SOURCE)?.run(|| {
-        let uplink = sys::netlink::Netlink::open()?.link("eth0")?;
+        let uplink = sys::net::netlink::Netlink::open()?.link("eth0")?;
         Ok(uplink.counters.received_bytes + uplink.counters.sent_bytes)
     })
 }

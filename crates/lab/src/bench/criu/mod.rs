@@ -27,12 +27,12 @@ use anyhow::{Context, bail, ensure};
 use rustix::process::{
     Pid, PidfdFlags, Signal, WaitOptions, getpid, pidfd_open, pidfd_send_signal, set_child_subreaper, waitpgid,
 };
-use sys::netlink::{Hop, Netlink, Route};
-use sys::netns::NetNamespace;
-use sys::packet::PacketSocket;
+use sys::namespaces::netns::NetNamespace;
+use sys::net::netlink::{Hop, Netlink, Route};
+use sys::net::packet::PacketSocket;
 
 use mounts::Mounts;
-use sys::neighbours::gratuitous_arp;
+use sys::net::neighbours::gratuitous_arp;
 
 /// Environment variable that overrides the `criu` in `PATH`.
 const VARIABLE: &str = "MIGD_CRIU";
@@ -118,7 +118,7 @@ impl CriuServer {
         address: Ipv4Addr,
         argv: &[String],
     ) -> anyhow::Result<CriuServer> {
-        sys::process::bequeath_nothing().context("can't set close-on-exec on inherited file descriptors")?;
+        sys::process::close_all_on_exec().context("can't set close-on-exec on inherited file descriptors")?;
         let mounts = Mounts::new().context("can't create a mount namespace")?;
         let images = PathBuf::from(format!("/dev/shm/migd-bench-{}", std::process::id()));
         let prefix_length = crate::Layout::SUBNET_LENGTH;
@@ -163,7 +163,7 @@ impl CriuServer {
         let began = Instant::now();
         // As long as this device exists, packets for the address are routed to it.
         let blackhole = self.ends.source.run(|| {
-            let blackhole = sys::tun::create_plain(BLACKHOLE)?;
+            let blackhole = sys::net::tun::create_plain(BLACKHOLE)?;
             let mut netlink = Netlink::open()?;
             let index = netlink.link(BLACKHOLE)?.index;
             netlink.set_up(index, None, None)?;

@@ -6,7 +6,7 @@ use std::io;
 
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
-use sys::netns::NetNamespace;
+use sys::namespaces::netns::NetNamespace;
 
 /// The namespace, held open.
 #[derive(Debug)]
