@@ -1,6 +1,6 @@
 //! Message kinds and their wire numbers.
 
-/// The length of the process number and the address that precede the data in a pages frame.
+/// The length of the process index and the address that precede the data in a pages frame.
 pub(crate) const PAGES_PREFIX: usize = 12;
 
 /// The kinds of messages, as numbered on the wire.

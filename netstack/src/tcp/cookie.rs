@@ -1,4 +1,4 @@
-//! SYN cookies (RFC 4987): a handshake that keeps no state until it is complete, for when a listener's SYN queue is full.
+//! SYN cookies (RFC 4987): a stateless handshake, used while a listener's SYN queue is full.
 //!
 //! The ISN holds a counter of 64 s ticks (8 bits), and a keyed hash of the connection plus an index of the peer's MSS
 //! (24 bits). The low 6 bits of the timestamp hold the negotiated options. As on Linux, a peer without timestamps gets

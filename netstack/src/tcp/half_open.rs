@@ -69,7 +69,8 @@ pub(crate) struct HalfOpen {
     /// The final ACK came but the accept queue was full, or no data came with it (`TCP_DEFER_ACCEPT`).
     pub(crate) acked: bool,
     /// The time of the last reply to an unacceptable segment, for rate limiting.
-    pub(crate) answered_at: Option<Instant>,
+    #[serde(rename = "answered_at")]
+    pub(crate) replied_at: Option<Instant>,
 }
 
 /// The action to take for a segment that matches a half-open connection.
@@ -123,7 +124,7 @@ impl HalfOpen {
             created_at: now,
             sent_at: now,
             acked: false,
-            answered_at: None,
+            replied_at: None,
         }
     }
 
@@ -158,7 +159,7 @@ impl HalfOpen {
             created_at: now,
             sent_at: now,
             acked: true,
-            answered_at: None,
+            replied_at: None,
         }
     }
 
@@ -233,9 +234,9 @@ impl HalfOpen {
         if segment.len() > 0 && !segment.has(Flags::SYN) {
             return true;
         }
-        let may = self.answered_at.is_none_or(|at| now.since(at) >= REPLY_INTERVAL);
+        let may = self.replied_at.is_none_or(|at| now.since(at) >= REPLY_INTERVAL);
         if may {
-            self.answered_at = Some(now);
+            self.replied_at = Some(now);
         }
         may
     }

@@ -67,7 +67,7 @@ pub(crate) struct Receiver {
     urgent_inline: bool,
 }
 
-/// Dynamic right-sizing: the limit follows twice what the program reads in a round trip.
+/// Dynamic right-sizing: the buffer limit grows with the amount that the program reads per round trip.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Autotune {
     enabled: bool,

@@ -4,8 +4,8 @@
 //! 64 KiB, and is split only where an ACK or a retransmission ends inside it. So 6 MiB in flight needs about a hundred
 //! entries rather than four thousand.
 //!
-//! Invariants: chunks are adjacent and cover `una..nxt` (the SYN excepted); `sacked`, `lost` and `retransmitted` are the
-//! sums of the lengths of the chunks so marked; a sacked chunk is neither lost nor retransmitted.
+//! Invariants: chunks are adjacent and cover `una..nxt` (the SYN excepted); `sacked`, `lost` and `retransmitted` are
+//! the sums of the lengths of the chunks so marked; a sacked chunk is neither lost nor retransmitted.
 
 use std::collections::VecDeque;
 
@@ -293,7 +293,7 @@ impl Sender {
         self.chunks.partition_point(|chunk| chunk.end <= position)
     }
 
-    /// Splits so that a chunk starts at `position`, which lies inside chunk `index`. Returns false if there are too many.
+    /// Splits chunk `index` at `position`. Returns false if the chunk limit prevents that.
     fn split(&mut self, index: usize, position: Seq) -> bool {
         let chunk = self.chunks[index];
         if position <= chunk.start || position >= chunk.end {
