@@ -324,9 +324,18 @@ fn pack<T: Serialize>(value: &T, out: &mut Vec<u8>) {
     rmp_serde::encode::write_named(out, value).expect("encoding into a Vec cannot fail");
 }
 
-fn unpack<T: DeserializeOwned>(kind: Kind, payload: &[u8]) -> Result<T, DecodeError> {
-    codec::plain::from_slice(payload)
-        .map_err(|error| DecodeError::Payload { kind, source: serde::de::Error::custom(error) })
+/// Decodes a payload that consists of exactly one value.
+fn unpack<T: DeserializeOwned>(kind: Kind, mut payload: &[u8]) -> Result<T, DecodeError> {
+    /// Skipping an unknown field is recursive, so its nesting must be limited to protect the thread's stack.
+    const DEPTH_MAX: usize = 96;
+    let mut deserializer = rmp_serde::Deserializer::new(&mut payload);
+    deserializer.set_max_depth(DEPTH_MAX);
+    let value = T::deserialize(&mut deserializer).map_err(|source| DecodeError::Payload { kind, source })?;
+    if !payload.is_empty() {
+        let source = serde::de::Error::custom(format_args!("{} trailing bytes", payload.len()));
+        return Err(DecodeError::Payload { kind, source });
+    }
+    Ok(value)
 }
 
 fn empty<'a>(kind: Kind, payload: &[u8], message: Message<'a>) -> Result<Message<'a>, DecodeError> {

@@ -1,7 +1,7 @@
 //! Frames round-trip, and no input makes the decoder panic.
 
-use handoff::frame::{DecodeError, HEADER_LEN, Header, MAX_PAYLOAD, encode, pages_prefix};
-use handoff::message::{Claim, Committed, Hello, Message, Offer, Reason, ResidualEnd, Round, SectionKind};
+use handoff::frame::{DecodeError, HEADER_LEN, Header, MAX_PAYLOAD, encode, encode_payload, pages_prefix};
+use handoff::message::{Claim, Committed, Hello, Kind, Message, Offer, Reason, ResidualEnd, Round, SectionKind};
 use proptest::prelude::*;
 
 fn decode(bytes: &[u8]) -> Option<Result<Message<'_>, DecodeError>> {
@@ -113,4 +113,18 @@ fn a_length_beyond_the_limit_is_refused_from_the_header_alone() {
     let limit = u32::try_from(MAX_PAYLOAD).expect("small");
     bytes[8..12].copy_from_slice(&(limit + 1).to_be_bytes());
     assert!(matches!(decode(&bytes), Some(Err(DecodeError::TooLarge(length))) if length == limit + 1));
+}
+
+#[test]
+fn unknown_fields_are_skipped_but_trailing_bytes_and_deep_nesting_are_rejected() {
+    let is_accepted = |depth: usize, trailer: &[u8]| {
+        // {"number": 1, "new": [[..nil..]]}
+        let payload = [b"\x82\xa6number\x01\xa3new", &vec![0x91; depth][..], b"\xc0", trailer].concat();
+        let mut bytes = Vec::new();
+        encode_payload(Kind::RoundEnd, &payload, &mut bytes);
+        decode(&bytes).expect("the frame is complete").is_ok()
+    };
+    assert!(is_accepted(3, b""));
+    assert!(!is_accepted(3, b"\xc0"));
+    assert!(!is_accepted(200, b""));
 }

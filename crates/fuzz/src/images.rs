@@ -12,7 +12,7 @@ use crate::traffic::Subject;
 
 /// Decodes like a migration target: images are packed, while offers, layouts and previews are plain MessagePack.
 fn read<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    if codec::is_packed(bytes) { codec::from_slice(bytes).ok() } else { codec::plain::from_slice(bytes).ok() }
+    if codec::is_packed(bytes) { codec::from_slice(bytes).ok() } else { rmp_serde::from_slice(bytes).ok() }
 }
 
 /// Asserts that `value` round-trips through both encodings.
@@ -22,7 +22,7 @@ fn assert_round_trip<T: Serialize + DeserializeOwned>(value: &T) {
     let plain = rmp_serde::to_vec_named(value).expect("writing succeeds");
     // Compare lengths only, because hash maps may be encoded in any order.
     assert_eq!(rmp_serde::to_vec_named(&again).expect("writing succeeds").len(), plain.len());
-    let again: T = codec::plain::from_slice(&plain).expect("reading succeeds");
+    let again: T = rmp_serde::from_slice(&plain).expect("reading succeeds");
     assert_eq!(codec::to_vec(&again).expect("writing succeeds").len(), packed.len());
 }
 
