@@ -1,4 +1,4 @@
-//! Where an etcd is, and which of its keys are the cluster's.
+//! The URL of an etcd store: its endpoints, key prefix and TLS files.
 
 use std::{fmt, net::SocketAddr, path::PathBuf, str::FromStr};
 
@@ -6,20 +6,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::store::StoreError;
 
-/// What every key of the cluster begins with, by default.
-const KEYS: &str = "migd";
-/// What the text form of a place begins with.
+const DEFAULT_KEY_PREFIX: &str = "migd";
 const SCHEME: &str = "etcd:";
-/// What the endpoints begin with of members that the cluster's own nodes run.
+/// The scheme of endpoints whose members the cluster's own nodes run.
 const NODE: &str = "node://";
 
-/// `etcd:http://HOST:PORT[,http://HOST:PORT...][/KEYS]`: the members' client endpoints, and what the cluster's keys begin
-/// with, so that several clusters, or other users, can share an etcd.
+/// The location of a store in etcd, written as `etcd:http://HOST:PORT[,http://HOST:PORT...][/PREFIX]`.
 ///
-/// `node://HOST:PORT` is the member that a node of the cluster runs, which its daemon at this address lets others reach.
+/// It lists the members' client endpoints. The key prefix (`migd` by default) lets several clusters, or other
+/// applications, share an etcd.
 ///
-/// For endpoints with https, `?ca=FILE` names the certificate of the etcd's authority, and `&cert=FILE&key=FILE` this
-/// node's certificate for the etcd with its key. Each node has files of its own under these paths.
+/// With `https://` endpoints, `?ca=FILE` names etcd's CA certificate, and `&cert=FILE&key=FILE` the node's client
+/// certificate and key. Each node reads its own files at these paths.
+///
+/// A `node://ADDRESS:PORT` endpoint is a member that a node of the cluster runs, reached through that node's daemon.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct EtcdLocation {
@@ -28,35 +28,35 @@ pub struct EtcdLocation {
     tls: Option<TlsFiles>,
 }
 
-/// The files, in PEM, with which an etcd is asked over https.
+/// The PEM files for connecting to etcd over TLS.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct TlsFiles {
-    /// The certificate of the authority of the etcd's members.
+    /// The certificate of the CA that signed the etcd members' certificates.
     pub ca: PathBuf,
-    /// This node's certificate and its key, for an etcd that asks for one.
+    /// The client certificate and its key, if etcd requires client authentication.
     pub client: Option<(PathBuf, PathBuf)>,
 }
 
 impl TlsFiles {
-    /// Reads `ca=FILE` and `cert=FILE&key=FILE`.
+    /// Parses `ca=FILE` and `cert=FILE&key=FILE`.
     fn parse(text: &str) -> Result<Self, &'static str> {
         let (mut ca, mut cert, mut key) = (None, None, None);
         for pair in text.split('&') {
-            let (name, file) = pair.split_once('=').ok_or("a file is named as in ca=FILE")?;
-            let place = match name {
+            let (name, file) = pair.split_once('=').ok_or("TLS files must be given as NAME=FILE")?;
+            let slot = match name {
                 "ca" => &mut ca,
                 "cert" => &mut cert,
                 "key" => &mut key,
-                _ => return Err("the files are called ca, cert and key"),
+                _ => return Err("the only parameters are ca, cert and key"),
             };
-            if !file.starts_with('/') || place.replace(PathBuf::from(file)).is_some() {
-                return Err("each file is named once, by its whole path");
+            if !file.starts_with('/') || slot.replace(PathBuf::from(file)).is_some() {
+                return Err("each TLS file must be given once, as an absolute path");
             }
         }
         match (ca, cert, key) {
             (Some(ca), None, None) => Ok(Self { ca, client: None }),
             (Some(ca), Some(cert), Some(key)) => Ok(Self { ca, client: Some((cert, key)) }),
-            _ => Err("https needs ?ca=FILE, and cert=FILE together with key=FILE"),
+            _ => Err("https requires ?ca=FILE, and cert=FILE and key=FILE must be given together"),
         }
     }
 }
@@ -78,20 +78,20 @@ impl EtcdLocation {
         &self.endpoints
     }
 
-    /// The members that the nodes with these daemons run.
+    /// The location of an etcd whose members run on the nodes with these daemon addresses.
     #[must_use]
     pub fn of_nodes(nodes: impl IntoIterator<Item = SocketAddr>) -> Self {
         let endpoints = nodes.into_iter().map(|node| format!("{NODE}{node}")).collect();
-        Self { endpoints, keys: KEYS.to_owned(), tls: None }
+        Self { endpoints, keys: DEFAULT_KEY_PREFIX.to_owned(), tls: None }
     }
 
-    /// The daemons of the nodes that run the members, if nodes of the cluster do.
+    /// The daemon addresses of the nodes that run the members; `None` for an external etcd.
     #[must_use]
     pub fn nodes(&self) -> Option<Vec<SocketAddr>> {
         self.endpoints.iter().map(|endpoint| endpoint.strip_prefix(NODE)?.parse().ok()).collect()
     }
 
-    /// The files for https.
+    /// The TLS files, if the endpoints use https.
     #[must_use]
     pub fn tls(&self) -> Option<&TlsFiles> {
         self.tls.as_ref()
@@ -102,14 +102,14 @@ impl EtcdLocation {
     }
 
     pub(super) fn strip(&self, key: &[u8]) -> Result<String, StoreError> {
-        let foreign = || StoreError::Storage(format!("{} is no key of the cluster", String::from_utf8_lossy(key)));
+        let foreign = || StoreError::Storage(format!("{} is not a key of this cluster", String::from_utf8_lossy(key)));
         let rest =
             key.strip_prefix(self.keys.as_bytes()).and_then(|rest| rest.strip_prefix(b"/")).ok_or_else(foreign)?;
         String::from_utf8(rest.to_vec()).map_err(|_| foreign())
     }
 }
 
-/// The first key after all that begin with a prefix.
+/// The exclusive end of the range of keys that start with `prefix`.
 pub(super) fn end_of_prefix(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
@@ -118,14 +118,14 @@ pub(super) fn end_of_prefix(prefix: &[u8]) -> Vec<u8> {
             return end;
         }
     }
-    // etcd takes a single zero byte for the end of all keys.
+    // To etcd, a range end of a single zero byte means no upper bound.
     vec![0]
 }
 
 impl fmt::Display for EtcdLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{SCHEME}{}", self.endpoints.join(","))?;
-        if self.keys != KEYS {
+        if self.keys != DEFAULT_KEY_PREFIX {
             write!(f, "/{}", self.keys)?;
         }
         self.tls.as_ref().map_or(Ok(()), |files| write!(f, "{files}"))
@@ -138,8 +138,8 @@ impl FromStr for EtcdLocation {
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong = |why: &str| {
             Err(format!(
-                "{text:?} is not valid: {why}; expected etcd:http://HOST:PORT,http://HOST:PORT[/KEYS], or with https \
-                 etcd:https://HOST:PORT[/KEYS]?ca=FILE&cert=FILE&key=FILE"
+                "{text:?} is not valid: {why}; expected etcd:http://HOST:PORT,http://HOST:PORT[/PREFIX], or with https \
+                 etcd:https://HOST:PORT[/PREFIX]?ca=FILE&cert=FILE&key=FILE"
             ))
         };
         let Some(rest) = text.strip_prefix(SCHEME) else { return wrong("it does not begin with etcd:") };
@@ -147,14 +147,14 @@ impl FromStr for EtcdLocation {
         let scheme = ["https://", NODE].into_iter().find(|scheme| rest.starts_with(scheme)).unwrap_or("http://");
         let tls = match (scheme, files) {
             ("http://" | NODE, None) => None,
-            ("http://" | NODE, Some(_)) => return wrong("files are only for https"),
+            ("http://" | NODE, Some(_)) => return wrong("TLS files require https endpoints"),
             (_, files) => match TlsFiles::parse(files.unwrap_or_default()) {
                 Ok(files) => Some(files),
                 Err(why) => return wrong(why),
             },
         };
         let mut endpoints: Vec<String> = rest.split(',').map(str::to_owned).collect();
-        let mut keys = KEYS.to_owned();
+        let mut keys = DEFAULT_KEY_PREFIX.to_owned();
         if let Some(last) = endpoints.last_mut()
             && let Some(host) = last.strip_prefix(scheme)
             && let Some((host, path)) = host.split_once('/')
@@ -167,16 +167,16 @@ impl FromStr for EtcdLocation {
         }
         for endpoint in &endpoints {
             let Some(authority) = endpoint.strip_prefix(scheme) else {
-                return wrong("every endpoint begins with http://, or every one with https://");
+                return wrong("the endpoints must all use http:// or all use https://");
             };
             let port = authority
                 .rsplit_once(':')
                 .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0));
             if !port || authority.contains('/') {
-                return wrong("an endpoint is a host and a port");
+                return wrong("each endpoint must have a host and a port");
             }
             if scheme == NODE && authority.parse::<SocketAddr>().is_err() {
-                return wrong("a node's daemon is named by its IP address and port");
+                return wrong("a node:// endpoint must have an IP address and a port");
             }
         }
         Ok(Self { endpoints, keys, tls })
@@ -192,8 +192,8 @@ impl TryFrom<String> for EtcdLocation {
 }
 
 impl From<EtcdLocation> for String {
-    fn from(place: EtcdLocation) -> Self {
-        place.to_string()
+    fn from(location: EtcdLocation) -> Self {
+        location.to_string()
     }
 }
 
@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_read_as_they_are_written() {
+    fn locations_round_trip_and_invalid_ones_are_rejected() {
         for text in [
             "etcd:http://a:2379",
             "etcd:http://10.0.0.1:1,http://[fd99::1]:2/some/keys",
@@ -210,14 +210,14 @@ mod tests {
             "etcd:node://10.0.0.1:7070,node://[fd99::1]:7070",
             "etcd:https://a:1,https://b:2/keys?ca=/ca&cert=/cert&key=/key",
         ] {
-            assert_eq!(text.parse::<EtcdLocation>().expect("a place").to_string(), text);
+            assert_eq!(text.parse::<EtcdLocation>().expect("a location").to_string(), text);
         }
-        let place: EtcdLocation = "etcd:http://a:1,http://b:2/x/".parse().expect("a place");
-        assert_eq!(place.endpoints(), ["http://a:1", "http://b:2"]);
-        assert_eq!(place.key("job/1"), b"x/job/1");
-        assert_eq!(place.strip(b"x/job/1"), Ok("job/1".into()));
-        assert!(place.strip(b"xy/job/1").is_err());
-        assert_eq!(place.nodes(), None);
+        let location: EtcdLocation = "etcd:http://a:1,http://b:2/x/".parse().expect("a location");
+        assert_eq!(location.endpoints(), ["http://a:1", "http://b:2"]);
+        assert_eq!(location.key("job/1"), b"x/job/1");
+        assert_eq!(location.strip(b"x/job/1"), Ok("job/1".into()));
+        assert!(location.strip(b"xy/job/1").is_err());
+        assert_eq!(location.nodes(), None);
         let nodes = ["10.0.0.1:7070", "[fd99::1]:7070"].map(|node| node.parse().expect("an address"));
         assert_eq!(EtcdLocation::of_nodes(nodes).nodes(), Some(nodes.to_vec()));
         for wrong in [
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_ends_where_the_next_begins() {
+    fn prefix_end_is_the_next_prefix() {
         assert_eq!(end_of_prefix(b"a/"), b"a0");
         assert_eq!(end_of_prefix(&[1, 255]), [2]);
         assert_eq!(end_of_prefix(&[255]), [0]);

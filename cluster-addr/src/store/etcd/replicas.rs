@@ -1,70 +1,70 @@
-//! Who belongs to an etcd whose members the cluster's nodes run.
+//! Adds, promotes and removes the members of an etcd that the cluster's own nodes run.
 //!
-//! Such a member has no port: it listens on Unix sockets, and the nodes' daemons carry what they say to each other. So the address
-//! by which the others know a member is the node's name ([`peer_url`]).
+//! Such a member listens only on Unix sockets, and the daemons proxy the traffic between members. Its peer URL
+//! therefore contains the node's name instead of a network address ([`peer_url`]).
 
-use super::Etcd;
-use super::messages::{MemberAddRequest, MemberId, MemberView};
+use super::messages::{Member, MemberAddRequest};
+use super::{Access, Etcd};
 use crate::store::StoreError;
 
 const SCHEME: &str = "unix://";
-/// Stands where a port would: etcd wants one.
+/// A dummy port, because etcd requires one.
 const PORT: &str = ":1";
 
-/// The address under which a node's member is known to the others.
+/// The etcd peer URL of a node's member.
 #[must_use]
 pub fn peer_url(node: &str) -> String {
     format!("{SCHEME}{node}{PORT}")
 }
 
-/// A node's member, as the others know it.
+/// An entry of etcd's member list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Replica {
-    /// The node.
+    /// The name of the node that runs the member.
     pub node: String,
-    /// Whether it has all records, and counts. Otherwise it gets them.
+    /// Whether it is a voting member, rather than a learner that is still catching up.
     pub votes: bool,
-    /// Whether it has ever run.
+    /// Whether the member has ever started.
     pub has_run: bool,
-    id: MemberId,
+    id: u64,
 }
 
 impl Etcd {
-    /// The nodes that run a member.
+    /// Lists the members that the cluster's nodes run.
     ///
     /// # Errors
     /// [`StoreError::Unreachable`].
     pub async fn replicas(&self) -> Result<Vec<Replica>, StoreError> {
-        let answer = self.ask(false, |member| member.client.members()).await?;
-        let replica = |MemberView { id, name, peer_url, is_learner }| {
-            let node = peer_url.strip_prefix(SCHEME)?.strip_suffix(PORT)?.to_owned();
-            Some(Replica { node, votes: !is_learner, has_run: !name.is_empty(), id: MemberId(id) })
+        let response = self.with_failover(Access::Read, |member| member.client.members()).await?;
+        let replica = |Member { id, name, peer_urls, is_learner }| {
+            let node = peer_urls.last()?.strip_prefix(SCHEME)?.strip_suffix(PORT)?.to_owned();
+            Some(Replica { node, votes: !is_learner, has_run: !name.is_empty(), id })
         };
-        Ok(answer.members.into_iter().filter_map(replica).collect())
+        Ok(response.members.into_iter().filter_map(replica).collect())
     }
 
-    /// Lets a node's member in, which gets all records and then counts once it is [promoted](Self::promote_replica).
+    /// Adds a node's member as a learner, which doesn't vote until it is [promoted](Self::promote_replica).
     ///
     /// # Errors
-    /// etcd's own words, as when another member has not got all records yet.
+    /// etcd's error, for example if there already is a learner.
     pub async fn add_replica(&self, node: &str) -> Result<(), StoreError> {
-        let request = MemberAddRequest { peer_url: peer_url(node) };
-        self.ask(true, |member| member.client.add_member(&request)).await.map(drop)
+        let request = MemberAddRequest { peer_urls: vec![peer_url(node)], is_learner: true };
+        self.with_failover(Access::Write, |member| member.client.add_member(&request)).await.map(drop)
     }
 
-    /// Lets a member count that has all records.
+    /// Promotes a learner to a voting member.
     ///
     /// # Errors
-    /// etcd's own words, as when some records are missing yet.
+    /// etcd's error, for example if the learner hasn't caught up yet.
     pub async fn promote_replica(&self, replica: &Replica) -> Result<(), StoreError> {
-        self.ask(true, |member| member.client.promote_member(replica.id)).await.map(drop)
+        self.with_failover(Access::Write, |member| member.client.promote_member(replica.id)).await.map(drop)
     }
 
-    /// Takes a member out, for ever.
+    /// Removes a member permanently.
     ///
     /// # Errors
-    /// etcd's own words, as when too few would be left.
+    /// etcd's error, for example if the remaining members would have no quorum.
     pub async fn remove_replica(&self, replica: &Replica) -> Result<(), StoreError> {
-        self.ask(true, |member| member.client.remove_member(replica.id)).await.map(drop)
+        self.with_failover(Access::Write, |member| member.client.remove_member(replica.id)).await.map(drop)
     }
 }

@@ -1,20 +1,20 @@
-//! Watches that continue at another member when theirs goes away.
+//! Watches that resume on another etcd member when their member fails.
 
 use serde_bytes::ByteBuf;
 use tokio::sync::mpsc;
 
-use super::client::{Changes, Client};
-use super::grpc::CallError;
+use super::client::{Client, WatchStream};
+use super::failure::{CallError, Failure};
 use super::location::end_of_prefix;
-use super::messages::{RangeRequest, WatchCreateRequest};
-use super::{ATTEMPT, Etcd, EtcdLocation, Failure, PAUSE, unsigned};
+use super::messages::{EventType, RangeRequest, WatchCreateRequest};
+use super::{Access, Etcd, EtcdLocation, READ_TIMEOUT, RETRY_DELAY, unsigned};
 use crate::store::{Change, Revision, StoreError, Watch};
 
-/// What a watch needs to go on by itself.
+/// The state of the task that serves one watch.
 struct Watcher {
-    place: EtcdLocation,
+    location: EtcdLocation,
     clients: Vec<Client>,
-    /// Index of the member to ask next.
+    /// Index of the member that was last used or tried.
     turn: usize,
     prefix: Vec<u8>,
     /// All changes up to this revision were reported.
@@ -22,28 +22,27 @@ struct Watcher {
     sender: mpsc::UnboundedSender<Change>,
 }
 
-/// How a stream of changes ended.
+/// The reason why a watch stream ended.
 enum End {
-    /// Nobody listens any more.
-    Unwanted,
-    /// The member went away, or its connection did.
+    ReceiverDropped,
+    /// The member or the connection failed.
     Broken,
-    /// The next changes are no longer kept.
+    /// Compaction has removed the next changes.
     Compacted,
 }
 
 impl Etcd {
     pub(super) async fn watch_from(&self, prefix: &str, after: Revision) -> Result<Watch, StoreError> {
-        self.refuse_compacted(after).await?;
-        let prefix = self.place.key(prefix);
-        // The first stream is opened here, so that the caller learns when no member answers.
+        self.check_not_compacted(after).await?;
+        let prefix = self.location.key(prefix);
+        // Open the first stream before returning, so that the caller gets an error if no member responds.
         let stream = {
             let prefix = prefix.clone();
-            self.ask(false, move |member| open(&member.client, prefix.clone(), after)).await?
+            self.with_failover(Access::Read, move |member| open(&member.client, prefix.clone(), after)).await?
         };
         let (sender, receiver) = mpsc::unbounded_channel();
         let watcher = Watcher {
-            place: self.place.clone(),
+            location: self.location.clone(),
             clients: self.members.iter().map(|member| member.client.clone()).collect(),
             turn: self.preferred.load(std::sync::atomic::Ordering::Relaxed),
             prefix,
@@ -54,54 +53,53 @@ impl Etcd {
         Ok(Watch(receiver))
     }
 
-    /// etcd would first confirm a watch from a revision that it no longer has, and then cancel it. So this reads at the
-    /// revision first.
-    async fn refuse_compacted(&self, after: Revision) -> Result<(), StoreError> {
+    /// Fails if the revision has been compacted. etcd itself would first confirm such a watch and only then cancel it.
+    async fn check_not_compacted(&self, after: Revision) -> Result<(), StoreError> {
         // Revision 1 is that of an empty etcd.
         let revision = i64::try_from(after.max(1)).unwrap_or(i64::MAX);
-        let key = self.place.key("");
+        let key = self.location.key("");
         match self.range(RangeRequest { key, revision, count_only: true, ..RangeRequest::default() }).await {
             Err(StoreError::Compacted(_)) => Err(StoreError::Compacted(after)),
-            // The revision is still to come, so nothing was missed.
+            // The revision is available or in the future, so no change was missed.
             Ok(_) | Err(StoreError::Invalid(_)) => Ok(()),
             Err(error) => Err(error),
         }
     }
 }
 
-/// Begins a watch and waits until the member confirms it.
-async fn open(client: &Client, prefix: Vec<u8>, after: Revision) -> Result<Changes, CallError> {
+/// Creates a watch and waits until the member confirms it.
+async fn open(client: &Client, prefix: Vec<u8>, after: Revision) -> Result<WatchStream, CallError> {
     let range_end = end_of_prefix(&prefix);
     let start_revision = i64::try_from(after.saturating_add(1)).unwrap_or(i64::MAX);
-    let create = WatchCreateRequest { key: prefix, range_end, start_revision };
-    let mut stream = client.watch(&create).await?;
+    let create = WatchCreateRequest { key: prefix, range_end, start_revision, progress_notify: true };
+    let mut stream = client.watch(create).await?;
     match stream.next().await? {
         Some(message) if message.created && !message.canceled => Ok(stream),
-        _ => Err(CallError::Unclear("the member did not begin the watch".to_owned())),
+        _ => Err(CallError::Unknown("the member did not create the watch".to_owned())),
     }
 }
 
 impl Watcher {
-    async fn run(mut self, mut stream: Changes) {
+    async fn run(mut self, mut stream: WatchStream) {
         loop {
-            match self.pass_on(stream).await {
-                End::Unwanted => return,
-                // The receiver sees the end, watches again from the last change it saw, and gets the error.
+            match self.forward(stream).await {
+                End::ReceiverDropped => return,
+                // The receiver sees the channel close, and gets the error when it starts a new watch.
                 End::Compacted => return,
                 End::Broken => {}
             }
-            match self.again().await {
+            match self.reopen().await {
                 Some(next) => stream = next,
                 None => return,
             }
         }
     }
 
-    async fn pass_on(&mut self, mut stream: Changes) -> End {
+    async fn forward(&mut self, mut stream: WatchStream) -> End {
         loop {
             let message = tokio::select! {
                 message = stream.next() => message,
-                () = self.sender.closed() => return End::Unwanted,
+                () = self.sender.closed() => return End::ReceiverDropped,
             };
             let message = match message {
                 Ok(Some(message)) => message,
@@ -113,37 +111,37 @@ impl Watcher {
             if message.canceled {
                 return End::Broken;
             }
-            // All changes of one revision are in one message, so that `seen` is never in the middle of one.
+            // etcd sends all changes of a revision in one message, so `seen` never splits a revision.
             let mut newest = self.seen;
             for event in &message.events {
                 let entry = &event.kv;
                 let revision = unsigned(entry.mod_revision);
-                // A key under the prefix is never foreign. Changes that were reported before are skipped.
-                let (Ok(key), true) = (self.place.strip(&entry.key), revision > self.seen) else { continue };
-                let value = (!event.deleted).then(|| ByteBuf::from(entry.value.clone()));
+                // Skip changes that were already reported. `strip` can't fail for the cluster's own keys.
+                let (Ok(key), true) = (self.location.strip(&entry.key), revision > self.seen) else { continue };
+                let value = (event.r#type == i32::from(EventType::Put)).then(|| ByteBuf::from(entry.value.clone()));
                 newest = newest.max(revision);
                 if self.sender.send(Change { revision, key, value }).is_err() {
-                    return End::Unwanted;
+                    return End::ReceiverDropped;
                 }
             }
             if message.events.is_empty() && !message.created {
-                // A progress report: nothing was missed up to this revision.
-                newest = newest.max(unsigned(message.revision));
+                // A progress notification: the watch is complete up to this revision.
+                newest = newest.max(unsigned(message.header.revision));
             }
             self.seen = newest;
         }
     }
 
-    /// Starts the watch again at the next member, for as long as somebody listens.
-    async fn again(&mut self) -> Option<Changes> {
+    /// Tries each member in turn until one accepts the watch, an error is final, or the receiver is dropped.
+    async fn reopen(&mut self) -> Option<WatchStream> {
         loop {
             self.turn = (self.turn + 1) % self.clients.len().max(1);
             let client = self.clients.get(self.turn)?.clone();
-            let begun = tokio::select! {
-                begun = tokio::time::timeout(ATTEMPT, open(&client, self.prefix.clone(), self.seen)) => begun,
+            let opened = tokio::select! {
+                opened = tokio::time::timeout(READ_TIMEOUT, open(&client, self.prefix.clone(), self.seen)) => opened,
                 () = self.sender.closed() => return None,
             };
-            match begun {
+            match opened {
                 Ok(Ok(stream)) => return Some(stream),
                 Ok(Err(error)) => {
                     if let Failure::Final(_) = Failure::of(error) {
@@ -152,7 +150,7 @@ impl Watcher {
                 }
                 Err(_) => {}
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
