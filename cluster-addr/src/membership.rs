@@ -1,11 +1,11 @@
-//! Who belongs to the cluster, as the directory records it.
+//! The records of the cluster's node keys and expelled nodes.
 //!
 //! | key | value |
 //! | --- | --- |
-//! | `member/state` | [`Security`]: whom nodes talk to; absent in a cluster that takes anybody |
-//! | `member/key/NODE` | the key of the node with this name: the name is taken for every other key |
-//! | `member/expelled/KEY` | [`Expulsion`]: the holder of this key no longer belongs to the cluster |
-//! | `member/authority/NODE` | nothing: this node has the authority's key, and so can let others in |
+//! | `member/state` | [`Security`]; absent in a cluster without authentication |
+//! | `member/key/NODE` | the node's public key; no other key may use this node name |
+//! | `member/expelled/KEY` | [`Expulsion`]: this key is revoked |
+//! | `member/authority/NODE` | empty: this node has the CA key, and so can admit other nodes |
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,51 +18,51 @@ use crate::store::{Listing, StoreError};
 pub const MEMBERSHIP: &str = "member/";
 /// Key of [`Security`].
 pub const SECURITY: &str = "member/state";
-/// Prefix of the keys of nodes.
+/// Prefix of the records of nodes' public keys.
 const KEYS: &str = "member/key/";
 /// Prefix of all [`Expulsion`] keys.
 const EXPELLED: &str = "member/expelled/";
-/// Prefix of the nodes that have the authority's key.
+/// Prefix of the records of nodes that have the CA key.
 const AUTHORITIES: &str = "member/authority/";
 
-/// Whom the nodes of a cluster talk to.
+/// Whether the nodes of a cluster authenticate their peers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Security {
-    /// To anybody.
+    /// Nodes accept any peer.
     #[default]
     Open,
-    /// To anybody, while each node gets a certificate.
+    /// Nodes still accept any peer, while certificates are being issued to all of them.
     Closing,
-    /// To nodes with a certificate.
+    /// Nodes accept only peers with a certificate.
     Secured,
 }
 
 /// A node's public key, as 64 hexadecimal digits.
 pub type Key = String;
 
-/// That the holder of a key was sent away.
+/// The record of an expelled node, whose key is revoked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expulsion {
     /// The name that the node had.
     pub node: String,
-    /// When, in milliseconds since 1970 by the clock of the node that was asked. For people only.
+    /// The time of the expulsion in Unix milliseconds, by the clock of the node that recorded it. For display only.
     pub since_ms: u64,
-    /// Whether it had the authority's key, with which it can make certificates.
+    /// Whether the node had the CA key, with which it can issue certificates.
     #[serde(default)]
     pub had_authority: bool,
 }
 
-/// Who belongs to the cluster.
+/// All membership records.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Membership {
-    /// Whom nodes talk to.
+    /// Whether nodes authenticate their peers.
     pub security: Security,
     /// The key of each node, by its name.
     pub keys: BTreeMap<String, Key>,
-    /// The keys that were sent away.
+    /// The revoked keys.
     pub expelled: BTreeMap<Key, Expulsion>,
-    /// The nodes that can let others in.
+    /// The nodes that have the CA key.
     pub authorities: BTreeSet<String>,
 }
 
@@ -86,7 +86,7 @@ impl Membership {
     }
 }
 
-/// Key of the record that has a node's key.
+/// Store key of the record of a node's public key.
 pub(crate) fn key_of(node: &str) -> String {
     format!("{KEYS}{node}")
 }
@@ -96,7 +96,7 @@ pub(crate) fn expulsion_key(key: &str) -> String {
     format!("{EXPELLED}{key}")
 }
 
-/// Key of the record of a node that can let others in.
+/// Store key of the record that marks a node as having the CA key.
 pub(crate) fn authority_key(node: &str) -> String {
     format!("{AUTHORITIES}{node}")
 }

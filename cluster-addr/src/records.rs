@@ -1,16 +1,16 @@
-//! What the directory stores, and under which keys.
+//! The records in the cluster store, and their keys.
 //!
 //! | key | value |
 //! | --- | --- |
 //! | `cluster` | [`ClusterRecord`] |
-//! | `node/NAME` | [`MarkedNode`], which reads as a [`NodeRecord`] too |
+//! | `node/NAME` | [`MarkedNode`], which also decodes as a [`NodeRecord`] |
 //! | `block/NET` | [`BlockRecord`] |
-//! | `address/IP` | [`AddressRecord`]; IPv6 addresses with all their digits, so that a block's have a prefix in common |
+//! | `address/IP` | [`AddressRecord`]; IPv6 addresses are written in full, so that a block's keys share a prefix |
 //! | `reservation/NAME` | [`ReservationRecord`] |
 //! | `job/ID` | [`JobRecord`] |
-//! | `name/NAME` | the id of the job that has the name |
+//! | `name/NAME` | the ID of the job that has the name |
 //! | `lost/ID` | [`LostJob`] |
-//! | `restart/ID` | what the job is started with should its node be lost; for its caller to read |
+//! | `restart/ID` | opaque data for restarting the job if its node is lost |
 //! | `entry` | [`EntryRecord`] |
 //! | `member/...` | see [`crate::membership`] |
 
@@ -49,27 +49,27 @@ pub const ADDRESSES: &str = "address/";
 /// Prefix of all [`ReservationRecord`] keys.
 pub const RESERVATIONS: &str = "reservation/";
 
-/// Prefix of all claims on names.
+/// Prefix of the records that map job names to IDs.
 pub const CLAIMED_NAMES: &str = "name/";
 
 /// Prefix of all [`LostJob`] keys.
 pub const LOST: &str = "lost/";
 
-/// Prefix of what jobs are started with should their nodes be lost.
+/// Prefix of the records for restarting jobs whose node is lost.
 pub const RESTARTS: &str = "restart/";
 
-/// In the place of the owner's node: the job runs nowhere, and stands still in a file. No node can have this name.
+/// The owner of a job that is saved in a checkpoint file and runs on no node. This is not a valid node name.
 pub const IN_FILE: &str = "@file";
 
-/// Bytes that most records fit into.
+/// Initial buffer size for encoding; most records fit into it.
 const RECORD_USUAL: usize = 256;
 
-/// The identifier of a job: 96 random bits as 24 hexadecimal digits, unique for ever.
+/// The ID of a job: 96 random bits as 24 hexadecimal digits. IDs are never reused.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct JobId([u8; 24]);
 
 impl JobId {
-    /// Makes an identifier from random bytes, which the caller must get from the system.
+    /// Creates an ID from random bytes, which the caller must get from the operating system.
     #[must_use]
     pub fn from_entropy(bytes: [u8; 12]) -> Self {
         const DIGITS: &[u8; 16] = b"0123456789abcdef";
@@ -87,7 +87,7 @@ impl JobId {
         std::str::from_utf8(&self.0).expect("an id has nothing but digits and a to f")
     }
 
-    /// The first digits, as listings show them.
+    /// The first 12 digits, as shown in listings.
     #[must_use]
     pub fn short(&self) -> &str {
         &self.as_str()[..12]
@@ -156,12 +156,12 @@ impl<'de> Deserialize<'de> for JobId {
     }
 }
 
-/// Facts of the whole cluster.
+/// The cluster's identity and prefixes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterRecord {
     /// Random; distinguishes the cluster from others.
     pub id: String,
-    /// Prefixes from which jobs get their addresses. Disjoint; at least one of IPv4.
+    /// Disjoint prefixes from which jobs get their addresses. At least one is IPv4.
     pub prefixes: Vec<Prefix>,
 }
 
@@ -170,7 +170,7 @@ pub struct ClusterRecord {
 pub struct Prefix {
     /// The range.
     pub net: IpNet,
-    /// Length of the blocks that nodes lease from this prefix, in bits.
+    /// Prefix length of the blocks that nodes lease from this prefix.
     pub block_length: u8,
 }
 
@@ -191,15 +191,15 @@ impl ClusterRecord {
         Family::BOTH.into_iter().filter(|family| self.of_family(*family).next().is_some())
     }
 
-    /// All prefixes in words.
+    /// All prefixes as a comma-separated list.
     #[must_use]
     pub fn format_prefixes(&self) -> String {
         self.prefixes.iter().map(|prefix| prefix.net.to_string()).collect::<Vec<_>>().join(", ")
     }
 
-    /// Addresses of the prefixes that no job gets. Hosts with such a prefix on-link take the first and the last address
-    /// of an IPv4 subnet for "this network" and for broadcast (RFC 1122 section 3.2.1.3), and the first of an IPv6
-    /// subnet for any router (RFC 4291 section 2.6.1).
+    /// The addresses that are never assigned to jobs. On-link hosts treat the first and last address of an IPv4 subnet
+    /// as the network and broadcast addresses (RFC 1122 section 3.2.1.3), and the first address of an IPv6 subnet as
+    /// the subnet-router anycast address (RFC 4291 section 2.6.1).
     #[must_use]
     pub fn special(&self) -> Vec<IpAddr> {
         let of = |prefix: &Prefix| match prefix.net {
@@ -212,21 +212,22 @@ impl ClusterRecord {
     }
 }
 
-/// The link on which clients and routers find the cluster's addresses. Packets of jobs on other links leave there.
+/// The entry link: the network link through which clients and routers reach the cluster's addresses. Packets from jobs
+/// on other links also leave through it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryRecord {
-    /// The networks of the link. A node is on the link if an uplink of its is in one of them.
+    /// The link's subnets. A node is on the link if one of its uplinks is in one of them.
     pub networks: Vec<IpNet>,
 }
 
-/// A node, as the others reach it.
+/// A node's name and addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
     /// Its name, unique in the cluster.
     pub name: String,
     /// Where its daemon listens for the other daemons. Its IP is also the next hop of routes to the node's jobs.
     pub peer: SocketAddr,
-    /// Further addresses of the node: next hops for jobs' addresses of the other family.
+    /// Additional addresses of the node, used as next hops for job addresses of the other family.
     pub hops: Vec<IpAddr>,
 }
 
@@ -239,18 +240,18 @@ impl NodeRecord {
     }
 }
 
-/// Keeps jobs away from a node: none starts there, and none moves there.
+/// Marks a node as drained: no job is started on it or migrated to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainMark {
-    /// When the node was marked, milliseconds since 1970 by the clock of the node that was asked. For people only.
+    /// When the node was marked, in Unix milliseconds, by the clock of the node that recorded it. For display only.
     pub since_ms: u64,
-    /// The start of the machine (its boot id) for which the mark holds; `None` if it holds until it is removed.
+    /// The boot ID for which the mark is valid, so that a reboot clears it; `None` if it is valid until removed.
     #[serde(default)]
     pub until_boot: Option<String>,
 }
 
-/// All that the directory has of a node: its [`NodeRecord`] and its mark. A [`NodeRecord`] alone has no place for
-/// fields that came after the first release, because programs make values of it.
+/// The full record of a node: its [`NodeRecord`] and its drain mark. This is a separate type, because adding a field to
+/// [`NodeRecord`] would break the programs that construct one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MarkedNode {
     /// See [`NodeRecord::name`].
@@ -259,21 +260,21 @@ pub struct MarkedNode {
     pub peer: SocketAddr,
     /// See [`NodeRecord::hops`].
     pub hops: Vec<IpAddr>,
-    /// Whether the node is drained. The first release doesn't know this field: its daemon drops the mark of its own node
-    /// when it starts, and leaves those of others.
+    /// The drain mark, if the node is drained. A daemon of release 0.1.0 doesn't know this field: at startup it drops
+    /// its own node's mark, but leaves those of other nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drained: Option<DrainMark>,
 }
 
 impl MarkedNode {
-    /// A node with its mark.
+    /// Combines a node's record and its drain mark.
     #[must_use]
     pub fn new(record: NodeRecord, drained: Option<DrainMark>) -> Self {
         let NodeRecord { name, peer, hops } = record;
         Self { name, peer, hops, drained }
     }
 
-    /// The node without its mark.
+    /// The node's record without its drain mark.
     #[must_use]
     pub fn record(&self) -> NodeRecord {
         NodeRecord { name: self.name.clone(), peer: self.peer, hops: self.hops.clone() }
@@ -285,23 +286,23 @@ impl MarkedNode {
 pub struct BlockRecord {
     /// The addresses.
     pub net: IpNet,
-    /// The holder.
+    /// The node that leases the block.
     pub node: String,
-    /// Which start of the holder's daemon last renewed the lease: the revision at which that start registered.
+    /// Identifies the run of the node's daemon that last renewed the lease: the revision at which it registered.
     pub incarnation: u64,
 }
 
-/// One address that is, or lately was, in use. An address without a record is free.
+/// The state of an address that is or recently was in use. An address without a record is free.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AddressRecord {
-    /// A job has it.
+    /// Assigned to a job.
     Held {
         /// The job.
         job: JobId,
     },
-    /// No job has the address. It must not be assigned yet, because old segments may still arrive.
+    /// Quarantined: released, but not to be assigned yet, because old segments may still arrive.
     Resting {
-        /// The last job that had the address; `None` after a reservation that no job used.
+        /// The last job that had the address; `None` if the address was released from a reservation.
         last: Option<JobId>,
     },
     /// Kept for a reservation and used by no job.
@@ -318,25 +319,25 @@ pub struct ReservationRecord {
     pub name: String,
     /// The addresses, at most one of each family.
     pub addresses: Vec<IpAddr>,
-    /// Raised to prevent the creation of a job that was about to use the addresses.
+    /// Incremented to fence an in-flight transaction that would create a job with these addresses.
     pub generation: u64,
 }
 
-/// Who may run a job: a node, and the fencing number that grows with every change.
+/// The node that may run a job, and the epoch, which serves as a fencing token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
     /// The node.
     pub node: String,
-    /// Grows by one with every change of owner; 1 at the start.
+    /// Starts at 1 and is incremented with every change of owner.
     pub epoch: u64,
 }
 
 /// A job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobRecord {
-    /// Unique for ever.
+    /// Never reused.
     pub id: JobId,
-    /// Unique among the jobs there are.
+    /// Unique among existing jobs.
     pub name: String,
     /// The job's IPv4 address, for its whole life.
     pub address: Ipv4Addr,
@@ -346,11 +347,11 @@ pub struct JobRecord {
     pub reservation: Option<String>,
     /// The node where the job runs.
     pub owner: Owner,
-    /// The node that has the job's addresses and sockets, if the job runs on another.
+    /// The home node, which keeps the job's addresses and sockets while the job runs on another node.
     pub home: Option<String>,
     /// The command, for listings.
     pub command: Vec<String>,
-    /// When it was started, milliseconds since 1970 by the clock of the node that started it. For people only.
+    /// The start time in Unix milliseconds, by the clock of the node that started the job. For display only.
     pub started_ms: u64,
 }
 
@@ -360,13 +361,13 @@ impl JobRecord {
         std::iter::once(IpAddr::V4(self.address)).chain(self.address6.map(IpAddr::V6))
     }
 
-    /// Whether the job runs nowhere, because it is in a file. Its name and addresses are kept for it.
+    /// Whether the job is saved in a checkpoint file and runs on no node. It keeps its name and addresses.
     #[must_use]
     pub fn is_in_file(&self) -> bool {
         self.owner.node == IN_FILE
     }
 
-    /// The node that the job's addresses are on.
+    /// The node to which the job's addresses are routed: its home node if it has one, otherwise its owner.
     #[must_use]
     pub fn address_node(&self) -> &str {
         self.home.as_deref().unwrap_or(&self.owner.node)
@@ -376,9 +377,9 @@ impl JobRecord {
 /// A job that was lost with its node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostJob {
-    /// As it was last recorded.
+    /// The job's last record.
     pub job: JobRecord,
-    /// When the node was given up, milliseconds since 1970 by the clock of the node that was asked. For people only.
+    /// When the node was declared lost, in Unix milliseconds, by the recording node's clock. For display only.
     pub since_ms: u64,
 }
 
@@ -412,7 +413,7 @@ pub fn address_of_key(key: &str) -> Option<IpAddr> {
     key.strip_prefix(ADDRESSES)?.parse().ok()
 }
 
-/// What the keys of all addresses of a block begin with. Keys of other addresses may begin so too.
+/// The common prefix of the keys of a block's addresses. It may also match addresses outside the block.
 #[must_use]
 pub fn addresses_of_block(net: IpNet) -> String {
     let mut key = address_key(net.network());
@@ -448,22 +449,22 @@ pub fn lost_key(id: &JobId) -> String {
     format!("{LOST}{id}")
 }
 
-/// Key of what a job is started with should its node be lost.
+/// Key of the record for restarting a job if its node is lost.
 #[must_use]
 pub fn restart_key(id: &JobId) -> String {
     format!("{RESTARTS}{id}")
 }
 
-/// Key of the claim on a name.
+/// Key of the record that maps a job name to its ID.
 #[must_use]
 pub fn name_key(name: &str) -> String {
     format!("{CLAIMED_NAMES}{name}")
 }
 
-/// A record as the directory stores it: MessagePack with field names, so that later versions can add fields.
+/// Encodes a record as MessagePack with field names, so that later releases can add fields.
 ///
 /// # Panics
-/// Never: the records above hold nothing that can't be written.
+/// If serialization fails, which it never does for this crate's records.
 #[must_use]
 pub fn encode<T: Serialize>(record: &T) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(RECORD_USUAL);
@@ -471,10 +472,10 @@ pub fn encode<T: Serialize>(record: &T) -> Vec<u8> {
     bytes
 }
 
-/// A record as the directory stores it, in the place of `former`: fields that a later release has written stay.
+/// Encodes a record that replaces `former`, preserving any fields in `former` that only a later release knows.
 ///
 /// # Errors
-/// [`StoreError::Storage`] if `former` is no record.
+/// [`StoreError::Storage`] if `former` is not a valid record.
 pub fn encode_over<T: Serialize + DeserializeOwned>(record: &T, former: &[u8]) -> Result<Vec<u8>, StoreError> {
     codec::plain::keep_unknown::<T>(encode(record), former)
         .map_err(|error| StoreError::Storage(format!("a record can't be read: {error}")))
@@ -527,7 +528,7 @@ mod tests {
             let marked = MarkedNode::new(record.clone(), drained.clone());
             let stored = encode(&marked);
             assert_eq!(decode::<NodeRecord>("node/a", &stored).expect("a record as well"), record);
-            // So the first release reads it.
+            // Release 0.1.0 decodes the record like this.
             assert_eq!(rmp_serde::from_slice::<NodeRecord>(&stored).expect("unknown fields are skipped"), record);
             assert_eq!(decode::<MarkedNode>("node/a", &stored).expect("it was just written"), marked);
             assert_eq!(stored == encode(&record), drained.is_none(), "without a mark nothing has changed");

@@ -16,11 +16,11 @@ pub const VOLUMES: &str = "volume/";
 pub struct VolumeRecord {
     /// 128 random bits as 32 hexadecimal digits.
     pub id: String,
-    /// What it is.
+    /// A host directory or a managed image.
     pub kind: VolumeKind,
     /// The node that has the current copy.
     pub node: String,
-    /// Further nodes that were proven to see that same copy, on shared storage.
+    /// Other nodes that were verified to see the same copy through shared storage.
     pub shared_with: Vec<String>,
     /// The last job that used it. The volume is in use as long as that job has a record.
     pub job: Option<JobId>,
@@ -28,7 +28,7 @@ pub struct VolumeRecord {
     pub created_ms: u64,
 }
 
-/// What a volume is.
+/// The kind of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -38,13 +38,13 @@ pub enum VolumeKind {
         /// Absolute, without symbolic links.
         path: String,
     },
-    /// A file system image that migd keeps.
+    /// A file system image managed by migd.
     Managed {
         /// Unique in the cluster.
         name: String,
         /// The size of the file system.
         size_bytes: u64,
-        /// The number of the loop device that it prefers.
+        /// The preferred loop device number.
         device: u32,
     },
 }
@@ -85,7 +85,7 @@ impl VolumeRecord {
         self.node == node || self.shared_with.iter().any(|shared| shared == node)
     }
 
-    /// The record once the volume is on `node`. It stays shared with the others only if it is shared with that node.
+    /// The record after the volume has moved to `node`. It stays shared only if `node` already saw the current copy.
     #[must_use]
     pub fn moved_to(&self, node: &str) -> VolumeRecord {
         let sharing =

@@ -1,16 +1,16 @@
-//! Which addresses a new job gets.
+//! Picks the addresses for new jobs.
 //!
-//! A node leases some blocks of each prefix and picks addresses from them without any request. A freed address rests
-//! before it is used again, longer than twice the maximum segment lifetime (RFC 9293 section 3.4.1, MSL = 2 minutes),
-//! so that no old segment reaches the next holder. The rest is counted on this node's monotonic clock from when this
-//! node learned of the release: a restart or a jump of the wall clock can only make it longer.
+//! A node leases some blocks of each prefix and picks addresses from them without a request to the store. A released
+//! address is quarantined for longer than twice the maximum segment lifetime (RFC 9293 section 3.4.1, MSL = 2 minutes),
+//! so that no old segment reaches its next user. The quarantine is measured on this node's monotonic clock, from when
+//! the node learned of the release: a restart can only lengthen it, and the wall clock doesn't affect it.
 //!
-//! The state here is a *view*. A pick is valid only together with the transaction that records it, which requires that
-//! this node still leases the block ([`Pick::lease`]) and that the address's record is as expected
-//! ([`Pick::leftover`]). So nothing here has to survive a crash: an address that was picked but not recorded was never
-//! used, and a recorded one is found in the directory.
+//! The allocator's state is only a cache. A pick becomes valid with the transaction that records it, which requires
+//! that this node still leases the block ([`Pick::lease`]) and that the address's record is as expected
+//! ([`Pick::leftover`]). The state therefore need not survive a crash: an address that was picked but not recorded was
+//! never used, and a recorded one is found in the store.
 //!
-//! No I/O and no clock: `now` is the time since any fixed moment.
+//! The allocator does no I/O and reads no clock: `now` is the monotonic time since any fixed moment.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,23 +26,23 @@ use crate::store::Revision;
 #[allow(deprecated)]
 pub use crate::compat::in_allocator::*;
 
-/// How long an address rests: 2 MSL, which is 4 minutes, and one minute more for packets delayed in the network.
+/// How long a released address isn't reassigned: 2 MSL (4 minutes), plus one minute for delayed packets.
 pub const QUARANTINE: Duration = Duration::from_secs(5 * 60);
 
-/// Most addresses of a block that are considered; the blocks that a cluster makes have 64.
+/// The maximum number of addresses used from one block. The blocks that a cluster creates have at most 64.
 const BLOCK_MAX: usize = 4096;
 
 /// IPv4 or IPv6.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Family {
-    /// 32 bits.
+    /// IPv4.
     V4,
-    /// 128 bits.
+    /// IPv6.
     V6,
 }
 
 impl Family {
-    /// Both, in the order in which they are listed.
+    /// Both families, in the order used for listings.
     pub const BOTH: [Family; 2] = [Family::V4, Family::V6];
 
     /// The family of an address.
@@ -58,7 +58,7 @@ impl Family {
     }
 }
 
-/// A picked address, and what must hold in the directory for this node to assign it.
+/// A picked address, and the conditions that must hold in the store for this node to assign it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pick {
     /// The address.
@@ -67,7 +67,7 @@ pub struct Pick {
     pub block: IpNet,
     /// Revision of the block's lease; `None` when the same transaction leases the block.
     pub lease: Option<Revision>,
-    /// Revision of the record that the address's last use left; `None` when there is no record.
+    /// Revision of the record left by the address's previous use; `None` if there is no record.
     pub leftover: Option<Revision>,
 }
 
@@ -80,29 +80,29 @@ pub enum AddressState {
     Free,
     /// In use, or kept for a reservation.
     Held,
-    /// Freed; can be used again after this time.
+    /// Quarantined after its release; can be reused when this much time has passed.
     Resting(Duration),
     /// Never assigned, because the address has a special meaning in its prefix.
     Special,
 }
 
-/// What the directory's record of an address says, with the record's revision.
+/// The state of an address according to its record in the store, with the record's revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RecordedState {
     /// In use or reserved.
     Held(Revision),
-    /// Resting.
+    /// Quarantined.
     Resting(Revision),
 }
 
-/// A block and how full it is.
+/// The numbers of used and free addresses in a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BlockUsage {
     /// The addresses.
     pub net: IpNet,
     /// Number of addresses assigned or reserved.
     pub held: usize,
-    /// Number of addresses freed and still resting.
+    /// Number of addresses in quarantine.
     pub resting: usize,
     /// Number of addresses that can be assigned.
     pub free: usize,
@@ -118,29 +118,28 @@ pub struct Allocator {
     special: BTreeSet<IpAddr>,
 }
 
-/// The addresses of one family, indexed by address and by their turn in the queues, so that no operation scans all of
-/// them.
+/// The addresses of one family, indexed by address and by queue position, so that no operation scans all of them.
 #[derive(Debug, Default)]
 struct Pool {
     known: BTreeMap<IpAddr, Known>,
-    /// Free and rested; the longest unused address is taken first.
+    /// Addresses that can be assigned, in the order in which they will be picked.
     free: BTreeMap<Turn, IpAddr>,
-    /// Freed and still resting, oldest first.
+    /// Quarantined addresses, oldest first.
     resting: BTreeMap<Turn, IpAddr>,
-    /// The next turn at the end of a queue.
+    /// The position last given out at the back of a queue.
     next: Turn,
 }
 
-/// A place in a queue. Places added at the front count down from -1.
+/// A position in a queue. Positions added at the front count down from -1.
 type Turn = i64;
 
 #[derive(Debug, Clone, Copy)]
 enum Known {
-    /// Can be assigned; with the revision of a record that was left.
+    /// Can be assigned. `leftover` is the revision of the record from its previous use, if any.
     Free { turn: Turn, leftover: Option<Revision> },
     /// Assigned, with the revision of the record; `None` while the record is being written.
     Held(Option<Revision>),
-    /// Freed by the change of this revision.
+    /// Quarantined; `record` is the revision that released it.
     Resting { turn: Turn, since: Duration, record: Revision },
 }
 
@@ -170,7 +169,7 @@ impl Pool {
         self.next
     }
 
-    /// Takes over what the directory shows of an address, from `now` on.
+    /// Sets an address to the state recorded in the store. A quarantine starts at `now`.
     fn learn(&mut self, address: IpAddr, recorded: Option<RecordedState>, now: Duration) {
         let turn = self.turn();
         let known = match recorded {
@@ -186,7 +185,7 @@ impl Pool {
         self.set(address, Known::Free { turn, leftover });
     }
 
-    /// Addresses that have rested, in the order in which they were freed, with the revisions of their records.
+    /// Addresses whose quarantine has expired, in order of release, with the revisions of their records.
     fn quarantine_expired(&self, now: Duration) -> impl Iterator<Item = (IpAddr, Revision)> {
         let record = move |address: &IpAddr| match self.known.get(address) {
             Some(Known::Resting { since, record, .. }) if now.saturating_sub(*since) >= QUARANTINE => {
@@ -214,8 +213,8 @@ impl Allocator {
         }
     }
 
-    /// Adds a block whose lease has this revision, with the records of its addresses. Addresses without a record are
-    /// free. A block that was added before only gets the new revision.
+    /// Adds a leased block, given the lease's revision and the records of the block's addresses. Addresses without a
+    /// record are free. For a known block, only the lease's revision is updated.
     pub fn add_block(
         &mut self,
         net: IpNet,
@@ -252,13 +251,13 @@ impl Allocator {
     /// The block that an address is in, if this node leases it.
     #[must_use]
     pub fn block_of(&self, address: IpAddr) -> Option<(IpNet, Revision)> {
-        // The blocks are disjoint, so only the last one that begins at or before the address can have it.
+        // The blocks are disjoint, so only the last one that begins at or before the address can contain it.
         let single = IpNet::new(address, if address.is_ipv4() { 32 } else { 128 }).ok()?;
         let (net, lease) = self.blocks.range(..=single).next_back().filter(|(net, _)| net.contains(&address))?;
         Some((*net, *lease))
     }
 
-    /// How full each block is.
+    /// The usage of each leased block.
     #[must_use]
     pub fn usage(&self) -> Vec<BlockUsage> {
         let count = |net: &IpNet| {
@@ -282,16 +281,16 @@ impl Allocator {
         pool.free.len() + pool.quarantine_expired(now).count()
     }
 
-    /// Picks an address that is free and rested, and holds it; `None` if another block is needed.
+    /// Picks an available address and marks it as in use; `None` if another block is needed.
     pub fn allocate(&mut self, family: Family, now: Duration) -> Option<Pick> {
         let pool = &self.pools[family as usize];
-        // Addresses that have rested come before those never used, so that their records go.
+        // Prefer addresses whose quarantine has expired to unused ones, so that their leftover records are replaced.
         let rested = pool.quarantine_expired(now).map(|(address, _)| address).next();
         let address = rested.or_else(|| pool.free.first_key_value().map(|(_, address)| *address))?;
         self.suspend_writes(address)
     }
 
-    /// Picks this address and holds it, or returns the state that prevents this.
+    /// Picks a specific address and marks it as in use.
     ///
     /// # Errors
     /// The address's [`AddressState`], if it is not [`AddressState::Free`].
@@ -302,7 +301,7 @@ impl Allocator {
         }
     }
 
-    /// Picks an address that is free or has rested.
+    /// Marks an available address as in use and returns its pick.
     fn suspend_writes(&mut self, address: IpAddr) -> Option<Pick> {
         let (block, lease) = self.block_of(address)?;
         let pool = &mut self.pools[Family::of(address) as usize];
@@ -341,7 +340,7 @@ impl Allocator {
         }
     }
 
-    /// Notes that a pick was not recorded and never will be: the address is free as before.
+    /// Frees a picked address again. The caller must be sure that the pick was not and will not be recorded.
     pub fn put_back(&mut self, pick: &Pick) {
         let pool = &mut self.pools[Family::of(pick.address) as usize];
         if let Some(Known::Held(_)) = pool.known.get(&pick.address) {
@@ -349,8 +348,8 @@ impl Allocator {
         }
     }
 
-    /// Notes that the change of this revision freed an address and left a record that says so. Ignored for an address
-    /// in another node's block: that node learns of it from the directory.
+    /// Quarantines an address that was released at revision `record`. Ignored for an address in another node's block:
+    /// that node learns of the release from the store.
     pub fn quarantine(&mut self, address: IpAddr, record: Revision, now: Duration) {
         if self.block_of(address).is_none() || self.special.contains(&address) {
             return;
@@ -358,7 +357,7 @@ impl Allocator {
         let pool = &mut self.pools[Family::of(address) as usize];
         let later = match pool.known.get(&address) {
             Some(Known::Resting { record: there, .. }) => *there >= record,
-            // The address was assigned again after the use that ended.
+            // The address may have been assigned again since that release.
             Some(Known::Held(held)) => held.is_none_or(|held| held > record),
             Some(Known::Free { .. }) | None => false,
         };
@@ -367,15 +366,15 @@ impl Allocator {
         }
     }
 
-    /// Corrects an address whose pick failed because the directory has this record of it, or none.
+    /// Corrects the state of an address after a pick failed because the store has a different record, or none.
     pub fn correct(&mut self, address: IpAddr, recorded: Option<RecordedState>, now: Duration) {
         if self.block_of(address).is_some() {
             self.pools[Family::of(address) as usize].learn(address, recorded, now);
         }
     }
 
-    /// Updates a block from all that the directory recorded of it at `revision`. Newer state, and records that are
-    /// being written, stay as they are.
+    /// Updates a block from its address records as read at `revision`. Addresses whose cached state is newer, or whose
+    /// record is being written, are left unchanged.
     pub fn reconcile(
         &mut self,
         net: IpNet,
@@ -408,13 +407,13 @@ impl Allocator {
         }
     }
 
-    /// Addresses that have rested, with the revisions of their records, which can be removed. At most `limit`.
+    /// Up to `limit` addresses whose quarantine has expired, with the revisions of their records, which can be deleted.
     #[must_use]
     pub fn quarantine_expired(&self, now: Duration, limit: usize) -> Vec<(IpAddr, Revision)> {
         self.pools.iter().flat_map(|pool| pool.quarantine_expired(now)).take(limit).collect()
     }
 
-    /// Notes that the record of a rested address was removed.
+    /// Notes that an address's record was deleted after its quarantine.
     pub fn note_record_removed(&mut self, address: IpAddr, record: Revision) {
         let pool = &mut self.pools[Family::of(address) as usize];
         if let Some(Known::Resting { record: there, .. }) = pool.known.get(&address)

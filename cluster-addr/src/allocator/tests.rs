@@ -67,7 +67,7 @@ fn reconciling_leaves_alone_what_is_newer() {
     let picks: Vec<_> = (0..3).map(|_| allocator.allocate(Family::V4, Duration::ZERO).expect("one of four")).collect();
     allocator.confirm(&picks[0], 5);
     allocator.confirm(&picks[1], 20);
-    // At revision 10 the directory has none of the three, and a job at the fourth.
+    // At revision 10, the store has no record of the three picks, and a job has the fourth address.
     let recorded = BTreeMap::from([(address("10.77.0.3"), RecordedState::Held(8))]);
     allocator.reconcile(net, &recorded, 10, Duration::ZERO);
     let standing: Vec<_> = addresses(net).map(|address| allocator.state(address, Duration::ZERO)).collect();
@@ -99,7 +99,7 @@ fn swept_addresses_have_no_record_any_more() {
     assert_eq!(allocator.allocate(Family::V6, QUARANTINE).map(|pick| pick.leftover), Some(None));
 }
 
-/// The bound is the promised one, for any machine; the measured figure is far below it.
+/// Exhausts a /16, and prints the time per allocation.
 #[test]
 fn allocation_takes_no_time() {
     let mut allocator = Allocator::default();

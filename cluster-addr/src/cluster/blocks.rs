@@ -1,4 +1,4 @@
-//! Prefixes and blocks: leasing, renewing, returning, taking over.
+//! Adds prefixes, and leases, renews, releases and takes over their address blocks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,30 +18,31 @@ use crate::{
     store::{Expect, Outcome, Revision, TRANSACTION_MAX, Transaction, Versioned},
 };
 
-/// Length of IPv4 blocks: 64 addresses.
+/// Prefix length of IPv4 blocks (64 addresses).
 const BLOCK_LENGTH_V4: u8 = 26;
-/// Length of IPv6 blocks: 64 addresses as well.
+/// Prefix length of IPv6 blocks (64 addresses).
 const BLOCK_LENGTH_V6: u8 = 122;
-/// Number of wholly free blocks of a family that a node keeps.
+/// Number of completely free blocks per family that a node keeps leasing.
 const SPARE: usize = 1;
-/// Number of records of rested addresses that one transaction removes.
+/// Maximum number of expired quarantine records that one transaction deletes.
 const SWEEP: usize = 64;
-/// After lost races, a node chooses its next fresh block among at most two to this power.
+/// After lost races, a node chooses its next block among at most two to this power free blocks.
 const CROWD_BITS: u32 = 8;
 /// How many jobs an error message names.
 const NAMED: usize = 3;
 
-/// What happened to the leases and jobs of a node that was given up.
+/// The blocks and jobs that were released when a node was removed.
 #[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 pub struct NodeRemoval {
-    /// Blocks that nobody leases now.
+    /// Blocks whose leases were released.
     pub blocks: Vec<IpNet>,
     /// Jobs whose records were removed.
     pub jobs: Vec<String>,
 }
 
 impl Cluster {
-    /// Claims an address: one of this node's blocks, or the first of a free block that the same transaction leases.
+    /// Claims an address from this node's blocks, or the first address of a free block that the same transaction
+    /// leases.
     pub(super) async fn claim_any(&self, family: Family) -> Result<Claim, ClusterError> {
         if let Some(pick) = self.pick(family) {
             return Ok(Claim::of(pick));
@@ -61,7 +62,7 @@ impl Cluster {
         Err(ClusterError::Exhausted { prefixes: nets.join(", ") })
     }
 
-    /// Picks an address without any request, from an own block or from one that seems to be free.
+    /// Picks an address without a request to the store, from a leased block or from one that appears to be free.
     fn pick(&self, family: Family) -> Option<Pick> {
         let now = self.now();
         let mut state = self.state();
@@ -95,7 +96,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Updates what is known of a block, whose lease in the directory isn't the expected one.
+    /// Updates the cache after a block's lease in the store turned out to differ from the cached one.
     pub(super) async fn learn_lease(&self, net: IpNet, found: Option<&Versioned>) -> Result<(), ClusterError> {
         let there: Option<BlockRecord> = found.map(|found| decode(&block_key(net), &found.value)).transpose()?;
         let lease = {
@@ -113,7 +114,7 @@ impl Cluster {
             }
         };
         match lease {
-            // The lease has another revision than expected, or the answer to leasing the block got lost.
+            // The lease has a different revision than expected, or the response to leasing the block was lost.
             Some(lease) => self.take_up(net, lease).await,
             None => {
                 self.state().allocator.remove_block(net);
@@ -122,7 +123,7 @@ impl Cluster {
         }
     }
 
-    /// Leases a free block, or renews the lease of an own one, and loads the records of its addresses.
+    /// Leases a free block, or renews this node's lease of it, and loads the records of its addresses.
     pub(super) async fn lease(&self, net: IpNet) -> Result<(), ClusterError> {
         let key = block_key(net);
         let before = match self.block_recorded(net).await? {
@@ -159,15 +160,15 @@ impl Cluster {
         Ok((found, listing.revision))
     }
 
-    /// Updates the view of an own block from the directory.
+    /// Updates the cached state of one of this node's blocks from the store.
     pub(super) async fn reconcile_block(&self, net: IpNet) -> Result<(), ClusterError> {
         let (recorded, revision) = self.recorded_of(net).await?;
         self.state().allocator.reconcile(net, &recorded, revision, self.now());
         Ok(())
     }
 
-    /// At a start: renews the leases of this node's blocks and loads them. Transactions of an earlier start that are
-    /// still on their way then fail.
+    /// Renews the leases of this node's blocks at startup, and loads the blocks. Any transactions still in flight from
+    /// an earlier run of the daemon then fail.
     pub(super) async fn renew_blocks(&self) -> Result<(), ClusterError> {
         for _ in 0..RACES_MAX {
             let recorded = self.blocks_recorded().await?;
@@ -218,8 +219,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Takes over a block, one of `recorded`, from a node that owns no job. Any job that uses an address of such a
-    /// block runs on another node and has records that show it. Returns whether this gained a free address.
+    /// Takes over a block in `recorded` from a node that owns no job. Addresses of the block that jobs on other nodes
+    /// use are protected by their records. Returns whether an address became available.
     async fn take_over(&self, family: Family, recorded: Vec<(BlockRecord, Revision)>) -> Result<bool, ClusterError> {
         /// The only field of a job's record that is needed here.
         #[derive(serde::Deserialize)]
@@ -248,11 +249,11 @@ impl Cluster {
         Ok(false)
     }
 
-    /// Housekeeping, to be called every few seconds: settles changes in doubt, removes the records of addresses that
-    /// have rested, returns surplus blocks, and compares one block with the directory.
+    /// Housekeeping, to be called every few seconds: resolves unconfirmed writes, deletes expired quarantine records,
+    /// releases surplus blocks, and reconciles one block with the store.
     ///
     /// # Errors
-    /// [`ClusterError::Directory`]; what was not done is tried again the next time.
+    /// [`ClusterError::Directory`]; the next call retries the remaining work.
     pub async fn maintain(&self) -> Result<(), ClusterError> {
         self.settle_doubts().await?;
         self.learn_cluster().await?;
@@ -270,7 +271,7 @@ impl Cluster {
         }
     }
 
-    /// Updates the view of all own blocks from the directory, after a time in which changes may have been missed.
+    /// Updates the cached state of all this node's blocks from the store. Call this if changes may have been missed.
     ///
     /// # Errors
     /// [`ClusterError::Directory`].
@@ -300,7 +301,7 @@ impl Cluster {
                 }
             }
             Outcome::Conflict { key, found } => {
-                // The address was assigned meanwhile, or an earlier attempt, whose answer got lost, removed the record.
+                // The address was reassigned, or an earlier attempt, whose response was lost, deleted the record.
                 if let Some((block, _)) =
                     address_of_key(&key).and_then(|address| self.state().allocator.block_of(address))
                 {
@@ -322,7 +323,7 @@ impl Cluster {
                 let spare: Vec<_> = state.allocator.usage().into_iter().filter(spare).map(|fill| fill.net).collect();
                 let leases: BTreeMap<_, _> = state.allocator.blocks().collect();
                 let surplus: Vec<_> = spare.into_iter().skip(SPARE).map(|net| (net, leases[&net])).collect();
-                // Done before the leases end, so that nobody picks addresses of these blocks meanwhile.
+                // Remove the blocks before releasing their leases, so that no address is picked from them meanwhile.
                 for (net, _) in &surplus {
                     state.allocator.remove_block(*net);
                 }
@@ -335,8 +336,7 @@ impl Cluster {
                     Ok(Outcome::Done(_)) => drop(self.state().leased.remove(&net)),
                     Ok(Outcome::Conflict { found, .. }) => self.learn_lease(net, found.as_ref()).await?,
                     Err(error) => {
-                        // If this node still leases the block, it finds out when it needs the block or at its next
-                        // start.
+                        // If the lease still exists, this node finds out when it needs the block or restarts.
                         self.state().leased.remove(&net);
                         return Err(error.into());
                     }
@@ -367,8 +367,8 @@ impl Cluster {
         Err(ClusterError::Contended)
     }
 
-    /// Ends the lease of a block, whichever node has it. Its addresses that are in use stay in use; the former holder
-    /// notices when it tries to assign the next one.
+    /// Releases the lease of a block, whichever node holds it. Addresses in use stay in use. The former holder notices
+    /// when it next tries to assign an address from the block.
     ///
     /// # Errors
     /// [`ClusterError::NotFound`], [`ClusterError::Directory`], [`ClusterError::Contended`].
@@ -387,8 +387,8 @@ impl Cluster {
         Err(ClusterError::Contended)
     }
 
-    /// Gives up a node: its blocks become free. With `gone`, the operator's word that nothing of the node still runs,
-    /// its jobs' records are removed and their addresses rest.
+    /// Removes a node and releases its blocks. With `gone`, the operator confirms that none of the node's jobs still
+    /// runs: their records are deleted and their addresses are quarantined.
     ///
     /// # Errors
     /// [`ClusterError::NodeHasJobs`] without `gone`, [`ClusterError::NotFound`], [`ClusterError::Directory`].
@@ -396,7 +396,7 @@ impl Cluster {
         self.give_up(node, gone, None).await
     }
 
-    /// As [`Cluster::forget_node`] for a node that is gone. Its jobs are recorded as lost at this time (milliseconds since 1970).
+    /// Like [`Cluster::forget_node`] with `gone`, but records the node's jobs as lost at `since_ms` (Unix time).
     ///
     /// # Errors
     /// As [`Cluster::forget_node`].
@@ -413,7 +413,7 @@ impl Cluster {
             return Err(ClusterError::NotFound(format!("there is no node {node}; see `migd nodes`")));
         }
         let mut forgotten = NodeRemoval::default();
-        // The blocks go first: without them the node can't start a job that the listing below would miss.
+        // Release the blocks first: without them, the node can't start a job that the listing below would miss.
         for (block, _) in self.blocks_recorded().await?.into_iter().filter(|(block, _)| block.node == node) {
             if !gone {
                 let jobs = self.jobs_of(node).await?;
@@ -490,7 +490,7 @@ pub(super) fn widen(record: &mut ClusterRecord, net: IpNet) -> Result<(), Cluste
     Ok(())
 }
 
-/// Refuses a prefix that contains the address of a node, which a job could then get.
+/// Rejects a prefix that contains a node's address, which could otherwise be assigned to a job.
 pub(super) fn refuse_nodes(net: IpNet, nodes: &[NodeRecord]) -> Result<(), ClusterError> {
     let addresses = |node: &NodeRecord| std::iter::once(node.peer.ip()).chain(node.hops.clone()).collect::<Vec<_>>();
     let inside = |node: &NodeRecord| addresses(node).into_iter().find(|address| net.contains(address));
@@ -521,7 +521,7 @@ fn special_nets() -> impl Iterator<Item = (IpNet, &'static str)> {
 
 /// The free blocks of a prefix, lowest first.
 fn vacant<'a>(prefix: &Prefix, leased: &'a BTreeMap<IpNet, String>) -> Box<dyn Iterator<Item = IpNet> + 'a> {
-    // The record is damaged, and has no blocks.
+    // Fails only if the record is corrupt.
     let Ok(subnets) = prefix.net.subnets(prefix.block_length) else { return Box::new(std::iter::empty()) };
     let mut taken = leased.range(prefix.net.trunc()..).map(|(net, _)| *net).peekable();
     Box::new(subnets.filter(move |net| {

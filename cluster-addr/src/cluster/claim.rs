@@ -1,10 +1,10 @@
-//! Addresses on their way to a job.
+//! Addresses that a transaction is about to assign.
 
 use std::net::IpAddr;
 
 use crate::{allocator::Pick, store::Expect};
 
-/// An address about to be assigned: its expected record, and where it comes from.
+/// An address about to be assigned, with its expected record and the allocator's pick.
 #[derive(Debug, Clone)]
 pub(super) struct Claim {
     pub(super) address: IpAddr,

@@ -1,4 +1,4 @@
-//! The marks that keep jobs away from nodes.
+//! Drain marks, which stop jobs from being started on or migrated to a node.
 
 use super::{Cluster, ClusterError, RACES_MAX};
 use crate::{
@@ -7,7 +7,7 @@ use crate::{
 };
 
 impl Cluster {
-    /// All nodes that ever joined, with their marks.
+    /// All nodes that ever joined, with their drain marks.
     ///
     /// # Errors
     /// [`ClusterError::Directory`].
@@ -16,7 +16,7 @@ impl Cluster {
         Ok(listing.entries.iter().map(|e| decode(&e.key, &e.versioned.value)).collect::<Result<_, _>>()?)
     }
 
-    /// The mark of a node, if it has one.
+    /// A node's drain mark, if it has one.
     ///
     /// # Errors
     /// [`ClusterError::Directory`].
@@ -24,7 +24,7 @@ impl Cluster {
         Ok(self.marked_node(node).await?.and_then(|(marked, _)| marked.drained))
     }
 
-    /// Marks a node or removes its mark; returns the mark that it had before.
+    /// Sets or removes a node's drain mark, and returns the previous mark.
     ///
     /// # Errors
     /// [`ClusterError::NotFound`], [`ClusterError::Directory`], [`ClusterError::Contended`].
@@ -47,7 +47,7 @@ impl Cluster {
         Err(ClusterError::Contended)
     }
 
-    /// Writes this node's record and keeps its mark. Returns the revision of the write.
+    /// Writes this node's record, preserving its drain mark. Returns the revision of the write.
     pub(super) async fn register(&self) -> Result<Revision, ClusterError> {
         let key = node_key(&self.node.name);
         for _ in 0..RACES_MAX {

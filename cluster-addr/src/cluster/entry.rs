@@ -1,4 +1,4 @@
-//! The link on which clients and routers find the cluster's addresses.
+//! The entry link: the network link through which clients and routers reach the cluster's addresses.
 
 use super::{Cluster, ClusterError, RACES_MAX};
 use crate::{
@@ -16,7 +16,7 @@ impl Cluster {
         Ok(found.map(|found| decode(ENTRY_KEY, &found.value)).transpose()?)
     }
 
-    /// Records the entry link, and returns the one that is recorded then. Without `replace` an earlier record stays.
+    /// Records the entry link and returns the resulting record. An existing record is overwritten only with `replace`.
     ///
     /// # Errors
     /// [`ClusterError::Directory`], [`ClusterError::Contended`].

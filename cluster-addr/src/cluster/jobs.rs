@@ -1,4 +1,4 @@
-//! Jobs: creation, change of owner, release.
+//! Creates jobs, changes their owners and releases them.
 
 use std::net::IpAddr;
 
@@ -17,48 +17,48 @@ use crate::{
     volumes::VolumeRecord,
 };
 
-/// How often a transaction is sent at most while no answer comes.
+/// How often a transaction is attempted while its outcome remains unknown.
 pub(super) const TRIES: usize = 3;
-/// Most changes in doubt that are remembered. Further ones may leave records behind, which `migd addr check` finds.
+/// Maximum number of unconfirmed writes tracked. Further ones may leak records, which `migd addr check` finds.
 const DOUBTS_MAX: usize = 1000;
 
 /// A job to be created.
 #[derive(Debug, Clone)]
 pub struct NewJob {
-    /// Made from fresh entropy.
+    /// A new random ID.
     pub id: JobId,
-    /// The name wanted; must be free.
+    /// The job's name, which must not be in use.
     pub name: String,
     /// The command, for listings.
     pub command: Vec<String>,
-    /// Milliseconds since 1970, for listings.
+    /// The start time in milliseconds since the Unix epoch, for listings.
     pub started_ms: u64,
-    /// Which addresses.
+    /// The addresses to assign.
     pub wanted: AddressChoice,
 }
 
-/// Which addresses a job is to have.
+/// Selects the addresses of a new job.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum AddressChoice {
     /// Any free addresses.
     #[default]
     Any,
-    /// Those of the reservation with this name. Of a family that the reservation lacks, one of the node's blocks.
+    /// The addresses of the named reservation. If it lacks a family, any free address of that family is added.
     Reservation(String),
-    /// This address, with the others of its reservation if it has one. Of the other family, one of the node's blocks.
+    /// This address, and the rest of its reservation if it has one. Otherwise any free address of the other family.
     Address(IpAddr),
 }
 
-/// How a change of owner ended. Both answers are final.
+/// The definite outcome of a change of owner.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Transfer {
-    /// The change was made. The new owner, with its epoch.
+    /// The owner was changed. Contains the new owner and epoch.
     Won(Owner),
-    /// Somebody else changed the owner before. The present owner; `None` if the job is gone.
+    /// Another transaction changed the owner first. Contains the current owner; `None` if the job no longer exists.
     Lost(Option<Owner>),
 }
 
-/// A job whose record may have been written though no answer came.
+/// A job whose record may have been written, although the store didn't confirm it.
 #[derive(Debug, Clone)]
 pub(super) struct UnconfirmedWrite {
     record: JobRecord,
@@ -66,8 +66,8 @@ pub(super) struct UnconfirmedWrite {
 }
 
 impl Cluster {
-    /// Creates a job: gives it its addresses and makes this node its owner, at epoch 1. One transaction, unless others
-    /// are faster.
+    /// Creates a job: assigns its addresses and makes this node its owner, at epoch 1. This takes one transaction,
+    /// unless it conflicts with another node's.
     ///
     /// # Errors
     /// [`ClusterError::NameTaken`], [`ClusterError::BadName`], [`ClusterError::Exhausted`],
@@ -77,7 +77,7 @@ impl Cluster {
         self.recreate_job(job, RestartSpec::default()).await
     }
 
-    /// As [`Cluster::create_job`], for a job that starts anew when its node is lost, or that takes the place of a lost one.
+    /// Like [`Cluster::create_job`], for a job that is restarted if its node is lost, or that replaces a lost job.
     ///
     /// # Errors
     /// As [`Cluster::create_job`].
@@ -119,7 +119,7 @@ impl Cluster {
                 }
                 Ok(Outcome::Conflict { key: lost, found }) => {
                     match self.lost_race(&claims, &lost, found.as_ref()).await {
-                        // The job that had the address has just ended, and the reservation has the address again.
+                        // The job that had the address has just exited, so the address is back with its reservation.
                         Err(ClusterError::AddressUnavailable { .. }) if is_reserved(&lost, found.as_ref()) => continue,
                         other => other?,
                     }
@@ -132,7 +132,7 @@ impl Cluster {
                     }
                 }
                 Err(error @ StoreError::Unknown(_)) => {
-                    // The addresses stay held until [`Cluster::maintain`] has found out what became of the transaction.
+                    // The addresses stay in use until `Cluster::maintain` has determined the transaction's outcome.
                     let mut state = self.state();
                     if state.doubtful.len() < DOUBTS_MAX {
                         state.doubtful.push(UnconfirmedWrite { record, claims });
@@ -189,7 +189,7 @@ impl Cluster {
         Ok((reservation, self.complete(claims).await?))
     }
 
-    /// Adds an address of each family that is missing.
+    /// Adds a claim for each address family that `claims` lacks.
     pub(super) async fn complete(&self, mut claims: Vec<Claim>) -> Result<Vec<Claim>, ClusterError> {
         let families: Vec<_> = self.record().families().collect();
         for family in families {
@@ -223,7 +223,7 @@ impl Cluster {
         Ok((Some(reservation), claims))
     }
 
-    /// Claims this address.
+    /// Claims a specific address.
     pub(super) async fn claim_address(&self, address: IpAddr) -> Result<Claim, ClusterError> {
         let unavailable = |why: String| Err(ClusterError::AddressUnavailable { address, why });
         let record = self.record();
@@ -263,7 +263,7 @@ impl Cluster {
         Err(ClusterError::Contended)
     }
 
-    /// Adds to a transaction what its claims need: conditions, the addresses' new records, and leases of fresh blocks.
+    /// Adds the claims to a transaction: their conditions, the addresses' new records, and leases of free blocks.
     pub(super) fn with_claims(&self, mut transaction: Transaction, claims: &[Claim], record: &[u8]) -> Transaction {
         let identity = self.state().identity.clone();
         for claim in claims {
@@ -301,15 +301,14 @@ impl Cluster {
                     state.races_lost = 0;
                 }
                 Some(pick) => state.allocator.confirm(pick, revision),
-                // If the address is in a block of this node after all (a reservation's), the allocator holds it
-                // already.
+                // If the address is reserved and lies in one of this node's blocks, it is already marked as in use.
                 None => {}
             }
         }
     }
 
-    /// Notes that the claims were not recorded and never will be. The caller corrects the state of the one with key
-    /// `except`.
+    /// Frees the addresses of claims that were not and will not be recorded. Skips the address with the key `except`,
+    /// whose state the caller corrects.
     pub(super) fn put_back(&self, claims: &[Claim], except: Option<&str>) {
         let mut state = self.state();
         for pick in claims.iter().filter_map(|claim| claim.pick.as_ref()).filter(|pick| pick.lease.is_some()) {
@@ -319,10 +318,10 @@ impl Cluster {
         }
     }
 
-    /// Updates the view after a transaction failed on the key `lost`, under which the directory has `found`.
+    /// Updates the cache after a transaction's condition on the key `lost` failed; `found` is the key's actual value.
     ///
     /// # Errors
-    /// When an address that was asked for is not available, or the directory doesn't answer.
+    /// If an explicitly requested address is not available, or the store fails.
     pub(super) async fn lost_race(
         &self,
         claims: &[Claim],
@@ -347,7 +346,7 @@ impl Cluster {
                 Some(pick) if of_address => {
                     let recorded = found.map(|found| recorded(lost, found)).transpose()?;
                     self.state().allocator.correct(claim.address, recorded, self.now());
-                    // The view of this block was outdated.
+                    // The cached state of this block was stale.
                     if pick.lease.is_none() {
                         self.lease(pick.block).await?;
                     } else {
@@ -375,8 +374,8 @@ impl Cluster {
         Ok(ClusterError::AddressUnavailable { address, why })
     }
 
-    /// Sends a transaction again when its answer got lost. If an earlier attempt was made after all, `key`, the first
-    /// one that the transaction checks and writes, shows it.
+    /// Retries a conditional transaction whose outcome is unknown. `key` must be the first key that it checks, and it
+    /// must write `written` there: a conflict with that value shows that an earlier attempt was applied.
     pub(super) async fn transact_settled(
         &self,
         transaction: &Transaction,
@@ -400,21 +399,21 @@ impl Cluster {
         Err(doubt.unwrap_or_else(|| StoreError::Unreachable("it did not answer".to_owned())))
     }
 
-    /// Finds out what became of jobs whose creation was not answered, and removes those that were created. No such job
-    /// runs: its creation was reported as failed.
+    /// Resolves job creations that the store didn't confirm, and deletes the jobs that were created. None of them runs,
+    /// because their creation was reported as failed.
     ///
     /// # Errors
-    /// [`ClusterError::Directory`]; the rest is tried again the next time.
+    /// [`ClusterError::Directory`]; the next call retries the remaining ones.
     pub(super) async fn settle_doubts(&self) -> Result<(), ClusterError> {
         loop {
             let Some(UnconfirmedWrite { record, claims }) = self.state().doubtful.last().cloned() else {
                 return Ok(());
             };
             let id = record.id.clone();
-            // The old transaction may still be on its way. It fails once the records that it expects have changed.
+            // The old transaction may still be in flight. Fence it by changing the records that it expects.
             let resting = encode(&AddressRecord::Resting { last: Some(record.id.clone()) });
             let mut fence = Transaction::default().expect(job_key(&record.id), Expect::Absent);
-            // Those of a reservation are fenced by its generation.
+            // Reserved addresses are fenced by incrementing the reservation's generation instead.
             let is_reserved = |claim: &&Claim| record.reservation.is_some() && matches!(claim.before, Expect::Value(_));
             let fenced: Vec<_> = claims.iter().filter(|claim| !is_reserved(claim)).collect();
             for claim in &fenced {
@@ -451,7 +450,7 @@ impl Cluster {
                     continue;
                 }
                 Outcome::Conflict { key, found } => {
-                    // Somebody changed one of the addresses, so the old transaction fails anyway.
+                    // Another transaction changed one of the addresses, so the old transaction fails anyway.
                     let found = found.map(|found| recorded(&key, &found)).transpose()?;
                     self.put_back(&claims, Some(&key));
                     for claim in claims.iter().filter(|claim| claim.pick.is_some() && address_key(claim.address) == key)
@@ -464,14 +463,14 @@ impl Cluster {
         }
     }
 
-    /// Changes the owner of a job, which nothing else does: from exactly this owner to a node, at the next epoch.
-    /// Afterwards the job's addresses and sockets are at `home`, or where the job runs. With `known`, a record of the
-    /// job from any time, this takes a single request.
+    /// Changes a job's owner from exactly `from` to the node `to`, at the next epoch. No other operation changes an
+    /// owner. Afterwards the job's addresses and sockets are on the node `home`, or on `to` if that is `None`. Given
+    /// `known`, any earlier record of the job, this normally takes a single request.
     ///
-    /// If `to` is the present owner, this is a fence: any other change from the same epoch then fails.
+    /// A transfer to the current owner is a fence: any other transfer from the same epoch then fails.
     ///
     /// # Errors
-    /// [`StoreError::Unknown`]: the change may have been made; look with [`Cluster::job`].
+    /// After [`StoreError::Unknown`], the change may have been applied; check with [`Cluster::job`].
     pub async fn transfer(
         &self,
         id: &JobId,
@@ -483,7 +482,7 @@ impl Cluster {
         self.transfer_with_volumes(id, from, to, home, known, &[]).await
     }
 
-    /// As [`Cluster::transfer`], and the same transaction makes `to` the node with the current copy of the job's volumes.
+    /// Like [`Cluster::transfer`], but the same transaction records that `to` has the current copy of `volumes`.
     ///
     /// # Errors
     /// As [`Cluster::transfer`].
@@ -521,7 +520,7 @@ impl Cluster {
             let swap = volumes.iter().fold(swap, |swap, volume| swap.put(volume.key(), encode(&volume.moved_to(to))));
             match self.directory.transact(&swap).await? {
                 Outcome::Done(_) => return Ok(Transfer::Won(record.owner)),
-                // The job is gone. If its record differs instead, the next round looks at the owner.
+                // The job was deleted. If its record only differs, the next iteration checks the owner.
                 Outcome::Conflict { found: None, .. } => return Ok(Transfer::Lost(None)),
                 Outcome::Conflict { found: Some(found), .. } => {
                     next = Some((Expect::Revision(found.revision), decode(&key, &found.value)?, found.value));
@@ -530,8 +529,8 @@ impl Cluster {
         }
     }
 
-    /// Ends a job of this owner. Its name is free at once, its addresses after their rest; those of a reservation at
-    /// once, for the reservation's next job. Returns `false` if somebody else owns the job now, or if it is gone.
+    /// Deletes a job's record, provided that its owner is unchanged. The name is free immediately. The addresses are
+    /// quarantined, or return to their reservation. Returns `false` if the job has another owner or no longer exists.
     ///
     /// # Errors
     /// [`ClusterError::Directory`].
@@ -539,7 +538,7 @@ impl Cluster {
         self.release_lost(record, None).await
     }
 
-    /// As [`Cluster::release`], for a job that was lost with its node at this time, if it was.
+    /// Like [`Cluster::release`], but with `since_ms` it also records that the job was lost with its node at that time.
     pub(super) async fn release_lost(&self, record: &JobRecord, since_ms: Option<u64>) -> Result<bool, ClusterError> {
         let key = job_key(&record.id);
         let mut record = record.clone();
@@ -590,8 +589,8 @@ impl Cluster {
         }
     }
 
-    /// Notes that the change of this revision removed a job's record, so that its addresses can be used again after
-    /// their rest if they are in this node's blocks. Call this for each deletion that [`Cluster::watch_jobs`] reports.
+    /// Quarantines those of a deleted job's addresses that are in this node's blocks. `revision` is that of the
+    /// deletion. Call this for each deletion that [`Cluster::watch_jobs`] reports.
     pub fn note_released(&self, record: &JobRecord, revision: Revision) {
         if record.reservation.is_none() {
             let mut state = self.state();
@@ -602,12 +601,12 @@ impl Cluster {
     }
 }
 
-/// Whether this is the record of an address that waits for the next job of its reservation.
+/// Whether `found` is the record of a reserved address that no job uses.
 fn is_reserved(key: &str, found: Option<&Versioned>) -> bool {
     found.is_some_and(|found| matches!(decode(key, &found.value), Ok(AddressRecord::Reserved { .. })))
 }
 
-/// An address's record, as the allocator needs it.
+/// Decodes an address record for the allocator.
 pub(super) fn recorded(key: &str, found: &Versioned) -> Result<RecordedState, StoreError> {
     Ok(match decode(key, &found.value)? {
         AddressRecord::Held { .. } | AddressRecord::Reserved { .. } => RecordedState::Held(found.revision),

@@ -1,4 +1,4 @@
-//! Jobs that were lost with their nodes: kept for people to see, and for others to start them anew.
+//! Records of jobs that were lost with their nodes, kept for listings and so that other nodes can restart the jobs.
 
 use super::{Cluster, ClusterError, claim::Claim};
 use crate::{
@@ -10,12 +10,12 @@ use crate::{
     store::{Expect, Outcome, Revision, Transaction},
 };
 
-/// What concerns the start of a job anew.
+/// The restart settings for [`Cluster::recreate_job`].
 #[derive(Debug, Clone, Default)]
 pub struct RestartSpec {
-    /// What to start it with should its node be lost, for the caller to read.
+    /// The job's restart record: opaque data that the caller needs to restart the job if its node is lost.
     pub with: Option<Vec<u8>>,
-    /// The lost job whose place it takes, with its addresses if they are still free.
+    /// The lost job that the new job replaces. The new job gets its addresses if they are still available.
     pub of: Option<LostJob>,
 }
 
@@ -29,7 +29,7 @@ impl Cluster {
         Ok(listing.entries.iter().map(|e| decode(&e.key, &e.versioned.value)).collect::<Result<_, _>>()?)
     }
 
-    /// What jobs are started with should their nodes be lost, by their ids.
+    /// The restart records ([`RestartSpec::with`]) of all jobs that have one.
     ///
     /// # Errors
     /// [`ClusterError::Directory`].
@@ -40,7 +40,7 @@ impl Cluster {
         Ok(entries.filter_map(read).collect())
     }
 
-    /// Replaces what a job is started with should its node be lost. A job that isn't to be restarted stays so.
+    /// Updates a job's restart record. Does nothing if the job has none.
     ///
     /// # Errors
     /// [`ClusterError::Directory`], [`ClusterError::Contended`].
@@ -54,7 +54,7 @@ impl Cluster {
         }
     }
 
-    /// Forgets a lost job, and what it would be started with. Returns whether there was one.
+    /// Deletes the record of a lost job and its restart record. Returns whether the lost job was recorded.
     ///
     /// # Errors
     /// [`ClusterError::Directory`].
@@ -66,7 +66,7 @@ impl Cluster {
         Ok(matches!(self.directory.transact(&forget).await?, Outcome::Done(_)))
     }
 
-    /// Forgets what a job would be started with that exists no more.
+    /// Deletes the restart record of a job that no longer exists.
     ///
     /// # Errors
     /// [`ClusterError::Directory`].
@@ -75,8 +75,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Claims the addresses of a lost job, and others for those that somebody has by now. They need no rest: the same service returns, as
-    /// with a reservation.
+    /// Claims the addresses of a lost job, substituting others for any that have been reassigned. As with a
+    /// reservation, the quarantine is skipped, because the same service returns.
     pub(super) async fn claims_of_lost(
         &self,
         lost: &LostJob,
@@ -108,7 +108,7 @@ impl Cluster {
         Ok((None, self.complete(claims).await?))
     }
 
-    /// Notes that a job has its addresses since this revision, whichever blocks they are in.
+    /// Marks a job's addresses as in use since `revision`, if they are in this node's blocks.
     pub(super) fn suspend_writes(&self, job: &JobRecord, revision: Revision) {
         let mut state = self.state();
         for address in job.addresses() {

@@ -1,23 +1,23 @@
-//! Who belongs to the cluster: keys of nodes, and nodes that were sent away.
+//! Binds node names to keys, and expels nodes.
 
 use super::{Cluster, ClusterError, RACES_MAX};
 use crate::membership::{Expulsion, MEMBERSHIP, Membership, SECURITY, Security, authority_key, expulsion_key, key_of};
 use crate::records::{decode, encode};
 use crate::store::{Expect, Outcome, Revision, Transaction, Watch};
 
-/// Whether a node got its name.
+/// The result of [`Cluster::claim_name`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Claim {
     /// The name belongs to the key.
     Granted,
     /// The name belongs to another key.
     Taken,
-    /// The holder of the key was sent away.
+    /// The key was revoked when its node was expelled.
     Expelled(Expulsion),
 }
 
 impl Cluster {
-    /// Who belongs to the cluster, and the revision from which [`Cluster::watch_membership`] continues.
+    /// Reads the membership records, and the revision from which [`Cluster::watch_membership`] continues.
     ///
     /// # Errors
     /// [`ClusterError::Directory`].
@@ -34,7 +34,7 @@ impl Cluster {
         Ok(self.directory.watch(MEMBERSHIP, after).await?)
     }
 
-    /// Changes whom nodes talk to.
+    /// Sets whether nodes require certificates from their peers.
     ///
     /// # Errors
     /// [`ClusterError::Directory`].
@@ -43,7 +43,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Records whether this node can let others in.
+    /// Records whether this node has the CA key, and so can admit other nodes.
     ///
     /// # Errors
     /// [`ClusterError::Directory`].
@@ -57,7 +57,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Gives a node's name to the holder of a key. With `replace`, whoever had it is sent away.
+    /// Binds a node name to a key. With `replace` (the time, in Unix milliseconds), a key that had the name is revoked.
     ///
     /// # Errors
     /// [`ClusterError::BadName`], [`ClusterError::Directory`], [`ClusterError::Contended`].
@@ -89,8 +89,7 @@ impl Cluster {
         Err(ClusterError::Contended)
     }
 
-    /// Sends a node away: its key is worth nothing from now on, and its name is free for another. Returns whether the
-    /// node had a key.
+    /// Expels a node: revokes its key and frees its name. Returns whether the node had a key.
     ///
     /// # Errors
     /// [`ClusterError::Directory`], [`ClusterError::Contended`].

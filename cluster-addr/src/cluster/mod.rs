@@ -1,10 +1,18 @@
-//! The operations on a cluster; each change is one transaction of the directory.
+//! The operations on a cluster. Each change is one transaction in the store.
 //!
-//! Invariants, whatever fails and however many callers there are:
-//! - an address belongs to at most one job. Two conditions of the transaction that assigns the address ensure this, and
-//!   either would do between sound nodes: this start of this node's daemon leases the block, and the address has no
-//!   record, or one that has rested ([`crate::allocator`]);
-//! - a job has one owner per epoch, and epochs only grow ([`Cluster::transfer`] is the only change of owner).
+//! These invariants hold despite failures and concurrent callers:
+//! - An address belongs to at most one job. The transaction that assigns it has two conditions, either of which would
+//!   suffice between correct nodes: this incarnation of the node's daemon leases the block, and the address has no
+//!   record or its quarantine has expired ([`crate::allocator`]).
+//! - A job has one owner per epoch, and epochs only grow ([`Cluster::transfer`] is the only change of owner).
+//!
+//! | modules | contents |
+//! | --- | --- |
+//! | `jobs`, `lost`, `restore` | creating, transferring, releasing and recovering jobs |
+//! | `blocks`, `claim`, `reservations` | prefixes, block leases and addresses |
+//! | `drain`, `membership`, `entry` | nodes, their keys, and the entry link |
+//! | `volumes` | volume records |
+//! | `snapshot` | consistency checks of the whole store |
 
 mod blocks;
 mod claim;
@@ -45,13 +53,13 @@ pub use membership::Claim;
 pub use restore::RestoreOutcome;
 pub use snapshot::{Finding, Snapshot, UsedAddress};
 
-/// How often an operation is repeated after losing a race, before it fails.
+/// How often an operation is attempted before it fails with [`ClusterError::Contended`].
 const RACES_MAX: usize = 64;
 
 /// Longest job or node name in bytes: a host name label (RFC 1123 section 2.1).
 pub const NAME_MAX: usize = 63;
 
-/// The time since any fixed moment, never going back.
+/// A monotonic clock: returns the time since any fixed moment.
 pub type Clock = Arc<dyn Fn() -> Duration + Send + Sync>;
 
 /// A node's view of its cluster.
@@ -62,36 +70,36 @@ pub struct Cluster {
     state: Mutex<State>,
 }
 
-/// What a node believes about the directory. A transaction built on a belief has it as a condition.
+/// A node's cache of the store. A transaction that relies on a cached value has that value as a condition.
 #[derive(Default)]
 struct State {
     record: Option<(ClusterRecord, Revision)>,
-    /// The bytes of that record. Leasing a fresh block has them as a condition, because nothing else in such a
-    /// transaction shows that the directory is still that of this cluster.
+    /// The encoded cluster record. A transaction that leases a free block has it as a condition, because nothing else
+    /// in that transaction would show that the store still belongs to this cluster.
     identity: Vec<u8>,
-    /// Identifies this start of the daemon; see [`BlockRecord::incarnation`].
+    /// Identifies this run of the daemon; see [`BlockRecord::incarnation`].
     incarnation: Revision,
     allocator: Allocator,
     /// All leased blocks, each with the node that leases it.
     leased: BTreeMap<IpNet, String>,
-    /// How many races for a fresh block this node has lost in a row.
+    /// How many consecutive attempts to lease a free block have lost to another node.
     races_lost: u32,
-    /// Changes that the directory may or may not have made.
+    /// Job creations that the store may or may not have applied.
     doubtful: Vec<jobs::UnconfirmedWrite>,
-    /// Index of the block to compare with the directory next.
+    /// Index of the block that was last reconciled with the store.
     reconciled: usize,
 }
 
-/// Why an operation on the cluster failed. Nothing was changed, except perhaps after [`StoreError::Unknown`].
+/// The reason why a cluster operation failed. Nothing was changed, except possibly after [`StoreError::Unknown`].
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
-    /// See [`StoreError`].
+    /// The cluster store failed.
     #[error(transparent)]
     Directory(#[from] StoreError),
-    /// The cluster has not been made.
+    /// The store contains no cluster yet.
     #[error("there is no cluster in this directory yet: start its first daemon with --create")]
     NoCluster,
-    /// The directory already holds another cluster, or one with other settings.
+    /// The store already contains a cluster with other prefixes, which are given.
     #[error(
         "the directory already holds a cluster with {0}; start without --prefix or with the same, and add more with `migd addr add`"
     )]
@@ -114,7 +122,7 @@ pub enum ClusterError {
         /// The job that has the name.
         job: String,
     },
-    /// Not a host name label.
+    /// The name of a job, node or reservation is invalid.
     #[error("{0:?} is no name: use 1 to 63 of a-z, A-Z, 0-9, '-', '_' and '.', beginning with a letter or digit")]
     BadName(String),
     /// A prefix that can't be used.
@@ -122,7 +130,7 @@ pub enum ClusterError {
     BadPrefix {
         /// The prefix.
         net: IpNet,
-        /// What is wrong with it.
+        /// The reason.
         why: String,
     },
     /// The address can't be assigned.
@@ -130,7 +138,7 @@ pub enum ClusterError {
     AddressUnavailable {
         /// The address.
         address: std::net::IpAddr,
-        /// The reason, and what to do.
+        /// The reason and a remedy.
         why: String,
     },
     /// There is no such reservation.
@@ -138,13 +146,13 @@ pub enum ClusterError {
         "there is no reservation {0:?}; make it with `migd addr reserve {0}`, `migd addr ls` lists those there are"
     )]
     NoReservation(String),
-    /// There is a reservation of this name already.
+    /// A reservation with this name already exists.
     #[error("there is a reservation {0:?} already; release it first with `migd addr release {0}`")]
     ReservationTaken(String),
     /// There is no such block or node.
     #[error("{0}")]
     NotFound(String),
-    /// The node still owns jobs, so its blocks are not given to others.
+    /// The node can't be removed, because it still owns jobs.
     #[error(
         "the directory has {count} jobs on node {node} ({jobs}); if that machine is gone for ever, or was started afresh, say \
          so with --gone: its jobs' records are then removed. Were it still running them, their addresses could be given out twice"
@@ -154,10 +162,10 @@ pub enum ClusterError {
         node: String,
         /// Number of jobs.
         count: usize,
-        /// Names of the first few.
+        /// The names of the first few jobs.
         jobs: String,
     },
-    /// Other changes came first too many times.
+    /// The operation conflicted with concurrent changes too many times.
     #[error("the directory changed under this operation {RACES_MAX} times; try again")]
     Contended,
 }
@@ -169,7 +177,7 @@ impl std::fmt::Debug for Cluster {
 }
 
 impl Cluster {
-    /// Makes a cluster, or opens an existing one that has the same prefixes.
+    /// Creates a cluster, or opens the existing one if it contains all of `prefixes`.
     ///
     /// # Errors
     /// [`ClusterError::OtherCluster`], [`ClusterError::BadPrefix`], [`ClusterError::Directory`].
@@ -202,7 +210,7 @@ impl Cluster {
         Self::open(directory, node).await
     }
 
-    /// Joins the cluster of a directory: registers this node and loads the blocks that it leases.
+    /// Joins the cluster in a store: registers this node and loads the blocks that it leases.
     ///
     /// # Errors
     /// [`ClusterError::NoCluster`], [`ClusterError::BadName`], [`ClusterError::Directory`].
@@ -211,7 +219,7 @@ impl Cluster {
         Self::open_with_clock(directory, node, Arc::new(move || started.elapsed())).await
     }
 
-    /// [`Cluster::open`] with a clock of the caller's, for simulations.
+    /// Like [`Cluster::open`], with a custom clock for simulations.
     ///
     /// # Errors
     /// As [`Cluster::open`].
@@ -226,8 +234,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Registers this node again and reloads its blocks, as after a restart. Needed after the directory has moved to
-    /// another engine, because revisions differ between engines.
+    /// Registers this node again and reloads its blocks, as after a restart. Required after the store has migrated to
+    /// another backend, because revisions differ between backends.
     ///
     /// # Errors
     /// As [`Cluster::open`].
@@ -255,7 +263,7 @@ impl Cluster {
         self.renew_blocks().await
     }
 
-    /// Refuses a directory that holds another cluster than before, as when its server was installed anew.
+    /// Fails if the store now contains a different cluster, for example because its server was reinstalled.
     fn refuse_other(&self, there: &ClusterRecord) -> Result<(), ClusterError> {
         match &self.state().record {
             Some((own, _)) if own.id != there.id => {
@@ -279,7 +287,7 @@ impl Cluster {
         self.state().record.as_ref()?.0.prefix_of(address).copied()
     }
 
-    /// One job.
+    /// Reads a job's record.
     ///
     /// # Errors
     /// [`ClusterError::Directory`].
@@ -334,8 +342,8 @@ impl Cluster {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Every operation leaves the state valid, and the directory checks what the state says, so a poisoned lock is
-        // still usable.
+        // Every operation leaves the state valid, and transactions verify it anyway, so a poisoned lock is still
+        // usable.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -1,8 +1,8 @@
-//! Addresses kept under a name, so that a service comes back at the same ones.
+//! Reservations: addresses kept under a name, so that a restarted service gets the same ones.
 //!
-//! A reservation's addresses pass from one of its jobs to the next without resting: the same service returns, as a
-//! rebooted machine keeps its address, and the next job's stack draws its sequence numbers from a fresh secret (RFC
-//! 6528). They rest once the reservation is released.
+//! Reserved addresses pass from one job to the next without quarantine. The same service returns, like a rebooted
+//! machine that keeps its address, and the next job's stack derives its sequence numbers from a new secret (RFC 6528).
+//! The addresses are quarantined when the reservation is released.
 
 use std::net::IpAddr;
 
@@ -67,7 +67,7 @@ impl Cluster {
                     }
                 }
                 Err(error) => {
-                    // If the reservation was made after all, the addresses' records keep others from using them.
+                    // If the reservation was created after all, the addresses' records prevent their reassignment.
                     self.put_back(&claims, None);
                     return Err(error.into());
                 }
@@ -76,13 +76,13 @@ impl Cluster {
         Err(ClusterError::Contended)
     }
 
-    /// Releases a reservation. A job that uses its addresses keeps them until it ends.
+    /// Releases a reservation. A job that uses its addresses keeps them until it exits.
     ///
     /// # Errors
     /// [`ClusterError::NoReservation`], [`ClusterError::Directory`], [`ClusterError::Contended`].
     pub async fn release_reservation(&self, name: &str) -> Result<ReservationRecord, ClusterError> {
         let key = reservation_key(name);
-        // The reservation at its last release without an answer, and the number of such releases.
+        // The reservation as of the last unconfirmed attempt, and the number of such attempts.
         let mut doubt: Option<ReservationRecord> = None;
         let mut unanswered = 0;
         for _ in 0..RACES_MAX {
@@ -95,7 +95,7 @@ impl Cluster {
             for address in &record.addresses {
                 let key = address_key(*address);
                 let Some(there) = self.directory.get(&key).await? else { continue };
-                // If one of these records changes meanwhile, a job begins or ends.
+                // These records change when a job starts or stops using the reservation.
                 end = end.expect(&key, Expect::Revision(there.revision));
                 if let AddressRecord::Reserved { .. } = decode(&key, &there.value)? {
                     end = end.put(&key, encode(&AddressRecord::Resting { last: None }));
@@ -111,7 +111,7 @@ impl Cluster {
                     return Ok(record);
                 }
                 Ok(Outcome::Conflict { .. }) => {}
-                // The next round reads whether the release was made, and updates the allocator.
+                // The next iteration reads whether the release was applied.
                 Err(StoreError::Unknown(_)) if unanswered + 1 < TRIES => {
                     unanswered += 1;
                     doubt = Some(record);

@@ -1,5 +1,5 @@
-//! Records of jobs that run although the directory doesn't know them: it was put back from an older copy, or somebody took
-//! their node for gone.
+//! Recreates the records of running jobs that are missing from the store, because it was restored from an older backup
+//! or their node was wrongly declared lost.
 
 use std::net::IpAddr;
 
@@ -9,14 +9,14 @@ use crate::{
     store::{Expect, Outcome, Transaction, Versioned},
 };
 
-/// What became of a job that [`Cluster::restore_job`] was to record.
+/// The result of [`Cluster::restore_job`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RestoreOutcome {
-    /// It has this record now.
+    /// The job now has this record.
     Recorded(JobRecord),
-    /// The directory names this owner, at the same epoch or a later one.
+    /// The store already records this owner, at the same or a later epoch.
     Known(Owner),
-    /// Another job has one of its addresses by now.
+    /// One of the job's addresses has been assigned to another job.
     Taken {
         /// The address.
         address: IpAddr,
@@ -26,10 +26,10 @@ pub enum RestoreOutcome {
 }
 
 impl Cluster {
-    /// Records a job that runs on the node that `job` names as its owner, if the directory doesn't know it or only an
-    /// earlier owner. If its name is another job's by now, it is called by its short id.
+    /// Records a running job with the owner given in `job`, if the store has no record of it or only an earlier owner.
+    /// If another job has taken its name, the job is renamed to its short ID.
     ///
-    /// The caller vouches that the job runs there and is not on its way to another node.
+    /// The caller must ensure that the job runs on that node and isn't being migrated.
     ///
     /// # Errors
     /// [`ClusterError::Directory`], [`ClusterError::Contended`].
@@ -84,8 +84,8 @@ impl Cluster {
         Err(ClusterError::Contended)
     }
 
-    /// Whether a job without a record has ended: one of its addresses rests after it, or is back with its reservation. Otherwise the
-    /// directory has lost the record.
+    /// Whether a job without a record was released, rather than lost by the store. It was released if one of its
+    /// addresses is quarantined after its use, or is back with a reservation.
     ///
     /// # Errors
     /// [`ClusterError::Directory`].

@@ -1,4 +1,4 @@
-//! The whole directory at one revision, for listings, and checks of its consistency.
+//! A snapshot of the store at one revision, for listings and consistency checks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +19,7 @@ use crate::{
     store::{Expect, Listing, Outcome, Revision, Transaction},
 };
 
-/// All records, as they were at one revision.
+/// The records of nodes, addresses and jobs, read at one revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Snapshot {
     /// The revision at which the records were read.
@@ -34,18 +34,18 @@ pub struct Snapshot {
     pub addresses: BTreeMap<IpAddr, (AddressRecord, Revision)>,
     /// The jobs.
     pub jobs: BTreeMap<JobId, JobRecord>,
-    /// Claims on names, with their revision.
+    /// The job that has each name, with the record's revision.
     pub names: BTreeMap<String, (JobId, Revision)>,
     /// The reservations.
     pub reservations: BTreeMap<String, ReservationRecord>,
 }
 
-/// An address with a record, and what belongs to it.
+/// An address that has a record, with its job, reservation and block.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsedAddress {
     /// The address.
     pub address: IpAddr,
-    /// `held`, `reserved` or `resting`.
+    /// `held` (in use), `reserved` or `resting` (quarantined).
     pub state: String,
     /// The job that has the address, or the last one that had it.
     pub job: Option<String>,
@@ -61,18 +61,18 @@ pub struct UsedAddress {
     pub leased_by: Option<String>,
 }
 
-/// A contradiction between the records.
+/// An inconsistency between records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "kind")]
 pub enum Finding {
-    /// Two jobs have the same address. Never repaired automatically: one of the jobs must end.
+    /// Several jobs have the same address. Never repaired automatically: all but one of the jobs must be stopped.
     Shared {
         /// The address.
         address: IpAddr,
         /// The jobs.
         jobs: Vec<String>,
     },
-    /// A job's address has no record, or one that says something else.
+    /// A job's address has no record, or its record doesn't name the job.
     Unrecorded {
         /// The address.
         address: IpAddr,
@@ -83,14 +83,14 @@ pub enum Finding {
     Leaked {
         /// The address.
         address: IpAddr,
-        /// The job named.
+        /// The job that the record names.
         job: String,
     },
-    /// An address is kept for a reservation that does not exist, or that does not have it.
+    /// An address is reserved by a reservation that doesn't exist or doesn't list it.
     LeakedReservation {
         /// The address.
         address: IpAddr,
-        /// The reservation named.
+        /// The reservation that the record names.
         reservation: String,
     },
     /// An address with a record lies in no prefix.
@@ -98,44 +98,44 @@ pub enum Finding {
         /// The address.
         address: IpAddr,
     },
-    /// A leased block lies in no prefix, or is not of the size of its prefix's blocks.
+    /// A leased block lies in no prefix, or doesn't have its prefix's block size.
     OddBlock {
         /// The block.
         block: IpNet,
     },
     /// Two leased blocks overlap.
     Overlap {
-        /// One.
+        /// The first block.
         block: IpNet,
-        /// The other.
+        /// The second block.
         other: IpNet,
     },
-    /// A block is leased by a node that is not in the directory.
+    /// A block is leased by a node that has no record.
     UnknownHolder {
         /// The block.
         block: IpNet,
-        /// The node named.
+        /// The node that the lease names.
         node: String,
     },
     /// A name is claimed by a job that does not exist or has another name.
     LeakedName {
         /// The name.
         name: String,
-        /// The job named.
+        /// The job that the record names.
         job: String,
     },
-    /// A job's name is not claimed, or by another job.
+    /// A job's name has no record, or is recorded for another job.
     UnclaimedName {
         /// The name.
         name: String,
         /// The job.
         job: String,
     },
-    /// A job belongs to a node that is not in the directory.
+    /// A job is owned by a node that has no record.
     UnknownOwner {
         /// The job.
         job: String,
-        /// The node named.
+        /// The owner that the job's record names.
         node: String,
     },
 }
@@ -163,7 +163,7 @@ impl fmt::Display for Finding {
 }
 
 impl Snapshot {
-    /// Decodes a listing of the whole directory.
+    /// Decodes a listing of the whole store.
     ///
     /// # Errors
     /// [`ClusterError::NoCluster`]; [`ClusterError::Directory`] when a record can't be read.
@@ -204,7 +204,7 @@ impl Snapshot {
         Ok(survey)
     }
 
-    /// The leased block of an address.
+    /// The leased block that contains an address.
     #[must_use]
     pub fn block_of(&self, address: IpAddr) -> Option<&BlockRecord> {
         self.blocks.iter().find(|block| block.net.contains(&address))
@@ -235,7 +235,7 @@ impl Snapshot {
         self.addresses.iter().map(describe).collect()
     }
 
-    /// Finds contradictions between the records.
+    /// Finds inconsistencies between the records.
     #[must_use]
     pub fn check(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
@@ -319,8 +319,8 @@ impl Snapshot {
         }
     }
 
-    /// The transaction that removes a leak, if the finding is one. It changes only records that nobody uses, and only
-    /// if they are still as surveyed.
+    /// The transaction that repairs a leak; `None` for other findings. It changes only unused records, and only if they
+    /// are unchanged since the snapshot.
     #[must_use]
     pub fn repair(&self, finding: &Finding) -> Option<Transaction> {
         match finding {
@@ -347,7 +347,7 @@ impl Snapshot {
 }
 
 impl Cluster {
-    /// Reads the whole directory at one revision.
+    /// Reads the whole store at one revision.
     ///
     /// # Errors
     /// [`ClusterError::Directory`].
@@ -355,8 +355,8 @@ impl Cluster {
         Snapshot::of(&self.directory.list("").await?)
     }
 
-    /// Removes a leak that a survey found. Returns `false` if the finding is of another kind, or if the records have
-    /// changed since.
+    /// Repairs a leak found in a snapshot. Returns `false` if the finding is not a leak, or the records have changed
+    /// since.
     ///
     /// # Errors
     /// [`ClusterError::Directory`].

@@ -37,7 +37,7 @@ async fn create(directory: &Arc<dyn ClusterStore>, prefixes: &str, name: &str) -
     Cluster::create(directory.clone(), "test".into(), &nets(prefixes), node(name)).await.expect("a cluster")
 }
 
-/// A node whose clock stands at `now`, in seconds.
+/// Opens a node whose clock reads `now`, in seconds.
 async fn node_at(directory: &Arc<dyn ClusterStore>, name: &str, now: Arc<std::sync::atomic::AtomicU64>) -> Cluster {
     let clock: Clock = Arc::new(move || Duration::from_secs(now.load(std::sync::atomic::Ordering::Relaxed)));
     Cluster::open_with_clock(directory.clone(), node(name), clock).await.expect("joined")
@@ -145,7 +145,7 @@ async fn a_former_start_of_a_daemon_can_do_nothing_any_more() {
     old.create_job(job(1)).await.expect("an address");
     let new = Cluster::open(directory.clone(), node("a")).await.expect("restarted");
     let second = new.create_job(job(2)).await.expect("an address");
-    // The old start believes the next address to be free, but the new start has renewed the block's lease, so the old
+    // The old daemon believes that the next address is free, but the new one has renewed the block's lease, so the old
     // one needs another block.
     let third = old.create_job(job(3)).await.expect("from a block of its own");
     assert_ne!(third.address, second.address);
@@ -153,7 +153,7 @@ async fn a_former_start_of_a_daemon_can_do_nothing_any_more() {
     assert_ne!(of(&third), of(&second));
 }
 
-/// A directory in whose place another one can be put.
+/// A store whose backend can be swapped.
 struct Replaced(Mutex<Arc<dyn ClusterStore>>);
 
 impl Replaced {
@@ -186,7 +186,7 @@ async fn a_node_takes_no_address_of_another_cluster() {
     let (_other_dir, other) = directory();
     let replaced = Arc::new(Replaced(Mutex::new(own.clone())));
     let place: Arc<dyn ClusterStore> = replaced.clone();
-    // One with leased blocks, one without any.
+    // One node with leased blocks, one without.
     let a = create(&place, "10.77.0.0/24", "a").await;
     let b = Cluster::open(place.clone(), node("b")).await.expect("joined");
     a.create_job(job(1)).await.expect("an address");
@@ -223,7 +223,7 @@ async fn of_two_transfers_from_one_epoch_one_wins() {
         assert_eq!(fence, Transfer::Lost(Some(Owner { node: "b".into(), epoch: 2 })));
     }
     assert!(!a.release(&record).await.expect("an answer"), "an old owner can't release");
-    // The known record may be old, or from another version of this program.
+    // The known record may be stale, or written by another release.
     let odd = JobRecord { started_ms: 7, ..record.clone() };
     let owner = Owner { node: "b".into(), epoch: 2 };
     let back = b.transfer(&record.id, &owner, "a", None, Some(&odd)).await.expect("an answer");
@@ -284,7 +284,7 @@ async fn reserved_addresses_wait_for_their_job() {
     assert!(matches!(b.reserve("web2", &[wanted]).await, Err(ClusterError::AddressUnavailable { .. })));
     let of = |record: &JobRecord| record.addresses().collect::<BTreeSet<_>>();
     let kept: BTreeSet<_> = reserved.addresses.iter().copied().collect();
-    // Used twice, on different nodes, by name and by address, without a rest between.
+    // Use the reservation twice without quarantine: on different nodes, by name and by address.
     let first = b.create_job(wanting(1, AddressChoice::Reservation("web".into()))).await.expect("its job");
     assert_eq!(of(&first), kept);
     let second = a.create_job(wanting(2, AddressChoice::Reservation("web".into()))).await;
@@ -293,7 +293,7 @@ async fn reserved_addresses_wait_for_their_job() {
     assert!(b.release(&first).await.expect("ended"));
     let second = a.create_job(wanting(2, AddressChoice::Address(wanted))).await.expect("the next job of it");
     assert_eq!(of(&second), kept);
-    // Released while in use: the job keeps its addresses, which rest afterwards.
+    // If the reservation is released while in use, the job keeps the addresses; they are quarantined afterwards.
     b.release_reservation("web").await.expect("given up");
     assert!(a.release(&second).await.expect("ended"));
     let third = a.create_job(wanting(3, AddressChoice::Address(wanted))).await;
@@ -368,13 +368,13 @@ async fn idle_blocks_go_back_and_can_be_leased_by_others() {
     assert_eq!(a.state().allocator.available(Family::V4, a.now()), 63);
 }
 
-/// A directory that counts its requests, loses the answers to some, and can make another change first.
+/// A store that counts requests, can lose responses, and can inject a competing write.
 struct Counting {
     inner: Arc<dyn ClusterStore>,
     requests: AtomicUsize,
-    /// How many of the next changes are made but not answered.
+    /// How many of the next writes are applied without a response.
     silent: AtomicUsize,
-    /// What happens before the next change.
+    /// Runs before the next write.
     first: std::sync::Mutex<Option<Reply<'static, bool>>>,
 }
 
@@ -422,7 +422,7 @@ async fn a_node_whose_view_is_old_finds_a_fresh_block_all_the_same() {
     let a = create(&directory, "10.77.0.0/16", "a").await;
     let line = Counting::new(&directory);
     let b = Cluster::open(line.clone(), node("b")).await.expect("joined");
-    // One address of each of forty blocks.
+    // Use one address in each of forty blocks.
     for third in 0..10 {
         for last in [1, 65, 129, 193] {
             let wanted = [IpAddr::from([10, 77, third, last])];
@@ -464,7 +464,7 @@ async fn reserving_and_giving_up_bear_lost_answers() {
     line.silent.store(1, Ordering::Relaxed);
     assert_eq!(b.release_reservation("web").await.expect("it is seen to be gone"), reserved);
     assert!(matches!(b.release_reservation("web").await, Err(ClusterError::NoReservation(_))));
-    // Three lost answers are one too many.
+    // After three lost responses, the operation fails.
     line.silent.store(3, Ordering::Relaxed);
     let lost = b.reserve("mail", &[]).await;
     assert!(matches!(lost, Err(ClusterError::Directory(StoreError::Unknown(_)))), "{lost:?}");
@@ -520,7 +520,7 @@ async fn a_name_belongs_to_one_key_until_somebody_says_otherwise() {
     assert_eq!(a.claim_name("b", "3333", None).await.expect("an answer"), Claim::Granted, "the name is free");
 }
 
-/// As when the directory is put back from an older copy while jobs run.
+/// Simulates restoring the store from an older backup while jobs run.
 #[tokio::test]
 async fn jobs_that_the_directory_has_lost_are_recorded_again() {
     let (_dir, directory) = directory();
@@ -539,7 +539,7 @@ async fn jobs_that_the_directory_has_lost_are_recorded_again() {
     };
     directory.transact(&forget(&two, forget(&one, empty))).await.expect("written");
 
-    // Somebody else has the name by now.
+    // Another job has taken the name.
     let b = Cluster::open(directory.clone(), node("b")).await.expect("joined");
     let namesake = NewJob { name: one.name.clone(), ..job(3) };
     let namesake = b.create_job(namesake).await.expect("the name is free");
@@ -553,19 +553,19 @@ async fn jobs_that_the_directory_has_lost_are_recorded_again() {
         assert!(fresh.addresses().all(|address| one.addresses().chain(two.addresses()).all(|used| used != address)));
     }
 
-    // An older record gives way, a newer one stays.
+    // An older record is replaced; a newer one is kept.
     let moved = JobRecord { owner: Owner { node: "b".into(), epoch: 5 }, ..two.clone() };
     assert_eq!(b.restore_job(&moved).await.expect("asked"), RestoreOutcome::Recorded(moved.clone()));
     assert_eq!(a.restore_job(&two).await.expect("asked"), RestoreOutcome::Known(moved.owner));
 
-    // An address that is another job's stays that job's.
+    // An address that was reassigned stays with the other job.
     let late = JobRecord { address: namesake.address, ..a.create_job(job(50)).await.expect("a job") };
     directory.transact(&Transaction::default().delete(job_key(&late.id))).await.expect("written");
     let taken = RestoreOutcome::Taken { address: namesake.address.into(), job: namesake.id };
     assert_eq!(a.restore_job(&late).await.expect("asked"), taken);
 }
 
-/// What a later release would write: a record with one field more.
+/// Adds an unknown field to a record, as a later release might.
 async fn add_field(directory: &Arc<dyn ClusterStore>, key: &str) {
     let found = directory.get(key).await.expect("an answer").expect("a record");
     let mut fields: BTreeMap<String, serde::de::IgnoredAny> = decode(key, &found.value).expect("fields");

@@ -21,7 +21,7 @@ impl Cluster {
         Ok(volumes)
     }
 
-    /// Writes a volume's record, if the store still has `before`, or has no such volume for `None`. Returns `None` otherwise.
+    /// Writes a volume's record, provided that it is still `before` (`None`: absent). Returns `None` on a conflict.
     ///
     /// # Errors
     /// [`ClusterError::BadName`], [`ClusterError::Directory`].

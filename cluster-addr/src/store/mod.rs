@@ -1,8 +1,10 @@
-//! The directory: keys, values, transactions, watches.
+//! The cluster store: a key-value store with transactions and watches. Its backends are [`embedded`] and `etcd`.
 //!
-//! An engine promises: transactions are linearizable; a revision grows by one with every transaction that writes; a
-//! watch reports every change after its starting revision, in order and without gaps, or fails with
-//! [`StoreError::Compacted`], after which the caller lists again.
+//! Every backend guarantees that:
+//! - transactions are linearizable;
+//! - the revision grows with every transaction that writes;
+//! - a watch reports every change after its starting revision, in order and without gaps, or fails with
+//!   [`StoreError::Compacted`], after which the caller must list again.
 
 pub mod embedded;
 #[cfg(feature = "etcd")]
@@ -13,10 +15,10 @@ use std::{future::Future, pin::Pin};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-/// Number of a change, growing across the cluster. 0 is before the first change.
+/// The sequence number of a change in the store. 0 means before the first change.
 pub type Revision = u64;
 
-/// What an engine returns: a boxed future, so that engines can be chosen at run time.
+/// The result of a store operation. The future is boxed, so that the backend can be chosen at run time.
 pub type Reply<'a, T> = Pin<Box<dyn Future<Output = Result<T, StoreError>> + Send + 'a>>;
 
 /// Longest key in bytes.
@@ -25,10 +27,10 @@ pub const KEY_MAX: usize = 512;
 /// Longest value in bytes.
 pub const VALUE_MAX: usize = 64 * 1024;
 
-/// Most conditions, and most writes, of one transaction.
+/// Maximum number of conditions, and of writes, in one transaction.
 pub const TRANSACTION_MAX: usize = 128;
 
-/// Most bytes of keys and values of one transaction.
+/// Maximum total size of the keys and values in one transaction, in bytes.
 pub const TRANSACTION_BYTES_MAX: usize = 1 << 20;
 
 /// A value with the revision that wrote it.
@@ -41,7 +43,7 @@ pub struct Versioned {
     pub revision: Revision,
 }
 
-/// A key and what is stored under it.
+/// A key and its value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// The key.
@@ -55,11 +57,11 @@ pub struct Entry {
 pub struct Listing {
     /// Entries in order of key.
     pub entries: Vec<Entry>,
-    /// Revision of the newest change that the listing contains.
+    /// The store's revision when the listing was read.
     pub revision: Revision,
 }
 
-/// What a transaction requires of a key.
+/// A transaction's condition on a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Expect {
     /// Nothing is stored under the key.
@@ -77,7 +79,7 @@ impl Expect {
         Self::Value(serde_bytes::ByteBuf::from(bytes))
     }
 
-    /// Whether the condition holds for what is stored.
+    /// Whether the condition holds for a key whose stored value is `found`.
     #[must_use]
     pub fn holds(&self, found: Option<&Versioned>) -> bool {
         match (self, found) {
@@ -94,7 +96,7 @@ impl Expect {
 pub struct Transaction {
     /// All of these must hold.
     pub conditions: Vec<(String, Expect)>,
-    /// Made together: a value to store, or `None` to delete the key.
+    /// Applied atomically. Each is a value to store, or `None` to delete the key.
     pub writes: Vec<(String, Option<serde_bytes::ByteBuf>)>,
 }
 
@@ -122,7 +124,7 @@ impl Transaction {
 }
 
 impl Transaction {
-    /// Checks the transaction against the limits of the interface; engines call this first.
+    /// Checks the transaction against the size limits. Backends call this first.
     ///
     /// # Errors
     /// [`StoreError::Invalid`].
@@ -162,16 +164,16 @@ impl Transaction {
     }
 }
 
-/// How a transaction ended. Both answers are final.
+/// The definite outcome of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     /// All conditions held and the writes are durable.
     Done(Revision),
-    /// A condition did not hold; nothing was written. The key, and what is there.
+    /// A condition did not hold; nothing was written.
     Conflict {
         /// The first key whose condition failed.
         key: String,
-        /// What is stored under it.
+        /// The key's current value.
         found: Option<Versioned>,
     },
 }
@@ -181,14 +183,14 @@ pub enum Outcome {
 pub struct Change {
     /// Revision of the change.
     pub revision: Revision,
-    /// The key changed.
+    /// The key that changed.
     pub key: String,
     /// Its new value; `None` after a deletion.
     pub value: Option<serde_bytes::ByteBuf>,
 }
 
-/// A running watch: changes in order of revision. Ends (yields `None`) when the engine goes away; the caller then
-/// watches again from the last revision it saw.
+/// A stream of changes in order of revision. It ends (yields `None`) if the backend can't continue it; the caller then
+/// starts a new watch from the last revision it saw.
 #[derive(Debug)]
 pub struct Watch(pub mpsc::UnboundedReceiver<Change>);
 
@@ -199,39 +201,39 @@ impl Watch {
     }
 }
 
-/// Why the directory could not answer.
+/// The reason why a store operation failed.
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StoreError {
-    /// The directory was not reached, and nothing was done.
+    /// The store was not reached; nothing was changed.
     #[error("the directory can't be reached: {0}")]
     Unreachable(String),
-    /// The request was sent, but no answer came, or an unclear one: the change may or may not have been made. Read to
-    /// find out.
+    /// The request was sent, but the response was lost or inconclusive: the write may or may not have been applied.
+    /// Read the key to find out.
     #[error("the directory did not confirm the change, which may or may not have been made: {0}")]
     Unknown(String),
-    /// The engine's storage failed; nothing was done.
+    /// The backend's storage failed; nothing was changed.
     #[error("the directory's storage failed: {0}")]
     Storage(String),
-    /// The changes asked for are no longer kept: list and watch from there.
+    /// The requested changes were removed from the history. List again, and watch from the listing's revision.
     #[error("changes before revision {0} are no longer kept")]
     Compacted(Revision),
-    /// The directory has moved for good, and nothing was done. The new place, as [`crate::store::etcd::EtcdLocation`] reads it.
+    /// The store has migrated to another backend; nothing was changed. Contains the new `EtcdLocation` as text.
     #[error("the directory has moved to {0}")]
     Moved(String),
-    /// The request breaks a bound of the interface.
+    /// The request is invalid, for example because it exceeds a size limit.
     #[error("bad directory request: {0}")]
     Invalid(String),
 }
 
-/// The one authority on who owns what. The module says what an engine promises.
+/// The single source of truth for who owns each job and address. See the [module](self) for its guarantees.
 pub trait ClusterStore: Send + Sync + 'static {
-    /// The value under a key.
+    /// Reads a key.
     fn get<'a>(&'a self, key: &'a str) -> Reply<'a, Option<Versioned>>;
 
-    /// Everything under a prefix.
+    /// Reads all keys that start with a prefix.
     fn list<'a>(&'a self, prefix: &'a str) -> Reply<'a, Listing>;
 
-    /// Checks the conditions and makes the writes, in one step.
+    /// Atomically checks the conditions and applies the writes.
     fn transact<'a>(&'a self, transaction: &'a Transaction) -> Reply<'a, Outcome>;
 
     /// Reports changes under a prefix that come after a revision.

@@ -1,4 +1,4 @@
-//! The tests, each on any engine. Each uses keys of its own.
+//! The conformance tests, generic over the backend. Each uses its own keys.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,19 +54,19 @@ pub async fn conditions(host: &mut impl Host) {
             assert_eq!(conflict(&handle, &question).await, ("c/a".into(), Some(first)), "{condition:?}");
         }
     }
-    // The first that does not hold is named, and nothing is written.
+    // The first failing condition is reported, and nothing is written.
     let mixed = put("c/x", "1")
         .expect("c/b", Expect::Revision(second))
         .expect("c/none", value_is(""))
         .expect("c/a", Expect::Absent);
     assert_eq!(conflict(&handle, &mixed).await, ("c/none".into(), None));
     assert_eq!(value(&handle, "c/x").await, None);
-    // Several writes are one change.
+    // The writes of one transaction share a revision.
     let both = done(&handle, &put("c/a", "3").delete("c/b").put("c/empty", vec![])).await;
     assert_eq!(conflict(&handle, &put("c/a", "").expect("c/a", Expect::Revision(first))).await.1, Some(both));
     assert_eq!((value(&handle, "c/a").await, value(&handle, "c/b").await), (Some("3".into()), None));
     assert_eq!(value(&handle, "c/empty").await.as_deref(), Some(""));
-    // Deleted and written again is another revision than before.
+    // A key that is deleted and written again gets a new revision.
     done(&handle, &put("c/b", "2").expect("c/b", Expect::Absent)).await;
     assert!(conflict(&handle, &put("c/b", "").expect("c/b", Expect::Revision(second))).await.1 > Some(both));
 }
@@ -92,7 +92,7 @@ pub async fn bounds(host: &mut impl Host) {
     }
 }
 
-/// More than a page, in order, of one moment.
+/// A listing of several pages is sorted and read at one revision.
 pub async fn listings(host: &mut impl Host) {
     const COUNT: usize = 1300;
     let handle = host.handle().await;
@@ -111,7 +111,7 @@ pub async fn listings(host: &mut impl Host) {
     assert!(handle.list("").await.expect("listed").entries.len() > COUNT);
 }
 
-/// Many swap the same values at the same time: each swap that was done saw the one before it.
+/// Concurrent compare-and-swaps on one key: each successful swap saw the result of the previous one.
 pub async fn swaps_are_linearizable(host: &mut impl Host) {
     const TASKS: usize = 8;
     const SWAPS: usize = 20;
@@ -127,7 +127,7 @@ pub async fn swaps_are_linearizable(host: &mut impl Host) {
                 let number: u64 = String::from_utf8(found.value).expect("text").parse().expect("a number");
                 let next = (number + 1).to_string();
                 let swap = put("s/n", &next).expect("s/n", Expect::Revision(found.revision));
-                // By its value as well: neither of the two can be done on an old state.
+                // Compare by value too: neither kind of condition may succeed on a stale state.
                 let swap =
                     swap.expect("s/m", Expect::value(number.to_string().into_bytes())).put("s/m", next.into_bytes());
                 if let Outcome::Done(revision) = handle.transact(&swap).await.expect("an answer") {
@@ -143,7 +143,7 @@ pub async fn swaps_are_linearizable(host: &mut impl Host) {
     assert_eq!(value(&first, "s/n").await, Some((TASKS * SWAPS).to_string()));
 }
 
-/// Changes until the one of this revision has come.
+/// Collects changes until one with the revision `last` arrives.
 async fn until(watch: &mut Watch, last: Revision) -> Vec<Change> {
     let mut changes = Vec::new();
     while changes.last().is_none_or(|change: &Change| change.revision < last) {
@@ -159,7 +159,7 @@ pub async fn watches_have_no_gap(host: &mut impl Host) {
     let mut expected = Vec::new();
     let mut middle = 0;
     for number in 0..50u8 {
-        // Two of one revision, one that is not watched, a deletion now and then.
+        // Each transaction writes two watched keys and an unwatched one, and some delete a key.
         let mut change = put("w/n", &number.to_string()).put("other", vec![number]);
         if number % 5 == 0 && number > 0 {
             change = change.delete("w/m");
@@ -182,7 +182,7 @@ pub async fn watches_have_no_gap(host: &mut impl Host) {
         all.sort();
         all
     };
-    // The order of those of one revision is the engine's; the last may come in two parts.
+    // The order of changes within a revision is unspecified, so the last revision may still be incomplete.
     let mut seen = until(&mut from_start, last).await;
     if seen.iter().filter(|change| change.revision == last).count() == 1 {
         seen.push(from_start.next().await.expect("its other part"));
@@ -190,7 +190,7 @@ pub async fn watches_have_no_gap(host: &mut impl Host) {
     assert!(seen.windows(2).all(|pair| pair[0].revision <= pair[1].revision), "in order");
     expected.sort();
     assert_eq!(plain(seen), expected);
-    // From the past, and over a restart of the engine.
+    // Watch from a past revision, and across a restart of the backend.
     let mut from_middle = handle.watch("w/n", middle).await.expect("watched");
     let after: Vec<_> =
         expected.iter().filter(|(revision, key, _)| *revision > middle && key == "w/n").cloned().collect();
@@ -230,7 +230,8 @@ pub async fn a_restart_loses_nothing(host: &mut impl Host) {
     assert!(done(&handle, &put("r/a", "1")).await > before.revision, "revisions never go back");
 }
 
-/// Two nodes push a job to and fro while the engine is restarted; its record's changes tell one owner per epoch.
+/// Two nodes transfer a job back and forth while the backend restarts. The record's history must show one owner per
+/// epoch.
 pub async fn epochs_never_go_back(host: &mut impl Host) {
     let node =
         |name: &str| NodeRecord { name: name.into(), peer: "10.99.0.1:1".parse().expect("an address"), hops: vec![] };
@@ -290,7 +291,7 @@ pub async fn what_was_acknowledged_survives_kills(host: &mut impl Host) {
             .collect();
         let last = *numbers.last().expect("something");
         assert_eq!(numbers, (0..=last).collect::<Vec<_>>(), "no hole");
-        // The one under way may have been made.
+        // The write in flight may have been applied.
         assert!(last == newest || last == newest + 1, "{last} stored, {newest} acknowledged");
         let sides = (value(&handle, "left").await, value(&handle, "right").await);
         assert_eq!(sides, (Some(last.to_string()), Some(last.to_string())), "all of a change or nothing");
@@ -300,7 +301,7 @@ pub async fn what_was_acknowledged_survives_kills(host: &mut impl Host) {
     }
 }
 
-/// Each of three members is killed in turn: changes go on, a watch misses nothing, and nothing is done twice.
+/// Kills each of three members in turn: writes continue, a watch misses nothing, and no write is applied twice.
 pub async fn members_may_go(host: &mut EtcdHost) {
     let handle = host.handle().await;
     let start = done(&handle, &put("m/n", "0")).await;
@@ -315,7 +316,7 @@ pub async fn members_may_go(host: &mut EtcdHost) {
             loop {
                 match handle.transact(&swap).await {
                     Ok(Outcome::Done(_)) => break,
-                    // An earlier try, of which it was not known, had been made.
+                    // An earlier attempt with an unknown outcome was applied.
                     Ok(Outcome::Conflict { found, .. }) => {
                         let there = found.map(|found| String::from_utf8(found.value).expect("text"));
                         assert_eq!(there, Some((number + 1).to_string()));
@@ -340,7 +341,7 @@ pub async fn members_may_go(host: &mut EtcdHost) {
     }
 }
 
-/// Jobs each of which is the first of its node, so that its addresses need new blocks.
+/// Times the creation of jobs that are each the first on their node, and so need new blocks.
 pub async fn time_new_blocks(host: &mut EtcdHost) {
     const JOBS: usize = 300;
     let prefixes = ["10.77.0.0/16", "fd77::/64"].map(|net| net.parse().expect("a prefix"));

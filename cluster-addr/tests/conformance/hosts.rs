@@ -1,4 +1,4 @@
-//! The engines, with what can happen to them.
+//! Test hosts that run, restart and kill each backend.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -10,26 +10,26 @@ use cluster_addr::{Embedded, Etcd};
 
 use crate::members::Members;
 
-/// Set in a process that writes to the file it names until it is killed.
+/// If set, the test process writes to the named store file until it is killed.
 pub const WRITER: &str = "CLUSTER_ADDR_TEST_WRITER";
-/// Set in a process that fills the disk of the directory it names.
+/// If set, the test process fills the file system of the named directory.
 pub const FULL: &str = "CLUSTER_ADDR_TEST_FULL";
 
-/// Changes that the embedded engine keeps here: more than any test makes between two looks.
+/// The embedded backend's history in these tests: more revisions than any test writes between two reads.
 const HISTORY: u64 = 200;
 
 pub type Handle = Arc<dyn ClusterStore>;
 
-/// An engine.
+/// Runs a backend.
 pub trait Host {
-    /// A handle; there may be several at a time.
+    /// Returns a handle to the store; there may be several at a time.
     async fn handle(&mut self) -> Handle;
-    /// Ends the engine and starts it again on what it has stored.
+    /// Stops the backend and restarts it on the same data.
     fn restart(&mut self);
-    /// Forgets all changes up to now.
+    /// Removes all revisions so far from the history.
     async fn compact(&mut self);
-    /// Starts something that writes `count/N` = N and tells each acknowledged N, kills what stores (and writes) in the middle
-    /// of it, and starts it again. Returns the newest number acknowledged.
+    /// Writes `count/N` = N for increasing N, kills the backend during the writes, and restarts it. Returns the last
+    /// acknowledged N.
     async fn kill_while_writing(&mut self, first: u64) -> u64;
 }
 
@@ -82,7 +82,7 @@ impl Host for EmbeddedHost {
     }
 }
 
-/// Reads what is acknowledged, kills the writer after some, and reads what it had still said.
+/// Reads the writer's acknowledgements, kills it after a few, and returns the last one that it printed.
 fn listen_and_kill(child: &mut Child, first: u64) -> u64 {
     let mut lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
     let mut newest = None;
@@ -90,7 +90,7 @@ fn listen_and_kill(child: &mut Child, first: u64) -> u64 {
         if let Some(number) = line.strip_prefix("ack ") {
             newest = number.parse().ok();
             if newest >= Some(first + 30) {
-                // Again and again: only the first counts.
+                // Repeating the kill is harmless.
                 let _ = child.kill();
             }
         }
@@ -98,7 +98,7 @@ fn listen_and_kill(child: &mut Child, first: u64) -> u64 {
     newest.expect("something was written")
 }
 
-/// The process that is killed.
+/// The main function of the writer process.
 pub fn write_until_killed(path: &Path) {
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
     let engine = Embedded::open(path).expect("a sound file");
@@ -110,7 +110,7 @@ pub fn write_until_killed(path: &Path) {
     }
 }
 
-/// Two keys that change together, and one of their own.
+/// Writes two keys that must always change together, and one key for this number.
 pub async fn write_count(engine: &dyn ClusterStore, number: u64) -> Result<Outcome, StoreError> {
     let text = number.to_string().into_bytes();
     let transaction = Transaction::default()
@@ -179,7 +179,7 @@ impl Host for EtcdHost {
     }
 }
 
-/// Runs this test again in a mount namespace of its own, with a small disk.
+/// Reruns the full-disk test in a new mount namespace with a small tmpfs.
 pub fn on_small_disk() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let script = "mount -t tmpfs -o size=3m small \"$CLUSTER_ADDR_TEST_FULL\" && exec \"$0\" \"$@\"";
@@ -192,7 +192,7 @@ pub fn on_small_disk() {
     assert!(status.expect("unshare runs (this needs root)").success());
 }
 
-/// Writes until nothing fits any more: that is said, what was written stays, and with room again all goes on.
+/// Fills the disk. The error is reported, earlier writes survive, and the store recovers when there is space again.
 pub async fn fill_disk(directory: PathBuf) {
     let engine = Embedded::open(&directory.join("directory.redb")).expect("a new file");
     let mut acknowledged = 0u64;
@@ -207,7 +207,7 @@ pub async fn fill_disk(directory: PathBuf) {
     };
     assert!(matches!(failure, StoreError::Storage(_) | StoreError::Unknown(_)), "{failure:?}");
     assert!(acknowledged > 0);
-    // Still full: it goes on saying so, and answers questions when it can be opened at all.
+    // While the disk is full, writes keep failing.
     let again = engine.transact(&Transaction::default().put("more", vec![7; 60_000])).await;
     assert!(matches!(again, Err(StoreError::Storage(_) | StoreError::Unknown(_))), "{again:?}");
     let status = Command::new("mount").args(["-o", "remount,size=64m"]).arg(&directory).status().expect("mount runs");
@@ -215,12 +215,12 @@ pub async fn fill_disk(directory: PathBuf) {
     engine.transact(&Transaction::default().put("after", vec![1])).await.expect("there is room again");
     let listing = engine.list("big/").await.expect("listed");
     let count = u64::try_from(listing.entries.len()).expect("few");
-    // The one that failed may have been written or not.
+    // The failed write may or may not have been applied.
     assert!(count == acknowledged || count == acknowledged + 1, "{count} of {acknowledged}");
     assert!(engine.get("after").await.expect("read").is_some());
 }
 
-/// The same with etcd, whose own bound on its size stands for the disk's.
+/// Like [`fill_disk`] for etcd, with its space quota instead of a full disk.
 pub async fn fill_etcd() {
     let members = Members::start(1, &["--quota-backend-bytes", "2097152"]);
     let place = format!("etcd:{}", members.endpoints().join(",")).parse().expect("a place");
@@ -237,9 +237,9 @@ pub async fn fill_etcd() {
     };
     assert!(matches!(failure, StoreError::Unknown(_)), "{failure:?}");
     let count = u64::try_from(engine.list("big/").await.expect("it can be read").entries.len()).expect("few");
-    // The one that failed may have been written or not.
+    // The failed write may or may not have been applied.
     assert!(count == acknowledged || count == acknowledged + 1, "{count} of {acknowledged}");
-    // Where the conditions would show the change, its absence is certain: a job that moves needn't stand still.
+    // If the conditions show that the write wasn't applied, the error is definite, so a migration can abort.
     let swap = Transaction::default().expect("owner", Expect::Absent).put("owner", vec![7; 60_000]);
     let refused = engine.transact(&swap).await;
     assert!(matches!(refused, Err(StoreError::Storage(_))), "{refused:?}");

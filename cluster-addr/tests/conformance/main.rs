@@ -1,7 +1,7 @@
-//! What every engine of the directory promises, tested on each of them: see `cluster_addr::directory`.
+//! Tests each backend against the guarantees documented in `cluster_addr::store`.
 //!
-//! `promises` holds the tests, `hosts` the engines with their ways to be restarted and killed, `members` the etcd processes
-//! (Debian's etcd-server), on ports of the loopback device that were free.
+//! `guarantees` has the tests, `hosts` runs, restarts and kills the backends, and `members` manages etcd processes
+//! (Debian's etcd-server) on free loopback ports.
 
 mod guarantees;
 mod hosts;
@@ -13,13 +13,13 @@ use hosts::{EmbeddedHost, EtcdHost, Host};
 
 fn run(test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    // Far beyond what any of them needs: so that a hang is seen as one.
+    // The timeout is far above any test's duration; it only catches hangs.
     runtime.expect("a runtime").block_on(async {
         tokio::time::timeout(Duration::from_secs(240), test).await.expect("it does not hang");
     });
 }
 
-/// On one engine, since they only differ in the keys they use.
+/// Runs the tests on one shared backend, since they use different keys.
 async fn all_promises(host: &mut impl Host) {
     guarantees::conditions(host).await;
     guarantees::bounds(host).await;
@@ -72,7 +72,7 @@ fn of_three_members_one_may_go_at_any_time() {
     run(async { guarantees::members_may_go(&mut EtcdHost::new(3)).await });
 }
 
-/// Not run by `make test`, since a loaded machine would decide; see `make measure-allocation`.
+/// A benchmark, run by `make measure-allocation`. `make test` skips it, because the result depends on system load.
 #[test]
 #[ignore = "a measurement"]
 fn how_long_an_allocation_takes_that_needs_a_new_block() {

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// How long a member may take to be ready, or to end. It takes about a second on a quiet machine.
+/// How long a member may take to become ready. It takes about a second on an idle machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The members of one etcd, with their data in a temporary directory. They end with this value.
+/// The members of one etcd, with their data in a temporary directory. They are killed on drop.
 pub struct Members {
     directory: tempfile::TempDir,
     ports: Vec<(u16, u16)>,
@@ -17,10 +17,10 @@ pub struct Members {
 }
 
 impl Members {
-    /// Starts so many and waits until they answer.
+    /// Starts `count` members and waits until they are healthy.
     pub fn start(count: usize, options: &[&str]) -> Self {
         for _ in 0..10 {
-            // Somebody else may take a port between our finding it free and etcd's taking it: then with others.
+            // Another process may take a port before etcd binds it; retry with other ports.
             let ports = (0..count).map(|_| (free_port(), free_port())).collect();
             let mut members = Self {
                 directory: tempfile::tempdir().expect("a temporary directory"),
@@ -67,7 +67,7 @@ impl Members {
         self.running[index] = Some(child.expect("etcd starts: is Debian's etcd-server installed?"));
     }
 
-    /// Whether all of them answer; `false` when one ended instead.
+    /// Waits until all members are healthy. Returns `false` if one exits instead.
     fn wait_until_ready(&mut self) -> bool {
         let deadline = Instant::now() + PATIENCE;
         for index in 0..self.ports.len() {
@@ -87,7 +87,7 @@ impl Members {
         true
     }
 
-    /// Asks `/health`, which answers well only with a leader.
+    /// Queries `/health`, which succeeds only if there is a leader.
     fn is_healthy(&self, index: usize) -> bool {
         use std::io::{Read, Write};
         let ask = || {
@@ -101,7 +101,7 @@ impl Members {
         ask().unwrap_or(false)
     }
 
-    /// SIGKILL.
+    /// Kills a member with SIGKILL.
     pub fn kill(&mut self, index: usize) {
         if let Some(mut child) = self.running[index].take() {
             child.kill().expect("ours");
@@ -109,14 +109,14 @@ impl Members {
         }
     }
 
-    /// Starts one again that was killed, and waits until all answer.
+    /// Restarts a killed member, and waits until all are healthy.
     pub fn restart(&mut self, index: usize) {
         for _ in 0..10 {
             self.spawn(index);
             if self.wait_until_ready() {
                 return;
             }
-            // Its port may be an outgoing connection's for a moment.
+            // An outgoing connection may be using its port for a moment.
             std::thread::sleep(Duration::from_millis(200));
         }
         panic!("etcd does not start again: {}", std::fs::read_to_string(self.log(index)).unwrap_or_default());

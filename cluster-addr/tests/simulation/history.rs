@@ -1,10 +1,11 @@
-//! Holding what happened against the rules.
+//! Checks a history of events against the cluster's invariants.
 //!
-//! A [`History`] is what somebody saw: addresses taken and freed, owners of jobs, each with its time. Tests record it at the
-//! nodes (what they were told) and from the directory's changes ([`History::note_change`]), and [`History::check`] replays it:
+//! A [`History`] lists, with their times, the addresses assigned and released and the owners of jobs. Tests record one
+//! from the nodes' results and one from the store's changes ([`History::note_change`]). [`History::check`] verifies
+//! that:
 //!
 //! - no address is held by two jobs at once;
-//! - none is taken again before it has rested, but for the next job of its reservation;
+//! - no address is reassigned during its quarantine, except to the next job of its reservation;
 //! - a job has one owner per epoch, and its epochs grow by one.
 
 use std::{collections::HashMap, fmt, net::IpAddr, time::Duration};
@@ -14,7 +15,7 @@ use cluster_addr::{
     store::{Change, StoreError},
 };
 
-/// Something that happened.
+/// An event in a history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// A job has an address from now on.
@@ -23,10 +24,10 @@ pub enum Event {
         address: IpAddr,
         /// The job.
         job: JobId,
-        /// The reservation it is of.
+        /// The address's reservation, if any.
         reservation: Option<String>,
     },
-    /// The job no longer has it.
+    /// A job has released an address.
     Freed {
         /// The address.
         address: IpAddr,
@@ -37,30 +38,30 @@ pub enum Event {
     Owned {
         /// The job.
         job: JobId,
-        /// To whom, since which epoch.
+        /// The new owner and epoch.
         owner: Owner,
     },
 }
 
-/// A rule that was broken.
+/// A violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Violation {
     /// An address was given to a job while another had it.
     HeldTwice {
         /// The address.
         address: IpAddr,
-        /// Who had it.
+        /// The job that had the address.
         holder: JobId,
-        /// Who got it.
+        /// The job that got the address.
         taker: JobId,
     },
-    /// An address was given out before it had rested.
+    /// An address was reassigned during its quarantine.
     ReusedTooSoon {
         /// The address.
         address: IpAddr,
-        /// Who got it.
+        /// The job that got the address.
         taker: JobId,
-        /// How long it had rested.
+        /// The time since the address's release.
         rested: Duration,
     },
     /// An address was freed by a job that did not have it.
@@ -74,18 +75,18 @@ pub enum Violation {
     TwoOwners {
         /// The job.
         job: JobId,
-        /// One.
+        /// The first owner.
         first: Owner,
-        /// The other.
+        /// The second owner.
         second: Owner,
     },
-    /// An epoch that is not the next one.
+    /// A job's epoch didn't grow by exactly one.
     EpochOutOfOrder {
         /// The job.
         job: JobId,
-        /// The epoch before.
+        /// The previous epoch.
         before: u64,
-        /// The one that came.
+        /// The new epoch.
         came: u64,
     },
 }
@@ -112,21 +113,21 @@ impl fmt::Display for Violation {
     }
 }
 
-/// What happened, in order.
+/// Events in chronological order.
 #[derive(Debug, Clone, Default)]
 pub struct History {
     events: Vec<(Duration, Event)>,
-    /// Jobs as the directory's changes told them last, by key.
+    /// The last job records seen in the store's changes, by key.
     jobs: HashMap<String, JobRecord>,
 }
 
 impl History {
-    /// Adds what happened at a time, which must not be before that of the event added last.
+    /// Adds an event, which must not be earlier than the previous one.
     pub fn note(&mut self, at: Duration, event: Event) {
         self.events.push((at, event));
     }
 
-    /// Adds what a change of the directory means; changes of other records than jobs' mean nothing.
+    /// Adds the events implied by a change of a job record. Other changes are ignored.
     ///
     /// # Errors
     /// When a job's record can't be read.
@@ -174,7 +175,7 @@ impl History {
         taken.into_values().filter(|count| *count > 1).count()
     }
 
-    /// Replays all events; `rest` is how long an address must rest.
+    /// Replays all events, given the required length of the quarantine.
     #[must_use]
     pub fn check(&self, rest: Duration) -> Vec<Violation> {
         let mut held: HashMap<IpAddr, (JobId, Option<String>)> = HashMap::new();
@@ -250,7 +251,7 @@ mod tests {
         Event::Owned { job: id(1), owner: Owner { node: node.to_owned(), epoch } }
     }
 
-    /// Each event with its second.
+    /// Checks events, each given with its time in seconds.
     fn check(events: &[(u64, Event)]) -> Vec<Violation> {
         let mut history = History::default();
         for (second, event) in events {
@@ -265,7 +266,7 @@ mod tests {
             [(0, taken(1, None)), (10, freed(1)), (310, taken(2, None)), (400, freed(2)), (800, taken(3, Some("web")))];
         assert_eq!(check(&events), []);
         assert_eq!(check(&[(0, owned("a", 1)), (1, owned("b", 2)), (2, owned("b", 3))]), []);
-        // A reservation's next job comes at once.
+        // A reservation's next job needs no quarantine.
         assert_eq!(check(&[(0, taken(1, Some("web"))), (1, freed(1)), (2, taken(2, Some("web")))]), []);
     }
 

@@ -1,9 +1,8 @@
-//! Many nodes take, move and release addresses over a directory that loses, delays and repeats nothing but answers too late or
-//! not at all, while daemons and machines crash, nodes are cut off and the directory goes away for a while. Time is virtual,
-//! one seed makes one run. What the nodes were told and what the directory recorded are both held against the rules
-//! ([`history`]), and at the end the records against each other.
+//! A deterministic simulation in virtual time: many nodes create, transfer and release jobs while responses are delayed
+//! or lost, daemons and machines crash, nodes are partitioned and the store has outages. Both the nodes' results and
+//! the store's changes are checked against the invariants ([`history`]), and the final records against each other.
 //!
-//! `make soak-addresses` runs 200 nodes and 60,000 addresses over 1,000 seeds; here it is less.
+//! `make soak-addresses` runs 200 nodes and 60,000 addresses over 1,000 seeds; the default run is smaller.
 
 mod history;
 mod node;

@@ -1,4 +1,4 @@
-//! What a node does: what its daemon would, with jobs that only exist in the world's books.
+//! A simulated daemon. Its jobs exist only as entries in the [`World`](crate::world::World).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,17 +8,17 @@ use cluster_addr::{AddressChoice, Cluster, JobId, JobRecord, NewJob, NodeRecord,
 
 use crate::world::{Line, Shared, World, lock, sleep};
 
-/// Jobs of a node beyond which it rather ends one.
+/// Above this number of jobs, a node releases one instead of creating one.
 const JOBS_MAX: usize = 150;
 const RETRY: Duration = Duration::from_millis(500);
 
-/// One start of a daemon, until it crashes or everything is over.
+/// Runs one incarnation of a daemon, until it crashes or the simulation finishes.
 pub async fn live(world: Shared, node: usize) {
     let name = format!("n{node}");
     let (line, cluster) = loop {
         let line = Arc::new(Line { world: Arc::clone(&world), node });
         let record = NodeRecord { name: name.clone(), peer: ([10, 99, 0, 1], 7070).into(), hops: vec![] };
-        // Each start has a clock of its own, that began at some time.
+        // Each incarnation's clock has an arbitrary origin.
         let began = lock(&world).now;
         let offset = Duration::from_secs(lock(&world).dice.below(1 << 30));
         let clock: Clock = {
@@ -37,7 +37,7 @@ pub async fn live(world: Shared, node: usize) {
         sleep(&me.world, node, pause).await;
         me.act().await;
     }
-    // Others may have left something in doubt: until all is quiet.
+    // Keep running until all nodes have resolved their unconfirmed writes.
     for _ in 0..4 {
         sleep(&me.world, node, Duration::from_secs(60)).await;
         let _ = me.cluster.maintain().await;
@@ -58,7 +58,7 @@ impl Node {
         sleep(&self.world, self.node, RETRY).await;
     }
 
-    /// What the directory says is this node's, and what runs here, are made to agree.
+    /// Reconciles the jobs that run on this node with those that the store assigns to it.
     async fn settle(&self) {
         let records = loop {
             match self.line.owned(&self.name).await {
@@ -72,7 +72,7 @@ impl Node {
                 let known = world.running.get(&record.id).map(|(at, known)| (at, known.owner.epoch));
                 match known {
                     Some((at, _)) if at == self.node => continue,
-                    // Frozen in the middle of its way here: it belongs to this node.
+                    // The job was paused during its migration, and this node now owns it.
                     Some((_, epoch)) if epoch < record.owner.epoch => {
                         world.move_to(self.node, record.clone());
                         true
@@ -127,7 +127,7 @@ impl Node {
         }
     }
 
-    /// Takes a job over from another node, which lets it go: as at the commit of a move.
+    /// Takes over a job from another node, like the commit of a migration.
     async fn fetch(&self) {
         let chosen = {
             let World { running, dice, .. } = &mut *lock(&self.world);
@@ -138,7 +138,7 @@ impl Node {
             let answer = self.cluster.transfer(&record.id, &record.owner, &self.name, None, Some(&*record)).await;
             let owner = match answer {
                 Ok(Transfer::Won(owner)) => owner,
-                // An earlier try had won.
+                // An earlier attempt succeeded.
                 Ok(Transfer::Lost(Some(owner))) if owner.node == self.name && owner.epoch == record.owner.epoch + 1 => {
                     owner
                 }
@@ -154,7 +154,7 @@ impl Node {
                 Some(epoch) if epoch < owner.epoch => {
                     world.move_to(self.node, JobRecord { owner, ..JobRecord::clone(&record) });
                 }
-                // Its end came first, at the source; or it was settled already.
+                // The job exited on the source first, or was already reconciled.
                 _ => {}
             }
             return;

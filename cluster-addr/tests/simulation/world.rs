@@ -1,4 +1,4 @@
-//! The directory and the network in virtual time, and who runs what.
+//! The simulated store and network in virtual time, and the ground truth of where jobs run.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap};
@@ -20,15 +20,15 @@ use cluster_addr::{ClusterRecord, JobId, JobRecord, Prefix};
 use crate::history::{Event, History};
 use crate::node;
 
-/// How long a node waits for an answer.
+/// How long a node waits for a response.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// What can go wrong.
+/// The faults to inject.
 #[derive(Debug, Clone, Copy)]
 pub struct Faults {
-    /// Crashes, partitions, lost answers.
+    /// Crashes, partitions and lost responses.
     pub any: bool,
-    /// The directory makes changes whose conditions do not hold: a planted fault.
+    /// The store ignores the conditions of transactions: a deliberate bug that the checks must detect.
     pub unchecked: bool,
 }
 
@@ -36,7 +36,7 @@ impl Faults {
     pub const ALL: Faults = Faults { any: true, unchecked: false };
 }
 
-/// Numbers from a seed (splitmix64).
+/// A seeded random number generator (splitmix64).
 pub struct Dice(u64);
 
 impl Dice {
@@ -61,12 +61,12 @@ impl Dice {
     }
 }
 
-/// What a node asks the directory.
+/// A node's request to the store.
 pub enum Call {
     Get(String),
     List(String),
     Transact(Transaction),
-    /// The jobs of a node: what a daemon picks out of a listing of all jobs, done where it costs least.
+    /// Lists one node's jobs. A real daemon filters a full listing, which would be slow here.
     Owned(String),
 }
 
@@ -81,24 +81,24 @@ pub enum Answer {
 type Result<T> = std::result::Result<T, StoreError>;
 
 enum Step {
-    /// A request reaches the directory.
+    /// A request reaches the store.
     Arrive { node: usize, id: u64, call: Call },
-    /// An answer, or the end of patience, reaches a node.
+    /// A node gets a response or times out.
     Answer { node: usize, id: u64, answer: Result<Answer> },
     /// A node's daemon dies, perhaps with its machine.
     Crash { node: usize },
-    /// It is started again.
+    /// A node's daemon is restarted.
     Start { node: usize },
-    /// A node is cut off from the directory until then.
+    /// A node is partitioned from the store for a while.
     CutOff { node: usize },
-    /// The directory does not answer for a while.
+    /// The store has an outage.
     Away,
 }
 
 struct Scheduled {
     at: Duration,
     number: u64,
-    /// In a box, so that the queue has little to move.
+    /// Boxed to keep the queue's entries small.
     step: Box<Step>,
 }
 
@@ -119,7 +119,7 @@ impl Ord for Scheduled {
     }
 }
 
-/// Everything.
+/// The whole state of the simulation.
 pub struct World {
     pub now: Duration,
     pub dice: Dice,
@@ -128,16 +128,16 @@ pub struct World {
     count: u64,
     data: Data,
     revision: Revision,
-    /// The jobs' records by owner and key, and whose each key is.
+    /// The job records indexed by owner and key, and the owner of each key.
     owned: HashMap<String, BTreeMap<String, JobRecord>>,
     owners: HashMap<String, String>,
     answers: HashMap<u64, Result<Answer>>,
     cut_off: Vec<Duration>,
     away: Duration,
     pub running: Running,
-    /// What the nodes were told.
+    /// The history according to the nodes' results.
     pub told: History,
-    /// What the directory recorded.
+    /// The history according to the store's changes.
     pub recorded: History,
     pub taken: u64,
     pub takes: u64,
@@ -147,8 +147,8 @@ pub struct World {
     ended: bool,
 }
 
-/// What the directory holds, in parts that are small, so that looking up and listing are cheap: all keys that are the same up
-/// to the last mark in them.
+/// The store's data, partitioned to make lookups and listings cheap. Keys that are equal up to their last separator
+/// share a partition.
 #[derive(Default)]
 struct Data(HashMap<String, BTreeMap<String, Versioned>>);
 
@@ -183,7 +183,7 @@ impl Data {
             let under = under.take_while(|(key, _)| key.starts_with(prefix));
             entries.extend(under.map(|(key, versioned)| Entry { key: key.clone(), versioned: versioned.clone() }));
         }
-        // Of one part they come in order.
+        // The entries of one partition are already sorted.
         if !entries.is_sorted_by(|one, other| one.key < other.key) {
             entries.sort_by(|one, other| one.key.cmp(&other.key));
         }
@@ -191,16 +191,16 @@ impl Data {
     }
 }
 
-/// What runs, and where.
+/// The running jobs and their nodes.
 #[derive(Default)]
 pub struct Running {
-    /// With the node, and the job's place in that node's list.
+    /// Each job with its node, and its index in that node's list.
     jobs: HashMap<JobId, (usize, usize, Arc<JobRecord>)>,
     nodes: Vec<Vec<JobId>>,
 }
 
 impl Running {
-    /// The node that runs a job, and the job's record as it had it.
+    /// The node that runs a job, and that node's copy of the job's record.
     pub fn get(&self, id: &JobId) -> Option<(usize, &Arc<JobRecord>)> {
         self.jobs.get(id).map(|(node, _, record)| (*node, record))
     }
@@ -210,13 +210,13 @@ impl Running {
         self.nodes[node].len()
     }
 
-    /// Any job of a node.
+    /// A random job of a node.
     pub fn any_of(&self, node: usize, dice: &mut Dice) -> Option<Arc<JobRecord>> {
         let chosen = usize::try_from(dice.below(self.count(node) as u64)).expect("few");
         self.nodes[node].get(chosen).map(|id| Arc::clone(&self.jobs[id].2))
     }
 
-    /// Any job of the other nodes, each as likely as the next.
+    /// A uniformly random job of the other nodes.
     pub fn any_of_others(&self, node: usize, dice: &mut Dice) -> Option<Arc<JobRecord>> {
         let mut chosen = usize::try_from(dice.below((self.jobs.len() - self.count(node)) as u64)).expect("few");
         for (_, jobs) in self.nodes.iter().enumerate().filter(|(other, _)| *other != node) {
@@ -246,7 +246,7 @@ impl Running {
 
 pub type Shared = Arc<Mutex<World>>;
 
-/// How a run went.
+/// The results of a run.
 #[derive(Debug)]
 #[allow(dead_code)]
 pub struct Report {
@@ -255,13 +255,13 @@ pub struct Report {
     pub moved: u64,
     pub crashes: u64,
     pub unanswered: u64,
-    /// Addresses that were had by more than one job, one after the other.
+    /// Number of addresses that were assigned more than once.
     pub reused: usize,
     revision: Revision,
     time: Duration,
 }
 
-/// Plays one seed and judges it.
+/// Runs one seed and checks the invariants.
 pub fn run(seed: u64, nodes: usize, takes: u64, faults: Faults) -> Report {
     let world = World::play(seed, nodes, takes, faults);
     let mut violations: Vec<String> = Vec::new();
@@ -283,7 +283,7 @@ pub fn lock(world: &Shared) -> MutexGuard<'_, World> {
 }
 
 impl World {
-    /// Plays one seed to its end: all faults over, everything settled.
+    /// Runs one seed until all faults are over and all nodes have reconciled.
     pub fn play(seed: u64, nodes: usize, takes: u64, faults: Faults) -> World {
         let prefixes = [("10.77.0.0/16", 26), ("fd77::/64", 122)]
             .map(|(net, block_length)| Prefix { net: net.parse().expect("a net"), block_length });
@@ -372,7 +372,7 @@ impl World {
         Some(*step)
     }
 
-    /// Whether all that was to be taken was taken, so that everything settles now.
+    /// Whether the target number of jobs has been created, so that the run is winding down.
     pub fn is_over(&mut self) -> bool {
         if self.taken >= self.takes {
             self.ended = true;
@@ -380,14 +380,14 @@ impl World {
         self.ended
     }
 
-    /// Schedules the next misfortunes.
+    /// Schedules the next faults.
     fn disturb(&mut self) {
         if !self.faults.any || self.ended {
             return;
         }
         let nodes = self.cut_off.len() as u64;
         let node = usize::try_from(self.dice.below(nodes)).expect("few");
-        // Often enough for each node to have some, whatever their number.
+        // Scale the rate with the number of nodes, so that each gets some faults.
         let after = self.dice.millis(1000, 1000 + 200_000 / nodes);
         let step = match self.dice.below(10) {
             0..5 => Step::Crash { node },
@@ -400,7 +400,7 @@ impl World {
     fn crashed(&mut self, node: usize) {
         self.crashes += 1;
         if self.dice.one_in(3) {
-            // The machine, and all that ran there.
+            // The whole machine crashes, with all its jobs.
             while let Some(id) = self.running.nodes[node].last().cloned() {
                 self.end(&id);
             }
@@ -420,14 +420,14 @@ impl World {
         self.disturb();
     }
 
-    /// A job has ended: whoever looks from outside sees its addresses free.
+    /// Records that a job has exited and its addresses are unused.
     pub fn end(&mut self, id: &JobId) {
         for address in self.running.remove(id).iter().flat_map(|record| record.addresses()) {
             self.told.note(self.now, Event::Freed { address, job: id.clone() });
         }
     }
 
-    /// A job has begun.
+    /// Records that a job has started.
     pub fn begin(&mut self, node: usize, record: JobRecord) {
         self.taken += 1;
         for address in record.addresses() {
@@ -438,7 +438,7 @@ impl World {
         self.running.insert(node, record);
     }
 
-    /// A job runs at another node now.
+    /// Records that a job has migrated to another node.
     pub fn move_to(&mut self, node: usize, record: JobRecord) {
         self.moved += 1;
         self.told.note(self.now, Event::Owned { job: record.id.clone(), owner: record.owner.clone() });
@@ -449,7 +449,7 @@ impl World {
         let faults = self.faults.any && !self.ended;
         let unreachable = faults && (self.cut_off[node] > self.now || self.away > self.now);
         if unreachable || (faults && self.dice.one_in(400)) {
-            // Nothing arrived; the node can't tell unless it was refused a connection.
+            // The request is lost. The node knows that only if its connection was refused.
             self.unanswered += 1;
             let lost = match self.dice.one_in(2) {
                 true => StoreError::Unreachable("refused".into()),
@@ -521,13 +521,13 @@ impl World {
     }
 }
 
-/// A node's connection to the directory; requests sent by one that has crashed since still arrive.
+/// A node's connection to the store. Requests in flight still arrive after the node has crashed.
 pub struct Line {
     pub world: Shared,
     pub node: usize,
 }
 
-/// A request that waits for its answer.
+/// A request that waits for its response.
 struct Waiting {
     world: Shared,
     node: usize,
@@ -544,7 +544,7 @@ impl Future for Waiting {
 
 impl Drop for Waiting {
     fn drop(&mut self) {
-        // The node crashed; its answer goes nowhere. (A test that panics has the lock poisoned.)
+        // The node crashed, so discard its response. The lock is poisoned if the test is panicking.
         if let Ok(mut world) = self.world.lock() {
             world.answers.remove(&self.id);
         }
@@ -557,7 +557,7 @@ impl Line {
             let mut world = lock(&self.world);
             world.count += 1;
             let id = world.count;
-            // Now and then a request is under way for longer than its sender waits.
+            // Occasionally a request stays in flight for longer than its sender waits.
             let slow = world.faults.any && !world.ended && world.dice.one_in(500);
             let after = if slow { world.dice.millis(10, 20_000) } else { world.dice.millis(1, 5) };
             let node = self.node;
@@ -631,7 +631,7 @@ impl ClusterStore for Line {
     }
 
     fn watch<'a>(&'a self, _: &'a str, _: Revision) -> Reply<'a, Watch> {
-        // Nodes here learn by looking, which is the harder way.
+        // Simulated nodes poll instead of watching, which is the harder case for the allocator.
         Box::pin(async { Err(StoreError::Unreachable("not here".into())) })
     }
 }

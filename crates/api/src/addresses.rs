@@ -5,46 +5,46 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-/// Requests about the cluster's addresses.
+/// A request about the cluster's addresses. Each variant names its reply.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AddressRequest {
-    /// `Reply<AddressList>`.
+    /// Lists the prefixes, the used addresses and the reservations. Reply: [`AddressList`].
     List,
-    /// `Reply<BlockList>`.
+    /// Lists the leased blocks. Reply: [`BlockList`].
     Blocks,
-    /// `Reply<ReservationView>`.
+    /// Creates a reservation. Reply: [`ReservationView`].
     Reserve {
         /// Name of the reservation.
         name: String,
-        /// The addresses wanted, at most one of each family; others are picked.
+        /// The addresses to reserve, at most one per family. A free address is picked for each missing family.
         addresses: Vec<IpAddr>,
     },
-    /// `Reply<ReservationView>`: the reservation that was released.
+    /// Releases a reservation. Reply: the former [`ReservationView`].
     ReleaseReservation {
         /// Its name.
         name: String,
     },
-    /// `Reply<BlockView>`: the block before its release.
+    /// Releases a block's lease. Reply: the former [`BlockView`].
     ReleaseBlock {
         /// The block.
         block: IpNet,
     },
-    /// `Reply<ForgottenNode>`.
+    /// Removes a node and releases its blocks. Reply: [`ForgottenNode`].
     ForgetNode {
         /// Its name.
         node: String,
-        /// The operator's word that nothing of the node still runs.
+        /// The operator confirms that none of the node's jobs still runs.
         gone: bool,
     },
-    /// `Reply<Vec<PrefixView>>`: all prefixes of the cluster afterwards.
+    /// Adds a prefix. Reply: `Vec<PrefixView>`, all the cluster's prefixes.
     AddPrefix {
         /// The prefix.
         net: IpNet,
     },
-    /// `Reply<CheckReport>`.
+    /// Checks the store's records for consistency. Reply: [`CheckReport`].
     Check {
-        /// Whether to remove leaks.
+        /// Whether to repair leaked addresses and names.
         repair: bool,
     },
 }
@@ -52,49 +52,49 @@ pub enum AddressRequest {
 /// Answer to [`AddressRequest::ForgetNode`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForgottenNode {
-    /// What the node had.
+    /// The node's blocks and jobs, which were released.
     #[serde(flatten)]
     pub forgotten: cluster_addr::cluster::Forgotten,
-    /// Those of its jobs that run again elsewhere.
+    /// The node's jobs that were restarted on other nodes.
     #[serde(default)]
     pub restarted: Vec<RestartedJob>,
-    /// Those that should, and can't yet.
+    /// The node's jobs that should be restarted, but can't be yet.
     #[serde(default)]
     pub waiting: Vec<WaitingJob>,
 }
 
-/// A lost job that runs again.
+/// A lost job that was restarted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestartedJob {
     /// Its name, which is the same as before.
     pub name: String,
-    /// Its node now.
+    /// The node on which it was restarted.
     pub node: String,
 }
 
-/// A lost job that is to run again.
+/// A lost job that is waiting to be restarted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WaitingJob {
     /// Its name.
     pub name: String,
-    /// Why it doesn't run yet.
+    /// The reason why it can't be restarted yet.
     pub reason: String,
 }
 
-/// A range of addresses of the cluster.
+/// One of the cluster's prefixes, and its usage.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrefixView {
     /// The range.
     pub net: IpNet,
-    /// Length of its blocks.
+    /// Prefix length of its blocks.
     pub block_length: u8,
-    /// Number of addresses that jobs can have; `u64::MAX` if there are more.
+    /// Number of assignable addresses, saturating at `u64::MAX`.
     pub size: u64,
-    /// Number of addresses that jobs have.
+    /// Number of addresses assigned to jobs.
     pub held: usize,
     /// Number of addresses that are reserved and not in use.
     pub reserved: usize,
-    /// Number of addresses that rest after their use.
+    /// Number of addresses in quarantine after their release.
     pub resting: usize,
     /// Number of blocks that are leased.
     pub leased_blocks: usize,
@@ -114,9 +114,9 @@ pub struct ReservationView {
 /// Answer to [`AddressRequest::List`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressList {
-    /// Where addresses come from.
+    /// The cluster's prefixes.
     pub prefixes: Vec<PrefixView>,
-    /// Every address that is not simply free.
+    /// Every address that is in use, reserved or quarantined.
     pub addresses: Vec<cluster_addr::cluster::UsedAddress>,
     /// The reservations.
     pub reservations: Vec<ReservationView>,
@@ -127,13 +127,13 @@ pub struct AddressList {
 pub struct BlockView {
     /// Its addresses.
     pub net: IpNet,
-    /// The node that may give them out.
+    /// The node that leases the block and assigns its addresses.
     pub node: String,
-    /// Whether that node answered lately.
+    /// Whether that node has responded recently.
     pub alive: bool,
-    /// Number of addresses that jobs have or that are reserved.
+    /// Number of addresses assigned or reserved.
     pub held: usize,
-    /// Number of addresses that rest.
+    /// Number of addresses in quarantine.
     pub resting: usize,
     /// Number of addresses that can be assigned.
     pub free: usize,
@@ -151,23 +151,23 @@ pub struct BlockList {
 /// Answer to [`AddressRequest::Check`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckReport {
-    /// The revision of the directory that was checked.
+    /// The store revision that was checked.
     pub revision: u64,
     /// Number of jobs checked.
     pub jobs: usize,
     /// Number of addresses checked.
     pub addresses: usize,
-    /// Contradictions between the records.
+    /// Inconsistencies between the records.
     pub findings: Vec<CheckFinding>,
 }
 
-/// A contradiction between records.
+/// An inconsistency between records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckFinding {
     /// The finding in one sentence.
     pub text: String,
-    /// The finding for programs.
+    /// The finding in machine-readable form.
     pub finding: cluster_addr::cluster::Finding,
-    /// Whether the contradiction was repaired.
+    /// Whether the inconsistency was repaired.
     pub repaired: bool,
 }

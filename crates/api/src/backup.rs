@@ -1,32 +1,32 @@
-//! A copy of a cluster's directory.
+//! Backups of the cluster store.
 
 use serde::{Deserialize, Serialize};
 
 use crate::base64_bytes;
 
-/// The format of [`Backup`] that this release writes; it reads all up to this one.
+/// The format version of [`Backup`] that this release writes. It also reads all earlier versions.
 pub const BACKUP_FORMAT: u32 = 1;
 
-/// A copy of a cluster's directory, and of what lets machines in. Answer to [`super::DaemonRequest::Backup`].
+/// A backup of the cluster store and the CA key. Response to [`crate::DaemonRequest::Backup`].
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backup {
     /// [`BACKUP_FORMAT`].
     pub format: u32,
-    /// The release that made it.
+    /// The migd release that created the backup.
     pub release: String,
     /// The cluster's id.
     pub cluster: String,
-    /// When it was made, milliseconds since the Unix epoch.
+    /// The creation time in milliseconds since the Unix epoch.
     pub made_ms: u64,
-    /// Whether the newest changes may be missing, because most nodes with the directory didn't answer.
+    /// Whether the latest changes may be missing, because the store had no quorum.
     pub is_outdated: bool,
-    /// The key of the cluster's authority, if the node has it.
+    /// The cluster's CA key, if the node has it.
     pub authority: Option<String>,
-    /// The directory's records.
+    /// The store's records.
     pub records: Vec<BackupRecord>,
 }
 
-/// A record of the directory.
+/// A record of the cluster store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupRecord {
     /// Its key.

@@ -1,7 +1,7 @@
-//! Checkpoints of jobs in files.
+//! Checkpointing a job to a file, and restoring it.
 //!
-//! Command line and daemon share the work: the daemon connects the command line with the job's shim, and the command line
-//! has the file. The connections come as descriptors beside the answers.
+//! The command line reads or writes the file, and the daemon connects it to the job's shim. The connection is passed as
+//! a file descriptor with the response.
 
 use cluster_addr::JobRecord;
 use identity::LinkKey;
@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use crate::job::JobSpec;
 use crate::status::JobView;
 
-/// The first answer to [`super::DaemonRequest::Checkpoint`]. The connection that comes with it was opened by the job's node.
+/// The first response to [`crate::DaemonRequest::Checkpoint`]. The job's node is the initiating side of the connection
+/// that is passed with it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointBegun {
     /// The job.
@@ -19,38 +20,39 @@ pub struct CheckpointBegun {
     pub record: JobRecord,
     /// The cluster that it belongs to.
     pub cluster: String,
-    /// The key of the connection, if that is encrypted.
+    /// The connection's key, if it is encrypted.
     pub key: Option<LinkKey>,
 }
 
-/// A job that is in a file, and where it is to run.
+/// A request to restore a job from a checkpoint file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreRequest {
-    /// Its record when the file was made.
+    /// The job's record at the time of the checkpoint.
     pub record: JobRecord,
     /// The cluster that it belongs to.
     pub cluster: String,
     /// Its specification.
     pub spec: JobSpec,
-    /// The node where it is to run; the one that is asked when missing.
+    /// The node to restore it on; defaults to the node that receives the request.
     pub node: Option<String>,
 }
 
-/// Answer to [`super::DaemonRequest::Restore`]. The connection that comes with it leads to the shim that waits for the job, and was
-/// opened on this side.
+/// Response to [`crate::DaemonRequest::Restore`]. A connection to the receiving shim is passed with it; the client is
+/// its initiating side.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreBegun {
-    /// Its record now: its owner is the file.
+    /// The job's current record, whose owner is [`crate::IN_FILE`].
     pub record: JobRecord,
     /// The node where it is to run.
     pub node: String,
-    /// Whether it had no record: if it is not restored, [`super::DaemonRequest::GiveUpRestore`] removes this one again.
+    /// Whether the record was created for this restore. If the restore fails, [`crate::DaemonRequest::GiveUpRestore`]
+    /// then deletes it.
     pub is_new: bool,
-    /// The key of the connection, if that is encrypted.
+    /// The connection's key, if it is encrypted.
     pub key: Option<LinkKey>,
 }
 
-/// What `migd checkpoint --json` prints.
+/// The output of `migd checkpoint --json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointSummary {
     /// The job's id.
@@ -63,15 +65,15 @@ pub struct CheckpointSummary {
     pub file: String,
     /// The file's length in bytes.
     pub bytes: u64,
-    /// Whether the job runs on.
+    /// Whether the job keeps running.
     pub left_running: bool,
-    /// For how long the job stood still, if it runs on, in microseconds.
+    /// How long the job was paused, in microseconds, if it keeps running.
     pub downtime_us: Option<u64>,
-    /// From the request to the end, in microseconds.
+    /// The total duration in microseconds.
     pub total_us: u64,
 }
 
-/// What `migd restore --json` prints.
+/// The output of `migd restore --json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreSummary {
     /// The job's id, which is the same as before.
@@ -82,6 +84,6 @@ pub struct RestoreSummary {
     pub node: String,
     /// Its epoch now.
     pub epoch: u64,
-    /// From the request to the end, in microseconds.
+    /// The total duration in microseconds.
     pub total_us: u64,
 }

@@ -12,18 +12,18 @@ use crate::daemon::DaemonRequest;
 use crate::frame;
 use crate::reply::{ApiError, Reply};
 
-/// Why a daemon (or a shim) did not do what it was asked.
+/// The reason why a request to a daemon or shim failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// No process serves the socket.
-    #[error("nobody answers at {path}")]
+    #[error("can't connect to {path}")]
     NotRunning {
         /// The socket.
         path: PathBuf,
         /// The error of connect(2).
         source: io::Error,
     },
-    /// The connection broke before the answer.
+    /// The connection failed before the reply arrived.
     #[error("the connection to {path} broke")]
     Broken {
         /// The socket.
@@ -36,14 +36,14 @@ pub enum ClientError {
     Api(#[from] ApiError),
 }
 
-/// A control socket to which requests are sent. Also serves for a shim's socket with [`Client::request_with`].
+/// A client of a daemon's control socket, or, with [`Client::request_with`], of a shim's socket.
 #[derive(Debug, Clone)]
 pub struct Client {
     path: PathBuf,
 }
 
 impl Client {
-    /// The daemon (or shim) that serves the socket at `path`. Only a request connects to it.
+    /// Creates a client for the socket at `path`. Each request opens its own connection.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self { path: path.into() }
     }
@@ -53,7 +53,7 @@ impl Client {
         &self.path
     }
 
-    /// Sends a request and returns its one answer. The request's documentation names the type `R`.
+    /// Sends a request and returns its single response. The request's documentation names the type `R`.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -61,8 +61,7 @@ impl Client {
         Ok(self.open(request).await?.0)
     }
 
-    /// Sends a request that a stream answers. Returns the accepting answer, and the connection on which the events
-    /// follow.
+    /// Sends a request that starts a stream. Returns the first response, and the connection on which the events follow.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -70,7 +69,7 @@ impl Client {
         self.request_with(request).await
     }
 
-    /// As [`Client::open`] with any request type.
+    /// Like [`Client::open`], for any request type.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -99,7 +98,7 @@ impl Client {
         Connection::connect(&self.path).await.map_err(not_running)
     }
 
-    /// An error of the connection, with the path of its socket.
+    /// Wraps an I/O error in [`ClientError::Broken`] with the socket's path.
     pub fn broken(&self, source: io::Error) -> ClientError {
         ClientError::Broken { path: self.path.clone(), source }
     }

@@ -1,6 +1,6 @@
-//! A Unix connection that carries frames, and descriptors beside them.
+//! A Unix stream connection that carries frames and passes file descriptors.
 //!
-//! Receiving is cancel-safe: a frame that has arrived in part stays in the [`Receiver`], so `receive` can be used in a
+//! Receiving is cancel-safe: a partially received frame stays in the [`Receiver`], so `receive` can be used in a
 //! `select!`.
 
 use std::collections::VecDeque;
@@ -22,7 +22,7 @@ use tokio::net::UnixStream;
 
 use crate::frame;
 
-/// Most descriptors that come with one frame.
+/// Maximum number of file descriptors passed with one frame.
 const MAX_DESCRIPTORS: usize = 4;
 /// Bytes requested in one read.
 const READ_SIZE: usize = 64 << 10;
@@ -44,7 +44,7 @@ pub struct Receiver {
     descriptors: VecDeque<OwnedFd>,
 }
 
-/// The sending direction. The connection ends for the other side when both halves are dropped.
+/// The sending direction. The connection is closed when both halves are dropped.
 #[derive(Debug)]
 pub struct Sender {
     stream: Arc<UnixStream>,
@@ -97,13 +97,13 @@ impl Connection {
         self.receiver.receive().await
     }
 
-    /// A descriptor that came with a message received; see [`Receiver::take_descriptor`].
+    /// Takes a file descriptor that was passed with a received message; see [`Receiver::take_descriptor`].
     pub fn take_descriptor(&mut self) -> Option<OwnedFd> {
         self.receiver.take_descriptor()
     }
 
-    /// Sends a frame and waits for the body of the next one, which may come before all is sent: who refuses a message
-    /// before it has read all of it says why.
+    /// Sends a frame and returns the body of the next frame received. That body is returned even if sending failed,
+    /// because a peer may reject a request, with a reason, before reading all of it.
     ///
     /// # Errors
     /// As [`Sender::send_with`] and [`Receiver::receive`]; [`io::ErrorKind::UnexpectedEof`] when the other side closed the connection.
@@ -116,8 +116,8 @@ impl Connection {
         }
     }
 
-    /// Accepts only frames of up to this many bytes from now on. A longer one is an error of the kind
-    /// [`io::ErrorKind::FileTooLarge`], before it is read.
+    /// Limits the size of received frames. A longer frame fails with [`io::ErrorKind::FileTooLarge`] before its body is
+    /// read.
     pub fn accept_up_to(&mut self, bytes: usize) {
         self.receiver.longest = bytes;
     }
@@ -146,7 +146,7 @@ impl Sender {
         message: &T,
         descriptors: &'a [BorrowedFd<'a>],
     ) -> impl Future<Output = io::Result<()>> + use<'a, T> {
-        // What waits is the same for all types of messages, so that it is compiled once.
+        // Encode first, so that the future doesn't borrow the message.
         self.send_encoded(frame::encode(message), descriptors)
     }
 
@@ -179,7 +179,7 @@ impl Receiver {
     ///
     /// # Errors
     /// As recvmsg(2); [`io::ErrorKind::UnexpectedEof`] when the connection ended within a message;
-    /// [`io::ErrorKind::InvalidData`] when what came is not a `T`.
+    /// [`io::ErrorKind::InvalidData`] when the message is not a `T`.
     pub async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<Option<T>> {
         self.receive_body().await?.map(|body| frame::decode(&body)).transpose()
     }
@@ -210,7 +210,7 @@ impl Receiver {
         let Some(header) = self.buffer.first_chunk::<4>() else { return Ok(None) };
         let length = frame::body_length(*header)?;
         if length > self.longest {
-            let message = format!("{length} bytes are more than the {} that are accepted", self.longest);
+            let message = format!("the message has {length} bytes, more than the limit of {}", self.longest);
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
         }
         if self.buffer.len() < 4 + length {
@@ -236,7 +236,7 @@ impl Receiver {
             }
         }
         if message.flags.contains(ReturnFlags::CTRUNC) {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "more descriptors came than fit"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "received too many file descriptors"));
         }
         Ok(message.bytes)
     }

@@ -1,4 +1,4 @@
-//! Requests to a daemon, and their smaller responses.
+//! Requests to a daemon, and the responses that belong to no other module.
 
 use std::fmt;
 
@@ -8,93 +8,95 @@ use crate::addresses::AddressRequest;
 use crate::isolation::{Isolation, names_only};
 use crate::job::{Exit, SocketPlacement};
 
-/// A request to a daemon, the first frame on each connection to `control.sock`. Each variant names its answer.
+/// A request to a daemon: the first frame on each connection to `control.sock`. Each variant names the type in its
+/// [`Reply`](crate::Reply).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DaemonRequest {
-    /// `Reply<DaemonStatus>`.
+    /// Reports the daemon's status. Reply: `DaemonStatus`.
     Status,
-    /// `Reply<JobView>`: the job runs (its program was executed).
+    /// Starts a job. Reply: `JobView`, once its program has been executed.
     Run(RunRequest),
-    /// [`DaemonRequest::Run`] for a request that [is restricted](RunRequest::is_restricted): a daemon that doesn't know
-    /// this must not start the job.
+    /// [`DaemonRequest::Run`] for a [restricted](RunRequest::is_restricted) job. It is a separate variant, so that an
+    /// older daemon rejects it instead of ignoring the restrictions.
     RunRestricted(RunRequest),
-    /// `Reply<JobList>`.
+    /// Lists the cluster's jobs. Reply: `JobList`.
     Jobs {
-        /// Whether to include jobs that have ended.
+        /// Whether to include jobs that have exited.
         all: bool,
     },
-    /// `Reply<NodeList>`.
+    /// Lists the cluster's nodes. Reply: `NodeList`.
     Nodes,
-    /// `Reply<JobInspection>`.
+    /// Describes a job in detail. Reply: `JobInspection`.
     Inspect {
         /// Name, id or unique prefix of an id.
         job: String,
     },
-    /// `Reply<JobResponse>`: a question to the job itself.
+    /// Forwards a request to a job's shim. Reply: `JobResponse`.
     Ask {
         /// Name, id or unique prefix of an id.
         job: String,
-        /// A [`super::ShimRequest`] with one answer, which the daemon passes on unread.
+        /// A [`crate::ShimRequest`] that has a single response. The daemon forwards it without decoding it.
         question: serde_json::Value,
     },
-    /// `Reply<SocketListing>`. Sent by the command line of the first release.
+    /// Lists a job's sockets; sent by the command line of release 0.1.0. Reply: `SocketListing`.
     Sockets {
         /// Name, id or unique prefix of an id.
         job: String,
     },
-    /// `Reply<JobView>`, then a stream of [`super::CaptureEvent`] until the job ends, also across moves.
+    /// Captures a job's packets. Reply: `JobView`, then [`crate::CaptureEvent`]s until the job exits, across
+    /// migrations.
     Capture {
         /// Name, id or unique prefix of an id.
         job: String,
-        /// Identifies the recording. Chosen by the client, unique.
+        /// A unique ID for the capture, chosen by the client.
         number: u64,
-        /// Bytes kept of each packet.
+        /// Maximum number of bytes captured per packet.
         snap_length: u32,
     },
-    /// `Reply<JobView>`, then a stream of [`super::AttachEvent`] until the job ends, also across moves:
-    /// [`super::AttachEvent::Moved`] is only a notice here, and the stream continues. Accepts [`super::AttachInput`]
-    /// frames.
+    /// Attaches to a job's standard streams. Reply: `JobView`, then [`crate::AttachEvent`]s until the job exits. The
+    /// stream continues across migrations, so [`crate::AttachEvent::Moved`] is only informational. The client may send
+    /// [`crate::AttachInput`] frames.
     Attach {
         /// Name, id or unique prefix of an id.
         job: String,
-        /// Where in the output to begin, in bytes.
+        /// The byte offset in the output at which to start.
         from_offset: u64,
         /// Whether input frames will be sent.
         input: bool,
     },
-    /// `Reply<JobView>`, then a stream of [`super::AttachEvent`] as with `Attach`.
+    /// Reads a job's log. Reply: `JobView`, then [`crate::AttachEvent`]s as for `Attach`.
     Logs {
         /// Name, id or unique prefix of an id.
         job: String,
-        /// Whether to continue until the job ends.
+        /// Whether to continue until the job exits.
         follow: bool,
         /// Return only this many lines from the end.
         tail: Option<u64>,
     },
-    /// `Reply<()>`.
+    /// Sends a signal to a job. Reply: `()`.
     Kill {
         /// Name, id or unique prefix of an id.
         job: String,
         /// Signal number.
         signal: i32,
     },
-    /// `Reply<()>`: forgets a job that ended.
+    /// Removes a job that has exited. Reply: `()`.
     Remove {
         /// Name, id or unique prefix of an id.
         job: String,
     },
-    /// `Reply<JobView>`, then a stream of [`super::MoveEvent`].
+    /// Migrates a job. Reply: `JobView`, then [`crate::MoveEvent`]s.
     Move {
         /// Name, id or unique prefix of an id.
         job: String,
         /// Target node.
         node: String,
-        /// Where the job's sockets are to be.
+        /// Whether the job's sockets migrate with it.
         #[serde(default)]
         sockets: SocketPlacement,
     },
-    /// As [`DaemonRequest::Move`], with the files that the job has open and those beneath these directories.
+    /// Like [`DaemonRequest::Move`], and also copies the job's open files and the directories in `volumes`.
     MoveWithFiles {
         /// Name, id or unique prefix of an id.
         job: String,
@@ -103,62 +105,63 @@ pub enum DaemonRequest {
         /// Absolute paths of directories on the job's node.
         volumes: Vec<String>,
     },
-    /// From the shim of a paused job whose files are copied. `Reply<()>`: the last round is durable at the target.
+    /// Sent by the shim of a paused job to start the last round of copying its files. Reply: `()`, once the files are
+    /// durable on the target.
     LastFiles {
         /// Full id.
         job: String,
     },
-    /// `Reply<CheckpointBegun>`, then a stream of [`super::MoveEvent`]: the job moves to a file. The client at the other end of the
-    /// connection that comes with the answer takes the place of a target's shim.
+    /// Checkpoints a job to a file. Reply: `CheckpointBegun`, then [`crate::MoveEvent`]s. On the connection passed with
+    /// the reply, the client acts as the target shim of a migration.
     Checkpoint {
         /// Name, id or unique prefix of an id.
         job: String,
     },
-    /// `Reply<RestoreBegun>`: the client takes the place of a source's shim.
+    /// Restores a job from a file; the client acts as the source shim of a migration. Reply: `RestoreBegun`.
     Restore(Box<super::RestoreRequest>),
-    /// `Reply<()>`: gives up the name and the addresses of a job that is in a file.
+    /// Releases the name and addresses of a job that is in a checkpoint file. Reply: `()`.
     GiveUpRestore {
         /// Full id.
         job: String,
     },
-    /// From the shim of a job's source, which has the target's promise never to run the job. `Reply<TransferReply>`: as
-    /// [`DaemonRequest::Transfer`] from the source to itself, also if the target is the owner by now.
+    /// Sent by a source shim after the target has promised never to run the job. Like a [`DaemonRequest::Transfer`]
+    /// from the source to itself, but also succeeds if the target has become the owner. Reply: `TransferReply`.
     Reclaim {
         /// Full id.
         job: String,
-        /// The epoch at which the job was the source's.
+        /// The epoch at which the source owned the job.
         from_epoch: u64,
-        /// The node that has the job's sockets, if that is another.
+        /// The job's home node, if that is not the source.
         home: Option<String>,
     },
-    /// `Reply<ResolvedMove>`: ends a move that the directory doesn't decide, because it is silent.
+    /// Resolves a migration that is stuck because the cluster store is unreachable. Reply: `ResolvedMove`.
     ResolveMove {
         /// Name, id or unique prefix of an id.
         job: String,
-        /// The target, if it is off for good.
+        /// The target's name, if the operator confirms that it is permanently down.
         gone: Option<String>,
     },
-    /// `Reply<DrainReport>`, then a stream of [`super::DrainEvent`] unless the report has an outcome. When the client
-    /// disconnects, moves that have begun go on, no other begins, and the node stays drained.
+    /// Drains a node. Reply: `DrainReport`, then [`crate::DrainEvent`]s unless the report has an outcome. If the client
+    /// disconnects, running migrations continue, no new ones start, and the node stays drained.
     Drain(super::DrainRequest),
-    /// `Reply<bool>`: lets a node take jobs again. Whether it was drained.
+    /// Lets a drained node accept jobs again. Reply: `bool`, whether it was drained.
     Undrain {
-        /// The node; the one that is asked when missing.
+        /// The node; defaults to the node that receives the request.
         node: Option<String>,
     },
-    /// `Reply<DoctorReport>`: what is wrong with a node.
+    /// Checks a node for problems. Reply: `DoctorReport`.
     Doctor {
-        /// The node; the one that is asked when missing.
+        /// The node; defaults to the node that receives the request.
         node: Option<String>,
     },
-    /// From a shim. `Reply<Option<JobOwner>>`: the job's owner, according to the directory.
+    /// Sent by a shim to read a job's owner from the cluster store. Reply: `Option<JobOwner>`.
     Owner {
         /// Job id.
         job: String,
     },
-    /// From a shim. `Reply<TransferReply>`: the compare-and-swap of the job's owner from (`from_node`, `from_epoch`) to
-    /// (`to_node`, `from_epoch + 1`). May be sent again after [`TransferReply::Unknown`]: if that very transfer was
-    /// already made, the answer is `Won`.
+    /// Sent by a shim to compare-and-swap the job's owner from (`from_node`, `from_epoch`) to (`to_node`, `from_epoch +
+    /// 1`). Reply: `TransferReply`. May be retried after [`TransferReply::Unknown`]: if the same transfer was already
+    /// applied, the reply is `Won`.
     Transfer {
         /// Job id.
         job: String,
@@ -168,26 +171,27 @@ pub enum DaemonRequest {
         from_node: String,
         /// The new owner; `from_node` itself to fence the target off after an abort.
         to_node: String,
-        /// The node that has the job's sockets afterwards, if that is not `to_node`.
+        /// The job's home node after the transfer, if that is not `to_node`.
         #[serde(default)]
         home: Option<String>,
     },
-    /// A request about the cluster's addresses, which names its own answer.
+    /// A request about the cluster's addresses.
     Addresses(AddressRequest),
-    /// A request about who belongs to the cluster, which names its own answer.
+    /// A request about the cluster's membership.
     Membership(super::MembershipRequest),
-    /// `Reply<StoreMigrationReport>`: moves the directory from the node that serves it to an etcd.
+    /// Migrates the cluster store from the embedded backend to etcd. Reply: `StoreMigrationReport`.
     MigrateDirectory {
-        /// The new place, as [`cluster_addr::etcd::Place`] reads it.
+        /// The new location, in the text form of `cluster_addr::store::etcd::EtcdLocation`.
         to: String,
     },
-    /// `Reply<Backup>`: a copy of the directory.
+    /// Backs up the cluster store. Reply: `Backup`.
     Backup,
-    /// From a shim, after `exit.json` was written. `Reply<()>`. Only speeds up what the daemon finds out by itself.
+    /// Sent by a shim after it has written `exit.json`. This is only an optimization: the daemon also detects the exit
+    /// without it. Reply: `()`.
     JobExited {
         /// Job id.
         job: String,
-        /// How it ended.
+        /// How the job exited.
         exit: Exit,
     },
     /// [`DaemonRequest::Run`] for a job with volumes or private directories.
@@ -201,7 +205,7 @@ pub enum DaemonRequest {
         /// The options.
         options: super::MigrationOptions,
     },
-    /// `Reply<MigrationCheck>`: what [`DaemonRequest::Migrate`] would do. Nothing is changed.
+    /// A dry run of [`DaemonRequest::Migrate`], which changes nothing. Reply: `MigrationCheck`.
     CheckMigration {
         /// Name, id or unique prefix of an id.
         job: String,
@@ -212,40 +216,42 @@ pub enum DaemonRequest {
     },
     /// [`DaemonRequest::Drain`] with options for each migration.
     DrainWithOptions(super::DrainRequest, super::MigrationOptions),
-    /// From the shim of a job whose memory took long to copy. `Reply<()>`: another round of its files is at the target.
+    /// Sent by a shim after a long pre-copy of memory, to copy another round of the job's files. Reply: `()`, once the
+    /// round is complete.
     MoreFiles {
         /// Full id.
         job: String,
     },
-    /// From the shim of a paused job that holds files which its plan lacks. `Reply<Vec<Obstacle>>`: without obstacles, the target has them.
+    /// Sent by the shim of a paused job that uses files missing from its `FilePlan`. Reply: `Vec<Obstacle>`, which is
+    /// empty if the target has the files.
     LateFiles {
         /// Full id.
         job: String,
         /// The files.
         files: Vec<super::HeldFile>,
     },
-    /// `Reply<Option<StorageSnapshot>>`: the state of a job's files when it was last paused for a checkpoint.
+    /// Reads the state that a job's files had at its last checkpoint. Reply: `Option<StorageSnapshot>`.
     CheckpointStorage {
         /// Full id.
         job: String,
     },
-    /// [`DaemonRequest::Restore`] for a file that records the state of the job's files.
+    /// [`DaemonRequest::Restore`] for a checkpoint that records the state of the job's files.
     RestoreWithStorage {
         /// The job.
         request: Box<super::RestoreRequest>,
-        /// That state.
+        /// The recorded state of the job's files.
         snapshot: super::StorageSnapshot,
         /// See [`super::StorageRequest::allow_stale_ms`].
         allow_stale_ms: Option<u64>,
     },
-    /// A request about volumes, which names its own answer.
+    /// A request about volumes.
     Volumes(super::VolumeRequest),
 }
 
 /// A job to start.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunRequest {
-    /// Name; made from the program's name when missing.
+    /// The job's name; by default derived from the program's name.
     pub name: Option<String>,
     /// Program and arguments.
     pub argv: Vec<String>,
@@ -253,27 +259,28 @@ pub struct RunRequest {
     pub env: Vec<(String, String)>,
     /// Absolute working directory.
     pub cwd: String,
-    /// Where to start it; this node when missing.
+    /// The node to start it on; defaults to the node that receives the request.
     pub node: Option<String>,
-    /// The name of a reservation, or an address of the cluster; any address when missing.
+    /// The name of a reservation, or a cluster address; by default any free address.
     #[serde(default)]
     pub address: Option<String>,
-    /// As whom to start it: `USER[:GROUP]`, names or numbers of its node. Root when missing.
+    /// The user to run as: `USER[:GROUP]`, as names or IDs on the job's node. Defaults to root.
     #[serde(default)]
     pub user: Option<String>,
-    /// What it may do and use.
+    /// The job's privileges and resource limits.
     #[serde(default)]
     pub isolation: Isolation,
-    /// Whether to start it anew on another node should its own be lost. The cluster's directory has all of this request then.
+    /// Whether to restart the job on another node if its node is lost. If so, this whole request is saved in the
+    /// cluster store.
     #[serde(default)]
     pub restart: bool,
-    /// The id of the lost job whose place it takes.
+    /// The ID of the lost job that this job replaces.
     #[serde(default)]
     pub in_place_of: Option<String>,
 }
 
 impl RunRequest {
-    /// Whether an older daemon, which knows none of this, would start the job with more rights than it should have.
+    /// Whether the request has a user or isolation settings, which an older daemon would silently ignore.
     pub fn is_restricted(&self) -> bool {
         self.user.is_some() || self.isolation != Isolation::default()
     }
@@ -300,22 +307,22 @@ impl fmt::Debug for RunRequest {
 /// Answer to [`DaemonRequest::MigrateDirectory`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreMigrationReport {
-    /// The directory's new place.
+    /// The store's new location.
     pub to: String,
-    /// Number of records moved.
+    /// Number of records copied.
     pub records: usize,
-    /// For how long changes were refused, in milliseconds.
+    /// How long writes were suspended, in milliseconds.
     pub held_ms: u64,
 }
 
 /// The answer to [`DaemonRequest::Ask`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct JobResponse {
-    /// The job, as messages name it.
+    /// The job's name, for use in messages.
     pub job: String,
     /// The node where it is.
     pub node: String,
-    /// The answer of the job's shim.
+    /// The shim's response.
     pub answer: serde_json::Value,
 }
 
@@ -343,25 +350,25 @@ pub struct ResolvedMove {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TransferReply {
-    /// The requested transfer was made, now or by an earlier attempt.
+    /// The transfer was applied, now or by an earlier attempt.
     Won {
         /// The epoch now.
         epoch: u64,
     },
-    /// The transfer was not made and never will be: the job has this owner.
+    /// The transfer was not applied and never will be.
     Lost {
-        /// Owner; none when the job is gone from the directory.
+        /// The current owner; `None` if the job no longer exists in the store.
         owner: Option<String>,
-        /// The epoch now; 0 when gone.
+        /// The current epoch; 0 if the job no longer exists.
         epoch: u64,
     },
-    /// This request certainly changed nothing, though another one may: the directory can't be reached, or is out of space. Shims of the first
-    /// release take it for [`TransferReply::Unknown`].
+    /// This attempt certainly changed nothing, because the store is unreachable or full. Another attempt may still be
+    /// applied. Shims of release 0.1.0 treat this as [`TransferReply::Unknown`].
     NotMade {
         /// Why.
         reason: String,
     },
-    /// The transfer may or may not have been made. Keep the job frozen, and ask again.
+    /// The transfer may or may not have been applied. Keep the job paused, and retry.
     Unknown {
         /// Why.
         reason: String,

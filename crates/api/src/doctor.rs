@@ -1,17 +1,17 @@
-//! What is wrong with a node.
+//! The findings of `migd doctor`.
 
 use serde::{Deserialize, Serialize};
 
-/// Something on a node that migd can't work with, or works badly with.
+/// A problem on a node that stops migd from working, or degrades it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
-    /// What is so, in a sentence without a full stop.
+    /// The observed condition, as a sentence without a full stop.
     pub what: String,
-    /// What follows from it.
+    /// Its consequence.
     pub why: String,
-    /// What to do: a command to paste, or a setting.
+    /// The fix: a command to paste, or a setting.
     pub remedy: String,
-    /// What can't be done at all until then.
+    /// The operation that is impossible until the problem is fixed, if any.
     #[serde(default)]
     pub prevents: Option<Prevented>,
 }
@@ -22,20 +22,20 @@ impl Finding {
         Self { what: what.into(), why: why.into(), remedy: remedy.into(), prevents: None }
     }
 
-    /// The same, with what it prevents.
+    /// Sets the operation that the problem prevents.
     #[must_use]
     pub fn preventing(mut self, prevented: Prevented) -> Self {
         self.prevents = Some(prevented);
         self
     }
 
-    /// Both sentences, for an error whose hint is the remedy.
+    /// The condition and its consequence in one line, for use as an error message.
     pub fn sentence(&self) -> String {
         format!("{}: {}", self.what, self.why)
     }
 }
 
-/// What a finding makes impossible.
+/// An operation that a finding makes impossible.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Prevented {
@@ -43,15 +43,15 @@ pub enum Prevented {
     Daemon,
     /// No job can be started or received.
     Run,
-    /// No job can leave the node.
+    /// No job can be migrated off the node.
     Move,
 }
 
 /// Answer to [`super::DaemonRequest::Doctor`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DoctorReport {
-    /// The node; none if no daemon answers and none was named.
+    /// The node's name; `None` if no daemon responds and no node was specified.
     pub node: Option<String>,
-    /// What was found, the worst first. Empty if all is well.
+    /// The problems found, most severe first.
     pub findings: Vec<Finding>,
 }

@@ -1,22 +1,22 @@
-//! Emptying a node: the request, the jobs concerned, and what happens to each of them.
+//! Draining a node: the request, and the progress of each job.
 
 use serde::{Deserialize, Serialize};
 
-/// How to empty a node.
+/// A request to migrate all jobs off a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DrainRequest {
-    /// The node; the one that is asked when missing.
+    /// The node; defaults to the node that receives the request.
     pub node: Option<String>,
-    /// Most jobs that move at the same time; 0 counts as 1.
+    /// Maximum number of concurrent migrations; 0 is treated as 1.
     pub parallel: usize,
     /// Whether to move the jobs that can move even if others can't.
     pub keep_going: bool,
-    /// Begin no move after this time, and end the stream, in milliseconds.
+    /// After this many milliseconds, start no more migrations and close the stream.
     pub timeout_ms: Option<u64>,
-    /// Only answer what would be done; the node isn't marked.
+    /// Only report the plan, without marking the node as drained.
     pub dry_run: bool,
-    /// Let the node take jobs again after its machine was started anew. Only for the node that is asked.
+    /// Let the node accept jobs again after its next reboot. Only valid for the node that receives the request.
     pub until_boot: bool,
 }
 
@@ -25,84 +25,84 @@ pub struct DrainRequest {
 pub struct DrainReport {
     /// The node.
     pub node: String,
-    /// How it ended; `None` while jobs are moving.
+    /// The outcome; `None` while the drain is in progress.
     pub outcome: Option<DrainOutcome>,
     /// All jobs whose processes or sockets are or were on the node.
     pub jobs: Vec<DrainJob>,
-    /// What else the operator should know, one sentence each.
+    /// Further information for the operator, one sentence each.
     pub notes: Vec<String>,
 }
 
-/// How the emptying of a node ended.
+/// The outcome of a drain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DrainOutcome {
     /// No job is left on the node.
     Empty,
-    /// Some jobs can't move. None was moved, and the node takes jobs as before.
+    /// Some jobs can't be migrated, so none was. The node still accepts jobs.
     Refused,
     /// Jobs are left on the node, which takes no new ones.
     Remaining,
     /// The time limit was reached; jobs may be left on the node, which takes no new ones.
     TimedOut,
-    /// Somebody has let the node take jobs again meanwhile.
+    /// The node was undrained meanwhile.
     Undrained,
-    /// It was only asked what would be done.
+    /// This was a dry run.
     Planned,
 }
 
-/// A job that has to leave.
+/// A job that has to leave the drained node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainJob {
     /// Its id.
     pub id: String,
     /// Its name.
     pub name: String,
-    /// The node of its processes. Not the node that is emptied if only the job's sockets are there.
+    /// The node where its processes run. This is not the drained node if that is only the job's home node.
     pub from: String,
-    /// The target: planned, or of the present or last move.
+    /// The planned target, or that of the current or last migration.
     pub to: Option<String>,
-    /// What is happening to it.
+    /// Its state in the drain.
     pub state: DrainState,
-    /// The phase of the move and how far it is, or why the job doesn't move at this moment; in words.
+    /// Text for display: the migration's phase and progress, or the reason why the job is waiting.
     pub phase: Option<String>,
-    /// For how long it stood still, in microseconds, once it has moved.
+    /// The downtime in microseconds, once the job has migrated.
     pub downtime_us: Option<u64>,
-    /// What keeps it from moving, or kept its last move from succeeding.
+    /// The reasons why the job can't migrate, or why its last migration failed.
     pub obstacles: Vec<DrainObstacle>,
 }
 
-/// What is happening to a job that has to leave.
+/// The state of a job in a drain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DrainState {
-    /// Its turn has not come.
+    /// Its migration hasn't started.
     Waiting,
-    /// It is moving.
+    /// It is being migrated.
     Moving,
     /// It is on another node, with its sockets.
     Moved,
-    /// It ended by itself.
+    /// It exited before it was migrated.
     Ended,
-    /// It can't move, or no node took it.
+    /// It can't be migrated, or no node accepted it.
     Stays,
 }
 
-/// Something that keeps a job where it is.
+/// A reason why a job can't be migrated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainObstacle {
-    /// What it is.
+    /// The cause.
     pub what: String,
-    /// What helps.
+    /// How to remove the obstacle.
     pub remedy: String,
 }
 
-/// An event while a node is being emptied.
+/// An event during a drain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DrainEvent {
-    /// The present state of a job, which may be new in the list.
+    /// The current state of a job, which may not have been listed before.
     Job(DrainJob),
-    /// The end. Ends the stream.
+    /// The drain has finished. Last event of the stream.
     Done(DrainOutcome),
 }

@@ -6,11 +6,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// Longest frame that is sent or accepted, in bytes. The longest in use are parts of a log, and the inspection of a job
+/// Maximum size of a frame's body, in bytes. The largest frames in practice are log chunks and the inspection of a job
 /// with very many sockets.
 pub const MAX_FRAME: usize = 64 << 20;
 
-/// A frame for `message`, its length in front.
+/// Encodes a message as a frame.
 ///
 /// # Errors
 /// [`io::ErrorKind::InvalidData`] when it is longer than [`MAX_FRAME`].
@@ -26,7 +26,7 @@ pub fn encode<T: Serialize>(message: &T) -> io::Result<Vec<u8>> {
     Ok(frame)
 }
 
-/// The message in a frame's body.
+/// Decodes the message in a frame's body.
 ///
 /// # Errors
 /// [`io::ErrorKind::InvalidData`] when it is not a `T`.
@@ -47,7 +47,7 @@ fn too_long(length: usize, most: usize) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("a frame of {length} bytes is longer than {most}"))
 }
 
-/// Puts a length in front of a body.
+/// Prepends the length header to a body.
 ///
 /// # Errors
 /// [`io::ErrorKind::InvalidData`] when it is longer than [`MAX_FRAME`].
@@ -57,8 +57,8 @@ pub fn enclose(body: &[u8]) -> io::Result<Vec<u8>> {
     Ok([&length.to_be_bytes(), body].concat())
 }
 
-/// Reads the body of one frame and not a byte more, so that the stream can be passed on afterwards. `None` when the
-/// stream ends before a frame. Not cancel-safe.
+/// Reads the body of one frame without reading ahead, so that the stream can be handed over afterwards. Returns `None`
+/// at end of file before a frame. Not cancel-safe.
 ///
 /// # Errors
 /// The stream's error, or [`io::ErrorKind::InvalidData`].
@@ -84,7 +84,7 @@ pub async fn read_body_within(stream: &mut (impl AsyncRead + Unpin), most: usize
     if length > most {
         return Err(too_long(length, most));
     }
-    // Grows with what really arrives: a length alone must not cause a large allocation.
+    // Grow the buffer as data arrives: a length header alone must not cause a large allocation.
     let mut body = Vec::with_capacity(length.min(64 << 10));
     (&mut *stream).take(length as u64).read_to_end(&mut body).await?;
     if body.len() < length {

@@ -1,4 +1,4 @@
-//! What a job may do and use: the options of `migd run` that keep it apart from others.
+//! A job's user, privileges and resource limits, as set by the options of `migd run`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,47 +6,47 @@ use std::str::FromStr;
 use host::Limits;
 use serde::{Deserialize, Serialize};
 
-/// What a job may do and use. Moves with the job.
+/// A job's privileges and resource limits. They are preserved by migration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Isolation {
-    /// Capabilities that the job can never have, unless they are in `cap_add`.
+    /// Capabilities removed from the bounding set, unless they are in `cap_add`.
     #[serde(default)]
     pub cap_drop: Capabilities,
-    /// Capabilities that the job has in any case, also as another user than root.
+    /// Capabilities that the job always has, even as a user other than root.
     #[serde(default)]
     pub cap_add: Capabilities,
-    /// Whether no program may give the job more rights than it has, as `sudo` does.
+    /// Sets `no_new_privs`, so that setuid programs such as `sudo` can't raise privileges.
     #[serde(default)]
     pub no_new_privileges: bool,
-    /// Whether its multicast and broadcast reach the networks of its node.
+    /// Whether the job's multicast and broadcast packets reach its node's networks.
     #[serde(default)]
     pub multicast: bool,
-    /// What it may use.
+    /// The resource limits.
     #[serde(default)]
     pub limits: Limits,
 }
 
 impl Isolation {
-    /// The capabilities that the job can ever have.
+    /// The job's capability bounding set.
     pub fn bounding(&self) -> Capabilities {
         Capabilities(!self.cap_drop.0 | self.cap_add.0)
     }
 }
 
-/// A user with the groups that a job runs in. The numbers count, on every node.
+/// The user and groups that a job runs as. The numeric IDs are used on every node; names are not looked up again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// As it was asked for.
+    /// The user as given on the command line.
     pub name: String,
-    /// Number of the user.
+    /// The user ID.
     pub uid: u32,
-    /// Number of the group.
+    /// The group ID.
     pub gid: u32,
-    /// Numbers of the supplementary groups.
+    /// The supplementary group IDs.
     pub groups: Vec<u32>,
 }
 
-/// A set of capabilities (capabilities(7)). In JSON a list of names, or of the one word `ALL`.
+/// A set of capabilities (capabilities(7)). In JSON it is a list of names, or `["ALL"]`.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Vec<String>", into = "Vec<String>")]
 pub struct Capabilities(pub u64);
@@ -97,7 +97,7 @@ const NAMES: [&str; 41] = [
 ];
 
 impl Capabilities {
-    /// Every capability, also those of later kernels.
+    /// Every capability, including those that later kernels add.
     pub const ALL: Capabilities = Capabilities(u64::MAX);
 
     fn names(self) -> Vec<String> {
@@ -112,7 +112,7 @@ impl Capabilities {
 impl FromStr for Capabilities {
     type Err = String;
 
-    /// One capability, with or without `CAP_`, in any case; or `ALL`.
+    /// Parses `ALL` or one capability name, case-insensitively and with or without `CAP_`.
     fn from_str(text: &str) -> Result<Self, String> {
         let name = text.to_ascii_uppercase();
         if name == "ALL" {
@@ -152,22 +152,21 @@ impl fmt::Debug for Capabilities {
     }
 }
 
-/// What stands for the value of a variable of a job's environment.
+/// The placeholder for the values of a job's environment variables.
 pub const HIDDEN_VALUE: &str = "(hidden)";
 
-/// An environment in a message or a record that outlives the start of a job: its names without the values, among which
-/// are secrets.
+/// Hides the values of an environment, which may contain secrets, in messages and files that outlive a job's start.
 pub(crate) mod names_only {
     use serde::{Serialize, Serializer};
 
     use super::HIDDEN_VALUE;
 
-    /// Writes the names.
+    /// Serializes the names with placeholder values.
     pub fn serialize<S: Serializer>(environment: &[(String, String)], serializer: S) -> Result<S::Ok, S::Error> {
         hide(environment).serialize(serializer)
     }
 
-    /// The names, each with the same words for its value.
+    /// Replaces each value with [`HIDDEN_VALUE`].
     pub fn hide(environment: &[(String, String)]) -> Vec<(&str, &str)> {
         environment.iter().map(|(name, _)| (name.as_str(), HIDDEN_VALUE)).collect()
     }

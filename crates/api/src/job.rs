@@ -8,30 +8,29 @@ use serde::{Deserialize, Serialize};
 
 use crate::isolation::{Isolation, User, names_only};
 
-/// What a job was started with. Never changes, travels with the job.
+/// The parameters that a job was started with. They never change, and migrate with the job.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobSpec {
-    /// Unique for ever: [`cluster_addr::JobId`], 24 lower-case hexadecimal digits.
+    /// The job's [`cluster_addr::JobId`]: 24 lower-case hexadecimal digits.
     pub id: String,
-    /// Unique in the cluster, chosen by the user or made from the program's name.
+    /// Unique in the cluster; chosen by the user or derived from the program's name.
     pub name: String,
     /// Program and arguments, at least one element.
     pub argv: Vec<String>,
-    /// The whole environment of the job. Its values are needed only at the start: they are neither written nor sent
-    /// with this, and read as `(hidden)`.
+    /// The job's whole environment. The values are needed only at the start, so they are serialized as `(hidden)`.
     #[serde(serialize_with = "names_only::serialize")]
     pub env: Vec<(String, String)>,
     /// Absolute working directory.
     pub cwd: String,
     /// When the job was started, in milliseconds since the Unix epoch.
     pub created_ms: u64,
-    /// The processor that it is content with. Without one it may use all that its first node's can do.
+    /// The baseline CPU level. Without one, the job may use every CPU feature of the node where it started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu_baseline: Option<CpuBaseline>,
-    /// As whom it was started; root when missing.
+    /// The user that the job was started as; `None` for root.
     #[serde(default)]
     pub user: Option<User>,
-    /// What it may do and use.
+    /// The job's privileges and resource limits.
     #[serde(default)]
     pub isolation: Isolation,
 }
@@ -53,27 +52,27 @@ impl fmt::Debug for JobSpec {
     }
 }
 
-/// A node as other nodes reach it.
+/// A node's name and addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeAddress {
     /// The node's name.
     pub name: String,
     /// Address where its daemon listens for peers. The IP address is also the next hop of routes to the node's jobs.
     pub peer: SocketAddr,
-    /// Further addresses of the node, for routes to jobs' addresses of the other family.
+    /// Additional addresses of the node, used as next hops for job addresses of the other family.
     #[serde(default)]
     pub hops: Vec<IpAddr>,
 }
 
 impl NodeAddress {
-    /// The next hop to an address of a job on that node: an address of the node of the same family.
+    /// The next hop to a job's address on this node: the node's address of the same family.
     pub fn hop_for(&self, address: IpAddr) -> Option<IpAddr> {
         let mut all = std::iter::once(self.peer.ip()).chain(self.hops.iter().copied());
         all.find(|hop| hop.is_ipv4() == address.is_ipv4())
     }
 }
 
-/// `job.json`: all that a shim needs at its start. The daemon writes it; the shim only reads it.
+/// `job.json`: a shim's startup parameters. The daemon writes it; the shim only reads it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobFile {
     /// The job to run or to receive.
@@ -92,7 +91,7 @@ pub struct JobFile {
     pub epoch: u64,
     /// Whether the job is to be received from another node ([`super::ShimRequest::Receive`]) instead of being started.
     pub receive: bool,
-    /// Devices on which the address is announced.
+    /// The network interfaces on which the job's addresses are announced.
     pub uplinks: Vec<String>,
     /// The daemon's control socket, for [`super::DaemonRequest::Transfer`] and [`super::DaemonRequest::JobExited`].
     pub control: std::path::PathBuf,
@@ -112,11 +111,11 @@ impl JobFile {
     }
 }
 
-/// How a job ended.
+/// How a job terminated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Exit {
-    /// By returning from main or calling exit, with this status.
+    /// Exited with this status.
     Code(u8),
     /// Killed by this signal.
     Signal(i32),
@@ -125,7 +124,7 @@ pub enum Exit {
 }
 
 impl Exit {
-    /// What a shell would show: the status, or 128 plus the signal number; 255 for a lost job.
+    /// The exit status as a shell reports it: the status, or 128 plus the signal number; 255 for a lost job.
     pub fn shell_status(self) -> u8 {
         match self {
             Exit::Code(code) => code,
@@ -148,51 +147,51 @@ impl fmt::Display for Exit {
     }
 }
 
-/// `exit.json`: the shim writes it (to a temporary file, then renamed) before it reports the job's end anywhere, so
-/// that the status survives whatever happens to the daemon meanwhile.
+/// `exit.json`: the shim writes it atomically before it reports the job's exit, so that the status survives a crash of
+/// the daemon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExitFile {
-    /// How the job ended.
+    /// How the job terminated.
     pub exit: Exit,
-    /// When, in milliseconds since the Unix epoch.
+    /// The time of the exit in milliseconds since the Unix epoch.
     pub finished_ms: u64,
-    /// Whether the kernel has ended a process of the job because the job had no memory left.
+    /// Whether the OOM killer killed a process of the job.
     #[serde(default)]
     pub out_of_memory: bool,
 }
 
 impl ExitFile {
-    /// A job that has ended so just now.
+    /// The record of a job that has just terminated.
     pub fn now(exit: Exit) -> ExitFile {
         ExitFile { exit, finished_ms: unix_ms(), out_of_memory: false }
     }
 }
 
-/// Where a job's addresses and sockets are after a move.
+/// The location of a job's addresses and sockets after a migration.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub enum SocketPlacement {
-    /// Where the job runs.
+    /// Move the job's IP addresses and sockets to the target with the job
     #[default]
     Along,
-    /// Where the sockets are now: on the job's home node, through which every byte passes from then on.
+    /// Keep them on the job's home node, where they are now; that node then relays all the job's traffic
     Home,
 }
 
-/// Where a job's sockets are, if the job runs on another node.
+/// The home node of a job: the node that keeps its sockets while it runs on another node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HomeView {
-    /// The node.
+    /// The home node's name.
     pub node: String,
-    /// Bytes sent to that node, for the job's peers.
+    /// Bytes sent to the home node, for the job's peers.
     pub sent_bytes: u64,
-    /// Bytes received from that node.
+    /// Bytes received from the home node.
     pub received_bytes: u64,
-    /// Why that node can't be reached any more; the job's connections are then lost.
+    /// The error, if the home node has become unreachable. The job's connections are then lost.
     pub lost: Option<String>,
 }
 
-/// Milliseconds since the Unix epoch, now.
+/// The current time in milliseconds since the Unix epoch.
 pub fn unix_ms() -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))

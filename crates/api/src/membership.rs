@@ -1,35 +1,35 @@
-//! Requests and answers of `migd cluster`, about who belongs to the cluster.
+//! Requests and responses about the cluster's membership and join tokens (`migd cluster`).
 
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-/// A request about who belongs to the cluster. Each names the type of its answer.
+/// A request about the cluster's membership. Requests about join tokens require a node that has the CA key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MembershipRequest {
-    /// [`NewToken`]: makes a token. For a node with the authority's key, like the other requests about tokens.
+    /// Creates a join token. Reply: [`NewToken`].
     MakeToken {
-        /// How long it lets machines in, in seconds.
+        /// The token's lifetime in seconds.
         valid_s: u64,
-        /// The node in whose place it lets a machine in.
+        /// The existing node that the joining machine replaces.
         replaces: Option<String>,
     },
-    /// `Vec<TokenView>`: the tokens that let machines in now.
+    /// Lists the valid join tokens. Reply: `Vec<TokenView>`.
     Tokens,
-    /// `()`: ends a token before its time.
+    /// Revokes a join token before it expires. Reply: `()`.
     WithdrawToken {
         /// See [`TokenView::id`].
         id: String,
     },
-    /// [`Expelled`]: sends a node away.
+    /// Expels a node and revokes its key. Reply: [`Expelled`].
     Expel {
         /// The node.
         node: String,
     },
-    /// [`Secured`]: gives each node a certificate, then refuses all others.
+    /// Issues a certificate to each node, then rejects peers without one. Reply: [`Secured`].
     Secure {
-        /// Whether to go on without nodes that don't answer.
+        /// Whether to proceed even if some nodes are unreachable.
         without_absent: bool,
     },
 }
@@ -39,23 +39,23 @@ pub enum MembershipRequest {
 pub struct NewToken {
     /// The token.
     pub token: String,
-    /// The node to join.
+    /// The address of the daemon that the new node must contact.
     pub peer: SocketAddr,
-    /// As listings show it.
+    /// The token's metadata.
     #[serde(flatten)]
     pub view: TokenView,
 }
 
-/// A token in listings. Nobody can join with what this says.
+/// A join token's metadata, without its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenView {
-    /// By which `migd cluster token rm` knows it.
+    /// The ID that `migd cluster token rm` takes.
     pub id: String,
-    /// When it was made, in milliseconds since 1970.
+    /// The creation time in milliseconds since the Unix epoch.
     pub created_ms: u64,
-    /// When it ends.
+    /// The expiry time in milliseconds since the Unix epoch.
     pub expires_ms: u64,
-    /// The node in whose place it lets a machine in, once.
+    /// The existing node that the joining machine replaces. Such a token can be used only once.
     pub replaces: Option<String>,
     /// The nodes that joined with it.
     pub joined: Vec<String>,
@@ -66,7 +66,7 @@ pub struct TokenView {
 pub struct Expelled {
     /// The node.
     pub node: String,
-    /// The names of its jobs, which go on running there.
+    /// The names of the node's jobs, which keep running on it.
     pub jobs: Vec<String>,
 }
 
@@ -75,6 +75,6 @@ pub struct Expelled {
 pub struct Secured {
     /// The nodes that have a certificate.
     pub nodes: Vec<String>,
-    /// The nodes that have none, and need a token to come back.
+    /// The nodes that got no certificate, and need a join token to rejoin.
     pub absent: Vec<String>,
 }

@@ -1,4 +1,4 @@
-//! Migrations: their options, their obstacles, and what daemon and shim agree on about a job's files.
+//! The options, obstacles and events of a migration, and the plan for the job's files.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -18,18 +18,18 @@ use crate::reply::ApiError;
 #[serde(default)]
 #[non_exhaustive]
 pub struct MigrationOptions {
-    /// Where the job's sockets are to be.
+    /// Whether the job's sockets migrate with it.
     pub sockets: SocketPlacement,
     /// See [`crate::JobStorage::ship`].
     pub ship: bool,
-    /// Directories of the job's node that become its volumes, by absolute paths.
+    /// Absolute paths of directories on the source that become volumes of the job.
     pub volumes: Vec<String>,
     /// See [`crate::JobStorage::close_sockets`].
     pub close_sockets: Vec<String>,
 }
 
 impl MigrationOptions {
-    /// No option but the place of the sockets.
+    /// Default options, except for the placement of the sockets.
     pub fn with_sockets(sockets: SocketPlacement) -> Self {
         Self { sockets, ..Self::default() }
     }
@@ -39,15 +39,16 @@ impl MigrationOptions {
         Self { ship: true, volumes, ..Self::default() }
     }
 
-    /// Whether every release knows these options.
+    /// Whether only `sockets` is set, so that every release supports these options.
     pub fn are_basic(&self) -> bool {
         *self == Self::with_sockets(self.sockets)
     }
 }
 
-/// Something that prevents a migration or has aborted one.
+/// A reason why a migration was refused or aborted.
 ///
-/// Each layer has an enum of its own obstacles; this is their common form in messages. Programs branch on the fields, never on the text.
+/// Each layer has its own enum of obstacles; this is their common form in messages. Programs must branch on the fields,
+/// never on the text.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Obstacle {
@@ -55,16 +56,16 @@ pub struct Obstacle {
     pub code: String,
     /// The cause.
     pub message: String,
-    /// What helps, if anything does but restarting the job elsewhere.
+    /// How to remove the obstacle; `None` if the job can only be restarted on another node.
     pub remedy: Option<String>,
     /// Whether the same command can succeed a moment later.
     pub transient: bool,
-    /// The target, if another one may not have this obstacle.
+    /// The target's name, if the obstacle is specific to that target.
     pub target: Option<String>,
 }
 
 impl Obstacle {
-    /// A lasting obstacle for any target, without a remedy.
+    /// A permanent obstacle for any target, without a remedy.
     pub fn new(code: &str, message: impl Into<String>) -> Self {
         Self { code: code.to_owned(), message: message.into(), remedy: None, transient: false, target: None }
     }
@@ -75,20 +76,20 @@ impl Obstacle {
         Self { remedy: remedy.into(), ..self }
     }
 
-    /// Sets whether it passes.
+    /// Sets whether the obstacle is transient.
     #[must_use]
     pub fn transient(self, transient: bool) -> Self {
         Self { transient, ..self }
     }
 
-    /// Says that it concerns this target.
+    /// Marks the obstacle as specific to this target.
     #[must_use]
     pub fn at(self, target: &str) -> Self {
         Self { target: Some(target.to_owned()), ..self }
     }
 }
 
-/// In one line, as the lists of reasons have it. Earlier releases look for the words around the remedy.
+/// The one-line form used in lists of reasons. Earlier releases match on the separator before the remedy.
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.remedy, self.transient) {
@@ -99,12 +100,12 @@ impl fmt::Display for Obstacle {
     }
 }
 
-/// Whether trying again can help against all of these obstacles.
+/// Whether there are obstacles and all are transient, so that a retry may succeed.
 pub fn are_transient(obstacles: &[Obstacle]) -> bool {
     !obstacles.is_empty() && obstacles.iter().all(|obstacle| obstacle.transient)
 }
 
-/// A [`crate::MoveEvent`] with further fields. Either decodes as the other, so all releases understand each other's streams.
+/// A [`crate::MoveEvent`] with additional fields. Each decodes as the other, so the releases remain compatible.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -117,15 +118,15 @@ pub enum MigrationEvent {
         round: Option<u32>,
         /// Bytes sent so far.
         bytes: u64,
-        /// Bytes expected in all, when known.
+        /// Total bytes expected, if known.
         total_bytes: Option<u64>,
-        /// What the user should know, one sentence each.
+        /// Information for the user, one sentence each.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         notes: Vec<String>,
     },
-    /// The migration has ended. Ends the stream.
+    /// The migration has finished. Last event of the stream.
     Done(MigrationOutcome),
-    /// It could not be carried out, or its outcome is unknown. Ends the stream.
+    /// The migration could not be attempted, or its outcome is unknown. Last event of the stream.
     Failed(ApiError),
 }
 
@@ -175,7 +176,7 @@ impl MigrationOutcome {
         Self::Aborted { phase: phase.to_owned(), reason, obstacles }
     }
 
-    /// Why the job has not moved.
+    /// The reasons why the job was not migrated; empty if it was.
     pub fn obstacles(&self) -> &[Obstacle] {
         match self {
             Self::Moved(_) => &[],
@@ -184,7 +185,7 @@ impl MigrationOutcome {
     }
 }
 
-/// What a migration would do, by the word of both nodes.
+/// The result of a migration's dry run on both nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -195,13 +196,13 @@ pub struct MigrationCheck {
     pub from: String,
     /// The target.
     pub to: String,
-    /// Why it would be refused; empty if it wouldn't.
+    /// The reasons why the migration would be refused; empty if it would proceed.
     pub obstacles: Vec<Obstacle>,
     /// Memory in use by the job, in bytes.
     pub memory_bytes: u64,
-    /// Bytes by which the job's files would fill the target's disks.
+    /// Disk space that the job's files would need on the target, in bytes.
     pub disk_bytes: u64,
-    /// What the user should know, one sentence each.
+    /// Information for the user, one sentence each.
     pub notes: Vec<String>,
 }
 
@@ -236,24 +237,24 @@ impl<'de> Deserialize<'de> for FilePath {
     }
 }
 
-/// A file of the node that a job depends on.
+/// A file on the node that a job depends on.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct HeldFile {
-    /// Its path in the job.
+    /// Its path as the job sees it.
     pub path: FilePath,
     /// How the job uses it.
     pub usage: Usage,
 }
 
 impl HeldFile {
-    /// See the fields.
+    /// A file with this path and usage.
     pub fn new(path: PathBuf, usage: Usage) -> Self {
         Self { path: path.into(), usage }
     }
 }
 
-/// How a job uses a file. Of several usages of one file, the last in this order asks the most of a target.
+/// How a job uses a file. Later variants place stricter requirements on the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -264,13 +265,13 @@ pub enum Usage {
     WorkingDirectory,
     /// A program or library that the shims compare themselves. Its pages are sent if the target's file differs.
     Library,
-    /// Any other file that is mapped and can't be written through the mapping. Its pages can be sent too.
+    /// Any other file that is mapped and can't be written through the mapping. Its pages can also be sent.
     Mapped,
     /// Watched with inotify.
     Watched,
     /// An open directory.
     Directory,
-    /// An open directory that is read in part.
+    /// An open directory that has been partially read.
     HalfReadDirectory,
     /// A directory in which the dump creates a hard link to a deleted file.
     HardLink,
@@ -280,7 +281,7 @@ pub enum Usage {
     Socket,
     /// Open for reading.
     Read,
-    /// Standard output or error that is appended to it.
+    /// The job's standard output or error is appended to the file.
     Output,
     /// Open for appending only.
     Append,
@@ -288,12 +289,12 @@ pub enum Usage {
     Write,
 }
 
-/// Requests to the shim of a job that is about to migrate. A shim of an earlier release closes the connection.
+/// Requests to the shim of a job that is about to migrate. An older shim responds by closing the connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum DepartureRequest {
-    /// `Reply<Survey>`. Of the plan only `covered` and `close_sockets` count.
+    /// Describes the running job. Only the plan's `covered` and `close_sockets` are used. Reply: [`Survey`].
     Survey(FilePlan),
     /// As [`crate::ShimRequest::MoveOut`], with a plan. Once the job is paused, the shim sends
     /// [`crate::DaemonRequest::LastFiles`] if the plan has a last round, and [`crate::DaemonRequest::LateFiles`] for files that the plan
@@ -303,11 +304,11 @@ pub enum DepartureRequest {
         target: NodeAddress,
         /// The epoch at which this node owns the job.
         epoch: u64,
-        /// Where the job's sockets are to be.
+        /// Whether the job's sockets migrate with it.
         sockets: SocketPlacement,
         /// The plan.
         plan: FilePlan,
-        /// The key of the connection, and the node at its other end.
+        /// The connection's encryption key, and the fingerprint of the peer node.
         link: (Option<LinkKey>, Option<Fingerprint>),
     },
 }
@@ -317,49 +318,50 @@ pub enum DepartureRequest {
 #[serde(default)]
 #[non_exhaustive]
 pub struct Survey {
-    /// What keeps the job from any target.
+    /// The obstacles that apply to every target.
     pub obstacles: Vec<Obstacle>,
     /// The files that it depends on.
     pub files: Vec<HeldFile>,
-    /// What it needs of a target's machine: a packed `checkpoint::Offer`.
+    /// The job's requirements on a target: a packed `checkpoint::Offer`.
     #[serde(with = "base64_bytes")]
     pub offer: Vec<u8>,
     /// Its memory in bytes.
     pub memory_bytes: u64,
 }
 
-/// What the daemons have arranged for a job's files.
+/// The daemons' plan for making a job's files available on the target.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct FilePlan {
-    /// Directories of which everything will be at the target.
+    /// Directories whose whole content will be available on the target.
     pub covered: Vec<FilePath>,
-    /// Directories and files that change at the target until the last round.
+    /// Directories and files that are being copied, and so change on the target until the last round.
     pub copied: Vec<FilePath>,
-    /// Files outside the covered directories that are taken care of.
+    /// Files outside the covered directories that the plan already accounts for.
     pub settled: Vec<HeldFile>,
     /// Mapped files that differ at the target, whose pages are to be sent.
     pub differing: Vec<FilePath>,
-    /// Whether the daemon has work to do in the pause in any case.
+    /// Whether the daemon must run a last round during the pause, even if there are no unplanned files.
     pub has_last_round: bool,
-    /// Who checks the files outside the covered directories.
+    /// The component that checks the files outside the covered directories.
     pub checker: Checker,
     /// See [`crate::JobStorage::close_sockets`].
     pub close_sockets: Vec<String>,
 }
 
-/// Who checks that a target has a job's files.
+/// The component that checks that the target has a job's files.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Checker {
-    /// The target's shim, by the offer, as in earlier releases.
+    /// The target's shim, using the offer, as in earlier releases.
     #[default]
     Shim,
     /// The daemons.
     Daemons,
-    /// The target's shim and its daemon when a checkpoint file is restored. The source's daemon gets all files as late ones.
+    /// The target's shim and daemon, when a checkpoint is restored. The source's shim reports all files to its daemon
+    /// with [`crate::DaemonRequest::LateFiles`].
     Restore,
 }
 

@@ -4,18 +4,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::reply::ApiError;
 
-/// One timed part of a move.
+/// One timed phase of a migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MovePhase {
     /// Its name: `offer`, `precopy`, `freeze`, `residual`, `commit`, `thaw`...
     pub name: String,
-    /// Its length in microseconds.
+    /// Its duration in microseconds.
     pub duration_us: u64,
     /// Bytes sent in this phase.
     pub bytes: u64,
 }
 
-/// What a completed move did.
+/// Statistics of a completed migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveSummary {
     /// Source node.
@@ -24,43 +24,43 @@ pub struct MoveSummary {
     pub to: String,
     /// The job's epoch now.
     pub epoch: u64,
-    /// From the last instruction on the source to the first on the target, microseconds.
+    /// The time from the job's last instruction on the source to its first on the target, in microseconds.
     pub downtime_us: u64,
-    /// From the request to the end, microseconds.
+    /// The total duration in microseconds.
     pub total_us: u64,
     /// Bytes sent while the job ran.
     pub precopy_bytes: u64,
-    /// Bytes sent while the job was frozen.
+    /// Bytes sent while the job was paused.
     pub freeze_bytes: u64,
     /// The phases in order.
     pub phases: Vec<MovePhase>,
 }
 
-/// How a move ended.
+/// The outcome of a migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MoveOutcome {
     /// The job runs on the target.
     Moved(MoveSummary),
-    /// Refused before anything was frozen; the job was not disturbed.
+    /// Refused before the pause; the job was not disturbed.
     Refused {
         /// The reasons, one sentence each.
         reasons: Vec<String>,
     },
-    /// The move was given up; the job is still running on the source.
+    /// Aborted; the job is still running on the source.
     Aborted {
-        /// The phase in which the move failed.
+        /// The phase that failed.
         phase: String,
         /// Why.
         reason: String,
     },
 }
 
-/// An event during a move.
+/// An event during a migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MoveEvent {
-    /// The move is in progress.
+    /// The migration is in progress.
     Progress {
         /// The present phase.
         phase: String,
@@ -68,11 +68,11 @@ pub enum MoveEvent {
         round: Option<u32>,
         /// Bytes sent so far.
         bytes: u64,
-        /// Bytes expected in all, when known.
+        /// Total bytes expected, if known.
         total_bytes: Option<u64>,
     },
-    /// The move ended. Ends the stream.
+    /// The migration has finished. Last event of the stream.
     Done(MoveOutcome),
-    /// The move could not be carried out, or its outcome is unknown. Ends the stream.
+    /// The migration could not be attempted, or its outcome is unknown. Last event of the stream.
     Failed(ApiError),
 }

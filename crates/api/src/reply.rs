@@ -5,7 +5,7 @@ use std::fmt;
 use host::cgroups::UnsupportedLimits;
 use serde::{Deserialize, Serialize};
 
-/// Kind of a failure, for programs.
+/// The machine-readable category of an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ErrorKind {
@@ -13,11 +13,11 @@ pub enum ErrorKind {
     NotFound,
     /// More than one job matches.
     Ambiguous,
-    /// The name is taken, or the job is not in a state for this.
+    /// The name is taken, or the job's state doesn't allow the operation.
     Conflict,
-    /// Another node, the directory or the shim does not answer.
+    /// Another node, the cluster store or the shim doesn't respond.
     Unavailable,
-    /// The request makes no sense.
+    /// The request is invalid.
     Invalid,
     /// The program to run does not exist.
     NoSuchProgram,
@@ -27,15 +27,15 @@ pub enum ErrorKind {
     Internal,
 }
 
-/// A failure that the user sees.
+/// An error to show to the user.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
 pub struct ApiError {
-    /// Kind.
+    /// The category.
     pub kind: ErrorKind,
-    /// What happened, to which job: one sentence without a full stop.
+    /// One sentence, without a full stop, that names the job and the cause.
     pub message: String,
-    /// What the user can do about the failure.
+    /// A remedy for the user.
     pub hint: Option<String>,
 }
 
@@ -45,12 +45,12 @@ impl ApiError {
         Self { kind, message: message.into(), hint: None }
     }
 
-    /// An internal error from anything that can be shown.
+    /// An internal error with the given error's message.
     pub fn internal(error: impl fmt::Display) -> Self {
         Self::new(ErrorKind::Internal, error.to_string())
     }
 
-    /// The message and the hint in one sentence, for where there is one string.
+    /// The message followed by the hint, as one string.
     pub fn full_message(&self) -> String {
         match &self.hint {
             Some(hint) => format!("{}; {hint}", self.message),
@@ -58,7 +58,7 @@ impl ApiError {
         }
     }
 
-    /// Adds a hint: what the user can do.
+    /// Adds a remedy for the user.
     #[must_use]
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
@@ -72,7 +72,7 @@ impl From<UnsupportedLimits> for ApiError {
     }
 }
 
-/// How a request ended.
+/// The result of a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reply<T> {

@@ -1,11 +1,11 @@
-//! Requests of the daemon to a shim.
+//! Requests from the daemon to a shim, and the file descriptors that a shim is started with.
 //!
-//! The daemon makes the listening socket `shim.sock` and starts the shim with it as standard input ([`shim_listener`]).
-//! So the socket exists before the shim runs, and a request made meanwhile waits in its queue. The shim's standard
-//! error is `shim.log`, and its working directory `/`; it leads a session of its own.
+//! The daemon creates the listening socket `shim.sock` and passes it as the shim's standard input ([`shim_listener`]).
+//! The socket therefore exists before the shim runs, and early requests wait in its backlog. The shim's standard
+//! error is `shim.log`, its working directory is `/`, and it is a session leader.
 //!
-//! A job's environment may have secrets, so it is in no file: the shim finds it in memory, as its standard output
-//! ([`EnvironmentFile`]).
+//! A job's environment may contain secrets, so it is not written to disk: the daemon passes it in a memfd, as the
+//! shim's standard output ([`EnvironmentFile`]).
 
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
@@ -18,116 +18,116 @@ use identity::{Fingerprint, LinkKey};
 use crate::job::{Exit, HomeView, NodeAddress, SocketPlacement};
 use crate::reply::ApiError;
 
-/// A request to a shim, the first frame on each connection to `shim.sock`.
+/// A request to a shim: the first frame on each connection to `shim.sock`. Each variant names the type in its
+/// [`Reply`](crate::Reply).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ShimRequest {
-    /// Answered by `Reply<ShimStatus>`.
+    /// Reports the job's status. Reply: [`ShimStatus`].
     Status,
-    /// Answered by `Reply<JobFile>`: what the shim was started with, for a daemon that can no longer read the job's
-    /// directory.
+    /// Returns the shim's startup parameters, for a daemon that can no longer read the job's directory. Reply:
+    /// `JobFile`.
     File,
-    /// Answered by `Reply<serde_json::Value>`: processes, sockets, memory and obstacles to a move, as
-    /// shown by `migd inspect`.
+    /// Describes the job's processes, sockets, memory and obstacles, for `migd inspect`. Reply: `serde_json::Value`.
     Inspect,
-    /// Answered by `Reply<Vec<SocketDescription>>`.
+    /// Lists the job's sockets. Reply: `Vec<SocketDescription>`.
     Sockets,
-    /// Puts back the job's routes and proxy entries, which somebody may have removed. Answered by `Reply<()>`.
+    /// Reinstalls the job's routes and proxy neighbour entries, in case they were removed. Reply: `()`.
     RepairLinks {
-        /// Whether neighbours are to be told once more where the job is.
+        /// Whether to also announce the job's addresses to neighbours again.
         announce: bool,
     },
-    /// Removes the job's routes and proxy entries for good, because its addresses are others' by now. Answered by `Reply<()>`.
+    /// Permanently removes the job's routes and proxy neighbour entries, because its addresses were reassigned. Reply:
+    /// `()`.
     GiveUpAddresses,
-    /// Records packets. Answered by `Reply<()>`, then a stream of [`super::CaptureEvent`].
+    /// Captures packets. Reply: `()`, then [`crate::CaptureEvent`]s.
     Capture {
-        /// Identifies the recording, which continues under this number after a move.
+        /// The capture's ID, under which it continues after a migration.
         number: u64,
-        /// Bytes kept of each packet.
+        /// Maximum number of bytes captured per packet.
         snap_length: u32,
     },
-    /// Answered by `Reply<()>`. The signal goes to the job's first process.
+    /// Sends a signal to the job's main process. Reply: `()`.
     Kill {
         /// Signal number.
         signal: i32,
     },
-    /// Answered by `Reply<()>`, then a stream of [`super::AttachEvent`]; with `input` the other side sends
-    /// [`super::AttachInput`] frames.
+    /// Streams the job's output. Reply: `()`, then [`crate::AttachEvent`]s. With `input`, the client sends
+    /// [`crate::AttachInput`] frames.
     Attach {
-        /// Where in the output to begin; see [`super::Output::offset`]. An offset beyond the end means the end.
+        /// The [`crate::Output::offset`] at which to start. An offset beyond the end means the end.
         from_offset: u64,
-        /// Whether to continue after the present output ([`super::AttachEvent::CaughtUp`] otherwise).
+        /// Whether to wait for more output, instead of finishing with [`crate::AttachEvent::CaughtUp`].
         follow: bool,
         /// Whether input frames will be sent.
         input: bool,
     },
-    /// Answered by a stream of [`ShimEvent`] without end: the daemon keeps one such connection to each shim. The first
-    /// event says how the launch ended (`Running` or `Failed`), as soon as that is known; for a job to be received it
-    /// is `Receiving`, followed by `Running` after the commit. When the connection ends without a final event, the shim
-    /// died.
+    /// Subscribes to [`ShimEvent`]s; the daemon keeps one such connection to each shim. The first event is the result
+    /// of the launch (`Running` or `Failed`). For an incoming job it is `Receiving`, followed by `Running` after the
+    /// commit. If the connection closes without a final event, the shim has died.
     Watch,
-    /// Moves the job away. Comes with one descriptor: the stream to the target's shim, right after the target's daemon
-    /// accepted. Answered by a stream of [`super::MoveEvent`]. Closing the connection does not cancel the move.
+    /// Migrates the job to another node. Passes one file descriptor: the connection to the target's shim, which the
+    /// target's daemon has just accepted. The shim responds with [`crate::MoveEvent`]s. Closing the request's
+    /// connection doesn't abort the migration.
     MoveOut {
         /// The target.
         target: NodeAddress,
         /// The epoch at which this node owns the job.
         epoch: u64,
-        /// Where the job's sockets are to be.
+        /// Whether the job's sockets migrate with it.
         #[serde(default)]
         sockets: SocketPlacement,
     },
-    /// As [`ShimRequest::MoveOut`], for a job whose files travel with it. Once it stands still, the shim sends
-    /// [`super::DaemonRequest::LastFiles`].
+    /// Like [`ShimRequest::MoveOut`], for a job whose files are copied too. Once the job is paused, the shim sends
+    /// [`crate::DaemonRequest::LastFiles`].
     MoveOutWithFiles {
         /// The target.
         target: NodeAddress,
         /// The epoch at which this node owns the job.
         epoch: u64,
-        /// Paths of the files, and of directories with all that is beneath them: the target need not have them.
+        /// The files and directory trees that are copied, and so need not exist on the target yet.
         files: Vec<String>,
     },
-    /// Answered by `Reply<Vec<OpenFile>>`: the files that the job has open, without programs and libraries.
+    /// Lists the job's open files, except programs and libraries. Reply: `Vec<OpenFile>`.
     OpenFiles,
-    /// Comes with one descriptor: the line from another node's shim, to which the job's process may move while this
-    /// node is, or is about to be, the job's home (docs/network.md). Answered by `Reply<()>` when this shim expects the
-    /// line.
+    /// Passes one file descriptor: the relay connection from the shim on a migration's target. This node is, or is
+    /// about to become, the job's home node (docs/internals/network.md). Reply: `()` if this shim expects the
+    /// connection.
     Line {
         /// The other node.
         from: NodeAddress,
-        /// The epoch at which the move starts.
+        /// The epoch at which the migration starts.
         epoch: u64,
     },
-    /// Receives the job. Comes with one descriptor, the stream to the source's shim. If the job's sockets are, or stay,
-    /// on another node, a second one is the line to that node. Answered by `Reply<()>`; the watchers learn how the move
-    /// ends.
+    /// Receives a migrating job. Passes the connection to the source's shim and, if the job's sockets are or stay on
+    /// another node, the relay connection to that node. Reply: `()`. Watchers get the migration's outcome.
     Receive {
         /// The source.
         source: NodeAddress,
     },
-    /// One of the three requests above, whose connections are to be encrypted: a key for each descriptor that comes with
-    /// it. A shim of an earlier release doesn't know this request, and so sends nothing in clear.
+    /// Wraps a request that passes connections, and adds a key for each. An older shim rejects this variant, and so
+    /// never sends the data unencrypted.
     Encrypted {
-        /// The keys, in the order of the descriptors; none for a connection in clear.
+        /// The keys, in the order of the file descriptors; `None` for an unencrypted connection.
         keys: Vec<Option<LinkKey>>,
-        /// Which nodes are at the other ends, by the keys of their certificates.
+        /// The fingerprints of the peer nodes' keys, in the same order.
         #[serde(default)]
         nodes: Vec<Option<Fingerprint>>,
         /// The request.
         request: Box<ShimRequest>,
     },
-    /// Ends the connections to the shims of nodes that were expelled. Answered by `Reply<()>`.
+    /// Closes the connections to shims on expelled nodes. Reply: `()`.
     EndLinks {
-        /// The nodes, by the keys of their certificates.
+        /// The fingerprints of the expelled nodes' keys.
         nodes: Vec<Fingerprint>,
     },
-    /// Ends the shim of a job that is still being received and not committed (the source went away before the move
-    /// began). `Reply<()>`; refused when the job runs here.
+    /// Terminates the shim of an incoming job that isn't committed, because the source disappeared before the migration
+    /// began. Reply: `()`, or an error if the job already runs on this node.
     Cancel,
 }
 
 impl ShimRequest {
-    /// The request with a key, and the node at the other end, for each descriptor that comes with it.
+    /// Wraps the request in [`ShimRequest::Encrypted`] if any of its connections has a key.
     pub fn encrypted(self, keys: Vec<Option<LinkKey>>, nodes: Vec<Option<Fingerprint>>) -> Self {
         if keys.iter().any(Option::is_some) { Self::Encrypted { keys, nodes, request: Box::new(self) } } else { self }
     }
@@ -145,26 +145,26 @@ pub struct OpenFile {
 /// A job as its shim sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShimStatus {
-    /// The job.
+    /// The job's ID.
     pub id: String,
-    /// What the shim is doing.
+    /// The shim's state.
     pub state: ShimState,
     /// The epoch at which the shim believes that its node owns the job.
     pub epoch: u64,
-    /// The shim's own process id.
+    /// The shim's own PID.
     pub shim_pid: u32,
-    /// The job's first process, in the shim's namespace.
+    /// The PID of the job's main process, in the shim's PID namespace.
     pub pid: Option<i32>,
     /// Bytes of output so far.
     pub output_bytes: u64,
-    /// Where the job's sockets are, if on another node.
+    /// The job's home node, if its sockets are on another node.
     pub home: Option<HomeView>,
-    /// The shim's release; missing in the first one.
+    /// The shim's release; `None` for release 0.1.0.
     #[serde(default)]
     pub release: Option<String>,
 }
 
-/// What a shim is doing.
+/// The state of a shim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ShimState {
@@ -172,19 +172,19 @@ pub enum ShimState {
     Starting,
     /// The job runs.
     Running,
-    /// The job is on its way to another node, running or frozen.
+    /// The job is migrating to another node; it may be running or paused.
     Moving {
         /// Target node.
         to: String,
     },
-    /// The job is on its way here.
+    /// The job is migrating to this node.
     Receiving,
-    /// The job runs on another node; its sockets are here.
+    /// This is the job's home node: it keeps the sockets while the job runs on another node.
     Home {
-        /// The other node.
+        /// The node where the job's processes run.
         process: String,
     },
-    /// The job ended.
+    /// The job has terminated.
     Exited(Exit),
 }
 
@@ -192,28 +192,28 @@ pub enum ShimState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ShimEvent {
-    /// The shim waits for the stream, or is receiving the job.
+    /// The shim is waiting for the source's connection, or is receiving the job.
     Receiving,
-    /// The job runs here at this epoch.
+    /// The job runs on this node.
     Running {
-        /// Epoch.
+        /// The job's epoch.
         epoch: u64,
     },
-    /// The job runs on the node `to`; its sockets stay here.
+    /// The job runs on the node `to`; its sockets stay on this node.
     Home {
         /// The owner.
         to: String,
         /// Its epoch.
         epoch: u64,
     },
-    /// A move away from this node began.
+    /// A migration away from this node has started.
     Moving {
         /// Target node.
         to: String,
     },
     /// The job could not be started or received. Final.
     Failed(ApiError),
-    /// The job ended. Final.
+    /// The job has terminated. Final.
     Exited(Exit),
     /// The node `to` owns the job now, and this shim has discarded it. Final.
     Moved {
@@ -224,12 +224,12 @@ pub enum ShimEvent {
     },
 }
 
-/// The environment of a job that is to be started, in memory that daemon and shim share.
+/// A memfd that passes a new job's environment from the daemon to the shim.
 #[derive(Debug)]
 pub struct EnvironmentFile(File);
 
 impl EnvironmentFile {
-    /// For the daemon: writes the environment.
+    /// Writes the environment to a new memfd. Called by the daemon.
     ///
     /// # Errors
     /// As memfd_create(2) and write(2).
@@ -239,10 +239,10 @@ impl EnvironmentFile {
         Ok(EnvironmentFile(file))
     }
 
-    /// For the shim: takes the environment out of its standard output.
+    /// Reads the environment from the memfd on standard output, and truncates it. Called by the shim.
     ///
     /// # Errors
-    /// When that is something else.
+    /// If standard output is not such a memfd.
     pub fn take() -> io::Result<Vec<(String, String)>> {
         let mut file = File::from(io::stdout().as_fd().try_clone_to_owned()?);
         let mut text = Vec::new();

@@ -1,4 +1,4 @@
-//! Sockets as `migd inspect --sockets` shows them, after ss(8).
+//! Socket descriptions for `migd inspect --sockets`, modelled on ss(8).
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use netstack::TcpInfo;
 use serde::{Deserialize, Serialize};
 
-/// The bridge's identifier of a program's socket: the same before and after a move.
+/// The bridge's identifier for one of a job's sockets. It is preserved by migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SocketKey(pub u64);
@@ -22,10 +22,10 @@ impl fmt::Display for SocketKey {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
-    /// TCP, by the job's own stack.
+    /// TCP, implemented by the job's own stack.
     #[default]
     Tcp,
-    /// UDP, by a socket of the kernel.
+    /// UDP, implemented by a kernel socket.
     Udp,
 }
 
@@ -48,7 +48,7 @@ pub struct SocketDescription {
     pub protocol: Protocol,
     /// The socket's key in the bridge; `None` when no program holds the socket (yet, or any more).
     pub key: Option<SocketKey>,
-    /// Inode of the program's end, as in `/proc/PID/fd`.
+    /// The inode of the program's end of the socket pair, as shown in `/proc/PID/fd`.
     pub inode: Option<u64>,
     /// State, with the names of ss(8).
     pub state: String,
@@ -66,7 +66,7 @@ pub struct SocketDescription {
 }
 
 impl SocketDescription {
-    /// A socket without a state.
+    /// An unconnected TCP socket.
     pub fn closed(local: Option<SocketAddr>, remote: Option<SocketAddr>) -> SocketDescription {
         let state = "UNCONN".to_owned();
         SocketDescription {
@@ -83,7 +83,7 @@ impl SocketDescription {
     }
 }
 
-/// The part of `struct tcp_info` that people look at; units are in the names, counts are segments.
+/// The most useful fields of `struct tcp_info`. Units are in the names; counts are in segments.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct TcpDetail {
     /// Options agreed with the peer: `ts`, `sack`, `ecn`, `wscale:THEIRS,OURS`.
@@ -104,13 +104,13 @@ pub struct TcpDetail {
     pub pmtu: u32,
     /// Largest segment received, bytes.
     pub rcv_mss: u32,
-    /// What this side announced as its largest segment, bytes.
+    /// The MSS advertised to the peer, in bytes.
     pub adv_mss: u32,
     /// `open`, `disorder`, `cwr`, `recovery` or `loss`.
     pub congestion_state: String,
     /// Congestion window.
     pub cwnd: u32,
-    /// Slow-start threshold; nothing before the first loss.
+    /// Slow-start threshold; `None` before the first loss.
     pub ssthresh: Option<u32>,
     /// The rate that window and round-trip time allow: `cwnd * mss / rtt`.
     pub send_bits_per_second: u64,
@@ -128,17 +128,17 @@ pub struct TcpDetail {
     pub segs_in: u32,
     /// Segments sent and neither acknowledged nor known to be lost.
     pub unacked: u32,
-    /// Unacknowledged segments that the peer has received.
+    /// Segments that the peer has selectively acknowledged.
     pub sacked: u32,
     /// Segments thought to be lost.
     pub lost: u32,
-    /// Segments retransmitted and still under way.
+    /// Retransmitted segments still in flight.
     pub retrans: u32,
     /// All segments retransmitted so far.
     pub total_retrans: u32,
-    /// Duplicates that the peer reported.
+    /// Duplicate segments that the peer reported with D-SACK.
     pub dsack_dups: u32,
-    /// Segments seen out of order.
+    /// Reordering events detected among sent segments.
     pub reord_seen: u32,
     /// Segments received out of order.
     pub rcv_ooopack: u32,
@@ -157,7 +157,7 @@ pub struct TcpDetail {
 }
 
 fn milliseconds(time: Duration) -> f64 {
-    // Microseconds are as fine as ss(8) shows; f64 holds them exactly for centuries.
+    // ss(8) shows microsecond precision; an f64 represents centuries of microseconds exactly.
     (time.as_micros() as f64) / 1000.0
 }
 
@@ -195,7 +195,7 @@ impl From<&TcpInfo> for TcpDetail {
             adv_mss: info.advmss,
             congestion_state: congestion_state.to_owned(),
             cwnd: info.snd_cwnd,
-            // Linux reports "none yet" as a number that no window reaches.
+            // Linux reports an unset threshold as `TCP_INFINITE_SSTHRESH`.
             ssthresh: (info.snd_ssthresh < 0x7fff_ffff).then_some(info.snd_ssthresh),
             send_bits_per_second: window_bits.saturating_mul(1_000_000).checked_div(rtt_us).unwrap_or(0),
             bytes_sent: info.bytes_sent,

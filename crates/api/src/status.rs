@@ -16,40 +16,40 @@ pub struct DaemonStatus {
     pub version: String,
     /// The cluster's id, once the daemon has joined one.
     pub cluster: Option<String>,
-    /// The cluster's prefixes with commas between, once the daemon has joined one.
+    /// The cluster's prefixes, comma-separated, once the daemon has joined one.
     pub prefix: Option<String>,
     /// Where it listens for peers.
     pub peer: SocketAddr,
-    /// Process id.
+    /// The daemon's PID.
     pub pid: u32,
-    /// Whether the directory answers.
+    /// The state of the cluster store.
     pub directory: StoreHealth,
 }
 
-/// Whether the directory answers.
+/// The location of the cluster store, and whether it is reachable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StoreHealth {
-    /// This daemon serves the directory.
+    /// This daemon serves the embedded store.
     Local,
-    /// Another node serves the directory, and answers.
+    /// Another node serves the embedded store, and responds.
     Remote {
         /// Address of that node's daemon.
         peer: SocketAddr,
     },
-    /// An etcd has the directory, and answers.
+    /// The store is in etcd, which responds.
     Etcd {
-        /// The place of the etcd.
+        /// The etcd's URL.
         place: String,
     },
-    /// An etcd has the directory, and no member answers.
+    /// The store is in etcd, and no member responds.
     EtcdUnreachable {
-        /// The place of the etcd.
+        /// The etcd's URL.
         place: String,
         /// The error.
         reason: String,
     },
-    /// Another node serves the directory, and does not answer.
+    /// Another node serves the embedded store, and doesn't respond.
     Unreachable {
         /// Address of that node's daemon.
         peer: SocketAddr,
@@ -64,22 +64,22 @@ pub enum StoreHealth {
 pub enum JobState {
     /// Being launched.
     Starting,
-    /// Runs.
+    /// Running.
     Running,
-    /// On its way from its node to another.
+    /// Being migrated.
     Moving,
-    /// Ended.
+    /// Terminated.
     Exited,
-    /// Its node does not answer.
+    /// The job's node doesn't respond.
     Unreachable,
-    /// In a file (`migd checkpoint`). It runs on no node.
+    /// Saved in a file by `migd checkpoint`, and running on no node.
     InFile,
 }
 
 /// A job in listings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobView {
-    /// Unique for ever.
+    /// The job's ID, which is never reused.
     pub id: String,
     /// Unique among the jobs that run.
     pub name: String,
@@ -87,7 +87,7 @@ pub struct JobView {
     pub argv: Vec<String>,
     /// When it was started, milliseconds since the Unix epoch.
     pub created_ms: u64,
-    /// The job's IPv4 address (the last one, if the job has ended).
+    /// The job's IPv4 address, or its last one if it has exited.
     pub address: Ipv4Addr,
     /// The job's IPv6 address, if the cluster has an IPv6 prefix.
     pub address6: Option<Ipv6Addr>,
@@ -97,23 +97,23 @@ pub struct JobView {
     pub epoch: u64,
     /// Its state.
     pub state: JobState,
-    /// Where the job's addresses and sockets are, if on another node.
+    /// The job's home node, if its addresses and sockets are on another node.
     pub home: Option<HomeView>,
-    /// The target, while it moves.
+    /// The target, during a migration.
     pub moving_to: Option<String>,
-    /// How it ended, when it did.
+    /// How the job terminated, if it has.
     pub exit: Option<Exit>,
-    /// When it ended, milliseconds since the Unix epoch.
+    /// The time of its exit in milliseconds since the Unix epoch.
     pub finished_ms: Option<u64>,
-    /// Whether it had used up the memory that it may use.
+    /// Whether the OOM killer killed a process of the job.
     #[serde(default)]
     pub out_of_memory: bool,
-    /// Process id of the job's first process on its node, while the job runs.
+    /// The PID of the job's main process on its node, while the job runs.
     pub pid: Option<i32>,
-    /// The release of the job's shim, if that is another than its daemon's. A move renews the shim.
+    /// The release of the job's shim, if it differs from the daemon's. A migration starts a new shim.
     #[serde(default)]
     pub shim_release: Option<String>,
-    /// Whether nobody reaches it any more, because its addresses are others' by now.
+    /// Whether the job is unreachable because its addresses were reassigned.
     #[serde(default)]
     pub cut_off: bool,
 }
@@ -123,7 +123,7 @@ pub struct JobView {
 pub struct JobList {
     /// The jobs of the cluster.
     pub jobs: Vec<JobView>,
-    /// What could not be found out (a node or the directory does not answer), one sentence each.
+    /// The reasons why the list may be incomplete (an unreachable node or store), one sentence each.
     pub warnings: Vec<String>,
 }
 
@@ -134,32 +134,32 @@ pub struct NodeView {
     pub name: String,
     /// Where its daemon listens.
     pub peer: SocketAddr,
-    /// Whether it answers.
+    /// Whether it responds.
     pub alive: bool,
-    /// Milliseconds since the node last answered, if it ever did.
+    /// Milliseconds since the node last responded, if it ever has.
     pub last_seen_ms: Option<u64>,
-    /// Whether it serves the directory.
+    /// Whether it hosts the cluster store.
     pub directory: bool,
-    /// Jobs it owns.
+    /// Number of jobs that it owns.
     pub jobs: usize,
-    /// Its version, when it answers.
+    /// Its version, if it responds.
     pub version: Option<String>,
     /// Whether it takes no jobs, because it was drained.
     #[serde(default)]
     pub drained: bool,
-    /// The way there from the node that was asked; `None` for that node itself.
+    /// The route to the node from the node that received the request; `None` for that node itself.
     #[serde(default)]
     pub way: Option<NodeRoute>,
-    /// The longest packet on that way, in bytes, once it is known.
+    /// The MTU of that route in bytes, once it is known.
     #[serde(default)]
     pub mtu: Option<u32>,
 }
 
-/// How packets for jobs get to another node.
+/// The route that job traffic takes to another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeRoute {
-    /// Over a common link.
+    /// Directly over a shared link.
     Link,
     /// Through the tunnel between nodes.
     Tunnel,
@@ -170,7 +170,7 @@ pub enum NodeRoute {
 pub struct NodeList {
     /// The nodes.
     pub nodes: Vec<NodeView>,
-    /// What could not be found out, one sentence each.
+    /// The reasons why the list may be incomplete, one sentence each.
     pub warnings: Vec<String>,
 }
 
@@ -180,9 +180,9 @@ pub struct JobInspection {
     /// As in the listing.
     #[serde(flatten)]
     pub job: JobView,
-    /// What it was started with, when its node answers.
+    /// The job's parameters, if its node responds.
     pub spec: Option<JobSpec>,
-    /// What the shim reports: processes, sockets, memory, and obstacles to a move.
+    /// The shim's report: processes, sockets, memory, and obstacles to migration.
     pub detail: Option<serde_json::Value>,
 }
 

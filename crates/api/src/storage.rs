@@ -16,15 +16,15 @@ pub struct StorageRequest {
     pub ship: bool,
     /// See [`JobStorage::close_sockets`].
     pub close_sockets: Vec<String>,
-    /// If the current copy of a volume can't be had, the job may start on a stale one of at most this age.
+    /// If a volume's current copy is unavailable, the job may start on a stale copy of at most this age.
     pub allow_stale_ms: Option<u64>,
 }
 
-/// Something that appears at a path in a job.
+/// A mount in a job's mount namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Mount<S> {
-    /// What appears.
+    /// The thing to mount.
     pub source: S,
     /// The absolute path in the job.
     pub target: String,
@@ -38,7 +38,7 @@ impl<S> Mount<S> {
         Self { source, target: target.into(), read_only: false }
     }
 
-    /// The same mount of another source.
+    /// A copy of this mount with a different source.
     pub fn with<T>(&self, source: T) -> Mount<T> {
         Mount { source, target: self.target.clone(), read_only: self.read_only }
     }
@@ -55,7 +55,7 @@ pub enum RequestedSource {
     Managed {
         /// Its name.
         name: String,
-        /// Whether a volume that no job has used yet stays empty, instead of getting the files that it covers.
+        /// Leave a new volume empty, instead of initializing it with the files under the mount point.
         no_copy: bool,
     },
     /// The existing volume with this id.
@@ -64,7 +64,7 @@ pub enum RequestedSource {
     Tmpfs,
 }
 
-/// The storage of a job. It follows the job from node to node.
+/// The storage configuration of a job, which migrates with it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -73,7 +73,7 @@ pub struct JobStorage {
     pub mounts: Vec<Mount<Source>>,
     /// Whether a migration copies all files that the job has open.
     pub ship: bool,
-    /// Unix sockets of the node's services, to which the job's connections are closed by a migration.
+    /// Unix sockets of services on the node. A migration closes the job's connections to them.
     pub close_sockets: Vec<String>,
 }
 
@@ -86,7 +86,7 @@ impl JobStorage {
         })
     }
 
-    /// What starts a job with the same volumes.
+    /// The request that starts a job with the same volumes.
     pub fn to_request(&self) -> StorageRequest {
         let wanted = |mount: &Mount<Source>| match &mount.source {
             Source::Volume(volume) => Some(mount.with(RequestedSource::Volume(volume.id.clone()))),
@@ -107,7 +107,8 @@ pub enum Source {
     Volume(VolumeRecord),
     /// A tmpfs, whose content is part of the job's image.
     Tmpfs,
-    /// A directory of the daemon's with this name. It holds temporary files of the job's whose paths another program uses on this node.
+    /// A scratch directory with this name, managed by the daemon. It holds the job's temporary files whose paths are
+    /// already used by another program on this node.
     Scratch(String),
 }
 
@@ -116,14 +117,14 @@ pub enum Source {
 #[serde(default)]
 #[non_exhaustive]
 pub struct StorageFile {
-    /// For the daemon.
+    /// The storage configuration, used by the daemon.
     pub storage: JobStorage,
-    /// For the shim: what to mount on this node.
+    /// The mounts resolved for this node, used by the shim.
     pub mounts: Vec<Mount<NodeSource>>,
 }
 
 impl StorageFile {
-    /// Reads a job's file.
+    /// Reads a job's `storage.json`; empty if there is none.
     ///
     /// # Errors
     /// When it exists and can't be read.
@@ -148,7 +149,7 @@ pub enum NodeSource {
     Tmpfs,
 }
 
-/// The state of a job's files when it was put into a checkpoint file. A restore requires the same state.
+/// The state of a job's files at a checkpoint. A restore requires the same state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -166,24 +167,24 @@ pub struct StorageSnapshot {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum VolumeRequest {
-    /// `Reply<VolumeList>`.
+    /// Lists volumes. Reply: [`VolumeList`].
     List {
-        /// Only this volume: its name, path, id or the beginning of its id.
+        /// List only this volume, given by name, path, ID or ID prefix.
         volume: Option<String>,
     },
-    /// `Reply<VolumeList>` with the new volume, on the node that is asked.
+    /// Creates a managed volume on the node that receives the request. Reply: [`VolumeList`] with the new volume.
     Create {
         /// Its name.
         name: String,
-        /// The size of its file system; that of the node's disk when missing.
+        /// The size of its file system; defaults to the size of the node's disk.
         size_bytes: Option<u64>,
     },
-    /// `Reply<VolumeList>` with the volume and the copies that were deleted.
+    /// Removes a volume. Reply: [`VolumeList`] with the volume and the deleted copies.
     Remove {
         /// As in [`VolumeRequest::List`].
         volume: String,
     },
-    /// `Reply<VolumeList>` with the stale copies that were deleted.
+    /// Deletes stale copies. Reply: [`VolumeList`] with the deleted copies.
     Prune {
         /// As in [`VolumeRequest::List`].
         volume: Option<String>,
@@ -198,7 +199,7 @@ pub enum VolumeRequest {
 pub struct VolumeList {
     /// The volumes.
     pub volumes: Vec<VolumeView>,
-    /// What could not be found out or done, one sentence each.
+    /// Failures that make the result incomplete, one sentence each.
     pub warnings: Vec<String>,
 }
 
@@ -216,7 +217,7 @@ pub struct VolumeView {
     pub size_bytes: Option<u64>,
     /// The node with the current copy.
     pub node: String,
-    /// Further nodes that see that copy on shared storage.
+    /// Other nodes that see that copy through shared storage.
     pub shared_with: Vec<String>,
     /// The name of the job that uses it.
     pub job: Option<String>,
@@ -241,7 +242,7 @@ pub struct CopyView {
 }
 
 impl CopyView {
-    /// See the fields.
+    /// Describes the copy at `path` on `node`.
     pub fn new(node: String, state: CopyStatus, path: String, since_ms: Option<u64>) -> Self {
         Self { node, state, path, since_ms }
     }
@@ -252,9 +253,9 @@ impl CopyView {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum CopyStatus {
-    /// The one that jobs use.
+    /// The copy that jobs use.
     Current,
-    /// Consistent, and out of date.
+    /// Consistent, but out of date.
     Stale,
     /// Left by a transfer that didn't finish, or being written by one.
     Partial,

@@ -12,7 +12,7 @@ use crate::reply::ApiError;
 pub struct Output {
     /// The stream that the bytes were written to.
     pub stream: Stream,
-    /// Bytes that the job had written to both streams before these, since its start and on all its nodes.
+    /// The number of bytes that the job wrote to both streams before this part, on all nodes since its start.
     pub offset: u64,
     /// The bytes.
     #[serde(with = "base64_bytes")]
@@ -23,29 +23,28 @@ pub struct Output {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AttachEvent {
-    /// The job wrote.
+    /// Output from the job.
     Output(Output),
-    /// The shim holds this many bytes of the standard input that was sent on all connections since the job started:
-    /// they reach the job whether it moves or not. Input that was not accepted before [`AttachEvent::Moved`] must be
-    /// sent again.
+    /// The shim has accepted this many bytes of standard input, counted over all connections since the job started.
+    /// They reach the job even if it migrates. Input not accepted before [`AttachEvent::Moved`] must be sent again.
     Accepted {
         /// Total, not an increment.
         bytes: u64,
     },
-    /// All output so far was sent (only when not following). Ends the stream.
+    /// All existing output was sent (only when not following). Last event of the stream.
     CaughtUp,
-    /// The job ended; all its output was sent. Ends the stream.
+    /// The job has terminated, and all its output was sent. Last event of the stream.
     Exited(Exit),
-    /// The job runs on the node `node` now; continue there from the offset reached. Ends the stream.
+    /// The job has migrated to `node`; resume on that node at the offset reached. Last event of the stream.
     Moved {
         /// The new owner.
         node: String,
     },
-    /// The stream failed for a reason that does not concern the job. Ends the stream.
+    /// The stream failed; the job is unaffected. Last event of the stream.
     Failed(ApiError),
 }
 
-/// A frame that a client attached with `input` sends.
+/// A frame sent by a client that attached with `input`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AttachInput {
@@ -59,14 +58,14 @@ pub enum AttachInput {
     },
     /// End of standard input.
     StdinEof,
-    /// A signal for the job's first process.
+    /// A signal for the job's main process.
     Signal {
         /// Signal number.
         signal: i32,
     },
 }
 
-/// An event while a job's packets are recorded.
+/// An event during a packet capture.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CaptureEvent {
@@ -76,13 +75,13 @@ pub enum CaptureEvent {
         #[serde(with = "base64_bytes")]
         blocks: Vec<u8>,
     },
-    /// The job runs on the node `node` now; continue there under the same number. Ends the stream.
+    /// The job has migrated to `node`; resume on that node with the same capture ID. Last event of the stream.
     Moved {
         /// The new owner.
         node: String,
     },
-    /// The job ended. Ends the stream.
+    /// The job has terminated. Last event of the stream.
     Ended,
-    /// The stream failed for a reason that does not concern the job. Ends the stream.
+    /// The stream failed; the job is unaffected. Last event of the stream.
     Failed(ApiError),
 }

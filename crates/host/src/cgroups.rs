@@ -1,14 +1,14 @@
-//! Control groups (version 2) for the daemon and each job, so that one that runs out of memory takes no other with it.
+//! Separate cgroups (v2) for the daemon and each job, so that one that runs out of memory doesn't affect the others.
 //!
-//! | group | what is in it |
+//! | cgroup | contents |
 //! | --- | --- |
-//! | `SERVICE/daemon` | the daemon, with a memory limit of its own |
-//! | `SERVICE/jobs/ID/shim` | a job's shim, without limits: what a move needs is not the job's |
-//! | `SERVICE/jobs/ID/job-PID` | the job's processes, with the job's limits; PID is that of the shim |
+//! | `SERVICE/daemon` | the daemon, with its own memory limit |
+//! | `SERVICE/jobs/ID/shim` | a job's shim, without limits, so that a migration isn't charged to the job |
+//! | `SERVICE/jobs/ID/job-PID` | the job's processes, with the job's limits; PID is the shim's |
 //!
-//! `SERVICE` is the group that systemd delegates to the service (`Delegate=yes`), or the lab to one of its daemons.
-//! Without delegation, as for a daemon that was started by hand, no group is made, everything stays in the group where
-//! it was started, and a job can't have limits.
+//! `SERVICE` is the cgroup that systemd delegates to the service (`Delegate=yes`), or that the lab delegates to a
+//! daemon. Without delegation, as for a manually started daemon, no cgroups are created, all processes stay in the
+//! daemon's cgroup, and jobs can't have limits.
 
 use std::fs;
 use std::io;
@@ -18,27 +18,27 @@ use sys::proc::group_directory;
 
 use crate::limits::Limits;
 
-/// The daemon's group. systemd 254 and later starts the daemon in it (`DelegateSubgroup=`).
+/// The daemon's cgroup. systemd 254 and later starts the daemon in it (`DelegateSubgroup=`).
 const DAEMON: &str = "daemon";
-/// Parent of the jobs' groups.
+/// Parent of the jobs' cgroups.
 const JOBS: &str = "jobs";
-/// Within a job's group, that of its shim.
+/// The shim's cgroup, within its job's.
 const SHIM: &str = "shim";
-/// How often a shim makes a group again that the daemon removes at the same moment, after an earlier shim of the job.
+/// How often a shim tries to create a cgroup while the daemon is removing it after an earlier shim of the same job.
 const CREATE_ATTEMPTS: usize = 10;
-/// What `cpu.max` counts by, in microseconds.
+/// The period in `cpu.max`, in microseconds.
 const CPU_PERIOD_US: u64 = 100_000;
 
-/// The group that is delegated to the service.
+/// The cgroup that is delegated to the migd service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceCgroup {
     group: PathBuf,
-    /// Whether this process is in the daemon's group, rather than in `group` itself.
+    /// Whether this process is in the `daemon` child cgroup, rather than in `group` itself.
     in_subgroup: bool,
 }
 
 impl ServiceCgroup {
-    /// The service that this process is part of; `None` without delegation.
+    /// Finds the delegated cgroup that contains this process; `None` without delegation.
     pub fn find() -> Option<ServiceCgroup> {
         let own = fs::read_to_string("/proc/self/cgroup").ok()?;
         let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
@@ -53,13 +53,13 @@ impl ServiceCgroup {
         Some(ServiceCgroup { group: parent.to_owned(), in_subgroup: true })
     }
 
-    /// Whether this process was started in a group that was made for the daemon.
+    /// Whether this process was started in the `daemon` child cgroup.
     pub fn expects_daemon(&self) -> bool {
         self.in_subgroup
     }
 
-    /// For the daemon: moves this process into the daemon's group, limits its memory, and removes the groups of jobs
-    /// that ended while no daemon ran.
+    /// Moves the calling daemon into its cgroup, limits its memory, and removes the cgroups of jobs that exited while
+    /// no daemon was running.
     ///
     /// # Errors
     /// When the kernel refuses.
@@ -68,8 +68,8 @@ impl ServiceCgroup {
         create(&daemon)?;
         create(&self.group.join(JOBS))?;
         if self.in_subgroup {
-            // Only here: a group with controllers for its subgroups takes no process, so an older systemd, which starts
-            // the daemon in the service's group itself, could start it only once.
+            // Enable controllers only in this case. A cgroup that enables them for its children can't contain
+            // processes, so an older systemd, which starts the daemon in the service's own cgroup, couldn't restart it.
             let limited = enable(&self.group, "memory")
                 .and_then(|()| enable(&self.group.join(JOBS), "memory"))
                 .and_then(|()| fs::write(daemon.join("memory.max"), memory_max.to_string()));
@@ -82,18 +82,18 @@ impl ServiceCgroup {
         for entry in fs::read_dir(self.group.join(JOBS))? {
             let entry = entry?;
             if entry.file_type()?.is_dir() {
-                // Fails for jobs that run.
+                // Fails for running jobs.
                 let _ = remove(&entry.path());
             }
         }
         Ok(())
     }
 
-    /// For a shim that was started by a daemon in its group: makes the job's groups, and moves this process into the
-    /// shim's. The job's limits are not set yet.
+    /// Creates a job's cgroups and moves the calling shim into its own. The shim must have been started by a daemon in
+    /// the `daemon` cgroup. The job's limits are not applied yet.
     ///
     /// # Errors
-    /// When the kernel refuses, or lacks what the limits need.
+    /// If a cgroup operation fails, or a controller that the limits need is unavailable.
     pub fn enter_job(&self, id: &str, limits: &Limits) -> io::Result<JobCgroup> {
         let jobs = self.group.join(JOBS);
         for controller in limits.controllers() {
@@ -110,11 +110,11 @@ impl ServiceCgroup {
             fs::write(group.join(SHIM).join("cgroup.procs"), "0")
         };
         retry_if_removed(enter)?;
-        // One of its own: of a job that comes back soon, the earlier processes may still be here.
+        // One cgroup per shim: if a job migrates back quickly, its earlier processes may still exist.
         Ok(JobCgroup { group: group.join(format!("job-{}", std::process::id())), limits: *limits })
     }
 
-    /// For the daemon: removes a job's group.
+    /// Removes a job's cgroups. Called by the daemon.
     ///
     /// # Errors
     /// [`io::ErrorKind::ResourceBusy`] while a process is in it.
@@ -126,7 +126,7 @@ impl ServiceCgroup {
     }
 }
 
-/// The group of a job's processes.
+/// The cgroup of a job's processes.
 #[derive(Debug)]
 pub struct JobCgroup {
     group: PathBuf,
@@ -134,7 +134,7 @@ pub struct JobCgroup {
 }
 
 impl JobCgroup {
-    /// Makes the group and moves a process into it, whose future children will be there, too.
+    /// Creates the cgroup and moves a process into it. The process's future children inherit it.
     ///
     /// # Errors
     /// When the kernel refuses.
@@ -159,14 +159,14 @@ impl JobCgroup {
             fs::write(self.group.join("cpu.max"), format!("{quota_us} {CPU_PERIOD_US}"))?;
         }
         if let Some(pids) = pids {
-            // The job's init is in the group as well.
+            // Add one for the job's init, which is in the same cgroup.
             fs::write(self.group.join("pids.max"), (pids + 1).to_string())?;
         }
         Ok(())
     }
 
-    /// Lets the job's processes have all the processor time they need: those of a job that stands still do the work of
-    /// its move. [`JobCgroup::limit`] ends this.
+    /// Lifts the CPU limit until the next [`JobCgroup::limit`]. A paused job's processes run the injected syscalls of
+    /// its migration, which must not be throttled.
     pub fn lift_cpu_limit(&self) {
         if self.limits.milli_cpus.is_some()
             && let Err(error) = fs::write(self.group.join("cpu.max"), "max")
@@ -175,19 +175,19 @@ impl JobCgroup {
         }
     }
 
-    /// By how much the job's memory exceeds its limit, which is not set yet; in bytes. Files that the kernel can drop
-    /// from its cache don't count.
+    /// The number of bytes by which the job's memory usage exceeds its limit, before that limit is applied. Reclaimable
+    /// page cache and slab memory are not counted.
     pub fn excess_bytes(&self) -> u64 {
         let Some(limit) = self.limits.memory_bytes else { return 0 };
         let read = |file| fs::read_to_string(self.group.join(file)).unwrap_or_default();
         let used: u64 = read("memory.current").trim().parse().unwrap_or(0);
         let stats = read("memory.stat");
-        // Shared memory counts among the files.
+        // `file` includes `shmem`, which is not reclaimable.
         let droppable = stat(&stats, "file") + stat(&stats, "slab_reclaimable");
         (used + stat(&stats, "shmem")).saturating_sub(droppable + limit)
     }
 
-    /// Whether the kernel has ended a process of the job because the job had no memory left.
+    /// Whether the OOM killer has killed a process of the job.
     pub fn ran_out_of_memory(&self) -> bool {
         let events = fs::read_to_string(self.group.join("memory.events")).unwrap_or_default();
         stat(&events, "oom_kill") > 0
@@ -204,10 +204,10 @@ pub struct UnsupportedLimits {
     pub remedy: &'static str,
 }
 
-/// Refuses limits that this machine can't set, with a remedy.
+/// Checks that this node can enforce the limits.
 ///
 /// # Errors
-/// What is missing.
+/// The missing feature and a remedy.
 pub fn check_limits(limits: &Limits) -> Result<(), UnsupportedLimits> {
     if *limits == Limits::default() {
         return Ok(());
@@ -237,13 +237,13 @@ pub fn check_limits(limits: &Limits) -> Result<(), UnsupportedLimits> {
     }
 }
 
-/// The number behind a name, in a file with a name and a number in each line.
+/// Reads a value from a flat keyed file such as `memory.stat`; 0 if it is missing.
 fn stat(text: &str, name: &str) -> u64 {
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     line.and_then(|number| number.parse().ok()).unwrap_or(0)
 }
 
-/// Has a controller work in the subgroups of a group, which must have no process of its own.
+/// Enables a controller for a cgroup's children. The cgroup itself must contain no processes.
 fn enable(group: &Path, controller: &str) -> io::Result<()> {
     let failed = |error: io::Error| {
         io::Error::new(
@@ -254,7 +254,7 @@ fn enable(group: &Path, controller: &str) -> io::Result<()> {
     fs::write(group.join("cgroup.subtree_control"), format!("+{controller}")).map_err(failed)
 }
 
-/// Repeats what fails because somebody removes an empty group.
+/// Retries a step that fails because the daemon concurrently removes the still empty cgroup.
 fn retry_if_removed(step: impl Fn() -> io::Result<()>) -> io::Result<()> {
     let mut tries = 1..;
     loop {
@@ -272,7 +272,7 @@ fn create(group: &Path) -> io::Result<()> {
     }
 }
 
-/// Removes a group and those that the job has made in it. The files in a group vanish with it.
+/// Removes a cgroup and its descendants, including any that the job has created.
 fn remove(group: &Path) -> io::Result<()> {
     for entry in fs::read_dir(group)? {
         let entry = entry?;
@@ -283,7 +283,7 @@ fn remove(group: &Path) -> io::Result<()> {
     fs::remove_dir(group)
 }
 
-/// Whether systemd has delegated this group; see "Delegation" in systemd's CGROUP_DELEGATION.md.
+/// Whether systemd has delegated this cgroup; see "Delegation" in systemd's CGROUP_DELEGATION.md.
 fn is_delegated(group: &Path) -> bool {
     ["trusted.delegate", "user.delegate"].iter().any(|name| {
         let mut value = [0; 8];

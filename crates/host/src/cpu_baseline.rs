@@ -1,8 +1,7 @@
-//! The processor that jobs are to be content with, so that they can move between nodes whose processors differ.
+//! Baseline CPU levels, which let jobs migrate between nodes with different CPUs.
 //!
-//! A program finds out once, at its start, what the processor can do. Most leave that to the C library, to OpenSSL or to
-//! Go's runtime, and each of them has a variable that makes it overlook extensions. A program that asks the processor
-//! itself isn't held back.
+//! A program detects the CPU's features once, at startup. Most leave that to glibc, OpenSSL or the Go runtime, each of
+//! which has an environment variable that masks features. A program that executes CPUID itself is not restricted.
 
 use std::fmt;
 use std::str::FromStr;
@@ -25,8 +24,8 @@ pub enum CpuBaseline {
 
 use CpuBaseline::{V2, V3, V4};
 
-/// What programs may use at a level, by the names of /proc/cpuinfo. Beside what the psABI names, these are extensions that
-/// all servers' processors of the level have.
+/// The features that programs may use at each level, named as in /proc/cpuinfo. Besides those in the psABI, they
+/// include features that all server CPUs of that level have.
 const V2_FEATURES: &[&str] = &[
     "aes",
     "cmov",
@@ -51,14 +50,14 @@ const V4_FEATURES: &[&str] =
     &["adx", "avx512bw", "avx512cd", "avx512dq", "avx512f", "avx512vl", "clflushopt", "rdseed", "xgetbv1", "xsavec"];
 
 impl CpuBaseline {
-    /// Whether a job of this baseline may use an instruction set extension.
+    /// Whether a job with this baseline may use a CPU feature.
     pub fn has(self, feature: &str) -> bool {
         V2_FEATURES.contains(&feature)
             || self != V2 && V3_FEATURES.contains(&feature)
             || self == V4 && V4_FEATURES.contains(&feature)
     }
 
-    /// The components of the register state that such a job may use, as in XCR0.
+    /// The XSAVE state components that such a job may use, as an XCR0 mask.
     pub fn xstate_features(self) -> u64 {
         match self {
             V2 => 0b11,
@@ -67,12 +66,12 @@ impl CpuBaseline {
         }
     }
 
-    /// Adds the variables that hold programs back to the environment of a job. What the user has set stays.
+    /// Adds the variables that mask CPU features to a job's environment. The user's own settings take precedence.
     pub fn add_to(self, environment: &mut Vec<(String, String)>) {
-        // Each bit is one of CPUID's: leaf 1, then leaf 7 and its later parts.
+        // The OpenSSL masks are CPUID bits: leaf 1, then leaf 7 and its subleaves.
         let (glibc, openssl, go) = match self {
             V2 => (
-                // The last one, a preference, stays when AVX goes, and alone decides how memory is copied.
+                // The last entry is a preference that stays set when AVX is masked, and alone selects glibc's memcpy.
                 "-AVX,-AVX2,-AVX512F,-AVX512VL,-AVX512BW,-AVX512DQ,-AVX512CD,-BMI1,-BMI2,-FMA,-FMA4,-LZCNT,-MOVBE,-RTM,\
                  -XSAVEC,-XSAVE,-OSXSAVE,-AVX_Fast_Unaligned_Load",
                 "~0x7c40100000000000:0:0:0:0",
@@ -91,15 +90,15 @@ impl CpuBaseline {
         if !environment.iter().any(|(name, _)| name == "OPENSSL_ia32cap") {
             environment.push(("OPENSSL_ia32cap".into(), openssl.into()));
         }
-        // The C library's late binding of functions saves all registers, into room that it measured at the program's start.
-        // On a processor with more registers that is too little.
+        // glibc's lazy binding saves all registers in a buffer whose size it determined at startup. That buffer is too
+        // small on a CPU with more register state.
         if self != V4 && !environment.iter().any(|(name, _)| name == "LD_BIND_NOW") {
             environment.push(("LD_BIND_NOW".into(), "1".into()));
         }
     }
 }
 
-/// Adds settings to a variable that holds several. The user's come last, since the last one counts.
+/// Adds settings to a variable that holds a list. The user's settings stay last, so that they take precedence.
 fn add(environment: &mut Vec<(String, String)>, name: &str, separator: char, settings: &str) {
     match environment.iter_mut().find(|(other, _)| other == name) {
         Some((_, value)) if !value.is_empty() => *value = format!("{settings}{separator}{value}"),
@@ -141,7 +140,7 @@ mod tests {
         assert!(!V4.has("sha_ni"));
     }
 
-    /// Prints the functions of the C library in whose first instructions AVX is used, by the bytes with which those begin.
+    /// Prints the glibc functions whose first instructions use AVX, recognized by their opcode prefixes.
     const USERS_OF_AVX: &str = "
 import ctypes
 libc = ctypes.CDLL('libc.so.6')

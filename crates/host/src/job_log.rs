@@ -1,4 +1,4 @@
-//! The job's output on disk.
+//! The log file of a job's output.
 //!
 //! `output.log` is a sequence of frames, each a header and the bytes of one write:
 //!
@@ -7,12 +7,12 @@
 //!  | stream | 0 | length | offset | time_ms | bytes ... |
 //! ```
 //!
-//! Numbers are big-endian. `offset` counts the bytes of both streams together since the job was started, wherever it
-//! ran. It continues across rotations and moves, so a reader sees what it has missed. A full file becomes
-//! `output.log.1` and replaces the former one.
+//! Numbers are big-endian. `offset` counts the bytes of both streams together since the job was started, on any node.
+//! It continues across rotations and migrations, so a reader can detect gaps. A full file is renamed to `output.log.1`,
+//! replacing the previous one.
 //!
-//! A frame is appended by one write and never changed, so a reader needs no lock. Readers ignore a frame that is cut
-//! off at the end of the file, because the shim was killed or the disk is full.
+//! A frame is appended with one write and never changed, so a reader needs no lock. Readers ignore a truncated frame at
+//! the end of the file, which results if the shim was killed or the disk is full.
 
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
@@ -23,20 +23,20 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use tokio::signal::unix::SignalKind;
 
-/// Bytes of a frame's header.
+/// Size of a frame's header in bytes.
 const HEADER: usize = 24;
-/// Bytes at which a file of the log is full, where there is much room.
+/// The size at which a log file is rotated, if there is enough free space.
 pub const SEGMENT_BYTES: u64 = 16 << 20;
-/// A file of the log takes at most one part in so many of what is free, so that all logs together never fill the state
-/// directory, which may be in memory.
+/// A log file may use at most the free space divided by this, so that the logs never fill the state directory, which
+/// may be a tmpfs.
 const PART_OF_FREE: u64 = 64;
-/// What logs leave free for everything else there.
+/// The space that logs leave free for other files in the state directory.
 const RESERVED_BYTES: u64 = 64 << 20;
-/// SIGXFSZ, which the kernel sends to a process that writes beyond its file size limit (`ulimit -f`). Without a handler
-/// the process dies. Daemon and shims have a handler, so that only the write fails and a log of that size ends no job.
-/// Programs that they start don't inherit the handler.
+/// SIGXFSZ, which by default kills a process that writes beyond its file size limit (`ulimit -f`). The daemon and the
+/// shims handle it, so that only the write fails and a large log doesn't kill a job. Programs that they execute don't
+/// inherit the handler.
 pub const FILE_TOO_LARGE: SignalKind = SignalKind::from_raw(libc::SIGXFSZ);
-/// The longest piece of output in one frame.
+/// Maximum number of output bytes in one frame.
 pub const MAX_PIECE: usize = 64 << 10;
 
 /// One of the job's two output streams.
@@ -54,7 +54,7 @@ pub enum Stream {
 pub struct Frame {
     /// The stream to which the job wrote.
     pub stream: Stream,
-    /// Bytes of both streams before it.
+    /// The number of bytes that the job wrote to both streams before this frame.
     pub offset: u64,
     /// When the shim read the piece from the job, in milliseconds since the Unix epoch.
     pub time_ms: u64,
@@ -75,10 +75,10 @@ impl Frame {
         out
     }
 
-    /// The first frame of `bytes` and its length there; `None` while it is not complete.
+    /// Decodes the first frame in `bytes`, and returns it with its encoded length; `None` if it is incomplete.
     ///
     /// # Errors
-    /// [`io::ErrorKind::InvalidData`] when these bytes are no frame.
+    /// [`io::ErrorKind::InvalidData`] if the bytes are not a valid frame.
     pub fn decode(bytes: &[u8]) -> io::Result<Option<(Frame, usize)>> {
         let Some(header) = bytes.first_chunk::<HEADER>() else { return Ok(None) };
         let (mut frame, length) = decode_header(header)?;
@@ -118,12 +118,12 @@ fn stream_number(stream: Stream) -> u8 {
     }
 }
 
-/// What the log at `path` takes on disk.
+/// The total size of the log at `path`, including its rotated file.
 pub fn stored_bytes(path: &Path) -> u64 {
     [path.to_owned(), rotated(path)].iter().filter_map(|file| Some(file.metadata().ok()?.len())).sum()
 }
 
-/// Bytes at which a new file of a log is full, on a file system with so many bytes free.
+/// The size at which a new log file is rotated, given the file system's free bytes.
 fn segment_bytes(free: u64) -> u64 {
     (free.saturating_sub(RESERVED_BYTES) / PART_OF_FREE).clamp((HEADER + MAX_PIECE) as u64, SEGMENT_BYTES)
 }
@@ -140,7 +140,7 @@ pub struct Log {
     path: PathBuf,
     file: File,
     file_bytes: u64,
-    /// Bytes at which the current file is full.
+    /// The size at which the current file is rotated.
     file_max: u64,
     /// Offset of the first byte in the current file.
     file_start: u64,
@@ -171,12 +171,12 @@ impl Log {
         self.file_start
     }
 
-    /// Whether the next piece of this many bytes rotates the files.
+    /// Whether appending `length` bytes would rotate the log.
     pub fn would_rotate(&self, length: usize) -> bool {
         self.file_bytes > 0 && self.file_bytes + (HEADER + length) as u64 > self.file_max
     }
 
-    /// Appends output. If the write fails, the offset advances all the same, so that readers see the gap.
+    /// Appends output. The offset advances even if the write fails, so that readers see the gap.
     ///
     /// # Errors
     /// As write(2).
@@ -210,7 +210,7 @@ impl Log {
                 Ok(())
             }
             Err(error) => {
-                // A frame that was written in part must not precede the next one.
+                // Remove the partially written frame, which would corrupt the following ones.
                 self.file.set_len(self.file_bytes)?;
                 Err(error)
             }
@@ -223,7 +223,7 @@ impl Log {
     }
 }
 
-/// A new file, and at how many bytes it is full.
+/// Creates a log file, and returns it with the size at which to rotate it.
 fn create_segment(path: &Path) -> io::Result<(File, u64)> {
     // The old file, if any, stays unchanged for readers that have it open.
     match std::fs::remove_file(path) {
@@ -235,7 +235,7 @@ fn create_segment(path: &Path) -> io::Result<(File, u64)> {
     Ok((file, segment_bytes(system.f_bavail.saturating_mul(system.f_frsize))))
 }
 
-/// Reads the log, also while it is written.
+/// Reads a log, which may be written concurrently.
 #[derive(Debug)]
 pub struct Reader {
     path: PathBuf,
@@ -245,7 +245,7 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Reads the log at `path` from `offset` on, or from the oldest output there is after it.
+    /// Reads the log at `path`, starting with the oldest available output at or after `offset`.
     pub fn new(path: &Path, offset: u64) -> Reader {
         let file = File::open(rotated(path)).or_else(|_| File::open(path)).ok();
         Reader { path: path.to_owned(), file, position: 0, next: offset }
@@ -256,13 +256,13 @@ impl Reader {
         self.next
     }
 
-    /// The next piece; `None` at the present end. A piece that begins after [`Reader::offset`] follows a gap.
+    /// The next frame; `None` at the current end. A frame that begins after [`Reader::offset`] follows a gap.
     ///
     /// # Errors
     /// As read(2), or [`io::ErrorKind::InvalidData`] when the log is damaged.
     pub fn next_frame(&mut self) -> io::Result<Option<Frame>> {
         loop {
-            // Checked before the read: a file that is rotated by now gets no more frames, so its end is final.
+            // Check before reading: a file that has already been rotated gets no more frames, so its end is final.
             let current = match std::fs::metadata(&self.path) {
                 Ok(metadata) => Some((metadata.dev(), metadata.ino())),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -289,7 +289,7 @@ impl Reader {
         }
     }
 
-    /// The file that follows the one of identity `mine`, which is not the current one.
+    /// Opens the file that follows the rotated file with the device and inode `mine`.
     fn successor(&self, mine: (u64, u64)) -> io::Result<File> {
         let previous = File::open(rotated(&self.path));
         match previous {
@@ -319,8 +319,8 @@ impl Snapshot {
         loop {
             let older = open_if_there(&rotated)?;
             let current = open_if_there(path)?;
-            // A rotation between the two would hide a file. The first file is still open, so no new one can have its
-            // identity.
+            // A rotation between the two opens would skip a file. The first file is still open, so its inode number
+            // can't have been reused.
             if identity(open_if_there(&rotated)?.as_ref())? != identity(older.as_ref())? {
                 continue;
             }
@@ -330,7 +330,7 @@ impl Snapshot {
         }
     }
 
-    /// The pieces from `offset` on, or from the oldest output there is after it.
+    /// The frames, starting with the oldest available output at or after `offset`.
     pub fn frames(&self, offset: u64) -> impl Iterator<Item = io::Result<Frame>> + '_ {
         let (mut files, mut position, mut next) = (self.files.iter(), 0, offset);
         let mut file = files.next();
@@ -350,7 +350,7 @@ impl Snapshot {
     /// # Errors
     /// As read(2), or [`io::ErrorKind::InvalidData`] when the log is damaged.
     pub fn tail_offset(&self, lines: u64) -> io::Result<u64> {
-        // Offsets right after each newline, the newest `lines + 1`; the first piece's offset stands for the beginning.
+        // The offsets after the last `lines + 1` newlines. The first frame's offset counts as a line start.
         let kept = usize::try_from(lines).unwrap_or(usize::MAX).saturating_add(1);
         let mut starts = VecDeque::new();
         let mut end = 0;
@@ -359,7 +359,7 @@ impl Snapshot {
             if starts.is_empty() {
                 starts.push_back(offset);
             }
-            // From the back, because only the last lines of a piece matter.
+            // Search backwards, because only the last lines of a frame matter.
             let newlines = bytes.iter().enumerate().rev().filter(|(_, byte)| **byte == b'\n');
             let newest: Vec<u64> = newlines.take(kept).map(|(index, _)| offset + index as u64 + 1).collect();
             starts.extend(newest.into_iter().rev());
@@ -386,8 +386,8 @@ fn identity(file: Option<&File>) -> io::Result<Option<(u64, u64)>> {
     file.map(|file| file.metadata().map(|metadata| (metadata.dev(), metadata.ino()))).transpose()
 }
 
-/// The next piece of a log file that isn't wholly before the offset `next`. Advances `next` and `position`; ignores
-/// everything beyond `end`.
+/// Reads the next frame that has output at or after the offset `next`, and advances `next` and `position`. Ignores the
+/// file beyond `end`.
 fn next_in_file(file: &File, end: u64, position: &mut u64, next: &mut u64) -> io::Result<Option<Frame>> {
     loop {
         let mut header = [0; HEADER];

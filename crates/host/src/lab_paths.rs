@@ -1,11 +1,10 @@
-//! Where the lab's nodes have their state, so that commands find them by name.
+//! The paths and namespace names of a lab, so that commands can find its nodes by name.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::bail;
 
-/// The state directory of a node, given as `NODE` (of the default lab) or `LAB/NODE`. `None` when that is no valid
-/// name.
+/// The state directory of a node, given as `NODE` (of the default lab) or `LAB/NODE`; `None` if the name is invalid.
 #[must_use]
 pub fn state_directory(node: &str) -> Option<PathBuf> {
     let (lab, node) = node.split_once('/').unwrap_or((LabNames::DEFAULT, node));
@@ -13,7 +12,7 @@ pub fn state_directory(node: &str) -> Option<PathBuf> {
     is_member_name(node).then(|| names.state(node))
 }
 
-/// The directory of the lab that a state directory belongs to, if it is that of a lab's node.
+/// The root directory of the lab that a state directory belongs to; `None` if it is not a lab node's.
 #[must_use]
 pub fn lab_root_of(state: &Path) -> Option<&Path> {
     let root = state.parent()?;
@@ -28,7 +27,7 @@ pub struct LabNames {
 }
 
 impl LabNames {
-    /// The lab that commands mean when none is named.
+    /// The name of the default lab.
     pub const DEFAULT: &'static str = "lab";
     /// Name of the switch, which connects the other members.
     pub const SWITCH: &'static str = "switch";
@@ -38,8 +37,8 @@ impl LabNames {
     /// Names for the lab called `lab`.
     ///
     /// # Errors
-    /// When `lab` isn't one to twenty letters and digits. The lab's name becomes part of the names of namespaces, which
-    /// must not be mistaken for another lab's.
+    /// If `lab` isn't 1 to 20 letters and digits. The name becomes part of namespace names, which must not be mistaken
+    /// for another lab's.
     pub fn new(lab: &str) -> anyhow::Result<LabNames> {
         if lab.is_empty() || lab.len() > 20 || !lab.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
             bail!("{lab:?} is no name for a lab: use one to twenty letters and digits");
@@ -65,7 +64,7 @@ impl LabNames {
         self.root().join(node)
     }
 
-    /// The namespace of a member.
+    /// The name of a member's network namespace.
     #[must_use]
     pub fn namespace(&self, member: &str) -> String {
         format!("migd-{}-{member}", self.lab)
@@ -78,7 +77,7 @@ impl LabNames {
         rest.and_then(|rest| rest.strip_prefix('-')).is_some_and(is_member_name)
     }
 
-    /// The file that is locked while the lab is being made or taken down.
+    /// The file that is locked while the lab is being created or removed.
     #[must_use]
     pub fn lock(&self) -> PathBuf {
         PathBuf::from(format!("/run/migd-{}.lock", self.lab))
@@ -91,7 +90,7 @@ impl LabNames {
     }
 }
 
-/// Whether `name` can be that of a switch, a router, a node or a client.
+/// Whether `name` is valid for a switch, router, node, client or etcd member.
 fn is_member_name(name: &str) -> bool {
     let client = name.strip_prefix("client").or_else(|| name.strip_prefix("etcd"));
     [LabNames::SWITCH, LabNames::ROUTER].contains(&name)

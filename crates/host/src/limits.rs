@@ -4,13 +4,13 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Most that a job may use; no limit where one is missing.
+/// A job's resource limits; `None` means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
     /// Memory, in bytes.
     #[serde(default)]
     pub memory_bytes: Option<u64>,
-    /// Processor time, in thousandths of one processor.
+    /// CPU time, in thousandths of a CPU.
     #[serde(default)]
     pub milli_cpus: Option<u64>,
     /// Processes and threads.
@@ -19,7 +19,7 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// The kernel's controllers that these limits need.
+    /// The cgroup controllers that these limits need.
     pub fn controllers(&self) -> impl Iterator<Item = &'static str> {
         let needed = [
             ("memory", self.memory_bytes.is_some()),

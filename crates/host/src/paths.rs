@@ -1,4 +1,4 @@
-//! Where things are in a daemon's state directory.
+//! The layout of a daemon's state directory.
 
 use std::path::{Path, PathBuf};
 
@@ -39,12 +39,12 @@ impl StatePaths {
         self.root.join("daemon.lock")
     }
 
-    /// The embedded directory's file, on the node that serves it.
+    /// The database file of the embedded cluster store, on the node that serves it.
     pub fn store_file(&self) -> PathBuf {
         self.root.join("directory.redb")
     }
 
-    /// The folder of this node's member of the etcd that has the directory, if the cluster's nodes run that.
+    /// The directory of this node's etcd member, if the cluster's nodes run the store's etcd.
     pub fn replica(&self) -> PathBuf {
         self.root.join("replica")
     }
@@ -82,23 +82,23 @@ impl JobPaths {
         &self.root
     }
 
-    /// Path of the [`super::JobFile`].
+    /// The shim's startup parameters (`api::JobFile`).
     pub fn spec(&self) -> PathBuf {
         self.root.join("job.json")
     }
 
-    /// Path of the [`super::StorageFile`].
+    /// The job's mounts (`api::StorageFile`).
     pub fn storage(&self) -> PathBuf {
         self.root.join("storage.json")
     }
 
-    /// Path of the [`super::ExitFile`].
+    /// The job's exit status (`api::ExitFile`).
     pub fn exit(&self) -> PathBuf {
         self.root.join("exit.json")
     }
 
-    /// Made before the first instruction that a job from another node runs here as its owner of this epoch: without it the job can still
-    /// go back.
+    /// A marker that the target creates before a migrated job executes its first instruction at this epoch. Until it
+    /// exists, the migration can still be rolled back.
     pub fn begun(&self, epoch: u64) -> PathBuf {
         self.root.join(format!("begun-{epoch}"))
     }

@@ -1,10 +1,10 @@
-//! Standard output, for results alone.
+//! Prints a command's results to standard output. Diagnostics belong on standard error.
 
 use std::io::{self, Write};
 
 use serde::Serialize;
 
-/// Prints a value as JSON for programs and people.
+/// Prints a value as indented JSON.
 ///
 /// # Errors
 /// When standard output can't be written.
@@ -14,7 +14,7 @@ pub fn print_json<T: Serialize>(value: &T) -> io::Result<()> {
     print(&text)
 }
 
-/// Prints text; a reader that has gone away is no error.
+/// Prints text. A closed pipe is not an error.
 ///
 /// # Errors
 /// When standard output can't be written.
@@ -27,7 +27,7 @@ pub fn print(text: &str) -> io::Result<()> {
     }
 }
 
-/// An error of a write, with the name of what was to be written.
+/// Adds the name of the destination to a write error.
 pub fn write_error(what: &str, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("can't write to {what}: {error}"))
 }

@@ -1,13 +1,14 @@
-//! The embedded engine: one redb file, served by the node that made the cluster.
+//! The embedded backend: one redb file on the node that created the cluster.
 //!
-//! Every transaction is on disk before it is answered. The newest changes ([`HISTORY_MAX`]) are kept, so that a watch
-//! can continue after a broken connection.
+//! Every transaction is on disk before it is confirmed. The latest [`HISTORY_MAX`] revisions are kept, so that a watch
+//! can resume after a broken connection.
 //!
-//! After a failed write redb refuses all requests, because it no longer knows what is on disk. The engine then opens
-//! the file again for the next request, which repairs it: once a full disk has room again, the directory works again.
+//! After a failed write, redb refuses all requests, because it no longer knows what is on disk. The backend then
+//! reopens the file for the next request, which repairs it. The store therefore recovers once a full disk has space
+//! again.
 //!
-//! The directory can move to another engine ([`Embedded::suspend_writes`], [`Embedded::seal`]). From then on this engine answers
-//! every request with the new place.
+//! The store can migrate to another backend ([`Embedded::suspend_writes`], [`Embedded::seal`]). Afterwards every
+//! request fails with [`StoreError::Moved`], which gives the new location.
 
 use std::{
     path::{Path, PathBuf},
@@ -22,36 +23,36 @@ use crate::store::{
     Change, ClusterStore, Entry, Listing, Outcome, Reply, Revision, StoreError, Transaction, Versioned, Watch,
 };
 
-/// How many changes are kept for watches that reconnect.
+/// How many revisions are kept for watches that reconnect.
 pub const HISTORY_MAX: u64 = 10_000;
 
 /// Key -> 8 bytes of revision (little-endian) and the value.
 const DATA: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("data");
-/// (revision, position in its transaction) -> (key, there is a value, value).
+/// (revision, position in its transaction) -> (key, false for a deletion, value).
 const HISTORY: TableDefinition<'_, (u64, u32), (&str, bool, &[u8])> = TableDefinition::new("history");
-/// "revision" -> the newest; "compacted" -> the newest change no longer in the history.
+/// "revision" -> the latest revision; "compacted" -> the latest revision removed from the history.
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 
-/// "moved" -> where the directory is now.
+/// "moved" -> the store's new location.
 const NOTES: TableDefinition<'_, &str, &str> = TableDefinition::new("notes");
 
-/// The engine. Cheap to share behind an `Arc`; calls block for the time of a disk write.
+/// A [`ClusterStore`] in a local file. Calls block for the duration of a disk write.
 pub struct Embedded {
     path: PathBuf,
     /// `None` after a failed write, until the file is opened again.
     database: RwLock<Option<Arc<Database>>>,
     /// Held while a change is written and reported, so that every watch sees the changes in order and none twice.
     writer: Mutex<Writer>,
-    /// The directory's new place, if it has moved.
+    /// The store's new location, if it has migrated.
     moved: RwLock<Option<String>>,
-    /// How many changes are kept.
+    /// How many revisions are kept.
     history: u64,
 }
 
 #[derive(Default)]
 struct Writer {
     watches: Vec<Subscription>,
-    /// Why changes are refused at present.
+    /// The reason why writes are suspended, if they are.
     held: Option<String>,
 }
 
@@ -68,22 +69,22 @@ impl std::fmt::Debug for Embedded {
 
 /// How a write failed.
 enum Failure {
-    /// Before anything could be on disk.
+    /// Before anything could have reached the disk.
     Before(StoreError),
-    /// In the commit of this revision: opening the file again shows whether the change is on disk.
+    /// While committing this revision. Reopening the file shows whether the change is on disk.
     Committing(Revision, StoreError),
 }
 
 impl Embedded {
-    /// Opens the file, or makes it.
+    /// Opens the file, creating it if necessary.
     ///
     /// # Errors
-    /// [`StoreError::Storage`] if it can't be opened, is held by another process or is damaged.
+    /// [`StoreError::Storage`] if it can't be opened, is locked by another process or is corrupt.
     pub fn open(path: &Path) -> Result<Self, StoreError> {
         Self::open_with_history(path, HISTORY_MAX)
     }
 
-    /// [`Embedded::open`], keeping another number of changes for watches that reconnect.
+    /// Like [`Embedded::open`], but keeps `history` revisions for watches that reconnect.
     ///
     /// # Errors
     /// As [`Embedded::open`].
@@ -110,8 +111,8 @@ impl Embedded {
         })
     }
 
-    /// Continues at this revision. For a directory that was restored from a copy: so no revision that somebody has seen before means
-    /// something else, and whoever watched lists again.
+    /// Sets the current revision and marks earlier ones as compacted. Use this after restoring a backup, so that no
+    /// revision that a node has seen is reused, and so that watchers list again.
     ///
     /// # Errors
     /// [`StoreError::Storage`].
@@ -126,14 +127,14 @@ impl Embedded {
         write.commit().map_err(storage)
     }
 
-    /// The directory's new place, if it has moved.
+    /// The store's new location, if it has migrated to another backend.
     #[must_use]
     pub fn moved(&self) -> Option<String> {
         self.moved.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Refuses changes until [`Embedded::resume_writes`], and returns all that is stored. A refused change is not made, and
-    /// its caller tries again. The hold ends with the process.
+    /// Rejects writes with [`StoreError::Unreachable`] until [`Embedded::resume_writes`], and returns the store's whole
+    /// content. The suspension is not persistent.
     ///
     /// # Errors
     /// [`StoreError::Storage`]; [`StoreError::Moved`].
@@ -148,10 +149,11 @@ impl Embedded {
         self.lock().held = None;
     }
 
-    /// Moves the directory to another place, for good. This one step decides the move, and ends all watches.
+    /// Permanently redirects all requests to a new location, and closes all watches. This commits the store's
+    /// migration.
     ///
     /// # Errors
-    /// [`StoreError::Unknown`]: open the file again, and [`Embedded::moved`] shows whether the directory has moved.
+    /// After [`StoreError::Unknown`], reopen the file: [`Embedded::moved`] shows whether the store was sealed.
     pub fn seal(&self, place: &str) -> Result<(), StoreError> {
         let mut writer = self.lock();
         let database = self.database()?;
@@ -172,7 +174,7 @@ impl Embedded {
     }
 
     fn lock(&self) -> MutexGuard<'_, Writer> {
-        // A panic while the lock was held leaves only a list of senders and a reason, which are sound at every moment.
+        // The guarded data is valid at every moment, so a poisoned lock is still usable.
         self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -318,13 +320,13 @@ fn write_to(database: &Database, transaction: &Transaction, history_max: u64) ->
         Outcome::Done(revision) if !transaction.writes.is_empty() => {
             write.commit().map_err(storage).map_err(|error| Failure::Committing(revision, error))?;
         }
-        // Dropping the write transaction undoes it.
+        // Dropping the write transaction rolls it back.
         _ => {}
     }
     Ok(outcome)
 }
 
-/// Checks the conditions and makes the writes, without committing.
+/// Checks the conditions and applies the writes, without committing.
 fn apply(write: &redb::WriteTransaction, transaction: &Transaction, history_max: u64) -> Result<Outcome, StoreError> {
     let mut data = write.open_table(DATA).map_err(storage)?;
     for (key, expect) in &transaction.conditions {
