@@ -30,3 +30,8 @@ pub use store::embedded::Embedded;
 pub use store::etcd::Etcd;
 pub use store::{ClusterStore, StoreError};
 pub use volumes::{StoredVolume, VolumeKind, VolumeRecord};
+
+/// Runs the README's example as a doctest.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
