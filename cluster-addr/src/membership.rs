@@ -23,7 +23,7 @@ const KEYS: &str = "member/key/";
 /// Prefix of all [`Expulsion`] keys.
 const EXPELLED: &str = "member/expelled/";
 /// Prefix of the records of nodes that have the CA key.
-const AUTHORITIES: &str = "member/authority/";
+const CA_HOLDERS: &str = "member/authority/";
 
 /// Whether the nodes of a cluster authenticate their peers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,7 +78,7 @@ impl Membership {
                 all.keys.insert(node.to_owned(), decode(key, value)?);
             } else if let Some(expelled) = key.strip_prefix(EXPELLED) {
                 all.expelled.insert(expelled.to_owned(), decode(key, value)?);
-            } else if let Some(node) = key.strip_prefix(AUTHORITIES) {
+            } else if let Some(node) = key.strip_prefix(CA_HOLDERS) {
                 all.authorities.insert(node.to_owned());
             }
         }
@@ -87,7 +87,7 @@ impl Membership {
 }
 
 /// Store key of the record of a node's public key.
-pub(crate) fn key_of(node: &str) -> String {
+pub(crate) fn public_key_key(node: &str) -> String {
     format!("{KEYS}{node}")
 }
 
@@ -97,6 +97,6 @@ pub(crate) fn expulsion_key(key: &str) -> String {
 }
 
 /// Store key of the record that marks a node as having the CA key.
-pub(crate) fn authority_key(node: &str) -> String {
-    format!("{AUTHORITIES}{node}")
+pub(crate) fn ca_holder_key(node: &str) -> String {
+    format!("{CA_HOLDERS}{node}")
 }

@@ -62,7 +62,7 @@ pub const RESTARTS: &str = "restart/";
 pub const IN_FILE: &str = "@file";
 
 /// Initial buffer size for encoding; most records fit into it.
-const RECORD_USUAL: usize = 256;
+const RECORD_CAPACITY: usize = 256;
 
 /// The ID of a job: 96 random bits as 24 hexadecimal digits. IDs are never reused.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -113,7 +113,7 @@ impl FromStr for JobId {
         let digits = text.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b));
         match <[u8; 24]>::try_from(text.as_bytes()) {
             Ok(id) if digits => Ok(Self(id)),
-            _ => Err(format!("{text:?} is not a job id")),
+            _ => Err(format!("{text:?} is not a job ID")),
         }
     }
 }
@@ -467,7 +467,7 @@ pub fn name_key(name: &str) -> String {
 /// If serialization fails, which it never does for this crate's records.
 #[must_use]
 pub fn encode<T: Serialize>(record: &T) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(RECORD_USUAL);
+    let mut bytes = Vec::with_capacity(RECORD_CAPACITY);
     rmp_serde::encode::write_named(&mut bytes, record).expect("records are plain data");
     bytes
 }
@@ -486,8 +486,7 @@ pub fn encode_over<T: Serialize + DeserializeOwned>(record: &T, former: &[u8]) -
 /// # Errors
 /// [`StoreError::Storage`] if the bytes are not such a record.
 pub fn decode<T: DeserializeOwned>(key: &str, bytes: &[u8]) -> Result<T, StoreError> {
-    codec::plain::from_slice(bytes)
-        .map_err(|e| StoreError::Storage(format!("the record under {key} can't be read: {e}")))
+    rmp_serde::from_slice(bytes).map_err(|e| StoreError::Storage(format!("the record under {key} can't be read: {e}")))
 }
 
 #[cfg(test)]
@@ -499,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn the_keys_of_a_block_begin_alike_and_few_others_do() {
+    fn address_keys_of_a_block_share_a_long_prefix() {
         for (net, prefix) in [
             ("10.77.3.64/26", "address/10.77.3."),
             ("10.77.0.0/16", "address/10.77."),
@@ -520,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn a_marked_node_reads_as_a_record_and_the_other_way_round() {
+    fn marked_node_and_node_record_decode_as_each_other() {
         let peer = "10.99.0.1:7070".parse().expect("an address");
         let record = NodeRecord { name: "a".into(), peer, hops: vec![address("fd99::1")] };
         let mark = DrainMark { since_ms: 7, until_boot: Some("boot".into()) };
@@ -528,8 +527,6 @@ mod tests {
             let marked = MarkedNode::new(record.clone(), drained.clone());
             let stored = encode(&marked);
             assert_eq!(decode::<NodeRecord>("node/a", &stored).expect("a record as well"), record);
-            // Release 0.1.0 decodes the record like this.
-            assert_eq!(rmp_serde::from_slice::<NodeRecord>(&stored).expect("unknown fields are skipped"), record);
             assert_eq!(decode::<MarkedNode>("node/a", &stored).expect("it was just written"), marked);
             assert_eq!(stored == encode(&record), drained.is_none(), "without a mark nothing has changed");
         }
@@ -537,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_hop_is_of_the_addresses_family() {
+    fn next_hop_has_the_family_of_the_address() {
         let peer = "10.99.0.1:7070".parse().expect("an address");
         let node = NodeRecord { name: "a".into(), peer, hops: vec![address("fd99::1")] };
         assert_eq!(node.hop_for(address("fd77::1")), Some(address("fd99::1")));

@@ -121,83 +121,83 @@ pub struct Allocator {
 /// The addresses of one family, indexed by address and by queue position, so that no operation scans all of them.
 #[derive(Debug, Default)]
 struct Pool {
-    known: BTreeMap<IpAddr, Known>,
+    slots: BTreeMap<IpAddr, Slot>,
     /// Addresses that can be assigned, in the order in which they will be picked.
-    free: BTreeMap<Turn, IpAddr>,
+    free: BTreeMap<Position, IpAddr>,
     /// Quarantined addresses, oldest first.
-    resting: BTreeMap<Turn, IpAddr>,
+    quarantined: BTreeMap<Position, IpAddr>,
     /// The position last given out at the back of a queue.
-    next: Turn,
+    next: Position,
 }
 
 /// A position in a queue. Positions added at the front count down from -1.
-type Turn = i64;
+type Position = i64;
 
 #[derive(Debug, Clone, Copy)]
-enum Known {
+enum Slot {
     /// Can be assigned. `leftover` is the revision of the record from its previous use, if any.
-    Free { turn: Turn, leftover: Option<Revision> },
+    Free { position: Position, leftover: Option<Revision> },
     /// Assigned, with the revision of the record; `None` while the record is being written.
     Held(Option<Revision>),
     /// Quarantined; `record` is the revision that released it.
-    Resting { turn: Turn, since: Duration, record: Revision },
+    Quarantined { position: Position, since: Duration, record: Revision },
 }
 
 impl Pool {
-    fn set(&mut self, address: IpAddr, known: Known) {
+    fn set(&mut self, address: IpAddr, slot: Slot) {
         self.forget(address);
-        match known {
-            Known::Free { turn, .. } => drop(self.free.insert(turn, address)),
-            Known::Resting { turn, .. } => drop(self.resting.insert(turn, address)),
-            Known::Held(_) => {}
+        match slot {
+            Slot::Free { position, .. } => drop(self.free.insert(position, address)),
+            Slot::Quarantined { position, .. } => drop(self.quarantined.insert(position, address)),
+            Slot::Held(_) => {}
         }
-        self.known.insert(address, known);
+        self.slots.insert(address, slot);
     }
 
-    fn forget(&mut self, address: IpAddr) -> Option<Known> {
-        let known = self.known.remove(&address)?;
-        match known {
-            Known::Free { turn, .. } => drop(self.free.remove(&turn)),
-            Known::Resting { turn, .. } => drop(self.resting.remove(&turn)),
-            Known::Held(_) => {}
+    fn forget(&mut self, address: IpAddr) -> Option<Slot> {
+        let slot = self.slots.remove(&address)?;
+        match slot {
+            Slot::Free { position, .. } => drop(self.free.remove(&position)),
+            Slot::Quarantined { position, .. } => drop(self.quarantined.remove(&position)),
+            Slot::Held(_) => {}
         }
-        Some(known)
+        Some(slot)
     }
 
-    fn turn(&mut self) -> Turn {
+    fn position(&mut self) -> Position {
         self.next += 1;
         self.next
     }
 
     /// Sets an address to the state recorded in the store. A quarantine starts at `now`.
-    fn learn(&mut self, address: IpAddr, recorded: Option<RecordedState>, now: Duration) {
-        let turn = self.turn();
-        let known = match recorded {
-            None => Known::Free { turn, leftover: None },
-            Some(RecordedState::Held(revision)) => Known::Held(Some(revision)),
-            Some(RecordedState::Resting(record)) => Known::Resting { turn, since: now, record },
+    fn set_recorded(&mut self, address: IpAddr, recorded: Option<RecordedState>, now: Duration) {
+        let position = self.position();
+        let slot = match recorded {
+            None => Slot::Free { position, leftover: None },
+            Some(RecordedState::Held(revision)) => Slot::Held(Some(revision)),
+            Some(RecordedState::Resting(record)) => Slot::Quarantined { position, since: now, record },
         };
-        self.set(address, known);
+        self.set(address, slot);
     }
 
     fn free_first(&mut self, address: IpAddr, leftover: Option<Revision>) {
-        let turn = self.free.first_key_value().map_or(0, |(turn, _)| *turn).min(0) - 1;
-        self.set(address, Known::Free { turn, leftover });
+        let position = self.free.first_key_value().map_or(0, |(position, _)| *position).min(0) - 1;
+        self.set(address, Slot::Free { position, leftover });
     }
 
     /// Addresses whose quarantine has expired, in order of release, with the revisions of their records.
     fn quarantine_expired(&self, now: Duration) -> impl Iterator<Item = (IpAddr, Revision)> {
-        let record = move |address: &IpAddr| match self.known.get(address) {
-            Some(Known::Resting { since, record, .. }) if now.saturating_sub(*since) >= QUARANTINE => {
+        let record = move |address: &IpAddr| match self.slots.get(address) {
+            Some(Slot::Quarantined { since, record, .. }) if now.saturating_sub(*since) >= QUARANTINE => {
                 Some((*address, *record))
             }
             _ => None,
         };
-        self.resting.values().map_while(record)
+        self.quarantined.values().map_while(record)
     }
 
-    fn of_net(&self, net: IpNet) -> impl Iterator<Item = (&IpAddr, &Known)> {
-        self.known.range(net.network()..=net.broadcast())
+    fn of_net(&self, net: IpNet) -> impl Iterator<Item = (&IpAddr, &Slot)> {
+        self.slots.range(net.network()..=net.broadcast())
     }
 }
 
@@ -207,7 +207,7 @@ impl Allocator {
         self.special = special.into_iter().collect();
         for address in &self.special {
             let pool = &mut self.pools[Family::of(*address) as usize];
-            if let Some(Known::Free { .. }) = pool.known.get(address) {
+            if let Some(Slot::Free { .. }) = pool.slots.get(address) {
                 pool.forget(*address);
             }
         }
@@ -228,7 +228,7 @@ impl Allocator {
         let special = &self.special;
         let pool = &mut self.pools[Family::of_net(net) as usize];
         for address in addresses(net).filter(|address| !special.contains(address)) {
-            pool.learn(address, recorded.get(&address).copied(), now);
+            pool.set_recorded(address, recorded.get(&address).copied(), now);
         }
     }
 
@@ -261,15 +261,15 @@ impl Allocator {
     #[must_use]
     pub fn usage(&self) -> Vec<BlockUsage> {
         let count = |net: &IpNet| {
-            let mut fill = BlockUsage { net: *net, held: 0, resting: 0, free: 0 };
-            for (_, known) in self.pools[Family::of_net(*net) as usize].of_net(*net) {
-                match known {
-                    Known::Held(_) => fill.held += 1,
-                    Known::Resting { .. } => fill.resting += 1,
-                    Known::Free { .. } => fill.free += 1,
+            let mut usage = BlockUsage { net: *net, held: 0, resting: 0, free: 0 };
+            for (_, slot) in self.pools[Family::of_net(*net) as usize].of_net(*net) {
+                match slot {
+                    Slot::Held(_) => usage.held += 1,
+                    Slot::Quarantined { .. } => usage.resting += 1,
+                    Slot::Free { .. } => usage.free += 1,
                 }
             }
-            fill
+            usage
         };
         self.blocks.keys().map(count).collect()
     }
@@ -285,9 +285,9 @@ impl Allocator {
     pub fn allocate(&mut self, family: Family, now: Duration) -> Option<Pick> {
         let pool = &self.pools[family as usize];
         // Prefer addresses whose quarantine has expired to unused ones, so that their leftover records are replaced.
-        let rested = pool.quarantine_expired(now).map(|(address, _)| address).next();
-        let address = rested.or_else(|| pool.free.first_key_value().map(|(_, address)| *address))?;
-        self.suspend_writes(address)
+        let expired = pool.quarantine_expired(now).map(|(address, _)| address).next();
+        let address = expired.or_else(|| pool.free.first_key_value().map(|(_, address)| *address))?;
+        self.mark_in_use(address)
     }
 
     /// Picks a specific address and marks it as in use.
@@ -296,21 +296,21 @@ impl Allocator {
     /// The address's [`AddressState`], if it is not [`AddressState::Free`].
     pub fn take(&mut self, address: IpAddr, now: Duration) -> Result<Pick, AddressState> {
         match self.state(address, now) {
-            AddressState::Free => self.suspend_writes(address).ok_or(AddressState::Foreign),
+            AddressState::Free => self.mark_in_use(address).ok_or(AddressState::Foreign),
             other => Err(other),
         }
     }
 
     /// Marks an available address as in use and returns its pick.
-    fn suspend_writes(&mut self, address: IpAddr) -> Option<Pick> {
+    fn mark_in_use(&mut self, address: IpAddr) -> Option<Pick> {
         let (block, lease) = self.block_of(address)?;
         let pool = &mut self.pools[Family::of(address) as usize];
         let leftover = match pool.forget(address) {
-            Some(Known::Free { leftover, .. }) => leftover,
-            Some(Known::Resting { record, .. }) => Some(record),
-            Some(Known::Held(_)) | None => None,
+            Some(Slot::Free { leftover, .. }) => leftover,
+            Some(Slot::Quarantined { record, .. }) => Some(record),
+            Some(Slot::Held(_)) | None => None,
         };
-        pool.set(address, Known::Held(None));
+        pool.set(address, Slot::Held(None));
         Some(Pick { address, block, lease: Some(lease), leftover })
     }
 
@@ -320,10 +320,10 @@ impl Allocator {
         if self.special.contains(&address) {
             return AddressState::Special;
         }
-        match self.pools[Family::of(address) as usize].known.get(&address) {
-            Some(Known::Held(_)) => AddressState::Held,
-            Some(Known::Free { .. }) => AddressState::Free,
-            Some(Known::Resting { since, .. }) => match QUARANTINE.saturating_sub(now.saturating_sub(*since)) {
+        match self.pools[Family::of(address) as usize].slots.get(&address) {
+            Some(Slot::Held(_)) => AddressState::Held,
+            Some(Slot::Free { .. }) => AddressState::Free,
+            Some(Slot::Quarantined { since, .. }) => match QUARANTINE.saturating_sub(now.saturating_sub(*since)) {
                 Duration::ZERO => AddressState::Free,
                 left => AddressState::Resting(left),
             },
@@ -335,7 +335,7 @@ impl Allocator {
     /// Notes that a pick was recorded at this revision.
     pub fn confirm(&mut self, pick: &Pick, record: Revision) {
         let pool = &mut self.pools[Family::of(pick.address) as usize];
-        if let Some(Known::Held(held)) = pool.known.get_mut(&pick.address) {
+        if let Some(Slot::Held(held)) = pool.slots.get_mut(&pick.address) {
             *held = Some(record);
         }
     }
@@ -343,7 +343,7 @@ impl Allocator {
     /// Frees a picked address again. The caller must be sure that the pick was not and will not be recorded.
     pub fn put_back(&mut self, pick: &Pick) {
         let pool = &mut self.pools[Family::of(pick.address) as usize];
-        if let Some(Known::Held(_)) = pool.known.get(&pick.address) {
+        if let Some(Slot::Held(_)) = pool.slots.get(&pick.address) {
             pool.free_first(pick.address, pick.leftover);
         }
     }
@@ -355,21 +355,21 @@ impl Allocator {
             return;
         }
         let pool = &mut self.pools[Family::of(address) as usize];
-        let later = match pool.known.get(&address) {
-            Some(Known::Resting { record: there, .. }) => *there >= record,
+        let later = match pool.slots.get(&address) {
+            Some(Slot::Quarantined { record: stored, .. }) => *stored >= record,
             // The address may have been assigned again since that release.
-            Some(Known::Held(held)) => held.is_none_or(|held| held > record),
-            Some(Known::Free { .. }) | None => false,
+            Some(Slot::Held(held)) => held.is_none_or(|held| held > record),
+            Some(Slot::Free { .. }) | None => false,
         };
         if !later {
-            pool.learn(address, Some(RecordedState::Resting(record)), now);
+            pool.set_recorded(address, Some(RecordedState::Resting(record)), now);
         }
     }
 
     /// Corrects the state of an address after a pick failed because the store has a different record, or none.
     pub fn correct(&mut self, address: IpAddr, recorded: Option<RecordedState>, now: Duration) {
         if self.block_of(address).is_some() {
-            self.pools[Family::of(address) as usize].learn(address, recorded, now);
+            self.pools[Family::of(address) as usize].set_recorded(address, recorded, now);
         }
     }
 
@@ -389,20 +389,20 @@ impl Allocator {
         let pool = &mut pools[Family::of_net(net) as usize];
         for address in addresses(net).filter(|address| !special.contains(address)) {
             let recorded = recorded.get(&address).copied();
-            let (newer, same) = match (pool.known.get(&address), recorded) {
-                (Some(Known::Held(held)), recorded) => {
+            let (newer, same) = match (pool.slots.get(&address), recorded) {
+                (Some(Slot::Held(held)), recorded) => {
                     (held.is_none_or(|held| held > revision), matches!(recorded, Some(RecordedState::Held(_))))
                 }
-                (Some(Known::Resting { record, .. }), recorded) => {
+                (Some(Slot::Quarantined { record, .. }), recorded) => {
                     (*record > revision, recorded == Some(RecordedState::Resting(*record)))
                 }
-                (Some(Known::Free { leftover, .. }), recorded) => {
+                (Some(Slot::Free { leftover, .. }), recorded) => {
                     (false, recorded == leftover.map(RecordedState::Resting))
                 }
                 (None, recorded) => (false, recorded.is_none()),
             };
             if !newer && !same {
-                pool.learn(address, recorded, now);
+                pool.set_recorded(address, recorded, now);
             }
         }
     }
@@ -416,10 +416,10 @@ impl Allocator {
     /// Notes that an address's record was deleted after its quarantine.
     pub fn note_record_removed(&mut self, address: IpAddr, record: Revision) {
         let pool = &mut self.pools[Family::of(address) as usize];
-        if let Some(Known::Resting { record: there, .. }) = pool.known.get(&address)
-            && *there == record
+        if let Some(Slot::Quarantined { record: stored, .. }) = pool.slots.get(&address)
+            && *stored == record
         {
-            pool.learn(address, None, Duration::ZERO);
+            pool.set_recorded(address, None, Duration::ZERO);
         }
     }
 }

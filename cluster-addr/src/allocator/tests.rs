@@ -13,7 +13,7 @@ fn address(text: &str) -> IpAddr {
 }
 
 #[test]
-fn a_freed_address_rests() {
+fn released_address_is_quarantined() {
     for (net, family) in [("10.77.0.0/31", Family::V4), ("fd77::/127", Family::V6)] {
         let mut allocator = allocator(net);
         let first = allocator.allocate(family, Duration::ZERO).expect("one of two");
@@ -23,13 +23,14 @@ fn a_freed_address_rests() {
         allocator.confirm(&first, 5);
         allocator.quarantine(first.address, 6, Duration::from_secs(10));
         assert_eq!(allocator.allocate(family, Duration::from_secs(10) + QUARANTINE - Duration::from_nanos(1)), None);
-        let again = allocator.allocate(family, Duration::from_secs(10) + QUARANTINE).expect("it has rested");
+        let again =
+            allocator.allocate(family, Duration::from_secs(10) + QUARANTINE).expect("the quarantine has expired");
         assert_eq!((again.address, again.leftover, again.lease), (first.address, Some(6), Some(1)));
     }
 }
 
 #[test]
-fn what_the_directory_knows_is_respected() {
+fn recorded_addresses_are_not_allocated() {
     let mut allocator = Allocator::default();
     let here = |last: u8| address(&format!("10.77.0.{last}"));
     let net = "10.77.0.0/30".parse().expect("a net");
@@ -46,7 +47,7 @@ fn what_the_directory_knows_is_respected() {
 }
 
 #[test]
-fn a_release_heard_of_late_does_not_free_the_next_use() {
+fn late_release_does_not_free_a_reassigned_address() {
     let mut allocator = allocator("10.77.0.0/32");
     let pick = allocator.allocate(Family::V4, Duration::ZERO).expect("the one");
     allocator.quarantine(pick.address, 4, QUARANTINE);
@@ -57,11 +58,15 @@ fn a_release_heard_of_late_does_not_free_the_next_use() {
     allocator.quarantine(pick.address, 10, QUARANTINE);
     assert_eq!(allocator.state(pick.address, QUARANTINE), AddressState::Resting(QUARANTINE));
     allocator.quarantine(pick.address, 10, QUARANTINE * 2);
-    assert_eq!(allocator.state(pick.address, QUARANTINE * 2), AddressState::Free, "heard twice, it rests once");
+    assert_eq!(
+        allocator.state(pick.address, QUARANTINE * 2),
+        AddressState::Free,
+        "a repeated release does not restart the quarantine"
+    );
 }
 
 #[test]
-fn reconciling_leaves_alone_what_is_newer() {
+fn reconcile_keeps_newer_state() {
     let mut allocator = allocator("10.77.0.0/30");
     let net = "10.77.0.0/30".parse().expect("a net");
     let picks: Vec<_> = (0..3).map(|_| allocator.allocate(Family::V4, Duration::ZERO).expect("one of four")).collect();
@@ -70,12 +75,12 @@ fn reconciling_leaves_alone_what_is_newer() {
     // At revision 10, the store has no record of the three picks, and a job has the fourth address.
     let recorded = BTreeMap::from([(address("10.77.0.3"), RecordedState::Held(8))]);
     allocator.reconcile(net, &recorded, 10, Duration::ZERO);
-    let standing: Vec<_> = addresses(net).map(|address| allocator.state(address, Duration::ZERO)).collect();
-    assert_eq!(standing, [AddressState::Free, AddressState::Held, AddressState::Held, AddressState::Held]);
+    let states: Vec<_> = addresses(net).map(|address| allocator.state(address, Duration::ZERO)).collect();
+    assert_eq!(states, [AddressState::Free, AddressState::Held, AddressState::Held, AddressState::Held]);
 }
 
 #[test]
-fn a_lost_block_is_forgotten_whole() {
+fn removing_a_block_removes_all_its_addresses() {
     let mut allocator = allocator("10.77.0.0/30");
     allocator.add_block("10.77.0.4/30".parse().expect("a net"), 2, &BTreeMap::new(), Duration::ZERO);
     let pick = allocator.allocate(Family::V4, Duration::ZERO).expect("one of eight");
@@ -88,7 +93,7 @@ fn a_lost_block_is_forgotten_whole() {
 }
 
 #[test]
-fn swept_addresses_have_no_record_any_more() {
+fn deleted_record_is_not_expected_by_the_next_pick() {
     let mut allocator = allocator("fd77::/128");
     let pick = allocator.allocate(Family::V6, Duration::ZERO).expect("the one");
     allocator.confirm(&pick, 2);
@@ -134,8 +139,8 @@ proptest! {
                     }
                     held.push(pick.address);
                 } else {
-                    let resting = freed.iter().filter(|(a, at)| !held.contains(a) && now - **at < QUARANTINE).count();
-                    prop_assert_eq!(held.len() + resting, 16);
+                    let quarantined = freed.iter().filter(|(a, at)| !held.contains(a) && now - **at < QUARANTINE).count();
+                    prop_assert_eq!(held.len() + quarantined, 16);
                 }
             } else if let Some(address) = held.pop() {
                 allocator.quarantine(address, revision, now);

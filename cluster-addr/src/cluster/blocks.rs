@@ -23,13 +23,13 @@ const BLOCK_LENGTH_V4: u8 = 26;
 /// Prefix length of IPv6 blocks (64 addresses).
 const BLOCK_LENGTH_V6: u8 = 122;
 /// Number of completely free blocks per family that a node keeps leasing.
-const SPARE: usize = 1;
+const SPARE_BLOCKS: usize = 1;
 /// Maximum number of expired quarantine records that one transaction deletes.
-const SWEEP: usize = 64;
+const SWEEP_RECORDS_MAX: usize = 64;
 /// After lost races, a node chooses its next block among at most two to this power free blocks.
-const CROWD_BITS: u32 = 8;
+const SPREAD_BITS_MAX: u32 = 8;
 /// How many jobs an error message names.
-const NAMED: usize = 3;
+const NAMED_JOBS_MAX: usize = 3;
 
 /// The blocks and jobs that were released when a node was removed.
 #[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
@@ -48,8 +48,8 @@ impl Cluster {
             return Ok(Claim::of(pick));
         }
         // The known leases may be outdated.
-        let recorded = self.learn_blocks().await?;
-        self.learn_cluster().await?;
+        let recorded = self.refresh_blocks().await?;
+        self.refresh_cluster_record().await?;
         if let Some(pick) = self.pick(family) {
             return Ok(Claim::of(pick));
         }
@@ -72,14 +72,14 @@ impl Cluster {
         }
         let (record, _) = record.as_ref()?;
         let special: BTreeSet<IpAddr> = record.special().into_iter().collect();
-        let fresh = record.of_family(family).flat_map(|prefix| vacant(prefix, leased));
+        let fresh = record.of_family(family).flat_map(|prefix| free_blocks(prefix, leased));
         let fresh = fresh.filter_map(|net| {
             let address = addresses(net).find(|address| !special.contains(address))?;
             Some(Pick { address, block: net, lease: None, leftover: None })
         });
         // Normally the lowest free block. After a lost race, nodes choose among several by a hash, so that they don't
         // collide again.
-        let among = 1 << (*races_lost).min(CROWD_BITS);
+        let among = 1 << (*races_lost).min(SPREAD_BITS_MAX);
         let mut hasher = DefaultHasher::new();
         (&self.node.name, *races_lost).hash(&mut hasher);
         let chosen = usize::try_from(hasher.finish() % among).unwrap_or(0);
@@ -87,24 +87,24 @@ impl Cluster {
     }
 
     /// Updates the known leases after another node leased a block that seemed to be free.
-    pub(super) async fn lost_fresh_block(&self) -> Result<(), ClusterError> {
+    pub(super) async fn handle_lease_conflict(&self) -> Result<(), ClusterError> {
         {
             let mut state = self.state();
             state.races_lost = state.races_lost.saturating_add(1);
         }
-        self.learn_blocks().await?;
+        self.refresh_blocks().await?;
         Ok(())
     }
 
     /// Updates the cache after a block's lease in the store turned out to differ from the cached one.
-    pub(super) async fn learn_lease(&self, net: IpNet, found: Option<&Versioned>) -> Result<(), ClusterError> {
-        let there: Option<BlockRecord> = found.map(|found| decode(&block_key(net), &found.value)).transpose()?;
+    pub(super) async fn update_lease(&self, net: IpNet, found: Option<&Versioned>) -> Result<(), ClusterError> {
+        let stored: Option<BlockRecord> = found.map(|found| decode(&block_key(net), &found.value)).transpose()?;
         let lease = {
             let mut state = self.state();
-            match (there, found) {
-                (Some(there), Some(found)) => {
-                    let own = there.node == self.node.name && there.incarnation == state.incarnation;
-                    state.leased.insert(net, there.node);
+            match (stored, found) {
+                (Some(stored), Some(found)) => {
+                    let own = stored.node == self.node.name && stored.incarnation == state.incarnation;
+                    state.leased.insert(net, stored.node);
                     own.then_some(found.revision)
                 }
                 _ => {
@@ -115,7 +115,7 @@ impl Cluster {
         };
         match lease {
             // The lease has a different revision than expected, or the response to leasing the block was lost.
-            Some(lease) => self.take_up(net, lease).await,
+            Some(lease) => self.load_block(net, lease).await,
             None => {
                 self.state().allocator.remove_block(net);
                 Ok(())
@@ -126,31 +126,34 @@ impl Cluster {
     /// Leases a free block, or renews this node's lease of it, and loads the records of its addresses.
     pub(super) async fn lease(&self, net: IpNet) -> Result<(), ClusterError> {
         let key = block_key(net);
-        let before = match self.block_recorded(net).await? {
+        let before = match self.read_block(net).await? {
             None => Expect::Absent,
-            Some((there, revision)) if there.node == self.node.name => Expect::Revision(revision),
-            Some((there, _)) => {
-                self.state().leased.insert(net, there.node);
+            Some((stored, revision)) if stored.node == self.node.name => Expect::Revision(revision),
+            Some((stored, _)) => {
+                self.state().leased.insert(net, stored.node);
                 return Ok(());
             }
         };
         let lease = Transaction::default().expect(&key, before).put(&key, encode(&self.lease_of(net)));
-        match self.directory.transact(&lease).await? {
-            Outcome::Done(revision) => self.take_up(net, revision).await,
-            Outcome::Conflict { found, .. } => self.learn_lease(net, found.as_ref()).await,
+        match self.store.transact(&lease).await? {
+            Outcome::Done(revision) => self.load_block(net, revision).await,
+            Outcome::Conflict { found, .. } => self.update_lease(net, found.as_ref()).await,
         }
     }
 
-    async fn take_up(&self, net: IpNet, lease: Revision) -> Result<(), ClusterError> {
-        let (recorded, _) = self.recorded_of(net).await?;
+    async fn load_block(&self, net: IpNet, lease: Revision) -> Result<(), ClusterError> {
+        let (recorded, _) = self.read_address_records(net).await?;
         let mut state = self.state();
         state.allocator.add_block(net, lease, &recorded, self.now());
         state.leased.insert(net, self.node.name.clone());
         Ok(())
     }
 
-    async fn recorded_of(&self, net: IpNet) -> Result<(BTreeMap<IpAddr, RecordedState>, Revision), ClusterError> {
-        let listing = self.directory.list(&addresses_of_block(net)).await?;
+    async fn read_address_records(
+        &self,
+        net: IpNet,
+    ) -> Result<(BTreeMap<IpAddr, RecordedState>, Revision), ClusterError> {
+        let listing = self.store.list(&addresses_of_block(net)).await?;
         let mut found = BTreeMap::new();
         for entry in listing.entries {
             if let Some(address) = address_of_key(&entry.key).filter(|address| net.contains(address)) {
@@ -162,7 +165,7 @@ impl Cluster {
 
     /// Updates the cached state of one of this node's blocks from the store.
     pub(super) async fn reconcile_block(&self, net: IpNet) -> Result<(), ClusterError> {
-        let (recorded, revision) = self.recorded_of(net).await?;
+        let (recorded, revision) = self.read_address_records(net).await?;
         self.state().allocator.reconcile(net, &recorded, revision, self.now());
         Ok(())
     }
@@ -171,7 +174,7 @@ impl Cluster {
     /// an earlier run of the daemon then fail.
     pub(super) async fn renew_blocks(&self) -> Result<(), ClusterError> {
         for _ in 0..RACES_MAX {
-            let recorded = self.blocks_recorded().await?;
+            let recorded = self.read_blocks().await?;
             let mut own = Vec::new();
             {
                 let mut state = self.state();
@@ -185,13 +188,13 @@ impl Cluster {
                     let key = block_key(block.net);
                     renew = renew.expect(&key, Expect::Revision(*revision)).put(key, encode(&self.lease_of(block.net)));
                 }
-                match self.directory.transact(&renew).await? {
+                match self.store.transact(&renew).await? {
                     Outcome::Done(revision) => own.extend(chunk.iter().map(|(block, _)| (block.net, revision))),
                     Outcome::Conflict { .. } => all_done = false,
                 }
             }
             for (net, lease) in own {
-                self.take_up(net, lease).await?;
+                self.load_block(net, lease).await?;
             }
             if all_done {
                 return Ok(());
@@ -200,16 +203,16 @@ impl Cluster {
         Err(ClusterError::Contended)
     }
 
-    async fn learn_blocks(&self) -> Result<Vec<(BlockRecord, Revision)>, ClusterError> {
-        let recorded = self.blocks_recorded().await?;
+    async fn refresh_blocks(&self) -> Result<Vec<(BlockRecord, Revision)>, ClusterError> {
+        let recorded = self.read_blocks().await?;
         self.state().leased = recorded.iter().map(|(block, _)| (block.net, block.node.clone())).collect();
         Ok(recorded)
     }
 
-    pub(super) async fn learn_cluster(&self) -> Result<(), ClusterError> {
-        let Some(found) = self.directory.get(CLUSTER_KEY).await? else { return Err(ClusterError::NoCluster) };
+    pub(super) async fn refresh_cluster_record(&self) -> Result<(), ClusterError> {
+        let Some(found) = self.store.get(CLUSTER_KEY).await? else { return Err(ClusterError::NoCluster) };
         let record: ClusterRecord = decode(CLUSTER_KEY, &found.value)?;
-        self.refuse_other(&record)?;
+        self.check_same_cluster(&record)?;
         let mut state = self.state();
         if state.record.as_ref().is_none_or(|(_, revision)| *revision != found.revision) {
             state.allocator.set_special(record.special());
@@ -227,7 +230,7 @@ impl Cluster {
         struct Owned {
             owner: Owner,
         }
-        let jobs = self.directory.list(JOBS).await?.entries;
+        let jobs = self.store.list(JOBS).await?.entries;
         let owners = jobs.iter().map(|job| Ok(decode::<Owned>(&job.key, &job.versioned.value)?.owner.node));
         let busy: BTreeSet<String> = owners.collect::<Result<_, ClusterError>>()?;
         for (block, revision) in recorded {
@@ -239,8 +242,8 @@ impl Cluster {
             let take = Transaction::default()
                 .expect(&key, Expect::Revision(revision))
                 .put(&key, encode(&self.lease_of(block.net)));
-            if let Outcome::Done(lease) = self.directory.transact(&take).await? {
-                self.take_up(block.net, lease).await?;
+            if let Outcome::Done(lease) = self.store.transact(&take).await? {
+                self.load_block(block.net, lease).await?;
                 if self.state().allocator.available(family, self.now()) > 0 {
                     return Ok(true);
                 }
@@ -255,10 +258,10 @@ impl Cluster {
     /// # Errors
     /// [`ClusterError::Directory`]; the next call retries the remaining work.
     pub async fn maintain(&self) -> Result<(), ClusterError> {
-        self.settle_doubts().await?;
-        self.learn_cluster().await?;
+        self.resolve_unconfirmed().await?;
+        self.refresh_cluster_record().await?;
         self.sweep().await?;
-        self.give_back().await?;
+        self.release_surplus_blocks().await?;
         let next = {
             let mut state = self.state();
             let nets: Vec<_> = state.allocator.blocks().map(|(net, _)| net).collect();
@@ -284,19 +287,19 @@ impl Cluster {
     }
 
     async fn sweep(&self) -> Result<(), ClusterError> {
-        let rested = self.state().allocator.quarantine_expired(self.now(), SWEEP);
-        if rested.is_empty() {
+        let expired = self.state().allocator.quarantine_expired(self.now(), SWEEP_RECORDS_MAX);
+        if expired.is_empty() {
             return Ok(());
         }
         let mut sweep = Transaction::default();
-        for (address, record) in &rested {
+        for (address, record) in &expired {
             let key = address_key(*address);
             sweep = sweep.expect(&key, Expect::Revision(*record)).delete(key);
         }
-        match self.directory.transact(&sweep).await? {
+        match self.store.transact(&sweep).await? {
             Outcome::Done(_) => {
                 let mut state = self.state();
-                for (address, record) in rested {
+                for (address, record) in expired {
                     state.allocator.note_record_removed(address, record);
                 }
             }
@@ -313,16 +316,16 @@ impl Cluster {
         Ok(())
     }
 
-    async fn give_back(&self) -> Result<(), ClusterError> {
+    async fn release_surplus_blocks(&self) -> Result<(), ClusterError> {
         for family in Family::BOTH {
             let surplus: Vec<_> = {
                 let mut state = self.state();
-                let spare = |fill: &crate::allocator::BlockUsage| {
-                    Family::of_net(fill.net) == family && fill.held == 0 && fill.resting == 0
+                let spare = |usage: &crate::allocator::BlockUsage| {
+                    Family::of_net(usage.net) == family && usage.held == 0 && usage.resting == 0
                 };
-                let spare: Vec<_> = state.allocator.usage().into_iter().filter(spare).map(|fill| fill.net).collect();
+                let spare: Vec<_> = state.allocator.usage().into_iter().filter(spare).map(|usage| usage.net).collect();
                 let leases: BTreeMap<_, _> = state.allocator.blocks().collect();
-                let surplus: Vec<_> = spare.into_iter().skip(SPARE).map(|net| (net, leases[&net])).collect();
+                let surplus: Vec<_> = spare.into_iter().skip(SPARE_BLOCKS).map(|net| (net, leases[&net])).collect();
                 // Remove the blocks before releasing their leases, so that no address is picked from them meanwhile.
                 for (net, _) in &surplus {
                     state.allocator.remove_block(*net);
@@ -332,9 +335,9 @@ impl Cluster {
             for (net, lease) in surplus {
                 let key = block_key(net);
                 let end = Transaction::default().expect(&key, Expect::Revision(lease)).delete(&key);
-                match self.directory.transact(&end).await {
+                match self.store.transact(&end).await {
                     Ok(Outcome::Done(_)) => drop(self.state().leased.remove(&net)),
-                    Ok(Outcome::Conflict { found, .. }) => self.learn_lease(net, found.as_ref()).await?,
+                    Ok(Outcome::Conflict { found, .. }) => self.update_lease(net, found.as_ref()).await?,
                     Err(error) => {
                         // If the lease still exists, this node finds out when it needs the block or restarts.
                         self.state().leased.remove(&net);
@@ -352,15 +355,15 @@ impl Cluster {
     /// [`ClusterError::BadPrefix`], [`ClusterError::Directory`], [`ClusterError::Contended`].
     pub async fn add_prefix(&self, net: IpNet) -> Result<ClusterRecord, ClusterError> {
         for _ in 0..RACES_MAX {
-            let Some(found) = self.directory.get(CLUSTER_KEY).await? else { return Err(ClusterError::NoCluster) };
+            let Some(found) = self.store.get(CLUSTER_KEY).await? else { return Err(ClusterError::NoCluster) };
             let mut record: ClusterRecord = decode(CLUSTER_KEY, &found.value)?;
             widen(&mut record, net)?;
-            refuse_nodes(net, &self.nodes().await?)?;
+            check_no_node_inside(net, &self.nodes().await?)?;
             let change = Transaction::default()
                 .expect(CLUSTER_KEY, Expect::Revision(found.revision))
                 .put(CLUSTER_KEY, encode_over(&record, &found.value)?);
-            if let Outcome::Done(_) = self.directory.transact(&change).await? {
-                self.learn_cluster().await?;
+            if let Outcome::Done(_) = self.store.transact(&change).await? {
+                self.refresh_cluster_record().await?;
                 return Ok(record);
             }
         }
@@ -374,13 +377,13 @@ impl Cluster {
     /// [`ClusterError::NotFound`], [`ClusterError::Directory`], [`ClusterError::Contended`].
     pub async fn release_block(&self, net: IpNet) -> Result<BlockRecord, ClusterError> {
         for _ in 0..RACES_MAX {
-            let Some((block, revision)) = self.block_recorded(net).await? else {
-                return Err(ClusterError::NotFound(format!("nobody leases a block {net}; see `migd addr blocks`")));
+            let Some((block, revision)) = self.read_block(net).await? else {
+                return Err(ClusterError::NotFound(format!("no node leases the block {net}; see `migd addr blocks`")));
             };
             let key = block_key(net);
             let end = Transaction::default().expect(&key, Expect::Revision(revision)).delete(&key);
-            if let Outcome::Done(_) = self.directory.transact(&end).await? {
-                self.learn_lease(net, None).await?;
+            if let Outcome::Done(_) = self.store.transact(&end).await? {
+                self.update_lease(net, None).await?;
                 return Ok(block);
             }
         }
@@ -393,7 +396,7 @@ impl Cluster {
     /// # Errors
     /// [`ClusterError::NodeHasJobs`] without `gone`, [`ClusterError::NotFound`], [`ClusterError::Directory`].
     pub async fn forget_node(&self, node: &str, gone: bool) -> Result<NodeRemoval, ClusterError> {
-        self.give_up(node, gone, None).await
+        self.remove_node(node, gone, None).await
     }
 
     /// Like [`Cluster::forget_node`] with `gone`, but records the node's jobs as lost at `since_ms` (Unix time).
@@ -401,41 +404,41 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::forget_node`].
     pub async fn mark_node_lost(&self, node: &str, since_ms: u64) -> Result<NodeRemoval, ClusterError> {
-        self.give_up(node, true, Some(since_ms)).await
+        self.remove_node(node, true, Some(since_ms)).await
     }
 
-    async fn give_up(&self, node: &str, gone: bool, since_ms: Option<u64>) -> Result<NodeRemoval, ClusterError> {
+    async fn remove_node(&self, node: &str, gone: bool, since_ms: Option<u64>) -> Result<NodeRemoval, ClusterError> {
         if node == self.node.name {
-            let why = format!("node {node} answers this command, so it is not gone; ask another node");
+            let why = format!("node {node} can't remove itself; run the command on another node");
             return Err(ClusterError::NotFound(why));
         }
-        if self.directory.get(&node_key(node)).await?.is_none() {
+        if self.store.get(&node_key(node)).await?.is_none() {
             return Err(ClusterError::NotFound(format!("there is no node {node}; see `migd nodes`")));
         }
-        let mut forgotten = NodeRemoval::default();
+        let mut removal = NodeRemoval::default();
         // Release the blocks first: without them, the node can't start a job that the listing below would miss.
-        for (block, _) in self.blocks_recorded().await?.into_iter().filter(|(block, _)| block.node == node) {
+        for (block, _) in self.read_blocks().await?.into_iter().filter(|(block, _)| block.node == node) {
             if !gone {
                 let jobs = self.jobs_of(node).await?;
-                if let Some(first) = refusal(node, &jobs) {
+                if let Some(first) = node_has_jobs_error(node, &jobs) {
                     return Err(first);
                 }
             }
             if self.release_block(block.net).await.is_ok() {
-                forgotten.blocks.push(block.net);
+                removal.blocks.push(block.net);
             }
         }
         let jobs = self.jobs_of(node).await?;
-        if let (false, Some(refusal)) = (gone, refusal(node, &jobs)) {
-            return Err(refusal);
+        if let (false, Some(node_has_jobs_error)) = (gone, node_has_jobs_error(node, &jobs)) {
+            return Err(node_has_jobs_error);
         }
         for job in jobs {
             if self.release_lost(&job, since_ms).await? {
-                forgotten.jobs.push(job.name);
+                removal.jobs.push(job.name);
             }
         }
-        self.directory.transact(&Transaction::default().delete(node_key(node))).await?;
-        Ok(forgotten)
+        self.store.transact(&Transaction::default().delete(node_key(node))).await?;
+        Ok(removal)
     }
 
     async fn jobs_of(&self, node: &str) -> Result<Vec<JobRecord>, ClusterError> {
@@ -445,8 +448,8 @@ impl Cluster {
     }
 }
 
-fn refusal(node: &str, jobs: &[JobRecord]) -> Option<ClusterError> {
-    let names: Vec<_> = jobs.iter().take(NAMED).map(|job| job.name.as_str()).collect();
+fn node_has_jobs_error(node: &str, jobs: &[JobRecord]) -> Option<ClusterError> {
+    let names: Vec<_> = jobs.iter().take(NAMED_JOBS_MAX).map(|job| job.name.as_str()).collect();
     (!jobs.is_empty()).then(|| ClusterError::NodeHasJobs {
         node: node.to_owned(),
         count: jobs.len(),
@@ -458,7 +461,7 @@ fn refusal(node: &str, jobs: &[JobRecord]) -> Option<ClusterError> {
 pub(super) fn widen(record: &mut ClusterRecord, net: IpNet) -> Result<(), ClusterError> {
     let bad = |why: String| Err(ClusterError::BadPrefix { net, why });
     if net != net.trunc() {
-        return bad(format!("it has bits set beyond its length; did you mean {}?", net.trunc()));
+        return bad(format!("it has host bits set; did you mean {}?", net.trunc()));
     }
     let (usual, width) = match net {
         IpNet::V4(_) => (BLOCK_LENGTH_V4, 32),
@@ -471,10 +474,10 @@ pub(super) fn widen(record: &mut ClusterRecord, net: IpNet) -> Result<(), Cluste
         return bad("it contains every address".to_owned());
     }
     if let Some((_, purpose)) = special_nets().find(|(special, _)| special.contains(&net) || net.contains(special)) {
-        return bad(format!("it has addresses {purpose}"));
+        return bad(format!("it contains {purpose} addresses"));
     }
     if let Some(wider) = record.prefixes.iter().find(|prefix| prefix.net.contains(&net)) {
-        return bad(format!("the cluster has {} already", wider.net));
+        return bad(format!("it is already part of the cluster's prefix {}", wider.net));
     }
     let inside = |prefix: &&Prefix| net.contains(&prefix.net);
     // Leased blocks keep their size, so that no two overlap. A new prefix gets at least four blocks, for small
@@ -491,7 +494,7 @@ pub(super) fn widen(record: &mut ClusterRecord, net: IpNet) -> Result<(), Cluste
 }
 
 /// Rejects a prefix that contains a node's address, which could otherwise be assigned to a job.
-pub(super) fn refuse_nodes(net: IpNet, nodes: &[NodeRecord]) -> Result<(), ClusterError> {
+pub(super) fn check_no_node_inside(net: IpNet, nodes: &[NodeRecord]) -> Result<(), ClusterError> {
     let addresses = |node: &NodeRecord| std::iter::once(node.peer.ip()).chain(node.hops.clone()).collect::<Vec<_>>();
     let inside = |node: &NodeRecord| addresses(node).into_iter().find(|address| net.contains(address));
     match nodes.iter().find_map(|node| Some((node, inside(node)?))) {
@@ -507,20 +510,20 @@ pub(super) fn refuse_nodes(net: IpNet, nodes: &[NodeRecord]) -> Result<(), Clust
 /// Networks whose addresses no reachable host can have (RFC 6890), and the purpose of each.
 fn special_nets() -> impl Iterator<Item = (IpNet, &'static str)> {
     let nets = [
-        ("0.0.0.0/8", "that mean this host"),
-        ("127.0.0.0/8", "of the loopback device"),
-        ("169.254.0.0/16", "that are valid on one link only"),
-        ("224.0.0.0/4", "for multicast"),
-        ("240.0.0.0/4", "that are not in use"),
-        ("::/8", "with special meanings"),
-        ("fe80::/10", "that are valid on one link only"),
-        ("ff00::/8", "for multicast"),
+        ("0.0.0.0/8", "\"this network\""),
+        ("127.0.0.0/8", "loopback"),
+        ("169.254.0.0/16", "link-local"),
+        ("224.0.0.0/4", "multicast"),
+        ("240.0.0.0/4", "reserved"),
+        ("::/8", "reserved"),
+        ("fe80::/10", "link-local"),
+        ("ff00::/8", "multicast"),
     ];
     nets.into_iter().filter_map(|(net, purpose)| Some((net.parse().ok()?, purpose)))
 }
 
 /// The free blocks of a prefix, lowest first.
-fn vacant<'a>(prefix: &Prefix, leased: &'a BTreeMap<IpNet, String>) -> Box<dyn Iterator<Item = IpNet> + 'a> {
+fn free_blocks<'a>(prefix: &Prefix, leased: &'a BTreeMap<IpNet, String>) -> Box<dyn Iterator<Item = IpNet> + 'a> {
     // Fails only if the record is corrupt.
     let Ok(subnets) = prefix.net.subnets(prefix.block_length) else { return Box::new(std::iter::empty()) };
     let mut taken = leased.range(prefix.net.trunc()..).map(|(net, _)| *net).peekable();

@@ -12,7 +12,7 @@ impl Cluster {
     /// # Errors
     /// [`ClusterError::Directory`].
     pub async fn marked_nodes(&self) -> Result<Vec<MarkedNode>, ClusterError> {
-        let listing = self.directory.list(NODES).await?;
+        let listing = self.store.list(NODES).await?;
         Ok(listing.entries.iter().map(|e| decode(&e.key, &e.versioned.value)).collect::<Result<_, _>>()?)
     }
 
@@ -40,7 +40,7 @@ impl Cluster {
             }
             let marked = encode_over(&marked, &found.value)?;
             let write = Transaction::default().expect(&key, Expect::Revision(found.revision)).put(&key, marked);
-            if let Outcome::Done(_) = self.directory.transact(&write).await? {
+            if let Outcome::Done(_) = self.store.transact(&write).await? {
                 return Ok(before);
             }
         }
@@ -59,7 +59,7 @@ impl Cluster {
                 None => (Expect::Absent, encode(&own(None))),
             };
             let write = Transaction::default().expect(&key, expect).put(&key, own);
-            if let Outcome::Done(revision) = self.directory.transact(&write).await? {
+            if let Outcome::Done(revision) = self.store.transact(&write).await? {
                 return Ok(revision);
             }
         }
@@ -68,7 +68,7 @@ impl Cluster {
 
     async fn marked_node(&self, node: &str) -> Result<Option<(MarkedNode, Versioned)>, ClusterError> {
         let key = node_key(node);
-        let Some(found) = self.directory.get(&key).await? else { return Ok(None) };
+        let Some(found) = self.store.get(&key).await? else { return Ok(None) };
         Ok(Some((decode(&key, &found.value)?, found)))
     }
 }

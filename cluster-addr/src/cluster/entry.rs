@@ -12,7 +12,7 @@ impl Cluster {
     /// # Errors
     /// [`ClusterError::Directory`].
     pub async fn entry(&self) -> Result<Option<EntryRecord>, ClusterError> {
-        let found = self.directory.get(ENTRY_KEY).await?;
+        let found = self.store.get(ENTRY_KEY).await?;
         Ok(found.map(|found| decode(ENTRY_KEY, &found.value)).transpose()?)
     }
 
@@ -22,19 +22,19 @@ impl Cluster {
     /// [`ClusterError::Directory`], [`ClusterError::Contended`].
     pub async fn record_entry(&self, entry: EntryRecord, replace: bool) -> Result<EntryRecord, ClusterError> {
         for _ in 0..RACES_MAX {
-            let found = self.directory.get(ENTRY_KEY).await?;
+            let found = self.store.get(ENTRY_KEY).await?;
             let expect = match found {
                 None => Expect::Absent,
                 Some(found) => {
-                    let there: EntryRecord = decode(ENTRY_KEY, &found.value)?;
-                    if !replace || there == entry {
-                        return Ok(there);
+                    let stored: EntryRecord = decode(ENTRY_KEY, &found.value)?;
+                    if !replace || stored == entry {
+                        return Ok(stored);
                     }
                     Expect::Revision(found.revision)
                 }
             };
             let write = Transaction::default().expect(ENTRY_KEY, expect).put(ENTRY_KEY, encode(&entry));
-            if let Outcome::Done(_) = self.directory.transact(&write).await? {
+            if let Outcome::Done(_) = self.store.transact(&write).await? {
                 return Ok(entry);
             }
         }

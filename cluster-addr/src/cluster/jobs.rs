@@ -18,9 +18,9 @@ use crate::{
 };
 
 /// How often a transaction is attempted while its outcome remains unknown.
-pub(super) const TRIES: usize = 3;
+pub(super) const ATTEMPTS_MAX: usize = 3;
 /// Maximum number of unconfirmed writes tracked. Further ones may leak records, which `migd addr check` finds.
-const DOUBTS_MAX: usize = 1000;
+const UNCONFIRMED_MAX: usize = 1000;
 
 /// A job to be created.
 #[derive(Debug, Clone)]
@@ -81,10 +81,10 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::create_job`].
-    pub async fn recreate_job(&self, job: NewJob, anew: RestartSpec) -> Result<JobRecord, ClusterError> {
+    pub async fn recreate_job(&self, job: NewJob, restart: RestartSpec) -> Result<JobRecord, ClusterError> {
         check_name(&job.name)?;
         for _ in 0..RACES_MAX {
-            let (reservation, claims) = match &anew.of {
+            let (reservation, claims) = match &restart.of {
                 Some(lost) => self.claims_of_lost(lost).await?,
                 None => self.claims(&job.wanted).await?,
             };
@@ -100,7 +100,7 @@ impl Cluster {
                 .expect(name_key(&job.name), Expect::Absent)
                 .put(&key, encoded.clone())
                 .put(name_key(&job.name), encode(&job.id));
-            if let Some(with) = &anew.with {
+            if let Some(with) = &restart.with {
                 transaction = transaction.put(restart_key(&job.id), with.clone());
             }
             if let Some(reservation) = &reservation {
@@ -109,22 +109,22 @@ impl Cluster {
             }
             let held = encode(&AddressRecord::Held { job: job.id.clone() });
             transaction = self.with_claims(transaction, &claims, &held);
-            match self.transact_settled(&transaction, &key, &encoded).await {
+            match self.transact_with_retry(&transaction, &key, &encoded).await {
                 Ok(Outcome::Done(revision)) => {
                     self.confirm(&claims, revision);
-                    if anew.of.is_some() {
-                        self.suspend_writes(&record, revision);
+                    if restart.of.is_some() {
+                        self.mark_in_use(&record, revision);
                     }
                     return Ok(record);
                 }
                 Ok(Outcome::Conflict { key: lost, found }) => {
-                    match self.lost_race(&claims, &lost, found.as_ref()).await {
+                    match self.handle_conflict(&claims, &lost, found.as_ref()).await {
                         // The job that had the address has just exited, so the address is back with its reservation.
                         Err(ClusterError::AddressUnavailable { .. }) if is_reserved(&lost, found.as_ref()) => continue,
                         other => other?,
                     }
                     if lost == key {
-                        return Err(StoreError::Invalid(format!("a job {} exists already", job.id)).into());
+                        return Err(StoreError::Invalid(format!("job {} already exists", job.id)).into());
                     }
                     if let (true, Some(found)) = (lost == name_key(&job.name), found) {
                         let holder: JobId = decode(&lost, &found.value)?;
@@ -134,8 +134,8 @@ impl Cluster {
                 Err(error @ StoreError::Unknown(_)) => {
                     // The addresses stay in use until `Cluster::maintain` has determined the transaction's outcome.
                     let mut state = self.state();
-                    if state.doubtful.len() < DOUBTS_MAX {
-                        state.doubtful.push(UnconfirmedWrite { record, claims });
+                    if state.unconfirmed.len() < UNCONFIRMED_MAX {
+                        state.unconfirmed.push(UnconfirmedWrite { record, claims });
                     }
                     return Err(error.into());
                 }
@@ -177,7 +177,7 @@ impl Cluster {
             AddressChoice::Reservation(name) => self.claims_of_reservation(name).await?,
             AddressChoice::Address(address) => {
                 let key = address_key(*address);
-                match self.directory.get(&key).await? {
+                match self.store.get(&key).await? {
                     Some(found) => match decode(&key, &found.value)? {
                         AddressRecord::Reserved { name } => self.claims_of_reservation(&name).await?,
                         _ => (None, vec![self.claim_address(*address).await?]),
@@ -213,7 +213,7 @@ impl Cluster {
     ) -> Result<(Option<ReservationRecord>, Vec<Claim>), ClusterError> {
         check_name(name)?;
         let key = reservation_key(name);
-        let Some(found) = self.directory.get(&key).await? else {
+        let Some(found) = self.store.get(&key).await? else {
             return Err(ClusterError::NoReservation(name.to_owned()));
         };
         let reservation: ReservationRecord = decode(&key, &found.value)?;
@@ -228,11 +228,11 @@ impl Cluster {
         let unavailable = |why: String| Err(ClusterError::AddressUnavailable { address, why });
         let record = self.record();
         let Some(prefix) = record.prefix_of(address) else {
-            return unavailable(format!("the cluster's addresses are those of {}", record.format_prefixes()));
+            return unavailable(format!("it is outside the cluster's prefixes ({})", record.format_prefixes()));
         };
         let block = match IpNet::new(address, prefix.block_length) {
             Ok(net) => net.trunc(),
-            Err(_) => return Err(StoreError::Storage("the cluster's record is damaged".to_owned()).into()),
+            Err(_) => return Err(StoreError::Storage("the cluster's record is corrupt".to_owned()).into()),
         };
         for _ in 0..RACES_MAX {
             let taken = self.state().allocator.take(address, self.now());
@@ -246,14 +246,14 @@ impl Cluster {
                 }
                 Err(AddressState::Resting(left)) => {
                     return unavailable(format!(
-                        "it was freed lately and rests for {} s more, so that no old packet reaches its next user",
+                        "it was released recently and is quarantined for another {} s, so that old packets expire",
                         left.as_secs() + 1
                     ));
                 }
                 Err(AddressState::Free | AddressState::Foreign) => {}
             }
-            match self.block_recorded(block).await? {
-                Some((there, _)) if there.node != self.node.name => {
+            match self.read_block(block).await? {
+                Some((stored, _)) if stored.node != self.node.name => {
                     // The node that leases the block finds the address taken when it tries to assign it.
                     return Ok(Claim { address, before: Expect::Absent, pick: None });
                 }
@@ -322,7 +322,7 @@ impl Cluster {
     ///
     /// # Errors
     /// If an explicitly requested address is not available, or the store fails.
-    pub(super) async fn lost_race(
+    pub(super) async fn handle_conflict(
         &self,
         claims: &[Claim],
         lost: &str,
@@ -330,16 +330,16 @@ impl Cluster {
     ) -> Result<(), ClusterError> {
         self.put_back(claims, Some(lost));
         if lost == CLUSTER_KEY {
-            return self.learn_cluster().await;
+            return self.refresh_cluster_record().await;
         }
         for claim in claims {
             let of_address = address_key(claim.address) == lost;
             match &claim.pick {
                 None if of_address => return Err(self.unavailable(claim.address, lost, found)?),
                 Some(pick) if block_key(pick.block) == lost => {
-                    self.learn_lease(pick.block, found).await?;
+                    self.update_lease(pick.block, found).await?;
                     if pick.lease.is_none() {
-                        self.lost_fresh_block().await?;
+                        self.handle_lease_conflict().await?;
                     }
                     return Ok(());
                 }
@@ -362,13 +362,13 @@ impl Cluster {
 
     fn unavailable(&self, address: IpAddr, key: &str, found: Option<&Versioned>) -> Result<ClusterError, ClusterError> {
         let why = match found.map(|found| decode(key, &found.value)).transpose()? {
-            None => "its reservation was given up just now".to_owned(),
+            None => "its reservation has just been released".to_owned(),
             Some(AddressRecord::Held { job }) => {
-                format!("job {} has it; end that job first (see `migd ps`)", job.short())
+                format!("job {} uses it; stop that job first (see `migd ps`)", job.short())
             }
             Some(AddressRecord::Reserved { name }) => format!("it is reserved as {name:?}; use `--address {name}`"),
             Some(AddressRecord::Resting { .. }) => {
-                "it was freed lately and rests; try again in five minutes".to_owned()
+                "it was released recently and is quarantined; try again in five minutes".to_owned()
             }
         };
         Ok(ClusterError::AddressUnavailable { address, why })
@@ -376,16 +376,16 @@ impl Cluster {
 
     /// Retries a conditional transaction whose outcome is unknown. `key` must be the first key that it checks, and it
     /// must write `written` there: a conflict with that value shows that an earlier attempt was applied.
-    pub(super) async fn transact_settled(
+    pub(super) async fn transact_with_retry(
         &self,
         transaction: &Transaction,
         key: &str,
         written: &[u8],
     ) -> Result<Outcome, StoreError> {
-        let mut doubt = None;
-        for _ in 0..TRIES {
-            match (self.directory.transact(transaction).await, &doubt) {
-                (Err(error @ StoreError::Unknown(_)), _) => doubt = Some(error),
+        let mut unconfirmed = None;
+        for _ in 0..ATTEMPTS_MAX {
+            match (self.store.transact(transaction).await, &unconfirmed) {
+                (Err(error @ StoreError::Unknown(_)), _) => unconfirmed = Some(error),
                 // This attempt did nothing, but an earlier one may have.
                 (Err(_), Some(_)) => {}
                 (Ok(Outcome::Conflict { key: lost, found: Some(found) }), Some(_))
@@ -396,7 +396,7 @@ impl Cluster {
                 (other, _) => return other,
             }
         }
-        Err(doubt.unwrap_or_else(|| StoreError::Unreachable("it did not answer".to_owned())))
+        Err(unconfirmed.unwrap_or_else(|| StoreError::Unreachable("no response".to_owned())))
     }
 
     /// Resolves job creations that the store didn't confirm, and deletes the jobs that were created. None of them runs,
@@ -404,25 +404,25 @@ impl Cluster {
     ///
     /// # Errors
     /// [`ClusterError::Directory`]; the next call retries the remaining ones.
-    pub(super) async fn settle_doubts(&self) -> Result<(), ClusterError> {
+    pub(super) async fn resolve_unconfirmed(&self) -> Result<(), ClusterError> {
         loop {
-            let Some(UnconfirmedWrite { record, claims }) = self.state().doubtful.last().cloned() else {
+            let Some(UnconfirmedWrite { record, claims }) = self.state().unconfirmed.last().cloned() else {
                 return Ok(());
             };
             let id = record.id.clone();
             // The old transaction may still be in flight. Fence it by changing the records that it expects.
-            let resting = encode(&AddressRecord::Resting { last: Some(record.id.clone()) });
+            let quarantined = encode(&AddressRecord::Resting { last: Some(record.id.clone()) });
             let mut fence = Transaction::default().expect(job_key(&record.id), Expect::Absent);
             // Reserved addresses are fenced by incrementing the reservation's generation instead.
             let is_reserved = |claim: &&Claim| record.reservation.is_some() && matches!(claim.before, Expect::Value(_));
             let fenced: Vec<_> = claims.iter().filter(|claim| !is_reserved(claim)).collect();
             for claim in &fenced {
                 let key = address_key(claim.address);
-                fence = fence.expect(&key, claim.before.clone()).put(&key, resting.clone());
+                fence = fence.expect(&key, claim.before.clone()).put(&key, quarantined.clone());
             }
             if let Some(name) = &record.reservation {
                 let key = reservation_key(name);
-                if let Some(found) = self.directory.get(&key).await? {
+                if let Some(found) = self.store.get(&key).await? {
                     let mut reservation: ReservationRecord = decode(&key, &found.value)?;
                     reservation.generation += 1;
                     fence = fence
@@ -430,7 +430,7 @@ impl Cluster {
                         .put(&key, encode_over(&reservation, &found.value)?);
                 }
             }
-            match self.directory.transact(&fence).await? {
+            match self.store.transact(&fence).await? {
                 Outcome::Done(revision) => {
                     let mut state = self.state();
                     for claim in &fenced {
@@ -459,7 +459,7 @@ impl Cluster {
                     }
                 }
             }
-            self.state().doubtful.retain(|doubt| doubt.record.id != id);
+            self.state().unconfirmed.retain(|unconfirmed| unconfirmed.record.id != id);
         }
     }
 
@@ -506,7 +506,7 @@ impl Cluster {
         loop {
             let (before, mut record, former) = match next.take() {
                 Some(next) => next,
-                None => match self.directory.get(&key).await? {
+                None => match self.store.get(&key).await? {
                     Some(found) => (Expect::Revision(found.revision), decode(&key, &found.value)?, found.value),
                     None => return Ok(Transfer::Lost(None)),
                 },
@@ -518,7 +518,7 @@ impl Cluster {
             record.home = home.filter(|home| *home != to).map(str::to_owned);
             let swap = Transaction::default().expect(&key, before).put(&key, encode_over(&record, &former)?);
             let swap = volumes.iter().fold(swap, |swap, volume| swap.put(volume.key(), encode(&volume.moved_to(to))));
-            match self.directory.transact(&swap).await? {
+            match self.store.transact(&swap).await? {
                 Outcome::Done(_) => return Ok(Transfer::Won(record.owner)),
                 // The job was deleted. If its record only differs, the next iteration checks the owner.
                 Outcome::Conflict { found: None, .. } => return Ok(Transfer::Lost(None)),
@@ -552,7 +552,7 @@ impl Cluster {
             let mut kept = Vec::new();
             if let Some(name) = &record.reservation {
                 let reservation = reservation_key(name);
-                let found = self.directory.get(&reservation).await?;
+                let found = self.store.get(&reservation).await?;
                 let unchanged = found.as_ref().map_or(Expect::Absent, |found| Expect::Revision(found.revision));
                 release = release.expect(&reservation, unchanged);
                 if let Some(found) = found {
@@ -566,7 +566,7 @@ impl Cluster {
                 };
                 release = release.put(address_key(address), encode(&after));
             }
-            match self.directory.transact(&release).await? {
+            match self.store.transact(&release).await? {
                 Outcome::Done(revision) => {
                     let mut state = self.state();
                     for address in record.addresses().filter(|address| !kept.contains(address)) {
@@ -576,12 +576,12 @@ impl Cluster {
                 }
                 Outcome::Conflict { key: lost, found } if lost == key => {
                     let Some(found) = found else { return Ok(false) };
-                    let there: JobRecord = decode(&key, &found.value)?;
-                    if there.owner != record.owner {
+                    let stored: JobRecord = decode(&key, &found.value)?;
+                    if stored.owner != record.owner {
                         return Ok(false);
                     }
                     before = Expect::Revision(found.revision);
-                    record = there;
+                    record = stored;
                 }
                 // The reservation changed.
                 Outcome::Conflict { .. } => before = Expect::value(encode(&record)),

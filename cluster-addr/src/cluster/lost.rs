@@ -25,7 +25,7 @@ impl Cluster {
     /// # Errors
     /// [`ClusterError::Directory`].
     pub async fn lost_jobs(&self) -> Result<Vec<LostJob>, ClusterError> {
-        let listing = self.directory.list(LOST).await?;
+        let listing = self.store.list(LOST).await?;
         Ok(listing.entries.iter().map(|e| decode(&e.key, &e.versioned.value)).collect::<Result<_, _>>()?)
     }
 
@@ -34,7 +34,7 @@ impl Cluster {
     /// # Errors
     /// [`ClusterError::Directory`].
     pub async fn restarts(&self) -> Result<Vec<(JobId, Vec<u8>)>, ClusterError> {
-        let entries = self.directory.list(RESTARTS).await?.entries.into_iter();
+        let entries = self.store.list(RESTARTS).await?.entries.into_iter();
         let read =
             |entry: crate::store::Entry| Some((entry.key.strip_prefix(RESTARTS)?.parse().ok()?, entry.versioned.value));
         Ok(entries.filter_map(read).collect())
@@ -46,9 +46,9 @@ impl Cluster {
     /// [`ClusterError::Directory`], [`ClusterError::Contended`].
     pub async fn update_restart(&self, id: &JobId, update: impl FnOnce(&[u8]) -> Vec<u8>) -> Result<(), ClusterError> {
         let key = restart_key(id);
-        let Some(found) = self.directory.get(&key).await? else { return Ok(()) };
+        let Some(found) = self.store.get(&key).await? else { return Ok(()) };
         let put = Transaction::default().expect(&key, Expect::Revision(found.revision)).put(&key, update(&found.value));
-        match self.directory.transact(&put).await? {
+        match self.store.transact(&put).await? {
             Outcome::Done(_) => Ok(()),
             Outcome::Conflict { .. } => Err(ClusterError::Contended),
         }
@@ -60,10 +60,10 @@ impl Cluster {
     /// [`ClusterError::Directory`].
     pub async fn forget_lost(&self, id: &JobId) -> Result<bool, ClusterError> {
         let key = lost_key(id);
-        let Some(found) = self.directory.get(&key).await? else { return Ok(false) };
+        let Some(found) = self.store.get(&key).await? else { return Ok(false) };
         let forget =
             Transaction::default().expect(&key, Expect::Revision(found.revision)).delete(&key).delete(restart_key(id));
-        Ok(matches!(self.directory.transact(&forget).await?, Outcome::Done(_)))
+        Ok(matches!(self.store.transact(&forget).await?, Outcome::Done(_)))
     }
 
     /// Deletes the restart record of a job that no longer exists.
@@ -71,7 +71,7 @@ impl Cluster {
     /// # Errors
     /// [`ClusterError::Directory`].
     pub async fn forget_restart(&self, id: &JobId) -> Result<(), ClusterError> {
-        self.directory.transact(&Transaction::default().delete(restart_key(id))).await?;
+        self.store.transact(&Transaction::default().delete(restart_key(id))).await?;
         Ok(())
     }
 
@@ -88,12 +88,12 @@ impl Cluster {
                 Err(error) => return Err(error),
             }
         }
-        let rests = encode(&AddressRecord::Resting { last: Some(lost.job.id.clone()) });
+        let quarantined = encode(&AddressRecord::Resting { last: Some(lost.job.id.clone()) });
         let mut claims = Vec::new();
         for address in lost.job.addresses() {
-            let found = self.directory.get(&address_key(address)).await?;
-            if found.is_some_and(|found| found.value == rests) {
-                claims.push(Claim { address, before: Expect::value(rests.clone()), pick: None });
+            let found = self.store.get(&address_key(address)).await?;
+            if found.is_some_and(|found| found.value == quarantined) {
+                claims.push(Claim { address, before: Expect::value(quarantined.clone()), pick: None });
                 continue;
             }
             match self.claim_address(address).await {
@@ -109,7 +109,7 @@ impl Cluster {
     }
 
     /// Marks a job's addresses as in use since `revision`, if they are in this node's blocks.
-    pub(super) fn suspend_writes(&self, job: &JobRecord, revision: Revision) {
+    pub(super) fn mark_in_use(&self, job: &JobRecord, revision: Revision) {
         let mut state = self.state();
         for address in job.addresses() {
             state.allocator.correct(address, Some(RecordedState::Held(revision)), self.now());

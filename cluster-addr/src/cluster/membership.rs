@@ -1,7 +1,9 @@
 //! Binds node names to keys, and expels nodes.
 
 use super::{Cluster, ClusterError, RACES_MAX};
-use crate::membership::{Expulsion, MEMBERSHIP, Membership, SECURITY, Security, authority_key, expulsion_key, key_of};
+use crate::membership::{
+    Expulsion, MEMBERSHIP, Membership, SECURITY, Security, ca_holder_key, expulsion_key, public_key_key,
+};
 use crate::records::{decode, encode};
 use crate::store::{Expect, Outcome, Revision, Transaction, Watch};
 
@@ -22,7 +24,7 @@ impl Cluster {
     /// # Errors
     /// [`ClusterError::Directory`].
     pub async fn membership(&self) -> Result<(Membership, Revision), ClusterError> {
-        let listing = self.directory.list(MEMBERSHIP).await?;
+        let listing = self.store.list(MEMBERSHIP).await?;
         Ok((Membership::read(&listing)?, listing.revision))
     }
 
@@ -31,7 +33,7 @@ impl Cluster {
     /// # Errors
     /// [`crate::StoreError::Compacted`]: list again.
     pub async fn watch_membership(&self, after: Revision) -> Result<Watch, ClusterError> {
-        Ok(self.directory.watch(MEMBERSHIP, after).await?)
+        Ok(self.store.watch(MEMBERSHIP, after).await?)
     }
 
     /// Sets whether nodes require certificates from their peers.
@@ -39,7 +41,7 @@ impl Cluster {
     /// # Errors
     /// [`ClusterError::Directory`].
     pub async fn set_security(&self, security: Security) -> Result<(), ClusterError> {
-        self.directory.transact(&Transaction::default().put(SECURITY, encode(&security))).await?;
+        self.store.transact(&Transaction::default().put(SECURITY, encode(&security))).await?;
         Ok(())
     }
 
@@ -48,11 +50,11 @@ impl Cluster {
     /// # Errors
     /// [`ClusterError::Directory`].
     pub async fn set_has_ca_key(&self, has_key: bool) -> Result<(), ClusterError> {
-        let key = authority_key(&self.node.name);
-        if self.directory.get(&key).await?.is_some() != has_key {
+        let key = ca_holder_key(&self.node.name);
+        if self.store.get(&key).await?.is_some() != has_key {
             let change = Transaction::default();
             let change = if has_key { change.put(key, encode(&())) } else { change.delete(key) };
-            self.directory.transact(&change).await?;
+            self.store.transact(&change).await?;
         }
         Ok(())
     }
@@ -63,12 +65,12 @@ impl Cluster {
     /// [`ClusterError::BadName`], [`ClusterError::Directory`], [`ClusterError::Contended`].
     pub async fn claim_name(&self, node: &str, key: &str, replace: Option<u64>) -> Result<Claim, ClusterError> {
         super::check_name(node)?;
-        let (record, expelled) = (key_of(node), expulsion_key(key));
+        let (record, expelled) = (public_key_key(node), expulsion_key(key));
         for _ in 0..RACES_MAX {
-            if let Some(found) = self.directory.get(&expelled).await? {
+            if let Some(found) = self.store.get(&expelled).await? {
                 return Ok(Claim::Expelled(decode(&expelled, &found.value)?));
             }
-            let found = self.directory.get(&record).await?;
+            let found = self.store.get(&record).await?;
             let claim = Transaction::default().expect(&expelled, Expect::Absent).put(&record, encode(&key));
             let claim = match found {
                 None => claim.expect(&record, Expect::Absent),
@@ -77,12 +79,12 @@ impl Cluster {
                     let Some(since_ms) = replace.filter(|_| holder != key) else {
                         return Ok(if holder == key { Claim::Granted } else { Claim::Taken });
                     };
-                    let had_authority = self.directory.get(&authority_key(node)).await?.is_some();
+                    let had_authority = self.store.get(&ca_holder_key(node)).await?.is_some();
                     let gone = Expulsion { node: node.to_owned(), since_ms, had_authority };
                     claim.expect(&record, Expect::Revision(found.revision)).put(expulsion_key(&holder), encode(&gone))
                 }
             };
-            if let Outcome::Done(_) = self.directory.transact(&claim).await? {
+            if let Outcome::Done(_) = self.store.transact(&claim).await? {
                 return Ok(Claim::Granted);
             }
         }
@@ -94,18 +96,18 @@ impl Cluster {
     /// # Errors
     /// [`ClusterError::Directory`], [`ClusterError::Contended`].
     pub async fn expel(&self, node: &str, since_ms: u64) -> Result<bool, ClusterError> {
-        let record = key_of(node);
+        let record = public_key_key(node);
         for _ in 0..RACES_MAX {
-            let Some(found) = self.directory.get(&record).await? else { return Ok(false) };
+            let Some(found) = self.store.get(&record).await? else { return Ok(false) };
             let key: String = decode(&record, &found.value)?;
-            let had_authority = self.directory.get(&authority_key(node)).await?.is_some();
+            let had_authority = self.store.get(&ca_holder_key(node)).await?.is_some();
             let expulsion = encode(&Expulsion { node: node.to_owned(), since_ms, had_authority });
             let expel = Transaction::default()
                 .expect(&record, Expect::Revision(found.revision))
                 .delete(&record)
-                .delete(authority_key(node))
+                .delete(ca_holder_key(node))
                 .put(expulsion_key(&key), expulsion);
-            if let Outcome::Done(_) = self.directory.transact(&expel).await? {
+            if let Outcome::Done(_) = self.store.transact(&expel).await? {
                 return Ok(true);
             }
         }

@@ -64,7 +64,7 @@ pub type Clock = Arc<dyn Fn() -> Duration + Send + Sync>;
 
 /// A node's view of its cluster.
 pub struct Cluster {
-    directory: Arc<dyn ClusterStore>,
+    store: Arc<dyn ClusterStore>,
     node: NodeRecord,
     clock: Clock,
     state: Mutex<State>,
@@ -85,7 +85,7 @@ struct State {
     /// How many consecutive attempts to lease a free block have lost to another node.
     races_lost: u32,
     /// Job creations that the store may or may not have applied.
-    doubtful: Vec<jobs::UnconfirmedWrite>,
+    unconfirmed: Vec<jobs::UnconfirmedWrite>,
     /// Index of the block that was last reconciled with the store.
     reconciled: usize,
 }
@@ -97,25 +97,26 @@ pub enum ClusterError {
     #[error(transparent)]
     Directory(#[from] StoreError),
     /// The store contains no cluster yet.
-    #[error("there is no cluster in this directory yet: start its first daemon with --create")]
+    #[error("the cluster store contains no cluster yet; start the first daemon with --create")]
     NoCluster,
     /// The store already contains a cluster with other prefixes, which are given.
     #[error(
-        "the directory already holds a cluster with {0}; start without --prefix or with the same, and add more with `migd addr add`"
+        "the cluster store already contains a cluster with the prefixes {0}; start without --prefix or with the same \
+         prefixes, and add more with `migd addr add`"
     )]
     OtherCluster(String),
     /// No address is left.
     #[error(
-        "every address of {prefixes} is in use, resting or in a block of another node; end jobs and wait five minutes for \
-         their addresses, add addresses with `migd addr add PREFIX`, or free the blocks of a node that is gone for ever \
-         with `migd addr release --holder NODE` (`migd addr blocks` shows who has which)"
+        "every address of {prefixes} is in use, quarantined or in a block of another node; stop jobs and wait five \
+         minutes for their addresses, add addresses with `migd addr add PREFIX`, or release the blocks of a node that \
+         is permanently down with `migd addr release --holder NODE` (`migd addr blocks` lists the holders)"
     )]
     Exhausted {
         /// The prefixes of the family that ran out.
         prefixes: String,
     },
     /// Another job has the name.
-    #[error("the name {name:?} belongs to job {job}; choose another with --name, or end that job")]
+    #[error("the name {name:?} belongs to job {job}; choose another with --name, or stop that job")]
     NameTaken {
         /// The name.
         name: String,
@@ -123,7 +124,9 @@ pub enum ClusterError {
         job: String,
     },
     /// The name of a job, node or reservation is invalid.
-    #[error("{0:?} is no name: use 1 to 63 of a-z, A-Z, 0-9, '-', '_' and '.', beginning with a letter or digit")]
+    #[error(
+        "{0:?} is not a valid name: use 1 to 63 of a-z, A-Z, 0-9, '-', '_' and '.', beginning with a letter or digit"
+    )]
     BadName(String),
     /// A prefix that can't be used.
     #[error("{net} can't be a prefix of the cluster: {why}")]
@@ -142,20 +145,18 @@ pub enum ClusterError {
         why: String,
     },
     /// There is no such reservation.
-    #[error(
-        "there is no reservation {0:?}; make it with `migd addr reserve {0}`, `migd addr ls` lists those there are"
-    )]
+    #[error("there is no reservation {0:?}; create it with `migd addr reserve {0}`, or list them with `migd addr ls`")]
     NoReservation(String),
     /// A reservation with this name already exists.
-    #[error("there is a reservation {0:?} already; release it first with `migd addr release {0}`")]
+    #[error("the reservation {0:?} already exists; release it first with `migd addr release {0}`")]
     ReservationTaken(String),
     /// There is no such block or node.
     #[error("{0}")]
     NotFound(String),
     /// The node can't be removed, because it still owns jobs.
     #[error(
-        "the directory has {count} jobs on node {node} ({jobs}); if that machine is gone for ever, or was started afresh, say \
-         so with --gone: its jobs' records are then removed. Were it still running them, their addresses could be given out twice"
+        "node {node} still owns {count} jobs ({jobs}); if it is permanently down or was reinstalled, add --gone to \
+         delete their records. If the jobs are in fact still running, their addresses could then be assigned twice"
     )]
     NodeHasJobs {
         /// The node.
@@ -166,7 +167,7 @@ pub enum ClusterError {
         jobs: String,
     },
     /// The operation conflicted with concurrent changes too many times.
-    #[error("the directory changed under this operation {RACES_MAX} times; try again")]
+    #[error("the operation conflicted with {RACES_MAX} concurrent changes to the cluster store; try again")]
     Contended,
 }
 
@@ -182,17 +183,17 @@ impl Cluster {
     /// # Errors
     /// [`ClusterError::OtherCluster`], [`ClusterError::BadPrefix`], [`ClusterError::Directory`].
     pub async fn create(
-        directory: Arc<dyn ClusterStore>,
+        store: Arc<dyn ClusterStore>,
         id: String,
         prefixes: &[IpNet],
         node: NodeRecord,
     ) -> Result<Self, ClusterError> {
         let mut record = ClusterRecord { id, prefixes: Vec::new() };
-        let new = directory.get(CLUSTER_KEY).await?.is_none();
+        let new = store.get(CLUSTER_KEY).await?.is_none();
         for net in prefixes {
             blocks::widen(&mut record, *net)?;
             if new {
-                blocks::refuse_nodes(*net, std::slice::from_ref(&node))?;
+                blocks::check_no_node_inside(*net, std::slice::from_ref(&node))?;
             }
         }
         if let (None, Some(net)) = (record.of_family(crate::allocator::Family::V4).next(), prefixes.first()) {
@@ -200,23 +201,23 @@ impl Cluster {
             return Err(ClusterError::BadPrefix { net: *net, why });
         }
         let create = Transaction::default().expect(CLUSTER_KEY, Expect::Absent).put(CLUSTER_KEY, encode(&record));
-        if let Outcome::Conflict { found: Some(found), .. } = directory.transact(&create).await? {
-            let there: ClusterRecord = decode(CLUSTER_KEY, &found.value)?;
-            let known = |net: &IpNet| there.prefixes.iter().any(|prefix| prefix.net.contains(net));
+        if let Outcome::Conflict { found: Some(found), .. } = store.transact(&create).await? {
+            let stored: ClusterRecord = decode(CLUSTER_KEY, &found.value)?;
+            let known = |net: &IpNet| stored.prefixes.iter().any(|prefix| prefix.net.contains(net));
             if !prefixes.iter().all(known) {
-                return Err(ClusterError::OtherCluster(there.format_prefixes()));
+                return Err(ClusterError::OtherCluster(stored.format_prefixes()));
             }
         }
-        Self::open(directory, node).await
+        Self::open(store, node).await
     }
 
     /// Joins the cluster in a store: registers this node and loads the blocks that it leases.
     ///
     /// # Errors
     /// [`ClusterError::NoCluster`], [`ClusterError::BadName`], [`ClusterError::Directory`].
-    pub async fn open(directory: Arc<dyn ClusterStore>, node: NodeRecord) -> Result<Self, ClusterError> {
+    pub async fn open(store: Arc<dyn ClusterStore>, node: NodeRecord) -> Result<Self, ClusterError> {
         let started = Instant::now();
-        Self::open_with_clock(directory, node, Arc::new(move || started.elapsed())).await
+        Self::open_with_clock(store, node, Arc::new(move || started.elapsed())).await
     }
 
     /// Like [`Cluster::open`], with a custom clock for simulations.
@@ -224,12 +225,12 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::open`].
     pub async fn open_with_clock(
-        directory: Arc<dyn ClusterStore>,
+        store: Arc<dyn ClusterStore>,
         node: NodeRecord,
         clock: Clock,
     ) -> Result<Self, ClusterError> {
         check_name(&node.name)?;
-        let cluster = Self { directory, node, clock, state: Mutex::default() };
+        let cluster = Self { store, node, clock, state: Mutex::default() };
         cluster.reopen().await?;
         Ok(cluster)
     }
@@ -240,15 +241,15 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::open`].
     pub async fn reopen(&self) -> Result<(), ClusterError> {
-        let Some(found) = self.directory.get(CLUSTER_KEY).await? else { return Err(ClusterError::NoCluster) };
+        let Some(found) = self.store.get(CLUSTER_KEY).await? else { return Err(ClusterError::NoCluster) };
         let record: ClusterRecord = decode(CLUSTER_KEY, &found.value)?;
-        self.refuse_other(&record)?;
+        self.check_same_cluster(&record)?;
         let incarnation = self.register().await?;
         let mut allocator = Allocator::default();
         allocator.set_special(record.special());
         {
             let mut state = self.state();
-            let doubtful = std::mem::take(&mut state.doubtful);
+            let unconfirmed = std::mem::take(&mut state.unconfirmed);
             *state = State {
                 record: Some((record, found.revision)),
                 identity: found.value,
@@ -256,7 +257,7 @@ impl Cluster {
                 allocator,
                 leased: BTreeMap::new(),
                 races_lost: 0,
-                doubtful,
+                unconfirmed,
                 reconciled: 0,
             };
         }
@@ -264,10 +265,10 @@ impl Cluster {
     }
 
     /// Fails if the store now contains a different cluster, for example because its server was reinstalled.
-    fn refuse_other(&self, there: &ClusterRecord) -> Result<(), ClusterError> {
+    fn check_same_cluster(&self, stored: &ClusterRecord) -> Result<(), ClusterError> {
         match &self.state().record {
-            Some((own, _)) if own.id != there.id => {
-                let reason = format!("in its place is that of another cluster ({} instead of {})", there.id, own.id);
+            Some((own, _)) if own.id != stored.id => {
+                let reason = format!("it now belongs to another cluster ({} instead of {})", stored.id, own.id);
                 Err(StoreError::Unreachable(reason).into())
             }
             _ => Ok(()),
@@ -300,7 +301,7 @@ impl Cluster {
     /// # Errors
     /// [`ClusterError::Directory`].
     pub async fn jobs(&self) -> Result<(Vec<JobRecord>, Revision), ClusterError> {
-        let listing = self.directory.list(JOBS).await?;
+        let listing = self.store.list(JOBS).await?;
         let records = listing.entries.iter().map(|e| decode(&e.key, &e.versioned.value)).collect::<Result<_, _>>()?;
         Ok((records, listing.revision))
     }
@@ -310,7 +311,7 @@ impl Cluster {
     /// # Errors
     /// [`StoreError::Compacted`]: list again.
     pub async fn watch_jobs(&self, after: Revision) -> Result<Watch, ClusterError> {
-        Ok(self.directory.watch(JOBS, after).await?)
+        Ok(self.store.watch(JOBS, after).await?)
     }
 
     /// All nodes that ever joined.
@@ -318,25 +319,25 @@ impl Cluster {
     /// # Errors
     /// [`ClusterError::Directory`].
     pub async fn nodes(&self) -> Result<Vec<NodeRecord>, ClusterError> {
-        let listing = self.directory.list(NODES).await?;
+        let listing = self.store.list(NODES).await?;
         Ok(listing.entries.iter().map(|e| decode(&e.key, &e.versioned.value)).collect::<Result<_, _>>()?)
     }
 
     async fn read_job(&self, key: &str) -> Result<Option<(JobRecord, Revision)>, ClusterError> {
-        let Some(found) = self.directory.get(key).await? else { return Ok(None) };
+        let Some(found) = self.store.get(key).await? else { return Ok(None) };
         Ok(Some((decode(key, &found.value)?, found.revision)))
     }
 
-    async fn blocks_recorded(&self) -> Result<Vec<(BlockRecord, Revision)>, ClusterError> {
-        let listing = self.directory.list(BLOCKS).await?;
+    async fn read_blocks(&self) -> Result<Vec<(BlockRecord, Revision)>, ClusterError> {
+        let listing = self.store.list(BLOCKS).await?;
         let read =
             |entry: crate::store::Entry| Ok((decode(&entry.key, &entry.versioned.value)?, entry.versioned.revision));
         listing.entries.into_iter().map(read).collect()
     }
 
-    async fn block_recorded(&self, net: IpNet) -> Result<Option<(BlockRecord, Revision)>, ClusterError> {
+    async fn read_block(&self, net: IpNet) -> Result<Option<(BlockRecord, Revision)>, ClusterError> {
         let key = block_key(net);
-        let found = self.directory.get(&key).await?;
+        let found = self.store.get(&key).await?;
         let read = |Versioned { value, revision }: Versioned| Ok((decode(&key, &value)?, revision));
         found.map(read).transpose()
     }

@@ -6,7 +6,7 @@
 
 use std::net::IpAddr;
 
-use super::{Cluster, ClusterError, RACES_MAX, check_name, jobs::TRIES};
+use super::{Cluster, ClusterError, RACES_MAX, check_name, jobs::ATTEMPTS_MAX};
 use crate::{
     allocator::Family,
     records::{AddressRecord, ReservationRecord, address_key, decode, encode, reservation_key},
@@ -55,13 +55,13 @@ impl Cluster {
             let reserve = Transaction::default().expect(&key, Expect::Absent).put(&key, encode(&record));
             let reserved = encode(&AddressRecord::Reserved { name: name.to_owned() });
             let reserve = self.with_claims(reserve, &claims, &reserved);
-            match self.transact_settled(&reserve, &key, &encode(&record)).await {
+            match self.transact_with_retry(&reserve, &key, &encode(&record)).await {
                 Ok(Outcome::Done(revision)) => {
                     self.confirm(&claims, revision);
                     return Ok(record);
                 }
                 Ok(Outcome::Conflict { key: lost, found }) => {
-                    self.lost_race(&claims, &lost, found.as_ref()).await?;
+                    self.handle_conflict(&claims, &lost, found.as_ref()).await?;
                     if lost == key {
                         return Err(ClusterError::ReservationTaken(name.to_owned()));
                     }
@@ -83,26 +83,26 @@ impl Cluster {
     pub async fn release_reservation(&self, name: &str) -> Result<ReservationRecord, ClusterError> {
         let key = reservation_key(name);
         // The reservation as of the last unconfirmed attempt, and the number of such attempts.
-        let mut doubt: Option<ReservationRecord> = None;
-        let mut unanswered = 0;
+        let mut unconfirmed: Option<ReservationRecord> = None;
+        let mut unconfirmed_attempts = 0;
         for _ in 0..RACES_MAX {
-            let Some(found) = self.directory.get(&key).await? else {
-                return doubt.ok_or_else(|| ClusterError::NoReservation(name.to_owned()));
+            let Some(found) = self.store.get(&key).await? else {
+                return unconfirmed.ok_or_else(|| ClusterError::NoReservation(name.to_owned()));
             };
             let record: ReservationRecord = decode(&key, &found.value)?;
             let mut end = Transaction::default().expect(&key, Expect::Revision(found.revision)).delete(&key);
             let mut freed = Vec::new();
             for address in &record.addresses {
                 let key = address_key(*address);
-                let Some(there) = self.directory.get(&key).await? else { continue };
+                let Some(stored) = self.store.get(&key).await? else { continue };
                 // These records change when a job starts or stops using the reservation.
-                end = end.expect(&key, Expect::Revision(there.revision));
-                if let AddressRecord::Reserved { .. } = decode(&key, &there.value)? {
+                end = end.expect(&key, Expect::Revision(stored.revision));
+                if let AddressRecord::Reserved { .. } = decode(&key, &stored.value)? {
                     end = end.put(&key, encode(&AddressRecord::Resting { last: None }));
                     freed.push(*address);
                 }
             }
-            match self.directory.transact(&end).await {
+            match self.store.transact(&end).await {
                 Ok(Outcome::Done(revision)) => {
                     let mut state = self.state();
                     for address in freed {
@@ -112,9 +112,9 @@ impl Cluster {
                 }
                 Ok(Outcome::Conflict { .. }) => {}
                 // The next iteration reads whether the release was applied.
-                Err(StoreError::Unknown(_)) if unanswered + 1 < TRIES => {
-                    unanswered += 1;
-                    doubt = Some(record);
+                Err(StoreError::Unknown(_)) if unconfirmed_attempts + 1 < ATTEMPTS_MAX => {
+                    unconfirmed_attempts += 1;
+                    unconfirmed = Some(record);
                 }
                 Err(error) => return Err(error.into()),
             }

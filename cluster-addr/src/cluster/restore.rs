@@ -36,8 +36,8 @@ impl Cluster {
     pub async fn restore_job(&self, job: &JobRecord) -> Result<RestoreOutcome, ClusterError> {
         let key = job_key(&job.id);
         for _ in 0..RACES_MAX {
-            let there = self.directory.get(&key).await?;
-            let mut record = match &there {
+            let stored = self.store.get(&key).await?;
+            let mut record = match &stored {
                 Some(found) => {
                     let known: JobRecord = decode(&key, &found.value)?;
                     if known.owner.epoch >= job.owner.epoch {
@@ -47,20 +47,20 @@ impl Cluster {
                 }
                 None => job.clone(),
             };
-            let mut transaction = Transaction::default().expect(&key, unchanged(there.as_ref()));
+            let mut transaction = Transaction::default().expect(&key, unchanged(stored.as_ref()));
             let mut name = name_key(&record.name);
-            let mut claimed = self.directory.get(&name).await?;
+            let mut claimed = self.store.get(&name).await?;
             if let Some(found) = &claimed
                 && decode::<JobId>(&name, &found.value)? != job.id
             {
                 record.name = job.id.short().to_owned();
                 name = name_key(&record.name);
-                claimed = self.directory.get(&name).await?;
+                claimed = self.store.get(&name).await?;
             }
             transaction = transaction.expect(&name, unchanged(claimed.as_ref())).put(&name, encode(&job.id));
             for address in job.addresses() {
                 let key = address_key(address);
-                let found = self.directory.get(&key).await?;
+                let found = self.store.get(&key).await?;
                 match found.as_ref().map(|found| decode(&key, &found.value)).transpose()? {
                     Some(AddressRecord::Held { job: other }) if other != job.id => {
                         return Ok(RestoreOutcome::Taken { address, job: other });
@@ -71,13 +71,13 @@ impl Cluster {
                 let held = encode(&AddressRecord::Held { job: job.id.clone() });
                 transaction = transaction.expect(&key, unchanged(found.as_ref())).put(&key, held);
             }
-            let encoded = match &there {
+            let encoded = match &stored {
                 Some(found) => encode_over(&record, &found.value)?,
                 None => encode(&record),
             };
             transaction = transaction.put(&key, encoded);
-            if let Outcome::Done(revision) = self.directory.transact(&transaction).await? {
-                self.suspend_writes(&record, revision);
+            if let Outcome::Done(revision) = self.store.transact(&transaction).await? {
+                self.mark_in_use(&record, revision);
                 return Ok(RestoreOutcome::Recorded(record));
             }
         }
@@ -92,7 +92,7 @@ impl Cluster {
     pub async fn has_ended(&self, job: &JobRecord) -> Result<bool, ClusterError> {
         for address in job.addresses() {
             let key = address_key(address);
-            let Some(found) = self.directory.get(&key).await? else { continue };
+            let Some(found) = self.store.get(&key).await? else { continue };
             match decode(&key, &found.value)? {
                 AddressRecord::Resting { last } if last.as_ref() == Some(&job.id) => return Ok(true),
                 AddressRecord::Reserved { .. } => return Ok(true),

@@ -145,19 +145,19 @@ impl fmt::Display for Finding {
         match self {
             Self::Shared { address, jobs } => write!(f, "several jobs have the address {address}: {}", jobs.join(", ")),
             Self::Unrecorded { address, job } => write!(f, "the record of {address} does not name its job {job}"),
-            Self::Leaked { address, job } => write!(f, "{address} is held for job {job}, which does not exist"),
+            Self::Leaked { address, job } => write!(f, "{address} is assigned to job {job}, which does not exist"),
             Self::LeakedReservation { address, reservation } => {
-                write!(f, "{address} is kept for reservation {reservation}, which does not have it")
+                write!(f, "{address} is marked as reserved by {reservation}, but no such reservation lists it")
             }
             Self::OutsidePrefixes { address } => write!(f, "{address} lies in no prefix of the cluster"),
-            Self::OddBlock { block } => write!(f, "{block} is no block of any prefix of the cluster"),
+            Self::OddBlock { block } => write!(f, "{block} is not a valid block of any prefix of the cluster"),
             Self::Overlap { block, other } => write!(f, "the blocks {block} and {other} overlap"),
-            Self::UnknownHolder { block, node } => write!(f, "{block} is leased by {node}, which is no node"),
+            Self::UnknownHolder { block, node } => write!(f, "{block} is leased by the unknown node {node}"),
             Self::LeakedName { name, job } => {
-                write!(f, "the name {name} is claimed by job {job}, which does not have it")
+                write!(f, "the name {name} is recorded for job {job}, which does not exist or has another name")
             }
-            Self::UnclaimedName { name, job } => write!(f, "the name {name} of job {job} is not claimed by it"),
-            Self::UnknownOwner { job, node } => write!(f, "job {job} belongs to {node}, which is no node"),
+            Self::UnclaimedName { name, job } => write!(f, "the name {name} of job {job} is not recorded for that job"),
+            Self::UnknownOwner { job, node } => write!(f, "job {job} belongs to the unknown node {node}"),
         }
     }
 }
@@ -169,7 +169,7 @@ impl Snapshot {
     /// [`ClusterError::NoCluster`]; [`ClusterError::Directory`] when a record can't be read.
     pub fn of(listing: &Listing) -> Result<Self, ClusterError> {
         let mut cluster = None;
-        let mut survey = Self {
+        let mut snapshot = Self {
             revision: listing.revision,
             cluster: ClusterRecord { id: String::new(), prefixes: Vec::new() },
             nodes: Vec::new(),
@@ -184,24 +184,24 @@ impl Snapshot {
             if key == CLUSTER_KEY {
                 cluster = Some(decode(key, value)?);
             } else if key.starts_with(NODES) {
-                survey.nodes.push(decode(key, value)?);
+                snapshot.nodes.push(decode(key, value)?);
             } else if key.starts_with(BLOCKS) {
-                survey.blocks.push(decode(key, value)?);
+                snapshot.blocks.push(decode(key, value)?);
             } else if key.starts_with(ADDRESSES) {
                 if let Some(address) = address_of_key(key) {
-                    survey.addresses.insert(address, (decode(key, value)?, revision));
+                    snapshot.addresses.insert(address, (decode(key, value)?, revision));
                 }
             } else if key.starts_with(JOBS) {
                 let job: JobRecord = decode(key, value)?;
-                survey.jobs.insert(job.id.clone(), job);
+                snapshot.jobs.insert(job.id.clone(), job);
             } else if let Some(name) = key.strip_prefix(CLAIMED_NAMES) {
-                survey.names.insert(name.to_owned(), (decode(key, value)?, revision));
+                snapshot.names.insert(name.to_owned(), (decode(key, value)?, revision));
             } else if let Some(name) = key.strip_prefix(RESERVATIONS) {
-                survey.reservations.insert(name.to_owned(), decode(key, value)?);
+                snapshot.reservations.insert(name.to_owned(), decode(key, value)?);
             }
         }
-        survey.cluster = cluster.ok_or(ClusterError::NoCluster)?;
-        Ok(survey)
+        snapshot.cluster = cluster.ok_or(ClusterError::NoCluster)?;
+        Ok(snapshot)
     }
 
     /// The leased block that contains an address.
@@ -327,14 +327,14 @@ impl Snapshot {
             Finding::Leaked { address, job } => {
                 let (_, revision) = self.addresses.get(address)?;
                 let key = address_key(*address);
-                let resting = AddressRecord::Resting { last: job.parse().ok() };
-                Some(Transaction::default().expect(&key, Expect::Revision(*revision)).put(&key, encode(&resting)))
+                let quarantined = AddressRecord::Resting { last: job.parse().ok() };
+                Some(Transaction::default().expect(&key, Expect::Revision(*revision)).put(&key, encode(&quarantined)))
             }
             Finding::LeakedReservation { address, .. } => {
                 let (_, revision) = self.addresses.get(address)?;
                 let key = address_key(*address);
-                let resting = AddressRecord::Resting { last: None };
-                Some(Transaction::default().expect(&key, Expect::Revision(*revision)).put(&key, encode(&resting)))
+                let quarantined = AddressRecord::Resting { last: None };
+                Some(Transaction::default().expect(&key, Expect::Revision(*revision)).put(&key, encode(&quarantined)))
             }
             Finding::LeakedName { name, .. } => {
                 let (_, revision) = self.names.get(name)?;
@@ -352,7 +352,7 @@ impl Cluster {
     /// # Errors
     /// [`ClusterError::Directory`].
     pub async fn snapshot(&self) -> Result<Snapshot, ClusterError> {
-        Snapshot::of(&self.directory.list("").await?)
+        Snapshot::of(&self.store.list("").await?)
     }
 
     /// Repairs a leak found in a snapshot. Returns `false` if the finding is not a leak, or the records have changed
@@ -360,8 +360,8 @@ impl Cluster {
     ///
     /// # Errors
     /// [`ClusterError::Directory`].
-    pub async fn repair(&self, survey: &Snapshot, finding: &Finding) -> Result<bool, ClusterError> {
-        let Some(repair) = survey.repair(finding) else { return Ok(false) };
-        Ok(matches!(self.directory.transact(&repair).await?, Outcome::Done(_)))
+    pub async fn repair(&self, snapshot: &Snapshot, finding: &Finding) -> Result<bool, ClusterError> {
+        let Some(repair) = snapshot.repair(finding) else { return Ok(false) };
+        Ok(matches!(self.store.transact(&repair).await?, Outcome::Done(_)))
     }
 }

@@ -8,10 +8,10 @@ use crate::allocator::{Family, QUARANTINE};
 use crate::records::{DrainMark, Owner, address_key, job_key, name_key, node_key};
 use crate::store::{Listing, Reply};
 
-fn directory() -> (tempfile::TempDir, Arc<dyn ClusterStore>) {
+fn store() -> (tempfile::TempDir, Arc<dyn ClusterStore>) {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let engine = Embedded::open(&dir.path().join("directory.redb")).expect("a new file");
-    (dir, Arc::new(engine))
+    let backend = Embedded::open(&dir.path().join("store.redb")).expect("a new file");
+    (dir, Arc::new(backend))
 }
 
 fn node(name: &str) -> NodeRecord {
@@ -33,25 +33,25 @@ fn nets(prefixes: &str) -> Vec<IpNet> {
     prefixes.split(' ').map(|prefix| prefix.parse().expect("a prefix")).collect()
 }
 
-async fn create(directory: &Arc<dyn ClusterStore>, prefixes: &str, name: &str) -> Cluster {
-    Cluster::create(directory.clone(), "test".into(), &nets(prefixes), node(name)).await.expect("a cluster")
+async fn create(store: &Arc<dyn ClusterStore>, prefixes: &str, name: &str) -> Cluster {
+    Cluster::create(store.clone(), "test".into(), &nets(prefixes), node(name)).await.expect("a cluster")
 }
 
 /// Opens a node whose clock reads `now`, in seconds.
-async fn node_at(directory: &Arc<dyn ClusterStore>, name: &str, now: Arc<std::sync::atomic::AtomicU64>) -> Cluster {
+async fn node_at(store: &Arc<dyn ClusterStore>, name: &str, now: Arc<std::sync::atomic::AtomicU64>) -> Cluster {
     let clock: Clock = Arc::new(move || Duration::from_secs(now.load(std::sync::atomic::Ordering::Relaxed)));
-    Cluster::open_with_clock(directory.clone(), node(name), clock).await.expect("joined")
+    Cluster::open_with_clock(store.clone(), node(name), clock).await.expect("joined")
 }
 
-async fn assert_sound(cluster: &Cluster) {
+async fn assert_consistent(cluster: &Cluster) {
     assert_eq!(cluster.snapshot().await.expect("a survey").check(), []);
 }
 
 #[tokio::test]
-async fn nodes_never_give_out_the_same_address() {
-    let (_dir, directory) = directory();
-    let a = create(&directory, "10.77.0.0/24 fd77::/64", "a").await;
-    let b = Cluster::open(directory.clone(), node("b")).await.expect("joined");
+async fn nodes_never_assign_the_same_address() {
+    let (_dir, store) = store();
+    let a = create(&store, "10.77.0.0/24 fd77::/64", "a").await;
+    let b = Cluster::open(store.clone(), node("b")).await.expect("joined");
     let mut seen = BTreeSet::new();
     for number in 0..60 {
         let cluster = if number % 2 == 0 { &a } else { &b };
@@ -62,19 +62,19 @@ async fn nodes_never_give_out_the_same_address() {
             assert!(!["10.77.0.0", "10.77.0.255", "fd77::"].map(|a| a.parse::<IpAddr>().unwrap()).contains(&address));
         }
     }
-    assert_sound(&a).await;
+    assert_consistent(&a).await;
 }
 
 #[tokio::test]
-async fn a_mark_outlives_restarts_until_it_is_removed() {
-    let (_dir, directory) = directory();
-    let a = create(&directory, "10.77.0.0/24", "a").await;
-    let b = Cluster::open(directory.clone(), node("b")).await.expect("joined");
+async fn drain_mark_survives_restarts_until_removed() {
+    let (_dir, store) = store();
+    let a = create(&store, "10.77.0.0/24", "a").await;
+    let b = Cluster::open(store.clone(), node("b")).await.expect("joined");
     let mark = DrainMark { since_ms: 7, until_boot: None };
     assert_eq!(a.set_drain_mark("b", Some(mark.clone())).await.expect("marked"), None);
     assert_eq!(a.set_drain_mark("b", Some(mark.clone())).await.expect("marked"), Some(mark.clone()));
     b.reopen().await.expect("joined again");
-    Cluster::open(directory.clone(), node("b")).await.expect("restarted");
+    Cluster::open(store.clone(), node("b")).await.expect("restarted");
     assert_eq!(b.drain_mark("b").await.expect("read"), Some(mark.clone()));
     assert_eq!(a.drain_mark("a").await.expect("read"), None);
     let drained: Vec<_> = a.marked_nodes().await.expect("read").into_iter().map(|node| node.drained).collect();
@@ -85,65 +85,68 @@ async fn a_mark_outlives_restarts_until_it_is_removed() {
 }
 
 #[tokio::test]
-async fn a_full_prefix_says_so_and_a_restart_keeps_what_is_held_and_resting() {
-    let (_dir, directory) = directory();
-    let a = create(&directory, "10.77.0.0/30", "a").await;
+async fn exhausted_prefix_stays_exhausted_after_a_restart() {
+    let (_dir, store) = store();
+    let a = create(&store, "10.77.0.0/30", "a").await;
     let first = a.create_job(job(1)).await.expect("one of two");
     a.create_job(job(2)).await.expect("two of two");
     assert!(matches!(a.create_job(job(3)).await, Err(ClusterError::Exhausted { .. })));
     assert!(a.release(&first).await.expect("released"));
-    assert!(matches!(a.create_job(job(3)).await, Err(ClusterError::Exhausted { .. })), "a freed address rests");
-    let again = Cluster::open(directory.clone(), node("a")).await.expect("restarted");
+    assert!(
+        matches!(a.create_job(job(3)).await, Err(ClusterError::Exhausted { .. })),
+        "a released address is quarantined"
+    );
+    let again = Cluster::open(store.clone(), node("a")).await.expect("restarted");
     assert!(matches!(again.create_job(job(3)).await, Err(ClusterError::Exhausted { .. })), "also over a restart");
 }
 
 #[tokio::test]
-async fn an_address_is_used_again_after_its_rest_wherever_its_job_ended() {
-    let (_dir, directory) = directory();
-    create(&directory, "10.77.0.0/30", "x").await;
+async fn address_released_on_another_node_is_reused_after_quarantine() {
+    let (_dir, store) = store();
+    create(&store, "10.77.0.0/30", "x").await;
     let now = Arc::new(std::sync::atomic::AtomicU64::new(0));
-    let a = node_at(&directory, "a", now.clone()).await;
-    let b = node_at(&directory, "b", now.clone()).await;
+    let a = node_at(&store, "a", now.clone()).await;
+    let b = node_at(&store, "b", now.clone()).await;
     let job1 = a.create_job(job(1)).await.expect("one of two");
     let job2 = a.create_job(job(2)).await.expect("two of two");
     b.transfer(&job1.id, &job1.owner, "b", None, Some(&job1)).await.expect("moved");
-    let job1 = b.job(&job1.id).await.expect("an answer").expect("it runs");
+    let job1 = b.job(&job1.id).await.expect("a response").expect("it runs");
     let (_, revision) = a.jobs().await.expect("listed");
     let mut watch = a.watch_jobs(revision).await.expect("watched");
     assert!(b.release(&job1).await.expect("ended there"));
-    let change = watch.next().await.expect("it is told");
+    let change = watch.next().await.expect("a change");
     a.note_released(&job1, change.revision);
     assert!(a.create_job(job(3)).await.is_err());
     now.store(QUARANTINE.as_secs(), std::sync::atomic::Ordering::Relaxed);
-    let job3 = a.create_job(job(3)).await.expect("it has rested");
+    let job3 = a.create_job(job(3)).await.expect("the quarantine has expired");
     assert_eq!(job3.address, job1.address);
     assert_ne!(job3.address, job2.address);
-    assert_sound(&a).await;
+    assert_consistent(&a).await;
 }
 
 #[tokio::test]
-async fn what_a_node_missed_it_learns_by_looking() {
-    let (_dir, directory) = directory();
-    create(&directory, "10.77.0.0/30", "x").await;
+async fn maintenance_finds_missed_releases() {
+    let (_dir, store) = store();
+    create(&store, "10.77.0.0/30", "x").await;
     let now = Arc::new(std::sync::atomic::AtomicU64::new(0));
-    let a = node_at(&directory, "a", now.clone()).await;
-    let b = node_at(&directory, "b", now.clone()).await;
+    let a = node_at(&store, "a", now.clone()).await;
+    let b = node_at(&store, "b", now.clone()).await;
     let record = a.create_job(job(1)).await.expect("one of two");
     a.create_job(job(2)).await.expect("two of two");
     assert!(b.release(&record).await.expect("released by another, unseen"));
     a.reconcile().await.expect("looked");
     now.store(QUARANTINE.as_secs(), std::sync::atomic::Ordering::Relaxed);
     a.maintain().await.expect("swept");
-    assert_eq!(directory.list("address/").await.expect("listed").entries.len(), 1);
-    assert_eq!(a.create_job(job(3)).await.expect("it has rested").address, record.address);
+    assert_eq!(store.list("address/").await.expect("listed").entries.len(), 1);
+    assert_eq!(a.create_job(job(3)).await.expect("the quarantine has expired").address, record.address);
 }
 
 #[tokio::test]
-async fn a_former_start_of_a_daemon_can_do_nothing_any_more() {
-    let (_dir, directory) = directory();
-    let old = create(&directory, "10.77.0.0/24", "a").await;
+async fn old_daemon_incarnation_loses_its_leases() {
+    let (_dir, store) = store();
+    let old = create(&store, "10.77.0.0/24", "a").await;
     old.create_job(job(1)).await.expect("an address");
-    let new = Cluster::open(directory.clone(), node("a")).await.expect("restarted");
+    let new = Cluster::open(store.clone(), node("a")).await.expect("restarted");
     let second = new.create_job(job(2)).await.expect("an address");
     // The old daemon believes that the next address is free, but the new one has renewed the block's lease, so the old
     // one needs another block.
@@ -181,9 +184,9 @@ impl ClusterStore for Replaced {
 }
 
 #[tokio::test]
-async fn a_node_takes_no_address_of_another_cluster() {
-    let (_dir, own) = directory();
-    let (_other_dir, other) = directory();
+async fn node_rejects_the_store_of_another_cluster() {
+    let (_dir, own) = store();
+    let (_other_dir, other) = store();
     let replaced = Arc::new(Replaced(Mutex::new(own.clone())));
     let place: Arc<dyn ClusterStore> = replaced.clone();
     // One node with leased blocks, one without.
@@ -207,33 +210,33 @@ async fn a_node_takes_no_address_of_another_cluster() {
     for (number, cluster) in [(2, &a), (3, &b)] {
         cluster.create_job(job(number)).await.expect("its own again");
     }
-    assert_sound(&a).await;
+    assert_consistent(&a).await;
 }
 
 #[tokio::test]
-async fn of_two_transfers_from_one_epoch_one_wins() {
-    let (_dir, directory) = directory();
-    let a = create(&directory, "10.77.0.0/24", "a").await;
-    let b = Cluster::open(directory.clone(), node("b")).await.expect("joined");
+async fn only_one_transfer_per_epoch_wins() {
+    let (_dir, store) = store();
+    let a = create(&store, "10.77.0.0/24", "a").await;
+    let b = Cluster::open(store.clone(), node("b")).await.expect("joined");
     let record = a.create_job(job(1)).await.expect("a job");
-    let won = b.transfer(&record.id, &record.owner, "b", None, Some(&record)).await.expect("an answer");
+    let won = b.transfer(&record.id, &record.owner, "b", None, Some(&record)).await.expect("a response");
     assert_eq!(won, Transfer::Won(Owner { node: "b".into(), epoch: 2 }));
     for known in [None, Some(&record)] {
-        let fence = a.transfer(&record.id, &record.owner, "a", None, known).await.expect("an answer");
+        let fence = a.transfer(&record.id, &record.owner, "a", None, known).await.expect("a response");
         assert_eq!(fence, Transfer::Lost(Some(Owner { node: "b".into(), epoch: 2 })));
     }
-    assert!(!a.release(&record).await.expect("an answer"), "an old owner can't release");
+    assert!(!a.release(&record).await.expect("a response"), "an old owner can't release");
     // The known record may be stale, or written by another release.
     let odd = JobRecord { started_ms: 7, ..record.clone() };
     let owner = Owner { node: "b".into(), epoch: 2 };
-    let back = b.transfer(&record.id, &owner, "a", None, Some(&odd)).await.expect("an answer");
+    let back = b.transfer(&record.id, &owner, "a", None, Some(&odd)).await.expect("a response");
     assert_eq!(back, Transfer::Won(Owner { node: "a".into(), epoch: 3 }));
 }
 
 #[tokio::test]
-async fn names_are_unique_and_free_again_after_the_job() {
-    let (_dir, directory) = directory();
-    let a = create(&directory, "10.77.0.0/24", "a").await;
+async fn job_names_are_unique_until_released() {
+    let (_dir, store) = store();
+    let a = create(&store, "10.77.0.0/24", "a").await;
     let first = a.create_job(job(1)).await.expect("a job");
     let same = NewJob { name: first.name.clone(), ..job(2) };
     assert!(matches!(a.create_job(same.clone()).await, Err(ClusterError::NameTaken { .. })));
@@ -244,10 +247,10 @@ async fn names_are_unique_and_free_again_after_the_job() {
 }
 
 #[tokio::test]
-async fn prefixes_are_added_and_widened_but_not_mixed_up() {
-    let (_dir, directory) = directory();
-    let a = create(&directory, "10.77.0.0/30 fd77::/64", "a").await;
-    let b = Cluster::open(directory.clone(), node("b")).await.expect("joined");
+async fn prefixes_can_be_added_and_widened_but_not_overlap() {
+    let (_dir, store) = store();
+    let a = create(&store, "10.77.0.0/30 fd77::/64", "a").await;
+    let b = Cluster::open(store.clone(), node("b")).await.expect("joined");
     for number in 0..2 {
         a.create_job(job(number)).await.expect("there are two");
     }
@@ -266,17 +269,17 @@ async fn prefixes_are_added_and_widened_but_not_mixed_up() {
         let refused = a.add_prefix(bad.parse().expect("a net")).await;
         assert!(matches!(refused, Err(ClusterError::BadPrefix { .. })), "{bad}");
     }
-    let other = Cluster::create(directory.clone(), "x".into(), &nets("10.66.0.0/24"), node("c")).await;
+    let other = Cluster::create(store.clone(), "x".into(), &nets("10.66.0.0/24"), node("c")).await;
     assert!(matches!(other, Err(ClusterError::OtherCluster(_))));
-    assert!(Cluster::create(directory.clone(), "x".into(), &nets("10.77.0.0/30"), node("c")).await.is_ok());
-    assert_sound(&a).await;
+    assert!(Cluster::create(store.clone(), "x".into(), &nets("10.77.0.0/30"), node("c")).await.is_ok());
+    assert_consistent(&a).await;
 }
 
 #[tokio::test]
-async fn reserved_addresses_wait_for_their_job() {
-    let (_dir, directory) = directory();
-    let a = create(&directory, "10.77.0.0/24 fd77::/64", "a").await;
-    let b = Cluster::open(directory.clone(), node("b")).await.expect("joined");
+async fn reserved_addresses_pass_from_job_to_job() {
+    let (_dir, store) = store();
+    let a = create(&store, "10.77.0.0/24 fd77::/64", "a").await;
+    let b = Cluster::open(store.clone(), node("b")).await.expect("joined");
     let wanted: IpAddr = "10.77.0.200".parse().expect("an address");
     let reserved = a.reserve("web", &[wanted]).await.expect("reserved");
     assert!(reserved.addresses.contains(&wanted) && reserved.addresses.len() == 2);
@@ -289,27 +292,27 @@ async fn reserved_addresses_wait_for_their_job() {
     assert_eq!(of(&first), kept);
     let second = a.create_job(wanting(2, AddressChoice::Reservation("web".into()))).await;
     assert!(matches!(second, Err(ClusterError::AddressUnavailable { .. })), "one job at a time");
-    assert_sound(&a).await;
+    assert_consistent(&a).await;
     assert!(b.release(&first).await.expect("ended"));
     let second = a.create_job(wanting(2, AddressChoice::Address(wanted))).await.expect("the next job of it");
     assert_eq!(of(&second), kept);
     // If the reservation is released while in use, the job keeps the addresses; they are quarantined afterwards.
-    b.release_reservation("web").await.expect("given up");
+    b.release_reservation("web").await.expect("released");
     assert!(a.release(&second).await.expect("ended"));
     let third = a.create_job(wanting(3, AddressChoice::Address(wanted))).await;
-    assert!(matches!(third, Err(ClusterError::AddressUnavailable { .. })), "it rests");
+    assert!(matches!(third, Err(ClusterError::AddressUnavailable { .. })), "it is quarantined");
     assert!(matches!(
         a.create_job(wanting(3, AddressChoice::Reservation("web".into()))).await,
         Err(ClusterError::NoReservation(_))
     ));
-    assert_sound(&a).await;
+    assert_consistent(&a).await;
 }
 
 #[tokio::test]
-async fn one_address_in_particular_whoever_has_its_block() {
-    let (_dir, directory) = directory();
-    let a = create(&directory, "10.77.0.0/24", "a").await;
-    let b = Cluster::open(directory.clone(), node("b")).await.expect("joined");
+async fn specific_address_can_be_taken_from_another_nodes_block() {
+    let (_dir, store) = store();
+    let a = create(&store, "10.77.0.0/24", "a").await;
+    let b = Cluster::open(store.clone(), node("b")).await.expect("joined");
     let of_a = a.create_job(job(1)).await.expect("an address");
     let next: IpAddr = std::net::Ipv4Addr::from(u32::from(of_a.address) + 1).into();
     let taken = b.create_job(wanting(2, AddressChoice::Address(next))).await.expect("of a block of a's");
@@ -322,14 +325,14 @@ async fn one_address_in_particular_whoever_has_its_block() {
     }
     let again = a.create_job(wanting(5, AddressChoice::Address(next))).await;
     assert!(matches!(again, Err(ClusterError::AddressUnavailable { .. })), "in use");
-    assert_sound(&a).await;
+    assert_consistent(&a).await;
 }
 
 #[tokio::test]
-async fn blocks_of_a_node_without_jobs_are_taken_over_and_those_of_others_are_not() {
-    let (_dir, directory) = directory();
-    let a = create(&directory, "10.77.0.0/30", "a").await;
-    let b = Cluster::open(directory.clone(), node("b")).await.expect("joined");
+async fn only_blocks_of_nodes_without_jobs_are_taken_over() {
+    let (_dir, store) = store();
+    let a = create(&store, "10.77.0.0/30", "a").await;
+    let b = Cluster::open(store.clone(), node("b")).await.expect("joined");
     let job1 = a.create_job(job(1)).await.expect("one of two");
     a.create_job(job(2)).await.expect("two of two");
     assert!(a.release(&job1).await.expect("released"));
@@ -337,25 +340,25 @@ async fn blocks_of_a_node_without_jobs_are_taken_over_and_those_of_others_are_no
     assert!(matches!(b.create_job(job(3)).await, Err(ClusterError::Exhausted { .. })));
     assert!(matches!(b.forget_node("a", false).await, Err(ClusterError::NodeHasJobs { .. })));
     assert!(matches!(b.forget_node("b", true).await, Err(ClusterError::NotFound(_))));
-    let forgotten = b.forget_node("a", true).await.expect("on the operator's word");
-    assert_eq!((forgotten.jobs.as_slice(), forgotten.blocks.len()), (["job2".to_owned()].as_slice(), 2));
-    assert!(matches!(b.create_job(job(3)).await, Err(ClusterError::Exhausted { .. })), "its addresses rest");
+    let removal = b.forget_node("a", true).await.expect("forced with `gone`");
+    assert_eq!((removal.jobs.as_slice(), removal.blocks.len()), (["job2".to_owned()].as_slice(), 2));
+    assert!(matches!(b.create_job(job(3)).await, Err(ClusterError::Exhausted { .. })), "its addresses are quarantined");
     // Node a was alive after all: it can't assign addresses of the blocks it lost.
     assert!(matches!(a.create_job(job(4)).await, Err(ClusterError::Exhausted { .. })));
-    assert_eq!(directory.list("block/").await.expect("listed").entries.len(), 2);
+    assert_eq!(store.list("block/").await.expect("listed").entries.len(), 2);
 }
 
 #[tokio::test]
-async fn idle_blocks_go_back_and_can_be_leased_by_others() {
-    let (_dir, directory) = directory();
-    create(&directory, "10.77.0.0/24", "x").await;
+async fn idle_blocks_are_released_for_other_nodes() {
+    let (_dir, store) = store();
+    create(&store, "10.77.0.0/24", "x").await;
     let now = Arc::new(std::sync::atomic::AtomicU64::new(0));
-    let a = node_at(&directory, "a", now.clone()).await;
+    let a = node_at(&store, "a", now.clone()).await;
     let mut jobs = Vec::new();
     for number in 0..200 {
         jobs.push(a.create_job(job(number)).await.expect("an address"));
     }
-    assert_eq!(directory.list(BLOCKS).await.expect("listed").entries.len(), 4);
+    assert_eq!(store.list(BLOCKS).await.expect("listed").entries.len(), 4);
     for job in jobs {
         assert!(a.release(&job).await.expect("released"));
     }
@@ -363,8 +366,8 @@ async fn idle_blocks_go_back_and_can_be_leased_by_others() {
     for _ in 0..6 {
         a.maintain().await.expect("swept and given back");
     }
-    assert_eq!(directory.list("address/").await.expect("listed").entries, []);
-    assert_eq!(directory.list(BLOCKS).await.expect("listed").entries.len(), 1);
+    assert_eq!(store.list("address/").await.expect("listed").entries, []);
+    assert_eq!(store.list(BLOCKS).await.expect("listed").entries.len(), 1);
     assert_eq!(a.state().allocator.available(Family::V4, a.now()), 63);
 }
 
@@ -407,7 +410,7 @@ impl ClusterStore for Counting {
             }
             let outcome = self.inner().transact(transaction).await;
             let silent = self.silent.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
-            silent.map_or(outcome, |_| Err(StoreError::Unknown("the answer was lost".to_owned())))
+            silent.map_or(outcome, |_| Err(StoreError::Unknown("the response was lost".to_owned())))
         })
     }
 
@@ -417,10 +420,10 @@ impl ClusterStore for Counting {
 }
 
 #[tokio::test]
-async fn a_node_whose_view_is_old_finds_a_fresh_block_all_the_same() {
-    let (_dir, directory) = directory();
-    let a = create(&directory, "10.77.0.0/16", "a").await;
-    let line = Counting::new(&directory);
+async fn node_with_a_stale_cache_finds_a_free_block() {
+    let (_dir, store) = store();
+    let a = create(&store, "10.77.0.0/16", "a").await;
+    let line = Counting::new(&store);
     let b = Cluster::open(line.clone(), node("b")).await.expect("joined");
     // Use one address in each of forty blocks.
     for third in 0..10 {
@@ -433,15 +436,15 @@ async fn a_node_whose_view_is_old_finds_a_fresh_block_all_the_same() {
     let record = b.create_job(job(1)).await.expect("an address");
     assert_eq!(record.address.octets()[..3], [10, 77, 10]);
     let requests = line.requests.load(Ordering::Relaxed) - before;
-    assert!(requests <= 3, "a try, a look, a try; not {requests}");
-    assert_sound(&b).await;
+    assert!(requests <= 3, "expected an attempt, a refresh and a retry, not {requests}");
+    assert_consistent(&b).await;
 }
 
 #[tokio::test]
-async fn an_address_whose_job_ends_just_now_is_had_by_its_reservation() {
-    let (_dir, directory) = directory();
-    let a = Arc::new(create(&directory, "10.77.0.0/24", "a").await);
-    let line = Counting::new(&directory);
+async fn address_released_concurrently_is_taken_through_its_reservation() {
+    let (_dir, store) = store();
+    let a = Arc::new(create(&store, "10.77.0.0/24", "a").await);
+    let line = Counting::new(&store);
     let b = Cluster::open(line.clone(), node("b")).await.expect("joined");
     let address = IpAddr::from([10, 77, 0, 9]);
     a.reserve("web", &[address]).await.expect("reserved");
@@ -450,17 +453,17 @@ async fn an_address_whose_job_ends_just_now_is_had_by_its_reservation() {
     *line.first.lock().unwrap() = Some(Box::pin(async move { Ok(ending.release(&former).await.expect("released")) }));
     let record = b.create_job(wanting(2, AddressChoice::Address(address))).await.expect("the address");
     assert_eq!((record.address.into(), record.reservation.as_deref()), (address, Some("web")));
-    assert_sound(&b).await;
+    assert_consistent(&b).await;
 }
 
 #[tokio::test]
-async fn reserving_and_giving_up_bear_lost_answers() {
-    let (_dir, directory) = directory();
-    create(&directory, "10.77.0.0/24", "a").await;
-    let line = Counting::new(&directory);
+async fn reserve_and_release_tolerate_lost_responses() {
+    let (_dir, store) = store();
+    create(&store, "10.77.0.0/24", "a").await;
+    let line = Counting::new(&store);
     let b = Cluster::open(line.clone(), node("b")).await.expect("joined");
     line.silent.store(2, Ordering::Relaxed);
-    let reserved = b.reserve("web", &[]).await.expect("the third answer arrives");
+    let reserved = b.reserve("web", &[]).await.expect("the third response arrives");
     line.silent.store(1, Ordering::Relaxed);
     assert_eq!(b.release_reservation("web").await.expect("it is seen to be gone"), reserved);
     assert!(matches!(b.release_reservation("web").await, Err(ClusterError::NoReservation(_))));
@@ -468,13 +471,13 @@ async fn reserving_and_giving_up_bear_lost_answers() {
     line.silent.store(3, Ordering::Relaxed);
     let lost = b.reserve("mail", &[]).await;
     assert!(matches!(lost, Err(ClusterError::Directory(StoreError::Unknown(_)))), "{lost:?}");
-    assert_sound(&b).await;
+    assert_consistent(&b).await;
 }
 
 #[tokio::test]
-async fn a_survey_finds_what_is_wrong_and_repairs_leaks() {
-    let (_dir, directory) = directory();
-    let a = create(&directory, "10.77.0.0/24", "a").await;
+async fn check_finds_inconsistencies_and_repair_removes_leaks() {
+    let (_dir, store) = store();
+    let a = create(&store, "10.77.0.0/24", "a").await;
     let record = a.create_job(job(1)).await.expect("a job");
     let held = encode(&crate::records::AddressRecord::Held { job: job(9).id });
     let plant = Transaction::default()
@@ -482,9 +485,9 @@ async fn a_survey_finds_what_is_wrong_and_repairs_leaks() {
         .put("address/10.0.0.1", held)
         .put("name/ghost", encode(&job(9).id))
         .put("job/x", encode(&JobRecord { id: job(8).id, name: "twin".into(), ..record.clone() }));
-    directory.transact(&plant).await.expect("planted");
-    let survey = a.snapshot().await.expect("a survey");
-    let findings = survey.check();
+    store.transact(&plant).await.expect("planted");
+    let snapshot = a.snapshot().await.expect("a survey");
+    let findings = snapshot.check();
     for finding in &findings {
         println!("{finding}");
     }
@@ -492,39 +495,39 @@ async fn a_survey_finds_what_is_wrong_and_repairs_leaks() {
     assert_eq!(findings.iter().filter(shared).count(), 2);
     let mut repaired = 0;
     for finding in &findings {
-        repaired += usize::from(a.repair(&survey, finding).await.expect("an answer"));
+        repaired += usize::from(a.repair(&snapshot, finding).await.expect("a response"));
     }
     assert_eq!(repaired, 3, "two addresses and a name");
     let left = a.snapshot().await.expect("a survey").check();
     assert!(left.iter().all(|finding| !matches!(finding, Finding::Leaked { .. } | Finding::LeakedName { .. })));
-    assert!(!a.repair(&survey, &findings[0]).await.expect("an answer"), "not on an old survey");
+    assert!(!a.repair(&snapshot, &findings[0]).await.expect("a response"), "the snapshot is stale");
 }
 
 #[tokio::test]
-async fn a_name_belongs_to_one_key_until_somebody_says_otherwise() {
-    let (_dir, directory) = directory();
-    let a = create(&directory, "10.77.0.0/24", "a").await;
-    assert_eq!(a.claim_name("b", "1111", None).await.expect("an answer"), Claim::Granted);
-    assert_eq!(a.claim_name("b", "1111", None).await.expect("an answer"), Claim::Granted, "it comes again");
-    assert_eq!(a.claim_name("b", "2222", None).await.expect("an answer"), Claim::Taken);
-    assert_eq!(a.claim_name("b", "2222", Some(5)).await.expect("an answer"), Claim::Granted);
+async fn node_name_is_bound_to_one_key_until_replaced_or_expelled() {
+    let (_dir, store) = store();
+    let a = create(&store, "10.77.0.0/24", "a").await;
+    assert_eq!(a.claim_name("b", "1111", None).await.expect("a response"), Claim::Granted);
+    assert_eq!(a.claim_name("b", "1111", None).await.expect("a response"), Claim::Granted, "it comes again");
+    assert_eq!(a.claim_name("b", "2222", None).await.expect("a response"), Claim::Taken);
+    assert_eq!(a.claim_name("b", "2222", Some(5)).await.expect("a response"), Claim::Granted);
     let gone = Claim::Expelled(crate::membership::Expulsion { node: "b".into(), since_ms: 5, had_authority: false });
-    assert_eq!(a.claim_name("b", "1111", Some(6)).await.expect("an answer"), gone, "it was replaced");
+    assert_eq!(a.claim_name("b", "1111", Some(6)).await.expect("a response"), gone, "it was replaced");
     assert!(matches!(a.claim_name("b/c", "3333", None).await, Err(ClusterError::BadName(_))));
 
-    assert!(a.expel("b", 7).await.expect("an answer"));
-    assert!(!a.expel("b", 8).await.expect("an answer"), "there is none any more");
+    assert!(a.expel("b", 7).await.expect("a response"));
+    assert!(!a.expel("b", 8).await.expect("a response"), "there is none any more");
     let (membership, _) = a.membership().await.expect("a list");
     assert_eq!(membership.expelled.keys().collect::<Vec<_>>(), ["1111", "2222"]);
     assert!(membership.keys.is_empty());
-    assert_eq!(a.claim_name("b", "3333", None).await.expect("an answer"), Claim::Granted, "the name is free");
+    assert_eq!(a.claim_name("b", "3333", None).await.expect("a response"), Claim::Granted, "the name is free");
 }
 
 /// Simulates restoring the store from an older backup while jobs run.
 #[tokio::test]
-async fn jobs_that_the_directory_has_lost_are_recorded_again() {
-    let (_dir, directory) = directory();
-    let a = create(&directory, "10.77.0.0/24 fd77::/64", "a").await;
+async fn missing_job_records_are_restored() {
+    let (_dir, store) = store();
+    let a = create(&store, "10.77.0.0/24 fd77::/64", "a").await;
     let (one, two) = (a.create_job(job(1)).await.expect("a job"), a.create_job(job(2)).await.expect("a job"));
     assert_eq!(a.restore_job(&one).await.expect("asked"), RestoreOutcome::Known(one.owner.clone()));
     let empty = Transaction::default()
@@ -537,17 +540,17 @@ async fn jobs_that_the_directory_has_lost_are_recorded_again() {
             .addresses()
             .fold(transaction, |transaction: Transaction, address| transaction.delete(address_key(address)))
     };
-    directory.transact(&forget(&two, forget(&one, empty))).await.expect("written");
+    store.transact(&forget(&two, forget(&one, empty))).await.expect("written");
 
     // Another job has taken the name.
-    let b = Cluster::open(directory.clone(), node("b")).await.expect("joined");
+    let b = Cluster::open(store.clone(), node("b")).await.expect("joined");
     let namesake = NewJob { name: one.name.clone(), ..job(3) };
     let namesake = b.create_job(namesake).await.expect("the name is free");
     let expected = JobRecord { name: one.id.short().to_owned(), ..one.clone() };
     assert_eq!(a.restore_job(&one).await.expect("asked"), RestoreOutcome::Recorded(expected.clone()));
     assert_eq!(a.job(&one.id).await.expect("asked"), Some(expected));
     assert_eq!(a.restore_job(&two).await.expect("asked"), RestoreOutcome::Recorded(two.clone()));
-    assert_sound(&a).await;
+    assert_consistent(&a).await;
     for number in 10..40 {
         let fresh = a.create_job(job(number)).await.expect("there is room");
         assert!(fresh.addresses().all(|address| one.addresses().chain(two.addresses()).all(|used| used != address)));
@@ -560,50 +563,50 @@ async fn jobs_that_the_directory_has_lost_are_recorded_again() {
 
     // An address that was reassigned stays with the other job.
     let late = JobRecord { address: namesake.address, ..a.create_job(job(50)).await.expect("a job") };
-    directory.transact(&Transaction::default().delete(job_key(&late.id))).await.expect("written");
+    store.transact(&Transaction::default().delete(job_key(&late.id))).await.expect("written");
     let taken = RestoreOutcome::Taken { address: namesake.address.into(), job: namesake.id };
     assert_eq!(a.restore_job(&late).await.expect("asked"), taken);
 }
 
 /// Adds an unknown field to a record, as a later release might.
-async fn add_field(directory: &Arc<dyn ClusterStore>, key: &str) {
-    let found = directory.get(key).await.expect("an answer").expect("a record");
+async fn add_field(store: &Arc<dyn ClusterStore>, key: &str) {
+    let found = store.get(key).await.expect("a response").expect("a record");
     let mut fields: BTreeMap<String, serde::de::IgnoredAny> = decode(key, &found.value).expect("fields");
     assert!(fields.insert("colour".into(), serde::de::IgnoredAny).is_none());
     let [first, rest @ ..] = &found.value[..] else { panic!("a map") };
     let mut value = vec![first + 1];
     value.extend_from_slice(b"\xa6colour\xa3red");
     value.extend_from_slice(rest);
-    directory.transact(&Transaction::default().put(key, value)).await.expect("written");
+    store.transact(&Transaction::default().put(key, value)).await.expect("written");
 }
 
-async fn colour(directory: &Arc<dyn ClusterStore>, key: &str) -> String {
+async fn colour(store: &Arc<dyn ClusterStore>, key: &str) -> String {
     #[derive(serde::Deserialize)]
     struct Coloured {
         colour: String,
     }
-    let found = directory.get(key).await.expect("an answer").expect("a record");
+    let found = store.get(key).await.expect("a response").expect("a record");
     decode::<Coloured>(key, &found.value).expect("the field is there").colour
 }
 
 #[tokio::test]
-async fn records_keep_what_a_later_release_has_written() {
-    let (_dir, directory) = directory();
-    let a = create(&directory, "10.77.0.0/24", "a").await;
+async fn updates_preserve_unknown_fields() {
+    let (_dir, store) = store();
+    let a = create(&store, "10.77.0.0/24", "a").await;
     let record = a.create_job(job(1)).await.expect("a job");
     let keys = [job_key(&record.id), node_key("a"), CLUSTER_KEY.to_owned()];
     for key in &keys {
-        add_field(&directory, key).await;
+        add_field(&store, key).await;
     }
-    let moved = a.transfer(&record.id, &record.owner, "b", None, Some(&record)).await.expect("an answer");
+    let moved = a.transfer(&record.id, &record.owner, "b", None, Some(&record)).await.expect("a response");
     assert_eq!(moved, Transfer::Won(Owner { node: "b".into(), epoch: 2 }));
     let mark = DrainMark { since_ms: 1, until_boot: None };
     a.set_drain_mark("a", Some(mark)).await.expect("marked");
     a.add_prefix("10.78.0.0/24".parse().expect("a prefix")).await.expect("added");
-    let a = Cluster::open(directory.clone(), node("a")).await.expect("started anew");
+    let a = Cluster::open(store.clone(), node("a")).await.expect("restarted");
     for key in &keys {
-        assert_eq!(colour(&directory, key).await, "red", "{key}");
+        assert_eq!(colour(&store, key).await, "red", "{key}");
     }
-    let record = a.job(&record.id).await.expect("an answer").expect("a job");
+    let record = a.job(&record.id).await.expect("a response").expect("a job");
     assert!(a.release(&JobRecord { owner: record.owner.clone(), ..record }).await.expect("released"));
 }

@@ -14,7 +14,7 @@ impl Cluster {
     /// [`ClusterError::Directory`].
     pub async fn volumes(&self) -> Result<Vec<StoredVolume>, ClusterError> {
         let mut volumes = Vec::new();
-        for entry in self.directory.list(VOLUMES).await?.entries {
+        for entry in self.store.list(VOLUMES).await?.entries {
             let record = decode(&entry.key, &entry.versioned.value)?;
             volumes.push(StoredVolume { record, revision: entry.versioned.revision });
         }
@@ -36,7 +36,7 @@ impl Cluster {
         let (key, value) = (record.key(), encode(record));
         let expected = before.map_or(Expect::Absent, |before| Expect::Revision(before.revision));
         let put = Transaction::default().expect(&key, expected).put(&key, value.clone());
-        Ok(match self.transact_settled(&put, &key, &value).await? {
+        Ok(match self.transact_with_retry(&put, &key, &value).await? {
             Outcome::Done(revision) => Some(StoredVolume { record: record.clone(), revision }),
             Outcome::Conflict { .. } => None,
         })
@@ -49,6 +49,6 @@ impl Cluster {
     pub async fn remove_volume(&self, volume: &StoredVolume) -> Result<bool, ClusterError> {
         let key = volume.record.key();
         let remove = Transaction::default().expect(&key, Expect::Revision(volume.revision)).delete(&key);
-        Ok(matches!(self.directory.transact(&remove).await?, Outcome::Done(_)))
+        Ok(matches!(self.store.transact(&remove).await?, Outcome::Done(_)))
     }
 }

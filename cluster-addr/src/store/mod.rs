@@ -121,9 +121,7 @@ impl Transaction {
         self.writes.push((key.into(), None));
         self
     }
-}
 
-impl Transaction {
     /// Checks the transaction against the size limits. Backends call this first.
     ///
     /// # Errors
@@ -138,7 +136,7 @@ impl Transaction {
         for key in conditions.iter().map(|(key, _)| key).chain(writes.iter().map(|(key, _)| key)) {
             bytes += key.len();
             if key.is_empty() || key.len() > KEY_MAX {
-                return invalid(format!("a key has 1 to {KEY_MAX} bytes, this one {}", key.len()));
+                return invalid(format!("a key must have 1 to {KEY_MAX} bytes, not {}", key.len()));
             }
         }
         let expected = conditions.iter().filter_map(|(key, expect)| match expect {
@@ -153,7 +151,7 @@ impl Transaction {
             }
         }
         if bytes > TRANSACTION_BYTES_MAX {
-            return invalid(format!("{bytes} bytes are more than {TRANSACTION_BYTES_MAX}"));
+            return invalid(format!("the transaction has {bytes} bytes, more than {TRANSACTION_BYTES_MAX}"));
         }
         let mut keys: Vec<_> = writes.iter().map(|(key, _)| key).collect();
         keys.sort_unstable();
@@ -205,23 +203,23 @@ impl Watch {
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StoreError {
     /// The store was not reached; nothing was changed.
-    #[error("the directory can't be reached: {0}")]
+    #[error("the cluster store can't be reached: {0}")]
     Unreachable(String),
     /// The request was sent, but the response was lost or inconclusive: the write may or may not have been applied.
     /// Read the key to find out.
-    #[error("the directory did not confirm the change, which may or may not have been made: {0}")]
+    #[error("the cluster store did not confirm the write, which may or may not have been applied: {0}")]
     Unknown(String),
     /// The backend's storage failed; nothing was changed.
-    #[error("the directory's storage failed: {0}")]
+    #[error("storage error in the cluster store: {0}")]
     Storage(String),
     /// The requested changes were removed from the history. List again, and watch from the listing's revision.
     #[error("changes before revision {0} are no longer kept")]
     Compacted(Revision),
     /// The store has migrated to another backend; nothing was changed. Contains the new `EtcdLocation` as text.
-    #[error("the directory has moved to {0}")]
+    #[error("the cluster store has moved to {0}")]
     Moved(String),
     /// The request is invalid, for example because it exceeds a size limit.
-    #[error("bad directory request: {0}")]
+    #[error("invalid request to the cluster store: {0}")]
     Invalid(String),
 }
 

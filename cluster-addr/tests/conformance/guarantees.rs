@@ -15,14 +15,14 @@ fn put(key: &str, value: &str) -> Transaction {
 }
 
 async fn done(handle: &Handle, transaction: &Transaction) -> Revision {
-    match handle.transact(transaction).await.expect("an answer") {
+    match handle.transact(transaction).await.expect("a response") {
         Outcome::Done(revision) => revision,
         Outcome::Conflict { key, found } => panic!("conflict on {key}: {found:?}"),
     }
 }
 
 async fn conflict(handle: &Handle, transaction: &Transaction) -> (String, Option<Revision>) {
-    match handle.transact(transaction).await.expect("an answer") {
+    match handle.transact(transaction).await.expect("a response") {
         Outcome::Conflict { key, found } => (key, found.map(|found| found.revision)),
         Outcome::Done(revision) => panic!("done at {revision}"),
     }
@@ -47,11 +47,11 @@ pub async fn conditions(host: &mut impl Host) {
         (value_is("2"), false),
         (value_is(""), false),
     ] {
-        let question = Transaction::default().expect("c/a", condition.clone());
+        let read_only = Transaction::default().expect("c/a", condition.clone());
         if holds {
-            done(&handle, &question).await;
+            done(&handle, &read_only).await;
         } else {
-            assert_eq!(conflict(&handle, &question).await, ("c/a".into(), Some(first)), "{condition:?}");
+            assert_eq!(conflict(&handle, &read_only).await, ("c/a".into(), Some(first)), "{condition:?}");
         }
     }
     // The first failing condition is reported, and nothing is written.
@@ -130,7 +130,7 @@ pub async fn swaps_are_linearizable(host: &mut impl Host) {
                 // Compare by value too: neither kind of condition may succeed on a stale state.
                 let swap =
                     swap.expect("s/m", Expect::value(number.to_string().into_bytes())).put("s/m", next.into_bytes());
-                if let Outcome::Done(revision) = handle.transact(&swap).await.expect("an answer") {
+                if let Outcome::Done(revision) = handle.transact(&swap).await.expect("a response") {
                     history.push((revision, number + 1));
                 }
             }
@@ -147,7 +147,7 @@ pub async fn swaps_are_linearizable(host: &mut impl Host) {
 async fn until(watch: &mut Watch, last: Revision) -> Vec<Change> {
     let mut changes = Vec::new();
     while changes.last().is_none_or(|change: &Change| change.revision < last) {
-        changes.push(watch.next().await.expect("the watch goes on"));
+        changes.push(watch.next().await.expect("the watch continues"));
     }
     changes
 }
@@ -204,7 +204,7 @@ pub async fn watches_have_no_gap(host: &mut impl Host) {
     assert_eq!(until(&mut again, next).await.len(), 1);
 }
 
-pub async fn compaction_is_told(host: &mut impl Host) {
+pub async fn compaction_is_reported(host: &mut impl Host) {
     let handle = host.handle().await;
     let old = done(&handle, &put("k/a", "1")).await;
     let mut running = handle.watch("k/", old).await.expect("watched");
@@ -212,7 +212,7 @@ pub async fn compaction_is_told(host: &mut impl Host) {
     let newest = done(&handle, &put("k/a", "2")).await;
     assert!(matches!(handle.watch("k/", 0).await, Err(StoreError::Compacted(_))));
     assert!(matches!(handle.watch("k/", old - 1).await, Err(StoreError::Compacted(_))));
-    assert_eq!(until(&mut running, newest).await.len(), 1, "a watch that kept up goes on");
+    assert_eq!(until(&mut running, newest).await.len(), 1, "a watch that kept up continues");
     let listing = handle.list("k/").await.expect("listed");
     assert_eq!(listing.entries.len(), 1);
     let mut fresh = handle.watch("k/", listing.revision).await.expect("from a listing");
@@ -256,7 +256,7 @@ pub async fn epochs_never_go_back(host: &mut impl Host) {
                     let now = cluster.job(&id).await.expect("read").expect("there").owner;
                     let to = if now.node == "a" { "b" } else { "a" };
                     if let Transfer::Won(owner) =
-                        cluster.transfer(&id, &now, to, None, Some(&known)).await.expect("an answer")
+                        cluster.transfer(&id, &now, to, None, Some(&known)).await.expect("a response")
                     {
                         wins.push(owner);
                     }
@@ -277,7 +277,7 @@ pub async fn epochs_never_go_back(host: &mut impl Host) {
     assert_eq!(epochs, (1..=owner.epoch).collect::<Vec<_>>(), "each epoch was won once");
 }
 
-pub async fn what_was_acknowledged_survives_kills(host: &mut impl Host) {
+pub async fn acknowledged_writes_survive_kills(host: &mut impl Host) {
     let mut first = 0;
     let mut revision = 0;
     for _ in 0..3 {
@@ -302,12 +302,12 @@ pub async fn what_was_acknowledged_survives_kills(host: &mut impl Host) {
 }
 
 /// Kills each of three members in turn: writes continue, a watch misses nothing, and no write is applied twice.
-pub async fn members_may_go(host: &mut EtcdHost) {
+pub async fn tolerates_member_failures(host: &mut EtcdHost) {
     let handle = host.handle().await;
     let start = done(&handle, &put("m/n", "0")).await;
     let mut watch = handle.watch("m/", start).await.expect("watched");
     let mut number = 0u64;
-    let mut doubts = 0;
+    let mut unconfirmed = 0;
     for member in 0..3 {
         host.members.kill(member);
         for _ in 0..20 {
@@ -322,10 +322,10 @@ pub async fn members_may_go(host: &mut EtcdHost) {
                         assert_eq!(there, Some((number + 1).to_string()));
                         break;
                     }
-                    Err(StoreError::Unknown(_) | StoreError::Unreachable(_)) => doubts += 1,
+                    Err(StoreError::Unknown(_) | StoreError::Unreachable(_)) => unconfirmed += 1,
                     Err(error) => panic!("{error:?}"),
                 }
-                assert!(doubts < 200, "two members are enough");
+                assert!(unconfirmed < 200, "two members are enough");
                 tokio::time::sleep(std::time::Duration::from_millis(50)).await;
             }
             number += 1;
@@ -334,7 +334,7 @@ pub async fn members_may_go(host: &mut EtcdHost) {
     }
     let mut next = 0;
     while next < number {
-        let change = watch.next().await.expect("the watch goes on");
+        let change = watch.next().await.expect("the watch continues");
         next += 1;
         let text = change.value.map(|value| String::from_utf8(value.into_vec()).expect("text"));
         assert_eq!(text, Some(next.to_string()), "each change once, in order");

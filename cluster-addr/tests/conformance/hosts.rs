@@ -35,42 +35,42 @@ pub trait Host {
 
 pub struct EmbeddedHost {
     directory: tempfile::TempDir,
-    engine: Option<Handle>,
+    backend: Option<Handle>,
 }
 
 impl EmbeddedHost {
     pub fn new() -> Self {
-        Self { directory: tempfile::tempdir().expect("a temporary directory"), engine: None }
+        Self { directory: tempfile::tempdir().expect("a temporary directory"), backend: None }
     }
 
     fn path(&self) -> PathBuf {
-        self.directory.path().join("directory.redb")
+        self.directory.path().join("store.redb")
     }
 }
 
 impl Host for EmbeddedHost {
     async fn handle(&mut self) -> Handle {
         let path = self.path();
-        let open = || -> Handle { Arc::new(Embedded::open_with_history(&path, HISTORY).expect("a sound file")) };
-        Arc::clone(self.engine.get_or_insert_with(open))
+        let open = || -> Handle { Arc::new(Embedded::open_with_history(&path, HISTORY).expect("a valid file")) };
+        Arc::clone(self.backend.get_or_insert_with(open))
     }
 
     fn restart(&mut self) {
-        let engine = self.engine.take();
-        assert!(engine.is_none_or(|engine| Arc::strong_count(&engine) == 1), "handles would keep the file open");
+        let backend = self.backend.take();
+        assert!(backend.is_none_or(|backend| Arc::strong_count(&backend) == 1), "handles would keep the file open");
     }
 
     async fn compact(&mut self) {
-        let engine = self.handle().await;
+        let backend = self.handle().await;
         for _ in 0..=HISTORY {
-            engine.transact(&Transaction::default().put("filler", vec![0])).await.expect("written");
+            backend.transact(&Transaction::default().put("filler", vec![0])).await.expect("written");
         }
     }
 
     async fn kill_while_writing(&mut self, first: u64) -> u64 {
         self.restart();
         let mut child = Command::new(std::env::current_exe().expect("this program"))
-            .args(["--exact", "the_embedded_engine_killed_in_the_middle_of_writes", "--nocapture", "--test-threads=1"])
+            .args(["--exact", "embedded_survives_kills_during_writes", "--nocapture", "--test-threads=1"])
             .env(WRITER, self.path())
             .env("FIRST", first.to_string())
             .stdout(Stdio::piped())
@@ -101,24 +101,24 @@ fn listen_and_kill(child: &mut Child, first: u64) -> u64 {
 /// The main function of the writer process.
 pub fn write_until_killed(path: &Path) {
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-    let engine = Embedded::open(path).expect("a sound file");
+    let backend = Embedded::open(path).expect("a valid file");
     let first: u64 = std::env::var("FIRST").expect("told").parse().expect("a number");
     for number in first..first + 1_000_000 {
-        runtime.block_on(write_count(&engine, number)).expect("written");
+        runtime.block_on(write_count(&backend, number)).expect("written");
         println!("ack {number}");
         std::io::stdout().flush().expect("a pipe");
     }
 }
 
 /// Writes two keys that must always change together, and one key for this number.
-pub async fn write_count(engine: &dyn ClusterStore, number: u64) -> Result<Outcome, StoreError> {
+pub async fn write_count(backend: &dyn ClusterStore, number: u64) -> Result<Outcome, StoreError> {
     let text = number.to_string().into_bytes();
     let transaction = Transaction::default()
         .expect(format!("count/{number:020}"), Expect::Absent)
         .put("left", text.clone())
         .put("right", text.clone())
         .put(format!("count/{number:020}"), text);
-    engine.transact(&transaction).await
+    backend.transact(&transaction).await
 }
 
 pub struct EtcdHost {
@@ -154,11 +154,11 @@ impl Host for EtcdHost {
     }
 
     async fn kill_while_writing(&mut self, first: u64) -> u64 {
-        let engine = self.handle().await;
+        let backend = self.handle().await;
         let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
         let writer = tokio::spawn(async move {
             for number in first.. {
-                if !matches!(write_count(&*engine, number).await, Ok(Outcome::Done(_))) {
+                if !matches!(write_count(&*backend, number).await, Ok(Outcome::Done(_))) {
                     return;
                 }
                 if sender.send(number).is_err() {
@@ -186,7 +186,7 @@ pub fn on_small_disk() {
     let status = Command::new("unshare")
         .args(["--mount", "sh", "-c", script])
         .arg(std::env::current_exe().expect("this program"))
-        .args(["--exact", "the_embedded_engine_on_a_full_disk", "--nocapture"])
+        .args(["--exact", "embedded_recovers_from_a_full_disk", "--nocapture"])
         .env(FULL, directory.path())
         .status();
     assert!(status.expect("unshare runs (this needs root)").success());
@@ -194,11 +194,11 @@ pub fn on_small_disk() {
 
 /// Fills the disk. The error is reported, earlier writes survive, and the store recovers when there is space again.
 pub async fn fill_disk(directory: PathBuf) {
-    let engine = Embedded::open(&directory.join("directory.redb")).expect("a new file");
+    let backend = Embedded::open(&directory.join("store.redb")).expect("a new file");
     let mut acknowledged = 0u64;
     let failure = loop {
         let put = Transaction::default().put(format!("big/{acknowledged:06}"), vec![7; 60_000]);
-        match engine.transact(&put).await {
+        match backend.transact(&put).await {
             Ok(Outcome::Done(_)) => acknowledged += 1,
             Ok(other) => panic!("{other:?}"),
             Err(error) => break error,
@@ -208,27 +208,27 @@ pub async fn fill_disk(directory: PathBuf) {
     assert!(matches!(failure, StoreError::Storage(_) | StoreError::Unknown(_)), "{failure:?}");
     assert!(acknowledged > 0);
     // While the disk is full, writes keep failing.
-    let again = engine.transact(&Transaction::default().put("more", vec![7; 60_000])).await;
+    let again = backend.transact(&Transaction::default().put("more", vec![7; 60_000])).await;
     assert!(matches!(again, Err(StoreError::Storage(_) | StoreError::Unknown(_))), "{again:?}");
     let status = Command::new("mount").args(["-o", "remount,size=64m"]).arg(&directory).status().expect("mount runs");
     assert!(status.success());
-    engine.transact(&Transaction::default().put("after", vec![1])).await.expect("there is room again");
-    let listing = engine.list("big/").await.expect("listed");
+    backend.transact(&Transaction::default().put("after", vec![1])).await.expect("there is room again");
+    let listing = backend.list("big/").await.expect("listed");
     let count = u64::try_from(listing.entries.len()).expect("few");
     // The failed write may or may not have been applied.
     assert!(count == acknowledged || count == acknowledged + 1, "{count} of {acknowledged}");
-    assert!(engine.get("after").await.expect("read").is_some());
+    assert!(backend.get("after").await.expect("read").is_some());
 }
 
 /// Like [`fill_disk`] for etcd, with its space quota instead of a full disk.
 pub async fn fill_etcd() {
     let members = Members::start(1, &["--quota-backend-bytes", "2097152"]);
     let place = format!("etcd:{}", members.endpoints().join(",")).parse().expect("a place");
-    let engine = Etcd::connect(place).await.expect("endpoints");
+    let backend = Etcd::connect(place).await.expect("endpoints");
     let mut acknowledged = 0u64;
     let failure = loop {
         let put = Transaction::default().put(format!("big/{acknowledged:06}"), vec![7; 60_000]);
-        match engine.transact(&put).await {
+        match backend.transact(&put).await {
             Ok(Outcome::Done(_)) => acknowledged += 1,
             Ok(other) => panic!("{other:?}"),
             Err(error) => break error,
@@ -236,12 +236,12 @@ pub async fn fill_etcd() {
         assert!(acknowledged < 1000, "it is small");
     };
     assert!(matches!(failure, StoreError::Unknown(_)), "{failure:?}");
-    let count = u64::try_from(engine.list("big/").await.expect("it can be read").entries.len()).expect("few");
+    let count = u64::try_from(backend.list("big/").await.expect("it can be read").entries.len()).expect("few");
     // The failed write may or may not have been applied.
     assert!(count == acknowledged || count == acknowledged + 1, "{count} of {acknowledged}");
     // If the conditions show that the write wasn't applied, the error is definite, so a migration can abort.
     let swap = Transaction::default().expect("owner", Expect::Absent).put("owner", vec![7; 60_000]);
-    let refused = engine.transact(&swap).await;
+    let refused = backend.transact(&swap).await;
     assert!(matches!(refused, Err(StoreError::Storage(_))), "{refused:?}");
-    assert!(engine.get("owner").await.expect("it can be read").is_none());
+    assert!(backend.get("owner").await.expect("it can be read").is_none());
 }

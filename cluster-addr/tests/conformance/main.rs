@@ -20,42 +20,42 @@ fn run(test: impl Future<Output = ()>) {
 }
 
 /// Runs the tests on one shared backend, since they use different keys.
-async fn all_promises(host: &mut impl Host) {
+async fn all_guarantees(host: &mut impl Host) {
     guarantees::conditions(host).await;
     guarantees::bounds(host).await;
     guarantees::listings(host).await;
     guarantees::swaps_are_linearizable(host).await;
     guarantees::watches_have_no_gap(host).await;
-    guarantees::compaction_is_told(host).await;
+    guarantees::compaction_is_reported(host).await;
     guarantees::a_restart_loses_nothing(host).await;
     guarantees::epochs_never_go_back(host).await;
 }
 
 #[test]
-fn the_embedded_engine_keeps_the_promises() {
-    run(async { all_promises(&mut EmbeddedHost::new()).await });
+fn embedded_meets_the_guarantees() {
+    run(async { all_guarantees(&mut EmbeddedHost::new()).await });
 }
 
 #[test]
-fn the_etcd_engine_keeps_the_promises() {
-    run(async { all_promises(&mut EtcdHost::new(1)).await });
+fn etcd_meets_the_guarantees() {
+    run(async { all_guarantees(&mut EtcdHost::new(1)).await });
 }
 
 #[test]
-fn the_embedded_engine_killed_in_the_middle_of_writes() {
+fn embedded_survives_kills_during_writes() {
     if let Some(path) = std::env::var_os(hosts::WRITER) {
         return hosts::write_until_killed(path.as_ref());
     }
-    run(async { guarantees::what_was_acknowledged_survives_kills(&mut EmbeddedHost::new()).await });
+    run(async { guarantees::acknowledged_writes_survive_kills(&mut EmbeddedHost::new()).await });
 }
 
 #[test]
-fn the_etcd_engine_killed_in_the_middle_of_writes() {
-    run(async { guarantees::what_was_acknowledged_survives_kills(&mut EtcdHost::new(1)).await });
+fn etcd_survives_kills_during_writes() {
+    run(async { guarantees::acknowledged_writes_survive_kills(&mut EtcdHost::new(1)).await });
 }
 
 #[test]
-fn the_embedded_engine_on_a_full_disk() {
+fn embedded_recovers_from_a_full_disk() {
     if let Some(path) = std::env::var_os(hosts::FULL) {
         return run(hosts::fill_disk(path.into()));
     }
@@ -63,13 +63,13 @@ fn the_embedded_engine_on_a_full_disk() {
 }
 
 #[test]
-fn the_etcd_engine_on_a_full_disk() {
+fn etcd_reports_an_exceeded_quota() {
     run(hosts::fill_etcd());
 }
 
 #[test]
-fn of_three_members_one_may_go_at_any_time() {
-    run(async { guarantees::members_may_go(&mut EtcdHost::new(3)).await });
+fn etcd_tolerates_the_loss_of_one_of_three_members() {
+    run(async { guarantees::tolerates_member_failures(&mut EtcdHost::new(3)).await });
 }
 
 /// A benchmark, run by `make measure-allocation`. `make test` skips it, because the result depends on system load.

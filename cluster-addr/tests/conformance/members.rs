@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// How long a member may take to become ready. It takes about a second on an idle machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The members of one etcd, with their data in a temporary directory. They are killed on drop.
 pub struct Members {
@@ -69,7 +69,7 @@ impl Members {
 
     /// Waits until all members are healthy. Returns `false` if one exits instead.
     fn wait_until_ready(&mut self) -> bool {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + READY_TIMEOUT;
         for index in 0..self.ports.len() {
             if self.running[index].is_none() {
                 continue;
@@ -94,9 +94,9 @@ impl Members {
             let mut stream = std::net::TcpStream::connect(("127.0.0.1", self.ports[index].0))?;
             stream.set_read_timeout(Some(Duration::from_secs(5)))?;
             stream.write_all(b"GET /health HTTP/1.0\r\n\r\n")?;
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer)?;
-            Ok::<_, std::io::Error>(answer.contains("\"health\":\"true\""))
+            let mut response = String::new();
+            stream.read_to_string(&mut response)?;
+            Ok::<_, std::io::Error>(response.contains("\"health\":\"true\""))
         };
         ask().unwrap_or(false)
     }

@@ -62,7 +62,7 @@ pub enum Violation {
         /// The job that got the address.
         taker: JobId,
         /// The time since the address's release.
-        rested: Duration,
+        elapsed: Duration,
     },
     /// An address was freed by a job that did not have it.
     FreedByStranger {
@@ -97,8 +97,8 @@ impl fmt::Display for Violation {
             Self::HeldTwice { address, holder, taker } => {
                 write!(f, "{address} was given to job {taker} while job {holder} had it")
             }
-            Self::ReusedTooSoon { address, taker, rested } => {
-                write!(f, "{address} was given to job {taker} after a rest of only {rested:?}")
+            Self::ReusedTooSoon { address, taker, elapsed } => {
+                write!(f, "{address} was given to job {taker} after a quarantine of only {elapsed:?}")
             }
             Self::FreedByStranger { address, job } => {
                 write!(f, "{address} was freed by job {job}, which did not have it")
@@ -177,7 +177,7 @@ impl History {
 
     /// Replays all events, given the required length of the quarantine.
     #[must_use]
-    pub fn check(&self, rest: Duration) -> Vec<Violation> {
+    pub fn check(&self, quarantine: Duration) -> Vec<Violation> {
         let mut held: HashMap<IpAddr, (JobId, Option<String>)> = HashMap::new();
         let mut freed: HashMap<IpAddr, (Duration, Option<String>)> = HashMap::new();
         let mut owners: HashMap<JobId, Owner> = HashMap::new();
@@ -190,10 +190,10 @@ impl History {
                         violations.push(Violation::HeldTwice { address: *address, holder, taker });
                     }
                     if let Some((since, of)) = freed.get(address) {
-                        let rested = at.saturating_sub(*since);
-                        if rested < rest && (of.is_none() || of != reservation) {
+                        let elapsed = at.saturating_sub(*since);
+                        if elapsed < quarantine && (of.is_none() || of != reservation) {
                             let taker = job.clone();
-                            violations.push(Violation::ReusedTooSoon { address: *address, taker, rested });
+                            violations.push(Violation::ReusedTooSoon { address: *address, taker, elapsed });
                         }
                     }
                     held.insert(*address, (job.clone(), reservation.clone()));
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proper_history_is_found_proper() {
+    fn valid_history_has_no_violations() {
         let events =
             [(0, taken(1, None)), (10, freed(1)), (310, taken(2, None)), (400, freed(2)), (800, taken(3, Some("web")))];
         assert_eq!(check(&events), []);
@@ -275,8 +275,8 @@ mod tests {
         let (holder, taker) = (id(1), id(2));
         let twice = Violation::HeldTwice { address: address(), holder, taker: taker.clone() };
         assert_eq!(check(&[(0, taken(1, None)), (9, taken(2, None))]), [twice]);
-        let rested = Duration::from_secs(299);
-        let soon = Violation::ReusedTooSoon { address: address(), taker, rested };
+        let elapsed = Duration::from_secs(299);
+        let soon = Violation::ReusedTooSoon { address: address(), taker, elapsed };
         assert_eq!(check(&[(0, taken(1, None)), (1, freed(1)), (300, taken(2, None))]), std::slice::from_ref(&soon));
         for other in [None, Some("mail")] {
             let events = [(0, taken(1, Some("web"))), (1, freed(1)), (300, taken(2, other))];

@@ -15,12 +15,12 @@ use cluster_addr::allocator::QUARANTINE;
 use world::{Faults, World};
 
 /// A number from the environment.
-fn setting(name: &str, usual: u64) -> u64 {
-    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(usual)
+fn setting(name: &str, default: u64) -> u64 {
+    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
 #[test]
-fn no_address_is_given_out_twice_whatever_fails() {
+fn no_address_is_given_out_twice_despite_faults() {
     let seeds = setting("SIM_SEEDS", 6);
     let first = setting("SIM_FIRST", 1);
     let nodes = usize::try_from(setting("SIM_NODES", 25)).expect("few");
@@ -31,7 +31,7 @@ fn no_address_is_given_out_twice_whatever_fails() {
         let report = world::run(seed, nodes, takes, Faults::ALL);
         assert_eq!(report.violations, Vec::<String>::new(), "seed {seed}");
         assert!(report.taken >= takes, "seed {seed}: {report:?}");
-        assert!(report.crashes > 0 && report.unanswered > 0 && report.moved > 0 && report.reused > 0, "{report:?}");
+        assert!(report.crashes > 0 && report.lost_responses > 0 && report.moved > 0 && report.reused > 0, "{report:?}");
         if told.elapsed() > Duration::from_secs(10) || seed == first {
             println!("seed {seed}: {report:?}, {:?} so far", began.elapsed());
             told = Instant::now();
@@ -41,13 +41,13 @@ fn no_address_is_given_out_twice_whatever_fails() {
 }
 
 #[test]
-fn one_seed_is_one_run() {
+fn same_seed_gives_the_same_run() {
     let [one, other] = [world::run(7, 5, 300, Faults::ALL), world::run(7, 5, 300, Faults::ALL)];
     assert_eq!(format!("{one:?}"), format!("{other:?}"));
 }
 
 #[test]
-fn a_directory_that_does_not_check_conditions_is_found_out() {
+fn store_that_ignores_conditions_is_detected() {
     let found = (1..20).any(|seed| {
         let faults = Faults { unchecked: true, ..Faults::ALL };
         !world::run(seed, 10, 1000, faults).violations.is_empty()
@@ -56,8 +56,8 @@ fn a_directory_that_does_not_check_conditions_is_found_out() {
 }
 
 #[test]
-fn a_rest_that_is_cut_short_is_found_out() {
+fn short_quarantine_is_detected() {
     let world = World::play(3, 5, 500, Faults::ALL);
     assert_eq!(world.told.check(QUARANTINE), []);
-    assert!(!world.told.check(QUARANTINE * 20).is_empty(), "as if the addresses had to rest longer than they did");
+    assert!(!world.told.check(QUARANTINE * 20).is_empty(), "a longer quarantine than the real one is violated");
 }

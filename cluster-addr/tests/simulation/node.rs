@@ -6,34 +6,34 @@ use std::time::Duration;
 use cluster_addr::cluster::Clock;
 use cluster_addr::{AddressChoice, Cluster, JobId, JobRecord, NewJob, NodeRecord, Transfer};
 
-use crate::world::{Line, Shared, World, lock, sleep};
+use crate::world::{Shared, StoreConnection, World, lock, sleep};
 
 /// Above this number of jobs, a node releases one instead of creating one.
 const JOBS_MAX: usize = 150;
 const RETRY: Duration = Duration::from_millis(500);
 
 /// Runs one incarnation of a daemon, until it crashes or the simulation finishes.
-pub async fn live(world: Shared, node: usize) {
+pub async fn run_daemon(world: Shared, node: usize) {
     let name = format!("n{node}");
-    let (line, cluster) = loop {
-        let line = Arc::new(Line { world: Arc::clone(&world), node });
+    let (connection, cluster) = loop {
+        let connection = Arc::new(StoreConnection { world: Arc::clone(&world), node });
         let record = NodeRecord { name: name.clone(), peer: ([10, 99, 0, 1], 7070).into(), hops: vec![] };
         // Each incarnation's clock has an arbitrary origin.
         let began = lock(&world).now;
-        let offset = Duration::from_secs(lock(&world).dice.below(1 << 30));
+        let offset = Duration::from_secs(lock(&world).rng.below(1 << 30));
         let clock: Clock = {
             let world = Arc::clone(&world);
             Arc::new(move || lock(&world).now.saturating_sub(began) + offset)
         };
-        match Cluster::open_with_clock(line.clone(), record, clock).await {
-            Ok(cluster) => break (line, cluster),
+        match Cluster::open_with_clock(connection.clone(), record, clock).await {
+            Ok(cluster) => break (connection, cluster),
             Err(_) => sleep(&world, node, RETRY).await,
         }
     };
-    let me = Node { world, node, name, line, cluster };
+    let me = Node { world, node, name, connection, cluster };
     me.settle().await;
     while !lock(&me.world).is_over() {
-        let pause = lock(&me.world).dice.millis(0, 8000);
+        let pause = lock(&me.world).rng.millis(0, 8000);
         sleep(&me.world, node, pause).await;
         me.act().await;
     }
@@ -49,7 +49,7 @@ struct Node {
     world: Shared,
     node: usize,
     name: String,
-    line: Arc<Line>,
+    connection: Arc<StoreConnection>,
     cluster: Cluster,
 }
 
@@ -61,7 +61,7 @@ impl Node {
     /// Reconciles the jobs that run on this node with those that the store assigns to it.
     async fn settle(&self) {
         let records = loop {
-            match self.line.owned(&self.name).await {
+            match self.connection.owned(&self.name).await {
                 Ok(records) => break records,
                 Err(_) => self.pause().await,
             }
@@ -90,7 +90,7 @@ impl Node {
     async fn act(&self) {
         let (jobs, choice) = {
             let mut world = lock(&self.world);
-            (world.running.count(self.node), world.dice.below(100))
+            (world.running.count(self.node), world.rng.below(100))
         };
         match choice {
             0..4 => drop(self.cluster.maintain().await),
@@ -98,8 +98,8 @@ impl Node {
             12..55 if jobs < JOBS_MAX => self.take().await,
             _ => {
                 let chosen = {
-                    let World { running, dice, .. } = &mut *lock(&self.world);
-                    running.any_of(self.node, dice)
+                    let World { running, rng, .. } = &mut *lock(&self.world);
+                    running.any_of(self.node, rng)
                 };
                 match chosen {
                     Some(record) => {
@@ -116,8 +116,8 @@ impl Node {
         let id = {
             let mut world = lock(&self.world);
             let mut entropy = [0; 12];
-            entropy[..8].copy_from_slice(&world.dice.next().to_le_bytes());
-            entropy[8..].copy_from_slice(&world.dice.next().to_le_bytes()[..4]);
+            entropy[..8].copy_from_slice(&world.rng.next().to_le_bytes());
+            entropy[8..].copy_from_slice(&world.rng.next().to_le_bytes()[..4]);
             JobId::from_entropy(entropy)
         };
         let name = format!("j-{id}");
@@ -130,13 +130,13 @@ impl Node {
     /// Takes over a job from another node, like the commit of a migration.
     async fn fetch(&self) {
         let chosen = {
-            let World { running, dice, .. } = &mut *lock(&self.world);
-            running.any_of_others(self.node, dice)
+            let World { running, rng, .. } = &mut *lock(&self.world);
+            running.any_of_others(self.node, rng)
         };
         let Some(record) = chosen else { return };
         loop {
-            let answer = self.cluster.transfer(&record.id, &record.owner, &self.name, None, Some(&*record)).await;
-            let owner = match answer {
+            let response = self.cluster.transfer(&record.id, &record.owner, &self.name, None, Some(&*record)).await;
+            let owner = match response {
                 Ok(Transfer::Won(owner)) => owner,
                 // An earlier attempt succeeded.
                 Ok(Transfer::Lost(Some(owner))) if owner.node == self.name && owner.epoch == record.owner.epoch + 1 => {

@@ -21,7 +21,7 @@ use crate::history::{Event, History};
 use crate::node;
 
 /// How long a node waits for a response.
-const PATIENCE: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The faults to inject.
 #[derive(Debug, Clone, Copy)]
@@ -37,9 +37,9 @@ impl Faults {
 }
 
 /// A seeded random number generator (splitmix64).
-pub struct Dice(u64);
+pub struct Rng(u64);
 
-impl Dice {
+impl Rng {
     pub fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -70,7 +70,7 @@ pub enum Call {
     Owned(String),
 }
 
-pub enum Answer {
+pub enum Response {
     Got(Option<Versioned>),
     Listed(Listing),
     Transacted(Outcome),
@@ -84,7 +84,7 @@ enum Step {
     /// A request reaches the store.
     Arrive { node: usize, id: u64, call: Call },
     /// A node gets a response or times out.
-    Answer { node: usize, id: u64, answer: Result<Answer> },
+    Response { node: usize, id: u64, response: Result<Response> },
     /// A node's daemon dies, perhaps with its machine.
     Crash { node: usize },
     /// A node's daemon is restarted.
@@ -92,7 +92,7 @@ enum Step {
     /// A node is partitioned from the store for a while.
     CutOff { node: usize },
     /// The store has an outage.
-    Away,
+    Outage,
 }
 
 struct Scheduled {
@@ -122,7 +122,7 @@ impl Ord for Scheduled {
 /// The whole state of the simulation.
 pub struct World {
     pub now: Duration,
-    pub dice: Dice,
+    pub rng: Rng,
     faults: Faults,
     queue: BinaryHeap<Reverse<Scheduled>>,
     count: u64,
@@ -131,7 +131,7 @@ pub struct World {
     /// The job records indexed by owner and key, and the owner of each key.
     owned: HashMap<String, BTreeMap<String, JobRecord>>,
     owners: HashMap<String, String>,
-    answers: HashMap<u64, Result<Answer>>,
+    responses: HashMap<u64, Result<Response>>,
     cut_off: Vec<Duration>,
     away: Duration,
     pub running: Running,
@@ -143,7 +143,7 @@ pub struct World {
     pub takes: u64,
     moved: u64,
     crashes: u64,
-    unanswered: u64,
+    lost_responses: u64,
     ended: bool,
 }
 
@@ -211,14 +211,14 @@ impl Running {
     }
 
     /// A random job of a node.
-    pub fn any_of(&self, node: usize, dice: &mut Dice) -> Option<Arc<JobRecord>> {
-        let chosen = usize::try_from(dice.below(self.count(node) as u64)).expect("few");
+    pub fn any_of(&self, node: usize, rng: &mut Rng) -> Option<Arc<JobRecord>> {
+        let chosen = usize::try_from(rng.below(self.count(node) as u64)).expect("few");
         self.nodes[node].get(chosen).map(|id| Arc::clone(&self.jobs[id].2))
     }
 
     /// A uniformly random job of the other nodes.
-    pub fn any_of_others(&self, node: usize, dice: &mut Dice) -> Option<Arc<JobRecord>> {
-        let mut chosen = usize::try_from(dice.below((self.jobs.len() - self.count(node)) as u64)).expect("few");
+    pub fn any_of_others(&self, node: usize, rng: &mut Rng) -> Option<Arc<JobRecord>> {
+        let mut chosen = usize::try_from(rng.below((self.jobs.len() - self.count(node)) as u64)).expect("few");
         for (_, jobs) in self.nodes.iter().enumerate().filter(|(other, _)| *other != node) {
             match jobs.get(chosen) {
                 Some(id) => return Some(Arc::clone(&self.jobs[id].2)),
@@ -254,7 +254,7 @@ pub struct Report {
     pub taken: u64,
     pub moved: u64,
     pub crashes: u64,
-    pub unanswered: u64,
+    pub lost_responses: u64,
     /// Number of addresses that were assigned more than once.
     pub reused: usize,
     revision: Revision,
@@ -274,8 +274,8 @@ pub fn run(seed: u64, nodes: usize, takes: u64, faults: Faults) -> Report {
         Err(error) => violations.push(error.to_string()),
     }
     violations.truncate(5);
-    let World { taken, moved, crashes, unanswered, revision, now, .. } = world;
-    Report { violations, taken, moved, crashes, unanswered, reused: world.recorded.reused(), revision, time: now }
+    let World { taken, moved, crashes, lost_responses, revision, now, .. } = world;
+    Report { violations, taken, moved, crashes, lost_responses, reused: world.recorded.reused(), revision, time: now }
 }
 
 pub fn lock(world: &Shared) -> MutexGuard<'_, World> {
@@ -290,7 +290,7 @@ impl World {
         let record = ClusterRecord { id: "sim".into(), prefixes: prefixes.to_vec() };
         let mut world = World {
             now: Duration::ZERO,
-            dice: Dice(seed),
+            rng: Rng(seed),
             faults,
             queue: BinaryHeap::new(),
             count: 0,
@@ -298,7 +298,7 @@ impl World {
             revision: 0,
             owned: HashMap::new(),
             owners: HashMap::new(),
-            answers: HashMap::new(),
+            responses: HashMap::new(),
             cut_off: vec![Duration::ZERO; nodes],
             away: Duration::ZERO,
             running: Running { jobs: HashMap::new(), nodes: vec![Vec::new(); nodes] },
@@ -308,7 +308,7 @@ impl World {
             takes,
             moved: 0,
             crashes: 0,
-            unanswered: 0,
+            lost_responses: 0,
             ended: false,
         };
         let made = world.transact(&Transaction::default().put(CLUSTER_KEY, encode(&record)));
@@ -316,7 +316,7 @@ impl World {
         for node in 0..nodes {
             world.schedule(Duration::ZERO, Step::Start { node });
         }
-        world.disturb();
+        world.schedule_faults();
         let shared = Arc::new(Mutex::new(world));
         let mut tasks: Vec<Option<Pin<Box<dyn Future<Output = ()>>>>> = (0..nodes).map(|_| None).collect();
         let mut context = Context::from_waker(Waker::noop());
@@ -324,7 +324,7 @@ impl World {
             let Some(step) = lock(&shared).next_step() else { break };
             let node = match step {
                 Step::Start { node } => {
-                    tasks[node] = Some(Box::pin(node::live(Arc::clone(&shared), node)));
+                    tasks[node] = Some(Box::pin(node::run_daemon(Arc::clone(&shared), node)));
                     Some(node)
                 }
                 Step::Crash { node } => {
@@ -332,8 +332,8 @@ impl World {
                     lock(&shared).crashed(node);
                     None
                 }
-                Step::Answer { node, id, answer } => {
-                    lock(&shared).answers.insert(id, answer);
+                Step::Response { node, id, response } => {
+                    lock(&shared).responses.insert(id, response);
                     Some(node)
                 }
                 Step::Arrive { node, id, call } => {
@@ -344,8 +344,8 @@ impl World {
                     lock(&shared).cut(node);
                     None
                 }
-                Step::Away => {
-                    lock(&shared).go_away();
+                Step::Outage => {
+                    lock(&shared).start_outage();
                     None
                 }
             };
@@ -381,43 +381,43 @@ impl World {
     }
 
     /// Schedules the next faults.
-    fn disturb(&mut self) {
+    fn schedule_faults(&mut self) {
         if !self.faults.any || self.ended {
             return;
         }
         let nodes = self.cut_off.len() as u64;
-        let node = usize::try_from(self.dice.below(nodes)).expect("few");
+        let node = usize::try_from(self.rng.below(nodes)).expect("few");
         // Scale the rate with the number of nodes, so that each gets some faults.
-        let after = self.dice.millis(1000, 1000 + 200_000 / nodes);
-        let step = match self.dice.below(10) {
+        let after = self.rng.millis(1000, 1000 + 200_000 / nodes);
+        let step = match self.rng.below(10) {
             0..5 => Step::Crash { node },
             5..9 => Step::CutOff { node },
-            _ => Step::Away,
+            _ => Step::Outage,
         };
         self.schedule(after, step);
     }
 
     fn crashed(&mut self, node: usize) {
         self.crashes += 1;
-        if self.dice.one_in(3) {
+        if self.rng.one_in(3) {
             // The whole machine crashes, with all its jobs.
             while let Some(id) = self.running.nodes[node].last().cloned() {
                 self.end(&id);
             }
         }
-        let after = self.dice.millis(100, 60_000);
+        let after = self.rng.millis(100, 60_000);
         self.schedule(after, Step::Start { node });
-        self.disturb();
+        self.schedule_faults();
     }
 
     fn cut(&mut self, node: usize) {
-        self.cut_off[node] = self.now + self.dice.millis(1000, 90_000);
-        self.disturb();
+        self.cut_off[node] = self.now + self.rng.millis(1000, 90_000);
+        self.schedule_faults();
     }
 
-    fn go_away(&mut self) {
-        self.away = self.now + self.dice.millis(500, 15_000);
-        self.disturb();
+    fn start_outage(&mut self) {
+        self.away = self.now + self.rng.millis(500, 15_000);
+        self.schedule_faults();
     }
 
     /// Records that a job has exited and its addresses are unused.
@@ -448,38 +448,38 @@ impl World {
     fn arrived(&mut self, node: usize, id: u64, call: Call) {
         let faults = self.faults.any && !self.ended;
         let unreachable = faults && (self.cut_off[node] > self.now || self.away > self.now);
-        if unreachable || (faults && self.dice.one_in(400)) {
+        if unreachable || (faults && self.rng.one_in(400)) {
             // The request is lost. The node knows that only if its connection was refused.
-            self.unanswered += 1;
-            let lost = match self.dice.one_in(2) {
+            self.lost_responses += 1;
+            let lost = match self.rng.one_in(2) {
                 true => StoreError::Unreachable("refused".into()),
-                false => StoreError::Unknown("no answer".into()),
+                false => StoreError::Unknown("no response".into()),
             };
-            return self.schedule(PATIENCE, Step::Answer { node, id, answer: Err(lost) });
+            return self.schedule(REQUEST_TIMEOUT, Step::Response { node, id, response: Err(lost) });
         }
-        let answer = match call {
-            Call::Get(key) => Ok(Answer::Got(self.data.get(&key).cloned())),
-            Call::List(prefix) => Ok(Answer::Listed(self.list(&prefix))),
+        let response = match call {
+            Call::Get(key) => Ok(Response::Got(self.data.get(&key).cloned())),
+            Call::List(prefix) => Ok(Response::Listed(self.list(&prefix))),
             Call::Owned(node) => {
                 let owned = self.owned.get(&node).into_iter().flat_map(BTreeMap::values);
-                Ok(Answer::Owned(owned.cloned().collect()))
+                Ok(Response::Owned(owned.cloned().collect()))
             }
-            Call::Transact(transaction) => self.transact(&transaction).map(Answer::Transacted),
+            Call::Transact(transaction) => self.transact(&transaction).map(Response::Transacted),
         };
-        let after = self.dice.millis(1, 5);
-        if faults && self.dice.one_in(300) {
-            self.unanswered += 1;
-            let lost = Err(StoreError::Unknown("the answer was lost".into()));
-            return self.schedule(PATIENCE, Step::Answer { node, id, answer: lost });
+        let after = self.rng.millis(1, 5);
+        if faults && self.rng.one_in(300) {
+            self.lost_responses += 1;
+            let lost = Err(StoreError::Unknown("the response was lost".into()));
+            return self.schedule(REQUEST_TIMEOUT, Step::Response { node, id, response: lost });
         }
-        self.schedule(after, Step::Answer { node, id, answer });
+        self.schedule(after, Step::Response { node, id, response });
     }
 
     fn transact(&mut self, transaction: &Transaction) -> Result<Outcome> {
         transaction.check()?;
         for (key, expect) in &transaction.conditions {
             let found = self.data.get(key);
-            let overlooked = self.faults.unchecked && self.dice.one_in(3);
+            let overlooked = self.faults.unchecked && self.rng.one_in(3);
             if !expect.holds(found) && !overlooked {
                 return Ok(Outcome::Conflict { key: key.clone(), found: found.cloned() });
             }
@@ -522,7 +522,7 @@ impl World {
 }
 
 /// A node's connection to the store. Requests in flight still arrive after the node has crashed.
-pub struct Line {
+pub struct StoreConnection {
     pub world: Shared,
     pub node: usize,
 }
@@ -535,10 +535,10 @@ struct Waiting {
 }
 
 impl Future for Waiting {
-    type Output = Result<Answer>;
+    type Output = Result<Response>;
 
     fn poll(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Self::Output> {
-        lock(&self.world).answers.remove(&self.id).map_or(Poll::Pending, Poll::Ready)
+        lock(&self.world).responses.remove(&self.id).map_or(Poll::Pending, Poll::Ready)
     }
 }
 
@@ -546,25 +546,25 @@ impl Drop for Waiting {
     fn drop(&mut self) {
         // The node crashed, so discard its response. The lock is poisoned if the test is panicking.
         if let Ok(mut world) = self.world.lock() {
-            world.answers.remove(&self.id);
+            world.responses.remove(&self.id);
         }
     }
 }
 
-impl Line {
-    async fn ask(&self, call: Call) -> Result<Answer> {
+impl StoreConnection {
+    async fn request(&self, call: Call) -> Result<Response> {
         let waiting = {
             let mut world = lock(&self.world);
             world.count += 1;
             let id = world.count;
             // Occasionally a request stays in flight for longer than its sender waits.
-            let slow = world.faults.any && !world.ended && world.dice.one_in(500);
-            let after = if slow { world.dice.millis(10, 20_000) } else { world.dice.millis(1, 5) };
+            let slow = world.faults.any && !world.ended && world.rng.one_in(500);
+            let after = if slow { world.rng.millis(10, 20_000) } else { world.rng.millis(1, 5) };
             let node = self.node;
-            if after > PATIENCE {
-                world.unanswered += 1;
-                let late = Err(StoreError::Unknown("no answer yet".into()));
-                world.schedule(PATIENCE, Step::Answer { node, id, answer: late });
+            if after > REQUEST_TIMEOUT {
+                world.lost_responses += 1;
+                let late = Err(StoreError::Unknown("no response yet".into()));
+                world.schedule(REQUEST_TIMEOUT, Step::Response { node, id, response: late });
                 let id = 0;
                 world.schedule(after, Step::Arrive { node, id, call });
             } else {
@@ -577,9 +577,9 @@ impl Line {
 
     /// The records of this node's jobs.
     pub async fn owned(&self, name: &str) -> Result<Vec<JobRecord>> {
-        match self.ask(Call::Owned(name.to_owned())).await? {
-            Answer::Owned(records) => Ok(records),
-            _ => odd(),
+        match self.request(Call::Owned(name.to_owned())).await? {
+            Response::Owned(records) => Ok(records),
+            _ => wrong_response(),
         }
     }
 }
@@ -590,7 +590,7 @@ pub async fn sleep(world: &Shared, node: usize, time: Duration) {
         let mut locked = lock(world);
         locked.count += 1;
         let id = locked.count;
-        locked.schedule(time, Step::Answer { node, id, answer: Ok(Answer::Slept) });
+        locked.schedule(time, Step::Response { node, id, response: Ok(Response::Slept) });
         Waiting { world: Arc::clone(world), node, id }
     };
     debug_assert_eq!(waiting.node, node);
@@ -598,34 +598,34 @@ pub async fn sleep(world: &Shared, node: usize, time: Duration) {
     let _ = waiting.await;
 }
 
-fn odd<T>() -> Result<T> {
-    Err(StoreError::Storage("an answer to another question".into()))
+fn wrong_response<T>() -> Result<T> {
+    Err(StoreError::Storage("a response of the wrong type".into()))
 }
 
-impl ClusterStore for Line {
+impl ClusterStore for StoreConnection {
     fn get<'a>(&'a self, key: &'a str) -> Reply<'a, Option<Versioned>> {
         Box::pin(async move {
-            match self.ask(Call::Get(key.to_owned())).await? {
-                Answer::Got(found) => Ok(found),
-                _ => odd(),
+            match self.request(Call::Get(key.to_owned())).await? {
+                Response::Got(found) => Ok(found),
+                _ => wrong_response(),
             }
         })
     }
 
     fn list<'a>(&'a self, prefix: &'a str) -> Reply<'a, Listing> {
         Box::pin(async move {
-            match self.ask(Call::List(prefix.to_owned())).await? {
-                Answer::Listed(listing) => Ok(listing),
-                _ => odd(),
+            match self.request(Call::List(prefix.to_owned())).await? {
+                Response::Listed(listing) => Ok(listing),
+                _ => wrong_response(),
             }
         })
     }
 
     fn transact<'a>(&'a self, transaction: &'a Transaction) -> Reply<'a, Outcome> {
         Box::pin(async move {
-            match self.ask(Call::Transact(transaction.clone())).await? {
-                Answer::Transacted(outcome) => Ok(outcome),
-                _ => odd(),
+            match self.request(Call::Transact(transaction.clone())).await? {
+                Response::Transacted(outcome) => Ok(outcome),
+                _ => wrong_response(),
             }
         })
     }

@@ -49,12 +49,12 @@ pub enum AddressRequest {
     },
 }
 
-/// Answer to [`AddressRequest::ForgetNode`].
+/// Response to [`AddressRequest::ForgetNode`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForgottenNode {
     /// The node's blocks and jobs, which were released.
     #[serde(flatten)]
-    pub forgotten: cluster_addr::cluster::Forgotten,
+    pub forgotten: cluster_addr::cluster::NodeRemoval,
     /// The node's jobs that were restarted on other nodes.
     #[serde(default)]
     pub restarted: Vec<RestartedJob>,
@@ -111,7 +111,7 @@ pub struct ReservationView {
     pub job: Option<String>,
 }
 
-/// Answer to [`AddressRequest::List`].
+/// Response to [`AddressRequest::List`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressList {
     /// The cluster's prefixes.
@@ -139,7 +139,7 @@ pub struct BlockView {
     pub free: usize,
 }
 
-/// Answer to [`AddressRequest::Blocks`].
+/// Response to [`AddressRequest::Blocks`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockList {
     /// The prefixes that the blocks belong to.
@@ -148,7 +148,7 @@ pub struct BlockList {
     pub blocks: Vec<BlockView>,
 }
 
-/// Answer to [`AddressRequest::Check`].
+/// Response to [`AddressRequest::Check`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckReport {
     /// The store revision that was checked.

@@ -14,7 +14,7 @@ pub struct Backup {
     pub format: u32,
     /// The migd release that created the backup.
     pub release: String,
-    /// The cluster's id.
+    /// The cluster's ID.
     pub cluster: String,
     /// The creation time in milliseconds since the Unix epoch.
     pub made_ms: u64,

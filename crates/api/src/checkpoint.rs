@@ -55,7 +55,7 @@ pub struct RestoreBegun {
 /// The output of `migd checkpoint --json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointSummary {
-    /// The job's id.
+    /// The job's ID.
     pub id: String,
     /// Its name.
     pub name: String,
@@ -76,7 +76,7 @@ pub struct CheckpointSummary {
 /// The output of `migd restore --json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreSummary {
-    /// The job's id, which is the same as before.
+    /// The job's ID, which is the same as before.
     pub id: String,
     /// Its name.
     pub name: String,

@@ -39,7 +39,7 @@ pub struct Connection {
 pub struct Receiver {
     stream: Arc<UnixStream>,
     /// The longest frame that is accepted, in bytes.
-    longest: usize,
+    max_frame: usize,
     buffer: BytesMut,
     descriptors: VecDeque<OwnedFd>,
 }
@@ -55,7 +55,7 @@ impl From<UnixStream> for Connection {
         let stream = Arc::new(stream);
         let sender = Sender { stream: Arc::clone(&stream) };
         let receiver =
-            Receiver { stream, longest: frame::MAX_FRAME, buffer: BytesMut::new(), descriptors: VecDeque::new() };
+            Receiver { stream, max_frame: frame::MAX_FRAME, buffer: BytesMut::new(), descriptors: VecDeque::new() };
         Self { receiver, sender }
     }
 }
@@ -106,7 +106,8 @@ impl Connection {
     /// because a peer may reject a request, with a reason, before reading all of it.
     ///
     /// # Errors
-    /// As [`Sender::send_with`] and [`Receiver::receive`]; [`io::ErrorKind::UnexpectedEof`] when the other side closed the connection.
+    /// As [`Sender::send_with`] and [`Receiver::receive`]; [`io::ErrorKind::UnexpectedEof`] when the other side closed
+    /// the connection.
     pub async fn exchange(&mut self, frame: &[u8]) -> io::Result<BytesMut> {
         let sent = self.sender.send_frame(frame, &[]).await;
         match (self.receiver.receive_body().await, sent) {
@@ -119,7 +120,7 @@ impl Connection {
     /// Limits the size of received frames. A longer frame fails with [`io::ErrorKind::FileTooLarge`] before its body is
     /// read.
     pub fn accept_up_to(&mut self, bytes: usize) {
-        self.receiver.longest = bytes;
+        self.receiver.max_frame = bytes;
     }
 
     /// Splits the connection into its directions, for use by different tasks.
@@ -209,8 +210,8 @@ impl Receiver {
     fn buffered(&mut self) -> io::Result<Option<BytesMut>> {
         let Some(header) = self.buffer.first_chunk::<4>() else { return Ok(None) };
         let length = frame::body_length(*header)?;
-        if length > self.longest {
-            let message = format!("the message has {length} bytes, more than the limit of {}", self.longest);
+        if length > self.max_frame {
+            let message = format!("the message has {length} bytes, more than the limit of {}", self.max_frame);
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
         }
         if self.buffer.len() < 4 + length {
@@ -267,7 +268,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_message_that_is_too_long_is_refused_before_it_has_come() {
+    async fn oversized_message_is_rejected_before_its_body_arrives() {
         use tokio::io::AsyncWriteExt;
         let (mut a, b) = UnixStream::pair().unwrap();
         let mut b = Connection::from(b);

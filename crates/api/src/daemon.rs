@@ -29,25 +29,25 @@ pub enum DaemonRequest {
     Nodes,
     /// Describes a job in detail. Reply: `JobInspection`.
     Inspect {
-        /// Name, id or unique prefix of an id.
+        /// The job's name, ID or unique ID prefix.
         job: String,
     },
     /// Forwards a request to a job's shim. Reply: `JobResponse`.
     Ask {
-        /// Name, id or unique prefix of an id.
+        /// The job's name, ID or unique ID prefix.
         job: String,
         /// A [`crate::ShimRequest`] that has a single response. The daemon forwards it without decoding it.
         question: serde_json::Value,
     },
     /// Lists a job's sockets; sent by the command line of release 0.1.0. Reply: `SocketListing`.
     Sockets {
-        /// Name, id or unique prefix of an id.
+        /// The job's name, ID or unique ID prefix.
         job: String,
     },
     /// Captures a job's packets. Reply: `JobView`, then [`crate::CaptureEvent`]s until the job exits, across
     /// migrations.
     Capture {
-        /// Name, id or unique prefix of an id.
+        /// The job's name, ID or unique ID prefix.
         job: String,
         /// A unique ID for the capture, chosen by the client.
         number: u64,
@@ -58,7 +58,7 @@ pub enum DaemonRequest {
     /// stream continues across migrations, so [`crate::AttachEvent::Moved`] is only informational. The client may send
     /// [`crate::AttachInput`] frames.
     Attach {
-        /// Name, id or unique prefix of an id.
+        /// The job's name, ID or unique ID prefix.
         job: String,
         /// The byte offset in the output at which to start.
         from_offset: u64,
@@ -67,7 +67,7 @@ pub enum DaemonRequest {
     },
     /// Reads a job's log. Reply: `JobView`, then [`crate::AttachEvent`]s as for `Attach`.
     Logs {
-        /// Name, id or unique prefix of an id.
+        /// The job's name, ID or unique ID prefix.
         job: String,
         /// Whether to continue until the job exits.
         follow: bool,
@@ -76,19 +76,19 @@ pub enum DaemonRequest {
     },
     /// Sends a signal to a job. Reply: `()`.
     Kill {
-        /// Name, id or unique prefix of an id.
+        /// The job's name, ID or unique ID prefix.
         job: String,
         /// Signal number.
         signal: i32,
     },
     /// Removes a job that has exited. Reply: `()`.
     Remove {
-        /// Name, id or unique prefix of an id.
+        /// The job's name, ID or unique ID prefix.
         job: String,
     },
     /// Migrates a job. Reply: `JobView`, then [`crate::MoveEvent`]s.
     Move {
-        /// Name, id or unique prefix of an id.
+        /// The job's name, ID or unique ID prefix.
         job: String,
         /// Target node.
         node: String,
@@ -98,7 +98,7 @@ pub enum DaemonRequest {
     },
     /// Like [`DaemonRequest::Move`], and also copies the job's open files and the directories in `volumes`.
     MoveWithFiles {
-        /// Name, id or unique prefix of an id.
+        /// The job's name, ID or unique ID prefix.
         job: String,
         /// Target node.
         node: String,
@@ -108,26 +108,26 @@ pub enum DaemonRequest {
     /// Sent by the shim of a paused job to start the last round of copying its files. Reply: `()`, once the files are
     /// durable on the target.
     LastFiles {
-        /// Full id.
+        /// The job's full ID.
         job: String,
     },
     /// Checkpoints a job to a file. Reply: `CheckpointBegun`, then [`crate::MoveEvent`]s. On the connection passed with
     /// the reply, the client acts as the target shim of a migration.
     Checkpoint {
-        /// Name, id or unique prefix of an id.
+        /// The job's name, ID or unique ID prefix.
         job: String,
     },
     /// Restores a job from a file; the client acts as the source shim of a migration. Reply: `RestoreBegun`.
     Restore(Box<super::RestoreRequest>),
     /// Releases the name and addresses of a job that is in a checkpoint file. Reply: `()`.
     GiveUpRestore {
-        /// Full id.
+        /// The job's full ID.
         job: String,
     },
     /// Sent by a source shim after the target has promised never to run the job. Like a [`DaemonRequest::Transfer`]
     /// from the source to itself, but also succeeds if the target has become the owner. Reply: `TransferReply`.
     Reclaim {
-        /// Full id.
+        /// The job's full ID.
         job: String,
         /// The epoch at which the source owned the job.
         from_epoch: u64,
@@ -136,7 +136,7 @@ pub enum DaemonRequest {
     },
     /// Resolves a migration that is stuck because the cluster store is unreachable. Reply: `ResolvedMove`.
     ResolveMove {
-        /// Name, id or unique prefix of an id.
+        /// The job's name, ID or unique ID prefix.
         job: String,
         /// The target's name, if the operator confirms that it is permanently down.
         gone: Option<String>,
@@ -156,14 +156,14 @@ pub enum DaemonRequest {
     },
     /// Sent by a shim to read a job's owner from the cluster store. Reply: `Option<JobOwner>`.
     Owner {
-        /// Job id.
+        /// Job ID.
         job: String,
     },
     /// Sent by a shim to compare-and-swap the job's owner from (`from_node`, `from_epoch`) to (`to_node`, `from_epoch +
     /// 1`). Reply: `TransferReply`. May be retried after [`TransferReply::Unknown`]: if the same transfer was already
     /// applied, the reply is `Won`.
     Transfer {
-        /// Job id.
+        /// Job ID.
         job: String,
         /// Epoch at which the source owns the job.
         from_epoch: u64,
@@ -189,7 +189,7 @@ pub enum DaemonRequest {
     /// Sent by a shim after it has written `exit.json`. This is only an optimization: the daemon also detects the exit
     /// without it. Reply: `()`.
     JobExited {
-        /// Job id.
+        /// Job ID.
         job: String,
         /// How the job exited.
         exit: Exit,
@@ -198,7 +198,7 @@ pub enum DaemonRequest {
     RunWithStorage(Box<RunRequest>, super::StorageRequest),
     /// [`DaemonRequest::Move`] with any options.
     Migrate {
-        /// Name, id or unique prefix of an id.
+        /// The job's name, ID or unique ID prefix.
         job: String,
         /// Target node.
         node: String,
@@ -207,7 +207,7 @@ pub enum DaemonRequest {
     },
     /// A dry run of [`DaemonRequest::Migrate`], which changes nothing. Reply: `MigrationCheck`.
     CheckMigration {
-        /// Name, id or unique prefix of an id.
+        /// The job's name, ID or unique ID prefix.
         job: String,
         /// Target node.
         node: String,
@@ -219,20 +219,20 @@ pub enum DaemonRequest {
     /// Sent by a shim after a long pre-copy of memory, to copy another round of the job's files. Reply: `()`, once the
     /// round is complete.
     MoreFiles {
-        /// Full id.
+        /// The job's full ID.
         job: String,
     },
     /// Sent by the shim of a paused job that uses files missing from its `FilePlan`. Reply: `Vec<Obstacle>`, which is
     /// empty if the target has the files.
     LateFiles {
-        /// Full id.
+        /// The job's full ID.
         job: String,
         /// The files.
         files: Vec<super::HeldFile>,
     },
     /// Reads the state that a job's files had at its last checkpoint. Reply: `Option<StorageSnapshot>`.
     CheckpointStorage {
-        /// Full id.
+        /// The job's full ID.
         job: String,
     },
     /// [`DaemonRequest::Restore`] for a checkpoint that records the state of the job's files.
@@ -241,7 +241,7 @@ pub enum DaemonRequest {
         request: Box<super::RestoreRequest>,
         /// The recorded state of the job's files.
         snapshot: super::StorageSnapshot,
-        /// See [`super::StorageRequest::allow_stale_ms`].
+        /// See [`crate::StorageRequest::allow_stale_ms`].
         allow_stale_ms: Option<u64>,
     },
     /// A request about volumes.
@@ -304,7 +304,7 @@ impl fmt::Debug for RunRequest {
     }
 }
 
-/// Answer to [`DaemonRequest::MigrateDirectory`].
+/// Response to [`DaemonRequest::MigrateDirectory`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreMigrationReport {
     /// The store's new location.
@@ -315,7 +315,7 @@ pub struct StoreMigrationReport {
     pub held_ms: u64,
 }
 
-/// The answer to [`DaemonRequest::Ask`].
+/// Response to [`DaemonRequest::Ask`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct JobResponse {
     /// The job's name, for use in messages.
@@ -326,7 +326,7 @@ pub struct JobResponse {
     pub answer: serde_json::Value,
 }
 
-/// Answer to [`DaemonRequest::Owner`].
+/// Response to [`DaemonRequest::Owner`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobOwner {
     /// The node that owns the job.
@@ -335,10 +335,10 @@ pub struct JobOwner {
     pub epoch: u64,
 }
 
-/// Answer to [`DaemonRequest::ResolveMove`].
+/// Response to [`DaemonRequest::ResolveMove`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResolvedMove {
-    /// The job's id.
+    /// The job's ID.
     pub id: String,
     /// The job's name.
     pub name: String,
@@ -346,7 +346,7 @@ pub struct ResolvedMove {
     pub node: String,
 }
 
-/// Answer to [`DaemonRequest::Transfer`].
+/// Response to [`DaemonRequest::Transfer`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TransferReply {
@@ -365,12 +365,12 @@ pub enum TransferReply {
     /// This attempt certainly changed nothing, because the store is unreachable or full. Another attempt may still be
     /// applied. Shims of release 0.1.0 treat this as [`TransferReply::Unknown`].
     NotMade {
-        /// Why.
+        /// The reason.
         reason: String,
     },
     /// The transfer may or may not have been applied. Keep the job paused, and retry.
     Unknown {
-        /// Why.
+        /// The reason.
         reason: String,
     },
 }

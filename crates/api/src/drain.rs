@@ -20,7 +20,7 @@ pub struct DrainRequest {
     pub until_boot: bool,
 }
 
-/// Answer to [`super::DaemonRequest::Drain`].
+/// Response to [`crate::DaemonRequest::Drain`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainReport {
     /// The node.
@@ -54,7 +54,7 @@ pub enum DrainOutcome {
 /// A job that has to leave the drained node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainJob {
-    /// Its id.
+    /// Its ID.
     pub id: String,
     /// Its name.
     pub name: String,

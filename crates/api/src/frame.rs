@@ -43,8 +43,8 @@ pub fn body_length(header: [u8; 4]) -> io::Result<usize> {
     if length > MAX_FRAME { Err(too_long(length, MAX_FRAME)) } else { Ok(length) }
 }
 
-fn too_long(length: usize, most: usize) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("a frame of {length} bytes is longer than {most}"))
+fn too_long(length: usize, max_bytes: usize) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("a frame of {length} bytes is longer than {max_bytes}"))
 }
 
 /// Prepends the length header to a body.
@@ -66,11 +66,11 @@ pub async fn read_body(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Opti
     read_body_within(stream, MAX_FRAME).await
 }
 
-/// As [`read_body`], for a body of at most `most` bytes.
+/// As [`read_body`], for a body of at most `max_bytes` bytes.
 ///
 /// # Errors
 /// As [`read_body`].
-pub async fn read_body_within(stream: &mut (impl AsyncRead + Unpin), most: usize) -> io::Result<Option<Vec<u8>>> {
+pub async fn read_body_within(stream: &mut (impl AsyncRead + Unpin), max_bytes: usize) -> io::Result<Option<Vec<u8>>> {
     let mut header = [0; 4];
     let mut got = 0;
     while got < header.len() {
@@ -81,8 +81,8 @@ pub async fn read_body_within(stream: &mut (impl AsyncRead + Unpin), most: usize
         }
     }
     let length = body_length(header)?;
-    if length > most {
-        return Err(too_long(length, most));
+    if length > max_bytes {
+        return Err(too_long(length, max_bytes));
     }
     // Grow the buffer as data arrives: a length header alone must not cause a large allocation.
     let mut body = Vec::with_capacity(length.min(64 << 10));
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn two_messages_then_the_end() {
+    fn reads_two_messages_then_eof() {
         let mut bytes = encode(&"one").unwrap();
         bytes.extend(encode(&"two").unwrap());
         block_on(async {
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_a_message_is_left_in_the_stream() {
+    fn reading_a_frame_does_not_read_ahead() {
         let mut bytes = encode(&7u32).unwrap();
         bytes.extend(b"raw");
         let mut stream = &bytes[..];
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_message_is_an_error() {
+    fn truncated_message_is_an_error() {
         let bytes = encode(&"a message").unwrap();
         for cut in 1..bytes.len() {
             let error = block_on(read::<String>(&mut &bytes[..cut])).unwrap_err();
@@ -145,7 +145,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_arrives_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
+        fn arbitrary_input_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
             let _ = block_on(read::<super::super::DaemonRequest>(&mut &bytes[..]));
             let _ = block_on(read::<super::super::ShimRequest>(&mut &bytes[..]));
         }

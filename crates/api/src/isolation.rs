@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_added_comes_before_what_is_dropped() {
+    fn cap_add_overrides_cap_drop() {
         let isolation =
             |drop, add| Isolation { cap_drop: Capabilities(drop), cap_add: Capabilities(add), ..Isolation::default() };
         assert_eq!(isolation(0, 0).bounding(), Capabilities::ALL);

@@ -89,11 +89,11 @@ pub struct JobFile {
     pub node: NodeAddress,
     /// Epoch at which this node owns the job; for a job to be received, the epoch at which the source owns it.
     pub epoch: u64,
-    /// Whether the job is to be received from another node ([`super::ShimRequest::Receive`]) instead of being started.
+    /// Whether the job is to be received from another node ([`crate::ShimRequest::Receive`]) instead of being started.
     pub receive: bool,
     /// The network interfaces on which the job's addresses are announced.
     pub uplinks: Vec<String>,
-    /// The daemon's control socket, for [`super::DaemonRequest::Transfer`] and [`super::DaemonRequest::JobExited`].
+    /// The daemon's control socket, for [`crate::DaemonRequest::Transfer`] and [`crate::DaemonRequest::JobExited`].
     pub control: std::path::PathBuf,
 }
 

@@ -34,7 +34,7 @@ pub enum MembershipRequest {
     },
 }
 
-/// Answer to [`MembershipRequest::MakeToken`].
+/// Response to [`MembershipRequest::MakeToken`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewToken {
     /// The token.
@@ -61,7 +61,7 @@ pub struct TokenView {
     pub joined: Vec<String>,
 }
 
-/// Answer to [`MembershipRequest::Expel`].
+/// Response to [`MembershipRequest::Expel`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expelled {
     /// The node.
@@ -70,7 +70,7 @@ pub struct Expelled {
     pub jobs: Vec<String>,
 }
 
-/// Answer to [`MembershipRequest::Secure`].
+/// Response to [`MembershipRequest::Secure`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secured {
     /// The nodes that have a certificate.

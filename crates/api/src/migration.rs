@@ -112,7 +112,7 @@ pub fn are_transient(obstacles: &[Obstacle]) -> bool {
 pub enum MigrationEvent {
     /// The migration is in progress.
     Progress {
-        /// The present phase.
+        /// The current phase.
         phase: String,
         /// The round, from 1.
         round: Option<u32>,
@@ -297,7 +297,8 @@ pub enum DepartureRequest {
     /// Describes the running job. Only the plan's `covered` and `close_sockets` are used. Reply: [`Survey`].
     Survey(FilePlan),
     /// As [`crate::ShimRequest::MoveOut`], with a plan. Once the job is paused, the shim sends
-    /// [`crate::DaemonRequest::LastFiles`] if the plan has a last round, and [`crate::DaemonRequest::LateFiles`] for files that the plan
+    /// [`crate::DaemonRequest::LastFiles`] if the plan has a last round, and [`crate::DaemonRequest::LateFiles`] for
+    /// files that the plan
     /// lacks.
     Depart {
         /// The target.

@@ -51,7 +51,7 @@ pub enum MoveOutcome {
     Aborted {
         /// The phase that failed.
         phase: String,
-        /// Why.
+        /// The reason.
         reason: String,
     },
 }
@@ -62,7 +62,7 @@ pub enum MoveOutcome {
 pub enum MoveEvent {
     /// The migration is in progress.
     Progress {
-        /// The present phase.
+        /// The current phase.
         phase: String,
         /// Pre-copy round, from 1.
         round: Option<u32>,

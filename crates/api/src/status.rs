@@ -14,7 +14,7 @@ pub struct DaemonStatus {
     pub node: String,
     /// Its version.
     pub version: String,
-    /// The cluster's id, once the daemon has joined one.
+    /// The cluster's ID, once the daemon has joined one.
     pub cluster: Option<String>,
     /// The cluster's prefixes, comma-separated, once the daemon has joined one.
     pub prefix: Option<String>,
@@ -118,7 +118,7 @@ pub struct JobView {
     pub cut_off: bool,
 }
 
-/// Answer to [`DaemonRequest::Jobs`].
+/// Response to [`crate::DaemonRequest::Jobs`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobList {
     /// The jobs of the cluster.
@@ -165,7 +165,7 @@ pub enum NodeRoute {
     Tunnel,
 }
 
-/// Answer to [`DaemonRequest::Nodes`].
+/// Response to [`crate::DaemonRequest::Nodes`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeList {
     /// The nodes.
@@ -174,7 +174,7 @@ pub struct NodeList {
     pub warnings: Vec<String>,
 }
 
-/// Answer to [`DaemonRequest::Inspect`].
+/// Response to [`crate::DaemonRequest::Inspect`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobInspection {
     /// As in the listing.
@@ -186,7 +186,7 @@ pub struct JobInspection {
     pub detail: Option<serde_json::Value>,
 }
 
-/// Answer to [`DaemonRequest::Sockets`].
+/// Response to [`crate::DaemonRequest::Sockets`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SocketListing {
     /// Name of the job.

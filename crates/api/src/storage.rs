@@ -58,7 +58,7 @@ pub enum RequestedSource {
         /// Leave a new volume empty, instead of initializing it with the files under the mount point.
         no_copy: bool,
     },
-    /// The existing volume with this id.
+    /// The existing volume with this ID.
     Volume(String),
     /// An empty tmpfs.
     Tmpfs,
@@ -209,7 +209,7 @@ pub struct VolumeList {
 pub struct VolumeView {
     /// Its name, or its path.
     pub name: String,
-    /// Its id.
+    /// Its ID.
     pub id: String,
     /// Whether migd manages it.
     pub managed: bool,
@@ -221,7 +221,7 @@ pub struct VolumeView {
     pub shared_with: Vec<String>,
     /// The name of the job that uses it.
     pub job: Option<String>,
-    /// When it was created, in milliseconds since 1970.
+    /// When it was created, in milliseconds since the Unix epoch.
     pub created_ms: u64,
     /// Its copies on the nodes that respond.
     pub copies: Vec<CopyView>,
@@ -237,7 +237,7 @@ pub struct CopyView {
     pub state: CopyStatus,
     /// The directory or the image on that node.
     pub path: String,
-    /// When it was last known to be current, in milliseconds since 1970.
+    /// When it was last known to be current, in milliseconds since the Unix epoch.
     pub since_ms: Option<u64>,
 }
 

@@ -62,7 +62,7 @@ impl ServiceCgroup {
     /// no daemon was running.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// If a cgroup operation fails.
     pub fn enter_daemon(&self, memory_max: u64) -> io::Result<()> {
         let daemon = self.group.join(DAEMON);
         create(&daemon)?;
@@ -137,7 +137,7 @@ impl JobCgroup {
     /// Creates the cgroup and moves a process into it. The process's future children inherit it.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// If a cgroup operation fails.
     pub fn admit(&self, process: sys::Pid) -> io::Result<()> {
         retry_if_removed(|| {
             create(&self.group)?;
@@ -148,7 +148,7 @@ impl JobCgroup {
     /// Sets the job's limits.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// If a cgroup operation fails.
     pub fn limit(&self) -> io::Result<()> {
         let Limits { memory_bytes, milli_cpus, pids } = self.limits;
         if let Some(bytes) = memory_bytes {
@@ -171,7 +171,7 @@ impl JobCgroup {
         if self.limits.milli_cpus.is_some()
             && let Err(error) = fs::write(self.group.join("cpu.max"), "max")
         {
-            tracing::warn!(%error, "the move has to do with the processor time of the job");
+            tracing::warn!(%error, "can't lift the job's CPU limit for the migration");
         }
     }
 
@@ -183,8 +183,8 @@ impl JobCgroup {
         let used: u64 = read("memory.current").trim().parse().unwrap_or(0);
         let stats = read("memory.stat");
         // `file` includes `shmem`, which is not reclaimable.
-        let droppable = stat(&stats, "file") + stat(&stats, "slab_reclaimable");
-        (used + stat(&stats, "shmem")).saturating_sub(droppable + limit)
+        let reclaimable = stat(&stats, "file") + stat(&stats, "slab_reclaimable");
+        (used + stat(&stats, "shmem")).saturating_sub(reclaimable + limit)
     }
 
     /// Whether the OOM killer has killed a process of the job.
@@ -215,9 +215,9 @@ pub fn check_limits(limits: &Limits) -> Result<(), UnsupportedLimits> {
     let refused = |reason, remedy| Err(UnsupportedLimits { reason, remedy });
     let Some(service) = ServiceCgroup::find() else {
         return refused(
-            "a daemon that was started by hand can't limit jobs, because it has no control group of its own".to_owned(),
-            "run it as the package's service, or start it so: systemd-run -p Delegate=yes -p DelegateSubgroup=daemon migd \
-             daemon ...",
+            "a manually started daemon can't limit jobs, because it has no delegated cgroup".to_owned(),
+            "run it as the packaged service, or start it with: systemd-run -p Delegate=yes -p DelegateSubgroup=daemon \
+             migd daemon ...",
         );
     };
     if !service.in_subgroup {
@@ -231,7 +231,7 @@ pub fn check_limits(limits: &Limits) -> Result<(), UnsupportedLimits> {
     match limits.controllers().find(|wanted| !has(wanted)) {
         None => Ok(()),
         Some(missing) => refused(
-            format!("the kernel's controller {missing:?} is not available in control groups of version 2"),
+            format!("the cgroup v2 controller {missing:?} is not available"),
             "boot with these kernel parameters: systemd.unified_cgroup_hierarchy=1 cgroup_no_v1=all cgroup_enable=memory",
         ),
     }
@@ -300,7 +300,7 @@ mod tests {
 29 25 0:26 / /sys/fs/cgroup rw,nosuid shared:9 - cgroup2 cgroup2 rw,nsdelegate";
 
     #[test]
-    fn the_own_group_is_found_where_it_is_mounted() {
+    fn own_cgroup_is_found_under_the_cgroup2_mount() {
         let group = |own, mounts| group_directory(own, mounts).map(|group| group.to_string_lossy().into_owned());
         assert_eq!(
             group("0::/system.slice/migd.service\n", MOUNTS).as_deref(),

@@ -114,7 +114,7 @@ impl FromStr for CpuBaseline {
         [V2, V3, V4]
             .into_iter()
             .find(|level| level.to_string() == text)
-            .ok_or_else(|| format!("{text:?} is none of x86-64-v2, x86-64-v3 and x86-64-v4"))
+            .ok_or_else(|| format!("{text:?} is not a CPU level: use x86-64-v2, x86-64-v3 or x86-64-v4"))
     }
 }
 
@@ -152,7 +152,7 @@ for name in 'memcpy memmove memset memcmp memchr strlen strnlen strchr strrchr s
 ";
 
     #[test]
-    fn the_c_library_keeps_to_the_lowest_level() {
+    fn glibc_uses_no_avx_at_level_v2() {
         let mut environment = Vec::new();
         V2.add_to(&mut environment);
         let python = std::process::Command::new("python3").args(["-c", USERS_OF_AVX]).envs(environment).output();
@@ -162,7 +162,7 @@ for name in 'memcpy memmove memset memcmp memchr strlen strnlen strchr strrchr s
     }
 
     #[test]
-    fn the_users_own_settings_stay_and_count() {
+    fn user_settings_take_precedence() {
         let mut environment = vec![
             ("GLIBC_TUNABLES".to_owned(), "glibc.malloc.check=1".to_owned()),
             ("OPENSSL_ia32cap".to_owned(), "~0x1".to_owned()),

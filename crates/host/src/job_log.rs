@@ -29,7 +29,7 @@ const HEADER: usize = 24;
 pub const SEGMENT_BYTES: u64 = 16 << 20;
 /// A log file may use at most the free space divided by this, so that the logs never fill the state directory, which
 /// may be a tmpfs.
-const PART_OF_FREE: u64 = 64;
+const FREE_SPACE_DIVISOR: u64 = 64;
 /// The space that logs leave free for other files in the state directory.
 const RESERVED_BYTES: u64 = 64 << 20;
 /// SIGXFSZ, which by default kills a process that writes beyond its file size limit (`ulimit -f`). The daemon and the
@@ -125,7 +125,7 @@ pub fn stored_bytes(path: &Path) -> u64 {
 
 /// The size at which a new log file is rotated, given the file system's free bytes.
 fn segment_bytes(free: u64) -> u64 {
-    (free.saturating_sub(RESERVED_BYTES) / PART_OF_FREE).clamp((HEADER + MAX_PIECE) as u64, SEGMENT_BYTES)
+    (free.saturating_sub(RESERVED_BYTES) / FREE_SPACE_DIVISOR).clamp((HEADER + MAX_PIECE) as u64, SEGMENT_BYTES)
 }
 
 fn rotated(path: &Path) -> PathBuf {
@@ -317,11 +317,11 @@ impl Snapshot {
     pub fn take(path: &Path) -> io::Result<Snapshot> {
         let rotated = rotated(path);
         loop {
-            let older = open_if_there(&rotated)?;
-            let current = open_if_there(path)?;
+            let older = open_if_exists(&rotated)?;
+            let current = open_if_exists(path)?;
             // A rotation between the two opens would skip a file. The first file is still open, so its inode number
             // can't have been reused.
-            if identity(open_if_there(&rotated)?.as_ref())? != identity(older.as_ref())? {
+            if identity(open_if_exists(&rotated)?.as_ref())? != identity(older.as_ref())? {
                 continue;
             }
             let files = older.into_iter().chain(current);
@@ -374,7 +374,7 @@ impl Snapshot {
     }
 }
 
-fn open_if_there(path: &Path) -> io::Result<Option<File>> {
+fn open_if_exists(path: &Path) -> io::Result<Option<File>> {
     match File::open(path) {
         Ok(file) => Ok(Some(file)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_begins_anywhere_and_reads_along() {
+    fn reader_starts_at_any_offset_and_follows_writes() {
         let directory = Directory::new("along");
         let mut early = Reader::new(&directory.log(), 0);
         assert_eq!(early.next_frame().unwrap(), None);
@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rotation_loses_nothing_of_two_files_and_shows_the_gap_of_more() {
+    fn rotation_loses_output_only_for_a_stalled_reader() {
         let directory = Directory::new("rotation");
         let mut log = Log::create(&directory.log(), 100).unwrap();
         let mut along = Reader::new(&directory.log(), 100);
@@ -496,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_holds_what_was_there() {
+    fn snapshot_is_unaffected_by_later_writes() {
         let directory = Directory::new("snapshot");
         assert_eq!(Snapshot::take(&directory.log()).unwrap().frames(0).count(), 0, "there is no log yet");
         let mut log = Log::create(&directory.log(), 0).unwrap();
@@ -521,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn logs_leave_room_however_many_there_are() {
+    fn many_logs_do_not_fill_the_file_system() {
         let mut free = 800 << 20;
         for _ in 0..200 {
             free -= 2 * segment_bytes(free);
@@ -531,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_cut_off_is_not_there() {
+    fn truncated_frame_is_ignored() {
         let directory = Directory::new("cut");
         let mut log = Log::create(&directory.log(), 0).unwrap();
         log.append(Stream::Out, 0, b"whole").unwrap();
@@ -545,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_of_another_node_go_on_where_they_were() {
+    fn frames_from_another_node_keep_their_offsets() {
         let (source, target) = (Directory::new("source"), Directory::new("target"));
         let mut log = Log::create(&source.log(), 0).unwrap();
         log.append(Stream::Out, 5, b"one").unwrap();
@@ -565,7 +565,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_frame_are_refused() {
+    fn invalid_frames_are_rejected() {
         assert!(Frame::decode(&[9; HEADER]).is_err());
         assert!(Frame::decode(&[0; HEADER]).is_err());
         assert!(Frame::decode(&[1; 3]).unwrap().is_none());

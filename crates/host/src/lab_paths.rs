@@ -41,7 +41,7 @@ impl LabNames {
     /// for another lab's.
     pub fn new(lab: &str) -> anyhow::Result<LabNames> {
         if lab.is_empty() || lab.len() > 20 || !lab.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
-            bail!("{lab:?} is no name for a lab: use one to twenty letters and digits");
+            bail!("{lab:?} is not a valid lab name: use 1 to 20 letters and digits");
         }
         Ok(LabNames { lab: lab.to_owned() })
     }

@@ -33,7 +33,7 @@ impl Limits {
 impl fmt::Display for Limits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let memory = self.memory_bytes.map(|bytes| format!("{} MB of memory", bytes >> 20));
-        let cpus = self.milli_cpus.map(|share| format!("{}.{:03} processors", share / 1000, share % 1000));
+        let cpus = self.milli_cpus.map(|share| format!("{}.{:03} CPUs", share / 1000, share % 1000));
         let pids = self.pids.map(|pids| format!("{pids} processes and threads"));
         f.write_str(&[memory, cpus, pids].into_iter().flatten().collect::<Vec<_>>().join(", "))
     }
@@ -44,9 +44,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_read_well() {
+    fn limits_are_displayed_and_name_their_controllers() {
         let limits = Limits { memory_bytes: Some(1 << 30), milli_cpus: Some(1500), pids: None };
-        assert_eq!(limits.to_string(), "1024 MB of memory, 1.500 processors");
+        assert_eq!(limits.to_string(), "1024 MB of memory, 1.500 CPUs");
         assert_eq!(limits.controllers().collect::<Vec<_>>(), ["memory", "cpu"]);
     }
 }

@@ -49,7 +49,8 @@ impl StatePaths {
         self.root.join("replica")
     }
 
-    /// The directory for the images of managed volumes. They must survive a reboot, which the default state directory doesn't.
+    /// The directory for the images of managed volumes. They must survive a reboot, which the default state directory
+    /// doesn't.
     pub fn volumes(&self) -> PathBuf {
         if self.root == Path::new(DEFAULT_STATE) { "/var/lib/migd/volumes".into() } else { self.root.join("volumes") }
     }

@@ -53,7 +53,7 @@ pub struct Embedded {
 struct Writer {
     watches: Vec<Subscription>,
     /// The reason why writes are suspended, if they are.
-    held: Option<String>,
+    suspended: Option<String>,
 }
 
 struct Subscription {
@@ -100,7 +100,7 @@ impl Embedded {
         write.commit().map_err(storage)?;
         let read = database.begin_read().map_err(storage)?;
         let notes = read.open_table(NOTES).map_err(storage)?;
-        let moved = notes.get("moved").map_err(storage)?.map(|place| place.value().to_owned());
+        let moved = notes.get("moved").map_err(storage)?.map(|location| location.value().to_owned());
         drop((notes, read));
         Ok(Self {
             path: path.to_owned(),
@@ -139,14 +139,14 @@ impl Embedded {
     /// # Errors
     /// [`StoreError::Storage`]; [`StoreError::Moved`].
     pub fn suspend_writes(&self, reason: &str) -> Result<Listing, StoreError> {
-        self.still_here()?;
-        self.lock().held = Some(reason.to_owned());
+        self.check_not_moved()?;
+        self.lock().suspended = Some(reason.to_owned());
         self.read_all("").inspect_err(|_| self.resume_writes())
     }
 
     /// Ends [`Embedded::suspend_writes`].
     pub fn resume_writes(&self) {
-        self.lock().held = None;
+        self.lock().suspended = None;
     }
 
     /// Permanently redirects all requests to a new location, and closes all watches. This commits the store's
@@ -154,23 +154,23 @@ impl Embedded {
     ///
     /// # Errors
     /// After [`StoreError::Unknown`], reopen the file: [`Embedded::moved`] shows whether the store was sealed.
-    pub fn seal(&self, place: &str) -> Result<(), StoreError> {
+    pub fn seal(&self, location: &str) -> Result<(), StoreError> {
         let mut writer = self.lock();
         let database = self.database()?;
         let write = database.begin_write().map_err(storage)?;
-        write.open_table(NOTES).map_err(storage)?.insert("moved", place).map_err(storage)?;
+        write.open_table(NOTES).map_err(storage)?.insert("moved", location).map_err(storage)?;
         if let Err(error) = write.commit() {
             drop(database);
             self.close();
             return Err(StoreError::Unknown(error.to_string()));
         }
-        *self.moved.write().unwrap_or_else(PoisonError::into_inner) = Some(place.to_owned());
+        *self.moved.write().unwrap_or_else(PoisonError::into_inner) = Some(location.to_owned());
         writer.watches.clear();
         Ok(())
     }
 
-    fn still_here(&self) -> Result<(), StoreError> {
-        self.moved().map_or(Ok(()), |place| Err(StoreError::Moved(place)))
+    fn check_not_moved(&self) -> Result<(), StoreError> {
+        self.moved().map_or(Ok(()), |location| Err(StoreError::Moved(location)))
     }
 
     fn lock(&self) -> MutexGuard<'_, Writer> {
@@ -182,13 +182,13 @@ impl Embedded {
         if let Some(database) = &*self.database.read().unwrap_or_else(PoisonError::into_inner) {
             return Ok(Arc::clone(database));
         }
-        let mut place = self.database.write().unwrap_or_else(PoisonError::into_inner);
-        if let Some(database) = &*place {
+        let mut slot = self.database.write().unwrap_or_else(PoisonError::into_inner);
+        if let Some(database) = &*slot {
             return Ok(Arc::clone(database));
         }
         // Fails while a reader still uses the old handle; a later request then succeeds.
         let database = Arc::new(Database::create(&self.path).map_err(storage)?);
-        *place = Some(Arc::clone(&database));
+        *slot = Some(Arc::clone(&database));
         Ok(database)
     }
 
@@ -229,8 +229,8 @@ impl Embedded {
     fn write(&self, transaction: &Transaction) -> Result<Outcome, StoreError> {
         transaction.check()?;
         let mut writer = self.lock();
-        self.still_here()?;
-        if let Some(reason) = writer.held.as_ref().filter(|_| !transaction.writes.is_empty()) {
+        self.check_not_moved()?;
+        if let Some(reason) = writer.suspended.as_ref().filter(|_| !transaction.writes.is_empty()) {
             return Err(StoreError::Unreachable(reason.clone()));
         }
         let database = self.database()?;
@@ -265,7 +265,7 @@ impl Embedded {
 
     fn subscribe(&self, prefix: &str, after: Revision) -> Result<Watch, StoreError> {
         let mut writer = self.lock();
-        self.still_here()?;
+        self.check_not_moved()?;
         let (sender, receiver) = mpsc::unbounded_channel();
         let read = self.database()?.begin_read().map_err(storage)?;
         let meta = read.open_table(META).map_err(storage)?;
@@ -291,14 +291,14 @@ impl Embedded {
 impl ClusterStore for Embedded {
     fn get<'a>(&'a self, key: &'a str) -> Reply<'a, Option<Versioned>> {
         Box::pin(async move {
-            self.still_here()?;
+            self.check_not_moved()?;
             self.read(key)
         })
     }
 
     fn list<'a>(&'a self, prefix: &'a str) -> Reply<'a, Listing> {
         Box::pin(async move {
-            self.still_here()?;
+            self.check_not_moved()?;
             self.read_all(prefix)
         })
     }
@@ -367,7 +367,7 @@ fn apply(write: &redb::WriteTransaction, transaction: &Transaction, history_max:
 fn unpack(stored: &[u8]) -> Result<Versioned, StoreError> {
     match stored.split_first_chunk::<8>() {
         Some((revision, value)) => Ok(Versioned { revision: u64::from_le_bytes(*revision), value: value.to_vec() }),
-        None => Err(StoreError::Storage("a stored value is cut short".to_owned())),
+        None => Err(StoreError::Storage("a stored value is truncated".to_owned())),
     }
 }
 
