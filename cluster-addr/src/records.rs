@@ -477,7 +477,7 @@ pub fn encode<T: Serialize>(record: &T) -> Vec<u8> {
 /// # Errors
 /// [`StoreError::Storage`] if `former` is not a valid record.
 pub fn encode_over<T: Serialize + DeserializeOwned>(record: &T, former: &[u8]) -> Result<Vec<u8>, StoreError> {
-    codec::plain::keep_unknown::<T>(encode(record), former)
+    codec::keep_unknown_fields::<T>(encode(record), former)
         .map_err(|error| StoreError::Storage(format!("a record can't be read: {error}")))
 }
 

@@ -298,8 +298,7 @@ pub enum DepartureRequest {
     Survey(FilePlan),
     /// As [`crate::ShimRequest::MoveOut`], with a plan. Once the job is paused, the shim sends
     /// [`crate::DaemonRequest::LastFiles`] if the plan has a last round, and [`crate::DaemonRequest::LateFiles`] for
-    /// files that the plan
-    /// lacks.
+    /// files that the plan lacks.
     Depart {
         /// The target.
         target: NodeAddress,

@@ -14,7 +14,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use sys::proc::group_directory;
+use sys::proc::cgroup_directory;
 
 use crate::limits::Limits;
 
@@ -42,7 +42,7 @@ impl ServiceCgroup {
     pub fn find() -> Option<ServiceCgroup> {
         let own = fs::read_to_string("/proc/self/cgroup").ok()?;
         let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
-        Self::around(&group_directory(&own, &mounts)?, is_delegated)
+        Self::around(&cgroup_directory(&own, &mounts)?, is_delegated)
     }
 
     fn around(own: &Path, is_delegated: impl Fn(&Path) -> bool) -> Option<ServiceCgroup> {
@@ -301,7 +301,7 @@ mod tests {
 
     #[test]
     fn own_cgroup_is_found_under_the_cgroup2_mount() {
-        let group = |own, mounts| group_directory(own, mounts).map(|group| group.to_string_lossy().into_owned());
+        let group = |own, mounts| cgroup_directory(own, mounts).map(|group| group.to_string_lossy().into_owned());
         assert_eq!(
             group("0::/system.slice/migd.service\n", MOUNTS).as_deref(),
             Some("/sys/fs/cgroup/system.slice/migd.service")
