@@ -17,7 +17,7 @@ use std::sync::{Mutex, PoisonError};
 
 use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
-use sys::disks::LoopDevice;
+use sys::fs::loop_device::LoopDevice;
 
 use crate::tree::DirHandle;
 
@@ -88,7 +88,7 @@ impl Image {
             None => LoopDevice::attach_direct(backing.as_fd(), spec.device, BLOCK_BYTES)
                 .map_err(|error| io::Error::other(format!("can't attach a loop device: {error}")))?,
         };
-        let mount = sys::mounts::make("ext4", device.path().as_os_str().as_bytes(), MOUNT_OPTIONS)?;
+        let mount = sys::namespaces::mounts::make("ext4", device.path().as_os_str().as_bytes(), MOUNT_OPTIONS)?;
         Ok(Image { device, mount })
     }
 

@@ -4,7 +4,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use sys::leases::WriteLeases;
+use sys::fs::leases::WriteLeases;
 
 use crate::status::Status;
 

@@ -2,14 +2,15 @@
 //!
 //! | module | contents |
 //! | --- | --- |
-//! | [`Storage`], [`Root`] | one node's trees: directories, ext4 images and scratch directories, with a lock for each volume |
+//! | [`Storage`], [`Root`] | a node's directories, ext4 images and scratch directories, with a lock per volume |
 //! | [`Image`] | the file system of a managed volume, which keeps inode numbers and directory order |
 //! | [`Mark`] | the extended attribute that says whose copy a tree is, and whether it is complete |
 //! | [`Baseline`] | which files at a target are old versions of a volume's, and so may be replaced |
 //! | [`transfer`] | the protocol that makes a tree at the target equal to the source's, in rounds |
 //! | `sharing` | detection of shared storage |
 //! | [`tree`] | file access confined to a directory, without following symbolic links |
-//! | `scan`, `content`, `metadata`, `lookup`, `mount_table`, `users`, `leases` | reading trees, blocks, attributes, paths, mounts, open files and leases |
+//! | `scan`, `content`, `metadata`, `lookup` | reading trees, blocks, attributes and paths |
+//! | `mount_table`, `users`, `leases` | reading mounts, open files and leases from /proc |
 //! | `v1` | the protocol of release 0.2 |
 //!
 //! This crate doesn't depend on jobs, the cluster store or migrations. The caller decides which copy of a volume is

@@ -6,19 +6,20 @@ use std::io;
 use std::os::fd::{AsFd, RawFd};
 use std::os::unix::ffi::OsStringExt;
 
-use sys::fds::{self, Owner};
-use sys::proc::{Place, Proc};
-use sys::{Pid, libc, tty};
+use sys::fd::tty;
+use sys::fd::{self, Owner};
+use sys::proc::{Proc, Task};
+use sys::{Pid, libc};
 
-use super::epoll_info::{Ahead, EpollInfo};
-use super::fd_query::{self, Told};
+use super::epoll_info::{EpollInfo, Prefetched};
+use super::fd_query::{self, FdStatus};
 use super::held_paths::{self, Scope};
 use super::image::{Kind, OpenFile, ProcessLock, SignalTarget, Slot, Table, TargetKind, TreeDescriptors};
 use super::in_flight;
 use super::kinds::unix::outside_peers::NodeConnections;
-use super::kinds::{self, Dumping, Problem, View, index32, locks};
-use super::scan::{self, Listed, Observed, Scan, Seen, is_gone};
-use super::{Job, Process, Tapes};
+use super::kinds::{self, DumpContext, DumpError, ScanContext, index32, locks};
+use super::scan::{self, ListedTable, Scan, ScannedFd, ScannedFile, is_gone};
+use super::{Job, Process, SyscallInjector};
 use crate::error::{Error, Result};
 use crate::external::{External, ExternalKey};
 use crate::files::hard_links::LinkFinder;
@@ -34,13 +35,13 @@ use crate::preflight::offer::{RequiredFile, WrittenFile};
 use crate::preflight::requirements::Requirements;
 use crate::terminals;
 
-fn blocker(seen: &Seen, cause: Cause) -> Blocker {
+fn blocker(seen: &ScannedFile, cause: Cause) -> Blocker {
     // The fd number of a file in flight is that of the local duplicate, which differs between scans.
     let what = if seen.is_in_flight() { "descriptor in flight".to_owned() } else { format!("fd {}", seen.number) };
     Blocker::new(seen.process, what, cause)
 }
 
-fn look(job: &Job<'_>) -> Result<Scan> {
+fn scan_running(job: &Job<'_>) -> Result<Scan> {
     scan::scan(job).map_err(|error| Error::system("reading the job's descriptors", error))
 }
 
@@ -54,10 +55,10 @@ pub fn obstacles(job: &Job<'_>, external: &dyn External) -> Result<Vec<MoveObsta
 
 /// [`obstacles`] with their causes.
 pub(crate) fn blockers(job: &Job<'_>, external: &dyn External, connections: &NodeConnections) -> Result<Vec<Blocker>> {
-    let mut scan = look(job)?;
+    let mut scan = scan_running(job)?;
     // An fd that leaves a socket's queue during the scan has been received by a process.
     let has_more_in_flight = in_flight::follow_running(&mut scan, external).unwrap_or(true);
-    let mut view = View::new(job, external, &scan, false);
+    let mut view = ScanContext::new(job, external, &scan, false);
     view.connections = Some(connections);
     view.has_more_in_flight = has_more_in_flight;
     let mut reasons = Vec::new();
@@ -78,23 +79,22 @@ pub(crate) fn blockers(job: &Job<'_>, external: &dyn External, connections: &Nod
 }
 
 /// Finds processes whose controlling terminal has its master outside the job.
-fn foreign_terminals(view: &View<'_>) -> Result<Vec<Blocker>> {
+fn foreign_terminals(view: &ScanContext<'_>) -> Result<Vec<Blocker>> {
     let mut reasons = Vec::new();
     let proc = Proc::own();
     for process in view.job.processes {
         // Skip processes that have exited.
-        let Some(stat) = process.pid.as_raw().try_into().ok().and_then(|pid| proc.stat(Place::Process(pid)).ok())
-        else {
+        let Some(stat) = process.pid.as_raw().try_into().ok().and_then(|pid| proc.stat(Task::Process(pid)).ok()) else {
             continue;
         };
         if stat.terminal == 0 {
             continue;
         }
         let master = terminals::number(&stat).map_or(Ok(None), |number| kinds::terminals::master(number, view));
-        let session = match master.and_then(|master| master.map(Seen::file).transpose()) {
+        let session = match master.and_then(|master| master.map(ScannedFile::file).transpose()) {
             Ok(master) => master.and_then(|master| tty::session(master.as_fd()).ok()),
             Err(error) if is_gone(&error) => None,
-            Err(error) => return Err(Error::process(process.process, "looking at its terminal", error)),
+            Err(error) => return Err(Error::process(process.process, "inspecting its terminal", error)),
         };
         if session.and_then(|session| u32::try_from(session).ok()) != Some(stat.session) {
             reasons.push(Blocker::process(process.process, Cause::ForeignControllingTerminal));
@@ -103,8 +103,8 @@ fn foreign_terminals(view: &View<'_>) -> Result<Vec<Blocker>> {
     Ok(reasons)
 }
 
-fn failure(seen: &Seen, error: io::Error) -> Error {
-    Error::process(seen.process, format!("fd {} ({})", seen.number, seen.shown()), error)
+fn failure(seen: &ScannedFile, error: io::Error) -> Error {
+    Error::process(seen.process, format!("fd {} ({})", seen.number, seen.display_name()), error)
 }
 
 /// Lists the open files that must exist on the target: the files that the job reads, and the files that it writes,
@@ -138,10 +138,10 @@ pub fn dump(
     external: &dyn External,
     layout: &Layout,
     epolls: &mut [EpollInfo],
-    tapes: &mut dyn Tapes,
+    injector: &mut dyn SyscallInjector,
 ) -> Result<TreeDescriptors> {
     let known = Known { queues: None, names: LinkFinder::of(job.init), connections: None };
-    dump_for(job, external, layout, epolls, tapes, known, false).map_err(|error| match error {
+    dump_for(job, external, layout, epolls, injector, known, false).map_err(|error| match error {
         Error::Blocked(blockers) => Error::Stays(blocker::untyped(&blockers)),
         other => other,
     })
@@ -160,30 +160,30 @@ pub(crate) fn dump_for(
     external: &dyn External,
     layout: &Layout,
     epolls: &mut [EpollInfo],
-    tapes: &mut dyn Tapes,
+    injector: &mut dyn SyscallInjector,
     known: Known<'_>,
     takes_unaccepted: bool,
 ) -> Result<TreeDescriptors> {
-    let (looked, ahead) = std::thread::scope(|scope| {
-        let ahead = scope.spawn(|| Ahead::read(epolls));
-        (look_into(job, tapes), ahead.join())
+    let (scanned, prefetched) = std::thread::scope(|scope| {
+        let prefetched = scope.spawn(|| Prefetched::read(epolls));
+        (scan_frozen(job, injector), prefetched.join())
     });
-    let (mut scan, mut flags) = looked?;
+    let (mut scan, mut flags) = scanned?;
     // If the thread panicked, fdinfo is read on demand instead.
-    if let Ok(ahead) = ahead {
-        ahead.tell(&scan);
+    if let Ok(prefetched) = prefetched {
+        prefetched.cache_in(&scan);
     }
     scan.read_ahead(external);
     let queues = in_flight::follow(&mut scan, &mut flags, external)
-        .map_err(|error| Error::system("reading what waits in the job's sockets", error))?;
-    let mut view = View::new(job, external, &scan, true);
+        .map_err(|error| Error::system("reading the queues of the job's sockets", error))?;
+    let mut view = ScanContext::new(job, external, &scan, true);
     view.names = known.names;
     view.connections = known.connections;
     let named_queues = known
         .queues
         .map_or_else(|| kinds::message_queues::named(job), |directory| kinds::message_queues::named_in(directory, job))
         .map_err(|error| Error::system("reading the job's message queues", error))?;
-    let mut dump = Dumping {
+    let mut dump = DumpContext {
         takes_unaccepted,
         view: &view,
         layout,
@@ -201,14 +201,14 @@ pub(crate) fn dump_for(
             Some(key) => Kind::External(key),
             None => match dump_file(seen, index, &mut dump) {
                 Ok(kind) => kind,
-                Err(Problem::Blocked(cause)) => {
+                Err(DumpError::Blocked(cause)) => {
                     reasons.push(blocker(seen, cause));
                     continue;
                 }
-                Err(Problem::System(error)) => return Err(failure(seen, error)),
+                Err(DumpError::System(error)) => return Err(failure(seen, error)),
             },
         };
-        let flags = to_open_again(flags.get(index).copied().unwrap_or_default());
+        let flags = reopen_flags(flags.get(index).copied().unwrap_or_default());
         let owner = owner(seen, key, flags, job).map_err(|error| failure(seen, error))?;
         files.push(OpenFile { flags, kind, owner });
     }
@@ -227,65 +227,66 @@ pub(crate) fn dump_for(
         image.tables.push(Table { processes, slots: slots.collect() });
     }
     image.process_locks = process_locks(&scan)?;
-    name_owners(&mut image, job);
-    drop_foreign_names(&mut image);
+    translate_lock_owners(&mut image, job);
+    assign_socket_files(&mut image);
     Ok(image)
 }
 
-fn dump_file(seen: &Seen, index: usize, dump: &mut Dumping<'_>) -> std::result::Result<Kind, Problem> {
+fn dump_file(seen: &ScannedFile, index: usize, dump: &mut DumpContext<'_>) -> std::result::Result<Kind, DumpError> {
     match locks::obstacle(seen)? {
-        Some(cause) => Err(Problem::Blocked(cause)),
+        Some(cause) => Err(DumpError::Blocked(cause)),
         None => kinds::handler(seen, dump.view).dump(seen, index, dump),
     }
 }
 
 /// Removes O_TMPFILE (which includes O_DIRECTORY) from an open file's flags: it only describes the file's creation.
-fn to_open_again(flags: i32) -> i32 {
+fn reopen_flags(flags: i32) -> i32 {
     if flags & libc::O_TMPFILE == libc::O_TMPFILE { flags & !libc::O_TMPFILE } else { flags }
 }
 
 /// Scans a frozen job. Returns its fds, and the status flags of each open file.
-fn look_into(job: &Job<'_>, tapes: &mut dyn Tapes) -> Result<(Scan, Vec<i32>)> {
+fn scan_frozen(job: &Job<'_>, injector: &mut dyn SyscallInjector) -> Result<(Scan, Vec<i32>)> {
     let unreadable = |error| Error::system("reading the job's descriptors", error);
     let tables = scan::tables(job.processes).map_err(unreadable)?;
     let first: Vec<Process> = tables.iter().filter_map(|processes| processes.first().copied()).collect();
-    let told = fd_query::ask(&first, tapes)?;
-    let asked: Vec<_> = tables.iter().zip(&first).zip(&told).collect();
-    let looked = parallel::map(&asked, |&((processes, first), told)| {
+    let statuses = fd_query::query_fds(&first, injector)?;
+    let queried: Vec<_> = tables.iter().zip(&first).zip(&statuses).collect();
+    let scanned = parallel::map(&queried, |&((processes, first), statuses)| {
         let failed = |error| Error::process(first.process, "reading its descriptors", error);
-        let table = Listed::told(processes.clone(), first.pid, told.iter().map(|told| told.number).collect());
+        let table =
+            ListedTable::with_fds(processes.clone(), first.pid, statuses.iter().map(|status| status.number).collect());
         let table = table.map_err(failed)?;
-        let observe = |told: &Told| match told.socket {
-            Some(inode) => Ok(Observed::socket(told.number, inode)),
-            None => Observed::read(&table, told.number),
+        let observe = |status: &FdStatus| match status.socket {
+            Some(inode) => Ok(ScannedFd::socket(status.number, inode)),
+            None => ScannedFd::read(&table, status.number),
         };
-        let observed = told.iter().map(observe).collect::<io::Result<Vec<_>>>().map_err(failed)?;
+        let observed = statuses.iter().map(observe).collect::<io::Result<Vec<_>>>().map_err(failed)?;
         Ok((table, observed))
     });
-    let (listed, observed) = looked.into_iter().collect::<Result<(Vec<_>, Vec<_>)>>()?;
+    let (listed, observed) = scanned.into_iter().collect::<Result<(Vec<_>, Vec<_>)>>()?;
     let mut scan = scan::group(listed, observed).map_err(unreadable)?;
     let mut of_files = vec![0; scan.files.len()];
-    for (table, told) in scan.tables.iter_mut().zip(told) {
-        for (entry, told) in table.entries.iter_mut().zip(told) {
-            entry.flags = Some(if told.close_on_exec { libc::O_CLOEXEC } else { 0 });
-            of_files[entry.file] = told.flags;
+    for (table, statuses) in scan.tables.iter_mut().zip(statuses) {
+        for (entry, status) in table.entries.iter_mut().zip(statuses) {
+            entry.flags = Some(if status.close_on_exec { libc::O_CLOEXEC } else { 0 });
+            of_files[entry.file] = status.flags;
         }
     }
     Ok((scan, of_files))
 }
 
 /// Reads the recipient of a file's I/O signals (F_GETOWN_EX, F_GETSIG).
-fn owner(seen: &Seen, key: Option<ExternalKey>, flags: i32, job: &Job<'_>) -> io::Result<Option<SignalTarget>> {
+fn owner(seen: &ScannedFile, key: Option<ExternalKey>, flags: i32, job: &Job<'_>) -> io::Result<Option<SignalTarget>> {
     // External sockets are numerous and in practice have no owner, so check them only if O_ASYNC is set.
     if flags & libc::O_PATH != 0 || (key.is_some() && flags & libc::O_ASYNC == 0) {
         return Ok(None);
     }
     let fd = seen.file()?.as_fd();
-    let signal = fds::io_signal(fd)?;
-    let to = match fds::io_owner(fd) {
-        Ok(Some(Owner::Thread(thread))) => inner_number(thread, job)?.map(|number| (TargetKind::Thread, number)),
-        Ok(Some(Owner::Process(process))) => inner_number(process, job)?.map(|number| (TargetKind::Process, number)),
-        Ok(Some(Owner::Group(group))) => inner_number(group, job)?.map(|number| (TargetKind::Group, number)),
+    let signal = fd::io_signal(fd)?;
+    let to = match fd::io_owner(fd) {
+        Ok(Some(Owner::Thread(thread))) => job_pid(thread, job)?.map(|number| (TargetKind::Thread, number)),
+        Ok(Some(Owner::Process(process))) => job_pid(process, job)?.map(|number| (TargetKind::Process, number)),
+        Ok(Some(Owner::Group(group))) => job_pid(group, job)?.map(|number| (TargetKind::Group, number)),
         Ok(None) => None,
         Err(error) => return Err(error),
     };
@@ -293,8 +294,8 @@ fn owner(seen: &Seen, key: Option<ExternalKey>, flags: i32, job: &Job<'_>) -> io
 }
 
 /// Translates a host PID, TID or process group ID into the job's PID namespace; `None` if it no longer exists.
-fn inner_number(pid: Pid, job: &Job<'_>) -> io::Result<Option<u32>> {
-    if let Some(number) = job.number_of(pid) {
+fn job_pid(pid: Pid, job: &Job<'_>) -> io::Result<Option<u32>> {
+    if let Some(number) = job.job_pid_of_host(pid) {
         return Ok(Some(number));
     }
     let status = match std::fs::read_to_string(format!("/proc/{pid}/status")) {
@@ -307,7 +308,7 @@ fn inner_number(pid: Pid, job: &Job<'_>) -> io::Result<Option<u32>> {
 }
 
 /// Converts the timers' read times to the job's CLOCK_MONOTONIC, which is `offset_ns` ahead of the host's.
-pub(crate) fn tell_timers(image: &mut TreeDescriptors, offset_ns: i64) {
+pub(crate) fn adjust_timer_clocks(image: &mut TreeDescriptors, offset_ns: i64) {
     for file in &mut image.files {
         if let Kind::Timer(timer) = &mut file.kind {
             timer.read_at_ns = timer.read_at_ns.map(|time| time.saturating_add(offset_ns));
@@ -316,11 +317,11 @@ pub(crate) fn tell_timers(image: &mut TreeDescriptors, offset_ns: i64) {
 }
 
 /// Translates the PIDs of lock owners into the job's PID namespace.
-fn name_owners(image: &mut TreeDescriptors, job: &Job<'_>) {
+fn translate_lock_owners(image: &mut TreeDescriptors, job: &Job<'_>) {
     let own = image.files.iter_mut().flat_map(|file| locks::own_locks_mut(&mut file.kind));
     for lock in own.chain(image.process_locks.iter_mut().map(|lock| &mut lock.lock)) {
         let owner = i32::try_from(lock.owner).map(Pid::from_raw).ok();
-        lock.owner = owner.and_then(|owner| job.number_of(owner)).unwrap_or(0);
+        lock.owner = owner.and_then(|owner| job.job_pid_of_host(owner)).unwrap_or(0);
     }
 }
 
@@ -338,8 +339,7 @@ fn process_locks(scan: &Scan) -> Result<Vec<ProcessLock>> {
             let Some(process) = table.processes.first() else { continue };
             let info = scan::FdInfo::read(process.pid, entry.number).map_err(|error| failure(file, error))?;
             for lock in locks::locks(&info).process {
-                let number: RawFd =
-                    writable_number(scan, index, (status.device, status.inode), lock.write, entry.number);
+                let number: RawFd = lockable_fd(scan, index, (status.device, status.inode), lock.write, entry.number);
                 found.push(ProcessLock { table: index32(index), number, lock });
             }
         }
@@ -348,8 +348,8 @@ fn process_locks(scan: &Scan) -> Result<Vec<ProcessLock>> {
 }
 
 /// Finds an fd through which the lock can be taken: a write lock needs an fd that is open for writing.
-fn writable_number(scan: &Scan, table: usize, identity: (u64, u64), write: bool, otherwise: RawFd) -> RawFd {
-    let suits = |file: &Seen| {
+fn lockable_fd(scan: &Scan, table: usize, identity: (u64, u64), write: bool, otherwise: RawFd) -> RawFd {
+    let suits = |file: &ScannedFile| {
         let is_same = file.status.is_some_and(|status| (status.device, status.inode) == identity);
         let mode = file.info().map_or(libc::O_RDONLY, |info| info.flags & libc::O_ACCMODE);
         is_same && (mode == libc::O_RDWR || mode == if write { libc::O_WRONLY } else { libc::O_RDONLY })
@@ -360,7 +360,7 @@ fn writable_number(scan: &Scan, table: usize, identity: (u64, u64), write: bool,
 
 /// Assigns each socket file to one socket. Accepted sockets report their listener's file, but only the listener
 /// recreates it, or the first accepted socket if the listener is closed.
-fn drop_foreign_names(image: &mut TreeDescriptors) {
+fn assign_socket_files(image: &mut TreeDescriptors) {
     use super::image::UnixState;
     let mut owners: HashMap<Vec<u8>, usize> = HashMap::new();
     for (index, socket) in image.sockets.iter().enumerate() {

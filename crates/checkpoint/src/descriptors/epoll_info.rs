@@ -10,7 +10,7 @@ use std::os::fd::RawFd;
 
 use sys::Pid;
 
-use super::scan::{FdInfo, Scan, Seen};
+use super::scan::{FdInfo, Scan, ScannedFile};
 
 /// The open fdinfo file of an epoll instance. It is kept open because the first read is slow: the kernel regenerates
 /// the text until its buffer is large enough.
@@ -24,7 +24,7 @@ pub struct EpollInfo {
 }
 
 impl EpollInfo {
-    fn open(seen: &Seen) -> io::Result<(EpollInfo, FdInfo)> {
+    fn open(seen: &ScannedFile) -> io::Result<(EpollInfo, FdInfo)> {
         let (pid, number) = (seen.pid, seen.number);
         let file = File::open(format!("/proc/{pid}/fdinfo/{number}"))?;
         let mut info = EpollInfo { pid, number, file, length: 0 };
@@ -42,22 +42,22 @@ impl EpollInfo {
 }
 
 /// The fdinfo read during the pause, by host PID and fd.
-pub(super) struct Ahead(Vec<(Pid, RawFd, FdInfo)>);
+pub(super) struct Prefetched(Vec<(Pid, RawFd, FdInfo)>);
 
-impl Ahead {
+impl Prefetched {
     /// Reads the fdinfo of each instance. The job must be frozen.
-    pub(super) fn read(epolls: &mut [EpollInfo]) -> Ahead {
+    pub(super) fn read(epolls: &mut [EpollInfo]) -> Prefetched {
         let read = |epoll: &mut EpollInfo| Some((epoll.pid, epoll.number, epoll.read().ok()?));
-        Ahead(epolls.iter_mut().filter_map(read).collect())
+        Prefetched(epolls.iter_mut().filter_map(read).collect())
     }
 
     /// Caches the results in `scan`, so that they aren't read again.
-    pub(super) fn tell(self, scan: &Scan) {
+    pub(super) fn cache_in(self, scan: &Scan) {
         let epolls = scan.files.iter().filter(|seen| is_epoll(seen));
-        let epolls: HashMap<(Pid, RawFd), &Seen> = epolls.map(|seen| ((seen.pid, seen.number), seen)).collect();
+        let epolls: HashMap<(Pid, RawFd), &ScannedFile> = epolls.map(|seen| ((seen.pid, seen.number), seen)).collect();
         for (pid, number, info) in self.0 {
             if let Some(seen) = epolls.get(&(pid, number)) {
-                seen.know(info);
+                seen.cache_info(info);
             }
         }
     }
@@ -65,14 +65,14 @@ impl Ahead {
 
 /// Opens the fdinfo of each epoll instance in `scan`, and caches its current content there.
 pub(super) fn epolls(scan: &Scan) -> Vec<EpollInfo> {
-    let open = |seen: &Seen| {
+    let open = |seen: &ScannedFile| {
         let (epoll, info) = EpollInfo::open(seen).ok()?;
-        seen.know(info);
+        seen.cache_info(info);
         Some(epoll)
     };
     scan.files.iter().filter(|seen| is_epoll(seen)).filter_map(open).collect()
 }
 
-pub(super) fn is_epoll(seen: &Seen) -> bool {
+pub(super) fn is_epoll(seen: &ScannedFile) -> bool {
     seen.is_anonymous("eventpoll")
 }

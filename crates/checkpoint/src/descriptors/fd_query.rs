@@ -6,23 +6,23 @@
 use std::io;
 use std::os::fd::RawFd;
 
-use sys::proc::{Place, Proc};
-use sys::tape::{Address, Results, Slot, Tape};
-use sys::{Pid, fds, libc};
+use sys::inject::{Address, Results, Slot, SyscallBatch};
+use sys::proc::{Proc, Task};
+use sys::{Pid, fd, libc};
 
-use super::{Process, Tapes};
+use super::{Process, SyscallInjector};
 use crate::error::{Error, Result};
 
 const READING: &str = "reading its descriptors";
 /// Number of fds whose syscalls and `struct stat` buffers fit into one batch.
-const DESCRIBED_AT_ONCE: usize = 700;
+const DESCRIBE_BATCH: usize = 700;
 /// Number of unused fds that a table may contain before it has to be searched.
 const GAPS: usize = 6;
 /// Minimum number of fds that one search batch probes.
-const TRIED_AT_ONCE: RawFd = 64;
+const SEARCH_BATCH: RawFd = 64;
 
 /// The result of querying one fd.
-pub(super) struct Told {
+pub(super) struct FdStatus {
     pub number: RawFd,
     pub close_on_exec: bool,
     /// F_GETFL.
@@ -32,23 +32,25 @@ pub(super) struct Told {
 }
 
 /// Returns the fds of each process, in ascending order. The processes must not share fd tables.
-pub(super) fn ask(processes: &[Process], tapes: &mut dyn Tapes) -> Result<Vec<Vec<Told>>> {
+pub(super) fn query_fds(processes: &[Process], injector: &mut dyn SyscallInjector) -> Result<Vec<Vec<FdStatus>>> {
     let mut tables: Vec<Table> = processes.iter().map(|process| Table::new(*process)).collect();
     loop {
-        let (mut asked, mut questions) = (Vec::new(), Vec::new());
+        let (mut queried, mut queries) = (Vec::new(), Vec::new());
         for table in &mut tables {
             let process = table.process.process;
-            let mut tape = Tape::new();
-            if let Some(question) = table.ask(&mut tape).map_err(|error| Error::process(process, READING, error))? {
-                asked.push((process, tape));
-                questions.push((table, question));
+            let mut batch = SyscallBatch::new();
+            if let Some(query) =
+                table.next_query(&mut batch).map_err(|error| Error::process(process, READING, error))?
+            {
+                queried.push((process, batch));
+                queries.push((table, query));
             }
         }
-        if asked.is_empty() {
-            return Ok(tables.into_iter().map(|table| table.told).collect());
+        if queried.is_empty() {
+            return Ok(tables.into_iter().map(|table| table.statuses).collect());
         }
-        for ((table, question), results) in questions.into_iter().zip(tapes.run_each(&asked, READING)?) {
-            table.take(question, &results).map_err(|error| Error::process(table.process.process, READING, error))?;
+        for ((table, query), results) in queries.into_iter().zip(injector.run_each(&queried, READING)?) {
+            table.apply(query, &results).map_err(|error| Error::process(table.process.process, READING, error))?;
         }
     }
 }
@@ -64,10 +66,10 @@ struct Table {
     likely: std::vec::IntoIter<RawFd>,
     /// The fd at which the search continues.
     next: RawFd,
-    told: Vec<Told>,
+    statuses: Vec<FdStatus>,
 }
 
-enum Question {
+enum Query {
     /// Queries these fds. Each has the slots of its F_GETFD, F_GETFL and fstat calls, and its stat buffer.
     Describe(Vec<(RawFd, Slot, Slot, Slot, Address)>),
     /// Probes which fds are open, starting with this one.
@@ -79,24 +81,24 @@ impl Table {
         let count = open_count(process.pid);
         // Fds are usually contiguous.
         let next = count.and_then(|count| RawFd::try_from(count + GAPS).ok()).unwrap_or(0);
-        let told = Vec::with_capacity(count.unwrap_or_default());
-        Table { process, count, size: None, likely: Vec::from_iter(0..next).into_iter(), next, told }
+        let statuses = Vec::with_capacity(count.unwrap_or_default());
+        Table { process, count, size: None, likely: Vec::from_iter(0..next).into_iter(), next, statuses }
     }
 
     /// Appends the next query to a batch. Returns `None` when the table is complete.
-    fn ask(&mut self, tape: &mut Tape) -> io::Result<Option<Question>> {
-        let missing = self.count.map(|count| count.saturating_sub(self.told.len()));
+    fn next_query(&mut self, batch: &mut SyscallBatch) -> io::Result<Option<Query>> {
+        let missing = self.count.map(|count| count.saturating_sub(self.statuses.len()));
         if missing == Some(0) {
             return Ok(None);
         }
         if self.likely.len() > 0 {
             let describe = |number: RawFd| {
-                let status = tape.room(fds::STATUS_BYTES);
-                let own = tape.syscall(libc::SYS_fcntl, &[number.into(), libc::F_GETFD.into()]);
-                let files = tape.syscall(libc::SYS_fcntl, &[number.into(), libc::F_GETFL.into()]);
-                (number, own, files, tape.syscall(libc::SYS_fstat, &[number.into(), status.into()]), status)
+                let status = batch.reserve(fd::STATUS_BYTES);
+                let own = batch.syscall(libc::SYS_fcntl, &[number.into(), libc::F_GETFD.into()]);
+                let files = batch.syscall(libc::SYS_fcntl, &[number.into(), libc::F_GETFL.into()]);
+                (number, own, files, batch.syscall(libc::SYS_fstat, &[number.into(), status.into()]), status)
             };
-            return Ok(Some(Question::Describe(self.likely.by_ref().take(DESCRIBED_AT_ONCE).map(describe).collect())));
+            return Ok(Some(Query::Describe(self.likely.by_ref().take(DESCRIBE_BATCH).map(describe).collect())));
         }
         let size = match self.size {
             Some(size) => size,
@@ -104,30 +106,30 @@ impl Table {
         };
         // The table's capacity can far exceed the number of open fds, so probe in steps.
         let missing = missing.and_then(|missing| RawFd::try_from(missing).ok()).unwrap_or(size);
-        let (first, end) = (self.next, size.min(self.next.saturating_add(missing.max(TRIED_AT_ONCE))));
+        let (first, end) = (self.next, size.min(self.next.saturating_add(missing.max(SEARCH_BATCH))));
         for number in first..end {
-            tape.syscall(libc::SYS_fcntl, &[number.into(), libc::F_GETFD.into()]);
+            batch.syscall(libc::SYS_fcntl, &[number.into(), libc::F_GETFD.into()]);
         }
         self.next = end;
-        Ok((first < end).then_some(Question::Search(first)))
+        Ok((first < end).then_some(Query::Search(first)))
     }
 
-    fn take(&mut self, question: Question, results: &Results) -> io::Result<()> {
-        match question {
-            Question::Search(first) => {
+    fn apply(&mut self, query: Query, results: &Results) -> io::Result<()> {
+        match query {
+            Query::Search(first) => {
                 let open = (first..).zip(results.values()).filter(|(_, value)| **value >= 0);
                 self.likely = Vec::from_iter(open.map(|(number, _)| number)).into_iter();
             }
-            Question::Describe(asked) => {
-                for (number, own, files, stat, status) in asked {
+            Query::Describe(queried) => {
+                for (number, own, files, stat, status) in queried {
                     let Ok(own) = results.get(own) else { continue };
                     let flags = i32::try_from(results.get(files)?).map_err(io::Error::other)?;
                     results.get(stat)?;
-                    let (mode, inode) = fds::mode_and_inode(results.data(status, fds::STATUS_BYTES));
+                    let (mode, inode) = fd::mode_and_inode(results.data(status, fd::STATUS_BYTES));
                     // A socket file opened with O_PATH counts as a file.
                     let is_socket = mode & libc::S_IFMT == libc::S_IFSOCK && flags & libc::O_PATH == 0;
                     let close_on_exec = own & libc::FD_CLOEXEC as u64 != 0;
-                    self.told.push(Told { number, close_on_exec, flags, socket: is_socket.then_some(inode) });
+                    self.statuses.push(FdStatus { number, close_on_exec, flags, socket: is_socket.then_some(inode) });
                 }
             }
         }
@@ -143,7 +145,7 @@ fn open_count(pid: Pid) -> Option<usize> {
 
 /// The capacity of a process's fd table (`FDSize`).
 pub(crate) fn table_size(pid: Pid) -> io::Result<RawFd> {
-    let status = Proc::own().read_text(Place::Process(pid.as_raw().unsigned_abs()), "status")?;
+    let status = Proc::own().read_text(Task::Process(pid.as_raw().unsigned_abs()), "status")?;
     let size = status.lines().find_map(|line| line.strip_prefix("FDSize:")?.trim().parse().ok());
-    size.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the kernel doesn't tell the size of the table"))
+    size.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "no FDSize in /proc/PID/status"))
 }

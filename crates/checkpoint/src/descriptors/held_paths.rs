@@ -10,13 +10,13 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use sys::fds::diag::{self, Name, UnixSocket};
+use sys::socket::diag::{self, Name, UnixSocket};
 use sys::{Pid, libc};
 
 use super::image::{Kind, Origin, PathImage, PathKind, TreeDescriptors};
 use super::kinds::hard_linked::{self, Route};
-use super::kinds::{View, directories, inotify, message_queues, paths, unix};
-use super::scan::{self, DELETED, Scan, Seen, is_gone};
+use super::kinds::{ScanContext, directories, inotify, message_queues, paths, unix};
+use super::scan::{self, DELETED, Scan, ScannedFile, is_gone};
 use super::{Job, in_flight, namespace};
 use crate::error::{Error, Result};
 use crate::external::{External, ExternalKey, FdKind};
@@ -45,10 +45,10 @@ pub(crate) fn of_running(job: &Job<'_>, names: &LinkFinder, scope: Scope) -> Res
     let unreadable = |error| Error::system("reading the job's descriptors", error);
     let mut scan = scan::scan(job).map_err(unreadable)?;
     let sockets = unix_sockets(job, &scan).map_err(unreadable)?;
-    let carriers = Carriers::among(&scan, &sockets);
+    let carriers = FdCarriers::among(&scan, &sockets);
     // Errors are harmless: an fd that is missed here is in the image, from which the final list is made.
     let _ = in_flight::follow_running(&mut scan, &carriers);
-    let mut view = View::new(job, &carriers, &scan, false);
+    let mut view = ScanContext::new(job, &carriers, &scan, false);
     view.names = names.clone();
     let stdio = scan.tables.iter().flat_map(|table| &table.entries).filter(|entry| is_stdio(entry.number));
     let stdio: HashSet<usize> = stdio.map(|entry| entry.file).collect();
@@ -70,7 +70,11 @@ pub(crate) fn of_running(job: &Job<'_>, names: &LinkFinder, scope: Scope) -> Res
         };
         match added {
             Err(error) if !is_gone(&error) => {
-                return Err(Error::process(seen.process, format!("fd {} ({})", seen.number, seen.shown()), error));
+                return Err(Error::process(
+                    seen.process,
+                    format!("fd {} ({})", seen.number, seen.display_name()),
+                    error,
+                ));
             }
             _ => {}
         }
@@ -83,7 +87,7 @@ impl Open {
         self.paths.extend(path.map(|path| (path, usage)));
     }
 
-    fn add_file(&mut self, seen: &Seen, is_stdio: bool, view: &View<'_>) -> io::Result<()> {
+    fn add_file(&mut self, seen: &ScannedFile, is_stdio: bool, view: &ScanContext<'_>) -> io::Result<()> {
         if seen.is_anonymous("inotify") {
             // A watch that can't be resolved is an obstacle, and reported as one.
             let watches = inotify::watches(seen, view).unwrap_or_default().into_iter();
@@ -209,9 +213,9 @@ fn unix_sockets(job: &Job<'_>, scan: &Scan) -> io::Result<HashMap<u64, UnixSocke
     if scan.files.iter().all(|seen| seen.socket().is_none()) {
         return Ok(sockets);
     }
-    let none = Carriers::default();
-    let view = View::new(job, &none, scan, false);
-    for process in std::iter::once(job.init).chain(view.own_networks().iter().map(|(_, process)| *process)) {
+    let none = FdCarriers::default();
+    let view = ScanContext::new(job, &none, scan, false);
+    for process in std::iter::once(job.init).chain(view.nested_networks().iter().map(|(_, process)| *process)) {
         match namespace::visit(process, libc::CLONE_NEWNET, diag::open) {
             Ok(diag) => sockets.extend(diag::unix_sockets(&diag)?),
             Err(error) if is_gone(&error) => {}
@@ -224,21 +228,21 @@ fn unix_sockets(job: &Job<'_>, scan: &Scan) -> io::Result<HashMap<u64, UnixSocke
 /// The sockets that have fds in their queues. All others are treated as external, so that they aren't duplicated: a job
 /// may have tens of thousands of external sockets.
 #[derive(Default)]
-struct Carriers(HashSet<u64>);
+struct FdCarriers(HashSet<u64>);
 
-impl Carriers {
-    fn among(scan: &Scan, sockets: &HashMap<u64, UnixSocket>) -> Carriers {
-        let carrier = |seen: &Seen| {
+impl FdCarriers {
+    fn among(scan: &Scan, sockets: &HashMap<u64, UnixSocket>) -> FdCarriers {
+        let carrier = |seen: &ScannedFile| {
             let socket = sockets.get(&seen.socket()?)?;
             // A zero-length datagram can carry fds too.
             let may_carry = socket.queued > 0 || socket.kind != libc::SOCK_STREAM;
             (may_carry && seen.info().ok()?.value("scm_fds:") != Some("0")).then_some(socket.inode)
         };
-        Carriers(scan.files.iter().filter_map(carrier).collect())
+        FdCarriers(scan.files.iter().filter_map(carrier).collect())
     }
 }
 
-impl External for Carriers {
+impl External for FdCarriers {
     fn key(&self, kind: FdKind, inode: u64) -> Option<ExternalKey> {
         (kind == FdKind::Socket && !self.0.contains(&inode)).then_some(ExternalKey::Socket(inode))
     }

@@ -10,11 +10,11 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 
-use sys::fds::sockets::{self, Peeked};
-use sys::fds::{self, Compare};
+use sys::fd::{self, Compare};
+use sys::socket::{self, Peeked};
 use sys::{Pid, libc};
 
-use super::scan::{Scan, Seen};
+use super::scan::{Scan, ScannedFile};
 use crate::external::External;
 
 /// A message queued on a Unix socket.
@@ -52,27 +52,27 @@ pub(super) fn follow(scan: &mut Scan, flags: &mut Vec<i32>, external: &dyn Exter
     Ok(queues)
 }
 
-fn queue(seen: &Seen, external: &dyn External) -> io::Result<Vec<(Peeked, Vec<OwnedFd>)>> {
+fn queue(seen: &ScannedFile, external: &dyn External) -> io::Result<Vec<(Peeked, Vec<OwnedFd>)>> {
     match own_unix_socket(seen, external)? {
         Some(socket) => {
-            let kind = sockets::int_option(socket.as_fd(), libc::SOL_SOCKET, libc::SO_TYPE)?;
-            sockets::peek_messages(socket.as_fd(), kind == libc::SOCK_STREAM)
+            let kind = socket::int_option(socket.as_fd(), libc::SOL_SOCKET, libc::SO_TYPE)?;
+            socket::peek_messages(socket.as_fd(), kind == libc::SOCK_STREAM)
         }
         None => Ok(Vec::new()),
     }
 }
 
 /// Returns the fd if `seen` is a non-external Unix socket that may have queued messages.
-fn own_unix_socket<'a>(seen: &'a Seen, external: &dyn External) -> io::Result<Option<&'a OwnedFd>> {
+fn own_unix_socket<'a>(seen: &'a ScannedFile, external: &dyn External) -> io::Result<Option<&'a OwnedFd>> {
     let Some(inode) = seen.socket().filter(|_| seen.socket_key(external).is_none()) else {
         return Ok(None);
     };
     let socket = seen.file()?;
-    let option = |name| sockets::int_option(socket.as_fd(), libc::SOL_SOCKET, name);
+    let option = |name| socket::int_option(socket.as_fd(), libc::SOL_SOCKET, name);
     let can_have = inode != 0
         && option(libc::SO_DOMAIN)? == libc::AF_UNIX
         && option(libc::SO_ACCEPTCONN)? == 0
-        && fds::readiness(socket.as_fd(), libc::POLLIN)? & libc::POLLIN != 0;
+        && fd::readiness(socket.as_fd(), libc::POLLIN)? & libc::POLLIN != 0;
     Ok(can_have.then_some(socket))
 }
 
@@ -82,7 +82,7 @@ pub(super) fn follow_running(scan: &mut Scan, external: &dyn External) -> io::Re
     let (mut has_more, mut index) = (false, 0);
     while index < scan.files.len() {
         let next = match own_unix_socket(&scan.files[index], external)? {
-            Some(socket) => sockets::peek_descriptors(socket.as_fd())?,
+            Some(socket) => socket::peek_descriptors(socket.as_fd())?,
             None => (Vec::new(), false),
         };
         let process = scan.files[index].process;
@@ -98,13 +98,13 @@ pub(super) fn follow_running(scan: &mut Scan, external: &dyn External) -> io::Re
 /// Finds or adds the open file of a duplicated fd, and returns its index.
 fn add(scan: &mut Scan, flags: &mut Vec<i32>, process: u32, descriptor: OwnedFd) -> io::Result<usize> {
     let ours = (Pid::this(), descriptor.as_raw_fd());
-    let status = fds::status(descriptor.as_fd())?;
-    let is_socket = status.file_type() == libc::S_IFSOCK && fds::status_flags(descriptor.as_fd())? & libc::O_PATH == 0;
+    let status = fd::status(descriptor.as_fd())?;
+    let is_socket = status.file_type() == libc::S_IFSOCK && fd::status_flags(descriptor.as_fd())? & libc::O_PATH == 0;
     for (index, known) in scan.files.iter().enumerate() {
         let is_same = match known.status {
             _ if is_socket => known.socket() == Some(status.inode),
             Some(other) if (other.device, other.inode) == (status.device, status.inode) => {
-                fds::kcmp(Compare::File, (known.pid, known.number), ours)? == Ordering::Equal
+                fd::kcmp(Compare::File, (known.pid, known.number), ours)? == Ordering::Equal
             }
             _ => false,
         };
@@ -112,8 +112,8 @@ fn add(scan: &mut Scan, flags: &mut Vec<i32>, process: u32, descriptor: OwnedFd)
             return Ok(index);
         }
     }
-    flags.push(fds::status_flags(descriptor.as_fd())?);
-    let link = fds::link_of(descriptor.as_fd())?.into_vec();
-    scan.files.push(Seen::on_its_way(process, descriptor, link, status, is_socket));
+    flags.push(fd::status_flags(descriptor.as_fd())?);
+    let link = fd::link_of(descriptor.as_fd())?.into_vec();
+    scan.files.push(ScannedFile::in_flight(process, descriptor, link, status, is_socket));
     Ok(scan.files.len() - 1)
 }

@@ -43,17 +43,14 @@ use std::io;
 use std::os::fd::{BorrowedFd, RawFd};
 
 use sys::Pid;
-use sys::tape::{Results, Tape};
+use sys::inject::{Results, SyscallBatch};
 
 use crate::error::{Error, Result};
 
 pub use epoll_info::EpollInfo;
 pub(crate) use fd_query::table_size;
 
-/// Former name of [`obstacles`].
-#[deprecated(note = "renamed to `obstacles`")]
-pub use dump::obstacles as stay_reasons;
-pub(crate) use dump::{Known, blockers, dump_for, tell_timers};
+pub(crate) use dump::{Known, adjust_timer_clocks, blockers, dump_for};
 pub use dump::{dump, obstacles, required_files};
 pub use image::TreeDescriptors;
 pub(crate) use kinds::hard_linked::{names as names_for_the_move, remove_names};
@@ -75,6 +72,10 @@ pub(crate) use restore::hand_over;
 pub(crate) use restore::place_early;
 pub(crate) use restore::{make_programs, make_removed};
 pub(crate) use scan::sharing;
+
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::compat::descriptors::in_descriptors::*;
 
 /// A process of the job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,28 +102,28 @@ impl Job<'_> {
     }
 
     /// Translates a host PID into a job PID.
-    fn number_of(&self, pid: Pid) -> Option<u32> {
+    fn job_pid_of_host(&self, pid: Pid) -> Option<u32> {
         self.processes.iter().find(|candidate| candidate.pid == pid).map(|candidate| candidate.process)
     }
 }
 
 /// Injects syscalls into the stopped processes of a job.
-pub trait Tapes {
+pub trait SyscallInjector {
     /// Runs a batch of syscalls in the process with this job PID.
     ///
     /// # Errors
     /// A required syscall failed, or the process can't run the batch.
-    fn run(&mut self, process: u32, tape: &Tape) -> io::Result<Results>;
+    fn run(&mut self, process: u32, batch: &SyscallBatch) -> io::Result<Results>;
 
     /// Runs one batch in each of these distinct processes, possibly in parallel. Returns the results in the same order.
     ///
     /// # Errors
     /// The first failure, with `what` as its context.
-    fn run_each(&mut self, tapes: &[(u32, Tape)], what: &'static str) -> Result<Vec<Results>> {
-        let run = |(process, tape): &(u32, Tape)| {
-            self.run(*process, tape).map_err(|error| Error::process(*process, what, error))
+    fn run_each(&mut self, batches: &[(u32, SyscallBatch)], what: &'static str) -> Result<Vec<Results>> {
+        let run = |(process, batch): &(u32, SyscallBatch)| {
+            self.run(*process, batch).map_err(|error| Error::process(*process, what, error))
         };
-        tapes.iter().map(run).collect()
+        batches.iter().map(run).collect()
     }
 
     /// Duplicates one of the caller's fds into a stub, close-on-exec, and returns the new fd number.
@@ -136,3 +137,5 @@ pub trait Tapes {
 pub(crate) use held_paths as held;
 // TEMPORARY
 pub(crate) use pending_accept as calm;
+// TEMPORARY
+pub(crate) use self::adjust_timer_clocks as tell_timers;

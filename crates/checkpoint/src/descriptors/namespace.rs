@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 
-use sys::{Pid, libc, namespaces, own_thread};
+use sys::{Pid, helper_thread, libc, namespaces};
 
 /// The namespace kinds that can be recreated: the name in `/proc/PID/ns`, and the flag for unshare(2).
 pub(crate) const KINDS: [(&str, i32); 4] = [
@@ -38,8 +38,8 @@ pub(crate) fn enter_namespace<T: Send>(
     kinds: i32,
     work: impl FnOnce() -> io::Result<T> + Send,
 ) -> io::Result<T> {
-    own_thread::run("in the job", || {
-        namespaces::leave_shared_directory()?;
+    helper_thread::run("in the job", || {
+        namespaces::unshare_fs()?;
         namespaces::enter_namespaces(of, kinds)?;
         work()
     })
@@ -48,24 +48,24 @@ pub(crate) fn enter_namespace<T: Send>(
 /// Like [`enter_kinds`] for a subset of [`KINDS`], but switches the calling thread and back, because a new thread adds
 /// 0.2 ms to the pause. `work` must not change other thread state.
 pub(crate) fn visit<T>(process: Pid, kinds: i32, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    let _visit = Visit::begin(process, kinds)?;
+    let _visit = NamespaceGuard::begin(process, kinds)?;
     work()
 }
 
 /// A thread's original namespaces, to which it returns on drop.
-struct Visit(Vec<File>);
+struct NamespaceGuard(Vec<File>);
 
-impl Visit {
-    fn begin(process: Pid, kinds: i32) -> io::Result<Visit> {
+impl NamespaceGuard {
+    fn begin(process: Pid, kinds: i32) -> io::Result<NamespaceGuard> {
         let left = KINDS.iter().filter(|(_, kind)| kinds & kind != 0);
         let own =
             left.map(|(name, _)| File::open(format!("/proc/thread-self/ns/{name}"))).collect::<io::Result<_>>()?;
         namespaces::enter_namespaces(sys::process::pidfd_open(process)?.as_fd(), kinds)?;
-        Ok(Visit(own))
+        Ok(NamespaceGuard(own))
     }
 }
 
-impl Drop for Visit {
+impl Drop for NamespaceGuard {
     fn drop(&mut self) {
         for own in &self.0 {
             namespaces::enter_namespaces(own.as_fd(), 0).expect("root can return to its own namespace");

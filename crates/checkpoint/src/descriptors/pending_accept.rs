@@ -7,7 +7,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 
 use sys::Pid;
-use sys::fds::diag;
+use sys::socket::diag;
 
 use super::kinds::unix;
 use super::namespace;
@@ -15,29 +15,39 @@ use super::namespace;
 /// Checks one job for data on unaccepted connections. Create it before the freeze: that spawns a thread and lists all
 /// of the job's Unix sockets.
 #[derive(Debug)]
-pub(crate) struct Calm {
+pub(crate) struct PendingAcceptCheck {
     /// `None` if the job had no listening Unix socket. That skips the check, which takes milliseconds with many
     /// sockets.
     diag: Option<OwnedFd>,
 }
 
-impl Calm {
+impl PendingAcceptCheck {
     /// Prepares the check for the job whose init process is `init`.
     ///
     /// # Errors
     /// If entering the job's namespaces or sock_diag(7) fails.
-    pub fn new(init: Pid) -> io::Result<Calm> {
+    pub fn new(init: Pid) -> io::Result<PendingAcceptCheck> {
         let diag = namespace::enter(init, diag::open)?;
         let listens = !diag::unix_listeners(&diag)?.is_empty();
-        Ok(Calm { diag: listens.then_some(diag) })
+        Ok(PendingAcceptCheck { diag: listens.then_some(diag) })
     }
 
     /// Whether no unaccepted connection has data queued.
     ///
     /// # Errors
     /// If sock_diag(7) fails.
-    pub fn is_calm(&self) -> io::Result<bool> {
-        let unaccepted = self.diag.as_ref().map(unix::is_unaccepted).transpose()?;
+    pub fn is_clear(&self) -> io::Result<bool> {
+        let unaccepted = self.diag.as_ref().map(unix::has_unaccepted_data).transpose()?;
         Ok(unaccepted != Some(true))
+    }
+}
+
+// TEMPORARY
+pub(crate) type Calm = PendingAcceptCheck;
+
+// TEMPORARY
+impl PendingAcceptCheck {
+    pub fn is_calm(&self) -> io::Result<bool> {
+        self.is_clear()
     }
 }

@@ -6,14 +6,14 @@
 
 use std::os::fd::RawFd;
 
+use rustc_hash::{FxHashMap, FxHashSet};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use sys::libc;
-use sys::numbers::{NumberMap, NumberSet};
 
 use super::Job;
 use super::epoll_info::{self, EpollInfo};
-use super::kinds::{View, epoll};
+use super::kinds::{ScanContext, epoll};
 use super::scan;
 use crate::error::{Error, Result};
 use crate::external::{External, ExternalKey};
@@ -38,7 +38,7 @@ impl Preview {
     /// # Errors
     /// If the bytes aren't a valid preview.
     pub fn from_bytes(bytes: &[u8]) -> std::result::Result<Self, codec::Error> {
-        codec::plain::from_slice(bytes)
+        rmp_serde::from_slice(bytes).map_err(serde::de::Error::custom)
     }
 }
 
@@ -55,14 +55,14 @@ pub struct EpollPreview {
 #[derive(Debug, Default)]
 pub(crate) struct Early {
     /// External sockets.
-    pub slots: NumberMap<(u32, RawFd), ExternalKey>,
+    pub slots: FxHashMap<(u32, RawFd), ExternalKey>,
     /// Epoll instances, with their watches by fd.
-    pub epolls: NumberMap<(u32, RawFd), NumberMap<RawFd, (u32, u64)>>,
+    pub epolls: FxHashMap<(u32, RawFd), FxHashMap<RawFd, (u32, u64)>>,
 }
 
 impl Early {
     /// The fds in use in a process.
-    pub fn taken(&self, process: u32) -> NumberSet<RawFd> {
+    pub fn taken(&self, process: u32) -> FxHashSet<RawFd> {
         let places = self.slots.keys().chain(self.epolls.keys());
         places.filter(|place| place.0 == process).map(|place| place.1).collect()
     }
@@ -87,14 +87,14 @@ const RARE_MODES: u32 = (libc::EPOLLONESHOT | libc::EPOLLWAKEUP | libc::EPOLLEXC
 /// /proc can't be read.
 pub fn preview(job: &Job<'_>, external: &dyn External, most: usize) -> Result<(Vec<Preview>, Vec<EpollInfo>)> {
     let scan = scan::scan(job).map_err(|error| Error::system("reading the job's descriptors", error))?;
-    let view = View::new(job, external, &scan, false);
+    let view = ScanContext::new(job, external, &scan, false);
     let epolls = epoll_info::epolls(&scan);
     let mut uses = vec![0u32; scan.files.len()];
     for entry in scan.tables.iter().flat_map(|table| &table.entries) {
         uses[entry.file] += 1;
     }
     let mut parts = Vec::new();
-    let mut looked_at = NumberSet::default();
+    let mut visited = FxHashSet::default();
     for table in &scan.tables {
         let [process] = table.processes[..] else { continue };
         let slot = |entry: &scan::Entry| {
@@ -103,12 +103,12 @@ pub fn preview(job: &Job<'_>, external: &dyn External, most: usize) -> Result<(V
         };
         let slots: Vec<_> = table.entries.iter().filter_map(slot).collect();
         let process = process.process;
-        let told = |slots: &[_]| Preview { process, slots: slots.to_vec(), epolls: Vec::new(), threads: None };
-        parts.extend(slots.chunks(most).map(told));
-        let numbers: NumberSet<RawFd> = slots.iter().map(|(number, _)| *number).collect();
+        let with_slots = |slots: &[_]| Preview { process, slots: slots.to_vec(), epolls: Vec::new(), threads: None };
+        parts.extend(slots.chunks(most).map(with_slots));
+        let numbers: FxHashSet<RawFd> = slots.iter().map(|(number, _)| *number).collect();
         for entry in &table.entries {
             // Preview each epoll instance once; its other fds are duplicated from the first.
-            if !looked_at.insert(entry.file) {
+            if !visited.insert(entry.file) {
                 continue;
             }
             let watches = watches(&scan, table, entry, &numbers);
@@ -123,9 +123,9 @@ pub fn preview(job: &Job<'_>, external: &dyn External, most: usize) -> Result<(V
 /// Returns an epoll instance's watches on these fds, or nothing if `entry` isn't an epoll instance.
 fn watches(
     scan: &scan::Scan,
-    table: &scan::TableSeen,
+    table: &scan::ScannedTable,
     entry: &scan::Entry,
-    numbers: &NumberSet<RawFd>,
+    numbers: &FxHashSet<RawFd>,
 ) -> Vec<(RawFd, u32, u64)> {
     let seen = &scan.files[entry.file];
     if !epoll_info::is_epoll(seen) {

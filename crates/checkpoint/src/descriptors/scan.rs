@@ -1,9 +1,9 @@
 //! Lists a job's fds, and finds those that share an open file description.
 //!
 //! Only the link (`/proc/PID/fd/N`) is read for every fd. Other information costs several times as much, and is read on
-//! demand. During the pause, injected syscalls identify the sockets ([`Listed::told`]), which is cheaper still. A
-//! socket inode has exactly one open file description, so sockets are compared by inode. Other files are compared with
-//! kcmp(2) if their links are equal.
+//! demand. During the pause, injected syscalls identify the sockets ([`ListedTable::with_fds`]), which is cheaper
+//! still. A socket inode has exactly one open file description, so sockets are compared by inode. Other files are
+//! compared with kcmp(2) if their links are equal.
 
 use std::cell::OnceCell;
 use std::cmp::Ordering;
@@ -12,9 +12,9 @@ use std::ffi::CString;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd, RawFd};
 
+use rustc_hash::FxHashMap;
 use sys::Pid;
-use sys::fds::{self, Compare, Status};
-use sys::numbers::NumberMap;
+use sys::fd::{self, Compare, Status};
 
 use super::{Job, Process};
 use crate::external::{External, ExternalKey, FdKind};
@@ -25,7 +25,7 @@ pub(crate) const DELETED: &[u8] = b" (deleted)";
 
 /// An open file description found by a scan, before it is classified.
 #[derive(Debug)]
-pub(super) struct Seen {
+pub(super) struct ScannedFile {
     /// The host PID of a process that has it open.
     pub pid: Pid,
     /// That process's job PID.
@@ -42,10 +42,10 @@ pub(super) struct Seen {
     key: OnceCell<Option<ExternalKey>>,
 }
 
-impl Seen {
+impl ScannedFile {
     /// Describes a file in flight in a socket queue of `process`. `file` is a local duplicate.
-    pub fn on_its_way(process: u32, file: OwnedFd, link: Vec<u8>, status: Status, is_socket: bool) -> Seen {
-        Seen {
+    pub fn in_flight(process: u32, file: OwnedFd, link: Vec<u8>, status: Status, is_socket: bool) -> ScannedFile {
+        ScannedFile {
             pid: Pid::this(),
             process,
             number: std::os::fd::AsRawFd::as_raw_fd(&file),
@@ -92,7 +92,7 @@ impl Seen {
     }
 
     /// The link target, for messages.
-    pub fn shown(&self) -> String {
+    pub fn display_name(&self) -> String {
         match self.socket {
             Some(inode) => format!("socket:[{inode}]"),
             None => String::from_utf8_lossy(&self.link).into_owned(),
@@ -114,7 +114,7 @@ impl Seen {
     }
 
     /// Caches fdinfo that was read elsewhere.
-    pub fn know(&self, info: FdInfo) {
+    pub fn cache_info(&self, info: FdInfo) {
         // If it is already cached, the content is the same.
         let _ = self.info.set(info);
     }
@@ -181,7 +181,7 @@ pub(super) struct Entry {
 
 /// One descriptor table.
 #[derive(Debug)]
-pub(super) struct TableSeen {
+pub(super) struct ScannedTable {
     /// The processes that share the table. The first is the one that was scanned.
     pub processes: Vec<Process>,
     /// The entries, in ascending fd order.
@@ -192,34 +192,34 @@ pub(super) struct TableSeen {
 #[derive(Debug, Default)]
 pub(super) struct Scan {
     /// Tables.
-    pub tables: Vec<TableSeen>,
+    pub tables: Vec<ScannedTable>,
     /// Open files.
-    pub files: Vec<Seen>,
+    pub files: Vec<ScannedFile>,
 }
 
 impl Scan {
     /// Prefetches, in parallel, duplicates of non-external sockets and the fdinfo of anonymous inodes. Failures are
     /// retried on demand.
     pub fn read_ahead(&self, external: &dyn External) {
-        let is_wanted = |seen: &&Seen| match seen.socket {
+        let is_wanted = |seen: &&ScannedFile| match seen.socket {
             Some(_) => seen.socket_key(external).is_none(),
             None => seen.link.starts_with(b"anon_inode:") && seen.info.get().is_none(),
         };
-        let wanted: Vec<&Seen> = self.files.iter().filter(is_wanted).collect();
+        let wanted: Vec<&ScannedFile> = self.files.iter().filter(is_wanted).collect();
         let places: Vec<_> = wanted.iter().map(|seen| (seen.pid, seen.number, seen.socket.is_some())).collect();
         let read = parallel::map(&places, |&(pid, number, is_socket)| match is_socket {
             true => (sys::process::fetch_descriptor(pid, number).ok(), None),
             false => (None, FdInfo::read(pid, number).ok()),
         });
         for (seen, (file, info)) in wanted.into_iter().zip(read) {
-            let _ = (file.map(|file| seen.file.set(file)), info.map(|info| seen.know(info)));
+            let _ = (file.map(|file| seen.file.set(file)), info.map(|info| seen.cache_info(info)));
         }
     }
 }
 
 /// An fd table whose fds have been listed.
 #[derive(Debug)]
-pub(super) struct Listed {
+pub(super) struct ListedTable {
     /// The processes that share the table. The first is the one that was scanned.
     pub processes: Vec<Process>,
     /// The fds, in ascending order.
@@ -228,11 +228,11 @@ pub(super) struct Listed {
     directory: OwnedFd,
 }
 
-impl Listed {
+impl ListedTable {
     /// Describes a table whose fds are already known.
-    pub fn told(processes: Vec<Process>, pid: Pid, numbers: Vec<RawFd>) -> io::Result<Listed> {
-        let directory = fds::open_at(None, format!("/proc/{pid}/fd").as_ref(), DIRECTORY, 0)?;
-        Ok(Listed { processes, numbers, directory })
+    pub fn with_fds(processes: Vec<Process>, pid: Pid, numbers: Vec<RawFd>) -> io::Result<ListedTable> {
+        let directory = fd::open_at(None, format!("/proc/{pid}/fd").as_ref(), DIRECTORY, 0)?;
+        Ok(ListedTable { processes, numbers, directory })
     }
 }
 
@@ -245,20 +245,20 @@ enum Link {
 
 /// A descriptor that was read.
 #[derive(Debug)]
-pub(super) struct Observed {
+pub(super) struct ScannedFd {
     number: RawFd,
     link: Link,
     status: Option<Status>,
 }
 
-impl Observed {
+impl ScannedFd {
     /// A descriptor that is known to be the socket with this inode.
-    pub fn socket(number: RawFd, inode: u64) -> Observed {
-        Observed { number, link: Link::Socket(inode), status: None }
+    pub fn socket(number: RawFd, inode: u64) -> ScannedFd {
+        ScannedFd { number, link: Link::Socket(inode), status: None }
     }
 
     /// Reads an fd's link and the status of its target.
-    pub fn read(table: &Listed, number: RawFd) -> io::Result<Observed> {
+    pub fn read(table: &ListedTable, number: RawFd) -> io::Result<ScannedFd> {
         observe_one(table, number, &mut [0; 4097])
     }
 }
@@ -271,24 +271,24 @@ pub(super) fn scan(job: &Job<'_>) -> io::Result<Scan> {
 }
 
 /// Lists the fd tables and their fds.
-fn list(job: &Job<'_>) -> io::Result<Vec<Listed>> {
+fn list(job: &Job<'_>) -> io::Result<Vec<ListedTable>> {
     let mut listed = Vec::new();
     for processes in tables(job.processes)? {
         let Some(&Process { pid, .. }) = processes.first() else { continue };
-        let directory = match fds::open_at(None, format!("/proc/{pid}/fd").as_ref(), DIRECTORY, 0) {
+        let directory = match fd::open_at(None, format!("/proc/{pid}/fd").as_ref(), DIRECTORY, 0) {
             Ok(directory) => directory,
             Err(error) if is_gone(&error) => continue,
             Err(error) => return Err(error),
         };
         let Some(numbers) = numbers(&directory)? else { continue };
-        listed.push(Listed { processes, numbers, directory });
+        listed.push(ListedTable { processes, numbers, directory });
     }
     Ok(listed)
 }
 
 /// Lists a process's `/proc/PID/fd`; `None` if the process has exited.
 fn numbers(directory: &OwnedFd) -> io::Result<Option<Vec<RawFd>>> {
-    match fds::numbers_in(directory.as_fd()) {
+    match fd::numeric_entries(directory.as_fd()) {
         Ok(mut numbers) => {
             numbers.sort_unstable();
             Ok(Some(numbers))
@@ -299,11 +299,11 @@ fn numbers(directory: &OwnedFd) -> io::Result<Option<Vec<RawFd>>> {
 }
 
 /// Reads each fd's link, and the status of each non-socket.
-fn observe(listed: &[Listed]) -> io::Result<Vec<Vec<Observed>>> {
+fn observe(listed: &[ListedTable]) -> io::Result<Vec<Vec<ScannedFd>>> {
     listed.iter().map(observe_table).collect()
 }
 
-fn observe_table(table: &Listed) -> io::Result<Vec<Observed>> {
+fn observe_table(table: &ListedTable) -> io::Result<Vec<ScannedFd>> {
     let mut observed = Vec::with_capacity(table.numbers.len());
     let mut buffer = vec![0; 4097];
     for &number in &table.numbers {
@@ -316,30 +316,30 @@ fn observe_table(table: &Listed) -> io::Result<Vec<Observed>> {
     Ok(observed)
 }
 
-fn observe_one(table: &Listed, number: RawFd, buffer: &mut [u8]) -> io::Result<Observed> {
+fn observe_one(table: &ListedTable, number: RawFd, buffer: &mut [u8]) -> io::Result<ScannedFd> {
     let name = name_of(number)?;
-    let link = fds::read_link_at(table.directory.as_fd(), &name, buffer)?;
+    let link = fd::read_link_at(table.directory.as_fd(), &name, buffer)?;
     if let Some(inode) = bracketed(link, b"socket:[") {
-        return Ok(Observed { number, link: Link::Socket(inode), status: None });
+        return Ok(ScannedFd { number, link: Link::Socket(inode), status: None });
     }
     let link = link.to_vec();
-    let status = fds::status_at(table.directory.as_fd(), &name, true)?;
+    let status = fd::status_at(table.directory.as_fd(), &name, true)?;
     let link = Link::Other { link, device: status.device, inode: status.inode };
-    Ok(Observed { number, link, status: Some(status) })
+    Ok(ScannedFd { number, link, status: Some(status) })
 }
 
 /// Groups the fds by open file description.
-pub(super) fn group(listed: Vec<Listed>, observed: Vec<Vec<Observed>>) -> io::Result<Scan> {
+pub(super) fn group(listed: Vec<ListedTable>, observed: Vec<Vec<ScannedFd>>) -> io::Result<Scan> {
     let mut scan = Scan::default();
-    let mut sockets: NumberMap<u64, usize> = NumberMap::default();
+    let mut sockets: FxHashMap<u64, usize> = FxHashMap::default();
     // Files with equal links, sorted in kcmp(2) order for binary search.
     let mut alike: HashMap<Link, Vec<usize>> = HashMap::new();
     for (table, observed) in listed.into_iter().zip(observed) {
         let Some(&Process { process, pid }) = table.processes.first() else { continue };
         let mut entries = Vec::with_capacity(observed.len());
-        for Observed { number, link, status } in observed {
+        for ScannedFd { number, link, status } in observed {
             let next = scan.files.len();
-            let seen = |socket: Option<u64>, link: Vec<u8>| Seen {
+            let seen = |socket: Option<u64>, link: Vec<u8>| ScannedFile {
                 pid,
                 process,
                 number,
@@ -370,7 +370,7 @@ pub(super) fn group(listed: Vec<Listed>, observed: Vec<Vec<Observed>>) -> io::Re
             };
             entries.push(Entry { number, file, flags: None });
         }
-        scan.tables.push(TableSeen { processes: table.processes, entries });
+        scan.tables.push(ScannedTable { processes: table.processes, entries });
     }
     Ok(scan)
 }
@@ -387,12 +387,12 @@ fn name_of(number: RawFd) -> io::Result<CString> {
 }
 
 /// Binary search for an fd's open file in a list sorted in kcmp(2) order.
-fn search(known: &[usize], files: &[Seen], pid: Pid, number: RawFd) -> io::Result<Result<usize, usize>> {
+fn search(known: &[usize], files: &[ScannedFile], pid: Pid, number: RawFd) -> io::Result<Result<usize, usize>> {
     let (mut low, mut high) = (0, known.len());
     while low < high {
         let middle = low.midpoint(high);
         let other = &files[known[middle]];
-        match fds::kcmp(Compare::File, (other.pid, other.number), (pid, number)) {
+        match fd::kcmp(Compare::File, (other.pid, other.number), (pid, number)) {
             Ok(Ordering::Equal) => return Ok(Ok(middle)),
             Ok(Ordering::Less) => low = middle + 1,
             Ok(Ordering::Greater) => high = middle,
@@ -420,7 +420,7 @@ pub(crate) fn sharing(kind: Compare, processes: &[Process]) -> io::Result<Vec<Ve
         while low < high {
             let middle = low.midpoint(high);
             let table = &mut tables[order[middle]];
-            match fds::kcmp(kind, (table[0].pid, 0), (process.pid, 0)) {
+            match fd::kcmp(kind, (table[0].pid, 0), (process.pid, 0)) {
                 Ok(Ordering::Equal) => {
                     table.push(process);
                     continue 'processes;
@@ -442,7 +442,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fdinfo_is_understood() {
+    fn parses_fdinfo() {
         let text = "pos:\t17\nflags:\t02004002\nmnt_id:\t15\nino:\t1066\neventfd-count:               2a\n";
         let info = FdInfo::parse(text.to_owned()).unwrap();
         assert_eq!(info.position, 17);
@@ -452,10 +452,10 @@ mod tests {
     }
 
     #[test]
-    fn duplicates_are_one_file() {
-        let (read, write) = fds::pipe(0).unwrap();
+    fn duplicated_fds_share_an_open_file() {
+        let (read, write) = fd::pipe(0).unwrap();
         let copy = read.try_clone().unwrap();
-        let again = fds::reopen(read.as_fd(), sys::libc::O_RDONLY | sys::libc::O_NONBLOCK).unwrap();
+        let again = fd::reopen(read.as_fd(), sys::libc::O_RDONLY | sys::libc::O_NONBLOCK).unwrap();
         let own = Process { process: 7, pid: Pid::this() };
         let scan = scan(&Job { init: Pid::this(), processes: &[own] }).unwrap();
         let file = |fd: &OwnedFd| {
@@ -468,10 +468,10 @@ mod tests {
     }
 
     #[test]
-    fn one_that_ends_while_it_is_looked_at_is_left_out() {
+    fn a_process_that_exits_during_the_scan_is_skipped() {
         let mut child = std::process::Command::new("sleep").arg("1000").spawn().unwrap();
         let path = format!("/proc/{}/fd", child.id());
-        let directory = fds::open_at(None, path.as_ref(), DIRECTORY, 0).unwrap();
+        let directory = fd::open_at(None, path.as_ref(), DIRECTORY, 0).unwrap();
         assert!(numbers(&directory).unwrap().is_some());
         child.kill().unwrap();
         child.wait().unwrap();
@@ -479,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn processes_of_one_table_are_found() {
+    fn groups_processes_by_fd_table() {
         let own = |process| Process { process, pid: Pid::this() };
         let parent = Process { process: 9, pid: sys::Pid::parent() };
         let tables = tables(&[own(1), parent, own(2)]).unwrap();

@@ -7,12 +7,12 @@
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 
-use sys::fds::events::epoll_event_bytes;
-use sys::fds::{self, sockets};
-use sys::numbers::{NumberMap, NumberSet};
+use rustc_hash::{FxHashMap, FxHashSet};
+use sys::fd::events::epoll_event_bytes;
+use sys::inject::SyscallBatch;
 use sys::proc::Proc;
-use sys::tape::Tape;
 use sys::{Pid, libc};
+use sys::{fd, socket};
 
 use super::image::{EpollWatch, Kind, Slot, TreeDescriptors, Unaccepted, UnixImage, UnixState};
 use super::in_flight::Message;
@@ -20,7 +20,7 @@ use super::kinds::sockets::{set_options, shut};
 use super::kinds::unix::restore::{as_user, large_send_buffer, send};
 use super::kinds::unix::{self, scratch};
 use super::restore::hand_over;
-use super::{Job, Process, Tapes, namespace};
+use super::{Job, Process, SyscallInjector, namespace};
 use crate::error::{Error, Result};
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
@@ -46,7 +46,7 @@ struct Listener {
 }
 
 /// The fds that refer to each Unix socket, by socket index.
-type Holders = NumberMap<u32, Vec<Holder>>;
+type Holders = FxHashMap<u32, Vec<Holder>>;
 
 /// An fd that refers to a socket.
 #[derive(Debug)]
@@ -79,7 +79,7 @@ impl Taken {
                     Cause::UnixConnectionUnaccepted,
                 )]));
             };
-            let failed = |error| Error::process(process.process, "reading connections that it hasn't accepted", error);
+            let failed = |error| Error::process(process.process, "reading its unaccepted connections", error);
             let fetched = sys::process::fetch_descriptor(process.pid, slot.number).map_err(failed)?;
             let mut listener =
                 Listener { index: index as usize, socket: fetched, pid: process.pid, connections: Vec::new() };
@@ -92,17 +92,22 @@ impl Taken {
     }
 
     /// Recreates the pending connections. The job must be frozen.
-    pub fn put_back(self, tapes: &mut dyn Tapes) {
+    pub fn put_back(self, injector: &mut dyn SyscallInjector) {
         for listener in &self.listeners {
             for connection in &listener.connections {
-                if let Err(error) = self.connect(listener, connection, tapes) {
-                    tracing::error!(%error, "a connection to a unix socket of the job has ended in a move that was given up");
+                if let Err(error) = self.connect(listener, connection, injector) {
+                    tracing::error!(%error, "lost a pending Unix connection while aborting the migration");
                 }
             }
         }
     }
 
-    fn connect(&self, listener: &Listener, connection: &Unaccepted, tapes: &mut dyn Tapes) -> io::Result<()> {
+    fn connect(
+        &self,
+        listener: &Listener,
+        connection: &Unaccepted,
+        injector: &mut dyn SyscallInjector,
+    ) -> io::Result<()> {
         let image = &self.image.sockets[listener.index];
         let socket =
             namespace::enter_kinds(listener.pid, libc::CLONE_NEWNET, || listener.connect(image, connection.user))?;
@@ -115,8 +120,8 @@ impl Taken {
         shut(socket.as_fd(), client.shutdown)?;
         set_options(socket.as_fd(), &client.options)?;
         for holder in self.holders.get(&index).into_iter().flatten() {
-            fds::set_status_flags(socket.as_fd(), self.image.files[holder.slot.file as usize].flags)?;
-            holder.replace(&socket, tapes)?;
+            fd::set_status_flags(socket.as_fd(), self.image.files[holder.slot.file as usize].flags)?;
+            holder.replace(&socket, injector)?;
         }
         // Bind last, because the old socket had the name until now.
         client.name.as_ref().map_or(Ok(()), |name| scratch::name(socket.as_fd(), &name.address))
@@ -127,12 +132,12 @@ impl Listener {
     /// Accepts and reads the connections that the listener's image lists.
     fn accept(&mut self, image: &UnixImage, job: &Job<'_>) -> io::Result<()> {
         for &Unaccepted { client, .. } in &image.unaccepted {
-            if fds::readiness(self.socket.as_fd(), libc::POLLIN)? & libc::POLLIN == 0 {
-                return Err(io::Error::other("somebody outside the job accepts them too"));
+            if fd::readiness(self.socket.as_fd(), libc::POLLIN)? & libc::POLLIN == 0 {
+                return Err(io::Error::other("a process outside the job also accepts on the listener"));
             }
-            let accepted = sockets::accept(self.socket.as_fd())?;
-            let (_, uid, gid) = sockets::peer_credentials(accepted.as_fd())?;
-            let sent = sockets::peek_queue(accepted.as_fd(), image.kind == libc::SOCK_STREAM)?;
+            let accepted = socket::accept(self.socket.as_fd())?;
+            let (_, uid, gid) = socket::peer_credentials(accepted.as_fd())?;
+            let sent = socket::peek_queue(accepted.as_fd(), image.kind == libc::SOCK_STREAM)?;
             let sent = sent.into_iter().map(|peeked| Message { peeked, files: Vec::new() });
             self.connections.push(Unaccepted {
                 client,
@@ -145,20 +150,20 @@ impl Listener {
 
     /// Connects a new client. Must run in the listener's network namespace.
     fn connect(&self, image: &UnixImage, user: Option<(u32, u32)>) -> io::Result<OwnedFd> {
-        let mut address = sockets::local_address(self.socket.as_fd())?;
+        let mut address = socket::local_address(self.socket.as_fd())?;
         // The socket file may have been renamed or unlinked, so connect through its fd.
-        let file = (address.get(2) != Some(&0)).then(|| sockets::bound_file(self.socket.as_fd())).transpose()?;
+        let file = (address.get(2) != Some(&0)).then(|| socket::bound_file(self.socket.as_fd())).transpose()?;
         if let Some(file) = &file {
             address.truncate(2);
             address.extend(format!("/proc/self/fd/{}", file.as_raw_fd()).bytes());
         }
-        let client = sockets::socket(libc::AF_UNIX, image.kind | libc::SOCK_NONBLOCK, 0)?;
-        let connect = || as_user(user, || sockets::connect(client.as_fd(), &address));
+        let client = socket::socket(libc::AF_UNIX, image.kind | libc::SOCK_NONBLOCK, 0)?;
+        let connect = || as_user(user, || socket::connect(client.as_fd(), &address));
         match (connect(), &image.state) {
             // Clients outside the job have filled the backlog, or it was lowered while these connections were pending.
             (Err(error), UnixState::Listening { backlog, .. }) if error.kind() == io::ErrorKind::WouldBlock => {
                 let server = image.peer_credentials.map(|(uid, gid, _)| (uid, gid));
-                let listen = |backlog| as_user(server, || sockets::listen(self.socket.as_fd(), backlog));
+                let listen = |backlog| as_user(server, || socket::listen(self.socket.as_fd(), backlog));
                 listen(i32::MAX)?;
                 connect().and(listen(backlog.cast_signed()))?;
             }
@@ -170,21 +175,21 @@ impl Listener {
 
 impl Holder {
     /// Replaces the socket at this fd. The old socket's watches disappear when its last fd is closed.
-    fn replace(&self, socket: &OwnedFd, tapes: &mut dyn Tapes) -> io::Result<()> {
+    fn replace(&self, socket: &OwnedFd, injector: &mut dyn SyscallInjector) -> io::Result<()> {
         let Holder { process: Process { process, pid }, slot, watches } = self;
-        let handed = hand_over(*process, *pid, socket.as_fd(), tapes)?;
-        let mut tape = Tape::new();
+        let handed = hand_over(*process, *pid, socket.as_fd(), injector)?;
+        let mut batch = SyscallBatch::new();
         let flags = if slot.close_on_exec { libc::O_CLOEXEC } else { 0 };
-        tape.require(libc::SYS_dup3, &[handed.into(), slot.number.into(), flags.into()]);
-        tape.require(libc::SYS_close, &[handed.into()]);
+        batch.require(libc::SYS_dup3, &[handed.into(), slot.number.into(), flags.into()]);
+        batch.require(libc::SYS_close, &[handed.into()]);
         for &(epoll, watch) in watches {
-            let event = tape.data(&epoll_event_bytes(watch.events, watch.data));
-            tape.require(
+            let event = batch.data(&epoll_event_bytes(watch.events, watch.data));
+            batch.require(
                 libc::SYS_epoll_ctl,
                 &[epoll.into(), libc::EPOLL_CTL_ADD.into(), slot.number.into(), event.into()],
             );
         }
-        tapes.run(*process, &tape).map(drop)
+        injector.run(*process, &batch).map(drop)
     }
 }
 
@@ -192,7 +197,7 @@ fn holders(image: &TreeDescriptors, job: &Job<'_>) -> Holders {
     let kind = |file: u32| &image.files[file as usize].kind;
     let mut holders = Holders::default();
     // An epoll instance may have several fds; add each of its watches only once.
-    let mut added = NumberSet::default();
+    let mut added = FxHashSet::default();
     for table in &image.tables {
         let Some(&process) = job.processes.iter().find(|known| table.processes.contains(&known.process)) else {
             continue;

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use sys::Pid;
-use sys::pagemap::{self, Category, Pagemap, Query, Region};
-use sys::uffd::WriteTracker;
-use sys::vm::{self, DetailedMapping, Mapping, Memory};
+use sys::memory::pagemap::{self, Category, Pagemap, Query, Region};
+use sys::memory::uffd::WriteTracker;
+use sys::memory::vm::{self, DetailedMapping, Mapping, Memory};
 
 use crate::process::vdso::VdsoRanges;
 
-use super::areas::{Unmovable, classify, describe, push_merged};
+use super::areas::{NotAnArea, classify, describe, push_merged};
 use super::clean_ranges::{self, NOT_TRACKED};
 use super::cow::{self, Parent};
 use super::direct_io;
@@ -34,7 +34,7 @@ use crate::obstacles::cause::Cause;
 /// Only smaps shows a mapping's `VmFlags` (set by mmap, madvise, mlock and mseal) and protection key. Reading it walks
 /// every page: 20 ms per GB, and 10 us per mapping. It is therefore cached:
 ///
-/// - In the first pre-copy round it is always read. Later rounds reread it if the cache is older than [`DETAILS_AGE`]
+/// - In the first pre-copy round it is always read. Later rounds reread it if the cache is older than [`SMAPS_MAX_AGE`]
 ///   or a mapping is new or changed; above this size, only if both are true.
 /// - During the pause ([`super::Tracker::finish`]) it is read for processes that have no cache. Other processes qualify
 ///   if their resident size plus [`MAPPING_COST_BYTES`] per mapping is within this size. At most one of those is
@@ -43,15 +43,15 @@ use crate::obstacles::cause::Cause;
 /// **Limit:** for a process that isn't reread during the pause, flags set or cleared since the last read are silently
 /// lost. A mapping created or resized since then gets the flags of the mapping that it overlaps in the cache, or
 /// otherwise none (see [`assume`]). The target may thus lack a recent mlock(2), MADV_DONTFORK or MADV_WIPEONFORK.
-pub(super) const EXACT_DETAILS_BYTES: u64 = 128 << 20;
+pub(super) const SMAPS_MAX_BYTES: u64 = 128 << 20;
 /// The cost of one mapping in smaps, in resident bytes that take as long. Beyond 2,000 mappings, smaps isn't reread
 /// during the pause.
-const MAPPING_COST_BYTES: u64 = EXACT_DETAILS_BYTES / 2000;
-const DETAILS_AGE: Duration = Duration::from_millis(500);
+const MAPPING_COST_BYTES: u64 = SMAPS_MAX_BYTES / 2000;
+const SMAPS_MAX_AGE: Duration = Duration::from_millis(500);
 
 /// The tracking state of one process.
 #[derive(Debug)]
-pub(super) struct Space {
+pub(super) struct AddressSpace {
     process: TrackedProcess,
     /// `None` until a userfaultfd has been created for the current program; no writes are tracked until then.
     tracker: Option<WriteTracker>,
@@ -66,7 +66,7 @@ pub(super) struct Space {
     /// text: all entries were converted, and none is a shared object.
     surveyed: Option<Vec<u8>>,
     /// Whether `mappings` covers every listed mapping, and depends only on the list.
-    took_all: bool,
+    is_complete: bool,
     /// The files that the process maps, as last looked up.
     files: KnownFiles,
     /// The kernel's mappings, unmerged, because tracking is per mapping.
@@ -83,7 +83,7 @@ pub(super) struct Space {
     /// Whether the process uses `O_DIRECT`: see [`super::direct_io`].
     bypasses_faults: bool,
     /// Whether the job has other processes, with which it may share pages since a fork.
-    pub has_relatives: bool,
+    pub may_share_pages: bool,
     /// Pages that have been sent to the target.
     sent: SpanSet,
     /// Pages that were zero when last read. Those that are also in `sent` are discarded in the final layout.
@@ -113,10 +113,10 @@ fn resident_bytes(pid: Pid) -> u64 {
     text.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok()).unwrap_or(0) * PAGE
 }
 
-impl Space {
-    pub fn new(process: TrackedProcess) -> io::Result<Space> {
+impl AddressSpace {
+    pub fn new(process: TrackedProcess) -> io::Result<AddressSpace> {
         let mut pagemap = Pagemap::open(process.pid)?;
-        Ok(Space {
+        Ok(AddressSpace {
             process,
             tracker: None,
             knows_guards: pagemap.knows_guard_pages(),
@@ -125,7 +125,7 @@ impl Space {
             details: HashMap::new(),
             details_read: None,
             surveyed: None,
-            took_all: false,
+            is_complete: false,
             files: KnownFiles::new(),
             mappings: Vec::new(),
             has_copied: false,
@@ -139,7 +139,7 @@ impl Space {
             },
             code: VdsoRanges::default(),
             bypasses_faults: false,
-            has_relatives: false,
+            may_share_pages: false,
             sent: SpanSet::new(),
             zeros: SpanSet::new(),
         })
@@ -157,18 +157,18 @@ impl Space {
         self.code
     }
 
-    /// Whether `child` should start on the target as a copy of this process. `stands` means that both are frozen.
-    pub fn is_worth_copying(&self, child: &Space, stands: bool) -> io::Result<bool> {
-        let is_sent = stands || self.is_followed();
+    /// Whether `child` should start on the target as a copy of this process. `is_frozen` means that both are frozen.
+    pub fn is_worth_copying(&self, child: &AddressSpace, is_frozen: bool) -> io::Result<bool> {
+        let is_sent = is_frozen || self.is_write_tracked();
         Ok(is_sent && cow::is_worthwhile((&self.pagemap, &self.layout), (child.process.pid, &child.layout))?)
     }
 
     /// Records that the target forks this process from its parent, whose memory it already has.
-    pub fn begin_as(&mut self, parent: &Space, stands: bool) -> io::Result<Parent> {
+    pub fn begin_as(&mut self, parent: &AddressSpace, is_frozen: bool) -> io::Result<Parent> {
         self.layout.begins_as_parent = true;
         self.sent = cow::inherited(&parent.layout, &parent.sent, &self.layout);
         let sent = self.sent.difference(&parent.zeros);
-        Ok(Parent { pagemap: Pagemap::open(parent.process.pid)?, sent, stands })
+        Ok(Parent { pagemap: Pagemap::open(parent.process.pid)?, sent, is_frozen })
     }
 
     /// Reopens the process's memory if it has called execve(2). Returns whether it needs a new userfaultfd.
@@ -203,11 +203,11 @@ impl Space {
         let text = vm::maps_text(self.process.pid)?;
         let mut mappings = vm::parse_maps(&text)?;
         let is_new = mappings.iter().any(|mapping| !self.details.contains_key(mapping));
-        let is_recent = self.details_read.is_some_and(|read| read.elapsed() < DETAILS_AGE);
+        let is_recent = self.details_read.is_some_and(|read| read.elapsed() < SMAPS_MAX_AGE);
         let reads = match (is_recent, is_new) {
             (true, false) => false,
             (false, true) => true,
-            _ => resident_bytes(self.process.pid) <= EXACT_DETAILS_BYTES,
+            _ => resident_bytes(self.process.pid) <= SMAPS_MAX_BYTES,
         };
         let mut is_listed = true;
         if reads {
@@ -222,13 +222,13 @@ impl Space {
         }
         self.take_mappings(mappings, objects, false)?;
         let is_plain = |area: &Area| !matches!(area.backing, Backing::Object { .. });
-        let is_whole = is_listed && self.took_all && self.mappings.iter().all(is_plain);
+        let is_whole = is_listed && self.is_complete && self.mappings.iter().all(is_plain);
         self.surveyed = is_whole.then_some(text);
         Ok(())
     }
 
     /// Updates the mappings of a frozen process without reading smaps. Flags are cached or assumed until
-    /// [`Space::correct`]. Returns the cost of reading smaps in equivalent bytes, or 0 if it must be read.
+    /// [`AddressSpace::correct`]. Returns the cost of reading smaps in equivalent bytes, or 0 if it must be read.
     pub fn survey_frozen(&mut self, listing: Listing, objects: &mut Objects) -> io::Result<u64> {
         let Listing { text, resident_bytes } = listing;
         if self.surveyed.as_ref() != Some(&text) {
@@ -247,7 +247,7 @@ impl Space {
     }
 
     /// Replaces cached and assumed flags with `details`. Returns whether the target loses pages as a result, so that
-    /// [`Space::copy_rest`] must run again.
+    /// [`AddressSpace::copy_rest`] must run again.
     pub fn correct(&mut self, details: Vec<DetailedMapping>, objects: &mut Objects) -> io::Result<bool> {
         let mappings = details.iter().map(|detailed| detailed.mapping.clone()).collect();
         self.use_details(details);
@@ -266,28 +266,28 @@ impl Space {
         let known = if frozen { std::mem::take(&mut self.files) } else { KnownFiles::new() };
         let mut files = Files::new(self.process.pid, objects.shm.clone(), known)
             .with_names(objects.names.clone())
-            .without(Arc::clone(&objects.travelling))
+            .with_copied_files(Arc::clone(&objects.copied_files))
             .with_memory_devices(Arc::clone(&objects.memory_devices));
         self.code = VdsoRanges::find(self.process.pid, &mappings, self.code);
-        self.took_all = true;
-        let listed = if self.is_looked_at_standing() { mappings.clone() } else { Vec::new() };
+        self.is_complete = true;
+        let listed = if self.uses_soft_dirty() { mappings.clone() } else { Vec::new() };
         let mut areas = Vec::with_capacity(mappings.len());
         let mut merged: Vec<Area> = Vec::with_capacity(mappings.len());
         for mapping in mappings {
             let Some(detailed) = self.details.get(&mapping) else {
-                self.took_all = false;
+                self.is_complete = false;
                 continue;
             };
-            let vanished = || io::Error::other(format!("{} can't be looked at", describe(&mapping)));
+            let vanished = || io::Error::other(format!("can't inspect {}", describe(&mapping)));
             let mut classified = match classify(detailed, &mut files) {
                 Ok(classified) => classified,
-                Err(Unmovable::Nothing) => continue,
-                Err(Unmovable::Vanished) if frozen => return Err(vanished()),
-                Err(Unmovable::Vanished) => {
-                    self.took_all = false;
+                Err(NotAnArea::Nothing) => continue,
+                Err(NotAnArea::Vanished) if frozen => return Err(vanished()),
+                Err(NotAnArea::Vanished) => {
+                    self.is_complete = false;
                     continue;
                 }
-                Err(Unmovable::Obstacle(kind)) => {
+                Err(NotAnArea::Obstacle(kind)) => {
                     let blocker = Blocker::new(self.process.process, describe(&mapping), Cause::Memory(kind));
                     return Err(io::Error::other(Error::Blocked(vec![blocker])));
                 }
@@ -297,26 +297,26 @@ impl Space {
                     Ok(number) => *id = number,
                     Err(error) if frozen => return Err(error),
                     Err(_) => {
-                        self.took_all = false;
+                        self.is_complete = false;
                         continue;
                     }
                 }
             }
             // If the vDSO is a stand-in from an earlier migration, skip the kernel's mappings: the target has its own.
-            if classified.area.is_kernels() && self.code.stand_in.is_some() {
+            if classified.area.is_kernel_provided() && self.code.stand_in.is_some() {
                 continue;
             }
             // The list of a running process isn't an atomic snapshot. Skip overlaps; the next round reads it again.
             if areas.last().is_some_and(|last: &Area| last.end > mapping.start) {
-                self.took_all = false;
+                self.is_complete = false;
                 continue;
             }
             push_merged(&mut merged, classified.area.clone());
             areas.push(classified.area);
         }
-        self.took_all &= !files.is_volatile();
+        self.is_complete &= !files.is_volatile();
         self.files = files.into_known();
-        if self.is_looked_at_standing() {
+        if self.uses_soft_dirty() {
             self.listed = listed;
         }
         let next = ProcessLayout { areas: merged, ..self.layout.clone() };
@@ -330,21 +330,21 @@ impl Space {
     }
 
     /// Whether the process's writes can be tracked.
-    fn is_followed(&self) -> bool {
+    fn is_write_tracked(&self) -> bool {
         let is_tracked = |tracker: &WriteTracker| tracker.protects() || pagemap::has_soft_dirty();
         self.tracker.as_ref().is_some_and(is_tracked) && !self.bypasses_faults
     }
 
     /// Whether soft-dirty tracking is used. It can't read and clear the bits atomically, so the process must be stopped
     /// for each scan.
-    pub fn is_looked_at_standing(&self) -> bool {
-        self.is_followed() && self.tracker.as_ref().is_some_and(|tracker| !tracker.protects())
+    pub fn uses_soft_dirty(&self) -> bool {
+        self.is_write_tracked() && self.tracker.as_ref().is_some_and(|tracker| !tracker.protects())
     }
 
     /// Sends the pages dirtied since the last pass, while the process runs. If writes can't be tracked, nothing is sent
     /// until the pause.
     ///
-    /// `stop` stops the process until its result is dropped; see [`Space::is_looked_at_standing`]. Pages that a new
+    /// `stop` stops the process until its result is dropped; see [`AddressSpace::uses_soft_dirty`]. Pages that a new
     /// process shares with `parent` aren't sent.
     pub fn copy(
         &mut self,
@@ -353,23 +353,23 @@ impl Space {
         parent: Option<&Parent>,
         sink: &mut dyn MemorySink,
     ) -> io::Result<Pass> {
-        if !self.is_followed() {
+        if !self.is_write_tracked() {
             return Ok(Pass::default());
         }
-        if self.is_looked_at_standing() {
+        if self.uses_soft_dirty() {
             return self.copy_soft_dirty(reader, stop, parent, sink);
         }
         let mut reading = reader.start(sink, self.process.process, self.process.pid, &self.memory, false);
         let mut runs: Vec<Region> = Vec::new();
         for area in self.mappings.iter().filter(|area| area.has_own_pages()) {
             runs.clear();
-            match collect_written(&mut self.pagemap, self.tracker.as_ref(), self.knows_guards, area, &mut runs) {
+            match collect_dirty(&mut self.pagemap, self.tracker.as_ref(), self.knows_guards, area, &mut runs) {
                 // The process has just called execve(2); the next round handles that.
                 Err(error) if error.raw_os_error() == Some(NO_ADDRESS_SPACE) => break,
                 other => other?,
             }
             let spans = runs.iter().map(|run| Span { start: run.start, end: run.end });
-            add_own(&mut reading, &self.pagemap, (parent, self.has_relatives), spans, traits(area))?;
+            add_own(&mut reading, &self.pagemap, (parent, self.may_share_pages), spans, traits(area))?;
         }
         let (sent, zeros) = reading.finish()?;
         self.zeros = self.zeros.union(&zeros).difference(&sent);
@@ -402,7 +402,7 @@ impl Space {
         }
         // Clear the bits only if the mappings are unchanged, so that writes to newer mappings aren't lost.
         if vm::maps(self.process.pid)? == self.listed {
-            self.pagemap.forget_written()?;
+            self.pagemap.clear_soft_dirty()?;
             self.has_copied = true;
         }
         drop(stopped);
@@ -412,7 +412,7 @@ impl Space {
             add_own(
                 &mut reading,
                 &self.pagemap,
-                (parent, self.has_relatives),
+                (parent, self.may_share_pages),
                 spans,
                 traits(&self.mappings[part[0].0]),
             )?;
@@ -425,7 +425,7 @@ impl Space {
     }
 
     /// Sends every page that is missing or stale on the target. The process must be frozen, and isn't modified. For
-    /// `parent`, see [`Space::copy`].
+    /// `parent`, see [`AddressSpace::copy`].
     pub fn copy_rest(
         &mut self,
         reader: &mut Reader,
@@ -437,7 +437,7 @@ impl Space {
         let mut populated = SpanSet::new();
         let mut guards = SpanSet::new();
         let guard = if self.knows_guards { Category::GUARD } else { Category::empty() };
-        let is_followed = self.is_followed();
+        let is_write_tracked = self.is_write_tracked();
         let mut stretches: Vec<&[Area]> = stretches(&self.mappings).collect();
         stretches.reverse();
         while let Some(stretch) = stretches.pop() {
@@ -453,17 +453,17 @@ impl Space {
             };
             let mut runs: Vec<Region> = Vec::new();
             let tracked = Query { require_tracked: true, ..query };
-            let mut settled = SpanSet::new();
-            if is_followed && matches!(first.backing, Backing::Anonymous) {
-                settled = clean_ranges::settled(&mut self.pagemap, self.process.pid, whole, &known)?;
+            let mut clean = SpanSet::new();
+            if is_write_tracked && matches!(first.backing, Backing::Anonymous) {
+                clean = clean_ranges::find(&mut self.pagemap, self.process.pid, whole, &known)?;
             }
             let scanned = SpanSet::from_iter([whole])
-                .difference(&settled)
+                .difference(&clean)
                 .spans()
                 .iter()
                 .try_for_each(|span| self.pagemap.scan(span.start, span.end, &tracked, |run| runs.push(run)));
             let is_fresh = match scanned {
-                Ok(()) => !is_followed,
+                Ok(()) => !is_write_tracked,
                 // Some of the mappings are untracked; bisect to find them.
                 Err(error) if error.raw_os_error() == Some(NOT_TRACKED) && stretch.len() > 1 => {
                     let (one, other) = stretch.split_at(stretch.len() / 2);
@@ -472,7 +472,7 @@ impl Space {
                 }
                 Err(error) if error.raw_os_error() == Some(NOT_TRACKED) => {
                     runs.clear();
-                    settled = SpanSet::new();
+                    clean = SpanSet::new();
                     self.pagemap.scan(whole.start, whole.end, &query, |run| runs.push(run))?;
                     true
                 }
@@ -506,18 +506,18 @@ impl Space {
                 let mut rest = *span;
                 while let Some(area) = self.layout.area_at(rest.start).filter(|_| rest.start < rest.end) {
                     let part = Span { end: rest.end.min(area.end), ..rest };
-                    let from = (parent, self.has_relatives);
+                    let from = (parent, self.may_share_pages);
                     add_own(&mut reading, &self.pagemap, from, std::iter::once(part), traits(area))?;
                     rest.start = part.end;
                 }
             }
-            content.union(&settled).spans().iter().for_each(|span| populated.push(*span));
+            content.union(&clean).spans().iter().for_each(|span| populated.push(*span));
         }
         let (sent, zeros) = reading.finish()?;
         self.sent = self.sent.union(&sent);
         self.zeros = self.zeros.union(&zeros).difference(&sent);
         // Shared mappings can have guard pages as well.
-        let others = self.mappings.iter().filter(|area| !area.has_own_pages() && !area.is_kernels());
+        let others = self.mappings.iter().filter(|area| !area.has_own_pages() && !area.is_kernel_provided());
         for area in others.filter(|_| self.knows_guards) {
             let query = Query { all_of: Category::GUARD, ..Query::default() };
             let visit = |run: Region| guards.push(Span { start: run.start, end: run.end });
@@ -532,7 +532,7 @@ impl Space {
     /// The number of dirty bytes that another pass would send.
     pub fn dirty(&mut self) -> io::Result<u64> {
         let mut bytes = 0;
-        if !self.is_followed() {
+        if !self.is_write_tracked() {
             return Ok(0);
         }
         for stretch in stretches(&self.mappings) {
@@ -552,8 +552,8 @@ impl Space {
 /// each scan takes a microsecond.
 fn stretches(areas: &[Area]) -> impl Iterator<Item = &[Area]> {
     let is_one = |one: &Area, other: &Area| {
-        let way = |area: &Area| (area.is_zero_when_absent(), matches!(area.backing, Backing::HugePages { .. }));
-        one.end == other.start && one.has_own_pages() == other.has_own_pages() && way(one) == way(other)
+        let method = |area: &Area| (area.is_zero_when_absent(), matches!(area.backing, Backing::HugePages { .. }));
+        one.end == other.start && one.has_own_pages() == other.has_own_pages() && method(one) == method(other)
     };
     areas.chunk_by(is_one).filter(|stretch| stretch.iter().all(Area::has_own_pages))
 }
@@ -566,11 +566,11 @@ fn span_of(stretch: &[Area]) -> Option<Span> {
 fn add_own(
     reading: &mut Reading<'_>,
     pagemap: &Pagemap,
-    (parent, has_relatives): (Option<&Parent>, bool),
+    (parent, may_share_pages): (Option<&Parent>, bool),
     spans: impl Iterator<Item = Span>,
     traits: RunTraits,
 ) -> io::Result<()> {
-    let mut add = |span| match has_relatives {
+    let mut add = |span| match may_share_pages {
         true => cow::split_shared(pagemap, span, |run, shared| reading.add(run, RunTraits { shared, ..traits })),
         false => reading.add(span, traits),
     };
@@ -611,7 +611,7 @@ fn assume(mapping: &Mapping, known: &HashMap<Mapping, DetailedMapping>) -> Detai
 const NO_ADDRESS_SPACE: i32 = 3;
 
 /// Collects the dirty pages of one mapping, and write-protects them.
-fn collect_written(
+fn collect_dirty(
     pagemap: &mut Pagemap,
     tracker: Option<&WriteTracker>,
     knows_guards: bool,

@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use sys::Pid;
-use sys::vm::{self, DetailedMapping, Mapping};
+use sys::memory::vm::{self, DetailedMapping, Mapping};
 
 use super::files::{FileState, Files, KnownFiles};
 use super::layout::{Area, AreaFlags, Backing, KernelArea, ObjectKind, Protection};
@@ -46,7 +46,7 @@ fn unsupported(pid: Pid) -> io::Result<Vec<(String, UnsupportedMemory)>> {
     let mut files = Files::new(pid, Vec::new(), KnownFiles::new());
     let mut obstacles = Vec::new();
     for detailed in vm::detailed_maps(pid)? {
-        if let Err(Unmovable::Obstacle(why)) = classify(&detailed, &mut files) {
+        if let Err(NotAnArea::Obstacle(why)) = classify(&detailed, &mut files) {
             obstacles.push((describe(&detailed.mapping), why));
         }
     }
@@ -64,7 +64,7 @@ pub(super) fn describe(mapping: &Mapping) -> String {
 
 /// Why a mapping yields no area.
 #[derive(Debug)]
-pub(super) enum Unmovable {
+pub(super) enum NotAnArea {
     /// The mapping is skipped: `[vsyscall]`, or a packet socket's ring, which is restored with its fd.
     Nothing,
     /// The mapping can't be migrated.
@@ -97,7 +97,7 @@ const NO_DEVICE: (u32, u32) = (0, 0);
 /// The name of a mapping with `MAP_ANONYMOUS | MAP_HUGETLB`.
 const ANONYMOUS_HUGE: &[u8] = b"/anon_hugepage (deleted)";
 
-pub(super) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<Classified, Unmovable> {
+pub(super) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<Classified, NotAnArea> {
     let mapping = &detailed.mapping;
     let name = mapping.name.as_slice();
     let mut protection = Protection::empty();
@@ -116,9 +116,9 @@ pub(super) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<
         key: if mapping.read || mapping.write { u8::try_from(detailed.protection_key).unwrap_or(0) } else { 0 },
     };
     let kernel = match name {
-        b"[vsyscall]" => return Err(Unmovable::Nothing),
+        b"[vsyscall]" => return Err(NotAnArea::Nothing),
         _ if name.starts_with(b"socket:") && is_open_packet_socket(files.pid, mapping) => {
-            return Err(Unmovable::Nothing);
+            return Err(NotAnArea::Nothing);
         }
         b"[vdso]" => Some(KernelArea::Vdso),
         b"[vvar]" => Some(KernelArea::Vvar),
@@ -130,7 +130,7 @@ pub(super) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<
         return Ok(Classified { area, object: None });
     }
     if let Some(why) = obstacle(detailed) {
-        return Err(Unmovable::Obstacle(why));
+        return Err(NotAnArea::Obstacle(why));
     }
     if detailed.has(b"ht") && !mapping.shared {
         area.backing = Backing::HugePages { page_size: detailed.page_size };
@@ -144,7 +144,7 @@ pub(super) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<
     let writable = mapping.shared && detailed.has(b"mw");
     let mut device = mapping.device;
     let kind = if let Some(key) = segment_key {
-        let id = i32::try_from(mapping.inode).map_err(|_| Unmovable::Vanished)?;
+        let id = i32::try_from(mapping.inode).map_err(|_| NotAnArea::Vanished)?;
         // Drop the device: its files have separate inode numbers that could collide with shmids, and no fd can refer to
         // a segment.
         device = NO_DEVICE;
@@ -155,21 +155,21 @@ pub(super) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<
         ObjectKind::Memfd(rest.strip_suffix(b" (deleted)").unwrap_or(rest).to_vec())
     } else {
         let deleted = || ObjectKind::Deleted(name.strip_suffix(b" (deleted)").unwrap_or(name).to_vec());
-        match files.state(mapping).map_err(|_| Unmovable::Vanished)? {
-            FileState::Device => return Err(Unmovable::Obstacle(UnsupportedMemory::Device)),
+        match files.state(mapping).map_err(|_| NotAnArea::Vanished)? {
+            FileState::Device => return Err(NotAnArea::Obstacle(UnsupportedMemory::Device)),
             FileState::Shm => ObjectKind::Shm,
             // Copying the content would detach the mapping from its file. A running job may be in the middle of a
             // rename.
             FileState::Unreachable if writable && files.is_paused() => {
-                return Err(Unmovable::Obstacle(UnsupportedMemory::NameNotFound));
+                return Err(NotAnArea::Obstacle(UnsupportedMemory::NameNotFound));
             }
-            FileState::Unreachable if writable => return Err(Unmovable::Vanished),
+            FileState::Unreachable if writable => return Err(NotAnArea::Vanished),
             FileState::Deleted | FileState::Unreachable => deleted(),
             state @ (FileState::Present | FileState::Linked(_)) => {
                 let path = if let FileState::Linked(path) = state { path } else { name.to_vec() };
                 // Assumed flags lack "mr", and lack "mw" unless the mapping is currently writable.
                 let writable = writable || !detailed.has(b"mr") && files.may_write(mapping);
-                if writable || !files.is_travelling(&path) {
+                if writable || !files.is_copied(&path) {
                     let Mapping { offset, device, inode, .. } = *mapping;
                     area.backing = Backing::File { path, offset, device, inode, writable };
                     return Ok(Classified { area, object: None });
@@ -314,13 +314,13 @@ mod tests {
     fn backing(detailed: &DetailedMapping) -> Result<Backing, &'static str> {
         match classify(detailed, &mut Files::new(own(), Vec::new(), KnownFiles::new())) {
             Ok(classified) => Ok(classified.area.backing),
-            Err(Unmovable::Obstacle(why)) => Err(why.message()),
+            Err(NotAnArea::Obstacle(why)) => Err(why.message()),
             Err(other) => panic!("{other:?}"),
         }
     }
 
     #[test]
-    fn names_and_flags_tell_what_is_behind() {
+    fn classifies_backing_by_name_and_flags() {
         assert_eq!(backing(&detailed("[heap]", "rd wr", false, 0)), Ok(Backing::Anonymous));
         assert_eq!(backing(&detailed("/dev/zero", "rd wr", false, 5)), Ok(Backing::Anonymous));
         assert_eq!(backing(&detailed("[vdso]", "rd ex", false, 0)), Ok(Backing::Kernel(KernelArea::Vdso)));
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_move_is_named() {
+    fn reports_unsupported_mappings() {
         for (name, flags, shared) in [
             ("/dev/fb0", "rd wr io pf", true),
             ("", "rd wr um", false),
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn segments_are_known_by_their_name() {
+    fn parses_system_v_keys() {
         let key = |name, shared| segment_key(&detailed(name, "rd wr sh", shared, 9).mapping);
         assert_eq!(key("/SYSV0098c44c (deleted)", true), Some(0x0098_c44c));
         assert_eq!(key("/SYSVffffffff (deleted)", true), Some(-1));

@@ -8,7 +8,7 @@
 use std::io;
 
 use sys::Pid;
-use sys::pagemap::{self, Category, Pagemap, Query};
+use sys::memory::pagemap::{self, Category, Pagemap, Query};
 
 use super::PAGE;
 use super::ranges::{Span, SpanSet};
@@ -19,14 +19,14 @@ pub(super) const NOT_TRACKED: i32 = 1;
 /// Bytes that one page table maps.
 const TABLE: u64 = 2 << 20;
 /// Smaller areas are just as fast to scan in full.
-const WORTH_IT: u64 = 16 * TABLE;
+const MIN_BYTES: u64 = 16 * TABLE;
 
 /// Returns the page-table-sized ranges of private anonymous `memory` whose pages are all `known`, present and clean.
 /// The process must be frozen, and the memory tracked.
-pub(super) fn settled(pagemap: &mut Pagemap, pid: Pid, memory: Span, known: &SpanSet) -> io::Result<SpanSet> {
-    let mut settled = SpanSet::new();
-    if memory.length() < WORTH_IT || !pagemap::written_scan_reports_absent_pages() {
-        return Ok(settled);
+pub(super) fn find(pagemap: &mut Pagemap, pid: Pid, memory: Span, known: &SpanSet) -> io::Result<SpanSet> {
+    let mut clean = SpanSet::new();
+    if memory.length() < MIN_BYTES || !pagemap::written_scan_reports_absent_pages() {
+        return Ok(clean);
     }
     let mut changed = SpanSet::new();
     let written =
@@ -34,27 +34,27 @@ pub(super) fn settled(pagemap: &mut Pagemap, pid: Pid, memory: Span, known: &Spa
     let visit = |run: pagemap::Region| changed.push(Span { start: run.start, end: run.end });
     if let Err(error) = pagemap.scan(memory.start, memory.end, &written, visit) {
         // In an untracked mapping, every page counts as dirty.
-        return if error.raw_os_error() == Some(NOT_TRACKED) { Ok(settled) } else { Err(error) };
+        return if error.raw_os_error() == Some(NOT_TRACKED) { Ok(clean) } else { Err(error) };
     }
     // Some kernels report the wrong bit for swapped pages. Check after the scan, because the kernel can swap at any
     // time.
     if has_swapped(pid) {
-        return Ok(settled);
+        return Ok(clean);
     }
     let untouched = known.within(memory).difference(&changed);
     for span in untouched.spans() {
         let mut table = span.start.next_multiple_of(TABLE);
         while table + TABLE <= span.end {
-            let mut is_there = false;
-            let there = Query { any_of: Category::PRESENT | Category::SWAPPED, ..Query::default() };
-            pagemap.scan(table, table + PAGE, &there, |_| is_there = true)?;
-            if is_there {
-                settled.push(Span { start: table, end: table + TABLE });
+            let mut is_present = false;
+            let present = Query { any_of: Category::PRESENT | Category::SWAPPED, ..Query::default() };
+            pagemap.scan(table, table + PAGE, &present, |_| is_present = true)?;
+            if is_present {
+                clean.push(Span { start: table, end: table + TABLE });
             }
             table += TABLE;
         }
     }
-    Ok(settled)
+    Ok(clean)
 }
 
 /// Whether the process has swapped pages, or that can't be determined.

@@ -7,16 +7,16 @@
 use std::io;
 
 use sys::Pid;
-use sys::pagemap::{Category, Entry, Pagemap, Query};
+use sys::memory::pagemap::{Category, Entry, Pagemap, Query};
 
 use super::PAGE;
 use super::layout::{AreaFlags, ProcessLayout};
 use super::ranges::{Span, SpanSet};
 
 /// Minimum shared memory for which a child starts as a copy of its parent.
-const WORTHWHILE_BYTES: u64 = 1 << 20;
+const MIN_SHARED_BYTES: u64 = 1 << 20;
 /// Bytes of pagemap entries per read. Small, because most runs of pages are short.
-const ROOM: usize = 4 << 10;
+const BUFFER_BYTES: usize = 4 << 10;
 
 /// A parent process whose memory has been sent, for comparison with a child.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ pub(super) struct Parent {
     /// The pages that the target has, unless they have been dirtied since.
     pub sent: SpanSet,
     /// Whether the parent has been frozen since its pages were sent, so that none is dirty.
-    pub stands: bool,
+    pub is_frozen: bool,
 }
 
 impl Parent {
@@ -34,7 +34,7 @@ impl Parent {
     pub fn without_shared(&self, child: &Pagemap, spans: impl IntoIterator<Item = Span>) -> io::Result<SpanSet> {
         let spans: SpanSet = spans.into_iter().collect();
         let mut shared = SpanSet::new();
-        let is_sent = |entry: Entry| self.stands || !entry.is_written();
+        let is_sent = |entry: Entry| self.is_frozen || !entry.is_written();
         for span in spans.spans().iter().flat_map(|span| self.sent.within(*span).spans().to_vec()) {
             visit_shared(&self.pagemap, child, span, &mut |page, entry| {
                 if is_sent(entry) {
@@ -53,10 +53,11 @@ pub(super) fn split_shared(
     span: Span,
     mut visit: impl FnMut(Span, bool) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut room = [0; ROOM];
+    let mut room = [0; BUFFER_BYTES];
     let mut run = (Span { start: span.start, end: span.start }, false);
     while run.0.end < span.end {
-        let pages = usize::try_from((span.end - run.0.end) / PAGE).unwrap_or(usize::MAX).min(ROOM / Entry::BYTES);
+        let pages =
+            usize::try_from((span.end - run.0.end) / PAGE).unwrap_or(usize::MAX).min(BUFFER_BYTES / Entry::BYTES);
         let entries = pagemap.entries(run.0.end, &mut room[..pages * Entry::BYTES])?;
         // Missing entries mean that the address space is gone, so their value doesn't matter.
         for is_shared in entries.map(Entry::is_shared).chain(std::iter::repeat(false)).take(pages) {
@@ -90,9 +91,9 @@ pub(super) fn is_worthwhile(parent: (&Pagemap, &ProcessLayout), child: (Pid, &Pr
         for run in runs {
             visit_shared(parent.0, &pagemap, run, &mut |page, _| {
                 common += page.length();
-                common < WORTHWHILE_BYTES
+                common < MIN_SHARED_BYTES
             })?;
-            if common >= WORTHWHILE_BYTES {
+            if common >= MIN_SHARED_BYTES {
                 return Ok(true);
             }
         }
@@ -107,15 +108,15 @@ fn visit_shared(
     span: Span,
     visit: &mut dyn FnMut(Span, Entry) -> bool,
 ) -> io::Result<()> {
-    let (mut room, mut other_room) = ([0; ROOM], [0; ROOM]);
+    let (mut room, mut other_room) = ([0; BUFFER_BYTES], [0; BUFFER_BYTES]);
     let mut at = span.start;
     while at < span.end {
-        let pages = usize::try_from((span.end - at) / PAGE).unwrap_or(usize::MAX).min(ROOM / Entry::BYTES);
+        let pages = usize::try_from((span.end - at) / PAGE).unwrap_or(usize::MAX).min(BUFFER_BYTES / Entry::BYTES);
         let length = pages * Entry::BYTES;
         let both = parent.entries(at, &mut room[..length])?.zip(child.entries(at, &mut other_room[..length])?);
         for (index, (parents, own)) in both.enumerate() {
             let page = at + index as u64 * PAGE;
-            let is_shared = parents.own_frame().is_some_and(|frame| own.own_frame() == Some(frame));
+            let is_shared = parents.private_pfn().is_some_and(|frame| own.private_pfn() == Some(frame));
             if is_shared && !visit(Span { start: page, end: page + PAGE }, parents) {
                 return Ok(());
             }

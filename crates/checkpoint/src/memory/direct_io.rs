@@ -38,7 +38,7 @@ mod tests {
     use std::os::unix::fs::OpenOptionsExt;
 
     #[test]
-    fn direct_reading_is_noticed() {
+    fn detects_o_direct_files() {
         let own = Pid::from_raw(i32::try_from(std::process::id()).unwrap());
         assert!(!is_used_by(own));
         let program = std::env::current_exe().unwrap();

@@ -9,7 +9,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use sys::vm::{self, Mapping};
+use sys::memory::vm::{self, Mapping};
 use sys::{Pid, libc};
 
 use super::layout::MappedFile;
@@ -25,7 +25,7 @@ pub(super) struct Files {
     shm: Vec<u64>,
     memory_devices: Arc<HashSet<u64>>,
     /// Paths of files that differ on the target, so that their content is copied.
-    travelling: Arc<HashSet<Vec<u8>>>,
+    copied_files: Arc<HashSet<Vec<u8>>>,
     names: Option<LinkFinder>,
     paths: JobPaths,
     known: KnownFiles,
@@ -61,7 +61,7 @@ impl Files {
             pid,
             shm,
             memory_devices: Arc::default(),
-            travelling: Arc::default(),
+            copied_files: Arc::default(),
             names: None,
             paths: JobPaths::default(),
             known,
@@ -75,8 +75,8 @@ impl Files {
     }
 
     /// Treats these files as deleted.
-    pub fn without(self, travelling: Arc<HashSet<Vec<u8>>>) -> Files {
-        Files { travelling, ..self }
+    pub fn with_copied_files(self, copied_files: Arc<HashSet<Vec<u8>>>) -> Files {
+        Files { copied_files, ..self }
     }
 
     /// Also looks for files outside the root directory of the process, and under other names.
@@ -85,8 +85,8 @@ impl Files {
     }
 
     /// Whether the content of the file at this path is transferred.
-    pub fn is_travelling(&self, path: &[u8]) -> bool {
-        self.travelling.contains(path)
+    pub fn is_copied(&self, path: &[u8]) -> bool {
+        self.copied_files.contains(path)
     }
 
     /// Whether the job is known to be frozen.
@@ -124,7 +124,7 @@ impl Files {
         } else if self.is_at(path(&mapping.name), &mapped) {
             FileState::Present
         } else {
-            self.look_further(mapping, &mapped)?
+            self.find_other_link(mapping, &mapped)?
         };
         let is_volatile = match state {
             FileState::Linked(_) | FileState::Unreachable => true,
@@ -151,7 +151,7 @@ impl Files {
     }
 
     /// Classifies a file that still has a hard link, but not under the mapping's name.
-    fn look_further(&mut self, mapping: &Mapping, mapped: &Metadata) -> io::Result<FileState> {
+    fn find_other_link(&mut self, mapping: &Mapping, mapped: &Metadata) -> io::Result<FileState> {
         let Some(names) = self.names.clone() else { return Ok(FileState::Deleted) };
         if !names.is_paused() && fs::read_link(self.opener(mapping))? != path(&mapping.name) {
             return Err(io::ErrorKind::NotFound.into());

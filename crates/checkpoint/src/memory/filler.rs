@@ -11,9 +11,9 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 
-use sys::memfd;
-use sys::vm::{self, MAX_SEGMENTS, Memory};
-use sys::{Pid, fds};
+use sys::memory::memfd;
+use sys::memory::vm::{self, MAX_SEGMENTS, Memory};
+use sys::{Pid, fd};
 
 use super::deferred::Deferred;
 use super::hugetlb::HugeMapping;
@@ -122,7 +122,7 @@ impl Filler {
                 if next.begins_as_parent {
                     let parent = self.layout.process(next.parent).zip(self.stubs.get(&next.parent));
                     let (layout, stub) = parent.ok_or_else(|| {
-                        invalid(format!("process {} begins as its parent, which isn't there", next.process))
+                        invalid(format!("process {} is forked from a parent that isn't in the layout", next.process))
                     })?;
                     (failed, deferred) = (stub.failed.clone(), stub.deferred.clone());
                     parents = Some(layout.forked());
@@ -233,7 +233,7 @@ impl Filler {
                 // executable (MFD_NOEXEC_SEAL).
                 const MODE: u32 = 0x20;
                 if object.description.seals & (MODE | sys::libc::F_SEAL_WRITE.cast_unsigned()) == MODE {
-                    fds::set_mode(object.file.as_fd(), 0o666)?;
+                    fd::set_mode(object.file.as_fd(), 0o666)?;
                 }
                 memfd::add_seals(&object.file, object.description.seals)?;
             }
@@ -250,7 +250,7 @@ impl Filler {
         for description in &layout.objects {
             if let Some(object) = self.objects.get_mut(&description.id) {
                 if object.description.inode != description.inode || object.description.device != description.device {
-                    return Err(invalid(format!("shared memory {} became another", description.id)));
+                    return Err(invalid(format!("shared memory {} changed its device or inode", description.id)));
                 }
                 if object.description.size != description.size {
                     object.file.set_len(description.size)?;
@@ -280,7 +280,7 @@ impl Filler {
     }
 
     fn init(&self) -> io::Result<Pid> {
-        self.init.ok_or_else(|| invalid("shared memory of a namespace that nobody told of".to_owned()))
+        self.init.ok_or_else(|| invalid("shared memory needs the job's namespaces, which weren't set".to_owned()))
     }
 
     fn make_huge(&self, description: &SharedObject, page_size: u64) -> io::Result<(File, HugeMapping)> {
@@ -333,7 +333,7 @@ impl Filler {
             .objects
             .get(&(chunk.process - OBJECT_BASE))
             .filter(|object| chunk.address < object.description.size)
-            .ok_or_else(|| invalid(format!("pages of shared memory that the layout hasn't: {:x}", chunk.address)))?;
+            .ok_or_else(|| invalid(format!("pages of shared memory outside the layout: {:x}", chunk.address)))?;
         // The last page may reach beyond the end of the file.
         let room = usize::try_from(object.description.size - chunk.address).unwrap_or(usize::MAX);
         let data = &chunk.data[..chunk.data.len().min(room)];
@@ -345,7 +345,7 @@ impl Filler {
 
     fn write_process(&mut self, process: u32, chunks: &[MemoryChunk<'_>]) -> io::Result<()> {
         let (Some(stub), Some(layout)) = (self.stubs.get_mut(&process), self.layout.process(process)) else {
-            return Err(invalid(format!("pages of process {process}, which the layout hasn't")));
+            return Err(invalid(format!("pages of process {process}, which isn't in the layout")));
         };
         for chunk in chunks {
             area_of(layout, chunk)?;
@@ -450,12 +450,12 @@ fn check(layout: &Layout) -> io::Result<()> {
     let mut seen = HashSet::new();
     for process in &layout.processes {
         if process.process >= OBJECT_BASE || !seen.insert(process.process) || !process.is_well_formed() {
-            return Err(invalid(format!("the layout of process {} contradicts itself", process.process)));
+            return Err(invalid(format!("the layout of process {} is inconsistent", process.process)));
         }
     }
     let mut seen = HashSet::new();
     if !layout.objects.iter().all(|object| object.id < OBJECT_BASE && seen.insert(object.id)) {
-        return Err(invalid("the layout has shared memory twice".to_owned()));
+        return Err(invalid("the layout has a duplicate or invalid shared memory id".to_owned()));
     }
     Ok(())
 }

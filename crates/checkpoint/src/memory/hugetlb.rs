@@ -5,14 +5,14 @@ use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 
-use sys::memfd::SharedMapping;
-use sys::{fds, libc};
+use sys::memory::memfd::SharedMapping;
+use sys::{fd, libc};
 
 use super::ranges::Span;
 
 /// The size of a file's pages, if they are huge.
 pub(super) fn page_size(file: &File) -> io::Result<Option<u64>> {
-    let is_huge = fds::file_system(file.as_fd())? == libc::HUGETLBFS_MAGIC;
+    let is_huge = fd::file_system(file.as_fd())? == libc::HUGETLBFS_MAGIC;
     Ok(if is_huge { Some(file.metadata()?.blksize()) } else { None })
 }
 

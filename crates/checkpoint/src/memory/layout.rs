@@ -53,7 +53,7 @@ impl Layout {
     /// # Errors
     /// If the bytes aren't a valid layout.
     pub fn from_bytes(bytes: &[u8]) -> std::result::Result<Self, codec::Error> {
-        codec::plain::from_slice(bytes)
+        rmp_serde::from_slice(bytes).map_err(serde::de::Error::custom)
     }
 }
 
@@ -280,14 +280,14 @@ impl Area {
 
     /// Whether the kernel provides this mapping (the vDSO and its data).
     #[must_use]
-    pub fn is_kernels(&self) -> bool {
+    pub fn is_kernel_provided(&self) -> bool {
         matches!(self.backing, Backing::Kernel(_))
     }
 
     /// Whether the mapping can have private pages that must be sent.
     #[must_use]
     pub fn has_own_pages(&self) -> bool {
-        !self.shared && !self.is_kernels() && !self.flags.contains(AreaFlags::DROPPABLE)
+        !self.shared && !self.is_kernel_provided() && !self.flags.contains(AreaFlags::DROPPABLE)
     }
 
     /// Whether an absent page reads as zeros rather than as a file's bytes.

@@ -3,7 +3,7 @@
 use std::io;
 use std::os::fd::BorrowedFd;
 
-use sys::vm;
+use sys::memory::vm;
 
 use super::layout::{Area, AreaFlags, Backing, ProcessLayout, Protection};
 use super::ranges::{Span, SpanSet};
@@ -84,7 +84,7 @@ pub(super) fn change(
 ) -> io::Result<()> {
     let kept = before.kept(next);
     let spans = |layout: &ProcessLayout| -> SpanSet {
-        layout.areas.iter().filter(|area| !area.is_kernels()).map(|area| area.span()).collect()
+        layout.areas.iter().filter(|area| !area.is_kernel_provided()).map(|area| area.span()).collect()
     };
     for gone in spans(before).difference(&kept).spans() {
         script.begin(1, 0)?;
@@ -99,7 +99,7 @@ pub(super) fn change(
             script.attempt(number::PKEY_ALLOC, [Value(0); 6]);
         }
     }
-    for area in next.areas.iter().filter(|area| !area.is_kernels()) {
+    for area in next.areas.iter().filter(|area| !area.is_kernel_provided()) {
         let whole = SpanSet::from_iter([area.span()]);
         for new in whole.difference(&kept).spans() {
             map(&area.part(*new), objects, script)?;
@@ -117,7 +117,7 @@ pub(super) fn finish(process: &ProcessLayout, script: &mut Script<'_>) -> io::Re
     for span in process.discards.intersection(&own).spans() {
         advise(*span, MADV_DONTNEED, "drop pages", script)?;
     }
-    let any: SpanSet = process.areas.iter().filter(|area| !area.is_kernels()).map(Area::span).collect();
+    let any: SpanSet = process.areas.iter().filter(|area| !area.is_kernel_provided()).map(Area::span).collect();
     for span in process.guards.intersection(&any).spans() {
         if vm::has_guard_pages() {
             advise(*span, MADV_GUARD_INSTALL, "install guard pages", script)?;
@@ -217,7 +217,7 @@ fn map(area: &Area, objects: &dyn ObjectFiles, script: &mut Script<'_>) -> io::R
         script.attempt(number::CLOSE, [descriptor, Value(0), Value(0), Value(0), Value(0), Value(0)]);
     }
     if !area.name.is_empty() {
-        give_name(area.span(), &area.name, script);
+        set_name(area.span(), &area.name, script);
     }
     for (flag, set, _) in ADVICE {
         if area.flags.contains(flag) {
@@ -278,7 +278,7 @@ fn adjust(before: &ProcessLayout, span: Span, area: &Area, script: &mut Script<'
             protect(part, area.protection, area, old.key != 0, script);
         }
         if old.name != area.name {
-            give_name(part, &area.name, script);
+            set_name(part, &area.name, script);
         }
         // Clear flags first, because MADV_NORMAL clears more than one.
         for (flag, _, clear) in ADVICE {
@@ -304,7 +304,7 @@ fn protect(span: Span, protection: Protection, area: &Area, had_key: bool, scrip
     script.call(number, arguments, format!("protect {area}"));
 }
 
-fn give_name(span: Span, name: &[u8], script: &mut Script<'_>) {
+fn set_name(span: Span, name: &[u8], script: &mut Script<'_>) {
     let name = if name.is_empty() { Value(0) } else { script.string(name) };
     // Ignore failure: the kernel may not support names for anonymous memory.
     let arguments =

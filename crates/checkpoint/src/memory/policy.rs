@@ -61,7 +61,7 @@ pub struct Policy {
 }
 
 /// Number of non-shrinking rounds to observe before [`Reason::GoodMoment`] is possible.
-const WATCHED_ROUNDS: usize = 4;
+const OBSERVED_ROUNDS: usize = 4;
 
 impl Policy {
     /// Creates a policy for one migration.
@@ -86,7 +86,7 @@ impl Policy {
         if shrinks {
             return Next::Round;
         }
-        let is_good = self.seen.len() >= WATCHED_ROUNDS && left <= self.acceptable(elapsed);
+        let is_good = self.seen.len() >= OBSERVED_ROUNDS && left <= self.acceptable(elapsed);
         self.seen.push(left);
         if is_good { Next::Freeze(Reason::GoodMoment) } else { Next::Round }
     }
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn the_best_of_varying_moments_is_taken() {
+    fn a_varying_writer_is_frozen_at_a_low_point() {
         // The dirty set is never small, but varies widely.
         let left = |from: u64, _| if from.is_multiple_of(7) { 20 * MIB } else { (60 + from % 50) * MIB };
         let (left, rounds, ..) = run(100 * MIB, left);

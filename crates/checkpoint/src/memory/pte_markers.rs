@@ -7,8 +7,8 @@
 use std::{fs, io};
 
 use sys::Pid;
-use sys::pagemap::{Pagemap, Query};
-use sys::vm::Memory;
+use sys::memory::pagemap::{Pagemap, Query};
+use sys::memory::vm::Memory;
 
 use super::PAGE;
 use super::layout::{Area, Backing};

@@ -164,7 +164,7 @@ impl TryFrom<Vec<Span>> for SpanSet {
     fn try_from(spans: Vec<Span>) -> Result<SpanSet, &'static str> {
         let ordered = spans.windows(2).all(|pair| pair[0].end < pair[1].start);
         let sound = spans.iter().all(|span| span.start < span.end);
-        if ordered && sound { Ok(SpanSet { spans }) } else { Err("spans that aren't sorted and apart") }
+        if ordered && sound { Ok(SpanSet { spans }) } else { Err("spans must be sorted, non-empty and non-adjacent") }
     }
 }
 
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn only_sound_lists_become_sets() {
+    fn rejects_invalid_span_lists() {
         let span = |start, end| Span { start, end };
         assert!(SpanSet::try_from(vec![span(0, 1), span(2, 5)]).is_ok());
         for bad in [vec![span(1, 1)], vec![span(2, 1)], vec![span(0, 2), span(2, 3)], vec![span(4, 5), span(0, 1)]] {

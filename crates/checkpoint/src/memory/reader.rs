@@ -3,7 +3,7 @@
 use std::io;
 
 use sys::Pid;
-use sys::vm::{self, MAX_SEGMENTS, Memory, Remote};
+use sys::memory::vm::{self, MAX_SEGMENTS, Memory, Remote};
 
 use super::ranges::{Span, SpanSet};
 use super::{MemoryChunk, MemorySink, PAGE};
@@ -110,8 +110,8 @@ impl Reading<'_> {
         let mut rest = queue.as_slice();
         while let Some(first) = rest.first() {
             // Consecutive runs that use the same read method are read together; usually that is the whole batch.
-            let way = |run: &Run| (run.traits.readable, run.traits.shared);
-            let count = rest.iter().take_while(|run| way(run) == way(first)).count();
+            let method = |run: &Run| (run.traits.readable, run.traits.shared);
+            let count = rest.iter().take_while(|run| method(run) == method(first)).count();
             let (group, tail) = rest.split_at(count);
             let length = group.iter().map(|run| run.remote.length).sum();
             self.read_group(group, at, length)?;
@@ -138,7 +138,7 @@ impl Reading<'_> {
                 0
             };
             let read = read - read % PAGE as usize;
-            let rest = self.hand_on(&pending, start, read)?;
+            let rest = self.send_runs(&pending, start, read)?;
             done += read;
             pending = rest;
             if let Some(first) = pending.first_mut() {
@@ -149,7 +149,7 @@ impl Reading<'_> {
                 match self.memory.read(span.start, &mut self.reader.buffer[page]) {
                     Ok(()) => {
                         let run = Run { remote: Remote { address: span.start, length: PAGE as usize }, traits };
-                        self.hand_on(&[run], at + done, PAGE as usize)?;
+                        self.send_runs(&[run], at + done, PAGE as usize)?;
                     }
                     Err(error) if self.frozen => {
                         return Err(io::Error::new(
@@ -183,7 +183,7 @@ impl Reading<'_> {
     }
 
     /// Sends the first `length` bytes of the runs, which are in the buffer at `at`. Returns the remaining runs.
-    fn hand_on(&mut self, runs: &[Run], at: usize, length: usize) -> io::Result<Vec<Run>> {
+    fn send_runs(&mut self, runs: &[Run], at: usize, length: usize) -> io::Result<Vec<Run>> {
         let mut chunks: Vec<MemoryChunk<'_>> = Vec::new();
         let mut rest = Vec::new();
         let mut at = at;
@@ -221,9 +221,9 @@ impl Reading<'_> {
 }
 
 /// Calls `visit(offset, bytes, is_zero)` for each maximal run of zero and of other pages.
-pub(super) fn split_zeros<'a>(data: &'a [u8], look: bool, mut visit: impl FnMut(usize, &'a [u8], bool)) {
+pub(super) fn split_zeros<'a>(data: &'a [u8], skip_zeros: bool, mut visit: impl FnMut(usize, &'a [u8], bool)) {
     let page = PAGE as usize;
-    if !look {
+    if !skip_zeros {
         return visit(0, data, false);
     }
     let mut start = 0;
@@ -255,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zero_pages_are_told_apart() {
+    fn splits_zero_pages() {
         let page = PAGE as usize;
         let mut data = vec![0; 5 * page];
         data[page] = 1;

@@ -11,7 +11,8 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use sys::{fds, memfd};
+use sys::fd;
+use sys::memory::memfd;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::areas::FoundObject;
@@ -24,7 +25,7 @@ use crate::files::hard_links::LinkFinder;
 /// Bytes per read.
 const READ_BYTES: u64 = 256 << 10;
 /// Number of reads that are buffered before their changed pages are sent.
-const PIECES_AT_ONCE: usize = 64;
+const READ_BATCH: usize = 64;
 /// Pages in a block of hashes.
 const BLOCK_PAGES: u64 = 512;
 
@@ -43,7 +44,7 @@ pub(super) struct Objects {
     /// The devices of the job's other private in-memory file systems.
     pub memory_devices: Arc<HashSet<u64>>,
     /// Paths of files that differ on the target, so that their content is copied.
-    pub travelling: Arc<HashSet<Vec<u8>>>,
+    pub copied_files: Arc<HashSet<Vec<u8>>>,
     pub names: Option<LinkFinder>,
 }
 
@@ -100,7 +101,7 @@ impl Objects {
     /// Adds a file that is copied although no process maps it.
     pub fn keep(&mut self, kind: ObjectKind, file: File) -> io::Result<()> {
         let metadata = file.metadata()?;
-        let identity = (fds::device_numbers(metadata.dev()), metadata.ino());
+        let identity = (fd::device_numbers(metadata.dev()), metadata.ino());
         if !self.objects.iter().any(|object| object.identity() == identity) {
             self.add(kind, identity, file, true)?.is_kept = true;
         }
@@ -227,8 +228,8 @@ impl Object {
         }
         let mut bytes = 0;
         let mut content = SpanSet::new();
-        for some in pieces.chunks(PIECES_AT_ONCE) {
-            for piece in self.look_at(some)? {
+        for some in pieces.chunks(READ_BATCH) {
+            for piece in self.read_pieces(some)? {
                 bytes += self.send(&piece, &mut content, sink)?;
             }
         }
@@ -238,12 +239,12 @@ impl Object {
     }
 
     /// Reads and hashes these ranges, on all CPUs if there are many.
-    fn look_at(&self, pieces: &[Span]) -> io::Result<Vec<Piece>> {
+    fn read_pieces(&self, pieces: &[Span]) -> io::Result<Vec<Piece>> {
         let read = |pieces: &[Span]| -> io::Result<Vec<Piece>> {
             let mut buffer = Vec::new();
             pieces.iter().map(|span| self.read(*span, &mut buffer)).collect()
         };
-        if pieces.len() < PIECES_AT_ONCE / 4 {
+        if pieces.len() < READ_BATCH / 4 {
             return read(pieces);
         }
         let share = pieces.len().div_ceil(std::thread::available_parallelism().map_or(1, usize::from));
@@ -346,20 +347,20 @@ mod tests {
     fn a_file_may_change_its_size_between_a_layout_and_its_pages() {
         let content = vec![7; 3 << 20];
         // The file's size when the layout is sent, and when the pages are read.
-        for (told, read) in [(100, 4096), (100, 3 << 20), (0, 100), (3 << 20, 5000), (5000, 5000)] {
+        for (announced, read) in [(100, 4096), (100, 3 << 20), (0, 100), (3 << 20, 5000), (5000, 5000)] {
             for before in [0, 3 << 20] {
                 let file = memfd::create(c"object").unwrap();
                 let (mut objects, mut copy) = (Objects::default(), Copy(Vec::new()));
                 objects.keep(ObjectKind::Anonymous, file.try_clone().unwrap()).unwrap();
                 let resize =
                     |size: usize| file.set_len(0).and_then(|()| file.write_all_at(&content[..size], 0)).unwrap();
-                for (told, read) in [(before, before), (told, read), (content.len(), content.len())] {
-                    resize(told);
+                for (announced, read) in [(before, before), (announced, read), (content.len(), content.len())] {
+                    resize(announced);
                     copy.0.resize(objects.describe(false).unwrap()[0].size as usize, 0);
                     resize(read);
                     objects.round(&mut copy).unwrap();
                 }
-                assert!(copy.0 == content, "{before} bytes, then {told} and {read}");
+                assert!(copy.0 == content, "{before} bytes, then {announced} and {read}");
             }
         }
     }

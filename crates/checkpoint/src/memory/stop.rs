@@ -19,7 +19,7 @@ impl StopProcess {
     pub(super) fn stop(&self, process: u32) -> io::Result<Box<dyn Any>> {
         match &self.0 {
             Some(stop) => stop(process),
-            None => Err(io::Error::new(io::ErrorKind::Unsupported, "nobody said how to stop a process")),
+            None => Err(io::Error::new(io::ErrorKind::Unsupported, "no callback for stopping a process was set")),
         }
     }
 }

@@ -139,7 +139,7 @@ impl<'a> Script<'a> {
             }
         }
         if results.len() < self.checks.len() {
-            return Err(io::Error::other(format!("process {}: its stub stopped in the middle", self.process)));
+            return Err(io::Error::other(format!("process {}: its stub didn't complete the batch", self.process)));
         }
         self.batch = Batch::default();
         self.checks.clear();

@@ -10,9 +10,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use sys::Pid;
-use sys::vm::{self, DetailedMapping};
+use sys::memory::vm::{self, DetailedMapping};
 
-use super::address_space::{EXACT_DETAILS_BYTES, Listing, Space};
+use super::address_space::{AddressSpace, Listing, SMAPS_MAX_BYTES};
 use super::cow::Parent;
 use super::layout::{Layout, ObjectKind, ProcessLayout};
 use super::ranges::SpanSet;
@@ -52,9 +52,9 @@ pub struct TrackedProcess {
     pub pid: Pid,
 }
 
-/// Creates a userfaultfd *inside* the process (flags [`sys::uffd::CREATE_FLAGS`]), duplicates it, and closes the
-/// original. The process must be stopped meanwhile, so that no child inherits the fd. `None` means that creation isn't
-/// possible, and all its memory is sent during the pause.
+/// Creates a userfaultfd *inside* the process (flags [`sys::memory::uffd::CREATE_FLAGS`]), duplicates it, and closes
+/// the original. The process must be stopped meanwhile, so that no child inherits the fd. `None` means that creation
+/// isn't possible, and all its memory is sent during the pause.
 pub type Inject<'a> = &'a mut dyn FnMut(TrackedProcess) -> io::Result<Option<OwnedFd>>;
 
 /// Copies a job's memory while it runs.
@@ -64,14 +64,14 @@ pub type Inject<'a> = &'a mut dyn FnMut(TrackedProcess) -> io::Result<Option<Own
 /// before dropping it: removing write protection takes about 16 ms per GB.
 #[derive(Debug, Default)]
 pub struct Tracker {
-    spaces: BTreeMap<u32, Space>,
+    spaces: BTreeMap<u32, AddressSpace>,
     objects: Objects,
     /// See [`Tracker::announce_together`].
     together: std::collections::HashSet<u32>,
     reader: Reader,
     stop: StopProcess,
     /// The layout that was last sent.
-    told: Option<Layout>,
+    last_layout: Option<Layout>,
     /// Whether the target can fork a stub from its filled parent: see [`super::cow`].
     copies_parents: bool,
 }
@@ -98,7 +98,7 @@ impl Tracker {
 
     /// Like [`Tracker::send_files`], with raw paths as the processes see them.
     pub(crate) fn send_names(&mut self, paths: HashSet<Vec<u8>>) {
-        self.objects.travelling = Arc::new(paths);
+        self.objects.copied_files = Arc::new(paths);
     }
 
     /// Enables the search for other hard links of mapped files whose names are unreachable.
@@ -141,14 +141,14 @@ impl Tracker {
     ) -> io::Result<RoundStats> {
         self.follow(processes, Some(inject))?;
         self.settle()?;
-        let mut ended = Vec::new();
+        let mut exited = Vec::new();
         for (number, space) in &mut self.spaces {
             let process = space.process();
-            if unless_ended(process, "list its mappings", space.survey(&mut self.objects))?.is_none() {
-                ended.push(*number);
+            if unless_exited(process, "list its mappings", space.survey(&mut self.objects))?.is_none() {
+                exited.push(*number);
             }
         }
-        self.spaces.retain(|number, _| !ended.contains(number));
+        self.spaces.retain(|number, _| !exited.contains(number));
         self.forget_orphans();
         let bytes = self.copy(processes, sink, false)?;
         let dirty_left = self.dirty()?;
@@ -158,7 +158,7 @@ impl Tracker {
     /// Waits briefly for a burst of writes to end. A round that starts after a burst can finish before the next, while
     /// one that starts in its middle sends half of it twice.
     fn settle(&mut self) -> io::Result<()> {
-        if self.told.is_none() {
+        if self.last_layout.is_none() {
             return Ok(());
         }
         let deadline = Instant::now() + SETTLE_TIME;
@@ -182,14 +182,14 @@ impl Tracker {
         let mut bytes = 0;
         for space in self.spaces.values_mut() {
             let process = space.process();
-            bytes += unless_ended(process, "look for written pages", space.dirty())?.unwrap_or(0);
+            bytes += unless_exited(process, "scan for dirty pages", space.dirty())?.unwrap_or(0);
         }
         Ok(bytes)
     }
 
     /// The location of the process's vDSO code, as of the last scan.
     pub(crate) fn code(&self, process: u32) -> Option<VdsoRanges> {
-        self.spaces.get(&process).map(Space::code)
+        self.spaces.get(&process).map(AddressSpace::code)
     }
 
     /// Sends the remaining pages and the final layout, which is also returned for the image. All processes must be
@@ -204,25 +204,25 @@ impl Tracker {
     ) -> io::Result<(Layout, RoundStats)> {
         self.follow(processes, None)?;
         // The processes whose smaps is always read, and those whose smaps is read if there is time.
-        let (mut surely, mut perhaps) = (Vec::new(), Vec::new());
+        let (mut required, mut optional) = (Vec::new(), Vec::new());
         let pids: Vec<Pid> = self.spaces.values().map(|space| space.process().pid).collect();
         for ((number, space), listing) in self.spaces.iter_mut().zip(parallel::map(&pids, |pid| Listing::read(*pid))) {
             let process = space.process();
             let surveyed = listing.and_then(|listing| space.survey_frozen(listing, &mut self.objects));
             match surveyed.map_err(|error| explain(process, "list its mappings", &error))? {
-                0 => surely.push((*number, process.pid)),
-                1..=EXACT_DETAILS_BYTES if surely.is_empty() => surely.push((*number, process.pid)),
-                1..=EXACT_DETAILS_BYTES => perhaps.push((*number, process.pid)),
+                0 => required.push((*number, process.pid)),
+                1..=SMAPS_MAX_BYTES if required.is_empty() => required.push((*number, process.pid)),
+                1..=SMAPS_MAX_BYTES => optional.push((*number, process.pid)),
                 _ => {}
             }
         }
         // smaps is slow to read and needed last, so read it in a second thread.
         let copied = Arc::new(AtomicBool::new(false));
-        let details = (!surely.is_empty()).then(|| {
+        let details = (!required.is_empty()).then(|| {
             let copied = Arc::clone(&copied);
             thread::spawn(move || {
-                let others = perhaps.into_iter().take_while(|_| !copied.load(Ordering::Relaxed));
-                read_details(surely.into_iter().chain(others))
+                let others = optional.into_iter().take_while(|_| !copied.load(Ordering::Relaxed));
+                read_details(required.into_iter().chain(others))
             })
         });
         let mut bytes = self.copy(processes, sink, true)?;
@@ -238,7 +238,7 @@ impl Tracker {
                 }
             }
             if !again.is_empty() {
-                self.tell_layout(processes, sink, |_| true, false)?;
+                self.send_layout(processes, sink, |_| true, false)?;
                 for number in again {
                     if let Some(space) = self.spaces.get_mut(&number) {
                         bytes += copy_rest(space, &mut self.reader, None, sink)?;
@@ -246,7 +246,7 @@ impl Tracker {
                 }
             }
         }
-        let layout = self.tell_layout(processes, sink, |_| true, true)?;
+        let layout = self.send_layout(processes, sink, |_| true, true)?;
         Ok((layout, RoundStats { bytes, pages: bytes / PAGE, dirty_left: 0 }))
     }
 
@@ -256,17 +256,17 @@ impl Tracker {
         for process in processes {
             let followed = match self.spaces.get_mut(&process.process) {
                 Some(space) => space.follow(*process),
-                None => Space::new(*process).map(|space| {
+                None => AddressSpace::new(*process).map(|space| {
                     self.spaces.insert(process.process, space);
                     true
                 }),
             };
-            let Some(needs_tracker) = unless_ended(*process, "open its memory", followed)? else {
+            let Some(needs_tracker) = unless_exited(*process, "open its memory", followed)? else {
                 self.spaces.remove(&process.process);
                 continue;
             };
             let (true, Some(inject)) = (needs_tracker, inject.as_mut()) else { continue };
-            let userfaultfd = unless_ended(*process, "make a userfaultfd in it", inject(*process))?;
+            let userfaultfd = unless_exited(*process, "create a userfaultfd in it", inject(*process))?;
             if let (Some(Some(userfaultfd)), Some(space)) = (userfaultfd, self.spaces.get_mut(&process.process)) {
                 space.track(userfaultfd)?;
             }
@@ -278,10 +278,10 @@ impl Tracker {
     /// later round adds them again.
     fn forget_orphans(&mut self) {
         loop {
-            let there: HashSet<u32> = self.spaces.keys().copied().collect();
-            let has_parent = |parent| parent == INIT || there.contains(&parent);
+            let present: HashSet<u32> = self.spaces.keys().copied().collect();
+            let has_parent = |parent| parent == INIT || present.contains(&parent);
             self.spaces.retain(|_, space| has_parent(space.layout().parent));
-            if self.spaces.len() == there.len() {
+            if self.spaces.len() == present.len() {
                 return;
             }
         }
@@ -289,10 +289,10 @@ impl Tracker {
 
     /// Sends the layout and each process's dirty pages. A process that inherits its parent's memory is sent after the
     /// parent.
-    fn copy(&mut self, processes: &[TrackedProcess], sink: &mut dyn MemorySink, stands: bool) -> io::Result<u64> {
-        let has_relatives = self.spaces.len() > 1;
-        self.spaces.values_mut().for_each(|space| space.has_relatives = has_relatives);
-        let generations = self.generations(processes, stands)?;
+    fn copy(&mut self, processes: &[TrackedProcess], sink: &mut dyn MemorySink, is_frozen: bool) -> io::Result<u64> {
+        let may_share_pages = self.spaces.len() > 1;
+        self.spaces.values_mut().for_each(|space| space.may_share_pages = may_share_pages);
+        let generations = self.generations(processes, is_frozen)?;
         let last = generations.values().map(|(generation, _)| *generation).max().unwrap_or(0);
         let mut bytes = 0;
         for now in 0..=last {
@@ -305,14 +305,14 @@ impl Tracker {
             for number in due.iter().filter(|(_, begins_as_parent)| *begins_as_parent).map(|(number, _)| *number) {
                 let Some(mut space) = self.spaces.remove(&number) else { continue };
                 let begun = match self.spaces.get(&space.layout().parent) {
-                    Some(parent) => space.begin_as(parent, stands).map(Some),
+                    Some(parent) => space.begin_as(parent, is_frozen).map(Some),
                     None => Ok(None),
                 };
                 let process = space.process();
                 self.spaces.insert(number, space);
-                parents.insert(number, unless_ended(process, "compare it with its parent", begun)?.flatten());
+                parents.insert(number, unless_exited(process, "compare it with its parent", begun)?.flatten());
             }
-            self.tell_layout(
+            self.send_layout(
                 processes,
                 sink,
                 |number| generations.get(&number).is_some_and(|(of, _)| *of <= now),
@@ -324,11 +324,11 @@ impl Tracker {
             for (number, _) in due {
                 let Some(space) = self.spaces.get_mut(&number) else { continue };
                 let parent = parents.get(&number).and_then(Option::as_ref);
-                if stands {
+                if is_frozen {
                     bytes += copy_rest(space, &mut self.reader, parent, sink)?;
                 } else {
                     let copied = space.copy(&mut self.reader, &self.stop, parent, sink);
-                    bytes += unless_ended(space.process(), "copy its memory", copied)?.unwrap_or_default().bytes;
+                    bytes += unless_exited(space.process(), "copy its memory", copied)?.unwrap_or_default().bytes;
                 }
             }
         }
@@ -342,23 +342,24 @@ impl Tracker {
 
     /// Assigns each process its generation within a round, and whether it starts as a copy of its parent. If so, it is
     /// one generation later.
-    fn generations(&self, processes: &[TrackedProcess], stands: bool) -> io::Result<BTreeMap<u32, (u32, bool)>> {
+    fn generations(&self, processes: &[TrackedProcess], is_frozen: bool) -> io::Result<BTreeMap<u32, (u32, bool)>> {
         let mut generations = BTreeMap::new();
         for process in processes {
             let Some(space) = self.spaces.get(&process.process) else { continue };
             let parent = self.spaces.get(&process.parent);
             let (before, _) = generations.get(&process.parent).copied().unwrap_or_default();
-            let is_new = self.told.as_ref().is_none_or(|told| told.process(process.process).is_none());
+            let is_new =
+                self.last_layout.as_ref().is_none_or(|last_layout| last_layout.process(process.process).is_none());
             // On the target, a process in another session isn't forked by its parent, or is forked early to set up the
             // session.
-            let is_parents = |parent: &&Space| {
+            let is_parents = |parent: &&AddressSpace| {
                 [process.process, parent.process().session].contains(&process.session)
                     && !self.together.contains(&process.process)
             };
             let begins_as_parent = match parent.filter(is_parents) {
                 Some(parent) if self.copies_parents && is_new && before < GENERATIONS_MAX => {
-                    let compared = parent.is_worth_copying(space, stands);
-                    unless_ended(*process, "compare it with its parent", compared)?.unwrap_or(false)
+                    let compared = parent.is_worth_copying(space, is_frozen);
+                    unless_exited(*process, "compare it with its parent", compared)?.unwrap_or(false)
                 }
                 _ => false,
             };
@@ -368,7 +369,7 @@ impl Tracker {
     }
 
     /// Sends a layout with the processes that are due, if it differs from the previous one.
-    fn tell_layout(
+    fn send_layout(
         &mut self,
         processes: &[TrackedProcess],
         sink: &mut dyn MemorySink,
@@ -396,16 +397,16 @@ impl Tracker {
             exit_signals: Vec::new(),
             zombies: Vec::new(),
         };
-        if self.told.as_ref() != Some(&layout) {
+        if self.last_layout.as_ref() != Some(&layout) {
             sink.layout(layout.clone())?;
-            self.told = Some(layout.clone());
+            self.last_layout = Some(layout.clone());
         }
         Ok(layout)
     }
 }
 
 fn copy_rest(
-    space: &mut Space,
+    space: &mut AddressSpace,
     reader: &mut Reader,
     parent: Option<&Parent>,
     sink: &mut dyn MemorySink,
@@ -422,10 +423,10 @@ fn read_details(processes: impl Iterator<Item = (u32, Pid)>) -> io::Result<Vec<(
 }
 
 /// Maps an error to `None` if the process has exited.
-fn unless_ended<T>(process: TrackedProcess, what: &str, result: io::Result<T>) -> io::Result<Option<T>> {
+fn unless_exited<T>(process: TrackedProcess, what: &str, result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),
-        Err(_) if has_ended(process.pid) => Ok(None),
+        Err(_) if has_exited(process.pid) => Ok(None),
         Err(error) => Err(explain(process, what, &error)),
     }
 }
@@ -435,6 +436,6 @@ fn explain(process: TrackedProcess, what: &str, error: &io::Error) -> io::Error 
 }
 
 /// Whether the process has no address space: it is a zombie or has been reaped.
-fn has_ended(pid: Pid) -> bool {
+fn has_exited(pid: Pid) -> bool {
     !std::fs::read(format!("/proc/{pid}/statm")).is_ok_and(|text| !text.starts_with(b"0 "))
 }

@@ -23,7 +23,7 @@ BEGUN = (
 )
 
 
-def furnish():
+def configure_network():
     # Without nodad, duplicate address detection delays the IPv6 address by a second or more.
     late = "nodad" if role == "open" else ""
     for line in (
@@ -92,7 +92,7 @@ def open_everything():
     # A connected socket with a queued datagram from another sender.
     peer = bound(UDP, ("127.0.0.1", 5001))
     connected = bound(UDP, ("127.0.0.1", 5002), (0, IP_RECVTOS, 1))
-    arrive("9.9.9.9", 53, "10.77.0.5", 5002, b"for nobody")
+    arrive("9.9.9.9", 53, "10.77.0.5", 5002, b"unmatched")
     socket.socket(*UDP).sendto(b"before", ("127.0.0.1", 5002))
     connected.connect(("127.0.0.1", 5001))
     socket.socket(*UDP).sendto(b"refused", ("127.0.0.1", 5002))
@@ -134,8 +134,8 @@ def hops(address):
 
 def take(sock, length=70000):
     data, control, flags, sender = sock.recvmsg(length, 512, socket.MSG_DONTWAIT)
-    told = {(level, kind): value for level, kind, value in control}
-    return data, sender[:2], told
+    reported = {(level, kind): value for level, kind, value in control}
+    return data, sender[:2], reported
 
 
 def drained(sock):
@@ -148,23 +148,23 @@ def drained(sock):
 def check():
     eth0, lo = socket.if_nametoindex("eth0"), socket.if_nametoindex("lo")
     both = socket.socket(fileno=20)
-    index = lambda told: struct.unpack("I", told[41, IPV6_PKTINFO][16:])[0]
-    data, sender, told = take(both)
-    assert (data, sender, index(told)) == (b"four", ("::ffff:8.8.8.8", 99), eth0), (data, sender, told)
-    assert told[41, IPV6_PKTINFO][:16] == socket.inet_pton(socket.AF_INET6, "::ffff:10.77.0.5")
-    assert struct.unpack("i", told[0, 2]) == (33,), told
-    data, sender, told = take(both)
-    assert (data, sender, index(told)) == (b"six", ("2001:db8::1", 99), eth0), (data, sender, told)
-    assert struct.unpack("i", told[41, IPV6_HOPLIMIT]) == (33,) and (41, IPV6_TCLASS) not in told
-    data, sender, told = take(both)
-    assert (data, sender[0], index(told)) == (b"loop", "::1", lo), (data, sender, told)
+    index = lambda reported: struct.unpack("I", reported[41, IPV6_PKTINFO][16:])[0]
+    data, sender, reported = take(both)
+    assert (data, sender, index(reported)) == (b"four", ("::ffff:8.8.8.8", 99), eth0), (data, sender, reported)
+    assert reported[41, IPV6_PKTINFO][:16] == socket.inet_pton(socket.AF_INET6, "::ffff:10.77.0.5")
+    assert struct.unpack("i", reported[0, 2]) == (33,), reported
+    data, sender, reported = take(both)
+    assert (data, sender, index(reported)) == (b"six", ("2001:db8::1", 99), eth0), (data, sender, reported)
+    assert struct.unpack("i", reported[41, IPV6_HOPLIMIT]) == (33,) and (41, IPV6_TCLASS) not in reported
+    data, sender, reported = take(both)
+    assert (data, sender[0], index(reported)) == (b"loop", "::1", lo), (data, sender, reported)
     assert take(both)[:2] == (big(65507), ("::ffff:8.8.8.8", 0))
     assert take(both)[0] == big(65527) and drained(both)
     assert both.getsockname()[:2] == ("::", 5000)
     connected, peer = socket.socket(fileno=21), socket.socket(fileno=22)
     assert take(connected)[0] == b"before"
-    data, sender, told = take(connected)
-    assert (data, sender) == (b"after", ("127.0.0.1", 5001)) and (0, 1) in told and drained(connected)
+    data, sender, reported = take(connected)
+    assert (data, sender) == (b"after", ("127.0.0.1", 5001)) and (0, 1) in reported and drained(connected)
     assert connected.getpeername() == ("127.0.0.1", 5001)
     connected.send(b"there"), peer.sendto(b"back", ("127.0.0.1", 5002))
     assert peer.recv(10) == b"there" and connected.recv(10) == b"back"
@@ -197,12 +197,12 @@ def check():
         if corked:
             assert drained(receiver) and begun.getsockopt(*UDP_CORK) == 1
             begun.setsockopt(*UDP_CORK, 0)
-        data, sender, told = take(receiver)
-        assert (data, sender[1], told[hops(address)]) == (b"first, last", 9000 + number, struct.pack("i", 9)), (address, data, sender, told)
+        data, sender, reported = take(receiver)
+        assert (data, sender[1], reported[hops(address)]) == (b"first, last", 9000 + number, struct.pack("i", 9)), (address, data, sender, reported)
     assert drained(receiver)
 
 
-furnish()
+configure_network()
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
 if role == "open":
     open_everything()

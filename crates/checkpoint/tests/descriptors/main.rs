@@ -10,13 +10,13 @@ use checkpoint::{External, ExternalKey, FdKind};
 use support::{Directory, Program, Tree};
 
 #[test]
-fn everything_is_the_same_in_another_process() {
+fn every_kind_of_fd_is_restored_in_another_process() {
     let directory = Directory::new("everything");
     let source = Program::start("everything.py", &["open", directory.path()]);
-    let target = Program::start_elsewhere("everything.py", &["stub", directory.path()]);
+    let target = Program::start_in_netns("everything.py", &["stub", directory.path()]);
 
     let mut frozen = Tree::stop(&[&source]);
-    let image = frozen.dump(&NoExternals).expect("everything can move");
+    let image = frozen.dump(&NoExternals).expect("dump");
     // A dump changes nothing, so a second one must be equal.
     support::assert_alike(&image, &frozen.dump(&NoExternals).expect("again"));
 
@@ -27,7 +27,7 @@ fn everything_is_the_same_in_another_process() {
     stubs.finish(&mut restorer);
     drop(restorer);
 
-    let again = stubs.dump(&NoExternals).expect("the restored can move");
+    let again = stubs.dump(&NoExternals).expect("dump of the restored process");
     support::assert_alike(&image, &again);
     stubs.release();
     target.signal(sys::libc::SIGUSR1);
@@ -39,9 +39,9 @@ fn everything_is_the_same_in_another_process() {
 fn an_aborted_dump_and_restore_leave_the_source_as_it_was() {
     let directory = Directory::new("abort");
     let source = Program::start("everything.py", &["open", directory.path()]);
-    let target = Program::start_elsewhere("everything.py", &["stub", directory.path()]);
+    let target = Program::start_in_netns("everything.py", &["stub", directory.path()]);
     let mut frozen = Tree::stop(&[&source]);
-    let image = frozen.dump(&NoExternals).expect("everything can move");
+    let image = frozen.dump(&NoExternals).expect("dump");
     let mut stubs = Tree::stop(&[&target]);
     let restorer = stubs.restore(image, &mut |key| panic!("no {key:?} here"));
     drop(restorer);
@@ -54,18 +54,18 @@ fn an_aborted_dump_and_restore_leave_the_source_as_it_was() {
 
 /// Queued datagrams reach the same sockets after a restore, with their ancillary data.
 #[test]
-fn queued_datagrams_move() {
+fn queued_datagrams_are_restored() {
     let directory = Directory::new("datagrams");
-    let source = Program::start_elsewhere("datagrams.py", &["open", directory.path()]);
-    let target = Program::start_elsewhere("datagrams.py", &["stub", directory.path()]);
+    let source = Program::start_in_netns("datagrams.py", &["open", directory.path()]);
+    let target = Program::start_in_netns("datagrams.py", &["stub", directory.path()]);
     let mut frozen = Tree::stop(&[&source]);
-    let image = frozen.dump(&NoExternals).expect("everything can move");
+    let image = frozen.dump(&NoExternals).expect("dump");
     support::assert_alike(&image, &frozen.dump(&NoExternals).expect("again"));
     let mut stubs = Tree::stop(&[&target]);
     let mut restorer = stubs.restore(image.clone(), &mut |key| panic!("no {key:?} here"));
     stubs.finish(&mut restorer);
     drop(restorer);
-    support::assert_alike(&image, &stubs.dump(&NoExternals).expect("the restored can move"));
+    support::assert_alike(&image, &stubs.dump(&NoExternals).expect("dump of the restored process"));
     // Both the source and the restored copy must pass the program's checks.
     for (mut tree, program) in [(frozen, &source), (stubs, &target)] {
         tree.release();
@@ -78,19 +78,19 @@ fn queued_datagrams_move() {
 }
 
 #[test]
-fn a_socket_from_outside_moves_once_its_peer_is_gone() {
-    let (inner, outer) = sys::fds::sockets::socket_pair(sys::libc::SOCK_STREAM).expect("a pair");
-    let source = Program::sleeper_elsewhere(inner);
+fn an_inherited_socket_can_migrate_once_its_peer_is_closed() {
+    let (inner, outer) = sys::socket::socket_pair(sys::libc::SOCK_STREAM).expect("a pair");
+    let source = Program::sleeper_in_netns(inner);
     let reasons = Tree::without_stopping(&[source.pid()]).obstacles(&NoExternals);
     assert!(reasons.iter().any(|reason| reason.what == "fd 0"), "its peer is ours: {reasons:?}");
-    sys::fds::write(outer.as_fd(), b"last words").expect("it takes them");
+    sys::fd::write(outer.as_fd(), b"last words").expect("it takes them");
     drop(outer);
     let mut frozen = Tree::stop(&[&source]);
-    let image = frozen.dump(&NoExternals).expect("it can move");
+    let image = frozen.dump(&NoExternals).expect("dump");
     let target = Program::sleeper();
     let mut stubs = Tree::stop(&[&target]);
     drop(stubs.restore(image.clone(), &mut |key| panic!("no {key:?} here")));
-    support::assert_alike(&image, &stubs.dump(&NoExternals).expect("the restored can move"));
+    support::assert_alike(&image, &stubs.dump(&NoExternals).expect("dump of the restored process"));
     assert_eq!(image.sockets[0].queue[0].data.as_slice(), b"last words");
 }
 
@@ -118,21 +118,21 @@ fn files_shared_by_processes_stay_shared() {
     let (parent, child) = Program::start_with_child("forks.py", directory.path());
     let (first, second) = (Program::sleeper(), Program::sleeper());
     let mut frozen = Tree::stop_pids(&[parent.pid(), child]);
-    let image = frozen.dump(&AllSockets).expect("it can move");
+    let image = frozen.dump(&AllSockets).expect("dump");
     assert_eq!(image.tables.len(), 2);
     let file = |table: usize, number: i32| {
         image.tables[table].slots.iter().find(|slot| slot.number == number).map(|slot| slot.file)
     };
     assert_eq!(file(0, 30), file(1, 31), "one open file, two numbers");
     let mut stubs = Tree::stop(&[&first, &second]);
-    let restorer = stubs
-        .restore(image.clone(), &mut |_| Ok(sys::fds::sockets::socket_pair(sys::libc::SOCK_STREAM).expect("a pair").0));
+    let restorer =
+        stubs.restore(image.clone(), &mut |_| Ok(sys::socket::socket_pair(sys::libc::SOCK_STREAM).expect("a pair").0));
     drop(restorer);
-    support::assert_alike(&image, &stubs.dump(&AllSockets).expect("the restored can move"));
+    support::assert_alike(&image, &stubs.dump(&AllSockets).expect("dump of the restored process"));
 }
 
 #[test]
-fn what_stays_is_named() {
+fn unsupported_fds_are_reported_as_obstacles() {
     let source = Program::start("obstacles.py", &[]);
     let tree = Tree::without_stopping(&[source.pid()]);
     let reasons = tree.obstacles(&NoExternals);
@@ -158,21 +158,21 @@ fn what_stays_is_named() {
 }
 
 #[test]
-fn ten_thousand_sockets_move() {
+fn ten_thousand_sockets_are_restored() {
     let source = Program::start("many.py", &["10000"]);
     let target = Program::sleeper();
     let mut frozen = Tree::stop(&[&source]);
     let begin = std::time::Instant::now();
-    let image = frozen.dump(&AllSockets).expect("it can move");
+    let image = frozen.dump(&AllSockets).expect("dump");
     let dumped = begin.elapsed();
     assert!(image.files.iter().filter(|file| matches!(file.kind, Kind::External(_))).count() >= 10_000);
     let mut stubs = Tree::stop(&[&target]);
     let begin = std::time::Instant::now();
-    let restorer = stubs.restore(image.clone(), &mut |_| sys::fds::events::eventfd(0, false));
+    let restorer = stubs.restore(image.clone(), &mut |_| sys::fd::events::eventfd(0, false));
     let restored = begin.elapsed();
     drop(restorer);
     // `--nocapture` shows the figures.
     println!("10,000 sockets and an epoll of them: dump {dumped:?}, restore {restored:?}");
-    let again = stubs.dump(&AllSockets).expect("the restored can move");
+    let again = stubs.dump(&AllSockets).expect("dump of the restored process");
     assert_eq!(again.tables[0].slots.len(), image.tables[0].slots.len());
 }

@@ -8,11 +8,11 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use checkpoint::descriptors::image::{Kind, OpenFile, TreeDescriptors};
-use checkpoint::descriptors::{self, Job, Process, Restorer, Tapes};
+use checkpoint::descriptors::{self, Job, Process, Restorer, SyscallInjector};
 use checkpoint::{External, ExternalKey, Layout, MoveObstacle};
 use sys::Pid;
+use sys::inject::{Region, Results, SyscallBatch};
 use sys::ptrace::{Seized, Stopped};
-use sys::tape::{Region, Results, Tape};
 
 /// A temporary directory.
 pub struct Directory(PathBuf);
@@ -29,16 +29,16 @@ impl Directory {
     }
 
     pub fn names(&self) -> Vec<String> {
-        let entries = std::fs::read_dir(&self.0).expect("it is there");
+        let entries = std::fs::read_dir(&self.0).expect("the directory exists");
         entries.map(|entry| entry.expect("an entry").file_name().into_string().expect("ASCII")).collect()
     }
 
-    pub fn await_file(&self, name: &str, patience: Duration) -> String {
+    pub fn await_file(&self, name: &str, timeout: Duration) -> String {
         let begin = Instant::now();
         loop {
             match std::fs::read_to_string(self.0.join(name)) {
                 Ok(text) => return text,
-                Err(_) if begin.elapsed() < patience => std::thread::sleep(Duration::from_millis(5)),
+                Err(_) if begin.elapsed() < timeout => std::thread::sleep(Duration::from_millis(5)),
                 Err(error) => panic!("{name}: {error}"),
             }
         }
@@ -66,7 +66,7 @@ impl Program {
     }
 
     /// Starts a script in its own network namespace, as on a target, so that socket names are free.
-    pub fn start_elsewhere(script: &str, arguments: &[&str]) -> Program {
+    pub fn start_in_netns(script: &str, arguments: &[&str]) -> Program {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/descriptors").join(script);
         let mut command = Command::new("unshare");
         command.args(["--net", "python3", "-S"]).arg(script).args(arguments);
@@ -75,7 +75,7 @@ impl Program {
     }
 
     /// A sleeper in a network namespace of its own, with this as its standard input.
-    pub fn sleeper_elsewhere(input: OwnedFd) -> Program {
+    pub fn sleeper_in_netns(input: OwnedFd) -> Program {
         let mut command = Command::new("unshare");
         let script = "import os, time\nos.closerange(3, 1024)\nprint('ready', flush=True)\nwhile True: time.sleep(600)";
         command.args(["--net", "python3", "-S", "-c", script]).stdin(input).stderr(Stdio::null());
@@ -213,10 +213,10 @@ impl Tree {
     }
 }
 
-impl Tapes for Tree {
-    fn run(&mut self, process: u32, tape: &Tape) -> io::Result<Results> {
+impl SyscallInjector for Tree {
+    fn run(&mut self, process: u32, batch: &SyscallBatch) -> io::Result<Results> {
         let (stopped, region) = self.stopped.get_mut(&process).expect("a process of the tree");
-        Ok(tape.run(stopped, *region)?)
+        Ok(batch.run(stopped, *region)?)
     }
 
     fn import(&mut self, _: u32, _: BorrowedFd<'_>) -> io::Result<RawFd> {

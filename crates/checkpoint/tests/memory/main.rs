@@ -61,7 +61,7 @@ fn churn(seed: u64, rounds: u32) {
 }
 
 #[test]
-fn memory_that_changes_in_every_way_arrives() {
+fn randomly_changing_memory_is_copied_exactly() {
     let seeds = std::env::var("MIGD_CHURN_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(4);
     let first = std::env::var("MIGD_CHURN_FIRST").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
     for seed in first..first + seeds {
@@ -71,9 +71,9 @@ fn memory_that_changes_in_every_way_arrives() {
 
 /// A sink that records the PIDs and parents in the last layout.
 #[derive(Default)]
-struct Told(Vec<(u32, u32)>);
+struct LastLayout(Vec<(u32, u32)>);
 
-impl MemorySink for Told {
+impl MemorySink for LastLayout {
     fn layout(&mut self, layout: Layout) -> io::Result<()> {
         self.0 = layout.processes.iter().map(|process| (process.process, process.parent)).collect();
         Ok(())
@@ -85,7 +85,7 @@ impl MemorySink for Told {
 }
 
 #[test]
-fn a_process_whose_parent_is_ending_is_told_of_once_it_has_another() {
+fn a_child_of_an_exiting_parent_is_listed_once_reparented() {
     let mut parent = std::process::Command::new("true").spawn().unwrap();
     let parent_pid = support::pid_of(&parent);
     let zombie = || fs::read_to_string(format!("/proc/{parent_pid}/stat")).unwrap().contains(") Z ");
@@ -97,8 +97,8 @@ fn a_process_whose_parent_is_ending_is_told_of_once_it_has_another() {
     let process = |process, parent, pid| TrackedProcess { process, parent, session: 2, terminal: None, pid };
     let mut tracker = Tracker::default();
     let mut round = |listed: &[TrackedProcess]| {
-        let mut told = Told::default();
-        tracker.round(listed, &mut |_| Ok(None), &mut told).map(|_| told.0)
+        let mut reported = LastLayout::default();
+        tracker.round(listed, &mut |_| Ok(None), &mut reported).map(|_| reported.0)
     };
     // A stale listing, from before the parent exited.
     let early = round(&[process(2, 1, parent_pid), process(3, 2, child_pid), process(4, 3, child_pid)]);
@@ -111,7 +111,7 @@ fn a_process_whose_parent_is_ending_is_told_of_once_it_has_another() {
 }
 
 #[test]
-fn a_mapped_file_that_is_replaced_just_before_the_freeze_is_not_taken_for_the_new_one() {
+fn a_mapped_file_replaced_just_before_the_freeze_is_copied_as_deleted() {
     let scratch = Scratch::new();
     let (program, other) = (scratch.path().join("program"), scratch.path().join("other"));
     // Copy with cp: a writable fd here could leak into other tests' children, and cause ETXTBSY.
@@ -126,9 +126,9 @@ fn a_mapped_file_that_is_replaced_just_before_the_freeze_is_not_taken_for_the_ne
     }
     let process = [TrackedProcess { process: 2, parent: 1, session: 2, terminal: None, pid }];
     let mut tracker = Tracker::default();
-    let round = tracker.round(&process, &mut |_| Ok(None), &mut Nowhere);
+    let round = tracker.round(&process, &mut |_| Ok(None), &mut NullSink);
     fs::rename(&other, &program).unwrap();
-    let finished = tracker.finish(&process, &mut Nowhere);
+    let finished = tracker.finish(&process, &mut NullSink);
     child.kill().unwrap();
     child.wait().unwrap();
     round.unwrap();
@@ -138,9 +138,9 @@ fn a_mapped_file_that_is_replaced_just_before_the_freeze_is_not_taken_for_the_ne
 }
 
 /// A sink that discards everything.
-struct Nowhere;
+struct NullSink;
 
-impl MemorySink for Nowhere {
+impl MemorySink for NullSink {
     fn layout(&mut self, _: Layout) -> io::Result<()> {
         Ok(())
     }
@@ -155,7 +155,7 @@ struct Source {
     group: Group,
     mailbox: UnixStream,
     /// Its output up to the newline.
-    said: Vec<u8>,
+    output: Vec<u8>,
 }
 
 impl Source {
@@ -164,13 +164,13 @@ impl Source {
         let (mut mailbox, theirs) = UnixStream::pair().unwrap();
         let arguments: Vec<_> = arguments.iter().map(AsRef::as_ref).collect();
         let group = Group::start(&program, &arguments, Stdio::from(OwnedFd::from(theirs)));
-        let mut said = Vec::new();
-        while said.last() != Some(&b'\n') {
+        let mut output = Vec::new();
+        while output.last() != Some(&b'\n') {
             let mut byte = [0];
             mailbox.read_exact(&mut byte).unwrap();
-            said.push(byte[0]);
+            output.push(byte[0]);
         }
-        Source { group, mailbox, said }
+        Source { group, mailbox, output }
     }
 
     fn round(&mut self, tracker: &mut Tracker, sink: &mut dyn MemorySink) -> checkpoint::RoundStats {
@@ -192,7 +192,7 @@ fn speed() {
         let mut hoard = Source::start(&scratch, "hoard", &[megabytes, "64", "100000"]);
         let mut tracker = Tracker::default();
         let started = Instant::now();
-        let stats = hoard.round(&mut tracker, &mut Nowhere);
+        let stats = hoard.round(&mut tracker, &mut NullSink);
         println!("source, first round of {megabytes} MiB: {:.0} MB/s", rate(stats.bytes, started.elapsed()));
         for _ in 0..3 {
             let started = Instant::now();
@@ -200,16 +200,16 @@ fn speed() {
             println!("looking for dirty pages: {:?}", started.elapsed());
         }
         let started = Instant::now();
-        let stats = hoard.round(&mut tracker, &mut Nowhere);
+        let stats = hoard.round(&mut tracker, &mut NullSink);
         println!("round with {} bytes: {:?}", stats.bytes, started.elapsed());
         hoard.group.freeze();
         for _ in 0..3 {
             let started = Instant::now();
-            let count = sys::vm::detailed_maps(processes(&hoard.group)[0].pid).unwrap().len();
+            let count = sys::memory::vm::detailed_maps(processes(&hoard.group)[0].pid).unwrap().len();
             println!("properties of {count} mappings: {:?}", started.elapsed());
         }
         let started = Instant::now();
-        let (_, stats) = tracker.finish(&processes(&hoard.group), &mut Nowhere).unwrap();
+        let (_, stats) = tracker.finish(&processes(&hoard.group), &mut NullSink).unwrap();
         println!("freeze with {} bytes: {:?}", stats.bytes, started.elapsed());
         let started = Instant::now();
         drop(tracker);
@@ -240,14 +240,14 @@ fn largest_area(target: &Target) -> (u64, u64, u32) {
 }
 
 #[test]
-fn a_bursty_writer_is_frozen_in_a_pause() {
+fn a_bursty_writer_is_frozen_between_bursts() {
     let scratch = Scratch::new();
     let mut hoard = Source::start(&scratch, "hoard", &["128", "32", "150"]);
     let mut tracker = Tracker::default();
     let mut policy = Policy::new(Budget::default());
     let started = Instant::now();
     let left = loop {
-        let stats = hoard.round(&mut tracker, &mut Nowhere);
+        let stats = hoard.round(&mut tracker, &mut NullSink);
         if let Next::Freeze(reason) = policy.after_round(stats, started.elapsed()) {
             break (stats.dirty_left, reason);
         }
@@ -267,7 +267,7 @@ fn assert_same(source: &Source, target: &Target) {
 }
 
 #[test]
-fn special_mappings_arrive() {
+fn special_mappings_are_restored() {
     let scratch = Scratch::new();
     let _pages = HugePages::reserve(8);
     let mut source = Source::start(&scratch, "special", &[scratch.path().to_str().unwrap()]);
@@ -296,7 +296,7 @@ fn tracking_leaves_no_trace() {
     let mut source = Source::start(&scratch, "special", &[scratch.path().to_str().unwrap()]);
     let pid = processes(&source.group)[0].pid;
     let state = || {
-        let mappings: Vec<_> = sys::vm::detailed_maps(pid).unwrap();
+        let mappings: Vec<_> = sys::memory::vm::detailed_maps(pid).unwrap();
         let lines: Vec<_> =
             mappings.iter().map(|detailed| (detailed.mapping.clone(), detailed.flags.clone())).collect();
         let mut descriptors: Vec<_> =
@@ -307,25 +307,25 @@ fn tracking_leaves_no_trace() {
     let before = state();
     let mut tracker = Tracker::default();
     for _ in 0..3 {
-        source.round(&mut tracker, &mut Nowhere);
+        source.round(&mut tracker, &mut NullSink);
     }
     let during = state();
     assert!(during.0.iter().any(|(_, flags)| flags.contains(b"uw")));
     assert_eq!(before.1, during.1, "descriptors of the program while it is tracked");
     source.group.freeze();
-    tracker.finish(&processes(&source.group), &mut Nowhere).unwrap();
+    tracker.finish(&processes(&source.group), &mut NullSink).unwrap();
     source.group.thaw();
     drop(tracker);
     assert_eq!(before, state());
 }
 
 #[test]
-fn memory_that_cannot_move_is_named() {
+fn unsupported_memory_is_reported_as_an_obstacle() {
     let scratch = Scratch::new();
     let path = scratch.path().to_str().unwrap();
     for (what, expected) in [("", None), ("secret", Some("secret memory")), ("own-userfaultfd", Some("userfaultfd"))] {
         let source = Source::start(&scratch, "special", &[path, what]);
-        if source.said != b"\n" {
+        if source.output != b"\n" {
             eprintln!("this kernel has no {what}: not tested");
             continue;
         }

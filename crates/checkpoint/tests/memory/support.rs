@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use checkpoint::memory::{Argument, Batch, Filler, Layout, MemoryChunk, MemorySink, Stubs};
 use sys::Pid;
-use sys::vm::{self, DetailedMapping, Memory, Remote};
+use sys::memory::vm::{self, DetailedMapping, Memory, Remote};
 
 /// A temporary directory.
 pub struct Scratch(PathBuf);
@@ -73,7 +73,7 @@ impl Group {
         command.arg(program).args(arguments);
         let wrapper = command.stdin(Stdio::null()).stdout(output).process_group(0).spawn().unwrap();
         let group = Group { wrapper };
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while group.members().is_empty() {
             assert!(Instant::now() < deadline, "the program doesn't start");
             std::thread::sleep(Duration::from_millis(1));
@@ -103,7 +103,7 @@ impl Group {
 
     /// Stops every process, including those forked in the meantime.
     pub fn freeze(&self) -> Vec<(Pid, Pid)> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             sys::process::kill(Pid::from_raw(-self.pid().as_raw()), sys::libc::SIGSTOP).unwrap();
             let members = self.members();
@@ -184,9 +184,9 @@ impl StubProcess {
         let mut request = number.to_ne_bytes().to_vec();
         arguments.iter().for_each(|argument| request.extend(argument.to_ne_bytes()));
         self.input.write_all(&request)?;
-        let mut answer = [0; 8];
-        self.output.read_exact(&mut answer)?;
-        Ok(i64::from_ne_bytes(answer))
+        let mut response = [0; 8];
+        self.output.read_exact(&mut response)?;
+        Ok(i64::from_ne_bytes(response))
     }
 }
 
@@ -274,13 +274,13 @@ impl MemorySink for Target {
 }
 
 /// The limit for every wait in the tests.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Obtains a userfaultfd from a program that handles SIGUSR1 (see `fixtures/churn.c`).
 pub fn inject(pid: Pid, mailbox: &mut UnixStream) -> io::Result<OwnedFd> {
     let process = sys::process::pidfd_open(pid)?;
-    mailbox.set_read_timeout(Some(PATIENCE))?;
-    let deadline = Instant::now() + PATIENCE;
+    mailbox.set_read_timeout(Some(TIMEOUT))?;
+    let deadline = Instant::now() + TIMEOUT;
     // The signal is ignored during the program's execve(2). So stop the program, check that its handler is installed,
     // and only then send the signal.
     loop {
@@ -328,11 +328,11 @@ struct Comparable {
     end: u64,
     permissions: [bool; 4],
     flags: Vec<[u8; 2]>,
-    behind: Behind,
+    backing: Backing,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Behind {
+enum Backing {
     Anonymous(Vec<u8>),
     Object(u64),
     File(Vec<u8>, u64),
@@ -351,26 +351,26 @@ fn comparable(mappings: &[DetailedMapping]) -> Vec<Comparable> {
         let mut flags: Vec<[u8; 2]> =
             detailed.flags.iter().copied().filter(|code| ![*b"uw", *b"sd", *b"gu", *b"ac"].contains(code)).collect();
         flags.sort_unstable();
-        let behind = if mapping.inode == 0 {
-            Behind::Anonymous(if name.starts_with(b"[anon:") { name.to_vec() } else { Vec::new() })
+        let backing = if mapping.inode == 0 {
+            Backing::Anonymous(if name.starts_with(b"[anon:") { name.to_vec() } else { Vec::new() })
         } else if name.ends_with(b" (deleted)") {
-            Behind::Object(mapping.offset)
+            Backing::Object(mapping.offset)
         } else {
-            Behind::File(name.to_vec(), mapping.offset)
+            Backing::File(name.to_vec(), mapping.offset)
         };
         let next = Comparable {
             start: mapping.start,
             end: mapping.end,
             permissions: [mapping.read, mapping.write, mapping.execute, mapping.shared],
             flags,
-            behind,
+            backing,
         };
         if let Some(last) = result.last_mut() {
             let length = last.end - last.start;
-            let follows = match (&last.behind, &next.behind) {
-                (Behind::Anonymous(a), Behind::Anonymous(b)) => a == b,
-                (Behind::Object(a), Behind::Object(b)) => a + length == *b,
-                (Behind::File(a, from), Behind::File(b, to)) => a == b && from + length == *to,
+            let follows = match (&last.backing, &next.backing) {
+                (Backing::Anonymous(a), Backing::Anonymous(b)) => a == b,
+                (Backing::Object(a), Backing::Object(b)) => a + length == *b,
+                (Backing::File(a, from), Backing::File(b, to)) => a == b && from + length == *to,
                 _ => false,
             };
             if follows && last.end == next.start && last.permissions == next.permissions && last.flags == next.flags {

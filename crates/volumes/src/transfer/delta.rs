@@ -86,7 +86,7 @@ pub(super) fn preallocated(file: &File, status: &Status, data_bytes: u64) -> io:
     if status.allocated >= status.size && rustix::fs::fstatfs(file)?.f_type == TMPFS {
         return Ok(std::iter::once(0..status.allocated).collect());
     }
-    sys::extents::preallocated(file.as_fd())
+    sys::fs::extents::preallocated(file.as_fd())
 }
 
 /// The target's file, which is opened at the first change.

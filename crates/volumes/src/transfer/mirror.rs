@@ -292,7 +292,7 @@ impl Mirror {
             None => *self.write_tracking.entry(status.device).or_insert(WriteTracking::of(file)?),
         };
         match tracking {
-            WriteTracking::AfterWriteback => sys::extents::write_back(file.as_fd()),
+            WriteTracking::AfterWriteback => sys::fs::extents::write_back(file.as_fd()),
             WriteTracking::AfterSync => file.sync_data(),
             WriteTracking::None => Ok(()),
         }

@@ -223,7 +223,7 @@ impl Replica {
                     let files = paths.iter().map(|path| open(&path[..])).collect::<Result<Vec<_>>>()?;
                     // Start writeback of all files before waiting for any.
                     for (file, path) in &files {
-                        sys::extents::start_writeback(file.as_fd()).at(|| folder.shown(path))?;
+                        sys::fs::extents::start_writeback(file.as_fd()).at(|| folder.shown(path))?;
                     }
                     files.iter().try_for_each(|(file, path)| file.sync_all().at(|| folder.shown(path)))?;
                 }
@@ -390,7 +390,7 @@ impl OpenFile {
                 self.unwritten_bytes += length;
                 if self.unwritten_bytes >= WRITEBACK_BYTES {
                     self.unwritten_bytes = 0;
-                    sys::extents::start_writeback(self.file.as_fd())?;
+                    sys::fs::extents::start_writeback(self.file.as_fd())?;
                 }
                 Ok(())
             }

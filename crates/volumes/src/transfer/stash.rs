@@ -84,7 +84,7 @@ fn copy(original: &File, folder: &DirHandle, path: &[u8]) -> io::Result<()> {
         while let Some(block) = blocks.next(original)? {
             block.parts().try_for_each(|part| copy.write_all_at(block.slice(&part), part.start))?;
         }
-        for range in sys::extents::preallocated(original.as_fd())? {
+        for range in sys::fs::extents::preallocated(original.as_fd())? {
             match rustix::fs::fallocate(&copy, FallocateFlags::KEEP_SIZE, range.start, range.end - range.start) {
                 Err(Errno::OPNOTSUPP) => break,
                 allocated => allocated?,

@@ -59,7 +59,7 @@ fn attributes(path: &Path) -> BTreeMap<String, Vec<u8>> {
 /// The pages that have data or are preallocated.
 fn allocated_pages(path: &Path) -> BTreeSet<u64> {
     let file = File::open(path).unwrap();
-    let (mut ranges, mut at) = (sys::extents::preallocated(file.as_fd()).unwrap(), 0);
+    let (mut ranges, mut at) = (sys::fs::extents::preallocated(file.as_fd()).unwrap(), 0);
     while let Ok(start) = rustix::fs::seek(&file, SeekFrom::Data(at)) {
         at = rustix::fs::seek(&file, SeekFrom::Hole(start)).unwrap();
         ranges.push(start..at);

@@ -1,8 +1,8 @@
 //! Corked UDP datagrams, which a program has partially written with MSG_MORE or UDP_CORK.
 //!
 //! The kernel has no interface for reading one. The dump therefore flushes the socket, intercepts the packet
-//! ([`sys::intercept`]), and writes the partial datagram again: immediately on the source, in case the migration is
-//! aborted, and on the target.
+//! ([`sys::net::intercept`]), and writes the partial datagram again: immediately on the source, in case the migration
+//! is aborted, and on the target.
 //!
 //! Not preserved: a segment size set by a UDP_SEGMENT control message, if at most one segment has been written. The
 //! socket option is preserved.
@@ -12,13 +12,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 
 use serde_bytes::ByteBuf;
-use sys::fds::sockets;
-use sys::intercept::{Intercepted, intercept};
 use sys::libc;
+use sys::net::intercept::{Intercepted, intercept};
+use sys::socket;
 
 use super::super::image::CorkedImage;
-use super::Problem;
-use super::datagrams::{SOL_UDP, Senders, write_address};
+use super::DumpError;
+use super::datagrams::{RawSenders, SOL_UDP, write_address};
 use crate::obstacles::cause::Cause;
 
 /// `UDP_CORK`, `UDP_SEGMENT` (linux/udp.h)
@@ -30,13 +30,13 @@ const ROOM: i32 = 1 << 20;
 
 /// Reports an obstacle if the socket has a corked datagram and the kernel doesn't support intercepting it.
 pub(super) fn obstacle(fd: BorrowedFd<'_>) -> io::Result<Option<Cause>> {
-    let is_udp = sockets::int_option(fd, libc::SOL_SOCKET, libc::SO_PROTOCOL)? == libc::IPPROTO_UDP
-        && sockets::int_option(fd, libc::SOL_SOCKET, libc::SO_TYPE)? == libc::SOCK_DGRAM;
-    if !is_udp || sockets::memory_unread(fd)? == 0 {
+    let is_udp = socket::int_option(fd, libc::SOL_SOCKET, libc::SO_PROTOCOL)? == libc::IPPROTO_UDP
+        && socket::int_option(fd, libc::SOL_SOCKET, libc::SO_TYPE)? == libc::SOCK_DGRAM;
+    if !is_udp || socket::send_memory(fd)? == 0 {
         return Ok(None);
     }
     // Test with a separate socket, because the job may be sending on this one.
-    let other = sockets::socket(libc::AF_INET, libc::SOCK_DGRAM, 0)?;
+    let other = socket::socket(libc::AF_INET, libc::SOCK_DGRAM, 0)?;
     Ok(intercept(other.as_fd(), || Ok(())).err().map(|error| cause(&error)))
 }
 
@@ -45,22 +45,22 @@ fn cause(error: &io::Error) -> Cause {
 }
 
 /// Reads a socket's corked datagram, and writes it back.
-pub(super) fn take(fd: BorrowedFd<'_>, domain: i32) -> Result<Option<CorkedImage>, Problem> {
-    if sockets::memory_unread(fd)? == 0 {
+pub(super) fn take(fd: BorrowedFd<'_>, domain: i32) -> Result<Option<CorkedImage>, DumpError> {
+    if socket::send_memory(fd)? == 0 {
         return Ok(None);
     }
-    let cork = sockets::int_option(fd, SOL_UDP, UDP_CORK)?;
+    let cork = socket::int_option(fd, SOL_UDP, UDP_CORK)?;
     let push = || {
-        sockets::set_int_option(fd, SOL_UDP, UDP_CORK, 0)?;
-        sockets::set_int_option(fd, SOL_UDP, UDP_CORK, cork)
+        socket::set_int_option(fd, SOL_UDP, UDP_CORK, 0)?;
+        socket::set_int_option(fd, SOL_UDP, UDP_CORK, cork)
     };
-    let Some(caught) = intercept(fd, push).map_err(|error| Problem::Blocked(cause(&error)))? else {
+    let Some(caught) = intercept(fd, push).map_err(|error| DumpError::Blocked(cause(&error)))? else {
         return Ok(None);
     };
-    let image = read(&caught).ok_or_else(|| io::Error::other("what the socket had begun to send is no datagram"))?;
+    let image = read(&caught).ok_or_else(|| io::Error::other("the socket's corked data is not a valid datagram"))?;
     if let Err(error) = put(fd, domain, &image) {
         let (to, bytes) = (image.destination, image.data.len());
-        tracing::error!(%error, %to, bytes, "the first part of a datagram that the job has begun is lost if the job stays here");
+        tracing::error!(%error, %to, bytes, "can't put back a corked datagram; it is lost if the migration is aborted");
     }
     Ok(Some(image))
 }
@@ -88,17 +88,17 @@ pub(super) fn put(fd: BorrowedFd<'_>, domain: i32, image: &CorkedImage) -> io::R
     }
     if let IpAddr::V6(destination) = image.destination.ip() {
         // The route is chosen at the first write, so the destination address must be ready.
-        Senders::default().await_use(destination)?;
+        RawSenders::default().wait_until_usable(destination)?;
     }
     let address = write_address(image.destination, domain);
-    let begin = || sockets::begin_datagram(fd, &image.data, &address, &control);
+    let begin = || socket::begin_datagram(fd, &image.data, &address, &control);
     match begin() {
         Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {
-            let before = sockets::int_option(fd, libc::SOL_SOCKET, libc::SO_SNDBUF)?;
-            sockets::set_int_option(fd, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, ROOM)?;
+            let before = socket::int_option(fd, libc::SOL_SOCKET, libc::SO_SNDBUF)?;
+            socket::set_int_option(fd, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, ROOM)?;
             let begun = begin();
             // The kernel doubles the requested size.
-            sockets::set_int_option(fd, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, before / 2)?;
+            socket::set_int_option(fd, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, before / 2)?;
             begun
         }
         begun => begun,
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_datagram_is_found_behind_extensions() {
+    fn finds_the_udp_header_after_ipv6_extension_headers() {
         let mut packet = vec![0x6a, 0xb0, 0, 0, 0, 27, 60, 9];
         packet.extend_from_slice(&[[0xfd; 16], [0xfe; 16]].concat());
         packet.extend_from_slice(&[17, 0, 1, 4, 0, 0, 0, 0]);

@@ -12,13 +12,13 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use serde_bytes::ByteBuf;
-use sys::fds::sockets::{self, PeekedDatagram};
 use sys::libc;
+use sys::socket::{self, PeekedDatagram};
 
 use super::super::image::DatagramImage;
 
 /// The options that enable the ancillary data needed for the image.
-const TELLING: [(i32, i32); 6] = [
+const ANCILLARY_OPTIONS: [(i32, i32); 6] = [
     (libc::IPPROTO_IP, libc::IP_PKTINFO),
     (libc::IPPROTO_IP, libc::IP_RECVTTL),
     (libc::IPPROTO_IP, libc::IP_RECVTOS),
@@ -39,9 +39,9 @@ pub(super) const SOL_UDP: i32 = 17;
 /// Temporary receive buffer size while a queue is refilled.
 const ROOM: i32 = 256 << 20;
 /// Delivery is normally immediate; the timeout is for an overloaded machine.
-const PATIENCE: Duration = Duration::from_secs(2);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum wait for a new IPv6 address to become usable.
-const ADDRESS_PATIENCE: Duration = Duration::from_secs(10);
+const ADDRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// `RTF_LOCAL` (linux/ipv6_route.h)
 const LOCAL_ROUTE: u32 = 0x8000_0000;
 
@@ -49,18 +49,18 @@ const LOCAL_ROUTE: u32 = 0x8000_0000;
 pub(super) fn queue(fd: BorrowedFd<'_>, domain: i32) -> io::Result<Vec<DatagramImage>> {
     let levels: &[i32] =
         if domain == libc::AF_INET6 { &[libc::IPPROTO_IP, libc::IPPROTO_IPV6] } else { &[libc::IPPROTO_IP] };
-    let telling = TELLING.iter().filter(|(level, _)| levels.contains(level));
+    let ancillary = ANCILLARY_OPTIONS.iter().filter(|(level, _)| levels.contains(level));
     let mut before = Vec::new();
-    for &(level, name) in telling {
-        let value = sockets::int_option(fd, level, name)?;
+    for &(level, name) in ancillary {
+        let value = socket::int_option(fd, level, name)?;
         if value == 0 {
             before.push((level, name));
-            sockets::set_int_option(fd, level, name, 1i32)?;
+            socket::set_int_option(fd, level, name, 1i32)?;
         }
     }
-    let peeked = sockets::peek_datagrams(fd);
+    let peeked = socket::peek_datagrams(fd);
     for (level, name) in before {
-        sockets::set_int_option(fd, level, name, 0i32)?;
+        socket::set_int_option(fd, level, name, 0i32)?;
     }
     Ok(peeked?.iter().flat_map(images).collect())
 }
@@ -159,25 +159,25 @@ pub(super) fn fill(fd: BorrowedFd<'_>, domain: i32, queue: &[DatagramImage], sha
     if queue.is_empty() {
         return Ok(());
     }
-    let local = sockets::local_address(fd)?;
+    let local = socket::local_address(fd)?;
     let Some(local) = read_address(&local) else {
         return Ok(());
     };
-    let before = sockets::int_option(fd, libc::SOL_SOCKET, libc::SO_RCVBUF)?;
-    sockets::set_int_option(fd, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, ROOM)?;
-    let mut senders = Senders::default();
-    let disconnect = || sockets::connect(fd, &[0; 16]);
+    let before = socket::int_option(fd, libc::SOL_SOCKET, libc::SO_RCVBUF)?;
+    socket::set_int_option(fd, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, ROOM)?;
+    let mut senders = RawSenders::default();
+    let disconnect = || socket::connect(fd, &[0; 16]);
     for datagram in queue {
         let destination = destination(local, datagram);
         if let IpAddr::V6(address) = destination {
-            senders.await_use(address)?;
+            senders.wait_until_usable(address)?;
         }
         // Among sockets with the same address, the kernel prefers the one that is connected to the sender.
         let connected = shared
             && datagram.source.port() != 0
-            && sockets::connect(fd, &write_address(datagram.source, domain)).is_ok();
+            && socket::connect(fd, &write_address(datagram.source, domain)).is_ok();
         // connect(2) also picks a local address, which would reject packets to any other.
-        let chosen = read_address(&sockets::local_address(fd)?).map(|chosen| chosen.ip());
+        let chosen = read_address(&socket::local_address(fd)?).map(|chosen| chosen.ip());
         if connected && chosen != Some(destination) {
             disconnect()?;
         }
@@ -188,7 +188,7 @@ pub(super) fn fill(fd: BorrowedFd<'_>, domain: i32, queue: &[DatagramImage], sha
         sent?;
     }
     // The kernel doubles the requested size.
-    sockets::set_int_option(fd, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, before / 2)
+    socket::set_int_option(fd, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, before / 2)
 }
 
 /// Chooses the destination of a reinjected datagram, for a socket that is bound to `local`.
@@ -203,25 +203,25 @@ fn destination(local: SocketAddr, datagram: &DatagramImage) -> IpAddr {
     }
 }
 
-fn deliver(fd: BorrowedFd<'_>, to: SocketAddr, datagram: &DatagramImage, senders: &mut Senders) -> io::Result<()> {
+fn deliver(fd: BorrowedFd<'_>, to: SocketAddr, datagram: &DatagramImage, senders: &mut RawSenders) -> io::Result<()> {
     let destination = to.ip();
     let looped = datagram.looped || destination.is_loopback();
     let sender = senders.get(destination.is_ipv6(), looped)?;
-    let before = sockets::receive_memory(fd)?;
+    let before = socket::receive_memory(fd)?;
     let address = write_address(
         SocketAddr::new(destination, 0),
         if destination.is_ipv6() { libc::AF_INET6 } else { libc::AF_INET },
     );
-    let is_ping = sockets::int_option(fd, libc::SOL_SOCKET, libc::SO_PROTOCOL)? != libc::IPPROTO_UDP;
+    let is_ping = socket::int_option(fd, libc::SOL_SOCKET, libc::SO_PROTOCOL)? != libc::IPPROTO_UDP;
     let packets = if is_ping { vec![echo(datagram, destination)] } else { packets(datagram, destination, to.port()) };
     for packet in packets {
-        sockets::send_as(sender, &packet, &address, None)?;
+        socket::send_as(sender, &packet, &address, None)?;
     }
-    let until = Instant::now() + PATIENCE;
-    while sockets::receive_memory(fd)? <= before {
+    let until = Instant::now() + DELIVERY_TIMEOUT;
+    while socket::receive_memory(fd)? <= before {
         if Instant::now() > until {
             let (from, bytes) = (datagram.source, datagram.data.len());
-            tracing::error!(%from, %to, bytes, "a datagram that waited in a socket of the job can't be given back to it");
+            tracing::error!(%from, %to, bytes, "can't restore a queued datagram");
             return Ok(());
         }
         std::thread::sleep(Duration::from_micros(20));
@@ -231,21 +231,21 @@ fn deliver(fd: BorrowedFd<'_>, to: SocketAddr, datagram: &DatagramImage, senders
 
 /// Raw sockets for reinjection, created on demand.
 #[derive(Default)]
-pub(super) struct Senders {
+pub(super) struct RawSenders {
     sockets: [Option<OwnedFd>; 4],
     /// Addresses that are known to be usable.
     used: Vec<Ipv6Addr>,
 }
 
-impl Senders {
+impl RawSenders {
     fn get(&mut self, v6: bool, looped: bool) -> io::Result<BorrowedFd<'_>> {
         let place = &mut self.sockets[usize::from(v6) * 2 + usize::from(looped)];
         if place.is_none() {
             let domain = if v6 { libc::AF_INET6 } else { libc::AF_INET };
-            let fd = sockets::socket(domain, libc::SOCK_RAW, libc::IPPROTO_RAW)?;
+            let fd = socket::socket(domain, libc::SOCK_RAW, libc::IPPROTO_RAW)?;
             if !looped {
                 // A packet sent to a local address through this interface appears to have arrived on it.
-                sockets::set_option(fd.as_fd(), libc::SOL_SOCKET, libc::SO_BINDTODEVICE, INTERFACE)?;
+                socket::set_option(fd.as_fd(), libc::SOL_SOCKET, libc::SO_BINDTODEVICE, INTERFACE)?;
             }
             *place = Some(fd);
         }
@@ -254,7 +254,7 @@ impl Senders {
 
     /// Waits until an interface's address has its local route. The kernel adds the route asynchronously; until then,
     /// packets to the address would leave the namespace.
-    pub(super) fn await_use(&mut self, address: Ipv6Addr) -> io::Result<()> {
+    pub(super) fn wait_until_usable(&mut self, address: Ipv6Addr) -> io::Result<()> {
         if self.used.contains(&address) {
             return Ok(());
         }
@@ -269,7 +269,7 @@ impl Senders {
             };
             Ok(text?.lines().any(|line| line.strip_prefix(&digits).is_some_and(fits)))
         };
-        let until = Instant::now() + ADDRESS_PATIENCE;
+        let until = Instant::now() + ADDRESS_TIMEOUT;
         while has("if_inet6", |_| true)? && !has("ipv6_route", is_local_route)? && Instant::now() < until {
             std::thread::sleep(Duration::from_micros(100));
         }
@@ -389,7 +389,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_survive() {
+    fn socket_addresses_round_trip() {
         for (text, domain) in
             [("10.0.0.1:53", libc::AF_INET), ("10.0.0.1:53", libc::AF_INET6), ("[fd00::1]:53", libc::AF_INET6)]
         {
@@ -402,7 +402,7 @@ mod tests {
 
     /// RFC 768's sum over a known packet: a query of 2 bytes from 10.0.0.1:1 to 10.0.0.2:2.
     #[test]
-    fn a_checksum_over_all_comes_out_as_zero() {
+    fn rebuilt_packet_has_the_udp_checksum() {
         let image = DatagramImage {
             data: ByteBuf::from(b"odd".to_vec()),
             source: "10.0.0.1:1".parse().expect("an address"),
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn routes_to_the_job_itself_are_known() {
+    fn recognizes_local_routes() {
         let rest = "00000000000000000000000000000000 00 00000000000000000000000000000000";
         assert!(is_local_route(&format!(" 80 {rest} 00000000 00000003 00000000 80200001     eth0")));
         assert!(!is_local_route(&format!(" 80 {rest} 00000100 00000001 00000000 00000001     eth0")));
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_as_one_is_parted() {
+    fn splits_gro_datagrams() {
         let peeked = PeekedDatagram {
             data: vec![7; 2500],
             sender: write_address("10.0.0.1:53".parse().expect("an address"), libc::AF_INET),
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_is_cut() {
+    fn fragments_the_largest_ipv6_datagram() {
         let image = DatagramImage {
             data: ByteBuf::from(vec![1; 65_527]),
             source: "[fd00::1]:1".parse().expect("an address"),

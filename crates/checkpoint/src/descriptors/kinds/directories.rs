@@ -6,9 +6,9 @@
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 
-use sys::{fds, libc};
+use sys::{fd, libc};
 
-use super::super::scan::Seen;
+use super::super::scan::ScannedFile;
 
 /// The end on ext4, and beyond the end on most others.
 const LAST_OFFSET: i64 = i64::MAX;
@@ -16,12 +16,12 @@ const LAST_OFFSET: i64 = i64::MAX;
 const ONE_ENTRY_BYTES: usize = 512;
 
 /// Whether the job has read an open directory to its end. Doesn't change its offset.
-pub(in super::super) fn is_at_end(seen: &Seen) -> io::Result<bool> {
+pub(in super::super) fn is_at_end(seen: &ScannedFile) -> io::Result<bool> {
     match seen.info()?.position {
         0 => Ok(false),
         LAST_OFFSET => Ok(true),
         offset => {
-            let own = fds::reopen(seen.file()?.as_fd(), libc::O_RDONLY | libc::O_DIRECTORY)?;
+            let own = fd::reopen(seen.file()?.as_fd(), libc::O_RDONLY | libc::O_DIRECTORY)?;
             Ok(ends_at(own.as_fd(), offset))
         }
     }
@@ -32,14 +32,14 @@ pub(in super::super) fn seek_to_end(directory: BorrowedFd<'_>, offset: i64) -> i
     if ends_at(directory, offset) || ends_at(directory, LAST_OFFSET) {
         return Ok(());
     }
-    fds::seek(directory, 0)?;
+    fd::seek(directory, 0)?;
     let mut buffer = vec![0; 64 << 10];
-    while fds::read_directory(directory, &mut buffer)? > 0 {}
+    while fd::read_directory(directory, &mut buffer)? > 0 {}
     Ok(())
 }
 
 /// Seeks, and returns whether the file system accepts the offset and has no entry after it.
 fn ends_at(directory: BorrowedFd<'_>, offset: i64) -> bool {
-    let read = fds::seek(directory, offset).and_then(|()| fds::read_directory(directory, &mut [0; ONE_ENTRY_BYTES]));
+    let read = fd::seek(directory, offset).and_then(|()| fd::read_directory(directory, &mut [0; ONE_ENTRY_BYTES]));
     matches!(read, Ok(0))
 }

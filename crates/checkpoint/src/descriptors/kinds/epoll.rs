@@ -6,12 +6,12 @@
 
 use std::io;
 
-use sys::fds;
-use sys::numbers::NumberMap;
+use rustc_hash::FxHashMap;
+use sys::fd;
 
 use super::super::image::{EpollWatch, Kind};
-use super::super::scan::{Scan, Seen, is_gone};
-use super::{Dumping, Handler, Problem, View, index32};
+use super::super::scan::{Scan, ScannedFile, is_gone};
+use super::{DumpContext, DumpError, Handler, ScanContext, index32};
 use crate::obstacles::cause::Cause;
 
 /// An epoll instance.
@@ -55,13 +55,13 @@ fn value<'a>(text: &'a [u8], key: &[u8], radix: u32) -> Option<(u64, &'a [u8])> 
 /// Matches fdinfo lines to open files.
 struct Finder<'a> {
     scan: &'a Scan,
-    epoll: &'a Seen,
+    epoll: &'a ScannedFile,
     /// Tables that have the epoll instance.
     tables: Vec<usize>,
     /// Files by inode; built only if a lookup by fd fails.
-    by_inode: Option<NumberMap<u64, Vec<usize>>>,
+    by_inode: Option<FxHashMap<u64, Vec<usize>>>,
     /// The number of lines seen so far for each fd.
-    lines_of: NumberMap<i32, u32>,
+    lines_of: FxHashMap<i32, u32>,
 }
 
 impl Finder<'_> {
@@ -78,7 +78,7 @@ impl Finder<'_> {
         }
         let scan = self.scan;
         let by_inode = self.by_inode.get_or_insert_with(|| {
-            let mut by_inode: NumberMap<u64, Vec<usize>> = NumberMap::default();
+            let mut by_inode: FxHashMap<u64, Vec<usize>> = FxHashMap::default();
             for (index, file) in scan.files.iter().enumerate() {
                 if let Some(inode) = inode(file) {
                     by_inode.entry(inode).or_default().push(index);
@@ -105,27 +105,27 @@ impl Finder<'_> {
             return Ok(true);
         }
         let epoll = (self.epoll.pid, self.epoll.number);
-        match fds::kcmp_epoll_target((file.pid, file.number), epoll, line.number, skip) {
+        match fd::kcmp_epoll_target((file.pid, file.number), epoll, line.number, skip) {
             Err(error) if is_gone(&error) => Ok(false),
             result => result,
         }
     }
 }
 
-fn inode(file: &Seen) -> Option<u64> {
+fn inode(file: &ScannedFile) -> Option<u64> {
     file.socket().or_else(|| file.status.map(|status| status.inode))
 }
 
 impl Handler for Epoll {
-    fn recognises(&self, seen: &Seen) -> bool {
+    fn recognises(&self, seen: &ScannedFile) -> bool {
         seen.is_anonymous("eventpoll")
     }
 
-    fn obstacle(&self, _: &Seen, _: &View<'_>) -> io::Result<Option<Cause>> {
+    fn obstacle(&self, _: &ScannedFile, _: &ScanContext<'_>) -> io::Result<Option<Cause>> {
         Ok(None)
     }
 
-    fn dump(&self, seen: &Seen, index: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
+    fn dump(&self, seen: &ScannedFile, index: usize, dump: &mut DumpContext<'_>) -> Result<Kind, DumpError> {
         let scan = dump.view.scan;
         let has_it = |table: usize| scan.tables[table].entries.iter().any(|entry| entry.file == index);
         let mut finder = Finder {
@@ -133,7 +133,7 @@ impl Handler for Epoll {
             epoll: seen,
             tables: (0..scan.tables.len()).filter(|table| has_it(*table)).collect(),
             by_inode: None,
-            lines_of: NumberMap::default(),
+            lines_of: FxHashMap::default(),
         };
         let mut watches = Vec::new();
         for text in seen.info()?.values("tfd:") {
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_understood() {
+    fn parses_an_fdinfo_line() {
         let line = "       5 events: 8000201d data: deadbeef00000005  pos:0 ino:29f sdev:9";
         let expected = Line { number: 5, events: 0x8000_201d, data: 0xdead_beef_0000_0005, inode: 0x29f };
         assert_eq!(parse(line), Some(expected));

@@ -4,31 +4,31 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use sys::fds::events;
+use sys::fd::events;
 use sys::libc;
 
 use super::super::image::{Kind, TimerImage};
-use super::super::scan::{FdInfo, Seen};
-use super::{Dumping, Handler, Problem, View};
+use super::super::scan::{FdInfo, ScannedFile};
+use super::{DumpContext, DumpError, Handler, ScanContext};
 use crate::obstacles::cause::Cause;
 
 fn incomplete(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the kernel doesn't tell the state of {what}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("fdinfo lacks the state of {what}"))
 }
 
 /// eventfd.
 pub(in super::super) struct Event;
 
 impl Handler for Event {
-    fn recognises(&self, seen: &Seen) -> bool {
+    fn recognises(&self, seen: &ScannedFile) -> bool {
         seen.is_anonymous("eventfd")
     }
 
-    fn obstacle(&self, _: &Seen, _: &View<'_>) -> io::Result<Option<Cause>> {
+    fn obstacle(&self, _: &ScannedFile, _: &ScanContext<'_>) -> io::Result<Option<Cause>> {
         Ok(None)
     }
 
-    fn dump(&self, seen: &Seen, _: usize, _: &mut Dumping<'_>) -> Result<Kind, Problem> {
+    fn dump(&self, seen: &ScannedFile, _: usize, _: &mut DumpContext<'_>) -> Result<Kind, DumpError> {
         let info = seen.info()?;
         let count = info.value("eventfd-count:").and_then(|text| u64::from_str_radix(text, 16).ok());
         let semaphore = info.value("eventfd-semaphore:").map(|text| text != "0");
@@ -43,16 +43,16 @@ impl Handler for Event {
 pub(in super::super) struct Timer;
 
 impl Handler for Timer {
-    fn recognises(&self, seen: &Seen) -> bool {
+    fn recognises(&self, seen: &ScannedFile) -> bool {
         seen.is_anonymous("timerfd")
     }
 
-    fn obstacle(&self, _: &Seen, _: &View<'_>) -> io::Result<Option<Cause>> {
+    fn obstacle(&self, _: &ScannedFile, _: &ScanContext<'_>) -> io::Result<Option<Cause>> {
         Ok(None)
     }
 
-    fn dump(&self, seen: &Seen, _: usize, _: &mut Dumping<'_>) -> Result<Kind, Problem> {
-        let mut timer = settled_timer(seen)?;
+    fn dump(&self, seen: &ScannedFile, _: usize, _: &mut DumpContext<'_>) -> Result<Kind, DumpError> {
+        let mut timer = read_timer(seen)?;
         // This is the host's clock; `adjust_timer_clocks` converts it to the job's.
         timer.read_at_ns = Some(sys::process::clock_ns(libc::CLOCK_MONOTONIC));
         if timer.settime_flags & libc::TFD_TIMER_ABSTIME != 0 && is_settable(timer.clock) && timer.left_ns > 0 {
@@ -67,7 +67,7 @@ impl Handler for Timer {
 /// Reads a timer with its remaining time. An expired periodic timer that hasn't been read shows no remaining time, like
 /// a disarmed one, until its expirations are counted. Counting them is invisible to the program, because read(2) does
 /// the same.
-fn settled_timer(seen: &Seen) -> io::Result<TimerImage> {
+fn read_timer(seen: &ScannedFile) -> io::Result<TimerImage> {
     let mut attempts = 0;
     loop {
         events::count_expiries(seen.file()?.as_fd())?;
@@ -151,15 +151,15 @@ pub(in super::super) fn make_timer(image: &TimerImage, now_ns: i64) -> io::Resul
 pub(in super::super) struct Signal;
 
 impl Handler for Signal {
-    fn recognises(&self, seen: &Seen) -> bool {
+    fn recognises(&self, seen: &ScannedFile) -> bool {
         seen.is_anonymous("signalfd")
     }
 
-    fn obstacle(&self, _: &Seen, _: &View<'_>) -> io::Result<Option<Cause>> {
+    fn obstacle(&self, _: &ScannedFile, _: &ScanContext<'_>) -> io::Result<Option<Cause>> {
         Ok(None)
     }
 
-    fn dump(&self, seen: &Seen, _: usize, _: &mut Dumping<'_>) -> Result<Kind, Problem> {
+    fn dump(&self, seen: &ScannedFile, _: usize, _: &mut DumpContext<'_>) -> Result<Kind, DumpError> {
         let mask = seen.info()?.value("sigmask:").and_then(|text| u64::from_str_radix(text, 16).ok());
         mask.map(|mask| Kind::Signal { mask }).ok_or_else(|| incomplete("a signalfd").into())
     }
@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_timer_keeps_its_rhythm() {
+    fn advancing_a_timer_keeps_its_phase() {
         assert_eq!(advance(0, 7, 100), (0, 0));
         assert_eq!(advance(10, 7, 3), (0, 7));
         assert_eq!(advance(10, 0, 10), (1, 0));

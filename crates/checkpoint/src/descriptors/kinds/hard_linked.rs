@@ -12,24 +12,25 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde_bytes::ByteBuf;
-use sys::fds::{self, nodes};
+use sys::fd;
+use sys::fs::inodes;
 use sys::{Pid, libc};
 
 use super::super::image::{Kind, PathImage, PathKind, TreeDescriptors};
 use super::super::namespace;
-use super::super::scan::Seen;
+use super::super::scan::ScannedFile;
 use super::unlinked::DELETED;
-use super::unnamed_files::Nameless;
-use super::{Dumping, Handler, Problem, View, locks};
+use super::unnamed_files::UnnamedFile;
+use super::{DumpContext, DumpError, Handler, ScanContext, locks};
 use crate::files::hard_links::{Need, TEMPORARY_LINK, existing_directory};
 use crate::namespaces::nested::scan::JobPaths;
 use crate::obstacles::cause::Cause;
 
 /// The handler for such files.
-pub(in super::super) struct Linked;
+pub(in super::super) struct HardLinked;
 
 /// Whether a regular file's path is gone while it has another name.
-pub(in super::super) fn has_only_another_name(seen: &Seen) -> bool {
+pub(in super::super) fn has_only_another_name(seen: &ScannedFile) -> bool {
     let has_names = seen.status.is_some_and(|status| status.file_type() == libc::S_IFREG && status.links > 0);
     // A file's name may really end in " (deleted)". Secret memory has a dangling /proc link.
     has_names
@@ -49,9 +50,9 @@ pub(in super::super) enum Route {
 }
 
 /// Chooses how to transfer a file that [has only another name](has_only_another_name).
-pub(in super::super) fn route(seen: &Seen, view: &View<'_>) -> Route {
-    let inode = |seen: &Seen| seen.status.map(|status| (status.device, status.inode));
-    let writes = |other: &Seen| other.info().is_ok_and(|info| info.flags & libc::O_ACCMODE != libc::O_RDONLY);
+pub(in super::super) fn route(seen: &ScannedFile, view: &ScanContext<'_>) -> Route {
+    let inode = |seen: &ScannedFile| seen.status.map(|status| (status.device, status.inode));
+    let writes = |other: &ScannedFile| other.info().is_ok_and(|info| info.flags & libc::O_ACCMODE != libc::O_RDONLY);
     let is_written = view.scan.files.iter().any(|other| inode(other) == inode(seen) && writes(other));
     let init = view.job.init;
     let old = seen.link.strip_suffix(DELETED).unwrap_or(&seen.link);
@@ -67,26 +68,31 @@ pub(in super::super) fn route(seen: &Seen, view: &View<'_>) -> Route {
     }
 }
 
-impl Handler for Linked {
-    fn recognises(&self, seen: &Seen) -> bool {
+impl Handler for HardLinked {
+    fn recognises(&self, seen: &ScannedFile) -> bool {
         has_only_another_name(seen)
     }
 
-    fn obstacle(&self, _: &Seen, _: &View<'_>) -> io::Result<Option<Cause>> {
+    fn obstacle(&self, _: &ScannedFile, _: &ScanContext<'_>) -> io::Result<Option<Cause>> {
         Ok(None)
     }
 
-    fn dump(&self, seen: &Seen, index: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
-        let status = fds::status(seen.file()?.as_fd())?;
+    fn dump(&self, seen: &ScannedFile, index: usize, dump: &mut DumpContext<'_>) -> Result<Kind, DumpError> {
+        let status = fd::status(seen.file()?.as_fd())?;
         let (name, is_made_for_the_move) = match route(seen, dump.view) {
             Route::Name(name) => (name, false),
-            Route::Content => return Nameless.dump(seen, index, dump),
+            Route::Content => return UnnamedFile.dump(seen, index, dump),
             Route::Link(directory) if dump.view.names.is_copied(&directory) => {
-                return Err(Problem::Blocked(Cause::NameNotFound { directory }));
+                return Err(DumpError::Blocked(Cause::NameNotFound { directory }));
             }
             Route::Link(directory) => {
                 let failed = |error: io::Error| Cause::LinkFailed { path: seen.path(), error: error.to_string() };
-                (give_name(seen, &directory, dump.view.job.init).map_err(failed).map_err(Problem::Blocked)?, true)
+                (
+                    create_temporary_link(seen, &directory, dump.view.job.init)
+                        .map_err(failed)
+                        .map_err(DumpError::Blocked)?,
+                    true,
+                )
             }
         };
         let info = seen.info()?;
@@ -102,13 +108,13 @@ impl Handler for Linked {
     }
 }
 
-fn give_name(seen: &Seen, directory: &Path, init: Pid) -> io::Result<PathBuf> {
+fn create_temporary_link(seen: &ScannedFile, directory: &Path, init: Pid) -> io::Result<PathBuf> {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let file = seen.file()?;
     namespace::enter(init, || {
         let name = format!("{TEMPORARY_LINK}{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let path = directory.join(name);
-        nodes::link(file.as_fd(), path.as_os_str())?;
+        inodes::link(file.as_fd(), path.as_os_str())?;
         Ok(path)
     })
 }

@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::RawFd;
 
-use sys::tape::Tape;
-use sys::{fds, libc};
+use sys::inject::SyscallBatch;
+use sys::{fd, libc};
 
-use super::super::Tapes;
+use super::super::SyscallInjector;
 use super::super::image::{Kind, LockImage, ProcessLock, TreeDescriptors};
-use super::super::scan::{FdInfo, Seen};
+use super::super::scan::{FdInfo, ScannedFile};
 use crate::obstacles::cause::Cause;
 
 /// The locks of one open file.
@@ -55,7 +55,7 @@ pub(in super::super) fn locks(info: &FdInfo) -> Locks {
 }
 
 /// Why the locks of an open file can't be migrated at the moment.
-pub(in super::super) fn obstacle(seen: &Seen) -> io::Result<Option<Cause>> {
+pub(in super::super) fn obstacle(seen: &ScannedFile) -> io::Result<Option<Cause>> {
     if !matches!(seen.file_type(), libc::S_IFREG | libc::S_IFDIR) {
         return Ok(None);
     }
@@ -66,7 +66,7 @@ pub(in super::super) fn obstacle(seen: &Seen) -> io::Result<Option<Cause>> {
     }
     // Locks are released and retaken by a process that has the fd, and a file in flight has no such process.
     let has_no_holder = seen.is_in_flight() && !locks(info).own.is_empty();
-    Ok(has_no_holder.then(|| Cause::DescriptorInFlight { name: format!("the locked file {}", seen.shown()) }))
+    Ok(has_no_holder.then(|| Cause::DescriptorInFlight { name: format!("the locked file {}", seen.display_name()) }))
 }
 
 /// A lock, with the process and fd through which it can be released and taken.
@@ -127,39 +127,39 @@ pub(in super::super) fn own_locks_mut(kind: &mut Kind) -> &mut [LockImage] {
 
 impl HeldLock {
     /// Releases the lock.
-    pub(crate) fn release(&self, tapes: &mut dyn Tapes) -> io::Result<()> {
+    pub(crate) fn release(&self, injector: &mut dyn SyscallInjector) -> io::Result<()> {
         let LockImage { whole, start, length, lease, .. } = self.lock;
         if lease {
-            return self.set_lease(tapes, libc::F_UNLCK);
+            return self.set_lease(injector, libc::F_UNLCK);
         }
-        self.set(tapes, whole.then_some(libc::LOCK_UN), &fds::unlock_record_bytes(start, length))
+        self.set(injector, whole.then_some(libc::LOCK_UN), &fd::unlock_record_bytes(start, length))
     }
 
     /// Takes the lock without blocking.
-    pub(crate) fn take(&self, tapes: &mut dyn Tapes) -> io::Result<()> {
+    pub(crate) fn take(&self, injector: &mut dyn SyscallInjector) -> io::Result<()> {
         let LockImage { whole, write, start, length, lease, .. } = self.lock;
         if lease {
-            return self.set_lease(tapes, if write { libc::F_WRLCK } else { libc::F_RDLCK });
+            return self.set_lease(injector, if write { libc::F_WRLCK } else { libc::F_RDLCK });
         }
         let operation = if write { libc::LOCK_EX } else { libc::LOCK_SH } | libc::LOCK_NB;
-        self.set(tapes, whole.then_some(operation), &fds::lock_record_bytes(write, start, length))
+        self.set(injector, whole.then_some(operation), &fd::lock_record_bytes(write, start, length))
     }
 
-    fn set_lease(&self, tapes: &mut dyn Tapes, kind: i32) -> io::Result<()> {
-        let mut tape = Tape::new();
-        tape.require(libc::SYS_fcntl, &[self.number.into(), libc::F_SETLEASE.into(), kind.into()]);
-        tapes.run(self.process, &tape).map(drop)
+    fn set_lease(&self, injector: &mut dyn SyscallInjector, kind: i32) -> io::Result<()> {
+        let mut batch = SyscallBatch::new();
+        batch.require(libc::SYS_fcntl, &[self.number.into(), libc::F_SETLEASE.into(), kind.into()]);
+        injector.run(self.process, &batch).map(drop)
     }
 
-    fn set(&self, tapes: &mut dyn Tapes, operation: Option<i32>, record: &[u8]) -> io::Result<()> {
-        let mut tape = Tape::new();
+    fn set(&self, injector: &mut dyn SyscallInjector, operation: Option<i32>, record: &[u8]) -> io::Result<()> {
+        let mut batch = SyscallBatch::new();
         if let Some(operation) = operation {
-            tape.require(libc::SYS_flock, &[self.number.into(), operation.into()]);
+            batch.require(libc::SYS_flock, &[self.number.into(), operation.into()]);
         } else {
             let command = if self.is_process { libc::F_SETLK } else { libc::F_OFD_SETLK };
-            let record = tape.data(record);
-            tape.require(libc::SYS_fcntl, &[self.number.into(), command.into(), record.into()]);
+            let record = batch.data(record);
+            batch.require(libc::SYS_fcntl, &[self.number.into(), command.into(), record.into()]);
         }
-        tapes.run(self.process, &tape).map(drop)
+        injector.run(self.process, &batch).map(drop)
     }
 }

@@ -12,49 +12,49 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 
 use serde_bytes::ByteBuf;
-use sys::mqueue::{self, Attributes};
-use sys::{Pid, fds, libc};
+use sys::ipc::mqueue::{self, Attributes};
+use sys::{Pid, fd, libc};
 
 use super::super::image::{Kind, MessageQueue, QueueNotification};
 use super::super::namespace::enter_kinds;
-use super::super::scan::Seen;
-use super::super::{Job, Tapes};
+use super::super::scan::ScannedFile;
+use super::super::{Job, SyscallInjector};
 use super::unlinked::DELETED;
-use super::{Dumping, Handler, Problem, View, index32, paths};
+use super::{DumpContext, DumpError, Handler, ScanContext, index32, paths};
 use crate::obstacles::cause::Cause;
 
 /// An open queue.
 pub(in super::super) struct Queue;
 
 /// Whether a file is a message queue. Checks the path first, because fstatfs(2) would need a duplicate of every fd.
-pub(in super::super) fn is_queue(seen: &Seen) -> io::Result<bool> {
+pub(in super::super) fn is_queue(seen: &ScannedFile) -> io::Result<bool> {
     let may_be = seen.link.strip_prefix(b"/dev/mqueue/").or_else(|| seen.link.strip_prefix(b"/"));
     let may_be = may_be.is_some_and(|name| !name.is_empty() && !name.contains(&b'/'));
-    Ok(may_be && seen.file_type() == libc::S_IFREG && fds::file_system(seen.file()?.as_fd())? == mqueue::MAGIC)
+    Ok(may_be && seen.file_type() == libc::S_IFREG && fd::file_system(seen.file()?.as_fd())? == mqueue::MAGIC)
 }
 
 impl Handler for Queue {
-    fn recognises(&self, seen: &Seen) -> bool {
+    fn recognises(&self, seen: &ScannedFile) -> bool {
         is_queue(seen).unwrap_or(false)
     }
 
-    fn obstacle(&self, seen: &Seen, _: &View<'_>) -> io::Result<Option<Cause>> {
+    fn obstacle(&self, seen: &ScannedFile, _: &ScanContext<'_>) -> io::Result<Option<Cause>> {
         let queue = seen.file()?.as_fd();
         Ok(match mqueue::notification(queue)? {
-            Some((libc::SIGEV_THREAD, ..)) => Some(Cause::QueueThreadNotification { name: seen.shown() }),
+            Some((libc::SIGEV_THREAD, ..)) => Some(Cause::QueueThreadNotification { name: seen.display_name() }),
             Some(_) if mqueue::attributes(queue)?.waiting > 0 => {
-                Some(Cause::QueueNotificationPending { name: seen.shown() })
+                Some(Cause::QueueNotificationPending { name: seen.display_name() })
             }
             _ => None,
         })
     }
 
-    fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
+    fn dump(&self, seen: &ScannedFile, _: usize, dump: &mut DumpContext<'_>) -> Result<Kind, DumpError> {
         if let Some(cause) = self.obstacle(seen, dump.view)? {
-            return Err(Problem::Blocked(cause));
+            return Err(DumpError::Blocked(cause));
         }
         let queue = seen.file()?.as_fd();
-        let status = fds::status(queue)?;
+        let status = fd::status(queue)?;
         let identity = (status.device, status.inode);
         let known = dump.image.queues.iter().position(|known| known.identity == identity);
         let index = match known {
@@ -63,7 +63,7 @@ impl Handler for Queue {
             None => {
                 let link = seen.link.strip_suffix(DELETED).unwrap_or(&seen.link);
                 let name = link.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-                let readable = fds::reopen(queue, libc::O_RDWR | libc::O_NONBLOCK)?;
+                let readable = fd::reopen(queue, libc::O_RDWR | libc::O_NONBLOCK)?;
                 dump.image.queues.push(read(readable.as_fd(), name, true, dump.view.job)?);
                 dump.image.queues.len() - 1
             }
@@ -98,7 +98,7 @@ pub(crate) fn named_in(directory: &QueueDirectory, job: &Job<'_>) -> io::Result<
     let mut queues = Vec::new();
     for entry in std::fs::read_dir(format!("/proc/self/fd/{}", directory.as_raw_fd()))? {
         let name = entry?.file_name();
-        let queue = fds::open_at(Some(directory.as_fd()), &name, libc::O_RDWR | libc::O_NONBLOCK, 0)?;
+        let queue = fd::open_at(Some(directory.as_fd()), &name, libc::O_RDWR | libc::O_NONBLOCK, 0)?;
         queues.push(read(queue.as_fd(), name.as_bytes(), false, job)?);
     }
     Ok(queues)
@@ -107,14 +107,15 @@ pub(crate) fn named_in(directory: &QueueDirectory, job: &Job<'_>) -> io::Result<
 /// The directory of the queues of a process's IPC namespace.
 fn directory(process: Pid) -> io::Result<OwnedFd> {
     let path = format!("/proc/{process}/root/dev/mqueue");
-    let mounted = fds::open_at(None, path.as_ref(), libc::O_RDONLY | libc::O_DIRECTORY, 0);
+    let mounted = fd::open_at(None, path.as_ref(), libc::O_RDONLY | libc::O_DIRECTORY, 0);
     // Prefer the job's existing mount, because unmounting a temporary one takes milliseconds.
     let is_own = |directory: &OwnedFd| {
-        let shown = |namespace: Pid| std::fs::read_link(format!("/proc/{namespace}/ns/ipc"));
-        let is_its_owners = shown(process).is_ok_and(|own| shown(Pid::this()).is_ok_and(|ours| own != ours));
+        let display_name = |namespace: Pid| std::fs::read_link(format!("/proc/{namespace}/ns/ipc"));
+        let is_its_owners =
+            display_name(process).is_ok_and(|own| display_name(Pid::this()).is_ok_and(|ours| own != ours));
         is_its_owners
-            && fds::file_system(directory.as_fd()).is_ok_and(|kind| kind == mqueue::MAGIC)
-            && fds::status(directory.as_fd())
+            && fd::file_system(directory.as_fd()).is_ok_and(|kind| kind == mqueue::MAGIC)
+            && fd::status(directory.as_fd())
                 .is_ok_and(|own| std::fs::metadata("/dev/mqueue").map_or(true, |machines| machines.dev() != own.device))
     };
     match mounted {
@@ -126,9 +127,9 @@ fn directory(process: Pid) -> io::Result<OwnedFd> {
 /// Dumps a queue, and restores its messages afterwards.
 fn read(queue: BorrowedFd<'_>, name: &[u8], removed: bool, job: &Job<'_>) -> io::Result<MessageQueue> {
     let Attributes { messages_max, message_bytes, waiting } = mqueue::attributes(queue)?;
-    let status = fds::status(queue)?;
+    let status = fd::status(queue)?;
     let notification = mqueue::notification(queue)?.and_then(|(how, signal, process)| {
-        let process = job.number_of(Pid::from_raw(process))?;
+        let process = job.job_pid_of_host(Pid::from_raw(process))?;
         Some(QueueNotification { process, how, signal })
     });
     let mut messages = Vec::new();
@@ -167,22 +168,22 @@ pub(crate) fn make(images: &[MessageQueue], init: Pid) -> io::Result<Vec<OwnedFd
         // Create unlinked queues first, because their names may have been reused.
         for is_removed in [true, false] {
             for (place, image) in made.iter_mut().zip(images).filter(|(_, image)| image.removed == is_removed) {
-                *place = Some(make_one(image)?);
+                *place = Some(create_queue(image)?);
             }
         }
         Ok(made.into_iter().flatten().collect())
     })
 }
 
-fn make_one(image: &MessageQueue) -> io::Result<OwnedFd> {
+fn create_queue(image: &MessageQueue) -> io::Result<OwnedFd> {
     let name = CString::new(image.name.as_slice())?;
     let &MessageQueue { messages_max, message_bytes, .. } = image;
     let queue =
         mqueue::create(&name, image.mode, Attributes { messages_max, message_bytes, waiting: 0 }).map_err(|error| {
             io::Error::new(error.kind(), format!("{}: {error}", OsStr::from_bytes(&image.name).display()))
         })?;
-    fds::set_owner(queue.as_fd(), image.owner.0, image.owner.1)?;
-    fds::set_mode(queue.as_fd(), image.mode)?;
+    fd::set_owner(queue.as_fd(), image.owner.0, image.owner.1)?;
+    fd::set_mode(queue.as_fd(), image.mode)?;
     if image.removed {
         mqueue::unlink(&name)?;
     }
@@ -192,26 +193,26 @@ fn make_one(image: &MessageQueue) -> io::Result<OwnedFd> {
 
 /// Opens a queue as one of the job's open files.
 pub(in super::super) fn open(queue: &OwnedFd, flags: i32) -> io::Result<OwnedFd> {
-    fds::reopen(queue.as_fd(), paths::open_flags(flags))
+    fd::reopen(queue.as_fd(), paths::open_flags(flags))
 }
 
-/// Restores the mq_notify(3) registrations. `number_of` returns a process's fd for a queue.
+/// Restores the mq_notify(3) registrations. `job_pid_of_host` returns a process's fd for a queue.
 pub(in super::super) fn notify(
     images: &[MessageQueue],
-    number_of: impl Fn(u32, u32) -> Option<i32>,
-    tapes: &mut dyn Tapes,
+    job_pid_of_host: impl Fn(u32, u32) -> Option<i32>,
+    injector: &mut dyn SyscallInjector,
 ) -> io::Result<()> {
     for (index, image) in (0u32..).zip(images) {
         let Some(QueueNotification { process, how, signal }) = image.notification else { continue };
-        let Some(number) = number_of(process, index) else { continue };
-        let mut tape = sys::tape::Tape::new();
+        let Some(number) = job_pid_of_host(process, index) else { continue };
+        let mut batch = sys::inject::SyscallBatch::new();
         // struct sigevent: value, signal, notify.
         let mut event = [0; 64];
         event[8..12].copy_from_slice(&signal.to_ne_bytes());
         event[12..16].copy_from_slice(&how.to_ne_bytes());
-        let event = tape.data(&event);
-        tape.require(libc::SYS_mq_notify, &[number.into(), event.into()]);
-        tapes.run(process, &tape)?;
+        let event = batch.data(&event);
+        batch.require(libc::SYS_mq_notify, &[number.into(), event.into()]);
+        injector.run(process, &batch)?;
     }
     Ok(())
 }

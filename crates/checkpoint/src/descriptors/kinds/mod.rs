@@ -35,12 +35,12 @@ use std::collections::{HashMap, HashSet};
 use std::io;
 use std::os::fd::AsFd;
 
-use sys::fds::diag::{self, UnixSocket};
 use sys::libc;
+use sys::socket::diag::{self, UnixSocket};
 
 use super::image::{Kind, TreeDescriptors};
 use super::in_flight::Queues;
-use super::scan::{Scan, Seen};
+use super::scan::{Scan, ScannedFile};
 use super::{Job, namespace};
 use crate::external::{External, ExternalKey, FdKind};
 use crate::files::hard_links::LinkFinder;
@@ -49,36 +49,36 @@ use crate::obstacles::cause::Cause;
 
 /// Why a file couldn't be dumped.
 #[derive(Debug)]
-pub(super) enum Problem {
+pub(super) enum DumpError {
     /// The file can't be migrated.
     Blocked(Cause),
     /// A system call failed.
     System(io::Error),
 }
 
-impl From<io::Error> for Problem {
-    fn from(error: io::Error) -> Problem {
-        Problem::System(error)
+impl From<io::Error> for DumpError {
+    fn from(error: io::Error) -> DumpError {
+        DumpError::System(error)
     }
 }
 
 /// Checks and dumps one kind of open file.
 pub(super) trait Handler: Sync {
     /// Whether this handler is responsible for the file.
-    fn recognises(&self, seen: &Seen) -> bool;
+    fn recognises(&self, seen: &ScannedFile) -> bool;
 
     /// Returns the reason why the file can't be migrated, if any.
-    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>>;
+    fn obstacle(&self, seen: &ScannedFile, view: &ScanContext<'_>) -> io::Result<Option<Cause>>;
 
     /// Dumps the file. `index` is its position in both the scan's and the image's files.
-    fn dump(&self, seen: &Seen, index: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem>;
+    fn dump(&self, seen: &ScannedFile, index: usize, dump: &mut DumpContext<'_>) -> Result<Kind, DumpError>;
 }
 
 /// All handlers, in priority order: the first that recognises a file handles it.
 static HANDLERS: &[&dyn Handler] = &[
     &message_queues::Queue,
     &unlinked::Removed,
-    &paths::Named,
+    &paths::PathOnly,
     &events::Event,
     &events::Timer,
     &events::Signal,
@@ -86,8 +86,8 @@ static HANDLERS: &[&dyn Handler] = &[
     &pipes::Pipe,
     &unix::Unix,
     &sockets::Native,
-    &hard_linked::Linked,
-    &unnamed_files::Nameless,
+    &hard_linked::HardLinked,
+    &unnamed_files::UnnamedFile,
     &terminals::Terminal,
     &paths::Path,
     &inotify::Inotify,
@@ -97,7 +97,7 @@ static HANDLERS: &[&dyn Handler] = &[
 ];
 
 /// The handler for a file.
-pub(super) fn handler(seen: &Seen, view: &View<'_>) -> &'static dyn Handler {
+pub(super) fn handler(seen: &ScannedFile, view: &ScanContext<'_>) -> &'static dyn Handler {
     if stale_proc::is_stale(seen, view) {
         return &stale_proc::StaleProcFile;
     }
@@ -106,10 +106,10 @@ pub(super) fn handler(seen: &Seen, view: &View<'_>) -> &'static dyn Handler {
 
 /// Maximum number of sockets to query individually. Each sock_diag query scans all sockets, so beyond this a single
 /// dump is faster.
-const ASKED_FOR_SINGLY: usize = 8;
+const MAX_SINGLE_QUERIES: usize = 8;
 
 /// The context for handlers, with lazily cached lookups.
-pub(super) struct View<'a> {
+pub(super) struct ScanContext<'a> {
     /// The processes.
     pub job: &'a Job<'a>,
     /// Identifies external fds, which the caller migrates.
@@ -132,9 +132,9 @@ pub(super) struct View<'a> {
     networks: OnceCell<Vec<(u64, sys::Pid)>>,
 }
 
-impl<'a> View<'a> {
-    pub fn new(job: &'a Job<'a>, external: &'a dyn External, scan: &'a Scan, is_frozen: bool) -> View<'a> {
-        View {
+impl<'a> ScanContext<'a> {
+    pub fn new(job: &'a Job<'a>, external: &'a dyn External, scan: &'a Scan, is_frozen: bool) -> ScanContext<'a> {
+        ScanContext {
             job,
             external,
             scan,
@@ -152,12 +152,12 @@ impl<'a> View<'a> {
     }
 
     /// Whether a peer that seems to be outside the job may instead be in flight. Never true for a frozen job.
-    pub fn may_be_on_its_way(&self) -> bool {
+    pub fn may_be_in_flight(&self) -> bool {
         self.has_more_in_flight
     }
 
     /// The key of an open file, if it is external.
-    pub fn key(&self, seen: &Seen) -> Option<ExternalKey> {
+    pub fn key(&self, seen: &ScannedFile) -> Option<ExternalKey> {
         if seen.socket().is_some() {
             return seen.socket_key(self.external);
         }
@@ -178,7 +178,7 @@ impl<'a> View<'a> {
 
     fn own_sockets(&self) -> &HashSet<u64> {
         let own = self.scan.files.iter().filter(|seen| self.key(seen).is_none());
-        self.sockets.get_or_init(|| own.filter_map(Seen::socket).collect())
+        self.sockets.get_or_init(|| own.filter_map(ScannedFile::socket).collect())
     }
 
     /// Returns Unix sockets by inode: at least the job's non-external ones, their peers, and the listeners that haven't
@@ -189,7 +189,7 @@ impl<'a> View<'a> {
         }
         let diag = namespace::visit(self.job.init, libc::CLONE_NEWNET, diag::open)?;
         let own = self.own_sockets();
-        let known = if own.len() > ASKED_FOR_SINGLY {
+        let known = if own.len() > MAX_SINGLE_QUERIES {
             diag::unix_sockets(&diag)?
         } else {
             // Avoid a full dump: the namespace may have thousands of external sockets.
@@ -214,7 +214,7 @@ impl<'a> View<'a> {
             known
         };
         let mut known = known;
-        for (_, process) in self.own_networks() {
+        for (_, process) in self.nested_networks() {
             let diag = namespace::visit(*process, libc::CLONE_NEWNET, diag::open)?;
             known.extend(diag::unix_sockets(&diag)?);
         }
@@ -222,7 +222,7 @@ impl<'a> View<'a> {
     }
 
     /// Lists the nested network namespaces, each with a member process.
-    pub fn own_networks(&self) -> &[(u64, sys::Pid)] {
+    pub fn nested_networks(&self) -> &[(u64, sys::Pid)] {
         self.networks.get_or_init(|| {
             let inode = |pid: sys::Pid| sys::proc::namespace(pid, "net").ok();
             let jobs = inode(self.job.init);
@@ -239,15 +239,15 @@ impl<'a> View<'a> {
     }
 
     /// The shutdown state of a UDP socket: RCV_SHUTDOWN (1) and SEND_SHUTDOWN (2).
-    pub fn shutdown(&self, seen: &Seen) -> io::Result<u8> {
+    pub fn shutdown(&self, seen: &ScannedFile) -> io::Result<u8> {
         let known = match self.shutdowns.get() {
             Some(known) => known,
             None => {
                 let mut known =
                     namespace::visit(self.job.init, libc::CLONE_NEWNET, || diag::udp_shutdowns(&diag::open()?))?;
-                for (_, process) in self.own_networks() {
-                    let look = || diag::udp_shutdowns(&diag::open()?);
-                    known.extend(namespace::visit(*process, libc::CLONE_NEWNET, look)?);
+                for (_, process) in self.nested_networks() {
+                    let query = || diag::udp_shutdowns(&diag::open()?);
+                    known.extend(namespace::visit(*process, libc::CLONE_NEWNET, query)?);
                 }
                 self.shutdowns.get_or_init(|| known)
             }
@@ -279,14 +279,16 @@ impl<'a> View<'a> {
 
     /// Finds the mount namespace in which `path` leads to the expected file, and returns the path with that namespace's
     /// prefix.
-    pub fn path_to(&self, path: &[u8], is_it: impl Fn(&sys::fds::Status) -> bool) -> Option<Vec<u8>> {
-        let found =
-            self.roots().iter().find(|(process, _)| self.status_for(*process, path).is_ok_and(|there| is_it(&there)));
+    pub fn path_to(&self, path: &[u8], matches: impl Fn(&sys::fd::Status) -> bool) -> Option<Vec<u8>> {
+        let found = self
+            .roots()
+            .iter()
+            .find(|(process, _)| self.status_for(*process, path).is_ok_and(|found_status| matches(&found_status)));
         found.map(|(_, root)| [root.as_slice(), path].concat())
     }
 
     /// The path of a kernel-generated file, with the prefix of its process's mount namespace.
-    pub fn path_for(&self, seen: &Seen) -> Vec<u8> {
+    pub fn path_for(&self, seen: &ScannedFile) -> Vec<u8> {
         let inode = |pid: sys::Pid| sys::proc::namespace(pid, "mnt").ok();
         let mut others = self.roots().iter().skip(1);
         let root = others.find(|(process, _)| inode(*process) == inode(seen.pid));
@@ -294,27 +296,27 @@ impl<'a> View<'a> {
     }
 
     /// Looks up a path in the job's mount namespace.
-    pub fn status_of(&self, path: &[u8]) -> io::Result<sys::fds::Status> {
+    pub fn status_of(&self, path: &[u8]) -> io::Result<sys::fd::Status> {
         self.status_for(self.job.init, path)
     }
 
     /// Looks up a path relative to a process's root directory.
-    pub fn status_for(&self, process: sys::Pid, path: &[u8]) -> io::Result<sys::fds::Status> {
+    pub fn status_for(&self, process: sys::Pid, path: &[u8]) -> io::Result<sys::fd::Status> {
         let relative = path.strip_prefix(b"/").unwrap_or(path);
         let root = format!("/proc/{process}/root");
-        let root = sys::fds::open_at(None, root.as_ref(), libc::O_PATH | libc::O_DIRECTORY, 0)?;
+        let root = sys::fd::open_at(None, root.as_ref(), libc::O_PATH | libc::O_DIRECTORY, 0)?;
         let name =
             std::ffi::CString::new(if relative.is_empty() { b"." } else { relative }).map_err(io::Error::other)?;
-        sys::fds::status_at(root.as_fd(), &name, false)
+        sys::fd::status_at(root.as_fd(), &name, false)
     }
 }
 
 /// The state of a dump in progress.
-pub(super) struct Dumping<'a> {
+pub(super) struct DumpContext<'a> {
     /// Whether the caller dumps unaccepted connections.
     pub takes_unaccepted: bool,
     /// The scan and its cached lookups.
-    pub view: &'a View<'a>,
+    pub view: &'a ScanContext<'a>,
     /// The memory layout, which lists the files that are transferred as shared memory.
     pub layout: &'a Layout,
     /// The image so far.

@@ -5,8 +5,8 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::BorrowedFd;
 
-use sys::fds::groups::{self, Sources};
-use sys::fds::interfaces;
+use sys::socket::interfaces;
+use sys::socket::multicast_groups::{self, Sources};
 use sys::{Pid, libc};
 
 use super::super::image::MembershipImage;
@@ -22,7 +22,7 @@ pub(super) fn of(fd: BorrowedFd<'_>, init: Pid, domain: i32) -> io::Result<Vec<M
     let mut found = Vec::new();
     for (interface, group) in groups {
         let index = interfaces::interface_index(fd, interface.as_bytes())?;
-        if let Some(Sources { exclude, addresses }) = groups::membership(fd, index, group)? {
+        if let Some(Sources { exclude, addresses }) = multicast_groups::membership(fd, index, group)? {
             found.push(MembershipImage { interface, group, exclude, sources: addresses });
         }
     }
@@ -33,7 +33,7 @@ pub(super) fn of(fd: BorrowedFd<'_>, init: Pid, domain: i32) -> io::Result<Vec<M
 pub(super) fn join(fd: BorrowedFd<'_>, memberships: &[MembershipImage]) -> io::Result<()> {
     for MembershipImage { interface, group, exclude, sources } in memberships {
         let index = interfaces::interface_index(fd, interface.as_bytes())?;
-        groups::join(fd, index, *group, &Sources { exclude: *exclude, addresses: sources.clone() })?;
+        multicast_groups::join(fd, index, *group, &Sources { exclude: *exclude, addresses: sources.clone() })?;
     }
     Ok(())
 }
@@ -71,7 +71,7 @@ mod tests {
 
     #[cfg(target_endian = "little")]
     #[test]
-    fn the_kernels_lists_are_read() {
+    fn parses_igmp_tables() {
         let v4 = "Idx\tDevice    : Count Querier\tGroup    Users Timer\tReporter\n1\tlo        :     1      V3\n\t\t\t\t010000E0     1 0:00000000\t\t0\n\
                   2\teth0      :     2      V3\n\t\t\t\tFB0000E0     1 0:00000000\t\t0\n";
         let named = |interface: &str, group: &str| (interface.to_owned(), group.parse::<IpAddr>().expect("a group"));

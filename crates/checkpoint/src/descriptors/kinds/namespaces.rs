@@ -6,8 +6,8 @@ use std::os::fd::OwnedFd;
 
 use super::super::image::{Kind, NamespaceFile};
 use super::super::namespace::KINDS;
-use super::super::scan::Seen;
-use super::{Dumping, Handler, Problem, View};
+use super::super::scan::ScannedFile;
+use super::{DumpContext, DumpError, Handler, ScanContext};
 use crate::obstacles::cause::Cause;
 
 /// A file of `/proc/PID/ns`.
@@ -16,12 +16,12 @@ pub(in super::super) struct Namespace;
 /// The prefixes of the /proc links of namespace fds.
 const NAMES: [&str; 8] = ["net", "mnt", "pid", "user", "uts", "ipc", "cgroup", "time"];
 
-fn name(seen: &Seen) -> Option<&'static str> {
+fn name(seen: &ScannedFile) -> Option<&'static str> {
     NAMES.into_iter().find(|name| seen.link.strip_prefix(name.as_bytes()).is_some_and(|rest| rest.starts_with(b":[")))
 }
 
 /// Identifies the namespace: 0 for the job's own, the inode for a nested one, or `None` if it can't be recreated.
-fn whose(seen: &Seen, name: &str, view: &View<'_>) -> io::Result<Option<u64>> {
+fn namespace_id(seen: &ScannedFile, name: &str, view: &ScanContext<'_>) -> io::Result<Option<u64>> {
     let Some(status) = seen.status else { return Ok(None) };
     if sys::proc::namespace(view.job.init, name)? == status.inode {
         return Ok(Some(0));
@@ -34,24 +34,24 @@ fn whose(seen: &Seen, name: &str, view: &View<'_>) -> io::Result<Option<u64>> {
 }
 
 impl Handler for Namespace {
-    fn recognises(&self, seen: &Seen) -> bool {
+    fn recognises(&self, seen: &ScannedFile) -> bool {
         name(seen).is_some()
     }
 
-    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
+    fn obstacle(&self, seen: &ScannedFile, view: &ScanContext<'_>) -> io::Result<Option<Cause>> {
         let name = name(seen).unwrap_or_default();
-        Ok(match whose(seen, name, view)? {
+        Ok(match namespace_id(seen, name, view)? {
             Some(_) => None,
-            None => Some(Cause::UnusedNamespace { name: seen.shown() }),
+            None => Some(Cause::UnusedNamespace { name: seen.display_name() }),
         })
     }
 
-    fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
+    fn dump(&self, seen: &ScannedFile, _: usize, dump: &mut DumpContext<'_>) -> Result<Kind, DumpError> {
         if let Some(cause) = self.obstacle(seen, dump.view)? {
-            return Err(Problem::Blocked(cause));
+            return Err(DumpError::Blocked(cause));
         }
         let name = name(seen).unwrap_or_default();
-        let inode = whose(seen, name, dump.view)?.unwrap_or_default();
+        let inode = namespace_id(seen, name, dump.view)?.unwrap_or_default();
         Ok(Kind::Namespace(NamespaceFile { name: name.to_owned(), inode }))
     }
 }

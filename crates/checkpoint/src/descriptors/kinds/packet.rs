@@ -3,7 +3,7 @@
 use std::io;
 use std::os::fd::BorrowedFd;
 
-use sys::fds::interfaces;
+use sys::socket::interfaces;
 use sys::{Pid, libc};
 
 /// The obsolete type of packet sockets, whose address is the name of an interface (packet(7)).
@@ -30,7 +30,7 @@ pub(super) fn interface(fd: BorrowedFd<'_>, address: &[u8]) -> io::Result<Option
 }
 
 /// Builds the address for bind(2), with the interface's index on this node.
-pub(super) fn address_here(fd: BorrowedFd<'_>, address: &[u8], interface: Option<&str>) -> io::Result<Vec<u8>> {
+pub(super) fn local_address(fd: BorrowedFd<'_>, address: &[u8], interface: Option<&str>) -> io::Result<Vec<u8>> {
     let mut address = address.to_vec();
     address.resize(ADDRESS_LEN, 0);
     let index = interface.map_or(Ok(0), |name| interfaces::interface_index(fd, name.as_bytes()))?;
@@ -53,8 +53,8 @@ pub(super) fn obsolete_protocol(member: Pid, inode: u64) -> io::Result<i32> {
 /// Whether the socket has a PACKET_MMAP ring.
 pub(super) fn has_ring(fd: BorrowedFd<'_>) -> bool {
     // Setting PACKET_RESERVE fails with EBUSY once a ring exists (packet(7)).
-    let reserve = sys::fds::sockets::int_option(fd, SOL_PACKET, PACKET_RESERVE);
-    let again = reserve.and_then(|bytes| sys::fds::sockets::set_int_option(fd, SOL_PACKET, PACKET_RESERVE, bytes));
+    let reserve = sys::socket::int_option(fd, SOL_PACKET, PACKET_RESERVE);
+    let again = reserve.and_then(|bytes| sys::socket::set_int_option(fd, SOL_PACKET, PACKET_RESERVE, bytes));
     again.is_err_and(|error| error.raw_os_error() == Some(libc::EBUSY))
 }
 

@@ -10,16 +10,18 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 use serde_bytes::ByteBuf;
-use sys::fds::{self, diag, interfaces, sockets};
-use sys::packet::{PacketSocket, RingMemory};
-use sys::tape::Tape;
-use sys::{Pid, libc, vm};
+use sys::fd;
+use sys::inject::SyscallBatch;
+use sys::memory::vm;
+use sys::net::packet::{PacketSocket, RingMemory};
+use sys::socket::{self, diag, interfaces};
+use sys::{Pid, libc};
 
 use super::super::image::{PacketRing, RingMapping};
-use super::super::scan::Seen;
-use super::super::{Tapes, namespace};
+use super::super::scan::ScannedFile;
+use super::super::{SyscallInjector, namespace};
 use super::packet::{self, SOL_PACKET};
-use super::{Problem, View, index32};
+use super::{DumpError, ScanContext, index32};
 use crate::obstacles::cause::Cause;
 
 /// The status of a slot owned by the kernel, and of one owned by the program.
@@ -35,9 +37,9 @@ const SEQUENCE: std::ops::Range<usize> = 6..8;
 
 /// The EtherType of filler packets, reserved for local experiments (IEEE 802).
 const FILLER: u16 = 0x88b5;
-const FILLING_MAX: Duration = Duration::from_secs(5);
+const FILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A socket filter of one instruction, `ret #0`.
-const TAKE_NOTHING: [u8; 8] = [6, 0, 0, 0, 0, 0, 0, 0];
+const DROP_ALL_FILTER: [u8; 8] = [6, 0, 0, 0, 0, 0, 0, 0];
 
 impl PacketRing {
     fn bytes(&self) -> usize {
@@ -47,7 +49,7 @@ impl PacketRing {
 }
 
 /// Describes a packet socket's ring, without its content. `member` is a process in the socket's network namespace.
-pub(super) fn find(seen: &Seen, member: Pid, view: &View<'_>) -> Result<Option<PacketRing>, Problem> {
+pub(super) fn find(seen: &ScannedFile, member: Pid, view: &ScanContext<'_>) -> Result<Option<PacketRing>, DumpError> {
     if !packet::has_ring(seen.file()?.as_fd()) {
         return Ok(None);
     }
@@ -55,15 +57,15 @@ pub(super) fn find(seen: &Seen, member: Pid, view: &View<'_>) -> Result<Option<P
     let diag = namespace::visit(member, libc::CLONE_NEWNET, diag::open)?;
     let request = match diag::packet_rings(&diag, inode)? {
         (Some(receiving), None) => receiving,
-        (None, None) => return Err(Problem::Blocked(Cause::PacketDiagMissing)),
-        (_, Some(_)) => return Err(Problem::Blocked(Cause::PacketTransmitRing)),
+        (None, None) => return Err(DumpError::Blocked(Cause::PacketDiagMissing)),
+        (_, Some(_)) => return Err(DumpError::Blocked(Cause::PacketTransmitRing)),
     };
     let mut ring = PacketRing { request, next: 0, unread: Vec::new(), mappings: Vec::new() };
     for process in view.job.processes {
         let all = vm::maps(process.pid).unwrap_or_default();
         for mapping in all.iter().filter(|mapping| mapping.inode == inode && mapping.name.starts_with(b"socket:")) {
             if mapping.end - mapping.start != ring.bytes() as u64 {
-                return Err(Problem::Blocked(Cause::PacketRingPartlyMapped));
+                return Err(DumpError::Blocked(Cause::PacketRingPartlyMapped));
             }
             ring.mappings.push(RingMapping { process: process.process, start: mapping.start, writable: mapping.write });
         }
@@ -72,24 +74,24 @@ pub(super) fn find(seen: &Seen, member: Pid, view: &View<'_>) -> Result<Option<P
 }
 
 /// Reads the ring's position and unread packets.
-pub(super) fn dump(fd: BorrowedFd<'_>, ring: PacketRing) -> Result<PacketRing, Problem> {
+pub(super) fn dump(fd: BorrowedFd<'_>, ring: PacketRing) -> Result<PacketRing, DumpError> {
     let ours = Mapped::new(fd, &ring)?;
-    let look = || if ours.has_blocks { Ok(ours.read_blocks()) } else { ours.read_frames(fd) };
+    let read = || if ours.has_blocks { Ok(ours.read_blocks()) } else { ours.read_frames(fd) };
     // The kernel's timer can retire a block while the job is frozen, so read until two results agree.
-    let mut before = look()?;
+    let mut before = read()?;
     for _ in 0..3 {
-        match look()? {
+        match read()? {
             Some(now) if before.as_ref() == Some(&now) => return Ok(PacketRing { next: now.0, unread: now.1, ..ring }),
             now => before = now,
         }
     }
-    Err(Problem::Blocked(Cause::PacketRingBusy))
+    Err(DumpError::Blocked(Cause::PacketRingBusy))
 }
 
 /// Restores the ring on a new socket, which drops all packets until [`open`]. Other packet sockets must not be bound
 /// yet, or they receive the filler packets.
 pub(super) fn make(fd: BorrowedFd<'_>, ring: &PacketRing) -> io::Result<()> {
-    sockets::set_option(fd, SOL_PACKET, libc::PACKET_RX_RING, ring.request.map(u32::to_ne_bytes).as_flattened())?;
+    socket::set_option(fd, SOL_PACKET, libc::PACKET_RX_RING, ring.request.map(u32::to_ne_bytes).as_flattened())?;
     let ours = Mapped::new(fd, ring)?;
     let slots = ours.slots();
     let slot = |index: u32| slots.get(index as usize).copied().ok_or(io::ErrorKind::InvalidData);
@@ -102,7 +104,7 @@ pub(super) fn make(fd: BorrowedFd<'_>, ring: &PacketRing) -> io::Result<()> {
     } else if is_full && let Some(last) = slots.last() {
         ours.fill_up_to(fd, last)?;
     }
-    sockets::set_filter(fd, &TAKE_NOTHING)?;
+    socket::set_filter(fd, &DROP_ALL_FILTER)?;
     let mut is_unread = vec![false; slots.len()];
     for (index, content) in &ring.unread {
         let words = slot(*index)?.iter().zip(content.as_chunks().0).enumerate();
@@ -116,24 +118,31 @@ pub(super) fn make(fd: BorrowedFd<'_>, ring: &PacketRing) -> io::Result<()> {
         ours.status(slot).store(FREE, SeqCst);
     }
     // Reading the statistics resets them.
-    sockets::option(fd, SOL_PACKET, libc::PACKET_STATISTICS).map(drop)
+    socket::option(fd, SOL_PACKET, libc::PACKET_STATISTICS).map(drop)
 }
 
 /// Removes the drop-all filter from a socket that has no filter of its own.
 pub(super) fn open(fd: BorrowedFd<'_>) -> io::Result<()> {
-    sockets::set_int_option(fd, libc::SOL_SOCKET, libc::SO_DETACH_FILTER, 0)
+    socket::set_int_option(fd, libc::SOL_SOCKET, libc::SO_DETACH_FILTER, 0)
 }
 
 /// Maps the ring into the processes. Their layouts leave these addresses free.
-pub(in super::super) fn map(fd: BorrowedFd<'_>, ring: &PacketRing, tapes: &mut dyn Tapes) -> io::Result<()> {
+pub(in super::super) fn map(
+    fd: BorrowedFd<'_>,
+    ring: &PacketRing,
+    injector: &mut dyn SyscallInjector,
+) -> io::Result<()> {
     for &RingMapping { process, start, writable } in &ring.mappings {
-        let there = tapes.import(process, fd)?;
-        let rights = libc::PROT_READ | if writable { libc::PROT_WRITE } else { 0 };
+        let imported = injector.import(process, fd)?;
+        let protection = libc::PROT_READ | if writable { libc::PROT_WRITE } else { 0 };
         let flags = libc::MAP_SHARED | libc::MAP_FIXED_NOREPLACE;
-        let mut tape = Tape::new();
-        tape.require(libc::SYS_mmap, &[start.into(), ring.bytes().into(), rights.into(), flags.into(), there.into()]);
-        tape.require(libc::SYS_close, &[there.into()]);
-        tapes.run(process, &tape)?;
+        let mut batch = SyscallBatch::new();
+        batch.require(
+            libc::SYS_mmap,
+            &[start.into(), ring.bytes().into(), protection.into(), flags.into(), imported.into()],
+        );
+        batch.require(libc::SYS_close, &[imported.into()]);
+        injector.run(process, &batch)?;
     }
     Ok(())
 }
@@ -153,7 +162,7 @@ struct Mapped {
 
 impl Mapped {
     fn new(fd: BorrowedFd<'_>, ring: &PacketRing) -> io::Result<Mapped> {
-        let version = sockets::int_option(fd, SOL_PACKET, libc::PACKET_VERSION)?;
+        let version = socket::int_option(fd, SOL_PACKET, libc::PACKET_VERSION)?;
         let has_blocks = version == libc::tpacket_versions::TPACKET_V3 as i32;
         let [block_bytes, _, frame_bytes, ..] = ring.request.map(|word| word as usize);
         let slot_bytes = if has_blocks { block_bytes } else { frame_bytes };
@@ -182,7 +191,7 @@ impl Mapped {
     /// Finds the kernel's position in a frame ring. The socket is readable when the most recently filled frame isn't
     /// free, so toggle each frame's status until readability changes.
     fn read_frames(&self, fd: BorrowedFd<'_>) -> io::Result<Option<Content>> {
-        let is_readable = || fds::readiness(fd, libc::POLLIN).map(|events| events & libc::POLLIN != 0);
+        let is_readable = || fd::readiness(fd, libc::POLLIN).map(|events| events & libc::POLLIN != 0);
         let (slots, before) = (self.slots(), is_readable()?);
         for (index, slot) in slots.iter().enumerate() {
             let status = self.status(slot);
@@ -227,14 +236,14 @@ impl Mapped {
     /// Sends filler packets over loopback until the kernel has filled the slot `last`.
     fn fill_up_to(&self, fd: BorrowedFd<'_>, last: &Slot) -> io::Result<()> {
         let address = [(libc::AF_PACKET as u16).to_ne_bytes(), FILLER.to_be_bytes()];
-        sockets::bind(fd, &packet::address_here(fd, address.as_flattened(), Some("lo"))?)?;
+        socket::bind(fd, &packet::local_address(fd, address.as_flattened(), Some("lo"))?)?;
         let (sender, loopback) = (PacketSocket::open()?, interfaces::interface_index(fd, b"lo")?.unsigned_abs());
         let mut frame = vec![0; if self.has_blocks { (self.block_bytes / 4).min(60_000) } else { 16 }];
         frame[12..14].copy_from_slice(&FILLER.to_be_bytes());
         let start = Instant::now();
         while self.status(last).load(SeqCst) == FREE {
-            if start.elapsed() > FILLING_MAX {
-                return Err(io::Error::other("no packets reach the ring of a packet socket"));
+            if start.elapsed() > FILL_TIMEOUT {
+                return Err(io::Error::other("timed out advancing the ring of a packet socket"));
             }
             sender.send(loopback, &frame)?;
         }

@@ -10,22 +10,22 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 
 use serde_bytes::ByteBuf;
-use sys::fds::{self, Status};
+use sys::fd::{self, Status};
 use sys::libc;
 use sys::proc::Proc;
 
 use super::super::image::{Kind, PathImage, PathKind};
-use super::super::scan::Seen;
-use super::{Dumping, Handler, Problem, View, directories, locks};
+use super::super::scan::ScannedFile;
+use super::{DumpContext, DumpError, Handler, ScanContext, directories, locks};
 use crate::files::tmpfs;
 use crate::obstacles::cause::Cause;
 use crate::sandbox::INIT;
 
 /// An O_PATH descriptor.
-pub(in super::super) struct Named;
+pub(in super::super) struct PathOnly;
 
-impl Handler for Named {
-    fn recognises(&self, seen: &Seen) -> bool {
+impl Handler for PathOnly {
+    fn recognises(&self, seen: &ScannedFile) -> bool {
         // This includes socket files, which have a path only when opened with O_PATH. Deleted regular files are
         // excluded, because their content is copied.
         seen.link.starts_with(b"/")
@@ -33,13 +33,13 @@ impl Handler for Named {
             && seen.info().is_ok_and(|info| info.flags & libc::O_PATH != 0)
     }
 
-    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
-        moved_away(seen, view)
+    fn obstacle(&self, seen: &ScannedFile, view: &ScanContext<'_>) -> io::Result<Option<Cause>> {
+        path_mismatch(seen, view)
     }
 
-    fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
-        if let Some(cause) = moved_away(seen, dump.view)? {
-            return Err(Problem::Blocked(cause));
+    fn dump(&self, seen: &ScannedFile, _: usize, dump: &mut DumpContext<'_>) -> Result<Kind, DumpError> {
+        if let Some(cause) = path_mismatch(seen, dump.view)? {
+            return Err(DumpError::Blocked(cause));
         }
         Ok(Kind::Path(PathImage {
             path: ByteBuf::from(path_of(seen, dump.view).unwrap_or_else(|| seen.link.clone())),
@@ -61,12 +61,12 @@ pub(super) const STATELESS: [(u32, u32); 5] = [(1, 3), (1, 5), (1, 7), (1, 8), (
 
 /// Whether it is a terminal: /dev/tty, consoles, both ends of pseudo-terminals.
 pub(in super::super) fn is_terminal(status: &Status) -> bool {
-    let (major, _) = fds::device_numbers(status.special);
+    let (major, _) = fd::device_numbers(status.special);
     status.file_type() == libc::S_IFCHR && matches!(major, 2..=5 | 136..=143)
 }
 
 /// Whether the file is in procfs, sysfs or a cgroup file system.
-pub(in super::super) fn is_generated(seen: &Seen) -> io::Result<bool> {
+pub(in super::super) fn is_generated(seen: &ScannedFile) -> io::Result<bool> {
     const PROC: i64 = 0x9fa0;
     const SYSFS: i64 = 0x6265_6572;
     const CGROUP: i64 = 0x0027_e0eb;
@@ -75,26 +75,26 @@ pub(in super::super) fn is_generated(seen: &Seen) -> io::Result<bool> {
     if !seen.link.starts_with(b"/proc/") && !seen.link.starts_with(b"/sys/") && seen.link != b"/proc" {
         return Ok(false);
     }
-    Ok(matches!(fds::file_system(seen.file()?.as_fd())?, PROC | SYSFS | CGROUP | CGROUP2))
+    Ok(matches!(fd::file_system(seen.file()?.as_fd())?, PROC | SYSFS | CGROUP | CGROUP2))
 }
 
 /// The file's path relative to the job's cgroup, if it is inside it. Some runtimes keep `cpu.max` open.
-fn in_own_group(seen: &Seen, view: &View<'_>) -> Option<ByteBuf> {
+fn in_own_group(seen: &ScannedFile, view: &ScanContext<'_>) -> Option<ByteBuf> {
     if !seen.link.starts_with(b"/sys/fs/cgroup") {
         return None;
     }
-    let group = Proc::own().control_group(view.job.init.as_raw().unsigned_abs())?;
+    let group = Proc::own().cgroup_path(view.job.init.as_raw().unsigned_abs())?;
     let rest = std::path::Path::new(OsStr::from_bytes(&seen.link)).strip_prefix(group).ok()?;
     Some(ByteBuf::from(rest.as_os_str().as_bytes()))
 }
 
 /// The path by which the job reaches an open file.
-pub(in super::super) fn path_of(seen: &Seen, view: &View<'_>) -> Option<Vec<u8>> {
+pub(in super::super) fn path_of(seen: &ScannedFile, view: &ScanContext<'_>) -> Option<Vec<u8>> {
     let status = seen.status?;
-    view.path_to(&seen.link, |there| (there.device, there.inode) == (status.device, status.inode))
+    view.path_to(&seen.link, |found_status| (found_status.device, found_status.inode) == (status.device, status.inode))
 }
 
-fn moved_away(seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
+fn path_mismatch(seen: &ScannedFile, view: &ScanContext<'_>) -> io::Result<Option<Cause>> {
     if seen.status.is_none() || path_of(seen, view).is_some() {
         return Ok(None);
     }
@@ -108,18 +108,18 @@ fn moved_away(seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
     Ok(Some(Cause::PathReplaced { path: seen.path() }))
 }
 
-fn obstacle(seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
+fn obstacle(seen: &ScannedFile, view: &ScanContext<'_>) -> io::Result<Option<Cause>> {
     let Some(status) = seen.status else { return Ok(None) };
     match status.file_type() {
         libc::S_IFCHR if is_terminal(&status) => {
             return Ok(Some(Cause::ForeignTerminal { path: seen.path() }));
         }
-        libc::S_IFCHR if !STATELESS.contains(&fds::device_numbers(status.special)) => {
+        libc::S_IFCHR if !STATELESS.contains(&fd::device_numbers(status.special)) => {
             return Ok(Some(Cause::Device { path: seen.path() }));
         }
         libc::S_IFBLK => return Ok(Some(Cause::Disk { path: seen.path() })),
         libc::S_IFREG | libc::S_IFDIR | libc::S_IFCHR => {}
-        _ => return Ok(Some(Cause::UnsupportedDescriptor { kind: seen.shown() })),
+        _ => return Ok(Some(Cause::UnsupportedDescriptor { kind: seen.display_name() })),
     }
     if is_generated(seen)? {
         return Ok(None);
@@ -132,29 +132,29 @@ fn obstacle(seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
     {
         return Ok(Some(Cause::TmpfsDirectoryHalfRead { path: seen.path() }));
     }
-    moved_away(seen, view)
+    path_mismatch(seen, view)
 }
 
 impl Handler for Path {
-    fn recognises(&self, seen: &Seen) -> bool {
+    fn recognises(&self, seen: &ScannedFile) -> bool {
         seen.link.starts_with(b"/") && seen.status.is_some()
     }
 
-    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
+    fn obstacle(&self, seen: &ScannedFile, view: &ScanContext<'_>) -> io::Result<Option<Cause>> {
         obstacle(seen, view)
     }
 
-    fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
+    fn dump(&self, seen: &ScannedFile, _: usize, dump: &mut DumpContext<'_>) -> Result<Kind, DumpError> {
         if let Some(cause) = obstacle(seen, dump.view)? {
-            return Err(Problem::Blocked(cause));
+            return Err(DumpError::Blocked(cause));
         }
-        let status = seen.status.ok_or(Problem::Blocked(Cause::DescriptorChanged))?;
+        let status = seen.status.ok_or(DumpError::Blocked(Cause::DescriptorChanged))?;
         let what = match status.file_type() {
             _ if is_generated(seen)? => PathKind::Generated,
             libc::S_IFREG => PathKind::Regular { size: status.size },
             libc::S_IFDIR => PathKind::Directory,
             _ => {
-                let (major, minor) = fds::device_numbers(status.special);
+                let (major, minor) = fd::device_numbers(status.special);
                 PathKind::Device { major, minor }
             }
         };
@@ -201,28 +201,31 @@ pub(in super::super) fn is_log(flags: i32) -> bool {
 
 /// Reopens the file. Must run in the job's mount namespace.
 pub(in super::super) fn open(image: &PathImage, flags: i32) -> io::Result<OwnedFd> {
-    let in_group = |rest: &ByteBuf| Some(Proc::own().control_group(INIT)?.join(OsStr::from_bytes(rest)));
+    let in_group = |rest: &ByteBuf| Some(Proc::own().cgroup_path(INIT)?.join(OsStr::from_bytes(rest)));
     let in_group = image.in_own_group.as_ref().and_then(in_group).filter(|path| path.exists());
     let path = in_group.as_ref().map_or(OsStr::from_bytes(&image.path), |path| path.as_os_str());
     // An O_PATH fd of a symbolic link has O_NOFOLLOW in its flags, so the link itself is reopened.
     let flags = open_flags(flags) | libc::O_NOCTTY;
-    let fd = fds::open_at(None, path, flags, 0)?;
+    let fd = fd::open_at(None, path, flags, 0)?;
     if image.is_made_for_the_move {
         std::fs::remove_file(path)?;
     }
-    let status = fds::status(fd.as_fd())?;
+    let status = fd::status(fd.as_fd())?;
     let differs = match image.what {
         PathKind::Regular { size } if status.file_type() == libc::S_IFREG && (status.size == size || is_log(flags)) => {
             None
         }
-        PathKind::Regular { size } if status.file_type() == libc::S_IFREG => {
-            Some(format!("has {} bytes here and {size} at the source; is it on a shared file system?", status.size))
+        PathKind::Regular { size } if status.file_type() == libc::S_IFREG => Some(format!(
+            "has {} bytes on the target and {size} on the source; is it on a shared file system?",
+            status.size
+        )),
+        PathKind::Regular { .. } => Some("is not a regular file on the target".to_owned()),
+        PathKind::Device { major, minor } if fd::device_numbers(status.special) != (major, minor) => {
+            Some("is a different device on the target".to_owned())
         }
-        PathKind::Regular { .. } => Some("is no regular file here".to_owned()),
-        PathKind::Device { major, minor } if fds::device_numbers(status.special) != (major, minor) => {
-            Some("is another device here".to_owned())
+        PathKind::Directory if status.file_type() != libc::S_IFDIR => {
+            Some("is not a directory on the target".to_owned())
         }
-        PathKind::Directory if status.file_type() != libc::S_IFDIR => Some("is no directory here".to_owned()),
         _ => None,
     };
     if let Some(differs) = differs {
@@ -231,7 +234,7 @@ pub(in super::super) fn open(image: &PathImage, flags: i32) -> io::Result<OwnedF
     if image.is_at_end {
         directories::seek_to_end(fd.as_fd(), image.offset)?;
     } else if image.offset != 0 && !matches!(image.what, PathKind::Name | PathKind::Device { .. }) {
-        fds::seek(fd.as_fd(), image.offset)?;
+        fd::seek(fd.as_fd(), image.offset)?;
     }
     Ok(fd)
 }
@@ -241,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flags_of_the_descriptor_do_not_get_into_the_file() {
+    fn creation_flags_are_not_used_to_reopen() {
         let flags = libc::O_RDWR | libc::O_APPEND | libc::O_CLOEXEC | libc::O_CREAT | libc::O_TRUNC;
         assert_eq!(open_flags(flags), libc::O_RDWR | libc::O_APPEND);
     }

@@ -6,8 +6,8 @@ use std::os::fd::AsFd;
 use sys::Pid;
 
 use super::super::image::{ExitedPidfd, Kind};
-use super::super::scan::{Seen, is_gone};
-use super::{Dumping, Handler, Problem, View, epoll};
+use super::super::scan::{ScannedFile, is_gone};
+use super::{DumpContext, DumpError, Handler, ScanContext, epoll};
 
 use crate::obstacles::cause::Cause;
 
@@ -17,20 +17,20 @@ const PIDFD_THREAD: i32 = sys::libc::O_EXCL;
 pub(in super::super) struct Process;
 
 impl Process {
-    fn target(seen: &Seen) -> io::Result<Option<Pid>> {
+    fn target(seen: &ScannedFile) -> io::Result<Option<Pid>> {
         let pid = seen.info()?.value("Pid:").and_then(|text| text.parse::<i32>().ok());
         Ok(pid.filter(|pid| *pid > 0).map(Pid::from_raw))
     }
 }
 
 impl Handler for Process {
-    fn recognises(&self, seen: &Seen) -> bool {
+    fn recognises(&self, seen: &ScannedFile) -> bool {
         seen.is_anonymous("pidfd") || seen.link.starts_with(b"pidfd:[")
     }
 
-    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
+    fn obstacle(&self, seen: &ScannedFile, view: &ScanContext<'_>) -> io::Result<Option<Cause>> {
         let Some(pid) = Process::target(seen)? else { return Ok(None) };
-        if number_in_job(pid, view)?.is_none() {
+        if job_pid_of(pid, view)?.is_none() {
             return Ok(Some(Cause::PidfdOutside { host_pid: pid.as_raw() }));
         }
         // The target opens a thread's pidfd last, too late to queue it on a socket or add it to an epoll instance.
@@ -41,14 +41,14 @@ impl Handler for Process {
         })
     }
 
-    fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
+    fn dump(&self, seen: &ScannedFile, _: usize, dump: &mut DumpContext<'_>) -> Result<Kind, DumpError> {
         if let Some(cause) = self.obstacle(seen, dump.view)? {
-            return Err(Problem::Blocked(cause));
+            return Err(DumpError::Blocked(cause));
         }
 
         let is_of_thread = seen.info()?.flags & PIDFD_THREAD != 0;
         match Process::target(seen)? {
-            Some(pid) => match number_in_job(pid, dump.view)? {
+            Some(pid) => match job_pid_of(pid, dump.view)? {
                 Some(thread) if thread != 0 && is_of_thread => Ok(Kind::Thread { thread }),
                 Some(process) if process != 0 => Ok(Kind::Process { process }),
                 _ => exited(seen),
@@ -58,19 +58,19 @@ impl Handler for Process {
     }
 }
 
-fn exited(seen: &Seen) -> Result<Kind, Problem> {
+fn exited(seen: &ScannedFile) -> Result<Kind, DumpError> {
     let inode = seen.status.map_or(0, |status| status.inode);
     Ok(Kind::ExitedPidfd(ExitedPidfd { inode, status: sys::process::pidfd_exit_status(seen.file()?.as_fd()) }))
 }
 
 /// Whether an epoll instance of the job watches a pidfd.
-fn is_watched(seen: &Seen, view: &View<'_>) -> io::Result<bool> {
+fn is_watched(seen: &ScannedFile, view: &ScanContext<'_>) -> io::Result<bool> {
     let Some(status) = seen.status else { return Ok(false) };
     for instance in view.scan.files.iter().filter(|other| other.is_anonymous("eventpoll")) {
         let is_it = |line: epoll::Line| {
             let instance = (instance.pid, instance.number);
             line.inode == status.inode
-                && sys::fds::kcmp_epoll_target((seen.pid, seen.number), instance, line.number, 0).unwrap_or(false)
+                && sys::fd::kcmp_epoll_target((seen.pid, seen.number), instance, line.number, 0).unwrap_or(false)
         };
         if instance.info()?.values("tfd:").filter_map(epoll::parse).any(is_it) {
             return Ok(true);
@@ -80,8 +80,8 @@ fn is_watched(seen: &Seen, view: &View<'_>) -> io::Result<bool> {
 }
 
 /// Translates a host PID into the job's PID namespace. The process may be a zombie.
-fn number_in_job(pid: Pid, view: &View<'_>) -> io::Result<Option<u32>> {
-    if let Some(number) = view.job.number_of(pid) {
+fn job_pid_of(pid: Pid, view: &ScanContext<'_>) -> io::Result<Option<u32>> {
+    if let Some(number) = view.job.job_pid_of_host(pid) {
         return Ok(Some(number));
     }
     let namespace = |pid: Pid| std::fs::read_link(format!("/proc/{pid}/ns/pid"));

@@ -45,7 +45,7 @@ mod tests {
 
     #[cfg(target_endian = "little")]
     #[test]
-    fn lines_of_the_kernels_tables_are_read() {
+    fn parses_proc_net_lines() {
         let v4 = "    1: 0100007F:0001 6500630A:0000 01 00000000:00000000 00:00000000 00000000     0        0 9531 2 0000000000000000 0";
         assert_eq!(remote(v4, 9531), "10.99.0.101".parse().ok());
         assert_eq!(remote(v4, 9532), None);

@@ -4,8 +4,8 @@ use std::io;
 use std::os::fd::BorrowedFd;
 
 use serde_bytes::ByteBuf;
-use sys::fds::sockets;
 use sys::libc;
+use sys::socket;
 
 use super::super::image::SocketOption;
 use super::packet;
@@ -196,7 +196,7 @@ pub(in super::super) fn options(fd: BorrowedFd<'_>, domain: i32) -> Vec<SocketOp
     let names = general.into_iter().map(|name| (libc::SOL_SOCKET, name));
     let names = names.chain(of_family.iter().flat_map(|(level, names)| names.iter().map(|name| (*level, *name))));
     let read = |(level, name): (i32, i32)| {
-        let value = sockets::option(fd, level, name).ok()?;
+        let value = socket::option(fd, level, name).ok()?;
         Some(SocketOption { level, name, value: ByteBuf::from(value) })
     };
     let has_level = |level: i32| level == libc::SOL_SOCKET || of_family.iter().any(|(known, _)| *known == level);
@@ -205,7 +205,7 @@ pub(in super::super) fn options(fd: BorrowedFd<'_>, domain: i32) -> Vec<SocketOp
     let values = names.filter_map(read).chain(rare.filter_map(read).filter(|option| !is_default(option)));
     let lock = read((libc::SOL_SOCKET, libc::SO_LOCK_FILTER)).filter(|option| !is_default(option));
     // Store the socket filter as an option whose value is the BPF code.
-    let filter = sockets::filter(fd).ok().flatten().map(|code| SocketOption {
+    let filter = socket::filter(fd).ok().flatten().map(|code| SocketOption {
         level: libc::SOL_SOCKET,
         name: libc::SO_ATTACH_FILTER,
         value: ByteBuf::from(code),
@@ -243,20 +243,20 @@ pub(in super::super) fn set_options(fd: BorrowedFd<'_>, options: &[SocketOption]
     for option in options {
         let SocketOption { level, name, value } = option;
         if is_filter(option) {
-            sockets::set_filter(fd, value)?;
+            socket::set_filter(fd, value)?;
             continue;
         }
         // If this kernel lacks an option, that is acceptable as long as it had its default value.
-        if sockets::option(fd, *level, *name).map_or(is_default(option), |now| now == value.as_slice()) {
+        if socket::option(fd, *level, *name).map_or(is_default(option), |now| now == value.as_slice()) {
             continue;
         }
         let forced = BUFFERS.iter().find(|(buffer, _)| *level == libc::SOL_SOCKET && buffer == name);
         match (forced, <[u8; 4]>::try_from(value.as_slice())) {
             (Some((_, force)), Ok(bytes)) => {
                 let half = i32::from_ne_bytes(bytes) / 2;
-                sockets::set_int_option(fd, *level, *force, half)?;
+                socket::set_int_option(fd, *level, *force, half)?;
             }
-            _ => sockets::set_option(fd, *level, *name, value)
+            _ => socket::set_option(fd, *level, *name, value)
                 .map_err(|error| io::Error::other(format!("socket option {level}/{name}: {error}")))?,
         }
     }

@@ -10,30 +10,33 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use serde_bytes::ByteBuf;
-use sys::fds::{self, interfaces, sockets};
-use sys::unix::Half;
+use sys::fd;
+use sys::socket::unix::Half;
+use sys::socket::{self, interfaces};
 use sys::{Pid, libc};
 
 use super::super::image::{Kind, OpenFile, SocketImage};
-use super::super::scan::Seen;
+use super::super::scan::ScannedFile;
 use super::socket_options::{is_filter, is_filter_lock, is_last};
 pub(in super::super) use super::socket_options::{options, set_options};
-use super::{Dumping, Handler, Problem, View, corked, datagrams, multicast, packet, packet_ring, raw_peer};
+use super::{
+    DumpContext, DumpError, Handler, ScanContext, corked, datagrams, multicast, packet, packet_ring, raw_peer,
+};
 use crate::obstacles::cause::Cause;
 
 /// A netlink or datagram socket.
 pub(in super::super) struct Native;
 
-fn domain(seen: &Seen) -> io::Result<i32> {
-    sockets::int_option(seen.file()?.as_fd(), libc::SOL_SOCKET, libc::SO_DOMAIN)
+fn domain(seen: &ScannedFile) -> io::Result<i32> {
+    socket::int_option(seen.file()?.as_fd(), libc::SOL_SOCKET, libc::SO_DOMAIN)
 }
 
-fn kind(seen: &Seen) -> io::Result<i32> {
-    sockets::int_option(seen.file()?.as_fd(), libc::SOL_SOCKET, libc::SO_TYPE)
+fn kind(seen: &ScannedFile) -> io::Result<i32> {
+    socket::int_option(seen.file()?.as_fd(), libc::SOL_SOCKET, libc::SO_TYPE)
 }
 
 /// Checks that a socket of this family and type can be recreated.
-fn judge(domain: i32, kind: i32) -> Result<(), Cause> {
+fn classify(domain: i32, kind: i32) -> Result<(), Cause> {
     match (domain, kind) {
         (libc::AF_NETLINK | libc::AF_PACKET, _)
         | (libc::AF_INET | libc::AF_INET6, libc::SOCK_DGRAM | libc::SOCK_RAW) => Ok(()),
@@ -45,51 +48,51 @@ fn judge(domain: i32, kind: i32) -> Result<(), Cause> {
 }
 
 /// Returns a socket's network namespace and a member process: 0 and init for the job's own, otherwise its inode.
-fn network(seen: &Seen, view: &View<'_>) -> Result<(u64, Pid), Problem> {
-    let networks = view.own_networks();
+fn network(seen: &ScannedFile, view: &ScanContext<'_>) -> Result<(u64, Pid), DumpError> {
+    let networks = view.nested_networks();
     if networks.is_empty() {
         return Ok((0, view.job.init));
     }
-    let inode = fds::status(interfaces::network_of(seen.file()?.as_fd())?.as_fd())?.inode;
+    let inode = fd::status(interfaces::network_namespace(seen.file()?.as_fd())?.as_fd())?.inode;
     let jobs = sys::proc::namespace(view.job.init, "net")?;
     let known = networks.iter().copied().find(|(known, _)| *known == inode);
     let known = known.or_else(|| (inode == jobs).then_some((0, view.job.init)));
-    known.ok_or(Problem::Blocked(Cause::SocketInUnusedNetwork))
+    known.ok_or(DumpError::Blocked(Cause::SocketInUnusedNetwork))
 }
 
 impl Handler for Native {
-    fn recognises(&self, seen: &Seen) -> bool {
+    fn recognises(&self, seen: &ScannedFile) -> bool {
         seen.socket().is_some()
     }
 
-    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
+    fn obstacle(&self, seen: &ScannedFile, view: &ScanContext<'_>) -> io::Result<Option<Cause>> {
         let domain = domain(seen)?;
         match network(seen, view).and_then(|(_, member)| packet_ring::find(seen, member, view)) {
             Ok(_) => {}
-            Err(Problem::Blocked(cause)) => return Ok(Some(cause)),
-            Err(Problem::System(error)) => return Err(error),
+            Err(DumpError::Blocked(cause)) => return Ok(Some(cause)),
+            Err(DumpError::System(error)) => return Err(error),
         }
-        match judge(domain, kind(seen)?) {
-            Ok(()) if sockets::filter(seen.file()?.as_fd()).is_err() => Ok(Some(Cause::EbpfSocketFilter)),
+        match classify(domain, kind(seen)?) {
+            Ok(()) if socket::filter(seen.file()?.as_fd()).is_err() => Ok(Some(Cause::EbpfSocketFilter)),
             Ok(()) if domain == libc::AF_PACKET => Ok(None),
             Ok(()) => corked::obstacle(seen.file()?.as_fd()),
             Err(cause) => Ok(Some(cause)),
         }
     }
 
-    fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
+    fn dump(&self, seen: &ScannedFile, _: usize, dump: &mut DumpContext<'_>) -> Result<Kind, DumpError> {
         let (domain, kind) = (domain(seen)?, kind(seen)?);
-        judge(domain, kind).map_err(Problem::Blocked)?;
+        classify(domain, kind).map_err(DumpError::Blocked)?;
         let fd = seen.file()?.as_fd();
-        if domain == libc::AF_NETLINK && fds::readiness(fd, libc::POLLIN)? & libc::POLLIN != 0 {
-            return Err(Problem::Blocked(Cause::NetlinkResponseUnread));
+        if domain == libc::AF_NETLINK && fd::readiness(fd, libc::POLLIN)? & libc::POLLIN != 0 {
+            return Err(DumpError::Blocked(Cause::NetlinkResponseUnread));
         }
-        let local = sockets::local_address(fd)?;
+        let local = socket::local_address(fd)?;
         let (network, member) = network(seen, dump.view)?;
         let is_obsolete = kind == packet::SOCK_PACKET;
         let protocol = match seen.socket() {
             Some(inode) if is_obsolete => packet::obsolete_protocol(member, inode)?,
-            _ => sockets::int_option(fd, libc::SOL_SOCKET, libc::SO_PROTOCOL)?,
+            _ => socket::int_option(fd, libc::SOL_SOCKET, libc::SO_PROTOCOL)?,
         };
         // A raw socket can have UDP's protocol number too.
         let is_ip_datagram = matches!(domain, libc::AF_INET | libc::AF_INET6) && kind == libc::SOCK_DGRAM;
@@ -105,7 +108,7 @@ impl Handler for Native {
             || is_ip_datagram && matches!(protocol, libc::IPPROTO_UDP | libc::IPPROTO_UDPLITE);
         let remote = match seen.socket() {
             Some(inode) if !has_ports => raw_peer::peer(member, domain, kind, inode),
-            _ => sockets::peer_address(fd).ok().filter(|peer| is_bound(domain, peer)),
+            _ => socket::peer_address(fd).ok().filter(|peer| is_bound(domain, peer)),
         };
         let ring = packet_ring::find(seen, member, dump.view)?.map(|ring| packet_ring::dump(fd, ring)).transpose()?;
         Ok(Kind::Socket(SocketImage {
@@ -163,7 +166,7 @@ pub(in super::super) fn make(files: &[OpenFile], network: u64) -> io::Result<Vec
     });
     let finished = finished.collect::<io::Result<Vec<_>>>()?;
     for (_, image, fd) in finished.iter().filter(|(_, image, _)| is_bound_udp(image)) {
-        let allowed = allowances(image);
+        let allowed = bind_overrides(image);
         let own = image.options.iter().filter(|option| allowed.contains(&(option.level, option.name)));
         set_options(fd.as_fd(), &Vec::from_iter(own.cloned()))?;
     }
@@ -179,7 +182,7 @@ fn is_bound_udp(image: &SocketImage) -> bool {
 
 /// Options that are enabled until all UDP sockets are bound. The program may have disabled them after binding, and a
 /// bound address may no longer exist.
-fn allowances(image: &SocketImage) -> [(i32, i32); 2] {
+fn bind_overrides(image: &SocketImage) -> [(i32, i32); 2] {
     let is_v6 = image.domain == libc::AF_INET6;
     let any_address =
         if is_v6 { (libc::IPPROTO_IPV6, libc::IPV6_FREEBIND) } else { (libc::IPPROTO_IP, libc::IP_FREEBIND) };
@@ -190,11 +193,11 @@ fn make_unbound(image: &SocketImage) -> io::Result<OwnedFd> {
     // A packet socket receives from all interfaces before it is bound, unless it has no protocol yet.
     let protocol =
         if image.domain == libc::AF_PACKET && image.kind != packet::SOCK_PACKET { 0 } else { image.protocol };
-    let fd = sockets::socket(image.domain, image.kind, protocol)?;
+    let fd = socket::socket(image.domain, image.kind, protocol)?;
     let options: Vec<_> = image.options.iter().filter(|option| !is_last(option)).cloned().collect();
     set_options(fd.as_fd(), &options)?;
-    for (level, name) in allowances(image).into_iter().filter(|_| is_bound_udp(image)) {
-        sockets::set_int_option(fd.as_fd(), level, name, 1)?;
+    for (level, name) in bind_overrides(image).into_iter().filter(|_| is_bound_udp(image)) {
+        socket::set_int_option(fd.as_fd(), level, name, 1)?;
     }
     if let Some(ring) = &image.ring {
         packet_ring::make(fd.as_fd(), ring)?;
@@ -205,19 +208,19 @@ fn make_unbound(image: &SocketImage) -> io::Result<OwnedFd> {
 fn finish(image: &SocketImage, fd: OwnedFd, shares_port: bool) -> io::Result<OwnedFd> {
     match &image.local {
         Some(local) if image.kind == packet::SOCK_PACKET && !is_bound(image.domain, local) => {}
-        Some(local) if image.kind == packet::SOCK_PACKET => sockets::bind(fd.as_fd(), local)?,
+        Some(local) if image.kind == packet::SOCK_PACKET => socket::bind(fd.as_fd(), local)?,
         Some(local) if image.domain == libc::AF_PACKET => {
-            let address = packet::address_here(fd.as_fd(), local, image.interface.as_deref())?;
-            sockets::bind(fd.as_fd(), &address)?;
+            let address = packet::local_address(fd.as_fd(), local, image.interface.as_deref())?;
+            socket::bind(fd.as_fd(), &address)?;
         }
-        Some(local) => sockets::bind(fd.as_fd(), local)?,
+        Some(local) => socket::bind(fd.as_fd(), local)?,
         None => {}
     }
     multicast::join(fd.as_fd(), &image.memberships)?;
     // Fill the queue before connecting, because queued datagrams may come from other senders than the current peer.
     datagrams::fill(fd.as_fd(), image.domain, &image.queue, shares_port)?;
     if let Some(remote) = &image.remote {
-        sockets::connect(fd.as_fd(), remote)?;
+        socket::connect(fd.as_fd(), remote)?;
     }
     if let Some(corked) = &image.corked {
         corked::put(fd.as_fd(), image.domain, corked)?;
@@ -240,8 +243,8 @@ fn finish(image: &SocketImage, fd: OwnedFd, shares_port: bool) -> io::Result<Own
 pub(in super::super) fn shut(fd: BorrowedFd<'_>, shutdown: u8) -> io::Result<()> {
     match shutdown & 3 {
         0 => Ok(()),
-        1 => sys::unix::shutdown(fd, Half::Read),
-        2 => sys::unix::shutdown(fd, Half::Write),
-        _ => sys::unix::shutdown(fd, Half::Both),
+        1 => sys::socket::unix::shutdown(fd, Half::Read),
+        2 => sys::socket::unix::shutdown(fd, Half::Write),
+        _ => sys::socket::unix::shutdown(fd, Half::Both),
     }
 }

@@ -7,11 +7,11 @@ use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 
 use serde_bytes::ByteBuf;
-use sys::{fds, libc};
+use sys::{fd, libc};
 
 use super::super::image::{ExitedProcFile, Kind};
-use super::super::scan::{DELETED, Seen, is_gone};
-use super::{Dumping, Handler, Problem, View};
+use super::super::scan::{DELETED, ScannedFile, is_gone};
+use super::{DumpContext, DumpError, Handler, ScanContext};
 use crate::obstacles::cause::Cause;
 
 /// Directories whose entries a temporary process doesn't have.
@@ -21,7 +21,7 @@ const PER_PROCESS: [&[u8]; 3] = [b"/fd/", b"/fdinfo/", b"/map_files/"];
 pub(super) struct StaleProcFile;
 
 /// Whether a file in `/proc/PID` can't be reopened by its path.
-pub(super) fn is_stale(seen: &Seen, view: &View<'_>) -> bool {
+pub(super) fn is_stale(seen: &ScannedFile, view: &ScanContext<'_>) -> bool {
     let (Some(own), Some(file)) = (seen.status, parse(&seen.link)) else { return false };
     let path = view.path_for(seen);
     // Looking up a file in `net` would mark the open one as deleted, so only its process is looked up.
@@ -30,12 +30,12 @@ pub(super) fn is_stale(seen: &Seen, view: &View<'_>) -> bool {
     match view.status_of(path) {
         Err(error) => is_gone(&error),
         // The PID may have been reused, but /proc also changes inode numbers for other reasons.
-        Ok(there) => !is_network && there.inode != own.inode && has_exited(seen),
+        Ok(found_status) => !is_network && found_status.inode != own.inode && has_exited(seen),
     }
 }
 
-fn has_exited(seen: &Seen) -> bool {
-    let read = || File::from(fds::reopen(seen.file()?.as_fd(), libc::O_RDONLY | libc::O_NONBLOCK)?).read(&mut [0]);
+fn has_exited(seen: &ScannedFile) -> bool {
+    let read = || File::from(fd::reopen(seen.file()?.as_fd(), libc::O_RDONLY | libc::O_NONBLOCK)?).read(&mut [0]);
     read().is_err_and(|error| error.raw_os_error() == Some(libc::ESRCH))
 }
 
@@ -51,7 +51,7 @@ fn parse(link: &[u8]) -> Option<ExitedProcFile> {
 }
 
 /// The file's image, if the target can recreate it: that works in the job's own `/proc` only.
-fn image(seen: &Seen, view: &View<'_>) -> io::Result<Result<ExitedProcFile, Cause>> {
+fn image(seen: &ScannedFile, view: &ScanContext<'_>) -> io::Result<Result<ExitedProcFile, Cause>> {
     let is_jobs = Some(view.status_of(b"/proc")?.device) == seen.status.map(|status| status.device);
     let can_be_opened = |file: &ExitedProcFile| {
         // The temporary process has the files that init has.
@@ -65,16 +65,16 @@ fn image(seen: &Seen, view: &View<'_>) -> io::Result<Result<ExitedProcFile, Caus
 }
 
 impl Handler for StaleProcFile {
-    /// Always false: [`is_stale`] selects this handler, because it needs the [`View`].
-    fn recognises(&self, _: &Seen) -> bool {
+    /// Always false: [`is_stale`] selects this handler, because it needs the [`ScanContext`].
+    fn recognises(&self, _: &ScannedFile) -> bool {
         false
     }
 
-    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
+    fn obstacle(&self, seen: &ScannedFile, view: &ScanContext<'_>) -> io::Result<Option<Cause>> {
         Ok(image(seen, view)?.err())
     }
 
-    fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
-        image(seen, dump.view)?.map(Kind::ExitedProcFile).map_err(Problem::Blocked)
+    fn dump(&self, seen: &ScannedFile, _: usize, dump: &mut DumpContext<'_>) -> Result<Kind, DumpError> {
+        image(seen, dump.view)?.map(Kind::ExitedProcFile).map_err(DumpError::Blocked)
     }
 }

@@ -3,11 +3,12 @@
 use std::io;
 use std::os::fd::AsFd;
 
-use sys::{fds, libc, tty};
+use sys::fd::{self, tty};
+use sys::libc;
 
 use super::super::image::{Kind, TerminalFile};
-use super::super::scan::Seen;
-use super::{Dumping, Handler, Problem, View, index32};
+use super::super::scan::ScannedFile;
+use super::{DumpContext, DumpError, Handler, ScanContext, index32};
 use crate::obstacles::cause::Cause;
 use crate::terminals::content::PtyPair;
 use crate::terminals::{self, LiveTerminal, QueuedData, TerminalEnd, TerminalImage};
@@ -15,13 +16,13 @@ use crate::terminals::{self, LiveTerminal, QueuedData, TerminalEnd, TerminalImag
 /// An end of a pseudo-terminal.
 pub(in super::super) struct Terminal;
 
-fn end(seen: &Seen) -> Option<TerminalEnd> {
+fn end(seen: &ScannedFile) -> Option<TerminalEnd> {
     seen.status.filter(|status| status.file_type() == libc::S_IFCHR).and_then(|status| terminals::end(status.special))
 }
 
 /// The pseudo-terminal index of a file that isn't hung up.
-fn number(seen: &Seen) -> io::Result<Option<u32>> {
-    let (_, minor) = fds::device_numbers(match end(seen) {
+fn number(seen: &ScannedFile) -> io::Result<Option<u32>> {
+    let (_, minor) = fd::device_numbers(match end(seen) {
         Some(TerminalEnd::Master) => return Ok(seen.info()?.value("tty-index:").and_then(|index| index.parse().ok())),
         Some(TerminalEnd::Slave) => seen.status.map_or(0, |status| status.special),
         Some(TerminalEnd::Controlling) => tty::device(seen.file()?.as_fd())?,
@@ -30,7 +31,7 @@ fn number(seen: &Seen) -> io::Result<Option<u32>> {
     Ok(Some(minor))
 }
 
-fn is_hung_up(seen: &Seen) -> io::Result<bool> {
+fn is_hung_up(seen: &ScannedFile) -> io::Result<bool> {
     match tty::modes(seen.file()?.as_fd()) {
         Err(error) if error.raw_os_error() == Some(libc::EIO) => Ok(true),
         other => other.map(|_| false),
@@ -38,7 +39,7 @@ fn is_hung_up(seen: &Seen) -> io::Result<bool> {
 }
 
 /// Finds the master of one of the job's pseudo-terminals.
-pub(in super::super) fn master<'a>(wanted: u32, view: &View<'a>) -> io::Result<Option<&'a Seen>> {
+pub(in super::super) fn master<'a>(wanted: u32, view: &ScanContext<'a>) -> io::Result<Option<&'a ScannedFile>> {
     for seen in &view.scan.files {
         let is_own = || seen.status.map(|status| status.device) == view.terminals();
         if end(seen) == Some(TerminalEnd::Master) && is_own() && number(seen)? == Some(wanted) {
@@ -49,11 +50,11 @@ pub(in super::super) fn master<'a>(wanted: u32, view: &View<'a>) -> io::Result<O
 }
 
 impl Handler for Terminal {
-    fn recognises(&self, seen: &Seen) -> bool {
+    fn recognises(&self, seen: &ScannedFile) -> bool {
         end(seen).is_some()
     }
 
-    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
+    fn obstacle(&self, seen: &ScannedFile, view: &ScanContext<'_>) -> io::Result<Option<Cause>> {
         let foreign = || Ok(Some(Cause::ForeignTerminal { path: seen.path() }));
         let is_own = seen.status.map(|status| status.device) == view.terminals();
         match end(seen) {
@@ -71,11 +72,11 @@ impl Handler for Terminal {
         }
     }
 
-    fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
+    fn dump(&self, seen: &ScannedFile, _: usize, dump: &mut DumpContext<'_>) -> Result<Kind, DumpError> {
         if let Some(cause) = self.obstacle(seen, dump.view)? {
-            return Err(Problem::Blocked(cause));
+            return Err(DumpError::Blocked(cause));
         }
-        let end = end(seen).ok_or(Problem::Blocked(Cause::DescriptorChanged))?;
+        let end = end(seen).ok_or(DumpError::Blocked(Cause::DescriptorChanged))?;
         let is_live = end == TerminalEnd::Master || !is_hung_up(seen)?;
         let number = match end {
             // A hung-up /dev/tty no longer refers to any terminal.
@@ -103,7 +104,7 @@ impl Handler for Terminal {
 }
 
 /// Whether the job has the slave open.
-fn has_slave(wanted: u32, view: &View<'_>) -> io::Result<bool> {
+fn has_slave(wanted: u32, view: &ScanContext<'_>) -> io::Result<bool> {
     for seen in &view.scan.files {
         let is_slave = matches!(end(seen), Some(TerminalEnd::Slave | TerminalEnd::Controlling));
         if is_slave && !is_hung_up(seen)? && number(seen)? == Some(wanted) {
@@ -114,16 +115,16 @@ fn has_slave(wanted: u32, view: &View<'_>) -> io::Result<bool> {
 }
 
 /// Dumps a live terminal's state, and leaves it unchanged.
-fn live(master: &Seen, number: u32, view: &View<'_>) -> Result<LiveTerminal, Problem> {
+fn live(master: &ScannedFile, number: u32, view: &ScanContext<'_>) -> Result<LiveTerminal, DumpError> {
     let master = master.file()?.as_fd();
-    let events = fds::readiness(master, libc::POLLPRI)?;
+    let events = fd::readiness(master, libc::POLLPRI)?;
     // Opening and closing a slave that has never been open would signal a hang-up to the master.
     if events & libc::POLLHUP == 0 && !has_slave(number, view)? {
-        return Err(Problem::Blocked(Cause::TerminalUnopened { number }));
+        return Err(DumpError::Blocked(Cause::TerminalUnopened { number }));
     }
     let packet = tty::is_packet(master)?;
     if packet && events & libc::POLLPRI != 0 {
-        return Err(Problem::Blocked(Cause::TerminalStatusUnread { number }));
+        return Err(DumpError::Blocked(Cause::TerminalStatusUnread { number }));
     }
     let locked = tty::is_locked(master)?;
     if locked {
@@ -136,10 +137,10 @@ fn live(master: &Seen, number: u32, view: &View<'_>) -> Result<LiveTerminal, Pro
     let slave = slave?;
     let slave = slave.as_fd();
     if [master, slave].map(tty::line_discipline).into_iter().any(|found| found.ok() != Some(tty::N_TTY)) {
-        return Err(Problem::Blocked(Cause::TerminalLineDiscipline { number }));
+        return Err(DumpError::Blocked(Cause::TerminalLineDiscipline { number }));
     }
-    let session = tty::session(master).ok().and_then(|leader| view.job.number_of(sys::Pid::from_raw(leader)));
-    let node = fds::status(slave)?;
+    let session = tty::session(master).ok().and_then(|leader| view.job.job_pid_of_host(sys::Pid::from_raw(leader)));
+    let node = fd::status(slave)?;
     let modes = tty::modes(slave)?;
     tty::set_packet(master, false)?;
     let pair = PtyPair { master, slave, modes };
@@ -148,7 +149,7 @@ fn live(master: &Seen, number: u32, view: &View<'_>) -> Result<LiveTerminal, Pro
     let put = pair.put(&waiting);
     tty::set_packet(master, packet)?;
     if let Err(error) = &put {
-        tracing::error!(%error, terminal = number, "a part of what waited in a terminal of the job is lost");
+        tracing::error!(%error, terminal = number, "can't put back a terminal's buffered data; some of it is lost");
     }
     taken.and(put)?;
     Ok(LiveTerminal {

@@ -13,26 +13,27 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde_bytes::ByteBuf;
-use sys::fds::{self, Status, nodes};
+use sys::fd::{self, Status};
+use sys::fs::inodes;
 use sys::libc;
 
 use super::super::image::{Kind, RemovedFile, RemovedImage, RemovedKind};
 pub(crate) use super::super::scan::DELETED;
-use super::super::scan::Seen;
-use super::{Dumping, Handler, Problem, View, index32, paths};
+use super::super::scan::ScannedFile;
+use super::{DumpContext, DumpError, Handler, ScanContext, index32, paths};
 use crate::obstacles::cause::Cause;
 
 /// The handler for unlinked directories and special files.
 pub(in super::super) struct Removed;
 
-fn obstacle(seen: &Seen) -> Option<Cause> {
-    let device = fds::device_numbers(seen.status?.special);
+fn obstacle(seen: &ScannedFile) -> Option<Cause> {
+    let device = fd::device_numbers(seen.status?.special);
     let is_own = seen.file_type() == libc::S_IFCHR && !paths::STATELESS.contains(&device);
     is_own.then(|| Cause::Device { path: seen.path() })
 }
 
 impl Handler for Removed {
-    fn recognises(&self, seen: &Seen) -> bool {
+    fn recognises(&self, seen: &ScannedFile) -> bool {
         let is_name = || seen.info().is_ok_and(|info| info.flags & libc::O_PATH != 0);
         seen.is_removed()
             && match seen.file_type() {
@@ -43,13 +44,13 @@ impl Handler for Removed {
             }
     }
 
-    fn obstacle(&self, seen: &Seen, _: &View<'_>) -> io::Result<Option<Cause>> {
+    fn obstacle(&self, seen: &ScannedFile, _: &ScanContext<'_>) -> io::Result<Option<Cause>> {
         Ok(obstacle(seen))
     }
 
-    fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
+    fn dump(&self, seen: &ScannedFile, _: usize, dump: &mut DumpContext<'_>) -> Result<Kind, DumpError> {
         if let Some(cause) = obstacle(seen) {
-            return Err(Problem::Blocked(cause));
+            return Err(DumpError::Blocked(cause));
         }
         let removed = add(&mut dump.image.removed, seen.file()?, &seen.link)?;
         Ok(Kind::Removed(RemovedFile { removed, offset: seen.info()?.position }))
@@ -58,7 +59,7 @@ impl Handler for Removed {
 
 /// Finds or adds an unlinked file in `images`, and returns its index. `link` is its /proc link target.
 pub(crate) fn add(images: &mut Vec<RemovedImage>, file: &OwnedFd, link: &[u8]) -> io::Result<u32> {
-    let status = fds::status(file.as_fd())?;
+    let status = fd::status(file.as_fd())?;
     let identity = (status.device, status.inode);
     if let Some(known) = images.iter().position(|image| image.identity == identity) {
         return Ok(index32(known));
@@ -76,11 +77,11 @@ pub(crate) fn add(images: &mut Vec<RemovedImage>, file: &OwnedFd, link: &[u8]) -
 fn what(file: &OwnedFd, status: &Status) -> io::Result<RemovedKind> {
     Ok(match status.file_type() {
         libc::S_IFDIR => RemovedKind::Directory,
-        libc::S_IFLNK => RemovedKind::Link(ByteBuf::from(nodes::link_target(file.as_fd())?)),
+        libc::S_IFLNK => RemovedKind::Link(ByteBuf::from(inodes::link_target(file.as_fd())?)),
         libc::S_IFIFO => RemovedKind::Fifo,
         libc::S_IFSOCK => RemovedKind::Socket,
         _ => {
-            let (major, minor) = fds::device_numbers(status.special);
+            let (major, minor) = fd::device_numbers(status.special);
             RemovedKind::Device { major, minor }
         }
     })
@@ -89,20 +90,20 @@ fn what(file: &OwnedFd, status: &Status) -> io::Result<RemovedKind> {
 /// Recreates and unlinks the file, and returns an O_PATH fd. Must run in the job's mount namespace.
 pub(in super::super) fn make(image: &RemovedImage) -> io::Result<OwnedFd> {
     let RemovedImage { identity: _, path, what, mode, owner } = image;
-    for_a_moment(path, matches!(what, RemovedKind::Directory), |path| {
+    create_then_unlink(path, matches!(what, RemovedKind::Directory), |path| {
         let name = path.as_os_str();
         match what {
-            RemovedKind::Directory => nodes::make_directory(name)?,
+            RemovedKind::Directory => inodes::make_directory(name)?,
             RemovedKind::Link(target) => std::os::unix::fs::symlink(OsStr::from_bytes(target), path)?,
-            RemovedKind::Fifo => nodes::make_node(name, libc::S_IFIFO, (0, 0))?,
-            RemovedKind::Socket => nodes::make_node(name, libc::S_IFSOCK, (0, 0))?,
-            RemovedKind::Device { major, minor } => nodes::make_node(name, libc::S_IFCHR, (*major, *minor))?,
+            RemovedKind::Fifo => inodes::make_node(name, libc::S_IFIFO, (0, 0))?,
+            RemovedKind::Socket => inodes::make_node(name, libc::S_IFSOCK, (0, 0))?,
+            RemovedKind::Device { major, minor } => inodes::make_node(name, libc::S_IFCHR, (*major, *minor))?,
         }
-        let node = fds::open_at(None, name, libc::O_PATH | libc::O_NOFOLLOW, 0)?;
+        let node = fd::open_at(None, name, libc::O_PATH | libc::O_NOFOLLOW, 0)?;
         if matches!(what, RemovedKind::Link(_)) {
             std::os::unix::fs::lchown(path, Some(owner.0), Some(owner.1))?;
         } else {
-            fds::change_node(node.as_fd(), Some(*owner), *mode)?;
+            fd::set_owner_and_mode(node.as_fd(), Some(*owner), *mode)?;
         }
         Ok(node)
     })
@@ -114,10 +115,10 @@ pub(in super::super) fn open(node: &OwnedFd, image: &RemovedFile, flags: i32) ->
     if flags & libc::O_PATH != 0 {
         return node.try_clone();
     }
-    let fd = fds::reopen(node.as_fd(), paths::open_flags(flags) & !libc::O_NOFOLLOW)?;
+    let fd = fd::reopen(node.as_fd(), paths::open_flags(flags) & !libc::O_NOFOLLOW)?;
     // The target's file system may reject the source's offset. An unlinked directory is empty at every offset.
     if image.offset != 0
-        && let Err(error) = fds::seek(fd.as_fd(), image.offset)
+        && let Err(error) = fd::seek(fd.as_fd(), image.offset)
         && error.kind() != io::ErrorKind::InvalidInput
     {
         return Err(error);
@@ -127,7 +128,7 @@ pub(in super::super) fn open(node: &OwnedFd, image: &RemovedFile, flags: i32) ->
 
 /// Calls `make` to create a file at `path`, then unlinks it. Falls back to a temporary directory in the nearest
 /// existing ancestor.
-pub(in super::super) fn for_a_moment<T>(
+pub(in super::super) fn create_then_unlink<T>(
     path: &[u8],
     is_directory: bool,
     make: impl Fn(&Path) -> io::Result<T>,
@@ -149,7 +150,7 @@ pub(in super::super) fn for_a_moment<T>(
     let near = nearest_directory(path);
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let scratch = near.join(format!(".migd-removed-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed)));
-    nodes::make_directory(scratch.as_os_str())?;
+    inodes::make_directory(scratch.as_os_str())?;
     let made = make_and_remove(&scratch.join(path.file_name().unwrap_or(OsStr::new("removed"))));
     std::fs::remove_dir(&scratch)?;
     made
@@ -170,18 +171,20 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_directory_is_made_where_it_was_and_leaves_nothing() {
-        let there = tempfile::tempdir().expect("a directory");
-        let gone = there.path().join("gone");
-        let shown =
-            |image: &RemovedImage| fds::link_of(make(image).expect("it is made").as_fd()).expect("it has a path");
-        assert_eq!(shown(&directory(&gone)), OsStr::new(&format!("{} (deleted)", gone.display())));
+    fn an_unlinked_directory_is_recreated_without_leftovers() {
+        let temporary = tempfile::tempdir().expect("a directory");
+        let gone = temporary.path().join("gone");
+        let link_of =
+            |image: &RemovedImage| fd::link_of(make(image).expect("it is made").as_fd()).expect("it has a path");
+        assert_eq!(link_of(&directory(&gone)), OsStr::new(&format!("{} (deleted)", gone.display())));
         // The path is taken, or its parent is missing.
         std::fs::create_dir(&gone).expect("it is new");
-        assert!(shown(&directory(&gone)).as_bytes().ends_with(b"/gone (deleted)"));
-        assert!(shown(&directory(&there.path().join("a/b/c"))).as_bytes().ends_with(b"/c (deleted)"));
-        let names: Vec<_> =
-            std::fs::read_dir(there.path()).expect("it is there").map(|entry| entry.unwrap().file_name()).collect();
+        assert!(link_of(&directory(&gone)).as_bytes().ends_with(b"/gone (deleted)"));
+        assert!(link_of(&directory(&temporary.path().join("a/b/c"))).as_bytes().ends_with(b"/c (deleted)"));
+        let names: Vec<_> = std::fs::read_dir(temporary.path())
+            .expect("the directory exists")
+            .map(|entry| entry.unwrap().file_name())
+            .collect();
         assert_eq!(names, ["gone"]);
     }
 }

@@ -11,33 +11,34 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use serde_bytes::ByteBuf;
-use sys::fds::nodes;
-use sys::{Pid, fds, libc, memfd};
+use sys::fs::inodes;
+use sys::memory::memfd;
+use sys::{Pid, fd, libc};
 
 use super::super::image::{ContentFile, ContentImage, Kind, Origin};
 use super::super::namespace;
-use super::super::scan::Seen;
-use super::unlinked::{DELETED, for_a_moment, nearest_directory};
-use super::{Dumping, Handler, Problem, View, index32, locks};
+use super::super::scan::ScannedFile;
+use super::unlinked::{DELETED, create_then_unlink, nearest_directory};
+use super::{DumpContext, DumpError, Handler, ScanContext, index32, locks};
 use crate::files::sparse;
 use crate::obstacles::cause::{Cause, UnsupportedMemory};
 
 /// The handler for memfds and deleted files.
-pub(in super::super) struct Nameless;
+pub(in super::super) struct UnnamedFile;
 
 /// Maximum size of a file in the fd image, which is transferred during the pause. Holes don't count.
-const MOST_BYTES: u64 = 256 << 20;
+const MAX_INLINE_BYTES: u64 = 256 << 20;
 
 fn memfd_name(link: &[u8]) -> Option<&[u8]> {
     link.strip_prefix(b"/memfd:")?.strip_suffix(DELETED)
 }
 
-fn obstacle(seen: &Seen) -> Option<Cause> {
+fn obstacle(seen: &ScannedFile) -> Option<Cause> {
     seen.link.starts_with(b"/secretmem").then_some(Cause::Memory(UnsupportedMemory::Secret))
 }
 
-impl Handler for Nameless {
-    fn recognises(&self, seen: &Seen) -> bool {
+impl Handler for UnnamedFile {
+    fn recognises(&self, seen: &ScannedFile) -> bool {
         // A file's name may really end in " (deleted)", so check its links too.
         let is_regular = seen.status.is_some_and(|status| status.file_type() == libc::S_IFREG);
         is_regular
@@ -45,12 +46,12 @@ impl Handler for Nameless {
             && (seen.status.is_some_and(|status| status.links == 0) || !has_this_path(seen))
     }
 
-    fn obstacle(&self, seen: &Seen, _: &View<'_>) -> io::Result<Option<Cause>> {
+    fn obstacle(&self, seen: &ScannedFile, _: &ScanContext<'_>) -> io::Result<Option<Cause>> {
         Ok(obstacle(seen))
     }
 
-    fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
-        let status = seen.status.ok_or(Problem::Blocked(Cause::DescriptorChanged))?;
+    fn dump(&self, seen: &ScannedFile, _: usize, dump: &mut DumpContext<'_>) -> Result<Kind, DumpError> {
+        let status = seen.status.ok_or(DumpError::Blocked(Cause::DescriptorChanged))?;
         let identity = (status.device, status.inode);
         let content = match dump.contents.get(&identity) {
             Some(&content) => content,
@@ -67,39 +68,39 @@ impl Handler for Nameless {
     }
 }
 
-pub(super) fn has_this_path(seen: &Seen) -> bool {
+pub(super) fn has_this_path(seen: &ScannedFile) -> bool {
     let path = [format!("/proc/{}/root", seen.pid).as_bytes(), &seen.link].concat();
-    let found = fds::open_at(None, std::ffi::OsStr::from_bytes(&path), libc::O_PATH | libc::O_NOFOLLOW, 0)
-        .and_then(|fd| fds::status(fd.as_fd()));
+    let found = fd::open_at(None, std::ffi::OsStr::from_bytes(&path), libc::O_PATH | libc::O_NOFOLLOW, 0)
+        .and_then(|fd| fd::status(fd.as_fd()));
     found.is_ok_and(|found| seen.status.is_some_and(|own| (own.device, own.inode) == (found.device, found.inode)))
 }
 
-fn content(seen: &Seen, dump: &Dumping<'_>) -> Result<ContentImage, Problem> {
+fn content(seen: &ScannedFile, dump: &DumpContext<'_>) -> Result<ContentImage, DumpError> {
     let file = seen.file()?.as_fd();
-    let status = fds::status(file)?;
-    let device = fds::device_numbers(status.device);
+    let status = fd::status(file)?;
+    let device = fd::device_numbers(status.device);
     let carried = |object: &&crate::memory::SharedObject| (object.device, object.inode) == (device, status.inode);
     let in_memory_image = dump.layout.objects.iter().any(|object| carried(&object));
     if let Some(cause) = obstacle(seen) {
-        return Err(Problem::Blocked(cause));
+        return Err(DumpError::Blocked(cause));
     }
-    if !in_memory_image && status.allocated > MOST_BYTES {
-        return Err(Problem::Blocked(Cause::DeletedDuringCopy { path: seen.path() }));
+    if !in_memory_image && status.allocated > MAX_INLINE_BYTES {
+        return Err(DumpError::Blocked(Cause::DeletedDuringCopy { path: seen.path() }));
     }
     let mut image = describe(file, &seen.link)?;
     image.in_memory_image = in_memory_image;
     if !in_memory_image {
-        image.data = sparse::read(&fds::reopen(file, libc::O_RDONLY)?.into(), status.size)?;
+        image.data = sparse::read(&fd::reopen(file, libc::O_RDONLY)?.into(), status.size)?;
     }
     Ok(image)
 }
 
 /// Describes a file without reading its data. `link` is its /proc link target.
 fn describe(file: BorrowedFd<'_>, link: &[u8]) -> io::Result<ContentImage> {
-    let status = fds::status(file)?;
+    let status = fd::status(file)?;
     // Reopen the file, because the fd may be O_PATH.
-    let readable = fds::reopen(file, libc::O_RDONLY)?;
-    let times = nodes::times(file)?;
+    let readable = fd::reopen(file, libc::O_RDONLY)?;
+    let times = inodes::times(file)?;
     let origin = match memfd_name(link) {
         Some(name) => Origin::Memfd(ByteBuf::from(name)),
         None => Origin::Deleted(ByteBuf::from(directory_of(link))),
@@ -108,9 +109,9 @@ fn describe(file: BorrowedFd<'_>, link: &[u8]) -> io::Result<ContentImage> {
         Origin::Memfd(_) => memfd::seals(&readable)?,
         Origin::Deleted(_) => 0,
     };
-    let attributes = nodes::attributes(readable.as_fd())?;
+    let attributes = inodes::attributes(readable.as_fd())?;
     Ok(ContentImage {
-        device: fds::device_numbers(status.device),
+        device: fd::device_numbers(status.device),
         inode: status.inode,
         origin,
         mode: status.mode & 0o7777,
@@ -141,7 +142,7 @@ pub(in super::super) fn make(image: &ContentImage) -> io::Result<OwnedFd> {
         Origin::Deleted(directory) => make_deleted(directory, image.mode & 0o777)?,
     };
     let file = File::from(fd);
-    fds::set_size(file.as_fd(), image.size)?;
+    fd::set_size(file.as_fd(), image.size)?;
     sparse::write(&file, &image.data)?;
     finish(file.as_fd(), image)?;
     Ok(file.into())
@@ -160,14 +161,16 @@ fn directory_of(path: &[u8]) -> &[u8] {
 fn make_deleted(directory: &[u8], mode: u32) -> io::Result<OwnedFd> {
     let path = [directory, b"/removed"].concat();
     let near = nearest_directory(Path::new(std::ffi::OsStr::from_bytes(&path)));
-    match fds::open_at(None, near.as_os_str(), libc::O_TMPFILE | libc::O_RDWR, mode) {
+    match fd::open_at(None, near.as_os_str(), libc::O_TMPFILE | libc::O_RDWR, mode) {
         // The last round of the file copy may just have removed the directory.
         Err(_) if !near.is_dir() && near.parent().is_some() => make_deleted(directory, mode),
         // Not every file system supports O_TMPFILE.
         Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EISDIR)) => {
             let path = near.join(format!(".migd-file-{}", std::process::id()));
             let flags = libc::O_CREAT | libc::O_EXCL | libc::O_RDWR;
-            for_a_moment(path.as_os_str().as_bytes(), false, |path| fds::open_at(None, path.as_os_str(), flags, mode))
+            create_then_unlink(path.as_os_str().as_bytes(), false, |path| {
+                fd::open_at(None, path.as_os_str(), flags, mode)
+            })
         }
         other => other,
     }
@@ -175,27 +178,27 @@ fn make_deleted(directory: &[u8], mode: u32) -> io::Result<OwnedFd> {
 
 /// Sets a file's owner, mode, extended attributes and timestamps. Call it after writing the content.
 pub(in super::super) fn finish(file: BorrowedFd<'_>, image: &ContentImage) -> io::Result<()> {
-    fds::set_owner(file, image.owner.0, image.owner.1)?;
-    match fds::set_mode(file, image.mode) {
+    fd::set_owner(file, image.owner.0, image.owner.1)?;
+    match fd::set_mode(file, image.mode) {
         // The memory restore has already sealed the file's mode.
         Err(error) if image.in_memory_image && error.raw_os_error() == Some(libc::EPERM) => {}
         result => result?,
     }
     for (name, value) in &image.attributes {
-        if let Err(error) = nodes::set_attribute(file, name, value) {
+        if let Err(error) = inodes::set_attribute(file, name, value) {
             // Security labels are specific to a machine, and not every file system supports user attributes.
-            tracing::debug!(%error, name = %String::from_utf8_lossy(name), "an extended attribute stays behind");
+            tracing::debug!(%error, name = %String::from_utf8_lossy(name), "can't restore an extended attribute");
         }
     }
     match image.times {
-        Some((accessed_ns, modified_ns)) => nodes::set_times(file, nodes::Times { accessed_ns, modified_ns }),
+        Some((accessed_ns, modified_ns)) => inodes::set_times(file, inodes::Times { accessed_ns, modified_ns }),
         None => Ok(()),
     }
 }
 
 /// A recreated unnamed file, from which the job's open files are derived.
 #[derive(Debug)]
-pub(in super::super) struct Made {
+pub(in super::super) struct Restored {
     /// The original open file description.
     pub file: OwnedFd,
     /// Whether `file` has been handed to the job. The kernel doesn't count a memfd's original description as a writer,
@@ -203,15 +206,15 @@ pub(in super::super) struct Made {
     is_given: bool,
 }
 
-impl From<OwnedFd> for Made {
-    fn from(file: OwnedFd) -> Made {
-        Made { file, is_given: false }
+impl From<OwnedFd> for Restored {
+    fn from(file: OwnedFd) -> Restored {
+        Restored { file, is_given: false }
     }
 }
 
 /// Opens a nameless file as one of the job's open files.
 pub(in super::super) fn open(
-    content: &mut Made,
+    content: &mut Restored,
     origin: &Origin,
     image: &ContentFile,
     flags: i32,
@@ -221,10 +224,10 @@ pub(in super::super) fn open(
     let fd = if is_first && !std::mem::replace(&mut content.is_given, true) {
         content.file.try_clone()?
     } else {
-        fds::reopen(content.file.as_fd(), super::paths::open_flags(flags) & !libc::O_NOFOLLOW)?
+        fd::reopen(content.file.as_fd(), super::paths::open_flags(flags) & !libc::O_NOFOLLOW)?
     };
     if image.offset != 0 {
-        fds::seek(fd.as_fd(), image.offset)?;
+        fd::seek(fd.as_fd(), image.offset)?;
     }
     Ok(fd)
 }

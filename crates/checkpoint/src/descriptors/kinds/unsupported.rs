@@ -3,8 +3,8 @@
 use std::io;
 
 use super::super::image::Kind;
-use super::super::scan::Seen;
-use super::{Dumping, Handler, Problem, View};
+use super::super::scan::ScannedFile;
+use super::{DumpContext, DumpError, Handler, ScanContext};
 use crate::obstacles::cause::Cause;
 
 /// Handles every file that no other handler recognises.
@@ -27,25 +27,25 @@ const KNOWN: &[(&str, &str)] = &[
     ("kvm-vcpu", "KVM virtual CPU"),
 ];
 
-fn cause(seen: &Seen) -> Cause {
+fn cause(seen: &ScannedFile) -> Cause {
     if seen.is_anonymous("io_uring") {
         return Cause::IoUring;
     }
     let known = KNOWN.iter().find(|(name, _)| seen.is_anonymous(name)).map(|(_, kind)| (*kind).to_owned());
     let anonymous = || seen.link.strip_prefix(b"anon_inode:").map(|kind| String::from_utf8_lossy(kind).into_owned());
-    Cause::UnsupportedDescriptor { kind: known.or_else(anonymous).unwrap_or_else(|| seen.shown()) }
+    Cause::UnsupportedDescriptor { kind: known.or_else(anonymous).unwrap_or_else(|| seen.display_name()) }
 }
 
 impl Handler for Other {
-    fn recognises(&self, _: &Seen) -> bool {
+    fn recognises(&self, _: &ScannedFile) -> bool {
         true
     }
 
-    fn obstacle(&self, seen: &Seen, _: &View<'_>) -> io::Result<Option<Cause>> {
+    fn obstacle(&self, seen: &ScannedFile, _: &ScanContext<'_>) -> io::Result<Option<Cause>> {
         Ok(Some(cause(seen)))
     }
 
-    fn dump(&self, seen: &Seen, _: usize, _: &mut Dumping<'_>) -> Result<Kind, Problem> {
-        Err(Problem::Blocked(cause(seen)))
+    fn dump(&self, seen: &ScannedFile, _: usize, _: &mut DumpContext<'_>) -> Result<Kind, DumpError> {
+        Err(DumpError::Blocked(cause(seen)))
     }
 }

@@ -3,12 +3,12 @@
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
-use sys::fds::sockets;
+use rustc_hash::FxHashSet;
+use sys::inject::{Address, Results, SyscallBatch};
 use sys::libc;
-use sys::numbers::NumberSet;
-use sys::tape::{Address, Results, Tape};
+use sys::socket;
 
-use super::super::Tapes;
+use super::super::SyscallInjector;
 
 /// A socket for passing fds to a stub.
 #[derive(Debug)]
@@ -26,25 +26,25 @@ pub(crate) fn hand_over(
     process: u32,
     pid: sys::Pid,
     descriptor: BorrowedFd<'_>,
-    tapes: &mut dyn Tapes,
+    injector: &mut dyn SyscallInjector,
 ) -> io::Result<RawFd> {
-    let mut tape = Tape::new();
-    let ends = pair(&mut tape, libc::SOCK_SEQPACKET);
-    let [here, number] = pair_numbers(&tapes.run(process, &tape)?, ends);
-    let channel = Channel { process, own: sys::process::fetch_descriptor(pid, here)?, number };
-    let handed = channel.import(&descriptor.try_clone_to_owned()?, tapes);
-    let mut tape = Tape::new();
-    tape.require(libc::SYS_close, &[here.into()]);
-    tape.require(libc::SYS_close, &[number.into()]);
-    tapes.run(process, &tape)?;
+    let mut batch = SyscallBatch::new();
+    let ends = pair(&mut batch, libc::SOCK_SEQPACKET);
+    let [local, number] = pair_numbers(&injector.run(process, &batch)?, ends);
+    let channel = Channel { process, own: sys::process::fetch_descriptor(pid, local)?, number };
+    let handed = channel.import(&descriptor.try_clone_to_owned()?, injector);
+    let mut batch = SyscallBatch::new();
+    batch.require(libc::SYS_close, &[local.into()]);
+    batch.require(libc::SYS_close, &[number.into()]);
+    injector.run(process, &batch)?;
     handed
 }
 
 /// Appends a socketpair(2) call to a batch. Returns the address of its result.
-pub(super) fn pair(tape: &mut Tape, kind: i32) -> Address {
-    let ends = tape.room(8);
+pub(super) fn pair(batch: &mut SyscallBatch, kind: i32) -> Address {
+    let ends = batch.reserve(8);
     let kind = kind | libc::SOCK_CLOEXEC;
-    tape.require(libc::SYS_socketpair, &[libc::AF_UNIX.into(), kind.into(), 0.into(), ends.into()]);
+    batch.require(libc::SYS_socketpair, &[libc::AF_UNIX.into(), kind.into(), 0.into(), ends.into()]);
     ends
 }
 
@@ -63,34 +63,34 @@ pub(super) struct Message {
 impl Channel {
     /// Sets up a channel from a socket pair that the stub has created. `hard` is its hard RLIMIT_NOFILE. The stub's end
     /// moves to an fd that the image doesn't use, and all its other fds except `kept` are closed. These syscalls are
-    /// appended to `tape`, which must run before the channel is used.
+    /// appended to `batch`, which must run before the channel is used.
     pub(super) fn open(
         process: u32,
         pid: sys::Pid,
         occupied: &[RawFd],
-        kept: &NumberSet<RawFd>,
-        tape: &mut Tape,
-        ([here, there], hard): ([RawFd; 2], u64),
+        kept: &FxHashSet<RawFd>,
+        batch: &mut SyscallBatch,
+        ([local, remote], hard): ([RawFd; 2], u64),
     ) -> io::Result<Channel> {
-        let own = sys::process::fetch_descriptor(pid, here)?;
-        sockets::set_int_option(own.as_fd(), libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, 64i32 << 20)?;
+        let own = sys::process::fetch_descriptor(pid, local)?;
+        socket::set_int_option(own.as_fd(), libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, 64i32 << 20)?;
 
         let most = RawFd::try_from(hard).unwrap_or(RawFd::MAX);
         let last = occupied.last().copied().unwrap_or(-1);
         // Use an fd above all others if the limit allows, otherwise the highest free one.
         let number = if last < most - 1 {
-            (last + 1).max(there.max(here) + 1).min(most - 1)
+            (last + 1).max(remote.max(local) + 1).min(most - 1)
         } else {
             (0..most)
                 .rev()
                 .find(|number| occupied.binary_search(number).is_err())
-                .ok_or_else(|| io::Error::other("the process uses every descriptor that its limit allows"))?
+                .ok_or_else(|| io::Error::other("the process has no free descriptor below RLIMIT_NOFILE"))?
         };
         // Raise the soft limit. It is restored later, with the other resource limits.
-        let raised = tape.data(&[hard.to_ne_bytes(), hard.to_ne_bytes()].concat());
-        tape.require(libc::SYS_prlimit64, &[0.into(), u64::from(libc::RLIMIT_NOFILE).into(), raised.into(), 0.into()]);
-        if number != there {
-            tape.require(libc::SYS_dup3, &[there.into(), number.into(), libc::O_CLOEXEC.into()]);
+        let raised = batch.data(&[hard.to_ne_bytes(), hard.to_ne_bytes()].concat());
+        batch.require(libc::SYS_prlimit64, &[0.into(), u64::from(libc::RLIMIT_NOFILE).into(), raised.into(), 0.into()]);
+        if number != remote {
+            batch.require(libc::SYS_dup3, &[remote.into(), number.into(), libc::O_CLOEXEC.into()]);
         }
         let mut left: Vec<RawFd> =
             occupied.iter().copied().filter(|number| kept.contains(number)).chain([number]).collect();
@@ -98,44 +98,49 @@ impl Channel {
         let mut from = 0;
         for number in left {
             if from < number {
-                tape.require(libc::SYS_close_range, &[from.into(), (number - 1).into(), 0.into()]);
+                batch.require(libc::SYS_close_range, &[from.into(), (number - 1).into(), 0.into()]);
             }
             from = number + 1;
         }
-        tape.require(libc::SYS_close_range, &[from.into(), u32::MAX.into(), 0.into()]);
+        batch.require(libc::SYS_close_range, &[from.into(), u32::MAX.into(), 0.into()]);
         Ok(Channel { process, own, number })
     }
 
     /// Sends fds, and appends the recvmsg(2) that receives them to a batch.
-    pub(super) fn send(&self, descriptors: &[RawFd], close_on_exec: bool, tape: &mut Tape) -> io::Result<Message> {
-        sockets::send_with_descriptors(self.own.as_fd(), b"d", descriptors)?;
-        let room = sockets::rights_message_bytes(descriptors.len());
-        let control = tape.room(room);
-        let byte = tape.room(1);
+    pub(super) fn send(
+        &self,
+        descriptors: &[RawFd],
+        close_on_exec: bool,
+        batch: &mut SyscallBatch,
+    ) -> io::Result<Message> {
+        socket::send_with_descriptors(self.own.as_fd(), b"d", descriptors)?;
+        let room = socket::rights_message_bytes(descriptors.len());
+        let control = batch.reserve(room);
+        let byte = batch.reserve(1);
         // struct iovec.
-        let part = tape.data(&[0u64.to_ne_bytes(), 1u64.to_ne_bytes()].concat());
-        tape.link(part, byte);
+        let part = batch.data(&[0u64.to_ne_bytes(), 1u64.to_ne_bytes()].concat());
+        batch.link(part, byte);
         // struct msghdr: name, its length, iov, iovlen, control, controllen, flags.
         let words = [0u64, 0, 0, 1, 0, room as u64, 0];
-        let header = tape.data(&words.map(u64::to_ne_bytes).concat());
-        tape.link(header.plus(16), part);
-        tape.link(header.plus(32), control);
+        let header = batch.data(&words.map(u64::to_ne_bytes).concat());
+        batch.link(header.plus(16), part);
+        batch.link(header.plus(32), control);
         let flags = libc::MSG_DONTWAIT | if close_on_exec { libc::MSG_CMSG_CLOEXEC } else { 0 };
-        tape.require(libc::SYS_recvmsg, &[self.number.into(), header.into(), flags.into()]);
+        batch.require(libc::SYS_recvmsg, &[self.number.into(), header.into(), flags.into()]);
         Ok(Message { at: header, control, count: descriptors.len() })
     }
 
     /// Passes one fd to the stub. Returns its fd number there.
-    pub(super) fn import(&self, descriptor: &OwnedFd, tapes: &mut dyn Tapes) -> io::Result<RawFd> {
-        let mut tape = Tape::new();
-        let message = self.send(&[descriptor.as_raw_fd()], true, &mut tape)?;
-        let results = tapes.run(self.process, &tape)?;
-        message.numbers(&results)?.first().copied().ok_or_else(|| io::Error::other("no descriptor came"))
+    pub(super) fn import(&self, descriptor: &OwnedFd, injector: &mut dyn SyscallInjector) -> io::Result<RawFd> {
+        let mut batch = SyscallBatch::new();
+        let message = self.send(&[descriptor.as_raw_fd()], true, &mut batch)?;
+        let results = injector.run(self.process, &batch)?;
+        message.numbers(&results)?.first().copied().ok_or_else(|| io::Error::other("no descriptor was received"))
     }
 
     /// Appends the syscall that closes the stub's end.
-    pub(super) fn close(&self, tape: &mut Tape) {
-        tape.require(libc::SYS_close, &[self.number.into()]);
+    pub(super) fn close(&self, batch: &mut SyscallBatch) {
+        batch.require(libc::SYS_close, &[self.number.into()]);
     }
 }
 
@@ -146,7 +151,9 @@ impl Message {
         let truncated = flags.first().is_none_or(|low| i32::from(*low) & libc::MSG_CTRUNC != 0);
         let body = results.data(self.control.plus(16), self.count * 4);
         if truncated || body.len() != self.count * 4 {
-            return Err(io::Error::other("descriptors were lost on their way into a process; is its limit too low?"));
+            return Err(io::Error::other(
+                "a process didn't receive all of its descriptors; is its RLIMIT_NOFILE too low?",
+            ));
         }
         Ok(body.chunks_exact(4).map(|bytes| i32::from_ne_bytes([bytes[0], bytes[1], bytes[2], bytes[3]])).collect())
     }

@@ -3,20 +3,20 @@
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 
-use sys::fds::events::epoll_event_bytes;
-use sys::numbers::{NumberMap, NumberSet};
-use sys::tape::Tape;
+use rustc_hash::{FxHashMap, FxHashSet};
+use sys::fd::events::epoll_event_bytes;
+use sys::inject::SyscallBatch;
 use sys::{Pid, libc};
 
 use super::super::image::{EpollWatch, Kind, OpenFile, Slot};
 use super::super::preview::{EpollPreview, Preview};
-use super::super::{Early, Tapes};
+use super::super::{Early, SyscallInjector};
 use super::{Restorer, open_files};
 use crate::error::{Error, Result};
 use crate::external::ExternalKey;
 
 /// Number of watches per syscall batch, well within a batch's capacity.
-const WATCHES_ON_TAPE: usize = 4096;
+const WATCHES_PER_BATCH: usize = 4096;
 
 /// Installs `descriptors` at the fds of the preview's slots, in order, and creates the preview's epoll instances. Fds
 /// that are unavailable are skipped. `owner` is the stub's pidfd for this process.
@@ -25,14 +25,14 @@ pub(crate) fn place(
     preview: &Preview,
     descriptors: &[OwnedFd],
     (pid, owner): (Pid, RawFd),
-    tapes: &mut dyn Tapes,
+    injector: &mut dyn SyscallInjector,
 ) -> io::Result<()> {
     let process = preview.process;
     let (_, most) = sys::process::limit(pid, libc::RLIMIT_NOFILE)?;
     // The soft limit is set to the job's later.
     sys::process::set_limit(pid, libc::RLIMIT_NOFILE, most, most)?;
     let most = RawFd::try_from(most).unwrap_or(RawFd::MAX);
-    let mut tape = Tape::new();
+    let mut batch = SyscallBatch::new();
     let mut fetches = Vec::with_capacity(descriptors.len());
     let mut taken = early.taken(process);
     taken.insert(owner);
@@ -43,19 +43,19 @@ pub(crate) fn place(
         }
         // pidfd_getfd(2) returns the lowest free fd, which may already be the right one.
         let arguments = [owner.into(), descriptor.as_raw_fd().into(), 0.into()];
-        let fetched = tape.require(libc::SYS_pidfd_getfd, &arguments);
+        let fetched = batch.require(libc::SYS_pidfd_getfd, &arguments);
         while taken.contains(&lowest_free) {
             lowest_free += 1;
         }
         let is_next = lowest_free == number;
         if !is_next {
-            tape.require(libc::SYS_dup3, &[fetched.into(), number.into(), libc::O_CLOEXEC.into()]);
-            tape.require(libc::SYS_close, &[fetched.into()]);
+            batch.require(libc::SYS_dup3, &[fetched.into(), number.into(), libc::O_CLOEXEC.into()]);
+            batch.require(libc::SYS_close, &[fetched.into()]);
         }
         taken.insert(number);
         fetches.push((fetched, is_next, number, key));
     }
-    let results = tapes.run(process, &tape)?;
+    let results = injector.run(process, &batch)?;
     for (fetched, is_next, number, key) in fetches {
         if !is_next || RawFd::try_from(results.get(fetched)?) == Ok(number) {
             early.slots.insert((process, number), key);
@@ -64,42 +64,42 @@ pub(crate) fn place(
     for epoll in &preview.epolls {
         let is_free = (0..most).contains(&epoll.number) && !taken.contains(&epoll.number);
         let known = early.epolls.contains_key(&(process, epoll.number));
-        if known || (is_free && make_epoll(process, epoll.number, tapes)?) {
+        if known || (is_free && make_epoll(process, epoll.number, injector)?) {
             taken.insert(epoll.number);
-            watch(early, process, epoll, tapes)?;
+            watch(early, process, epoll, injector)?;
         }
     }
     Ok(())
 }
 
 /// Creates an epoll instance at this fd.
-fn make_epoll(process: u32, number: RawFd, tapes: &mut dyn Tapes) -> io::Result<bool> {
-    let mut tape = Tape::new();
-    let made = tape.require(libc::SYS_epoll_create1, &[libc::EPOLL_CLOEXEC.into()]);
-    let made = tapes.run(process, &tape)?.get(made)?;
+fn make_epoll(process: u32, number: RawFd, injector: &mut dyn SyscallInjector) -> io::Result<bool> {
+    let mut batch = SyscallBatch::new();
+    let made = batch.require(libc::SYS_epoll_create1, &[libc::EPOLL_CLOEXEC.into()]);
+    let made = injector.run(process, &batch)?.get(made)?;
     if RawFd::try_from(made) == Ok(number) {
         return Ok(true);
     }
-    let mut tape = Tape::new();
-    tape.require(libc::SYS_dup3, &[made.into(), number.into(), libc::O_CLOEXEC.into()]);
-    tape.require(libc::SYS_close, &[made.into()]);
-    tapes.run(process, &tape)?;
+    let mut batch = SyscallBatch::new();
+    batch.require(libc::SYS_dup3, &[made.into(), number.into(), libc::O_CLOEXEC.into()]);
+    batch.require(libc::SYS_close, &[made.into()]);
+    injector.run(process, &batch)?;
     Ok(true)
 }
 
-fn watch(early: &mut Early, process: u32, epoll: &EpollPreview, tapes: &mut dyn Tapes) -> io::Result<()> {
+fn watch(early: &mut Early, process: u32, epoll: &EpollPreview, injector: &mut dyn SyscallInjector) -> io::Result<()> {
     let watches = early.epolls.entry((process, epoll.number)).or_default();
     let placed =
         |watch: &&(RawFd, u32, u64)| early.slots.contains_key(&(process, watch.0)) && !watches.contains_key(&watch.0);
     let new: Vec<(RawFd, u32, u64)> = epoll.watches.iter().filter(placed).copied().collect();
-    for chunk in new.chunks(WATCHES_ON_TAPE) {
-        let mut tape = Tape::new();
+    for chunk in new.chunks(WATCHES_PER_BATCH) {
+        let mut batch = SyscallBatch::new();
         for &(number, events, data) in chunk {
-            let event = tape.data(&epoll_event_bytes(events, data));
+            let event = batch.data(&epoll_event_bytes(events, data));
             let arguments = [epoll.number.into(), libc::EPOLL_CTL_ADD.into(), number.into(), event.into()];
-            tape.require(libc::SYS_epoll_ctl, &arguments);
+            batch.require(libc::SYS_epoll_ctl, &arguments);
         }
-        tapes.run(process, &tape)?;
+        injector.run(process, &batch)?;
     }
     watches.extend(new.into_iter().map(|(number, events, data)| (number, (events, data))));
     Ok(())
@@ -107,8 +107,8 @@ fn watch(early: &mut Early, process: u32, epoll: &EpollPreview, tapes: &mut dyn 
 
 /// Returns the fds that were installed early and match the image. Appends the syscalls that correct their flags to the
 /// batch.
-pub(super) fn kept(restorer: &Restorer, process: u32, slots: &[Slot], tape: &mut Tape) -> NumberSet<RawFd> {
-    let mut kept = NumberSet::default();
+pub(super) fn kept(restorer: &Restorer, process: u32, slots: &[Slot], batch: &mut SyscallBatch) -> FxHashSet<RawFd> {
+    let mut kept = FxHashSet::default();
     for slot in slots {
         let is_epoll = restorer.kept_epolls.get(&slot.file) == Some(&(process, slot.number));
         if !is_epoll && !is_in_place(restorer, process, slot) {
@@ -118,11 +118,11 @@ pub(super) fn kept(restorer: &Restorer, process: u32, slots: &[Slot], tape: &mut
         let flags = restorer.image.files[slot.file as usize].flags & open_files::SETTABLE;
         // Early sockets are non-blocking, as nearly all are in the image.
         if flags != libc::O_NONBLOCK && !is_epoll {
-            tape.require(libc::SYS_fcntl, &[slot.number.into(), libc::F_SETFL.into(), flags.into()]);
+            batch.require(libc::SYS_fcntl, &[slot.number.into(), libc::F_SETFL.into(), flags.into()]);
         }
         // Early fds are close-on-exec, as nearly all are in the image.
         if !slot.close_on_exec {
-            tape.require(libc::SYS_fcntl, &[slot.number.into(), libc::F_SETFD.into(), 0.into()]);
+            batch.require(libc::SYS_fcntl, &[slot.number.into(), libc::F_SETFD.into(), 0.into()]);
         }
     }
     kept
@@ -141,8 +141,8 @@ fn is_simple(file: &OpenFile) -> bool {
 }
 
 /// Finds the early epoll instances that match the image. Maps each file index to its job PID and fd.
-pub(super) fn kept_epolls(restorer: &Restorer) -> NumberMap<u32, (u32, RawFd)> {
-    let mut kept = NumberMap::default();
+pub(super) fn kept_epolls(restorer: &Restorer) -> FxHashMap<u32, (u32, RawFd)> {
+    let mut kept = FxHashMap::default();
     if restorer.early.epolls.is_empty() {
         return kept;
     }
@@ -162,9 +162,9 @@ pub(super) fn kept_epolls(restorer: &Restorer) -> NumberMap<u32, (u32, RawFd)> {
 
 /// Compares the early epoll watches with the image. Returns the matching ones, by epoll file index and fd, and for each
 /// process a batch that removes the rest.
-pub(super) fn settle_watches(restorer: &Restorer) -> (NumberSet<(u32, RawFd)>, NumberMap<u32, Tape>) {
-    let mut there = NumberSet::default();
-    let mut tapes: NumberMap<u32, Tape> = NumberMap::default();
+pub(super) fn reconcile_watches(restorer: &Restorer) -> (FxHashSet<(u32, RawFd)>, FxHashMap<u32, SyscallBatch>) {
+    let mut matching = FxHashSet::default();
+    let mut removals: FxHashMap<u32, SyscallBatch> = FxHashMap::default();
     for (&index, &(process, epoll)) in &restorer.kept_epolls {
         let place = (process, epoll);
         let (Some(early), Kind::Epoll { watches }) =
@@ -174,43 +174,43 @@ pub(super) fn settle_watches(restorer: &Restorer) -> (NumberSet<(u32, RawFd)>, N
         };
         let tables = &restorer.image.tables;
         let Some(table) = tables.iter().find(|table| table.processes.first() == Some(&process)) else { continue };
-        let is_there = |watch: &&EpollWatch| {
+        let is_matching = |watch: &&EpollWatch| {
             let same = early.get(&watch.number) == Some(&(watch.events, watch.data));
             let slot = table.slots.binary_search_by_key(&watch.number, |slot| slot.number).ok();
             let slot = slot.map(|at| &table.slots[at]).filter(|slot| slot.file == watch.file);
             same && slot.is_some_and(|slot| is_in_place(restorer, process, slot))
         };
-        let before = there.len();
-        there.reserve(watches.len());
-        there.extend(watches.iter().filter(is_there).map(|watch| (index, watch.number)));
-        if there.len() - before == early.len() {
+        let before = matching.len();
+        matching.reserve(watches.len());
+        matching.extend(watches.iter().filter(is_matching).map(|watch| (index, watch.number)));
+        if matching.len() - before == early.len() {
             continue;
         }
-        for &number in early.keys().filter(|&&number| !there.contains(&(index, number))) {
+        for &number in early.keys().filter(|&&number| !matching.contains(&(index, number))) {
             let arguments = [epoll.into(), libc::EPOLL_CTL_DEL.into(), number.into(), 0.into()];
-            tapes.entry(process).or_default().require(libc::SYS_epoll_ctl, &arguments);
+            removals.entry(process).or_default().require(libc::SYS_epoll_ctl, &arguments);
         }
     }
-    (there, tapes)
+    (matching, removals)
 }
 
 /// Duplicates the early files that the image has at another fd, or at several, before their fds are overwritten.
 pub(super) fn fetch_misplaced(restorer: &mut Restorer, uses: &[u32]) -> Result<()> {
     for (&index, &place) in restorer.kept_epolls.iter().filter(|(index, _)| uses[**index as usize] > 1) {
-        let fd = fetch(restorer, place).map_err(|error| Error::system("taking over an epoll", error))?;
+        let fd = fetch(restorer, place).map_err(|error| Error::system("adopting an epoll", error))?;
         restorer.files[index as usize] = Some(fd);
     }
     if restorer.early.slots.is_empty() {
         return Ok(());
     }
-    let mut in_place = NumberSet::default();
+    let mut in_place = FxHashSet::default();
     for table in &restorer.image.tables {
         let process = table.processes.first().copied().unwrap_or_default();
         in_place.extend(table.slots.iter().filter(|slot| is_in_place(restorer, process, slot)).map(|slot| slot.file));
     }
     let is_settled =
         |index: usize| uses[index] == 1 && u32::try_from(index).is_ok_and(|index| in_place.contains(&index));
-    let unsettled: NumberMap<ExternalKey, usize> = restorer
+    let unsettled: FxHashMap<ExternalKey, usize> = restorer
         .image
         .files
         .iter()
@@ -233,7 +233,7 @@ pub(super) fn fetch_misplaced(restorer: &mut Restorer, uses: &[u32]) -> Result<(
     for (place, key, index) in misplaced {
         let fd = fetch(restorer, place)
             .and_then(|fd| open_files::finish(restorer, &restorer.image.files[index], &fd).map(|()| fd))
-            .map_err(|error| Error::system(format!("taking over {key:?}"), error))?;
+            .map_err(|error| Error::system(format!("adopting {key:?}"), error))?;
         restorer.files[index] = Some(fd);
     }
     Ok(())

@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::RawFd;
 
-use sys::fds::events::epoll_event_bytes;
+use rustc_hash::FxHashSet;
+use sys::fd::events::epoll_event_bytes;
+use sys::inject::{Argument, SyscallBatch};
 use sys::libc;
-use sys::numbers::NumberSet;
-use sys::tape::{Argument, Tape};
 
-use super::super::Tapes;
+use super::super::SyscallInjector;
 use super::super::image::{EpollWatch, Kind, Slot, TreeDescriptors};
 use super::super::kinds::index32;
 use super::channel::Channel;
@@ -20,7 +20,7 @@ use super::tables::fetch;
 use super::{Externals, Restorer};
 use crate::error::{Error, Result};
 
-const FILLING: &str = "filling its epoll";
+const FILLING: &str = "restoring its epoll watches";
 /// The epoll flags that select a reporting mode rather than events.
 const MODES: u32 = (libc::EPOLLONESHOT | libc::EPOLLET | libc::EPOLLWAKEUP | libc::EPOLLEXCLUSIVE).cast_unsigned();
 
@@ -54,7 +54,7 @@ struct Assignment {
 }
 
 /// Assigns all watches except those in `watched`, which are identified by epoll file index and fd.
-fn assign(image: &TreeDescriptors, watched: &NumberSet<(u32, RawFd)>) -> Assignment {
+fn assign(image: &TreeDescriptors, watched: &FxHashSet<(u32, RawFd)>) -> Assignment {
     let Assignment { mut straight, mut displaced, mut in_flight } = Assignment::default();
     for (index, file) in image.files.iter().enumerate() {
         let Kind::Epoll { watches } = &file.kind else { continue };
@@ -76,7 +76,7 @@ fn assign(image: &TreeDescriptors, watched: &NumberSet<(u32, RawFd)>) -> Assignm
 
 /// Lists the watches whose file must be installed in a process temporarily.
 pub(super) fn displaced(image: &TreeDescriptors) -> Vec<EpollWatch> {
-    let Assignment { straight: _, displaced, in_flight } = assign(image, &NumberSet::default());
+    let Assignment { straight: _, displaced, in_flight } = assign(image, &FxHashSet::default());
     let displaced = displaced.into_iter().map(|(_, addition)| addition.watch);
     displaced.chain(in_flight.into_iter().map(|(_, watch)| watch)).collect()
 }
@@ -85,8 +85,8 @@ pub(super) fn displaced(image: &TreeDescriptors) -> Vec<EpollWatch> {
 pub(super) fn fill(
     restorer: &mut Restorer,
     channels: &[Channel],
-    watched: &NumberSet<(u32, RawFd)>,
-    tapes: &mut dyn Tapes,
+    watched: &FxHashSet<(u32, RawFd)>,
+    injector: &mut dyn SyscallInjector,
     externals: &mut Externals<'_>,
 ) -> Result<()> {
     let Assignment { straight, displaced, in_flight } = assign(&restorer.image, watched);
@@ -94,54 +94,55 @@ pub(super) fn fill(
     for (table, additions) in straight {
         let process = channels[table].process;
         let spent: Vec<Addition>;
-        (spent, live[table]) = additions.into_iter().partition(is_spent);
-        add_spent(process, &spent, tapes).map_err(|error| failed(process, error))?;
+        (spent, live[table]) = additions.into_iter().partition(has_fired);
+        add_fired(process, &spent, injector).map_err(|error| failed(process, error))?;
     }
     for (table, addition) in displaced {
         fetch(restorer, addition.watch.file as usize, externals)?;
         let process = channels[table].process;
-        add_displaced(restorer, table, &channels[table], addition, tapes).map_err(|error| failed(process, error))?;
+        add_displaced(restorer, table, &channels[table], addition, injector).map_err(|error| failed(process, error))?;
     }
     for (epoll, watch) in in_flight {
         fetch(restorer, watch.file as usize, externals)?;
-        let channel =
-            channels.first().ok_or_else(|| Error::Image("an epoll instance is in flight to no process".into()))?;
-        add_in_flight(restorer, channel, epoll, watch, tapes).map_err(|error| failed(channel.process, error))?;
+        let channel = channels
+            .first()
+            .ok_or_else(|| Error::Image("an epoll instance is in flight, but there is no process".into()))?;
+        add_in_flight(restorer, channel, epoll, watch, injector).map_err(|error| failed(channel.process, error))?;
     }
     let mut last = Vec::with_capacity(channels.len());
     for (channel, live) in channels.iter().zip(live) {
-        let mut parts = live.chunks(ADDITIONS_ON_TAPE).map(add);
-        let mut tape = parts.next_back().unwrap_or_default();
-        for tape in parts {
-            tapes.run(channel.process, &tape).map_err(|error| failed(channel.process, error))?;
+        let mut parts = live.chunks(WATCHES_PER_BATCH).map(add);
+        let mut batch = parts.next_back().unwrap_or_default();
+        for batch in parts {
+            injector.run(channel.process, &batch).map_err(|error| failed(channel.process, error))?;
         }
-        channel.close(&mut tape);
-        last.push((channel.process, tape));
+        channel.close(&mut batch);
+        last.push((channel.process, batch));
     }
-    tapes.run_each(&last, FILLING).map(drop)
+    injector.run_each(&last, FILLING).map(drop)
 }
 
 fn failed(process: u32, error: io::Error) -> Error {
     Error::process(process, FILLING, error)
 }
 
-fn control(tape: &mut Tape, operation: i32, addition: &Addition, number: Argument, events: u32) {
-    let event = tape.data(&epoll_event_bytes(events, addition.watch.data));
-    tape.require(libc::SYS_epoll_ctl, &[addition.epoll.into(), operation.into(), number, event.into()]);
+fn control(batch: &mut SyscallBatch, operation: i32, addition: &Addition, number: Argument, events: u32) {
+    let event = batch.data(&epoll_event_bytes(events, addition.watch.data));
+    batch.require(libc::SYS_epoll_ctl, &[addition.epoll.into(), operation.into(), number, event.into()]);
 }
 
 /// Number of watches per syscall batch, well within a batch's capacity.
-const ADDITIONS_ON_TAPE: usize = 4096;
+const WATCHES_PER_BATCH: usize = 4096;
 
-fn add(additions: &[Addition]) -> Tape {
-    let mut tape = Tape::new();
+fn add(additions: &[Addition]) -> SyscallBatch {
+    let mut batch = SyscallBatch::new();
     for addition in additions {
-        control(&mut tape, libc::EPOLL_CTL_ADD, addition, addition.watch.number.into(), addition.watch.events);
+        control(&mut batch, libc::EPOLL_CTL_ADD, addition, addition.watch.number.into(), addition.watch.events);
     }
-    tape
+    batch
 }
 
-fn is_spent(addition: &Addition) -> bool {
+fn has_fired(addition: &Addition) -> bool {
     let events = addition.watch.events;
     events & libc::EPOLLONESHOT.cast_unsigned() != 0 && events & !MODES == 0
 }
@@ -149,43 +150,43 @@ fn is_spent(addition: &Addition) -> bool {
 /// Restores EPOLLONESHOT watches that have fired and are disarmed. Adding a watch always arms it, at least for EPOLLERR
 /// and EPOLLHUP. So each is added for events that are probably ready, and the resulting event is consumed. A watch that
 /// isn't ready stays armed for EPOLLERR and EPOLLHUP.
-fn add_spent(process: u32, spent: &[Addition], tapes: &mut dyn Tapes) -> io::Result<()> {
-    const MOST: usize = 64;
+fn add_fired(process: u32, spent: &[Addition], injector: &mut dyn SyscallInjector) -> io::Result<()> {
+    const MAX_EVENTS: usize = 64;
     // `struct epoll_event` has 12 bytes.
-    const ROOM: usize = MOST * 12;
+    const ROOM: usize = MAX_EVENTS * 12;
     let ready = (libc::EPOLLIN | libc::EPOLLOUT).cast_unsigned();
-    for additions in spent.chunks(MOST) {
-        let mut tape = Tape::new();
+    for additions in spent.chunks(MAX_EVENTS) {
+        let mut batch = SyscallBatch::new();
         for addition in additions {
             control(
-                &mut tape,
+                &mut batch,
                 libc::EPOLL_CTL_ADD,
                 addition,
                 addition.watch.number.into(),
                 addition.watch.events | ready,
             );
         }
-        let epolls: NumberSet<RawFd> = additions.iter().map(|addition| addition.epoll).collect();
+        let epolls: FxHashSet<RawFd> = additions.iter().map(|addition| addition.epoll).collect();
         let mut waits = Vec::new();
         for epoll in epolls {
-            let events = tape.room(ROOM);
-            let arguments = [epoll.into(), events.into(), MOST.into(), 0.into()];
-            waits.push((epoll, events, tape.require(libc::SYS_epoll_wait, &arguments)));
+            let events = batch.reserve(ROOM);
+            let arguments = [epoll.into(), events.into(), MAX_EVENTS.into(), 0.into()];
+            waits.push((epoll, events, batch.require(libc::SYS_epoll_wait, &arguments)));
         }
-        let results = tapes.run(process, &tape)?;
-        let mut fired: NumberSet<(RawFd, u64)> = NumberSet::default();
+        let results = injector.run(process, &batch)?;
+        let mut fired: FxHashSet<(RawFd, u64)> = FxHashSet::default();
         for (epoll, events, call) in waits {
-            let count = usize::try_from(results.get(call)?).unwrap_or(0).min(MOST);
+            let count = usize::try_from(results.get(call)?).unwrap_or(0).min(MAX_EVENTS);
             for event in results.data(events, count * 12).chunks_exact(12) {
                 fired.insert((epoll, u64::from_ne_bytes(std::array::from_fn(|at| event[4 + at]))));
             }
         }
-        let mut tape = Tape::new();
+        let mut batch = SyscallBatch::new();
         for addition in additions.iter().filter(|addition| !fired.contains(&(addition.epoll, addition.watch.data))) {
-            control(&mut tape, libc::EPOLL_CTL_MOD, addition, addition.watch.number.into(), addition.watch.events);
+            control(&mut batch, libc::EPOLL_CTL_MOD, addition, addition.watch.number.into(), addition.watch.events);
         }
-        if !tape.is_empty() {
-            tapes.run(process, &tape)?;
+        if !batch.is_empty() {
+            injector.run(process, &batch)?;
         }
     }
     Ok(())
@@ -197,21 +198,22 @@ fn add_in_flight(
     channel: &Channel,
     epoll: usize,
     watch: EpollWatch,
-    tapes: &mut dyn Tapes,
+    injector: &mut dyn SyscallInjector,
 ) -> io::Result<()> {
-    let instance = restorer.files[epoll].as_ref().ok_or_else(|| io::Error::other("an epoll instance wasn't made"))?;
-    let close = |number: RawFd, tapes: &mut dyn Tapes| {
-        let mut tape = Tape::new();
-        tape.require(libc::SYS_close, &[number.into()]);
-        tapes.run(channel.process, &tape).map(drop)
+    let instance =
+        restorer.files[epoll].as_ref().ok_or_else(|| io::Error::other("an epoll instance wasn't created"))?;
+    let close = |number: RawFd, injector: &mut dyn SyscallInjector| {
+        let mut batch = SyscallBatch::new();
+        batch.require(libc::SYS_close, &[number.into()]);
+        injector.run(channel.process, &batch).map(drop)
     };
-    let mut epoll = channel.import(instance, tapes)?;
+    let mut epoll = channel.import(instance, injector)?;
     if epoll == watch.number {
-        epoll = channel.import(instance, tapes)?;
-        close(watch.number, tapes)?;
+        epoll = channel.import(instance, injector)?;
+        close(watch.number, injector)?;
     }
-    add_displaced(restorer, 0, channel, Addition { epoll, watch }, tapes)?;
-    close(epoll, tapes)
+    add_displaced(restorer, 0, channel, Addition { epoll, watch }, injector)?;
+    close(epoll, injector)
 }
 
 fn add_displaced(
@@ -219,34 +221,34 @@ fn add_displaced(
     table: usize,
     channel: &Channel,
     addition: Addition,
-    tapes: &mut dyn Tapes,
+    injector: &mut dyn SyscallInjector,
 ) -> io::Result<()> {
     let file = restorer.files[addition.watch.file as usize].as_ref();
-    let imported = channel.import(file.ok_or_else(|| io::Error::other("a watched file wasn't made"))?, tapes)?;
+    let imported = channel.import(file.ok_or_else(|| io::Error::other("a watched file wasn't created"))?, injector)?;
     let number = addition.watch.number;
     // If the fd is in use, whether it is close-on-exec.
     let present = slot_of(&restorer.image.tables[table].slots, number).map(|slot| slot.close_on_exec);
     let present = present.or((number == channel.number).then_some(true));
-    let mut tape = Tape::new();
+    let mut batch = SyscallBatch::new();
     if imported == number {
-        control(&mut tape, libc::EPOLL_CTL_ADD, &addition, number.into(), addition.watch.events);
-        tape.require(libc::SYS_close, &[imported.into()]);
-        return tapes.run(channel.process, &tape).map(drop);
+        control(&mut batch, libc::EPOLL_CTL_ADD, &addition, number.into(), addition.watch.events);
+        batch.require(libc::SYS_close, &[imported.into()]);
+        return injector.run(channel.process, &batch).map(drop);
     }
     let saved =
-        present.map(|_| tape.require(libc::SYS_fcntl, &[number.into(), libc::F_DUPFD_CLOEXEC.into(), 0.into()]));
-    tape.require(libc::SYS_dup3, &[imported.into(), number.into(), libc::O_CLOEXEC.into()]);
-    control(&mut tape, libc::EPOLL_CTL_ADD, &addition, number.into(), addition.watch.events);
+        present.map(|_| batch.require(libc::SYS_fcntl, &[number.into(), libc::F_DUPFD_CLOEXEC.into(), 0.into()]));
+    batch.require(libc::SYS_dup3, &[imported.into(), number.into(), libc::O_CLOEXEC.into()]);
+    control(&mut batch, libc::EPOLL_CTL_ADD, &addition, number.into(), addition.watch.events);
     match (saved, present) {
         (Some(saved), Some(close_on_exec)) => {
             let flags = if close_on_exec { libc::O_CLOEXEC } else { 0 };
-            tape.require(libc::SYS_dup3, &[saved.into(), number.into(), flags.into()]);
-            tape.require(libc::SYS_close, &[saved.into()]);
+            batch.require(libc::SYS_dup3, &[saved.into(), number.into(), flags.into()]);
+            batch.require(libc::SYS_close, &[saved.into()]);
         }
         _ => {
-            tape.require(libc::SYS_close, &[number.into()]);
+            batch.require(libc::SYS_close, &[number.into()]);
         }
     }
-    tape.require(libc::SYS_close, &[imported.into()]);
-    tapes.run(channel.process, &tape).map(drop)
+    batch.require(libc::SYS_close, &[imported.into()]);
+    injector.run(channel.process, &batch).map(drop)
 }

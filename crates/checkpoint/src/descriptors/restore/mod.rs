@@ -17,9 +17,9 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::time::{Duration, Instant};
 
-use sys::numbers::NumberMap;
-use sys::tape::Tape;
-use sys::{fds, libc};
+use rustc_hash::FxHashMap;
+use sys::inject::SyscallBatch;
+use sys::{fd, libc};
 
 pub(crate) use self::channel::hand_over;
 pub(crate) use self::early::place as place_early;
@@ -28,7 +28,7 @@ use super::kinds::unix::loggers::Reconnected;
 use super::kinds::unix::restore::Unfinished;
 use super::kinds::unix::scratch::Scratches;
 use super::kinds::{index32, inotify, locks, message_queues, unlinked, unnamed_files};
-use super::{Early, Job, Process, Tapes, namespace};
+use super::{Early, Job, Process, SyscallInjector, namespace};
 use crate::error::{Error, Result};
 use crate::external::ExternalKey;
 
@@ -38,7 +38,7 @@ pub(crate) type Externals<'a> = dyn FnMut(ExternalKey) -> io::Result<OwnedFd> + 
 pub(crate) type Objects<'a> = dyn FnMut((u32, u32), u64) -> Option<OwnedFd> + 'a;
 
 /// Maximum wait for contended locks. A network file system may take time to notice that the source has released them.
-const LOCK_PATIENCE: Duration = Duration::from_millis(500);
+const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Restores a job's fds. Call [`place`](Restorer::place) before the commit, and [`finish`](Restorer::finish) after it.
 /// Dropping the restorer before that removes everything it created.
@@ -52,7 +52,7 @@ pub struct Restorer {
     /// The fds that were installed before the freeze.
     early: Early,
     /// The early epoll instances that match the image: file index to job PID and fd.
-    kept_epolls: NumberMap<u32, (u32, RawFd)>,
+    kept_epolls: FxHashMap<u32, (u32, RawFd)>,
     scratches: Scratches,
     /// Unix sockets that are connected to the node's loggers.
     loggers: Reconnected,
@@ -90,7 +90,7 @@ impl Restorer {
             processes: job.processes.to_vec(),
             files,
             early: Early::default(),
-            kept_epolls: NumberMap::default(),
+            kept_epolls: FxHashMap::default(),
             scratches: Scratches::default(),
             loggers: Reconnected::new(),
             unfinished_sockets: None,
@@ -142,19 +142,19 @@ impl Restorer {
     /// A file is missing or differs on the target, or a syscall failed. The stubs are unusable afterwards.
     pub fn place(
         &mut self,
-        tapes: &mut dyn Tapes,
+        injector: &mut dyn SyscallInjector,
         externals: &mut Externals<'_>,
         objects: &mut Objects<'_>,
     ) -> Result<()> {
         let mut uses = self.count_uses();
         self.kept_epolls = early::kept_epolls(self);
-        open_files::make(self, tapes, objects)?;
+        open_files::make(self, injector, objects)?;
         early::fetch_misplaced(self, &uses)?;
         in_flight::finish_sockets(self, externals)?;
         self.scratches.check(&self.image.socket_files)?;
-        let (watched, removals) = early::settle_watches(self);
-        let channels = tables::place(self, removals, &mut uses, tapes, externals)?;
-        epolls::fill(self, &channels, &watched, tapes, externals)?;
+        let (watched, removals) = early::reconcile_watches(self);
+        let channels = tables::place(self, removals, &mut uses, injector, externals)?;
+        epolls::fill(self, &channels, &watched, injector, externals)?;
         self.streams.clear();
         let watched = watched_files(&self.image);
         for (index, file) in self.files.iter_mut().enumerate() {
@@ -180,29 +180,33 @@ impl Restorer {
 
     /// Opens pidfds of threads, which are created after all other files. `number_for` returns a thread's ID as a given
     /// process sees it.
-    pub(crate) fn open_threads(&self, tapes: &mut dyn Tapes, number_for: impl Fn(u32, u32) -> u32) -> Result<()> {
+    pub(crate) fn open_threads(
+        &self,
+        injector: &mut dyn SyscallInjector,
+        number_for: impl Fn(u32, u32) -> u32,
+    ) -> Result<()> {
         const PIDFD_THREAD: i32 = libc::O_EXCL;
         for table in &self.image.tables {
             let Some(&process) = table.processes.first() else { continue };
             for slot in &table.slots {
                 let Kind::Thread { thread } = self.image.files[slot.file as usize].kind else { continue };
                 let failed = |error| Error::process(process, "opening a pidfd of a thread", error);
-                let mut tape = Tape::new();
+                let mut batch = SyscallBatch::new();
                 // Close the placeholder first, which frees an fd for the pidfd.
-                tape.require(libc::SYS_close, &[slot.number.into()]);
+                batch.require(libc::SYS_close, &[slot.number.into()]);
                 let thread = number_for(process, thread);
-                let opened = tape.require(libc::SYS_pidfd_open, &[thread.into(), PIDFD_THREAD.into()]);
-                let opened = tapes.run(process, &tape).map_err(failed)?.raw(opened);
-                let mut tape = Tape::new();
+                let opened = batch.require(libc::SYS_pidfd_open, &[thread.into(), PIDFD_THREAD.into()]);
+                let opened = injector.run(process, &batch).map_err(failed)?.raw(opened);
+                let mut batch = SyscallBatch::new();
                 if opened == i64::from(slot.number) {
                     let flag = if slot.close_on_exec { libc::FD_CLOEXEC } else { 0 };
-                    tape.require(libc::SYS_fcntl, &[slot.number.into(), libc::F_SETFD.into(), flag.into()]);
+                    batch.require(libc::SYS_fcntl, &[slot.number.into(), libc::F_SETFD.into(), flag.into()]);
                 } else {
                     let flag = if slot.close_on_exec { libc::O_CLOEXEC } else { 0 };
-                    tape.require(libc::SYS_dup3, &[opened.into(), slot.number.into(), flag.into()]);
-                    tape.require(libc::SYS_close, &[opened.into()]);
+                    batch.require(libc::SYS_dup3, &[opened.into(), slot.number.into(), flag.into()]);
+                    batch.require(libc::SYS_close, &[opened.into()]);
                 }
-                tapes.run(process, &tape).map_err(failed)?;
+                injector.run(process, &batch).map_err(failed)?;
             }
         }
         Ok(())
@@ -215,34 +219,34 @@ impl Restorer {
     ///
     /// # Errors
     /// Another program occupies the path of a Unix socket. No path has been changed in that case.
-    pub fn finish(&mut self, tapes: &mut dyn Tapes) -> Result<()> {
-        self.scratches = self.finish_revocably(tapes)?;
+    pub fn finish(&mut self, injector: &mut dyn SyscallInjector) -> Result<()> {
+        self.scratches = self.finish_revocably(injector)?;
         self.scratches.keep();
         Ok(())
     }
 
     /// Like [`Restorer::finish`], but dropping the result without [`Scratches::keep`] releases the Unix socket paths.
-    pub(crate) fn finish_revocably(&mut self, tapes: &mut dyn Tapes) -> Result<Scratches> {
+    pub(crate) fn finish_revocably(&mut self, injector: &mut dyn SyscallInjector) -> Result<Scratches> {
         let mut scratches = std::mem::take(&mut self.scratches);
         scratches.publish(&self.image.socket_files)?;
         if let Err(error) = self.watch() {
-            tracing::error!(%error, "an inotify of the job doesn't watch what it should");
+            tracing::error!(%error, "can't restore an inotify watch");
         }
         self.files.clear();
         self.watched.clear();
-        let number_of = |process: u32, queue: u32| {
+        let job_pid_of_host = |process: u32, queue: u32| {
             let table = self.image.tables.iter().find(|table| table.processes.contains(&process))?;
             let is_it = |slot: &&Slot| self.image.files[slot.file as usize].kind == Kind::Queue(queue);
             table.slots.iter().find(is_it).map(|slot| slot.number)
         };
-        if let Err(error) = message_queues::notify(&self.image.queues, number_of, tapes) {
-            tracing::error!(%error, "a program of the job isn't told of messages in a queue");
+        if let Err(error) = message_queues::notify(&self.image.queues, job_pid_of_host, injector) {
+            tracing::error!(%error, "can't restore an mq_notify registration");
         }
         self.queues.clear();
-        let deadline = Instant::now() + LOCK_PATIENCE;
+        let deadline = Instant::now() + LOCK_TIMEOUT;
         for lock in locks::held(&self.image) {
-            if let Err(error) = insist(deadline, || lock.take(tapes)) {
-                tracing::error!(%error, ?lock, "a file lock of the job could not be taken here");
+            if let Err(error) = retry_lock(deadline, || lock.take(injector)) {
+                tracing::error!(%error, ?lock, "can't restore a file lock");
             }
         }
         Ok(scratches)
@@ -295,19 +299,19 @@ pub(crate) fn make_removed(image: &TreeDescriptors, init: sys::Pid) -> Result<Ve
         return Ok(Vec::new());
     }
     namespace::enter(init, || image.removed.iter().map(unlinked::make).collect())
-        .map_err(|error| Error::system("making what was removed from the file system", error))
+        .map_err(|error| Error::system("recreating unlinked files", error))
 }
 
 /// Recreates executables that are memfds or have been deleted.
 pub(crate) fn make_programs(images: &[ContentImage], init: sys::Pid) -> Result<Vec<OwnedFd>> {
-    let failed = |error| Error::system("making a program that has no file", error);
+    let failed = |error| Error::system("recreating a deleted executable", error);
     let made = namespace::enter(init, || images.iter().map(unnamed_files::make).collect::<io::Result<Vec<_>>>());
     let finish = |(file, image): (OwnedFd, &ContentImage)| {
         unnamed_files::seal(&file, image)?;
         match image.origin {
             // An executable must not be open for writing, but a memfd's original fd doesn't count as a writer.
             Origin::Memfd(_) => Ok(file),
-            Origin::Deleted(_) => fds::reopen(file.as_fd(), libc::O_RDONLY),
+            Origin::Deleted(_) => fd::reopen(file.as_fd(), libc::O_RDONLY),
         }
     };
     made.map_err(failed)?.into_iter().zip(images).map(finish).collect::<io::Result<_>>().map_err(failed)
@@ -328,7 +332,7 @@ fn is_unfinished(kind: &Kind) -> bool {
 }
 
 /// Retries while a lock is contended: the source's release may take time to propagate.
-fn insist(deadline: Instant, mut attempt: impl FnMut() -> io::Result<()>) -> io::Result<()> {
+fn retry_lock(deadline: Instant, mut attempt: impl FnMut() -> io::Result<()>) -> io::Result<()> {
     loop {
         match attempt() {
             Err(error) if is_contended(&error) && Instant::now() < deadline => {
@@ -349,12 +353,12 @@ fn check(image: &TreeDescriptors, job: &Job<'_>) -> Result<()> {
     let files = image.files.len();
     let inside = |index: u32, length: usize| (index as usize) < length;
     for table in &image.tables {
-        let Some(first) = table.processes.first() else { return wrong("a table of no process".into()) };
+        let Some(first) = table.processes.first() else { return wrong("a table has no process".into()) };
         if job.pid_of(*first).is_none() {
             return wrong(format!("process {first} has no stub"));
         }
         if !table.slots.iter().all(|slot| inside(slot.file, files) && slot.number >= 0) {
-            return wrong(format!("process {first} has a descriptor of no file"));
+            return wrong(format!("process {first} has a descriptor that refers to a missing file"));
         }
         if !table.slots.is_sorted_by(|one, next| one.number < next.number) {
             return wrong(format!("the descriptors of process {first} are not in order"));
@@ -375,15 +379,15 @@ fn check(image: &TreeDescriptors, job: &Job<'_>) -> Result<()> {
             Kind::Removed(file) => inside(file.removed, image.removed.len()),
         };
         if !fine {
-            return wrong("an open file of something that isn't there".into());
+            return wrong("an open file refers to a missing object".into());
         }
     }
     let mut messages = image.sockets.iter().flat_map(|socket| &socket.queue);
     if messages.any(|message| message.files.iter().any(|file| !inside(*file, files))) {
-        return wrong("a descriptor of no file in a message".into());
+        return wrong("a queued message refers to a missing file".into());
     }
     if image.process_locks.iter().any(|lock| !inside(lock.table, image.tables.len())) {
-        return wrong("a lock of no table".into());
+        return wrong("a lock refers to a missing table".into());
     }
     Ok(())
 }

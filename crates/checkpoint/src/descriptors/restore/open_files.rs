@@ -4,34 +4,38 @@ use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
-use sys::fds::{self, Owner};
-use sys::tape::{Address, Tape};
+use sys::fd::{self, Owner};
+use sys::inject::{Address, SyscallBatch};
 use sys::{Pid, libc};
 
 use super::super::image::{ContentImage, Kind, OpenFile, SignalTarget, TargetKind};
 use super::super::kinds::{
     events, inotify, message_queues, namespaces, packet_ring, paths, pipes, sockets, unix, unlinked, unnamed_files,
 };
-use super::super::{Tapes, namespace};
+use super::super::{SyscallInjector, namespace};
 use super::{Objects, Restorer, channel};
 use crate::error::{Error, Result};
 
 /// The objects that are created inside the job's namespaces.
 struct Inside {
     files: HashMap<usize, OwnedFd>,
-    pipes: Vec<pipes::Made>,
-    contents: Vec<Option<unnamed_files::Made>>,
-    sockets: unix::restore::Made,
+    pipes: Vec<pipes::Restored>,
+    contents: Vec<Option<unnamed_files::Restored>>,
+    sockets: unix::restore::Restored,
 }
 
 /// Recreates all files except external ones, which are fetched on demand, and those that were installed early.
-pub(super) fn make(restorer: &mut Restorer, tapes: &mut dyn Tapes, objects: &mut Objects<'_>) -> Result<()> {
-    let pairs = make_pairs(restorer, tapes)?;
+pub(super) fn make(
+    restorer: &mut Restorer,
+    injector: &mut dyn SyscallInjector,
+    objects: &mut Objects<'_>,
+) -> Result<()> {
+    let pairs = make_pairs(restorer, injector)?;
     restorer.queues = message_queues::make(&restorer.image.queues, restorer.init)
-        .map_err(|error| Error::system("making the job's message queues", error))?;
+        .map_err(|error| Error::system("creating the job's message queues", error))?;
     let loggers = std::mem::take(&mut restorer.loggers);
     let inside =
-        make_inside(restorer, pairs, loggers).map_err(|error| Error::system("opening the job's files here", error))?;
+        make_inside(restorer, pairs, loggers).map_err(|error| Error::system("reopening the job's files", error))?;
     let Inside { mut files, mut pipes, contents, sockets } = inside;
     restorer.scratches = sockets.scratches;
     restorer.unfinished_sockets = sockets.unfinished;
@@ -40,7 +44,7 @@ pub(super) fn make(restorer: &mut Restorer, tapes: &mut dyn Tapes, objects: &mut
     let mut contents = contents;
     for (image, made) in restorer.image.contents.iter().zip(&mut contents) {
         if made.is_none() {
-            *made = objects(image.device, image.inode).map(unnamed_files::Made::from);
+            *made = objects(image.device, image.inode).map(unnamed_files::Restored::from);
         }
     }
     let mut unix: Vec<Option<OwnedFd>> = sockets.sockets.into_iter().map(Some).collect();
@@ -64,7 +68,7 @@ pub(super) fn make(restorer: &mut Restorer, tapes: &mut dyn Tapes, objects: &mut
         if let Kind::Socket(socket) = &file.kind
             && let Some(ring) = &socket.ring
         {
-            packet_ring::map(made.as_fd(), ring, tapes).map_err(|error| describe(file, error))?;
+            packet_ring::map(made.as_fd(), ring, injector).map_err(|error| describe(file, error))?;
         }
         restorer.files[index] = Some(made);
     }
@@ -100,7 +104,7 @@ fn name_of(kind: &Kind) -> String {
         Kind::Unix(_) => "a unix socket".into(),
         Kind::Socket(_) => "a socket".into(),
         Kind::Terminal(_) => "a terminal".into(),
-        Kind::Removed(_) => "a removed directory or node".into(),
+        Kind::Removed(_) => "an unlinked directory or special file".into(),
         Kind::EndedProcess | Kind::ExitedPidfd(_) => "a pidfd of an exited process".into(),
         Kind::ExitedProcFile(_) => "a /proc file of an exited process".into(),
         Kind::Queue(_) => "a message queue".into(),
@@ -130,7 +134,7 @@ fn make_inside(
                 })?,
                 Kind::Inotify { watches } => {
                     inotify::check(watches)?;
-                    fds::events::inotify()?
+                    fd::events::inotify()?
                 }
                 _ => continue,
             };
@@ -138,7 +142,7 @@ fn make_inside(
         }
         let pipes = image.pipes.iter().map(pipes::make).collect::<io::Result<Vec<_>>>()?;
         let own = |image: &ContentImage| {
-            (!image.in_memory_image).then(|| unnamed_files::make(image).map(unnamed_files::Made::from)).transpose()
+            (!image.in_memory_image).then(|| unnamed_files::make(image).map(unnamed_files::Restored::from)).transpose()
         };
         let contents = image.contents.iter().map(own).collect::<io::Result<Vec<_>>>()?;
         let sockets = unix::restore::make(&image.sockets, &pid_of, pairs, loggers)?;
@@ -155,7 +159,8 @@ fn make_in_networks(restorer: &Restorer) -> io::Result<HashMap<usize, OwnedFd>> 
             continue;
         }
         let network = restorer.namespaces.get(&socket.network);
-        let network = network.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "a socket of no network"))?;
+        let network = network
+            .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "a socket's network namespace is missing"))?;
         let all = &restorer.image.files;
         let make = || sockets::make(all, socket.network);
         files.extend(namespace::enter_namespace(network.as_fd(), libc::CLONE_NEWNET, make)?);
@@ -164,12 +169,12 @@ fn make_in_networks(restorer: &Restorer) -> io::Result<HashMap<usize, OwnedFd>> 
 }
 
 /// Recreates socket pairs in the processes that originally created them, to preserve SO_PEERCRED.
-fn make_pairs(restorer: &Restorer, tapes: &mut dyn Tapes) -> Result<unix::restore::Pairs> {
-    const MAKING: &str = "making a pair of its sockets";
+fn make_pairs(restorer: &Restorer, injector: &mut dyn SyscallInjector) -> Result<unix::restore::Pairs> {
+    const MAKING: &str = "recreating its socket pairs";
     /// Number of pairs that always fit into a stub's fd table.
-    const AT_ONCE: usize = 16;
+    const PAIRS_PER_BATCH: usize = 16;
     let mut wanted: BTreeMap<u32, (Pid, Vec<_>)> = BTreeMap::new();
-    for (index, kind, (process, uid, gid)) in unix::restore::own_pairs(&restorer.image.sockets) {
+    for (index, kind, (process, uid, gid)) in unix::restore::self_created_pairs(&restorer.image.sockets) {
         let Some(pid) = pid_of(restorer, process) else { continue };
         wanted.entry(process).or_insert((pid, Vec::new())).1.push((index, kind, uid, gid));
     }
@@ -177,44 +182,45 @@ fn make_pairs(restorer: &Restorer, tapes: &mut dyn Tapes) -> Result<unix::restor
     while !wanted.is_empty() {
         let (mut making, mut places) = (Vec::new(), Vec::new());
         for (&process, (pid, rest)) in &mut wanted {
-            let mut tape = Tape::new();
-            let now = rest.drain(rest.len().saturating_sub(AT_ONCE)..);
-            let ends: Vec<_> = now.map(|(index, kind, uid, gid)| (index, pair_as(&mut tape, kind, uid, gid))).collect();
-            making.push((process, tape));
+            let mut batch = SyscallBatch::new();
+            let now = rest.drain(rest.len().saturating_sub(PAIRS_PER_BATCH)..);
+            let ends: Vec<_> =
+                now.map(|(index, kind, uid, gid)| (index, pair_as(&mut batch, kind, uid, gid))).collect();
+            making.push((process, batch));
             places.push((process, *pid, ends));
         }
         wanted.retain(|_, (_, rest)| !rest.is_empty());
         let mut closing = Vec::new();
-        for ((process, pid, ends), results) in places.into_iter().zip(tapes.run_each(&making, MAKING)?) {
+        for ((process, pid, ends), results) in places.into_iter().zip(injector.run_each(&making, MAKING)?) {
             let failed = |error| Error::process(process, MAKING, error);
             let stub = sys::process::pidfd_open(pid).map_err(failed)?;
-            let mut tape = Tape::new();
+            let mut batch = SyscallBatch::new();
             for (index, ends) in ends {
                 let [own, other] = channel::pair_numbers(&results, ends).map(|number| {
-                    tape.require(libc::SYS_close, &[number.into()]);
+                    batch.require(libc::SYS_close, &[number.into()]);
                     sys::process::pidfd_getfd(stub.as_fd(), number).map_err(failed)
                 });
                 pairs.insert(index, (own?, other?));
             }
-            closing.push((process, tape));
+            closing.push((process, batch));
         }
-        tapes.run_each(&closing, MAKING)?;
+        injector.run_each(&closing, MAKING)?;
     }
     Ok(pairs)
 }
 
 /// Appends a socketpair(2) call, made as this user and group. Returns the address of its result.
-fn pair_as(tape: &mut Tape, kind: i32, uid: u32, gid: u32) -> Address {
-    let set = |tape: &mut Tape, call: i64, effective: u32| {
+fn pair_as(batch: &mut SyscallBatch, kind: i32, uid: u32, gid: u32) -> Address {
+    let set = |batch: &mut SyscallBatch, call: i64, effective: u32| {
         if (uid, gid) != (0, 0) {
-            tape.require(call, &[u32::MAX.into(), effective.into(), u32::MAX.into()]);
+            batch.require(call, &[u32::MAX.into(), effective.into(), u32::MAX.into()]);
         }
     };
-    set(tape, libc::SYS_setresgid, gid);
-    set(tape, libc::SYS_setresuid, uid);
-    let ends = channel::pair(tape, kind);
-    set(tape, libc::SYS_setresuid, 0);
-    set(tape, libc::SYS_setresgid, 0);
+    set(batch, libc::SYS_setresgid, gid);
+    set(batch, libc::SYS_setresuid, uid);
+    let ends = channel::pair(batch, kind);
+    set(batch, libc::SYS_setresuid, 0);
+    set(batch, libc::SYS_setresgid, 0);
     ends
 }
 
@@ -223,25 +229,25 @@ fn simple(
     restorer: &Restorer,
     kind: &Kind,
     flags: i32,
-    pipes: &mut [pipes::Made],
-    contents: &mut [Option<unnamed_files::Made>],
+    pipes: &mut [pipes::Restored],
+    contents: &mut [Option<unnamed_files::Restored>],
 ) -> io::Result<OwnedFd> {
     let missing = |what: &str| io::Error::new(io::ErrorKind::NotFound, what.to_owned());
     match kind {
         Kind::Content(image) => {
             let index = image.content as usize;
             let content = contents.get_mut(index).and_then(Option::as_mut);
-            let content = content.ok_or_else(|| missing("its shared memory isn't there"))?;
+            let content = content.ok_or_else(|| missing("its shared memory is missing"))?;
             unnamed_files::open(content, &restorer.image.contents[index].origin, image, flags)
         }
         Kind::Pipe(end) => pipes.get_mut(end.pipe as usize).ok_or_else(|| missing("no such pipe"))?.open(flags),
-        Kind::Event { count, semaphore } => fds::events::eventfd(*count, *semaphore),
+        Kind::Event { count, semaphore } => fd::events::eventfd(*count, *semaphore),
         Kind::Timer(image) => {
             let now_ns = sys::process::clock_ns(libc::CLOCK_MONOTONIC).saturating_add(restorer.clock_offset_ns);
             events::make_timer(image, now_ns)
         }
-        Kind::Signal { mask } => fds::events::signalfd(*mask),
-        Kind::Epoll { .. } => fds::events::epoll(),
+        Kind::Signal { mask } => fd::events::signalfd(*mask),
+        Kind::Epoll { .. } => fd::events::epoll(),
         Kind::Process { process } => {
             let pid = pid_of(restorer, *process).ok_or_else(|| missing("no such process"))?;
             sys::process::pidfd_open(pid)
@@ -253,10 +259,10 @@ fn simple(
         Kind::Namespace(file) if file.inode == 0 => namespaces::open(restorer.init, &file.name),
         Kind::Namespace(file) => {
             let namespace = restorer.namespaces.get(&file.inode).ok_or_else(|| missing("no such namespace"))?;
-            fds::reopen(namespace.as_fd(), libc::O_RDONLY)
+            fd::reopen(namespace.as_fd(), libc::O_RDONLY)
         }
         // A placeholder, until the thread has been created.
-        Kind::Thread { .. } => fds::events::eventfd(0, false),
+        Kind::Thread { .. } => fd::events::eventfd(0, false),
         Kind::Queue(index) => {
             message_queues::open(restorer.queues.get(*index as usize).ok_or_else(|| missing("no such queue"))?, flags)
         }
@@ -269,7 +275,7 @@ fn simple(
         | Kind::EndedProcess
         | Kind::ExitedPidfd(_)
         | Kind::ExitedProcFile(_)
-        | Kind::Terminal(_) => Err(missing("not made here")),
+        | Kind::Terminal(_) => Err(missing("unexpected kind of file")),
     }
 }
 
@@ -294,12 +300,12 @@ pub(super) fn finish(restorer: &Restorer, file: &OpenFile, made: &OwnedFd) -> io
                 TargetKind::Process => Owner::Process(pid),
                 TargetKind::Group => Owner::Group(pid),
             };
-            fds::set_io_owner(made.as_fd(), owner)?;
+            fd::set_io_owner(made.as_fd(), owner)?;
         }
         if signal != 0 {
-            fds::set_io_signal(made.as_fd(), signal)?;
+            fd::set_io_signal(made.as_fd(), signal)?;
         }
     }
     // Set the flags last, because O_ASYNC enables the signals.
-    fds::set_status_flags(made.as_fd(), file.flags & (SETTABLE | libc::O_ASYNC))
+    fd::set_status_flags(made.as_fd(), file.flags & (SETTABLE | libc::O_ASYNC))
 }

@@ -3,19 +3,19 @@
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 
-use sys::fds::sockets::DESCRIPTORS_IN_MESSAGE;
-use sys::numbers::NumberMap;
-use sys::tape::Tape;
-use sys::{fds, libc};
+use rustc_hash::FxHashMap;
+use sys::inject::SyscallBatch;
+use sys::socket::SCM_MAX_FD;
+use sys::{fd, libc};
 
-use super::super::Tapes;
+use super::super::SyscallInjector;
 use super::super::image::Kind;
 use super::channel::{Channel, Message, pair, pair_numbers};
 use super::{Externals, Restorer, early, open_files};
 use crate::error::{Error, Result};
 use crate::external::ExternalKey;
 
-const PLACING: &str = "placing its descriptors";
+const PLACING: &str = "installing its descriptors";
 /// Gaps of up to this many fds are filled with placeholders, which are closed afterwards.
 const SMALL_GAP: RawFd = 64;
 
@@ -29,7 +29,7 @@ type Messages = Vec<(Message, Vec<RawFd>)>;
 /// The fds being sent to one table.
 struct Filling<'a> {
     channel: &'a Channel,
-    tape: Tape,
+    batch: SyscallBatch,
     messages: Messages,
     /// The next message's fds: the local fd, the fd in the stub, and FD_CLOEXEC.
     gathered: Vec<(RawFd, RawFd, bool)>,
@@ -46,10 +46,10 @@ impl Filling<'_> {
         // MSG_CMSG_CLOEXEC sets the more common value for the whole message; the exceptions are corrected individually.
         let marked = gathered.iter().filter(|(.., close_on_exec)| *close_on_exec).count();
         let mostly = marked * 2 > gathered.len();
-        let message = self.channel.send(&descriptors, mostly, &mut self.tape)?;
+        let message = self.channel.send(&descriptors, mostly, &mut self.batch)?;
         for &(_, number, close_on_exec) in gathered.iter().filter(|(.., close_on_exec)| *close_on_exec != mostly) {
             let flag = if close_on_exec { libc::FD_CLOEXEC } else { 0 };
-            self.tape.require(libc::SYS_fcntl, &[number.into(), libc::F_SETFD.into(), flag.into()]);
+            self.batch.require(libc::SYS_fcntl, &[number.into(), libc::F_SETFD.into(), flag.into()]);
         }
         self.messages.push((message, gathered.iter().map(|(_, number, _)| *number).collect()));
         Ok(())
@@ -60,34 +60,37 @@ impl Filling<'_> {
 /// references to each file, whose local fd is closed at zero.
 pub(super) fn place(
     restorer: &mut Restorer,
-    mut first: NumberMap<u32, Tape>,
+    mut first: FxHashMap<u32, SyscallBatch>,
     uses: &mut [u32],
-    tapes: &mut dyn Tapes,
+    injector: &mut dyn SyscallInjector,
     externals: &mut Externals<'_>,
 ) -> Result<Vec<Channel>> {
     let (mut openings, mut places) = (Vec::new(), Vec::new());
     for table in &restorer.image.tables {
         let process = table.processes.first().copied().unwrap_or_default();
-        let mut tape = first.remove(&process).unwrap_or_default();
-        let limits = tape.room(16);
-        tape.require(libc::SYS_prlimit64, &[0.into(), u64::from(libc::RLIMIT_NOFILE).into(), 0.into(), limits.into()]);
-        places.push((pair(&mut tape, libc::SOCK_SEQPACKET), limits));
-        openings.push((process, tape));
+        let mut batch = first.remove(&process).unwrap_or_default();
+        let limits = batch.reserve(16);
+        batch.require(libc::SYS_prlimit64, &[0.into(), u64::from(libc::RLIMIT_NOFILE).into(), 0.into(), limits.into()]);
+        places.push((pair(&mut batch, libc::SOCK_SEQPACKET), limits));
+        openings.push((process, batch));
     }
-    let opened = tapes.run_each(&openings, PLACING)?;
-    let filler = fds::events::eventfd(0, false).map_err(|error| Error::system("making an eventfd", error))?;
+    let opened = injector.run_each(&openings, PLACING)?;
+    let filler = fd::events::eventfd(0, false).map_err(|error| Error::system("creating an eventfd", error))?;
     let (mut channels, mut receipts, mut messages) = (Vec::new(), Vec::new(), Vec::new());
     for (index, ((ends, limits), results)) in places.into_iter().zip(opened).enumerate() {
         let opening = (pair_numbers(&results, ends), results.word(limits.plus(8)));
-        let (channel, tape, sent) = send(restorer, index, opening, &filler, uses, externals)?;
-        receipts.push((channel.process, tape));
+        let (channel, batch, sent) = send(restorer, index, opening, &filler, uses, externals)?;
+        receipts.push((channel.process, batch));
         channels.push(channel);
         messages.push(sent);
     }
-    for ((channel, messages), results) in channels.iter().zip(messages).zip(tapes.run_each(&receipts, PLACING)?) {
+    for ((channel, messages), results) in channels.iter().zip(messages).zip(injector.run_each(&receipts, PLACING)?) {
         for (message, expected) in messages {
             if message.numbers(&results).map_err(|error| failed(channel.process, error))? != expected {
-                return Err(failed(channel.process, io::Error::other("descriptors got other numbers than expected")));
+                return Err(failed(
+                    channel.process,
+                    io::Error::other("descriptors were received with unexpected numbers"),
+                ));
             }
         }
     }
@@ -102,18 +105,18 @@ fn send(
     filler: &OwnedFd,
     uses: &mut [u32],
     externals: &mut Externals<'_>,
-) -> Result<(Channel, Tape, Messages)> {
+) -> Result<(Channel, SyscallBatch, Messages)> {
     let slots = restorer.image.tables[index].slots.clone();
     let process = restorer.image.tables[index].processes.first().copied().unwrap_or_default();
     let pid = restorer.processes.iter().find(|candidate| candidate.process == process).map(|candidate| candidate.pid);
     let pid = pid.ok_or_else(|| Error::Image(format!("process {process} has no stub")))?;
     let failed = |error| failed(process, error);
     let occupied: Vec<RawFd> = slots.iter().map(|slot| slot.number).collect();
-    let mut tape = Tape::new();
-    let kept = early::kept(restorer, process, &slots, &mut tape);
-    let channel = Channel::open(process, pid, &occupied, &kept, &mut tape, opening).map_err(failed)?;
+    let mut batch = SyscallBatch::new();
+    let kept = early::kept(restorer, process, &slots, &mut batch);
+    let channel = Channel::open(process, pid, &occupied, &kept, &mut batch, opening).map_err(failed)?;
 
-    let mut filling = Filling { channel: &channel, tape, messages: Vec::new(), gathered: Vec::new() };
+    let mut filling = Filling { channel: &channel, batch, messages: Vec::new(), gathered: Vec::new() };
     let mut to_close: Vec<(RawFd, RawFd)> = Vec::new();
     // Files whose local fd can be released once the message has been sent.
     let mut sent: Vec<u32> = Vec::new();
@@ -137,7 +140,7 @@ fn send(
                 to_close.push((next, next));
                 next += 1;
                 skip_taken(&mut next);
-                if filling.gathered.len() == DESCRIPTORS_IN_MESSAGE {
+                if filling.gathered.len() == SCM_MAX_FD {
                     filling.flush().map_err(failed)?;
                 }
             }
@@ -159,23 +162,23 @@ fn send(
             skip_taken(&mut reached);
             reached + 1 >= gap_end
         });
-        if filling.gathered.len() == DESCRIPTORS_IN_MESSAGE || group_is_full || slots.peek().is_none() {
+        if filling.gathered.len() == SCM_MAX_FD || group_is_full || slots.peek().is_none() {
             filling.flush().map_err(failed)?;
             for (number, target, close_on_exec) in moves.drain(..) {
                 let flags = if close_on_exec { libc::O_CLOEXEC } else { 0 };
-                filling.tape.require(libc::SYS_dup3, &[number.into(), target.into(), flags.into()]);
-                filling.tape.require(libc::SYS_close, &[number.into()]);
+                filling.batch.require(libc::SYS_dup3, &[number.into(), target.into(), flags.into()]);
+                filling.batch.require(libc::SYS_close, &[number.into()]);
             }
             for file in sent.drain(..) {
                 release(restorer, file as usize, uses);
             }
         }
     }
-    let Filling { mut tape, messages, .. } = filling;
+    let Filling { mut batch, messages, .. } = filling;
     for (first, last) in join(to_close) {
-        tape.require(libc::SYS_close_range, &[first.into(), last.into(), 0.into()]);
+        batch.require(libc::SYS_close_range, &[first.into(), last.into(), 0.into()]);
     }
-    Ok((channel, tape, messages))
+    Ok((channel, batch, messages))
 }
 
 /// Merges adjacent ranges.
@@ -196,10 +199,10 @@ pub(super) fn fetch(restorer: &mut Restorer, index: usize, externals: &mut Exter
         return Ok(fd.as_raw_fd());
     }
     let Kind::External(key) = restorer.image.files[index].kind else {
-        return Err(Error::Image("an open file is needed that wasn't made".into()));
+        return Err(Error::Image("a required open file wasn't created".into()));
     };
-    let fd = take_over(restorer, index, key, externals)
-        .map_err(|error| Error::system(format!("taking over {key:?}"), error))?;
+    let fd = fetch_external(restorer, index, key, externals)
+        .map_err(|error| Error::system(format!("adopting {key:?}"), error))?;
     open_files::finish(restorer, &restorer.image.files[index], &fd)
         .map_err(|error| Error::system(format!("setting the flags of {key:?}"), error))?;
     let number = fd.as_raw_fd();
@@ -209,7 +212,7 @@ pub(super) fn fetch(restorer: &mut Restorer, index: usize, externals: &mut Exter
 
 /// Fetches an external file. The caller provides each stream only once; further open files of the same stream, or with
 /// another access mode, are reopened from it.
-fn take_over(
+fn fetch_external(
     restorer: &mut Restorer,
     index: usize,
     key: ExternalKey,
@@ -220,12 +223,12 @@ fn take_over(
     }
     let mode = restorer.image.files[index].flags & libc::O_ACCMODE;
     // O_NONBLOCK avoids blocking on a pipe whose other end is closed. The status flags are restored later.
-    let again = |end: &OwnedFd| fds::reopen(end.as_fd(), mode | libc::O_NONBLOCK);
+    let again = |end: &OwnedFd| fd::reopen(end.as_fd(), mode | libc::O_NONBLOCK);
     if let Some(end) = restorer.streams.get(&key) {
         return again(end);
     }
     let end = externals(key)?;
-    let fd = if fds::status_flags(end.as_fd())? & libc::O_ACCMODE == mode { end.try_clone()? } else { again(&end)? };
+    let fd = if fd::status_flags(end.as_fd())? & libc::O_ACCMODE == mode { end.try_clone()? } else { again(&end)? };
     restorer.streams.insert(key, end);
     Ok(fd)
 }

@@ -7,13 +7,13 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 
 use serde_bytes::ByteBuf;
-use sys::fds::{self, events};
+use sys::fd::{self, events};
 use sys::{Pid, libc};
 
 use super::super::image::{InotifyWatch, Kind};
 use super::super::namespace;
-use super::super::scan::Seen;
-use super::{Dumping, Handler, Problem, View};
+use super::super::scan::ScannedFile;
+use super::{DumpContext, DumpError, Handler, ScanContext};
 use crate::namespaces::nested::mountinfo;
 use crate::obstacles::cause::Cause;
 
@@ -32,8 +32,8 @@ struct Line {
 
 impl Line {
     /// Whether this is the watched file.
-    fn is(&self, status: &fds::Status) -> bool {
-        (status.inode, fds::device_numbers(status.device).1) == (self.inode, self.device.1)
+    fn is(&self, status: &fd::Status) -> bool {
+        (status.inode, fd::device_numbers(status.device).1) == (self.inode, self.device.1)
     }
 }
 
@@ -57,19 +57,19 @@ fn parse(text: &str) -> Option<Line> {
 }
 
 /// How many watched files are open at once while their paths are read.
-const RESOLVED_AT_ONCE: usize = 128;
+const RESOLVE_BATCH: usize = 128;
 
 /// Lists a process's mounts that may contain a watched file. A bind mount sorts before the mount that contains its
 /// source, so that a file in a volume gets its path within the volume.
 fn mounts_of(process: Pid, lines: &[Line]) -> io::Result<Vec<mountinfo::Line>> {
     let mut mounts = mountinfo::parse(&std::fs::read(format!("/proc/{process}/mountinfo"))?);
     mounts.retain(|mount| lines.iter().any(|line| line.device == mount.device));
-    sys::sort::by_key(&mut mounts, |mount| std::cmp::Reverse(mount.root.len()));
+    mounts.sort_by_key(|mount| std::cmp::Reverse(mount.root.len()));
     Ok(mounts)
 }
 
 /// Resolves the current path of each watched file.
-fn paths_of(lines: &[Line], view: &View<'_>) -> io::Result<Vec<Option<Vec<u8>>>> {
+fn paths_of(lines: &[Line], view: &ScanContext<'_>) -> io::Result<Vec<Option<Vec<u8>>>> {
     let mut paths = vec![None; lines.len()];
     for (process, root) in view.roots() {
         if paths.iter().all(Option::is_some) {
@@ -78,7 +78,7 @@ fn paths_of(lines: &[Line], view: &View<'_>) -> io::Result<Vec<Option<Vec<u8>>>>
         for mount in mounts_of(*process, lines)? {
             let unresolved =
                 lines.iter().zip(&mut paths).filter(|(line, path)| path.is_none() && line.device == mount.device);
-            for some in Vec::from_iter(unresolved).chunks_mut(RESOLVED_AT_ONCE) {
+            for some in Vec::from_iter(unresolved).chunks_mut(RESOLVE_BATCH) {
                 let found = paths_in(&mount, *process, &Vec::from_iter(some.iter().map(|(line, _)| *line)));
                 for ((line, path), found) in some.iter_mut().zip(found) {
                     let is_it = |found: &Vec<u8>| view.status_for(*process, found).is_ok_and(|status| line.is(&status));
@@ -102,14 +102,14 @@ fn paths_in(mount: &mountinfo::Line, process: Pid, lines: &[&Line]) -> Vec<Optio
         Ok(Vec::from_iter(lines.iter().map(open)))
     });
     // The job's /proc doesn't show this process, so read the link outside the job's mount namespace.
-    let path = |file: Option<OwnedFd>| Some(fds::link_of(file?.as_fd()).ok()?.as_bytes().to_vec());
+    let path = |file: Option<OwnedFd>| Some(fd::link_of(file?.as_fd()).ok()?.as_bytes().to_vec());
     // Fall back to the mount point, which covers single-file mounts and watches on a mount's root.
     let opened = opened.unwrap_or_default().into_iter().map(path).chain(std::iter::repeat(None));
     opened.take(lines.len()).map(|path| path.or_else(|| Some(mount.place.clone()))).collect()
 }
 
 /// Explains why a watch's path couldn't be resolved.
-fn cause(line: &Line, view: &View<'_>) -> Cause {
+fn cause(line: &Line, view: &ScanContext<'_>) -> Cause {
     let mounts = mounts_of(view.job.init, std::slice::from_ref(line)).unwrap_or_default();
     // Handles from procfs can't be opened, nor can an overlay's unless it is mounted with nfs_export=on.
     match mounts.into_iter().find(|mount| line.handle.is_none() || matches!(&*mount.kind, "overlay" | "proc")) {
@@ -118,15 +118,15 @@ fn cause(line: &Line, view: &View<'_>) -> Cause {
     }
 }
 
-pub(in super::super) fn watches(seen: &Seen, view: &View<'_>) -> Result<Vec<InotifyWatch>, Problem> {
+pub(in super::super) fn watches(seen: &ScannedFile, view: &ScanContext<'_>) -> Result<Vec<InotifyWatch>, DumpError> {
     let lines: Option<Vec<Line>> = seen.info()?.values("inotify ").map(parse).collect();
-    let lines = lines.ok_or(Problem::Blocked(Cause::InotifyWatchWithoutPath))?;
+    let lines = lines.ok_or(DumpError::Blocked(Cause::InotifyWatchWithoutPath))?;
     let mut watches = Vec::new();
     for (line, path) in lines.iter().zip(paths_of(&lines, view)?) {
         let (path, file) = match path {
             Some(path) => (path, None),
             // An unlinked file exists only while it is open, so refer to the open file.
-            None => (Vec::new(), Some(open_file(line, view).ok_or_else(|| Problem::Blocked(cause(line, view)))?)),
+            None => (Vec::new(), Some(open_file(line, view).ok_or_else(|| DumpError::Blocked(cause(line, view)))?)),
         };
         watches.push(InotifyWatch { number: line.number, path: ByteBuf::from(path), mask: line.mask, file });
     }
@@ -134,32 +134,32 @@ pub(in super::super) fn watches(seen: &Seen, view: &View<'_>) -> Result<Vec<Inot
 }
 
 /// Finds the index of an open file that refers to the watched inode.
-fn open_file(line: &Line, view: &View<'_>) -> Option<u32> {
+fn open_file(line: &Line, view: &ScanContext<'_>) -> Option<u32> {
     view.scan.files.iter().position(|seen| seen.status.is_some_and(|status| line.is(&status))).map(super::index32)
 }
 
 impl Handler for Inotify {
-    fn recognises(&self, seen: &Seen) -> bool {
+    fn recognises(&self, seen: &ScannedFile) -> bool {
         seen.is_anonymous("inotify")
     }
 
-    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
+    fn obstacle(&self, seen: &ScannedFile, view: &ScanContext<'_>) -> io::Result<Option<Cause>> {
         // Unread events can't be restored, because only the kernel can queue them.
-        let waiting = fds::bytes_waiting(seen.file()?.as_fd())?;
+        let waiting = fd::bytes_waiting(seen.file()?.as_fd())?;
         if waiting > 0 {
             return Ok(Some(Cause::InotifyEventsUnread { bytes: waiting }));
         }
         match watches(seen, view) {
             Ok(_) => Ok(None),
-            Err(Problem::Blocked(cause)) => Ok(Some(cause)),
-            Err(Problem::System(error)) => Err(error),
+            Err(DumpError::Blocked(cause)) => Ok(Some(cause)),
+            Err(DumpError::System(error)) => Err(error),
         }
     }
 
-    fn dump(&self, seen: &Seen, _: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
-        let bytes = fds::bytes_waiting(seen.file()?.as_fd())?;
+    fn dump(&self, seen: &ScannedFile, _: usize, dump: &mut DumpContext<'_>) -> Result<Kind, DumpError> {
+        let bytes = fd::bytes_waiting(seen.file()?.as_fd())?;
         if bytes > 0 {
-            return Err(Problem::Blocked(Cause::InotifyEventsUnread { bytes }));
+            return Err(DumpError::Blocked(Cause::InotifyEventsUnread { bytes }));
         }
         Ok(Kind::Inotify { watches: watches(seen, dump.view)? })
     }
@@ -169,7 +169,7 @@ impl Handler for Inotify {
 pub(in super::super) fn check(watches: &[InotifyWatch]) -> io::Result<()> {
     for watch in watches.iter().filter(|watch| watch.file.is_none()) {
         let path = std::ffi::OsStr::from_bytes(&watch.path);
-        fds::open_at(None, path, libc::O_PATH | libc::O_NOFOLLOW, 0)
+        fd::open_at(None, path, libc::O_PATH | libc::O_NOFOLLOW, 0)
             .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.to_string_lossy())))?;
     }
     Ok(())
@@ -189,7 +189,7 @@ pub(in super::super) fn watch_file(fd: &OwnedFd, file: &OwnedFd, watch: &Inotify
 pub(in super::super) fn watch(fd: &OwnedFd, watches: &[InotifyWatch]) -> io::Result<()> {
     let mut watches: Vec<&InotifyWatch> = watches.iter().filter(|watch| watch.file.is_none()).collect();
     // The kernel assigns the first free watch descriptor at or above the requested one.
-    sys::sort::by_key(&mut watches, |watch| watch.number);
+    watches.sort_by_key(|watch| watch.number);
     for watch in watches {
         let path = std::ffi::OsStr::from_bytes(&watch.path);
         // The path is that of the watched file itself, which may be a symbolic link.

@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use sys::Pid;
-use sys::fds::{self, events};
+use sys::fd::{self, events};
 
-use super::super::View;
+use super::super::ScanContext;
 use super::{Line, mounts_of};
 
 /// Time limit for searching one mount. The search delays the offer to the target.
@@ -28,7 +28,7 @@ type Identity = ((u32, u32), u64);
 static FOUND: Mutex<BTreeMap<Identity, PathBuf>> = Mutex::new(BTreeMap::new());
 
 /// Fills in the paths that are still missing, of watched files on overlays.
-pub(super) fn complete(lines: &[Line], paths: &mut [Option<Vec<u8>>], view: &View<'_>) -> io::Result<()> {
+pub(super) fn complete(lines: &[Line], paths: &mut [Option<Vec<u8>>], view: &ScanContext<'_>) -> io::Result<()> {
     let mut found = FOUND.lock().unwrap_or_else(PoisonError::into_inner);
     for (process, root) in view.roots() {
         if paths.iter().all(Option::is_some) {
@@ -72,7 +72,7 @@ fn search(process: Pid, mount_point: &Path, mut wanted: Vec<&Line>, found: &mut 
                 found.insert((line.device, line.inode), path.clone());
             }
         }
-        if metadata.is_dir() && fds::device_numbers(metadata.dev()) == device {
+        if metadata.is_dir() && fd::device_numbers(metadata.dev()) == device {
             let entries = fs::read_dir(&outside).into_iter().flatten().flatten();
             paths.extend(entries.map(|entry| path.join(entry.file_name())));
         }

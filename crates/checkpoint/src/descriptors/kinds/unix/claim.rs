@@ -9,8 +9,9 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 
-use sys::fds::{self, Status, diag, sockets};
+use sys::fd::{self, Status};
 use sys::libc;
+use sys::socket::{self, diag};
 
 use super::super::super::image::SocketFileIdentity;
 use super::super::super::namespace;
@@ -52,7 +53,7 @@ impl Claim<'_> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Holder::Nothing),
             other => other?,
         };
-        let status = fds::status(file.as_fd())?;
+        let status = fd::status(file.as_fd())?;
         let is_obsolete = status.file_type() == libc::S_IFSOCK && (!is_bound(&file)? || predecessor.is(&status));
         Ok(if is_obsolete { Holder::Obsolete(status.inode) } else { Holder::Other })
     }
@@ -63,7 +64,7 @@ impl Claim<'_> {
             Holder::Other => Ok(false),
             Holder::Nothing => self.rename_unless_taken(self.scratch, self.name),
             Holder::Obsolete(inode) => {
-                match fds::rename_at(self.directory, self.name, self.displaced) {
+                match fd::rename_at(self.directory, self.name, self.displaced) {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => return self.take(Holder::Nothing),
                     other => other?,
                 }
@@ -81,33 +82,33 @@ impl Claim<'_> {
     }
 
     /// Undoes [`Claim::take`], unless the name no longer refers to the inode `own`.
-    pub fn give_back(&self, own: u64) -> io::Result<()> {
+    pub fn release(&self, own: u64) -> io::Result<()> {
         if self.inode(self.name)? != own {
             return Ok(());
         }
-        match fds::rename_at(self.directory, self.displaced, self.name) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => fds::remove_at(self.directory, self.name, false),
+        match fd::rename_at(self.directory, self.displaced, self.name) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => fd::remove_at(self.directory, self.name, false),
             other => other,
         }
     }
 
     pub fn inode(&self, name: &OsStr) -> io::Result<u64> {
-        Ok(fds::status(self.open(name)?.as_fd())?.inode)
+        Ok(fd::status(self.open(name)?.as_fd())?.inode)
     }
 
     fn open(&self, name: &OsStr) -> io::Result<OwnedFd> {
-        fds::open_at(Some(self.directory), name, libc::O_PATH | libc::O_NOFOLLOW, 0)
+        fd::open_at(Some(self.directory), name, libc::O_PATH | libc::O_NOFOLLOW, 0)
     }
 
     fn rename_unless_taken(&self, from: &OsStr, to: &OsStr) -> io::Result<bool> {
-        match fds::nodes::rename_no_replace(self.directory, from, to) {
+        match sys::fs::inodes::rename_no_replace(self.directory, from, to) {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
             // NFS doesn't support RENAME_NOREPLACE. A hard link would be atomic, but the kernel would keep reporting
             // the scratch path for the socket.
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => match self.open(to) {
                 Ok(_) => Ok(false),
-                Err(_) => fds::rename_at(self.directory, from, to).map(|()| true),
+                Err(_) => fd::rename_at(self.directory, from, to).map(|()| true),
             },
             Err(error) => Err(error),
         }
@@ -116,9 +117,9 @@ impl Claim<'_> {
 
 /// Whether a socket on this kernel is bound to a file. Probing with a datagram socket has no effect on a listener.
 fn is_bound(file: &OwnedFd) -> io::Result<bool> {
-    let probe = sockets::socket(libc::AF_UNIX, libc::SOCK_DGRAM, 0)?;
-    let address = sys::unix::address(format!("/proc/self/fd/{}", file.as_raw_fd()).as_bytes());
-    let refused = sockets::connect(probe.as_fd(), &address).err().and_then(|error| error.raw_os_error());
+    let probe = socket::socket(libc::AF_UNIX, libc::SOCK_DGRAM, 0)?;
+    let address = sys::socket::unix::address(format!("/proc/self/fd/{}", file.as_raw_fd()).as_bytes());
+    let refused = socket::connect(probe.as_fd(), &address).err().and_then(|error| error.raw_os_error());
     Ok(refused != Some(libc::ECONNREFUSED))
 }
 

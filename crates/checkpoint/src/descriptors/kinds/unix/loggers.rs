@@ -10,17 +10,17 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
 use serde_bytes::ByteBuf;
-use sys::fds::diag::UnixSocket;
-use sys::fds::{self, sockets};
-use sys::proc::{Place, Proc};
-use sys::tape::Tape;
+use sys::inject::SyscallBatch;
+use sys::proc::{Proc, Task};
+use sys::socket::diag::UnixSocket;
 use sys::{Pid, libc};
+use sys::{fd, socket};
 
 use super::super::super::image::{LoggerConnection, TreeDescriptors, UnixImage};
-use super::super::super::scan::Seen;
-use super::super::super::{Job, Tapes, namespace};
+use super::super::super::scan::ScannedFile;
+use super::super::super::{Job, SyscallInjector, namespace};
 use super::super::sockets::shut;
-use super::super::{Problem, View};
+use super::super::{DumpError, ScanContext};
 use super::outside_peers::JOURNAL_STDOUT;
 use crate::error::{Error, Result};
 use crate::obstacles::cause::Cause;
@@ -43,24 +43,24 @@ pub(crate) type Reconnected = BTreeMap<usize, OwnedFd>;
 
 /// Describes a connection to a logger, without its index.
 pub(super) fn describe(
-    seen: &Seen,
+    seen: &ScannedFile,
     socket: &UnixSocket,
     paths: Vec<PathBuf>,
-    view: &View<'_>,
-) -> std::result::Result<LoggerConnection, Problem> {
+    view: &ScanContext<'_>,
+) -> std::result::Result<LoggerConnection, DumpError> {
     let pid = view.job.pid_of(seen.process).unwrap_or(seen.pid);
-    let (proc, here) = (Proc::own(), Place::Process(pid.as_raw().unsigned_abs()));
-    let status = proc.status(here)?;
+    let (proc, task) = (Proc::own(), Task::Process(pid.as_raw().unsigned_abs()));
+    let status = proc.status(task)?;
     let mut header = Vec::new();
     if socket.kind == libc::SOCK_STREAM && paths.iter().any(|path| path == Path::new(JOURNAL_STDOUT)) {
-        let name = format!("{}:{}", fds::status(seen.file()?.as_fd())?.device, socket.peer.unwrap_or(0));
+        let name = format!("{}:{}", fd::status(seen.file()?.as_fd())?.device, socket.peer.unwrap_or(0));
         let saved = match std::fs::read(Path::new(JOURNAL_STREAMS).join(name)) {
             Ok(saved) => saved,
             // The job may be in the middle of its header, and the target would get parts of it twice.
             Err(_) if Path::new(JOURNAL_STREAMS).is_dir() => {
-                return Err(Problem::Blocked(Cause::JournalStreamStarting));
+                return Err(DumpError::Blocked(Cause::JournalStreamStarting));
             }
-            Err(_) => [b"IDENTIFIER=", proc.stat(here)?.comm.as_slice()].concat(),
+            Err(_) => [b"IDENTIFIER=", proc.stat(task)?.comm.as_slice()].concat(),
         };
         header = stream_header(&saved);
     }
@@ -105,7 +105,11 @@ fn unescape(mut text: &[u8]) -> Vec<u8> {
 }
 
 /// Connects the job's sockets to this node's loggers, where they exist. The stubs must not have changed their root yet.
-pub(crate) fn reconnect(image: &TreeDescriptors, job: &Job<'_>, tapes: &mut dyn Tapes) -> Result<Reconnected> {
+pub(crate) fn reconnect(
+    image: &TreeDescriptors,
+    job: &Job<'_>,
+    injector: &mut dyn SyscallInjector,
+) -> Result<Reconnected> {
     let mut connected = Reconnected::new();
     for logger in &image.loggers {
         let index = logger.socket as usize;
@@ -113,7 +117,7 @@ pub(crate) fn reconnect(image: &TreeDescriptors, job: &Job<'_>, tapes: &mut dyn 
             return Err(Error::Image("a connection to a logger without its socket or process".into()));
         };
         let failed = |error| Error::process(logger.process, "connecting it to the node's logger", error);
-        match connect(logger, socket, pid, job.init, tapes).map_err(failed)? {
+        match connect(logger, socket, pid, job.init, injector).map_err(failed)? {
             Some(socket) => drop(connected.insert(index, socket)),
             None => tracing::info!(process = logger.process, "no logger accepts the job's connection; it is closed"),
         }
@@ -128,33 +132,33 @@ fn connect(
     image: &UnixImage,
     pid: Pid,
     init: Pid,
-    tapes: &mut dyn Tapes,
+    injector: &mut dyn SyscallInjector,
 ) -> io::Result<Option<OwnedFd>> {
     // Use a non-blocking socket, so that a stuck logger can't prolong the pause.
-    let make = || sockets::socket(libc::AF_UNIX, image.kind | libc::SOCK_NONBLOCK, 0);
+    let make = || socket::socket(libc::AF_UNIX, image.kind | libc::SOCK_NONBLOCK, 0);
     let socket = namespace::visit(init, libc::CLONE_NEWNET, make)?;
     let (uid, gid) = logger.user;
     for path in &logger.paths {
-        let number = tapes.import(logger.process, socket.as_fd())?;
-        let mut tape = Tape::new();
-        let address = sys::unix::address(path);
-        let place = tape.data(&address);
-        let set = |tape: &mut Tape, call: i64, effective: u32| {
+        let number = injector.import(logger.process, socket.as_fd())?;
+        let mut batch = SyscallBatch::new();
+        let address = sys::socket::unix::address(path);
+        let place = batch.data(&address);
+        let set = |batch: &mut SyscallBatch, call: i64, effective: u32| {
             if (uid, gid) != (0, 0) {
-                tape.require(call, &[u32::MAX.into(), effective.into(), u32::MAX.into()]);
+                batch.require(call, &[u32::MAX.into(), effective.into(), u32::MAX.into()]);
             }
         };
-        set(&mut tape, libc::SYS_setresgid, gid);
-        set(&mut tape, libc::SYS_setresuid, uid);
-        let call = tape.syscall(libc::SYS_connect, &[number.into(), place.into(), address.len().into()]);
-        set(&mut tape, libc::SYS_setresuid, 0);
-        set(&mut tape, libc::SYS_setresgid, 0);
-        tape.require(libc::SYS_close, &[number.into()]);
-        if tapes.run(logger.process, &tape)?.get(call).is_err() {
+        set(&mut batch, libc::SYS_setresgid, gid);
+        set(&mut batch, libc::SYS_setresuid, uid);
+        let call = batch.syscall(libc::SYS_connect, &[number.into(), place.into(), address.len().into()]);
+        set(&mut batch, libc::SYS_setresuid, 0);
+        set(&mut batch, libc::SYS_setresgid, 0);
+        batch.require(libc::SYS_close, &[number.into()]);
+        if injector.run(logger.process, &batch)?.get(call).is_err() {
             continue;
         }
         let sender = Some((pid.as_raw(), uid, gid));
-        if !logger.header.is_empty() && sockets::send_as(socket.as_fd(), &logger.header, &[], sender).is_err() {
+        if !logger.header.is_empty() && socket::send_as(socket.as_fd(), &logger.header, &[], sender).is_err() {
             return Ok(None);
         }
         shut(socket.as_fd(), image.shutdown)?;
@@ -168,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_header_is_what_journald_has_saved() {
+    fn stream_header_matches_journalds_saved_state() {
         let saved = b"# This is private data. Do not parse\nPRIORITY=3\nLEVEL_PREFIX=0\nFORWARD_TO_SYSLOG=1\n\
                       FORWARD_TO_KMSG=0\nFORWARD_TO_CONSOLE=0\nSTREAM_ID=ab\nIDENTIFIER=caf\\303\\251\\t\\\\\\n\n";
         assert_eq!(stream_header(saved), "café\t\\\n\n3\n0\n1\n0\n0\n".as_bytes());

@@ -1,7 +1,7 @@
 //! Unix sockets.
 //!
-//! `sock_diag(7)` reports each socket's peer, and queued messages are peeked. [`outside_peers`] classifies sockets whose peer
-//! is outside the job. [`restore`] recreates the sockets on the target.
+//! `sock_diag(7)` reports each socket's peer, and queued messages are peeked. [`outside_peers`] classifies sockets
+//! whose peer is outside the job. [`restore`] recreates the sockets on the target.
 
 mod claim;
 pub(crate) mod loggers;
@@ -16,9 +16,9 @@ use std::os::unix::ffi::OsStrExt;
 
 use serde_bytes::ByteBuf;
 use sys::Pid;
-use sys::fds::diag::{self, Name, UnixSocket};
-use sys::fds::{self, sockets};
 use sys::libc;
+use sys::socket::diag::{self, Name, UnixSocket};
+use sys::{fd, socket};
 
 use self::outside_peers::Outside;
 use super::super::Job;
@@ -26,34 +26,33 @@ use super::super::image::{
     Kind, LoggerConnection, SocketFile, Unaccepted, UnixImage, UnixMessage, UnixName, UnixState,
 };
 use super::super::in_flight::Message;
-use super::super::scan::Seen;
-use super::{Dumping, Handler, Problem, View, sockets as native};
+use super::super::scan::ScannedFile;
+use super::{DumpContext, DumpError, Handler, ScanContext, sockets as native};
 use crate::obstacles::cause::{Cause, UnixAddress};
 
 /// States as sock_diag shows them.
 const LISTENING: u8 = 10;
 const ESTABLISHED: u8 = 1;
 /// Maximum number of directory entries searched for another link to a socket file. The search runs during the pause.
-const NAMES_LOOKED_AT: usize = 4096;
+const MAX_NAMES_SEARCHED: usize = 4096;
 
 /// A Unix socket.
 pub(in super::super) struct Unix;
 
 impl Handler for Unix {
-    fn recognises(&self, seen: &Seen) -> bool {
+    fn recognises(&self, seen: &ScannedFile) -> bool {
         is_unix(seen).unwrap_or(false)
     }
 
-    fn obstacle(&self, seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
+    fn obstacle(&self, seen: &ScannedFile, view: &ScanContext<'_>) -> io::Result<Option<Cause>> {
         let Some(inode) = seen.socket() else { return Ok(None) };
         let known = view.unix_sockets()?;
         let Some(socket) = known.get(&inode) else {
-            return stranger(seen, view);
+            return check_foreign_namespace(seen, view);
         };
         if socket.state == LISTENING {
             let listener = address(socket.name.as_ref());
-            if socket.waiting.iter().any(|client| *client != 0 && !view.has_socket(*client))
-                && !view.may_be_on_its_way()
+            if socket.waiting.iter().any(|client| *client != 0 && !view.has_socket(*client)) && !view.may_be_in_flight()
             {
                 return Ok(Some(Cause::UnixClientConnecting { listener }));
             }
@@ -68,41 +67,41 @@ impl Handler for Unix {
                 .find(has_sent)
                 .map(|client| Cause::UnixDescriptorsUnaccepted { listener, client: *client }));
         }
-        match outside_peers::judge(seen, socket, view)? {
+        match outside_peers::classify(seen, socket, view)? {
             Some(Outside::Blocked(cause)) => Ok(Some(cause)),
             Some(Outside::Logger(paths)) => match loggers::describe(seen, socket, paths, view) {
                 Ok(_) => Ok(None),
-                Err(Problem::Blocked(cause)) => Ok(Some(cause)),
-                Err(Problem::System(error)) => Err(error),
+                Err(DumpError::Blocked(cause)) => Ok(Some(cause)),
+                Err(DumpError::System(error)) => Err(error),
             },
             Some(Outside::Closed) | None => Ok(None),
         }
     }
 
-    fn dump(&self, seen: &Seen, index: usize, dump: &mut Dumping<'_>) -> Result<Kind, Problem> {
+    fn dump(&self, seen: &ScannedFile, index: usize, dump: &mut DumpContext<'_>) -> Result<Kind, DumpError> {
         if dump.sockets.is_empty() {
             number_sockets(dump)?;
         }
         let inode = seen.socket().unwrap_or_default();
         let known = dump.view.unix_sockets()?.get(&inode).filter(|known| known.state != LISTENING);
         let outside = match known {
-            Some(known) => outside_peers::judge(seen, known, dump.view)?,
+            Some(known) => outside_peers::classify(seen, known, dump.view)?,
             None => self.obstacle(seen, dump.view)?.map(Outside::Blocked),
         };
         if let Some(Outside::Blocked(cause)) = outside {
-            return Err(Problem::Blocked(cause));
+            return Err(DumpError::Blocked(cause));
         }
-        let socket = dump.sockets.get(&inode).copied().ok_or(Problem::Blocked(Cause::DescriptorChanged))?;
-        let is_cut_off = outside.is_some();
+        let socket = dump.sockets.get(&inode).copied().ok_or(DumpError::Blocked(Cause::DescriptorChanged))?;
+        let is_detached = outside.is_some();
         if let (Some(known), Some(Outside::Logger(paths))) = (known, outside) {
             dump.image.loggers.push(LoggerConnection { socket, ..loggers::describe(seen, known, paths, dump.view)? });
         }
         let queue = dump.queues.remove(&index).unwrap_or_default();
-        let image = image(seen, inode, queue, is_cut_off, dump)?;
+        let image = image(seen, inode, queue, is_detached, dump)?;
         // Skip accepted sockets: there may be thousands, and they only report their listener's file.
         let may_own_file = image.kind == libc::SOCK_DGRAM || !matches!(image.state, UnixState::Connected(_));
         if may_own_file && image.name.as_ref().is_some_and(|name| name.file.is_some()) {
-            let file = fds::status(sockets::bound_file(seen.file()?.as_fd())?.as_fd())?;
+            let file = fd::status(socket::bound_file(seen.file()?.as_fd())?.as_fd())?;
             dump.image.socket_files.push((file.device, file.inode, file.modified_ns));
         }
         if let Some(place) = dump.image.sockets.get_mut(socket as usize) {
@@ -113,10 +112,10 @@ impl Handler for Unix {
 }
 
 /// Checks a non-external socket that belongs to a network namespace outside the job.
-fn stranger(seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
+fn check_foreign_namespace(seen: &ScannedFile, view: &ScanContext<'_>) -> io::Result<Option<Cause>> {
     // A socket whose peer is closed needs no sock_diag data. It remains from an external connection that the caller has
     // closed.
-    if has_lost_its_peer(seen)? {
+    if is_peer_closed(seen)? {
         return Ok(None);
     }
     // While the job runs, this is most likely an external socket created after the caller listed its keys. That can't
@@ -127,15 +126,15 @@ fn stranger(seen: &Seen, view: &View<'_>) -> io::Result<Option<Cause>> {
     Ok(Some(Cause::UnixSocketInherited))
 }
 
-fn has_lost_its_peer(seen: &Seen) -> io::Result<bool> {
-    Ok(fds::readiness(seen.file()?.as_fd(), libc::POLLIN)? & libc::POLLHUP != 0)
+fn is_peer_closed(seen: &ScannedFile) -> io::Result<bool> {
+    Ok(fd::readiness(seen.file()?.as_fd(), libc::POLLIN)? & libc::POLLHUP != 0)
 }
 
-fn is_unix(seen: &Seen) -> io::Result<bool> {
+fn is_unix(seen: &ScannedFile) -> io::Result<bool> {
     if seen.socket().is_none() {
         return Ok(false);
     }
-    let domain = sockets::int_option(seen.file()?.as_fd(), libc::SOL_SOCKET, libc::SO_DOMAIN)?;
+    let domain = socket::int_option(seen.file()?.as_fd(), libc::SOL_SOCKET, libc::SO_DOMAIN)?;
     Ok(domain == libc::AF_UNIX)
 }
 
@@ -143,7 +142,7 @@ fn is_unix(seen: &Seen) -> io::Result<bool> {
 ///
 /// # Errors
 /// If the sock_diag query fails.
-pub(in super::super) fn is_unaccepted(diag: &OwnedFd) -> io::Result<bool> {
+pub(in super::super) fn has_unaccepted_data(diag: &OwnedFd) -> io::Result<bool> {
     for listener in diag::unix_listeners(diag)?.values() {
         for client in &listener.waiting {
             if diag::unix_socket(diag, *client)?.is_some_and(|client| client.backlog > 0) {
@@ -155,7 +154,7 @@ pub(in super::super) fn is_unaccepted(diag: &OwnedFd) -> io::Result<bool> {
 }
 
 /// Gives each Unix socket of the job its index, so that sockets can refer to those dumped later.
-fn number_sockets(dump: &mut Dumping<'_>) -> Result<(), Problem> {
+fn number_sockets(dump: &mut DumpContext<'_>) -> Result<(), DumpError> {
     let known = dump.view.unix_sockets()?;
     for file in &dump.view.scan.files {
         let Some(inode) = file.socket() else { continue };
@@ -179,34 +178,34 @@ fn number_sockets(dump: &mut Dumping<'_>) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Dumps a socket. With `is_cut_off`, its peer is outside the job and is recorded as closed.
+/// Dumps a socket. With `is_detached`, its peer is outside the job and is recorded as closed.
 fn image(
-    seen: &Seen,
+    seen: &ScannedFile,
     inode: u64,
     waiting: Vec<Message>,
-    is_cut_off: bool,
-    dump: &Dumping<'_>,
-) -> Result<UnixImage, Problem> {
+    is_detached: bool,
+    dump: &DumpContext<'_>,
+) -> Result<UnixImage, DumpError> {
     let known = dump.view.unix_sockets()?;
     let fd = seen.file()?.as_fd();
     let orphan;
     let socket = match known.get(&inode) {
         Some(socket) => socket,
-        None if has_lost_its_peer(seen)? => {
-            let kind = sockets::int_option(fd, libc::SOL_SOCKET, libc::SO_TYPE)?;
+        None if is_peer_closed(seen)? => {
+            let kind = socket::int_option(fd, libc::SOL_SOCKET, libc::SO_TYPE)?;
             orphan =
                 UnixSocket { inode, kind, state: ESTABLISHED, peer: Some(0), shutdown: 3, ..UnixSocket::default() };
             &orphan
         }
-        None => return Err(Problem::Blocked(Cause::DescriptorChanged)),
+        None => return Err(DumpError::Blocked(Cause::DescriptorChanged)),
     };
-    let state = if is_cut_off { UnixState::Orphaned } else { state(socket, inode, dump)? };
+    let state = if is_detached { UnixState::Orphaned } else { state(socket, inode, dump)? };
     // A client that has closed its socket may have left data.
-    let has_unread = socket.waiting.contains(&0) || state == UnixState::Waiting && sockets::memory_unread(fd)? > 0;
+    let has_unread = socket.waiting.contains(&0) || state == UnixState::Waiting && socket::send_memory(fd)? > 0;
     if has_unread && !dump.takes_unaccepted {
-        return Err(Problem::Blocked(Cause::UnixConnectionUnaccepted));
+        return Err(DumpError::Blocked(Cause::UnixConnectionUnaccepted));
     }
-    let reset = state == UnixState::Orphaned && fds::readiness(fd, 0)? & libc::POLLERR != 0;
+    let reset = state == UnixState::Orphaned && fd::readiness(fd, 0)? & libc::POLLERR != 0;
     let queue = match state {
         UnixState::Listening { .. } => Vec::new(),
         UnixState::Idle if socket.kind == libc::SOCK_STREAM => Vec::new(),
@@ -214,8 +213,8 @@ fn image(
     };
     let peer_credentials = match state {
         UnixState::Idle => None,
-        _ => sockets::peer_credentials(fd).ok().map(|(pid, uid, gid)| {
-            let process = (pid > 0).then(|| dump.view.job.number_of(Pid::from_raw(pid))).flatten();
+        _ => socket::peer_credentials(fd).ok().map(|(pid, uid, gid)| {
+            let process = (pid > 0).then(|| dump.view.job.job_pid_of_host(Pid::from_raw(pid))).flatten();
             (uid, gid, process)
         }),
     };
@@ -233,12 +232,13 @@ fn image(
     })
 }
 
-fn state(socket: &UnixSocket, inode: u64, dump: &Dumping<'_>) -> Result<UnixState, Problem> {
+fn state(socket: &UnixSocket, inode: u64, dump: &DumpContext<'_>) -> Result<UnixState, DumpError> {
     if socket.state == LISTENING {
         let index = |client: &u64| dump.sockets.get(client).copied();
         let waiting = socket.waiting.iter().filter(|client| **client != 0).map(index).collect::<Option<Vec<u32>>>();
-        let waiting = waiting
-            .ok_or_else(|| Problem::Blocked(Cause::UnixClientConnecting { listener: address(socket.name.as_ref()) }))?;
+        let waiting = waiting.ok_or_else(|| {
+            DumpError::Blocked(Cause::UnixClientConnecting { listener: address(socket.name.as_ref()) })
+        })?;
         return Ok(UnixState::Listening { backlog: socket.backlog, waiting });
     }
     match socket.peer {
@@ -251,14 +251,14 @@ fn state(socket: &UnixSocket, inode: u64, dump: &Dumping<'_>) -> Result<UnixStat
         Some(peer) => {
             let peer = dump.sockets.get(&peer).copied();
             peer.map(UnixState::Connected)
-                .ok_or(Problem::Blocked(Cause::UnixServerOutside { server: UnixAddress::Unnamed }))
+                .ok_or(DumpError::Blocked(Cause::UnixServerOutside { server: UnixAddress::Unnamed }))
         }
     }
 }
 
 /// Converts queued messages to their images.
 pub(in super::super) fn queue(waiting: Vec<Message>, job: &Job<'_>) -> Vec<UnixMessage> {
-    let number = |pid: i32| (pid > 0).then(|| job.number_of(Pid::from_raw(pid))).flatten();
+    let number = |pid: i32| (pid > 0).then(|| job.job_pid_of_host(Pid::from_raw(pid))).flatten();
     let message = |Message { peeked, files }| UnixMessage {
         data: ByteBuf::from(peeked.data),
         sender: ByteBuf::from(peeked.sender),
@@ -268,9 +268,9 @@ pub(in super::super) fn queue(waiting: Vec<Message>, job: &Job<'_>) -> Vec<UnixM
     waiting.into_iter().map(message).collect()
 }
 
-fn name(seen: &Seen, view: &View<'_>) -> Result<Option<UnixName>, Problem> {
+fn name(seen: &ScannedFile, view: &ScanContext<'_>) -> Result<Option<UnixName>, DumpError> {
     let fd = seen.file()?.as_fd();
-    let address = sockets::local_address(fd)?;
+    let address = socket::local_address(fd)?;
     // An unnamed socket's address has only the family.
     if address.len() <= 2 {
         return Ok(None);
@@ -280,23 +280,24 @@ fn name(seen: &Seen, view: &View<'_>) -> Result<Option<UnixName>, Problem> {
 }
 
 /// The file a socket is bound to, when its path still leads to it.
-pub(in super::super) fn file(seen: &Seen, view: &View<'_>) -> io::Result<Option<SocketFile>> {
-    let file = match sockets::bound_file(seen.file()?.as_fd()) {
+pub(in super::super) fn file(seen: &ScannedFile, view: &ScanContext<'_>) -> io::Result<Option<SocketFile>> {
+    let file = match socket::bound_file(seen.file()?.as_fd()) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
-    let path = fds::link_of(file.as_fd())?;
-    let status = fds::status(file.as_fd())?;
-    let is_it = |there: &fds::Status| (there.device, there.inode) == (status.device, status.inode);
-    let found = view.path_to(path.as_bytes(), is_it);
+    let path = fd::link_of(file.as_fd())?;
+    let status = fd::status(file.as_fd())?;
+    let matches =
+        |found_status: &fd::Status| (found_status.device, found_status.inode) == (status.device, status.inode);
+    let found = view.path_to(path.as_bytes(), matches);
     let Some(path) = found.or_else(|| other_name(path.as_bytes(), &status, view)) else { return Ok(None) };
     Ok(Some(SocketFile { path: ByteBuf::from(path), mode: status.mode & 0o7777, owner: (status.uid, status.gid) }))
 }
 
 /// Finds another hard link to a socket file in the same directory. Some servers publish a socket atomically: they bind
 /// a temporary name, link it to the public one, and unlink the first.
-fn other_name(path: &[u8], status: &fds::Status, view: &View<'_>) -> Option<Vec<u8>> {
+fn other_name(path: &[u8], status: &fd::Status, view: &ScanContext<'_>) -> Option<Vec<u8>> {
     if status.links == 0 {
         return None;
     }
@@ -305,12 +306,13 @@ fn other_name(path: &[u8], status: &fds::Status, view: &View<'_>) -> Option<Vec<
         let top = format!("/proc/{process}/root");
         let listed = std::fs::read_dir(OsStr::from_bytes(&[top.as_bytes(), directory].concat())).ok()?;
         let mut paths =
-            listed.take(NAMES_LOOKED_AT).flatten().map(|entry| [directory, entry.file_name().as_bytes()].concat());
-        let is_it = |path: &Vec<u8>| {
-            let there = view.status_for(*process, path);
-            there.is_ok_and(|there| (there.device, there.inode) == (status.device, status.inode))
+            listed.take(MAX_NAMES_SEARCHED).flatten().map(|entry| [directory, entry.file_name().as_bytes()].concat());
+        let matches = |path: &Vec<u8>| {
+            let found_status = view.status_for(*process, path);
+            found_status
+                .is_ok_and(|found_status| (found_status.device, found_status.inode) == (status.device, status.inode))
         };
-        paths.find(is_it).map(|path| [root.as_slice(), &path].concat())
+        paths.find(matches).map(|path| [root.as_slice(), &path].concat())
     })
 }
 

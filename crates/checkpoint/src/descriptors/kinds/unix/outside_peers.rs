@@ -11,13 +11,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use sys::fds::diag::{self, UnixSocket};
-use sys::fds::sockets;
 use sys::libc;
+use sys::socket;
+use sys::socket::diag::{self, UnixSocket};
 
 use super::super::super::namespace;
-use super::super::super::scan::Seen;
-use super::super::View;
+use super::super::super::scan::ScannedFile;
+use super::super::ScanContext;
 use super::{LISTENING, address, parse_address};
 use crate::obstacles::cause::{Cause, UnixAddress};
 
@@ -63,7 +63,7 @@ pub(super) enum Outside {
 }
 
 /// Classifies a socket; `None` if it has no peer outside the job.
-pub(super) fn judge(seen: &Seen, socket: &UnixSocket, view: &View<'_>) -> io::Result<Option<Outside>> {
+pub(super) fn classify(seen: &ScannedFile, socket: &UnixSocket, view: &ScanContext<'_>) -> io::Result<Option<Outside>> {
     let known = view.unix_sockets()?;
     let mut listeners = known.values().filter(|other| other.state == LISTENING && view.has_socket(other.inode));
     let is_outside = match socket.peer {
@@ -76,10 +76,10 @@ pub(super) fn judge(seen: &Seen, socket: &UnixSocket, view: &View<'_>) -> io::Re
         }
         Some(peer) => !view.has_socket(peer),
     };
-    if !is_outside || view.may_be_on_its_way() {
+    if !is_outside || view.may_be_in_flight() {
         return Ok(None);
     }
-    let server = parse_address(&sockets::peer_address(seen.file()?.as_fd()).unwrap_or_default());
+    let server = parse_address(&socket::peer_address(seen.file()?.as_fd()).unwrap_or_default());
     // An accepted socket has the name of its listener, a client usually none.
     let is_accepted = server == UnixAddress::Unnamed || listeners.any(|listener| listener.name == socket.name);
     if is_accepted {
@@ -93,7 +93,7 @@ pub(super) fn judge(seen: &Seen, socket: &UnixSocket, view: &View<'_>) -> io::Re
     // Unread data from the logger can't be put on a new connection. Restore it as closed, so that the job reads the
     // data and reconnects.
     if let Some(paths) = server.logger_paths(seen)? {
-        if sys::fds::bytes_waiting(seen.file()?.as_fd())? > 0 {
+        if sys::fd::bytes_waiting(seen.file()?.as_fd())? > 0 {
             return Ok(Some(Outside::Closed));
         }
         view.connections.inspect(|connections| connections.has_logger.store(true, Ordering::Relaxed));
@@ -111,12 +111,12 @@ struct Server<'a> {
     /// The server's bound address, which may differ from the path that the job connected to.
     address: UnixAddress,
     inode: u64,
-    view: &'a View<'a>,
+    view: &'a ScanContext<'a>,
 }
 
 impl Server<'_> {
     /// If the server is a logger, returns the paths at which another node may provide the same service.
-    fn logger_paths(&self, seen: &Seen) -> io::Result<Option<Vec<PathBuf>>> {
+    fn logger_paths(&self, seen: &ScannedFile) -> io::Result<Option<Vec<PathBuf>>> {
         let UnixAddress::Path(bound) = &self.address else { return Ok(None) };
         let in_chroot = |root: &Path| root.join(SYSLOG.trim_start_matches('/'));
         let mut paths: Vec<PathBuf> = LOGGERS.iter().map(|(path, _)| PathBuf::from(path)).collect();
@@ -135,8 +135,8 @@ impl Server<'_> {
         let bound = match &self.address {
             UnixAddress::Path(bound) => bound,
             UnixAddress::Abstract(name) => {
-                let shown = [b"@", name.as_slice()].concat();
-                return Ok(paths.find(|path| path.as_os_str() == OsStr::from_bytes(&shown)));
+                let display_name = [b"@", name.as_slice()].concat();
+                return Ok(paths.find(|path| path.as_os_str() == OsStr::from_bytes(&display_name)));
             }
             UnixAddress::Unnamed => return Ok(None),
         };

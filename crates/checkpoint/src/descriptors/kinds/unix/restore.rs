@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
 
-use sys::fds::{self, sockets};
 use sys::libc;
+use sys::{fd, socket};
 
 use super::super::super::image::{Unaccepted, UnixImage, UnixMessage, UnixState};
 use super::super::sockets::{set_options, shut};
@@ -17,7 +17,7 @@ use super::scratch::{Roots, Scratch, Scratches, bind_in_scratch, with_root};
 
 /// All Unix sockets of an image.
 #[derive(Debug)]
-pub(in super::super::super) struct Made {
+pub(in super::super::super) struct Restored {
     /// The sockets, by index.
     pub sockets: Vec<OwnedFd>,
     /// The temporary locations of their socket files.
@@ -47,9 +47,9 @@ pub(in super::super::super) fn finish(
 ) -> io::Result<Scratches> {
     let Scratches { files: scratches, roots } = scratches;
     let pairs = Pairs::new();
-    let mut maker = Maker { images, pid_of, made, gone, pairs, bound, scratches, roots, in_flight };
-    maker.fill_all()?;
-    Ok(Scratches { files: maker.scratches, roots: maker.roots })
+    let mut builder = Builder { images, pid_of, made, gone, pairs, bound, scratches, roots, in_flight };
+    builder.fill_all()?;
+    Ok(Scratches { files: builder.scratches, roots: builder.roots })
 }
 
 /// Socket pairs that the stubs have created, by the index of the first end.
@@ -57,7 +57,7 @@ pub(in super::super::super) type Pairs = BTreeMap<usize, (OwnedFd, OwnedFd)>;
 
 /// Lists the pairs whose ends both report the same process in SO_PEERCRED. That process has to call socketpair(2)
 /// itself. Returns the first end's index, the socket type, and the job PID, user and group.
-pub(in super::super::super) fn own_pairs(images: &[UnixImage]) -> Vec<(usize, i32, (u32, u32, u32))> {
+pub(in super::super::super) fn self_created_pairs(images: &[UnixImage]) -> Vec<(usize, i32, (u32, u32, u32))> {
     let mut pairs = Vec::new();
     for (index, image) in images.iter().enumerate() {
         let UnixState::Connected(peer) = image.state else { continue };
@@ -79,8 +79,8 @@ pub(in super::super::super) fn make(
     pid_of: &(dyn Fn(u32) -> Option<i32> + Sync),
     pairs: Pairs,
     reconnected: Reconnected,
-) -> io::Result<Made> {
-    let mut maker = Maker {
+) -> io::Result<Restored> {
+    let mut builder = Builder {
         images,
         pid_of,
         made: BTreeMap::new(),
@@ -92,38 +92,38 @@ pub(in super::super::super) fn make(
         in_flight: &InFlight::new(),
     };
     for index in 0..images.len() {
-        maker.check(index)?;
+        builder.check(index)?;
     }
     for (index, socket) in reconnected {
         if images.get(index).is_some_and(|image| image.name.is_some()) {
-            maker.bind(index, socket.as_fd())?;
+            builder.bind(index, socket.as_fd())?;
         }
-        maker.made.insert(index, socket);
+        builder.made.insert(index, socket);
     }
     // Create connected pairs before listeners: their temporary listeners need the same abstract names, which can't be
     // bound twice.
     for index in 0..images.len() {
-        maker.connected(index)?;
+        builder.connected(index)?;
     }
     for index in 0..images.len() {
-        maker.listening(index)?;
+        builder.listening(index)?;
     }
     for index in 0..images.len() {
-        maker.single(index)?;
+        builder.single(index)?;
     }
     let waits = images.iter().flat_map(|image| &image.queue).any(|message| !message.files.is_empty());
     let unfinished = if waits {
-        let made = maker.made.iter().map(|(index, fd)| Ok((*index, fd.try_clone()?))).collect::<io::Result<_>>()?;
-        Some(Unfinished { made, gone: std::mem::take(&mut maker.gone), bound: std::mem::take(&mut maker.bound) })
+        let made = builder.made.iter().map(|(index, fd)| Ok((*index, fd.try_clone()?))).collect::<io::Result<_>>()?;
+        Some(Unfinished { made, gone: std::mem::take(&mut builder.gone), bound: std::mem::take(&mut builder.bound) })
     } else {
-        maker.fill_all()?;
+        builder.fill_all()?;
         None
     };
-    let Maker { made, scratches: files, roots, .. } = maker;
-    Ok(Made { sockets: made.into_values().collect(), scratches: Scratches { files, roots }, unfinished })
+    let Builder { made, scratches: files, roots, .. } = builder;
+    Ok(Restored { sockets: made.into_values().collect(), scratches: Scratches { files, roots }, unfinished })
 }
 
-struct Maker<'a> {
+struct Builder<'a> {
     images: &'a [UnixImage],
     pid_of: &'a (dyn Fn(u32) -> Option<i32> + Sync),
     made: BTreeMap<usize, OwnedFd>,
@@ -138,10 +138,10 @@ struct Maker<'a> {
 }
 
 fn broken(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("unix sockets of the image: {what}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("invalid Unix socket in the image: {what}"))
 }
 
-impl Maker<'_> {
+impl Builder<'_> {
     /// Checks that a socket's references to other sockets are in range.
     fn check(&self, index: usize) -> io::Result<()> {
         let inside = |other: u32| (other as usize) < self.images.len();
@@ -153,7 +153,7 @@ impl Maker<'_> {
             }
             _ => true,
         };
-        if fine { Ok(()) } else { Err(broken("a peer that isn't there")) }
+        if fine { Ok(()) } else { Err(broken("peer index out of range")) }
     }
 
     fn is_datagram(&self, index: usize) -> bool {
@@ -165,7 +165,7 @@ impl Maker<'_> {
     }
 
     fn fd(&self, index: usize) -> io::Result<BorrowedFd<'_>> {
-        self.made.get(&index).map(AsFd::as_fd).ok_or_else(|| broken("one that was needed early"))
+        self.made.get(&index).map(AsFd::as_fd).ok_or_else(|| broken("a socket is used before it is created"))
     }
 
     /// Creates connected and orphaned stream sockets, and unnamed datagram pairs.
@@ -211,7 +211,7 @@ impl Maker<'_> {
         Ok(())
     }
 
-    /// Fills the queue of a socket from [`Maker::connected`], and restores the connection's shutdown state.
+    /// Fills the queue of a socket from [`Builder::connected`], and restores the connection's shutdown state.
     fn fill_connected(&mut self, index: usize) -> io::Result<()> {
         let image = &self.images[index];
         if let Some(other) = self.gone.remove(&index) {
@@ -220,7 +220,7 @@ impl Maker<'_> {
             self.fill(other.as_fd(), &image.queue)?;
             if image.reset {
                 // Closing a socket with unread data causes ECONNRESET at its peer.
-                fds::write(own, b"x")?;
+                fd::write(own, b"x")?;
             }
             return Ok(());
         }
@@ -247,7 +247,7 @@ impl Maker<'_> {
         let credentials = |index: usize| self.images[index].peer_credentials.map(|(uid, gid, _)| (uid, gid));
         let (own_name, peer_name) = (self.address(index), peer.and_then(|peer| self.address(peer)));
         match (own_name, peer_name) {
-            (None, None) => as_user(credentials(index), || sockets::socket_pair(image.kind)),
+            (None, None) => as_user(credentials(index), || socket::socket_pair(image.kind)),
             // The named end is the accepted one. If both have names, either may be, but one that shares its name with
             // other sockets must be.
             (None, Some(name)) => {
@@ -272,29 +272,29 @@ impl Maker<'_> {
     fn listening(&mut self, index: usize) -> io::Result<()> {
         let image = &self.images[index];
         let UnixState::Listening { backlog, waiting } = &image.state else { return Ok(()) };
-        let fd = sockets::socket(libc::AF_UNIX, image.kind, 0)?;
+        let fd = socket::socket(libc::AF_UNIX, image.kind, 0)?;
         self.bind(index, fd.as_fd())?;
         let user = image.peer_credentials.map(|(uid, gid, _)| (uid, gid));
         let backlog = i32::try_from(*backlog).unwrap_or(i32::MAX);
         let unread: Vec<_> = waiting.iter().map(|client| Unaccepted::of(Some(*client))).collect();
         let waiting = if image.unaccepted.is_empty() { &unread } else { &image.unaccepted };
         // Clients get SO_PEERCRED from the user that calls listen(2).
-        as_user(user, || sockets::listen(fd.as_fd(), i32::MAX))?;
+        as_user(user, || socket::listen(fd.as_fd(), i32::MAX))?;
         for connection in waiting {
             let client = connection.client.map(|client| client as usize);
-            let socket = sockets::socket(libc::AF_UNIX, image.kind | libc::SOCK_NONBLOCK, 0)?;
+            let socket = socket::socket(libc::AF_UNIX, image.kind | libc::SOCK_NONBLOCK, 0)?;
             if let Some(client) = client.filter(|client| self.address(*client).is_some()) {
                 self.bind(client, socket.as_fd())?;
             }
             let address = self.address(index).ok_or_else(|| broken("a listener without a name"))?;
-            self.at_name_of(index, || as_user(connection.user, || sockets::connect(socket.as_fd(), address)))?;
+            self.with_address_root(index, || as_user(connection.user, || socket::connect(socket.as_fd(), address)))?;
             large_send_buffer(socket.as_fd())?;
             self.fill(socket.as_fd(), &connection.queue)?;
             if let Some(client) = client {
                 self.made.insert(client, socket);
             }
         }
-        as_user(user, || sockets::listen(fd.as_fd(), backlog))?;
+        as_user(user, || socket::listen(fd.as_fd(), backlog))?;
         self.made.insert(index, fd);
         Ok(())
     }
@@ -306,9 +306,9 @@ impl Maker<'_> {
         }
         let image = &self.images[index];
         if image.state == UnixState::Waiting {
-            return Err(broken("a client that waits for no listener"));
+            return Err(broken("a pending client has no listener"));
         }
-        let fd = sockets::socket(libc::AF_UNIX, image.kind, 0)?;
+        let fd = socket::socket(libc::AF_UNIX, image.kind, 0)?;
         if image.name.is_some() {
             self.bind(index, fd.as_fd())?;
         }
@@ -332,7 +332,7 @@ impl Maker<'_> {
             let from = match sender {
                 Some(sender) => self.fd(sender)?,
                 None => {
-                    temporary = sockets::socket(libc::AF_UNIX, libc::SOCK_DGRAM, 0)?;
+                    temporary = socket::socket(libc::AF_UNIX, libc::SOCK_DGRAM, 0)?;
                     if !message.sender.is_empty() {
                         // The sender has been closed, so bind its name temporarily.
                         borrowed = bind_in_scratch(&self.roots, temporary.as_fd(), &message.sender, None)?;
@@ -342,7 +342,9 @@ impl Maker<'_> {
             };
             large_send_buffer(from)?;
             let files = self.files(message)?;
-            self.at_name_of(index, || sockets::send_all_as(from, &message.data, address, credentials, &files))?;
+            self.with_address_root(index, || {
+                socket::send_as_with_descriptors(from, &message.data, address, credentials, &files)
+            })?;
             drop(borrowed);
         }
         Ok(())
@@ -357,7 +359,7 @@ impl Maker<'_> {
         // An unnamed pair is already connected.
         let Some(address) = self.address(peer) else { return Ok(()) };
         let fd = self.fd(index)?;
-        self.at_name_of(peer, || sockets::connect(fd, address))
+        self.with_address_root(peer, || socket::connect(fd, address))
     }
 
     fn finish(&mut self, index: usize) -> io::Result<()> {
@@ -371,7 +373,9 @@ impl Maker<'_> {
 
     /// The fds attached to a message.
     fn files(&self, message: &UnixMessage) -> io::Result<Vec<RawFd>> {
-        let file = |index: &u32| self.in_flight.get(index).copied().ok_or_else(|| broken("a descriptor of no file"));
+        let file = |index: &u32| {
+            self.in_flight.get(index).copied().ok_or_else(|| broken("a descriptor refers to a missing file"))
+        };
         message.files.iter().map(file).collect()
     }
 
@@ -399,7 +403,7 @@ impl Maker<'_> {
     }
 
     /// Runs `work` with a root directory in which this socket's address resolves to it.
-    fn at_name_of<T: Send>(&self, index: usize, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    fn with_address_root<T: Send>(&self, index: usize, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         match self.bound.get(&index) {
             Some(&scratch) => with_root(&self.scratches[scratch], work),
             None => work(),
@@ -423,7 +427,13 @@ pub(in super::super::super) fn send(
 ) -> io::Result<()> {
     let mut rest: &[u8] = &message.data;
     loop {
-        let sent = sockets::send_all_as(from, rest, &[], credentials(message, pid_of), std::mem::take(&mut files))?;
+        let sent = socket::send_as_with_descriptors(
+            from,
+            rest,
+            &[],
+            credentials(message, pid_of),
+            std::mem::take(&mut files),
+        )?;
         rest = &rest[sent.min(rest.len())..];
         if rest.is_empty() {
             return Ok(());
@@ -440,20 +450,20 @@ fn connect_to(
     listener_user: Option<(u32, u32)>,
     client_user: Option<(u32, u32)>,
 ) -> io::Result<(OwnedFd, OwnedFd)> {
-    let listener = sockets::socket(libc::AF_UNIX, kind, 0)?;
-    let client = sockets::socket(libc::AF_UNIX, kind, 0)?;
+    let listener = socket::socket(libc::AF_UNIX, kind, 0)?;
+    let client = socket::socket(libc::AF_UNIX, kind, 0)?;
     let scratch = bind_in_scratch(roots, listener.as_fd(), name, None)?;
     let client_scratch = match client_name {
         Some(name) => bind_in_scratch(roots, client.as_fd(), name, None)?,
         None => None,
     };
-    as_user(listener_user, || sockets::listen(listener.as_fd(), 1))?;
-    let connect = || as_user(client_user, || sockets::connect(client.as_fd(), name));
+    as_user(listener_user, || socket::listen(listener.as_fd(), 1))?;
+    let connect = || as_user(client_user, || socket::connect(client.as_fd(), name));
     match &scratch {
         Some(scratch) => with_root(scratch, connect)?,
         None => connect()?,
     }
-    let server = sockets::accept(listener.as_fd())?;
+    let server = socket::accept(listener.as_fd())?;
     drop((scratch, client_scratch));
     Ok((client, server))
 }
@@ -464,17 +474,17 @@ pub(in super::super::super) fn as_user<T>(
     work: impl FnOnce() -> io::Result<T>,
 ) -> io::Result<T> {
     let Some((uid, gid)) = user.filter(|user| *user != (0, 0) && user.0 != u32::MAX) else { return work() };
-    fds::set_thread_identity(uid, gid)?;
+    fd::set_thread_identity(uid, gid)?;
     // Keep root's file access: the user may have reached the socket file through a group, or before a chmod.
-    fds::use_files_as_root();
+    fd::set_fsuid_root();
     let result = work();
-    fds::set_thread_identity(0, 0)?;
+    fd::set_thread_identity(0, 0)?;
     result
 }
 
 /// Enlarges the send buffer so that the whole queue fits. The original size is restored last.
 pub(in super::super::super) fn large_send_buffer(fd: BorrowedFd<'_>) -> io::Result<()> {
-    sockets::set_int_option(fd, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, 256i32 << 20)
+    socket::set_int_option(fd, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, 256i32 << 20)
 }
 
 #[cfg(test)]
@@ -504,7 +514,7 @@ mod tests {
     }
 
     fn names_in(directory: &Path) -> Vec<String> {
-        let entries = std::fs::read_dir(directory).expect("it is there");
+        let entries = std::fs::read_dir(directory).expect("the directory exists");
         let mut names: Vec<String> =
             entries.map(|entry| entry.expect("readable").file_name().to_string_lossy().into_owned()).collect();
         names.sort();
@@ -515,7 +525,7 @@ mod tests {
     fn sockets_of_one_directory_share_a_scratch_directory() {
         let directory = tempfile::tempdir().expect("a directory");
         let images: Vec<UnixImage> = ["a", "b", "c"].map(|name| listener(directory.path(), name)).into();
-        let mut made = make(&images, &|_| None, Pairs::new(), Reconnected::new()).expect("they are made");
+        let mut made = make(&images, &|_| None, Pairs::new(), Reconnected::new()).expect("restore");
         let scratch = names_in(directory.path());
         assert!(matches!(&scratch[..], [one] if one.starts_with(".migd-")), "{scratch:?}");
         made.scratches.publish(&[]).expect("the names are free");
@@ -525,23 +535,20 @@ mod tests {
     }
 
     #[test]
-    fn a_deleted_socket_may_be_called_as_the_directory_of_another() {
+    fn an_unlinked_socket_path_may_be_the_parent_of_another() {
         let directory = tempfile::tempdir().expect("a directory");
         for names in [["a", "a/b"], ["a/b", "a"]] {
             let mut images: Vec<UnixImage> = names.map(|name| listener(directory.path(), name)).into();
             images.iter_mut().filter_map(|image| image.name.as_mut()).for_each(|name| name.file = None);
-            assert_eq!(
-                make(&images, &|_| None, Pairs::new(), Reconnected::new()).expect("they are made").sockets.len(),
-                2
-            );
+            assert_eq!(make(&images, &|_| None, Pairs::new(), Reconnected::new()).expect("restore").sockets.len(), 2);
         }
     }
 
     #[test]
-    fn what_was_not_published_leaves_nothing() {
+    fn unpublished_sockets_leave_no_files() {
         let directory = tempfile::tempdir().expect("a directory");
         let images: Vec<UnixImage> = ["a", "b"].map(|name| listener(directory.path(), name)).into();
-        drop(make(&images, &|_| None, Pairs::new(), Reconnected::new()).expect("they are made"));
+        drop(make(&images, &|_| None, Pairs::new(), Reconnected::new()).expect("restore"));
         assert_eq!(names_in(directory.path()), [""; 0]);
     }
 }

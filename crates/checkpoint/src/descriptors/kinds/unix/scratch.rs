@@ -15,8 +15,8 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use sys::fds::{self, sockets};
-use sys::{libc, namespaces, own_thread};
+use sys::{fd, socket};
+use sys::{helper_thread, libc, namespaces};
 
 use super::super::super::image::{SocketFile, SocketFileIdentity};
 use super::claim::{Claim, Holder, Predecessor};
@@ -50,25 +50,25 @@ impl Root {
     }
 
     /// Whether a socket can be bound at `below` without colliding with an existing socket file or directory.
-    fn has_room(&self, below: &Path) -> bool {
+    fn can_bind(&self, below: &Path) -> bool {
         let inside = self.inside();
         !inside.files.iter().any(|file| below.starts_with(file))
             && !inside.directories.contains(&Path::new(&self.name).join(below))
     }
 
     fn directory(&self) -> io::Result<OwnedFd> {
-        fds::open_at(Some(self.parent.as_fd()), self.name.as_ref(), libc::O_PATH | libc::O_DIRECTORY, 0)
+        fd::open_at(Some(self.parent.as_fd()), self.name.as_ref(), libc::O_PATH | libc::O_DIRECTORY, 0)
     }
 
     /// Creates a directory and its ancestors within the scratch directory.
-    fn make_room(&self, below: &Path) -> io::Result<()> {
+    fn create_directories(&self, below: &Path) -> io::Result<()> {
         let directory = Path::new(&self.name).join(below);
         let mut wanted: Vec<&Path> = directory.ancestors().filter(|path| !path.as_os_str().is_empty()).collect();
         wanted.reverse();
         let mut inside = self.inside();
         for directory in wanted {
             if !inside.directories.iter().any(|made| made == directory) {
-                fds::make_directory_at(self.parent.as_fd(), directory.as_os_str(), 0o755)?;
+                fd::make_directory_at(self.parent.as_fd(), directory.as_os_str(), 0o755)?;
                 inside.directories.push(directory.to_path_buf());
             }
         }
@@ -76,9 +76,9 @@ impl Root {
     }
 
     fn remove(&self, path: &Path, is_directory: bool) {
-        match fds::remove_at(self.parent.as_fd(), path.as_os_str(), is_directory) {
+        match fd::remove_at(self.parent.as_fd(), path.as_os_str(), is_directory) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(%error, path = %path.display(), "left over from making a unix socket");
+                tracing::warn!(%error, path = %path.display(), "can't remove a Unix socket's scratch file");
             }
             _ => {}
         }
@@ -106,16 +106,14 @@ impl Roots {
         let mut roots = self.0.borrow_mut();
         let found = roots
             .iter()
-            .find(|(place, root)| place.as_deref() == directory && root.has_room(&below))
+            .find(|(place, root)| place.as_deref() == directory && root.can_bind(&below))
             .map(|(_, root)| Arc::clone(root));
         let root = match found {
             Some(root) => root,
             None => {
                 let parent = match directory {
-                    Some(directory) => fds::open_at(None, directory.as_os_str(), libc::O_PATH | libc::O_DIRECTORY, 0)
-                        .map_err(|error| {
-                        io::Error::new(error.kind(), format!("{}: {error}", directory.display()))
-                    })?,
+                    Some(directory) => fd::open_at(None, directory.as_os_str(), libc::O_PATH | libc::O_DIRECTORY, 0)
+                        .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", directory.display())))?,
                     None => temporary_directory()?,
                 };
                 let name = format!(".migd-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
@@ -126,7 +124,7 @@ impl Roots {
         };
         root.inside().files.insert(below.clone());
         let scratch = Scratch { root, below, place: None };
-        scratch.root.make_room(scratch.below.parent().unwrap_or(Path::new("")))?;
+        scratch.root.create_directories(scratch.below.parent().unwrap_or(Path::new("")))?;
         Ok(scratch)
     }
 }
@@ -162,7 +160,7 @@ impl Scratch {
         let name = place.path.file_name().unwrap_or_default();
         let (directory, file) = (self.root.parent.as_fd(), self.file());
         work(Claim { directory, name, scratch: file.as_os_str(), displaced: place.displaced.as_os_str() })
-            .map_err(|error| Error::system(format!("naming the unix socket {}", place.path.display()), error))
+            .map_err(|error| Error::system(format!("publishing the Unix socket {}", place.path.display()), error))
     }
 
     fn check(&self, files: &[SocketFileIdentity]) -> Result<()> {
@@ -195,8 +193,8 @@ impl Place {
 impl Drop for Scratch {
     fn drop(&mut self) {
         if let Some(place) = &self.place {
-            if let Some(Err(error)) = place.revocable.map(|own| self.claim(place, |claim| claim.give_back(own))) {
-                tracing::warn!(%error, "the name of a unix socket wasn't given back");
+            if let Some(Err(error)) = place.revocable.map(|own| self.claim(place, |claim| claim.release(own))) {
+                tracing::warn!(%error, "can't release the path of a Unix socket");
             }
             self.root.remove(&place.displaced, false);
         }
@@ -228,7 +226,7 @@ impl Scratches {
     /// Splits off the sockets whose files are on these devices.
     pub fn split_off(&mut self, devices: &[u64]) -> Scratches {
         let is_on = |root: &Root| {
-            !devices.is_empty() && fds::status(root.parent.as_fd()).is_ok_and(|parent| devices.contains(&parent.device))
+            !devices.is_empty() && fd::status(root.parent.as_fd()).is_ok_and(|parent| devices.contains(&parent.device))
         };
         let files = self.files.extract_if(.., |scratch| is_on(&scratch.root)).collect();
         let roots = self.roots.0.get_mut().extract_if(.., |(_, root)| is_on(root)).collect();
@@ -243,8 +241,8 @@ impl Scratches {
 
 /// Runs `work` in a thread whose root and working directory are the scratch directory.
 pub(super) fn with_root<T: Send>(scratch: &Scratch, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
-    own_thread::run("in a scratch", || {
-        namespaces::leave_shared_directory()?;
+    helper_thread::run("socket-scratch", || {
+        namespaces::unshare_fs()?;
         namespaces::change_root(scratch.root.directory()?.as_fd())?;
         work()
     })
@@ -259,7 +257,7 @@ pub(super) fn bind_in_scratch(
     file: Option<(&SocketFile, u64)>,
 ) -> io::Result<Option<Scratch>> {
     let path = match address.get(2..) {
-        Some([0, ..]) | None => return sockets::bind(fd, address).map(|()| None),
+        Some([0, ..]) | None => return socket::bind(fd, address).map(|()| None),
         Some(path) => path.split(|byte| *byte == 0).next().unwrap_or_default(),
     };
     let directory = file.map(|(file, _)| Path::new(OsStr::from_bytes(&file.path)).parent().unwrap_or(Path::new("/")));
@@ -276,19 +274,19 @@ pub(super) fn bind_in_scratch(
         }
     }
     let mut scratch = roots.place(directory, below)?;
-    passed.iter().try_for_each(|directory| scratch.root.make_room(directory))?;
-    with_root(&scratch, || sockets::bind(fd, address))?;
-    let node = fds::open_at(Some(scratch.root.parent.as_fd()), scratch.file().as_os_str(), libc::O_PATH, 0)?;
+    passed.iter().try_for_each(|directory| scratch.root.create_directories(directory))?;
+    with_root(&scratch, || socket::bind(fd, address))?;
+    let node = fd::open_at(Some(scratch.root.parent.as_fd()), scratch.file().as_os_str(), libc::O_PATH, 0)?;
     let Some((file, socket)) = file else {
-        fds::change_node(node.as_fd(), None, 0o777)?;
+        fd::set_owner_and_mode(node.as_fd(), None, 0o777)?;
         return Ok(Some(scratch));
     };
-    fds::change_node(node.as_fd(), Some(file.owner), file.mode)?;
+    fd::set_owner_and_mode(node.as_fd(), Some(file.owner), file.mode)?;
     let path = PathBuf::from(OsStr::from_bytes(&file.path));
     if path.file_name().is_none() {
-        return Err(io::Error::other("the file of a unix socket has no name"));
+        return Err(io::Error::other("the path of a Unix socket has no file name"));
     }
-    let displaced = Path::new(&scratch.root.name).join(format!(".migd-displaced-{}", fds::status(node.as_fd())?.inode));
+    let displaced = Path::new(&scratch.root.name).join(format!(".migd-displaced-{}", fd::status(node.as_fd())?.inode));
     scratch.place = Some(Place { path, socket, displaced, revocable: None });
     Ok(Some(scratch))
 }
@@ -297,12 +295,13 @@ pub(super) fn bind_in_scratch(
 fn temporary_directory() -> io::Result<OwnedFd> {
     let writable = |path: &&str| {
         let path = std::ffi::CString::new(*path).unwrap_or_default();
-        fds::is_writable(&path)
+        fd::is_writable(&path)
     };
-    let path = ["/tmp", "/run", "/dev/shm", "/"].into_iter().find(writable).ok_or_else(|| {
-        io::Error::other("no directory of /tmp, /run, /dev/shm and / is writable for restoring a unix socket")
-    })?;
-    fds::open_at(None, path.as_ref(), libc::O_PATH | libc::O_DIRECTORY, 0)
+    let path = ["/tmp", "/run", "/dev/shm", "/"]
+        .into_iter()
+        .find(writable)
+        .ok_or_else(|| io::Error::other("restoring a Unix socket needs a writable /tmp, /run, /dev/shm or /"))?;
+    fd::open_at(None, path.as_ref(), libc::O_PATH | libc::O_DIRECTORY, 0)
 }
 
 /// Binds a socket to an address without leaving a file at that path.
