@@ -153,7 +153,7 @@ fn print_prefixes(prefixes: &[PrefixView]) -> std::io::Result<()> {
             prefix.leased_blocks.to_string(),
         ]
     };
-    let header = ["PREFIX", "ADDRESSES", "IN-USE", "RESERVED", "QUARANTINED", "BLOCKS"].map(str::to_owned);
+    let header = ["PREFIX", "ADDRESSES", "HELD", "RESERVED", "QUARANTINED", "BLOCKS"].map(str::to_owned);
     print_table(header, prefixes.iter().map(row))
 }
 
@@ -183,7 +183,7 @@ fn print_blocks(list: &BlockList) -> std::io::Result<()> {
         let [held, resting, free] = [block.held, block.resting, block.free].map(|count| count.to_string());
         [block.net.to_string(), node, held, resting, free]
     };
-    print_table(["BLOCK", "NODE", "IN-USE", "QUARANTINED", "FREE"].map(str::to_owned), list.blocks.iter().map(row))
+    print_table(["BLOCK", "NODE", "HELD", "QUARANTINED", "FREE"].map(str::to_owned), list.blocks.iter().map(row))
 }
 
 fn print_report(report: &CheckReport) -> std::io::Result<()> {

@@ -177,7 +177,7 @@ fn describe(name: &str, summary: &MoveSummary) -> String {
     for phase in phases {
         let bytes = if phase.bytes > 0 { size(phase.bytes) } else { String::new() };
         let _ =
-            writeln!(text, "{}", format!("  {:<12} {:>10}  {bytes}", phase.name, time(phase.duration_us)).trim_end());
+            writeln!(text, "{}", format!("  {:<15} {:>10}  {bytes}", phase.name, time(phase.duration_us)).trim_end());
     }
     text
 }
@@ -259,7 +259,7 @@ mod tests {
         assert_eq!(
             describe("web", &summary),
             "web: A -> B in 80.0 ms, downtime 12.3 ms; 5.0 MB pre-copied, 300.0 KB copied while paused\n  \
-             freeze           2.0 ms\n"
+             freeze              2.0 ms\n"
         );
     }
 }

@@ -140,7 +140,7 @@ impl Report {
                 one.from
             )?;
             for phase in &one.phases {
-                writeln!(out, "    {:<12} {:>9.2} ms {:>12}", phase.name, phase.ms, format_bytes(phase.bytes))?;
+                writeln!(out, "    {:<15} {:>9.2} ms {:>12}", phase.name, phase.ms, format_bytes(phase.bytes))?;
             }
         }
         let verdict = |ok: bool| if ok { "ok  " } else { "FAIL" };
