@@ -1,12 +1,15 @@
-//! The structure of the code: files of one crate use each other in one direction, so that each can be read on what is below it.
+//! The modules of a crate don't import each other in a cycle, so that each can be understood from its dependencies.
 //!
-//! A module and the modules within it count as one: what a parent shares with its children is theirs. Tests may use what they like.
+//! Imports between a module and its own descendants are allowed. Tests and `compat` modules are not checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Crates whose files are looked at: all that have a library.
+/// Crates in which sibling directories must not form a cycle either.
+const LAYERED_CRATES: [&str; 2] = ["sys", "netplane"];
+
+/// The source directories of all library crates.
 fn crates() -> Vec<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace");
     let list = |directory: PathBuf| fs::read_dir(directory).expect("the workspace can be listed");
@@ -23,10 +26,13 @@ fn modules(directory: &Path, at: &Module, found: &mut BTreeMap<Module, PathBuf>)
         let path = entry.expect("an entry").path();
         let name = path.file_stem().expect("a name").to_string_lossy().into_owned();
         let mut module = at.clone();
+        if ["compat", "tests", "main"].contains(&name.as_str()) {
+            continue;
+        }
         if path.is_dir() {
             module.push(name);
             modules(&path, &module, found);
-        } else if path.extension().is_some_and(|extension| extension == "rs") && name != "tests" && name != "main" {
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
             if name != "mod" && name != "lib" {
                 module.push(name);
             }
@@ -35,10 +41,10 @@ fn modules(directory: &Path, at: &Module, found: &mut BTreeMap<Module, PathBuf>)
     }
 }
 
-/// The paths that code names, each as its segments: uses with their braces taken apart, and paths in the middle of code.
+/// The segments of each path in `use` declarations, and of each other path that starts with `crate` or `super`.
 fn paths(code: &str) -> Vec<Vec<String>> {
     let code: String = code.lines().map(|line| line.split("//").next().unwrap_or_default().to_owned() + "\n").collect();
-    // Unit tests stand last in a file.
+    // Unit tests come last in a file.
     let code = code.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
     let mut found = Vec::new();
     for (start, keyword) in code.match_indices("use ") {
@@ -55,7 +61,7 @@ fn paths(code: &str) -> Vec<Vec<String>> {
     found
 }
 
-/// Takes a tree of uses apart: `a::{b, c::d}` is `a::b` and `a::c::d`.
+/// Flattens a `use` tree: `a::{b, c::d}` becomes `a::b` and `a::c::d`.
 fn expand(tree: &str, before: &[String], found: &mut Vec<Vec<String>>) {
     let tree = tree.trim();
     let (head, rest) = tree.split_once('{').unwrap_or((tree, ""));
@@ -83,7 +89,7 @@ fn expand(tree: &str, before: &[String], found: &mut Vec<Vec<String>>) {
     }
 }
 
-/// The module in which a path ends, as seen from `at`.
+/// The innermost module that a path in module `at` names.
 fn resolve(path: &[String], at: &Module, modules: &BTreeMap<Module, PathBuf>) -> Option<Module> {
     let mut module = match path.first()?.as_str() {
         "crate" => Vec::new(),
@@ -109,49 +115,87 @@ fn resolve(path: &[String], at: &Module, modules: &BTreeMap<Module, PathBuf>) ->
     Some(module)
 }
 
-/// Modules that are reached from `from`, with a way there.
-fn reach(uses: &BTreeMap<Module, BTreeSet<Module>>, from: &Module) -> BTreeMap<Module, Vec<String>> {
-    let mut ways = BTreeMap::new();
+/// For each module, the modules that it imports from.
+type Graph = BTreeMap<Module, BTreeSet<Module>>;
+
+/// The imports between a crate's files, except those between a module and its descendants.
+fn imports(source: &Path) -> Graph {
+    let mut found = BTreeMap::new();
+    modules(source, &Vec::new(), &mut found);
+    let mut graph = Graph::new();
+    for (module, file) in &found {
+        let code = fs::read_to_string(file).expect("a source file");
+        let used = paths(&code).into_iter().filter_map(|path| resolve(&path, module, &found));
+        let related = |used: &Module| used.starts_with(module) || module.starts_with(used);
+        graph.insert(module.clone(), used.filter(|used| !related(used)).collect());
+    }
+    graph
+}
+
+/// Attributes each import to the two siblings that contain its ends: `a::b::c -> a::d::e` becomes `a::b -> a::d`.
+fn between_siblings(graph: &Graph) -> Graph {
+    let mut siblings = Graph::new();
+    for (from, used) in graph {
+        for to in used {
+            let common = from.iter().zip(to).take_while(|(a, b)| a == b).count();
+            siblings.entry(from[..=common].to_vec()).or_default().insert(to[..=common].to_vec());
+        }
+    }
+    siblings
+}
+
+/// The modules that are reachable from `from`, each with a chain of imports that leads to it.
+fn reachable(graph: &Graph, from: &Module) -> BTreeMap<Module, Vec<String>> {
+    let mut chains = BTreeMap::new();
     let mut next = vec![(from.clone(), vec![from.join("::")])];
-    while let Some((module, way)) = next.pop() {
-        for used in &uses[&module] {
-            if !ways.contains_key(used) {
-                let way = [way.as_slice(), &[used.join("::")]].concat();
-                ways.insert(used.clone(), way.clone());
-                next.push((used.clone(), way));
+    while let Some((module, chain)) = next.pop() {
+        // A cycle is reported only for its first module.
+        for used in graph.get(&module).into_iter().flatten().filter(|used| *used >= from) {
+            if !chains.contains_key(used) {
+                let chain = [chain.as_slice(), &[used.join("::")]].concat();
+                chains.insert(used.clone(), chain.clone());
+                next.push((used.clone(), chain));
             }
         }
     }
-    ways
+    chains
 }
 
-#[test]
-fn files_use_each_other_in_one_direction() {
-    let mut circles = Vec::new();
-    for source in crates() {
-        let mut found = BTreeMap::new();
-        modules(&source, &Vec::new(), &mut found);
-        let mut uses = BTreeMap::new();
-        for (module, file) in &found {
-            let code = fs::read_to_string(file).expect("a source file");
-            let used = paths(&code).into_iter().filter_map(|path| resolve(&path, module, &found));
-            let related = |used: &Module| used.starts_with(module) || module.starts_with(used);
-            uses.insert(module.clone(), used.filter(|used| !related(used)).collect::<BTreeSet<_>>());
-        }
-        for module in found.keys() {
-            // Each circle once, at its first module.
-            if let Some(way) = reach(&uses, module).get(module)
-                && way.iter().all(|other| *other >= module.join("::"))
-            {
-                circles.push(format!("{}: {}", source.display(), way.join(" -> ")));
-            }
-        }
+fn cycles(graph: &Graph) -> Vec<String> {
+    graph.keys().filter_map(|module| Some(reachable(graph, module).get(module)?.join(" -> "))).collect()
+}
+
+fn assert_acyclic(sources: &[PathBuf], graph_of: impl Fn(&Path) -> Graph) {
+    let mut found = Vec::new();
+    for source in sources {
+        found.extend(cycles(&graph_of(source)).iter().map(|cycle| format!("{}: {cycle}", source.display())));
     }
-    assert!(circles.is_empty(), "files that use each other in a circle:\n{}", circles.join("\n"));
+    assert!(found.is_empty(), "import cycles:\n{}", found.join("\n"));
 }
 
 #[test]
-fn uses_are_taken_apart() {
+fn files_form_no_import_cycle() {
+    assert_acyclic(&crates(), imports);
+}
+
+#[test]
+fn sibling_directories_form_no_import_cycle() {
+    let mut sources = crates();
+    sources.retain(|source| LAYERED_CRATES.iter().any(|name| source.ends_with(Path::new(name).join("src"))));
+    assert_eq!(sources.len(), LAYERED_CRATES.len());
+    assert_acyclic(&sources, |source| between_siblings(&imports(source)));
+}
+
+#[test]
+fn a_cycle_through_different_files_of_two_directories_is_found() {
+    let module = |path: &str| path.split("::").map(str::to_owned).collect::<Module>();
+    let graph = Graph::from([("a::x", "b::x"), ("b::y", "a::y")].map(|(from, to)| (module(from), [module(to)].into())));
+    assert!(cycles(&graph).is_empty());
+    assert_eq!(cycles(&between_siblings(&graph)), ["a -> b -> a"]);
+}
+
+#[test]
+fn use_trees_are_flattened() {
     let code = "use super::{a, b::{self, C}};\npub(crate) use crate::d as e;\nfn f() { crate::g::h() } // crate::not\n";
     let joined: BTreeSet<String> = paths(code).iter().map(|path| path.join("::")).collect();
     let expected = ["crate::d", "crate::g::h", "super::a", "super::b::C", "super::b::self"];
