@@ -1,4 +1,4 @@
-//! An echo server with a thread for each connection. Built by itself, without any shared library.
+//! An echo server with a thread for each connection. It is compiled separately and linked statically.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;

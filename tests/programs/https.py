@@ -1,7 +1,7 @@
 """The servers with TLS of Python's documentation: argument 1 is the directory of the certificate and of what is served, 2 the port.
 
 At that port serves http.server with its listener wrapped, at the next one the loop of accepts of the ssl module's documentation. A
-client as it stands there asks the first once. At the port after those somebody is told, once, what a read of the listener says.
+client from the same documentation sends one request to the first. The third port reports, once, the error of reading the listener.
 """
 import errno
 import http.server

@@ -1,8 +1,8 @@
-"""Uses one socket of each kind beside TCP and Unix sockets again and again; each round ends with a line, and what fails ends the program.
+"""Repeatedly uses one socket of each type other than TCP and Unix. Prints a line after each round, and exits on any failure.
 
     kinds_of_sockets.py PEER_V4 PEER_V6 GROUP
 
-The peers answer pings. With a GROUP, whoever sends to it at port 7001 gets an answer from this program.
+The peers respond to pings. With a GROUP, this program responds to datagrams sent to that group at port 7001.
 """
 import ctypes
 import select
@@ -16,7 +16,7 @@ SO_ATTACH_FILTER, SOL_RAW, ICMP_FILTER, SOL_ICMPV6, ICMP6_FILTER, ETH_P_IP = 26,
 
 
 def exchange(send, sock, fits, what):
-    """A packet that waits in such a socket while the job moves is lost, as on a network: so it is asked for again."""
+    """Retries, because a packet that is queued in such a socket during a migration is lost."""
     for _ in range(10):
         send()
         until = time.monotonic() + 1
@@ -41,13 +41,13 @@ program = ctypes.create_string_buffer(steps)
 packets.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HxxxxxxQ", 4, ctypes.addressof(program)))
 tcp = socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP)
 tcp.connect((PEER, 0))
-# Nobody else gets this port.
+# Reserve this port.
 own = socket.socket()
 own.bind((tcp.getsockname()[0], 0))
 
 
 def syn(number):
-    """Asks the peer for a connection, as `traceroute -T` does."""
+    """Sends a SYN to the peer, as `traceroute -T` does."""
     def header(checksum):
         return struct.pack("!HHIIBBHHH", own.getsockname()[1], 9, number, 0, 5 << 4, 2, 1024, checksum, 0)
     around = socket.inet_aton(own.getsockname()[0]) + socket.inet_aton(PEER) + struct.pack("!HH", socket.IPPROTO_TCP, 20)

@@ -1,4 +1,4 @@
-"""A child has a thread that is confined by Landlock, and is the only one. It ends when the file of the first argument is there."""
+"""One thread of a child process is confined by Landlock. It exits when the file named by the first argument exists."""
 
 import ctypes
 import os
@@ -25,5 +25,5 @@ if os.fork() == 0:
     threading.Thread(target=confined).start()
     sys.exit()
 os.wait()
-# To be tried for rules must not leave any: those would forbid this.
+# Probing a thread for Landlock rules must not add any: they would forbid this.
 os.execvp("sh", ["sh", "-c", "echo free; exec sleep 1000"])

@@ -69,7 +69,7 @@ class Server:
     def fill(self, number, seed):
         connection = self.connections[int(number)]
         words, pending, taken = pattern(int(seed)), b"", 0
-        # Full is when nothing more fits for a second: the stack moves bytes on from one buffer to the next.
+        # The socket is full when it accepts nothing for a second: until then the stack moves data between its buffers.
         connection.settimeout(1)
         try:
             while True:
@@ -97,7 +97,7 @@ def main():
     control = socket.create_server(("0.0.0.0", int(sys.argv[1])))
     server = Server(int(sys.argv[2]))
     while True:
-        # One at a time; who only looks whether somebody serves hangs up at once.
+        # One connection at a time. A readiness probe disconnects immediately.
         connection, _ = control.accept()
         with connection, connection.makefile("rwb") as stream:
             for line in stream:

@@ -1,4 +1,4 @@
-//! One connection to a redis, over which both sides count.
+//! A redis connection on which client and server keep the same counter.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -8,12 +8,12 @@ use std::time::Duration;
 use crate::fixture::Fixture;
 use crate::pattern::Pattern;
 
-/// A job may stand still for as long as its directory is away in the middle of a move.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// A job can be paused for as long as the cluster store is unavailable during a migration.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 static KEYS: AtomicUsize = AtomicUsize::new(1);
 
-/// A connection to redis that counts, and sees that the server counts the same.
+/// A connection that increments a key in redis and verifies each result.
 #[derive(Debug)]
 pub struct Counter {
     stream: BufReader<TcpStream>,
@@ -25,7 +25,7 @@ impl Counter {
     /// Connects from the client.
     ///
     /// # Panics
-    /// When nobody serves there.
+    /// When the connection fails.
     #[must_use]
     pub fn new(fixture: &Fixture, server: SocketAddr) -> Counter {
         Counter::over(fixture.connect(server).unwrap_or_else(|error| panic!("{server}: {error}")))
@@ -34,29 +34,29 @@ impl Counter {
     /// Counts over this connection.
     ///
     /// # Panics
-    /// When it has ended.
+    /// When it is closed.
     #[must_use]
     pub fn over(stream: TcpStream) -> Counter {
-        stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
-        // Not the port: several clients may have the same, one after the other or in different namespaces.
+        stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
+        // The client port would not be unique: it can be reused, and clients can be in different namespaces.
         let key = KEYS.fetch_add(1, Ordering::Relaxed);
         Counter { stream: BufReader::new(stream), key, count: 0 }
     }
 
-    /// Counts on, so many times.
+    /// Increments the counter `count` times.
     ///
     /// # Panics
-    /// When the connection ends, or the server has counted otherwise.
+    /// When the connection fails, or the server returns another count.
     pub fn steps(&mut self, count: usize) {
         for _ in 0..count {
-            self.step().expect("the connection lives");
+            self.step().expect("the connection is open");
         }
     }
 
-    /// Sends so many bytes there and back, other ones after each step, and compares them all.
+    /// Has the server echo `bytes` bytes, which differ after each step, and verifies them.
     ///
     /// # Errors
-    /// When the connection ends, or a byte is wrong.
+    /// When the connection fails, or a byte is wrong.
     pub fn echo(&mut self, bytes: usize) -> io::Result<()> {
         let mut pattern = Pattern::new(self.count);
         let head = format!("*2\r\n$4\r\nECHO\r\n${bytes}\r\n");
@@ -72,13 +72,13 @@ impl Counter {
         }
     }
 
-    /// Counts on by one.
+    /// Increments the counter once.
     ///
     /// # Errors
-    /// When the connection ends.
+    /// When the connection fails.
     ///
     /// # Panics
-    /// When the server has counted otherwise.
+    /// When the server returns another count.
     pub fn step(&mut self) -> io::Result<()> {
         let command = format!("INCR {}\r\n", self.key);
         self.stream.get_mut().write_all(command.as_bytes())?;

@@ -1,4 +1,4 @@
-//! Loads of datagrams, none of which is sent twice: one that doesn't come back fails the test.
+//! UDP load generators. They never retransmit, so a lost datagram fails the test.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -9,11 +9,11 @@ use crate::load::Shared;
 use crate::pattern::Pattern;
 use crate::signals::uninterrupted;
 
-/// Longest a datagram may be on its way. No move comes near it.
-const LOST: Duration = Duration::from_secs(30);
-/// Datagrams of one worker that are on their way. All that are must find room in the server's socket at once.
+/// After this time a datagram counts as lost. Far longer than any migration.
+const LOSS_TIMEOUT: Duration = Duration::from_secs(30);
+/// Datagrams in flight per worker. Those of all workers must fit in the server's receive buffer.
 const WINDOW: usize = 8;
-/// One in so many is longer than a packet.
+/// One datagram in this many may exceed the MTU.
 const LONG_EVERY: u64 = 16;
 const LONG: usize = 4000;
 const SHORT: usize = 1200;
@@ -22,14 +22,14 @@ fn socket(server: SocketAddr) -> io::Result<UdpSocket> {
     let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0))?;
     socket.connect(server)?;
-    socket.set_read_timeout(Some(LOST))?;
+    socket.set_read_timeout(Some(LOSS_TIMEOUT))?;
     Ok(socket)
 }
 
-/// Keeps numbered datagrams on their way through an echo server; each must come back as it was.
+/// Keeps numbered datagrams in flight through an echo server, and verifies each echo.
 ///
 /// # Errors
-/// When one doesn't, or the server's host says that there is no server.
+/// When a datagram is lost, duplicated or corrupted, or the port is unreachable.
 pub fn echo(server: SocketAddr, seed: u64, shared: &Shared) -> io::Result<()> {
     let socket = socket(server)?;
     let content = |number: u64| {
@@ -64,16 +64,16 @@ pub fn echo(server: SocketAddr, seed: u64, shared: &Shared) -> io::Result<()> {
         };
         let number = waiting.swap_remove(place);
         if buffer[..count] != content(number) {
-            return Err(io::Error::other(format!("datagram {number} is not what it was")));
+            return Err(io::Error::other(format!("datagram {number} is corrupted")));
         }
         shared.step();
     }
 }
 
-/// Asks a DNS server for one name after the other, which must all have this address; no question is repeated.
+/// Queries a DNS server for a sequence of names, which must all resolve to `answer`. No query is retransmitted.
 ///
 /// # Errors
-/// When an answer doesn't come or is wrong.
+/// When a response is missing or wrong.
 pub fn dns(server: SocketAddr, seed: u64, answer: Ipv4Addr, shared: &Shared) -> io::Result<()> {
     let socket = socket(server)?;
     let mut buffer = [0; 512];
@@ -94,7 +94,7 @@ pub fn dns(server: SocketAddr, seed: u64, answer: Ipv4Addr, shared: &Shared) -> 
     Ok(())
 }
 
-/// A question for the address of `name.test` (RFC 1035, 4.1).
+/// A query for the A record of `name.test` (RFC 1035, 4.1).
 fn query(number: u64, name: &str) -> Vec<u8> {
     let mut query = u16::try_from(number & 0xffff).unwrap_or(0).to_be_bytes().to_vec();
     // Recursion desired; one question.
@@ -108,16 +108,16 @@ fn query(number: u64, name: &str) -> Vec<u8> {
     query
 }
 
-/// Starts a server on node A and waits until it answers `probe` from the client, at each address of the job, which it returns.
+/// Starts a server on node A, waits until it responds to `probe` at each of the job's addresses, and returns them.
 ///
 /// # Panics
-/// When it does not answer in time; what it wrote is shown.
+/// On timeout, with the job's output.
 #[must_use]
 pub fn serve(fixture: &Fixture, name: &str, argv: &[&str], port: u16, probe: &[u8]) -> Vec<SocketAddr> {
     let job = fixture.run("A", name, argv);
     let addresses = [Some(IpAddr::V4(job.address)), job.address6.map(IpAddr::V6)];
     let servers: Vec<SocketAddr> = addresses.into_iter().flatten().map(|ip| SocketAddr::new(ip, port)).collect();
-    let until = Instant::now() + LOST;
+    let until = Instant::now() + LOSS_TIMEOUT;
     let answers = |server: SocketAddr| {
         fixture.client().run(|| {
             let socket = socket(server)?;
@@ -135,7 +135,7 @@ pub fn serve(fixture: &Fixture, name: &str, argv: &[&str], port: u16, probe: &[u
     servers
 }
 
-/// A question to find out with whether a DNS server answers.
+/// A query that checks whether a DNS server is ready.
 #[must_use]
 pub fn dns_probe() -> Vec<u8> {
     query(0, "probe")

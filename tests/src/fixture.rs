@@ -14,22 +14,22 @@ use sys::netns::NetNamespace;
 
 use crate::processes;
 
-/// A redis that keeps nothing on disk, on [`REDIS_PORT`] of all its addresses.
+/// A redis without persistence that listens on [`REDIS_PORT`] of all its addresses.
 pub const REDIS: [&str; 10] =
     ["redis-server", "--port", "6379", "--bind", "0.0.0.0", "::", "--protected-mode", "no", "--save", ""];
 /// Where [`REDIS`] listens.
 pub const REDIS_PORT: u16 = 6379;
 
-/// How long a job may take to end.
-const ENDING: Duration = Duration::from_secs(40);
+/// How long a job may take to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(40);
 /// How long a server may take until it accepts connections.
-const SERVING: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 const PURPOSE: &str = "test";
 
-/// A lab of two nodes and a client, and a directory for files; both go away with the test, however it ends.
+/// A lab of two nodes and a client, and a temporary directory. Both are removed on drop.
 #[derive(Debug)]
 pub struct Fixture {
-    /// The lab. First, so that it is taken down before the directory goes.
+    /// The lab. It is the first field, so that it is dropped before the directory.
     pub lab: Lab,
     /// A directory that the test and the jobs of all nodes share.
     pub directory: tempfile::TempDir,
@@ -46,7 +46,7 @@ impl Fixture {
         Fixture::with_nodes(2)
     }
 
-    /// As [`Fixture::new`] with so many nodes.
+    /// As [`Fixture::new`] with this number of nodes.
     ///
     /// # Panics
     /// As [`Fixture::new`].
@@ -55,7 +55,7 @@ impl Fixture {
         Fixture::of(Spec { nodes, ..Spec::new(own_name(PURPOSE)).expect("this program has a path") })
     }
 
-    /// Brings up a lab of another make; the name is given by the fixture.
+    /// Brings up a lab from `spec`. The fixture chooses the name.
     ///
     /// # Panics
     /// When that fails, with the reason.
@@ -124,9 +124,9 @@ impl Fixture {
     pub fn of_script_on(spec: Spec, script: &str, storage: impl Into<Storage>) -> Fixture {
         let directory = directory();
         let program = directory.path().join("migd");
-        std::fs::write(&program, format!("#!/bin/sh\n{script}\n")).expect("the directory is ours");
+        std::fs::write(&program, format!("#!/bin/sh\n{script}\n")).expect("the directory is writable");
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-        std::fs::set_permissions(&program, mode).expect("it is ours");
+        std::fs::set_permissions(&program, mode).expect("the test owns it");
         Fixture::with_binary(Spec { binary: program, ..spec }, storage.into(), directory)
     }
 
@@ -171,7 +171,7 @@ impl Fixture {
         root.join(path.as_ref().strip_prefix("/").expect("an absolute path"))
     }
 
-    /// Cuts a node's power and boots it again, as [`Lab::reboot`].
+    /// Simulates a power failure and a reboot of a node, as [`Lab::reboot`].
     ///
     /// # Panics
     /// When the node doesn't come back.
@@ -182,10 +182,10 @@ impl Fixture {
     /// A path in the test's directory, as text.
     ///
     /// # Panics
-    /// When the directory's name is no text.
+    /// When the path is not UTF-8.
     #[must_use]
     pub fn path(&self, name: &str) -> String {
-        self.directory.path().join(name).to_str().expect("plain names").to_owned()
+        self.directory.path().join(name).to_str().expect("a UTF-8 path").to_owned()
     }
 
     /// Starts a job on a node.
@@ -200,7 +200,7 @@ impl Fixture {
     /// Starts a server on node A and waits until it accepts connections from the client.
     ///
     /// # Panics
-    /// When it does not serve in time; what it wrote is shown.
+    /// On timeout, with the job's output.
     #[must_use]
     pub fn serve(&self, name: &str, argv: &[&str], port: u16) -> SocketAddr {
         let job = self.run("A", name, argv);
@@ -218,12 +218,12 @@ impl Fixture {
         self.serve("redis", &REDIS, REDIS_PORT)
     }
 
-    /// Waits until somebody accepts connections from the client at `server`.
+    /// Waits until `server` accepts connections from the client.
     ///
     /// # Panics
-    /// When nobody does in time.
+    /// On timeout.
     pub fn wait_until_it_serves(&self, name: &str, server: SocketAddr) {
-        let deadline = Instant::now() + SERVING;
+        let deadline = Instant::now() + START_TIMEOUT;
         loop {
             match self.connect(server) {
                 Ok(_) => return,
@@ -239,28 +239,28 @@ impl Fixture {
         }
     }
 
-    /// A connection of the kernel's from the client.
+    /// Opens a TCP connection from the client's namespace.
     ///
     /// # Errors
     /// As connect(2).
     pub fn connect(&self, server: SocketAddr) -> std::io::Result<TcpStream> {
         let stream = self.client().run(|| TcpStream::connect_timeout(&server, Duration::from_secs(3)))?;
-        // Far longer than any move takes: who waits so long has lost its connection.
+        // Far longer than any migration: a timeout means that the connection is lost.
         stream.set_read_timeout(Some(Duration::from_secs(20)))?;
         stream.set_write_timeout(Some(Duration::from_secs(20)))?;
         stream.set_nodelay(true)?;
         Ok(stream)
     }
 
-    /// Moves a job from one node to the other.
+    /// Migrates a job with its sockets.
     ///
     /// # Panics
-    /// When it does not move, with the reason and the ends of the logs.
+    /// When the migration fails, with the reason and the last lines of the logs.
     pub fn move_job(&self, name: &str, from: &str, to: &str) -> Moved {
         self.lab.move_job(name, from, to).unwrap_or_else(|error| panic!("{error:#}\n{}", self.state_logs()))
     }
 
-    /// Moves a job from one node to the other and leaves its sockets at home.
+    /// Migrates a job and leaves its sockets on its home node.
     ///
     /// # Panics
     /// As [`Fixture::move_job`].
@@ -269,10 +269,10 @@ impl Fixture {
         moved.unwrap_or_else(|error| panic!("{error:#}\n{}", self.state_logs()))
     }
 
-    /// Moves a job from A to B and back, `times` times, and calls `check` after each move.
+    /// Migrates a job from A to B and back, `times` times, and calls `check` after each migration.
     ///
     /// # Panics
-    /// When a move fails or `check` panics.
+    /// When a migration fails or `check` panics.
     pub fn back_and_forth(&self, name: &str, times: usize, mut check: impl FnMut(&Moved)) {
         for _ in 0..times {
             check(&self.move_job(name, "A", "B"));
@@ -280,7 +280,7 @@ impl Fixture {
         }
     }
 
-    /// The process id of a node's daemon.
+    /// The PID of a node's daemon.
     ///
     /// # Panics
     /// When it doesn't run.
@@ -291,21 +291,21 @@ impl Fixture {
         *found.first().unwrap_or_else(|| panic!("node {node} has no daemon"))
     }
 
-    /// The process ids of the shims on a node.
+    /// The PIDs of the shims on a node.
     ///
     /// # Panics
     /// When /proc can't be read.
     #[must_use]
     pub fn shims(&self, node: &str) -> Vec<u32> {
         let jobs = self.lab.names().state(node).join("jobs");
-        let jobs = jobs.to_str().expect("plain names").as_bytes().to_owned();
+        let jobs = jobs.to_str().expect("a UTF-8 path").as_bytes().to_owned();
         processes::with_argument(|argument| argument.starts_with(&jobs))
     }
 
-    /// Waits until the shims of jobs that have left a node have ended: the kernel takes a while to free their memory.
+    /// Waits until a node has no shims. After a migration the kernel takes a while to free their memory.
     ///
     /// # Panics
-    /// When one stays.
+    /// On timeout.
     pub fn wait_until_empty(&self, node: &str) {
         let begin = Instant::now();
         while !self.shims(node).is_empty() {
@@ -332,7 +332,7 @@ impl Fixture {
         self.lab.layout().member("client1").expect("the lab has a client").address
     }
 
-    /// Starts a plain process in the client's namespace; it ends with the returned value.
+    /// Starts a process outside migd in the client's namespace. It is killed when the returned value is dropped.
     ///
     /// # Panics
     /// When it does not start.
@@ -352,7 +352,7 @@ impl Fixture {
         command
     }
 
-    /// Runs `migd` for a node and returns what it wrote.
+    /// Runs `migd` for a node and returns its standard output.
     ///
     /// # Panics
     /// When it fails.
@@ -363,7 +363,7 @@ impl Fixture {
         text(&output.stdout)
     }
 
-    /// What a job wrote; empty when that can't be told.
+    /// A job's output, or the error of `migd logs`.
     #[must_use]
     pub fn logs(&self, node: &str, job: &str) -> String {
         match self.migd(node, &["logs", job]).output() {
@@ -377,7 +377,7 @@ impl Fixture {
     /// # Panics
     /// When it does not in time.
     pub fn wait_for_log(&self, node: &str, job: &str, words: &str) {
-        let deadline = Instant::now() + SERVING;
+        let deadline = Instant::now() + START_TIMEOUT;
         loop {
             let logs = self.logs(node, job);
             if logs.contains(words) {
@@ -388,13 +388,13 @@ impl Fixture {
         }
     }
 
-    /// Waits until a job has ended, wherever it is, and says how.
+    /// Waits until a job has exited on any node, and returns its exit status.
     ///
     /// # Panics
     /// When it does not in time.
     #[must_use]
     pub fn wait_for_end(&self, name: &str) -> Exit {
-        let deadline = Instant::now() + ENDING;
+        let deadline = Instant::now() + EXIT_TIMEOUT;
         loop {
             let jobs = self.lab.jobs("A").unwrap_or_else(|error| panic!("{error:#}"));
             let job = jobs.into_iter().find(|job| job.name == name).unwrap_or_else(|| panic!("{name} is not listed"));
@@ -406,7 +406,7 @@ impl Fixture {
         }
     }
 
-    /// The ends of the logs of all daemons and shims, for the message of a failed test.
+    /// The last lines of the daemon and shim logs of nodes A and B, for the message of a failed test.
     #[must_use]
     pub fn state_logs(&self) -> String {
         let mut all = String::new();
@@ -426,16 +426,16 @@ impl Fixture {
     }
 }
 
-/// A directory for files.
+/// Creates a temporary directory.
 fn directory() -> tempfile::TempDir {
     let directory = tempfile::Builder::new().prefix("migd-test-").tempdir().expect("a directory for files");
-    // Servers that give up root must be able to read what is in it.
+    // Servers that drop root privileges must be able to read it.
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-    std::fs::set_permissions(directory.path(), mode).expect("it is ours");
+    std::fs::set_permissions(directory.path(), mode).expect("the test owns it");
     directory
 }
 
-/// A process that ends with this value.
+/// A child process that is killed on drop.
 #[derive(Debug)]
 pub struct Process(Option<Child>);
 
@@ -446,7 +446,7 @@ impl From<Child> for Process {
 }
 
 impl Process {
-    /// Waits for its end and returns what it wrote.
+    /// Waits until it exits and returns its output.
     ///
     /// # Panics
     /// When its output can't be read.
@@ -456,10 +456,10 @@ impl Process {
         child.wait_with_output().expect("its output")
     }
 
-    /// Its number.
+    /// Its PID.
     ///
     /// # Panics
-    /// Never: it is there until `output` takes it.
+    /// Never: only `output`, which consumes `self`, takes the child.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.0.as_ref().expect("it is taken only by `output`").id()
@@ -469,7 +469,7 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         if let Some(mut child) = self.0.take() {
-            // Both fail only when it ended by itself.
+            // Both fail only if it has already exited.
             let _ = child.kill();
             let _ = child.wait();
         }

@@ -1,16 +1,16 @@
-//! What a client's iperf3 says of a run during which the server was moved.
+//! Checks the report of an iperf3 client whose server was migrated.
 
 use std::process::Output;
 
 use crate::fixture::Fixture;
 
-/// Shortest run that is long enough to be judged, in whole seconds.
+/// The minimum length of a run, in seconds.
 const SECONDS: usize = 5;
 
-/// The run of `iperf3 -J` that ended with this output went on all the time: bytes arrived in each of its seconds.
+/// Asserts that a run of `iperf3 -J` succeeded and transferred data in every second.
 ///
 /// # Panics
-/// When it didn't, with what client and server wrote.
+/// Otherwise, with the output of client and server.
 pub fn must_have_flowed(output: &Output, fixture: &Fixture, reverse: bool) {
     let text = String::from_utf8_lossy(&output.stdout);
     let result: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
@@ -22,7 +22,7 @@ pub fn must_have_flowed(output: &Output, fixture: &Fixture, reverse: bool) {
         result["error"],
         fixture.logs("A", "iperf")
     );
-    // A second without any byte would be a stall that no move may cause.
+    // No migration may stall the client for a whole second.
     let intervals = result["intervals"].as_array().cloned().unwrap_or_default();
     assert!(intervals.len() >= SECONDS, "{intervals:?}");
     for interval in intervals {

@@ -1,5 +1,4 @@
-//! Helpers of the whole-system tests: labs that go away with the test, loads that verify what they get, and the programs
-//! that are moved.
+//! Support for the system tests: temporary labs, load generators that verify responses, and programs to migrate.
 //!
 //! The tests need root, and a `migd` to test: `MIGD_BINARY` names it, otherwise the one built beside the tests is taken.
 

@@ -1,4 +1,4 @@
-//! Loads: clients at work in the client's namespace, each of which verifies every byte it gets.
+//! Load generators: client threads in the client's namespace that verify every byte that they receive.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -13,10 +13,10 @@ use sys::netns::NetNamespace;
 use crate::pattern::Pattern;
 use crate::signals::uninterrupted;
 
-/// Longest a worker may be without progress. No move comes near it.
-const PROGRESS: Duration = Duration::from_secs(20);
+/// How long a worker may go without progress. Far longer than any migration.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What a worker shares with its load.
+/// The stop flag and the progress counter of one worker.
 #[derive(Debug, Default)]
 pub struct Shared {
     stop: AtomicBool,
@@ -24,7 +24,7 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// Whether the worker should end after what it is doing.
+    /// Whether the worker should return after its current step.
     #[must_use]
     pub fn stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
@@ -36,14 +36,14 @@ impl Shared {
     }
 }
 
-/// Workers at work.
+/// A set of running worker threads.
 #[derive(Debug)]
 pub struct Load {
     workers: Vec<(Arc<Shared>, JoinHandle<io::Result<()>>)>,
 }
 
 impl Load {
-    /// Starts `count` workers in a namespace. `work` gets the worker's number and works until told to stop.
+    /// Starts `count` workers in a namespace. `work` gets the worker's number and runs until [`Shared::stopped`].
     pub fn start(
         namespace: impl Fn() -> NetNamespace,
         count: u64,
@@ -61,20 +61,20 @@ impl Load {
         Load { workers: (0..count).map(start).collect() }
     }
 
-    /// Both loads as one.
+    /// Merges two loads.
     #[must_use]
     pub fn and(mut self, mut other: Load) -> Load {
         self.workers.append(&mut other.workers);
         self
     }
 
-    /// Waits until every worker has done something more.
+    /// Waits until every worker has completed another step.
     ///
     /// # Panics
-    /// When one does not, or has ended.
+    /// When a worker hangs or has exited.
     pub fn must_progress(&self) {
         let before: Vec<u64> = self.workers.iter().map(|(shared, _)| shared.steps.load(Ordering::Relaxed)).collect();
-        let deadline = Instant::now() + PROGRESS;
+        let deadline = Instant::now() + PROGRESS_TIMEOUT;
         for (number, ((shared, thread), before)) in self.workers.iter().zip(before).enumerate() {
             while shared.steps.load(Ordering::Relaxed) <= before {
                 assert!(!thread.is_finished(), "worker {number} has ended after {before} steps; stop() tells why");
@@ -87,10 +87,10 @@ impl Load {
     /// Stops the workers; returns how many steps they did together.
     ///
     /// # Errors
-    /// What the workers that failed said.
+    /// The errors of the workers that failed.
     ///
     /// # Panics
-    /// When a worker did.
+    /// When a worker panicked.
     pub fn stop(self) -> Result<u64, String> {
         for (shared, _) in &self.workers {
             shared.stop.store(true, Ordering::Relaxed);
@@ -111,15 +111,15 @@ impl Load {
     }
 }
 
-/// A connection as loads make it.
+/// Connects with `TCP_NODELAY` and the workers' timeouts.
 ///
 /// # Errors
 /// As connect(2).
 pub fn connect(server: SocketAddr) -> io::Result<TcpStream> {
     let stream = TcpStream::connect_timeout(&server, Duration::from_secs(10))?;
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(PROGRESS))?;
-    stream.set_write_timeout(Some(PROGRESS))?;
+    stream.set_read_timeout(Some(PROGRESS_TIMEOUT))?;
+    stream.set_write_timeout(Some(PROGRESS_TIMEOUT))?;
     Ok(stream)
 }
 
@@ -129,7 +129,7 @@ pub fn connect(server: SocketAddr) -> io::Result<TcpStream> {
 /// When the connection broke or a byte was wrong.
 ///
 /// # Panics
-/// When the writing thread did.
+/// When the writing thread panicked.
 pub fn echo(server: SocketAddr, seed: u64, shared: &Shared) -> io::Result<()> {
     const PIECE: usize = 16 << 10;
     let mut stream = connect(server)?;
@@ -164,7 +164,7 @@ pub fn echo(server: SocketAddr, seed: u64, shared: &Shared) -> io::Result<()> {
             }
         };
         if outcome.is_err() {
-            // The writer would otherwise wait for room for ever. It fails only when the connection is gone.
+            // Unblocks the writer. This fails only if the connection is already closed.
             let _ = stream.shutdown(std::net::Shutdown::Both);
         }
         let sent = match writing.join() {
@@ -179,7 +179,7 @@ pub fn echo(server: SocketAddr, seed: u64, shared: &Shared) -> io::Result<()> {
 /// Counts in redis and writes and reads back values; the counter must be exact and each value the one written.
 ///
 /// # Errors
-/// When the connection broke or an answer was wrong.
+/// When the connection broke or a response was wrong.
 pub fn redis(server: SocketAddr, seed: u64, shared: &Shared) -> io::Result<()> {
     let mut connection = Connection::open(server)?;
     let (counter, key) = (format!("counter:{seed}"), format!("value:{seed}"));
@@ -204,7 +204,7 @@ pub fn redis(server: SocketAddr, seed: u64, shared: &Shared) -> io::Result<()> {
 /// Writes and reads back values in memcached.
 ///
 /// # Errors
-/// When the connection broke or an answer was wrong.
+/// When the connection broke or a response was wrong.
 pub fn memcached(server: SocketAddr, seed: u64, shared: &Shared) -> io::Result<()> {
     let mut connection = BufReader::new(connect(server)?);
     let mut pattern = Pattern::new(seed);
@@ -269,7 +269,7 @@ pub fn http(server: SocketAddr, path: &str, seed: u64, size: usize, shared: &Sha
             left -= part;
             shared.step();
         }
-        // The server closes first; reading on to its FIN keeps this end from closing with data unread, which is a reset.
+        // Read up to the server's FIN: closing with unread data would send a reset.
         if uninterrupted(|| connection.read(&mut [0]))? != 0 {
             return Err(io::Error::other("more bytes than the file has"));
         }

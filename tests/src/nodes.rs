@@ -1,4 +1,4 @@
-//! Nodes as administrators leave them: lab nodes forward for everybody and have no firewall.
+//! Gives lab nodes the firewalls and sysctls of real servers. By default they forward everything and have no firewall.
 
 use std::io::Write;
 use std::os::fd::AsFd;
@@ -9,8 +9,8 @@ use sys::netns::NetNamespace;
 
 use crate::fixture::{Fixture, text};
 
-/// What firewalld, Docker and kube-proxy have in common: nothing is forwarded unless a rule says so, and packets that
-/// connection tracking can't place are dropped.
+/// The rules that firewalld, Docker and kube-proxy have in common: the forwarding policy is drop, and packets that
+/// conntrack considers invalid are dropped.
 pub const STATEFUL: &str = "
 table inet stateful {
     chain forward {
@@ -20,7 +20,7 @@ table inet stateful {
     }
 }";
 
-/// What Docker makes of a host with containers in 172.17.0.0/16, and what many servers have beside it.
+/// Docker's rules for containers in 172.17.0.0/16, and a typical input chain.
 pub const WITH_CONTAINERS: &str = "
 table ip nat {
     chain POSTROUTING {
@@ -81,11 +81,11 @@ pub fn add_container(fixture: &Fixture, node: &str) -> NetNamespace {
     container
 }
 
-/// Makes a node like a server that was never meant to forward: forwarding is off, reverse paths are checked strictly,
-/// and `rules` are its firewall.
+/// Configures a node like a server that is not a router: no forwarding, strict reverse path filtering, and `rules` as
+/// its firewall.
 ///
 /// # Panics
-/// When a setting can't be made.
+/// When a sysctl can't be set.
 pub fn harden(fixture: &Fixture, node: &str, rules: &str) {
     let settings = [
         ("ipv4/ip_forward", "0"),
@@ -103,7 +103,7 @@ pub fn harden(fixture: &Fixture, node: &str, rules: &str) {
     nft(fixture, node, rules);
 }
 
-/// Gives a setting below /proc/sys/net a value.
+/// Sets a sysctl below /proc/sys/net.
 ///
 /// # Panics
 /// When the kernel refuses.
@@ -113,7 +113,7 @@ pub fn set(fixture: &Fixture, node: &str, name: &str, value: &str) {
     written.unwrap_or_else(|error| panic!("{path}: {error}"));
 }
 
-/// The value of a setting below /proc/sys/net.
+/// Reads a sysctl below /proc/sys/net.
 ///
 /// # Panics
 /// When there is none.
@@ -138,7 +138,7 @@ pub fn nft(fixture: &Fixture, node: &str, rules: &str) {
     assert!(output.status.success(), "{}", text(&output.stderr));
 }
 
-/// Runs a program on a node and returns what it writes.
+/// Runs a program on a node and returns its standard output.
 ///
 /// # Panics
 /// When it fails.

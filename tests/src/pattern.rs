@@ -1,4 +1,4 @@
-//! Bytes that tell where in which stream they belong, so that a lost, doubled, swapped or foreign byte is found.
+//! Seeded pseudorandom byte streams that reveal lost, duplicated, reordered and foreign bytes.
 
 use std::io::{self, Read};
 
@@ -38,7 +38,7 @@ impl Pattern {
     /// Compares received bytes with the next ones.
     ///
     /// # Errors
-    /// `InvalidData` that tells the first position that differs.
+    /// `InvalidData` with the first position that differs.
     pub fn check(&mut self, received: &[u8]) -> io::Result<()> {
         for &byte in received {
             let position = self.position;
@@ -54,7 +54,7 @@ impl Pattern {
     /// Reads exactly `count` bytes and compares them with the next ones.
     ///
     /// # Errors
-    /// What reading said, or as [`Pattern::check`].
+    /// A read error, or as [`Pattern::check`].
     pub fn check_from(&mut self, reader: &mut impl Read, count: usize) -> io::Result<()> {
         let mut buffer = vec![0; count.min(64 << 10)];
         let mut left = count;

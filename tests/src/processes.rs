@@ -1,4 +1,4 @@
-//! Processes of this machine.
+//! Finds and signals processes on the host.
 
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use sys::netns::NetNamespace;
 use sys::{Pid, libc};
 
-/// The living processes that have an argument of this kind.
+/// The PIDs of processes with a matching command-line argument.
 ///
 /// # Panics
 /// When /proc can't be read.
@@ -15,7 +15,7 @@ pub fn with_argument(is_wanted: impl Fn(&[u8]) -> bool) -> Vec<u32> {
     with_entry("cmdline", is_wanted)
 }
 
-/// The living processes that have a variable of this kind in the environment they were started with.
+/// The PIDs of processes with a matching entry in their initial environment.
 ///
 /// # Panics
 /// When /proc can't be read.
@@ -44,7 +44,7 @@ pub fn kill_all_in(namespace: &NetNamespace) {
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else { continue };
         let inside = std::fs::metadata(entry.path().join("ns/net"));
         if inside.is_ok_and(|it| (it.dev(), it.ino()) == (namespace.st_dev, namespace.st_ino)) {
-            // It may have ended together with the one before.
+            // It may have exited when the previous one was killed.
             let _ = sys::process::kill(Pid::from_raw(pid), libc::SIGKILL);
         }
     }
@@ -58,7 +58,7 @@ pub fn kill(pid: u32) {
     signal(pid, libc::SIGKILL);
 }
 
-/// Does what Ctrl-C does to a process.
+/// Sends SIGINT to a process.
 ///
 /// # Panics
 /// When it is gone already.
@@ -66,7 +66,7 @@ pub fn interrupt(pid: u32) {
     signal(pid, libc::SIGINT);
 }
 
-/// Has a process stand still.
+/// Sends SIGSTOP to a process.
 ///
 /// # Panics
 /// When it is gone already.
@@ -74,7 +74,7 @@ pub fn stop(pid: u32) {
     signal(pid, libc::SIGSTOP);
 }
 
-/// Lets a process run on.
+/// Sends SIGCONT to a process.
 ///
 /// # Panics
 /// When it is gone already.

@@ -1,4 +1,4 @@
-//! The programs that are moved and have to be built or written first.
+//! Builds or writes the programs that the tests migrate.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,7 +12,7 @@ const ECHO_RUST: &str = include_str!("../programs/echo.rs");
 const ECHO_GO: &str = include_str!("../programs/echo.go");
 /// The asyncio echo server.
 const ECHO_PYTHON: &str = include_str!("../programs/echo.py");
-/// The server of shells.
+/// A server that gives each connection a shell.
 const SHELLS_PYTHON: &str = include_str!("../programs/shells.py");
 /// Source of the echo server for datagrams in Go.
 const UDP_GO: &str = include_str!("../programs/udp.go");
@@ -35,33 +35,32 @@ pub fn static_rust_echo(fixture: &Fixture) -> String {
     program
 }
 
-/// Builds the Go echo server; `None` when there is no Go.
+/// Builds the Go echo server.
 ///
 /// # Panics
-/// When the compiler fails.
+/// When Go is not installed or the compiler fails.
 #[must_use]
-pub fn static_go_echo(fixture: &Fixture) -> Option<String> {
+pub fn static_go_echo(fixture: &Fixture) -> String {
     static_go(fixture, "echo", ECHO_GO)
 }
 
-/// Builds the Go echo server for datagrams; `None` when there is no Go.
+/// Builds the Go UDP echo server.
 ///
 /// # Panics
-/// When the compiler fails.
+/// When Go is not installed or the compiler fails.
 #[must_use]
-pub fn static_go_udp(fixture: &Fixture) -> Option<String> {
+pub fn static_go_udp(fixture: &Fixture) -> String {
     static_go(fixture, "udp", UDP_GO)
 }
 
-fn static_go(fixture: &Fixture, name: &str, text: &str) -> Option<String> {
-    Command::new("go").arg("version").output().ok()?;
+fn static_go(fixture: &Fixture, name: &str, text: &str) -> String {
     let (source, program) = (fixture.path(&format!("{name}.go")), fixture.path(&format!("{name}-go")));
     std::fs::write(&source, text).expect("the test's directory");
     let mut command = Command::new("go");
     command.args(["build", "-o", &program, &source]);
     command.env("CGO_ENABLED", "0").env("GO111MODULE", "off").env("GOCACHE", fixture.path("go-cache"));
     build(&mut command);
-    Some(program)
+    program
 }
 
 /// Writes the asyncio echo server; returns its path.
@@ -90,7 +89,7 @@ pub fn python_https(fixture: &Fixture) -> String {
     path
 }
 
-/// Writes the server of shells on terminals; returns its path.
+/// Writes the server that gives each connection a shell on a pty; returns its path.
 ///
 /// # Panics
 /// When the test's directory is gone.

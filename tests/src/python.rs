@@ -58,7 +58,7 @@ impl Python {
     /// Kills it, and waits until its name and its volumes are free.
     ///
     /// # Panics
-    /// When it doesn't end.
+    /// When it doesn't exit.
     pub fn kill(self, fixture: &Fixture) {
         expect(fixture, "A", &["kill", "-s", "KILL", &self.name], 0);
         // This returns when the job's record is gone.

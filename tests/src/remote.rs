@@ -38,16 +38,16 @@ impl Remote {
         Remote { control: BufReader::new(stream), server: SocketAddr::new(control.ip(), TEST_PORT) }
     }
 
-    /// Has a command carried out and returns the answer; see `programs/remote.py`.
+    /// Sends a command and returns the response; see `programs/remote.py`.
     ///
     /// # Panics
-    /// When the server refuses or does not answer.
+    /// When the server reports an error or does not respond.
     pub fn ask(&mut self, command: &str) -> String {
         self.begin(command);
         self.answer(command)
     }
 
-    /// Sends a command whose answer is to be taken later with [`Remote::answer`].
+    /// Sends a command without waiting. [`Remote::answer`] reads the response.
     ///
     /// # Panics
     /// When the connection broke.
@@ -56,10 +56,10 @@ impl Remote {
         sent.unwrap_or_else(|error| panic!("{command}: {error}"));
     }
 
-    /// The answer to a command.
+    /// Reads the response to a command.
     ///
     /// # Panics
-    /// When the server refused or does not answer.
+    /// When the server reports an error or does not respond.
     pub fn answer(&mut self, command: &str) -> String {
         let mut line = String::new();
         let read = self.control.read_line(&mut line);
@@ -68,17 +68,17 @@ impl Remote {
         line.trim_end().to_owned()
     }
 
-    /// Has it listen with this backlog.
+    /// Makes the server listen with this backlog.
     pub fn listen(&mut self, backlog: u32) {
         self.ask(&format!("listen {backlog}"));
     }
 
-    /// Has it accept a connection; returns its number there.
+    /// Makes the server accept a connection, and returns the number by which commands refer to it.
     pub fn accept(&mut self) -> String {
         self.ask("accept")
     }
 
-    /// Has it read exactly the next `count` bytes of the pattern on connection `number`.
+    /// Makes the server read the next `count` bytes of the pattern on connection `number`.
     ///
     /// # Panics
     /// When it got anything else.
@@ -88,7 +88,7 @@ impl Remote {
         assert_eq!(self.ask(&format!("recv {number} {count}")), format!("{count} {hash}"));
     }
 
-    /// Has it read on connection `number` and find nothing but the end.
+    /// Asserts that the server reads end of file on connection `number`.
     ///
     /// # Panics
     /// When there is more.

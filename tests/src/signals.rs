@@ -1,15 +1,16 @@
-//! Calls on sockets with a time-out, in a process that has children.
+//! Retries socket calls that fail with `EINTR`.
 //!
-//! The kernel never restarts such a call (signal(7)), and interrupts it even for a signal that nobody handles: a thread blocks all signals
-//! while it starts a program, so the SIGCHLD of another child isn't dropped then, and wakes any other thread. `read_exact`, `read_line` and
-//! `write_all` allow for that; a single `read`, `recv` or `write` needs [`uninterrupted`].
+//! The kernel never restarts a call on a socket with a timeout (signal(7)), and even an ignored signal can interrupt
+//! it: a thread blocks all signals while it spawns a program, so the SIGCHLD of another child is not discarded then,
+//! and wakes any other thread. `read_exact`, `read_line` and `write_all` retry; a single `read`, `recv` or `write`
+//! needs [`uninterrupted`].
 
 use std::io;
 
-/// Makes a call again for as long as a signal interrupts it.
+/// Repeats a call while it fails with `EINTR`.
 ///
 /// # Errors
-/// Any other of the call's.
+/// Any other error of the call.
 pub fn uninterrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     loop {
         match call() {

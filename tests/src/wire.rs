@@ -1,4 +1,4 @@
-//! One connection's frames on the client's link, and sending one of them again.
+//! Captures and replays the frames of one TCP connection on the client's link.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -9,20 +9,20 @@ use sys::packet::PacketSocket;
 
 use crate::fixture::Fixture;
 
-/// No more data from the sender.
+/// The TCP FIN flag.
 pub const FIN: u8 = 0x01;
-/// The sender knows no such connection.
+/// The TCP RST flag.
 pub const RST: u8 = 0x04;
-/// The acknowledgement number counts.
+/// The TCP ACK flag.
 pub const ACK: u8 = 0x10;
 
-/// Ethernet header and an IPv4 header without options: what the kernel and the stack send.
+/// Header offsets in an Ethernet frame. Neither the kernel nor netstack sends IPv4 options.
 const IP: usize = 14;
 const TCP: usize = IP + 20;
-/// Longest time an answer may take.
-const ANSWER: Duration = Duration::from_secs(5);
+/// How long to wait for a response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A view of a connection's frames from here on.
+/// A packet capture of one connection.
 #[derive(Debug)]
 pub struct Wire {
     capture: Capture,
@@ -31,10 +31,10 @@ pub struct Wire {
 }
 
 impl Wire {
-    /// Starts looking at the connection between the client's port and the server.
+    /// Starts capturing the connection between the client's port and the server.
     ///
     /// # Panics
-    /// When the link can't be watched.
+    /// When the capture can't be opened.
     #[must_use]
     pub fn open(fixture: &Fixture, client_port: u16, server: SocketAddr) -> Wire {
         let IpAddr::V4(address) = server.ip() else { panic!("{server} is no IPv4 address") };
@@ -43,7 +43,7 @@ impl Wire {
         Wire { capture, client_port, server_port: server.port() }
     }
 
-    /// The last of the frames that passed so far that `from` sent with this flag.
+    /// The last captured frame that `from` sent with this flag.
     #[must_use]
     pub fn last_with(&self, flag: u8, from: SocketAddr) -> Option<Vec<u8>> {
         std::iter::from_fn(|| self.next())
@@ -51,10 +51,10 @@ impl Wire {
             .last()
     }
 
-    /// The next frame that `from` sends, waited for.
+    /// Waits for the next frame that `from` sends.
     #[must_use]
     pub fn next_from(&self, from: SocketAddr) -> Option<Vec<u8>> {
-        let deadline = Instant::now() + ANSWER;
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
         while Instant::now() < deadline {
             match self.next() {
                 Some(frame) if port(&frame, 0) == from.port() => return Some(frame),
@@ -65,7 +65,7 @@ impl Wire {
         None
     }
 
-    /// Sends a frame of the client's once more, to the node where the server is now.
+    /// Replays a frame of the client, addressed to `node`.
     ///
     /// # Panics
     /// When the frame is too short or can't be sent.
@@ -74,13 +74,13 @@ impl Wire {
         let address = node.run(|| Ok(Netlink::open()?.link("eth0")?.ethernet)).expect("the node's link");
         let mut frame = frame.to_vec();
         frame[..6].copy_from_slice(&address.expect("an Ethernet address"));
-        // The link's offloading left the checksum to be made later, so what was seen has none.
+        // Because of checksum offload, the captured frame has no valid checksum.
         set_checksum(&mut frame);
         let send = || PacketSocket::open()?.send(Netlink::open()?.link("eth0")?.index, &frame);
         fixture.client().run(send).expect("the frame is sent");
     }
 
-    /// The next frame of the connection that passed already.
+    /// The connection's next captured frame, without waiting.
     fn next(&self) -> Option<Vec<u8>> {
         let mut buffer = [0; 256];
         loop {
@@ -97,7 +97,7 @@ impl Wire {
     }
 }
 
-/// The flags of a frame with TCP in it.
+/// The TCP flags of a frame.
 #[must_use]
 pub fn flags(frame: &[u8]) -> u8 {
     frame[TCP + 13]

@@ -57,7 +57,7 @@ def deleted_file_with_another_name():
 
 @state
 def deleted_file_made_again_from_its_link():
-    # What atomically published files do: O_TMPFILE, then a name.
+    # Atomic publication: O_TMPFILE, then linkat(2).
     file = os.open(".", os.O_TMPFILE | os.O_RDWR, 0o600)
     os.write(file, b"content")
     yield

@@ -105,7 +105,7 @@ def no_standard_streams():
 
 @state
 def log_that_another_process_appends_to():
-    # Somebody outside the state's tree would be a foreign writer; here it is a sibling, which is moved in the middle of its writes.
+    # The writer is a sibling process, which is migrated in the middle of its writes.
     log = os.open("log", os.O_CREAT | os.O_RDWR | os.O_APPEND)
 
     def child():
@@ -141,7 +141,7 @@ def renamed_file():
 
 @state
 def replaced_file():
-    # Written anew and renamed into place, as editors and package managers do.
+    # Rewritten and renamed into place, as editors and package managers do.
     file = os.open(write("file", b"old"), os.O_RDONLY)
     os.rename(write("new", b"newer"), "file")
     yield
@@ -386,7 +386,7 @@ def lease():
     signal.signal(signal.SIGIO, lambda *_: got.append("SIGIO"))
     yield
     print(fcntl.fcntl(file, fcntl.F_GETLEASE), got)
-    # Whoever wants to write breaks it.
+    # Opening the file for writing breaks the lease.
     print(attempt(os.open, "file", os.O_WRONLY | os.O_NONBLOCK), until(lambda: got), got)
 
 

@@ -1,4 +1,4 @@
-"""What the state programs have in common."""
+"""Helpers that all state programs use."""
 
 import ctypes
 import errno
@@ -21,7 +21,7 @@ def state(function):
 
 
 def attempt(call, *arguments, **named):
-    """What a call returns, or the name of its error."""
+    """The result of a call, or the name of its error."""
     try:
         return call(*arguments, **named)
     except OSError as error:

@@ -1,4 +1,4 @@
-"""What a process has in its address space."""
+"""Mappings and other state of an address space."""
 
 import ctypes
 import hashlib

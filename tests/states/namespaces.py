@@ -391,7 +391,7 @@ def family_in_a_namespace():
 
 @state
 def child_in_another_namespace():
-    # nsenter and "podman exec": somebody who has joined a PID namespace from outside.
+    # A process that has joined a PID namespace from outside, as with nsenter and "podman exec".
     there, more, back = os.pipe(), os.pipe(), os.pipe()
     first = []
 
@@ -551,7 +551,7 @@ def settings_of_the_kernel():
 
 @state
 def addresses_routes_and_rules():
-    # What keepalived does when it takes an address over, and what routing daemons do.
+    # As keepalived does when it takes over an address, and as routing daemons do.
     for change in ["addr add 10.1.2.3/24 dev lo label lo:one", "addr add 10.9.9.9/32 dev lo", "-6 addr add fd01::5/64 dev lo nodad",
                    "route add 10.8.0.0/16 via 10.1.2.9 dev lo metric 5", "route add blackhole 10.7.0.0/16", "route add 10.6.0.0/16 dev lo table 77",
                    "rule add from 10.9.9.9 table 77 priority 100", "-6 rule del priority 32766"]:
@@ -586,7 +586,7 @@ def outside_of_a_network_of_its_own():
 
 @state
 def children_that_come_and_go_in_a_sandbox():
-    # As those of a server that forks for each client: whoever looks at the namespaces finds somebody in them who has ended by then.
+    # As in a server that forks for each client, processes exit while their namespaces are being inspected.
     program = ("import os, select, signal, sys, time; signal.signal(signal.SIGCHLD, signal.SIG_IGN); print('ready', flush=True)\n"
                "while not select.select([0], [], [], 0.001)[0]:\n"
                "    if os.fork() == 0: time.sleep(0.002); os._exit(0)\n"

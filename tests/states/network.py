@@ -127,7 +127,7 @@ def filter_of_a_socket():
 
 @state
 def closed_port():
-    # The answer to a datagram that nobody wants waits as an error.
+    # A datagram to a closed port leaves a pending error.
     client = datagram()
     nobody = datagram()
     address = nobody.getsockname()
@@ -199,7 +199,7 @@ def netlink_subscription():
 
 @state
 def kernel_events():
-    # What udev's library opens.
+    # The socket that libudev opens.
     own = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 15)
     own.bind((0, 2))
     yield

@@ -1,4 +1,4 @@
-"""Timers and clocks: what has passed is counted, also while a job stands still."""
+"""Timers and clocks. Time keeps passing while a job is paused."""
 
 import ctypes
 import os
@@ -50,7 +50,7 @@ def overrun(timer):
 
 
 def timed(work, clock=time.monotonic):
-    """What it returns, and the times before and after: a busy machine may put anything in between."""
+    """The result, and the times before and after: a busy machine can delay the call arbitrarily."""
     before = clock()
     result = work()
     return result, (before, clock())

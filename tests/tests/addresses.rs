@@ -1,4 +1,4 @@
-//! Every job has an address of each family, and both go with it wherever it moves; `migd addr` shows and keeps them.
+//! A job's IPv4 and IPv6 addresses follow it in a migration, and `migd addr` lists and reserves them.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -20,7 +20,7 @@ fn a_server_keeps_its_connections_of_both_families() {
         for counter in &mut counters {
             counter.steps(100);
         }
-        // New connections find it, too, where it is now.
+        // New connections reach the new node too.
         for server in servers {
             Counter::new(&fixture, server).steps(1);
         }
@@ -34,13 +34,13 @@ fn addr(fixture: &Fixture, arguments: &[&str]) -> serde_json::Value {
 }
 
 #[test]
-fn addresses_are_reserved_listed_given_back_and_checked() {
+fn addresses_are_reserved_listed_released_and_checked() {
     let fixture = Fixture::new();
     let reserved = addr(&fixture, &["reserve", "web", "10.77.9.9"]);
     assert_eq!(reserved["name"], "web");
     assert_eq!(reserved["addresses"][0], "10.77.9.9");
     assert_eq!(reserved["addresses"].as_array().map(Vec::len), Some(2), "one of each family");
-    // The same address on whichever node, and again at once after the job has ended.
+    // The reserved address works on any node, and is reusable as soon as the job has exited.
     let show = ["run", "--address", "web", "--", "sh", "-c", "ip -br address show eth0 || cat /proc/net/fib_trie"];
     for node in ["A", "B"] {
         let shown = fixture.migd_output(node, &show);

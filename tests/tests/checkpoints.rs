@@ -1,4 +1,4 @@
-//! Jobs in files: what is saved and restored, what is refused, and who gets a job that several want.
+//! `migd checkpoint` and `migd restore`: saved state, refusals, and concurrent restores.
 
 use std::fs::{self, File, OpenOptions};
 use std::net::SocketAddr;
@@ -13,14 +13,14 @@ use tests::counter::Counter;
 use tests::fixture::{REDIS_PORT, text};
 use tests::processes::{interrupt, kill, kill_all_in};
 
-/// Exit status of what was refused before anything was changed.
+/// Exit status of a command that was refused before it changed anything.
 const REFUSED: i32 = 3;
-/// Exit status of what was given up, with everything as before.
+/// Exit status of a command that was aborted and rolled back.
 const ABORTED: i32 = 4;
-/// How long the refusal of a file may take, whatever its length. To read a terabyte takes minutes.
-const AT_ONCE: Duration = Duration::from_secs(10);
+/// How long rejecting a file of any size may take. Reading a terabyte would take minutes.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a cluster may take to notice that a shim has died.
-const NOTICING: Duration = Duration::from_secs(30);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn checkpoint(fixture: &Fixture, name: &str, file: &str, options: &[&str]) -> CheckpointSummary {
     let text = fixture.migd_output("A", &[&["checkpoint", name, "-o", file, "--json"], options].concat());
@@ -36,7 +36,7 @@ fn start(mut command: Command) -> Child {
     command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("migd starts")
 }
 
-/// Expects a command to be refused, and returns what it says.
+/// Asserts a command's exit status, and returns its standard error.
 fn refused(output: &Output, status: i32) -> String {
     let words = text(&output.stderr);
     assert_eq!(output.status.code(), Some(status), "{words}");
@@ -55,7 +55,7 @@ fn names(directory: &Path) -> Vec<String> {
 }
 
 #[test]
-fn clients_go_on_after_a_job_was_in_a_file() {
+fn connections_survive_checkpoint_and_restore() {
     let fixture = Fixture::new();
     let server = fixture.serve_redis();
     let mut client = Counter::new(&fixture, server);
@@ -83,7 +83,7 @@ fn clients_go_on_after_a_job_was_in_a_file() {
 }
 
 #[test]
-fn a_job_that_runs_on_gets_no_rival() {
+fn a_running_job_is_not_restored_a_second_time() {
     let fixture = Fixture::new();
     let server = fixture.serve_redis();
     let mut client = Counter::new(&fixture, server);
@@ -100,7 +100,7 @@ fn a_job_that_runs_on_gets_no_rival() {
     client.steps(3);
     let _ = fixture.migd_output("A", &["kill", "-s", "KILL", "redis"]);
     let _ = fixture.wait_for_end("redis");
-    // Back to when the file was made, under the same name and at the same address.
+    // The job returns to its checkpointed state, with the same name and address.
     restore(&fixture, &file, "B");
     fixture.wait_until_it_serves("redis", server);
     let address = server.ip().to_string();
@@ -115,19 +115,19 @@ fn a_job_that_runs_on_gets_no_rival() {
 }
 
 #[test]
-fn a_file_that_is_none_is_refused_before_anything_is_made() {
+fn an_invalid_file_is_refused_without_side_effects() {
     let fixture = Fixture::new();
     let _ = fixture.serve_redis();
     let good = fixture.path("redis.job");
     let summary = checkpoint(&fixture, "redis", &good, &[]);
     let copy = |name: &str, change: &dyn Fn(&File)| {
         let path = fixture.path(name);
-        fs::copy(&good, &path).expect("there is room");
-        change(&OpenOptions::new().write(true).open(&path).expect("it is ours"));
+        fs::copy(&good, &path).expect("enough space");
+        change(&OpenOptions::new().write(true).open(&path).expect("the test owns it"));
         path
     };
     let cut = |length| move |file: &File| file.set_len(length).expect("it can be cut");
-    let put = |bytes: &'static [u8], at| move |file: &File| file.write_all_at(bytes, at).expect("there is room");
+    let put = |bytes: &'static [u8], at| move |file: &File| file.write_all_at(bytes, at).expect("enough space");
     let foreign = fixture.path("foreign");
     File::create(&foreign).and_then(|file| file.set_len(1 << 40)).expect("a file with a hole");
     let missing = fixture.path("missing");
@@ -150,7 +150,7 @@ fn a_file_that_is_none_is_refused_before_anything_is_made() {
     ] {
         let begun = Instant::now();
         let output = fixture.migd("A", &["restore", &path, "--node", "B"]).output().expect("migd starts");
-        assert!(begun.elapsed() < AT_ONCE, "{path}: {:?}", begun.elapsed());
+        assert!(begun.elapsed() < REFUSAL_TIMEOUT, "{path}: {:?}", begun.elapsed());
         let words = refused(&output, status);
         assert!(words.contains(reason) && words.contains(&path), "{path}: {words}");
         assert!(fixture.shims("B").is_empty(), "{path}");
@@ -160,7 +160,7 @@ fn a_file_that_is_none_is_refused_before_anything_is_made() {
 }
 
 #[test]
-fn one_of_several_restorations_gets_the_job() {
+fn exactly_one_of_several_concurrent_restores_succeeds() {
     let fixture = Fixture::with_nodes(3);
     let server = fixture.serve_redis();
     let mut client = Counter::new(&fixture, server);
@@ -169,8 +169,8 @@ fn one_of_several_restorations_gets_the_job() {
     for _ in 0..3 {
         let _ = checkpoint(&fixture, "redis", &file, &[]);
         let begin = |node| start(fixture.migd("A", &["restore", &file, "--node", node]));
-        let rivals = ["A", "B", "C", "B"].map(begin);
-        let ended = rivals.map(|rival| rival.wait_with_output().expect("its output"));
+        let restores = ["A", "B", "C", "B"].map(begin);
+        let ended = restores.map(|restore| restore.wait_with_output().expect("its output"));
         let won = ended.iter().filter(|output| output.status.success()).count();
         assert_eq!(won, 1, "{ended:?}\n{}", fixture.state_logs());
         client.steps(3);
@@ -186,7 +186,7 @@ fn redis_on(fixture: &Fixture, node: &str) -> usize {
 }
 
 #[test]
-fn a_job_whose_restoration_dies_can_be_restored_again() {
+fn a_restore_whose_shim_dies_can_be_repeated() {
     let fixture = Fixture::with_nodes(3);
     let server = fixture.serve_redis();
     let file = fixture.path("redis.job");
@@ -201,17 +201,17 @@ fn a_job_whose_restoration_dies_can_be_restored_again() {
         let begun = Instant::now();
         loop {
             let again = fixture.migd("A", &["restore", &file, "--node", "C"]).output().expect("migd starts");
-            // The shim may have been killed before there was one, or not at all.
+            // The kill may have come before the shim existed, in which case the first restore succeeded.
             if again.status.success() || fixture.connect(server).is_ok() {
                 break;
             }
-            assert!(begun.elapsed() < NOTICING, "after {delay_ms} ms: {first:?}, {again:?}\n{}", fixture.state_logs());
+            assert!(begun.elapsed() < DETECTION_TIMEOUT, "after {delay_ms} ms: {first:?}, {again:?}\n{}", fixture.state_logs());
             std::thread::sleep(Duration::from_millis(200));
         }
         fixture.wait_until_it_serves("redis", server);
         let _ = checkpoint(&fixture, "redis", &file, &[]);
     }
-    // The whole machine, as soon as the job is its own.
+    // Kill the whole node as soon as it owns the job.
     let restoring = start(fixture.migd("A", &["restore", &file, "--node", "B"]));
     while job(&fixture, "redis").node != "B" {
         std::thread::sleep(Duration::from_millis(5));
@@ -223,7 +223,7 @@ fn a_job_whose_restoration_dies_can_be_restored_again() {
     assert!(words.contains("runs on node B"), "{words}");
     let begun = Instant::now();
     while !fixture.migd("A", &["node", "forget", "B"]).output().expect("migd starts").status.success() {
-        assert!(begun.elapsed() < NOTICING, "node B can't be forgotten");
+        assert!(begun.elapsed() < DETECTION_TIMEOUT, "node B can't be forgotten");
         std::thread::sleep(Duration::from_millis(200));
     }
     restore(&fixture, &file, "C");
@@ -244,7 +244,7 @@ fn a_checkpoint_that_fails_leaves_the_job_running_and_no_file() {
     };
     mount(&["mount", "-t", "tmpfs", "-o", "size=4m", "small", &small]);
     let path = format!("{small}/redis.job");
-    fs::write(&path, "the one before").expect("there is room");
+    fs::write(&path, "the one before").expect("enough space");
     let full = fixture.migd("A", &["checkpoint", "redis", "-o", &path]).output().expect("migd starts");
     let left = (names(Path::new(&small)), fs::read_to_string(&path).expect("it is there"));
     mount(&["umount", &small]);
@@ -261,7 +261,7 @@ fn a_checkpoint_that_fails_leaves_the_job_running_and_no_file() {
         end(command.id());
         let output = command.wait_with_output().expect("its output");
         if Path::new(&file).exists() {
-            // It was quicker than that.
+            // The checkpoint finished before the signal.
             if job(&fixture, "redis").node != "A" {
                 let _ = fixture.migd_output("A", &["restore", &file]);
             }
@@ -279,7 +279,7 @@ fn a_checkpoint_that_fails_leaves_the_job_running_and_no_file() {
 }
 
 #[test]
-fn what_keeps_a_job_from_moving_keeps_it_out_of_a_file() {
+fn a_migration_obstacle_also_prevents_a_checkpoint() {
     let fixture = Fixture::new();
     let device = ["sh", "-c", "exec 3<>/dev/net/tun; exec sleep 1000"];
     let _ = fixture.run("A", "reader", &device);
@@ -287,7 +287,7 @@ fn what_keeps_a_job_from_moving_keeps_it_out_of_a_file() {
         fixture.migd("A", &["checkpoint", "reader", "-o", &fixture.path("file")]).output().expect("migd starts");
     assert!(refused(&output, REFUSED).contains("reader"));
     assert_eq!(names(fixture.directory.path()), Vec::<String>::new());
-    // A job that is given up is gone, and its name is free.
+    // Removing a checkpointed job frees its name.
     let _ = fixture.run("A", "sleeper", &["sleep", "1000"]);
     let file = fixture.path("sleeper.job");
     let _ = checkpoint(&fixture, "sleeper", &file, &[]);
@@ -296,7 +296,7 @@ fn what_keeps_a_job_from_moving_keeps_it_out_of_a_file() {
 }
 
 #[test]
-fn files_must_be_as_they_were_but_logs_may_have_grown() {
+fn files_must_be_unchanged_but_logs_may_have_grown() {
     let fixture = Fixture::new();
     let (data, log) = (fixture.path("data"), fixture.path("log"));
     for path in [&data, &log] {
@@ -308,11 +308,11 @@ fn files_must_be_as_they_were_but_logs_may_have_grown() {
     fs::write(&log, "something, and more by others").expect("the test's directory");
     let written = File::options().write(true).open(&data).expect("it is there");
     let before = written.metadata().and_then(|metadata| metadata.modified()).expect("it has a time");
-    written.set_modified(SystemTime::now() + Duration::from_secs(60)).expect("it is ours");
+    written.set_modified(SystemTime::now() + Duration::from_secs(60)).expect("the test owns it");
     let output = fixture.migd("A", &["restore", &file, "--node", "B"]).output().expect("migd starts");
     let words = refused(&output, REFUSED);
     assert!(words.contains(&data) && words.contains("since the job stopped"), "{words}");
-    written.set_modified(before).expect("it is ours");
+    written.set_modified(before).expect("the test owns it");
     restore(&fixture, &file, "B");
     assert_eq!(job(&fixture, "writer").state, JobState::Running);
 }

@@ -1,4 +1,4 @@
-//! Unmodified clients under migd that connect out to a server in the client's namespace and are moved in mid-transfer.
+//! Unmodified clients run as jobs, connect to a server in the client's namespace, and migrate during a transfer.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -10,7 +10,7 @@ use tests::Fixture;
 use tests::fixture::{REDIS, REDIS_PORT};
 use tests::pattern::Pattern;
 
-fn must_have_ended_well(fixture: &Fixture, name: &str, node: &str) {
+fn must_have_succeeded(fixture: &Fixture, name: &str, node: &str) {
     let exit = fixture.wait_for_end(name);
     assert_eq!(exit, Exit::Code(0), "{}\n{}", fixture.logs(node, name), fixture.state_logs());
 }
@@ -21,7 +21,7 @@ fn curl_in_the_middle_of_a_download() {
     let fixture = Fixture::new();
     let server = SocketAddr::new(IpAddr::V4(fixture.client_address()), 8080);
     let listener = fixture.client().run(|| TcpListener::bind(server)).expect("a free port");
-    // At a pace that leaves time for the moves; the last piece waits for them.
+    // Send slowly, and hold back the last chunk until all migrations are done.
     let (moved, all_moved) = std::sync::mpsc::channel::<()>();
     let serving = std::thread::spawn(move || -> std::io::Result<[u8; 32]> {
         let (stream, _) = listener.accept()?;
@@ -37,7 +37,7 @@ fn curl_in_the_middle_of_a_download() {
         let (mut pattern, mut hasher) = (Pattern::new(5), Sha256::new());
         for left in (0..SIZE / (256 << 10)).rev() {
             if left == 0 {
-                // The other end goes when all are done, or when the test has failed.
+                // The sender is dropped after the migrations, or when the test fails.
                 let _ = all_moved.recv();
             }
             let piece = pattern.take(256 << 10);
@@ -54,7 +54,7 @@ fn curl_in_the_middle_of_a_download() {
         fixture.move_job("curl", from, to);
     }
     drop(moved);
-    must_have_ended_well(&fixture, "curl", "B");
+    must_have_succeeded(&fixture, "curl", "B");
     let sent = serving.join().expect("no panic").expect("the whole file was sent");
     let received: [u8; 32] = Sha256::digest(std::fs::read(&file).expect("the file")).into();
     assert_eq!(sent, received);
@@ -73,7 +73,7 @@ fn redis_cli_in_the_middle_of_its_work() {
         std::thread::sleep(Duration::from_millis(200));
         fixture.move_job("cli", from, to);
     }
-    must_have_ended_well(&fixture, "cli", "A");
+    must_have_succeeded(&fixture, "cli", "A");
     let output = fixture.migd_output("A", &["logs", "cli"]);
     let expected: String = (1..=COUNT).map(|number| format!("{number}\n")).collect();
     assert!(output == expected, "{} bytes instead of {}", output.len(), expected.len());
@@ -86,7 +86,7 @@ fn iperf3_in_the_middle_of_a_run_in_each_direction() {
     let _server = fixture.start_in_client(&["iperf3", "-s"]);
     std::thread::sleep(Duration::from_millis(300));
     for (name, reverse) in [("iperf-send", None), ("iperf-receive", Some("-R"))] {
-        // Several times what the moves take, since nothing but its time ends it well.
+        // Several times as long as the migrations take. iperf3 succeeds only if it runs to the end.
         let mut argv = vec!["iperf3", "-c", &address, "-t", "5", "-J"];
         argv.extend(reverse);
         let _ = fixture.run("A", name, &argv);
@@ -94,7 +94,7 @@ fn iperf3_in_the_middle_of_a_run_in_each_direction() {
             std::thread::sleep(Duration::from_millis(200));
             fixture.move_job(name, from, to);
         }
-        must_have_ended_well(&fixture, name, "B");
+        must_have_succeeded(&fixture, name, "B");
         let text = fixture.migd_output("B", &["logs", name]);
         let result: serde_json::Value = serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"));
         let received = result["end"]["sum_received"]["bytes"].as_f64().unwrap_or(0.0);

@@ -1,4 +1,4 @@
-//! The clock of a node jumps by an hour while its jobs serve and move.
+//! A node's wall clock jumps by an hour while its jobs serve and migrate.
 
 use std::time::Duration;
 
@@ -8,15 +8,15 @@ use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::binary;
 
-/// Of Debian's package `libfaketime`: it gives programs another time, which a file says.
+/// From Debian's package `libfaketime`. It offsets a program's clock by a value that it reads from a file.
 const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
 #[test]
-fn a_clock_that_jumps_disturbs_no_job_and_no_move() {
+fn a_clock_jump_disturbs_no_job_and_no_migration() {
     let spec = Spec { nodes: 3, ..Spec::new(own_name("clock")).expect("this program has a path") };
     let migd = binary();
     let migd = migd.display();
-    // Only what people call time changes: no clock that counts seconds jumps.
+    // Only the wall clock jumps, not the monotonic clocks.
     let script = format!(
         "export LD_PRELOAD={LIBRARY} FAKETIME_DONT_FAKE_MONOTONIC=1 FAKETIME_NO_CACHE=1 FAKETIME_TIMESTAMP_FILE=\"$(dirname \"$0\")/time-$3\"\n\
          [ -e \"$FAKETIME_TIMESTAMP_FILE\" ] || echo +0 > \"$FAKETIME_TIMESTAMP_FILE\"\n\
@@ -28,7 +28,7 @@ fn a_clock_that_jumps_disturbs_no_job_and_no_move() {
     for (number, (node, time)) in [("B", "+3600"), ("A", "-3600"), ("B", "+0"), ("C", "-3600")].into_iter().enumerate()
     {
         let name = format!("at{number}");
-        std::fs::write(fixture.path(&format!("time-{node}")), format!("{time}\n")).expect("the directory is ours");
+        std::fs::write(fixture.path(&format!("time-{node}")), format!("{time}\n")).expect("the directory is writable");
         fixture.back_and_forth("redis", 1, |_| counter.steps(50));
         fixture.move_job("redis", "A", "C");
         counter.steps(50);

@@ -1,5 +1,4 @@
-//! Unmodified servers that speak UDP over IPv4 and IPv6, moved there and back under load: no datagram that reached the job is lost, none
-//! comes twice.
+//! Unmodified UDP servers migrate under IPv4 and IPv6 load. No datagram that reached the job is lost or duplicated.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -13,7 +12,7 @@ const ROUND_TRIPS: usize = 3;
 const PORT: u16 = 7000;
 const CLIENTS: u64 = 4;
 
-/// Moves a server there and back under load.
+/// Migrates a server back and forth under load.
 fn survives(fixture: &Fixture, name: &str, load: Load) {
     load.must_progress();
     fixture.back_and_forth(name, ROUND_TRIPS, |_| load.must_progress());
@@ -21,7 +20,7 @@ fn survives(fixture: &Fixture, name: &str, load: Load) {
     assert!(steps > 0);
 }
 
-/// Clients take turns between the job's IPv4 and its IPv6 address.
+/// Alternates clients between the job's IPv4 and IPv6 addresses.
 fn one_of(servers: &[SocketAddr], number: u64) -> SocketAddr {
     assert_eq!(servers.len(), 2, "a job of the lab has an address of each family: {servers:?}");
     servers[usize::from(!number.is_multiple_of(2))]
@@ -54,13 +53,10 @@ fn an_asyncio_echo_server() {
 #[test]
 fn a_static_echo_server_in_go() {
     let fixture = Fixture::new();
-    match static_go_udp(&fixture) {
-        Some(program) => echo_survives(&fixture, "go", &[&program, &format!(":{PORT}")]),
-        None => eprintln!("there is no Go here"),
-    }
+    let program = static_go_udp(&fixture); echo_survives(&fixture, "go", &[&program, &format!(":{PORT}")]);
 }
 
-/// It looks at the interface that each question came through (IP_PKTINFO), and answers from the address that was asked.
+/// dnsmasq checks each query's interface (IP_PKTINFO), and responds from the query's destination address.
 #[test]
 fn dnsmasq() {
     const ANSWER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 7);
@@ -86,9 +82,9 @@ fn dnsmasq() {
     survives(&fixture, "dnsmasq", load);
 }
 
-/// A datagram begun with MSG_MORE before a move and ended after it arrives whole, once, and no part of it before.
+/// A datagram that is corked with MSG_MORE before a migration and completed after it arrives whole, and only once.
 #[test]
-fn a_datagram_that_was_begun() {
+fn a_corked_datagram() {
     const SCRIPT: &str = "
 import socket, sys
 s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)

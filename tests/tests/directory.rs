@@ -1,4 +1,4 @@
-//! The directory under moving jobs: its daemon or one of its members dies and comes back, it moves to another engine, or it is full.
+//! Cluster store failures during migrations: its daemon or an etcd member restarts, its backend changes, or it is full.
 
 use std::fs::File;
 use std::io::Write;
@@ -15,7 +15,7 @@ use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{REDIS, REDIS_PORT, text};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 fn lab(nodes: usize, etcd: usize) -> Fixture {
     Fixture::of(Spec { nodes, etcd, ..Spec::new("unused").expect("this program has a path") })
 }
@@ -28,11 +28,11 @@ fn serve(fixture: &Fixture, node: &str) -> SocketAddr {
     server
 }
 
-/// Where the job runs and under which epoch, as a node sees it once it sees it running.
-fn standing(fixture: &Fixture, asked: &str) -> (String, u64) {
-    let deadline = Instant::now() + PATIENCE;
+/// Waits until node `asked` lists the job as running, and returns the job's node and epoch.
+fn node_and_epoch(fixture: &Fixture, asked: &str) -> (String, u64) {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        let jobs = fixture.lab.jobs(asked).expect("its daemon answers");
+        let jobs = fixture.lab.jobs(asked).expect("its daemon responds");
         let running: Vec<_> = jobs.into_iter().filter(|job| job.state == JobState::Running).collect();
         if let [job] = running.as_slice() {
             return (job.node.clone(), job.epoch);
@@ -42,12 +42,12 @@ fn standing(fixture: &Fixture, asked: &str) -> (String, u64) {
     }
 }
 
-/// Moves the job until that succeeds: while the directory is away a move is refused or given up, and nothing else happens.
+/// Retries a migration until it succeeds. While the store is unavailable, migrations are refused or aborted.
 fn move_until_done(fixture: &Fixture, from: &str, to: &str) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let output = fixture.migd(from, &["move", "server", to]).output().expect("migd starts");
-        if output.status.success() || standing(fixture, from).0 == to {
+        if output.status.success() || node_and_epoch(fixture, from).0 == to {
             return;
         }
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -64,13 +64,13 @@ fn assert_records_are_sound(fixture: &Fixture, node: &str) {
 }
 
 #[test]
-fn a_member_of_three_dies_and_comes_back_while_jobs_move() {
+fn each_of_three_etcd_members_restarts_during_migrations() {
     let fixture = lab(2, 3);
     let server = serve(&fixture, "A");
     let mut counter = Counter::new(&fixture, server);
     for member in ["etcd1", "etcd2", "etcd3"] {
         std::thread::scope(|scope| {
-            let kill = scope.spawn(|| fixture.lab.kill_etcd(member).expect("it ran"));
+            let kill = scope.spawn(|| fixture.lab.kill_etcd(member).expect("it was running"));
             move_until_done(&fixture, "A", "B");
             kill.join().expect("killed");
         });
@@ -82,33 +82,33 @@ fn a_member_of_three_dies_and_comes_back_while_jobs_move() {
         });
         counter.steps(50);
     }
-    let (node, epoch) = standing(&fixture, "B");
+    let (node, epoch) = node_and_epoch(&fixture, "B");
     assert_eq!(node, "A");
-    // Fences of moves that were given up count, too.
+    // Fencing an aborted migration also increments the epoch.
     assert!(epoch >= 7, "{epoch}");
     assert_records_are_sound(&fixture, "B");
 }
 
 #[test]
-fn the_directorys_daemon_dies_and_comes_back_while_jobs_of_other_nodes_move() {
+fn the_stores_daemon_restarts_during_migrations_between_other_nodes() {
     let mut fixture = lab(3, 0);
     let server = serve(&fixture, "B");
     let mut counter = Counter::new(&fixture, server);
     let mut epoch = 1;
-    // At different moments of a move: before it, early, late.
+    // Kill it before, early in and late in a migration.
     for (pause_ms, route) in [(0, ["B", "C"]), (40, ["C", "B"]), (80, ["B", "C"]), (120, ["C", "B"])] {
         let [from, to] = route;
         let mut moving = begin_move(&fixture, from, to);
         std::thread::sleep(Duration::from_millis(pause_ms));
-        fixture.lab.kill_daemon("A").expect("it ran");
+        fixture.lab.kill_daemon("A").expect("it was running");
         std::thread::sleep(Duration::from_millis(200));
         fixture.lab.restart_daemon("A").expect("it starts again");
         moving.wait().expect("it ends");
-        if standing(&fixture, from).0 != to {
+        if node_and_epoch(&fixture, from).0 != to {
             move_until_done(&fixture, from, to);
         }
         counter.steps(50);
-        let (node, now) = standing(&fixture, "A");
+        let (node, now) = node_and_epoch(&fixture, "A");
         assert_eq!(node, to);
         assert!(now > epoch, "epoch {now} after {epoch}");
         epoch = now;
@@ -121,7 +121,7 @@ fn begin_move(fixture: &Fixture, from: &str, to: &str) -> Child {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("migd starts")
 }
 
-/// An etcd of one member in the namespace of node A; it ends with this value.
+/// A single-member etcd in node A's namespace. It is killed on drop.
 struct Etcd(Child);
 
 impl Etcd {
@@ -132,17 +132,17 @@ impl Etcd {
         Etcd::start_at(fixture, Etcd::ENDPOINT, &[])
     }
 
-    /// One that answers only over https, to clients with a certificate; with the place that the nodes need.
+    /// Starts an etcd that requires TLS client certificates. Also returns the store URL for the nodes.
     fn start_secured(fixture: &Fixture) -> (Etcd, String) {
-        let authority_key = KeyPair::generate().expect("a key");
+        let ca_key = KeyPair::generate().expect("a key");
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let write = |name: &str, text: String| {
-            std::fs::write(fixture.path(name), text).expect("the test's directory is ours");
+            std::fs::write(fixture.path(name), text).expect("the directory is writable");
             fixture.path(name)
         };
-        let ca = write("ca.pem", params.self_signed(&authority_key).expect("a certificate").pem());
-        let issuer = Issuer::new(params, authority_key);
+        let ca = write("ca.pem", params.self_signed(&ca_key).expect("a certificate").pem());
+        let issuer = Issuer::new(params, ca_key);
         let issue = |name: &str| {
             let key = KeyPair::generate().expect("a key");
             let mut params = CertificateParams::default();
@@ -153,8 +153,8 @@ impl Etcd {
         };
         let ((cert, key), (own_cert, own_key)) = (issue("etcd"), issue("node"));
         let options = ["--cert-file", &cert, "--key-file", &key, "--trusted-ca-file", &ca, "--client-cert-auth"];
-        let place = format!("etcd:{}?ca={ca}&cert={own_cert}&key={own_key}", Etcd::SECURED);
-        (Etcd::start_at(fixture, Etcd::SECURED, &options), place)
+        let url = format!("etcd:{}?ca={ca}&cert={own_cert}&key={own_key}", Etcd::SECURED);
+        (Etcd::start_at(fixture, Etcd::SECURED, &options), url)
     }
 
     fn start_at(fixture: &Fixture, endpoint: &str, options: &[&str]) -> Etcd {
@@ -169,15 +169,15 @@ impl Etcd {
 
 impl Drop for Etcd {
     fn drop(&mut self) {
-        // Both fail only when it ended by itself.
+        // Both fail only if it has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// A daemon answers before it has joined.
+/// A daemon responds to requests before it has joined the cluster, so wait until it runs a job.
 fn wait_until_it_takes_jobs(fixture: &Fixture, node: &str) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !fixture.migd(node, &["run", "--", "true"]).status().expect("migd starts").success() {
         assert!(Instant::now() < deadline, "{node} does not come back\n{}", fixture.state_logs());
         std::thread::sleep(Duration::from_millis(100));
@@ -185,12 +185,12 @@ fn wait_until_it_takes_jobs(fixture: &Fixture, node: &str) {
 }
 
 #[test]
-fn the_directory_moves_to_an_etcd_that_wants_certificates() {
+fn the_store_migrates_to_an_etcd_that_requires_certificates() {
     let mut fixture = lab(2, 0);
-    let (_etcd, place) = Etcd::start_secured(&fixture);
-    let deadline = Instant::now() + PATIENCE;
+    let (_etcd, url) = Etcd::start_secured(&fixture);
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        let output = fixture.migd("B", &["cluster", "migrate-directory", &place]).output().expect("migd starts");
+        let output = fixture.migd("B", &["cluster", "migrate-directory", &url]).output().expect("migd starts");
         if output.status.success() {
             break;
         }
@@ -198,25 +198,25 @@ fn the_directory_moves_to_an_etcd_that_wants_certificates() {
         std::thread::sleep(Duration::from_millis(100));
     }
     assert_eq!(fixture.migd_output("B", &["run", "--", "echo", "here"]), "here\n");
-    // A start reads the files anew.
-    fixture.lab.kill_daemon("B").expect("it ran");
+    // A restarted daemon reads the certificate files again.
+    fixture.lab.kill_daemon("B").expect("it was running");
     fixture.lab.restart_daemon("B").expect("it starts again");
     wait_until_it_takes_jobs(&fixture, "B");
 }
 
 #[test]
-fn the_directory_moves_to_etcd_while_a_job_runs_and_moves() {
+fn the_store_migrates_to_etcd_while_a_job_runs() {
     let mut fixture = lab(2, 0);
     let server = serve(&fixture, "A");
     let mut counter = Counter::new(&fixture, server);
     counter.steps(50);
     let _etcd = Etcd::start(&fixture);
-    let place = format!("etcd:{}", Etcd::ENDPOINT);
-    let deadline = Instant::now() + PATIENCE;
-    // Asked at the node that does not serve it. Until the etcd has elected itself the directory stays where it is.
+    let url = format!("etcd:{}", Etcd::ENDPOINT);
+    let deadline = Instant::now() + TIMEOUT;
+    // Send the command to the node without the store. It fails, and changes nothing, until etcd has elected a leader.
     let migrated = loop {
         let output =
-            fixture.migd("B", &["cluster", "migrate-directory", &place, "--json"]).output().expect("migd starts");
+            fixture.migd("B", &["cluster", "migrate-directory", &url, "--json"]).output().expect("migd starts");
         if output.status.success() {
             break output;
         }
@@ -224,23 +224,23 @@ fn the_directory_moves_to_etcd_while_a_job_runs_and_moves() {
         counter.steps(10);
     };
     let migrated: serde_json::Value = serde_json::from_slice(&migrated.stdout).expect("JSON");
-    assert_eq!(migrated["to"], place.as_str());
+    assert_eq!(migrated["to"], url.as_str());
     counter.steps(50);
     fixture.back_and_forth("server", 1, |_| counter.steps(50));
     assert_eq!(fixture.migd_output("B", &["run", "--", "echo", "here"]), "here\n");
-    // Who starts again finds it: the node that made the cluster, and one that only ever knew the first.
+    // Restarted daemons find the new store: both the one that created the cluster and the one that joined it.
     for node in ["A", "B"] {
-        fixture.lab.kill_daemon(node).expect("it ran");
+        fixture.lab.kill_daemon(node).expect("it was running");
         fixture.lab.restart_daemon(node).expect("it starts again");
     }
     wait_until_it_takes_jobs(&fixture, "B");
     fixture.back_and_forth("server", 1, |_| counter.steps(50));
     assert_records_are_sound(&fixture, "B");
-    let again = fixture.migd("A", &["cluster", "migrate-directory", &place]).output().expect("migd starts");
+    let again = fixture.migd("A", &["cluster", "migrate-directory", &url]).output().expect("migd starts");
     assert!(!again.status.success(), "it is there already");
 }
 
-/// A file system of a few megabytes in the place of a folder, until this value ends.
+/// A small tmpfs that replaces a directory until it is dropped.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
@@ -249,7 +249,7 @@ impl SmallDisk {
         let run = |argv: &[&str]| {
             assert!(Command::new(argv[0]).args(&argv[1..]).status().expect("it starts").success(), "{argv:?}")
         };
-        let [at, aside] = [folder, &aside].map(|path| path.to_str().expect("plain names"));
+        let [at, aside] = [folder, &aside].map(|path| path.to_str().expect("a UTF-8 path"));
         run(&["cp", "-a", at, aside]);
         // The mount propagates into the nodes.
         run(&["mount", "-t", "tmpfs", "-o", "size=16m,mode=700", "tmpfs", at]);
@@ -258,7 +258,7 @@ impl SmallDisk {
         disk
     }
 
-    /// Leaves no byte free, in the directory's file neither, until the returned one is removed.
+    /// Fills the file system and the free space in the store's file. Removing the returned file frees space again.
     fn fill(&self, fixture: &Fixture) -> PathBuf {
         let path = self.0.join("filler");
         let mut file = File::create(&path).expect("there is room for a name");
@@ -281,8 +281,8 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Tries to move the server while the directory can change nothing, and returns the longest time a client waited.
-fn try_in_vain(fixture: &Fixture, counter: &mut Counter, from: &str, to: &str) -> Duration {
+/// Attempts a migration while the store rejects writes, and returns the longest client stall.
+fn attempt_migration(fixture: &Fixture, counter: &mut Counter, from: &str, to: &str) -> Duration {
     let moving = fixture.migd(from, &["move", "server", to]).stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
     let mut moving = moving.expect("migd starts");
     let mut longest = Duration::ZERO;
@@ -297,24 +297,24 @@ fn try_in_vain(fixture: &Fixture, counter: &mut Counter, from: &str, to: &str) -
     let said = text(&moving.wait_with_output().expect("its output").stderr);
     assert_eq!(status.code(), Some(4), "{said}");
     assert!(said.contains("the directory did not take the change"), "{said}");
-    assert_eq!(standing(fixture, from).0, from);
+    assert_eq!(node_and_epoch(fixture, from).0, from);
     longest
 }
 
 #[test]
-fn a_full_disk_under_the_directory_leaves_jobs_running() {
+fn a_full_disk_under_the_store_leaves_jobs_running() {
     let mut fixture = lab(3, 0);
-    fixture.lab.kill_daemon("A").expect("it ran");
+    fixture.lab.kill_daemon("A").expect("it was running");
     let disk = SmallDisk::under(&fixture.lab.names().state("A"));
     fixture.lab.restart_daemon("A").expect("it starts again");
     wait_until_it_takes_jobs(&fixture, "A");
     let mut counter = Counter::new(&fixture, serve(&fixture, "B"));
     let filler = disk.fill(&fixture);
     for _ in 0..3 {
-        let longest = try_in_vain(&fixture, &mut counter, "B", "C");
-        assert!(longest < Duration::from_secs(1), "the job stood still for {longest:?}");
+        let longest = attempt_migration(&fixture, &mut counter, "B", "C");
+        assert!(longest < Duration::from_secs(1), "the client stalled for {longest:?}");
     }
-    std::fs::remove_file(filler).expect("it is ours");
+    std::fs::remove_file(filler).expect("the test owns it");
     fixture.move_job("server", "B", "C");
     counter.steps(50);
     drop(fixture);
@@ -325,18 +325,18 @@ fn an_etcd_without_space_leaves_jobs_running() {
     let fixture = lab(2, 0);
     let mut counter = Counter::new(&fixture, serve(&fixture, "A"));
     let _etcd = Etcd::start_at(&fixture, Etcd::ENDPOINT, &["--quota-backend-bytes", "4194304"]);
-    let place = format!("etcd:{}", Etcd::ENDPOINT);
-    let deadline = Instant::now() + PATIENCE;
-    while !fixture.migd("B", &["cluster", "migrate-directory", &place]).output().expect("migd starts").status.success()
+    let url = format!("etcd:{}", Etcd::ENDPOINT);
+    let deadline = Instant::now() + TIMEOUT;
+    while !fixture.migd("B", &["cluster", "migrate-directory", &url]).output().expect("migd starts").status.success()
     {
         assert!(Instant::now() < deadline, "the etcd does not answer");
         counter.steps(10);
     }
-    // Others use it, too.
+    // Another application fills the same etcd.
     let fill = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         runtime.block_on(async {
-            let other: cluster_addr::etcd::Place = format!("{place}/other").parse().expect("a place");
+            let other: cluster_addr::etcd::Place = format!("{url}/other").parse().expect("a store URL");
             let etcd = cluster_addr::Etcd::connect(other).await.expect("it answers");
             for number in 0.. {
                 let write = Transaction::default().put(format!("{number}"), vec![7; VALUE_MAX]);
@@ -355,7 +355,7 @@ fn an_etcd_without_space_leaves_jobs_running() {
             Ok(())
         })
         .expect("it is filled");
-    let longest = try_in_vain(&fixture, &mut counter, "A", "B");
-    assert!(longest < Duration::from_secs(5), "the job stood still for {longest:?}");
+    let longest = attempt_migration(&fixture, &mut counter, "A", "B");
+    assert!(longest < Duration::from_secs(5), "the client stalled for {longest:?}");
     counter.steps(50);
 }

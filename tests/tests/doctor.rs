@@ -1,5 +1,5 @@
-//! Faults planted in the namespaces of a lab, found by `migd doctor`. Those of a whole machine are planted in files, by the
-//! tests beside the checks.
+//! `migd doctor` finds problems that are injected into a lab's namespaces. Host-wide problems are covered by the unit
+//! tests of the checks.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -9,7 +9,7 @@ use tests::Fixture;
 use tests::fixture::text;
 use tests::nodes::nft;
 
-/// What `migd doctor` finds at a node, and its exit status.
+/// The findings and the exit status of `migd doctor` on a node.
 fn examine(fixture: &Fixture, at: &str, arguments: &[&str]) -> (Vec<Finding>, Option<i32>) {
     let output = fixture.migd(at, &[&["doctor", "--json"], arguments].concat()).output().expect("migd starts");
     let report: DoctorReport = serde_json::from_slice(&output.stdout)
@@ -24,10 +24,10 @@ fn ip(fixture: &Fixture, member: &str, arguments: &str) {
 }
 
 #[test]
-fn planted_faults_are_found_and_go_with_their_cause() {
+fn injected_problems_are_reported_until_they_are_fixed() {
     let mut fixture = Fixture::with_nodes(3);
     let _ = fixture.run("A", "sleeper", &["sleep", "1000"]);
-    // The machine of the test may have faults of its own.
+    // The host may have problems of its own.
     let known = |findings: &[Finding]| findings.iter().map(|finding| finding.what.clone()).collect::<BTreeSet<_>>();
     let (sound, status) = examine(&fixture, "A", &[]);
     assert_eq!(status, Some(if sound.is_empty() { 0 } else { 3 }));
@@ -58,14 +58,14 @@ fn planted_faults_are_found_and_go_with_their_cause() {
     must_find(&fixture, "A", &[], "1500 bytes here, 1400 on node B", "mtu 1400");
     ip(&fixture, "B", "link set eth0 mtu 1500");
 
-    // Otherwise the switch passes many packets on as a single one, whatever its length.
+    // With GSO, the switch would forward aggregated packets regardless of its MTU.
     ip(&fixture, "A", "link set eth0 gso_max_segs 1");
     ip(&fixture, "switch", "link set B mtu 1300");
     must_find(&fixture, "A", &[], "long packets get lost between this node and node B", "ping -M do");
     ip(&fixture, "switch", "link set B mtu 1500");
 
     let (findings, _) = examine(&fixture, "A", &[]);
-    assert_eq!(known(&findings), sound, "all is mended");
+    assert_eq!(known(&findings), sound, "all problems are fixed");
 
     fixture.lab.kill_daemon("C").expect("it was running");
     must_find(&fixture, "A", &[], "node C does not answer", "on node C: systemctl restart migd");

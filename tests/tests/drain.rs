@@ -1,4 +1,4 @@
-//! Nodes that are emptied one after the other, while a client counts over one connection to each job.
+//! Nodes are drained one after the other, while a client keeps a connection to each job.
 
 use std::process::Output;
 use std::time::{Duration, Instant};
@@ -33,7 +33,7 @@ fn connections_outlive_a_round_of_drains() {
     let load = Load::start(|| fixture.client(), 4, load);
     let mut counters = servers.map(|server| Counter::new(&fixture, server));
     let mut count = || counters.iter_mut().for_each(|counter| counter.steps(20));
-    // The sockets of one job are left on the node that is emptied first, and its process is elsewhere.
+    // One job runs on node B with node A, which is drained first, as its home node.
     fixture.move_process("four", "A", "B");
     for (drained, at) in NODES.into_iter().zip(["B", "B", "A"]) {
         count();
@@ -56,9 +56,9 @@ fn connections_outlive_a_round_of_drains() {
     load.stop().unwrap_or_else(|errors| panic!("{errors}\n{}", fixture.state_logs()));
 }
 
-/// With two nodes, a process whose sockets are on the other one has to fetch them.
+/// With only two nodes, draining a job's home node moves its sockets to the node of its processes.
 #[test]
-fn sockets_left_behind_are_fetched_and_what_can_not_move_is_named() {
+fn home_routed_sockets_are_moved_and_obstacles_are_reported() {
     let fixture = Fixture::new();
     let server = fixture.serve_redis();
     let mut counter = Counter::new(&fixture, server);
@@ -73,7 +73,7 @@ fn sockets_left_behind_are_fetched_and_what_can_not_move_is_named() {
     );
     let _ = fixture.migd_output("A", &["undrain", "A"]);
 
-    // A program with a clock of its own stays.
+    // A job with its own time namespace can't migrate.
     let _ = fixture.run("B", "boxed", &["unshare", "--time", "--fork", "sleep", "1000"]);
     let deadline = Instant::now() + Duration::from_secs(20);
     while !fixture.migd_output("B", &["inspect", "boxed"]).contains("namespace") {

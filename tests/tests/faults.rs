@@ -1,5 +1,5 @@
-//! Each step of a move meets each fault on each node. Afterwards one node has the job, its clients have lost nothing, nothing is left
-//! behind, and the next move succeeds. It takes a quarter of an hour, so `make faults` runs it.
+//! Injects each fault on each node at each step of a migration. Afterwards exactly one node has the job, its client has
+//! lost no data, no shim is left over, and the next migration succeeds. This takes 15 minutes; `make faults` runs it.
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
@@ -14,16 +14,16 @@ use tests::counter::Counter;
 use tests::nodes::{nft, on_node};
 use tests::processes::{go_on, kill, stop};
 
-/// The node with the directory, which has no other part in the moves.
-const DIRECTORY: &str = "A";
-/// How many labs are at work at the same time. They wait most of the time.
+/// The node with the cluster store. It is neither source nor target.
+const STORE_NODE: &str = "A";
+/// How many labs run in parallel. They are mostly idle.
 const LABS: usize = 3;
-/// How long all may take to be as before, once the fault is over.
-const RECOVERY: Duration = Duration::from_secs(60);
-/// How long a move may take to reach a step.
-const REACHING: Duration = Duration::from_secs(20);
+/// How long recovery may take after the fault has ended.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a migration may take to reach a step.
+const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What the shims log when a step begins.
+/// The text that a shim logs when each step begins.
 const STEPS: [(Side, &str); 10] = [
     (Side::Source, "SendOffer"),
     (Side::Target, "Judge"),
@@ -34,7 +34,7 @@ const STEPS: [(Side, &str); 10] = [
     (Side::Target, "Transfer"),
     (Side::Target, "Run"),
     (Side::Source, "Discard"),
-    // Not a step: after the move's end.
+    // Logged after the last step.
     (Side::Source, "the job has moved"),
 ];
 
@@ -44,23 +44,23 @@ enum Side {
     Target,
 }
 
-/// What happens to whom.
+/// A fault, and the process or node that it affects.
 #[derive(Debug, Clone, Copy)]
 enum Fault {
-    /// kill -9; a daemon is started again, as systemd does.
+    /// SIGKILL. A daemon is then restarted, as by systemd.
     Kill(Victim),
     /// SIGSTOP, and SIGCONT after a while.
     Stop(Victim),
-    /// Nothing reaches or leaves the node for a while.
-    Cut(Node),
-    /// Nothing leaves the node for a while.
-    CutHalf(Node),
+    /// The node's incoming and outgoing packets are dropped for a while.
+    Partition(Node),
+    /// The node's outgoing packets are dropped for a while.
+    OneWayPartition(Node),
 }
 
 #[derive(Debug, Clone, Copy)]
 enum Victim {
     Daemon(Node),
-    /// The target's: with the source's the job itself would die.
+    /// The target's shim. Killing the source's shim would kill the job.
     Shim,
 }
 
@@ -68,15 +68,15 @@ enum Victim {
 enum Node {
     Source,
     Target,
-    Directory,
+    Store,
 }
 
-const NODES: [Node; 3] = [Node::Source, Node::Target, Node::Directory];
+const NODES: [Node; 3] = [Node::Source, Node::Target, Node::Store];
 
 fn faults() -> Vec<Fault> {
     let victims = || NODES.into_iter().map(Victim::Daemon).chain([Victim::Shim]);
     let kills = victims().map(Fault::Kill).chain(victims().map(Fault::Stop));
-    kills.chain(NODES.into_iter().map(Fault::Cut)).chain(NODES.into_iter().map(Fault::CutHalf)).collect()
+    kills.chain(NODES.into_iter().map(Fault::Partition)).chain(NODES.into_iter().map(Fault::OneWayPartition)).collect()
 }
 
 struct Round {
@@ -85,39 +85,39 @@ struct Round {
 }
 
 impl Round {
-    /// Whether the job must outlive it. A job that runs at the target ends with the shim there.
+    /// Whether the job must survive. Once it runs on the target, it dies with the target's shim.
     fn is_survivable(&self) -> bool {
         let runs = ["Run", "Discard", "the job has moved"].contains(&self.step.1);
         !(runs && matches!(self.fault, Fault::Kill(Victim::Shim)))
     }
 }
 
-/// A lab in which a redis goes from node to node.
-struct Scene {
+/// A lab in which a redis migrates between two nodes.
+struct Scenario {
     fixture: Fixture,
     server: SocketAddr,
-    /// Where the redis is, and where it goes next.
+    /// The source and the target of the next migration.
     at: [&'static str; 2],
     job: String,
-    /// The shims of the target, found as soon as they are there: looking for them takes longer than some steps.
+    /// The target's shims. They are looked up in advance, because scanning /proc takes longer than some steps.
     shims: Vec<u32>,
 }
 
-impl Scene {
-    fn new() -> Scene {
+impl Scenario {
+    fn new() -> Scenario {
         let spec = Spec { nodes: 3, ..Spec::new(own_name("faults")).expect("this program has a path") };
         let fixture = Fixture::of_with(spec, "--log debug");
         let job = fixture.run("B", "redis", &tests::fixture::REDIS);
         let server = SocketAddr::new(job.address.into(), tests::fixture::REDIS_PORT);
         fixture.wait_until_it_serves("redis", server);
-        Scene { fixture, server, at: ["B", "C"], job: job.id, shims: Vec::new() }
+        Scenario { fixture, server, at: ["B", "C"], job: job.id, shims: Vec::new() }
     }
 
     fn name(&self, node: Node) -> &'static str {
         match node {
             Node::Source => self.at[0],
             Node::Target => self.at[1],
-            Node::Directory => DIRECTORY,
+            Node::Store => STORE_NODE,
         }
     }
 
@@ -126,7 +126,7 @@ impl Scene {
         command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("migd starts")
     }
 
-    /// The log of the job's shim on a node, of which only what comes from now on is read.
+    /// Opens the log of the job's shim on a node, positioned at its end.
     fn log(&self, node: &str) -> Option<File> {
         let path = self.fixture.lab.names().state(node).join("jobs").join(&self.job).join("shim.log");
         let mut log = File::open(path).ok()?;
@@ -134,12 +134,13 @@ impl Scene {
         Some(log)
     }
 
-    /// Waits until a shim has logged these words. The log of the source goes away with the job, but stays readable.
+    /// Waits until a shim logs this text. The source's log is deleted after the migration, so it is passed as an open
+    /// file.
     fn wait_for(&mut self, (side, words): (Side, &str), mut source: File) -> bool {
         let begin = Instant::now();
         let mut target = None;
         let mut text = String::new();
-        while begin.elapsed() < REACHING {
+        while begin.elapsed() < STEP_TIMEOUT {
             if target.is_none() {
                 target = self.log(self.at[1]).filter(|log| (&*log).rewind().is_ok());
                 if target.is_some() {
@@ -155,7 +156,7 @@ impl Scene {
         false
     }
 
-    fn inflict(&mut self, fault: Fault, lasting: Duration) {
+    fn inject(&mut self, fault: Fault, lasting: Duration) {
         match fault {
             Fault::Kill(Victim::Daemon(node)) => {
                 let name = self.name(node);
@@ -173,9 +174,9 @@ impl Scene {
                 std::thread::sleep(lasting);
                 pids.into_iter().for_each(go_on);
             }
-            Fault::Cut(node) | Fault::CutHalf(node) => {
+            Fault::Partition(node) | Fault::OneWayPartition(node) => {
                 let name = self.name(node);
-                let received = if matches!(fault, Fault::Cut(_)) { "iifname eth0 drop" } else { "" };
+                let received = if matches!(fault, Fault::Partition(_)) { "iifname eth0 drop" } else { "" };
                 let rules = format!(
                     "table inet cut {{
                         chain in {{
@@ -195,12 +196,12 @@ impl Scene {
         }
     }
 
-    /// The node on which the job runs, once all nodes agree and no other has anything of it.
+    /// Waits until all nodes agree on the job's node and the other node has no shim, and returns the job's node.
     fn settle(&self) -> Result<&'static str, String> {
         let begin = Instant::now();
         loop {
             let found = self.whole();
-            if found.is_ok() || begin.elapsed() > RECOVERY {
+            if found.is_ok() || begin.elapsed() > RECOVERY_TIMEOUT {
                 return found;
             }
             std::thread::sleep(Duration::from_millis(50));
@@ -209,7 +210,7 @@ impl Scene {
 
     fn whole(&self) -> Result<&'static str, String> {
         let mut owners = Vec::new();
-        for node in [DIRECTORY, self.at[0], self.at[1]] {
+        for node in [STORE_NODE, self.at[0], self.at[1]] {
             let jobs = self.fixture.lab.jobs(node).map_err(|error| format!("{node}: {error:#}"))?;
             let [job] = &jobs[..] else { return Err(format!("{node} lists {jobs:?}")) };
             if job.state != migd::api::JobState::Running {
@@ -226,7 +227,7 @@ impl Scene {
         }
     }
 
-    /// Returns whether the move reached the step.
+    /// Returns whether the migration reached the step.
     fn play(&mut self, round: &Round, lasting: Duration) -> Result<bool, String> {
         let log = self.log(self.at[0]).ok_or("the job's shim has no log")?;
         let server = self.server;
@@ -243,7 +244,7 @@ impl Scene {
         let mut moving = self.start_move();
         let reached = self.wait_for(round.step, log);
         if reached {
-            self.inflict(round.fault, lasting);
+            self.inject(round.fault, lasting);
         }
         let owner = self.settle();
         let _ = moving.kill();
@@ -255,12 +256,12 @@ impl Scene {
         if owner != self.at[0] {
             self.at.reverse();
         }
-        // A second try succeeds, as soon as the nodes see each other again.
+        // The next migration must succeed once the nodes can reach each other again.
         let begin = Instant::now();
         loop {
             match self.fixture.lab.move_job("redis", self.at[0], self.at[1]) {
                 Ok(_) => break self.at.reverse(),
-                Err(error) if begin.elapsed() > RECOVERY => return Err(format!("the second move fails: {error:#}")),
+                Err(error) if begin.elapsed() > RECOVERY_TIMEOUT => return Err(format!("the second move fails: {error:#}")),
                 Err(_) => std::thread::sleep(Duration::from_millis(200)),
             }
         }
@@ -270,7 +271,7 @@ impl Scene {
 
 #[test]
 #[ignore = "takes a quarter of an hour; `make faults` runs it"]
-fn every_step_of_a_move_survives_every_fault() {
+fn every_step_of_a_migration_survives_every_fault() {
     let number = |name: &str, default: u64| {
         std::env::var(name).ok().map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} is a number")))
     };
@@ -284,21 +285,21 @@ fn every_step_of_a_move_survives_every_fault() {
     std::thread::scope(|scope| {
         for _ in 0..LABS.min(rounds.len()) {
             scope.spawn(|| {
-                let mut scene = Scene::new();
+                let mut scenario = Scenario::new();
                 while let Some(round) = rounds.get(next.fetch_add(1, Ordering::Relaxed)) {
                     let begin = Instant::now();
-                    let outcome = scene.play(round, lasting);
+                    let outcome = scenario.play(round, lasting);
                     let took = begin.elapsed().as_secs();
                     let words = match outcome {
                         Ok(true) => "survived".to_owned(),
                         Ok(false) => {
                             missed.fetch_add(1, Ordering::Relaxed);
-                            "the move never came there".to_owned()
+                            "the migration never reached this step".to_owned()
                         }
                         Err(error) => {
                             failed.fetch_add(1, Ordering::Relaxed);
-                            let logs = scene.fixture.state_logs();
-                            scene = Scene::new();
+                            let logs = scenario.fixture.state_logs();
+                            scenario = Scenario::new();
                             format!("FAILED: {error}\n{logs}")
                         }
                     };

@@ -22,7 +22,7 @@ enum Fault {
     TargetDaemon,
 }
 
-struct Scene {
+struct Scenario {
     fixture: Fixture,
     job: String,
     /// The job's node, and the other one.
@@ -32,13 +32,13 @@ struct Scene {
     duration: Duration,
 }
 
-impl Scene {
+impl Scenario {
     fn below(&mut self, end: u64) -> u64 {
         end.hash(&mut self.random);
         self.random.finish() % end
     }
 
-    /// Returns what the command has said if it failed.
+    /// Returns the command's output if it failed.
     fn migrate(&mut self, fault: Option<Fault>) -> Result<(), String> {
         let ([from, to], is_drain) = (self.at, self.below(3) == 0 && fault.is_none());
         let arguments: &[&str] = if is_drain { &["drain", from] } else { &["move", "job", to] };
@@ -46,7 +46,7 @@ impl Scene {
         let command = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("migd starts");
         if let Some(fault) = fault {
             std::thread::sleep(self.duration * self.below(100) as u32 / 100);
-            self.inflict(fault);
+            self.inject(fault);
         }
         let output = command.wait_with_output().expect("migd exits");
         if fault.is_none() {
@@ -59,7 +59,7 @@ impl Scene {
         if output.status.success() { Ok(()) } else { Err(text(&output.stdout) + &text(&output.stderr)) }
     }
 
-    fn inflict(&mut self, fault: Fault) {
+    fn inject(&mut self, fault: Fault) {
         let [from, to] = self.at;
         let log = self.fixture.lab.names().state(to).join("jobs").join(&self.job).join("shim.log");
         let kill_shim_before = |fixture: &Fixture, step: &str| {
@@ -120,14 +120,14 @@ fn compare_with_one_disk(is_managed: bool) {
     let _ = fixture.migd_output("A", &[&["run", "-d", "--name", "job", "-v", &volume, "--"], &program[..]].concat());
     fixture.wait_for_log("A", "job", "ready");
     let job = fixture.lab.jobs("A").expect("the jobs").remove(0).id;
-    let mut scene = Scene { fixture, job, at: ["A", "B"], random: DefaultHasher::new(), duration: Duration::ZERO };
-    seed.hash(&mut scene.random);
+    let mut scenario = Scenario { fixture, job, at: ["A", "B"], random: DefaultHasher::new(), duration: Duration::ZERO };
+    seed.hash(&mut scenario.random);
 
     let (begin, mut count, mut disturbed, mut aborted, mut failures) = (Instant::now(), 0, 0, 0, Vec::new());
     while begin.elapsed() < time || count < 6 {
         let faults = [Fault::TargetShim, Fault::TargetShim, Fault::SourceDaemon, Fault::TargetDaemon];
-        let fault = (count % 3 == 2).then(|| faults[scene.below(4) as usize]);
-        match (scene.migrate(fault), fault) {
+        let fault = (count % 3 == 2).then(|| faults[scenario.below(4) as usize]);
+        match (scenario.migrate(fault), fault) {
             (Err(said), None) => failures.push(format!("migration {count}: {said}")),
             (outcome, Some(_)) => (disturbed, aborted) = (disturbed + 1, aborted + u32::from(outcome.is_err())),
             (Ok(()), None) => {}
@@ -137,10 +137,10 @@ fn compare_with_one_disk(is_managed: bool) {
     println!("{count} migrations: {disturbed} disturbed, {aborted} of them failed; {} others failed", failures.len());
     failures.iter().for_each(|failure| println!("{failure}"));
     fs::write(&stop_file, "").expect("the test's directory");
-    let exit = scene.fixture.wait_for_end("job");
-    let found = fs::read_to_string(&trace).unwrap_or_else(|_| panic!("{exit:?}\n{}", scene.logs()));
+    let exit = scenario.fixture.wait_for_end("job");
+    let found = fs::read_to_string(&trace).unwrap_or_else(|_| panic!("{exit:?}\n{}", scenario.logs()));
 
-    let (disk, steps) = (scene.fixture.path("one-disk"), found.lines().next().expect("the number of steps"));
+    let (disk, steps) = (scenario.fixture.path("one-disk"), found.lines().next().expect("the number of steps"));
     fs::create_dir(&disk).expect("the test's directory");
     let replay = Command::new(program[0]).args([PROGRAM, &disk, &seed, &trace, steps]).output().expect("python starts");
     assert!(replay.status.success(), "{}", text(&replay.stderr));
@@ -149,15 +149,15 @@ fn compare_with_one_disk(is_managed: bool) {
     let differences: Vec<_> = differences.take(20).collect();
     assert!(differences.is_empty(), "expected and found, of {steps} steps: {differences:#?}");
     assert_eq!(expected.len(), found.len());
-    assert!(failures.is_empty(), "migrations have failed without a fault\n{}", scene.logs());
+    assert!(failures.is_empty(), "migrations have failed without a fault\n{}", scenario.logs());
 }
 
 #[test]
-fn a_directory_volume_is_as_one_disk() {
+fn a_directory_volume_behaves_like_a_single_disk() {
     compare_with_one_disk(false);
 }
 
 #[test]
-fn a_managed_volume_is_as_one_disk_and_keeps_inodes_and_order() {
+fn a_managed_volume_behaves_like_a_single_disk_and_keeps_inodes_and_order() {
     compare_with_one_disk(true);
 }

@@ -1,4 +1,4 @@
-//! Jobs that take their files along: node B has other files at the same paths, as another machine has.
+//! Migration with `--ship`, between nodes that have different files at the same paths.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -10,22 +10,22 @@ use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{REDIS_PORT, binary, text};
 
-/// Exit status of a move that was refused before anything was stopped.
+/// Exit status of a migration that was refused before the pause.
 const REFUSED: i32 = 3;
 
 /// Two nodes that see different directories at one path.
-struct Scene {
+struct Scenario {
     fixture: Fixture,
-    /// The path that jobs use. What is there is node A's.
+    /// The path that jobs use. The test sees node A's files there.
     data: PathBuf,
-    /// Where node B's is for the test.
+    /// The path under which the test sees node B's files.
     other: PathBuf,
 }
 
-impl Scene {
-    fn new() -> Scene {
+impl Scenario {
+    fn new() -> Scenario {
         let spec = Spec::new(own_name("files")).expect("this program has a path");
-        // The daemon of node B, and all that it starts, have another directory in that place.
+        // Node B's daemon and its descendants get another directory bind-mounted at that path.
         let script = format!(
             "migd={}\ntop=$(dirname \"$0\")\nmkdir -p \"$top/data\" \"$top/other\"\ncase \"$*\" in\n\
              daemon*/B\\ *|daemon*/B) exec unshare -m --propagation private sh -c \
@@ -34,11 +34,11 @@ impl Scene {
         );
         let fixture = Fixture::of_script(spec, &script);
         let (data, other) = (fixture.directory.path().join("data"), fixture.directory.path().join("other"));
-        Scene { fixture, data, other }
+        Scenario { fixture, data, other }
     }
 
     fn redis(&self) -> SocketAddr {
-        let data = self.data.to_str().expect("plain names");
+        let data = self.data.to_str().expect("a UTF-8 path");
         let redis = ["redis-server", "--protected-mode", "no", "--appendonly", "yes", "--save", "", "--dir", data];
         self.fixture.serve("redis", &redis, REDIS_PORT)
     }
@@ -49,13 +49,13 @@ impl Scene {
     }
 
     fn ship_all(&self, to: &str) {
-        let data = self.data.to_str().expect("plain names");
+        let data = self.data.to_str().expect("a UTF-8 path");
         let output = self.ship(to, &["--ship", "--volume", data]);
         assert!(output.status.success(), "{}\n{}", text(&output.stderr), self.fixture.state_logs());
     }
 }
 
-/// The log that redis keeps of all writes.
+/// The content of redis's append-only files.
 fn writes(directory: &Path) -> Vec<u8> {
     let folder = fs::read_dir(directory.join("appendonlydir")).expect("redis makes it").flatten();
     let mut files: Vec<_> =
@@ -65,31 +65,31 @@ fn writes(directory: &Path) -> Vec<u8> {
 }
 
 #[test]
-fn a_server_takes_its_data_along_and_brings_it_back() {
-    let scene = Scene::new();
-    let server = scene.redis();
-    let mut client = Counter::new(&scene.fixture, server);
+fn a_servers_data_is_copied_in_both_directions() {
+    let scenario = Scenario::new();
+    let server = scenario.redis();
+    let mut client = Counter::new(&scenario.fixture, server);
     client.steps(100);
-    // Without its files it stays, and is not even stopped.
-    let refused = scene.ship("B", &[]);
+    // Without --ship the migration is refused before the pause.
+    let refused = scenario.ship("B", &[]);
     assert_eq!(refused.status.code(), Some(REFUSED), "{}", text(&refused.stderr));
     assert!(text(&refused.stderr).contains("--ship"), "{}", text(&refused.stderr));
     for _ in 0..2 {
-        scene.ship_all("B");
-        let left = writes(&scene.data);
-        assert_eq!(writes(&scene.other), left);
+        scenario.ship_all("B");
+        let left = writes(&scenario.data);
+        assert_eq!(writes(&scenario.other), left);
         client.steps(100);
-        assert_eq!(writes(&scene.data), left, "it still writes where it was");
-        assert!(writes(&scene.other).len() > left.len(), "it doesn't write where it is");
-        scene.ship_all("A");
-        assert_eq!(writes(&scene.data), writes(&scene.other));
+        assert_eq!(writes(&scenario.data), left, "the job still writes on the source");
+        assert!(writes(&scenario.other).len() > left.len(), "the job doesn't write on the target");
+        scenario.ship_all("A");
+        assert_eq!(writes(&scenario.data), writes(&scenario.other));
         client.steps(100);
     }
-    // What somebody does to the copy is not lost.
-    fs::write(scene.other.join("notes"), "by hand").expect("the test's directory");
-    let refused = scene.ship("B", &["--ship", "--volume", scene.data.to_str().expect("plain names")]);
+    // Manual changes to the stale copy are not overwritten.
+    fs::write(scenario.other.join("notes"), "by hand").expect("the test's directory");
+    let refused = scenario.ship("B", &["--ship", "--volume", scenario.data.to_str().expect("a UTF-8 path")]);
     assert_eq!(refused.status.code(), Some(REFUSED), "{}", text(&refused.stderr));
     assert!(text(&refused.stderr).contains("changed there since"), "{}", text(&refused.stderr));
-    assert_eq!(fs::read(scene.other.join("notes")).expect("it is there"), b"by hand");
+    assert_eq!(fs::read(scenario.other.join("notes")).expect("it is there"), b"by hand");
     client.steps(10);
 }

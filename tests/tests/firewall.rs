@@ -1,5 +1,5 @@
-//! Jobs on nodes that were never meant to forward: a firewall that drops what it doesn't know, strict reverse path
-//! filters, forwarding off.
+//! Jobs on nodes that are not routers: a stateful firewall that drops by default, strict reverse path filtering, and
+//! forwarding disabled.
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream};
@@ -14,7 +14,7 @@ use tests::fixture::{REDIS_PORT, text};
 use tests::nodes::{STATEFUL, WITH_CONTAINERS, add_container, harden, nft, on_node, set, setting};
 
 /// How long a host may take to refuse a connection.
-const SHORT: Duration = Duration::from_millis(700);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The job's IPv6 address.
 fn address6(fixture: &Fixture, name: &str) -> SocketAddr {
@@ -24,7 +24,7 @@ fn address6(fixture: &Fixture, name: &str) -> SocketAddr {
 }
 
 #[test]
-fn connections_move_and_come_back_past_a_firewall_that_forwards_nothing() {
+fn connections_survive_behind_a_firewall_that_forwards_nothing() {
     let fixture = Fixture::new();
     for node in ["A", "B"] {
         harden(&fixture, node, STATEFUL);
@@ -58,7 +58,7 @@ fn wait_until(what: impl Fn() -> String, mut holds: impl FnMut() -> bool) {
 }
 
 #[test]
-fn a_connection_outlives_an_uplink_that_goes_down_and_routes_that_somebody_removes() {
+fn a_connection_survives_an_uplink_flap_and_flushed_routes() {
     let fixture = Fixture::new();
     for node in ["A", "B"] {
         harden(&fixture, node, STATEFUL);
@@ -72,14 +72,14 @@ fn a_connection_outlives_an_uplink_that_goes_down_and_routes_that_somebody_remov
     };
     down_and_up("A");
     counter.steps(10);
-    // As a network service does that doesn't know them.
+    // A network manager removes routes and qdiscs that it didn't create.
     on_node(&fixture, "A", &["ip", "route", "flush", "proto", "static"]);
     on_node(&fixture, "A", &["tc", "qdisc", "del", "dev", "eth0", "clsact"]);
     counter.steps(10);
     set(&fixture, "A", "ipv4/conf/lo/forwarding", "0");
     counter.steps(10);
     fixture.move_job("redis", "A", "B");
-    // The client knows the job's old node only, as if it had missed the announcement.
+    // Pin the client's neighbour entry to the old node, as if it had missed the gratuitous ARP.
     let address = server.ip().to_string();
     let link = fixture.lab.namespace("A").expect("the node").run(|| Netlink::open()?.link("eth0"));
     let hardware = link.expect("the uplink").ethernet.expect("it is one of Ethernet");
@@ -94,7 +94,7 @@ fn a_connection_outlives_an_uplink_that_goes_down_and_routes_that_somebody_remov
 }
 
 #[test]
-fn the_last_job_leaves_the_machines_network_as_it_was() {
+fn network_settings_are_restored_after_the_last_job() {
     let fixture = Fixture::new();
     let state = |node| {
         let programs = on_node(&fixture, node, &["tc", "qdisc", "show", "dev", "eth0"]);
@@ -134,13 +134,13 @@ fn clients_on_a_node_and_in_its_containers_keep_their_connections() {
     assert_eq!(rules.matches("counter packets 0 bytes 0 drop").count(), 2, "{rules}");
 }
 
-/// What the documentation says to add to such a firewall.
-const JOBS_MAY_PASS: &str = "
+/// The rules that the manual recommends for such a firewall.
+const ALLOW_JOBS: &str = "
 add rule inet stateful forward iifname \"mig*\" accept
 add rule inet stateful forward oifname \"mig*\" accept";
 
 #[test]
-fn a_job_stays_where_its_clients_reach_it() {
+fn a_migration_to_a_node_whose_firewall_blocks_jobs_is_refused() {
     let fixture = Fixture::with_daemon_arguments("--firewall respect");
     let server = fixture.serve_redis();
     let mut counter = Counter::new(&fixture, server);
@@ -150,7 +150,7 @@ fn a_job_stays_where_its_clients_reach_it() {
     assert!(message.contains("of chain forward in table inet stateful drops packets of jobs"), "{message}");
     assert!(message.contains("nft 'insert rule inet stateful forward iifname \"mig*\" accept'"), "{message}");
     counter.steps(50);
-    nft(&fixture, "B", JOBS_MAY_PASS);
+    nft(&fixture, "B", ALLOW_JOBS);
     fixture.back_and_forth("redis", 1, |_| counter.steps(50));
 }
 
@@ -159,7 +159,7 @@ fn a_respected_firewall_sees_the_packets_of_jobs_and_nothing_else_is_forwarded()
     let fixture = Fixture::with_daemon_arguments("--firewall respect");
     for node in ["A", "B"] {
         harden(&fixture, node, STATEFUL);
-        nft(&fixture, node, JOBS_MAY_PASS);
+        nft(&fixture, node, ALLOW_JOBS);
     }
     let server = fixture.serve_redis();
     let mut counters = [server, address6(&fixture, "redis")].map(|server| Counter::new(&fixture, server));
@@ -169,7 +169,7 @@ fn a_respected_firewall_sees_the_packets_of_jobs_and_nothing_else_is_forwarded()
         }
     });
     nft(&fixture, "A", "insert rule inet stateful forward tcp dport 6379 counter drop");
-    assert!(fixture.connect(server).is_err(), "the firewall was passed by");
+    assert!(fixture.connect(server).is_err(), "the firewall was bypassed");
     nft(&fixture, "A", "flush chain inet stateful forward");
     let examined = fixture.migd("A", &["doctor", "--json"]).output().expect("migd starts");
     let report: migd::api::DoctorReport = serde_json::from_slice(&examined.stdout).expect("a report");
@@ -179,17 +179,17 @@ fn a_respected_firewall_sees_the_packets_of_jobs_and_nothing_else_is_forwarded()
     on_node(&fixture, "A", &["sh", "-c", remedy]);
     assert!(fixture.connect(server).is_ok(), "the remedy didn't help: {remedy}");
 
-    // Another address behind node A: the firewall would let packets pass, but this machine is no router.
+    // Route another address through node A. Its firewall would allow that, but the node must not act as a router.
     nft(&fixture, "A", "flush ruleset");
     let elsewhere = ["ip", "route", "add", "198.51.100.1", "via", "10.99.0.2"];
     on_node(&fixture, "A", &elsewhere);
     on_node(&fixture, "B", &["ip", "addr", "add", "198.51.100.1/32", "dev", "lo"]);
     let via_a = ["ip", "route", "add", "198.51.100.1", "via", "10.99.0.1"];
     assert!(fixture.start_in_client(&via_a).output().status.success());
-    let refused = || fixture.client().run(|| TcpStream::connect_timeout(&"198.51.100.1:9".parse().unwrap(), SHORT));
-    assert_eq!(refused().expect_err("nobody listens").kind(), ErrorKind::TimedOut);
+    let refused = || fixture.client().run(|| TcpStream::connect_timeout(&"198.51.100.1:9".parse().unwrap(), CONNECT_TIMEOUT));
+    assert_eq!(refused().expect_err("the port is closed").kind(), ErrorKind::TimedOut);
     set(&fixture, "A", "ipv4/ip_forward", "1");
-    // Somebody else wants the machine to be a router: it answers for the port that is closed.
+    // Once the administrator enables forwarding, the SYN reaches node B, which refuses it.
     wait_until(
         || "not forwarded".into(),
         || refused().is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused),
@@ -197,7 +197,7 @@ fn a_respected_firewall_sees_the_packets_of_jobs_and_nothing_else_is_forwarded()
 }
 
 #[test]
-fn a_restarted_daemon_changes_how_running_jobs_meet_the_firewall() {
+fn a_restarted_daemon_applies_a_new_firewall_mode_to_running_jobs() {
     let mut fixture = Fixture::new();
     harden(&fixture, "A", STATEFUL);
     let settings = ["ipv4/ip_forward", "ipv4/conf/eth0/forwarding", "ipv6/conf/all/forwarding"];
@@ -208,8 +208,8 @@ fn a_restarted_daemon_changes_how_running_jobs_meet_the_firewall() {
     {
         let _respects = Respecting::start(&fixture);
         wait_until(|| "not respected".into(), || forwards(&fixture) == ["0", "1", "1"]);
-        assert!(fixture.connect(server).is_err(), "the firewall was passed by");
-        nft(&fixture, "A", JOBS_MAY_PASS);
+        assert!(fixture.connect(server).is_err(), "the firewall was bypassed");
+        nft(&fixture, "A", ALLOW_JOBS);
         counter.steps(10);
     }
     nft(&fixture, "A", "flush chain inet stateful forward");
@@ -219,7 +219,7 @@ fn a_restarted_daemon_changes_how_running_jobs_meet_the_firewall() {
     Counter::new(&fixture, server).steps(1);
 }
 
-/// Node A's daemon with another argument.
+/// Node A's daemon, started with `--firewall respect`.
 struct Respecting(Child);
 
 impl Respecting {
@@ -235,7 +235,7 @@ impl Respecting {
 
 impl Drop for Respecting {
     fn drop(&mut self) {
-        // Both fail only when it ended by itself.
+        // Both fail only if it has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }

@@ -1,5 +1,5 @@
-//! What the first release wrote and said is read by this one, with the right values (`fixtures/make` tells how it was
-//! recorded). What only the daemon and the shim can read is tested beside it.
+//! This release reads, with the right values, the files and messages of release 0.1.0 (see `fixtures/make`). Formats
+//! that are private to the daemon or the shim are tested in those crates.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -38,7 +38,7 @@ fn state() -> tempfile::TempDir {
 }
 
 #[test]
-fn the_directory() {
+fn the_cluster_store() {
     let state = state();
     let engine = Embedded::open(&state.path().join("directory.redb")).expect("it opens");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -87,15 +87,15 @@ struct Daemon {
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        // Both fail only when it ended by itself.
+        // Both fail only if it has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
 impl Daemon {
-    /// Goes on with the state directory, at the address that its node had. `options` follow from where that directory
-    /// is.
+    /// Starts a daemon on a copy of the state directory, at its node's original address. `options` gets the copy's
+    /// path.
     fn start(options: impl FnOnce(&Path) -> Vec<String>) -> Daemon {
         let state = state();
         let namespace = std::thread::spawn(|| {
@@ -133,7 +133,7 @@ fn a_state_directory() {
     check_jobs(&Daemon::start(|state| vec!["--create".into(), format!("--state={}", state.display())]));
 }
 
-/// The first release had its state where a service has its control socket.
+/// Release 0.1.0 kept its state in the directory where the service now has its control socket.
 #[test]
 fn a_state_directory_that_a_service_takes_over() {
     let own = |state: &Path| state.join("service");
@@ -153,7 +153,7 @@ fn a_state_directory_that_a_service_takes_over() {
 /// Checks all that the first release recorded of node A's jobs.
 fn check_jobs(daemon: &Daemon) {
     let until = Instant::now() + Duration::from_secs(20);
-    // Of those that ran the shims are gone, as after a reboot.
+    // The shims of the running jobs are gone, as after a reboot.
     let jobs = loop {
         if let Some(jobs) = daemon.jobs().filter(|jobs| jobs.values().filter(|job| job.exit.is_some()).count() == 5) {
             break jobs;
@@ -188,7 +188,7 @@ fn check_jobs(daemon: &Daemon) {
     daemon.migd(&["addr", "check"]);
 }
 
-/// What a shim sent in a move.
+/// The messages that a shim sent in a migration.
 #[derive(Default)]
 struct Sent {
     kinds: Vec<handoff::message::Kind>,
@@ -201,7 +201,7 @@ struct Sent {
     promised: Vec<(SectionKind, u64)>,
 }
 
-/// Reads the frames of a connection behind what the daemons said.
+/// Decodes a recorded connection's migration messages, skipping the daemons' frames that precede them.
 fn frames(file: &str, mut each: impl FnMut(Message<'_>)) {
     let bytes = std::fs::read(fixture("peers").join(file)).expect("it is there");
     let mut rest = &bytes[..];
@@ -247,7 +247,7 @@ fn sent(file: &str) -> Sent {
 }
 
 #[test]
-fn the_images_of_a_move() {
+fn the_images_of_a_migration() {
     let mut sent = sent("11-B-A.asked");
     let claim = sent.claim.as_ref().expect("an offer");
     assert_eq!((claim.epoch, claim.source.as_str(), claim.target.as_str()), (1, "B", "A"));
@@ -281,8 +281,8 @@ fn the_images_of_a_move() {
     assert!(matches!(&open(10).kind, Kind::Epoll { watches } if watches.len() == 2), "{:?}", open(10));
 
     let mut net: NetImage = codec::from_slice(&sent.sections[&SectionKind::Net]).expect("the sockets");
-    std::mem::take(&mut sent.told).complete(&mut net).expect("the idle one was told");
-    let stack = *net.stack.expect("the sockets go along");
+    std::mem::take(&mut sent.told).complete(&mut net).expect("the preview has the idle socket");
+    let stack = *net.stack.expect("the image includes the sockets");
     assert_eq!(stack.counts(), (3, 0, 0));
     let addresses = ADDRESSES.map(|address| address.parse().expect("an address")).to_vec();
     let now = StackInstant::from_millis(5);
@@ -293,16 +293,16 @@ fn the_images_of_a_move() {
     assert_eq!(states, [(State::Established, 6), (State::Established, 9), (State::Listen, 0)]);
 }
 
-/// A process that leaves its sockets at home.
+/// A migration that leaves the sockets on the home node.
 #[test]
-fn the_images_of_a_move_without_sockets() {
+fn the_images_of_a_migration_without_sockets() {
     let sent = sent("15-A-B.asked");
     let net: NetImage = codec::from_slice(&sent.sections[&SectionKind::Net]).expect("the sockets");
     assert!(net.stack.is_none() && net.away.is_some());
 }
 
 #[test]
-fn the_answers_to_a_move() {
+fn the_targets_responses_in_a_migration() {
     let mut said = Vec::new();
     frames("11-B-A.answered", |message| {
         match &message {

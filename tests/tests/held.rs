@@ -1,4 +1,5 @@
-//! Jobs with a thread that waits in the kernel and heeds no signals: their moves are given up, they run on, and they can be killed.
+//! Jobs with a thread in uninterruptible sleep: their migrations are aborted, they keep running, and they can be
+//! killed.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -10,10 +11,10 @@ use sys::proc::{Place, Proc};
 use tests::Fixture;
 use tests::processes::{go_on, stop};
 
-/// How soon the end of a move that can't be, and of a killed job, is to be known.
-const SOON: Duration = Duration::from_secs(8);
+/// How long an abort or a kill may take.
+const TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Waits in vfork until a file is there.
+/// Blocks in vfork until a file exists.
 const VFORK: &str = r#"
 import ctypes, os, sys, time
 # clone(2) with CLONE_VFORK: the parent waits until the child ends or executes a program.
@@ -32,30 +33,30 @@ fn start_vfork(fixture: &Fixture) {
     fixture.wait_for_log("A", "parent", "the child is there");
 }
 
-/// Tries to move a job that can't be stopped; returns why it stayed.
-fn move_in_vain(fixture: &Fixture, job: &str) -> String {
+/// Attempts to migrate a job that can't be paused, and returns the reason for the abort.
+fn attempt_migration(fixture: &Fixture, job: &str) -> String {
     let start = Instant::now();
     let outcome = fixture.lab.try_move(job, "A", "B");
-    assert!(start.elapsed() < SOON, "it took {:?}", start.elapsed());
+    assert!(start.elapsed() < TIMEOUT, "it took {:?}", start.elapsed());
     match outcome {
         Ok(MoveOutcome::Aborted { reason, .. }) => reason,
         other => panic!("{other:?}\n{}", fixture.state_logs()),
     }
 }
 
-/// Kills a job and waits until it is listed as ended.
+/// Kills a job and waits until it is listed as exited.
 fn kill_job(fixture: &Fixture, job: &str) {
     let start = Instant::now();
     let _ = fixture.migd_output("A", &["kill", "-s", "KILL", job]);
     assert_eq!(fixture.wait_for_end(job), Exit::Signal(libc::SIGKILL));
-    assert!(start.elapsed() < SOON, "it took {:?}", start.elapsed());
+    assert!(start.elapsed() < TIMEOUT, "it took {:?}", start.elapsed());
 }
 
 #[test]
-fn a_parent_in_vfork_runs_on_after_its_move_was_given_up() {
+fn a_parent_in_vfork_continues_after_an_aborted_migration() {
     let fixture = Fixture::new();
     start_vfork(&fixture);
-    let reason = move_in_vain(&fixture, "parent");
+    let reason = attempt_migration(&fixture, "parent");
     assert!(reason.contains("vfork"), "{reason}");
     std::fs::write(fixture.path("flag"), "").expect("the test's directory");
     fixture.wait_for_log("A", "parent", "the parent runs on");
@@ -63,14 +64,14 @@ fn a_parent_in_vfork_runs_on_after_its_move_was_given_up() {
 }
 
 #[test]
-fn a_parent_in_vfork_can_be_killed_after_its_move_was_given_up() {
+fn a_parent_in_vfork_can_be_killed_after_an_aborted_migration() {
     let fixture = Fixture::new();
     start_vfork(&fixture);
-    move_in_vain(&fixture, "parent");
+    attempt_migration(&fixture, "parent");
     kill_job(&fixture, "parent");
 }
 
-/// A file server that answers nothing. Its mount is on node A, and goes with the lab.
+/// A FUSE server that never responds. It is mounted on node A, and unmounted with the lab.
 struct SilentServer(Child);
 
 const SILENT: &str = r#"
@@ -81,7 +82,7 @@ options = f"fd={device},rootmode=40000,user_id=0,group_id=0".encode()
 if libc.mount(b"silent", sys.argv[1].encode(), b"fuse", 0, options) != 0:
     sys.exit(os.strerror(ctypes.get_errno()))
 print("mounted", flush=True)
-# FUSE_INIT alone is answered: version, and how much may be written at once.
+# Respond only to FUSE_INIT, with the version and max_write.
 unique = struct.unpack_from("Q", os.read(device, 1 << 20), 8)[0]
 answer = struct.pack("IIIIHHI", 7, 31, 0, 0, 0, 0, 4096).ljust(64, b"\0")
 os.write(device, struct.pack("IiQ", 16 + len(answer), 0, unique) + answer)
@@ -109,13 +110,13 @@ impl SilentServer {
 
 impl Drop for SilentServer {
     fn drop(&mut self) {
-        // With it the kernel ends everything that waits for its answers.
+        // The kernel then aborts all pending requests.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// One thread asks for a file that never comes, another counts.
+/// One thread blocks in stat(2), and another counts.
 const CLIENT: &str = r#"
 import os, sys, threading, time
 threading.Thread(target=os.stat, args=[sys.argv[1] + "/file"]).start()
@@ -127,22 +128,22 @@ while True:
 "#;
 
 #[test]
-fn a_job_with_a_dead_file_server_runs_on_and_can_be_killed() {
+fn a_job_with_a_hung_file_server_continues_and_can_be_killed() {
     let fixture = Fixture::new();
     let (_server, mut wait_for) = SilentServer::start(&fixture, "/srv/silent");
     wait_for("mounted");
     let _ = fixture.run("A", "client", &["python3", "-S", "-c", CLIENT, "/srv/silent"]);
     wait_for("asked");
-    let reason = move_in_vain(&fixture, "client");
+    let reason = attempt_migration(&fixture, "client");
     assert!(reason.contains("request_wait_answer"), "{reason}");
     let count = fixture.logs("A", "client").lines().count();
     fixture.wait_for_log("A", "client", &format!("count {}\n", count + 5));
-    // The kernel doesn't let the thread end even then.
+    // Even SIGKILL doesn't wake the blocked thread.
     kill_job(&fixture, "client");
 }
 
 #[test]
-fn a_job_that_is_frozen_for_a_move_can_be_killed() {
+fn a_job_that_is_paused_for_a_migration_can_be_killed() {
     let fixture = Fixture::new();
     // So large that the copy takes a while.
     let script = "import time; data = b'x' * (400 << 20); print('ready', flush=True); time.sleep(1000)";
@@ -150,13 +151,13 @@ fn a_job_that_is_frozen_for_a_move_can_be_killed() {
     fixture.wait_for_log("A", "frozen", "ready");
     let pid = job.pid.expect("it runs").try_into().expect("pids are positive");
     let status = migd::lab::ask::<DaemonStatus>(&fixture.lab.control("B"), &DaemonRequest::Status);
-    let daemon = status.expect("the daemon answers").pid;
+    let daemon = status.expect("the daemon responds").pid;
     std::thread::scope(|scope| {
         let moving = scope.spawn(|| fixture.lab.try_move("frozen", "A", "B"));
-        while fixture.lab.jobs("A").expect("the daemon answers").iter().all(|job| job.moving_to.is_none()) {}
-        // The target can't ask for the job, which stands still meanwhile.
+        while fixture.lab.jobs("A").expect("the daemon responds").iter().all(|job| job.moving_to.is_none()) {}
+        // With its daemon stopped, the target can't commit, so the job stays paused.
         stop(daemon);
-        wait_until_it_stands(pid);
+        wait_until_paused(pid);
         let start = Instant::now();
         let killed = fixture.lab.kill("A", "frozen");
         let took = start.elapsed();
@@ -168,9 +169,9 @@ fn a_job_that_is_frozen_for_a_move_can_be_killed() {
     });
 }
 
-/// Waits until a process stands still for its tracer, and not for a moment only.
-fn wait_until_it_stands(pid: u32) {
-    let deadline = Instant::now() + SOON;
+/// Waits until a process has been in a ptrace stop for 50 consecutive checks.
+fn wait_until_paused(pid: u32) {
+    let deadline = Instant::now() + TIMEOUT;
     let mut looks = 0;
     while looks < 50 {
         assert!(Instant::now() < deadline, "it isn't frozen");

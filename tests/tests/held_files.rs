@@ -168,7 +168,7 @@ fn private_directories_move_with_the_job_and_connections_can_be_closed() {
 fn a_file_that_is_opened_during_a_migration_is_not_lost() {
     let fixture = Fixture::new();
     let mut job = Python::start(&fixture, "A", "job", &[]);
-    // It holds a new temporary file at almost any moment, and checks each before it lets go.
+    // The job almost always has a new temporary file open, and verifies each before closing it.
     job.run(
         "import threading\nerrors = []\ndef churn():\n  for n in range(10**9):\n    try:\n      with open(f'/tmp/churn{n}', 'w+', buffering=1) as file:\n        \
          print(n, file=file); threading.Event().wait(0.002); file.seek(0); assert file.read() == f'{n}\\n'; os.remove(file.name)\n    \

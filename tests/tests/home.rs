@@ -1,5 +1,4 @@
-//! Jobs whose sockets stay at home while their process is elsewhere: the same servers, the same loads and the same demands as on any
-//! other move, on every way such a job can go.
+//! Home-routed sockets: servers under load migrate while their sockets stay on the home node, in every transition.
 
 use std::io::{ErrorKind, Read};
 use std::time::{Duration, Instant};
@@ -15,19 +14,19 @@ use tests::signals::uninterrupted;
 use tests::{Fixture, Load, datagrams};
 
 const PORT: u16 = 7000;
-/// Far longer than anything awaited here takes.
-const PATIENCE: Duration = Duration::from_secs(40);
+/// Far longer than any awaited event takes.
+const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Where the sockets go with a move.
+/// Whether a migration leaves the sockets on the home node or transfers them.
 #[derive(Clone, Copy, Debug)]
 enum Sockets {
     Home,
     Along,
 }
 
-/// Every way from every place: the process leaves its sockets, goes on without them, comes back to them, leaves them again and
-/// is followed by them.
-const WAYS: [(&str, &str, Sockets, Option<&str>); 6] = [
+/// Source, target, socket placement and the expected home node. The processes leave their sockets, migrate again,
+/// return to them, leave them again, and then get them transferred.
+const TRANSITIONS: [(&str, &str, Sockets, Option<&str>); 6] = [
     ("A", "B", Sockets::Home, Some("A")),
     ("B", "C", Sockets::Home, Some("A")),
     ("C", "A", Sockets::Home, None),
@@ -36,17 +35,17 @@ const WAYS: [(&str, &str, Sockets, Option<&str>); 6] = [
     ("C", "A", Sockets::Along, None),
 ];
 
-/// The node with the job's sockets, if that is another than the job's own, as `migd ps` shows it; and where the job is.
+/// The job's node, and its home node if that is another one.
 fn places(fixture: &Fixture, name: &str) -> (String, Option<String>) {
-    let jobs = fixture.lab.jobs("A").expect("the daemon answers");
+    let jobs = fixture.lab.jobs("A").expect("the daemon responds");
     let job = jobs.into_iter().find(|job| job.name == name).expect("the job runs");
     (job.node, job.home.map(|home| home.node))
 }
 
-fn goes_every_way(fixture: &Fixture, name: &str, load: Load) {
+fn survives_every_transition(fixture: &Fixture, name: &str, load: Load) {
     load.must_progress();
     let watch = Watch::start(&fixture.client(), Sieve::Refusals).expect("a capture");
-    for (from, to, sockets, home) in WAYS {
+    for (from, to, sockets, home) in TRANSITIONS {
         match sockets {
             Sockets::Home => fixture.move_process(name, from, to),
             Sockets::Along => fixture.move_job(name, from, to),
@@ -67,36 +66,36 @@ fn goes_every_way(fixture: &Fixture, name: &str, load: Load) {
 }
 
 #[test]
-fn redis_goes_every_way() {
+fn redis_survives_every_transition() {
     let fixture = Fixture::with_nodes(3);
     let server = fixture.serve_redis();
     let load = Load::start(|| fixture.client(), 3, move |number, shared| redis(server, number + 1, shared));
-    goes_every_way(&fixture, "redis", load);
+    survives_every_transition(&fixture, "redis", load);
 }
 
 #[test]
-fn python_echo_goes_every_way() {
+fn python_echo_survives_every_transition() {
     let fixture = Fixture::with_nodes(3);
     let script = python_echo(&fixture);
     let server = fixture.serve("echo", &["python3", &script, &PORT.to_string()], PORT);
     let load = Load::start(|| fixture.client(), 3, move |number, shared| echo(server, number + 1, shared));
-    goes_every_way(&fixture, "echo", load);
+    survives_every_transition(&fixture, "echo", load);
 }
 
-/// No datagram is lost, and none comes twice.
+/// No datagram is lost or duplicated.
 #[test]
-fn datagrams_go_every_way() {
+fn udp_echo_survives_every_transition() {
     let fixture = Fixture::with_nodes(3);
     let script = python_udp(&fixture);
     let argv = ["python3", &script, "::", &PORT.to_string()];
     let servers = datagrams::serve(&fixture, "udp", &argv, PORT, b"anybody there?");
     let echo = move |number, shared: &_| datagrams::echo(servers[usize::from(number % 2 == 1)], number + 1, shared);
-    goes_every_way(&fixture, "udp", Load::start(|| fixture.client(), 4, echo));
+    survives_every_transition(&fixture, "udp", Load::start(|| fixture.client(), 4, echo));
 }
 
 /// Waits until the listing of a node's daemon satisfies a condition.
 fn wait_for(fixture: &Fixture, node: &str, mut until: impl FnMut(&[JobView]) -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let jobs = fixture.lab.jobs(node);
         if jobs.as_ref().is_ok_and(|jobs| until(jobs)) {
@@ -107,13 +106,13 @@ fn wait_for(fixture: &Fixture, node: &str, mut until: impl FnMut(&[JobView]) -> 
     }
 }
 
-fn wait_until_home_has_ended(fixture: &Fixture) {
+fn wait_until_home_shim_exits(fixture: &Fixture) {
     wait_for(fixture, "A", |jobs| jobs.iter().all(|job| job.state == JobState::Exited));
     fixture.wait_until_empty("A");
 }
 
 #[test]
-fn iperf3_server_leaves_its_sockets_and_is_followed_in_each_direction() {
+fn iperf3_server_survives_home_routing_in_each_direction() {
     let fixture = Fixture::new();
     let port = PORT.to_string();
     let job = fixture.run("A", "iperf", &["iperf3", "-s", "-p", &port, "--forceflush"]);
@@ -138,7 +137,7 @@ fn iperf3_server_leaves_its_sockets_and_is_followed_in_each_direction() {
 }
 
 #[test]
-fn a_lost_home_is_seen_and_the_job_runs_on() {
+fn a_lost_home_node_is_reported_and_the_job_continues() {
     let fixture = Fixture::new();
     let server = fixture.serve_redis();
     fixture.move_process("redis", "A", "B");
@@ -158,7 +157,7 @@ fn a_lost_home_is_seen_and_the_job_runs_on() {
 }
 
 #[test]
-fn a_lost_process_is_told_to_its_peers_and_leaves_no_home() {
+fn a_lost_job_resets_its_connections_and_its_home_shim_exits() {
     let fixture = Fixture::new();
     let server = fixture.serve_redis();
     fixture.move_process("redis", "A", "B");
@@ -169,11 +168,11 @@ fn a_lost_process_is_told_to_its_peers_and_leaves_no_home() {
         kill(pid);
     }
     assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect_err("a reset").kind(), ErrorKind::ConnectionReset);
-    wait_until_home_has_ended(&fixture);
+    wait_until_home_shim_exits(&fixture);
 }
 
 #[test]
-fn a_job_that_ends_away_from_home_ends_its_connections_in_order() {
+fn a_job_that_exits_on_another_node_closes_its_connections_gracefully() {
     let fixture = Fixture::new();
     let server = fixture.serve_redis();
     fixture.move_process("redis", "A", "B");
@@ -181,19 +180,19 @@ fn a_job_that_ends_away_from_home_ends_its_connections_in_order() {
     std::io::Write::write_all(&mut stream, b"PING\r\n").expect("it is connected");
     assert_eq!(uninterrupted(|| stream.read(&mut [0; 16])).expect("an answer"), 7);
     std::io::Write::write_all(&mut stream, b"SHUTDOWN NOSAVE\r\n").expect("it is connected");
-    assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect("an orderly end"), 0);
-    wait_until_home_has_ended(&fixture);
+    assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect("end of file"), 0);
+    wait_until_home_shim_exits(&fixture);
 }
 
 #[test]
-fn a_move_that_fails_leaves_all_as_it_was() {
+fn a_failed_migration_changes_nothing() {
     let mut fixture = Fixture::with_nodes(3);
     let server = fixture.serve_redis();
     let load = Load::start(|| fixture.client(), 2, move |number, shared| redis(server, number + 1, shared));
     load.must_progress();
     fixture.move_process("redis", "A", "B");
     load.must_progress();
-    // The target is not there, whether the sockets are to come along or not.
+    // The target is down. Try both socket placements.
     fixture.lab.kill_daemon("C").expect("it was running");
     for sockets in [SocketPlace::Home, SocketPlace::Along] {
         let outcome = fixture.lab.try_move_with("redis", "B", "C", sockets);

@@ -1,4 +1,4 @@
-//! Jobs kept apart: who they are, what they may do and use, and what they see. The same after moves as before.
+//! Isolation of jobs: credentials, capabilities, resource limits and visible files are the same after a migration.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -12,9 +12,9 @@ use tests::fixture::{REDIS_PORT, text};
 use tests::load::{Load, http};
 use tests::programs::{nginx_configuration, write_pattern};
 
-/// With it, daemons can give a process higher limits than they have (capabilities(7)).
+/// Allows a daemon to raise a process's hard limits above its own (capabilities(7)).
 const CAP_SYS_RESOURCE: u32 = 24;
-/// Where servers listen that aren't at a port of their own.
+/// The port of servers that have no standard one.
 const PORT: u16 = 7000;
 
 /// Starts a job in the background on node A and returns how node A lists it.
@@ -29,8 +29,8 @@ fn job(fixture: &Fixture, name: &str) -> JobView {
     jobs.into_iter().find(|job| job.name == name).unwrap_or_else(|| panic!("{name} is not listed"))
 }
 
-/// Users, groups and capabilities of a job's first process and all that descend from it, by their order.
-fn rights(fixture: &Fixture, name: &str) -> Vec<String> {
+/// The UIDs, GIDs and capabilities of a job's main process and all its descendants, sorted.
+fn credentials(fixture: &Fixture, name: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut next = vec![job(fixture, name).pid.expect("it runs")];
     while let Some(process) = next.pop() {
@@ -48,7 +48,7 @@ fn rights(fixture: &Fixture, name: &str) -> Vec<String> {
 fn database(fixture: &Fixture) -> (String, String) {
     let versions = fs::read_dir("/usr/lib/postgresql").expect("postgresql is installed");
     let programs = versions.flatten().map(|version| version.path().join("bin")).max().expect("a version");
-    let programs = programs.to_str().expect("plain names").to_owned();
+    let programs = programs.to_str().expect("a UTF-8 path").to_owned();
     let data = fixture.path("data");
     let script = "install -d -o postgres \"$1\" && exec setpriv --reuid postgres --regid postgres --init-groups \"$0/initdb\" \
                   -D \"$1\" --auth trust --no-sync";
@@ -60,7 +60,7 @@ fn database(fixture: &Fixture) -> (String, String) {
 }
 
 #[test]
-fn postgresql_is_its_own_user_everywhere() {
+fn postgresql_keeps_its_user() {
     let fixture = Fixture::new();
     let (programs, data) = database(&fixture);
     let argv = [&format!("{programs}/postgres"), "-D", &data, "-k", "", "-c", "listen_addresses=*"];
@@ -77,27 +77,27 @@ fn postgresql_is_its_own_user_everywhere() {
     writeln!(say, "CREATE TEMP TABLE counted (n int); INSERT INTO counted VALUES (0);").expect("psql reads");
     let mut count = || {
         writeln!(say, "UPDATE counted SET n = n + 1 RETURNING n;").expect("psql reads");
-        lines.next().expect("the connection stands").expect("a line").parse::<i32>().expect("a number")
+        lines.next().expect("the connection is open").expect("a line").parse::<i32>().expect("a number")
     };
     assert_eq!(count(), 1);
-    let before = rights(&fixture, "db");
+    let before = credentials(&fixture, "db");
     let user = text(&Command::new("id").args(["-u", "postgres"]).output().expect("id").stdout);
     let ids = format!("Uid:\t{0}\t{0}\t{0}\t{0}", user.trim());
     assert!(
-        before.iter().all(|rights| rights.contains(&ids) && rights.contains("CapEff:\t0000000000000000")),
+        before.iter().all(|credentials| credentials.contains(&ids) && credentials.contains("CapEff:\t0000000000000000")),
         "{before:?}"
     );
     for (from, to, counted) in [("A", "B", 2), ("B", "A", 3)] {
         fixture.move_job("db", from, to);
         assert_eq!(count(), counted);
-        assert_eq!(rights(&fixture, "db"), before, "on node {to}");
+        assert_eq!(credentials(&fixture, "db"), before, "on node {to}");
     }
     drop(say);
     psql.wait().expect("our child");
 }
 
 #[test]
-fn nginx_is_root_with_two_capabilities_everywhere() {
+fn nginx_keeps_exactly_two_capabilities() {
     let fixture = Fixture::new();
     write_pattern(fixture.path("file"), 9, 3 << 20);
     let configuration = nginx_configuration(&fixture, PORT);
@@ -107,18 +107,18 @@ fn nginx_is_root_with_two_capabilities_everywhere() {
     fixture.wait_until_it_serves("web", server);
     let load = Load::start(|| fixture.client(), 2, move |_, shared| http(server, "/file", 9, 3 << 20, shared));
     load.must_progress();
-    let before = rights(&fixture, "web");
-    assert!(before.len() > 1 && before.iter().all(|rights| rights.contains("CapBnd:\t00000000000000c0")), "{before:?}");
+    let before = credentials(&fixture, "web");
+    assert!(before.len() > 1 && before.iter().all(|credentials| credentials.contains("CapBnd:\t00000000000000c0")), "{before:?}");
     for (from, to) in [("A", "B"), ("B", "A")] {
         fixture.move_job("web", from, to);
         load.must_progress();
-        assert_eq!(rights(&fixture, "web"), before, "on node {to}");
+        assert_eq!(credentials(&fixture, "web"), before, "on node {to}");
     }
     load.stop().unwrap_or_else(|errors| panic!("{errors}"));
 }
 
-/// How many processes the user of a job's first process may have.
-fn most_processes(fixture: &Fixture, name: &str) -> String {
+/// The hard RLIMIT_NPROC of a job's main process.
+fn process_limit(fixture: &Fixture, name: &str) -> String {
     let limits = fs::read_to_string(format!("/proc/{}/limits", job(fixture, name).pid.expect("it runs")));
     let limits = limits.expect("it runs");
     let line = limits.lines().find(|line| line.starts_with("Max processes")).expect("every process has it");
@@ -126,24 +126,24 @@ fn most_processes(fixture: &Fixture, name: &str) -> String {
 }
 
 #[test]
-fn a_node_with_lower_limits_takes_jobs_of_others() {
+fn a_node_with_lower_rlimits_accepts_jobs() {
     let fixture = Fixture::new();
     // The kernel's own limit depends on the memory.
     let daemon = fixture.daemon("B").to_string();
     let lowered = Command::new("prlimit").args(["--nproc=3000", "--pid", &daemon]).status().expect("util-linux");
     assert!(lowered.success());
     run(&fixture, "sleeper", &["--user", "nobody"], &["sleep", "infinity"]);
-    let before = most_processes(&fixture, "sleeper");
+    let before = process_limit(&fixture, "sleeper");
     assert_ne!(before, "3000");
     fixture.move_job("sleeper", "A", "B");
     let own = fs::read_to_string("/proc/self/status").expect("we run");
     let own = own.lines().find_map(|line| line.strip_prefix("CapEff:\t")).expect("every process has them");
     let may_raise = u64::from_str_radix(own, 16).expect("hexadecimal") & 1 << CAP_SYS_RESOURCE != 0;
-    assert_eq!(most_processes(&fixture, "sleeper"), if may_raise { before } else { "3000".to_owned() });
+    assert_eq!(process_limit(&fixture, "sleeper"), if may_raise { before } else { "3000".to_owned() });
     fixture.move_job("sleeper", "B", "A");
 }
 
-/// Has as many more megabytes as each line says.
+/// Reads a number from each line, and allocates that many more megabytes.
 const GREEDY: &str = r#"
 import socket
 listener = socket.create_server(("", 7000))
@@ -155,31 +155,39 @@ while True:
         connection.sendall(b"%d\n" % sum(map(len, kept)))
 "#;
 
-/// The limits of a job, as the kernel has them.
+/// The limits of a job's cgroup.
 fn limits(fixture: &Fixture, name: &str) -> Vec<String> {
     let groups =
         fs::read_to_string(format!("/proc/{}/cgroup", job(fixture, name).pid.expect("it runs"))).expect("it runs");
-    let group = groups.lines().find_map(|line| line.strip_prefix("0::/")).expect("control groups of version 2");
+    let group = groups.lines().find_map(|line| line.strip_prefix("0::/")).expect("cgroup v2");
     let read = |file| fs::read_to_string(Path::new("/sys/fs/cgroup").join(group).join(file)).expect("it has limits");
     ["memory.max", "cpu.max", "pids.max"].map(read).into()
 }
 
 #[test]
-fn only_the_job_that_eats_too_much_memory_ends() {
+fn only_the_job_that_exceeds_its_memory_limit_is_killed() {
     let fixture = Fixture::new();
     let options = ["--memory", "64M", "--cpus", "0.5", "--pids", "10"];
     let controllers = fs::read_to_string("/sys/fs/cgroup/cgroup.controllers").unwrap_or_default();
-    if !controllers.contains("memory") {
-        let output =
-            fixture.migd("A", &[&["run", "-d"], &options[..], &["--", "true"]].concat()).output().expect("migd starts");
-        let error = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(125), "{error}");
-        assert!(error.contains("can't limit job true on node A") && error.contains("cgroup_no_v1=all"), "{error}");
-        return;
+    if controllers.contains("memory") {
+        assert_limits_are_enforced(&fixture, &options);
+    } else {
+        assert_limits_are_refused(&fixture, &options);
     }
+}
+
+/// Without the memory controller of cgroup v2, a job with limits must not start.
+fn assert_limits_are_refused(fixture: &Fixture, options: &[&str]) {
+    let output = fixture.migd("A", &[&["run", "-d"], options, &["--", "true"]].concat()).output().expect("migd starts");
+    let error = text(&output.stderr);
+    assert_eq!(output.status.code(), Some(125), "{error}");
+    assert!(error.contains("can't limit job true on node A") && error.contains("cgroup_no_v1=all"), "{error}");
+}
+
+fn assert_limits_are_enforced(fixture: &Fixture, options: &[&str]) {
     let redis = fixture.serve_redis();
     let mut other = fixture.connect(redis).expect("it serves");
-    let greedy = run(&fixture, "greedy", &options, &["python3", "-c", GREEDY]);
+    let greedy = run(fixture, "greedy", options, &["python3", "-c", GREEDY]);
     let server = SocketAddr::new(IpAddr::V4(greedy.address), PORT);
     fixture.wait_until_it_serves("greedy", server);
     let connection = fixture.connect(server).expect("it serves");
@@ -189,23 +197,23 @@ fn only_the_job_that_eats_too_much_memory_ends() {
         (&connection).write_all(format!("{megabytes}\n").as_bytes())?;
         replies.read_line(&mut reply).map(|_| reply.trim().parse::<usize>().unwrap_or(0) >> 20)
     };
-    assert_eq!(eat(46).expect("there is room"), 46);
-    let before = limits(&fixture, "greedy");
+    assert_eq!(eat(46).expect("enough space"), 46);
+    let before = limits(fixture, "greedy");
     assert_eq!(before, ["67108864\n", "50000 100000\n", "11\n"]);
     for (from, to, all) in [("A", "B", 47), ("B", "A", 48)] {
         fixture.move_job("greedy", from, to);
         fixture.move_job("redis", from, to);
-        assert_eq!(limits(&fixture, "greedy"), before, "on node {to}");
-        assert_eq!(eat(1).expect("there is room"), all);
+        assert_eq!(limits(fixture, "greedy"), before, "on node {to}");
+        assert_eq!(eat(1).expect("enough space"), all);
     }
     let _ = eat(100);
     let _ = fixture.wait_for_end("greedy");
-    assert!(job(&fixture, "greedy").out_of_memory);
+    assert!(job(fixture, "greedy").out_of_memory);
     let listed = fixture.migd_output("A", &["ps", "-a"]);
     assert!(listed.contains("killed (SIGKILL), out of memory"), "{listed}");
-    other.write_all(b"PING\r\n").expect("the connection stands");
+    other.write_all(b"PING\r\n").expect("the connection is open");
     let mut reply = String::new();
-    BufReader::new(other).read_line(&mut reply).expect("the connection stands");
+    BufReader::new(other).read_line(&mut reply).expect("the connection is open");
     assert_eq!((reply.as_str(), redis.port()), ("+PONG\r\n", REDIS_PORT));
 }
 
@@ -222,7 +230,7 @@ fn no_record_holds_the_values_of_the_environment() {
     fixture.wait_for_log("A", "keeper", "salt-shaker tea-cup nobody\n");
     let is_written = |node: &str| {
         let state = fixture.lab.names().state(node);
-        // The job's output is its own matter.
+        // The job's own output may contain the values.
         let found =
             Command::new("grep").args(["-rlaE", "--exclude=output.log*", "salt-shaker|tea-cup"]).arg(state).output();
         text(&found.expect("grep").stdout)
@@ -241,11 +249,8 @@ fn no_record_holds_the_values_of_the_environment() {
 }
 
 #[test]
-fn a_job_neither_sees_the_daemon_nor_commands_it() {
-    let control = tempfile::Builder::new().prefix("migd-test-").tempdir().expect("a directory");
-    // Others use the directory as well, so it can't be hidden.
-    let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-    fs::set_permissions(control.path(), mode).expect("it is ours");
+fn a_job_can_neither_see_nor_control_the_daemon() {
+    
     let program = tests::fixture::binary();
     let fixture = Fixture::new();
     let lab = fixture.lab.names().root().display().to_string();
@@ -258,7 +263,7 @@ fn a_job_neither_sees_the_daemon_nor_commands_it() {
     let seen = fixture.logs("A", "looker");
     assert!(seen.lines().all(|line| line == "0"), "{seen}");
 
-    // A job with all capabilities can look below what hides the socket, but the daemon doesn't listen to it.
+    // A job with all capabilities can unmount what hides the socket, but the daemon rejects its requests.
     let socket = fixture.lab.control("A").display().to_string();
     let script = "umount $0 && exec $1 --socket $2 ps";
     let program = program.display().to_string();
@@ -268,12 +273,12 @@ fn a_job_neither_sees_the_daemon_nor_commands_it() {
 }
 
 #[test]
-fn a_missing_program_is_called_missing_behind_a_closed_directory() {
+fn a_missing_program_gives_127_despite_an_inaccessible_directory_in_path() {
     let fixture = Fixture::new();
     let closed = fixture.path("closed");
     fs::create_dir(&closed).expect("the test's directory");
     fs::copy("/bin/true", format!("{closed}/secret")).expect("the test's directory");
-    fs::set_permissions(&closed, std::os::unix::fs::PermissionsExt::from_mode(0o700)).expect("it is ours");
+    fs::set_permissions(&closed, std::os::unix::fs::PermissionsExt::from_mode(0o700)).expect("the test owns it");
     for (program, status) in [("nowhere", 127), ("secret", 126)] {
         let mut command = fixture.migd("A", &["run", "--user", "nobody", "--", program]);
         let output = command.env("PATH", format!("{closed}:/usr/bin")).output().expect("migd starts");
@@ -281,9 +286,9 @@ fn a_missing_program_is_called_missing_behind_a_closed_directory() {
     }
 }
 
-/// A move would lift the rules, and nobody would know.
+/// A migration would silently drop the Landlock rules.
 #[test]
-fn landlock_keeps_a_job_for_as_long_as_it_confines_a_thread() {
+fn landlock_is_an_obstacle_while_it_confines_a_thread() {
     let fixture = Fixture::new();
     let (script, cue) = (concat!(env!("CARGO_MANIFEST_DIR"), "/programs/landlock.py"), fixture.path("cue"));
     drop(fixture.migd_output("A", &["run", "-d", "--name", "confined", "--", "python3", "-u", script, &cue]));

@@ -1,4 +1,4 @@
-//! Ping, raw and packet sockets, and members of multicast groups, work in a job as on Linux, and move.
+//! Ping, raw and packet sockets and multicast memberships work in a job as on Linux, and survive migration.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ const GROUP: Ipv4Addr = Ipv4Addr::new(239, 7, 0, 1);
 const PORT: u16 = 7001;
 const CLIENT_V6: &str = "fd99::65";
 
-/// The program says after each round that all its sockets do what they should.
+/// The latest round in which the program verified all its sockets.
 fn round(fixture: &Fixture, node: &str) -> u32 {
     let logs = fixture.logs(node, "sockets");
     let last = logs.lines().rev().find_map(|line| line.strip_prefix("round ")?.parse().ok());
@@ -22,7 +22,7 @@ fn await_rounds(fixture: &Fixture, node: &str) {
     fixture.wait_for_log(node, "sockets", &format!("round {next}\n"));
 }
 
-/// What a client sends to the group comes back from the job.
+/// Asserts that the job responds to a datagram that is sent to the multicast group.
 fn ask_group(fixture: &Fixture) {
     let asked = fixture.client().run(|| {
         let socket = UdpSocket::bind((fixture.client_address(), 0))?;
@@ -38,7 +38,7 @@ fn ask_group(fixture: &Fixture) {
 }
 
 #[test]
-fn every_kind_moves() {
+fn every_socket_type_migrates() {
     let fixture = Fixture::new();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/programs/kinds_of_sockets.py");
     let client = fixture.client_address().to_string();
@@ -54,7 +54,7 @@ fn every_kind_moves() {
     }
 }
 
-/// As a user without rights, whom the kernel lets ping by a ping socket alone.
+/// An unprivileged user can ping only with an ICMP datagram socket.
 #[test]
 fn ping_loses_nothing() {
     let fixture = Fixture::new();
@@ -68,9 +68,9 @@ fn ping_loses_nothing() {
     assert!(logs.contains(" 20 received, 0% packet loss"), "{exit:?}: {logs}");
 }
 
-/// A job that came out of a move without its firewall would be open to all, and nobody would know.
+/// A migration would silently drop the job's firewall rules.
 #[test]
-fn devices_and_firewall_rules_keep_a_job_until_they_are_removed() {
+fn devices_and_firewall_rules_are_obstacles_until_they_are_removed() {
     let fixture = Fixture::new();
     let cue = fixture.path("cue");
     let remedies = ["ip link delete extra", "nft delete table inet ruled", "nft delete table ip6 closed"];
@@ -94,9 +94,10 @@ fn devices_and_firewall_rules_keep_a_job_until_they_are_removed() {
     fixture.move_job("guarded", "A", "B");
 }
 
-/// Two at once, since what brings one ring to its place must not show in the other. Each packet must be shown exactly once.
+/// Two captures run at once, because the packets that advance one restored ring must not appear in the other. Each real
+/// packet must appear exactly once.
 #[test]
-fn tcpdump_captures_on() {
+fn tcpdump_keeps_capturing() {
     let fixture = Fixture::new();
     let script = "tcpdump -Z root -qlni any 'udp or not (ip or ip6 or arp)' &
                   tcpdump -Z root -qlni any --immediate-mode 'udp or not (ip or ip6 or arp)' & wait";

@@ -1,4 +1,4 @@
-//! The lab itself, and what is left of it when anything in it was killed.
+//! The lab's commands and disks, and its cleanup after its processes were killed.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -11,7 +11,7 @@ use tests::Fixture;
 use tests::fixture::{binary, text};
 use tests::processes::{kill, with_argument, with_variable};
 
-/// What of a lab is on the machine: namespaces, files, mounts, loop devices, images, and processes that its daemons marked.
+/// A lab's resources on the host: namespaces, files, mounts, loop devices, images, and processes with its `MIGD_LAB`.
 fn traces(names: &Names) -> Vec<String> {
     let mut found: Vec<String> = sys::netns::named_with_prefix(&names.namespace("")).expect("/run/netns");
     for path in [names.root(), names.lock()] {
@@ -32,7 +32,7 @@ fn traces(names: &Names) -> Vec<String> {
     found
 }
 
-/// The job's processes, by an argument that only they have.
+/// Finds a job's processes by a unique argument.
 fn processes_with(argument: &str) -> Vec<u32> {
     with_argument(|found| found == argument.as_bytes())
 }
@@ -75,7 +75,7 @@ fn syslog_with(fixture: &Fixture, node: &str, texts: &[&str]) -> String {
 }
 
 #[test]
-fn commands_make_use_and_remove_a_lab() {
+fn commands_create_use_and_remove_a_lab() {
     let lab = migd::lab::own_name("test");
     let _down = Down(lab.clone());
     let run = |arguments: &[&str]| {
@@ -93,7 +93,7 @@ fn commands_make_use_and_remove_a_lab() {
     let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
     assert_eq!((code, status["nodes"].as_array().map(Vec::len)), (Some(0), Some(3)));
     let (code, _, errors) = run(&["lab", "exec", "--lab", &lab, "client1", "--", "ping", "-c1", "-W2", "10.99.0.3"]);
-    assert!(code == Some(0) || errors.contains("can't run ping"), "{errors}");
+    assert_eq!(code, Some(0), "{errors}");
     assert_eq!(run(&["lab", "exec", "--lab", &lab, "B", "--", "sh", "-c", "exit 7"]).0, Some(7));
     assert_eq!(run(&["lab", "exec", "--lab", &lab, "B", "--", "/no/such/program"]).0, Some(127));
     let (code, _, errors) = run(&["lab", "exec", "--lab", &lab, "Z", "--", "true"]);
@@ -282,7 +282,7 @@ fn commands_use_a_lab_with_disks_and_no_other_lab_keeps_its_disks() {
     // Both the binary and the working directory are where nodes have their own files.
     let directory = tempfile::tempdir_in("/tmp").expect("a directory");
     let migd = directory.path().join("migd");
-    std::os::unix::fs::symlink(binary(), &migd).expect("the directory is ours");
+    std::os::unix::fs::symlink(binary(), &migd).expect("the directory is writable");
     let run = |line: &str| {
         let line = line.replace("MIGD", &binary().display().to_string()).replace("LAB", &lab);
         let output = Command::new(&migd).args(line.split(' ')).current_dir(&directory).output().expect("migd starts");

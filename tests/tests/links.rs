@@ -1,4 +1,4 @@
-//! The connections between nodes: who gets in, and what somebody sees who listens on the wire.
+//! Connections between nodes: which peers are admitted, and what a packet capture reveals.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -16,16 +16,16 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tests::Fixture;
 use tests::signals::uninterrupted;
 
-/// What a job has in its memory, many times, and nowhere else.
+/// A string that occurs many times in a job's memory, and nowhere else.
 const SECRET: &[u8] = b"wjtjcmf!up!opcpez!cvu!uif!kpc";
-/// Each byte is one more than in the program's text, so that the text doesn't have the secret.
+/// Computes the secret at run time, so that the command line doesn't contain it.
 const KEEPER: &str = "secret = bytes(b + 1 for b in b'visible to nobody but the job')\n\
     memory = secret * 200000\n\
     print('ready', flush=True)\n\
     import time\n\
     while True: time.sleep(1)";
 
-/// All packets of a node's link to the switch while this value lives.
+/// A capture of all packets on a node's link to the switch.
 struct Wire {
     stop: Arc<AtomicBool>,
     reader: std::thread::JoinHandle<(u64, bool)>,
@@ -63,7 +63,7 @@ impl Wire {
     }
 }
 
-/// Moves the keeper of the secret from A to B and looks at all that A and B send meanwhile.
+/// Migrates the job with the secret from A to B, and searches both nodes' packets for the secret.
 fn secret_is_seen(plain: bool) -> bool {
     let fixture = Fixture::of(Spec { plain, ..Spec::new("links").expect("a path") });
     let _ = fixture.run("A", "keeper", &["python3", "-c", KEEPER]);
@@ -77,20 +77,20 @@ fn secret_is_seen(plain: bool) -> bool {
 }
 
 #[test]
-fn nobody_on_the_wire_sees_the_memory_of_a_job_that_moves() {
+fn a_jobs_memory_is_encrypted_in_a_migration() {
     assert!(!secret_is_seen(false));
 }
 
 #[test]
-fn in_a_cluster_without_certificates_the_memory_is_there_to_see() {
+fn a_jobs_memory_is_unencrypted_in_a_cluster_without_certificates() {
     assert!(secret_is_seen(true), "the other test proves nothing if this can't find the secret");
 }
 
-/// A stranger at the client's place, who speaks the daemons' protocol.
-struct Stranger<S>(S);
+/// A peer in the client's namespace that speaks the daemons' protocol.
+struct Peer<S>(S);
 
-impl<S: Read + Write> Stranger<S> {
-    /// Says hello as this node; the answer, or `None` when the connection ends instead.
+impl<S: Read + Write> Peer<S> {
+    /// Sends a hello with this node name. Returns the response, or `None` if the connection is closed.
     fn greet(&mut self, node: &str) -> Option<Value> {
         self.ask(&json!({"magic": "migd-peer", "protocol": 1, "cluster": null, "node": node}))
     }
@@ -112,19 +112,19 @@ fn connect(fixture: &Fixture) -> TcpStream {
     fixture.connect(Layout::peer(node)).expect("the port is open")
 }
 
-fn connect_with(fixture: &Fixture, credentials: &Credentials) -> Stranger<StreamOwned<ClientConnection, TcpStream>> {
+fn connect_with(fixture: &Fixture, credentials: &Credentials) -> Peer<StreamOwned<ClientConnection, TcpStream>> {
     let name = ServerName::from(std::net::IpAddr::from([10, 99, 0, 1]));
     let session = ClientConnection::new(credentials.client_config(None), name).expect("a session");
-    Stranger(StreamOwned::new(session, connect(fixture)))
+    Peer(StreamOwned::new(session, connect(fixture)))
 }
 
-/// Node A has logged one refusal, which names the client's address and says this.
+/// Asserts that node A has logged exactly one refusal of the client's address, with this reason.
 fn assert_refused_once(fixture: &Fixture, reason: &str) {
     let path = fixture.lab.names().state("A").join("daemon.log");
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
         let log = std::fs::read_to_string(&path).expect("a log");
-        // The other node may be refused as well, as long as node A has yet to hear that it has joined.
+        // Node B may have been refused too, before node A learned that it had joined.
         let client = format!("from={} ", fixture.client_address());
         let is_clients = |line: &&str| line.contains("refused a connection") && line.contains(&client);
         let lines: Vec<_> = log.lines().filter(is_clients).collect();
@@ -137,19 +137,19 @@ fn assert_refused_once(fixture: &Fixture, reason: &str) {
     }
 }
 
-/// The error in a refusal that was sent as an answer.
+/// The message of an error response.
 fn refusal(answer: Option<Value>) -> String {
     let answer = answer.expect("a refusal in words");
     answer["error"]["message"].as_str().unwrap_or_else(|| panic!("no refusal: {answer}")).to_owned()
 }
 
 #[test]
-fn without_a_certificate_there_is_only_a_refusal() {
+fn a_peer_without_a_certificate_is_refused() {
     let fixture = Fixture::new();
-    let mut stranger = Stranger(connect(&fixture));
-    // An old daemon, or one of an open cluster, prints this.
-    assert!(refusal(stranger.greet("old")).contains("have certificates"));
-    assert_eq!(stranger.ask(&json!("local_jobs")), None);
+    let mut peer = Peer(connect(&fixture));
+    // An old daemon, or one of an unencrypted cluster, prints this message.
+    assert!(refusal(peer.greet("old")).contains("have certificates"));
+    assert_eq!(peer.ask(&json!("local_jobs")), None);
     assert_refused_once(&fixture, "node old has shown none");
 }
 
@@ -158,12 +158,12 @@ fn a_certificate_of_another_cluster_is_refused() {
     let fixture = Fixture::new();
     let other = Authority::create(fixture.lab.names().lab()).expect("an authority");
     let foreign = other.issue("B").expect("a certificate");
-    // It accepts node A's certificate, so that A gets to see this one.
+    // The peer trusts the lab's CA, so that the handshake gets as far as sending the foreign certificate.
     let authority = fixture.lab.authority().expect("the lab has one").issue("C").expect("a certificate");
     let (certificate, key) = (foreign.certificate().clone(), foreign.private_key().clone_key());
     let mixed = Credentials::new(certificate, key, authority.authority_certificate().clone()).expect("they fit");
-    let mut stranger = connect_with(&fixture, &mixed);
-    assert_eq!(stranger.greet("B"), None);
+    let mut peer = connect_with(&fixture, &mixed);
+    assert_eq!(peer.greet("B"), None);
     assert_refused_once(&fixture, "is not from the authority of this cluster");
 }
 
@@ -172,8 +172,8 @@ fn an_expired_certificate_is_refused() {
     let fixture = Fixture::new();
     let yesterday = SystemTime::now() - Duration::from_secs(86_400);
     let authority = fixture.lab.authority().expect("the lab has one");
-    let mut stranger = connect_with(&fixture, &authority.issue_until("B", yesterday).expect("a certificate"));
-    assert_eq!(stranger.greet("B"), None);
+    let mut peer = connect_with(&fixture, &authority.issue_until("B", yesterday).expect("a certificate"));
+    assert_eq!(peer.greet("B"), None);
     assert_refused_once(&fixture, "the certificate of node B has expired");
 }
 
@@ -184,29 +184,29 @@ fn an_expelled_node_is_refused() {
     assert!(connect_with(&fixture, &gone).greet("C").is_some_and(|answer| answer.get("ok").is_some()));
     let list = fixture.lab.names().state("A").join("identity/expelled.json");
     std::fs::write(list, json!([gone.key().to_string()]).to_string()).expect("the lab's files are ours");
-    fixture.lab.kill_daemon("A").expect("it ran");
+    fixture.lab.kill_daemon("A").expect("it was running");
     fixture.lab.restart_daemon("A").expect("it starts");
     assert_eq!(connect_with(&fixture, &gone).greet("C"), None);
     assert_refused_once(&fixture, "node C was expelled");
 }
 
 #[test]
-fn a_node_can_not_speak_as_another() {
+fn a_node_cannot_impersonate_another() {
     let fixture = Fixture::new();
     let honest = fixture.lab.authority().expect("the lab has one").issue("C").expect("a certificate");
-    let mut stranger = connect_with(&fixture, &honest);
-    assert!(refusal(stranger.greet("B")).contains("certificate of node C"));
-    assert_eq!(stranger.ask(&json!("local_jobs")), None);
+    let mut peer = connect_with(&fixture, &honest);
+    assert!(refusal(peer.greet("B")).contains("certificate of node C"));
+    assert_eq!(peer.ask(&json!("local_jobs")), None);
     assert_refused_once(&fixture, "doesn't allow it to speak as B");
-    // Nor can it later, in a request, or in the directory.
-    let mut stranger = connect_with(&fixture, &honest);
-    assert!(stranger.greet("C").is_some_and(|answer| answer.get("ok").is_some()));
+    // Nor can it use another name in a later request.
+    let mut peer = connect_with(&fixture, &honest);
+    assert!(peer.greet("C").is_some_and(|answer| answer.get("ok").is_some()));
     let line = json!({"line": {"id": "", "from": {"name": "B", "peer": "10.99.0.2:7700", "hops": []}, "epoch": 1}});
-    assert!(refusal(stranger.ask(&line)).contains("speak as B"));
+    assert!(refusal(peer.ask(&line)).contains("speak as B"));
 }
 
 #[test]
-fn strangers_cost_little_memory_and_keep_nobody_out() {
+fn unauthenticated_peers_use_little_memory_and_block_no_node() {
     let fixture = Fixture::new();
     let daemon = fixture.daemon("A");
     let peak = || {
@@ -215,21 +215,21 @@ fn strangers_cost_little_memory_and_keep_nobody_out() {
         line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") / 1024
     };
     let before = peak();
-    // Each announces as much as a frame can have, and sends what is taken.
-    let mut strangers: Vec<_> = (0..300).map(|_| connect(&fixture)).collect();
+    // Each announces a frame of the maximum size, and sends as much as the daemon accepts.
+    let mut peers: Vec<_> = (0..300).map(|_| connect(&fixture)).collect();
     let mut taken = 0;
-    for stranger in &mut strangers {
-        stranger.set_write_timeout(Some(Duration::from_millis(100))).expect("a limit");
-        let sent = stranger.write_all(&(64_u32 << 20).to_be_bytes()).and_then(|()| stranger.write_all(&[0; 1 << 20]));
+    for peer in &mut peers {
+        peer.set_write_timeout(Some(Duration::from_millis(100))).expect("a limit");
+        let sent = peer.write_all(&(64_u32 << 20).to_be_bytes()).and_then(|()| peer.write_all(&[0; 1 << 20]));
         taken += u32::from(sent.is_ok());
     }
     let after = peak();
-    assert!(after - before < 64, "{before} MiB before, {after} MiB after {taken} strangers");
-    // The other node still gets in, and the job runs.
+    assert!(after - before < 64, "{before} MiB before, {after} MiB after {taken} peers");
+    // Node B can still connect and start a job.
     let _ = fixture.run("B", "web", &["sleep", "100"]);
     // All are refused, quickly.
-    for stranger in &mut strangers {
-        let ended = uninterrupted(|| stranger.read(&mut [0; 1]));
-        assert!(!ended.is_err_and(|error| error.kind() == ErrorKind::WouldBlock), "a stranger is still connected");
+    for peer in &mut peers {
+        let ended = uninterrupted(|| peer.read(&mut [0; 1]));
+        assert!(!ended.is_err_and(|error| error.kind() == ErrorKind::WouldBlock), "a peer is still connected");
     }
 }

@@ -1,5 +1,5 @@
-//! Joining with the command that `migd cluster token` prints, and securing a cluster under its jobs. What else can happen is
-//! in `daemon/src/tests/membership.rs`, with more nodes and played jobs.
+//! Joining with the command that `migd cluster token` prints, expelling a node, and securing a cluster while jobs run.
+//! The daemon's cluster tests cover further cases, with more nodes and simulated jobs.
 
 use std::io::{ErrorKind, Read, Write};
 use std::process::Stdio;
@@ -12,11 +12,11 @@ use tests::fixture::{Process, binary, text};
 use tests::processes::{go_on, stop};
 use tests::signals::uninterrupted;
 
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Enough memory that its move is still under way when the target is stopped.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Uses enough memory that its migration is still running when the target's shim is stopped.
 const BIG: &str = "import os, time; memory = os.urandom(300 << 20); print('filled', flush=True); time.sleep(600)";
 
-/// Starts a daemon on the client's machine, with the address and the token of the pasted command.
+/// Starts a daemon in the client's namespace, with the address and the token of a join command.
 fn join(fixture: &Fixture, name: &str, command: &str) -> Process {
     let words: Vec<_> = command.split_whitespace().collect();
     let ["migd", "cluster", "join", host, "--token", token] = words[..] else { panic!("{command}") };
@@ -26,9 +26,9 @@ fn join(fixture: &Fixture, name: &str, command: &str) -> Process {
     fixture.start_in_client(&[&[&*binary][..], &line].concat())
 }
 
-/// Waits until `migd nodes` on A shows node C so.
+/// Waits until `migd nodes` on node A shows node C in this state.
 fn wait_for_c(fixture: &Fixture, state: &str) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let nodes = fixture.migd_output("A", &["nodes"]);
         if nodes.lines().any(|line| line.starts_with("C ") && line.contains(state)) {
@@ -59,7 +59,7 @@ fn a_machine_joins_with_the_printed_command_until_it_is_expelled() {
 }
 
 #[test]
-fn what_shims_say_to_an_expelled_node_ends_at_once() {
+fn expelling_the_target_aborts_a_migration_immediately() {
     let fixture = Fixture::new();
     let server = fixture.serve_redis();
     let mut counter = Counter::new(&fixture, server);
@@ -76,7 +76,7 @@ fn what_shims_say_to_an_expelled_node_ends_at_once() {
     stop(target);
     let begun = Instant::now();
     assert!(fixture.migd_output("A", &["cluster", "expel", "B"]).contains("node B is expelled"));
-    let moved = moving.wait_with_output().expect("it ran");
+    let moved = moving.wait_with_output().expect("it was running");
     go_on(target);
     assert!(!moved.status.success() && begun.elapsed() < Duration::from_secs(5), "{}", text(&moved.stderr));
     assert!(fixture.migd_output("A", &["ps"]).lines().any(|job| job.contains("big") && job.contains("running")));
@@ -84,7 +84,7 @@ fn what_shims_say_to_an_expelled_node_ends_at_once() {
 }
 
 #[test]
-fn a_home_leaves_a_process_on_an_expelled_node() {
+fn a_home_node_resets_the_connections_of_a_job_on_an_expelled_node() {
     let fixture = Fixture::new();
     let mut connection = fixture.connect(fixture.serve_redis()).expect("redis serves");
     fixture.move_process("redis", "A", "B");
@@ -98,7 +98,7 @@ fn a_home_leaves_a_process_on_an_expelled_node() {
 }
 
 #[test]
-fn a_cluster_is_secured_under_its_jobs() {
+fn a_cluster_is_secured_while_jobs_run() {
     let fixture = Fixture::of(Spec { plain: true, ..Spec::new("secure").expect("a path") });
     let warned = |node| text(&fixture.migd(node, &["nodes"]).output().expect("it runs").stderr);
     assert!(warned("A").contains("migd cluster secure"));
@@ -112,7 +112,7 @@ fn a_cluster_is_secured_under_its_jobs() {
     counter.steps(100);
     fixture.move_job("redis", "B", "A");
     counter.steps(100);
-    // Who has no certificate gets no further.
+    // A node without a certificate can't join now.
     let peer = Layout::peer(fixture.lab.layout().member("A").expect("node A")).to_string();
     let (binary, own) = (binary().display().to_string(), fixture.client_address().to_string());
     let state = fixture.path("state");

@@ -1,4 +1,4 @@
-//! What a move must never do: be seen as a reset, or lose the job when the target dies.
+//! A migration never resets a connection, and never loses the job when the target dies.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use tests::{Fixture, Load};
 
 const PORT: u16 = 7000;
 
-/// Puts a number of megabytes into redis, so that a move takes its time.
+/// Stores this many megabytes in redis, to make its migration slow.
 fn fill(fixture: &Fixture, server: SocketAddr, megabytes: usize) {
     let mut connection = fixture.client().run(|| Connection::open(server)).expect("it serves");
     let value = tests::pattern::Pattern::new(77).take(1 << 20);
@@ -25,7 +25,7 @@ fn fill(fixture: &Fixture, server: SocketAddr, megabytes: usize) {
 }
 
 #[test]
-fn ten_moves_under_load_show_no_reset_and_nothing_unreachable() {
+fn ten_migrations_under_load_cause_no_reset_or_icmp_unreachable() {
     let fixture = Fixture::new();
     write_pattern(fixture.path("file"), 9, 1 << 20);
     let script = python_echo(&fixture);
@@ -48,7 +48,7 @@ fn ten_moves_under_load_show_no_reset_and_nothing_unreachable() {
 }
 
 #[test]
-fn a_target_killed_in_mid_move_leaves_the_job_on_the_source() {
+fn a_target_killed_during_a_migration_leaves_the_job_on_the_source() {
     let mut fixture = Fixture::new();
     let server = fixture.serve_redis();
     fill(&fixture, server, 300);
@@ -61,9 +61,9 @@ fn a_target_killed_in_mid_move_leaves_the_job_on_the_source() {
     });
     assert!(!matches!(outcome, Ok(MoveOutcome::Moved(_))), "{outcome:?}");
     load.must_progress();
-    let jobs = fixture.lab.jobs("A").expect("the daemon answers");
+    let jobs = fixture.lab.jobs("A").expect("the daemon responds");
     assert_eq!(jobs.iter().map(|job| job.node.as_str()).collect::<Vec<_>>(), ["A"], "{jobs:?}");
-    // And with the daemon of the target as well.
+    // The same with the target's daemon down.
     fixture.lab.kill_daemon("B").expect("it was running");
     assert!(!matches!(fixture.lab.try_move("redis", "A", "B"), Ok(MoveOutcome::Moved(_))));
     load.must_progress();
@@ -74,12 +74,12 @@ fn a_target_killed_in_mid_move_leaves_the_job_on_the_source() {
     load.stop().unwrap_or_else(|errors| panic!("{errors}"));
 }
 
-/// Kills the receiving shim on B as soon as it is there.
+/// Kills the receiving shim on node B shortly after it starts.
 fn kill_when_it_appears(fixture: &Fixture) {
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
         if let Some(&pid) = fixture.shims("B").first() {
-            // In the middle of what it is doing, not at its first instruction.
+            // Let the transfer begin.
             std::thread::sleep(Duration::from_millis(30));
             kill(pid);
             return;
@@ -89,7 +89,7 @@ fn kill_when_it_appears(fixture: &Fixture) {
     }
 }
 
-/// A restarted node is seen by the others after a moment.
+/// Retries the migration, because other nodes take a moment to notice a restarted node.
 fn move_when_the_node_is_known(fixture: &Fixture) {
     let deadline = Instant::now() + Duration::from_secs(20);
     loop {

@@ -1,5 +1,5 @@
-//! Any of three nodes dies for good, while jobs on all of them serve and two move. The other nodes go on: no client of theirs notices, and
-//! each of their jobs can move within seconds.
+//! One of three nodes fails permanently while all serve jobs and two jobs migrate. The other nodes' clients are
+//! unaffected, and each of their jobs can migrate within seconds.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -20,10 +20,10 @@ use tests::processes::kill_all_in;
 const NODES: [&str; 3] = ["A", "B", "C"];
 /// How many jobs serve.
 const JOBS: usize = 20;
-/// How long the directory may take to come to three nodes.
-const FORMING: Duration = Duration::from_secs(120);
-/// How long after the death each job must be able to move.
-const RECOVERY: Duration = Duration::from_secs(10);
+/// How long replicating the cluster store to three nodes may take.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(120);
+/// The time after the failure within which each surviving job must have migrated.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause of a client between two requests.
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -50,18 +50,18 @@ impl Client {
     }
 }
 
-struct Scene {
+struct Scenario {
     fixture: Fixture,
     clients: Vec<Client>,
 }
 
-impl Scene {
-    fn new() -> Scene {
+impl Scenario {
+    fn new() -> Scenario {
         let spec = Spec { nodes: NODES.len(), ..Spec::new(own_name("outages")).expect("this program has a path") };
         let fixture = Fixture::of_with(spec, "--replicas 3");
         let began = Instant::now();
-        while NODES.iter().any(|node| keepers(&fixture, node) < NODES.len()) {
-            assert!(began.elapsed() < FORMING, "the directory is not on three nodes\n{}", fixture.state_logs());
+        while NODES.iter().any(|node| replica_count(&fixture, node) < NODES.len()) {
+            assert!(began.elapsed() < REPLICATION_TIMEOUT, "the cluster store is not on three nodes\n{}", fixture.state_logs());
             std::thread::sleep(Duration::from_millis(200));
         }
         let run = |number: usize| fixture.run(NODES[number % NODES.len()], &format!("redis{number}"), &REDIS);
@@ -70,10 +70,10 @@ impl Scene {
             fixture.wait_until_it_serves(&job.name, SocketAddr::new(job.address.into(), REDIS_PORT));
         }
         let clients = jobs.iter().map(|job| Client::start(&fixture, job)).collect();
-        Scene { fixture, clients }
+        Scenario { fixture, clients }
     }
 
-    /// A machine without power says nothing, not even that its ports are closed.
+    /// Simulates a power failure. The link goes down first, so that the node sends no resets.
     fn kill(&self, node: &str) {
         on_node(&self.fixture, node, &["ip", "link", "set", "eth0", "down"]);
         let namespace = self.fixture.lab.namespace(node).expect("the node");
@@ -85,10 +85,10 @@ impl Scene {
         serde_json::from_slice(&output).unwrap_or_default()
     }
 
-    /// Kills a node, and returns how long the slowest job took until it had moved.
+    /// Kills a node, and returns the time until the last surviving job has migrated.
     fn play(mut self, victim: &str, delay: Duration) -> Result<Duration, String> {
         let others: Vec<&str> = NODES.into_iter().filter(|node| *node != victim).collect();
-        // One job comes to the node that dies, another leaves it.
+        // One job migrates to the victim, and another away from it.
         let moves = [(others[0], victim), (victim, others[1])].map(|(from, to)| {
             let job = self.jobs(from).into_iter().find(|job| job.node == from).expect("it has jobs");
             self.fixture
@@ -102,7 +102,7 @@ impl Scene {
         let death = Instant::now();
         let mut slowest = Duration::ZERO;
         let mut moved = BTreeSet::new();
-        // A job that was on its way to a living node may turn up there later.
+        // A job that was migrating to a surviving node may appear there later.
         loop {
             let here = self.jobs(others[0]).into_iter();
             let left: Vec<_> = here.filter(|job| job.node != victim && !moved.contains(&job.name)).collect();
@@ -115,7 +115,7 @@ impl Scene {
                 if output.status.success() {
                     slowest = slowest.max(death.elapsed());
                     moved.insert(job.name);
-                } else if death.elapsed() > 6 * RECOVERY {
+                } else if death.elapsed() > 6 * RECOVERY_TIMEOUT {
                     return Err(format!("{} can't move: {}", job.name, text(&output.stderr)));
                 }
             }
@@ -141,7 +141,7 @@ impl Scene {
         }
         for client in self.clients.drain(..) {
             client.halt.store(true, Ordering::Relaxed);
-            // Those of lost jobs wait for their time-out.
+            // The clients of lost jobs would block until their timeout.
             if moved.contains(&client.job) {
                 let ended = client.thread.join().map_err(|_| format!("{} has counted otherwise", client.job))?;
                 ended.map_err(|error| format!("the client of {} lost its connection: {error}", client.job))?;
@@ -151,8 +151,8 @@ impl Scene {
     }
 }
 
-/// How many nodes keep the directory, as a node sees it.
-fn keepers(fixture: &Fixture, node: &str) -> usize {
+/// The number of store replicas that a node lists.
+fn replica_count(fixture: &Fixture, node: &str) -> usize {
     let output = fixture.migd(node, &["nodes", "--json"]).output().expect("migd starts").stdout;
     let nodes: serde_json::Value = serde_json::from_slice(&output).unwrap_or_default();
     nodes.as_array().into_iter().flatten().filter(|node| node["directory"] == true).count()
@@ -166,9 +166,9 @@ fn any_node_can_die_under_load() {
     let (mut times, mut failed) = (Vec::new(), 0);
     for round in first..first + rounds {
         let victim = NODES[round % NODES.len()];
-        // From before the moves begin until after their end.
+        // The delays range from before the migrations begin until after they finish.
         let delay = Duration::from_millis((round as u64 * 37) % 400);
-        let outcome = match Scene::new().play(victim, delay) {
+        let outcome = match Scenario::new().play(victim, delay) {
             Ok(time) => {
                 times.push(time);
                 format!("all others had moved after {time:?}")
@@ -181,9 +181,9 @@ fn any_node_can_die_under_load() {
         println!("round {round}, node {victim} dies {delay:?} into two moves: {outcome}");
     }
     times.sort();
-    let late = times.iter().filter(|time| **time > RECOVERY).count();
+    let late = times.iter().filter(|time| **time > RECOVERY_TIMEOUT).count();
     println!(
-        "{rounds} rounds, {} failed, {late} took over {RECOVERY:?}; median {:?}",
+        "{rounds} rounds, {} failed, {late} took over {RECOVERY_TIMEOUT:?}; median {:?}",
         failed,
         times.get(times.len() / 2)
     );

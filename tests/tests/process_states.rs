@@ -1,5 +1,6 @@
-//! Every state that a process can be in: small programs (in `states/`) that look at something, are moved to the other node and back, and look
-//! again. Each also runs without migd, in namespaces like a job's, and has to print the same.
+//! Process state survives migration. Each program in `states/` sets up some state, is migrated to the other node and
+//! back, and prints what it then observes. It also runs without migd, in namespaces like a job's, and must print the
+//! same.
 //!
 //! `STATES=files,unix.half_closed` runs only the states whose names contain one of these.
 
@@ -14,58 +15,58 @@ use std::time::{Duration, Instant};
 use tests::Fixture;
 use tests::fixture::{Process, text};
 
-/// States that come out different, each with the reason. The sections of docs/limits.md on processes have them too.
+/// States that are known to differ or to be refused, each with the reason. docs/reference/limits.md lists them too.
 const DIFFERENT: &[(&str, &str)] = &[
-    ("calls.descriptor_closed_while_it_is_read", "a file that only a call has open can't be found"),
-    ("deleted.secret_memory", "nobody but the program can read it"),
-    ("descriptors.epoll_that_polls_busily", "busy polling is left behind"),
-    ("descriptors.fanotify", "it watches this machine's file systems"),
-    ("descriptors.inotify_events_that_wait", "the kernel lets nobody put events back"),
+    ("calls.descriptor_closed_while_it_is_read", "a file that only a blocked system call references can't be found"),
+    ("deleted.secret_memory", "only the process itself can read it"),
+    ("descriptors.epoll_that_polls_busily", "busy polling settings are not restored"),
+    ("descriptors.fanotify", "it watches the source's file systems"),
+    ("descriptors.inotify_events_that_wait", "the kernel has no way to requeue events"),
     ("descriptors.inotify_of_a_deleted_file", "the same"),
     (
         "descriptors.inotify_of_a_file_that_the_job_has_open",
-        "both nodes are one machine here, and the source's end closes the files",
+        "both nodes share one kernel in the lab, so the source's exit generates close events",
     ),
-    ("descriptors.performance_counter", "it counts on this machine"),
+    ("descriptors.performance_counter", "the counter belongs to the source's CPU"),
     ("descriptors.processes_that_share_their_directory", "each would have its own"),
     ("descriptors.ring", "io_uring is off in a job"),
     ("descriptors.shared_table", "each would have its own"),
-    ("descriptors.thread_with_a_table_of_its_own", "descriptors move with processes"),
+    ("descriptors.thread_with_a_table_of_its_own", "fd tables are restored per process"),
     ("descriptors.user_fault_descriptor", "the program handles page faults of its own"),
     ("exited.proc_file_of_a_closed_descriptor", "no process has that file"),
-    ("files.lease_that_is_being_broken", "no call starts a break on the target"),
-    ("files.lock_of_a_fifo", "locks move with files and directories"),
-    ("files.notification_about_a_directory", "the kernel tells nobody what F_NOTIFY watches"),
-    ("files.working_directory_beyond_the_longest_path", "the kernel doesn't tell its path"),
-    ("files.write_lease", "both nodes are one machine here, and the source has the file open still"),
-    ("ipc.segment_facts", "the kernel takes no other process for the creator"),
-    ("ipc.semaphore_that_is_given_back", "the kernel tells nobody what is to be given back"),
-    ("memory.as_many_mappings_as_there_can_be", "a move needs room for some of its own"),
-    ("namespaces.descriptor_of_another_namespace", "nobody is in it who could make it anew"),
+    ("files.lease_that_is_being_broken", "no system call starts a lease break on the target"),
+    ("files.lock_of_a_fifo", "locks are restored only for regular files and directories"),
+    ("files.notification_about_a_directory", "the kernel doesn't expose F_NOTIFY watches"),
+    ("files.working_directory_beyond_the_longest_path", "the kernel doesn't report its path"),
+    ("files.write_lease", "both nodes share one kernel in the lab, and the source still has the file open"),
+    ("ipc.segment_facts", "the creator's PID can't be set"),
+    ("ipc.semaphore_that_is_given_back", "the kernel doesn't expose SEM_UNDO adjustments"),
+    ("memory.as_many_mappings_as_there_can_be", "a migration needs a few mappings of its own"),
+    ("namespaces.descriptor_of_another_namespace", "a namespace without processes can't be recreated"),
     ("namespaces.mount_made_by_the_job", "mounts can't be moved"),
-    ("namespaces.thread_with_a_host_name_of_its_own", "namespaces move with processes"),
+    ("namespaces.thread_with_a_host_name_of_its_own", "namespaces are restored per process"),
     ("namespaces.thread_with_a_network_of_its_own", "the same"),
     ("namespaces.thread_with_mounts_of_its_own", "the same"),
     ("native.process_with_the_same_memory", "each would have its own"),
     ("native.strict_system_call_filter", "the kernel has no strict mode for a process with a filter"),
-    ("network.closed_port", "a pending error is left behind"),
-    ("network.netlink_answer_that_waits", "only the kernel can answer"),
-    ("processes.child_that_ends_with_the_thread_that_made_it", "children are made before threads, by the first"),
-    ("processes.child_that_was_continued", "nobody is told again that a child goes on"),
+    ("network.closed_port", "a pending socket error is not restored"),
+    ("network.netlink_answer_that_waits", "only the kernel can queue a netlink response"),
+    ("processes.child_that_ends_with_the_thread_that_made_it", "the main thread recreates all children, before other threads exist"),
+    ("processes.child_that_was_continued", "the WCONTINUED notification is not repeated"),
     ("processes.debugger", "a traced process can't be moved"),
-    ("processes.keyring", "keys are left behind"),
-    ("processes.processor_time", "it counts from zero"),
+    ("processes.keyring", "keys are not copied"),
+    ("processes.processor_time", "CPU time restarts from zero"),
     ("processes.traced_child", "a traced process can't be moved"),
     ("processes.traced_child_that_runs", "the same"),
     ("sessions.orphan_whose_session_is_out_of_reach", "no order of forks and exits recreates it"),
-    ("terminals.terminal_that_nobody_opened", "it can't be looked at without opening it"),
+    ("terminals.terminal_that_nobody_opened", "it can't be inspected without opening it"),
     ("unix.credentials_of_a_client", "only the process itself could connect again"),
-    ("unix.descriptors_waiting_to_be_accepted", "whether they can move shows only when they are taken"),
+    ("unix.descriptors_waiting_to_be_accepted", "they can't be checked without receiving them"),
     ("unix.locked_file_in_flight", "only a process that has the file can take its lock"),
-    ("unix.urgent_byte", "it becomes one like any other"),
+    ("unix.urgent_byte", "the out-of-band byte becomes ordinary data"),
 ];
 
-/// Those of them that have to be refused before the pause, with words of the refusal.
+/// The states in [`DIFFERENT`] that must be refused before the pause, each with a part of the message.
 const REFUSED: &[(&str, &str)] = &[
     ("exited.proc_file_of_a_closed_descriptor", "no longer exists"),
     ("files.lease_that_is_being_broken", "is being broken"),
@@ -73,16 +74,17 @@ const REFUSED: &[(&str, &str)] = &[
     ("unix.locked_file_in_flight", "is in flight"),
 ];
 
-/// In the names of states from which a dump takes something: they first run on after one, as after a move that is given up.
+/// Dumping a state whose name contains this consumes queued data. Such a state is first checkpointed and left running,
+/// to test that the data is put back, as after an aborted migration.
 const PUT_BACK: &str = "accepted";
 
-/// How many states are tried at once: most of the time they wait.
-const AT_ONCE: usize = 8;
-/// How long a program may take to get into its state, or to look again.
-const LOOK: Duration = Duration::from_secs(30);
+/// How many states run in parallel. They are mostly idle.
+const PARALLEL_STATES: usize = 8;
+/// How long a program may take to set up its state, or to check it.
+const STATE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Namespaces like those of a job, whose end is the end of everything in them. As there, no signal is ignored, however the
-/// tests were started.
+/// Sets up namespaces like a job's, whose processes all die with the first one. As in a job, no signal is ignored,
+/// however the tests were started.
 const LIKE_A_JOB: &str = "mount -t tmpfs tmpfs /dev/shm; mount -t devpts -o newinstance,ptmxmode=666,mode=620 devpts /dev/pts; \
                           mount --bind /dev/pts/ptmx /dev/ptmx; ip link set lo up; env --default-signal setsid --wait \"$@\"; exit $?";
 const UNSHARE: [&str; 9] =
@@ -118,7 +120,7 @@ struct States {
 impl States {
     fn find(fixture: &Fixture) -> States {
         let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("states");
-        // Not a wrapper that looks for the right Python each time.
+        // Bypass wrappers that select a Python version on each start.
         let python = output(Command::new("python3").args(["-c", "import sys; print(sys.executable)"]));
         let script = sources.join("run.py").display().to_string();
         let run = [python.trim(), "-EsSB", &script].map(str::to_owned);
@@ -145,29 +147,29 @@ fn output(command: &mut Command) -> String {
     text(&output.stdout)
 }
 
-/// A run of a state: the directory by which it is told what to do.
+/// One run of a state, controlled through marker files in this directory.
 struct Run(PathBuf);
 
 impl Run {
     fn new(fixture: &Fixture, name: &str) -> Run {
         let directory = PathBuf::from(fixture.path(name));
         std::fs::create_dir(&directory).expect("the test's directory");
-        // Some states give up root.
+        // Some states drop root privileges.
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o777);
-        std::fs::set_permissions(&directory, mode).expect("it is ours");
+        std::fs::set_permissions(&directory, mode).expect("the test owns it");
         Run(directory)
     }
 
     fn arguments<'a>(&'a self, command: &'a [String]) -> Vec<&'a str> {
-        command.iter().map(String::as_str).chain([self.0.to_str().expect("plain names")]).collect()
+        command.iter().map(String::as_str).chain([self.0.to_str().expect("a UTF-8 path")]).collect()
     }
 
     fn wait_for(&self, mark: &str) -> Result<(), String> {
         let begin = Instant::now();
-        // A program that has ended early has left its reason in its output.
+        // A program that has exited early has printed the reason.
         while !self.0.join(mark).exists() && !self.0.join("done").exists() {
-            if begin.elapsed() > LOOK {
-                return Err(format!("it isn't {mark} after {} s", LOOK.as_secs()));
+            if begin.elapsed() > STATE_TIMEOUT {
+                return Err(format!("it isn't {mark} after {} s", STATE_TIMEOUT.as_secs()));
             }
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -197,7 +199,7 @@ fn natively(fixture: &Fixture, name: &str, command: &[String]) -> Result<String,
     waited.map(|()| printed.clone()).map_err(|error| format!("{error}\n{printed}"))
 }
 
-/// What it prints as a job that is moved there and back between its looks.
+/// The output of a state as a job that is migrated to node B and back before its check.
 fn moved(fixture: &Fixture, name: &str, command: &[String]) -> Result<String, String> {
     let run = Run::new(fixture, &format!("{name}.job"));
     let job = name.replace(['.', '_'], "-");
@@ -222,13 +224,13 @@ fn moved(fixture: &Fixture, name: &str, command: &[String]) -> Result<String, St
     let killed = lab.kill("A", &job).map_err(|error| format!("{error:#}"));
     match outcome {
         Err(error) => Err(format!("{error}\n{printed}")),
-        // It may have ended by itself.
+        // It may have exited already.
         Ok(()) if killed.as_ref().is_err_and(|error| !error.contains("has ended")) => killed.map(|()| String::new()),
         Ok(()) => Ok(printed),
     }
 }
 
-/// What differs between the two, if anything.
+/// Describes how the outputs with and without migd differ, if they do.
 fn difference(fixture: &Fixture, name: &str, command: &[String]) -> Option<String> {
     let (native, job) = std::thread::scope(|scope| {
         let native = scope.spawn(|| natively(fixture, name, command));
@@ -236,7 +238,7 @@ fn difference(fixture: &Fixture, name: &str, command: &[String]) -> Option<Strin
         (native.join().expect("no panic"), job)
     });
     match (native, job) {
-        (Err(error), _) => Some(format!("not even without migd: {error}")),
+        (Err(error), _) => Some(format!("fails even without migd: {error}")),
         (_, Err(error)) => Some(error),
         (Ok(native), Ok(job)) if native == job => None,
         (Ok(native), Ok(job)) => {
@@ -247,14 +249,14 @@ fn difference(fixture: &Fixture, name: &str, command: &[String]) -> Option<Strin
 }
 
 #[test]
-fn every_state_of_a_process_moves() {
+fn every_process_state_migrates() {
     let _pool = HugePagePool::allow();
     let fixture = Fixture::new();
     let states = States::find(&fixture);
     let queue = Mutex::new(states.commands.iter());
     let differences = Mutex::new(BTreeMap::new());
     std::thread::scope(|scope| {
-        for _ in 0..AT_ONCE {
+        for _ in 0..PARALLEL_STATES {
             scope.spawn(|| {
                 loop {
                     let next = queue.lock().expect("no panic").next();
@@ -284,9 +286,9 @@ fn every_state_of_a_process_moves() {
         assert!(differences.get(name).is_none_or(is_refusal), "{name} isn't refused before the pause");
     }
     let surprising: Vec<_> = differences.keys().filter(|name| !expected.contains_key(*name)).collect();
-    let mended =
+    let fixed =
         expected.keys().filter(|name| states.commands.contains_key(**name) && !differences.contains_key(*name));
-    let mended: Vec<_> = mended.collect();
+    let fixed: Vec<_> = fixed.collect();
     assert!(surprising.is_empty(), "these states come out different: {surprising:?}");
-    assert!(mended.is_empty(), "these states come out the same now, and are to be removed from DIFFERENT: {mended:?}");
+    assert!(fixed.is_empty(), "these states come out the same now, and are to be removed from DIFFERENT: {fixed:?}");
 }

@@ -1,5 +1,5 @@
-//! Unmodified servers, each moved five times there and back under load from outside: nothing may break and every byte
-//! must be right.
+//! Unmodified servers make five round trips between two nodes under load. No connection may break, and every byte is
+//! verified.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -18,7 +18,7 @@ use tests::{Fixture, Load};
 const ROUND_TRIPS: usize = 5;
 const PORT: u16 = 7000;
 
-/// Moves a server there and back under load.
+/// Migrates a server back and forth under load.
 fn survives(fixture: &Fixture, name: &str, load: Load) {
     load.must_progress();
     let mut failed = None;
@@ -77,7 +77,7 @@ fn python_http_server() {
     survives(&fixture, "http", load);
 }
 
-/// Servers as Python's documentation shows them, which read their listeners before they serve.
+/// The TLS servers from Python's documentation, whose ssl module calls recv(2) on the listening socket.
 #[test]
 fn python_https_servers() {
     const ASK: &str = r"
@@ -111,7 +111,7 @@ print(ask(port, b'GET /file HTTP/1.0\r\n\r\n').split(b'\r\n\r\n')[1], ask(port +
     assert_eq!(said, "ENOTCONN");
     ask("after a move");
     fixture.move_process("https", "B", "A");
-    ask("with its sockets left behind");
+    ask("with home-routed sockets");
     fixture.move_process("https", "A", "B");
     fixture.move_job("https", "B", "A");
     ask("back again");
@@ -134,10 +134,7 @@ fn static_threaded_rust_echo() {
 #[test]
 fn static_go_echo_server() {
     let fixture = Fixture::new();
-    let Some(program) = static_go_echo(&fixture) else {
-        eprintln!("no Go on this machine: nothing was tested");
-        return;
-    };
+    let program = static_go_echo(&fixture);
     echo_survives(&fixture, "go", &[&program, &PORT.to_string()]);
 }
 
@@ -153,7 +150,7 @@ fn nginx_in_a_single_process() {
 }
 
 #[test]
-fn nginx_that_made_itself_a_daemon_and_is_told_to_end() {
+fn daemonized_nginx_migrates_and_exits_on_sigterm() {
     let fixture = Fixture::new();
     write_pattern(fixture.path("file"), 9, 3 << 20);
     let configuration = nginx_configuration(&fixture, PORT);
@@ -165,7 +162,7 @@ fn nginx_that_made_itself_a_daemon_and_is_told_to_end() {
 }
 
 #[test]
-fn server_in_the_background_of_a_shell_that_ends_while_it_moves() {
+fn background_server_of_a_shell_that_exits_during_migrations() {
     let fixture = Fixture::new();
     let script = python_echo(&fixture);
     let command = format!("python3 {script} {PORT} & read line < {}; exit 7", fixture.path("end"));
@@ -176,7 +173,7 @@ fn server_in_the_background_of_a_shell_that_ends_while_it_moves() {
     let told = std::thread::spawn({
         let end = fixture.path("end");
         move || {
-            // Somewhere among the moves.
+            // At some point during the migrations.
             std::thread::sleep(Duration::from_millis(500));
             std::fs::write(end, "now")
         }
@@ -188,12 +185,12 @@ fn server_in_the_background_of_a_shell_that_ends_while_it_moves() {
         assert!(Instant::now() < deadline, "the shell does not end\n{}", fixture.state_logs());
         std::thread::sleep(Duration::from_millis(50));
     }
-    // All that is left is killed, wherever it is.
+    // The kill reaches the remaining processes, even when it is sent through another node.
     let _ = fixture.migd_output("B", &["kill", "-s", "KILL", "echo"]);
     assert_eq!(fixture.wait_for_end("echo"), Exit::Code(7));
 }
 
-/// Reads until what was read ends so.
+/// Reads until the received text ends with `end`.
 fn read_until(stream: &mut TcpStream, end: &str) -> String {
     let mut seen = String::new();
     let mut buffer = [0; 4096];
@@ -224,7 +221,7 @@ fn shell_on_a_terminal_with_its_jobs() {
     fixture.back_and_forth("shells", 3, |_| {
         hops += 1;
         match hops % 2 {
-            // It moves with a line half typed, and with a job that is stopped, once out of its parent's sight.
+            // The next migration finds a half-typed line, and a stopped child whose stop the shell has already seen.
             1 => {
                 say("cat\n", "cat\r\n");
                 say("one\n", "one\r\none\r\n");
@@ -247,7 +244,7 @@ fn shell_on_a_terminal_with_its_jobs() {
 #[test]
 fn iperf3_server_in_the_middle_of_a_run_in_each_direction() {
     let fixture = Fixture::new();
-    // A connection that only looks whether it serves would be taken for a test that fails.
+    // iperf3 would treat a readiness probe as a failed test.
     let job = fixture.run("A", "iperf", &["iperf3", "-s", "-p", &PORT.to_string(), "--forceflush"]);
     let server = SocketAddr::new(job.address.into(), PORT);
     for (reverse, ready) in [(false, "(test #1)"), (true, "(test #2)")] {

@@ -1,4 +1,4 @@
-//! A directory on three nodes outlives each of them, under jobs that serve.
+//! A cluster store with three replicas survives the loss of a node while jobs serve.
 
 use std::time::{Duration, Instant};
 
@@ -8,11 +8,11 @@ use tests::counter::Counter;
 use tests::fixture::text;
 
 /// An etcd takes a new member only after the others have been connected for a while.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Waits until `migd nodes` names so many nodes with the directory.
-fn wait_for_directory(fixture: &Fixture, node: &str, count: usize) {
-    let deadline = Instant::now() + PATIENCE;
+/// Waits until `migd nodes` lists this many store replicas.
+fn wait_for_replicas(fixture: &Fixture, node: &str, count: usize) {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let nodes = text(&fixture.migd(node, &["nodes"]).output().expect("migd starts").stdout);
         if nodes.lines().filter(|line| line.contains(" directory ")).count() == count {
@@ -29,17 +29,17 @@ fn jobs_move_while_the_first_node_is_dead() {
     let mut fixture = Fixture::of_with(spec, "--replicas 3");
     let mut counter = Counter::new(&fixture, fixture.serve_redis());
     counter.steps(100);
-    wait_for_directory(&fixture, "A", 3);
+    wait_for_replicas(&fixture, "A", 3);
     fixture.move_job("redis", "A", "B");
     counter.steps(100);
-    fixture.lab.kill_daemon("A").expect("it ran");
-    // The lab asks node A's daemon for moves.
+    fixture.lab.kill_daemon("A").expect("it was running");
+    // `Fixture::move_job` would send the request to node A's daemon.
     let began = Instant::now();
     assert!(!fixture.migd_output("B", &["move", "redis", "C"]).is_empty());
-    assert!(began.elapsed() < Duration::from_secs(10), "the job stood at {:?}", began.elapsed());
+    assert!(began.elapsed() < Duration::from_secs(10), "the migration took {:?}", began.elapsed());
     counter.steps(100);
     fixture.lab.restart_daemon("A").expect("it starts");
-    wait_for_directory(&fixture, "A", 3);
+    wait_for_replicas(&fixture, "A", 3);
     fixture.move_job("redis", "C", "A");
     counter.steps(100);
 }

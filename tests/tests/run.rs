@@ -17,7 +17,7 @@ fn start(fixture: &Fixture, arguments: &[&str]) -> Child {
     command.spawn().expect("migd starts")
 }
 
-/// Waits for the end, but not for ever.
+/// Waits for the exit, with a timeout.
 fn wait(child: &mut Child) -> Option<i32> {
     let deadline = Instant::now() + Duration::from_secs(15);
     loop {
@@ -52,7 +52,7 @@ fn output_and_status_are_passed_on() {
 }
 
 #[test]
-fn a_program_that_ends_for_want_of_io_uring_says_so() {
+fn a_program_that_fails_without_io_uring_gets_a_hint() {
     let fixture = Fixture::new();
     let run = |rest: &str| {
         let script =
@@ -82,7 +82,7 @@ fn output_and_status_arrive_whole_when_the_job_moves_meanwhile() {
 }
 
 #[test]
-fn ctrl_c_reaches_the_job_where_it_is() {
+fn ctrl_c_reaches_the_job_on_any_node() {
     let fixture = Fixture::new();
     let script = "trap 'echo caught; exit 9' INT; echo ready; while :; do sleep 0.05; done";
     for moved in [false, true] {
@@ -104,7 +104,7 @@ fn ctrl_c_reaches_the_job_where_it_is() {
 }
 
 #[test]
-fn logs_of_a_job_that_writes_all_the_time_end() {
+fn logs_returns_for_a_job_that_writes_continuously() {
     let fixture = Fixture::new();
     let _ = fixture.run("A", "writer", &["yes"]);
     let last_lines = |node: &str| {

@@ -1,4 +1,4 @@
-//! What people see of a job's network: `migd inspect --sockets` and `migd pcap`, also while the job moves.
+//! `migd inspect --sockets` and `migd pcap`, including during migrations.
 
 use std::collections::HashSet;
 use std::io::{Read, Write};
@@ -10,10 +10,10 @@ use tests::processes::interrupt;
 use tests::programs::python_echo;
 
 const PORT: u16 = 7000;
-/// Round trips between two looks.
+/// Request/response exchanges between two migrations.
 const EXCHANGES: u32 = 50;
 
-/// An 8-byte word that says its number.
+/// An 8-byte payload that contains its sequence number.
 fn word(number: u32) -> [u8; 8] {
     let mut word = *b"word\0\0\0\0";
     word[4..].copy_from_slice(&number.to_be_bytes());
@@ -21,28 +21,28 @@ fn word(number: u32) -> [u8; 8] {
 }
 
 #[test]
-fn a_recording_has_every_packet_over_moves_and_the_sockets_are_listed() {
+fn a_capture_has_every_packet_across_migrations_and_sockets_are_listed() {
     let fixture = Fixture::new();
     let script = python_echo(&fixture);
     let server = fixture.serve("echo", &["python3", &script, &PORT.to_string()], PORT);
     let file = fixture.path("echo.pcapng");
-    let mut recorder = fixture.migd("A", &["pcap", "echo", "-w", &file]);
-    let mut recorder = recorder.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().expect("migd starts");
+    let mut pcap = fixture.migd("A", &["pcap", "echo", "-w", &file]);
+    let mut pcap = pcap.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().expect("migd starts");
     wait_for_file(&file);
 
     let mut stream = fixture.connect(server).expect("it serves");
     let mut sent = 0;
     let mut exchange = |stream: &mut std::net::TcpStream| {
         for _ in 0..EXCHANGES {
-            stream.write_all(&word(sent)).expect("the connection lives");
+            stream.write_all(&word(sent)).expect("the connection is open");
             let mut echo = [0; 8];
-            stream.read_exact(&mut echo).expect("the connection lives");
+            stream.read_exact(&mut echo).expect("the connection is open");
             assert_eq!(echo, word(sent));
             sent += 1;
         }
     };
     exchange(&mut stream);
-    // The recorder follows in its own time. The job doesn't wait for it, and takes along what it has not got yet.
+    // `migd pcap` reconnects asynchronously. The job doesn't wait for it; undelivered packets migrate with the job.
     for (from, to) in [("A", "B"), ("B", "A"), ("A", "B")] {
         fixture.move_job("echo", from, to);
         exchange(&mut stream);
@@ -67,16 +67,16 @@ fn a_recording_has_every_packet_over_moves_and_the_sockets_are_listed() {
         assert!(Instant::now() < deadline, "the last word isn't recorded");
         std::thread::sleep(Duration::from_millis(50));
     }
-    interrupt(recorder.id());
-    assert!(recorder.wait().expect("our child").success());
+    interrupt(pcap.id());
+    assert!(pcap.wait().expect("our child").success());
 
     // Every word passed in both directions, before, between and after the moves.
     let missing: Vec<u32> = (0..sent).filter(|number| times(*number) < 2).collect();
     assert!(missing.is_empty(), "of {sent} words, these were not recorded in both directions: {missing:?}");
-    let recording = read(&file);
-    let first = |number| recording.windows(8).position(|part| part == word(number));
+    let capture = read(&file);
+    let first = |number| capture.windows(8).position(|part| part == word(number));
     assert!((1..sent).all(|number| first(number - 1) < first(number)), "the order of the words");
-    let blocks = blocks(&recording);
+    let blocks = blocks(&capture);
     let nodes: Vec<char> = blocks.iter().filter_map(|block| section_node(block)).collect();
     assert_eq!(nodes, ['A', 'B', 'A', 'B'], "a section for each node, in order");
     // A packet's time, in nanoseconds, is part of its block.
@@ -85,7 +85,7 @@ fn a_recording_has_every_packet_over_moves_and_the_sockets_are_listed() {
 }
 
 fn read(file: &str) -> Vec<u8> {
-    std::fs::read(file).expect("the recording")
+    std::fs::read(file).expect("the capture")
 }
 
 /// The blocks of a pcapng file.
@@ -108,7 +108,7 @@ fn section_node(block: &[u8]) -> Option<char> {
     Some(block[at + name.len()].into())
 }
 
-/// The recorder writes the section's beginning once it records.
+/// `migd pcap` writes the section header once the capture has started.
 fn wait_for_file(path: &str) {
     let deadline = Instant::now() + Duration::from_secs(30);
     while std::fs::metadata(path).map_or(0, |meta| meta.len()) == 0 {

@@ -1,4 +1,4 @@
-//! A connection in each TCP state is moved and ends as it would have ended without the move. The peer is always the
+//! A connection in each TCP state is migrated, and completes as it would have without the migration. The peer is the
 //! kernel's TCP in the client's namespace.
 
 use std::io::{ErrorKind, Read, Write};
@@ -31,8 +31,7 @@ fn established() -> (Fixture, Remote, TcpStream, String) {
     (fixture, remote, stream, number)
 }
 
-/// Moves the server from A to B with a watch on the client's link that must not see a reset: its process first alone and back, then
-/// with its sockets.
+/// Migrates the server to B and back without its sockets, then to B with them. The client's link must see no reset.
 fn move_without_reset(fixture: &Fixture) {
     let watch = watch(fixture);
     fixture.move_process(Remote::JOB, "A", "B");
@@ -50,8 +49,8 @@ fn no_reset(watch: Watch) {
     assert_eq!((seen.frames, seen.lost), (0, 0), "{:x?}", seen.samples);
 }
 
-/// Bytes both ways and an orderly end: what any healthy connection can do.
-fn talk_and_end(remote: &mut Remote, stream: &mut TcpStream, number: &str) {
+/// Exchanges data in both directions and closes the connection gracefully.
+fn exchange_and_close(remote: &mut Remote, stream: &mut TcpStream, number: &str) {
     stream.write_all(&Pattern::new(21).take(100_000)).expect("the connection takes bytes");
     remote.must_receive(number, &mut Pattern::new(21), 100_000);
     remote.begin(&format!("send {number} 100000 22"));
@@ -60,14 +59,14 @@ fn talk_and_end(remote: &mut Remote, stream: &mut TcpStream, number: &str) {
     stream.shutdown(Shutdown::Write).expect("it is connected");
     remote.must_be_at_the_end(number);
     remote.ask(&format!("close {number}"));
-    assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect("an orderly end"), 0);
+    assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect("end of file"), 0);
 }
 
 #[test]
 fn established_and_idle() {
     let (fixture, mut remote, mut stream, number) = established();
     move_without_reset(&fixture);
-    talk_and_end(&mut remote, &mut stream, &number);
+    exchange_and_close(&mut remote, &mut stream, &number);
 }
 
 #[test]
@@ -81,16 +80,16 @@ fn in_the_accept_queue_with_data() {
     let number = remote.accept();
     assert_eq!(remote.ask(&format!("name {number}")), first.local_addr().expect("bound").to_string());
     remote.must_receive(&number, &mut Pattern::new(1), 50_000);
-    talk_and_end(&mut remote, &mut first, &number);
+    exchange_and_close(&mut remote, &mut first, &number);
     let number = remote.accept();
     remote.must_receive(&number, &mut Pattern::new(2), 10);
-    talk_and_end(&mut remote, &mut second, &number);
+    exchange_and_close(&mut remote, &mut second, &number);
 }
 
 #[test]
 fn in_the_syn_queue() {
     let (fixture, mut remote) = listening(8);
-    // Node A sends what is for the client to nobody: the SYN arrives, the SYN-ACK does not.
+    // Node A sends the client's packets to an unused MAC address: the SYN arrives, but the SYN-ACK is lost.
     let client = fixture.client_address().to_string();
     let nobody = ["neigh", "replace", &client, "lladdr", "02:00:00:00:00:99", "dev", "eth0", "nud", "permanent"];
     in_node(&fixture, "A", &nobody);
@@ -98,21 +97,21 @@ fn in_the_syn_queue() {
     let namespace = fixture.client();
     let connecting =
         std::thread::spawn(move || namespace.run(|| TcpStream::connect_timeout(&server, Duration::from_secs(15))));
-    // The request waits on A when its SYN-ACK was seen going nowhere.
+    // Once node A has sent a SYN-ACK, the request is in its SYN queue.
     let before = syn_ack(&fixture, "A", server);
     assert!(!connecting.is_finished());
     let (outcome, after) = std::thread::scope(|scope| {
         let seen = scope.spawn(|| syn_ack(&fixture, "B", server));
-        // The control connection is deaf on A as well, so the move is all that helps.
+        // The control connection is cut off on node A as well, until the migration.
         let outcome = fixture.lab.move_job(Remote::JOB, "A", "B");
         (outcome, seen.join().expect("the capture"))
     });
     outcome.unwrap_or_else(|error| panic!("{error:#}\n{}", fixture.state_logs()));
-    assert_eq!(before, after, "the initial sequence number of the answer: the request was not moved but made anew");
+    assert_eq!(before, after, "the initial sequence number changed: the connection request was not migrated");
     let mut stream = connecting.join().expect("no panic").expect("the connection is made after the move");
     stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a socket");
     let number = remote.accept();
-    talk_and_end(&mut remote, &mut stream, &number);
+    exchange_and_close(&mut remote, &mut stream, &number);
 }
 
 /// Runs `ip` in a node.
@@ -157,10 +156,10 @@ fn established_with_full_buffers_both_ways_and_stopped_readers() {
     let to_server = fill(&mut stream, 32);
     assert!(to_client > 64 << 10 && to_server > 64 << 10, "{to_client} {to_server}");
     move_without_reset(&fixture);
-    // Both read on: every byte has to be there, once, in order.
+    // Both sides resume reading. Every byte must arrive once and in order.
     Pattern::new(31).check_from(&mut stream, to_client).expect("what the server wrote");
     remote.must_receive(&number, &mut Pattern::new(32), to_server);
-    talk_and_end(&mut remote, &mut stream, &number);
+    exchange_and_close(&mut remote, &mut stream, &number);
 }
 
 /// Writes the pattern until the socket takes no more for a second; returns how many bytes it took.
@@ -191,7 +190,7 @@ fn half_closed_by_the_client() {
     let (fixture, mut remote, mut stream, number) = established();
     stream.write_all(&Pattern::new(41).take(1000)).expect("the connection takes bytes");
     stream.shutdown(Shutdown::Write).expect("it is connected");
-    wait_until_the_peer_has_all(&stream);
+    wait_until_acknowledged(&stream);
     move_without_reset(&fixture);
     remote.must_receive(&number, &mut Pattern::new(41), 1000);
     remote.must_be_at_the_end(&number);
@@ -199,7 +198,7 @@ fn half_closed_by_the_client() {
     Pattern::new(42).check_from(&mut stream, 200_000).expect("the other direction is open");
     remote.answer("send");
     remote.ask(&format!("close {number}"));
-    assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect("an orderly end"), 0);
+    assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect("end of file"), 0);
 }
 
 #[test]
@@ -208,7 +207,7 @@ fn half_closed_by_the_server() {
     remote.ask(&format!("send {number} 1000 43"));
     remote.ask(&format!("shutdown {number}"));
     Pattern::new(43).check_from(&mut stream, 1000).expect("sent before the end");
-    assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect("an orderly end"), 0);
+    assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect("end of file"), 0);
     move_without_reset(&fixture);
     stream.write_all(&Pattern::new(44).take(200_000)).expect("this direction is open");
     stream.shutdown(Shutdown::Write).expect("it is connected");
@@ -217,25 +216,25 @@ fn half_closed_by_the_server() {
 }
 
 #[test]
-fn fin_wait_2_without_a_program() {
+fn orphaned_in_fin_wait_2() {
     let (fixture, mut remote, mut stream, number) = established();
     let watch = watch(&fixture);
     remote.ask(&format!("close {number}"));
-    assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect("an orderly end"), 0);
+    assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect("end of file"), 0);
     fixture.move_job(Remote::JOB, "A", "B");
-    // The peer ends its direction: the FIN has to be acknowledged by the node where the connection is now.
+    // The client closes its direction. The new node must acknowledge the FIN.
     stream.shutdown(Shutdown::Write).expect("it is connected");
-    wait_until_the_peer_has_all(&stream);
+    wait_until_acknowledged(&stream);
     no_reset(watch);
 }
 
-/// A connection that the server has closed first and that has ended both ways; returns the client's end.
+/// Puts the server's side into TIME-WAIT and migrates it. Returns the client's address.
 fn in_time_wait(fixture: &Fixture, remote: &mut Remote, mut stream: TcpStream, number: &str) -> SocketAddr {
     let own = stream.local_addr().expect("bound");
     remote.ask(&format!("close {number}"));
-    assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect("an orderly end"), 0);
+    assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect("end of file"), 0);
     stream.shutdown(Shutdown::Write).expect("it is connected");
-    wait_until_the_peer_has_all(&stream);
+    wait_until_acknowledged(&stream);
     drop(stream);
     fixture.move_job(Remote::JOB, "A", "B");
     own
@@ -248,8 +247,7 @@ fn time_wait_answers_a_late_fin() {
     let link = Wire::open(&fixture, own.port(), remote.server);
     in_time_wait(&fixture, &mut remote, stream, &number);
     let fin = link.last_with(wire::FIN, own).expect("the client's FIN passed its link");
-    // As if the acknowledgement had been lost: the FIN comes once more. Who knows the connection acknowledges it, who
-    // does not sends a reset.
+    // Retransmit the FIN, as if its ACK had been lost. A stack that had lost the connection would send a reset.
     link.send_again(&fixture, &fin, "B");
     let answer = link.next_from(remote.server).expect("an answer to the late FIN");
     assert_eq!(wire::flags(&answer) & (wire::ACK | wire::RST), wire::ACK, "{answer:x?}");
@@ -260,10 +258,10 @@ fn time_wait_gives_way_to_a_new_connection_from_the_same_port() {
     let (fixture, mut remote, stream, number) = established();
     let watch = watch(&fixture);
     let own = in_time_wait(&fixture, &mut remote, stream, &number);
-    // As Linux lets it (RFC 6191).
+    // Linux allows this too (RFC 6191).
     let mut stream = connect_from(&fixture, own, remote.server);
     let number = remote.accept();
-    talk_and_end(&mut remote, &mut stream, &number);
+    exchange_and_close(&mut remote, &mut stream, &number);
     no_reset(watch);
 }
 
@@ -281,7 +279,7 @@ fn connect_from(fixture: &Fixture, own: SocketAddr, server: SocketAddr) -> TcpSt
 }
 
 /// Waits until the kernel's socket has nothing unacknowledged, its FIN included.
-fn wait_until_the_peer_has_all(stream: &TcpStream) {
+fn wait_until_acknowledged(stream: &TcpStream) {
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
         let unsent = sys::fds::sockets::memory_unread(stream.as_fd()).expect("a socket");

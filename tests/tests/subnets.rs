@@ -1,5 +1,5 @@
-//! Jobs that move between subnets. The router between them drops packets that don't come from where it expects their
-//! senders, and expects all jobs in the first subnet.
+//! Migration between subnets. The router drops packets with unexpected source addresses, and expects all jobs'
+//! addresses in the first subnet.
 
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use tests::load::{Load, echo};
 use tests::nodes::{STATEFUL, harden, nft, on_node};
 use tests::programs::python_echo;
 
-/// What the kernel's reverse path filter does for IPv4.
+/// Strict reverse path filtering for IPv6, which has no rp_filter sysctl.
 const STRICT6: &str = "
 table ip6 reverse {
     chain prerouting {
@@ -22,9 +22,9 @@ table ip6 reverse {
     }
 }";
 
-/// What the documentation says to add to such a firewall. It stands first: a node that carries packets to another link sees
-/// the answers only of some connections, so the others are invalid to it.
-const JOBS_MAY_PASS: &str = "
+/// The rules that the manual recommends for such a firewall. They come first: a node that forwards packets to another
+/// link sees only one direction of some connections, and conntrack considers those invalid.
+const ALLOW_JOBS: &str = "
 insert rule inet stateful forward iifname \"mig*\" accept
 insert rule inet stateful forward oifname \"mig*\" accept";
 
@@ -43,7 +43,7 @@ fn servers(fixture: &Fixture, name: &str) -> [SocketAddr; 2] {
     [IpAddr::V4(job.address), job.address6.expect("the lab has IPv6").into()].map(|ip| SocketAddr::new(ip, REDIS_PORT))
 }
 
-/// A connection from a client to each address, over which both sides count.
+/// Opens a counting connection from a client to each address.
 fn counters(fixture: &Fixture, client: &str, servers: [SocketAddr; 2]) -> [Counter; 2] {
     let client = fixture.lab.namespace(client).expect("the client");
     servers.map(|server| {
@@ -92,7 +92,7 @@ fn connections_follow_a_job_into_another_subnet_through_the_kernels_forwarding()
     let fixture = two_subnets(2, "--firewall respect");
     for node in ["A", "B"] {
         harden(&fixture, node, STATEFUL);
-        nft(&fixture, node, JOBS_MAY_PASS);
+        nft(&fixture, node, ALLOW_JOBS);
     }
     follows_into_the_other_subnet_and_back(&fixture);
 }
@@ -103,7 +103,7 @@ fn nodes(fixture: &Fixture, at: &str) -> Vec<NodeView> {
 }
 
 #[test]
-fn another_node_answers_for_a_job_when_the_first_dies() {
+fn another_node_forwards_for_a_job_when_the_first_dies() {
     let mut fixture = two_subnets(4, "");
     let _ = fixture.run("B", "redis", &REDIS);
     let servers = servers(&fixture, "redis");
@@ -112,7 +112,7 @@ fn another_node_answers_for_a_job_when_the_first_dies() {
     counters.iter_mut().for_each(|counter| counter.steps(10));
     let path = |node| nodes(&fixture, "A").into_iter().find(|other| other.name == node).and_then(|other| other.way);
     assert_eq!(["A", "B", "C"].map(path), [None, Some(NodeWay::Tunnel), Some(NodeWay::Link)]);
-    // As when the machine loses its power. Its daemon serves the directory.
+    // Simulate a power failure of node A, which also has the cluster store.
     on_node(&fixture, "A", &["ip", "link", "set", "eth0", "down"]);
     fixture.lab.kill_daemon("A").expect("it was running");
     let began = Instant::now();
@@ -122,33 +122,33 @@ fn another_node_answers_for_a_job_when_the_first_dies() {
     self::counters(&fixture, "client1", servers).iter_mut().for_each(|counter| counter.steps(1));
 }
 
-/// Gives the router's links another MTU, as if a part of the way were shorter than the nodes' own links.
-fn shorten_the_path(fixture: &Fixture, mtu: &str) {
+/// Lowers the MTU of the router's routes below that of the nodes' links.
+fn lower_path_mtu(fixture: &Fixture, mtu: &str) {
     for (device, network) in [("eth0", "10.99.0.0/24"), ("eth1", "10.99.1.0/24")] {
         on_node(fixture, "router", &["ip", "route", "replace", network, "dev", device, "mtu", "lock", mtu]);
     }
 }
 
 #[test]
-fn long_packets_get_through_a_path_that_is_shorter_than_when_the_connection_began() {
+fn large_packets_pass_after_the_path_mtu_shrinks() {
     const PORT: u16 = 9000;
     let fixture = two_subnets(2, "");
     let script = python_echo(&fixture);
     let server = fixture.serve("echo", &["python3", &script, &PORT.to_string()], PORT);
     let load = Load::start(|| fixture.client(), 2, move |number, shared| echo(server, number + 1, shared));
     load.must_progress();
-    shorten_the_path(&fixture, "1300");
+    lower_path_mtu(&fixture, "1300");
     fixture.back_and_forth("echo", 1, |_| (0..20).for_each(|_| load.must_progress()));
     let mtu = || nodes(&fixture, "A").into_iter().find(|node| node.name == "B").and_then(|node| node.mtu);
     wait_until(|| format!("{:?}", nodes(&fixture, "A")), || mtu() == Some(1300));
-    // New connections begin with packets that need not be cut.
+    // New connections start with packets that need no fragmentation.
     fixture.move_job("echo", "A", "B");
     load.must_progress();
     load.stop().unwrap_or_else(|error| panic!("{error}"));
 }
 
 #[test]
-fn a_closed_tunnel_is_named_and_no_job_moves_into_it() {
+fn a_blocked_tunnel_is_reported_and_prevents_migration() {
     let fixture = two_subnets(2, "");
     let server = fixture.serve_redis();
     let mut counter = Counter::new(&fixture, server);
@@ -204,14 +204,14 @@ fn the_last_job_leaves_no_tunnel_behind() {
     }
 }
 
-/// A bird with this configuration; it ends with the namespace.
+/// Starts BIRD with this configuration. It is killed when the lab is removed.
 fn start_bird(fixture: &Fixture, member: &str, configuration: &str) {
     let [file, control, process] = ["conf", "ctl", "pid"].map(|kind| fixture.path(&format!("{member}.{kind}")));
     std::fs::write(&file, configuration).expect("the test's directory");
     on_node(fixture, member, &["bird", "-c", &file, "-s", &control, "-P", &process]);
 }
 
-/// What docs/cluster.md says to put on a node of this subnet.
+/// The manual's BIRD configuration for a node of this subnet.
 fn bird_of_node(subnet: usize, number: usize) -> String {
     format!(
         "router id 10.99.{subnet}.{number};
@@ -228,7 +228,7 @@ fn bird_of_node(subnet: usize, number: usize) -> String {
     )
 }
 
-/// And on the router.
+/// The manual's BIRD configuration for the router.
 const BIRD_OF_ROUTER: &str = "router id 10.99.0.254;
     protocol device { }
     protocol kernel { ipv4 { import none; export where source = RTS_BGP; }; }
@@ -250,7 +250,7 @@ fn routers_learn_from_the_nodes_where_a_job_is() {
     start_bird(&fixture, "router", BIRD_OF_ROUTER);
     start_bird(&fixture, "A", &bird_of_node(0, 1));
     start_bird(&fixture, "B", &bird_of_node(1, 2));
-    // The clients know the router alone.
+    // The clients have only their default route.
     for client in ["client1", "client2"] {
         on_node(&fixture, client, &["ip", "route", "del", "10.77.0.0/16"]);
         on_node(&fixture, client, &["ip", "-6", "route", "del", "fd77::/64"]);
