@@ -40,7 +40,7 @@ fn ask_group(fixture: &Fixture) {
 #[test]
 fn every_socket_type_migrates() {
     let fixture = Fixture::new();
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/programs/kinds_of_sockets.py");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/programs/socket_types.py");
     let client = fixture.client_address().to_string();
     let group = GROUP.to_string();
     let run = ["run", "-d", "--multicast", "--name", "sockets", "--", "python3", script, &client, CLIENT_V6, &group];

@@ -1,6 +1,6 @@
 """Repeatedly uses one socket of each type other than TCP and Unix. Prints a line after each round, and exits on any failure.
 
-    kinds_of_sockets.py PEER_V4 PEER_V6 GROUP
+    socket_types.py PEER_V4 PEER_V6 GROUP
 
 The peers respond to pings. With a GROUP, this program responds to datagrams sent to that group at port 7001.
 """
