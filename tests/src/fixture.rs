@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use migd::api::{Exit, JobView, SocketPlace};
-use migd::lab::{Disks, Lab, Moved, Spec, Storage, own_name, remove_abandoned};
-use sys::netns::NetNamespace;
+use migd::api::{Exit, JobView, SocketPlacement};
+use migd::lab::{Disks, Lab, Moved, Spec, Storage, unique_name, remove_abandoned};
+use sys::namespaces::netns::NetNamespace;
 
 use crate::processes;
 
@@ -52,7 +52,7 @@ impl Fixture {
     /// As [`Fixture::new`].
     #[must_use]
     pub fn with_nodes(nodes: usize) -> Fixture {
-        Fixture::of(Spec { nodes, ..Spec::new(own_name(PURPOSE)).expect("this program has a path") })
+        Fixture::of(Spec { nodes, ..Spec::new(unique_name(PURPOSE)).expect("this program has a path") })
     }
 
     /// Brings up a lab from `spec`. The fixture chooses the name.
@@ -70,7 +70,7 @@ impl Fixture {
     /// As [`Fixture::new`].
     #[must_use]
     pub fn with_disks(disks: Disks) -> Fixture {
-        Fixture::of_on(Spec::new(own_name(PURPOSE)).expect("this program has a path"), disks)
+        Fixture::of_on(Spec::new(unique_name(PURPOSE)).expect("this program has a path"), disks)
     }
 
     /// As [`Fixture::of`] with disks of this kind.
@@ -88,7 +88,7 @@ impl Fixture {
     /// As [`Fixture::new`].
     #[must_use]
     pub fn with_daemon_arguments(arguments: &str) -> Fixture {
-        Fixture::of_with(Spec::new(own_name(PURPOSE)).expect("this program has a path"), arguments)
+        Fixture::of_with(Spec::new(unique_name(PURPOSE)).expect("this program has a path"), arguments)
     }
 
     /// As [`Fixture::of`] with further arguments for the daemons.
@@ -135,7 +135,7 @@ impl Fixture {
         let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace");
         let test = std::env::current_exe().expect("the path of the test");
         let storage = storage.share(directory.path()).share(checkout).share(binary()).share(test);
-        let lab = Lab::up_with(&Spec { name: own_name(PURPOSE), ..spec }, &storage);
+        let lab = Lab::up_with(&Spec { name: unique_name(PURPOSE), ..spec }, &storage);
         Fixture { lab: lab.unwrap_or_else(|error| panic!("no lab: {error:#}")), directory }
     }
 
@@ -265,7 +265,7 @@ impl Fixture {
     /// # Panics
     /// As [`Fixture::move_job`].
     pub fn move_process(&self, name: &str, from: &str, to: &str) -> Moved {
-        let moved = self.lab.move_job_with(name, from, to, SocketPlace::Home);
+        let moved = self.lab.move_job_with(name, from, to, SocketPlacement::Home);
         moved.unwrap_or_else(|error| panic!("{error:#}\n{}", self.state_logs()))
     }
 

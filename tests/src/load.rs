@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use migd::demo::redis::{Connection, Reply};
-use sys::netns::NetNamespace;
+use sys::namespaces::netns::NetNamespace;
 
 use crate::pattern::Pattern;
 use crate::signals::uninterrupted;

@@ -4,8 +4,8 @@ use std::io::Write;
 use std::os::fd::AsFd;
 use std::process::{Command, Stdio};
 
-use sys::netlink::{Hop, Netlink, Route};
-use sys::netns::NetNamespace;
+use sys::net::netlink::{Hop, Netlink, Route};
+use sys::namespaces::netns::NetNamespace;
 
 use crate::fixture::{Fixture, text};
 

@@ -3,7 +3,7 @@
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 
-use sys::netns::NetNamespace;
+use sys::namespaces::netns::NetNamespace;
 use sys::{Pid, libc};
 
 /// The PIDs of processes with a matching command-line argument.

@@ -3,9 +3,9 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use sys::capture::{Capture, Sieve};
-use sys::netlink::Netlink;
-use sys::packet::PacketSocket;
+use sys::net::capture::{Capture, CaptureFilter};
+use sys::net::netlink::Netlink;
+use sys::net::packet::PacketSocket;
 
 use crate::fixture::Fixture;
 
@@ -38,7 +38,7 @@ impl Wire {
     #[must_use]
     pub fn open(fixture: &Fixture, client_port: u16, server: SocketAddr) -> Wire {
         let IpAddr::V4(address) = server.ip() else { panic!("{server} is no IPv4 address") };
-        let open = || Capture::open(Netlink::open()?.link("eth0")?.index, Sieve::Host(address));
+        let open = || Capture::open(Netlink::open()?.link("eth0")?.index, CaptureFilter::Host(address));
         let capture = fixture.client().run(open).expect("a capture on the client's link");
         Wire { capture, client_port, server_port: server.port() }
     }

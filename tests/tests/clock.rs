@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use migd::api::unix_ms;
-use migd::lab::{Spec, own_name};
+use migd::lab::{Spec, unique_name};
 use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::binary;
@@ -13,7 +13,7 @@ const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
 #[test]
 fn a_clock_jump_disturbs_no_job_and_no_migration() {
-    let spec = Spec { nodes: 3, ..Spec::new(own_name("clock")).expect("this program has a path") };
+    let spec = Spec { nodes: 3, ..Spec::new(unique_name("clock")).expect("this program has a path") };
     let migd = binary();
     let migd = migd.display();
     // Only the wall clock jumps, not the monotonic clocks.

@@ -8,7 +8,7 @@ use std::process::{Child, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use migd::lab::{Spec, own_name};
+use migd::lab::{Spec, unique_name};
 use tests::Fixture;
 use tests::counter::Counter;
 use tests::nodes::{nft, on_node};
@@ -105,7 +105,7 @@ struct Scenario {
 
 impl Scenario {
     fn new() -> Scenario {
-        let spec = Spec { nodes: 3, ..Spec::new(own_name("faults")).expect("this program has a path") };
+        let spec = Spec { nodes: 3, ..Spec::new(unique_name("faults")).expect("this program has a path") };
         let fixture = Fixture::of_with(spec, "--log debug");
         let job = fixture.run("B", "redis", &tests::fixture::REDIS);
         let server = SocketAddr::new(job.address.into(), tests::fixture::REDIS_PORT);

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Output;
 
-use migd::lab::{Spec, own_name};
+use migd::lab::{Spec, unique_name};
 use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{REDIS_PORT, binary, text};
@@ -24,7 +24,7 @@ struct Scenario {
 
 impl Scenario {
     fn new() -> Scenario {
-        let spec = Spec::new(own_name("files")).expect("this program has a path");
+        let spec = Spec::new(unique_name("files")).expect("this program has a path");
         // Node B's daemon and its descendants get another directory bind-mounted at that path.
         let script = format!(
             "migd={}\ntop=$(dirname \"$0\")\nmkdir -p \"$top/data\" \"$top/other\"\ncase \"$*\" in\n\

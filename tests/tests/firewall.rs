@@ -6,8 +6,8 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use sys::netlink::Netlink;
-use sys::netns::NetNamespace;
+use sys::net::netlink::Netlink;
+use sys::namespaces::netns::NetNamespace;
 use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{REDIS_PORT, text};

@@ -11,14 +11,14 @@ use checkpoint::descriptors::image::{Kind, OpenFile};
 use checkpoint::image::ProcessState;
 use checkpoint::{ExternalKey, Layout, Preview, TreeImage};
 use cluster_addr::records::{self, AddressRecord, ReservationRecord};
-use cluster_addr::{BlockRecord, ClusterRecord, Directory, Embedded, JobRecord, NodeRecord};
+use cluster_addr::{BlockRecord, ClusterRecord, ClusterStore, Embedded, JobRecord, NodeRecord};
 use handoff::frame::{HEADER_LEN, Header, MAGIC};
 use handoff::message::{Claim, Message, SectionKind};
 use migd::api::{DaemonRequest, Exit, JobList, JobView};
 use migd::net::{NetImage, NetPreview, Told};
 use netstack::{Config, Instant as StackInstant, Stack, State};
-use sys::netlink::Netlink;
-use sys::netns::NetNamespace;
+use sys::net::netlink::Netlink;
+use sys::namespaces::netns::NetNamespace;
 use tests::fixture::{binary, text};
 
 /// The server's addresses.
@@ -51,7 +51,7 @@ fn the_cluster_store() {
 
     let cluster: ClusterRecord = read(&values, records::CLUSTER_KEY);
     assert_eq!(
-        (cluster.id.as_str(), cluster.prefixes_in_words().as_str()),
+        (cluster.id.as_str(), cluster.format_prefixes().as_str()),
         ("9acfab381051ed84", "10.77.0.0/16, fd77::/64")
     );
     let node: NodeRecord = read(&values, "node/C");
@@ -74,7 +74,7 @@ fn the_cluster_store() {
     assert_eq!((server.owner.node.as_str(), server.owner.epoch, &server.home), ("A", 5, &None));
     assert_eq!(server.addresses().map(|address| address.to_string()).collect::<Vec<_>>(), ADDRESSES);
     assert_eq!(server.reservation.as_deref(), Some("web"));
-    assert_eq!((jobs["guest"].owner.node.as_str(), jobs["guest"].addressed_at()), ("A", "B"));
+    assert_eq!((jobs["guest"].owner.node.as_str(), jobs["guest"].address_node()), ("A", "B"));
     let held: AddressRecord = read(&values, &records::address_key(server.address.into()));
     assert_eq!(held, AddressRecord::Held { job: server.id.clone() });
 }
@@ -115,7 +115,7 @@ impl Daemon {
 
     fn jobs(&self) -> Option<BTreeMap<String, JobView>> {
         let request = DaemonRequest::Jobs { all: true };
-        let list: JobList = migd::lab::ask(&self.state.path().join("control.sock"), &request).ok()?;
+        let list: JobList = migd::lab::send_request(&self.state.path().join("control.sock"), &request).ok()?;
         Some(list.jobs.into_iter().map(|job| (job.name.clone(), job)).collect())
     }
 

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use migd::api::{Exit, JobState, JobView, unix_ms};
 use migd::daemon::{Args, Firewall, Reach, configuration};
-use migd::lab::{Spec, own_name};
+use migd::lab::{Spec, unique_name};
 use serde_json::Value;
 use tests::Fixture;
 use tests::fixture::{binary, text};
@@ -73,7 +73,7 @@ fi
 exec {migd} "$@""#
     );
     assert!(Path::new(FAKETIME).exists(), "install libfaketime");
-    let spec = Spec { nodes: nodes.len(), plain: true, ..Spec::new(own_name("formats")).expect("a path") };
+    let spec = Spec { nodes: nodes.len(), plain: true, ..Spec::new(unique_name("formats")).expect("a path") };
     let mut fixture = Fixture::of_script(spec, &script);
     for node in nodes {
         fixture.lab.kill_daemon(node).expect("the daemon runs");

@@ -3,9 +3,9 @@
 use std::io::{ErrorKind, Read};
 use std::time::{Duration, Instant};
 
-use migd::api::{JobState, JobView, MoveOutcome, SocketPlace};
+use migd::api::{JobState, JobView, MoveOutcome, SocketPlacement};
 use migd::demo::wire::Watch;
-use sys::capture::Sieve;
+use sys::net::capture::CaptureFilter;
 use tests::iperf::must_have_flowed;
 use tests::load::{echo, redis};
 use tests::processes::kill;
@@ -44,7 +44,7 @@ fn places(fixture: &Fixture, name: &str) -> (String, Option<String>) {
 
 fn survives_every_transition(fixture: &Fixture, name: &str, load: Load) {
     load.must_progress();
-    let watch = Watch::start(&fixture.client(), Sieve::Refusals).expect("a capture");
+    let watch = Watch::start(&fixture.client(), CaptureFilter::Refusals).expect("a capture");
     for (from, to, sockets, home) in TRANSITIONS {
         match sockets {
             Sockets::Home => fixture.move_process(name, from, to),
@@ -194,7 +194,7 @@ fn a_failed_migration_changes_nothing() {
     load.must_progress();
     // The target is down. Try both socket placements.
     fixture.lab.kill_daemon("C").expect("it was running");
-    for sockets in [SocketPlace::Home, SocketPlace::Along] {
+    for sockets in [SocketPlacement::Home, SocketPlacement::Along] {
         let outcome = fixture.lab.try_move_with("redis", "B", "C", sockets);
         assert!(!matches!(outcome, Ok(MoveOutcome::Moved(_))), "{outcome:?}");
         load.must_progress();

@@ -13,7 +13,7 @@ use tests::processes::{kill, with_argument, with_variable};
 
 /// A lab's resources on the host: namespaces, files, mounts, loop devices, images, and processes with its `MIGD_LAB`.
 fn traces(names: &Names) -> Vec<String> {
-    let mut found: Vec<String> = sys::netns::named_with_prefix(&names.namespace("")).expect("/run/netns");
+    let mut found: Vec<String> = sys::namespaces::netns::named_with_prefix(&names.namespace("")).expect("/run/netns");
     for path in [names.root(), names.lock()] {
         if path.exists() {
             found.push(path.display().to_string());
@@ -23,7 +23,7 @@ fn traces(names: &Names) -> Vec<String> {
         |text: &String| ["-", ".", "/", " "].iter().any(|end| text.contains(&format!("migd-{}{end}", names.lab())));
     let mounts = fs::read_to_string("/proc/self/mountinfo").expect("the mounts");
     found.extend(mounts.lines().map(str::to_owned).filter(is_own));
-    found.extend(sys::disks::attached().iter().map(|device| format!("{device:?}")).filter(is_own));
+    found.extend(sys::fs::loop_device::attached().iter().map(|device| format!("{device:?}")).filter(is_own));
     let temporary = fs::read_dir(std::env::temp_dir()).expect("the directory for temporary files").flatten();
     found.extend(temporary.map(|entry| entry.path().display().to_string()).filter(is_own));
     let mark = format!("MIGD_LAB={}", names.lab());
@@ -76,7 +76,7 @@ fn syslog_with(fixture: &Fixture, node: &str, texts: &[&str]) -> String {
 
 #[test]
 fn commands_create_use_and_remove_a_lab() {
-    let lab = migd::lab::own_name("test");
+    let lab = migd::lab::unique_name("test");
     let _down = Down(lab.clone());
     let run = |arguments: &[&str]| {
         let output = Command::new(binary()).args(arguments).output().expect("migd starts");
@@ -277,7 +277,7 @@ fn a_reboot_keeps_synced_data_only() {
 
 #[test]
 fn commands_use_a_lab_with_disks_and_no_other_lab_keeps_its_disks() {
-    let lab = migd::lab::own_name("test");
+    let lab = migd::lab::unique_name("test");
     let _down = Down(lab.clone());
     // Both the binary and the working directory are where nodes have their own files.
     let directory = tempfile::tempdir_in("/tmp").expect("a directory");

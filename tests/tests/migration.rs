@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use migd::api::MoveOutcome;
 use migd::demo::redis::{Connection, Reply, encode};
 use migd::demo::wire::Watch;
-use sys::capture::Sieve;
+use sys::net::capture::CaptureFilter;
 use tests::load::{echo, http, redis};
 use tests::processes::kill;
 use tests::programs::{python_echo, write_pattern};
@@ -32,7 +32,7 @@ fn ten_migrations_under_load_cause_no_reset_or_icmp_unreachable() {
     let server = fixture.serve("echo", &["python3", &script, &PORT.to_string()], PORT);
     let argv = ["python3", "-m", "http.server", &PORT.to_string(), "--directory", &fixture.path("")];
     let web = fixture.serve("web", &argv, PORT);
-    let watch = Watch::start(&fixture.client(), Sieve::Refusals).expect("a capture");
+    let watch = Watch::start(&fixture.client(), CaptureFilter::Refusals).expect("a capture");
     let load = Load::start(|| fixture.client(), 2, move |number, shared| echo(server, number + 1, shared));
     let load = load.and(Load::start(|| fixture.client(), 1, move |_, shared| http(web, "/file", 9, 1 << 20, shared)));
     for _ in 0..5 {

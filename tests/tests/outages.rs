@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use migd::api::{JobState, JobView};
-use migd::lab::{Spec, own_name};
+use migd::lab::{Spec, unique_name};
 use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{REDIS, REDIS_PORT, text};
@@ -57,7 +57,7 @@ struct Scenario {
 
 impl Scenario {
     fn new() -> Scenario {
-        let spec = Spec { nodes: NODES.len(), ..Spec::new(own_name("outages")).expect("this program has a path") };
+        let spec = Spec { nodes: NODES.len(), ..Spec::new(unique_name("outages")).expect("this program has a path") };
         let fixture = Fixture::of_with(spec, "--replicas 3");
         let began = Instant::now();
         while NODES.iter().any(|node| replica_count(&fixture, node) < NODES.len()) {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use identity::Credentials;
-use identity::authority::Authority;
+use identity::ca::CertificateAuthority;
 use migd::lab::{Layout, Spec};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, StreamOwned};
@@ -156,12 +156,12 @@ fn a_peer_without_a_certificate_is_refused() {
 #[test]
 fn a_certificate_of_another_cluster_is_refused() {
     let fixture = Fixture::new();
-    let other = Authority::create(fixture.lab.names().lab()).expect("an authority");
+    let other = CertificateAuthority::create(fixture.lab.names().lab()).expect("an authority");
     let foreign = other.issue("B").expect("a certificate");
     // The peer trusts the lab's CA, so that the handshake gets as far as sending the foreign certificate.
     let authority = fixture.lab.authority().expect("the lab has one").issue("C").expect("a certificate");
     let (certificate, key) = (foreign.certificate().clone(), foreign.private_key().clone_key());
-    let mixed = Credentials::new(certificate, key, authority.authority_certificate().clone()).expect("they fit");
+    let mixed = Credentials::new(certificate, key, authority.ca_certificate().clone()).expect("they fit");
     let mut peer = connect_with(&fixture, &mixed);
     assert_eq!(peer.greet("B"), None);
     assert_refused_once(&fixture, "is not from the authority of this cluster");

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use cluster_addr::directory::{Directory, Transaction, VALUE_MAX};
+use cluster_addr::store::{ClusterStore, Transaction, VALUE_MAX};
 use migd::api::JobState;
 use migd::lab::Spec;
 use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, SanType};
@@ -190,7 +190,7 @@ fn the_store_migrates_to_an_etcd_that_requires_certificates() {
     let (_etcd, url) = Etcd::start_secured(&fixture);
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let output = fixture.migd("B", &["cluster", "migrate-directory", &url]).output().expect("migd starts");
+        let output = fixture.migd("B", &["cluster", "migrate-store", &url]).output().expect("migd starts");
         if output.status.success() {
             break;
         }
@@ -216,7 +216,7 @@ fn the_store_migrates_to_etcd_while_a_job_runs() {
     // Send the command to the node without the store. It fails, and changes nothing, until etcd has elected a leader.
     let migrated = loop {
         let output =
-            fixture.migd("B", &["cluster", "migrate-directory", &url, "--json"]).output().expect("migd starts");
+            fixture.migd("B", &["cluster", "migrate-store", &url, "--json"]).output().expect("migd starts");
         if output.status.success() {
             break output;
         }
@@ -236,7 +236,7 @@ fn the_store_migrates_to_etcd_while_a_job_runs() {
     wait_until_it_takes_jobs(&fixture, "B");
     fixture.back_and_forth("server", 1, |_| counter.steps(50));
     assert_records_are_sound(&fixture, "B");
-    let again = fixture.migd("A", &["cluster", "migrate-directory", &url]).output().expect("migd starts");
+    let again = fixture.migd("A", &["cluster", "migrate-store", &url]).output().expect("migd starts");
     assert!(!again.status.success(), "it is there already");
 }
 
@@ -327,7 +327,7 @@ fn an_etcd_without_space_leaves_jobs_running() {
     let _etcd = Etcd::start_at(&fixture, Etcd::ENDPOINT, &["--quota-backend-bytes", "4194304"]);
     let url = format!("etcd:{}", Etcd::ENDPOINT);
     let deadline = Instant::now() + TIMEOUT;
-    while !fixture.migd("B", &["cluster", "migrate-directory", &url]).output().expect("migd starts").status.success()
+    while !fixture.migd("B", &["cluster", "migrate-store", &url]).output().expect("migd starts").status.success()
     {
         assert!(Instant::now() < deadline, "the etcd does not answer");
         counter.steps(10);
@@ -336,7 +336,7 @@ fn an_etcd_without_space_leaves_jobs_running() {
     let fill = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         runtime.block_on(async {
-            let other: cluster_addr::etcd::Place = format!("{url}/other").parse().expect("a store URL");
+            let other: cluster_addr::store::etcd::EtcdLocation = format!("{url}/other").parse().expect("a store URL");
             let etcd = cluster_addr::Etcd::connect(other).await.expect("it answers");
             for number in 0.. {
                 let write = Transaction::default().put(format!("{number}"), vec![7; VALUE_MAX]);

@@ -4,7 +4,7 @@
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use migd::api::{DoctorReport, NodeView, NodeWay};
+use migd::api::{DoctorReport, NodeView, NodeRoute};
 use migd::lab::{Spec, require};
 use tests::Fixture;
 use tests::counter::Counter;
@@ -111,7 +111,7 @@ fn another_node_forwards_for_a_job_when_the_first_dies() {
     let mut counters = counters(&fixture, "client1", servers);
     counters.iter_mut().for_each(|counter| counter.steps(10));
     let path = |node| nodes(&fixture, "A").into_iter().find(|other| other.name == node).and_then(|other| other.way);
-    assert_eq!(["A", "B", "C"].map(path), [None, Some(NodeWay::Tunnel), Some(NodeWay::Link)]);
+    assert_eq!(["A", "B", "C"].map(path), [None, Some(NodeRoute::Tunnel), Some(NodeRoute::Link)]);
     // Simulate a power failure of node A, which also has the cluster store.
     on_node(&fixture, "A", &["ip", "link", "set", "eth0", "down"]);
     fixture.lab.kill_daemon("A").expect("it was running");
@@ -246,7 +246,7 @@ const BIRD_OF_ROUTER: &str = "router id 10.99.0.254;
 #[test]
 fn routers_learn_from_the_nodes_where_a_job_is() {
     require("bird", "bird2").unwrap_or_else(|error| panic!("{error:#}"));
-    let fixture = two_subnets(2, "--reach routed");
+    let fixture = two_subnets(2, "--routing routed");
     start_bird(&fixture, "router", BIRD_OF_ROUTER);
     start_bird(&fixture, "A", &bird_of_node(0, 1));
     start_bird(&fixture, "B", &bird_of_node(1, 2));

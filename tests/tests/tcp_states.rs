@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use migd::demo::wire::Watch;
 use socket2::{Domain, Socket, Type};
-use sys::capture::Sieve;
+use sys::net::capture::CaptureFilter;
 use tests::Fixture;
 use tests::pattern::Pattern;
 use tests::remote::Remote;
@@ -41,7 +41,7 @@ fn move_without_reset(fixture: &Fixture) {
 }
 
 fn watch(fixture: &Fixture) -> Watch {
-    Watch::start(&fixture.client(), Sieve::Refusals).expect("a capture")
+    Watch::start(&fixture.client(), CaptureFilter::Refusals).expect("a capture")
 }
 
 fn no_reset(watch: Watch) {
@@ -126,8 +126,8 @@ fn syn_ack(fixture: &Fixture, node: &str, server: SocketAddr) -> u32 {
     let std::net::IpAddr::V4(address) = server.ip() else { unreachable!("the lab's jobs have IPv4 addresses") };
     let namespace = fixture.lab.namespace(node).expect("the node");
     let open = || {
-        let link = sys::netlink::Netlink::open()?.link("eth0")?.index;
-        sys::capture::Capture::open(link, Sieve::Host(address))
+        let link = sys::net::netlink::Netlink::open()?.link("eth0")?.index;
+        sys::net::capture::Capture::open(link, CaptureFilter::Host(address))
     };
     let capture = namespace.run(open).expect("a capture");
     let deadline = Instant::now() + Duration::from_secs(15);
@@ -282,7 +282,7 @@ fn connect_from(fixture: &Fixture, own: SocketAddr, server: SocketAddr) -> TcpSt
 fn wait_until_acknowledged(stream: &TcpStream) {
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
-        let unsent = sys::fds::sockets::memory_unread(stream.as_fd()).expect("a socket");
+        let unsent = sys::socket::send_memory(stream.as_fd()).expect("a socket");
         if unsent == 0 {
             return;
         }

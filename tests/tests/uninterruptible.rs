@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use migd::api::{DaemonRequest, DaemonStatus, Exit, MoveOutcome};
 use sys::libc;
-use sys::proc::{Place, Proc};
+use sys::proc::{Task, Proc};
 use tests::Fixture;
 use tests::processes::{go_on, stop};
 
@@ -150,7 +150,7 @@ fn a_job_that_is_paused_for_a_migration_can_be_killed() {
     let job = fixture.run("A", "frozen", &["python3", "-S", "-c", script]);
     fixture.wait_for_log("A", "frozen", "ready");
     let pid = job.pid.expect("it runs").try_into().expect("pids are positive");
-    let status = migd::lab::ask::<DaemonStatus>(&fixture.lab.control("B"), &DaemonRequest::Status);
+    let status = migd::lab::send_request::<DaemonStatus>(&fixture.lab.control("B"), &DaemonRequest::Status);
     let daemon = status.expect("the daemon responds").pid;
     std::thread::scope(|scope| {
         let moving = scope.spawn(|| fixture.lab.try_move("frozen", "A", "B"));
@@ -175,7 +175,7 @@ fn wait_until_paused(pid: u32) {
     let mut looks = 0;
     while looks < 50 {
         assert!(Instant::now() < deadline, "it isn't frozen");
-        let stat = Proc::own().stat(Place::Process(pid)).expect("it is alive");
+        let stat = Proc::own().stat(Task::Process(pid)).expect("it is alive");
         looks = if stat.state == b't' { looks + 1 } else { 0 };
         std::thread::sleep(Duration::from_millis(2));
     }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use migd::api::{DaemonRequest, DaemonStatus, JobView};
-use migd::lab::{Disks, Spec, Storage, ask, own_name};
+use migd::lab::{Disks, Spec, Storage, send_request, unique_name};
 use tests::Fixture;
 use tests::fixture::binary;
 
@@ -33,7 +33,7 @@ pub struct Mixed {
 
 impl Mixed {
     pub fn new(release: Release, nodes: usize, disks: Disks) -> Mixed {
-        let spec = Spec::new(own_name("releases")).expect("this program has a path");
+        let spec = Spec::new(unique_name("releases")).expect("this program has a path");
         let spec = Spec { nodes, plain: !release.has_certificates, ..spec };
         // The lab passes `daemon --name NODE ...`.
         let script = format!(
@@ -56,7 +56,7 @@ impl Mixed {
         std::fs::write(self.fixture.path(&format!("new-{node}")), "").expect("the directory is writable");
         self.fixture.lab.restart_daemon(node).unwrap_or_else(|error| panic!("{error:#}"));
         let (control, deadline) = (self.fixture.lab.control(node), Instant::now() + Duration::from_secs(20));
-        while ask::<DaemonStatus>(&control, &DaemonRequest::Status).expect("the daemon responds").cluster.is_none() {
+        while send_request::<DaemonStatus>(&control, &DaemonRequest::Status).expect("the daemon responds").cluster.is_none() {
             assert!(Instant::now() < deadline, "{}", self.fixture.state_logs());
             std::thread::sleep(Duration::from_millis(20));
         }
