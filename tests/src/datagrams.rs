@@ -83,11 +83,11 @@ pub fn dns(server: SocketAddr, seed: u64, answer: Ipv4Addr, shared: &Shared) -> 
         let query = query(number, &format!("n{seed}-{number}"));
         socket.send(&query)?;
         let count = uninterrupted(|| socket.recv(&mut buffer))
-            .map_err(|error| io::Error::other(format!("question {number}: {error}")))?;
+            .map_err(|error| io::Error::other(format!("query {number}: {error}")))?;
         let reply = &buffer[..count];
         let same = reply.get(..2) == query.get(..2) && reply.get(12..query.len()) == query.get(12..);
         if !same || !reply.ends_with(&answer.octets()) {
-            return Err(io::Error::other(format!("question {number} has the answer {reply:02x?}")));
+            return Err(io::Error::other(format!("query {number} got the response {reply:02x?}")));
         }
         shared.step();
     }
@@ -128,7 +128,11 @@ pub fn serve(fixture: &Fixture, name: &str, argv: &[&str], port: u16, probe: &[u
     };
     for &server in &servers {
         while let Err(error) = answers(server) {
-            assert!(Instant::now() < until, "{name} does not answer at {server}: {error}\n{}", fixture.logs("A", name));
+            assert!(
+                Instant::now() < until,
+                "{name} does not respond at {server}: {error}\n{}",
+                fixture.logs("A", name)
+            );
             std::thread::sleep(Duration::from_millis(20));
         }
     }

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use migd::api::{Exit, JobView, SocketPlacement};
-use migd::lab::{Disks, Lab, Moved, Spec, Storage, unique_name, remove_abandoned};
+use api::{Exit, JobView, SocketPlacement};
+use lab::{Disks, Lab, Moved, Spec, Storage, remove_abandoned, unique_name};
 use sys::namespaces::netns::NetNamespace;
 
 use crate::processes;

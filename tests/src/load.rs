@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use migd::demo::redis::{Connection, Reply};
+use lab::demo::redis::{Connection, Reply};
 use sys::namespaces::netns::NetNamespace;
 
 use crate::pattern::Pattern;

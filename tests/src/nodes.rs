@@ -4,8 +4,8 @@ use std::io::Write;
 use std::os::fd::AsFd;
 use std::process::{Command, Stdio};
 
-use sys::net::netlink::{Hop, Netlink, Route};
 use sys::namespaces::netns::NetNamespace;
+use sys::net::netlink::{Hop, Netlink, Route};
 
 use crate::fixture::{Fixture, text};
 

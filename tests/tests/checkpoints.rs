@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
-use migd::api::{CheckpointSummary, JobState, JobView, RestoreSummary};
+use api::{CheckpointSummary, JobState, JobView, RestoreSummary};
 use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{REDIS_PORT, text};
@@ -136,15 +136,15 @@ fn an_invalid_file_is_refused_without_side_effects() {
         (copy("torn", &cut(summary.bytes / 2)), REFUSED, "incomplete"),
         (copy("without its last byte", &cut(summary.bytes - 1)), REFUSED, "incomplete"),
         (copy("begun", &cut(100)), REFUSED, "incomplete"),
-        (copy("empty", &cut(0)), REFUSED, "no checkpoint"),
+        (copy("empty", &cut(0)), REFUSED, "not a job checkpoint"),
         (copy("with a long hole", &cut(1 << 40)), REFUSED, "damaged"),
         (copy("newer", &put(&[0, 0, 0, 9], 8)), REFUSED, "upgrade migd"),
         (copy("with another length", &put(&[9], 20)), REFUSED, "damaged"),
-        (copy("without its header", &put(&[0; 32], 0)), REFUSED, "no checkpoint"),
+        (copy("without its header", &put(&[0; 32], 0)), REFUSED, "not a job checkpoint"),
         (copy("changed", &put(b"somebody was here", summary.bytes / 2)), REFUSED, "damaged"),
         (copy("changed at the end", &put(b"x", summary.bytes - 9)), REFUSED, "damaged"),
-        (foreign, REFUSED, "no checkpoint"),
-        ("/etc/passwd".to_owned(), REFUSED, "no checkpoint"),
+        (foreign, REFUSED, "not a job checkpoint"),
+        ("/etc/passwd".to_owned(), REFUSED, "not a job checkpoint"),
         (directory, REFUSED, "not a regular file"),
         (missing, 1, "No such file"),
     ] {
@@ -205,7 +205,11 @@ fn a_restore_whose_shim_dies_can_be_repeated() {
             if again.status.success() || fixture.connect(server).is_ok() {
                 break;
             }
-            assert!(begun.elapsed() < DETECTION_TIMEOUT, "after {delay_ms} ms: {first:?}, {again:?}\n{}", fixture.state_logs());
+            assert!(
+                begun.elapsed() < DETECTION_TIMEOUT,
+                "after {delay_ms} ms: {first:?}, {again:?}\n{}",
+                fixture.state_logs()
+            );
             std::thread::sleep(Duration::from_millis(200));
         }
         fixture.wait_until_it_serves("redis", server);

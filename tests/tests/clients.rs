@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::time::Duration;
 
-use migd::api::Exit;
+use api::Exit;
 use sha2::{Digest, Sha256};
 use tests::Fixture;
 use tests::fixture::{REDIS, REDIS_PORT};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use migd::api::unix_ms;
-use migd::lab::{Spec, unique_name};
+use api::unix_ms;
+use lab::{Spec, unique_name};
 use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::binary;

@@ -53,7 +53,8 @@ fn an_asyncio_echo_server() {
 #[test]
 fn a_static_echo_server_in_go() {
     let fixture = Fixture::new();
-    let program = static_go_udp(&fixture); echo_survives(&fixture, "go", &[&program, &format!(":{PORT}")]);
+    let program = static_go_udp(&fixture);
+    echo_survives(&fixture, "go", &[&program, &format!(":{PORT}")]);
 }
 
 /// dnsmasq checks each query's interface (IP_PKTINFO), and responds from the query's destination address.

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
-use migd::api::{DoctorReport, Finding};
+use api::{DoctorReport, Finding};
 use tests::Fixture;
 use tests::fixture::text;
 use tests::nodes::nft;
@@ -61,19 +61,19 @@ fn injected_problems_are_reported_until_they_are_fixed() {
     // With GSO, the switch would forward aggregated packets regardless of its MTU.
     ip(&fixture, "A", "link set eth0 gso_max_segs 1");
     ip(&fixture, "switch", "link set B mtu 1300");
-    must_find(&fixture, "A", &[], "long packets get lost between this node and node B", "ping -M do");
+    must_find(&fixture, "A", &[], "large packets are lost between this node and node B", "ping -M do");
     ip(&fixture, "switch", "link set B mtu 1500");
 
     let (findings, _) = examine(&fixture, "A", &[]);
     assert_eq!(known(&findings), sound, "all problems are fixed");
 
     fixture.lab.kill_daemon("C").expect("it was running");
-    must_find(&fixture, "A", &[], "node C does not answer", "on node C: systemctl restart migd");
-    must_find(&fixture, "A", &["C"], "node C does not answer", "on node C: systemctl restart migd");
-    must_find(&fixture, "C", &[], "no daemon answers this command", "systemctl status migd");
+    must_find(&fixture, "A", &[], "node C does not respond", "on node C: systemctl restart migd");
+    must_find(&fixture, "A", &["C"], "node C does not respond", "on node C: systemctl restart migd");
+    must_find(&fixture, "C", &[], "the daemon is not responding", "systemctl status migd");
     ip(&fixture, "B", "link set eth0 down");
     must_find(&fixture, "B", &[], "the uplink eth0 is down", "ip link set eth0 up");
     ip(&fixture, "B", "link set eth0 up");
     fixture.lab.kill_daemon("A").expect("it was running");
-    must_find(&fixture, "B", &[], "the directory", "check `migd daemon` on the node at");
+    must_find(&fixture, "B", &[], "cluster store", "check `migd daemon` on the node at");
 }

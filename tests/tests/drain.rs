@@ -3,7 +3,7 @@
 use std::process::Output;
 use std::time::{Duration, Instant};
 
-use migd::api::{DrainReport, DrainState, JobView};
+use api::{DrainReport, DrainState, JobView};
 use tests::counter::Counter;
 use tests::fixture::{REDIS, REDIS_PORT, text};
 use tests::load::redis;

@@ -8,7 +8,7 @@ use std::process::{Child, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use migd::lab::{Spec, unique_name};
+use lab::{Spec, unique_name};
 use tests::Fixture;
 use tests::counter::Counter;
 use tests::nodes::{nft, on_node};
@@ -213,7 +213,7 @@ impl Scenario {
         for node in [STORE_NODE, self.at[0], self.at[1]] {
             let jobs = self.fixture.lab.jobs(node).map_err(|error| format!("{node}: {error:#}"))?;
             let [job] = &jobs[..] else { return Err(format!("{node} lists {jobs:?}")) };
-            if job.state != migd::api::JobState::Running {
+            if job.state != api::JobState::Running {
                 return Err(format!("{node} says {job:?}"));
             }
             owners.push(job.node.clone());
@@ -261,7 +261,9 @@ impl Scenario {
         loop {
             match self.fixture.lab.move_job("redis", self.at[0], self.at[1]) {
                 Ok(_) => break self.at.reverse(),
-                Err(error) if begin.elapsed() > RECOVERY_TIMEOUT => return Err(format!("the second move fails: {error:#}")),
+                Err(error) if begin.elapsed() > RECOVERY_TIMEOUT => {
+                    return Err(format!("the second move fails: {error:#}"));
+                }
                 Err(_) => std::thread::sleep(Duration::from_millis(200)),
             }
         }

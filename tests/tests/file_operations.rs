@@ -6,7 +6,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use migd::api::JobState;
+use api::JobState;
 use tests::Fixture;
 use tests::fixture::text;
 use tests::processes::{go_on, kill, stop};
@@ -120,7 +120,8 @@ fn compare_with_one_disk(is_managed: bool) {
     let _ = fixture.migd_output("A", &[&["run", "-d", "--name", "job", "-v", &volume, "--"], &program[..]].concat());
     fixture.wait_for_log("A", "job", "ready");
     let job = fixture.lab.jobs("A").expect("the jobs").remove(0).id;
-    let mut scenario = Scenario { fixture, job, at: ["A", "B"], random: DefaultHasher::new(), duration: Duration::ZERO };
+    let mut scenario =
+        Scenario { fixture, job, at: ["A", "B"], random: DefaultHasher::new(), duration: Duration::ZERO };
     seed.hash(&mut scenario.random);
 
     let (begin, mut count, mut disturbed, mut aborted, mut failures) = (Instant::now(), 0, 0, 0, Vec::new());

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Output;
 
-use migd::lab::{Spec, unique_name};
+use lab::{Spec, unique_name};
 use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{REDIS_PORT, binary, text};
@@ -89,7 +89,7 @@ fn a_servers_data_is_copied_in_both_directions() {
     fs::write(scenario.other.join("notes"), "by hand").expect("the test's directory");
     let refused = scenario.ship("B", &["--ship", "--volume", scenario.data.to_str().expect("a UTF-8 path")]);
     assert_eq!(refused.status.code(), Some(REFUSED), "{}", text(&refused.stderr));
-    assert!(text(&refused.stderr).contains("changed there since"), "{}", text(&refused.stderr));
+    assert!(text(&refused.stderr).contains("was modified after the"), "{}", text(&refused.stderr));
     assert_eq!(fs::read(scenario.other.join("notes")).expect("it is there"), b"by hand");
     client.steps(10);
 }

@@ -6,8 +6,8 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use sys::net::netlink::Netlink;
 use sys::namespaces::netns::NetNamespace;
+use sys::net::netlink::Netlink;
 use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{REDIS_PORT, text};
@@ -172,8 +172,8 @@ fn a_respected_firewall_sees_the_packets_of_jobs_and_nothing_else_is_forwarded()
     assert!(fixture.connect(server).is_err(), "the firewall was bypassed");
     nft(&fixture, "A", "flush chain inet stateful forward");
     let examined = fixture.migd("A", &["doctor", "--json"]).output().expect("migd starts");
-    let report: migd::api::DoctorReport = serde_json::from_slice(&examined.stdout).expect("a report");
-    let is_it = |finding: &&migd::api::Finding| finding.what.contains("policy of chain forward in table inet stateful");
+    let report: api::DoctorReport = serde_json::from_slice(&examined.stdout).expect("a report");
+    let is_it = |finding: &&api::Finding| finding.what.contains("policy of chain forward in table inet stateful");
     let finding = report.findings.iter().find(is_it).unwrap_or_else(|| panic!("{report:?}"));
     let remedy = finding.remedy.split(" (").next().expect("the first part");
     on_node(&fixture, "A", &["sh", "-c", remedy]);
@@ -186,7 +186,8 @@ fn a_respected_firewall_sees_the_packets_of_jobs_and_nothing_else_is_forwarded()
     on_node(&fixture, "B", &["ip", "addr", "add", "198.51.100.1/32", "dev", "lo"]);
     let via_a = ["ip", "route", "add", "198.51.100.1", "via", "10.99.0.1"];
     assert!(fixture.start_in_client(&via_a).output().status.success());
-    let refused = || fixture.client().run(|| TcpStream::connect_timeout(&"198.51.100.1:9".parse().unwrap(), CONNECT_TIMEOUT));
+    let refused =
+        || fixture.client().run(|| TcpStream::connect_timeout(&"198.51.100.1:9".parse().unwrap(), CONNECT_TIMEOUT));
     assert_eq!(refused().expect_err("the port is closed").kind(), ErrorKind::TimedOut);
     set(&fixture, "A", "ipv4/ip_forward", "1");
     // Once the administrator enables forwarding, the SYN reaches node B, which refuses it.

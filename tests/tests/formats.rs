@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use api::{DaemonRequest, Exit, JobList, JobView};
 use checkpoint::descriptors::image::{Kind, OpenFile};
 use checkpoint::image::ProcessState;
 use checkpoint::{ExternalKey, Layout, Preview, TreeImage};
@@ -14,11 +15,10 @@ use cluster_addr::records::{self, AddressRecord, ReservationRecord};
 use cluster_addr::{BlockRecord, ClusterRecord, ClusterStore, Embedded, JobRecord, NodeRecord};
 use handoff::frame::{HEADER_LEN, Header, MAGIC};
 use handoff::message::{Claim, Message, SectionKind};
-use migd::api::{DaemonRequest, Exit, JobList, JobView};
-use migd::net::{NetImage, NetPreview, Told};
+use netplane::{NetImage, NetPreview, Precopied};
 use netstack::{Config, Instant as StackInstant, Stack, State};
-use sys::net::netlink::Netlink;
 use sys::namespaces::netns::NetNamespace;
+use sys::net::netlink::Netlink;
 use tests::fixture::{binary, text};
 
 /// The server's addresses.
@@ -115,7 +115,7 @@ impl Daemon {
 
     fn jobs(&self) -> Option<BTreeMap<String, JobView>> {
         let request = DaemonRequest::Jobs { all: true };
-        let list: JobList = migd::lab::send_request(&self.state.path().join("control.sock"), &request).ok()?;
+        let list: JobList = lab::send_request(&self.state.path().join("control.sock"), &request).ok()?;
         Some(list.jobs.into_iter().map(|job| (job.name.clone(), job)).collect())
     }
 
@@ -196,7 +196,7 @@ struct Sent {
     offers: Vec<checkpoint::Offer>,
     layouts: Vec<Layout>,
     previews: Vec<Preview>,
-    told: Told,
+    precopied: Precopied,
     sections: BTreeMap<SectionKind, Vec<u8>>,
     promised: Vec<(SectionKind, u64)>,
 }
@@ -231,9 +231,9 @@ fn sent(file: &str) -> Sent {
                 sent.previews.push(rmp_serde::from_slice(data).expect("a preview"));
             }
             Message::Section { kind: SectionKind::NetPreview, data } => {
-                let told: NetPreview = codec::from_slice(data).expect("a preview of sockets");
-                assert!(!told.is_empty());
-                sent.told.add(told);
+                let precopied: NetPreview = codec::from_slice(data).expect("a preview of sockets");
+                assert!(!precopied.is_empty());
+                sent.precopied.add(precopied);
             }
             Message::Section { kind, data } => sent.sections.entry(kind).or_default().extend_from_slice(data),
             Message::ResidualEnd(end) => sent.promised = end.sections,
@@ -281,7 +281,7 @@ fn the_images_of_a_migration() {
     assert!(matches!(&open(10).kind, Kind::Epoll { watches } if watches.len() == 2), "{:?}", open(10));
 
     let mut net: NetImage = codec::from_slice(&sent.sections[&SectionKind::Net]).expect("the sockets");
-    std::mem::take(&mut sent.told).complete(&mut net).expect("the preview has the idle socket");
+    std::mem::take(&mut sent.precopied).complete(&mut net).expect("the preview has the idle socket");
     let stack = *net.stack.expect("the image includes the sockets");
     assert_eq!(stack.counts(), (3, 0, 0));
     let addresses = ADDRESSES.map(|address| address.parse().expect("an address")).to_vec();

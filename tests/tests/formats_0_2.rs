@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use api::{Exit, JobState, JobView, unix_ms};
 use clap::Parser;
-use migd::api::{Exit, JobState, JobView, unix_ms};
-use migd::daemon::{Args, Firewall, Reach, configuration};
-use migd::lab::{Spec, unique_name};
+use daemon::{Args, Firewall, Reach, configuration};
+use lab::{Spec, unique_name};
 use serde_json::Value;
 use tests::Fixture;
 use tests::fixture::{binary, text};

@@ -3,8 +3,8 @@
 use std::io::{ErrorKind, Read};
 use std::time::{Duration, Instant};
 
-use migd::api::{JobState, JobView, MoveOutcome, SocketPlacement};
-use migd::demo::wire::Watch;
+use api::{JobState, JobView, MoveOutcome, SocketPlacement};
+use lab::demo::wire::Watch;
 use sys::net::capture::CaptureFilter;
 use tests::iperf::must_have_flowed;
 use tests::load::{echo, redis};

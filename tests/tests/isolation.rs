@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use migd::api::{JobInspection, JobView};
+use api::{JobInspection, JobView};
 use tests::Fixture;
 use tests::fixture::{REDIS_PORT, text};
 use tests::load::{Load, http};
@@ -84,7 +84,9 @@ fn postgresql_keeps_its_user() {
     let user = text(&Command::new("id").args(["-u", "postgres"]).output().expect("id").stdout);
     let ids = format!("Uid:\t{0}\t{0}\t{0}\t{0}", user.trim());
     assert!(
-        before.iter().all(|credentials| credentials.contains(&ids) && credentials.contains("CapEff:\t0000000000000000")),
+        before
+            .iter()
+            .all(|credentials| credentials.contains(&ids) && credentials.contains("CapEff:\t0000000000000000")),
         "{before:?}"
     );
     for (from, to, counted) in [("A", "B", 2), ("B", "A", 3)] {
@@ -108,7 +110,10 @@ fn nginx_keeps_exactly_two_capabilities() {
     let load = Load::start(|| fixture.client(), 2, move |_, shared| http(server, "/file", 9, 3 << 20, shared));
     load.must_progress();
     let before = credentials(&fixture, "web");
-    assert!(before.len() > 1 && before.iter().all(|credentials| credentials.contains("CapBnd:\t00000000000000c0")), "{before:?}");
+    assert!(
+        before.len() > 1 && before.iter().all(|credentials| credentials.contains("CapBnd:\t00000000000000c0")),
+        "{before:?}"
+    );
     for (from, to) in [("A", "B"), ("B", "A")] {
         fixture.move_job("web", from, to);
         load.must_progress();
@@ -250,7 +255,6 @@ fn no_record_holds_the_values_of_the_environment() {
 
 #[test]
 fn a_job_can_neither_see_nor_control_the_daemon() {
-    
     let program = tests::fixture::binary();
     let fixture = Fixture::new();
     let lab = fixture.lab.names().root().display().to_string();
@@ -269,7 +273,7 @@ fn a_job_can_neither_see_nor_control_the_daemon() {
     let program = program.display().to_string();
     let output =
         fixture.migd("A", &["run", "--", "sh", "-c", script, &lab, &program, &socket]).output().expect("migd starts");
-    assert!(text(&output.stderr).contains("a job may not ask the daemon"), "{output:?}");
+    assert!(text(&output.stderr).contains("a job may not use the daemon"), "{output:?}");
 }
 
 #[test]
@@ -297,7 +301,7 @@ fn landlock_is_an_obstacle_while_it_confines_a_thread() {
         let refusal = fixture.migd("A", &["move", "confined", "B"]).output().expect("migd starts");
         assert_eq!(refusal.status.code(), Some(3), "{}", text(&refusal.stderr));
         for said in [text(&refusal.stderr), fixture.migd_output("A", &["inspect", "confined"])] {
-            assert_eq!(said.matches("Landlock confines it").count(), 1, "{said}");
+            assert_eq!(said.matches("is confined by Landlock").count(), 1, "{said}");
         }
     }
     std::fs::write(cue, "").expect("the test's directory");

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use migd::lab::{Disks, Names, down};
+use lab::{Disks, Names, down};
 use tests::Fixture;
 use tests::fixture::{binary, text};
 use tests::processes::{kill, with_argument, with_variable};
@@ -76,7 +76,7 @@ fn syslog_with(fixture: &Fixture, node: &str, texts: &[&str]) -> String {
 
 #[test]
 fn commands_create_use_and_remove_a_lab() {
-    let lab = migd::lab::unique_name("test");
+    let lab = lab::unique_name("test");
     let _down = Down(lab.clone());
     let run = |arguments: &[&str]| {
         let output = Command::new(binary()).args(arguments).output().expect("migd starts");
@@ -88,7 +88,7 @@ fn commands_create_use_and_remove_a_lab() {
     assert!(table.contains("client2") && table.contains("10.78.0.0/16"), "{table}");
     let (code, _, errors) = run(&["lab", "up", "--lab", &lab]);
     assert_eq!(code, Some(1));
-    assert!(errors.contains("is up already"), "{errors}");
+    assert!(errors.contains("is already up"), "{errors}");
     let (code, status, _) = run(&["lab", "status", "--json", "--lab", &lab]);
     let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
     assert_eq!((code, status["nodes"].as_array().map(Vec::len)), (Some(0), Some(3)));
@@ -160,7 +160,7 @@ fn a_daemon_that_was_killed_finds_its_jobs_again() {
         if let [job] = jobs.as_slice()
             && job.pid == before.pid
             && job.address == before.address
-            && job.state == migd::api::JobState::Running
+            && job.state == api::JobState::Running
         {
             break;
         }
@@ -277,7 +277,7 @@ fn a_reboot_keeps_synced_data_only() {
 
 #[test]
 fn commands_use_a_lab_with_disks_and_no_other_lab_keeps_its_disks() {
-    let lab = migd::lab::unique_name("test");
+    let lab = lab::unique_name("test");
     let _down = Down(lab.clone());
     // Both the binary and the working directory are where nodes have their own files.
     let directory = tempfile::tempdir_in("/tmp").expect("a directory");

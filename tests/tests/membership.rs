@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use migd::lab::{Layout, Spec};
+use lab::{Layout, Spec};
 use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{Process, binary, text};
@@ -44,17 +44,17 @@ fn a_machine_joins_with_the_printed_command_until_it_is_expelled() {
     let fixture = Fixture::new();
     let command = fixture.migd_output("A", &["cluster", "token"]);
     let twin = join(&fixture, "B", &command).output();
-    assert!(!twin.status.success() && text(&twin.stderr).contains("has a node B already"), "{}", text(&twin.stderr));
+    assert!(!twin.status.success() && text(&twin.stderr).contains("already has a node B"), "{}", text(&twin.stderr));
     let joined = join(&fixture, "C", &command);
     wait_for_c(&fixture, " up ");
     assert!(fixture.migd_output("A", &["cluster", "token", "ls"]).contains(" C"));
     let said = fixture.migd_output("B", &["cluster", "expel", "C"]);
-    assert!(said.contains("node C is expelled") && said.contains("migd node forget C"), "{said}");
+    assert!(said.contains("expelled node C") && said.contains("migd node forget C"), "{said}");
     wait_for_c(&fixture, " down");
     drop(joined);
     let refused = fixture.migd("A", &["node", "forget", "B"]).output().expect("it runs");
     assert!(text(&refused.stderr).contains("migd drain B"), "{}", text(&refused.stderr));
-    assert_eq!(fixture.migd_output("B", &["node", "forget", "C"]), "node C is forgotten; it had no jobs\n");
+    assert_eq!(fixture.migd_output("B", &["node", "forget", "C"]), "removed node C; it had no jobs\n");
     assert!(!fixture.migd_output("A", &["nodes"]).contains("\nC "), "the others forget it too");
 }
 
@@ -75,7 +75,7 @@ fn expelling_the_target_aborts_a_migration_immediately() {
     };
     stop(target);
     let begun = Instant::now();
-    assert!(fixture.migd_output("A", &["cluster", "expel", "B"]).contains("node B is expelled"));
+    assert!(fixture.migd_output("A", &["cluster", "expel", "B"]).contains("expelled node B"));
     let moved = moving.wait_with_output().expect("it was running");
     go_on(target);
     assert!(!moved.status.success() && begun.elapsed() < Duration::from_secs(5), "{}", text(&moved.stderr));
@@ -91,7 +91,7 @@ fn a_home_node_resets_the_connections_of_a_job_on_an_expelled_node() {
     let mut answer = [0; 7];
     connection.write_all(b"PING\r\n").expect("it is connected");
     connection.read_exact(&mut answer).expect("the process answers");
-    assert!(fixture.migd_output("A", &["cluster", "expel", "B"]).contains("node B is expelled"));
+    assert!(fixture.migd_output("A", &["cluster", "expel", "B"]).contains("expelled node B"));
     connection.set_read_timeout(Some(Duration::from_secs(5))).expect("a time-out");
     let ended = uninterrupted(|| connection.read(&mut answer));
     assert!(matches!(&ended, Err(error) if error.kind() == ErrorKind::ConnectionReset), "{ended:?}");

@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use migd::api::MoveOutcome;
-use migd::demo::redis::{Connection, Reply, encode};
-use migd::demo::wire::Watch;
+use api::MoveOutcome;
+use lab::demo::redis::{Connection, Reply, encode};
+use lab::demo::wire::Watch;
 use sys::net::capture::CaptureFilter;
 use tests::load::{echo, http, redis};
 use tests::processes::kill;

@@ -1,6 +1,6 @@
 //! Files outside a job's volumes: each is shared, equal, copied or created, or the migration is refused before the pause.
 
-use migd::lab::Disks;
+use lab::Disks;
 use serde_json::Value;
 use tests::Fixture;
 use tests::python::{Python, assert_says, expect};

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use migd::api::{JobState, JobView};
-use migd::lab::{Spec, unique_name};
+use api::{JobState, JobView};
+use lab::{Spec, unique_name};
 use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{REDIS, REDIS_PORT, text};
@@ -61,7 +61,11 @@ impl Scenario {
         let fixture = Fixture::of_with(spec, "--replicas 3");
         let began = Instant::now();
         while NODES.iter().any(|node| replica_count(&fixture, node) < NODES.len()) {
-            assert!(began.elapsed() < REPLICATION_TIMEOUT, "the cluster store is not on three nodes\n{}", fixture.state_logs());
+            assert!(
+                began.elapsed() < REPLICATION_TIMEOUT,
+                "the cluster store is not on three nodes\n{}",
+                fixture.state_logs()
+            );
             std::thread::sleep(Duration::from_millis(200));
         }
         let run = |number: usize| fixture.run(NODES[number % NODES.len()], &format!("redis{number}"), &REDIS);

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use identity::Credentials;
 use identity::ca::CertificateAuthority;
-use migd::lab::{Layout, Spec};
+use lab::{Layout, Spec};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, StreamOwned};
 use serde_json::{Value, json};
@@ -148,9 +148,9 @@ fn a_peer_without_a_certificate_is_refused() {
     let fixture = Fixture::new();
     let mut peer = Peer(connect(&fixture));
     // An old daemon, or one of an unencrypted cluster, prints this message.
-    assert!(refusal(peer.greet("old")).contains("have certificates"));
+    assert!(refusal(peer.greet("old")).contains("requires a certificate"));
     assert_eq!(peer.ask(&json!("local_jobs")), None);
-    assert_refused_once(&fixture, "node old has shown none");
+    assert_refused_once(&fixture, "node old presented none");
 }
 
 #[test]
@@ -164,7 +164,7 @@ fn a_certificate_of_another_cluster_is_refused() {
     let mixed = Credentials::new(certificate, key, authority.ca_certificate().clone()).expect("they fit");
     let mut peer = connect_with(&fixture, &mixed);
     assert_eq!(peer.greet("B"), None);
-    assert_refused_once(&fixture, "is not from the authority of this cluster");
+    assert_refused_once(&fixture, "was not issued by this cluster's CA");
 }
 
 #[test]
@@ -197,12 +197,12 @@ fn a_node_cannot_impersonate_another() {
     let mut peer = connect_with(&fixture, &honest);
     assert!(refusal(peer.greet("B")).contains("certificate of node C"));
     assert_eq!(peer.ask(&json!("local_jobs")), None);
-    assert_refused_once(&fixture, "doesn't allow it to speak as B");
+    assert_refused_once(&fixture, "doesn't allow it to act as node B");
     // Nor can it use another name in a later request.
     let mut peer = connect_with(&fixture, &honest);
     assert!(peer.greet("C").is_some_and(|answer| answer.get("ok").is_some()));
     let line = json!({"line": {"id": "", "from": {"name": "B", "peer": "10.99.0.2:7700", "hops": []}, "epoch": 1}});
-    assert!(refusal(peer.ask(&line)).contains("speak as B"));
+    assert!(refusal(peer.ask(&line)).contains("act as node B"));
 }
 
 #[test]

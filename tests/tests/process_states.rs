@@ -51,7 +51,10 @@ const DIFFERENT: &[(&str, &str)] = &[
     ("native.strict_system_call_filter", "the kernel has no strict mode for a process with a filter"),
     ("network.closed_port", "a pending socket error is not restored"),
     ("network.netlink_answer_that_waits", "only the kernel can queue a netlink response"),
-    ("processes.child_that_ends_with_the_thread_that_made_it", "the main thread recreates all children, before other threads exist"),
+    (
+        "processes.child_that_ends_with_the_thread_that_made_it",
+        "the main thread recreates all children, before other threads exist",
+    ),
     ("processes.child_that_was_continued", "the WCONTINUED notification is not repeated"),
     ("processes.debugger", "a traced process can't be moved"),
     ("processes.keyring", "keys are not copied"),
@@ -225,7 +228,7 @@ fn moved(fixture: &Fixture, name: &str, command: &[String]) -> Result<String, St
     match outcome {
         Err(error) => Err(format!("{error}\n{printed}")),
         // It may have exited already.
-        Ok(()) if killed.as_ref().is_err_and(|error| !error.contains("has ended")) => killed.map(|()| String::new()),
+        Ok(()) if killed.as_ref().is_err_and(|error| !error.contains("has exited")) => killed.map(|()| String::new()),
         Ok(()) => Ok(printed),
     }
 }
@@ -286,8 +289,7 @@ fn every_process_state_migrates() {
         assert!(differences.get(name).is_none_or(is_refusal), "{name} isn't refused before the pause");
     }
     let surprising: Vec<_> = differences.keys().filter(|name| !expected.contains_key(*name)).collect();
-    let fixed =
-        expected.keys().filter(|name| states.commands.contains_key(**name) && !differences.contains_key(*name));
+    let fixed = expected.keys().filter(|name| states.commands.contains_key(**name) && !differences.contains_key(*name));
     let fixed: Vec<_> = fixed.collect();
     assert!(surprising.is_empty(), "these states come out different: {surprising:?}");
     assert!(fixed.is_empty(), "these states come out the same now, and are to be removed from DIFFERENT: {fixed:?}");

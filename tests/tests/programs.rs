@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use migd::api::Exit;
+use api::Exit;
 use tests::fixture::text;
 use tests::iperf::must_have_flowed;
 use tests::load::{echo, http, memcached, redis};
@@ -181,7 +181,7 @@ fn background_server_of_a_shell_that_exits_during_migrations() {
     survives(&fixture, "echo", load);
     told.join().expect("no panic").expect("the shell reads");
     let deadline = Instant::now() + Duration::from_secs(30);
-    while !fixture.migd_output("A", &["inspect", "echo"]).contains("its first process has ended") {
+    while !fixture.migd_output("A", &["inspect", "echo"]).contains("the main process has exited") {
         assert!(Instant::now() < deadline, "the shell does not end\n{}", fixture.state_logs());
         std::thread::sleep(Duration::from_millis(50));
     }

@@ -61,7 +61,7 @@ fn a_program_that_fails_without_io_uring_gets_a_hint() {
         text(&output.stderr)
     };
     let failed = run("raise SystemExit('no ring')");
-    assert!(failed.starts_with("no ring\nmigd: the program asked for io_uring"), "{failed}");
+    assert!(failed.starts_with("no ring\nmigd: the program tried to use io_uring"), "{failed}");
     assert_eq!(run("raise SystemExit(0)"), "", "it did without");
     assert_eq!(run("time.sleep(2.1); raise SystemExit('another reason')"), "another reason\n");
 }

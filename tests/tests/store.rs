@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use api::JobState;
 use cluster_addr::store::{ClusterStore, Transaction, VALUE_MAX};
-use migd::api::JobState;
-use migd::lab::Spec;
+use lab::Spec;
 use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, SanType};
 use tests::Fixture;
 use tests::counter::Counter;
@@ -215,8 +215,7 @@ fn the_store_migrates_to_etcd_while_a_job_runs() {
     let deadline = Instant::now() + TIMEOUT;
     // Send the command to the node without the store. It fails, and changes nothing, until etcd has elected a leader.
     let migrated = loop {
-        let output =
-            fixture.migd("B", &["cluster", "migrate-store", &url, "--json"]).output().expect("migd starts");
+        let output = fixture.migd("B", &["cluster", "migrate-store", &url, "--json"]).output().expect("migd starts");
         if output.status.success() {
             break output;
         }
@@ -269,7 +268,7 @@ impl SmallDisk {
         let full =
             (0..5000).map(|number| reserve(number).expect("migd starts")).find(|output| !output.status.success());
         let said = text(&full.expect("the disk is full").stderr);
-        assert!(said.contains("the directory's storage failed"), "{said}");
+        assert!(said.contains("storage error in the cluster store"), "{said}");
         path
     }
 }
@@ -296,7 +295,7 @@ fn attempt_migration(fixture: &Fixture, counter: &mut Counter, from: &str, to: &
     };
     let said = text(&moving.wait_with_output().expect("its output").stderr);
     assert_eq!(status.code(), Some(4), "{said}");
-    assert!(said.contains("the directory did not take the change"), "{said}");
+    assert!(said.contains("the cluster store did not accept the change"), "{said}");
     assert_eq!(node_and_epoch(fixture, from).0, from);
     longest
 }
@@ -327,8 +326,7 @@ fn an_etcd_without_space_leaves_jobs_running() {
     let _etcd = Etcd::start_at(&fixture, Etcd::ENDPOINT, &["--quota-backend-bytes", "4194304"]);
     let url = format!("etcd:{}", Etcd::ENDPOINT);
     let deadline = Instant::now() + TIMEOUT;
-    while !fixture.migd("B", &["cluster", "migrate-store", &url]).output().expect("migd starts").status.success()
-    {
+    while !fixture.migd("B", &["cluster", "migrate-store", &url]).output().expect("migd starts").status.success() {
         assert!(Instant::now() < deadline, "the etcd does not answer");
         counter.steps(10);
     }

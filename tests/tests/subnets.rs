@@ -4,8 +4,8 @@
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use migd::api::{DoctorReport, NodeView, NodeRoute};
-use migd::lab::{Spec, require};
+use api::{DoctorReport, NodeRoute, NodeView};
+use lab::{Spec, require};
 use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{REDIS, REDIS_PORT, text};
@@ -162,13 +162,13 @@ fn a_blocked_tunnel_is_reported_and_prevents_migration() {
         serde_json::from_slice::<DoctorReport>(&output.stdout).expect("a report").findings
     };
     let is_named = |at, node: &str| {
-        let what = format!("the tunnel to node {node} carries nothing");
+        let what = format!("the tunnel to node {node} is blocked");
         findings(at).iter().any(|finding| finding.what.contains(&what) && finding.remedy.contains("UDP port 7700"))
     };
     wait_until(|| format!("{:#?}", findings("A")), || is_named("A", "B"));
     let refused = fixture.migd("A", &["move", "redis", "B"]).output().expect("migd starts");
     let message = text(&refused.stderr);
-    assert!(!refused.status.success() && message.contains("the tunnel to node B carries nothing"), "{message}");
+    assert!(!refused.status.success() && message.contains("the tunnel to node B is blocked"), "{message}");
     nft(&fixture, "B", "delete table inet closed");
     wait_until(|| format!("{:#?}", findings("A")), || !is_named("A", "B"));
     fixture.move_job("redis", "A", "B");

@@ -6,7 +6,7 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
-use migd::demo::wire::Watch;
+use lab::demo::wire::Watch;
 use socket2::{Domain, Socket, Type};
 use sys::net::capture::CaptureFilter;
 use tests::Fixture;

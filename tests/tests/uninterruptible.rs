@@ -5,9 +5,9 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use migd::api::{DaemonRequest, DaemonStatus, Exit, MoveOutcome};
+use api::{DaemonRequest, DaemonStatus, Exit, MoveOutcome};
 use sys::libc;
-use sys::proc::{Task, Proc};
+use sys::proc::{Proc, Task};
 use tests::Fixture;
 use tests::processes::{go_on, stop};
 
@@ -150,7 +150,7 @@ fn a_job_that_is_paused_for_a_migration_can_be_killed() {
     let job = fixture.run("A", "frozen", &["python3", "-S", "-c", script]);
     fixture.wait_for_log("A", "frozen", "ready");
     let pid = job.pid.expect("it runs").try_into().expect("pids are positive");
-    let status = migd::lab::send_request::<DaemonStatus>(&fixture.lab.control("B"), &DaemonRequest::Status);
+    let status = lab::send_request::<DaemonStatus>(&fixture.lab.control("B"), &DaemonRequest::Status);
     let daemon = status.expect("the daemon responds").pid;
     std::thread::scope(|scope| {
         let moving = scope.spawn(|| fixture.lab.try_move("frozen", "A", "B"));

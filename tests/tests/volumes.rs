@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use migd::lab::Disks;
+use lab::Disks;
 use serde_json::Value;
 use tests::Fixture;
 use tests::fixture::text;
@@ -144,7 +144,7 @@ fn invalid_volumes_are_refused() {
     let fixture = Fixture::new();
     expect(&fixture, "A", &["volume", "create", "small", "--size", "16M"], 0);
     assert_says(&expect(&fixture, "B", &["volume", "create", "small"], 1), &["already"]);
-    assert_says(&expect(&fixture, "A", &["volume", "create", "../x"], 1), &["is no name"]);
+    assert_says(&expect(&fixture, "A", &["volume", "create", "../x"], 1), &["is not a valid name"]);
     assert_says(&expect(&fixture, "A", &["volume", "create", "tiny", "--size", "1K"], 1), &["16M"]);
     assert_says(
         &expect(&fixture, "A", &["run", "-v", "small:/srv/s", "dd", "if=/dev/zero", "of=/srv/s/x", "bs=1M"], 1),
@@ -193,7 +193,7 @@ fn data_of_the_target_is_never_overwritten() {
     expect(&fixture, "A", &["move", "db", "B"], 0);
 
     fixture.sh("A", "echo by hand >/var/lib/postgresql/data");
-    assert_says(&expect(&fixture, "A", &["move", "db", "A"], REFUSED), &["changed there since"]);
+    assert_says(&expect(&fixture, "A", &["move", "db", "A"], REFUSED), &["was modified after the volume left"]);
     assert_eq!(job.run("open('/var/lib/postgresql/data').read()"), "ours");
 }
 

@@ -9,7 +9,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use migd::lab::Disks;
+use lab::Disks;
 use tests::Fixture;
 use tests::fixture::text;
 

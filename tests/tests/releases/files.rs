@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::{Command, Output};
 
-use migd::lab::Disks;
+use lab::Disks;
 use serde_json::Value;
 use tests::fixture::text;
 

@@ -7,7 +7,7 @@ mod mixed;
 
 use std::net::SocketAddr;
 
-use migd::lab::Disks;
+use lab::Disks;
 use tests::counter::Counter;
 use tests::fixture::{REDIS, REDIS_PORT};
 

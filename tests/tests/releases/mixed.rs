@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use migd::api::{DaemonRequest, DaemonStatus, JobView};
-use migd::lab::{Disks, Spec, Storage, send_request, unique_name};
+use api::{DaemonRequest, DaemonStatus, JobView};
+use lab::{Disks, Spec, Storage, send_request, unique_name};
 use tests::Fixture;
 use tests::fixture::binary;
 
@@ -56,7 +56,11 @@ impl Mixed {
         std::fs::write(self.fixture.path(&format!("new-{node}")), "").expect("the directory is writable");
         self.fixture.lab.restart_daemon(node).unwrap_or_else(|error| panic!("{error:#}"));
         let (control, deadline) = (self.fixture.lab.control(node), Instant::now() + Duration::from_secs(20));
-        while send_request::<DaemonStatus>(&control, &DaemonRequest::Status).expect("the daemon responds").cluster.is_none() {
+        while send_request::<DaemonStatus>(&control, &DaemonRequest::Status)
+            .expect("the daemon responds")
+            .cluster
+            .is_none()
+        {
             assert!(Instant::now() < deadline, "{}", self.fixture.state_logs());
             std::thread::sleep(Duration::from_millis(20));
         }
