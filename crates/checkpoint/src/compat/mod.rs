@@ -10,7 +10,7 @@ pub use descriptors::*;
 #[deprecated(note = "renamed to `MoveObstacle`")]
 pub type StayReason = crate::MoveObstacle;
 
-/// Old names within modules that still exist; each of these re-exports its own.
+/// Deprecated names within modules that still exist. Each of those modules re-exports its names from here.
 pub(crate) mod renamed {
     #[deprecated(note = "renamed to `QueuedData`")]
     pub type Waiting = crate::terminals::QueuedData;

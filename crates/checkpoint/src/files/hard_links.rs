@@ -106,7 +106,7 @@ impl LinkFinder {
             Need::Required => ENTRIES_REQUIRED,
             // Transferring its content would detach it from a file that the job may still write to by name.
             Need::Optional if is_copied => ENTRIES_REQUIRED,
-            // The target expects it under a name.
+            // The offer may already list the file by name, so the target expects one.
             Need::Optional if last.is_some() || !state.is_paused => ENTRIES_OPTIONAL,
             Need::Optional => ENTRIES_IN_PAUSE,
         };

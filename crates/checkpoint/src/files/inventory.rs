@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use sys::Pid;
 use sys::proc::Task;
 
-use crate::descriptors::held::{self, Scope};
+use crate::descriptors::held_paths::{self, Scope};
 use crate::descriptors::image::Origin;
 use crate::descriptors::{self, DELETED};
 use crate::error::{Error, Result};
@@ -87,7 +87,7 @@ fn scan_running(
             list.add_running_directories(inside, process.process);
         }
     }
-    let open = held::of_running(&descriptors::Job { init: inside.init, processes: &pids }, names, scope)?;
+    let open = held_paths::of_running(&descriptors::Job { init: inside.init, processes: &pids }, names, scope)?;
     list.add_open(open.paths);
     inventory.by_content = open.by_content;
     if scope == Scope::All {
@@ -132,7 +132,7 @@ pub(crate) fn of_image(
             list.add_parent(Path::new(OsStr::from_bytes(directory)));
         }
     }
-    list.add_open(held::of_image(&image.descriptors, init));
+    list.add_open(held_paths::of_image(&image.descriptors, init));
     list.add_bind_mounts();
     list.finish(|path| identified.contains(path))
 }
@@ -232,7 +232,7 @@ impl<'a> List<'a> {
 
     fn add_open(&mut self, paths: Vec<(Vec<u8>, Usage)>) {
         for (path, usage) in HashSet::<_>::from_iter(paths) {
-            match held::in_process(&path) {
+            match held_paths::in_process(&path) {
                 Some((process, path)) => self.add_of(process, path, usage),
                 None if usage == Usage::Parent => self.add_parent(Path::new(OsStr::from_bytes(&path))),
                 None => self.add(OsString::from_vec(path).into(), usage),

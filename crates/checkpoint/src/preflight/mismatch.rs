@@ -41,7 +41,7 @@ pub enum Mismatch {
         /// The release of the target's kernel.
         target_kernel: String,
     },
-    /// The target's kernel can't create a POSIX timer with so high an ID.
+    /// The target's kernel can't create a POSIX timer with the highest ID that the job uses.
     TimerId {
         /// The highest ID in the job.
         id: u32,

@@ -30,9 +30,11 @@ impl VdsoProxies {
     pub fn replace_in(&mut self, layout: &mut Layout) -> Result<()> {
         let Some(source_proxy) = &self.source_proxy else { return Ok(()) };
         for process in &mut layout.processes {
-            process.areas.retain(|area| !area.is_kernels() || area.backing == Backing::Kernel(KernelArea::Vdso));
+            process
+                .areas
+                .retain(|area| !area.is_kernel_provided() || area.backing == Backing::Kernel(KernelArea::Vdso));
             self.addresses.remove(&process.process);
-            for area in process.areas.iter_mut().filter(|area| area.is_kernels()) {
+            for area in process.areas.iter_mut().filter(|area| area.is_kernel_provided()) {
                 if area.end - area.start != source_proxy.len() as u64 {
                     return Err(Error::Image(format!(
                         "the vdso of process {} differs from the one in the offer",

@@ -10,7 +10,7 @@ use sys::proc::Task;
 
 use super::frozen::{FrozenWithRegion, SourceInjector, query_all};
 use super::{Source, WithCloneAttributes};
-use crate::descriptors::{self, Tapes, TreeDescriptors};
+use crate::descriptors::{self, SyscallInjector, TreeDescriptors};
 use crate::error::{Error, Result};
 use crate::external::External;
 use crate::files::tmpfs;
@@ -133,7 +133,7 @@ impl Source {
             connections: Some(&self.connections),
         };
         let mut descriptors = descriptors::dump_for(&job, external, layout, &mut self.epolls, batches, known, true)?;
-        descriptors::tell_timers(&mut descriptors, self.inside.clock_offsets.monotonic_ns);
+        descriptors::adjust_timer_clocks(&mut descriptors, self.inside.clock_offsets.monotonic_ns);
 
         self.names = descriptors::names_for_the_move(&descriptors);
         let (host, settings, network) = match settings.join() {

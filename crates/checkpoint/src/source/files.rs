@@ -9,7 +9,7 @@ use serde_bytes::ByteBuf;
 use sys::Pid;
 
 use super::Source;
-use crate::descriptors::{self, held::Scope};
+use crate::descriptors::{self, held_paths::Scope};
 use crate::error::{Error, Result};
 use crate::files::hard_links::LinkFinder;
 use crate::files::held_file::{HeldFile, Usage};

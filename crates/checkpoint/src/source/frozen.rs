@@ -8,7 +8,7 @@ use std::sync::mpsc::Receiver;
 use sys::inject::{Region, Results, SyscallBatch};
 use sys::libc;
 
-use crate::descriptors::Tapes;
+use crate::descriptors::SyscallInjector;
 use crate::error::{Error, Result};
 use crate::process::dump::{PendingQuery, ProcessInfo, QueryResults};
 use crate::process::freeze::Frozen;
@@ -48,7 +48,7 @@ impl Drop for FrozenWithRegion {
 /// Injects syscalls into frozen processes, by PID.
 pub(super) struct SourceInjector<'a, 'b>(pub &'a mut BTreeMap<u32, &'b mut FrozenWithRegion>);
 
-impl Tapes for SourceInjector<'_, '_> {
+impl SyscallInjector for SourceInjector<'_, '_> {
     fn run(&mut self, process: u32, batch: &SyscallBatch) -> io::Result<Results> {
         let gone = || io::Error::from_raw_os_error(libc::ESRCH);
         let held = self.0.get_mut(&process).ok_or_else(gone)?;

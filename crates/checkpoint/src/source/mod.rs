@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use sys::libc;
 use sys::proc::Task;
 
-use crate::descriptors::calm::Calm;
+use crate::descriptors::pending_accept::PendingAcceptCheck;
 use crate::descriptors::unaccepted::Taken;
 use crate::descriptors::{self, Preview, QueueDirectory};
 use crate::error::{Error, Result};
@@ -83,7 +83,7 @@ pub struct Source {
     /// The tmpfs files that were pre-copied.
     early_files: tmpfs::early::Sent,
     /// The check for transient state, prepared in the last round.
-    calm: Option<Calm>,
+    accept_check: Option<PendingAcceptCheck>,
     /// The settings of the job's namespaces.
     settings: Arc<Settings>,
     queue_directory: Option<QueueDirectory>,
@@ -134,7 +134,7 @@ impl Source {
             connections: descriptors::NodeConnections::default(),
             epolls: Vec::new(),
             early_files: tmpfs::early::Sent::default(),
-            calm: None,
+            accept_check: None,
             settings: Arc::default(),
             queue_directory: None,
             landlock_calls: 0,
@@ -246,7 +246,7 @@ impl Source {
         if processes.is_empty() {
             return Err(Error::Gone);
         }
-        self.calm = Some(self.pending_accept_check()?);
+        self.accept_check = Some(self.pending_accept_check()?);
         let zombies = self.note_lineage(&processes)?;
         let inside = &self.inside;
         let namespaces =
@@ -267,8 +267,8 @@ impl Source {
         Ok(zombies)
     }
 
-    fn pending_accept_check(&self) -> Result<Calm> {
-        Calm::new(self.inside.init).map_err(socket_query_failed)
+    fn pending_accept_check(&self) -> Result<PendingAcceptCheck> {
+        PendingAcceptCheck::new(self.inside.init).map_err(socket_query_failed)
     }
 
     /// Describes the running job's external sockets, in parts of at most `most`, and its threads, for
@@ -298,8 +298,8 @@ impl Source {
         if !self.frozen.is_empty() {
             return Ok(());
         }
-        let calm = match self.calm.take() {
-            Some(calm) => calm,
+        let accept_check = match self.accept_check.take() {
+            Some(accept_check) => accept_check,
             None => self.pending_accept_check()?,
         };
         let start = Instant::now();
@@ -309,7 +309,7 @@ impl Source {
             if frozen.is_empty() {
                 return Err(Error::Gone);
             }
-            if start.elapsed() > FREEZE_RETRY_TIMEOUT || calm.is_calm().map_err(socket_query_failed)? {
+            if start.elapsed() > FREEZE_RETRY_TIMEOUT || accept_check.is_clear().map_err(socket_query_failed)? {
                 break frozen;
             }
             drop(frozen);

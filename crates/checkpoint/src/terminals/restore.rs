@@ -16,7 +16,7 @@ use sys::{Pid, libc};
 
 use super::content::PtyPair;
 use super::{LiveTerminal, PTMX, TerminalEnd, TerminalImage, open_flags};
-use crate::descriptors::Tapes;
+use crate::descriptors::SyscallInjector;
 use crate::descriptors::image::{Kind, OpenFile, TerminalFile, TreeDescriptors};
 use crate::descriptors::namespace::enter_kinds;
 use crate::error::{Error, Result};
@@ -207,7 +207,7 @@ impl Terminals {
         let slave = slave.map_err(failed("opening a terminal"))?;
         let mut batch = SyscallBatch::new();
         let group = batch.data(&stubs.number_for(leader, group).to_ne_bytes());
-        let descriptor = Tapes::import(stubs, leader, slave.as_fd()).map_err(failed("opening a terminal"))?;
+        let descriptor = SyscallInjector::import(stubs, leader, slave.as_fd()).map_err(failed("opening a terminal"))?;
         batch.require(libc::SYS_ioctl, &[descriptor.into(), libc::TIOCSPGRP.into(), group.into()]);
         batch.require(libc::SYS_close, &[descriptor.into()]);
         stubs.get(leader)?.run(&batch, "setting its terminal's foreground process group")?;
@@ -223,7 +223,7 @@ fn ioctl_in_stub(
     call: &[sys::inject::Argument; 2],
     what: &'static str,
 ) -> Result<()> {
-    let descriptor = Tapes::import(stubs, process, slave.as_fd()).map_err(failed("opening a terminal"))?;
+    let descriptor = SyscallInjector::import(stubs, process, slave.as_fd()).map_err(failed("opening a terminal"))?;
     let mut batch = SyscallBatch::new();
     let done = batch.syscall(libc::SYS_ioctl, &[descriptor.into(), call[0], call[1]]);
     batch.require(libc::SYS_close, &[descriptor.into()]);

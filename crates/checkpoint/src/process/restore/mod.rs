@@ -17,7 +17,7 @@ use sys::process::XstateComponent;
 use sys::{fd, libc};
 
 use crate::descriptors::namespace::enter_kinds;
-use crate::descriptors::{self, Tapes};
+use crate::descriptors::{self, SyscallInjector};
 use crate::error::{Error, Result};
 use crate::image::{
     LiveProcess, MemoryFields, PosixTimer, ProcessImage, ProcessState, SignalAction, ThreadImage, TreeImage,
@@ -210,7 +210,7 @@ pub(crate) fn programs_and_directories(stubs: &mut Stubs, image: &TreeImage, rem
             let missing =
                 || Error::Image(format!("process {} refers to a missing executable or directory", process.process));
             let descriptor = from.get(index as usize).ok_or_else(missing)?;
-            Tapes::import(stubs, process.process, descriptor.as_fd())
+            SyscallInjector::import(stubs, process.process, descriptor.as_fd())
                 .map_err(|error| Error::process(process.process, "passing it its executable or directory", error))
         };
         let program = live.program_content.map(|index| import(&programs, index)).transpose()?;
@@ -222,7 +222,7 @@ pub(crate) fn programs_and_directories(stubs: &mut Stubs, image: &TreeImage, rem
             None if live.program_is_the_jobs => {
                 let open = || fd::open_at(None, live.program.as_ref(), libc::O_RDONLY, 0);
                 let opened = enter_kinds(stubs.inside.init, libc::CLONE_NEWNS, open)
-                    .and_then(|program| Tapes::import(stubs, process.process, program.as_fd()));
+                    .and_then(|program| SyscallInjector::import(stubs, process.process, program.as_fd()));
                 Some(opened.map_err(|error| Error::process(process.process, "opening its program", error))?)
             }
             other => other,

@@ -21,7 +21,7 @@ use sys::proc::Task;
 use sys::process::clone::CloneArguments;
 use sys::ptrace::{Seized, Stopped};
 
-use crate::descriptors::Tapes;
+use crate::descriptors::SyscallInjector;
 use crate::error::{Error, Result};
 use crate::image::Credentials;
 use crate::memory::REGION_AT;
@@ -594,16 +594,16 @@ impl memory::Stubs for Stubs {
             }
             slots.push(batch.syscall(call.number, &arguments));
         }
-        Ok(Tapes::run(self, process, &batch)?.values().to_vec())
+        Ok(SyscallInjector::run(self, process, &batch)?.values().to_vec())
     }
 
     fn import(&mut self, process: u32, descriptor: BorrowedFd<'_>) -> io::Result<u64> {
-        let number = Tapes::import(self, process, descriptor)?;
+        let number = SyscallInjector::import(self, process, descriptor)?;
         u64::try_from(number).map_err(io::Error::other)
     }
 }
 
-impl Tapes for Stubs {
+impl SyscallInjector for Stubs {
     fn run(&mut self, process: u32, batch: &SyscallBatch) -> io::Result<Results> {
         let stub = self.stubs.get_mut(&process).ok_or_else(|| io::Error::from_raw_os_error(libc::ESRCH))?;
         Ok(batch.run(&mut stub.leader, stub.region)?)
@@ -625,7 +625,7 @@ impl Tapes for Stubs {
         let mut batch = SyscallBatch::new();
         let arguments = [self.inside.owner.into(), descriptor.as_raw_fd().into(), 0.into()];
         let fetched = batch.require(libc::SYS_pidfd_getfd, &arguments);
-        let results = Tapes::run(self, process, &batch)?;
+        let results = SyscallInjector::run(self, process, &batch)?;
         RawFd::try_from(results.get(fetched)?).map_err(io::Error::other)
     }
 }
