@@ -103,6 +103,13 @@ results: build bench-packages ## Run the benchmarks and update docs/benchmarks.m
 reference: ## Regenerate the command and configuration reference from the source
 	UPDATE_REFERENCE=1 $(CARGO) test --package migd --test reference
 
+golden-images: ## Record netstack's current image format as test data (FORMAT=v2)
+	NETSTACK_WRITE_IMAGES=$(or $(FORMAT),$(error set FORMAT to the name of the new format)) \
+		$(CARGO) test --package netstack --test golden -- --ignored write_images
+
+fuzz-seeds: ## Regenerate the seeds of the fuzz corpus
+	$(CARGO) test --package fuzz --test corpus -- --ignored write_seeds
+
 fmt: ## Format the source
 	$(CARGO) fmt --all
 
