@@ -5,7 +5,7 @@ use std::os::fd::OwnedFd;
 
 use sys::multicast::MulticastSocket;
 
-use super::capture::Site;
+use crate::capture::Site;
 
 /// Parameters of a job's net plane.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub struct NetConfig {
     /// end whose descriptor no call has shown yet. Freezing needs that after a thaw, and when programs have passed
     /// descriptors on.
     pub init_pid: Option<i32>,
-    /// The device in the job's namespace through which everything but TCP goes ([`super::furnish_namespace`]). Without
+    /// The device in the job's namespace through which everything but TCP goes ([`crate::furnish_namespace`]). Without
     /// it no datagram leaves the job.
     pub eth0: Option<OwnedFd>,
     /// The node's networks, if the job may use multicast and broadcast there.

@@ -4,7 +4,7 @@ use std::io;
 
 use api::sockets::SocketKey;
 
-use super::capture::RECORDINGS;
+use crate::capture::RECORDINGS;
 
 /// Why the net plane can't do what it was asked.
 #[derive(Debug, thiserror::Error)]

@@ -15,46 +15,30 @@
 //! for no longer than one call; otherwise the program's own close would go unnoticed. While the plane is parked, no
 //! byte or packet moves.
 
-mod answer;
 mod bridge;
-mod busy_poll;
 mod capture;
-mod commands;
 mod config;
-mod cpu_pinning;
-mod datagrams;
 mod error;
-mod filter;
+mod eth0;
+mod filters;
 mod home;
 mod image;
-mod interface;
-mod ip_header;
-mod kernel_filter;
-mod lending;
-mod multicast;
-mod observers;
-mod packet_steering;
-mod pcapng;
 mod plane;
-mod preview;
 mod pump;
 mod random;
 mod stack;
-mod stock;
-mod syn_limiter;
-mod wire;
 
 pub use api::sockets::{Protocol, SocketDescription, TcpDetail};
+pub use bridge::pair_pool::Stock;
 pub use bridge::{BridgeImage, DescriptorKeys, RefusedQueue, SocketKey};
+pub use capture::pcapng::{ENHANCED_PACKET, header as packet_block_header};
 pub use capture::{PacketStream, RecordingImage, Site};
 pub use config::NetConfig;
-pub use datagrams::datagram_sockets;
 pub use error::NetError;
-pub use filter::filter;
+pub use eth0::namespace::furnish_namespace;
+pub use eth0::udp_sockets::datagram_sockets;
+pub use filters::seccomp::filter;
 pub use home::{Board, HomeConnection, HomeState, LineBoard, PeerNode, RemoteStackImage};
 pub use image::NetImage;
-pub use interface::furnish_namespace;
-pub use pcapng::{ENHANCED_PACKET, header as packet_block_header};
+pub use image::preview::{NetPreview, Precopied};
 pub use plane::{Freezing, NetPlane};
-pub use preview::{NetPreview, Precopied};
-pub use stock::Stock;

@@ -10,17 +10,17 @@ use crossbeam::channel::{Sender, unbounded};
 use identity::LinkEnd;
 use sys::epoll::EventFd;
 
-use super::answer::{self, Answer, Awaited};
-use super::bridge::{DescriptorKeys, RefusedQueue, SocketKey};
-use super::capture::PacketStream;
-use super::commands::{Command, Mailbox};
-use super::config::NetConfig;
-use super::error::NetError;
-use super::home::{Board, HomeConnection, PeerNode};
-use super::image::NetImage;
-use super::preview::NetPreview;
-use super::pump::{Pump, Start};
-use super::stock::Stock;
+use crate::bridge::pair_pool::Stock;
+use crate::bridge::{DescriptorKeys, RefusedQueue, SocketKey};
+use crate::capture::PacketStream;
+use crate::config::NetConfig;
+use crate::error::NetError;
+use crate::home::{Board, HomeConnection, PeerNode};
+use crate::image::NetImage;
+use crate::image::preview::NetPreview;
+use crate::pump::answer::{self, Answer, Awaited};
+use crate::pump::commands::{Command, Mailbox};
+use crate::pump::{Pump, Start};
 use api::sockets::SocketDescription;
 
 /// A running net plane. Dropping it ends the thread and every connection, without notice to the peers.

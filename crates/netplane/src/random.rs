@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::Read;
 
-use super::error::NetError;
+use crate::error::NetError;
 
 pub(super) fn random<const LEN: usize>() -> Result<[u8; LEN], NetError> {
     let mut bytes = [0; LEN];

@@ -32,7 +32,7 @@ pub struct Departure {
 /// A request for the main thread.
 #[derive(Debug)]
 pub enum Command {
-    /// Answer a question (`super::questions`).
+    /// Answer a question (`super::queries`).
     Ask {
         /// The question.
         question: ShimRequest,

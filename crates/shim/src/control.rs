@@ -12,7 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::commands::{Asker, Command, Departure};
-use super::moves::silence;
+use super::migration::liveness;
 use super::stdio::{Hold, Stdio};
 use super::{Shared, has_left, is_final};
 use crate::output::Reader;
@@ -233,7 +233,7 @@ impl Server {
         let (progress, events) = mpsc::unbounded_channel();
         if let Some(stream) = stream {
             self.asker.ask(Command::MoveOut(Box::new(Departure { target, epoch, sockets, plan, stream, progress })));
-            tokio::spawn(silence::watch(Arc::clone(&self.shared)));
+            tokio::spawn(liveness::watch(Arc::clone(&self.shared)));
         } else {
             let error = ApiError::new(ErrorKind::Invalid, "the request for a move came without its connection");
             // The receiver still exists, so this can't fail.

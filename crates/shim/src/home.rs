@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use super::commands::{Command, Commands};
 use super::job::{Job, LINGER, LINGER_STEP, Remains, wait_for};
-use super::moves::{self, Back};
+use super::migration::{self, Back};
 use super::{Shared, daemon};
 use api::{ApiError, ErrorKind, MigrationEvent, NodeAddress, ShimEvent, ShimRequest, ShimState};
 use netplane::{Board, HomeState, NetPlane, PeerNode};
@@ -125,7 +125,7 @@ impl Home {
                     }
                     Command::Receive { source, stream, line: _ } => {
                         let back = Back { plane: &self.plane, epoch: self.epoch };
-                        match moves::take_back(&self.shared, &source, stream, &back) {
+                        match migration::take_back(&self.shared, &source, stream, &back) {
                             Ok(job) => {
                                 self.leave_to_itself();
                                 return Ok(Some(job));
@@ -192,7 +192,7 @@ impl Home {
     fn hand_over(mut self, node: NodeAddress, epoch: u64) {
         let left = Instant::now();
         self.links.hand_over(&node);
-        moves::forward_strays(&self.plane, left);
+        migration::forward_strays(&self.plane, left);
         self.links.stop_answering();
         self.shared.publish(ShimEvent::Moved { to: node.name, epoch });
     }
@@ -200,7 +200,7 @@ impl Home {
     /// Ends this home after the process came back: the job's new plane has taken over the routes and gets the packets
     /// that waited.
     fn leave_to_itself(self) {
-        moves::forward_strays(&self.plane, Instant::now());
+        migration::forward_strays(&self.plane, Instant::now());
     }
 
     fn end(&self) {

@@ -24,10 +24,10 @@ mod control;
 mod daemon;
 mod home;
 mod job;
-mod moves;
+mod migration;
 mod obstacles;
 mod peers;
-mod questions;
+mod queries;
 mod serve;
 mod stdio;
 
@@ -47,7 +47,7 @@ use api::{ApiError, ErrorKind, HomeView, JobFile, JobPaths, Limits, ShimEvent, S
 use netplane::LineBoard;
 use node_net::node_settings::Firewall;
 
-pub use moves::file as job_file;
+pub use migration::file as job_file;
 
 use commands::Commands;
 use home::Left;
@@ -252,7 +252,7 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
 fn live(shared: &Arc<Shared>, mut queue: Commands) -> anyhow::Result<Option<Box<Remains>>> {
     // Before there is any other process of the job, which would stay in the daemon's group.
     shared.enter_group()?;
-    let job = if shared.file.receive { moves::receive(shared, &mut queue)? } else { job::launch(shared)? };
+    let job = if shared.file.receive { migration::receive(shared, &mut queue)? } else { job::launch(shared)? };
     let mut job = job;
     loop {
         job = match job.serve(&mut queue)? {

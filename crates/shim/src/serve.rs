@@ -8,8 +8,8 @@ use checkpoint::{Event, ExitStatus};
 use super::commands::{Command, Commands};
 use super::home::Left;
 use super::job::{Job, wait_for};
-use super::moves::{self, Outcome};
-use super::questions;
+use super::migration::{self, Outcome};
+use super::queries;
 
 /// How long a job may take to end after SIGTERM.
 const TERMINATION: Duration = Duration::from_secs(10);
@@ -44,7 +44,7 @@ impl Job {
                 match command {
                     Command::Ask { question, reply } => {
                         // The client may have disconnected.
-                        let _ = reply.send(questions::answer(&self, &question));
+                        let _ = reply.send(queries::answer(&self, &question));
                     }
                     Command::RepairLinks { announce } => {
                         if self.home.is_none() {
@@ -56,12 +56,12 @@ impl Job {
                         let _ = reply.send(self.plane.record(number, snap_length));
                     }
                     Command::Survey { plan, reply } => {
-                        let survey = moves::files::survey(&self, &plan);
+                        let survey = migration::files::survey(&self, &plan);
                         // The client may have disconnected.
                         let _ = reply.send(survey.map_err(|error| api::ApiError::internal(format!("{error:#}"))));
                     }
                     Command::MoveOut(departure) => {
-                        match moves::move_out(self, *departure)? {
+                        match migration::move_out(self, *departure)? {
                             Outcome::Stayed(job) => self = *job,
                             Outcome::Left(left) => return Ok(left),
                         }

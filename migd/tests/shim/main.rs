@@ -3,5 +3,5 @@
 //! and what they run dies with them.
 
 mod harness;
-mod life;
-mod moves;
+mod lifecycle;
+mod migration;

@@ -29,10 +29,10 @@ use super::native::NativeImage;
 use super::sockaddr::Family;
 use super::socket::{BridgeOptions, Connected, Connecting, End, Ended, Listening, Phase, Socket, Undelivered};
 use super::{Bridge, PAIR_BUFFER};
+use crate::bridge::pair_pool::Reserved;
 use crate::error::NetError;
-use crate::preview::NetPreview;
+use crate::image::preview::NetPreview;
 use crate::stack::Stack;
-use crate::stock::Reserved;
 use api::sockets::SocketKey;
 
 /// The bridge's state, without the stack's.

@@ -15,7 +15,7 @@
 //! * `image`: freeze and thaw.
 
 pub(super) mod abi;
-mod closes;
+mod close_detection;
 mod connect;
 mod image;
 mod info;
@@ -24,14 +24,17 @@ mod listen;
 mod native;
 mod notify;
 mod options;
+pub(crate) mod packet_sockets;
+pub(crate) mod pair_pool;
 mod peek;
-mod pending;
+mod pending_error;
 mod processes;
 mod recorded;
 mod sockaddr;
 mod socket;
 mod socket_level;
 mod stream;
+pub(crate) mod zero_copy;
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::io;
@@ -45,8 +48,8 @@ use sys::numbers::{NumberMap, NumberSet};
 use sys::seccomp::Listener;
 use sys::unix;
 
-use super::observers::Observers;
-use super::stack::Stack;
+use crate::bridge::packet_sockets::Observers;
+use crate::stack::Stack;
 use api::sockets::{SocketDescription, TcpDetail};
 use native::Natives;
 use processes::Processes;
@@ -188,7 +191,7 @@ impl Bridge {
 
     /// Notes an event of our end of a pair.
     pub(super) fn handle_event(&mut self, key: SocketKey, ready: Interest) {
-        if key == closes::CLOSES {
+        if key == close_detection::CLOSES {
             self.sweep_soon();
             return;
         }

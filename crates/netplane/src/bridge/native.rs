@@ -8,7 +8,7 @@
 //!
 //! * Another process that has the native socket gets the pair's end at its own next call that needs the pair.
 //! * As long as the native socket is open anywhere, the bridge keeps the program's end, so that the last close of
-//!   either shows as the pair's hang-up. [`super::closes`] finds the native sockets that are closed.
+//!   either shows as the pair's hang-up. [`super::close_detection`] finds the native sockets that are closed.
 //! * A native listener is readable while a connection over `lo` waits in it. Such a connection costs ten times what a
 //!   byte in a pair does. So once a process has the pair, processes with the native listener are woken only for
 //!   connections that nobody accepts.
@@ -32,9 +32,9 @@ use sys::seccomp::Notification;
 use sys::unix;
 
 use super::Bridge;
-use super::closes::{CLOSES, Closes, PAUSE_MAX, PAUSE_MIN};
+use super::close_detection::{CLOSES, Closes, PAUSE_MAX, PAUSE_MIN};
 use super::notify::{int, shortage};
-use super::pending::leave_error;
+use super::pending_error::leave_error;
 use super::sockaddr::Family;
 use super::socket::{Ended, Native, Phase, Socket};
 

@@ -12,7 +12,7 @@ use sys::unix::{self, Half, Receive};
 
 use super::socket::{Connected, End, Ended, Phase, ProgramBuffer, Socket};
 use super::{Bridge, PAIR_BUFFER, errno};
-use crate::lending::PageLender;
+use crate::bridge::zero_copy::PageLender;
 use crate::stack::Stack;
 use api::sockets::SocketKey;
 

@@ -8,10 +8,10 @@
 //! which stands in for the stack at home. At home, the pump drives a [`server::HomeServer`] in place of the bridge.
 //! [`frame`] has the messages between the two.
 
-mod fetch;
+mod connection;
 mod frame;
-mod kept;
-mod line;
+mod recent_packets;
+mod relay;
 mod remote_stack;
 mod server;
 mod state;
@@ -21,8 +21,8 @@ mod tests;
 
 use netstack::{SocketId, Stack};
 
-pub use fetch::HomeConnection;
-pub use line::Packet;
+pub use connection::HomeConnection;
+pub use relay::Packet;
 pub(super) use remote_stack::RemoteStack;
 pub use remote_stack::RemoteStackImage;
 pub(super) use server::HomeServer;

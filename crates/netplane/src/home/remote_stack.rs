@@ -17,9 +17,9 @@ use serde::{Deserialize, Serialize};
 use sys::epoll::{Epoll, Interest};
 use sys::tun;
 
-use super::fetch::HomeConnection;
+use super::connection::HomeConnection;
 use super::frame::{Answer, Call, DATA_MAX, Frame, Look, Report, SocketImage};
-use super::line::{Line, PACKETS_MAX, Packet};
+use super::relay::{Line, PACKETS_MAX, Packet};
 use super::state::LineBoard;
 use crate::error::NetError;
 

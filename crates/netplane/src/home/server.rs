@@ -17,8 +17,8 @@ use sys::epoll::{Epoll, Interest};
 use sys::tun;
 
 use super::frame::{Answer, Call, DATA_MAX, Frame, Look, PAYLOAD_MAX, Report};
-use super::kept::Kept;
-use super::line::{Line, PACKETS_MAX, Packet};
+use super::recent_packets::Kept;
+use super::relay::{Line, PACKETS_MAX, Packet};
 use super::socket_image;
 use super::state::{Board, HomeState, LineId, PeerNode};
 

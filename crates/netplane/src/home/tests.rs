@@ -6,7 +6,7 @@ use netstack::{Config, Instant, Secrets, Shutdown, SocketError, SocketId, Stack,
 use proptest::prelude::*;
 
 use super::frame::{Answer, Call, Frame, HEADER_LEN, Header, Look, PAYLOAD_MAX};
-use super::line::Line;
+use super::relay::Line;
 use super::{Board, HomeConnection, HomeServer, PeerNode, RemoteStack, RemoteStackImage};
 
 fn look() -> Look {

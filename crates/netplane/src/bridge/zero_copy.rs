@@ -1,0 +1,191 @@
+//! Receive buffers whose pages are lent to the program's end of a socket, so that the bulk of a stream is copied once,
+//! out of the TUN device, and not a second time into the pair.
+//!
+//! A packet is read into a *slot*, so that its payload begins at a page boundary. A batch is read before its first
+//! packet is handled: the data then reaches a program in quick succession, and wakes it once. A slot whose payload is
+//! queued in a pair is on *loan* until the program has read it; then the slot, still in the processor's cache, serves
+//! the next packet. The kernel reports how much a program hasn't read, and so how much it has read at least. When the
+//! kernel can't be asked any more (our end is closed), or its number is too low (the program has spliced pages away,
+//! see `Bridge::spliced`), the slot gets new pages instead.
+
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::ops::Range;
+use std::os::fd::BorrowedFd;
+use std::rc::Rc;
+
+use sys::lend::{PAGE, Pages, SplicePipe};
+use sys::tun;
+
+/// Slots of a job: as many as eight streams can have queued in their pairs. A slot takes up memory only once it is
+/// used.
+const SLOTS: usize = 128;
+/// Packets read before the first of them is handled.
+pub(crate) const BATCH: usize = 8;
+/// Pages for the headers, and for the longest payload.
+const SLOT_PAGES: usize = 1 + 16;
+/// Pages that a payload can span, wherever it begins.
+const LANE_PAGES: usize = 32;
+/// Payloads below this are copied, which is faster than lending their pages.
+const PAYLOAD_MIN: usize = 16 << 10;
+/// IPv4, TCP and time stamps.
+const HEADERS_DEFAULT: usize = 20 + 20 + 12;
+/// Behind longer headers, payloads are not aligned.
+const HEADERS_MAX: usize = 40 + 60;
+
+/// The slots that are neither on loan nor in the batch.
+#[derive(Debug)]
+struct SlotShelf {
+    /// Free slots, the most recently used one last.
+    free: Vec<usize>,
+    /// Slots whose pages may still be read.
+    stale: Vec<usize>,
+}
+
+/// A slot whose payload is queued in a pair.
+#[derive(Debug)]
+pub(crate) struct Loan {
+    slot: usize,
+    shelf: Rc<RefCell<SlotShelf>>,
+    settled: bool,
+    /// Where the payload ends, counted in all bytes ever written into the pair.
+    pub(crate) end: u64,
+}
+
+impl Loan {
+    /// Frees the slot, whose payload has been read.
+    pub(crate) fn settle(mut self) {
+        self.settled = true;
+    }
+}
+
+impl Drop for Loan {
+    fn drop(&mut self) {
+        let mut shelf = self.shelf.borrow_mut();
+        if self.settled { shelf.free.push(self.slot) } else { shelf.stale.push(self.slot) }
+    }
+}
+
+/// The receive buffers of a job.
+pub(crate) struct SlotPool {
+    pages: Pages,
+    desk: PageLender,
+    batch: [Place; BATCH],
+}
+
+/// One packet of a batch.
+#[derive(Clone, Copy)]
+struct Place {
+    slot: usize,
+    /// Where in its slot the packet begins.
+    start: usize,
+    length: usize,
+}
+
+/// Lends the slot of the packet that is being handled.
+pub(crate) struct PageLender {
+    shelf: Rc<RefCell<SlotShelf>>,
+    /// `None` when the pipe couldn't be made, or pages couldn't be replaced: nothing is lent.
+    lane: Option<SplicePipe>,
+    /// The slot of the packet that is being handled.
+    current: usize,
+    /// Length of the headers of packets with much payload.
+    headers: Cell<usize>,
+    lent: Cell<bool>,
+}
+
+impl SlotPool {
+    pub(crate) fn new() -> io::Result<SlotPool> {
+        let shelf = SlotShelf { free: (BATCH..SLOTS).rev().collect(), stale: Vec::new() };
+        let shelf = Rc::new(RefCell::new(shelf));
+        let lane = SplicePipe::new(LANE_PAGES).map_err(|error| {
+            tracing::warn!(%error, "can't make a pipe to lend pages; received data is copied instead");
+        });
+        let lane = lane.ok();
+        let (headers, lent) = (Cell::new(HEADERS_DEFAULT), Cell::new(false));
+        let desk = PageLender { shelf, lane, current: 0, headers, lent };
+        let batch = std::array::from_fn(|slot| Place { slot, start: 0, length: 0 });
+        Ok(SlotPool { pages: Pages::new(SLOTS * SLOT_PAGES)?, desk, batch })
+    }
+
+    /// The buffer for the packet at this place of the batch, with its virtio-net header.
+    pub(crate) fn buffer(&mut self, place: usize) -> &mut [u8] {
+        let place = &mut self.batch[place];
+        place.start = PAGE - tun::HEADER_LEN - self.desk.headers.get();
+        &mut self.pages.bytes_mut(pages_of(place.slot))[place.start..]
+    }
+
+    /// Notes how many bytes were read into [`SlotPool::buffer`].
+    pub(crate) fn set_length(&mut self, place: usize, length: usize) {
+        self.batch[place].length = length;
+    }
+
+    /// The packet at this place, and the lender of its pages.
+    pub(crate) fn packet(&mut self, place: usize) -> (&[u8], &PageLender) {
+        let Place { slot, start, length } = self.batch[place];
+        self.desk.current = slot;
+        (&self.pages.bytes(pages_of(slot))[start..][..length], &self.desk)
+    }
+
+    /// The packet has been handled. If its slot was lent, the place gets another one.
+    pub(crate) fn advance(&mut self, place: usize) {
+        if !self.desk.lent.replace(false) {
+            return;
+        }
+        let mut shelf = self.desk.shelf.borrow_mut();
+        if let Some(slot) = shelf.free.pop() {
+            self.batch[place].slot = slot;
+            return;
+        }
+        let slot = shelf.stale.pop().expect("a slot is lent only when there is another one");
+        drop(shelf);
+        self.batch[place].slot = slot;
+        if let Err(error) = self.pages.renew(pages_of(slot)).or_else(|_| self.replace_pages()) {
+            tracing::error!(%error, "can't replace the pages of a receive buffer; received data is copied from now on");
+            self.desk.lane = None;
+        }
+    }
+
+    /// New pages for all slots, whether or not the old ones are still read. The rest of the batch is lost with the old
+    /// pages, like packets lost on their way.
+    fn replace_pages(&mut self) -> io::Result<()> {
+        self.pages = Pages::new(SLOTS * SLOT_PAGES)?;
+        Ok(())
+    }
+
+    /// Whether no slot is free, so that it pays to look for loans that have been read meanwhile.
+    pub(crate) fn is_short(&self) -> bool {
+        self.desk.shelf.borrow().free.is_empty()
+    }
+}
+
+impl PageLender {
+    /// Whether a payload is large enough to be lent.
+    pub(crate) fn pays(payload: &[u8]) -> bool {
+        payload.len() >= PAYLOAD_MIN
+    }
+
+    /// Queues `payload`, the tail of the present packet of `length` bytes, in `end` without a copy. `None` when it has
+    /// to be copied.
+    pub(crate) fn lend(&self, end: BorrowedFd<'_>, payload: &[u8], length: usize) -> Option<io::Result<(usize, Loan)>> {
+        let lane =
+            self.lane.as_ref().filter(|lane| PageLender::pays(payload) && !self.lent.get() && !lane.is_blocked())?;
+        // The next packet's payload then begins at a page boundary.
+        let headers = length.saturating_sub(payload.len());
+        if headers <= HEADERS_MAX {
+            self.headers.set(headers);
+        }
+        let shelf = self.shelf.borrow();
+        if shelf.free.is_empty() && shelf.stale.is_empty() {
+            return None;
+        }
+        Some(lane.lend(end, payload).map(|count| {
+            self.lent.set(true);
+            (count, Loan { slot: self.current, shelf: Rc::clone(&self.shelf), settled: false, end: 0 })
+        }))
+    }
+}
+
+fn pages_of(slot: usize) -> Range<usize> {
+    slot * SLOT_PAGES..(slot + 1) * SLOT_PAGES
+}

@@ -1,0 +1,274 @@
+//! The wire between the job's `eth0` and the TUN device, for everything that isn't TCP.
+//!
+//! A job's TCP sockets belong to the stack. Its datagram sockets are kernel sockets in the job's own namespace, so they
+//! behave exactly as Linux's do, and none of their calls is trapped. Their packets, and others that the job's kernel
+//! sends (ICMP errors), leave through `eth0` and go out unchanged; packets that arrive and aren't for the stack go the
+//! other way. The job's namespace gets packets only while the plane runs. Nothing of it moves but the sockets, with
+//! their queues (`checkpoint`).
+//!
+//! Only packets from the job's own addresses to a single host pass. Multicast and broadcast stay within the job, unless
+//! it may have them ([`crate::eth0::multicast`]).
+
+use std::io::{self, ErrorKind, IoSlice};
+use std::net::IpAddr;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+use sys::tun::{self, ETHERNET_LEN, HEADER_LEN, Tap};
+
+use crate::capture::Recorder;
+use crate::capture::pcapng::Direction;
+use crate::eth0::ip_header::{Addresses, addresses_of};
+use crate::eth0::multicast::Groups;
+
+/// Packets passed on in one go.
+const PACKETS_A_ROUND: usize = 64;
+/// Longest frame with the header before it.
+const BUFFER_LEN: usize = HEADER_LEN + ETHERNET_LEN + 65_536;
+
+const ETHERTYPE_V4: [u8; 2] = [0x08, 0x00];
+const ETHERTYPE_V6: [u8; 2] = [0x86, 0xdd];
+const ICMP: u8 = 1;
+const TCP: u8 = 6;
+const ICMPV6: u8 = 58;
+
+/// The header of a packet that needs neither a checksum nor segmentation.
+pub(crate) const WHOLE: [u8; HEADER_LEN] = [0; HEADER_LEN];
+
+/// How much to pass on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Amount {
+    /// As much as one round allows.
+    ARound,
+    /// Everything that is there.
+    Everything,
+}
+
+/// Who is shown a packet of the stack.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Viewers {
+    /// Packet sockets alone.
+    PacketSockets,
+    /// Raw sockets as well.
+    RawSockets,
+}
+
+/// Who may see a packet that arrived for the stack: the job's kernel would answer an echo request that it sees.
+pub(crate) fn viewers(packet: &[u8]) -> Viewers {
+    let is_error = |at: usize, errors: &[u8]| packet.get(at).is_some_and(|kind| errors.contains(kind));
+    let is_for_raw = match addresses_of(packet) {
+        Some(Addresses { protocol: TCP, .. }) => true,
+        // Unreachable, source quench, time exceeded, parameter problem.
+        Some(Addresses { protocol: ICMP, .. }) => is_error(usize::from(packet[0] & 0x0f) * 4, &[3, 4, 11, 12]),
+        Some(Addresses { protocol: ICMPV6, .. }) => is_error(40, &[1, 2, 3, 4]),
+        _ => false,
+    };
+    if is_for_raw { Viewers::RawSockets } else { Viewers::PacketSockets }
+}
+
+/// Where the job's packets go.
+pub(crate) type Outlet<'a> = dyn FnMut(&[u8; HEADER_LEN], &[u8]) -> io::Result<()> + 'a;
+
+/// The plane's end of the job's `eth0`.
+pub(crate) struct Wire {
+    device: Tap,
+    addresses: Vec<IpAddr>,
+    hardware_address: [u8; 6],
+    buffer: Box<[u8]>,
+    /// Frames may wait in `device`.
+    pub(crate) readable: bool,
+    /// TCP packets may leave: the job has sockets with which programs make them.
+    pub(crate) sends_tcp: bool,
+    refused: u64,
+    stray: u64,
+    pub(crate) groups: Groups,
+}
+
+impl Wire {
+    pub(crate) fn new(device: OwnedFd, addresses: Vec<IpAddr>, groups: Groups) -> io::Result<Wire> {
+        let device = Tap::from(device);
+        let hardware_address = device.hardware_address()?;
+        let buffer = vec![0; BUFFER_LEN].into_boxed_slice();
+        Ok(Wire {
+            device,
+            addresses,
+            hardware_address,
+            buffer,
+            readable: true,
+            sends_tcp: false,
+            refused: 0,
+            stray: 0,
+            groups,
+        })
+    }
+
+    pub(crate) fn as_fd(&self) -> BorrowedFd<'_> {
+        self.device.as_fd()
+    }
+
+    /// Passes on what the job has sent, each packet with the header of a TUN device before it.
+    pub(crate) fn send_outward(&mut self, amount: Amount, recorder: &mut Recorder, send: &mut Outlet<'_>) {
+        match amount {
+            Amount::ARound => {
+                for _ in 0..PACKETS_A_ROUND {
+                    if !self.readable {
+                        return;
+                    }
+                    self.send_next(recorder, send);
+                }
+            }
+            Amount::Everything => {
+                self.readable = true;
+                while self.readable {
+                    self.send_next(recorder, send);
+                }
+            }
+        }
+    }
+
+    fn send_next(&mut self, recorder: &mut Recorder, send: &mut Outlet<'_>) {
+        let length = match self.device.receive(&mut self.buffer) {
+            Ok(length) => length,
+            Err(error) => {
+                self.readable = false;
+                if error.kind() != ErrorKind::WouldBlock {
+                    tracing::warn!(%error, "can't read the job's eth0");
+                }
+                return;
+            }
+        };
+        let Some(frame) = self.buffer.get(..length) else { return };
+        let Some((header, frame)) = frame.split_first_chunk::<HEADER_LEN>() else { return };
+        let Some(packet) = frame.get(ETHERNET_LEN..) else { return };
+        if !may_leave(packet, &self.addresses, self.sends_tcp) {
+            if !self.groups.send(header, packet, &self.addresses) {
+                self.stray += 1;
+                tracing::debug!(count = self.stray, "dropped a packet of the job that isn't for the network");
+            }
+            return;
+        }
+        if recorder.is_on() {
+            recorder.packet(Direction::Out, &[packet]);
+        }
+        let mut header = *header;
+        tun::shift(&mut header, -(ETHERNET_LEN as isize));
+        let sent = send(&header, packet);
+        self.note(sent);
+    }
+
+    /// Hands the job a packet that arrived, with the header that the TUN device put before it.
+    pub(crate) fn receive(&mut self, header: &[u8; HEADER_LEN], packet: &[u8]) {
+        let Some(kind) = packet.first().and_then(|first| ethertype(*first)) else { return };
+        let mut header = *header;
+        tun::shift(&mut header, ETHERNET_LEN as isize);
+        let mut ethernet = [0; ETHERNET_LEN];
+        ethernet[..6].copy_from_slice(&self.hardware_address);
+        // The address of a neighbour that doesn't exist; no frame is ever sent to it.
+        ethernet[6] = 0x02;
+        ethernet[12..].copy_from_slice(&kind);
+        let sent = self.device.send(&[IoSlice::new(&header), IoSlice::new(&ethernet), IoSlice::new(packet)]);
+        self.note(sent);
+    }
+
+    /// Hands the job what has come to groups and to everybody on the node's networks.
+    pub(crate) fn receive_from_groups(&mut self) {
+        if !self.groups.readable {
+            return;
+        }
+        let mut groups = std::mem::take(&mut self.groups);
+        let mut buffer = std::mem::take(&mut self.buffer);
+        let addresses = std::mem::take(&mut self.addresses);
+        groups.receive(&mut buffer, &addresses, |header, packet| self.receive(header, packet));
+        (self.groups, self.buffer, self.addresses) = (groups, buffer, addresses);
+    }
+
+    /// Shows the job's sockets a packet of the stack, of which these are the parts.
+    pub(crate) fn show(&mut self, parts: &[&[u8]], to: Viewers) {
+        let first = parts.iter().find_map(|part| part.first());
+        let Some(kind) = first.and_then(|first| ethertype(*first)) else { return };
+        let mut ethernet = [0; ETHERNET_LEN];
+        // Neither address is the job's, so its kernel doesn't take the packet for its own.
+        (ethernet[0], ethernet[6], ethernet[11]) = (0x02, 0x02, 1);
+        if to == Viewers::RawSockets {
+            ethernet[..6].fill(0xff);
+        }
+        ethernet[12..].copy_from_slice(&kind);
+        let mut slices = vec![IoSlice::new(&WHOLE), IoSlice::new(&ethernet)];
+        slices.extend(parts.iter().map(|part| IoSlice::new(part)));
+        // A packet that has no room in the device isn't shown.
+        let _ = self.device.send(&slices);
+    }
+
+    /// A packet that the kernel refuses is a lost packet. That is logged, but not each time.
+    fn note(&mut self, sent: io::Result<()>) {
+        if let Err(error) = sent {
+            self.refused += 1;
+            if self.refused.is_power_of_two() {
+                tracing::warn!(%error, count = self.refused, "the kernel refuses packets to or from the job's eth0");
+            }
+        }
+    }
+}
+
+/// The kind of frame for a packet with this first byte.
+fn ethertype(first: u8) -> Option<[u8; 2]> {
+    match first >> 4 {
+        4 => Some(ETHERTYPE_V4),
+        6 => Some(ETHERTYPE_V6),
+        _ => None,
+    }
+}
+
+/// Whether a packet comes from the job and goes to one host. The job's TCP is the stack's; what else there is of it comes from packet and raw
+/// sockets.
+fn may_leave(packet: &[u8], addresses: &[IpAddr], sends_tcp: bool) -> bool {
+    let Some(Addresses { protocol, source, destination }) = addresses_of(packet) else { return false };
+    let to_one = match destination {
+        IpAddr::V4(to) => !to.is_multicast() && !to.is_broadcast() && !to.is_unspecified(),
+        IpAddr::V6(to) => !to.is_multicast() && !to.is_unicast_link_local() && !to.is_unspecified(),
+    };
+    (protocol != TCP || sends_tcp) && addresses.contains(&source) && to_one && !destination.is_loopback()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn v4(source: [u8; 4], destination: [u8; 4], protocol: u8) -> Vec<u8> {
+        let mut packet = vec![0; 28];
+        packet[0] = 0x45;
+        packet[9] = protocol;
+        packet[12..16].copy_from_slice(&source);
+        packet[16..20].copy_from_slice(&destination);
+        packet
+    }
+
+    #[test]
+    fn only_the_jobs_own_packets_to_one_host_leave() {
+        let own: Vec<IpAddr> = vec!["10.77.0.5".parse().unwrap(), "fd77::5".parse().unwrap()];
+        let (mine, other) = ([10, 77, 0, 5], [10, 77, 0, 6]);
+        for (packet, leaves) in [
+            (v4(mine, other, 17), true),
+            (v4(mine, other, 1), true),
+            (v4(mine, other, TCP), false),
+            (v4(other, mine, 17), false),
+            (v4(mine, [224, 0, 0, 1], 17), false),
+            (v4(mine, [255; 4], 17), false),
+            (v4(mine, [127, 0, 0, 1], 17), false),
+            (v4(mine, other, 17)[..15].to_vec(), false),
+            (Vec::new(), false),
+        ] {
+            assert_eq!(may_leave(&packet, &own, false), leaves, "{packet:?}");
+        }
+        let mut v6 = vec![0; 48];
+        v6[0] = 0x60;
+        v6[6] = 17;
+        v6[8] = 0xfd;
+        v6[9] = 0x77;
+        v6[23] = 5;
+        v6[24] = 0xfd;
+        assert!(may_leave(&v6, &own, false));
+        v6[24] = 0xff;
+        assert!(!may_leave(&v6, &own, true));
+        assert!(may_leave(&v4(mine, other, TCP), &own, true));
+    }
+}

@@ -1,0 +1,399 @@
+//! An eBPF filter on the job's TUN device, ahead of its queue, that drops packets of unknown connections during a
+//! flood.
+//!
+//! Reading a forged packet costs the net thread as much as reading a genuine one, and the forged packet takes up room
+//! in the device's queue. So when a flood is noticed ([`crate::filters::syn_limiter`] has dropped SYNs, or the stack sends
+//! thousands of resets), the net thread attaches this filter. Packets of *known* flows pass; others are limited:
+//!
+//! | packet | passes |
+//! | --- | --- |
+//! | not TCP, or a fragment | always |
+//! | of a known flow: it has a socket, or the stack has lately sent it something other than a reset | always |
+//! | a retransmitted SYN | at [`Limits::again`] |
+//! | any other SYN | at [`Limits::new`] |
+//! | anything else (ACKs, data and resets of connections that never existed) | at [`Limits::stray`] |
+//!
+//! So a client connects with its second SYN, which forged SYNs lack, and the peer of a connection that is gone gets a
+//! reset, if not at once. Known flows and SYNs are bits in maps shared with the eBPF program, at places given by a
+//! keyed hash. There are two maps of each kind, and the older one is cleared by turns, so no single entry needs to be
+//! deleted; a hash collision only lets an extra packet in.
+//!
+//! The filter is removed when it has dropped nothing for a while. It belongs to the device and doesn't move: a flooded
+//! target notices the flood itself.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use netstack::Instant;
+use sys::ebpf::{Arithmetic, Assembler, Condition, Jump, Register, SharedWords, Size};
+use sys::tun::Tun;
+
+use self::Arithmetic::{Add, And, Multiply, Or, Set, ShiftLeft, ShiftRight, Subtract, Xor};
+use self::Condition::{AnyBit, AtLeast, Equal, Greater, NotEqual};
+use self::Register::{R0, R1, R2, R3, R7, R8, R9};
+
+/// A SYN is remembered for at least this long, and at most twice as long. A client sends its second SYN after a second.
+const SYN_MEMORY: Duration = Duration::from_secs(2);
+/// The maps of flows turn once in so many turns of the maps of SYNs. For that long a flow without a socket stays known.
+const TURNS_A_FLOW_MEMORY: u64 = 8;
+/// Turns without a drop after which the flood is over.
+const QUIET_TURNS: u32 = 3;
+/// More resets than this in one [`RESET_WINDOW`] mean a flood of stray packets: no job has that many connections to
+/// reset.
+const RESETS_MAX: u64 = 2_000;
+const RESET_WINDOW: Duration = Duration::from_millis(100);
+
+/// The interval, in nanoseconds, at which one packet of each kind passes.
+#[derive(Debug, Clone, Copy)]
+struct Limits {
+    new: u64,
+    again: u64,
+    stray: u64,
+    /// Unused time of up to so many nanoseconds may be made up for.
+    burst: u64,
+}
+
+/// New and retransmitted SYNs together stay below what `SynLimiter` admits.
+const LIMITS: Limits = Limits { new: 1_000_000_000 / 3_500, again: 250_000, stray: 1_000_000, burst: 50_000_000 };
+
+/// Bits in a map of known flows, and in a map of SYNs. A million SYNs a second fill a quarter of their map.
+const FLOW_BITS: usize = 1 << 22;
+const SYN_BITS: usize = 1 << 23;
+
+// Offsets in the shared words. The two maps of a kind are interleaved, word by word.
+const SYN_GENERATION: usize = 0;
+const KINDS: usize = 3;
+/// Three words for each limited kind of packet: when the next may pass (less the burst), packets dropped, packets
+/// passed.
+const LIMITERS: usize = 8;
+const LIMITER_WORDS: usize = 3;
+const FLOWS: usize = 512;
+const SYNS: usize = FLOWS + 2 * FLOW_BITS / 64;
+const WORDS: usize = SYNS + 2 * SYN_BITS / 64;
+
+const NEW: usize = 0;
+const AGAIN: usize = 1;
+const STRAY: usize = 2;
+
+const IPPROTO_TCP: i32 = 6;
+const SYN: i32 = 0x02;
+const RST: i32 = 0x04;
+const SYN_RST_ACK: i32 = 0x16;
+const EVERYTHING: i32 = i32::MAX;
+/// Knuth's multiplier, 2^64 divided by the golden ratio.
+const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
+
+/// Attaches the filter during a flood, and removes it afterwards.
+#[derive(Debug)]
+pub(crate) struct KernelFilter {
+    limits: Limits,
+    seed: u64,
+    walls: Option<Walls>,
+    /// The start of the present [`RESET_WINDOW`], and the resets sent since.
+    resets: (Instant, u64),
+    /// The kernel refused the filter, and would do so again.
+    refused: bool,
+}
+
+/// The state of the attached filter.
+#[derive(Debug)]
+struct Walls {
+    shared: SharedWords,
+    turn_at: Instant,
+    turns: u64,
+    dropped: u64,
+    quiet_turns: u32,
+}
+
+impl KernelFilter {
+    /// `seed` is the secret of the hash. Removes a filter that an earlier net thread left on the device.
+    pub(crate) fn new(seed: u64, now: Instant, tun: &Tun) -> KernelFilter {
+        // This fails on a kernel without such filters, where there is none to remove.
+        let _ = tun.set_filter(None);
+        KernelFilter { limits: LIMITS, seed, walls: None, resets: (now, 0), refused: false }
+    }
+
+    /// Attaches the filter. `flows` are the connections, by local and remote address.
+    pub(crate) fn begin(&mut self, now: Instant, tun: &Tun, flows: impl Iterator<Item = (SocketAddr, SocketAddr)>) {
+        if self.walls.is_some() || self.refused {
+            return;
+        }
+        match self.attach(now, tun, flows) {
+            Ok(()) => tracing::warn!("a flood of packets of unknown connections; the kernel drops most of them"),
+            Err(error) => {
+                self.refused = true;
+                tracing::warn!(%error, "can't attach the eBPF filter against a flood (needs Linux 5.8 and CAP_BPF); \
+                     the net thread drops the packets itself, which slows running connections down");
+            }
+        }
+    }
+
+    fn attach(
+        &mut self,
+        now: Instant,
+        tun: &Tun,
+        flows: impl Iterator<Item = (SocketAddr, SocketAddr)>,
+    ) -> std::io::Result<()> {
+        let shared = SharedWords::new(WORDS)?;
+        let walls = Walls { shared, turn_at: now + SYN_MEMORY, turns: 0, dropped: 0, quiet_turns: 0 };
+        for (local, remote) in flows {
+            walls.note_flow(name(self.seed, remote, local));
+        }
+        tun.set_filter(Some(&program(&walls.shared, self.seed, &self.limits).load_filter()?))?;
+        self.walls = Some(walls);
+        Ok(())
+    }
+
+    /// Notes the headers of a sent packet. True when so many resets were sent that a flood must be the cause.
+    pub(crate) fn note_sent(&mut self, now: Instant, headers: &[u8]) -> bool {
+        let Some((local, remote, flags)) = segment(headers) else { return false };
+        if i32::from(flags) & RST == 0 {
+            if let Some(walls) = &self.walls {
+                walls.note_flow(name(self.seed, remote, local));
+            }
+            return false;
+        }
+        if now.since(self.resets.0) > RESET_WINDOW {
+            self.resets = (now, 0);
+        }
+        self.resets.1 += 1;
+        self.resets.1 > RESETS_MAX && self.walls.is_none() && !self.refused
+    }
+
+    /// When [`KernelFilter::turn`] is due.
+    pub(crate) fn due(&self) -> Option<Instant> {
+        self.walls.as_ref().map(|walls| walls.turn_at)
+    }
+
+    /// Clears the older maps; removes the filter when the flood is over.
+    pub(crate) fn turn(&mut self, now: Instant, tun: &Tun, flows: impl Iterator<Item = (SocketAddr, SocketAddr)>) {
+        let Some(walls) = &mut self.walls else { return };
+        let dropped = walls.dropped();
+        walls.quiet_turns = if dropped == walls.dropped { walls.quiet_turns + 1 } else { 0 };
+        walls.dropped = dropped;
+        if walls.quiet_turns >= QUIET_TURNS {
+            match tun.set_filter(None) {
+                Ok(()) => {
+                    tracing::info!(dropped, "the flood is over; every packet is let in again");
+                    self.walls = None;
+                    return;
+                }
+                Err(error) => tracing::warn!(%error, "can't remove the filter from the TUN device; trying again"),
+            }
+        }
+        walls.turn_at = now + SYN_MEMORY;
+        walls.turns += 1;
+        let words = walls.shared.words();
+        clear(&words[SYNS..WORDS], walls.turns % 2);
+        words[SYN_GENERATION].store(walls.turns % 2, Ordering::Relaxed);
+        if walls.turns.is_multiple_of(TURNS_A_FLOW_MEMORY) {
+            clear(&words[FLOWS..SYNS], walls.flow_generation());
+            for (local, remote) in flows {
+                walls.note_flow(name(self.seed, remote, local));
+            }
+        }
+    }
+}
+
+impl Walls {
+    fn flow_generation(&self) -> u64 {
+        self.turns / TURNS_A_FLOW_MEMORY % 2
+    }
+
+    fn note_flow(&self, name: u64) {
+        // The remainder is below the number of words.
+        let word = (name >> 6) as usize % (FLOW_BITS / 64);
+        let index = FLOWS + 2 * word + self.flow_generation() as usize;
+        let bit = 1 << (name & 63);
+        let word = &self.shared.words()[index];
+        // The bit is mostly set already, and the cache line then needn't be written.
+        if word.load(Ordering::Relaxed) & bit == 0 {
+            word.fetch_or(bit, Ordering::Relaxed);
+        }
+    }
+
+    /// How many packets the filter has dropped.
+    fn dropped(&self) -> u64 {
+        let words = self.shared.words();
+        (0..KINDS).map(|kind| words[LIMITERS + LIMITER_WORDS * kind + 1].load(Ordering::Relaxed)).sum()
+    }
+}
+
+/// Clears one of the two maps in `words`.
+fn clear(words: &[AtomicU64], generation: u64) {
+    for word in words.iter().skip(usize::from(generation == 1)).step_by(2) {
+        word.store(0, Ordering::Relaxed);
+    }
+}
+
+/// Local and remote address and the flags of a TCP segment that is sent.
+fn segment(packet: &[u8]) -> Option<(SocketAddr, SocketAddr, u8)> {
+    let (source, destination, tcp): (IpAddr, IpAddr, &[u8]) = match packet.first()? >> 4 {
+        4 if i32::from(*packet.get(9)?) == IPPROTO_TCP => {
+            let source: [u8; 4] = packet.get(12..16)?.try_into().ok()?;
+            let destination: [u8; 4] = packet.get(16..20)?.try_into().ok()?;
+            (source.into(), destination.into(), packet.get(usize::from(packet[0] & 15) * 4..)?)
+        }
+        6 if i32::from(*packet.get(6)?) == IPPROTO_TCP => {
+            let source: [u8; 16] = packet.get(8..24)?.try_into().ok()?;
+            let destination: [u8; 16] = packet.get(24..40)?.try_into().ok()?;
+            (source.into(), destination.into(), packet.get(40..)?)
+        }
+        _ => return None,
+    };
+    let ports = [u16::from_be_bytes([*tcp.first()?, *tcp.get(1)?]), u16::from_be_bytes([*tcp.get(2)?, *tcp.get(3)?])];
+    Some((SocketAddr::new(source, ports[0]), SocketAddr::new(destination, ports[1]), *tcp.get(13)?))
+}
+
+/// The hash of a packet's addresses and ports, as the eBPF program computes it.
+fn name(seed: u64, source: SocketAddr, destination: SocketAddr) -> u64 {
+    let mut name = seed;
+    let mut mix = |word: u32| {
+        name = (name ^ u64::from(word)).wrapping_mul(GOLDEN);
+        name ^= name >> 32;
+    };
+    for address in [source.ip(), destination.ip()] {
+        match address {
+            IpAddr::V4(address) => mix(address.to_bits()),
+            IpAddr::V6(address) => {
+                address.octets().chunks_exact(4).for_each(|word| {
+                    mix(u32::from_be_bytes([word[0], word[1], word[2], word[3]]));
+                });
+            }
+        }
+    }
+    mix(u32::from(source.port()) << 16 | u32::from(destination.port()));
+    name
+}
+
+/// The eBPF program. `R7` holds the flow's hash, `R8` the offset of the TCP header, `R9` the address of a limiter.
+fn program(shared: &SharedWords, seed: u64, limits: &Limits) -> Assembler {
+    let mut code = Assembler::new();
+    let mut pass: Vec<Jump> = Vec::new();
+    code.set(R7, seed);
+    code.load_packet(Size::Byte, None, 0);
+    code.apply(Set, R8, R0);
+    code.apply(ShiftRight, R0, 4);
+    let v6 = code.jump_if(Equal, R0, 6);
+    pass.push(code.jump_if(NotEqual, R0, 4));
+
+    code.load_packet(Size::Byte, None, 9);
+    pass.push(code.jump_if(NotEqual, R0, IPPROTO_TCP));
+    // More fragments follow, or this isn't the first.
+    code.load_packet(Size::Half, None, 6);
+    pass.push(code.jump_if(AnyBit, R0, 0x3fff));
+    code.apply(And, R8, 15);
+    code.apply(ShiftLeft, R8, 2);
+    for offset in [12, 16] {
+        mix(&mut code, None, offset);
+    }
+    let v4 = code.jump();
+
+    code.land([v6]);
+    code.load_packet(Size::Byte, None, 6);
+    pass.push(code.jump_if(NotEqual, R0, IPPROTO_TCP));
+    code.apply(Set, R8, 40);
+    for offset in (8..40).step_by(4) {
+        mix(&mut code, None, offset);
+    }
+
+    code.land([v4]);
+    mix(&mut code, Some(R8), 0);
+    // R0: the flow's bit; R1: the address of its word among the known flows.
+    place(&mut code, shared, FLOWS, FLOW_BITS);
+    code.load(R2, R1, 0);
+    code.load(R3, R1, 1);
+    code.apply(Or, R2, R3);
+    pass.push(code.jump_if(AnyBit, R2, R0));
+
+    code.load_packet(Size::Byte, Some(R8), 13);
+    code.apply(And, R0, SYN_RST_ACK);
+    let is_syn = code.jump_if(Equal, R0, SYN);
+    let stray = limit(&mut code, shared, STRAY, limits.stray, limits.burst);
+
+    code.land([is_syn]);
+    // Other bits of the hash than for flows.
+    code.apply(ShiftRight, R7, 20);
+    place(&mut code, shared, SYNS, SYN_BITS);
+    code.load(R2, R1, 0);
+    code.load(R3, R1, 1);
+    code.apply(Or, R2, R3);
+    // Set the bit in the current map.
+    code.address(R3, shared, SYN_GENERATION);
+    code.load(R3, R3, 0);
+    code.apply(And, R3, 1);
+    code.apply(ShiftLeft, R3, 3);
+    code.apply(Add, R1, R3);
+    code.or_to(R1, 0, R0);
+    let again = code.jump_if(AnyBit, R2, R0);
+    let new = limit(&mut code, shared, NEW, limits.new, limits.burst);
+    code.land([again]);
+    let again = limit(&mut code, shared, AGAIN, limits.again, limits.burst);
+
+    code.land(pass);
+    code.land([stray, new, again]);
+    code.finish(EVERYTHING);
+    code
+}
+
+/// Mixes a word of the packet into the hash.
+fn mix(code: &mut Assembler, base: Option<Register>, offset: i32) {
+    code.load_packet(Size::Word, base, offset);
+    code.apply(Xor, R7, R0);
+    code.set(R1, GOLDEN);
+    code.apply(Multiply, R7, R1);
+    code.apply(Set, R1, R7);
+    code.apply(ShiftRight, R1, 32);
+    code.apply(Xor, R7, R1);
+}
+
+/// Sets `R0` to the hash's bit in a map of `bits` bits, and `R1` to the address of its word in the first of the two
+/// maps at `start`.
+fn place(code: &mut Assembler, shared: &SharedWords, start: usize, bits: usize) {
+    // At most 2^23.
+    let word_mask = (bits / 64 - 1) as i32;
+    code.apply(Set, R2, R7);
+    code.apply(ShiftRight, R2, 6);
+    code.apply(And, R2, word_mask);
+    code.apply(ShiftLeft, R2, 4);
+    code.address(R1, shared, start);
+    code.apply(Add, R1, R2);
+    code.apply(Set, R2, R7);
+    code.apply(And, R2, 63);
+    code.apply(Set, R0, 1);
+    code.apply(ShiftLeft, R0, R2);
+}
+
+/// Lets one packet per `interval` nanoseconds take the returned jump, and drops the others: the virtual scheduling
+/// algorithm of ITU-T I.371. Two processors that run this at once may let one packet too many through.
+fn limit(code: &mut Assembler, shared: &SharedWords, kind: usize, interval: u64, burst: u64) -> Jump {
+    code.address(R9, shared, LIMITERS + LIMITER_WORDS * kind);
+    code.load_clock();
+    code.load(R1, R9, 0);
+    code.set(R2, burst);
+    code.apply(Set, R3, 0);
+    let young = code.jump_if(Greater, R2, R0);
+    code.apply(Set, R3, R0);
+    code.apply(Subtract, R3, R2);
+    code.land([young]);
+    // No earlier than a burst ago.
+    let used = code.jump_if(AtLeast, R1, R3);
+    code.apply(Set, R1, R3);
+    code.land([used]);
+    let drop = code.jump_if(Greater, R1, R0);
+    code.set(R2, interval);
+    code.apply(Add, R1, R2);
+    code.store(R9, 0, R1);
+    code.apply(Set, R1, 1);
+    code.add_to(R9, 2, R1);
+    let through = code.jump();
+    code.land([drop]);
+    code.apply(Set, R1, 1);
+    code.add_to(R9, 1, R1);
+    code.finish(0);
+    through
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,236 @@
+//! The seccomp filter of a job: it decides which system calls go to the shim.
+//!
+//! Calls of the data path stay in the kernel, except splice(2), sendfile(2) without an offset, and calls whose flags
+//! ask for urgent data or the error queue. Of the control path, only calls about stream sockets of the internet
+//! families go to the shim, as far as their arguments show that; when a call turns out to be about another descriptor,
+//! the bridge lets the kernel run it. Calls that would give a job a socket that migd can't move, or a way around this
+//! filter, fail with the errno of a kernel that lacks the feature, so that programs use their fallback: io_uring,
+//! native asynchronous I/O, MPTCP, SCTP, families of sockets that belong to a machine, the x32 ABI, and the socket calls of 32-bit programs.
+//!
+//! Datagram, raw and packet sockets are native sockets of the job's own network namespace, whose `eth0` the plane joins to the job's TUN device: see
+//! [`datagram`].
+
+use sys::seccomp::{ARCH_I386, Action, Assembler, Program, X32_BIT};
+
+use crate::bridge::abi;
+
+/// The filter to install on a job's init, before it runs anything of the job.
+pub fn filter() -> Program {
+    let mut program = Assembler::new();
+    program.if_arch(ARCH_I386, |program| {
+        program.if_number(&I386_SOCKET_CALLS, |program| program.finish(Action::Errno(libc::ENOSYS)));
+        program.finish(Action::Allow);
+    });
+    program.if_number_has_bits(X32_BIT, |program| program.finish(Action::Errno(libc::ENOSYS)));
+    program.if_number(&REQUEST_QUEUES, |program| program.finish(Action::Notify));
+    program.if_number(&[libc::SYS_io_uring_enter, libc::SYS_io_uring_register], |program| {
+        program.finish(Action::Errno(libc::ENOSYS));
+    });
+    for (numbers, flags, wanted) in abi::FLAGS_NOTIFIED {
+        program.if_number(&numbers, |program| {
+            for &wanted in wanted {
+                program.if_argument(flags, wanted.cast_unsigned(), &[wanted], |program| program.finish(Action::Notify));
+            }
+            program.finish(Action::Allow);
+        });
+    }
+    program.if_number(&[libc::SYS_socket], socket);
+    program.if_number(
+        &[
+            libc::SYS_bind,
+            libc::SYS_listen,
+            libc::SYS_accept,
+            libc::SYS_accept4,
+            libc::SYS_connect,
+            libc::SYS_getsockname,
+            libc::SYS_getpeername,
+            libc::SYS_shutdown,
+        ],
+        |program| program.finish(Action::Notify),
+    );
+    // A process with an epoll instance gets its sockets in another form: see `bridge::native`.
+    program.if_number(&[libc::SYS_epoll_create, libc::SYS_epoll_create1], |program| program.finish(Action::Notify));
+    // Counted, since nothing else shows that a job may have rules which a move would lose.
+    program.if_number(&[libc::SYS_landlock_restrict_self], |program| program.finish(Action::Notify));
+    // splice, and sendfile without an offset, can take whole pages out of a socket: see `Bridge::note_splice`.
+    program.if_number(&[libc::SYS_splice], |program| program.finish(Action::Notify));
+    program.if_number(&[libc::SYS_sendfile], |program| {
+        program.if_argument(2, u32::MAX, &[0], |program| program.finish(Action::Notify));
+        program.finish(Action::Allow);
+    });
+    program.if_number(&[libc::SYS_setsockopt], |program| options(program, &abi::SET_NOTIFIED));
+    program.if_number(&[libc::SYS_getsockopt], |program| options(program, &abi::GET_NOTIFIED));
+    program.if_number(&[libc::SYS_ioctl], |program| {
+        program.if_argument(1, u32::MAX, &abi::IOCTL_NOTIFIED, |program| program.finish(Action::Notify));
+        program.finish(Action::Allow);
+    });
+    program.build()
+}
+
+/// Calls that make a queue of requests in the kernel, from where a move couldn't fetch them. The bridge answers ENOSYS and notes
+/// it, for programs that can't do without. Databases use threads then.
+pub(crate) const REQUEST_QUEUES: [i64; 2] = [libc::SYS_io_uring_setup, libc::SYS_io_setup];
+
+/// `socketcall`, `socket`, `bind`, `connect`, `listen`, `accept4` and `io_uring_setup` of the i386 table, and `splice`, `sendfile` and
+/// `sendfile64`, which could be used on a socket inherited from a 64-bit program.
+const I386_SOCKET_CALLS: [i64; 10] = [102, 359, 361, 362, 363, 364, 425, 313, 187, 239];
+
+/// Socket types come with `SOCK_NONBLOCK` and `SOCK_CLOEXEC` in the same argument.
+const TYPE_MASK: u32 = 0xf;
+
+fn socket(program: &mut Assembler) {
+    program.if_argument(0, u32::MAX, &[libc::AF_UNIX, libc::AF_NETLINK], |program| program.finish(Action::Allow));
+    // The bridge shows packet sockets what the stack sends and receives.
+    program.if_argument(0, u32::MAX, &[libc::AF_PACKET], |program| program.finish(Action::Notify));
+    program.if_argument(0, u32::MAX, &[libc::AF_INET, libc::AF_INET6], |program| {
+        program.if_argument(1, TYPE_MASK, &[libc::SOCK_STREAM], |program| {
+            program.if_argument(2, u32::MAX, &[0, libc::IPPROTO_TCP], |program| program.finish(Action::Notify));
+            program.finish(Action::Errno(libc::EPROTONOSUPPORT));
+        });
+        program.if_argument(1, TYPE_MASK, &[libc::SOCK_DGRAM], datagram);
+        program.if_argument(1, TYPE_MASK, &[libc::SOCK_RAW], |program| {
+            // The bridge shows these what the stack receives.
+            program.if_argument(2, u32::MAX, &[libc::IPPROTO_TCP, libc::IPPROTO_RAW], |program| {
+                program.finish(Action::Notify);
+            });
+            program.finish(Action::Allow);
+        });
+        program.if_argument(1, TYPE_MASK, &[abi::SOCK_PACKET], |program| program.finish(Action::Notify));
+        // SCTP and DCCP.
+        program.finish(Action::Errno(libc::ESOCKTNOSUPPORT));
+    });
+    // What belongs to a machine and can't move: AF_VSOCK, SMC, AF_ALG, AF_XDP, Bluetooth, CAN and the like.
+    program.finish(Action::Errno(libc::EAFNOSUPPORT));
+}
+
+/// Datagram sockets are kernel sockets in the job's namespace. Over Unix sockets, which carry TCP's bytes, the
+/// addresses in every `sendmsg` and `recvmsg` would have to be translated. A filter sees neither whether a message has
+/// an address nor what kind of socket a descriptor is, so these calls would trap on TCP sockets as well.
+fn datagram(program: &mut Assembler) {
+    program.finish(Action::Allow);
+}
+
+fn options(program: &mut Assembler, socket_level: &[i32]) {
+    program.if_argument(1, u32::MAX, &[libc::IPPROTO_TCP, libc::IPPROTO_IP, libc::IPPROTO_IPV6], |program| {
+        program.finish(Action::Notify);
+    });
+    program.if_argument(1, u32::MAX, &[libc::SOL_SOCKET], |program| {
+        program.if_argument(2, u32::MAX, socket_level, |program| program.finish(Action::Notify));
+        program.if_argument(2, u32::MAX, &abi::RECORDED, |program| program.finish(Action::Notify));
+    });
+    program.finish(Action::Allow);
+}
+
+#[cfg(test)]
+mod tests {
+    use sys::seccomp::ARCH_X86_64;
+
+    use super::*;
+
+    fn action(number: i64, args: &[i32]) -> u32 {
+        let mut all = [0u64; 6];
+        for (to, &from) in all.iter_mut().zip(args) {
+            *to = u64::from(from.cast_unsigned());
+        }
+        filter().evaluate(ARCH_X86_64, number, all)
+    }
+
+    const NOTIFY: u32 = libc::SECCOMP_RET_USER_NOTIF;
+    const ALLOW: u32 = libc::SECCOMP_RET_ALLOW;
+
+    fn errno(number: i32) -> u32 {
+        libc::SECCOMP_RET_ERRNO | number.cast_unsigned()
+    }
+
+    #[test]
+    fn sockets_are_judged_by_family_type_and_protocol() {
+        let flags = libc::SOCK_NONBLOCK | libc::SOCK_CLOEXEC;
+        for (args, expected) in [
+            ([libc::AF_INET, libc::SOCK_STREAM, 0], NOTIFY),
+            ([libc::AF_INET6, libc::SOCK_STREAM | flags, libc::IPPROTO_TCP], NOTIFY),
+            ([libc::AF_INET, libc::SOCK_STREAM, libc::IPPROTO_MPTCP], errno(libc::EPROTONOSUPPORT)),
+            ([libc::AF_INET6, libc::SOCK_STREAM, libc::IPPROTO_SCTP], errno(libc::EPROTONOSUPPORT)),
+            ([libc::AF_INET, libc::SOCK_SEQPACKET, 0], errno(libc::ESOCKTNOSUPPORT)),
+            ([libc::AF_INET, libc::SOCK_RAW | flags, 1], ALLOW),
+            ([libc::AF_INET, libc::SOCK_RAW | flags, libc::IPPROTO_TCP], NOTIFY),
+            ([libc::AF_INET, abi::SOCK_PACKET, 0], NOTIFY),
+            ([libc::AF_INET, libc::SOCK_DGRAM | flags, 0], ALLOW),
+            ([libc::AF_PACKET, libc::SOCK_RAW, 0], NOTIFY),
+            ([libc::AF_VSOCK, libc::SOCK_STREAM, 0], errno(libc::EAFNOSUPPORT)),
+            ([libc::AF_ALG, libc::SOCK_SEQPACKET, 0], errno(libc::EAFNOSUPPORT)),
+            ([libc::AF_UNIX, libc::SOCK_STREAM, 0], ALLOW),
+            ([libc::AF_NETLINK, libc::SOCK_RAW, 0], ALLOW),
+        ] {
+            assert_eq!(action(libc::SYS_socket, &args), expected, "socket({args:?})");
+        }
+    }
+
+    #[test]
+    fn the_data_path_is_never_notified() {
+        for number in [
+            libc::SYS_read,
+            libc::SYS_write,
+            libc::SYS_readv,
+            libc::SYS_writev,
+            libc::SYS_sendto,
+            libc::SYS_recvfrom,
+            libc::SYS_sendmsg,
+            libc::SYS_recvmsg,
+            libc::SYS_sendfile,
+            libc::SYS_epoll_wait,
+            libc::SYS_close,
+        ] {
+            // The third argument is a length, a pointer to an offset, or flags.
+            assert_eq!(action(number, &[3, 2, 0x1000]), ALLOW, "{number}");
+        }
+    }
+
+    #[test]
+    fn calls_that_move_pages_out_of_sockets_are_notified() {
+        assert_eq!(action(libc::SYS_splice, &[3, 0, 4, 0]), NOTIFY);
+        assert_eq!(action(libc::SYS_sendfile, &[4, 3, 0, 100]), NOTIFY);
+        assert_eq!(action(libc::SYS_sendfile, &[4, 3, 0x1000, 100]), ALLOW);
+    }
+
+    #[test]
+    fn urgent_data_and_error_queues_are() {
+        let more = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
+        for flags in [libc::MSG_OOB, libc::MSG_OOB | more] {
+            assert_eq!(action(libc::SYS_sendto, &[3, 0, 1, flags]), NOTIFY);
+            assert_eq!(action(libc::SYS_sendmsg, &[3, 0, flags]), NOTIFY);
+            // Received urgent data is in the program's own end, where the kernel has it marked.
+            assert_eq!(action(libc::SYS_recvfrom, &[3, 0, 1, flags]), ALLOW);
+        }
+        assert_eq!(action(libc::SYS_recvmsg, &[3, 0, libc::MSG_ERRQUEUE | more]), NOTIFY);
+        assert_eq!(action(libc::SYS_recvfrom, &[3, 0, 1, libc::MSG_ERRQUEUE]), NOTIFY);
+        assert_eq!(action(libc::SYS_recvfrom, &[3, 0, 1, libc::MSG_PEEK | libc::MSG_WAITALL]), NOTIFY);
+        assert_eq!(action(libc::SYS_recvfrom, &[3, 0, 1, libc::MSG_PEEK]), ALLOW);
+        assert_eq!(action(libc::SYS_sendto, &[3, 0, 1, more]), ALLOW);
+        assert_eq!(action(libc::SYS_recvmsg, &[3, 0, more]), ALLOW);
+    }
+
+    #[test]
+    fn options_are_judged_by_level_and_name() {
+        let set = |level, name| action(libc::SYS_setsockopt, &[3, level, name]);
+        let get = |level, name| action(libc::SYS_getsockopt, &[3, level, name]);
+        assert_eq!(set(libc::IPPROTO_TCP, libc::TCP_NODELAY), NOTIFY);
+        assert_eq!(get(libc::SOL_SOCKET, libc::SO_ERROR), NOTIFY);
+        assert_eq!(get(libc::SOL_SOCKET, libc::SO_RCVTIMEO), ALLOW);
+        assert_eq!(set(libc::SOL_SOCKET, libc::SO_RCVTIMEO), NOTIFY);
+        assert_eq!(set(libc::SOL_SOCKET, libc::SO_MARK), NOTIFY);
+        assert_eq!(set(libc::SOL_SOCKET, libc::SO_ATTACH_FILTER), ALLOW);
+        assert_eq!(set(libc::SOL_NETLINK, 1), ALLOW);
+    }
+
+    #[test]
+    fn ways_around_are_closed() {
+        for number in REQUEST_QUEUES {
+            assert_eq!(action(number, &[8]), NOTIFY, "{number}");
+        }
+        assert_eq!(action(libc::SYS_io_uring_enter, &[8]), errno(libc::ENOSYS));
+        let x32_socket = filter().evaluate(ARCH_X86_64, libc::SYS_socket | i64::from(X32_BIT), [2, 1, 0, 0, 0, 0]);
+        assert_eq!(x32_socket, errno(libc::ENOSYS));
+        assert_eq!(filter().evaluate(ARCH_I386, 102, [1, 0, 0, 0, 0, 0]), errno(libc::ENOSYS));
+        assert_eq!(filter().evaluate(ARCH_I386, 4, [1, 0, 0, 0, 0, 0]), ALLOW);
+    }
+}

@@ -1,0 +1,673 @@
+//! The TCP/IP stack as the bridge sees it.
+//!
+//! Each method has the name, the arguments and the meaning of the method of [`netstack::Stack`], wherever the stack
+//! runs.
+//!
+//! A job can have several: a network namespace that a program has made for itself, and that has nothing but its loopback device, has a stack of
+//! its own, without an address. So nothing outside can be reached from there, and what is at 127.0.0.1 is seen there alone.
+
+use std::net::SocketAddr;
+
+use netstack::{
+    Handled, Instant, Reuse, RxPacket, Shutdown, SocketCopy, SocketError, SocketId, StackImage, Status, TcpInfo,
+    TcpOption, TcpOptions, TxPacket,
+};
+
+use serde::{Deserialize, Serialize};
+
+use crate::error::NetError;
+use crate::home::{HomeServer, RemoteStack, RemoteStackImage};
+use crate::random::random;
+
+/// Most stacks beside the job's own before those without sockets are given up.
+const INNER_MAX: usize = 64;
+
+type Result<T> = std::result::Result<T, SocketError>;
+
+/// A job's stacks.
+pub(crate) struct Stack {
+    /// That of the job's own network.
+    main: Main,
+    inner: Vec<Inner>,
+}
+
+/// The stack of a network namespace that a program has made.
+struct Inner {
+    /// The number in the names of its sockets: see [`SocketId::of_stack`].
+    number: u8,
+    /// The namespace's inode; `None` after a move, until somebody looks.
+    network: Option<u64>,
+    stack: Main,
+}
+
+/// [`Inner`] as data.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct InnerImage {
+    number: u8,
+    stack: Box<StackImage>,
+}
+
+impl Stack {
+    pub(crate) fn here(stack: netstack::Stack) -> Stack {
+        Stack { main: Main::here(stack), inner: Vec::new() }
+    }
+
+    pub(crate) fn remote(stack: RemoteStack) -> Stack {
+        Stack { main: Main::Remote(Box::new(stack)), inner: Vec::new() }
+    }
+
+    fn of(&self, id: SocketId) -> &Main {
+        let inner = self.inner.iter().find(|inner| inner.number == id.stack());
+        inner.map_or(&self.main, |inner| &inner.stack)
+    }
+
+    fn of_mut(&mut self, id: SocketId) -> &mut Main {
+        let inner = self.inner.iter_mut().find(|inner| inner.number == id.stack());
+        inner.map_or(&mut self.main, |inner| &mut inner.stack)
+    }
+
+    /// The number of the stack of a namespace with this inode.
+    pub(crate) fn number_of(&self, network: u64) -> Option<u8> {
+        self.inner.iter().find(|inner| inner.network == Some(network)).map(|inner| inner.number)
+    }
+
+    /// The numbers of the stacks whose namespaces aren't known.
+    pub(crate) fn unplaced(&self) -> Vec<u8> {
+        self.inner.iter().filter(|inner| inner.network.is_none()).map(|inner| inner.number).collect()
+    }
+
+    /// Tells the inode of a stack's namespace.
+    pub(crate) fn place(&mut self, number: u8, network: u64) {
+        if let Some(inner) = self.inner.iter_mut().find(|inner| inner.number == number) {
+            inner.network = Some(network);
+        }
+    }
+
+    /// Makes a stack for a namespace, and returns its number. One whose sockets are all gone makes room if need be.
+    pub(crate) fn add(&mut self, now: Instant, network: u64) -> std::result::Result<u8, NetError> {
+        if self.inner.len() >= INNER_MAX {
+            self.inner.retain(|inner| !inner.stack.sockets().is_empty());
+        }
+        let is_free = |number: &u8| self.inner.iter().all(|inner| inner.number != *number);
+        let number = (1..=u8::MAX).find(is_free);
+        let full = || NetError::io("make another TCP stack")(std::io::ErrorKind::OutOfMemory.into());
+        let number = number.ok_or_else(full)?;
+        let stack = netstack::Stack::new(inner_config(), netstack::Secrets(random()?), now);
+        self.inner.push(Inner { number, network: Some(network), stack: Main::here(stack) });
+        Ok(number)
+    }
+
+    /// The images of the stacks beside the job's own.
+    pub(crate) fn freeze_inner(&self, now: Instant) -> Vec<InnerImage> {
+        let image = |inner: &Inner| Some(InnerImage { number: inner.number, stack: inner.stack.freeze(now)? });
+        self.inner.iter().filter_map(image).collect()
+    }
+
+    /// Continues what [`Stack::freeze_inner`] returned.
+    pub(crate) fn thaw_inner(&mut self, now: Instant, images: Vec<InnerImage>) -> std::result::Result<(), NetError> {
+        for InnerImage { number, stack } in images {
+            let stack = Main::here(netstack::Stack::thaw(*stack, now, inner_config())?);
+            self.inner.push(Inner { number, network: None, stack });
+        }
+        Ok(())
+    }
+
+    /// Opens a socket in the stack with this number, 0 being the job's own. Fails only when the home is lost.
+    pub(crate) fn tcp_open(&mut self, number: u8) -> Result<SocketId> {
+        match self.inner.iter_mut().find(|inner| inner.number == number) {
+            Some(inner) => inner.stack.tcp_open().map(|id| id.of_stack(number)),
+            None => self.main.tcp_open(),
+        }
+    }
+
+    pub(crate) fn tcp_accept(&mut self, now: Instant, id: SocketId) -> Option<SocketId> {
+        let accepted = self.of_mut(id).tcp_accept(now, id.of_stack(0))?;
+        Some(accepted.of_stack(id.stack()))
+    }
+
+    pub(crate) fn poll_transmit(&mut self, now: Instant) -> Option<TxPacket<'_>> {
+        for inner in &mut self.inner {
+            // What a stack sends to itself it takes in by this. There is nowhere else to send to.
+            while inner.stack.poll_transmit(now).is_some() {}
+        }
+        self.main.poll_transmit(now)
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Main> {
+        std::iter::once(&self.main).chain(self.inner.iter().map(|inner| &inner.stack))
+    }
+
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        self.all().filter_map(Main::poll_timeout).min()
+    }
+
+    pub(crate) fn handle_timeout(&mut self, now: Instant) {
+        self.main.handle_timeout(now);
+        self.inner.iter_mut().for_each(|inner| inner.stack.handle_timeout(now));
+    }
+
+    pub(crate) fn poll_changed(&mut self) -> Option<SocketId> {
+        let changed = |inner: &mut Inner| inner.stack.poll_changed().map(|id| id.of_stack(inner.number));
+        self.main.poll_changed().or_else(|| self.inner.iter_mut().find_map(changed))
+    }
+
+    pub(crate) fn sockets(&self) -> Vec<SocketId> {
+        let mut sockets = self.main.sockets();
+        for inner in &self.inner {
+            sockets.extend(inner.stack.sockets().into_iter().map(|id| id.of_stack(inner.number)));
+        }
+        sockets
+    }
+
+    /// The image of the job's own stack, if that runs here.
+    pub(crate) fn freeze(&self, now: Instant) -> Option<Box<StackImage>> {
+        self.main.freeze(now)
+    }
+
+    /// As [`Stack::freeze`], without the sockets that haven't changed since they were precopied.
+    pub(crate) fn freeze_changed(&self, now: Instant) -> Option<Box<StackImage>> {
+        self.main.freeze_changed(now)
+    }
+
+    /// Only sockets of the job's own stack are precopied.
+    pub(crate) fn precopy(&mut self, id: SocketId) -> Option<SocketCopy> {
+        if id.stack() == 0 { self.main.precopy(id) } else { None }
+    }
+
+    pub(crate) fn is_unchanged(&self, id: SocketId) -> bool {
+        id.stack() == 0 && self.main.is_unchanged(id)
+    }
+
+    pub(crate) fn reset_precopied(&mut self) {
+        self.main.reset_precopied();
+    }
+
+    /// What another node must know to serve the sockets `ids` while the stack stays where it is. Other stacks than the job's own go along.
+    pub(crate) fn remote_image(&mut self, ids: &[SocketId]) -> std::result::Result<RemoteStackImage, NetError> {
+        let ids: Vec<SocketId> = ids.iter().copied().filter(|id| id.stack() == 0).collect();
+        self.main.remote_image(&ids)
+    }
+
+    /// As [`Stack::refresh`] for every socket.
+    pub(crate) fn refresh_all(&mut self) {
+        self.main.refresh_all();
+    }
+
+    pub(crate) fn tcp_send_with(
+        &mut self,
+        now: Instant,
+        id: SocketId,
+        fill: impl FnOnce([&mut [u8]; 2]) -> usize,
+    ) -> Result<usize> {
+        self.of_mut(id).tcp_send_with(now, id.of_stack(0), fill)
+    }
+
+    /// From now on the stack in this thread serves programs on another node.
+    pub(crate) fn become_home(&mut self, home: HomeServer) {
+        self.main.become_home(home)
+    }
+
+    /// The server of programs on another node with its stack, if this is the job's home.
+    pub(crate) fn as_home(&mut self) -> Option<(&mut HomeServer, &mut netstack::Stack)> {
+        self.main.as_home()
+    }
+
+    /// Whether a line between stack and programs on different nodes needs attention now.
+    pub(crate) fn has_work(&self) -> bool {
+        self.main.has_work()
+    }
+
+    pub(crate) fn handle_packet_with(
+        &mut self,
+        now: Instant,
+        packet: RxPacket<'_>,
+        deliver: &mut dyn FnMut(SocketId, [&[u8]; 3]) -> usize,
+    ) -> Handled {
+        self.main.handle_packet_with(now, packet, deliver)
+    }
+
+    pub(crate) fn poll_foreign(&mut self) -> Option<Vec<u8>> {
+        self.main.poll_foreign()
+    }
+
+    pub(crate) fn is_idle(&self, id: SocketId) -> bool {
+        self.of(id).is_idle(id.of_stack(0))
+    }
+
+    /// The stack, if it runs here.
+    pub(crate) fn as_here(&mut self) -> Option<&mut netstack::Stack> {
+        self.main.as_here()
+    }
+
+    /// What stands in for the stack, if the stack is at the job's home.
+    pub(crate) fn as_remote(&mut self) -> Option<&mut RemoteStack> {
+        self.main.as_remote()
+    }
+
+    /// Whether the socket's whole state is known here. Until then no decision may depend on it.
+    pub(crate) fn is_settled(&self, id: SocketId) -> bool {
+        self.of(id).is_settled(id.of_stack(0))
+    }
+
+    /// Whether the stack is out of reach for good.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.main.is_lost()
+    }
+
+    /// Updates what [`Stack::tcp_info`] returns for a socket, and its counts of unsent and unacknowledged bytes.
+    pub(crate) fn refresh(&mut self, id: SocketId) {
+        self.of_mut(id).refresh(id.of_stack(0))
+    }
+
+    pub(crate) fn status(&self, id: SocketId) -> Status {
+        self.of(id).status(id.of_stack(0))
+    }
+
+    pub(crate) fn tcp_bind(&mut self, id: SocketId, address: SocketAddr, reuse: Reuse) -> Result<()> {
+        self.of_mut(id).tcp_bind(id.of_stack(0), address, reuse)
+    }
+
+    pub(crate) fn tcp_listen(&mut self, now: Instant, id: SocketId, backlog: u32) -> Result<()> {
+        self.of_mut(id).tcp_listen(now, id.of_stack(0), backlog)
+    }
+
+    pub(crate) fn tcp_connect(&mut self, now: Instant, id: SocketId, peer: SocketAddr) -> Result<()> {
+        self.of_mut(id).tcp_connect(now, id.of_stack(0), peer)
+    }
+
+    pub(crate) fn tcp_recv_with(
+        &mut self,
+        now: Instant,
+        id: SocketId,
+        take: impl FnOnce([&[u8]; 2]) -> usize,
+    ) -> Result<usize> {
+        self.of_mut(id).tcp_recv_with(now, id.of_stack(0), take)
+    }
+
+    /// Sends a byte that the program marked as urgent. To a stack at the job's home it goes as an ordinary byte.
+    pub(crate) fn tcp_send_urgent(&mut self, now: Instant, id: SocketId, byte: u8) -> Result<usize> {
+        self.of_mut(id).tcp_send_urgent(now, id.of_stack(0), byte)
+    }
+
+    /// The urgent byte, if it has arrived; `peek` leaves it in the stack.
+    pub(crate) fn tcp_recv_urgent(&mut self, id: SocketId, peek: bool) -> Option<u8> {
+        self.of_mut(id).tcp_recv_urgent(id.of_stack(0), peek)
+    }
+
+    pub(crate) fn tcp_shutdown(&mut self, now: Instant, id: SocketId, how: Shutdown) -> Result<()> {
+        self.of_mut(id).tcp_shutdown(now, id.of_stack(0), how)
+    }
+
+    pub(crate) fn tcp_close(&mut self, now: Instant, id: SocketId) {
+        self.of_mut(id).tcp_close(now, id.of_stack(0))
+    }
+
+    pub(crate) fn tcp_abort(&mut self, now: Instant, id: SocketId) {
+        self.of_mut(id).tcp_abort(now, id.of_stack(0))
+    }
+
+    pub(crate) fn tcp_endpoints(&self, id: SocketId) -> (Option<SocketAddr>, Option<SocketAddr>) {
+        self.of(id).tcp_endpoints(id.of_stack(0))
+    }
+
+    pub(crate) fn tcp_set(&mut self, now: Instant, id: SocketId, option: TcpOption) -> Result<()> {
+        self.of_mut(id).tcp_set(now, id.of_stack(0), option)
+    }
+
+    pub(crate) fn tcp_options(&self, id: SocketId) -> &TcpOptions {
+        self.of(id).tcp_options(id.of_stack(0))
+    }
+
+    pub(crate) fn tcp_info(&self, now: Instant, id: SocketId) -> TcpInfo {
+        self.of(id).tcp_info(now, id.of_stack(0))
+    }
+
+    pub(crate) fn take_error(&mut self, id: SocketId) -> Option<SocketError> {
+        self.of_mut(id).take_error(id.of_stack(0))
+    }
+}
+
+/// A stack that nothing leads out of.
+fn inner_config() -> netstack::Config {
+    netstack::Config { addresses: Vec::new(), mtu: 65_535, ..netstack::Config::default() }
+}
+
+/// A stack, on this node or at the job's home.
+enum Main {
+    /// The stack runs in this thread.
+    Here(Box<netstack::Stack>, Serves),
+    /// The stack runs at the job's home, which is another node.
+    Remote(Box<RemoteStack>),
+}
+
+/// Which programs a stack in this thread serves.
+enum Serves {
+    /// Programs on this node, through the bridge.
+    Programs,
+    /// Programs on another node: this is the job's home.
+    Home(Box<HomeServer>),
+}
+
+impl Main {
+    fn here(stack: netstack::Stack) -> Main {
+        Main::Here(Box::new(stack), Serves::Programs)
+    }
+
+    /// From now on the stack in this thread serves programs on another node.
+    fn become_home(&mut self, home: HomeServer) {
+        if let Main::Here(_, serves) = self {
+            *serves = Serves::Home(Box::new(home));
+        }
+    }
+
+    /// The server of programs on another node with its stack, if this is the job's home.
+    fn as_home(&mut self) -> Option<(&mut HomeServer, &mut netstack::Stack)> {
+        match self {
+            Main::Here(stack, Serves::Home(home)) => Some((home, stack)),
+            _ => None,
+        }
+    }
+
+    /// Whether a line between stack and programs on different nodes needs attention now.
+    fn has_work(&self) -> bool {
+        match self {
+            Main::Here(_, Serves::Programs) => false,
+            Main::Here(_, Serves::Home(home)) => home.has_work(),
+            Main::Remote(remote) => remote.has_work(),
+        }
+    }
+
+    fn handle_packet_with(
+        &mut self,
+        now: Instant,
+        packet: RxPacket<'_>,
+        deliver: &mut dyn FnMut(SocketId, [&[u8]; 3]) -> usize,
+    ) -> Handled {
+        match self {
+            Main::Here(stack, _) => stack.handle_packet_with(now, packet, deliver),
+            Main::Remote(_) => Handled::Taken,
+        }
+    }
+
+    fn poll_foreign(&mut self) -> Option<Vec<u8>> {
+        match self {
+            Main::Here(stack, _) => stack.poll_foreign(),
+            Main::Remote(_) => None,
+        }
+    }
+
+    fn poll_transmit(&mut self, now: Instant) -> Option<TxPacket<'_>> {
+        match self {
+            Main::Here(stack, _) => stack.poll_transmit(now),
+            Main::Remote(_) => None,
+        }
+    }
+
+    fn poll_timeout(&self) -> Option<Instant> {
+        match self {
+            Main::Here(stack, _) => stack.poll_timeout(),
+            Main::Remote(_) => None,
+        }
+    }
+
+    fn handle_timeout(&mut self, now: Instant) {
+        match self {
+            Main::Here(stack, _) => stack.handle_timeout(now),
+            Main::Remote(_) => {}
+        }
+    }
+
+    fn poll_changed(&mut self) -> Option<SocketId> {
+        match self {
+            Main::Here(stack, _) => stack.poll_changed(),
+            Main::Remote(remote) => remote.poll_changed(),
+        }
+    }
+
+    /// The image of a stack that runs here.
+    fn freeze(&self, now: Instant) -> Option<Box<StackImage>> {
+        match self {
+            Main::Here(stack, _) => Some(Box::new(stack.freeze(now))),
+            Main::Remote(_) => None,
+        }
+    }
+
+    /// As [`Main::freeze`], without the sockets that haven't changed since they were precopied.
+    fn freeze_changed(&self, now: Instant) -> Option<Box<StackImage>> {
+        match self {
+            Main::Here(stack, _) => Some(Box::new(stack.freeze_changed(now))),
+            Main::Remote(_) => None,
+        }
+    }
+
+    fn precopy(&mut self, id: SocketId) -> Option<SocketCopy> {
+        match self {
+            Main::Here(stack, _) => stack.precopy(id),
+            Main::Remote(_) => None,
+        }
+    }
+
+    fn is_idle(&self, id: SocketId) -> bool {
+        match self {
+            Main::Here(stack, _) => stack.is_idle(id),
+            Main::Remote(_) => false,
+        }
+    }
+
+    fn is_unchanged(&self, id: SocketId) -> bool {
+        match self {
+            Main::Here(stack, _) => stack.is_unchanged(id),
+            Main::Remote(_) => false,
+        }
+    }
+
+    fn reset_precopied(&mut self) {
+        match self {
+            Main::Here(stack, _) => stack.reset_precopied(),
+            Main::Remote(_) => {}
+        }
+    }
+
+    /// What another node must know to serve the sockets `ids` while the stack stays where it is.
+    fn remote_image(&mut self, ids: &[SocketId]) -> std::result::Result<RemoteStackImage, NetError> {
+        match self {
+            Main::Here(stack, _) => Ok(RemoteStackImage::of_stack(stack, ids.iter().copied())),
+            Main::Remote(remote) => remote.freeze(),
+        }
+    }
+
+    /// The stack, if it runs here.
+    fn as_here(&mut self) -> Option<&mut netstack::Stack> {
+        match self {
+            Main::Here(stack, _) => Some(stack),
+            Main::Remote(_) => None,
+        }
+    }
+
+    /// What stands in for the stack, if the stack is at the job's home.
+    fn as_remote(&mut self) -> Option<&mut RemoteStack> {
+        match self {
+            Main::Here(..) => None,
+            Main::Remote(remote) => Some(remote),
+        }
+    }
+
+    /// Whether the socket's whole state is known here. Until then no decision may depend on it.
+    fn is_settled(&self, id: SocketId) -> bool {
+        match self {
+            Main::Here(..) => true,
+            Main::Remote(remote) => remote.is_settled(id),
+        }
+    }
+
+    /// Whether the stack is out of reach for good.
+    fn is_lost(&self) -> bool {
+        match self {
+            Main::Here(..) => false,
+            Main::Remote(remote) => remote.lost().is_some(),
+        }
+    }
+
+    /// Updates what [`Main::tcp_info`] returns for a socket, and its counts of unsent and unacknowledged bytes.
+    fn refresh(&mut self, id: SocketId) {
+        match self {
+            Main::Here(..) => {}
+            Main::Remote(remote) => remote.refresh(id),
+        }
+    }
+
+    /// As [`Main::refresh`] for every socket.
+    fn refresh_all(&mut self) {
+        match self {
+            Main::Here(..) => {}
+            Main::Remote(remote) => remote.refresh_all(),
+        }
+    }
+
+    fn sockets(&self) -> Vec<SocketId> {
+        match self {
+            Main::Here(stack, _) => stack.sockets().collect(),
+            Main::Remote(remote) => remote.sockets(),
+        }
+    }
+
+    fn status(&self, id: SocketId) -> Status {
+        match self {
+            Main::Here(stack, _) => stack.status(id),
+            Main::Remote(remote) => remote.status(id),
+        }
+    }
+
+    /// Fails only when the home is lost.
+    fn tcp_open(&mut self) -> Result<SocketId> {
+        match self {
+            Main::Here(stack, _) => Ok(stack.tcp_open()),
+            Main::Remote(remote) => remote.tcp_open(),
+        }
+    }
+
+    fn tcp_bind(&mut self, id: SocketId, address: SocketAddr, reuse: Reuse) -> Result<()> {
+        match self {
+            Main::Here(stack, _) => stack.tcp_bind(id, address, reuse),
+            Main::Remote(remote) => remote.tcp_bind(id, address, reuse),
+        }
+    }
+
+    fn tcp_listen(&mut self, now: Instant, id: SocketId, backlog: u32) -> Result<()> {
+        match self {
+            Main::Here(stack, _) => stack.tcp_listen(now, id, backlog),
+            Main::Remote(remote) => remote.tcp_listen(id, backlog),
+        }
+    }
+
+    fn tcp_accept(&mut self, now: Instant, id: SocketId) -> Option<SocketId> {
+        match self {
+            Main::Here(stack, _) => stack.tcp_accept(now, id),
+            Main::Remote(remote) => remote.tcp_accept(id),
+        }
+    }
+
+    fn tcp_connect(&mut self, now: Instant, id: SocketId, peer: SocketAddr) -> Result<()> {
+        match self {
+            Main::Here(stack, _) => stack.tcp_connect(now, id, peer),
+            Main::Remote(remote) => remote.tcp_connect(id, peer),
+        }
+    }
+
+    fn tcp_send_with(
+        &mut self,
+        now: Instant,
+        id: SocketId,
+        fill: impl FnOnce([&mut [u8]; 2]) -> usize,
+    ) -> Result<usize> {
+        match self {
+            Main::Here(stack, _) => stack.tcp_send_with(now, id, fill),
+            Main::Remote(remote) => remote.tcp_send_with(id, fill),
+        }
+    }
+
+    fn tcp_recv_with(&mut self, now: Instant, id: SocketId, take: impl FnOnce([&[u8]; 2]) -> usize) -> Result<usize> {
+        match self {
+            Main::Here(stack, _) => stack.tcp_recv_with(now, id, take),
+            Main::Remote(remote) => remote.tcp_recv_with(id, take),
+        }
+    }
+
+    /// Sends a byte that the program marked as urgent. To a stack at the job's home it goes as an ordinary byte.
+    fn tcp_send_urgent(&mut self, now: Instant, id: SocketId, byte: u8) -> Result<usize> {
+        match self {
+            Main::Here(stack, _) => stack.tcp_send_urgent(now, id, &[byte]),
+            Main::Remote(remote) => remote.tcp_send_with(id, |[first, second]| {
+                let room = if first.is_empty() { second } else { first };
+                room.first_mut().map_or(0, |place| {
+                    *place = byte;
+                    1
+                })
+            }),
+        }
+    }
+
+    /// The urgent byte, if it has arrived; `peek` leaves it in the stack.
+    fn tcp_recv_urgent(&mut self, id: SocketId, peek: bool) -> Option<u8> {
+        match self {
+            Main::Here(stack, _) => stack.tcp_recv_urgent(id, peek).ok().flatten(),
+            Main::Remote(_) => None,
+        }
+    }
+
+    fn tcp_shutdown(&mut self, now: Instant, id: SocketId, how: Shutdown) -> Result<()> {
+        match self {
+            Main::Here(stack, _) => stack.tcp_shutdown(now, id, how),
+            Main::Remote(remote) => remote.tcp_shutdown(id, how),
+        }
+    }
+
+    fn tcp_close(&mut self, now: Instant, id: SocketId) {
+        match self {
+            Main::Here(stack, _) => stack.tcp_close(now, id),
+            Main::Remote(remote) => remote.tcp_close(id),
+        }
+    }
+
+    fn tcp_abort(&mut self, now: Instant, id: SocketId) {
+        match self {
+            Main::Here(stack, _) => stack.tcp_abort(now, id),
+            Main::Remote(remote) => remote.tcp_abort(id),
+        }
+    }
+
+    fn tcp_endpoints(&self, id: SocketId) -> (Option<SocketAddr>, Option<SocketAddr>) {
+        match self {
+            Main::Here(stack, _) => stack.tcp_endpoints(id),
+            Main::Remote(remote) => remote.tcp_endpoints(id),
+        }
+    }
+
+    fn tcp_set(&mut self, now: Instant, id: SocketId, option: TcpOption) -> Result<()> {
+        match self {
+            Main::Here(stack, _) => stack.tcp_set(now, id, option),
+            Main::Remote(remote) => remote.tcp_set(id, option),
+        }
+    }
+
+    fn tcp_options(&self, id: SocketId) -> &TcpOptions {
+        match self {
+            Main::Here(stack, _) => stack.tcp_options(id),
+            Main::Remote(remote) => remote.tcp_options(id),
+        }
+    }
+
+    fn tcp_info(&self, now: Instant, id: SocketId) -> TcpInfo {
+        match self {
+            Main::Here(stack, _) => stack.tcp_info(now, id),
+            Main::Remote(remote) => remote.tcp_info(id),
+        }
+    }
+
+    fn take_error(&mut self, id: SocketId) -> Option<SocketError> {
+        match self {
+            Main::Here(stack, _) => stack.take_error(id),
+            Main::Remote(remote) => remote.take_error(id),
+        }
+    }
+}

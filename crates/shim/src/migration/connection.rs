@@ -1,0 +1,425 @@
+//! The connection between the two shims of a move: blocking, framed, with a limit on every wait.
+
+use std::io::{self, IoSlice, Read, Write};
+use std::net::TcpStream;
+use std::os::fd::AsFd;
+use std::time::{Duration, Instant};
+
+use api::Obstacle;
+use handoff::frame::{HEADER_LEN, MAX_CHUNK, MAX_PAYLOAD};
+use handoff::message::{Message, SectionKind};
+use handoff::{DecodeError, Header, Limits, Timer, authentic_pages_prefix, encode, pages_prefix};
+use identity::Link;
+use nix::sys::socket::setsockopt;
+use nix::sys::socket::sockopt::{RcvBufForce, SndBufForce};
+use rustix::net::sockopt;
+use serde::{Deserialize, Serialize};
+
+/// Bytes of frames that are gathered before they are written.
+const GATHER_BYTES: usize = 128 << 10;
+/// Bytes by which the buffer for a payload grows, as the payload arrives.
+const GROW_BYTES: usize = 1 << 20;
+/// What the kernel keeps of the connection's bytes in each direction, on each side.
+const SOCKET_BYTES: usize = 4 << 20;
+/// Shortest timeout of a read: zero would mean forever.
+const SHORTEST: Duration = Duration::from_millis(1);
+/// How long each read waits on a broken connection.
+const BROKEN_READ_TIMEOUT: Duration = Duration::from_millis(20);
+/// How long the last frame may take to be acknowledged. It allows for a few retransmissions.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A frame received.
+#[derive(Debug)]
+pub struct Frame {
+    header: Header,
+    bytes: Vec<u8>,
+    /// Whether it came over an encrypted connection.
+    authentic: bool,
+}
+
+impl Frame {
+    /// Checks and decodes the frame.
+    ///
+    /// # Errors
+    /// See [`DecodeError`].
+    pub fn message(&self) -> Result<Message<'_>, DecodeError> {
+        let payload = &self.bytes[HEADER_LEN..];
+        if self.authentic { self.header.open_authentic(payload) } else { self.header.open(payload) }
+    }
+
+    /// The obstacles that came with a refusal or an abort. Earlier releases send none.
+    pub fn obstacles(&self) -> Vec<Obstacle> {
+        let explained = match self.message() {
+            Ok(Message::Abort(_) | Message::Refuse(_)) => {
+                codec::plain::from_slice::<Explained>(&self.bytes[HEADER_LEN..]).ok()
+            }
+            _ => None,
+        };
+        explained.map(|explained| explained.obstacles).unwrap_or_default()
+    }
+}
+
+/// A `handoff::message::Reason` with its typed causes.
+#[derive(Serialize, Deserialize)]
+struct Explained {
+    reason: String,
+    obstacles: Vec<Obstacle>,
+}
+
+/// How a wait ended.
+#[derive(Debug)]
+pub enum Arrival {
+    /// A frame.
+    Frame(Frame),
+    /// Nothing arrived before this timer expired.
+    Timeout(Timer),
+    /// The connection ended, for this reason.
+    End(String),
+}
+
+/// One side's end of the connection.
+#[derive(Debug)]
+pub struct Peer {
+    link: Link<TcpStream>,
+    limits: Limits,
+    timer: Timer,
+    deadline: Instant,
+    outgoing: Vec<u8>,
+    /// The frame being received, and how much of it is here.
+    incoming: Vec<u8>,
+    received: usize,
+    sent_bytes: u64,
+    /// Whether the end of the connection has been reported.
+    ended: bool,
+}
+
+impl Peer {
+    /// Takes the connection over from the daemon.
+    ///
+    /// # Errors
+    /// As setsockopt(2).
+    pub fn new(link: Link<TcpStream>, limits: Limits) -> io::Result<Peer> {
+        let stream = link.get_ref();
+        stream.set_nonblocking(false)?;
+        stream.set_nodelay(true)?;
+        make_room(stream);
+        ask_for_life(stream)?;
+        let timer = Timer::Hello;
+        let duration = limits.duration(timer);
+        stream.set_write_timeout(Some(duration))?;
+        // The first write of an encrypted link also reads.
+        stream.set_read_timeout(Some(duration))?;
+        Ok(Peer {
+            link,
+            limits,
+            timer,
+            deadline: Instant::now() + duration,
+            outgoing: Vec::with_capacity(2 * GATHER_BYTES),
+            incoming: Vec::new(),
+            received: 0,
+            sent_bytes: 0,
+            ended: false,
+        })
+    }
+
+    /// Another handle of the connection, with which another thread can end it.
+    ///
+    /// # Errors
+    /// As dup(2).
+    pub fn connection(&self) -> io::Result<TcpStream> {
+        self.link.get_ref().try_clone()
+    }
+
+    /// Starts the timer.
+    ///
+    /// # Errors
+    /// As setsockopt(2).
+    pub fn arm(&mut self, timer: Timer) -> io::Result<()> {
+        let duration = self.limits.duration(timer);
+        self.deadline = Instant::now() + duration;
+        if self.timer != timer {
+            self.timer = timer;
+            // A write must not wait longer than a read. The pause before a retry limits reads only.
+            if timer != Timer::Retry {
+                self.link.get_ref().set_write_timeout(Some(duration))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Allows the target at least this long to complete the job.
+    pub fn allow_commit(&mut self, at_least: Duration) {
+        self.limits.commit = self.limits.commit.max(at_least);
+    }
+
+    /// Bytes sent so far, those still gathered included.
+    pub fn sent_bytes(&self) -> u64 {
+        self.sent_bytes
+    }
+
+    /// Queues a message; [`Peer::flush`] sends it.
+    ///
+    /// # Errors
+    /// As write(2); [`io::ErrorKind::InvalidInput`] when it is too large to be a frame.
+    pub fn send(&mut self, message: &Message<'_>) -> io::Result<()> {
+        let before = self.outgoing.len();
+        if let Message::Layout(data) = message
+            && data.len() > MAX_PAYLOAD
+        {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "the job has too many memory mappings to be described",
+            ));
+        }
+        encode(message, &mut self.outgoing);
+        self.sent_bytes += (self.outgoing.len() - before) as u64;
+        if self.outgoing.len() >= GATHER_BYTES { self.flush() } else { Ok(()) }
+    }
+
+    /// As [`Peer::send`]. A refusal or an abort comes with these obstacles.
+    ///
+    /// # Errors
+    /// As [`Peer::send`].
+    pub fn send_explained(&mut self, message: &Message<'_>, obstacles: &[Obstacle]) -> io::Result<()> {
+        let (Message::Abort(reason) | Message::Refuse(reason)) = message else { return self.send(message) };
+        let explained = Explained { reason: reason.reason.clone(), obstacles: obstacles.to_vec() };
+        let mut frame = Vec::new();
+        handoff::encode_payload(
+            message.kind(),
+            &rmp_serde::to_vec_named(&explained).map_err(io::Error::other)?,
+            &mut frame,
+        );
+        self.forward(&frame)
+    }
+
+    /// Queues a whole frame with its checksum.
+    ///
+    /// # Errors
+    /// As write(2).
+    pub fn forward(&mut self, frame: &[u8]) -> io::Result<()> {
+        self.sent_bytes += frame.len() as u64;
+        if frame.len() < GATHER_BYTES {
+            self.outgoing.extend_from_slice(frame);
+            return if self.outgoing.len() >= GATHER_BYTES { self.flush() } else { Ok(()) };
+        }
+        self.flush()?;
+        self.link.write_all(frame)
+    }
+
+    /// Sends a section, cut into pieces.
+    ///
+    /// # Errors
+    /// As write(2).
+    pub fn send_section(&mut self, kind: SectionKind, data: &[u8]) -> io::Result<()> {
+        data.chunks(MAX_CHUNK).try_for_each(|data| self.send(&Message::Section { kind, data }))
+    }
+
+    /// Sends memory, cut into pieces, without copying what is large.
+    ///
+    /// # Errors
+    /// As write(2).
+    pub fn send_pages(&mut self, process: u32, address: u64, data: &[u8]) -> io::Result<()> {
+        let mut address = address;
+        let prefix = if self.is_authentic() { authentic_pages_prefix } else { pages_prefix };
+        for piece in data.chunks(MAX_CHUNK) {
+            let prefix = prefix(process, address, piece);
+            self.sent_bytes += (prefix.len() + piece.len()) as u64;
+            if piece.len() < GATHER_BYTES {
+                self.outgoing.extend_from_slice(&prefix);
+                self.outgoing.extend_from_slice(piece);
+                if self.outgoing.len() >= GATHER_BYTES {
+                    self.flush()?;
+                }
+            } else {
+                self.flush()?;
+                write_all_vectored(&mut self.link, &prefix, piece)?;
+            }
+            address += piece.len() as u64;
+        }
+        Ok(())
+    }
+
+    /// Writes what was gathered.
+    ///
+    /// # Errors
+    /// As write(2); [`io::ErrorKind::WouldBlock`] when the peer read nothing before the timer expired.
+    pub fn flush(&mut self) -> io::Result<()> {
+        let result = self.link.write_all(&self.outgoing).and_then(|()| self.link.flush());
+        self.outgoing.clear();
+        result
+    }
+
+    /// Waits for the next frame. [`Peer::recycle`] reuses its buffer. After the end of the connection this only waits
+    /// for the timer.
+    pub fn next(&mut self) -> Arrival {
+        if self.ended {
+            std::thread::sleep(self.deadline.saturating_duration_since(Instant::now()));
+            return Arrival::Timeout(self.timer);
+        }
+        let deadline = self.deadline;
+        match self.receive(|| deadline.saturating_duration_since(Instant::now())) {
+            Ok(Some(frame)) => {
+                // The timer bounds the time without progress.
+                self.deadline = Instant::now() + self.limits.duration(self.timer);
+                Arrival::Frame(frame)
+            }
+            Ok(None) => Arrival::Timeout(self.timer),
+            Err(error) => {
+                self.ended = true;
+                Arrival::End(error.to_string())
+            }
+        }
+    }
+
+    /// The frame with which the other side has ended the migration, if it has arrived: the reason for a broken connection. Frames
+    /// before it are dropped.
+    pub fn last_words(&mut self) -> Option<Frame> {
+        let is_final = |frame: &Frame| {
+            matches!(frame.message(), Ok(Message::Abort(_) | Message::Refuse(_) | Message::Committed(_)))
+        };
+        std::iter::from_fn(|| self.receive(|| BROKEN_READ_TIMEOUT).ok().flatten()).find(is_final)
+    }
+
+    /// Closes the connection once the other node has acknowledged all that was sent.
+    ///
+    /// Closing a socket with unread data resets the connection and discards the send queue, which may still hold the reason for an
+    /// abort. The reset itself is wanted: it stops a source in the middle of sending.
+    pub fn close(self) {
+        let (socket, start) = (self.link.get_ref().as_fd(), Instant::now());
+        while sys::fds::sockets::memory_unread(socket).is_ok_and(|unacknowledged| unacknowledged > 0)
+            && sys::fds::readiness(socket, 0).is_ok_and(|failures| failures == 0)
+            && start.elapsed() < DELIVERY_TIMEOUT
+        {
+            std::thread::sleep(SHORTEST);
+        }
+    }
+
+    /// Reuses a frame's buffer for the next frame.
+    pub fn recycle(&mut self, frame: Frame) {
+        if self.received == 0 && frame.bytes.capacity() > self.incoming.capacity() {
+            self.incoming = frame.bytes;
+        }
+    }
+
+    /// Whether the connection itself lets nothing through that was changed on the way.
+    fn is_authentic(&self) -> bool {
+        matches!(self.link, Link::Encrypted(_))
+    }
+
+    /// `None` when no time is left, or a read has waited for all of it; a frame received in part stays for the next call.
+    fn receive(&mut self, time_left: impl Fn() -> Duration) -> io::Result<Option<Frame>> {
+        loop {
+            let header = match self.incoming.get(..self.received).and_then(|bytes| bytes.first_chunk::<HEADER_LEN>()) {
+                Some(header) => Some(Header::decode(header).map_err(|error| invalid(&error))?),
+                None => None,
+            };
+            let needed = HEADER_LEN + header.map_or(0, |header| header.payload_len());
+            if let Some(header) = header
+                && self.received == needed
+            {
+                let mut bytes = std::mem::take(&mut self.incoming);
+                bytes.truncate(needed);
+                self.received = 0;
+                return Ok(Some(Frame { header, bytes, authentic: self.is_authentic() }));
+            }
+            let upto = needed.min(self.received + GROW_BYTES);
+            if self.incoming.len() < upto {
+                self.incoming.resize(upto, 0);
+            }
+            let left = time_left();
+            if left.is_zero() {
+                return Ok(None);
+            }
+            self.link.get_ref().set_read_timeout(Some(left.max(SHORTEST)))?;
+            match self.link.read(&mut self.incoming[self.received..upto]) {
+                Ok(0) => {
+                    return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the other side closed the connection"));
+                }
+                Ok(count) => self.received += count,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
+                    return Ok(None);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
+/// Lets one side go on while the other is busy with what it has. The kernel's own choice grows too slowly for that: it sees a
+/// reader that pauses.
+fn make_room(stream: &TcpStream) {
+    for result in [setsockopt(stream, RcvBufForce, &SOCKET_BYTES), setsockopt(stream, SndBufForce, &SOCKET_BYTES)] {
+        if let Err(error) = result {
+            tracing::debug!(%error, "the connection keeps its small buffers");
+        }
+    }
+}
+
+/// Has the other machine say every second that it is there, even while both shims are busy. A connection that sends nothing ends after five
+/// seconds without an answer; for the others see [`super::liveness`].
+fn ask_for_life(stream: &TcpStream) -> io::Result<()> {
+    sockopt::set_socket_keepalive(stream, true)?;
+    sockopt::set_tcp_keepidle(stream, Duration::from_secs(1))?;
+    sockopt::set_tcp_keepintvl(stream, Duration::from_secs(1))?;
+    Ok(sockopt::set_tcp_keepcnt(stream, 4)?)
+}
+
+fn invalid(error: &DecodeError) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, error.to_string())
+}
+
+fn write_all_vectored(stream: &mut impl Write, head: &[u8], body: &[u8]) -> io::Result<()> {
+    let total = head.len() + body.len();
+    let mut done = 0;
+    while done < total {
+        let written = if done < head.len() {
+            stream.write_vectored(&[IoSlice::new(&head[done..]), IoSlice::new(body)])
+        } else {
+            stream.write(&body[done - head.len()..])
+        };
+        match written {
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(count) => done += count,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use handoff::message::Round;
+    use identity::LinkKey;
+
+    use super::*;
+
+    fn connect(key: Option<&LinkKey>) -> (Peer, Peer) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let source = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let peer = |link| Peer::new(link, Limits::default()).unwrap();
+        (peer(Link::client(source, key)), peer(Link::server(listener.accept().unwrap().0, key)))
+    }
+
+    #[test]
+    fn the_reason_reaches_a_source_that_is_still_sending() {
+        let key: LinkKey = serde_json::from_value(serde_json::json!(vec![7; 32])).unwrap();
+        for key in [None, Some(&key)] {
+            let (mut source, mut target) = connect(key);
+            let aborting = std::thread::spawn(move || {
+                assert!(matches!(target.next(), Arrival::Frame(_)));
+                target.send(&Message::RoundAck(Round { number: 1 })).unwrap();
+                target.send(&Message::abort("the disk is full")).unwrap();
+                target.flush().unwrap();
+                target.close();
+            });
+            while source.send_pages(2, 0, &vec![1; 1 << 20]).is_ok() {}
+            aborting.join().unwrap();
+            let frame = source.last_words().expect("the reason");
+            assert!(matches!(frame.message(), Ok(Message::Abort(abort)) if abort.reason == "the disk is full"));
+        }
+    }
+}

@@ -1,0 +1,375 @@
+//! The file.
+//!
+//! ```text
+//!  0       8         12               16       24                28           32
+//!  | magic | version | bytes of the   | length | CRC-32 of the   | CRC-32 of  | frames ... | description |
+//!  |       |         | description    |        | description     | the header |
+//! ```
+//!
+//! Numbers are big-endian. The header is written last, so a file without its end has none. Its length tells at once whether the file is
+//! whole, however long it is. Each frame has a checksum of its own ([`handoff::frame`]).
+
+use std::fs::File;
+use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::thread::JoinHandle;
+
+use handoff::frame::HEADER_LEN as FRAME_HEADER;
+use handoff::message::Message;
+use handoff::{DecodeError, Header, encode, pages_prefix};
+use serde::{Deserialize, Serialize};
+
+use super::atomic_rename::Naming;
+
+const MAGIC: [u8; 8] = *b"migd job";
+/// Raised when an older release could misread the file. Version 2 records the job's volumes.
+const VERSION: u32 = 2;
+const HEADER_BYTES: u64 = 32;
+/// Longest description: it has little more than the job's command.
+const DESCRIPTION_MAX: u32 = 16 << 20;
+/// Bytes that are gathered before they are written.
+const GATHER_BYTES: usize = 1 << 20;
+/// So many bytes are written before the disk is to have them: little is left to do when the job stands still.
+const SYNC_BYTES: u64 = 32 << 20;
+
+/// What the file says of the job, beside what a move would say.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Description {
+    /// The release that made the file.
+    pub release: String,
+    /// When the job stopped, in milliseconds since 1970.
+    pub stopped_ms: u64,
+    /// For how long it ran after it was offered, or a little more, in nanoseconds: its clocks go on from there.
+    pub ran_ns: u64,
+    /// The source's words mean this, see [`handoff::message::Hello`].
+    pub protocol: u16,
+    /// What the daemons know of the job. Only the command line reads it.
+    #[serde(with = "serde_bytes")]
+    pub about: Vec<u8>,
+}
+
+/// Why a file is no checkpoint that can be used.
+#[derive(Debug, thiserror::Error)]
+pub enum FileError {
+    /// It can't be read.
+    #[error(transparent)]
+    Unreadable(#[from] io::Error),
+    /// Something else than a file.
+    #[error("it is not a regular file")]
+    Special,
+    /// Made by something else.
+    #[error("it is no checkpoint of a job")]
+    Foreign,
+    /// Made by a later release.
+    #[error("it has version {0} of the format, and this migd reads versions up to {VERSION}: upgrade migd")]
+    Newer(u32),
+    /// Its end is missing.
+    #[error("it is incomplete: {found} of {expected} bytes are there; copy it anew")]
+    Truncated {
+        /// Bytes that are there.
+        found: u64,
+        /// Bytes that there were.
+        expected: u64,
+    },
+    /// Something follows its end.
+    #[error("it is damaged: {found} bytes instead of {expected}; copy it anew")]
+    TooLong {
+        /// Bytes that are there.
+        found: u64,
+        /// Bytes that there were.
+        expected: u64,
+    },
+    /// Its content was changed.
+    #[error("it is damaged at byte {at} ({what}); copy it anew")]
+    Damaged {
+        /// Where.
+        at: u64,
+        /// In words.
+        what: String,
+    },
+}
+
+/// A file that is being written, under no name or one of migd's own.
+#[derive(Debug)]
+pub struct Writer {
+    file: File,
+    naming: Naming,
+    gathered: Vec<u8>,
+    /// Bytes that were written, without those still gathered.
+    written: u64,
+    synced: u64,
+    sync: Option<DiskSync>,
+}
+
+impl Writer {
+    /// Begins a file that is to get this name. Whatever has the name stays there until the new file is complete.
+    ///
+    /// # Errors
+    /// As open(2); [`io::ErrorKind::InvalidInput`] when the name is that of something else than a file.
+    pub fn create(path: &Path) -> io::Result<Writer> {
+        let (naming, mut file) = Naming::begin(path)?;
+        file.write_all(&[0; HEADER_BYTES as usize])?;
+        let sync = Some(DiskSync::start(&file)?);
+        let gathered = Vec::with_capacity(2 * GATHER_BYTES);
+        Ok(Writer { file, naming, gathered, written: HEADER_BYTES, synced: 0, sync })
+    }
+
+    /// Appends a message, with its checksum: over an encrypted connection it has come without one.
+    ///
+    /// # Errors
+    /// As write(2), also for an earlier message.
+    pub fn append(&mut self, message: &Message<'_>) -> io::Result<()> {
+        if let Message::Pages { process, address, data } = message {
+            self.gathered.extend_from_slice(&pages_prefix(*process, *address, data));
+            self.gathered.extend_from_slice(data);
+        } else {
+            encode(message, &mut self.gathered);
+        }
+        if self.gathered.len() < GATHER_BYTES { Ok(()) } else { self.flush() }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.write_all(&self.gathered)?;
+        self.written += self.gathered.len() as u64;
+        self.gathered.clear();
+        if self.written - self.synced >= SYNC_BYTES {
+            self.synced = self.written;
+            if let Some(sync) = &self.sync {
+                sync.request();
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the end and waits until the disk has all of it; calls `wait` about every second meanwhile.
+    ///
+    /// # Errors
+    /// As write(2) and fsync(2).
+    pub fn complete(mut self, description: &Description, mut wait: impl FnMut()) -> io::Result<Complete> {
+        let description = rmp_serde::to_vec_named(description).map_err(io::Error::other)?;
+        self.gathered.extend_from_slice(&description);
+        self.flush()?;
+        let header = Head {
+            version: VERSION,
+            description_bytes: u32::try_from(description.len()).map_err(io::Error::other)?,
+            length: self.written,
+            description_crc: crc32fast::hash(&description),
+        };
+        self.file.write_all_at(&header.encode(), 0)?;
+        if let Some(sync) = self.sync.take() {
+            sync.finish(&mut wait)?;
+        }
+        Ok(Complete { naming: self.naming, file: self.file, bytes: self.written })
+    }
+}
+
+/// A file that is whole and on the disk, and has not got its name yet.
+#[derive(Debug)]
+pub struct Complete {
+    /// Its name, and what had it before.
+    pub naming: Naming,
+    /// The file.
+    pub file: File,
+    /// Its length.
+    pub bytes: u64,
+}
+
+/// Has the disk take what was written, in a thread of its own: the connection must be read all the time, or it counts as broken.
+#[derive(Debug)]
+struct DiskSync {
+    requests: SyncSender<()>,
+    ended: Receiver<()>,
+    thread: JoinHandle<io::Result<()>>,
+}
+
+impl DiskSync {
+    fn start(file: &File) -> io::Result<DiskSync> {
+        let file = file.try_clone()?;
+        let (requests, requested) = sync_channel::<()>(1);
+        let (end, ended) = sync_channel::<()>(1);
+        let thread = std::thread::Builder::new().name("sync".into()).spawn(move || {
+            let _end = end;
+            while requested.recv().is_ok() {
+                file.sync_data()?;
+            }
+            file.sync_all()
+        })?;
+        Ok(DiskSync { requests, ended, thread })
+    }
+
+    fn request(&self) {
+        // A full queue has a request that covers this one. The thread has ended only after an error, which `finish` returns.
+        let _ = self.requests.try_send(());
+    }
+
+    fn finish(self, wait: &mut dyn FnMut()) -> io::Result<()> {
+        let DiskSync { requests, ended, thread } = self;
+        drop(requests);
+        while let Err(std::sync::mpsc::RecvTimeoutError::Timeout) =
+            ended.recv_timeout(std::time::Duration::from_secs(1))
+        {
+            wait();
+        }
+        thread.join().unwrap_or_else(|_| Err(io::Error::other("the thread that syncs the file panicked")))
+    }
+}
+
+struct Head {
+    version: u32,
+    description_bytes: u32,
+    length: u64,
+    description_crc: u32,
+}
+
+impl Head {
+    fn encode(&self) -> [u8; HEADER_BYTES as usize] {
+        let mut out = [0; HEADER_BYTES as usize];
+        out[..8].copy_from_slice(&MAGIC);
+        out[8..12].copy_from_slice(&self.version.to_be_bytes());
+        out[12..16].copy_from_slice(&self.description_bytes.to_be_bytes());
+        out[16..24].copy_from_slice(&self.length.to_be_bytes());
+        out[24..28].copy_from_slice(&self.description_crc.to_be_bytes());
+        let crc = crc32fast::hash(&out[..28]);
+        out[28..].copy_from_slice(&crc.to_be_bytes());
+        out
+    }
+
+    fn decode(bytes: &[u8; HEADER_BYTES as usize]) -> Result<Head, FileError> {
+        let number = |at: usize| u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
+        if bytes[..8] != MAGIC {
+            return Err(FileError::Foreign);
+        }
+        // Before the checksum, which a later version may have elsewhere.
+        let version = number(8);
+        if version > VERSION {
+            return Err(FileError::Newer(version));
+        }
+        if version == 0 || crc32fast::hash(&bytes[..28]) != number(28) {
+            return Err(FileError::Damaged { at: 0, what: "its header".into() });
+        }
+        let length = u64::from(number(16)) << 32 | u64::from(number(20));
+        Ok(Head { version, description_bytes: number(12), length, description_crc: number(24) })
+    }
+}
+
+/// A file that is being read.
+#[derive(Debug)]
+pub struct Reader {
+    file: BufReader<File>,
+    description: Description,
+    /// Where the next frame begins.
+    at: u64,
+    /// Where the last frame ends.
+    end: u64,
+    frame: Vec<u8>,
+}
+
+impl Reader {
+    /// Opens a file and checks what can be checked at once, however long it is.
+    ///
+    /// # Errors
+    /// See [`FileError`].
+    pub fn open(path: &Path) -> Result<Reader, FileError> {
+        // Before it is opened, which would wait for the other end of a pipe.
+        if !std::fs::metadata(path)?.is_file() {
+            return Err(FileError::Special);
+        }
+        let file = File::open(path)?;
+        let found = file.metadata()?.len();
+        let mut header = [0; HEADER_BYTES as usize];
+        match file.read_exact_at(&mut header, 0) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(FileError::Foreign),
+            read => read?,
+        }
+        let Head { description_bytes, length: expected, description_crc, .. } = Head::decode(&header)?;
+        match found.cmp(&expected) {
+            std::cmp::Ordering::Less => return Err(FileError::Truncated { found, expected }),
+            std::cmp::Ordering::Greater => return Err(FileError::TooLong { found, expected }),
+            std::cmp::Ordering::Equal => {}
+        }
+        let damaged = |at| FileError::Damaged { at, what: "the description of the job".into() };
+        let end = expected.checked_sub(u64::from(description_bytes)).filter(|end| *end >= HEADER_BYTES);
+        let end = end.filter(|_| description_bytes <= DESCRIPTION_MAX).ok_or_else(|| damaged(0))?;
+        let mut description = vec![0; description_bytes as usize];
+        file.read_exact_at(&mut description, end)?;
+        if crc32fast::hash(&description) != description_crc {
+            return Err(damaged(end));
+        }
+        let description = codec::plain::from_slice(&description).map_err(|_| damaged(end))?;
+        let mut reader =
+            Reader { file: BufReader::with_capacity(GATHER_BYTES, file), description, at: 0, end, frame: Vec::new() };
+        reader.rewind()?;
+        Ok(reader)
+    }
+
+    /// What the file says of the job.
+    pub fn description(&self) -> &Description {
+        &self.description
+    }
+
+    /// The job's specification, as JSON.
+    ///
+    /// # Errors
+    /// See [`FileError`].
+    pub fn spec(&mut self) -> Result<Vec<u8>, FileError> {
+        self.rewind()?;
+        let spec = match self.next_frame()? {
+            Some((Message::Offer(offer), _)) => offer.spec,
+            _ => return Err(FileError::Damaged { at: HEADER_BYTES, what: "the offer is missing".into() }),
+        };
+        self.rewind()?;
+        Ok(spec)
+    }
+
+    fn rewind(&mut self) -> io::Result<()> {
+        self.at = self.file.seek(SeekFrom::Start(HEADER_BYTES))?;
+        Ok(())
+    }
+
+    /// Reads the whole file once and compares all checksums, so that a damaged one is refused before anything is made of it.
+    ///
+    /// # Errors
+    /// See [`FileError`].
+    pub fn verify(&mut self) -> Result<(), FileError> {
+        let (mut is_first, mut is_whole) = (true, false);
+        while let Some((message, _)) = self.next_frame()? {
+            if is_first != matches!(message, Message::Offer(_)) || is_whole {
+                let what = "its parts are not in order".into();
+                return Err(FileError::Damaged { at: self.at, what });
+            }
+            is_first = false;
+            is_whole = matches!(message, Message::ResidualEnd(_));
+        }
+        if !is_whole {
+            return Err(FileError::Damaged { at: self.end, what: "the end of the job is missing".into() });
+        }
+        Ok(self.rewind()?)
+    }
+
+    /// The next message, and the frame that it is in; `None` after the last.
+    ///
+    /// # Errors
+    /// See [`FileError`].
+    pub fn next_frame(&mut self) -> Result<Option<(Message<'_>, &[u8])>, FileError> {
+        if self.at == self.end {
+            return Ok(None);
+        }
+        let at = self.at;
+        let damaged = |error: DecodeError| FileError::Damaged { at, what: error.to_string() };
+        self.frame.resize(FRAME_HEADER, 0);
+        self.file.read_exact(&mut self.frame)?;
+        let header: [u8; FRAME_HEADER] = self.frame[..].try_into().expect("it has just got this length");
+        let header = Header::decode(&header).map_err(damaged)?;
+        let next = at + (FRAME_HEADER + header.payload_len()) as u64;
+        if next > self.end {
+            return Err(FileError::Damaged { at, what: "a part of it is too long".into() });
+        }
+        self.frame.resize(FRAME_HEADER + header.payload_len(), 0);
+        self.file.read_exact(&mut self.frame[FRAME_HEADER..])?;
+        self.at = next;
+        let message = header.open(&self.frame[FRAME_HEADER..]).map_err(damaged)?;
+        Ok(Some((message, &self.frame)))
+    }
+}

@@ -1,0 +1,558 @@
+//! The target's side of a move.
+//!
+//! [`Phase`] lists how far a job that moves here has come, and [`Phase::step`] leads from each phase to the next. Each
+//! phase has a struct of its own, so a field exists exactly while it has a meaning. A step takes the phase by value; if
+//! the step fails, nothing of the job is left here. `handoff`'s machine decides when a step is due, and [`Driver`]
+//! carries it out.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Instant;
+
+use checkpoint::{ClockOffsets, Sandbox, TreeImage};
+use handoff::message::{Claim, Message, Offer, ResidualEnd, SectionKind, Wanted};
+use handoff::target::{Action, Event, Outcome};
+use handoff::{Limits, Target};
+use scopeguard::ScopeGuard;
+
+use super::connection::{Arrival, Peer};
+use super::network::{Network, Origin, Parts, ProgramEnds, Sockets};
+use super::sections::{OutputCopy, Sections};
+use super::stats::Steps;
+use super::{SocketsOffer, in_words, undecodable, unpack, unpack_image};
+use crate::job::{Announced, Job, JobEnvironment};
+use crate::output::Log;
+use crate::stdio::StdioImage;
+use crate::{Shared, daemon, obstacles};
+use api::{ApiError, ErrorKind, NodeAddress, Obstacle};
+use identity::LinkEnd;
+use netplane::{HomeConnection, NetPlane, NetPreview, Precopied, Stock};
+
+/// How far the job has come, in the order of a move that succeeds.
+enum Phase<'a> {
+    /// Both sides identify themselves, and the source sends its offer.
+    Greeting(Greeting<'a>),
+    /// The job runs at the source. Its memory arrives in processes made for it, and sockets are made ahead.
+    Receiving(Box<Receiving<'a>>),
+    /// The job stands still. Its network is here, while the source still dumps the processes.
+    Networked(Box<Networked>),
+    /// All of the job is here and stands still. The directory decides which node owns it.
+    Restored(Box<Restored>),
+    /// This node owns the job, which runs.
+    Running(Box<Running>),
+    /// Nothing of the job is here; the source is about to get the reason. Also the placeholder during a step.
+    Discarded,
+    /// The move has failed, and the source has got the reason.
+    Over { reason: String },
+}
+
+impl<'a> Phase<'a> {
+    /// Performs the step for an action, which this message has caused. Returns the resulting event for the machine.
+    fn step(
+        self,
+        action: &Action,
+        message: Option<&Message<'_>>,
+        shared: &Shared,
+    ) -> anyhow::Result<(Phase<'a>, Option<Event<'static>>)> {
+        Ok(match (self, action, message) {
+            (Phase::Greeting(greeting), Action::Judge, Some(Message::Offer(offer))) => {
+                (Phase::Receiving(greeting.judge(offer, shared)?), Some(Event::Judged(Ok(()))))
+            }
+            // An empty piece marks the end of the sockets' image. The output and the streams' image are complete before
+            // it.
+            (
+                Phase::Receiving(receiving),
+                Action::Apply,
+                Some(Message::Section { kind: SectionKind::Net, data: [] }),
+            ) => (Phase::Networked(receiving.make_network(shared)?), None),
+            (Phase::Receiving(receiving), Action::Apply, Some(message)) => {
+                (Phase::Receiving(receiving.apply(message)?), None)
+            }
+            (Phase::Networked(networked), Action::Apply, Some(message)) => {
+                (Phase::Networked(networked.apply(message)?), None)
+            }
+            // The source has not marked the end of the sockets' image: an old release, or the sockets stay elsewhere.
+            (Phase::Receiving(receiving), Action::Prepare, Some(Message::ResidualEnd(end))) => {
+                receiving.sections.check(&end.sections)?;
+                let restored = receiving.make_network(shared)?.restore(end)?;
+                shared.check_memory()?;
+                (Phase::Restored(restored), Some(Event::Prepared))
+            }
+            (Phase::Networked(networked), Action::Prepare, Some(Message::ResidualEnd(end))) => {
+                let restored = networked.restore(end)?;
+                shared.check_memory()?;
+                (Phase::Restored(restored), Some(Event::Prepared))
+            }
+            (Phase::Restored(mut restored), Action::Transfer, _) => {
+                let answer = restored.claim_job(shared);
+                (Phase::Restored(restored), Some(Event::Transferred(answer)))
+            }
+            // This is after the point of no return: the directory has made this node the owner.
+            (Phase::Restored(restored), Action::Run { epoch }, _) => {
+                let (running, event) = restored.run(*epoch, shared)?;
+                (Phase::Running(running), Some(event))
+            }
+            (_, action, _) => anyhow::bail!("{action:?} is not possible in this phase"),
+        })
+    }
+}
+
+/// Receives the job. If anything fails before the commit, nothing of the job is left here.
+pub fn receive(
+    shared: &Arc<Shared>,
+    source: &NodeAddress,
+    stream: LinkEnd,
+    line: Option<LinkEnd>,
+) -> anyhow::Result<Job> {
+    take(shared, source, stream, line, None)
+}
+
+/// The home that takes a process back: its plane has the sockets.
+#[derive(Debug)]
+pub struct Back<'a> {
+    /// The home's plane. It is frozen once the process has arrived.
+    pub plane: &'a NetPlane,
+    /// The epoch under which the process was elsewhere.
+    pub epoch: u64,
+}
+
+/// Takes back the process of a job whose sockets are here.
+pub fn take_back(shared: &Arc<Shared>, source: &NodeAddress, stream: LinkEnd, back: &Back<'_>) -> anyhow::Result<Job> {
+    take(shared, source, stream, None, Some(back))
+}
+
+fn take(
+    shared: &Arc<Shared>,
+    source: &NodeAddress,
+    stream: LinkEnd,
+    line: Option<LinkEnd>,
+    back: Option<&Back<'_>>,
+) -> anyhow::Result<Job> {
+    tracing::info!(from = source.name, "receiving the job");
+    let peer = Peer::new(stream.server(), Limits::default())?;
+    // From here on every failure goes through the machine, which tells the source.
+    let (phase, event) = match Log::create(&shared.paths.output(), 0) {
+        Ok(log) => {
+            let (output, line) = (OutputCopy::new(log), line.map(HomeConnection::over));
+            (Phase::Greeting(Greeting { output, line, back, greeted: Instant::now() }), Event::Start)
+        }
+        Err(error) => {
+            (Phase::Discarded, Event::Failed(format!("can't create {}: {error}", shared.paths.output().display())))
+        }
+    };
+    let machine = Target::new(&shared.file.node.name);
+    Driver { shared: Arc::clone(shared), machine, peer, phase, obstacles: Vec::new() }.run(event)
+}
+
+/// See [`Phase::Greeting`].
+struct Greeting<'a> {
+    output: OutputCopy,
+    /// The line to the node with the job's sockets, if that is another.
+    line: Option<HomeConnection>,
+    /// The home here, if the process comes back to it.
+    back: Option<&'a Back<'a>>,
+    /// The source reads the job's clocks after this.
+    greeted: Instant,
+}
+
+impl<'a> Greeting<'a> {
+    /// Checks whether the job can run here, and makes what it needs.
+    fn judge(self, offer: &Offer, shared: &Shared) -> anyhow::Result<Box<Receiving<'a>>> {
+        let Greeting { output, line, back, greeted } = self;
+        let file = &shared.file;
+        let claim = offer.claim.clone();
+        let epoch = back.map_or(file.epoch, |back| back.epoch);
+        if claim.job != file.spec.id || claim.epoch != epoch {
+            anyhow::bail!(
+                "job {} of epoch {} was announced, but job {} of epoch {} was offered",
+                file.spec.id,
+                epoch,
+                claim.job,
+                claim.epoch
+            );
+        }
+        let sockets: SocketsOffer = unpack("the offer of the sockets", &offer.net)?;
+        let origin = Origin::new(sockets, &claim.source, &file.node.name, line, back.map(|back| back.plane))?;
+        let mut process = checkpoint::Offer::from_bytes(&offer.process).map_err(undecodable("the offer"))?;
+        // The source read the clocks after our hello. With all the time since then added, the job's clocks may be ahead
+        // by the round trip, but never step back.
+        let way = i64::try_from(greeted.elapsed().as_nanos())?;
+        process.clocks.monotonic_ns = process.clocks.monotonic_ns.saturating_add(way);
+        process.clocks.boottime_ns = process.clocks.boottime_ns.saturating_add(way);
+        let mut environment = JobEnvironment::create(shared, Some(ClockOffsets::continuing(process.clocks)))?;
+        let tree = checkpoint::Target::create(&mut environment.sandbox, &process)?;
+        let stock = Stock::new(environment.net_config(shared)?.namespace)?;
+        let config = environment.net_config(shared)?;
+        let JobEnvironment { sandbox, links, tun, listener, eth0: _ } = environment;
+        let parts = Parts { config, links, tun, listener, stock, precopied: Precopied::default(), output, origin };
+        let sections = Sections::new(sys::proc::free_memory());
+        Ok(Box::new(Receiving { claim, processes: Processes { tree, sandbox }, parts, sections }))
+    }
+}
+
+/// The job's processes, which wait for their content, and their sandbox.
+struct Processes {
+    // Dropped first: a sandbox ends only after this thread, the tracer of its processes, has reaped them.
+    tree: checkpoint::Target,
+    sandbox: Sandbox,
+}
+
+/// See [`Phase::Receiving`].
+struct Receiving<'a> {
+    claim: Claim,
+    processes: Processes,
+    parts: Parts<'a>,
+    sections: Sections,
+}
+
+impl Receiving<'_> {
+    fn apply(mut self: Box<Self>, message: &Message<'_>) -> anyhow::Result<Box<Self>> {
+        let tree = &mut self.processes.tree;
+        match message {
+            Message::Section { kind: SectionKind::Output, data } => {
+                self.parts.output.append(data)?;
+                self.sections.count(SectionKind::Output, data);
+            }
+            Message::Section { kind: SectionKind::Preview, data } => {
+                self.parts
+                    .make_sockets(&checkpoint::Preview::from_bytes(data).map_err(undecodable("a preview"))?, tree)?;
+            }
+            Message::Section { kind: SectionKind::EarlyFiles, data } => tree.take_early_files(data)?,
+            Message::Section { kind: SectionKind::NetPreview, data } => {
+                let preview = NetPreview::from_bytes(data).map_err(undecodable("a preview of the sockets"))?;
+                self.parts.precopied.add(preview);
+            }
+            Message::Section { kind, data } => self.sections.append(*kind, data)?,
+            message => fill(tree, message)?,
+        }
+        Ok(self)
+    }
+
+    /// Makes the job's network from the images that have arrived.
+    fn make_network(mut self: Box<Self>, shared: &Shared) -> anyhow::Result<Box<Networked>> {
+        let mut steps = Steps::begin();
+        let image = self.sections.take(SectionKind::Net)?;
+        let streams: StdioImage = unpack_image("the streams' image", &self.sections.take(SectionKind::Shim)?)?;
+        let (network, ends) = self.parts.thaw(&image, &streams, &self.processes.tree, shared, &mut steps)?;
+        let Processes { tree, sandbox } = self.processes;
+        let mut parked = scopeguard::guard(Parked { tree, sandbox, network }, Parked::discard as _);
+        parked.network.attract()?;
+        Ok(Box::new(Networked { claim: self.claim, parked, ends, sections: self.sections, steps }))
+    }
+}
+
+/// Writes received memory into the processes.
+fn fill(tree: &mut checkpoint::Target, message: &Message<'_>) -> anyhow::Result<()> {
+    match message {
+        Message::Layout(data) => {
+            tree.layout(checkpoint::Layout::from_bytes(data).map_err(undecodable("the layout"))?)?
+        }
+        Message::Pages { process, address, data } => tree.pages(*process, *address, data)?,
+        other => anyhow::bail!("a {:?} message is not expected in this phase", other.kind()),
+    }
+    Ok(())
+}
+
+/// A parked job that is discarded when it is dropped.
+type Guarded = ScopeGuard<Parked, fn(Parked)>;
+
+/// A job that has its network and stands still.
+struct Parked {
+    tree: checkpoint::Target,
+    sandbox: Sandbox,
+    network: Network,
+}
+
+impl Parked {
+    fn discard(self) {
+        // The stubs die with the tree, before their namespaces.
+        drop(self.tree);
+        take_down(self.sandbox, self.network);
+    }
+}
+
+/// Removes everything of a job that has no stubs any more.
+fn take_down(sandbox: Sandbox, mut network: Network) {
+    network.withdraw();
+    let Network { links: _links, plane, stdio, .. } = network;
+    drop(plane);
+    sandbox.destroy();
+    stdio.finish();
+}
+
+/// See [`Phase::Networked`].
+struct Networked {
+    claim: Claim,
+    parked: Guarded,
+    ends: ProgramEnds,
+    sections: Sections,
+    steps: Steps,
+}
+
+impl Networked {
+    fn apply(mut self: Box<Self>, message: &Message<'_>) -> anyhow::Result<Box<Self>> {
+        match message {
+            Message::Section { kind: SectionKind::Tree, data } => self.sections.append(SectionKind::Tree, data)?,
+            message => fill(&mut self.parked.tree, message)?,
+        }
+        Ok(self)
+    }
+
+    /// Completes the processes.
+    fn restore(mut self: Box<Self>, end: &ResidualEnd) -> anyhow::Result<Box<Restored>> {
+        self.steps.restart();
+        self.sections.check(&end.sections)?;
+        let image = self.sections.take(SectionKind::Tree)?;
+        let image = TreeImage::from_bytes(&image).map_err(undecodable("the processes' image"))?;
+        self.steps.end("decode");
+        self.ends.restore(&mut self.parked.tree, image)?;
+        self.steps.end("restore");
+        Ok(Box::new(Restored { claim: self.claim, parked: self.parked, steps: self.steps }))
+    }
+}
+
+/// See [`Phase::Restored`].
+struct Restored {
+    claim: Claim,
+    parked: Guarded,
+    steps: Steps,
+}
+
+impl Restored {
+    /// Asks the directory to make this node the job's owner.
+    fn claim_job(&mut self, shared: &Shared) -> handoff::Ownership {
+        self.steps.restart();
+        let home = match &self.parked.network.sockets {
+            Sockets::Home(node, _) => Some(node.as_str()),
+            _ => None,
+        };
+        let answer = daemon::transfer(&shared.file.control, &self.claim, &self.claim.target, home);
+        self.steps.end("transfer");
+        answer
+    }
+
+    /// This node owns the job: nothing may delay the job's first instruction.
+    fn run(self: Box<Self>, epoch: u64, shared: &Shared) -> anyhow::Result<(Box<Running>, Event<'static>)> {
+        let Restored { parked, mut steps, claim: _ } = *self;
+        let Parked { tree, sandbox, mut network } = ScopeGuard::into_inner(parked);
+        steps.restart();
+        // The source still has the job as it was, and takes it back if it never ran here.
+        let complete = tree.complete().map_err(|error| in_words(&error));
+        let begun = complete.and_then(|tree| match std::fs::File::create_new(shared.paths.begun(epoch)) {
+            Ok(_) => Ok(tree),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err("the move was given up".to_owned()),
+            Err(error) => Err(format!("can't make {}: {error}", shared.paths.begun(epoch).display())),
+        });
+        let tree = match begun {
+            Ok(tree) => tree,
+            Err(reason) => {
+                take_down(sandbox, network);
+                return Err(Unstarted(reason).into());
+            }
+        };
+        network.resume();
+        let result = tree.run();
+        let at_ns = realtime_ns();
+        network.announce(epoch);
+        steps.end("run");
+        if let Err(error) = result {
+            tracing::error!(error = in_words(&error), "this node owns the job but can't run it");
+            take_down(sandbox, network);
+            anyhow::bail!("the job did not start: {}", in_words(&error));
+        }
+        let steps = steps.finish();
+        tracing::info!(?steps, "the job runs here");
+        Ok((Box::new(Running { sandbox, network, epoch }), Event::Running { at_ns, steps }))
+    }
+}
+
+/// Why a job that is this node's didn't run a single instruction here.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Unstarted(String);
+
+/// See [`Phase::Running`].
+struct Running {
+    sandbox: Sandbox,
+    network: Network,
+    epoch: u64,
+}
+
+impl Running {
+    /// Publishes the job in this shim.
+    fn into_job(self, shared: Arc<Shared>) -> Job {
+        let Running { sandbox, network: Network { links, plane, stdio, sockets }, epoch } = self;
+        let home = match sockets {
+            Sockets::Home(node, line) => Some((node, line)),
+            _ => None,
+        };
+        if let Err(error) = shared.limit() {
+            tracing::error!(error = format!("{error:#}"), "the job runs here without its limits");
+        }
+        shared.stdio.send_replace(Some(Arc::clone(&stdio)));
+        shared.set_home(home.clone());
+        shared.publish_running(epoch, sandbox.root_pid());
+        let home = home.map(|(node, _)| node);
+        Job { shared, sandbox, links, plane, stdio, epoch, announced: Announced::now(), home, lines: Vec::new() }
+    }
+}
+
+/// Carries out the machine's actions.
+struct Driver<'a> {
+    shared: Arc<Shared>,
+    machine: Target,
+    peer: Peer,
+    phase: Phase<'a>,
+    /// Why a step has failed, if its error says.
+    obstacles: Vec<Obstacle>,
+}
+
+impl Driver<'_> {
+    fn run(mut self, first: Event<'_>) -> anyhow::Result<Job> {
+        let actions = self.machine.handle_event(first);
+        self.perform_all(actions, None);
+        loop {
+            match self.phase {
+                Phase::Running(running) => return Ok(running.into_job(self.shared)),
+                Phase::Over { reason } => {
+                    tracing::warn!(reason, "the job does not move here");
+                    self.peer.close();
+                    let message = format!("job {} did not move here: {reason}", self.shared.file.spec.name);
+                    return Err(ApiError::new(ErrorKind::Unavailable, message).into());
+                }
+                _ => self.wait(),
+            }
+        }
+    }
+
+    /// Waits for the source, and performs the actions that follow.
+    fn wait(&mut self) {
+        match self.peer.next() {
+            Arrival::Frame(frame) => {
+                match frame.message() {
+                    Ok(message) => {
+                        let actions = self.machine.handle_event(Event::Message(&message));
+                        self.perform_all(actions, Some(&message));
+                    }
+                    Err(error) => {
+                        let actions = self.machine.handle_event(Event::Failed(in_words(&error)));
+                        self.perform_all(actions, None);
+                    }
+                }
+                self.peer.recycle(frame);
+            }
+            Arrival::Timeout(timer) => {
+                let actions = self.machine.handle_event(Event::Timeout(timer));
+                self.perform_all(actions, None);
+            }
+            Arrival::End(reason) => {
+                let actions = self.machine.handle_event(Event::Disconnected(reason));
+                self.perform_all(actions, None);
+            }
+        }
+    }
+
+    /// Performs actions and those that follow from them. New actions from an event replace the remaining ones.
+    fn perform_all(&mut self, actions: Vec<Action>, message: Option<&Message<'_>>) {
+        let mut actions = actions.into_iter();
+        while let Some(action) = actions.next() {
+            let Some(event) = self.perform(action, message) else { continue };
+            let more = self.machine.handle_event(event);
+            if !more.is_empty() {
+                actions = more.into_iter();
+            }
+        }
+        if let Err(error) = self.peer.flush() {
+            let more = self.machine.handle_event(Event::Disconnected(error.to_string()));
+            if !more.is_empty() {
+                self.perform_all(more, None);
+            }
+        }
+    }
+
+    fn perform(&mut self, action: Action, message: Option<&Message<'_>>) -> Option<Event<'static>> {
+        let broken = |error: io::Error| Some(Event::Disconnected(error.to_string()));
+        match action {
+            Action::Send(message) => {
+                if let (Phase::Greeting(greeting), Message::Hello(_)) = (&mut self.phase, &message) {
+                    greeting.greeted = Instant::now();
+                }
+                self.peer.send_explained(&message, &self.obstacles).err().and_then(broken)
+            }
+            Action::Arm(timer) => self.peer.flush().and_then(|()| self.peer.arm(timer)).err().and_then(broken),
+            Action::Transfer => {
+                // The source must learn that everything is ready before the directory answers.
+                if let Err(error) = self.peer.flush() {
+                    tracing::warn!(%error, "can't notify the source that everything is ready");
+                }
+                self.advance(&action, message)
+            }
+            Action::Judge | Action::Apply | Action::Prepare | Action::Run { .. } => self.advance(&action, message),
+            Action::Discard => {
+                self.phase = Phase::Discarded;
+                None
+            }
+            Action::Finish(Outcome::Running { .. }) => None,
+            Action::Finish(Outcome::Refused { reason } | Outcome::Aborted { reason }) => {
+                self.phase = Phase::Over { reason };
+                None
+            }
+        }
+    }
+
+    /// Performs the phase's next step. Returns the resulting event for the machine.
+    fn advance(&mut self, action: &Action, message: Option<&Message<'_>>) -> Option<Event<'static>> {
+        if !matches!(action, Action::Apply) {
+            tracing::debug!(?action, "target");
+        }
+        let phase = std::mem::replace(&mut self.phase, Phase::Discarded);
+        let error = match phase.step(action, message, &self.shared) {
+            Ok((next, event)) => {
+                self.phase = next;
+                return match self.ask_for_files(action) {
+                    Ok(()) => event,
+                    Err(error) => Some(Event::Disconnected(error.to_string())),
+                };
+            }
+            Err(error) => error,
+        };
+        let reason = in_words(error.as_ref());
+        if let Some(error) = error.chain().find_map(|cause| cause.downcast_ref::<checkpoint::Error>()) {
+            self.obstacles = error.blockers().iter().map(obstacles::of_blocker).collect();
+        }
+        match action {
+            Action::Judge => Some(Event::Judged(Err(reason))),
+            Action::Run { .. } if error.is::<Unstarted>() => Some(Event::Unstarted(reason)),
+            // What ran here for a moment can't run on at the source: the job is lost, as if this node had died.
+            Action::Run { .. } => {
+                self.phase = Phase::Over { reason };
+                None
+            }
+            _ => Some(Event::Failed(reason)),
+        }
+    }
+}
+
+impl Driver<'_> {
+    /// Before the offer is accepted, says which files must travel with the job, and which may come before the freeze.
+    fn ask_for_files(&mut self, action: &Action) -> io::Result<()> {
+        let (Action::Judge, Phase::Receiving(receiving)) = (action, &self.phase) else { return Ok(()) };
+        let tree = &receiving.processes.tree;
+        let wanted = Wanted {
+            files: tree.wanted_files().to_vec(),
+            takes_early_files: tree.expects_early_files(),
+            shares_memory: tree.expects_shared_memory(),
+        };
+        // A source of the first release doesn't know this message.
+        if wanted.files.is_empty() && !wanted.takes_early_files && !wanted.shares_memory {
+            return Ok(());
+        }
+        self.peer.send(&Message::Wanted(wanted))
+    }
+}
+
+/// The time, in nanoseconds since 1970.
+pub fn realtime_ns() -> u64 {
+    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    since.map_or(0, |since| u64::try_from(since.as_nanos()).unwrap_or(u64::MAX))
+}
