@@ -137,3 +137,7 @@ pub(crate) const SOCK_PACKET: i32 = 10;
 pub(crate) const SIOCOUTQNSD: i32 = 0x894b;
 /// Bytes not acknowledged yet; the number is also that of `TIOCOUTQ`.
 pub(crate) const SIOCOUTQ: i32 = 0x5411;
+
+/// Calls that make a queue of requests in the kernel, from where a move couldn't fetch them. The bridge answers ENOSYS and notes
+/// it, for programs that can't do without. Databases use threads then.
+pub(crate) const REQUEST_QUEUES: [i64; 2] = [libc::SYS_io_uring_setup, libc::SYS_io_setup];

@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::rc::Rc;
 
-use netstack::{SocketId, TcpOptions};
+use netstack::{SocketCopy, SocketId, TcpOptions};
 use serde::{Deserialize, Serialize};
 use sys::epoll::Epoll;
 use sys::fds::{self, sockets};
@@ -26,12 +26,12 @@ use sys::unix::{self, Half, Receive};
 
 use super::connect::fill_up;
 use super::native::NativeImage;
+use super::pair_pool::Reserved;
 use super::sockaddr::Family;
 use super::socket::{BridgeOptions, Connected, Connecting, End, Ended, Listening, Phase, Socket, Undelivered};
 use super::{Bridge, PAIR_BUFFER};
-use crate::bridge::pair_pool::Reserved;
 use crate::error::NetError;
-use crate::image::preview::NetPreview;
+
 use crate::stack::Stack;
 use api::sockets::SocketKey;
 
@@ -136,18 +136,18 @@ impl Bridge {
 
     /// Images of those among these sockets that hold no bytes, neither in the stack nor in the bridge. They are
     /// remembered as precopied.
-    pub(crate) fn precopy(&mut self, keys: &[SocketKey]) -> NetPreview {
-        let mut preview = NetPreview::default();
+    pub(crate) fn precopy(&mut self, keys: &[SocketKey]) -> (Vec<SocketCopy>, Vec<SocketImage>) {
+        let (mut copies, mut images) = (Vec::new(), Vec::new());
         for &key in keys {
             let Some(socket) = self.sockets.get(&key).filter(|socket| is_empty(socket)) else { continue };
             let Some(id) = socket.id().filter(|_| !self.queued.contains(&key)) else { continue };
             let Some(copy) = self.stack.precopy(id) else { continue };
             let image = socket_image(key, socket, false, Waiting::default(), Waiting::default());
-            preview.stack.push(copy);
+            copies.push(copy);
             self.precopied.insert(key, image.clone());
-            preview.sockets.push(image);
+            images.push(image);
         }
-        preview
+        (copies, images)
     }
 
     /// Discards what was precopied before.

@@ -48,10 +48,10 @@ use sys::numbers::{NumberMap, NumberSet};
 use sys::seccomp::Listener;
 use sys::unix;
 
-use crate::bridge::packet_sockets::Observers;
 use crate::stack::Stack;
 use api::sockets::{SocketDescription, TcpDetail};
 use native::Natives;
+use packet_sockets::Observers;
 use processes::Processes;
 use socket::{Phase, Socket};
 

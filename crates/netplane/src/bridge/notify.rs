@@ -64,7 +64,7 @@ impl Bridge {
             self.reply(call, None, reply);
             return;
         }
-        if crate::filters::seccomp::REQUEST_QUEUES.contains(&call.number) {
+        if abi::REQUEST_QUEUES.contains(&call.number) {
             let name = if call.number == libc::SYS_io_setup { "native asynchronous I/O" } else { "io_uring" };
             self.refused_queue = Some(RefusedQueue { name, at: std::time::Instant::now() });
             self.reply(call, None, Reply::Done(Err(libc::ENOSYS)));

@@ -10,7 +10,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use sys::epoll::Epoll;
 use sys::numbers::NumberMap;
 
-use crate::bridge::{Pair, SocketKey, watch};
+use super::{Pair, SocketKey, watch};
 
 /// The part of the process's descriptor limit that is left for everything else.
 const DESCRIPTORS_FOR_OTHERS: usize = 1024;

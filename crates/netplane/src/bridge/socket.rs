@@ -17,7 +17,7 @@ use sys::unix;
 use super::WATCHED;
 use super::recorded::RecordedOptions;
 use super::sockaddr::Family;
-use crate::bridge::zero_copy::{Loan, PageLender};
+use super::zero_copy::{Loan, PageLender};
 
 /// The kernel's TCP socket that a program has in place of the pair's end: see [`super::native`].
 pub(super) struct Native {

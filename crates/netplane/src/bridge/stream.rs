@@ -11,8 +11,8 @@ use sys::fds;
 use sys::unix::{self, Half, Receive};
 
 use super::socket::{Connected, End, Ended, Phase, ProgramBuffer, Socket};
+use super::zero_copy::PageLender;
 use super::{Bridge, PAIR_BUFFER, errno};
-use crate::bridge::zero_copy::PageLender;
 use crate::stack::Stack;
 use api::sockets::SocketKey;
 

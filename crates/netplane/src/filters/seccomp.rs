@@ -22,7 +22,7 @@ pub fn filter() -> Program {
         program.finish(Action::Allow);
     });
     program.if_number_has_bits(X32_BIT, |program| program.finish(Action::Errno(libc::ENOSYS)));
-    program.if_number(&REQUEST_QUEUES, |program| program.finish(Action::Notify));
+    program.if_number(&abi::REQUEST_QUEUES, |program| program.finish(Action::Notify));
     program.if_number(&[libc::SYS_io_uring_enter, libc::SYS_io_uring_register], |program| {
         program.finish(Action::Errno(libc::ENOSYS));
     });
@@ -66,10 +66,6 @@ pub fn filter() -> Program {
     });
     program.build()
 }
-
-/// Calls that make a queue of requests in the kernel, from where a move couldn't fetch them. The bridge answers ENOSYS and notes
-/// it, for programs that can't do without. Databases use threads then.
-pub(crate) const REQUEST_QUEUES: [i64; 2] = [libc::SYS_io_uring_setup, libc::SYS_io_setup];
 
 /// `socketcall`, `socket`, `bind`, `connect`, `listen`, `accept4` and `io_uring_setup` of the i386 table, and `splice`, `sendfile` and
 /// `sendfile64`, which could be used on a socket inherited from a 64-bit program.
@@ -224,7 +220,7 @@ mod tests {
 
     #[test]
     fn ways_around_are_closed() {
-        for number in REQUEST_QUEUES {
+        for number in abi::REQUEST_QUEUES {
             assert_eq!(action(number, &[8]), NOTIFY, "{number}");
         }
         assert_eq!(action(libc::SYS_io_uring_enter, &[8]), errno(libc::ENOSYS));

@@ -35,6 +35,7 @@ use crate::filters::flood::KernelFilter;
 use crate::filters::syn_limiter::{SynLimiter, is_syn};
 use crate::home::{HomeConnection, HomeServer, Packet, RemoteStack};
 use crate::image::NetImage;
+use crate::image::preview::NetPreview;
 use crate::pump::busy_poll::{BusyPoll, WINDOW};
 use crate::pump::commands::{Command, Mailbox};
 use crate::pump::cpu_pinning::CpuPinning;
@@ -587,7 +588,8 @@ impl Pump {
                     if reset {
                         self.bridge.reset_precopied();
                     }
-                    answer.send(self.bridge.precopy(&keys));
+                    let (stack, sockets) = self.bridge.precopy(&keys);
+                    answer.send(NetPreview { stack, sockets });
                 }
                 Command::Freeze { stays, changed_only, answer } => {
                     self.park();
