@@ -203,7 +203,7 @@ impl Net {
 }
 
 fn through_bytes(image: &NetImage) -> Result<NetImage, Failure> {
-    Ok(codec::plain::from_slice(&rmp_serde::to_vec_named(image)?)?)
+    Ok(rmp_serde::from_slice(&rmp_serde::to_vec_named(image)?)?)
 }
 
 fn swap_on_demand(mut plane: NetPlane, net: &mut Net, control: &mut UnixStream, pid: i32) -> Result<NetPlane, Failure> {

@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use crossbeam::channel::{Sender, unbounded};
+use crossbeam::channel::{Receiver, Sender, bounded, unbounded};
 use identity::LinkEnd;
 use sys::epoll::EventFd;
 
@@ -18,7 +18,6 @@ use crate::error::NetError;
 use crate::home::{Board, HomeConnection, PeerNode};
 use crate::image::NetImage;
 use crate::image::preview::NetPreview;
-use crate::pump::answer::{self, Answer, Awaited};
 use crate::pump::commands::{Command, Mailbox};
 use crate::pump::{Pump, Start};
 use api::sockets::SocketDescription;
@@ -34,7 +33,7 @@ pub struct NetPlane {
 /// A freeze under way.
 #[derive(Debug)]
 pub struct Freezing {
-    image: Awaited<Result<NetImage, NetError>>,
+    image: Receiver<Result<NetImage, NetError>>,
 }
 
 impl Freezing {
@@ -43,7 +42,7 @@ impl Freezing {
     /// # Errors
     /// As [`NetPlane::freeze`].
     pub fn finish(self) -> Result<NetImage, NetError> {
-        self.image.wait()?
+        self.image.recv().map_err(|_| NetError::Stopped)?
     }
 }
 
@@ -82,13 +81,13 @@ impl NetPlane {
         let (sender, commands) = unbounded();
         let wake = Arc::new(EventFd::new().map_err(NetError::io("make an eventfd"))?);
         let mailbox = Mailbox { commands, wake: Arc::clone(&wake) };
-        let (ready, started) = answer::channel();
+        let (ready, started) = bounded(1);
         // The pump is built in its own thread, because only that thread may enter the job's network namespace.
         let thread = std::thread::Builder::new()
             .name("net".to_owned())
             .spawn(move || match Pump::new(config, start, tun, listener, mailbox) {
                 Ok((pump, programs_ends)) => {
-                    if ready.send(Ok(programs_ends)) {
+                    if ready.send(Ok(programs_ends)).is_ok() {
                         pump.run();
                     }
                 }
@@ -96,15 +95,15 @@ impl NetPlane {
             })
             .map_err(NetError::io("start the net thread"))?;
         let plane = NetPlane { commands: sender, wake, thread: Some(thread) };
-        let programs_ends = started.wait()??;
+        let programs_ends = started.recv().map_err(|_| NetError::Stopped)??;
         Ok((plane, programs_ends))
     }
 
-    fn ask<T: 'static>(&self, command: impl FnOnce(Answer<T>) -> Command) -> Result<T, NetError> {
-        let (sender, answer) = answer::channel();
+    fn ask<T>(&self, command: impl FnOnce(Sender<T>) -> Command) -> Result<T, NetError> {
+        let (sender, answer) = bounded(1);
         self.commands.send(command(sender)).map_err(|_| NetError::Stopped)?;
         self.wake.signal();
-        answer.wait()
+        answer.recv().map_err(|_| NetError::Stopped)
     }
 
     /// Parks the plane and takes its image. Every thread of the job must be stopped already. On an error the plane stays parked;
@@ -127,7 +126,7 @@ impl NetPlane {
     /// the sockets that haven't changed since [`NetPlane::preview`].
     pub fn begin_freeze(&self, stays: bool, changed_only: bool) -> Result<Freezing, NetError> {
         self.ask(Command::Park)?;
-        let (answer, image) = answer::channel();
+        let (answer, image) = bounded(1);
         self.commands.send(Command::Freeze { stays, changed_only, answer }).map_err(|_| NetError::Stopped)?;
         self.wake.signal();
         Ok(Freezing { image })

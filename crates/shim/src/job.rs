@@ -157,7 +157,7 @@ fn hidden(control: &Path) -> Vec<PathBuf> {
     // The service has its socket in the last one.
     let mut hidden: Vec<_> = state.into_iter().chain(elsewhere.filter(is_private)).collect();
     hidden.push(api::DEFAULT_STATE.into());
-    sys::sort::by(&mut hidden, Ord::cmp);
+    hidden.sort();
     hidden.dedup();
     hidden
 }

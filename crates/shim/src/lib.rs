@@ -228,7 +228,7 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
         .context("migd shim is started by the daemon, with the job's control socket as its standard input")?;
     let spec = paths.spec();
     let text = std::fs::read(&spec).with_context(|| format!("can't read {}", spec.display()))?;
-    let file: JobFile = api::json::from_slice(&text).with_context(|| format!("can't parse {}", spec.display()))?;
+    let file: JobFile = serde_json::from_slice(&text).with_context(|| format!("can't parse {}", spec.display()))?;
     tracing::info!(job = file.spec.id, name = file.spec.name, receive = file.receive, "shim starts");
 
     let shared = Arc::new(Shared::new(file, paths, args.firewall, args.packet_max));

@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use api::sockets::SocketKey;
 use netstack::Instant;
+use rustc_hash::FxHashSet;
 use sys::epoll::{Epoll, Events, Interest};
-use sys::numbers::NumberSet;
 
 use super::processes::watch_of;
 
@@ -59,7 +59,7 @@ impl Closes {
     }
 
     /// The watched sockets that are open at this moment, in any process.
-    pub(super) fn open_keys(&self) -> io::Result<NumberSet<SocketKey>> {
+    pub(super) fn open_keys(&self) -> io::Result<FxHashSet<SocketKey>> {
         let mut info = String::with_capacity(1024);
         (&self.listing).rewind()?;
         (&self.listing).read_to_string(&mut info)?;

@@ -17,10 +17,10 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::rc::Rc;
 
 use netstack::{SocketCopy, SocketId, TcpOptions};
+use rustc_hash::{FxHashMap, FxHashSet};
 use serde::{Deserialize, Serialize};
 use sys::epoll::Epoll;
 use sys::fds::{self, sockets};
-use sys::numbers::{NumberMap, NumberSet};
 use sys::seccomp::Listener;
 use sys::unix::{self, Half, Receive};
 
@@ -91,7 +91,7 @@ enum PhaseImage {
 
 /// Where sockets are open in the job's processes, looked up when first needed.
 #[derive(Default)]
-struct Places(OnceCell<NumberMap<u64, (i32, i32)>>);
+struct Places(OnceCell<FxHashMap<u64, (i32, i32)>>);
 
 impl Bridge {
     /// Handles what has happened so far and returns the bridge's image. The job stands still.
@@ -121,7 +121,7 @@ impl Bridge {
         let places = Places::default();
         self.drop_closed(&places);
         // Serving one socket may have changed another.
-        let unchanged: NumberSet<SocketKey> = precopied.drain(..).collect();
+        let unchanged: FxHashSet<SocketKey> = precopied.drain(..).collect();
         keys.clear();
         for (&key, socket) in &self.sockets {
             if unchanged.contains(&key) && self.is_untouched(key, socket) { &mut precopied } else { &mut keys }
@@ -152,7 +152,7 @@ impl Bridge {
 
     /// Discards what was precopied before.
     pub(crate) fn reset_precopied(&mut self) {
-        self.precopied = NumberMap::default();
+        self.precopied = FxHashMap::default();
         self.stack.reset_precopied();
     }
 
@@ -261,7 +261,7 @@ impl Bridge {
         listener: Listener,
         epoll: Rc<Epoll>,
         init_pid: Option<i32>,
-        mut pairs: NumberMap<SocketKey, Reserved>,
+        mut pairs: FxHashMap<SocketKey, Reserved>,
     ) -> Result<(Bridge, BTreeMap<SocketKey, OwnedFd>), NetError> {
         let mut bridge = Bridge::new(stack, listener, epoll, init_pid);
         let mut programs_ends = BTreeMap::new();
@@ -270,7 +270,7 @@ impl Bridge {
         if !image.precopied.is_empty() {
             return Err(NetError::Corrupt(format!("{} precopied sockets are missing", image.precopied.len())));
         }
-        let known: NumberSet<SocketId> = bridge.stack.sockets().into_iter().collect();
+        let known: FxHashSet<SocketId> = bridge.stack.sockets().into_iter().collect();
         for socket in image.sockets {
             let key = socket.key;
             let native = socket.native;

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use api::sockets::SocketKey;
-use sys::numbers::NumberMap;
+use rustc_hash::FxHashMap;
 
 /// Closed sockets that are still recognised.
 const CLOSED_MAX: usize = 4096;
@@ -17,7 +17,7 @@ pub struct DescriptorKeys(Arc<RwLock<Inodes>>);
 
 #[derive(Debug, Default)]
 struct Inodes {
-    open: NumberMap<u64, SocketKey>,
+    open: FxHashMap<u64, SocketKey>,
     closed: VecDeque<(u64, SocketKey)>,
 }
 

@@ -43,8 +43,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
 
 use netstack::{Instant, SocketError, SocketId, State};
+use rustc_hash::{FxHashMap, FxHashSet};
 use sys::epoll::{Epoll, Interest};
-use sys::numbers::{NumberMap, NumberSet};
 use sys::seccomp::Listener;
 use sys::unix;
 
@@ -110,9 +110,9 @@ pub(super) struct Bridge {
     listener: Listener,
     epoll: Rc<Epoll>,
     now: Instant,
-    sockets: NumberMap<SocketKey, Socket>,
+    sockets: FxHashMap<SocketKey, Socket>,
     by_inode: DescriptorKeys,
-    by_id: NumberMap<SocketId, SocketKey>,
+    by_id: FxHashMap<SocketId, SocketKey>,
     next_key: u64,
     /// Bytes read from pairs since the last [`Bridge::take_pulled`].
     pulled: usize,
@@ -123,7 +123,7 @@ pub(super) struct Bridge {
     spliced: bool,
     /// Sockets to serve, each once.
     queue: VecDeque<SocketKey>,
-    queued: NumberSet<SocketKey>,
+    queued: FxHashSet<SocketKey>,
     /// Connections to reset once their queued bytes have been sent.
     resets: Vec<SocketId>,
     /// The sockets in [`Phase::Gone`], oldest first.
@@ -138,7 +138,7 @@ pub(super) struct Bridge {
     /// Whether the job's packet sockets are to see the stack's packets.
     pub(super) observers: Observers,
     /// The images of sockets that the target of a move got before the freeze.
-    precopied: NumberMap<SocketKey, SocketImage>,
+    precopied: FxHashMap<SocketKey, SocketImage>,
     refused_queue: Option<RefusedQueue>,
     /// Calls of landlock_restrict_self(2).
     pub(super) landlock_calls: u64,
@@ -154,15 +154,15 @@ impl Bridge {
             listener,
             epoll,
             now: Instant::ZERO,
-            sockets: NumberMap::default(),
+            sockets: FxHashMap::default(),
             by_inode: DescriptorKeys::default(),
-            by_id: NumberMap::default(),
+            by_id: FxHashMap::default(),
             next_key: 1,
             pulled: 0,
             borrowers: Vec::new(),
             spliced: false,
             queue: VecDeque::new(),
-            queued: NumberSet::default(),
+            queued: FxHashSet::default(),
             resets: Vec::new(),
             gone: VecDeque::new(),
             deadlines: BTreeSet::new(),
@@ -170,7 +170,7 @@ impl Bridge {
             processes: Processes::new(init_pid),
             natives: natives.ok(),
             observers: Observers::default(),
-            precopied: NumberMap::default(),
+            precopied: FxHashMap::default(),
             refused_queue: None,
             landlock_calls: 0,
         }

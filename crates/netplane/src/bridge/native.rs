@@ -24,10 +24,10 @@ use std::time::Duration;
 
 use api::sockets::SocketKey;
 use netstack::Instant;
+use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
 use sys::epoll::{Epoll, Interest};
 use sys::fds::{self, sockets};
-use sys::numbers::NumberMap;
 use sys::seccomp::Notification;
 use sys::unix;
 
@@ -62,14 +62,14 @@ pub(super) struct NativeImage {
 pub(super) struct Natives {
     pub(super) closes: Closes,
     /// The sockets that the native sockets stand for.
-    by_key: NumberMap<SocketKey, SocketKey>,
+    by_key: FxHashMap<SocketKey, SocketKey>,
     /// When the present window began, and how many sockets were made in it and in the one before.
     counted: (Instant, u32, u32),
 }
 
 impl Natives {
     pub(super) fn new() -> io::Result<Natives> {
-        Ok(Natives { closes: Closes::new()?, by_key: NumberMap::default(), counted: (Instant::ZERO, 0, 0) })
+        Ok(Natives { closes: Closes::new()?, by_key: FxHashMap::default(), counted: (Instant::ZERO, 0, 0) })
     }
 
     /// Counts a new socket, and says whether there are many.

@@ -7,8 +7,8 @@
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
+use rustc_hash::FxHashMap;
 use sys::epoll::Epoll;
-use sys::numbers::NumberMap;
 
 use super::{Pair, SocketKey, watch};
 
@@ -19,7 +19,7 @@ const DESCRIPTORS_FOR_OTHERS: usize = 1024;
 #[derive(Debug)]
 pub struct Stock {
     pub(crate) epoll: Epoll,
-    pub(crate) pairs: NumberMap<SocketKey, Reserved>,
+    pub(crate) pairs: FxHashMap<SocketKey, Reserved>,
     namespace: Option<OwnedFd>,
     room: usize,
 }
@@ -46,10 +46,10 @@ impl Stock {
             }
         };
         let room = most.saturating_sub(DESCRIPTORS_FOR_OTHERS);
-        Ok(Stock { epoll: Epoll::new()?, pairs: NumberMap::default(), namespace, room })
+        Ok(Stock { epoll: Epoll::new()?, pairs: FxHashMap::default(), namespace, room })
     }
 
-    pub(crate) fn into_parts(self) -> (Epoll, NumberMap<SocketKey, Reserved>) {
+    pub(crate) fn into_parts(self) -> (Epoll, FxHashMap<SocketKey, Reserved>) {
         (self.epoll, self.pairs)
     }
 

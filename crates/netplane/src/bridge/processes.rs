@@ -5,8 +5,8 @@ use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
+use rustc_hash::FxHashMap;
 use sys::Pid;
-use sys::numbers::NumberMap;
 use sys::process::{PidNamespace, pidfd_getfd, pidfd_open, pidfd_open_thread, pidfd_send_signal};
 
 /// Threads remembered. When there are more, all are forgotten, which costs another pidfd_open(2) for each.
@@ -21,15 +21,15 @@ const COUNTING_SHARE: u32 = 100;
 
 /// The job's processes, as far as the bridge knows them.
 pub(super) struct Processes {
-    threads: NumberMap<i32, Thread>,
+    threads: FxHashMap<i32, Thread>,
     /// A process whose PID namespace is the job's.
     witness: Option<i32>,
     /// The inode of the job's network namespace.
     network: Option<u64>,
     /// The epoll instances of each process, as far as they were looked up.
-    epolls: NumberMap<i32, Epolls>,
+    epolls: FxHashMap<i32, Epolls>,
     /// Whether the epoll instances of each process watch much, and until when that isn't counted again.
-    watching: NumberMap<i32, (bool, Instant)>,
+    watching: FxHashMap<i32, (bool, Instant)>,
 }
 
 struct Thread {
@@ -58,11 +58,11 @@ pub(super) struct Watch {
 impl Processes {
     pub(super) fn new(init_pid: Option<i32>) -> Processes {
         Processes {
-            threads: NumberMap::default(),
+            threads: FxHashMap::default(),
             witness: init_pid,
             network: None,
-            epolls: NumberMap::default(),
-            watching: NumberMap::default(),
+            epolls: FxHashMap::default(),
+            watching: FxHashMap::default(),
         }
     }
 
@@ -202,8 +202,8 @@ impl Processes {
     }
 
     /// Looks through the descriptors of all processes of the job: where each socket inode is open.
-    pub(super) fn scan(&self) -> NumberMap<u64, (i32, RawFd)> {
-        let mut found = NumberMap::default();
+    pub(super) fn scan(&self) -> FxHashMap<u64, (i32, RawFd)> {
+        let mut found = FxHashMap::default();
         let namespace = |pid: i32| PidNamespace::of(Pid::from_raw(pid)).ok();
         let Some(ours) = self.witness.and_then(namespace) else {
             return found;

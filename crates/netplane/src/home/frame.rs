@@ -244,7 +244,7 @@ impl Header {
     }
 
     fn unpack<T: DeserializeOwned>(self, payload: &[u8]) -> Result<T, FrameError> {
-        codec::plain::from_slice(payload).map_err(|_| FrameError::Malformed(self.kind))
+        rmp_serde::from_slice(payload).map_err(|_| FrameError::Malformed(self.kind))
     }
 }
 

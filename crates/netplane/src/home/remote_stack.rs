@@ -454,7 +454,7 @@ impl RemoteStack {
         self.pieces.clear();
         let answered = self.active && self.ask(Call::Report).is_some();
         let pieces = std::mem::take(&mut self.pieces);
-        match codec::plain::from_slice::<Vec<Report>>(&pieces) {
+        match rmp_serde::from_slice::<Vec<Report>>(&pieces) {
             Ok(reports) => reports.into_iter().for_each(|report| self.note_report(report)),
             Err(error) if answered => tracing::warn!(%error, "the home's report of its sockets can't be read"),
             Err(_) => {}

@@ -5,8 +5,8 @@
 //! it only names the sockets that haven't changed since, and sends the images of the others.
 
 use netstack::{PrecopiedSockets, SocketCopy};
+use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
-use sys::numbers::NumberMap;
 
 use crate::bridge::{SocketImage, SocketKey};
 use crate::error::NetError;
@@ -49,7 +49,7 @@ impl NetPreview {
 #[derive(Debug, Default)]
 pub struct Precopied {
     stack: PrecopiedSockets,
-    sockets: NumberMap<SocketKey, SocketImage>,
+    sockets: FxHashMap<SocketKey, SocketImage>,
 }
 
 impl Precopied {

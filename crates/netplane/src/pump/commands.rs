@@ -4,7 +4,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use api::sockets::{SocketDescription, SocketKey};
-use crossbeam::channel::Receiver;
+use crossbeam::channel::{Receiver, Sender};
 use identity::LinkEnd;
 use sys::epoll::EventFd;
 
@@ -14,49 +14,48 @@ use crate::error::NetError;
 use crate::home::{Board, PeerNode};
 use crate::image::NetImage;
 use crate::image::preview::NetPreview;
-use crate::pump::answer::Answer;
 
 /// A command to the net thread.
 pub(crate) enum Command {
-    Park(Answer<()>),
+    Park(Sender<()>),
     /// Copy the idle ones of these sockets before the freeze. `reset` first discards what was precopied earlier.
     Precopy {
         keys: Vec<SocketKey>,
         reset: bool,
-        answer: Answer<NetPreview>,
+        answer: Sender<NetPreview>,
     },
     /// `stays`: a stack that runs here remains, as the job's home. `changed_only`: leave out the sockets that haven't
     /// changed since they were precopied.
     Freeze {
         stays: bool,
         changed_only: bool,
-        answer: Answer<Result<NetImage, NetError>>,
+        answer: Sender<Result<NetImage, NetError>>,
     },
     /// The processes run on another node from now on, under this epoch.
     BecomeHome {
         epoch: u64,
         board: Board,
-        answer: Answer<()>,
+        answer: Sender<()>,
     },
     /// A node has connected to this home.
     AddLine {
         line: LinkEnd,
         peer: PeerNode,
-        answer: Answer<()>,
+        answer: Sender<()>,
     },
     /// This home can't reach the job's processes any more, for this reason.
     Abandon(String),
-    Resume(Answer<()>),
-    Retire(Answer<OwnedFd>),
+    Resume(Sender<()>),
+    Retire(Sender<OwnedFd>),
     Record {
         number: u64,
         snap_length: u32,
-        answer: Answer<Option<PacketStream>>,
+        answer: Sender<Option<PacketStream>>,
     },
-    Describe(Answer<Vec<SocketDescription>>),
-    Keys(Answer<(DescriptorKeys, u64)>),
-    IsQuiet(Answer<bool>),
-    RefusedQueue(Answer<Option<RefusedQueue>>),
+    Describe(Sender<Vec<SocketDescription>>),
+    Keys(Sender<(DescriptorKeys, u64)>),
+    IsQuiet(Sender<bool>),
+    RefusedQueue(Sender<Option<RefusedQueue>>),
     Stop,
 }
 

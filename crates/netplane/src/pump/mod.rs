@@ -4,7 +4,6 @@
 //! every socket that changed, and finally sends packets until the stack has none. So one acknowledgement and one
 //! segment answer a whole batch.
 
-pub(crate) mod answer;
 mod busy_poll;
 pub(crate) mod commands;
 mod cpu_pinning;
@@ -17,8 +16,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use netstack::{Checksum, Handled, Instant, RxPacket, Secrets};
+use rustc_hash::FxHashMap;
 use sys::epoll::{Epoll, Events, Interest};
-use sys::numbers::NumberMap;
 use sys::seccomp::Listener;
 use sys::tun::{self, Tun};
 
@@ -126,7 +125,7 @@ impl Pump {
         let clock = Clock(std::time::Instant::now());
         let parked = matches!(start, Start::Thaw(..));
         let (epoll, pairs, start) = match start {
-            Start::Fresh => (Epoll::new().map_err(NetError::io("make an epoll instance"))?, NumberMap::default(), None),
+            Start::Fresh => (Epoll::new().map_err(NetError::io("make an epoll instance"))?, FxHashMap::default(), None),
             Start::Thaw(image, stock, home) => {
                 let (epoll, pairs) = stock.into_parts();
                 (epoll, pairs, Some((image, home)))
@@ -576,24 +575,25 @@ impl Pump {
         Some(due.since(self.clock.now()))
     }
 
+    /// Handles all queued commands. Sending a reply fails only if the caller has stopped waiting for it.
     fn handle_commands(&mut self) -> std::ops::ControlFlow<()> {
         self.mailbox.wake.clear();
         while let Ok(command) = self.mailbox.commands.try_recv() {
             match command {
                 Command::Park(answer) => {
                     self.park();
-                    answer.send(());
+                    let _ = answer.send(());
                 }
                 Command::Precopy { keys, reset, answer } => {
                     if reset {
                         self.bridge.reset_precopied();
                     }
                     let (stack, sockets) = self.bridge.precopy(&keys);
-                    answer.send(NetPreview { stack, sockets });
+                    let _ = answer.send(NetPreview { stack, sockets });
                 }
                 Command::Freeze { stays, changed_only, answer } => {
                     self.park();
-                    answer.send(self.freeze(stays, changed_only));
+                    let _ = answer.send(self.freeze(stays, changed_only));
                 }
                 Command::BecomeHome { epoch, board, answer } => {
                     let ids = self.bridge.ids();
@@ -604,13 +604,13 @@ impl Pump {
                     let home = HomeServer::new(epoch, ids.into_iter(), Rc::clone(&self.epoll), board);
                     self.bridge.stack.become_home(home);
                     self.unpark();
-                    answer.send(());
+                    let _ = answer.send(());
                 }
                 Command::AddLine { line, peer, answer } => {
                     if let Some((home, _)) = self.bridge.stack.as_home() {
                         home.add_line(line, peer, |line| TOKEN_LINES + line);
                     }
-                    answer.send(());
+                    let _ = answer.send(());
                 }
                 Command::Abandon(reason) => {
                     let now = self.clock.now();
@@ -621,7 +621,7 @@ impl Pump {
                 }
                 Command::Resume(answer) => {
                     self.unpark();
-                    answer.send(());
+                    let _ = answer.send(());
                 }
                 Command::Retire(answer) => {
                     self.park();
@@ -637,20 +637,20 @@ impl Pump {
                     next.ready();
                 }
                 Command::Record { number, snap_length, answer } => {
-                    answer.send(self.recorder.claim(number, snap_length));
+                    let _ = answer.send(self.recorder.claim(number, snap_length));
                 }
                 Command::Describe(answer) => {
                     if !self.parked {
                         self.bridge.sweep();
                     }
-                    answer.send(self.bridge.describe());
+                    let _ = answer.send(self.bridge.describe());
                 }
                 Command::Keys(answer) => _ = answer.send((self.bridge.descriptor_keys(), self.bridge.landlock_calls)),
                 Command::RefusedQueue(answer) => _ = answer.send(self.bridge.refused_queue()),
                 Command::IsQuiet(answer) => {
                     let home_works = self.bridge.stack.as_home().is_some_and(|(home, _)| home.has_work());
                     let quiet = !home_works && self.bridge.is_quiet();
-                    answer.send(quiet);
+                    let _ = answer.send(quiet);
                 }
                 Command::Stop => return std::ops::ControlFlow::Break(()),
             }

@@ -51,7 +51,7 @@ impl Frame {
     pub fn obstacles(&self) -> Vec<Obstacle> {
         let explained = match self.message() {
             Ok(Message::Abort(_) | Message::Refuse(_)) => {
-                codec::plain::from_slice::<Explained>(&self.bytes[HEADER_LEN..]).ok()
+                rmp_serde::from_slice::<Explained>(&self.bytes[HEADER_LEN..]).ok()
             }
             _ => None,
         };

@@ -79,7 +79,7 @@ fn pack<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
 }
 
 fn unpack<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> io::Result<T> {
-    codec::plain::from_slice(bytes).map_err(undecodable(what))
+    rmp_serde::from_slice(bytes).map_err(undecodable(what))
 }
 
 /// Packs an image compactly: it may hold thousands of connections, and the job stands still meanwhile.
@@ -91,7 +91,7 @@ fn unpack_image<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> io::Result<T> 
     codec::from_slice(bytes).map_err(undecodable(what))
 }
 
-fn undecodable(what: &str) -> impl FnOnce(codec::Error) -> io::Error {
+fn undecodable<E: std::fmt::Display>(what: &str) -> impl FnOnce(E) -> io::Error {
     move |error| io::Error::new(io::ErrorKind::InvalidData, format!("{what} does not decode: {error}"))
 }
 

@@ -297,7 +297,7 @@ impl Reader {
         if crc32fast::hash(&description) != description_crc {
             return Err(damaged(end));
         }
-        let description = codec::plain::from_slice(&description).map_err(|_| damaged(end))?;
+        let description = rmp_serde::from_slice(&description).map_err(|_| damaged(end))?;
         let mut reader =
             Reader { file: BufReader::with_capacity(GATHER_BYTES, file), description, at: 0, end, frame: Vec::new() };
         reader.rewind()?;
