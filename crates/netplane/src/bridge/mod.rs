@@ -29,6 +29,7 @@ pub(crate) mod pair_pool;
 mod peek;
 mod pending_error;
 mod processes;
+mod queued_data;
 mod recorded;
 mod sockaddr;
 mod socket;

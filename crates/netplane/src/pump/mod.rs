@@ -6,8 +6,10 @@
 
 mod busy_poll;
 pub(crate) mod commands;
+mod control;
 mod cpu_pinning;
 mod packet_steering;
+mod packets;
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
@@ -15,30 +17,28 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
 use std::time::Duration;
 
-use netstack::{Checksum, Handled, Instant, RxPacket, Secrets};
+use netstack::{Instant, Secrets};
 use rustc_hash::FxHashMap;
 use sys::epoll::{Epoll, Events, Interest};
 use sys::seccomp::Listener;
-use sys::tun::{self, Tun};
+use sys::tun::Tun;
 
+use self::busy_poll::{BusyPoll, WINDOW};
+use self::commands::Mailbox;
+use self::cpu_pinning::CpuPinning;
+use self::packet_steering::PacketSteering;
 use crate::bridge::pair_pool::Stock;
-use crate::bridge::zero_copy::{BATCH, SlotPool};
+use crate::bridge::zero_copy::SlotPool;
 use crate::bridge::{Bridge, SERVED_A_ROUND, SocketKey};
 use crate::capture::Recorder;
-use crate::capture::pcapng::Direction;
 use crate::config::NetConfig;
 use crate::error::NetError;
-use crate::eth0::forwarder::{self, Amount, Viewers, WHOLE, Wire};
+use crate::eth0::forwarder::{Amount, Wire};
 use crate::eth0::multicast::Groups;
 use crate::filters::flood::KernelFilter;
-use crate::filters::syn_limiter::{SynLimiter, is_syn};
-use crate::home::{HomeConnection, HomeServer, Packet, RemoteStack};
+use crate::filters::syn_limiter::SynLimiter;
+use crate::home::{HomeConnection, Packet, RemoteStack};
 use crate::image::NetImage;
-use crate::image::preview::NetPreview;
-use crate::pump::busy_poll::{BusyPoll, WINDOW};
-use crate::pump::commands::{Command, Mailbox};
-use crate::pump::cpu_pinning::CpuPinning;
-use crate::pump::packet_steering::PacketSteering;
 use crate::random::random;
 use crate::stack::Stack;
 
@@ -51,14 +51,6 @@ const TOKEN_GROUPS: u64 = u64::MAX - 5;
 /// Tokens of the lines to a home begin here, beyond the keys of all sockets.
 const TOKEN_LINES: u64 = 1 << 62;
 
-/// Bytes of packets read in one round before sockets are served: enough to batch, few enough to keep the answer prompt and in
-/// the processor's cache.
-const BYTES_A_ROUND: usize = 512 << 10;
-/// Rounds in a row, while packets wait, before data in order is acknowledged.
-const ROUNDS_A_SERIES: u32 = 4;
-/// The least that a packet counts, in bytes. A round has to read more acknowledgements than it sends packets, or they
-/// pile up.
-const PACKET_WEIGHT: usize = 2 << 10;
 /// Packets from this length on are bulk rather than requests and answers.
 const BULK_LEN: usize = 8 << 10;
 
@@ -355,44 +347,6 @@ impl Pump {
         self.cpu_pinning.turn(now);
     }
 
-    /// Attaches the kernel's filter when a flood was noticed, and turns its maps when that is due.
-    fn tend_kernel_filter(&mut self, now: Instant) {
-        let Pump { bridge, kernel_filter, is_flooded, tun, .. } = self;
-        let due = kernel_filter.due().is_some_and(|due| due <= now);
-        if !due && !*is_flooded {
-            return;
-        }
-        let stack = bridge.stack.as_here();
-        let flows = stack.as_deref().into_iter().flat_map(|stack| {
-            stack.sockets().filter_map(|id| {
-                let (local, remote) = stack.tcp_endpoints(id);
-                local.zip(remote)
-            })
-        });
-        *is_flooded = false;
-        if due {
-            kernel_filter.turn(now, tun, flows);
-        } else {
-            kernel_filter.begin(now, tun, flows);
-        }
-    }
-
-    /// Passes on the packets that the job's kernel has sent, to the TUN device or to the job's home.
-    fn send_from_job(&mut self, amount: Amount) {
-        let Pump { bridge, wire, tun, recorder, .. } = self;
-        let Some(wire) = wire else { return };
-        wire.sends_tcp = bridge.observers.any();
-        match bridge.stack.as_remote() {
-            Some(remote) => wire.send_outward(amount, recorder, &mut |header, packet| {
-                remote.send_packet(header, packet);
-                Ok(())
-            }),
-            None => wire.send_outward(amount, recorder, &mut |header, packet| {
-                tun.send(&[IoSlice::new(header), IoSlice::new(packet)])
-            }),
-        }
-    }
-
     /// Serves the sockets that changed. Bulk data that a program wrote is sent before the next socket is served: it is
     /// copied twice, and is still in the processor's cache the second time.
     fn serve(&mut self, now: Instant) {
@@ -415,148 +369,6 @@ impl Pump {
         }
     }
 
-    fn receive_packets(&mut self) {
-        if self.slots.is_short() {
-            self.bridge.settle_loans();
-        }
-        let mut budget = BYTES_A_ROUND;
-        while budget > 0 && self.tun_readable {
-            let count = self.read_batch(&mut budget);
-            (0..count).for_each(|place| self.handle_packet(place));
-        }
-    }
-
-    /// Reads packets until there is none or the batch is full; returns how many.
-    fn read_batch(&mut self, budget: &mut usize) -> usize {
-        for place in 0..BATCH {
-            match self.tun.receive(self.slots.buffer(place)) {
-                Ok(length) => {
-                    self.slots.set_length(place, length);
-                    *budget = budget.saturating_sub(length.max(PACKET_WEIGHT));
-                }
-                Err(error) => {
-                    self.tun_readable = false;
-                    if error.kind() != io::ErrorKind::WouldBlock {
-                        tracing::warn!(%error, "can't read the TUN device");
-                    }
-                    return place;
-                }
-            }
-        }
-        BATCH
-    }
-
-    /// Handles one packet of the batch.
-    fn handle_packet(&mut self, place: usize) {
-        let Pump {
-            bridge,
-            wire,
-            slots,
-            recorder,
-            busy_poll,
-            packet_steering,
-            cpu_pinning,
-            syn_limiter,
-            is_flooded,
-            clock,
-            ..
-        } = self;
-        let (whole, lender) = slots.packet(place);
-        let Some((header_bytes, data)) = whole.split_first_chunk() else {
-            return;
-        };
-        let header = tun::Header::decode(header_bytes);
-        let checksum = match header.checksum {
-            tun::Checksum::Full => Checksum::Verify,
-            tun::Checksum::Partial { .. } | tun::Checksum::Verified => Checksum::Verified,
-        };
-        let is_bulk = whole.len() >= BULK_LEN;
-        if is_bulk {
-            busy_poll.note_bulk();
-            cpu_pinning.note_bulk();
-        }
-        let gso_size = header.segmentation.map(|segmentation| segmentation.size);
-        if recorder.is_on() {
-            recorder.packet(Direction::In, &[data]);
-        }
-        if !syn_limiter.admits(data, || clock.now()) {
-            *is_flooded = true;
-            return;
-        }
-        if is_syn(data) {
-            bridge.sweep_for_syn();
-        }
-        let handled = bridge.handle_packet(RxPacket { data, checksum, gso_size }, lender);
-        if is_bulk && bridge.lends_to_several() {
-            packet_steering.note_bulk();
-        }
-        if handled == Handled::Foreign {
-            pass_to_job(wire.as_mut(), bridge, header_bytes, data);
-        } else if bridge.observers.any()
-            && let Some(wire) = wire
-        {
-            let to = if bridge.observers.any_raw() { forwarder::viewers(data) } else { Viewers::PacketSockets };
-            wire.show(&[data], to);
-        }
-        while let Some(packet) = bridge.stack.poll_foreign() {
-            pass_to_job(wire.as_mut(), bridge, &WHOLE, &packet);
-        }
-        slots.advance(place);
-    }
-
-    /// Reports to the stack whether more packets wait, which the next round reads. Every [`ROUNDS_A_SERIES`] rounds the
-    /// answer is no, so that no sender waits for its acknowledgment while others send.
-    fn note_more_packets(&mut self) {
-        self.rounds_held = if self.tun_readable { (self.rounds_held + 1) % ROUNDS_A_SERIES } else { 0 };
-        if let Some(stack) = self.bridge.stack.as_here() {
-            stack.set_more_queued(self.rounds_held > 0);
-        }
-    }
-
-    fn transmit(&mut self, now: Instant) {
-        while let Some(packet) = self.bridge.stack.poll_transmit(now) {
-            if self.recorder.is_on() {
-                self.recorder.packet(Direction::Out, &[packet.header, packet.payload[0], packet.payload[1]]);
-            }
-            if self.bridge.observers.any()
-                && let Some(wire) = &mut self.wire
-            {
-                wire.show(&[packet.header, packet.payload[0], packet.payload[1]], Viewers::PacketSockets);
-            }
-            if packet.payload[0].len() >= BULK_LEN {
-                self.busy_poll.note_bulk();
-                self.packet_steering.note_bulk();
-            }
-            self.is_flooded |= self.kernel_filter.note_sent(now, packet.header);
-            let header = tun::Header {
-                checksum: packet.checksum.map_or(tun::Checksum::Full, |checksum| tun::Checksum::Partial {
-                    start: checksum.start,
-                    offset: checksum.offset,
-                }),
-                segmentation: packet.gso.map(|gso| tun::Segmentation {
-                    size: gso.size,
-                    header_len: gso.header_len,
-                    v6: gso.v6,
-                    ecn: gso.ecn,
-                }),
-            }
-            .encode();
-            let slices = [
-                IoSlice::new(&header),
-                IoSlice::new(packet.header),
-                IoSlice::new(packet.payload[0]),
-                IoSlice::new(packet.payload[1]),
-            ];
-            // A packet that the kernel refuses is a lost packet, which TCP sends again.
-            if let Err(error) = self.tun.send(&slices) {
-                if self.refused_packets.is_power_of_two() || self.refused_packets == 0 {
-                    tracing::warn!(%error, count = self.refused_packets + 1, "the TUN device refuses packets");
-                }
-                self.refused_packets += 1;
-            }
-        }
-    }
-
     /// How long to sleep; `None`: until an event.
     fn timeout(&mut self) -> Option<Duration> {
         if self.parked {
@@ -573,167 +385,5 @@ impl Pump {
         let due = [self.bridge.stack.poll_timeout(), self.bridge.next_deadline(), self.kernel_filter.due()];
         let due = due.into_iter().flatten().min()?;
         Some(due.since(self.clock.now()))
-    }
-
-    /// Handles all queued commands. Sending a reply fails only if the caller has stopped waiting for it.
-    fn handle_commands(&mut self) -> std::ops::ControlFlow<()> {
-        self.mailbox.wake.clear();
-        while let Ok(command) = self.mailbox.commands.try_recv() {
-            match command {
-                Command::Park(answer) => {
-                    self.park();
-                    let _ = answer.send(());
-                }
-                Command::Precopy { keys, reset, answer } => {
-                    if reset {
-                        self.bridge.reset_precopied();
-                    }
-                    let (stack, sockets) = self.bridge.precopy(&keys);
-                    let _ = answer.send(NetPreview { stack, sockets });
-                }
-                Command::Freeze { stays, changed_only, answer } => {
-                    self.park();
-                    let _ = answer.send(self.freeze(stays, changed_only));
-                }
-                Command::BecomeHome { epoch, board, answer } => {
-                    let ids = self.bridge.ids();
-                    self.bridge.leave();
-                    // The process's own node answers its calls.
-                    drop(self.epoll.remove(self.bridge.listener().as_fd()));
-                    self.wire = None;
-                    let home = HomeServer::new(epoch, ids.into_iter(), Rc::clone(&self.epoll), board);
-                    self.bridge.stack.become_home(home);
-                    self.unpark();
-                    let _ = answer.send(());
-                }
-                Command::AddLine { line, peer, answer } => {
-                    if let Some((home, _)) = self.bridge.stack.as_home() {
-                        home.add_line(line, peer, |line| TOKEN_LINES + line);
-                    }
-                    let _ = answer.send(());
-                }
-                Command::Abandon(reason) => {
-                    let now = self.clock.now();
-                    if let Some((home, stack)) = self.bridge.stack.as_home() {
-                        home.abandon(reason, stack, now);
-                        self.round();
-                    }
-                }
-                Command::Resume(answer) => {
-                    self.unpark();
-                    let _ = answer.send(());
-                }
-                Command::Retire(answer) => {
-                    self.park();
-                    // The caller's duplicate outlives this thread, which only has to end now.
-                    match self.tun.as_fd().try_clone_to_owned() {
-                        Ok(tun) => _ = answer.send(tun),
-                        Err(error) => tracing::error!(%error, "can't hand the TUN device over"),
-                    }
-                    self.recorder.end();
-                    // Each of the job's sockets is about to hang up, which is no reason to wake.
-                    let mut next = crossbeam::channel::Select::new();
-                    next.recv(&self.mailbox.commands);
-                    next.ready();
-                }
-                Command::Record { number, snap_length, answer } => {
-                    let _ = answer.send(self.recorder.claim(number, snap_length));
-                }
-                Command::Describe(answer) => {
-                    if !self.parked {
-                        self.bridge.sweep();
-                    }
-                    let _ = answer.send(self.bridge.describe());
-                }
-                Command::Keys(answer) => _ = answer.send((self.bridge.descriptor_keys(), self.bridge.landlock_calls)),
-                Command::RefusedQueue(answer) => _ = answer.send(self.bridge.refused_queue()),
-                Command::IsQuiet(answer) => {
-                    let home_works = self.bridge.stack.as_home().is_some_and(|(home, _)| home.has_work());
-                    let quiet = !home_works && self.bridge.is_quiet();
-                    let _ = answer.send(quiet);
-                }
-                Command::Stop => return std::ops::ControlFlow::Break(()),
-            }
-        }
-        std::ops::ControlFlow::Continue(())
-    }
-
-    fn freeze(&mut self, stays: bool, changed_only: bool) -> Result<NetImage, NetError> {
-        let now = self.clock.now();
-        self.bridge.set_now(now);
-        self.note_all().map_err(NetError::io("read the events of the sockets"))?;
-        let changed_only = changed_only && !stays;
-        let bridge = self.bridge.freeze(changed_only)?;
-        let stack = match (stays, changed_only) {
-            (true, _) => None,
-            (false, true) => self.bridge.stack.freeze_changed(now),
-            (false, false) => self.bridge.stack.freeze(now),
-        };
-        let remote = if stack.is_none() { Some(self.bridge.stack.remote_image(&self.bridge.ids())?) } else { None };
-        let packets = self.bridge.stack.as_home().map(|(home, _)| home.kept_packets()).unwrap_or_default();
-        let inner = self.bridge.stack.freeze_inner(now);
-        Ok(NetImage { stack, away: remote, inner, bridge, recordings: self.recorder.freeze(), packets })
-    }
-
-    /// Notes all events so far.
-    fn note_all(&mut self) -> io::Result<()> {
-        let mut events = Events::with_capacity(EVENTS_A_ROUND);
-        loop {
-            self.epoll.wait(&mut events, Some(Duration::ZERO))?;
-            for event in events.iter() {
-                self.note(event.token, event.ready);
-            }
-            // A level-triggered event, such as that of a command, is reported each time and must not keep the thread
-            // here.
-            if events.iter().count() < EVENTS_A_ROUND {
-                return Ok(());
-            }
-        }
-    }
-
-    /// Stops handling everything but commands. The seccomp listener is level-triggered and would keep waking the
-    /// thread.
-    fn park(&mut self) {
-        if !self.parked {
-            self.parked = true;
-            // What the job's kernel has sent isn't part of the image.
-            self.send_from_job(Amount::Everything);
-            drop(self.epoll.modify(self.bridge.listener().as_fd(), TOKEN_LISTENER, Interest::empty()));
-        }
-    }
-
-    fn unpark(&mut self) {
-        if self.parked {
-            self.parked = false;
-            self.tun_readable = true;
-            if let Some(wire) = &mut self.wire {
-                wire.readable = true;
-                self.late_packets.drain(..).for_each(|(header, packet)| wire.receive(&header, &packet));
-                self.bridge.observers.look();
-            }
-            drop(self.epoll.modify(self.bridge.listener().as_fd(), TOKEN_LISTENER, Interest::IN));
-            let now = self.clock.now();
-            self.bridge.set_now(now);
-            if let Some(remote) = self.bridge.stack.as_remote() {
-                remote.activate();
-            }
-            if let Some((home, _)) = self.bridge.stack.as_home() {
-                home.thaw();
-            }
-            // The pairs' events were noted meanwhile; the next round handles them.
-            self.bridge.enqueue_busy();
-        }
-    }
-}
-
-/// Passes a packet that isn't for the stack to the kernel of the job's programs, here or on another node.
-fn pass_to_job(wire: Option<&mut Wire>, bridge: &mut Bridge, header: &[u8; tun::HEADER_LEN], packet: &[u8]) {
-    match wire {
-        Some(wire) => wire.receive(header, packet),
-        None => {
-            if let Some((home, _)) = bridge.stack.as_home() {
-                home.send_packet(header, packet);
-            }
-        }
     }
 }

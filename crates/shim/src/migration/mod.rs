@@ -9,6 +9,7 @@ pub mod file;
 pub mod files;
 pub mod liveness;
 mod network;
+mod queued_packets;
 mod sections;
 mod source;
 mod stats;
@@ -25,7 +26,8 @@ use super::commands::{Command, Commands};
 use super::job::{Job, wait_for};
 use api::{ApiError, ErrorKind};
 
-pub use source::{Outcome, forward_strays, move_out};
+pub use queued_packets::forward_strays;
+pub use source::{Outcome, move_out};
 pub use target::{Back, take_back};
 
 /// Where a job's sockets are when a move begins, and whether they stay there.

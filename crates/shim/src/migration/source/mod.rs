@@ -1,24 +1,27 @@
 //! The source's side of a move.
 
+mod pause;
+mod precopy;
+mod sink;
+
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use checkpoint::memory::{Budget, Next, Policy};
-use checkpoint::{ExternalKey, MemoryChunk, MemorySink};
+use checkpoint::memory::{Budget, Policy};
 use handoff::message::{Claim, Message, Offer, SectionKind};
 use handoff::source::{Action, Event, Outcome as Ended};
 use handoff::{Limits, Source, Timer};
-use sys::tun::Tun;
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::connection::{Arrival, Frame, Peer};
-use super::files::{self, Files};
-use super::stats::Stats;
-use super::{SocketsOffer, in_words, pack, pack_image};
 use crate::commands::Departure;
 use crate::home::{Home, Left};
 use crate::job::{Announced, Externals, Job, Remains, Stopped};
+use crate::migration::connection::{Arrival, Frame, Peer};
+use crate::migration::files::{self, Files};
+use crate::migration::forward_strays;
+use crate::migration::stats::Stats;
+use crate::migration::{SocketsOffer, in_words, pack};
 use crate::output::Reader;
 use crate::stdio::StdioImage;
 use crate::{daemon, obstacles};
@@ -26,26 +29,7 @@ use api::{
     ApiError, ErrorKind, IN_FILE, MigrationEvent, MigrationOutcome, NodeAddress, Obstacle, ShimEvent, ShimState,
     SocketPlace,
 };
-use netplane::{Freezing, NetPlane, SocketKey};
-
-/// The largest packet that a TUN hands out: header and 64 KiB.
-const PACKET_BYTES: usize = 80 << 10;
-/// Most packets that are written back after a commit; the queue holds fewer.
-const MAX_STRAYS: usize = 20_000;
-/// How long after a commit waiting packets are still forwarded. Later their senders have retransmitted them (RFC 6298,
-/// 2.1: at first after a second), and they would disturb connections that have ended since.
-const STRAYS_LAST: Duration = Duration::from_secs(1);
-/// Sockets in one part of a preview: this many are open in both the target's shim and the process at a time.
-const PREVIEW_SLOTS: usize = 256;
-/// To make more sockets than this takes longer than a round of pre-copy should.
-const MANY_SOCKETS: usize = 500;
-/// The target has this many times the time that the job has stood still by then to complete it, or the usual limit if that is longer. A
-/// PostgreSQL takes three times as long to put together as to take apart.
-const COMMIT_SHARE: u32 = 8;
-/// After a copy of the memory that took longer than this, the files get another round before the pause.
-const LONG_PRECOPY: Duration = Duration::from_millis(100);
-/// How often progress is reported within a round.
-const PROGRESS: Duration = Duration::from_millis(100);
+use netplane::Freezing;
 
 /// How a move ended for the source.
 #[derive(Debug)]
@@ -103,13 +87,6 @@ enum Done {
     With(Event<'static>),
     /// A step failed here.
     Failed(Vec<Obstacle>),
-    /// The connection broke.
-    Broken(io::Error),
-}
-
-/// Why the sockets' image was not sent.
-enum Unsent {
-    Unmade(String),
     /// The connection broke.
     Broken(io::Error),
 }
@@ -372,219 +349,9 @@ impl Driver {
         SocketsOffer { at: node.clone(), sockets_stay: self.sockets == SocketPlace::Home }
     }
 
-    fn copy_round(&mut self, number: u32) -> Done {
-        let Some(mut tree) = self.tree.take() else { return gone() };
-        if number == 1 {
-            self.stats.enter("precopy", self.peer.sent_bytes());
-        }
-        let done = self.copy_round_of(&mut tree, number);
-        self.tree = Some(tree);
-        done
-    }
-
-    fn copy_round_of(&mut self, tree: &mut checkpoint::Source, number: u32) -> Done {
-        if number == 1
-            && let Err(error) = self.send_output()
-        {
-            return Done::Broken(error);
-        }
-        let begun = Instant::now();
-        let mut sink = self.sink(Some(number));
-        let result = tree.copy_round(&mut sink);
-        if let Some(error) = sink.broken.take() {
-            return Done::Broken(error);
-        }
-        let stats = match result {
-            Ok(stats) => stats,
-            Err(error) => return blocked(&error),
-        };
-        if let Err(error) = self.peer.flush() {
-            return Done::Broken(error);
-        }
-        let next = self.policy.after_round(stats, begun.elapsed());
-        tracing::info!(round = number, bytes = stats.bytes, left = stats.dirty_left, ?next, "round copied");
-        let sockets = match (number == 1).then(|| self.send_preview(tree)).transpose() {
-            Ok(sockets) => sockets.unwrap_or(0),
-            Err(done) => return done,
-        };
-        if number == 1
-            && self.wants_early_files
-            && let Err(done) = self.send_early_files(tree)
-        {
-            return done;
-        }
-        // The job keeps writing to its memory while the target makes many sockets.
-        let again = matches!(next, Next::Round) || sockets > MANY_SOCKETS;
-        let is_behind = !again && self.files_copied.take_if(|copied| copied.elapsed() > LONG_PRECOPY).is_some();
-        if is_behind {
-            self.files.catch_up();
-        }
-        Done::With(Event::RoundCopied { again: again || is_behind })
-    }
-
-    /// Announces the job's sockets to the target. Returns their number.
-    fn send_preview(&mut self, tree: &mut checkpoint::Source) -> Result<usize, Done> {
-        let parts = tree.preview(&self.job.externals(), PREVIEW_SLOTS).map_err(|error| blocked(&error))?;
-        for part in &parts {
-            let data = pack(part).map_err(|error| failed(error.to_string()))?;
-            let message = Message::Section { kind: SectionKind::Preview, data: &data };
-            self.peer.send(&message).map_err(Done::Broken)?;
-            self.precopy_sockets(part)?;
-        }
-        self.peer.flush().map_err(Done::Broken)?;
-        Ok(parts.iter().map(|part| part.slots.len()).sum())
-    }
-
-    fn send_early_files(&mut self, tree: &mut checkpoint::Source) -> Result<(), Done> {
-        let mut broken = None;
-        let sent = tree.early_files(&mut |data| {
-            self.peer.send(&Message::Section { kind: SectionKind::EarlyFiles, data }).map_err(|error| {
-                let kind = error.kind();
-                broken = Some(error);
-                kind.into()
-            })
-        });
-        match (broken, sent) {
-            (Some(error), _) => Err(Done::Broken(error)),
-            (None, sent) => sent.map_err(|error| blocked(&error)),
-        }
-    }
-
     /// Whether this shim sends the sockets: they are here and move with the process.
     fn sends_sockets(&self) -> bool {
         self.sockets == SocketPlace::Along && self.job.home.is_none()
-    }
-
-    /// Sends images of these sockets.
-    fn precopy_sockets(&mut self, part: &checkpoint::Preview) -> Result<(), Done> {
-        if !self.sends_sockets() {
-            return Ok(());
-        }
-        let key = |&(_, key): &(_, ExternalKey)| match key {
-            ExternalKey::Socket(number) => Some(SocketKey(number)),
-            ExternalKey::Stdio(_) => None,
-        };
-        let keys = part.slots.iter().filter_map(key).collect();
-        let precopied = self.job.plane.preview(keys, !self.precopied).map_err(|error| failed(in_words(&error)))?;
-        self.precopied = true;
-        if precopied.is_empty() {
-            return Ok(());
-        }
-        let data = precopied.to_bytes().map_err(|error| failed(error.to_string()))?;
-        let message = Message::Section { kind: SectionKind::NetPreview, data: &data };
-        self.peer.send(&message).map_err(Done::Broken)
-    }
-
-    fn freeze(&mut self) -> Done {
-        if let Err(reason) = daemon::check(&self.job.shared.file.control) {
-            let remedy = "repeat the command when the daemon and the cluster store respond again; see migd doctor";
-            return Done::Failed(vec![Obstacle::new("store_unavailable", reason).remedy(remedy.to_owned())]);
-        }
-        if let Err(error) = self.peer.flush() {
-            return Done::Broken(error);
-        }
-        self.stats.enter("freeze", self.peer.sent_bytes());
-        if let Some(group) = self.job.shared.group.get() {
-            group.hurry();
-        }
-        self.stats.stop(self.peer.sent_bytes());
-        let Some(tree) = &mut self.tree else { return gone() };
-        if let Err(error) = tree.freeze() {
-            return blocked(&error);
-        }
-        self.files.begin_last_round();
-        // This must come first: the net thread is about to freeze the sockets while this thread dumps the processes,
-        // and can't answer meanwhile.
-        let externals = self.job.externals();
-        let net = match self.job.plane.begin_freeze(self.sockets == SocketPlace::Home, self.precopied) {
-            Ok(net) => net,
-            Err(error) => return failed(in_words(&error)),
-        };
-        let stdio = match self.job.stdio.freeze() {
-            Ok(stdio) => stdio,
-            Err(error) => return failed(format!("the job's standard input: {error}")),
-        };
-        self.frozen = Some((net, stdio, externals));
-        Done::With(Event::Frozen)
-    }
-
-    fn send_residual(&mut self) -> Done {
-        self.stats.enter("dump", self.peer.sent_bytes());
-        let (Some(mut tree), Some((net, stdio, externals))) = (self.tree.take(), self.frozen.take()) else {
-            return gone();
-        };
-        let done = self.send_residual_of(&mut tree, net, &stdio, &externals);
-        self.tree = Some(tree);
-        done
-    }
-
-    fn send_residual_of(
-        &mut self,
-        tree: &mut checkpoint::Source,
-        net: Freezing,
-        stdio: &StdioImage,
-        externals: &Externals,
-    ) -> Done {
-        let mut sink = self.sink(None);
-        let memory = tree.dump_memory(&mut sink);
-        if let Some(error) = sink.broken.take() {
-            return Done::Broken(error);
-        }
-        let memory = match memory {
-            Ok(memory) => memory,
-            Err(error) => return blocked(&error),
-        };
-        // All output must arrive before the streams' image, with which the target continues.
-        if let Err(error) = self.send_output() {
-            return Done::Broken(error);
-        }
-        // The sockets' image is ready first: the target uses it while the processes are dumped.
-        let sends_sockets = self.sends_sockets();
-        let peer = &mut self.peer;
-        let (image, sent) = std::thread::scope(|scope| {
-            let sent = scope.spawn(|| {
-                let net = net.finish().map_err(|error| Unsent::Unmade(in_words(&error)))?;
-                let in_words = |error: io::Error| Unsent::Unmade(error.to_string());
-                let stdio = pack_image(stdio).map_err(in_words)?;
-                let net = net.to_bytes().map_err(|error| Unsent::Unmade(error.to_string()))?;
-                peer.send_section(SectionKind::Shim, &stdio).map_err(Unsent::Broken)?;
-                peer.send_section(SectionKind::Net, &net).map_err(Unsent::Broken)?;
-                if sends_sockets {
-                    let whole = Message::Section { kind: SectionKind::Net, data: &[] };
-                    peer.send(&whole).and_then(|()| peer.flush()).map_err(Unsent::Broken)?;
-                }
-                Ok([(SectionKind::Shim, stdio.len() as u64), (SectionKind::Net, net.len() as u64)])
-            });
-            let image = tree.dump_rest(externals, memory);
-            let panicked = |_| Err(Unsent::Unmade("the thread that packs the sockets panicked".to_owned()));
-            (image, sent.join().unwrap_or_else(panicked))
-        });
-        self.stats.enter("residual", self.peer.sent_bytes());
-        let mut sections = match sent {
-            Ok(sections) => sections.to_vec(),
-            Err(Unsent::Broken(error)) => return Done::Broken(error),
-            Err(Unsent::Unmade(reason)) => return failed(reason),
-        };
-        let (late, image) = match image.and_then(|image| Ok((self.files.late(tree, &image)?, image.to_bytes()))) {
-            Ok((late, Ok(image))) => (late, image),
-            Ok((_, Err(error))) => return failed(error.to_string()),
-            Err(error) => return blocked(&error),
-        };
-        let sent = self.peer.send_section(SectionKind::Tree, &image);
-        if let Err(error) = sent.and_then(|()| self.peer.flush()) {
-            return Done::Broken(error);
-        }
-        sections.extend([(SectionKind::Tree, image.len() as u64), (SectionKind::Output, self.output_bytes)]);
-        if self.files.are_copied() || late.is_some() {
-            self.stats.enter("files", self.peer.sent_bytes());
-            if let Err(obstacles) = self.files.finish(late) {
-                return Done::Failed(obstacles);
-            }
-        }
-        // What took long to take apart takes long to put together: giving up then would leave the job a longer pause for nothing.
-        self.peer.allow_commit(COMMIT_SHARE * self.stats.stood_still());
-        self.stats.enter("commit", self.peer.sent_bytes());
-        Done::With(Event::ResidualSent { sections })
     }
 
     /// Sends the output that the log has got since the last call.
@@ -603,18 +370,6 @@ impl Driver {
             self.peer.send(&Message::Section { kind: SectionKind::Output, data: &data })?;
         }
         Ok(())
-    }
-
-    fn sink(&mut self, round: Option<u32>) -> PeerSink<'_> {
-        PeerSink {
-            peer: &mut self.peer,
-            broken: None,
-            progress: &self.progress,
-            phase: self.stats.phase(),
-            round,
-            total: self.memory_bytes,
-            reported: Instant::now(),
-        }
     }
 
     /// Resumes the job here.
@@ -744,69 +499,4 @@ fn blocked(error: &checkpoint::Error) -> Done {
 
 fn gone() -> Done {
     failed("the job's processes are no longer attached".to_owned())
-}
-
-/// Ends the net thread of a job that left at `left`, and writes the packets that waited in its TUN device back into the
-/// device: the kernel routes them like new ones, to the job's new node. Packets that have waited too long are dropped.
-pub fn forward_strays(plane: &NetPlane, left: Instant) {
-    let tun = match plane.retire() {
-        Ok(tun) => Tun::from(tun),
-        Err(error) => return tracing::warn!(error = in_words(&error), "packets in the old TUN are lost"),
-    };
-    let waited = left.elapsed();
-    if waited >= STRAYS_LAST {
-        return tracing::warn!(?waited, "packets in the old TUN are too old to be sent after the job");
-    }
-    let mut packets = Vec::new();
-    let mut buffer = vec![0; PACKET_BYTES];
-    while packets.len() < MAX_STRAYS
-        && let Ok(count) = tun.receive(&mut buffer)
-    {
-        packets.push(buffer[..count].to_vec());
-    }
-    let total = packets.len();
-    let lost = packets.iter().filter(|packet| tun.send(&[io::IoSlice::new(packet)]).is_err()).count();
-    tracing::info!(total, lost, "packets that waited were sent after the job");
-}
-
-/// Sends memory to the peer.
-struct PeerSink<'a> {
-    peer: &'a mut Peer,
-    /// Kept here, because the tree's errors don't distinguish the connection's failures from the job's.
-    broken: Option<io::Error>,
-    progress: &'a UnboundedSender<MigrationEvent>,
-    phase: &'static str,
-    round: Option<u32>,
-    total: u64,
-    reported: Instant,
-}
-
-impl PeerSink<'_> {
-    fn keep(&mut self, result: io::Result<()>) -> io::Result<()> {
-        result.map_err(|error| {
-            let kind = error.kind();
-            self.broken = Some(error);
-            io::Error::new(kind, "the connection to the target broke")
-        })
-    }
-}
-
-impl MemorySink for PeerSink<'_> {
-    fn layout(&mut self, layout: checkpoint::Layout) -> io::Result<()> {
-        let data = pack(&layout)?;
-        let result = self.peer.send(&Message::Layout(&data));
-        self.keep(result)
-    }
-
-    fn pages(&mut self, chunk: MemoryChunk<'_>) -> io::Result<()> {
-        let MemoryChunk { process, address, data } = chunk;
-        if self.round.is_some() && self.reported.elapsed() >= PROGRESS {
-            self.reported = Instant::now();
-            let event = MigrationEvent::progress(self.phase, self.round, self.peer.sent_bytes(), Some(self.total));
-            // The client may have disconnected.
-            let _ = self.progress.send(event);
-        }
-        let result = self.peer.send_pages(process, address, data);
-        self.keep(result)
-    }
 }

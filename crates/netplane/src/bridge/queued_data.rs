@@ -1,0 +1,79 @@
+//! Copies the data queued in a socket pair without consuming it, and writes such data into a new pair.
+
+use std::io::{ErrorKind, IoSlice, IoSliceMut};
+use std::os::fd::BorrowedFd;
+
+use sys::fds::{self, sockets};
+use sys::unix::{self, Receive};
+
+use super::PAIR_BUFFER;
+use crate::error::NetError;
+
+/// Bytes that wait to be read.
+#[derive(Default)]
+pub(super) struct Waiting {
+    pub(super) bytes: Vec<u8>,
+    /// Which of them is urgent.
+    pub(super) mark: Option<usize>,
+}
+
+/// Copies the bytes that wait to be read, and leaves them there.
+pub(super) fn peek(end: BorrowedFd<'_>) -> Result<Waiting, NetError> {
+    let failed = || NetError::io("copy the unread bytes of a socket");
+    let length = fds::bytes_waiting(end).map_err(failed())?;
+    let mut bytes = vec![0; length];
+    if length == 0 {
+        return Ok(Waiting::default());
+    }
+    if !unix::has_urgent(end) {
+        let count = unix::receive(end, &mut [IoSliceMut::new(&mut bytes)], Receive::PEEK).map_err(failed())?;
+        if count == length {
+            return Ok(Waiting { bytes, mark: None });
+        }
+    }
+    let mark = unix::peek_across_mark(end, &mut bytes).map_err(failed())?;
+    Ok(Waiting { bytes, mark })
+}
+
+/// [`peek`] for an end with SO_PEEK_OFF, which stays as it is and is stored in `offset`.
+pub(super) fn peek_from_start(end: BorrowedFd<'_>, offset: &mut i32) -> Result<Waiting, NetError> {
+    let failed = || NetError::io("access the peek offset of a socket");
+    *offset = sockets::int_option(end, libc::SOL_SOCKET, libc::SO_PEEK_OFF).map_err(failed())?;
+    sockets::set_int_option(end, libc::SOL_SOCKET, libc::SO_PEEK_OFF, -1).map_err(failed())?;
+    let waiting = peek(end);
+    sockets::set_int_option(end, libc::SOL_SOCKET, libc::SO_PEEK_OFF, *offset).map_err(failed())?;
+    waiting
+}
+
+/// Writes all bytes into an end, whose buffer is enlarged meanwhile if necessary.
+pub(super) fn stuff(end: BorrowedFd<'_>, waiting: &Waiting) -> std::io::Result<()> {
+    let Waiting { bytes, mark } = waiting;
+    match *mark {
+        Some(at) if at < bytes.len() => {
+            stuff_with(end, &bytes[..at], &|bytes| unix::send(end, &[IoSlice::new(bytes)]))?;
+            stuff_with(end, &bytes[at..=at], &|bytes| unix::send_urgent(end, bytes[0]).map(|()| 1))?;
+            stuff_with(end, &bytes[at + 1..], &|bytes| unix::send(end, &[IoSlice::new(bytes)]))
+        }
+        _ => stuff_with(end, bytes, &|bytes| unix::send(end, &[IoSlice::new(bytes)])),
+    }
+}
+
+fn stuff_with(
+    end: BorrowedFd<'_>,
+    mut bytes: &[u8],
+    send: &dyn Fn(&[u8]) -> std::io::Result<usize>,
+) -> std::io::Result<()> {
+    let mut room = PAIR_BUFFER / 2;
+    let grown = !bytes.is_empty();
+    while !bytes.is_empty() {
+        match send(bytes) {
+            Ok(count) => bytes = &bytes[count..],
+            Err(error) if error.kind() == ErrorKind::WouldBlock && room < 1 << 29 => {
+                room *= 2;
+                unix::set_send_buffer(end, room)?;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    if grown { unix::set_send_buffer(end, PAIR_BUFFER / 2) } else { Ok(()) }
+}

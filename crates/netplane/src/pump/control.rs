@@ -1,0 +1,168 @@
+//! Executes the commands of [`super::commands`] in the net thread: park, freeze, resume and queries.
+
+use std::io;
+use std::os::fd::AsFd;
+use std::rc::Rc;
+use std::time::Duration;
+
+use sys::epoll::{Events, Interest};
+
+use super::commands::Command;
+use super::{EVENTS_A_ROUND, Pump, TOKEN_LINES, TOKEN_LISTENER};
+use crate::error::NetError;
+use crate::eth0::forwarder::Amount;
+use crate::home::HomeServer;
+use crate::image::NetImage;
+use crate::image::preview::NetPreview;
+
+impl Pump {
+    /// Handles all queued commands. Sending a reply fails only if the caller has stopped waiting for it.
+    pub(super) fn handle_commands(&mut self) -> std::ops::ControlFlow<()> {
+        self.mailbox.wake.clear();
+        while let Ok(command) = self.mailbox.commands.try_recv() {
+            match command {
+                Command::Park(answer) => {
+                    self.park();
+                    let _ = answer.send(());
+                }
+                Command::Precopy { keys, reset, answer } => {
+                    if reset {
+                        self.bridge.reset_precopied();
+                    }
+                    let (stack, sockets) = self.bridge.precopy(&keys);
+                    let _ = answer.send(NetPreview { stack, sockets });
+                }
+                Command::Freeze { stays, changed_only, answer } => {
+                    self.park();
+                    let _ = answer.send(self.freeze(stays, changed_only));
+                }
+                Command::BecomeHome { epoch, board, answer } => {
+                    let ids = self.bridge.ids();
+                    self.bridge.leave();
+                    // The process's own node answers its calls.
+                    drop(self.epoll.remove(self.bridge.listener().as_fd()));
+                    self.wire = None;
+                    let home = HomeServer::new(epoch, ids.into_iter(), Rc::clone(&self.epoll), board);
+                    self.bridge.stack.become_home(home);
+                    self.unpark();
+                    let _ = answer.send(());
+                }
+                Command::AddLine { line, peer, answer } => {
+                    if let Some((home, _)) = self.bridge.stack.as_home() {
+                        home.add_line(line, peer, |line| TOKEN_LINES + line);
+                    }
+                    let _ = answer.send(());
+                }
+                Command::Abandon(reason) => {
+                    let now = self.clock.now();
+                    if let Some((home, stack)) = self.bridge.stack.as_home() {
+                        home.abandon(reason, stack, now);
+                        self.round();
+                    }
+                }
+                Command::Resume(answer) => {
+                    self.unpark();
+                    let _ = answer.send(());
+                }
+                Command::Retire(answer) => {
+                    self.park();
+                    // The caller's duplicate outlives this thread, which only has to end now.
+                    match self.tun.as_fd().try_clone_to_owned() {
+                        Ok(tun) => _ = answer.send(tun),
+                        Err(error) => tracing::error!(%error, "can't hand the TUN device over"),
+                    }
+                    self.recorder.end();
+                    // Each of the job's sockets is about to hang up, which is no reason to wake.
+                    let mut next = crossbeam::channel::Select::new();
+                    next.recv(&self.mailbox.commands);
+                    next.ready();
+                }
+                Command::Record { number, snap_length, answer } => {
+                    let _ = answer.send(self.recorder.claim(number, snap_length));
+                }
+                Command::Describe(answer) => {
+                    if !self.parked {
+                        self.bridge.sweep();
+                    }
+                    let _ = answer.send(self.bridge.describe());
+                }
+                Command::Keys(answer) => _ = answer.send((self.bridge.descriptor_keys(), self.bridge.landlock_calls)),
+                Command::RefusedQueue(answer) => _ = answer.send(self.bridge.refused_queue()),
+                Command::IsQuiet(answer) => {
+                    let home_works = self.bridge.stack.as_home().is_some_and(|(home, _)| home.has_work());
+                    let quiet = !home_works && self.bridge.is_quiet();
+                    let _ = answer.send(quiet);
+                }
+                Command::Stop => return std::ops::ControlFlow::Break(()),
+            }
+        }
+        std::ops::ControlFlow::Continue(())
+    }
+
+    fn freeze(&mut self, stays: bool, changed_only: bool) -> Result<NetImage, NetError> {
+        let now = self.clock.now();
+        self.bridge.set_now(now);
+        self.note_all().map_err(NetError::io("read the events of the sockets"))?;
+        let changed_only = changed_only && !stays;
+        let bridge = self.bridge.freeze(changed_only)?;
+        let stack = match (stays, changed_only) {
+            (true, _) => None,
+            (false, true) => self.bridge.stack.freeze_changed(now),
+            (false, false) => self.bridge.stack.freeze(now),
+        };
+        let remote = if stack.is_none() { Some(self.bridge.stack.remote_image(&self.bridge.ids())?) } else { None };
+        let packets = self.bridge.stack.as_home().map(|(home, _)| home.kept_packets()).unwrap_or_default();
+        let inner = self.bridge.stack.freeze_inner(now);
+        Ok(NetImage { stack, away: remote, inner, bridge, recordings: self.recorder.freeze(), packets })
+    }
+
+    /// Notes all events so far.
+    fn note_all(&mut self) -> io::Result<()> {
+        let mut events = Events::with_capacity(EVENTS_A_ROUND);
+        loop {
+            self.epoll.wait(&mut events, Some(Duration::ZERO))?;
+            for event in events.iter() {
+                self.note(event.token, event.ready);
+            }
+            // A level-triggered event, such as that of a command, is reported each time and must not keep the thread
+            // here.
+            if events.iter().count() < EVENTS_A_ROUND {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Stops handling everything but commands. The seccomp listener is level-triggered and would keep waking the
+    /// thread.
+    fn park(&mut self) {
+        if !self.parked {
+            self.parked = true;
+            // What the job's kernel has sent isn't part of the image.
+            self.send_from_job(Amount::Everything);
+            drop(self.epoll.modify(self.bridge.listener().as_fd(), TOKEN_LISTENER, Interest::empty()));
+        }
+    }
+
+    fn unpark(&mut self) {
+        if self.parked {
+            self.parked = false;
+            self.tun_readable = true;
+            if let Some(wire) = &mut self.wire {
+                wire.readable = true;
+                self.late_packets.drain(..).for_each(|(header, packet)| wire.receive(&header, &packet));
+                self.bridge.observers.look();
+            }
+            drop(self.epoll.modify(self.bridge.listener().as_fd(), TOKEN_LISTENER, Interest::IN));
+            let now = self.clock.now();
+            self.bridge.set_now(now);
+            if let Some(remote) = self.bridge.stack.as_remote() {
+                remote.activate();
+            }
+            if let Some((home, _)) = self.bridge.stack.as_home() {
+                home.thaw();
+            }
+            // The pairs' events were noted meanwhile; the next round handles them.
+            self.bridge.enqueue_busy();
+        }
+    }
+}

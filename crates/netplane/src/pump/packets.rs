@@ -1,0 +1,216 @@
+//! The packet path: reads packets from the TUN device into the stack, and writes outgoing packets to the device.
+
+use std::io::{self, IoSlice};
+
+use netstack::{Checksum, Handled, Instant, RxPacket};
+use sys::tun;
+
+use super::{BULK_LEN, Pump};
+use crate::bridge::Bridge;
+use crate::bridge::zero_copy::BATCH;
+use crate::capture::pcapng::Direction;
+use crate::eth0::forwarder::{self, Amount, Viewers, WHOLE, Wire};
+use crate::filters::syn_limiter::is_syn;
+
+/// Bytes of packets read in one round before sockets are served: enough to batch, few enough to keep the answer prompt and in
+/// the processor's cache.
+const BYTES_A_ROUND: usize = 512 << 10;
+/// Rounds in a row, while packets wait, before data in order is acknowledged.
+const ROUNDS_A_SERIES: u32 = 4;
+/// The least that a packet counts, in bytes. A round has to read more acknowledgements than it sends packets, or they
+/// pile up.
+const PACKET_WEIGHT: usize = 2 << 10;
+
+impl Pump {
+    pub(super) fn receive_packets(&mut self) {
+        if self.slots.is_short() {
+            self.bridge.settle_loans();
+        }
+        let mut budget = BYTES_A_ROUND;
+        while budget > 0 && self.tun_readable {
+            let count = self.read_batch(&mut budget);
+            (0..count).for_each(|place| self.handle_packet(place));
+        }
+    }
+
+    /// Reads packets until there is none or the batch is full; returns how many.
+    fn read_batch(&mut self, budget: &mut usize) -> usize {
+        for place in 0..BATCH {
+            match self.tun.receive(self.slots.buffer(place)) {
+                Ok(length) => {
+                    self.slots.set_length(place, length);
+                    *budget = budget.saturating_sub(length.max(PACKET_WEIGHT));
+                }
+                Err(error) => {
+                    self.tun_readable = false;
+                    if error.kind() != io::ErrorKind::WouldBlock {
+                        tracing::warn!(%error, "can't read the TUN device");
+                    }
+                    return place;
+                }
+            }
+        }
+        BATCH
+    }
+
+    /// Handles one packet of the batch.
+    fn handle_packet(&mut self, place: usize) {
+        let Pump {
+            bridge,
+            wire,
+            slots,
+            recorder,
+            busy_poll,
+            packet_steering,
+            cpu_pinning,
+            syn_limiter,
+            is_flooded,
+            clock,
+            ..
+        } = self;
+        let (whole, lender) = slots.packet(place);
+        let Some((header_bytes, data)) = whole.split_first_chunk() else {
+            return;
+        };
+        let header = tun::Header::decode(header_bytes);
+        let checksum = match header.checksum {
+            tun::Checksum::Full => Checksum::Verify,
+            tun::Checksum::Partial { .. } | tun::Checksum::Verified => Checksum::Verified,
+        };
+        let is_bulk = whole.len() >= BULK_LEN;
+        if is_bulk {
+            busy_poll.note_bulk();
+            cpu_pinning.note_bulk();
+        }
+        let gso_size = header.segmentation.map(|segmentation| segmentation.size);
+        if recorder.is_on() {
+            recorder.packet(Direction::In, &[data]);
+        }
+        if !syn_limiter.admits(data, || clock.now()) {
+            *is_flooded = true;
+            return;
+        }
+        if is_syn(data) {
+            bridge.sweep_for_syn();
+        }
+        let handled = bridge.handle_packet(RxPacket { data, checksum, gso_size }, lender);
+        if is_bulk && bridge.lends_to_several() {
+            packet_steering.note_bulk();
+        }
+        if handled == Handled::Foreign {
+            pass_to_job(wire.as_mut(), bridge, header_bytes, data);
+        } else if bridge.observers.any()
+            && let Some(wire) = wire
+        {
+            let to = if bridge.observers.any_raw() { forwarder::viewers(data) } else { Viewers::PacketSockets };
+            wire.show(&[data], to);
+        }
+        while let Some(packet) = bridge.stack.poll_foreign() {
+            pass_to_job(wire.as_mut(), bridge, &WHOLE, &packet);
+        }
+        slots.advance(place);
+    }
+
+    /// Reports to the stack whether more packets wait, which the next round reads. Every [`ROUNDS_A_SERIES`] rounds the
+    /// answer is no, so that no sender waits for its acknowledgment while others send.
+    pub(super) fn note_more_packets(&mut self) {
+        self.rounds_held = if self.tun_readable { (self.rounds_held + 1) % ROUNDS_A_SERIES } else { 0 };
+        if let Some(stack) = self.bridge.stack.as_here() {
+            stack.set_more_queued(self.rounds_held > 0);
+        }
+    }
+
+    pub(super) fn transmit(&mut self, now: Instant) {
+        while let Some(packet) = self.bridge.stack.poll_transmit(now) {
+            if self.recorder.is_on() {
+                self.recorder.packet(Direction::Out, &[packet.header, packet.payload[0], packet.payload[1]]);
+            }
+            if self.bridge.observers.any()
+                && let Some(wire) = &mut self.wire
+            {
+                wire.show(&[packet.header, packet.payload[0], packet.payload[1]], Viewers::PacketSockets);
+            }
+            if packet.payload[0].len() >= BULK_LEN {
+                self.busy_poll.note_bulk();
+                self.packet_steering.note_bulk();
+            }
+            self.is_flooded |= self.kernel_filter.note_sent(now, packet.header);
+            let header = tun::Header {
+                checksum: packet.checksum.map_or(tun::Checksum::Full, |checksum| tun::Checksum::Partial {
+                    start: checksum.start,
+                    offset: checksum.offset,
+                }),
+                segmentation: packet.gso.map(|gso| tun::Segmentation {
+                    size: gso.size,
+                    header_len: gso.header_len,
+                    v6: gso.v6,
+                    ecn: gso.ecn,
+                }),
+            }
+            .encode();
+            let slices = [
+                IoSlice::new(&header),
+                IoSlice::new(packet.header),
+                IoSlice::new(packet.payload[0]),
+                IoSlice::new(packet.payload[1]),
+            ];
+            // A packet that the kernel refuses is a lost packet, which TCP sends again.
+            if let Err(error) = self.tun.send(&slices) {
+                if self.refused_packets.is_power_of_two() || self.refused_packets == 0 {
+                    tracing::warn!(%error, count = self.refused_packets + 1, "the TUN device refuses packets");
+                }
+                self.refused_packets += 1;
+            }
+        }
+    }
+
+    /// Passes on the packets that the job's kernel has sent, to the TUN device or to the job's home.
+    pub(super) fn send_from_job(&mut self, amount: Amount) {
+        let Pump { bridge, wire, tun, recorder, .. } = self;
+        let Some(wire) = wire else { return };
+        wire.sends_tcp = bridge.observers.any();
+        match bridge.stack.as_remote() {
+            Some(remote) => wire.send_outward(amount, recorder, &mut |header, packet| {
+                remote.send_packet(header, packet);
+                Ok(())
+            }),
+            None => wire.send_outward(amount, recorder, &mut |header, packet| {
+                tun.send(&[IoSlice::new(header), IoSlice::new(packet)])
+            }),
+        }
+    }
+
+    /// Attaches the kernel's filter when a flood was noticed, and turns its maps when that is due.
+    pub(super) fn tend_kernel_filter(&mut self, now: Instant) {
+        let Pump { bridge, kernel_filter, is_flooded, tun, .. } = self;
+        let due = kernel_filter.due().is_some_and(|due| due <= now);
+        if !due && !*is_flooded {
+            return;
+        }
+        let stack = bridge.stack.as_here();
+        let flows = stack.as_deref().into_iter().flat_map(|stack| {
+            stack.sockets().filter_map(|id| {
+                let (local, remote) = stack.tcp_endpoints(id);
+                local.zip(remote)
+            })
+        });
+        *is_flooded = false;
+        if due {
+            kernel_filter.turn(now, tun, flows);
+        } else {
+            kernel_filter.begin(now, tun, flows);
+        }
+    }
+}
+
+/// Passes a packet that isn't for the stack to the kernel of the job's programs, here or on another node.
+fn pass_to_job(wire: Option<&mut Wire>, bridge: &mut Bridge, header: &[u8; tun::HEADER_LEN], packet: &[u8]) {
+    match wire {
+        Some(wire) => wire.receive(header, packet),
+        None => {
+            if let Some((home, _)) = bridge.stack.as_home() {
+                home.send_packet(header, packet);
+            }
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! The pause: stops the job and sends its remaining state (the residual).
+
+use std::io;
+
+use handoff::message::{Message, SectionKind};
+use handoff::source::Event;
+
+use super::{Done, Driver, blocked, failed, gone};
+use crate::job::Externals;
+use crate::migration::{in_words, pack_image};
+use crate::stdio::StdioImage;
+use crate::daemon;
+use api::{Obstacle, SocketPlace};
+use netplane::Freezing;
+
+/// The target has this many times the time that the job has stood still by then to complete it, or the usual limit if that is longer. A
+/// PostgreSQL takes three times as long to put together as to take apart.
+const COMMIT_SHARE: u32 = 8;
+
+/// Why the sockets' image was not sent.
+enum Unsent {
+    Unmade(String),
+    /// The connection broke.
+    Broken(io::Error),
+}
+
+impl Driver {
+    pub(super) fn freeze(&mut self) -> Done {
+        if let Err(reason) = daemon::check(&self.job.shared.file.control) {
+            let remedy = "repeat the command when the daemon and the cluster store respond again; see migd doctor";
+            return Done::Failed(vec![Obstacle::new("store_unavailable", reason).remedy(remedy.to_owned())]);
+        }
+        if let Err(error) = self.peer.flush() {
+            return Done::Broken(error);
+        }
+        self.stats.enter("freeze", self.peer.sent_bytes());
+        if let Some(group) = self.job.shared.group.get() {
+            group.hurry();
+        }
+        self.stats.stop(self.peer.sent_bytes());
+        let Some(tree) = &mut self.tree else { return gone() };
+        if let Err(error) = tree.freeze() {
+            return blocked(&error);
+        }
+        self.files.begin_last_round();
+        // This must come first: the net thread is about to freeze the sockets while this thread dumps the processes,
+        // and can't answer meanwhile.
+        let externals = self.job.externals();
+        let net = match self.job.plane.begin_freeze(self.sockets == SocketPlace::Home, self.precopied) {
+            Ok(net) => net,
+            Err(error) => return failed(in_words(&error)),
+        };
+        let stdio = match self.job.stdio.freeze() {
+            Ok(stdio) => stdio,
+            Err(error) => return failed(format!("the job's standard input: {error}")),
+        };
+        self.frozen = Some((net, stdio, externals));
+        Done::With(Event::Frozen)
+    }
+
+    pub(super) fn send_residual(&mut self) -> Done {
+        self.stats.enter("dump", self.peer.sent_bytes());
+        let (Some(mut tree), Some((net, stdio, externals))) = (self.tree.take(), self.frozen.take()) else {
+            return gone();
+        };
+        let done = self.send_residual_of(&mut tree, net, &stdio, &externals);
+        self.tree = Some(tree);
+        done
+    }
+
+    fn send_residual_of(
+        &mut self,
+        tree: &mut checkpoint::Source,
+        net: Freezing,
+        stdio: &StdioImage,
+        externals: &Externals,
+    ) -> Done {
+        let mut sink = self.sink(None);
+        let memory = tree.dump_memory(&mut sink);
+        if let Some(error) = sink.broken.take() {
+            return Done::Broken(error);
+        }
+        let memory = match memory {
+            Ok(memory) => memory,
+            Err(error) => return blocked(&error),
+        };
+        // All output must arrive before the streams' image, with which the target continues.
+        if let Err(error) = self.send_output() {
+            return Done::Broken(error);
+        }
+        // The sockets' image is ready first: the target uses it while the processes are dumped.
+        let sends_sockets = self.sends_sockets();
+        let peer = &mut self.peer;
+        let (image, sent) = std::thread::scope(|scope| {
+            let sent = scope.spawn(|| {
+                let net = net.finish().map_err(|error| Unsent::Unmade(in_words(&error)))?;
+                let in_words = |error: io::Error| Unsent::Unmade(error.to_string());
+                let stdio = pack_image(stdio).map_err(in_words)?;
+                let net = net.to_bytes().map_err(|error| Unsent::Unmade(error.to_string()))?;
+                peer.send_section(SectionKind::Shim, &stdio).map_err(Unsent::Broken)?;
+                peer.send_section(SectionKind::Net, &net).map_err(Unsent::Broken)?;
+                if sends_sockets {
+                    let whole = Message::Section { kind: SectionKind::Net, data: &[] };
+                    peer.send(&whole).and_then(|()| peer.flush()).map_err(Unsent::Broken)?;
+                }
+                Ok([(SectionKind::Shim, stdio.len() as u64), (SectionKind::Net, net.len() as u64)])
+            });
+            let image = tree.dump_rest(externals, memory);
+            let panicked = |_| Err(Unsent::Unmade("the thread that packs the sockets panicked".to_owned()));
+            (image, sent.join().unwrap_or_else(panicked))
+        });
+        self.stats.enter("residual", self.peer.sent_bytes());
+        let mut sections = match sent {
+            Ok(sections) => sections.to_vec(),
+            Err(Unsent::Broken(error)) => return Done::Broken(error),
+            Err(Unsent::Unmade(reason)) => return failed(reason),
+        };
+        let (late, image) = match image.and_then(|image| Ok((self.files.late(tree, &image)?, image.to_bytes()))) {
+            Ok((late, Ok(image))) => (late, image),
+            Ok((_, Err(error))) => return failed(error.to_string()),
+            Err(error) => return blocked(&error),
+        };
+        let sent = self.peer.send_section(SectionKind::Tree, &image);
+        if let Err(error) = sent.and_then(|()| self.peer.flush()) {
+            return Done::Broken(error);
+        }
+        sections.extend([(SectionKind::Tree, image.len() as u64), (SectionKind::Output, self.output_bytes)]);
+        if self.files.are_copied() || late.is_some() {
+            self.stats.enter("files", self.peer.sent_bytes());
+            if let Err(obstacles) = self.files.finish(late) {
+                return Done::Failed(obstacles);
+            }
+        }
+        // What took long to take apart takes long to put together: giving up then would leave the job a longer pause for nothing.
+        self.peer.allow_commit(COMMIT_SHARE * self.stats.stood_still());
+        self.stats.enter("commit", self.peer.sent_bytes());
+        Done::With(Event::ResidualSent { sections })
+    }
+}
