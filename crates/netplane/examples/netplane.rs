@@ -25,7 +25,8 @@ use std::time::{Duration, Instant};
 use api::NodeAddress;
 use checkpoint::{Event, ExitStatus, Launch, Sandbox, SandboxSpec};
 use netplane::{
-    Board, HomeConnection, NetConfig, NetImage, NetPlane, PeerNode, SocketKey, Stock, filter, furnish_namespace,
+    HomeConnection, NetConfig, NetImage, NetPlane, PeerNode, SharedHomeState, SocketKey, SocketPairPool,
+    configure_namespace, filter,
 };
 use sys::epoll::{Epoll, Events, Interest};
 use sys::fds::sockets::{self, DESCRIPTORS_IN_MESSAGE};
@@ -71,7 +72,7 @@ fn run() -> Result<u8, Failure> {
     let listener = sandbox.take_listener().ok_or("the sandbox has no listener")?;
     let with_prefix = |&address: &IpAddr| (address, if address.is_ipv4() { 16 } else { 64 });
     let prefixed: Vec<(IpAddr, u8)> = addresses.iter().map(with_prefix).collect();
-    let eth0 = furnish_namespace(sandbox.net_namespace(), &prefixed, 1500)?;
+    let eth0 = configure_namespace(sandbox.net_namespace(), &prefixed, 1500)?;
     let spare = std::env::var_os("NETPLANE_HOME").map(|_| sys::tun::Tun::create(&format!("{device}b"))).transpose()?;
     let mut net = Net {
         home: None,
@@ -162,8 +163,8 @@ impl Net {
             // The sockets stay behind.
             None => {
                 let image = through_bytes(&plane.freeze_without_sockets()?)?;
-                plane.become_home(self.step, Board::new()?);
-                plane.add_line(OwnedFd::from(theirs), peer);
+                plane.become_home(self.step, SharedHomeState::new()?);
+                plane.add_relay(OwnedFd::from(theirs).into(), peer);
                 self.home = Some(plane);
                 image
             }
@@ -174,17 +175,17 @@ impl Net {
                     3 => image.stack = home.freeze()?.stack,
                     // The sockets follow it.
                     0 => {
-                        home.add_line(OwnedFd::from(theirs), peer);
+                        home.add_relay(OwnedFd::from(theirs).into(), peer);
                         let (stack, packets) = connection.fetch(self.step + 1, 0, Duration::from_secs(10))?;
                         (image.stack, image.packets) = (Some(Box::new(stack)), packets);
                     }
                     // It goes on to another node.
                     _ => {
-                        home.add_line(OwnedFd::from(theirs), peer);
+                        home.add_relay(OwnedFd::from(theirs).into(), peer);
                         self.home = Some(home);
-                        let line = Some((connection, self.step + 1));
+                        let relay = Some((connection, self.step + 1));
                         drop(plane);
-                        return self.thaw(image, spare, line);
+                        return self.thaw(image, spare, relay);
                     }
                 }
                 drop(plane);
@@ -193,12 +194,12 @@ impl Net {
                 return self.thaw(image, tun, None);
             }
         };
-        let line = Some((connection, self.step + 1));
-        self.thaw(image, spare, line)
+        let relay = Some((connection, self.step + 1));
+        self.thaw(image, spare, relay)
     }
 
-    fn thaw(&self, image: NetImage, tun: OwnedFd, line: Option<(HomeConnection, u64)>) -> Result<Thawed, Failure> {
-        Ok(NetPlane::thaw(self.config()?, image, tun, self.listener.try_clone()?, Stock::new(None)?, line)?)
+    fn thaw(&self, image: NetImage, tun: OwnedFd, relay: Option<(HomeConnection, u64)>) -> Result<Thawed, Failure> {
+        Ok(NetPlane::thaw(self.config()?, image, tun, self.listener.try_clone()?, SocketPairPool::new(None)?, relay)?)
     }
 }
 

@@ -5,7 +5,7 @@ use std::os::fd::OwnedFd;
 
 use sys::multicast::MulticastSocket;
 
-use crate::capture::Site;
+use crate::capture::CaptureSite;
 
 /// Parameters of a job's net plane.
 #[derive(Debug)]
@@ -22,13 +22,13 @@ pub struct NetConfig {
     /// end whose descriptor no call has shown yet. Freezing needs that after a thaw, and when programs have passed
     /// descriptors on.
     pub init_pid: Option<i32>,
-    /// The device in the job's namespace through which everything but TCP goes ([`crate::furnish_namespace`]). Without
+    /// The device in the job's namespace through which everything but TCP goes ([`crate::configure_namespace`]). Without
     /// it no datagram leaves the job.
     pub eth0: Option<OwnedFd>,
     /// The node's networks, if the job may use multicast and broadcast there.
     pub multicast: Vec<MulticastSocket>,
     /// The node and device that recordings of the job's packets name.
-    pub site: Site,
+    pub site: CaptureSite,
 }
 
 impl Default for NetConfig {
@@ -40,7 +40,7 @@ impl Default for NetConfig {
             init_pid: None,
             eth0: None,
             multicast: Vec::new(),
-            site: Site::default(),
+            site: CaptureSite::default(),
         }
     }
 }

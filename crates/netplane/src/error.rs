@@ -4,7 +4,7 @@ use std::io;
 
 use api::sockets::SocketKey;
 
-use crate::capture::RECORDINGS;
+use crate::capture::CAPTURES_MAX;
 
 /// Why the net plane can't do what it was asked.
 #[derive(Debug, thiserror::Error)]
@@ -42,7 +42,7 @@ pub enum NetError {
     #[error("the image of the job's sockets needs a line to their home")]
     NoLine,
     /// The job has as many recordings as it may have.
-    #[error("the job has {RECORDINGS} recordings already, which is the maximum; end one of its `migd pcap` first")]
+    #[error("the job has {CAPTURES_MAX} recordings already, which is the maximum; end one of its `migd pcap` first")]
     Recordings,
     /// The net thread is gone.
     #[error("the job's net thread has ended; see the shim's log for the reason")]

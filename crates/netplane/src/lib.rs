@@ -17,6 +17,8 @@
 
 mod bridge;
 mod capture;
+#[doc(hidden)]
+mod compat;
 mod config;
 mod error;
 mod eth0;
@@ -29,16 +31,20 @@ mod random;
 mod stack;
 
 pub use api::sockets::{Protocol, SocketDescription, TcpDetail};
-pub use bridge::pair_pool::Stock;
-pub use bridge::{BridgeImage, DescriptorKeys, RefusedQueue, SocketKey};
+pub use bridge::pair_pool::SocketPairPool;
+pub use bridge::{BridgeImage, DescriptorKeys, RefusedAsyncIo, SocketKey};
 pub use capture::pcapng::{ENHANCED_PACKET, header as packet_block_header};
-pub use capture::{PacketStream, RecordingImage, Site};
+pub use capture::{CaptureImage, CaptureSite, PacketStream};
 pub use config::NetConfig;
 pub use error::NetError;
-pub use eth0::namespace::furnish_namespace;
+pub use eth0::namespace::configure_namespace;
 pub use eth0::udp_sockets::datagram_sockets;
 pub use filters::seccomp::filter;
-pub use home::{Board, HomeConnection, HomeState, LineBoard, PeerNode, RemoteStackImage};
+pub use home::{HomeConnection, HomeState, PeerNode, RelayStats, RemoteStackImage, SharedHomeState};
 pub use image::NetImage;
 pub use image::preview::{NetPreview, Precopied};
-pub use plane::{Freezing, NetPlane};
+pub use plane::{NetPlane, PendingFreeze};
+
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use compat::*;

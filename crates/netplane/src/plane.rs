@@ -10,12 +10,12 @@ use crossbeam::channel::{Receiver, Sender, bounded, unbounded};
 use identity::LinkEnd;
 use sys::epoll::EventFd;
 
-use crate::bridge::pair_pool::Stock;
-use crate::bridge::{DescriptorKeys, RefusedQueue, SocketKey};
+use crate::bridge::pair_pool::SocketPairPool;
+use crate::bridge::{DescriptorKeys, RefusedAsyncIo, SocketKey};
 use crate::capture::PacketStream;
 use crate::config::NetConfig;
 use crate::error::NetError;
-use crate::home::{Board, HomeConnection, PeerNode};
+use crate::home::{HomeConnection, PeerNode, SharedHomeState};
 use crate::image::NetImage;
 use crate::image::preview::NetPreview;
 use crate::pump::commands::{Command, Mailbox};
@@ -32,11 +32,11 @@ pub struct NetPlane {
 
 /// A freeze under way.
 #[derive(Debug)]
-pub struct Freezing {
+pub struct PendingFreeze {
     image: Receiver<Result<NetImage, NetError>>,
 }
 
-impl Freezing {
+impl PendingFreeze {
     /// Waits for the image.
     ///
     /// # Errors
@@ -66,10 +66,10 @@ impl NetPlane {
         image: NetImage,
         tun: OwnedFd,
         listener: OwnedFd,
-        stock: Stock,
+        pair_pool: SocketPairPool,
         home: Option<(HomeConnection, u64)>,
     ) -> Result<(NetPlane, BTreeMap<SocketKey, OwnedFd>), NetError> {
-        NetPlane::launch(config, Start::Thaw(Box::new(image), stock, home), tun, listener)
+        NetPlane::launch(config, Start::Thaw(Box::new(image), pair_pool, home), tun, listener)
     }
 
     fn launch(
@@ -99,11 +99,11 @@ impl NetPlane {
         Ok((plane, programs_ends))
     }
 
-    fn ask<T>(&self, command: impl FnOnce(Sender<T>) -> Command) -> Result<T, NetError> {
-        let (sender, answer) = bounded(1);
+    fn request<T>(&self, command: impl FnOnce(Sender<T>) -> Command) -> Result<T, NetError> {
+        let (sender, reply) = bounded(1);
         self.commands.send(command(sender)).map_err(|_| NetError::Stopped)?;
         self.wake.signal();
-        answer.recv().map_err(|_| NetError::Stopped)
+        reply.recv().map_err(|_| NetError::Stopped)
     }
 
     /// Parks the plane and takes its image. Every thread of the job must be stopped already. On an error the plane stays parked;
@@ -118,18 +118,18 @@ impl NetPlane {
     /// # Errors
     /// [`NetError::Stopped`].
     pub fn preview(&self, keys: Vec<SocketKey>, reset: bool) -> Result<NetPreview, NetError> {
-        self.ask(|answer| Command::Precopy { keys, reset, answer })
+        self.request(|reply| Command::Precopy { keys, reset, reply })
     }
 
     /// Parks the plane and begins to take its image, so that the caller can do something else meanwhile: when this
     /// returns, no byte moves any more. `stays` as in [`NetPlane::freeze_without_sockets`]; `changed_only` leaves out
     /// the sockets that haven't changed since [`NetPlane::preview`].
-    pub fn begin_freeze(&self, stays: bool, changed_only: bool) -> Result<Freezing, NetError> {
-        self.ask(Command::Park)?;
-        let (answer, image) = bounded(1);
-        self.commands.send(Command::Freeze { stays, changed_only, answer }).map_err(|_| NetError::Stopped)?;
+    pub fn begin_freeze(&self, stays: bool, changed_only: bool) -> Result<PendingFreeze, NetError> {
+        self.request(Command::Park)?;
+        let (reply, image) = bounded(1);
+        self.commands.send(Command::Freeze { stays, changed_only, reply }).map_err(|_| NetError::Stopped)?;
         self.wake.signal();
-        Ok(Freezing { image })
+        Ok(PendingFreeze { image })
     }
 
     /// As [`NetPlane::freeze`], for a process whose sockets stay where they are: on this node, or at the job's home.
@@ -139,22 +139,16 @@ impl NetPlane {
 
     /// Makes this frozen plane the home of a job whose process is on another node from now on. The stack continues at
     /// once. The board shows the home's state.
-    pub fn become_home(&self, epoch: u64, board: Board) {
-        if self.ask(|answer| Command::BecomeHome { epoch, board, answer }).is_err() {
+    pub fn become_home(&self, epoch: u64, shared: SharedHomeState) {
+        if self.request(|reply| Command::BecomeHome { epoch, shared, reply }).is_err() {
             tracing::error!("the job's net thread has ended; its connections are lost");
         }
     }
 
-    /// For a home: a node that may get the process has connected. When this returns, the home waits for that node, even
-    /// if the line to the process's present node ends.
-    pub fn add_line(&self, line: OwnedFd, peer: PeerNode) {
-        self.add_link(line.into(), peer);
-    }
-
-    /// As [`NetPlane::add_line`], for a line that may be encrypted.
-    pub fn add_link(&self, line: LinkEnd, peer: PeerNode) {
+    /// As [`NetPlane::add_relay`], for a line that may be encrypted.
+    pub fn add_relay(&self, relay: LinkEnd, peer: PeerNode) {
         // If the net thread has ended, its reason is in the log, and the line is closed.
-        let _ = self.ask(|answer| Command::AddLine { line, peer, answer });
+        let _ = self.request(|reply| Command::AddRelay { relay, peer, reply });
     }
 
     /// For a home: the process is lost. Resets its connections.
@@ -171,7 +165,7 @@ impl NetPlane {
 
     /// Lets a parked plane continue: after a failed move, or after a thaw, right before the job runs.
     pub fn resume(&self) {
-        if self.ask(Command::Resume).is_err() {
+        if self.request(Command::Resume).is_err() {
             tracing::error!("the job's net thread has ended; its connections are lost");
         }
     }
@@ -179,7 +173,7 @@ impl NetPlane {
     /// Returns the TUN device of a parked plane that is about to be dropped, and ends its recordings. Neither the
     /// packets that wait in the device nor the recordings' readers should wait until the drop is done.
     pub fn retire(&self) -> Result<OwnedFd, NetError> {
-        self.ask(Command::Retire)
+        self.request(Command::Retire)
     }
 
     /// Begins to record packets, of which the first `snap_length` bytes are kept, or continues the recording with this
@@ -187,13 +181,13 @@ impl NetPlane {
     ///
     /// # Errors
     /// [`NetError::Stopped`], [`NetError::Recordings`].
-    pub fn record(&self, number: u64, snap_length: u32) -> Result<PacketStream, NetError> {
-        self.ask(|answer| Command::Record { number, snap_length, answer })?.ok_or(NetError::Recordings)
+    pub fn capture(&self, number: u64, snap_length: u32) -> Result<PacketStream, NetError> {
+        self.request(|reply| Command::Record { number, snap_length, reply })?.ok_or(NetError::Recordings)
     }
 
     /// All sockets of the job's programs.
     pub fn describe(&self) -> Vec<SocketDescription> {
-        self.ask(Command::Describe).unwrap_or_default()
+        self.request(Command::Describe).unwrap_or_default()
     }
 
     /// Inode of each program's end, to recognise it in `/proc/PID/fd`: a view that stays up to date.
@@ -203,18 +197,18 @@ impl NetPlane {
 
     /// The same, and how often the job has called landlock_restrict_self(2): all that a dump asks of the net thread.
     pub fn keys_and_landlock_calls(&self) -> (DescriptorKeys, u64) {
-        self.ask(Command::Keys).unwrap_or_default()
+        self.request(Command::Keys).unwrap_or_default()
     }
 
     /// Whether no connection has anything left to send or to have acknowledged (TIME-WAIT doesn't count). Asked after the job
     /// has ended, so that its last bytes still arrive.
     pub fn is_quiet(&self) -> bool {
-        self.ask(Command::IsQuiet).unwrap_or(true)
+        self.request(Command::IsQuiet).unwrap_or(true)
     }
 
     /// The last queue of requests that a program asked for and didn't get.
-    pub fn refused_queue(&self) -> Option<RefusedQueue> {
-        self.ask(Command::RefusedQueue).unwrap_or_default()
+    pub fn refused_async_io(&self) -> Option<RefusedAsyncIo> {
+        self.request(Command::RefusedAsyncIo).unwrap_or_default()
     }
 
     fn join(&mut self) {

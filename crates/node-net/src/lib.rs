@@ -8,6 +8,8 @@
 //! | [`tunnel`] | the ways to nodes on other links |
 
 pub mod bypass;
+#[doc(hidden)]
+mod compat;
 pub mod links;
 pub mod node_settings;
 pub mod tunnel;

@@ -6,11 +6,11 @@
 //! (the kernel answers only for addresses that it routes out of another device than the uplink), but still answer
 //! solicitations, until the daemon removes them ([`clean_up`]).
 //!
-//! A node that is the only way from its link to the job's node announces the job's address there, too ([`carry_to`]).
+//! A node that is the only way from its link to the job's node announces the job's address there, too ([`start_proxying`]).
 //!
 //! There are two routes to a job, with different metrics. The shim's own has [`OWN_METRIC`] and is preferred for as
 //! long as it exists; the route to the owner's node, which the daemon keeps as the directory says, has
-//! [`FOLLOW_METRIC`]. So neither process overwrites the other's route, and at every moment of a commit one of the
+//! [`REMOTE_METRIC`]. So neither process overwrites the other's route, and at every moment of a commit one of the
 //! routes is right. A third one, with [`ANNOUNCED_METRIC`], is the shim's own once more, for as long as neighbours are to
 //! learn that the address is here: the target of a move has a route before it owns the job.
 //!
@@ -30,9 +30,15 @@ use sys::tun::Tun;
 use api::NodeAddress;
 
 use crate::bypass;
-pub use crate::bypass::{ANNOUNCED_METRIC, CARRIED_METRIC, FOLLOW_METRIC, OWN_METRIC};
+pub use crate::bypass::{ANNOUNCED_METRIC, OWN_METRIC, PROXY_METRIC, REMOTE_METRIC};
 use crate::node_settings::{self, Firewall, set};
 use crate::tunnel;
+
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::compat::{
+    CARRIED_METRIC, FOLLOW_METRIC, carry_to, follow, follow_to, hush, is_of_job, stop_carrying, unfollow,
+};
 
 /// Packets that can wait in the TUN device while the job is frozen; peers send again what doesn't fit.
 const QUEUE_PACKETS: u32 = 5000;
@@ -64,18 +70,18 @@ pub struct Links {
     netlink: Netlink,
     packets: PacketSocket,
     /// Whether the addresses are another job's by now.
-    given_up: bool,
+    relinquished: bool,
 }
 
 impl Links {
-    /// As [`Links::create_behind`] on a node that forwards for its jobs, which this node is from now on.
+    /// As [`Links::create_with_firewall`] on a node that forwards for its jobs, which this node is from now on.
     ///
     /// # Errors
-    /// As [`Links::create_behind`].
+    /// As [`Links::create_with_firewall`].
     pub fn create(addresses: &[IpAddr], uplinks: &[String]) -> Result<(Links, OwnedFd), LinkError> {
-        node_settings::make(Firewall::Respect, uplinks);
+        node_settings::apply(Firewall::Respect, uplinks);
         node_settings::forward_for_all();
-        Links::create_behind(Firewall::Respect, addresses, uplinks, None)
+        Links::create_with_firewall(Firewall::Respect, addresses, uplinks, None)
     }
 
     /// Makes the job's TUN device and brings it up, on a node whose [settings](node_settings::make) are made. No packet
@@ -84,7 +90,7 @@ impl Links {
     ///
     /// # Errors
     /// When the kernel refuses a step, which is named.
-    pub fn create_behind(
+    pub fn create_with_firewall(
         firewall: Firewall,
         addresses: &[IpAddr],
         uplinks: &[String],
@@ -115,7 +121,15 @@ impl Links {
             Firewall::Respect => forget_connections(addresses),
         }
         Ok((
-            Links { addresses: addresses.to_vec(), tun: link, mtu, uplinks: found, netlink, packets, given_up: false },
+            Links {
+                addresses: addresses.to_vec(),
+                tun: link,
+                mtu,
+                uplinks: found,
+                netlink,
+                packets,
+                relinquished: false,
+            },
             tun.into(),
         ))
     }
@@ -172,12 +186,12 @@ impl Links {
     ///
     /// What the kernel refuses is only logged: the job runs already, or is about to.
     pub fn announce(&mut self) {
-        self.answer();
+        self.add_proxy_entries();
         self.repeat_announcement();
     }
 
     /// Has neighbours that ask for the addresses get an answer, from the kernel or from a program.
-    fn answer(&mut self) {
+    fn add_proxy_entries(&mut self) {
         for address in &self.addresses {
             let route = Route::host(*address, ANNOUNCED_METRIC);
             if let Err(error) = self.netlink.replace_route(route, Hop::Device(self.tun.index)) {
@@ -194,7 +208,7 @@ impl Links {
     /// Puts back what somebody has removed since [`Links::add_routes`] and [`Links::announce`]: a device that goes down
     /// loses its proxy entries, and one that was plugged in anew is another device.
     pub fn repair(&mut self, announce: bool) {
-        if self.given_up {
+        if self.relinquished {
             return;
         }
         match self.netlink.links() {
@@ -210,7 +224,7 @@ impl Links {
         if let Err(error) = self.add_routes() {
             tracing::warn!(%error, "can't put the job's routes back");
         }
-        self.answer();
+        self.add_proxy_entries();
         if announce {
             self.repeat_announcement();
         }
@@ -218,18 +232,18 @@ impl Links {
 
     /// Sends the announcement once more, for those that missed it.
     pub fn repeat_announcement(&self) {
-        if self.given_up {
+        if self.relinquished {
             return;
         }
         self.uplinks.iter().for_each(|link| announce_on(&self.packets, link, &self.addresses));
     }
 
-    /// After the commit at the source: packets that still come here go on to the job's new node. [`Links::stop_answering`] is
+    /// After the commit at the source: packets that still come here go on to the job's new node. [`Links::remove_proxy_entries`] is
     /// less urgent: for addresses that are routed out of the uplink the kernel answers no ARP.
     pub fn hand_over(&mut self, target: &NodeAddress) {
         // Add this route before the shim's own is removed, so that every packet finds one.
         for address in &self.addresses {
-            if let Err(error) = follow_with(&mut self.netlink, *address, target) {
+            if let Err(error) = route_to_node_with(&mut self.netlink, *address, target) {
                 tracing::warn!(%address, node = target.name, %error, "can't forward to the job's new node");
             }
         }
@@ -237,9 +251,9 @@ impl Links {
     }
 
     /// As [`Links::hand_over`], for a job that runs nowhere from now on: its clients are to wait for it, so nobody answers them.
-    pub fn hush(&mut self) {
+    pub fn blackhole(&mut self) {
         for address in &self.addresses {
-            if let Err(error) = hush_with(&mut self.netlink, *address) {
+            if let Err(error) = blackhole_with(&mut self.netlink, *address) {
                 tracing::warn!(%address, %error, "can't drop packets to a job that runs nowhere");
             }
         }
@@ -248,39 +262,18 @@ impl Links {
 
     /// Ends what [`Links::add_routes`] and [`Links::announce`] did. The TUN device ends with its descriptor.
     pub fn remove_routes(&mut self) {
-        self.stop_answering();
+        self.remove_proxy_entries();
         self.remove_device_routes();
     }
 
     /// As [`Links::remove_routes`], for good: the addresses may be another job's by now.
-    pub fn give_up(&mut self) {
-        self.given_up = true;
-        self.remove_routes();
-    }
-
-    /// Former name of [`Links::add_routes`].
-    ///
-    /// # Errors
-    /// As [`Links::add_routes`].
-    #[deprecated(note = "renamed to `add_routes`")]
-    pub fn attract(&mut self) -> Result<(), LinkError> {
-        self.add_routes()
-    }
-
-    /// Former name of [`Links::remove_device_routes`].
-    #[deprecated(note = "renamed to `remove_device_routes`")]
-    pub fn release(&mut self) {
-        self.remove_device_routes();
-    }
-
-    /// Former name of [`Links::remove_routes`].
-    #[deprecated(note = "renamed to `remove_routes`")]
-    pub fn withdraw(&mut self) {
+    pub fn relinquish(&mut self) {
+        self.relinquished = true;
         self.remove_routes();
     }
 
     /// Has the kernel no longer answer for the addresses.
-    pub fn stop_answering(&mut self) {
+    pub fn remove_proxy_entries(&mut self) {
         for address in &self.addresses {
             for link in &self.uplinks {
                 if let Err(error) = self.netlink.delete_proxy(link.index, *address) {
@@ -314,41 +307,41 @@ pub fn clean_up(addresses: &[IpAddr], uplinks: &[String]) -> io::Result<()> {
 ///
 /// # Errors
 /// When the kernel refuses, or the node has no address of this version of the Internet Protocol.
-pub fn follow_to(address: IpAddr, node: &NodeAddress) -> io::Result<()> {
-    follow_with(&mut Netlink::open()?, address, node).map(drop)
+pub fn route_to_node(address: IpAddr, node: &NodeAddress) -> io::Result<()> {
+    route_to_node_with(&mut Netlink::open()?, address, node).map(drop)
 }
 
-fn follow_with(netlink: &mut Netlink, address: IpAddr, node: &NodeAddress) -> io::Result<Hop> {
+fn route_to_node_with(netlink: &mut Netlink, address: IpAddr, node: &NodeAddress) -> io::Result<Hop> {
     let Some(hop) = tunnel::hop_to(netlink, node, address)? else {
         let version = if address.is_ipv4() { "IPv4" } else { "IPv6" };
         let message = format!("node {} has no {version} address; start its daemon with --hop IP", node.name);
         return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, message));
     };
-    netlink.replace_route(Route::host(address, FOLLOW_METRIC), hop)?;
+    netlink.replace_route(Route::host(address, REMOTE_METRIC), hop)?;
     Ok(hop)
 }
 
-/// For the daemon: drops packets to a job that runs nowhere, until [`follow_to`] or [`unfollow`].
+/// For the daemon: drops packets to a job that runs nowhere, until [`route_to_node`] or [`remove_remote_route`].
 ///
 /// # Errors
 /// When the kernel refuses.
-pub fn hush(address: IpAddr) -> io::Result<()> {
-    hush_with(&mut Netlink::open()?, address)
+pub fn blackhole(address: IpAddr) -> io::Result<()> {
+    blackhole_with(&mut Netlink::open()?, address)
 }
 
-fn hush_with(netlink: &mut Netlink, address: IpAddr) -> io::Result<()> {
-    netlink.replace_route(Route::host(address, FOLLOW_METRIC), Hop::Nowhere)
+fn blackhole_with(netlink: &mut Netlink, address: IpAddr) -> io::Result<()> {
+    netlink.replace_route(Route::host(address, REMOTE_METRIC), Hop::Nowhere)
 }
 
-/// For the daemon: as [`follow_to`], and neighbours on the uplinks learn that the address is here, because its node is on
+/// For the daemon: as [`route_to_node`], and neighbours on the uplinks learn that the address is here, because its node is on
 /// another link. Returns whether they have to be told ([`announce`]): nobody here has answered for it so far.
 ///
 /// # Errors
-/// As [`follow_to`].
-pub fn carry_to(address: IpAddr, node: &NodeAddress, uplinks: &[String]) -> io::Result<bool> {
+/// As [`route_to_node`].
+pub fn start_proxying(address: IpAddr, node: &NodeAddress, uplinks: &[String]) -> io::Result<bool> {
     let mut netlink = Netlink::open()?;
-    let hop = follow_with(&mut netlink, address, node)?;
-    let route = Route::host(address, CARRIED_METRIC);
+    let hop = route_to_node_with(&mut netlink, address, node)?;
+    let route = Route::host(address, PROXY_METRIC);
     let is_new = netlink.add_route(route, hop)?;
     if !is_new {
         netlink.replace_route(route, hop)?;
@@ -359,14 +352,14 @@ pub fn carry_to(address: IpAddr, node: &NodeAddress, uplinks: &[String]) -> io::
     Ok(is_new)
 }
 
-/// For the daemon: ends what [`carry_to`] does beyond [`follow_to`]. A job that is here has no `uplinks` to give up: its
+/// For the daemon: ends what [`start_proxying`] does beyond [`route_to_node`]. A job that is here has no `uplinks` to give up: its
 /// shim answers there now.
 ///
 /// # Errors
 /// When the kernel can't be asked.
-pub fn stop_carrying(address: IpAddr, uplinks: &[String]) -> io::Result<()> {
+pub fn stop_proxying(address: IpAddr, uplinks: &[String]) -> io::Result<()> {
     let mut netlink = Netlink::open()?;
-    netlink.delete_route(Route::host(address, CARRIED_METRIC))?;
+    netlink.delete_route(Route::host(address, PROXY_METRIC))?;
     for link in netlink.links()?.iter().filter(|link| uplinks.contains(&link.name)) {
         netlink.delete_proxy(link.index, address)?;
     }
@@ -399,16 +392,16 @@ fn announce_on(packets: &PacketSocket, link: &Link, addresses: &[IpAddr]) {
 ///
 /// # Errors
 /// When the kernel refuses; ENETUNREACH or EHOSTUNREACH when `via` is no neighbour.
-pub fn follow(address: IpAddr, via: IpAddr) -> io::Result<()> {
-    Netlink::open()?.replace_route(Route::host(address, FOLLOW_METRIC), Hop::Gateway(via))
+pub fn route_via(address: IpAddr, via: IpAddr) -> io::Result<()> {
+    Netlink::open()?.replace_route(Route::host(address, REMOTE_METRIC), Hop::Gateway(via))
 }
 
-/// For the daemon: ends [`follow`] and [`follow_to`].
+/// For the daemon: ends [`route_via`] and [`route_to_node`].
 ///
 /// # Errors
 /// When the kernel can't be asked.
-pub fn unfollow(address: IpAddr) -> io::Result<()> {
-    Netlink::open()?.delete_route(Route::host(address, FOLLOW_METRIC))
+pub fn remove_remote_route(address: IpAddr) -> io::Result<()> {
+    Netlink::open()?.delete_route(Route::host(address, REMOTE_METRIC))
 }
 
 /// A job that comes back finds its connections here as they were when it left, and its packets would be taken for
@@ -461,7 +454,7 @@ fn prepare_tun6(name: &str, carries: bool) -> Result<(), LinkError> {
 }
 
 /// Whether a device is the TUN device of a job.
-pub fn is_of_job(device: &str) -> bool {
+pub fn is_job_device(device: &str) -> bool {
     device.strip_prefix(PREFIX).is_some_and(|number| !number.is_empty() && number.bytes().all(|b| b.is_ascii_digit()))
 }
 

@@ -16,6 +16,10 @@ use std::{fmt, fs, io};
 
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::compat::make;
+
 /// Whether a node's firewall sees the packets of its jobs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -66,16 +70,16 @@ const FORWARDS6: &str = "ipv6/conf/all/forwarding";
 /// A setting and the value that it needs.
 type Setting = (String, &'static str);
 
-/// Makes the settings that a node needs, whose packets for jobs come through `entrances`, and returns those that were
+/// Makes the settings that a node needs, whose packets for jobs come through `ingress_devices`, and returns those that were
 /// different. Repeating it changes nothing.
-pub fn make(firewall: Firewall, entrances: &[String]) -> Vec<Change> {
-    let wanted = accepted_advertisements().into_iter().chain(special(firewall, entrances));
+pub fn apply(firewall: Firewall, ingress_devices: &[String]) -> Vec<Change> {
+    let wanted = accepted_advertisements().into_iter().chain(mode_settings(firewall, ingress_devices));
     wanted.filter_map(|(name, value)| set(&name, value)).collect()
 }
 
 /// Takes those changes out of `changes` that only the other [`Firewall`] needs.
-pub fn take_outdated(changes: &mut Vec<Change>, firewall: Firewall, entrances: &[String]) -> Vec<Change> {
-    let wanted = special(firewall, entrances);
+pub fn take_outdated(changes: &mut Vec<Change>, firewall: Firewall, ingress_devices: &[String]) -> Vec<Change> {
+    let wanted = mode_settings(firewall, ingress_devices);
     let is_wanted = |name: &str| name.ends_with("/accept_ra") || wanted.iter().any(|(wanted, _)| wanted == name);
     let (kept, outdated) = std::mem::take(changes).into_iter().partition(|change| is_wanted(&change.name));
     *changes = kept;
@@ -83,10 +87,10 @@ pub fn take_outdated(changes: &mut Vec<Change>, firewall: Firewall, entrances: &
 }
 
 /// The settings that differ between the ways to treat the firewall.
-fn special(firewall: Firewall, entrances: &[String]) -> Vec<Setting> {
+fn mode_settings(firewall: Firewall, ingress_devices: &[String]) -> Vec<Setting> {
     match firewall {
         Firewall::Bypass => ["ipv4", "ipv6"].map(|ip| (format!("{ip}/conf/lo/forwarding"), "1")).into(),
-        Firewall::Respect => forwarding(entrances),
+        Firewall::Respect => forwarding(ingress_devices),
     }
 }
 
@@ -127,13 +131,13 @@ pub(crate) fn forward_for_all() {
 }
 
 /// What the kernel needs to forward for jobs, and to answer for their addresses.
-fn forwarding(entrances: &[String]) -> Vec<Setting> {
+fn forwarding(ingress_devices: &[String]) -> Vec<Setting> {
     let mut wanted = vec![
         // A redirect would make peers bypass this node and send to one that the job may leave again. IPv6 has no such
         // switch: the kernel sends none for routes whose next hop is a global address, as those between nodes are.
         ("ipv4/conf/all/send_redirects".to_owned(), "0"),
     ];
-    for device in entrances {
+    for device in ingress_devices {
         wanted.extend([
             (format!("ipv4/conf/{device}/forwarding"), "1"),
             (format!("ipv4/conf/{device}/send_redirects"), "0"),

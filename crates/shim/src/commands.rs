@@ -33,9 +33,9 @@ pub struct Departure {
 #[derive(Debug)]
 pub enum Command {
     /// Answer a question (`super::queries`).
-    Ask {
+    Query {
         /// The question.
-        question: ShimRequest,
+        query: ShimRequest,
         /// Gets the answer.
         reply: oneshot::Sender<Result<serde_json::Value, ApiError>>,
     },
@@ -45,9 +45,9 @@ pub enum Command {
         announce: bool,
     },
     /// Leave the job's addresses to others.
-    GiveUpAddresses,
+    RelinquishAddresses,
     /// Record the job's packets.
-    Record {
+    Capture {
         /// The recording's number.
         number: u64,
         /// Bytes kept of each packet.
@@ -78,12 +78,12 @@ pub enum Command {
         /// The connection to the source's shim.
         stream: LinkEnd,
         /// The line to the node with the job's sockets, if the source does not send them.
-        line: Option<LinkEnd>,
+        relay: Option<LinkEnd>,
     },
     /// Accept a line from a node to which the process may move.
-    Line {
+    Relay {
         /// The line.
-        line: LinkEnd,
+        relay: LinkEnd,
         /// The node at its other end.
         peer: PeerNode,
         /// Gets an answer once the line is accepted.
@@ -97,14 +97,14 @@ pub enum Command {
 
 /// The end that sends requests.
 #[derive(Debug, Clone)]
-pub struct Asker {
+pub struct CommandSender {
     sender: Sender<Command>,
     wake: Arc<EventFd>,
 }
 
-impl Asker {
+impl CommandSender {
     /// Sends a request. `false` when the main thread takes no more requests.
-    pub fn ask(&self, command: Command) -> bool {
+    pub fn send(&self, command: Command) -> bool {
         let sent = self.sender.send(command).is_ok();
         // If the counter is full, the eventfd is readable already.
         let _ = self.wake.write(1);
@@ -143,8 +143,8 @@ impl AsFd for Commands {
 ///
 /// # Errors
 /// As eventfd(2).
-pub fn channel() -> io::Result<(Asker, Commands)> {
+pub fn channel() -> io::Result<(CommandSender, Commands)> {
     let wake = Arc::new(EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?);
     let (sender, receiver) = queue();
-    Ok((Asker { sender, wake: Arc::clone(&wake) }, Commands { receiver, wake }))
+    Ok((CommandSender { sender, wake: Arc::clone(&wake) }, Commands { receiver, wake }))
 }

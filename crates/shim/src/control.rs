@@ -11,7 +11,7 @@ use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::commands::{Asker, Command, Departure};
+use super::commands::{Command, CommandSender, Departure};
 use super::migration::liveness;
 use super::stdio::{Hold, Stdio};
 use super::{Shared, has_left, is_final};
@@ -25,9 +25,9 @@ use identity::{Fingerprint, LinkEnd, LinkKey};
 use netplane::PeerNode;
 
 /// How long clients may take to receive the final event.
-const FAREWELL: Duration = Duration::from_secs(3);
+const FINAL_EVENT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a signal waits for a job that is frozen in the middle of a move.
-const KILL_WAIT: Duration = Duration::from_secs(30);
+const SIGNAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The control thread.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ impl Control {
 #[derive(Debug, Clone)]
 struct Server {
     shared: Arc<Shared>,
-    asker: Asker,
+    commands: CommandSender,
     /// Each open connection holds a clone; the channel closes with the last of them.
     _open: mpsc::Sender<()>,
 }
@@ -57,7 +57,7 @@ struct Server {
 ///
 /// # Errors
 /// When the thread or its runtime can't be made.
-pub fn start(listener: StdListener, shared: Arc<Shared>, asker: Asker) -> io::Result<Control> {
+pub fn start(listener: StdListener, shared: Arc<Shared>, commands: CommandSender) -> io::Result<Control> {
     listener.set_nonblocking(true)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     {
@@ -68,7 +68,7 @@ pub fn start(listener: StdListener, shared: Arc<Shared>, asker: Asker) -> io::Re
     let (stop, stopped) = oneshot::channel();
     let thread = std::thread::Builder::new().name("control".into()).spawn(move || {
         runtime.block_on(async move {
-            if let Err(error) = serve(listener, shared, asker, stopped).await {
+            if let Err(error) = serve(listener, shared, commands, stopped).await {
                 tracing::error!(%error, "the control socket is not served any more");
             }
         });
@@ -79,12 +79,12 @@ pub fn start(listener: StdListener, shared: Arc<Shared>, asker: Asker) -> io::Re
 async fn serve(
     listener: StdListener,
     shared: Arc<Shared>,
-    asker: Asker,
+    commands: CommandSender,
     mut stopped: oneshot::Receiver<()>,
 ) -> io::Result<()> {
     let listener = UnixListener::from_std(listener)?;
     let (open, mut all_closed) = mpsc::channel(1);
-    let server = Server { shared, asker, _open: open };
+    let server = Server { shared, commands, _open: open };
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     loop {
@@ -93,7 +93,7 @@ async fn serve(
                 Ok((stream, _)) => {
                     let server = server.clone();
                     tokio::spawn(async move {
-                        if let Err(error) = server.answer(stream.into()).await {
+                        if let Err(error) = server.handle(stream.into()).await {
                             tracing::debug!(%error, "a control connection broke");
                         }
                     });
@@ -104,14 +104,14 @@ async fn serve(
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             },
-            _ = terminate.recv() => drop(server.asker.ask(Command::Shutdown)),
-            _ = interrupt.recv() => drop(server.asker.ask(Command::Shutdown)),
+            _ = terminate.recv() => drop(server.commands.send(Command::Shutdown)),
+            _ = interrupt.recv() => drop(server.commands.send(Command::Shutdown)),
             _ = &mut stopped => break,
         }
     }
     drop(server);
     // The channel closes with the last connection.
-    if tokio::time::timeout(FAREWELL, all_closed.recv()).await.is_err() {
+    if tokio::time::timeout(FINAL_EVENT_TIMEOUT, all_closed.recv()).await.is_err() {
         tracing::warn!("a client did not receive the last events in time");
     }
     Ok(())
@@ -126,10 +126,10 @@ enum Request {
 }
 
 impl Server {
-    async fn answer(self, mut connection: Connection) -> io::Result<()> {
+    async fn handle(self, mut connection: Connection) -> io::Result<()> {
         let (request, keys, nodes) = match connection.receive::<Request>().await? {
             None => return Ok(()),
-            Some(Request::Departure(request)) => return self.answer_departure(connection, request).await,
+            Some(Request::Departure(request)) => return self.handle_departure(connection, request).await,
             Some(Request::General(ShimRequest::Encrypted { keys, nodes, request })) => (*request, keys, nodes),
             Some(Request::General(request)) => (request, Vec::new(), Vec::new()),
         };
@@ -143,16 +143,16 @@ impl Server {
                 self.capture(connection, number, snap_length).await
             }
             ShimRequest::RepairLinks { announce } => {
-                self.asker.ask(Command::RepairLinks { announce });
+                self.commands.send(Command::RepairLinks { announce });
                 connection.send(&Reply::Ok(())).await
             }
             ShimRequest::GiveUpAddresses => {
-                self.asker.ask(Command::GiveUpAddresses);
+                self.commands.send(Command::RelinquishAddresses);
                 connection.send(&Reply::Ok(())).await
             }
             ShimRequest::Kill { signal } => {
-                let answer = self.kill(signal).await;
-                connection.send(&Reply::from(answer)).await
+                let response = self.kill(signal).await;
+                connection.send(&Reply::from(response)).await
             }
             ShimRequest::Attach { from_offset, follow, input } => {
                 self.attach(connection, from_offset, follow, input).await
@@ -170,40 +170,40 @@ impl Server {
                 self.move_out(connection, (target, epoch, SocketPlace::Along), plan, stream).await
             }
             ShimRequest::Line { from, epoch } => {
-                let answer = self.line(PeerNode { node: from, epoch }, link()).await;
-                connection.send(&Reply::from(answer)).await
+                let response = self.relay(PeerNode { node: from, epoch }, link()).await;
+                connection.send(&Reply::from(response)).await
             }
             ShimRequest::Receive { source } => {
-                let answer = self.receive(source, link(), link());
-                connection.send(&Reply::from(answer)).await
+                let response = self.receive(source, link(), link());
+                connection.send(&Reply::from(response)).await
             }
             ShimRequest::EndLinks { nodes } => {
                 let ended = self.shared.peers.end(&nodes).map_err(ApiError::internal);
                 connection.send(&Reply::from(ended)).await
             }
             ShimRequest::Cancel => {
-                let answer = match self.shared.status().state {
+                let response = match self.shared.status().state {
                     ShimState::Receiving => {
-                        self.asker.ask(Command::Cancel);
+                        self.commands.send(Command::Cancel);
                         Ok(())
                     }
                     _ => {
                         Err(ApiError::new(ErrorKind::Conflict, format!("job {} runs here", self.shared.file.spec.name)))
                     }
                 };
-                connection.send(&Reply::from(answer)).await
+                connection.send(&Reply::from(response)).await
             }
-            question => {
-                let answer = self.ask(question).await;
-                connection.send(&Reply::from(answer)).await
+            query => {
+                let response = self.request(query).await;
+                connection.send(&Reply::from(response)).await
             }
         }
     }
 
-    async fn answer_departure(self, mut connection: Connection, request: DepartureRequest) -> io::Result<()> {
+    async fn handle_departure(self, mut connection: Connection, request: DepartureRequest) -> io::Result<()> {
         match request {
             DepartureRequest::Survey(plan) => {
-                let survey = self.ask_main(|reply| Command::Survey { plan, reply }).await;
+                let survey = self.request_main(|reply| Command::Survey { plan, reply }).await;
                 connection.send(&Reply::from(survey)).await
             }
             DepartureRequest::Depart { target, epoch, sockets, plan, link: (key, node) } => {
@@ -232,7 +232,14 @@ impl Server {
     ) -> io::Result<()> {
         let (progress, events) = mpsc::unbounded_channel();
         if let Some(stream) = stream {
-            self.asker.ask(Command::MoveOut(Box::new(Departure { target, epoch, sockets, plan, stream, progress })));
+            self.commands.send(Command::MoveOut(Box::new(Departure {
+                target,
+                epoch,
+                sockets,
+                plan,
+                stream,
+                progress,
+            })));
             tokio::spawn(liveness::watch(Arc::clone(&self.shared)));
         } else {
             let error = ApiError::new(ErrorKind::Invalid, "the request for a move came without its connection");
@@ -243,15 +250,15 @@ impl Server {
         self.forward(events, connection).await
     }
 
-    async fn ask(&self, question: ShimRequest) -> Result<serde_json::Value, ApiError> {
-        match (self.shared.status().state, &question) {
+    async fn request(&self, query: ShimRequest) -> Result<serde_json::Value, ApiError> {
+        match (self.shared.status().state, &query) {
             (ShimState::Moving { to }, ShimRequest::Inspect) => Ok(serde_json::json!({ "moving_to": to })),
-            _ => self.ask_main(|reply| Command::Ask { question, reply }).await,
+            _ => self.request_main(|reply| Command::Query { query, reply }).await,
         }
     }
 
     /// Asks the main thread, which can't answer while the job moves.
-    async fn ask_main<T>(
+    async fn request_main<T>(
         &self,
         command: impl FnOnce(oneshot::Sender<Result<T, ApiError>>) -> Command,
     ) -> Result<T, ApiError> {
@@ -260,10 +267,10 @@ impl Server {
             let error = ApiError::new(ErrorKind::Unavailable, format!("job {name} is moving to node {to}"));
             return Err(error.hint("try again after the move"));
         }
-        let (reply, answer) = oneshot::channel();
-        self.asker.ask(command(reply));
+        let (reply, response) = oneshot::channel();
+        self.commands.send(command(reply));
         let gone = |_| ApiError::new(ErrorKind::Unavailable, format!("job {name} does not run on this node"));
-        answer.await.map_err(gone)?
+        response.await.map_err(gone)?
     }
 
     /// Forwards the progress of a move.
@@ -282,7 +289,9 @@ impl Server {
         }
         // The job was gone before the main thread read the request; the event that says why arrives in a moment.
         let mut event = self.shared.event.subscribe();
-        let ended = tokio::time::timeout(FAREWELL, event.wait_for(|event| event.as_ref().is_some_and(has_left))).await;
+        let ended =
+            tokio::time::timeout(FINAL_EVENT_TIMEOUT, event.wait_for(|event| event.as_ref().is_some_and(has_left)))
+                .await;
         let became = match ended.ok().and_then(|ended| ended.ok()?.clone()) {
             Some(ShimEvent::Moved { to, .. } | ShimEvent::Home { to, .. }) => format!("has just moved to node {to}"),
             Some(ShimEvent::Exited(_)) => "ended before it could move".to_owned(),
@@ -296,14 +305,14 @@ impl Server {
         &self,
         source: api::NodeAddress,
         stream: Option<LinkEnd>,
-        line: Option<LinkEnd>,
+        relay: Option<LinkEnd>,
     ) -> Result<(), ApiError> {
         if !matches!(self.shared.status().state, ShimState::Receiving | ShimState::Home { .. }) {
             return Err(ApiError::new(ErrorKind::Conflict, format!("job {} runs here", self.shared.file.spec.name)));
         }
         let stream = stream
             .ok_or_else(|| ApiError::new(ErrorKind::Invalid, "the request for a move came without its connection"))?;
-        self.asker.ask(Command::Receive { source, stream, line });
+        self.commands.send(Command::Receive { source, stream, relay });
         Ok(())
     }
 
@@ -322,12 +331,12 @@ impl Server {
         }
     }
 
-    async fn line(&self, peer: PeerNode, line: Option<LinkEnd>) -> Result<(), ApiError> {
-        let line = line
+    async fn relay(&self, peer: PeerNode, relay: Option<LinkEnd>) -> Result<(), ApiError> {
+        let relay = relay
             .ok_or_else(|| ApiError::new(ErrorKind::Invalid, "the request for a line came without its connection"))?;
-        let (reply, answer) = oneshot::channel();
-        self.asker.ask(Command::Line { line, peer, reply });
-        answer.await.map_err(|_| {
+        let (reply, response) = oneshot::channel();
+        self.commands.send(Command::Relay { relay, peer, reply });
+        response.await.map_err(|_| {
             let name = &self.shared.file.spec.name;
             ApiError::new(ErrorKind::Unavailable, format!("the sockets of job {name} are not on this node"))
         })
@@ -342,9 +351,9 @@ impl Server {
         if event.wait_for(here).await.is_err() {
             return Ok(());
         }
-        let (reply, answer) = oneshot::channel();
-        self.asker.ask(Command::Record { number, snap_length, reply });
-        if let Ok(stream) = answer.await {
+        let (reply, response) = oneshot::channel();
+        self.commands.send(Command::Capture { number, snap_length, reply });
+        if let Ok(stream) = response.await {
             let mut stream = match stream {
                 Ok(stream) => stream,
                 Err(error) => {
@@ -364,7 +373,9 @@ impl Server {
             }
         }
         // The job's network is gone from here; the event that says why arrives in a moment.
-        let ended = tokio::time::timeout(FAREWELL, event.wait_for(|event| event.as_ref().is_some_and(has_left))).await;
+        let ended =
+            tokio::time::timeout(FINAL_EVENT_TIMEOUT, event.wait_for(|event| event.as_ref().is_some_and(has_left)))
+                .await;
         let last = match ended.ok().and_then(|ended| ended.ok()?.clone()) {
             Some(ShimEvent::Moved { to, .. } | ShimEvent::Home { to, .. }) => CaptureEvent::Moved { node: to },
             Some(ShimEvent::Failed(error)) => CaptureEvent::Failed(error),
@@ -384,12 +395,12 @@ impl Server {
             return Err(ApiError::new(ErrorKind::Invalid, format!("there is no signal {signal}")));
         }
         let mut event = self.shared.event.subscribe();
-        let here = tokio::time::timeout(KILL_WAIT, async {
+        let here = tokio::time::timeout(SIGNAL_TIMEOUT, async {
             loop {
                 let status = self.shared.status();
                 match status.state {
                     // SIGKILL aborts a move.
-                    ShimState::Moving { .. } if signal == nix::libc::SIGKILL => self.shared.break_transfer(),
+                    ShimState::Moving { .. } if signal == nix::libc::SIGKILL => self.shared.abort_transfer(),
                     // A signal that arrives after the job's image was taken would be lost.
                     ShimState::Moving { .. } | ShimState::Receiving | ShimState::Starting => {}
                     _ => return,
@@ -404,16 +415,16 @@ impl Server {
                 .hint("try again when the move has ended")
         })?;
         let gone = || ApiError::new(ErrorKind::Conflict, format!("job {name} does not run here"));
-        let (reply, mut answer) = oneshot::channel();
-        self.asker.ask(Command::Signal { signal, reply });
-        let answer = loop {
+        let (reply, mut response) = oneshot::channel();
+        self.commands.send(Command::Signal { signal, reply });
+        let response = loop {
             tokio::select! {
-                answer = &mut answer => break answer,
+                response = &mut response => break response,
                 // A move that was requested earlier may begin now.
-                Ok(()) = event.changed(), if signal == nix::libc::SIGKILL => self.shared.break_transfer(),
+                Ok(()) = event.changed(), if signal == nix::libc::SIGKILL => self.shared.abort_transfer(),
             }
         };
-        match answer {
+        match response {
             Ok(Ok(())) => Ok(()),
             // The job has just ended, or left.
             Ok(Err(checkpoint::Error::Gone)) | Err(_) => Err(gone()),
@@ -459,7 +470,7 @@ impl Server {
         let (receiver, sender) = connection.split();
         let offset = offset.min(*stdio.output_offset().borrow());
         let attachment = Attachment {
-            asker: self.asker.clone(),
+            commands: self.commands.clone(),
             reader: Reader::new(stdio.log_path(), offset),
             hold: input.then(|| stdio.hold(offset)),
             stdio,
@@ -475,7 +486,7 @@ impl Server {
 
 /// A client that is attached to the job's standard streams.
 struct Attachment {
-    asker: Asker,
+    commands: CommandSender,
     stdio: Arc<Stdio>,
     reader: Reader,
     hold: Option<Hold>,
@@ -556,7 +567,7 @@ impl Attachment {
             Some(AttachInput::StdinEof) if !self.stdio.end_input() => self.input = Some(AttachInput::StdinEof),
             Some(AttachInput::Signal { signal }) => {
                 // The job may have ended just now; nobody waits for an answer.
-                self.asker.ask(Command::Signal { signal, reply: oneshot::channel().0 });
+                self.commands.send(Command::Signal { signal, reply: oneshot::channel().0 });
             }
             Some(AttachInput::StdinEof) | None => {}
         }

@@ -12,31 +12,35 @@ use serde::de::DeserializeOwned;
 use api::{DaemonRequest, DaemonStatus, DirectoryHealth, JobOwner, Reply, TransferReply, frame};
 
 /// How long the daemon may take to answer. It may have to ask a directory on another node that is restarting.
-const ANSWER: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Sends a request to the daemon that serves `control`.
 ///
 /// # Errors
 /// When the daemon does not answer in time, or refuses the request.
-pub fn ask<R: DeserializeOwned>(control: &Path, request: &DaemonRequest) -> io::Result<R> {
-    ask_over(UnixStream::connect(control)?, request)
+pub fn request<R: DeserializeOwned>(control: &Path, request: &DaemonRequest) -> io::Result<R> {
+    request_over(UnixStream::connect(control)?, request)
 }
 
-/// As [`ask`], for work that may take up to `limit`.
+/// As [`request`], for work that may take up to `limit`.
 ///
 /// # Errors
-/// As [`ask`].
-pub fn ask_for<R: DeserializeOwned>(control: &Path, request: &DaemonRequest, limit: Duration) -> io::Result<R> {
-    ask_within(UnixStream::connect(control)?, request, limit)
+/// As [`request`].
+pub fn request_with_timeout<R: DeserializeOwned>(
+    control: &Path,
+    request: &DaemonRequest,
+    limit: Duration,
+) -> io::Result<R> {
+    exchange(UnixStream::connect(control)?, request, limit)
 }
 
-fn ask_over<R: DeserializeOwned>(stream: UnixStream, request: &DaemonRequest) -> io::Result<R> {
-    ask_within(stream, request, ANSWER)
+fn request_over<R: DeserializeOwned>(stream: UnixStream, request: &DaemonRequest) -> io::Result<R> {
+    exchange(stream, request, RESPONSE_TIMEOUT)
 }
 
-fn ask_within<R: DeserializeOwned>(mut stream: UnixStream, request: &DaemonRequest, limit: Duration) -> io::Result<R> {
+fn exchange<R: DeserializeOwned>(mut stream: UnixStream, request: &DaemonRequest, limit: Duration) -> io::Result<R> {
     stream.set_read_timeout(Some(limit))?;
-    stream.set_write_timeout(Some(ANSWER))?;
+    stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
     stream.write_all(&frame::encode(request)?)?;
     let mut header = [0; 4];
     stream.read_exact(&mut header)?;
@@ -44,7 +48,7 @@ fn ask_within<R: DeserializeOwned>(mut stream: UnixStream, request: &DaemonReque
     let mut body = Vec::new();
     stream.take(length as u64).read_to_end(&mut body)?;
     match frame::decode::<Reply<R>>(&body)? {
-        Reply::Ok(answer) => Ok(answer),
+        Reply::Ok(response) => Ok(response),
         Reply::Error(error) => Err(io::Error::other(error)),
     }
 }
@@ -61,16 +65,16 @@ pub fn transfer(control: &Path, claim: &Claim, to: &str, home: Option<&str>) -> 
         to_node: to.to_owned(),
         home: home.map(str::to_owned),
     };
-    ask_for_owner(control, &request)
+    request_ownership(control, &request)
 }
 
 /// Asks the directory to leave the job in `claim` to its source, which has the target's promise never to run it.
 pub fn reclaim(control: &Path, claim: &Claim, home: Option<&str>) -> Ownership {
     let home = home.map(str::to_owned);
-    ask_for_owner(control, &DaemonRequest::Reclaim { job: claim.job.clone(), from_epoch: claim.epoch, home })
+    request_ownership(control, &DaemonRequest::Reclaim { job: claim.job.clone(), from_epoch: claim.epoch, home })
 }
 
-fn ask_for_owner(control: &Path, request: &DaemonRequest) -> Ownership {
+fn request_ownership(control: &Path, request: &DaemonRequest) -> Ownership {
     let stream = match UnixStream::connect(control) {
         Ok(stream) => stream,
         Err(error) => {
@@ -78,7 +82,7 @@ fn ask_for_owner(control: &Path, request: &DaemonRequest) -> Ownership {
             return Ownership::Unasked;
         }
     };
-    match ask_over(stream, request) {
+    match request_over(stream, request) {
         Ok(TransferReply::Won { epoch }) => Ownership::Won { epoch },
         Ok(TransferReply::Lost { owner, epoch }) => {
             Ownership::Lost { owner: owner.unwrap_or_else(|| "nobody".to_owned()), epoch }
@@ -103,7 +107,7 @@ fn ask_for_owner(control: &Path, request: &DaemonRequest) -> Ownership {
 /// # Errors
 /// When the daemon or the directory does not answer.
 pub fn owner(control: &Path, job: &str) -> io::Result<Option<JobOwner>> {
-    ask(control, &DaemonRequest::Owner { job: job.to_owned() })
+    request(control, &DaemonRequest::Owner { job: job.to_owned() })
 }
 
 /// Checks that the daemon and the directory answer. This must come before the freeze: without them the move can't
@@ -112,7 +116,7 @@ pub fn owner(control: &Path, job: &str) -> io::Result<Option<JobOwner>> {
 /// # Errors
 /// Which of the two does not answer, and why.
 pub fn check(control: &Path) -> Result<(), String> {
-    match ask::<DaemonStatus>(control, &DaemonRequest::Status) {
+    match request::<DaemonStatus>(control, &DaemonRequest::Status) {
         Err(error) => Err(format!("the daemon of this node does not answer: {error}")),
         Ok(DaemonStatus { directory: DirectoryHealth::Unreachable { peer, reason }, .. }) => {
             Err(format!("the directory at {peer} does not answer: {reason}"))

@@ -10,24 +10,24 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::commands::{Command, Commands};
-use super::job::{Job, LINGER, LINGER_STEP, Remains, wait_for};
-use super::migration::{self, Back};
+use super::job::{Job, LINGER, LINGER_STEP, Leftovers, wait_for};
+use super::migration::{self, LocalHome};
 use super::{Shared, daemon};
 use api::{ApiError, ErrorKind, MigrationEvent, NodeAddress, ShimEvent, ShimRequest, ShimState};
-use netplane::{Board, HomeState, NetPlane, PeerNode};
+use netplane::{HomeState, NetPlane, PeerNode, SharedHomeState};
 use node_net::links::Links;
 
 /// What is left here of a job that does not run here any more.
 #[derive(Debug)]
 pub enum Left {
     /// The job is gone. After a move, these remains must still be taken down.
-    Gone(Option<Box<Remains>>),
+    Gone(Option<Box<Leftovers>>),
     /// The job's sockets are here.
     Home(Box<Home>),
 }
 
 /// Pause between requests to the directory about a move whose outcome is unclear.
-const ASK_AGAIN: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// See the module's documentation.
 #[derive(Debug)]
@@ -35,12 +35,12 @@ pub struct Home {
     shared: Arc<Shared>,
     links: Links,
     plane: NetPlane,
-    board: Board,
+    home_state: SharedHomeState,
     /// The node of the process.
     process: NodeAddress,
     epoch: u64,
     /// When the directory was last asked.
-    asked: Instant,
+    last_request: Instant,
 }
 
 impl Home {
@@ -52,17 +52,17 @@ impl Home {
         process: NodeAddress,
         epoch: u64,
     ) -> io::Result<Home> {
-        let board = Board::new()?;
+        let home_state = SharedHomeState::new()?;
         // The line to the process was made under the epoch before the move.
-        plane.become_home(epoch.saturating_sub(1), board.clone());
-        let home = Home { shared, links, plane, board, process, epoch, asked: Instant::now() };
+        plane.become_home(epoch.saturating_sub(1), home_state.clone());
+        let home = Home { shared, links, plane, home_state, process, epoch, last_request: Instant::now() };
         home.publish();
         Ok(home)
     }
 
     /// Adds the line of a node that connected before the process left.
-    pub fn add_line(&self, line: identity::LinkEnd, peer: PeerNode) {
-        self.plane.add_link(line, peer);
+    pub fn add_relay(&self, relay: identity::LinkEnd, peer: PeerNode) {
+        self.plane.add_relay(relay, peer);
     }
 
     fn publish(&self) {
@@ -78,8 +78,8 @@ impl Home {
     /// Serves until the process is back, which is then returned, or until this node is no longer its home.
     pub fn serve(mut self, queue: &mut Commands) -> anyhow::Result<Option<Job>> {
         loop {
-            self.board.clear();
-            let view = self.board.view();
+            self.home_state.clear();
+            let view = self.home_state.view();
             match view.state {
                 HomeState::Expecting => {}
                 HomeState::Serving { node, epoch } => {
@@ -102,32 +102,32 @@ impl Home {
             }
             let mut wake_at = None;
             if let Some(peer) = view.unclear {
-                if self.asked.elapsed() >= ASK_AGAIN {
-                    self.asked = Instant::now();
-                    if self.judge(&peer, view.served) {
+                if self.last_request.elapsed() >= RETRY_INTERVAL {
+                    self.last_request = Instant::now();
+                    if self.is_committed(&peer, view.served) {
                         self.hand_over(peer.node, peer.epoch);
                         return Ok(None);
                     }
                 }
-                wake_at = Some(self.asked + ASK_AGAIN);
+                wake_at = Some(self.last_request + RETRY_INTERVAL);
             }
             while let Some(command) = queue.take() {
                 match command {
-                    Command::Ask { question: ShimRequest::Inspect, reply } => {
+                    Command::Query { query: ShimRequest::Inspect, reply } => {
                         // The client may have disconnected.
                         let _ = reply.send(Ok(self.describe()));
                     }
                     Command::RepairLinks { announce } => self.links.repair(announce),
-                    Command::GiveUpAddresses => self.links.give_up(),
-                    Command::Line { line, peer, reply } => {
-                        self.plane.add_link(line, peer);
+                    Command::RelinquishAddresses => self.links.relinquish(),
+                    Command::Relay { relay, peer, reply } => {
+                        self.plane.add_relay(relay, peer);
                         let _ = reply.send(());
                     }
-                    Command::Receive { source, stream, line: _ } => {
-                        let back = Back { plane: &self.plane, epoch: self.epoch };
+                    Command::Receive { source, stream, relay: _ } => {
+                        let back = LocalHome { plane: &self.plane, epoch: self.epoch };
                         match migration::take_back(&self.shared, &source, stream, &back) {
                             Ok(job) => {
-                                self.leave_to_itself();
+                                self.hand_over_locally();
                                 return Ok(Some(job));
                             }
                             Err(error) => {
@@ -153,16 +153,16 @@ impl Home {
                         return Ok(None);
                     }
                     // There is no process here; a client whose request is dropped gets an error.
-                    Command::Ask { .. } | Command::Record { .. } | Command::Signal { .. } | Command::Cancel => {}
+                    Command::Query { .. } | Command::Capture { .. } | Command::Signal { .. } | Command::Cancel => {}
                 }
             }
-            wait_for(&[queue.as_fd(), self.board.changed()], wake_at)?;
+            wait_for(&[queue.as_fd(), self.home_state.changed()], wake_at)?;
         }
     }
 
     /// Asks the directory about a move that fetched the sockets' image and then fell silent. `true` if the move was
     /// committed.
-    fn judge(&mut self, peer: &PeerNode, served: bool) -> bool {
+    fn is_committed(&mut self, peer: &PeerNode, served: bool) -> bool {
         match daemon::owner(&self.shared.file.control, &self.shared.file.spec.id) {
             Err(error) => {
                 tracing::warn!(%error, "the directory does not answer who owns the job; the job's sockets stay frozen")
@@ -192,15 +192,15 @@ impl Home {
     fn hand_over(mut self, node: NodeAddress, epoch: u64) {
         let left = Instant::now();
         self.links.hand_over(&node);
-        migration::forward_strays(&self.plane, left);
-        self.links.stop_answering();
+        migration::forward_queued_packets(&self.plane, left);
+        self.links.remove_proxy_entries();
         self.shared.publish(ShimEvent::Moved { to: node.name, epoch });
     }
 
     /// Ends this home after the process came back: the job's new plane has taken over the routes and gets the packets
     /// that waited.
-    fn leave_to_itself(self) {
-        migration::forward_strays(&self.plane, Instant::now());
+    fn hand_over_locally(self) {
+        migration::forward_queued_packets(&self.plane, Instant::now());
     }
 
     fn end(&self) {
@@ -208,7 +208,7 @@ impl Home {
     }
 
     fn describe(&self) -> serde_json::Value {
-        let view = self.board.view();
+        let view = self.home_state.view();
         serde_json::json!({
             "device": self.links.device(),
             "process_on": self.process.name,

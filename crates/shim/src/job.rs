@@ -17,14 +17,14 @@ use super::{Shared, daemon};
 use api::cgroups::JobGroup;
 use api::{DaemonRequest, EnvironmentFile, Exit, ExitFile, JobSpec, NodeSource, ShimEvent, StorageFile};
 use identity::LinkEnd;
-use netplane::{NetConfig, NetPlane, PeerNode, Site, furnish_namespace};
+use netplane::{CaptureSite, NetConfig, NetPlane, PeerNode, configure_namespace};
 use node_net::links::Links;
 
 /// When announcements of the address are repeated, counted from the first: a neighbour may have missed one.
 const REPEAT_ANNOUNCEMENT: [Duration; 3] =
     [Duration::from_millis(30), Duration::from_millis(300), Duration::from_millis(2000)];
 /// A program that fails so soon after it didn't get a queue of requests may have failed for that reason.
-const BLAMED_FOR: Duration = Duration::from_secs(2);
+const ASYNC_IO_HINT_WINDOW: Duration = Duration::from_secs(2);
 /// How long the stack may continue, after the job's end, to send what its peers have not acknowledged.
 pub(super) const LINGER: Duration = Duration::from_secs(20);
 /// Pause between checks whether the stack is done.
@@ -43,24 +43,24 @@ pub struct Job {
     /// The node with the job's sockets, if they are not here.
     pub(super) home: Option<String>,
     /// Lines from nodes to which the process may move while the sockets stay here.
-    pub(super) lines: Vec<(LinkEnd, PeerNode)>,
+    pub(super) relays: Vec<(LinkEnd, PeerNode)>,
 }
 
 /// What a job that has moved away leaves behind: stopped processes, namespaces, devices. No route leads to them, and
 /// none of the processes runs.
 #[derive(Debug)]
-pub struct Remains {
+pub struct Leftovers {
     pub(super) tree: Option<Stopped>,
     pub(super) sandbox: Sandbox,
     pub(super) plane: NetPlane,
     pub(super) links: Links,
 }
 
-impl Remains {
+impl Leftovers {
     /// Takes the remains down. For that the kernel waits for several grace periods of RCU, which take seconds on a busy
     /// machine.
-    pub fn take_down(self) {
-        let Remains { tree, sandbox, plane, links } = self;
+    pub fn destroy(self) {
+        let Leftovers { tree, sandbox, plane, links } = self;
         // In this order: the tree is in the sandbox.
         drop(tree);
         sandbox.destroy();
@@ -115,10 +115,12 @@ impl JobEnvironment {
         }
         let listener = sandbox.take_listener().context("the job's system call filter has no listener")?;
         let (links, tun) = match shared.firewall {
-            Some(firewall) => Links::create_behind(firewall, &file.addresses(), &file.uplinks, shared.packet_max)?,
+            Some(firewall) => {
+                Links::create_with_firewall(firewall, &file.addresses(), &file.uplinks, shared.packet_max)?
+            }
             None => Links::create(&file.addresses(), &file.uplinks)?,
         };
-        let eth0 = furnish_namespace(sandbox.net_namespace(), &file.networks(), links.mtu())?;
+        let eth0 = configure_namespace(sandbox.net_namespace(), &file.networks(), links.mtu())?;
         Ok(JobEnvironment { sandbox, links, tun, listener, eth0 })
     }
 
@@ -131,7 +133,7 @@ impl JobEnvironment {
             init_pid: Some(self.sandbox.init_pid().as_raw()),
             eth0: Some(self.eth0.try_clone()?),
             multicast: if shared.file.spec.isolation.multicast { self.links.multicast()? } else { Vec::new() },
-            site: Site { node: shared.file.node.name.clone(), device: self.links.device().to_string() },
+            site: CaptureSite { node: shared.file.node.name.clone(), device: self.links.device().to_string() },
         })
     }
 }
@@ -204,7 +206,7 @@ pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
     shared.publish_running(epoch, sandbox.root_pid());
     tracing::info!(root = root.as_raw(), device = links.device(), "the job runs");
     let shared = Arc::clone(shared);
-    Ok(Job { shared, sandbox, links, plane, stdio, epoch, announced: Announced::now(), home: None, lines: Vec::new() })
+    Ok(Job { shared, sandbox, links, plane, stdio, epoch, announced: Announced::now(), home: None, relays: Vec::new() })
 }
 
 fn command(shared: &Shared, stdio: ProgramEnds) -> anyhow::Result<Launch> {
@@ -238,10 +240,10 @@ impl Job {
         let out_of_memory = self.shared.group.get().is_some_and(JobGroup::ran_out_of_memory);
         self.sandbox.destroy();
         if !matches!(status, Some(ExitStatus::Code(0)))
-            && let Some(queue) = self.plane.refused_queue()
-            && queue.at.elapsed() < BLAMED_FOR
+            && let Some(queue) = self.plane.refused_async_io()
+            && queue.at.elapsed() < ASYNC_IO_HINT_WINDOW
         {
-            self.stdio.tell(&format!(
+            self.stdio.append_notice(&format!(
                 "the program asked for {}, which jobs don't have, just before it ended. Its settings may have a way to do without",
                 queue.name
             ));
@@ -272,7 +274,7 @@ impl Job {
             self.links.remove_routes();
         }
         let request = DaemonRequest::JobExited { job: self.shared.file.spec.id.clone(), exit };
-        if let Err(error) = daemon::ask::<()>(&self.shared.file.control, &request) {
+        if let Err(error) = daemon::request::<()>(&self.shared.file.control, &request) {
             // A restarted daemon reads the exit status from the file.
             tracing::info!(%error, "can't notify the daemon of the job's end");
         }

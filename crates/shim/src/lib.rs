@@ -20,6 +20,8 @@ pub use api::output;
 pub use node_net::links;
 
 mod commands;
+#[doc(hidden)]
+mod compat;
 mod control;
 mod daemon;
 mod home;
@@ -44,14 +46,14 @@ use tracing::level_filters::LevelFilter;
 
 use api::cgroups::{self, JobGroup, Service};
 use api::{ApiError, ErrorKind, HomeView, JobFile, JobPaths, Limits, ShimEvent, ShimState};
-use netplane::LineBoard;
+use netplane::RelayStats;
 use node_net::node_settings::Firewall;
 
 pub use migration::file as job_file;
 
 use commands::Commands;
 use home::Left;
-use job::Remains;
+use job::Leftovers;
 use peers::Peers;
 use stdio::Stdio;
 
@@ -86,7 +88,7 @@ struct Shared {
     stdio: watch::Sender<Option<Arc<Stdio>>>,
     status: Mutex<Status>,
     /// The node with the job's sockets and the line to it, when they are not here.
-    home: Mutex<Option<(String, LineBoard)>>,
+    home: Mutex<Option<(String, RelayStats)>>,
     /// The connection of the move from here that is under way, if any.
     transfer: Mutex<Option<TcpStream>>,
     /// The group of the job's processes, if the daemon has groups.
@@ -116,7 +118,7 @@ impl Shared {
     }
 
     /// Makes the job's control groups. A job without limits does without them.
-    fn enter_group(&self) -> anyhow::Result<()> {
+    fn enter_cgroup(&self) -> anyhow::Result<()> {
         let spec = &self.file.spec;
         let limits = &spec.isolation.limits;
         match Service::find().map(|service| service.enter_job(&spec.id, limits)) {
@@ -159,10 +161,10 @@ impl Shared {
     /// Where the job's sockets are, when they are not here.
     fn home(&self) -> Option<HomeView> {
         let home = self.home.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        home.as_ref().map(|(node, line)| line.view(node))
+        home.as_ref().map(|(node, relay)| relay.view(node))
     }
 
-    fn set_home(&self, home: Option<(String, LineBoard)>) {
+    fn set_home(&self, home: Option<(String, RelayStats)>) {
         *self.home.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = home;
     }
 
@@ -172,12 +174,12 @@ impl Shared {
     }
 
     /// Looks at the connection of the move that is under way from here.
-    fn look_at_transfer<T>(&self, look: impl FnOnce(&TcpStream) -> T) -> Option<T> {
+    fn with_transfer<T>(&self, look: impl FnOnce(&TcpStream) -> T) -> Option<T> {
         self.transfer.lock().unwrap_or_else(std::sync::PoisonError::into_inner).as_ref().map(look)
     }
 
     /// Breaks the connection of a move from here: the move aborts and the job stays, unless the target owns it already.
-    fn break_transfer(&self) {
+    fn abort_transfer(&self) {
         if let Some(connection) = self.set_transfer(None) {
             // The connection may have broken by itself.
             let _ = connection.shutdown(Shutdown::Both);
@@ -234,7 +236,7 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     let shared = Arc::new(Shared::new(file, paths, args.firewall, args.packet_max));
     let (commands, queue) = commands::channel()?;
     let control = control::start(listener, Arc::clone(&shared), commands)?;
-    let remains = live(&shared, queue).unwrap_or_else(|error| {
+    let leftovers = live(&shared, queue).unwrap_or_else(|error| {
         tracing::error!(error = format!("{error:#}"), "the job does not run here");
         shared.publish(ShimEvent::Failed(api_error(&error)));
         None
@@ -242,21 +244,21 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     // Clients get the final event before the process ends.
     control.finish();
     // The clean-up comes last, so that a job that comes back doesn't wait for it.
-    if let Some(remains) = remains {
-        remains.take_down();
+    if let Some(leftovers) = leftovers {
+        leftovers.destroy();
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Runs the job until it ends or moves away. Returns what must still be taken down.
-fn live(shared: &Arc<Shared>, mut queue: Commands) -> anyhow::Result<Option<Box<Remains>>> {
+fn live(shared: &Arc<Shared>, mut queue: Commands) -> anyhow::Result<Option<Box<Leftovers>>> {
     // Before there is any other process of the job, which would stay in the daemon's group.
-    shared.enter_group()?;
+    shared.enter_cgroup()?;
     let job = if shared.file.receive { migration::receive(shared, &mut queue)? } else { job::launch(shared)? };
     let mut job = job;
     loop {
         job = match job.serve(&mut queue)? {
-            Left::Gone(remains) => return Ok(remains),
+            Left::Gone(leftovers) => return Ok(leftovers),
             Left::Home(home) => match home.serve(&mut queue)? {
                 Some(job) => job,
                 None => return Ok(None),

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_end_with_the_membership_of_their_node() {
+    fn connections_to_an_expelled_node_are_closed() {
         let authority = Authority::create("test").unwrap();
         let [b, c] = ["B", "C"].map(|node| authority.issue(node).unwrap().key());
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -15,8 +15,8 @@ use super::obstacles;
 ///
 /// # Errors
 /// When the request is no question to a job.
-pub fn answer(job: &Job, question: &ShimRequest) -> Result<serde_json::Value, ApiError> {
-    match question {
+pub fn handle(job: &Job, query: &ShimRequest) -> Result<serde_json::Value, ApiError> {
+    match query {
         ShimRequest::Inspect => Ok(describe(job)),
         ShimRequest::OpenFiles => {
             let held = checkpoint::Source::attach(&job.sandbox).and_then(|source| source.held_files());
@@ -28,7 +28,7 @@ pub fn answer(job: &Job, question: &ShimRequest) -> Result<serde_json::Value, Ap
             serde_json::to_value(open.collect::<BTreeSet<_>>()).map_err(ApiError::internal)
         }
         ShimRequest::Sockets => serde_json::to_value(sockets(job)).map_err(ApiError::internal),
-        _ => Err(ApiError::new(ErrorKind::Invalid, format!("{question:?} is no question to a job"))),
+        _ => Err(ApiError::new(ErrorKind::Invalid, format!("{query:?} is no question to a job"))),
     }
 }
 

@@ -12,10 +12,10 @@ use super::migration::{self, Outcome};
 use super::queries;
 
 /// How long a job may take to end after SIGTERM.
-const TERMINATION: Duration = Duration::from_secs(10);
+const SIGTERM_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the processes of a killed job may take to end. After that the job counts as ended, because a process that
 /// the kernel still holds runs no more.
-const KILLING: Duration = Duration::from_secs(3);
+const SIGKILL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause between checks of threads that couldn't be stopped for a move, until they run again.
 const LATE_STEP: Duration = Duration::from_millis(5);
 
@@ -42,18 +42,18 @@ impl Job {
             }
             while let Some(command) = queue.take() {
                 match command {
-                    Command::Ask { question, reply } => {
+                    Command::Query { query, reply } => {
                         // The client may have disconnected.
-                        let _ = reply.send(queries::answer(&self, &question));
+                        let _ = reply.send(queries::handle(&self, &query));
                     }
                     Command::RepairLinks { announce } => {
                         if self.home.is_none() {
                             self.links.repair(announce);
                         }
                     }
-                    Command::GiveUpAddresses => self.links.give_up(),
-                    Command::Record { number, snap_length, reply } => {
-                        let _ = reply.send(self.plane.record(number, snap_length));
+                    Command::RelinquishAddresses => self.links.relinquish(),
+                    Command::Capture { number, snap_length, reply } => {
+                        let _ = reply.send(self.plane.capture(number, snap_length));
                     }
                     Command::Survey { plan, reply } => {
                         let survey = migration::files::survey(&self, &plan);
@@ -65,29 +65,29 @@ impl Job {
                             Outcome::Stayed(job) => self = *job,
                             Outcome::Left(left) => return Ok(left),
                         }
-                        self.lines.clear();
+                        self.relays.clear();
                     }
-                    Command::Line { line, peer, reply } if self.home.is_none() => {
-                        self.lines.push((line, peer));
+                    Command::Relay { relay, peer, reply } if self.home.is_none() => {
+                        self.relays.push((relay, peer));
                         let _ = reply.send(());
                     }
                     Command::Shutdown => {
                         tracing::info!("the shim is ended on request, and the job with it");
-                        kill_at = Some(Instant::now() + TERMINATION);
+                        kill_at = Some(Instant::now() + SIGTERM_TIMEOUT);
                         // The job may have ended already; its event follows then.
                         let _ = self.sandbox.signal(nix::libc::SIGTERM);
                     }
                     Command::Signal { signal, reply } => {
                         let sent = self.sandbox.signal(signal);
                         if signal == nix::libc::SIGKILL && sent.is_ok() {
-                            let at = Instant::now() + KILLING;
+                            let at = Instant::now() + SIGKILL_TIMEOUT;
                             kill_at = Some(kill_at.map_or(at, |other| other.min(at)));
                         }
                         // The client may have disconnected.
                         let _ = reply.send(sent);
                     }
                     // These are for a shim that receives a job; here they come too late.
-                    Command::Line { .. } | Command::Receive { .. } | Command::Cancel => {}
+                    Command::Relay { .. } | Command::Receive { .. } | Command::Cancel => {}
                 }
             }
             if kill_at.is_some_and(|at| at <= Instant::now()) {

@@ -253,7 +253,7 @@ impl Stdio {
     }
 
     /// Adds a line of migd's own to the job's errors.
-    pub fn tell(&self, line: &str) {
+    pub fn append_notice(&self, line: &str) {
         let mut state = self.lock();
         state.drain_outputs();
         if let Err(error) = state.log.append(Stream::Err, unix_ms(), format!("migd: {line}\n").as_bytes()) {

@@ -21,12 +21,12 @@ use sys::netns::NetNamespace;
 /// The job's address.
 pub const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 5);
 /// Every wait of the tests ends at the latest after this.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 const UPLINK: &str = "eth0";
 
 /// Who owns the job.
 #[derive(Debug, Clone)]
-pub struct Directory {
+pub struct FakeStore {
     owner: Arc<Mutex<(String, u64)>>,
     /// While set, nobody who asks for a transfer gets an answer.
     pub silent: Arc<AtomicBool>,
@@ -35,9 +35,9 @@ pub struct Directory {
     exits: Arc<Mutex<Vec<Exit>>>,
 }
 
-impl Directory {
-    fn new(owner: &str, epoch: u64) -> Directory {
-        Directory {
+impl FakeStore {
+    fn new(owner: &str, epoch: u64) -> FakeStore {
+        FakeStore {
             owner: Arc::new(Mutex::new((owner.to_owned(), epoch))),
             silent: Arc::default(),
             dead: Arc::default(),
@@ -53,7 +53,7 @@ impl Directory {
         self.exits.lock().unwrap().clone()
     }
 
-    fn answer(&self, request: DaemonRequest) -> io::Result<Vec<u8>> {
+    fn respond(&self, request: DaemonRequest) -> io::Result<Vec<u8>> {
         match request {
             DaemonRequest::Transfer { from_epoch, from_node, to_node, .. } => {
                 let mut owner = self.owner.lock().unwrap();
@@ -87,11 +87,11 @@ impl Directory {
     /// Serves a node's control socket until the test ends.
     fn serve(&self, path: &Path) {
         let listener = UnixListener::bind(path).unwrap();
-        let directory = self.clone();
+        let store = self.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                let directory = directory.clone();
-                std::thread::spawn(move || directory.converse(stream));
+                let store = store.clone();
+                std::thread::spawn(move || store.converse(stream));
             }
         });
     }
@@ -106,7 +106,7 @@ impl Directory {
         if unheard || self.dead.load(Ordering::SeqCst) {
             return Ok(());
         }
-        stream.write_all(&self.answer(request)?)
+        stream.write_all(&self.respond(request)?)
     }
 }
 
@@ -115,14 +115,14 @@ pub struct Node {
     pub name: String,
     pub namespace: NetNamespace,
     address: Ipv4Addr,
-    directory: tempfile::TempDir,
+    state_dir: tempfile::TempDir,
 }
 
 /// Two nodes on one cable.
 pub struct Cluster {
     pub a: Node,
     pub b: Node,
-    pub directory: Directory,
+    pub store: FakeStore,
 }
 
 fn new_namespace() -> NetNamespace {
@@ -136,15 +136,15 @@ fn new_namespace() -> NetNamespace {
 impl Cluster {
     /// Node A owns the job with epoch 1.
     pub fn new() -> Cluster {
-        let directory = Directory::new("A", 1);
+        let store = FakeStore::new("A", 1);
         let [a, b] = [("A", 1), ("B", 2)].map(|(name, number)| {
             let node = Node {
                 name: name.to_owned(),
                 namespace: new_namespace(),
                 address: Ipv4Addr::new(10, 98, 0, number),
-                directory: tempfile::tempdir().unwrap(),
+                state_dir: tempfile::tempdir().unwrap(),
             };
-            directory.serve(&node.control());
+            store.serve(&node.control());
             node
         });
         a.namespace.run(|| Netlink::open()?.add_veth(UPLINK, UPLINK, b.namespace.as_fd())).unwrap();
@@ -161,13 +161,13 @@ impl Cluster {
                 })
                 .unwrap();
         }
-        Cluster { a, b, directory }
+        Cluster { a, b, store }
     }
 }
 
 impl Node {
     fn control(&self) -> PathBuf {
-        self.directory.path().join("control.sock")
+        self.state_dir.path().join("control.sock")
     }
 
     pub fn address(&self) -> NodeAddress {
@@ -192,7 +192,7 @@ impl Node {
     /// Starts a shim: of a new job, or of one that is to be received.
     pub fn shim(&self, argv: &[&str], epoch: u64, receive: bool) -> Shim {
         let id = "0123456789ab".to_owned();
-        let paths = JobPaths::new(self.directory.path().join(format!("job-{epoch}")));
+        let paths = JobPaths::new(self.state_dir.path().join(format!("job-{epoch}")));
         std::fs::create_dir(paths.root()).unwrap();
         let file = JobFile {
             spec: JobSpec {
@@ -263,19 +263,19 @@ impl Shim {
 
     fn receive<T: serde::de::DeserializeOwned>(&self, connection: &mut Connection) -> Option<T> {
         self.runtime.block_on(async {
-            tokio::time::timeout(PATIENCE, connection.receive()).await.expect("an answer in time").unwrap()
+            tokio::time::timeout(TIMEOUT, connection.receive()).await.expect("an answer in time").unwrap()
         })
     }
 
     /// Asks something that has one answer.
-    pub fn ask<T: serde::de::DeserializeOwned>(&self, request: &ShimRequest) -> Result<T, api::ApiError> {
+    pub fn request<T: serde::de::DeserializeOwned>(&self, request: &ShimRequest) -> Result<T, api::ApiError> {
         let mut connection = self.connect();
         self.runtime.block_on(connection.send(request)).unwrap();
         self.receive::<Reply<T>>(&mut connection).expect("an answer").into()
     }
 
     pub fn status(&self) -> ShimStatus {
-        self.ask(&ShimRequest::Status).unwrap()
+        self.request(&ShimRequest::Status).unwrap()
     }
 
     /// Waits for an event that fits.
@@ -314,7 +314,7 @@ impl Shim {
     }
 
     pub fn wait_end(&mut self) {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         while self.child.try_wait().unwrap().is_none() {
             assert!(Instant::now() < until, "the shim does not end");
             std::thread::sleep(Duration::from_millis(10));
@@ -342,7 +342,7 @@ impl Attachment<'_> {
 
     /// Takes output until an event that is not output (nor about input) comes.
     pub fn read_to_event(&mut self) -> AttachEvent {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         loop {
             if let Some(event) = self.step() {
                 return event;

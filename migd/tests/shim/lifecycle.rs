@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use api::{AttachEvent, ErrorKind, Exit, ShimEvent, ShimRequest};
 
-use crate::harness::{Cluster, PATIENCE};
+use crate::harness::{Cluster, TIMEOUT};
 
 fn assert_clean(cluster: &Cluster) {
     let devices = cluster.a.devices();
@@ -17,7 +17,7 @@ fn exists(pid: i32) -> bool {
 }
 
 fn wait_gone(pid: i32) {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while exists(pid) {
         assert!(Instant::now() < until, "process {pid} lives on");
         std::thread::sleep(Duration::from_millis(10));
@@ -44,7 +44,7 @@ fn output_input_and_status_pass_through() {
     drop(attached);
     assert_eq!(shim.exit_file(), Exit::Code(3));
     shim.wait_end();
-    assert_eq!(cluster.directory.exits(), [Exit::Code(3)]);
+    assert_eq!(cluster.store.exits(), [Exit::Code(3)]);
     let mut log = migd::shim::output::Reader::new(&shim.paths.output(), 0);
     let mut bytes = 0;
     while let Some(frame) = log.next_frame().unwrap() {
@@ -56,10 +56,10 @@ fn output_input_and_status_pass_through() {
 
 /// Input is attached so that the job waits for its reader and no output is rotated away.
 #[test]
-fn who_does_not_follow_gets_what_is_there_of_a_job_that_writes_all_the_time() {
+fn attach_without_follow_returns_while_the_job_keeps_writing() {
     let cluster = Cluster::new();
     let shim = cluster.a.shim(&["yes"], 1, false);
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while shim.status().output_bytes == 0 {
         assert!(Instant::now() < until, "the job writes nothing");
         std::thread::sleep(Duration::from_millis(5));
@@ -70,13 +70,13 @@ fn who_does_not_follow_gets_what_is_there_of_a_job_that_writes_all_the_time() {
 }
 
 #[test]
-fn who_does_not_follow_gets_what_was_there_when_asked() {
+fn attach_without_follow_stops_at_the_initial_end_of_the_log() {
     const PART: u64 = 1_000_000;
     let cluster = Cluster::new();
     let script = "head -c 1000000 /dev/zero; read line; head -c 1000000 /dev/zero; sleep 1000";
     let shim = cluster.a.shim(&["sh", "-c", script], 1, false);
     let wait_written = |bytes| {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         while shim.status().output_bytes < bytes {
             assert!(Instant::now() < until, "the job doesn't write {bytes} bytes");
             std::thread::sleep(Duration::from_millis(5));
@@ -94,7 +94,7 @@ fn who_does_not_follow_gets_what_was_there_when_asked() {
 }
 
 #[test]
-fn a_program_that_does_not_exist_is_said_to() {
+fn a_missing_program_is_reported() {
     let cluster = Cluster::new();
     let mut shim = cluster.a.shim(&["no-such-program"], 1, false);
     match shim.wait_event(|event| matches!(event, ShimEvent::Failed(_))) {
@@ -106,7 +106,7 @@ fn a_program_that_does_not_exist_is_said_to() {
 }
 
 #[test]
-fn a_signal_reaches_the_job_and_ends_it() {
+fn a_signal_terminates_the_job() {
     let cluster = Cluster::new();
     let mut shim = cluster.a.shim(&["sleep", "1000"], 1, false);
     shim.wait_running();
@@ -118,7 +118,7 @@ fn a_signal_reaches_the_job_and_ends_it() {
 }
 
 #[test]
-fn a_shim_that_is_killed_takes_everything_with_it() {
+fn killing_the_shim_removes_the_job_and_its_network() {
     let cluster = Cluster::new();
     let mut shim = cluster.a.shim(&["sh", "-c", "sleep 1000 & sleep 1000"], 1, false);
     shim.wait_running();
@@ -126,7 +126,7 @@ fn a_shim_that_is_killed_takes_everything_with_it() {
     shim.child.kill().unwrap();
     shim.wait_end();
     wait_gone(root);
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while cluster.a.devices().iter().any(|name| name.starts_with("mig")) {
         assert!(Instant::now() < until, "the TUN device stays");
         std::thread::sleep(Duration::from_millis(10));
@@ -135,7 +135,7 @@ fn a_shim_that_is_killed_takes_everything_with_it() {
 }
 
 #[test]
-fn a_shim_that_is_terminated_ends_the_job() {
+fn terminating_the_shim_terminates_the_job() {
     let cluster = Cluster::new();
     let mut shim = cluster.a.shim(&["sleep", "1000"], 1, false);
     shim.wait_running();

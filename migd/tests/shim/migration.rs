@@ -9,7 +9,7 @@ use handoff::frame::HEADER_LEN;
 use handoff::{Header, Message, SectionKind, encode};
 use netplane::NetImage;
 
-use crate::harness::{Cluster, Node, PATIENCE, Shim, connected_pair, start_move};
+use crate::harness::{Cluster, Node, Shim, TIMEOUT, connected_pair, start_move};
 
 /// Counts aloud, a line every few milliseconds; ends with its input.
 const COUNTER: &[&str] = &[
@@ -40,7 +40,7 @@ fn assert_counts(text: &str) {
 }
 
 fn assert_nothing_left(node: &Node) {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while node.devices().iter().any(|name| name.starts_with("mig")) {
         assert!(Instant::now() < until, "the TUN device stays");
         std::thread::sleep(Duration::from_millis(10));
@@ -55,7 +55,7 @@ fn assert_runs(shim: &Shim) {
     attached.offset = shim.status().output_bytes;
     drop(attached);
     let from = shim.status().output_bytes;
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while shim.status().output_bytes < from + 20 {
         assert!(Instant::now() < until, "the job does not run");
         std::thread::sleep(Duration::from_millis(10));
@@ -102,7 +102,7 @@ fn a_job_moves_there_and_back_and_loses_no_output() {
     assert_counts(text.split("end").next().unwrap());
     assert!(text.ends_with("end enough\n\n"), "{text}");
     last.wait_end();
-    assert_eq!(cluster.directory.owner(), ("A".to_owned(), 7));
+    assert_eq!(cluster.store.owner(), ("A".to_owned(), 7));
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn a_target_that_dies_leaves_the_job_where_it_was() {
         let outcome = moving.outcome();
         eprintln!("killed after {wait_ms} ms: {outcome:?}");
         assert_nothing_left(&cluster.b);
-        if cluster.directory.owner().0 == "A" {
+        if cluster.store.owner().0 == "A" {
             assert!(matches!(outcome, MoveOutcome::Aborted { .. }), "{outcome:?}");
             assert_runs(&source);
             let mut attached = source.attach(0, true, false);
@@ -168,7 +168,7 @@ fn a_connection_cut_anywhere_leaves_one_owner_that_runs() {
         let target = cluster.b.shim(COUNTER, 1, true);
         let moving = start_move((&source, &cluster.a), (&target, &cluster.b), 1, cut_after(limit));
         let outcome = moving.outcome();
-        let (owner, epoch) = cluster.directory.owner();
+        let (owner, epoch) = cluster.store.owner();
         eprintln!("cut after {limit} of {whole} bytes: {owner} owns epoch {epoch}, {outcome:?}");
         if owner == "A" {
             assert!(matches!(outcome, MoveOutcome::Aborted { .. }), "{outcome:?}");
@@ -215,7 +215,7 @@ fn lose_connections() -> (TcpStream, TcpStream) {
 }
 
 #[test]
-fn a_network_that_can_not_be_made_leaves_the_job_where_it_was() {
+fn a_failed_network_restore_leaves_the_job_on_the_source() {
     let cluster = Cluster::new();
     let source = cluster.a.shim(COUNTER, 1, false);
     source.wait_running();
@@ -243,18 +243,18 @@ fn moved_bytes() -> usize {
 }
 
 #[test]
-fn a_directory_that_is_silent_at_the_commit_only_delays() {
+fn an_unresponsive_store_only_delays_the_commit() {
     let cluster = Cluster::new();
     let source = cluster.a.shim(COUNTER, 1, false);
     source.wait_running();
     let target = cluster.b.shim(COUNTER, 1, true);
-    cluster.directory.silent.store(true, std::sync::atomic::Ordering::SeqCst);
+    cluster.store.silent.store(true, std::sync::atomic::Ordering::SeqCst);
     let moving = start_move((&source, &cluster.a), (&target, &cluster.b), 1, connected_pair());
     std::thread::sleep(Duration::from_millis(1500));
-    assert_eq!(cluster.directory.owner(), ("A".to_owned(), 1));
-    cluster.directory.silent.store(false, std::sync::atomic::Ordering::SeqCst);
+    assert_eq!(cluster.store.owner(), ("A".to_owned(), 1));
+    cluster.store.silent.store(false, std::sync::atomic::Ordering::SeqCst);
     let outcome = moving.outcome();
-    let (owner, epoch) = cluster.directory.owner();
+    let (owner, epoch) = cluster.store.owner();
     assert_eq!(epoch, 2);
     let winner = if owner == "A" { &source } else { &target };
     eprintln!("{owner} has it: {outcome:?}");
@@ -263,12 +263,12 @@ fn a_directory_that_is_silent_at_the_commit_only_delays() {
 }
 
 #[test]
-fn a_job_is_not_frozen_while_the_directory_does_not_answer() {
+fn a_job_is_not_paused_while_the_store_is_unreachable() {
     let cluster = Cluster::new();
     let source = cluster.a.shim(COUNTER, 1, false);
     source.wait_running();
     let target = cluster.b.shim(COUNTER, 1, true);
-    cluster.directory.dead.store(true, std::sync::atomic::Ordering::SeqCst);
+    cluster.store.dead.store(true, std::sync::atomic::Ordering::SeqCst);
     let moving = start_move((&source, &cluster.a), (&target, &cluster.b), 1, connected_pair());
     match moving.outcome() {
         MoveOutcome::Aborted { phase, .. } => assert_eq!(phase, "precopy"),

@@ -140,4 +140,4 @@ pub(crate) const SIOCOUTQ: i32 = 0x5411;
 
 /// Calls that make a queue of requests in the kernel, from where a move couldn't fetch them. The bridge answers ENOSYS and notes
 /// it, for programs that can't do without. Databases use threads then.
-pub(crate) const REQUEST_QUEUES: [i64; 2] = [libc::SYS_io_uring_setup, libc::SYS_io_setup];
+pub(crate) const ASYNC_IO_SETUP_CALLS: [i64; 2] = [libc::SYS_io_uring_setup, libc::SYS_io_setup];

@@ -22,18 +22,18 @@ use sys::epoll::{Epoll, Events, Interest};
 use super::processes::watch_of;
 
 /// The token of what calls for a sweep in the pump's epoll instance; keys of sockets begin at 1.
-pub(super) const CLOSES: SocketKey = SocketKey(0);
+pub(super) const CLOSE_TOKEN: SocketKey = SocketKey(0);
 /// The pause between repeated sweeps doubles from the one to the other.
-pub(super) const PAUSE_MIN: Duration = Duration::from_millis(1);
-pub(super) const PAUSE_MAX: Duration = Duration::from_millis(64);
+pub(super) const SWEEP_INTERVAL_MIN: Duration = Duration::from_millis(1);
+pub(super) const SWEEP_INTERVAL_MAX: Duration = Duration::from_millis(64);
 /// SYNs get a sweep this often on average, and less often for each native socket: about a hundred times what it takes.
 const SPACING: Duration = Duration::from_millis(1);
-const SPACING_A_SOCKET: Duration = Duration::from_micros(100);
+const SPACING_PER_SOCKET: Duration = Duration::from_micros(100);
 /// How far a burst of SYNs may run ahead of that.
 const BURST: Duration = Duration::from_millis(100);
 
 /// The sockets whose close is to be found, and when to look.
-pub(super) struct Closes {
+pub(super) struct CloseDetector {
     open: Epoll,
     /// The fdinfo of `open`.
     listing: File,
@@ -43,11 +43,11 @@ pub(super) struct Closes {
     spent_until: Instant,
 }
 
-impl Closes {
-    pub(super) fn new() -> io::Result<Closes> {
+impl CloseDetector {
+    pub(super) fn new() -> io::Result<CloseDetector> {
         let open = Epoll::new()?;
         let listing = File::open(format!("/proc/self/fdinfo/{}", open.as_fd().as_raw_fd()))?;
-        Ok(Closes { open, listing, due: None, spent_until: Instant::ZERO })
+        Ok(CloseDetector { open, listing, due: None, spent_until: Instant::ZERO })
     }
 
     /// Lists `key` until the last close of `end`.
@@ -111,7 +111,7 @@ impl Closes {
     pub(super) fn can_afford_sweep(&mut self, now: Instant, sockets: usize) -> bool {
         let can = self.spent_until <= now + BURST;
         if can {
-            self.spent_until = self.spent_until.max(now) + SPACING + SPACING_A_SOCKET * sockets as u32;
+            self.spent_until = self.spent_until.max(now) + SPACING + SPACING_PER_SOCKET * sockets as u32;
         }
         can
     }
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn a_socket_is_listed_until_its_last_close() {
-        let closes = Closes::new().expect("fdinfo");
+        let closes = CloseDetector::new().expect("fdinfo");
         let socket = sys::fds::sockets::socket(libc::AF_INET, libc::SOCK_STREAM, 0).expect("socket");
         let copy = socket.try_clone().expect("duplicate");
         closes.watch(SocketKey(7), socket.as_fd()).expect("watch");
@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn each_syn_gets_a_sweep_unless_there_are_thousands() {
         let swept = |a_second: u64| {
-            let mut closes = Closes::new().expect("fdinfo");
+            let mut closes = CloseDetector::new().expect("fdinfo");
             let times = (0..a_second).map(|syn| Instant::from_nanos(syn * 1_000_000_000 / a_second));
             times.filter(|&now| closes.can_afford_sweep(now, 1)).count()
         };

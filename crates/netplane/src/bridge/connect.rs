@@ -14,7 +14,7 @@ use sys::fds::sockets;
 use sys::seccomp::Notification;
 use sys::unix::{self, Receive, Timeout};
 
-use super::notify::{Reply, shortage};
+use super::notify::{Reply, resource_errno};
 use super::sockaddr::{Given, Purpose};
 use super::socket::{Connected, Connecting, End, Ended, Phase, Socket};
 use super::{Bridge, PAIR_BUFFER, errno};
@@ -147,7 +147,7 @@ impl Bridge {
         let inode = unix::inode(former.as_fd()).map_err(|_| libc::EBADF)?;
         let nonblocking = unix::is_nonblocking(former.as_fd()).unwrap_or(true);
         let numbers = self.processes.numbers_of(call.thread, inode);
-        let short = |error: io::Error| shortage(&error);
+        let short = |error: io::Error| resource_errno(&error);
         let (ours, theirs, inode) = self.make_pair(nonblocking).map_err(short)?;
         self.watch(key, &ours).map_err(short)?;
         // Another process that has the socket keeps the end of the old pair.

@@ -32,7 +32,7 @@ use super::socket::{BridgeOptions, Connected, Connecting, End, Ended, Listening,
 use super::{Bridge, PAIR_BUFFER};
 use crate::error::NetError;
 
-use super::queued_data::{Waiting, peek, peek_from_start, stuff};
+use super::queued_data::{QueuedData, peek, peek_from_start, write_queued};
 use crate::stack::Stack;
 use api::sockets::SocketKey;
 
@@ -92,7 +92,7 @@ enum PhaseImage {
 
 /// Where sockets are open in the job's processes, looked up when first needed.
 #[derive(Default)]
-struct Places(OnceCell<FxHashMap<u64, (i32, i32)>>);
+struct SocketLocations(OnceCell<FxHashMap<u64, (i32, i32)>>);
 
 impl Bridge {
     /// Handles what has happened so far and returns the bridge's image. The job stands still.
@@ -118,8 +118,8 @@ impl Bridge {
             self.forget_calls(key);
         }
         self.deadlines.clear();
-        self.peekers.clear();
-        let places = Places::default();
+        self.pending_peeks.clear();
+        let places = SocketLocations::default();
         self.drop_closed(&places);
         // Serving one socket may have changed another.
         let unchanged: FxHashSet<SocketKey> = precopied.drain(..).collect();
@@ -143,7 +143,7 @@ impl Bridge {
             let Some(socket) = self.sockets.get(&key).filter(|socket| is_empty(socket)) else { continue };
             let Some(id) = socket.id().filter(|_| !self.queued.contains(&key)) else { continue };
             let Some(copy) = self.stack.precopy(id) else { continue };
-            let image = socket_image(key, socket, false, Waiting::default(), Waiting::default());
+            let image = socket_image(key, socket, false, QueuedData::default(), QueuedData::default());
             copies.push(copy);
             self.precopied.insert(key, image.clone());
             images.push(image);
@@ -160,13 +160,14 @@ impl Bridge {
     /// Whether a socket hasn't changed since it was precopied. No byte has come to the pair, because the stack's socket
     /// wasn't touched. The program has written none, because that would have caused an event.
     fn is_unchanged(&self, key: SocketKey, socket: &Socket) -> bool {
-        let is_same =
-            |image: &SocketImage| socket_image(key, socket, false, Waiting::default(), Waiting::default()) == *image;
+        let is_same = |image: &SocketImage| {
+            socket_image(key, socket, false, QueuedData::default(), QueuedData::default()) == *image
+        };
         self.is_untouched(key, socket) && self.precopied.get(&key).is_some_and(is_same)
     }
 
     fn is_untouched(&self, key: SocketKey, socket: &Socket) -> bool {
-        is_calm(socket)
+        has_no_pending_events(socket)
             && socket.id().is_some_and(|id| self.stack.is_unchanged(id))
             && (self.queued.is_empty() || !self.queued.contains(&key))
     }
@@ -180,7 +181,7 @@ impl Bridge {
     }
 
     /// Forgets the ended sockets that no process holds any more.
-    fn drop_closed(&mut self, places: &Places) {
+    fn drop_closed(&mut self, places: &SocketLocations) {
         let gone: Vec<SocketKey> = self.gone.drain(..).collect();
         for key in gone {
             let Some(Socket { phase: Phase::Gone { .. }, native, inode, .. }) = self.sockets.get(&key) else {
@@ -194,7 +195,7 @@ impl Bridge {
         }
     }
 
-    fn image(&mut self, key: SocketKey, places: &Places) -> Result<Option<SocketImage>, NetError> {
+    fn image(&mut self, key: SocketKey, places: &SocketLocations) -> Result<Option<SocketImage>, NetError> {
         let Some(socket) = self.sockets.get(&key) else {
             return Ok(None);
         };
@@ -207,7 +208,7 @@ impl Bridge {
             Phase::Gone { .. } => true,
             _ => false,
         };
-        let mut unread = Waiting::default();
+        let mut unread = QueuedData::default();
         let mut error_pending = false;
         let mut peek_offset = socket.options.peek_offset;
         if waits {
@@ -234,7 +235,7 @@ impl Bridge {
         let written = match &socket.phase {
             Phase::Connecting { end, connecting, .. } if connecting.fill == 0 => peek(end.fd.as_fd())?,
             Phase::Connected { end, connected, .. } if !connected.finished => peek(end.fd.as_fd())?,
-            _ => Waiting::default(),
+            _ => QueuedData::default(),
         };
         let mut image = socket_image(key, socket, error_pending, unread, written);
         image.options.peek_offset = peek_offset;
@@ -321,12 +322,12 @@ impl Bridge {
             written_mark,
             native: _,
         } = image;
-        let unread = Waiting { bytes: unread, mark: unread_mark };
-        let written = Waiting { bytes: written, mark: written_mark };
+        let unread = QueuedData { bytes: unread, mark: unread_mark };
+        let written = QueuedData { bytes: written, mark: written_mark };
         if let Some(Reserved { ours, inode }) = reserved
             && let PhaseImage::Connected { id, reported, end_passed, finished } = phase
         {
-            stuff(ours.as_fd(), &unread)?;
+            write_queued(ours.as_fd(), &unread)?;
             if end_passed {
                 unix::shutdown(ours.as_fd(), Half::Write)?;
             }
@@ -342,8 +343,8 @@ impl Bridge {
         let (ours, theirs, inode) = self.make_pair(false)?;
         options.apply(theirs.as_fd());
         self.watch(key, &ours)?;
-        stuff(ours.as_fd(), &unread)?;
-        stuff(theirs.as_fd(), &written)?;
+        write_queued(ours.as_fd(), &unread)?;
+        write_queued(theirs.as_fd(), &written)?;
         let phase = match phase {
             PhaseImage::Idle { id } => Phase::Idle { id, end: End::new(ours) },
             PhaseImage::Listening { id, returned } => {
@@ -452,7 +453,7 @@ impl SocketImage {
 }
 
 /// Whether a socket is connected, and no event at our end of its pair waits to be handled.
-pub(super) fn is_calm(socket: &Socket) -> bool {
+pub(super) fn has_no_pending_events(socket: &Socket) -> bool {
     let Phase::Connected { end, .. } = &socket.phase else { return false };
     end.writable && !end.readable && !end.read_hung_up && !end.hung_up
 }
@@ -460,7 +461,7 @@ pub(super) fn is_calm(socket: &Socket) -> bool {
 /// Whether moreover no byte waits in the socket's pair. Only our end is asked, because the program may be using its
 /// own.
 fn is_empty(socket: &Socket) -> bool {
-    is_calm(socket)
+    has_no_pending_events(socket)
         && socket.end().is_some_and(|end| {
             let fd = end.fd.as_fd();
             matches!(sockets::memory_unread(fd), Ok(0)) && matches!(fds::bytes_waiting(fd), Ok(0))
@@ -471,8 +472,8 @@ fn socket_image(
     key: SocketKey,
     socket: &Socket,
     error_pending: bool,
-    unread: Waiting,
-    written: Waiting,
+    unread: QueuedData,
+    written: QueuedData,
 ) -> SocketImage {
     SocketImage {
         key,
@@ -495,7 +496,7 @@ fn socket_image(
     }
 }
 
-impl Places {
+impl SocketLocations {
     fn get(&self, bridge: &Bridge, inode: u64) -> Option<(i32, i32)> {
         self.0.get_or_init(|| bridge.processes.scan()).get(&inode).copied()
     }

@@ -116,7 +116,7 @@ mod tests {
 
     /// Offsets from linux/tcp.h, as pahole shows them.
     #[test]
-    fn fields_are_where_programs_look() {
+    fn field_offsets_match_linux() {
         let info = TcpInfo {
             state: Some(netstack::State::Established),
             snd_mss: 1448,

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_closed_socket_is_recognised_and_an_inode_is_given_to_its_new_owner() {
+    fn closed_sockets_are_remembered_and_inodes_can_be_reused() {
         let keys = DescriptorKeys::default();
         keys.insert(7, SocketKey(1));
         keys.remove(7, SocketKey(1));

@@ -13,8 +13,8 @@ use sys::seccomp::Notification;
 use sys::unix::{self, Receive, Timeout};
 
 use super::connect::fill_up;
-use super::native::CALL_OTHERS;
-use super::notify::{Reply, int, refusal, shortage};
+use super::native::WAKE_NATIVE;
+use super::notify::{Reply, int, refusal, resource_errno};
 use super::socket::{BridgeOptions, Connected, End, Ended, Listening, Phase, Socket, Waiter};
 use super::{Bridge, errno};
 use api::sockets::SocketKey;
@@ -197,15 +197,15 @@ impl Bridge {
 
     /// Ends the held calls whose time is over.
     pub(crate) fn handle_deadlines(&mut self) {
-        self.serve_peekers();
+        self.serve_pending_peeks();
         self.sweep_if_due();
         while let Some(&(deadline, key, call)) = self.deadlines.first() {
             if deadline > self.now {
                 return;
             }
             self.deadlines.pop_first();
-            if call == CALL_OTHERS {
-                self.call_others(key);
+            if call == WAKE_NATIVE {
+                self.wake_native_listeners(key);
                 continue;
             }
             let (waiter, result) = match self.sockets.get_mut(&key).map(|socket| &mut socket.phase) {
@@ -350,7 +350,7 @@ impl Bridge {
         connection: SocketId,
         flags: i32,
     ) -> Result<(), (Reply, bool)> {
-        let short = |error: std::io::Error| (Reply::Done(Err(shortage(&error))), true);
+        let short = |error: std::io::Error| (Reply::Done(Err(resource_errno(&error))), true);
         let (ours, theirs, inode) = self.make_pair(flags & libc::SOCK_NONBLOCK != 0).map_err(short)?;
         let key = self.new_key();
         self.watch(key, &ours).map_err(short)?;

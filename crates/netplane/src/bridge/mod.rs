@@ -52,7 +52,7 @@ use sys::unix;
 use crate::stack::Stack;
 use api::sockets::{SocketDescription, TcpDetail};
 use native::Natives;
-use packet_sockets::Observers;
+use packet_sockets::PacketSocketTracker;
 use processes::Processes;
 use socket::{Phase, Socket};
 
@@ -68,7 +68,7 @@ const PAIR_BUFFER: usize = 512 << 10;
 /// Ended sockets that are still remembered, see [`Phase::Gone`].
 const GONE_MAX: usize = 4096;
 /// Sockets served in one go before the pump looks at packets again.
-pub(super) const SERVED_A_ROUND: usize = 1024;
+pub(super) const SOCKETS_PER_ROUND: usize = 1024;
 
 /// The two ends of a socket, whose kernel sockets belong to the network namespace of the thread that makes them.
 pub(super) struct Pair {
@@ -98,7 +98,7 @@ pub(super) fn watch(epoll: &Epoll, key: SocketKey, ours: &OwnedFd) -> io::Result
 
 /// A program asked for a queue of requests in the kernel (io_uring, or native asynchronous I/O), and got ENOSYS.
 #[derive(Debug, Clone, Copy)]
-pub struct RefusedQueue {
+pub struct RefusedAsyncIo {
     /// What it asked for.
     pub name: &'static str,
     /// When.
@@ -118,7 +118,7 @@ pub(super) struct Bridge {
     /// Bytes read from pairs since the last [`Bridge::take_pulled`].
     pulled: usize,
     /// Sockets with pages on loan.
-    borrowers: Vec<SocketKey>,
+    zero_copy_sockets: Vec<SocketKey>,
     /// A program splices pages out of its sockets, and may keep them longer than the kernel says: nothing is lent any
     /// more.
     spliced: bool,
@@ -132,15 +132,15 @@ pub(super) struct Bridge {
     /// Deadlines of held calls: the time, the socket and the call.
     deadlines: BTreeSet<(Instant, SocketKey, u64)>,
     /// Held calls that are to show more than has come.
-    peekers: Vec<peek::Peeker>,
+    pending_peeks: Vec<peek::PendingPeek>,
     processes: Processes,
     /// `None`: closed ones can't be found, and programs get the pair's end at once.
     natives: Option<Natives>,
     /// Whether the job's packet sockets are to see the stack's packets.
-    pub(super) observers: Observers,
+    pub(super) packet_sockets: PacketSocketTracker,
     /// The images of sockets that the target of a move got before the freeze.
     precopied: FxHashMap<SocketKey, SocketImage>,
-    refused_queue: Option<RefusedQueue>,
+    refused_async_io: Option<RefusedAsyncIo>,
     /// Calls of landlock_restrict_self(2).
     pub(super) landlock_calls: u64,
 }
@@ -160,25 +160,25 @@ impl Bridge {
             by_id: FxHashMap::default(),
             next_key: 1,
             pulled: 0,
-            borrowers: Vec::new(),
+            zero_copy_sockets: Vec::new(),
             spliced: false,
             queue: VecDeque::new(),
             queued: FxHashSet::default(),
             resets: Vec::new(),
             gone: VecDeque::new(),
             deadlines: BTreeSet::new(),
-            peekers: Vec::new(),
+            pending_peeks: Vec::new(),
             processes: Processes::new(init_pid),
             natives: natives.ok(),
-            observers: Observers::default(),
+            packet_sockets: PacketSocketTracker::default(),
             precopied: FxHashMap::default(),
-            refused_queue: None,
+            refused_async_io: None,
             landlock_calls: 0,
         }
     }
 
-    pub(super) fn refused_queue(&self) -> Option<RefusedQueue> {
-        self.refused_queue
+    pub(super) fn refused_async_io(&self) -> Option<RefusedAsyncIo> {
+        self.refused_async_io
     }
 
     pub(super) fn listener(&self) -> &Listener {
@@ -192,7 +192,7 @@ impl Bridge {
 
     /// Notes an event of our end of a pair.
     pub(super) fn handle_event(&mut self, key: SocketKey, ready: Interest) {
-        if key == close_detection::CLOSES {
+        if key == close_detection::CLOSE_TOKEN {
             self.sweep_soon();
             return;
         }
@@ -216,7 +216,9 @@ impl Bridge {
 
     /// Queues every socket with bytes waiting on either side.
     pub(super) fn enqueue_busy(&mut self) {
-        let is_idle = |socket: &Socket| image::is_calm(socket) && socket.id().is_some_and(|id| self.stack.is_idle(id));
+        let is_idle = |socket: &Socket| {
+            image::has_no_pending_events(socket) && socket.id().is_some_and(|id| self.stack.is_idle(id))
+        };
         let busy = self.sockets.iter().filter(|(_, socket)| !is_idle(socket));
         let keys: Vec<SocketKey> = busy.map(|(key, _)| *key).collect();
         for key in keys {
@@ -241,7 +243,7 @@ impl Bridge {
 
     /// Serves the sockets that changed on either side.
     pub(super) fn serve(&mut self) {
-        for _ in 0..SERVED_A_ROUND {
+        for _ in 0..SOCKETS_PER_ROUND {
             if self.serve_next().is_none() {
                 return;
             }

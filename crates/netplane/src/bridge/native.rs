@@ -32,18 +32,18 @@ use sys::seccomp::Notification;
 use sys::unix;
 
 use super::Bridge;
-use super::close_detection::{CLOSES, Closes, PAUSE_MAX, PAUSE_MIN};
-use super::notify::{int, shortage};
-use super::pending_error::leave_error;
+use super::close_detection::{CLOSE_TOKEN, CloseDetector, SWEEP_INTERVAL_MAX, SWEEP_INTERVAL_MIN};
+use super::notify::{int, resource_errno};
+use super::pending_error::inject_error;
 use super::sockaddr::Family;
 use super::socket::{Ended, Native, Phase, Socket};
 
 /// Stands in a deadline in place of a held call: the processes with the native listener have to be woken.
-pub(super) const CALL_OTHERS: u64 = 0;
+pub(super) const WAKE_NATIVE: u64 = 0;
 /// How long a connection waits for the processes that accept already, before the others are woken. The time doubles, up
 /// to the maximum, while none of the others accepts: the parent of a server's processes may never do so.
-const PATIENCE: Duration = Duration::from_millis(10);
-const PATIENCE_MAX: Duration = Duration::from_millis(160);
+const WAKE_DELAY: Duration = Duration::from_millis(10);
+const WAKE_DELAY_MAX: Duration = Duration::from_millis(160);
 /// After so many sockets within [`WINDOW`], the next get the pair's end at once: making a native socket first adds
 /// nearly half to the cost of a connect.
 const MANY: u32 = 64;
@@ -60,7 +60,7 @@ pub(super) struct NativeImage {
 
 /// The native sockets of the job.
 pub(super) struct Natives {
-    pub(super) closes: Closes,
+    pub(super) closes: CloseDetector,
     /// The sockets that the native sockets stand for.
     by_key: FxHashMap<SocketKey, SocketKey>,
     /// When the present window began, and how many sockets were made in it and in the one before.
@@ -69,7 +69,7 @@ pub(super) struct Natives {
 
 impl Natives {
     pub(super) fn new() -> io::Result<Natives> {
-        Ok(Natives { closes: Closes::new()?, by_key: FxHashMap::default(), counted: (Instant::ZERO, 0, 0) })
+        Ok(Natives { closes: CloseDetector::new()?, by_key: FxHashMap::default(), counted: (Instant::ZERO, 0, 0) })
     }
 
     /// Counts a new socket, and says whether there are many.
@@ -117,7 +117,7 @@ impl Bridge {
         let made = || {
             let end = sockets::socket(family.number(), libc::SOCK_STREAM | libc::SOCK_NONBLOCK, 0)?;
             let is_left = error.is_some_and(|number| {
-                let left = leave_error(end.as_fd(), family, number, has_failed);
+                let left = inject_error(end.as_fd(), family, number, has_failed);
                 left.inspect_err(|error| tracing::debug!(%error, number, "no error can be left at a native socket"))
                     .is_ok_and(|left| left)
             });
@@ -133,7 +133,7 @@ impl Bridge {
             }
         };
         natives.by_key.insert(image.key, key);
-        natives.closes.sweep_within(self.now, PAUSE_MAX);
+        natives.closes.sweep_within(self.now, SWEEP_INTERVAL_MAX);
         self.by_inode.insert(inode, image.key);
         let NativeImage { key: own, replaced } = image;
         let native = Native {
@@ -143,9 +143,9 @@ impl Bridge {
             replaced,
             seen_at: None,
             port: 0,
-            caller: None,
+            wake_connection: None,
             due: None,
-            patience: PATIENCE,
+            wake_delay: WAKE_DELAY,
         };
         if let Some(socket) = self.sockets.get_mut(&key) {
             socket.options.apply(end.as_fd());
@@ -195,9 +195,9 @@ impl Bridge {
         let socket = self.sockets.get(&key).ok_or(libc::EBADF)?;
         let native = socket.native.as_ref().ok_or(libc::EBADF)?;
         let (own, inode) = (native.key, native.inode);
-        let pair_end = native.pair_end.try_clone().map_err(|error| shortage(&error))?;
+        let pair_end = native.pair_end.try_clone().map_err(|error| resource_errno(&error))?;
         if matches!(socket.phase, Phase::Idle { .. } | Phase::Listening { .. }) {
-            copy_state(end.as_fd(), pair_end.as_fd()).map_err(|error| shortage(&error))?;
+            copy_state(end.as_fd(), pair_end.as_fd()).map_err(|error| resource_errno(&error))?;
             socket.options.apply(pair_end.as_fd());
             self.size_pair(socket, pair_end.as_fd());
         }
@@ -209,7 +209,7 @@ impl Bridge {
             socket.seen_at = Some(place);
             if let Some(native) = &mut socket.native {
                 native.replaced = true;
-                native.patience = PATIENCE;
+                native.wake_delay = WAKE_DELAY;
             }
         }
         let outlives = |natives: &Natives| listens || natives.closes.outlives(own, end);
@@ -304,7 +304,7 @@ impl Bridge {
             drop(unix::shutdown(end.as_fd(), unix::Half::Read));
         }
         if let Some(native) = self.sockets.get_mut(&key).and_then(|socket| socket.native.as_mut()) {
-            native.caller = None;
+            native.wake_connection = None;
         }
     }
 
@@ -315,32 +315,32 @@ impl Bridge {
         let Some(Socket { native: Some(native), family, .. }) = self.sockets.get_mut(&key) else {
             return;
         };
-        let is_called = native.caller.is_some();
+        let is_called = native.wake_connection.is_some();
         if !waits {
             if is_called {
                 self.hang_up(key);
             }
         } else if !native.replaced {
             if !is_called {
-                native.call(*family, &self.epoll);
+                native.make_readable(*family, &self.epoll);
             }
         } else if native.due.is_none_or(|due| due <= now) {
-            let due = now + native.patience;
+            let due = now + native.wake_delay;
             native.due = Some(due);
-            self.deadlines.insert((due, key, CALL_OTHERS));
+            self.deadlines.insert((due, key, WAKE_NATIVE));
         }
     }
 
     /// No process has accepted a connection for a while: wakes the processes that have the native listener.
-    pub(super) fn call_others(&mut self, key: SocketKey) {
+    pub(super) fn wake_native_listeners(&mut self, key: SocketKey) {
         if self.waiting_connections(key) == 0 {
             return;
         }
         // Only a new connection wakes processes that didn't respond to the last one.
         self.hang_up(key);
         if let Some(Socket { native: Some(native), family, .. }) = self.sockets.get_mut(&key) {
-            native.patience = (native.patience * 2).min(PATIENCE_MAX);
-            native.call(*family, &self.epoll);
+            native.wake_delay = (native.wake_delay * 2).min(WAKE_DELAY_MAX);
+            native.make_readable(*family, &self.epoll);
         }
         self.signal_native(key);
     }
@@ -348,16 +348,16 @@ impl Bridge {
     /// Makes a native listener readable for good, so that its processes find that calls fail.
     pub(super) fn fail_native(&mut self, key: SocketKey) {
         if let Some(Socket { native: Some(native), family, .. }) = self.sockets.get_mut(&key)
-            && native.caller.is_none()
+            && native.wake_connection.is_none()
         {
-            native.call(*family, &self.epoll);
+            native.make_readable(*family, &self.epoll);
         }
     }
 
     /// Removes from a native listener the connection that makes it readable.
     fn hang_up(&mut self, key: SocketKey) {
         let native = self.sockets.get_mut(&key).and_then(|socket| socket.native.as_mut());
-        if native.and_then(|native| native.caller.take()).is_none() {
+        if native.and_then(|native| native.wake_connection.take()).is_none() {
             return;
         }
         if let Some(end) = self.native_end(key) {
@@ -390,7 +390,7 @@ impl Bridge {
     }
 
     pub(super) fn sweep_soon(&mut self) {
-        self.natives.iter_mut().for_each(|natives| natives.closes.sweep_within(self.now, PAUSE_MIN));
+        self.natives.iter_mut().for_each(|natives| natives.closes.sweep_within(self.now, SWEEP_INTERVAL_MIN));
     }
 
     /// Sweeps if that is due, and sets the next time if a peer may be waiting for a close.
@@ -403,7 +403,7 @@ impl Bridge {
         let is_awaited =
             |socket: &Socket| !sees_syns || matches!(socket.phase, Phase::Connecting { .. } | Phase::Connected { .. });
         if natives.by_key.values().filter_map(|key| self.sockets.get(key)).any(is_awaited) {
-            natives.closes.sweep_within(self.now, (pause * 2).min(PAUSE_MAX));
+            natives.closes.sweep_within(self.now, (pause * 2).min(SWEEP_INTERVAL_MAX));
         }
     }
 
@@ -477,25 +477,25 @@ impl Native {
     }
 
     /// Connects to the native listener, which makes it readable. Its close resets the connection, which `epoll` then reports.
-    fn call(&mut self, family: Family, epoll: &Epoll) {
+    fn make_readable(&mut self, family: Family, epoll: &Epoll) {
         let loopback = match family {
             Family::V4 => IpAddr::V4(Ipv4Addr::LOCALHOST),
             Family::V6 => IpAddr::V6(Ipv6Addr::LOCALHOST),
         };
         let address = family.encode(SocketAddr::new(loopback, self.port));
         let call = || {
-            let caller = sockets::socket(family.number(), libc::SOCK_STREAM | libc::SOCK_NONBLOCK, 0)?;
+            let wake_connection = sockets::socket(family.number(), libc::SOCK_STREAM | libc::SOCK_NONBLOCK, 0)?;
             // With these values (l_onoff, l_linger) its close is a reset, which leaves no TIME-WAIT.
-            sockets::set_option(caller.as_fd(), libc::SOL_SOCKET, libc::SO_LINGER, &[1, 0, 0, 0, 0, 0, 0, 0])?;
-            match sockets::connect(caller.as_fd(), &address) {
+            sockets::set_option(wake_connection.as_fd(), libc::SOL_SOCKET, libc::SO_LINGER, &[1, 0, 0, 0, 0, 0, 0, 0])?;
+            match sockets::connect(wake_connection.as_fd(), &address) {
                 Err(error) if !matches!(error.raw_os_error(), Some(libc::EINPROGRESS | libc::ECONNREFUSED)) => {
                     Err(error)
                 }
-                _ => epoll.add(caller.as_fd(), CLOSES.0, Interest::ONCE).map(|()| caller),
+                _ => epoll.add(wake_connection.as_fd(), CLOSE_TOKEN.0, Interest::ONCE).map(|()| wake_connection),
             }
         };
         match call() {
-            Ok(caller) => self.caller = Some(caller),
+            Ok(wake_connection) => self.wake_connection = Some(wake_connection),
             Err(error) => tracing::debug!(%error, "a native listener can't be made readable"),
         }
     }

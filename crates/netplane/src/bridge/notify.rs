@@ -11,7 +11,7 @@ use sys::unix::{self, Half};
 use super::processes::has_capability;
 use super::sockaddr::{self, Family, Given, Purpose};
 use super::socket::{End, Ended, Phase, Socket, Undelivered};
-use super::{Bridge, RefusedQueue, abi, errno};
+use super::{Bridge, RefusedAsyncIo, abi, errno};
 use api::sockets::SocketKey;
 
 /// What becomes of a call.
@@ -55,7 +55,7 @@ impl Bridge {
 
     fn handle_call(&mut self, call: &Notification) {
         if call.number == libc::SYS_socket && (is_packet_socket(call) || is_raw_socket(call)) {
-            self.observers.expect(is_raw_socket(call));
+            self.packet_sockets.expect(is_raw_socket(call));
             self.reply(call, None, Reply::Proceed);
             return;
         }
@@ -64,9 +64,9 @@ impl Bridge {
             self.reply(call, None, reply);
             return;
         }
-        if abi::REQUEST_QUEUES.contains(&call.number) {
+        if abi::ASYNC_IO_SETUP_CALLS.contains(&call.number) {
             let name = if call.number == libc::SYS_io_setup { "native asynchronous I/O" } else { "io_uring" };
-            self.refused_queue = Some(RefusedQueue { name, at: std::time::Instant::now() });
+            self.refused_async_io = Some(RefusedAsyncIo { name, at: std::time::Instant::now() });
             self.reply(call, None, Reply::Done(Err(libc::ENOSYS)));
             return;
         }
@@ -173,9 +173,9 @@ impl Bridge {
         };
         if is_ours {
             self.spliced = true;
-            for key in self.borrowers.drain(..) {
+            for key in self.zero_copy_sockets.drain(..) {
                 if let Some(end) = self.sockets.get_mut(&key).and_then(Socket::end_mut) {
-                    end.loans.clear();
+                    end.in_flight.clear();
                 }
             }
         }
@@ -285,11 +285,11 @@ impl Bridge {
         };
         let (ours, theirs, inode) = match self.make_pair(kind & libc::SOCK_NONBLOCK != 0) {
             Ok(pair) => pair,
-            Err(error) => return Reply::Done(Err(shortage(&error))),
+            Err(error) => return Reply::Done(Err(resource_errno(&error))),
         };
         let key = self.new_key();
         if let Err(error) = self.watch(key, &ours) {
-            return Reply::Done(Err(shortage(&error)));
+            return Reply::Done(Err(resource_errno(&error)));
         }
         let id = match self.stack.tcp_open(number) {
             Ok(id) => id,
@@ -297,7 +297,7 @@ impl Bridge {
         };
         self.insert(key, Socket::new(family, inode, Phase::Idle { id, end: End::new(ours) }));
         let are_many = self.natives.as_mut().is_none_or(|natives| natives.are_many(self.now));
-        let is_used_soon = are_many || self.processes.watches_much(call.thread);
+        let is_used_soon = are_many || self.processes.has_many_watches(call.thread);
         let given = if is_used_soon { Err(theirs) } else { self.make_native(key, None, theirs) };
         let (Ok(given) | Err(given)) = given;
         let result = self.listener.answer_with_descriptor(call.id, given.as_fd(), kind & libc::SOCK_CLOEXEC != 0);
@@ -464,7 +464,7 @@ impl Bridge {
 }
 
 /// The errno that a program gets when the shim itself lacks descriptors or memory.
-pub(super) fn shortage(error: &std::io::Error) -> i32 {
+pub(super) fn resource_errno(error: &std::io::Error) -> i32 {
     match error.raw_os_error() {
         Some(libc::EMFILE | libc::ENFILE) => libc::ENFILE,
         Some(number @ (libc::ENOMEM | libc::ENOBUFS)) => number,

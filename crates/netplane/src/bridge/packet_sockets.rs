@@ -17,14 +17,14 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The job's sockets that see or send the stack's kind of packets.
 #[derive(Debug, Default)]
-pub(crate) struct Observers {
+pub(crate) struct PacketSocketTracker {
     /// When the lists are looked at next; `None`: the job has none.
     due: Option<Instant>,
     /// There are raw sockets for TCP, or for packets with any header.
     raw: bool,
 }
 
-impl Observers {
+impl PacketSocketTracker {
     /// The job is about to make a packet socket, or a raw one.
     pub(crate) fn expect(&mut self, is_raw: bool) {
         self.due = Some(Instant::now() + INTERVAL);
@@ -32,7 +32,7 @@ impl Observers {
     }
 
     /// Looks whether there are any, in the network namespace of the calling thread.
-    pub(crate) fn look(&mut self) {
+    pub(crate) fn refresh(&mut self) {
         let read = |name: &str| {
             let list = |files| std::fs::read_to_string(format!("{files}/{name}"));
             list(FILES).or_else(|_| list(FILES_IN_JOB)).unwrap_or_default()
@@ -47,7 +47,7 @@ impl Observers {
     #[inline]
     pub(crate) fn any(&mut self) -> bool {
         if self.due.is_some_and(|due| due <= Instant::now()) {
-            self.look();
+            self.refresh();
         }
         self.due.is_some()
     }
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn raw_sockets_are_told_by_their_protocol() {
+    fn raw_sockets_are_identified_by_protocol() {
         let heading = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode ref pointer drops";
         let line = |protocol: &str| format!("   6: 00000000:{protocol} 00000000:0000 07 00000000:00000000 00:00000000");
         for (line, is) in [(heading.into(), false), (line("0006"), true), (line("00FF"), true), (line("0001"), false)] {

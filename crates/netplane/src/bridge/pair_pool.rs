@@ -17,7 +17,7 @@ const DESCRIPTORS_FOR_OTHERS: usize = 1024;
 
 /// Pairs by the socket that they are for. `epoll` watches them already.
 #[derive(Debug)]
-pub struct Stock {
+pub struct SocketPairPool {
     pub(crate) epoll: Epoll,
     pub(crate) pairs: FxHashMap<SocketKey, Reserved>,
     namespace: Option<OwnedFd>,
@@ -32,12 +32,12 @@ pub(crate) struct Reserved {
     pub(crate) inode: u64,
 }
 
-impl Stock {
+impl SocketPairPool {
     /// An empty stock, whose pairs will be made in this network namespace.
     ///
     /// # Errors
     /// As epoll_create1(2).
-    pub fn new(namespace: Option<OwnedFd>) -> io::Result<Stock> {
+    pub fn new(namespace: Option<OwnedFd>) -> io::Result<SocketPairPool> {
         let most = match sys::process::raise_descriptor_limit() {
             Ok(most) => usize::try_from(most).unwrap_or(usize::MAX),
             Err(error) => {
@@ -46,7 +46,7 @@ impl Stock {
             }
         };
         let room = most.saturating_sub(DESCRIPTORS_FOR_OTHERS);
-        Ok(Stock { epoll: Epoll::new()?, pairs: FxHashMap::default(), namespace, room })
+        Ok(SocketPairPool { epoll: Epoll::new()?, pairs: FxHashMap::default(), namespace, room })
     }
 
     pub(crate) fn into_parts(self) -> (Epoll, FxHashMap<SocketKey, Reserved>) {
@@ -54,7 +54,7 @@ impl Stock {
     }
 
     /// Drops the pairs of the sockets that `is_kept` denies.
-    pub fn keep(&mut self, is_kept: impl Fn(SocketKey) -> bool) {
+    pub fn retain(&mut self, is_kept: impl Fn(SocketKey) -> bool) {
         self.pairs.retain(|key, _| is_kept(*key));
     }
 
@@ -63,7 +63,7 @@ impl Stock {
     ///
     /// # Errors
     /// The kernel refused to make a pair, or a key has one already.
-    pub fn make(&mut self, keys: &[SocketKey]) -> io::Result<Vec<OwnedFd>> {
+    pub fn create_pairs(&mut self, keys: &[SocketKey]) -> io::Result<Vec<OwnedFd>> {
         let keys = &keys[..keys.len().min(self.room.saturating_sub(self.pairs.len()))];
         let namespace = self.namespace.as_ref();
         // In a separate thread, because entering a namespace changes the calling thread.

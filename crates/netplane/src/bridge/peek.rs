@@ -16,7 +16,7 @@ use super::socket::{Phase, Socket, Waiter};
 const PARTS_MAX: usize = 1024;
 
 /// A held call.
-pub(super) struct Peeker {
+pub(super) struct PendingPeek {
     key: SocketKey,
     waiter: Waiter,
     wanted: usize,
@@ -29,7 +29,7 @@ impl Bridge {
         let waits = flags & libc::MSG_DONTWAIT == 0 && !unix::is_nonblocking(end.as_fd()).unwrap_or(true);
         // The kernel says what is wrong with a call whose memory can't be read.
         let Some(wanted) = self.asked_for(call).filter(|_| waits) else { return Reply::Proceed };
-        if self.can_show(key, end, wanted) {
+        if self.can_peek(key, end, wanted) {
             return Reply::Proceed;
         }
         let timeout = unix::timeout(end.as_fd(), Timeout::Receive).ok().flatten();
@@ -38,8 +38,8 @@ impl Bridge {
             self.deadlines.insert((deadline, key, call.id));
         }
         // A thread waits in one call only, so an older call of this thread was cancelled.
-        self.peekers.retain(|peeker| peeker.waiter.call.thread != call.thread);
-        self.peekers.push(Peeker { key, waiter: Waiter { call: *call, deadline }, wanted });
+        self.pending_peeks.retain(|pending| pending.waiter.call.thread != call.thread);
+        self.pending_peeks.push(PendingPeek { key, waiter: Waiter { call: *call, deadline }, wanted });
         Reply::Taken
     }
 
@@ -58,7 +58,7 @@ impl Bridge {
     }
 
     /// Whether the pair has so many bytes, or will never have.
-    fn can_show(&self, key: SocketKey, program_end: &OwnedFd, wanted: usize) -> bool {
+    fn can_peek(&self, key: SocketKey, program_end: &OwnedFd, wanted: usize) -> bool {
         let Some(Socket { phase: Phase::Connected { end, connected, .. }, shut_read, .. }) = self.sockets.get(&key)
         else {
             return true;
@@ -68,24 +68,24 @@ impl Bridge {
     }
 
     /// Runs the held calls that have enough by now.
-    pub(super) fn serve_peekers(&mut self) {
-        for peeker in std::mem::take(&mut self.peekers) {
-            let Peeker { key, waiter, wanted } = peeker;
+    pub(super) fn serve_pending_peeks(&mut self) {
+        for pending in std::mem::take(&mut self.pending_peeks) {
+            let PendingPeek { key, waiter, wanted } = pending;
             // Without the program's end there is nobody to answer.
-            let is_ready = self.program_end(key).is_none_or(|end| self.can_show(key, &end, wanted));
+            let is_ready = self.program_end(key).is_none_or(|end| self.can_peek(key, &end, wanted));
             if is_ready {
                 self.forget_deadline(key, &waiter);
                 self.reply(&waiter.call, None, Reply::Proceed);
             } else {
-                self.peekers.push(peeker);
+                self.pending_peeks.push(pending);
             }
         }
     }
 
     /// The time of a held call is over: it gets what there is.
     pub(super) fn end_peek(&mut self, call: u64) {
-        let Some(at) = self.peekers.iter().position(|peeker| peeker.waiter.call.id == call) else { return };
-        let Peeker { key, waiter, .. } = self.peekers.swap_remove(at);
+        let Some(at) = self.pending_peeks.iter().position(|pending| pending.waiter.call.id == call) else { return };
+        let PendingPeek { key, waiter, .. } = self.pending_peeks.swap_remove(at);
         let has_any = |end: OwnedFd| fds::bytes_waiting(end.as_fd()).is_ok_and(|count| count > 0);
         // With nothing there the kernel would wait once more.
         let reply =

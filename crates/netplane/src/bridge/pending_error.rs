@@ -11,11 +11,11 @@ use sys::fds::{self, sockets};
 use super::sockaddr::Family;
 
 /// An address of no family, which ends a connection (connect(2)).
-const NOWHERE: [u8; 16] = [0; 16];
+const UNSPEC_ADDRESS: [u8; 16] = [0; 16];
 
 /// Makes an error pending at `end`, a new non-blocking TCP socket of the kernel, which then shows an attempt that failed,
 /// or is as if it had never been connected. `false`: not this error.
-pub(super) fn leave_error(end: BorrowedFd<'_>, family: Family, number: i32, has_failed: bool) -> io::Result<bool> {
+pub(super) fn inject_error(end: BorrowedFd<'_>, family: Family, number: i32, has_failed: bool) -> io::Result<bool> {
     if !matches!(number, libc::ECONNREFUSED | libc::ECONNRESET) {
         return Ok(false);
     }
@@ -33,7 +33,7 @@ pub(super) fn leave_error(end: BorrowedFd<'_>, family: Family, number: i32, has_
         _ => {}
     }
     if number == libc::ECONNRESET || !has_failed {
-        sockets::connect(end, &NOWHERE)?;
+        sockets::connect(end, &UNSPEC_ADDRESS)?;
     }
     Ok(fds::readiness(end, libc::POLLOUT)? & libc::POLLERR != 0)
 }
@@ -43,15 +43,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_reports_the_error_that_was_left() {
+    fn the_kernel_reports_the_injected_error() {
         for family in [Family::V4, Family::V6] {
             for number in [libc::ECONNREFUSED, libc::ECONNRESET] {
                 let end = sockets::socket(family.number(), libc::SOCK_STREAM | libc::SOCK_NONBLOCK, 0).expect("socket");
-                assert!(leave_error(end.as_fd(), family, number, true).expect("an error"));
+                assert!(inject_error(end.as_fd(), family, number, true).expect("an error"));
                 assert_eq!(sockets::int_option(end.as_fd(), libc::SOL_SOCKET, libc::SO_ERROR).expect("option"), number);
             }
             let end = sockets::socket(family.number(), libc::SOCK_STREAM | libc::SOCK_NONBLOCK, 0).expect("socket");
-            assert!(!leave_error(end.as_fd(), family, libc::ETIMEDOUT, true).expect("no error"));
+            assert!(!inject_error(end.as_fd(), family, libc::ETIMEDOUT, true).expect("no error"));
         }
     }
 }

@@ -12,7 +12,7 @@ use sys::process::{PidNamespace, pidfd_getfd, pidfd_open, pidfd_open_thread, pid
 /// Threads remembered. When there are more, all are forgotten, which costs another pidfd_open(2) for each.
 const THREADS_MAX: usize = 512;
 /// How long a process may take from the call of epoll_create(2), which we see, to the descriptor, which we don't.
-const MAKING_MAX: Duration = Duration::from_millis(100);
+const EPOLL_CREATE_TIMEOUT: Duration = Duration::from_millis(100);
 /// What the epoll instances of a process may watch in all, so that it pays to look one socket up among it: the kernel shows only
 /// everything together, at some 1.5 us each.
 const WATCHES_MAX: usize = 48;
@@ -23,7 +23,7 @@ const COUNTING_SHARE: u32 = 100;
 pub(super) struct Processes {
     threads: FxHashMap<i32, Thread>,
     /// A process whose PID namespace is the job's.
-    witness: Option<i32>,
+    job_pid: Option<i32>,
     /// The inode of the job's network namespace.
     network: Option<u64>,
     /// The epoll instances of each process, as far as they were looked up.
@@ -59,7 +59,7 @@ impl Processes {
     pub(super) fn new(init_pid: Option<i32>) -> Processes {
         Processes {
             threads: FxHashMap::default(),
-            witness: init_pid,
+            job_pid: init_pid,
             network: None,
             epolls: FxHashMap::default(),
             watching: FxHashMap::default(),
@@ -89,8 +89,8 @@ impl Processes {
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => pidfd_open(Pid::from_raw(process))?,
             result => result?,
         };
-        if self.witness.is_none() {
-            self.witness = Some(process);
+        if self.job_pid.is_none() {
+            self.job_pid = Some(process);
         }
         if thread == process {
             // This may be a new process with the number of an old one.
@@ -128,7 +128,8 @@ impl Processes {
         let begun = known.and_then(|known| known.begun);
         let numbers = epolls_of(process);
         // A thread that makes another call has finished making its instance.
-        if numbers.is_empty() && begun.is_some_and(|(maker, at)| maker != thread && at.elapsed() < MAKING_MAX) {
+        if numbers.is_empty() && begun.is_some_and(|(maker, at)| maker != thread && at.elapsed() < EPOLL_CREATE_TIMEOUT)
+        {
             return true;
         }
         let has_any = !numbers.is_empty();
@@ -137,7 +138,7 @@ impl Processes {
     }
 
     /// Whether the epoll instances of the thread's process watch so much that it is costly to look a single socket up.
-    pub(super) fn watches_much(&mut self, thread: i32) -> bool {
+    pub(super) fn has_many_watches(&mut self, thread: i32) -> bool {
         if !self.has_epoll(thread) {
             return false;
         }
@@ -196,7 +197,7 @@ impl Processes {
     pub(super) fn own_network(&mut self, thread: i32) -> Option<u64> {
         let of = |thread: i32| std::fs::metadata(format!("/proc/{thread}/ns/net")).ok().map(|file| file.ino());
         if self.network.is_none() {
-            self.network = self.witness.and_then(of);
+            self.network = self.job_pid.and_then(of);
         }
         of(thread).filter(|own| self.network.is_some_and(|jobs| jobs != *own))
     }
@@ -205,7 +206,7 @@ impl Processes {
     pub(super) fn scan(&self) -> FxHashMap<u64, (i32, RawFd)> {
         let mut found = FxHashMap::default();
         let namespace = |pid: i32| PidNamespace::of(Pid::from_raw(pid)).ok();
-        let Some(ours) = self.witness.and_then(namespace) else {
+        let Some(ours) = self.job_pid.and_then(namespace) else {
             return found;
         };
         for pid in numbers_in("/proc") {
@@ -293,7 +294,7 @@ mod tests {
     use sys::unix;
 
     #[test]
-    fn finds_what_epoll_instances_watch() {
+    fn finds_epoll_registrations() {
         let pid = i32::try_from(std::process::id()).expect("pid");
         let (one, other) = unix::pair(true).expect("pair");
         let inode = unix::inode(one.as_fd()).expect("inode");

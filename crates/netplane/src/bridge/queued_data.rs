@@ -11,32 +11,32 @@ use crate::error::NetError;
 
 /// Bytes that wait to be read.
 #[derive(Default)]
-pub(super) struct Waiting {
+pub(super) struct QueuedData {
     pub(super) bytes: Vec<u8>,
     /// Which of them is urgent.
     pub(super) mark: Option<usize>,
 }
 
 /// Copies the bytes that wait to be read, and leaves them there.
-pub(super) fn peek(end: BorrowedFd<'_>) -> Result<Waiting, NetError> {
+pub(super) fn peek(end: BorrowedFd<'_>) -> Result<QueuedData, NetError> {
     let failed = || NetError::io("copy the unread bytes of a socket");
     let length = fds::bytes_waiting(end).map_err(failed())?;
     let mut bytes = vec![0; length];
     if length == 0 {
-        return Ok(Waiting::default());
+        return Ok(QueuedData::default());
     }
     if !unix::has_urgent(end) {
         let count = unix::receive(end, &mut [IoSliceMut::new(&mut bytes)], Receive::PEEK).map_err(failed())?;
         if count == length {
-            return Ok(Waiting { bytes, mark: None });
+            return Ok(QueuedData { bytes, mark: None });
         }
     }
     let mark = unix::peek_across_mark(end, &mut bytes).map_err(failed())?;
-    Ok(Waiting { bytes, mark })
+    Ok(QueuedData { bytes, mark })
 }
 
 /// [`peek`] for an end with SO_PEEK_OFF, which stays as it is and is stored in `offset`.
-pub(super) fn peek_from_start(end: BorrowedFd<'_>, offset: &mut i32) -> Result<Waiting, NetError> {
+pub(super) fn peek_from_start(end: BorrowedFd<'_>, offset: &mut i32) -> Result<QueuedData, NetError> {
     let failed = || NetError::io("access the peek offset of a socket");
     *offset = sockets::int_option(end, libc::SOL_SOCKET, libc::SO_PEEK_OFF).map_err(failed())?;
     sockets::set_int_option(end, libc::SOL_SOCKET, libc::SO_PEEK_OFF, -1).map_err(failed())?;
@@ -46,19 +46,19 @@ pub(super) fn peek_from_start(end: BorrowedFd<'_>, offset: &mut i32) -> Result<W
 }
 
 /// Writes all bytes into an end, whose buffer is enlarged meanwhile if necessary.
-pub(super) fn stuff(end: BorrowedFd<'_>, waiting: &Waiting) -> std::io::Result<()> {
-    let Waiting { bytes, mark } = waiting;
+pub(super) fn write_queued(end: BorrowedFd<'_>, waiting: &QueuedData) -> std::io::Result<()> {
+    let QueuedData { bytes, mark } = waiting;
     match *mark {
         Some(at) if at < bytes.len() => {
-            stuff_with(end, &bytes[..at], &|bytes| unix::send(end, &[IoSlice::new(bytes)]))?;
-            stuff_with(end, &bytes[at..=at], &|bytes| unix::send_urgent(end, bytes[0]).map(|()| 1))?;
-            stuff_with(end, &bytes[at + 1..], &|bytes| unix::send(end, &[IoSlice::new(bytes)]))
+            write_all_with(end, &bytes[..at], &|bytes| unix::send(end, &[IoSlice::new(bytes)]))?;
+            write_all_with(end, &bytes[at..=at], &|bytes| unix::send_urgent(end, bytes[0]).map(|()| 1))?;
+            write_all_with(end, &bytes[at + 1..], &|bytes| unix::send(end, &[IoSlice::new(bytes)]))
         }
-        _ => stuff_with(end, bytes, &|bytes| unix::send(end, &[IoSlice::new(bytes)])),
+        _ => write_all_with(end, bytes, &|bytes| unix::send(end, &[IoSlice::new(bytes)])),
     }
 }
 
-fn stuff_with(
+fn write_all_with(
     end: BorrowedFd<'_>,
     mut bytes: &[u8],
     send: &dyn Fn(&[u8]) -> std::io::Result<usize>,

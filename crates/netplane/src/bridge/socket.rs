@@ -17,7 +17,7 @@ use sys::unix;
 use super::WATCHED;
 use super::recorded::RecordedOptions;
 use super::sockaddr::Family;
-use super::zero_copy::{Loan, PageLender};
+use super::zero_copy::{InFlightSlot, ZeroCopySender};
 
 /// The kernel's TCP socket that a program has in place of the pair's end: see [`super::native`].
 pub(super) struct Native {
@@ -33,10 +33,10 @@ pub(super) struct Native {
     /// The port on which it listens.
     pub(super) port: u16,
     /// The connection that makes it readable.
-    pub(super) caller: Option<OwnedFd>,
+    pub(super) wake_connection: Option<OwnedFd>,
     /// When the processes with the native listener are woken next, and how long a connection waits for that.
     pub(super) due: Option<Instant>,
-    pub(super) patience: Duration,
+    pub(super) wake_delay: Duration,
 }
 
 /// A program's socket.
@@ -122,7 +122,7 @@ pub(super) enum ProgramBuffer {
     /// The buffer has the kernel's default size.
     Small,
     /// The buffer should be larger.
-    Cramped,
+    NeedsGrowth,
     /// The buffer has grown, or can't grow.
     Settled,
 }
@@ -151,7 +151,7 @@ pub(super) struct End {
     /// Bytes ever written into the pair.
     pub(super) written: u64,
     /// Lent slots in the pair's queue, oldest first.
-    pub(super) loans: VecDeque<Loan>,
+    pub(super) in_flight: VecDeque<InFlightSlot>,
     /// The program has sent urgent data: from then on each read looks for the mark first.
     pub(super) marks: bool,
 }
@@ -170,7 +170,7 @@ impl End {
             pulled: 0,
             program_buffer: ProgramBuffer::Small,
             written: 0,
-            loans: VecDeque::new(),
+            in_flight: VecDeque::new(),
             marks: false,
         }
     }
@@ -199,35 +199,40 @@ impl End {
     }
 
     /// As [`End::write`], for the payload of a packet of `length` bytes, which is lent if that pays.
-    pub(super) fn lend(&mut self, payload: &[u8], length: usize, lender: &PageLender) -> io::Result<usize> {
-        if !PageLender::pays(payload) {
+    pub(super) fn write_zero_copy(
+        &mut self,
+        payload: &[u8],
+        length: usize,
+        zero_copy: &ZeroCopySender,
+    ) -> io::Result<usize> {
+        if !ZeroCopySender::is_worthwhile(payload) {
             return self.write(&[IoSlice::new(payload)]);
         }
-        if self.loans.is_empty() {
+        if self.in_flight.is_empty() {
             // Lending has no flag that makes a single call non-blocking, so our end has to be. The program's end is
             // another file.
             unix::set_nonblocking(self.fd.as_fd())?;
         } else {
-            self.settle_loans();
+            self.reclaim_slots();
         }
-        let Some(lent) = lender.lend(self.fd.as_fd(), payload, length) else {
+        let Some(sent) = zero_copy.send(self.fd.as_fd(), payload, length) else {
             return self.write(&[IoSlice::new(payload)]);
         };
-        let (count, mut loan) = lent?;
+        let (count, mut slot_in_flight) = sent?;
         self.written += count as u64;
-        loan.end = self.written;
-        self.loans.push_back(loan);
+        slot_in_flight.end = self.written;
+        self.in_flight.push_back(slot_in_flight);
         Ok(count)
     }
 
     /// Frees the lent slots that the program has read.
-    pub(super) fn settle_loans(&mut self) {
+    pub(super) fn reclaim_slots(&mut self) {
         let Ok(unread) = sockets::memory_unread(self.fd.as_fd()) else {
             return;
         };
         let read = self.written.saturating_sub(unread as u64);
-        let settled = self.loans.partition_point(|loan| loan.end <= read);
-        self.loans.drain(..settled).for_each(Loan::settle);
+        let settled = self.in_flight.partition_point(|slot_in_flight| slot_in_flight.end <= read);
+        self.in_flight.drain(..settled).for_each(InFlightSlot::settle);
     }
 }
 

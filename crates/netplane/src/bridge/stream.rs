@@ -11,7 +11,7 @@ use sys::fds;
 use sys::unix::{self, Half, Receive};
 
 use super::socket::{Connected, End, Ended, Phase, ProgramBuffer, Socket};
-use super::zero_copy::PageLender;
+use super::zero_copy::ZeroCopySender;
 use super::{Bridge, PAIR_BUFFER, errno};
 use crate::stack::Stack;
 use api::sockets::SocketKey;
@@ -54,8 +54,8 @@ enum Verdict {
 
 impl Bridge {
     /// Handles a packet. Data that is next in its stream goes straight from the packet into the pair, if that has room.
-    pub(crate) fn handle_packet(&mut self, packet: RxPacket<'_>, lender: &PageLender) -> Handled {
-        let Bridge { stack, now, sockets, by_id, borrowers, spliced, epoll, .. } = self;
+    pub(crate) fn handle_packet(&mut self, packet: RxPacket<'_>, zero_copy: &ZeroCopySender) -> Handled {
+        let Bridge { stack, now, sockets, by_id, zero_copy_sockets, spliced, epoll, .. } = self;
         let length = packet.data.len();
         stack.handle_packet_with(*now, packet, &mut |id, parts| {
             let key = by_id.get(&id).copied();
@@ -69,10 +69,10 @@ impl Bridge {
             // An error occurs again in `push`, which handles it.
             let written = match parts {
                 [[], [], payload] if !*spliced => {
-                    let before = end.loans.len();
-                    let written = end.lend(payload, length, lender);
-                    if before == 0 && !end.loans.is_empty() {
-                        borrowers.extend(key);
+                    let before = end.in_flight.len();
+                    let written = end.write_zero_copy(payload, length, zero_copy);
+                    if before == 0 && !end.in_flight.is_empty() {
+                        zero_copy_sockets.extend(key);
                     }
                     written
                 }
@@ -91,20 +91,20 @@ impl Bridge {
         })
     }
 
-    /// Whether several sockets have pages on loan. Loans count until [`Bridge::settle_loans`] finds them read.
-    pub(crate) fn lends_to_several(&self) -> bool {
-        self.borrowers.len() > 1
+    /// Whether several sockets have pages on loan. Loans count until [`Bridge::reclaim_slots`] finds them read.
+    pub(crate) fn has_several_zero_copy_sockets(&self) -> bool {
+        self.zero_copy_sockets.len() > 1
     }
 
     /// Frees the lent slots that programs have read.
-    pub(crate) fn settle_loans(&mut self) {
-        let Bridge { sockets, borrowers, .. } = self;
-        borrowers.retain(|key| {
+    pub(crate) fn reclaim_slots(&mut self) {
+        let Bridge { sockets, zero_copy_sockets, .. } = self;
+        zero_copy_sockets.retain(|key| {
             let Some(end) = sockets.get_mut(key).and_then(Socket::end_mut) else {
                 return false;
             };
-            end.settle_loans();
-            !end.loans.is_empty()
+            end.reclaim_slots();
+            !end.in_flight.is_empty()
         });
     }
 
@@ -131,7 +131,7 @@ impl Bridge {
         end.watch_for_room(&self.epoll, key);
         match verdict {
             Verdict::Open => {
-                if end.program_buffer == ProgramBuffer::Cramped {
+                if end.program_buffer == ProgramBuffer::NeedsGrowth {
                     self.enlarge_program_buffer(key);
                 }
             }
@@ -271,7 +271,7 @@ fn pull(stack: &mut Stack, now: Instant, id: SocketId, end: &mut End) -> Pulled 
         }
         end.pulled += sent.unwrap_or(0);
         if sent.is_ok_and(|count| count >= BULK) && end.program_buffer == ProgramBuffer::Small {
-            end.program_buffer = ProgramBuffer::Cramped;
+            end.program_buffer = ProgramBuffer::NeedsGrowth;
         }
         match outcome {
             Ok(0) => return Pulled::End,

@@ -25,7 +25,7 @@ pub(crate) const BATCH: usize = 8;
 /// Pages for the headers, and for the longest payload.
 const SLOT_PAGES: usize = 1 + 16;
 /// Pages that a payload can span, wherever it begins.
-const LANE_PAGES: usize = 32;
+const PIPE_PAGES: usize = 32;
 /// Payloads below this are copied, which is faster than lending their pages.
 const PAYLOAD_MIN: usize = 16 << 10;
 /// IPv4, TCP and time stamps.
@@ -35,7 +35,7 @@ const HEADERS_MAX: usize = 40 + 60;
 
 /// The slots that are neither on loan nor in the batch.
 #[derive(Debug)]
-struct SlotShelf {
+struct FreeSlots {
     /// Free slots, the most recently used one last.
     free: Vec<usize>,
     /// Slots whose pages may still be read.
@@ -44,38 +44,38 @@ struct SlotShelf {
 
 /// A slot whose payload is queued in a pair.
 #[derive(Debug)]
-pub(crate) struct Loan {
+pub(crate) struct InFlightSlot {
     slot: usize,
-    shelf: Rc<RefCell<SlotShelf>>,
+    free_slots: Rc<RefCell<FreeSlots>>,
     settled: bool,
     /// Where the payload ends, counted in all bytes ever written into the pair.
     pub(crate) end: u64,
 }
 
-impl Loan {
+impl InFlightSlot {
     /// Frees the slot, whose payload has been read.
     pub(crate) fn settle(mut self) {
         self.settled = true;
     }
 }
 
-impl Drop for Loan {
+impl Drop for InFlightSlot {
     fn drop(&mut self) {
-        let mut shelf = self.shelf.borrow_mut();
-        if self.settled { shelf.free.push(self.slot) } else { shelf.stale.push(self.slot) }
+        let mut free_slots = self.free_slots.borrow_mut();
+        if self.settled { free_slots.free.push(self.slot) } else { free_slots.stale.push(self.slot) }
     }
 }
 
 /// The receive buffers of a job.
 pub(crate) struct SlotPool {
     pages: Pages,
-    desk: PageLender,
-    batch: [Place; BATCH],
+    sender: ZeroCopySender,
+    batch: [BatchEntry; BATCH],
 }
 
 /// One packet of a batch.
 #[derive(Clone, Copy)]
-struct Place {
+struct BatchEntry {
     slot: usize,
     /// Where in its slot the packet begins.
     start: usize,
@@ -83,66 +83,66 @@ struct Place {
 }
 
 /// Lends the slot of the packet that is being handled.
-pub(crate) struct PageLender {
-    shelf: Rc<RefCell<SlotShelf>>,
+pub(crate) struct ZeroCopySender {
+    free_slots: Rc<RefCell<FreeSlots>>,
     /// `None` when the pipe couldn't be made, or pages couldn't be replaced: nothing is lent.
-    lane: Option<SplicePipe>,
+    pipe: Option<SplicePipe>,
     /// The slot of the packet that is being handled.
     current: usize,
     /// Length of the headers of packets with much payload.
     headers: Cell<usize>,
-    lent: Cell<bool>,
+    is_in_flight: Cell<bool>,
 }
 
 impl SlotPool {
     pub(crate) fn new() -> io::Result<SlotPool> {
-        let shelf = SlotShelf { free: (BATCH..SLOTS).rev().collect(), stale: Vec::new() };
-        let shelf = Rc::new(RefCell::new(shelf));
-        let lane = SplicePipe::new(LANE_PAGES).map_err(|error| {
+        let free_slots = FreeSlots { free: (BATCH..SLOTS).rev().collect(), stale: Vec::new() };
+        let free_slots = Rc::new(RefCell::new(free_slots));
+        let pipe = SplicePipe::new(PIPE_PAGES).map_err(|error| {
             tracing::warn!(%error, "can't make a pipe to lend pages; received data is copied instead");
         });
-        let lane = lane.ok();
-        let (headers, lent) = (Cell::new(HEADERS_DEFAULT), Cell::new(false));
-        let desk = PageLender { shelf, lane, current: 0, headers, lent };
-        let batch = std::array::from_fn(|slot| Place { slot, start: 0, length: 0 });
-        Ok(SlotPool { pages: Pages::new(SLOTS * SLOT_PAGES)?, desk, batch })
+        let pipe = pipe.ok();
+        let (headers, is_in_flight) = (Cell::new(HEADERS_DEFAULT), Cell::new(false));
+        let sender = ZeroCopySender { free_slots, pipe, current: 0, headers, is_in_flight };
+        let batch = std::array::from_fn(|slot| BatchEntry { slot, start: 0, length: 0 });
+        Ok(SlotPool { pages: Pages::new(SLOTS * SLOT_PAGES)?, sender, batch })
     }
 
     /// The buffer for the packet at this place of the batch, with its virtio-net header.
-    pub(crate) fn buffer(&mut self, place: usize) -> &mut [u8] {
-        let place = &mut self.batch[place];
-        place.start = PAGE - tun::HEADER_LEN - self.desk.headers.get();
-        &mut self.pages.bytes_mut(pages_of(place.slot))[place.start..]
+    pub(crate) fn buffer(&mut self, index: usize) -> &mut [u8] {
+        let index = &mut self.batch[index];
+        index.start = PAGE - tun::HEADER_LEN - self.sender.headers.get();
+        &mut self.pages.bytes_mut(pages_of(index.slot))[index.start..]
     }
 
     /// Notes how many bytes were read into [`SlotPool::buffer`].
-    pub(crate) fn set_length(&mut self, place: usize, length: usize) {
-        self.batch[place].length = length;
+    pub(crate) fn set_length(&mut self, index: usize, length: usize) {
+        self.batch[index].length = length;
     }
 
     /// The packet at this place, and the lender of its pages.
-    pub(crate) fn packet(&mut self, place: usize) -> (&[u8], &PageLender) {
-        let Place { slot, start, length } = self.batch[place];
-        self.desk.current = slot;
-        (&self.pages.bytes(pages_of(slot))[start..][..length], &self.desk)
+    pub(crate) fn packet(&mut self, index: usize) -> (&[u8], &ZeroCopySender) {
+        let BatchEntry { slot, start, length } = self.batch[index];
+        self.sender.current = slot;
+        (&self.pages.bytes(pages_of(slot))[start..][..length], &self.sender)
     }
 
     /// The packet has been handled. If its slot was lent, the place gets another one.
-    pub(crate) fn advance(&mut self, place: usize) {
-        if !self.desk.lent.replace(false) {
+    pub(crate) fn advance(&mut self, index: usize) {
+        if !self.sender.is_in_flight.replace(false) {
             return;
         }
-        let mut shelf = self.desk.shelf.borrow_mut();
-        if let Some(slot) = shelf.free.pop() {
-            self.batch[place].slot = slot;
+        let mut free_slots = self.sender.free_slots.borrow_mut();
+        if let Some(slot) = free_slots.free.pop() {
+            self.batch[index].slot = slot;
             return;
         }
-        let slot = shelf.stale.pop().expect("a slot is lent only when there is another one");
-        drop(shelf);
-        self.batch[place].slot = slot;
+        let slot = free_slots.stale.pop().expect("a slot is lent only when there is another one");
+        drop(free_slots);
+        self.batch[index].slot = slot;
         if let Err(error) = self.pages.renew(pages_of(slot)).or_else(|_| self.replace_pages()) {
             tracing::error!(%error, "can't replace the pages of a receive buffer; received data is copied from now on");
-            self.desk.lane = None;
+            self.sender.pipe = None;
         }
     }
 
@@ -155,33 +155,43 @@ impl SlotPool {
 
     /// Whether no slot is free, so that it pays to look for loans that have been read meanwhile.
     pub(crate) fn is_short(&self) -> bool {
-        self.desk.shelf.borrow().free.is_empty()
+        self.sender.free_slots.borrow().free.is_empty()
     }
 }
 
-impl PageLender {
+impl ZeroCopySender {
     /// Whether a payload is large enough to be lent.
-    pub(crate) fn pays(payload: &[u8]) -> bool {
+    pub(crate) fn is_worthwhile(payload: &[u8]) -> bool {
         payload.len() >= PAYLOAD_MIN
     }
 
     /// Queues `payload`, the tail of the present packet of `length` bytes, in `end` without a copy. `None` when it has
     /// to be copied.
-    pub(crate) fn lend(&self, end: BorrowedFd<'_>, payload: &[u8], length: usize) -> Option<io::Result<(usize, Loan)>> {
-        let lane =
-            self.lane.as_ref().filter(|lane| PageLender::pays(payload) && !self.lent.get() && !lane.is_blocked())?;
+    pub(crate) fn send(
+        &self,
+        end: BorrowedFd<'_>,
+        payload: &[u8],
+        length: usize,
+    ) -> Option<io::Result<(usize, InFlightSlot)>> {
+        let pipe = self
+            .pipe
+            .as_ref()
+            .filter(|pipe| ZeroCopySender::is_worthwhile(payload) && !self.is_in_flight.get() && !pipe.is_blocked())?;
         // The next packet's payload then begins at a page boundary.
         let headers = length.saturating_sub(payload.len());
         if headers <= HEADERS_MAX {
             self.headers.set(headers);
         }
-        let shelf = self.shelf.borrow();
-        if shelf.free.is_empty() && shelf.stale.is_empty() {
+        let free_slots = self.free_slots.borrow();
+        if free_slots.free.is_empty() && free_slots.stale.is_empty() {
             return None;
         }
-        Some(lane.lend(end, payload).map(|count| {
-            self.lent.set(true);
-            (count, Loan { slot: self.current, shelf: Rc::clone(&self.shelf), settled: false, end: 0 })
+        Some(pipe.lend(end, payload).map(|count| {
+            self.is_in_flight.set(true);
+            (
+                count,
+                InFlightSlot { slot: self.current, free_slots: Rc::clone(&self.free_slots), settled: false, end: 0 },
+            )
         }))
     }
 }

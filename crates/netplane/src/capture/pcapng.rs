@@ -143,7 +143,7 @@ pub(crate) mod tests {
     use super::*;
 
     /// What an interface block says of its node, or a packet block's bytes, with its count of dropped packets.
-    pub(crate) fn in_words(block: &[u8]) -> Option<String> {
+    pub(crate) fn describe(block: &[u8]) -> Option<String> {
         let word = |at: usize| u32::from_ne_bytes(block[at..at + 4].try_into().unwrap());
         let (kind, length) = header(block)?;
         assert_eq!((block.len(), length % 4), (length, 0));
@@ -183,11 +183,11 @@ pub(crate) mod tests {
         section(&mut bytes, "a", "mig1", 96);
         let kinds: Vec<u32> = whole(&bytes).map(|(kind, _)| kind).collect();
         assert_eq!(kinds, [SECTION_HEADER, INTERFACE]);
-        assert_eq!(whole(&bytes).find_map(|(_, block)| in_words(block)).as_deref(), Some("on node a"));
+        assert_eq!(whole(&bytes).find_map(|(_, block)| describe(block)).as_deref(), Some("on node a"));
     }
 
     #[test]
-    fn what_is_no_block_ends_the_walk() {
+    fn iteration_stops_at_an_invalid_block() {
         for bytes in [&b""[..], b"1234567", &[0; 64], &[0xff; 64]] {
             assert_eq!(whole(bytes).count(), 0);
         }

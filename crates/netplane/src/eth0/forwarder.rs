@@ -15,13 +15,13 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use sys::tun::{self, ETHERNET_LEN, HEADER_LEN, Tap};
 
-use crate::capture::Recorder;
+use crate::capture::Captures;
 use crate::capture::pcapng::Direction;
 use crate::eth0::ip_header::{Addresses, addresses_of};
-use crate::eth0::multicast::Groups;
+use crate::eth0::multicast::MulticastForwarder;
 
 /// Packets passed on in one go.
-const PACKETS_A_ROUND: usize = 64;
+const PACKETS_PER_ROUND: usize = 64;
 /// Longest frame with the header before it.
 const BUFFER_LEN: usize = HEADER_LEN + ETHERNET_LEN + 65_536;
 
@@ -38,14 +38,14 @@ pub(crate) const WHOLE: [u8; HEADER_LEN] = [0; HEADER_LEN];
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Amount {
     /// As much as one round allows.
-    ARound,
+    OneRound,
     /// Everything that is there.
     Everything,
 }
 
 /// Who is shown a packet of the stack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Viewers {
+pub(crate) enum MirrorTo {
     /// Packet sockets alone.
     PacketSockets,
     /// Raw sockets as well.
@@ -53,7 +53,7 @@ pub(crate) enum Viewers {
 }
 
 /// Who may see a packet that arrived for the stack: the job's kernel would answer an echo request that it sees.
-pub(crate) fn viewers(packet: &[u8]) -> Viewers {
+pub(crate) fn mirror_target(packet: &[u8]) -> MirrorTo {
     let is_error = |at: usize, errors: &[u8]| packet.get(at).is_some_and(|kind| errors.contains(kind));
     let is_for_raw = match addresses_of(packet) {
         Some(Addresses { protocol: TCP, .. }) => true,
@@ -62,14 +62,14 @@ pub(crate) fn viewers(packet: &[u8]) -> Viewers {
         Some(Addresses { protocol: ICMPV6, .. }) => is_error(40, &[1, 2, 3, 4]),
         _ => false,
     };
-    if is_for_raw { Viewers::RawSockets } else { Viewers::PacketSockets }
+    if is_for_raw { MirrorTo::RawSockets } else { MirrorTo::PacketSockets }
 }
 
 /// Where the job's packets go.
-pub(crate) type Outlet<'a> = dyn FnMut(&[u8; HEADER_LEN], &[u8]) -> io::Result<()> + 'a;
+pub(crate) type Sink<'a> = dyn FnMut(&[u8; HEADER_LEN], &[u8]) -> io::Result<()> + 'a;
 
 /// The plane's end of the job's `eth0`.
-pub(crate) struct Wire {
+pub(crate) struct Eth0Forwarder {
     device: Tap,
     addresses: Vec<IpAddr>,
     hardware_address: [u8; 6],
@@ -80,15 +80,19 @@ pub(crate) struct Wire {
     pub(crate) sends_tcp: bool,
     refused: u64,
     stray: u64,
-    pub(crate) groups: Groups,
+    pub(crate) groups: MulticastForwarder,
 }
 
-impl Wire {
-    pub(crate) fn new(device: OwnedFd, addresses: Vec<IpAddr>, groups: Groups) -> io::Result<Wire> {
+impl Eth0Forwarder {
+    pub(crate) fn new(
+        device: OwnedFd,
+        addresses: Vec<IpAddr>,
+        groups: MulticastForwarder,
+    ) -> io::Result<Eth0Forwarder> {
         let device = Tap::from(device);
         let hardware_address = device.hardware_address()?;
         let buffer = vec![0; BUFFER_LEN].into_boxed_slice();
-        Ok(Wire {
+        Ok(Eth0Forwarder {
             device,
             addresses,
             hardware_address,
@@ -106,26 +110,26 @@ impl Wire {
     }
 
     /// Passes on what the job has sent, each packet with the header of a TUN device before it.
-    pub(crate) fn send_outward(&mut self, amount: Amount, recorder: &mut Recorder, send: &mut Outlet<'_>) {
+    pub(crate) fn send_outward(&mut self, amount: Amount, captures: &mut Captures, send: &mut Sink<'_>) {
         match amount {
-            Amount::ARound => {
-                for _ in 0..PACKETS_A_ROUND {
+            Amount::OneRound => {
+                for _ in 0..PACKETS_PER_ROUND {
                     if !self.readable {
                         return;
                     }
-                    self.send_next(recorder, send);
+                    self.send_next(captures, send);
                 }
             }
             Amount::Everything => {
                 self.readable = true;
                 while self.readable {
-                    self.send_next(recorder, send);
+                    self.send_next(captures, send);
                 }
             }
         }
     }
 
-    fn send_next(&mut self, recorder: &mut Recorder, send: &mut Outlet<'_>) {
+    fn send_next(&mut self, captures: &mut Captures, send: &mut Sink<'_>) {
         let length = match self.device.receive(&mut self.buffer) {
             Ok(length) => length,
             Err(error) => {
@@ -146,8 +150,8 @@ impl Wire {
             }
             return;
         }
-        if recorder.is_on() {
-            recorder.packet(Direction::Out, &[packet]);
+        if captures.is_on() {
+            captures.packet(Direction::Out, &[packet]);
         }
         let mut header = *header;
         tun::shift(&mut header, -(ETHERNET_LEN as isize));
@@ -182,13 +186,13 @@ impl Wire {
     }
 
     /// Shows the job's sockets a packet of the stack, of which these are the parts.
-    pub(crate) fn show(&mut self, parts: &[&[u8]], to: Viewers) {
+    pub(crate) fn mirror(&mut self, parts: &[&[u8]], to: MirrorTo) {
         let first = parts.iter().find_map(|part| part.first());
         let Some(kind) = first.and_then(|first| ethertype(*first)) else { return };
         let mut ethernet = [0; ETHERNET_LEN];
         // Neither address is the job's, so its kernel doesn't take the packet for its own.
         (ethernet[0], ethernet[6], ethernet[11]) = (0x02, 0x02, 1);
-        if to == Viewers::RawSockets {
+        if to == MirrorTo::RawSockets {
             ethernet[..6].fill(0xff);
         }
         ethernet[12..].copy_from_slice(&kind);
@@ -243,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_jobs_own_packets_to_one_host_leave() {
+    fn only_unicast_from_the_jobs_addresses_is_forwarded() {
         let own: Vec<IpAddr> = vec!["10.77.0.5".parse().unwrap(), "fd77::5".parse().unwrap()];
         let (mine, other) = ([10, 77, 0, 5], [10, 77, 0, 6]);
         for (packet, leaves) in [

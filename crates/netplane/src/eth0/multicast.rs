@@ -15,22 +15,22 @@ use sys::tun::{self, Checksum, ETHERNET_LEN, HEADER_LEN};
 use crate::eth0::ip_header::{Addresses, addresses_of};
 
 /// Packets received from one uplink in one go.
-const PACKETS_A_ROUND: usize = 64;
+const PACKETS_PER_ROUND: usize = 64;
 /// Neighbour and router discovery (RFC 4861, 4): the job has no neighbours there.
 const DISCOVERY: std::ops::RangeInclusive<u8> = 133..=137;
 const ICMPV6: u8 = 58;
 
 /// The uplinks of a job that may use multicast; none for others.
 #[derive(Debug, Default)]
-pub(crate) struct Groups {
+pub(crate) struct MulticastForwarder {
     uplinks: Vec<MulticastSocket>,
     /// Packets may wait.
     pub(crate) readable: bool,
 }
 
-impl Groups {
-    pub(crate) fn new(uplinks: Vec<MulticastSocket>) -> Groups {
-        Groups { readable: !uplinks.is_empty(), uplinks }
+impl MulticastForwarder {
+    pub(crate) fn new(uplinks: Vec<MulticastSocket>) -> MulticastForwarder {
+        MulticastForwarder { readable: !uplinks.is_empty(), uplinks }
     }
 
     /// Has each uplink cause an event with this token when a packet arrives.
@@ -76,7 +76,7 @@ impl Groups {
                 if is_for_job(packet, own) {
                     deliver(&without_check(packet), packet);
                 }
-                if count == PACKETS_A_ROUND {
+                if count == PACKETS_PER_ROUND {
                     self.readable = true;
                     break;
                 }
@@ -146,11 +146,11 @@ mod tests {
         assert!(!is_for_job(&solicitation, &own));
         solicitation[40] = 128;
         assert!(is_for_job(&solicitation, &own));
-        assert!(!Groups::default().send(&[0; HEADER_LEN], &packet, &own));
+        assert!(!MulticastForwarder::default().send(&[0; HEADER_LEN], &packet, &own));
     }
 
     #[test]
-    fn a_checksum_is_finished() {
+    fn a_partial_checksum_is_completed() {
         // The sum of the pseudo header stands where the checksum is to be.
         let mut packet = vec![0u8; 20];
         packet.extend_from_slice(&[0x1b, 0x59, 0x1b, 0x59, 0, 9, 0x12, 0x34, b'q']);

@@ -21,17 +21,21 @@ const QUEUE_PACKETS: u32 = 5000;
 ///
 /// # Errors
 /// When the kernel refuses a step, which is named.
-pub fn furnish_namespace(namespace: BorrowedFd<'_>, addresses: &[(IpAddr, u8)], mtu: u32) -> Result<OwnedFd, NetError> {
+pub fn configure_namespace(
+    namespace: BorrowedFd<'_>,
+    addresses: &[(IpAddr, u8)],
+    mtu: u32,
+) -> Result<OwnedFd, NetError> {
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
             sys::netns::enter(namespace).map_err(NetError::io("enter the job's network namespace"))?;
-            furnish(addresses, mtu)
+            configure(addresses, mtu)
         });
         thread.join().expect("nothing in the thread panics")
     })
 }
 
-fn furnish(addresses: &[(IpAddr, u8)], mtu: u32) -> Result<OwnedFd, NetError> {
+fn configure(addresses: &[(IpAddr, u8)], mtu: u32) -> Result<OwnedFd, NetError> {
     let failed = NetError::io;
     let mut netlink = Netlink::open().map_err(failed("open an rtnetlink socket in the job"))?;
     let lo = netlink.link("lo").map_err(failed("find the job's lo"))?;

@@ -72,7 +72,7 @@ mod tests {
 
     #[cfg(target_endian = "little")]
     #[test]
-    fn addresses_are_in_words_of_the_machines_order() {
+    fn addresses_are_in_host_byte_order() {
         assert_eq!(address("05004D0A:18EB"), "10.77.0.5:6379".parse().ok());
         assert_eq!(address("000077FD000000000000000005000000:0035"), "[fd77::5]:53".parse().ok());
         for odd in ["", "05004D0A", "05004D:1", "05004D0A:1FFFF", "05004DxA:1"] {

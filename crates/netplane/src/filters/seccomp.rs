@@ -22,7 +22,7 @@ pub fn filter() -> Program {
         program.finish(Action::Allow);
     });
     program.if_number_has_bits(X32_BIT, |program| program.finish(Action::Errno(libc::ENOSYS)));
-    program.if_number(&abi::REQUEST_QUEUES, |program| program.finish(Action::Notify));
+    program.if_number(&abi::ASYNC_IO_SETUP_CALLS, |program| program.finish(Action::Notify));
     program.if_number(&[libc::SYS_io_uring_enter, libc::SYS_io_uring_register], |program| {
         program.finish(Action::Errno(libc::ENOSYS));
     });
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn sockets_are_judged_by_family_type_and_protocol() {
+    fn sockets_are_filtered_by_family_type_and_protocol() {
         let flags = libc::SOCK_NONBLOCK | libc::SOCK_CLOEXEC;
         for (args, expected) in [
             ([libc::AF_INET, libc::SOCK_STREAM, 0], NOTIFY),
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn urgent_data_and_error_queues_are() {
+    fn urgent_data_and_error_queues_are_notified() {
         let more = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
         for flags in [libc::MSG_OOB, libc::MSG_OOB | more] {
             assert_eq!(action(libc::SYS_sendto, &[3, 0, 1, flags]), NOTIFY);
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn options_are_judged_by_level_and_name() {
+    fn options_are_filtered_by_level_and_name() {
         let set = |level, name| action(libc::SYS_setsockopt, &[3, level, name]);
         let get = |level, name| action(libc::SYS_getsockopt, &[3, level, name]);
         assert_eq!(set(libc::IPPROTO_TCP, libc::TCP_NODELAY), NOTIFY);
@@ -219,8 +219,8 @@ mod tests {
     }
 
     #[test]
-    fn ways_around_are_closed() {
-        for number in abi::REQUEST_QUEUES {
+    fn async_io_and_other_abis_cannot_bypass_the_filter() {
+        for number in abi::ASYNC_IO_SETUP_CALLS {
             assert_eq!(action(number, &[8]), NOTIFY, "{number}");
         }
         assert_eq!(action(libc::SYS_io_uring_enter, &[8]), errno(libc::ENOSYS));

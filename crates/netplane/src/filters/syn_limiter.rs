@@ -38,29 +38,30 @@ pub(crate) struct SynLimiter {
     /// SYNs that may be answered now.
     tokens: u64,
     filled_at: Instant,
-    turned_away: u64,
-    memory: Option<Memory>,
+    dropped: u64,
+    memory: Option<DroppedSyns>,
 }
 
 impl SynLimiter {
     pub(crate) fn new(now: Instant) -> SynLimiter {
-        SynLimiter { tokens: BURST, filled_at: now, turned_away: 0, memory: None }
+        SynLimiter { tokens: BURST, filled_at: now, dropped: 0, memory: None }
     }
 
     /// Whether a packet may go to the stack. `now` is called for SYNs only.
     pub(crate) fn admits(&mut self, packet: &[u8], now: impl FnOnce() -> Instant) -> bool {
-        let Some(name) = name_of_syn(packet) else { return true };
+        let Some(hash) = syn_hash(packet) else { return true };
         let now = now();
         self.fill(now);
-        let comes_again = self.tokens <= RESERVED && self.memory.as_mut().is_some_and(|memory| memory.knows(now, name));
-        if self.tokens > if comes_again { 0 } else { RESERVED } {
+        let is_retransmitted =
+            self.tokens <= RESERVED && self.memory.as_mut().is_some_and(|memory| memory.contains(now, hash));
+        if self.tokens > if is_retransmitted { 0 } else { RESERVED } {
             self.tokens -= 1;
             return true;
         }
-        self.memory.get_or_insert_with(|| Memory::new(now)).note(now, name);
-        self.turned_away += 1;
-        if self.turned_away.is_power_of_two() {
-            tracing::warn!(count = self.turned_away, "SYNs come faster than {RATE_PER_S} a second and were dropped");
+        self.memory.get_or_insert_with(|| DroppedSyns::new(now)).note(now, hash);
+        self.dropped += 1;
+        if self.dropped.is_power_of_two() {
+            tracing::warn!(count = self.dropped, "SYNs come faster than {RATE_PER_S} a second and were dropped");
         }
         false
     }
@@ -88,20 +89,20 @@ impl SynLimiter {
 /// SYNs dropped lately: two bit maps, the current one and the one before. A hash collision makes a new SYN look like a
 /// retransmitted one.
 #[derive(Debug)]
-struct Memory {
+struct DroppedSyns {
     /// When the current map began.
     since: Instant,
     current: Box<[u64]>,
     previous: Box<[u64]>,
 }
 
-impl Memory {
-    fn new(now: Instant) -> Memory {
+impl DroppedSyns {
+    fn new(now: Instant) -> DroppedSyns {
         let map = || vec![0; BITS / 64].into_boxed_slice();
-        Memory { since: now, current: map(), previous: map() }
+        DroppedSyns { since: now, current: map(), previous: map() }
     }
 
-    fn turn(&mut self, now: Instant) {
+    fn rotate(&mut self, now: Instant) {
         let age = now.since(self.since);
         if age < MEMORY {
             return;
@@ -114,33 +115,33 @@ impl Memory {
         self.since = now;
     }
 
-    fn place(name: u64) -> (usize, u64) {
+    fn locate_bit(hash: u64) -> (usize, u64) {
         // The remainder is below BITS.
-        let bit = (name % BITS as u64) as usize;
+        let bit = (hash % BITS as u64) as usize;
         (bit / 64, 1 << (bit % 64))
     }
 
-    fn knows(&mut self, now: Instant, name: u64) -> bool {
-        self.turn(now);
-        let (word, bit) = Memory::place(name);
+    fn contains(&mut self, now: Instant, hash: u64) -> bool {
+        self.rotate(now);
+        let (word, bit) = DroppedSyns::locate_bit(hash);
         (self.current[word] | self.previous[word]) & bit != 0
     }
 
-    fn note(&mut self, now: Instant, name: u64) {
-        self.turn(now);
-        let (word, bit) = Memory::place(name);
+    fn note(&mut self, now: Instant, hash: u64) {
+        self.rotate(now);
+        let (word, bit) = DroppedSyns::locate_bit(hash);
         self.current[word] |= bit;
     }
 }
 
 /// Whether a packet asks for a connection.
 pub(crate) fn is_syn(packet: &[u8]) -> bool {
-    name_of_syn(packet).is_some()
+    syn_hash(packet).is_some()
 }
 
 /// A hash of a SYN's addresses, ports and sequence number, which are the same when the SYN is retransmitted. `None` for
 /// a packet that is no SYN, or might be something else.
-fn name_of_syn(packet: &[u8]) -> Option<u64> {
+fn syn_hash(packet: &[u8]) -> Option<u64> {
     let (addresses, tcp) = match packet.first()? >> 4 {
         4 => {
             let offset = u16::from_be_bytes([*packet.get(6)?, *packet.get(7)?]) & 0x1fff;
@@ -200,11 +201,11 @@ mod tests {
                 assert!(syn_limiter.admits(other, || unreachable!("{other:02x?} is no SYN")));
             }
         }
-        assert!(name_of_syn(&segment(1, SYN)).is_some() && name_of_syn(&segment6(1, SYN | 0xc0)).is_some());
+        assert!(syn_hash(&segment(1, SYN)).is_some() && syn_hash(&segment6(1, SYN | 0xc0)).is_some());
     }
 
     #[test]
-    fn a_flood_is_thinned_and_who_comes_again_gets_in() {
+    fn a_flood_is_limited_and_retransmitted_syns_pass() {
         let start = Instant::from_millis(1000);
         let mut syn_limiter = SynLimiter::new(start);
         let mut admitted = 0;

@@ -9,38 +9,38 @@ use identity::LinkEnd;
 use netstack::StackImage;
 
 use super::frame::{Call, Frame};
-use super::relay::{Line, Packet};
-use super::state::LineBoard;
+use super::relay::{Packet, Relay};
+use super::state::RelayStats;
 
 /// A connection to a job's home over which nothing was sent yet. Dropping it means that the process doesn't come to
 /// this node.
 #[derive(Debug)]
 pub struct HomeConnection {
-    line: Mutex<Box<Line>>,
-    board: LineBoard,
+    relay: Mutex<Box<Relay>>,
+    shared: RelayStats,
 }
 
 impl HomeConnection {
     /// Takes the connection over from the daemon.
     pub fn new(fd: OwnedFd) -> HomeConnection {
-        HomeConnection::over(fd.into())
+        HomeConnection::from_link(fd.into())
     }
 
     /// As [`HomeConnection::new`], for a connection that may be encrypted.
-    pub fn over(end: LinkEnd) -> HomeConnection {
-        let mut line = Line::new(end.client());
+    pub fn from_link(end: LinkEnd) -> HomeConnection {
+        let mut relay = Relay::new(end.client());
         // Begins the handshake, so that the job need not wait for it.
-        line.flush();
-        HomeConnection { line: Mutex::new(Box::new(line)), board: LineBoard::default() }
+        relay.flush();
+        HomeConnection { relay: Mutex::new(Box::new(relay)), shared: RelayStats::default() }
     }
 
     /// The board that will show the line's state.
-    pub fn board(&self) -> LineBoard {
-        self.board.clone()
+    pub fn stats(&self) -> RelayStats {
+        self.shared.clone()
     }
 
-    pub(super) fn into_parts(self) -> (Line, LineBoard) {
-        (*self.line.into_inner().unwrap_or_else(PoisonError::into_inner), self.board)
+    pub(super) fn into_parts(self) -> (Relay, RelayStats) {
+        (*self.relay.into_inner().unwrap_or_else(PoisonError::into_inner), self.shared)
     }
 
     /// Freezes the home's stack for the next owner, which will have this epoch. Returns the stack's image, and the
@@ -49,15 +49,15 @@ impl HomeConnection {
     /// # Errors
     /// The home refuses, or the connection fails.
     pub fn fetch(&self, epoch: u64, packet: u64, limit: Duration) -> io::Result<(StackImage, Vec<(u64, Packet)>)> {
-        let mut line = self.line.lock().unwrap_or_else(PoisonError::into_inner);
-        line.outgoing.push(&Frame::Call { number: 0, call: Call::Image { epoch, packet } });
+        let mut relay = self.relay.lock().unwrap_or_else(PoisonError::into_inner);
+        relay.outgoing.push(&Frame::Call { number: 0, call: Call::Image { epoch, packet } });
         let mut image = Vec::new();
         let mut packets = Vec::new();
         let deadline = Instant::now() + limit;
         loop {
-            line.flush();
-            while line.fill() {
-                while let Some(frame) = line.incoming.next() {
+            relay.flush();
+            while relay.fill() {
+                while let Some(frame) = relay.incoming.next() {
                     match frame.map_err(invalid)? {
                         Frame::Piece { bytes } => image.extend_from_slice(bytes),
                         Frame::Packet { number, header, packet } => packets.push((number, (header, packet.to_vec()))),
@@ -71,11 +71,11 @@ impl HomeConnection {
                     }
                 }
             }
-            if let Some(reason) = line.ended() {
+            if let Some(reason) = relay.ended() {
                 return Err(io::Error::new(io::ErrorKind::ConnectionAborted, reason.to_owned()));
             }
             let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() || !line.wait(left)? {
+            if left.is_zero() || !relay.wait(left)? {
                 return Err(io::ErrorKind::TimedOut.into());
             }
         }
@@ -84,9 +84,9 @@ impl HomeConnection {
     /// Reports to the home that the stack continues here, under this epoch. If the report is lost, the home learns that
     /// from the directory.
     pub fn inherit(self, epoch: u64) {
-        let (mut line, _) = self.into_parts();
-        line.outgoing.push(&Frame::Inherit { epoch });
-        line.flush();
+        let (mut relay, _) = self.into_parts();
+        relay.outgoing.push(&Frame::Inherit { epoch });
+        relay.flush();
     }
 }
 

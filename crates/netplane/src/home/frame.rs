@@ -42,7 +42,7 @@ pub(super) enum Frame<'a> {
     /// In: how many bytes of the socket may be sent in all since this line was activated.
     Room { id: SocketId, upto: u64 },
     /// In: the socket's state after all its bytes that were sent before this frame.
-    Look { id: SocketId, look: Look },
+    SocketSnapshot { id: SocketId, look: SocketSnapshot },
     /// Out: `shutdown(2)`.
     Shutdown { id: SocketId, how: Shutdown },
     /// Out: the program closed the socket.
@@ -113,7 +113,7 @@ pub(super) enum Call {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Report {
     pub(super) id: SocketId,
-    pub(super) look: Look,
+    pub(super) look: SocketSnapshot,
     pub(super) info: TcpInfo,
 }
 
@@ -124,7 +124,7 @@ pub(super) struct Answer {
     /// The socket that the call was about, or made, as it is now.
     pub(super) socket: Option<SocketImage>,
     pub(super) info: Option<TcpInfo>,
-    pub(super) look: Option<Look>,
+    pub(super) look: Option<SocketSnapshot>,
     /// Why the home refuses [`Call::Image`].
     pub(super) refusal: Option<String>,
 }
@@ -148,7 +148,7 @@ pub(super) struct SocketImage {
 
 /// A socket's state that changes without a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Look {
+pub(super) struct SocketSnapshot {
     pub(super) state: State,
     pub(super) peer_closed: bool,
     pub(super) acceptable: usize,
@@ -157,16 +157,16 @@ pub(super) struct Look {
     pub(super) unacked: usize,
 }
 
-impl Look {
-    pub(super) fn of(status: &Status) -> Look {
+impl SocketSnapshot {
+    pub(super) fn of(status: &Status) -> SocketSnapshot {
         let Status { state, readable: _, send_space: _, peer_closed, acceptable, error, unsent, unacked, urgent: _ } =
             *status;
-        Look { state, peer_closed, acceptable, error, unsent, unacked }
+        SocketSnapshot { state, peer_closed, acceptable, error, unsent, unacked }
     }
 
     /// Whether the two look the same to a program that doesn't ask for its unsent and unacknowledged bytes.
-    pub(super) fn same_to_program(&self, other: &Look) -> bool {
-        let Look { state, peer_closed, acceptable, error, unsent: _, unacked: _ } = other;
+    pub(super) fn same_to_program(&self, other: &SocketSnapshot) -> bool {
+        let SocketSnapshot { state, peer_closed, acceptable, error, unsent: _, unacked: _ } = other;
         (self.state, self.peer_closed, self.acceptable, self.error) == (*state, *peer_closed, *acceptable, *error)
     }
 }
@@ -216,7 +216,7 @@ impl Header {
             DATA => Frame::Data { id, bytes: payload },
             TAKEN => Frame::Taken { id, count: value()? },
             ROOM => Frame::Room { id, upto: value()? },
-            LOOK => Frame::Look { id, look: self.unpack(payload)? },
+            LOOK => Frame::SocketSnapshot { id, look: self.unpack(payload)? },
             SHUTDOWN => {
                 let how = match payload {
                     [0] => Shutdown::Read,
@@ -255,7 +255,7 @@ impl Frame<'_> {
             Frame::Data { id, bytes } => append(out, DATA, id.as_u64(), bytes),
             Frame::Taken { id, count } => append(out, TAKEN, id.as_u64(), &count.to_be_bytes()),
             Frame::Room { id, upto } => append(out, ROOM, id.as_u64(), &upto.to_be_bytes()),
-            Frame::Look { id, look } => append(out, LOOK, id.as_u64(), &pack(look)),
+            Frame::SocketSnapshot { id, look } => append(out, LOOK, id.as_u64(), &pack(look)),
             Frame::Shutdown { id, how } => {
                 let how = match how {
                     Shutdown::Read => 0,

@@ -26,7 +26,7 @@ pub use relay::Packet;
 pub(super) use remote_stack::RemoteStack;
 pub use remote_stack::RemoteStackImage;
 pub(super) use server::HomeServer;
-pub use state::{Board, HomeState, LineBoard, PeerNode};
+pub use state::{HomeState, PeerNode, RelayStats, SharedHomeState};
 
 fn socket_image(stack: &Stack, id: SocketId) -> frame::SocketImage {
     let (local, remote) = stack.tcp_endpoints(id);

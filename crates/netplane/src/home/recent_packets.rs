@@ -14,16 +14,16 @@ const BYTES_MAX: usize = 4 << 20;
 
 /// Packets, numbered as they came.
 #[derive(Default)]
-pub(super) struct Kept {
+pub(super) struct RecentPackets {
     packets: VecDeque<Packet>,
     /// Number of the first packet.
     first: u64,
     bytes: usize,
 }
 
-impl Kept {
+impl RecentPackets {
     /// Keeps a packet, in place of the oldest ones if there is no room; returns its number.
-    pub(super) fn keep(&mut self, header: &[u8; tun::HEADER_LEN], packet: &[u8]) -> u64 {
+    pub(super) fn push(&mut self, header: &[u8; tun::HEADER_LEN], packet: &[u8]) -> u64 {
         let number = self.first + self.packets.len() as u64;
         self.packets.push_back((*header, packet.to_vec()));
         self.bytes += packet.len();
@@ -37,7 +37,7 @@ impl Kept {
 
     /// The packets from this number on, with their numbers.
     pub(super) fn since(&self, number: u64) -> impl Iterator<Item = (u64, &Packet)> {
-        (self.first..).zip(&self.packets).filter(move |(kept, _)| *kept >= number)
+        (self.first..).zip(&self.packets).filter(move |(recent, _)| *recent >= number)
     }
 }
 
@@ -46,14 +46,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_ones_are_kept_within_bounds() {
-        let mut kept = Kept::default();
+    fn the_buffer_is_bounded_and_keeps_the_newest_packets() {
+        let mut recent = RecentPackets::default();
         for (length, most) in [(1, PACKETS_MAX), (60_000, BYTES_MAX / 60_000)] {
-            let numbers: Vec<u64> = (0..2000).map(|_| kept.keep(&[0; tun::HEADER_LEN], &vec![7; length])).collect();
-            let last: Vec<u64> = kept.since(0).map(|(number, _)| number).collect();
+            let numbers: Vec<u64> = (0..2000).map(|_| recent.push(&[0; tun::HEADER_LEN], &vec![7; length])).collect();
+            let last: Vec<u64> = recent.since(0).map(|(number, _)| number).collect();
             assert_eq!(last, numbers[2000 - most..]);
-            assert_eq!(kept.since(numbers[1998]).map(|(number, _)| number).collect::<Vec<_>>(), numbers[1998..]);
-            assert_eq!(kept.since(numbers[1999] + 1).count(), 0);
+            assert_eq!(recent.since(numbers[1998]).map(|(number, _)| number).collect::<Vec<_>>(), numbers[1998..]);
+            assert_eq!(recent.since(numbers[1999] + 1).count(), 0);
         }
     }
 }

@@ -21,7 +21,7 @@ pub(super) const PACKETS_MAX: usize = 1024;
 
 /// One end of a line.
 #[derive(Debug)]
-pub(super) struct Line {
+pub(super) struct Relay {
     link: Link<Socket>,
     pub(super) outgoing: Outgoing,
     pub(super) incoming: Incoming,
@@ -79,12 +79,12 @@ pub(super) struct Incoming {
     readable: bool,
 }
 
-impl Line {
-    pub(super) fn new(link: impl Into<Link<Socket>>) -> Line {
-        let mut line =
-            Line { link: link.into(), outgoing: Outgoing::default(), incoming: Incoming::default(), ended: None };
-        line.note_ready();
-        line
+impl Relay {
+    pub(super) fn new(link: impl Into<Link<Socket>>) -> Relay {
+        let mut relay =
+            Relay { link: link.into(), outgoing: Outgoing::default(), incoming: Incoming::default(), ended: None };
+        relay.note_ready();
+        relay
     }
 
     pub(super) fn as_fd(&self) -> BorrowedFd<'_> {

@@ -18,17 +18,17 @@ use sys::epoll::{Epoll, Interest};
 use sys::tun;
 
 use super::connection::HomeConnection;
-use super::frame::{Answer, Call, DATA_MAX, Frame, Look, Report, SocketImage};
-use super::relay::{Line, PACKETS_MAX, Packet};
-use super::state::LineBoard;
+use super::frame::{Answer, Call, DATA_MAX, Frame, Report, SocketImage, SocketSnapshot};
+use super::relay::{PACKETS_MAX, Packet, Relay};
+use super::state::RelayStats;
 use crate::error::NetError;
 
 type Result<T> = std::result::Result<T, SocketError>;
 
 /// How long an answer may take before the home is given up. This detects a home whose machine died.
-const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes read from the line before sockets are served.
-const READ_A_ROUND: usize = 4 << 20;
+const READ_BYTES_PER_ROUND: usize = 4 << 20;
 
 /// The sockets of a job whose stack is at its home: what the process's next node must know about them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -52,8 +52,8 @@ impl RemoteStackImage {
 
 /// See the module's documentation.
 pub(crate) struct RemoteStack {
-    line: Line,
-    board: LineBoard,
+    relay: Relay,
+    shared: RelayStats,
     /// The epoch under which the process is here.
     epoch: u64,
     active: bool,
@@ -64,7 +64,7 @@ pub(crate) struct RemoteStack {
     changed: VecDeque<SocketId>,
     queued: HashSet<SocketId>,
     /// Sockets whose received bytes were passed to the program since the last report.
-    takers: Vec<SocketId>,
+    consumed: Vec<SocketId>,
     /// Sockets that showed no room because the line was full.
     blocked: RefCell<Vec<SocketId>>,
     /// Packets that are no TCP, for the job's kernel, with their numbers.
@@ -83,7 +83,7 @@ struct Socket {
     local: Option<SocketAddr>,
     remote: Option<SocketAddr>,
     options: TcpOptions,
-    look: Look,
+    look: SocketSnapshot,
     info: TcpInfo,
     /// The home has reported the socket's state since the line was activated.
     settled: bool,
@@ -98,7 +98,7 @@ struct Socket {
 impl Socket {
     fn new(image: SocketImage) -> Socket {
         let SocketImage { id: _, state, local, remote, options, acceptable } = image;
-        let look = Look { state, peer_closed: false, acceptable, error: None, unsent: 0, unacked: 0 };
+        let look = SocketSnapshot { state, peer_closed: false, acceptable, error: None, unsent: 0, unacked: 0 };
         Socket {
             local,
             remote,
@@ -114,7 +114,7 @@ impl Socket {
     }
 
     fn update(&mut self, image: SocketImage) {
-        // How many connections wait comes with [`Frame::Look`] only, which the home sends when that changes.
+        // How many connections wait comes with [`Frame::SocketSnapshot`] only, which the home sends when that changes.
         let SocketImage { id: _, state, local, remote, options, acceptable: _ } = image;
         self.local = local;
         self.remote = remote;
@@ -142,18 +142,18 @@ impl Socket {
 impl RemoteStack {
     /// A stack at the other end of the line, under this epoch. Nothing is sent before [`RemoteStack::activate`].
     pub(crate) fn new(home: HomeConnection, epoch: u64, image: RemoteStackImage) -> RemoteStack {
-        let (line, board) = home.into_parts();
+        let (relay, shared) = home.into_parts();
         let sockets = image.sockets.into_iter().map(|socket| (socket.id, Socket::new(socket))).collect();
         RemoteStack {
-            line,
-            board,
+            relay,
+            shared,
             epoch,
             active: false,
             lost: None,
             sockets,
             changed: VecDeque::new(),
             queued: HashSet::new(),
-            takers: Vec::new(),
+            consumed: Vec::new(),
             blocked: RefCell::default(),
             packets: VecDeque::new(),
             packet: image.packet,
@@ -166,22 +166,22 @@ impl RemoteStack {
     }
 
     pub(crate) fn watch(&self, epoll: &Epoll, token: u64) -> std::io::Result<()> {
-        epoll.add(self.line.as_fd(), token, Interest::IN | Interest::OUT | Interest::READ_HANG_UP | Interest::EDGE)
+        epoll.add(self.relay.as_fd(), token, Interest::IN | Interest::OUT | Interest::READ_HANG_UP | Interest::EDGE)
     }
 
     /// The line may be read or written again.
     pub(crate) fn note_ready(&mut self) {
-        self.line.note_ready();
+        self.relay.note_ready();
     }
 
     /// Reports to the home that the process is here, after the change of owner.
     pub(crate) fn activate(&mut self) {
         if !self.active {
             self.active = true;
-            self.line.outgoing.push(&Frame::Activate { epoch: self.epoch, packet: self.packet });
+            self.relay.outgoing.push(&Frame::Activate { epoch: self.epoch, packet: self.packet });
         } else {
             // A move away from here was given up: if the home froze its stack for that, the stack continues.
-            self.line.outgoing.push(&Frame::Resume);
+            self.relay.outgoing.push(&Frame::Resume);
         }
     }
 
@@ -192,7 +192,7 @@ impl RemoteStack {
 
     /// Whether there is something to read or to report without waiting.
     pub(crate) fn has_work(&self) -> bool {
-        self.active && self.lost.is_none() && (self.line.is_readable() || !self.takers.is_empty())
+        self.active && self.lost.is_none() && (self.relay.is_readable() || !self.consumed.is_empty())
     }
 
     /// Handles what has arrived.
@@ -200,10 +200,10 @@ impl RemoteStack {
         if !self.active {
             return;
         }
-        let before = self.line.totals().1;
-        while self.line.fill() {
-            self.work_off(None);
-            if self.line.totals().1 - before > READ_A_ROUND as u64 {
+        let before = self.relay.totals().1;
+        while self.relay.fill() {
+            self.handle_frames(None);
+            if self.relay.totals().1 - before > READ_BYTES_PER_ROUND as u64 {
                 break;
             }
         }
@@ -216,9 +216,9 @@ impl RemoteStack {
             return;
         }
         self.report_taken();
-        self.line.flush();
-        self.board.note(self.line.totals(), None);
-        if self.line.outgoing.has_room() {
+        self.relay.flush();
+        self.shared.note(self.relay.totals(), None);
+        if self.relay.outgoing.has_room() {
             for id in self.blocked.take() {
                 self.note_change(id);
             }
@@ -227,19 +227,19 @@ impl RemoteStack {
     }
 
     fn report_taken(&mut self) {
-        for id in self.takers.drain(..) {
+        for id in self.consumed.drain(..) {
             if let Some(socket) = self.sockets.get_mut(&id) {
                 let count = std::mem::take(&mut socket.taken);
-                self.line.outgoing.push(&Frame::Taken { id, count });
+                self.relay.outgoing.push(&Frame::Taken { id, count });
             }
         }
     }
 
     /// Handles the frames that have arrived; returns the awaited answer, if it is among them.
-    fn work_off(&mut self, awaited: Option<u64>) -> Option<Answer> {
+    fn handle_frames(&mut self, awaited: Option<u64>) -> Option<Answer> {
         let mut found = None;
         loop {
-            match self.line.incoming.next() {
+            match self.relay.incoming.next() {
                 None => return found,
                 Some(Ok(frame)) => {
                     let changed = match frame {
@@ -261,7 +261,7 @@ impl RemoteStack {
                             socket.upto = socket.upto.max(upto);
                             id
                         }),
-                        Frame::Look { id, look } => self.sockets.get_mut(&id).map(|socket| {
+                        Frame::SocketSnapshot { id, look } => self.sockets.get_mut(&id).map(|socket| {
                             socket.look = look;
                             socket.settled = true;
                             id
@@ -280,7 +280,7 @@ impl RemoteStack {
                         }
                         other => {
                             let reason = format!("the home sent a frame that only the process's node sends: {other:?}");
-                            self.line.end(reason);
+                            self.relay.end(reason);
                             return found;
                         }
                     };
@@ -289,7 +289,7 @@ impl RemoteStack {
                     }
                 }
                 Some(Err(error)) => {
-                    self.line.end(error.to_string());
+                    self.relay.end(error.to_string());
                     return found;
                 }
             }
@@ -305,7 +305,7 @@ impl RemoteStack {
 
     /// Sends a packet of the job's kernel.
     pub(crate) fn send_packet(&mut self, header: &[u8; tun::HEADER_LEN], packet: &[u8]) {
-        self.line.outgoing.push_packet(0, header, packet);
+        self.relay.outgoing.push_packet(0, header, packet);
     }
 
     fn note_change(&mut self, id: SocketId) {
@@ -316,7 +316,7 @@ impl RemoteStack {
 
     /// After the end of the line: every connection is broken, everything else closed.
     fn note_end(&mut self) {
-        let Some(reason) = self.line.ended() else {
+        let Some(reason) = self.relay.ended() else {
             return;
         };
         if self.lost.is_some() || self.finished {
@@ -324,7 +324,7 @@ impl RemoteStack {
         }
         tracing::error!(reason, "the job's home is lost, and every connection with it");
         self.lost = Some(reason.to_owned());
-        self.board.note(self.line.totals(), self.lost.as_deref());
+        self.shared.note(self.relay.totals(), self.lost.as_deref());
         let ids: Vec<SocketId> = self.sockets.keys().copied().collect();
         for id in ids {
             if let Some(socket) = self.sockets.get_mut(&id) {
@@ -343,36 +343,36 @@ impl RemoteStack {
     }
 
     fn call(&mut self, call: Call) -> Result<Answer> {
-        self.ask(call).ok_or(SocketError::NetworkUnreachable)
+        self.request(call).ok_or(SocketError::NetworkUnreachable)
     }
 
     /// Sends a call and waits for its answer; `None` when the home is lost.
-    fn ask(&mut self, call: Call) -> Option<Answer> {
+    fn request(&mut self, call: Call) -> Option<Answer> {
         if self.lost.is_some() {
             return None;
         }
         let number = self.next_call;
         self.next_call += 1;
         self.report_taken();
-        self.line.outgoing.push(&Frame::Call { number, call });
-        let deadline = Time::now() + ANSWER_LIMIT;
+        self.relay.outgoing.push(&Frame::Call { number, call });
+        let deadline = Time::now() + CALL_TIMEOUT;
         loop {
-            self.line.flush();
-            while self.line.fill() {
-                if let Some(answer) = self.work_off(Some(number)) {
+            self.relay.flush();
+            while self.relay.fill() {
+                if let Some(answer) = self.handle_frames(Some(number)) {
                     return Some(answer);
                 }
             }
             let left = deadline.saturating_duration_since(Time::now());
             if left.is_zero() {
-                self.line.end(format!("no answer within {} s", ANSWER_LIMIT.as_secs()));
+                self.relay.end(format!("no answer within {} s", CALL_TIMEOUT.as_secs()));
             }
-            if self.line.ended().is_some() {
+            if self.relay.ended().is_some() {
                 self.note_end();
                 return None;
             }
-            if let Err(error) = self.line.wait(left) {
-                self.line.end(error.to_string());
+            if let Err(error) = self.relay.wait(left) {
+                self.relay.end(error.to_string());
             }
         }
     }
@@ -383,7 +383,7 @@ impl RemoteStack {
 
     /// Makes sure that the home has received everything, and returns what the process's next node must know.
     pub(crate) fn freeze(&mut self) -> std::result::Result<RemoteStackImage, NetError> {
-        if self.ask(Call::Settle).is_none() {
+        if self.request(Call::Settle).is_none() {
             return Err(self.lost_error());
         }
         let image = |(id, socket): (&SocketId, &Socket)| SocketImage {
@@ -401,7 +401,7 @@ impl RemoteStack {
     /// nothing remains to be done here.
     pub(crate) fn finish(&mut self) -> bool {
         if !self.finished && self.active {
-            let heard = self.ask(Call::Finish).is_some();
+            let heard = self.request(Call::Finish).is_some();
             self.finished = heard;
         }
         true
@@ -425,9 +425,9 @@ impl RemoteStack {
         let Some(socket) = self.sockets.get(&id) else {
             return Status::CLOSED;
         };
-        let Look { state, peer_closed, acceptable, error, unsent, unacked } = socket.look;
+        let SocketSnapshot { state, peer_closed, acceptable, error, unsent, unacked } = socket.look;
         let mut send_space = socket.room();
-        if send_space > 0 && !self.line.outgoing.has_room() {
+        if send_space > 0 && !self.relay.outgoing.has_room() {
             self.blocked.borrow_mut().push(id);
             send_space = 0;
         }
@@ -445,14 +445,14 @@ impl RemoteStack {
     }
 
     pub(crate) fn refresh(&mut self, id: SocketId) {
-        if let Some(Answer { look: Some(look), info: Some(info), .. }) = self.ask(Call::Inform { id }) {
+        if let Some(Answer { look: Some(look), info: Some(info), .. }) = self.request(Call::Inform { id }) {
             self.note_report(Report { id, look, info });
         }
     }
 
     pub(crate) fn refresh_all(&mut self) {
         self.pieces.clear();
-        let answered = self.active && self.ask(Call::Report).is_some();
+        let answered = self.active && self.request(Call::Report).is_some();
         let pieces = std::mem::take(&mut self.pieces);
         match rmp_serde::from_slice::<Vec<Report>>(&pieces) {
             Ok(reports) => reports.into_iter().for_each(|report| self.note_report(report)),
@@ -506,9 +506,9 @@ impl RemoteStack {
         let count = fill([&mut self.scratch[..room], &mut []]).min(room);
         if count > 0 {
             socket.sent += count as u64;
-            self.line.outgoing.push_data(id, [&self.scratch[..count], &[]]);
-            if !self.line.outgoing.has_room() {
-                self.line.flush();
+            self.relay.outgoing.push_data(id, [&self.scratch[..count], &[]]);
+            if !self.relay.outgoing.has_room() {
+                self.relay.flush();
             }
         }
         Ok(count)
@@ -521,7 +521,7 @@ impl RemoteStack {
         if count > 0 {
             socket.received.drain(..count);
             if socket.taken == 0 {
-                self.takers.push(id);
+                self.consumed.push(id);
             }
             socket.taken += count as u64;
         }
@@ -529,19 +529,19 @@ impl RemoteStack {
     }
 
     pub(crate) fn tcp_shutdown(&mut self, id: SocketId, how: Shutdown) -> Result<()> {
-        self.line.outgoing.push(&Frame::Shutdown { id, how });
+        self.relay.outgoing.push(&Frame::Shutdown { id, how });
         Ok(())
     }
 
     pub(crate) fn tcp_close(&mut self, id: SocketId) {
         if self.sockets.remove(&id).is_some() {
-            self.line.outgoing.push(&Frame::Close { id });
+            self.relay.outgoing.push(&Frame::Close { id });
         }
     }
 
     pub(crate) fn tcp_abort(&mut self, id: SocketId) {
         if self.sockets.remove(&id).is_some() {
-            self.line.outgoing.push(&Frame::Abort { id });
+            self.relay.outgoing.push(&Frame::Abort { id });
         }
     }
 
@@ -565,7 +565,7 @@ impl RemoteStack {
     pub(crate) fn take_error(&mut self, id: SocketId) -> Option<SocketError> {
         let error = self.sockets.get_mut(&id)?.look.error.take();
         if error.is_some() {
-            self.line.outgoing.push(&Frame::ErrorTaken { id });
+            self.relay.outgoing.push(&Frame::ErrorTaken { id });
         }
         error
     }

@@ -16,14 +16,14 @@ use netstack::{Instant, SocketId, Stack, State};
 use sys::epoll::{Epoll, Interest};
 use sys::tun;
 
-use super::frame::{Answer, Call, DATA_MAX, Frame, Look, PAYLOAD_MAX, Report};
-use super::recent_packets::Kept;
-use super::relay::{Line, PACKETS_MAX, Packet};
+use super::frame::{Answer, Call, DATA_MAX, Frame, PAYLOAD_MAX, Report, SocketSnapshot};
+use super::recent_packets::RecentPackets;
+use super::relay::{PACKETS_MAX, Packet, Relay};
 use super::socket_image;
-use super::state::{Board, HomeState, LineId, PeerNode};
+use super::state::{HomeState, PeerNode, RelayId, SharedHomeState};
 
 /// Bytes read from a line in one round.
-const READ_A_ROUND: u64 = 4 << 20;
+const READ_BYTES_PER_ROUND: u64 = 4 << 20;
 /// More room to send is reported in steps of this many bytes, or smaller ones when the other end has none left.
 const ROOM_STEP: u64 = 32 << 10;
 const ROOM_STEP_LAST: u64 = 8 << 10;
@@ -32,85 +32,90 @@ const FIRST_TOKEN: u64 = 1;
 
 /// See the module's documentation.
 pub(crate) struct HomeServer {
-    seats: HashMap<SocketId, Seat>,
-    stations: BTreeMap<LineId, Station>,
-    active: Option<LineId>,
+    sockets: HashMap<SocketId, RelayedSocket>,
+    peers: BTreeMap<RelayId, RelayPeer>,
+    active: Option<RelayId>,
     /// The owner's epoch, as far as it is known here.
     epoch: u64,
     /// The line and the node to which the stack's image went, and the epoch under which the stack may continue there.
-    frozen: Option<(LineId, PeerNode)>,
-    next_line: LineId,
+    frozen: Option<(RelayId, PeerNode)>,
+    next_relay: RelayId,
     /// Sockets whose state may have to be reported, each once.
     queue: VecDeque<SocketId>,
     queued: HashSet<SocketId>,
     /// Sockets with bytes that the active line had no room for.
-    crowded: Vec<SocketId>,
+    backlogged: Vec<SocketId>,
     resets: Vec<SocketId>,
     /// Packets from the process's kernel that have to be sent.
     packets: VecDeque<Packet>,
     /// The last packets for the process's kernel.
-    kept: Kept,
+    recent: RecentPackets,
     epoll: Rc<Epoll>,
-    board: Board,
+    shared: SharedHomeState,
     /// Payload bytes that passed, to the process and from it.
     relayed: (u64, u64),
 }
 
 /// A socket that the process has.
 #[derive(Default)]
-struct Seat {
+struct RelayedSocket {
     /// How many of the readable bytes were copied to the active line.
     given: usize,
     received: u64,
     upto: u64,
-    reported: Option<Look>,
+    reported: Option<SocketSnapshot>,
 }
 
-struct Station {
-    line: Line,
+struct RelayPeer {
+    relay: Relay,
     peer: PeerNode,
 }
 
 impl HomeServer {
     /// A server for the sockets `ids` of a process that is leaving under `epoch`.
-    pub(crate) fn new(epoch: u64, ids: impl Iterator<Item = SocketId>, epoll: Rc<Epoll>, board: Board) -> HomeServer {
+    pub(crate) fn new(
+        epoch: u64,
+        ids: impl Iterator<Item = SocketId>,
+        epoll: Rc<Epoll>,
+        shared: SharedHomeState,
+    ) -> HomeServer {
         HomeServer {
-            seats: ids.map(|id| (id, Seat::default())).collect(),
-            stations: BTreeMap::new(),
+            sockets: ids.map(|id| (id, RelayedSocket::default())).collect(),
+            peers: BTreeMap::new(),
             active: None,
             epoch,
             frozen: None,
-            next_line: FIRST_TOKEN,
+            next_relay: FIRST_TOKEN,
             queue: VecDeque::new(),
             queued: HashSet::new(),
-            crowded: Vec::new(),
+            backlogged: Vec::new(),
             resets: Vec::new(),
             packets: VecDeque::new(),
-            kept: Kept::default(),
+            recent: RecentPackets::default(),
             epoll,
-            board,
+            shared,
             relayed: (0, 0),
         }
     }
 
     /// A node that may get the process has connected. `token` turns the line's number into its epoll token.
-    pub(crate) fn add_line(&mut self, end: impl Into<LinkEnd>, peer: PeerNode, token: impl Fn(LineId) -> u64) {
-        let id = self.next_line;
-        self.next_line += 1;
-        let line = Line::new(end.into().server());
+    pub(crate) fn add_relay(&mut self, end: impl Into<LinkEnd>, peer: PeerNode, token: impl Fn(RelayId) -> u64) {
+        let id = self.next_relay;
+        self.next_relay += 1;
+        let relay = Relay::new(end.into().server());
         let interest = Interest::IN | Interest::OUT | Interest::READ_HANG_UP | Interest::EDGE;
-        if let Err(error) = self.epoll.add(line.as_fd(), token(id), interest) {
+        if let Err(error) = self.epoll.add(relay.as_fd(), token(id), interest) {
             tracing::error!(%error, node = peer.node.name, "can't watch the line to a node");
             return;
         }
         tracing::info!(node = peer.node.name, epoch = peer.epoch, "a node has connected to the job's home");
-        self.stations.insert(id, Station { line, peer });
+        self.peers.insert(id, RelayPeer { relay, peer });
         self.report();
     }
 
-    pub(crate) fn note_ready(&mut self, line: LineId) {
-        if let Some(station) = self.stations.get_mut(&line) {
-            station.line.note_ready();
+    pub(crate) fn note_ready(&mut self, relay: RelayId) {
+        if let Some(relay_peer) = self.peers.get_mut(&relay) {
+            relay_peer.relay.note_ready();
         }
     }
 
@@ -121,55 +126,55 @@ impl HomeServer {
 
     /// Whether there is something to do without waiting.
     pub(crate) fn has_work(&self) -> bool {
-        let readable = self.stations.values().any(|station| station.line.is_readable());
+        let readable = self.peers.values().any(|relay_peer| relay_peer.relay.is_readable());
         readable || self.frozen.is_none() && (!self.queue.is_empty() || !self.resets.is_empty())
     }
 
     /// Handles what has arrived over the lines.
     pub(crate) fn receive(&mut self, stack: &mut Stack, now: Instant) {
-        let ids: Vec<LineId> = self.stations.keys().copied().collect();
+        let ids: Vec<RelayId> = self.peers.keys().copied().collect();
         for id in ids {
             self.receive_from(id, stack, now);
         }
     }
 
-    fn receive_from(&mut self, id: LineId, stack: &mut Stack, now: Instant) {
+    fn receive_from(&mut self, id: RelayId, stack: &mut Stack, now: Instant) {
         // Removed from the map meanwhile, because handling its frames needs `self`.
-        let Some(mut station) = self.stations.remove(&id) else {
+        let Some(mut relay_peer) = self.peers.remove(&id) else {
             return;
         };
-        let before = station.line.totals().1;
+        let before = relay_peer.relay.totals().1;
         let mut keep = true;
-        while keep && station.line.fill() {
-            keep = self.work_off(id, &mut station, stack, now);
-            if station.line.totals().1 - before > READ_A_ROUND {
+        while keep && relay_peer.relay.fill() {
+            keep = self.handle_frames(id, &mut relay_peer, stack, now);
+            if relay_peer.relay.totals().1 - before > READ_BYTES_PER_ROUND {
                 break;
             }
         }
         // What the process's own node gets leaves with the reports of `serve`.
         if self.active != Some(id) {
-            station.line.flush();
+            relay_peer.relay.flush();
         }
-        match station.line.ended() {
+        match relay_peer.relay.ended() {
             Some(reason) if keep => {
                 let reason = reason.to_owned();
-                self.lose(id, &station.peer, &reason, stack, now);
+                self.lose(id, &relay_peer.peer, &reason, stack, now);
             }
-            None if keep => drop(self.stations.insert(id, station)),
+            None if keep => drop(self.peers.insert(id, relay_peer)),
             _ => {}
         }
         self.report();
     }
 
     /// Handles the frames that have arrived. False when the line isn't needed any more.
-    fn work_off(&mut self, id: LineId, station: &mut Station, stack: &mut Stack, now: Instant) -> bool {
-        let Station { line, peer } = station;
+    fn handle_frames(&mut self, id: RelayId, relay_peer: &mut RelayPeer, stack: &mut Stack, now: Instant) -> bool {
+        let RelayPeer { relay, peer } = relay_peer;
         loop {
-            let frame = match line.incoming.next() {
+            let frame = match relay.incoming.next() {
                 None => return true,
                 Some(Ok(frame)) => frame,
                 Some(Err(error)) => {
-                    line.end(error.to_string());
+                    relay.end(error.to_string());
                     return true;
                 }
             };
@@ -177,46 +182,46 @@ impl HomeServer {
             match frame {
                 Frame::Activate { epoch, packet } => {
                     if self.activate(id, epoch, peer) {
-                        for (number, (header, packet)) in self.kept.since(packet) {
-                            line.outgoing.push_packet(number, header, packet);
+                        for (number, (header, packet)) in self.recent.since(packet) {
+                            relay.outgoing.push_packet(number, header, packet);
                         }
                     }
                 }
                 Frame::Inherit { epoch } => {
                     tracing::info!(node = peer.node.name, epoch, "the sockets have followed the process");
-                    self.board.set(HomeState::Inherited { node: peer.node.clone(), epoch });
+                    self.shared.set(HomeState::Inherited { node: peer.node.clone(), epoch });
                     return false;
                 }
                 Frame::Resume if active => self.thaw(),
                 Frame::Call { number, call: Call::Image { epoch, packet } } => {
                     let target = (id, PeerNode { node: peer.node.clone(), epoch });
-                    let answer = self.freeze(target, packet, stack, now, line);
-                    line.outgoing.push(&Frame::Answer { number, answer: Box::new(answer) });
+                    let answer = self.freeze(target, packet, stack, now, relay);
+                    relay.outgoing.push(&Frame::Answer { number, answer: Box::new(answer) });
                 }
                 Frame::Call { number, call: Call::Finish } if active => {
-                    line.outgoing.push(&Frame::Answer { number, answer: Box::new(Answer::of(Ok(()))) });
+                    relay.outgoing.push(&Frame::Answer { number, answer: Box::new(Answer::of(Ok(()))) });
                     self.finish(stack, now);
                 }
                 Frame::Call { number, call: Call::Report } if active => {
                     let report = |&id: &SocketId| Report {
                         id,
-                        look: Look::of(&stack.status(id)),
+                        look: SocketSnapshot::of(&stack.status(id)),
                         info: stack.tcp_info(now, id),
                     };
-                    let reports: Vec<Report> = self.seats.keys().map(report).collect();
+                    let reports: Vec<Report> = self.sockets.keys().map(report).collect();
                     let reports = rmp_serde::to_vec_named(&reports).unwrap_or_default();
-                    reports.chunks(PAYLOAD_MAX).for_each(|bytes| line.outgoing.push(&Frame::Piece { bytes }));
-                    line.outgoing.push(&Frame::Answer { number, answer: Box::new(Answer::of(Ok(()))) });
+                    reports.chunks(PAYLOAD_MAX).for_each(|bytes| relay.outgoing.push(&Frame::Piece { bytes }));
+                    relay.outgoing.push(&Frame::Answer { number, answer: Box::new(Answer::of(Ok(()))) });
                 }
                 Frame::Call { number, call: Call::Accept { id } } if active => {
-                    let answer = self.accept(id, stack, now, line);
-                    line.outgoing.push(&Frame::Answer { number, answer: Box::new(answer) });
+                    let answer = self.accept(id, stack, now, relay);
+                    relay.outgoing.push(&Frame::Answer { number, answer: Box::new(answer) });
                 }
                 // All other frames count on the active line only.
                 _ if !active => {}
                 Frame::Call { number, call } => {
-                    let answer = self.answer(call, stack, now);
-                    line.outgoing.push(&Frame::Answer { number, answer: Box::new(answer) });
+                    let answer = self.handle_call(call, stack, now);
+                    relay.outgoing.push(&Frame::Answer { number, answer: Box::new(answer) });
                 }
                 Frame::Data { id, bytes } => self.take_data(id, bytes, stack, now),
                 Frame::Packet { number: _, header, packet } if self.packets.len() < PACKETS_MAX => {
@@ -225,25 +230,27 @@ impl HomeServer {
                 }
                 Frame::Packet { .. } => {}
                 Frame::Taken { id, count } => self.note_taken(id, count, stack, now),
-                Frame::Shutdown { id, how } if self.seats.contains_key(&id) => {
+                Frame::Shutdown { id, how } if self.sockets.contains_key(&id) => {
                     let _ = stack.tcp_shutdown(now, id, how);
                 }
-                Frame::Close { id } if self.seats.remove(&id).is_some() => stack.tcp_close(now, id),
-                Frame::Abort { id } if self.seats.remove(&id).is_some() => self.resets.push(id),
-                Frame::ErrorTaken { id } if self.seats.contains_key(&id) => {
+                Frame::Close { id } if self.sockets.remove(&id).is_some() => stack.tcp_close(now, id),
+                Frame::Abort { id } if self.sockets.remove(&id).is_some() => self.resets.push(id),
+                Frame::ErrorTaken { id } if self.sockets.contains_key(&id) => {
                     stack.take_error(id);
-                    if let Some(reported) = self.seats.get_mut(&id).and_then(|seat| seat.reported.as_mut()) {
+                    if let Some(reported) =
+                        self.sockets.get_mut(&id).and_then(|relayed_socket| relayed_socket.reported.as_mut())
+                    {
                         reported.error = None;
                     }
                 }
                 // The socket is gone already.
                 Frame::Shutdown { .. } | Frame::Close { .. } | Frame::Abort { .. } | Frame::ErrorTaken { .. } => {}
                 Frame::Room { .. }
-                | Frame::Look { .. }
+                | Frame::SocketSnapshot { .. }
                 | Frame::Answer { .. }
                 | Frame::Piece { .. }
                 | Frame::Resume => {
-                    line.end("the process's node sent a frame that only a home sends");
+                    relay.end("the process's node sent a frame that only a home sends");
                     return true;
                 }
             }
@@ -251,41 +258,41 @@ impl HomeServer {
     }
 
     /// Makes this the active line: the process is at its other end. False when that is out of date.
-    fn activate(&mut self, id: LineId, epoch: u64, peer: &PeerNode) -> bool {
+    fn activate(&mut self, id: RelayId, epoch: u64, peer: &PeerNode) -> bool {
         if epoch <= self.epoch && self.active.is_some() {
             tracing::warn!(epoch, node = peer.node.name, "a former owner reports that the process runs there; ignored");
             return false;
         }
         tracing::info!(epoch, node = peer.node.name, "the process runs on another node now");
         if let Some(former) = self.active.replace(id).filter(|former| *former != id) {
-            self.stations.remove(&former);
+            self.peers.remove(&former);
         }
         self.epoch = epoch;
         self.frozen = None;
-        self.crowded.clear();
-        for seat in self.seats.values_mut() {
-            *seat = Seat::default();
+        self.backlogged.clear();
+        for relayed_socket in self.sockets.values_mut() {
+            *relayed_socket = RelayedSocket::default();
         }
-        let ids: Vec<SocketId> = self.seats.keys().copied().collect();
+        let ids: Vec<SocketId> = self.sockets.keys().copied().collect();
         for id in ids {
             self.note_change(id);
         }
-        self.board.set(HomeState::Serving { node: peer.node.clone(), epoch });
+        self.shared.set(HomeState::Serving { node: peer.node.clone(), epoch });
         true
     }
 
     /// The last packets for the process's kernel, with their numbers.
-    pub(crate) fn kept_packets(&self) -> Vec<(u64, Packet)> {
-        self.kept.since(0).map(|(number, packet)| (number, packet.clone())).collect()
+    pub(crate) fn recent_packets(&self) -> Vec<(u64, Packet)> {
+        self.recent.since(0).map(|(number, packet)| (number, packet.clone())).collect()
     }
 
     fn freeze(
         &mut self,
-        target: (LineId, PeerNode),
+        target: (RelayId, PeerNode),
         packet: u64,
         stack: &Stack,
         now: Instant,
-        line: &mut Line,
+        relay: &mut Relay,
     ) -> Answer {
         let epoch = target.1.epoch;
         if epoch <= self.epoch {
@@ -295,10 +302,10 @@ impl HomeServer {
         match codec::to_vec(&stack.freeze(now)) {
             Ok(image) => {
                 self.frozen = Some(target);
-                for (number, (header, packet)) in self.kept.since(packet) {
-                    line.outgoing.push(&Frame::Packet { number, header: *header, packet });
+                for (number, (header, packet)) in self.recent.since(packet) {
+                    relay.outgoing.push(&Frame::Packet { number, header: *header, packet });
                 }
-                image.chunks(PAYLOAD_MAX).for_each(|bytes| line.outgoing.push(&Frame::Piece { bytes }));
+                image.chunks(PAYLOAD_MAX).for_each(|bytes| relay.outgoing.push(&Frame::Piece { bytes }));
                 Answer::of(Ok(()))
             }
             Err(error) => Answer { refusal: Some(error.to_string()), ..Answer::of(Ok(())) },
@@ -315,22 +322,22 @@ impl HomeServer {
 
     fn finish(&mut self, stack: &mut Stack, now: Instant) {
         tracing::info!("the job has ended");
-        for (id, _) in self.seats.drain() {
+        for (id, _) in self.sockets.drain() {
             stack.tcp_close(now, id);
         }
-        self.board.set(HomeState::Finished);
+        self.shared.set(HomeState::Finished);
     }
 
     /// A line has ended without a final frame.
-    fn lose(&mut self, id: LineId, peer: &PeerNode, reason: &str, stack: &mut Stack, now: Instant) {
-        if self.board.is_over() {
+    fn lose(&mut self, id: RelayId, peer: &PeerNode, reason: &str, stack: &mut Stack, now: Instant) {
+        if self.shared.is_over() {
             return;
         }
         tracing::warn!(node = peer.node.name, reason, "the line to a node ended");
         if self.active == Some(id) {
             self.active = None;
         }
-        if self.active.is_some() || !self.stations.is_empty() || self.frozen.is_some() {
+        if self.active.is_some() || !self.peers.is_empty() || self.frozen.is_some() {
             // Another node has the process, or may still get it.
             return;
         }
@@ -342,10 +349,10 @@ impl HomeServer {
     pub(crate) fn abandon(&mut self, reason: String, stack: &mut Stack, now: Instant) {
         tracing::error!(reason, "the job's home can't reach the process any more; its connections are reset");
         self.frozen = None;
-        for (id, _) in self.seats.drain() {
+        for (id, _) in self.sockets.drain() {
             stack.tcp_abort(now, id);
         }
-        self.board.set(HomeState::Lost { reason });
+        self.shared.set(HomeState::Lost { reason });
     }
 
     /// The next packet to send.
@@ -355,19 +362,19 @@ impl HomeServer {
 
     /// A packet for the process's kernel.
     pub(crate) fn send_packet(&mut self, header: &[u8; tun::HEADER_LEN], packet: &[u8]) {
-        let number = self.kept.keep(header, packet);
-        if let Some(station) = self.active.and_then(|active| self.stations.get_mut(&active)) {
+        let number = self.recent.push(header, packet);
+        if let Some(relay_peer) = self.active.and_then(|active| self.peers.get_mut(&active)) {
             self.relayed.0 += packet.len() as u64;
-            station.line.outgoing.push_packet(number, header, packet);
+            relay_peer.relay.outgoing.push_packet(number, header, packet);
         }
     }
 
     fn report(&self) {
-        let gone = self.frozen.as_ref().filter(|(id, _)| !self.stations.contains_key(id));
-        self.board.note(gone.map(|(_, target)| target), self.active.is_some(), self.relayed);
+        let gone = self.frozen.as_ref().filter(|(id, _)| !self.peers.contains_key(id));
+        self.shared.note(gone.map(|(_, target)| target), self.active.is_some(), self.relayed);
     }
 
-    fn answer(&mut self, call: Call, stack: &mut Stack, now: Instant) -> Answer {
+    fn handle_call(&mut self, call: Call, stack: &mut Stack, now: Instant) -> Answer {
         let about = |id: SocketId, result, stack: &Stack| Answer {
             socket: Some(socket_image(stack, id)),
             ..Answer::of(result)
@@ -375,7 +382,7 @@ impl HomeServer {
         match call {
             Call::Open => {
                 let id = stack.tcp_open();
-                self.seats.insert(id, Seat::default());
+                self.sockets.insert(id, RelayedSocket::default());
                 self.note_change(id);
                 about(id, Ok(()), stack)
             }
@@ -384,7 +391,7 @@ impl HomeServer {
             Call::Connect { id, remote } => about(id, stack.tcp_connect(now, id, remote), stack),
             Call::Set { id, option } => about(id, stack.tcp_set(now, id, option), stack),
             Call::Inform { id } => Answer {
-                look: Some(Look::of(&stack.status(id))),
+                look: Some(SocketSnapshot::of(&stack.status(id))),
                 info: Some(stack.tcp_info(now, id)),
                 ..Answer::of(Ok(()))
             },
@@ -394,23 +401,23 @@ impl HomeServer {
 
     /// The number of connections that still wait is reported before the answer and not in it: the line's order then
     /// shows which of two such numbers is the later.
-    fn accept(&mut self, id: SocketId, stack: &mut Stack, now: Instant, line: &mut Line) -> Answer {
+    fn accept(&mut self, id: SocketId, stack: &mut Stack, now: Instant, relay: &mut Relay) -> Answer {
         let accepted = stack.tcp_accept(now, id);
         if let Some(accepted) = accepted {
-            self.seats.insert(accepted, Seat::default());
+            self.sockets.insert(accepted, RelayedSocket::default());
             self.note_change(accepted);
         }
-        if let Some(seat) = self.seats.get_mut(&id) {
-            seat.look(id, Look::of(&stack.status(id)), line);
+        if let Some(relayed_socket) = self.sockets.get_mut(&id) {
+            relayed_socket.report_snapshot(id, SocketSnapshot::of(&stack.status(id)), relay);
         }
         Answer { socket: accepted.map(|accepted| socket_image(stack, accepted)), ..Answer::of(Ok(())) }
     }
 
     fn take_data(&mut self, id: SocketId, bytes: &[u8], stack: &mut Stack, now: Instant) {
-        let Some(seat) = self.seats.get_mut(&id) else {
+        let Some(relayed_socket) = self.sockets.get_mut(&id) else {
             return;
         };
-        seat.received += bytes.len() as u64;
+        relayed_socket.received += bytes.len() as u64;
         self.relayed.1 += bytes.len() as u64;
         let mut rest = bytes;
         while !rest.is_empty() {
@@ -438,12 +445,12 @@ impl HomeServer {
     }
 
     fn note_taken(&mut self, id: SocketId, count: u64, stack: &mut Stack, now: Instant) {
-        let Some(seat) = self.seats.get_mut(&id) else {
+        let Some(relayed_socket) = self.sockets.get_mut(&id) else {
             return;
         };
-        let count = usize::try_from(count).unwrap_or(usize::MAX).min(seat.given);
+        let count = usize::try_from(count).unwrap_or(usize::MAX).min(relayed_socket.given);
         let taken = stack.tcp_recv_with(now, id, |_| count).unwrap_or(0);
-        seat.given -= taken;
+        relayed_socket.given -= taken;
     }
 
     pub(crate) fn note_change(&mut self, id: SocketId) {
@@ -457,24 +464,24 @@ impl HomeServer {
         while let Some(id) = stack.poll_changed() {
             self.note_change(id);
         }
-        let Some(station) = self.active.and_then(|active| self.stations.get_mut(&active)) else {
+        let Some(relay_peer) = self.active.and_then(|active| self.peers.get_mut(&active)) else {
             // The next active line gets a report of every socket.
             self.queue.clear();
             self.queued.clear();
             return;
         };
-        let line = &mut station.line;
+        let relay = &mut relay_peer.relay;
         while let Some(id) = self.queue.pop_front() {
             self.queued.remove(&id);
-            if let Some(seat) = self.seats.get_mut(&id)
-                && !seat.report(id, stack, now, line, &mut self.relayed.0)
+            if let Some(relayed_socket) = self.sockets.get_mut(&id)
+                && !relayed_socket.report(id, stack, now, relay, &mut self.relayed.0)
             {
-                self.crowded.push(id);
+                self.backlogged.push(id);
             }
         }
-        line.flush();
-        if line.outgoing.has_room() {
-            for id in std::mem::take(&mut self.crowded) {
+        relay.flush();
+        if relay.outgoing.has_room() {
+            for id in std::mem::take(&mut self.backlogged) {
                 self.note_change(id);
             }
         }
@@ -482,8 +489,8 @@ impl HomeServer {
 
     /// Writes the frames that wait on all lines. While the stack runs, [`HomeServer::serve`] writes to the active one.
     pub(crate) fn flush(&mut self) {
-        for station in self.stations.values_mut() {
-            station.line.flush();
+        for relay_peer in self.peers.values_mut() {
+            relay_peer.relay.flush();
         }
     }
 
@@ -497,15 +504,15 @@ impl HomeServer {
     }
 }
 
-impl Seat {
+impl RelayedSocket {
     /// Reports the socket's changes. Bytes go first, so that the other end never learns of a state before the bytes
     /// that led to it. False when the line is full.
-    fn report(&mut self, id: SocketId, stack: &mut Stack, now: Instant, line: &mut Line, relayed: &mut u64) -> bool {
+    fn report(&mut self, id: SocketId, stack: &mut Stack, now: Instant, relay: &mut Relay, relayed: &mut u64) -> bool {
         let status = stack.status(id);
         while self.given < status.readable {
-            if !line.outgoing.has_room() {
-                line.flush();
-                if !line.outgoing.has_room() {
+            if !relay.outgoing.has_room() {
+                relay.flush();
+                if !relay.outgoing.has_room() {
                     return false;
                 }
             }
@@ -520,7 +527,7 @@ impl Seat {
                 };
                 let first = &first[..first.len().min(DATA_MAX)];
                 let second = &second[..second.len().min(DATA_MAX - first.len())];
-                line.outgoing.push_data(id, [first, second]);
+                relay.outgoing.push_data(id, [first, second]);
                 count = first.len() + second.len();
                 0
             });
@@ -530,7 +537,7 @@ impl Seat {
             self.given += count;
             *relayed += count as u64;
         }
-        self.look(id, Look::of(&status), line);
+        self.report_snapshot(id, SocketSnapshot::of(&status), relay);
         if matches!(status.state, State::Established | State::CloseWait) {
             let upto = self.received + status.send_space as u64;
             let left = self.upto.saturating_sub(self.received);
@@ -538,17 +545,17 @@ impl Seat {
             let grown = upto.saturating_sub(self.upto);
             if grown >= ROOM_STEP || grown > 0 && left == 0 && (grown >= ROOM_STEP_LAST || idle) {
                 self.upto = upto;
-                line.outgoing.push(&Frame::Room { id, upto });
+                relay.outgoing.push(&Frame::Room { id, upto });
             }
         }
         true
     }
 
     /// Reports the socket's state, unless it is the last one reported.
-    fn look(&mut self, id: SocketId, look: Look, line: &mut Line) {
+    fn report_snapshot(&mut self, id: SocketId, look: SocketSnapshot, relay: &mut Relay) {
         if self.reported.is_none_or(|reported| !reported.same_to_program(&look)) {
             self.reported = Some(look);
-            line.outgoing.push(&Frame::Look { id, look });
+            relay.outgoing.push(&Frame::SocketSnapshot { id, look });
         }
     }
 }

@@ -7,7 +7,7 @@ use sys::epoll::EventFd;
 use api::NodeAddress;
 
 /// The number of a line of one home.
-pub type LineId = u64;
+pub type RelayId = u64;
 
 /// The node at the other end of a line.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ impl HomeState {
     }
 }
 
-/// What a [`Board`] shows.
+/// What a [`SharedHomeState`] shows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HomeView {
     /// The home's state.
@@ -73,18 +73,18 @@ pub struct HomeView {
 
 /// The state of a home: the net thread writes it, others read it.
 #[derive(Clone, Debug)]
-pub struct Board {
+pub struct SharedHomeState {
     view: Arc<Mutex<HomeView>>,
     changed: Arc<EventFd>,
 }
 
-impl Board {
+impl SharedHomeState {
     /// An empty board.
     ///
     /// # Errors
     /// As eventfd(2).
-    pub fn new() -> std::io::Result<Board> {
-        Ok(Board { view: Arc::default(), changed: Arc::new(EventFd::new()?) })
+    pub fn new() -> std::io::Result<SharedHomeState> {
+        Ok(SharedHomeState { view: Arc::default(), changed: Arc::new(EventFd::new()?) })
     }
 
     fn lock(&self) -> MutexGuard<'_, HomeView> {
@@ -97,12 +97,12 @@ impl Board {
         self.lock().clone()
     }
 
-    /// Readable after a change, until [`Board::clear`].
+    /// Readable after a change, until [`SharedHomeState::clear`].
     pub fn changed(&self) -> std::os::fd::BorrowedFd<'_> {
         std::os::fd::AsFd::as_fd(&*self.changed)
     }
 
-    /// Marks the changes so far as seen. To be called before [`Board::view`].
+    /// Marks the changes so far as seen. To be called before [`SharedHomeState::view`].
     pub fn clear(&self) {
         self.changed.clear();
     }
@@ -132,19 +132,19 @@ impl Board {
 
 /// The state of the line to a job's home, at the process's node.
 #[derive(Clone, Debug, Default)]
-pub struct LineBoard(Arc<Mutex<LineView>>);
+pub struct RelayStats(Arc<Mutex<RelayCounters>>);
 
 #[derive(Clone, Debug, Default)]
-struct LineView {
+struct RelayCounters {
     sent_bytes: u64,
     received_bytes: u64,
     lost: Option<String>,
 }
 
-impl LineBoard {
+impl RelayStats {
     /// The line's state for display; `node` is the name of the home.
     pub fn view(&self, node: &str) -> api::HomeView {
-        let LineView { sent_bytes, received_bytes, lost } =
+        let RelayCounters { sent_bytes, received_bytes, lost } =
             self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         api::HomeView { node: node.to_owned(), sent_bytes, received_bytes, lost }
     }

@@ -5,12 +5,12 @@ use std::thread::JoinHandle;
 use netstack::{Config, Instant, Secrets, Shutdown, SocketError, SocketId, Stack, State};
 use proptest::prelude::*;
 
-use super::frame::{Answer, Call, Frame, HEADER_LEN, Header, Look, PAYLOAD_MAX};
-use super::relay::Line;
-use super::{Board, HomeConnection, HomeServer, PeerNode, RemoteStack, RemoteStackImage};
+use super::frame::{Answer, Call, Frame, HEADER_LEN, Header, PAYLOAD_MAX, SocketSnapshot};
+use super::relay::Relay;
+use super::{HomeConnection, HomeServer, PeerNode, RemoteStack, RemoteStackImage, SharedHomeState};
 
-fn look() -> Look {
-    Look { state: State::CloseWait, peer_closed: true, acceptable: 3, error: None, unsent: 1, unacked: 2 }
+fn look() -> SocketSnapshot {
+    SocketSnapshot { state: State::CloseWait, peer_closed: true, acceptable: 3, error: None, unsent: 1, unacked: 2 }
 }
 
 fn frames() -> Vec<Frame<'static>> {
@@ -20,7 +20,7 @@ fn frames() -> Vec<Frame<'static>> {
         Frame::Data { id, bytes: b"" },
         Frame::Taken { id, count: 5 },
         Frame::Room { id, upto: u64::MAX },
-        Frame::Look { id, look: look() },
+        Frame::SocketSnapshot { id, look: look() },
         Frame::Shutdown { id, how: Shutdown::Both },
         Frame::Close { id },
         Frame::Abort { id },
@@ -41,8 +41,8 @@ fn frames() -> Vec<Frame<'static>> {
 /// Both directions of lines between nodes of the first release, after the frames of their daemons
 /// (`tests/fixtures/make`).
 #[test]
-fn what_the_first_release_said_is_understood() {
-    let said = |file: &str| -> Vec<String> {
+fn frames_of_the_first_release_decode() {
+    let kinds_in = |file: &str| -> Vec<String> {
         let path = format!("{}/../../tests/fixtures/peers/{file}", env!("CARGO_MANIFEST_DIR"));
         let bytes = std::fs::read(path).expect("it is there");
         let mut rest = &bytes[..];
@@ -72,19 +72,19 @@ fn what_the_first_release_said_is_understood() {
         }
         frames
     };
-    assert_eq!(said("16-B-A.asked"), ["Activate", "Call", "Call", "Taken", "Data", "Close", "Call", "Call"]);
-    let answered = said("16-B-A.answered");
-    for kind in ["Look", "Room", "Piece", "Answer", "Data"] {
-        assert!(answered.iter().any(|said| said == kind), "no {kind} in {answered:?}");
+    assert_eq!(kinds_in("16-B-A.asked"), ["Activate", "Call", "Call", "Taken", "Data", "Close", "Call", "Call"]);
+    let answered = kinds_in("16-B-A.answered");
+    for kind in ["SocketSnapshot", "Room", "Piece", "Answer", "Data"] {
+        assert!(answered.iter().any(|kinds_in| kinds_in == kind), "no {kind} in {answered:?}");
     }
-    assert_eq!(said("18-C-A.asked"), ["Call", "Inherit"]);
-    assert_eq!(said("18-C-A.answered"), ["Piece", "Answer"]);
+    assert_eq!(kinds_in("18-C-A.asked"), ["Call", "Inherit"]);
+    assert_eq!(kinds_in("18-C-A.answered"), ["Piece", "Answer"]);
 }
 
 #[test]
 fn frames_arrive_in_order_as_they_were_sent() {
     let (one, other) = sys::unix::pair(true).expect("a pair");
-    let (mut one, mut other) = (Line::new(one), Line::new(other));
+    let (mut one, mut other) = (Relay::new(one), Relay::new(other));
     for frame in frames() {
         one.outgoing.push(&frame);
     }
@@ -101,18 +101,18 @@ fn frames_arrive_in_order_as_they_were_sent() {
 }
 
 #[test]
-fn a_frame_comes_in_any_pieces() {
+fn frames_are_reassembled_from_single_bytes() {
     let mut bytes = Vec::new();
     frames().iter().for_each(|frame| frame.encode(&mut bytes));
     let (one, other) = sys::unix::pair(true).expect("a pair");
-    let mut line = Line::new(other);
+    let mut relay = Relay::new(other);
     let mut arrived = 0;
     for byte in &bytes {
         let sent = sys::unix::send(std::os::fd::AsFd::as_fd(&one), &[std::io::IoSlice::new(&[*byte])]);
         assert_eq!(sent.expect("room for a byte"), 1);
-        line.note_ready();
-        assert!(line.fill());
-        while line.incoming.next().is_some() {
+        relay.note_ready();
+        assert!(relay.fill());
+        while relay.incoming.next().is_some() {
             arrived += 1;
         }
     }
@@ -120,23 +120,23 @@ fn a_frame_comes_in_any_pieces() {
 }
 
 #[test]
-fn a_line_that_has_ended_takes_nothing() {
+fn a_closed_relay_discards_frames() {
     let (one, other) = sys::unix::pair(true).expect("a pair");
     drop(other);
-    let mut line = Line::new(one);
-    line.outgoing.push(&Frame::Resume);
-    line.flush();
-    assert!(!line.fill());
-    assert!(line.ended().is_some());
-    line.outgoing.push(&Frame::Resume);
-    assert_eq!(line.outgoing.backlog(), 0);
+    let mut relay = Relay::new(one);
+    relay.outgoing.push(&Frame::Resume);
+    relay.flush();
+    assert!(!relay.fill());
+    assert!(relay.ended().is_some());
+    relay.outgoing.push(&Frame::Resume);
+    assert_eq!(relay.outgoing.backlog(), 0);
 }
 
 #[test]
-fn what_a_program_can_tell_apart_is_told() {
-    assert!(look().same_to_program(&Look { unsent: 9, unacked: 9, ..look() }));
-    assert!(!look().same_to_program(&Look { acceptable: 4, ..look() }));
-    assert!(!look().same_to_program(&Look { error: Some(SocketError::TimedOut), ..look() }));
+fn snapshots_differ_only_in_visible_state() {
+    assert!(look().same_to_program(&SocketSnapshot { unsent: 9, unacked: 9, ..look() }));
+    assert!(!look().same_to_program(&SocketSnapshot { acceptable: 4, ..look() }));
+    assert!(!look().same_to_program(&SocketSnapshot { error: Some(SocketError::TimedOut), ..look() }));
 }
 
 const NOW: Instant = Instant::from_millis(1000);
@@ -165,7 +165,7 @@ fn accept(
 }
 
 #[test]
-fn a_connection_that_comes_during_an_accept_is_known_to_wait() {
+fn a_connection_that_arrives_during_an_accept_is_reported() {
     let address: SocketAddr = ([127, 0, 0, 1], 80).into();
     let mut stack = Stack::new(Config::default(), Secrets([7; 32]), NOW);
     let listener = stack.tcp_open();
@@ -173,9 +173,9 @@ fn a_connection_that_comes_during_an_accept_is_known_to_wait() {
     stack.tcp_listen(NOW, listener, 5).expect("can listen");
     let (ours, theirs) = sys::unix::pair(true).expect("a pair");
     let epoll = Rc::new(sys::epoll::Epoll::new().expect("an epoll"));
-    let mut server = HomeServer::new(1, [listener].into_iter(), epoll, Board::new().expect("a board"));
+    let mut server = HomeServer::new(1, [listener].into_iter(), epoll, SharedHomeState::new().expect("a board"));
     let node = api::NodeAddress { name: "B".into(), peer: ([127, 0, 0, 1], 1).into(), hops: Vec::new() };
-    server.add_line(ours, PeerNode { node, epoch: 1 }, |line| line);
+    server.add_relay(ours, PeerNode { node, epoch: 1 }, |relay| relay);
     let mut remote =
         RemoteStack::new(HomeConnection::new(theirs), 2, RemoteStackImage::of_stack(&stack, [listener].into_iter()));
     remote.activate();
@@ -203,20 +203,20 @@ fn a_connection_that_comes_during_an_accept_is_known_to_wait() {
 }
 
 #[test]
-fn a_node_without_the_process_gets_answers_too() {
+fn an_inactive_relay_gets_responses() {
     let mut stack = Stack::new(Config::default(), Secrets([7; 32]), NOW);
     let epoll = Rc::new(sys::epoll::Epoll::new().expect("an epoll"));
-    let mut server = HomeServer::new(5, std::iter::empty(), epoll, Board::new().expect("a board"));
+    let mut server = HomeServer::new(5, std::iter::empty(), epoll, SharedHomeState::new().expect("a board"));
     let (ours, theirs) = sys::unix::pair(true).expect("a pair");
     let node = api::NodeAddress { name: "B".into(), peer: ([127, 0, 0, 1], 1).into(), hops: Vec::new() };
-    server.add_line(ours, PeerNode { node, epoch: 5 }, |line| line);
-    let mut line = Line::new(theirs);
-    line.outgoing.push(&Frame::Call { number: 3, call: Call::Image { epoch: 5, packet: 0 } });
-    line.flush();
+    server.add_relay(ours, PeerNode { node, epoch: 5 }, |relay| relay);
+    let mut relay = Relay::new(theirs);
+    relay.outgoing.push(&Frame::Call { number: 3, call: Call::Image { epoch: 5, packet: 0 } });
+    relay.flush();
     server.note_ready(1);
     server.receive(&mut stack, NOW);
-    assert!(line.fill(), "there is an answer");
-    let answer = line.incoming.next().expect("a frame").expect("that is sound");
+    assert!(relay.fill(), "there is an answer");
+    let answer = relay.incoming.next().expect("a frame").expect("that is sound");
     assert!(matches!(answer, Frame::Answer { number: 3, answer } if answer.refusal.is_some()));
 }
 
@@ -231,7 +231,7 @@ fn packets(remote: &mut RemoteStack) -> Vec<u8> {
 fn packets_that_come_while_the_process_moves_reach_it() {
     let mut stack = Stack::new(Config::default(), Secrets([7; 32]), NOW);
     let epoll = Rc::new(sys::epoll::Epoll::new().expect("an epoll"));
-    let mut server = HomeServer::new(1, std::iter::empty(), epoll, Board::new().expect("a board"));
+    let mut server = HomeServer::new(1, std::iter::empty(), epoll, SharedHomeState::new().expect("a board"));
     let mut image = RemoteStackImage::of_stack(&stack, std::iter::empty());
     let mut sent = 0..;
     let mut send = |server: &mut HomeServer, stack: &mut Stack, count: usize| {
@@ -241,23 +241,23 @@ fn packets_that_come_while_the_process_moves_reach_it() {
         server.serve(stack, NOW);
     };
     let mut arrived = Vec::new();
-    for (line, epoch) in [(1, 2), (2, 3), (3, 4)] {
+    for (relay, epoch) in [(1, 2), (2, 3), (3, 4)] {
         let (ours, theirs) = sys::unix::pair(true).expect("a pair");
         let node = api::NodeAddress { name: "B".into(), peer: ([127, 0, 0, 1], 1).into(), hops: Vec::new() };
-        server.add_line(ours, PeerNode { node, epoch }, |line| line);
+        server.add_relay(ours, PeerNode { node, epoch }, |relay| relay);
         // These packets go to no node, or to one where the process is frozen already.
         send(&mut server, &mut stack, 3);
         let mut remote = RemoteStack::new(HomeConnection::new(theirs), epoch, image);
         remote.activate();
         remote.transmit();
-        server.note_ready(line);
+        server.note_ready(relay);
         server.receive(&mut stack, NOW);
         send(&mut server, &mut stack, 2);
         arrived.extend(packets(&mut remote));
         send(&mut server, &mut stack, 2);
         let freezing = std::thread::spawn(move || remote.freeze());
         while !freezing.is_finished() {
-            server.note_ready(line);
+            server.note_ready(relay);
             server.receive(&mut stack, NOW);
             server.serve(&mut stack, NOW);
         }
@@ -268,7 +268,7 @@ fn packets_that_come_while_the_process_moves_reach_it() {
 
 proptest! {
     #[test]
-    fn nothing_that_arrives_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200), kind in 0..20u8) {
+    fn arbitrary_frames_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), kind in 0..20u8) {
         let mut header = [0; HEADER_LEN];
         header[..4].copy_from_slice(&u32::try_from(bytes.len()).expect("short").to_be_bytes());
         header[4] = kind;

@@ -5,7 +5,7 @@ pub(crate) mod preview;
 use serde::{Deserialize, Serialize};
 
 use crate::bridge::BridgeImage;
-use crate::capture::RecordingImage;
+use crate::capture::CaptureImage;
 use crate::home::{Packet, RemoteStackImage};
 use crate::stack::InnerImage;
 
@@ -22,7 +22,7 @@ pub struct NetImage {
     /// The programs' sockets, and the bytes that waited between them and the stack.
     pub bridge: BridgeImage,
     /// Recordings of its packets.
-    pub recordings: Vec<RecordingImage>,
+    pub recordings: Vec<CaptureImage>,
     /// From a node that was the job's home until now: the last packets for the process's kernel, with their numbers.
     #[serde(skip)]
     pub packets: Vec<(u64, Packet)>,

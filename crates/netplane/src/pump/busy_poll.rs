@@ -15,7 +15,7 @@ pub(crate) const WINDOW: Duration = Duration::from_micros(50);
 const CREDIT_TO_SPIN: u8 = 4;
 const CREDIT_MAX: u8 = 16;
 /// The credit that a poll without an event costs: a quarter of the maximum.
-const CREDIT_A_MISS: u8 = 4;
+const MISS_PENALTY: u8 = 4;
 
 /// A credit for polling, earned by short waits.
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ pub(crate) struct BusyPoll {
     /// The socket that was served last.
     latest: u64,
     /// There is only one processor: polling would keep everything else from running.
-    never: bool,
+    disabled: bool,
 }
 
 impl BusyPoll {
@@ -32,13 +32,13 @@ impl BusyPoll {
         BusyPoll {
             credit: 0,
             latest: 0,
-            never: std::thread::available_parallelism().is_ok_and(|count| count.get() == 1),
+            disabled: std::thread::available_parallelism().is_ok_and(|count| count.get() == 1),
         }
     }
 
     /// Whether to poll before sleeping.
-    pub(crate) fn pays(&self) -> bool {
-        !self.never && self.credit >= CREDIT_TO_SPIN
+    pub(crate) fn is_worthwhile(&self) -> bool {
+        !self.disabled && self.credit >= CREDIT_TO_SPIN
     }
 
     /// An event ended a sleep.
@@ -57,7 +57,7 @@ impl BusyPoll {
 
     /// Polling found no event.
     pub(crate) fn missed(&mut self) {
-        self.credit = self.credit.saturating_sub(CREDIT_A_MISS);
+        self.credit = self.credit.saturating_sub(MISS_PENALTY);
     }
 
     /// A socket is served.
@@ -79,43 +79,43 @@ mod tests {
     use super::*;
 
     #[test]
-    fn short_sleeps_begin_it_and_looks_in_vain_end_it() {
+    fn short_sleeps_enable_polling_and_misses_disable_it() {
         let mut busy_poll = BusyPoll::default();
         for _ in 0..CREDIT_TO_SPIN {
-            assert!(!busy_poll.pays());
+            assert!(!busy_poll.is_worthwhile());
             busy_poll.slept(WINDOW / 2);
         }
-        assert!(busy_poll.pays());
+        assert!(busy_poll.is_worthwhile());
         for _ in 0..100 {
             busy_poll.hit();
         }
-        let mut looks = 0;
-        while busy_poll.pays() {
+        let mut polls = 0;
+        while busy_poll.is_worthwhile() {
             busy_poll.missed();
-            looks += 1;
+            polls += 1;
         }
-        assert!(looks <= 4, "{looks}");
+        assert!(polls <= 4, "{polls}");
         for _ in 0..100 {
             busy_poll.slept(WINDOW * 2);
         }
-        assert!(!busy_poll.pays());
+        assert!(!busy_poll.is_worthwhile());
     }
 
     #[test]
-    fn bulk_and_a_lonely_processor_forbid_it() {
-        let eager = || BusyPoll { credit: CREDIT_MAX, latest: 7, never: false };
+    fn bulk_traffic_or_a_single_cpu_disables_polling() {
+        let eager = || BusyPoll { credit: CREDIT_MAX, latest: 7, disabled: false };
         let mut busy_poll = eager();
         busy_poll.note_bulk();
-        assert!(!busy_poll.pays());
-        assert!(!BusyPoll { never: true, ..eager() }.pays());
+        assert!(!busy_poll.is_worthwhile());
+        assert!(!BusyPoll { disabled: true, ..eager() }.is_worthwhile());
     }
 
     #[test]
-    fn it_is_for_one_connection_alone() {
-        let mut busy_poll = BusyPoll { credit: CREDIT_MAX, latest: 7, never: false };
+    fn a_second_connection_disables_polling() {
+        let mut busy_poll = BusyPoll { credit: CREDIT_MAX, latest: 7, disabled: false };
         busy_poll.note_socket(7);
-        assert!(busy_poll.pays());
+        assert!(busy_poll.is_worthwhile());
         busy_poll.note_socket(8);
-        assert!(!busy_poll.pays());
+        assert!(!busy_poll.is_worthwhile());
     }
 }

@@ -8,10 +8,10 @@ use crossbeam::channel::{Receiver, Sender};
 use identity::LinkEnd;
 use sys::epoll::EventFd;
 
-use crate::bridge::{DescriptorKeys, RefusedQueue};
+use crate::bridge::{DescriptorKeys, RefusedAsyncIo};
 use crate::capture::PacketStream;
 use crate::error::NetError;
-use crate::home::{Board, PeerNode};
+use crate::home::{PeerNode, SharedHomeState};
 use crate::image::NetImage;
 use crate::image::preview::NetPreview;
 
@@ -22,26 +22,26 @@ pub(crate) enum Command {
     Precopy {
         keys: Vec<SocketKey>,
         reset: bool,
-        answer: Sender<NetPreview>,
+        reply: Sender<NetPreview>,
     },
     /// `stays`: a stack that runs here remains, as the job's home. `changed_only`: leave out the sockets that haven't
     /// changed since they were precopied.
     Freeze {
         stays: bool,
         changed_only: bool,
-        answer: Sender<Result<NetImage, NetError>>,
+        reply: Sender<Result<NetImage, NetError>>,
     },
     /// The processes run on another node from now on, under this epoch.
     BecomeHome {
         epoch: u64,
-        board: Board,
-        answer: Sender<()>,
+        shared: SharedHomeState,
+        reply: Sender<()>,
     },
     /// A node has connected to this home.
-    AddLine {
-        line: LinkEnd,
+    AddRelay {
+        relay: LinkEnd,
         peer: PeerNode,
-        answer: Sender<()>,
+        reply: Sender<()>,
     },
     /// This home can't reach the job's processes any more, for this reason.
     Abandon(String),
@@ -50,12 +50,12 @@ pub(crate) enum Command {
     Record {
         number: u64,
         snap_length: u32,
-        answer: Sender<Option<PacketStream>>,
+        reply: Sender<Option<PacketStream>>,
     },
     Describe(Sender<Vec<SocketDescription>>),
     Keys(Sender<(DescriptorKeys, u64)>),
     IsQuiet(Sender<bool>),
-    RefusedQueue(Sender<Option<RefusedQueue>>),
+    RefusedAsyncIo(Sender<Option<RefusedAsyncIo>>),
     Stop,
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use sys::epoll::{Events, Interest};
 
 use super::commands::Command;
-use super::{EVENTS_A_ROUND, Pump, TOKEN_LINES, TOKEN_LISTENER};
+use super::{EVENTS_PER_ROUND, Pump, TOKEN_LISTENER, TOKEN_RELAYS};
 use crate::error::NetError;
 use crate::eth0::forwarder::Amount;
 use crate::home::HomeServer;
@@ -21,37 +21,37 @@ impl Pump {
         self.mailbox.wake.clear();
         while let Ok(command) = self.mailbox.commands.try_recv() {
             match command {
-                Command::Park(answer) => {
+                Command::Park(reply) => {
                     self.park();
-                    let _ = answer.send(());
+                    let _ = reply.send(());
                 }
-                Command::Precopy { keys, reset, answer } => {
+                Command::Precopy { keys, reset, reply } => {
                     if reset {
                         self.bridge.reset_precopied();
                     }
                     let (stack, sockets) = self.bridge.precopy(&keys);
-                    let _ = answer.send(NetPreview { stack, sockets });
+                    let _ = reply.send(NetPreview { stack, sockets });
                 }
-                Command::Freeze { stays, changed_only, answer } => {
+                Command::Freeze { stays, changed_only, reply } => {
                     self.park();
-                    let _ = answer.send(self.freeze(stays, changed_only));
+                    let _ = reply.send(self.freeze(stays, changed_only));
                 }
-                Command::BecomeHome { epoch, board, answer } => {
+                Command::BecomeHome { epoch, shared, reply } => {
                     let ids = self.bridge.ids();
                     self.bridge.leave();
                     // The process's own node answers its calls.
                     drop(self.epoll.remove(self.bridge.listener().as_fd()));
-                    self.wire = None;
-                    let home = HomeServer::new(epoch, ids.into_iter(), Rc::clone(&self.epoll), board);
+                    self.forwarder = None;
+                    let home = HomeServer::new(epoch, ids.into_iter(), Rc::clone(&self.epoll), shared);
                     self.bridge.stack.become_home(home);
                     self.unpark();
-                    let _ = answer.send(());
+                    let _ = reply.send(());
                 }
-                Command::AddLine { line, peer, answer } => {
+                Command::AddRelay { relay, peer, reply } => {
                     if let Some((home, _)) = self.bridge.stack.as_home() {
-                        home.add_line(line, peer, |line| TOKEN_LINES + line);
+                        home.add_relay(relay, peer, |relay| TOKEN_RELAYS + relay);
                     }
-                    let _ = answer.send(());
+                    let _ = reply.send(());
                 }
                 Command::Abandon(reason) => {
                     let now = self.clock.now();
@@ -60,38 +60,38 @@ impl Pump {
                         self.round();
                     }
                 }
-                Command::Resume(answer) => {
+                Command::Resume(reply) => {
                     self.unpark();
-                    let _ = answer.send(());
+                    let _ = reply.send(());
                 }
-                Command::Retire(answer) => {
+                Command::Retire(reply) => {
                     self.park();
                     // The caller's duplicate outlives this thread, which only has to end now.
                     match self.tun.as_fd().try_clone_to_owned() {
-                        Ok(tun) => _ = answer.send(tun),
+                        Ok(tun) => _ = reply.send(tun),
                         Err(error) => tracing::error!(%error, "can't hand the TUN device over"),
                     }
-                    self.recorder.end();
+                    self.captures.end();
                     // Each of the job's sockets is about to hang up, which is no reason to wake.
                     let mut next = crossbeam::channel::Select::new();
                     next.recv(&self.mailbox.commands);
                     next.ready();
                 }
-                Command::Record { number, snap_length, answer } => {
-                    let _ = answer.send(self.recorder.claim(number, snap_length));
+                Command::Record { number, snap_length, reply } => {
+                    let _ = reply.send(self.captures.claim(number, snap_length));
                 }
-                Command::Describe(answer) => {
+                Command::Describe(reply) => {
                     if !self.parked {
                         self.bridge.sweep();
                     }
-                    let _ = answer.send(self.bridge.describe());
+                    let _ = reply.send(self.bridge.describe());
                 }
-                Command::Keys(answer) => _ = answer.send((self.bridge.descriptor_keys(), self.bridge.landlock_calls)),
-                Command::RefusedQueue(answer) => _ = answer.send(self.bridge.refused_queue()),
-                Command::IsQuiet(answer) => {
+                Command::Keys(reply) => _ = reply.send((self.bridge.descriptor_keys(), self.bridge.landlock_calls)),
+                Command::RefusedAsyncIo(reply) => _ = reply.send(self.bridge.refused_async_io()),
+                Command::IsQuiet(reply) => {
                     let home_works = self.bridge.stack.as_home().is_some_and(|(home, _)| home.has_work());
                     let quiet = !home_works && self.bridge.is_quiet();
-                    let _ = answer.send(quiet);
+                    let _ = reply.send(quiet);
                 }
                 Command::Stop => return std::ops::ControlFlow::Break(()),
             }
@@ -111,14 +111,14 @@ impl Pump {
             (false, false) => self.bridge.stack.freeze(now),
         };
         let remote = if stack.is_none() { Some(self.bridge.stack.remote_image(&self.bridge.ids())?) } else { None };
-        let packets = self.bridge.stack.as_home().map(|(home, _)| home.kept_packets()).unwrap_or_default();
+        let packets = self.bridge.stack.as_home().map(|(home, _)| home.recent_packets()).unwrap_or_default();
         let inner = self.bridge.stack.freeze_inner(now);
-        Ok(NetImage { stack, away: remote, inner, bridge, recordings: self.recorder.freeze(), packets })
+        Ok(NetImage { stack, away: remote, inner, bridge, recordings: self.captures.freeze(), packets })
     }
 
     /// Notes all events so far.
     fn note_all(&mut self) -> io::Result<()> {
-        let mut events = Events::with_capacity(EVENTS_A_ROUND);
+        let mut events = Events::with_capacity(EVENTS_PER_ROUND);
         loop {
             self.epoll.wait(&mut events, Some(Duration::ZERO))?;
             for event in events.iter() {
@@ -126,7 +126,7 @@ impl Pump {
             }
             // A level-triggered event, such as that of a command, is reported each time and must not keep the thread
             // here.
-            if events.iter().count() < EVENTS_A_ROUND {
+            if events.iter().count() < EVENTS_PER_ROUND {
                 return Ok(());
             }
         }
@@ -147,10 +147,10 @@ impl Pump {
         if self.parked {
             self.parked = false;
             self.tun_readable = true;
-            if let Some(wire) = &mut self.wire {
-                wire.readable = true;
-                self.late_packets.drain(..).for_each(|(header, packet)| wire.receive(&header, &packet));
-                self.bridge.observers.look();
+            if let Some(forwarder) = &mut self.forwarder {
+                forwarder.readable = true;
+                self.late_packets.drain(..).for_each(|(header, packet)| forwarder.receive(&header, &packet));
+                self.bridge.packet_sockets.refresh();
             }
             drop(self.epoll.modify(self.bridge.listener().as_fd(), TOKEN_LISTENER, Interest::IN));
             let now = self.clock.now();

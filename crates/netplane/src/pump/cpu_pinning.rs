@@ -3,7 +3,7 @@
 //! The scheduler moves a woken thread to its waker's processor, unless the thread's former processor is idle. The net
 //! thread is woken by a device's interrupt, or by a sender on the same machine, while its former processor is busy with
 //! the program that reads the data just delivered. So the net thread would move to and fro, often to the processor that
-//! the sender needs. While bulk data arrives it is therefore pinned to its present processor, for [`HELD`] at a time.
+//! the sender needs. While bulk data arrives it is therefore pinned to its present processor, for [`PINNED_TIME`] at a time.
 //! In between it is free, so that the scheduler can move it away from a processor where other work runs.
 //!
 //! Measured on two processors that the client uses as well, with pinning and without in turn (sixteen and thirty runs
@@ -18,11 +18,11 @@ use netstack::Instant;
 use sys::process::MYSELF;
 
 /// How long the thread stays pinned.
-const HELD: Duration = Duration::from_millis(100);
+const PINNED_TIME: Duration = Duration::from_millis(100);
 /// How long the thread is free after that.
-const FREE: Duration = Duration::from_millis(1);
+const UNPINNED_TIME: Duration = Duration::from_millis(1);
 /// The thread is pinned again after so many bulk packets while it was free.
-const MUCH: u32 = 4;
+const BULK_THRESHOLD: u32 = 4;
 
 /// Pins and frees the calling thread.
 #[derive(Debug, Default)]
@@ -32,9 +32,9 @@ pub(crate) struct CpuPinning {
     /// End of the present state.
     until: Instant,
     /// While the thread is pinned: the processors on which it may run otherwise.
-    everywhere: Option<Vec<u32>>,
+    allowed_cpus: Option<Vec<u32>>,
     /// The kernel has refused to pin the thread.
-    never: bool,
+    disabled: bool,
 }
 
 impl CpuPinning {
@@ -44,29 +44,29 @@ impl CpuPinning {
     }
 
     /// Pins or frees the thread when that is due. To be called regularly.
-    pub(crate) fn turn(&mut self, now: Instant) {
-        if now < self.until || self.never {
+    pub(crate) fn tick(&mut self, now: Instant) {
+        if now < self.until || self.disabled {
             return;
         }
-        let much = std::mem::take(&mut self.count) >= MUCH;
-        let (state, changed) = match self.everywhere.take() {
-            Some(everywhere) => (FREE, sys::process::set_affinity(MYSELF, &everywhere)),
-            None if much => (HELD, self.bind()),
-            None => (FREE, Ok(())),
+        let is_busy = std::mem::take(&mut self.count) >= BULK_THRESHOLD;
+        let (state, changed) = match self.allowed_cpus.take() {
+            Some(allowed_cpus) => (UNPINNED_TIME, sys::process::set_affinity(MYSELF, &allowed_cpus)),
+            None if is_busy => (PINNED_TIME, self.pin()),
+            None => (UNPINNED_TIME, Ok(())),
         };
         self.until = now + state;
         if let Err(error) = changed {
-            self.never = true;
+            self.disabled = true;
             tracing::info!(%error, "can't pin the net thread to a processor");
         }
     }
 
-    fn bind(&mut self) -> io::Result<()> {
-        let everywhere = sys::process::affinity(MYSELF)?;
+    fn pin(&mut self) -> io::Result<()> {
+        let allowed_cpus = sys::process::affinity(MYSELF)?;
         let here = nix::sched::sched_getcpu()?;
-        if let ([_, _, ..], Ok(here)) = (&everywhere[..], u32::try_from(here)) {
+        if let ([_, _, ..], Ok(here)) = (&allowed_cpus[..], u32::try_from(here)) {
             sys::process::set_affinity(MYSELF, &[here])?;
-            self.everywhere = Some(everywhere);
+            self.allowed_cpus = Some(allowed_cpus);
         }
         Ok(())
     }
@@ -76,30 +76,30 @@ impl CpuPinning {
 mod tests {
     use super::*;
 
-    fn processors() -> Vec<u32> {
+    fn cpus() -> Vec<u32> {
         sys::process::affinity(MYSELF).unwrap()
     }
 
     #[test]
-    fn it_is_bound_while_much_arrives_and_free_in_between_and_after() {
-        let everywhere = processors();
+    fn the_thread_is_pinned_only_during_bulk_traffic() {
+        let allowed_cpus = cpus();
         let mut now = Instant::from_millis(1000);
         let mut cpu_pinning = CpuPinning::default();
-        let mut turn = |bulk: u32, later: Duration| {
+        let mut tick = |bulk: u32, later: Duration| {
             (0..bulk).for_each(|_| cpu_pinning.note_bulk());
             now += later;
-            cpu_pinning.turn(now);
-            processors()
+            cpu_pinning.tick(now);
+            cpus()
         };
-        assert_eq!(turn(MUCH - 1, FREE), everywhere, "little has arrived");
+        assert_eq!(tick(BULK_THRESHOLD - 1, UNPINNED_TIME), allowed_cpus, "little has arrived");
         for _ in 0..3 {
-            let bound = turn(MUCH, FREE);
+            let bound = tick(BULK_THRESHOLD, UNPINNED_TIME);
             assert_eq!(bound.len(), 1);
-            assert!(everywhere.contains(&bound[0]));
-            assert_eq!(turn(MUCH, HELD / 2), bound);
-            assert_eq!(turn(MUCH, HELD / 2), everywhere);
+            assert!(allowed_cpus.contains(&bound[0]));
+            assert_eq!(tick(BULK_THRESHOLD, PINNED_TIME / 2), bound);
+            assert_eq!(tick(BULK_THRESHOLD, PINNED_TIME / 2), allowed_cpus);
         }
-        assert_eq!(turn(0, FREE), everywhere);
-        assert_eq!(turn(0, HELD), everywhere);
+        assert_eq!(tick(0, UNPINNED_TIME), allowed_cpus);
+        assert_eq!(tick(0, PINNED_TIME), allowed_cpus);
     }
 }

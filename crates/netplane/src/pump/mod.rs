@@ -27,15 +27,15 @@ use self::busy_poll::{BusyPoll, WINDOW};
 use self::commands::Mailbox;
 use self::cpu_pinning::CpuPinning;
 use self::packet_steering::PacketSteering;
-use crate::bridge::pair_pool::Stock;
+use crate::bridge::pair_pool::SocketPairPool;
 use crate::bridge::zero_copy::SlotPool;
-use crate::bridge::{Bridge, SERVED_A_ROUND, SocketKey};
-use crate::capture::Recorder;
+use crate::bridge::{Bridge, SOCKETS_PER_ROUND, SocketKey};
+use crate::capture::Captures;
 use crate::config::NetConfig;
 use crate::error::NetError;
-use crate::eth0::forwarder::{Amount, Wire};
-use crate::eth0::multicast::Groups;
-use crate::filters::flood::KernelFilter;
+use crate::eth0::forwarder::{Amount, Eth0Forwarder};
+use crate::eth0::multicast::MulticastForwarder;
+use crate::filters::flood::FloodFilter;
 use crate::filters::syn_limiter::SynLimiter;
 use crate::home::{HomeConnection, Packet, RemoteStack};
 use crate::image::NetImage;
@@ -45,41 +45,41 @@ use crate::stack::Stack;
 const TOKEN_TUN: u64 = u64::MAX;
 const TOKEN_LISTENER: u64 = u64::MAX - 1;
 const TOKEN_COMMAND: u64 = u64::MAX - 2;
-const TOKEN_WIRE: u64 = u64::MAX - 3;
+const TOKEN_ETH0: u64 = u64::MAX - 3;
 const TOKEN_HOME: u64 = u64::MAX - 4;
-const TOKEN_GROUPS: u64 = u64::MAX - 5;
+const TOKEN_MULTICAST: u64 = u64::MAX - 5;
 /// Tokens of the lines to a home begin here, beyond the keys of all sockets.
-const TOKEN_LINES: u64 = 1 << 62;
+const TOKEN_RELAYS: u64 = 1 << 62;
 
 /// Packets from this length on are bulk rather than requests and answers.
 const BULK_LEN: usize = 8 << 10;
 
 /// Events handled at once.
-const EVENTS_A_ROUND: usize = 256;
+const EVENTS_PER_ROUND: usize = 256;
 
 /// How the plane begins.
 pub(crate) enum Start {
     Fresh,
-    Thaw(Box<NetImage>, Stock, Option<(HomeConnection, u64)>),
+    Thaw(Box<NetImage>, SocketPairPool, Option<(HomeConnection, u64)>),
 }
 
 /// The state of the net thread.
 pub(crate) struct Pump {
     bridge: Bridge,
     tun: Tun,
-    wire: Option<Wire>,
+    forwarder: Option<Eth0Forwarder>,
     epoll: Rc<Epoll>,
     mailbox: Mailbox,
     clock: Clock,
     slots: SlotPool,
-    recorder: Recorder,
+    captures: Captures,
     /// Packets for the process's kernel that came to a former home while the process was on its way.
     late_packets: Vec<Packet>,
     busy_poll: BusyPoll,
     packet_steering: PacketSteering,
     cpu_pinning: CpuPinning,
     syn_limiter: SynLimiter,
-    kernel_filter: KernelFilter,
+    flood_filter: FloodFilter,
     /// A flood was noticed in this round.
     is_flooded: bool,
     parked: bool,
@@ -118,8 +118,8 @@ impl Pump {
         let parked = matches!(start, Start::Thaw(..));
         let (epoll, pairs, start) = match start {
             Start::Fresh => (Epoll::new().map_err(NetError::io("make an epoll instance"))?, FxHashMap::default(), None),
-            Start::Thaw(image, stock, home) => {
-                let (epoll, pairs) = stock.into_parts();
+            Start::Thaw(image, pair_pool, home) => {
+                let (epoll, pairs) = pair_pool.into_parts();
                 (epoll, pairs, Some((image, home)))
             }
         };
@@ -135,21 +135,21 @@ impl Pump {
         epoll.add(mailbox.wake.as_fd(), TOKEN_COMMAND, Interest::IN).map_err(watch("watch the mailbox"))?;
 
         let stack_config = config.stack_config();
-        let wire = match config.eth0 {
+        let forwarder = match config.eth0 {
             Some(eth0) => {
-                let groups = Groups::new(config.multicast);
-                groups.watch(&epoll, TOKEN_GROUPS).map_err(watch("watch the node's networks for multicast"))?;
-                let wire = Wire::new(eth0, config.addresses.clone(), groups)
+                let groups = MulticastForwarder::new(config.multicast);
+                groups.watch(&epoll, TOKEN_MULTICAST).map_err(watch("watch the node's networks for multicast"))?;
+                let forwarder = Eth0Forwarder::new(eth0, config.addresses.clone(), groups)
                     .map_err(watch("ask the job's eth0 for its address"))?;
                 epoll
-                    .add(wire.as_fd(), TOKEN_WIRE, Interest::IN | Interest::EDGE)
+                    .add(forwarder.as_fd(), TOKEN_ETH0, Interest::IN | Interest::EDGE)
                     .map_err(watch("watch the job's eth0"))?;
-                Some(wire)
+                Some(forwarder)
             }
             None => None,
         };
 
-        let mut recorder = Recorder::new(config.site);
+        let mut captures = Captures::new(config.site);
         let mut late_packets = Vec::new();
         let (bridge, programs_ends) = match start {
             None => {
@@ -162,7 +162,7 @@ impl Pump {
                     let lacking = packets.into_iter().filter(|(number, _)| *number >= remote.packet());
                     late_packets = lacking.map(|(_, packet)| packet).collect();
                 }
-                recorder.thaw(recordings);
+                captures.thaw(recordings);
                 let mut stack = match (stack, away, home) {
                     (Some(stack), ..) => Stack::here(netstack::Stack::thaw(*stack, clock.now(), stack_config)?),
                     (None, Some(image), Some((home, epoch))) => {
@@ -177,23 +177,23 @@ impl Pump {
             }
         };
         let syn_limiter = SynLimiter::new(clock.now());
-        let kernel_filter = KernelFilter::new(u64::from_ne_bytes(random()?), clock.now(), &tun);
+        let flood_filter = FloodFilter::new(u64::from_ne_bytes(random()?), clock.now(), &tun);
         let packet_steering = PacketSteering::new(clock.now(), bridge.sockets_made());
         let pump = Pump {
             bridge,
             tun,
-            wire,
+            forwarder,
             epoll,
             mailbox,
             clock,
             slots,
-            recorder,
+            captures,
             late_packets,
             busy_poll: BusyPoll::new(),
             packet_steering,
             cpu_pinning: CpuPinning::default(),
             syn_limiter,
-            kernel_filter,
+            flood_filter,
             is_flooded: false,
             parked,
             tun_readable: true,
@@ -206,7 +206,7 @@ impl Pump {
 
     /// Runs until [`Command::Stop`].
     pub(crate) fn run(mut self) {
-        let mut events = Events::with_capacity(EVENTS_A_ROUND);
+        let mut events = Events::with_capacity(EVENTS_PER_ROUND);
         loop {
             let timeout = self.timeout();
             if let Err(error) = self.wait(&mut events, timeout) {
@@ -234,7 +234,7 @@ impl Pump {
             return self.epoll.wait(events, timeout);
         }
         let begun = std::time::Instant::now();
-        if !self.busy_poll.pays() {
+        if !self.busy_poll.is_worthwhile() {
             self.epoll.wait(events, timeout)?;
             if !events.is_empty() {
                 self.busy_poll.slept(begun.elapsed());
@@ -258,8 +258,8 @@ impl Pump {
     fn note(&mut self, token: u64, ready: Interest) {
         match token {
             TOKEN_TUN => self.tun_readable = true,
-            TOKEN_WIRE => self.wire.iter_mut().for_each(|wire| wire.readable = true),
-            TOKEN_GROUPS => self.wire.iter_mut().for_each(|wire| wire.groups.readable = true),
+            TOKEN_ETH0 => self.forwarder.iter_mut().for_each(|forwarder| forwarder.readable = true),
+            TOKEN_MULTICAST => self.forwarder.iter_mut().for_each(|forwarder| forwarder.groups.readable = true),
             TOKEN_LISTENER => self.note_listener(ready),
             TOKEN_COMMAND => {}
             TOKEN_HOME => {
@@ -267,9 +267,9 @@ impl Pump {
                     remote.note_ready();
                 }
             }
-            line if line >= TOKEN_LINES => {
+            relay if relay >= TOKEN_RELAYS => {
                 if let Some((home, _)) = self.bridge.stack.as_home() {
-                    home.note_ready(line - TOKEN_LINES);
+                    home.note_ready(relay - TOKEN_RELAYS);
                 }
             }
             key => self.bridge.handle_event(SocketKey(key), ready),
@@ -292,7 +292,7 @@ impl Pump {
         if let Some(remote) = self.bridge.stack.as_remote() {
             remote.receive();
             while let Some((header, packet)) = remote.poll_packet() {
-                self.wire.iter_mut().for_each(|wire| wire.receive(&header, &packet));
+                self.forwarder.iter_mut().for_each(|forwarder| forwarder.receive(&header, &packet));
             }
         }
         if let Some((home, stack)) = self.bridge.stack.as_home() {
@@ -318,8 +318,8 @@ impl Pump {
             self.receive_packets();
             self.note_more_packets();
         }
-        self.wire.iter_mut().for_each(Wire::receive_from_groups);
-        self.send_from_job(Amount::ARound);
+        self.forwarder.iter_mut().for_each(Eth0Forwarder::receive_from_groups);
+        self.send_from_job(Amount::OneRound);
         if self.bridge.stack.poll_timeout().is_some_and(|due| due <= now) {
             self.bridge.stack.handle_timeout(now);
         }
@@ -332,8 +332,8 @@ impl Pump {
                 break;
             }
         }
-        if self.recorder.is_on() {
-            self.recorder.flush();
+        if self.captures.is_on() {
+            self.captures.flush();
         }
         // Sending over loopback inside the stack changes sockets without a packet, and these may have more to send.
         self.serve(now);
@@ -341,10 +341,10 @@ impl Pump {
         if let Some(remote) = self.bridge.stack.as_remote() {
             remote.transmit();
         }
-        self.tend_kernel_filter(now);
+        self.update_flood_filter(now);
         self.packet_steering.note_sockets(self.bridge.sockets_made());
-        self.packet_steering.turn(now, &self.tun);
-        self.cpu_pinning.turn(now);
+        self.packet_steering.tick(now, &self.tun);
+        self.cpu_pinning.tick(now);
     }
 
     /// Serves the sockets that changed. Bulk data that a program wrote is sent before the next socket is served: it is
@@ -353,7 +353,7 @@ impl Pump {
         if let Some((home, stack)) = self.bridge.stack.as_home() {
             return home.serve(stack, now);
         }
-        for _ in 0..SERVED_A_ROUND {
+        for _ in 0..SOCKETS_PER_ROUND {
             let Some(key) = self.bridge.serve_next() else { return };
             self.busy_poll.note_socket(key.0);
             if self.bridge.take_pulled() >= BULK_LEN {
@@ -378,11 +378,11 @@ impl Pump {
         if self.bridge.stack.as_home().is_some_and(|(home, _)| home.is_frozen()) {
             return home_works.then_some(Duration::ZERO);
         }
-        let from_job = self.wire.as_ref().is_some_and(|wire| wire.readable || wire.groups.readable);
+        let from_job = self.forwarder.as_ref().is_some_and(|forwarder| forwarder.readable || forwarder.groups.readable);
         if self.tun_readable || from_job || self.bridge.has_work() || home_works {
             return Some(Duration::ZERO);
         }
-        let due = [self.bridge.stack.poll_timeout(), self.bridge.next_deadline(), self.kernel_filter.due()];
+        let due = [self.bridge.stack.poll_timeout(), self.bridge.next_deadline(), self.flood_filter.due()];
         let due = due.into_iter().flatten().min()?;
         Some(due.since(self.clock.now()))
     }

@@ -21,7 +21,7 @@ use sys::tun::Tun;
 /// Packets and sockets are counted in windows of this length.
 const WINDOW: Duration = Duration::from_millis(50);
 /// Bulk packets in a busy window. A new socket counts as [`WEIGHT_OF_SOCKET`] of them.
-const MUCH: u64 = 50;
+const BULK_THRESHOLD: u64 = 50;
 const WEIGHT_OF_SOCKET: u64 = 2;
 /// Steering begins after so many busy windows in a row: many programs open all their connections at once, and then no
 /// more.
@@ -64,8 +64,8 @@ impl PacketSteering {
     }
 
     /// Switches steering when that is due. To be called regularly.
-    pub(crate) fn turn(&mut self, now: Instant, tun: &Tun) {
-        if self.judge(now)
+    pub(crate) fn tick(&mut self, now: Instant, tun: &Tun) {
+        if self.evaluate(now)
             && let Err(error) = self.apply(tun)
         {
             self.is_possible = false;
@@ -74,14 +74,14 @@ impl PacketSteering {
     }
 
     /// Judges the window if it is over. True when steering has to change.
-    fn judge(&mut self, now: Instant) -> bool {
+    fn evaluate(&mut self, now: Instant) -> bool {
         if now < self.until || !self.is_possible {
             return false;
         }
         // Windows in which nothing woke the net thread count as one that wasn't busy.
-        let much = std::mem::take(&mut self.count) >= MUCH && now.since(self.until) < WINDOW;
+        let is_busy = std::mem::take(&mut self.count) >= BULK_THRESHOLD && now.since(self.until) < WINDOW;
         self.until = now + WINDOW;
-        self.streak = if much == self.is_on { 0 } else { self.streak + 1 };
+        self.streak = if is_busy == self.is_on { 0 } else { self.streak + 1 };
         let changes = self.streak == if self.is_on { ENDS_AFTER } else { BEGINS_AFTER };
         if changes {
             self.streak = 0;
@@ -109,7 +109,7 @@ mod tests {
     }
 
     fn bulk(packet_steering: &mut PacketSteering) {
-        (0..MUCH).for_each(|_| packet_steering.note_bulk());
+        (0..BULK_THRESHOLD).for_each(|_| packet_steering.note_bulk());
     }
 
     fn open(count: u64) -> impl Fn(&mut PacketSteering) {
@@ -125,37 +125,37 @@ mod tests {
         (1..=20).find(|_| {
             happens(packet_steering);
             *now += WINDOW;
-            packet_steering.judge(*now)
+            packet_steering.evaluate(*now)
         })
     }
 
     #[test]
-    fn much_that_goes_on_begins_it_and_little_ends_it() {
-        for much in [&bulk as &dyn Fn(&mut PacketSteering), &open(MUCH / 2)] {
+    fn sustained_load_enables_steering_and_low_load_disables_it() {
+        for is_busy in [&bulk as &dyn Fn(&mut PacketSteering), &open(BULK_THRESHOLD / 2)] {
             let (mut packet_steering, mut now) = fresh();
-            assert_eq!(windows(&mut packet_steering, &mut now, much), Some(3));
+            assert_eq!(windows(&mut packet_steering, &mut now, is_busy), Some(3));
             assert!(packet_steering.is_on);
-            assert_eq!(windows(&mut packet_steering, &mut now, much), None, "it goes on");
-            assert_eq!(windows(&mut packet_steering, &mut now, open(MUCH / 2 - 1)), Some(10));
+            assert_eq!(windows(&mut packet_steering, &mut now, is_busy), None, "it goes on");
+            assert_eq!(windows(&mut packet_steering, &mut now, open(BULK_THRESHOLD / 2 - 1)), Some(10));
             assert!(!packet_steering.is_on);
         }
     }
 
     #[test]
-    fn neither_a_burst_nor_little_begins_it() {
+    fn bursts_and_low_load_do_not_enable_steering() {
         let (mut packet_steering, mut now) = fresh();
         assert_eq!(windows(&mut packet_steering, &mut now, |packet_steering| packet_steering.note_sockets(1000)), None);
-        assert_eq!(windows(&mut packet_steering, &mut now, open(MUCH / 2 - 1)), None);
+        assert_eq!(windows(&mut packet_steering, &mut now, open(BULK_THRESHOLD / 2 - 1)), None);
         // Busy windows, but with pauses between them.
         for _ in 0..20 {
             bulk(&mut packet_steering);
             now += 2 * WINDOW;
-            assert!(!packet_steering.judge(now));
+            assert!(!packet_steering.evaluate(now));
         }
     }
 
     #[test]
-    fn one_processor_has_nobody_to_spread_to() {
+    fn a_single_cpu_disables_steering() {
         let (packet_steering, mut now) = fresh();
         let mut packet_steering = PacketSteering { is_possible: false, ..packet_steering };
         assert_eq!(windows(&mut packet_steering, &mut now, bulk), None);

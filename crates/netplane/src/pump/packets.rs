@@ -9,14 +9,14 @@ use super::{BULK_LEN, Pump};
 use crate::bridge::Bridge;
 use crate::bridge::zero_copy::BATCH;
 use crate::capture::pcapng::Direction;
-use crate::eth0::forwarder::{self, Amount, Viewers, WHOLE, Wire};
+use crate::eth0::forwarder::{self, Amount, Eth0Forwarder, MirrorTo, WHOLE};
 use crate::filters::syn_limiter::is_syn;
 
 /// Bytes of packets read in one round before sockets are served: enough to batch, few enough to keep the answer prompt and in
 /// the processor's cache.
-const BYTES_A_ROUND: usize = 512 << 10;
+const BYTES_PER_ROUND: usize = 512 << 10;
 /// Rounds in a row, while packets wait, before data in order is acknowledged.
-const ROUNDS_A_SERIES: u32 = 4;
+const ROUNDS_PER_ACK: u32 = 4;
 /// The least that a packet counts, in bytes. A round has to read more acknowledgements than it sends packets, or they
 /// pile up.
 const PACKET_WEIGHT: usize = 2 << 10;
@@ -24,9 +24,9 @@ const PACKET_WEIGHT: usize = 2 << 10;
 impl Pump {
     pub(super) fn receive_packets(&mut self) {
         if self.slots.is_short() {
-            self.bridge.settle_loans();
+            self.bridge.reclaim_slots();
         }
-        let mut budget = BYTES_A_ROUND;
+        let mut budget = BYTES_PER_ROUND;
         while budget > 0 && self.tun_readable {
             let count = self.read_batch(&mut budget);
             (0..count).for_each(|place| self.handle_packet(place));
@@ -57,9 +57,9 @@ impl Pump {
     fn handle_packet(&mut self, place: usize) {
         let Pump {
             bridge,
-            wire,
+            forwarder,
             slots,
-            recorder,
+            captures,
             busy_poll,
             packet_steering,
             cpu_pinning,
@@ -68,7 +68,7 @@ impl Pump {
             clock,
             ..
         } = self;
-        let (whole, lender) = slots.packet(place);
+        let (whole, zero_copy) = slots.packet(place);
         let Some((header_bytes, data)) = whole.split_first_chunk() else {
             return;
         };
@@ -83,8 +83,8 @@ impl Pump {
             cpu_pinning.note_bulk();
         }
         let gso_size = header.segmentation.map(|segmentation| segmentation.size);
-        if recorder.is_on() {
-            recorder.packet(Direction::In, &[data]);
+        if captures.is_on() {
+            captures.packet(Direction::In, &[data]);
         }
         if !syn_limiter.admits(data, || clock.now()) {
             *is_flooded = true;
@@ -93,28 +93,29 @@ impl Pump {
         if is_syn(data) {
             bridge.sweep_for_syn();
         }
-        let handled = bridge.handle_packet(RxPacket { data, checksum, gso_size }, lender);
-        if is_bulk && bridge.lends_to_several() {
+        let handled = bridge.handle_packet(RxPacket { data, checksum, gso_size }, zero_copy);
+        if is_bulk && bridge.has_several_zero_copy_sockets() {
             packet_steering.note_bulk();
         }
         if handled == Handled::Foreign {
-            pass_to_job(wire.as_mut(), bridge, header_bytes, data);
-        } else if bridge.observers.any()
-            && let Some(wire) = wire
+            pass_to_job(forwarder.as_mut(), bridge, header_bytes, data);
+        } else if bridge.packet_sockets.any()
+            && let Some(forwarder) = forwarder
         {
-            let to = if bridge.observers.any_raw() { forwarder::viewers(data) } else { Viewers::PacketSockets };
-            wire.show(&[data], to);
+            let to =
+                if bridge.packet_sockets.any_raw() { forwarder::mirror_target(data) } else { MirrorTo::PacketSockets };
+            forwarder.mirror(&[data], to);
         }
         while let Some(packet) = bridge.stack.poll_foreign() {
-            pass_to_job(wire.as_mut(), bridge, &WHOLE, &packet);
+            pass_to_job(forwarder.as_mut(), bridge, &WHOLE, &packet);
         }
         slots.advance(place);
     }
 
-    /// Reports to the stack whether more packets wait, which the next round reads. Every [`ROUNDS_A_SERIES`] rounds the
+    /// Reports to the stack whether more packets wait, which the next round reads. Every [`ROUNDS_PER_ACK`] rounds the
     /// answer is no, so that no sender waits for its acknowledgment while others send.
     pub(super) fn note_more_packets(&mut self) {
-        self.rounds_held = if self.tun_readable { (self.rounds_held + 1) % ROUNDS_A_SERIES } else { 0 };
+        self.rounds_held = if self.tun_readable { (self.rounds_held + 1) % ROUNDS_PER_ACK } else { 0 };
         if let Some(stack) = self.bridge.stack.as_here() {
             stack.set_more_queued(self.rounds_held > 0);
         }
@@ -122,19 +123,19 @@ impl Pump {
 
     pub(super) fn transmit(&mut self, now: Instant) {
         while let Some(packet) = self.bridge.stack.poll_transmit(now) {
-            if self.recorder.is_on() {
-                self.recorder.packet(Direction::Out, &[packet.header, packet.payload[0], packet.payload[1]]);
+            if self.captures.is_on() {
+                self.captures.packet(Direction::Out, &[packet.header, packet.payload[0], packet.payload[1]]);
             }
-            if self.bridge.observers.any()
-                && let Some(wire) = &mut self.wire
+            if self.bridge.packet_sockets.any()
+                && let Some(forwarder) = &mut self.forwarder
             {
-                wire.show(&[packet.header, packet.payload[0], packet.payload[1]], Viewers::PacketSockets);
+                forwarder.mirror(&[packet.header, packet.payload[0], packet.payload[1]], MirrorTo::PacketSockets);
             }
             if packet.payload[0].len() >= BULK_LEN {
                 self.busy_poll.note_bulk();
                 self.packet_steering.note_bulk();
             }
-            self.is_flooded |= self.kernel_filter.note_sent(now, packet.header);
+            self.is_flooded |= self.flood_filter.note_sent(now, packet.header);
             let header = tun::Header {
                 checksum: packet.checksum.map_or(tun::Checksum::Full, |checksum| tun::Checksum::Partial {
                     start: checksum.start,
@@ -166,24 +167,24 @@ impl Pump {
 
     /// Passes on the packets that the job's kernel has sent, to the TUN device or to the job's home.
     pub(super) fn send_from_job(&mut self, amount: Amount) {
-        let Pump { bridge, wire, tun, recorder, .. } = self;
-        let Some(wire) = wire else { return };
-        wire.sends_tcp = bridge.observers.any();
+        let Pump { bridge, forwarder, tun, captures, .. } = self;
+        let Some(forwarder) = forwarder else { return };
+        forwarder.sends_tcp = bridge.packet_sockets.any();
         match bridge.stack.as_remote() {
-            Some(remote) => wire.send_outward(amount, recorder, &mut |header, packet| {
+            Some(remote) => forwarder.send_outward(amount, captures, &mut |header, packet| {
                 remote.send_packet(header, packet);
                 Ok(())
             }),
-            None => wire.send_outward(amount, recorder, &mut |header, packet| {
+            None => forwarder.send_outward(amount, captures, &mut |header, packet| {
                 tun.send(&[IoSlice::new(header), IoSlice::new(packet)])
             }),
         }
     }
 
     /// Attaches the kernel's filter when a flood was noticed, and turns its maps when that is due.
-    pub(super) fn tend_kernel_filter(&mut self, now: Instant) {
-        let Pump { bridge, kernel_filter, is_flooded, tun, .. } = self;
-        let due = kernel_filter.due().is_some_and(|due| due <= now);
+    pub(super) fn update_flood_filter(&mut self, now: Instant) {
+        let Pump { bridge, flood_filter, is_flooded, tun, .. } = self;
+        let due = flood_filter.due().is_some_and(|due| due <= now);
         if !due && !*is_flooded {
             return;
         }
@@ -196,17 +197,22 @@ impl Pump {
         });
         *is_flooded = false;
         if due {
-            kernel_filter.turn(now, tun, flows);
+            flood_filter.rotate(now, tun, flows);
         } else {
-            kernel_filter.begin(now, tun, flows);
+            flood_filter.begin(now, tun, flows);
         }
     }
 }
 
 /// Passes a packet that isn't for the stack to the kernel of the job's programs, here or on another node.
-fn pass_to_job(wire: Option<&mut Wire>, bridge: &mut Bridge, header: &[u8; tun::HEADER_LEN], packet: &[u8]) {
-    match wire {
-        Some(wire) => wire.receive(header, packet),
+fn pass_to_job(
+    forwarder: Option<&mut Eth0Forwarder>,
+    bridge: &mut Bridge,
+    header: &[u8; tun::HEADER_LEN],
+    packet: &[u8],
+) {
+    match forwarder {
+        Some(forwarder) => forwarder.receive(header, packet),
         None => {
             if let Some((home, _)) = bridge.stack.as_home() {
                 home.send_packet(header, packet);

@@ -12,37 +12,37 @@ use crate::error::NetError;
 use crate::home::{HomeServer, RemoteStack, RemoteStackImage};
 
 /// A stack, on this node or at the job's home.
-pub(super) enum Main {
+pub(super) enum Backend {
     /// The stack runs in this thread.
-    Here(Box<netstack::Stack>, Serves),
+    Here(Box<netstack::Stack>, Role),
     /// The stack runs at the job's home, which is another node.
     Remote(Box<RemoteStack>),
 }
 
 /// Which programs a stack in this thread serves.
-pub(super) enum Serves {
+pub(super) enum Role {
     /// Programs on this node, through the bridge.
     Programs,
     /// Programs on another node: this is the job's home.
     Home(Box<HomeServer>),
 }
 
-impl Main {
-    pub(super) fn here(stack: netstack::Stack) -> Main {
-        Main::Here(Box::new(stack), Serves::Programs)
+impl Backend {
+    pub(super) fn here(stack: netstack::Stack) -> Backend {
+        Backend::Here(Box::new(stack), Role::Programs)
     }
 
     /// From now on the stack in this thread serves programs on another node.
     pub(super) fn become_home(&mut self, home: HomeServer) {
-        if let Main::Here(_, serves) = self {
-            *serves = Serves::Home(Box::new(home));
+        if let Backend::Here(_, serves) = self {
+            *serves = Role::Home(Box::new(home));
         }
     }
 
     /// The server of programs on another node with its stack, if this is the job's home.
     pub(super) fn as_home(&mut self) -> Option<(&mut HomeServer, &mut netstack::Stack)> {
         match self {
-            Main::Here(stack, Serves::Home(home)) => Some((home, stack)),
+            Backend::Here(stack, Role::Home(home)) => Some((home, stack)),
             _ => None,
         }
     }
@@ -50,9 +50,9 @@ impl Main {
     /// Whether a line between stack and programs on different nodes needs attention now.
     pub(super) fn has_work(&self) -> bool {
         match self {
-            Main::Here(_, Serves::Programs) => false,
-            Main::Here(_, Serves::Home(home)) => home.has_work(),
-            Main::Remote(remote) => remote.has_work(),
+            Backend::Here(_, Role::Programs) => false,
+            Backend::Here(_, Role::Home(home)) => home.has_work(),
+            Backend::Remote(remote) => remote.has_work(),
         }
     }
 
@@ -63,193 +63,193 @@ impl Main {
         deliver: &mut dyn FnMut(SocketId, [&[u8]; 3]) -> usize,
     ) -> Handled {
         match self {
-            Main::Here(stack, _) => stack.handle_packet_with(now, packet, deliver),
-            Main::Remote(_) => Handled::Taken,
+            Backend::Here(stack, _) => stack.handle_packet_with(now, packet, deliver),
+            Backend::Remote(_) => Handled::Taken,
         }
     }
 
     pub(super) fn poll_foreign(&mut self) -> Option<Vec<u8>> {
         match self {
-            Main::Here(stack, _) => stack.poll_foreign(),
-            Main::Remote(_) => None,
+            Backend::Here(stack, _) => stack.poll_foreign(),
+            Backend::Remote(_) => None,
         }
     }
 
     pub(super) fn poll_transmit(&mut self, now: Instant) -> Option<TxPacket<'_>> {
         match self {
-            Main::Here(stack, _) => stack.poll_transmit(now),
-            Main::Remote(_) => None,
+            Backend::Here(stack, _) => stack.poll_transmit(now),
+            Backend::Remote(_) => None,
         }
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         match self {
-            Main::Here(stack, _) => stack.poll_timeout(),
-            Main::Remote(_) => None,
+            Backend::Here(stack, _) => stack.poll_timeout(),
+            Backend::Remote(_) => None,
         }
     }
 
     pub(super) fn handle_timeout(&mut self, now: Instant) {
         match self {
-            Main::Here(stack, _) => stack.handle_timeout(now),
-            Main::Remote(_) => {}
+            Backend::Here(stack, _) => stack.handle_timeout(now),
+            Backend::Remote(_) => {}
         }
     }
 
     pub(super) fn poll_changed(&mut self) -> Option<SocketId> {
         match self {
-            Main::Here(stack, _) => stack.poll_changed(),
-            Main::Remote(remote) => remote.poll_changed(),
+            Backend::Here(stack, _) => stack.poll_changed(),
+            Backend::Remote(remote) => remote.poll_changed(),
         }
     }
 
     /// The image of a stack that runs here.
     pub(super) fn freeze(&self, now: Instant) -> Option<Box<StackImage>> {
         match self {
-            Main::Here(stack, _) => Some(Box::new(stack.freeze(now))),
-            Main::Remote(_) => None,
+            Backend::Here(stack, _) => Some(Box::new(stack.freeze(now))),
+            Backend::Remote(_) => None,
         }
     }
 
-    /// As [`Main::freeze`], without the sockets that haven't changed since they were precopied.
+    /// As [`Backend::freeze`], without the sockets that haven't changed since they were precopied.
     pub(super) fn freeze_changed(&self, now: Instant) -> Option<Box<StackImage>> {
         match self {
-            Main::Here(stack, _) => Some(Box::new(stack.freeze_changed(now))),
-            Main::Remote(_) => None,
+            Backend::Here(stack, _) => Some(Box::new(stack.freeze_changed(now))),
+            Backend::Remote(_) => None,
         }
     }
 
     pub(super) fn precopy(&mut self, id: SocketId) -> Option<SocketCopy> {
         match self {
-            Main::Here(stack, _) => stack.precopy(id),
-            Main::Remote(_) => None,
+            Backend::Here(stack, _) => stack.precopy(id),
+            Backend::Remote(_) => None,
         }
     }
 
     pub(super) fn is_idle(&self, id: SocketId) -> bool {
         match self {
-            Main::Here(stack, _) => stack.is_idle(id),
-            Main::Remote(_) => false,
+            Backend::Here(stack, _) => stack.is_idle(id),
+            Backend::Remote(_) => false,
         }
     }
 
     pub(super) fn is_unchanged(&self, id: SocketId) -> bool {
         match self {
-            Main::Here(stack, _) => stack.is_unchanged(id),
-            Main::Remote(_) => false,
+            Backend::Here(stack, _) => stack.is_unchanged(id),
+            Backend::Remote(_) => false,
         }
     }
 
     pub(super) fn reset_precopied(&mut self) {
         match self {
-            Main::Here(stack, _) => stack.reset_precopied(),
-            Main::Remote(_) => {}
+            Backend::Here(stack, _) => stack.reset_precopied(),
+            Backend::Remote(_) => {}
         }
     }
 
     /// What another node must know to serve the sockets `ids` while the stack stays where it is.
     pub(super) fn remote_image(&mut self, ids: &[SocketId]) -> std::result::Result<RemoteStackImage, NetError> {
         match self {
-            Main::Here(stack, _) => Ok(RemoteStackImage::of_stack(stack, ids.iter().copied())),
-            Main::Remote(remote) => remote.freeze(),
+            Backend::Here(stack, _) => Ok(RemoteStackImage::of_stack(stack, ids.iter().copied())),
+            Backend::Remote(remote) => remote.freeze(),
         }
     }
 
     /// The stack, if it runs here.
     pub(super) fn as_here(&mut self) -> Option<&mut netstack::Stack> {
         match self {
-            Main::Here(stack, _) => Some(stack),
-            Main::Remote(_) => None,
+            Backend::Here(stack, _) => Some(stack),
+            Backend::Remote(_) => None,
         }
     }
 
     /// What stands in for the stack, if the stack is at the job's home.
     pub(super) fn as_remote(&mut self) -> Option<&mut RemoteStack> {
         match self {
-            Main::Here(..) => None,
-            Main::Remote(remote) => Some(remote),
+            Backend::Here(..) => None,
+            Backend::Remote(remote) => Some(remote),
         }
     }
 
     /// Whether the socket's whole state is known here. Until then no decision may depend on it.
     pub(super) fn is_settled(&self, id: SocketId) -> bool {
         match self {
-            Main::Here(..) => true,
-            Main::Remote(remote) => remote.is_settled(id),
+            Backend::Here(..) => true,
+            Backend::Remote(remote) => remote.is_settled(id),
         }
     }
 
     /// Whether the stack is out of reach for good.
     pub(super) fn is_lost(&self) -> bool {
         match self {
-            Main::Here(..) => false,
-            Main::Remote(remote) => remote.lost().is_some(),
+            Backend::Here(..) => false,
+            Backend::Remote(remote) => remote.lost().is_some(),
         }
     }
 
-    /// Updates what [`Main::tcp_info`] returns for a socket, and its counts of unsent and unacknowledged bytes.
+    /// Updates what [`Backend::tcp_info`] returns for a socket, and its counts of unsent and unacknowledged bytes.
     pub(super) fn refresh(&mut self, id: SocketId) {
         match self {
-            Main::Here(..) => {}
-            Main::Remote(remote) => remote.refresh(id),
+            Backend::Here(..) => {}
+            Backend::Remote(remote) => remote.refresh(id),
         }
     }
 
-    /// As [`Main::refresh`] for every socket.
+    /// As [`Backend::refresh`] for every socket.
     pub(super) fn refresh_all(&mut self) {
         match self {
-            Main::Here(..) => {}
-            Main::Remote(remote) => remote.refresh_all(),
+            Backend::Here(..) => {}
+            Backend::Remote(remote) => remote.refresh_all(),
         }
     }
 
     pub(super) fn sockets(&self) -> Vec<SocketId> {
         match self {
-            Main::Here(stack, _) => stack.sockets().collect(),
-            Main::Remote(remote) => remote.sockets(),
+            Backend::Here(stack, _) => stack.sockets().collect(),
+            Backend::Remote(remote) => remote.sockets(),
         }
     }
 
     pub(super) fn status(&self, id: SocketId) -> Status {
         match self {
-            Main::Here(stack, _) => stack.status(id),
-            Main::Remote(remote) => remote.status(id),
+            Backend::Here(stack, _) => stack.status(id),
+            Backend::Remote(remote) => remote.status(id),
         }
     }
 
     /// Fails only when the home is lost.
     pub(super) fn tcp_open(&mut self) -> Result<SocketId> {
         match self {
-            Main::Here(stack, _) => Ok(stack.tcp_open()),
-            Main::Remote(remote) => remote.tcp_open(),
+            Backend::Here(stack, _) => Ok(stack.tcp_open()),
+            Backend::Remote(remote) => remote.tcp_open(),
         }
     }
 
     pub(super) fn tcp_bind(&mut self, id: SocketId, address: SocketAddr, reuse: Reuse) -> Result<()> {
         match self {
-            Main::Here(stack, _) => stack.tcp_bind(id, address, reuse),
-            Main::Remote(remote) => remote.tcp_bind(id, address, reuse),
+            Backend::Here(stack, _) => stack.tcp_bind(id, address, reuse),
+            Backend::Remote(remote) => remote.tcp_bind(id, address, reuse),
         }
     }
 
     pub(super) fn tcp_listen(&mut self, now: Instant, id: SocketId, backlog: u32) -> Result<()> {
         match self {
-            Main::Here(stack, _) => stack.tcp_listen(now, id, backlog),
-            Main::Remote(remote) => remote.tcp_listen(id, backlog),
+            Backend::Here(stack, _) => stack.tcp_listen(now, id, backlog),
+            Backend::Remote(remote) => remote.tcp_listen(id, backlog),
         }
     }
 
     pub(super) fn tcp_accept(&mut self, now: Instant, id: SocketId) -> Option<SocketId> {
         match self {
-            Main::Here(stack, _) => stack.tcp_accept(now, id),
-            Main::Remote(remote) => remote.tcp_accept(id),
+            Backend::Here(stack, _) => stack.tcp_accept(now, id),
+            Backend::Remote(remote) => remote.tcp_accept(id),
         }
     }
 
     pub(super) fn tcp_connect(&mut self, now: Instant, id: SocketId, peer: SocketAddr) -> Result<()> {
         match self {
-            Main::Here(stack, _) => stack.tcp_connect(now, id, peer),
-            Main::Remote(remote) => remote.tcp_connect(id, peer),
+            Backend::Here(stack, _) => stack.tcp_connect(now, id, peer),
+            Backend::Remote(remote) => remote.tcp_connect(id, peer),
         }
     }
 
@@ -260,8 +260,8 @@ impl Main {
         fill: impl FnOnce([&mut [u8]; 2]) -> usize,
     ) -> Result<usize> {
         match self {
-            Main::Here(stack, _) => stack.tcp_send_with(now, id, fill),
-            Main::Remote(remote) => remote.tcp_send_with(id, fill),
+            Backend::Here(stack, _) => stack.tcp_send_with(now, id, fill),
+            Backend::Remote(remote) => remote.tcp_send_with(id, fill),
         }
     }
 
@@ -272,16 +272,16 @@ impl Main {
         take: impl FnOnce([&[u8]; 2]) -> usize,
     ) -> Result<usize> {
         match self {
-            Main::Here(stack, _) => stack.tcp_recv_with(now, id, take),
-            Main::Remote(remote) => remote.tcp_recv_with(id, take),
+            Backend::Here(stack, _) => stack.tcp_recv_with(now, id, take),
+            Backend::Remote(remote) => remote.tcp_recv_with(id, take),
         }
     }
 
     /// Sends a byte that the program marked as urgent. To a stack at the job's home it goes as an ordinary byte.
     pub(super) fn tcp_send_urgent(&mut self, now: Instant, id: SocketId, byte: u8) -> Result<usize> {
         match self {
-            Main::Here(stack, _) => stack.tcp_send_urgent(now, id, &[byte]),
-            Main::Remote(remote) => remote.tcp_send_with(id, |[first, second]| {
+            Backend::Here(stack, _) => stack.tcp_send_urgent(now, id, &[byte]),
+            Backend::Remote(remote) => remote.tcp_send_with(id, |[first, second]| {
                 let room = if first.is_empty() { second } else { first };
                 room.first_mut().map_or(0, |place| {
                     *place = byte;
@@ -294,64 +294,64 @@ impl Main {
     /// The urgent byte, if it has arrived; `peek` leaves it in the stack.
     pub(super) fn tcp_recv_urgent(&mut self, id: SocketId, peek: bool) -> Option<u8> {
         match self {
-            Main::Here(stack, _) => stack.tcp_recv_urgent(id, peek).ok().flatten(),
-            Main::Remote(_) => None,
+            Backend::Here(stack, _) => stack.tcp_recv_urgent(id, peek).ok().flatten(),
+            Backend::Remote(_) => None,
         }
     }
 
     pub(super) fn tcp_shutdown(&mut self, now: Instant, id: SocketId, how: Shutdown) -> Result<()> {
         match self {
-            Main::Here(stack, _) => stack.tcp_shutdown(now, id, how),
-            Main::Remote(remote) => remote.tcp_shutdown(id, how),
+            Backend::Here(stack, _) => stack.tcp_shutdown(now, id, how),
+            Backend::Remote(remote) => remote.tcp_shutdown(id, how),
         }
     }
 
     pub(super) fn tcp_close(&mut self, now: Instant, id: SocketId) {
         match self {
-            Main::Here(stack, _) => stack.tcp_close(now, id),
-            Main::Remote(remote) => remote.tcp_close(id),
+            Backend::Here(stack, _) => stack.tcp_close(now, id),
+            Backend::Remote(remote) => remote.tcp_close(id),
         }
     }
 
     pub(super) fn tcp_abort(&mut self, now: Instant, id: SocketId) {
         match self {
-            Main::Here(stack, _) => stack.tcp_abort(now, id),
-            Main::Remote(remote) => remote.tcp_abort(id),
+            Backend::Here(stack, _) => stack.tcp_abort(now, id),
+            Backend::Remote(remote) => remote.tcp_abort(id),
         }
     }
 
     pub(super) fn tcp_endpoints(&self, id: SocketId) -> (Option<SocketAddr>, Option<SocketAddr>) {
         match self {
-            Main::Here(stack, _) => stack.tcp_endpoints(id),
-            Main::Remote(remote) => remote.tcp_endpoints(id),
+            Backend::Here(stack, _) => stack.tcp_endpoints(id),
+            Backend::Remote(remote) => remote.tcp_endpoints(id),
         }
     }
 
     pub(super) fn tcp_set(&mut self, now: Instant, id: SocketId, option: TcpOption) -> Result<()> {
         match self {
-            Main::Here(stack, _) => stack.tcp_set(now, id, option),
-            Main::Remote(remote) => remote.tcp_set(id, option),
+            Backend::Here(stack, _) => stack.tcp_set(now, id, option),
+            Backend::Remote(remote) => remote.tcp_set(id, option),
         }
     }
 
     pub(super) fn tcp_options(&self, id: SocketId) -> &TcpOptions {
         match self {
-            Main::Here(stack, _) => stack.tcp_options(id),
-            Main::Remote(remote) => remote.tcp_options(id),
+            Backend::Here(stack, _) => stack.tcp_options(id),
+            Backend::Remote(remote) => remote.tcp_options(id),
         }
     }
 
     pub(super) fn tcp_info(&self, now: Instant, id: SocketId) -> TcpInfo {
         match self {
-            Main::Here(stack, _) => stack.tcp_info(now, id),
-            Main::Remote(remote) => remote.tcp_info(id),
+            Backend::Here(stack, _) => stack.tcp_info(now, id),
+            Backend::Remote(remote) => remote.tcp_info(id),
         }
     }
 
     pub(super) fn take_error(&mut self, id: SocketId) -> Option<SocketError> {
         match self {
-            Main::Here(stack, _) => stack.take_error(id),
-            Main::Remote(remote) => remote.take_error(id),
+            Backend::Here(stack, _) => stack.take_error(id),
+            Backend::Remote(remote) => remote.take_error(id),
         }
     }
 }

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::NetError;
 use crate::home::{HomeServer, RemoteStack, RemoteStackImage};
 use crate::random::random;
-use backend::Main;
+use backend::Backend;
 
 /// Most stacks beside the job's own before those without sockets are given up.
 const INNER_MAX: usize = 64;
@@ -30,7 +30,7 @@ type Result<T> = std::result::Result<T, SocketError>;
 /// A job's stacks.
 pub(crate) struct Stack {
     /// That of the job's own network.
-    main: Main,
+    main: Backend,
     inner: Vec<Inner>,
 }
 
@@ -40,7 +40,7 @@ struct Inner {
     number: u8,
     /// The namespace's inode; `None` after a move, until somebody looks.
     network: Option<u64>,
-    stack: Main,
+    stack: Backend,
 }
 
 /// [`Inner`] as data.
@@ -52,19 +52,19 @@ pub struct InnerImage {
 
 impl Stack {
     pub(crate) fn here(stack: netstack::Stack) -> Stack {
-        Stack { main: Main::here(stack), inner: Vec::new() }
+        Stack { main: Backend::here(stack), inner: Vec::new() }
     }
 
     pub(crate) fn remote(stack: RemoteStack) -> Stack {
-        Stack { main: Main::Remote(Box::new(stack)), inner: Vec::new() }
+        Stack { main: Backend::Remote(Box::new(stack)), inner: Vec::new() }
     }
 
-    fn of(&self, id: SocketId) -> &Main {
+    fn of(&self, id: SocketId) -> &Backend {
         let inner = self.inner.iter().find(|inner| inner.number == id.stack());
         inner.map_or(&self.main, |inner| &inner.stack)
     }
 
-    fn of_mut(&mut self, id: SocketId) -> &mut Main {
+    fn of_mut(&mut self, id: SocketId) -> &mut Backend {
         let inner = self.inner.iter_mut().find(|inner| inner.number == id.stack());
         inner.map_or(&mut self.main, |inner| &mut inner.stack)
     }
@@ -96,7 +96,7 @@ impl Stack {
         let full = || NetError::io("make another TCP stack")(std::io::ErrorKind::OutOfMemory.into());
         let number = number.ok_or_else(full)?;
         let stack = netstack::Stack::new(inner_config(), netstack::Secrets(random()?), now);
-        self.inner.push(Inner { number, network: Some(network), stack: Main::here(stack) });
+        self.inner.push(Inner { number, network: Some(network), stack: Backend::here(stack) });
         Ok(number)
     }
 
@@ -109,7 +109,7 @@ impl Stack {
     /// Continues what [`Stack::freeze_inner`] returned.
     pub(crate) fn thaw_inner(&mut self, now: Instant, images: Vec<InnerImage>) -> std::result::Result<(), NetError> {
         for InnerImage { number, stack } in images {
-            let stack = Main::here(netstack::Stack::thaw(*stack, now, inner_config())?);
+            let stack = Backend::here(netstack::Stack::thaw(*stack, now, inner_config())?);
             self.inner.push(Inner { number, network: None, stack });
         }
         Ok(())
@@ -136,12 +136,12 @@ impl Stack {
         self.main.poll_transmit(now)
     }
 
-    fn all(&self) -> impl Iterator<Item = &Main> {
+    fn all(&self) -> impl Iterator<Item = &Backend> {
         std::iter::once(&self.main).chain(self.inner.iter().map(|inner| &inner.stack))
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        self.all().filter_map(Main::poll_timeout).min()
+        self.all().filter_map(Backend::poll_timeout).min()
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Instant) {

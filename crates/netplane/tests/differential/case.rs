@@ -7,11 +7,13 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use super::packet::{ACK, Answer, CWR, ECE, FIN, Kind, PSH, RST, SYN, Segment, Tcp, URG, fragments, icmp_error, in_ip};
+use super::packet::{
+    ACK, CWR, ECE, FIN, Kind, PSH, RST, Response, SYN, Segment, Tcp, URG, fragments, icmp_error, in_ip,
+};
 use super::rig::Rig;
 
 /// How long anything may take on a busy machine before it counts as not happening.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// Longer than Linux delays an acknowledgment.
 const DELAYED: Duration = Duration::from_millis(500);
 /// Where the client's numbers begin.
@@ -26,7 +28,7 @@ const CLOCK: u32 = 1000;
 pub struct Step {
     /// Its name, and after ": " what the program answered.
     pub what: String,
-    pub answers: Vec<String>,
+    pub responses: Vec<String>,
 }
 
 /// A segment to be injected, relative to the connection's beginnings.
@@ -137,7 +139,7 @@ pub struct Case<'r> {
     /// How many answers are to be waited for in each step.
     expected: Option<Vec<usize>>,
     seen: HashSet<(u32, u8, usize)>,
-    last: Option<Answer>,
+    last: Option<Response>,
 }
 
 impl<'r> Case<'r> {
@@ -180,7 +182,7 @@ impl<'r> Case<'r> {
         for packet in &packets {
             self.rig.inject(packet);
         }
-        self.take_down(what, is_syn, 0);
+        self.record_step(what, is_syn, 0);
     }
 
     /// The same for data that is to be acknowledged. Whether Linux does so at once depends on how quickly one packet came
@@ -191,11 +193,11 @@ impl<'r> Case<'r> {
             self.rig.inject(&packet);
         }
         if self.expected.is_some() {
-            return self.take_down(what, false, 0);
+            return self.record_step(what, false, 0);
         }
         let (client, ports) = (self.rig.client, self.ports);
-        let early = self.rig.collect(1, DELAYED, |answer| answer.destination == client && is_of(ports, answer));
-        self.take_down_found(what, false, early);
+        let early = self.rig.collect(1, DELAYED, |response| response.destination == client && is_of(ports, response));
+        self.record_found(what, false, early);
     }
 
     fn encode(&mut self, segment: &P) -> Vec<Vec<u8>> {
@@ -250,13 +252,13 @@ impl<'r> Case<'r> {
         let (kind, code) = if self.rig.client.is_ipv4() { v4 } else { v6 };
         let packet = icmp_error(self.rig.client, self.rig.server, kind, code, word, &original);
         self.rig.inject(&packet);
-        self.take_down(what, false, 0);
+        self.record_step(what, false, 0);
     }
 
     /// Has the program do something; its answer is part of the transcript.
     pub fn call(&mut self, command: &str) {
-        let answer = self.rig.call(command);
-        self.take_down(&format!("{command}: {answer}"), false, 0);
+        let response = self.rig.call(command);
+        self.record_step(&format!("{command}: {response}"), false, 0);
     }
 
     /// The program is about to connect, nobody knows from which port.
@@ -266,43 +268,43 @@ impl<'r> Case<'r> {
 
     /// Takes down something that no packet tells.
     pub fn note(&mut self, what: &str) {
-        self.steps.push(Step { what: what.to_owned(), answers: Vec::new() });
+        self.steps.push(Step { what: what.to_owned(), responses: Vec::new() });
     }
 
     /// Waits for so many answers that a timer brings.
     pub fn wait(&mut self, what: &str, count: usize) {
-        self.take_down(what, false, count);
+        self.record_step(what, false, count);
     }
 
-    fn take_down(&mut self, what: &str, repeats_count: bool, least: usize) {
+    fn record_step(&mut self, what: &str, repeats_count: bool, least: usize) {
         let least =
             least.max(self.expected.as_ref().and_then(|counts| counts.get(self.steps.len())).copied().unwrap_or(0));
         let (client, ports, seen) = (self.rig.client, self.ports, self.seen.clone());
-        let found = self.rig.collect(least, PATIENCE, |answer| {
-            answer.destination == client && is_of(ports, answer) && !is_repeated(answer, &seen, repeats_count)
+        let found = self.rig.collect(least, TIMEOUT, |response| {
+            response.destination == client && is_of(ports, response) && !is_repeated(response, &seen, repeats_count)
         });
-        self.take_down_found(what, repeats_count, found);
+        self.record_found(what, repeats_count, found);
     }
 
-    fn take_down_found(&mut self, what: &str, repeats_count: bool, found: Vec<Answer>) {
+    fn record_found(&mut self, what: &str, repeats_count: bool, found: Vec<Response>) {
         let (client, ports) = (self.rig.client, self.ports);
-        let mut answers: Vec<String> = Vec::new();
-        for answer in found {
-            let ours = answer.destination == client && is_of(ports, &answer);
-            if !ours || is_repeated(&answer, &self.seen, repeats_count) {
+        let mut responses: Vec<String> = Vec::new();
+        for response in found {
+            let ours = response.destination == client && is_of(ports, &response);
+            if !ours || is_repeated(&response, &self.seen, repeats_count) {
                 continue;
             }
-            let line = self.describe(&answer);
-            self.last = Some(answer);
-            if answers.last() != Some(&line) {
-                answers.push(line);
+            let line = self.describe(&response);
+            self.last = Some(response);
+            if responses.last() != Some(&line) {
+                responses.push(line);
             }
         }
-        self.steps.push(Step { what: what.to_owned(), answers });
+        self.steps.push(Step { what: what.to_owned(), responses });
     }
 
-    fn describe(&mut self, answer: &Answer) -> String {
-        match &answer.kind {
+    fn describe(&mut self, response: &Response) -> String {
+        match &response.kind {
             Kind::Tcp(tcp) => {
                 self.seen.extend(key(tcp));
                 self.describe_tcp(tcp)
@@ -374,8 +376,8 @@ fn key(tcp: &Tcp) -> Option<(u32, u8, usize)> {
     (tcp.payload > 0 || tcp.flags & (SYN | FIN) != 0).then_some((tcp.seq, tcp.flags & SYN, tcp.payload))
 }
 
-fn is_of((client, server): (u16, Option<u16>), answer: &Answer) -> bool {
-    match &answer.kind {
+fn is_of((client, server): (u16, Option<u16>), response: &Response) -> bool {
+    match &response.kind {
         Kind::Tcp(tcp) => {
             tcp.destination_port == client && server.is_none_or(|port| port == tcp.source_port || tcp.flags & RST != 0)
         }
@@ -383,8 +385,8 @@ fn is_of((client, server): (u16, Option<u16>), answer: &Answer) -> bool {
     }
 }
 
-fn is_repeated(answer: &Answer, seen: &HashSet<(u32, u8, usize)>, repeats_count: bool) -> bool {
-    match &answer.kind {
+fn is_repeated(response: &Response, seen: &HashSet<(u32, u8, usize)>, repeats_count: bool) -> bool {
+    match &response.kind {
         Kind::Tcp(tcp) if !repeats_count => key(tcp).is_some_and(|key| seen.contains(&key)),
         _ => false,
     }

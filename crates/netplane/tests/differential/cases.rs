@@ -51,8 +51,8 @@ fn stamped(case: &mut Case<'_>) {
 
 fn accept(case: &mut Case<'_>) {
     let port = case.server_port;
-    let answer = case.rig.call(&format!("accept l{port} c"));
-    case.note(&format!("accept: {answer}"));
+    let response = case.rig.call(&format!("accept l{port} c"));
+    case.note(&format!("accept: {response}"));
 }
 
 /// The program begins to connect, as `c`.
@@ -483,7 +483,7 @@ pub fn all() -> Vec<Script> {
     }
 
     // ---- this side connects
-    let answers: [(&'static str, P); 17] = [
+    let responses: [(&'static str, P); 17] = [
         ("SYN ACK", p("SA", 0, 1).options(&usual())),
         ("SYN ACK without options", p("SA", 0, 1)),
         ("SYN ACK with data", p("SA", 0, 1).options(&usual()).data("hello")),
@@ -502,7 +502,7 @@ pub fn all() -> Vec<Script> {
         ("no flags", p("", 0, 0)),
         ("SYN ACK with a bad checksum", p("SA", 0, 1).options(&usual()).bad_checksum()),
     ];
-    for (name, segment) in answers {
+    for (name, segment) in responses {
         add(
             name,
             Box::new(move |case| {

@@ -43,10 +43,10 @@ fn recorded() -> Vec<[String; 3]> {
 
 /// How many answers are to be waited for, when the kernel gave these: as many, unless ours are known to differ.
 fn expectation(name: &str, kernel: &Step, recorded: &[[String; 3]]) -> usize {
-    let (step, said) = said(kernel);
-    let row = recorded.iter().find(|row| row[0] == format!("{name}: {step}") && row[1] == said);
+    let (step, summarize) = summarize(kernel);
+    let row = recorded.iter().find(|row| row[0] == format!("{name}: {step}") && row[1] == summarize);
     match row {
-        None => kernel.answers.len(),
+        None => kernel.responses.len(),
         Some([_, _, ours]) => {
             let packets = ours.split_once("; ").map_or(ours.as_str(), |(_, packets)| packets);
             if packets == "nothing" { 0 } else { packets.split(", ").count() }
@@ -55,11 +55,11 @@ fn expectation(name: &str, kernel: &Step, recorded: &[[String; 3]]) -> usize {
 }
 
 /// What a step showed: its name without what the program answered, and that with the packets.
-fn said(step: &Step) -> (String, String) {
-    let packets = if step.answers.is_empty() { "nothing".to_owned() } else { step.answers.join(", ") };
+fn summarize(step: &Step) -> (String, String) {
+    let packets = if step.responses.is_empty() { "nothing".to_owned() } else { step.responses.join(", ") };
     match step.what.split_once(": ") {
         None => (step.what.clone(), packets),
-        Some((command, answer)) => (command.to_owned(), format!("{answer}; {packets}")),
+        Some((command, response)) => (command.to_owned(), format!("{response}; {packets}")),
     }
 }
 
@@ -73,7 +73,7 @@ fn differences(family: Family) -> BTreeSet<String> {
     for ((name, _), (kernel, ours)) in cases::all().into_iter().zip(kernel.iter().zip(&ours)) {
         assert_eq!(kernel.len(), ours.len(), "{name}: as many steps");
         for (kernel, ours) in kernel.iter().zip(ours).filter(|(kernel, ours)| kernel != ours) {
-            let ((step, kernel), (_, ours)) = (said(kernel), said(ours));
+            let ((step, kernel), (_, ours)) = (summarize(kernel), summarize(ours));
             let row = [format!("{name}: {step}"), kernel, ours];
             unseen.retain(|seen| *seen != row);
             if !known.contains(&row) {
@@ -106,12 +106,12 @@ fn compare(family: Family) {
 
 #[test]
 #[ignore = "needs a machine that isn't too busy: make differential"]
-fn raw_packets_are_answered_as_by_linux_over_ipv4() {
+fn responses_match_linux_over_ipv4() {
     compare(Family::V4);
 }
 
 #[test]
 #[ignore = "needs a machine that isn't too busy: make differential"]
-fn raw_packets_are_answered_as_by_linux_over_ipv6() {
+fn responses_match_linux_over_ipv6() {
     compare(Family::V6);
 }

@@ -195,7 +195,7 @@ pub fn echo(source: IpAddr, destination: IpAddr, number: u16) -> Vec<u8> {
 
 /// A packet that came back.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct Response {
     pub source: IpAddr,
     pub destination: IpAddr,
     pub bytes: Vec<u8>,
@@ -235,9 +235,9 @@ pub struct Options {
     pub unknown: Vec<u8>,
 }
 
-impl Answer {
+impl Response {
     /// `None` for what isn't a whole IP packet.
-    pub fn parse(bytes: &[u8]) -> Option<Answer> {
+    pub fn parse(bytes: &[u8]) -> Option<Response> {
         let (source, destination, protocol, payload, traffic_class): (IpAddr, IpAddr, _, Vec<u8>, u8) =
             match bytes.first()? >> 4 {
                 4 => {
@@ -265,7 +265,7 @@ impl Answer {
             },
             other => Kind::Other(other.0),
         };
-        Some(Answer { source, destination, bytes: bytes.to_vec(), kind })
+        Some(Response { source, destination, bytes: bytes.to_vec(), kind })
     }
 }
 

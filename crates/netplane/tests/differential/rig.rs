@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 use sys::epoll::{Epoll, Events, Interest};
 use sys::netns::{NetNamespace, remove_named};
 
-use super::packet::{Answer, Kind, echo};
+use super::packet::{Kind, Response, echo};
 
 /// How long anything may take on a busy machine before it counts as not happening.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stack {
@@ -52,7 +52,7 @@ pub struct Rig {
     epoll: Epoll,
     actor: Child,
     commands: ChildStdin,
-    answers: BufReader<ChildStdout>,
+    responses: BufReader<ChildStdout>,
 }
 
 impl Rig {
@@ -101,11 +101,11 @@ impl Rig {
             }
         }
         // What the kernel does it has done when the command comes; ours gets as long as a busy machine may take.
-        let patience = if stack == Stack::Kernel { "2" } else { "30" };
-        command.args(["python3", &script, patience]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let timeout = if stack == Stack::Kernel { "2" } else { "30" };
+        command.args(["python3", &script, timeout]).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut actor = command.spawn().expect("the program starts");
         let commands = actor.stdin.take().expect("piped");
-        let answers = BufReader::new(actor.stdout.take().expect("piped"));
+        let responses = BufReader::new(actor.stdout.take().expect("piped"));
         let epoll = Epoll::new().expect("epoll");
         epoll.add(tun.as_fd(), 0, Interest::IN).expect("epoll");
         let mut rig = Rig {
@@ -120,7 +120,7 @@ impl Rig {
             epoll,
             actor,
             commands,
-            answers,
+            responses,
         };
         // The first answer says that the program and everything under it is there.
         let family = rig.family_name();
@@ -147,7 +147,7 @@ impl Rig {
     pub fn call(&mut self, command: &str) -> String {
         self.commands.write_all(format!("{command}\n").as_bytes()).expect("the program lives");
         let mut line = String::new();
-        self.answers.read_line(&mut line).expect("the program answers");
+        self.responses.read_line(&mut line).expect("the program answers");
         assert!(!line.is_empty(), "{:?}: the program ended at {command}", self.stack);
         line.trim_end().to_owned()
     }
@@ -159,10 +159,10 @@ impl Rig {
 
     /// What has come back, when nothing more will: the program's host has answered everything that came before. Of
     /// answers that `counts` says matter, at least `least` are waited for, so long.
-    pub fn collect(&mut self, least: usize, patience: Duration, counts: impl Fn(&Answer) -> bool) -> Vec<Answer> {
-        let mut found: Vec<Answer> = Vec::new();
-        let deadline = Instant::now() + patience;
-        let enough = |found: &[Answer]| found.iter().filter(|answer| counts(answer)).count() >= least;
+    pub fn collect(&mut self, least: usize, timeout: Duration, counts: impl Fn(&Response) -> bool) -> Vec<Response> {
+        let mut found: Vec<Response> = Vec::new();
+        let deadline = Instant::now() + timeout;
+        let enough = |found: &[Response]| found.iter().filter(|response| counts(response)).count() >= least;
         while !enough(&found) && Instant::now() < deadline {
             found.extend(self.next(Duration::from_millis(20)));
         }
@@ -172,25 +172,25 @@ impl Rig {
             self.inject(&echo(self.fence, self.server, self.fences));
             loop {
                 match self.next(Duration::from_millis(20)) {
-                    Some(Answer { kind: Kind::EchoReply(number), .. }) if number == self.fences => break,
-                    Some(answer) => found.push(answer),
-                    None => assert!(Instant::now() < deadline + PATIENCE, "{:?} does not answer", self.stack),
+                    Some(Response { kind: Kind::EchoReply(number), .. }) if number == self.fences => break,
+                    Some(response) => found.push(response),
+                    None => assert!(Instant::now() < deadline + TIMEOUT, "{:?} does not answer", self.stack),
                 }
             }
         }
         found
     }
 
-    fn next(&mut self, patience: Duration) -> Option<Answer> {
+    fn next(&mut self, timeout: Duration) -> Option<Response> {
         let mut buffer = [0; 65_536];
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         loop {
             match self.tun.read(&mut buffer) {
                 Ok(length) => {
-                    let answer = Answer::parse(&buffer[..length]);
+                    let response = Response::parse(&buffer[..length]);
                     // The kernel's own business on the device, such as looking for routers, is none of ours.
-                    if let Some(answer) = answer.filter(|answer| answer.source == self.server) {
-                        return Some(answer);
+                    if let Some(response) = response.filter(|response| response.source == self.server) {
+                        return Some(response);
                     }
                 }
                 Err(_) if Instant::now() >= deadline => return None,

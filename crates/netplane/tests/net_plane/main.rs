@@ -90,17 +90,17 @@ fn program(name: &str) -> String {
 }
 
 /// Runs to the end, or fails the test.
-fn finish(mut command: Command, patience: Duration) -> Output {
+fn finish(mut command: Command, timeout: Duration) -> Output {
     let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("spawn");
     let pid = child.id();
     let (sender, receiver) = std::sync::mpsc::channel();
     let thread = std::thread::spawn(move || sender.send(child.wait_with_output()));
-    match receiver.recv_timeout(patience) {
+    match receiver.recv_timeout(timeout) {
         Ok(output) => output.expect("wait"),
         Err(_) => {
             let _ = Command::new("kill").args(["-9", &pid.to_string()]).status();
             let _ = thread.join();
-            panic!("{command:?} took longer than {patience:?}");
+            panic!("{command:?} took longer than {timeout:?}");
         }
     }
 }
@@ -118,18 +118,18 @@ fn sockets_behave_like_the_kernels() {
     let lab = Lab::new("semantics");
     let script = program("semantics.py");
     let arguments = [script.as_str(), "127.0.0.1"];
-    let patience = Duration::from_secs(400);
-    let native = text(&finish(lab.command(&lab.client, Path::new("python3"), &arguments), patience));
+    let timeout = Duration::from_secs(400);
+    let native = text(&finish(lab.command(&lab.client, Path::new("python3"), &arguments), timeout));
     let job = ["python3", &script, "127.0.0.1"];
-    let plane = text(&finish(lab.job(&job), patience));
+    let plane = text(&finish(lab.job(&job), timeout));
     assert_same(&native, &plane, "under the net plane");
     let mut swapped = lab.job(&job);
     swapped.env("NETPLANE_SWAP", "1");
-    let swapped = text(&finish(swapped, patience));
+    let swapped = text(&finish(swapped, timeout));
     assert_same(&native, &swapped, "with every socket frozen and thawed at each step");
     let mut routed = lab.job(&job);
     routed.env("NETPLANE_SWAP", "1").env("NETPLANE_HOME", "1");
-    let routed = text(&finish(routed, patience));
+    let routed = text(&finish(routed, timeout));
     let native = without_urgent(&native);
     assert_same(&native, &routed, "with the sockets left at home, taken on from there and brought along in turn");
 }
@@ -160,17 +160,17 @@ fn assert_same(expected: &str, found: &str, how: &str) {
 /// Memory that is lent to a program's socket isn't written again before the program has read it.
 #[test]
 fn readers_get_what_was_sent() {
-    read_in_all_ways("readers", &["all", "odd", "peek", "slow", "late"]);
+    run_readers("readers", &["all", "odd", "peek", "slow", "late"]);
 }
 
 /// Nor while it is in a pipe that a program spliced it into.
 #[test]
 fn readers_that_splice_get_what_was_sent() {
-    read_in_all_ways("splice", &["all", "splice", "slow"]);
-    read_in_all_ways("sendfile", &["all", "sendfile", "late"]);
+    run_readers("splice", &["all", "splice", "slow"]);
+    run_readers("sendfile", &["all", "sendfile", "late"]);
 }
 
-fn read_in_all_ways(test: &str, kinds: &[&str]) {
+fn run_readers(test: &str, kinds: &[&str]) {
     const BYTES: &str = "40000000";
     let lab = Lab::new(test);
     let script = program("readers.py");
@@ -194,13 +194,13 @@ fn read_in_all_ways(test: &str, kinds: &[&str]) {
 fn every_byte_comes_back() {
     let lab = Lab::new("stress");
     let script = program("stress.py");
-    let patience = Duration::from_secs(120);
+    let timeout = Duration::from_secs(120);
     {
         let mut job = lab.job(&["python3", &script, "serve", "7777"]);
         job.env("NETPLANE_PREVIEW", "1");
         let _server = serving(job);
         let drive = [script.as_str(), "drive", "10.77.0.5", "7777", "1", "200"];
-        let driven = finish(lab.command(&lab.client, Path::new("python3"), &drive), patience);
+        let driven = finish(lab.command(&lab.client, Path::new("python3"), &drive), timeout);
         assert!(driven.status.success(), "{}", String::from_utf8_lossy(&driven.stdout));
     }
     let serve = [script.as_str(), "serve", "7777"];
@@ -210,7 +210,7 @@ fn every_byte_comes_back() {
     while lab_has_device(&lab) && Instant::now() < until {
         std::thread::sleep(Duration::from_millis(20));
     }
-    let driven = finish(lab.job(&["python3", &script, "drive", "10.99.0.2", "7777", "2", "200"]), patience);
+    let driven = finish(lab.job(&["python3", &script, "drive", "10.99.0.2", "7777", "2", "200"]), timeout);
     assert!(driven.status.success(), "{}", String::from_utf8_lossy(&driven.stdout));
 }
 
@@ -247,7 +247,7 @@ fn small_buffers_do_not_stall() {
 /// What a move tells of the sockets before its freeze doesn't depend on their programs' ends, which the programs go on using: with
 /// unread bytes in it, one may be read the next moment, or be on its way from process to process as here.
 #[test]
-fn sockets_in_use_are_told() {
+fn sockets_in_use_can_be_precopied() {
     const PASS_ON: &str = "
 import select, socket, time
 listener = socket.create_server(('', 7300))
@@ -266,7 +266,7 @@ connection.sendall(connection.recv(100))
     job.env("NETPLANE_PREVIEW", "1");
     let _server = serving(job);
     let client = sys::netns::NetNamespace::open_named(&lab.client).expect("the client's namespace");
-    let connect = || connect_patiently("10.77.0.5:7300".parse().expect("an address"));
+    let connect = || connect_with_timeout("10.77.0.5:7300".parse().expect("an address"));
     echo(&mut client.run(connect).expect("connect"));
 }
 
@@ -293,7 +293,7 @@ orders.recv(1)
     let lab = Lab::new("closes");
     let _server = serving(lab.job(&["python3", "-c", CLOSE_IN_TURN]));
     let client = sys::netns::NetNamespace::open_named(&lab.client).expect("the client's namespace");
-    let connect = |port: u16| client.run(move || connect_patiently(([10, 77, 0, 5], port).into()));
+    let connect = |port: u16| client.run(move || connect_with_timeout(([10, 77, 0, 5], port).into()));
     let [mut orders, _accepted, mut waiting] = [7400, 7402, 7403].map(|port| connect(port).expect("connect"));
     // One that never had a client, and one from which only a child has accepted.
     for port in [7401, 7402] {
@@ -306,7 +306,7 @@ orders.recv(1)
 
 /// Who is connected is served on in a flood of segments from nowhere, and who comes anew gets in.
 #[test]
-fn a_flood_keeps_nobody_out() {
+fn clients_are_served_during_a_flood() {
     const ECHO: &str = "
 import socket, threading
 def serve(connection):
@@ -322,7 +322,7 @@ while True:
     let _server = serving(lab.job(&["python3", "-c", ECHO]));
 
     let client = sys::netns::NetNamespace::open_named(&lab.client).expect("the client's namespace");
-    let connect = || client.run(|| connect_patiently("10.77.0.5:7200".parse().expect("an address")));
+    let connect = || client.run(|| connect_with_timeout("10.77.0.5:7200".parse().expect("an address")));
     let mut before = connect().expect("connect without a flood");
     echo(&mut before);
     let script = program("flood.py");
@@ -353,10 +353,10 @@ fn serving(mut command: Command) -> Running {
     running
 }
 
-fn connect_patiently(address: std::net::SocketAddr) -> std::io::Result<std::net::TcpStream> {
-    const PATIENCE: Duration = Duration::from_secs(60);
-    let stream = std::net::TcpStream::connect_timeout(&address, PATIENCE)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+fn connect_with_timeout(address: std::net::SocketAddr) -> std::io::Result<std::net::TcpStream> {
+    const TIMEOUT: Duration = Duration::from_secs(60);
+    let stream = std::net::TcpStream::connect_timeout(&address, TIMEOUT)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     Ok(stream)
 }
 

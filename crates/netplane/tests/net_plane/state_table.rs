@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::{Lab, finish, program, text};
 
-const PATIENCE: Duration = Duration::from_secs(500);
+const TIMEOUT: Duration = Duration::from_secs(500);
 
 const READS: &[&str] = &[
     "read",
@@ -101,8 +101,8 @@ fn compare(test: &str, words: &[&str], prepare: impl Fn(&mut Command)) {
     let mut job = lab.job(&[&["python3"], &arguments[..]].concat());
     prepare(&mut job);
     let (native, job) = std::thread::scope(|scope| {
-        let native = scope.spawn(|| finish(native, PATIENCE));
-        let job = finish(job, PATIENCE);
+        let native = scope.spawn(|| finish(native, TIMEOUT));
+        let job = finish(job, TIMEOUT);
         (native.join().expect("the native run"), job)
     });
     let (native, job) = (text(&native), text(&job));
@@ -122,18 +122,18 @@ fn compare(test: &str, words: &[&str], prepare: impl Fn(&mut Command)) {
 }
 
 #[test]
-fn calls_answer_in_each_state_as_on_linux() {
+fn calls_match_linux_in_each_state() {
     compare("table", &[], |_| {});
 }
 
 /// A process with an epoll instance gets its sockets in another way.
 #[test]
-fn calls_answer_in_each_state_with_an_epoll_instance() {
+fn calls_match_linux_with_an_epoll_instance() {
     compare("epoll", &["epoll", "v4", "nonblocking"], |_| {});
 }
 
 #[test]
-fn calls_answer_in_each_state_after_a_move() {
+fn calls_match_linux_after_a_migration() {
     compare("moved", &["nonblocking"], |job| {
         job.env("NETPLANE_SWAP", "1");
     });

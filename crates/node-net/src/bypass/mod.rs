@@ -38,6 +38,10 @@ use self::Arithmetic::{Add, And, Set, ShiftLeft, ShiftRight, Subtract, Xor};
 use self::Condition::{AtLeast, Equal, Greater, NotEqual};
 use self::Register::{R0, R1, R2, R3, R4, R5, R6, R7, R8, R10};
 
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::compat::{CARRIED_METRIC, FOLLOW_METRIC};
+
 /// Metric of a further route out of a job's TUN device, which exists while the job's addresses are announced here:
 /// neighbours may be told that the addresses are here.
 pub const ANNOUNCED_METRIC: u32 = 49;
@@ -45,10 +49,10 @@ pub const ANNOUNCED_METRIC: u32 = 49;
 /// metric when asked for metric 0, and so might delete the daemon's.
 pub const OWN_METRIC: u32 = 50;
 /// Metric of the route via the owner's node, kept by every node's daemon.
-pub const FOLLOW_METRIC: u32 = 100;
+pub const REMOTE_METRIC: u32 = 100;
 /// Metric of a further route via the owner's node, on the node that tells its neighbours that the address is here,
 /// because the owner's node is on another link.
-pub const CARRIED_METRIC: u32 = 99;
+pub const PROXY_METRIC: u32 = 99;
 
 /// The programs' place among those of a device. Programs with a lower number see the packets before, so an
 /// administrator's can drop some.
@@ -56,11 +60,11 @@ pub const PRIORITY: u16 = 7070;
 /// What `tc filter show` calls the programs.
 const NAME: &str = "migd";
 /// Index of the loopback device in every network namespace.
-const LOOPBACK: i32 = 1;
+const LOOPBACK_IFINDEX: i32 = 1;
 
-const ETHERNET: i32 = 14;
+const ETH_HLEN: i32 = 14;
 /// `TC_ACT_UNSPEC`: the next program decides, and after the last one the network stack gets the packet.
-const NEXT: i32 = -1;
+const TC_ACT_UNSPEC: i32 = -1;
 const PACKET_HOST: i32 = 0;
 const PACKET_OTHERHOST: i32 = 3;
 const IPPROTO_TCP: i32 = 6;
@@ -68,34 +72,34 @@ const IPPROTO_ICMPV6: i32 = 58;
 const NEIGHBOUR_SOLICITATION: i32 = 135;
 const NEIGHBOUR_ADVERTISEMENT: i32 = 136;
 /// `BPF_FIB_LKUP_RET_NO_NEIGH`: there is a route, and the neighbour's hardware address isn't known yet.
-const NO_NEIGHBOUR: i32 = 7;
+const BPF_FIB_LKUP_RET_NO_NEIGH: i32 = 7;
 /// `BPF_F_RECOMPUTE_CSUM`
-const UPDATE_CHECKSUM: i32 = 1;
+const BPF_F_RECOMPUTE_CSUM: i32 = 1;
 
 // The program's stack, by offsets from its end. First `struct bpf_fib_lookup`:
-const ROUTE: i16 = -64;
-const ROUTE_LEN: i32 = 64;
-const ROUTE_TOTAL_LENGTH: i16 = ROUTE + 6;
-const ROUTE_DEVICE: i16 = ROUTE + 8;
-const ROUTE_METRIC: i16 = ROUTE + 12;
-const ROUTE_SOURCE: i16 = ROUTE + 16;
-const ROUTE_DESTINATION: i16 = ROUTE + 32;
+const FIB: i16 = -64;
+const FIB_LEN: i32 = 64;
+const FIB_TOT_LEN: i16 = FIB + 6;
+const FIB_IFINDEX: i16 = FIB + 8;
+const FIB_RT_METRIC: i16 = FIB + 12;
+const FIB_SRC: i16 = FIB + 16;
+const FIB_DST: i16 = FIB + 32;
 /// `struct bpf_redir_neigh`
-const HOP: i16 = -88;
-const HOP_LEN: i32 = 20;
+const NEIGH: i16 = -88;
+const NEIGH_LEN: i32 = 20;
 /// A frame to answer. It begins two bytes later, so that the addresses in it are aligned.
 const FRAME: i16 = -176;
 const FRAME_START: i16 = FRAME + 2;
 
 /// Lets an uplink, or another device through which packets for jobs come, pass them on, for jobs in `networks`. If it
-/// `answers`, it also answers neighbours who ask for the addresses of jobs that are announced here. Replaces what
+/// `replies`, it also answers neighbours who ask for the addresses of jobs that are announced here. Replaces what
 /// was attached before.
 ///
 /// # Errors
 /// The kernel refuses the program (it needs Linux 5.10), or the device is gone.
-pub fn attach_to_uplink(netlink: &mut Netlink, uplink: &Link, networks: &[Network], answers: bool) -> io::Result<()> {
-    let answers_with = uplink.ethernet.filter(|_| answers);
-    let program = entrance_program(uplink, networks, answers_with, &[]).load_classifier()?;
+pub fn attach_to_uplink(netlink: &mut Netlink, uplink: &Link, networks: &[Network], replies: bool) -> io::Result<()> {
+    let reply_mac = uplink.ethernet.filter(|_| replies);
+    let program = ingress_program(uplink, networks, reply_mac, &[]).load_classifier()?;
     netlink.attach_classifier(uplink.index, PRIORITY, NAME, &program)
 }
 
@@ -105,7 +109,7 @@ pub fn attach_to_uplink(netlink: &mut Netlink, uplink: &Link, networks: &[Networ
 /// # Errors
 /// As [`attach_to_uplink`].
 pub fn attach_to_tunnel(netlink: &mut Netlink, tunnel: &Link, networks: &[Network], uplinks: &[u32]) -> io::Result<()> {
-    let program = entrance_program(tunnel, networks, None, uplinks).load_classifier()?;
+    let program = ingress_program(tunnel, networks, None, uplinks).load_classifier()?;
     netlink.attach_classifier(tunnel.index, PRIORITY, NAME, &program)
 }
 
@@ -169,8 +173,8 @@ const ARP: u16 = 0x0806;
 
 /// The programs keep nothing in registers for long: `R7` and `R8` are each step's own. What jobs send through this device
 /// leaves out of the devices `out`.
-fn entrance_program(uplink: &Link, networks: &[Network], answers_with: Option<[u8; 6]>, out: &[u32]) -> Assembler {
-    let start = if uplink.ethernet.is_some() { ETHERNET } else { 0 };
+fn ingress_program(uplink: &Link, networks: &[Network], reply_mac: Option<[u8; 6]>, out: &[u32]) -> Assembler {
+    let start = if uplink.ethernet.is_some() { ETH_HLEN } else { 0 };
     let mut code = Assembler::new();
     let mut next = Vec::new();
     // Such a packet belongs to the VLAN's device.
@@ -183,43 +187,43 @@ fn entrance_program(uplink: &Link, networks: &[Network], answers_with: Option<[u
     let mut branch = |wanted: bool, kind: u16| wanted.then(|| code.jump_if(Equal, R7, i32::from(kind.to_be())));
     let v4 = branch(has(true), V4.ethertype);
     let v6 = branch(has(false), V6.ethertype);
-    let arp = branch(has(true) && answers_with.is_some(), ARP);
+    let arp = branch(has(true) && reply_mac.is_some(), ARP);
     next.push(code.jump());
 
     if let Some(v4) = v4 {
         code.land([v4]);
         next.push(code.jump_if(NotEqual, R8, PACKET_HOST));
-        pass_on_for_jobs(&mut code, &mut next, &V4, start, networks, out);
+        forward_job_traffic(&mut code, &mut next, &V4, start, networks, out);
     }
     if let Some(v6) = v6 {
         code.land([v6]);
-        if let Some(address) = answers_with {
+        if let Some(address) = reply_mac {
             code.load_packet(Size::Byte, None, start + V6.next_protocol);
             let other = code.jump_if(NotEqual, R0, IPPROTO_ICMPV6);
             code.load_packet(Size::Byte, None, start + 40);
             let other_message = code.jump_if(NotEqual, R0, NEIGHBOUR_SOLICITATION);
             next.push(code.jump_if(AtLeast, R8, PACKET_OTHERHOST));
             match_networks(&mut code, &mut next, networks, false, start + 48);
-            answer_solicitation(&mut code, &mut next, uplink.index, address);
+            reply_to_solicitation(&mut code, &mut next, uplink.index, address);
             code.land([other, other_message]);
         }
         next.push(code.jump_if(NotEqual, R8, PACKET_HOST));
-        pass_on_for_jobs(&mut code, &mut next, &V6, start, networks, out);
+        forward_job_traffic(&mut code, &mut next, &V6, start, networks, out);
     }
-    if let (Some(arp), Some(address)) = (arp, answers_with) {
+    if let (Some(arp), Some(address)) = (arp, reply_mac) {
         code.land([arp]);
         next.push(code.jump_if(AtLeast, R8, PACKET_OTHERHOST));
         match_networks(&mut code, &mut next, networks, true, start + 24);
-        answer_arp(&mut code, &mut next, uplink.index, address);
+        reply_to_arp(&mut code, &mut next, uplink.index, address);
     }
     code.land(next);
-    code.finish(NEXT);
+    code.finish(TC_ACT_UNSPEC);
     code
 }
 
 /// Sends packets to jobs on, and has those from a job come from where its route leads, if that is here. Others leave out
 /// of the devices `out`.
-fn pass_on_for_jobs(
+fn forward_job_traffic(
     code: &mut Assembler,
     next: &mut Vec<Jump>,
     header: &Header,
@@ -227,28 +231,28 @@ fn pass_on_for_jobs(
     networks: &[Network],
     out: &[u32],
 ) {
-    const INGRESS: i32 = 1;
+    const BPF_F_INGRESS: i32 = 1;
     let v4 = header.family == V4.family;
     let mut others = Vec::new();
     match_networks(code, &mut others, networks, v4, start + header.destination);
-    pass_on(code, next, header, start, &[]);
+    forward(code, next, header, start, &[]);
 
     code.land(others);
     match_networks(code, next, networks, v4, start + header.source);
-    begin_question(code, header.family);
-    copy(code, next, start + header.source, ROUTE_DESTINATION, header.address_len);
-    copy(code, next, start + header.source, ROUTE_SOURCE, header.address_len);
-    ask(code, next);
-    code.load_memory(Width::Word, R7, R10, ROUTE_METRIC);
+    init_fib_params(code, header.family);
+    copy(code, next, start + header.source, FIB_DST, header.address_len);
+    copy(code, next, start + header.source, FIB_SRC, header.address_len);
+    fib_lookup(code, next);
+    code.load_memory(Width::Word, R7, R10, FIB_RT_METRIC);
     let here = [ANNOUNCED_METRIC, OWN_METRIC].map(|metric| code.jump_if(Equal, R7, metric.cast_signed()));
     if out.is_empty() {
         next.push(code.jump());
     } else {
-        pass_on(code, next, header, start, out);
+        forward(code, next, header, start, out);
     }
     code.land(here);
-    code.load_memory(Width::Word, R1, R10, ROUTE_DEVICE);
-    code.apply(Set, R2, INGRESS);
+    code.load_memory(Width::Word, R1, R10, FIB_IFINDEX);
+    code.apply(Set, R2, BPF_F_INGRESS);
     code.call(Function::Redirect);
     code.finish_with_result();
 }
@@ -265,12 +269,12 @@ fn job_program(uplinks: &[u32]) -> Assembler {
     // Multicast and broadcast: the routing table has no answer of its own for them.
     code.load_packet(Size::Byte, None, V4.destination);
     next.push(code.jump_if(AtLeast, R0, 224));
-    pass_on(&mut code, &mut next, &V4, 0, uplinks);
+    forward(&mut code, &mut next, &V4, 0, uplinks);
     code.land([v6]);
-    pass_on(&mut code, &mut next, &V6, 0, uplinks);
+    forward(&mut code, &mut next, &V6, 0, uplinks);
 
     code.land(next);
-    code.finish(NEXT);
+    code.finish(TC_ACT_UNSPEC);
     code
 }
 
@@ -308,77 +312,77 @@ fn match_networks(code: &mut Assembler, next: &mut Vec<Jump>, networks: &[Networ
 }
 
 /// Empties the question to the routing table and fills in what is always the same.
-fn begin_question(code: &mut Assembler, family: i32) {
-    for offset in (0..ROUTE_LEN as i16).step_by(8) {
-        code.store_memory(Width::Double, R10, ROUTE + offset, 0);
+fn init_fib_params(code: &mut Assembler, family: i32) {
+    for offset in (0..FIB_LEN as i16).step_by(8) {
+        code.store_memory(Width::Double, R10, FIB + offset, 0);
     }
-    code.store_memory(Width::Byte, R10, ROUTE, family);
-    code.store_memory(Width::Word, R10, ROUTE_DEVICE, LOOPBACK);
+    code.store_memory(Width::Byte, R10, FIB, family);
+    code.store_memory(Width::Word, R10, FIB_IFINDEX, LOOPBACK_IFINDEX);
 }
 
 /// Sets `to` to an address on the stack.
-fn point(code: &mut Assembler, to: Register, offset: i16) {
+fn stack_address(code: &mut Assembler, to: Register, offset: i16) {
     code.apply(Set, to, R10);
     code.apply(Add, to, i32::from(offset));
 }
 
 /// Copies `len` bytes of the packet to the stack.
 fn copy(code: &mut Assembler, next: &mut Vec<Jump>, from: i32, to: i16, len: i32) {
-    point(code, R3, to);
+    stack_address(code, R3, to);
     code.apply(Set, R4, len);
     code.copy_packet(from);
     next.push(code.jump_if(NotEqual, R0, 0));
 }
 
 /// Asks the routing table; goes on if there is a route.
-fn ask(code: &mut Assembler, next: &mut Vec<Jump>) {
+fn fib_lookup(code: &mut Assembler, next: &mut Vec<Jump>) {
     code.apply(Set, R1, R6);
-    point(code, R2, ROUTE);
-    code.apply(Set, R3, ROUTE_LEN);
+    stack_address(code, R2, FIB);
+    code.apply(Set, R3, FIB_LEN);
     code.apply(Set, R4, 0);
     code.call(Function::FindRoute);
     let found = code.jump_if(Equal, R0, 0);
-    next.push(code.jump_if(NotEqual, R0, NO_NEIGHBOUR));
+    next.push(code.jump_if(NotEqual, R0, BPF_FIB_LKUP_RET_NO_NEIGH));
     code.land([found]);
 }
 
 /// Sends the packet, whose IP header is at `start`, where the routing table says: along routes of migd's, or out of
 /// these devices.
-fn pass_on(code: &mut Assembler, next: &mut Vec<Jump>, header: &Header, start: i32, devices: &[u32]) {
-    begin_question(code, header.family);
-    copy(code, next, start + header.source, ROUTE_SOURCE, header.address_len);
-    copy(code, next, start + header.destination, ROUTE_DESTINATION, header.address_len);
+fn forward(code: &mut Assembler, next: &mut Vec<Jump>, header: &Header, start: i32, devices: &[u32]) {
+    init_fib_params(code, header.family);
+    copy(code, next, start + header.source, FIB_SRC, header.address_len);
+    copy(code, next, start + header.destination, FIB_DST, header.address_len);
     packet_length(code, header, start);
-    code.store_memory(Width::Half, R10, ROUTE_TOTAL_LENGTH, R7);
-    ask(code, next);
-    code.load_memory(Width::Word, R7, R10, ROUTE_DEVICE);
+    code.store_memory(Width::Half, R10, FIB_TOT_LEN, R7);
+    fib_lookup(code, next);
+    code.load_memory(Width::Word, R7, R10, FIB_IFINDEX);
     let out = devices.iter().map(|device| code.jump_if(Equal, R7, device.cast_signed())).collect::<Vec<_>>();
-    code.load_memory(Width::Word, R7, R10, ROUTE_METRIC);
+    code.load_memory(Width::Word, R7, R10, FIB_RT_METRIC);
     let here = [ANNOUNCED_METRIC, OWN_METRIC].map(|metric| code.jump_if(Equal, R7, metric.cast_signed()));
-    let elsewhere = code.jump_if(Equal, R7, CARRIED_METRIC.cast_signed());
-    next.push(code.jump_if(NotEqual, R7, FOLLOW_METRIC.cast_signed()));
+    let elsewhere = code.jump_if(Equal, R7, PROXY_METRIC.cast_signed());
+    next.push(code.jump_if(NotEqual, R7, REMOTE_METRIC.cast_signed()));
     code.land([elsewhere]);
     // Two nodes may take each other for the job's node for a moment: the packet must not circle for ever.
-    lower_hop_limit(code, next, header, start);
+    decrement_hop_limit(code, next, header, start);
     code.land(here);
     code.land(out);
-    code.load_memory(Width::Byte, R7, R10, ROUTE);
-    code.store_memory(Width::Word, R10, HOP, R7);
+    code.load_memory(Width::Byte, R7, R10, FIB);
+    code.store_memory(Width::Word, R10, NEIGH, R7);
     for offset in (0..16).step_by(4) {
-        code.load_memory(Width::Word, R7, R10, ROUTE_DESTINATION + offset);
-        code.store_memory(Width::Word, R10, HOP + 4 + offset, R7);
+        code.load_memory(Width::Word, R7, R10, FIB_DST + offset);
+        code.store_memory(Width::Word, R10, NEIGH + 4 + offset, R7);
     }
     if start == 0 {
         // The next function expects an Ethernet header, whatever is in it.
         code.apply(Set, R1, R6);
-        code.apply(Set, R2, ETHERNET);
+        code.apply(Set, R2, ETH_HLEN);
         code.apply(Set, R3, 0);
         code.call(Function::AddHead);
         next.push(code.jump_if(NotEqual, R0, 0));
     }
-    code.load_memory(Width::Word, R1, R10, ROUTE_DEVICE);
-    point(code, R2, HOP);
-    code.apply(Set, R3, HOP_LEN);
+    code.load_memory(Width::Word, R1, R10, FIB_IFINDEX);
+    stack_address(code, R2, NEIGH);
+    code.apply(Set, R3, NEIGH_LEN);
     code.apply(Set, R4, 0);
     code.call(Function::RedirectToNeighbour);
     code.finish_with_result();
@@ -414,7 +418,7 @@ fn packet_length(code: &mut Assembler, header: &Header, start: i32) {
 }
 
 /// Lowers the packet's hop limit, unless that would end the packet.
-fn lower_hop_limit(code: &mut Assembler, next: &mut Vec<Jump>, header: &Header, start: i32) {
+fn decrement_hop_limit(code: &mut Assembler, next: &mut Vec<Jump>, header: &Header, start: i32) {
     let at = start + header.hop_limit;
     // In IPv4 with the byte behind it, since the header's checksum is a sum of such pairs.
     let (width, len) = if header.family == libc::AF_INET { (Width::Half, 2) } else { (Width::Byte, 1) };
@@ -434,14 +438,14 @@ fn lower_hop_limit(code: &mut Assembler, next: &mut Vec<Jump>, header: &Header, 
         code.call(Function::ReplaceIpChecksum);
     }
     // The sum over the whole packet stays the same in IPv4, because the header's checksum has changed as well.
-    store(code, at, FRAME, 1, if header.family == libc::AF_INET { 0 } else { UPDATE_CHECKSUM });
+    store(code, at, FRAME, 1, if header.family == libc::AF_INET { 0 } else { BPF_F_RECOMPUTE_CSUM });
 }
 
 /// Copies bytes from the stack into the packet.
 fn store(code: &mut Assembler, to: i32, from: i16, len: i32, flags: i32) {
     code.apply(Set, R1, R6);
     code.apply(Set, R2, to);
-    point(code, R3, from);
+    stack_address(code, R3, from);
     code.apply(Set, R4, len);
     code.apply(Set, R5, flags);
     code.call(Function::StorePacket);
@@ -449,10 +453,10 @@ fn store(code: &mut Assembler, to: i32, from: i16, len: i32, flags: i32) {
 
 /// Goes on if the address that was written into the question belongs to a job that is announced here, or whose packets
 /// this node carries to another link.
-fn ask_whether_announced(code: &mut Assembler, next: &mut Vec<Jump>) {
-    ask(code, next);
-    code.load_memory(Width::Word, R7, R10, ROUTE_METRIC);
-    let carried = code.jump_if(Equal, R7, CARRIED_METRIC.cast_signed());
+fn require_announced(code: &mut Assembler, next: &mut Vec<Jump>) {
+    fib_lookup(code, next);
+    code.load_memory(Width::Word, R7, R10, FIB_RT_METRIC);
+    let carried = code.jump_if(Equal, R7, PROXY_METRIC.cast_signed());
     next.push(code.jump_if(NotEqual, R7, ANNOUNCED_METRIC.cast_signed()));
     code.land([carried]);
 }
@@ -473,7 +477,7 @@ fn put_address(code: &mut Assembler, at: i16, address: [u8; 6]) {
 
 /// Sends the frame on the stack back through the device by which the packet came.
 fn send_back(code: &mut Assembler, device: u32, len: i32) {
-    store(code, 0, FRAME_START, len, UPDATE_CHECKSUM);
+    store(code, 0, FRAME_START, len, BPF_F_RECOMPUTE_CSUM);
     code.apply(Set, R1, device.cast_signed());
     code.apply(Set, R2, 0);
     code.call(Function::Redirect);
@@ -481,7 +485,7 @@ fn send_back(code: &mut Assembler, device: u32, len: i32) {
 }
 
 /// Answers an ARP request (RFC 826) for a job's address. The offsets are those of the Ethernet frame.
-fn answer_arp(code: &mut Assembler, next: &mut Vec<Jump>, device: u32, address: [u8; 6]) {
+fn reply_to_arp(code: &mut Assembler, next: &mut Vec<Jump>, device: u32, address: [u8; 6]) {
     const LEN: i32 = 42;
     /// For an IPv4 address, on Ethernet; then the operation.
     const REQUEST: [u8; 8] = [0, 1, 8, 0, 6, 4, 0, 1];
@@ -499,9 +503,9 @@ fn answer_arp(code: &mut Assembler, next: &mut Vec<Jump>, device: u32, address: 
     code.apply(Add, R8, R7);
     code.load_memory(Width::Word, R7, R10, target_ip);
     next.push(code.jump_if(Equal, R7, R8));
-    begin_question(code, libc::AF_INET);
-    code.store_memory(Width::Word, R10, ROUTE_DESTINATION, R7);
-    ask_whether_announced(code, next);
+    init_fib_params(code, libc::AF_INET);
+    code.store_memory(Width::Word, R10, FIB_DST, R7);
+    require_announced(code, next);
     code.load_memory(Width::Word, R8, R10, target_ip);
     move_halves(code, sender, to, 6);
     move_halves(code, sender, target, 10);
@@ -515,7 +519,7 @@ fn answer_arp(code: &mut Assembler, next: &mut Vec<Jump>, device: u32, address: 
 }
 
 /// Answers a neighbour solicitation (RFC 4861 sections 4.3 and 4.4) for a job's address.
-fn answer_solicitation(code: &mut Assembler, next: &mut Vec<Jump>, device: u32, address: [u8; 6]) {
+fn reply_to_solicitation(code: &mut Assembler, next: &mut Vec<Jump>, device: u32, address: [u8; 6]) {
     /// Without and with the option that holds a hardware address.
     const SHORT: i32 = 78;
     const LEN: i32 = 86;
@@ -529,17 +533,17 @@ fn answer_solicitation(code: &mut Assembler, next: &mut Vec<Jump>, device: u32, 
     let [to, from, length, source, destination] = [0, 6, 18, 22, 38].map(|at| FRAME_START + at);
     let [message, checksum, flags, target, option] = [54, 56, 58, 62, 78].map(|at| FRAME_START + at);
     // A message with another hop limit came through a router.
-    code.load_packet(Size::Byte, None, ETHERNET + V6.hop_limit);
+    code.load_packet(Size::Byte, None, ETH_HLEN + V6.hop_limit);
     next.push(code.jump_if(NotEqual, R0, 255));
     copy(code, next, 0, FRAME_START, SHORT);
-    begin_question(code, V6.family);
+    init_fib_params(code, V6.family);
     for offset in [0, 8] {
         code.load_memory(Width::Double, R7, R10, target + offset);
-        code.store_memory(Width::Double, R10, ROUTE_DESTINATION + offset, R7);
+        code.store_memory(Width::Double, R10, FIB_DST + offset, R7);
         // The kernel finds no route from a link-local address, which most neighbours ask with.
-        code.store_memory(Width::Double, R10, ROUTE_SOURCE + offset, R7);
+        code.store_memory(Width::Double, R10, FIB_SRC + offset, R7);
     }
-    ask_whether_announced(code, next);
+    require_announced(code, next);
     code.store_memory(Width::Word, R10, flags, FLAGS);
     move_halves(code, from, to, 6);
     code.load_memory(Width::Double, R7, R10, source);
@@ -564,7 +568,7 @@ fn answer_solicitation(code: &mut Assembler, next: &mut Vec<Jump>, device: u32, 
 
     code.apply(Set, R1, 0);
     code.apply(Set, R2, 0);
-    point(code, R3, source);
+    stack_address(code, R3, source);
     code.apply(Set, R4, 32 + i32::from(MESSAGE_LEN));
     code.apply(Set, R5, PSEUDO_HEADER);
     code.call(Function::SumChecksum);

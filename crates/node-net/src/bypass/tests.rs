@@ -14,7 +14,7 @@ fn in_new_namespace(test: impl FnOnce() + Send) {
 }
 
 #[test]
-fn the_kernel_takes_the_programs() {
+fn the_verifier_accepts_the_programs() {
     let networks = [("10.77.0.0", 16), ("192.168.7.0", 25), ("fd77::", 64), ("fd78::5", 128)]
         .map(|(address, length)| (address.parse().unwrap(), length));
     in_new_namespace(|| {
@@ -24,10 +24,10 @@ fn the_kernel_takes_the_programs() {
         assert!(!netlink.add_hooks(lo.index).unwrap());
         assert!(!is_attached(&mut netlink, &lo).unwrap());
         for ethernet in [None, Some([2, 0, 0, 0, 0, 9])] {
-            for answers in [false, true] {
+            for replies in [false, true] {
                 let uplink = Link { ethernet, ..lo.clone() };
                 for networks in [&networks[..], &networks[..1], &networks[2..], &[]] {
-                    attach_to_uplink(&mut netlink, &uplink, networks, answers).unwrap();
+                    attach_to_uplink(&mut netlink, &uplink, networks, replies).unwrap();
                 }
             }
         }

@@ -10,7 +10,7 @@
 //!
 //! The device carries packets as long as those of the uplinks, although the datagrams around them are longer: these
 //! travel in fragments. So connections that have begun with long packets go on. Jobs begin new ones with packets that
-//! fit ([`packet_max`]).
+//! fit ([`inner_mtu`]).
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -19,6 +19,10 @@ use api::NodeAddress;
 use sys::netlink::{Hop, Link, Netlink, Vxlan};
 
 use crate::node_settings::set;
+
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::compat::{ethernet_of, keep, packet_max};
 
 /// The device's name. Rules of firewalls for `mig*` hold for it as for the devices of jobs.
 pub const DEVICE: &str = "migtunnel";
@@ -41,7 +45,7 @@ pub struct Tunnel {
 /// The longest packet of which the datagram around it has at most `mtu` bytes, but never less than every IPv6 link must
 /// carry (RFC 8200 section 5).
 #[must_use]
-pub fn packet_max(mtu: u32, node: IpAddr) -> u32 {
+pub fn inner_mtu(mtu: u32, node: IpAddr) -> u32 {
     /// Headers of UDP, VXLAN and Ethernet.
     const INNER: u32 = 8 + 8 + 14;
     const IPV6_LEAST: u32 = 1280;
@@ -53,8 +57,8 @@ pub fn packet_max(mtu: u32, node: IpAddr) -> u32 {
 ///
 /// # Errors
 /// The kernel refuses, as when it has no VXLAN or another program uses the port.
-pub fn keep(netlink: &mut Netlink, tunnel: &Tunnel, mtu: u32) -> io::Result<Link> {
-    let ethernet = ethernet_of(tunnel.local.ip());
+pub fn ensure(netlink: &mut Netlink, tunnel: &Tunnel, mtu: u32) -> io::Result<Link> {
+    let ethernet = mac_address(tunnel.local.ip());
     let found = netlink.links()?.into_iter().find(|link| link.name == DEVICE);
     let is_right = |link: &Link| link.ethernet == Some(ethernet) && link.up;
     let link = match found {
@@ -87,7 +91,7 @@ pub fn keep(netlink: &mut Netlink, tunnel: &Tunnel, mtu: u32) -> io::Result<Link
 
 fn set_nodes(netlink: &mut Netlink, link: &Link, nodes: &[NodeAddress]) -> io::Result<()> {
     let wanted: Vec<_> =
-        nodes.iter().flat_map(|node| hops(node).map(|hop| (hop, ethernet_of(node.peer.ip())))).collect();
+        nodes.iter().flat_map(|node| hops(node).map(|hop| (hop, mac_address(node.peer.ip())))).collect();
     let there = netlink.neighbours(link.index)?;
     for (address, ethernet) in there.iter().filter(|neighbour| !wanted.contains(neighbour)) {
         netlink.delete_neighbour(link.index, *address)?;
@@ -96,7 +100,7 @@ fn set_nodes(netlink: &mut Netlink, link: &Link, nodes: &[NodeAddress]) -> io::R
         }
     }
     for node in nodes {
-        netlink.set_remote(link.index, ethernet_of(node.peer.ip()), node.peer)?;
+        netlink.set_remote(link.index, mac_address(node.peer.ip()), node.peer)?;
     }
     for (address, ethernet) in wanted.into_iter().filter(|neighbour| !there.contains(neighbour)) {
         netlink.set_neighbour(link.index, address, ethernet)?;
@@ -123,7 +127,7 @@ pub fn remove(netlink: &mut Netlink) -> io::Result<()> {
 pub fn hop_to(netlink: &mut Netlink, node: &NodeAddress, address: IpAddr) -> io::Result<Option<Hop>> {
     if let Some(link) = netlink.links()?.into_iter().find(|link| link.name == DEVICE) {
         let inner = hop_within(node, address);
-        if netlink.neighbours(link.index)?.contains(&(inner, ethernet_of(node.peer.ip()))) {
+        if netlink.neighbours(link.index)?.contains(&(inner, mac_address(node.peer.ip()))) {
             return Ok(Some(Hop::Neighbour { device: link.index, address: inner }));
         }
     }
@@ -140,13 +144,13 @@ pub fn hop_within(node: &NodeAddress, address: IpAddr) -> IpAddr {
 
 /// The node's addresses within the tunnel for IPv4 and for IPv6 packets.
 fn hops(node: &NodeAddress) -> [IpAddr; 2] {
-    let v6 = IpAddr::V6(link_local(ethernet_of(node.peer.ip())));
+    let v6 = IpAddr::V6(link_local(mac_address(node.peer.ip())));
     [node.hop_for([0; 4].into()).unwrap_or(v6), v6]
 }
 
 /// A locally administered hardware address that follows from a node's address.
 #[must_use]
-pub fn ethernet_of(node: IpAddr) -> [u8; 6] {
+pub fn mac_address(node: IpAddr) -> [u8; 6] {
     let octets = match node {
         IpAddr::V4(address) => address.octets().to_vec(),
         IpAddr::V6(address) => address.octets().to_vec(),

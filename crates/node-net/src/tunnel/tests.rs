@@ -7,22 +7,22 @@ fn node(name: &str, peer: &str) -> NodeAddress {
 }
 
 #[test]
-fn a_datagram_around_the_longest_packet_is_as_long_as_the_path_allows() {
-    assert_eq!(packet_max(1500, [10, 0, 0, 1].into()), 1450);
-    assert_eq!(packet_max(1500, "fd99::1".parse().unwrap()), 1430);
-    assert_eq!(packet_max(1300, [10, 0, 0, 1].into()), 1280);
+fn the_inner_mtu_leaves_room_for_the_encapsulation() {
+    assert_eq!(inner_mtu(1500, [10, 0, 0, 1].into()), 1450);
+    assert_eq!(inner_mtu(1500, "fd99::1".parse().unwrap()), 1430);
+    assert_eq!(inner_mtu(1300, [10, 0, 0, 1].into()), 1280);
 }
 
 #[test]
 fn hardware_addresses_are_local_and_differ() {
-    let all: std::collections::BTreeSet<_> = (0..=255).map(|last| ethernet_of([10, 99, 0, last].into())).collect();
+    let all: std::collections::BTreeSet<_> = (0..=255).map(|last| mac_address([10, 99, 0, last].into())).collect();
     assert_eq!(all.len(), 256);
     assert!(all.iter().all(|address| address[0] == 2));
     assert_eq!(link_local([2, 0, 0x5e, 0x10, 0x20, 0x30]), "fe80::5eff:fe10:2030".parse::<Ipv6Addr>().unwrap());
 }
 
 #[test]
-fn jobs_are_routed_through_the_tunnel_to_its_nodes_alone() {
+fn only_tunnel_peers_are_routed_through_the_tunnel() {
     let inside = std::thread::spawn(|| {
         sys::namespaces::unshare(sys::namespaces::Namespaces::NETWORK).expect("these tests need root");
         let mut netlink = Netlink::open().unwrap();
@@ -35,9 +35,9 @@ fn jobs_are_routed_through_the_tunnel_to_its_nodes_alone() {
             local: "10.99.0.1:7070".parse().unwrap(),
             nodes: vec![b.clone(), node("d", "10.99.2.4:7070")],
         };
-        let first = keep(&mut netlink, &tunnel, 1500).unwrap();
+        let first = ensure(&mut netlink, &tunnel, 1500).unwrap();
         // As before, and shorter packets through the same device.
-        assert_eq!(keep(&mut netlink, &tunnel, 1400).unwrap().index, first.index);
+        assert_eq!(ensure(&mut netlink, &tunnel, 1400).unwrap().index, first.index);
         assert_eq!(netlink.link(DEVICE).unwrap().mtu, 1400);
         for job in ["10.77.0.5".parse().unwrap(), "fd77::5".parse().unwrap()] {
             let hop = hop_to(&mut netlink, &b, job).unwrap().unwrap();
@@ -46,7 +46,7 @@ fn jobs_are_routed_through_the_tunnel_to_its_nodes_alone() {
         }
         assert_eq!(hop_to(&mut netlink, &c, [10, 77, 0, 5].into()).unwrap(), Some(Hop::Gateway([10, 99, 0, 3].into())));
         tunnel.nodes.remove(0);
-        keep(&mut netlink, &tunnel, 1400).unwrap();
+        ensure(&mut netlink, &tunnel, 1400).unwrap();
         assert_eq!(hop_to(&mut netlink, &b, [10, 77, 0, 5].into()).unwrap(), Some(Hop::Gateway([10, 99, 1, 2].into())));
         remove(&mut netlink).unwrap();
         remove(&mut netlink).unwrap();

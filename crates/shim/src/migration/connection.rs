@@ -51,7 +51,7 @@ impl Frame {
     pub fn obstacles(&self) -> Vec<Obstacle> {
         let explained = match self.message() {
             Ok(Message::Abort(_) | Message::Refuse(_)) => {
-                rmp_serde::from_slice::<Explained>(&self.bytes[HEADER_LEN..]).ok()
+                rmp_serde::from_slice::<ReasonWithObstacles>(&self.bytes[HEADER_LEN..]).ok()
             }
             _ => None,
         };
@@ -61,7 +61,7 @@ impl Frame {
 
 /// A `handoff::message::Reason` with its typed causes.
 #[derive(Serialize, Deserialize)]
-struct Explained {
+struct ReasonWithObstacles {
     reason: String,
     obstacles: Vec<Obstacle>,
 }
@@ -102,8 +102,8 @@ impl Peer {
         let stream = link.get_ref();
         stream.set_nonblocking(false)?;
         stream.set_nodelay(true)?;
-        make_room(stream);
-        ask_for_life(stream)?;
+        enlarge_buffers(stream);
+        enable_keepalive(stream)?;
         let timer = Timer::Hello;
         let duration = limits.duration(timer);
         stream.set_write_timeout(Some(duration))?;
@@ -180,9 +180,9 @@ impl Peer {
     ///
     /// # Errors
     /// As [`Peer::send`].
-    pub fn send_explained(&mut self, message: &Message<'_>, obstacles: &[Obstacle]) -> io::Result<()> {
+    pub fn send_with_obstacles(&mut self, message: &Message<'_>, obstacles: &[Obstacle]) -> io::Result<()> {
         let (Message::Abort(reason) | Message::Refuse(reason)) = message else { return self.send(message) };
-        let explained = Explained { reason: reason.reason.clone(), obstacles: obstacles.to_vec() };
+        let explained = ReasonWithObstacles { reason: reason.reason.clone(), obstacles: obstacles.to_vec() };
         let mut frame = Vec::new();
         handoff::encode_payload(
             message.kind(),
@@ -273,7 +273,7 @@ impl Peer {
 
     /// The frame with which the other side has ended the migration, if it has arrived: the reason for a broken connection. Frames
     /// before it are dropped.
-    pub fn last_words(&mut self) -> Option<Frame> {
+    pub fn final_frame(&mut self) -> Option<Frame> {
         let is_final = |frame: &Frame| {
             matches!(frame.message(), Ok(Message::Abort(_) | Message::Refuse(_) | Message::Committed(_)))
         };
@@ -348,7 +348,7 @@ impl Peer {
 
 /// Lets one side go on while the other is busy with what it has. The kernel's own choice grows too slowly for that: it sees a
 /// reader that pauses.
-fn make_room(stream: &TcpStream) {
+fn enlarge_buffers(stream: &TcpStream) {
     for result in [setsockopt(stream, RcvBufForce, &SOCKET_BYTES), setsockopt(stream, SndBufForce, &SOCKET_BYTES)] {
         if let Err(error) = result {
             tracing::debug!(%error, "the connection keeps its small buffers");
@@ -358,7 +358,7 @@ fn make_room(stream: &TcpStream) {
 
 /// Has the other machine say every second that it is there, even while both shims are busy. A connection that sends nothing ends after five
 /// seconds without an answer; for the others see [`super::liveness`].
-fn ask_for_life(stream: &TcpStream) -> io::Result<()> {
+fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, Duration::from_secs(1))?;
     sockopt::set_tcp_keepintvl(stream, Duration::from_secs(1))?;
@@ -418,7 +418,7 @@ mod tests {
             });
             while source.send_pages(2, 0, &vec![1; 1 << 20]).is_ok() {}
             aborting.join().unwrap();
-            let frame = source.last_words().expect("the reason");
+            let frame = source.final_frame().expect("the reason");
             assert!(matches!(frame.message(), Ok(Message::Abort(abort)) if abort.reason == "the disk is full"));
         }
     }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use api::{ApiError, Checker, DaemonRequest, ErrorKind, FilePlan, HeldFile, JobFile, Obstacle, Survey, Usage};
 use checkpoint::{Source, TreeImage};
 
-use super::{in_words, pack};
+use super::{error_chain, pack};
 use crate::job::Job;
 use crate::{daemon, obstacles};
 
@@ -35,7 +35,7 @@ pub fn survey(job: &Job, plan: &FilePlan) -> anyhow::Result<Survey> {
     settle_all_but_libraries(&mut tree, &survey.files);
     match offer(job, &mut tree) {
         Ok(offer) => (survey.memory_bytes, survey.offer) = (offer.memory_bytes, pack(&offer)?),
-        Err(error) => survey.obstacles.extend(obstacles::of_error(&error, || in_words(&error))),
+        Err(error) => survey.obstacles.extend(obstacles::of_error(&error, || error_chain(&error))),
     }
     Ok(survey)
 }
@@ -80,7 +80,7 @@ impl Files {
     /// Has the daemon send what the job has written during the copy of its memory, so that less is left for the pause.
     pub fn catch_up(&self) {
         let request = DaemonRequest::MoreFiles { job: self.job.clone() };
-        if let Err(error) = daemon::ask_for::<()>(&self.control, &request, RUNNING_TIMEOUT) {
+        if let Err(error) = daemon::request_with_timeout::<()>(&self.control, &request, RUNNING_TIMEOUT) {
             // The last round fails for the same reason, or does the work.
             tracing::warn!(%error, "the files have had no round before the pause");
         }
@@ -90,7 +90,8 @@ impl Files {
     pub fn begin_last_round(&mut self) {
         if self.plan.has_last_round {
             let (control, request) = (self.control.clone(), DaemonRequest::LastFiles { job: self.job.clone() });
-            self.last_round = Some(std::thread::spawn(move || daemon::ask_for(&control, &request, PAUSED_TIMEOUT)));
+            self.last_round =
+                Some(std::thread::spawn(move || daemon::request_with_timeout(&control, &request, PAUSED_TIMEOUT)));
         }
     }
 
@@ -120,7 +121,8 @@ impl Files {
         }
         let Some(files) = late else { return Ok(()) };
         let request = DaemonRequest::LateFiles { job: self.job.clone(), files };
-        let obstacles: Vec<Obstacle> = daemon::ask_for(&self.control, &request, PAUSED_TIMEOUT).map_err(unconfirmed)?;
+        let obstacles: Vec<Obstacle> =
+            daemon::request_with_timeout(&self.control, &request, PAUSED_TIMEOUT).map_err(unconfirmed)?;
         if obstacles.is_empty() { Ok(()) } else { Err(obstacles) }
     }
 }

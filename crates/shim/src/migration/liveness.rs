@@ -10,9 +10,9 @@ use sys::fds::sockets;
 use crate::Shared;
 
 /// How long the other machine may be silent.
-const GONE: Duration = Duration::from_secs(4);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a move may take to begin.
-const BEGINNING: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between two looks.
 const STEP: Duration = Duration::from_millis(500);
 
@@ -21,15 +21,15 @@ pub async fn watch(shared: Arc<Shared>) {
     let mut has_begun = false;
     for step in 0u32.. {
         tokio::time::sleep(STEP).await;
-        match shared.look_at_transfer(|connection| sockets::silence(connection.as_fd())) {
-            Some(Ok(silence)) if silence > GONE => {
+        match shared.with_transfer(|connection| sockets::silence(connection.as_fd())) {
+            Some(Ok(silence)) if silence > SILENCE_TIMEOUT => {
                 tracing::warn!(?silence, "the target's machine doesn't answer any more");
                 // It may have ended by itself just now.
-                let _ = shared.look_at_transfer(|connection| connection.shutdown(Shutdown::Both));
+                let _ = shared.with_transfer(|connection| connection.shutdown(Shutdown::Both));
                 return;
             }
             Some(_) => has_begun = true,
-            None if has_begun || STEP * step > BEGINNING => return,
+            None if has_begun || STEP * step > START_TIMEOUT => return,
             None => {}
         }
     }

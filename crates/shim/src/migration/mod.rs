@@ -26,9 +26,9 @@ use super::commands::{Command, Commands};
 use super::job::{Job, wait_for};
 use api::{ApiError, ErrorKind};
 
-pub use queued_packets::forward_strays;
+pub use queued_packets::forward_queued_packets;
 pub use source::{Outcome, move_out};
-pub use target::{Back, take_back};
+pub use target::{LocalHome, take_back};
 
 /// Where a job's sockets are when a move begins, and whether they stay there.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,28 +41,28 @@ struct SocketsOffer {
 }
 
 /// How long a shim that is to receive a job waits for the connection.
-const CONNECTION_WAIT: Duration = Duration::from_secs(30);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Waits for the connection to the source and receives the job.
 pub fn receive(shared: &std::sync::Arc<Shared>, queue: &mut Commands) -> anyhow::Result<Job> {
     use std::os::fd::AsFd;
-    let until = Instant::now() + CONNECTION_WAIT;
+    let until = Instant::now() + CONNECTION_TIMEOUT;
     loop {
         while let Some(command) = queue.take() {
             match command {
-                Command::Receive { source, stream, line } => {
-                    return target::receive(shared, &source, stream, line);
+                Command::Receive { source, stream, relay } => {
+                    return target::receive(shared, &source, stream, relay);
                 }
                 Command::Cancel | Command::Shutdown => {
                     let error = ApiError::new(ErrorKind::Unavailable, "the move was cancelled before it began");
                     return Err(error.into());
                 }
                 // There is no job to describe or to move yet; a client whose request is dropped gets an error.
-                Command::Line { .. }
-                | Command::Ask { .. }
-                | Command::Record { .. }
+                Command::Relay { .. }
+                | Command::Query { .. }
+                | Command::Capture { .. }
                 | Command::RepairLinks { .. }
-                | Command::GiveUpAddresses
+                | Command::RelinquishAddresses
                 | Command::Signal { .. }
                 | Command::Survey { .. }
                 | Command::MoveOut(_) => {}
@@ -98,7 +98,7 @@ fn undecodable<E: std::fmt::Display>(what: &str) -> impl FnOnce(E) -> io::Error 
 }
 
 /// An error with all its causes in one line.
-fn in_words(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
@@ -124,7 +124,7 @@ mod tests {
 
     /// What only shims read of a move between nodes of the first release (`tests/fixtures/make`); the rest is tested from outside.
     #[test]
-    fn what_the_first_release_said_is_understood() {
+    fn frames_of_the_first_release_decode() {
         for (file, at, stay, output) in [
             ("11-B-A", "B", false, &b"serving\n"[..]),
             ("15-A-B", "A", true, b"serving\n"),
@@ -179,7 +179,7 @@ mod tests {
 
     /// Shims of every release find the fields under these names.
     #[test]
-    fn names_in_the_offer_of_sockets_stay() {
+    fn field_names_of_the_sockets_offer_are_stable() {
         let offer = SocketsOffer { at: "A".into(), sockets_stay: true };
         assert_eq!(serde_json::to_value(offer).unwrap(), serde_json::json!({ "at": "A", "stay": true }));
     }

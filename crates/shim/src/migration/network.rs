@@ -10,18 +10,18 @@ use std::time::Duration;
 use anyhow::Context;
 use checkpoint::{ExternalKey, Preview};
 use netplane::{
-    HomeConnection, LineBoard, NetConfig, NetImage, NetPlane, Precopied, RemoteStackImage, SocketKey, Stock,
+    HomeConnection, NetConfig, NetImage, NetPlane, Precopied, RelayStats, RemoteStackImage, SocketKey, SocketPairPool,
 };
 use node_net::links::Links;
 
 use super::sections::OutputCopy;
 use super::stats::Steps;
-use super::{SocketsOffer, in_words, undecodable};
+use super::{SocketsOffer, error_chain, undecodable};
 use crate::Shared;
 use crate::stdio::{self, Stdio, StdioImage};
 
 /// How long a home may take to send the sockets' image, while the job stands still.
-const FETCH: Duration = Duration::from_secs(8);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Where the job's sockets are when it stops.
 pub enum Origin<'a> {
@@ -30,13 +30,13 @@ pub enum Origin<'a> {
     /// Here, in this plane: the process comes back to them.
     Here(&'a NetPlane),
     /// On a node that keeps them, at the other end of the line.
-    Home { node: String, line: HomeConnection },
+    Home { node: String, relay: HomeConnection },
     /// On a node that sends them here, at the other end of the line.
-    Former { node: String, line: HomeConnection },
+    Former { node: String, relay: HomeConnection },
 }
 
 impl<'a> Origin<'a> {
-    /// Reads the source's offer. `line` leads to the node with the sockets, `plane` has them if they are here.
+    /// Reads the source's offer. `relay` leads to the node with the sockets, `plane` has them if they are here.
     ///
     /// # Errors
     /// A line is missing.
@@ -44,18 +44,18 @@ impl<'a> Origin<'a> {
         offer: SocketsOffer,
         source: &str,
         here: &str,
-        line: Option<HomeConnection>,
+        relay: Option<HomeConnection>,
         plane: Option<&'a NetPlane>,
     ) -> anyhow::Result<Origin<'a>> {
         let SocketsOffer { at: node, sockets_stay } = offer;
         let is_elsewhere = node != here && (sockets_stay || node != source);
-        match (plane, line) {
+        match (plane, relay) {
             (_, None) if is_elsewhere => {
                 anyhow::bail!("there is no line to node {node}, where the job's sockets are")
             }
             (Some(plane), _) => Ok(Origin::Here(plane)),
-            (None, Some(line)) if sockets_stay => Ok(Origin::Home { node, line }),
-            (None, Some(line)) => Ok(Origin::Former { node, line }),
+            (None, Some(relay)) if sockets_stay => Ok(Origin::Home { node, relay }),
+            (None, Some(relay)) => Ok(Origin::Former { node, relay }),
             (None, None) => Ok(Origin::Source),
         }
     }
@@ -68,7 +68,7 @@ pub struct Parts<'a> {
     pub tun: OwnedFd,
     pub listener: OwnedFd,
     /// Sockets made before the freeze.
-    pub stock: Stock,
+    pub pair_pool: SocketPairPool,
     /// Images of sockets that arrived before the freeze.
     pub precopied: Precopied,
     pub output: OutputCopy,
@@ -89,7 +89,7 @@ impl Parts<'_> {
             ExternalKey::Stdio(_) => Err(anyhow::anyhow!("a preview names a standard stream")),
         };
         let keys = preview.slots.iter().map(key).collect::<anyhow::Result<Vec<_>>>()?;
-        let ends = self.stock.make(&keys)?;
+        let ends = self.pair_pool.create_pairs(&keys)?;
         tree.place_early(preview, &ends)?;
         Ok(())
     }
@@ -103,7 +103,7 @@ impl Parts<'_> {
         shared: &Shared,
         steps: &mut Steps,
     ) -> anyhow::Result<(Network, ProgramEnds)> {
-        let Parts { config, links, tun, listener, mut stock, precopied, output, origin } = self;
+        let Parts { config, links, tun, listener, mut pair_pool, precopied, output, origin } = self;
         let mut image = NetImage::from_bytes(image).map_err(undecodable("the sockets' image"))?;
         precopied.complete(&mut image)?;
         steps.end("sockets");
@@ -111,9 +111,9 @@ impl Parts<'_> {
             Stdio::restore(output.finish(), &shared.paths.output(), shared.file.spec.user.as_ref(), streams)?;
         let stdio = scopeguard::guard(stdio, |stdio| stdio.finish());
         let placed = tree.early_keys();
-        stock.keep(|key| placed.contains(&ExternalKey::Socket(key.0)));
-        let (sockets, line) = find_sockets(origin, &mut image, shared.file.epoch + 1, steps)?;
-        let (plane, ends) = NetPlane::thaw(config, image, tun, listener, stock, line)?;
+        pair_pool.retain(|key| placed.contains(&ExternalKey::Socket(key.0)));
+        let (sockets, relay) = find_sockets(origin, &mut image, shared.file.epoch + 1, steps)?;
+        let (plane, ends) = NetPlane::thaw(config, image, tun, listener, pair_pool, relay)?;
         steps.end("thaw");
         let stdio = scopeguard::ScopeGuard::into_inner(stdio);
         Ok((Network { links, plane, stdio, sockets }, ProgramEnds { streams, sockets: ends }))
@@ -136,14 +136,14 @@ fn find_sockets(
         }
         _ if image.stack.is_some() => Ok((Sockets::Here, None)),
         Origin::Source => anyhow::bail!("there is no line to the job's sockets"),
-        Origin::Home { node, line } => Ok((Sockets::Home(node, line.board()), Some((line, epoch)))),
-        Origin::Former { node, line } => {
+        Origin::Home { node, relay } => Ok((Sockets::Home(node, relay.stats()), Some((relay, epoch)))),
+        Origin::Former { node, relay } => {
             let packet = image.away.as_ref().map_or(0, RemoteStackImage::packet);
-            let fetched = line.fetch(epoch, packet, FETCH);
+            let fetched = relay.fetch(epoch, packet, FETCH_TIMEOUT);
             let (stack, packets) = fetched.with_context(|| format!("node {node} did not send the job's sockets"))?;
             (image.stack, image.packets) = (Some(Box::new(stack)), packets);
             steps.end("fetch");
-            Ok((Sockets::Fetched(line), None))
+            Ok((Sockets::Fetched(relay), None))
         }
     }
 }
@@ -157,7 +157,7 @@ pub enum Sockets {
     /// Here, as before the move. Until the job runs, its address is routed to the sockets' old plane.
     Rejoined,
     /// On this other node, at the other end of the line.
-    Home(String, LineBoard),
+    Home(String, RelayStats),
 }
 
 /// The job's network and standard streams.
@@ -170,14 +170,14 @@ pub struct Network {
 
 impl Network {
     /// Routes the job's address here, if its sockets move here from another node.
-    pub fn attract(&mut self) -> anyhow::Result<()> {
-        if self.is_attracting() {
+    pub fn add_routes(&mut self) -> anyhow::Result<()> {
+        if self.needs_routes() {
             self.links.add_routes()?;
         }
         Ok(())
     }
 
-    fn is_attracting(&self) -> bool {
+    fn needs_routes(&self) -> bool {
         matches!(self.sockets, Sockets::Here | Sockets::Fetched(_))
     }
 
@@ -186,7 +186,7 @@ impl Network {
         if matches!(self.sockets, Sockets::Rejoined) {
             self.sockets = Sockets::Here;
             if let Err(error) = self.links.add_routes() {
-                tracing::error!(error = in_words(&error), "can't route the job's address to its new device");
+                tracing::error!(error = error_chain(&error), "can't route the job's address to its new device");
             }
         }
         self.plane.resume();
@@ -194,18 +194,18 @@ impl Network {
 
     /// Announces the job's address if the sockets are here, and resumes the streams.
     pub fn announce(&mut self, epoch: u64) {
-        if self.is_attracting() {
+        if self.needs_routes() {
             self.links.announce();
-            if let Sockets::Fetched(line) = std::mem::replace(&mut self.sockets, Sockets::Here) {
-                line.inherit(epoch);
+            if let Sockets::Fetched(relay) = std::mem::replace(&mut self.sockets, Sockets::Here) {
+                relay.inherit(epoch);
             }
         }
         self.stdio.resume();
     }
 
-    /// Removes the routes that [`Network::attract`] made.
-    pub fn withdraw(&mut self) {
-        if self.is_attracting() {
+    /// Removes the routes that [`Network::add_routes`] made.
+    pub fn remove_routes(&mut self) {
+        if self.needs_routes() {
             self.links.remove_routes();
         }
     }

@@ -38,7 +38,7 @@ impl Stats {
     }
 
     /// How long the job has stood still.
-    pub fn stood_still(&self) -> Duration {
+    pub fn downtime(&self) -> Duration {
         self.stopped_at.map_or(Duration::ZERO, |stopped| stopped.elapsed())
     }
 

@@ -19,14 +19,14 @@ use super::connection::{Arrival, Peer};
 use super::network::{Network, Origin, Parts, ProgramEnds, Sockets};
 use super::sections::{OutputCopy, Sections};
 use super::stats::Steps;
-use super::{SocketsOffer, in_words, undecodable, unpack, unpack_image};
+use super::{SocketsOffer, error_chain, undecodable, unpack, unpack_image};
 use crate::job::{Announced, Job, JobEnvironment};
 use crate::output::Log;
 use crate::stdio::StdioImage;
 use crate::{Shared, daemon, obstacles};
 use api::{ApiError, ErrorKind, NodeAddress, Obstacle};
 use identity::LinkEnd;
-use netplane::{HomeConnection, NetPlane, NetPreview, Precopied, Stock};
+use netplane::{HomeConnection, NetPlane, NetPreview, Precopied, SocketPairPool};
 
 /// How far the job has come, in the order of a move that succeeds.
 enum Phase<'a> {
@@ -56,7 +56,7 @@ impl<'a> Phase<'a> {
     ) -> anyhow::Result<(Phase<'a>, Option<Event<'static>>)> {
         Ok(match (self, action, message) {
             (Phase::Greeting(greeting), Action::Judge, Some(Message::Offer(offer))) => {
-                (Phase::Receiving(greeting.judge(offer, shared)?), Some(Event::Judged(Ok(()))))
+                (Phase::Receiving(greeting.check_offer(offer, shared)?), Some(Event::Judged(Ok(()))))
             }
             // An empty piece marks the end of the sockets' image. The output and the streams' image are complete before
             // it.
@@ -84,8 +84,8 @@ impl<'a> Phase<'a> {
                 (Phase::Restored(restored), Some(Event::Prepared))
             }
             (Phase::Restored(mut restored), Action::Transfer, _) => {
-                let answer = restored.claim_job(shared);
-                (Phase::Restored(restored), Some(Event::Transferred(answer)))
+                let response = restored.claim_job(shared);
+                (Phase::Restored(restored), Some(Event::Transferred(response)))
             }
             // This is after the point of no return: the directory has made this node the owner.
             (Phase::Restored(restored), Action::Run { epoch }, _) => {
@@ -102,14 +102,14 @@ pub fn receive(
     shared: &Arc<Shared>,
     source: &NodeAddress,
     stream: LinkEnd,
-    line: Option<LinkEnd>,
+    relay: Option<LinkEnd>,
 ) -> anyhow::Result<Job> {
-    take(shared, source, stream, line, None)
+    take(shared, source, stream, relay, None)
 }
 
 /// The home that takes a process back: its plane has the sockets.
 #[derive(Debug)]
-pub struct Back<'a> {
+pub struct LocalHome<'a> {
     /// The home's plane. It is frozen once the process has arrived.
     pub plane: &'a NetPlane,
     /// The epoch under which the process was elsewhere.
@@ -117,7 +117,12 @@ pub struct Back<'a> {
 }
 
 /// Takes back the process of a job whose sockets are here.
-pub fn take_back(shared: &Arc<Shared>, source: &NodeAddress, stream: LinkEnd, back: &Back<'_>) -> anyhow::Result<Job> {
+pub fn take_back(
+    shared: &Arc<Shared>,
+    source: &NodeAddress,
+    stream: LinkEnd,
+    back: &LocalHome<'_>,
+) -> anyhow::Result<Job> {
     take(shared, source, stream, None, Some(back))
 }
 
@@ -125,16 +130,16 @@ fn take(
     shared: &Arc<Shared>,
     source: &NodeAddress,
     stream: LinkEnd,
-    line: Option<LinkEnd>,
-    back: Option<&Back<'_>>,
+    relay: Option<LinkEnd>,
+    back: Option<&LocalHome<'_>>,
 ) -> anyhow::Result<Job> {
     tracing::info!(from = source.name, "receiving the job");
     let peer = Peer::new(stream.server(), Limits::default())?;
     // From here on every failure goes through the machine, which tells the source.
     let (phase, event) = match Log::create(&shared.paths.output(), 0) {
         Ok(log) => {
-            let (output, line) = (OutputCopy::new(log), line.map(HomeConnection::over));
-            (Phase::Greeting(Greeting { output, line, back, greeted: Instant::now() }), Event::Start)
+            let (output, relay) = (OutputCopy::new(log), relay.map(HomeConnection::from_link));
+            (Phase::Greeting(Greeting { output, relay, back, hello_sent: Instant::now() }), Event::Start)
         }
         Err(error) => {
             (Phase::Discarded, Event::Failed(format!("can't create {}: {error}", shared.paths.output().display())))
@@ -148,17 +153,17 @@ fn take(
 struct Greeting<'a> {
     output: OutputCopy,
     /// The line to the node with the job's sockets, if that is another.
-    line: Option<HomeConnection>,
+    relay: Option<HomeConnection>,
     /// The home here, if the process comes back to it.
-    back: Option<&'a Back<'a>>,
+    back: Option<&'a LocalHome<'a>>,
     /// The source reads the job's clocks after this.
-    greeted: Instant,
+    hello_sent: Instant,
 }
 
 impl<'a> Greeting<'a> {
     /// Checks whether the job can run here, and makes what it needs.
-    fn judge(self, offer: &Offer, shared: &Shared) -> anyhow::Result<Box<Receiving<'a>>> {
-        let Greeting { output, line, back, greeted } = self;
+    fn check_offer(self, offer: &Offer, shared: &Shared) -> anyhow::Result<Box<Receiving<'a>>> {
+        let Greeting { output, relay, back, hello_sent } = self;
         let file = &shared.file;
         let claim = offer.claim.clone();
         let epoch = back.map_or(file.epoch, |back| back.epoch);
@@ -172,19 +177,19 @@ impl<'a> Greeting<'a> {
             );
         }
         let sockets: SocketsOffer = unpack("the offer of the sockets", &offer.net)?;
-        let origin = Origin::new(sockets, &claim.source, &file.node.name, line, back.map(|back| back.plane))?;
+        let origin = Origin::new(sockets, &claim.source, &file.node.name, relay, back.map(|back| back.plane))?;
         let mut process = checkpoint::Offer::from_bytes(&offer.process).map_err(undecodable("the offer"))?;
         // The source read the clocks after our hello. With all the time since then added, the job's clocks may be ahead
         // by the round trip, but never step back.
-        let way = i64::try_from(greeted.elapsed().as_nanos())?;
-        process.clocks.monotonic_ns = process.clocks.monotonic_ns.saturating_add(way);
-        process.clocks.boottime_ns = process.clocks.boottime_ns.saturating_add(way);
+        let elapsed_ns = i64::try_from(hello_sent.elapsed().as_nanos())?;
+        process.clocks.monotonic_ns = process.clocks.monotonic_ns.saturating_add(elapsed_ns);
+        process.clocks.boottime_ns = process.clocks.boottime_ns.saturating_add(elapsed_ns);
         let mut environment = JobEnvironment::create(shared, Some(ClockOffsets::continuing(process.clocks)))?;
         let tree = checkpoint::Target::create(&mut environment.sandbox, &process)?;
-        let stock = Stock::new(environment.net_config(shared)?.namespace)?;
+        let pair_pool = SocketPairPool::new(environment.net_config(shared)?.namespace)?;
         let config = environment.net_config(shared)?;
         let JobEnvironment { sandbox, links, tun, listener, eth0: _ } = environment;
-        let parts = Parts { config, links, tun, listener, stock, precopied: Precopied::default(), output, origin };
+        let parts = Parts { config, links, tun, listener, pair_pool, precopied: Precopied::default(), output, origin };
         let sections = Sections::new(sys::proc::free_memory());
         Ok(Box::new(Receiving { claim, processes: Processes { tree, sandbox }, parts, sections }))
     }
@@ -236,7 +241,7 @@ impl Receiving<'_> {
         let (network, ends) = self.parts.thaw(&image, &streams, &self.processes.tree, shared, &mut steps)?;
         let Processes { tree, sandbox } = self.processes;
         let mut parked = scopeguard::guard(Parked { tree, sandbox, network }, Parked::discard as _);
-        parked.network.attract()?;
+        parked.network.add_routes()?;
         Ok(Box::new(Networked { claim: self.claim, parked, ends, sections: self.sections, steps }))
     }
 }
@@ -267,13 +272,13 @@ impl Parked {
     fn discard(self) {
         // The stubs die with the tree, before their namespaces.
         drop(self.tree);
-        take_down(self.sandbox, self.network);
+        destroy(self.sandbox, self.network);
     }
 }
 
 /// Removes everything of a job that has no stubs any more.
-fn take_down(sandbox: Sandbox, mut network: Network) {
-    network.withdraw();
+fn destroy(sandbox: Sandbox, mut network: Network) {
+    network.remove_routes();
     let Network { links: _links, plane, stdio, .. } = network;
     drop(plane);
     sandbox.destroy();
@@ -326,9 +331,9 @@ impl Restored {
             Sockets::Home(node, _) => Some(node.as_str()),
             _ => None,
         };
-        let answer = daemon::transfer(&shared.file.control, &self.claim, &self.claim.target, home);
+        let response = daemon::transfer(&shared.file.control, &self.claim, &self.claim.target, home);
         self.steps.end("transfer");
-        answer
+        response
     }
 
     /// This node owns the job: nothing may delay the job's first instruction.
@@ -337,7 +342,7 @@ impl Restored {
         let Parked { tree, sandbox, mut network } = ScopeGuard::into_inner(parked);
         steps.restart();
         // The source still has the job as it was, and takes it back if it never ran here.
-        let complete = tree.complete().map_err(|error| in_words(&error));
+        let complete = tree.complete().map_err(|error| error_chain(&error));
         let begun = complete.and_then(|tree| match std::fs::File::create_new(shared.paths.begun(epoch)) {
             Ok(_) => Ok(tree),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err("the move was given up".to_owned()),
@@ -346,8 +351,8 @@ impl Restored {
         let tree = match begun {
             Ok(tree) => tree,
             Err(reason) => {
-                take_down(sandbox, network);
-                return Err(Unstarted(reason).into());
+                destroy(sandbox, network);
+                return Err(NotStarted(reason).into());
             }
         };
         network.resume();
@@ -356,9 +361,9 @@ impl Restored {
         network.announce(epoch);
         steps.end("run");
         if let Err(error) = result {
-            tracing::error!(error = in_words(&error), "this node owns the job but can't run it");
-            take_down(sandbox, network);
-            anyhow::bail!("the job did not start: {}", in_words(&error));
+            tracing::error!(error = error_chain(&error), "this node owns the job but can't run it");
+            destroy(sandbox, network);
+            anyhow::bail!("the job did not start: {}", error_chain(&error));
         }
         let steps = steps.finish();
         tracing::info!(?steps, "the job runs here");
@@ -369,7 +374,7 @@ impl Restored {
 /// Why a job that is this node's didn't run a single instruction here.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Unstarted(String);
+struct NotStarted(String);
 
 /// See [`Phase::Running`].
 struct Running {
@@ -383,7 +388,7 @@ impl Running {
     fn into_job(self, shared: Arc<Shared>) -> Job {
         let Running { sandbox, network: Network { links, plane, stdio, sockets }, epoch } = self;
         let home = match sockets {
-            Sockets::Home(node, line) => Some((node, line)),
+            Sockets::Home(node, relay) => Some((node, relay)),
             _ => None,
         };
         if let Err(error) = shared.limit() {
@@ -393,7 +398,7 @@ impl Running {
         shared.set_home(home.clone());
         shared.publish_running(epoch, sandbox.root_pid());
         let home = home.map(|(node, _)| node);
-        Job { shared, sandbox, links, plane, stdio, epoch, announced: Announced::now(), home, lines: Vec::new() }
+        Job { shared, sandbox, links, plane, stdio, epoch, announced: Announced::now(), home, relays: Vec::new() }
     }
 }
 
@@ -435,7 +440,7 @@ impl Driver<'_> {
                         self.perform_all(actions, Some(&message));
                     }
                     Err(error) => {
-                        let actions = self.machine.handle_event(Event::Failed(in_words(&error)));
+                        let actions = self.machine.handle_event(Event::Failed(error_chain(&error)));
                         self.perform_all(actions, None);
                     }
                 }
@@ -475,9 +480,9 @@ impl Driver<'_> {
         match action {
             Action::Send(message) => {
                 if let (Phase::Greeting(greeting), Message::Hello(_)) = (&mut self.phase, &message) {
-                    greeting.greeted = Instant::now();
+                    greeting.hello_sent = Instant::now();
                 }
-                self.peer.send_explained(&message, &self.obstacles).err().and_then(broken)
+                self.peer.send_with_obstacles(&message, &self.obstacles).err().and_then(broken)
             }
             Action::Arm(timer) => self.peer.flush().and_then(|()| self.peer.arm(timer)).err().and_then(broken),
             Action::Transfer => {
@@ -509,20 +514,20 @@ impl Driver<'_> {
         let error = match phase.step(action, message, &self.shared) {
             Ok((next, event)) => {
                 self.phase = next;
-                return match self.ask_for_files(action) {
+                return match self.request_files(action) {
                     Ok(()) => event,
                     Err(error) => Some(Event::Disconnected(error.to_string())),
                 };
             }
             Err(error) => error,
         };
-        let reason = in_words(error.as_ref());
+        let reason = error_chain(error.as_ref());
         if let Some(error) = error.chain().find_map(|cause| cause.downcast_ref::<checkpoint::Error>()) {
             self.obstacles = error.blockers().iter().map(obstacles::of_blocker).collect();
         }
         match action {
             Action::Judge => Some(Event::Judged(Err(reason))),
-            Action::Run { .. } if error.is::<Unstarted>() => Some(Event::Unstarted(reason)),
+            Action::Run { .. } if error.is::<NotStarted>() => Some(Event::Unstarted(reason)),
             // What ran here for a moment can't run on at the source: the job is lost, as if this node had died.
             Action::Run { .. } => {
                 self.phase = Phase::Over { reason };
@@ -535,7 +540,7 @@ impl Driver<'_> {
 
 impl Driver<'_> {
     /// Before the offer is accepted, says which files must travel with the job, and which may come before the freeze.
-    fn ask_for_files(&mut self, action: &Action) -> io::Result<()> {
+    fn request_files(&mut self, action: &Action) -> io::Result<()> {
         let (Action::Judge, Phase::Receiving(receiving)) = (action, &self.phase) else { return Ok(()) };
         let tree = &receiving.processes.tree;
         let wanted = Wanted {

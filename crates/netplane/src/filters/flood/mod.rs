@@ -36,9 +36,9 @@ use self::Register::{R0, R1, R2, R3, R7, R8, R9};
 /// A SYN is remembered for at least this long, and at most twice as long. A client sends its second SYN after a second.
 const SYN_MEMORY: Duration = Duration::from_secs(2);
 /// The maps of flows turn once in so many turns of the maps of SYNs. For that long a flow without a socket stays known.
-const TURNS_A_FLOW_MEMORY: u64 = 8;
+const ROTATIONS_PER_FLOW_MAP: u64 = 8;
 /// Turns without a drop after which the flood is over.
-const QUIET_TURNS: u32 = 3;
+const QUIET_ROTATIONS: u32 = 3;
 /// More resets than this in one [`RESET_WINDOW`] mean a flood of stray packets: no job has that many connections to
 /// reset.
 const RESETS_MAX: u64 = 2_000;
@@ -86,10 +86,10 @@ const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Attaches the filter during a flood, and removes it afterwards.
 #[derive(Debug)]
-pub(crate) struct KernelFilter {
+pub(crate) struct FloodFilter {
     limits: Limits,
     seed: u64,
-    walls: Option<Walls>,
+    attached: Option<AttachedFilter>,
     /// The start of the present [`RESET_WINDOW`], and the resets sent since.
     resets: (Instant, u64),
     /// The kernel refused the filter, and would do so again.
@@ -98,25 +98,25 @@ pub(crate) struct KernelFilter {
 
 /// The state of the attached filter.
 #[derive(Debug)]
-struct Walls {
+struct AttachedFilter {
     shared: SharedWords,
-    turn_at: Instant,
-    turns: u64,
+    rotate_at: Instant,
+    rotations: u64,
     dropped: u64,
-    quiet_turns: u32,
+    quiet_rotations: u32,
 }
 
-impl KernelFilter {
+impl FloodFilter {
     /// `seed` is the secret of the hash. Removes a filter that an earlier net thread left on the device.
-    pub(crate) fn new(seed: u64, now: Instant, tun: &Tun) -> KernelFilter {
+    pub(crate) fn new(seed: u64, now: Instant, tun: &Tun) -> FloodFilter {
         // This fails on a kernel without such filters, where there is none to remove.
         let _ = tun.set_filter(None);
-        KernelFilter { limits: LIMITS, seed, walls: None, resets: (now, 0), refused: false }
+        FloodFilter { limits: LIMITS, seed, attached: None, resets: (now, 0), refused: false }
     }
 
     /// Attaches the filter. `flows` are the connections, by local and remote address.
     pub(crate) fn begin(&mut self, now: Instant, tun: &Tun, flows: impl Iterator<Item = (SocketAddr, SocketAddr)>) {
-        if self.walls.is_some() || self.refused {
+        if self.attached.is_some() || self.refused {
             return;
         }
         match self.attach(now, tun, flows) {
@@ -136,12 +136,13 @@ impl KernelFilter {
         flows: impl Iterator<Item = (SocketAddr, SocketAddr)>,
     ) -> std::io::Result<()> {
         let shared = SharedWords::new(WORDS)?;
-        let walls = Walls { shared, turn_at: now + SYN_MEMORY, turns: 0, dropped: 0, quiet_turns: 0 };
+        let attached =
+            AttachedFilter { shared, rotate_at: now + SYN_MEMORY, rotations: 0, dropped: 0, quiet_rotations: 0 };
         for (local, remote) in flows {
-            walls.note_flow(name(self.seed, remote, local));
+            attached.note_flow(flow_hash(self.seed, remote, local));
         }
-        tun.set_filter(Some(&program(&walls.shared, self.seed, &self.limits).load_filter()?))?;
-        self.walls = Some(walls);
+        tun.set_filter(Some(&program(&attached.shared, self.seed, &self.limits).load_filter()?))?;
+        self.attached = Some(attached);
         Ok(())
     }
 
@@ -149,8 +150,8 @@ impl KernelFilter {
     pub(crate) fn note_sent(&mut self, now: Instant, headers: &[u8]) -> bool {
         let Some((local, remote, flags)) = segment(headers) else { return false };
         if i32::from(flags) & RST == 0 {
-            if let Some(walls) = &self.walls {
-                walls.note_flow(name(self.seed, remote, local));
+            if let Some(attached) = &self.attached {
+                attached.note_flow(flow_hash(self.seed, remote, local));
             }
             return false;
         }
@@ -158,54 +159,54 @@ impl KernelFilter {
             self.resets = (now, 0);
         }
         self.resets.1 += 1;
-        self.resets.1 > RESETS_MAX && self.walls.is_none() && !self.refused
+        self.resets.1 > RESETS_MAX && self.attached.is_none() && !self.refused
     }
 
-    /// When [`KernelFilter::turn`] is due.
+    /// When [`FloodFilter::rotate`] is due.
     pub(crate) fn due(&self) -> Option<Instant> {
-        self.walls.as_ref().map(|walls| walls.turn_at)
+        self.attached.as_ref().map(|attached| attached.rotate_at)
     }
 
     /// Clears the older maps; removes the filter when the flood is over.
-    pub(crate) fn turn(&mut self, now: Instant, tun: &Tun, flows: impl Iterator<Item = (SocketAddr, SocketAddr)>) {
-        let Some(walls) = &mut self.walls else { return };
-        let dropped = walls.dropped();
-        walls.quiet_turns = if dropped == walls.dropped { walls.quiet_turns + 1 } else { 0 };
-        walls.dropped = dropped;
-        if walls.quiet_turns >= QUIET_TURNS {
+    pub(crate) fn rotate(&mut self, now: Instant, tun: &Tun, flows: impl Iterator<Item = (SocketAddr, SocketAddr)>) {
+        let Some(attached) = &mut self.attached else { return };
+        let dropped = attached.dropped();
+        attached.quiet_rotations = if dropped == attached.dropped { attached.quiet_rotations + 1 } else { 0 };
+        attached.dropped = dropped;
+        if attached.quiet_rotations >= QUIET_ROTATIONS {
             match tun.set_filter(None) {
                 Ok(()) => {
                     tracing::info!(dropped, "the flood is over; every packet is let in again");
-                    self.walls = None;
+                    self.attached = None;
                     return;
                 }
                 Err(error) => tracing::warn!(%error, "can't remove the filter from the TUN device; trying again"),
             }
         }
-        walls.turn_at = now + SYN_MEMORY;
-        walls.turns += 1;
-        let words = walls.shared.words();
-        clear(&words[SYNS..WORDS], walls.turns % 2);
-        words[SYN_GENERATION].store(walls.turns % 2, Ordering::Relaxed);
-        if walls.turns.is_multiple_of(TURNS_A_FLOW_MEMORY) {
-            clear(&words[FLOWS..SYNS], walls.flow_generation());
+        attached.rotate_at = now + SYN_MEMORY;
+        attached.rotations += 1;
+        let words = attached.shared.words();
+        clear(&words[SYNS..WORDS], attached.rotations % 2);
+        words[SYN_GENERATION].store(attached.rotations % 2, Ordering::Relaxed);
+        if attached.rotations.is_multiple_of(ROTATIONS_PER_FLOW_MAP) {
+            clear(&words[FLOWS..SYNS], attached.flow_generation());
             for (local, remote) in flows {
-                walls.note_flow(name(self.seed, remote, local));
+                attached.note_flow(flow_hash(self.seed, remote, local));
             }
         }
     }
 }
 
-impl Walls {
+impl AttachedFilter {
     fn flow_generation(&self) -> u64 {
-        self.turns / TURNS_A_FLOW_MEMORY % 2
+        self.rotations / ROTATIONS_PER_FLOW_MAP % 2
     }
 
-    fn note_flow(&self, name: u64) {
+    fn note_flow(&self, flow_hash: u64) {
         // The remainder is below the number of words.
-        let word = (name >> 6) as usize % (FLOW_BITS / 64);
+        let word = (flow_hash >> 6) as usize % (FLOW_BITS / 64);
         let index = FLOWS + 2 * word + self.flow_generation() as usize;
-        let bit = 1 << (name & 63);
+        let bit = 1 << (flow_hash & 63);
         let word = &self.shared.words()[index];
         // The bit is mostly set already, and the cache line then needn't be written.
         if word.load(Ordering::Relaxed) & bit == 0 {
@@ -247,11 +248,11 @@ fn segment(packet: &[u8]) -> Option<(SocketAddr, SocketAddr, u8)> {
 }
 
 /// The hash of a packet's addresses and ports, as the eBPF program computes it.
-fn name(seed: u64, source: SocketAddr, destination: SocketAddr) -> u64 {
-    let mut name = seed;
+fn flow_hash(seed: u64, source: SocketAddr, destination: SocketAddr) -> u64 {
+    let mut flow_hash = seed;
     let mut mix = |word: u32| {
-        name = (name ^ u64::from(word)).wrapping_mul(GOLDEN);
-        name ^= name >> 32;
+        flow_hash = (flow_hash ^ u64::from(word)).wrapping_mul(GOLDEN);
+        flow_hash ^= flow_hash >> 32;
     };
     for address in [source.ip(), destination.ip()] {
         match address {
@@ -264,7 +265,7 @@ fn name(seed: u64, source: SocketAddr, destination: SocketAddr) -> u64 {
         }
     }
     mix(u32::from(source.port()) << 16 | u32::from(destination.port()));
-    name
+    flow_hash
 }
 
 /// The eBPF program. `R7` holds the flow's hash, `R8` the offset of the TCP header, `R9` the address of a limiter.
@@ -301,7 +302,7 @@ fn program(shared: &SharedWords, seed: u64, limits: &Limits) -> Assembler {
     code.land([v4]);
     mix(&mut code, Some(R8), 0);
     // R0: the flow's bit; R1: the address of its word among the known flows.
-    place(&mut code, shared, FLOWS, FLOW_BITS);
+    locate_bit(&mut code, shared, FLOWS, FLOW_BITS);
     code.load(R2, R1, 0);
     code.load(R3, R1, 1);
     code.apply(Or, R2, R3);
@@ -315,7 +316,7 @@ fn program(shared: &SharedWords, seed: u64, limits: &Limits) -> Assembler {
     code.land([is_syn]);
     // Other bits of the hash than for flows.
     code.apply(ShiftRight, R7, 20);
-    place(&mut code, shared, SYNS, SYN_BITS);
+    locate_bit(&mut code, shared, SYNS, SYN_BITS);
     code.load(R2, R1, 0);
     code.load(R3, R1, 1);
     code.apply(Or, R2, R3);
@@ -350,7 +351,7 @@ fn mix(code: &mut Assembler, base: Option<Register>, offset: i32) {
 
 /// Sets `R0` to the hash's bit in a map of `bits` bits, and `R1` to the address of its word in the first of the two
 /// maps at `start`.
-fn place(code: &mut Assembler, shared: &SharedWords, start: usize, bits: usize) {
+fn locate_bit(code: &mut Assembler, shared: &SharedWords, start: usize, bits: usize) {
     // At most 2^23.
     let word_mask = (bits / 64 - 1) as i32;
     code.apply(Set, R2, R7);

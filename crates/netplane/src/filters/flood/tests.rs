@@ -91,34 +91,34 @@ fn packet(source: SocketAddr, destination: SocketAddr, flags: u8) -> Vec<u8> {
     packet
 }
 
-fn nobody() -> impl Iterator<Item = (SocketAddr, SocketAddr)> {
+fn no_flows() -> impl Iterator<Item = (SocketAddr, SocketAddr)> {
     std::iter::empty()
 }
 
 #[test]
-fn known_flows_pass_and_strangers_are_limited() {
+fn known_flows_pass_and_unknown_ones_are_limited() {
     let device = Device::new("known");
     for v6 in [false, true] {
         let start = Instant::from_millis(1000);
-        let mut kernel_filter = KernelFilter::new(7, start, &device.tun);
-        kernel_filter.limits = ONCE;
+        let mut flood_filter = FloodFilter::new(7, start, &device.tun);
+        flood_filter.limits = ONCE;
         assert!(
             (0..50).all(|index| device.passes(&packet(peer(index, v6), own(v6), ACK))),
             "nothing is kept out before"
         );
 
-        kernel_filter.begin(start, &device.tun, [(own(v6), peer(1, v6))].into_iter());
-        assert!(kernel_filter.walls.is_some());
+        flood_filter.begin(start, &device.tun, [(own(v6), peer(1, v6))].into_iter());
+        assert!(flood_filter.attached.is_some());
         for _ in 0..10 {
             assert!(device.passes(&packet(peer(1, v6), own(v6), ACK)), "it has a socket");
         }
         let strays = (100..200).filter(|&index| device.passes(&packet(peer(index, v6), own(v6), ACK)));
         assert_eq!(strays.count(), 1, "IPv6: {v6}");
         // The stack has answered one of them.
-        assert!(!kernel_filter.note_sent(start, &packet(own(v6), peer(150, v6), ACK)));
+        assert!(!flood_filter.note_sent(start, &packet(own(v6), peer(150, v6), ACK)));
         assert!(device.passes(&packet(peer(150, v6), own(v6), ACK)));
         // A reset doesn't make the flow known.
-        assert!(!kernel_filter.note_sent(start, &packet(own(v6), peer(160, v6), 0x14)));
+        assert!(!flood_filter.note_sent(start, &packet(own(v6), peer(160, v6), 0x14)));
         assert!(!device.passes(&packet(peer(160, v6), own(v6), ACK)));
 
         let new = (300..400).filter(|&index| device.passes(&packet(peer(index, v6), own(v6), SYN_FLAG)));
@@ -130,12 +130,12 @@ fn known_flows_pass_and_strangers_are_limited() {
 }
 
 #[test]
-fn what_is_no_segment_passes() {
+fn fragments_and_other_protocols_pass() {
     let device = Device::new("others");
     let start = Instant::from_millis(1000);
-    let mut kernel_filter = KernelFilter::new(9, start, &device.tun);
-    kernel_filter.limits = ONCE;
-    kernel_filter.begin(start, &device.tun, nobody());
+    let mut flood_filter = FloodFilter::new(9, start, &device.tun);
+    flood_filter.limits = ONCE;
+    flood_filter.begin(start, &device.tun, no_flows());
     for v6 in [false, true] {
         let mut datagram = packet(peer(1, v6), own(v6), ACK);
         datagram[if v6 { 6 } else { 9 }] = 17;
@@ -148,7 +148,7 @@ fn what_is_no_segment_passes() {
     }
     // A packet with IP options, and one that ends within its TCP header.
     let (peer, own) = (peer(1, false), own(false));
-    kernel_filter.note_sent(start, &packet(own, peer, ACK));
+    flood_filter.note_sent(start, &packet(own, peer, ACK));
     let mut long = packet(peer, own, ACK);
     long[0] = 0x46;
     long[3] += 4;
@@ -158,74 +158,80 @@ fn what_is_no_segment_passes() {
 }
 
 #[test]
-fn it_ends_with_the_flood() {
+fn the_filter_is_detached_after_the_flood() {
     let device = Device::new("end");
     let mut now = Instant::from_millis(1000);
-    let mut kernel_filter = KernelFilter::new(11, now, &device.tun);
-    kernel_filter.limits = ONCE;
+    let mut flood_filter = FloodFilter::new(11, now, &device.tun);
+    flood_filter.limits = ONCE;
     let flow = (own(false), peer(60_000, false));
-    kernel_filter.begin(now, &device.tun, [flow].into_iter());
+    flood_filter.begin(now, &device.tun, [flow].into_iter());
     let stray = |index| device.passes(&packet(peer(index, false), own(false), ACK));
     let mut index = 0;
     // The filter stays as long as it drops packets.
-    for _ in 0..4 * TURNS_A_FLOW_MEMORY {
-        now = kernel_filter.due().expect("it has begun");
+    for _ in 0..4 * ROTATIONS_PER_FLOW_MAP {
+        now = flood_filter.due().expect("it has begun");
         index += 2;
         assert!(index == 2 || !stray(index));
         stray(index + 1);
-        kernel_filter.turn(now, &device.tun, [flow].into_iter());
+        flood_filter.rotate(now, &device.tun, [flow].into_iter());
         assert!(stray(60_000), "a connection stays known");
     }
-    for _ in 0..QUIET_TURNS {
-        now = kernel_filter.due().expect("not yet");
-        kernel_filter.turn(now, &device.tun, nobody());
+    for _ in 0..QUIET_ROTATIONS {
+        now = flood_filter.due().expect("not yet");
+        flood_filter.rotate(now, &device.tun, no_flows());
     }
-    assert!(kernel_filter.due().is_none());
+    assert!(flood_filter.due().is_none());
     assert!((0..20).all(|index| stray(1000 + index)));
     // At the next flood the filter can be attached again.
-    kernel_filter.begin(now, &device.tun, nobody());
-    assert!(kernel_filter.due().is_some());
+    flood_filter.begin(now, &device.tun, no_flows());
+    assert!(flood_filter.due().is_some());
     assert!((0..20).filter(|&index| stray(2000 + index)).count() <= 1);
     // The next net thread with this device begins without a filter.
-    let _other = KernelFilter::new(13, now, &device.tun);
+    let _other = FloodFilter::new(13, now, &device.tun);
     assert!((0..20).all(|index| stray(3000 + index)));
 }
 
 #[test]
-fn memories_fade() {
+fn map_entries_expire() {
     let device = Device::new("fade");
     let mut now = Instant::from_millis(1000);
-    let mut kernel_filter = KernelFilter::new(15, now, &device.tun);
-    kernel_filter.limits = Limits { again: 0, ..ONCE };
-    kernel_filter.begin(now, &device.tun, nobody());
+    let mut flood_filter = FloodFilter::new(15, now, &device.tun);
+    flood_filter.limits = Limits { again: 0, ..ONCE };
+    flood_filter.begin(now, &device.tun, no_flows());
     let syn = |index| device.passes(&packet(peer(index, false), own(false), SYN_FLAG));
-    let turn = |kernel_filter: &mut KernelFilter, now: &mut Instant| {
-        *now = kernel_filter.due().expect("it lasts");
-        kernel_filter.turn(*now, &device.tun, nobody());
+    let rotate = |flood_filter: &mut FloodFilter, now: &mut Instant| {
+        *now = flood_filter.due().expect("it lasts");
+        flood_filter.rotate(*now, &device.tun, no_flows());
     };
     assert!(syn(0));
     assert!(!syn(1));
     assert!(syn(1), "the same again");
-    turn(&mut kernel_filter, &mut now);
+    rotate(&mut flood_filter, &mut now);
     assert!(syn(1));
     assert!(!syn(2));
-    turn(&mut kernel_filter, &mut now);
+    rotate(&mut flood_filter, &mut now);
     assert!(syn(2), "one turn later");
-    turn(&mut kernel_filter, &mut now);
-    turn(&mut kernel_filter, &mut now);
+    rotate(&mut flood_filter, &mut now);
+    rotate(&mut flood_filter, &mut now);
     assert!(!syn(1), "forgotten");
 
-    kernel_filter.note_sent(now, &packet(own(false), peer(5, false), ACK));
+    flood_filter.note_sent(now, &packet(own(false), peer(5, false), ACK));
     let known = |index| device.passes(&packet(peer(index, false), own(false), ACK));
     known(6);
-    for _ in 0..TURNS_A_FLOW_MEMORY {
+    for _ in 0..ROTATIONS_PER_FLOW_MAP {
         assert!(known(5));
-        assert!(!syn(7 + u32::try_from(kernel_filter.walls.as_ref().unwrap().turns).unwrap()), "so that it lasts");
-        turn(&mut kernel_filter, &mut now);
+        assert!(
+            !syn(7 + u32::try_from(flood_filter.attached.as_ref().unwrap().rotations).unwrap()),
+            "so that it lasts"
+        );
+        rotate(&mut flood_filter, &mut now);
     }
-    for _ in 0..TURNS_A_FLOW_MEMORY {
-        assert!(!syn(100 + u32::try_from(kernel_filter.walls.as_ref().unwrap().turns).unwrap()), "so that it lasts");
-        turn(&mut kernel_filter, &mut now);
+    for _ in 0..ROTATIONS_PER_FLOW_MAP {
+        assert!(
+            !syn(100 + u32::try_from(flood_filter.attached.as_ref().unwrap().rotations).unwrap()),
+            "so that it lasts"
+        );
+        rotate(&mut flood_filter, &mut now);
     }
     assert!(!known(5), "forgotten");
 }
@@ -234,12 +240,12 @@ fn memories_fade() {
 fn many_resets_are_a_flood() {
     let device = Device::new("resets");
     let now = Instant::from_millis(1000);
-    let mut kernel_filter = KernelFilter::new(17, now, &device.tun);
+    let mut flood_filter = FloodFilter::new(17, now, &device.tun);
     let reset = packet(own(false), peer(1, false), 0x14);
-    assert!((0..RESETS_MAX).all(|_| !kernel_filter.note_sent(now, &reset)));
-    assert!(kernel_filter.note_sent(now, &reset));
-    assert!(!kernel_filter.note_sent(now + RESET_WINDOW + RESET_WINDOW, &reset), "they were few for so long a time");
+    assert!((0..RESETS_MAX).all(|_| !flood_filter.note_sent(now, &reset)));
+    assert!(flood_filter.note_sent(now, &reset));
+    assert!(!flood_filter.note_sent(now + RESET_WINDOW + RESET_WINDOW, &reset), "they were few for so long a time");
     for _ in 0..RESETS_MAX {
-        assert!(!kernel_filter.note_sent(now + RESET_WINDOW + RESET_WINDOW, &packet(own(false), peer(1, false), ACK)));
+        assert!(!flood_filter.note_sent(now + RESET_WINDOW + RESET_WINDOW, &packet(own(false), peer(1, false), ACK)));
     }
 }

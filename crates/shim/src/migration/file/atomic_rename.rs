@@ -15,10 +15,10 @@ use rustix::io::Errno;
 
 /// A file on its way to its name.
 #[derive(Debug)]
-pub struct Naming {
+pub struct AtomicRename {
     path: PathBuf,
     /// A name beside it: that of the new file where files can't be without one, later that of the former file.
-    beside: PathBuf,
+    temporary: PathBuf,
     stage: Stage,
 }
 
@@ -27,7 +27,7 @@ enum Stage {
     /// The new file has no name.
     Nameless,
     /// The new file is beside.
-    Beside,
+    Temporary,
     /// The new file has the name, and no other had it.
     Named,
     /// The new file has the name, and the former one is beside.
@@ -36,12 +36,12 @@ enum Stage {
     Settled,
 }
 
-impl Naming {
+impl AtomicRename {
     /// Makes a file that only its owner can read.
     ///
     /// # Errors
     /// As open(2); [`io::ErrorKind::InvalidInput`] when something else than a file has the name.
-    pub fn begin(path: &Path) -> io::Result<(Naming, File)> {
+    pub fn begin(path: &Path) -> io::Result<(AtomicRename, File)> {
         let path = match fs::metadata(path) {
             Ok(found) if !found.is_file() => {
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, "it is there, and not a regular file"));
@@ -51,25 +51,25 @@ impl Naming {
             Err(_) => std::path::absolute(path)?,
         };
         let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?;
-        let folder = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-        let mut beside = OsString::from(".");
-        beside.push(name);
-        beside.push(format!(".{}", std::process::id()));
-        let beside = folder.join(beside);
+        let directory = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
+        let mut temporary = OsString::from(".");
+        temporary.push(name);
+        temporary.push(format!(".{}", std::process::id()));
+        let temporary = directory.join(temporary);
         let mut options = OpenOptions::new();
         options.read(true).write(true).mode(0o600);
-        let nameless = options.clone().custom_flags(nix::libc::O_TMPFILE).open(folder);
+        let nameless = options.clone().custom_flags(nix::libc::O_TMPFILE).open(directory);
         let (stage, file) = match nameless {
             Ok(file) => (Stage::Nameless, file),
             // Not every file system has such files.
             Err(error)
                 if matches!(Errno::from_io_error(&error), Some(Errno::OPNOTSUPP | Errno::ISDIR | Errno::INVAL)) =>
             {
-                (Stage::Beside, options.create_new(true).open(&beside)?)
+                (Stage::Temporary, options.create_new(true).open(&temporary)?)
             }
             Err(error) => return Err(error),
         };
-        Ok((Naming { path, beside, stage }, file))
+        Ok((AtomicRename { path, temporary, stage }, file))
     }
 
     /// The file's name.
@@ -84,14 +84,14 @@ impl Naming {
     pub fn name(&mut self, file: &File) -> io::Result<()> {
         if self.stage == Stage::Nameless {
             let opened = format!("/proc/self/fd/{}", file.as_raw_fd());
-            linkat(CWD, opened, CWD, &self.beside, AtFlags::SYMLINK_FOLLOW)?;
-            self.stage = Stage::Beside;
+            linkat(CWD, opened, CWD, &self.temporary, AtFlags::SYMLINK_FOLLOW)?;
+            self.stage = Stage::Temporary;
         }
-        self.stage = match renameat_with(CWD, &self.beside, CWD, &self.path, RenameFlags::EXCHANGE) {
+        self.stage = match renameat_with(CWD, &self.temporary, CWD, &self.path, RenameFlags::EXCHANGE) {
             Ok(()) => Stage::Exchanged,
             // Nothing has the name, or the file system can't exchange two.
             Err(Errno::NOENT | Errno::INVAL | Errno::NOSYS) => {
-                fs::rename(&self.beside, &self.path)?;
+                fs::rename(&self.temporary, &self.path)?;
                 Stage::Named
             }
             Err(error) => return Err(error.into()),
@@ -100,7 +100,7 @@ impl Naming {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.path.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
+        self.path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
     }
 
     /// Removes the former file.
@@ -109,20 +109,20 @@ impl Naming {
     /// As unlink(2).
     pub fn keep(mut self) -> io::Result<()> {
         if std::mem::replace(&mut self.stage, Stage::Settled) == Stage::Exchanged {
-            fs::remove_file(&self.beside)?;
+            fs::remove_file(&self.temporary)?;
         }
         Ok(())
     }
 }
 
-impl Drop for Naming {
+impl Drop for AtomicRename {
     /// Leaves everything as it was before.
     fn drop(&mut self) {
         let undone = match self.stage {
             Stage::Nameless | Stage::Settled => return,
-            Stage::Beside => fs::remove_file(&self.beside),
+            Stage::Temporary => fs::remove_file(&self.temporary),
             Stage::Named => fs::remove_file(&self.path),
-            Stage::Exchanged => fs::rename(&self.beside, &self.path),
+            Stage::Exchanged => fs::rename(&self.temporary, &self.path),
         };
         if let Err(error) = undone.and_then(|()| self.sync()) {
             tracing::warn!(path = %self.path.display(), %error, "can't remove a file that is of no use");

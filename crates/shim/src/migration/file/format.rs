@@ -21,7 +21,7 @@ use handoff::message::Message;
 use handoff::{DecodeError, Header, encode, pages_prefix};
 use serde::{Deserialize, Serialize};
 
-use super::atomic_rename::Naming;
+use super::atomic_rename::AtomicRename;
 
 const MAGIC: [u8; 8] = *b"migd job";
 /// Raised when an older release could misread the file. Version 2 records the job's volumes.
@@ -95,7 +95,7 @@ pub enum FileError {
 #[derive(Debug)]
 pub struct Writer {
     file: File,
-    naming: Naming,
+    naming: AtomicRename,
     gathered: Vec<u8>,
     /// Bytes that were written, without those still gathered.
     written: u64,
@@ -109,7 +109,7 @@ impl Writer {
     /// # Errors
     /// As open(2); [`io::ErrorKind::InvalidInput`] when the name is that of something else than a file.
     pub fn create(path: &Path) -> io::Result<Writer> {
-        let (naming, mut file) = Naming::begin(path)?;
+        let (naming, mut file) = AtomicRename::begin(path)?;
         file.write_all(&[0; HEADER_BYTES as usize])?;
         let sync = Some(DiskSync::start(&file)?);
         let gathered = Vec::with_capacity(2 * GATHER_BYTES);
@@ -151,7 +151,7 @@ impl Writer {
         let description = rmp_serde::to_vec_named(description).map_err(io::Error::other)?;
         self.gathered.extend_from_slice(&description);
         self.flush()?;
-        let header = Head {
+        let header = FileHeader {
             version: VERSION,
             description_bytes: u32::try_from(description.len()).map_err(io::Error::other)?,
             length: self.written,
@@ -169,7 +169,7 @@ impl Writer {
 #[derive(Debug)]
 pub struct Complete {
     /// Its name, and what had it before.
-    pub naming: Naming,
+    pub naming: AtomicRename,
     /// The file.
     pub file: File,
     /// Its length.
@@ -216,14 +216,14 @@ impl DiskSync {
     }
 }
 
-struct Head {
+struct FileHeader {
     version: u32,
     description_bytes: u32,
     length: u64,
     description_crc: u32,
 }
 
-impl Head {
+impl FileHeader {
     fn encode(&self) -> [u8; HEADER_BYTES as usize] {
         let mut out = [0; HEADER_BYTES as usize];
         out[..8].copy_from_slice(&MAGIC);
@@ -236,7 +236,7 @@ impl Head {
         out
     }
 
-    fn decode(bytes: &[u8; HEADER_BYTES as usize]) -> Result<Head, FileError> {
+    fn decode(bytes: &[u8; HEADER_BYTES as usize]) -> Result<FileHeader, FileError> {
         let number = |at: usize| u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
         if bytes[..8] != MAGIC {
             return Err(FileError::Foreign);
@@ -250,7 +250,7 @@ impl Head {
             return Err(FileError::Damaged { at: 0, what: "its header".into() });
         }
         let length = u64::from(number(16)) << 32 | u64::from(number(20));
-        Ok(Head { version, description_bytes: number(12), length, description_crc: number(24) })
+        Ok(FileHeader { version, description_bytes: number(12), length, description_crc: number(24) })
     }
 }
 
@@ -283,7 +283,7 @@ impl Reader {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(FileError::Foreign),
             read => read?,
         }
-        let Head { description_bytes, length: expected, description_crc, .. } = Head::decode(&header)?;
+        let FileHeader { description_bytes, length: expected, description_crc, .. } = FileHeader::decode(&header)?;
         match found.cmp(&expected) {
             std::cmp::Ordering::Less => return Err(FileError::Truncated { found, expected }),
             std::cmp::Ordering::Greater => return Err(FileError::TooLong { found, expected }),

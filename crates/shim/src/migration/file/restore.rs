@@ -11,16 +11,16 @@ use handoff::{Limits, Source};
 use super::format::{FileError, Reader};
 use crate::daemon;
 use crate::migration::connection::{Arrival, Peer};
-use crate::migration::{SocketsOffer, in_words, pack, undecodable};
+use crate::migration::{SocketsOffer, error_chain, pack, undecodable};
 use api::{IN_FILE, unix_ms};
 use identity::LinkEnd;
 
 /// How long the target may take to complete the job. Nothing stands still that could run on instead.
-const COMPLETION: Duration = Duration::from_secs(600);
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How a restoration ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Played {
+pub enum RestoreOutcome {
     /// The job runs.
     Running {
         /// Its epoch.
@@ -48,40 +48,47 @@ pub enum Played {
 ///
 /// # Errors
 /// When the connection can't be used.
-pub fn play(file: Reader, stream: LinkEnd, job: &str, epoch: u64, node: &str, control: &Path) -> io::Result<Played> {
+pub fn restore(
+    file: Reader,
+    stream: LinkEnd,
+    job: &str,
+    epoch: u64,
+    node: &str,
+    control: &Path,
+) -> io::Result<RestoreOutcome> {
     let claim = Claim { job: job.to_owned(), epoch, source: IN_FILE.to_owned(), target: node.to_owned() };
     let mut peer = Peer::new(stream.client(), Limits::default())?;
-    peer.allow_commit(COMPLETION);
-    let mut player = Player { file, peer, machine: Source::new(claim), control, ended: None };
-    let mut actions = player.machine.handle_event(Event::Start);
+    peer.allow_commit(RESTORE_TIMEOUT);
+    let mut restorer = Restorer { file, peer, machine: Source::new(claim), control, ended: None };
+    let mut actions = restorer.machine.handle_event(Event::Start);
     loop {
-        player.perform_all(actions);
-        if let Some(played) = player.ended {
+        restorer.perform_all(actions);
+        if let Some(played) = restorer.ended {
             return Ok(played);
         }
-        actions = match player.peer.next() {
+        actions = match restorer.peer.next() {
             Arrival::Frame(frame) => {
                 let actions = match frame.message() {
                     // The file has all programs and libraries.
                     Ok(Message::Wanted(_)) => Vec::new(),
-                    Ok(message) => player.machine.handle_event(Event::Message(&message)),
-                    Err(error) => player.machine.handle_event(Event::Disconnected(in_words(&error))),
+                    Ok(message) => restorer.machine.handle_event(Event::Message(&message)),
+                    Err(error) => restorer.machine.handle_event(Event::Disconnected(error_chain(&error))),
                 };
-                player.peer.recycle(frame);
+                restorer.peer.recycle(frame);
                 actions
             }
-            Arrival::Timeout(timer) => player.machine.handle_event(Event::Timeout(timer)),
-            Arrival::End(reason) => player.machine.handle_event(Event::Disconnected(reason)),
+            Arrival::Timeout(timer) => restorer.machine.handle_event(Event::Timeout(timer)),
+            Arrival::End(reason) => restorer.machine.handle_event(Event::Disconnected(reason)),
         };
     }
 }
 
-struct Player<'a> {
+struct Restorer<'a> {
     file: Reader,
     peer: Peer,
     machine: Source,
     control: &'a Path,
-    ended: Option<Played>,
+    ended: Option<RestoreOutcome>,
 }
 
 /// Why an action failed.
@@ -93,7 +100,7 @@ enum Failure {
     Connection(#[from] io::Error),
 }
 
-impl Player<'_> {
+impl Restorer<'_> {
     /// Performs actions and those that follow from them. New actions from an event replace the remaining ones.
     fn perform_all(&mut self, actions: Vec<Action>) {
         let mut actions = actions.into_iter();
@@ -102,7 +109,7 @@ impl Player<'_> {
                 Ok(None) => continue,
                 Ok(Some(event)) => event,
                 Err(Failure::File(error)) => Event::Cancel(Failure::File(error).to_string()),
-                Err(Failure::Connection(error)) => match self.last_words() {
+                Err(Failure::Connection(error)) => match self.final_frame() {
                     Some(more) => {
                         actions = more.into_iter();
                         continue;
@@ -116,7 +123,7 @@ impl Player<'_> {
             }
         }
         if let Err(error) = self.peer.flush() {
-            let more = self.last_words();
+            let more = self.final_frame();
             let more = more.unwrap_or_else(|| self.machine.handle_event(Event::Disconnected(error.to_string())));
             if !more.is_empty() {
                 self.perform_all(more);
@@ -125,8 +132,8 @@ impl Player<'_> {
     }
 
     /// What follows from the reason that the target gave before it closed the connection.
-    fn last_words(&mut self) -> Option<Vec<Action>> {
-        let frame = self.peer.last_words()?;
+    fn final_frame(&mut self) -> Option<Vec<Action>> {
+        let frame = self.peer.final_frame()?;
         let actions = self.machine.handle_event(Event::Message(&frame.message().ok()?));
         (!actions.is_empty()).then_some(actions)
     }
@@ -168,10 +175,10 @@ impl Player<'_> {
             Action::Resume | Action::Discard => None,
             Action::Finish(outcome) => {
                 self.ended = Some(match outcome {
-                    Outcome::Moved { epoch, committed: Some(_) } => Played::Running { epoch },
-                    Outcome::Moved { epoch, committed: None } => Played::Unheard { epoch },
-                    Outcome::Refused { reason } => Played::Refused { reason },
-                    Outcome::Aborted { reason, .. } => Played::Aborted { reason },
+                    Outcome::Moved { epoch, committed: Some(_) } => RestoreOutcome::Running { epoch },
+                    Outcome::Moved { epoch, committed: None } => RestoreOutcome::Unheard { epoch },
+                    Outcome::Refused { reason } => RestoreOutcome::Refused { reason },
+                    Outcome::Aborted { reason, .. } => RestoreOutcome::Aborted { reason },
                 });
                 None
             }

@@ -12,13 +12,13 @@ use super::format::{Complete, Description, Writer};
 use crate::daemon;
 use crate::migration::connection::{Arrival, Peer};
 use crate::migration::target::realtime_ns;
-use crate::migration::{in_words, undecodable};
+use crate::migration::{error_chain, undecodable};
 use api::{IN_FILE, unix_ms};
 use identity::LinkEnd;
 
 /// What is to be recorded.
 #[derive(Debug)]
-pub struct Recording<'a> {
+pub struct SaveOptions<'a> {
     /// The job's full id.
     pub job: &'a str,
     /// The daemon's control socket.
@@ -31,7 +31,7 @@ pub struct Recording<'a> {
 
 /// A file that was made.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Recorded {
+pub struct SavedCheckpoint {
     /// Its name.
     pub path: PathBuf,
     /// Its length.
@@ -44,48 +44,48 @@ pub struct Recorded {
 ///
 /// # Errors
 /// Why there is no file, in words.
-pub fn record(stream: LinkEnd, file: Writer, recording: Recording<'_>) -> Result<Recorded, String> {
-    record_amended(stream, file, recording, Ok)
+pub fn save(stream: LinkEnd, file: Writer, options: SaveOptions<'_>) -> Result<SavedCheckpoint, String> {
+    save_amended(stream, file, options, Ok)
 }
 
-/// As [`record`]. Once the whole job has arrived, `amend` gets [`Recording::about`] and returns what the file is to have instead.
+/// As [`save`]. Once the whole job has arrived, `amend` gets [`SaveOptions::about`] and returns what the file is to have instead.
 ///
 /// # Errors
-/// As [`record`].
-pub fn record_amended<'a>(
+/// As [`save`].
+pub fn save_amended<'a>(
     stream: LinkEnd,
     file: Writer,
-    recording: Recording<'a>,
+    options: SaveOptions<'a>,
     amend: impl Fn(Vec<u8>) -> io::Result<Vec<u8>> + 'a,
-) -> Result<Recorded, String> {
+) -> Result<SavedCheckpoint, String> {
     let peer = Peer::new(stream.server(), Limits::default()).map_err(|error| error.to_string())?;
-    let mut recorder = Recorder {
-        recording,
+    let mut saver = Saver {
+        options,
         amend: Box::new(amend),
         peer,
         machine: Target::new(IN_FILE),
         file: State::Open(file),
-        greeted: Instant::now(),
+        hello_sent: Instant::now(),
         frozen: None,
         stood_still: None,
         outcome: None,
     };
-    let actions = recorder.machine.handle_event(Event::Start);
-    recorder.perform_all(actions, None);
-    while recorder.outcome.is_none() {
-        recorder.wait();
+    let actions = saver.machine.handle_event(Event::Start);
+    saver.perform_all(actions, None);
+    while saver.outcome.is_none() {
+        saver.wait();
     }
-    recorder.finish()
+    saver.finish()
 }
 
-struct Recorder<'a> {
-    recording: Recording<'a>,
+struct Saver<'a> {
+    options: SaveOptions<'a>,
     amend: Box<dyn Fn(Vec<u8>) -> io::Result<Vec<u8>> + 'a>,
     peer: Peer,
     machine: Target,
     file: State,
     /// The source reads the job's clocks after this.
-    greeted: Instant,
+    hello_sent: Instant,
     frozen: Option<Instant>,
     stood_still: Option<Duration>,
     outcome: Option<Outcome>,
@@ -99,13 +99,13 @@ enum State {
     Discarded,
 }
 
-impl Recorder<'_> {
+impl Saver<'_> {
     fn wait(&mut self) {
         let (actions, frame) = match self.peer.next() {
             Arrival::Frame(frame) => {
                 let actions = match frame.message() {
                     Ok(message) => self.take(&message),
-                    Err(error) => self.machine.handle_event(Event::Failed(in_words(&error))),
+                    Err(error) => self.machine.handle_event(Event::Failed(error_chain(&error))),
                 };
                 (actions, Some(frame))
             }
@@ -131,7 +131,7 @@ impl Recorder<'_> {
         {
             return self.machine.handle_event(Event::Failed(format!("can't write the file: {error}")));
         }
-        if matches!(message, Message::ResidualEnd(_)) && self.recording.leave_running {
+        if matches!(message, Message::ResidualEnd(_)) && self.options.leave_running {
             // The file needs no more of the job, which runs on at once.
             self.stood_still = self.frozen.map(|frozen| frozen.elapsed());
             return self.machine.handle_event(Event::Failed("the file has all of it, and it is to run on".into()));
@@ -162,13 +162,13 @@ impl Recorder<'_> {
         match action {
             Action::Send(message) => {
                 if matches!(message, Message::Hello(_)) {
-                    self.greeted = Instant::now();
+                    self.hello_sent = Instant::now();
                 }
                 self.peer.send(&message).err().and_then(broken)
             }
             Action::Arm(timer) => self.peer.flush().and_then(|()| self.peer.arm(timer)).err().and_then(broken),
             Action::Judge => Some(Event::Judged(match message {
-                Some(Message::Offer(offer)) => self.judge(offer),
+                Some(Message::Offer(offer)) => self.check_offer(offer),
                 _ => Err("there is no offer".into()),
             })),
             // It is in the file already.
@@ -181,7 +181,7 @@ impl Recorder<'_> {
                 // The source must learn that everything is ready before the directory answers. If it is gone, the directory decides.
                 let _ = self.peer.flush();
                 let claim = self.machine.claim().expect("the machine has judged the offer");
-                Some(Event::Transferred(daemon::transfer(self.recording.control, claim, IN_FILE, None)))
+                Some(Event::Transferred(daemon::transfer(self.options.control, claim, IN_FILE, None)))
             }
             Action::Run { .. } => Some(Event::Running { at_ns: realtime_ns(), steps: Vec::new() }),
             Action::Discard => {
@@ -198,9 +198,9 @@ impl Recorder<'_> {
     }
 
     /// Asks for the programs and libraries as well: they may be others by the time that the job is restored.
-    fn judge(&mut self, offer: &Offer) -> Result<(), String> {
-        if offer.claim.job != self.recording.job {
-            return Err(format!("job {} was announced, but job {} was offered", self.recording.job, offer.claim.job));
+    fn check_offer(&mut self, offer: &Offer) -> Result<(), String> {
+        if offer.claim.job != self.options.job {
+            return Err(format!("job {} was announced, but job {} was offered", self.options.job, offer.claim.job));
         }
         let process = checkpoint::Offer::from_bytes(&offer.process).map_err(undecodable("the offer"));
         let process = process.map_err(|error| error.to_string())?;
@@ -223,9 +223,9 @@ impl Recorder<'_> {
         let description = Description {
             release: env!("CARGO_PKG_VERSION").to_owned(),
             stopped_ms,
-            ran_ns: u64::try_from(self.greeted.elapsed().as_nanos()).unwrap_or(u64::MAX),
+            ran_ns: u64::try_from(self.hello_sent.elapsed().as_nanos()).unwrap_or(u64::MAX),
             protocol: handoff::message::PROTOCOL_MAX,
-            about: (self.amend)(std::mem::take(&mut self.recording.about))?,
+            about: (self.amend)(std::mem::take(&mut self.options.about))?,
         };
         let peer = &mut self.peer;
         let mut complete = file.complete(&description, || {
@@ -237,7 +237,7 @@ impl Recorder<'_> {
         Ok(())
     }
 
-    fn finish(mut self) -> Result<Recorded, String> {
+    fn finish(mut self) -> Result<SavedCheckpoint, String> {
         let outcome = self.outcome.take();
         if self.stood_still.is_some() {
             // The source need not wait for the disk.
@@ -249,7 +249,7 @@ impl Recorder<'_> {
                 if let Err(error) = naming.keep() {
                     tracing::warn!(path = %path.display(), %error, "can't remove the former file");
                 }
-                Ok(Recorded { path, bytes, stood_still: self.stood_still })
+                Ok(SavedCheckpoint { path, bytes, stood_still: self.stood_still })
             }
             (_, Some(Outcome::Refused { reason } | Outcome::Aborted { reason })) => Err(reason),
             _ => Err("the file was given up".to_owned()),

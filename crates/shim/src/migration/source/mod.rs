@@ -16,12 +16,12 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use crate::commands::Departure;
 use crate::home::{Home, Left};
-use crate::job::{Announced, Externals, Job, Remains, Stopped};
+use crate::job::{Announced, Externals, Job, Leftovers, Stopped};
 use crate::migration::connection::{Arrival, Frame, Peer};
 use crate::migration::files::{self, Files};
-use crate::migration::forward_strays;
+use crate::migration::forward_queued_packets;
 use crate::migration::stats::Stats;
-use crate::migration::{SocketsOffer, in_words, pack};
+use crate::migration::{SocketsOffer, error_chain, pack};
 use crate::output::Reader;
 use crate::stdio::StdioImage;
 use crate::{daemon, obstacles};
@@ -29,7 +29,7 @@ use api::{
     ApiError, ErrorKind, IN_FILE, MigrationEvent, MigrationOutcome, NodeAddress, Obstacle, ShimEvent, ShimState,
     SocketPlace,
 };
-use netplane::Freezing;
+use netplane::PendingFreeze;
 
 /// How a move ended for the source.
 #[derive(Debug)]
@@ -66,13 +66,13 @@ struct Driver {
     machine: Source,
     peer: Peer,
     /// Why the greeting didn't reach the target.
-    ungreeted: Option<io::Error>,
+    hello_error: Option<io::Error>,
     progress: UnboundedSender<MigrationEvent>,
     stats: Stats,
     output: Reader,
     output_bytes: u64,
     policy: Policy,
-    frozen: Option<(Freezing, StdioImage, Externals)>,
+    frozen: Option<(PendingFreeze, StdioImage, Externals)>,
     wants_early_files: bool,
     /// Copies of idle sockets went to the target before the freeze.
     precopied: bool,
@@ -83,7 +83,7 @@ struct Driver {
 
 /// The result of an action.
 enum Done {
-    Quietly,
+    NoEvent,
     With(Event<'static>),
     /// A step failed here.
     Failed(Vec<Obstacle>),
@@ -116,19 +116,19 @@ impl Driver {
         let peer = Peer::new(stream.client(), Limits::default()).and_then(|peer| Ok((peer.connection()?, peer)));
         let (connection, mut peer) = match peer {
             Ok(peer) => peer,
-            Err(error) => return fail(job, ErrorKind::Internal, in_words(&error)),
+            Err(error) => return fail(job, ErrorKind::Internal, error_chain(&error)),
         };
         job.shared.set_transfer(Some(connection));
         // To look through a large job may take longer than the target waits for a greeting.
-        let greeted = greet(&mut machine, &mut peer);
+        let hello_sent = send_hello(&mut machine, &mut peer);
         let mut tree = match checkpoint::Source::attach(&job.sandbox) {
             Ok(tree) => tree,
-            Err(error) => return fail(job, ErrorKind::Internal, in_words(&error)),
+            Err(error) => return fail(job, ErrorKind::Internal, error_chain(&error)),
         };
         let files = Files::new(plan, &job.shared.file, &mut tree);
         let blockers = match tree.blockers(&job.externals()) {
             Ok(blockers) => blockers,
-            Err(error) => return fail(job, ErrorKind::Internal, in_words(&error)),
+            Err(error) => return fail(job, ErrorKind::Internal, error_chain(&error)),
         };
         if !blockers.is_empty() {
             job.shared.set_transfer(None);
@@ -136,7 +136,7 @@ impl Driver {
             return Err((Box::new(job), MigrationEvent::Done(refusal)));
         }
         // That time isn't the target's.
-        let greeted = greeted.and_then(|()| peer.arm(Timer::Hello));
+        let hello_sent = hello_sent.and_then(|()| peer.arm(Timer::Hello));
         let output = Reader::new(job.stdio.log_path(), 0);
         Ok(Driver {
             job,
@@ -148,7 +148,7 @@ impl Driver {
             tree: Some(tree),
             machine,
             peer,
-            ungreeted: greeted.err(),
+            hello_error: hello_sent.err(),
             progress,
             stats: Stats::new(),
             output,
@@ -169,7 +169,7 @@ impl Driver {
         self.job.shared.set_status(|status| status.state = ShimState::Moving { to: to.clone() });
         self.job.shared.publish(ShimEvent::Moving { to });
         self.stats.enter("offer", 0);
-        let mut actions = match self.ungreeted.take() {
+        let mut actions = match self.hello_error.take() {
             Some(error) => self.handle_broken(&error),
             None => Vec::new(),
         };
@@ -193,7 +193,7 @@ impl Driver {
                             Vec::new()
                         }
                         Ok(message) => self.handle(Event::Message(&message)),
-                        Err(error) => self.handle(Event::Disconnected(in_words(&error))),
+                        Err(error) => self.handle(Event::Disconnected(error_chain(&error))),
                     };
                     self.peer.recycle(frame);
                     actions
@@ -210,7 +210,7 @@ impl Driver {
         let mut actions = actions.into_iter();
         while let Some(action) = actions.next() {
             let more = match self.perform(action) {
-                Done::Quietly => continue,
+                Done::NoEvent => continue,
                 Done::With(event) => self.handle(event),
                 Done::Failed(obstacles) => self.handle_failure(obstacles),
                 Done::Broken(error) => self.handle_broken(&error),
@@ -274,7 +274,7 @@ impl Driver {
 
     /// Handles a broken connection. The target may have sent the reason before.
     fn handle_broken(&mut self, error: &io::Error) -> Vec<Action> {
-        if let Some(frame) = self.peer.last_words()
+        if let Some(frame) = self.peer.final_frame()
             && let Ok(message) = frame.message()
         {
             self.note_obstacles(&frame);
@@ -294,7 +294,7 @@ impl Driver {
             Action::Send(message) => sent(self.peer.send(&message)),
             Action::SendOffer => self.send_offer(),
             Action::Arm(timer) => match self.peer.flush().and_then(|()| self.peer.arm(timer)) {
-                Ok(()) => Done::Quietly,
+                Ok(()) => Done::NoEvent,
                 Err(error) => Done::Broken(error),
             },
             Action::CopyRound { number } => self.copy_round(number),
@@ -312,16 +312,16 @@ impl Driver {
             }
             Action::Resume => {
                 self.resume();
-                Done::Quietly
+                Done::NoEvent
             }
             Action::Discard => {
                 self.over = Some(Instant::now());
                 self.stats.leave(self.peer.sent_bytes());
-                Done::Quietly
+                Done::NoEvent
             }
             Action::Finish(outcome) => {
                 self.outcome = Some(outcome);
-                Done::Quietly
+                Done::NoEvent
             }
         }
     }
@@ -378,7 +378,10 @@ impl Driver {
         if let Some(tree) = self.tree.take()
             && let Err(error) = tree.resume()
         {
-            tracing::error!(error = in_words(&error), "the job did not resume cleanly after a move that was aborted");
+            tracing::error!(
+                error = error_chain(&error),
+                "the job did not resume cleanly after a move that was aborted"
+            );
         }
         self.job.stdio.resume();
         if let Err(error) = self.job.shared.limit() {
@@ -422,7 +425,7 @@ impl Driver {
 
     /// Ends what is left here of a job that runs at the target, after its address or its sockets were taken care of.
     fn depart(self, epoch: u64) -> anyhow::Result<Left> {
-        let Job { shared, sandbox, mut links, plane, stdio, home, lines, .. } = self.job;
+        let Job { shared, sandbox, mut links, plane, stdio, home, relays, .. } = self.job;
         let target = self.target;
         let tree = self.tree.map(Stopped::new);
         let over = self.over.unwrap_or_else(Instant::now);
@@ -430,18 +433,18 @@ impl Driver {
             // The sockets moved with the job: send its packets after it.
             (None, SocketPlace::Along) => {
                 if target.name == IN_FILE {
-                    links.hush()
+                    links.blackhole()
                 } else {
                     links.hand_over(&target)
                 }
-                forward_strays(&plane, over);
-                links.stop_answering();
-                (Left::Gone(Some(Box::new(Remains { tree, sandbox, plane, links }))), None)
+                forward_queued_packets(&plane, over);
+                links.remove_proxy_entries();
+                (Left::Gone(Some(Box::new(Leftovers { tree, sandbox, plane, links }))), None)
             }
             (None, SocketPlace::Home) => {
                 let home = Home::new(Arc::clone(&shared), links, plane, target.clone(), epoch)?;
-                for (line, peer) in lines {
-                    home.add_line(line, peer);
+                for (relay, peer) in relays {
+                    home.add_relay(relay, peer);
                 }
                 // In this order: the tree is in the sandbox.
                 (Left::Home(Box::new(home)), Some((tree, sandbox)))
@@ -449,9 +452,9 @@ impl Driver {
             // The sockets are on another node, which forwards their packets.
             (Some(_), _) => {
                 if let Err(error) = plane.retire() {
-                    tracing::warn!(error = in_words(&error), "the job's net thread has ended before the job left");
+                    tracing::warn!(error = error_chain(&error), "the job's net thread has ended before the job left");
                 }
-                (Left::Gone(Some(Box::new(Remains { tree, sandbox, plane, links }))), None)
+                (Left::Gone(Some(Box::new(Leftovers { tree, sandbox, plane, links }))), None)
             }
         };
         let sent = self.peer.sent_bytes();
@@ -471,7 +474,7 @@ impl Driver {
 }
 
 /// Begins the move: the target hears that the source is there.
-fn greet(machine: &mut Source, peer: &mut Peer) -> io::Result<()> {
+fn send_hello(machine: &mut Source, peer: &mut Peer) -> io::Result<()> {
     for action in machine.handle_event(Event::Start) {
         match action {
             Action::Send(message) => peer.send(&message)?,
@@ -484,7 +487,7 @@ fn greet(machine: &mut Source, peer: &mut Peer) -> io::Result<()> {
 
 fn sent(result: io::Result<()>) -> Done {
     match result {
-        Ok(()) => Done::Quietly,
+        Ok(()) => Done::NoEvent,
         Err(error) => Done::Broken(error),
     }
 }
@@ -494,7 +497,7 @@ fn failed(message: String) -> Done {
 }
 
 fn blocked(error: &checkpoint::Error) -> Done {
-    Done::Failed(obstacles::of_error(error, || in_words(error)))
+    Done::Failed(obstacles::of_error(error, || error_chain(error)))
 }
 
 fn gone() -> Done {

@@ -7,19 +7,19 @@ use handoff::source::Event;
 
 use super::{Done, Driver, blocked, failed, gone};
 use crate::job::Externals;
-use crate::migration::{in_words, pack_image};
+use crate::migration::{error_chain, pack_image};
 use crate::stdio::StdioImage;
 use crate::daemon;
 use api::{Obstacle, SocketPlace};
-use netplane::Freezing;
+use netplane::PendingFreeze;
 
 /// The target has this many times the time that the job has stood still by then to complete it, or the usual limit if that is longer. A
 /// PostgreSQL takes three times as long to put together as to take apart.
-const COMMIT_SHARE: u32 = 8;
+const COMMIT_TIME_FACTOR: u32 = 8;
 
 /// Why the sockets' image was not sent.
 enum Unsent {
-    Unmade(String),
+    NotEncoded(String),
     /// The connection broke.
     Broken(io::Error),
 }
@@ -48,7 +48,7 @@ impl Driver {
         let externals = self.job.externals();
         let net = match self.job.plane.begin_freeze(self.sockets == SocketPlace::Home, self.precopied) {
             Ok(net) => net,
-            Err(error) => return failed(in_words(&error)),
+            Err(error) => return failed(error_chain(&error)),
         };
         let stdio = match self.job.stdio.freeze() {
             Ok(stdio) => stdio,
@@ -71,7 +71,7 @@ impl Driver {
     fn send_residual_of(
         &mut self,
         tree: &mut checkpoint::Source,
-        net: Freezing,
+        net: PendingFreeze,
         stdio: &StdioImage,
         externals: &Externals,
     ) -> Done {
@@ -93,10 +93,10 @@ impl Driver {
         let peer = &mut self.peer;
         let (image, sent) = std::thread::scope(|scope| {
             let sent = scope.spawn(|| {
-                let net = net.finish().map_err(|error| Unsent::Unmade(in_words(&error)))?;
-                let in_words = |error: io::Error| Unsent::Unmade(error.to_string());
-                let stdio = pack_image(stdio).map_err(in_words)?;
-                let net = net.to_bytes().map_err(|error| Unsent::Unmade(error.to_string()))?;
+                let net = net.finish().map_err(|error| Unsent::NotEncoded(error_chain(&error)))?;
+                let error_chain = |error: io::Error| Unsent::NotEncoded(error.to_string());
+                let stdio = pack_image(stdio).map_err(error_chain)?;
+                let net = net.to_bytes().map_err(|error| Unsent::NotEncoded(error.to_string()))?;
                 peer.send_section(SectionKind::Shim, &stdio).map_err(Unsent::Broken)?;
                 peer.send_section(SectionKind::Net, &net).map_err(Unsent::Broken)?;
                 if sends_sockets {
@@ -106,14 +106,14 @@ impl Driver {
                 Ok([(SectionKind::Shim, stdio.len() as u64), (SectionKind::Net, net.len() as u64)])
             });
             let image = tree.dump_rest(externals, memory);
-            let panicked = |_| Err(Unsent::Unmade("the thread that packs the sockets panicked".to_owned()));
+            let panicked = |_| Err(Unsent::NotEncoded("the thread that packs the sockets panicked".to_owned()));
             (image, sent.join().unwrap_or_else(panicked))
         });
         self.stats.enter("residual", self.peer.sent_bytes());
         let mut sections = match sent {
             Ok(sections) => sections.to_vec(),
             Err(Unsent::Broken(error)) => return Done::Broken(error),
-            Err(Unsent::Unmade(reason)) => return failed(reason),
+            Err(Unsent::NotEncoded(reason)) => return failed(reason),
         };
         let (late, image) = match image.and_then(|image| Ok((self.files.late(tree, &image)?, image.to_bytes()))) {
             Ok((late, Ok(image))) => (late, image),
@@ -132,7 +132,7 @@ impl Driver {
             }
         }
         // What took long to take apart takes long to put together: giving up then would leave the job a longer pause for nothing.
-        self.peer.allow_commit(COMMIT_SHARE * self.stats.stood_still());
+        self.peer.allow_commit(COMMIT_TIME_FACTOR * self.stats.downtime());
         self.stats.enter("commit", self.peer.sent_bytes());
         Done::With(Event::ResidualSent { sections })
     }

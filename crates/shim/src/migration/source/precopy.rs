@@ -8,7 +8,7 @@ use handoff::message::{Message, SectionKind};
 use handoff::source::Event;
 
 use super::{Done, Driver, blocked, failed, gone};
-use crate::migration::{in_words, pack};
+use crate::migration::{error_chain, pack};
 use netplane::SocketKey;
 
 /// Sockets in one part of a preview: this many are open in both the target's shim and the process at a time.
@@ -107,7 +107,7 @@ impl Driver {
             ExternalKey::Stdio(_) => None,
         };
         let keys = part.slots.iter().filter_map(key).collect();
-        let precopied = self.job.plane.preview(keys, !self.precopied).map_err(|error| failed(in_words(&error)))?;
+        let precopied = self.job.plane.preview(keys, !self.precopied).map_err(|error| failed(error_chain(&error)))?;
         self.precopied = true;
         if precopied.is_empty() {
             return Ok(());
