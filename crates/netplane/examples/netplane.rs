@@ -28,8 +28,8 @@ use netplane::{
     HomeConnection, NetConfig, NetImage, NetPlane, PeerNode, SharedHomeState, SocketKey, SocketPairPool,
     configure_namespace, filter,
 };
-use sys::epoll::{Epoll, Events, Interest};
-use sys::fds::sockets::{self, DESCRIPTORS_IN_MESSAGE};
+use sys::fd::epoll::{Epoll, Events, Interest};
+use sys::socket::{self, SCM_MAX_FD};
 
 fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|argument| argument == "init") {
@@ -62,7 +62,7 @@ fn run() -> Result<u8, Failure> {
     let device = arguments.next().and_then(|text| text.into_string().ok()).ok_or(usage)?;
     let argv: Vec<OsString> = arguments.collect();
 
-    let tun = sys::tun::Tun::create(&device)?;
+    let tun = sys::net::tun::Tun::create(&device)?;
     ip(&["link", "set", &device, "up", "mtu", "1500", "txqueuelen", "5000"])?;
     for address in &addresses {
         ip(&["route", "add", &address.to_string(), "dev", &device])?;
@@ -73,7 +73,8 @@ fn run() -> Result<u8, Failure> {
     let with_prefix = |&address: &IpAddr| (address, if address.is_ipv4() { 16 } else { 64 });
     let prefixed: Vec<(IpAddr, u8)> = addresses.iter().map(with_prefix).collect();
     let eth0 = configure_namespace(sandbox.net_namespace(), &prefixed, 1500)?;
-    let spare = std::env::var_os("NETPLANE_HOME").map(|_| sys::tun::Tun::create(&format!("{device}b"))).transpose()?;
+    let spare =
+        std::env::var_os("NETPLANE_HOME").map(|_| sys::net::tun::Tun::create(&format!("{device}b"))).transpose()?;
     let mut net = Net {
         home: None,
         spare: spare.map(Into::into),
@@ -228,10 +229,10 @@ fn swap_on_demand(mut plane: NetPlane, net: &mut Net, control: &mut UnixStream, 
             descriptors.push(end.as_raw_fd());
         }
         let text = serde_json::to_vec(&placed)?;
-        if descriptors.len() > DESCRIPTORS_IN_MESSAGE {
+        if descriptors.len() > SCM_MAX_FD {
             return Err("too many descriptors for one message".into());
         }
-        sockets::send_with_descriptors(control.as_fd(), &text, &descriptors)?;
+        socket::send_with_descriptors(control.as_fd(), &text, &descriptors)?;
         control.read_exact(&mut byte)?;
         drop(ends);
         plane.resume();

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 
-use sys::multicast::MulticastSocket;
+use sys::net::multicast::MulticastSocket;
 
 use crate::capture::CaptureSite;
 

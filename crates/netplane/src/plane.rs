@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 
 use crossbeam::channel::{Receiver, Sender, bounded, unbounded};
 use identity::LinkEnd;
-use sys::epoll::EventFd;
+use sys::fd::epoll::EventFd;
 
 use crate::bridge::pair_pool::SocketPairPool;
 use crate::bridge::{DescriptorKeys, RefusedAsyncIo, SocketKey};
@@ -47,7 +47,7 @@ impl PendingFreeze {
 }
 
 impl NetPlane {
-    /// Starts a plane without sockets. `tun` is the job's TUN device (`sys::tun::Tun`), up; `listener` the seccomp listener of the job's
+    /// Starts a plane without sockets. `tun` is the job's TUN device (`sys::net::tun::Tun`), up; `listener` the seccomp listener of the job's
     /// init.
     pub fn start(config: NetConfig, tun: OwnedFd, listener: OwnedFd) -> io::Result<NetPlane> {
         let (plane, programs_ends) = NetPlane::launch(config, Start::Fresh, tun, listener).map_err(io::Error::other)?;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 
 use api::NodeAddress;
-use sys::netlink::{Link, Netlink};
+use sys::net::netlink::{Link, Netlink};
 
 use crate::links::{LinkError, Links};
 use crate::node_settings::{Change, Firewall};

@@ -21,11 +21,11 @@ use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
-use sys::multicast::MulticastSocket;
-use sys::neighbours::announcements;
-use sys::netlink::{Hop, Link, Netfilter, Netlink, Route};
-use sys::packet::PacketSocket;
-use sys::tun::Tun;
+use sys::net::multicast::MulticastSocket;
+use sys::net::neighbours::announcements;
+use sys::net::netlink::{Hop, Link, Netfilter, Netlink, Route};
+use sys::net::packet::PacketSocket;
+use sys::net::tun::Tun;
 
 use api::NodeAddress;
 
@@ -118,7 +118,7 @@ impl Links {
                     tracing::warn!(%error, device = name, "can't attach a program, so the node's firewall sees what the job sends");
                 }
             }
-            Firewall::Respect => forget_connections(addresses),
+            Firewall::Respect => delete_conntrack_entries(addresses),
         }
         Ok((
             Links {
@@ -406,8 +406,8 @@ pub fn remove_remote_route(address: IpAddr) -> io::Result<()> {
 
 /// A job that comes back finds its connections here as they were when it left, and its packets would be taken for
 /// invalid ones. Connection tracking picks connections up in their middle once it has forgotten them.
-fn forget_connections(addresses: &[IpAddr]) {
-    match Netfilter::open().and_then(|mut netfilter| netfilter.forget_connections(addresses)) {
+fn delete_conntrack_entries(addresses: &[IpAddr]) {
+    match Netfilter::open().and_then(|mut netfilter| netfilter.delete_conntrack_entries(addresses)) {
         Ok(0) => {}
         Ok(count) => tracing::info!(count, "connection tracking has forgotten the job's connections of earlier"),
         // The kernel may have no connection tracking.

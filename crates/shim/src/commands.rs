@@ -8,7 +8,7 @@ use std::sync::mpsc::{Receiver, Sender, channel as queue};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use tokio::sync::{mpsc, oneshot};
 
-use api::{ApiError, FilePlan, MigrationEvent, NodeAddress, ShimRequest, SocketPlace, Survey};
+use api::{ApiError, FilePlan, MigrationEvent, NodeAddress, ShimRequest, SocketPlacement, Survey};
 use identity::LinkEnd;
 use netplane::{NetError, PacketStream, PeerNode};
 
@@ -20,7 +20,7 @@ pub struct Departure {
     /// The job's epoch, as far as the daemon knows.
     pub epoch: u64,
     /// Where the job's sockets are to be.
-    pub sockets: SocketPlace,
+    pub sockets: SocketPlacement,
     /// What the daemons have arranged for the job's files.
     pub plan: FilePlan,
     /// The connection to the target's shim.

@@ -15,12 +15,12 @@ use super::commands::{Command, CommandSender, Departure};
 use super::migration::liveness;
 use super::stdio::{Hold, Stdio};
 use super::{Shared, has_left, is_final};
-use crate::output::Reader;
 use api::{
     ApiError, AttachEvent, AttachInput, CaptureEvent, Connection, DepartureRequest, ErrorKind, FilePlan,
     MigrationEvent, NodeAddress, Output, Receiver, Reply, Sender, ShimEvent, ShimRequest, ShimState, ShimStatus,
-    SocketPlace,
+    SocketPlacement,
 };
+use host::job_log::Reader;
 use identity::{Fingerprint, LinkEnd, LinkKey};
 use netplane::PeerNode;
 
@@ -63,7 +63,7 @@ pub fn start(listener: StdListener, shared: Arc<Shared>, commands: CommandSender
     {
         let _context = runtime.enter();
         // The handler stays installed without a listener.
-        drop(signal(api::output::FILE_TOO_LARGE)?);
+        drop(signal(host::job_log::FILE_TOO_LARGE)?);
     }
     let (stop, stopped) = oneshot::channel();
     let thread = std::thread::Builder::new().name("control".into()).spawn(move || {
@@ -167,7 +167,7 @@ impl Server {
                 plan.copied = files.into_iter().map(|path| std::path::PathBuf::from(path).into()).collect();
                 plan.has_last_round = true;
                 let stream = link();
-                self.move_out(connection, (target, epoch, SocketPlace::Along), plan, stream).await
+                self.move_out(connection, (target, epoch, SocketPlacement::Along), plan, stream).await
             }
             ShimRequest::Line { from, epoch } => {
                 let response = self.relay(PeerNode { node: from, epoch }, link()).await;
@@ -226,7 +226,7 @@ impl Server {
     async fn move_out(
         &self,
         connection: Connection,
-        (target, epoch, sockets): (NodeAddress, u64, SocketPlace),
+        (target, epoch, sockets): (NodeAddress, u64, SocketPlacement),
         plan: FilePlan,
         stream: Option<LinkEnd>,
     ) -> io::Result<()> {

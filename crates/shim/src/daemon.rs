@@ -9,7 +9,7 @@ use handoff::Ownership;
 use handoff::message::Claim;
 use serde::de::DeserializeOwned;
 
-use api::{DaemonRequest, DaemonStatus, DirectoryHealth, JobOwner, Reply, TransferReply, frame};
+use api::{DaemonRequest, DaemonStatus, JobOwner, Reply, StoreHealth, TransferReply, frame};
 
 /// How long the daemon may take to answer. It may have to ask a directory on another node that is restarting.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -118,10 +118,10 @@ pub fn owner(control: &Path, job: &str) -> io::Result<Option<JobOwner>> {
 pub fn check(control: &Path) -> Result<(), String> {
     match request::<DaemonStatus>(control, &DaemonRequest::Status) {
         Err(error) => Err(format!("the daemon of this node does not answer: {error}")),
-        Ok(DaemonStatus { directory: DirectoryHealth::Unreachable { peer, reason }, .. }) => {
+        Ok(DaemonStatus { directory: StoreHealth::Unreachable { peer, reason }, .. }) => {
             Err(format!("the directory at {peer} does not answer: {reason}"))
         }
-        Ok(DaemonStatus { directory: DirectoryHealth::EtcdUnreachable { place, reason }, .. }) => {
+        Ok(DaemonStatus { directory: StoreHealth::EtcdUnreachable { place, reason }, .. }) => {
             Err(format!("the directory at {place} does not answer: {reason}"))
         }
         Ok(_) => Ok(()),

@@ -14,8 +14,8 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::stdio::{ProgramEnds, Stdio};
 use super::{Shared, daemon};
-use api::cgroups::JobGroup;
 use api::{DaemonRequest, EnvironmentFile, Exit, ExitFile, JobSpec, NodeSource, ShimEvent, StorageFile};
+use host::cgroups::JobCgroup;
 use identity::LinkEnd;
 use netplane::{CaptureSite, NetConfig, NetPlane, PeerNode, configure_namespace};
 use node_net::links::Links;
@@ -153,12 +153,12 @@ fn mounts(file: &StorageFile) -> anyhow::Result<Vec<checkpoint::Mount>> {
 
 /// What no job may see: the daemon's files, and the directory of its control socket unless others use that as well.
 fn hidden(control: &Path) -> Vec<PathBuf> {
-    let state = control.parent().map(|state| api::lab_paths::lab_around(state).unwrap_or(state).to_owned());
+    let state = control.parent().map(|state| host::lab_paths::lab_root_of(state).unwrap_or(state).to_owned());
     let is_private = |directory: &PathBuf| directory.metadata().is_ok_and(|found| found.mode() & 0o077 == 0);
     let elsewhere = control.canonicalize().ok().and_then(|control| control.parent().map(Path::to_owned));
     // The service has its socket in the last one.
     let mut hidden: Vec<_> = state.into_iter().chain(elsewhere.filter(is_private)).collect();
-    hidden.push(api::DEFAULT_STATE.into());
+    hidden.push(host::paths::DEFAULT_STATE.into());
     hidden.sort();
     hidden.dedup();
     hidden
@@ -237,7 +237,7 @@ impl Job {
 
     /// Ends the job: reports its exit status, lets its connections finish, and removes what it had.
     pub(super) fn end(mut self, status: Option<ExitStatus>) -> anyhow::Result<()> {
-        let out_of_memory = self.shared.group.get().is_some_and(JobGroup::ran_out_of_memory);
+        let out_of_memory = self.shared.group.get().is_some_and(JobCgroup::ran_out_of_memory);
         self.sandbox.destroy();
         if !matches!(status, Some(ExitStatus::Code(0)))
             && let Some(queue) = self.plane.refused_async_io()

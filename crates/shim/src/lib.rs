@@ -16,7 +16,7 @@
 //! * `exit.json` exists before any client learns that the job has ended.
 //! * The daemon may stop and restart: only the commit of a move waits for it.
 
-pub use api::output;
+pub use host::job_log as output;
 pub use node_net::links;
 
 mod commands;
@@ -44,8 +44,9 @@ use checkpoint::Obstacle;
 use tokio::sync::watch;
 use tracing::level_filters::LevelFilter;
 
-use api::cgroups::{self, JobGroup, Service};
-use api::{ApiError, ErrorKind, HomeView, JobFile, JobPaths, Limits, ShimEvent, ShimState};
+use api::{ApiError, ErrorKind, HomeView, JobFile, Limits, ShimEvent, ShimState};
+use host::cgroups::{self, JobCgroup, ServiceCgroup};
+use host::paths::JobPaths;
 use netplane::RelayStats;
 use node_net::node_settings::Firewall;
 
@@ -92,7 +93,7 @@ struct Shared {
     /// The connection of the move from here that is under way, if any.
     transfer: Mutex<Option<TcpStream>>,
     /// The group of the job's processes, if the daemon has groups.
-    group: OnceLock<JobGroup>,
+    group: OnceLock<JobCgroup>,
     /// The connections to other nodes' shims.
     peers: Peers,
 }
@@ -121,26 +122,26 @@ impl Shared {
     fn enter_cgroup(&self) -> anyhow::Result<()> {
         let spec = &self.file.spec;
         let limits = &spec.isolation.limits;
-        match Service::find().map(|service| service.enter_job(&spec.id, limits)) {
+        match ServiceCgroup::find().map(|service| service.enter_job(&spec.id, limits)) {
             Some(Ok(group)) => drop(self.group.set(group)),
             Some(Err(error)) if *limits == Limits::default() => {
                 tracing::warn!(%error, "the job gets no control group of its own");
             }
             Some(Err(error)) => return Err(error).with_context(|| format!("can't limit job {}", spec.name)),
-            None => cgroups::refuse(limits)?,
+            None => cgroups::check_limits(limits)?,
         }
         Ok(())
     }
 
     /// Sets the job's limits, which must not disturb its start or its move.
     fn limit(&self) -> anyhow::Result<()> {
-        let limited = self.group.get().map_or(Ok(()), JobGroup::limit);
+        let limited = self.group.get().map_or(Ok(()), JobCgroup::limit);
         limited.with_context(|| format!("can't limit job {}", self.file.spec.name))
     }
 
     /// Refuses a job that has arrived and would be over its limit of memory at once.
     fn check_memory(&self) -> anyhow::Result<()> {
-        let excess = self.group.get().map_or(0, JobGroup::excess_bytes);
+        let excess = self.group.get().map_or(0, JobCgroup::excess_bytes);
         anyhow::ensure!(
             excess == 0,
             "here it would need {} MB more than its --memory, because processes no longer share memory that they share \
@@ -221,7 +222,7 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     let _ = log.log_internal_errors(false).try_init();
     // A job stands still when this has to wait for a larger table in a move.
     let room = sys::process::raise_descriptor_limit()
-        .and_then(|_| sys::fds::make_room(std::io::stderr().as_fd(), DESCRIPTORS));
+        .and_then(|_| sys::fd::grow_table(std::io::stderr().as_fd(), DESCRIPTORS));
     if let Err(error) = room {
         tracing::debug!(%error, "the table of descriptors grows when it must");
     }

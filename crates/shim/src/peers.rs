@@ -67,13 +67,13 @@ mod tests {
     use std::io::Read;
     use std::net::TcpListener;
 
-    use identity::authority::Authority;
+    use identity::ca::CertificateAuthority;
 
     use super::*;
 
     #[test]
     fn connections_to_an_expelled_node_are_closed() {
-        let authority = Authority::create("test").unwrap();
+        let authority = CertificateAuthority::create("test").unwrap();
         let [b, c] = ["B", "C"].map(|node| authority.issue(node).unwrap().key());
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let connect = || {

@@ -94,7 +94,7 @@ impl Job {
                 return self.end(status).map(|()| Left::Gone(None));
             }
             self.repeat_announcement();
-            let late = sys::ptrace::release_late().then(|| Instant::now() + LATE_STEP);
+            let late = sys::ptrace::detach_pending().then(|| Instant::now() + LATE_STEP);
             let announcement = self.announced.next().filter(|_| self.home.is_none());
             let wake_at = [announcement, kill_at, late].into_iter().flatten().min();
             wait_for(&[self.sandbox.events(), queue.as_fd()], wake_at)?;

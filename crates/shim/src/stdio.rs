@@ -21,8 +21,8 @@ use nix::sys::stat::{Mode, fstat};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::output::{Log, MAX_PIECE};
 use api::{Stream, User, unix_ms};
+use host::job_log::{Log, MAX_PIECE};
 
 /// Most bytes of standard input that are kept for a job that does not read them yet.
 const INPUT_BYTES: usize = 64 << 10;

@@ -11,12 +11,12 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use api::{
-    AttachEvent, AttachInput, Connection, DaemonRequest, DaemonStatus, DirectoryHealth, Exit, ExitFile, JobFile,
-    JobPaths, JobSpec, MoveEvent, MoveOutcome, NodeAddress, Reply, ShimEvent, ShimRequest, ShimStatus, TransferReply,
-    frame, unix_ms,
+    AttachEvent, AttachInput, Connection, DaemonRequest, DaemonStatus, Exit, ExitFile, JobFile, JobPaths, JobSpec,
+    MoveEvent, MoveOutcome, NodeAddress, Reply, ShimEvent, ShimRequest, ShimStatus, StoreHealth, TransferReply, frame,
+    unix_ms,
 };
-use sys::netlink::Netlink;
-use sys::netns::NetNamespace;
+use sys::namespaces::netns::NetNamespace;
+use sys::net::netlink::Netlink;
 
 /// The job's address.
 pub const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 5);
@@ -78,7 +78,7 @@ impl FakeStore {
                 prefix: None,
                 peer: (Ipv4Addr::LOCALHOST, 7700).into(),
                 pid: 0,
-                directory: DirectoryHealth::Local,
+                directory: StoreHealth::Local,
             })),
             other => panic!("a shim asked {other:?}"),
         }
@@ -399,7 +399,7 @@ pub fn start_move<'a>(
     to.0.runtime.block_on(receiving.send_with(&request, &[streams.1.as_fd()])).unwrap();
     assert_eq!(to.0.receive::<Reply<()>>(&mut receiving), Some(Reply::Ok(())));
     let mut connection = from.0.connect();
-    let request = ShimRequest::MoveOut { target: to.1.address(), epoch, sockets: api::SocketPlace::Along };
+    let request = ShimRequest::MoveOut { target: to.1.address(), epoch, sockets: api::SocketPlacement::Along };
     from.0.runtime.block_on(connection.send_with(&request, &[streams.0.as_fd()])).unwrap();
     Moving { from: from.0, connection }
 }

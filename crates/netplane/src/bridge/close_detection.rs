@@ -17,7 +17,7 @@ use std::time::Duration;
 use api::sockets::SocketKey;
 use netstack::Instant;
 use rustc_hash::FxHashSet;
-use sys::epoll::{Epoll, Events, Interest};
+use sys::fd::epoll::{Epoll, Events, Interest};
 
 use super::processes::watch_of;
 
@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn a_socket_is_listed_until_its_last_close() {
         let closes = CloseDetector::new().expect("fdinfo");
-        let socket = sys::fds::sockets::socket(libc::AF_INET, libc::SOCK_STREAM, 0).expect("socket");
+        let socket = sys::socket::socket(libc::AF_INET, libc::SOCK_STREAM, 0).expect("socket");
         let copy = socket.try_clone().expect("duplicate");
         closes.watch(SocketKey(7), socket.as_fd()).expect("watch");
         drop(socket);

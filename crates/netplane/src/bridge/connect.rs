@@ -10,9 +10,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use netstack::State;
-use sys::fds::sockets;
-use sys::seccomp::Notification;
-use sys::unix::{self, Receive, Timeout};
+use sys::process::seccomp::Notification;
+use sys::socket;
+use sys::socket::unix::{self, Receive, Timeout};
 
 use super::notify::{Reply, resource_errno};
 use super::sockaddr::{Given, Purpose};
@@ -65,7 +65,7 @@ impl Bridge {
             }
             Phase::Gone { ended: Ended::Failed, .. } => {
                 // This clears the kernel's pending error as well, which a native socket has for itself.
-                let pending = sockets::int_option(end.as_fd(), libc::SOL_SOCKET, libc::SO_ERROR).unwrap_or(0);
+                let pending = socket::int_option(end.as_fd(), libc::SOL_SOCKET, libc::SO_ERROR).unwrap_or(0);
                 let error = socket.error.take().unwrap_or(pending);
                 socket.forget_connection();
                 self.enter_native(call, key, end);
@@ -278,7 +278,7 @@ fn reachable(address: SocketAddr) -> SocketAddr {
 /// Writes into the program's end until it isn't writable any more; returns how much.
 pub(super) fn fill_up(program_end: BorrowedFd<'_>) -> usize {
     // The kernel raises this to its minimum of some 4.5 KiB.
-    drop(sockets::set_int_option(program_end, libc::SOL_SOCKET, libc::SO_SNDBUF, 0));
+    drop(socket::set_int_option(program_end, libc::SOL_SOCKET, libc::SO_SNDBUF, 0));
     let block = [0u8; 2048];
     let mut filled = 0;
     while let Ok(count) = unix::send(program_end, &[IoSlice::new(&block)]) {

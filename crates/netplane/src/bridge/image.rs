@@ -19,10 +19,10 @@ use std::rc::Rc;
 use netstack::{SocketCopy, SocketId, TcpOptions};
 use rustc_hash::{FxHashMap, FxHashSet};
 use serde::{Deserialize, Serialize};
-use sys::epoll::Epoll;
-use sys::fds::{self, sockets};
-use sys::seccomp::Listener;
-use sys::unix::{self, Half};
+use sys::fd::epoll::Epoll;
+use sys::process::seccomp::Listener;
+use sys::socket::unix::{self, Half};
+use sys::{fd, socket};
 
 use super::connect::fill_up;
 use super::native::NativeImage;
@@ -203,7 +203,7 @@ impl Bridge {
         // Only a socket with something unread is worth the search for its program's end.
         let waits = match &socket.phase {
             Phase::Connected { end, .. } => {
-                sockets::memory_unread(end.fd.as_fd()).map_err(NetError::io("ask a socket pair for unread bytes"))? > 0
+                socket::send_memory(end.fd.as_fd()).map_err(NetError::io("ask a socket pair for unread bytes"))? > 0
             }
             Phase::Gone { .. } => true,
             _ => false,
@@ -464,7 +464,7 @@ fn is_empty(socket: &Socket) -> bool {
     has_no_pending_events(socket)
         && socket.end().is_some_and(|end| {
             let fd = end.fd.as_fd();
-            matches!(sockets::memory_unread(fd), Ok(0)) && matches!(fds::bytes_waiting(fd), Ok(0))
+            matches!(socket::send_memory(fd), Ok(0)) && matches!(fd::bytes_waiting(fd), Ok(0))
         })
 }
 

@@ -9,8 +9,8 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 
 use netstack::{SocketError, SocketId};
-use sys::seccomp::Notification;
-use sys::unix::{self, Receive, Timeout};
+use sys::process::seccomp::Notification;
+use sys::socket::unix::{self, Receive, Timeout};
 
 use super::connect::fill_up;
 use super::native::WAKE_NATIVE;
@@ -375,10 +375,11 @@ impl Bridge {
         let close_on_exec = flags & libc::SOCK_CLOEXEC != 0;
         // From the answer on, a scan of the job's descriptors must recognise this one.
         self.by_inode.insert(inode, key);
-        let number = self.listener.answer_with_descriptor(call.id, theirs.as_fd(), close_on_exec).map_err(|error| {
-            self.by_inode.remove(inode, key);
-            (refusal(&error), true)
-        })?;
+        let number =
+            self.listener.respond_with_descriptor(call.id, theirs.as_fd(), close_on_exec).map_err(|error| {
+                self.by_inode.remove(inode, key);
+                (refusal(&error), true)
+            })?;
         socket.seen_at = Some((self.processes.process(call.thread), number));
         if early > 0 {
             // The stack still holds these bytes; now that the program has the pair, they are removed.

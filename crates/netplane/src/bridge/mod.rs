@@ -45,9 +45,9 @@ use std::rc::Rc;
 
 use netstack::{Instant, SocketError, SocketId, State};
 use rustc_hash::{FxHashMap, FxHashSet};
-use sys::epoll::{Epoll, Interest};
-use sys::seccomp::Listener;
-use sys::unix;
+use sys::fd::epoll::{Epoll, Interest};
+use sys::process::seccomp::Listener;
+use sys::socket::unix;
 
 use crate::stack::Stack;
 use api::sockets::{SocketDescription, TcpDetail};

@@ -26,10 +26,10 @@ use api::sockets::SocketKey;
 use netstack::Instant;
 use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
-use sys::epoll::{Epoll, Interest};
-use sys::fds::{self, sockets};
-use sys::seccomp::Notification;
-use sys::unix;
+use sys::fd::epoll::{Epoll, Interest};
+use sys::process::seccomp::Notification;
+use sys::socket::unix;
+use sys::{fd, socket};
 
 use super::Bridge;
 use super::close_detection::{CLOSE_TOKEN, CloseDetector, SWEEP_INTERVAL_MAX, SWEEP_INTERVAL_MIN};
@@ -115,7 +115,7 @@ impl Bridge {
         let image = image.unwrap_or_else(|| NativeImage { key: self.new_key(), replaced: false });
         let Some(natives) = &mut self.natives else { return Err(pair_end) };
         let made = || {
-            let end = sockets::socket(family.number(), libc::SOCK_STREAM | libc::SOCK_NONBLOCK, 0)?;
+            let end = socket::socket(family.number(), libc::SOCK_STREAM | libc::SOCK_NONBLOCK, 0)?;
             let is_left = error.is_some_and(|number| {
                 let left = inject_error(end.as_fd(), family, number, has_failed);
                 left.inspect_err(|error| tracing::debug!(%error, number, "no error can be left at a native socket"))
@@ -275,7 +275,7 @@ impl Bridge {
         for watch in watches.into_iter().filter(|watch| numbers.contains(&watch.number)) {
             let replaced = self.processes.duplicate(call.thread, watch.instance).and_then(|instance| {
                 let event = (watch.events, watch.data);
-                sys::epoll::replace_watch(instance.as_fd(), watch.number, former, new, event)
+                sys::fd::epoll::replace_watch(instance.as_fd(), watch.number, former, new, event)
             });
             if let Err(error) = replaced {
                 tracing::warn!(%error, thread = call.thread, ?watch, "a program's epoll instance can't watch a replaced socket");
@@ -291,7 +291,7 @@ impl Bridge {
             return;
         };
         // The kernel chooses a port, which matters only within the namespace.
-        let port = sockets::listen(end, BACKLOG).and_then(|()| sockets::local_address(end));
+        let port = socket::listen(end, BACKLOG).and_then(|()| socket::local_address(end));
         match port.as_deref() {
             Ok([_, _, high, low, ..]) => native.port = u16::from_be_bytes([*high, *low]),
             other => tracing::warn!(?other, %key, "can't make a native socket listen"),
@@ -362,8 +362,8 @@ impl Bridge {
         }
         if let Some(end) = self.native_end(key) {
             // The program's descriptor may be a blocking one, so accept only what is there.
-            while fds::readiness(end.as_fd(), libc::POLLIN).is_ok_and(|ready| ready & libc::POLLIN != 0) {
-                if sockets::accept(end.as_fd()).is_err() {
+            while fd::readiness(end.as_fd(), libc::POLLIN).is_ok_and(|ready| ready & libc::POLLIN != 0) {
+                if socket::accept(end.as_fd()).is_err() {
                     return;
                 }
             }
@@ -445,7 +445,7 @@ impl Bridge {
         }
         // The event of the pair's hang-up would come too late for whoever has asked for the sweep.
         let end = self.sockets.get(&key).and_then(Socket::end);
-        if end.is_some_and(|end| fds::readiness(end.fd.as_fd(), 0).is_ok_and(|ready| ready & libc::POLLHUP != 0)) {
+        if end.is_some_and(|end| fd::readiness(end.fd.as_fd(), 0).is_ok_and(|ready| ready & libc::POLLHUP != 0)) {
             self.handle_event(key, Interest::HANG_UP);
             self.serve_socket(key);
         }
@@ -484,10 +484,10 @@ impl Native {
         };
         let address = family.encode(SocketAddr::new(loopback, self.port));
         let call = || {
-            let wake_connection = sockets::socket(family.number(), libc::SOCK_STREAM | libc::SOCK_NONBLOCK, 0)?;
+            let wake_connection = socket::socket(family.number(), libc::SOCK_STREAM | libc::SOCK_NONBLOCK, 0)?;
             // With these values (l_onoff, l_linger) its close is a reset, which leaves no TIME-WAIT.
-            sockets::set_option(wake_connection.as_fd(), libc::SOL_SOCKET, libc::SO_LINGER, &[1, 0, 0, 0, 0, 0, 0, 0])?;
-            match sockets::connect(wake_connection.as_fd(), &address) {
+            socket::set_option(wake_connection.as_fd(), libc::SOL_SOCKET, libc::SO_LINGER, &[1, 0, 0, 0, 0, 0, 0, 0])?;
+            match socket::connect(wake_connection.as_fd(), &address) {
                 Err(error) if !matches!(error.raw_os_error(), Some(libc::EINPROGRESS | libc::ECONNREFUSED)) => {
                     Err(error)
                 }
@@ -503,9 +503,9 @@ impl Native {
 
 /// Copies the state that belongs to an open file and not to its socket.
 fn copy_state(from: BorrowedFd<'_>, to: BorrowedFd<'_>) -> io::Result<()> {
-    if let Some(owner) = fds::io_owner(from)? {
-        fds::set_io_owner(to, owner)?;
-        fds::set_io_signal(to, fds::io_signal(from)?)?;
+    if let Some(owner) = fd::io_owner(from)? {
+        fd::set_io_owner(to, owner)?;
+        fd::set_io_signal(to, fd::io_signal(from)?)?;
     }
-    fds::set_status_flags(to, fds::status_flags(from)?)
+    fd::set_status_flags(to, fd::status_flags(from)?)
 }

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd, RawFd};
 
 use netstack::{Shutdown, SocketError, TcpOption};
-use sys::fds;
-use sys::seccomp::{self, Notification};
-use sys::unix::{self, Half};
+use sys::fd;
+use sys::process::seccomp::{self, Notification};
+use sys::socket::unix::{self, Half};
 
 use super::processes::has_capability;
 use super::sockaddr::{self, Family, Given, Purpose};
@@ -202,7 +202,7 @@ impl Bridge {
             Reply::Taken => return,
             Reply::Proceed => self.listener.proceed(call.id),
             Reply::Done(result) => {
-                let sent = self.listener.answer(call.id, result);
+                let sent = self.listener.respond(call.id, result);
                 if sent.is_err() && has_lasting_effect(call) {
                     let socket = key.and_then(|key| self.sockets.get_mut(&key));
                     if let Some(socket) = socket {
@@ -300,7 +300,7 @@ impl Bridge {
         let is_used_soon = are_many || self.processes.has_many_watches(call.thread);
         let given = if is_used_soon { Err(theirs) } else { self.make_native(key, None, theirs) };
         let (Ok(given) | Err(given)) = given;
-        let result = self.listener.answer_with_descriptor(call.id, given.as_fd(), kind & libc::SOCK_CLOEXEC != 0);
+        let result = self.listener.respond_with_descriptor(call.id, given.as_fd(), kind & libc::SOCK_CLOEXEC != 0);
         match result {
             Ok(number) => {
                 let place = (self.processes.process(call.thread), number);
@@ -431,7 +431,7 @@ impl Bridge {
         // What fills the pair of a socket that is still connecting isn't the program's.
         let connected = matches!(socket.phase, Phase::Connected { .. });
         let end = socket.end().filter(|_| connected);
-        let waiting = end.map_or(0, |end| fds::bytes_waiting(end.fd.as_fd()).unwrap_or(0));
+        let waiting = end.map_or(0, |end| fd::bytes_waiting(end.fd.as_fd()).unwrap_or(0));
         let status = socket.id().filter(|_| connected).map(|id| {
             self.stack.refresh(id);
             self.stack.status(id)

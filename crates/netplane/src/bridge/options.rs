@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use netstack::{Congestion, TcpOption, TcpOptions};
 
-use sys::seccomp::Notification;
+use sys::process::seccomp::Notification;
 
 use super::notify::{Reply, int};
 use super::sockaddr::Family;

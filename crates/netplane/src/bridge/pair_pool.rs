@@ -8,7 +8,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
 use rustc_hash::FxHashMap;
-use sys::epoll::Epoll;
+use sys::fd::epoll::Epoll;
 
 use super::{Pair, SocketKey, watch};
 
@@ -70,7 +70,7 @@ impl SocketPairPool {
         let made = std::thread::scope(|scope| {
             let making = scope.spawn(|| {
                 if let Some(namespace) = namespace {
-                    sys::netns::enter(namespace.as_fd())?;
+                    sys::namespaces::netns::enter(namespace.as_fd())?;
                 }
                 keys.iter().map(|_| Pair::new(true)).collect::<io::Result<Vec<Pair>>>()
             });

@@ -4,9 +4,9 @@
 use std::os::fd::{AsFd, OwnedFd};
 
 use api::sockets::SocketKey;
-use sys::fds;
-use sys::seccomp::Notification;
-use sys::unix::{self, Timeout};
+use sys::fd;
+use sys::process::seccomp::Notification;
+use sys::socket::unix::{self, Timeout};
 
 use super::Bridge;
 use super::notify::{Reply, int};
@@ -64,7 +64,7 @@ impl Bridge {
             return true;
         };
         let is_over = *shut_read || connected.end_passed || !end.writable;
-        is_over || fds::bytes_waiting(program_end.as_fd()).map_or(true, |count| count >= wanted)
+        is_over || fd::bytes_waiting(program_end.as_fd()).map_or(true, |count| count >= wanted)
     }
 
     /// Runs the held calls that have enough by now.
@@ -86,7 +86,7 @@ impl Bridge {
     pub(super) fn end_peek(&mut self, call: u64) {
         let Some(at) = self.pending_peeks.iter().position(|pending| pending.waiter.call.id == call) else { return };
         let PendingPeek { key, waiter, .. } = self.pending_peeks.swap_remove(at);
-        let has_any = |end: OwnedFd| fds::bytes_waiting(end.as_fd()).is_ok_and(|count| count > 0);
+        let has_any = |end: OwnedFd| fd::bytes_waiting(end.as_fd()).is_ok_and(|count| count > 0);
         // With nothing there the kernel would wait once more.
         let reply =
             if self.program_end(key).is_some_and(has_any) { Reply::Proceed } else { Reply::Done(Err(libc::EAGAIN)) };

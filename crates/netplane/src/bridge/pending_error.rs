@@ -6,7 +6,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 
-use sys::fds::{self, sockets};
+use sys::{fd, socket};
 
 use super::sockaddr::Family;
 
@@ -23,19 +23,19 @@ pub(super) fn inject_error(end: BorrowedFd<'_>, family: Family, number: i32, has
         Family::V4 => IpAddr::V4(Ipv4Addr::LOCALHOST),
         Family::V6 => IpAddr::V6(Ipv6Addr::LOCALHOST),
     };
-    let peer = sockets::socket(family.number(), libc::SOCK_STREAM, 0)?;
-    sockets::bind(peer.as_fd(), &family.encode(SocketAddr::new(loopback, 0)))?;
+    let peer = socket::socket(family.number(), libc::SOCK_STREAM, 0)?;
+    socket::bind(peer.as_fd(), &family.encode(SocketAddr::new(loopback, 0)))?;
     if number == libc::ECONNRESET {
-        sockets::listen(peer.as_fd(), 1)?;
+        socket::listen(peer.as_fd(), 1)?;
     }
-    match sockets::connect(end, &sockets::local_address(peer.as_fd())?) {
+    match socket::connect(end, &socket::local_address(peer.as_fd())?) {
         Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => return Err(error),
         _ => {}
     }
     if number == libc::ECONNRESET || !has_failed {
-        sockets::connect(end, &UNSPEC_ADDRESS)?;
+        socket::connect(end, &UNSPEC_ADDRESS)?;
     }
-    Ok(fds::readiness(end, libc::POLLOUT)? & libc::POLLERR != 0)
+    Ok(fd::readiness(end, libc::POLLOUT)? & libc::POLLERR != 0)
 }
 
 #[cfg(test)]
@@ -46,11 +46,11 @@ mod tests {
     fn the_kernel_reports_the_injected_error() {
         for family in [Family::V4, Family::V6] {
             for number in [libc::ECONNREFUSED, libc::ECONNRESET] {
-                let end = sockets::socket(family.number(), libc::SOCK_STREAM | libc::SOCK_NONBLOCK, 0).expect("socket");
+                let end = socket::socket(family.number(), libc::SOCK_STREAM | libc::SOCK_NONBLOCK, 0).expect("socket");
                 assert!(inject_error(end.as_fd(), family, number, true).expect("an error"));
-                assert_eq!(sockets::int_option(end.as_fd(), libc::SOL_SOCKET, libc::SO_ERROR).expect("option"), number);
+                assert_eq!(socket::int_option(end.as_fd(), libc::SOL_SOCKET, libc::SO_ERROR).expect("option"), number);
             }
-            let end = sockets::socket(family.number(), libc::SOCK_STREAM | libc::SOCK_NONBLOCK, 0).expect("socket");
+            let end = socket::socket(family.number(), libc::SOCK_STREAM | libc::SOCK_NONBLOCK, 0).expect("socket");
             assert!(!inject_error(end.as_fd(), family, libc::ETIMEDOUT, true).expect("no error"));
         }
     }

@@ -290,8 +290,8 @@ mod tests {
     use std::os::fd::AsRawFd;
 
     use super::*;
-    use sys::epoll::{Epoll, Interest};
-    use sys::unix;
+    use sys::fd::epoll::{Epoll, Interest};
+    use sys::socket::unix;
 
     #[test]
     fn finds_epoll_registrations() {

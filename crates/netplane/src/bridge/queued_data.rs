@@ -3,8 +3,8 @@
 use std::io::{ErrorKind, IoSlice, IoSliceMut};
 use std::os::fd::BorrowedFd;
 
-use sys::fds::{self, sockets};
-use sys::unix::{self, Receive};
+use sys::socket::unix::{self, Receive};
+use sys::{fd, socket};
 
 use super::PAIR_BUFFER;
 use crate::error::NetError;
@@ -20,7 +20,7 @@ pub(super) struct QueuedData {
 /// Copies the bytes that wait to be read, and leaves them there.
 pub(super) fn peek(end: BorrowedFd<'_>) -> Result<QueuedData, NetError> {
     let failed = || NetError::io("copy the unread bytes of a socket");
-    let length = fds::bytes_waiting(end).map_err(failed())?;
+    let length = fd::bytes_waiting(end).map_err(failed())?;
     let mut bytes = vec![0; length];
     if length == 0 {
         return Ok(QueuedData::default());
@@ -38,10 +38,10 @@ pub(super) fn peek(end: BorrowedFd<'_>) -> Result<QueuedData, NetError> {
 /// [`peek`] for an end with SO_PEEK_OFF, which stays as it is and is stored in `offset`.
 pub(super) fn peek_from_start(end: BorrowedFd<'_>, offset: &mut i32) -> Result<QueuedData, NetError> {
     let failed = || NetError::io("access the peek offset of a socket");
-    *offset = sockets::int_option(end, libc::SOL_SOCKET, libc::SO_PEEK_OFF).map_err(failed())?;
-    sockets::set_int_option(end, libc::SOL_SOCKET, libc::SO_PEEK_OFF, -1).map_err(failed())?;
+    *offset = socket::int_option(end, libc::SOL_SOCKET, libc::SO_PEEK_OFF).map_err(failed())?;
+    socket::set_int_option(end, libc::SOL_SOCKET, libc::SO_PEEK_OFF, -1).map_err(failed())?;
     let waiting = peek(end);
-    sockets::set_int_option(end, libc::SOL_SOCKET, libc::SO_PEEK_OFF, *offset).map_err(failed())?;
+    socket::set_int_option(end, libc::SOL_SOCKET, libc::SO_PEEK_OFF, *offset).map_err(failed())?;
     waiting
 }
 

@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, OwnedFd};
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
-use sys::fds::sockets;
+use sys::socket;
 
 use super::abi;
 
@@ -35,7 +35,7 @@ impl RecordedOptions {
             return Err(libc::EINVAL);
         }
         let socket = self.replay(name).map_err(errno)?;
-        sockets::set_option(socket.as_fd(), libc::SOL_SOCKET, name, &value).map_err(errno)?;
+        socket::set_option(socket.as_fd(), libc::SOL_SOCKET, name, &value).map_err(errno)?;
         self.0.retain(|(earlier, _)| *earlier != name);
         self.0.push((name, ByteBuf::from(value)));
         Ok(())
@@ -44,18 +44,18 @@ impl RecordedOptions {
     /// getsockopt(2). The error is an errno.
     pub(super) fn get(&self, name: i32) -> Result<Vec<u8>, i32> {
         let socket = self.replay(name).map_err(errno)?;
-        sockets::option(socket.as_fd(), libc::SOL_SOCKET, name).map_err(errno)
+        socket::option(socket.as_fd(), libc::SOL_SOCKET, name).map_err(errno)
     }
 
     /// A kernel socket with the recorded options, for a call about the option `name`.
     fn replay(&self, name: i32) -> io::Result<OwnedFd> {
         // An unconnected TCP socket rejects timestamp IDs, which a connected one accepts, like a UDP socket.
         let kind = if abi::TIMESTAMPS.contains(&name) { libc::SOCK_DGRAM } else { libc::SOCK_STREAM };
-        let socket = sockets::socket(libc::AF_INET, kind, 0)?;
+        let socket = socket::socket(libc::AF_INET, kind, 0)?;
         // The list comes from an image, and other options would take pointers.
         for (name, value) in self.0.iter().filter(|(name, _)| abi::RECORDED.contains(name)) {
             // The kernel of an earlier node may have known more options.
-            drop(sockets::set_option(socket.as_fd(), libc::SOL_SOCKET, *name, value));
+            drop(socket::set_option(socket.as_fd(), libc::SOL_SOCKET, *name, value));
         }
         Ok(socket)
     }

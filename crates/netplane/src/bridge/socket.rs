@@ -9,10 +9,10 @@ use std::time::Duration;
 use api::sockets::SocketKey;
 use netstack::{Instant, SocketId, TcpOptions};
 use serde::{Deserialize, Serialize};
-use sys::epoll::{Epoll, Interest};
-use sys::fds::sockets;
-use sys::seccomp::Notification;
-use sys::unix;
+use sys::fd::epoll::{Epoll, Interest};
+use sys::process::seccomp::Notification;
+use sys::socket;
+use sys::socket::unix;
 
 use super::WATCHED;
 use super::recorded::RecordedOptions;
@@ -227,7 +227,7 @@ impl End {
 
     /// Frees the lent slots that the program has read.
     pub(super) fn reclaim_slots(&mut self) {
-        let Ok(unread) = sockets::memory_unread(self.fd.as_fd()) else {
+        let Ok(unread) = socket::send_memory(self.fd.as_fd()) else {
             return;
         };
         let read = self.written.saturating_sub(unread as u64);

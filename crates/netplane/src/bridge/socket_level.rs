@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use api::sockets::SocketKey;
 use netstack::{TcpOption, TcpOptions};
-use sys::fds::{interfaces, sockets};
-use sys::seccomp::Notification;
-use sys::unix::{self, Timeout};
+use sys::process::seccomp::Notification;
+use sys::socket::unix::{self, Timeout};
+use sys::socket::{self, interfaces};
 
 use super::notify::Reply;
 use super::processes::has_capability;
@@ -209,7 +209,7 @@ impl Bridge {
     fn pending_error(&mut self, key: SocketKey, end: &OwnedFd) -> i32 {
         self.settle_error(key, end);
         // This clears the kernel's own error of a broken pair as well, whatever it is.
-        let native = sockets::int_option(end.as_fd(), libc::SOL_SOCKET, libc::SO_ERROR).unwrap_or(0);
+        let native = socket::int_option(end.as_fd(), libc::SOL_SOCKET, libc::SO_ERROR).unwrap_or(0);
         let Some(socket) = self.sockets.get_mut(&key) else {
             return native;
         };
@@ -256,7 +256,7 @@ impl BridgeOptions {
     /// Sets the options that act on the program's end itself.
     pub(super) fn apply(&self, end: BorrowedFd<'_>) {
         if let Some(on) = self.inert.get(&(libc::SOL_SOCKET, libc::SO_OOBINLINE)) {
-            drop(sockets::set_int_option(end, libc::SOL_SOCKET, libc::SO_OOBINLINE, *on));
+            drop(socket::set_int_option(end, libc::SOL_SOCKET, libc::SO_OOBINLINE, *on));
         }
         if self.receive_timeout.is_some() {
             drop(unix::set_timeout(end, Timeout::Receive, self.receive_timeout));
@@ -265,13 +265,13 @@ impl BridgeOptions {
             drop(unix::set_timeout(end, Timeout::Send, self.send_timeout));
         }
         if let Some(bytes) = self.receive_low_water {
-            drop(sockets::set_int_option(end, libc::SOL_SOCKET, libc::SO_RCVLOWAT, bytes));
+            drop(socket::set_int_option(end, libc::SOL_SOCKET, libc::SO_RCVLOWAT, bytes));
         }
         if let Some(offset) = self.peek_offset {
-            drop(sockets::set_int_option(end, libc::SOL_SOCKET, libc::SO_PEEK_OFF, offset));
+            drop(socket::set_int_option(end, libc::SOL_SOCKET, libc::SO_PEEK_OFF, offset));
         }
         if let Some(priority) = self.priority {
-            drop(sockets::set_int_option(end, libc::SOL_SOCKET, libc::SO_PRIORITY, priority));
+            drop(socket::set_int_option(end, libc::SOL_SOCKET, libc::SO_PRIORITY, priority));
         }
     }
 }

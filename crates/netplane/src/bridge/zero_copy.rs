@@ -14,8 +14,8 @@ use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::rc::Rc;
 
-use sys::lend::{PAGE, Pages, SplicePipe};
-use sys::tun;
+use sys::memory::zero_copy::{PAGE, Pages, SplicePipe};
+use sys::net::tun;
 
 /// Slots of a job: as many as eight streams can have queued in their pairs. A slot takes up memory only once it is
 /// used.
@@ -140,7 +140,7 @@ impl SlotPool {
         let slot = free_slots.stale.pop().expect("a slot is lent only when there is another one");
         drop(free_slots);
         self.batch[index].slot = slot;
-        if let Err(error) = self.pages.renew(pages_of(slot)).or_else(|_| self.replace_pages()) {
+        if let Err(error) = self.pages.discard(pages_of(slot)).or_else(|_| self.replace_pages()) {
             tracing::error!(%error, "can't replace the pages of a receive buffer; received data is copied from now on");
             self.sender.pipe = None;
         }
@@ -176,7 +176,7 @@ impl ZeroCopySender {
         let pipe = self
             .pipe
             .as_ref()
-            .filter(|pipe| ZeroCopySender::is_worthwhile(payload) && !self.is_in_flight.get() && !pipe.is_blocked())?;
+            .filter(|pipe| ZeroCopySender::is_worthwhile(payload) && !self.is_in_flight.get() && !pipe.is_poisoned())?;
         // The next packet's payload then begins at a page boundary.
         let headers = length.saturating_sub(payload.len());
         if headers <= HEADERS_MAX {
@@ -186,7 +186,7 @@ impl ZeroCopySender {
         if free_slots.free.is_empty() && free_slots.stale.is_empty() {
             return None;
         }
-        Some(pipe.lend(end, payload).map(|count| {
+        Some(pipe.send(end, payload).map(|count| {
             self.is_in_flight.set(true);
             (
                 count,

@@ -13,7 +13,7 @@ use std::io::{self, ErrorKind, IoSlice};
 use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-use sys::tun::{self, ETHERNET_LEN, HEADER_LEN, Tap};
+use sys::net::tun::{self, ETHERNET_LEN, HEADER_LEN, Tap};
 
 use crate::capture::Captures;
 use crate::capture::pcapng::Direction;

@@ -8,9 +8,9 @@
 use std::net::IpAddr;
 use std::os::fd::AsFd;
 
-use sys::epoll::{Epoll, Interest};
-use sys::multicast::MulticastSocket;
-use sys::tun::{self, Checksum, ETHERNET_LEN, HEADER_LEN};
+use sys::fd::epoll::{Epoll, Interest};
+use sys::net::multicast::MulticastSocket;
+use sys::net::tun::{self, Checksum, ETHERNET_LEN, HEADER_LEN};
 
 use crate::eth0::ip_header::{Addresses, addresses_of};
 

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::Path;
 
-use sys::netlink::{Hop, Netlink, Route};
-use sys::tun::Tap;
+use sys::net::netlink::{Hop, Netlink, Route};
+use sys::net::tun::Tap;
 
 use crate::error::NetError;
 
@@ -28,7 +28,7 @@ pub fn configure_namespace(
 ) -> Result<OwnedFd, NetError> {
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
-            sys::netns::enter(namespace).map_err(NetError::io("enter the job's network namespace"))?;
+            sys::namespaces::netns::enter(namespace).map_err(NetError::io("enter the job's network namespace"))?;
             configure(addresses, mtu)
         });
         thread.join().expect("nothing in the thread panics")
@@ -47,7 +47,7 @@ fn configure(addresses: &[(IpAddr, u8)], mtu: u32) -> Result<OwnedFd, NetError> 
         .map_err(failed("allow ping sockets in the job"))?;
     let tap = Tap::create("eth0", hardware_address(addresses)).map_err(failed("make the job's eth0"))?;
     let eth0 = netlink.link("eth0").map_err(failed("find the job's eth0"))?;
-    netlink.set_no_neighbours(eth0.index).map_err(failed("switch ARP off on the job's eth0"))?;
+    netlink.set_noarp(eth0.index).map_err(failed("switch ARP off on the job's eth0"))?;
     let has_v6 = addresses.iter().any(|(address, _)| address.is_ipv6());
     if has_v6 {
         // The device has the cluster's address and no other: the kernel neither generates addresses nor solicits

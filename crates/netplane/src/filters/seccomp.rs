@@ -10,7 +10,7 @@
 //! Datagram, raw and packet sockets are native sockets of the job's own network namespace, whose `eth0` the plane joins to the job's TUN device: see
 //! [`datagram`].
 
-use sys::seccomp::{ARCH_I386, Action, Assembler, Program, X32_BIT};
+use sys::process::seccomp::{ARCH_I386, Action, Assembler, Program, X32_BIT};
 
 use crate::bridge::abi;
 
@@ -119,7 +119,7 @@ fn options(program: &mut Assembler, socket_level: &[i32]) {
 
 #[cfg(test)]
 mod tests {
-    use sys::seccomp::ARCH_X86_64;
+    use sys::process::seccomp::ARCH_X86_64;
 
     use super::*;
 

@@ -17,7 +17,7 @@ use super::state::RelayStats;
 #[derive(Debug)]
 pub struct HomeConnection {
     relay: Mutex<Box<Relay>>,
-    shared: RelayStats,
+    stats: RelayStats,
 }
 
 impl HomeConnection {
@@ -31,16 +31,16 @@ impl HomeConnection {
         let mut relay = Relay::new(end.client());
         // Begins the handshake, so that the job need not wait for it.
         relay.flush();
-        HomeConnection { relay: Mutex::new(Box::new(relay)), shared: RelayStats::default() }
+        HomeConnection { relay: Mutex::new(Box::new(relay)), stats: RelayStats::default() }
     }
 
     /// The board that will show the line's state.
     pub fn stats(&self) -> RelayStats {
-        self.shared.clone()
+        self.stats.clone()
     }
 
     pub(super) fn into_parts(self) -> (Relay, RelayStats) {
-        (*self.relay.into_inner().unwrap_or_else(PoisonError::into_inner), self.shared)
+        (*self.relay.into_inner().unwrap_or_else(PoisonError::into_inner), self.stats)
     }
 
     /// Freezes the home's stack for the next owner, which will have this epoch. Returns the stack's image, and the

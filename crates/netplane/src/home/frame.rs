@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use netstack::{Reuse, Shutdown, SocketError, SocketId, State, Status, TcpInfo, TcpOption, TcpOptions};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use sys::tun;
+use sys::net::tun;
 
 /// Length of a frame's header, in bytes.
 pub(super) const HEADER_LEN: usize = 16;

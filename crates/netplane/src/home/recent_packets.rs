@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use sys::tun;
+use sys::net::tun;
 
 use super::relay::{PACKETS_MAX, Packet};
 

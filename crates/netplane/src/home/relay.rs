@@ -4,8 +4,8 @@ use std::io::{self, ErrorKind, IoSlice, IoSliceMut, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use identity::Link;
-use sys::tun::HEADER_LEN as HEADER;
-use sys::unix::{self, Receive};
+use sys::net::tun::HEADER_LEN as HEADER;
+use sys::socket::unix::{self, Receive};
 
 use super::frame::{Frame, HEADER_LEN, Header, data_header};
 
@@ -165,7 +165,7 @@ impl Relay {
     pub(super) fn wait(&mut self, limit: std::time::Duration) -> io::Result<bool> {
         use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
         let mut flags = PollFlags::POLLIN;
-        if self.link.waits_to_write(self.outgoing.backlog() > 0) {
+        if self.link.wants_write(self.outgoing.backlog() > 0) {
             flags |= PollFlags::POLLOUT;
         }
         let timeout = PollTimeout::try_from(limit).unwrap_or(PollTimeout::MAX);

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant as Time};
 
 use netstack::{Reuse, Shutdown, SocketError, SocketId, State, Status, TcpInfo, TcpOption, TcpOptions};
 use serde::{Deserialize, Serialize};
-use sys::epoll::{Epoll, Interest};
-use sys::tun;
+use sys::fd::epoll::{Epoll, Interest};
+use sys::net::tun;
 
 use super::connection::HomeConnection;
 use super::frame::{Answer, Call, DATA_MAX, Frame, Report, SocketImage, SocketSnapshot};
@@ -53,7 +53,7 @@ impl RemoteStackImage {
 /// See the module's documentation.
 pub(crate) struct RemoteStack {
     relay: Relay,
-    shared: RelayStats,
+    stats: RelayStats,
     /// The epoch under which the process is here.
     epoch: u64,
     active: bool,
@@ -142,11 +142,11 @@ impl Socket {
 impl RemoteStack {
     /// A stack at the other end of the line, under this epoch. Nothing is sent before [`RemoteStack::activate`].
     pub(crate) fn new(home: HomeConnection, epoch: u64, image: RemoteStackImage) -> RemoteStack {
-        let (relay, shared) = home.into_parts();
+        let (relay, stats) = home.into_parts();
         let sockets = image.sockets.into_iter().map(|socket| (socket.id, Socket::new(socket))).collect();
         RemoteStack {
             relay,
-            shared,
+            stats,
             epoch,
             active: false,
             lost: None,
@@ -217,7 +217,7 @@ impl RemoteStack {
         }
         self.report_taken();
         self.relay.flush();
-        self.shared.note(self.relay.totals(), None);
+        self.stats.note(self.relay.totals(), None);
         if self.relay.outgoing.has_room() {
             for id in self.blocked.take() {
                 self.note_change(id);
@@ -324,7 +324,7 @@ impl RemoteStack {
         }
         tracing::error!(reason, "the job's home is lost, and every connection with it");
         self.lost = Some(reason.to_owned());
-        self.shared.note(self.relay.totals(), self.lost.as_deref());
+        self.stats.note(self.relay.totals(), self.lost.as_deref());
         let ids: Vec<SocketId> = self.sockets.keys().copied().collect();
         for id in ids {
             if let Some(socket) = self.sockets.get_mut(&id) {

@@ -13,8 +13,8 @@ use std::rc::Rc;
 
 use identity::LinkEnd;
 use netstack::{Instant, SocketId, Stack, State};
-use sys::epoll::{Epoll, Interest};
-use sys::tun;
+use sys::fd::epoll::{Epoll, Interest};
+use sys::net::tun;
 
 use super::frame::{Answer, Call, DATA_MAX, Frame, PAYLOAD_MAX, Report, SocketSnapshot};
 use super::recent_packets::RecentPackets;

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use sys::epoll::EventFd;
+use sys::fd::epoll::EventFd;
 
 use api::NodeAddress;
 

@@ -34,7 +34,7 @@ fn frames() -> Vec<Frame<'static>> {
         Frame::Activate { epoch: 2, packet: 8 },
         Frame::Inherit { epoch: 3 },
         Frame::Resume,
-        Frame::Packet { number: 4, header: [3; sys::tun::HEADER_LEN], packet: b"datagram" },
+        Frame::Packet { number: 4, header: [3; sys::net::tun::HEADER_LEN], packet: b"datagram" },
     ]
 }
 
@@ -83,7 +83,7 @@ fn frames_of_the_first_release_decode() {
 
 #[test]
 fn frames_arrive_in_order_as_they_were_sent() {
-    let (one, other) = sys::unix::pair(true).expect("a pair");
+    let (one, other) = sys::socket::unix::pair(true).expect("a pair");
     let (mut one, mut other) = (Relay::new(one), Relay::new(other));
     for frame in frames() {
         one.outgoing.push(&frame);
@@ -104,11 +104,11 @@ fn frames_arrive_in_order_as_they_were_sent() {
 fn frames_are_reassembled_from_single_bytes() {
     let mut bytes = Vec::new();
     frames().iter().for_each(|frame| frame.encode(&mut bytes));
-    let (one, other) = sys::unix::pair(true).expect("a pair");
+    let (one, other) = sys::socket::unix::pair(true).expect("a pair");
     let mut relay = Relay::new(other);
     let mut arrived = 0;
     for byte in &bytes {
-        let sent = sys::unix::send(std::os::fd::AsFd::as_fd(&one), &[std::io::IoSlice::new(&[*byte])]);
+        let sent = sys::socket::unix::send(std::os::fd::AsFd::as_fd(&one), &[std::io::IoSlice::new(&[*byte])]);
         assert_eq!(sent.expect("room for a byte"), 1);
         relay.note_ready();
         assert!(relay.fill());
@@ -121,7 +121,7 @@ fn frames_are_reassembled_from_single_bytes() {
 
 #[test]
 fn a_closed_relay_discards_frames() {
-    let (one, other) = sys::unix::pair(true).expect("a pair");
+    let (one, other) = sys::socket::unix::pair(true).expect("a pair");
     drop(other);
     let mut relay = Relay::new(one);
     relay.outgoing.push(&Frame::Resume);
@@ -171,8 +171,8 @@ fn a_connection_that_arrives_during_an_accept_is_reported() {
     let listener = stack.tcp_open();
     stack.tcp_bind(listener, address, Default::default()).expect("free");
     stack.tcp_listen(NOW, listener, 5).expect("can listen");
-    let (ours, theirs) = sys::unix::pair(true).expect("a pair");
-    let epoll = Rc::new(sys::epoll::Epoll::new().expect("an epoll"));
+    let (ours, theirs) = sys::socket::unix::pair(true).expect("a pair");
+    let epoll = Rc::new(sys::fd::epoll::Epoll::new().expect("an epoll"));
     let mut server = HomeServer::new(1, [listener].into_iter(), epoll, SharedHomeState::new().expect("a board"));
     let node = api::NodeAddress { name: "B".into(), peer: ([127, 0, 0, 1], 1).into(), hops: Vec::new() };
     server.add_relay(ours, PeerNode { node, epoch: 1 }, |relay| relay);
@@ -205,9 +205,9 @@ fn a_connection_that_arrives_during_an_accept_is_reported() {
 #[test]
 fn an_inactive_relay_gets_responses() {
     let mut stack = Stack::new(Config::default(), Secrets([7; 32]), NOW);
-    let epoll = Rc::new(sys::epoll::Epoll::new().expect("an epoll"));
+    let epoll = Rc::new(sys::fd::epoll::Epoll::new().expect("an epoll"));
     let mut server = HomeServer::new(5, std::iter::empty(), epoll, SharedHomeState::new().expect("a board"));
-    let (ours, theirs) = sys::unix::pair(true).expect("a pair");
+    let (ours, theirs) = sys::socket::unix::pair(true).expect("a pair");
     let node = api::NodeAddress { name: "B".into(), peer: ([127, 0, 0, 1], 1).into(), hops: Vec::new() };
     server.add_relay(ours, PeerNode { node, epoch: 5 }, |relay| relay);
     let mut relay = Relay::new(theirs);
@@ -230,19 +230,19 @@ fn packets(remote: &mut RemoteStack) -> Vec<u8> {
 #[test]
 fn packets_that_come_while_the_process_moves_reach_it() {
     let mut stack = Stack::new(Config::default(), Secrets([7; 32]), NOW);
-    let epoll = Rc::new(sys::epoll::Epoll::new().expect("an epoll"));
+    let epoll = Rc::new(sys::fd::epoll::Epoll::new().expect("an epoll"));
     let mut server = HomeServer::new(1, std::iter::empty(), epoll, SharedHomeState::new().expect("a board"));
     let mut image = RemoteStackImage::of_stack(&stack, std::iter::empty());
     let mut sent = 0..;
     let mut send = |server: &mut HomeServer, stack: &mut Stack, count: usize| {
         for byte in sent.by_ref().take(count) {
-            server.send_packet(&[0; sys::tun::HEADER_LEN], &[byte]);
+            server.send_packet(&[0; sys::net::tun::HEADER_LEN], &[byte]);
         }
         server.serve(stack, NOW);
     };
     let mut arrived = Vec::new();
     for (relay, epoch) in [(1, 2), (2, 3), (3, 4)] {
-        let (ours, theirs) = sys::unix::pair(true).expect("a pair");
+        let (ours, theirs) = sys::socket::unix::pair(true).expect("a pair");
         let node = api::NodeAddress { name: "B".into(), peer: ([127, 0, 0, 1], 1).into(), hops: Vec::new() };
         server.add_relay(ours, PeerNode { node, epoch }, |relay| relay);
         // These packets go to no node, or to one where the process is frozen already.

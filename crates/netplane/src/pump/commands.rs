@@ -6,7 +6,7 @@ use std::sync::Arc;
 use api::sockets::{SocketDescription, SocketKey};
 use crossbeam::channel::{Receiver, Sender};
 use identity::LinkEnd;
-use sys::epoll::EventFd;
+use sys::fd::epoll::EventFd;
 
 use crate::bridge::{DescriptorKeys, RefusedAsyncIo};
 use crate::capture::PacketStream;

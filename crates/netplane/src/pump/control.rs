@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sys::epoll::{Events, Interest};
+use sys::fd::epoll::{Events, Interest};
 
 use super::commands::Command;
 use super::{EVENTS_PER_ROUND, Pump, TOKEN_LISTENER, TOKEN_RELAYS};

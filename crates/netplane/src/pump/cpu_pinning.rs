@@ -15,7 +15,7 @@ use std::io;
 use std::time::Duration;
 
 use netstack::Instant;
-use sys::process::MYSELF;
+use sys::process::CALLER;
 
 /// How long the thread stays pinned.
 const PINNED_TIME: Duration = Duration::from_millis(100);
@@ -50,7 +50,7 @@ impl CpuPinning {
         }
         let is_busy = std::mem::take(&mut self.count) >= BULK_THRESHOLD;
         let (state, changed) = match self.allowed_cpus.take() {
-            Some(allowed_cpus) => (UNPINNED_TIME, sys::process::set_affinity(MYSELF, &allowed_cpus)),
+            Some(allowed_cpus) => (UNPINNED_TIME, sys::process::set_affinity(CALLER, &allowed_cpus)),
             None if is_busy => (PINNED_TIME, self.pin()),
             None => (UNPINNED_TIME, Ok(())),
         };
@@ -62,10 +62,10 @@ impl CpuPinning {
     }
 
     fn pin(&mut self) -> io::Result<()> {
-        let allowed_cpus = sys::process::affinity(MYSELF)?;
+        let allowed_cpus = sys::process::affinity(CALLER)?;
         let here = nix::sched::sched_getcpu()?;
         if let ([_, _, ..], Ok(here)) = (&allowed_cpus[..], u32::try_from(here)) {
-            sys::process::set_affinity(MYSELF, &[here])?;
+            sys::process::set_affinity(CALLER, &[here])?;
             self.allowed_cpus = Some(allowed_cpus);
         }
         Ok(())
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     fn cpus() -> Vec<u32> {
-        sys::process::affinity(MYSELF).unwrap()
+        sys::process::affinity(CALLER).unwrap()
     }
 
     #[test]

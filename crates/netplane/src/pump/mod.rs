@@ -19,9 +19,9 @@ use std::time::Duration;
 
 use netstack::{Instant, Secrets};
 use rustc_hash::FxHashMap;
-use sys::epoll::{Epoll, Events, Interest};
-use sys::seccomp::Listener;
-use sys::tun::Tun;
+use sys::fd::epoll::{Epoll, Events, Interest};
+use sys::net::tun::Tun;
+use sys::process::seccomp::Listener;
 
 use self::busy_poll::{BusyPoll, WINDOW};
 use self::commands::Mailbox;
@@ -111,7 +111,8 @@ impl Pump {
             tracing::warn!(%error, "can't raise the limit of open descriptors; the job can have fewer connections");
         }
         if let Some(namespace) = &config.namespace {
-            sys::netns::enter(namespace.as_fd()).map_err(NetError::io("enter the job's network namespace"))?;
+            sys::namespaces::netns::enter(namespace.as_fd())
+                .map_err(NetError::io("enter the job's network namespace"))?;
         }
         let slots = SlotPool::new().map_err(NetError::io("get memory for packets"))?;
         let clock = Clock(std::time::Instant::now());

@@ -2,7 +2,7 @@
 //!
 //! Within the write to the TUN device, the kernel routes and filters a packet and passes it to the next device. That is
 //! most of what a packet costs the net thread, of which a job has only one. The kernel can hand this work to other
-//! processors, flow by flow ([`sys::steering`]), at the cost of an interrupt between processors. Bulk data and many new
+//! processors, flow by flow ([`sys::net::steering`]), at the cost of an interrupt between processors. Bulk data and many new
 //! connections gain by that; a request's answer only leaves a little later. So steering is on only while there is bulk
 //! data, or many connections come. Received bulk data counts when it comes over several connections: their
 //! acknowledgments make the senders' kernel send, within the write if the senders are on the same machine.
@@ -15,8 +15,8 @@
 use std::time::Duration;
 
 use netstack::Instant;
-use sys::steering::Steering;
-use sys::tun::Tun;
+use sys::net::steering::Steering;
+use sys::net::tun::Tun;
 
 /// Packets and sockets are counted in windows of this length.
 const WINDOW: Duration = Duration::from_millis(50);

@@ -3,7 +3,7 @@
 use std::io::{self, IoSlice};
 
 use netstack::{Checksum, Handled, Instant, RxPacket};
-use sys::tun;
+use sys::net::tun;
 
 use super::{BULK_LEN, Pump};
 use crate::bridge::Bridge;

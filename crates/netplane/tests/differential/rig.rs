@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use sys::epoll::{Epoll, Events, Interest};
-use sys::netns::{NetNamespace, remove_named};
+use sys::fd::epoll::{Epoll, Events, Interest};
+use sys::namespaces::netns::{NetNamespace, remove_named};
 
 use super::packet::{Kind, Response, echo};
 
@@ -61,7 +61,7 @@ impl Rig {
         let server = family.pick("10.77.0.5", "fd77::5");
         let tun = NetNamespace::create_named(&namespace)
             .expect("a namespace (this needs root)")
-            .run(|| sys::tun::create_plain("inject"))
+            .run(|| sys::net::tun::create_plain("inject"))
             .expect("a TUN device");
         let ip = |arguments: &str| {
             let done = Command::new("ip").args(["-n", &namespace]).args(arguments.split(' ')).status().expect("run ip");

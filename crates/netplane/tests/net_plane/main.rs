@@ -265,7 +265,7 @@ connection.sendall(connection.recv(100))
     let mut job = lab.job(&["python3", "-c", PASS_ON]);
     job.env("NETPLANE_PREVIEW", "1");
     let _server = serving(job);
-    let client = sys::netns::NetNamespace::open_named(&lab.client).expect("the client's namespace");
+    let client = sys::namespaces::netns::NetNamespace::open_named(&lab.client).expect("the client's namespace");
     let connect = || connect_with_timeout("10.77.0.5:7300".parse().expect("an address"));
     echo(&mut client.run(connect).expect("connect"));
 }
@@ -292,7 +292,7 @@ orders.recv(1)
 ";
     let lab = Lab::new("closes");
     let _server = serving(lab.job(&["python3", "-c", CLOSE_IN_TURN]));
-    let client = sys::netns::NetNamespace::open_named(&lab.client).expect("the client's namespace");
+    let client = sys::namespaces::netns::NetNamespace::open_named(&lab.client).expect("the client's namespace");
     let connect = |port: u16| client.run(move || connect_with_timeout(([10, 77, 0, 5], port).into()));
     let [mut orders, _accepted, mut waiting] = [7400, 7402, 7403].map(|port| connect(port).expect("connect"));
     // One that never had a client, and one from which only a child has accepted.
@@ -321,7 +321,7 @@ while True:
     ip(&["-n", &lab.node, "route", "add", "198.18.0.0/15", "via", "10.99.0.2"]);
     let _server = serving(lab.job(&["python3", "-c", ECHO]));
 
-    let client = sys::netns::NetNamespace::open_named(&lab.client).expect("the client's namespace");
+    let client = sys::namespaces::netns::NetNamespace::open_named(&lab.client).expect("the client's namespace");
     let connect = || client.run(|| connect_with_timeout("10.77.0.5:7200".parse().expect("an address")));
     let mut before = connect().expect("connect without a flood");
     echo(&mut before);

@@ -30,9 +30,9 @@
 use std::io;
 use std::net::IpAddr;
 
-use sys::ebpf::{Arithmetic, Assembler, Condition, Function, Jump, Property, Register, Size, Width};
-pub use sys::netlink::Network;
-use sys::netlink::{Link, Netlink};
+use sys::net::ebpf::{Arithmetic, Assembler, Condition, Helper, Jump, Register, Size, SkbField, Width};
+pub use sys::net::netlink::Network;
+use sys::net::netlink::{Link, Netlink};
 
 use self::Arithmetic::{Add, And, Set, ShiftLeft, ShiftRight, Subtract, Xor};
 use self::Condition::{AtLeast, Equal, Greater, NotEqual};
@@ -120,7 +120,7 @@ pub fn attach_to_tunnel(netlink: &mut Netlink, tunnel: &Link, networks: &[Networ
 /// As [`attach_to_uplink`].
 pub fn attach_to_job(netlink: &mut Netlink, tun: &Link, uplinks: &[u32]) -> io::Result<()> {
     let program = job_program(uplinks).load_classifier()?;
-    netlink.add_hooks(tun.index)?;
+    netlink.add_clsact(tun.index)?;
     netlink.attach_classifier(tun.index, PRIORITY, NAME, &program)
 }
 
@@ -178,10 +178,10 @@ fn ingress_program(uplink: &Link, networks: &[Network], reply_mac: Option<[u8; 6
     let mut code = Assembler::new();
     let mut next = Vec::new();
     // Such a packet belongs to the VLAN's device.
-    code.load_property(R7, Property::HasVlanTag);
+    code.load_field(R7, SkbField::VlanPresent);
     next.push(code.jump_if(NotEqual, R7, 0));
-    code.load_property(R8, Property::Kind);
-    code.load_property(R7, Property::Protocol);
+    code.load_field(R8, SkbField::PktType);
+    code.load_field(R7, SkbField::Protocol);
     // The kernel refuses programs with code that nothing leads to.
     let has = |v4| networks.iter().any(|(address, _)| address.is_ipv4() == v4);
     let mut branch = |wanted: bool, kind: u16| wanted.then(|| code.jump_if(Equal, R7, i32::from(kind.to_be())));
@@ -191,12 +191,12 @@ fn ingress_program(uplink: &Link, networks: &[Network], reply_mac: Option<[u8; 6
     next.push(code.jump());
 
     if let Some(v4) = v4 {
-        code.land([v4]);
+        code.patch_jumps([v4]);
         next.push(code.jump_if(NotEqual, R8, PACKET_HOST));
         forward_job_traffic(&mut code, &mut next, &V4, start, networks, out);
     }
     if let Some(v6) = v6 {
-        code.land([v6]);
+        code.patch_jumps([v6]);
         if let Some(address) = reply_mac {
             code.load_packet(Size::Byte, None, start + V6.next_protocol);
             let other = code.jump_if(NotEqual, R0, IPPROTO_ICMPV6);
@@ -205,18 +205,18 @@ fn ingress_program(uplink: &Link, networks: &[Network], reply_mac: Option<[u8; 6
             next.push(code.jump_if(AtLeast, R8, PACKET_OTHERHOST));
             match_networks(&mut code, &mut next, networks, false, start + 48);
             reply_to_solicitation(&mut code, &mut next, uplink.index, address);
-            code.land([other, other_message]);
+            code.patch_jumps([other, other_message]);
         }
         next.push(code.jump_if(NotEqual, R8, PACKET_HOST));
         forward_job_traffic(&mut code, &mut next, &V6, start, networks, out);
     }
     if let (Some(arp), Some(address)) = (arp, reply_mac) {
-        code.land([arp]);
+        code.patch_jumps([arp]);
         next.push(code.jump_if(AtLeast, R8, PACKET_OTHERHOST));
         match_networks(&mut code, &mut next, networks, true, start + 24);
         reply_to_arp(&mut code, &mut next, uplink.index, address);
     }
-    code.land(next);
+    code.patch_jumps(next);
     code.finish(TC_ACT_UNSPEC);
     code
 }
@@ -237,7 +237,7 @@ fn forward_job_traffic(
     match_networks(code, &mut others, networks, v4, start + header.destination);
     forward(code, next, header, start, &[]);
 
-    code.land(others);
+    code.patch_jumps(others);
     match_networks(code, next, networks, v4, start + header.source);
     init_fib_params(code, header.family);
     copy(code, next, start + header.source, FIB_DST, header.address_len);
@@ -250,30 +250,30 @@ fn forward_job_traffic(
     } else {
         forward(code, next, header, start, out);
     }
-    code.land(here);
+    code.patch_jumps(here);
     code.load_memory(Width::Word, R1, R10, FIB_IFINDEX);
     code.apply(Set, R2, BPF_F_INGRESS);
-    code.call(Function::Redirect);
+    code.call(Helper::Redirect);
     code.finish_with_result();
 }
 
 fn job_program(uplinks: &[u32]) -> Assembler {
     let mut code = Assembler::new();
     let mut next = Vec::new();
-    code.load_property(R7, Property::Protocol);
+    code.load_field(R7, SkbField::Protocol);
     let v4 = code.jump_if(Equal, R7, i32::from(V4.ethertype.to_be()));
     let v6 = code.jump_if(Equal, R7, i32::from(V6.ethertype.to_be()));
     next.push(code.jump());
 
-    code.land([v4]);
+    code.patch_jumps([v4]);
     // Multicast and broadcast: the routing table has no answer of its own for them.
     code.load_packet(Size::Byte, None, V4.destination);
     next.push(code.jump_if(AtLeast, R0, 224));
     forward(&mut code, &mut next, &V4, 0, uplinks);
-    code.land([v6]);
+    code.patch_jumps([v6]);
     forward(&mut code, &mut next, &V6, 0, uplinks);
 
-    code.land(next);
+    code.patch_jumps(next);
     code.finish(TC_ACT_UNSPEC);
     code
 }
@@ -305,10 +305,10 @@ fn match_networks(code: &mut Assembler, next: &mut Vec<Jump>, networks: &[Networ
             misses.push(code.jump_if(NotEqual, R0, R1));
         }
         hits.push(code.jump());
-        code.land(misses);
+        code.patch_jumps(misses);
     }
     next.push(code.jump());
-    code.land(hits);
+    code.patch_jumps(hits);
 }
 
 /// Empties the question to the routing table and fills in what is always the same.
@@ -340,10 +340,10 @@ fn fib_lookup(code: &mut Assembler, next: &mut Vec<Jump>) {
     stack_address(code, R2, FIB);
     code.apply(Set, R3, FIB_LEN);
     code.apply(Set, R4, 0);
-    code.call(Function::FindRoute);
+    code.call(Helper::FibLookup);
     let found = code.jump_if(Equal, R0, 0);
     next.push(code.jump_if(NotEqual, R0, BPF_FIB_LKUP_RET_NO_NEIGH));
-    code.land([found]);
+    code.patch_jumps([found]);
 }
 
 /// Sends the packet, whose IP header is at `start`, where the routing table says: along routes of migd's, or out of
@@ -361,11 +361,11 @@ fn forward(code: &mut Assembler, next: &mut Vec<Jump>, header: &Header, start: i
     let here = [ANNOUNCED_METRIC, OWN_METRIC].map(|metric| code.jump_if(Equal, R7, metric.cast_signed()));
     let elsewhere = code.jump_if(Equal, R7, PROXY_METRIC.cast_signed());
     next.push(code.jump_if(NotEqual, R7, REMOTE_METRIC.cast_signed()));
-    code.land([elsewhere]);
+    code.patch_jumps([elsewhere]);
     // Two nodes may take each other for the job's node for a moment: the packet must not circle for ever.
     decrement_hop_limit(code, next, header, start);
-    code.land(here);
-    code.land(out);
+    code.patch_jumps(here);
+    code.patch_jumps(out);
     code.load_memory(Width::Byte, R7, R10, FIB);
     code.store_memory(Width::Word, R10, NEIGH, R7);
     for offset in (0..16).step_by(4) {
@@ -377,20 +377,20 @@ fn forward(code: &mut Assembler, next: &mut Vec<Jump>, header: &Header, start: i
         code.apply(Set, R1, R6);
         code.apply(Set, R2, ETH_HLEN);
         code.apply(Set, R3, 0);
-        code.call(Function::AddHead);
+        code.call(Helper::SkbChangeHead);
         next.push(code.jump_if(NotEqual, R0, 0));
     }
     code.load_memory(Width::Word, R1, R10, FIB_IFINDEX);
     stack_address(code, R2, NEIGH);
     code.apply(Set, R3, NEIGH_LEN);
     code.apply(Set, R4, 0);
-    code.call(Function::RedirectToNeighbour);
+    code.call(Helper::RedirectNeigh);
     code.finish_with_result();
 }
 
 /// Sets `R7` to the packet's length on the wire: that of a segment, if the packet stands for several.
 fn packet_length(code: &mut Assembler, header: &Header, start: i32) {
-    code.load_property(R7, Property::SegmentSize);
+    code.load_field(R7, SkbField::GsoSize);
     let whole = code.jump_if(Equal, R7, 0);
     if header.family == libc::AF_INET {
         code.load_packet(Size::Byte, None, start);
@@ -405,16 +405,16 @@ fn packet_length(code: &mut Assembler, header: &Header, start: i32) {
     let tcp = code.jump_if(Equal, R0, IPPROTO_TCP);
     code.apply(Add, R7, 8);
     let datagram = code.jump();
-    code.land([tcp]);
+    code.patch_jumps([tcp]);
     code.load_packet(Size::Byte, Some(R8), start + 12);
     code.apply(ShiftRight, R0, 4);
     code.apply(ShiftLeft, R0, 2);
     code.apply(Add, R7, R0);
     let segment = code.jump();
-    code.land([whole]);
-    code.load_property(R7, Property::Length);
+    code.patch_jumps([whole]);
+    code.load_field(R7, SkbField::Len);
     code.apply(Subtract, R7, start);
-    code.land([datagram, segment]);
+    code.patch_jumps([datagram, segment]);
 }
 
 /// Lowers the packet's hop limit, unless that would end the packet.
@@ -425,7 +425,7 @@ fn decrement_hop_limit(code: &mut Assembler, next: &mut Vec<Jump>, header: &Head
     code.load_packet(Size::Byte, None, at);
     let lives = code.jump_if(Greater, R0, 1);
     next.push(code.jump());
-    code.land([lives]);
+    code.patch_jumps([lives]);
     copy(code, next, at, FRAME, len);
     code.load_memory(width, R3, R10, FRAME);
     code.apply(Set, R4, R3);
@@ -435,7 +435,7 @@ fn decrement_hop_limit(code: &mut Assembler, next: &mut Vec<Jump>, header: &Head
         code.apply(Set, R1, R6);
         code.apply(Set, R2, start + 10);
         code.apply(Set, R5, 2);
-        code.call(Function::ReplaceIpChecksum);
+        code.call(Helper::L3CsumReplace);
     }
     // The sum over the whole packet stays the same in IPv4, because the header's checksum has changed as well.
     store(code, at, FRAME, 1, if header.family == libc::AF_INET { 0 } else { BPF_F_RECOMPUTE_CSUM });
@@ -448,7 +448,7 @@ fn store(code: &mut Assembler, to: i32, from: i16, len: i32, flags: i32) {
     stack_address(code, R3, from);
     code.apply(Set, R4, len);
     code.apply(Set, R5, flags);
-    code.call(Function::StorePacket);
+    code.call(Helper::SkbStoreBytes);
 }
 
 /// Goes on if the address that was written into the question belongs to a job that is announced here, or whose packets
@@ -458,7 +458,7 @@ fn require_announced(code: &mut Assembler, next: &mut Vec<Jump>) {
     code.load_memory(Width::Word, R7, R10, FIB_RT_METRIC);
     let carried = code.jump_if(Equal, R7, PROXY_METRIC.cast_signed());
     next.push(code.jump_if(NotEqual, R7, ANNOUNCED_METRIC.cast_signed()));
-    code.land([carried]);
+    code.patch_jumps([carried]);
 }
 
 /// Copies pairs of bytes within the stack.
@@ -480,7 +480,7 @@ fn send_back(code: &mut Assembler, device: u32, len: i32) {
     store(code, 0, FRAME_START, len, BPF_F_RECOMPUTE_CSUM);
     code.apply(Set, R1, device.cast_signed());
     code.apply(Set, R2, 0);
-    code.call(Function::Redirect);
+    code.call(Helper::Redirect);
     code.finish_with_result();
 }
 
@@ -557,7 +557,7 @@ fn reply_to_solicitation(code: &mut Assembler, next: &mut Vec<Jump>, device: u32
     put_address(code, to, [0x33, 0x33, 0, 0, 0, 1]);
     code.store_memory(Width::Word, R10, destination, i32::from(0xff02_u16.to_be()));
     code.store_memory(Width::Word, R10, destination + 12, 1_i32.to_be());
-    code.land([has_address]);
+    code.patch_jumps([has_address]);
     put_address(code, from, address);
     move_halves(code, target, source, 16);
     code.store_memory(Width::Half, R10, length, i32::from(MESSAGE_LEN.to_be()));
@@ -571,7 +571,7 @@ fn reply_to_solicitation(code: &mut Assembler, next: &mut Vec<Jump>, device: u32
     stack_address(code, R3, source);
     code.apply(Set, R4, 32 + i32::from(MESSAGE_LEN));
     code.apply(Set, R5, PSEUDO_HEADER);
-    code.call(Function::SumChecksum);
+    code.call(Helper::CsumDiff);
     code.apply(ShiftLeft, R0, 32);
     code.apply(ShiftRight, R0, 32);
     for _ in 0..2 {
@@ -586,7 +586,7 @@ fn reply_to_solicitation(code: &mut Assembler, next: &mut Vec<Jump>, device: u32
     code.apply(Set, R1, R6);
     code.apply(Set, R2, LEN);
     code.apply(Set, R3, 0);
-    code.call(Function::SetLength);
+    code.call(Helper::SkbChangeTail);
     next.push(code.jump_if(NotEqual, R0, 0));
     send_back(code, device, LEN);
 }

@@ -20,8 +20,8 @@ fn the_verifier_accepts_the_programs() {
     in_new_namespace(|| {
         let mut netlink = Netlink::open().unwrap();
         let lo = netlink.link("lo").unwrap();
-        assert!(netlink.add_hooks(lo.index).unwrap());
-        assert!(!netlink.add_hooks(lo.index).unwrap());
+        assert!(netlink.add_clsact(lo.index).unwrap());
+        assert!(!netlink.add_clsact(lo.index).unwrap());
         assert!(!is_attached(&mut netlink, &lo).unwrap());
         for ethernet in [None, Some([2, 0, 0, 0, 0, 9])] {
             for replies in [false, true] {
@@ -35,8 +35,8 @@ fn the_verifier_accepts_the_programs() {
         detach(&mut netlink, &lo).unwrap();
         detach(&mut netlink, &lo).unwrap();
         assert!(!is_attached(&mut netlink, &lo).unwrap());
-        netlink.remove_hooks(lo.index).unwrap();
-        netlink.remove_hooks(lo.index).unwrap();
+        netlink.remove_clsact(lo.index).unwrap();
+        netlink.remove_clsact(lo.index).unwrap();
         attach_to_job(&mut netlink, &lo, &[]).unwrap();
         attach_to_job(&mut netlink, &lo, &[2, 3]).unwrap();
     });

@@ -16,7 +16,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use api::NodeAddress;
-use sys::netlink::{Hop, Link, Netlink, Vxlan};
+use sys::net::netlink::{Hop, Link, Netlink, Vxlan};
 
 use crate::node_settings::set;
 
@@ -96,11 +96,11 @@ fn set_nodes(netlink: &mut Netlink, link: &Link, nodes: &[NodeAddress]) -> io::R
     for (address, ethernet) in there.iter().filter(|neighbour| !wanted.contains(neighbour)) {
         netlink.delete_neighbour(link.index, *address)?;
         if !wanted.iter().any(|(_, wanted)| wanted == ethernet) {
-            netlink.delete_remote(link.index, *ethernet)?;
+            netlink.delete_fdb_entry(link.index, *ethernet)?;
         }
     }
     for node in nodes {
-        netlink.set_remote(link.index, mac_address(node.peer.ip()), node.peer)?;
+        netlink.set_fdb_entry(link.index, mac_address(node.peer.ip()), node.peer)?;
     }
     for (address, ethernet) in wanted.into_iter().filter(|neighbour| !there.contains(neighbour)) {
         netlink.set_neighbour(link.index, address, ethernet)?;

@@ -1,4 +1,4 @@
-use sys::netlink::Route;
+use sys::net::netlink::Route;
 
 use super::*;
 

@@ -286,8 +286,8 @@ impl Peer {
     /// abort. The reset itself is wanted: it stops a source in the middle of sending.
     pub fn close(self) {
         let (socket, start) = (self.link.get_ref().as_fd(), Instant::now());
-        while sys::fds::sockets::memory_unread(socket).is_ok_and(|unacknowledged| unacknowledged > 0)
-            && sys::fds::readiness(socket, 0).is_ok_and(|failures| failures == 0)
+        while sys::socket::send_memory(socket).is_ok_and(|unacknowledged| unacknowledged > 0)
+            && sys::fd::readiness(socket, 0).is_ok_and(|failures| failures == 0)
             && start.elapsed() < DELIVERY_TIMEOUT
         {
             std::thread::sleep(SHORTEST);

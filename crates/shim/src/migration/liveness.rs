@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sys::fds::sockets;
+use sys::socket;
 
 use crate::Shared;
 
@@ -21,7 +21,7 @@ pub async fn watch(shared: Arc<Shared>) {
     let mut has_begun = false;
     for step in 0u32.. {
         tokio::time::sleep(STEP).await;
-        match shared.with_transfer(|connection| sockets::silence(connection.as_fd())) {
+        match shared.with_transfer(|connection| socket::peer_idle_time(connection.as_fd())) {
             Some(Ok(silence)) if silence > SILENCE_TIMEOUT => {
                 tracing::warn!(?silence, "the target's machine doesn't answer any more");
                 // It may have ended by itself just now.

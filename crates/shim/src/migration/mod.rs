@@ -119,8 +119,8 @@ mod tests {
     use handoff::message::{Message, SectionKind};
 
     use super::*;
-    use crate::output::Frame;
     use crate::stdio::StdioImage;
+    use host::job_log::Frame;
 
     /// What only shims read of a move between nodes of the first release (`tests/fixtures/make`); the rest is tested from outside.
     #[test]

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use sys::tun::Tun;
+use sys::net::tun::Tun;
 
 use crate::migration::error_chain;
 use netplane::NetPlane;

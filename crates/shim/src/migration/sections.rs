@@ -5,7 +5,7 @@ use std::io;
 
 use handoff::message::SectionKind;
 
-use crate::output::{Frame, Log};
+use host::job_log::{Frame, Log};
 
 /// Most bytes of all sections that are accepted: more than the buffers of every connection a job can have.
 const MAX_BYTES: usize = 4 << 30;

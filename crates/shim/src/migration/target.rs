@@ -21,10 +21,10 @@ use super::sections::{OutputCopy, Sections};
 use super::stats::Steps;
 use super::{SocketsOffer, error_chain, undecodable, unpack, unpack_image};
 use crate::job::{Announced, Job, JobEnvironment};
-use crate::output::Log;
 use crate::stdio::StdioImage;
 use crate::{Shared, daemon, obstacles};
 use api::{ApiError, ErrorKind, NodeAddress, Obstacle};
+use host::job_log::Log;
 use identity::LinkEnd;
 use netplane::{HomeConnection, NetPlane, NetPreview, Precopied, SocketPairPool};
 
@@ -190,7 +190,7 @@ impl<'a> Greeting<'a> {
         let config = environment.net_config(shared)?;
         let JobEnvironment { sandbox, links, tun, listener, eth0: _ } = environment;
         let parts = Parts { config, links, tun, listener, pair_pool, precopied: Precopied::default(), output, origin };
-        let sections = Sections::new(sys::proc::free_memory());
+        let sections = Sections::new(sys::proc::available_memory());
         Ok(Box::new(Receiving { claim, processes: Processes { tree, sandbox }, parts, sections }))
     }
 }

@@ -26,8 +26,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use netstack::Instant;
-use sys::ebpf::{Arithmetic, Assembler, Condition, Jump, Register, SharedWords, Size};
-use sys::tun::Tun;
+use sys::net::ebpf::{Arithmetic, Assembler, Condition, Jump, Register, SharedWords, Size};
+use sys::net::tun::Tun;
 
 use self::Arithmetic::{Add, And, Multiply, Or, Set, ShiftLeft, ShiftRight, Subtract, Xor};
 use self::Condition::{AnyBit, AtLeast, Equal, Greater, NotEqual};
@@ -291,7 +291,7 @@ fn program(shared: &SharedWords, seed: u64, limits: &Limits) -> Assembler {
     }
     let v4 = code.jump();
 
-    code.land([v6]);
+    code.patch_jumps([v6]);
     code.load_packet(Size::Byte, None, 6);
     pass.push(code.jump_if(NotEqual, R0, IPPROTO_TCP));
     code.apply(Set, R8, 40);
@@ -299,7 +299,7 @@ fn program(shared: &SharedWords, seed: u64, limits: &Limits) -> Assembler {
         mix(&mut code, None, offset);
     }
 
-    code.land([v4]);
+    code.patch_jumps([v4]);
     mix(&mut code, Some(R8), 0);
     // R0: the flow's bit; R1: the address of its word among the known flows.
     locate_bit(&mut code, shared, FLOWS, FLOW_BITS);
@@ -313,7 +313,7 @@ fn program(shared: &SharedWords, seed: u64, limits: &Limits) -> Assembler {
     let is_syn = code.jump_if(Equal, R0, SYN);
     let stray = limit(&mut code, shared, STRAY, limits.stray, limits.burst);
 
-    code.land([is_syn]);
+    code.patch_jumps([is_syn]);
     // Other bits of the hash than for flows.
     code.apply(ShiftRight, R7, 20);
     locate_bit(&mut code, shared, SYNS, SYN_BITS);
@@ -329,11 +329,11 @@ fn program(shared: &SharedWords, seed: u64, limits: &Limits) -> Assembler {
     code.or_to(R1, 0, R0);
     let again = code.jump_if(AnyBit, R2, R0);
     let new = limit(&mut code, shared, NEW, limits.new, limits.burst);
-    code.land([again]);
+    code.patch_jumps([again]);
     let again = limit(&mut code, shared, AGAIN, limits.again, limits.burst);
 
-    code.land(pass);
-    code.land([stray, new, again]);
+    code.patch_jumps(pass);
+    code.patch_jumps([stray, new, again]);
     code.finish(EVERYTHING);
     code
 }
@@ -377,11 +377,11 @@ fn limit(code: &mut Assembler, shared: &SharedWords, kind: usize, interval: u64,
     let young = code.jump_if(Greater, R2, R0);
     code.apply(Set, R3, R0);
     code.apply(Subtract, R3, R2);
-    code.land([young]);
+    code.patch_jumps([young]);
     // No earlier than a burst ago.
     let used = code.jump_if(AtLeast, R1, R3);
     code.apply(Set, R1, R3);
-    code.land([used]);
+    code.patch_jumps([used]);
     let drop = code.jump_if(Greater, R1, R0);
     code.set(R2, interval);
     code.apply(Add, R1, R2);
@@ -389,7 +389,7 @@ fn limit(code: &mut Assembler, shared: &SharedWords, kind: usize, interval: u64,
     code.apply(Set, R1, 1);
     code.add_to(R9, 2, R1);
     let through = code.jump();
-    code.land([drop]);
+    code.patch_jumps([drop]);
     code.apply(Set, R1, 1);
     code.add_to(R9, 1, R1);
     code.finish(0);

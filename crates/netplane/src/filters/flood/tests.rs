@@ -1,6 +1,6 @@
-use sys::netlink::Netlink;
-use sys::netns::{self, NetNamespace};
-use sys::packet::PacketSocket;
+use sys::namespaces::netns::{self, NetNamespace};
+use sys::net::netlink::Netlink;
+use sys::net::packet::PacketSocket;
 
 use super::*;
 
@@ -48,7 +48,7 @@ impl Device {
         let mut buffer = [0; 2048];
         // The device has queued the packet, or dropped it, before `send` returned.
         while let Ok(length) = self.tun.receive(&mut buffer) {
-            if &buffer[sys::tun::HEADER_LEN..length] == packet {
+            if &buffer[sys::net::tun::HEADER_LEN..length] == packet {
                 return true;
             }
         }

@@ -22,13 +22,13 @@ use crate::migration::files::{self, Files};
 use crate::migration::forward_queued_packets;
 use crate::migration::stats::Stats;
 use crate::migration::{SocketsOffer, error_chain, pack};
-use crate::output::Reader;
 use crate::stdio::StdioImage;
 use crate::{daemon, obstacles};
 use api::{
     ApiError, ErrorKind, IN_FILE, MigrationEvent, MigrationOutcome, NodeAddress, Obstacle, ShimEvent, ShimState,
-    SocketPlace,
+    SocketPlacement,
 };
+use host::job_log::Reader;
 use netplane::PendingFreeze;
 
 /// How a move ended for the source.
@@ -56,7 +56,7 @@ pub fn move_out(job: Job, departure: Departure) -> anyhow::Result<Outcome> {
 struct Driver {
     job: Job,
     target: NodeAddress,
-    sockets: SocketPlace,
+    sockets: SocketPlacement,
     files: Files,
     /// When the files had their last round, until they get one more before the pause.
     files_copied: Option<Instant>,
@@ -346,12 +346,12 @@ impl Driver {
 
     fn net_offer(&self) -> SocketsOffer {
         let node = self.job.home.as_ref().unwrap_or(&self.job.shared.file.node.name);
-        SocketsOffer { at: node.clone(), sockets_stay: self.sockets == SocketPlace::Home }
+        SocketsOffer { at: node.clone(), sockets_stay: self.sockets == SocketPlacement::Home }
     }
 
     /// Whether this shim sends the sockets: they are here and move with the process.
     fn sends_sockets(&self) -> bool {
-        self.sockets == SocketPlace::Along && self.job.home.is_none()
+        self.sockets == SocketPlacement::Along && self.job.home.is_none()
     }
 
     /// Sends the output that the log has got since the last call.
@@ -431,7 +431,7 @@ impl Driver {
         let over = self.over.unwrap_or_else(Instant::now);
         let (left, stopped) = match (home, self.sockets) {
             // The sockets moved with the job: send its packets after it.
-            (None, SocketPlace::Along) => {
+            (None, SocketPlacement::Along) => {
                 if target.name == IN_FILE {
                     links.blackhole()
                 } else {
@@ -441,7 +441,7 @@ impl Driver {
                 links.remove_proxy_entries();
                 (Left::Gone(Some(Box::new(Leftovers { tree, sandbox, plane, links }))), None)
             }
-            (None, SocketPlace::Home) => {
+            (None, SocketPlacement::Home) => {
                 let home = Home::new(Arc::clone(&shared), links, plane, target.clone(), epoch)?;
                 for (relay, peer) in relays {
                     home.add_relay(relay, peer);

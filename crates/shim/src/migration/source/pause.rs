@@ -10,7 +10,7 @@ use crate::job::Externals;
 use crate::migration::{error_chain, pack_image};
 use crate::stdio::StdioImage;
 use crate::daemon;
-use api::{Obstacle, SocketPlace};
+use api::{Obstacle, SocketPlacement};
 use netplane::PendingFreeze;
 
 /// The target has this many times the time that the job has stood still by then to complete it, or the usual limit if that is longer. A
@@ -35,7 +35,7 @@ impl Driver {
         }
         self.stats.enter("freeze", self.peer.sent_bytes());
         if let Some(group) = self.job.shared.group.get() {
-            group.hurry();
+            group.lift_cpu_limit();
         }
         self.stats.stop(self.peer.sent_bytes());
         let Some(tree) = &mut self.tree else { return gone() };
@@ -46,7 +46,7 @@ impl Driver {
         // This must come first: the net thread is about to freeze the sockets while this thread dumps the processes,
         // and can't answer meanwhile.
         let externals = self.job.externals();
-        let net = match self.job.plane.begin_freeze(self.sockets == SocketPlace::Home, self.precopied) {
+        let net = match self.job.plane.begin_freeze(self.sockets == SocketPlacement::Home, self.precopied) {
             Ok(net) => net,
             Err(error) => return failed(error_chain(&error)),
         };
