@@ -36,16 +36,18 @@ pub enum NetError {
         inode: u64,
     },
     /// The sockets are at the job's home, which can't be reached.
-    #[error("the job's home is lost ({0}), and its sockets with it")]
+    #[error("the job's home node is unreachable ({0}), so its sockets are lost")]
     HomeLost(String),
     /// The image's sockets are at the job's home, and there is no line to that node.
-    #[error("the image of the job's sockets needs a line to their home")]
+    #[error("the job's sockets are home-routed, but there is no relay connection to the home node")]
     NoLine,
     /// The job has as many recordings as it may have.
-    #[error("the job has {CAPTURES_MAX} recordings already, which is the maximum; end one of its `migd pcap` first")]
+    #[error(
+        "the job already has the maximum of {CAPTURES_MAX} packet captures; stop one of its `migd pcap` commands first"
+    )]
     Recordings,
     /// The net thread is gone.
-    #[error("the job's net thread has ended; see the shim's log for the reason")]
+    #[error("the job's net thread has exited; see the shim's log for the reason")]
     Stopped,
 }
 

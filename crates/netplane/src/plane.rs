@@ -79,7 +79,7 @@ impl NetPlane {
         listener: OwnedFd,
     ) -> Result<(NetPlane, BTreeMap<SocketKey, OwnedFd>), NetError> {
         let (sender, commands) = unbounded();
-        let wake = Arc::new(EventFd::new().map_err(NetError::io("make an eventfd"))?);
+        let wake = Arc::new(EventFd::new().map_err(NetError::io("create an eventfd"))?);
         let mailbox = Mailbox { commands, wake: Arc::clone(&wake) };
         let (ready, started) = bounded(1);
         // The pump is built in its own thread, because only that thread may enter the job's network namespace.
@@ -141,7 +141,7 @@ impl NetPlane {
     /// once. The board shows the home's state.
     pub fn become_home(&self, epoch: u64, shared: SharedHomeState) {
         if self.request(|reply| Command::BecomeHome { epoch, shared, reply }).is_err() {
-            tracing::error!("the job's net thread has ended; its connections are lost");
+            tracing::error!("the job's net thread has exited; its connections are lost");
         }
     }
 
@@ -166,7 +166,7 @@ impl NetPlane {
     /// Lets a parked plane continue: after a failed move, or after a thaw, right before the job runs.
     pub fn resume(&self) {
         if self.request(Command::Resume).is_err() {
-            tracing::error!("the job's net thread has ended; its connections are lost");
+            tracing::error!("the job's net thread has exited; its connections are lost");
         }
     }
 

@@ -105,7 +105,7 @@ impl Links {
             found.push(context(link.ok_or(io::ErrorKind::NotFound.into()), || format!("there is no uplink {name}"))?);
         }
         let mtu = found.iter().map(|link| link.mtu).chain(packet_max).min().unwrap_or(1500);
-        let (tun, name) = context(create_tun(&all), || "can't make a TUN device".into())?;
+        let (tun, name) = context(create_tun(&all), || "can't create a TUN device".into())?;
         prepare_tun(&name);
         prepare_tun6(&name, addresses.iter().any(IpAddr::is_ipv6))?;
         let link = context(netlink.link(&name), || format!("can't find {name}"))?;
@@ -115,7 +115,7 @@ impl Links {
                 let tunnel = all.iter().filter(|link| link.name == tunnel::DEVICE);
                 let uplinks: Vec<_> = found.iter().chain(tunnel).map(|uplink| uplink.index).collect();
                 if let Err(error) = bypass::attach_to_job(&mut netlink, &link, &uplinks) {
-                    tracing::warn!(%error, device = name, "can't attach a program, so the node's firewall sees what the job sends");
+                    tracing::warn!(%error, device = name, "can't attach the eBPF program, so the job's outgoing packets pass through the node's firewall");
                 }
             }
             Firewall::Respect => delete_conntrack_entries(addresses),
@@ -195,7 +195,7 @@ impl Links {
         for address in &self.addresses {
             let route = Route::host(*address, ANNOUNCED_METRIC);
             if let Err(error) = self.netlink.replace_route(route, Hop::Device(self.tun.index)) {
-                tracing::warn!(%address, %error, "can't note that the job's address is announced");
+                tracing::warn!(%address, %error, "can't add the route that marks the job's address as announced");
             }
             for link in &self.uplinks {
                 if let Err(error) = self.netlink.add_proxy(link.index, *address) {
@@ -222,7 +222,7 @@ impl Links {
             Err(error) => tracing::warn!(%error, "can't list the network devices"),
         }
         if let Err(error) = self.add_routes() {
-            tracing::warn!(%error, "can't put the job's routes back");
+            tracing::warn!(%error, "can't restore the job's routes");
         }
         self.add_proxy_entries();
         if announce {
@@ -254,7 +254,7 @@ impl Links {
     pub fn blackhole(&mut self) {
         for address in &self.addresses {
             if let Err(error) = blackhole_with(&mut self.netlink, *address) {
-                tracing::warn!(%address, %error, "can't drop packets to a job that runs nowhere");
+                tracing::warn!(%address, %error, "can't add a blackhole route for the job");
             }
         }
         self.remove_device_routes();
@@ -409,9 +409,9 @@ pub fn remove_remote_route(address: IpAddr) -> io::Result<()> {
 fn delete_conntrack_entries(addresses: &[IpAddr]) {
     match Netfilter::open().and_then(|mut netfilter| netfilter.delete_conntrack_entries(addresses)) {
         Ok(0) => {}
-        Ok(count) => tracing::info!(count, "connection tracking has forgotten the job's connections of earlier"),
+        Ok(count) => tracing::info!(count, "deleted the job's stale conntrack entries"),
         // The kernel may have no connection tracking.
-        Err(error) => tracing::debug!(%error, "can't have connection tracking forget the job's connections"),
+        Err(error) => tracing::debug!(%error, "can't delete the job's conntrack entries"),
     }
 }
 

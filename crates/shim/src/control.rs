@@ -242,7 +242,7 @@ impl Server {
             })));
             tokio::spawn(liveness::watch(Arc::clone(&self.shared)));
         } else {
-            let error = ApiError::new(ErrorKind::Invalid, "the request for a move came without its connection");
+            let error = ApiError::new(ErrorKind::Invalid, "the migration request has no connection attached");
             // The receiver still exists, so this can't fail.
             let _ = progress.send(MigrationEvent::Failed(error));
             drop(progress);
@@ -265,7 +265,7 @@ impl Server {
         let name = &self.shared.file.spec.name;
         if let ShimState::Moving { to } = self.shared.status().state {
             let error = ApiError::new(ErrorKind::Unavailable, format!("job {name} is moving to node {to}"));
-            return Err(error.hint("try again after the move"));
+            return Err(error.hint("try again after the migration"));
         }
         let (reply, response) = oneshot::channel();
         self.commands.send(command(reply));
@@ -294,8 +294,8 @@ impl Server {
                 .await;
         let became = match ended.ok().and_then(|ended| ended.ok()?.clone()) {
             Some(ShimEvent::Moved { to, .. } | ShimEvent::Home { to, .. }) => format!("has just moved to node {to}"),
-            Some(ShimEvent::Exited(_)) => "ended before it could move".to_owned(),
-            _ => "is lost: its shim ends".to_owned(),
+            Some(ShimEvent::Exited(_)) => "exited before it could migrate".to_owned(),
+            _ => "is lost: its shim is exiting".to_owned(),
         };
         let message = format!("job {} {became}", self.shared.file.spec.name);
         connection.send(&MigrationEvent::Failed(ApiError::new(ErrorKind::Conflict, message))).await
@@ -311,7 +311,7 @@ impl Server {
             return Err(ApiError::new(ErrorKind::Conflict, format!("job {} runs here", self.shared.file.spec.name)));
         }
         let stream = stream
-            .ok_or_else(|| ApiError::new(ErrorKind::Invalid, "the request for a move came without its connection"))?;
+            .ok_or_else(|| ApiError::new(ErrorKind::Invalid, "the migration request has no connection attached"))?;
         self.commands.send(Command::Receive { source, stream, relay });
         Ok(())
     }
@@ -332,8 +332,8 @@ impl Server {
     }
 
     async fn relay(&self, peer: PeerNode, relay: Option<LinkEnd>) -> Result<(), ApiError> {
-        let relay = relay
-            .ok_or_else(|| ApiError::new(ErrorKind::Invalid, "the request for a line came without its connection"))?;
+        let relay =
+            relay.ok_or_else(|| ApiError::new(ErrorKind::Invalid, "the relay request has no connection attached"))?;
         let (reply, response) = oneshot::channel();
         self.commands.send(Command::Relay { relay, peer, reply });
         response.await.map_err(|_| {
@@ -357,7 +357,7 @@ impl Server {
             let mut stream = match stream {
                 Ok(stream) => stream,
                 Err(error) => {
-                    let message = format!("job {} can't be recorded: {error}", self.shared.file.spec.name);
+                    let message = format!("can't capture the packets of job {}: {error}", self.shared.file.spec.name);
                     return sender.send(&CaptureEvent::Failed(ApiError::new(ErrorKind::Conflict, message))).await;
                 }
             };
@@ -382,7 +382,7 @@ impl Server {
             Some(ShimEvent::Exited(_)) => CaptureEvent::Ended,
             _ => {
                 let name = &self.shared.file.spec.name;
-                let message = format!("the packets of job {name} can't be recorded any more");
+                let message = format!("the packet capture of job {name} has stopped unexpectedly");
                 CaptureEvent::Failed(ApiError::new(ErrorKind::Unavailable, message))
             }
         };
@@ -412,7 +412,7 @@ impl Server {
         });
         here.await.map_err(|_| {
             ApiError::new(ErrorKind::Unavailable, format!("job {name} is moving to another node"))
-                .hint("try again when the move has ended")
+                .hint("try again after the migration")
         })?;
         let gone = || ApiError::new(ErrorKind::Conflict, format!("job {name} does not run here"));
         let (reply, mut response) = oneshot::channel();

@@ -88,15 +88,15 @@ fn request_ownership(control: &Path, request: &DaemonRequest) -> Ownership {
             Ownership::Lost { owner: owner.unwrap_or_else(|| "nobody".to_owned()), epoch }
         }
         Ok(TransferReply::NotMade { reason }) => {
-            tracing::warn!(reason, "the directory changed nothing");
+            tracing::warn!(reason, "the cluster store did not apply the ownership change");
             Ownership::Unasked
         }
         Ok(TransferReply::Unknown { reason }) => {
-            tracing::warn!(reason, "the directory does not answer");
+            tracing::warn!(reason, "the cluster store does not respond");
             Ownership::Unknown
         }
         Err(error) => {
-            tracing::warn!(%error, control = %control.display(), "the daemon does not answer");
+            tracing::warn!(%error, control = %control.display(), "the daemon does not respond");
             Ownership::Unknown
         }
     }
@@ -117,12 +117,12 @@ pub fn owner(control: &Path, job: &str) -> io::Result<Option<JobOwner>> {
 /// Which of the two does not answer, and why.
 pub fn check(control: &Path) -> Result<(), String> {
     match request::<DaemonStatus>(control, &DaemonRequest::Status) {
-        Err(error) => Err(format!("the daemon of this node does not answer: {error}")),
+        Err(error) => Err(format!("the source node's daemon does not respond: {error}")),
         Ok(DaemonStatus { directory: StoreHealth::Unreachable { peer, reason }, .. }) => {
-            Err(format!("the directory at {peer} does not answer: {reason}"))
+            Err(format!("the cluster store at {peer} does not respond: {reason}"))
         }
         Ok(DaemonStatus { directory: StoreHealth::EtcdUnreachable { place, reason }, .. }) => {
-            Err(format!("the directory at {place} does not answer: {reason}"))
+            Err(format!("the cluster store at {place} does not respond: {reason}"))
         }
         Ok(_) => Ok(()),
     }

@@ -147,7 +147,7 @@ impl Home {
                             .send(MigrationEvent::Failed(ApiError::new(ErrorKind::Conflict, message)));
                     }
                     Command::Shutdown => {
-                        tracing::info!("the shim is ended on request, and the job's connections with it");
+                        tracing::info!("shutting down on request; the job's connections are closed");
                         self.links.remove_routes();
                         self.end();
                         return Ok(None);
@@ -165,13 +165,17 @@ impl Home {
     fn is_committed(&mut self, peer: &PeerNode, served: bool) -> bool {
         match daemon::owner(&self.shared.file.control, &self.shared.file.spec.id) {
             Err(error) => {
-                tracing::warn!(%error, "the directory does not answer who owns the job; the job's sockets stay frozen")
+                tracing::warn!(%error, "can't read the job's owner from the cluster store; its sockets stay frozen")
             }
             Ok(Some(owner)) if (owner.node.as_str(), owner.epoch) == (peer.node.name.as_str(), peer.epoch) => {
                 return true;
             }
             Ok(Some(owner)) if served || owner.epoch < peer.epoch => {
-                tracing::info!(owner = owner.node, epoch = owner.epoch, "the move of the sockets is not decided yet");
+                tracing::info!(
+                    owner = owner.node,
+                    epoch = owner.epoch,
+                    "the migration of the sockets is not decided yet"
+                );
             }
             Ok(owner) => {
                 let owner = owner.map_or_else(|| "nobody".to_owned(), |owner| format!("node {}", owner.node));

@@ -109,9 +109,9 @@ impl JobEnvironment {
             filter: Some(netplane::filter()),
         };
         let mounts = mounts(&StorageFile::read(&shared.paths).context("can't read the list of the job's volumes")?)?;
-        let mut sandbox = Sandbox::create_with_mounts(spec, &mounts).context("can't make the job's namespaces")?;
+        let mut sandbox = Sandbox::create_with_mounts(spec, &mounts).context("can't create the job's namespaces")?;
         if let Some(group) = shared.group.get() {
-            group.admit(sandbox.init_pid()).context("can't move the job into its control group")?;
+            group.admit(sandbox.init_pid()).context("can't move the job into its cgroup")?;
         }
         let listener = sandbox.take_listener().context("the job's system call filter has no listener")?;
         let (links, tun) = match shared.firewall {
@@ -188,7 +188,8 @@ pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
     let config = environment.net_config(shared)?;
     let JobEnvironment { mut sandbox, mut links, tun, listener, eth0: _ } = environment;
     let user = shared.file.spec.user.as_ref();
-    let (stdio, ends) = Stdio::create(&shared.paths.output(), user).context("can't make the job's standard streams")?;
+    let (stdio, ends) =
+        Stdio::create(&shared.paths.output(), user).context("can't create the job's standard streams")?;
     shared.stdio.send_replace(Some(Arc::clone(&stdio)));
     let launch = command(shared, ends)?;
     shared.limit()?;
@@ -244,7 +245,7 @@ impl Job {
             && queue.at.elapsed() < ASYNC_IO_HINT_WINDOW
         {
             self.stdio.append_notice(&format!(
-                "the program asked for {}, which jobs don't have, just before it ended. Its settings may have a way to do without",
+                "the program tried to use {} just before it exited, which jobs can't use. Check whether it can be disabled in the program's configuration",
                 queue.name
             ));
         }
@@ -254,11 +255,11 @@ impl Job {
             Some(ExitStatus::Signal(signal)) => Exit::Signal(signal),
             None => Exit::Signal(nix::libc::SIGKILL),
         };
-        tracing::info!(%exit, out_of_memory, "the job has ended");
+        tracing::info!(%exit, out_of_memory, "the job has exited");
         let ended = ExitFile { out_of_memory, ..ExitFile::now(exit) };
         if let Err(error) = write_exit(&self.shared, &ended) {
             // Clients get the exit status all the same, and the job's last bytes must arrive in any case.
-            tracing::error!(%error, "can't record how the job ended; is the file system full?");
+            tracing::error!(%error, "can't write the job's exit status; is the file system full?");
         }
         self.shared.set_status(|status| {
             status.state = api::ShimState::Exited(exit);
@@ -276,7 +277,7 @@ impl Job {
         let request = DaemonRequest::JobExited { job: self.shared.file.spec.id.clone(), exit };
         if let Err(error) = daemon::request::<()>(&self.shared.file.control, &request) {
             // A restarted daemon reads the exit status from the file.
-            tracing::info!(%error, "can't notify the daemon of the job's end");
+            tracing::info!(%error, "can't notify the daemon of the job's exit");
         }
         Ok(())
     }

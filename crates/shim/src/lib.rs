@@ -125,9 +125,11 @@ impl Shared {
         match ServiceCgroup::find().map(|service| service.enter_job(&spec.id, limits)) {
             Some(Ok(group)) => drop(self.group.set(group)),
             Some(Err(error)) if *limits == Limits::default() => {
-                tracing::warn!(%error, "the job gets no control group of its own");
+                tracing::warn!(%error, "can't create a cgroup for the job; it runs without one");
             }
-            Some(Err(error)) => return Err(error).with_context(|| format!("can't limit job {}", spec.name)),
+            Some(Err(error)) => {
+                return Err(error).with_context(|| format!("can't set the resource limits of job {}", spec.name));
+            }
             None => cgroups::check_limits(limits)?,
         }
         Ok(())
@@ -136,7 +138,7 @@ impl Shared {
     /// Sets the job's limits, which must not disturb its start or its move.
     fn limit(&self) -> anyhow::Result<()> {
         let limited = self.group.get().map_or(Ok(()), JobCgroup::limit);
-        limited.with_context(|| format!("can't limit job {}", self.file.spec.name))
+        limited.with_context(|| format!("can't set the resource limits of job {}", self.file.spec.name))
     }
 
     /// Refuses a job that has arrived and would be over its limit of memory at once.
@@ -144,8 +146,8 @@ impl Shared {
         let excess = self.group.get().map_or(0, JobCgroup::excess_bytes);
         anyhow::ensure!(
             excess == 0,
-            "here it would need {} MB more than its --memory, because processes no longer share memory that they share \
-             since a fork",
+            "on the target the job would exceed its --memory by {} MB, because its processes lose the copy-on-write sharing \
+             that they inherited from fork",
             excess.div_ceil(1 << 20)
         );
         Ok(())
@@ -224,7 +226,7 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     let room = sys::process::raise_descriptor_limit()
         .and_then(|_| sys::fd::grow_table(std::io::stderr().as_fd(), DESCRIPTORS));
     if let Err(error) = room {
-        tracing::debug!(%error, "the table of descriptors grows when it must");
+        tracing::debug!(%error, "can't preallocate the fd table");
     }
     let paths = JobPaths::new(args.dir);
     let listener = api::shim_listener()

@@ -29,7 +29,9 @@ impl Peers {
             Ok(status) => {
                 self.0.lock().unwrap_or_else(PoisonError::into_inner).push(Peer { node, socket: status.st_ino })
             }
-            Err(error) => tracing::warn!(%error, "a connection will outlast its node's expulsion"),
+            Err(error) => {
+                tracing::warn!(%error, "can't track a connection, so it won't be closed if its node is expelled")
+            }
         }
     }
 
@@ -53,7 +55,7 @@ impl Peers {
                 && gone.contains(&inode)
                 && let Ok(socket) = sys::process::pidfd_getfd(own.as_fd(), number)
             {
-                tracing::warn!("a connection to another node ends, because that was expelled");
+                tracing::warn!("closing a connection to an expelled node");
                 // It may have broken by itself.
                 let _ = TcpStream::from(socket).shutdown(std::net::Shutdown::Both);
             }

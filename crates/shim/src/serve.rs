@@ -72,7 +72,7 @@ impl Job {
                         let _ = reply.send(());
                     }
                     Command::Shutdown => {
-                        tracing::info!("the shim is ended on request, and the job with it");
+                        tracing::info!("shutting down on request; terminating the job");
                         kill_at = Some(Instant::now() + SIGTERM_TIMEOUT);
                         // The job may have ended already; its event follows then.
                         let _ = self.sandbox.signal(nix::libc::SIGTERM);

@@ -263,7 +263,7 @@ impl Shim {
 
     fn receive<T: serde::de::DeserializeOwned>(&self, connection: &mut Connection) -> Option<T> {
         self.runtime.block_on(async {
-            tokio::time::timeout(TIMEOUT, connection.receive()).await.expect("an answer in time").unwrap()
+            tokio::time::timeout(TIMEOUT, connection.receive()).await.expect("a response in time").unwrap()
         })
     }
 
@@ -271,7 +271,7 @@ impl Shim {
     pub fn request<T: serde::de::DeserializeOwned>(&self, request: &ShimRequest) -> Result<T, api::ApiError> {
         let mut connection = self.connect();
         self.runtime.block_on(connection.send(request)).unwrap();
-        self.receive::<Reply<T>>(&mut connection).expect("an answer").into()
+        self.receive::<Reply<T>>(&mut connection).expect("a response").into()
     }
 
     pub fn status(&self) -> ShimStatus {
@@ -302,7 +302,7 @@ impl Shim {
     pub fn attach(&self, from_offset: u64, follow: bool, input: bool) -> Attachment<'_> {
         let mut connection = self.connect();
         self.runtime.block_on(connection.send(&ShimRequest::Attach { from_offset, follow, input })).unwrap();
-        let accepted: Reply<()> = self.receive(&mut connection).expect("an answer");
+        let accepted: Reply<()> = self.receive(&mut connection).expect("a response");
         assert_eq!(accepted, Reply::Ok(()));
         Attachment { shim: self, connection, offset: from_offset, text: String::new() }
     }

@@ -222,7 +222,9 @@ fn a_failed_network_restore_leaves_the_job_on_the_source() {
     let mut target = cluster.b.shim(COUNTER, 1, true);
     let moving = start_move((&source, &cluster.a), (&target, &cluster.b), 1, lose_connections());
     match moving.outcome() {
-        MoveOutcome::Aborted { reason, .. } => assert!(reason.contains("no line to the job's sockets"), "{reason}"),
+        MoveOutcome::Aborted { reason, .. } => {
+            assert!(reason.contains("no relay connection to the job's sockets"), "{reason}")
+        }
         other => panic!("{other:?}"),
     }
     assert_runs(&source);

@@ -203,7 +203,8 @@ impl Bridge {
         // Only a socket with something unread is worth the search for its program's end.
         let waits = match &socket.phase {
             Phase::Connected { end, .. } => {
-                socket::send_memory(end.fd.as_fd()).map_err(NetError::io("ask a socket pair for unread bytes"))? > 0
+                socket::send_memory(end.fd.as_fd()).map_err(NetError::io("query the unread bytes of a socket pair"))?
+                    > 0
             }
             Phase::Gone { .. } => true,
             _ => false,
@@ -280,10 +281,10 @@ impl Bridge {
                 return Err(NetError::Corrupt(format!("the native socket of {key} is out of range")));
             }
             if key.0 >= image.next_key || bridge.sockets.contains_key(&key) {
-                return Err(NetError::Corrupt(format!("socket {key} is named twice or out of range")));
+                return Err(NetError::Corrupt(format!("socket {key} occurs twice or out of range")));
             }
             if let Some(id) = socket.phase.ids().find(|id| !known.contains(id)) {
-                return Err(NetError::Corrupt(format!("socket {key} stands for {id:?}, which the stack doesn't have")));
+                return Err(NetError::Corrupt(format!("socket {key} refers to {id:?}, which the stack doesn't have")));
             }
             let end = bridge.thaw_socket(socket, pairs.remove(&key)).map_err(NetError::io("rebuild a socket pair"))?;
             if let Some(end) = end {

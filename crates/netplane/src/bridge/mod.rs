@@ -148,7 +148,7 @@ pub(super) struct Bridge {
 impl Bridge {
     pub(super) fn new(stack: Stack, listener: Listener, epoll: Rc<Epoll>, init_pid: Option<i32>) -> Bridge {
         let natives = Natives::new().inspect_err(
-            |error| tracing::warn!(%error, "a read of an unconnected socket blocks instead of failing; needs /proc"),
+            |error| tracing::warn!(%error, "/proc is unavailable, so reading an unconnected socket will block instead of failing"),
         );
         Bridge {
             stack,
@@ -319,7 +319,7 @@ impl Bridge {
         let known = self.stack.number_of(network).map(Ok);
         let made = known.unwrap_or_else(|| self.stack.add(self.now, network)).map(Some);
         made.map_err(|error| {
-            tracing::warn!(%error, "can't serve TCP in a network that a program has made");
+            tracing::warn!(%error, "can't create a TCP stack for a nested network namespace");
             libc::ENOBUFS
         })
     }

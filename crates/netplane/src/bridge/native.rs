@@ -118,7 +118,7 @@ impl Bridge {
             let end = socket::socket(family.number(), libc::SOCK_STREAM | libc::SOCK_NONBLOCK, 0)?;
             let is_left = error.is_some_and(|number| {
                 let left = inject_error(end.as_fd(), family, number, has_failed);
-                left.inspect_err(|error| tracing::debug!(%error, number, "no error can be left at a native socket"))
+                left.inspect_err(|error| tracing::debug!(%error, number, "can't inject an error into a native socket"))
                     .is_ok_and(|left| left)
             });
             natives.closes.watch(image.key, end.as_fd())?;
@@ -128,7 +128,7 @@ impl Bridge {
         let (inode, end, is_left) = match made() {
             Ok(made) => made,
             Err(error) => {
-                tracing::debug!(%error, "can't make a native socket");
+                tracing::debug!(%error, "can't create a native socket");
                 return Err(pair_end);
             }
         };
@@ -294,7 +294,7 @@ impl Bridge {
         let port = socket::listen(end, BACKLOG).and_then(|()| socket::local_address(end));
         match port.as_deref() {
             Ok([_, _, high, low, ..]) => native.port = u16::from_be_bytes([*high, *low]),
-            other => tracing::warn!(?other, %key, "can't make a native socket listen"),
+            other => tracing::warn!(?other, %key, "can't listen on a native socket"),
         }
     }
 

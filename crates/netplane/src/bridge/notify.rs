@@ -215,7 +215,7 @@ impl Bridge {
         if let Err(error) = sent
             && error.raw_os_error() != Some(libc::ENOENT)
         {
-            tracing::warn!(%error, call = call.number, thread = call.thread, "can't answer a system call");
+            tracing::warn!(%error, call = call.number, thread = call.thread, "can't respond to a system call");
         }
     }
 

@@ -74,13 +74,13 @@ impl SocketPairPool {
                 }
                 keys.iter().map(|_| Pair::new(true)).collect::<io::Result<Vec<Pair>>>()
             });
-            making.join().unwrap_or_else(|_| Err(io::Error::other("the thread that makes socket pairs panicked")))
+            making.join().unwrap_or_else(|_| Err(io::Error::other("the thread that creates socket pairs panicked")))
         })?;
         let mut programs_ends = Vec::with_capacity(made.len());
         for (&key, Pair { ours, theirs, inode }) in keys.iter().zip(made) {
             watch(&self.epoll, key, &ours)?;
             if self.pairs.insert(key, Reserved { ours, inode }).is_some() {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, format!("socket {key} is named twice")));
+                return Err(io::Error::new(io::ErrorKind::InvalidData, format!("socket {key} occurs twice")));
             }
             programs_ends.push(theirs);
         }

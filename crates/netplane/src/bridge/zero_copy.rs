@@ -99,7 +99,7 @@ impl SlotPool {
         let free_slots = FreeSlots { free: (BATCH..SLOTS).rev().collect(), stale: Vec::new() };
         let free_slots = Rc::new(RefCell::new(free_slots));
         let pipe = SplicePipe::new(PIPE_PAGES).map_err(|error| {
-            tracing::warn!(%error, "can't make a pipe to lend pages; received data is copied instead");
+            tracing::warn!(%error, "can't create the pipe for zero-copy receive; received data is copied instead");
         });
         let pipe = pipe.ok();
         let (headers, is_in_flight) = (Cell::new(HEADERS_DEFAULT), Cell::new(false));

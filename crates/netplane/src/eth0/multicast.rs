@@ -53,7 +53,7 @@ impl MulticastForwarder {
         let packet = with_checksum(header, packet);
         for uplink in &self.uplinks {
             if let Err(error) = uplink.send(&packet, destination) {
-                tracing::debug!(%error, %destination, "an uplink doesn't take a packet to a group");
+                tracing::debug!(%error, %destination, "can't send a multicast packet on an uplink");
             }
         }
         true

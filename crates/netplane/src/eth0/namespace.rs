@@ -45,7 +45,7 @@ fn configure(addresses: &[(IpAddr, u8)], mtu: u32) -> Result<OwnedFd, NetError> 
     // A program may ping without being root, as on a node where systemd has set this. The setting is for IPv6 as well.
     std::fs::write("/proc/sys/net/ipv4/ping_group_range", "0 2147483647")
         .map_err(failed("allow ping sockets in the job"))?;
-    let tap = Tap::create("eth0", hardware_address(addresses)).map_err(failed("make the job's eth0"))?;
+    let tap = Tap::create("eth0", hardware_address(addresses)).map_err(failed("create the job's eth0"))?;
     let eth0 = netlink.link("eth0").map_err(failed("find the job's eth0"))?;
     netlink.set_noarp(eth0.index).map_err(failed("switch ARP off on the job's eth0"))?;
     let has_v6 = addresses.iter().any(|(address, _)| address.is_ipv6());

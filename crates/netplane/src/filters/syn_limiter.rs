@@ -61,7 +61,7 @@ impl SynLimiter {
         self.memory.get_or_insert_with(|| DroppedSyns::new(now)).note(now, hash);
         self.dropped += 1;
         if self.dropped.is_power_of_two() {
-            tracing::warn!(count = self.dropped, "SYNs come faster than {RATE_PER_S} a second and were dropped");
+            tracing::warn!(count = self.dropped, "dropping SYNs: their rate exceeds {RATE_PER_S} per second");
         }
         false
     }
@@ -215,7 +215,7 @@ mod tests {
             let forged = if count % 2 == 0 { segment(count, SYN) } else { segment6(u128::from(count) << 64, SYN) };
             admitted += u64::from(syn_limiter.admits(&forged, || now));
             if count == 300_000 {
-                assert!(!syn_limiter.admits(&segment(u32::MAX, SYN), || now), "a stranger");
+                assert!(!syn_limiter.admits(&segment(u32::MAX, SYN), || now), "a first SYN is dropped");
             }
             if count == 500_000 {
                 assert!(syn_limiter.admits(&segment(u32::MAX, SYN), || now), "the same a second later");
@@ -225,6 +225,6 @@ mod tests {
         // Then quiet, and a rush that is no flood.
         let later = start + Duration::from_secs(60);
         assert!((0..1000).all(|count| syn_limiter.admits(&segment(count, SYN), || later)));
-        assert!(syn_limiter.memory.is_none(), "given back");
+        assert!(syn_limiter.memory.is_none(), "the bitmaps are freed");
     }
 }

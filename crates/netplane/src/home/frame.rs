@@ -21,7 +21,7 @@ pub(super) const DATA_MAX: usize = 256 << 10;
 /// Why a line is unusable: the other end violates the protocol.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FrameError {
-    #[error("a frame of {0} bytes is longer than any can be")]
+    #[error("a frame of {0} bytes exceeds the maximum size")]
     TooLong(usize),
     #[error("unknown kind of frame {0}: the two nodes run incompatible releases")]
     Kind(u8),

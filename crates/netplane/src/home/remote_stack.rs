@@ -322,7 +322,7 @@ impl RemoteStack {
         if self.lost.is_some() || self.finished {
             return;
         }
-        tracing::error!(reason, "the job's home is lost, and every connection with it");
+        tracing::error!(reason, "the job's home node is unreachable; all of the job's connections are lost");
         self.lost = Some(reason.to_owned());
         self.stats.note(self.relay.totals(), self.lost.as_deref());
         let ids: Vec<SocketId> = self.sockets.keys().copied().collect();
@@ -365,7 +365,7 @@ impl RemoteStack {
             }
             let left = deadline.saturating_duration_since(Time::now());
             if left.is_zero() {
-                self.relay.end(format!("no answer within {} s", CALL_TIMEOUT.as_secs()));
+                self.relay.end(format!("no response within {} s", CALL_TIMEOUT.as_secs()));
             }
             if self.relay.ended().is_some() {
                 self.note_end();

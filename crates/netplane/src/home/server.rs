@@ -105,7 +105,7 @@ impl HomeServer {
         let relay = Relay::new(end.into().server());
         let interest = Interest::IN | Interest::OUT | Interest::READ_HANG_UP | Interest::EDGE;
         if let Err(error) = self.epoll.add(relay.as_fd(), token(id), interest) {
-            tracing::error!(%error, node = peer.node.name, "can't watch the line to a node");
+            tracing::error!(%error, node = peer.node.name, "can't watch the relay connection to a node");
             return;
         }
         tracing::info!(node = peer.node.name, epoch = peer.epoch, "a node has connected to the job's home");
@@ -188,7 +188,7 @@ impl HomeServer {
                     }
                 }
                 Frame::Inherit { epoch } => {
-                    tracing::info!(node = peer.node.name, epoch, "the sockets have followed the process");
+                    tracing::info!(node = peer.node.name, epoch, "the sockets have migrated to the process's node");
                     self.shared.set(HomeState::Inherited { node: peer.node.clone(), epoch });
                     return false;
                 }
@@ -260,7 +260,11 @@ impl HomeServer {
     /// Makes this the active line: the process is at its other end. False when that is out of date.
     fn activate(&mut self, id: RelayId, epoch: u64, peer: &PeerNode) -> bool {
         if epoch <= self.epoch && self.active.is_some() {
-            tracing::warn!(epoch, node = peer.node.name, "a former owner reports that the process runs there; ignored");
+            tracing::warn!(
+                epoch,
+                node = peer.node.name,
+                "ignoring the activation of a relay connection with a stale epoch"
+            );
             return false;
         }
         tracing::info!(epoch, node = peer.node.name, "the process runs on another node now");
@@ -315,13 +319,13 @@ impl HomeServer {
     /// The move for which the stack was frozen has failed: the stack continues.
     pub(crate) fn thaw(&mut self) {
         if let Some((_, target)) = self.frozen.take() {
-            tracing::info!(node = target.node.name, "the move that was to bring the sockets along was given up");
+            tracing::info!(node = target.node.name, "the migration of the sockets was aborted; the stack resumes");
             self.report();
         }
     }
 
     fn finish(&mut self, stack: &mut Stack, now: Instant) {
-        tracing::info!("the job has ended");
+        tracing::info!("the job has exited");
         for (id, _) in self.sockets.drain() {
             stack.tcp_close(now, id);
         }
@@ -333,7 +337,7 @@ impl HomeServer {
         if self.shared.is_over() {
             return;
         }
-        tracing::warn!(node = peer.node.name, reason, "the line to a node ended");
+        tracing::warn!(node = peer.node.name, reason, "the relay connection to a node was closed");
         if self.active == Some(id) {
             self.active = None;
         }
@@ -341,7 +345,7 @@ impl HomeServer {
             // Another node has the process, or may still get it.
             return;
         }
-        let reason = format!("the line to node {} ended: {reason}", peer.node.name);
+        let reason = format!("the relay connection to node {} was closed: {reason}", peer.node.name);
         self.abandon(reason, stack, now);
     }
 

@@ -44,7 +44,7 @@ fn frames() -> Vec<Frame<'static>> {
 fn frames_of_the_first_release_decode() {
     let kinds_in = |file: &str| -> Vec<String> {
         let path = format!("{}/../../tests/fixtures/peers/{file}", env!("CARGO_MANIFEST_DIR"));
-        let bytes = std::fs::read(path).expect("it is there");
+        let bytes = std::fs::read(path).expect("the fixture exists");
         let mut rest = &bytes[..];
         for _ in 0..2 {
             let (length, behind) = rest.split_first_chunk().expect("a daemon's frame");
@@ -215,7 +215,7 @@ fn an_inactive_relay_gets_responses() {
     relay.flush();
     server.note_ready(1);
     server.receive(&mut stack, NOW);
-    assert!(relay.fill(), "there is an answer");
+    assert!(relay.fill(), "there is a response");
     let answer = relay.incoming.next().expect("a frame").expect("that is sound");
     assert!(matches!(answer, Frame::Answer { number: 3, answer } if answer.refusal.is_some()));
 }

@@ -57,7 +57,7 @@ impl CpuPinning {
         self.until = now + state;
         if let Err(error) = changed {
             self.disabled = true;
-            tracing::info!(%error, "can't pin the net thread to a processor");
+            tracing::info!(%error, "can't pin the net thread to a CPU");
         }
     }
 

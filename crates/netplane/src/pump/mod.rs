@@ -114,11 +114,13 @@ impl Pump {
             sys::namespaces::netns::enter(namespace.as_fd())
                 .map_err(NetError::io("enter the job's network namespace"))?;
         }
-        let slots = SlotPool::new().map_err(NetError::io("get memory for packets"))?;
+        let slots = SlotPool::new().map_err(NetError::io("allocate packet buffers"))?;
         let clock = Clock(std::time::Instant::now());
         let parked = matches!(start, Start::Thaw(..));
         let (epoll, pairs, start) = match start {
-            Start::Fresh => (Epoll::new().map_err(NetError::io("make an epoll instance"))?, FxHashMap::default(), None),
+            Start::Fresh => {
+                (Epoll::new().map_err(NetError::io("create an epoll instance"))?, FxHashMap::default(), None)
+            }
             Start::Thaw(image, pair_pool, home) => {
                 let (epoll, pairs) = pair_pool.into_parts();
                 (epoll, pairs, Some((image, home)))
@@ -141,7 +143,7 @@ impl Pump {
                 let groups = MulticastForwarder::new(config.multicast);
                 groups.watch(&epoll, TOKEN_MULTICAST).map_err(watch("watch the node's networks for multicast"))?;
                 let forwarder = Eth0Forwarder::new(eth0, config.addresses.clone(), groups)
-                    .map_err(watch("ask the job's eth0 for its address"))?;
+                    .map_err(watch("get the MAC address of the job's eth0"))?;
                 epoll
                     .add(forwarder.as_fd(), TOKEN_ETH0, Interest::IN | Interest::EDGE)
                     .map_err(watch("watch the job's eth0"))?;
@@ -168,7 +170,9 @@ impl Pump {
                     (Some(stack), ..) => Stack::here(netstack::Stack::thaw(*stack, clock.now(), stack_config)?),
                     (None, Some(image), Some((home, epoch))) => {
                         let remote = RemoteStack::new(home, epoch, image);
-                        remote.watch(&epoll, TOKEN_HOME).map_err(watch("watch the line to the job's home"))?;
+                        remote
+                            .watch(&epoll, TOKEN_HOME)
+                            .map_err(watch("watch the relay connection to the job's home node"))?;
                         Stack::remote(remote)
                     }
                     _ => return Err(NetError::NoLine),
@@ -211,7 +215,7 @@ impl Pump {
         loop {
             let timeout = self.timeout();
             if let Err(error) = self.wait(&mut events, timeout) {
-                tracing::error!(%error, "the net thread can't wait for events any more and ends");
+                tracing::error!(%error, "the net thread can't wait for events and exits");
                 return;
             }
             let mut commanded = false;

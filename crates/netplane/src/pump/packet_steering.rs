@@ -69,7 +69,7 @@ impl PacketSteering {
             && let Err(error) = self.apply(tun)
         {
             self.is_possible = false;
-            tracing::info!(%error, "the kernel can't steer the job's packets to other processors");
+            tracing::info!(%error, "the kernel can't steer the job's packets to other CPUs");
         }
     }
 

@@ -93,7 +93,7 @@ impl Stack {
         }
         let is_free = |number: &u8| self.inner.iter().all(|inner| inner.number != *number);
         let number = (1..=u8::MAX).find(is_free);
-        let full = || NetError::io("make another TCP stack")(std::io::ErrorKind::OutOfMemory.into());
+        let full = || NetError::io("create another TCP stack")(std::io::ErrorKind::OutOfMemory.into());
         let number = number.ok_or_else(full)?;
         let stack = netstack::Stack::new(inner_config(), netstack::Secrets(random()?), now);
         self.inner.push(Inner { number, network: Some(network), stack: Backend::here(stack) });

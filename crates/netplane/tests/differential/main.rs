@@ -101,7 +101,7 @@ fn compare(family: Family) {
         lasting.retain(|difference| again.contains(difference));
     }
     let report: Vec<String> = lasting.into_iter().collect();
-    assert!(report.is_empty(), "{family:?}: the answers differ\n{}", report.join("\n"));
+    assert!(report.is_empty(), "{family:?}: the responses differ\n{}", report.join("\n"));
 }
 
 #[test]

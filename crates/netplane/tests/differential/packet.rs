@@ -279,7 +279,7 @@ impl Tcp {
         };
         // In one's complement all ones and all zeros are the same number.
         let normal = |sum: u16| if sum == 0xffff { 0 } else { sum };
-        assert_eq!(normal(packet.get_checksum()), normal(expected), "the checksum of an answer");
+        assert_eq!(normal(packet.get_checksum()), normal(expected), "the checksum of a response");
         let header = usize::from(packet.get_data_offset()) * 4;
         Some(Tcp {
             source_port: packet.get_source(),

@@ -147,7 +147,7 @@ impl Rig {
     pub fn call(&mut self, command: &str) -> String {
         self.commands.write_all(format!("{command}\n").as_bytes()).expect("the program lives");
         let mut line = String::new();
-        self.responses.read_line(&mut line).expect("the program answers");
+        self.responses.read_line(&mut line).expect("the program replies");
         assert!(!line.is_empty(), "{:?}: the program ended at {command}", self.stack);
         line.trim_end().to_owned()
     }
@@ -174,7 +174,7 @@ impl Rig {
                 match self.next(Duration::from_millis(20)) {
                     Some(Response { kind: Kind::EchoReply(number), .. }) if number == self.fences => break,
                     Some(response) => found.push(response),
-                    None => assert!(Instant::now() < deadline + TIMEOUT, "{:?} does not answer", self.stack),
+                    None => assert!(Instant::now() < deadline + TIMEOUT, "{:?} does not respond", self.stack),
                 }
             }
         }

@@ -131,7 +131,7 @@ fn sockets_behave_like_the_kernels() {
     routed.env("NETPLANE_SWAP", "1").env("NETPLANE_HOME", "1");
     let routed = text(&finish(routed, timeout));
     let native = without_urgent(&native);
-    assert_same(&native, &routed, "with the sockets left at home, taken on from there and brought along in turn");
+    assert_same(&native, &routed, "with the sockets left at home, moved on, and migrated in turn");
 }
 
 /// The lines of all cases but those about urgent data, which doesn't reach a job whose sockets are at home.
@@ -301,7 +301,7 @@ orders.recv(1)
         assert_eq!(connect(port).expect_err("it is closed").kind(), ErrorKind::ConnectionRefused);
     }
     echo(&mut orders);
-    assert_eq!(waiting.read(&mut [0]).expect_err("nobody accepts it").kind(), ErrorKind::ConnectionReset);
+    assert_eq!(waiting.read(&mut [0]).expect_err("the listener was closed").kind(), ErrorKind::ConnectionReset);
 }
 
 /// Who is connected is served on in a flood of segments from nowhere, and who comes anew gets in.
@@ -364,7 +364,7 @@ fn echo(stream: &mut std::net::TcpStream) {
     use std::io::{Read, Write};
     let mut answer = [0; 5];
     stream.write_all(b"hello").expect("send");
-    stream.read_exact(&mut answer).expect("an answer");
+    stream.read_exact(&mut answer).expect("a response");
     assert_eq!(&answer, b"hello");
 }
 

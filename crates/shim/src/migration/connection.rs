@@ -351,7 +351,7 @@ impl Peer {
 fn enlarge_buffers(stream: &TcpStream) {
     for result in [setsockopt(stream, RcvBufForce, &SOCKET_BYTES), setsockopt(stream, SndBufForce, &SOCKET_BYTES)] {
         if let Err(error) = result {
-            tracing::debug!(%error, "the connection keeps its small buffers");
+            tracing::debug!(%error, "can't enlarge the buffers of the migration connection");
         }
     }
 }

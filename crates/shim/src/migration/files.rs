@@ -82,7 +82,7 @@ impl Files {
         let request = DaemonRequest::MoreFiles { job: self.job.clone() };
         if let Err(error) = daemon::request_with_timeout::<()>(&self.control, &request, RUNNING_TIMEOUT) {
             // The last round fails for the same reason, or does the work.
-            tracing::warn!(%error, "the files have had no round before the pause");
+            tracing::warn!(%error, "the extra round of file copying before the pause failed");
         }
     }
 

@@ -23,7 +23,7 @@ pub async fn watch(shared: Arc<Shared>) {
         tokio::time::sleep(STEP).await;
         match shared.with_transfer(|connection| socket::peer_idle_time(connection.as_fd())) {
             Some(Ok(silence)) if silence > SILENCE_TIMEOUT => {
-                tracing::warn!(?silence, "the target's machine doesn't answer any more");
+                tracing::warn!(?silence, "the target node has stopped responding");
                 // It may have ended by itself just now.
                 let _ = shared.with_transfer(|connection| connection.shutdown(Shutdown::Both));
                 return;

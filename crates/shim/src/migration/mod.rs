@@ -54,7 +54,7 @@ pub fn receive(shared: &std::sync::Arc<Shared>, queue: &mut Commands) -> anyhow:
                     return target::receive(shared, &source, stream, relay);
                 }
                 Command::Cancel | Command::Shutdown => {
-                    let error = ApiError::new(ErrorKind::Unavailable, "the move was cancelled before it began");
+                    let error = ApiError::new(ErrorKind::Unavailable, "the migration was cancelled before it began");
                     return Err(error.into());
                 }
                 // There is no job to describe or to move yet; a client whose request is dropped gets an error.
@@ -131,7 +131,7 @@ mod tests {
             ("21-B-A", "B", true, b"before\n"),
         ] {
             let path = format!("{}/../../tests/fixtures/peers/{file}.asked", env!("CARGO_MANIFEST_DIR"));
-            let bytes = std::fs::read(path).expect("it is there");
+            let bytes = std::fs::read(path).expect("the fixture exists");
             let begin = bytes.windows(MAGIC.len()).position(|window| window == MAGIC).expect("frames");
             let mut rest = &bytes[begin..];
             let (mut read, mut precopied) = (0, netplane::Precopied::default());

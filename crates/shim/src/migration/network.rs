@@ -51,7 +51,7 @@ impl<'a> Origin<'a> {
         let is_elsewhere = node != here && (sockets_stay || node != source);
         match (plane, relay) {
             (_, None) if is_elsewhere => {
-                anyhow::bail!("there is no line to node {node}, where the job's sockets are")
+                anyhow::bail!("there is no relay connection to node {node}, which has the job's sockets")
             }
             (Some(plane), _) => Ok(Origin::Here(plane)),
             (None, Some(relay)) if sockets_stay => Ok(Origin::Home { node, relay }),
@@ -135,7 +135,7 @@ fn find_sockets(
             Ok((Sockets::Rejoined, None))
         }
         _ if image.stack.is_some() => Ok((Sockets::Here, None)),
-        Origin::Source => anyhow::bail!("there is no line to the job's sockets"),
+        Origin::Source => anyhow::bail!("there is no relay connection to the job's sockets"),
         Origin::Home { node, relay } => Ok((Sockets::Home(node, relay.stats()), Some((relay, epoch)))),
         Origin::Former { node, relay } => {
             let packet = image.away.as_ref().map_or(0, RemoteStackImage::packet);

@@ -21,11 +21,13 @@ const MAX_PACKET_AGE: Duration = Duration::from_secs(1);
 pub fn forward_queued_packets(plane: &NetPlane, left: Instant) {
     let tun = match plane.retire() {
         Ok(tun) => Tun::from(tun),
-        Err(error) => return tracing::warn!(error = error_chain(&error), "packets in the old TUN are lost"),
+        Err(error) => {
+            return tracing::warn!(error = error_chain(&error), "packets queued in the old TUN device are lost");
+        }
     };
     let waited = left.elapsed();
     if waited >= MAX_PACKET_AGE {
-        return tracing::warn!(?waited, "packets in the old TUN are too old to be sent after the job");
+        return tracing::warn!(?waited, "packets queued in the old TUN device are too old to be forwarded");
     }
     let mut packets = Vec::new();
     let mut buffer = vec![0; PACKET_BYTES];
@@ -36,5 +38,5 @@ pub fn forward_queued_packets(plane: &NetPlane, left: Instant) {
     }
     let total = packets.len();
     let lost = packets.iter().filter(|packet| tun.send(&[io::IoSlice::new(packet)]).is_err()).count();
-    tracing::info!(total, lost, "packets that waited were sent after the job");
+    tracing::info!(total, lost, "forwarded the queued packets to the job's new node");
 }

@@ -36,7 +36,7 @@ impl Sections {
     pub fn append(&mut self, kind: SectionKind, piece: &[u8]) -> anyhow::Result<()> {
         let Some(room) = self.room.checked_sub(piece.len()) else {
             anyhow::bail!(
-                "this machine has too little free memory for the job's connections and processes: half of it, {} MB, is full",
+                "the target has too little free memory for the job's image, which exceeds half of it ({} MB)",
                 self.received.values().map(Vec::len).sum::<usize>() >> 20
             );
         };

@@ -345,8 +345,8 @@ impl Restored {
         let complete = tree.complete().map_err(|error| error_chain(&error));
         let begun = complete.and_then(|tree| match std::fs::File::create_new(shared.paths.begun(epoch)) {
             Ok(_) => Ok(tree),
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err("the move was given up".to_owned()),
-            Err(error) => Err(format!("can't make {}: {error}", shared.paths.begun(epoch).display())),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err("the migration was aborted".to_owned()),
+            Err(error) => Err(format!("can't create {}: {error}", shared.paths.begun(epoch).display())),
         });
         let tree = match begun {
             Ok(tree) => tree,
@@ -392,7 +392,7 @@ impl Running {
             _ => None,
         };
         if let Err(error) = shared.limit() {
-            tracing::error!(error = format!("{error:#}"), "the job runs here without its limits");
+            tracing::error!(error = format!("{error:#}"), "can't set the job's resource limits; it runs without them");
         }
         shared.stdio.send_replace(Some(Arc::clone(&stdio)));
         shared.set_home(home.clone());
@@ -420,7 +420,7 @@ impl Driver<'_> {
             match self.phase {
                 Phase::Running(running) => return Ok(running.into_job(self.shared)),
                 Phase::Over { reason } => {
-                    tracing::warn!(reason, "the job does not move here");
+                    tracing::warn!(reason, "receiving the job failed");
                     self.peer.close();
                     let message = format!("job {} did not move here: {reason}", self.shared.file.spec.name);
                     return Err(ApiError::new(ErrorKind::Unavailable, message).into());

@@ -120,7 +120,9 @@ impl FloodFilter {
             return;
         }
         match self.attach(now, tun, flows) {
-            Ok(()) => tracing::warn!("a flood of packets of unknown connections; the kernel drops most of them"),
+            Ok(()) => {
+                tracing::warn!("packet flood detected; attached an eBPF filter that rate-limits unknown connections")
+            }
             Err(error) => {
                 self.refused = true;
                 tracing::warn!(%error, "can't attach the eBPF filter against a flood (needs Linux 5.8 and CAP_BPF); \
@@ -176,7 +178,7 @@ impl FloodFilter {
         if attached.quiet_rotations >= QUIET_ROTATIONS {
             match tun.set_filter(None) {
                 Ok(()) => {
-                    tracing::info!(dropped, "the flood is over; every packet is let in again");
+                    tracing::info!(dropped, "the packet flood is over; detached the eBPF filter");
                     self.attached = None;
                     return;
                 }

@@ -222,14 +222,14 @@ fn map_entries_expire() {
         assert!(known(5));
         assert!(
             !syn(7 + u32::try_from(flood_filter.attached.as_ref().unwrap().rotations).unwrap()),
-            "so that it lasts"
+            "a drop keeps the filter attached"
         );
         rotate(&mut flood_filter, &mut now);
     }
     for _ in 0..ROTATIONS_PER_FLOW_MAP {
         assert!(
             !syn(100 + u32::try_from(flood_filter.attached.as_ref().unwrap().rotations).unwrap()),
-            "so that it lasts"
+            "a drop keeps the filter attached"
         );
         rotate(&mut flood_filter, &mut now);
     }

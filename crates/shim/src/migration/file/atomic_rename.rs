@@ -44,7 +44,7 @@ impl AtomicRename {
     pub fn begin(path: &Path) -> io::Result<(AtomicRename, File)> {
         let path = match fs::metadata(path) {
             Ok(found) if !found.is_file() => {
-                return Err(io::Error::new(io::ErrorKind::InvalidInput, "it is there, and not a regular file"));
+                return Err(io::Error::new(io::ErrorKind::InvalidInput, "it exists and is not a regular file"));
             }
             // The name may be a link, which is to stay one.
             Ok(_) => path.canonicalize()?,
@@ -125,7 +125,7 @@ impl Drop for AtomicRename {
             Stage::Exchanged => fs::rename(&self.temporary, &self.path),
         };
         if let Err(error) = undone.and_then(|()| self.sync()) {
-            tracing::warn!(path = %self.path.display(), %error, "can't remove a file that is of no use");
+            tracing::warn!(path = %self.path.display(), %error, "can't remove the discarded checkpoint file");
         }
     }
 }

@@ -60,13 +60,13 @@ pub enum FileError {
     #[error("it is not a regular file")]
     Special,
     /// Made by something else.
-    #[error("it is no checkpoint of a job")]
+    #[error("it is not a job checkpoint")]
     Foreign,
     /// Made by a later release.
     #[error("it has version {0} of the format, and this migd reads versions up to {VERSION}: upgrade migd")]
     Newer(u32),
     /// Its end is missing.
-    #[error("it is incomplete: {found} of {expected} bytes are there; copy it anew")]
+    #[error("it is incomplete: {found} of {expected} bytes are present; copy it again")]
     Truncated {
         /// Bytes that are there.
         found: u64,
@@ -74,7 +74,7 @@ pub enum FileError {
         expected: u64,
     },
     /// Something follows its end.
-    #[error("it is damaged: {found} bytes instead of {expected}; copy it anew")]
+    #[error("it is damaged: {found} bytes instead of {expected}; copy it again")]
     TooLong {
         /// Bytes that are there.
         found: u64,
@@ -82,7 +82,7 @@ pub enum FileError {
         expected: u64,
     },
     /// Its content was changed.
-    #[error("it is damaged at byte {at} ({what}); copy it anew")]
+    #[error("it is damaged at byte {at} ({what}); copy it again")]
     Damaged {
         /// Where.
         at: u64,

@@ -134,7 +134,9 @@ impl Saver<'_> {
         if matches!(message, Message::ResidualEnd(_)) && self.options.leave_running {
             // The file needs no more of the job, which runs on at once.
             self.stood_still = self.frozen.map(|frozen| frozen.elapsed());
-            return self.machine.handle_event(Event::Failed("the file has all of it, and it is to run on".into()));
+            return self
+                .machine
+                .handle_event(Event::Failed("the checkpoint is complete, and the job keeps running".into()));
         }
         self.machine.handle_event(Event::Message(message))
     }
@@ -217,7 +219,7 @@ impl Saver<'_> {
     /// Has the disk take all of the file, and gives it its name.
     fn complete(&mut self) -> io::Result<()> {
         let State::Open(file) = std::mem::replace(&mut self.file, State::Discarded) else {
-            return Err(io::Error::other("it was given up"));
+            return Err(io::Error::other("the checkpoint was aborted"));
         };
         let stopped_ms = unix_ms();
         let description = Description {
@@ -247,12 +249,12 @@ impl Saver<'_> {
             (State::Complete(Complete { naming, bytes, .. }), _) => {
                 let path = naming.path().to_owned();
                 if let Err(error) = naming.keep() {
-                    tracing::warn!(path = %path.display(), %error, "can't remove the former file");
+                    tracing::warn!(path = %path.display(), %error, "can't remove the replaced file");
                 }
                 Ok(SavedCheckpoint { path, bytes, stood_still: self.stood_still })
             }
             (_, Some(Outcome::Refused { reason } | Outcome::Aborted { reason })) => Err(reason),
-            _ => Err("the file was given up".to_owned()),
+            _ => Err("the checkpoint was aborted".to_owned()),
         }
     }
 }

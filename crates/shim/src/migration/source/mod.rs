@@ -165,7 +165,7 @@ impl Driver {
 
     fn run(mut self) -> anyhow::Result<Outcome> {
         let to = self.target.name.clone();
-        tracing::info!(to, "the move begins");
+        tracing::info!(to, "the migration begins");
         self.job.shared.set_status(|status| status.state = ShimState::Moving { to: to.clone() });
         self.job.shared.publish(ShimEvent::Moving { to });
         self.stats.enter("offer", 0);
@@ -301,7 +301,9 @@ impl Driver {
             Action::Freeze => self.freeze(),
             Action::SendResidual => self.send_residual(),
             Action::Fence => {
-                tracing::warn!("the move aborts after the residual was sent: asking the directory who owns the job");
+                tracing::warn!(
+                    "aborting the migration after the final image was sent; fencing the job in the cluster store"
+                );
                 let claim = self.machine.claim();
                 let home = self.job.home.as_deref();
                 let control = &self.job.shared.file.control;
@@ -360,7 +362,7 @@ impl Driver {
         let next = |driver: &mut Driver| match driver.output.next_frame() {
             Ok(frame) => frame,
             Err(error) => {
-                tracing::error!(%error, "a part of the job's output is lost in the move");
+                tracing::error!(%error, "a part of the job's output is lost in the migration");
                 None
             }
         };
@@ -378,14 +380,14 @@ impl Driver {
         if let Some(tree) = self.tree.take()
             && let Err(error) = tree.resume()
         {
-            tracing::error!(
-                error = error_chain(&error),
-                "the job did not resume cleanly after a move that was aborted"
-            );
+            tracing::error!(error = error_chain(&error), "the job did not resume cleanly after an aborted migration");
         }
         self.job.stdio.resume();
         if let Err(error) = self.job.shared.limit() {
-            tracing::error!(error = format!("{error:#}"), "the job has no limits after a move that was aborted");
+            tracing::error!(
+                error = format!("{error:#}"),
+                "can't restore the job's resource limits after an aborted migration"
+            );
         }
     }
 
@@ -415,7 +417,7 @@ impl Driver {
         let has_ended = is_killed || matches!(self.job.sandbox.signal(0), Err(checkpoint::Error::Gone));
         // The client may have disconnected.
         let _ = self.progress.send(if has_ended {
-            let message = format!("job {} ended before it could move", self.job.shared.file.spec.name);
+            let message = format!("job {} exited before it could migrate", self.job.shared.file.spec.name);
             MigrationEvent::Failed(ApiError::new(ErrorKind::Conflict, message))
         } else {
             MigrationEvent::Done(done)
@@ -452,7 +454,7 @@ impl Driver {
             // The sockets are on another node, which forwards their packets.
             (Some(_), _) => {
                 if let Err(error) = plane.retire() {
-                    tracing::warn!(error = error_chain(&error), "the job's net thread has ended before the job left");
+                    tracing::warn!(error = error_chain(&error), "the job's net thread has exited before the job left");
                 }
                 (Left::Gone(Some(Box::new(Leftovers { tree, sandbox, plane, links }))), None)
             }
@@ -479,7 +481,7 @@ fn send_hello(machine: &mut Source, peer: &mut Peer) -> io::Result<()> {
         match action {
             Action::Send(message) => peer.send(&message)?,
             Action::Arm(timer) => peer.flush().and_then(|()| peer.arm(timer))?,
-            other => unreachable!("a move doesn't begin with {other:?}"),
+            other => unreachable!("a migration doesn't begin with {other:?}"),
         }
     }
     Ok(())
