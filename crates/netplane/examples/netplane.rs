@@ -1,17 +1,18 @@
-//! Runs one program under the net plane, without daemon, shim or move: for tests and measurements of the plane alone.
+//! Runs one program under the net plane, without daemon, shim or migration, to test and measure the plane alone.
 //!
-//! `netplane ADDRESS TUN PROGRAM ARGS...`, in a network namespace made for it.
+//! Usage: `netplane ADDRESS TUN PROGRAM ARGS...`, in a dedicated network namespace.
 //!
-//! With `NETPLANE_SWAP` set, the program's standard input is a Unix socket on which it can ask for a freeze: for every byte `f`
-//! the plane is frozen, its image encoded, the plane retired, a new one thawed from the image, and the program gets the new
-//! descriptors (`{"number": index}` as JSON, with the descriptors beside it), which it puts in place of its old ones. It answers `k`, and the
-//! new plane runs. So everything about sockets is tested that a move does, without the move.
+//! With `NETPLANE_SWAP` set, the program's standard input is a Unix socket on which it can request a freeze. For every
+//! byte `f`, the plane is frozen, its image is encoded, and a new plane is thawed from the image. The program receives
+//! the new fds (`{"number": index}` as JSON, with SCM_RIGHTS), installs them in place of the old ones and replies `k`;
+//! then the new plane runs. This exercises the socket code of a migration without migrating.
 //!
-//! With `NETPLANE_HOME` set as well, the freezes go in turn through the ways of a home-routed job: the sockets stay with the first
-//! plane, which becomes their home; the process goes on to another plane; the process comes back to the home; the
-//! sockets stay again; they follow the process.
+//! With `NETPLANE_HOME` set as well, the freezes cycle through the cases of a home-routed job: the sockets stay with
+//! the first plane, which becomes their home; the process moves to a third plane; it returns to the home; the sockets
+//! stay again; they follow the process.
 //!
-//! With `NETPLANE_PREVIEW` set the sockets are told to nobody again and again while the program runs, as a move does before its freeze.
+//! With `NETPLANE_PREVIEW` set, the sockets are pre-copied repeatedly while the program runs, and the result is
+//! discarded.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -101,7 +102,7 @@ fn run() -> Result<u8, Failure> {
         stdio: [stdin, output()?, std::io::stderr().as_fd().try_clone_to_owned()?],
     })?;
     if let Some(control) = &mut control {
-        // Ends with the program, which holds the other end alone.
+        // Returns when the program exits, since only the program holds the other end of the control socket.
         plane = swap_on_demand(plane, &mut net, control, pid.as_raw())?;
     }
     let tells = std::env::var_os("NETPLANE_PREVIEW").is_some();
@@ -115,13 +116,13 @@ fn run() -> Result<u8, Failure> {
     Ok(code)
 }
 
-/// What every plane of the job is made with.
+/// State shared by all successive planes of the job.
 struct Net {
-    /// The plane at which the sockets stayed, when they did.
+    /// The plane that holds the sockets while the job is home-routed.
     home: Option<NetPlane>,
-    /// A device without a route, for planes whose sockets are elsewhere; with it the ways of a home-routed job are taken.
+    /// An unrouted TUN device for planes whose sockets are home-routed. Present only with `NETPLANE_HOME`.
     spare: Option<OwnedFd>,
-    /// Freezes so far.
+    /// Number of freezes so far.
     step: u64,
     addresses: Vec<IpAddr>,
     namespace: OwnedFd,
@@ -146,7 +147,7 @@ impl Net {
 type Thawed = (NetPlane, BTreeMap<SocketKey, OwnedFd>);
 
 impl Net {
-    /// Freezes a plane and goes on with a new one.
+    /// Freezes a plane and thaws its image into a new one.
     fn swap(&mut self, plane: NetPlane) -> Result<Thawed, Failure> {
         self.step += 1;
         let Some(spare) = &self.spare else {
@@ -161,7 +162,7 @@ impl Net {
         let peer = PeerNode { node, epoch: self.step };
         let connection = HomeConnection::new(OwnedFd::from(ours));
         let image = match self.home.take() {
-            // The sockets stay behind.
+            // The sockets stay with this plane, which becomes their home.
             None => {
                 let image = through_bytes(&plane.freeze_without_sockets()?)?;
                 plane.become_home(self.step, SharedHomeState::new()?);
@@ -172,15 +173,15 @@ impl Net {
             Some(home) => {
                 let mut image: NetImage = through_bytes(&plane.freeze()?)?;
                 match self.step % 5 {
-                    // The process comes back to its sockets.
+                    // The process returns to its home node.
                     3 => image.stack = home.freeze()?.stack,
-                    // The sockets follow it.
+                    // The sockets follow the process.
                     0 => {
                         home.add_relay(OwnedFd::from(theirs).into(), peer);
                         let (stack, packets) = connection.fetch(self.step + 1, 0, Duration::from_secs(10))?;
                         (image.stack, image.packets) = (Some(Box::new(stack)), packets);
                     }
-                    // It goes on to another node.
+                    // The process moves to a third node.
                     _ => {
                         home.add_relay(OwnedFd::from(theirs).into(), peer);
                         self.home = Some(home);
@@ -241,14 +242,14 @@ fn swap_on_demand(mut plane: NetPlane, net: &mut Net, control: &mut UnixStream, 
     Ok(plane)
 }
 
-/// Returns how long to wait before it is done again.
+/// Pre-copies all sockets and returns the delay until the next pre-copy.
 fn tell_all(plane: &NetPlane) -> Result<Option<Duration>, Failure> {
     let keys = plane.describe().into_iter().filter_map(|socket| socket.key).collect();
     plane.preview(keys, true)?;
     Ok(Some(Duration::from_millis(1)))
 }
 
-/// Waits for the program's end; does something `meanwhile`, which says when it is to be done again.
+/// Waits for the program to exit. Calls `meanwhile` repeatedly, which returns the delay until its next call.
 fn wait(sandbox: &mut Sandbox, meanwhile: impl Fn() -> Result<Option<Duration>, Failure>) -> Result<u8, Failure> {
     let epoll = Epoll::new()?;
     epoll.add(sandbox.events(), 0, Interest::IN)?;

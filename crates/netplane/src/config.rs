@@ -14,20 +14,18 @@ pub struct NetConfig {
     pub addresses: Vec<IpAddr>,
     /// Largest packet of the TUN device, in bytes.
     pub mtu: usize,
-    /// The job's network namespace. The programs' sockets are made there, so that the kernel answers their requests
-    /// about interfaces for that namespace. Without it the sockets belong to the namespace of the thread that starts
-    /// the plane.
+    /// The job's network namespace. The programs' sockets are created in it, so that interface ioctls on them describe
+    /// that namespace. If `None`, the namespace of the thread that starts the plane is used.
     pub namespace: Option<OwnedFd>,
-    /// A process in the job's PID namespace (its init), in the shim's numbering. Through it the plane finds a program's
-    /// end whose descriptor no call has shown yet. Freezing needs that after a thaw, and when programs have passed
-    /// descriptors on.
+    /// The PID of the job's init in the shim's PID namespace. The plane uses it to find sockets whose fd no intercepted
+    /// call has revealed yet. Freezing needs that after a thaw, and after programs have passed fds to each other.
     pub init_pid: Option<i32>,
-    /// The device in the job's namespace through which everything but TCP goes ([`crate::configure_namespace`]). Without
+    /// The TAP device in the job's namespace that carries all non-TCP traffic ([`crate::configure_namespace`]). Without
     /// it no datagram leaves the job.
     pub eth0: Option<OwnedFd>,
-    /// The node's networks, if the job may use multicast and broadcast there.
+    /// One socket per uplink if the job may use multicast and broadcast, otherwise empty.
     pub multicast: Vec<MulticastSocket>,
-    /// The node and device that recordings of the job's packets name.
+    /// The node and device that are named in packet captures.
     pub site: CaptureSite,
 }
 

@@ -1,4 +1,4 @@
-//! What can go wrong with a job's network.
+//! Errors of the net plane.
 
 use std::io;
 
@@ -6,13 +6,13 @@ use api::sockets::SocketKey;
 
 use crate::capture::CAPTURES_MAX;
 
-/// Why the net plane can't do what it was asked.
+/// An error of a net plane operation.
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
-    /// The kernel refused something.
+    /// A syscall failed.
     #[error("net plane: {what}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
         /// The kernel's error.
         #[source]
@@ -24,7 +24,7 @@ pub enum NetError {
     /// The bridge's part of an image contradicts the stack's.
     #[error("the image of the job's sockets is corrupt: {0}")]
     Corrupt(String),
-    /// Bytes wait for the program in a socket that no process of the job holds.
+    /// A socket has unread data, but no process of the job has it open.
     #[error(
         "socket {key} (inode {inode}) holds unread bytes, but no process of the job has it open: it may be in transit between two \
          processes; try again"
@@ -35,18 +35,18 @@ pub enum NetError {
         /// Inode of the program's end.
         inode: u64,
     },
-    /// The sockets are at the job's home, which can't be reached.
+    /// The sockets are home-routed, and the home node is unreachable.
     #[error("the job's home node is unreachable ({0}), so its sockets are lost")]
     HomeLost(String),
-    /// The image's sockets are at the job's home, and there is no line to that node.
+    /// The image has home-routed sockets, but no relay connection to the home node was given.
     #[error("the job's sockets are home-routed, but there is no relay connection to the home node")]
     NoLine,
-    /// The job has as many recordings as it may have.
+    /// The job already has the maximum number of packet captures.
     #[error(
         "the job already has the maximum of {CAPTURES_MAX} packet captures; stop one of its `migd pcap` commands first"
     )]
     Recordings,
-    /// The net thread is gone.
+    /// The net thread has exited.
     #[error("the job's net thread has exited; see the shim's log for the reason")]
     Stopped,
 }

@@ -1,19 +1,26 @@
 //! The net plane: one thread per job that runs the job's TCP stack, between the network and the job's programs.
 //!
 //! ```text
-//!    TUN  <->  pump  <->  netstack::Stack  <->  bridge  <->  socket pairs  <->  program
-//!                                                  ^
-//!                                                  +---- seccomp notifications
+//! TUN  <->  pump  <->  netstack::Stack  <->  bridge  <->  socket pairs  <->  program
+//!                                              ^
+//!                                              +---- seccomp notifications
 //! ```
 //!
-//! * [`mod@filter`] is the seccomp filter under which a job runs. It decides which system calls go to the bridge.
-//! * `bridge` answers those calls as Linux would, and moves bytes between socket pairs and the stack.
-//! * `pump` is the thread: it waits for packets, bytes, calls, timers and commands.
-//! * [`NetPlane`] is the handle that the rest of the shim holds.
+//! | module | purpose |
+//! | --- | --- |
+//! | `plane` | [`NetPlane`], the handle through which the shim controls the thread |
+//! | `pump` | the thread's event loop and the packet path |
+//! | `bridge` | emulates socket syscalls, and copies data between socket pairs and the stack |
+//! | `stack` | one interface to local, home-routed and nested stacks |
+//! | `filters` | the seccomp filter ([`filter()`]) and flood protection |
+//! | `eth0` | forwards non-TCP traffic |
+//! | `home` | home-routed sockets and their relay connection |
+//! | `capture` | packet capture |
+//! | `image` | the state that a migration transfers |
 //!
-//! Invariants: only the pump's thread touches the stack and the pairs. The plane keeps a program's end of a pair open
-//! for no longer than one call; otherwise the program's own close would go unnoticed. While the plane is parked, no
-//! byte or packet moves.
+//! Invariants: only the net thread touches the stack and the pairs. The plane keeps a duplicate of a program's end for
+//! no longer than one call; otherwise it would miss the program's close. While the plane is *parked* (suspended for a
+//! migration), it transfers no data or packets.
 
 mod bridge;
 mod capture;

@@ -22,7 +22,7 @@ use crate::pump::commands::{Command, Mailbox};
 use crate::pump::{Pump, Start};
 use api::sockets::SocketDescription;
 
-/// A running net plane. Dropping it ends the thread and every connection, without notice to the peers.
+/// A running net plane. Dropping it stops the thread and discards every connection without notifying the peers.
 #[derive(Debug)]
 pub struct NetPlane {
     commands: Sender<Command>,
@@ -30,7 +30,7 @@ pub struct NetPlane {
     thread: Option<JoinHandle<()>>,
 }
 
-/// A freeze under way.
+/// A freeze in progress, from [`NetPlane::begin_freeze`].
 #[derive(Debug)]
 pub struct PendingFreeze {
     image: Receiver<Result<NetImage, NetError>>,
@@ -47,20 +47,21 @@ impl PendingFreeze {
 }
 
 impl NetPlane {
-    /// Starts a plane without sockets. `tun` is the job's TUN device (`sys::net::tun::Tun`), up; `listener` the seccomp listener of the job's
-    /// init.
+    /// Starts a plane without sockets. `tun` is the job's TUN device (`sys::tun::Tun`), which must be up. `listener` is
+    /// the seccomp listener of the job's init.
     pub fn start(config: NetConfig, tun: OwnedFd, listener: OwnedFd) -> io::Result<NetPlane> {
         let (plane, programs_ends) = NetPlane::launch(config, Start::Fresh, tun, listener).map_err(io::Error::other)?;
         debug_assert!(programs_ends.is_empty());
         Ok(plane)
     }
 
-    /// Builds a plane from an image. The plane is parked: no byte moves before [`NetPlane::resume`]. Returns the
-    /// programs' ends of the sockets. The caller places them into the restored processes, and drops the rest before the
-    /// resume. Ends whose pair came from the stock are not returned: they are in their processes already.
+    /// Builds a plane from an image. The plane is parked and transfers no data until [`NetPlane::resume`].
     ///
-    /// Sockets that stay at the job's home need `home`: the line to that node, and the epoch under which the process
-    /// will be here. Nothing is sent over the line before the resume.
+    /// Also returns the programs' ends of the sockets. The caller installs them in the restored processes and drops the
+    /// rest before resuming. Ends of pairs from `pair_pool` aren't returned, since they are already installed.
+    ///
+    /// Home-routed sockets need `home`: the relay connection, and the epoch under which this node will own the job.
+    /// Nothing is sent on that connection until the plane is resumed.
     pub fn thaw(
         config: NetConfig,
         image: NetImage,
@@ -106,14 +107,14 @@ impl NetPlane {
         reply.recv().map_err(|_| NetError::Stopped)
     }
 
-    /// Parks the plane and takes its image. Every thread of the job must be stopped already. On an error the plane stays parked;
-    /// [`NetPlane::resume`] undoes it in any case.
+    /// Parks the plane and takes its image. All threads of the job must already be stopped. The plane stays parked,
+    /// even on error, until [`NetPlane::resume`].
     pub fn freeze(&self) -> Result<NetImage, NetError> {
         self.begin_freeze(false, false)?.finish()
     }
 
-    /// Images of the idle ones among these sockets, while the job runs. `reset` first discards what was precopied
-    /// earlier. The net thread does nothing else meanwhile, so ask for few sockets at a time.
+    /// Pre-copies the idle sockets among `keys` while the job runs. `reset` first discards earlier pre-copy state. This
+    /// blocks the net thread, so pass only a few sockets at a time.
     ///
     /// # Errors
     /// [`NetError::Stopped`].
@@ -121,9 +122,10 @@ impl NetPlane {
         self.request(|reply| Command::Precopy { keys, reset, reply })
     }
 
-    /// Parks the plane and begins to take its image, so that the caller can do something else meanwhile: when this
-    /// returns, no byte moves any more. `stays` as in [`NetPlane::freeze_without_sockets`]; `changed_only` leaves out
-    /// the sockets that haven't changed since [`NetPlane::preview`].
+    /// Parks the plane and starts taking its image in the background. No data is transferred after this returns.
+    ///
+    /// `stays` has the effect of [`NetPlane::freeze_without_sockets`]. `changed_only` omits the sockets that are
+    /// unchanged since [`NetPlane::preview`].
     pub fn begin_freeze(&self, stays: bool, changed_only: bool) -> Result<PendingFreeze, NetError> {
         self.request(Command::Park)?;
         let (reply, image) = bounded(1);
@@ -132,52 +134,54 @@ impl NetPlane {
         Ok(PendingFreeze { image })
     }
 
-    /// As [`NetPlane::freeze`], for a process whose sockets stay where they are: on this node, or at the job's home.
+    /// Like [`NetPlane::freeze`], but leaves the stack out of the image, because it stays on this node or on the job's
+    /// home node.
     pub fn freeze_without_sockets(&self) -> Result<NetImage, NetError> {
         self.begin_freeze(true, false)?.finish()
     }
 
-    /// Makes this frozen plane the home of a job whose process is on another node from now on. The stack continues at
-    /// once. The board shows the home's state.
+    /// Makes this frozen plane the home of a job whose process now runs on another node. The stack resumes immediately,
+    /// and its state is published in `shared`.
     pub fn become_home(&self, epoch: u64, shared: SharedHomeState) {
         if self.request(|reply| Command::BecomeHome { epoch, shared, reply }).is_err() {
             tracing::error!("the job's net thread has exited; its connections are lost");
         }
     }
 
-    /// As [`NetPlane::add_relay`], for a line that may be encrypted.
+    /// Hands a home the relay connection from a possible target. After this returns, the home waits for that node even
+    /// if the connection to the process's current node closes.
     pub fn add_relay(&self, relay: LinkEnd, peer: PeerNode) {
-        // If the net thread has ended, its reason is in the log, and the line is closed.
+        // If the net thread has exited, it has logged why, and dropping the command closes the connection.
         let _ = self.request(|reply| Command::AddRelay { relay, peer, reply });
     }
 
-    /// For a home: the process is lost. Resets its connections.
+    /// Tells a home that the process is lost, so that it resets all connections.
     pub fn abandon(&self, reason: String) {
         self.command(Command::Abandon(reason));
     }
 
     fn command(&self, command: Command) {
-        // If the net thread has ended, its reason is in the log.
+        // If the net thread has exited, it has logged why.
         if self.commands.send(command).is_ok() {
             self.wake.signal();
         }
     }
 
-    /// Lets a parked plane continue: after a failed move, or after a thaw, right before the job runs.
+    /// Resumes a parked plane: after an aborted migration, or after a thaw just before the job runs.
     pub fn resume(&self) {
         if self.request(Command::Resume).is_err() {
             tracing::error!("the job's net thread has exited; its connections are lost");
         }
     }
 
-    /// Returns the TUN device of a parked plane that is about to be dropped, and ends its recordings. Neither the
-    /// packets that wait in the device nor the recordings' readers should wait until the drop is done.
+    /// Returns the TUN device of a parked plane that is about to be dropped, and stops its captures. This way neither
+    /// queued packets nor capture readers have to wait for the drop.
     pub fn retire(&self) -> Result<OwnedFd, NetError> {
         self.request(Command::Retire)
     }
 
-    /// Begins to record packets, of which the first `snap_length` bytes are kept, or continues the recording with this
-    /// number, if it moved here with the job.
+    /// Starts a packet capture that keeps the first `snap_length` bytes of each packet. If a capture with this number
+    /// migrated here with the job, continues it instead.
     ///
     /// # Errors
     /// [`NetError::Stopped`], [`NetError::Recordings`].
@@ -190,23 +194,24 @@ impl NetPlane {
         self.request(Command::Describe).unwrap_or_default()
     }
 
-    /// Inode of each program's end, to recognise it in `/proc/PID/fd`: a view that stays up to date.
+    /// A live map from the inode of each program's end, as shown in `/proc/PID/fd`, to its socket key.
     pub fn descriptor_keys(&self) -> DescriptorKeys {
         self.keys_and_landlock_calls().0
     }
 
-    /// The same, and how often the job has called landlock_restrict_self(2): all that a dump asks of the net thread.
+    /// Returns [`NetPlane::descriptor_keys`] and the job's number of landlock_restrict_self(2) calls. A dump needs
+    /// nothing else from the net thread.
     pub fn keys_and_landlock_calls(&self) -> (DescriptorKeys, u64) {
         self.request(Command::Keys).unwrap_or_default()
     }
 
-    /// Whether no connection has anything left to send or to have acknowledged (TIME-WAIT doesn't count). Asked after the job
-    /// has ended, so that its last bytes still arrive.
+    /// Whether all connections have had their data and FIN acknowledged (TIME-WAIT doesn't count). Poll this after the
+    /// job has exited, so that its last data is delivered.
     pub fn is_quiet(&self) -> bool {
         self.request(Command::IsQuiet).unwrap_or(true)
     }
 
-    /// The last queue of requests that a program asked for and didn't get.
+    /// The job's most recent attempt to set up io_uring or Linux AIO, which jobs can't use.
     pub fn refused_async_io(&self) -> Option<RefusedAsyncIo> {
         self.request(Command::RefusedAsyncIo).unwrap_or_default()
     }

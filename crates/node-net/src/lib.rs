@@ -1,11 +1,11 @@
-//! How packets get through a node to a job: what daemon and shims have the kernel do.
+//! Configures a node's kernel to deliver packets to jobs. Used by the daemon and the shims.
 //!
-//! | module | what |
+//! | module | purpose |
 //! | --- | --- |
-//! | [`links`] | a job's TUN device, the routes to it, and its announcements |
-//! | [`bypass`] | eBPF programs that pass jobs' packets on before the node's firewall |
-//! | [`node_settings`] | the kernel's settings for forwarding, and their return to what they were |
-//! | [`tunnel`] | the ways to nodes on other links |
+//! | [`links`] | a job's TUN device, its routes, and address announcements |
+//! | [`bypass`] | eBPF programs that redirect jobs' packets past the node's firewall |
+//! | [`node_settings`] | applies and reverts the sysctls for forwarding |
+//! | [`tunnel`] | the VXLAN tunnel to nodes on other links |
 
 pub mod bypass;
 #[doc(hidden)]

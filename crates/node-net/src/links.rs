@@ -1,20 +1,18 @@
-//! The network around a job: its TUN device, the routes that lead to it, and the announcements on the wire.
+//! A job's presence on the node's network: its TUN device, its routes, and address announcements.
 //!
-//! Two things lead a job's packets to a node: a route to the address out of the job's TUN device, and a proxy neighbour
-//! entry on each uplink, by which the kernel answers ARP, or neighbour solicitations, for the address. The TUN device
-//! and its routes vanish when the shim dies, however it dies. Proxy entries that remain then answer no ARP any more
-//! (the kernel answers only for addresses that it routes out of another device than the uplink), but still answer
-//! solicitations, until the daemon removes them ([`clean_up`]).
+//! A node receives a job's packets through a host route to the job's TUN device, and a proxy neighbour entry on each
+//! uplink, with which the kernel replies to ARP requests and neighbour solicitations. The TUN device and its routes
+//! disappear when the shim exits or is killed. Leftover proxy entries no longer affect ARP (the kernel replies only for
+//! addresses routed through another device), but still affect IPv6 until the daemon removes them ([`clean_up`]).
 //!
-//! A node that is the only way from its link to the job's node announces the job's address there, too ([`start_proxying`]).
+//! A node that is the only path from its link to the job's node also announces the address ([`start_proxying`]).
 //!
-//! There are two routes to a job, with different metrics. The shim's own has [`OWN_METRIC`] and is preferred for as
-//! long as it exists; the route to the owner's node, which the daemon keeps as the directory says, has
-//! [`REMOTE_METRIC`]. So neither process overwrites the other's route, and at every moment of a commit one of the
-//! routes is right. A third one, with [`ANNOUNCED_METRIC`], is the shim's own once more, for as long as neighbours are to
-//! learn that the address is here: the target of a move has a route before it owns the job.
+//! Shim and daemon keep separate routes to a job. The shim's has [`OWN_METRIC`] and is preferred while it exists. The
+//! daemon's leads to the owner according to the cluster store, and has [`REMOTE_METRIC`]. Neither overwrites the other,
+//! so one of them is correct at every moment of a commit. A third route, with [`ANNOUNCED_METRIC`], marks the address
+//! as announced. It is separate because a migration's target needs a route before it owns the job.
 //!
-//! Either the kernel forwards a job's packets along these routes, or the programs of [`crate::bypass`] do.
+//! Either the kernel or the programs of [`crate::bypass`] forward packets along these routes.
 
 use std::io;
 use std::net::IpAddr;
@@ -40,14 +38,14 @@ pub use crate::compat::{
     CARRIED_METRIC, FOLLOW_METRIC, carry_to, follow, follow_to, hush, is_of_job, stop_carrying, unfollow,
 };
 
-/// Packets that can wait in the TUN device while the job is frozen; peers send again what doesn't fit.
+/// Queue length of the TUN device, which buffers packets while the job is paused. Peers retransmit any overflow.
 const QUEUE_PACKETS: u32 = 5000;
-/// What the names of TUN devices begin with.
+/// The name prefix of jobs' TUN devices.
 const PREFIX: &str = "mig";
-/// More TUN devices than any node has jobs.
+/// Upper bound of the search for a free device name.
 const MAX_DEVICES: u32 = 100_000;
 
-/// A step that failed, and why.
+/// A failed network configuration step, with its cause.
 #[derive(Debug, thiserror::Error)]
 #[error("{what}")]
 pub struct LinkError {
@@ -60,7 +58,7 @@ fn context<T>(result: io::Result<T>, what: impl FnOnce() -> String) -> Result<T,
     result.map_err(|source| LinkError { what: what(), source })
 }
 
-/// The network of one job on this node.
+/// The TUN device, routes and proxy entries of one job on this node.
 #[derive(Debug)]
 pub struct Links {
     addresses: Vec<IpAddr>,
@@ -69,12 +67,12 @@ pub struct Links {
     uplinks: Vec<Link>,
     netlink: Netlink,
     packets: PacketSocket,
-    /// Whether the addresses are another job's by now.
+    /// Set by [`Links::relinquish`]: the addresses may belong to another job and must not be announced again.
     relinquished: bool,
 }
 
 impl Links {
-    /// As [`Links::create_with_firewall`] on a node that forwards for its jobs, which this node is from now on.
+    /// Like [`Links::create_with_firewall`] with [`Firewall::Respect`], after enabling IP forwarding on the node.
     ///
     /// # Errors
     /// As [`Links::create_with_firewall`].
@@ -84,12 +82,11 @@ impl Links {
         Links::create_with_firewall(Firewall::Respect, addresses, uplinks, None)
     }
 
-    /// Makes the job's TUN device and brings it up, on a node whose [settings](node_settings::make) are made. No packet
-    /// comes before [`Links::add_routes`]. The job's packets have at most `packet_max` bytes, and no more than the uplinks
-    /// carry.
+    /// Creates the job's TUN device and brings it up. The node's [sysctls](node_settings::apply) must already be set.
+    /// No packets arrive before [`Links::add_routes`]. The MTU is the minimum of `packet_max` and the uplinks' MTUs.
     ///
     /// # Errors
-    /// When the kernel refuses a step, which is named.
+    /// A step failed. The error names it.
     pub fn create_with_firewall(
         firewall: Firewall,
         addresses: &[IpAddr],
@@ -134,7 +131,7 @@ impl Links {
         ))
     }
 
-    /// The longest packet of the job, in bytes.
+    /// The MTU of the TUN device, in bytes.
     pub fn mtu(&self) -> u32 {
         self.mtu
     }
@@ -144,10 +141,10 @@ impl Links {
         &self.tun.name
     }
 
-    /// Sockets for multicast and broadcast on the node's networks, which are those of the uplinks.
+    /// Opens a socket for multicast and broadcast on each uplink.
     ///
     /// # Errors
-    /// When the kernel refuses one.
+    /// A packet socket can't be opened.
     pub fn multicast(&self) -> Result<Vec<MulticastSocket>, LinkError> {
         let open = |link: &Link| {
             context(MulticastSocket::open(link.index), || {
@@ -160,7 +157,7 @@ impl Links {
     /// Routes the job's addresses to its TUN device.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// The kernel rejects a route.
     pub fn add_routes(&mut self) -> Result<(), LinkError> {
         for address in &self.addresses {
             let route = Route::host(*address, OWN_METRIC);
@@ -171,7 +168,7 @@ impl Links {
         Ok(())
     }
 
-    /// Undoes [`Links::add_routes`], and ends the answers to neighbours that come from a program.
+    /// Removes the routes to the TUN device. This also stops the eBPF programs' ARP and NDP replies.
     pub fn remove_device_routes(&mut self) {
         for address in &self.addresses {
             for metric in [ANNOUNCED_METRIC, OWN_METRIC] {
@@ -182,15 +179,15 @@ impl Links {
         }
     }
 
-    /// Announces on the uplinks that the job's addresses are here, and has the kernel answer for them from now on.
+    /// Announces the job's addresses on the uplinks, and enables ARP and NDP replies for them.
     ///
-    /// What the kernel refuses is only logged: the job runs already, or is about to.
+    /// Errors are only logged, because the job is already running or about to.
     pub fn announce(&mut self) {
         self.add_proxy_entries();
         self.repeat_announcement();
     }
 
-    /// Has neighbours that ask for the addresses get an answer, from the kernel or from a program.
+    /// Enables ARP and NDP replies for the addresses, by the kernel or the eBPF programs.
     fn add_proxy_entries(&mut self) {
         for address in &self.addresses {
             let route = Route::host(*address, ANNOUNCED_METRIC);
@@ -205,8 +202,8 @@ impl Links {
         }
     }
 
-    /// Puts back what somebody has removed since [`Links::add_routes`] and [`Links::announce`]: a device that goes down
-    /// loses its proxy entries, and one that was plugged in anew is another device.
+    /// Restores routes and proxy entries that were removed externally. An uplink loses its proxy entries when it goes
+    /// down, and gets a new index when it is recreated.
     pub fn repair(&mut self, announce: bool) {
         if self.relinquished {
             return;
@@ -230,7 +227,7 @@ impl Links {
         }
     }
 
-    /// Sends the announcement once more, for those that missed it.
+    /// Sends the announcement again, for neighbours that missed it.
     pub fn repeat_announcement(&self) {
         if self.relinquished {
             return;
@@ -238,8 +235,8 @@ impl Links {
         self.uplinks.iter().for_each(|link| announce_on(&self.packets, link, &self.addresses));
     }
 
-    /// After the commit at the source: packets that still come here go on to the job's new node. [`Links::remove_proxy_entries`] is
-    /// less urgent: for addresses that are routed out of the uplink the kernel answers no ARP.
+    /// Routes the job's addresses to `target`, on the source after the commit. [`Links::remove_proxy_entries`] can
+    /// follow later, because the kernel doesn't reply to ARP for addresses routed out of the same uplink.
     pub fn hand_over(&mut self, target: &NodeAddress) {
         // Add this route before the shim's own is removed, so that every packet finds one.
         for address in &self.addresses {
@@ -250,7 +247,8 @@ impl Links {
         self.remove_device_routes();
     }
 
-    /// As [`Links::hand_over`], for a job that runs nowhere from now on: its clients are to wait for it, so nobody answers them.
+    /// Like [`Links::hand_over`], for a checkpointed job: drops its packets silently, so that clients keep
+    /// retransmitting.
     pub fn blackhole(&mut self) {
         for address in &self.addresses {
             if let Err(error) = blackhole_with(&mut self.netlink, *address) {
@@ -260,19 +258,19 @@ impl Links {
         self.remove_device_routes();
     }
 
-    /// Ends what [`Links::add_routes`] and [`Links::announce`] did. The TUN device ends with its descriptor.
+    /// Undoes [`Links::add_routes`] and [`Links::announce`]. The TUN device stays until its fd is closed.
     pub fn remove_routes(&mut self) {
         self.remove_proxy_entries();
         self.remove_device_routes();
     }
 
-    /// As [`Links::remove_routes`], for good: the addresses may be another job's by now.
+    /// Like [`Links::remove_routes`], but permanent, because the addresses may have been reassigned to another job.
     pub fn relinquish(&mut self) {
         self.relinquished = true;
         self.remove_routes();
     }
 
-    /// Has the kernel no longer answer for the addresses.
+    /// Removes the proxy entries, so that the kernel stops replying to ARP and NDP for the addresses.
     pub fn remove_proxy_entries(&mut self) {
         for address in &self.addresses {
             for link in &self.uplinks {
@@ -284,10 +282,10 @@ impl Links {
     }
 }
 
-/// For the daemon: removes what a shim that was killed left behind for `addresses`.
+/// Removes the routes and proxy entries that a killed shim left for `addresses`.
 ///
 /// # Errors
-/// When the kernel can't be asked.
+/// A netlink request failed.
 pub fn clean_up(addresses: &[IpAddr], uplinks: &[String]) -> io::Result<()> {
     let mut netlink = Netlink::open()?;
     let links = netlink.links()?;
@@ -302,11 +300,10 @@ pub fn clean_up(addresses: &[IpAddr], uplinks: &[String]) -> io::Result<()> {
     Ok(())
 }
 
-/// For the daemon: routes a job that runs on another node there, through the tunnel if that leads to the node. Harmless
-/// while the job still runs here.
+/// Routes a job's address to `node`, through the tunnel if necessary. Has no effect while the job still runs locally.
 ///
 /// # Errors
-/// When the kernel refuses, or the node has no address of this version of the Internet Protocol.
+/// The kernel rejects the route, or the node has no address of this IP version.
 pub fn route_to_node(address: IpAddr, node: &NodeAddress) -> io::Result<()> {
     route_to_node_with(&mut Netlink::open()?, address, node).map(drop)
 }
@@ -321,10 +318,10 @@ fn route_to_node_with(netlink: &mut Netlink, address: IpAddr, node: &NodeAddress
     Ok(hop)
 }
 
-/// For the daemon: drops packets to a job that runs nowhere, until [`route_to_node`] or [`remove_remote_route`].
+/// Drops packets to a job that isn't running anywhere, until [`route_to_node`] or [`remove_remote_route`].
 ///
 /// # Errors
-/// When the kernel refuses.
+/// The kernel rejects the route.
 pub fn blackhole(address: IpAddr) -> io::Result<()> {
     blackhole_with(&mut Netlink::open()?, address)
 }
@@ -333,8 +330,8 @@ fn blackhole_with(netlink: &mut Netlink, address: IpAddr) -> io::Result<()> {
     netlink.replace_route(Route::host(address, REMOTE_METRIC), Hop::Nowhere)
 }
 
-/// For the daemon: as [`route_to_node`], and neighbours on the uplinks learn that the address is here, because its node is on
-/// another link. Returns whether they have to be told ([`announce`]): nobody here has answered for it so far.
+/// Like [`route_to_node`], and also makes this node the ARP and NDP proxy for the address on `uplinks`, because the
+/// job's node is on another link. Returns `true` if the proxy is new, in which case the caller must [`announce`] it.
 ///
 /// # Errors
 /// As [`route_to_node`].
@@ -352,11 +349,11 @@ pub fn start_proxying(address: IpAddr, node: &NodeAddress, uplinks: &[String]) -
     Ok(is_new)
 }
 
-/// For the daemon: ends what [`start_proxying`] does beyond [`route_to_node`]. A job that is here has no `uplinks` to give up: its
-/// shim answers there now.
+/// Removes the proxy that [`start_proxying`] added, and keeps the route to the node. If the job now runs locally, pass
+/// no `uplinks`, because its shim needs the proxy entries.
 ///
 /// # Errors
-/// When the kernel can't be asked.
+/// A netlink request failed.
 pub fn stop_proxying(address: IpAddr, uplinks: &[String]) -> io::Result<()> {
     let mut netlink = Netlink::open()?;
     netlink.delete_route(Route::host(address, PROXY_METRIC))?;
@@ -366,10 +363,10 @@ pub fn stop_proxying(address: IpAddr, uplinks: &[String]) -> io::Result<()> {
     Ok(())
 }
 
-/// Tells the neighbours on the uplinks that these addresses are here.
+/// Sends gratuitous ARP or unsolicited neighbour advertisements for `addresses` on the uplinks.
 ///
 /// # Errors
-/// When the kernel refuses a socket.
+/// A socket can't be opened.
 pub fn announce(addresses: &[IpAddr], uplinks: &[String]) -> io::Result<()> {
     let links = Netlink::open()?.links()?;
     let packets = PacketSocket::open()?;
@@ -388,24 +385,24 @@ fn announce_on(packets: &PacketSocket, link: &Link, addresses: &[IpAddr]) {
     }
 }
 
-/// For the daemon: routes a job that runs on another node via that node. Harmless while the job still runs here.
+/// Routes a job's address through the gateway `via`. Has no effect while the job still runs locally.
 ///
 /// # Errors
-/// When the kernel refuses; ENETUNREACH or EHOSTUNREACH when `via` is no neighbour.
+/// The kernel rejects the route, with ENETUNREACH or EHOSTUNREACH if `via` isn't on-link.
 pub fn route_via(address: IpAddr, via: IpAddr) -> io::Result<()> {
     Netlink::open()?.replace_route(Route::host(address, REMOTE_METRIC), Hop::Gateway(via))
 }
 
-/// For the daemon: ends [`route_via`] and [`route_to_node`].
+/// Removes the route that [`route_via`] or [`route_to_node`] added.
 ///
 /// # Errors
-/// When the kernel can't be asked.
+/// A netlink request failed.
 pub fn remove_remote_route(address: IpAddr) -> io::Result<()> {
     Netlink::open()?.delete_route(Route::host(address, REMOTE_METRIC))
 }
 
-/// A job that comes back finds its connections here as they were when it left, and its packets would be taken for
-/// invalid ones. Connection tracking picks connections up in their middle once it has forgotten them.
+/// Deletes the conntrack entries of these addresses. Stale entries from a job's earlier stay on this node would mark
+/// its packets as invalid; without them, conntrack picks the connections up mid-stream.
 fn delete_conntrack_entries(addresses: &[IpAddr]) {
     match Netfilter::open().and_then(|mut netfilter| netfilter.delete_conntrack_entries(addresses)) {
         Ok(0) => {}
@@ -415,12 +412,12 @@ fn delete_conntrack_entries(addresses: &[IpAddr]) {
     }
 }
 
-/// Where the kernel itself forwards what comes out of the TUN device, these settings let it.
+/// Sets the sysctls that let the kernel forward packets from the TUN device.
 fn prepare_tun(name: &str) {
     let settings = [
-        // Packets that waited while the job moved come out of the device again, though their senders aren't there, or
-        // are this node itself. The strictest of this value and that for all devices counts, and 2 is the laxer of
-        // those that filter.
+        // Packets queued during a migration are written back into the device, so their source addresses fail a strict
+        // reverse path check or are local. The kernel uses the maximum of this value and `all`, so 2 (loose) always
+        // wins.
         ("rp_filter", "2"),
         ("accept_local", "1"),
         ("forwarding", "1"),
@@ -430,8 +427,8 @@ fn prepare_tun(name: &str) {
     }
 }
 
-/// The TUN device carries a job's IPv6 packets and none of the kernel's own: no address is made for it, so that the kernel
-/// neither solicits routers nor joins groups there.
+/// Configures IPv6 on the TUN device. It gets no address, so that the kernel sends no router solicitations or MLD
+/// reports of its own.
 fn prepare_tun6(name: &str, carries: bool) -> Result<(), LinkError> {
     let directory = format!("ipv6/conf/{name}");
     if !Path::new("/proc/sys/net").join(&directory).exists() {
@@ -465,7 +462,7 @@ fn create_tun(existing: &[Link]) -> io::Result<(Tun, String)> {
             continue;
         }
         match Tun::create(&name) {
-            // Another shim was faster.
+            // Another shim took this name first.
             Err(error) if error.raw_os_error() == Some(nix::libc::EBUSY) => {}
             other => return other.map(|tun| (tun, name)),
         }

@@ -1,14 +1,13 @@
-//! The kernel's settings that a node needs for its jobs' packets, made and undone.
+//! Applies and reverts the sysctls that a node needs for its jobs' packets.
 //!
-//! With [`Firewall::Respect`] the kernel forwards what the devices receive through which packets for jobs come. It would
-//! forward for everybody; the daemon limits that to the cluster's networks.
+//! With [`Firewall::Respect`], forwarding is enabled on the devices that receive packets for jobs. That would forward
+//! any traffic, so the daemon restricts it to the cluster's networks.
 //!
-//! With [`Firewall::Bypass`] the node forwards nothing by itself: the programs of [`crate::bypass`] do. The kernel
-//! answers their questions to the routing table only for a device with forwarding switched on, and the loopback device
-//! has no packets that could be forwarded.
+//! With [`Firewall::Bypass`], the programs of [`crate::bypass`] forward instead of the kernel. Their route lookups need
+//! a device with forwarding enabled, so it is enabled on loopback, where it has no other effect.
 //!
-//! Switching forwarding on for any device makes the kernel drop the default routes that it learned from IPv6 router
-//! advertisements, except on devices whose `accept_ra` is 2. Without forwarding, 2 means the same as 1.
+//! Enabling forwarding on any device makes the kernel drop default routes learned from IPv6 router advertisements,
+//! except on devices with `accept_ra` = 2. Without forwarding, 2 is equivalent to 1.
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -24,10 +23,10 @@ pub use crate::compat::make;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Firewall {
-    /// It doesn't: eBPF programs pass the packets on before the firewall's rules.
+    /// eBPF programs redirect the packets before the firewall sees them.
     #[default]
     Bypass,
-    /// It does: the kernel forwards the packets like any others.
+    /// The kernel forwards the packets, subject to the firewall's rules.
     Respect,
 }
 
@@ -52,7 +51,7 @@ impl fmt::Display for Firewall {
     }
 }
 
-/// A setting that was changed, by its path below /proc/sys/net.
+/// A sysctl that migd has changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
     /// Its path below /proc/sys/net.
@@ -63,21 +62,21 @@ pub struct Change {
     pub after: String,
 }
 
-/// Whether the kernel forwards for all devices, by version of the Internet Protocol.
+/// The sysctls that enable forwarding on all devices.
 const FORWARDS4: &str = "ipv4/ip_forward";
 const FORWARDS6: &str = "ipv6/conf/all/forwarding";
 
-/// A setting and the value that it needs.
+/// A sysctl and its required value.
 type Setting = (String, &'static str);
 
-/// Makes the settings that a node needs, whose packets for jobs come through `ingress_devices`, and returns those that were
-/// different. Repeating it changes nothing.
+/// Sets the sysctls for this firewall mode, and returns those that changed. `ingress_devices` are the devices that
+/// receive packets for jobs. Idempotent.
 pub fn apply(firewall: Firewall, ingress_devices: &[String]) -> Vec<Change> {
     let wanted = accepted_advertisements().into_iter().chain(mode_settings(firewall, ingress_devices));
     wanted.filter_map(|(name, value)| set(&name, value)).collect()
 }
 
-/// Takes those changes out of `changes` that only the other [`Firewall`] needs.
+/// Removes and returns the entries of `changes` that this firewall mode doesn't need.
 pub fn take_outdated(changes: &mut Vec<Change>, firewall: Firewall, ingress_devices: &[String]) -> Vec<Change> {
     let wanted = mode_settings(firewall, ingress_devices);
     let is_wanted = |name: &str| name.ends_with("/accept_ra") || wanted.iter().any(|(wanted, _)| wanted == name);
@@ -86,7 +85,7 @@ pub fn take_outdated(changes: &mut Vec<Change>, firewall: Firewall, ingress_devi
     outdated
 }
 
-/// The settings that differ between the ways to treat the firewall.
+/// The sysctls that depend on the firewall mode.
 fn mode_settings(firewall: Firewall, ingress_devices: &[String]) -> Vec<Setting> {
     match firewall {
         Firewall::Bypass => ["ipv4", "ipv6"].map(|ip| (format!("{ip}/conf/lo/forwarding"), "1")).into(),
@@ -94,8 +93,8 @@ fn mode_settings(firewall: Firewall, ingress_devices: &[String]) -> Vec<Setting>
     }
 }
 
-/// Undoes changes, the last first. Settings that somebody else has changed since stay as they are, and so do those that a
-/// machine needs which by now forwards for others.
+/// Reverts changes in reverse order. Skips sysctls that were modified since, and forwarding settings if other software
+/// has enabled global forwarding in the meantime.
 pub fn undo(changes: &[Change]) {
     let is_needed = |name: &str| {
         let is_v4 = name.starts_with("ipv4/");
@@ -118,7 +117,7 @@ fn accepted_advertisements() -> Vec<Setting> {
         .collect()
 }
 
-/// Whether the kernel forwards for all devices because somebody else wants that. `changes` are those made here.
+/// Whether global forwarding is enabled by something other than migd. `changes` are migd's own changes.
 pub fn forwards_for_all(v4: bool, changes: &[Change]) -> bool {
     let name = if v4 { FORWARDS4 } else { FORWARDS6 };
     read(name).is_some_and(|value| value != "0") && !changes.iter().any(|change| change.name == name)
@@ -130,18 +129,18 @@ pub(crate) fn forward_for_all() {
     set(FORWARDS6, "1");
 }
 
-/// What the kernel needs to forward for jobs, and to answer for their addresses.
+/// The sysctls that the kernel needs to forward jobs' packets and to proxy ARP and NDP for them.
 fn forwarding(ingress_devices: &[String]) -> Vec<Setting> {
     let mut wanted = vec![
-        // A redirect would make peers bypass this node and send to one that the job may leave again. IPv6 has no such
-        // switch: the kernel sends none for routes whose next hop is a global address, as those between nodes are.
+        // An ICMP redirect would point peers at a node that the job may leave again. IPv6 needs no such setting: the
+        // kernel sends no redirects for routes with a global next hop, like those between nodes.
         ("ipv4/conf/all/send_redirects".to_owned(), "0"),
     ];
     for device in ingress_devices {
         wanted.extend([
             (format!("ipv4/conf/{device}/forwarding"), "1"),
             (format!("ipv4/conf/{device}/send_redirects"), "0"),
-            // By default, proxied answers are delayed by up to 0.8 s.
+            // By default, proxy ARP and NDP replies are delayed by up to 0.8 s.
             (format!("ipv4/neigh/{device}/proxy_delay"), "0"),
             (format!("ipv6/neigh/{device}/proxy_delay"), "0"),
             (format!("ipv6/conf/{device}/proxy_ndp"), "1"),
@@ -160,7 +159,7 @@ fn read(name: &str) -> Option<String> {
     Some(fs::read_to_string(path(name)).ok()?.trim().to_owned())
 }
 
-/// Gives a setting a value, and returns the change if there was one. What fails is logged.
+/// Sets a sysctl, and returns the change if there was one. Errors are logged.
 pub(crate) fn set(name: &str, value: &str) -> Option<Change> {
     let before = match fs::read_to_string(path(name)) {
         Ok(before) => before.trim().to_owned(),

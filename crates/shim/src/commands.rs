@@ -12,61 +12,61 @@ use api::{ApiError, FilePlan, MigrationEvent, NodeAddress, ShimRequest, SocketPl
 use identity::LinkEnd;
 use netplane::{NetError, PacketStream, PeerNode};
 
-/// A migration that is to begin.
+/// The parameters of an outgoing migration.
 #[derive(Debug)]
 pub struct Departure {
     /// The target.
     pub target: NodeAddress,
-    /// The job's epoch, as far as the daemon knows.
+    /// The job's epoch according to the daemon.
     pub epoch: u64,
-    /// Where the job's sockets are to be.
+    /// Whether the sockets migrate with the process or stay on the home node.
     pub sockets: SocketPlacement,
-    /// What the daemons have arranged for the job's files.
+    /// The daemons' plan for the job's files.
     pub plan: FilePlan,
     /// The connection to the target's shim.
     pub stream: LinkEnd,
-    /// Gets the progress and the outcome.
+    /// Receives the progress events and the outcome.
     pub progress: mpsc::UnboundedSender<MigrationEvent>,
 }
 
 /// A request for the main thread.
 #[derive(Debug)]
 pub enum Command {
-    /// Answer a question (`super::queries`).
+    /// Respond to a query about the job (see [`super::queries`]).
     Query {
-        /// The question.
+        /// The query.
         query: ShimRequest,
-        /// Gets the answer.
+        /// Receives the response.
         reply: oneshot::Sender<Result<serde_json::Value, ApiError>>,
     },
-    /// Put back the job's routes and proxy entries.
+    /// Restore the job's routes and proxy entries.
     RepairLinks {
-        /// Whether to announce the job's addresses once more.
+        /// Whether to announce the job's addresses again.
         announce: bool,
     },
-    /// Leave the job's addresses to others.
+    /// Permanently stop routing and announcing the job's addresses, which may have been reassigned.
     RelinquishAddresses,
-    /// Record the job's packets.
+    /// Capture the job's packets.
     Capture {
-        /// The recording's number.
+        /// The number that identifies the capture across migrations.
         number: u64,
         /// Bytes kept of each packet.
         snap_length: u32,
-        /// Gets the packets.
+        /// Receives the packet stream.
         reply: oneshot::Sender<Result<PacketStream, NetError>>,
     },
     /// Send the job a signal.
     Signal {
         /// The signal's number.
         signal: i32,
-        /// Gets the result.
+        /// Receives the result.
         reply: oneshot::Sender<checkpoint::Result<()>>,
     },
     /// Describe the job for a daemon that plans its migration.
     Survey {
-        /// What is planned so far.
+        /// The plan for the job's files so far.
         plan: FilePlan,
-        /// Gets the description.
+        /// Receives the description.
         reply: oneshot::Sender<Result<Survey, ApiError>>,
     },
     /// Migrate the job.
@@ -77,25 +77,25 @@ pub enum Command {
         source: NodeAddress,
         /// The connection to the source's shim.
         stream: LinkEnd,
-        /// The line to the node with the job's sockets, if the source does not send them.
+        /// The relay connection to the job's home node, if the sockets aren't on the source.
         relay: Option<LinkEnd>,
     },
-    /// Accept a line from a node to which the process may move.
+    /// Accept a relay connection from a node to which the process may migrate.
     Relay {
-        /// The line.
+        /// The relay connection.
         relay: LinkEnd,
         /// The node at its other end.
         peer: PeerNode,
-        /// Gets an answer once the line is accepted.
+        /// Signalled once the connection is accepted.
         reply: oneshot::Sender<()>,
     },
-    /// Stop waiting for a job that was to move here.
+    /// Stop waiting for an incoming migration.
     Cancel,
-    /// End the job and with it the shim.
+    /// Terminate the job and exit.
     Shutdown,
 }
 
-/// The end that sends requests.
+/// The control thread's end of the command queue.
 #[derive(Debug, Clone)]
 pub struct CommandSender {
     sender: Sender<Command>,
@@ -112,7 +112,7 @@ impl CommandSender {
     }
 }
 
-/// The main thread's end.
+/// The main thread's end of the command queue.
 #[derive(Debug)]
 pub struct Commands {
     receiver: Receiver<Command>,
@@ -133,13 +133,13 @@ impl Commands {
 }
 
 impl AsFd for Commands {
-    /// Readable when a request may wait.
+    /// Readable when a command may be queued.
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.wake.as_fd()
     }
 }
 
-/// Both ends.
+/// Creates the command queue.
 ///
 /// # Errors
 /// As eventfd(2).

@@ -1,4 +1,4 @@
-//! The shim's control socket.
+//! The control thread, which serves the shim's control socket.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -26,7 +26,7 @@ use netplane::PeerNode;
 
 /// How long clients may take to receive the final event.
 const FINAL_EVENT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a signal waits for a job that is frozen in the middle of a move.
+/// How long a signal request waits for a running migration to finish.
 const SIGNAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The control thread.
@@ -37,9 +37,9 @@ pub struct Control {
 }
 
 impl Control {
-    /// Sends the last events to all connections, and ends the thread.
+    /// Sends the final events to all clients, and stops the thread.
     pub fn finish(self) {
-        // The thread may have ended already, with an error in the log.
+        // The thread may have exited already, after logging an error.
         let _ = self.stop.send(());
         let _ = self.thread.join();
     }
@@ -56,13 +56,13 @@ struct Server {
 /// Starts the thread that serves `listener`.
 ///
 /// # Errors
-/// When the thread or its runtime can't be made.
+/// The thread or its runtime can't be created.
 pub fn start(listener: StdListener, shared: Arc<Shared>, commands: CommandSender) -> io::Result<Control> {
     listener.set_nonblocking(true)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     {
         let _context = runtime.enter();
-        // The handler stays installed without a listener.
+        // Catch SIGXFSZ. Tokio's handler stays installed after the stream is dropped.
         drop(signal(host::job_log::FILE_TOO_LARGE)?);
     }
     let (stop, stopped) = oneshot::channel();
@@ -99,7 +99,7 @@ async fn serve(
                     });
                 }
                 Err(error) => {
-                    // Descriptors may be short for a moment.
+                    // This may be a temporary shortage of fds.
                     tracing::warn!(%error, "can't accept a control connection");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
@@ -214,7 +214,7 @@ impl Server {
         }
     }
 
-    /// Takes the next connection that came with a request.
+    /// Takes the next socket that was passed with the request (SCM_RIGHTS), and registers it for the peer `node`.
     fn link(&self, connection: &mut Connection, key: Option<LinkKey>, node: Option<Fingerprint>) -> Option<LinkEnd> {
         let socket = connection.take_descriptor()?;
         if let Some(node) = node {
@@ -257,7 +257,7 @@ impl Server {
         }
     }
 
-    /// Asks the main thread, which can't answer while the job moves.
+    /// Sends a request to the main thread. Fails during a migration, when that thread is busy.
     async fn request_main<T>(
         &self,
         command: impl FnOnce(oneshot::Sender<Result<T, ApiError>>) -> Command,
@@ -273,7 +273,7 @@ impl Server {
         response.await.map_err(gone)?
     }
 
-    /// Forwards the progress of a move.
+    /// Forwards the progress events of a migration to the client.
     async fn forward(
         &self,
         mut events: mpsc::UnboundedReceiver<MigrationEvent>,
@@ -287,7 +287,7 @@ impl Server {
         if matches!(last, Some(MigrationEvent::Done(_) | MigrationEvent::Failed(_))) {
             return Ok(());
         }
-        // The job was gone before the main thread read the request; the event that says why arrives in a moment.
+        // The job left or exited before the main thread read the request. Wait for the event that gives the reason.
         let mut event = self.shared.event.subscribe();
         let ended =
             tokio::time::timeout(FINAL_EVENT_TIMEOUT, event.wait_for(|event| event.as_ref().is_some_and(has_left)))
@@ -342,11 +342,11 @@ impl Server {
         })
     }
 
-    /// Streams the job's packets while the job is here; the last event says where it went or how it ended.
+    /// Streams the job's packets while it runs on this node. The last event says whether it migrated or exited.
     async fn capture(&self, connection: Connection, number: u64, snap_length: u32) -> io::Result<()> {
         let mut event = self.shared.event.subscribe();
         let (mut receiver, mut sender) = connection.split();
-        // A job that is moving here has no network yet; its packets are kept for the recordings that move with it.
+        // Wait until an incoming job has its network. Migrated captures buffer their packets until they are claimed.
         let here = |event: &Option<ShimEvent>| !matches!(event, None | Some(ShimEvent::Receiving));
         if event.wait_for(here).await.is_err() {
             return Ok(());
@@ -372,7 +372,7 @@ impl Server {
                 }
             }
         }
-        // The job's network is gone from here; the event that says why arrives in a moment.
+        // The job's network has left this node. Wait for the event that gives the reason.
         let ended =
             tokio::time::timeout(FINAL_EVENT_TIMEOUT, event.wait_for(|event| event.as_ref().is_some_and(has_left)))
                 .await;
@@ -399,7 +399,7 @@ impl Server {
             loop {
                 let status = self.shared.status();
                 match status.state {
-                    // SIGKILL aborts a move.
+                    // SIGKILL aborts a migration.
                     ShimState::Moving { .. } if signal == nix::libc::SIGKILL => self.shared.abort_transfer(),
                     // A signal that arrives after the job's image was taken would be lost.
                     ShimState::Moving { .. } | ShimState::Receiving | ShimState::Starting => {}
@@ -420,13 +420,13 @@ impl Server {
         let response = loop {
             tokio::select! {
                 response = &mut response => break response,
-                // A move that was requested earlier may begin now.
+                // A migration that was requested earlier may have just begun.
                 Ok(()) = event.changed(), if signal == nix::libc::SIGKILL => self.shared.abort_transfer(),
             }
         };
         match response {
             Ok(Ok(())) => Ok(()),
-            // The job has just ended, or left.
+            // The job has just exited or migrated.
             Ok(Err(checkpoint::Error::Gone)) | Err(_) => Err(gone()),
             Ok(Err(error)) => Err(ApiError::internal(io::Error::other(error))),
         }
@@ -494,7 +494,7 @@ struct Attachment {
     receiver: Receiver,
     event: watch::Receiver<Option<ShimEvent>>,
     follow: bool,
-    /// Input that waits for room in the buffer.
+    /// Input that doesn't fit in the stdin buffer yet.
     input: Option<AttachInput>,
 }
 
@@ -504,7 +504,7 @@ impl Attachment {
         let mut accepted = self.stdio.input_accepted();
         let mut reported = None;
         loop {
-            // The event is read before the log: then the log holds everything that the job wrote before its end.
+            // Read the event before the log, so that after an exit event the log holds all of the job's output.
             let event = self.event.borrow_and_update().clone();
             let written = *offset.borrow_and_update();
             accepted.borrow_and_update();
@@ -566,7 +566,7 @@ impl Attachment {
             }
             Some(AttachInput::StdinEof) if !self.stdio.end_input() => self.input = Some(AttachInput::StdinEof),
             Some(AttachInput::Signal { signal }) => {
-                // The job may have ended just now; nobody waits for an answer.
+                // The result is ignored: the job may have just exited.
                 self.commands.send(Command::Signal { signal, reply: oneshot::channel().0 });
             }
             Some(AttachInput::StdinEof) | None => {}

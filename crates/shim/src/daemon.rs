@@ -1,4 +1,4 @@
-//! Sends requests to the node's daemon from the main thread: blocking, with a limit.
+//! Blocking requests from the main thread to the node's daemon, with timeouts.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -11,18 +11,18 @@ use serde::de::DeserializeOwned;
 
 use api::{DaemonRequest, DaemonStatus, JobOwner, Reply, StoreHealth, TransferReply, frame};
 
-/// How long the daemon may take to answer. It may have to ask a directory on another node that is restarting.
+/// How long the daemon may take to respond. It may have to wait for a cluster store that is restarting.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Sends a request to the daemon that serves `control`.
 ///
 /// # Errors
-/// When the daemon does not answer in time, or refuses the request.
+/// The daemon doesn't respond in time, or returns an error.
 pub fn request<R: DeserializeOwned>(control: &Path, request: &DaemonRequest) -> io::Result<R> {
     request_over(UnixStream::connect(control)?, request)
 }
 
-/// As [`request`], for work that may take up to `limit`.
+/// Like [`request`], with the timeout `limit`.
 ///
 /// # Errors
 /// As [`request`].
@@ -53,10 +53,10 @@ fn exchange<R: DeserializeOwned>(mut stream: UnixStream, request: &DaemonRequest
     }
 }
 
-/// Asks the directory to make `to` the owner of the job in `claim`. If the answer gets lost, ownership is unknown,
-/// because the swap may have been made.
+/// Makes `to` the owner of the job in `claim`, with a compare-and-swap in the cluster store. If the response is lost,
+/// the result is [`Ownership::Unknown`], because the swap may have been applied.
 ///
-/// `home` is the node that has the job's sockets afterwards, if that is not `to`.
+/// `home` is the node that holds the job's sockets afterwards, if that is not `to`.
 pub fn transfer(control: &Path, claim: &Claim, to: &str, home: Option<&str>) -> Ownership {
     let request = DaemonRequest::Transfer {
         job: claim.job.clone(),
@@ -68,7 +68,7 @@ pub fn transfer(control: &Path, claim: &Claim, to: &str, home: Option<&str>) -> 
     request_ownership(control, &request)
 }
 
-/// Asks the directory to leave the job in `claim` to its source, which has the target's promise never to run it.
+/// Returns the job in `claim` to its source in the cluster store, after the target has promised never to run it.
 pub fn reclaim(control: &Path, claim: &Claim, home: Option<&str>) -> Ownership {
     let home = home.map(str::to_owned);
     request_ownership(control, &DaemonRequest::Reclaim { job: claim.job.clone(), from_epoch: claim.epoch, home })
@@ -102,19 +102,19 @@ fn request_ownership(control: &Path, request: &DaemonRequest) -> Ownership {
     }
 }
 
-/// The job's owner in the directory; `None` when the job has ended.
+/// The job's owner according to the cluster store, or `None` if the job has exited.
 ///
 /// # Errors
-/// When the daemon or the directory does not answer.
+/// The daemon or the store doesn't respond.
 pub fn owner(control: &Path, job: &str) -> io::Result<Option<JobOwner>> {
     request(control, &DaemonRequest::Owner { job: job.to_owned() })
 }
 
-/// Checks that the daemon and the directory answer. This must come before the freeze: without them the move can't
-/// commit, and the job would stand still until they are back.
+/// Checks that the daemon and the cluster store respond. Call this before the pause: without them the migration can't
+/// commit, and the job would stay paused until they return.
 ///
 /// # Errors
-/// Which of the two does not answer, and why.
+/// A message that says which of the two is unreachable, and why.
 pub fn check(control: &Path) -> Result<(), String> {
     match request::<DaemonStatus>(control, &DaemonRequest::Status) {
         Err(error) => Err(format!("the source node's daemon does not respond: {error}")),

@@ -1,8 +1,9 @@
-//! The home of a job whose process runs on another node. It keeps the sockets, the address and the routes to it.
+//! The main thread's loop on a job's home node, which keeps the sockets, address and routes while the process runs on
+//! another node.
 //!
-//! The process may move on, come back, or have its sockets follow it. The home ends when the job does, when the sockets
-//! have moved away, or when the process can't be reached any more. The net thread reports on its board what happened;
-//! what only the directory knows is asked there.
+//! The process may migrate again, return, or take its sockets with it. The home shuts down when the job exits, the
+//! sockets migrate, or the process becomes unreachable. The net thread reports these events in [`SharedHomeState`];
+//! unclear outcomes are resolved through the cluster store.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -17,29 +18,29 @@ use api::{ApiError, ErrorKind, MigrationEvent, NodeAddress, ShimEvent, ShimReque
 use netplane::{HomeState, NetPlane, PeerNode, SharedHomeState};
 use node_net::links::Links;
 
-/// What is left here of a job that does not run here any more.
+/// The state that remains on this node after the job has exited or migrated.
 #[derive(Debug)]
 pub enum Left {
-    /// The job is gone. After a move, these remains must still be taken down.
+    /// The job is gone. After a migration, its leftovers must still be destroyed.
     Gone(Option<Box<Leftovers>>),
-    /// The job's sockets are here.
+    /// The job's sockets remain, and this node is its home.
     Home(Box<Home>),
 }
 
-/// Pause between requests to the directory about a move whose outcome is unclear.
+/// Interval between queries to the cluster store about a migration with an unknown outcome.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// See the module's documentation.
+/// See the module documentation.
 #[derive(Debug)]
 pub struct Home {
     shared: Arc<Shared>,
     links: Links,
     plane: NetPlane,
     home_state: SharedHomeState,
-    /// The node of the process.
+    /// The node that runs the process.
     process: NodeAddress,
     epoch: u64,
-    /// When the directory was last asked.
+    /// When the cluster store was last queried.
     last_request: Instant,
 }
 
@@ -53,14 +54,14 @@ impl Home {
         epoch: u64,
     ) -> io::Result<Home> {
         let home_state = SharedHomeState::new()?;
-        // The line to the process was made under the epoch before the move.
+        // The relay connection to the process was established under the epoch before the migration.
         plane.become_home(epoch.saturating_sub(1), home_state.clone());
         let home = Home { shared, links, plane, home_state, process, epoch, last_request: Instant::now() };
         home.publish();
         Ok(home)
     }
 
-    /// Adds the line of a node that connected before the process left.
+    /// Adds a relay connection that was accepted before the process left.
     pub fn add_relay(&self, relay: identity::LinkEnd, peer: PeerNode) {
         self.plane.add_relay(relay, peer);
     }
@@ -75,7 +76,8 @@ impl Home {
         self.shared.publish(ShimEvent::Home { to, epoch });
     }
 
-    /// Serves until the process is back, which is then returned, or until this node is no longer its home.
+    /// Serves the home-routed sockets. Returns the job if its process migrates back, or `None` once this node is no
+    /// longer its home.
     pub fn serve(mut self, queue: &mut Commands) -> anyhow::Result<Option<Job>> {
         loop {
             self.home_state.clear();
@@ -137,7 +139,7 @@ impl Home {
                             }
                         }
                     }
-                    // Dropping the reply says that the job doesn't run here.
+                    // Dropping the reply channel tells the client that the job doesn't run here.
                     Command::Survey { .. } => {}
                     Command::MoveOut(departure) => {
                         let message = format!("job {} runs on node {}", self.shared.file.spec.name, self.process.name);
@@ -160,8 +162,8 @@ impl Home {
         }
     }
 
-    /// Asks the directory about a move that fetched the sockets' image and then fell silent. `true` if the move was
-    /// committed.
+    /// Queries the cluster store about a migration whose target fetched the stack's image and then disconnected.
+    /// Returns `true` if it was committed. Abandons the sockets if the owner can no longer connect.
     fn is_committed(&mut self, peer: &PeerNode, served: bool) -> bool {
         match daemon::owner(&self.shared.file.control, &self.shared.file.spec.id) {
             Err(error) => {
@@ -192,7 +194,8 @@ impl Home {
         }
     }
 
-    /// Ends this home, whose sockets have moved to `node`: redirects the job's address and the packets that waited.
+    /// Shuts this home down after the sockets migrated to `node`: reroutes the job's address and forwards queued
+    /// packets.
     fn hand_over(mut self, node: NodeAddress, epoch: u64) {
         let left = Instant::now();
         self.links.hand_over(&node);
@@ -201,8 +204,8 @@ impl Home {
         self.shared.publish(ShimEvent::Moved { to: node.name, epoch });
     }
 
-    /// Ends this home after the process came back: the job's new plane has taken over the routes and gets the packets
-    /// that waited.
+    /// Shuts this home down after the process returned. The job's new plane has taken over the routes, and receives the
+    /// queued packets.
     fn hand_over_locally(self) {
         migration::forward_queued_packets(&self.plane, Instant::now());
     }

@@ -1,4 +1,4 @@
-//! The job on its node: how it is launched, what it consists of, how it ends.
+//! A job on its node: its resources, its launch and its exit.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -20,17 +20,17 @@ use identity::LinkEnd;
 use netplane::{CaptureSite, NetConfig, NetPlane, PeerNode, configure_namespace};
 use node_net::links::Links;
 
-/// When announcements of the address are repeated, counted from the first: a neighbour may have missed one.
+/// Delays after the first address announcement at which it is repeated, in case a neighbour missed one.
 const REPEAT_ANNOUNCEMENT: [Duration; 3] =
     [Duration::from_millis(30), Duration::from_millis(300), Duration::from_millis(2000)];
-/// A program that fails so soon after it didn't get a queue of requests may have failed for that reason.
+/// If a program fails within this time after io_uring or AIO was refused, a hint is added to its stderr.
 const ASYNC_IO_HINT_WINDOW: Duration = Duration::from_secs(2);
-/// How long the stack may continue, after the job's end, to send what its peers have not acknowledged.
+/// How long the stack keeps running after the job's exit to deliver unacknowledged data.
 pub(super) const LINGER: Duration = Duration::from_secs(20);
-/// Pause between checks whether the stack is done.
+/// Interval between checks whether the stack has delivered all data.
 pub(super) const LINGER_STEP: Duration = Duration::from_millis(50);
 
-/// A job that runs here.
+/// A job that runs on this node.
 #[derive(Debug)]
 pub struct Job {
     pub(super) shared: Arc<Shared>,
@@ -40,14 +40,14 @@ pub struct Job {
     pub(super) stdio: Arc<Stdio>,
     pub(super) epoch: u64,
     pub(super) announced: Announced,
-    /// The node with the job's sockets, if they are not here.
+    /// The job's home node, if its sockets are home-routed.
     pub(super) home: Option<String>,
-    /// Lines from nodes to which the process may move while the sockets stay here.
+    /// Relay connections from targets of a migration that leaves the sockets on this node.
     pub(super) relays: Vec<(LinkEnd, PeerNode)>,
 }
 
-/// What a job that has moved away leaves behind: stopped processes, namespaces, devices. No route leads to them, and
-/// none of the processes runs.
+/// The resources left on the source after a migration: stopped processes, namespaces and devices. No route leads to
+/// them, and none of the processes runs.
 #[derive(Debug)]
 pub struct Leftovers {
     pub(super) tree: Option<Stopped>,
@@ -57,18 +57,18 @@ pub struct Leftovers {
 }
 
 impl Leftovers {
-    /// Takes the remains down. For that the kernel waits for several grace periods of RCU, which take seconds on a busy
+    /// Destroys the leftovers. The kernel waits for several RCU grace periods, which can take seconds on a busy
     /// machine.
     pub fn destroy(self) {
         let Leftovers { tree, sandbox, plane, links } = self;
-        // In this order: the tree is in the sandbox.
+        // Order matters: the processes must be gone before their sandbox.
         drop(tree);
         sandbox.destroy();
         drop((plane, links));
     }
 }
 
-/// The stopped processes of a job that has moved away. They never run again.
+/// The stopped processes of a job that has migrated away. Dropping this kills them.
 #[derive(Debug)]
 pub struct Stopped(Option<checkpoint::Source>);
 
@@ -87,7 +87,7 @@ impl Drop for Stopped {
     }
 }
 
-/// What a job needs before it has a process.
+/// The namespaces and devices of a job that has no process yet.
 #[derive(Debug)]
 pub struct JobEnvironment {
     pub(super) sandbox: Sandbox,
@@ -98,7 +98,7 @@ pub struct JobEnvironment {
 }
 
 impl JobEnvironment {
-    /// Makes the namespaces, the TUN device and the job's own devices; nothing is visible outside yet.
+    /// Creates the namespaces, the TUN device and the job's interfaces. No routes are added yet.
     pub fn create(shared: &Shared, clocks: Option<checkpoint::ClockOffsets>) -> anyhow::Result<JobEnvironment> {
         let file = &shared.file;
         let spec = SandboxSpec {
@@ -151,12 +151,12 @@ fn mounts(file: &StorageFile) -> anyhow::Result<Vec<checkpoint::Mount>> {
     file.mounts.iter().map(convert).collect()
 }
 
-/// What no job may see: the daemon's files, and the directory of its control socket unless others use that as well.
+/// The directories to hide from a job: the daemon's state, and the directory of its control socket if that is private.
 fn hidden(control: &Path) -> Vec<PathBuf> {
     let state = control.parent().map(|state| host::lab_paths::lab_root_of(state).unwrap_or(state).to_owned());
     let is_private = |directory: &PathBuf| directory.metadata().is_ok_and(|found| found.mode() & 0o077 == 0);
     let elsewhere = control.canonicalize().ok().and_then(|control| control.parent().map(Path::to_owned));
-    // The service has its socket in the last one.
+    // Always hide the default state directory too, which has the system service's socket.
     let mut hidden: Vec<_> = state.into_iter().chain(elsewhere.filter(is_private)).collect();
     hidden.push(host::paths::DEFAULT_STATE.into());
     hidden.sort();
@@ -236,7 +236,7 @@ impl Job {
         }
     }
 
-    /// Ends the job: reports its exit status, lets its connections finish, and removes what it had.
+    /// Handles the job's exit: reports its status, lets its connections drain, and removes its resources.
     pub(super) fn end(mut self, status: Option<ExitStatus>) -> anyhow::Result<()> {
         let out_of_memory = self.shared.group.get().is_some_and(JobCgroup::ran_out_of_memory);
         self.sandbox.destroy();
@@ -258,7 +258,7 @@ impl Job {
         tracing::info!(%exit, out_of_memory, "the job has exited");
         let ended = ExitFile { out_of_memory, ..ExitFile::now(exit) };
         if let Err(error) = write_exit(&self.shared, &ended) {
-            // Clients get the exit status all the same, and the job's last bytes must arrive in any case.
+            // Continue: clients still get the exit status, and the job's last data must be delivered.
             tracing::error!(%error, "can't write the job's exit status; is the file system full?");
         }
         self.shared.set_status(|status| {
@@ -266,7 +266,7 @@ impl Job {
             status.root = None;
         });
         self.shared.publish(ShimEvent::Exited(exit));
-        // What the job sent before its end still has to arrive, as it would from a kernel.
+        // Deliver the data that the job sent before it exited, as the kernel would.
         let until = Instant::now() + LINGER;
         while Instant::now() < until && !self.plane.is_quiet() {
             std::thread::sleep(LINGER_STEP);
@@ -282,7 +282,7 @@ impl Job {
         Ok(())
     }
 
-    /// The job's descriptors whose other end is in this shim.
+    /// Identifies the job's fds whose other end is in this shim: its sockets and standard streams.
     pub(super) fn externals(&self) -> Externals {
         let (sockets, landlock_calls) = self.plane.keys_and_landlock_calls();
         Externals { sockets, stdio: Arc::clone(&self.stdio), landlock_calls }

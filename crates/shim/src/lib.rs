@@ -1,20 +1,22 @@
-//! The shim: one process per job, the job's parent, tracer, system-call supervisor and TCP/IP stack.
+//! The shim: one process per job that acts as the job's parent, tracer, seccomp supervisor and TCP/IP stack.
 //!
 //! # Threads
 //!
-//! | thread | what it does |
+//! | thread | purpose |
 //! | --- | --- |
-//! | main | launches, moves and ends the [`job::Job`], or keeps its [`home::Home`] when the process is elsewhere; makes all ptrace calls |
-//! | control | a tokio runtime that serves `shim.sock` ([`control`]) and asks the main thread for what only it can do |
+//! | main | launches and migrates the [`job::Job`], or serves its [`home::Home`]; makes all ptrace calls |
+//! | control | a tokio runtime that serves `shim.sock` ([`control`]) and sends [`commands`] to the main thread |
 //! | stdio | copies the job's standard input and output ([`stdio`]) |
-//! | net | the packet pump and bridge ([`netplane`]) |
+//! | net | the packet pump and the bridge ([`netplane`]) |
+//!
+//! [`migration`] implements both sides of a migration, and [`job_file`] checkpoint files.
 //!
 //! # Invariants
 //!
-//! * Nothing of the job outlives this process: its init dies with the main thread (its parent-death signal), its
-//!   TUN device with the descriptor. A shim that is killed leaves nothing that runs or answers.
-//! * `exit.json` exists before any client learns that the job has ended.
-//! * The daemon may stop and restart: only the commit of a move waits for it.
+//! * No part of the job outlives this process, even after SIGKILL: init has a parent-death signal tied to the main
+//!   thread, and the TUN device disappears with its fd.
+//! * `exit.json` exists before any client learns that the job has exited.
+//! * The daemon may stop and restart: only the commit of a migration waits for it.
 
 pub use host::job_log as output;
 pub use node_net::links;
@@ -61,17 +63,17 @@ use stdio::Stdio;
 /// Arguments of `migd shim`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The job's directory.
+    /// The job's state directory
     #[arg(long)]
     pub dir: PathBuf,
-    /// Whether the node's firewall sees the job's packets. If this is missing, the shim itself makes the node forward
-    /// them.
+    /// Whether the job's packets bypass the node's firewall (bypass or respect). If omitted, the shim enables IP
+    /// forwarding on the node
     #[arg(long, value_name = "MODE")]
     pub firewall: Option<Firewall>,
     /// Log level of `shim.log`
     #[arg(long, value_name = "LEVEL", default_value = "info")]
     pub log: LevelFilter,
-    /// The longest packet of the job that fits through the tunnel between nodes, in bytes
+    /// Upper limit for the job's MTU, so that its packets fit through the tunnel between nodes
     #[arg(long, value_name = "BYTES")]
     pub packet_max: Option<u32>,
 }
@@ -88,11 +90,11 @@ struct Shared {
     /// The job's standard streams, once they exist.
     stdio: watch::Sender<Option<Arc<Stdio>>>,
     status: Mutex<Status>,
-    /// The node with the job's sockets and the line to it, when they are not here.
+    /// The home node's name and the statistics of the relay connection, if the sockets are home-routed.
     home: Mutex<Option<(String, RelayStats)>>,
-    /// The connection of the move from here that is under way, if any.
+    /// The connection of the current outgoing migration, if any.
     transfer: Mutex<Option<TcpStream>>,
-    /// The group of the job's processes, if the daemon has groups.
+    /// The job's cgroup, if the daemon manages cgroups.
     group: OnceLock<JobCgroup>,
     /// The connections to other nodes' shims.
     peers: Peers,
@@ -102,7 +104,7 @@ struct Shared {
 struct Status {
     state: ShimState,
     epoch: u64,
-    /// The job's first process; none when that has ended, or the job does not run here.
+    /// The PID of the job's first process. `None` if it has exited or the job doesn't run on this node.
     root: Option<sys::Pid>,
 }
 
@@ -118,7 +120,7 @@ impl Shared {
         Shared { file, paths, firewall, packet_max, event, stdio, status, home, transfer, group, peers }
     }
 
-    /// Makes the job's control groups. A job without limits does without them.
+    /// Creates the job's cgroups and moves the shim into them. A failure is fatal only if the job has resource limits.
     fn enter_cgroup(&self) -> anyhow::Result<()> {
         let spec = &self.file.spec;
         let limits = &spec.isolation.limits;
@@ -135,13 +137,13 @@ impl Shared {
         Ok(())
     }
 
-    /// Sets the job's limits, which must not disturb its start or its move.
+    /// Applies the job's resource limits. This is a separate step so that they don't slow down its start or migration.
     fn limit(&self) -> anyhow::Result<()> {
         let limited = self.group.get().map_or(Ok(()), JobCgroup::limit);
         limited.with_context(|| format!("can't set the resource limits of job {}", self.file.spec.name))
     }
 
-    /// Refuses a job that has arrived and would be over its limit of memory at once.
+    /// Refuses a restored job that already exceeds its memory limit.
     fn check_memory(&self) -> anyhow::Result<()> {
         let excess = self.group.get().map_or(0, JobCgroup::excess_bytes);
         anyhow::ensure!(
@@ -161,7 +163,7 @@ impl Shared {
         change(&mut self.status.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
     }
 
-    /// Where the job's sockets are, when they are not here.
+    /// The home node and relay statistics, if the sockets are home-routed.
     fn home(&self) -> Option<HomeView> {
         let home = self.home.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         home.as_ref().map(|(node, relay)| relay.view(node))
@@ -171,20 +173,20 @@ impl Shared {
         *self.home.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = home;
     }
 
-    /// Replaces the connection of the move that is under way from here.
+    /// Sets the connection of the current outgoing migration, and returns the previous one.
     fn set_transfer(&self, connection: Option<TcpStream>) -> Option<TcpStream> {
         std::mem::replace(&mut *self.transfer.lock().unwrap_or_else(std::sync::PoisonError::into_inner), connection)
     }
 
-    /// Looks at the connection of the move that is under way from here.
+    /// Calls `look` with the connection of the current outgoing migration, if any.
     fn with_transfer<T>(&self, look: impl FnOnce(&TcpStream) -> T) -> Option<T> {
         self.transfer.lock().unwrap_or_else(std::sync::PoisonError::into_inner).as_ref().map(look)
     }
 
-    /// Breaks the connection of a move from here: the move aborts and the job stays, unless the target owns it already.
+    /// Shuts down the connection of an outgoing migration. This aborts it, unless the target already owns the job.
     fn abort_transfer(&self) {
         if let Some(connection) = self.set_transfer(None) {
-            // The connection may have broken by itself.
+            // The connection may already be broken.
             let _ = connection.shutdown(Shutdown::Both);
         }
     }
@@ -193,7 +195,7 @@ impl Shared {
         self.event.send_replace(Some(event));
     }
 
-    /// The job runs here under this epoch.
+    /// Publishes that the job runs on this node under `epoch`.
     fn publish_running(&self, epoch: u64, root: Option<sys::Pid>) {
         self.set_status(|status| *status = Status { state: ShimState::Running, epoch, root });
         self.publish(ShimEvent::Running { epoch });
@@ -210,19 +212,19 @@ fn has_left(event: &ShimEvent) -> bool {
     is_final(event) || matches!(event, ShimEvent::Home { .. })
 }
 
-/// Descriptors that there is room for from the start: two for each of 15,000 connections. Each takes 8 bytes.
+/// Size of the preallocated fd table: two fds for each of 15,000 connections, at 8 bytes per entry.
 const DESCRIPTORS: u32 = 32 << 10;
 
-/// Runs a job's shim until the job has ended or moved away.
+/// Runs a job's shim until the job has exited or migrated away.
 ///
 /// # Errors
-/// Why the shim did not start.
+/// The shim couldn't start.
 pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     // Standard error is the job's shim.log. A test may have set a subscriber already.
     let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(args.log).with_ansi(false);
-    // To report that the log can't be written, as on a full disk, it would panic, and the job would die.
+    // Otherwise a failed log write, as on a full disk, would panic and kill the job.
     let _ = log.log_internal_errors(false).try_init();
-    // A job stands still when this has to wait for a larger table in a move.
+    // Preallocate the fd table, because growing it during a migration would add to the downtime.
     let room = sys::process::raise_descriptor_limit()
         .and_then(|_| sys::fd::grow_table(std::io::stderr().as_fd(), DESCRIPTORS));
     if let Err(error) = room {
@@ -244,18 +246,18 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
         shared.publish(ShimEvent::Failed(api_error(&error)));
         None
     });
-    // Clients get the final event before the process ends.
+    // Clients get the final event before the process exits.
     control.finish();
-    // The clean-up comes last, so that a job that comes back doesn't wait for it.
+    // Clean up last, so that a job that migrates back doesn't have to wait for it.
     if let Some(leftovers) = leftovers {
         leftovers.destroy();
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs the job until it ends or moves away. Returns what must still be taken down.
+/// Runs the job until it exits or migrates away. Returns the resources that must still be destroyed.
 fn live(shared: &Arc<Shared>, mut queue: Commands) -> anyhow::Result<Option<Box<Leftovers>>> {
-    // Before there is any other process of the job, which would stay in the daemon's group.
+    // Do this before creating any process of the job, which would otherwise stay in the daemon's cgroup.
     shared.enter_cgroup()?;
     let job = if shared.file.receive { migration::receive(shared, &mut queue)? } else { job::launch(shared)? };
     let mut job = job;
@@ -270,7 +272,7 @@ fn live(shared: &Arc<Shared>, mut queue: Commands) -> anyhow::Result<Option<Box<
     }
 }
 
-/// Converts a failure for the user.
+/// Converts an error to the [`ApiError`] that the client sees.
 fn api_error(error: &anyhow::Error) -> ApiError {
     if let Some(error) = error.downcast_ref::<ApiError>() {
         return error.clone();

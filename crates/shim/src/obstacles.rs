@@ -1,9 +1,9 @@
-//! The typed causes of `checkpoint` as obstacles in messages.
+//! Converts the errors of `checkpoint` to the API's obstacles.
 
 use api::Obstacle;
 use checkpoint::Blocker;
 
-/// The obstacle that a process is.
+/// Converts a blocker to an obstacle.
 pub fn of_blocker(blocker: &Blocker) -> Obstacle {
     let cause = &blocker.cause;
     Obstacle::new(cause.code(), blocker.to_string()).remedy(cause.remedy()).transient(cause.is_transient())
@@ -17,7 +17,7 @@ pub fn of_error(error: &checkpoint::Error, message: impl FnOnce() -> String) -> 
     }
 }
 
-/// A failure of which nothing is known but its description.
+/// An obstacle that has only a message and no typed cause.
 pub fn failed(message: String) -> Obstacle {
     Obstacle::new("failed", message)
 }

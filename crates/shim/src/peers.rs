@@ -1,6 +1,6 @@
-//! Which nodes this shim is connected to: when one is expelled, its connections end, whatever they are used for.
+//! Tracks this shim's connections to other nodes, so that they can be closed when a node is expelled.
 //!
-//! Only the sockets' numbers are kept. A duplicate of a descriptor would keep a connection open whose user has closed it.
+//! Only the sockets' inodes are stored, because a duplicate fd would keep a connection open after its owner closed it.
 
 use std::fs;
 use std::io;
@@ -11,7 +11,7 @@ use std::sync::{Mutex, PoisonError};
 use identity::Fingerprint;
 use nix::sys::stat::fstat;
 
-/// See the module's documentation.
+/// See the module documentation.
 #[derive(Debug, Default)]
 pub struct Peers(Mutex<Vec<Peer>>);
 
@@ -23,7 +23,7 @@ struct Peer {
 }
 
 impl Peers {
-    /// This socket leads to that node.
+    /// Records that `socket` is connected to `node`.
     pub fn note(&self, node: Fingerprint, socket: BorrowedFd<'_>) {
         match fstat(socket) {
             Ok(status) => {
@@ -35,10 +35,10 @@ impl Peers {
         }
     }
 
-    /// Ends the connections to these nodes.
+    /// Shuts down all connections to these nodes.
     ///
     /// # Errors
-    /// When this process's descriptors can't be read.
+    /// This process's fds can't be listed.
     pub fn end(&self, nodes: &[Fingerprint]) -> io::Result<()> {
         let mut peers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let gone: Vec<u64> = peers.extract_if(.., |peer| nodes.contains(&peer.node)).map(|peer| peer.socket).collect();
@@ -56,7 +56,7 @@ impl Peers {
                 && let Ok(socket) = sys::process::pidfd_getfd(own.as_fd(), number)
             {
                 tracing::warn!("closing a connection to an expelled node");
-                // It may have broken by itself.
+                // The connection may already be broken.
                 let _ = TcpStream::from(socket).shutdown(std::net::Shutdown::Both);
             }
         }

@@ -1,5 +1,4 @@
-//! Answers questions that only the job's shim can answer. To add one, add a variant to [`ShimRequest`] and its answer
-//! here.
+//! Responds to queries about a running job. To add a query, add a variant to [`ShimRequest`] and handle it here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -11,10 +10,10 @@ use checkpoint::Usage;
 use super::job::Job;
 use super::obstacles;
 
-/// The answer, in the form that [`ShimRequest`] names.
+/// Returns the response, in the form that [`ShimRequest`] documents.
 ///
 /// # Errors
-/// When the request is no question to a job.
+/// The request isn't a query.
 pub fn handle(job: &Job, query: &ShimRequest) -> Result<serde_json::Value, ApiError> {
     match query {
         ShimRequest::Inspect => Ok(describe(job)),
@@ -38,7 +37,7 @@ fn sockets(job: &Job) -> Vec<SocketDescription> {
     sockets
 }
 
-/// For `migd inspect`.
+/// The report for `migd inspect`.
 fn describe(job: &Job) -> serde_json::Value {
     let blockers = checkpoint::Source::attach(&job.sandbox).and_then(|mut source| {
         let storage = StorageFile::read(&job.shared.paths).unwrap_or_default().storage;
@@ -63,8 +62,8 @@ fn describe(job: &Job) -> serde_json::Value {
     })
 }
 
-/// Memory of a process and its descendants, in bytes. Pages that several of them share count for each, as they do at the
-/// target of a move.
+/// The resident memory of a process and its descendants, in bytes. Shared pages count once per process, as they do on a
+/// migration's target.
 fn memory(process: i32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
     let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));

@@ -11,16 +11,16 @@ use super::job::{Job, wait_for};
 use super::migration::{self, Outcome};
 use super::queries;
 
-/// How long a job may take to end after SIGTERM.
+/// How long a job may take to exit after SIGTERM.
 const SIGTERM_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the processes of a killed job may take to end. After that the job counts as ended, because a process that
-/// the kernel still holds runs no more.
+/// How long a job may take to exit after SIGKILL. It then counts as exited, because a process that is stuck in the
+/// kernel never returns to user space.
 const SIGKILL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Pause between checks of threads that couldn't be stopped for a move, until they run again.
+/// Polling interval for detaching from threads that didn't stop in time for a migration.
 const LATE_STEP: Duration = Duration::from_millis(5);
 
 impl Job {
-    /// Serves the job until it ends or moves away.
+    /// Serves the job until it exits or migrates away.
     pub fn serve(mut self, queue: &mut Commands) -> anyhow::Result<Left> {
         let mut status = None;
         let mut kill_at: Option<Instant> = None;
@@ -29,7 +29,7 @@ impl Job {
                 match event {
                     Event::RootExited { status: how } => {
                         status = Some(how);
-                        // Another process may get the same pid.
+                        // The PID may be reused from now on.
                         self.shared.set_status(|status| status.root = None);
                     }
                     Event::JobEmpty => return self.end(status).map(|()| Left::Gone(None)),
@@ -74,7 +74,7 @@ impl Job {
                     Command::Shutdown => {
                         tracing::info!("shutting down on request; terminating the job");
                         kill_at = Some(Instant::now() + SIGTERM_TIMEOUT);
-                        // The job may have ended already; its event follows then.
+                        // If the job has already exited, its exit event follows.
                         let _ = self.sandbox.signal(nix::libc::SIGTERM);
                     }
                     Command::Signal { signal, reply } => {
@@ -86,7 +86,7 @@ impl Job {
                         // The client may have disconnected.
                         let _ = reply.send(sent);
                     }
-                    // These are for a shim that receives a job; here they come too late.
+                    // These commands don't apply while the job runs on this node.
                     Command::Relay { .. } | Command::Receive { .. } | Command::Cancel => {}
                 }
             }

@@ -1,11 +1,10 @@
-//! The job's standard streams: three pipes, the output log behind two of them, and a buffer before the third.
+//! The job's standard streams: three pipes, with a log for stdout and stderr and a buffer for stdin.
 //!
-//! One thread, the pump, copies bytes. Everything that it uses is behind one lock, so that a move can take the lock,
-//! empty the pipes of a frozen job into the log and park the pump. From then on no byte is copied until the job runs
-//! again, here or elsewhere.
+//! One thread, the stdio pump, copies the data. Its state is behind one lock, so that a migration can take the lock,
+//! drain the paused job's pipes into the log, and park the pump. No data is copied until the job runs again.
 //!
-//! The pump stops reading output while the log's rotation would delete output that a client in the foreground has not
-//! read yet. Then the pipes fill and the job waits, as it would at a terminal that was stopped.
+//! The pump stops reading output while log rotation would delete data that a foreground client hasn't read. The pipes
+//! then fill and the job blocks, as it would on a stopped terminal.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -24,12 +23,12 @@ use tokio::sync::watch;
 use api::{Stream, User, unix_ms};
 use host::job_log::{Log, MAX_PIECE};
 
-/// Most bytes of standard input that are kept for a job that does not read them yet.
+/// Maximum bytes of standard input that are buffered for the job.
 const INPUT_BYTES: usize = 64 << 10;
 /// Most reads of one pipe before the next pipe is read.
 const READS_IN_A_ROW: usize = 16;
 
-/// The state of the standard streams that moves with the job. The log is sent separately.
+/// The saved state of the standard streams. The log is sent separately.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StdioImage {
     /// Bytes of output so far.
@@ -39,7 +38,7 @@ pub struct StdioImage {
     /// The accepted input that the job has not read.
     #[serde(with = "serde_bytes")]
     input_pending: Vec<u8>,
-    /// Whether the input ends after that.
+    /// Whether EOF follows `input_pending`.
     input_ended: bool,
     /// Whether the job has closed its standard output and its standard error.
     closed: [bool; 2],
@@ -66,7 +65,7 @@ struct State {
     input_ended: bool,
     parked: bool,
     finished: bool,
-    /// The offsets that foreground readers have reached, by the readers' numbers.
+    /// The log offset of each foreground reader, by reader ID.
     readers: BTreeMap<u64, u64>,
     next_reader: u64,
 }
@@ -75,7 +74,8 @@ struct State {
 pub type ProgramEnds = [OwnedFd; 3];
 
 impl Stdio {
-    /// New pipes, which the job's user may open again (as `/dev/stdout`), and an empty log at `path`.
+    /// Creates the pipes and an empty log at `path`. The job's user owns the pipes, so that it can reopen
+    /// `/dev/stdout`.
     ///
     /// # Errors
     /// As pipe(2) and open(2).
@@ -83,7 +83,7 @@ impl Stdio {
         Stdio::with_log(Log::create(path, 0)?, path, user, false)
     }
 
-    /// New pipes for a job that moves here, parked. `log` holds the output that was received.
+    /// Creates the pipes for an incoming job, with the pump parked. `log` holds the received output.
     ///
     /// # Errors
     /// As pipe(2).
@@ -105,7 +105,7 @@ impl Stdio {
                     *output = None;
                 }
             }
-            // The job may read before the pump runs, so the input that waited for it must be in the pipe.
+            // The job may read before the pump runs, so its pending input must already be in the pipe.
             state.feed_input();
             stdio.input_accepted.send_replace(image.input_accepted);
         }
@@ -152,31 +152,31 @@ impl Stdio {
         Ok((stdio, [input_program, output_program, error_program]))
     }
 
-    /// Which of the job's standard streams a pipe is.
+    /// The fd number of the standard stream whose pipe has this inode.
     pub fn stream_of(&self, inode: u64) -> Option<u8> {
         self.inodes.iter().position(|mine| *mine == inode).and_then(|index| u8::try_from(index).ok())
     }
 
-    /// Where the log is.
+    /// The path of the output log.
     pub fn log_path(&self) -> &Path {
         &self.path
     }
 
-    /// Bytes of output so far; wakes when there are more.
+    /// Watches the total bytes of output.
     pub fn output_offset(&self) -> watch::Receiver<u64> {
         self.output_offset.subscribe()
     }
 
-    /// Bytes of input accepted so far; also wakes when there is room for more.
+    /// Watches the total bytes of input accepted. Also notifies when buffer space is freed.
     pub fn input_accepted(&self) -> watch::Receiver<u64> {
         self.input_accepted.subscribe()
     }
 
-    /// Accepts input that begins at `offset`, as far as there is room, and returns how many bytes are accepted in all.
-    /// Skips what was accepted before. Accepts nothing while the job is moving.
+    /// Buffers as much as possible of the input that starts at stream `offset`, and returns the total bytes accepted so
+    /// far. Skips bytes accepted earlier. Accepts nothing during a migration.
     ///
     /// # Errors
-    /// [`io::ErrorKind::InvalidInput`] when bytes before `offset` are missing.
+    /// [`io::ErrorKind::InvalidInput`] if bytes before `offset` are missing.
     pub fn accept_input(&self, offset: u64, bytes: &[u8]) -> io::Result<u64> {
         let mut state = self.lock();
         let Some(skip) = state.input_accepted.checked_sub(offset) else {
@@ -198,8 +198,7 @@ impl Stdio {
         Ok(accepted)
     }
 
-    /// Ends the input after what was accepted. `false` while the job is moving: the caller has to repeat this at the
-    /// target.
+    /// Sends EOF after the accepted input. Returns `false` during a migration; the caller must retry on the target.
     pub fn end_input(&self) -> bool {
         let mut state = self.lock();
         if state.parked {
@@ -220,10 +219,10 @@ impl Stdio {
         Hold { stdio: Arc::clone(self), number }
     }
 
-    /// Empties the pipes of a frozen job into the log and stops the pump.
+    /// Drains the paused job's output pipes into the log, parks the pump, and returns the image.
     ///
     /// # Errors
-    /// When what is left in the input pipe can't be read.
+    /// The input pipe can't be read.
     pub fn freeze(&self) -> io::Result<StdioImage> {
         let mut state = self.lock();
         state.parked = true;
@@ -245,14 +244,14 @@ impl Stdio {
         Ok(image)
     }
 
-    /// Starts the pump again when the job runs: after a move that was aborted, or after [`Stdio::restore`].
+    /// Resumes the pump after an aborted migration, or after [`Stdio::restore`].
     pub fn resume(&self) {
         self.lock().parked = false;
         self.publish();
         self.wake();
     }
 
-    /// Adds a line of migd's own to the job's errors.
+    /// Appends a line with the prefix `migd:` to the job's stderr log.
     pub fn append_notice(&self, line: &str) {
         let mut state = self.lock();
         state.drain_outputs();
@@ -261,7 +260,7 @@ impl Stdio {
         }
     }
 
-    /// Ends the pump after the job's end. The last output is in the log when this returns.
+    /// Stops the pump once the job is gone. All output is in the log when this returns.
     pub fn finish(&self) {
         let mut state = self.lock();
         state.drain_outputs();
@@ -432,8 +431,7 @@ fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(nix::unistd::pipe2(OFlag::O_CLOEXEC)?)
 }
 
-/// The unread content of the pipe that `writing_end` belongs to. It stays in the pipe, where the job finds it if the
-/// move is aborted.
+/// Copies the unread content of a pipe without consuming it, so that the job can still read it after an abort.
 fn peek_pipe(writing_end: &OwnedFd) -> io::Result<Vec<u8>> {
     use std::os::fd::AsRawFd;
     let path = format!("/proc/self/fd/{}", writing_end.as_raw_fd());

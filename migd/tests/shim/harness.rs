@@ -1,4 +1,4 @@
-//! Two nodes, their directory, and shims on them.
+//! Two nodes, a fake cluster store, and shims that run on them.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -20,17 +20,17 @@ use sys::net::netlink::Netlink;
 
 /// The job's address.
 pub const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 5);
-/// Every wait of the tests ends at the latest after this.
+/// The timeout of every wait in these tests.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 const UPLINK: &str = "eth0";
 
-/// Who owns the job.
+/// A fake daemon and cluster store that tracks the owner of one job.
 #[derive(Debug, Clone)]
 pub struct FakeStore {
     owner: Arc<Mutex<(String, u64)>>,
-    /// While set, nobody who asks for a transfer gets an answer.
+    /// While set, ownership transfers get no response.
     pub silent: Arc<AtomicBool>,
-    /// While set, nobody gets any answer.
+    /// While set, no request gets a response.
     pub dead: Arc<AtomicBool>,
     exits: Arc<Mutex<Vec<Exit>>>,
 }
@@ -118,7 +118,7 @@ pub struct Node {
     state_dir: tempfile::TempDir,
 }
 
-/// Two nodes on one cable.
+/// Two nodes joined by a veth pair.
 pub struct Cluster {
     pub a: Node,
     pub b: Node,
@@ -267,7 +267,7 @@ impl Shim {
         })
     }
 
-    /// Asks something that has one answer.
+    /// Sends a request that has a single response.
     pub fn request<T: serde::de::DeserializeOwned>(&self, request: &ShimRequest) -> Result<T, api::ApiError> {
         let mut connection = self.connect();
         self.runtime.block_on(connection.send(request)).unwrap();
@@ -278,7 +278,7 @@ impl Shim {
         self.request(&ShimRequest::Status).unwrap()
     }
 
-    /// Waits for an event that fits.
+    /// Waits for an event that satisfies `fits`.
     pub fn wait_event(&self, fits: impl Fn(&ShimEvent) -> bool) -> ShimEvent {
         let mut connection = self.connect();
         self.runtime.block_on(connection.send(&ShimRequest::Watch)).unwrap();
@@ -307,7 +307,7 @@ impl Shim {
         Attachment { shim: self, connection, offset: from_offset, text: String::new() }
     }
 
-    /// The exit recorded.
+    /// The exit status in `exit.json`.
     pub fn exit_file(&self) -> Exit {
         let text = std::fs::read(self.paths.exit()).expect("exit.json");
         serde_json::from_slice::<ExitFile>(&text).unwrap().exit
@@ -322,7 +322,7 @@ impl Shim {
     }
 }
 
-/// Somebody attached.
+/// A client attached to the job's standard streams.
 pub struct Attachment<'a> {
     shim: &'a Shim,
     connection: Connection,
@@ -340,7 +340,7 @@ impl Attachment<'_> {
         self.shim.runtime.block_on(self.connection.send(&AttachInput::StdinEof)).unwrap();
     }
 
-    /// Takes output until an event that is not output (nor about input) comes.
+    /// Reads output until an event arrives that isn't about output or input.
     pub fn read_to_event(&mut self) -> AttachEvent {
         let until = Instant::now() + TIMEOUT;
         loop {
@@ -351,7 +351,7 @@ impl Attachment<'_> {
         }
     }
 
-    /// Takes output until `text` was in it.
+    /// Reads output until it contains `text`.
     pub fn read_until(&mut self, text: &str) {
         while !self.text.contains(text) {
             if let Some(event) = self.step() {
@@ -374,20 +374,20 @@ impl Attachment<'_> {
     }
 }
 
-/// A connection as the daemons make it.
+/// A connected pair of TCP sockets, like the one that the daemons pass to their shims.
 pub fn connected_pair() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let one = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
     (one, listener.accept().unwrap().0)
 }
 
-/// A move under way.
+/// A migration in progress.
 pub struct Moving<'a> {
     from: &'a Shim,
     connection: Connection,
 }
 
-/// Starts a move over `streams` (source's, target's).
+/// Starts a migration over `streams`, which are the source's and the target's socket.
 pub fn start_move<'a>(
     from: (&'a Shim, &Node),
     to: (&Shim, &Node),

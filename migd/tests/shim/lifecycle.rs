@@ -1,4 +1,4 @@
-//! A job that stays: launch, streams, exit, and the shim's own end.
+//! A job that doesn't migrate: launch, standard streams, exit, and termination of the shim.
 
 use std::time::{Duration, Instant};
 
@@ -35,7 +35,7 @@ fn output_input_and_status_pass_through() {
     let mut attached = shim.attach(0, true, true);
     attached.read_until("err");
     attached.input(0, "a line\nmore");
-    // Sent again, as after a connection that broke: what was accepted is skipped.
+    // Resend, as after a broken connection: the accepted part is skipped.
     attached.input(0, "a line\nmore and more");
     attached.end_input();
     assert_eq!(attached.read_to_event(), AttachEvent::Exited(Exit::Code(3)));
@@ -84,7 +84,7 @@ fn attach_without_follow_stops_at_the_initial_end_of_the_log() {
     };
     shim.wait_running();
     wait_written(PART);
-    // More than fits into its connection: the job writes on while it is being sent.
+    // The first part exceeds the socket buffer, so the job writes more while it is being sent.
     let mut attached = shim.attach(0, false, false);
     let mut other = shim.attach(PART, true, true);
     other.input(0, "go on\n");

@@ -1,6 +1,5 @@
-//! Shims of jobs, driven as the daemon drives them: two nodes in network namespaces of their own, joined by a cable, and a
-//! directory of one record. Everything ends with the test, also when it fails: namespaces have no names, shims are killed,
-//! and what they run dies with them.
+//! Tests that drive shims as the daemon does, on two nodes in network namespaces with a fake cluster store. A failed
+//! test leaves nothing behind: the namespaces are unnamed, and shims are killed together with their jobs.
 
 mod harness;
 mod lifecycle;

@@ -1,4 +1,4 @@
-//! A job that moves, and moves that are given up.
+//! Successful and aborted migrations.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -11,7 +11,7 @@ use netplane::NetImage;
 
 use crate::harness::{Cluster, Node, Shim, TIMEOUT, connected_pair, start_move};
 
-/// Counts aloud, a line every few milliseconds; ends with its input.
+/// Prints a counter every few milliseconds, and exits when it receives input.
 const COUNTER: &[&str] = &[
     "python3",
     "-uc",
@@ -33,7 +33,7 @@ while True:
 
 fn assert_counts(text: &str) {
     let numbers: Vec<&str> = text.split_terminator(';').collect();
-    // The last may be cut in the middle.
+    // The last number may be incomplete.
     for (expected, number) in numbers[..numbers.len() - 1].iter().enumerate() {
         assert_eq!(*number, expected.to_string(), "in {text:.2000}");
     }
@@ -49,7 +49,7 @@ fn assert_nothing_left(node: &Node) {
     assert_eq!(node.routes().lines().find(own), None);
 }
 
-/// Whether the job goes on counting here.
+/// Asserts that the job keeps producing output under this shim.
 fn assert_runs(shim: &Shim) {
     let mut attached = shim.attach(u64::MAX, true, false);
     attached.offset = shim.status().output_bytes;
@@ -133,7 +133,7 @@ fn a_target_that_dies_leaves_the_job_where_it_was() {
     }
 }
 
-/// Passes on what one side sends until `limit` bytes are through, then cuts both connections.
+/// A proxy that forwards `limit` bytes from the source, and then closes both connections.
 fn cut_after(limit: usize) -> (TcpStream, TcpStream) {
     let (source, mut near) = connected_pair();
     let (mut far, target) = connected_pair();
@@ -157,7 +157,7 @@ fn cut_after(limit: usize) -> (TcpStream, TcpStream) {
 
 #[test]
 fn a_connection_cut_anywhere_leaves_one_owner_that_runs() {
-    // A whole move first, to know how many bytes there are.
+    // Run a complete migration first, to learn its size.
     let whole = moved_bytes();
     let mut limits = vec![0, 1, 20, 100, 5_000, 100_000, whole / 2];
     limits.extend((0..8).map(|step| whole.saturating_sub(1 << (2 * step))));
@@ -184,7 +184,7 @@ fn a_connection_cut_anywhere_leaves_one_owner_that_runs() {
     }
 }
 
-/// Passes everything on, but the job's connections: the image of its sockets says that they are elsewhere.
+/// A proxy that removes the stack from the network image, so that the sockets appear to be home-routed.
 fn lose_connections() -> (TcpStream, TcpStream) {
     let (source, mut near) = connected_pair();
     let (mut far, target) = connected_pair();

@@ -1,7 +1,7 @@
-//! Numbers of the Linux socket interface that the filter and the bridge share.
+//! Constants of the Linux socket API that the seccomp filter and the bridge share.
 
-/// `SO_*` names whose setting the bridge must know of, besides [`RECORDED`]. The rest acts on the program's end itself, which is a real
-/// socket.
+/// `SO_*` options for which setsockopt(2) is intercepted, in addition to [`RECORDED`]. All others act directly on the
+/// program's end of the socket pair.
 pub(crate) const SET_NOTIFIED: [i32; 21] = [
     SO_BINDTOIFINDEX,
     SO_BUF_LOCK,
@@ -17,7 +17,7 @@ pub(crate) const SET_NOTIFIED: [i32; 21] = [
     libc::SO_RCVBUFFORCE,
     libc::SO_BINDTODEVICE,
     libc::SO_OOBINLINE,
-    // These act on the program's end, and the bridge only remembers them for the image.
+    // These act on the program's end of the pair. The bridge only records them for the image.
     libc::SO_RCVLOWAT,
     libc::SO_RCVTIMEO,
     libc::SO_SNDTIMEO,
@@ -27,7 +27,8 @@ pub(crate) const SET_NOTIFIED: [i32; 21] = [
     libc::SO_PEEK_OFF,
 ];
 
-/// `SO_*` names that a Unix socket would answer differently, besides [`RECORDED`].
+/// `SO_*` options for which getsockopt(2) is intercepted because a Unix socket would return a different value than TCP,
+/// in addition to [`RECORDED`].
 pub(crate) const GET_NOTIFIED: [i32; 19] = [
     libc::SO_ERROR,
     libc::SO_DOMAIN,
@@ -50,7 +51,8 @@ pub(crate) const GET_NOTIFIED: [i32; 19] = [
     SO_BUF_LOCK,
 ];
 
-/// `SO_*` names that the bridge only records: see [`super::recorded`]. No value of these contains a pointer or a descriptor.
+/// `SO_*` options that the bridge only records (see [`super::recorded`]). None of their values contains a pointer or an
+/// fd.
 pub(crate) const RECORDED: [i32; 29] = [
     libc::SO_DEBUG,
     libc::SO_DONTROUTE,
@@ -111,13 +113,13 @@ pub(crate) const SO_PEERPIDFD: i32 = 77;
 pub(crate) const SO_RCVPRIORITY: i32 = 82;
 pub(crate) const SO_PASSRIGHTS: i32 = 83;
 
-/// `ioctl` requests that a Unix socket would answer differently. Those about interfaces are answered by the kernel, for
-/// the namespace that the socket was made in, which is the job's.
+/// `ioctl` requests that are intercepted because a Unix socket would return a different value than TCP. The kernel
+/// handles interface ioctls itself, since the socket was created in the job's network namespace.
 pub(crate) const IOCTL_NOTIFIED: [i32; 2] = [SIOCOUTQNSD, SIOCOUTQ];
 
-/// Calls that move bytes, the argument with their flags, and the flag for which the bridge is notified: MSG_OOB, so
-/// that it looks for urgent data from then on, MSG_ERRQUEUE, because a Unix socket has no queue of errors, and MSG_PEEK with
-/// MSG_WAITALL, for which a Unix socket doesn't wait.
+/// Send and receive syscalls, the index of their flags argument, and the flags that cause interception: MSG_OOB (the
+/// bridge must check for urgent data from then on), MSG_ERRQUEUE (Unix sockets have no error queue), and MSG_PEEK with
+/// MSG_WAITALL (Unix sockets don't wait for the full length).
 pub(crate) const FLAGS_NOTIFIED: [([i64; 2], u32, &[i32]); 4] = [
     ([libc::SYS_sendto, libc::SYS_sendmmsg], 3, &[libc::MSG_OOB]),
     ([libc::SYS_sendmsg, libc::SYS_sendmsg], 2, &[libc::MSG_OOB]),
@@ -125,19 +127,20 @@ pub(crate) const FLAGS_NOTIFIED: [([i64; 2], u32, &[i32]); 4] = [
     ([libc::SYS_recvmsg, libc::SYS_recvmsg], 2, &[libc::MSG_ERRQUEUE, libc::MSG_PEEK | libc::MSG_WAITALL]),
 ];
 
-/// asm/socket.h: the time-outs with 64-bit seconds, which on x86-64 have the layout of the old ones.
+/// asm/socket.h: the timeouts with 64-bit seconds. On x86-64 they have the same layout as the old ones.
 pub(crate) const SO_RCVTIMEO_NEW: i32 = 66;
 /// See [`SO_RCVTIMEO_NEW`].
 pub(crate) const SO_SNDTIMEO_NEW: i32 = 67;
 
-/// The obsolete way to packet sockets (linux/net.h).
+/// The obsolete socket type for packet sockets (linux/net.h).
 pub(crate) const SOCK_PACKET: i32 = 10;
 
 /// Bytes not sent yet (linux/sockios.h).
 pub(crate) const SIOCOUTQNSD: i32 = 0x894b;
-/// Bytes not acknowledged yet; the number is also that of `TIOCOUTQ`.
+/// ioctl for the number of unacknowledged bytes. It has the same value as `TIOCOUTQ`.
 pub(crate) const SIOCOUTQ: i32 = 0x5411;
 
-/// Calls that make a queue of requests in the kernel, from where a move couldn't fetch them. The bridge answers ENOSYS and notes
-/// it, for programs that can't do without. Databases use threads then.
+/// Syscalls that set up io_uring or Linux AIO, whose kernel state can't be migrated. The bridge returns ENOSYS, on
+/// which databases fall back to threads. It records the attempt, to explain the failure of programs that have no
+/// fallback.
 pub(crate) const ASYNC_IO_SETUP_CALLS: [i64; 2] = [libc::SYS_io_uring_setup, libc::SYS_io_setup];

@@ -1,13 +1,13 @@
-//! Finds the native sockets that their programs have closed.
+//! Detects native sockets that their programs have closed.
 //!
-//! No event tells of that. sock_diag(7) could, but while anybody listens to it, the kernel hands each TCP socket that is closed on the
-//! whole machine to a worker thread. An epoll instance forgets a file at its last close, though, and its fdinfo lists the rest. The bridge
-//! reads that list, a *sweep*, wherever a close would show:
+//! No event reports such a close. sock_diag(7) could, but while it has a subscriber the kernel defers every TCP close
+//! on the machine to a worker thread. However, an epoll instance drops a file at its last close, and its fdinfo lists
+//! the remaining files. The bridge reads that list (a *sweep*) whenever a close would be observable:
 //!
-//! * before a SYN reaches the stack, and when a program wants a port or connects to one,
-//! * when the connection that makes a native listener readable is reset,
-//! * again and again while a connected socket has a native one in some process, or the stack is on another node,
-//! * before sockets are listed or frozen, and a moment after new ones were made.
+//! * before a SYN reaches the stack, and when a program binds or connects to a port,
+//! * when the loopback connection that makes a native listener readable is reset,
+//! * periodically while a process still holds the native socket of a connected socket, or the stack is home-routed,
+//! * before sockets are listed or frozen, and shortly after new ones were created.
 
 use std::fs::File;
 use std::io::{self, Read, Seek};
@@ -21,25 +21,26 @@ use sys::fd::epoll::{Epoll, Events, Interest};
 
 use super::processes::watch_of;
 
-/// The token of what calls for a sweep in the pump's epoll instance; keys of sockets begin at 1.
+/// The epoll token of events that trigger a sweep. It can't collide with a socket key, since keys start at 1.
 pub(super) const CLOSE_TOKEN: SocketKey = SocketKey(0);
-/// The pause between repeated sweeps doubles from the one to the other.
+/// The interval between repeated sweeps doubles from this minimum up to [`SWEEP_INTERVAL_MAX`].
 pub(super) const SWEEP_INTERVAL_MIN: Duration = Duration::from_millis(1);
 pub(super) const SWEEP_INTERVAL_MAX: Duration = Duration::from_millis(64);
-/// SYNs get a sweep this often on average, and less often for each native socket: about a hundred times what it takes.
+/// Minimum average time between sweeps triggered by SYNs: a base, plus an amount per native socket. This is about 100
+/// times the cost of a sweep.
 const SPACING: Duration = Duration::from_millis(1);
 const SPACING_PER_SOCKET: Duration = Duration::from_micros(100);
-/// How far a burst of SYNs may run ahead of that.
+/// Burst allowance of the rate limit for sweeps triggered by SYNs.
 const BURST: Duration = Duration::from_millis(100);
 
-/// The sockets whose close is to be found, and when to look.
+/// The sockets that are watched for their last close, and the schedule of sweeps.
 pub(super) struct CloseDetector {
     open: Epoll,
     /// The fdinfo of `open`.
     listing: File,
-    /// The next sweep, and the pause before it.
+    /// The time of the next sweep, and the interval that precedes it.
     due: Option<(Instant, Duration)>,
-    /// Sweeps for SYNs have used up their share until then.
+    /// Rate limiter for sweeps triggered by SYNs: the time up to which the budget is used.
     spent_until: Instant,
 }
 
@@ -50,7 +51,7 @@ impl CloseDetector {
         Ok(CloseDetector { open, listing, due: None, spent_until: Instant::ZERO })
     }
 
-    /// Lists `key` until the last close of `end`.
+    /// Watches `end`, so that `key` is reported as open until the last fd for that socket is closed.
     pub(super) fn watch(&self, key: SocketKey, end: BorrowedFd<'_>) -> io::Result<()> {
         match self.open.add(end, key.0, Interest::ONCE) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
@@ -67,11 +68,11 @@ impl CloseDetector {
         Ok(info.lines().filter_map(|line| watch_of(line, number)).map(|(_, watch)| SocketKey(watch.data)).collect())
     }
 
-    /// Whether a socket that isn't listening is still open after our duplicate `end` of it has gone.
+    /// Closes our duplicate `end` of a non-listening socket, and returns whether another fd still refers to the socket.
     pub(super) fn outlives(&self, native: SocketKey, end: OwnedFd) -> bool {
         // Such a socket is always ready, so it causes an event if it is still open.
         let interest = Interest::OUT | Interest::ONCE;
-        // The duplicate may have the number with which the socket was first added.
+        // EEXIST is possible: the duplicate may have the same fd number under which the socket was first added.
         let added = self.open.add(end.as_fd(), native.0, interest);
         if added.or_else(|_| self.open.modify(end.as_fd(), native.0, interest)).is_err() {
             return true;
@@ -91,23 +92,23 @@ impl CloseDetector {
         }
     }
 
-    /// When the next sweep is.
+    /// The time of the next sweep.
     pub(super) fn due(&self) -> Option<Instant> {
         self.due.map(|(due, _)| due)
     }
 
-    /// Has the next sweep come after `pause`, or sooner.
+    /// Schedules a sweep no later than `pause` from now.
     pub(super) fn sweep_within(&mut self, now: Instant, pause: Duration) {
         let (due, former) = self.due.unwrap_or((now + pause, pause));
         self.due = Some((due.min(now + pause), former.min(pause)));
     }
 
-    /// If a sweep is due, the pause that came before it.
+    /// If a sweep is due, unschedules it and returns the interval that preceded it.
     pub(super) fn take_due(&mut self, now: Instant) -> Option<Duration> {
         self.due.take_if(|(due, _)| *due <= now).map(|(_, pause)| pause)
     }
 
-    /// Whether a SYN gets a sweep of so many sockets, which is then counted.
+    /// Returns whether the rate limit allows a SYN to trigger a sweep of `sockets` sockets, and if so charges for it.
     pub(super) fn can_afford_sweep(&mut self, now: Instant, sockets: usize) -> bool {
         let can = self.spent_until <= now + BURST;
         if can {

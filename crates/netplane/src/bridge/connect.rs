@@ -1,9 +1,9 @@
 //! connect(2), blocking and non-blocking.
 //!
-//! A non-blocking connect must leave the descriptor unwritable until the connection is established. So the program's
-//! end is filled up (its buffer is shrunk first, to keep the fill small); draining our end later causes the very edge
-//! that epoll reports. When the attempt fails, closing our end with the fill unread makes the program's end report an
-//! error. A blocking connect only holds its caller, and leaves the pair as good as new when it fails.
+//! After a non-blocking connect, the fd must not be writable until the connection is established. The bridge therefore
+//! shrinks the send buffer of the program's end and fills it with filler bytes. Draining our end later produces the
+//! edge that epoll reports. If the attempt fails, closing our end with the filler unread raises an error on the
+//! program's end. A blocking connect only blocks its caller, and leaves the pair unchanged on failure.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -20,7 +20,7 @@ use super::socket::{Connected, Connecting, End, Ended, Phase, Socket};
 use super::{Bridge, PAIR_BUFFER, errno};
 use api::sockets::SocketKey;
 
-/// What a step of connect decided.
+/// The outcome of a connect call: return now, or block the caller.
 enum Step {
     Done(Result<(), i32>),
     Hold,
@@ -64,7 +64,7 @@ impl Bridge {
                 Ok(Step::Done(Ok(())))
             }
             Phase::Gone { ended: Ended::Failed, .. } => {
-                // This clears the kernel's pending error as well, which a native socket has for itself.
+                // Reading SO_ERROR also clears the error that is pending in the kernel on a native socket.
                 let pending = socket::int_option(end.as_fd(), libc::SOL_SOCKET, libc::SO_ERROR).unwrap_or(0);
                 let error = socket.error.take().unwrap_or(pending);
                 socket.forget_connection();
@@ -80,7 +80,7 @@ impl Bridge {
         }
     }
 
-    /// Begins to connect an idle socket. What the program wrote before, which Linux would have refused, is dropped.
+    /// Starts connecting an idle socket. Discards data that the program wrote earlier, which Linux would have rejected.
     fn start(
         &mut self,
         key: SocketKey,
@@ -109,7 +109,7 @@ impl Bridge {
         if nonblocking { Ok(Step::Done(Err(libc::EINPROGRESS))) } else { Ok(Step::Hold) }
     }
 
-    /// `connect(AF_UNSPEC)`: back to an unconnected socket.
+    /// Implements `connect(AF_UNSPEC)`, which returns the socket to the unconnected state.
     pub(super) fn disconnect(&mut self, key: SocketKey) -> Result<(), i32> {
         let socket = self.sockets.get_mut(&key).ok_or(libc::EBADF)?;
         match &mut socket.phase {
@@ -140,9 +140,8 @@ impl Bridge {
         }
     }
 
-    /// Gives the caller's process a new pair after the old one ended with its connection, in all its descriptors of the
-    /// socket. The socket keeps its options and the address it was bound to. `former` is a duplicate of the old pair's
-    /// end.
+    /// Replaces a pair that was closed with its connection by a new pair, in all fds of the caller's process. The
+    /// socket keeps its options and its bound address. `former` is a duplicate of the program's end of the old pair.
     pub(super) fn revive(&mut self, call: &Notification, key: SocketKey, former: &OwnedFd) -> Result<OwnedFd, i32> {
         let inode = unix::inode(former.as_fd()).map_err(|_| libc::EBADF)?;
         let nonblocking = unix::is_nonblocking(former.as_fd()).unwrap_or(true);
@@ -150,7 +149,7 @@ impl Bridge {
         let short = |error: io::Error| resource_errno(&error);
         let (ours, theirs, inode) = self.make_pair(nonblocking).map_err(short)?;
         self.watch(key, &ours).map_err(short)?;
-        // Another process that has the socket keeps the end of the old pair.
+        // Other processes that share the socket keep the old pair.
         self.replace(call, &numbers, former.as_fd(), theirs.as_fd())?;
         let number = self.stack_for(call.thread)?.unwrap_or(0);
         let id = self.stack.tcp_open(number).map_err(errno)?;
@@ -181,7 +180,7 @@ impl Bridge {
         Ok(theirs)
     }
 
-    /// Checks how a connection attempt is going.
+    /// Completes or fails a connection attempt according to the stack's state.
     pub(super) fn serve_connecting(&mut self, key: SocketKey) {
         let Some(Socket { phase: Phase::Connecting { id, end, .. }, .. }) = self.sockets.get(&key) else {
             return;
@@ -202,7 +201,7 @@ impl Bridge {
             _ => return,
         };
         if fill > 0 {
-            // The buffer gets its size back before the drain, so that the program finds all of it writable.
+            // Restore the buffer size before draining, so that the whole buffer is available when the program wakes.
             match self.program_end(key) {
                 Some(end) => drop(unix::set_send_buffer(end.as_fd(), PAIR_BUFFER / 2)),
                 None => tracing::debug!(%key, "the program's end of a socket can't be found; its buffer stays small"),
@@ -265,7 +264,7 @@ impl Bridge {
     }
 }
 
-/// Connecting to the wildcard address means the host itself.
+/// Maps the wildcard address to loopback, as connect(2) does.
 fn reachable(address: SocketAddr) -> SocketAddr {
     let ip = match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
@@ -275,7 +274,7 @@ fn reachable(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(ip, address.port())
 }
 
-/// Writes into the program's end until it isn't writable any more; returns how much.
+/// Writes filler bytes to the program's end until it is no longer writable. Returns their number.
 pub(super) fn fill_up(program_end: BorrowedFd<'_>) -> usize {
     // The kernel raises this to its minimum of some 4.5 KiB.
     drop(socket::set_int_option(program_end, libc::SOL_SOCKET, libc::SO_SNDBUF, 0));
@@ -287,7 +286,7 @@ pub(super) fn fill_up(program_end: BorrowedFd<'_>) -> usize {
     filled
 }
 
-/// Reads the fill back from our end.
+/// Reads and discards up to `fill` filler bytes from our end.
 fn drain(end: BorrowedFd<'_>, mut fill: usize) {
     let mut block = [0u8; 4096];
     while fill > 0 {

@@ -1,13 +1,13 @@
 //! Freeze and thaw of the programs' sockets.
 //!
-//! While the job stands still, the bytes that wait in the pairs are copied, in both directions, and not removed. So
-//! after a failed move there is nothing to undo, and a stack that is full stays within its limits however often the job
-//! moves. Held calls are forgotten: they were cancelled when their threads were stopped, and the kernel restarts them.
+//! While the job is paused, the data queued in the pairs is copied in both directions without being consumed. An
+//! aborted migration therefore has nothing to undo, and a full stack stays within its limits however often the job
+//! migrates. Blocked calls are dropped: stopping their threads cancelled them, and the kernel restarts them.
 //!
-//! If a program closed a socket whose bytes still wait for room in the stack, no process gets the program's end that
-//! the thaw makes. That end is dropped, which closes the socket again behind those bytes.
+//! If a program closed a socket whose data still waits for space in the stack, no process receives the program's end
+//! that the thaw creates. That end is dropped, which closes the socket again after the queued data.
 //!
-//! A thaw makes each pair again, with the same content and in the same state, so that a program sees no difference.
+//! A thaw recreates each pair with the same content and state, so that programs see no difference.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -41,7 +41,7 @@ use api::sockets::SocketKey;
 pub struct BridgeImage {
     next_key: u64,
     sockets: Vec<SocketImage>,
-    /// Sockets that are left out because they haven't changed since they were precopied.
+    /// Sockets that are omitted because they haven't changed since pre-copy.
     #[serde(rename = "told")]
     precopied: Vec<SocketKey>,
 }
@@ -72,9 +72,9 @@ pub(crate) struct SocketImage {
     /// Bytes written by the program that the stack hasn't accepted yet.
     #[serde(with = "serde_bytes")]
     written: Vec<u8>,
-    /// Which of the unread bytes is urgent.
+    /// Index of the urgent byte in `unread`.
     unread_mark: Option<usize>,
-    /// Which of the written bytes is urgent.
+    /// Index of the urgent byte in `written`.
     written_mark: Option<usize>,
     /// The native socket of the processes that haven't used the pair yet.
     #[serde(default)]
@@ -90,18 +90,18 @@ enum PhaseImage {
     Gone { local: Option<SocketAddr>, ended: Ended, error_pending: bool },
 }
 
-/// Where sockets are open in the job's processes, looked up when first needed.
+/// Maps socket inodes to a (PID, fd) in the job. Filled by a scan of /proc on first use.
 #[derive(Default)]
 struct SocketLocations(OnceCell<FxHashMap<u64, (i32, i32)>>);
 
 impl Bridge {
-    /// Handles what has happened so far and returns the bridge's image. The job stands still.
+    /// Handles all pending work and returns the bridge's image. The job must be paused, and all epoll events must have
+    /// been passed to the bridge.
     ///
-    /// `changed_only` leaves out the sockets that haven't changed since they were precopied. Every event must have been
-    /// noted.
+    /// With `changed_only`, sockets that haven't changed since pre-copy are omitted.
     pub(crate) fn freeze(&mut self, changed_only: bool) -> Result<BridgeImage, NetError> {
         self.sweep();
-        // In the table's order: to look up each of thousands would take several times as long.
+        // Iterate over the map: looking up thousands of keys one by one takes several times as long.
         let (mut precopied, mut keys) = (Vec::new(), Vec::new());
         for (&key, socket) in &self.sockets {
             if changed_only && self.is_unchanged(key, socket) { &mut precopied } else { &mut keys }.push(key);
@@ -128,15 +128,15 @@ impl Bridge {
             if unchanged.contains(&key) && self.is_untouched(key, socket) { &mut precopied } else { &mut keys }
                 .push(key);
         }
-        // In the order of their making, which is about that of their places in memory at the target.
+        // Sort by creation order, which roughly matches the sockets' order in memory on the target.
         keys.sort_unstable();
         precopied.sort_unstable();
         let sockets = keys.into_iter().map(|key| self.image(key, &places)).collect::<Result<Vec<_>, _>>()?;
         Ok(BridgeImage { next_key: self.next_key, sockets: sockets.into_iter().flatten().collect(), precopied })
     }
 
-    /// Images of those among these sockets that hold no bytes, neither in the stack nor in the bridge. They are
-    /// remembered as precopied.
+    /// Returns images of the sockets in `keys` that have no data queued in the stack or the pair, and marks them as
+    /// pre-copied.
     pub(crate) fn precopy(&mut self, keys: &[SocketKey]) -> (Vec<SocketCopy>, Vec<SocketImage>) {
         let (mut copies, mut images) = (Vec::new(), Vec::new());
         for &key in keys {
@@ -151,14 +151,14 @@ impl Bridge {
         (copies, images)
     }
 
-    /// Discards what was precopied before.
+    /// Forgets which sockets were pre-copied.
     pub(crate) fn reset_precopied(&mut self) {
         self.precopied = FxHashMap::default();
         self.stack.reset_precopied();
     }
 
-    /// Whether a socket hasn't changed since it was precopied. No byte has come to the pair, because the stack's socket
-    /// wasn't touched. The program has written none, because that would have caused an event.
+    /// Whether a socket is unchanged since pre-copy. The pair needn't be inspected: received data would have modified
+    /// the stack's socket, and a write by the program would have caused an event.
     fn is_unchanged(&self, key: SocketKey, socket: &Socket) -> bool {
         let is_same = |image: &SocketImage| {
             socket_image(key, socket, false, QueuedData::default(), QueuedData::default()) == *image
@@ -180,7 +180,7 @@ impl Bridge {
         }
     }
 
-    /// Forgets the ended sockets that no process holds any more.
+    /// Removes terminated sockets that no process has open.
     fn drop_closed(&mut self, places: &SocketLocations) {
         let gone: Vec<SocketKey> = self.gone.drain(..).collect();
         for key in gone {
@@ -200,7 +200,7 @@ impl Bridge {
             return Ok(None);
         };
         let inode = socket.inode;
-        // Only a socket with something unread is worth the search for its program's end.
+        // Locating the program's end is expensive, so do it only if the socket has unread data.
         let waits = match &socket.phase {
             Phase::Connected { end, .. } => {
                 socket::send_memory(end.fd.as_fd()).map_err(NetError::io("query the unread bytes of a socket pair"))?
@@ -227,7 +227,7 @@ impl Bridge {
         let Some(socket) = self.sockets.get(&key) else {
             return Ok(None);
         };
-        // Some errors wait at the native socket alone.
+        // Some errors are pending only on the native socket.
         let left = socket.native.is_some() && matches!(socket.phase, Phase::Gone { .. });
         let left = left.then(|| self.native_end(key)).flatten().is_some_and(|end| unix::has_error(end.as_fd()));
         let Some(socket) = self.sockets.get(&key) else {
@@ -256,8 +256,8 @@ impl Bridge {
         self.duplicate_checked(place, inode)
     }
 
-    /// Builds the bridge of an image, with the pairs that were made in advance. Also returns the programs' ends of all
-    /// other pairs.
+    /// Rebuilds a bridge from an image, using the pre-created `pairs` where possible. Also returns the programs' ends
+    /// of all other pairs.
     pub(crate) fn thaw(
         stack: Stack,
         image: BridgeImage,
@@ -290,7 +290,7 @@ impl Bridge {
             if let Some(end) = end {
                 if let Some(native) = native {
                     let pair_end = end.try_clone().map_err(NetError::io("duplicate the end of a socket pair"))?;
-                    // If no native socket can be made, its processes get the pair's end.
+                    // If no native socket can be created, its processes get the pair's end.
                     let (Ok(end) | Err(end)) = bridge.make_native(key, Some(native), pair_end);
                     programs_ends.insert(native.key, end);
                     bridge.signal(key);
@@ -301,7 +301,8 @@ impl Bridge {
         Ok((bridge, programs_ends))
     }
 
-    /// Returns the program's end, unless that is in its process already, as the other end of `reserved`.
+    /// Rebuilds one socket. Returns the program's end, or `None` if `reserved` was used, whose other end is already
+    /// installed in the process.
     fn thaw_socket(&mut self, image: SocketImage, reserved: Option<Reserved>) -> std::io::Result<Option<OwnedFd>> {
         let reserved = reserved.filter(|_| self.needs_only_our_end(&image));
         let SocketImage {
@@ -414,7 +415,7 @@ impl Bridge {
             && image.options.is_in_bridge_only()
     }
 
-    /// Gives the pair's buffers the sizes that the program asked for.
+    /// Applies the program's SO_SNDBUF and SO_RCVBUF to the pair.
     pub(super) fn size_pair(&self, socket: &Socket, program_end: BorrowedFd<'_>) {
         let (Some(id), Some(end)) = (socket.id(), socket.end()) else {
             return;
@@ -432,7 +433,7 @@ impl Bridge {
 }
 
 impl BridgeImage {
-    /// Adds the sockets that were left out.
+    /// Adds the pre-copied sockets that were omitted from the image.
     pub(crate) fn complete(
         &mut self,
         mut precopied: impl FnMut(SocketKey) -> Option<SocketImage>,
@@ -459,8 +460,8 @@ pub(super) fn has_no_pending_events(socket: &Socket) -> bool {
     end.writable && !end.readable && !end.read_hung_up && !end.hung_up
 }
 
-/// Whether moreover no byte waits in the socket's pair. Only our end is asked, because the program may be using its
-/// own.
+/// Whether a socket has no pending events and no data in its pair. Only our end is queried, because the program may be
+/// using its own.
 fn is_empty(socket: &Socket) -> bool {
     has_no_pending_events(socket)
         && socket.end().is_some_and(|end| {
@@ -521,7 +522,7 @@ fn phase_image(phase: &Phase, error_pending: bool) -> PhaseImage {
     match phase {
         Phase::Idle { id, end: _ } => PhaseImage::Idle { id: *id },
         Phase::Listening { id, end: _, listener } => {
-            // The bytes that stand for waiting connections follow from how many wait.
+            // `signalled` isn't saved: the thaw derives it from the length of the accept queue.
             let Listening { signalled: _, waiters: _, returned } = listener;
             PhaseImage::Listening { id: *id, returned: returned.iter().copied().collect() }
         }

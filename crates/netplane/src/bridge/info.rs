@@ -9,7 +9,7 @@ const OPT_TIMESTAMPS: u8 = 1;
 const OPT_SACK: u8 = 2;
 const OPT_WSCALE: u8 = 4;
 const OPT_ECN: u8 = 8;
-/// Linux's number of a closed socket.
+/// `TCP_CLOSE`
 const STATE_CLOSED: u8 = 7;
 
 struct Writer(Vec<u8>);
@@ -36,7 +36,8 @@ impl Writer {
     }
 }
 
-/// The structure as of Linux 5.5 (`tcpi_snd_wnd` and before) plus `tcpi_rcv_wnd`; a program gets as much as it asks for.
+/// Encodes `struct tcp_info` as of Linux 5.5 (up to `tcpi_snd_wnd`), plus `tcpi_rcv_wnd`. The caller truncates it to
+/// the program's buffer.
 pub(super) fn encode(info: &TcpInfo) -> Vec<u8> {
     let mut out = Writer(Vec::with_capacity(256));
     let options = [
@@ -51,7 +52,7 @@ pub(super) fn encode(info: &TcpInfo) -> Vec<u8> {
     out.byte(info.probes);
     out.byte(info.backoff);
     out.byte(options.iter().filter(|(on, _)| *on).fold(0, |bits, (_, bit)| bits | bit));
-    // Bit fields fill from the low end: the scale to send with, then the scale to receive with.
+    // Bit fields start at the low bits: `tcpi_snd_wscale`, then `tcpi_rcv_wscale`.
     out.byte(info.snd_wscale & 0xf | info.rcv_wscale << 4);
     // tcpi_delivery_rate_app_limited and tcpi_fastopen_client_fail
     out.byte(0);

@@ -1,4 +1,4 @@
-//! Finds the socket of a descriptor, for a scan of the job's descriptors.
+//! Maps socket inodes to socket keys, for scans of the job's fds.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -6,12 +6,12 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use api::sockets::SocketKey;
 use rustc_hash::FxHashMap;
 
-/// Closed sockets that are still recognised.
+/// Maximum number of closed sockets that are remembered.
 const CLOSED_MAX: usize = 4096;
 
-/// The programs' ends by their inodes, always up to date: a running job opens sockets while its descriptors are
-/// scanned. A socket that was just closed is recognised for a while, because a scan from before the close may still ask
-/// for it.
+/// A live map from the inode of each program's end to its socket key. It must be live because a running job opens
+/// sockets while its fds are scanned. Recently closed sockets are remembered, because a scan that began before the
+/// close may still look them up.
 #[derive(Clone, Debug, Default)]
 pub struct DescriptorKeys(Arc<RwLock<Inodes>>);
 
@@ -34,7 +34,7 @@ impl DescriptorKeys {
         self.read().open.get(&inode).copied()
     }
 
-    /// Makes room for so many sockets.
+    /// Reserves capacity for `count` more sockets.
     pub(super) fn reserve(&self, count: usize) {
         self.write().open.reserve(count);
     }

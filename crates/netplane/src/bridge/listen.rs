@@ -1,8 +1,8 @@
-//! Listening sockets: listen, accept, and their readability.
+//! Listening sockets: listen, accept, and readiness.
 //!
-//! The program's end of a listener is readable while connections wait: the bridge keeps one byte for each in the pair,
-//! up to [`SIGNALS_MAX`]. The bytes only wake pollers; how many connections wait, the stack alone says. A surplus byte
-//! costs a program one accept that fails with EAGAIN, which also removes the byte.
+//! The program's end of a listener must be readable while the accept queue is not empty. The bridge keeps one signal
+//! byte in the pair for each pending connection, up to [`SIGNALS_MAX`]. These bytes only wake pollers; the stack has
+//! the authoritative count. A surplus byte costs the program one accept that fails with EAGAIN and removes the byte.
 
 use std::io::{IoSlice, IoSliceMut};
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ use super::socket::{BridgeOptions, Connected, End, Ended, Listening, Phase, Sock
 use super::{Bridge, errno};
 use api::sockets::SocketKey;
 
-/// Most bytes that stand for waiting connections; each costs the kernel a buffer of its own.
+/// Maximum number of signal bytes in a listener's pair. Each occupies its own kernel buffer.
 pub(super) const SIGNALS_MAX: usize = 64;
 /// `net.core.somaxconn`
 const BACKLOG_MAX: i32 = 4096;
@@ -31,7 +31,7 @@ impl Bridge {
         key: SocketKey,
         program_end: &OwnedFd,
     ) -> Result<(), i32> {
-        // A negative backlog is a huge one to the kernel, which clamps it.
+        // The kernel treats a negative backlog as a huge one and clamps it.
         let backlog = int(call.args[1]);
         let backlog = if (0..BACKLOG_MAX).contains(&backlog) { backlog } else { BACKLOG_MAX };
         let backlog = backlog.cast_unsigned();
@@ -98,7 +98,7 @@ impl Bridge {
         }
     }
 
-    /// Gives an idle socket a new socket in the stack with the same options and the same address.
+    /// Replaces the stack's socket of an idle socket with a new one that has the same options and address.
     pub(super) fn reopen(&mut self, key: SocketKey) {
         let Some(socket) = self.sockets.get_mut(&key) else {
             return;
@@ -115,7 +115,7 @@ impl Bridge {
         };
         self.stack.tcp_close(self.now, old);
         let Ok(new) = self.stack.tcp_open(old.stack()) else {
-            // The stack is lost, and with it all that the socket could do.
+            // The home node is unreachable, so the socket stays unusable.
             return;
         };
         *id = new;
@@ -142,11 +142,11 @@ impl Bridge {
         if self.stack.is_lost() {
             return Reply::Done(Err(libc::ENETDOWN));
         }
-        // A thread waits in one call only, so an older call of this thread was cancelled.
+        // A thread blocks in one call at a time, so any older call of this thread was cancelled.
         listener.waiters.retain(|waiter| waiter.call.thread != call.thread);
         let connection = self.next_connection(key);
-        // Before the answer: a program that polls right after it must not find the listener readable for the connection
-        // that it just got.
+        // Update readiness before replying: a program that polls right after accept must not see the listener as
+        // readable because of the connection that it just accepted.
         self.settle_signals(key, end);
         match connection {
             Some(connection) => self.give_connection(call, key, connection, flags),
@@ -175,7 +175,7 @@ impl Bridge {
         }
     }
 
-    /// Holds a call until it can be answered or times out.
+    /// Keeps the caller blocked until its call can complete or times out.
     pub(super) fn hold(&mut self, call: &Notification, key: SocketKey, timeout: Option<std::time::Duration>) {
         let deadline = timeout.map(|timeout| self.now + timeout);
         let waiter = Waiter { call: *call, deadline };
@@ -189,13 +189,13 @@ impl Bridge {
         }
     }
 
-    /// When the next held call times out, or the next sweep is.
+    /// The time of the next timeout of a blocked call, or of the next sweep.
     pub(crate) fn next_deadline(&self) -> Option<netstack::Instant> {
         let sweep = self.natives.as_ref().and_then(|natives| natives.closes.due());
         self.deadlines.first().map(|&(deadline, ..)| deadline).into_iter().chain(sweep).min()
     }
 
-    /// Ends the held calls whose time is over.
+    /// Handles expired timers: timeouts of blocked calls, sweeps, and wake-ups of native listeners.
     pub(crate) fn handle_deadlines(&mut self) {
         self.serve_pending_peeks();
         self.sweep_if_due();
@@ -228,14 +228,14 @@ impl Bridge {
         }
     }
 
-    /// Drops the deadline of a call that has been answered.
+    /// Removes the deadline of a completed call.
     pub(super) fn forget_deadline(&mut self, key: SocketKey, waiter: &Waiter) {
         if let Some(deadline) = waiter.deadline {
             self.deadlines.remove(&(deadline, key, waiter.call.id));
         }
     }
 
-    /// Hands waiting connections to waiting calls, and wakes pollers for the rest.
+    /// Completes blocked accept calls with pending connections, and wakes pollers for the remaining connections.
     pub(super) fn serve_listener(&mut self, key: SocketKey) {
         let Some(Socket { phase: Phase::Listening { end, .. }, .. }) = self.sockets.get(&key) else {
             return;
@@ -273,13 +273,13 @@ impl Bridge {
         self.signal(key);
     }
 
-    /// The stack is lost: pollers of the listener wake up, and held calls fail.
+    /// Wakes the listener's pollers and fails its blocked calls, after the home node became unreachable.
     fn fail_listener(&mut self, key: SocketKey) {
         let Some(Socket { phase: Phase::Listening { end, listener, .. }, .. }) = self.sockets.get_mut(&key) else {
             return;
         };
         if listener.signalled == 0 && unix::send(end.fd.as_fd(), &[IoSlice::new(b"c")]).is_ok() {
-            // The byte stays there: every poll finds the listener readable, and every accept fails.
+            // The byte is never removed: every poll finds the listener readable, and every accept fails.
             listener.signalled = 1;
         }
         let waiters = std::mem::take(&mut listener.waiters);
@@ -290,7 +290,7 @@ impl Bridge {
         self.fail_native(key);
     }
 
-    /// Adds bytes until there is one for each waiting connection.
+    /// Writes signal bytes until there is one for each pending connection.
     pub(super) fn signal(&mut self, key: SocketKey) {
         self.signal_native(key);
         let wanted = self.waiting_connections(key).min(SIGNALS_MAX);
@@ -305,7 +305,7 @@ impl Bridge {
         }
     }
 
-    /// Leaves as many bytes in the pair as connections wait. Removing bytes needs the program's end.
+    /// Adjusts the number of signal bytes to the number of pending connections. Removing bytes needs the program's end.
     fn settle_signals(&mut self, key: SocketKey, program_end: &OwnedFd) {
         let wanted = self.waiting_connections(key).min(SIGNALS_MAX);
         let Some(Socket { phase: Phase::Listening { listener, .. }, native, .. }) = self.sockets.get_mut(&key) else {
@@ -324,7 +324,7 @@ impl Bridge {
         self.signal(key);
     }
 
-    /// Gives a connection to the caller: a new pair, its address, and the descriptor.
+    /// Completes an accept: creates a pair, writes the peer's address, and installs the fd in the caller.
     fn give_connection(&mut self, call: &Notification, key: SocketKey, connection: SocketId, flags: i32) -> Reply {
         match self.try_give(call, key, connection, flags) {
             Ok(()) => Reply::Taken,
@@ -342,7 +342,7 @@ impl Bridge {
         }
     }
 
-    /// The error says what to answer, and whether the connection stays for the next caller.
+    /// On failure, returns the reply for the caller and whether the connection goes back to the accept queue.
     fn try_give(
         &mut self,
         call: &Notification,
@@ -373,7 +373,7 @@ impl Bridge {
         }
         let early = self.copy_received(&mut socket);
         let close_on_exec = flags & libc::SOCK_CLOEXEC != 0;
-        // From the answer on, a scan of the job's descriptors must recognise this one.
+        // Register the inode first: once the call returns, a scan of the job's fds must recognise this socket.
         self.by_inode.insert(inode, key);
         let number =
             self.listener.respond_with_descriptor(call.id, theirs.as_fd(), close_on_exec).map_err(|error| {
@@ -390,9 +390,9 @@ impl Bridge {
         Ok(())
     }
 
-    /// Copies what a connection has received so far into its pair, and returns how much. So a program that reads or
-    /// polls right after accept finds the data, and needn't be woken for it. The stack keeps the bytes until the
-    /// program is known to have the pair.
+    /// Copies the data that a connection has already received into its pair, and returns the length. A program that
+    /// reads or polls right after accept then finds the data without another wake-up. The stack keeps the data until
+    /// the fd is installed in the program.
     fn copy_received(&mut self, socket: &mut Socket) -> usize {
         let Phase::Connected { id, end, .. } = &mut socket.phase else {
             return 0;

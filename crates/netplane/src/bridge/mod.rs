@@ -1,18 +1,18 @@
-//! The bridge: gives unmodified programs sockets whose TCP runs in the stack.
+//! The bridge gives unmodified programs sockets whose TCP runs in the user-space stack.
 //!
-//! A program's socket is one end of a Unix socket pair, and the bridge holds the other. So all calls that move bytes or
-//! wait for them are the kernel's own. Calls that a Unix socket would answer wrongly arrive as seccomp notifications,
-//! and the bridge answers them as Linux does for TCP. Before a socket connects or accepts, the program has a TCP socket
-//! of the kernel in its place.
+//! A program's socket is one end of a Unix socket pair (the *program's end*), and the bridge holds the other (*our
+//! end*). Reads, writes and polls therefore run in the kernel. Syscalls for which a Unix socket behaves differently
+//! from TCP arrive as seccomp notifications, and the bridge emulates them. Until a socket connects or accepts, the
+//! program holds a kernel TCP socket (a *native socket*) instead of the pair's end.
 //!
-//! * `notify`: receives calls, finds their sockets, and answers.
-//! * `listen`, `connect`, `options`: the calls by subject; `sockaddr`, `info` and `abi`: their data in a program's memory.
-//! * `socket_level`: options of `SOL_SOCKET`; `recorded`: those among them that have no effect.
-//! * `native`: what a program has before it connects or accepts; `pending`: errors that wait there; `closes`: which are closed.
-//! * `peek`: calls that look at more than has come.
-//! * `stream`: bytes, ends of file and resets between pair and stack.
-//! * `socket`: one socket and its phases; `processes`: descriptors in the job's processes.
-//! * `image`: freeze and thaw.
+//! * `notify` receives and dispatches syscalls; `listen`, `connect`, `peek` and `options` emulate them.
+//! * `socket_level` handles `SOL_SOCKET` options, and `recorded` those among them that have no effect.
+//! * `abi`, `sockaddr` and `info` define the constants and structures of the socket API.
+//! * `native`, `pending_error` and `close_detection` manage native sockets.
+//! * `stream` copies data, EOF and resets between pair and stack; `zero_copy` avoids one copy for bulk data.
+//! * `socket` is the state of one socket; `processes` and `keys` locate sockets among the job's fds.
+//! * `packet_sockets` tracks whether the job has packet or raw sockets.
+//! * `image`, `queued_data` and `pair_pool` implement freeze and thaw.
 
 pub(super) mod abi;
 mod close_detection;
@@ -61,16 +61,16 @@ pub use image::BridgeImage;
 pub(super) use image::SocketImage;
 pub use keys::DescriptorKeys;
 
-/// The buffer of a pair, in each direction. The kernel counts its own bookkeeping in, so about half of it is payload.
-/// Memory is used only while bytes wait. A pair begins with the kernel's default (`net.core.wmem_default`) and grows to
-/// this once that has been full.
+/// Maximum buffer size of a pair in each direction. It includes the kernel's overhead, so about half is payload. Memory
+/// is used only while data is queued. A pair starts with `net.core.wmem_default` and grows to this size after it has
+/// been full once.
 const PAIR_BUFFER: usize = 512 << 10;
-/// Ended sockets that are still remembered, see [`Phase::Gone`].
+/// Maximum number of terminated sockets that are remembered; see [`Phase::Gone`].
 const GONE_MAX: usize = 4096;
-/// Sockets served in one go before the pump looks at packets again.
+/// Maximum number of sockets served before the pump reads packets again.
 pub(super) const SOCKETS_PER_ROUND: usize = 1024;
 
-/// The two ends of a socket, whose kernel sockets belong to the network namespace of the thread that makes them.
+/// A Unix socket pair. It belongs to the network namespace of the thread that created it.
 pub(super) struct Pair {
     pub(super) ours: OwnedFd,
     pub(super) theirs: OwnedFd,
@@ -86,9 +86,8 @@ impl Pair {
     }
 }
 
-/// The events for which our end of a pair is watched. Room to write isn't among them: each read by the program would
-/// cause an event, and often a wake-up, for each request of a connection that never lacks room.
-/// [`socket::End::watch_for_room`] adds it.
+/// The epoll events watched on our end of a pair. EPOLLOUT is omitted because each read by the program would cause an
+/// event, and often a wake-up, even if the pair is never full. [`socket::End::watch_for_room`] adds it on demand.
 const WATCHED: Interest = Interest::IN.union(Interest::READ_HANG_UP).union(Interest::EDGE);
 
 /// Adds our end of a socket's pair to the epoll instance.
@@ -96,12 +95,12 @@ pub(super) fn watch(epoll: &Epoll, key: SocketKey, ours: &OwnedFd) -> io::Result
     epoll.add(ours.as_fd(), key.0, WATCHED)
 }
 
-/// A program asked for a queue of requests in the kernel (io_uring, or native asynchronous I/O), and got ENOSYS.
+/// A program's attempt to set up io_uring or Linux AIO, which failed with ENOSYS.
 #[derive(Debug, Clone, Copy)]
 pub struct RefusedAsyncIo {
-    /// What it asked for.
+    /// The name of the interface.
     pub name: &'static str,
-    /// When.
+    /// The time of the attempt.
     pub at: std::time::Instant,
 }
 
@@ -117,31 +116,31 @@ pub(super) struct Bridge {
     next_key: u64,
     /// Bytes read from pairs since the last [`Bridge::take_pulled`].
     pulled: usize,
-    /// Sockets with pages on loan.
+    /// Sockets whose pairs hold zero-copy pages.
     zero_copy_sockets: Vec<SocketKey>,
-    /// A program splices pages out of its sockets, and may keep them longer than the kernel says: nothing is lent any
-    /// more.
+    /// Zero-copy is disabled because a program has spliced from a socket, so pages may stay in use after they leave the
+    /// pair.
     spliced: bool,
-    /// Sockets to serve, each once.
+    /// Sockets that need service, without duplicates.
     queue: VecDeque<SocketKey>,
     queued: FxHashSet<SocketKey>,
     /// Connections to reset once their queued bytes have been sent.
     resets: Vec<SocketId>,
     /// The sockets in [`Phase::Gone`], oldest first.
     gone: VecDeque<SocketKey>,
-    /// Deadlines of held calls: the time, the socket and the call.
+    /// Deadlines of blocked calls, as (time, socket, notification ID).
     deadlines: BTreeSet<(Instant, SocketKey, u64)>,
-    /// Held calls that are to show more than has come.
+    /// MSG_PEEK | MSG_WAITALL calls that are blocked until more data arrives.
     pending_peeks: Vec<peek::PendingPeek>,
     processes: Processes,
-    /// `None`: closed ones can't be found, and programs get the pair's end at once.
+    /// `None` if closes can't be detected (no /proc). Programs then get the pair's end immediately.
     natives: Option<Natives>,
-    /// Whether the job's packet sockets are to see the stack's packets.
+    /// Tracks whether the stack's packets must be mirrored to the job's packet sockets.
     pub(super) packet_sockets: PacketSocketTracker,
-    /// The images of sockets that the target of a move got before the freeze.
+    /// Images of the sockets that were sent to the target during pre-copy.
     precopied: FxHashMap<SocketKey, SocketImage>,
     refused_async_io: Option<RefusedAsyncIo>,
-    /// Calls of landlock_restrict_self(2).
+    /// Number of landlock_restrict_self(2) calls by the job.
     pub(super) landlock_calls: u64,
 }
 
@@ -185,12 +184,12 @@ impl Bridge {
         &self.listener
     }
 
-    /// Sets the time of everything that follows.
+    /// Sets the current time for subsequent calls.
     pub(super) fn set_now(&mut self, now: Instant) {
         self.now = now;
     }
 
-    /// Notes an event of our end of a pair.
+    /// Records an epoll event on our end of a pair.
     pub(super) fn handle_event(&mut self, key: SocketKey, ready: Interest) {
         if key == close_detection::CLOSE_TOKEN {
             self.sweep_soon();
@@ -226,7 +225,7 @@ impl Bridge {
         }
     }
 
-    /// Whether sockets are still to be served.
+    /// Whether any socket needs service.
     pub(super) fn has_work(&mut self) -> bool {
         self.note_changes();
         !self.queue.is_empty()
@@ -250,7 +249,7 @@ impl Bridge {
         }
     }
 
-    /// Bytes that programs have written since this was last asked.
+    /// Returns and resets the number of bytes read from the pairs.
     pub(super) fn take_pulled(&mut self) -> usize {
         std::mem::take(&mut self.pulled)
     }
@@ -269,7 +268,7 @@ impl Bridge {
             return;
         };
         if socket.id().is_some_and(|id| !self.stack.is_settled(id)) {
-            // The rest of its state arrives as a change.
+            // The home node hasn't sent this socket's state yet. The socket is queued again when it arrives.
             return;
         }
         match &socket.phase {
@@ -285,7 +284,7 @@ impl Bridge {
         }
     }
 
-    /// Resets the connections whose last bytes are out; true when there were any.
+    /// Resets the connections whose reset was deferred until their data was sent. Returns whether there were any.
     pub(super) fn finish_resets(&mut self) -> bool {
         let any = !self.resets.is_empty();
         for id in self.resets.drain(..) {
@@ -294,19 +293,19 @@ impl Bridge {
         any
     }
 
-    /// A pair for a program: our end, and the program's with its inode.
+    /// Creates a socket pair. Returns our end, the program's end, and the inode of the program's end.
     fn make_pair(&self, nonblocking: bool) -> io::Result<(OwnedFd, OwnedFd, u64)> {
         let Pair { ours, theirs, inode } = Pair::new(nonblocking)?;
         Ok((ours, theirs, inode))
     }
 
-    /// How many sockets the job has had.
+    /// Number of sockets that the job has created so far.
     pub(super) fn sockets_made(&self) -> u64 {
         self.next_key
     }
 
-    /// The number of the stack for the network namespace that a thread is in. `None`: that has other devices than its loopback device, and so
-    /// what the kernel's own sockets reach there.
+    /// Returns the number of the stack that serves the thread's network namespace, creating it if needed. Returns
+    /// `None` for a nested namespace with interfaces other than loopback, which is left to the kernel's TCP.
     fn stack_for(&mut self, thread: i32) -> Result<Option<u8>, i32> {
         let Some(network) = self.processes.own_network(thread) else { return Ok(Some(0)) };
         if let Some(number) = self.stack.number_of(network) {
@@ -324,7 +323,7 @@ impl Bridge {
         })
     }
 
-    /// Finds the namespaces of stacks that have moved here: those of the processes with their sockets.
+    /// After a migration, finds the network namespace of each nested stack through the processes that hold its sockets.
     fn place_stacks(&mut self) {
         let unplaced = self.stack.unplaced();
         if unplaced.is_empty() {
@@ -353,7 +352,7 @@ impl Bridge {
         watch(&self.epoll, key, ours)
     }
 
-    /// Makes room for so many sockets.
+    /// Reserves capacity for `count` more sockets.
     fn reserve(&mut self, count: usize) {
         self.sockets.reserve(count);
         self.by_id.reserve(count);
@@ -383,7 +382,7 @@ impl Bridge {
         Some(socket)
     }
 
-    /// The program closed a socket that isn't connected.
+    /// Handles the last close of a socket that isn't connected.
     fn close(&mut self, key: SocketKey) {
         let Some(socket) = self.remove(key) else {
             return;
@@ -398,7 +397,7 @@ impl Bridge {
         }
     }
 
-    /// Closes our end of the pair, and remembers how the socket ended. The caller closes the stack's socket.
+    /// Closes our end of the pair and records how the socket terminated. The caller closes the stack's socket.
     fn set_gone(&mut self, key: SocketKey, ended: socket::Ended) {
         let Some(socket) = self.sockets.get_mut(&key) else {
             return;
@@ -424,7 +423,7 @@ impl Bridge {
         }
     }
 
-    /// A duplicate of the program's end, wherever in the job it is open. `None` when no process has it.
+    /// Duplicates the program's end from any process of the job. Returns `None` if no process has it open.
     fn program_end(&mut self, key: SocketKey) -> Option<OwnedFd> {
         let socket = self.sockets.get(&key)?;
         if let Some(native) = &socket.native {
@@ -434,7 +433,7 @@ impl Bridge {
         if let Some(end) = socket.seen_at.and_then(|place| self.duplicate_checked(place, inode)) {
             return Some(end);
         }
-        // All descriptors found are noted, so that the next search needs no scan.
+        // Cache the location of every socket found, so that the next search needs no scan.
         for (inode, place) in self.processes.scan() {
             if let Some(socket) = self.by_inode.open(inode).and_then(|key| self.sockets.get_mut(&key)) {
                 socket.seen_at = Some(place);
@@ -449,7 +448,7 @@ impl Bridge {
         (unix::inode(end.as_fd()).ok()? == inode).then_some(end)
     }
 
-    /// The addresses of a socket.
+    /// The local and remote address of a socket.
     fn endpoints(&self, socket: &Socket) -> (Option<SocketAddr>, Option<SocketAddr>) {
         match &socket.phase {
             Phase::Gone { local, .. } => (*local, None),
@@ -457,7 +456,7 @@ impl Bridge {
         }
     }
 
-    /// All sockets, for inspection: those of the programs, then those that wait to be accepted or outlive their program.
+    /// Describes all sockets: first those that programs hold, then unaccepted and orphaned connections.
     pub(super) fn describe(&mut self) -> Vec<SocketDescription> {
         self.stack.refresh_all();
         let mut held: Vec<_> = self.sockets.iter().collect();
@@ -489,10 +488,10 @@ impl Bridge {
         SocketDescription { state, receive_queue, send_queue, tcp, ..SocketDescription::closed(local, remote) }
     }
 
-    /// Whether no bytes remain to be sent. The job has ended.
+    /// Whether all data has been sent and acknowledged. Call this only after the job has exited.
     pub(super) fn is_quiet(&mut self) -> bool {
         self.sweep();
-        // A socket that its program closed is still here while its bytes wait for room in the stack.
+        // A closed socket stays in the map while its data waits for space in the stack.
         let leaving = |socket: &Socket| socket.end().is_some_and(|end| end.hung_up);
         if !self.queue.is_empty() || !self.resets.is_empty() || self.sockets.values().any(leaving) {
             return false;
@@ -503,7 +502,7 @@ impl Bridge {
         }
     }
 
-    /// The stack's sockets that the programs have.
+    /// The IDs of the stack's sockets that programs hold.
     pub(super) fn ids(&self) -> Vec<SocketId> {
         let returned = self.sockets.values().flat_map(|socket| match &socket.phase {
             Phase::Listening { listener, .. } => listener.returned.iter().copied().collect(),
@@ -512,7 +511,7 @@ impl Bridge {
         self.by_id.keys().copied().chain(returned).collect()
     }
 
-    /// The processes have left this node; their sockets continue without a pair here.
+    /// Drops all pairs after the processes have migrated away. The sockets stay in the stack.
     pub(super) fn leave(&mut self) {
         self.sockets.clear();
         self.by_inode = DescriptorKeys::default();
@@ -524,7 +523,7 @@ impl Bridge {
         self.deadlines.clear();
     }
 
-    /// The key of each program's end by inode.
+    /// The map from the inode of each program's end to its socket key.
     pub(super) fn descriptor_keys(&self) -> DescriptorKeys {
         self.by_inode.clone()
     }

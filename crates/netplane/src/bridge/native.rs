@@ -1,21 +1,21 @@
-//! Kernel TCP sockets, in place of the pair's end until a socket connects or accepts.
+//! Native sockets: kernel TCP sockets that a program holds instead of the pair's end until it connects or accepts.
 //!
-//! A new, bound or listening TCP socket shows states and errors (ENOTCONN, EPIPE with its signal, POLLHUP) that no Unix
-//! socket shows. So a program first gets a TCP socket of the job's network namespace, which no packet ever reaches,
-//! while the bridge keeps the program's end of the pair. At connect(2), or at an accept(2) that gets a connection or
-//! waits for one, that end replaces the *native* socket: in the caller's process, under the same numbers and in the
-//! same epoll instances.
+//! A new, bound or listening TCP socket has states and errors (ENOTCONN, EPIPE with SIGPIPE, POLLHUP) that a Unix
+//! socket can't reproduce. A program therefore first gets a TCP socket of the job's network namespace, which no
+//! external packet reaches, while the bridge keeps the program's end of the pair. On connect(2), or on an accept(2)
+//! that returns a connection or blocks, that end replaces the native socket in the caller's process, under the same fd
+//! numbers and in the same epoll instances.
 //!
-//! * Another process that has the native socket gets the pair's end at its own next call that needs the pair.
-//! * As long as the native socket is open anywhere, the bridge keeps the program's end, so that the last close of
-//!   either shows as the pair's hang-up. [`super::close_detection`] finds the native sockets that are closed.
-//! * A native listener is readable while a connection over `lo` waits in it. Such a connection costs ten times what a
-//!   byte in a pair does. So once a process has the pair, processes with the native listener are woken only for
-//!   connections that nobody accepts.
-//! * A process whose epoll instances watch much gets the pair's end at once: such programs often register a socket
-//!   before they connect it, and to copy the registration, everything that the instance watches has to be read. Every process
-//!   gets that end at once while the job makes hundreds of sockets a second. If a program then asks an unconnected
-//!   socket for its peer, it is probably testing for a connection, and gets the native socket.
+//! * Other processes that share the native socket get the pair's end at their own next call that needs it.
+//! * While the native socket is open anywhere, the bridge keeps the program's end, so that the last close of either
+//!   shows as a hang-up on the pair. [`super::close_detection`] detects closed native sockets.
+//! * A native listener is made readable by a connection over `lo`, which costs ten times as much as a byte in a pair.
+//!   Once any process has the pair, processes with the native listener are therefore woken only for connections that
+//!   stay unaccepted.
+//! * A process with many epoll registrations gets the pair's end immediately. Such programs often register a socket
+//!   before connecting it, and copying that registration requires reading all of them. Every process gets the pair's
+//!   end immediately while the job creates hundreds of sockets per second. If a program then calls getpeername(2) on an
+//!   unconnected socket, it is probably testing for a connection, and gets a native socket.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -38,17 +38,17 @@ use super::pending_error::inject_error;
 use super::sockaddr::Family;
 use super::socket::{Ended, Native, Phase, Socket};
 
-/// Stands in a deadline in place of a held call: the processes with the native listener have to be woken.
+/// Used in place of a notification ID in a deadline, to mean: wake the processes that hold the native listener.
 pub(super) const WAKE_NATIVE: u64 = 0;
-/// How long a connection waits for the processes that accept already, before the others are woken. The time doubles, up
-/// to the maximum, while none of the others accepts: the parent of a server's processes may never do so.
+/// How long a connection may stay unaccepted before the processes that hold the native listener are woken. The delay
+/// doubles, up to [`WAKE_DELAY_MAX`], while none of them accepts: the parent of a pre-fork server may never do so.
 const WAKE_DELAY: Duration = Duration::from_millis(10);
 const WAKE_DELAY_MAX: Duration = Duration::from_millis(160);
-/// After so many sockets within [`WINDOW`], the next get the pair's end at once: making a native socket first adds
-/// nearly half to the cost of a connect.
+/// After this many new sockets within [`WINDOW`], native sockets are skipped, because creating one adds nearly 50% to
+/// the cost of a connect.
 const MANY: u32 = 64;
 const WINDOW: Duration = Duration::from_millis(100);
-/// Connections that a native listener holds; there is never more than one.
+/// Backlog of a native listener. It never holds more than one connection.
 const BACKLOG: i32 = 8;
 
 /// See [`Native`].
@@ -61,9 +61,9 @@ pub(super) struct NativeImage {
 /// The native sockets of the job.
 pub(super) struct Natives {
     pub(super) closes: CloseDetector,
-    /// The sockets that the native sockets stand for.
+    /// Maps the key of each native socket to the key of the bridge socket that it represents.
     by_key: FxHashMap<SocketKey, SocketKey>,
-    /// When the present window began, and how many sockets were made in it and in the one before.
+    /// The start of the current window, and the number of sockets created in it and in the previous one.
     counted: (Instant, u32, u32),
 }
 
@@ -72,7 +72,7 @@ impl Natives {
         Ok(Natives { closes: CloseDetector::new()?, by_key: FxHashMap::default(), counted: (Instant::ZERO, 0, 0) })
     }
 
-    /// Counts a new socket, and says whether there are many.
+    /// Counts a new socket, and returns whether the creation rate exceeds [`MANY`] per [`WINDOW`].
     pub(super) fn are_many(&mut self, now: Instant) -> bool {
         let (begun, count, before) = &mut self.counted;
         let since = now.since(*begun);
@@ -84,7 +84,7 @@ impl Natives {
         (*count).max(*before) > MANY
     }
 
-    /// The socket that a native one stands for.
+    /// The key of the bridge socket that a native socket represents.
     pub(super) fn owner(&self, native: SocketKey) -> Option<SocketKey> {
         self.by_key.get(&native).copied()
     }
@@ -95,8 +95,8 @@ impl Natives {
 }
 
 impl Bridge {
-    /// Makes the native socket of a socket, and keeps `pair_end`, the program's end of its pair. Returns `pair_end` as
-    /// the error when there can't be a native socket.
+    /// Creates the native socket for `key`, and keeps `pair_end`, the program's end of its pair. If that is impossible,
+    /// returns `pair_end` as the error.
     pub(super) fn make_native(
         &mut self,
         key: SocketKey,
@@ -151,7 +151,7 @@ impl Bridge {
             socket.options.apply(end.as_fd());
             socket.native = Some(Box::new(native));
             if is_left {
-                // From now on the kernel has it, and tells it once.
+                // The error is now pending in the kernel, which reports it once.
                 socket.error = None;
             }
         }
@@ -159,7 +159,7 @@ impl Bridge {
         Ok(end)
     }
 
-    /// The program shuts both halves of a connected socket: from then on [`Bridge::has_closed`] knows of its close.
+    /// Starts watching a socket after shutdown in both directions, so that [`Bridge::has_closed`] can detect its close.
     pub(super) fn watch_for_close(&self, key: SocketKey, end: BorrowedFd<'_>) {
         let watched = self.natives.as_ref().map(|natives| natives.closes.watch(key, end));
         if let Some(Err(error)) = watched {
@@ -184,7 +184,7 @@ impl Bridge {
         native.is_some_and(|native| unix::inode(end.as_fd()).is_ok_and(|inode| inode == native.inode))
     }
 
-    /// A call is about to use the pair: if its process has the native socket, the pair's end takes its place.
+    /// Replaces the native socket with the pair's end in the caller's process, if it still holds the native one.
     pub(super) fn enter_pair(&mut self, call: &Notification, key: SocketKey, end: OwnedFd) -> Result<OwnedFd, i32> {
         if !self.is_native(key, &end) {
             if call.number == libc::SYS_connect {
@@ -233,7 +233,7 @@ impl Bridge {
         };
         let is_unconnected = match phase {
             Phase::Idle { .. } | Phase::Listening { .. } => true,
-            // Some programs ask a socket that failed to connect for its peer, and then read to learn the reason.
+            // Some programs call getpeername(2) after a failed connect, and then read to get the errno.
             Phase::Gone { ended: Ended::Failed, .. } => *error == Some(libc::ECONNREFUSED),
             Phase::Gone { ended, .. } => *ended == Ended::NotConnected,
             Phase::Connecting { .. } | Phase::Connected { .. } => false,
@@ -255,8 +255,8 @@ impl Bridge {
         self.signal_native(key);
     }
 
-    /// Replaces these descriptors of the caller's process, which are duplicates of `former`, by `new`, also in epoll
-    /// instances.
+    /// Replaces the fds `numbers` of the caller's process, which refer to `former`, with `new`. Also updates their
+    /// epoll registrations.
     pub(super) fn replace(
         &mut self,
         call: &Notification,
@@ -308,7 +308,7 @@ impl Bridge {
         }
     }
 
-    /// Makes a native listener readable while connections wait, and no longer.
+    /// Makes a native listener readable if and only if connections are pending.
     pub(super) fn signal_native(&mut self, key: SocketKey) {
         let now = self.now;
         let waits = self.waiting_connections(key) > 0;
@@ -331,12 +331,12 @@ impl Bridge {
         }
     }
 
-    /// No process has accepted a connection for a while: wakes the processes that have the native listener.
+    /// Wakes the processes that hold the native listener, after a connection has stayed unaccepted for the wake delay.
     pub(super) fn wake_native_listeners(&mut self, key: SocketKey) {
         if self.waiting_connections(key) == 0 {
             return;
         }
-        // Only a new connection wakes processes that didn't respond to the last one.
+        // Reconnect, because only a new edge wakes processes that ignored the previous one.
         self.hang_up(key);
         if let Some(Socket { native: Some(native), family, .. }) = self.sockets.get_mut(&key) {
             native.wake_delay = (native.wake_delay * 2).min(WAKE_DELAY_MAX);
@@ -345,7 +345,7 @@ impl Bridge {
         self.signal_native(key);
     }
 
-    /// Makes a native listener readable for good, so that its processes find that calls fail.
+    /// Makes a native listener permanently readable, so that its processes call accept and see the error.
     pub(super) fn fail_native(&mut self, key: SocketKey) {
         if let Some(Socket { native: Some(native), family, .. }) = self.sockets.get_mut(&key)
             && native.wake_connection.is_none()
@@ -361,7 +361,7 @@ impl Bridge {
             return;
         }
         if let Some(end) = self.native_end(key) {
-            // The program's descriptor may be a blocking one, so accept only what is there.
+            // The program's fd may be blocking, so poll before each accept.
             while fd::readiness(end.as_fd(), libc::POLLIN).is_ok_and(|ready| ready & libc::POLLIN != 0) {
                 if socket::accept(end.as_fd()).is_err() {
                     return;
@@ -370,7 +370,7 @@ impl Bridge {
         }
     }
 
-    /// A duplicate of the native socket, wherever in the job it is open.
+    /// Duplicates the native socket from any process of the job.
     pub(super) fn native_end(&mut self, key: SocketKey) -> Option<OwnedFd> {
         let native = self.sockets.get(&key)?.native.as_ref()?;
         let (inode, seen_at) = (native.inode, native.seen_at);
@@ -382,7 +382,7 @@ impl Bridge {
         self.duplicate_checked(place, inode)
     }
 
-    /// Notes where a native socket was seen.
+    /// Caches the (PID, fd) at which a native socket was seen.
     pub(super) fn note_native(&mut self, key: SocketKey, place: (i32, RawFd)) {
         if let Some(native) = self.sockets.get_mut(&key).and_then(|socket| socket.native.as_mut()) {
             native.seen_at = Some(place);
@@ -393,12 +393,12 @@ impl Bridge {
         self.natives.iter_mut().for_each(|natives| natives.closes.sweep_within(self.now, SWEEP_INTERVAL_MIN));
     }
 
-    /// Sweeps if that is due, and sets the next time if a peer may be waiting for a close.
+    /// Runs a sweep if one is due, and schedules another if a peer may be waiting for a close.
     pub(super) fn sweep_if_due(&mut self) {
         let Some(pause) = self.natives.as_mut().and_then(|natives| natives.closes.take_due(self.now)) else { return };
         self.sweep();
         let Some(natives) = &mut self.natives else { return };
-        // SYNs arrive where the stack is.
+        // With a home-routed stack, SYNs arrive on the home node and can't trigger a sweep here.
         let sees_syns = self.stack.as_remote().is_none();
         let is_awaited =
             |socket: &Socket| !sees_syns || matches!(socket.phase, Phase::Connecting { .. } | Phase::Connected { .. });
@@ -407,7 +407,7 @@ impl Bridge {
         }
     }
 
-    /// A SYN has come, which a closed listener must not answer.
+    /// Sweeps before a SYN is handled, so that a closed listener doesn't accept it. Rate-limited.
     pub(crate) fn sweep_for_syn(&mut self) {
         if let Some(Natives { closes, by_key, .. }) = &mut self.natives
             && !by_key.is_empty()
@@ -417,7 +417,7 @@ impl Bridge {
         }
     }
 
-    /// Sweeps if a socket with this port has a native one.
+    /// Sweeps if a socket bound to `port` has a native socket.
     pub(super) fn sweep_for_port(&mut self, port: u16) {
         let keys = self.natives.iter().flat_map(|natives| natives.by_key.values());
         if keys.filter_map(|key| self.endpoints(self.sockets.get(key)?).0).any(|local| local.port() == port) {
@@ -425,7 +425,7 @@ impl Bridge {
         }
     }
 
-    /// Lets go of the native sockets that no process has any more.
+    /// Releases the native sockets that no process has open.
     pub(crate) fn sweep(&mut self) {
         let Some(natives) = self.natives.as_ref().filter(|natives| !natives.by_key.is_empty()) else { return };
         let Ok(open) = natives.closes.open_keys() else { return };
@@ -435,7 +435,7 @@ impl Bridge {
         }
     }
 
-    /// A native socket was closed everywhere. That closes the socket, unless a process has the pair.
+    /// Handles the last close of a native socket. This closes the bridge socket too, unless a process has the pair.
     fn lose_native(&mut self, key: SocketKey) {
         let native = self.sockets.get(&key).and_then(|socket| socket.native.as_ref());
         let is_closed = native.is_some_and(|native| !native.replaced);
@@ -443,7 +443,7 @@ impl Bridge {
         if is_closed {
             return self.close(key);
         }
-        // The event of the pair's hang-up would come too late for whoever has asked for the sweep.
+        // Check for a hang-up now: its epoll event would arrive too late for the call that triggered the sweep.
         let end = self.sockets.get(&key).and_then(Socket::end);
         if end.is_some_and(|end| fd::readiness(end.fd.as_fd(), 0).is_ok_and(|ready| ready & libc::POLLHUP != 0)) {
             self.handle_event(key, Interest::HANG_UP);
@@ -476,7 +476,8 @@ impl Native {
         (!self.replaced).then_some(self.inode)
     }
 
-    /// Connects to the native listener, which makes it readable. Its close resets the connection, which `epoll` then reports.
+    /// Connects to the native listener to make it readable. Closing the listener resets this connection, which `epoll`
+    /// reports.
     fn make_readable(&mut self, family: Family, epoll: &Epoll) {
         let loopback = match family {
             Family::V4 => IpAddr::V4(Ipv4Addr::LOCALHOST),
@@ -485,7 +486,7 @@ impl Native {
         let address = family.encode(SocketAddr::new(loopback, self.port));
         let call = || {
             let wake_connection = socket::socket(family.number(), libc::SOCK_STREAM | libc::SOCK_NONBLOCK, 0)?;
-            // With these values (l_onoff, l_linger) its close is a reset, which leaves no TIME-WAIT.
+            // l_onoff = 1, l_linger = 0: close sends a reset and leaves no TIME-WAIT.
             socket::set_option(wake_connection.as_fd(), libc::SOL_SOCKET, libc::SO_LINGER, &[1, 0, 0, 0, 0, 0, 0, 0])?;
             match socket::connect(wake_connection.as_fd(), &address) {
                 Err(error) if !matches!(error.raw_os_error(), Some(libc::EINPROGRESS | libc::ECONNREFUSED)) => {
@@ -501,7 +502,7 @@ impl Native {
     }
 }
 
-/// Copies the state that belongs to an open file and not to its socket.
+/// Copies the state of the open file description: status flags, and the owner and signal for async I/O.
 fn copy_state(from: BorrowedFd<'_>, to: BorrowedFd<'_>) -> io::Result<()> {
     if let Some(owner) = fd::io_owner(from)? {
         fd::set_io_owner(to, owner)?;

@@ -1,4 +1,4 @@
-//! Receives the system calls that the filter passes on, finds their sockets, and answers.
+//! Receives the syscalls that the seccomp filter intercepts, finds their sockets, and replies.
 
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd, RawFd};
@@ -14,13 +14,13 @@ use super::socket::{End, Ended, Phase, Socket, Undelivered};
 use super::{Bridge, RefusedAsyncIo, abi, errno};
 use api::sockets::SocketKey;
 
-/// What becomes of a call.
+/// The reply to an intercepted syscall.
 pub(super) enum Reply {
-    /// The call returns this.
+    /// Return this value or errno to the caller.
     Done(Result<i64, i32>),
-    /// The kernel runs the call.
+    /// Let the kernel execute the syscall.
     Proceed,
-    /// The call has been answered already, or is held.
+    /// Send no reply now: one was already sent, or the caller stays blocked.
     Taken,
 }
 
@@ -30,20 +30,20 @@ impl From<Result<(), i32>> for Reply {
     }
 }
 
-/// Bits of socket(2)'s type and accept4(2)'s flags.
+/// The flags allowed in the type of socket(2) and in accept4(2).
 const TYPE_FLAGS: i32 = libc::SOCK_NONBLOCK | libc::SOCK_CLOEXEC;
-/// Ports below need a capability (`net.ipv4.ip_unprivileged_port_start`).
+/// Binding a lower port requires CAP_NET_BIND_SERVICE (`net.ipv4.ip_unprivileged_port_start`).
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 /// `CAP_NET_BIND_SERVICE`
 const CAP_NET_BIND_SERVICE: u32 = 10;
 
-/// An argument that the kernel takes as an int.
+/// Truncates a syscall argument to an `int`, as the kernel does.
 pub(super) fn int(argument: u64) -> i32 {
     (argument as u32).cast_signed()
 }
 
 impl Bridge {
-    /// Receives and answers the call that has waited longest; the listener must be readable.
+    /// Receives and handles the oldest pending syscall. The seccomp listener must be readable.
     pub(crate) fn handle_next_call(&mut self) {
         match self.listener.receive() {
             Ok(Some(call)) => self.handle_call(&call),
@@ -98,15 +98,15 @@ impl Bridge {
             Some(lost) if lost.is_answer_to(call) => Reply::Done(lost.result),
             _ => self.dispatch(call, key, &end),
         };
-        // Close the duplicate before the answer: the program may close its own descriptor right after that, which must
-        // show as a hang-up.
+        // Close our duplicate before replying: the program may close its fd immediately, and that must show as a
+        // hang-up.
         drop(end);
         self.reply(call, Some(key), reply);
         self.enqueue(key);
     }
 
-    /// Whether a call needs the pair: it connects, gets a connection or waits for one, or another process has connected
-    /// the socket.
+    /// Whether a call needs the pair instead of the native socket: it connects, it accepts or would block in accept, or
+    /// another process has connected the socket.
     fn needs_pair(&self, call: &Notification, key: SocketKey, end: &OwnedFd) -> bool {
         let socket = self.sockets.get(&key).filter(|socket| socket.native.is_some());
         match (call.number, socket.map(|socket| &socket.phase)) {
@@ -149,7 +149,7 @@ impl Bridge {
             }
             libc::SYS_recvfrom | libc::SYS_recvmsg | libc::SYS_recvmmsg => {
                 let flags = int(if call.number == libc::SYS_recvmsg { call.args[2] } else { call.args[3] });
-                // No error is ever queued.
+                // The error queue is always empty.
                 let wants_errors = flags & libc::MSG_ERRQUEUE != 0;
                 if wants_errors { Reply::Done(Err(libc::EAGAIN)) } else { self.call_peek(call, key, end) }
             }
@@ -157,9 +157,8 @@ impl Bridge {
         }
     }
 
-    /// A call is about to move pages from one file into another. If the first is a socket of the bridge, these may be
-    /// lent pages, which are then in use without the socket's knowledge. So nothing more is lent, and the slots on loan
-    /// get new pages.
+    /// Handles splice(2) and sendfile(2). If the input is a bridge socket, zero-copy pages can leave the pair and stay
+    /// in use elsewhere. In that case zero-copy is disabled, and the slots in flight get new pages.
     fn note_splice(&mut self, call: &Notification) {
         if self.spliced {
             return;
@@ -168,7 +167,7 @@ impl Bridge {
         let end = self.processes.duplicate(call.thread, int(number));
         let is_ours = match end.and_then(|end| unix::inode(end.as_fd())) {
             Ok(inode) => self.by_inode.open(inode).is_some(),
-            // If the descriptor can't be examined, it may be such a socket.
+            // If the fd can't be inspected, assume that it is a bridge socket.
             Err(error) => error.raw_os_error() != Some(libc::EBADF),
         };
         if is_ours {
@@ -181,8 +180,8 @@ impl Bridge {
         }
     }
 
-    /// The socket that a call's first argument stands for, and a duplicate of the program's end. `None`: the descriptor
-    /// isn't a socket of the bridge.
+    /// Returns the socket that a call's first argument refers to, and a duplicate of that fd. Returns `None` if the fd
+    /// isn't a bridge socket.
     fn find(&mut self, call: &Notification) -> Option<(SocketKey, OwnedFd)> {
         let number: RawFd = int(call.args[0]);
         let end = self.processes.duplicate(call.thread, number).ok()?;
@@ -233,7 +232,7 @@ impl Bridge {
 
     fn read_into(&self, call: &Notification, address: u64, bytes: &mut [u8]) -> Result<(), i32> {
         seccomp::read_memory(call.thread, address, bytes).map_err(|_| libc::EFAULT)?;
-        // Between the notification and the read, the thread may have died and its number may have been reused.
+        // The thread may have died since the notification, and its TID may have been reused.
         if self.listener.is_valid(call.id) { Ok(()) } else { Err(libc::EINTR) }
     }
 
@@ -245,7 +244,7 @@ impl Bridge {
         seccomp::write_memory(call.thread, address, bytes).map_err(|_| libc::EFAULT)
     }
 
-    /// Writes as much of a value as the caller has room for, and its length, as calls with a value-result length do.
+    /// Writes a value-result argument: as much of `value` as fits in the caller's buffer, and then `length`.
     pub(super) fn write_sized(
         &self,
         call: &Notification,
@@ -254,7 +253,7 @@ impl Bridge {
         value: &[u8],
         length: usize,
     ) -> Result<(), i32> {
-        // The read has made sure that the caller still waits, so the write needs no check of its own.
+        // The read verifies that the notification is still valid, so the write needs no separate check.
         let room = usize::try_from(self.read_int(call, length_address)?).map_err(|_| libc::EINVAL)?;
         let length = i32::try_from(length).expect("values are short");
         let places = [(address, &value[..room.min(value.len())]), (length_address, &length.to_ne_bytes()[..])];
@@ -270,8 +269,7 @@ impl Bridge {
         family.decode(&bytes, purpose)
     }
 
-    /// `socket(AF_INET | AF_INET6, SOCK_STREAM | flags, 0 | IPPROTO_TCP)`; of the rest the filter reports packet and
-    /// raw sockets alone.
+    /// Emulates `socket(AF_INET | AF_INET6, SOCK_STREAM | flags, 0 | IPPROTO_TCP)`.
     fn call_socket(&mut self, call: &Notification) -> Reply {
         let family = if int(call.args[0]) == libc::AF_INET6 { Family::V6 } else { Family::V4 };
         let kind = int(call.args[1]);
@@ -332,7 +330,7 @@ impl Bridge {
             if ended != Ended::NotConnected
                 && let Some(native) = self.native_end(key)
             {
-                // It still shows that its connection has ended, and says that it isn't connected.
+                // Shut the native socket down, so that it still polls as hung up and reports ENOTCONN.
                 drop(unix::shutdown(native.as_fd(), Half::Both));
             }
         }
@@ -399,7 +397,7 @@ impl Bridge {
                 if socket.shut_read && socket.shut_write {
                     self.watch_for_close(key, end.as_fd());
                 }
-                // The kernel shuts the pair: what was written before stays in front of the end of file.
+                // Shut the pair down in the kernel, so that EOF follows the data written so far.
                 unix::shutdown(end.as_fd(), half).map_err(|error| error.raw_os_error().unwrap_or(libc::ENOTCONN))
             }
             Phase::Listening { .. } => {
@@ -409,14 +407,14 @@ impl Bridge {
                 }
                 Ok(())
             }
-            // Linux gives the attempt up.
+            // Linux aborts the connection attempt.
             Phase::Connecting { .. } => {
                 self.disconnect(key)?;
                 self.enter_native(call, key, end);
                 Ok(())
             }
             Phase::Gone { ended: Ended::Shut, .. } => Ok(()),
-            // The kernel gives the same answer, and its socket also shows the shutdown to reads and polls.
+            // Let the native socket produce the result, so that reads and polls also see the shutdown.
             Phase::Idle { .. } | Phase::Gone { .. } if is_native => {
                 unix::shutdown(end.as_fd(), half).map_err(|error| error.raw_os_error().unwrap_or(libc::ENOTCONN))
             }
@@ -428,7 +426,7 @@ impl Bridge {
         let Some(socket) = self.sockets.get(&key) else {
             return Reply::Proceed;
         };
-        // What fills the pair of a socket that is still connecting isn't the program's.
+        // Until the socket is connected, the pair holds filler bytes, which must not be counted.
         let connected = matches!(socket.phase, Phase::Connected { .. });
         let end = socket.end().filter(|_| connected);
         let waiting = end.map_or(0, |end| fd::bytes_waiting(end.fd.as_fd()).unwrap_or(0));
@@ -463,7 +461,7 @@ impl Bridge {
     }
 }
 
-/// The errno that a program gets when the shim itself lacks descriptors or memory.
+/// The errno that a program gets when the shim itself runs out of fds or memory.
 pub(super) fn resource_errno(error: &std::io::Error) -> i32 {
     match error.raw_os_error() {
         Some(libc::EMFILE | libc::ENFILE) => libc::ENFILE,
@@ -472,27 +470,27 @@ pub(super) fn resource_errno(error: &std::io::Error) -> i32 {
     }
 }
 
-/// The answer after a descriptor couldn't be put into the program's table.
+/// The reply to send when an fd couldn't be installed in the program.
 pub(super) fn refusal(error: &std::io::Error) -> Reply {
     match error.raw_os_error() {
-        // The call was cancelled; there is nobody to answer.
+        // The call was cancelled, so no reply is needed.
         Some(libc::ENOENT | libc::ESRCH | libc::EINTR) => Reply::Taken,
         Some(number) => Reply::Done(Err(number)),
         None => Reply::Done(Err(libc::ENOBUFS)),
     }
 }
 
-/// Whether a call of socket(2) makes a packet socket, in today's or in the obsolete way.
+/// Whether a socket(2) call creates a packet socket, with AF_PACKET or the obsolete SOCK_PACKET.
 fn is_packet_socket(call: &Notification) -> bool {
     int(call.args[0]) == libc::AF_PACKET || int(call.args[1]) & 0xf == abi::SOCK_PACKET
 }
 
-/// Whether a call of socket(2), which isn't for a packet socket, makes a raw one.
+/// Whether a socket(2) call creates a raw IP socket.
 fn is_raw_socket(call: &Notification) -> bool {
     !is_packet_socket(call) && int(call.args[1]) & 0xf == libc::SOCK_RAW
 }
 
-/// Whether the call has changed something that the same call, restarted, would stumble over.
+/// Whether the call has a side effect that would change its result if the kernel restarted it.
 fn has_lasting_effect(call: &Notification) -> bool {
     match call.number {
         libc::SYS_bind | libc::SYS_connect => true,

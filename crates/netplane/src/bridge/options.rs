@@ -1,8 +1,8 @@
-//! getsockopt(2) and setsockopt(2), as Linux answers them for TCP.
+//! Emulation of getsockopt(2) and setsockopt(2) for TCP sockets.
 //!
-//! Options of TCP and IP live in the stack; for the socket level see [`super::socket_level`]. Options that can have no effect here but
-//! that Linux accepts are remembered, so that what was set is what is read. The rest gets ENOPROTOOPT, as from a kernel that was built
-//! without them.
+//! TCP and IP options are stored in the stack; for `SOL_SOCKET` see [`super::socket_level`]. Options that Linux accepts
+//! but that have no effect here (*inert* options) are recorded, so that they can be read back. All others fail with
+//! ENOPROTOOPT, as on a kernel built without them.
 
 use std::os::fd::OwnedFd;
 use std::time::Duration;
@@ -27,7 +27,7 @@ const KEEP_COUNT_MAX: i32 = 127;
 const IPV6_AUTOFLOWLABEL: i32 = 70;
 const IPV6_MIN_MTU: i32 = 1280;
 
-/// Options with no effect here that Linux accepts, by level and name; all are ints.
+/// Options that are accepted and recorded but have no effect, by level and name. All are ints.
 const INERT: [(i32, i32); 28] = [
     (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER),
     (libc::IPPROTO_IP, libc::IP_RECVERR),
@@ -60,7 +60,7 @@ const INERT: [(i32, i32); 28] = [
     (libc::IPPROTO_IP, libc::IP_MULTICAST_LOOP),
 ];
 
-/// Linux's value of an inert option that was not set.
+/// Linux's default value of an inert option.
 fn fresh(level: i32, name: i32) -> i32 {
     match (level, name) {
         (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER) => libc::IP_PMTUDISC_WANT,
@@ -73,7 +73,7 @@ fn fresh(level: i32, name: i32) -> i32 {
     }
 }
 
-/// Whether Linux accepts this value of an inert option of a stream.
+/// Whether Linux accepts this value for an inert option on a TCP socket.
 fn accepts(level: i32, name: i32, value: i32) -> bool {
     match (level, name) {
         (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER) | (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER) => {
@@ -111,7 +111,7 @@ impl Bridge {
                 self.set_stack_option(key, TcpOption::Congestion(algorithm))?;
                 return Ok(Reply::Done(Ok(0)));
             }
-            // The kernel's TLS is optional: programs try it, and do without.
+            // Kernel TLS is unsupported. Programs that try it fall back to TLS in user space.
             (libc::IPPROTO_TCP, libc::TCP_ULP) => return Err(libc::ENOENT),
             _ => {}
         }
@@ -133,7 +133,7 @@ impl Bridge {
     }
 
     fn is_bound(&self, key: SocketKey) -> bool {
-        // With its connection a socket loses the port that it got for that.
+        // An ephemeral port is released when its connection terminates.
         let is_free = |socket: &Socket| matches!(socket.phase, Phase::Gone { .. }) && !socket.bound;
         self.sockets.get(&key).is_some_and(|socket| !is_free(socket) && self.endpoints(socket).0.is_some())
     }
@@ -143,7 +143,7 @@ impl Bridge {
         matches!(phase, Some(Phase::Listening { .. } | Phase::Connecting { .. } | Phase::Connected { .. }))
     }
 
-    /// Options of the IP levels may be given as a single byte.
+    /// Reads an int option. At level `IPPROTO_IP`, Linux also accepts a single byte.
     fn read_option_int(&self, call: &Notification, level: i32, length: usize) -> Result<i32, i32> {
         let ip = level == libc::IPPROTO_IP;
         match length {
@@ -233,7 +233,7 @@ impl Bridge {
             _ => socket.path_mtu,
         };
         match pmtu.ok_or(libc::ENOTCONN)? {
-            // The MTU of the loopback device, which IPv4 can't use up.
+            // Linux reports the loopback MTU of 65536 for IPv6, and caps it at 65535 for IPv4.
             65_535 if socket.family == Family::V6 => Ok(65_536),
             pmtu => Ok(i32::try_from(pmtu).unwrap_or(i32::MAX)),
         }
@@ -271,7 +271,7 @@ fn tcp_value(options: &TcpOptions, name: i32, mss: u32) -> Option<Value> {
     })
 }
 
-/// The stack's option for an int option, its range checked; `None` when the stack has no such option.
+/// Converts an int option to the stack's option and checks its range. Returns `None` if the stack has no such option.
 fn stack_option(level: i32, name: i32, value: i32) -> Result<Option<TcpOption>, i32> {
     let on = value != 0;
     let seconds = |range: std::ops::RangeInclusive<i32>| {
@@ -317,7 +317,7 @@ fn stack_option(level: i32, name: i32, value: i32) -> Result<Option<TcpOption>, 
     }))
 }
 
-/// Every option of a socket, to be set on another.
+/// Lists all options of a socket, so that they can be copied to another.
 pub(super) fn all(options: &TcpOptions) -> Vec<TcpOption> {
     let TcpOptions {
         nodelay,

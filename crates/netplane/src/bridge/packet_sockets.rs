@@ -1,37 +1,38 @@
-//! What the job's packet sockets (tcpdump, for example) and raw TCP sockets (`traceroute -T`) see of the stack's packets.
+//! Tracks whether the job has packet sockets (tcpdump) or raw TCP sockets (`traceroute -T`).
 //!
-//! The job's TCP never passes its `eth0`. While the job has such sockets, a copy of each packet that the stack handles is therefore put
-//! there, in a frame for another host: the job's kernel shows it to packet sockets and drops it. What raw sockets are to see as well is in a
-//! frame for everybody: the kernel's own TCP doesn't answer that. Only meanwhile may TCP packets leave that such sockets send.
+//! The job's TCP traffic never crosses its `eth0`. While such sockets exist, each packet of the stack is therefore
+//! mirrored to `eth0` in a frame addressed to another host, which the job's kernel shows to packet sockets and then
+//! drops. Packets for raw sockets are mirrored in a broadcast frame, which the kernel's TCP ignores. TCP packets may
+//! leave through `eth0` only while such sockets exist.
 //!
-//! The kernel reports nothing when the last such socket is closed. So the lists of them are looked at now and then.
+//! The kernel doesn't report when the last such socket is closed, so the socket lists in /proc are polled.
 
 use std::time::{Duration, Instant};
 
-/// The network files of the calling thread's namespace.
+/// The socket lists of the calling thread's network namespace.
 const FILES: &str = "/proc/thread-self/net";
-/// The same where `/proc` isn't ours: the job's init, which is in that namespace.
+/// Fallback if `/proc` belongs to the job's PID namespace: the lists of the job's init.
 const FILES_IN_JOB: &str = "/proc/1/net";
-/// How often the lists are looked at while there are such sockets.
+/// Polling interval while such sockets exist.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The job's sockets that see or send the stack's kind of packets.
+/// Whether the job has packet sockets or raw TCP sockets.
 #[derive(Debug, Default)]
 pub(crate) struct PacketSocketTracker {
-    /// When the lists are looked at next; `None`: the job has none.
+    /// The time of the next poll. `None` if the job has no such sockets.
     due: Option<Instant>,
-    /// There are raw sockets for TCP, or for packets with any header.
+    /// The job has raw sockets for IPPROTO_TCP or IPPROTO_RAW.
     raw: bool,
 }
 
 impl PacketSocketTracker {
-    /// The job is about to make a packet socket, or a raw one.
+    /// Records that the job is about to create a packet socket or a raw socket.
     pub(crate) fn expect(&mut self, is_raw: bool) {
         self.due = Some(Instant::now() + INTERVAL);
         self.raw |= is_raw;
     }
 
-    /// Looks whether there are any, in the network namespace of the calling thread.
+    /// Rereads the socket lists of the calling thread's network namespace.
     pub(crate) fn refresh(&mut self) {
         let read = |name: &str| {
             let list = |files| std::fs::read_to_string(format!("{files}/{name}"));
@@ -43,7 +44,7 @@ impl PacketSocketTracker {
         self.due = any.then(|| Instant::now() + INTERVAL);
     }
 
-    /// Whether packets are to be shown.
+    /// Whether the stack's packets must be mirrored.
     #[inline]
     pub(crate) fn any(&mut self) -> bool {
         if self.due.is_some_and(|due| due <= Instant::now()) {
@@ -52,13 +53,13 @@ impl PacketSocketTracker {
         self.due.is_some()
     }
 
-    /// Whether raw sockets are to see them, too.
+    /// Whether mirrored packets must reach raw sockets too.
     pub(crate) fn any_raw(&mut self) -> bool {
         self.any() && self.raw
     }
 }
 
-/// Whether a line like `   6: 00000000:0006 00000000:0000 07 ...` is of a socket for TCP, or for packets with any header.
+/// Whether a line of /proc/net/raw, like `6: 00000000:0006 00000000:0000 07 ...`, is for IPPROTO_TCP or IPPROTO_RAW.
 fn is_of_tcp(line: &str) -> bool {
     let protocol = line.split_whitespace().nth(1).and_then(|local| local.rsplit_once(':'));
     protocol.is_some_and(|(_, protocol)| ["0006", "00FF"].contains(&protocol))

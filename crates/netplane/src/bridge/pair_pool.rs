@@ -1,8 +1,7 @@
-//! Socket pairs made before they are needed.
+//! Socket pairs that a migration's target creates during pre-copy.
 //!
-//! Making a pair and adding it to the epoll instance costs many times what the rest of a socket's thaw costs. So the
-//! target of a move makes pairs for the source's sockets while the job still runs there, and the thaw uses those that
-//! exist.
+//! Creating a pair and adding it to the epoll instance costs many times more than the rest of a socket's thaw. So the
+//! target creates pairs for the source's sockets while the job still runs, and the thaw uses them where possible.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -12,10 +11,10 @@ use sys::fd::epoll::Epoll;
 
 use super::{Pair, SocketKey, watch};
 
-/// The part of the process's descriptor limit that is left for everything else.
+/// Number of fds below RLIMIT_NOFILE that the pool leaves for other uses.
 const DESCRIPTORS_FOR_OTHERS: usize = 1024;
 
-/// Pairs by the socket that they are for. `epoll` watches them already.
+/// Pre-created socket pairs by socket key, already registered with the future plane's epoll instance.
 #[derive(Debug)]
 pub struct SocketPairPool {
     pub(crate) epoll: Epoll,
@@ -24,7 +23,7 @@ pub struct SocketPairPool {
     room: usize,
 }
 
-/// Our end of a pair whose other end is in a process already.
+/// Our end of a pre-created pair whose other end is already installed in a process.
 #[derive(Debug)]
 pub(crate) struct Reserved {
     pub(crate) ours: OwnedFd,
@@ -33,7 +32,7 @@ pub(crate) struct Reserved {
 }
 
 impl SocketPairPool {
-    /// An empty stock, whose pairs will be made in this network namespace.
+    /// An empty pool that creates its pairs in this network namespace.
     ///
     /// # Errors
     /// As epoll_create1(2).
@@ -53,16 +52,16 @@ impl SocketPairPool {
         (self.epoll, self.pairs)
     }
 
-    /// Drops the pairs of the sockets that `is_kept` denies.
+    /// Drops the pairs for which `is_kept` returns `false`.
     pub fn retain(&mut self, is_kept: impl Fn(SocketKey) -> bool) {
         self.pairs.retain(|key, _| is_kept(*key));
     }
 
-    /// Makes pairs and returns the programs' ends, non-blocking, in the order of the keys; fewer when the descriptor
-    /// limit leaves no room for all.
+    /// Creates a pair for each key, and returns the programs' ends, non-blocking and in the same order. Returns fewer
+    /// if the fd limit is reached.
     ///
     /// # Errors
-    /// The kernel refused to make a pair, or a key has one already.
+    /// socketpair(2) failed, or a key already has a pair.
     pub fn create_pairs(&mut self, keys: &[SocketKey]) -> io::Result<Vec<OwnedFd>> {
         let keys = &keys[..keys.len().min(self.room.saturating_sub(self.pairs.len()))];
         let namespace = self.namespace.as_ref();

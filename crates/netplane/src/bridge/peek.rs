@@ -1,5 +1,6 @@
-//! recv(2) with MSG_PEEK and MSG_WAITALL, which on Linux waits until everything that was asked for can be shown. A Unix socket
-//! shows at once what there is. So the call is held until the pair has enough, and the kernel runs it then.
+//! recv(2) with MSG_PEEK and MSG_WAITALL. For TCP, Linux blocks until the full length is available, whereas a Unix
+//! socket returns immediately. The bridge therefore blocks the call until the pair holds enough data, and then lets the
+//! kernel execute it.
 
 use std::os::fd::{AsFd, OwnedFd};
 
@@ -12,10 +13,10 @@ use super::Bridge;
 use super::notify::{Reply, int};
 use super::socket::{Phase, Socket, Waiter};
 
-/// Most parts of a message (`UIO_MAXIOV`).
+/// Maximum number of iovecs in a message (`UIO_MAXIOV`).
 const PARTS_MAX: usize = 1024;
 
-/// A held call.
+/// A blocked syscall.
 pub(super) struct PendingPeek {
     key: SocketKey,
     waiter: Waiter,
@@ -23,11 +24,11 @@ pub(super) struct PendingPeek {
 }
 
 impl Bridge {
-    /// Runs the call when as much can be read as it asks for.
+    /// Lets the kernel execute the call once the requested length is available.
     pub(super) fn call_peek(&mut self, call: &Notification, key: SocketKey, end: &OwnedFd) -> Reply {
         let flags = int(if call.number == libc::SYS_recvfrom { call.args[3] } else { call.args[2] });
         let waits = flags & libc::MSG_DONTWAIT == 0 && !unix::is_nonblocking(end.as_fd()).unwrap_or(true);
-        // The kernel says what is wrong with a call whose memory can't be read.
+        // If the arguments can't be read, let the kernel report the error.
         let Some(wanted) = self.asked_for(call).filter(|_| waits) else { return Reply::Proceed };
         if self.can_peek(key, end, wanted) {
             return Reply::Proceed;
@@ -37,18 +38,18 @@ impl Bridge {
         if let Some(deadline) = deadline {
             self.deadlines.insert((deadline, key, call.id));
         }
-        // A thread waits in one call only, so an older call of this thread was cancelled.
+        // A thread blocks in one call at a time, so any older call of this thread was cancelled.
         self.pending_peeks.retain(|pending| pending.waiter.call.thread != call.thread);
         self.pending_peeks.push(PendingPeek { key, waiter: Waiter { call: *call, deadline }, wanted });
         Reply::Taken
     }
 
-    /// How many bytes the call has room for.
+    /// The total size of the call's buffers.
     fn asked_for(&self, call: &Notification) -> Option<usize> {
         if call.number == libc::SYS_recvfrom {
             return usize::try_from(call.args[2]).ok();
         }
-        // struct msghdr: the parts and their number; struct iovec: address and length.
+        // Read `msg_iov` and `msg_iovlen` of struct msghdr, then `iov_len` of each struct iovec.
         let word = |bytes: &[u8]| bytes.first_chunk().map(|bytes| u64::from_ne_bytes(*bytes));
         let header = self.read_bytes(call, call.args[1] + 16, 16).ok()?;
         let count = usize::try_from(word(&header[8..])?).ok().filter(|count| *count <= PARTS_MAX)?;
@@ -57,7 +58,7 @@ impl Bridge {
         parts.chunks_exact(16).map(length).try_fold(0usize, |sum, length| sum.checked_add(length?))
     }
 
-    /// Whether the pair has so many bytes, or will never have.
+    /// Whether the pair holds `wanted` bytes, or can't receive any more.
     fn can_peek(&self, key: SocketKey, program_end: &OwnedFd, wanted: usize) -> bool {
         let Some(Socket { phase: Phase::Connected { end, connected, .. }, shut_read, .. }) = self.sockets.get(&key)
         else {
@@ -67,11 +68,11 @@ impl Bridge {
         is_over || fd::bytes_waiting(program_end.as_fd()).map_or(true, |count| count >= wanted)
     }
 
-    /// Runs the held calls that have enough by now.
+    /// Releases the blocked peeks for which enough data has arrived.
     pub(super) fn serve_pending_peeks(&mut self) {
         for pending in std::mem::take(&mut self.pending_peeks) {
             let PendingPeek { key, waiter, wanted } = pending;
-            // Without the program's end there is nobody to answer.
+            // If the program's end is closed, there is no reason to keep the call blocked.
             let is_ready = self.program_end(key).is_none_or(|end| self.can_peek(key, &end, wanted));
             if is_ready {
                 self.forget_deadline(key, &waiter);
@@ -82,12 +83,12 @@ impl Bridge {
         }
     }
 
-    /// The time of a held call is over: it gets what there is.
+    /// Completes a blocked peek that timed out, with the data that is available.
     pub(super) fn end_peek(&mut self, call: u64) {
         let Some(at) = self.pending_peeks.iter().position(|pending| pending.waiter.call.id == call) else { return };
         let PendingPeek { key, waiter, .. } = self.pending_peeks.swap_remove(at);
         let has_any = |end: OwnedFd| fd::bytes_waiting(end.as_fd()).is_ok_and(|count| count > 0);
-        // With nothing there the kernel would wait once more.
+        // With no data, the kernel would block for another full timeout.
         let reply =
             if self.program_end(key).is_some_and(has_any) { Reply::Proceed } else { Reply::Done(Err(libc::EAGAIN)) };
         self.reply(&waiter.call, None, reply);

@@ -1,6 +1,7 @@
-//! Errors that wait at native sockets, where reads, writes and polls find them as on Linux.
+//! Makes an error pending on a native socket, so that reads, writes and polls report it as on Linux.
 //!
-//! The kernel lets nobody set a socket's error. So the native socket meets it, within the job's namespace.
+//! Linux has no interface for setting a socket's error. The error is therefore provoked with a real loopback connection
+//! in the job's namespace.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -10,11 +11,12 @@ use sys::{fd, socket};
 
 use super::sockaddr::Family;
 
-/// An address of no family, which ends a connection (connect(2)).
+/// An `AF_UNSPEC` address, with which connect(2) dissolves a connection.
 const UNSPEC_ADDRESS: [u8; 16] = [0; 16];
 
-/// Makes an error pending at `end`, a new non-blocking TCP socket of the kernel, which then shows an attempt that failed,
-/// or is as if it had never been connected. `false`: not this error.
+/// Makes the errno `number` pending on `end`, a new non-blocking kernel TCP socket. With `has_failed` the socket then
+/// looks like a failed connection attempt, otherwise as if it was never connected. Returns `false` if this errno can't
+/// be provoked.
 pub(super) fn inject_error(end: BorrowedFd<'_>, family: Family, number: i32, has_failed: bool) -> io::Result<bool> {
     if !matches!(number, libc::ECONNREFUSED | libc::ECONNRESET) {
         return Ok(false);

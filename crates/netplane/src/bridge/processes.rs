@@ -1,4 +1,4 @@
-//! Descriptors in the tables of the job's processes.
+//! Access to the fd tables of the job's processes.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd, RawFd};
@@ -9,26 +9,26 @@ use rustc_hash::FxHashMap;
 use sys::Pid;
 use sys::process::{PidNamespace, pidfd_getfd, pidfd_open, pidfd_open_thread, pidfd_send_signal};
 
-/// Threads remembered. When there are more, all are forgotten, which costs another pidfd_open(2) for each.
+/// Size of the pidfd cache. A full cache is cleared, which costs another pidfd_open(2) for each thread.
 const THREADS_MAX: usize = 512;
-/// How long a process may take from the call of epoll_create(2), which we see, to the descriptor, which we don't.
+/// Maximum time between the notification for epoll_create(2) and the appearance of the new fd, which isn't reported.
 const EPOLL_CREATE_TIMEOUT: Duration = Duration::from_millis(100);
-/// What the epoll instances of a process may watch in all, so that it pays to look one socket up among it: the kernel shows only
-/// everything together, at some 1.5 us each.
+/// Maximum number of epoll registrations in a process for which looking up one socket is affordable. fdinfo lists them
+/// all at once, at about 1.5 us each.
 const WATCHES_MAX: usize = 48;
-/// The share of its time that the bridge spends at most on counting what a process watches.
+/// Counting a process's epoll registrations may take at most 1/`COUNTING_SHARE` of the bridge's time.
 const COUNTING_SHARE: u32 = 100;
 
-/// The job's processes, as far as the bridge knows them.
+/// Cached information about the job's processes.
 pub(super) struct Processes {
     threads: FxHashMap<i32, Thread>,
-    /// A process whose PID namespace is the job's.
+    /// Any process in the job's PID namespace.
     job_pid: Option<i32>,
     /// The inode of the job's network namespace.
     network: Option<u64>,
-    /// The epoll instances of each process, as far as they were looked up.
+    /// The cached epoll fds of each process.
     epolls: FxHashMap<i32, Epolls>,
-    /// Whether the epoll instances of each process watch much, and until when that isn't counted again.
+    /// For each process: whether it has many epoll registrations, and when that result expires.
     watching: FxHashMap<i32, (bool, Instant)>,
 }
 
@@ -40,16 +40,16 @@ struct Thread {
 #[derive(Default)]
 struct Epolls {
     numbers: Vec<RawFd>,
-    /// The thread that last began to make an instance, and when, unless the process's descriptors were scanned since.
+    /// The thread that last called epoll_create(2), and when. Cleared by the next scan of the process's fds.
     begun: Option<(i32, Instant)>,
 }
 
-/// Something that an epoll instance of a process watches.
+/// One epoll registration in a process of the job.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Watch {
-    /// The number of the instance in the process.
+    /// The fd of the epoll instance.
     pub(super) instance: RawFd,
-    /// The number of what is watched.
+    /// The registered fd.
     pub(super) number: RawFd,
     pub(super) events: u32,
     pub(super) data: u64,
@@ -70,7 +70,7 @@ impl Processes {
     pub(super) fn duplicate(&mut self, thread: i32, number: RawFd) -> io::Result<OwnedFd> {
         if let Some(known) = self.threads.get(&thread) {
             match pidfd_getfd(known.pidfd.as_fd(), number) {
-                // The thread has ended, and its number may belong to a new one by now.
+                // The thread has exited, and its TID may have been reused.
                 Err(error) if error.raw_os_error() == Some(libc::ESRCH) => drop(self.threads.remove(&thread)),
                 result => return result,
             }
@@ -83,7 +83,7 @@ impl Processes {
         if self.threads.len() >= THREADS_MAX {
             self.threads.clear();
         }
-        // Linux before 6.9 has pidfds for whole processes only, and those by their first thread.
+        // Before Linux 6.9, pidfds exist only for thread-group leaders.
         let process = process_of(thread).unwrap_or(thread);
         let pidfd = match pidfd_open_thread(Pid::from_raw(thread)) {
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => pidfd_open(Pid::from_raw(process))?,
@@ -93,19 +93,19 @@ impl Processes {
             self.job_pid = Some(process);
         }
         if thread == process {
-            // This may be a new process with the number of an old one.
+            // The PID may have been reused by a new process.
             self.epolls.remove(&process);
             self.watching.remove(&process);
         }
         Ok(&self.threads.entry(thread).insert_entry(Thread { pidfd, process }).into_mut().pidfd)
     }
 
-    /// The process that a thread belongs to; the thread's own number when that is unknown.
+    /// The PID of a thread's process, or the TID if the thread isn't cached.
     pub(super) fn process(&self, thread: i32) -> i32 {
         self.threads.get(&thread).map_or(thread, |known| known.process)
     }
 
-    /// The thread is about to make an epoll instance.
+    /// Records that the thread is about to create an epoll instance.
     pub(super) fn note_epoll(&mut self, thread: i32) {
         if self.is_known(thread) {
             let process = self.process(thread);
@@ -127,7 +127,8 @@ impl Processes {
         }
         let begun = known.and_then(|known| known.begun);
         let numbers = epolls_of(process);
-        // A thread that makes another call has finished making its instance.
+        // Another thread's epoll_create(2) may still be in progress. The caller's own has finished, since it made a new
+        // call.
         if numbers.is_empty() && begun.is_some_and(|(maker, at)| maker != thread && at.elapsed() < EPOLL_CREATE_TIMEOUT)
         {
             return true;
@@ -137,7 +138,7 @@ impl Processes {
         has_any
     }
 
-    /// Whether the epoll instances of the thread's process watch so much that it is costly to look a single socket up.
+    /// Whether the thread's process has so many epoll registrations that looking up one socket is expensive.
     pub(super) fn has_many_watches(&mut self, thread: i32) -> bool {
         if !self.has_epoll(thread) {
             return false;
@@ -155,7 +156,7 @@ impl Processes {
         much
     }
 
-    /// What the epoll instances of the thread's process watch of a socket.
+    /// Returns the epoll registrations of the socket with this inode in the thread's process.
     pub(super) fn watches(&mut self, thread: i32, inode: u64) -> Vec<Watch> {
         if !self.has_epoll(thread) {
             return Vec::new();
@@ -169,7 +170,7 @@ impl Processes {
         epolls_of(process).into_iter().flat_map(of_instance).collect()
     }
 
-    /// Makes sure that what is remembered under the thread's number is this thread, and not one that has ended.
+    /// Ensures that the cache entry for this TID refers to a live thread. Returns `false` if the thread is gone.
     fn is_known(&mut self, thread: i32) -> bool {
         let lives = |known: &Thread| pidfd_send_signal(known.pidfd.as_fd(), 0).is_ok();
         self.threads.get(&thread).is_some_and(lives) || self.learn(thread).is_ok()
@@ -184,7 +185,7 @@ impl Processes {
             .is_some_and(|flags| flags & libc::O_CLOEXEC != 0)
     }
 
-    /// The descriptors of the thread's process that are this socket.
+    /// The fds of the thread's process that refer to the socket with this inode.
     pub(super) fn numbers_of(&self, thread: i32, inode: u64) -> Vec<RawFd> {
         let is_it = |number: &RawFd| {
             let target = std::fs::read_link(format!("/proc/{thread}/fd/{number}")).ok();
@@ -202,7 +203,7 @@ impl Processes {
         of(thread).filter(|own| self.network.is_some_and(|jobs| jobs != *own))
     }
 
-    /// Looks through the descriptors of all processes of the job: where each socket inode is open.
+    /// Scans the fds of all processes of the job, and returns a (PID, fd) for each socket inode.
     pub(super) fn scan(&self) -> FxHashMap<u64, (i32, RawFd)> {
         let mut found = FxHashMap::default();
         let namespace = |pid: i32| PidNamespace::of(Pid::from_raw(pid)).ok();
@@ -210,7 +211,7 @@ impl Processes {
             return found;
         };
         for pid in numbers_in("/proc") {
-            // Programs of the job may be in PID namespaces that others of the job have made.
+            // This includes processes in PID namespaces nested within the job's.
             if ours.inside(Pid::from_raw(pid)).is_err() {
                 continue;
             }
@@ -247,8 +248,7 @@ fn epolls_of(process: i32) -> Vec<RawFd> {
     numbers_in(&format!("/proc/{process}/fd")).into_iter().filter(|&number| is_epoll(process, number)).collect()
 }
 
-/// The inode and the rest of a line like
-/// `tfd:        5 events:       19 data:                5  pos:0 ino:29f sdev:9`.
+/// Parses an fdinfo line like `tfd: 5 events: 19 data: 5 pos:0 ino:29f sdev:9` into an inode and a registration.
 pub(super) fn watch_of(line: &str, instance: RawFd) -> Option<(u64, Watch)> {
     let field = |name: &str| line.split_once(name)?.1.split_whitespace().next();
     let number = field("tfd:")?.parse().ok()?;

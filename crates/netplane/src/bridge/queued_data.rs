@@ -9,15 +9,15 @@ use sys::{fd, socket};
 use super::PAIR_BUFFER;
 use crate::error::NetError;
 
-/// Bytes that wait to be read.
+/// A copy of the unread data of one end of a pair.
 #[derive(Default)]
 pub(super) struct QueuedData {
     pub(super) bytes: Vec<u8>,
-    /// Which of them is urgent.
+    /// Index of the urgent byte.
     pub(super) mark: Option<usize>,
 }
 
-/// Copies the bytes that wait to be read, and leaves them there.
+/// Copies the unread data of `end` without consuming it.
 pub(super) fn peek(end: BorrowedFd<'_>) -> Result<QueuedData, NetError> {
     let failed = || NetError::io("copy the unread bytes of a socket");
     let length = fd::bytes_waiting(end).map_err(failed())?;
@@ -35,7 +35,7 @@ pub(super) fn peek(end: BorrowedFd<'_>) -> Result<QueuedData, NetError> {
     Ok(QueuedData { bytes, mark })
 }
 
-/// [`peek`] for an end with SO_PEEK_OFF, which stays as it is and is stored in `offset`.
+/// Like [`peek`], for an end with SO_PEEK_OFF set. The peek offset is preserved and stored in `offset`.
 pub(super) fn peek_from_start(end: BorrowedFd<'_>, offset: &mut i32) -> Result<QueuedData, NetError> {
     let failed = || NetError::io("access the peek offset of a socket");
     *offset = socket::int_option(end, libc::SOL_SOCKET, libc::SO_PEEK_OFF).map_err(failed())?;

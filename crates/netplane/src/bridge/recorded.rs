@@ -47,21 +47,22 @@ impl RecordedOptions {
         socket::option(socket.as_fd(), libc::SOL_SOCKET, name).map_err(errno)
     }
 
-    /// A kernel socket with the recorded options, for a call about the option `name`.
+    /// Creates a temporary kernel socket with the recorded options, on which the option `name` can be set or read.
     fn replay(&self, name: i32) -> io::Result<OwnedFd> {
         // An unconnected TCP socket rejects timestamp IDs, which a connected one accepts, like a UDP socket.
         let kind = if abi::TIMESTAMPS.contains(&name) { libc::SOCK_DGRAM } else { libc::SOCK_STREAM };
         let socket = socket::socket(libc::AF_INET, kind, 0)?;
-        // The list comes from an image, and other options would take pointers.
+        // The list may come from an image. Skip other options, whose values could contain pointers.
         for (name, value) in self.0.iter().filter(|(name, _)| abi::RECORDED.contains(name)) {
-            // The kernel of an earlier node may have known more options.
+            // Ignore errors: the option may have been set on a node with a newer kernel.
             drop(socket::set_option(socket.as_fd(), libc::SOL_SOCKET, *name, value));
         }
         Ok(socket)
     }
 }
 
-/// The check that Linux makes of the caller, which the shim itself would always pass. The error is an errno.
+/// Applies Linux's capability check to the calling thread, since the shim itself would always pass it. The error is an
+/// errno.
 pub(super) fn authorize(name: i32, value: &[u8], has_capability: impl Fn(u32) -> bool) -> Result<(), i32> {
     let value = first_int(value);
     let (is_privileged, refusal) = match name {

@@ -26,13 +26,13 @@ pub(super) const LEN_MAX: usize = 128;
 /// An address that a program passed in a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Given {
-    /// `AF_UNSPEC`, with the IPv4 address that bind(2) looks at in that case.
+    /// `AF_UNSPEC` in connect(2), which dissolves a connection.
     Unspecified,
-    /// An address, IPv4-mapped ones as IPv4.
+    /// A socket address. IPv4-mapped addresses are converted to IPv4.
     Address(SocketAddr),
 }
 
-/// What the address is for; the families' rules differ.
+/// The syscall that an address was passed to. Validation differs between them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     Bind,
@@ -47,7 +47,7 @@ impl Family {
         }
     }
 
-    /// The address that stands for all of the host's.
+    /// The wildcard address with port 0.
     pub(super) fn wildcard(self) -> SocketAddr {
         match self {
             Family::V4 => SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0),
@@ -93,7 +93,7 @@ impl Family {
                 if address.is_unicast_link_local() && scope == 0 {
                     return Err(libc::EINVAL);
                 }
-                // Only addresses of streams are decoded here, and a multicast group can't be an end of a stream.
+                // A TCP socket can't bind to a multicast address.
                 if address.is_multicast() && purpose == Purpose::Bind {
                     return Err(libc::EINVAL);
                 }
@@ -103,7 +103,7 @@ impl Family {
         }
     }
 
-    /// The bytes of an address as a program with a socket of this family sees it.
+    /// Encodes an address as the `sockaddr` of this family.
     pub(super) fn encode(self, address: SocketAddr) -> Vec<u8> {
         let port = address.port().to_be_bytes();
         match (self, address.ip()) {
@@ -116,7 +116,7 @@ impl Family {
             }
             (_, ip) => {
                 let octets = match ip {
-                    // The IPv4 wildcard stands for "any", not for the mapped address of all zeros.
+                    // The IPv4 wildcard becomes `::`, not `::ffff:0.0.0.0`.
                     IpAddr::V4(ip) if ip.is_unspecified() => [0; 16],
                     IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
                     IpAddr::V6(ip) => ip.octets(),

@@ -21,20 +21,20 @@ use super::zero_copy::{InFlightSlot, ZeroCopySender};
 
 /// The kernel's TCP socket that a program has in place of the pair's end: see [`super::native`].
 pub(super) struct Native {
-    /// The native socket's own key: after a move some processes may have to get this socket, and others the pair.
+    /// The native socket's own key. After a migration, some processes may need this socket and others the pair.
     pub(super) key: SocketKey,
     pub(super) inode: u64,
     /// The program's end of the pair.
     pub(super) pair_end: OwnedFd,
-    /// A process has the pair's end.
+    /// Whether any process has the pair's end.
     pub(super) replaced: bool,
-    /// A process and its number for it, when last seen. May be out of date.
+    /// The (PID, fd) at which the native socket was last seen. May be stale.
     pub(super) seen_at: Option<(i32, RawFd)>,
-    /// The port on which it listens.
+    /// The loopback port on which the native socket listens.
     pub(super) port: u16,
-    /// The connection that makes it readable.
+    /// The loopback connection that makes the native listener readable.
     pub(super) wake_connection: Option<OwnedFd>,
-    /// When the processes with the native listener are woken next, and how long a connection waits for that.
+    /// When the processes that hold the native listener are woken next.
     pub(super) due: Option<Instant>,
     pub(super) wake_delay: Duration,
 }
@@ -49,10 +49,10 @@ pub(super) struct Socket {
     pub(super) native: Option<Box<Native>>,
     /// Options that live outside the stack.
     pub(super) options: BridgeOptions,
-    /// A process and its number for the program's end, when last seen. May be out of date.
+    /// The (PID, fd) at which the program's end was last seen. May be stale.
     pub(super) seen_at: Option<(i32, RawFd)>,
-    /// The last answer that didn't reach its caller, because a signal cancelled the call first. The kernel restarts the
-    /// call, which must then not find its own effects in the way.
+    /// The last result that didn't reach its caller because a signal cancelled the call. When the kernel restarts the
+    /// call, it gets this result instead of being executed twice.
     pub(super) undelivered: Option<Undelivered>,
     /// What SO_ERROR returns next, once the stack's socket is gone.
     pub(super) error: Option<i32>,
@@ -60,17 +60,18 @@ pub(super) struct Socket {
     pub(super) kept: Option<Box<TcpOptions>>,
     /// The program chose its own address with bind(2).
     pub(super) bound: bool,
-    /// The port of an attempt to connect that failed, which getsockname(2) goes on showing.
+    /// The local port of a failed connection attempt, which getsockname(2) still reports.
     pub(super) former_port: u16,
-    /// The path's MTU when the connection ended, which Linux goes on showing.
+    /// The path MTU when the connection terminated, which Linux still reports.
     pub(super) path_mtu: Option<u32>,
-    /// The program shut its writing half.
+    /// The program called shutdown(SHUT_WR).
     pub(super) shut_write: bool,
-    /// The program shut its reading half.
+    /// The program called shutdown(SHUT_RD).
     pub(super) shut_read: bool,
 }
 
-/// Where a socket is in its life. Everything but [`Phase::Gone`] has a socket in the stack and our end of the pair.
+/// The lifecycle state of a socket. All phases except [`Phase::Gone`] have a socket in the stack and our end of the
+/// pair.
 pub(super) enum Phase {
     /// Neither connected nor listening; perhaps bound.
     Idle {
@@ -92,16 +93,15 @@ pub(super) enum Phase {
         end: End,
         connected: Connected,
     },
-    /// Ended: the stack's socket is gone, and our end was closed in a way that shows the program how the socket ended.
-    /// The program may still hold its end and make calls on it. Nothing reports when the program closes that end, so
-    /// only so many of these sockets are remembered.
+    /// Terminated: the stack's socket is gone, and our end was closed so that the program sees the right EOF or error.
+    /// The program may still use its end. Since no event reports its close, the number of such sockets is capped.
     Gone {
         local: Option<SocketAddr>,
         ended: Ended,
     },
 }
 
-/// How a socket ended.
+/// How a socket terminated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Ended {
     /// A connection attempt failed, and the next connect reports that.
@@ -110,13 +110,13 @@ pub(super) enum Ended {
     NotConnected,
     /// The connection broke: reads give what was received, then an error.
     Broken,
-    /// The program shut both directions; the peer may not be done.
+    /// The program shut down both directions; the peer may not have closed yet.
     Shut,
-    /// Both directions came to their end.
+    /// Both directions reached EOF.
     Finished,
 }
 
-/// The send buffer of a program's end.
+/// The size state of the send buffer of a program's end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ProgramBuffer {
     /// The buffer has the kernel's default size.
@@ -130,29 +130,29 @@ pub(super) enum ProgramBuffer {
 /// Our end of the pair, with the state that epoll's edges last reported.
 pub(super) struct End {
     pub(super) fd: OwnedFd,
-    /// Bytes, an end of file or an error may wait to be read.
+    /// Data, EOF or an error may be pending.
     pub(super) readable: bool,
-    /// Bytes may be written. Once it is false [`End::watch_for_room`] has to be called.
+    /// The pair has space. After clearing this, call [`End::watch_for_room`].
     pub(super) writable: bool,
-    /// An event reports when there is room again.
+    /// EPOLLOUT is enabled for this end.
     room_watched: bool,
-    /// The program shut its writing half, or is gone.
+    /// EPOLLRDHUP: the program shut down writing or closed its end.
     pub(super) read_hung_up: bool,
-    /// Both halves are shut: the program is gone, unless we and it shut one half each, or it shut both.
+    /// EPOLLHUP: the program closed its end, or both directions are shut down.
     pub(super) hung_up: bool,
-    /// The program has shut both halves, and may have closed its end since it was last looked for.
+    /// A hang-up was reported since the last check whether the program closed its end.
     pub(super) perhaps_closed: bool,
-    /// Its send buffer, which holds what the program hasn't read, has the kernel's default size.
+    /// The send buffer of our end, which holds the program's unread data, still has the default size.
     pub(super) small: bool,
     /// Bytes read from the pair since the bridge last counted them.
     pub(super) pulled: usize,
-    /// How far the program's own send buffer has come.
+    /// Whether the program's send buffer has been enlarged.
     pub(super) program_buffer: ProgramBuffer,
-    /// Bytes ever written into the pair.
+    /// Total bytes written to the pair.
     pub(super) written: u64,
-    /// Lent slots in the pair's queue, oldest first.
+    /// Zero-copy slots whose pages are queued in the pair, oldest first.
     pub(super) in_flight: VecDeque<InFlightSlot>,
-    /// The program has sent urgent data: from then on each read looks for the mark first.
+    /// The program has sent urgent data, so each read must first check for the urgent mark.
     pub(super) marks: bool,
 }
 
@@ -175,8 +175,8 @@ impl End {
         }
     }
 
-    /// Makes sure that an event reports when a full pair has room again. The event stays enabled, because a pair that
-    /// was full once is likely to be full again.
+    /// Enables EPOLLOUT if the pair is full. It stays enabled, because a pair that was full once is likely to fill
+    /// again.
     pub(super) fn watch_for_room(&mut self, epoll: &Epoll, key: SocketKey) {
         if self.writable || self.room_watched {
             return;
@@ -198,7 +198,8 @@ impl End {
         Ok(count)
     }
 
-    /// As [`End::write`], for the payload of a packet of `length` bytes, which is lent if that pays.
+    /// Like [`End::write`], for the payload of a packet of `length` bytes. Uses zero-copy if the payload is large
+    /// enough.
     pub(super) fn write_zero_copy(
         &mut self,
         payload: &[u8],
@@ -209,8 +210,8 @@ impl End {
             return self.write(&[IoSlice::new(payload)]);
         }
         if self.in_flight.is_empty() {
-            // Lending has no flag that makes a single call non-blocking, so our end has to be. The program's end is
-            // another file.
+            // splice(2) to a socket has no per-call non-blocking flag, so our end needs O_NONBLOCK. The program's end
+            // is unaffected.
             unix::set_nonblocking(self.fd.as_fd())?;
         } else {
             self.reclaim_slots();
@@ -225,7 +226,7 @@ impl End {
         Ok(count)
     }
 
-    /// Frees the lent slots that the program has read.
+    /// Frees the zero-copy slots whose data the program has read.
     pub(super) fn reclaim_slots(&mut self) {
         let Ok(unread) = socket::send_memory(self.fd.as_fd()) else {
             return;
@@ -238,39 +239,39 @@ impl End {
 
 #[derive(Default)]
 pub(super) struct Listening {
-    /// Bytes in the pair, one for each waiting connection up to [`super::listen::SIGNALS_MAX`].
+    /// Number of signal bytes in the pair: one for each pending connection, up to [`super::listen::SIGNALS_MAX`].
     pub(super) signalled: usize,
-    /// Calls of accept that wait for a connection, in order of arrival.
+    /// Blocked accept calls, oldest first.
     pub(super) waiters: VecDeque<Waiter>,
-    /// Connections that were accepted for a caller that had gone; first in line for the next.
+    /// Connections that were dequeued for an accept that then failed or was cancelled. The next accept gets them first.
     pub(super) returned: VecDeque<SocketId>,
 }
 
 #[derive(Default)]
 pub(super) struct Connecting {
-    /// Bytes put into the program's end so that it isn't writable.
+    /// Number of filler bytes that keep the program's end unwritable.
     pub(super) fill: usize,
-    /// Calls of connect that wait.
+    /// Blocked connect calls.
     pub(super) waiters: Vec<Waiter>,
 }
 
 pub(super) struct Connected {
-    /// connect(2) has reported that to the program, or the connection was accepted.
+    /// The program knows that the socket is connected, from connect(2) or accept(2).
     pub(super) reported: bool,
-    /// The peer's end of file has been passed on.
+    /// The peer's EOF has been forwarded to the program.
     pub(super) end_passed: bool,
-    /// The program's end of file has been passed on.
+    /// The program's EOF has been forwarded to the stack.
     pub(super) finished: bool,
 }
 
-/// A held call.
+/// A blocked syscall.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Waiter {
     pub(super) call: Notification,
     pub(super) deadline: Option<Instant>,
 }
 
-/// An answer that was lost.
+/// The result of a syscall that was cancelled before the reply reached it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Undelivered {
     pub(super) number: i64,
@@ -288,23 +289,23 @@ impl Undelivered {
     }
 }
 
-/// Options that are not the stack's.
+/// Socket options that are stored in the bridge instead of the stack.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct BridgeOptions {
     /// SO_LINGER in seconds.
     pub(super) linger: Option<u32>,
-    /// The program's SO_LINGER seconds while lingering is off, which getsockopt shows.
+    /// The last `l_linger` value set, which getsockopt(2) returns even while lingering is off.
     pub(super) linger_off_seconds: u32,
-    /// Set on the program's end itself, and remembered to be set again after a move.
+    /// This and the next three options act on the program's end. They are recorded to be set again after a migration.
     pub(super) receive_timeout: Option<Duration>,
     pub(super) send_timeout: Option<Duration>,
     pub(super) receive_low_water: Option<i32>,
     pub(super) priority: Option<i32>,
     /// SO_BINDTODEVICE
     pub(super) device: String,
-    /// Options with no effect here, by level and name: what was set is what is read.
+    /// Options with no effect, by level and name, recorded so that they can be read back.
     pub(super) inert: BTreeMap<(i32, i32), i32>,
-    /// The same for most options of level `SOL_SOCKET`.
+    /// `SOL_SOCKET` options with no effect, recorded so that they can be read back.
     #[serde(default, skip_serializing_if = "RecordedOptions::is_empty")]
     pub(super) recorded: RecordedOptions,
     /// SO_BUF_LOCK, once the program has set it. Until then it follows from the buffer sizes that were set.
@@ -335,8 +336,8 @@ impl Socket {
         }
     }
 
-    /// An ended socket is as if it had never been connected. The address was chosen for that one connection; its port is
-    /// still shown, as Linux does.
+    /// Returns a terminated socket to the unconnected state. Unless it was bound, its local IP address is cleared; the
+    /// port stays visible, as on Linux.
     pub(super) fn forget_connection(&mut self) {
         self.path_mtu = None;
         let wildcard = self.family.wildcard().ip();

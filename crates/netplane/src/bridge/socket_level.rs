@@ -19,7 +19,7 @@ use super::{Bridge, PAIR_BUFFER, abi, errno, recorded};
 
 /// `IFNAMSIZ`
 const DEVICE_NAME_MAX: usize = 16;
-/// `net.core.wmem_max` and `rmem_max` as Linux ships them, for a system that doesn't show them.
+/// Linux's default for `net.core.wmem_max` and `rmem_max`, used if the sysctl can't be read.
 const BUFFER_MAX_DEFAULT: i32 = 212_992;
 /// `SOCK_MIN_SNDBUF` and `SOCK_MIN_RCVBUF`, halved, as a program would pass them.
 const SEND_BUFFER_MIN: i32 = 2304;
@@ -33,7 +33,7 @@ const RECEIVE_BUFFER_LOCK: i32 = 2;
 /// The network interfaces of a job.
 const DEVICES: [&str; 2] = ["lo", "eth0"];
 
-/// What getsockopt hands back.
+/// The value that getsockopt(2) returns.
 pub(super) enum Value {
     Int(i32),
     Bytes(Vec<u8>),
@@ -194,12 +194,11 @@ impl Bridge {
         }
     }
 
-    /// Forgets the error of a broken connection once a read has failed with it: it is then no longer pending at the
-    /// program's end of the pair.
+    /// Clears the saved error of a broken connection if a read has already consumed it from the program's end.
     pub(super) fn settle_error(&mut self, key: SocketKey, end: &OwnedFd) {
         let Some(socket) = self.sockets.get_mut(&key) else { return };
         let is_broken = matches!(socket.phase, Phase::Gone { ended: Ended::Broken | Ended::Failed, .. });
-        // EPIPE is never pending there: see `break_pair`.
+        // EPIPE is never pending on the program's end: see `break_pair`.
         if is_broken && socket.error != Some(libc::EPIPE) && !unix::has_error(end.as_fd()) {
             socket.error = None;
         }
@@ -217,7 +216,7 @@ impl Bridge {
             return number;
         }
         match socket.id() {
-            // The stack's error follows the received bytes through the pair; SO_ERROR already returns it now.
+            // A read returns the stack's error only after the queued data, but SO_ERROR returns it immediately.
             Some(id) => self.stack.status(id).error.map_or(native, errno),
             None => native,
         }
@@ -306,7 +305,7 @@ fn socket_level_value(socket: &Socket, options: &TcpOptions, name: i32) -> Optio
             }
             Value::Bytes(name)
         }
-        // A TCP socket has no credentials of its peer: pid 0, and the invalid user and group.
+        // A TCP socket has no peer credentials: Linux returns PID 0, and UID and GID -1.
         libc::SO_PEERCRED => Value::Bytes([0i32.to_ne_bytes(), (-1i32).to_ne_bytes(), (-1i32).to_ne_bytes()].concat()),
         _ => return None,
     })
@@ -317,7 +316,7 @@ fn device_index(end: &OwnedFd, device: &str) -> i32 {
     interfaces::interface_index(end.as_fd(), device.as_bytes()).unwrap_or(0)
 }
 
-/// Buffer sizes are clamped to the system's limits rather than refused; a negative one is the largest.
+/// Clamps a buffer size to the system's limits, as Linux does. A negative size means the maximum.
 fn clamp(value: i32, least: i32, most: i32) -> usize {
     let value = if value < 0 { most } else { value.min(most) };
     usize::try_from(value.max(least)).expect("at least the least")

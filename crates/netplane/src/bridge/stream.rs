@@ -1,7 +1,7 @@
-//! Bytes between a pair and the stack, and how connections end.
+//! Copies data between a socket pair and the stack, and handles the termination of connections.
 //!
-//! Back-pressure goes both ways. What the stack has no room for stays in the pair, where it blocks the program; what
-//! the pair has no room for stays in the stack, where it closes the window.
+//! Back-pressure works in both directions. If the stack is full, data stays in the pair and blocks the program. If the
+//! pair is full, data stays in the stack and closes the receive window.
 
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
 use std::os::fd::AsFd;
@@ -16,21 +16,21 @@ use super::{Bridge, PAIR_BUFFER, errno};
 use crate::stack::Stack;
 use api::sockets::SocketKey;
 
-/// A program that has written this much at once is sending in bulk.
+/// A single read of this size from a pair indicates that the program sends in bulk.
 const BULK: usize = 64 << 10;
 
-/// What reading the pair came to.
+/// The result of reading from the pair.
 #[derive(Debug, PartialEq, Eq)]
 enum Pulled {
     /// The pair is empty, or the stack is full.
     Pending,
-    /// The program has ended its stream.
+    /// The program shut down writing or closed its end.
     End,
-    /// The program closed its end while bytes for it were unread.
+    /// The program closed its end with unread data.
     Reset,
 }
 
-/// What writing the pair came to.
+/// The result of writing to the pair.
 #[derive(Debug, PartialEq, Eq)]
 enum Pushed {
     /// Everything received so far has been handed over.
@@ -39,7 +39,7 @@ enum Pushed {
     Pending,
 }
 
-/// What becomes of a connection after a round of moving bytes.
+/// The state of a connection after data was copied in both directions.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     Open,
@@ -47,13 +47,13 @@ enum Verdict {
     Closed {
         reset: bool,
     },
-    /// Both directions have come to their end; the program may still hold its descriptor.
+    /// Both directions reached EOF. The program may still have the socket open.
     Finished,
     Broken(SocketError),
 }
 
 impl Bridge {
-    /// Handles a packet. Data that is next in its stream goes straight from the packet into the pair, if that has room.
+    /// Handles a received packet. In-order data is written directly from the packet to the pair, if the pair has space.
     pub(crate) fn handle_packet(&mut self, packet: RxPacket<'_>, zero_copy: &ZeroCopySender) -> Handled {
         let Bridge { stack, now, sockets, by_id, zero_copy_sockets, spliced, epoll, .. } = self;
         let length = packet.data.len();
@@ -66,7 +66,7 @@ impl Bridge {
             if !end.writable || end.hung_up {
                 return 0;
             }
-            // An error occurs again in `push`, which handles it.
+            // Write errors can be ignored here: they recur in `push`, which handles them.
             let written = match parts {
                 [[], [], payload] if !*spliced => {
                     let before = end.in_flight.len();
@@ -91,12 +91,12 @@ impl Bridge {
         })
     }
 
-    /// Whether several sockets have pages on loan. Loans count until [`Bridge::reclaim_slots`] finds them read.
+    /// Whether more than one socket has zero-copy slots in flight, as of the last [`Bridge::reclaim_slots`].
     pub(crate) fn has_several_zero_copy_sockets(&self) -> bool {
         self.zero_copy_sockets.len() > 1
     }
 
-    /// Frees the lent slots that programs have read.
+    /// Frees the zero-copy slots whose data the programs have read.
     pub(crate) fn reclaim_slots(&mut self) {
         let Bridge { sockets, zero_copy_sockets, .. } = self;
         zero_copy_sockets.retain(|key| {
@@ -139,7 +139,7 @@ impl Bridge {
                 let reset = reset || socket.options.linger == Some(0) || self.stack.status(id).readable > 0;
                 self.remove(key);
                 if reset {
-                    // What the program wrote before still goes out, as it would have at once on Linux.
+                    // Defer the reset until the data written earlier is sent, which Linux would have done immediately.
                     self.resets.push(id);
                 } else {
                     self.stack.tcp_close(self.now, id);
@@ -173,10 +173,10 @@ impl Bridge {
         }
     }
 
-    /// Closes our end so that the program, once it has read what was received, gets an error: the kernel reports
-    /// ECONNRESET when bytes were unread on the side that is closed.
+    /// Closes our end so that the program gets an error after reading the remaining data. This relies on Unix sockets
+    /// reporting ECONNRESET when the other end is closed with unread data.
     ///
-    /// A connection whose peer had ended its stream before shows EPIPE to writers and still the end of file to readers.
+    /// For EPIPE (a reset after the peer's FIN), writers get EPIPE and readers still get EOF.
     pub(super) fn break_pair(&mut self, key: SocketKey, number: i32, ended: Ended) {
         if number == libc::EPIPE {
             if let Some(end) = self.sockets.get_mut(&key).and_then(Socket::end_mut) {
@@ -219,7 +219,7 @@ fn move_bytes(
     match pulled {
         Pulled::Pending => {}
         Pulled::Reset => return Verdict::Closed { reset: true },
-        // Every shutdown passes through us, so an end of file without one is a close.
+        // Every shutdown(2) is intercepted, so EOF without one means a close.
         Pulled::End if !shut_write => return Verdict::Closed { reset: false },
         Pulled::End => {
             connected.finished = true;
@@ -265,8 +265,8 @@ fn pull(stack: &mut Stack, now: Instant, id: SocketId, end: &mut End) -> Pulled 
             *outcome.as_ref().unwrap_or(&0)
         });
         if sent.is_err() {
-            // The connection accepts no more data. The program learns of that from the reset that follows, for which
-            // these bytes have to be unread. Only a close has to be noticed here.
+            // The connection accepts no more data. Leave the data unread, since that makes the coming close look like a
+            // reset to the program. Only a close by the program needs handling here.
             return if end.hung_up { discard(end) } else { Pulled::Pending };
         }
         end.pulled += sent.unwrap_or(0);
@@ -275,8 +275,8 @@ fn pull(stack: &mut Stack, now: Instant, id: SocketId, end: &mut End) -> Pulled 
         }
         match outcome {
             Ok(0) => return Pulled::End,
-            // A read below the room that was offered means that the pair is empty, and that the next byte causes an
-            // edge. But a read stops at an urgent mark as well.
+            // A short read means that the pair is empty and the next write causes an edge. This doesn't hold with
+            // urgent data, because a read also stops at the urgent mark.
             Ok(count) if count < offered && !end.read_hung_up && !end.marks => {
                 end.readable = false;
                 return Pulled::Pending;
@@ -290,7 +290,7 @@ fn pull(stack: &mut Stack, now: Instant, id: SocketId, end: &mut End) -> Pulled 
     }
 }
 
-/// What an error of a read means; `None`: read again.
+/// Interprets a read error. `None` means retry.
 fn interpret(error: &io::Error, end: &mut End) -> Option<Pulled> {
     match error.kind() {
         ErrorKind::WouldBlock => {
@@ -303,7 +303,7 @@ fn interpret(error: &io::Error, end: &mut End) -> Option<Pulled> {
     }
 }
 
-/// With no room in the stack, whether the stream ends right here. Reads no byte of it.
+/// Checks for EOF without consuming data. Used when the stack's send buffer is full.
 fn look_for_end(end: &mut End) -> Pulled {
     if fd::bytes_waiting(end.fd.as_fd()).is_ok_and(|count| count > 0) {
         return Pulled::Pending;
@@ -327,7 +327,7 @@ fn discard(end: &mut End) -> Pulled {
     }
 }
 
-/// Whether a program that shut its writing half before has closed with bytes unread.
+/// Whether a program that had shut down writing then closed the socket with unread data.
 fn closed_unread(end: &mut End) -> bool {
     discard(end) == Pulled::Reset
 }
@@ -382,7 +382,7 @@ fn push(stack: &mut Stack, now: Instant, id: SocketId, end: &mut End, shut_read:
     }
 }
 
-/// Moves the urgent byte that is next into the pair, where the kernel keeps it as urgent. `None`: that is done.
+/// Writes the next byte, which is urgent, to the pair with MSG_OOB. Returns `None` if the caller can continue.
 fn push_urgent(stack: &mut Stack, id: SocketId, end: &mut End, shut_read: bool, unwanted: &mut bool) -> Option<Pushed> {
     if !end.writable && !*unwanted {
         return Some(Pushed::Pending);

@@ -1,12 +1,11 @@
-//! Receive buffers whose pages are lent to the program's end of a socket, so that the bulk of a stream is copied once,
-//! out of the TUN device, and not a second time into the pair.
+//! Zero-copy delivery of received bulk data. The pages of a receive buffer are spliced into the socket pair, so that
+//! the data is copied only once, out of the TUN device.
 //!
-//! A packet is read into a *slot*, so that its payload begins at a page boundary. A batch is read before its first
-//! packet is handled: the data then reaches a program in quick succession, and wakes it once. A slot whose payload is
-//! queued in a pair is on *loan* until the program has read it; then the slot, still in the processor's cache, serves
-//! the next packet. The kernel reports how much a program hasn't read, and so how much it has read at least. When the
-//! kernel can't be asked any more (our end is closed), or its number is too low (the program has spliced pages away,
-//! see `Bridge::spliced`), the slot gets new pages instead.
+//! Each packet is read into a *slot*, positioned so that its payload starts at a page boundary. A whole batch is read
+//! before its first packet is handled, so that the program gets the data in quick succession and wakes once. A slot
+//! whose payload is queued in a pair is *in flight* until the program has read it; then the slot is reused while it is
+//! still in the CPU cache. The kernel's count of unread bytes gives a lower bound on what was read. If that count is
+//! unavailable (our end is closed) or unreliable (see `Bridge::spliced`), the slot gets new pages instead.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -17,28 +16,27 @@ use std::rc::Rc;
 use sys::memory::zero_copy::{PAGE, Pages, SplicePipe};
 use sys::net::tun;
 
-/// Slots of a job: as many as eight streams can have queued in their pairs. A slot takes up memory only once it is
-/// used.
+/// Slots per job: enough for eight streams with full pairs. A slot uses memory only after its first use.
 const SLOTS: usize = 128;
 /// Packets read before the first of them is handled.
 pub(crate) const BATCH: usize = 8;
-/// Pages for the headers, and for the longest payload.
+/// One page for the headers, and 16 for the largest payload.
 const SLOT_PAGES: usize = 1 + 16;
-/// Pages that a payload can span, wherever it begins.
+/// Capacity of the splice pipe in pages: enough for a payload at any alignment.
 const PIPE_PAGES: usize = 32;
-/// Payloads below this are copied, which is faster than lending their pages.
+/// Smaller payloads are copied, which is faster than splicing them.
 const PAYLOAD_MIN: usize = 16 << 10;
-/// IPv4, TCP and time stamps.
+/// Initial guess of the header length: IPv4, TCP and the timestamp option.
 const HEADERS_DEFAULT: usize = 20 + 20 + 12;
-/// Behind longer headers, payloads are not aligned.
+/// Payloads that follow longer headers than this are not page-aligned.
 const HEADERS_MAX: usize = 40 + 60;
 
-/// The slots that are neither on loan nor in the batch.
+/// The slots that are neither in flight nor in the batch.
 #[derive(Debug)]
 struct FreeSlots {
     /// Free slots, the most recently used one last.
     free: Vec<usize>,
-    /// Slots whose pages may still be read.
+    /// Slots whose pages may still be referenced, and must be replaced before reuse.
     stale: Vec<usize>,
 }
 
@@ -48,7 +46,7 @@ pub(crate) struct InFlightSlot {
     slot: usize,
     free_slots: Rc<RefCell<FreeSlots>>,
     settled: bool,
-    /// Where the payload ends, counted in all bytes ever written into the pair.
+    /// The stream offset in the pair at which the payload ends.
     pub(crate) end: u64,
 }
 
@@ -77,19 +75,19 @@ pub(crate) struct SlotPool {
 #[derive(Clone, Copy)]
 struct BatchEntry {
     slot: usize,
-    /// Where in its slot the packet begins.
+    /// Offset of the packet in its slot.
     start: usize,
     length: usize,
 }
 
-/// Lends the slot of the packet that is being handled.
+/// Splices the payload of the current packet into a socket pair.
 pub(crate) struct ZeroCopySender {
     free_slots: Rc<RefCell<FreeSlots>>,
-    /// `None` when the pipe couldn't be made, or pages couldn't be replaced: nothing is lent.
+    /// `None` disables zero-copy: the pipe couldn't be created, or pages couldn't be replaced.
     pipe: Option<SplicePipe>,
     /// The slot of the packet that is being handled.
     current: usize,
-    /// Length of the headers of packets with much payload.
+    /// Header length of the last bulk packet, used to page-align the next payload.
     headers: Cell<usize>,
     is_in_flight: Cell<bool>,
 }
@@ -108,7 +106,7 @@ impl SlotPool {
         Ok(SlotPool { pages: Pages::new(SLOTS * SLOT_PAGES)?, sender, batch })
     }
 
-    /// The buffer for the packet at this place of the batch, with its virtio-net header.
+    /// The buffer for the packet at `index` in the batch, including its virtio-net header.
     pub(crate) fn buffer(&mut self, index: usize) -> &mut [u8] {
         let index = &mut self.batch[index];
         index.start = PAGE - tun::HEADER_LEN - self.sender.headers.get();
@@ -120,14 +118,14 @@ impl SlotPool {
         self.batch[index].length = length;
     }
 
-    /// The packet at this place, and the lender of its pages.
+    /// The packet at `index` in the batch, and the sender that can splice its payload.
     pub(crate) fn packet(&mut self, index: usize) -> (&[u8], &ZeroCopySender) {
         let BatchEntry { slot, start, length } = self.batch[index];
         self.sender.current = slot;
         (&self.pages.bytes(pages_of(slot))[start..][..length], &self.sender)
     }
 
-    /// The packet has been handled. If its slot was lent, the place gets another one.
+    /// Finishes the packet at `index`. If its slot is now in flight, the batch entry gets another slot.
     pub(crate) fn advance(&mut self, index: usize) {
         if !self.sender.is_in_flight.replace(false) {
             return;
@@ -146,27 +144,27 @@ impl SlotPool {
         }
     }
 
-    /// New pages for all slots, whether or not the old ones are still read. The rest of the batch is lost with the old
-    /// pages, like packets lost on their way.
+    /// Replaces the pages of all slots. The remaining packets of the batch are lost, which looks like ordinary packet
+    /// loss.
     fn replace_pages(&mut self) -> io::Result<()> {
         self.pages = Pages::new(SLOTS * SLOT_PAGES)?;
         Ok(())
     }
 
-    /// Whether no slot is free, so that it pays to look for loans that have been read meanwhile.
+    /// Whether no slot is free, so that the caller should reclaim slots that have been read.
     pub(crate) fn is_short(&self) -> bool {
         self.sender.free_slots.borrow().free.is_empty()
     }
 }
 
 impl ZeroCopySender {
-    /// Whether a payload is large enough to be lent.
+    /// Whether a payload is large enough for zero-copy to be faster.
     pub(crate) fn is_worthwhile(payload: &[u8]) -> bool {
         payload.len() >= PAYLOAD_MIN
     }
 
-    /// Queues `payload`, the tail of the present packet of `length` bytes, in `end` without a copy. `None` when it has
-    /// to be copied.
+    /// Queues `payload`, the tail of the current packet of `length` bytes, in `end` without copying. Returns `None` if
+    /// the caller must copy it instead.
     pub(crate) fn send(
         &self,
         end: BorrowedFd<'_>,
@@ -177,7 +175,7 @@ impl ZeroCopySender {
             .pipe
             .as_ref()
             .filter(|pipe| ZeroCopySender::is_worthwhile(payload) && !self.is_in_flight.get() && !pipe.is_poisoned())?;
-        // The next packet's payload then begins at a page boundary.
+        // Remember the header length, so that the next packet's payload starts at a page boundary.
         let headers = length.saturating_sub(payload.len());
         if headers <= HEADERS_MAX {
             self.headers.set(headers);

@@ -1,12 +1,11 @@
-//! Records the packets between the stack and the TUN device, for `migd pcap`.
+//! Packet capture between the stack and the TUN device, for `migd pcap`.
 //!
-//! The net thread encodes each packet as a pcapng block ([`crate::capture::pcapng`]) and passes a round's blocks on together. It
-//! never waits: packets that the reader is too slow for are dropped, and counted in the next block.
+//! The net thread encodes each packet as a pcapng block ([`pcapng`]) and sends the blocks of each round as one batch.
+//! It never blocks: if the reader is too slow, packets are dropped and counted in the next block.
 //!
-//! A recording belongs to the job's network and moves with it. The reader has to follow, and asks for the recording by
-//! its number. Until then the packets are kept here; if the job moves again first, they move along. Packets that a
-//! reader was given are never in an image. So the file has no gap and no duplicate, and its sections are in the order
-//! of the nodes.
+//! A capture migrates with the job. Its reader reconnects to the target and claims the capture by its number. Until
+//! then packets are buffered, and they migrate too if the job moves again. Packets already delivered to a reader are
+//! never in an image. The file therefore has no gaps or duplicates, and has one section per node, in order.
 
 pub(crate) mod pcapng;
 
@@ -19,39 +18,39 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use pcapng::Direction;
 
-/// The most bytes of a recording that wait for its reader.
+/// Maximum bytes of a capture that are buffered for its reader.
 const BACKLOG: usize = 32 << 20;
-/// The most bytes of kept packets in an image, for all recordings together: the job stands still while they are sent.
+/// Maximum bytes of buffered packets in an image, for all captures together. Sending them adds to the downtime.
 const IMAGE_BYTES_MAX: usize = 8 << 20;
-/// A new reader gets the kept packets in pieces of about this many bytes.
+/// A new reader gets the buffered packets in chunks of about this size.
 const PIECE: usize = 1 << 20;
-/// The most recordings of a job at a time.
+/// Maximum number of concurrent captures per job.
 pub const CAPTURES_MAX: usize = 8;
-/// How long a recording waits for its reader after a move.
+/// How long a capture waits for its reader after a migration.
 const READER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The image of a recording.
+/// The saved state of a packet capture.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaptureImage {
     number: u64,
     snap_length: u32,
-    /// Whole pcapng blocks that wait for the reader, sections of earlier nodes among them.
+    /// Complete pcapng blocks not yet delivered to the reader, including sections from earlier nodes.
     #[serde(with = "serde_bytes")]
     kept: Vec<u8>,
-    /// Packets that were dropped after the kept ones.
+    /// Number of packets dropped after the last block in `kept`.
     dropped: u64,
 }
 
-/// Where packets are recorded. Each node's packets are a section of the file, which names the node and the device.
+/// The node and device on which packets are captured. They are named in the pcapng section header.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CaptureSite {
     /// The node's name.
     pub node: String,
-    /// The job's device there.
+    /// The job's TUN device on that node.
     pub device: String,
 }
 
-/// All recordings of a job.
+/// All packet captures of a job.
 #[derive(Debug)]
 pub(crate) struct Captures {
     site: CaptureSite,
@@ -69,16 +68,16 @@ struct Capture {
     sink: Sink,
 }
 
-/// Where a round's blocks go.
+/// The destination of captured blocks.
 #[derive(Debug)]
 enum Sink {
     /// To the reader; `waiting` counts the bytes that it hasn't received yet.
     Reader { waiting: Arc<AtomicUsize>, sender: UnboundedSender<Vec<u8>> },
-    /// Kept here until the reader comes, but no longer than `until`.
+    /// Buffered until a reader claims the capture, or until the deadline `until`.
     Buffered { blocks: Vec<u8>, until: Instant },
 }
 
-/// The reader's end: pieces of whole pcapng blocks.
+/// The reader's end of a capture. It yields complete pcapng blocks.
 #[derive(Debug)]
 pub struct PacketStream {
     waiting: Arc<AtomicUsize>,
@@ -86,7 +85,7 @@ pub struct PacketStream {
 }
 
 impl PacketStream {
-    /// The next blocks; `None` when the job's network is gone from here: it ended or moved. Cancel-safe.
+    /// The next blocks, or `None` once the job has exited or migrated. Cancel-safe.
     pub async fn next(&mut self) -> Option<Vec<u8>> {
         let blocks = self.receiver.recv().await?;
         self.waiting.fetch_sub(blocks.len(), Ordering::Relaxed);
@@ -108,7 +107,7 @@ impl Sink {
         }
     }
 
-    /// `false` when the recording is over: its reader has gone, or hasn't come in time.
+    /// Delivers or buffers `batch`. Returns `false` if the reader has disconnected or didn't connect in time.
     fn put(&mut self, batch: &mut Vec<u8>) -> bool {
         match self {
             Sink::Reader { sender, .. } if batch.is_empty() => !sender.is_closed(),
@@ -126,16 +125,16 @@ impl Sink {
 }
 
 impl Capture {
-    /// Passes the round's blocks on; `false` when the recording is over.
+    /// Delivers the current batch. Returns `false` if the capture is over.
     fn flush(&mut self) -> bool {
         self.sink.put(&mut self.batch)
     }
 
-    /// The recording's image, with at most `room` bytes of packets.
+    /// The capture's image, with at most `room` bytes of packets.
     fn freeze(&self, room: usize) -> CaptureImage {
         let Capture { number, snap_length, batch, dropped, sink } = self;
         let (kept, cut) = match sink {
-            // The reader gets all blocks here.
+            // A connected reader receives all blocks from this node.
             Sink::Reader { .. } => (Vec::new(), 0),
             Sink::Buffered { blocks, .. } => {
                 debug_assert!(batch.is_empty(), "flushed before");
@@ -146,7 +145,7 @@ impl Capture {
     }
 }
 
-/// The first of the `blocks`, as many as fit into `room` bytes, and how many packets the others hold.
+/// Returns the leading blocks that fit in `room` bytes, and the number of packets cut off.
 fn cut(blocks: &[u8], room: usize) -> (Vec<u8>, u64) {
     let (mut end, mut lost) = (0, 0);
     let mut full = false;
@@ -166,7 +165,7 @@ impl Captures {
         Captures { site, captures: Vec::new() }
     }
 
-    /// Adds the recordings that moved here with the job. Their readers come later.
+    /// Restores the captures that migrated with the job. Their readers connect later.
     pub(crate) fn thaw(&mut self, images: Vec<CaptureImage>) {
         let until = Instant::now() + READER_TIMEOUT;
         let CaptureSite { node, device } = &self.site;
@@ -181,8 +180,8 @@ impl Captures {
         self.captures.extend(captures);
     }
 
-    /// The images of all recordings. The only change is that the round's blocks are passed on: if this plane doesn't
-    /// continue, the readers here must not miss any.
+    /// Returns the images of all captures. Flushes them first, so that local readers miss nothing if the migration
+    /// commits.
     pub(crate) fn freeze(&mut self) -> Vec<CaptureImage> {
         self.flush();
         let readerless = self.captures.iter().filter(|capture| matches!(capture.sink, Sink::Buffered { .. }));
@@ -190,11 +189,10 @@ impl Captures {
         self.captures.iter().map(|capture| capture.freeze(room)).collect()
     }
 
-    /// Begins a recording, or passes the kept packets of one that moved here to its reader. `None` when there are too
-    /// many recordings.
+    /// Starts a capture, or attaches a reader to one that migrated here. Returns `None` if there are too many captures.
     pub(crate) fn claim(&mut self, number: u64, snap_length: u32) -> Option<PacketStream> {
         let (mut sink, stream) = Sink::reader();
-        // The outlet's stream exists until this function returns, so `put` doesn't fail.
+        // `stream` is alive until this function returns, so `put` can't fail.
         let known = self.captures.iter_mut().find(|capture| capture.number == number);
         if let Some(capture) = known
             && let Sink::Buffered { blocks, .. } = &capture.sink
@@ -211,7 +209,7 @@ impl Captures {
             return Some(stream);
         }
         self.captures.retain(|capture| capture.number != number);
-        // This removes the recordings whose readers have gone.
+        // Flushing removes captures whose readers have disconnected.
         self.flush();
         if self.captures.len() >= CAPTURES_MAX {
             return None;
@@ -223,7 +221,7 @@ impl Captures {
         Some(stream)
     }
 
-    /// Ends all recordings here. Their readers still get what waits for them, and then the end of the stream.
+    /// Stops all captures. Readers receive the remaining blocks and then the end of the stream.
     pub(crate) fn end(&mut self) {
         self.captures.clear();
     }
@@ -232,7 +230,7 @@ impl Captures {
         !self.captures.is_empty()
     }
 
-    /// Records a packet given in parts.
+    /// Captures a packet that is given as several slices.
     pub(crate) fn packet(&mut self, direction: Direction, parts: &[&[u8]]) {
         let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         for capture in &mut self.captures {
@@ -245,7 +243,7 @@ impl Captures {
         }
     }
 
-    /// Passes on what this round recorded.
+    /// Delivers the packets captured in this round.
     pub(crate) fn flush(&mut self) {
         self.captures.retain_mut(Capture::flush);
     }
@@ -259,7 +257,7 @@ mod tests {
         Captures::new(CaptureSite { node: node.to_owned(), device: "mig1".to_owned() })
     }
 
-    /// The job moves on.
+    /// Simulates a migration to the node `to`.
     fn moved(from: &mut Captures, to: &str) -> Captures {
         let mut after = captures(to);
         let image = codec::to_vec(&from.freeze()).unwrap();
@@ -281,8 +279,7 @@ mod tests {
         all
     }
 
-    /// What a reader has received: the nodes of the sections and the packets, with the number of packets dropped before
-    /// each.
+    /// Describes the sections and packets that a reader has received, with the drop count before each packet.
     fn contents(stream: &mut PacketStream) -> Vec<String> {
         let bytes = drain(stream);
         assert_eq!(pcapng::whole(&bytes).map(|(_, block)| block.len()).sum::<usize>(), bytes.len(), "whole blocks");
@@ -334,7 +331,7 @@ mod tests {
         let mut b = moved(&mut a, "b");
         note(&mut b, b"first");
         b.packet(Direction::In, &[b"second"]);
-        // A move that fails.
+        // An aborted migration.
         let _ = moved(&mut b, "elsewhere");
         note(&mut b, b"third");
         let mut c = moved(&mut b, "c");

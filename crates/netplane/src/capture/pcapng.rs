@@ -1,7 +1,7 @@
-//! The blocks of a pcapng file (draft-ietf-opsawg-pcapng), as far as a recording of packets needs them.
+//! Encodes the pcapng blocks (draft-ietf-opsawg-pcapng) that a packet capture needs.
 //!
-//! A recording is a sequence of sections, one for each node that the job was on. Every section has one interface, the
-//! job's device there, so that a packet's interface number is always 0 and packets may be written under any section.
+//! A capture has one section for each node that the job ran on. Every section has one interface, the job's TUN device,
+//! so the interface ID is always 0 and a packet block is valid in any section.
 
 use std::time::Duration;
 
@@ -9,14 +9,14 @@ use std::time::Duration;
 const SECTION_HEADER: u32 = 0x0a0d_0d0a;
 const BYTE_ORDER: u32 = 0x1a2b_3c4d;
 const INTERFACE: u32 = 1;
-/// Which way a packet went, as the job sees it.
+/// The direction of a packet, from the job's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Direction {
     In,
     Out,
 }
 
-/// Type of the blocks that hold packets (4.3).
+/// Block type of the Enhanced Packet Block (section 4.3).
 pub const ENHANCED_PACKET: u32 = 6;
 const OPTION_END: u16 = 0;
 const SECTION_APPLICATION: u16 = 4;
@@ -27,10 +27,10 @@ const PACKET_FLAGS: u16 = 2;
 const PACKET_DROPPED: u16 = 4;
 /// LINKTYPE_RAW: the packet begins with its IP header.
 const LINK_TYPE_RAW: u16 = 101;
-/// Ten to the minus ninth of a second.
+/// `if_tsresol` value for nanosecond timestamps.
 const NANOSECONDS: u8 = 9;
 
-/// Appends the beginning of a section: the packets that follow were recorded at the device `name` of the node `node`.
+/// Appends the section header and interface description for the device `name` on `node`.
 pub(crate) fn section(out: &mut Vec<u8>, node: &str, name: &str, snap_length: u32) {
     block(out, SECTION_HEADER, |out| {
         word(out, BYTE_ORDER);
@@ -52,7 +52,7 @@ pub(crate) fn section(out: &mut Vec<u8>, node: &str, name: &str, snap_length: u3
     });
 }
 
-/// Appends a packet given in parts, with the number of those that were dropped before it.
+/// Appends a packet that is given as several slices. `dropped` is the number of packets lost before it.
 pub(crate) fn packet(
     out: &mut Vec<u8>,
     snap_length: u32,
@@ -89,16 +89,16 @@ pub(crate) fn packet(
     });
 }
 
-/// Type and length of the block at the beginning of `blocks`, whose end may be missing.
+/// The type and length of the first block in `blocks`, which may be incomplete.
 #[must_use]
 pub fn header(blocks: &[u8]) -> Option<(u32, usize)> {
     let (kind, rest) = blocks.split_first_chunk()?;
     let length = u32::from_ne_bytes(*rest.first_chunk()?);
-    // A block includes its type and its two lengths; a walk over shorter ones might never end.
+    // A block has at least its type and two length fields. A shorter length could make iteration loop forever.
     (length >= 12).then_some((u32::from_ne_bytes(*kind), usize::try_from(length).ok()?))
 }
 
-/// The whole blocks of `blocks`, with their types.
+/// Iterates over the complete blocks in `blocks`, with their types.
 pub(crate) fn whole(mut blocks: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || {
         let (kind, length) = header(blocks)?;
@@ -108,7 +108,7 @@ pub(crate) fn whole(mut blocks: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     })
 }
 
-/// Type, length, body, length.
+/// Appends a block: type, length, body, and the length again.
 fn block(out: &mut Vec<u8>, kind: u32, body: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     word(out, kind);
@@ -142,7 +142,7 @@ fn half(out: &mut Vec<u8>, value: u16) {
 pub(crate) mod tests {
     use super::*;
 
-    /// What an interface block says of its node, or a packet block's bytes, with its count of dropped packets.
+    /// Describes a block: the node of an interface block, or the data and drop count of a packet block.
     pub(crate) fn describe(block: &[u8]) -> Option<String> {
         let word = |at: usize| u32::from_ne_bytes(block[at..at + 4].try_into().unwrap());
         let (kind, length) = header(block)?;

@@ -1,13 +1,12 @@
-//! The wire between the job's `eth0` and the TUN device, for everything that isn't TCP.
+//! Forwards non-TCP packets between the job's `eth0` and the TUN device.
 //!
-//! A job's TCP sockets belong to the stack. Its datagram sockets are kernel sockets in the job's own namespace, so they
-//! behave exactly as Linux's do, and none of their calls is trapped. Their packets, and others that the job's kernel
-//! sends (ICMP errors), leave through `eth0` and go out unchanged; packets that arrive and aren't for the stack go the
-//! other way. The job's namespace gets packets only while the plane runs. Nothing of it moves but the sockets, with
-//! their queues (`checkpoint`).
+//! A job's datagram sockets are kernel sockets in its own namespace, so they behave exactly as on Linux, and their data
+//! calls aren't intercepted. Their packets and the kernel's own (ICMP errors) leave through `eth0` unchanged. Received
+//! packets that aren't for the stack take the reverse path, but only while the plane runs. A migration transfers only
+//! the sockets and their queues (see `checkpoint`).
 //!
-//! Only packets from the job's own addresses to a single host pass. Multicast and broadcast stay within the job, unless
-//! it may have them ([`crate::eth0::multicast`]).
+//! Only unicast packets from the job's own addresses are forwarded. Multicast and broadcast stay inside the job unless
+//! enabled ([`super::multicast`]).
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::net::IpAddr;
@@ -20,9 +19,9 @@ use crate::capture::pcapng::Direction;
 use crate::eth0::ip_header::{Addresses, addresses_of};
 use crate::eth0::multicast::MulticastForwarder;
 
-/// Packets passed on in one go.
+/// Maximum packets forwarded per round.
 const PACKETS_PER_ROUND: usize = 64;
-/// Longest frame with the header before it.
+/// Maximum size of a frame with its virtio-net header.
 const BUFFER_LEN: usize = HEADER_LEN + ETHERNET_LEN + 65_536;
 
 const ETHERTYPE_V4: [u8; 2] = [0x08, 0x00];
@@ -31,28 +30,29 @@ const ICMP: u8 = 1;
 const TCP: u8 = 6;
 const ICMPV6: u8 = 58;
 
-/// The header of a packet that needs neither a checksum nor segmentation.
+/// The virtio-net header of a packet that needs neither checksum nor segmentation offload.
 pub(crate) const WHOLE: [u8; HEADER_LEN] = [0; HEADER_LEN];
 
-/// How much to pass on.
+/// How many packets to forward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Amount {
-    /// As much as one round allows.
+    /// Up to [`PACKETS_PER_ROUND`].
     OneRound,
-    /// Everything that is there.
+    /// All queued packets.
     Everything,
 }
 
-/// Who is shown a packet of the stack.
+/// Which of the job's sockets see a mirrored packet of the stack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MirrorTo {
-    /// Packet sockets alone.
+    /// Packet sockets only.
     PacketSockets,
-    /// Raw sockets as well.
+    /// Packet sockets and raw sockets.
     RawSockets,
 }
 
-/// Who may see a packet that arrived for the stack: the job's kernel would answer an echo request that it sees.
+/// Selects the sockets that may see a received packet. Raw sockets get only TCP and ICMP errors, because the job's
+/// kernel would also reply to a mirrored echo request.
 pub(crate) fn mirror_target(packet: &[u8]) -> MirrorTo {
     let is_error = |at: usize, errors: &[u8]| packet.get(at).is_some_and(|kind| errors.contains(kind));
     let is_for_raw = match addresses_of(packet) {
@@ -65,7 +65,7 @@ pub(crate) fn mirror_target(packet: &[u8]) -> MirrorTo {
     if is_for_raw { MirrorTo::RawSockets } else { MirrorTo::PacketSockets }
 }
 
-/// Where the job's packets go.
+/// A function that transmits one of the job's packets.
 pub(crate) type Sink<'a> = dyn FnMut(&[u8; HEADER_LEN], &[u8]) -> io::Result<()> + 'a;
 
 /// The plane's end of the job's `eth0`.
@@ -74,9 +74,9 @@ pub(crate) struct Eth0Forwarder {
     addresses: Vec<IpAddr>,
     hardware_address: [u8; 6],
     buffer: Box<[u8]>,
-    /// Frames may wait in `device`.
+    /// `device` may have unread frames.
     pub(crate) readable: bool,
-    /// TCP packets may leave: the job has sockets with which programs make them.
+    /// Forward TCP packets too, because the job has packet or raw sockets that can send them.
     pub(crate) sends_tcp: bool,
     refused: u64,
     stray: u64,
@@ -109,7 +109,7 @@ impl Eth0Forwarder {
         self.device.as_fd()
     }
 
-    /// Passes on what the job has sent, each packet with the header of a TUN device before it.
+    /// Passes the job's outgoing packets to `send`, each with its virtio-net header.
     pub(crate) fn send_outward(&mut self, amount: Amount, captures: &mut Captures, send: &mut Sink<'_>) {
         match amount {
             Amount::OneRound => {
@@ -159,21 +159,21 @@ impl Eth0Forwarder {
         self.note(sent);
     }
 
-    /// Hands the job a packet that arrived, with the header that the TUN device put before it.
+    /// Delivers a received packet to the job. `header` is its virtio-net header from the TUN device.
     pub(crate) fn receive(&mut self, header: &[u8; HEADER_LEN], packet: &[u8]) {
         let Some(kind) = packet.first().and_then(|first| ethertype(*first)) else { return };
         let mut header = *header;
         tun::shift(&mut header, ETHERNET_LEN as isize);
         let mut ethernet = [0; ETHERNET_LEN];
         ethernet[..6].copy_from_slice(&self.hardware_address);
-        // The address of a neighbour that doesn't exist; no frame is ever sent to it.
+        // A dummy source MAC address. No frame is ever sent to it.
         ethernet[6] = 0x02;
         ethernet[12..].copy_from_slice(&kind);
         let sent = self.device.send(&[IoSlice::new(&header), IoSlice::new(&ethernet), IoSlice::new(packet)]);
         self.note(sent);
     }
 
-    /// Hands the job what has come to groups and to everybody on the node's networks.
+    /// Delivers multicast and broadcast packets from the uplinks to the job.
     pub(crate) fn receive_from_groups(&mut self) {
         if !self.groups.readable {
             return;
@@ -185,12 +185,12 @@ impl Eth0Forwarder {
         (self.groups, self.buffer, self.addresses) = (groups, buffer, addresses);
     }
 
-    /// Shows the job's sockets a packet of the stack, of which these are the parts.
+    /// Mirrors a packet of the stack, given as several slices, to the job's packet or raw sockets.
     pub(crate) fn mirror(&mut self, parts: &[&[u8]], to: MirrorTo) {
         let first = parts.iter().find_map(|part| part.first());
         let Some(kind) = first.and_then(|first| ethertype(*first)) else { return };
         let mut ethernet = [0; ETHERNET_LEN];
-        // Neither address is the job's, so its kernel doesn't take the packet for its own.
+        // Neither MAC address is that of `eth0`, so the job's kernel doesn't process the packet as its own.
         (ethernet[0], ethernet[6], ethernet[11]) = (0x02, 0x02, 1);
         if to == MirrorTo::RawSockets {
             ethernet[..6].fill(0xff);
@@ -198,11 +198,11 @@ impl Eth0Forwarder {
         ethernet[12..].copy_from_slice(&kind);
         let mut slices = vec![IoSlice::new(&WHOLE), IoSlice::new(&ethernet)];
         slices.extend(parts.iter().map(|part| IoSlice::new(part)));
-        // A packet that has no room in the device isn't shown.
+        // Mirroring is best effort.
         let _ = self.device.send(&slices);
     }
 
-    /// A packet that the kernel refuses is a lost packet. That is logged, but not each time.
+    /// Counts a failed write as packet loss, with rate-limited logging.
     fn note(&mut self, sent: io::Result<()>) {
         if let Err(error) = sent {
             self.refused += 1;
@@ -213,7 +213,7 @@ impl Eth0Forwarder {
     }
 }
 
-/// The kind of frame for a packet with this first byte.
+/// The EtherType for an IP packet with this first byte.
 fn ethertype(first: u8) -> Option<[u8; 2]> {
     match first >> 4 {
         4 => Some(ETHERTYPE_V4),
@@ -222,8 +222,8 @@ fn ethertype(first: u8) -> Option<[u8; 2]> {
     }
 }
 
-/// Whether a packet comes from the job and goes to one host. The job's TCP is the stack's; what else there is of it comes from packet and raw
-/// sockets.
+/// Whether a packet is unicast from one of the job's addresses. TCP is allowed only with `sends_tcp`, since it can only
+/// come from packet and raw sockets.
 fn may_leave(packet: &[u8], addresses: &[IpAddr], sends_tcp: bool) -> bool {
     let Some(Addresses { protocol, source, destination }) = addresses_of(packet) else { return false };
     let to_one = match destination {

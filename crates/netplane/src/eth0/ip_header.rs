@@ -2,14 +2,14 @@
 
 use std::net::IpAddr;
 
-/// What the header of a packet says.
+/// The protocol and addresses of an IP packet.
 pub(crate) struct Addresses {
     pub(crate) protocol: u8,
     pub(crate) source: IpAddr,
     pub(crate) destination: IpAddr,
 }
 
-/// Reads the header of a packet; `None`: it is cut, or not IP.
+/// Parses an IP header. Returns `None` if the packet is truncated or not IP.
 pub(crate) fn addresses_of(packet: &[u8]) -> Option<Addresses> {
     let v4 = |at: usize| Some(IpAddr::from(*packet.get(at..)?.first_chunk::<4>()?));
     let v6 = |at: usize| Some(IpAddr::from(*packet.get(at..)?.first_chunk::<16>()?));

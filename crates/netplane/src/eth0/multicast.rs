@@ -1,9 +1,9 @@
-//! Multicast and broadcast between a job and the networks of its node, where the job may have that (`migd run --multicast`).
+//! Multicast and broadcast between a job and its node's networks, for jobs started with `migd run --multicast`.
 //!
-//! The cluster's addresses are routed, and no router passes such packets on. So they leave through a packet socket on each uplink, and what
-//! comes in there is handed to the job's `eth0`, whose kernel takes the groups that a program has joined. Its reports of memberships
-//! (IGMP, MLD) leave in the same way, so that switches learn of them. Packets of other programs of the node arrive as well, but the node's
-//! own programs don't receive the job's.
+//! Cluster addresses are routed, and routers don't forward such packets. They are therefore sent through a packet
+//! socket on each uplink. Packets received there are passed to the job's `eth0`, where the kernel filters them by the
+//! groups that programs have joined. Membership reports (IGMP, MLD) are sent the same way, so that switches see them.
+//! The job also receives packets from the node's own programs, but they don't receive the job's.
 
 use std::net::IpAddr;
 use std::os::fd::AsFd;
@@ -14,17 +14,18 @@ use sys::net::tun::{self, Checksum, ETHERNET_LEN, HEADER_LEN};
 
 use crate::eth0::ip_header::{Addresses, addresses_of};
 
-/// Packets received from one uplink in one go.
+/// Maximum packets read from one uplink per round.
 const PACKETS_PER_ROUND: usize = 64;
-/// Neighbour and router discovery (RFC 4861, 4): the job has no neighbours there.
+/// ICMPv6 types of neighbour and router discovery (RFC 4861, 4). They aren't forwarded: the job's `eth0` has no
+/// neighbours.
 const DISCOVERY: std::ops::RangeInclusive<u8> = 133..=137;
 const ICMPV6: u8 = 58;
 
-/// The uplinks of a job that may use multicast; none for others.
+/// The packet sockets on the uplinks. Empty unless the job may use multicast.
 #[derive(Debug, Default)]
 pub(crate) struct MulticastForwarder {
     uplinks: Vec<MulticastSocket>,
-    /// Packets may wait.
+    /// An uplink may have unread packets.
     pub(crate) readable: bool,
 }
 
@@ -33,20 +34,20 @@ impl MulticastForwarder {
         MulticastForwarder { readable: !uplinks.is_empty(), uplinks }
     }
 
-    /// Has each uplink cause an event with this token when a packet arrives.
+    /// Registers each uplink with `epoll` under `token`.
     pub(crate) fn watch(&self, epoll: &Epoll, token: u64) -> std::io::Result<()> {
         self.uplinks.iter().try_for_each(|uplink| epoll.add(uplink.as_fd(), token, Interest::IN | Interest::EDGE))
     }
 
-    /// Sends a packet of the job if it is to a group or to everybody; `false`: it isn't, or the job may not. `header` is the
-    /// device's, and counts from the beginning of the frame.
+    /// Sends a multicast or broadcast packet of the job on all uplinks. Returns `false` for other packets, or if the
+    /// job may not use multicast. Offsets in the virtio-net `header` are relative to the Ethernet frame.
     pub(crate) fn send(&self, header: &[u8; HEADER_LEN], packet: &[u8], own: &[IpAddr]) -> bool {
         let Some(Addresses { source, destination, .. }) = addresses_of(packet) else { return false };
         let is_to_all = match destination {
             IpAddr::V4(to) => to.is_multicast() || to.is_broadcast(),
             IpAddr::V6(to) => to.is_multicast(),
         };
-        // A report of IPv6 memberships has no source as long as the device has no link-local address (RFC 3590).
+        // An MLD report has an unspecified source while the interface has no link-local address (RFC 3590).
         if self.uplinks.is_empty() || !is_to_all || !(own.contains(&source) || source.is_unspecified()) {
             return false;
         }
@@ -59,7 +60,7 @@ impl MulticastForwarder {
         true
     }
 
-    /// Passes on what has arrived.
+    /// Reads packets from the uplinks and passes those for the job to `deliver`.
     pub(crate) fn receive(
         &mut self,
         buffer: &mut [u8],
@@ -85,7 +86,7 @@ impl MulticastForwarder {
     }
 }
 
-/// The packet with its checksum, if the job's kernel has left that to the device (RFC 1071).
+/// Returns a copy of the packet, with the checksum completed if the job's kernel offloaded it (RFC 1071).
 fn with_checksum(header: &[u8; HEADER_LEN], packet: &[u8]) -> Vec<u8> {
     let mut packet = packet.to_vec();
     let Checksum::Partial { start, offset } = tun::Header::decode(header).checksum else { return packet };
@@ -107,8 +108,8 @@ fn with_checksum(header: &[u8; HEADER_LEN], packet: &[u8]) -> Vec<u8> {
     packet
 }
 
-/// The device's header for a packet that has arrived. The network card has checked UDP's checksum, or the sender is on this machine and
-/// has left the checksum to a device; so the job's kernel must not check it.
+/// Builds a virtio-net header that makes the job's kernel skip UDP checksum verification. Either the network interface
+/// has verified the checksum, or a local sender offloaded it and it is incomplete.
 fn without_check(packet: &[u8]) -> [u8; HEADER_LEN] {
     const UDP: u8 = 17;
     const UDP_CHECKSUM: u16 = 6;
@@ -121,7 +122,7 @@ fn without_check(packet: &[u8]) -> [u8; HEADER_LEN] {
     tun::Header { checksum, segmentation: None }.encode()
 }
 
-/// The job's own packets come back, since a packet socket sees what a device sends.
+/// Filters out neighbour discovery, and the job's own packets, which a packet socket also receives.
 fn is_for_job(packet: &[u8], own: &[IpAddr]) -> bool {
     let Some(Addresses { source, protocol, .. }) = addresses_of(packet) else { return false };
     let is_discovery = protocol == ICMPV6 && packet.get(40).is_some_and(|kind| DISCOVERY.contains(kind));
@@ -151,7 +152,7 @@ mod tests {
 
     #[test]
     fn a_partial_checksum_is_completed() {
-        // The sum of the pseudo header stands where the checksum is to be.
+        // The checksum field holds the sum of the pseudo-header.
         let mut packet = vec![0u8; 20];
         packet.extend_from_slice(&[0x1b, 0x59, 0x1b, 0x59, 0, 9, 0x12, 0x34, b'q']);
         let partial = Checksum::Partial { start: 34, offset: 6 };

@@ -1,4 +1,4 @@
-//! The devices that a job sees in its own namespace.
+//! Configures the network interfaces in a job's namespace.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -10,17 +10,17 @@ use sys::net::tun::Tap;
 
 use crate::error::NetError;
 
-/// Packets of the job that can wait for the net thread: a program may send so many datagrams in one go.
+/// Transmit queue length of `eth0`: the longest burst of datagrams that a program can send without loss.
 const QUEUE_PACKETS: u32 = 5000;
 
-/// Sets up a job's network namespace: `lo`, and an `eth0` with the job's addresses and the default routes. The net
-/// plane holds the other end of `eth0` ([`crate::NetConfig::eth0`]), through which everything but the job's TCP passes.
-/// The device lives as long as the descriptor.
+/// Sets up a job's network namespace: `lo`, and an `eth0` with the job's addresses and default routes. Returns the TAP
+/// fd of `eth0` for [`crate::NetConfig::eth0`]; the device exists as long as that fd. All non-TCP traffic passes
+/// through it.
 ///
-/// The interface looks the same wherever the job runs, down to its hardware address.
+/// The interface is identical on every node, including its MAC address.
 ///
 /// # Errors
-/// When the kernel refuses a step, which is named.
+/// A syscall failed. The error names the step.
 pub fn configure_namespace(
     namespace: BorrowedFd<'_>,
     addresses: &[(IpAddr, u8)],
@@ -40,9 +40,9 @@ fn configure(addresses: &[(IpAddr, u8)], mtu: u32) -> Result<OwnedFd, NetError> 
     let mut netlink = Netlink::open().map_err(failed("open an rtnetlink socket in the job"))?;
     let lo = netlink.link("lo").map_err(failed("find the job's lo"))?;
     netlink.set_up(lo.index, None, None).map_err(failed("bring the job's lo up"))?;
-    // A job's kernel TCP sockets never connect to a peer: see `bridge::native`.
+    // Native sockets must never connect to a peer, which Fast Open would do in sendto(2): see `bridge::native`.
     std::fs::write("/proc/sys/net/ipv4/tcp_fastopen", "0").map_err(failed("switch TCP Fast Open off in the job"))?;
-    // A program may ping without being root, as on a node where systemd has set this. The setting is for IPv6 as well.
+    // Allow unprivileged ping, as systemd does on the host. The setting also applies to IPv6.
     std::fs::write("/proc/sys/net/ipv4/ping_group_range", "0 2147483647")
         .map_err(failed("allow ping sockets in the job"))?;
     let tap = Tap::create("eth0", hardware_address(addresses)).map_err(failed("create the job's eth0"))?;
@@ -50,13 +50,12 @@ fn configure(addresses: &[(IpAddr, u8)], mtu: u32) -> Result<OwnedFd, NetError> 
     netlink.set_noarp(eth0.index).map_err(failed("switch ARP off on the job's eth0"))?;
     let has_v6 = addresses.iter().any(|(address, _)| address.is_ipv6());
     if has_v6 {
-        // The device has the cluster's address and no other: the kernel neither generates addresses nor solicits
-        // routers.
+        // The device must have only the cluster address: no address generation and no router solicitations.
         for (name, value) in [("addr_gen_mode", "1"), ("accept_ra", "0"), ("router_solicitations", "0")] {
             set_ipv6(name, value).map_err(failed("set up IPv6 on the job's eth0"))?;
         }
     } else {
-        // A kernel without IPv6 has nothing to switch off.
+        // This fails on a kernel without IPv6, where there is nothing to disable.
         let _ = set_ipv6("disable_ipv6", "1");
     }
     netlink.set_up(eth0.index, Some(mtu), Some(QUEUE_PACKETS)).map_err(failed("bring the job's eth0 up"))?;

@@ -1,4 +1,4 @@
-//! The job's UDP sockets, which are the kernel's: what `ss -u` shows, from `/proc/PID/net/udp` and `udp6`.
+//! Lists the job's UDP sockets, which are kernel sockets, from `/proc/PID/net/udp` and `udp6`, like `ss -u`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -26,7 +26,7 @@ fn socket(line: &str) -> Option<SocketDescription> {
     let connected = words.next()? == CONNECTED;
     let (send, receive) = words.next()?.split_once(':')?;
     let queue = |hex: &str| usize::from_str_radix(hex, 16).ok();
-    // Timer, retransmissions, user, time-out.
+    // Skip the columns for timer, retransmits, UID and timeout.
     let inode = words.nth(4)?.parse().ok()?;
     Some(SocketDescription {
         protocol: Protocol::Udp,
@@ -38,7 +38,7 @@ fn socket(line: &str) -> Option<SocketDescription> {
     })
 }
 
-/// `HEX:PORT`, the address as 32-bit words in the byte order of the machine.
+/// Parses `ADDRESS:PORT` in hex. The address consists of 32-bit words in host byte order.
 fn address(text: &str) -> Option<SocketAddr> {
     let (address, port) = text.split_once(':')?;
     let word = |at: usize| Some(u32::from_str_radix(address.get(at * 8..at * 8 + 8)?, 16).ok()?.to_ne_bytes());

@@ -1,20 +1,19 @@
-//! The seccomp filter of a job: it decides which system calls go to the shim.
+//! The job's seccomp filter, which selects the syscalls that the bridge intercepts.
 //!
-//! Calls of the data path stay in the kernel, except splice(2), sendfile(2) without an offset, and calls whose flags
-//! ask for urgent data or the error queue. Of the control path, only calls about stream sockets of the internet
-//! families go to the shim, as far as their arguments show that; when a call turns out to be about another descriptor,
-//! the bridge lets the kernel run it. Calls that would give a job a socket that migd can't move, or a way around this
-//! filter, fail with the errno of a kernel that lacks the feature, so that programs use their fallback: io_uring,
-//! native asynchronous I/O, MPTCP, SCTP, families of sockets that belong to a machine, the x32 ABI, and the socket calls of 32-bit programs.
+//! Data path syscalls stay in the kernel, except splice(2), sendfile(2) without an offset, and calls with flags for
+//! urgent data, the error queue, or a full-length peek. Control calls are intercepted if their arguments could refer to
+//! a TCP socket; for other fds the bridge lets the kernel execute them. Calls that would create an unmigratable socket
+//! or bypass this filter fail as on a kernel without the feature, so that programs use their fallback. This covers
+//! io_uring, Linux AIO, MPTCP, SCTP, machine-specific address families, the x32 ABI, and 32-bit socket calls.
 //!
-//! Datagram, raw and packet sockets are native sockets of the job's own network namespace, whose `eth0` the plane joins to the job's TUN device: see
-//! [`datagram`].
+//! Datagram, raw and packet sockets are kernel sockets in the job's network namespace, whose `eth0` the plane connects
+//! to the TUN device: see [`datagram`].
 
 use sys::process::seccomp::{ARCH_I386, Action, Assembler, Program, X32_BIT};
 
 use crate::bridge::abi;
 
-/// The filter to install on a job's init, before it runs anything of the job.
+/// The seccomp filter to install on a job's init, before it starts any program of the job.
 pub fn filter() -> Program {
     let mut program = Assembler::new();
     program.if_arch(ARCH_I386, |program| {
@@ -48,9 +47,9 @@ pub fn filter() -> Program {
         ],
         |program| program.finish(Action::Notify),
     );
-    // A process with an epoll instance gets its sockets in another form: see `bridge::native`.
+    // Epoll registrations affect when native sockets are used and how they are replaced: see `bridge::native`.
     program.if_number(&[libc::SYS_epoll_create, libc::SYS_epoll_create1], |program| program.finish(Action::Notify));
-    // Counted, since nothing else shows that a job may have rules which a move would lose.
+    // Counted, because nothing else reveals that a job may have Landlock rules, which a migration would lose.
     program.if_number(&[libc::SYS_landlock_restrict_self], |program| program.finish(Action::Notify));
     // splice, and sendfile without an offset, can take whole pages out of a socket: see `Bridge::note_splice`.
     program.if_number(&[libc::SYS_splice], |program| program.finish(Action::Notify));
@@ -76,7 +75,7 @@ const TYPE_MASK: u32 = 0xf;
 
 fn socket(program: &mut Assembler) {
     program.if_argument(0, u32::MAX, &[libc::AF_UNIX, libc::AF_NETLINK], |program| program.finish(Action::Allow));
-    // The bridge shows packet sockets what the stack sends and receives.
+    // Intercepted so that the plane starts mirroring the stack's packets to packet sockets.
     program.if_argument(0, u32::MAX, &[libc::AF_PACKET], |program| program.finish(Action::Notify));
     program.if_argument(0, u32::MAX, &[libc::AF_INET, libc::AF_INET6], |program| {
         program.if_argument(1, TYPE_MASK, &[libc::SOCK_STREAM], |program| {
@@ -85,7 +84,7 @@ fn socket(program: &mut Assembler) {
         });
         program.if_argument(1, TYPE_MASK, &[libc::SOCK_DGRAM], datagram);
         program.if_argument(1, TYPE_MASK, &[libc::SOCK_RAW], |program| {
-            // The bridge shows these what the stack receives.
+            // Intercepted so that the plane starts mirroring received packets to raw sockets.
             program.if_argument(2, u32::MAX, &[libc::IPPROTO_TCP, libc::IPPROTO_RAW], |program| {
                 program.finish(Action::Notify);
             });
@@ -95,13 +94,14 @@ fn socket(program: &mut Assembler) {
         // SCTP and DCCP.
         program.finish(Action::Errno(libc::ESOCKTNOSUPPORT));
     });
-    // What belongs to a machine and can't move: AF_VSOCK, SMC, AF_ALG, AF_XDP, Bluetooth, CAN and the like.
+    // Other families are tied to the machine and can't migrate: AF_VSOCK, SMC, AF_ALG, AF_XDP, Bluetooth, CAN and so
+    // on.
     program.finish(Action::Errno(libc::EAFNOSUPPORT));
 }
 
-/// Datagram sockets are kernel sockets in the job's namespace. Over Unix sockets, which carry TCP's bytes, the
-/// addresses in every `sendmsg` and `recvmsg` would have to be translated. A filter sees neither whether a message has
-/// an address nor what kind of socket a descriptor is, so these calls would trap on TCP sockets as well.
+/// Allows datagram sockets, which stay kernel sockets in the job's namespace. Emulating them with Unix sockets would
+/// require translating the address in every `sendmsg` and `recvmsg`. A seccomp filter can't see a message's address or
+/// an fd's type, so these calls would then be intercepted for TCP sockets too.
 fn datagram(program: &mut Assembler) {
     program.finish(Action::Allow);
 }

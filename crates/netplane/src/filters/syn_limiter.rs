@@ -1,41 +1,41 @@
-//! A limit for new connections in a flood: SYNs that come faster than connections could be served are dropped as they are read.
+//! Rate-limits SYNs during a flood, by dropping them right after they are read.
 //!
-//! Answering a SYN costs several times as much as reading it, even with a cookie that keeps no state. In a flood the
-//! answers would take up the net thread's time, and packets of established connections would be lost in the device's
-//! full queue. So only a limited number of SYNs a second reaches the stack. A client whose SYN was dropped retransmits
-//! it, as after any loss, and retransmitted SYNs have priority: forged SYNs come only once.
+//! Replying to a SYN costs several times as much as reading it, even with stateless cookies. In a flood the replies
+//! would saturate the net thread, and packets of established connections would be lost in the device's full queue. So
+//! only a limited rate of SYNs reaches the stack. A real client retransmits a dropped SYN, and retransmitted SYNs have
+//! priority, because forged ones come only once.
 //!
-//! The first dropped SYN also reveals the flood: [`crate::filters::flood`] then has the kernel drop most of it before
-//! the net thread reads it, and lets fewer SYNs through than this limiter admits.
+//! The first drop also signals the flood. [`super::flood`] then drops most of it in the kernel, and admits fewer SYNs
+//! than this limiter does.
 //!
-//! This state doesn't move with a job: a flooded target notices the flood itself.
+//! This state doesn't migrate: the target detects a flood itself.
 
 use std::time::Duration;
 
 use netstack::Instant;
 
-/// SYNs answered each second: more than a job accepts.
+/// SYNs admitted per second, more than a job can accept.
 const RATE_PER_S: u64 = 20_000;
-/// SYNs answered each second once some had to be dropped.
+/// SYNs admitted per second during a flood.
 const FLOOD_PER_S: u64 = 8_000;
-/// SYNs answered at once after a quiet time.
+/// Capacity of the token bucket.
 const BURST: u64 = 2_000;
 /// The part of [`BURST`] that is reserved for retransmitted SYNs.
 const RESERVED: u64 = 500;
 /// A dropped SYN is remembered for at least this long, and at most twice as long. A client sends its second SYN after a
 /// second.
 const MEMORY: Duration = Duration::from_secs(2);
-/// Bits in a map of dropped SYNs. Two seconds of a flood of a million SYNs a second fill a good tenth of them.
+/// Size of a bitmap of dropped SYNs. Two seconds at a million SYNs per second set about a tenth of the bits.
 const BITS: usize = 1 << 24;
 
 const TCP: u8 = 6;
 const SYN: u8 = 0x02;
 const SYN_ACK_RST: u8 = 0x16;
 
-/// A token bucket for SYNs, and a memory of the SYNs that it dropped.
+/// A token bucket for SYNs, and a record of the SYNs that it dropped.
 #[derive(Debug)]
 pub(crate) struct SynLimiter {
-    /// SYNs that may be answered now.
+    /// Number of SYNs that may be admitted now.
     tokens: u64,
     filled_at: Instant,
     dropped: u64,
@@ -75,7 +75,7 @@ impl SynLimiter {
         }
         self.tokens = self.tokens.saturating_add(new).min(BURST);
         self.filled_at = if self.tokens == BURST {
-            // The memory isn't needed while every SYN is admitted.
+            // Free the bitmaps once the flood is over.
             if self.memory.as_ref().is_some_and(|memory| now.since(memory.since) > 2 * MEMORY) {
                 self.memory = None;
             }
@@ -86,11 +86,11 @@ impl SynLimiter {
     }
 }
 
-/// SYNs dropped lately: two bit maps, the current one and the one before. A hash collision makes a new SYN look like a
+/// Recently dropped SYNs, as a current and a previous bitmap. A hash collision makes a new SYN look like a
 /// retransmitted one.
 #[derive(Debug)]
 struct DroppedSyns {
-    /// When the current map began.
+    /// When the current bitmap was started.
     since: Instant,
     current: Box<[u64]>,
     previous: Box<[u64]>,
@@ -134,13 +134,13 @@ impl DroppedSyns {
     }
 }
 
-/// Whether a packet asks for a connection.
+/// Whether a packet is a TCP SYN without ACK or RST.
 pub(crate) fn is_syn(packet: &[u8]) -> bool {
     syn_hash(packet).is_some()
 }
 
-/// A hash of a SYN's addresses, ports and sequence number, which are the same when the SYN is retransmitted. `None` for
-/// a packet that is no SYN, or might be something else.
+/// Hashes a SYN's addresses, ports and sequence number, which stay the same in a retransmission. Returns `None` if the
+/// packet isn't recognisably a SYN.
 fn syn_hash(packet: &[u8]) -> Option<u64> {
     let (addresses, tcp) = match packet.first()? >> 4 {
         4 => {
@@ -157,7 +157,7 @@ fn syn_hash(packet: &[u8]) -> Option<u64> {
         return None;
     }
     let ports_and_number = tcp.get(..8)?;
-    // FNV-1a over words. An attacker who makes hashes collide only has his SYNs treated as retransmitted ones.
+    // FNV-1a over words. Forcing collisions only gets an attacker's SYNs treated as retransmissions.
     let words = addresses.chunks_exact(4).chain(ports_and_number.chunks_exact(4));
     let hash = words.fold(0xcbf2_9ce4_8422_2325_u64, |hash, word| {
         let word = u32::from_be_bytes([word[0], word[1], word[2], word[3]]);
@@ -222,7 +222,7 @@ mod tests {
             }
         }
         assert!((3 * FLOOD_PER_S / 2..BURST + 3 * FLOOD_PER_S + 100).contains(&admitted), "{admitted}");
-        // Then quiet, and a rush that is no flood.
+        // After a quiet period, a burst below the limit is admitted in full.
         let later = start + Duration::from_secs(60);
         assert!((0..1000).all(|count| syn_limiter.admits(&segment(count, SYN), || later)));
         assert!(syn_limiter.memory.is_none(), "the bitmaps are freed");

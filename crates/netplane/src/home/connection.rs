@@ -1,4 +1,4 @@
-//! The line between a job's home and a node that the process is about to move to.
+//! The relay connection from a migration's target to the job's home node.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -12,8 +12,8 @@ use super::frame::{Call, Frame};
 use super::relay::{Packet, Relay};
 use super::state::RelayStats;
 
-/// A connection to a job's home over which nothing was sent yet. Dropping it means that the process doesn't come to
-/// this node.
+/// An unused relay connection to a job's home node. Dropping it tells the home that the process won't move to this
+/// node.
 #[derive(Debug)]
 pub struct HomeConnection {
     relay: Mutex<Box<Relay>>,
@@ -21,7 +21,7 @@ pub struct HomeConnection {
 }
 
 impl HomeConnection {
-    /// Takes the connection over from the daemon.
+    /// Wraps an unencrypted connection that the daemon has established.
     pub fn new(fd: OwnedFd) -> HomeConnection {
         HomeConnection::from_link(fd.into())
     }
@@ -29,12 +29,12 @@ impl HomeConnection {
     /// As [`HomeConnection::new`], for a connection that may be encrypted.
     pub fn from_link(end: LinkEnd) -> HomeConnection {
         let mut relay = Relay::new(end.client());
-        // Begins the handshake, so that the job need not wait for it.
+        // Start the handshake now, so that it doesn't add to the downtime.
         relay.flush();
         HomeConnection { relay: Mutex::new(Box::new(relay)), stats: RelayStats::default() }
     }
 
-    /// The board that will show the line's state.
+    /// A handle to the connection's statistics and failure state.
     pub fn stats(&self) -> RelayStats {
         self.stats.clone()
     }
@@ -43,11 +43,11 @@ impl HomeConnection {
         (*self.relay.into_inner().unwrap_or_else(PoisonError::into_inner), self.stats)
     }
 
-    /// Freezes the home's stack for the next owner, which will have this epoch. Returns the stack's image, and the
-    /// packets for the process's kernel from the number `packet` on, with their numbers.
+    /// Freezes the home's stack for the next owner, which will have `epoch`. Returns the stack's image, and the
+    /// buffered non-TCP packets from sequence number `packet` on, with their numbers.
     ///
     /// # Errors
-    /// The home refuses, or the connection fails.
+    /// The home refuses, the connection fails, or `limit` expires.
     pub fn fetch(&self, epoch: u64, packet: u64, limit: Duration) -> io::Result<(StackImage, Vec<(u64, Packet)>)> {
         let mut relay = self.relay.lock().unwrap_or_else(PoisonError::into_inner);
         relay.outgoing.push(&Frame::Call { number: 0, call: Call::Image { epoch, packet } });
@@ -81,8 +81,8 @@ impl HomeConnection {
         }
     }
 
-    /// Reports to the home that the stack continues here, under this epoch. If the report is lost, the home learns that
-    /// from the directory.
+    /// Tells the home that the stack now runs on this node under `epoch`. If the message is lost, the home finds out
+    /// from the cluster store.
     pub fn inherit(self, epoch: u64) {
         let (mut relay, _) = self.into_parts();
         relay.outgoing.push(&Frame::Inherit { epoch });

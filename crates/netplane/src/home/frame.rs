@@ -1,8 +1,8 @@
-//! The frames that the two ends of a line send to each other.
+//! The wire format of a relay connection.
 //!
-//! A frame is a header of 16 bytes, big-endian, and a payload: the length of the payload (4 bytes), the kind (1), zeros
-//! (3), and a number (8) whose meaning depends on the kind, mostly the socket's. Frequent frames have their values in
-//! the header or as raw bytes; the others are MessagePack with field names.
+//! A frame has a 16-byte big-endian header and a payload. The header holds the payload length (4 bytes), the kind (1),
+//! zeros (3), and a number (8) whose meaning depends on the kind, usually a socket ID. Frequent frames carry their
+//! values in the header or as raw bytes; the others use MessagePack with field names.
 
 use std::net::SocketAddr;
 
@@ -15,10 +15,10 @@ use sys::net::tun;
 pub(super) const HEADER_LEN: usize = 16;
 /// The longest payload, in bytes. Longer data is sent in pieces.
 pub(super) const PAYLOAD_MAX: usize = 1 << 20;
-/// The longest stretch of a socket's bytes in one frame, so that sockets share a line fairly.
+/// Maximum socket data in one frame, so that sockets share the relay connection fairly.
 pub(super) const DATA_MAX: usize = 256 << 10;
 
-/// Why a line is unusable: the other end violates the protocol.
+/// A protocol violation by the other end of a relay connection.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FrameError {
     #[error("a frame of {0} bytes exceeds the maximum size")]
@@ -29,45 +29,44 @@ pub(super) enum FrameError {
     Malformed(u8),
 }
 
-/// One frame. *Out* goes from the process's node to the home, *in* the other way.
+/// One frame. *To home* means from the process's node to the home node, *from home* the opposite.
 #[derive(Debug)]
 pub(super) enum Frame<'a> {
-    /// Bytes of a socket. Out: written by the program; in: received, a copy of what the home's stack still holds.
+    /// Socket data. To home: written by the program. From home: a copy of received data, which the stack still holds.
     Data { id: SocketId, bytes: &'a [u8] },
-    /// A packet that isn't TCP: the header of a TUN device, and the packet. Dropped when the line is full. In: `number`
-    /// is its place among all packets that came to this home.
+    /// A non-TCP packet with its virtio-net header. Dropped if the connection is congested. From home, `number` is its
+    /// sequence number among all such packets that the home has received.
     Packet { number: u64, header: [u8; tun::HEADER_LEN], packet: &'a [u8] },
-    /// Out: so many received bytes were passed to the program; the home's stack may drop them.
+    /// To home: `count` received bytes were delivered to the program, so the stack may drop them.
     Taken { id: SocketId, count: u64 },
-    /// In: how many bytes of the socket may be sent in all since this line was activated.
+    /// From home: send credit, as the total bytes that may be sent on the socket since this connection was activated.
     Room { id: SocketId, upto: u64 },
-    /// In: the socket's state after all its bytes that were sent before this frame.
+    /// From home: the socket's state, which applies after all data sent before this frame.
     SocketSnapshot { id: SocketId, look: SocketSnapshot },
-    /// Out: `shutdown(2)`.
+    /// To home: `shutdown(2)`.
     Shutdown { id: SocketId, how: Shutdown },
-    /// Out: the program closed the socket.
+    /// To home: the program closed the socket.
     Close { id: SocketId },
-    /// Out: reset the connection, once the bytes sent before have left.
+    /// To home: reset the connection after transmitting the data sent before this frame.
     Abort { id: SocketId },
-    /// Out: the pending error was reported to the program.
+    /// To home: the pending error was reported to the program.
     ErrorTaken { id: SocketId },
-    /// Out: to be answered by [`Frame::Answer`] with the same number.
+    /// To home: a request. The response is a [`Frame::Answer`] with the same number.
     Call { number: u64, call: Call },
-    /// In.
+    /// From home: the response to a [`Frame::Call`].
     Answer { number: u64, answer: Box<Answer> },
-    /// In, before the answer to [`Call::Image`] or [`Call::Report`]: a piece of what was asked for.
+    /// From home: a chunk of the result of [`Call::Image`] or [`Call::Report`], sent before the response.
     Piece { bytes: &'a [u8] },
-    /// Out: the process runs here, and the owner has this epoch; the line that was active before is closed. The
-    /// process's kernel has received the packets before this number.
+    /// To home: the process now runs on the sender's node under `epoch`, so close the previously active connection. The
+    /// process's kernel has received all non-TCP packets numbered below `packet`.
     Activate { epoch: u64, packet: u64 },
-    /// Out: the stack was thawed here and belongs to the owner with this epoch; the receiver stops being the job's
-    /// home.
+    /// To home: the stack was thawed on the sender's node under `epoch`. The receiver stops being the job's home.
     Inherit { epoch: u64 },
-    /// Out: the move for which the stack was frozen has failed.
+    /// To home: the migration for which the stack was frozen was aborted.
     Resume,
 }
 
-/// A call with an answer.
+/// A request to the home node that gets a response.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Call {
     Open,
@@ -91,18 +90,18 @@ pub(super) enum Call {
         id: SocketId,
         option: TcpOption,
     },
-    /// The values of `TCP_INFO`, and how many bytes are unsent or unacknowledged.
+    /// Get a socket's `TCP_INFO` and its counts of unsent and unacknowledged bytes.
     Inform {
         id: SocketId,
     },
-    /// The same of every socket, as pieces that decode as a list of [`Report`].
+    /// Like `Inform` for all sockets. The result arrives in chunks that decode as a list of [`Report`].
     Report,
-    /// No operation: the answer confirms that everything sent before was handled.
+    /// A barrier: the response confirms that all earlier frames were handled.
     Settle,
-    /// The program has ended and closed everything: the home sends what is left on its own.
+    /// The job has exited. The home closes all sockets and sends their remaining data.
     Finish,
-    /// Freeze the stack for the next owner, which will have this epoch. Send its image, and the packets from this
-    /// number on.
+    /// Freeze the stack for the next owner, which will have `epoch`. Send its image, and the buffered non-TCP packets
+    /// from number `packet` on.
     Image {
         epoch: u64,
         packet: u64,
@@ -117,11 +116,11 @@ pub(super) struct Report {
     pub(super) info: TcpInfo,
 }
 
-/// The answer to any [`Call`].
+/// The response to any [`Call`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Answer {
     pub(super) result: Result<(), SocketError>,
-    /// The socket that the call was about, or made, as it is now.
+    /// The current state of the socket that the call used or created.
     pub(super) socket: Option<SocketImage>,
     pub(super) info: Option<TcpInfo>,
     pub(super) look: Option<SocketSnapshot>,
@@ -135,7 +134,7 @@ impl Answer {
     }
 }
 
-/// A socket's state that changes only by calls, so that the process's end always knows it.
+/// The part of a socket's state that only calls change, so that the process's node can cache it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct SocketImage {
     pub(super) id: SocketId,
@@ -146,7 +145,7 @@ pub(super) struct SocketImage {
     pub(super) acceptable: usize,
 }
 
-/// A socket's state that changes without a call.
+/// The part of a socket's state that can change asynchronously.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SocketSnapshot {
     pub(super) state: State,
@@ -164,7 +163,7 @@ impl SocketSnapshot {
         SocketSnapshot { state, peer_closed, acceptable, error, unsent, unacked }
     }
 
-    /// Whether the two look the same to a program that doesn't ask for its unsent and unacknowledged bytes.
+    /// Whether two snapshots are equal apart from the counts of unsent and unacknowledged bytes.
     pub(super) fn same_to_program(&self, other: &SocketSnapshot) -> bool {
         let SocketSnapshot { state, peer_closed, acceptable, error, unsent: _, unacked: _ } = other;
         (self.state, self.peer_closed, self.acceptable, self.error) == (*state, *peer_closed, *acceptable, *error)
@@ -249,7 +248,7 @@ impl Header {
 }
 
 impl Frame<'_> {
-    /// Appends the frame.
+    /// Appends the encoded frame to `out`.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Frame::Data { id, bytes } => append(out, DATA, id.as_u64(), bytes),

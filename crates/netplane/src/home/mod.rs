@@ -1,12 +1,15 @@
-//! Home-routed sockets: the stack stays at the job's home, the process runs elsewhere, and a line joins the two.
+//! Home-routed sockets: the stack stays on the job's home node, the process runs on another node, and a relay
+//! connection joins the two.
 //!
 //! ```text
-//!    home:   TUN <-> Stack <-> HomeServer  <== line ==>  RemoteStack <-> bridge <-> socket pairs <-> program   :elsewhere
+//! home node:       TUN <-> Stack <-> HomeServer
+//!                                        | relay connection
+//! process's node:                    RemoteStack <-> bridge <-> socket pairs <-> program
 //! ```
 //!
-//! The bridge is the same as for a local stack; its stack ([`crate::stack::Stack`]) is a [`remote_stack::RemoteStack`],
-//! which stands in for the stack at home. At home, the pump drives a [`server::HomeServer`] in place of the bridge.
-//! [`frame`] has the messages between the two.
+//! The bridge works as with a local stack, but its [`crate::stack::Stack`] wraps a [`remote_stack::RemoteStack`], a
+//! proxy for the stack on the home node. On the home node, the pump drives a [`server::HomeServer`] instead of the
+//! bridge. [`frame`] defines the messages between the two.
 
 mod connection;
 mod frame;

@@ -1,7 +1,7 @@
-//! The last packets for the process's kernel.
+//! A bounded buffer of the most recent non-TCP packets for a home-routed process.
 //!
-//! Packets that arrive while the process moves go to the node that it leaves, if to any, and are lost there. So the
-//! home keeps the last packets for the process's next node.
+//! Packets that arrive during a migration are relayed to the source, or to no node, and would be lost. The home node
+//! buffers them and replays them to the target.
 
 use std::collections::VecDeque;
 
@@ -9,10 +9,10 @@ use sys::net::tun;
 
 use super::relay::{PACKETS_MAX, Packet};
 
-/// Bytes kept, in packets of at most 64 KiB.
+/// Maximum total size of the buffered packets, each of which has at most 64 KiB.
 const BYTES_MAX: usize = 4 << 20;
 
-/// Packets, numbered as they came.
+/// Packets, numbered in order of arrival.
 #[derive(Default)]
 pub(super) struct RecentPackets {
     packets: VecDeque<Packet>,
@@ -22,7 +22,7 @@ pub(super) struct RecentPackets {
 }
 
 impl RecentPackets {
-    /// Keeps a packet, in place of the oldest ones if there is no room; returns its number.
+    /// Adds a packet, evicting the oldest ones if the buffer is full. Returns its number.
     pub(super) fn push(&mut self, header: &[u8; tun::HEADER_LEN], packet: &[u8]) -> u64 {
         let number = self.first + self.packets.len() as u64;
         self.packets.push_back((*header, packet.to_vec()));

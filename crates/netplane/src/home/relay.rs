@@ -1,4 +1,4 @@
-//! The connection between a home and the process's node: frames in order, over a non-blocking socket.
+//! The relay connection between a home node and the process's node: ordered frames over a non-blocking socket.
 
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -11,25 +11,25 @@ use super::frame::{Frame, HEADER_LEN, Header, data_header};
 
 /// Room kept free for each read, in bytes.
 const READ_BYTES: usize = 256 << 10;
-/// While more bytes than this wait to be written, no socket's bytes are added.
+/// No socket data is queued while more bytes than this wait to be written.
 pub(super) const BACKLOG_MAX: usize = 1 << 20;
 
-/// A packet with the header of a TUN device.
+/// A virtio-net header and an IP packet.
 pub type Packet = ([u8; HEADER], Vec<u8>);
-/// The most packets in a queue; others are dropped.
+/// Maximum number of packets in a queue. Further packets are dropped.
 pub(super) const PACKETS_MAX: usize = 1024;
 
-/// One end of a line.
+/// One end of a relay connection.
 #[derive(Debug)]
 pub(super) struct Relay {
     link: Link<Socket>,
     pub(super) outgoing: Outgoing,
     pub(super) incoming: Incoming,
-    /// Why the line has ended.
+    /// Why the connection was closed.
     ended: Option<String>,
 }
 
-/// A socket that is read and written without waiting.
+/// A non-blocking socket.
 #[derive(Debug)]
 pub(super) struct Socket(OwnedFd);
 
@@ -91,7 +91,7 @@ impl Relay {
         self.link.get_ref().0.as_fd()
     }
 
-    /// The descriptor may be readable and writable again; the next attempts will show.
+    /// Marks the socket as possibly readable and writable, after an epoll event.
     pub(super) fn note_ready(&mut self) {
         self.incoming.readable = true;
         self.outgoing.writable = true;
@@ -107,17 +107,17 @@ impl Relay {
         self.outgoing = Outgoing { closed: true, total: self.outgoing.total, ..Outgoing::default() };
     }
 
-    /// Bytes written and read since the beginning.
+    /// Total bytes written and read.
     pub(super) fn totals(&self) -> (u64, u64) {
         (self.outgoing.total, self.incoming.total)
     }
 
-    /// Whether something may still be read.
+    /// Whether the socket may have unread data.
     pub(super) fn is_readable(&self) -> bool {
         self.incoming.readable
     }
 
-    /// Reads once. False when there was nothing.
+    /// Reads once from the socket. Returns whether any data was read.
     pub(super) fn fill(&mut self) -> bool {
         if !self.incoming.readable || self.ended.is_some() {
             return false;
@@ -141,7 +141,7 @@ impl Relay {
     pub(super) fn flush(&mut self) {
         while self.outgoing.writable && self.ended.is_none() {
             let written = match &self.outgoing.bytes[self.outgoing.written..] {
-                // An encrypted link may have records left.
+                // An encrypted link may still have buffered TLS records.
                 [] => self.link.flush().map(|()| 0),
                 bytes => self.link.write(bytes),
             };
@@ -150,7 +150,8 @@ impl Relay {
                 Ok(count) => self.outgoing.note_written(count),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => self.outgoing.writable = false,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                // Frames that the other side sent before it closed the line may still be unread.
+                // Don't mark the connection as closed yet: frames that the other side sent before closing may still be
+                // unread.
                 Err(error) if is_gone(&error) && self.incoming.readable => {
                     self.outgoing.bytes.clear();
                     self.outgoing.written = 0;
@@ -161,7 +162,7 @@ impl Relay {
         }
     }
 
-    /// Waits until the line is readable, or writable if frames wait; false when the time ran out.
+    /// Waits until the socket is readable, or writable if frames are queued. Returns `false` on timeout.
     pub(super) fn wait(&mut self, limit: std::time::Duration) -> io::Result<bool> {
         use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
         let mut flags = PollFlags::POLLIN;
@@ -183,7 +184,7 @@ fn is_gone(error: &io::Error) -> bool {
 }
 
 impl Outgoing {
-    /// Adds a frame, unless the line has ended.
+    /// Queues a frame, unless the connection is closed.
     pub(super) fn push(&mut self, frame: &Frame<'_>) {
         if !self.closed {
             frame.encode(&mut self.bytes);
@@ -197,7 +198,7 @@ impl Outgoing {
         }
     }
 
-    /// Adds a socket's bytes, which come in two parts.
+    /// Queues a data frame whose payload is the concatenation of `parts`.
     pub(super) fn push_data(&mut self, id: netstack::SocketId, parts: [&[u8]; 2]) {
         if !self.closed {
             data_header(&mut self.bytes, id, parts[0].len() + parts[1].len());
@@ -210,7 +211,7 @@ impl Outgoing {
         self.bytes.len() - self.written
     }
 
-    /// Whether sockets' bytes may be added.
+    /// Whether the backlog is small enough to queue more socket data.
     pub(super) fn has_room(&self) -> bool {
         self.backlog() < BACKLOG_MAX
     }

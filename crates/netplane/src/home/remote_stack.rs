@@ -1,11 +1,10 @@
-//! The process's end of a line: stands in for a stack on another node.
+//! A proxy for a stack that runs on the job's home node: the process's end of the relay connection.
 //!
-//! Bytes and closes, for which a program doesn't wait, are sent as they come. A call with a result waits for its
-//! answer, which takes one round trip. Received bytes are a copy: the home's stack holds them until they were passed to
-//! the program. So they needn't be sent on when the process moves again, and the peer's window follows the program's
-//! reading.
+//! Data and closes are sent asynchronously. A call with a result blocks for one round trip. Received data is only a
+//! copy: the home's stack holds it until it is delivered to the program. It therefore needn't be transferred when the
+//! process migrates again, and the receive window follows the program's reads.
 //!
-//! When the line is lost every connection is reset as far as the program can see, and calls fail with ENETUNREACH.
+//! If the relay connection is lost, the program sees every connection as reset, and calls fail with ENETUNREACH.
 
 use std::cell::RefCell;
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -25,21 +24,21 @@ use crate::error::NetError;
 
 type Result<T> = std::result::Result<T, SocketError>;
 
-/// How long an answer may take before the home is given up. This detects a home whose machine died.
+/// How long to wait for a response before the home node is considered lost. This detects a crashed machine.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Bytes read from the line before sockets are served.
+/// Maximum bytes read from the relay connection before sockets are served.
 const READ_BYTES_PER_ROUND: usize = 4 << 20;
 
-/// The sockets of a job whose stack is at its home: what the process's next node must know about them.
+/// The saved state of a job's home-routed sockets, as the target of a migration needs it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RemoteStackImage {
     sockets: Vec<SocketImage>,
-    /// The number of the home's first packet that the job's kernel hasn't received.
+    /// The sequence number of the first relayed non-TCP packet that the job's kernel hasn't received.
     packet: u64,
 }
 
 impl RemoteStackImage {
-    /// The number of the home's first packet that the job's kernel hasn't received.
+    /// The sequence number of the first relayed non-TCP packet that the job's kernel hasn't received.
     #[must_use]
     pub fn packet(&self) -> u64 {
         self.packet
@@ -50,28 +49,28 @@ impl RemoteStackImage {
     }
 }
 
-/// See the module's documentation.
+/// See the module documentation.
 pub(crate) struct RemoteStack {
     relay: Relay,
     stats: RelayStats,
-    /// The epoch under which the process is here.
+    /// The epoch under which this node owns the job.
     epoch: u64,
     active: bool,
-    /// Why the home is lost.
+    /// The reason why the home node is unreachable, if it is.
     lost: Option<String>,
     sockets: HashMap<SocketId, Socket>,
-    /// Sockets that changed, each once.
+    /// Sockets that changed, without duplicates.
     changed: VecDeque<SocketId>,
     queued: HashSet<SocketId>,
-    /// Sockets whose received bytes were passed to the program since the last report.
+    /// Sockets with data delivered to the program that wasn't yet reported to the home.
     consumed: Vec<SocketId>,
-    /// Sockets that showed no room because the line was full.
+    /// Sockets that reported no send space because the relay connection was congested.
     blocked: RefCell<Vec<SocketId>>,
-    /// Packets that are no TCP, for the job's kernel, with their numbers.
+    /// Non-TCP packets for the job's kernel, with their sequence numbers.
     packets: VecDeque<(u64, Packet)>,
     /// The number of the first packet that the job's kernel hasn't received.
     packet: u64,
-    /// Data that belongs to an answer and is too long for one frame.
+    /// The chunks received so far of a response that spans several frames.
     pieces: Vec<u8>,
     next_call: u64,
     finished: bool,
@@ -85,12 +84,12 @@ struct Socket {
     options: TcpOptions,
     look: SocketSnapshot,
     info: TcpInfo,
-    /// The home has reported the socket's state since the line was activated.
+    /// Whether the home has reported the socket's state since the relay connection was activated.
     settled: bool,
     received: VecDeque<u8>,
     /// Bytes passed to the program and not yet reported.
     taken: u64,
-    /// Bytes sent, and how many may be sent in all.
+    /// Total bytes sent. `upto` is the limit that the home has granted.
     sent: u64,
     upto: u64,
 }
@@ -114,13 +113,12 @@ impl Socket {
     }
 
     fn update(&mut self, image: SocketImage) {
-        // How many connections wait comes with [`Frame::SocketSnapshot`] only, which the home sends when that changes.
+        // Ignore `acceptable`: it is only taken from [`Frame::SocketSnapshot`], which the home sends on every change.
         let SocketImage { id: _, state, local, remote, options, acceptable: _ } = image;
         self.local = local;
         self.remote = remote;
         self.options = options;
-        // A connection's further states come in order with its bytes. Until there is a connection, the answer to a call
-        // counts.
+        // Take the state from a response only for a closed socket. Later states must stay in order with the data.
         if self.look.state == State::Closed && self.look.error.is_none() {
             self.look.state = state;
         }
@@ -140,7 +138,7 @@ impl Socket {
 }
 
 impl RemoteStack {
-    /// A stack at the other end of the line, under this epoch. Nothing is sent before [`RemoteStack::activate`].
+    /// Creates a proxy for the stack behind `home`. Nothing is sent before [`RemoteStack::activate`].
     pub(crate) fn new(home: HomeConnection, epoch: u64, image: RemoteStackImage) -> RemoteStack {
         let (relay, stats) = home.into_parts();
         let sockets = image.sockets.into_iter().map(|socket| (socket.id, Socket::new(socket))).collect();
@@ -169,23 +167,23 @@ impl RemoteStack {
         epoll.add(self.relay.as_fd(), token, Interest::IN | Interest::OUT | Interest::READ_HANG_UP | Interest::EDGE)
     }
 
-    /// The line may be read or written again.
+    /// Marks the relay connection as possibly readable and writable.
     pub(crate) fn note_ready(&mut self) {
         self.relay.note_ready();
     }
 
-    /// Reports to the home that the process is here, after the change of owner.
+    /// Tells the home that the process runs on this node. Call this after the commit, or after an abort.
     pub(crate) fn activate(&mut self) {
         if !self.active {
             self.active = true;
             self.relay.outgoing.push(&Frame::Activate { epoch: self.epoch, packet: self.packet });
         } else {
-            // A move away from here was given up: if the home froze its stack for that, the stack continues.
+            // A migration from this node was aborted. If the home froze its stack for it, the stack must resume.
             self.relay.outgoing.push(&Frame::Resume);
         }
     }
 
-    /// Why the home is lost.
+    /// The reason why the home node is unreachable, if it is.
     pub(crate) fn lost(&self) -> Option<&str> {
         self.lost.as_deref()
     }
@@ -195,7 +193,7 @@ impl RemoteStack {
         self.active && self.lost.is_none() && (self.relay.is_readable() || !self.consumed.is_empty())
     }
 
-    /// Handles what has arrived.
+    /// Handles the frames received from the home.
     pub(crate) fn receive(&mut self) {
         if !self.active {
             return;
@@ -210,7 +208,7 @@ impl RemoteStack {
         self.note_end();
     }
 
-    /// Sends what has accumulated.
+    /// Sends the queued frames.
     pub(crate) fn transmit(&mut self) {
         if !self.active {
             return;
@@ -235,7 +233,7 @@ impl RemoteStack {
         }
     }
 
-    /// Handles the frames that have arrived; returns the awaited answer, if it is among them.
+    /// Handles the buffered frames. Returns the response to the call numbered `awaited`, if it is among them.
     fn handle_frames(&mut self, awaited: Option<u64>) -> Option<Answer> {
         let mut found = None;
         loop {
@@ -314,7 +312,7 @@ impl RemoteStack {
         }
     }
 
-    /// After the end of the line: every connection is broken, everything else closed.
+    /// If the relay connection was lost, marks every connection as reset and every other socket as closed.
     fn note_end(&mut self) {
         let Some(reason) = self.relay.ended() else {
             return;
@@ -346,7 +344,7 @@ impl RemoteStack {
         self.request(call).ok_or(SocketError::NetworkUnreachable)
     }
 
-    /// Sends a call and waits for its answer; `None` when the home is lost.
+    /// Sends a call and waits for the response. Returns `None` if the home is unreachable.
     fn request(&mut self, call: Call) -> Option<Answer> {
         if self.lost.is_some() {
             return None;
@@ -381,7 +379,7 @@ impl RemoteStack {
         NetError::HomeLost(self.lost.clone().unwrap_or_default())
     }
 
-    /// Makes sure that the home has received everything, and returns what the process's next node must know.
+    /// Waits until the home has handled all frames, and returns the state that the migration's target needs.
     pub(crate) fn freeze(&mut self) -> std::result::Result<RemoteStackImage, NetError> {
         if self.request(Call::Settle).is_none() {
             return Err(self.lost_error());
@@ -397,8 +395,8 @@ impl RemoteStack {
         Ok(RemoteStackImage { sockets: self.sockets.iter().map(image).collect(), packet: self.packet })
     }
 
-    /// The job has ended: the home sends what is left on its own. Returns true even if the home is lost, because
-    /// nothing remains to be done here.
+    /// Tells the home that the job has exited, so that it sends the remaining data on its own. Always returns `true`,
+    /// since nothing remains to be done on this node.
     pub(crate) fn finish(&mut self) -> bool {
         if !self.finished && self.active {
             let heard = self.request(Call::Finish).is_some();

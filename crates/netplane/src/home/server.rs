@@ -1,12 +1,12 @@
-//! The home's end of the lines: the stack runs here for a process on another node.
+//! The home node's end of the relay connections. It runs the stack for a process on another node.
 //!
-//! At most one line is *active*: the one to the job's owner according to the directory. Other lines exist while a move
-//! is under way, and wait until their node becomes the owner or closes its line. Received bytes are only copied to the
-//! active line. They stay in the stack until the other end has passed them to the program, so that another line can
-//! become active at any moment.
+//! At most one connection is *active*: the one to the job's owner according to the cluster store. Others exist during a
+//! migration, until their node becomes the owner or disconnects. Received data is only copied to the active connection.
+//! It stays in the stack until the other end has delivered it to the program, so that another connection can become
+//! active at any time.
 //!
-//! A move that brings the sockets along freezes the stack here. The stack continues if that move fails, which only the
-//! process's present node, or the directory, can know.
+//! A migration that transfers the sockets freezes the stack here. The stack resumes if that migration aborts, which
+//! only the process's current node or the cluster store can confirm.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::rc::Rc;
@@ -22,44 +22,44 @@ use super::relay::{PACKETS_MAX, Packet, Relay};
 use super::socket_image;
 use super::state::{HomeState, PeerNode, RelayId, SharedHomeState};
 
-/// Bytes read from a line in one round.
+/// Maximum bytes read from one relay connection per round.
 const READ_BYTES_PER_ROUND: u64 = 4 << 20;
-/// More room to send is reported in steps of this many bytes, or smaller ones when the other end has none left.
+/// Send credit is granted in steps of this many bytes, or smaller ones when the other end has none left.
 const ROOM_STEP: u64 = 32 << 10;
 const ROOM_STEP_LAST: u64 = 8 << 10;
-/// Tokens of lines begin here.
+/// The ID of the first relay connection.
 const FIRST_TOKEN: u64 = 1;
 
-/// See the module's documentation.
+/// See the module documentation.
 pub(crate) struct HomeServer {
     sockets: HashMap<SocketId, RelayedSocket>,
     peers: BTreeMap<RelayId, RelayPeer>,
     active: Option<RelayId>,
-    /// The owner's epoch, as far as it is known here.
+    /// The last known epoch of the job's owner.
     epoch: u64,
-    /// The line and the node to which the stack's image went, and the epoch under which the stack may continue there.
+    /// While the stack is frozen: the connection and node that received its image, with the epoch that node would get.
     frozen: Option<(RelayId, PeerNode)>,
     next_relay: RelayId,
-    /// Sockets whose state may have to be reported, each once.
+    /// Sockets whose state may have to be reported, without duplicates.
     queue: VecDeque<SocketId>,
     queued: HashSet<SocketId>,
-    /// Sockets with bytes that the active line had no room for.
+    /// Sockets with data that didn't fit in the active connection's backlog.
     backlogged: Vec<SocketId>,
     resets: Vec<SocketId>,
     /// Packets from the process's kernel that have to be sent.
     packets: VecDeque<Packet>,
-    /// The last packets for the process's kernel.
+    /// The most recent non-TCP packets for the process's kernel.
     recent: RecentPackets,
     epoll: Rc<Epoll>,
     shared: SharedHomeState,
-    /// Payload bytes that passed, to the process and from it.
+    /// Payload bytes relayed to the process and from it.
     relayed: (u64, u64),
 }
 
-/// A socket that the process has.
+/// The relay state of one socket that the remote process holds.
 #[derive(Default)]
 struct RelayedSocket {
-    /// How many of the readable bytes were copied to the active line.
+    /// Number of readable bytes that were already copied to the active connection.
     given: usize,
     received: u64,
     upto: u64,
@@ -98,7 +98,7 @@ impl HomeServer {
         }
     }
 
-    /// A node that may get the process has connected. `token` turns the line's number into its epoll token.
+    /// Accepts a relay connection from a possible target. `token` maps the connection's ID to its epoll token.
     pub(crate) fn add_relay(&mut self, end: impl Into<LinkEnd>, peer: PeerNode, token: impl Fn(RelayId) -> u64) {
         let id = self.next_relay;
         self.next_relay += 1;
@@ -119,7 +119,7 @@ impl HomeServer {
         }
     }
 
-    /// Whether the stack is frozen for a move.
+    /// Whether the stack is frozen for a migration.
     pub(crate) fn is_frozen(&self) -> bool {
         self.frozen.is_some()
     }
@@ -130,7 +130,7 @@ impl HomeServer {
         readable || self.frozen.is_none() && (!self.queue.is_empty() || !self.resets.is_empty())
     }
 
-    /// Handles what has arrived over the lines.
+    /// Handles the frames received on all relay connections.
     pub(crate) fn receive(&mut self, stack: &mut Stack, now: Instant) {
         let ids: Vec<RelayId> = self.peers.keys().copied().collect();
         for id in ids {
@@ -151,7 +151,7 @@ impl HomeServer {
                 break;
             }
         }
-        // What the process's own node gets leaves with the reports of `serve`.
+        // The active connection is flushed later, in `serve`.
         if self.active != Some(id) {
             relay_peer.relay.flush();
         }
@@ -166,7 +166,7 @@ impl HomeServer {
         self.report();
     }
 
-    /// Handles the frames that have arrived. False when the line isn't needed any more.
+    /// Handles the buffered frames. Returns `false` if the connection is no longer needed.
     fn handle_frames(&mut self, id: RelayId, relay_peer: &mut RelayPeer, stack: &mut Stack, now: Instant) -> bool {
         let RelayPeer { relay, peer } = relay_peer;
         loop {
@@ -217,7 +217,7 @@ impl HomeServer {
                     let answer = self.accept(id, stack, now, relay);
                     relay.outgoing.push(&Frame::Answer { number, answer: Box::new(answer) });
                 }
-                // All other frames count on the active line only.
+                // All other frames are ignored unless they come from the active connection.
                 _ if !active => {}
                 Frame::Call { number, call } => {
                     let answer = self.handle_call(call, stack, now);
@@ -257,7 +257,7 @@ impl HomeServer {
         }
     }
 
-    /// Makes this the active line: the process is at its other end. False when that is out of date.
+    /// Makes `id` the active connection. Returns `false` if `epoch` is stale.
     fn activate(&mut self, id: RelayId, epoch: u64, peer: &PeerNode) -> bool {
         if epoch <= self.epoch && self.active.is_some() {
             tracing::warn!(
@@ -285,7 +285,7 @@ impl HomeServer {
         true
     }
 
-    /// The last packets for the process's kernel, with their numbers.
+    /// The most recent non-TCP packets for the process's kernel, with their sequence numbers.
     pub(crate) fn recent_packets(&self) -> Vec<(u64, Packet)> {
         self.recent.since(0).map(|(number, packet)| (number, packet.clone())).collect()
     }
@@ -316,7 +316,7 @@ impl HomeServer {
         }
     }
 
-    /// The move for which the stack was frozen has failed: the stack continues.
+    /// Resumes the stack after the migration that froze it was aborted.
     pub(crate) fn thaw(&mut self) {
         if let Some((_, target)) = self.frozen.take() {
             tracing::info!(node = target.node.name, "the migration of the sockets was aborted; the stack resumes");
@@ -332,7 +332,7 @@ impl HomeServer {
         self.shared.set(HomeState::Finished);
     }
 
-    /// A line has ended without a final frame.
+    /// Handles a relay connection that closed unexpectedly.
     fn lose(&mut self, id: RelayId, peer: &PeerNode, reason: &str, stack: &mut Stack, now: Instant) {
         if self.shared.is_over() {
             return;
@@ -349,7 +349,7 @@ impl HomeServer {
         self.abandon(reason, stack, now);
     }
 
-    /// The process is gone, or can't be reached: resets its connections.
+    /// Resets all connections, because the process is gone or unreachable.
     pub(crate) fn abandon(&mut self, reason: String, stack: &mut Stack, now: Instant) {
         tracing::error!(reason, "the job's home can't reach the process any more; its connections are reset");
         self.frozen = None;
@@ -359,12 +359,12 @@ impl HomeServer {
         self.shared.set(HomeState::Lost { reason });
     }
 
-    /// The next packet to send.
+    /// The next non-TCP packet from the process's kernel, to be written to the TUN device.
     pub(crate) fn poll_packet(&mut self) -> Option<Packet> {
         self.packets.pop_front()
     }
 
-    /// A packet for the process's kernel.
+    /// Relays a non-TCP packet to the process's kernel, and buffers it for replay.
     pub(crate) fn send_packet(&mut self, header: &[u8; tun::HEADER_LEN], packet: &[u8]) {
         let number = self.recent.push(header, packet);
         if let Some(relay_peer) = self.active.and_then(|active| self.peers.get_mut(&active)) {
@@ -403,8 +403,8 @@ impl HomeServer {
         }
     }
 
-    /// The number of connections that still wait is reported before the answer and not in it: the line's order then
-    /// shows which of two such numbers is the later.
+    /// Accepts a connection. The new length of the accept queue is sent in a snapshot before the response, not in it,
+    /// so that all updates of that length arrive in order.
     fn accept(&mut self, id: SocketId, stack: &mut Stack, now: Instant, relay: &mut Relay) -> Answer {
         let accepted = stack.tcp_accept(now, id);
         if let Some(accepted) = accepted {
@@ -436,7 +436,7 @@ impl HomeServer {
             });
             match sent {
                 Ok(0) => {
-                    // The room has shrunk since it was reported.
+                    // The send buffer has shrunk since the credit was granted. Queue the data beyond the limit.
                     let _ = stack.tcp_send_over(now, id, rest);
                     break;
                 }
@@ -463,13 +463,13 @@ impl HomeServer {
         }
     }
 
-    /// Reports to the process's node what changed.
+    /// Sends new data and state changes to the process's node.
     pub(crate) fn serve(&mut self, stack: &mut Stack, now: Instant) {
         while let Some(id) = stack.poll_changed() {
             self.note_change(id);
         }
         let Some(relay_peer) = self.active.and_then(|active| self.peers.get_mut(&active)) else {
-            // The next active line gets a report of every socket.
+            // The next activation reports every socket anyway.
             self.queue.clear();
             self.queued.clear();
             return;
@@ -491,14 +491,14 @@ impl HomeServer {
         }
     }
 
-    /// Writes the frames that wait on all lines. While the stack runs, [`HomeServer::serve`] writes to the active one.
+    /// Flushes all relay connections. Needed while the stack is frozen, when [`HomeServer::serve`] isn't called.
     pub(crate) fn flush(&mut self) {
         for relay_peer in self.peers.values_mut() {
             relay_peer.relay.flush();
         }
     }
 
-    /// Resets the connections whose last bytes are out; true when there were any.
+    /// Resets the connections whose reset was deferred until their data was sent. Returns whether there were any.
     pub(crate) fn finish_resets(&mut self, stack: &mut Stack, now: Instant) -> bool {
         let any = !self.resets.is_empty();
         for id in self.resets.drain(..) {
@@ -509,8 +509,8 @@ impl HomeServer {
 }
 
 impl RelayedSocket {
-    /// Reports the socket's changes. Bytes go first, so that the other end never learns of a state before the bytes
-    /// that led to it. False when the line is full.
+    /// Sends the socket's new data, state and send credit. Data goes first, so that a state never overtakes the data
+    /// that led to it. Returns `false` if the relay connection is congested.
     fn report(&mut self, id: SocketId, stack: &mut Stack, now: Instant, relay: &mut Relay, relayed: &mut u64) -> bool {
         let status = stack.status(id);
         while self.given < status.readable {
@@ -555,7 +555,7 @@ impl RelayedSocket {
         true
     }
 
-    /// Reports the socket's state, unless it is the last one reported.
+    /// Sends the socket's state if it differs from the last one sent.
     fn report_snapshot(&mut self, id: SocketId, look: SocketSnapshot, relay: &mut Relay) {
         if self.reported.is_none_or(|reported| !reported.same_to_program(&look)) {
             self.reported = Some(look);

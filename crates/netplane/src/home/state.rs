@@ -1,4 +1,4 @@
-//! The state of a home and of its lines, for the rest of the shim.
+//! The state of a home node and of relay connections, shared with the rest of the shim.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -6,43 +6,43 @@ use sys::fd::epoll::EventFd;
 
 use api::NodeAddress;
 
-/// The number of a line of one home.
+/// The ID of a relay connection within one home.
 pub type RelayId = u64;
 
-/// The node at the other end of a line.
+/// The node at the other end of a relay connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerNode {
-    /// The node.
+    /// The node's name and addresses.
     pub node: NodeAddress,
-    /// The owner's epoch at the start of the move to that node.
+    /// The job's epoch at the start of the migration to that node.
     pub epoch: u64,
 }
 
-/// The state of a home.
+/// The state of a job's home node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum HomeState {
-    /// The process's new node has not reported yet that the process runs there.
+    /// The migration's target hasn't yet reported that the process runs there.
     #[default]
     Expecting,
     /// The process runs on `node`.
     Serving {
-        /// Where.
+        /// The node that runs the process.
         node: NodeAddress,
         /// The owner's epoch.
         epoch: u64,
     },
-    /// The job has ended; its last bytes are still being sent. Final.
+    /// The job has exited, and its last data is still being sent. Final.
     Finished,
     /// The sockets have moved to the process's node. Final.
     Inherited {
-        /// Where.
+        /// The node that runs the process.
         node: NodeAddress,
         /// The owner's epoch.
         epoch: u64,
     },
     /// The process is gone or can't be reached; its connections were reset. Final.
     Lost {
-        /// Why.
+        /// The cause, for messages.
         reason: String,
     },
 }
@@ -57,21 +57,21 @@ impl HomeState {
     }
 }
 
-/// What a [`SharedHomeState`] shows.
+/// A snapshot of a [`SharedHomeState`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HomeView {
     /// The home's state.
     pub state: HomeState,
-    /// The stack is frozen for a move to this node, under this epoch, and the line to the node ended before the outcome
-    /// was known: the directory must be asked.
+    /// Set if the stack is frozen for a migration to this node, and the relay connection closed before the outcome was
+    /// known. The caller must query the cluster store.
     pub unclear: Option<PeerNode>,
-    /// The process's present node is connected.
+    /// Whether the process's current node is connected.
     pub served: bool,
-    /// Payload bytes that passed, to the process and from it.
+    /// Payload bytes relayed to the process and from it.
     pub relayed: (u64, u64),
 }
 
-/// The state of a home: the net thread writes it, others read it.
+/// The state of a home node, which the net thread writes and other threads read.
 #[derive(Clone, Debug)]
 pub struct SharedHomeState {
     view: Arc<Mutex<HomeView>>,
@@ -79,7 +79,7 @@ pub struct SharedHomeState {
 }
 
 impl SharedHomeState {
-    /// An empty board.
+    /// Creates the initial state.
     ///
     /// # Errors
     /// As eventfd(2).
@@ -97,7 +97,7 @@ impl SharedHomeState {
         self.lock().clone()
     }
 
-    /// Readable after a change, until [`SharedHomeState::clear`].
+    /// An fd that is readable after a change, until [`SharedHomeState::clear`].
     pub fn changed(&self) -> std::os::fd::BorrowedFd<'_> {
         std::os::fd::AsFd::as_fd(&*self.changed)
     }
@@ -130,7 +130,7 @@ impl SharedHomeState {
     }
 }
 
-/// The state of the line to a job's home, at the process's node.
+/// Byte counters and failure state of the relay connection, on the process's node.
 #[derive(Clone, Debug, Default)]
 pub struct RelayStats(Arc<Mutex<RelayCounters>>);
 
@@ -142,7 +142,7 @@ struct RelayCounters {
 }
 
 impl RelayStats {
-    /// The line's state for display; `node` is the name of the home.
+    /// A snapshot for display. `node` is the name of the home node.
     pub fn view(&self, node: &str) -> api::HomeView {
         let RelayCounters { sent_bytes, received_bytes, lost } =
             self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();

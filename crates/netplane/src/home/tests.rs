@@ -38,8 +38,7 @@ fn frames() -> Vec<Frame<'static>> {
     ]
 }
 
-/// Both directions of lines between nodes of the first release, after the frames of their daemons
-/// (`tests/fixtures/make`).
+/// Decodes both directions of relay connections captured from the first release (`tests/fixtures/make`).
 #[test]
 fn frames_of_the_first_release_decode() {
     let kinds_in = |file: &str| -> Vec<String> {
@@ -148,7 +147,7 @@ fn connect(stack: &mut Stack, address: SocketAddr) {
     while stack.poll_transmit(NOW).is_some() {}
 }
 
-/// Accepts a connection at one end, until the other has handled the call. The answer isn't sent yet.
+/// Starts an accept on `remote`, and runs the server until it has handled the call. The response isn't flushed yet.
 fn accept(
     mut remote: RemoteStack,
     server: &mut HomeServer,
@@ -188,7 +187,7 @@ fn a_connection_that_arrives_during_an_accept_is_reported() {
     assert_eq!(remote.status(listener).acceptable, 1);
 
     let accepting = accept(remote, &mut server, &mut stack, listener);
-    // The report of this connection leaves with the answer.
+    // The snapshot for this second connection is flushed together with the response.
     connect(&mut stack, address);
     server.serve(&mut stack, NOW);
     let (accepted, remote) = accepting.join().expect("accepted");
@@ -245,7 +244,7 @@ fn packets_that_come_while_the_process_moves_reach_it() {
         let (ours, theirs) = sys::socket::unix::pair(true).expect("a pair");
         let node = api::NodeAddress { name: "B".into(), peer: ([127, 0, 0, 1], 1).into(), hops: Vec::new() };
         server.add_relay(ours, PeerNode { node, epoch }, |relay| relay);
-        // These packets go to no node, or to one where the process is frozen already.
+        // These packets are relayed to no node, or to one where the process is already frozen.
         send(&mut server, &mut stack, 3);
         let mut remote = RemoteStack::new(HomeConnection::new(theirs), epoch, image);
         remote.activate();

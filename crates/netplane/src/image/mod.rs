@@ -1,4 +1,4 @@
-//! The image of a job's network, which moves with the job.
+//! The image of a job's network, which is transferred in a migration.
 
 pub(crate) mod preview;
 
@@ -9,39 +9,38 @@ use crate::capture::CaptureImage;
 use crate::home::{Packet, RemoteStackImage};
 use crate::stack::InnerImage;
 
-/// Everything of a job's network that moves: the sockets, and the state that the bridge has beside them.
+/// The saved state of a job's network: the stacks, the bridge and the packet captures.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NetImage {
-    /// Every connection, in every state; `None` when the sockets stay at the job's home.
+    /// The job's TCP stack. `None` if the sockets are home-routed.
     pub stack: Option<Box<netstack::StackImage>>,
-    /// What the process's next node must know about sockets at home.
+    /// The state of home-routed sockets, if the stack stays on the home node.
     pub away: Option<RemoteStackImage>,
-    /// Connections within networks that programs have made for themselves.
+    /// The stacks of nested network namespaces that programs have created.
     #[serde(default)]
     pub inner: Vec<InnerImage>,
-    /// The programs' sockets, and the bytes that waited between them and the stack.
+    /// The programs' sockets, with the data queued in their pairs.
     pub bridge: BridgeImage,
-    /// Recordings of its packets.
+    /// Running packet captures.
     pub recordings: Vec<CaptureImage>,
-    /// From a node that was the job's home until now: the last packets for the process's kernel, with their numbers.
+    /// The numbered non-TCP packets that the former home node buffered for the process's kernel.
     #[serde(skip)]
     pub packets: Vec<(u64, Packet)>,
 }
 
 impl NetImage {
-    /// Encodes the image for sending. This function is here, and not in the crate that sends, so that it is compiled
-    /// once, and for speed.
+    /// Encodes the image. Being non-generic, the encoder is compiled once, with this crate's optimisation level.
     ///
     /// # Errors
-    /// When a value can't be encoded.
+    /// A value can't be encoded.
     pub fn to_bytes(&self) -> Result<Vec<u8>, codec::Error> {
         codec::to_vec(self)
     }
 
-    /// Decodes what [`NetImage::to_bytes`] returned.
+    /// Decodes the output of [`NetImage::to_bytes`].
     ///
     /// # Errors
-    /// When the bytes are no such image.
+    /// The bytes aren't a valid image.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, codec::Error> {
         codec::from_slice(bytes)
     }

@@ -1,8 +1,8 @@
-//! Images of sockets that are sent before the freeze.
+//! Pre-copy of sockets: images that are sent before the freeze.
 //!
-//! An idle connection's image is the same whenever it is made (see [`netstack::Stack::precopy`]), and of ten thousand
-//! connections nearly all are idle. So the source of a move sends their images while the job still runs. In the freeze
-//! it only names the sockets that haven't changed since, and sends the images of the others.
+//! An idle connection's image doesn't change over time (see [`netstack::Stack::precopy`]), and among thousands of
+//! connections nearly all are idle. So the source sends their images while the job still runs. During the pause it only
+//! lists the sockets that are unchanged, and sends images of the others.
 
 use netstack::{PrecopiedSockets, SocketCopy};
 use rustc_hash::FxHashMap;
@@ -20,32 +20,31 @@ pub struct NetPreview {
 }
 
 impl NetPreview {
-    /// Whether there is no socket in it.
+    /// Whether the preview has no sockets.
     pub fn is_empty(&self) -> bool {
         self.stack.is_empty()
     }
 }
 
 impl NetPreview {
-    /// Encodes the preview for sending. This function is here, and not in the crate that sends, so that it is compiled
-    /// once, and for speed.
+    /// Encodes the preview. Being non-generic, the encoder is compiled once, with this crate's optimisation level.
     ///
     /// # Errors
-    /// When a value can't be encoded.
+    /// A value can't be encoded.
     pub fn to_bytes(&self) -> Result<Vec<u8>, codec::Error> {
         codec::to_vec(self)
     }
 
-    /// Decodes what [`NetPreview::to_bytes`] returned.
+    /// Decodes the output of [`NetPreview::to_bytes`].
     ///
     /// # Errors
-    /// When the bytes are no such preview.
+    /// The bytes aren't a valid preview.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, codec::Error> {
         codec::from_slice(bytes)
     }
 }
 
-/// The images that the target of a move received before the freeze.
+/// The socket images that a migration's target received during pre-copy.
 #[derive(Debug, Default)]
 pub struct Precopied {
     stack: PrecopiedSockets,
@@ -60,10 +59,10 @@ impl Precopied {
         self.sockets.extend(sockets.into_iter().map(|image| (image.key(), image)));
     }
 
-    /// Adds to the final image the sockets that were left out of it.
+    /// Adds the pre-copied sockets that the final image omits.
     ///
     /// # Errors
-    /// The image names a socket that was never precopied.
+    /// The image refers to a socket that was never pre-copied.
     pub fn complete(mut self, image: &mut NetImage) -> Result<(), NetError> {
         if let Some(stack) = &mut image.stack {
             stack.complete(self.stack)?;

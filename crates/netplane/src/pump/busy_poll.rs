@@ -1,10 +1,10 @@
-//! Decides whether the net thread polls for the next event for a moment before it sleeps.
+//! Decides whether the net thread busy-polls briefly before it sleeps.
 //!
-//! Between a request and its answer the net thread would sleep and be woken again at each step. A wake-up across
-//! processors costs tens of microseconds on a virtual machine, much more than the work itself. So after sleeps shorter
-//! than a [`WINDOW`] the thread first polls for that long. It stops polling after a few polls without an event, so that
-//! an idle thread sleeps; while packets are large, because the programs need the processor more; and when another
-//! connection becomes active, because events of many connections are better handled together.
+//! Between a request and its response, the net thread would sleep and be woken at each step. A cross-CPU wake-up costs
+//! tens of microseconds on a virtual machine, much more than the work itself. So after several sleeps shorter than
+//! [`WINDOW`], the thread first polls for that long. Polling stops after a few misses, so that an idle thread sleeps;
+//! during bulk transfers, because the programs need the CPU more; and when a second connection becomes active, because
+//! events of many connections are better handled in batches.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub(crate) struct BusyPoll {
     credit: u8,
     /// The socket that was served last.
     latest: u64,
-    /// There is only one processor: polling would keep everything else from running.
+    /// Set on a single CPU, where polling would starve everything else.
     disabled: bool,
 }
 
@@ -41,7 +41,7 @@ impl BusyPoll {
         !self.disabled && self.credit >= CREDIT_TO_SPIN
     }
 
-    /// An event ended a sleep.
+    /// Records a sleep that an event interrupted after `time`.
     pub(crate) fn slept(&mut self, time: Duration) {
         if time < WINDOW {
             self.hit();
@@ -60,7 +60,7 @@ impl BusyPoll {
         self.credit = self.credit.saturating_sub(MISS_PENALTY);
     }
 
-    /// A socket is served.
+    /// Records that `socket` was served. A change of socket stops polling.
     pub(crate) fn note_socket(&mut self, socket: u64) {
         if socket != self.latest {
             self.latest = socket;
@@ -68,7 +68,7 @@ impl BusyPoll {
         }
     }
 
-    /// A large packet passed.
+    /// Records a bulk packet, which stops polling.
     pub(crate) fn note_bulk(&mut self) {
         self.credit = 0;
     }

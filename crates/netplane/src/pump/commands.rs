@@ -18,32 +18,32 @@ use crate::image::preview::NetPreview;
 /// A command to the net thread.
 pub(crate) enum Command {
     Park(Sender<()>),
-    /// Copy the idle ones of these sockets before the freeze. `reset` first discards what was precopied earlier.
+    /// Copy the idle sockets among `keys` before the freeze. `reset` first discards earlier pre-copy state.
     Precopy {
         keys: Vec<SocketKey>,
         reset: bool,
         reply: Sender<NetPreview>,
     },
-    /// `stays`: a stack that runs here remains, as the job's home. `changed_only`: leave out the sockets that haven't
-    /// changed since they were precopied.
+    /// Park the plane and take its image. With `stays`, a local stack remains on this node, which becomes the job's
+    /// home. With `changed_only`, sockets that are unchanged since pre-copy are omitted.
     Freeze {
         stays: bool,
         changed_only: bool,
         reply: Sender<Result<NetImage, NetError>>,
     },
-    /// The processes run on another node from now on, under this epoch.
+    /// Become the job's home: the processes now run on another node. `epoch` is the owner's epoch.
     BecomeHome {
         epoch: u64,
         shared: SharedHomeState,
         reply: Sender<()>,
     },
-    /// A node has connected to this home.
+    /// Accept a relay connection from another node to this home.
     AddRelay {
         relay: LinkEnd,
         peer: PeerNode,
         reply: Sender<()>,
     },
-    /// This home can't reach the job's processes any more, for this reason.
+    /// Reset all connections, because this home has lost the job's processes for the given reason.
     Abandon(String),
     Resume(Sender<()>),
     Retire(Sender<OwnedFd>),

@@ -39,7 +39,7 @@ impl Pump {
                 Command::BecomeHome { epoch, shared, reply } => {
                     let ids = self.bridge.ids();
                     self.bridge.leave();
-                    // The process's own node answers its calls.
+                    // The job's syscalls are now handled on the process's node.
                     drop(self.epoll.remove(self.bridge.listener().as_fd()));
                     self.forwarder = None;
                     let home = HomeServer::new(epoch, ids.into_iter(), Rc::clone(&self.epoll), shared);
@@ -66,13 +66,14 @@ impl Pump {
                 }
                 Command::Retire(reply) => {
                     self.park();
-                    // The caller's duplicate outlives this thread, which only has to end now.
+                    // Return a duplicate, so that the device outlives this thread.
                     match self.tun.as_fd().try_clone_to_owned() {
                         Ok(tun) => _ = reply.send(tun),
                         Err(error) => tracing::error!(%error, "can't hand the TUN device over"),
                     }
                     self.captures.end();
-                    // Each of the job's sockets is about to hang up, which is no reason to wake.
+                    // Block on the command channel instead of epoll: all of the job's sockets are about to hang up, and
+                    // those events are irrelevant.
                     let mut next = crossbeam::channel::Select::new();
                     next.recv(&self.mailbox.commands);
                     next.ready();
@@ -116,7 +117,7 @@ impl Pump {
         Ok(NetImage { stack, away: remote, inner, bridge, recordings: self.captures.freeze(), packets })
     }
 
-    /// Notes all events so far.
+    /// Collects all pending epoll events.
     fn note_all(&mut self) -> io::Result<()> {
         let mut events = Events::with_capacity(EVENTS_PER_ROUND);
         loop {
@@ -124,20 +125,20 @@ impl Pump {
             for event in events.iter() {
                 self.note(event.token, event.ready);
             }
-            // A level-triggered event, such as that of a command, is reported each time and must not keep the thread
-            // here.
+            // Stop at the first partial batch, not at an empty one: level-triggered events such as the command eventfd
+            // are reported every time.
             if events.iter().count() < EVENTS_PER_ROUND {
                 return Ok(());
             }
         }
     }
 
-    /// Stops handling everything but commands. The seccomp listener is level-triggered and would keep waking the
-    /// thread.
+    /// Stops handling everything except commands. Disables the seccomp listener's events, which are level-triggered and
+    /// would keep waking the thread.
     fn park(&mut self) {
         if !self.parked {
             self.parked = true;
-            // What the job's kernel has sent isn't part of the image.
+            // Flush `eth0`, because packets queued there aren't part of the image.
             self.send_from_job(Amount::Everything);
             drop(self.epoll.modify(self.bridge.listener().as_fd(), TOKEN_LISTENER, Interest::empty()));
         }
@@ -161,7 +162,7 @@ impl Pump {
             if let Some((home, _)) = self.bridge.stack.as_home() {
                 home.thaw();
             }
-            // The pairs' events were noted meanwhile; the next round handles them.
+            // Events on the pairs were recorded while parked; the next round handles them.
             self.bridge.enqueue_busy();
         }
     }

@@ -1,15 +1,14 @@
-//! Pins the net thread to its processor while bulk data is received.
+//! Pins the net thread to its CPU while bulk data is received.
 //!
-//! The scheduler moves a woken thread to its waker's processor, unless the thread's former processor is idle. The net
-//! thread is woken by a device's interrupt, or by a sender on the same machine, while its former processor is busy with
-//! the program that reads the data just delivered. So the net thread would move to and fro, often to the processor that
-//! the sender needs. While bulk data arrives it is therefore pinned to its present processor, for [`PINNED_TIME`] at a time.
-//! In between it is free, so that the scheduler can move it away from a processor where other work runs.
+//! The scheduler moves a woken thread to its waker's CPU unless the thread's previous CPU is idle. The net thread is
+//! woken by a device interrupt or a local sender, while its previous CPU runs the program that reads the data just
+//! delivered. The net thread would therefore bounce between CPUs, often onto the one that the sender needs. So while
+//! bulk data arrives, it is pinned to its current CPU for [`PINNED_TIME`] at a time. In between it is unpinned, so that
+//! the scheduler can move it off a busy CPU.
 //!
-//! Measured on two processors that the client uses as well, with pinning and without in turn (sixteen and thirty runs
-//! each): 12 and 17% more received over one connection. Over eight connections, and over one beside a busy loop,
-//! pinning makes no difference, nor would it for sending or for new connections. It would cost redis-benchmark with its
-//! 50 connections up to 7%.
+//! Measured on two CPUs shared with the client, alternating with and without pinning (16 and 30 runs each): receive
+//! throughput on one connection rose by 12% and 17%. Pinning makes no difference with eight connections, next to a busy
+//! loop, for sending, or for new connections. It would cost redis-benchmark with 50 connections up to 7%.
 
 use std::io;
 use std::time::Duration;
@@ -19,31 +18,31 @@ use sys::process::CALLER;
 
 /// How long the thread stays pinned.
 const PINNED_TIME: Duration = Duration::from_millis(100);
-/// How long the thread is free after that.
+/// How long the thread stays unpinned between two pinned periods.
 const UNPINNED_TIME: Duration = Duration::from_millis(1);
-/// The thread is pinned again after so many bulk packets while it was free.
+/// Number of bulk packets in an unpinned period that causes the thread to be pinned.
 const BULK_THRESHOLD: u32 = 4;
 
-/// Pins and frees the calling thread.
+/// Pins and unpins the calling thread.
 #[derive(Debug, Default)]
 pub(crate) struct CpuPinning {
     /// Bulk packets since the last change of state.
     count: u32,
     /// End of the present state.
     until: Instant,
-    /// While the thread is pinned: the processors on which it may run otherwise.
+    /// While the thread is pinned: its original CPU affinity.
     allowed_cpus: Option<Vec<u32>>,
     /// The kernel has refused to pin the thread.
     disabled: bool,
 }
 
 impl CpuPinning {
-    /// A large packet has arrived.
+    /// Records a received bulk packet.
     pub(crate) fn note_bulk(&mut self) {
         self.count += 1;
     }
 
-    /// Pins or frees the thread when that is due. To be called regularly.
+    /// Pins or unpins the thread when that is due. Call this regularly.
     pub(crate) fn tick(&mut self, now: Instant) {
         if now < self.until || self.disabled {
             return;

@@ -1,8 +1,11 @@
-//! The net thread: waits for packets, bytes, calls, timers and commands, and handles them.
+//! The pump: the net thread's event loop.
 //!
-//! A round reads what has arrived (packets in a batch, then events of socket pairs, then calls), lets the bridge serve
-//! every socket that changed, and finally sends packets until the stack has none. So one acknowledgement and one
-//! segment answer a whole batch.
+//! Each round handles the pending syscall, packets and socket pair events, lets the bridge serve every socket that
+//! changed, and then transmits until the stack has no more packets. One ACK and one segment thus cover a whole batch of
+//! received packets.
+//!
+//! * [`packets`] is the packet path; [`busy_poll`], [`cpu_pinning`] and [`packet_steering`] tune it.
+//! * [`commands`] defines the commands from other threads, and [`control`] executes them.
 
 mod busy_poll;
 pub(crate) mod commands;
@@ -48,16 +51,16 @@ const TOKEN_COMMAND: u64 = u64::MAX - 2;
 const TOKEN_ETH0: u64 = u64::MAX - 3;
 const TOKEN_HOME: u64 = u64::MAX - 4;
 const TOKEN_MULTICAST: u64 = u64::MAX - 5;
-/// Tokens of the lines to a home begin here, beyond the keys of all sockets.
+/// First epoll token for a home's relay connections. It is above all socket keys.
 const TOKEN_RELAYS: u64 = 1 << 62;
 
-/// Packets from this length on are bulk rather than requests and answers.
+/// Packets of at least this length count as bulk traffic.
 const BULK_LEN: usize = 8 << 10;
 
-/// Events handled at once.
+/// Maximum number of events per epoll_wait(2).
 const EVENTS_PER_ROUND: usize = 256;
 
-/// How the plane begins.
+/// Whether the plane starts empty or from an image.
 pub(crate) enum Start {
     Fresh,
     Thaw(Box<NetImage>, SocketPairPool, Option<(HomeConnection, u64)>),
@@ -73,7 +76,7 @@ pub(crate) struct Pump {
     clock: Clock,
     slots: SlotPool,
     captures: Captures,
-    /// Packets for the process's kernel that came to a former home while the process was on its way.
+    /// Non-TCP packets that the former home node received during the migration, to be delivered on resume.
     late_packets: Vec<Packet>,
     busy_poll: BusyPoll,
     packet_steering: PacketSteering,
@@ -85,7 +88,7 @@ pub(crate) struct Pump {
     parked: bool,
     tun_readable: bool,
     calls_waiting: bool,
-    /// Rounds since acknowledgments of data in order were last sent.
+    /// Number of consecutive rounds in which ACKs of in-order data were delayed.
     rounds_held: u32,
     refused_packets: u64,
 }
@@ -223,7 +226,7 @@ impl Pump {
                 commanded |= event.token == TOKEN_COMMAND;
                 self.note(event.token, event.ready);
             }
-            // Whatever arrived before a command is handled first, so that the command finds an up-to-date state.
+            // Handle all earlier events first, so that the command sees an up-to-date state.
             if !self.parked {
                 self.round();
             }
@@ -281,8 +284,8 @@ impl Pump {
         }
     }
 
-    /// Notes waiting calls; the end of the last process under the filter shows as a hang-up, after which there is nothing
-    /// to wait for.
+    /// Handles an event on the seccomp listener. A hang-up means that the last filtered process has exited, so the
+    /// listener is unregistered.
     fn note_listener(&mut self, ready: Interest) {
         if ready.contains(Interest::IN) {
             self.calls_waiting = true;
@@ -303,7 +306,7 @@ impl Pump {
         if let Some((home, stack)) = self.bridge.stack.as_home() {
             home.receive(stack, now);
             while let Some((header, packet)) = home.poll_packet() {
-                // A packet that the kernel refuses is a lost packet.
+                // A write error is treated as packet loss.
                 let _ = self.tun.send(&[IoSlice::new(&header), IoSlice::new(&packet)]);
             }
             if home.is_frozen() {
@@ -312,9 +315,9 @@ impl Pump {
             }
         }
         if self.calls_waiting {
-            // Before the packets, because the caller is blocked until its call is answered. One call at a time: what
-            // its caller did before, such as closing a socket, is among the events noted so far. For the next call that
-            // may not be so.
+            // Handle the syscall before packets, because its caller is blocked. Handle only one: the caller's earlier
+            // actions, such as closing a socket, are among the events collected so far, which may not hold for the next
+            // syscall.
             self.calls_waiting = false;
             self.serve(now);
             self.bridge.handle_next_call();
@@ -332,7 +335,7 @@ impl Pump {
         self.serve(now);
         loop {
             self.transmit(now);
-            // Connections that waited for their last bytes to leave may now be reset, which makes new packets.
+            // Deferred resets can now be sent, which produces more packets.
             if !self.finish_resets(now) {
                 break;
             }
@@ -352,8 +355,8 @@ impl Pump {
         self.cpu_pinning.tick(now);
     }
 
-    /// Serves the sockets that changed. Bulk data that a program wrote is sent before the next socket is served: it is
-    /// copied twice, and is still in the processor's cache the second time.
+    /// Serves the sockets that changed. Bulk data is transmitted before the next socket is served, so that it is still
+    /// in the CPU cache for its second copy.
     fn serve(&mut self, now: Instant) {
         if let Some((home, stack)) = self.bridge.stack.as_home() {
             return home.serve(stack, now);
@@ -374,7 +377,7 @@ impl Pump {
         }
     }
 
-    /// How long to sleep; `None`: until an event.
+    /// The timeout for the next epoll_wait(2). `None` means no timeout.
     fn timeout(&mut self) -> Option<Duration> {
         if self.parked {
             return None;

@@ -1,16 +1,16 @@
-//! Under load, other processors carry on with the packets that the net thread sends.
+//! Enables receive packet steering (RPS) on the TUN device under load, so that other CPUs process the packets that the
+//! net thread sends.
 //!
-//! Within the write to the TUN device, the kernel routes and filters a packet and passes it to the next device. That is
-//! most of what a packet costs the net thread, of which a job has only one. The kernel can hand this work to other
-//! processors, flow by flow ([`sys::net::steering`]), at the cost of an interrupt between processors. Bulk data and many new
-//! connections gain by that; a request's answer only leaves a little later. So steering is on only while there is bulk
-//! data, or many connections come. Received bulk data counts when it comes over several connections: their
-//! acknowledgments make the senders' kernel send, within the write if the senders are on the same machine.
+//! During a write to the TUN device, the kernel routes and filters the packet and passes it to the next device. That is
+//! most of a packet's cost for the job's single net thread. RPS ([`sys::steering`]) moves this work to other CPUs, per
+//! flow, at the cost of an inter-processor interrupt. Bulk transfers and high connection rates gain from that, while
+//! request/response traffic only gets more latency, so steering is on only for the former. Received bulk data counts if
+//! it arrives on several connections, because their ACKs make local senders transmit within the write.
 //!
-//! Measured on two processors, a job with steering and one without in turn (medians of eight to twenty-five runs): 8
-//! and 9% more new connections (wrk, one for each request), up to 10% more sent in bulk (iperf3), 5 to 11% more
-//! received over eight connections. Steering would cost redis-benchmark with its 50 connections 3%, and one received
-//! stream 8%; it stays off for these.
+//! Measured on two CPUs, alternating with and without steering (medians of 8 to 25 runs): 8% and 9% more new
+//! connections (wrk, one per request), up to 10% more bulk send throughput (iperf3), 5% to 11% more receive throughput
+//! on eight connections. Steering would cost redis-benchmark with 50 connections 3%, and a single received stream 8%;
+//! it stays off for these.
 
 use std::time::Duration;
 
@@ -20,13 +20,13 @@ use sys::net::tun::Tun;
 
 /// Packets and sockets are counted in windows of this length.
 const WINDOW: Duration = Duration::from_millis(50);
-/// Bulk packets in a busy window. A new socket counts as [`WEIGHT_OF_SOCKET`] of them.
+/// Number of bulk packets that makes a window busy. A new socket counts as [`WEIGHT_OF_SOCKET`] packets.
 const BULK_THRESHOLD: u64 = 50;
 const WEIGHT_OF_SOCKET: u64 = 2;
-/// Steering begins after so many busy windows in a row: many programs open all their connections at once, and then no
-/// more.
+/// Consecutive busy windows that enable steering. One isn't enough, because many programs open all their connections in
+/// one burst.
 const BEGINS_AFTER: u8 = 3;
-/// Steering ends after so many other windows in a row.
+/// Consecutive quiet windows that disable steering.
 const ENDS_AFTER: u8 = 10;
 
 /// Switches the kernel's packet steering on and off.
@@ -34,7 +34,7 @@ const ENDS_AFTER: u8 = 10;
 pub(crate) struct PacketSteering {
     /// Opened when first needed.
     steering: Option<Steering>,
-    /// There is more than one processor, and the kernel has not refused.
+    /// There is more than one CPU, and enabling steering hasn't failed.
     is_possible: bool,
     is_on: bool,
     /// End of the present window.
@@ -42,7 +42,7 @@ pub(crate) struct PacketSteering {
     count: u64,
     /// Sockets the job has had so far.
     sockets: u64,
-    /// Windows in a row that call for a change.
+    /// Consecutive windows whose load contradicts the current setting.
     streak: u8,
 }
 
@@ -52,7 +52,7 @@ impl PacketSteering {
         PacketSteering { steering: None, is_possible, is_on: false, until: now + WINDOW, count: 0, sockets, streak: 0 }
     }
 
-    /// A large packet was sent, or received over one of several connections.
+    /// Records a bulk packet that was sent, or received while several connections carry bulk data.
     pub(crate) fn note_bulk(&mut self) {
         self.count += 1;
     }
@@ -73,12 +73,12 @@ impl PacketSteering {
         }
     }
 
-    /// Judges the window if it is over. True when steering has to change.
+    /// Evaluates the current window if it has ended. Returns `true` if steering must be toggled.
     fn evaluate(&mut self, now: Instant) -> bool {
         if now < self.until || !self.is_possible {
             return false;
         }
-        // Windows in which nothing woke the net thread count as one that wasn't busy.
+        // If the net thread slept through whole windows, they count as one quiet window.
         let is_busy = std::mem::take(&mut self.count) >= BULK_THRESHOLD && now.since(self.until) < WINDOW;
         self.until = now + WINDOW;
         self.streak = if is_busy == self.is_on { 0 } else { self.streak + 1 };
@@ -116,7 +116,7 @@ mod tests {
         move |packet_steering| packet_steering.note_sockets(packet_steering.sockets + count)
     }
 
-    /// Windows until a change, at most twenty.
+    /// Returns the number of windows until steering toggles, or `None` after twenty.
     fn windows(
         packet_steering: &mut PacketSteering,
         now: &mut Instant,

@@ -12,13 +12,13 @@ use crate::capture::pcapng::Direction;
 use crate::eth0::forwarder::{self, Amount, Eth0Forwarder, MirrorTo, WHOLE};
 use crate::filters::syn_limiter::is_syn;
 
-/// Bytes of packets read in one round before sockets are served: enough to batch, few enough to keep the answer prompt and in
-/// the processor's cache.
+/// Bytes of packets read per round before sockets are served: enough for batching, but small enough for low latency and
+/// for the CPU cache.
 const BYTES_PER_ROUND: usize = 512 << 10;
-/// Rounds in a row, while packets wait, before data in order is acknowledged.
+/// Maximum number of consecutive rounds for which ACKs of in-order data are delayed while more packets are queued.
 const ROUNDS_PER_ACK: u32 = 4;
-/// The least that a packet counts, in bytes. A round has to read more acknowledgements than it sends packets, or they
-/// pile up.
+/// Minimum size that a packet counts against the round's budget. A round must be able to read more ACKs than it sends
+/// packets, or they pile up.
 const PACKET_WEIGHT: usize = 2 << 10;
 
 impl Pump {
@@ -112,8 +112,8 @@ impl Pump {
         slots.advance(place);
     }
 
-    /// Reports to the stack whether more packets wait, which the next round reads. Every [`ROUNDS_PER_ACK`] rounds the
-    /// answer is no, so that no sender waits for its acknowledgment while others send.
+    /// Tells the stack whether more packets are queued, so that it can delay ACKs. Reports `false` every
+    /// [`ROUNDS_PER_ACK`] rounds, so that no sender is starved of ACKs by others.
     pub(super) fn note_more_packets(&mut self) {
         self.rounds_held = if self.tun_readable { (self.rounds_held + 1) % ROUNDS_PER_ACK } else { 0 };
         if let Some(stack) = self.bridge.stack.as_here() {
@@ -155,7 +155,7 @@ impl Pump {
                 IoSlice::new(packet.payload[0]),
                 IoSlice::new(packet.payload[1]),
             ];
-            // A packet that the kernel refuses is a lost packet, which TCP sends again.
+            // A write error is treated as packet loss, which TCP retransmits.
             if let Err(error) = self.tun.send(&slices) {
                 if self.refused_packets.is_power_of_two() || self.refused_packets == 0 {
                     tracing::warn!(%error, count = self.refused_packets + 1, "the TUN device refuses packets");
@@ -165,7 +165,7 @@ impl Pump {
         }
     }
 
-    /// Passes on the packets that the job's kernel has sent, to the TUN device or to the job's home.
+    /// Forwards packets from the job's `eth0` to the TUN device, or to the home node.
     pub(super) fn send_from_job(&mut self, amount: Amount) {
         let Pump { bridge, forwarder, tun, captures, .. } = self;
         let Some(forwarder) = forwarder else { return };
@@ -181,7 +181,7 @@ impl Pump {
         }
     }
 
-    /// Attaches the kernel's filter when a flood was noticed, and turns its maps when that is due.
+    /// Attaches the flood filter if a flood was detected, and rotates its bitmaps when due.
     pub(super) fn update_flood_filter(&mut self, now: Instant) {
         let Pump { bridge, flood_filter, is_flooded, tun, .. } = self;
         let due = flood_filter.due().is_some_and(|due| due <= now);
@@ -204,7 +204,7 @@ impl Pump {
     }
 }
 
-/// Passes a packet that isn't for the stack to the kernel of the job's programs, here or on another node.
+/// Passes a non-TCP packet to the job's kernel, through `eth0` or the relay connection.
 fn pass_to_job(
     forwarder: Option<&mut Eth0Forwarder>,
     bridge: &mut Bridge,

@@ -32,14 +32,14 @@ impl Backend {
         Backend::Here(Box::new(stack), Role::Programs)
     }
 
-    /// From now on the stack in this thread serves programs on another node.
+    /// Makes the local stack serve a process on another node.
     pub(super) fn become_home(&mut self, home: HomeServer) {
         if let Backend::Here(_, serves) = self {
             *serves = Role::Home(Box::new(home));
         }
     }
 
-    /// The server of programs on another node with its stack, if this is the job's home.
+    /// The home server and its stack, if this node is the job's home.
     pub(super) fn as_home(&mut self) -> Option<(&mut HomeServer, &mut netstack::Stack)> {
         match self {
             Backend::Here(stack, Role::Home(home)) => Some((home, stack)),
@@ -47,7 +47,7 @@ impl Backend {
         }
     }
 
-    /// Whether a line between stack and programs on different nodes needs attention now.
+    /// Whether a relay connection has pending work.
     pub(super) fn has_work(&self) -> bool {
         match self {
             Backend::Here(_, Role::Programs) => false,
@@ -111,7 +111,7 @@ impl Backend {
         }
     }
 
-    /// As [`Backend::freeze`], without the sockets that haven't changed since they were precopied.
+    /// Like `freeze`, but omits the sockets that are unchanged since pre-copy.
     pub(super) fn freeze_changed(&self, now: Instant) -> Option<Box<StackImage>> {
         match self {
             Backend::Here(stack, _) => Some(Box::new(stack.freeze_changed(now))),
@@ -147,7 +147,7 @@ impl Backend {
         }
     }
 
-    /// What another node must know to serve the sockets `ids` while the stack stays where it is.
+    /// The state that the target needs to use the sockets `ids` home-routed.
     pub(super) fn remote_image(&mut self, ids: &[SocketId]) -> std::result::Result<RemoteStackImage, NetError> {
         match self {
             Backend::Here(stack, _) => Ok(RemoteStackImage::of_stack(stack, ids.iter().copied())),
@@ -155,7 +155,7 @@ impl Backend {
         }
     }
 
-    /// The stack, if it runs here.
+    /// The stack, if it is local.
     pub(super) fn as_here(&mut self) -> Option<&mut netstack::Stack> {
         match self {
             Backend::Here(stack, _) => Some(stack),
@@ -163,7 +163,7 @@ impl Backend {
         }
     }
 
-    /// What stands in for the stack, if the stack is at the job's home.
+    /// The proxy for the stack, if the sockets are home-routed.
     pub(super) fn as_remote(&mut self) -> Option<&mut RemoteStack> {
         match self {
             Backend::Here(..) => None,
@@ -171,7 +171,7 @@ impl Backend {
         }
     }
 
-    /// Whether the socket's whole state is known here. Until then no decision may depend on it.
+    /// Whether the socket's full state is known on this node. Until then, its status must not be acted on.
     pub(super) fn is_settled(&self, id: SocketId) -> bool {
         match self {
             Backend::Here(..) => true,
@@ -179,7 +179,7 @@ impl Backend {
         }
     }
 
-    /// Whether the stack is out of reach for good.
+    /// Whether the home node is permanently unreachable.
     pub(super) fn is_lost(&self) -> bool {
         match self {
             Backend::Here(..) => false,
@@ -187,7 +187,7 @@ impl Backend {
         }
     }
 
-    /// Updates what [`Backend::tcp_info`] returns for a socket, and its counts of unsent and unacknowledged bytes.
+    /// Fetches a home-routed socket's `TCP_INFO` and its counts of unsent and unacknowledged bytes.
     pub(super) fn refresh(&mut self, id: SocketId) {
         match self {
             Backend::Here(..) => {}
@@ -195,7 +195,7 @@ impl Backend {
         }
     }
 
-    /// As [`Backend::refresh`] for every socket.
+    /// Like `refresh`, for every socket.
     pub(super) fn refresh_all(&mut self) {
         match self {
             Backend::Here(..) => {}
@@ -217,7 +217,7 @@ impl Backend {
         }
     }
 
-    /// Fails only when the home is lost.
+    /// Opens a socket. Fails only if the home node is unreachable.
     pub(super) fn tcp_open(&mut self) -> Result<SocketId> {
         match self {
             Backend::Here(stack, _) => Ok(stack.tcp_open()),
@@ -277,7 +277,7 @@ impl Backend {
         }
     }
 
-    /// Sends a byte that the program marked as urgent. To a stack at the job's home it goes as an ordinary byte.
+    /// Sends an urgent byte. On a home-routed socket it is sent as ordinary data.
     pub(super) fn tcp_send_urgent(&mut self, now: Instant, id: SocketId, byte: u8) -> Result<usize> {
         match self {
             Backend::Here(stack, _) => stack.tcp_send_urgent(now, id, &[byte]),

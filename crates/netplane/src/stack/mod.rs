@@ -1,10 +1,10 @@
-//! The TCP/IP stack as the bridge sees it.
+//! The job's TCP/IP stacks, behind one interface for the bridge.
 //!
-//! Each method has the name, the arguments and the meaning of the method of [`netstack::Stack`], wherever the stack
-//! runs.
+//! Most methods mirror those of [`netstack::Stack`], whether the stack is local or on the job's home node.
 //!
-//! A job can have several: a network namespace that a program has made for itself, and that has nothing but its loopback device, has a stack of
-//! its own, without an address. So nothing outside can be reached from there, and what is at 127.0.0.1 is seen there alone.
+//! Besides its main stack, a job has an *inner* stack for each nested network namespace that has only a loopback
+//! interface. An inner stack has no address, so it can't reach the outside, and its 127.0.0.1 is private to that
+//! namespace.
 
 mod backend;
 
@@ -22,28 +22,28 @@ use crate::home::{HomeServer, RemoteStack, RemoteStackImage};
 use crate::random::random;
 use backend::Backend;
 
-/// Most stacks beside the job's own before those without sockets are given up.
+/// Number of inner stacks at which those without sockets are removed.
 const INNER_MAX: usize = 64;
 
 type Result<T> = std::result::Result<T, SocketError>;
 
 /// A job's stacks.
 pub(crate) struct Stack {
-    /// That of the job's own network.
+    /// The stack of the job's own network namespace.
     main: Backend,
     inner: Vec<Inner>,
 }
 
-/// The stack of a network namespace that a program has made.
+/// The stack of a nested network namespace.
 struct Inner {
-    /// The number in the names of its sockets: see [`SocketId::of_stack`].
+    /// The stack number in the IDs of its sockets: see [`SocketId::of_stack`].
     number: u8,
-    /// The namespace's inode; `None` after a move, until somebody looks.
+    /// The namespace's inode. `None` after a migration, until the bridge looks it up.
     network: Option<u64>,
     stack: Backend,
 }
 
-/// [`Inner`] as data.
+/// The saved state of an inner stack.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct InnerImage {
     number: u8,
@@ -79,14 +79,14 @@ impl Stack {
         self.inner.iter().filter(|inner| inner.network.is_none()).map(|inner| inner.number).collect()
     }
 
-    /// Tells the inode of a stack's namespace.
+    /// Sets the namespace inode of an inner stack.
     pub(crate) fn place(&mut self, number: u8, network: u64) {
         if let Some(inner) = self.inner.iter_mut().find(|inner| inner.number == number) {
             inner.network = Some(network);
         }
     }
 
-    /// Makes a stack for a namespace, and returns its number. One whose sockets are all gone makes room if need be.
+    /// Creates an inner stack for a namespace and returns its number. Removes empty stacks first if there are many.
     pub(crate) fn add(&mut self, now: Instant, network: u64) -> std::result::Result<u8, NetError> {
         if self.inner.len() >= INNER_MAX {
             self.inner.retain(|inner| !inner.stack.sockets().is_empty());
@@ -100,13 +100,13 @@ impl Stack {
         Ok(number)
     }
 
-    /// The images of the stacks beside the job's own.
+    /// The images of the inner stacks.
     pub(crate) fn freeze_inner(&self, now: Instant) -> Vec<InnerImage> {
         let image = |inner: &Inner| Some(InnerImage { number: inner.number, stack: inner.stack.freeze(now)? });
         self.inner.iter().filter_map(image).collect()
     }
 
-    /// Continues what [`Stack::freeze_inner`] returned.
+    /// Restores the inner stacks from the images of [`Stack::freeze_inner`].
     pub(crate) fn thaw_inner(&mut self, now: Instant, images: Vec<InnerImage>) -> std::result::Result<(), NetError> {
         for InnerImage { number, stack } in images {
             let stack = Backend::here(netstack::Stack::thaw(*stack, now, inner_config())?);
@@ -115,7 +115,7 @@ impl Stack {
         Ok(())
     }
 
-    /// Opens a socket in the stack with this number, 0 being the job's own. Fails only when the home is lost.
+    /// Opens a socket in the stack with this number (0 is the main stack). Fails only if the home node is unreachable.
     pub(crate) fn tcp_open(&mut self, number: u8) -> Result<SocketId> {
         match self.inner.iter_mut().find(|inner| inner.number == number) {
             Some(inner) => inner.stack.tcp_open().map(|id| id.of_stack(number)),
@@ -130,7 +130,7 @@ impl Stack {
 
     pub(crate) fn poll_transmit(&mut self, now: Instant) -> Option<TxPacket<'_>> {
         for inner in &mut self.inner {
-            // What a stack sends to itself it takes in by this. There is nowhere else to send to.
+            // Polling delivers an inner stack's loopback packets. It has no other destination.
             while inner.stack.poll_transmit(now).is_some() {}
         }
         self.main.poll_transmit(now)
@@ -162,17 +162,17 @@ impl Stack {
         sockets
     }
 
-    /// The image of the job's own stack, if that runs here.
+    /// The image of the main stack, if it is local.
     pub(crate) fn freeze(&self, now: Instant) -> Option<Box<StackImage>> {
         self.main.freeze(now)
     }
 
-    /// As [`Stack::freeze`], without the sockets that haven't changed since they were precopied.
+    /// Like `freeze`, but omits the sockets that are unchanged since pre-copy.
     pub(crate) fn freeze_changed(&self, now: Instant) -> Option<Box<StackImage>> {
         self.main.freeze_changed(now)
     }
 
-    /// Only sockets of the job's own stack are precopied.
+    /// Pre-copies an idle socket. Sockets of inner stacks are never pre-copied.
     pub(crate) fn precopy(&mut self, id: SocketId) -> Option<SocketCopy> {
         if id.stack() == 0 { self.main.precopy(id) } else { None }
     }
@@ -185,13 +185,14 @@ impl Stack {
         self.main.reset_precopied();
     }
 
-    /// What another node must know to serve the sockets `ids` while the stack stays where it is. Other stacks than the job's own go along.
+    /// The state that the target needs to use the sockets `ids` home-routed. Inner stacks always migrate with the
+    /// process.
     pub(crate) fn remote_image(&mut self, ids: &[SocketId]) -> std::result::Result<RemoteStackImage, NetError> {
         let ids: Vec<SocketId> = ids.iter().copied().filter(|id| id.stack() == 0).collect();
         self.main.remote_image(&ids)
     }
 
-    /// As [`Stack::refresh`] for every socket.
+    /// Like `refresh`, for every socket.
     pub(crate) fn refresh_all(&mut self) {
         self.main.refresh_all();
     }
@@ -205,17 +206,17 @@ impl Stack {
         self.of_mut(id).tcp_send_with(now, id.of_stack(0), fill)
     }
 
-    /// From now on the stack in this thread serves programs on another node.
+    /// Makes the local stack serve a process on another node.
     pub(crate) fn become_home(&mut self, home: HomeServer) {
         self.main.become_home(home)
     }
 
-    /// The server of programs on another node with its stack, if this is the job's home.
+    /// The home server and its stack, if this node is the job's home.
     pub(crate) fn as_home(&mut self) -> Option<(&mut HomeServer, &mut netstack::Stack)> {
         self.main.as_home()
     }
 
-    /// Whether a line between stack and programs on different nodes needs attention now.
+    /// Whether a relay connection has pending work.
     pub(crate) fn has_work(&self) -> bool {
         self.main.has_work()
     }
@@ -237,27 +238,27 @@ impl Stack {
         self.of(id).is_idle(id.of_stack(0))
     }
 
-    /// The stack, if it runs here.
+    /// The stack, if it is local.
     pub(crate) fn as_here(&mut self) -> Option<&mut netstack::Stack> {
         self.main.as_here()
     }
 
-    /// What stands in for the stack, if the stack is at the job's home.
+    /// The proxy for the stack, if the sockets are home-routed.
     pub(crate) fn as_remote(&mut self) -> Option<&mut RemoteStack> {
         self.main.as_remote()
     }
 
-    /// Whether the socket's whole state is known here. Until then no decision may depend on it.
+    /// Whether the socket's full state is known on this node. Until then, its status must not be acted on.
     pub(crate) fn is_settled(&self, id: SocketId) -> bool {
         self.of(id).is_settled(id.of_stack(0))
     }
 
-    /// Whether the stack is out of reach for good.
+    /// Whether the home node is permanently unreachable.
     pub(crate) fn is_lost(&self) -> bool {
         self.main.is_lost()
     }
 
-    /// Updates what [`Stack::tcp_info`] returns for a socket, and its counts of unsent and unacknowledged bytes.
+    /// Fetches a home-routed socket's `TCP_INFO` and its counts of unsent and unacknowledged bytes.
     pub(crate) fn refresh(&mut self, id: SocketId) {
         self.of_mut(id).refresh(id.of_stack(0))
     }
@@ -287,7 +288,7 @@ impl Stack {
         self.of_mut(id).tcp_recv_with(now, id.of_stack(0), take)
     }
 
-    /// Sends a byte that the program marked as urgent. To a stack at the job's home it goes as an ordinary byte.
+    /// Sends an urgent byte. On a home-routed socket it is sent as ordinary data.
     pub(crate) fn tcp_send_urgent(&mut self, now: Instant, id: SocketId, byte: u8) -> Result<usize> {
         self.of_mut(id).tcp_send_urgent(now, id.of_stack(0), byte)
     }
@@ -330,7 +331,7 @@ impl Stack {
     }
 }
 
-/// A stack that nothing leads out of.
+/// The configuration of an inner stack, which has only loopback.
 fn inner_config() -> netstack::Config {
     netstack::Config { addresses: Vec::new(), mtu: 65_535, ..netstack::Config::default() }
 }

@@ -1,8 +1,8 @@
-//! One connection of a script: numbers relative to its beginnings, and a transcript that two stacks can be compared by.
+//! One connection of a test script, with relative sequence numbers, and a transcript for comparing two stacks.
 //!
-//! What legitimately differs is left out: initial sequence numbers, timestamp values, windows unless they are shut, window
-//! shifts, PSH, the order of options, IP identification and hop limits. An answer that repeats an earlier one is a
-//! retransmission by a timer, which a busy machine brings and a quiet one doesn't, and is left out too.
+//! The transcript omits legitimate differences: initial sequence numbers, timestamp values, non-zero windows, window
+//! scale, PSH, option order, IP ID and hop limit. It also omits timer-driven retransmissions, which depend on the
+//! machine's load.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -12,26 +12,26 @@ use super::packet::{
 };
 use super::rig::Rig;
 
-/// How long anything may take on a busy machine before it counts as not happening.
+/// How long to wait for an expected event on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Longer than Linux delays an acknowledgment.
 const DELAYED: Duration = Duration::from_millis(500);
-/// Where the client's numbers begin.
+/// The client's initial sequence number.
 const ISN: u32 = 0xffff_ff00;
-/// Where the server's are taken to begin while nobody knows.
+/// The server's assumed initial sequence number, until the real one is known.
 const GUESS: u32 = 0x5000_0000;
-/// Where the client's clock begins.
+/// The client's initial timestamp value.
 const CLOCK: u32 = 1000;
 
-/// One step and what came back.
+/// One step of a script and the packets that it produced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// Its name, and after ": " what the program answered.
+    /// The step's name, followed by ": " and the program's reply if there is one.
     pub what: String,
     pub responses: Vec<String>,
 }
 
-/// A segment to be injected, relative to the connection's beginnings.
+/// A segment to inject, with relative sequence and acknowledgment numbers.
 #[derive(Clone, Debug)]
 pub struct P {
     flags: u8,
@@ -51,10 +51,10 @@ pub struct P {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stamp {
-    /// As agreed.
+    /// Include a timestamp if timestamps were negotiated.
     Auto,
     None,
-    /// So much older than now.
+    /// A timestamp this many ticks in the past.
     Old(u32),
 }
 
@@ -124,19 +124,19 @@ impl P {
     }
 }
 
-/// A connection at work.
+/// A running test case.
 pub struct Case<'r> {
     pub rig: &'r mut Rig,
     pub client_port: u16,
     pub server_port: u16,
-    /// Ports of the segments looked for: the client's, and the server's if it is known.
+    /// The ports that responses must match: the client's, and the server's if known.
     ports: (u16, Option<u16>),
     server_isn: Option<u32>,
-    /// Timestamps are agreed on; the client's clock, and the server's last word.
+    /// The client's timestamp clock, if timestamps were negotiated. `server_clock` is the last TSval received.
     clock: Option<u32>,
     server_clock: u32,
     steps: Vec<Step>,
-    /// How many answers are to be waited for in each step.
+    /// The number of responses to wait for in each step.
     expected: Option<Vec<usize>>,
     seen: HashSet<(u32, u8, usize)>,
     last: Option<Response>,
@@ -159,22 +159,22 @@ impl<'r> Case<'r> {
         }
     }
 
-    /// What was taken down. The program gives up what the case left to it.
+    /// Closes the case's sockets in the program and returns the transcript.
     pub fn end(self) -> Vec<Step> {
         let listener = format!("close l{}", self.server_port);
         for command in ["set c 1 linger 0", "close c", &listener] {
-            // What isn't there can't be closed.
+            // The socket may not exist.
             let _ = self.rig.call(command);
         }
         self.steps
     }
 
-    /// From here on segments carry timestamps.
+    /// Adds timestamps to all further segments.
     pub fn with_timestamps(&mut self) {
         self.clock = Some(CLOCK);
     }
 
-    /// Injects a segment and takes down the answers.
+    /// Injects a segment and records the responses.
     pub fn inject(&mut self, what: &str, segment: P) {
         let is_syn = segment.flags & SYN != 0;
         self.ports.0 = segment.source_port.unwrap_or(self.client_port);
@@ -185,8 +185,7 @@ impl<'r> Case<'r> {
         self.record_step(what, is_syn, 0);
     }
 
-    /// The same for data that is to be acknowledged. Whether Linux does so at once depends on how quickly one packet came
-    /// after the other; in the end it does.
+    /// Like [`Case::inject`], but also waits for a delayed ACK. Whether Linux delays it depends on packet timing.
     pub fn inject_data(&mut self, what: &str, segment: P) {
         self.ports.0 = segment.source_port.unwrap_or(self.client_port);
         for packet in self.encode(&segment) {
@@ -255,23 +254,23 @@ impl<'r> Case<'r> {
         self.record_step(what, false, 0);
     }
 
-    /// Has the program do something; its answer is part of the transcript.
+    /// Sends a command to the program, and records its reply.
     pub fn call(&mut self, command: &str) {
         let response = self.rig.call(command);
         self.record_step(&format!("{command}: {response}"), false, 0);
     }
 
-    /// The program is about to connect, nobody knows from which port.
+    /// Accepts responses from any server port, because the program is about to connect from an ephemeral one.
     pub fn expect_any_port(&mut self) {
         self.ports.1 = None;
     }
 
-    /// Takes down something that no packet tells.
+    /// Adds a step without packets to the transcript.
     pub fn note(&mut self, what: &str) {
         self.steps.push(Step { what: what.to_owned(), responses: Vec::new() });
     }
 
-    /// Waits for so many answers that a timer brings.
+    /// Waits for `count` packets that a timer triggers.
     pub fn wait(&mut self, what: &str, count: usize) {
         self.record_step(what, false, count);
     }
@@ -323,7 +322,7 @@ impl<'r> Case<'r> {
         if tcp.flags & SYN != 0 {
             self.server_isn = Some(tcp.seq);
         }
-        // Where Linux sets PSH beside the end of what was written depends on how its buffers happen to be cut.
+        // Ignore PSH: where Linux sets it depends on its buffer boundaries.
         let letters = "FSR-AUEC".chars().enumerate().filter(|&(_, letter)| letter != '-');
         let mut text: String = letters.filter(|(bit, _)| tcp.flags & 1 << bit != 0).map(|(_, letter)| letter).collect();
         let base = self.server_isn.unwrap_or(GUESS);
@@ -340,7 +339,7 @@ impl<'r> Case<'r> {
         }
         let options = &tcp.options;
         if let Some(mss) = options.mss {
-            // As if every header were IPv4's.
+            // Normalise the MSS to that of IPv4.
             let mss = if self.rig.client.is_ipv4() { mss } else { mss + 20 };
             text += &format!(" mss {mss}");
         }
@@ -370,9 +369,9 @@ impl<'r> Case<'r> {
     }
 }
 
-/// What a retransmission has in common with its original; `None` for what occupies no sequence space.
+/// The key that a retransmission shares with its original. `None` if the segment occupies no sequence space.
 fn key(tcp: &Tcp) -> Option<(u32, u8, usize)> {
-    // Whether data was pushed, or a FIN rides on it, may be another the second time.
+    // PSH and FIN may differ in a retransmission.
     (tcp.payload > 0 || tcp.flags & (SYN | FIN) != 0).then_some((tcp.seq, tcp.flags & SYN, tcp.payload))
 }
 
@@ -399,7 +398,7 @@ pub fn timestamps(value: u32, echo: u32) -> Vec<u8> {
     bytes
 }
 
-/// A SACK option relative to the server's beginning can't be known here, so it takes absolute numbers from it.
+/// Builds a SACK option from blocks relative to the server's initial sequence number.
 pub fn sack(case: &Case<'_>, blocks: &[(i64, i64)]) -> Vec<u8> {
     let base = case.server_isn.unwrap_or(GUESS);
     let mut bytes = vec![1, 1, 5, u8::try_from(2 + 8 * blocks.len()).expect("few blocks")];
@@ -411,7 +410,7 @@ pub fn sack(case: &Case<'_>, blocks: &[(i64, i64)]) -> Vec<u8> {
 }
 
 fn at(base: u32, offset: i64) -> u32 {
-    // Wrapping on purpose: sequence numbers do.
+    // Sequence numbers wrap.
     base.wrapping_add(offset as u32)
 }
 

@@ -1,4 +1,4 @@
-//! The scripts.
+//! The scripts of the differential test.
 
 use super::case::{Case, P, p, sack, timestamps};
 
@@ -9,7 +9,7 @@ const MSS: [u8; 4] = [2, 4, 5, 0xb4];
 const SACK_OK: [u8; 4] = [1, 1, 4, 2];
 const SCALE: [u8; 4] = [1, 3, 3, 7];
 
-/// What every sensible SYN offers.
+/// The options of a typical SYN.
 fn usual() -> Vec<u8> {
     [MSS.as_slice(), &SACK_OK, &SCALE].concat()
 }
@@ -18,7 +18,7 @@ fn with_timestamps() -> Vec<u8> {
     [usual(), timestamps(1000, 0)].concat()
 }
 
-/// A listener.
+/// Makes the program listen on the case's port.
 fn listen(case: &mut Case<'_>) {
     let (family, port) = (case.rig.family_name(), case.server_port);
     let name = format!("l{port}");
@@ -41,7 +41,7 @@ fn established(case: &mut Case<'_>) {
     accept(case);
 }
 
-/// The same with timestamps.
+/// Like [`established`], with timestamps.
 fn stamped(case: &mut Case<'_>) {
     half_open(case, &with_timestamps());
     case.with_timestamps();
@@ -77,7 +77,7 @@ pub fn all() -> Vec<Script> {
     let mut all: Vec<Script> = Vec::new();
     let mut add = |name: &'static str, script: Box<dyn Fn(&mut Case<'_>)>| all.push((name, script));
 
-    // ---- a listener hears its first packet
+    // ---- first packet to a listener or a closed port
     let alone: [(&'static str, P); 30] = [
         ("SYN without options", p("S", 0, 0)),
         ("SYN with MSS", p("S", 0, 0).options(&MSS)),
@@ -342,7 +342,7 @@ pub fn all() -> Vec<Script> {
         "a small window",
         Box::new(|case| {
             established(case);
-            // The shift that was offered is 7: the least window but none is 128 bytes.
+            // With the offered window scale of 7, the smallest non-zero window is 128 bytes.
             case.inject("128 bytes", p("A", 1, 1).window(1));
             case.call("pour c 1000");
             case.inject("ACK", p("A", 1, 129).window(1));
@@ -364,7 +364,7 @@ pub fn all() -> Vec<Script> {
         }),
     );
 
-    // ---- the end
+    // ---- connection teardown
     add(
         "the peer closes first",
         Box::new(|case| {
@@ -482,7 +482,7 @@ pub fn all() -> Vec<Script> {
         );
     }
 
-    // ---- this side connects
+    // ---- active open
     let responses: [(&'static str, P); 17] = [
         ("SYN ACK", p("SA", 0, 1).options(&usual())),
         ("SYN ACK without options", p("SA", 0, 1)),
@@ -533,8 +533,8 @@ pub fn all() -> Vec<Script> {
         }),
     );
 
-    // ---- ICMP errors: port unreachable, host unreachable, prohibited, too big
-    // Name, type and code over IPv4, over IPv6, and the word behind the checksum.
+    // ---- ICMP errors
+    // Each has a name, type and code for IPv4, type and code for IPv6, and the word after the checksum.
     type Failure = (&'static str, (u8, u8), (u8, u8), u32);
     let failures: [Failure; 4] = [
         ("port unreachable", (3, 3), (1, 4), 0),
@@ -549,7 +549,7 @@ pub fn all() -> Vec<Script> {
                 Box::new(move |case| {
                     connecting(case);
                     case.icmp(state, v4, v6, word, shift);
-                    // The error that the program sees is another test's matter; here it only goes on or doesn't.
+                    // This only checks whether the attempt continues. Another test checks the errno.
                     case.inject("SYN ACK after it", p("SA", 0, 1).options(&usual()));
                     case.call("close c");
                 }),
@@ -574,7 +574,7 @@ pub fn all() -> Vec<Script> {
             Box::new(move |case| {
                 stamped(case);
                 case.call("pour c 1400");
-                // IPv4 tells the MTU in the lower half of the word, as IPv6 does.
+                // The MTU is in the low half of the word for both IPv4 and IPv6.
                 case.icmp("about data", (3, 4), (2, 0), mtu, shift);
                 case.inject("ACK", p("A", 1, 1401));
                 case.call("pour c 1400");

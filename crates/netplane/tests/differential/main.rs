@@ -1,8 +1,8 @@
-//! The same raw packets to a program with the kernel's TCP and to one with ours: the answers must be the same.
+//! Sends the same raw packets to the kernel's TCP and to ours, and compares the responses.
 //!
-//! Each case is a connection of its own, so that limits on answers to nonsense don't carry over. The kernel goes first;
-//! what it answered is waited for from ours. Every difference is a failure unless netstack/specs/linux.md records it with a
-//! reason, and what is recorded there must still be so.
+//! Each case uses its own connection, so that rate limits on challenge ACKs don't carry over. The kernel runs first,
+//! and its responses determine how many to expect from ours. A difference fails the test unless netstack/specs/linux.md
+//! lists it with a reason, and every listed difference must still occur.
 
 mod case;
 mod cases;
@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use case::{Case, Step};
 use rig::{Family, Rig, Stack};
 
-/// Rows of the table of differences: case, step, the kernel's answers, ours.
+/// The table of known differences: case, step, the kernel's responses, ours.
 const RECORDED: &str = include_str!("../../../../netstack/specs/linux.md");
 
 fn run(rig: &mut Rig, expected: Option<&[Vec<Step>]>) -> Vec<Vec<Step>> {
@@ -41,7 +41,7 @@ fn recorded() -> Vec<[String; 3]> {
         .collect()
 }
 
-/// How many answers are to be waited for, when the kernel gave these: as many, unless ours are known to differ.
+/// The number of responses to expect from our stack: as many as from the kernel, unless a difference is recorded.
 fn expectation(name: &str, kernel: &Step, recorded: &[[String; 3]]) -> usize {
     let (step, summarize) = summarize(kernel);
     let row = recorded.iter().find(|row| row[0] == format!("{name}: {step}") && row[1] == summarize);
@@ -54,7 +54,7 @@ fn expectation(name: &str, kernel: &Step, recorded: &[[String; 3]]) -> usize {
     }
 }
 
-/// What a step showed: its name without what the program answered, and that with the packets.
+/// Splits a step into its name and its result (the program's reply and the packets).
 fn summarize(step: &Step) -> (String, String) {
     let packets = if step.responses.is_empty() { "nothing".to_owned() } else { step.responses.join(", ") };
     match step.what.split_once(": ") {
@@ -63,7 +63,7 @@ fn summarize(step: &Step) -> (String, String) {
     }
 }
 
-/// What differs between the two, or is recorded and no longer does.
+/// Returns the unrecorded differences, and the recorded ones that no longer occur.
 fn differences(family: Family) -> BTreeSet<String> {
     let kernel = run(&mut Rig::new(Stack::Kernel, family), None);
     let ours = run(&mut Rig::new(Stack::Ours, family), Some(&kernel));
@@ -88,8 +88,7 @@ fn differences(family: Family) -> BTreeSet<String> {
     found
 }
 
-/// On a busy machine a timer may come between two packets on one side and not on the other. What differs by that differs in
-/// another place the next time.
+/// Fails on differences that occur in every attempt. On a busy machine, timers cause others that vary between runs.
 fn compare(family: Family) {
     const ATTEMPTS: usize = 3;
     let mut lasting = differences(family);

@@ -1,4 +1,4 @@
-//! Packets to be injected, and what is to be compared of packets that come back.
+//! Builds the packets to inject, and parses the responses.
 
 use std::net::IpAddr;
 
@@ -29,10 +29,10 @@ pub struct Segment {
     pub flags: u8,
     pub window: u16,
     pub urgent: u16,
-    /// As they are, padded with zeros to a multiple of four.
+    /// Raw option bytes. They are padded with zeros to a multiple of four.
     pub options: Vec<u8>,
     pub payload: Vec<u8>,
-    /// Instead of the true length of the header, in words.
+    /// Overrides the header length, in 32-bit words.
     pub data_offset: Option<u8>,
     pub bad_checksum: bool,
 }
@@ -144,7 +144,7 @@ pub fn fragments(packet: &[u8], first: usize) -> [Vec<u8>; 2] {
     }
 }
 
-/// An ICMP error about `original`, a packet of `destination`'s. `word` is the second word of the header (the MTU).
+/// An ICMP error about `original`, which `destination` sent. `word` is the header's second word (the MTU).
 pub fn icmp_error(source: IpAddr, destination: IpAddr, kind: u8, code: u8, word: u32, original: &[u8]) -> Vec<u8> {
     let mut body = vec![kind, code, 0, 0];
     body.extend(word.to_be_bytes());
@@ -193,7 +193,7 @@ pub fn echo(source: IpAddr, destination: IpAddr, number: u16) -> Vec<u8> {
     }
 }
 
-/// A packet that came back.
+/// A packet received from the stack under test.
 #[derive(Clone, Debug)]
 pub struct Response {
     pub source: IpAddr,
@@ -211,7 +211,7 @@ pub enum Kind {
     Other(u8),
 }
 
-/// What of a segment can be compared.
+/// The compared fields of a TCP segment.
 #[derive(Clone, Debug)]
 pub struct Tcp {
     pub source_port: u16,
@@ -236,7 +236,7 @@ pub struct Options {
 }
 
 impl Response {
-    /// `None` for what isn't a whole IP packet.
+    /// Returns `None` unless `bytes` is a complete IP packet.
     pub fn parse(bytes: &[u8]) -> Option<Response> {
         let (source, destination, protocol, payload, traffic_class): (IpAddr, IpAddr, _, Vec<u8>, u8) =
             match bytes.first()? >> 4 {

@@ -1,5 +1,5 @@
-//! A program with sockets behind a TUN device on which every packet to it is written by hand, and every packet of it read:
-//! once with the kernel's TCP, once with ours.
+//! Runs a program behind a TUN device through which the test injects and reads raw packets, with either the kernel's
+//! TCP or ours.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -14,7 +14,7 @@ use sys::namespaces::netns::{NetNamespace, remove_named};
 
 use super::packet::{Kind, Response, echo};
 
-/// How long anything may take on a busy machine before it counts as not happening.
+/// How long to wait for an expected event on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,9 +41,9 @@ impl Family {
 pub struct Rig {
     pub stack: Stack,
     pub family: Family,
-    /// Where the program is.
+    /// The program's address.
     pub server: IpAddr,
-    /// Where injected packets come from.
+    /// The source address of injected packets.
     pub client: IpAddr,
     fence: IpAddr,
     fences: u16,
@@ -81,9 +81,9 @@ impl Rig {
         set("ipv4.conf.all.rp_filter", "0");
         set("ipv4.conf.inject.rp_filter", "0");
         set("ipv4.tcp_no_metrics_save", "1");
-        // Without it the kernel gathers acknowledgments of what is out of order for a millisecond.
+        // Disable SACK compression, which delays ACKs of out-of-order data by a millisecond.
         set("ipv4.tcp_comp_sack_nr", "0");
-        // Fences would run into the limit of answers.
+        // The echo requests used as barriers would hit the ICMP rate limit.
         set("ipv4.icmp_ratelimit", "0");
         set("ipv6.icmp.ratelimit", "0");
         let script = format!("{}/tests/programs/actor.py", env!("CARGO_MANIFEST_DIR"));
@@ -100,7 +100,8 @@ impl Rig {
                 command.arg(netplane()).args([&server.to_string(), "mig5"]);
             }
         }
-        // What the kernel does it has done when the command comes; ours gets as long as a busy machine may take.
+        // The kernel has processed a packet before the next command arrives. Our stack is asynchronous and needs a long
+        // timeout.
         let timeout = if stack == Stack::Kernel { "2" } else { "30" };
         command.args(["python3", &script, timeout]).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut actor = command.spawn().expect("the program starts");
@@ -122,7 +123,7 @@ impl Rig {
             commands,
             responses,
         };
-        // The first answer says that the program and everything under it is there.
+        // The first reply shows that the program and its stack are ready.
         let family = rig.family_name();
         assert_eq!(rig.call(&format!("open first {family}")), "ok");
         rig
@@ -135,7 +136,7 @@ impl Rig {
         }
     }
 
-    /// Each case has a client of its own, since the kernel remembers what it learned of a path.
+    /// Selects a new client address for each case, because the kernel caches path information.
     pub fn choose_client(&mut self, number: u16) {
         self.client = match self.family {
             Family::V4 => format!("10.88.{}.{}", 1 + number / 200, 1 + number % 200).parse().expect("an address"),
@@ -143,7 +144,7 @@ impl Rig {
         };
     }
 
-    /// Has the program carry out a command.
+    /// Sends a command to the program and returns its reply.
     pub fn call(&mut self, command: &str) -> String {
         self.commands.write_all(format!("{command}\n").as_bytes()).expect("the program lives");
         let mut line = String::new();
@@ -157,8 +158,8 @@ impl Rig {
         assert_eq!(written, packet.len());
     }
 
-    /// What has come back, when nothing more will: the program's host has answered everything that came before. Of
-    /// answers that `counts` says matter, at least `least` are waited for, so long.
+    /// Returns all responses to the packets injected so far. First waits up to `timeout` for `least` responses that
+    /// satisfy `counts`, then uses echo requests as a barrier.
     pub fn collect(&mut self, least: usize, timeout: Duration, counts: impl Fn(&Response) -> bool) -> Vec<Response> {
         let mut found: Vec<Response> = Vec::new();
         let deadline = Instant::now() + timeout;
@@ -166,7 +167,7 @@ impl Rig {
         while !enough(&found) && Instant::now() < deadline {
             found.extend(self.next(Duration::from_millis(20)));
         }
-        // Twice: what a packet causes may leave after the answer to the next one, but not after that to the one beyond.
+        // Two barriers: a response may follow the first echo reply, but not the second.
         for _ in 0..2 {
             self.fences += 1;
             self.inject(&echo(self.fence, self.server, self.fences));
@@ -188,7 +189,7 @@ impl Rig {
             match self.tun.read(&mut buffer) {
                 Ok(length) => {
                     let response = Response::parse(&buffer[..length]);
-                    // The kernel's own business on the device, such as looking for routers, is none of ours.
+                    // Ignore the kernel's own packets, such as router solicitations.
                     if let Some(response) = response.filter(|response| response.source == self.server) {
                         return Some(response);
                     }
@@ -205,7 +206,7 @@ impl Rig {
 
 impl Drop for Rig {
     fn drop(&mut self) {
-        // All fail only when it is gone already.
+        // These fail only if the process or namespace is already gone.
         let _ = self.actor.kill();
         let _ = self.actor.wait();
         let _ = remove_named(&self.namespace);

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-/// Two namespaces joined by a link, taken down on drop: a node, in which jobs run, and a client beside it.
+/// Two network namespaces joined by a veth pair: a node that runs jobs, and a client. Removed on drop.
 struct Lab {
     node: String,
     client: String,
@@ -30,11 +30,11 @@ impl Lab {
             ip(&["-n", name, "link", "set", "veth0", "up"]);
         }
         ip(&["-n", client, "route", "add", "10.77.0.0/16", "via", "10.99.0.1"]);
-        // For errors of a router, which the node is to the client and to its jobs: all but 10.98.3.0/24, of which it knows nothing.
+        // Routes that make the node, as a router, send ICMP errors. It has no route at all for 10.98.3.0/24.
         ip(&["-n", client, "route", "add", "10.98.0.0/16", "via", "10.99.0.1"]);
         ip(&["-n", node, "route", "add", "unreachable", "10.98.1.0/24"]);
         ip(&["-n", node, "route", "add", "blackhole", "10.98.4.0/24"]);
-        // The second: a router that says of each packet what is wrong with it, not only once a second.
+        // Without the rate limit, the node sends an ICMP error for every packet.
         let settings = ["-qw", "net.ipv4.ip_forward=1", "net.ipv4.icmp_ratelimit=0"];
         let status = lab.command(node, Path::new("sysctl"), &settings).status();
         assert!(status.expect("sysctl").success());
@@ -56,13 +56,13 @@ impl Lab {
 impl Drop for Lab {
     fn drop(&mut self) {
         for name in [&self.node, &self.client] {
-            // Nothing is to be done about a failure here, and a panic would hide the one that led here.
+            // Ignore errors: a panic here would hide the test's own failure.
             let _ = Command::new("ip").args(["netns", "del", name]).status();
         }
     }
 }
 
-/// A process that ends with the test.
+/// A child process that is killed on drop.
 struct Running(Child);
 
 impl Drop for Running {
@@ -89,7 +89,7 @@ fn program(name: &str) -> String {
     format!("{}/tests/programs/{name}", env!("CARGO_MANIFEST_DIR"))
 }
 
-/// Runs to the end, or fails the test.
+/// Runs a command to completion, and fails the test on timeout.
 fn finish(mut command: Command, timeout: Duration) -> Output {
     let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("spawn");
     let pid = child.id();
@@ -111,8 +111,7 @@ fn text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// What programs can see of sockets is what they see of the kernel's, also when all sockets are frozen and thawed between
-/// any two steps.
+/// Sockets behave like kernel sockets, even if all of them are frozen and thawed between any two steps.
 #[test]
 fn sockets_behave_like_the_kernels() {
     let lab = Lab::new("semantics");
@@ -134,7 +133,7 @@ fn sockets_behave_like_the_kernels() {
     assert_same(&native, &routed, "with the sockets left at home, moved on, and migrated in turn");
 }
 
-/// The lines of all cases but those about urgent data, which doesn't reach a job whose sockets are at home.
+/// Removes the cases about urgent data, which home-routed sockets don't support.
 fn without_urgent(lines: &str) -> String {
     let mut skipped = false;
     let kept = lines.lines().filter(|line| {
@@ -157,13 +156,13 @@ fn assert_same(expected: &str, found: &str, how: &str) {
     assert_eq!(found.lines().count(), expected.lines().count(), "{how}: as many lines");
 }
 
-/// Memory that is lent to a program's socket isn't written again before the program has read it.
+/// A zero-copy buffer isn't reused before the program has read it.
 #[test]
 fn readers_get_what_was_sent() {
     run_readers("readers", &["all", "odd", "peek", "slow", "late"]);
 }
 
-/// Nor while it is in a pipe that a program spliced it into.
+/// A zero-copy buffer isn't reused while it is in a pipe that the program spliced it into.
 #[test]
 fn readers_that_splice_get_what_was_sent() {
     run_readers("splice", &["all", "splice", "slow"]);
@@ -189,7 +188,7 @@ fn run_readers(test: &str, kinds: &[&str]) {
     assert_eq!(said, expected);
 }
 
-/// Every byte comes back, whatever connections do, with kernel TCP on the other side.
+/// Stress test against kernel TCP in both roles: every byte is echoed intact.
 #[test]
 fn every_byte_comes_back() {
     let lab = Lab::new("stress");
@@ -205,7 +204,7 @@ fn every_byte_comes_back() {
     }
     let serve = [script.as_str(), "serve", "7777"];
     let _server = serving(lab.command(&lab.client, Path::new("python3"), &serve));
-    // The first job's device goes with its process, a moment later.
+    // The first job's TUN device disappears shortly after its process.
     let until = Instant::now() + Duration::from_secs(10);
     while lab_has_device(&lab) && Instant::now() < until {
         std::thread::sleep(Duration::from_millis(20));
@@ -214,8 +213,8 @@ fn every_byte_comes_back() {
     assert!(driven.status.success(), "{}", String::from_utf8_lossy(&driven.stdout));
 }
 
-/// Sends 64 KiB over the job's own loopback with buffers of all sizes, three times each. Prints the longest of the shortest times, in
-/// milliseconds, and with which buffers.
+/// Sends 64 KiB over the job's loopback with various buffer sizes, taking the best of three runs for each. Prints the
+/// worst time in milliseconds, and its buffer sizes.
 const SMALL_BUFFERS: &str = "
 import itertools, socket, threading, time
 BYTES = 65536
@@ -233,7 +232,7 @@ kinds = itertools.product([(socket.AF_INET, '127.0.0.1'), (socket.AF_INET6, '::1
 print(*max((min(took(*place, *buffers) for _ in range(3)), place[1], *buffers) for place, *buffers in kinds))
 ";
 
-/// A pause here is a program that waits for a timer, because the plane has missed what it was to do next.
+/// A stall would mean that the plane missed an event and only a timer restarted the transfer.
 #[test]
 fn small_buffers_do_not_stall() {
     let lab = Lab::new("buffers");
@@ -244,8 +243,8 @@ fn small_buffers_do_not_stall() {
     assert!(milliseconds < 150, "{longest}");
 }
 
-/// What a move tells of the sockets before its freeze doesn't depend on their programs' ends, which the programs go on using: with
-/// unread bytes in it, one may be read the next moment, or be on its way from process to process as here.
+/// Pre-copy must not depend on the programs' ends, which are still in use. Here a socket with unread data is in flight
+/// in an SCM_RIGHTS message.
 #[test]
 fn sockets_in_use_can_be_precopied() {
     const PASS_ON: &str = "
@@ -270,7 +269,7 @@ connection.sendall(connection.recv(100))
     echo(&mut client.run(connect).expect("connect"));
 }
 
-/// The kernel doesn't report these closes. Nothing in the job touches the ports afterwards, which would make the bridge look.
+/// The kernel doesn't report these closes, and the job makes no later call on the ports that would trigger a sweep.
 #[test]
 fn clients_notice_that_a_listener_is_closed() {
     use std::io::{ErrorKind, Read};
@@ -295,7 +294,7 @@ orders.recv(1)
     let client = sys::namespaces::netns::NetNamespace::open_named(&lab.client).expect("the client's namespace");
     let connect = |port: u16| client.run(move || connect_with_timeout(([10, 77, 0, 5], port).into()));
     let [mut orders, _accepted, mut waiting] = [7400, 7402, 7403].map(|port| connect(port).expect("connect"));
-    // One that never had a client, and one from which only a child has accepted.
+    // The first listener never had a client. Only a child process has accepted from the second.
     for port in [7401, 7402] {
         echo(&mut orders);
         assert_eq!(connect(port).expect_err("it is closed").kind(), ErrorKind::ConnectionRefused);
@@ -304,7 +303,7 @@ orders.recv(1)
     assert_eq!(waiting.read(&mut [0]).expect_err("the listener was closed").kind(), ErrorKind::ConnectionReset);
 }
 
-/// Who is connected is served on in a flood of segments from nowhere, and who comes anew gets in.
+/// During a flood of forged segments, existing connections keep working and new clients can connect.
 #[test]
 fn clients_are_served_during_a_flood() {
     const ECHO: &str = "
@@ -342,7 +341,7 @@ while True:
     echo(&mut connect().expect("connect after the flood"));
 }
 
-/// Starts a server and waits until it says that it serves.
+/// Starts a server and waits until it prints "serving".
 fn serving(mut command: Command) -> Running {
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("spawn");
     let output = child.stdout.take().expect("piped");
@@ -368,7 +367,7 @@ fn echo(stream: &mut std::net::TcpStream) {
     assert_eq!(&answer, b"hello");
 }
 
-/// Packets that went into the job's device or were kept out of it.
+/// Packets that were queued in or dropped by the job's TUN device.
 fn packets_to_job(lab: &Lab) -> u64 {
     let script = "cat /sys/class/net/mig5/statistics/tx_packets /sys/class/net/mig5/statistics/tx_dropped";
     let output = lab.command(&lab.node, Path::new("sh"), &["-c", script]).output().expect("run sh");

@@ -32,10 +32,10 @@ const WRITES: &[&str] = &[
     "duplicate_and_close",
 ];
 
-/// States, groups of calls (of either none: all of them), and why they differ.
+/// The states, the groups of calls, and the reason why they differ. An empty list matches everything.
 type Difference = (&'static [&'static str], &'static [&'static [&'static str]], &'static str);
 
-/// What differs on purpose. The page `docs/limits.md` has it in the words of a user.
+/// Intentional differences from Linux. docs/reference/limits.md describes them for users.
 const DIFFERENCES: &[Difference] = &[
     (&[], &[&["sendto"]], "a Unix socket refuses an address; to trap it would cost each datagram of UDP as well"),
     (
@@ -92,7 +92,7 @@ fn is_expected(state: &str, call: &str) -> bool {
     DIFFERENCES.iter().any(|(states, calls, _)| has(states, state) && fits(calls))
 }
 
-/// Runs the table with these words natively and in a job, at the same time.
+/// Runs the table with these arguments on Linux and in a job concurrently, and compares the output.
 fn compare(test: &str, words: &[&str], prepare: impl Fn(&mut Command)) {
     let lab = Lab::new(test);
     let script = program("state_table.py");
@@ -126,7 +126,7 @@ fn calls_match_linux_in_each_state() {
     compare("table", &[], |_| {});
 }
 
-/// A process with an epoll instance gets its sockets in another way.
+/// The bridge handles native sockets differently in a process with an epoll instance.
 #[test]
 fn calls_match_linux_with_an_epoll_instance() {
     compare("epoll", &["epoll", "v4", "nonblocking"], |_| {});

@@ -1,16 +1,16 @@
-"""Sockets driven from outside, one command a line on standard input, one answer a line on standard output.
+"""Performs socket calls on command: one command per line on standard input, one reply per line on standard output.
 
     open N 4|6                  a TCP socket called N
     bind N ADDRESS PORT         and SO_REUSEADDR
     listen N BACKLOG
-    accept N M                  accept on N, waited for; the new socket is M
+    accept N M                  blocking accept on N; the new socket is M
     connect N ADDRESS PORT      begin to connect, without waiting
-    connected N                 wait for the end of that
+    connected N                 wait for the connect to finish
     send N TEXT                 one write
-    pour N COUNT                write COUNT bytes, as many as are taken at once
-    recv N                      what can be read, waited for: the text, or "end", or the error
+    pour N COUNT                write COUNT bytes, or as many as fit without blocking
+    recv N                      blocking read: the text, or "end", or the error
     set N LEVEL NAME VALUE      an option, by numbers; "linger" for NAME sets SO_LINGER to VALUE seconds
-    shutdown N                  the direction towards the peer
+    shutdown N                  SHUT_WR
     close N
 """
 import errno

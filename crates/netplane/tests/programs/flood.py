@@ -1,4 +1,4 @@
-"""Sends TCP segments from addresses that nobody has until it is killed: flood.py HOST PORT. Half are SYNs, half ACKs."""
+"""Sends TCP segments from unassigned addresses until it is killed: flood.py HOST PORT. Half are SYNs, half ACKs."""
 
 import random
 import socket
@@ -34,7 +34,7 @@ while True:
         try:
             raw.sendto(forged(ACK if count % 2 else SYN, host, port), (sys.argv[1], 0))
         except OSError:
-            # A full queue is what a flood meets.
+            # A full queue is expected during a flood.
             pass
-    # So that others get a turn on a small machine.
+    # Yield the CPU on small machines.
     time.sleep(0.02)

@@ -1,8 +1,8 @@
 """Readers of several kinds on streams that come faster than they read. `readers.py serve PORT KIND...`: one connection of each kind;
-prints what each of them made of its stream. `readers.py feed HOST PORT BYTES KIND...`: connects once for each and sends.
+prints each reader's result. `readers.py feed HOST PORT BYTES KIND...`: connects once for each and sends.
 
-The stream is a block of random bytes over and over, of a length that no page or packet divides, so that a byte from another
-place of the stream, or of another stream, doesn't pass for the right one.
+The stream repeats a random block whose length is no multiple of a page or packet size, so that misplaced bytes are
+detected.
 """
 import fcntl
 import os
@@ -32,12 +32,12 @@ class Checker:
 
 
 def pieces(sock, kind):
-    """What a reader of this kind gets, piece by piece."""
+    """Yields the chunks that a reader of this kind receives."""
     random_source = random.Random(7)
     inlet, outlet = os.pipe()
     fcntl.fcntl(outlet, fcntl.F_SETPIPE_SZ, 1 << 20)
     if kind == "late":
-        # The peer has long ended, and what it sent is still to be read.
+        # The peer has already closed, and its data is still unread.
         time.sleep(1)
     while True:
         if kind == "odd":
@@ -56,7 +56,7 @@ def pieces(sock, kind):
                 if not more:
                     break
                 count += more
-            # What is in the pipe stays there while the other streams go on.
+            # The spliced pages stay in the pipe while the other streams continue.
             time.sleep(random_source.choice([0, 0.01]))
             data = b""
             while len(data) < count:

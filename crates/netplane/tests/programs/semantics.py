@@ -1,4 +1,4 @@
-"""What a program can see of sockets, case by case, one line each.
+"""Prints the observable behaviour of sockets, one line per case.
 
 Run natively and under the net plane; the outputs must be the same. Everything happens within one host (argument 1, one of its
 own addresses, and loopback), so that both runs have the same peer: themselves.
@@ -43,7 +43,7 @@ def attempt(function, *arguments):
 
 
 def any_of(found, *answers):
-    """For what kernels answer differently: all their answers when `found` is one of them, otherwise `found`."""
+    """Normalises a result that differs between kernels: all accepted values if `found` is among them, else `found`."""
     return " or ".join(map(str, answers)) if found in answers else found
 
 
@@ -64,7 +64,7 @@ def wait_for(sock, wanted=select.POLLIN, timeout=2000):
 
 
 def settle():
-    """Lets everything that is under way arrive; then, if asked for, all sockets are frozen and thawed behind our back."""
+    """Waits for data in flight. With NETPLANE_SWAP, then has all sockets frozen and thawed."""
     time.sleep(0.05)
     if not SWAP or threading.active_count() > 1:
         return
@@ -225,7 +225,7 @@ def accept_modes():
     number = flags(server.fileno(), None, None, socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
     show(bool(fcntl.fcntl(number, fcntl.F_GETFL) & os.O_NONBLOCK), fcntl.fcntl(number, fcntl.F_GETFD))
     os.close(number)
-    # Many in a row: whatever was made ahead is used up.
+    # Many in a row, to exhaust anything created in advance.
     kept = []
     for wanted in (0, socket.SOCK_NONBLOCK, socket.SOCK_CLOEXEC) * 8:
         kept.append(socket.create_connection(address))
@@ -242,7 +242,7 @@ def an_accepted_connection_is_not_announced():
     poller = select.poll()
     poller.register(server, select.POLLIN)
     again = 0
-    # While everything is swapped at each step, what polls sees may be what was before.
+    # With a swap at each step, poll may report a stale state.
     for _ in range(1 if SWAP else 150):
         client = socket.create_connection(server.getsockname())
         wait_for(server)
@@ -262,7 +262,7 @@ def accept_is_interrupted():
     signal.setitimer(signal.ITIMER_REAL, 0.1)
     result = LIBC.accept(server.fileno(), None, None)
     show(result, errno.errorcode[ctypes.get_errno()], seen)
-    # With SA_RESTART the call goes on.
+    # With SA_RESTART the call is restarted.
     signal.siginterrupt(signal.SIGALRM, False)
     signal.setitimer(signal.ITIMER_REAL, 0.1)
     address = server.getsockname()
@@ -352,7 +352,7 @@ def connect_nonblocking():
 @case
 def connect_with_epoll_edges():
     global SWAP
-    # Putting another descriptor under the same number ends its registration with epoll.
+    # Replacing an fd removes its epoll registration.
     SWAP, swap = False, SWAP
     epoll_edges()
     SWAP = swap
@@ -507,7 +507,7 @@ def port_is_free_after_close():
     server = listener()
     address = server.getsockname()
     server.close()
-    # What a close frees is free at once, for the next call already.
+    # A close must take effect before the next call.
     again = socket.socket()
     show(attempt(again.bind, address), attempt(again.listen, 1))
 
@@ -746,7 +746,7 @@ def listener6(host="::", v6only=None):
 
 
 def raw_call(name, sock, address):
-    """bind or connect with the bytes of an address that Python wouldn't make."""
+    """bind or connect with a raw sockaddr that Python would reject."""
     result = getattr(LIBC, name)(sock.fileno(), address, len(address))
     return result if result == 0 else errno.errorcode[ctypes.get_errno()]
 
@@ -1082,7 +1082,7 @@ def names_in_each_state():
     for name, sock in sockets:
         host, port = sock.getsockname()
         peer = attempt(sock.getpeername)
-        # Linux goes on showing the port of an attempt that failed, and the peer until that is done as well.
+        # Linux still reports the local port of a failed attempt, and its peer until the attempt is dissolved.
         if name != "both shut":
             show(name, host, port != 0 or name == "failed", peer if isinstance(peer, str) else peer[0])
 
@@ -1113,7 +1113,7 @@ def shutdown_twice_in_each_state():
         show(name, attempt(sock.shutdown, socket.SHUT_RD), attempt(sock.shutdown, socket.SHUT_WR),
              attempt(sock.shutdown, socket.SHUT_RDWR))
         sock.setblocking(False)
-        # The error of a dissolved connection is told by SO_ERROR only.
+        # The error of a dissolved connection is reported only by SO_ERROR.
         if name != "dissolved":
             show(attempt(sock.recv, 1), attempt(sock.send, b"x"))
 
@@ -1127,7 +1127,7 @@ def bind_in_each_state():
 @case
 def listen_in_each_state():
     keep, sockets = in_each_state()
-    # Kernels differ about those that have tried to connect.
+    # Kernels differ for sockets that have tried to connect.
     show([(name, attempt(sock.listen, 1)) for name, sock in sockets if name not in ("failed", "dissolved")])
 
 
@@ -1238,7 +1238,7 @@ def watched_and_connected_again():
     epoll.register(sock, select.EPOLLOUT)
     show([event & select.EPOLLERR for _, event in epoll.poll(2)], error_of(sock))
     server = listener()
-    # Linux says once that the connection was aborted.
+    # Linux reports once that the connection was aborted.
     show(attempt(sock.connect, address) in ("ECONNABORTED", "ECONNREFUSED", "EINPROGRESS"))
     wait_for(sock, select.POLLOUT), error_of(sock)
     while attempt(sock.connect, server.getsockname()) not in ("EINPROGRESS", None):
@@ -1285,7 +1285,7 @@ def connected_by_a_child():
 
 @case
 def closed_before_it_was_used():
-    """What a closed socket had is free at once."""
+    """A closed socket's port is released immediately."""
     outcomes = set()
     for _ in range(50):
         server = socket.socket()
@@ -1317,7 +1317,7 @@ def processes_share_a_listener():
                 peer = attempt(server.accept)
                 if not isinstance(peer, str):
                     peer[0].sendall(b"%d" % number)
-                    # Whoever is busy leaves the next one to the others.
+                    # A busy process leaves the next connection to the others.
                     time.sleep(0.05)
                     served += 1
             os._exit(0)
@@ -1337,7 +1337,7 @@ def connect_in_each_state():
     keep, sockets = in_each_state()
     server = listener()
     for name, sock in sockets:
-        # Kernels differ about those that have listened, here and below.
+        # Kernels differ for sockets that have listened, here and below.
         if name != "stopped listening":
             show(name, attempt(sock.connect, server.getsockname()))
 
@@ -1432,7 +1432,7 @@ def linger_ends_when_all_is_received():
 
 
 def urgent_state(sock):
-    """Without POLLIN, which here a lone urgent byte sets, too."""
+    """Ignores POLLIN, which in a job a lone urgent byte also sets."""
     mark = bytearray(4)
     fcntl.ioctl(sock, 0x8905, mark)
     return events(sock, select.POLLPRI, timeout=0), struct.unpack("i", mark)[0]
@@ -1541,7 +1541,7 @@ def no_errors_are_queued():
 
 @case
 def errors_of_a_router():
-    """Networks that the test has made beyond a router: one that it refuses, one it knows nothing of, one it drops everything for."""
+    """Connects to networks behind a router that has an unreachable route, no route, or a blackhole route for them."""
     for host in ("10.98.1.1", "10.98.3.1"):
         for queued in (0, 1):
             sock = socket.socket()
@@ -1553,7 +1553,7 @@ def errors_of_a_router():
 
 
 for function in CASES:
-    # To a job whose sockets are at home an urgent byte is like any other.
+    # Home-routed sockets treat urgent bytes as ordinary data.
     if "NETPLANE_HOME" in os.environ and "urgent" in function.__name__:
         continue
     if ONLY in (None, function.__name__):

@@ -1,9 +1,9 @@
-"""What every call on a TCP socket answers in every state that the socket can be in: one line for each state and call.
+"""Prints the result of every call on a TCP socket in every socket state: one line for each state and call.
 
     state_table.py WORD...
 
-Words: `v4`, `v6`; `blocking`, `nonblocking`; `epoll`, to keep an epoll instance all the while; names of states and of calls. What is left out
-means all of its kind.
+Words: `v4`, `v6`; `blocking`, `nonblocking`; `epoll`, to keep an epoll instance open; names of states and of calls.
+An omitted category selects all of its values.
 
 With NETPLANE_SWAP set, all sockets are frozen and thawed between coming into their state and the call: see `examples/netplane.rs`.
 
@@ -28,16 +28,16 @@ import time
 LIBC = ctypes.CDLL(None, use_errno=True)
 LIBC.recvfrom.argtypes = [ctypes.c_int, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p]
 LIBC.sendto.argtypes = [ctypes.c_int, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_void_p, ctypes.c_uint]
-# A call that is still waiting when no other has ended for so long waits for good.
+# A call that is still waiting when no other has returned for this long counts as blocked.
 PATIENCE_SECONDS = 0.6
 SETTLE_SECONDS = 0.15
-# Until the kernel ends an attempt to connect for which the program allows 300 ms: it looks when it sends the third SYN.
+# Time until a connect with a 300 ms timeout fails: the kernel checks the timeout when it sends the third SYN.
 TIME_OUT_SECONDS = 3.5
-# The sockets of so many cells are open at once.
+# Number of table cells whose sockets are open at once.
 BATCH = 400
 SWAP = "NETPLANE_SWAP" in os.environ
 if SWAP:
-    # One message brings all new descriptors.
+    # All new fds must fit in one SCM_RIGHTS message.
     BATCH = 60
 RESET = struct.pack("ii", 1, 0)
 TCP_INQ, SIOCOUTQ, SIOCOUTQNSD, SIOCATMARK, FIONREAD = 36, 0x5411, 0x894B, 0x8905, 0x541B
@@ -50,7 +50,7 @@ class Place:
         self.family = family
         self.host = "127.0.0.1" if family == socket.AF_INET else "::1"
         self.server = self.listener(4096)
-        # For the calls that connect: nobody accepts there.
+        # The destination of connect calls. Its connections are never accepted.
         self.target = self.listener(4096)
         # A port that refuses connections: bound, so that no connection takes it as its own.
         self.closed = self.bound()
@@ -315,7 +315,7 @@ def dissolved(place):
 
 @state
 def timed_out(place):
-    """The peer never answered an attempt to connect."""
+    """A connection attempt timed out."""
     sock = place.new()
     sock.setblocking(False)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 300)
@@ -323,7 +323,7 @@ def timed_out(place):
     return [sock]
 
 
-# The calls. Each function gets the socket and its place.
+# The calls. Each function gets the socket and its `Place`.
 CALLS = {}
 
 
@@ -333,7 +333,7 @@ def call(function):
 
 
 def result_of(function, *arguments):
-    """What the C library's function returns, or the errno's name."""
+    """The C function's return value, or the errno's name."""
     result = function(*arguments)
     return str(result) if result >= 0 else errno.errorcode[ctypes.get_errno()]
 
@@ -476,7 +476,7 @@ def epoll_edge(sock, place):
 
 @call
 def send_twice(sock, place):
-    """What the first call leaves for the second."""
+    """Shows how the first call affects the second."""
     return f"{send(sock, socket.MSG_DONTWAIT)}, {send(sock, socket.MSG_DONTWAIT)}"
 
 
@@ -532,7 +532,7 @@ def run_all(cells, blocking):
     for number, cell in enumerate(cells):
         cell.prepare(blocking)
         if number % 16 == 15:
-            # A program that makes sockets by the hundred is treated in its own way: see `bridge::native`.
+            # A high socket creation rate disables native sockets: see `bridge::native`.
             time.sleep(0.1)
     time.sleep(max(SETTLE_SECONDS, TIME_OUT_SECONDS if any(cell.state == "timed_out" for cell in cells) else 0))
     if SWAP:
@@ -563,7 +563,7 @@ def swap():
 
 
 def wait_for_all(cells):
-    """Each call has its own thread, and those that wait for good are interrupted together."""
+    """Each call has its own thread, and the calls that stay blocked are interrupted together."""
     threads = [(cell, threading.Thread(target=cell.run, daemon=True)) for cell in cells]
     for _, thread in threads:
         thread.start()
@@ -576,7 +576,7 @@ def wait_for_all(cells):
     waiting = [(cell, thread) for cell, thread in threads if thread.is_alive()]
     for cell, thread in waiting:
         cell.waited = True
-        # A call that goes on after a signal is interrupted again.
+        # A call that is restarted after a signal is interrupted again.
         while thread.is_alive():
             signal.pthread_kill(thread.ident, signal.SIGUSR1)
             thread.join(0.02)

@@ -1,4 +1,4 @@
-"""Echo under strain. `stress.py serve PORT`: an echo server; `stress.py drive HOST PORT SEED ROUNDS`: clients that compare every byte.
+"""Echo stress test. `stress.py serve PORT`: an echo server; `stress.py drive HOST PORT SEED ROUNDS`: clients that compare every byte.
 
 Each connection does one of: tiny writes, one big write, half-close and read to the end, a reset in the middle, a close with bytes
 unread, staying idle. The driver's exit status says whether every byte that should come back did.

@@ -1,31 +1,29 @@
-//! Passes jobs' packets from device to device ahead of the node's firewall.
+//! eBPF programs that redirect jobs' packets between devices, bypassing the node's firewall.
 //!
-//! The kernel's own way from an uplink to a job's TUN device and back is forwarding, and what a node has set up for
-//! forwarding is meant for other traffic: FORWARD chains that drop by default, connection tracking that has seen only a
-//! part of a connection that moved, reverse path filters, and forwarding itself, which is off on most machines. So
-//! devices run a small eBPF program on each packet that they receive, before the network stack sees the packet. The
-//! program asks the routing table and sends the packet on:
+//! Without them, the kernel would forward packets between an uplink and a job's TUN device, subject to settings meant
+//! for other traffic: FORWARD chains that drop by default, connection tracking that saw only part of a migrated
+//! connection, reverse path filters, and forwarding itself, which is usually off. So each device runs a tc ingress
+//! program that looks up the route and redirects the packet:
 //!
-//! | received by | packet | what happens |
+//! | received on | packet | action |
 //! | --- | --- | --- |
-//! | an uplink | to a job here, or on another node | sent to the job's TUN device, or to that node |
-//! | an uplink | ARP request, or neighbour solicitation, for a job that is announced here or whose packets this node carries to another link | answered |
-//! | an uplink | from a job whose route still leads to a TUN device here | received through that device |
-//! | a job's TUN device | to another job, or out of an uplink or the tunnel | sent there |
-//! | the tunnel between nodes | to a job here | sent to the job's TUN device |
-//! | the tunnel between nodes | from a job on another node to its clients | sent out of an uplink |
-//! | any | anything else, such as a packet to the node itself or to a container there | goes the kernel's way |
+//! | an uplink | to a job on this or another node | redirect to the job's TUN device, or to that node |
+//! | an uplink | ARP request or neighbour solicitation for a job that this node announces or proxies | reply |
+//! | an uplink | from a job that is still routed to a local TUN device | receive it on that device |
+//! | a job's TUN device | to another job, or out of an uplink or the tunnel | redirect there |
+//! | the tunnel | to a local job | redirect to the job's TUN device |
+//! | the tunnel | from a job on another node to its clients | redirect to an uplink |
+//! | any | anything else, such as packets to the node or its containers | leave it to the kernel |
 //!
-//! The routing table is the only state ([`crate::links`]), so the programs are right whatever shims and daemon do
-//! meanwhile, and while no daemon runs. An uplink's program follows only routes that migd has made, which it knows by
-//! their metric; for all other packets it costs a comparison of the destination with the cluster's prefixes. The
-//! programs use the loopback device for their questions to the routing table, because the kernel answers only for a
-//! device with forwarding switched on ([`crate::node_settings`]).
+//! The routing table is the only state ([`crate::links`]), so the programs stay correct whatever shims and daemon do,
+//! even while no daemon runs. An uplink's program follows only migd's routes, which it recognises by their metrics;
+//! other packets only cost a comparison with the cluster's prefixes. Route lookups name the loopback device as the
+//! input interface, because `bpf_fib_lookup` requires one with forwarding enabled ([`crate::node_settings`]).
 //!
-//! The third line is for clients on the node that a job just leaves: the new node may answer them before the routes
-//! have changed here, and a strict reverse path filter would drop the answer.
+//! The third row serves clients on a migration's source node: the target may reply to them before the source's routes
+//! have changed, and a strict reverse path filter would drop the reply.
 //!
-//! A packet too long for its next link goes the kernel's way as well, where it is dropped (docs/limits.md).
+//! A packet that exceeds the next link's MTU is also left to the kernel, which drops it (docs/reference/limits.md).
 
 use std::io;
 use std::net::IpAddr;
@@ -42,28 +40,27 @@ use self::Register::{R0, R1, R2, R3, R4, R5, R6, R7, R8, R10};
 #[allow(deprecated)]
 pub use crate::compat::{CARRIED_METRIC, FOLLOW_METRIC};
 
-/// Metric of a further route out of a job's TUN device, which exists while the job's addresses are announced here:
-/// neighbours may be told that the addresses are here.
+/// Metric of a second route to a job's TUN device. It marks the address as announced, so that the eBPF programs reply
+/// to ARP requests and neighbour solicitations for it.
 pub const ANNOUNCED_METRIC: u32 = 49;
-/// Metric of the route out of a job's TUN device on the node where it runs. Not 0: the kernel deletes a route of any
-/// metric when asked for metric 0, and so might delete the daemon's.
+/// Metric of the route to a job's TUN device on the node where the job runs. It isn't 0, because deleting a route with
+/// metric 0 matches any metric and could remove the daemon's route.
 pub const OWN_METRIC: u32 = 50;
-/// Metric of the route via the owner's node, kept by every node's daemon.
+/// Metric of the route to the node that owns a job. Every node's daemon maintains it.
 pub const REMOTE_METRIC: u32 = 100;
-/// Metric of a further route via the owner's node, on the node that tells its neighbours that the address is here,
-/// because the owner's node is on another link.
+/// Metric of a second route to the owner's node. It marks this node as the ARP and NDP proxy for a job on another link.
 pub const PROXY_METRIC: u32 = 99;
 
-/// The programs' place among those of a device. Programs with a lower number see the packets before, so an
-/// administrator's can drop some.
+/// The tc filter priority of the programs. An administrator's filters with a lower number run first and can drop
+/// packets.
 pub const PRIORITY: u16 = 7070;
-/// What `tc filter show` calls the programs.
+/// The name that `tc filter show` displays.
 const NAME: &str = "migd";
 /// Index of the loopback device in every network namespace.
 const LOOPBACK_IFINDEX: i32 = 1;
 
 const ETH_HLEN: i32 = 14;
-/// `TC_ACT_UNSPEC`: the next program decides, and after the last one the network stack gets the packet.
+/// Continue with the next filter, and after the last one with the network stack.
 const TC_ACT_UNSPEC: i32 = -1;
 const PACKET_HOST: i32 = 0;
 const PACKET_OTHERHOST: i32 = 3;
@@ -71,12 +68,12 @@ const IPPROTO_TCP: i32 = 6;
 const IPPROTO_ICMPV6: i32 = 58;
 const NEIGHBOUR_SOLICITATION: i32 = 135;
 const NEIGHBOUR_ADVERTISEMENT: i32 = 136;
-/// `BPF_FIB_LKUP_RET_NO_NEIGH`: there is a route, and the neighbour's hardware address isn't known yet.
+/// A route exists, but the next hop's MAC address isn't resolved yet.
 const BPF_FIB_LKUP_RET_NO_NEIGH: i32 = 7;
 /// `BPF_F_RECOMPUTE_CSUM`
 const BPF_F_RECOMPUTE_CSUM: i32 = 1;
 
-// The program's stack, by offsets from its end. First `struct bpf_fib_lookup`:
+// The program's stack layout, as offsets from the frame pointer. First `struct bpf_fib_lookup`:
 const FIB: i16 = -64;
 const FIB_LEN: i32 = 64;
 const FIB_TOT_LEN: i16 = FIB + 6;
@@ -87,24 +84,23 @@ const FIB_DST: i16 = FIB + 32;
 /// `struct bpf_redir_neigh`
 const NEIGH: i16 = -88;
 const NEIGH_LEN: i32 = 20;
-/// A frame to answer. It begins two bytes later, so that the addresses in it are aligned.
+/// Buffer for building a reply. The frame starts two bytes in, so that its IP addresses are aligned.
 const FRAME: i16 = -176;
 const FRAME_START: i16 = FRAME + 2;
 
-/// Lets an uplink, or another device through which packets for jobs come, pass them on, for jobs in `networks`. If it
-/// `replies`, it also answers neighbours who ask for the addresses of jobs that are announced here. Replaces what
-/// was attached before.
+/// Attaches the program for an uplink or other ingress device, for jobs in `networks`, replacing any earlier one. With
+/// `replies`, it also replies to ARP requests and neighbour solicitations for announced jobs.
 ///
 /// # Errors
-/// The kernel refuses the program (it needs Linux 5.10), or the device is gone.
+/// The kernel rejects the program, or the device is gone.
 pub fn attach_to_uplink(netlink: &mut Netlink, uplink: &Link, networks: &[Network], replies: bool) -> io::Result<()> {
     let reply_mac = uplink.ethernet.filter(|_| replies);
     let program = ingress_program(uplink, networks, reply_mac, &[]).load_classifier()?;
     netlink.attach_classifier(uplink.index, PRIORITY, NAME, &program)
 }
 
-/// Lets the tunnel between nodes pass packets on: to jobs in `networks`, and from them out of these uplinks. Replaces
-/// what was attached before.
+/// Attaches the program for the tunnel, replacing any earlier one. It redirects packets to jobs in `networks`, and
+/// packets from them to `uplinks`.
 ///
 /// # Errors
 /// As [`attach_to_uplink`].
@@ -113,8 +109,8 @@ pub fn attach_to_tunnel(netlink: &mut Netlink, tunnel: &Link, networks: &[Networ
     netlink.attach_classifier(tunnel.index, PRIORITY, NAME, &program)
 }
 
-/// Lets a job's TUN device pass on what the job sends to other jobs and out of these uplinks. What leaves elsewhere goes
-/// the kernel's way, as the answers do. The program goes with the device.
+/// Attaches the program for a job's TUN device, which redirects the job's packets to other jobs and to `uplinks`.
+/// Traffic through other devices is left to the kernel in both directions. The program is removed with the device.
 ///
 /// # Errors
 /// As [`attach_to_uplink`].
@@ -124,10 +120,10 @@ pub fn attach_to_job(netlink: &mut Netlink, tun: &Link, uplinks: &[u32]) -> io::
     netlink.attach_classifier(tun.index, PRIORITY, NAME, &program)
 }
 
-/// Whether the device has one of the programs.
+/// Whether one of these programs is attached to the device.
 ///
 /// # Errors
-/// When the kernel can't be asked.
+/// The netlink request failed.
 pub fn is_attached(netlink: &mut Netlink, device: &Link) -> io::Result<bool> {
     Ok(netlink.classifiers(device.index)?.iter().any(|(priority, name)| (*priority, name.as_str()) == (PRIORITY, NAME)))
 }
@@ -140,7 +136,7 @@ pub fn detach(netlink: &mut Netlink, device: &Link) -> io::Result<()> {
     if is_attached(netlink, device)? { netlink.detach_classifier(device.index, PRIORITY) } else { Ok(()) }
 }
 
-/// What differs between the versions of the Internet Protocol, by offsets in the header.
+/// The constants and header offsets that differ between IPv4 and IPv6.
 struct Header {
     ethertype: u16,
     family: i32,
@@ -171,18 +167,28 @@ const V6: Header = Header {
 };
 const ARP: u16 = 0x0806;
 
-/// The programs keep nothing in registers for long: `R7` and `R8` are each step's own. What jobs send through this device
-/// leaves out of the devices `out`.
+/// Assembles the program for an uplink or the tunnel. Packets from remote jobs may leave through the devices `out`.
+/// `R7` and `R8` are scratch registers of each step. In C:
+///
+/// ```c
+/// if (skb->vlan_present)
+///     return TC_ACT_UNSPEC;
+/// if (reply_mac && skb->pkt_type < PACKET_OTHERHOST && (is_arp(skb) || is_solicitation(skb)))
+///     return in_networks(target) ? reply(skb) : TC_ACT_UNSPEC;
+/// if (skb->pkt_type != PACKET_HOST || !is_ip(skb))
+///     return TC_ACT_UNSPEC;
+/// return forward_job_traffic(skb, out);
+/// ```
 fn ingress_program(uplink: &Link, networks: &[Network], reply_mac: Option<[u8; 6]>, out: &[u32]) -> Assembler {
     let start = if uplink.ethernet.is_some() { ETH_HLEN } else { 0 };
     let mut code = Assembler::new();
     let mut next = Vec::new();
-    // Such a packet belongs to the VLAN's device.
+    // Leave tagged packets to the VLAN device.
     code.load_field(R7, SkbField::VlanPresent);
     next.push(code.jump_if(NotEqual, R7, 0));
     code.load_field(R8, SkbField::PktType);
     code.load_field(R7, SkbField::Protocol);
-    // The kernel refuses programs with code that nothing leads to.
+    // Emit only the branches in use: the verifier rejects unreachable code.
     let has = |v4| networks.iter().any(|(address, _)| address.is_ipv4() == v4);
     let mut branch = |wanted: bool, kind: u16| wanted.then(|| code.jump_if(Equal, R7, i32::from(kind.to_be())));
     let v4 = branch(has(true), V4.ethertype);
@@ -221,8 +227,17 @@ fn ingress_program(uplink: &Link, networks: &[Network], reply_mac: Option<[u8; 6
     code
 }
 
-/// Sends packets to jobs on, and has those from a job come from where its route leads, if that is here. Others leave out
-/// of the devices `out`.
+/// Emits the handling of IP packets to and from jobs. In C:
+///
+/// ```c
+/// if (in_networks(daddr))
+///     return forward(skb, NULL);
+/// if (!in_networks(saddr) || !fib_lookup(&fib, saddr))
+///     return TC_ACT_UNSPEC;
+/// if (fib.rt_metric == ANNOUNCED_METRIC || fib.rt_metric == OWN_METRIC)
+///     return bpf_redirect(fib.ifindex, BPF_F_INGRESS);
+/// return out ? forward(skb, out) : TC_ACT_UNSPEC;
+/// ```
 fn forward_job_traffic(
     code: &mut Assembler,
     next: &mut Vec<Jump>,
@@ -257,6 +272,13 @@ fn forward_job_traffic(
     code.finish_with_result();
 }
 
+/// Assembles the program for a job's TUN device. In C:
+///
+/// ```c
+/// if (!is_ip(skb) || (is_ipv4(skb) && daddr[0] >= 224))
+///     return TC_ACT_UNSPEC;
+/// return forward(skb, uplinks);
+/// ```
 fn job_program(uplinks: &[u32]) -> Assembler {
     let mut code = Assembler::new();
     let mut next = Vec::new();
@@ -266,7 +288,7 @@ fn job_program(uplinks: &[u32]) -> Assembler {
     next.push(code.jump());
 
     code.patch_jumps([v4]);
-    // Multicast and broadcast: the routing table has no answer of its own for them.
+    // Leave multicast and broadcast to the kernel: a route lookup is meaningless for them.
     code.load_packet(Size::Byte, None, V4.destination);
     next.push(code.jump_if(AtLeast, R0, 224));
     forward(&mut code, &mut next, &V4, 0, uplinks);
@@ -278,7 +300,8 @@ fn job_program(uplinks: &[u32]) -> Assembler {
     code
 }
 
-/// Goes on if the address at `offset` of the packet is in one of the networks of this version.
+/// Emits a test that jumps to `next` unless the address at `offset` in the packet is in one of the `networks` of this
+/// IP version.
 fn match_networks(code: &mut Assembler, next: &mut Vec<Jump>, networks: &[Network], v4: bool, offset: i32) {
     let mut hits = Vec::new();
     for (address, length) in networks.iter().filter(|(address, _)| address.is_ipv4() == v4) {
@@ -286,7 +309,7 @@ fn match_networks(code: &mut Assembler, next: &mut Vec<Jump>, networks: &[Networ
             IpAddr::V4(address) => vec![address.to_bits()],
             IpAddr::V6(address) => {
                 let bits = address.to_bits();
-                // Each is cut to a word.
+                // The cast keeps the low 32 bits.
                 [96, 64, 32, 0].map(|shift| (bits >> shift) as u32).into()
             }
         };
@@ -311,7 +334,7 @@ fn match_networks(code: &mut Assembler, next: &mut Vec<Jump>, networks: &[Networ
     code.patch_jumps(hits);
 }
 
-/// Empties the question to the routing table and fills in what is always the same.
+/// Emits code that zeroes `struct bpf_fib_lookup`, and sets its `family` and `ifindex`.
 fn init_fib_params(code: &mut Assembler, family: i32) {
     for offset in (0..FIB_LEN as i16).step_by(8) {
         code.store_memory(Width::Double, R10, FIB + offset, 0);
@@ -326,7 +349,7 @@ fn stack_address(code: &mut Assembler, to: Register, offset: i16) {
     code.apply(Add, to, i32::from(offset));
 }
 
-/// Copies `len` bytes of the packet to the stack.
+/// Emits `bpf_skb_load_bytes`, which copies `len` bytes of the packet to the stack. Jumps to `next` on failure.
 fn copy(code: &mut Assembler, next: &mut Vec<Jump>, from: i32, to: i16, len: i32) {
     stack_address(code, R3, to);
     code.apply(Set, R4, len);
@@ -334,7 +357,7 @@ fn copy(code: &mut Assembler, next: &mut Vec<Jump>, from: i32, to: i16, len: i32
     next.push(code.jump_if(NotEqual, R0, 0));
 }
 
-/// Asks the routing table; goes on if there is a route.
+/// Emits `bpf_fib_lookup`, and a jump to `next` if there is no route.
 fn fib_lookup(code: &mut Assembler, next: &mut Vec<Jump>) {
     code.apply(Set, R1, R6);
     stack_address(code, R2, FIB);
@@ -346,8 +369,23 @@ fn fib_lookup(code: &mut Assembler, next: &mut Vec<Jump>) {
     code.patch_jumps([found]);
 }
 
-/// Sends the packet, whose IP header is at `start`, where the routing table says: along routes of migd's, or out of
-/// these devices.
+/// Emits code that redirects the packet, whose IP header is at `start`, along one of migd's routes or out of one of
+/// `devices`. In C:
+///
+/// ```c
+/// fib.tot_len = segment_length(skb);
+/// if (!fib_lookup(&fib, saddr, daddr))
+///     return TC_ACT_UNSPEC;
+/// if (!contains(devices, fib.ifindex) && fib.rt_metric != ANNOUNCED_METRIC && fib.rt_metric != OWN_METRIC) {
+///     if ((fib.rt_metric != PROXY_METRIC && fib.rt_metric != REMOTE_METRIC) || ttl <= 1)
+///         return TC_ACT_UNSPEC;
+///     ttl--;
+/// }
+/// if (start == 0)
+///     bpf_skb_change_head(skb, ETH_HLEN, 0);
+/// struct bpf_redir_neigh neigh = { fib.family, fib.dst };
+/// return bpf_redirect_neigh(fib.ifindex, &neigh, sizeof(neigh), 0);
+/// ```
 fn forward(code: &mut Assembler, next: &mut Vec<Jump>, header: &Header, start: i32, devices: &[u32]) {
     init_fib_params(code, header.family);
     copy(code, next, start + header.source, FIB_SRC, header.address_len);
@@ -362,7 +400,7 @@ fn forward(code: &mut Assembler, next: &mut Vec<Jump>, header: &Header, start: i
     let elsewhere = code.jump_if(Equal, R7, PROXY_METRIC.cast_signed());
     next.push(code.jump_if(NotEqual, R7, REMOTE_METRIC.cast_signed()));
     code.patch_jumps([elsewhere]);
-    // Two nodes may take each other for the job's node for a moment: the packet must not circle for ever.
+    // Two nodes may briefly route the job to each other, so the packet must not loop forever.
     decrement_hop_limit(code, next, header, start);
     code.patch_jumps(here);
     code.patch_jumps(out);
@@ -373,7 +411,7 @@ fn forward(code: &mut Assembler, next: &mut Vec<Jump>, header: &Header, start: i
         code.store_memory(Width::Word, R10, NEIGH + 4 + offset, R7);
     }
     if start == 0 {
-        // The next function expects an Ethernet header, whatever is in it.
+        // `bpf_redirect_neigh` expects an Ethernet header, but ignores its content.
         code.apply(Set, R1, R6);
         code.apply(Set, R2, ETH_HLEN);
         code.apply(Set, R3, 0);
@@ -388,7 +426,7 @@ fn forward(code: &mut Assembler, next: &mut Vec<Jump>, header: &Header, start: i
     code.finish_with_result();
 }
 
-/// Sets `R7` to the packet's length on the wire: that of a segment, if the packet stands for several.
+/// Emits code that sets `R7` to the packet's length on the wire. For a GSO packet that is the length of one segment.
 fn packet_length(code: &mut Assembler, header: &Header, start: i32) {
     code.load_field(R7, SkbField::GsoSize);
     let whole = code.jump_if(Equal, R7, 0);
@@ -417,10 +455,10 @@ fn packet_length(code: &mut Assembler, header: &Header, start: i32) {
     code.patch_jumps([datagram, segment]);
 }
 
-/// Lowers the packet's hop limit, unless that would end the packet.
+/// Emits code that decrements the TTL or hop limit, or jumps to `next` if it would reach zero.
 fn decrement_hop_limit(code: &mut Assembler, next: &mut Vec<Jump>, header: &Header, start: i32) {
     let at = start + header.hop_limit;
-    // In IPv4 with the byte behind it, since the header's checksum is a sum of such pairs.
+    // For IPv4, load the whole 16-bit word, which the checksum update needs.
     let (width, len) = if header.family == libc::AF_INET { (Width::Half, 2) } else { (Width::Byte, 1) };
     code.load_packet(Size::Byte, None, at);
     let lives = code.jump_if(Greater, R0, 1);
@@ -437,11 +475,11 @@ fn decrement_hop_limit(code: &mut Assembler, next: &mut Vec<Jump>, header: &Head
         code.apply(Set, R5, 2);
         code.call(Helper::L3CsumReplace);
     }
-    // The sum over the whole packet stays the same in IPv4, because the header's checksum has changed as well.
+    // For IPv4, `skb->csum` needs no update: the change of the header checksum cancels that of the TTL.
     store(code, at, FRAME, 1, if header.family == libc::AF_INET { 0 } else { BPF_F_RECOMPUTE_CSUM });
 }
 
-/// Copies bytes from the stack into the packet.
+/// Emits `bpf_skb_store_bytes`, which copies bytes from the stack into the packet.
 fn store(code: &mut Assembler, to: i32, from: i16, len: i32, flags: i32) {
     code.apply(Set, R1, R6);
     code.apply(Set, R2, to);
@@ -451,8 +489,7 @@ fn store(code: &mut Assembler, to: i32, from: i16, len: i32, flags: i32) {
     code.call(Helper::SkbStoreBytes);
 }
 
-/// Goes on if the address that was written into the question belongs to a job that is announced here, or whose packets
-/// this node carries to another link.
+/// Emits a route lookup, and a jump to `next` unless this node announces or proxies the address in `FIB_DST`.
 fn require_announced(code: &mut Assembler, next: &mut Vec<Jump>) {
     fib_lookup(code, next);
     code.load_memory(Width::Word, R7, R10, FIB_RT_METRIC);
@@ -461,7 +498,7 @@ fn require_announced(code: &mut Assembler, next: &mut Vec<Jump>) {
     code.patch_jumps([carried]);
 }
 
-/// Copies pairs of bytes within the stack.
+/// Emits code that copies `len` bytes within the stack, 16 bits at a time.
 fn move_halves(code: &mut Assembler, from: i16, to: i16, len: i16) {
     for offset in (0..len).step_by(2) {
         code.load_memory(Width::Half, R7, R10, from + offset);
@@ -475,7 +512,7 @@ fn put_address(code: &mut Assembler, at: i16, address: [u8; 6]) {
     }
 }
 
-/// Sends the frame on the stack back through the device by which the packet came.
+/// Emits code that replaces the packet with the frame on the stack, and sends it out of `device`.
 fn send_back(code: &mut Assembler, device: u32, len: i32) {
     store(code, 0, FRAME_START, len, BPF_F_RECOMPUTE_CSUM);
     code.apply(Set, R1, device.cast_signed());
@@ -484,10 +521,20 @@ fn send_back(code: &mut Assembler, device: u32, len: i32) {
     code.finish_with_result();
 }
 
-/// Answers an ARP request (RFC 826) for a job's address. The offsets are those of the Ethernet frame.
+/// Emits the reply to an ARP request (RFC 826) for a job's address. Offsets are relative to the Ethernet frame. In C:
+///
+/// ```c
+/// if (arp.op != ARPOP_REQUEST || arp.sip == arp.tip || !is_announced(arp.tip))
+///     return TC_ACT_UNSPEC;
+/// eth.dst = arp.tha = arp.sha;
+/// eth.src = arp.sha = address;
+/// swap(arp.sip, arp.tip);
+/// arp.op = ARPOP_REPLY;
+/// return bpf_redirect(device, 0);
+/// ```
 fn reply_to_arp(code: &mut Assembler, next: &mut Vec<Jump>, device: u32, address: [u8; 6]) {
     const LEN: i32 = 42;
-    /// For an IPv4 address, on Ethernet; then the operation.
+    /// The fixed header of an ARP request for IPv4 over Ethernet.
     const REQUEST: [u8; 8] = [0, 1, 8, 0, 6, 4, 0, 1];
     const REPLY: u16 = 2;
     let [to, from, kind, operation] = [0, 6, 14, 20].map(|at| FRAME_START + at);
@@ -496,7 +543,7 @@ fn reply_to_arp(code: &mut Assembler, next: &mut Vec<Jump>, device: u32, address
     code.load_memory(Width::Double, R7, R10, kind);
     code.set(R1, u64::from_ne_bytes(REQUEST));
     next.push(code.jump_if(NotEqual, R7, R1));
-    // Not a request, but the announcement of the job's new node (RFC 5227 section 3), has the address twice.
+    // Ignore gratuitous ARP from the job's new node, in which sender and target IP are equal (RFC 5227 section 3).
     code.load_memory(Width::Half, R7, R10, sender_ip);
     code.load_memory(Width::Half, R8, R10, sender_ip + 2);
     code.apply(ShiftLeft, R8, 16);
@@ -518,16 +565,31 @@ fn reply_to_arp(code: &mut Assembler, next: &mut Vec<Jump>, device: u32, address
     send_back(code, device, LEN);
 }
 
-/// Answers a neighbour solicitation (RFC 4861 sections 4.3 and 4.4) for a job's address.
+/// Emits the reply to a neighbour solicitation (RFC 4861 sections 4.3 and 4.4) for a job's address. In C:
+///
+/// ```c
+/// if (ip6.hop_limit != 255 || !is_announced(nd.target))
+///     return TC_ACT_UNSPEC;
+/// bool dad = ipv6_addr_any(&ip6.saddr);
+/// eth.dst = dad ? ALL_NODES_MAC : eth.src;
+/// ip6.daddr = dad ? ALL_NODES : ip6.saddr;
+/// nd.flags = dad ? OVERRIDE : SOLICITED | OVERRIDE;
+/// eth.src = nd.target_lladdr = address;
+/// ip6.saddr = nd.target;
+/// nd.type = NDISC_NEIGHBOUR_ADVERTISEMENT;
+/// nd.checksum = csum_fold(bpf_csum_diff(NULL, 0, &ip6.saddr, 64, PSEUDO_HEADER));
+/// bpf_skb_change_tail(skb, LEN, 0);
+/// return bpf_redirect(device, 0);
+/// ```
 fn reply_to_solicitation(code: &mut Assembler, next: &mut Vec<Jump>, device: u32, address: [u8; 6]) {
-    /// Without and with the option that holds a hardware address.
+    /// Frame lengths without and with the link-layer address option.
     const SHORT: i32 = 78;
     const LEN: i32 = 86;
     const MESSAGE_LEN: u16 = 32;
     const TARGET_HARDWARE_ADDRESS: [u8; 2] = [2, 1];
-    /// To be added to the sum over addresses and message (RFC 8200 section 8.1).
+    /// The length and next-header fields of the checksum's pseudo-header (RFC 8200 section 8.1).
     const PSEUDO_HEADER: i32 = MESSAGE_LEN.to_be() as i32 + (IPPROTO_ICMPV6 as u16).to_be() as i32;
-    /// Solicited, and to override what the neighbour believes: a job is in one place only.
+    /// Solicited and Override: the reply must replace a cached entry for the job's previous node.
     const FLAGS: i32 = 0x60;
     const TO_ALL_FLAGS: i32 = 0x20;
     let [to, from, length, source, destination] = [0, 6, 18, 22, 38].map(|at| FRAME_START + at);
@@ -540,7 +602,7 @@ fn reply_to_solicitation(code: &mut Assembler, next: &mut Vec<Jump>, device: u32
     for offset in [0, 8] {
         code.load_memory(Width::Double, R7, R10, target + offset);
         code.store_memory(Width::Double, R10, FIB_DST + offset, R7);
-        // The kernel finds no route from a link-local address, which most neighbours ask with.
+        // Use the target as the source too: the lookup fails for the link-local source of most solicitations.
         code.store_memory(Width::Double, R10, FIB_SRC + offset, R7);
     }
     require_announced(code, next);
@@ -550,7 +612,7 @@ fn reply_to_solicitation(code: &mut Assembler, next: &mut Vec<Jump>, device: u32
     code.load_memory(Width::Double, R8, R10, source + 8);
     code.store_memory(Width::Double, R10, destination, R7);
     code.store_memory(Width::Double, R10, destination + 8, R8);
-    // A neighbour without an address checks that nobody has the one it is about to take: everybody gets the answer.
+    // An unspecified source means duplicate address detection, for which the reply goes to all nodes.
     code.apply(Arithmetic::Or, R7, R8);
     let has_address = code.jump_if(NotEqual, R7, 0);
     code.store_memory(Width::Word, R10, flags, TO_ALL_FLAGS);
@@ -561,7 +623,7 @@ fn reply_to_solicitation(code: &mut Assembler, next: &mut Vec<Jump>, device: u32
     put_address(code, from, address);
     move_halves(code, target, source, 16);
     code.store_memory(Width::Half, R10, length, i32::from(MESSAGE_LEN.to_be()));
-    // With code and checksum 0.
+    // Store the type, and zero the code and checksum.
     code.store_memory(Width::Word, R10, message, NEIGHBOUR_ADVERTISEMENT);
     code.store_memory(Width::Half, R10, option, i32::from(u16::from_ne_bytes(TARGET_HARDWARE_ADDRESS)));
     put_address(code, option + 2, address);

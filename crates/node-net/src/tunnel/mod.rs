@@ -1,16 +1,14 @@
-//! The tunnel between nodes that aren't on one link: a VXLAN device, whose frames travel as UDP datagrams.
+//! The VXLAN tunnel between nodes on different links.
 //!
-//! A packet for a job on such a node can't be handed to the next router, which knows nothing of the job. So it travels
-//! to that node in a datagram. UDP passes routers, clouds and firewalls that let nothing else but TCP through, and
-//! every stock kernel has VXLAN.
+//! The routers between such nodes have no route to a job's address, so its packets are encapsulated. VXLAN is used
+//! because UDP passes most routers, clouds and firewalls, and every stock kernel supports it.
 //!
-//! A node's hardware address on this device, and its IPv6 address there, follow from its address in the cluster. So the
-//! nodes need not tell each other, and a node with IPv4 alone can be the next hop of IPv6 packets. The device's table of
-//! neighbours says which nodes are reached through it: shims and daemon both go by that ([`hop_to`]).
+//! A node's MAC address and IPv6 link-local address in the tunnel are derived from its cluster address. Nodes therefore
+//! needn't exchange them, and an IPv4-only node can be the next hop for IPv6. The device's neighbour table lists the
+//! nodes that are reached through it, for both shims and daemon ([`hop_to`]).
 //!
-//! The device carries packets as long as those of the uplinks, although the datagrams around them are longer: these
-//! travel in fragments. So connections that have begun with long packets go on. Jobs begin new ones with packets that
-//! fit ([`inner_mtu`]).
+//! The device has the same MTU as the uplinks, and oversized outer datagrams are fragmented. This keeps connections
+//! working that negotiated a large MSS. New connections use packets that fit ([`inner_mtu`]).
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -24,26 +22,26 @@ use crate::node_settings::set;
 #[allow(deprecated)]
 pub use crate::compat::{ethernet_of, keep, packet_max};
 
-/// The device's name. Rules of firewalls for `mig*` hold for it as for the devices of jobs.
+/// The device's name. Firewall rules for `mig*` match it as well as jobs' devices.
 pub const DEVICE: &str = "migtunnel";
 
-/// An address that nobody uses: a reverse path filter drops all that comes through a device without any, if another way
-/// leads to its sender.
+/// A dummy address. On a device without any address, even a loose reverse path filter drops packets whose sender is
+/// routed elsewhere.
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 70, 70);
 
 /// The tunnel as one node sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tunnel {
-    /// Tells the tunnels of different clusters apart; of 24 bits.
+    /// The 24-bit VXLAN network identifier, which separates clusters.
     pub id: u32,
-    /// Where this node's daemon listens. Its port number is that of the datagrams, too.
+    /// The daemon's listening address. The tunnel uses the same port number for UDP.
     pub local: SocketAddr,
     /// The nodes that are reached through it.
     pub nodes: Vec<NodeAddress>,
 }
 
-/// The longest packet of which the datagram around it has at most `mtu` bytes, but never less than every IPv6 link must
-/// carry (RFC 8200 section 5).
+/// The largest packet that fits in `mtu` bytes after encapsulation, but at least the IPv6 minimum MTU (RFC 8200 section
+/// 5).
 #[must_use]
 pub fn inner_mtu(mtu: u32, node: IpAddr) -> u32 {
     /// Headers of UDP, VXLAN and Ethernet.
@@ -52,11 +50,10 @@ pub fn inner_mtu(mtu: u32, node: IpAddr) -> u32 {
     mtu.saturating_sub(INNER + if node.is_ipv4() { 20 } else { 40 }).max(IPV6_LEAST)
 }
 
-/// Makes the device as `tunnel` says, for packets of up to `mtu` bytes, or changes what differs. Routes through the
-/// device stay.
+/// Creates the device, or updates it to match `tunnel` and `mtu`. Existing routes through it are kept.
 ///
 /// # Errors
-/// The kernel refuses, as when it has no VXLAN or another program uses the port.
+/// The kernel rejects a step, for example if it lacks VXLAN or the port is in use.
 pub fn ensure(netlink: &mut Netlink, tunnel: &Tunnel, mtu: u32) -> io::Result<Link> {
     let ethernet = mac_address(tunnel.local.ip());
     let found = netlink.links()?.into_iter().find(|link| link.name == DEVICE);
@@ -108,10 +105,10 @@ fn set_nodes(netlink: &mut Netlink, link: &Link, nodes: &[NodeAddress]) -> io::R
     Ok(())
 }
 
-/// Removes the device, with the routes through it.
+/// Removes the device and the routes through it.
 ///
 /// # Errors
-/// When the kernel can't be asked.
+/// A netlink request failed.
 pub fn remove(netlink: &mut Netlink) -> io::Result<()> {
     match netlink.links()?.into_iter().find(|link| link.name == DEVICE) {
         Some(link) => netlink.delete_link(link.index),
@@ -119,11 +116,11 @@ pub fn remove(netlink: &mut Netlink) -> io::Result<()> {
     }
 }
 
-/// The next hop to a job's address when the job is on `node`: through the tunnel if that leads to the node. `None` if the
-/// node has no address of this version of the Internet Protocol.
+/// The next hop for the address of a job on `node`: through the tunnel if the node is one of its peers. `None` if the
+/// node has no address of this IP version.
 ///
 /// # Errors
-/// When the kernel can't be asked.
+/// A netlink request failed.
 pub fn hop_to(netlink: &mut Netlink, node: &NodeAddress, address: IpAddr) -> io::Result<Option<Hop>> {
     if let Some(link) = netlink.links()?.into_iter().find(|link| link.name == DEVICE) {
         let inner = hop_within(node, address);
@@ -134,8 +131,8 @@ pub fn hop_to(netlink: &mut Netlink, node: &NodeAddress, address: IpAddr) -> io:
     Ok(node.hop_for(address).map(Hop::Gateway))
 }
 
-/// The node's address within the tunnel for packets to `address`. That of IPv4 is the node's own, as far as it has one:
-/// the kernel may have no IPv6.
+/// The node's next-hop address inside the tunnel for packets to `address`. For IPv4 this is the node's own IPv4 address
+/// if it has one, because the kernel may lack IPv6.
 #[must_use]
 pub fn hop_within(node: &NodeAddress, address: IpAddr) -> IpAddr {
     let [v4, v6] = hops(node);
@@ -148,7 +145,7 @@ fn hops(node: &NodeAddress) -> [IpAddr; 2] {
     [node.hop_for([0; 4].into()).unwrap_or(v6), v6]
 }
 
-/// A locally administered hardware address that follows from a node's address.
+/// A locally administered MAC address derived from a node's IP address.
 #[must_use]
 pub fn mac_address(node: IpAddr) -> [u8; 6] {
     let octets = match node {
@@ -163,7 +160,7 @@ pub fn mac_address(node: IpAddr) -> [u8; 6] {
     [2, a, b, c, d, e]
 }
 
-/// The link-local address of a hardware address (RFC 4291 appendix A).
+/// The IPv6 link-local address for a MAC address (RFC 4291 appendix A).
 fn link_local([a, b, c, d, e, f]: [u8; 6]) -> Ipv6Addr {
     Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f])
 }
@@ -172,7 +169,7 @@ fn has_ipv6() -> bool {
     std::path::Path::new("/proc/sys/net/ipv6").exists()
 }
 
-/// The kernel's own packets stay out of the tunnel, and it takes those of jobs whatever other way leads to their senders.
+/// Sets the device's sysctls: the kernel sends no packets of its own, and reverse path filtering is loose.
 fn prepare() {
     let settings = [
         ("ipv4", "rp_filter", "2"),

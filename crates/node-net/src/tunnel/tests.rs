@@ -36,7 +36,7 @@ fn only_tunnel_peers_are_routed_through_the_tunnel() {
             nodes: vec![b.clone(), node("d", "10.99.2.4:7070")],
         };
         let first = ensure(&mut netlink, &tunnel, 1500).unwrap();
-        // As before, and shorter packets through the same device.
+        // Lowering the MTU keeps the same device.
         assert_eq!(ensure(&mut netlink, &tunnel, 1400).unwrap().index, first.index);
         assert_eq!(netlink.link(DEVICE).unwrap().mtu, 1400);
         for job in ["10.77.0.5".parse().unwrap(), "fd77::5".parse().unwrap()] {

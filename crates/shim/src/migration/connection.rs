@@ -1,4 +1,4 @@
-//! The connection between the two shims of a move: blocking, framed, with a limit on every wait.
+//! The connection between the two shims of a migration: blocking and framed, with a timeout on every wait.
 
 use std::io::{self, IoSlice, Read, Write};
 use std::net::TcpStream;
@@ -15,25 +15,25 @@ use nix::sys::socket::sockopt::{RcvBufForce, SndBufForce};
 use rustix::net::sockopt;
 use serde::{Deserialize, Serialize};
 
-/// Bytes of frames that are gathered before they are written.
+/// Outgoing frames are buffered up to this size.
 const GATHER_BYTES: usize = 128 << 10;
-/// Bytes by which the buffer for a payload grows, as the payload arrives.
+/// The receive buffer grows in steps of this size as the payload arrives.
 const GROW_BYTES: usize = 1 << 20;
-/// What the kernel keeps of the connection's bytes in each direction, on each side.
+/// Size of the socket's send and receive buffers.
 const SOCKET_BYTES: usize = 4 << 20;
-/// Shortest timeout of a read: zero would mean forever.
+/// Shortest read timeout, since zero would mean no timeout.
 const SHORTEST: Duration = Duration::from_millis(1);
 /// How long each read waits on a broken connection.
 const BROKEN_READ_TIMEOUT: Duration = Duration::from_millis(20);
 /// How long the last frame may take to be acknowledged. It allows for a few retransmissions.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A frame received.
+/// A received frame.
 #[derive(Debug)]
 pub struct Frame {
     header: Header,
     bytes: Vec<u8>,
-    /// Whether it came over an encrypted connection.
+    /// Whether it came over an encrypted connection, where its checksum needn't be verified.
     authentic: bool,
 }
 
@@ -59,25 +59,25 @@ impl Frame {
     }
 }
 
-/// A `handoff::message::Reason` with its typed causes.
+/// A `handoff::message::Reason` with an additional field for typed obstacles, which older releases ignore.
 #[derive(Serialize, Deserialize)]
 struct ReasonWithObstacles {
     reason: String,
     obstacles: Vec<Obstacle>,
 }
 
-/// How a wait ended.
+/// The result of waiting for a frame.
 #[derive(Debug)]
 pub enum Arrival {
     /// A frame.
     Frame(Frame),
     /// Nothing arrived before this timer expired.
     Timeout(Timer),
-    /// The connection ended, for this reason.
+    /// The connection closed or failed, for this reason.
     End(String),
 }
 
-/// One side's end of the connection.
+/// One end of a migration's connection.
 #[derive(Debug)]
 pub struct Peer {
     link: Link<TcpStream>,
@@ -85,7 +85,7 @@ pub struct Peer {
     timer: Timer,
     deadline: Instant,
     outgoing: Vec<u8>,
-    /// The frame being received, and how much of it is here.
+    /// The buffer of the frame being received. Its first `received` bytes are valid.
     incoming: Vec<u8>,
     received: usize,
     sent_bytes: u64,
@@ -122,7 +122,7 @@ impl Peer {
         })
     }
 
-    /// Another handle of the connection, with which another thread can end it.
+    /// A duplicate of the socket, with which another thread can shut the connection down.
     ///
     /// # Errors
     /// As dup(2).
@@ -139,7 +139,7 @@ impl Peer {
         self.deadline = Instant::now() + duration;
         if self.timer != timer {
             self.timer = timer;
-            // A write must not wait longer than a read. The pause before a retry limits reads only.
+            // Writes get the same timeout as reads, except for the retry delay, which applies only to reads.
             if timer != Timer::Retry {
                 self.link.get_ref().set_write_timeout(Some(duration))?;
             }
@@ -147,12 +147,12 @@ impl Peer {
         Ok(())
     }
 
-    /// Allows the target at least this long to complete the job.
+    /// Raises the commit timeout to `at_least`.
     pub fn allow_commit(&mut self, at_least: Duration) {
         self.limits.commit = self.limits.commit.max(at_least);
     }
 
-    /// Bytes sent so far, those still gathered included.
+    /// Bytes sent so far, including buffered ones.
     pub fn sent_bytes(&self) -> u64 {
         self.sent_bytes
     }
@@ -176,7 +176,7 @@ impl Peer {
         if self.outgoing.len() >= GATHER_BYTES { self.flush() } else { Ok(()) }
     }
 
-    /// As [`Peer::send`]. A refusal or an abort comes with these obstacles.
+    /// Like [`Peer::send`], but attaches `obstacles` if the message is a refusal or an abort.
     ///
     /// # Errors
     /// As [`Peer::send`].
@@ -206,7 +206,7 @@ impl Peer {
         self.link.write_all(frame)
     }
 
-    /// Sends a section, cut into pieces.
+    /// Sends a section in chunks.
     ///
     /// # Errors
     /// As write(2).
@@ -214,7 +214,7 @@ impl Peer {
         data.chunks(MAX_CHUNK).try_for_each(|data| self.send(&Message::Section { kind, data }))
     }
 
-    /// Sends memory, cut into pieces, without copying what is large.
+    /// Sends memory pages in chunks. Large chunks bypass the buffer.
     ///
     /// # Errors
     /// As write(2).
@@ -239,10 +239,10 @@ impl Peer {
         Ok(())
     }
 
-    /// Writes what was gathered.
+    /// Writes the buffered frames.
     ///
     /// # Errors
-    /// As write(2); [`io::ErrorKind::WouldBlock`] when the peer read nothing before the timer expired.
+    /// As write(2); [`io::ErrorKind::WouldBlock`] if the peer read nothing before the timeout.
     pub fn flush(&mut self) -> io::Result<()> {
         let result = self.link.write_all(&self.outgoing).and_then(|()| self.link.flush());
         self.outgoing.clear();
@@ -271,8 +271,8 @@ impl Peer {
         }
     }
 
-    /// The frame with which the other side has ended the migration, if it has arrived: the reason for a broken connection. Frames
-    /// before it are dropped.
+    /// After a connection failure, returns the peer's final frame (abort, refusal or commit) if it was received.
+    /// Earlier frames are discarded.
     pub fn final_frame(&mut self) -> Option<Frame> {
         let is_final = |frame: &Frame| {
             matches!(frame.message(), Ok(Message::Abort(_) | Message::Refuse(_) | Message::Committed(_)))
@@ -301,12 +301,12 @@ impl Peer {
         }
     }
 
-    /// Whether the connection itself lets nothing through that was changed on the way.
+    /// Whether the link is encrypted, and so guarantees integrity without checksums.
     fn is_authentic(&self) -> bool {
         matches!(self.link, Link::Encrypted(_))
     }
 
-    /// `None` when no time is left, or a read has waited for all of it; a frame received in part stays for the next call.
+    /// Receives one frame. Returns `None` on timeout, and keeps a partial frame for the next call.
     fn receive(&mut self, time_left: impl Fn() -> Duration) -> io::Result<Option<Frame>> {
         loop {
             let header = match self.incoming.get(..self.received).and_then(|bytes| bytes.first_chunk::<HEADER_LEN>()) {
@@ -346,8 +346,8 @@ impl Peer {
     }
 }
 
-/// Lets one side go on while the other is busy with what it has. The kernel's own choice grows too slowly for that: it sees a
-/// reader that pauses.
+/// Enlarges the socket buffers, so that the sender can continue while the receiver is busy. Autotuning grows them too
+/// slowly, because it sees a reader that pauses.
 fn enlarge_buffers(stream: &TcpStream) {
     for result in [setsockopt(stream, RcvBufForce, &SOCKET_BYTES), setsockopt(stream, SndBufForce, &SOCKET_BYTES)] {
         if let Err(error) = result {
@@ -356,8 +356,8 @@ fn enlarge_buffers(stream: &TcpStream) {
     }
 }
 
-/// Has the other machine say every second that it is there, even while both shims are busy. A connection that sends nothing ends after five
-/// seconds without an answer; for the others see [`super::liveness`].
+/// Enables TCP keepalive, which works even while both shims are busy. An idle connection fails after five seconds
+/// without a response. For connections with unacknowledged data, see [`super::liveness`].
 fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, Duration::from_secs(1))?;

@@ -1,7 +1,9 @@
-//! The source's part in keeping a job's files: it tells the process tree what the daemons have planned, and the daemon what the job holds.
+//! The source shim's part in migrating a job's files. It applies the daemons' plan to the process tree, and reports the
+//! job's open files to the daemon.
 //!
-//! The daemons copy and compare the files. The last round runs while this shim dumps the processes, and the image is declared complete only
-//! after the daemon has confirmed that round and every file that the job has opened since the plan was made.
+//! The daemons copy and compare the files. The last round runs while this shim dumps the processes. The image is
+//! declared complete only after the daemon has confirmed that round, and every file that the job opened after the plan
+//! was made.
 
 use std::collections::HashSet;
 use std::io;
@@ -16,9 +18,9 @@ use super::{error_chain, pack};
 use crate::job::Job;
 use crate::{daemon, obstacles};
 
-/// How long the daemon may take in the pause. The target waits no longer for a paused job.
+/// How long the daemon may take during the pause. It is bounded by the target's timeout for a paused job.
 const PAUSED_TIMEOUT: Duration = Duration::from_secs(9);
-/// How long a round may take while the job runs. The target waits no longer for more memory.
+/// How long a round may take while the job runs. It is bounded by the target's timeout during pre-copy.
 const RUNNING_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Describes the running job for a daemon that plans its migration.
@@ -40,7 +42,7 @@ pub fn survey(job: &Job, plan: &FilePlan) -> anyhow::Result<Survey> {
     Ok(survey)
 }
 
-/// What the job needs of a target.
+/// Builds the offer, which lists what the job requires of a target.
 ///
 /// # Errors
 /// As [`Source::offer`].
@@ -61,7 +63,7 @@ pub struct Files {
 }
 
 impl Files {
-    /// Tells the tree of the plan, before anything else is done with it.
+    /// Applies the plan to `tree`. Call this before any other use of the tree.
     pub fn new(plan: FilePlan, file: &JobFile, tree: &mut Source) -> Files {
         tree.close_connections_to(&close_sockets(&plan));
         tree.mark_copied(plan.copied.iter().map(|path| path.to_path_buf()));
@@ -77,11 +79,11 @@ impl Files {
         self.plan.has_last_round
     }
 
-    /// Has the daemon send what the job has written during the copy of its memory, so that less is left for the pause.
+    /// Makes the daemon copy the file changes made during memory pre-copy, so that less is left for the pause.
     pub fn catch_up(&self) {
         let request = DaemonRequest::MoreFiles { job: self.job.clone() };
         if let Err(error) = daemon::request_with_timeout::<()>(&self.control, &request, RUNNING_TIMEOUT) {
-            // The last round fails for the same reason, or does the work.
+            // Not fatal: the last round either copies these changes or reports the error.
             tracing::warn!(%error, "the extra round of file copying before the pause failed");
         }
     }
@@ -95,7 +97,7 @@ impl Files {
         }
     }
 
-    /// The files in the image that the daemon has yet to learn of.
+    /// The files in the image that the plan doesn't cover, which the daemon must still check.
     ///
     /// # Errors
     /// As [`Source::dumped_files`].
@@ -111,10 +113,10 @@ impl Files {
         Ok((self.plan.checker == Checker::Restore || !files.is_empty()).then_some(files))
     }
 
-    /// Waits until the target has all files, the `late` ones too.
+    /// Waits until the target has all files, including the `late` ones.
     ///
     /// # Errors
-    /// Why the target doesn't have them.
+    /// The obstacles that prevented it.
     pub fn finish(&mut self, late: Option<Vec<HeldFile>>) -> Result<(), Vec<Obstacle>> {
         if let Some(round) = self.last_round.take() {
             round.join().unwrap_or_else(|_| Err(io::Error::other("its thread panicked"))).map_err(unconfirmed)?;
@@ -143,7 +145,7 @@ fn close_sockets(plan: &FilePlan) -> Vec<PathBuf> {
     plan.close_sockets.iter().map(PathBuf::from).collect()
 }
 
-/// The daemons check everything else, including the files that the job opens later.
+/// Tells the tree to check only libraries. The daemons check all other files, including those that the job opens later.
 fn settle_all_but_libraries(tree: &mut Source, files: &[HeldFile]) {
     let libraries = files.iter().filter(|file| file.usage == Usage::Library);
     let libraries: HashSet<PathBuf> = libraries.map(|file| file.path.to_path_buf()).collect();
@@ -166,7 +168,7 @@ fn convert(files: Vec<checkpoint::HeldFile>) -> Vec<HeldFile> {
         Held::Socket => Usage::Socket,
         Held::Parent => Usage::Parent,
         Held::HardLink => Usage::HardLink,
-        // Writing asks the most of a target, so it stands for any other usage too.
+        // Treat any other usage as writing, which has the strictest requirements.
         _ => Usage::Write,
     };
     files.into_iter().map(|file| HeldFile::new(file.path, usage(file.usage))).collect()

@@ -1,4 +1,4 @@
-//! Ends a move whose target's machine is gone: a job that runs, or stands still, must not wait for it.
+//! Aborts a migration whose target node has stopped responding, so that the job isn't kept waiting or paused.
 
 use std::net::Shutdown;
 use std::os::fd::AsFd;
@@ -9,14 +9,14 @@ use sys::socket;
 
 use crate::Shared;
 
-/// How long the other machine may be silent.
+/// How long the target node may send no TCP segments.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long a move may take to begin.
+/// How long the migration may take to start.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause between two looks.
+/// Polling interval.
 const STEP: Duration = Duration::from_millis(500);
 
-/// Watches the connection of the move that is about to begin, until its end.
+/// Monitors the connection of the migration that is about to start, until it finishes.
 pub async fn watch(shared: Arc<Shared>) {
     let mut has_begun = false;
     for step in 0u32.. {
@@ -24,7 +24,7 @@ pub async fn watch(shared: Arc<Shared>) {
         match shared.with_transfer(|connection| socket::peer_idle_time(connection.as_fd())) {
             Some(Ok(silence)) if silence > SILENCE_TIMEOUT => {
                 tracing::warn!(?silence, "the target node has stopped responding");
-                // It may have ended by itself just now.
+                // The connection may have just closed.
                 let _ = shared.with_transfer(|connection| connection.shutdown(Shutdown::Both));
                 return;
             }

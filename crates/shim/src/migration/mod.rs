@@ -1,8 +1,13 @@
-//! The move of a job: the two state machines of `handoff`, driven over a connection by the main thread.
+//! Live migration: the main thread drives the state machines of `handoff` over a connection to the other shim.
 //!
-//! [`source`] and [`target`] carry out the machines' actions; this file holds what both need. The target assembles the
-//! image in [`sections`] and makes the job's network in [`network`]. Everything blocks: ptrace is bound to the thread,
-//! and while a job moves the main thread has nothing else to do for it.
+//! * [`source`] and [`target`] perform the state machines' actions; [`mod@file`] replaces either side with a checkpoint
+//!   file.
+//! * [`connection`] frames the messages, and [`liveness`] detects a dead target.
+//! * On the source, [`files`] coordinates file copying, and [`queued_packets`] forwards packets after the commit.
+//! * On the target, [`sections`] assembles the image, and [`network`] rebuilds the job's network.
+//! * [`stats`] measures the phases.
+//!
+//! All I/O is blocking: ptrace is bound to the thread, which has nothing else to do during a migration.
 
 mod connection;
 pub mod file;
@@ -30,12 +35,12 @@ pub use queued_packets::forward_queued_packets;
 pub use source::{Outcome, move_out};
 pub use target::{LocalHome, take_back};
 
-/// Where a job's sockets are when a move begins, and whether they stay there.
+/// The location of a job's sockets at the start of a migration, and whether they stay there.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct SocketsOffer {
-    /// The node with the sockets.
+    /// The node that has the sockets.
     at: String,
-    /// Whether they stay there.
+    /// Whether the sockets stay on that node.
     #[serde(rename = "stay")]
     sockets_stay: bool,
 }
@@ -57,7 +62,7 @@ pub fn receive(shared: &std::sync::Arc<Shared>, queue: &mut Commands) -> anyhow:
                     let error = ApiError::new(ErrorKind::Unavailable, "the migration was cancelled before it began");
                     return Err(error.into());
                 }
-                // There is no job to describe or to move yet; a client whose request is dropped gets an error.
+                // There is no job yet. Dropping the command gives its client an error.
                 Command::Relay { .. }
                 | Command::Query { .. }
                 | Command::Capture { .. }
@@ -84,7 +89,7 @@ fn unpack<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> io::Result<T> {
     rmp_serde::from_slice(bytes).map_err(undecodable(what))
 }
 
-/// Packs an image compactly: it may hold thousands of connections, and the job stands still meanwhile.
+/// Encodes an image in the compact format. It may hold thousands of connections, and its size adds to the downtime.
 fn pack_image<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
     codec::to_vec(value).map_err(io::Error::other)
 }
@@ -103,7 +108,7 @@ fn error_chain(error: &dyn std::error::Error) -> String {
     let mut cause = error.source();
     while let Some(error) = cause {
         let message = error.to_string();
-        // Some messages hold their cause already.
+        // Some messages already include their cause.
         if !text.contains(&message) {
             text.push_str(": ");
             text.push_str(&message);
@@ -122,7 +127,8 @@ mod tests {
     use crate::stdio::StdioImage;
     use host::job_log::Frame;
 
-    /// What only shims read of a move between nodes of the first release (`tests/fixtures/make`); the rest is tested from outside.
+    /// Decodes the shim's parts of migrations captured from the first release (`tests/fixtures/make`). The system tests
+    /// cover the other parts.
     #[test]
     fn frames_of_the_first_release_decode() {
         for (file, at, stay, output) in [
@@ -159,7 +165,7 @@ mod tests {
                     }
                     Message::Section { kind: SectionKind::Net, data } if !data.is_empty() => {
                         let mut image = netplane::NetImage::from_bytes(data).expect("it decodes");
-                        // What it says of sockets that came before is among the fields.
+                        // This checks that the list of pre-copied sockets decodes too.
                         std::mem::take(&mut precopied).complete(&mut image).expect("all sockets came");
                     }
                     Message::Section { kind: SectionKind::NetPreview, data } => {
@@ -177,7 +183,7 @@ mod tests {
         }
     }
 
-    /// Shims of every release find the fields under these names.
+    /// The field names are part of the wire format.
     #[test]
     fn field_names_of_the_sockets_offer_are_stable() {
         let offer = SocketsOffer { at: "A".into(), sockets_stay: true };

@@ -1,5 +1,5 @@
-//! The job's network and standard streams at the target: what is prepared while the job runs at the source, and how
-//! they are made from their images while the job stands still.
+//! Rebuilds the job's network and standard streams on the target. Some parts are prepared during pre-copy, and the rest
+//! is built from the images during the pause.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,26 +20,27 @@ use super::{SocketsOffer, error_chain, undecodable};
 use crate::Shared;
 use crate::stdio::{self, Stdio, StdioImage};
 
-/// How long a home may take to send the sockets' image, while the job stands still.
+/// How long a home node may take to send the stack's image while the job is paused.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Where the job's sockets are when it stops.
+/// The location of the job's sockets at the start of the pause.
 pub enum Origin<'a> {
-    /// At the source, which sends them.
+    /// On the source, which sends them.
     Source,
-    /// Here, in this plane: the process comes back to them.
+    /// In this plane: the process returns to its home node.
     Here(&'a NetPlane),
-    /// On a node that keeps them, at the other end of the line.
+    /// On a home node that keeps them.
     Home { node: String, relay: HomeConnection },
-    /// On a node that sends them here, at the other end of the line.
+    /// On a home node that transfers them to this node.
     Former { node: String, relay: HomeConnection },
 }
 
 impl<'a> Origin<'a> {
-    /// Reads the source's offer. `relay` leads to the node with the sockets, `plane` has them if they are here.
+    /// Determines the origin from the source's offer. `relay` leads to the home node, and `plane` is set if this node
+    /// is the home.
     ///
     /// # Errors
-    /// A line is missing.
+    /// A required relay connection is missing.
     pub fn new(
         offer: SocketsOffer,
         source: &str,
@@ -61,13 +62,13 @@ impl<'a> Origin<'a> {
     }
 }
 
-/// What the network is made of, except for its image.
+/// Everything needed to build the job's network, except its image.
 pub struct Parts<'a> {
     pub config: NetConfig,
     pub links: Links,
     pub tun: OwnedFd,
     pub listener: OwnedFd,
-    /// Sockets made before the freeze.
+    /// Socket pairs created during pre-copy.
     pub pair_pool: SocketPairPool,
     /// Images of sockets that arrived before the freeze.
     pub precopied: Precopied,
@@ -82,7 +83,7 @@ pub struct ProgramEnds {
 }
 
 impl Parts<'_> {
-    /// Makes sockets and puts them into the processes, before the job stands still.
+    /// Creates socket pairs and installs them in the processes, during pre-copy.
     pub fn make_sockets(&mut self, preview: &Preview, tree: &mut checkpoint::Target) -> anyhow::Result<()> {
         let key = |&(_, key): &(_, ExternalKey)| match key {
             ExternalKey::Socket(number) => Ok(SocketKey(number)),
@@ -94,7 +95,7 @@ impl Parts<'_> {
         Ok(())
     }
 
-    /// Makes the network from its image, parked. `tree` has the sockets that were made before.
+    /// Builds the parked network from its image. `tree` holds the sockets created during pre-copy.
     pub fn thaw(
         self,
         image: &[u8],
@@ -120,8 +121,8 @@ impl Parts<'_> {
     }
 }
 
-/// Adds the sockets to the image if another plane or another node still has them and they move here. If they stay where
-/// they are, returns the line to them, with the epoch under which the process will be here.
+/// Adds the stack to the image if it must come from the local home plane or from the home node. If the sockets stay
+/// home-routed, returns the relay connection and the epoch under which this node will own the job.
 fn find_sockets(
     origin: Origin<'_>,
     image: &mut NetImage,
@@ -148,15 +149,15 @@ fn find_sockets(
     }
 }
 
-/// Where the job's sockets are from now on.
+/// The location of the job's sockets after the migration.
 pub enum Sockets {
-    /// Here.
+    /// On this node.
     Here,
-    /// Here, fetched over this line: the node at its other end must learn that they run here.
+    /// On this node, fetched over this relay connection. The former home must still be told of the commit.
     Fetched(HomeConnection),
-    /// Here, as before the move. Until the job runs, its address is routed to the sockets' old plane.
+    /// On this node, which was their home. The job's address stays routed to the old plane until the job runs.
     Rejoined,
-    /// On this other node, at the other end of the line.
+    /// On the named home node.
     Home(String, RelayStats),
 }
 
@@ -203,7 +204,7 @@ impl Network {
         self.stdio.resume();
     }
 
-    /// Removes the routes that [`Network::add_routes`] made.
+    /// Removes the routes that [`Network::add_routes`] added.
     pub fn remove_routes(&mut self) {
         if self.needs_routes() {
             self.links.remove_routes();

@@ -8,16 +8,16 @@ use sys::net::tun::Tun;
 use crate::migration::error_chain;
 use netplane::NetPlane;
 
-/// The largest packet that a TUN hands out: header and 64 KiB.
+/// Buffer size for one packet from the TUN device: 64 KiB and the headers.
 const PACKET_BYTES: usize = 80 << 10;
-/// Most packets that are written back after a commit; the queue holds fewer.
+/// Maximum number of packets forwarded after a commit. It exceeds the device's queue length.
 const MAX_QUEUED_PACKETS: usize = 20_000;
-/// How long after a commit waiting packets are still forwarded. Later their senders have retransmitted them (RFC 6298,
-/// 2.1: at first after a second), and they would disturb connections that have ended since.
+/// How long after a commit queued packets are still forwarded. Later, their senders have retransmitted them (RFC 6298,
+/// 2.1: initially after a second), and they could disturb connections that have closed since.
 const MAX_PACKET_AGE: Duration = Duration::from_secs(1);
 
-/// Ends the net thread of a job that left at `left`, and writes the packets that waited in its TUN device back into the
-/// device: the kernel routes them like new ones, to the job's new node. Packets that have waited too long are dropped.
+/// Retires the net plane of a job that migrated at the time `left`, and writes the packets queued in its TUN device
+/// back into the device. The kernel then routes them to the job's new node. Packets that are too old are dropped.
 pub fn forward_queued_packets(plane: &NetPlane, left: Instant) {
     let tun = match plane.retire() {
         Ok(tun) => Tun::from(tun),

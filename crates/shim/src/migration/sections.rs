@@ -1,4 +1,4 @@
-//! Collects what arrives in pieces: sections of the image, and the job's output.
+//! Reassembles the data that arrives in chunks: the image's sections, and the job's output log.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -7,32 +7,32 @@ use handoff::message::SectionKind;
 
 use host::job_log::{Frame, Log};
 
-/// Most bytes of all sections that are accepted: more than the buffers of every connection a job can have.
+/// Maximum total size of all sections. It exceeds the buffers of all connections that a job can have.
 const MAX_BYTES: usize = 4 << 30;
-/// Sections may take one part in so many of the free memory. The job itself needs the rest.
+/// Sections may use at most 1/`PART_OF_FREE` of the available memory. The job itself needs the rest.
 const PART_OF_FREE: usize = 2;
 
 /// Sections, collected until they are complete.
 #[derive(Debug)]
 pub struct Sections {
     received: BTreeMap<SectionKind, Vec<u8>>,
-    /// Bytes for which there is room.
+    /// Number of bytes that may still be added.
     room: usize,
     /// Bytes received of each section, also of those that were taken out.
     lengths: BTreeMap<SectionKind, u64>,
 }
 
 impl Sections {
-    /// For a machine with so much free memory.
+    /// Creates an empty collection for a node with `free_bytes` of available memory.
     pub fn new(free_bytes: u64) -> Sections {
         let room = usize::try_from(free_bytes).unwrap_or(usize::MAX) / PART_OF_FREE;
         Sections { received: BTreeMap::new(), room: room.min(MAX_BYTES), lengths: BTreeMap::new() }
     }
 
-    /// Adds a piece.
+    /// Appends a chunk to a section.
     ///
     /// # Errors
-    /// There is no room for it.
+    /// The memory limit is exceeded.
     pub fn append(&mut self, kind: SectionKind, piece: &[u8]) -> anyhow::Result<()> {
         let Some(room) = self.room.checked_sub(piece.len()) else {
             anyhow::bail!(
@@ -46,23 +46,23 @@ impl Sections {
         Ok(())
     }
 
-    /// Counts a piece that was used at once and is not kept.
+    /// Counts a chunk that was consumed immediately instead of stored.
     pub fn count(&mut self, kind: SectionKind, piece: &[u8]) {
         *self.lengths.entry(kind).or_default() += piece.len() as u64;
     }
 
-    /// Takes a section out.
+    /// Removes and returns a section.
     ///
     /// # Errors
-    /// Nothing of the section has arrived.
+    /// The section wasn't received.
     pub fn take(&mut self, kind: SectionKind) -> anyhow::Result<Vec<u8>> {
         self.received.remove(&kind).ok_or_else(|| anyhow::anyhow!("the {kind:?} section is missing"))
     }
 
-    /// Compares what has arrived with the lengths that the source names at the end.
+    /// Compares the received lengths with those that the source reports at the end.
     ///
     /// # Errors
-    /// A piece was lost.
+    /// A length differs.
     pub fn check(&self, expected: &[(SectionKind, u64)]) -> anyhow::Result<()> {
         for (kind, length) in expected {
             let here = self.lengths.get(kind).copied().unwrap_or(0);
@@ -78,7 +78,7 @@ impl Sections {
 #[derive(Debug)]
 pub struct OutputCopy {
     log: Log,
-    /// The piece that is not yet a whole frame.
+    /// Received bytes that don't form a complete frame yet.
     rest: Vec<u8>,
 }
 
@@ -88,10 +88,10 @@ impl OutputCopy {
         OutputCopy { log, rest: Vec::new() }
     }
 
-    /// Adds a piece.
+    /// Appends a chunk.
     ///
     /// # Errors
-    /// As write(2), or when the piece is no part of a log.
+    /// As write(2), or the chunk isn't valid log data.
     pub fn append(&mut self, piece: &[u8]) -> io::Result<()> {
         self.rest.extend_from_slice(piece);
         let mut taken = 0;

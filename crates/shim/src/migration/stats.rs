@@ -1,10 +1,10 @@
-//! Measures a move: times and bytes of its phases.
+//! Measures the duration and bytes of each phase of a migration.
 
 use std::time::{Duration, Instant};
 
 use api::{MovePhase, MoveSummary};
 
-/// Times and bytes of a move, as the source sees them.
+/// The statistics of a migration, as the source sees it.
 #[derive(Debug)]
 pub struct Stats {
     started: Instant,
@@ -15,12 +15,12 @@ pub struct Stats {
 }
 
 impl Stats {
-    /// The move begins now.
+    /// Starts measuring.
     pub fn new() -> Stats {
         Stats { started: Instant::now(), phases: Vec::new(), current: None, stopped_at: None, bytes_at_stop: 0 }
     }
 
-    /// The next phase begins, after `sent` bytes in all.
+    /// Starts the next phase. `sent` is the total number of bytes sent so far.
     pub fn enter(&mut self, name: &'static str, sent: u64) {
         self.leave(sent);
         self.current = Some((name, Instant::now(), sent));
@@ -31,23 +31,23 @@ impl Stats {
         self.current.map_or("connect", |(name, _, _)| name)
     }
 
-    /// The first thread of the job is about to be stopped.
+    /// Marks the start of the downtime. Call this just before stopping the job's first thread.
     pub fn stop(&mut self, sent: u64) {
         self.stopped_at = Some(Instant::now());
         self.bytes_at_stop = sent;
     }
 
-    /// How long the job has stood still.
+    /// The downtime so far.
     pub fn downtime(&self) -> Duration {
         self.stopped_at.map_or(Duration::ZERO, |stopped| stopped.elapsed())
     }
 
-    /// Adds what the target did within the phase that just ended.
+    /// Adds a step that the target performed during the last phase.
     pub fn target_step(&mut self, name: &str, duration_us: u64) {
         self.phases.push(MovePhase { name: format!("target {name}"), duration_us, bytes: 0 });
     }
 
-    /// The current phase ends.
+    /// Ends the current phase.
     pub fn leave(&mut self, sent: u64) {
         if let Some((name, since, before)) = self.current.take() {
             let duration_us = micros(since.elapsed());
@@ -55,8 +55,8 @@ impl Stats {
         }
     }
 
-    /// The summary of the move. `running` is the instant at which the target's message that the job runs arrived here.
-    /// So the downtime is independent of the two machines' clocks and never too short: it includes the message's way.
+    /// Builds the summary. `running` is when the target's confirmation arrived that the job runs. The downtime thus
+    /// needs no synchronised clocks and is never underestimated, since it includes that message's latency.
     pub fn summary(self, from: &str, to: &str, epoch: u64, running: Instant, sent: u64) -> MoveSummary {
         let stopped = self.stopped_at.unwrap_or(running);
         MoveSummary {
@@ -72,7 +72,7 @@ impl Stats {
     }
 }
 
-/// Names and durations of what the target does while the job stands still.
+/// Names and durations of the target's steps during the pause.
 #[derive(Debug)]
 pub struct Steps {
     since: Instant,
@@ -80,17 +80,17 @@ pub struct Steps {
 }
 
 impl Steps {
-    /// The first step begins now.
+    /// Starts timing the first step.
     pub fn begin() -> Steps {
         Steps { since: Instant::now(), done: Vec::new() }
     }
 
-    /// The next step begins now, after a wait that belongs to no step.
+    /// Restarts the timer, to exclude a wait that belongs to no step.
     pub fn restart(&mut self) {
         self.since = Instant::now();
     }
 
-    /// The step ends, and the next begins.
+    /// Ends the current step under `name`, and starts the next.
     pub fn end(&mut self, name: &str) {
         self.done.push((name.to_owned(), micros(self.since.elapsed())));
         self.since = Instant::now();

@@ -1,9 +1,8 @@
-//! The target's side of a move.
+//! The target's side of a migration.
 //!
-//! [`Phase`] lists how far a job that moves here has come, and [`Phase::step`] leads from each phase to the next. Each
-//! phase has a struct of its own, so a field exists exactly while it has a meaning. A step takes the phase by value; if
-//! the step fails, nothing of the job is left here. `handoff`'s machine decides when a step is due, and [`Driver`]
-//! carries it out.
+//! [`Phase`] is the progress of an incoming job, and [`Phase::step`] makes the transitions. Each phase has its own
+//! struct, so a field exists only while it is meaningful. A step consumes the phase, so a failed step releases all of
+//! the job's resources. `handoff`'s state machine decides when a step is due, and [`Driver`] performs it.
 
 use std::io;
 use std::sync::Arc;
@@ -28,26 +27,26 @@ use host::job_log::Log;
 use identity::LinkEnd;
 use netplane::{HomeConnection, NetPlane, NetPreview, Precopied, SocketPairPool};
 
-/// How far the job has come, in the order of a move that succeeds.
+/// The phases of an incoming migration, in order.
 enum Phase<'a> {
     /// Both sides identify themselves, and the source sends its offer.
     Greeting(Greeting<'a>),
-    /// The job runs at the source. Its memory arrives in processes made for it, and sockets are made ahead.
+    /// Pre-copy: the job runs on the source, while its memory is written to stub processes and its sockets are created.
     Receiving(Box<Receiving<'a>>),
-    /// The job stands still. Its network is here, while the source still dumps the processes.
+    /// The job is paused. Its network is restored, while the source still dumps the processes.
     Networked(Box<Networked>),
-    /// All of the job is here and stands still. The directory decides which node owns it.
+    /// The job is fully restored and still paused. The cluster store now decides which node owns it.
     Restored(Box<Restored>),
     /// This node owns the job, which runs.
     Running(Box<Running>),
-    /// Nothing of the job is here; the source is about to get the reason. Also the placeholder during a step.
+    /// The job's resources are released, and the source is about to be told why. Also the placeholder during a step.
     Discarded,
-    /// The move has failed, and the source has got the reason.
+    /// The migration has failed, and the source has been told why.
     Over { reason: String },
 }
 
 impl<'a> Phase<'a> {
-    /// Performs the step for an action, which this message has caused. Returns the resulting event for the machine.
+    /// Performs `action`, which `message` has caused. Returns the next phase and the event for the state machine.
     fn step(
         self,
         action: &Action,
@@ -58,8 +57,7 @@ impl<'a> Phase<'a> {
             (Phase::Greeting(greeting), Action::Judge, Some(Message::Offer(offer))) => {
                 (Phase::Receiving(greeting.check_offer(offer, shared)?), Some(Event::Judged(Ok(()))))
             }
-            // An empty piece marks the end of the sockets' image. The output and the streams' image are complete before
-            // it.
+            // An empty chunk marks the end of the sockets' image. The output log and the streams' image precede it.
             (
                 Phase::Receiving(receiving),
                 Action::Apply,
@@ -71,7 +69,8 @@ impl<'a> Phase<'a> {
             (Phase::Networked(networked), Action::Apply, Some(message)) => {
                 (Phase::Networked(networked.apply(message)?), None)
             }
-            // The source has not marked the end of the sockets' image: an old release, or the sockets stay elsewhere.
+            // The source didn't mark the end of the sockets' image: it is an old release, or the sockets are
+            // home-routed.
             (Phase::Receiving(receiving), Action::Prepare, Some(Message::ResidualEnd(end))) => {
                 receiving.sections.check(&end.sections)?;
                 let restored = receiving.make_network(shared)?.restore(end)?;
@@ -87,7 +86,7 @@ impl<'a> Phase<'a> {
                 let response = restored.claim_job(shared);
                 (Phase::Restored(restored), Some(Event::Transferred(response)))
             }
-            // This is after the point of no return: the directory has made this node the owner.
+            // Past the point of no return: the cluster store has made this node the owner.
             (Phase::Restored(restored), Action::Run { epoch }, _) => {
                 let (running, event) = restored.run(*epoch, shared)?;
                 (Phase::Running(running), Some(event))
@@ -107,16 +106,16 @@ pub fn receive(
     take(shared, source, stream, relay, None)
 }
 
-/// The home that takes a process back: its plane has the sockets.
+/// The state of a home node to which the process migrates back.
 #[derive(Debug)]
 pub struct LocalHome<'a> {
     /// The home's plane. It is frozen once the process has arrived.
     pub plane: &'a NetPlane,
-    /// The epoch under which the process was elsewhere.
+    /// The job's epoch before this migration.
     pub epoch: u64,
 }
 
-/// Takes back the process of a job whose sockets are here.
+/// Receives the process of a job whose home is this node.
 pub fn take_back(
     shared: &Arc<Shared>,
     source: &NodeAddress,
@@ -135,7 +134,7 @@ fn take(
 ) -> anyhow::Result<Job> {
     tracing::info!(from = source.name, "receiving the job");
     let peer = Peer::new(stream.server(), Limits::default())?;
-    // From here on every failure goes through the machine, which tells the source.
+    // From here on, every failure goes through the state machine, which reports it to the source.
     let (phase, event) = match Log::create(&shared.paths.output(), 0) {
         Ok(log) => {
             let (output, relay) = (OutputCopy::new(log), relay.map(HomeConnection::from_link));
@@ -152,16 +151,16 @@ fn take(
 /// See [`Phase::Greeting`].
 struct Greeting<'a> {
     output: OutputCopy,
-    /// The line to the node with the job's sockets, if that is another.
+    /// The relay connection to the job's home, if that is another node.
     relay: Option<HomeConnection>,
-    /// The home here, if the process comes back to it.
+    /// Set if this node is the job's home.
     back: Option<&'a LocalHome<'a>>,
-    /// The source reads the job's clocks after this.
+    /// When our hello was sent. The source reads the job's clocks after that.
     hello_sent: Instant,
 }
 
 impl<'a> Greeting<'a> {
-    /// Checks whether the job can run here, and makes what it needs.
+    /// Checks that the job can run on this node, and creates its sandbox and stub processes.
     fn check_offer(self, offer: &Offer, shared: &Shared) -> anyhow::Result<Box<Receiving<'a>>> {
         let Greeting { output, relay, back, hello_sent } = self;
         let file = &shared.file;
@@ -179,8 +178,8 @@ impl<'a> Greeting<'a> {
         let sockets: SocketsOffer = unpack("the offer of the sockets", &offer.net)?;
         let origin = Origin::new(sockets, &claim.source, &file.node.name, relay, back.map(|back| back.plane))?;
         let mut process = checkpoint::Offer::from_bytes(&offer.process).map_err(undecodable("the offer"))?;
-        // The source read the clocks after our hello. With all the time since then added, the job's clocks may be ahead
-        // by the round trip, but never step back.
+        // The source read the clocks after our hello. Adding all the time since then may put them ahead by one round
+        // trip, but ensures that they never go backwards.
         let elapsed_ns = i64::try_from(hello_sent.elapsed().as_nanos())?;
         process.clocks.monotonic_ns = process.clocks.monotonic_ns.saturating_add(elapsed_ns);
         process.clocks.boottime_ns = process.clocks.boottime_ns.saturating_add(elapsed_ns);
@@ -195,9 +194,9 @@ impl<'a> Greeting<'a> {
     }
 }
 
-/// The job's processes, which wait for their content, and their sandbox.
+/// The stub processes that will receive the job's state, and their sandbox.
 struct Processes {
-    // Dropped first: a sandbox ends only after this thread, the tracer of its processes, has reaped them.
+    // Dropped first: a sandbox can only terminate after this thread, the tracer, has reaped its processes.
     tree: checkpoint::Target,
     sandbox: Sandbox,
 }
@@ -233,7 +232,7 @@ impl Receiving<'_> {
         Ok(self)
     }
 
-    /// Makes the job's network from the images that have arrived.
+    /// Builds the job's network from the received images.
     fn make_network(mut self: Box<Self>, shared: &Shared) -> anyhow::Result<Box<Networked>> {
         let mut steps = Steps::begin();
         let image = self.sections.take(SectionKind::Net)?;
@@ -261,7 +260,7 @@ fn fill(tree: &mut checkpoint::Target, message: &Message<'_>) -> anyhow::Result<
 /// A parked job that is discarded when it is dropped.
 type Guarded = ScopeGuard<Parked, fn(Parked)>;
 
-/// A job that has its network and stands still.
+/// A paused job whose network is restored.
 struct Parked {
     tree: checkpoint::Target,
     sandbox: Sandbox,
@@ -270,13 +269,13 @@ struct Parked {
 
 impl Parked {
     fn discard(self) {
-        // The stubs die with the tree, before their namespaces.
+        // Dropping the tree kills the stub processes, which must precede the removal of their namespaces.
         drop(self.tree);
         destroy(self.sandbox, self.network);
     }
 }
 
-/// Removes everything of a job that has no stubs any more.
+/// Destroys the network and sandbox of a job whose stub processes are gone.
 fn destroy(sandbox: Sandbox, mut network: Network) {
     network.remove_routes();
     let Network { links: _links, plane, stdio, .. } = network;
@@ -303,7 +302,7 @@ impl Networked {
         Ok(self)
     }
 
-    /// Completes the processes.
+    /// Restores the processes from their image.
     fn restore(mut self: Box<Self>, end: &ResidualEnd) -> anyhow::Result<Box<Restored>> {
         self.steps.restart();
         self.sections.check(&end.sections)?;
@@ -324,7 +323,7 @@ struct Restored {
 }
 
 impl Restored {
-    /// Asks the directory to make this node the job's owner.
+    /// Commits the migration: makes this node the job's owner in the cluster store.
     fn claim_job(&mut self, shared: &Shared) -> handoff::Ownership {
         self.steps.restart();
         let home = match &self.parked.network.sockets {
@@ -336,12 +335,13 @@ impl Restored {
         response
     }
 
-    /// This node owns the job: nothing may delay the job's first instruction.
+    /// Starts the job after the commit. Everything before `tree.run()` adds to the downtime.
     fn run(self: Box<Self>, epoch: u64, shared: &Shared) -> anyhow::Result<(Box<Running>, Event<'static>)> {
         let Restored { parked, mut steps, claim: _ } = *self;
         let Parked { tree, sandbox, mut network } = ScopeGuard::into_inner(parked);
         steps.restart();
-        // The source still has the job as it was, and takes it back if it never ran here.
+        // Creating the `begun` file decides the race with a fence: the source can take the job back only if it never
+        // ran here.
         let complete = tree.complete().map_err(|error| error_chain(&error));
         let begun = complete.and_then(|tree| match std::fs::File::create_new(shared.paths.begun(epoch)) {
             Ok(_) => Ok(tree),
@@ -371,7 +371,7 @@ impl Restored {
     }
 }
 
-/// Why a job that is this node's didn't run a single instruction here.
+/// The reason why a committed job didn't execute any instruction on this node.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct NotStarted(String);
@@ -402,13 +402,13 @@ impl Running {
     }
 }
 
-/// Carries out the machine's actions.
+/// Performs the state machine's actions.
 struct Driver<'a> {
     shared: Arc<Shared>,
     machine: Target,
     peer: Peer,
     phase: Phase<'a>,
-    /// Why a step has failed, if its error says.
+    /// The typed causes of a failed step, if its error has any.
     obstacles: Vec<Obstacle>,
 }
 
@@ -457,7 +457,8 @@ impl Driver<'_> {
         }
     }
 
-    /// Performs actions and those that follow from them. New actions from an event replace the remaining ones.
+    /// Performs the actions and any that result from them. If an event produces new actions, they replace the remaining
+    /// ones.
     fn perform_all(&mut self, actions: Vec<Action>, message: Option<&Message<'_>>) {
         let mut actions = actions.into_iter();
         while let Some(action) = actions.next() {
@@ -486,7 +487,7 @@ impl Driver<'_> {
             }
             Action::Arm(timer) => self.peer.flush().and_then(|()| self.peer.arm(timer)).err().and_then(broken),
             Action::Transfer => {
-                // The source must learn that everything is ready before the directory answers.
+                // Send `Prepared` to the source before waiting for the cluster store.
                 if let Err(error) = self.peer.flush() {
                     tracing::warn!(%error, "can't notify the source that everything is ready");
                 }
@@ -505,7 +506,7 @@ impl Driver<'_> {
         }
     }
 
-    /// Performs the phase's next step. Returns the resulting event for the machine.
+    /// Performs the phase's next step. Returns the resulting event for the state machine.
     fn advance(&mut self, action: &Action, message: Option<&Message<'_>>) -> Option<Event<'static>> {
         if !matches!(action, Action::Apply) {
             tracing::debug!(?action, "target");
@@ -528,7 +529,8 @@ impl Driver<'_> {
         match action {
             Action::Judge => Some(Event::Judged(Err(reason))),
             Action::Run { .. } if error.is::<NotStarted>() => Some(Event::Unstarted(reason)),
-            // What ran here for a moment can't run on at the source: the job is lost, as if this node had died.
+            // The job may already have run here, so the source must not resume it. It is lost, as if this node had
+            // crashed.
             Action::Run { .. } => {
                 self.phase = Phase::Over { reason };
                 None
@@ -539,7 +541,7 @@ impl Driver<'_> {
 }
 
 impl Driver<'_> {
-    /// Before the offer is accepted, says which files must travel with the job, and which may come before the freeze.
+    /// Before the offer is accepted, tells the source which files it must send, and which optional features to use.
     fn request_files(&mut self, action: &Action) -> io::Result<()> {
         let (Action::Judge, Phase::Receiving(receiving)) = (action, &self.phase) else { return Ok(()) };
         let tree = &receiving.processes.tree;
@@ -556,7 +558,7 @@ impl Driver<'_> {
     }
 }
 
-/// The time, in nanoseconds since 1970.
+/// CLOCK_REALTIME in nanoseconds.
 pub fn realtime_ns() -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     since.map_or(0, |since| u64::try_from(since.as_nanos()).unwrap_or(u64::MAX))

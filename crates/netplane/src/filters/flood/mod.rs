@@ -1,25 +1,25 @@
-//! An eBPF filter on the job's TUN device, ahead of its queue, that drops packets of unknown connections during a
-//! flood.
+//! An eBPF filter on the job's TUN device that drops packets of unknown connections during a flood, before they are
+//! queued.
 //!
-//! Reading a forged packet costs the net thread as much as reading a genuine one, and the forged packet takes up room
-//! in the device's queue. So when a flood is noticed ([`crate::filters::syn_limiter`] has dropped SYNs, or the stack sends
-//! thousands of resets), the net thread attaches this filter. Packets of *known* flows pass; others are limited:
+//! A forged packet costs the net thread as much to read as a genuine one, and occupies the device's queue. So the net
+//! thread attaches this filter when it detects a flood: [`super::syn_limiter`] has dropped SYNs, or the stack sends
+//! thousands of resets. Packets of *known* flows pass, and others are rate-limited:
 //!
 //! | packet | passes |
 //! | --- | --- |
 //! | not TCP, or a fragment | always |
-//! | of a known flow: it has a socket, or the stack has lately sent it something other than a reset | always |
+//! | known flow: it has a socket, or the stack recently sent it something other than a reset | always |
 //! | a retransmitted SYN | at [`Limits::again`] |
 //! | any other SYN | at [`Limits::new`] |
 //! | anything else (ACKs, data and resets of connections that never existed) | at [`Limits::stray`] |
 //!
-//! So a client connects with its second SYN, which forged SYNs lack, and the peer of a connection that is gone gets a
-//! reset, if not at once. Known flows and SYNs are bits in maps shared with the eBPF program, at places given by a
-//! keyed hash. There are two maps of each kind, and the older one is cleared by turns, so no single entry needs to be
-//! deleted; a hash collision only lets an extra packet in.
+//! A real client thus connects with its second SYN, which forged SYNs lack, and the peer of a closed connection
+//! eventually gets a reset. Known flows and SYNs are stored in bitmaps shared with the eBPF program, indexed by a keyed
+//! hash. There are two bitmaps of each kind, and the older one is cleared at each rotation, so entries are never
+//! deleted individually. A hash collision only admits an extra packet.
 //!
-//! The filter is removed when it has dropped nothing for a while. It belongs to the device and doesn't move: a flooded
-//! target notices the flood itself.
+//! The filter is detached when it has dropped nothing for a while. It doesn't migrate: the target detects a flood
+//! itself.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,22 +35,22 @@ use self::Register::{R0, R1, R2, R3, R7, R8, R9};
 
 /// A SYN is remembered for at least this long, and at most twice as long. A client sends its second SYN after a second.
 const SYN_MEMORY: Duration = Duration::from_secs(2);
-/// The maps of flows turn once in so many turns of the maps of SYNs. For that long a flow without a socket stays known.
+/// The flow bitmaps rotate once per this many rotations of the SYN bitmaps. A flow without a socket stays known at
+/// least that long.
 const ROTATIONS_PER_FLOW_MAP: u64 = 8;
-/// Turns without a drop after which the flood is over.
+/// Number of rotations without a drop after which the flood is considered over.
 const QUIET_ROTATIONS: u32 = 3;
-/// More resets than this in one [`RESET_WINDOW`] mean a flood of stray packets: no job has that many connections to
-/// reset.
+/// More resets than this within [`RESET_WINDOW`] indicate a flood: no job has that many connections to reset.
 const RESETS_MAX: u64 = 2_000;
 const RESET_WINDOW: Duration = Duration::from_millis(100);
 
-/// The interval, in nanoseconds, at which one packet of each kind passes.
+/// Rate limits: the interval in nanoseconds between two admitted packets of each kind.
 #[derive(Debug, Clone, Copy)]
 struct Limits {
     new: u64,
     again: u64,
     stray: u64,
-    /// Unused time of up to so many nanoseconds may be made up for.
+    /// Burst tolerance in nanoseconds.
     burst: u64,
 }
 
@@ -61,11 +61,10 @@ const LIMITS: Limits = Limits { new: 1_000_000_000 / 3_500, again: 250_000, stra
 const FLOW_BITS: usize = 1 << 22;
 const SYN_BITS: usize = 1 << 23;
 
-// Offsets in the shared words. The two maps of a kind are interleaved, word by word.
+// Word offsets in the memory shared with the program. The two bitmaps of a kind are interleaved word by word.
 const SYN_GENERATION: usize = 0;
 const KINDS: usize = 3;
-/// Three words for each limited kind of packet: when the next may pass (less the burst), packets dropped, packets
-/// passed.
+/// Three words for each rate limiter: the earliest time for the next packet, packets dropped, packets passed.
 const LIMITERS: usize = 8;
 const LIMITER_WORDS: usize = 3;
 const FLOWS: usize = 512;
@@ -92,7 +91,7 @@ pub(crate) struct FloodFilter {
     attached: Option<AttachedFilter>,
     /// The start of the present [`RESET_WINDOW`], and the resets sent since.
     resets: (Instant, u64),
-    /// The kernel refused the filter, and would do so again.
+    /// Attaching the filter failed, so it isn't tried again.
     refused: bool,
 }
 
@@ -114,7 +113,7 @@ impl FloodFilter {
         FloodFilter { limits: LIMITS, seed, attached: None, resets: (now, 0), refused: false }
     }
 
-    /// Attaches the filter. `flows` are the connections, by local and remote address.
+    /// Attaches the filter. `flows` lists the existing connections as (local, remote).
     pub(crate) fn begin(&mut self, now: Instant, tun: &Tun, flows: impl Iterator<Item = (SocketAddr, SocketAddr)>) {
         if self.attached.is_some() || self.refused {
             return;
@@ -148,7 +147,7 @@ impl FloodFilter {
         Ok(())
     }
 
-    /// Notes the headers of a sent packet. True when so many resets were sent that a flood must be the cause.
+    /// Records the headers of a sent packet. Returns `true` if the rate of resets indicates a flood.
     pub(crate) fn note_sent(&mut self, now: Instant, headers: &[u8]) -> bool {
         let Some((local, remote, flags)) = segment(headers) else { return false };
         if i32::from(flags) & RST == 0 {
@@ -169,7 +168,7 @@ impl FloodFilter {
         self.attached.as_ref().map(|attached| attached.rotate_at)
     }
 
-    /// Clears the older maps; removes the filter when the flood is over.
+    /// Clears the older bitmaps, or detaches the filter if the flood is over.
     pub(crate) fn rotate(&mut self, now: Instant, tun: &Tun, flows: impl Iterator<Item = (SocketAddr, SocketAddr)>) {
         let Some(attached) = &mut self.attached else { return };
         let dropped = attached.dropped();
@@ -210,7 +209,7 @@ impl AttachedFilter {
         let index = FLOWS + 2 * word + self.flow_generation() as usize;
         let bit = 1 << (flow_hash & 63);
         let word = &self.shared.words()[index];
-        // The bit is mostly set already, and the cache line then needn't be written.
+        // The bit is usually set already. Test first to avoid dirtying the cache line.
         if word.load(Ordering::Relaxed) & bit == 0 {
             word.fetch_or(bit, Ordering::Relaxed);
         }
@@ -230,7 +229,7 @@ fn clear(words: &[AtomicU64], generation: u64) {
     }
 }
 
-/// Local and remote address and the flags of a TCP segment that is sent.
+/// Parses an outgoing TCP segment into its local address, remote address and flags.
 fn segment(packet: &[u8]) -> Option<(SocketAddr, SocketAddr, u8)> {
     let (source, destination, tcp): (IpAddr, IpAddr, &[u8]) = match packet.first()? >> 4 {
         4 if i32::from(*packet.get(9)?) == IPPROTO_TCP => {
@@ -270,7 +269,22 @@ fn flow_hash(seed: u64, source: SocketAddr, destination: SocketAddr) -> u64 {
     flow_hash
 }
 
-/// The eBPF program. `R7` holds the flow's hash, `R8` the offset of the TCP header, `R9` the address of a limiter.
+/// Assembles the eBPF program. `R7` holds the flow's hash, `R8` the offset of the TCP header, and `R9` the address of a
+/// rate limiter. In C:
+///
+/// ```c
+/// if (!is_tcp(skb) || is_fragment(skb))
+///     return PASS;
+/// u64 hash = flow_hash(seed, saddr, daddr, ports);
+/// if (test_bit(hash, flows[0]) || test_bit(hash, flows[1]))
+///     return PASS;
+/// if ((tcp_flags & (SYN | RST | ACK)) != SYN)
+///     return limit(STRAY);
+/// hash >>= 20;
+/// bool seen = test_bit(hash, syns[0]) || test_bit(hash, syns[1]);
+/// set_bit(hash, syns[generation]);
+/// return limit(seen ? AGAIN : NEW);
+/// ```
 fn program(shared: &SharedWords, seed: u64, limits: &Limits) -> Assembler {
     let mut code = Assembler::new();
     let mut pass: Vec<Jump> = Vec::new();
@@ -283,7 +297,7 @@ fn program(shared: &SharedWords, seed: u64, limits: &Limits) -> Assembler {
 
     code.load_packet(Size::Byte, None, 9);
     pass.push(code.jump_if(NotEqual, R0, IPPROTO_TCP));
-    // More fragments follow, or this isn't the first.
+    // Test the More Fragments flag and the fragment offset.
     code.load_packet(Size::Half, None, 6);
     pass.push(code.jump_if(AnyBit, R0, 0x3fff));
     code.apply(And, R8, 15);
@@ -316,7 +330,7 @@ fn program(shared: &SharedWords, seed: u64, limits: &Limits) -> Assembler {
     let stray = limit(&mut code, shared, STRAY, limits.stray, limits.burst);
 
     code.patch_jumps([is_syn]);
-    // Other bits of the hash than for flows.
+    // Use different bits of the hash than the flow bitmaps do.
     code.apply(ShiftRight, R7, 20);
     locate_bit(&mut code, shared, SYNS, SYN_BITS);
     code.load(R2, R1, 0);
@@ -351,8 +365,8 @@ fn mix(code: &mut Assembler, base: Option<Register>, offset: i32) {
     code.apply(Xor, R7, R1);
 }
 
-/// Sets `R0` to the hash's bit in a map of `bits` bits, and `R1` to the address of its word in the first of the two
-/// maps at `start`.
+/// Emits code that sets `R0` to the hash's bit mask, and `R1` to the address of its word in the first of the two
+/// bitmaps at `start`. Each bitmap has `bits` bits.
 fn locate_bit(code: &mut Assembler, shared: &SharedWords, start: usize, bits: usize) {
     // At most 2^23.
     let word_mask = (bits / 64 - 1) as i32;
@@ -368,8 +382,20 @@ fn locate_bit(code: &mut Assembler, shared: &SharedWords, start: usize, bits: us
     code.apply(ShiftLeft, R0, R2);
 }
 
-/// Lets one packet per `interval` nanoseconds take the returned jump, and drops the others: the virtual scheduling
-/// algorithm of ITU-T I.371. Two processors that run this at once may let one packet too many through.
+/// Emits a rate limiter (the virtual scheduling algorithm of ITU-T I.371). Admitted packets take the returned jump. It
+/// isn't atomic, so concurrent CPUs may admit one packet too many. In C:
+///
+/// ```c
+/// u64 now = bpf_ktime_get_ns();
+/// u64 due = max(limiter->due, now >= burst ? now - burst : 0);
+/// if (due > now) {
+///     limiter->dropped++;
+///     return DROP;
+/// }
+/// limiter->due = due + interval;
+/// limiter->passed++;
+/// return PASS;
+/// ```
 fn limit(code: &mut Assembler, shared: &SharedWords, kind: usize, interval: u64, burst: u64) -> Jump {
     code.address(R9, shared, LIMITERS + LIMITER_WORDS * kind);
     code.load_clock();
@@ -380,7 +406,7 @@ fn limit(code: &mut Assembler, shared: &SharedWords, kind: usize, interval: u64,
     code.apply(Set, R3, R0);
     code.apply(Subtract, R3, R2);
     code.patch_jumps([young]);
-    // No earlier than a burst ago.
+    // Cap the accumulated credit at one burst.
     let used = code.jump_if(AtLeast, R1, R3);
     code.apply(Set, R1, R3);
     code.patch_jumps([used]);

@@ -4,12 +4,12 @@ use sys::net::packet::PacketSocket;
 
 use super::*;
 
-/// So slow that each kind of packet passes once in a test.
+/// Rate limits so low that one packet of each kind passes during a test.
 const ONCE: Limits = Limits { new: 1 << 50, again: 1 << 50, stray: 1 << 50, burst: 0 };
 const ACK: u8 = 0x10;
 const SYN_FLAG: u8 = 0x02;
 
-/// A TUN device in a namespace of its own, and a way to put packets into it.
+/// A TUN device in its own namespace, with a packet socket to inject packets.
 struct Device {
     tun: Tun,
     socket: PacketSocket,
@@ -31,7 +31,7 @@ impl Device {
         let (tun, socket, link) = namespace
             .run(|| {
                 let tun = Tun::create("tun0")?;
-                // Otherwise the kernel sends IPv6 announcements, perhaps from another processor while a test sends.
+                // Otherwise the kernel sends its own IPv6 packets, possibly concurrently with the test's.
                 let _ = std::fs::write("/proc/sys/net/ipv6/conf/tun0/disable_ipv6", "1");
                 let mut netlink = Netlink::open()?;
                 let link = netlink.link("tun0")?.index;
@@ -114,7 +114,7 @@ fn known_flows_pass_and_unknown_ones_are_limited() {
         }
         let strays = (100..200).filter(|&index| device.passes(&packet(peer(index, v6), own(v6), ACK)));
         assert_eq!(strays.count(), 1, "IPv6: {v6}");
-        // The stack has answered one of them.
+        // A flow becomes known when the stack replies to it.
         assert!(!flood_filter.note_sent(start, &packet(own(v6), peer(150, v6), ACK)));
         assert!(device.passes(&packet(peer(150, v6), own(v6), ACK)));
         // A reset doesn't make the flow known.

@@ -1,7 +1,7 @@
-//! How a file gets its name: at once, and only when it is whole.
+//! Gives a file its name atomically, once it is complete.
 //!
-//! It has no name until then, so nothing is left of it if the program or the machine stops. A file that had the name before gets it
-//! back if the new one turns out to be of no use.
+//! Until then the file is unnamed (O_TMPFILE), so a crash leaves nothing behind. A file that is replaced is restored if
+//! the new one is discarded.
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
@@ -13,11 +13,11 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{AtFlags, CWD, RenameFlags, linkat, renameat_with};
 use rustix::io::Errno;
 
-/// A file on its way to its name.
+/// A pending rename of a new file to its final path. Dropping it rolls the rename back.
 #[derive(Debug)]
 pub struct AtomicRename {
     path: PathBuf,
-    /// A name beside it: that of the new file where files can't be without one, later that of the former file.
+    /// A temporary name in the same directory: first for the new file, and after the exchange for the replaced one.
     temporary: PathBuf,
     stage: Stage,
 }
@@ -26,27 +26,27 @@ pub struct AtomicRename {
 enum Stage {
     /// The new file has no name.
     Nameless,
-    /// The new file is beside.
+    /// The new file has the temporary name.
     Temporary,
-    /// The new file has the name, and no other had it.
+    /// The new file has the final name, and no previous file was kept.
     Named,
-    /// The new file has the name, and the former one is beside.
+    /// The new file has the final name, and the replaced file has the temporary name.
     Exchanged,
-    /// Nothing is left to do.
+    /// The rename is committed.
     Settled,
 }
 
 impl AtomicRename {
-    /// Makes a file that only its owner can read.
+    /// Creates the new file with mode 0600.
     ///
     /// # Errors
-    /// As open(2); [`io::ErrorKind::InvalidInput`] when something else than a file has the name.
+    /// As open(2); [`io::ErrorKind::InvalidInput`] if `path` exists and isn't a regular file.
     pub fn begin(path: &Path) -> io::Result<(AtomicRename, File)> {
         let path = match fs::metadata(path) {
             Ok(found) if !found.is_file() => {
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, "it exists and is not a regular file"));
             }
-            // The name may be a link, which is to stay one.
+            // Resolve symlinks, so that the link's target is replaced and not the link.
             Ok(_) => path.canonicalize()?,
             Err(_) => std::path::absolute(path)?,
         };
@@ -61,7 +61,7 @@ impl AtomicRename {
         let nameless = options.clone().custom_flags(nix::libc::O_TMPFILE).open(directory);
         let (stage, file) = match nameless {
             Ok(file) => (Stage::Nameless, file),
-            // Not every file system has such files.
+            // Not every file system supports O_TMPFILE.
             Err(error)
                 if matches!(Errno::from_io_error(&error), Some(Errno::OPNOTSUPP | Errno::ISDIR | Errno::INVAL)) =>
             {
@@ -72,12 +72,12 @@ impl AtomicRename {
         Ok((AtomicRename { path, temporary, stage }, file))
     }
 
-    /// The file's name.
+    /// The file's final path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Gives the file its name, for good once the disk has it.
+    /// Renames the file to its final path, and syncs the directory.
     ///
     /// # Errors
     /// As linkat(2), renameat2(2) and fsync(2).
@@ -89,7 +89,7 @@ impl AtomicRename {
         }
         self.stage = match renameat_with(CWD, &self.temporary, CWD, &self.path, RenameFlags::EXCHANGE) {
             Ok(()) => Stage::Exchanged,
-            // Nothing has the name, or the file system can't exchange two.
+            // There is no file to replace, or the file system doesn't support RENAME_EXCHANGE.
             Err(Errno::NOENT | Errno::INVAL | Errno::NOSYS) => {
                 fs::rename(&self.temporary, &self.path)?;
                 Stage::Named
@@ -103,7 +103,7 @@ impl AtomicRename {
         self.path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
     }
 
-    /// Removes the former file.
+    /// Commits the rename and removes the replaced file.
     ///
     /// # Errors
     /// As unlink(2).
@@ -116,7 +116,7 @@ impl AtomicRename {
 }
 
 impl Drop for AtomicRename {
-    /// Leaves everything as it was before.
+    /// Removes the new file and restores the replaced one, unless the rename was committed.
     fn drop(&mut self) {
         let undone = match self.stage {
             Stage::Nameless | Stage::Settled => return,

@@ -1,13 +1,13 @@
-//! The file.
+//! The format of a checkpoint file.
 //!
 //! ```text
-//!  0       8         12               16       24                28           32
-//!  | magic | version | bytes of the   | length | CRC-32 of the   | CRC-32 of  | frames ... | description |
-//!  |       |         | description    |        | description     | the header |
+//! 0       8         12            16       24            28           32
+//! | magic | version | description | file   | CRC-32 of   | CRC-32 of  | frames ... | description |
+//! |       |         | length      | length | description | the header |
 //! ```
 //!
-//! Numbers are big-endian. The header is written last, so a file without its end has none. Its length tells at once whether the file is
-//! whole, however long it is. Each frame has a checksum of its own ([`handoff::frame`]).
+//! Numbers are big-endian. The header is written last, so an unfinished file has none. The length field detects
+//! truncation without reading the file. Each frame has its own checksum ([`handoff::frame`]).
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
@@ -27,87 +27,88 @@ const MAGIC: [u8; 8] = *b"migd job";
 /// Raised when an older release could misread the file. Version 2 records the job's volumes.
 const VERSION: u32 = 2;
 const HEADER_BYTES: u64 = 32;
-/// Longest description: it has little more than the job's command.
+/// Maximum size of the description, which holds little more than the job's command line.
 const DESCRIPTION_MAX: u32 = 16 << 20;
-/// Bytes that are gathered before they are written.
+/// Size of the read and write buffers.
 const GATHER_BYTES: usize = 1 << 20;
-/// So many bytes are written before the disk is to have them: little is left to do when the job stands still.
+/// A background sync starts after this many bytes, so that little is left to sync while the job is paused.
 const SYNC_BYTES: u64 = 32 << 20;
 
-/// What the file says of the job, beside what a move would say.
+/// The metadata that a checkpoint file stores in addition to the migration stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Description {
-    /// The release that made the file.
+    /// The migd release that wrote the file.
     pub release: String,
-    /// When the job stopped, in milliseconds since 1970.
+    /// When the job was stopped, in milliseconds since the Unix epoch.
     pub stopped_ms: u64,
-    /// For how long it ran after it was offered, or a little more, in nanoseconds: its clocks go on from there.
+    /// An upper bound on how long the job ran after its clocks were read for the offer, in nanoseconds. A restore adds
+    /// it to the clocks.
     pub ran_ns: u64,
-    /// The source's words mean this, see [`handoff::message::Hello`].
+    /// The protocol version of the stored frames; see [`handoff::message::Hello`].
     pub protocol: u16,
-    /// What the daemons know of the job. Only the command line reads it.
+    /// The daemons' information about the job. It is opaque to the shim; only the command line reads it.
     #[serde(with = "serde_bytes")]
     pub about: Vec<u8>,
 }
 
-/// Why a file is no checkpoint that can be used.
+/// The reason why a checkpoint file is unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    /// It can't be read.
+    /// The file can't be read.
     #[error(transparent)]
     Unreadable(#[from] io::Error),
-    /// Something else than a file.
+    /// The path isn't a regular file.
     #[error("it is not a regular file")]
     Special,
-    /// Made by something else.
+    /// The file isn't a migd checkpoint.
     #[error("it is not a job checkpoint")]
     Foreign,
-    /// Made by a later release.
+    /// A later release wrote the file, in this format version.
     #[error("it has version {0} of the format, and this migd reads versions up to {VERSION}: upgrade migd")]
     Newer(u32),
-    /// Its end is missing.
+    /// The file is shorter than its header says.
     #[error("it is incomplete: {found} of {expected} bytes are present; copy it again")]
     Truncated {
-        /// Bytes that are there.
+        /// The actual size in bytes.
         found: u64,
-        /// Bytes that there were.
+        /// The size according to the header.
         expected: u64,
     },
-    /// Something follows its end.
+    /// The file is longer than its header says.
     #[error("it is damaged: {found} bytes instead of {expected}; copy it again")]
     TooLong {
-        /// Bytes that are there.
+        /// The actual size in bytes.
         found: u64,
-        /// Bytes that there were.
+        /// The size according to the header.
         expected: u64,
     },
-    /// Its content was changed.
+    /// A checksum or the structure is invalid.
     #[error("it is damaged at byte {at} ({what}); copy it again")]
     Damaged {
-        /// Where.
+        /// The file offset of the damage.
         at: u64,
-        /// In words.
+        /// The damaged part, for the user.
         what: String,
     },
 }
 
-/// A file that is being written, under no name or one of migd's own.
+/// A checkpoint file that is being written. It is unnamed or has a temporary name.
 #[derive(Debug)]
 pub struct Writer {
     file: File,
     naming: AtomicRename,
     gathered: Vec<u8>,
-    /// Bytes that were written, without those still gathered.
+    /// Bytes written to the file, excluding the buffer.
     written: u64,
     synced: u64,
     sync: Option<DiskSync>,
 }
 
 impl Writer {
-    /// Begins a file that is to get this name. Whatever has the name stays there until the new file is complete.
+    /// Starts a file that will be named `path`. An existing file is kept until the new one is complete.
     ///
     /// # Errors
-    /// As open(2); [`io::ErrorKind::InvalidInput`] when the name is that of something else than a file.
+    /// As open(2); [`io::ErrorKind::InvalidInput`] if `path` exists and isn't a regular file.
     pub fn create(path: &Path) -> io::Result<Writer> {
         let (naming, mut file) = AtomicRename::begin(path)?;
         file.write_all(&[0; HEADER_BYTES as usize])?;
@@ -116,10 +117,10 @@ impl Writer {
         Ok(Writer { file, naming, gathered, written: HEADER_BYTES, synced: 0, sync })
     }
 
-    /// Appends a message, with its checksum: over an encrypted connection it has come without one.
+    /// Appends a message and computes its checksum, which an encrypted connection omits.
     ///
     /// # Errors
-    /// As write(2), also for an earlier message.
+    /// As write(2), possibly for an earlier message.
     pub fn append(&mut self, message: &Message<'_>) -> io::Result<()> {
         if let Message::Pages { process, address, data } = message {
             self.gathered.extend_from_slice(&pages_prefix(*process, *address, data));
@@ -143,7 +144,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the end and waits until the disk has all of it; calls `wait` about every second meanwhile.
+    /// Writes the description and the header, and syncs the file. Calls `wait` about once a second meanwhile.
     ///
     /// # Errors
     /// As write(2) and fsync(2).
@@ -165,18 +166,18 @@ impl Writer {
     }
 }
 
-/// A file that is whole and on the disk, and has not got its name yet.
+/// A complete, synced file that doesn't have its final name yet.
 #[derive(Debug)]
 pub struct Complete {
-    /// Its name, and what had it before.
+    /// Gives the file its final name.
     pub naming: AtomicRename,
     /// The file.
     pub file: File,
-    /// Its length.
+    /// The file's size in bytes.
     pub bytes: u64,
 }
 
-/// Has the disk take what was written, in a thread of its own: the connection must be read all the time, or it counts as broken.
+/// Syncs the file in a separate thread, because the migration times out unless its connection is read continuously.
 #[derive(Debug)]
 struct DiskSync {
     requests: SyncSender<()>,
@@ -200,7 +201,8 @@ impl DiskSync {
     }
 
     fn request(&self) {
-        // A full queue has a request that covers this one. The thread has ended only after an error, which `finish` returns.
+        // If the queue is full, the queued request covers this one. If the thread has exited, `finish` returns its
+        // error.
         let _ = self.requests.try_send(());
     }
 
@@ -241,7 +243,7 @@ impl FileHeader {
         if bytes[..8] != MAGIC {
             return Err(FileError::Foreign);
         }
-        // Before the checksum, which a later version may have elsewhere.
+        // Check the version before the checksum, which a later version may store elsewhere.
         let version = number(8);
         if version > VERSION {
             return Err(FileError::Newer(version));
@@ -254,7 +256,7 @@ impl FileHeader {
     }
 }
 
-/// A file that is being read.
+/// A checkpoint file that is open for reading.
 #[derive(Debug)]
 pub struct Reader {
     file: BufReader<File>,
@@ -267,12 +269,12 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Opens a file and checks what can be checked at once, however long it is.
+    /// Opens a file and validates its header, length and description, without reading the frames.
     ///
     /// # Errors
     /// See [`FileError`].
     pub fn open(path: &Path) -> Result<Reader, FileError> {
-        // Before it is opened, which would wait for the other end of a pipe.
+        // Check before opening, because opening a FIFO would block.
         if !std::fs::metadata(path)?.is_file() {
             return Err(FileError::Special);
         }
@@ -304,7 +306,7 @@ impl Reader {
         Ok(reader)
     }
 
-    /// What the file says of the job.
+    /// The checkpoint's metadata.
     pub fn description(&self) -> &Description {
         &self.description
     }
@@ -328,7 +330,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Reads the whole file once and compares all checksums, so that a damaged one is refused before anything is made of it.
+    /// Reads the whole file and verifies all checksums, so that damage is detected before a restore starts.
     ///
     /// # Errors
     /// See [`FileError`].

@@ -1,8 +1,8 @@
-//! A job in a file: the target of a checkpoint, and the source of a restoration.
+//! Checkpoint files: a migration whose target or source is a file.
 //!
-//! The file holds what the source of a move sends, frame by frame, between a header and a [`Description`] ([`format`]). So the job's own
-//! shim needs to know nothing of files, and neither does the shim that receives it: [`save`] speaks to the one as a target does, and
-//! [`restore`] to the other as a source does. Both run in the command line, which has the file and the rights of its user.
+//! The file holds the frames that a migration's source sends, between a header and a [`Description`] ([`mod@format`]).
+//! Shims therefore need no special handling: [`save()`] acts as the target of a migration, and [`restore()`] as the
+//! source. Both run in the command line process, which accesses the file with the user's permissions.
 
 mod atomic_rename;
 mod format;

@@ -1,4 +1,4 @@
-//! The source of a move out of a file.
+//! Restores a job from a checkpoint file, by acting as the source of a migration.
 
 use std::io;
 use std::path::Path;
@@ -15,39 +15,40 @@ use crate::migration::{SocketsOffer, error_chain, pack, undecodable};
 use api::{IN_FILE, unix_ms};
 use identity::LinkEnd;
 
-/// How long the target may take to complete the job. Nothing stands still that could run on instead.
+/// How long the target may take to restore the job. It is long because there is no paused job that an abort would
+/// resume.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How a restoration ended.
+/// The outcome of a restore.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RestoreOutcome {
     /// The job runs.
     Running {
-        /// Its epoch.
+        /// The job's new epoch.
         epoch: u64,
     },
-    /// The target owns the job, and did not say whether it runs.
+    /// The target owns the job, but didn't report whether it runs.
     Unheard {
-        /// Its epoch.
+        /// The job's new epoch.
         epoch: u64,
     },
-    /// Refused before anything was made; the job is in the file.
+    /// The target refused the job before creating anything. The checkpoint remains usable.
     Refused {
-        /// In words.
+        /// A description for the user.
         reason: String,
     },
-    /// Given up; the job is in the file.
+    /// The restore was aborted. The checkpoint remains usable.
     Aborted {
-        /// In words.
+        /// A description for the user.
         reason: String,
     },
 }
 
-/// Gives a job that a file owns at this epoch to the shim at the other end of the connection, which is on this node. `control` is the
-/// daemon to ask.
+/// Sends the checkpointed `job`, which the file owns at `epoch`, to the shim on `node` at the other end of `stream`.
+/// `control` is the control socket of that node's daemon.
 ///
 /// # Errors
-/// When the connection can't be used.
+/// The connection can't be set up.
 pub fn restore(
     file: Reader,
     stream: LinkEnd,
@@ -69,7 +70,7 @@ pub fn restore(
         actions = match restorer.peer.next() {
             Arrival::Frame(frame) => {
                 let actions = match frame.message() {
-                    // The file has all programs and libraries.
+                    // Ignore the request: the file already contains all executables and libraries.
                     Ok(Message::Wanted(_)) => Vec::new(),
                     Ok(message) => restorer.machine.handle_event(Event::Message(&message)),
                     Err(error) => restorer.machine.handle_event(Event::Disconnected(error_chain(&error))),
@@ -101,7 +102,8 @@ enum Failure {
 }
 
 impl Restorer<'_> {
-    /// Performs actions and those that follow from them. New actions from an event replace the remaining ones.
+    /// Performs the actions and any that result from them. If an event produces new actions, they replace the remaining
+    /// ones.
     fn perform_all(&mut self, actions: Vec<Action>) {
         let mut actions = actions.into_iter();
         while let Some(action) = actions.next() {
@@ -131,7 +133,7 @@ impl Restorer<'_> {
         }
     }
 
-    /// What follows from the reason that the target gave before it closed the connection.
+    /// Handles a final message that the target sent before closing the connection, and returns the resulting actions.
     fn final_frame(&mut self) -> Option<Vec<Action>> {
         let frame = self.peer.final_frame()?;
         let actions = self.machine.handle_event(Event::Message(&frame.message().ok()?));
@@ -141,7 +143,7 @@ impl Restorer<'_> {
     fn perform(&mut self, action: Action) -> Result<Option<Event<'static>>, Failure> {
         Ok(match action {
             Action::Send(Message::Hello(hello)) => {
-                // The target must understand the words in the file.
+                // Offer only the protocol version that the file's frames use.
                 let protocol = self.file.description().protocol;
                 self.peer.send(&Message::Hello(Hello { protocol_min: protocol, protocol_max: protocol, ..hello }))?;
                 None
@@ -160,7 +162,7 @@ impl Restorer<'_> {
                 self.peer.arm(timer)?;
                 None
             }
-            // All of them in one: nothing is written to the memory meanwhile.
+            // Send all pre-copy rounds as one, since the memory can't change.
             Action::CopyRound { .. } => {
                 self.forward_until(Kind::Freezing)?;
                 Some(Event::RoundCopied { again: false })
@@ -171,7 +173,7 @@ impl Restorer<'_> {
                 Some(Event::ResidualSent { sections })
             }
             Action::Fence => Some(Event::Fenced(daemon::transfer(self.control, self.machine.claim(), IN_FILE, None))),
-            // Nothing of the job is here.
+            // There is no running job to resume or discard.
             Action::Resume | Action::Discard => None,
             Action::Finish(outcome) => {
                 self.ended = Some(match outcome {
@@ -185,8 +187,8 @@ impl Restorer<'_> {
         })
     }
 
-    /// The offer in the file, from the file itself. The job's clocks go on from where they stopped; that of the time since the start of
-    /// the machine also counts the time in the file, as it counts a suspended machine's.
+    /// Reads the offer from the file and adjusts it. CLOCK_MONOTONIC continues from where it stopped; CLOCK_BOOTTIME
+    /// also includes the time since the checkpoint, as after a suspend.
     fn offer(&mut self) -> Result<Offer, Failure> {
         let (ran_ns, stopped_ms) = (self.file.description().ran_ns, self.file.description().stopped_ms);
         let Some((Message::Offer(offer), _)) = self.file.next_frame()? else {
@@ -204,7 +206,8 @@ impl Restorer<'_> {
         Ok(Offer { claim: self.machine.claim().clone(), process: pack(&process)?, net: pack(&net)?, spec: offer.spec })
     }
 
-    /// Sends what the file has before the next message of a kind, which the machine sends itself. Returns the sections that the end names.
+    /// Forwards frames from the file up to the next message of `kind`, which the state machine sends itself. Returns
+    /// the section lengths if that message is `ResidualEnd`.
     fn forward_until(&mut self, kind: Kind) -> Result<ResidualEnd, Failure> {
         while let Some((message, frame)) = self.file.next_frame()? {
             match message {

@@ -1,4 +1,4 @@
-//! The target of a move into a file.
+//! Saves a job to a checkpoint file, by acting as the target of a migration.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,39 +16,39 @@ use crate::migration::{error_chain, undecodable};
 use api::{IN_FILE, unix_ms};
 use identity::LinkEnd;
 
-/// What is to be recorded.
+/// The parameters of a checkpoint.
 #[derive(Debug)]
 pub struct SaveOptions<'a> {
     /// The job's full id.
     pub job: &'a str,
     /// The daemon's control socket.
     pub control: &'a Path,
-    /// Whether the job is to run on where it is.
+    /// Whether the job keeps running after the checkpoint.
     pub leave_running: bool,
     /// See [`Description::about`].
     pub about: Vec<u8>,
 }
 
-/// A file that was made.
+/// A checkpoint file that was written successfully.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SavedCheckpoint {
-    /// Its name.
+    /// The file's path.
     pub path: PathBuf,
-    /// Its length.
+    /// The file's size in bytes.
     pub bytes: u64,
-    /// For how long the job stood still, if it runs on.
+    /// The job's downtime, if it keeps running.
     pub stood_still: Option<Duration>,
 }
 
-/// Takes a job over this connection into a file. Without a result the job runs on, and nothing is left of the file.
+/// Receives a job over `stream` and writes it to `file`. On failure the job keeps running and the file is removed.
 ///
 /// # Errors
-/// Why there is no file, in words.
+/// A message for the user.
 pub fn save(stream: LinkEnd, file: Writer, options: SaveOptions<'_>) -> Result<SavedCheckpoint, String> {
     save_amended(stream, file, options, Ok)
 }
 
-/// As [`save`]. Once the whole job has arrived, `amend` gets [`SaveOptions::about`] and returns what the file is to have instead.
+/// Like [`save`], but passes [`SaveOptions::about`] through `amend` once the whole job has arrived.
 ///
 /// # Errors
 /// As [`save`].
@@ -84,7 +84,7 @@ struct Saver<'a> {
     peer: Peer,
     machine: Target,
     file: State,
-    /// The source reads the job's clocks after this.
+    /// When our hello was sent. The source reads the job's clocks after that.
     hello_sent: Instant,
     frozen: Option<Instant>,
     stood_still: Option<Duration>,
@@ -93,9 +93,9 @@ struct Saver<'a> {
 
 enum State {
     Open(Writer),
-    /// It has its name.
+    /// The file is synced and has its final name.
     Complete(Complete),
-    /// It is of no use, and gone.
+    /// The file was removed.
     Discarded,
 }
 
@@ -119,7 +119,7 @@ impl Saver<'_> {
         }
     }
 
-    /// Writes a message down, and has the machine judge it.
+    /// Appends a message to the file and passes it to the state machine.
     fn take(&mut self, message: &Message<'_>) -> Vec<Action> {
         match message {
             Message::Hello(_) | Message::Abort(_) => return self.machine.handle_event(Event::Message(message)),
@@ -132,7 +132,7 @@ impl Saver<'_> {
             return self.machine.handle_event(Event::Failed(format!("can't write the file: {error}")));
         }
         if matches!(message, Message::ResidualEnd(_)) && self.options.leave_running {
-            // The file needs no more of the job, which runs on at once.
+            // The checkpoint is complete. Abort the migration, so that the job resumes immediately.
             self.stood_still = self.frozen.map(|frozen| frozen.elapsed());
             return self
                 .machine
@@ -141,7 +141,8 @@ impl Saver<'_> {
         self.machine.handle_event(Event::Message(message))
     }
 
-    /// Performs actions and those that follow from them. New actions from an event replace the remaining ones.
+    /// Performs the actions and any that result from them. If an event produces new actions, they replace the remaining
+    /// ones.
     fn perform_all(&mut self, actions: Vec<Action>, message: Option<&Message<'_>>) {
         let mut actions = actions.into_iter();
         while let Some(action) = actions.next() {
@@ -173,14 +174,15 @@ impl Saver<'_> {
                 Some(Message::Offer(offer)) => self.check_offer(offer),
                 _ => Err("there is no offer".into()),
             })),
-            // It is in the file already.
+            // The message was already written to the file.
             Action::Apply => None,
             Action::Prepare => Some(match self.complete() {
                 Ok(()) => Event::Prepared,
                 Err(error) => Event::Failed(format!("can't write the file: {error}")),
             }),
             Action::Transfer => {
-                // The source must learn that everything is ready before the directory answers. If it is gone, the directory decides.
+                // Send `Prepared` before waiting for the cluster store. If the source is gone, the store still decides
+                // the outcome.
                 let _ = self.peer.flush();
                 let claim = self.machine.claim().expect("the machine has judged the offer");
                 Some(Event::Transferred(daemon::transfer(self.options.control, claim, IN_FILE, None)))
@@ -199,7 +201,7 @@ impl Saver<'_> {
         }
     }
 
-    /// Asks for the programs and libraries as well: they may be others by the time that the job is restored.
+    /// Checks the offer, and requests the executables and libraries too, since they may change before the restore.
     fn check_offer(&mut self, offer: &Offer) -> Result<(), String> {
         if offer.claim.job != self.options.job {
             return Err(format!("job {} was announced, but job {} was offered", self.options.job, offer.claim.job));
@@ -210,13 +212,13 @@ impl Saver<'_> {
         let wanted = Wanted {
             files,
             takes_early_files: process.has_early_files,
-            // Only this release and later ones restore the file.
+            // Always supported, because only this release and later ones can restore the file.
             shares_memory: process.shares_memory,
         };
         self.peer.send(&Message::Wanted(wanted)).map_err(|error| error.to_string())
     }
 
-    /// Has the disk take all of the file, and gives it its name.
+    /// Syncs the file and gives it its final name.
     fn complete(&mut self) -> io::Result<()> {
         let State::Open(file) = std::mem::replace(&mut self.file, State::Discarded) else {
             return Err(io::Error::other("the checkpoint was aborted"));
@@ -231,7 +233,8 @@ impl Saver<'_> {
         };
         let peer = &mut self.peer;
         let mut complete = file.complete(&description, || {
-            // A slow disk is no reason to give up. If the source is gone, the directory decides.
+            // Keep the source from timing out on a slow disk. If the source is gone, the cluster store decides the
+            // outcome.
             let _ = peer.send(&Message::Prepared).and_then(|()| peer.flush());
         })?;
         complete.naming.name(&complete.file)?;
@@ -242,7 +245,7 @@ impl Saver<'_> {
     fn finish(mut self) -> Result<SavedCheckpoint, String> {
         let outcome = self.outcome.take();
         if self.stood_still.is_some() {
-            // The source need not wait for the disk.
+            // The job has already resumed, so syncing now adds no downtime.
             self.complete().map_err(|error| format!("can't write the file: {error}"))?;
         }
         match (self.file, outcome) {

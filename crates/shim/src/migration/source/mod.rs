@@ -1,4 +1,7 @@
-//! The source's side of a move.
+//! The source's side of a migration.
+//!
+//! [`Driver`] performs the actions of `handoff`'s state machine: [`precopy`] while the job runs, and [`pause`] once it
+//! is stopped. [`sink`] sends memory in both phases.
 
 mod pause;
 mod precopy;
@@ -31,10 +34,10 @@ use api::{
 use host::job_log::Reader;
 use netplane::PendingFreeze;
 
-/// How a move ended for the source.
+/// The outcome of a migration for the source.
 #[derive(Debug)]
 pub enum Outcome {
-    /// The job runs on here.
+    /// The job keeps running on this node.
     Stayed(Box<Job>),
     /// The job runs at the target.
     Left(Left),
@@ -58,14 +61,14 @@ struct Driver {
     target: NodeAddress,
     sockets: SocketPlacement,
     files: Files,
-    /// When the files had their last round, until they get one more before the pause.
+    /// When the files were last copied. `None` if none are copied, or after the extra round before the pause.
     files_copied: Option<Instant>,
-    /// Why the migration fails, once that is known here.
+    /// The causes of the migration's failure, once they are known.
     obstacles: Vec<Obstacle>,
     tree: Option<checkpoint::Source>,
     machine: Source,
     peer: Peer,
-    /// Why the greeting didn't reach the target.
+    /// The error with which sending the hello failed.
     hello_error: Option<io::Error>,
     progress: UnboundedSender<MigrationEvent>,
     stats: Stats,
@@ -74,7 +77,7 @@ struct Driver {
     policy: Policy,
     frozen: Option<(PendingFreeze, StdioImage, Externals)>,
     wants_early_files: bool,
-    /// Copies of idle sockets went to the target before the freeze.
+    /// Whether idle sockets were pre-copied.
     precopied: bool,
     memory_bytes: u64,
     outcome: Option<Ended>,
@@ -85,7 +88,7 @@ struct Driver {
 enum Done {
     NoEvent,
     With(Event<'static>),
-    /// A step failed here.
+    /// A local step failed.
     Failed(Vec<Obstacle>),
     /// The connection broke.
     Broken(io::Error),
@@ -119,7 +122,7 @@ impl Driver {
             Err(error) => return fail(job, ErrorKind::Internal, error_chain(&error)),
         };
         job.shared.set_transfer(Some(connection));
-        // To look through a large job may take longer than the target waits for a greeting.
+        // Send the hello first: inspecting a large job may take longer than the target waits for it.
         let hello_sent = send_hello(&mut machine, &mut peer);
         let mut tree = match checkpoint::Source::attach(&job.sandbox) {
             Ok(tree) => tree,
@@ -135,7 +138,7 @@ impl Driver {
             let refusal = MigrationOutcome::refused(blockers.iter().map(obstacles::of_blocker).collect());
             return Err((Box::new(job), MigrationEvent::Done(refusal)));
         }
-        // That time isn't the target's.
+        // Restart the timer, so that the inspection doesn't count against the target.
         let hello_sent = hello_sent.and_then(|()| peer.arm(Timer::Hello));
         let output = Reader::new(job.stdio.log_path(), 0);
         Ok(Driver {
@@ -205,7 +208,8 @@ impl Driver {
         self.finish()
     }
 
-    /// Performs actions and those that follow from them. New actions from an event replace the remaining ones.
+    /// Performs the actions and any that result from them. If an event produces new actions, they replace the remaining
+    /// ones.
     fn perform_all(&mut self, actions: Vec<Action>) {
         let mut actions = actions.into_iter();
         while let Some(action) = actions.next() {
@@ -227,7 +231,7 @@ impl Driver {
         }
     }
 
-    /// Passes an event to the machine. If it is the first sign of a failure, notes of which kind that is.
+    /// Passes an event to the state machine. If it is the first sign of a failure, records an obstacle for it.
     fn handle(&mut self, event: Event<'_>) -> Vec<Action> {
         let kind = match &event {
             Event::Disconnected(_) => Some(("connection_lost", true)),
@@ -237,13 +241,13 @@ impl Driver {
             _ => None,
         };
         if let (Some((code, is_transient)), []) = (kind, self.obstacles.as_slice()) {
-            // The machine has the words.
+            // `take_obstacles` fills in the message from the state machine's reason.
             self.obstacles.push(Obstacle::new(code, "").transient(is_transient).at(&self.target.name));
         }
         self.machine.handle_event(event)
     }
 
-    /// Keeps the obstacles with which the target ends the migration.
+    /// Records the obstacles that the target sent with a refusal or an abort.
     fn note_obstacles(&mut self, frame: &Frame) {
         if self.obstacles.is_empty() {
             self.obstacles = frame.obstacles().into_iter().map(|obstacle| obstacle.at(&self.target.name)).collect();
@@ -261,7 +265,7 @@ impl Driver {
         self.machine.handle_event(Event::Cancel(reason))
     }
 
-    /// The obstacles of a migration that the machine has ended for this reason.
+    /// Returns the obstacles of a failed migration, using `reason` where no message is known.
     fn take_obstacles(&mut self, reason: String) -> Vec<Obstacle> {
         let mut obstacles = std::mem::take(&mut self.obstacles);
         match obstacles.as_mut_slice() {
@@ -272,7 +276,7 @@ impl Driver {
         obstacles
     }
 
-    /// Handles a broken connection. The target may have sent the reason before.
+    /// Handles a broken connection, preferring a reason that the target sent before it closed.
     fn handle_broken(&mut self, error: &io::Error) -> Vec<Action> {
         if let Some(frame) = self.peer.final_frame()
             && let Ok(message) = frame.message()
@@ -351,12 +355,12 @@ impl Driver {
         SocketsOffer { at: node.clone(), sockets_stay: self.sockets == SocketPlacement::Home }
     }
 
-    /// Whether this shim sends the sockets: they are here and move with the process.
+    /// Whether this shim sends the stack, because it is local and migrates with the process.
     fn sends_sockets(&self) -> bool {
         self.sockets == SocketPlacement::Along && self.job.home.is_none()
     }
 
-    /// Sends the output that the log has got since the last call.
+    /// Sends the output that was added to the log since the last call.
     fn send_output(&mut self) -> io::Result<()> {
         // If the log can't be read, old output is lost, but the job still moves.
         let next = |driver: &mut Driver| match driver.output.next_frame() {
@@ -393,7 +397,7 @@ impl Driver {
 
     fn finish(mut self) -> anyhow::Result<Outcome> {
         let phase = self.stats.phase();
-        // If the connection is missing, SIGKILL has ended the move and is about to end the job.
+        // A missing connection means that SIGKILL has aborted the migration and is about to kill the job.
         let is_killed = self.job.shared.set_transfer(None).is_none();
         let outcome = self.outcome.take().expect("the loop ends with an outcome");
         let done = match outcome {
@@ -425,14 +429,15 @@ impl Driver {
         Ok(Outcome::Stayed(Box::new(self.job)))
     }
 
-    /// Ends what is left here of a job that runs at the target, after its address or its sockets were taken care of.
+    /// Finishes a committed migration on the source: reroutes the job's address or becomes its home, and reports the
+    /// result.
     fn depart(self, epoch: u64) -> anyhow::Result<Left> {
         let Job { shared, sandbox, mut links, plane, stdio, home, relays, .. } = self.job;
         let target = self.target;
         let tree = self.tree.map(Stopped::new);
         let over = self.over.unwrap_or_else(Instant::now);
         let (left, stopped) = match (home, self.sockets) {
-            // The sockets moved with the job: send its packets after it.
+            // The sockets migrated with the job, so forward its packets to the target.
             (None, SocketPlacement::Along) => {
                 if target.name == IN_FILE {
                     links.blackhole()
@@ -448,7 +453,7 @@ impl Driver {
                 for (relay, peer) in relays {
                     home.add_relay(relay, peer);
                 }
-                // In this order: the tree is in the sandbox.
+                // Order matters: the processes must be gone before their sandbox.
                 (Left::Home(Box::new(home)), Some((tree, sandbox)))
             }
             // The sockets are on another node, which forwards their packets.
@@ -475,7 +480,7 @@ impl Driver {
     }
 }
 
-/// Begins the move: the target hears that the source is there.
+/// Starts the state machine and sends the hello to the target.
 fn send_hello(machine: &mut Source, peer: &mut Peer) -> io::Result<()> {
     for action in machine.handle_event(Event::Start) {
         match action {

@@ -13,8 +13,8 @@ use crate::daemon;
 use api::{Obstacle, SocketPlacement};
 use netplane::PendingFreeze;
 
-/// The target has this many times the time that the job has stood still by then to complete it, or the usual limit if that is longer. A
-/// PostgreSQL takes three times as long to put together as to take apart.
+/// The commit timeout is at least this multiple of the downtime so far. PostgreSQL takes three times as long to restore
+/// as to dump.
 const COMMIT_TIME_FACTOR: u32 = 8;
 
 /// Why the sockets' image was not sent.
@@ -43,8 +43,7 @@ impl Driver {
             return blocked(&error);
         }
         self.files.begin_last_round();
-        // This must come first: the net thread is about to freeze the sockets while this thread dumps the processes,
-        // and can't answer meanwhile.
+        // Query the net thread first: it can't respond while it freezes the sockets.
         let externals = self.job.externals();
         let net = match self.job.plane.begin_freeze(self.sockets == SocketPlacement::Home, self.precopied) {
             Ok(net) => net,
@@ -84,11 +83,11 @@ impl Driver {
             Ok(memory) => memory,
             Err(error) => return blocked(&error),
         };
-        // All output must arrive before the streams' image, with which the target continues.
+        // All output must arrive before the image of the standard streams, from which the target continues the log.
         if let Err(error) = self.send_output() {
             return Done::Broken(error);
         }
-        // The sockets' image is ready first: the target uses it while the processes are dumped.
+        // Send the sockets' image from a second thread, so that the target can thaw it while the processes are dumped.
         let sends_sockets = self.sends_sockets();
         let peer = &mut self.peer;
         let (image, sent) = std::thread::scope(|scope| {
@@ -131,7 +130,7 @@ impl Driver {
                 return Done::Failed(obstacles);
             }
         }
-        // What took long to take apart takes long to put together: giving up then would leave the job a longer pause for nothing.
+        // A slow dump predicts a slow restore. Timing out then would only lengthen the pause.
         self.peer.allow_commit(COMMIT_TIME_FACTOR * self.stats.downtime());
         self.stats.enter("commit", self.peer.sent_bytes());
         Done::With(Event::ResidualSent { sections })

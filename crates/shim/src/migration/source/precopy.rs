@@ -11,11 +11,11 @@ use super::{Done, Driver, blocked, failed, gone};
 use crate::migration::{error_chain, pack};
 use netplane::SocketKey;
 
-/// Sockets in one part of a preview: this many are open in both the target's shim and the process at a time.
+/// Sockets per preview message. The target has this many open in both its shim and the process at a time.
 const PREVIEW_SLOTS: usize = 256;
-/// To make more sockets than this takes longer than a round of pre-copy should.
+/// Creating more sockets than this takes the target long enough to warrant another pre-copy round.
 const MANY_SOCKETS: usize = 500;
-/// After a copy of the memory that took longer than this, the files get another round before the pause.
+/// If memory pre-copy took longer than this, the files get another round before the pause.
 const LONG_PRECOPY: Duration = Duration::from_millis(100);
 
 impl Driver {
@@ -60,7 +60,7 @@ impl Driver {
         {
             return done;
         }
-        // The job keeps writing to its memory while the target makes many sockets.
+        // The job dirties more pages while the target creates many sockets, so run another round.
         let again = matches!(next, Next::Round) || sockets > MANY_SOCKETS;
         let is_behind = !again && self.files_copied.take_if(|copied| copied.elapsed() > LONG_PRECOPY).is_some();
         if is_behind {
@@ -69,7 +69,7 @@ impl Driver {
         Done::With(Event::RoundCopied { again: again || is_behind })
     }
 
-    /// Announces the job's sockets to the target. Returns their number.
+    /// Sends the list of the job's sockets, so that the target can create them during pre-copy. Returns their number.
     fn send_preview(&mut self, tree: &mut checkpoint::Source) -> Result<usize, Done> {
         let parts = tree.preview(&self.job.externals(), PREVIEW_SLOTS).map_err(|error| blocked(&error))?;
         for part in &parts {
@@ -97,7 +97,7 @@ impl Driver {
         }
     }
 
-    /// Sends images of these sockets.
+    /// Pre-copies the idle sockets in `part`.
     fn precopy_sockets(&mut self, part: &checkpoint::Preview) -> Result<(), Done> {
         if !self.sends_sockets() {
             return Ok(());

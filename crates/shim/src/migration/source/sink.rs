@@ -18,7 +18,8 @@ const PROGRESS: Duration = Duration::from_millis(100);
 /// Sends memory to the peer.
 pub(super) struct PeerSink<'a> {
     peer: &'a mut Peer,
-    /// Kept here, because the tree's errors don't distinguish the connection's failures from the job's.
+    /// The connection's error, stored because the errors of `checkpoint` don't distinguish it from a failure of the
+    /// job.
     pub(super) broken: Option<io::Error>,
     progress: &'a UnboundedSender<MigrationEvent>,
     phase: &'static str,
