@@ -154,7 +154,7 @@ impl Home {
                         self.end();
                         return Ok(None);
                     }
-                    // There is no process here; a client whose request is dropped gets an error.
+                    // The process isn't on this node. Dropping the command gives its client an error.
                     Command::Query { .. } | Command::Capture { .. } | Command::Signal { .. } | Command::Cancel => {}
                 }
             }

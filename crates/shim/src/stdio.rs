@@ -399,7 +399,7 @@ impl State {
     }
 }
 
-/// Keeps the log from rotating away what a foreground reader has not read.
+/// Prevents log rotation from deleting output that a foreground reader hasn't read.
 #[derive(Debug)]
 pub struct Hold {
     stdio: Arc<Stdio>,

@@ -110,7 +110,7 @@ impl FakeStore {
     }
 }
 
-/// A node.
+/// A node: a network namespace and a state directory.
 pub struct Node {
     pub name: String,
     pub namespace: NetNamespace,
@@ -238,7 +238,7 @@ impl Node {
     }
 }
 
-/// A shim.
+/// A running shim process.
 pub struct Shim {
     pub child: Child,
     pub paths: JobPaths,

@@ -87,7 +87,7 @@ impl Bridge {
             self.stack.tcp_abort(self.now, connection);
         }
         if socket.native.as_ref().is_none_or(|native| native.sole_inode().is_none()) {
-            // Blocking pollers must wake as well: the end of file makes the program's end readable.
+            // Wake blocked pollers too: EOF makes the program's end readable.
             drop(unix::shutdown(end.fd.as_fd(), unix::Half::Write));
         }
         socket.phase = Phase::Idle { id, end };

@@ -354,7 +354,7 @@ impl Bridge {
         }
     }
 
-    /// Removes from a native listener the connection that makes it readable.
+    /// Accepts and discards the loopback connection that makes a native listener readable.
     fn hang_up(&mut self, key: SocketKey) {
         let native = self.sockets.get_mut(&key).and_then(|socket| socket.native.as_mut());
         if native.and_then(|native| native.wake_connection.take()).is_none() {

@@ -390,8 +390,8 @@ impl Bridge {
                 socket.shut_read |= read;
                 socket.shut_write |= write;
                 if read {
-                    // Linux still acknowledges and keeps what arrives. The program can't read it any more, so the stack
-                    // needn't keep it.
+                    // Linux still acknowledges and buffers incoming data. The program can't read it any more, so the
+                    // stack may discard it.
                     let _ = self.stack.tcp_shutdown(self.now, id, Shutdown::Read);
                 }
                 if socket.shut_read && socket.shut_write {

@@ -54,9 +54,9 @@ pub(super) struct Socket {
     /// The last result that didn't reach its caller because a signal cancelled the call. When the kernel restarts the
     /// call, it gets this result instead of being executed twice.
     pub(super) undelivered: Option<Undelivered>,
-    /// What SO_ERROR returns next, once the stack's socket is gone.
+    /// The pending SO_ERROR value, once the stack's socket is gone.
     pub(super) error: Option<i32>,
-    /// The options of the stack's socket, once that is gone: the program may connect or listen again.
+    /// The options of the stack's socket, saved after it is gone because the program may connect or listen again.
     pub(super) kept: Option<Box<TcpOptions>>,
     /// The program chose its own address with bind(2).
     pub(super) bound: bool,
@@ -108,7 +108,7 @@ pub(super) enum Ended {
     Failed,
     /// As if never connected: the program may try again.
     NotConnected,
-    /// The connection broke: reads give what was received, then an error.
+    /// The connection failed: reads return the remaining data, then an error.
     Broken,
     /// The program shut down both directions; the peer may not have closed yet.
     Shut,
@@ -121,7 +121,7 @@ pub(super) enum Ended {
 pub(super) enum ProgramBuffer {
     /// The buffer has the kernel's default size.
     Small,
-    /// The buffer should be larger.
+    /// The program sends in bulk, so the buffer should be enlarged.
     NeedsGrowth,
     /// The buffer has grown, or can't grow.
     Settled,

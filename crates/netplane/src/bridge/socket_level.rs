@@ -136,8 +136,8 @@ impl Bridge {
             libc::SO_REUSEPORT => TcpOption::ReusePort(on),
             libc::SO_SNDBUF | libc::SO_SNDBUFFORCE => {
                 let bytes = clamp(value, SEND_BUFFER_MIN, buffer_max("wmem_max"));
-                // The pair is part of the buffer, so a small one must keep the pair small as well. While a connection is being made
-                // the pair is kept unwritable on purpose.
+                // The pair counts towards the send buffer, so it must shrink too. Skip this while connecting or
+                // listening, when the pair is deliberately unwritable.
                 if !matches!(socket.phase, Phase::Connecting { .. } | Phase::Listening { .. }) {
                     drop(unix::set_send_buffer(end.as_fd(), bytes.min(PAIR_BUFFER / 2)));
                 }

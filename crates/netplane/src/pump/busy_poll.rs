@@ -11,7 +11,7 @@ use std::time::Duration;
 /// Longest time to poll.
 pub(crate) const WINDOW: Duration = Duration::from_micros(50);
 
-/// Short sleeps in a row before polling begins.
+/// Number of consecutive short sleeps after which polling starts.
 const CREDIT_TO_SPIN: u8 = 4;
 const CREDIT_MAX: u8 = 16;
 /// The credit that a poll without an event costs: a quarter of the maximum.
@@ -21,7 +21,7 @@ const MISS_PENALTY: u8 = 4;
 #[derive(Debug, Default)]
 pub(crate) struct BusyPoll {
     credit: u8,
-    /// The socket that was served last.
+    /// The key of the socket that was served last.
     latest: u64,
     /// Set on a single CPU, where polling would starve everything else.
     disabled: bool,

@@ -83,7 +83,7 @@ pub(crate) struct Pump {
     cpu_pinning: CpuPinning,
     syn_limiter: SynLimiter,
     flood_filter: FloodFilter,
-    /// A flood was noticed in this round.
+    /// A packet flood was detected in this round.
     is_flooded: bool,
     parked: bool,
     tun_readable: bool,

@@ -19,7 +19,7 @@ pub(super) enum Backend {
     Remote(Box<RemoteStack>),
 }
 
-/// Which programs a stack in this thread serves.
+/// The user of a local stack.
 pub(super) enum Role {
     /// Programs on this node, through the bridge.
     Programs,
@@ -103,7 +103,7 @@ impl Backend {
         }
     }
 
-    /// The image of a stack that runs here.
+    /// The stack's image, if it is local.
     pub(super) fn freeze(&self, now: Instant) -> Option<Box<StackImage>> {
         match self {
             Backend::Here(stack, _) => Some(Box::new(stack.freeze(now))),

@@ -1,6 +1,6 @@
 use super::*;
 
-/// Runs `test` in a network namespace of its own, which ends with the thread.
+/// Runs `test` in a thread with a new network namespace.
 fn in_new_namespace(test: impl FnOnce() + Send) {
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {

@@ -102,7 +102,7 @@ fn undecodable<E: std::fmt::Display>(what: &str) -> impl FnOnce(E) -> io::Error 
     move |error| io::Error::new(io::ErrorKind::InvalidData, format!("{what} does not decode: {error}"))
 }
 
-/// An error with all its causes in one line.
+/// Formats an error and its causes on one line.
 fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

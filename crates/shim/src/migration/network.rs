@@ -76,7 +76,7 @@ pub struct Parts<'a> {
     pub origin: Origin<'a>,
 }
 
-/// The programs' ends of standard streams and of sockets.
+/// The fds to install in the restored processes: standard streams and sockets.
 pub struct ProgramEnds {
     pub streams: stdio::ProgramEnds,
     pub sockets: BTreeMap<SocketKey, OwnedFd>,
@@ -170,7 +170,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// Routes the job's address here, if its sockets move here from another node.
+    /// Routes the job's address to the new TUN device, if the sockets migrate to this node.
     pub fn add_routes(&mut self) -> anyhow::Result<()> {
         if self.needs_routes() {
             self.links.add_routes()?;
@@ -193,7 +193,7 @@ impl Network {
         self.plane.resume();
     }
 
-    /// Announces the job's address if the sockets are here, and resumes the streams.
+    /// Announces the job's address if the sockets migrated to this node, and resumes the standard streams.
     pub fn announce(&mut self, epoch: u64) {
         if self.needs_routes() {
             self.links.announce();

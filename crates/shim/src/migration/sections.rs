@@ -12,13 +12,13 @@ const MAX_BYTES: usize = 4 << 30;
 /// Sections may use at most 1/`PART_OF_FREE` of the available memory. The job itself needs the rest.
 const PART_OF_FREE: usize = 2;
 
-/// Sections, collected until they are complete.
+/// The received sections of the image, within a memory limit.
 #[derive(Debug)]
 pub struct Sections {
     received: BTreeMap<SectionKind, Vec<u8>>,
     /// Number of bytes that may still be added.
     room: usize,
-    /// Bytes received of each section, also of those that were taken out.
+    /// Bytes received for each section, including sections already consumed.
     lengths: BTreeMap<SectionKind, u64>,
 }
 

@@ -257,7 +257,7 @@ fn fill(tree: &mut checkpoint::Target, message: &Message<'_>) -> anyhow::Result<
     Ok(())
 }
 
-/// A parked job that is discarded when it is dropped.
+/// A parked job that is discarded on drop.
 type Guarded = ScopeGuard<Parked, fn(Parked)>;
 
 /// A paused job whose network is restored.
@@ -384,7 +384,7 @@ struct Running {
 }
 
 impl Running {
-    /// Publishes the job in this shim.
+    /// Converts this into a running [`Job`] and publishes its state to clients.
     fn into_job(self, shared: Arc<Shared>) -> Job {
         let Running { sandbox, network: Network { links, plane, stdio, sockets }, epoch } = self;
         let home = match sockets {

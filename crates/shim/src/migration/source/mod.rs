@@ -378,7 +378,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Resumes the job here.
+    /// Resumes the job on the source after an abort.
     fn resume(&mut self) {
         self.job.plane.resume();
         if let Some(tree) = self.tree.take()
